@@ -2,7 +2,7 @@
 //! notifications and privileges.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
-use pgraft_cluster_tests::{Cluster, Installation, Psql, Sql, until};
+use pgraft_cluster_tests::{Cluster, Psql, Sql, until};
 
 fn text(sql: &mut Sql, statement: &str) -> String {
     sql.one::<Option<String>>(statement).unwrap().unwrap_or_default()
