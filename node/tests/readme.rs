@@ -40,9 +40,9 @@ fn program(words: &[String], dir: &Path) -> Command {
     command
 }
 
-struct Killed(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _already_dead = self.0.kill();
         let _reaped = self.0.wait();
@@ -60,7 +60,7 @@ fn the_commands_of_the_readme_work_as_written() {
     let free = |word: &String| word.replace(":7001", &format!(":{port}"));
     let serve: Vec<String> = serve.iter().map(free).collect();
     let log = std::fs::File::create(folder.path().join("log")).unwrap();
-    let _node = Killed(program(&serve, folder.path()).stderr(log).spawn().unwrap());
+    let _node = KillOnDrop(program(&serve, folder.path()).stderr(log).spawn().unwrap());
     let until = Instant::now() + Duration::from_secs(120);
     let status: Vec<String> = words("pgraft --socket data1/pgraft.sock kv put ready yes");
     while !program(&status, folder.path()).output().unwrap().status.success() {

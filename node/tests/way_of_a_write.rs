@@ -10,7 +10,7 @@ mod cluster;
 use cluster::{Cluster, wait_until};
 
 /// The numbered steps of the diagram and their names, in order.
-fn drawing() -> Vec<(char, String)> {
+fn diagram_steps() -> Vec<(char, String)> {
     let page = include_str!("../../docs/ARCHITECTURE.md");
     let steps = page.lines().filter_map(|line| {
         let at = line.find(|c: char| ('①'..='⑦').contains(&c))?;
@@ -22,8 +22,8 @@ fn drawing() -> Vec<(char, String)> {
 }
 
 #[test]
-fn a_put_goes_the_way_of_the_drawing() {
-    let drawn = drawing();
+fn a_put_follows_the_steps_of_the_diagram() {
+    let drawn = diagram_steps();
     let names: Vec<&str> = drawn.iter().map(|(_, name)| name.as_str()).collect();
     assert_eq!(names, ["gateway", "replica", "log", "transport", "committed", "apply", "reply"]);
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use pgraft_sim_disk::{Call, Fate, Image};
+use pgraft_sim_disk::{Call, Image, LossOutcome};
 
 use super::run::{Ended, Failing, Step};
 use super::spec::Op;
@@ -42,7 +42,7 @@ pub(super) enum Action {
 /// A disk image and the effect of a power loss on its un-synced writes.
 pub(super) struct Cut {
     pub(super) image: Image,
-    pub(super) fates: Vec<Fate>,
+    pub(super) fates: Vec<LossOutcome>,
 }
 
 impl fmt::Debug for Death {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pgraft_sim_disk::{Call, Fate, Image, Moment, SimDisk};
+use pgraft_sim_disk::{Call, Image, LossOutcome, Moment, SimDisk};
 use stateright::{Model, Property};
 
 use super::actions::{Action, Cut, Death};
@@ -201,8 +201,11 @@ fn without_power(cut: Arc<Cut>, allowed: Arc<[Spec]>, starting: bool, losses: u8
     let left = Left::Cut(cut);
     let Left::Cut(cut) = &left else { unreachable!("made above") };
     let digest = digest(&*left.image());
-    let torn = cut.fates.iter().any(|fate| matches!(fate, Fate::Torn(_)));
-    let reordered = cut.fates.windows(2).any(|pair| pair[0] == Fate::Lost && pair[1] != Fate::Lost);
+    let torn = cut.fates.iter().any(|fate| matches!(fate, LossOutcome::Torn(_)));
+    let reordered = cut
+        .fates
+        .windows(2)
+        .any(|pair| pair[0] == LossOutcome::Lost && pair[1] != LossOutcome::Lost);
     let death = Death::Power { torn, reordered };
     State::Down(Down { left, digest, allowed, death, starting, losses })
 }

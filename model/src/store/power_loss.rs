@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_sim_disk::{Fate, Image};
+use pgraft_sim_disk::{Image, LossOutcome};
 
 /// Up to this number of writes, all subsets are tried.
 const ALL_SUBSETS_MAX: usize = 6;
@@ -20,7 +20,7 @@ const TORN: [u64; 3] = [0x00ff, 0xff00, 0x5555];
 
 /// The possible effects of a power loss on the un-synced writes of `image`, without duplicates.
 /// With `few`, only prefixes of the writes survive, and one write may be torn.
-pub(super) fn outcomes(image: &Image, few: bool) -> Vec<Vec<Fate>> {
+pub(super) fn outcomes(image: &Image, few: bool) -> Vec<Vec<LossOutcome>> {
     let unsynced = image.unsynced();
     let count = unsynced.len();
     let mut found: BTreeSet<Vec<u64>> = BTreeSet::new();
@@ -67,15 +67,15 @@ pub(super) fn outcomes(image: &Image, few: bool) -> Vec<Vec<Fate>> {
     found.into_iter().map(|fates| fates.into_iter().map(fate).collect()).collect()
 }
 
-/// Sector masks that represent a `Fate`, because `Fate` cannot be sorted.
+/// Sector masks that represent a `LossOutcome`, because `LossOutcome` cannot be sorted.
 const LOST: u64 = 0;
 const KEPT: u64 = u64::MAX;
 
-fn fate(mask: u64) -> Fate {
+fn fate(mask: u64) -> LossOutcome {
     match mask {
-        LOST => Fate::Lost,
-        KEPT => Fate::Kept,
-        mask => Fate::Torn(mask),
+        LOST => LossOutcome::Lost,
+        KEPT => LossOutcome::Kept,
+        mask => LossOutcome::Torn(mask),
     }
 }
 

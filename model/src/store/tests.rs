@@ -1,6 +1,6 @@
 //! Runs every model of the store within its default bounds, and tests the parts of the model.
 
-use pgraft_sim_disk::{Fate, Image, SimDisk};
+use pgraft_sim_disk::{Image, LossOutcome, SimDisk};
 
 use super::node::{self, PlantedBug};
 use super::run::{Failing, Process, Step};
@@ -100,15 +100,17 @@ fn fates_are_all_subsets_of_few_writes_and_tear_pages() {
     let images = moments(1, PlantedBug::None);
     let image = images.iter().find(|image| page(image) && image.unsynced().len() < 5).unwrap();
     let unsynced = image.unsynced();
-    let all: Vec<Vec<Fate>> = power_loss::outcomes(image, false);
+    let all: Vec<Vec<LossOutcome>> = power_loss::outcomes(image, false);
     for set in 0..1 << unsynced.len() {
-        let kept = |place: usize| if set >> place & 1 == 1 { Fate::Kept } else { Fate::Lost };
-        let subset: Vec<Fate> = (0..unsynced.len()).map(kept).collect();
+        let kept = |place: usize| {
+            if set >> place & 1 == 1 { LossOutcome::Kept } else { LossOutcome::Lost }
+        };
+        let subset: Vec<LossOutcome> = (0..unsynced.len()).map(kept).collect();
         assert!(all.contains(&subset), "{subset:?} is not among {all:?}");
     }
     for (place, _) in unsynced.iter().enumerate().filter(|(_, one)| one.what.sectors() > 1) {
         for mask in [0x00ff, 0xff00, 0x5555] {
-            let torn = |fates: &&Vec<Fate>| fates[place] == Fate::Torn(mask);
+            let torn = |fates: &&Vec<LossOutcome>| fates[place] == LossOutcome::Torn(mask);
             assert!(all.iter().filter(torn).count() > 0, "write {place} is not torn {mask:#x}");
         }
     }
@@ -124,7 +126,7 @@ fn fates_of_many_writes_are_some_of_each_kind() {
     println!("{} fates of {count} writes", found.len());
     assert!(count > 15 && (60..400).contains(&found.len()));
     assert!(found.iter().all(|fates| fates.len() == count));
-    for fate in [Fate::Lost, Fate::Kept] {
+    for fate in [LossOutcome::Lost, LossOutcome::Kept] {
         assert!(found.contains(&vec![fate; count]));
     }
 }

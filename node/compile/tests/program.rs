@@ -28,7 +28,7 @@ fn refused(component: &[u8]) -> String {
 }
 
 #[test]
-fn a_module_comes_back_as_the_same_code_that_is_compiled_here() {
+fn the_program_and_the_library_compile_to_the_same_code() {
     let component = wat::parse_str(
         r#"(component
           (core module $m (func (export "f")))
@@ -46,7 +46,7 @@ fn a_module_comes_back_as_the_same_code_that_is_compiled_here() {
 }
 
 #[test]
-fn what_is_no_module_is_refused_in_words() {
+fn an_invalid_module_is_refused_with_a_message() {
     assert!(refused(b"").contains("not WASM"));
     assert!(refused(b"\x7fELF....").contains("not WASM: it begins with [7f, 45, 4c, 46]"));
     assert!(refused(b"\0asm\x01\0\0\0").contains("a core module, not a component"));
@@ -76,7 +76,7 @@ fn a_lower_limit_of_memory_stays() {
 }
 
 #[test]
-fn a_strange_argument_is_told_how_to_use_it() {
+fn an_unknown_argument_prints_the_usage() {
     let output = Command::new(env!("CARGO_BIN_EXE_pgraft-compile")).arg("--help").output().unwrap();
     assert!(!output.status.success());
     assert!(String::from_utf8_lossy(&output.stderr).contains("standard input"));

@@ -37,7 +37,7 @@ const CODE: u8 = 10;
 /// # Errors
 /// When a section cannot be read. This does not happen for a component that passed the survey.
 pub(crate) fn add_depth_counters(component: &[u8], survey: &Survey) -> Result<Vec<u8>, String> {
-    let counting = survey.instantiated().filter(|module| counts(module)).count().max(1);
+    let counting = survey.instantiated().filter(|module| needs_counter(module)).count().max(1);
     let limit = DEPTH_COST_MAX / u32::try_from(counting).expect("core instances are bounded");
     let mut modules = survey.modules.iter();
     let mut out = component[..HEAD_BYTES].to_vec();
@@ -46,7 +46,9 @@ pub(crate) fn add_depth_counters(component: &[u8], survey: &Survey) -> Result<Ve
         out.push(id);
         let module = if id == CORE_MODULE { modules.next() } else { None };
         match module {
-            Some(module) if counts(module) => Counter::new(module, limit).module(contents)?,
+            Some(module) if needs_counter(module) => {
+                Counter::new(module, limit).module(contents)?
+            }
             _ => contents.to_vec(),
         }
         .encode(&mut out);
@@ -54,7 +56,7 @@ pub(crate) fn add_depth_counters(component: &[u8], survey: &Survey) -> Result<Ve
     Ok(out)
 }
 
-fn counts(module: &CoreModule) -> bool {
+fn needs_counter(module: &CoreModule) -> bool {
     module.functions.iter().any(|function| function.calls)
 }
 
@@ -182,14 +184,15 @@ impl<'a> Counter<'a> {
     }
 
     fn code(&self, contents: &[u8]) -> Result<Vec<u8>, String> {
-        let words = |why: wasmparser::BinaryReaderError| format!("read a function: {why}");
-        let bodies = CodeSectionReader::new(BinaryReader::new(contents, 0)).map_err(words)?;
+        let error_message = |why: wasmparser::BinaryReaderError| format!("read a function: {why}");
+        let bodies =
+            CodeSectionReader::new(BinaryReader::new(contents, 0)).map_err(error_message)?;
         let mut out = Vec::with_capacity(contents.len() * 5 / 4);
         (bodies.count() + 1).encode(&mut out);
         for (body, function) in bodies.into_iter().zip(&self.module.functions) {
-            let body = body.map_err(words)?;
+            let body = body.map_err(error_message)?;
             if function.calls {
-                self.counted(contents, &body, function).map_err(words)?.encode(&mut out);
+                self.counted(contents, &body, function).map_err(error_message)?.encode(&mut out);
             } else {
                 body.as_bytes().encode(&mut out);
             }

@@ -12,15 +12,16 @@ use crate::survey::Survey;
 use crate::{DEPTH_COST_MAX, STACK_BYTES_MAX};
 
 /// Maximum bytes of native stack per unit of cost.
-const PROPORTION: u64 = 2;
+const STACK_BYTES_PER_COST_MAX: u64 = 2;
 /// Bytes of every frame: the return address and the saved frame pointer of the caller.
 const LINK_BYTES: u64 = 16;
 /// Stack that the counter does not cover: one function that exceeds the limit or makes no calls,
 /// and wasmtime's entry code.
-const UNCOUNTED_BYTES: u64 = PROPORTION * crate::limits::FUNCTION_COST_MAX + (64 << 10);
+const UNCOUNTED_BYTES: u64 =
+    STACK_BYTES_PER_COST_MAX * crate::limits::FUNCTION_COST_MAX + (64 << 10);
 
 const _: () = {
-    let counted = PROPORTION * DEPTH_COST_MAX as u64;
+    let counted = STACK_BYTES_PER_COST_MAX * DEPTH_COST_MAX as u64;
     assert!(counted + UNCOUNTED_BYTES <= STACK_BYTES_MAX as u64, "what is allowed must fit");
 };
 
@@ -38,7 +39,7 @@ pub(crate) fn frames_fit_costs(code: &[u8], survey: &Survey) -> Result<Option<bo
     let bytes = text.data().map_err(|why| format!("read the compiled code: {why}"))?;
     let mut seen = 0;
     for symbol in file.symbols() {
-        let Some((module, function)) = symbol.name().ok().and_then(place) else { continue };
+        let Some((module, function)) = symbol.name().ok().and_then(parse_symbol) else { continue };
         let module = survey.modules.get(module).ok_or("code of a module that is not there")?;
         let body = function.checked_sub(module.imported_functions as usize);
         // The last function was added by `depth.rs` and needs almost no stack.
@@ -47,7 +48,7 @@ pub(crate) fn frames_fit_costs(code: &[u8], survey: &Survey) -> Result<Option<bo
         };
         let at = usize::try_from(symbol.address()).map_err(|_| "a symbol beyond memory")?;
         let frame = bytes.get(at..).and_then(frame);
-        if frame.is_none_or(|frame| frame > PROPORTION * u64::from(cost)) {
+        if frame.is_none_or(|frame| frame > STACK_BYTES_PER_COST_MAX * u64::from(cost)) {
             return Ok(Some(false));
         }
         seen += 1;
@@ -61,20 +62,20 @@ pub(crate) fn frames_fit_costs(code: &[u8], survey: &Survey) -> Result<Option<bo
 }
 
 /// Parses the module index and function index from a symbol such as `wasm[0]::function[12]::name`.
-fn place(symbol: &str) -> Option<(usize, usize)> {
+fn parse_symbol(symbol: &str) -> Option<(usize, usize)> {
     let (module, rest) = symbol.strip_prefix("wasm[")?.split_once("]::function[")?;
     let (function, _) = rest.split_once(']')?;
     Some((module.parse().ok()?, function.parse().ok()?))
 }
 
 /// `push rbp; mov rbp, rsp`.
-const BEGINNING: &[u8] = &[0x55, 0x48, 0x89, 0xe5];
+const PROLOGUE: &[u8] = &[0x55, 0x48, 0x89, 0xe5];
 /// `mov r11, rsp; sub r11, n`. A loop that touches each page down to `r11` follows.
 const PROBE_LOOP: &[u8] = &[0x49, 0x89, 0xe3, 0x49, 0x81, 0xeb];
 /// `sub rsp, 4096; mov dword ptr [rsp], 0`. Touches one page.
 const PROBE: &[u8] = &[0x48, 0x81, 0xec, 0, 0x10, 0, 0, 0xc7, 0x04, 0x24, 0, 0, 0, 0];
 /// `add rsp, n`. Restores the stack pointer after the pages were touched.
-const UNPROBE: &[u8] = &[0x48, 0x81, 0xc4];
+const RESTORE_AFTER_PROBE: &[u8] = &[0x48, 0x81, 0xc4];
 /// `sub rsp, n`, where `n` has four bytes or one byte.
 const ENLARGE: &[u8] = &[0x48, 0x81, 0xec];
 const ENLARGE_BYTE: &[u8] = &[0x48, 0x83, 0xec];
@@ -85,7 +86,7 @@ const UNKNOWN_WITHIN_BYTES: usize = 64;
 fn frame(code: &[u8]) -> Option<u64> {
     let number =
         |bytes: &[u8]| bytes.first_chunk().map(|four| u64::from(u32::from_le_bytes(*four)));
-    let mut rest = code.strip_prefix(BEGINNING)?;
+    let mut rest = code.strip_prefix(PROLOGUE)?;
     if let Some(pages) = rest.strip_prefix(PROBE_LOOP) {
         // The size is rounded up to a whole page.
         return Some(LINK_BYTES + number(pages)?);
@@ -95,7 +96,7 @@ fn frame(code: &[u8]) -> Option<u64> {
         (rest, probed) = (more, true);
     }
     if probed {
-        rest = rest.strip_prefix(UNPROBE)?.get(4..)?;
+        rest = rest.strip_prefix(RESTORE_AFTER_PROBE)?.get(4..)?;
     }
     if let Some(size) = rest.strip_prefix(ENLARGE) {
         return Some(LINK_BYTES + number(size)?);
@@ -115,7 +116,7 @@ mod tests {
 
     #[test]
     fn frames_are_read() {
-        let begun = |rest: &[u8]| [super::BEGINNING, rest, &[0x90; 80]].concat();
+        let begun = |rest: &[u8]| [super::PROLOGUE, rest, &[0x90; 80]].concat();
         assert_eq!(frame(&begun(&[])), Some(16));
         assert_eq!(frame(&begun(&[0x48, 0x83, 0xec, 0x20])), Some(16 + 0x20));
         assert_eq!(frame(&begun(&[0x48, 0x81, 0xec, 0, 3, 0, 0])), Some(16 + 0x300));

@@ -106,17 +106,17 @@ pub(crate) fn survey(component: &[u8]) -> Result<Survey, String> {
         let head = &component[..component.len().min(4)];
         return Err(format!("it is not WASM: it begins with {head:02x?}"));
     }
-    let mut walk = Walk {
+    let mut walk = Surveyor {
         survey: Survey::default(),
         levels: Vec::new(),
         validator: Validator::new_with_features(FEATURES),
         allocations: FuncValidatorAllocations::default(),
     };
     for payload in Parser::new(0).parse_all(component) {
-        let payload = payload.map_err(words)?;
+        let payload = payload.map_err(error_message)?;
         walk.count(&payload)?;
         if let ValidPayload::Func(function, body) =
-            walk.validator.payload(&payload).map_err(words)?
+            walk.validator.payload(&payload).map_err(error_message)?
         {
             walk.function(function, &body)?;
         }
@@ -126,7 +126,7 @@ pub(crate) fn survey(component: &[u8]) -> Result<Survey, String> {
 }
 
 /// Converts a parser error into a message.
-fn words(error: wasmparser::BinaryReaderError) -> String {
+fn error_message(error: wasmparser::BinaryReaderError) -> String {
     format!("it is not a valid component: {error}")
 }
 
@@ -139,14 +139,14 @@ fn at_most(what: &str, count: u64, limit: u64) -> Result<(), String> {
     }
 }
 
-struct Walk {
+struct Surveyor {
     survey: Survey,
     levels: Vec<Level>,
     validator: Validator,
     allocations: FuncValidatorAllocations,
 }
 
-impl Walk {
+impl Surveyor {
     fn level(&self) -> Option<Level> {
         self.levels.last().copied()
     }
@@ -204,7 +204,9 @@ impl Walk {
             }
             Payload::InstanceSection(section) => {
                 for instance in section.clone() {
-                    if let Instance::Instantiate { module_index, .. } = instance.map_err(words)? {
+                    if let Instance::Instantiate { module_index, .. } =
+                        instance.map_err(error_message)?
+                    {
                         self.survey.instances.push(module_index);
                     }
                 }
@@ -214,19 +216,19 @@ impl Walk {
             }
             Payload::ComponentAliasSection(section) => {
                 for alias in section.clone() {
-                    require_no_code(&alias.map_err(words)?)?;
+                    require_no_code(&alias.map_err(error_message)?)?;
                 }
                 section.count()
             }
             Payload::ComponentImportSection(section) if !nested => {
                 for import in section.clone() {
-                    self.survey.imports.push(import.map_err(words)?.name.name.to_owned());
+                    self.survey.imports.push(import.map_err(error_message)?.name.name.to_owned());
                 }
                 section.count()
             }
             Payload::ComponentExportSection(section) if !nested => {
                 for export in section.clone() {
-                    self.survey.exports.push(export.map_err(words)?.name.name.to_owned());
+                    self.survey.exports.push(export.map_err(error_message)?.name.name.to_owned());
                 }
                 section.count()
             }
@@ -252,7 +254,7 @@ impl Walk {
             }
             Payload::ImportSection(section) => {
                 for import in section.clone().into_imports() {
-                    match import.map_err(words)?.ty {
+                    match import.map_err(error_message)?.ty {
                         TypeRef::Func(_) | TypeRef::FuncExact(_) => {
                             self.module().imported_functions += 1;
                         }
@@ -270,7 +272,7 @@ impl Walk {
             Payload::TableSection(section) => {
                 self.module().tables = section.count();
                 for table in section.clone() {
-                    let elements = table.map_err(words)?.ty.initial;
+                    let elements = table.map_err(error_message)?.ty.initial;
                     at_most("elements of a table", elements, TABLE_ELEMENTS_MAX as u64)?;
                 }
                 Ok(())
@@ -278,7 +280,7 @@ impl Walk {
             Payload::MemorySection(section) => {
                 self.module().memories = section.count();
                 for memory in section.clone() {
-                    let bytes = memory.map_err(words)?.initial.saturating_mul(PAGE_BYTES);
+                    let bytes = memory.map_err(error_message)?.initial.saturating_mul(PAGE_BYTES);
                     at_most("bytes of memory", bytes, MEMORY_BYTES_MAX as u64)?;
                     let module = self.module();
                     module.memory_bytes = module.memory_bytes.max(bytes);
@@ -317,23 +319,23 @@ impl Walk {
         let results = kind.results().to_vec();
         let mut wide = kind.params().contains(&ValType::V128);
         let mut validator = function.into_validator(std::mem::take(&mut self.allocations));
-        let mut locals = body.get_locals_reader().map_err(words)?;
+        let mut locals = body.get_locals_reader().map_err(error_message)?;
         for _ in 0..locals.get_count() {
             let offset = locals.original_position();
-            let (count, of) = locals.read().map_err(words)?;
+            let (count, of) = locals.read().map_err(error_message)?;
             wide |= of == ValType::V128;
             // Check the limit first, because defining locals takes memory.
             self.survey.locals = self.survey.locals.saturating_add(u64::from(count));
             at_most("locals", self.survey.locals, LOCALS_MAX)?;
-            validator.define_locals(offset, count, of).map_err(words)?;
+            validator.define_locals(offset, count, of).map_err(error_message)?;
         }
         let locals = u64::from(validator.len_locals());
         at_most("locals of one function", locals, FUNCTION_LOCALS_MAX)?;
         let (mut height, mut passed, mut loops, mut calls) = (0, 0, 0_u64, false);
-        let operators = body.get_operators_reader().map_err(words)?;
+        let operators = body.get_operators_reader().map_err(error_message)?;
         for operator in operators.into_iter_with_offsets() {
-            let (operator, offset) = operator.map_err(words)?;
-            validator.op(offset, &operator).map_err(words)?;
+            let (operator, offset) = operator.map_err(error_message)?;
+            validator.op(offset, &operator).map_err(error_message)?;
             let now = validator.operand_stack_height();
             height = height.max(now);
             at_most(

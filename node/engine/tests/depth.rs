@@ -62,10 +62,10 @@ fn run(fields: &str, argument: u64, options: Options) -> (Option<u64>, u64) {
 
 /// Runs an endless recursion with all options. The counter must always end it at the same
 /// instruction.
-fn ends(what: &str, fields: &str) {
-    let ends = OPTIONS.map(|options| run(fields, 1, options));
-    assert_eq!(ends[0].0, None, "{what}: it ended well");
-    assert_eq!(ends[0], ends[1], "{what}: fuel differs");
+fn assert_recursion_is_stopped(what: &str, fields: &str) {
+    let results = OPTIONS.map(|options| run(fields, 1, options));
+    assert_eq!(results[0].0, None, "{what}: the recursion was not stopped");
+    assert_eq!(results[0], results[1], "{what}: fuel differs");
 }
 
 const RUN: &str = r#"(func (export "run") (param i64) (result i64) (call $deep (local.get 0)))"#;
@@ -125,21 +125,27 @@ fn holds_operands(count: usize, make: &str, fold: &str) -> String {
 
 #[test]
 fn no_frame_is_too_large_for_the_count() {
-    ends(
+    assert_recursion_is_stopped(
         "small",
         &format!("(func $deep (param i64) (result i64) (call $deep (local.get 0))) {RUN}"),
     );
     for count in [10, 100, 1_000, 4_000] {
-        ends(&format!("{count} kept values"), &keeps_values(count));
-        ends(&format!("{count} kept values of a loop"), &keeps_values_of_a_loop(count));
+        assert_recursion_is_stopped(&format!("{count} kept values"), &keeps_values(count));
+        assert_recursion_is_stopped(
+            &format!("{count} kept values of a loop"),
+            &keeps_values_of_a_loop(count),
+        );
         let (make, fold) = ("(i64.mul (local.get $a) (local.get $a))", " i64.xor");
-        ends(&format!("{count} operands"), &holds_operands(count, make, fold));
+        assert_recursion_is_stopped(
+            &format!("{count} operands"),
+            &holds_operands(count, make, fold),
+        );
         let make = "(i64x2.splat (local.get $a))";
         let fold = " i64x2.add";
         let vectors = holds_operands(count, make, &format!("{fold} "));
         // The sum of the vectors is a vector. Return one lane of it.
         let vectors = vectors.replace(") (func (export", " i64x2.extract_lane 0) (func (export");
-        ends(&format!("{count} vectors"), &vectors);
+        assert_recursion_is_stopped(&format!("{count} vectors"), &vectors);
     }
 }
 
@@ -148,7 +154,7 @@ fn parameters_results_and_tables_are_counted() {
     for count in [2, 100, 900] {
         let (types, values) = ("i64 ".repeat(count), "(local.get 0) ".repeat(count));
         let drops = "drop ".repeat(count - 1);
-        ends(
+        assert_recursion_is_stopped(
             &format!("{count} parameters and results"),
             &format!(
                 "(func $many (param {types}) (result {types}) {values} call $many)
@@ -156,7 +162,7 @@ fn parameters_results_and_tables_are_counted() {
             ),
         );
     }
-    ends(
+    assert_recursion_is_stopped(
         "through a table",
         &format!(
             "(type $t (func (param i64) (result i64))) (table funcref (elem $a $b))
@@ -170,7 +176,7 @@ fn parameters_results_and_tables_are_counted() {
 /// The cost of a function must be subtracted however it ends. Otherwise 100,000 successive calls
 /// would exceed the limit.
 #[test]
-fn every_way_out_is_counted_off() {
+fn every_exit_from_a_function_decreases_the_depth() {
     let fields = r#"
         (func $leaf (param i64) (result i64) (i64.add (local.get 0) (i64.const 1)))
         (func $two (param i64) (result i64 i64)
@@ -194,7 +200,7 @@ fn every_way_out_is_counted_off() {
             (local.set 0 (i64.sub (local.get 0) (i64.const 1)))
             (br_if $again (i64.ne (local.get 0) (i64.const 0))))
           (local.get $s))"#;
-    let ends = OPTIONS.map(|options| run(fields, 100_000, options));
-    assert_eq!(ends[0], ends[1]);
-    assert!(ends[0].0.is_some(), "calls that had ended were still counted");
+    let results = OPTIONS.map(|options| run(fields, 100_000, options));
+    assert_eq!(results[0], results[1]);
+    assert!(results[0].0.is_some(), "calls that had ended were still counted");
 }

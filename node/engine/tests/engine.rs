@@ -113,7 +113,7 @@ fn options_do_not_change_what_happens() {
 }
 
 #[test]
-fn a_component_that_is_none_is_refused() {
+fn an_invalid_component_is_refused() {
     assert!(precompile(b"not wasm").is_err());
     assert!(precompile(b"\0asm\x01\0\0\0").is_err(), "a core module is not a component");
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod canary;
 mod exactly_once;
+mod fixtures;
 mod identity;
 mod lifecycle;
 mod modules;
@@ -9,9 +10,8 @@ mod outcomes;
 mod probe;
 mod queries;
 mod reactions;
-mod rig;
 mod scripts;
 mod specification;
 
 pub(crate) use canary::{Mistake, is_planted, with};
-pub(crate) use rig::{Rng, seed};
+pub(crate) use fixtures::{Rng, seed};

@@ -12,7 +12,7 @@ use crate::system::{Files, Process};
 use crate::{Node, Question, Shared};
 
 /// How long to wait for an answer of the node. After that, the pages show only the other values.
-const PATIENCE: Duration = Duration::from_secs(1);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of a node at one moment.
 #[derive(Debug, Default)]
@@ -56,6 +56,6 @@ impl Gathered {
 
 /// Asks the node; `None` if it does not answer in time.
 pub(crate) async fn ask<T: DeserializeOwned>(node: &impl Node, question: Question) -> Option<T> {
-    let answer = timeout(PATIENCE, node.answer(question)).await.ok().flatten()?;
+    let answer = timeout(ANSWER_TIMEOUT, node.answer(question)).await.ok().flatten()?;
     serde_json::from_str(&answer).ok()
 }

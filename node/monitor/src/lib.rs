@@ -125,7 +125,8 @@ async fn page() -> impl IntoResponse {
 
 async fn status_json<N: Node>(State(shared): State<Arc<Shared<N>>>) -> Response {
     let gathered = Gathered::from(&shared).await;
-    let follows = gathered.report.as_ref().is_some_and(|own| own.leader_id != 0 && !own.leads());
+    let follows =
+        gathered.report.as_ref().is_some_and(|own| own.leader_id != 0 && !own.is_leader());
     let leader: Option<Report> =
         if follows { ask(&shared.node, Question::LeaderStatus).await } else { None };
     let samples = shared.history.lock().unwrap_or_else(PoisonError::into_inner).samples();

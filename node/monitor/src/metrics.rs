@@ -69,11 +69,12 @@ fn info(gathered: &Gathered) -> Metric {
 
 fn of_raft(report: &Report) -> Vec<Metric> {
     let voters = report.voters().count();
-    let learner = report.present().any(|one| one.id == report.node_id && one.role == "learner");
+    let learner =
+        report.current_members().any(|one| one.id == report.node_id && one.role == "learner");
     let log_entries = (report.last_index + 1).saturating_sub(report.first_index);
     vec![
         gauge("etcd_server_has_leader", "1 if this node knows a leader", report.leader_id != 0),
-        gauge("etcd_server_is_leader", "1 if this node is the leader", report.leads()),
+        gauge("etcd_server_is_leader", "1 if this node is the leader", report.is_leader()),
         gauge("etcd_server_is_learner", "1 if this node has no vote", learner),
         counter(
             "etcd_server_leader_changes_seen_total",
@@ -146,7 +147,7 @@ fn of_certificate(report: &Report) -> Option<Metric> {
 }
 
 fn of_peers(report: &Report) -> Vec<Metric> {
-    let peers = || report.present().filter(|member| member.id != report.node_id);
+    let peers = || report.current_members().filter(|member| member.id != report.node_id);
     let by_name = |value: &dyn Fn(&Member) -> Option<Value>| {
         peers().filter_map(|one| Some((vec![("peer", one.name.clone())], value(one)?))).collect()
     };
@@ -155,7 +156,7 @@ fn of_peers(report: &Report) -> Vec<Metric> {
         Metric {
             name: "pgraft_peer_connected",
             help: "1 if this node has a connection to the member",
-            samples: by_name(&|peer| Some(number(report.reaches(peer)))),
+            samples: by_name(&|peer| Some(number(report.can_reach(peer)))),
         },
         Metric {
             name: "pgraft_peer_encrypted",

@@ -44,7 +44,8 @@ pub(crate) struct Evidence<'a> {
 
 /// All problems, the critical ones first.
 pub(crate) fn find(evidence: Evidence<'_>) -> Vec<Problem> {
-    let rules = [unreachable, no_space, behind, disk_full, disk_slow, certificate, upgrade_failed];
+    let rules =
+        [unreachable, no_space, follower_behind, disk_full, disk_slow, certificate, upgrade_failed];
     let mut found: Vec<Problem> = rules.iter().filter_map(|rule| rule(evidence)).collect();
     found.sort_by_key(|problem| !problem.critical);
     found
@@ -56,8 +57,11 @@ fn warning(what: String, action: impl Into<String>) -> Option<Problem> {
 
 /// There is no leader, or a member with a vote cannot be reached.
 fn unreachable(Evidence { cluster, own, .. }: Evidence<'_>) -> Option<Problem> {
-    let missing: Vec<&str> =
-        cluster.voters().filter(|one| !cluster.reaches(one)).map(|one| one.name.as_str()).collect();
+    let missing: Vec<&str> = cluster
+        .voters()
+        .filter(|one| !cluster.can_reach(one))
+        .map(|one| one.name.as_str())
+        .collect();
     let names = listed(&missing);
     if own.leader_id == 0 {
         let what = "This node knows no leader, so changes and current reads fail.".to_owned();
@@ -97,9 +101,9 @@ fn no_space(Evidence { own, .. }: Evidence<'_>) -> Option<Problem> {
 }
 
 /// A follower lacks many log entries.
-fn behind(Evidence { cluster, .. }: Evidence<'_>) -> Option<Problem> {
-    let lag = |one| cluster.lag(one).filter(|lag| *lag > LAG_ENTRIES_MAX && cluster.reaches(one));
-    let (member, lag) = cluster.present().find_map(|one| Some((one, lag(one)?)))?;
+fn follower_behind(Evidence { cluster, .. }: Evidence<'_>) -> Option<Problem> {
+    let lag = |one| cluster.lag(one).filter(|lag| *lag > LAG_ENTRIES_MAX && cluster.can_reach(one));
+    let (member, lag) = cluster.current_members().find_map(|one| Some((one, lag(one)?)))?;
     warning(
         format!("{} is {lag} log entries behind the leader.", member.name),
         "It catches up by itself. If the number grows, its disk or its network is too slow.",
@@ -190,7 +194,7 @@ mod tests {
     }
 
     /// The only problem, as text.
-    fn told(report: &Report) -> String {
+    fn problem_text(report: &Report) -> String {
         let [problem] = &found(report)[..] else { panic!("{:?}", found(report)) };
         format!("{} {} {}", problem.critical, problem.what, problem.action)
     }
@@ -205,18 +209,18 @@ mod tests {
     fn the_text_says_how_many_members_may_still_fail() {
         let mut report = leader(3);
         report.members[2].connected = Some(false);
-        assert!(told(&report).starts_with(
+        assert!(problem_text(&report).starts_with(
             "false node3 cannot be reached. If one more member fails, changes stop. Start node3"
         ));
         let mut report = leader(5);
         report.members[2].connected = Some(false);
-        assert!(told(&report).contains("The cluster can lose further members."));
+        assert!(problem_text(&report).contains("The cluster can lose further members."));
         report.members[1].connected = Some(false);
-        assert!(told(&report).contains("node2 and node3 cannot be reached. If one more"));
+        assert!(problem_text(&report).contains("node2 and node3 cannot be reached. If one more"));
     }
 
     #[test]
-    fn a_removed_member_is_not_missed() {
+    fn a_removed_member_is_not_reported_as_unreachable() {
         let mut report = leader(4);
         report.members[3] = Member { role: "gone".to_owned(), ..report.members[3].clone() };
         report.members[3].connected = None;
@@ -226,17 +230,19 @@ mod tests {
     #[test]
     fn without_a_leader_the_node_does_not_work() {
         let mut report = Report { leader_id: 0, state: "candidate".to_owned(), ..leader(3) };
-        assert!(told(&report).contains("Wait a few seconds for the election."));
+        assert!(problem_text(&report).contains("Wait a few seconds for the election."));
         report.members[1].connected = Some(false);
         report.members[2].connected = Some(false);
-        assert!(told(&report).starts_with("true This node knows no leader"));
-        assert!(told(&report).contains("Start node2 and node3, or"));
+        assert!(problem_text(&report).starts_with("true This node knows no leader"));
+        assert!(problem_text(&report).contains("Start node2 and node3, or"));
     }
 
     #[test]
     fn an_exceeded_quota_is_found() {
         let report = Report { no_space: true, ..leader(3) };
-        assert!(told(&report).starts_with("true The data are larger than quota_backend_bytes"));
+        assert!(
+            problem_text(&report).starts_with("true The data are larger than quota_backend_bytes")
+        );
     }
 
     #[test]
@@ -245,7 +251,7 @@ mod tests {
         report.members[1].match_index = Some(9_000);
         assert_eq!(found(&report), []);
         report.members[1].match_index = Some(1);
-        assert!(told(&report).contains("node2 is 9999 log entries behind the leader."));
+        assert!(problem_text(&report).contains("node2 is 9999 log entries behind the leader."));
     }
 
     #[test]
@@ -253,9 +259,9 @@ mod tests {
         let expires = |day: i64| day * DAY_SECONDS;
         assert_eq!(found(&Report { certificate_expires: expires(115), ..leader(3) }), []);
         let soon = Report { certificate_expires: expires(113), ..leader(3) };
-        assert!(told(&soon).contains("expires in 13 days"));
+        assert!(problem_text(&soon).contains("expires in 13 days"));
         let late = Report { certificate_expires: expires(99), ..leader(3) };
-        assert!(told(&late).contains("The certificate of this node has expired."));
+        assert!(problem_text(&late).contains("The certificate of this node has expired."));
     }
 
     #[test]

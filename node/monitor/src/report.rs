@@ -69,22 +69,22 @@ pub(crate) struct Machine {
 
 impl Report {
     /// The members that have not been removed.
-    pub(crate) fn present(&self) -> impl Iterator<Item = &Member> {
+    pub(crate) fn current_members(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| member.role != "gone")
     }
 
     /// The members with a vote.
     pub(crate) fn voters(&self) -> impl Iterator<Item = &Member> {
         // A leaving voter has its vote until the configuration has changed.
-        self.present().filter(|member| ["voter", "leaving"].contains(&member.role.as_str()))
+        self.current_members().filter(|member| ["voter", "leaving"].contains(&member.role.as_str()))
     }
 
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.state == "leader"
     }
 
     /// Whether the reporting node can reach the member.
-    pub(crate) fn reaches(&self, member: &Member) -> bool {
+    pub(crate) fn can_reach(&self, member: &Member) -> bool {
         member.id == self.node_id || member.connected == Some(true)
     }
 
@@ -95,7 +95,7 @@ impl Report {
 
     /// Number of log entries that the member lacks, if this is the report of the leader.
     pub(crate) fn lag(&self, member: &Member) -> Option<u64> {
-        let has = member.match_index.filter(|_| self.leads() && member.id != self.node_id)?;
+        let has = member.match_index.filter(|_| self.is_leader() && member.id != self.node_id)?;
         Some(self.last_index.saturating_sub(has))
     }
 

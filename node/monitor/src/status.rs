@@ -105,7 +105,7 @@ impl Status {
             status.term = Some(own.term);
             status.leader = cluster.name_of(own.leader_id).map(str::to_owned);
             status.members =
-                cluster.present().map(|one| member(one, cluster, own.node_id)).collect();
+                cluster.current_members().map(|one| member(one, cluster, own.node_id)).collect();
         }
         status
     }
@@ -121,7 +121,7 @@ fn health(problems: &[Problem]) -> (Health, &'static str) {
 
 fn summary(cluster: &Report) -> String {
     let voters = cluster.voters().count();
-    let reached = cluster.voters().filter(|one| cluster.reaches(one)).count();
+    let reached = cluster.voters().filter(|one| cluster.can_reach(one)).count();
     let majority = voters / 2 + 1;
     if voters == 1 {
         return "It has one member. With three members, it continues when one fails.".to_owned();
@@ -139,7 +139,7 @@ fn encryption(report: &Report) -> &'static str {
 
 fn member(member: &Member, cluster: &Report, here: u64) -> MemberStatus {
     let (kind, state) = match member.role.as_str() {
-        _ if !cluster.reaches(member) => ("unreachable", "Cannot be reached"),
+        _ if !cluster.can_reach(member) => ("unreachable", "Cannot be reached"),
         _ if member.id == cluster.leader_id => ("leader", "Leader"),
         "joining" => ("other", "Joining"),
         "voter" if cluster.leader_id == 0 => ("other", "Waiting for a leader"),

@@ -261,7 +261,7 @@ impl Replica {
                 self.last_contact.record(from, self.now);
                 let was_candidate = self.raft.role() == Role::Candidate;
                 let is_handover = message.kind == MessageKind::TimeoutNow;
-                self.raft.step(self.renewed(message));
+                self.raft.step(self.with_current_term(message));
                 if is_handover && !was_candidate && self.raft.role() == Role::Candidate {
                     self.elections_started += 1;
                 }
@@ -368,7 +368,7 @@ impl Replica {
             return;
         }
         while self.unapplied.front().is_some_and(|(at, _)| *at <= index) {
-            let (_, bytes) = self.unapplied.pop_front().expect("just seen");
+            let (_, bytes) = self.unapplied.pop_front().expect("the queue is not empty");
             self.unapplied_bytes -= bytes;
         }
         // This must come before `raft.applied`. In the opposite order the cluster would never leave

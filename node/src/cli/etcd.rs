@@ -35,7 +35,7 @@ const FLAGS: [(&str, &str); 21] = [
 ];
 
 /// The only flag in [`FLAGS`] that can be given without a value.
-const SWITCH: &str = "client-cert-auth";
+const BOOLEAN_FLAG: &str = "client-cert-auth";
 
 #[derive(Parser)]
 struct Translated {
@@ -94,7 +94,7 @@ fn read(flags: &[String]) -> Result<BTreeMap<String, String>, Error> {
         };
         let (name, value) = match name.split_once('=') {
             Some((name, value)) => (name, value.to_owned()),
-            None if name == SWITCH => (name, "true".to_owned()),
+            None if name == BOOLEAN_FLAG => (name, "true".to_owned()),
             // etcd has many other flags, some without a value.
             None if !FLAGS.iter().any(|(known, _)| *known == name)
                 && rest.peek().is_none_or(is_flag) =>

@@ -24,13 +24,13 @@ const CHANGE_MS_MIN: u32 = 120_000;
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Create a project: `new NAME [--lang rust|c|zig|js]`.
-    New(Rest),
+    New(ForwardedArguments),
     /// Build the module of a project.
-    Build(Rest),
+    Build(ForwardedArguments),
     /// Test that native code and WASM give the same results, also after restarts and snapshots.
-    Test(Rest),
+    Test(ForwardedArguments),
     /// Check a module in all orders of events up to a limit, and in clusters with faults.
-    Check(Rest),
+    Check(ForwardedArguments),
     /// Install a module as a new machine.
     Install {
         /// Name of the machine: lower-case letters, digits, _ and -.
@@ -120,7 +120,7 @@ pub(super) enum Command {
 /// Arguments that are passed to `pgraft-check` unchanged.
 #[derive(Debug, Args)]
 #[command(disable_help_flag = true)]
-pub(super) struct Rest {
+pub(super) struct ForwardedArguments {
     /// Arguments of the command. See `pgraft machine COMMAND --help`.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<std::ffi::OsString>,
@@ -175,25 +175,27 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
                 Some(file) => read(file)?,
                 None => built_in(&name)?,
             };
-            let expect = runs(connection, &name)?;
+            let expect = current_module(connection, &name)?;
             let sha256 = stage(connection, &module)?;
             let limits: NewLimits = options.limits.clone();
             let machine = name;
             let change =
                 Change::Upgrade { machine, sha256, expect, any_version, keep_copy, limits };
-            carry_out(connection, &change, &options)
+            submit(connection, &change, &options)
         }
         Command::Rollback { name, restore, options } => {
-            let expect = runs(connection, &name)?;
-            carry_out(connection, &Change::Rollback { machine: name, expect, restore }, &options)
+            let expect = current_module(connection, &name)?;
+            submit(connection, &Change::Rollback { machine: name, expect, restore }, &options)
         }
-        Command::DropCopy { name } => simple(connection, &Change::DropCopy { machine: name }),
+        Command::DropCopy { name } => {
+            submit_with_defaults(connection, &Change::DropCopy { machine: name })
+        }
         Command::Limits { name, limits } => {
-            simple(connection, &Change::Limit { machine: name, limits })
+            submit_with_defaults(connection, &Change::Limit { machine: name, limits })
         }
         Command::Remove { name } => {
-            let expect = runs(connection, &name)?;
-            simple(connection, &Change::Remove { machine: name, expect })
+            let expect = current_module(connection, &name)?;
+            submit_with_defaults(connection, &Change::Remove { machine: name, expect })
         }
         Command::List => list(connection),
         Command::Show { name } => {
@@ -213,10 +215,10 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
 }
 
 /// Replaces this process with `pgraft-check`.
-fn run_check_program(command: &str, rest: Rest) -> Result<(), Error> {
-    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(CHECK_PROGRAM));
-    let beside = beside.filter(|path| path.exists());
-    let program = beside.unwrap_or_else(|| PathBuf::from(CHECK_PROGRAM));
+fn run_check_program(command: &str, rest: ForwardedArguments) -> Result<(), Error> {
+    let sibling = std::env::current_exe().ok().map(|own| own.with_file_name(CHECK_PROGRAM));
+    let sibling = sibling.filter(|path| path.exists());
+    let program = sibling.unwrap_or_else(|| PathBuf::from(CHECK_PROGRAM));
     let error = std::process::Command::new(&program).arg(command).args(rest.arguments).exec();
     Err(Error::Other(format!(
         "run {}: {error} (it comes with pgraft, as a program of its own beside this one)",
@@ -239,9 +241,9 @@ fn built_in(name: &str) -> Result<Vec<u8>, Error> {
 /// Uploads a module and returns its SHA-256.
 fn stage(connection: &Connection, bytes: &[u8]) -> Result<Sha256Bytes, Error> {
     let module = Module::new(bytes).map_err(Error::Other)?;
-    for (there, op) in module.stage() {
+    for (staged_bytes, op) in module.stage() {
         outcome(connection.ask(op)?)?;
-        progress(connection, &format!("staged {there} of {} bytes", module.size()));
+        progress(connection, &format!("staged {staged_bytes} of {} bytes", module.size()));
     }
     Ok(module.sha256())
 }
@@ -261,18 +263,14 @@ fn install(
 ) -> Result<(), Error> {
     let sha256 = stage(connection, &read(file)?)?;
     let (config, limits) = (config.into_bytes(), options.limits.clone());
-    carry_out(connection, &Change::Install { machine, sha256, config, limits }, &options)
+    submit(connection, &Change::Install { machine, sha256, config, limits }, &options)
 }
 
-fn simple(connection: &Connection, change: &Change) -> Result<(), Error> {
-    carry_out(connection, change, &ChangeOptions::default())
+fn submit_with_defaults(connection: &Connection, change: &Change) -> Result<(), Error> {
+    submit(connection, change, &ChangeOptions::default())
 }
 
-fn carry_out(
-    connection: &Connection,
-    change: &Change,
-    options: &ChangeOptions,
-) -> Result<(), Error> {
+fn submit(connection: &Connection, change: &Change, options: &ChangeOptions) -> Result<(), Error> {
     progress(
         connection,
         "waiting until every voter has loaded the module; then the change is tried on a snapshot \
@@ -312,7 +310,7 @@ fn find(connection: &Connection, name: &str) -> Result<Value, Error> {
 
 /// SHA-256 of the module that a machine runs or is being migrated to. A change contains it, and is
 /// rejected if another client has changed the module in the meantime.
-fn runs(connection: &Connection, name: &str) -> Result<Sha256Bytes, Error> {
+fn current_module(connection: &Connection, name: &str) -> Result<Sha256Bytes, Error> {
     let machine = find(connection, name)?;
     let text = machine["migrating_to"].as_str().or(machine["sha256"].as_str()).unwrap_or("");
     show::from_hex(text)

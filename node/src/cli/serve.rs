@@ -26,13 +26,13 @@ pub(super) struct Arguments {
     #[arg(long, env = "PGRAFT_CONFIG")]
     config: Option<PathBuf>,
     #[command(flatten)]
-    given: Given,
+    given: PartialSettings,
 }
 
 /// Settings from one source. A setting that is not given there is `None`.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Given {
+struct PartialSettings {
     /// Name of this node. It must be in `initial_cluster`.
     #[arg(long, env = "PGRAFT_NAME")]
     name: Option<String>,
@@ -127,7 +127,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Error> {
     let (wake, events) = channel();
     let (from_node, from_signal) = (wake.clone(), wake);
     let wake = Box::new(move || {
-        let _stopping = from_node.send(Wake::Stop);
+        let _stopping = from_node.send(ControlEvent::Stop);
     });
     let other = |error: &dyn std::fmt::Display| Error::Other(error.to_string());
     let node = Node::start(settings.clone(), Arc::new(NoStatusSink), wake)
@@ -137,7 +137,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Error> {
         .name("pgraft-signal".to_owned())
         .spawn(move || while from_signal.send(signals.wait()).is_ok() {})
         .map_err(|error| other(&error))?;
-    while let Ok(Wake::Reload) = events.recv() {
+    while let Ok(ControlEvent::Reload) = events.recv() {
         reload(&node, arguments);
     }
     match node.ended() {
@@ -154,7 +154,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Error> {
 }
 
 /// An event for which the main thread waits.
-enum Wake {
+enum ControlEvent {
     /// The node has ended, or should end.
     Stop,
     /// SIGHUP was received.
@@ -175,7 +175,7 @@ fn reload(node: &Node, arguments: &Arguments) {
 fn settings(arguments: &Arguments) -> Result<Settings, Error> {
     let file = match &arguments.config {
         Some(path) => read(path)?,
-        None => Given::default(),
+        None => PartialSettings::default(),
     };
     let given = &arguments.given;
     let mut settings =
@@ -225,8 +225,8 @@ fn settings(arguments: &Arguments) -> Result<Settings, Error> {
     Ok(settings)
 }
 
-fn retention(given: &Given, file: &Given) -> Result<Option<Retention>, Error> {
-    let text = |of: fn(&Given) -> &Option<String>, default: &str| {
+fn retention(given: &PartialSettings, file: &PartialSettings) -> Result<Option<Retention>, Error> {
+    let text = |of: fn(&PartialSettings) -> &Option<String>, default: &str| {
         of(given).as_ref().or(of(file).as_ref()).map_or_else(|| default.to_owned(), Clone::clone)
     };
     let retention = text(|from| &from.auto_compaction_retention, "0");
@@ -234,8 +234,8 @@ fn retention(given: &Given, file: &Given) -> Result<Option<Retention>, Error> {
     Retention::parse(&retention, &mode).map_err(|error| Error::Other(error.to_string()))
 }
 
-fn certificates(given: &Given, file: &Given) -> CertificateSettings {
-    let path = |of: fn(&Given) -> &Option<PathBuf>| {
+fn certificates(given: &PartialSettings, file: &PartialSettings) -> CertificateSettings {
+    let path = |of: fn(&PartialSettings) -> &Option<PathBuf>| {
         of(given).as_ref().or(of(file).as_ref()).cloned().unwrap_or_default()
     };
     CertificateSettings {
@@ -250,10 +250,10 @@ fn certificates(given: &Given, file: &Given) -> CertificateSettings {
     }
 }
 
-fn read(path: &Path) -> Result<Given, Error> {
-    let told = |why: String| Error::Other(format!("read {}: {why}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|error| told(error.to_string()))?;
-    toml::from_str(&text).map_err(|error| told(error.to_string()))
+fn read(path: &Path) -> Result<PartialSettings, Error> {
+    let read_error = |why: String| Error::Other(format!("read {}: {why}", path.display()));
+    let text = std::fs::read_to_string(path).map_err(|error| read_error(error.to_string()))?;
+    toml::from_str(&text).map_err(|error| read_error(error.to_string()))
 }
 
 /// SIGTERM, SIGINT and SIGHUP. They are blocked in all threads, and one thread waits for them.
@@ -279,10 +279,10 @@ fn signals() -> std::io::Result<Signals> {
 impl Signals {
     /// Waits for one of the signals.
     #[expect(unsafe_code, reason = "std has no signal masks")]
-    fn wait(&self) -> Wake {
+    fn wait(&self) -> ControlEvent {
         let mut signal = 0;
         // SAFETY: the set is initialised, `signal` is a local.
         unsafe { libc::sigwait(&raw const self.0, &raw mut signal) };
-        if signal == libc::SIGHUP { Wake::Reload } else { Wake::Stop }
+        if signal == libc::SIGHUP { ControlEvent::Reload } else { ControlEvent::Stop }
     }
 }

@@ -131,8 +131,8 @@ fn save(
         Answer::Failed(failure)
             if matches!(failure.kind, FailureKind::NoLeader | FailureKind::NoQuorum) =>
         {
-            let way_out = "To save what this node has, add --stale.";
-            return Err(Error::Other(format!("{failure} {way_out}")));
+            let hint = "To save what this node has, add --stale.";
+            return Err(Error::Other(format!("{failure} {hint}")));
         }
         Answer::Failed(failure) => return Err(Error::Failed(failure)),
         other => return Err(Error::Other(format!("the node answered {other:?}"))),

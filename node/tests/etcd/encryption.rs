@@ -11,7 +11,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use crate::cluster::{PATIENCE, wait_until};
+use crate::cluster::{WAIT_TIMEOUT, wait_until};
 use crate::http;
 use crate::service::Service;
 
@@ -48,7 +48,7 @@ impl Client<'_> {
             }
         };
         let stream = TcpStream::connect(address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let host = ServerName::try_from("127.0.0.1").unwrap();
         StreamOwned::new(ClientConnection::new(Arc::new(config), host).unwrap(), stream)
     }
@@ -109,7 +109,7 @@ fn clients_need_a_certificate_as_soon_as_the_settings_say_so() {
     let (put, get) = (json!({ "key": KEY, "value": KEY }), json!({ "key": KEY }));
     assert_eq!(http::post(address, "/v3/kv/put", &put.to_string()).0, 200);
     let mut open = TcpStream::connect(address).unwrap();
-    open.set_read_timeout(Some(PATIENCE)).unwrap();
+    open.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     encrypt(&service, folder);
     assert!(matches!(open.read(&mut [0]), Ok(0) | Err(_)), "the old connection is closed");
     for address in &service.addresses {

@@ -5,10 +5,10 @@ use std::net::TcpStream;
 
 use serde_json::Value;
 
-use crate::cluster::PATIENCE;
+use crate::cluster::WAIT_TIMEOUT;
 
 /// An answer whose body is read in parts.
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) is_chunked: bool,
     length: usize,
@@ -16,9 +16,9 @@ pub(crate) struct Answer {
 }
 
 /// Sends a request. An empty body means GET.
-pub(crate) fn send(address: &str, path: &str, body: &str) -> Answer {
+pub(crate) fn send(address: &str, path: &str, body: &str) -> HttpResponse {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let method = if body.is_empty() { "GET" } else { "POST" };
     let length = body.len();
     write!(
@@ -36,7 +36,7 @@ pub(crate) fn send(address: &str, path: &str, body: &str) -> Answer {
             Some(("transfer-encoding", kind)) => is_chunked = kind == "chunked",
             Some(("content-length", bytes)) => length = bytes.parse().unwrap(),
             Some(_) => {}
-            None => return Answer { status, is_chunked, length, reader },
+            None => return HttpResponse { status, is_chunked, length, reader },
         }
     }
 }
@@ -48,7 +48,7 @@ pub(crate) fn post(address: &str, path: &str, body: &str) -> (u16, Value) {
     (answer.status, serde_json::from_str(&text).unwrap_or_else(|_| panic!("not JSON: {text}")))
 }
 
-impl Answer {
+impl HttpResponse {
     /// The body of an answer with a length.
     pub(crate) fn text(&mut self) -> String {
         let mut body = vec![0; self.length];

@@ -70,7 +70,7 @@ fn a_nested_transaction_runs() {
 }
 
 /// A transaction that only reads the keys `a` and `b`. The condition is that `a` exists.
-fn reading(serializable: bool) -> TxnRequest {
+fn read_only_txn(serializable: bool) -> TxnRequest {
     let range = |key| {
         let range = RangeRequest { serializable, ..get(key) };
         RequestOp { request: Some(request_op::Request::RequestRange(range)) }
@@ -90,7 +90,7 @@ fn a_transaction_that_only_reads_is_not_written_to_the_log() {
             let value = number.to_string();
             nodes[at % 3].put(put("a", &value)).await.unwrap();
             let before = last_index();
-            let reply = nodes[(at + 1) % 3].txn(reading(false)).await.unwrap().into_inner();
+            let reply = nodes[(at + 1) % 3].txn(read_only_txn(false)).await.unwrap().into_inner();
             assert!(reply.succeeded && reply.responses.len() == 2, "{reply:?}");
             let Some(response_op::Response::ResponseRange(read)) = &reply.responses[0].response
             else {
@@ -101,7 +101,7 @@ fn a_transaction_that_only_reads_is_not_written_to_the_log() {
             // The leader writes entries of its own, but not for each request.
             assert!(number % 10 != 0 || last_index() <= before + 1);
         }
-        let mut invalid = reading(false);
+        let mut invalid = read_only_txn(false);
         invalid.success[0] =
             RequestOp { request: Some(request_op::Request::RequestRange(get(""))) };
         let refused = nodes[0].txn(invalid).await.unwrap_err();
@@ -122,10 +122,10 @@ fn only_serializable_reads_work_without_a_majority() {
         others.iter().for_each(|at| nodes[*at].signal("STOP"));
         let refused = kv.range(get("a")).await.unwrap_err();
         assert_eq!(refused.code(), Code::Unavailable);
-        assert_eq!(kv.txn(reading(false)).await.unwrap_err().code(), Code::Unavailable);
+        assert_eq!(kv.txn(read_only_txn(false)).await.unwrap_err().code(), Code::Unavailable);
         let stale = RangeRequest { serializable: true, ..get("a") };
         assert_eq!(kv.range(stale).await.unwrap().into_inner().count, 1);
-        assert!(kv.txn(reading(true)).await.unwrap().into_inner().succeeded);
+        assert!(kv.txn(read_only_txn(true)).await.unwrap().into_inner().succeeded);
         assert_eq!(nodes[leader].get("a").unwrap().as_deref(), Some("1"));
         others.iter().for_each(|at| nodes[*at].signal("CONT"));
     });

@@ -14,7 +14,7 @@ use pgraft_node::rpc::{Answer, Op};
 use serde_json::Value;
 use tonic::{Code, Status};
 
-use crate::cluster::{PATIENCE, wait_until};
+use crate::cluster::{WAIT_TIMEOUT, wait_until};
 use crate::http::{post, send};
 use crate::service::{Service, get, put, run};
 
@@ -156,7 +156,7 @@ fn automatic_compaction_does_not_write_to_the_log_of_an_idle_cluster() {
         let (status, answer) = post(address, "/v3/lease/leases", "{}");
         status == 200 && answer["leases"].as_array().is_none_or(Vec::is_empty)
     });
-    let mut client = Client::connect(&service.cluster.nodes[0].socket(), PATIENCE).unwrap();
+    let mut client = Client::connect(&service.cluster.nodes[0].socket(), WAIT_TIMEOUT).unwrap();
     let answer = client.ask(Op::Log { from: 1, limit: 1000 }).unwrap();
     let Answer::Json(log) = answer else { panic!("{answer:?}") };
     let compaction = pgraft_kv::Command::Compact { revision: 21 }.encode();

@@ -38,7 +38,7 @@ impl Watches {
     }
 
     async fn next(&mut self) -> WatchResponse {
-        let next = tokio::time::timeout(crate::cluster::PATIENCE, self.responses.message());
+        let next = tokio::time::timeout(crate::cluster::WAIT_TIMEOUT, self.responses.message());
         next.await.unwrap().unwrap().unwrap()
     }
 }

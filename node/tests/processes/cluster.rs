@@ -15,7 +15,7 @@ use pgraft_node::rpc::{Answer, Failure, Op};
 use serde_json::Value;
 
 /// Maximum time to wait for a condition on a busy computer.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Deadline of a single request.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(3);
 
@@ -97,7 +97,7 @@ impl Cluster {
     }
 
     /// Starts a new node that asks to join. The test must also add it as a member.
-    pub(crate) fn newcomer(&mut self) -> usize {
+    pub(crate) fn start_joining_node(&mut self) -> usize {
         let name = format!("node{}", self.nodes.len() + 1);
         let address = format!("127.0.0.1:{}", free_ports(1)[0]);
         let dir = self.folder.path().join(&name);
@@ -358,9 +358,9 @@ pub(crate) fn free_ports(count: usize) -> Vec<u16> {
 
 /// Waits until the condition is true.
 pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < until, "waited {PATIENCE:?} for {what}");
+        assert!(Instant::now() < until, "waited {WAIT_TIMEOUT:?} for {what}");
         std::thread::park_timeout(Duration::from_millis(10));
     }
 }

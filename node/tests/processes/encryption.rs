@@ -9,9 +9,9 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 use crate::cluster::{Cluster, Node, wait_until};
-use crate::operations::on;
+use crate::operations::shell_on;
 use crate::runbook::Section;
-use crate::survival::{Writer, everything_is_there};
+use crate::survival::{Writer, assert_no_write_is_lost};
 
 const PAGE: &str = include_str!("../../../docs/SECURITY.md");
 /// Flags for the certificates in the cluster's folder. `{dir}` ends with the name of the node.
@@ -190,18 +190,19 @@ fn a_node_does_not_start_with_the_certificate_of_another() {
 fn a_new_node_joins_with_its_certificate_only() {
     let mut cluster = encrypted(1);
     cluster.nodes[0].put("key", "value").unwrap();
-    let at = cluster.newcomer();
+    let at = cluster.start_joining_node();
     let (id, name) = (2, cluster.nodes[at].name.clone());
     let address = cluster.nodes[at].address.clone();
     let add = ["member", "add", &name, &address];
-    let added = on(&cluster.nodes[0]).args(["-c", "pgraft \"$@\"", "pgraft"]).args(add).status();
+    let added =
+        shell_on(&cluster.nodes[0]).args(["-c", "pgraft \"$@\"", "pgraft"]).args(add).status();
     assert!(added.unwrap().success());
     wait_until("the node votes", || cluster.nodes[0].role_of(id).as_deref() == Some("voter"));
     wait_connected(&cluster, true);
 
     // The same node without certificates is refused, and knows the reason.
     assert!(cluster.nodes[at].stop());
-    let mut plain = on(&cluster.nodes[at]);
+    let mut plain = shell_on(&cluster.nodes[at]);
     let members = format!("{},{name}={address}", cluster.members);
     let log = fs::File::create(folder(&cluster).join("plain.log")).unwrap();
     plain.args(["-c", "exec pgraft node \"$@\"", "pgraft", "--name", &name]);
@@ -259,8 +260,8 @@ fn encryption_is_introduced_and_the_authority_replaced_while_the_cluster_works()
 
     const ENCRYPT: &str = "Encrypt the connections";
     let mut section = Section::of(PAGE, ENCRYPT);
-    section.run(&mut on(&cluster.nodes[0]));
-    section.run(&mut on(&cluster.nodes[0]));
+    section.run(&mut shell_on(&cluster.nodes[0]));
+    section.run(&mut shell_on(&cluster.nodes[0]));
     let copy = |from: &Path, at: usize, file: &str| {
         let to = folder.join(format!("etc/node{}", at + 1));
         fs::create_dir_all(&to).unwrap();
@@ -290,7 +291,8 @@ fn encryption_is_introduced_and_the_authority_replaced_while_the_cluster_works()
         wait_connected(&cluster, true);
     }
 
-    Section::of(PAGE, "Replace certificates and their authority").run(&mut on(&cluster.nodes[0]));
+    Section::of(PAGE, "Replace certificates and their authority")
+        .run(&mut shell_on(&cluster.nodes[0]));
     let step = |change: &dyn Fn(usize)| {
         for at in 0..3 {
             let count = || cluster.nodes[at].log().matches("nodes are encrypted").count();
@@ -308,7 +310,7 @@ fn encryption_is_introduced_and_the_authority_replaced_while_the_cluster_works()
     step(&|at| copy_certificate("new", at));
     step(&|at| copy(Path::new("new/ca.crt"), at, "ca.crt"));
     assert_eq!(self::elections(&cluster), elections, "a follower lost its leader");
-    everything_is_there(&cluster, &writer.finish());
+    assert_no_write_is_lost(&cluster, &writer.finish());
 }
 
 /// Number of elections that the nodes have started.

@@ -13,11 +13,11 @@ use crate::cluster::Cluster;
 use crate::machines::{install, listed};
 
 /// Time for a command that uses all its fuel, in a debug build on a busy computer.
-const PATIENCE: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The machine's reply, or the code of its rejection.
 fn outcome(socket: &Path, op: Op) -> Result<Vec<u8>, u32> {
-    let mut client = Client::connect(socket, PATIENCE).unwrap();
+    let mut client = Client::connect(socket, COMMAND_TIMEOUT).unwrap();
     match client.ask(op).unwrap() {
         Answer::Outcome { outcome, .. } => outcome.map_err(|rejection| rejection.code),
         other => panic!("{other:?}"),
@@ -25,12 +25,12 @@ fn outcome(socket: &Path, op: Op) -> Result<Vec<u8>, u32> {
 }
 
 /// The reason of a refusal, without the module's hash.
-fn words(refused: &str) -> &str {
+fn refusal_reason(refused: &str) -> &str {
     refused.split_once("cannot be run: ").map_or(refused, |(_, why)| why)
 }
 
 #[test]
-fn what_cannot_run_is_refused_alike_by_every_node() {
+fn invalid_modules_are_refused_identically_by_every_node() {
     let cluster = Cluster::start(3);
     let sockets = [0, 1, 2].map(|at| cluster.nodes[at].socket());
     for (at, module) in all().into_iter().enumerate() {
@@ -44,9 +44,9 @@ fn what_cannot_run_is_refused_alike_by_every_node() {
         println!("{}: {}", module.name, refused[0]);
         // The client itself refuses files that are not a component or are too large.
         let not_sent = ["this is no WebAssembly component", "bytes, at most"];
-        let known = |words: &str| refused[0].contains(words);
-        assert!(known(expected) || not_sent.iter().any(|words| known(words)), "{}", module.name);
-        assert_eq!(words(&refused[0]), words(&refused[1]), "{}", module.name);
+        let known = |text: &str| refused[0].contains(text);
+        assert!(known(expected) || not_sent.iter().any(|text| known(text)), "{}", module.name);
+        assert_eq!(refusal_reason(&refused[0]), refusal_reason(&refused[1]), "{}", module.name);
     }
     for (at, socket) in sockets.iter().enumerate() {
         assert!(listed(socket, "mine").is_none(), "node {at} has it");
@@ -55,7 +55,7 @@ fn what_cannot_run_is_refused_alike_by_every_node() {
 }
 
 #[test]
-fn what_does_harm_is_rejected_alike_and_harms_nobody() {
+fn hostile_commands_are_rejected_identically_and_do_no_harm() {
     let cluster = Cluster::start(3);
     let sockets = [0, 1, 2].map(|at| cluster.nodes[at].socket());
     for (at, module) in all().into_iter().enumerate() {
@@ -79,12 +79,12 @@ fn what_does_harm_is_rejected_alike_and_harms_nobody() {
         assert!(answers.iter().all(|answer| *answer == answers[0]), "{machine}: {answers:?}");
     }
     cluster.converge();
-    let told = sockets.each_ref().map(|socket| {
+    let replies = sockets.each_ref().map(|socket| {
         let named = all().into_iter().map(|module| listed(socket, module.name));
         named.map(|one| one.map(|one| one.to_string())).collect::<Vec<_>>()
     });
-    assert!(told.iter().all(|one| *one == told[0]), "{told:?}");
-    println!("{:?}", told[0].iter().flatten().next());
+    assert!(replies.iter().all(|one| *one == replies[0]), "{replies:?}");
+    println!("{:?}", replies[0].iter().flatten().next());
     for node in &cluster.nodes {
         node.put("kv", "goes on").unwrap();
     }

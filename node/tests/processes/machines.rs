@@ -20,13 +20,13 @@ use serde_json::Value;
 use crate::cluster::{Cluster, DEADLINE, wait_until};
 
 /// Time limit of a request. For some requests, every voter compiles a module.
-const PATIENCE: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The reply of a node, or the message of its rejection or failure.
-pub(crate) type Told = Result<Vec<u8>, String>;
+pub(crate) type ReplyOrError = Result<Vec<u8>, String>;
 
-pub(crate) fn ask(socket: &Path, op: Op) -> Told {
-    let mut client = Client::connect(socket, PATIENCE).map_err(|error| error.to_string())?;
+pub(crate) fn ask(socket: &Path, op: Op) -> ReplyOrError {
+    let mut client = Client::connect(socket, REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
     match client.ask(op).map_err(|error| error.to_string())? {
         Answer::Outcome { outcome, .. } => outcome.map_err(|rejection| rejection.message),
         Answer::Json(text) => Ok(text.into_bytes()),
@@ -35,7 +35,7 @@ pub(crate) fn ask(socket: &Path, op: Op) -> Told {
     }
 }
 
-fn change(socket: &Path, change: &Change, force: bool) -> Told {
+fn change(socket: &Path, change: &Change, force: bool) -> ReplyOrError {
     ask(socket, Op::Change { change: change.encode(), dry_run: false, force })
 }
 
@@ -59,13 +59,13 @@ fn try_stage(socket: &Path, component: &[u8]) -> Result<[u8; 32], String> {
     Ok(module.sha256())
 }
 
-pub(crate) fn install(socket: &Path, machine: &str, component: &[u8], force: bool) -> Told {
+pub(crate) fn install(socket: &Path, machine: &str, component: &[u8], force: bool) -> ReplyOrError {
     let (machine, sha256) = (machine.to_owned(), try_stage(socket, component)?);
     let (config, limits) = (Vec::new(), Vec::new());
     change(socket, &Change::Install { machine, sha256, config, limits }, force)
 }
 
-fn upgrade(socket: &Path, machine: &str, from: &[u8], to: &[u8], force: bool) -> Told {
+fn upgrade(socket: &Path, machine: &str, from: &[u8], to: &[u8], force: bool) -> ReplyOrError {
     let expect = Module::new(from).unwrap().sha256();
     let (machine, sha256, limits) = (machine.to_owned(), stage(socket, to), Vec::new());
     let (any_version, keep_copy) = (false, true);
@@ -73,11 +73,11 @@ fn upgrade(socket: &Path, machine: &str, from: &[u8], to: &[u8], force: bool) ->
     change(socket, &upgrade, force)
 }
 
-pub(crate) fn call(socket: &Path, machine: &str, name: &str) -> Told {
+pub(crate) fn call(socket: &Path, machine: &str, name: &str) -> ReplyOrError {
     ask(socket, Op::Command { machine: machine.to_owned(), payload: name.into() })
 }
 
-pub(crate) fn query(socket: &Path, machine: &str, name: &str, stale: bool) -> Told {
+pub(crate) fn query(socket: &Path, machine: &str, name: &str, stale: bool) -> ReplyOrError {
     ask(socket, Op::Query { machine: machine.to_owned(), payload: name.into(), stale })
 }
 
@@ -88,7 +88,7 @@ pub(crate) fn listed(socket: &Path, machine: &str) -> Option<Value> {
 }
 
 #[test]
-fn a_machine_comes_changes_and_goes_while_nodes_do() {
+fn a_machine_is_installed_upgraded_and_removed_while_nodes_restart_and_join() {
     let mut cluster = Cluster::start(3);
     let (old, new) = (module("counter-v1"), module("counter"));
     let leader = cluster.leader();
@@ -128,7 +128,7 @@ fn a_machine_comes_changes_and_goes_while_nodes_do() {
     }
 
     // A node that joins later must get the module from the cluster.
-    let newcomer = cluster.newcomer();
+    let newcomer = cluster.start_joining_node();
     let address = cluster.nodes[newcomer].address.clone();
     cluster.nodes[follower]
         .change(&Member::Add { id: 4, name: "node4".to_owned(), address })
@@ -149,7 +149,7 @@ fn a_machine_comes_changes_and_goes_while_nodes_do() {
 }
 
 #[test]
-fn what_cannot_run_is_refused_by_name_and_the_others_go_on() {
+fn an_unusable_module_is_refused_with_a_reason_and_the_cluster_continues() {
     let cluster = Cluster::start(3);
     let socket = cluster.nodes[0].socket();
     // The first eight bytes of a component, followed by invalid bytes.
@@ -229,5 +229,5 @@ fn a_change_ends_at_its_deadline_while_the_module_is_compiled() {
     let answer = Client::connect(&socket, DEADLINE).unwrap().ask(op).unwrap();
     let Answer::Failed(failure) = answer else { panic!("{answer:?}") };
     assert_eq!(failure.kind, FailureKind::NotReady, "{failure}");
-    assert!(node.stop(PATIENCE));
+    assert!(node.stop(REQUEST_TIMEOUT));
 }

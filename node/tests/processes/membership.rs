@@ -39,7 +39,7 @@ fn a_newcomer_catches_up_by_snapshot_and_the_leader_can_leave() {
 
     lose_state_of_a_follower(&mut cluster);
 
-    let newcomer = cluster.newcomer();
+    let newcomer = cluster.start_joining_node();
     let address = cluster.nodes[newcomer].address.clone();
     let add = Command::Add { id: 4, name: "node4".to_owned(), address };
     cluster.nodes[0].change(&add).unwrap();
@@ -114,7 +114,7 @@ fn a_founding_member_that_starts_late_finds_a_leader_that_was_added() {
     cluster.boot(0);
     cluster.boot(1);
     cluster.leader();
-    let newcomer = cluster.newcomer();
+    let newcomer = cluster.start_joining_node();
     let address = cluster.nodes[newcomer].address.clone();
     let add = Command::Add { id: 4, name: "node4".to_owned(), address };
     cluster.nodes[0].change(&add).unwrap();

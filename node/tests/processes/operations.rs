@@ -7,10 +7,10 @@ use std::process::Command;
 
 use crate::cluster::{Cluster, Node, wait_until};
 use crate::runbook::Section;
-use crate::survival::{Writer, everything_is_there};
+use crate::survival::{Writer, assert_no_write_is_lost};
 
 /// A shell on the server of this node. Some commands of the page wait, so it has a time limit.
-pub(crate) fn on(node: &Node) -> Command {
+pub(crate) fn shell_on(node: &Node) -> Command {
     let programs = node.program.parent().unwrap().display();
     let mut bash = Command::new("timeout");
     bash.args(["60", "bash"]).env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap()));
@@ -30,13 +30,13 @@ fn after_the_loss_of_a_majority() {
     section.replace("10.0.1.11:7001", &cluster.nodes[0].address);
     let data_dir = cluster.nodes[0].dir.display().to_string();
     section.replace("/var/lib/postgresql/17/main/pgraft", &data_dir);
-    section.run(&mut on(&cluster.nodes[0]));
-    section.run(&mut on(&cluster.nodes[0]));
+    section.run(&mut shell_on(&cluster.nodes[0]));
+    section.run(&mut shell_on(&cluster.nodes[0]));
     assert!(cluster.nodes[0].stop());
-    section.run(&mut on(&cluster.nodes[0]));
+    section.run(&mut shell_on(&cluster.nodes[0]));
     cluster.boot(0);
     wait_until("the new cluster accepts changes", || cluster.nodes[0].put("new", "yes").is_ok());
-    section.run(&mut on(&cluster.nodes[0]));
+    section.run(&mut shell_on(&cluster.nodes[0]));
     assert_eq!(cluster.nodes[0].get("key").unwrap().as_deref(), Some("value"));
 }
 
@@ -48,7 +48,7 @@ fn back_up_and_restore() {
     wait_until("there are writes", || writer.count() > 50);
     let mut section = Section::new("Back up and restore");
     let confirmed = writer.count();
-    section.run(&mut on(&cluster.nodes[1]));
+    section.run(&mut shell_on(&cluster.nodes[1]));
     assert!(writer.count() > confirmed, "writes go on during the backup");
     let mut keys = writer.finish();
     keys.truncate(confirmed);
@@ -62,17 +62,17 @@ fn back_up_and_restore() {
     {
         section.replace(address, &node.address);
     }
-    section.run(&mut on(&cluster.nodes[0]));
+    section.run(&mut shell_on(&cluster.nodes[0]));
     for at in [1, 2] {
         section.replace("--name node1", &format!("--name {}", cluster.nodes[at].name));
-        section.repeat(&mut on(&cluster.nodes[at]));
+        section.repeat(&mut shell_on(&cluster.nodes[at]));
     }
     (0..3).for_each(|at| cluster.boot(at));
     cluster.leader();
     for node in &cluster.nodes {
         assert_eq!(node.get("key").unwrap().as_deref(), Some("value"));
     }
-    everything_is_there(&cluster, &keys);
+    assert_no_write_is_lost(&cluster, &keys);
 }
 
 /// The cluster grows from one member to five and shrinks to three while a client writes.
@@ -82,23 +82,23 @@ fn add_remove_and_replace_servers() {
     let writer = Writer::start(&cluster, 0);
     let mut section = Section::new("Add, remove and replace servers");
     for id in 2..=5 {
-        let at = cluster.newcomer();
+        let at = cluster.start_joining_node();
         let Node { name, address, .. } = &cluster.nodes[at];
         section.replace("node4 10.0.1.14:7001", &format!("{name} {address}"));
         match id {
-            2 => section.run(&mut on(&cluster.nodes[0])),
-            _ => section.repeat(&mut on(&cluster.nodes[0])),
+            2 => section.run(&mut shell_on(&cluster.nodes[0])),
+            _ => section.repeat(&mut shell_on(&cluster.nodes[0])),
         }
         wait_until("the new member votes", || {
             cluster.nodes[0].role_of(id).as_deref() == Some("voter")
         });
     }
-    section.run(&mut on(&cluster.nodes[4]));
-    section.run(&mut on(&cluster.nodes[0]));
+    section.run(&mut shell_on(&cluster.nodes[4]));
+    section.run(&mut shell_on(&cluster.nodes[0]));
     assert_eq!(cluster.nodes[3].wait_for_end(), Some(3), "node 4 was removed");
     section.replace("remove 4", "remove 2");
     wait_until("node 4 is gone", || cluster.nodes[0].role_of(4).as_deref() == Some("gone"));
-    section.repeat(&mut on(&cluster.nodes[2]));
+    section.repeat(&mut shell_on(&cluster.nodes[2]));
     assert_eq!(cluster.nodes[1].wait_for_end(), Some(3), "node 2 was removed");
 
     let before = writer.count();
@@ -150,15 +150,15 @@ fn upgrade_pgraft() {
         cluster.nodes[at].program = tree.join("programs/pgraft");
         cluster.boot(at);
         match turn {
-            0 => section.run(&mut on(&cluster.nodes[at])),
-            _ => section.repeat(&mut on(&cluster.nodes[at])),
+            0 => section.run(&mut shell_on(&cluster.nodes[at])),
+            _ => section.repeat(&mut shell_on(&cluster.nodes[at])),
         }
         let before = writers[at].count();
         wait_until("the new version writes", || writers[at].count() > before + 20);
     }
     cluster.leader();
     let keys: Vec<String> = writers.into_iter().flat_map(Writer::finish).collect();
-    everything_is_there(&cluster, &keys);
+    assert_no_write_is_lost(&cluster, &keys);
 }
 
 /// Runs a test again in a mount namespace. Returns whether this process is in that namespace.
@@ -232,7 +232,7 @@ fn full_disk() {
 
     fs::remove_file(&other_files).unwrap();
     cluster.boot(2);
-    Section::new("Full disk").run(&mut on(&cluster.nodes[2]));
+    Section::new("Full disk").run(&mut shell_on(&cluster.nodes[2]));
     cluster.converge();
     assert_eq!(cluster.nodes[2].get_stale("large99").unwrap(), Some(value));
     wait_until("there is a ballast file again", has_ballast);

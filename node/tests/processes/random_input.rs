@@ -10,7 +10,7 @@ use std::os::unix::net::UnixStream;
 use pgraft_kv::{Command, Put, Query, RangeRequest};
 use pgraft_node::rpc::{Op, Request};
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, WAIT_TIMEOUT};
 
 /// Takes about two seconds.
 const CONNECTIONS: usize = 2000;
@@ -52,7 +52,7 @@ fn random_requests_do_not_stop_a_node() {
         let mut bytes = request(&mut cluster);
         damage(&mut cluster, &mut bytes);
         let mut stream = UnixStream::connect(cluster.nodes[0].socket()).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         // The node may close the connection before it has read everything.
         let _closed = stream.write_all(&bytes);
         let _closed = stream.shutdown(Shutdown::Write);

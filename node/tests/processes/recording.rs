@@ -52,8 +52,8 @@ fn recorded_processes_replay_alike() {
         let report = replay(&recording[..]);
         let report = report.unwrap_or_else(|stopped| panic!("node {at}: {stopped}"));
         println!("node {at}: {report}");
-        let lives = if at == leader || at == follower { 2 } else { 1 };
-        assert_eq!((report.runs, report.ended, report.unfinished), (lives, 1, 0));
+        let starts = if at == leader || at == follower { 2 } else { 1 };
+        assert_eq!((report.runs, report.ended, report.unfinished), (starts, 1, 0));
         assert!(report.steps > 300, "{report}");
         assert_eq!(report.bytes, recording.len() as u64);
     }
@@ -137,7 +137,7 @@ fn a_killed_process_is_replayed_as_far_as_it_wrote() {
 }
 
 #[test]
-fn nothing_is_recorded_unasked() {
+fn nothing_is_recorded_by_default() {
     let cluster = Cluster::start(1);
     cluster.nodes[0].put("key", "value").unwrap();
     let found = fs::read_dir(&cluster.nodes[0].dir).unwrap();

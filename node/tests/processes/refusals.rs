@@ -84,7 +84,7 @@ fn a_node_alone_can_be_restarted_before_the_cluster_forms() {
 fn a_starting_node_tells_clients_to_try_again() {
     let mut cluster = Cluster::start(1);
     // It is never added as a member, so it does not finish its start.
-    let newcomer = cluster.newcomer();
+    let newcomer = cluster.start_joining_node();
     let mut hint = String::new();
     wait_until("the new node refuses a client", || {
         let failure = cluster.nodes[newcomer].put("key", "value").unwrap_err();
@@ -95,7 +95,7 @@ fn a_starting_node_tells_clients_to_try_again() {
 }
 
 #[test]
-fn an_idle_client_does_not_hold_up_the_end() {
+fn an_idle_client_does_not_delay_shutdown() {
     let mut cluster = Cluster::start(1);
     let wait = crate::cluster::DEADLINE;
     let idle = pgraft_node::client::Client::connect(&cluster.nodes[0].socket(), wait).unwrap();

@@ -151,7 +151,7 @@ fn a_restore_keeps_an_empty_data_directory() {
 }
 
 #[test]
-fn what_is_wrong_is_refused_and_leaves_nothing_behind() {
+fn invalid_input_is_refused_and_leaves_no_files() {
     let mut cluster = Cluster::start(1);
     let folder = folder_of(&cluster);
     let file = folder.join("saved");

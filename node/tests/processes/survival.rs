@@ -62,7 +62,7 @@ impl Observer {
         let thread = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
                 for socket in &sockets {
-                    if let Some((term, id)) = leading(socket) {
+                    if let Some((term, id)) = leadership(socket) {
                         let mut seen = seen.lock().unwrap();
                         let ids = seen.entry(term).or_default();
                         if !ids.contains(&id) {
@@ -78,7 +78,7 @@ impl Observer {
 
     /// Stops the observer and checks Election Safety: at most one leader in a term (Raft paper,
     /// figure 3).
-    fn judge(mut self) {
+    fn assert_one_leader_per_term(mut self) {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.take().unwrap().join().unwrap();
         let leaders = self.leaders.lock().unwrap();
@@ -89,7 +89,7 @@ impl Observer {
     }
 }
 
-fn leading(socket: &std::path::Path) -> Option<(u64, u64)> {
+fn leadership(socket: &std::path::Path) -> Option<(u64, u64)> {
     let wait = std::time::Duration::from_millis(200);
     let mut client = pgraft_node::client::Client::connect(socket, wait).ok()?;
     let pgraft_node::rpc::Answer::Json(text) = client.ask(pgraft_node::rpc::Op::Status).ok()?
@@ -101,7 +101,7 @@ fn leading(socket: &std::path::Path) -> Option<(u64, u64)> {
         .then(|| Some((status["term"].as_u64()?, status["node_id"].as_u64()?)))?
 }
 
-pub(crate) fn everything_is_there(cluster: &Cluster, keys: &[String]) {
+pub(crate) fn assert_no_write_is_lost(cluster: &Cluster, keys: &[String]) {
     cluster.converge();
     for node in &cluster.nodes {
         for key in keys {
@@ -125,7 +125,7 @@ fn a_write_on_any_node_is_read_on_all() {
 
 /// Excludes S2 of docs/PREDECESSOR.md.
 #[test]
-fn kill_9_of_anybody_loses_nothing() {
+fn kill_9_of_any_node_loses_nothing() {
     let mut cluster = Cluster::start(3);
     let observer = Observer::start(&cluster);
     let writers: Vec<Writer> = (0..3).map(|at| Writer::start(&cluster, at)).collect();
@@ -147,8 +147,8 @@ fn kill_9_of_anybody_loses_nothing() {
     }
     let keys: Vec<String> = writers.into_iter().flat_map(Writer::finish).collect();
     println!("{} acknowledged writes", keys.len());
-    everything_is_there(&cluster, &keys);
-    observer.judge();
+    assert_no_write_is_lost(&cluster, &keys);
+    observer.assert_one_leader_per_term();
 }
 
 #[test]
@@ -163,23 +163,23 @@ fn a_clean_stop_hands_over_and_comes_back() {
         cluster.boot(leader);
         cluster.leader();
     }
-    everything_is_there(&cluster, &[]);
+    assert_no_write_is_lost(&cluster, &[]);
     assert_eq!(cluster.nodes[0].get("before").unwrap().as_deref(), Some("1"));
 }
 
-/// Checks that `everything_is_there` detects a lost write.
+/// Checks that `assert_no_write_is_lost` detects a lost write.
 #[test]
 #[should_panic(expected = "is lost on")]
 fn canary_a_lost_write_is_found() {
     let cluster = Cluster::start(1);
-    everything_is_there(&cluster, &["never written".to_owned()]);
+    assert_no_write_is_lost(&cluster, &["never written".to_owned()]);
 }
 
-/// Checks that `judge` detects two leaders in one term.
+/// Checks that `assert_one_leader_per_term` detects two leaders in one term.
 #[test]
 #[should_panic(expected = "term 5 had the leaders [1, 2]")]
 fn canary_two_leaders_are_found() {
     let leaders = Arc::new(Mutex::new(BTreeMap::from([(5, vec![1, 2])])));
     let thread = Some(std::thread::spawn(|| {}));
-    Observer { leaders, stop: Arc::default(), thread }.judge();
+    Observer { leaders, stop: Arc::default(), thread }.assert_one_leader_per_term();
 }

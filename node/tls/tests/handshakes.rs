@@ -53,7 +53,7 @@ fn install(dir: &Path, name: &str, issued: &Issued, trusted: &[&str]) -> Files {
 
 /// Connects the two, and sends a byte in each direction. Returns the certificates that `from` and
 /// `to` have seen.
-async fn talk(from: &Tls, to: &Tls) -> (io::Result<Certificate>, io::Result<Certificate>) {
+async fn handshake(from: &Tls, to: &Tls) -> (io::Result<Certificate>, io::Result<Certificate>) {
     let (one, two) = tokio::io::duplex(4096);
     let dial = async {
         let (mut stream, certificate) = from.connect(one).await?;
@@ -85,7 +85,7 @@ async fn both_sides_see_the_name_of_the_other() {
     let one = install(dir.path(), "one", &ca.issue(&request, now()).unwrap(), &["ca"]);
     let two = install(dir.path(), "two", &ca.issue(&node("node2"), now()).unwrap(), &["ca"]);
     let (one, two) = (Tls::load(one).unwrap(), Tls::load(two).unwrap());
-    let (seen_by_one, seen_by_two) = talk(&one, &two).await;
+    let (seen_by_one, seen_by_two) = handshake(&one, &two).await;
     assert_eq!(seen_by_one.unwrap().names, ["node2"]);
     let certificate = seen_by_two.unwrap();
     assert_eq!(certificate.names, ["node_1", "db1.example.com"]);
@@ -102,17 +102,17 @@ async fn another_authority_and_an_expired_certificate_are_refused() {
     let good = Tls::load(good).unwrap();
     let foreign = other.issue(&node("b"), now()).unwrap();
     let foreign = Tls::load(install(dir.path(), "foreign", &foreign, &["ca"])).unwrap();
-    let (dialler, listener) = talk(&foreign, &good).await;
+    let (dialler, listener) = handshake(&foreign, &good).await;
     assert!(reason(listener).contains("not in our trusted_ca_file"));
     assert!(reason(dialler).contains("refused our certificate"));
-    let (dialler, _) = talk(&good, &foreign).await;
+    let (dialler, _) = handshake(&good, &foreign).await;
     assert!(reason(dialler).contains("not in our trusted_ca_file"));
 
     let expired = ca.issue(&node("c"), now() - 2 * DAY).unwrap();
     let expired = Tls::load(install(dir.path(), "expired", &expired, &["ca"])).unwrap();
     assert!(expired.certificate().expires < now());
-    assert!(reason(talk(&expired, &good).await.1).contains("has expired"));
-    assert!(reason(talk(&good, &expired).await.0).contains("has expired"));
+    assert!(reason(handshake(&expired, &good).await.1).contains("has expired"));
+    assert!(reason(handshake(&good, &expired).await.0).contains("has expired"));
 }
 
 #[tokio::test]
@@ -123,8 +123,8 @@ async fn certificates_of_clients_are_not_for_servers() {
     let client = install(dir.path(), "alice", &ca.issue(&request, now()).unwrap(), &["ca"]);
     let server = install(dir.path(), "a", &ca.issue(&node("a"), now()).unwrap(), &["ca"]);
     let (client, server) = (Tls::load(client).unwrap(), Tls::load(server).unwrap());
-    assert!(!talk(&client, &server).await.1.unwrap().for_servers);
-    assert!(reason(talk(&server, &client).await.0).contains("is not for a node"));
+    assert!(!handshake(&client, &server).await.1.unwrap().for_servers);
+    assert!(reason(handshake(&server, &client).await.0).contains("is not for a node"));
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn changed_files_are_used_after_a_reload_and_wrong_ones_are_not() {
     assert_eq!(tls.certificate().names, ["after"]);
     std::fs::write(dir.path().join("a.crt"), "no certificate").unwrap();
     tls.reload().unwrap_err();
-    assert_eq!(talk(&tls, &tls).await.0.unwrap().names, ["after"]);
+    assert_eq!(handshake(&tls, &tls).await.0.unwrap().names, ["after"]);
 }
 
 /// A client without a certificate that supports only TLS 1.2.
@@ -184,25 +184,25 @@ fn errors_name_the_file_and_what_to_do() {
     let ca = authority(dir.path(), "ca");
     let issued = ca.issue(&node("a"), now()).unwrap();
     let install = || install(dir.path(), "a", &issued, &["ca"]);
-    let told = |files: Files| Tls::load(files).unwrap_err().to_string();
+    let load_error = |files: Files| Tls::load(files).unwrap_err().to_string();
 
     let files = install();
     std::fs::remove_file(&files.cert_file).unwrap();
-    let error = told(files);
+    let error = load_error(files);
     assert!(error.contains("a.crt") && error.contains("check the path"), "{error}");
 
     let files = install();
     std::fs::set_permissions(&files.key_file, Permissions::from_mode(0o644)).unwrap();
-    let error = told(files);
+    let error = load_error(files);
     assert!(error.contains("mode 0644") && error.contains("chmod 600"), "{error}");
 
     let files = install();
     std::fs::write(&files.key_file, ca.issue(&node("b"), now()).unwrap().key).unwrap();
-    let error = told(files);
+    let error = load_error(files);
     assert!(error.contains("a.key does not belong") && error.contains("a.crt"), "{error}");
 
     let files = install();
     std::fs::write(&files.trusted_ca_file, "").unwrap();
-    let error = told(files);
+    let error = load_error(files);
     assert!(error.contains("a-trusted.crt: no certificate"), "{error}");
 }

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, Wr
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::directory::{Directory, Peer};
-use crate::encryption::{self, Encryption, Secured, check_name};
+use crate::encryption::{self, Encryption, MaybeEncrypted, check_name};
 use crate::limits::{
     ENCRYPTION_RETRY, FRAME_BYTES_MAX, GREETING_BYTES_MAX, PROGRESS_BYTES_MIN, REFUSAL_TIMEOUT,
 };
@@ -195,11 +195,11 @@ async fn open<N: Net>(
         ConnectionError::Connect { address, source }
     })?;
     let greet = async {
-        let Secured { stream, certificate } = encryption::connect(tls, stream).await?;
+        let MaybeEncrypted { stream, certificate } = encryption::connect(tls, stream).await?;
         let dialled = Dialled { node, peer, incarnation: 0, certificate, encryption };
         greet(shared, purpose, stream, dialled).await
     };
-    within(times.handshake, "the handshake", greet).await?.map_err(encryption::explained)
+    within(times.handshake, "the handshake", greet).await?.map_err(encryption::explain_tls_error)
 }
 
 async fn greet<N: Net>(

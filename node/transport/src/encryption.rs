@@ -90,7 +90,7 @@ pub(crate) async fn changed(changes: &mut watch::Receiver<Encryption>) -> Connec
 }
 
 /// A connection, and the certificate of the other side if the connection is encrypted.
-pub(crate) struct Secured {
+pub(crate) struct MaybeEncrypted {
     pub(crate) stream: Box<dyn Stream>,
     pub(crate) certificate: Option<Certificate>,
 }
@@ -99,34 +99,34 @@ pub(crate) struct Secured {
 pub(crate) async fn connect(
     tls: Option<&Tls>,
     stream: impl Stream + 'static,
-) -> Result<Secured, ConnectionError> {
+) -> Result<MaybeEncrypted, ConnectionError> {
     let Some(tls) = tls else {
-        return Ok(Secured { stream: Box::new(stream), certificate: None });
+        return Ok(MaybeEncrypted { stream: Box::new(stream), certificate: None });
     };
     let (stream, certificate) = tls.connect(stream).await.map_err(|error| match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => ConnectionError::NoTls,
         _ => FrameError::Io(error).into(),
     })?;
-    Ok(Secured { stream: Box::new(stream), certificate: Some(certificate) })
+    Ok(MaybeEncrypted { stream: Box::new(stream), certificate: Some(certificate) })
 }
 
 /// Encrypts an inbound connection, if the other side wants this.
 pub(crate) async fn accept(
     encryption: &Encryption,
     mut stream: impl Stream + 'static,
-) -> Result<Secured, ConnectionError> {
+) -> Result<MaybeEncrypted, ConnectionError> {
     let Some(tls) = encryption.tls() else {
-        return Ok(Secured { stream: Box::new(stream), certificate: None });
+        return Ok(MaybeEncrypted { stream: Box::new(stream), certificate: None });
     };
     let mut begin = [0; 3];
     stream.read_exact(&mut begin).await.map_err(FrameError::Io)?;
     let (read, write) = tokio::io::split(stream);
     let stream = tokio::io::join(Cursor::new(begin).chain(read), write);
     if !is_tls(begin) {
-        return Ok(Secured { stream: Box::new(stream), certificate: None });
+        return Ok(MaybeEncrypted { stream: Box::new(stream), certificate: None });
     }
     let (stream, certificate) = tls.accept(stream).await.map_err(FrameError::Io)?;
-    Ok(Secured { stream: Box::new(stream), certificate: Some(certificate) })
+    Ok(MaybeEncrypted { stream: Box::new(stream), certificate: Some(certificate) })
 }
 
 /// Checks that the other side may use the name of a member. `name` is empty while this node does
@@ -149,7 +149,7 @@ pub(crate) fn check_name(
 
 /// Replaces an error with a clearer one if its cause is a certificate, or that only one side
 /// encrypts.
-pub(crate) fn explained(error: ConnectionError) -> ConnectionError {
+pub(crate) fn explain_tls_error(error: ConnectionError) -> ConnectionError {
     let explanation = match &error {
         ConnectionError::Frame(FrameError::Io(io)) => explain(io).map(ConnectionError::Certificate),
         ConnectionError::Frame(FrameError::TooLong { len, .. }) => {

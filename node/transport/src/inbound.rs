@@ -17,9 +17,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::connection::{self, ConnectionError, within, write_frame};
 use crate::directory::Membership;
-use crate::encryption::{self, Encryption, Secured};
+use crate::encryption::{self, Encryption, MaybeEncrypted};
 use crate::event::NetworkEvent;
-use crate::event::inbox::Gone;
+use crate::event::inbox::InboxClosed;
 use crate::limits::{
     ACCEPT_PAUSE, FRAME_BYTES_MAX, GREETING_BYTES_MAX, PENDING_HANDSHAKES_MAX, REFUSAL_TIMEOUT,
     RPC_BYTES_MAX,
@@ -53,13 +53,13 @@ impl InboundConnections {
     /// Registers a connection and closes an older one. The returned receiver completes when this
     /// connection is replaced in turn.
     fn register(&self, node: NodeId, purpose: Purpose) -> oneshot::Receiver<()> {
-        let (replaced, told) = oneshot::channel();
+        let (replaced, receiver) = oneshot::channel();
         let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // This drops the older sender, which ends the older connection.
         open.insert((node, purpose), replaced);
         // Remove closed connections, so that the map cannot grow without bound.
         open.retain(|_, replaced| !replaced.is_closed());
-        told
+        receiver
     }
 }
 
@@ -82,7 +82,7 @@ pub(crate) async fn listen<N: Net>(shared: &Arc<Shared<N>>, mut listener: N::Lis
         };
         let (of_task, connections) = (Arc::clone(shared), Arc::clone(&connections));
         spawn(shared, async move {
-            let (known, error) = greet(&of_task, &connections, stream, permit).await;
+            let (known, error) = handle_connection(&of_task, &connections, stream, permit).await;
             if error.is_suspicious() {
                 of_task.warnings.warn(known, &from, &error);
             } else {
@@ -94,7 +94,7 @@ pub(crate) async fn listen<N: Net>(shared: &Arc<Shared<N>>, mut listener: N::Lis
 
 /// Handles one connection from its first to its last byte. Returns the node id, if the driver knows
 /// it, and the reason why the connection ended.
-async fn greet<N: Net>(
+async fn handle_connection<N: Net>(
     shared: &Shared<N>,
     connections: &InboundConnections,
     stream: N::Stream,
@@ -104,7 +104,7 @@ async fn greet<N: Net>(
     let setting = shared.local.encryption.get();
     // The timeout applies to the whole handshake, so a slow sender does not get more time.
     let first = async {
-        let Secured { stream, certificate } = encryption::accept(&setting, stream).await?;
+        let MaybeEncrypted { stream, certificate } = encryption::accept(&setting, stream).await?;
         let (read, writer) = tokio::io::split(stream);
         let reader = FrameReader::new(read, HANDSHAKE_VERSION, GREETING_BYTES_MAX);
         let mut accepted = Accepted { reader, writer, certificate, encryption };
@@ -114,7 +114,7 @@ async fn greet<N: Net>(
     let first = within(shared.local.timing.handshake, "the handshake", first).await;
     let (mut accepted, frame) = match first.and_then(|first| first) {
         Ok(first) => first,
-        Err(error) => return (None, encryption::explained(error)),
+        Err(error) => return (None, encryption::explain_tls_error(error)),
     };
     if let (Encryption::Required(_), None) = (&setting, &accepted.certificate) {
         refuse(&mut accepted, HANDSHAKE_VERSION, ConnectionRefusal::Unencrypted).await;
@@ -126,7 +126,7 @@ async fn greet<N: Net>(
             Err(error) => (None, error.into()),
         },
         Frame { kind: FrameKind::Join, body } => match Join::decode(body) {
-            Ok(join) => (None, invite(shared, &mut accepted, join).await),
+            Ok(join) => (None, serve_join(shared, &mut accepted, join).await),
             Err(error) => (None, error.into()),
         },
         _ => (None, ConnectionError::Protocol("a connection begins with a greeting")),
@@ -175,7 +175,7 @@ async fn admit<N: Net>(
     let error = tokio::select! {
         biased;
         error = serve(shared, accepted, &hello, version) => error,
-        error = no_longer_welcome(shared, &hello, certificate.as_ref()) => error,
+        error = wait_until_refused(shared, &hello, certificate.as_ref()) => error,
         error = encryption::changed(&mut encryption) => error,
         _ = replaced => ConnectionError::Replaced,
     };
@@ -239,8 +239,8 @@ async fn take_message<N: Net>(
             if message.kind == MessageKind::Snapshot {
                 return Err(ConnectionError::Protocol("a snapshot without its data"));
             }
-            let told = shared.inbox.put(NetworkEvent::Received(message), bytes).await;
-            told.map(|()| None).map_err(|Gone| ConnectionError::Stopping)
+            let queued = shared.inbox.put(NetworkEvent::Received(message), bytes).await;
+            queued.map(|()| None).map_err(|InboxClosed| ConnectionError::Stopping)
         }
         FrameKind::Ping if frame.body.len() == 8 => Ok(Some(frame.body)),
         _ => Err(ConnectionError::Protocol("a dialler sends only messages here")),
@@ -248,7 +248,7 @@ async fn take_message<N: Net>(
 }
 
 /// Waits until a connected member is no longer accepted, for example because it was removed.
-async fn no_longer_welcome<N: Net>(
+async fn wait_until_refused<N: Net>(
     shared: &Shared<N>,
     hello: &Hello,
     certificate: Option<&Certificate>,
@@ -280,18 +280,18 @@ fn check_certificate<N: Net>(
 
 /// Sends the reason for a refusal, and gives the other side time to read it.
 async fn refuse(accepted: &mut Accepted, version: u16, why: ConnectionRefusal) {
-    let farewell = async {
+    let send_refusal = async {
         let body = why.encode();
         write_frame(&mut accepted.writer, FrameKind::Refused, version, &body).await?;
         accepted.writer.shutdown().await.map_err(ConnectionError::Write)?;
         accepted.reader.drain().await;
         Ok::<(), ConnectionError>(())
     };
-    let _ = timeout(REFUSAL_TIMEOUT, farewell).await;
+    let _ = timeout(REFUSAL_TIMEOUT, send_refusal).await;
 }
 
 /// Passes a request to join to the driver, and sends back its answer.
-async fn invite<N: Net>(
+async fn serve_join<N: Net>(
     shared: &Shared<N>,
     accepted: &mut Accepted,
     join: Result<Join, ConnectionRefusal>,
@@ -302,7 +302,7 @@ async fn invite<N: Net>(
         return error;
     }
     let join = match join {
-        Ok(join) if join.knows(&shared.local.token) => join,
+        Ok(join) if join.has_token(&shared.local.token) => join,
         refused => {
             let why = refused.err().unwrap_or(ConnectionRefusal::WrongToken);
             refuse(accepted, HANDSHAKE_VERSION, why).await;
@@ -314,7 +314,7 @@ async fn invite<N: Net>(
     let event = NetworkEvent::Join { request: join.request, reply };
     let limit = shared.local.timing.join;
     let ask = async {
-        shared.inbox.put(event, bytes).await.map_err(|Gone| ConnectionError::Stopping)?;
+        shared.inbox.put(event, bytes).await.map_err(|InboxClosed| ConnectionError::Stopping)?;
         let answer = answer.await;
         let (status, body) = match &answer {
             Ok(Ok(body)) if body.len() <= RPC_BYTES_MAX => (0, &body[..]),

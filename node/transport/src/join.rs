@@ -8,7 +8,7 @@ use pgraft_tls::Tls;
 use tokio::time::timeout;
 
 use crate::connection::{ConnectionError, write_frame};
-use crate::encryption::{self, Encryption, Secured};
+use crate::encryption::{self, Encryption, MaybeEncrypted};
 use crate::limits::{FRAME_BYTES_MAX, GREETING_BYTES_MAX, TOKEN_BYTES_MAX};
 use crate::net::Net;
 use crate::wire::fields::text;
@@ -70,7 +70,7 @@ pub async fn join<N: Net>(
     let answer = timeout(limit, ask)
         .await
         .map_err(|_| failed(format!("no answer in {limit:?}")))?
-        .map_err(|error| failed(encryption::explained(error).to_string()))?;
+        .map_err(|error| failed(encryption::explain_tls_error(error).to_string()))?;
     match answer.kind {
         FrameKind::Refused => match ConnectionRefusal::decode(answer.body) {
             Ok(why) => Err(JoinError::Refused(why)),
@@ -95,7 +95,7 @@ async fn ask<N: Net>(
         .connect(address)
         .await
         .map_err(|source| ConnectionError::Connect { address: address.to_owned(), source })?;
-    let Secured { stream, certificate } = encryption::connect(tls, stream).await?;
+    let MaybeEncrypted { stream, certificate } = encryption::connect(tls, stream).await?;
     encryption::check_name(certificate.as_ref(), "")?;
     let (read, mut writer) = tokio::io::split(stream);
     write_frame(&mut writer, FrameKind::Join, HANDSHAKE_VERSION, body).await?;

@@ -128,8 +128,8 @@ impl Tcp {
                 found
             });
             // Leave time to connect.
-            let patience = self.address_timeout / if known.is_empty() { 1 } else { 5 };
-            match timeout(patience, lookup).await {
+            let lookup_timeout = self.address_timeout / if known.is_empty() { 1 } else { 5 };
+            match timeout(lookup_timeout, lookup).await {
                 Ok(Ok(Ok(found))) if !found.is_empty() => return Ok(found),
                 Ok(Ok(Ok(_none))) => {
                     error = io::Error::new(io::ErrorKind::NotFound, "name has no address");

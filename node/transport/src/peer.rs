@@ -68,7 +68,7 @@ impl PeerLink {
         self.health.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn note(&self, change: impl FnOnce(&mut Health)) {
+    fn update_health(&self, change: impl FnOnce(&mut Health)) {
         change(&mut self.health.lock().unwrap_or_else(PoisonError::into_inner));
     }
 }
@@ -141,7 +141,7 @@ pub(crate) async fn run<N: Net>(shared: &Shared<N>, link: &PeerLink) {
 fn on_connection_ended<N: Net>(shared: &Shared<N>, link: &PeerLink, error: &ConnectionError) {
     let why = error.to_string();
     let was_connected = link.health().connected;
-    link.note(|health| {
+    link.update_health(|health| {
         health.connected = false;
         health.encrypted = false;
         health.round_trip = None;
@@ -171,7 +171,7 @@ async fn run_connection<N: Net>(
 ) -> ConnectionError {
     let Connection { mut reader, mut writer, version, dialled } = connection;
     let is_first = link.health().connects == 0;
-    link.note(|health| {
+    link.update_health(|health| {
         health.connected = true;
         health.connects += 1;
         health.encrypted = dialled.certificate.is_some();
@@ -238,7 +238,7 @@ async fn read<N: Net>(
             FrameKind::Pong if frame.body.is_empty() => {}
             FrameKind::Pong if frame.body.len() == 8 => {
                 let left = Duration::from_micros((&frame.body[..]).get_u64_le());
-                link.note(|health| {
+                link.update_health(|health| {
                     health.round_trip = Some(since.elapsed().saturating_sub(left));
                 });
             }

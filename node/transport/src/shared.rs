@@ -24,9 +24,9 @@ pub(crate) struct Shared<N: Net> {
 }
 
 /// Counts a running task. The count decreases when the task ends for any reason.
-struct Counted(Arc<watch::Sender<usize>>);
+struct TaskGuard(Arc<watch::Sender<usize>>);
 
-impl Drop for Counted {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
         self.0.send_modify(|tasks| *tasks -= 1);
     }
@@ -40,7 +40,7 @@ pub(crate) async fn stopped(mut stop: watch::Receiver<bool>) {
 /// Starts a task that ends when the transport stops.
 pub(crate) fn spawn<N: Net>(shared: &Shared<N>, task: impl Future<Output = ()> + Send + 'static) {
     shared.tasks.send_modify(|tasks| *tasks += 1);
-    let counted = Counted(Arc::clone(&shared.tasks));
+    let counted = TaskGuard(Arc::clone(&shared.tasks));
     let stop = stopped(shared.stop.clone());
     tokio::spawn(async move {
         tokio::select! {

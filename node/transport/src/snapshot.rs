@@ -307,7 +307,7 @@ impl<N: Net> Receiving<'_, N> {
         if self.shared.inbox.put(event, bytes).await.is_err() {
             return Err(ConnectionError::Stopping);
         }
-        let decision = self.busy(idle, "the decision about a snapshot", decision).await?;
+        let decision = self.run_with_acks(idle, "the decision about a snapshot", decision).await?;
         let Ok(Some(sink)) = decision else {
             return Ok(Ack::Refused("the receiver does not need this snapshot now".to_owned()));
         };
@@ -325,7 +325,7 @@ impl<N: Net> Receiving<'_, N> {
             // Wait twice as long as the sender does, so that the sender can detect and report its
             // slow disk first.
             let next = reader.next();
-            let next = self.busy(idle * 2, "the next chunk", next);
+            let next = self.run_with_acks(idle * 2, "the next chunk", next);
             let frame = next.await??.ok_or(ConnectionError::Closed)?;
             let mut fields = Fields::new(frame.body);
             match frame.kind {
@@ -336,7 +336,7 @@ impl<N: Net> Receiving<'_, N> {
                         return Err(ConnectionError::Protocol("a chunk is too long"));
                     }
                     let hand_over = sink.send(SnapshotPart::Chunk(chunk));
-                    if self.busy(idle, "storing a chunk", hand_over).await?.is_err() {
+                    if self.run_with_acks(idle, "storing a chunk", hand_over).await?.is_err() {
                         return Ok(Ack::Refused("the receiver aborted the snapshot".to_owned()));
                     }
                     self.taken += 1;
@@ -362,7 +362,7 @@ impl<N: Net> Receiving<'_, N> {
             outcome.await.ok()
         };
         let limit = self.shared.local.timing.snapshot_finish;
-        Ok(match self.busy(limit, "installing a snapshot", install).await? {
+        Ok(match self.run_with_acks(limit, "installing a snapshot", install).await? {
             Some(Ok(())) => Ack::Done,
             Some(Err(why)) => Ack::Refused(why),
             None => Ack::Refused("the receiver aborted the snapshot".to_owned()),
@@ -379,7 +379,7 @@ impl<N: Net> Receiving<'_, N> {
 
     /// Runs `work` with a timeout. Meanwhile sends acknowledgements, so that the sender does not
     /// time out.
-    async fn busy<T>(
+    async fn run_with_acks<T>(
         &mut self,
         limit: Duration,
         what: &'static str,

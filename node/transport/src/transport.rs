@@ -105,8 +105,8 @@ impl<N: Net> Transport<N> {
         });
         let host = Arc::clone(&shared);
         spawn(&shared, async move { inbound::listen(&host, listener).await });
-        let teller = Arc::clone(&shared);
-        spawn(&shared, async move { teller.reports.run(teller.inbox.small()).await });
+        let for_reports = Arc::clone(&shared);
+        spawn(&shared, async move { for_reports.reports.run(for_reports.inbox.small()).await });
         Transport { shared, links: Arc::default(), stop: Arc::new(stop) }
     }
 

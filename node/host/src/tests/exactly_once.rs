@@ -1,6 +1,6 @@
 //! A repeated command is applied only once, also after a restart.
 
-use super::rig::{Node, code, count, in_session, modules, to};
+use super::fixtures::{Node, code, count, in_session, modules, to};
 use crate::{Command, HostCode, limits};
 
 fn open(node: &mut Node, time_ms: u64) -> u64 {
@@ -25,7 +25,7 @@ fn a_repeated_command_is_answered_and_not_applied() {
     assert_eq!(count(&first), 1);
     let again = node.entry(0, &[in_session("counter", "a", session, 1, 0)]);
     assert_eq!(again.outcomes, [first]);
-    assert_eq!(again.events, [], "what was published is not published again");
+    assert_eq!(again.events, [], "events are not published again");
     assert_eq!(count(&node.command(in_session("counter", "a", session, 2, 0))), 2);
 }
 
@@ -63,7 +63,7 @@ fn replies_survive_a_restart() {
 }
 
 #[test]
-fn what_was_acknowledged_is_forgotten_and_still_not_applied() {
+fn an_acknowledged_command_loses_its_reply_and_is_not_applied_again() {
     let mut node = Node::new(&modules());
     let session = open(&mut node, 0);
     node.command(in_session("counter", "a", session, 1, 0)).unwrap();

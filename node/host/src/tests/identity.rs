@@ -8,11 +8,11 @@ use pgraft_engine::Options;
 use pgraft_replica::{Committed, ConfChange, ConfChangeKind, Index};
 
 use super::canary::{self, Mistake};
-use super::probe::ask;
-use super::rig::{
+use super::fixtures::{
     Node, Rng, conf_entry, empty_entry, entry, in_session, modules_with, node as node_id,
     raw_entry, to, unreadable_entry,
 };
+use super::probe::ask;
 use crate::{Applied, Command, HostCode, LoadedModules, Outcome, Rejection, limits};
 
 const ENTRIES: u64 = 400;
@@ -38,7 +38,7 @@ pub(crate) fn modules_of(options: Options) -> &'static Arc<LoadedModules> {
 
 /// Everything that is compared after the last entry.
 #[derive(Debug, PartialEq, Eq)]
-struct End {
+struct FinalState {
     applied: Vec<Applied>,
     digests: Vec<(u128, u64)>,
     taken: (Index, Vec<(u32, u128)>),
@@ -47,8 +47,8 @@ struct End {
     meta: pgraft_store::Meta,
 }
 
-fn end(mut node: Node, applied: Vec<Applied>) -> End {
-    End {
+fn end(mut node: Node, applied: Vec<Applied>) -> FinalState {
+    FinalState {
         applied,
         digests: node.digests(),
         taken: node.applier.digests(),
@@ -60,7 +60,7 @@ fn end(mut node: Node, applied: Vec<Applied>) -> End {
 
 /// Generates the log. It applies each entry to its own node, because later entries depend on the
 /// results.
-struct Author {
+struct LogGenerator {
     node: Node,
     rng: Rng,
     time_ms: u64,
@@ -69,7 +69,7 @@ struct Author {
     max_rounds: u32,
 }
 
-impl Author {
+impl LogGenerator {
     fn command(&mut self) -> Command {
         let name = format!("c{}", self.rng.below(20));
         match self.rng.below(40) {
@@ -188,7 +188,7 @@ impl Author {
         conf_entry(index, ConfChange { changes, context: bytes::Bytes::new() })
     }
 
-    fn note(&mut self, applied: &Applied, commands: &[bytes::Bytes]) {
+    fn record_outcomes(&mut self, applied: &Applied, commands: &[bytes::Bytes]) {
         for (outcome, command) in applied.outcomes.iter().zip(commands) {
             if let (Ok(reply), Ok(Command::OpenSession)) = (outcome, Command::decode(command)) {
                 let id = u64::from_le_bytes(reply[..].try_into().unwrap());
@@ -202,7 +202,7 @@ impl Author {
 
 /// Finds by bisection the largest number of loop rounds for which the probe's fuel is enough.
 fn max_rounds() -> u32 {
-    let mut node = Node::thrifty(modules_of(PLAIN));
+    let mut node = Node::with_little_fuel(modules_of(PLAIN));
     let (mut fits, mut ends) = (1, 1 << 30);
     while ends - fits > 1 {
         let middle = fits + (ends - fits) / 2;
@@ -218,19 +218,20 @@ fn max_rounds() -> u32 {
 }
 
 /// The log, and the result of the node that generated it with one entry per transaction.
-fn written() -> &'static (Vec<Committed>, End) {
-    static WRITTEN: OnceLock<(Vec<Committed>, End)> = OnceLock::new();
-    WRITTEN.get_or_init(|| {
+fn generated_log() -> &'static (Vec<Committed>, FinalState) {
+    static GENERATED: OnceLock<(Vec<Committed>, FinalState)> = OnceLock::new();
+    GENERATED.get_or_init(|| {
         println!("seed {SEED:#x}");
-        let node = Node::thrifty(modules_of(PLAIN));
+        let node = Node::with_little_fuel(modules_of(PLAIN));
         let (rng, sessions) = (Rng(SEED), Vec::new());
-        let mut author = Author { node, rng, time_ms: 1_000, sessions, max_rounds: max_rounds() };
+        let mut author =
+            LogGenerator { node, rng, time_ms: 1_000, sessions, max_rounds: max_rounds() };
         let (mut log, mut applied) = (Vec::new(), Vec::new());
         for index in 1..=ENTRIES {
             let entry = author.entry(Index(index));
             let one = author.node.apply(std::slice::from_ref(&entry)).unwrap().remove(0);
             if let Ok(body) = pgraft_replica::body::Body::decode(entry.entry.data.clone()) {
-                author.note(&one, &body.commands);
+                author.record_outcomes(&one, &body.commands);
             }
             log.push(entry);
             applied.push(one);
@@ -241,14 +242,14 @@ fn written() -> &'static (Vec<Committed>, End) {
 }
 
 /// Returns the first difference as an error.
-fn same(ours: &End, theirs: &End) -> Result<(), String> {
+fn check_equal(ours: &FinalState, theirs: &FinalState) -> Result<(), String> {
     for (ours, theirs) in ours.applied.iter().zip(&theirs.applied) {
         if ours != theirs {
             return Err(format!("entry {}: {ours:?}, {theirs:?}", ours.index));
         }
     }
-    let rest = |end: &End| {
-        let End { applied, digests, taken, outbox, wake, meta } = end;
+    let rest = |end: &FinalState| {
+        let FinalState { applied, digests, taken, outbox, wake, meta } = end;
         format!("{} {digests:?} {taken:?} {outbox:?} {wake:?} {meta:?}", applied.len())
     };
     if ours == theirs { Ok(()) } else { Err(format!("{}, {}", rest(ours), rest(theirs))) }
@@ -256,9 +257,14 @@ fn same(ours: &End, theirs: &End) -> Result<(), String> {
 
 /// Applies the log in batches of random size, several of them in one transaction. Some batches end
 /// with an unreadable entry and are rolled back. Sometimes the node restarts.
-fn replay(log: &[Committed], options: Options, batch_max: u64, seed: u64) -> Result<End, String> {
+fn replay(
+    log: &[Committed],
+    options: Options,
+    batch_max: u64,
+    seed: u64,
+) -> Result<FinalState, String> {
     let mut rng = Rng(seed);
-    let mut node = Node::thrifty(modules_of(options));
+    let mut node = Node::with_little_fuel(modules_of(options));
     let (mut applied, mut at, mut ends) = (Vec::new(), 0, 0);
     while at < log.len() {
         let size = usize::try_from(1 + rng.below(batch_max)).unwrap();
@@ -292,8 +298,8 @@ fn replay(log: &[Committed], options: Options, batch_max: u64, seed: u64) -> Res
 }
 
 #[test]
-fn the_log_holds_everything_that_can_go_wrong() {
-    let (_, end) = written();
+fn the_generated_log_covers_every_kind_of_failure() {
+    let (_, end) = generated_log();
     let mut counted = std::collections::BTreeMap::new();
     for outcome in end.applied.iter().flat_map(|applied| &applied.outcomes) {
         let code = outcome.as_ref().map_or_else(|rejection| rejection.code, |_| 0);
@@ -321,44 +327,44 @@ fn the_log_holds_everything_that_can_go_wrong() {
 
 #[test]
 fn hosts_that_differ_end_bit_identical() {
-    let (log, first) = written();
+    let (log, first) = generated_log();
     for (options, batch_max) in [(OTHER, 7), (MIXED, 40), (PLAIN, 50)] {
         let seed = SEED + batch_max;
         println!("seed {seed:#x}");
         let other = replay(log, options, batch_max, seed).unwrap();
-        same(first, &other).unwrap_or_else(|difference| panic!("{options:?}: {difference}"));
+        check_equal(first, &other).unwrap_or_else(|difference| panic!("{options:?}: {difference}"));
     }
 }
 
 /// Applies the log on a host with a mistake. The result must differ, or the host must fail.
-fn notices(mistake: Mistake, options: Options) {
-    let (log, first) = written();
+fn assert_detected(mistake: Mistake, options: Options) {
+    let (log, first) = generated_log();
     let other = canary::with(Some(mistake), || replay(log, options, 7, SEED + 7));
-    let noticed = other.and_then(|other| same(first, &other));
+    let noticed = other.and_then(|other| check_equal(first, &other));
     println!("{mistake:?}: {noticed:?}");
     assert!(noticed.is_err(), "the proof does not notice {mistake:?}");
 }
 
 #[test]
 fn a_forgotten_rollback_is_noticed() {
-    notices(Mistake::ForgottenRollback, PLAIN);
+    assert_detected(Mistake::ForgottenRollback, PLAIN);
 }
 
 #[test]
 fn fuel_counted_for_instantiation_is_noticed() {
-    notices(Mistake::FuelBeforeInstantiation, OTHER);
+    assert_detected(Mistake::FuelBeforeInstantiation, OTHER);
 }
 
 #[test]
-fn an_instance_that_lives_on_is_noticed() {
-    notices(Mistake::InstanceKept, PLAIN);
+fn a_reused_instance_is_noticed() {
+    assert_detected(Mistake::InstanceKept, PLAIN);
 }
 
 #[test]
-fn a_host_without_a_mistake_is_not_accused() {
-    let (log, first) = written();
+fn a_host_without_a_mistake_passes() {
+    let (log, first) = generated_log();
     let other = canary::with(None, || replay(log, PLAIN, 7, SEED + 7));
-    assert_eq!(other.and_then(|other| same(first, &other)), Ok(()));
+    assert_eq!(other.and_then(|other| check_equal(first, &other)), Ok(()));
 }
 
 /// A row of one replica is changed from outside. That replica must stop at the leader's next digest

@@ -3,8 +3,8 @@
 use pgraft_engine::Options;
 use sha2::{Digest, Sha256};
 
+use super::fixtures::{Compiled, Node, code, entry, in_session, modules, to};
 use super::probe::{ask, later};
-use super::rig::{Compiled, Node, code, entry, in_session, modules, to};
 use crate::guest::call::{COMMAND, RequestedEffect};
 use crate::host_rows::rows;
 use crate::limits::{self, LimitName, Limits, STAGE_BYTES_MAX};
@@ -91,10 +91,10 @@ fn listed(querier: &mut Querier, machine: &str) -> Registration {
     all.pop().expect("the machine is listed").row
 }
 
-fn says(outcome: &Outcome, wanted: HostCode, words: &str) {
+fn assert_rejected(outcome: &Outcome, wanted: HostCode, text: &str) {
     assert_eq!(code(outcome), Some(wanted), "{outcome:?}");
     let message = &outcome.as_ref().unwrap_err().message;
-    assert!(message.contains(words), "{message}");
+    assert!(message.contains(text), "{message}");
 }
 
 #[test]
@@ -127,7 +127,11 @@ fn two_machines_of_one_module_do_not_see_each_others_rows() {
     let before = of(&mut node, ID);
     node.command(change(&remove)).unwrap();
     assert_eq!((of(&mut node, ID), of(&mut node, ID + 1)), (before, 0));
-    says(&node.command(to("other", ask(b'k', 3))), HostCode::UnknownMachine, "no machine");
+    assert_rejected(
+        &node.command(to("other", ask(b'k', 3))),
+        HostCode::UnknownMachine,
+        "no machine",
+    );
 }
 
 #[test]
@@ -135,9 +139,13 @@ fn parts_come_in_order_and_only_the_right_bytes_are_taken() {
     let mut node = Node::new(&modules());
     let component = later(7, 1, 1, None);
     let parts = parts(&component, 700);
-    says(&node.command(parts[1].clone()), HostCode::Conflict, "part at offset 700 does not follow");
+    assert_rejected(
+        &node.command(parts[1].clone()),
+        HostCode::Conflict,
+        "part at offset 700 does not follow",
+    );
     let id = sha256(&component);
-    says(&node.command(install("mine", id)), HostCode::ModuleMissing, "are missing");
+    assert_rejected(&node.command(install("mine", id)), HostCode::ModuleMissing, "are missing");
     for (number, part) in parts.iter().enumerate() {
         let received = node.command(part.clone()).unwrap();
         let expected = component.len().min(700 * (number + 1)) as u64;
@@ -148,15 +156,23 @@ fn parts_come_in_order_and_only_the_right_bytes_are_taken() {
     assert_eq!(node.applier.component(&id).unwrap().unwrap(), component);
     let (total, bytes) = (4, vec![0; 4]);
     let wrong = Change::Stage { sha256: [7; 32], total, offset: 0, bytes };
-    says(&node.command(change(&wrong)), HostCode::Conflict, "is not the one that was announced");
+    assert_rejected(
+        &node.command(change(&wrong)),
+        HostCode::Conflict,
+        "is not the one that was announced",
+    );
     assert_eq!(node.applier.component(&[7; 32]).unwrap(), None);
     let (total, bytes) = (limits::MODULE_BYTES_MAX + 1, vec![0; 4]);
     let large = Change::Stage { sha256: [7; 32], total, offset: 0, bytes };
-    says(&node.command(change(&large)), HostCode::Quota, "16777217 bytes; 1 to 16777216");
+    assert_rejected(
+        &node.command(change(&large)),
+        HostCode::Quota,
+        "16777217 bytes; 1 to 16777216",
+    );
 }
 
 #[test]
-fn staged_bytes_that_nobody_runs_are_forgotten() {
+fn unused_staged_modules_are_deleted() {
     let (mut node, first) = with_machine();
     let part = |tag: u8, total: u64| {
         let (sha256, bytes) = ([tag; 32], vec![tag; 8]);
@@ -166,16 +182,16 @@ fn staged_bytes_that_nobody_runs_are_forgotten() {
     for tag in 1..=4 {
         node.entry(u64::from(tag), &[part(tag, limits::MODULE_BYTES_MAX)]);
     }
-    assert!((1..=4).all(|tag| has(&node, tag)), "64 MiB may wait");
+    assert!((1..=4).all(|tag| has(&node, tag)), "64 MiB may be staged");
     node.entry(5, &[part(5, 100)]);
     assert!(!has(&node, 1) && has(&node, 2) && has(&node, 5), "the oldest made room");
     node.entry(6 + limits::STAGED_MS_MAX, &[part(6, 100)]);
     assert!((1..=5).all(|tag| !has(&node, tag)) && has(&node, 6));
-    assert!(node.applier.component(&first).unwrap().is_some(), "what runs stays");
+    assert!(node.applier.component(&first).unwrap().is_some(), "a module in use is kept");
 }
 
 #[test]
-fn a_module_that_is_not_loaded_is_a_fault_that_says_which_and_where() {
+fn the_fault_for_an_unloaded_module_names_module_and_index() {
     let mut node = Node::new(&modules());
     let component = later(7, 1, 1, None);
     let staged: Vec<Command> = parts(&component, STAGE_BYTES_MAX);
@@ -198,24 +214,40 @@ fn a_module_that_is_not_loaded_is_a_fault_that_says_which_and_where() {
 }
 
 #[test]
-fn a_module_that_describes_itself_badly_is_refused() {
+fn a_module_with_an_invalid_manifest_is_refused() {
     let mut node = Node::new(&modules());
     let module = stage(&mut node, &later(7, 0, 1, None));
-    says(&node.command(install("mine", module)), HostCode::BadModule, "from schema 1 to 0");
+    assert_rejected(
+        &node.command(install("mine", module)),
+        HostCode::BadModule,
+        "from schema 1 to 0",
+    );
 }
 
 #[test]
 fn names_are_checked() {
     let (mut node, first) = with_machine();
     for name in ["", "Mine", "1x", "a b", "machines", "ä"] {
-        says(&node.command(install(name, first)), HostCode::Conflict, "not a valid machine name");
+        assert_rejected(
+            &node.command(install(name, first)),
+            HostCode::Conflict,
+            "not a valid machine name",
+        );
     }
-    says(&node.command(install("mine", first)), HostCode::Conflict, "already, which runs module");
-    says(&node.command(install("kv", first)), HostCode::Conflict, "already");
+    assert_rejected(
+        &node.command(install("mine", first)),
+        HostCode::Conflict,
+        "already, which runs module",
+    );
+    assert_rejected(&node.command(install("kv", first)), HostCode::Conflict, "already");
     let unknown = Change::DropCopy { machine: "nobody".to_owned() };
-    says(&node.command(change(&unknown)), HostCode::UnknownMachine, "no machine \"nobody\"");
+    assert_rejected(
+        &node.command(change(&unknown)),
+        HostCode::UnknownMachine,
+        "no machine \"nobody\"",
+    );
     let remove = Change::Remove { machine: "kv".to_owned(), expect: [0; 32] };
-    says(&node.command(change(&remove)), HostCode::Conflict, "not 0000");
+    assert_rejected(&node.command(change(&remove)), HostCode::Conflict, "not 0000");
 }
 
 #[test]
@@ -223,12 +255,20 @@ fn an_upgrade_without_migration_keeps_the_rows_and_can_be_rolled_back() {
     let (mut node, first) = with_machine();
     let second = stage(&mut node, &later(2, 1, 1, None));
     let rows = node.applier.store().digest(ID);
-    says(&node.command(upgrade("mine", second, second, false)), HostCode::Conflict, "runs module");
+    assert_rejected(
+        &node.command(upgrade("mine", second, second, false)),
+        HostCode::Conflict,
+        "runs module",
+    );
     node.command(upgrade("mine", first, second, false)).unwrap();
     assert_eq!(node.applier.store().digest(ID), rows);
-    says(&node.command(upgrade("mine", first, second, false)), HostCode::Conflict, "runs module");
+    assert_rejected(
+        &node.command(upgrade("mine", first, second, false)),
+        HostCode::Conflict,
+        "runs module",
+    );
     // An older version needs a rollback or `any_version`.
-    says(
+    assert_rejected(
         &node.command(upgrade("mine", second, first, false)),
         HostCode::Conflict,
         "1.0.0 is not higher than the running version 2.0.0",
@@ -237,9 +277,9 @@ fn an_upgrade_without_migration_keeps_the_rows_and_can_be_rolled_back() {
     node.command(roll_back("mine", second, false)).unwrap();
     let row = listed(&mut node.querier(), "mine");
     assert_eq!((row.sha256, row.previous.unwrap().sha256), (first, second));
-    assert_ne!(node.applier.store().digest(ID), rows, "what was written since stays");
+    assert_ne!(node.applier.store().digest(ID), rows, "later writes are kept");
     node.command(roll_back("mine", first, false)).unwrap();
-    says(&node.command(roll_back("mine", second, true)), HostCode::Conflict, "no copy");
+    assert_rejected(&node.command(roll_back("mine", second, true)), HostCode::Conflict, "no copy");
 }
 
 #[test]
@@ -258,7 +298,11 @@ fn a_migration_in_one_entry_happens_there_or_not_at_all() {
     assert_eq!(node.applier.store().size(saved_rows::keyspace(ID)), 0);
     // The first module cannot read the rows of the second one.
     let back = node.command(roll_back("mine", good, false));
-    says(&back, HostCode::Conflict, "schema 2, but the module supports only schemas 1 to 1");
+    assert_rejected(
+        &back,
+        HostCode::Conflict,
+        "schema 2, but the module supports only schemas 1 to 1",
+    );
     let newer = stage(&mut node, &later(3, 9, 1, None));
     node.command(upgrade("mine", good, newer, false)).unwrap();
 }
@@ -277,8 +321,11 @@ fn a_kept_copy_brings_the_rows_back() {
         node.querier().rehearse(&change).unwrap()
     };
     assert!(rehearse(false).unwrap_err().message.contains("restore => true"));
-    let told = rehearse(true).unwrap();
-    assert_eq!((told.schema, told.manifest.unwrap().schema, told.complete), (2, 1, true));
+    let rehearsal = rehearse(true).unwrap();
+    assert_eq!(
+        (rehearsal.schema, rehearsal.manifest.unwrap().schema, rehearsal.complete),
+        (2, 1, true)
+    );
     node.command(roll_back("mine", second, true)).unwrap();
     assert_eq!(node.applier.store().digest(ID), rows);
     let row = listed(&mut node.querier(), "mine");
@@ -297,7 +344,7 @@ fn no_copy_is_kept_while_effects_wait() {
     node.command(to("mine", ask(b'e', 1))).unwrap();
     let second = stage(&mut node, &later(2, 2, 1, None));
     let refused = node.command(upgrade("mine", first, second, true));
-    says(&refused, HostCode::Conflict, "effects that are not done yet");
+    assert_rejected(&refused, HostCode::Conflict, "effects that are not done yet");
     let id = node.applier.outbox()[0].id;
     let done = Command::EffectDone { machine: "mine".to_owned(), id, outcome: Ok(Vec::new()) };
     node.command(done).unwrap();
@@ -312,12 +359,12 @@ fn a_migration_in_steps_refuses_commands_until_it_is_done() {
     node.command(upgrade("mine", first, second, false)).unwrap();
     assert_eq!(node.applier.next_migration(), Some(("mine".to_owned(), 1)));
     assert_eq!(node.next_wake(), None, "nobody is woken in between");
-    says(&node.command(to("mine", ask(b'k', 1))), HostCode::Migrating, "being migrated");
+    assert_rejected(&node.command(to("mine", ask(b'k', 1))), HostCode::Migrating, "being migrated");
     let answer = node.querier().query("mine", "", &ask(b'?', 0)).unwrap();
-    says(&answer.outcome, HostCode::Migrating, "being migrated");
+    assert_rejected(&answer.outcome, HostCode::Migrating, "being migrated");
     let mut node = node.restarted();
     node.command(migrate("mine", 2)).unwrap();
-    assert_eq!(node.applier.next_migration(), Some(("mine".to_owned(), 1)), "not its turn");
+    assert_eq!(node.applier.next_migration(), Some(("mine".to_owned(), 1)), "step 2 is too early");
     node.command(migrate("mine", 1)).unwrap();
     node.command(migrate("mine", 1)).unwrap();
     assert_eq!(node.applier.next_migration(), Some(("mine".to_owned(), 2)));
@@ -368,7 +415,7 @@ fn a_later_step_that_fails_brings_the_old_machine_back() {
     // An administrator can also cancel a migration.
     let third = stage(&mut node, &later(3, 2, 3, None));
     node.command(upgrade("mine", first, third, false)).unwrap();
-    says(&node.command(roll_back("mine", first, false)), HostCode::Conflict, "not");
+    assert_rejected(&node.command(roll_back("mine", first, false)), HostCode::Conflict, "not");
     node.command(roll_back("mine", third, false)).unwrap();
     assert_eq!(listed(&mut node.querier(), "mine").failure, "rolled back");
     assert_eq!(node.applier.store().digest(ID), rows);
@@ -382,7 +429,11 @@ fn limits_are_set_within_bounds_and_hold() {
     };
     let most = (64 << 20) + 1;
     let refused = node.command(limit(LimitName::MemoryBytes, most));
-    says(&refused, HostCode::Quota, "memory_bytes = 67108865 is too high; at most 67108864");
+    assert_rejected(
+        &refused,
+        HostCode::Quota,
+        "memory_bytes = 67108865 is too high; at most 67108864",
+    );
     node.command(limit(LimitName::TotalBytes, 10)).unwrap();
     assert_eq!(code(&node.command(to("mine", ask(b'k', 9)))), Some(HostCode::Quota));
     node.command(limit(LimitName::TotalBytes, 1 << 20)).unwrap();
@@ -399,11 +450,11 @@ fn a_machine_that_used_up_its_share_waits_and_the_others_go_on() {
     let mut taken = 0;
     while node.entry(1_000, &[to("mine", ask(b'k', 1))]).outcomes[0].is_ok() {
         taken += 1;
-        assert!(taken < 1_000, "it never ends");
+        assert!(taken < 1_000, "the machine is never throttled");
     }
     assert!(taken > 2, "two seconds of its share are more than {taken} commands");
     let refused = node.entry(1_000, &[to("mine", ask(b'k', 1)), to("probe", ask(b'k', 1))]);
-    says(&refused.outcomes[0], HostCode::Throttled, "its fuel per second");
+    assert_rejected(&refused.outcomes[0], HostCode::Throttled, "its fuel per second");
     assert!(refused.outcomes[1].is_ok());
     let mut node = node.restarted();
     assert_eq!(
@@ -503,7 +554,7 @@ fn a_command_waits_for_a_machine_that_used_up_its_share() {
 }
 
 #[test]
-fn a_change_within_an_entry_holds_for_what_comes_after_it() {
+fn a_change_applies_to_later_commands_of_the_same_entry() {
     let (mut node, first) = with_machine();
     let remove = change(&Change::Remove { machine: "mine".to_owned(), expect: first });
     let ask = || to("mine", ask(b'k', 1));
@@ -524,10 +575,10 @@ fn a_change_is_applied_once_in_a_session() {
         config: Vec::new(),
         limits: Vec::new(),
     };
-    let said = || in_session(MACHINES, change.encode(), session, 1, 0);
-    let applied = node.entry(0, &[said(), said()]);
+    let repeated = || in_session(MACHINES, change.encode(), session, 1, 0);
+    let applied = node.entry(0, &[repeated(), repeated()]);
     assert!(applied.outcomes.iter().all(Result::is_ok), "{applied:?}");
-    assert!(node.command(said()).is_ok());
+    assert!(node.command(repeated()).is_ok());
 }
 
 #[test]
@@ -556,7 +607,7 @@ fn events_are_kept_and_the_oldest_forgotten() {
 }
 
 #[test]
-fn a_machine_reaches_another_one_once_and_hears_of_it() {
+fn an_effect_on_another_machine_runs_once_and_returns_its_outcome() {
     let mut node = Node::new(&modules());
     // The probe requests an effect of kind `command`. The payload of the effect is this whole
     // request.
@@ -570,11 +621,11 @@ fn a_machine_reaches_another_one_once_and_hears_of_it() {
     let outcome = node.command(perform());
     assert_eq!(outcome.unwrap_err().code, 150);
     assert!(node.applier.outbox().is_empty());
-    assert_eq!(node.command(perform()), Ok(Vec::new()), "once is enough");
+    assert_eq!(node.command(perform()), Ok(Vec::new()), "a repetition is ignored");
 }
 
 #[test]
-fn a_kept_copy_brings_back_when_the_machine_is_to_be_woken() {
+fn a_kept_copy_includes_the_wake_time() {
     let (mut node, first) = with_machine();
     node.command(to("mine", ask(b'w', 5_000))).unwrap();
     let second = stage(&mut node, &later(2, 2, 1, None));
@@ -587,25 +638,25 @@ fn a_kept_copy_brings_back_when_the_machine_is_to_be_woken() {
 }
 
 #[test]
-fn who_was_refused_because_of_a_migration_stays_refused() {
+fn a_command_refused_during_a_migration_stays_refused() {
     let (mut node, first) = with_machine();
     let session = node.command(Command::OpenSession).unwrap();
     let session = u64::from_le_bytes(session.try_into().unwrap());
     let second = stage(&mut node, &later(2, 2, 2, None));
     node.command(upgrade("mine", first, second, false)).unwrap();
     let command = || in_session("mine", ask(b'k', 7), session, 1, 0);
-    says(&node.command(command()), HostCode::Migrating, "being migrated");
+    assert_rejected(&node.command(command()), HostCode::Migrating, "being migrated");
     node.command(migrate("mine", 1)).unwrap();
     let rows = node.applier.store().digest(ID);
     // The client was told that this command was refused. This is an older copy of it.
-    says(&node.command(command()), HostCode::Migrating, "being migrated");
+    assert_rejected(&node.command(command()), HostCode::Migrating, "being migrated");
     assert_eq!(node.applier.store().digest(ID), rows);
     node.command(in_session("mine", ask(b'k', 7), session, 2, 0)).unwrap();
     assert_ne!(node.applier.store().digest(ID), rows);
 }
 
 #[test]
-fn sessions_before_and_behind_a_change_are_two() {
+fn sessions_opened_before_and_after_a_change_get_different_ids() {
     let (mut node, first) = with_machine();
     let commands = [Command::OpenSession, roll_back("mine", first, false), Command::OpenSession];
     let outcomes = node.entry(0, &commands).outcomes;

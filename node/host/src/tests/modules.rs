@@ -6,8 +6,8 @@ use pgraft_store::Meta;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
+use super::fixtures::{Compiled, Node, bootstrap, count, modules, node as node_id, to};
 use super::probe;
-use super::rig::{Compiled, Node, bootstrap, count, modules, node as node_id, to};
 use crate::{Code, CodeCache, Fault, LoadedModules};
 
 fn probe_module() -> Compiled {
@@ -33,7 +33,7 @@ fn compiled_code_with_a_flipped_byte_is_refused() {
 }
 
 #[test]
-fn a_module_that_is_none_is_refused() {
+fn an_invalid_module_is_refused() {
     for garbage in [&b"not compiled"[..], &b""[..], &b"\x7fELF"[..]] {
         let compiled_sha256 = Sha256::digest(garbage).into();
         let code = Code { name: "x", component: b"", compiled: garbage, compiled_sha256 };
@@ -53,7 +53,7 @@ fn code_for_another_engine_is_refused() {
 #[test]
 fn our_modules_stay_optimised() {
     let slow = Options { optimised: false, ..Options::default() };
-    for (name, component) in super::rig::components() {
+    for (name, component) in super::fixtures::components() {
         let optimised = pgraft_engine::precompile(&component).unwrap();
         assert!(optimised != Compiled::new(name, component, slow).compiled, "{name}");
     }
@@ -91,14 +91,14 @@ fn a_machine_of_another_module_does_not_open() {
 }
 
 #[test]
-fn a_state_begins_once() {
+fn a_state_is_bootstrapped_only_once() {
     let all = modules();
     let mut node = Node::empty(&all);
     assert!(!node.applier.is_bootstrapped());
     let mut refused = bootstrap();
     refused.machines[0].2 = b"no genesis".to_vec();
     assert!(matches!(node.applier.bootstrap(&refused), Err(Fault::Refused { .. })));
-    assert_eq!(node.digests(), Node::empty(&all).digests(), "nothing stays of a failed one");
+    assert_eq!(node.digests(), Node::empty(&all).digests(), "a failed bootstrap is undone");
     node.applier.bootstrap(&bootstrap()).unwrap();
     assert!(node.applier.is_bootstrapped());
     assert!(matches!(node.applier.bootstrap(&bootstrap()), Err(Fault::Bootstrap(_))));
@@ -140,7 +140,7 @@ fn a_state_of_another_cluster_keeps_everything_but_its_members() {
 }
 
 #[test]
-fn the_cache_gives_back_what_it_was_given_and_nothing_else() {
+fn the_cache_returns_only_the_stored_code() {
     let folder = TempDir::new().unwrap();
     let cache = CodeCache::new(&folder.path().join("code"));
     let module = probe_module();

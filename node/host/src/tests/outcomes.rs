@@ -2,9 +2,9 @@
 
 use pgraft_replica::Index;
 
+use super::fixtures::{Node, code, count, modules, to};
 use super::identity;
 use super::probe::ask;
-use super::rig::{Node, code, count, modules, to};
 use crate::{Fault, HostCode, limits};
 
 #[test]
@@ -89,7 +89,7 @@ fn nothing_survives_in_memory() {
 }
 
 #[test]
-fn memory_is_bounded_where_the_guest_would_be_told_so() {
+fn memory_is_bounded_when_the_guest_grows_it() {
     let mut node = Node::new(&modules());
     // 64 MiB are 1024 pages. The memory begins with two pages.
     let granted = node.command(to("probe", ask(b'g', 1_022))).unwrap();
@@ -134,13 +134,13 @@ fn recursion_ends_at_the_same_depth_everywhere() {
 }
 
 #[test]
-fn commands_for_nobody_and_bytes_that_are_none_are_rejected() {
+fn unknown_machines_and_malformed_commands_are_rejected() {
     let mut node = Node::new(&modules());
     let unknown = node.command(to("nobody", "a"));
     assert_eq!(code(&unknown), Some(HostCode::UnknownMachine));
     let at = node.applier.meta().applied.next();
     let commands = vec![bytes::Bytes::from_static(b"?"), to("counter", "a").encode()];
-    let applied = node.apply(&[super::rig::raw_entry(at, 0, commands)]).unwrap();
+    let applied = node.apply(&[super::fixtures::raw_entry(at, 0, commands)]).unwrap();
     assert_eq!(code(&applied[0].outcomes[0]), Some(HostCode::MalformedCommand));
     assert_eq!(count(&applied[0].outcomes[1]), 1);
 }
@@ -148,8 +148,8 @@ fn commands_for_nobody_and_bytes_that_are_none_are_rejected() {
 #[test]
 fn an_entry_of_a_newer_program_stops_the_node_and_undoes_the_batch() {
     let mut node = Node::new(&modules());
-    let first = super::rig::entry(Index(1), 0, &[to("counter", "a")]);
-    let batch = [first.clone(), super::rig::unreadable_entry(Index(2))];
+    let first = super::fixtures::entry(Index(1), 0, &[to("counter", "a")]);
+    let batch = [first.clone(), super::fixtures::unreadable_entry(Index(2))];
     let fault = node.apply(&batch).unwrap_err();
     assert!(matches!(fault, Fault::Entry { index: Index(2), .. }), "{fault}");
     assert_eq!(node.applier.meta().applied, Index::ZERO);
@@ -173,7 +173,7 @@ fn a_batch_is_one_transaction_and_an_empty_one_is_none() {
     let mut node = Node::new(&modules());
     assert_eq!(node.apply(&[]).unwrap(), []);
     let batch: Vec<_> = (1..=10)
-        .map(|index| super::rig::entry(Index(index), index, &[to("counter", "a")]))
+        .map(|index| super::fixtures::entry(Index(index), index, &[to("counter", "a")]))
         .collect();
     let applied = node.apply(&batch).unwrap();
     let counts: Vec<u64> = applied.iter().map(|applied| count(&applied.outcomes[0])).collect();
@@ -185,7 +185,7 @@ fn a_batch_is_one_transaction_and_an_empty_one_is_none() {
 #[should_panic(expected = "an entry was left out or given twice")]
 fn a_gap_stops_the_node() {
     let mut node = Node::new(&modules());
-    let _applied = node.apply(&[super::rig::entry(Index(2), 0, &[])]);
+    let _applied = node.apply(&[super::fixtures::entry(Index(2), 0, &[])]);
 }
 
 #[test]
@@ -195,6 +195,6 @@ fn time_never_goes_back() {
     node.entry(300, &[to("counter", "a")]);
     assert_eq!(node.applier.meta().time_ms, 500);
     let at = node.applier.meta().applied.next();
-    node.apply(&[super::rig::empty_entry(at)]).unwrap();
+    node.apply(&[super::fixtures::empty_entry(at)]).unwrap();
     assert_eq!(node.applier.meta().time_ms, 500);
 }

@@ -2,12 +2,12 @@
 
 use pgraft_replica::Index;
 
+use super::fixtures::{Node, code, modules, to};
 use super::probe::ask;
-use super::rig::{Node, code, modules, to};
 use crate::HostCode;
 
 #[test]
-fn a_query_answers_of_the_committed_state() {
+fn a_query_reads_the_committed_state() {
     let mut node = Node::new(&modules());
     let mut querier = node.querier();
     let answer = querier.query("counter", "", b"a").unwrap();
@@ -65,7 +65,7 @@ fn queries_are_bounded_like_commands() {
 }
 
 #[test]
-fn nobody_is_asked_when_there_is_no_such_machine() {
+fn a_query_for_an_unknown_machine_is_rejected() {
     let node = Node::new(&modules());
     let answer = node.querier().query("nobody", "", b"").unwrap();
     assert_eq!(code(&answer.outcome), Some(HostCode::UnknownMachine));

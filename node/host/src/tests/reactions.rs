@@ -3,8 +3,8 @@
 
 use pgraft_replica::{ConfChange, ConfChangeKind};
 
+use super::fixtures::{Node, code, conf_entry, modules, node as node_id, to};
 use super::probe::ask;
-use super::rig::{Node, code, conf_entry, modules, node as node_id, to};
 use crate::{Command, HostCode, Outcome, Rejection, limits};
 
 fn wake(machine: &str) -> Command {
@@ -47,7 +47,7 @@ fn a_later_command_moves_or_clears_the_time() {
 }
 
 #[test]
-fn what_a_trapped_command_asked_for_is_not_asked() {
+fn requests_of_a_trapped_command_are_undone() {
     let mut node = Node::new(&modules());
     let batch = [to("probe", ask(b'w', 9)), to("probe", ask(b'e', 0)), to("probe", ask(b't', 0))];
     let applied = node.entry(0, &batch);
@@ -71,7 +71,7 @@ fn an_effect_waits_until_its_outcome_is_in_the_log() {
     assert_eq!((&waiting[0].kind[..], &waiting[0].payload[..]), ("command", &ask(b'e', 7)[..]));
     let before = node.digests()[4];
     assert_eq!(node.command(done("probe", 1, Ok(Vec::new()))), Ok(Vec::new()));
-    assert_ne!(node.digests()[4], before, "the machine took note");
+    assert_ne!(node.digests()[4], before, "the machine stored the outcome");
     // Two leaders performed the effect: the second outcome is ignored.
     assert_eq!(node.command(done("probe", 1, Ok(Vec::new()))), Ok(Vec::new()));
     assert_eq!(node.applier.outbox().len(), 1);
@@ -86,7 +86,7 @@ fn a_failed_reaction_leaves_the_machine_as_it_was() {
     let outcome = node.command(done("probe", 1, failed));
     assert_eq!(outcome.unwrap_err().code, 150);
     assert_eq!(node.digests()[4], before);
-    assert_eq!(node.applier.outbox(), [], "and it is not told for ever");
+    assert_eq!(node.applier.outbox(), [], "the outcome is not delivered again");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use pgraft_replica::{Committed, Term};
 use pgraft_sdk::native::{Backend, Effect, Event};
 use pgraft_sdk::{Error, Outcome, Result};
 
-use super::rig::{self, Node};
+use super::fixtures::{self, Node};
 use crate::{Applied, Bootstrap, Command, Rejection};
 
 test_each_file::test_each_path! { in "statemachines/kv/testscripts" as kv => kv }
@@ -35,13 +35,13 @@ struct Module {
 
 impl Module {
     fn new(name: &'static str) -> Module {
-        let node = Node::empty(&rig::modules());
+        let node = Node::empty(&fixtures::modules());
         Module { name, node, term: 1, events: Vec::new() }
     }
 
     fn entry(&mut self, time_ms: u64, commands: &[Command]) -> Applied {
         let at = self.node.applier.meta().applied.next();
-        let mut entry: Committed = rig::entry(at, time_ms, commands);
+        let mut entry: Committed = fixtures::entry(at, time_ms, commands);
         entry.entry.term = Term(self.term);
         let applied = self.node.apply(&[entry]).unwrap().remove(0);
         let events = applied.events.iter();
@@ -50,18 +50,20 @@ impl Module {
     }
 }
 
-fn told(outcome: crate::Outcome) -> Outcome {
+fn to_sdk_outcome(outcome: crate::Outcome) -> Outcome {
     outcome.map_err(|Rejection { code, message }| Error { code, message })
 }
 
 impl Backend for Module {
     fn init(&mut self, config: &[u8]) -> Result<()> {
-        let mut bootstrap = rig::bootstrap();
+        let mut bootstrap = fixtures::bootstrap();
         bootstrap.machines.retain(|(name, ..)| name == self.name);
         bootstrap.machines[0].2 = config.to_vec();
         match self.node.applier.bootstrap(&Bootstrap { time_ms: 0, ..bootstrap }) {
             Ok(()) => Ok(()),
-            Err(crate::Fault::Refused { rejection, .. }) => told(Err(rejection)).map(|_| ()),
+            Err(crate::Fault::Refused { rejection, .. }) => {
+                to_sdk_outcome(Err(rejection)).map(|_| ())
+            }
             Err(fault) => panic!("{fault}"),
         }
     }
@@ -72,16 +74,17 @@ impl Backend for Module {
 
     fn apply(&mut self, time_ms: u64, payloads: &[Vec<u8>]) -> Vec<Outcome> {
         let commands: Vec<Command> =
-            payloads.iter().map(|payload| rig::to(self.name, payload.clone())).collect();
-        self.entry(time_ms, &commands).outcomes.into_iter().map(told).collect()
+            payloads.iter().map(|payload| fixtures::to(self.name, payload.clone())).collect();
+        self.entry(time_ms, &commands).outcomes.into_iter().map(to_sdk_outcome).collect()
     }
 
     fn check(&mut self, payload: &[u8]) -> Result<()> {
-        told(self.node.querier().check(self.name, "test", payload).unwrap().outcome).map(|_| ())
+        to_sdk_outcome(self.node.querier().check(self.name, "test", payload).unwrap().outcome)
+            .map(|_| ())
     }
 
     fn query(&mut self, request: &[u8]) -> Outcome {
-        told(self.node.querier().query(self.name, "test", request).unwrap().outcome)
+        to_sdk_outcome(self.node.querier().query(self.name, "test", request).unwrap().outcome)
     }
 
     fn next_wake(&mut self) -> Option<u64> {
@@ -90,7 +93,7 @@ impl Backend for Module {
 
     fn wake(&mut self, time_ms: u64) -> Result<()> {
         let wake = Command::Wake { machine: self.name.to_owned() };
-        told(self.entry(time_ms, &[wake]).outcomes.remove(0)).map(|_| ())
+        to_sdk_outcome(self.entry(time_ms, &[wake]).outcomes.remove(0)).map(|_| ())
     }
 
     fn effects(&mut self) -> Vec<Effect> {
@@ -102,7 +105,7 @@ impl Backend for Module {
     fn effect_done(&mut self, time_ms: u64, id: u64, outcome: Outcome) -> Result<()> {
         let outcome = outcome.map_err(|Error { code, message }| Rejection { code, message });
         let done = Command::EffectDone { machine: self.name.to_owned(), id, outcome };
-        told(self.entry(time_ms, &[done]).outcomes.remove(0)).map(|_| ())
+        to_sdk_outcome(self.entry(time_ms, &[done]).outcomes.remove(0)).map(|_| ())
     }
 
     fn take_events(&mut self) -> Vec<Event> {

@@ -7,11 +7,11 @@ use std::sync::{Arc, OnceLock};
 
 use pgraft_replica::Index;
 use pgraft_sdk::native::{Backend, Effect, Event as Published};
-use pgraft_sdk::{Error, Outcome as Told, Result as Said};
+use pgraft_sdk::{Error, Outcome as SdkOutcome, Result as SdkResult};
 
 use super::canary::{self, Mistake};
+use super::fixtures::{self, Node, Rng, TEST_MACHINES, seed, to};
 use super::probe::ask;
-use super::rig::{self, Node, Rng, TEST_MACHINES, seed, to};
 use crate::{
     Applied, Command, EntryContext, Event, Fault, LoadedModules, Outcome, Rejection, Request,
     Specification, State, Transition,
@@ -37,11 +37,11 @@ fn membership(path: &Path) {
 
 fn modules() -> &'static Arc<LoadedModules> {
     static LOADED: OnceLock<Arc<LoadedModules>> = OnceLock::new();
-    LOADED.get_or_init(rig::modules)
+    LOADED.get_or_init(fixtures::modules)
 }
 
 fn specification(name: &str) -> Specification {
-    let bootstrap = rig::bootstrap();
+    let bootstrap = fixtures::bootstrap();
     let place = TEST_MACHINES.iter().position(|other| *other == name).unwrap();
     let (_, sha256, _) = &bootstrap.machines[place];
     let number = u32::try_from(place).unwrap() + 1;
@@ -49,7 +49,7 @@ fn specification(name: &str) -> Specification {
 }
 
 fn genesis(specification: &Specification) -> State {
-    let bootstrap = rig::bootstrap();
+    let bootstrap = fixtures::bootstrap();
     let of = |(name, ..): &&(String, [u8; 32], Vec<u8>)| *name == specification.name();
     let (_, _, config) = bootstrap.machines.iter().find(of).unwrap();
     specification.initial(config, bootstrap.time_ms).unwrap()
@@ -74,29 +74,29 @@ impl Function {
         &mut self,
         time_ms: u64,
         step: impl FnOnce(&Specification, &State, &EntryContext) -> Result<Transition, Fault>,
-    ) -> Vec<Told> {
+    ) -> Vec<SdkOutcome> {
         self.entry.index = self.entry.index.next();
         self.entry.time_ms = self.entry.time_ms.max(time_ms);
-        let came = step(&self.specification, &self.state, &self.entry).unwrap();
-        self.state = came.state;
-        let events = came.events.into_iter();
+        let transition = step(&self.specification, &self.state, &self.entry).unwrap();
+        self.state = transition.state;
+        let events = transition.events.into_iter();
         self.events.extend(events.map(|event| (event.topic, event.payload)));
-        came.outcomes.into_iter().map(told).collect()
+        transition.outcomes.into_iter().map(to_sdk_outcome).collect()
     }
 }
 
-fn told(outcome: Outcome) -> Told {
+fn to_sdk_outcome(outcome: Outcome) -> SdkOutcome {
     outcome.map_err(|Rejection { code, message }| Error { code, message })
 }
 
 impl Backend for Function {
-    fn init(&mut self, config: &[u8]) -> Said<()> {
+    fn init(&mut self, config: &[u8]) -> SdkResult<()> {
         match self.specification.initial(config, 0) {
             Ok(state) => {
                 self.state = state;
                 Ok(())
             }
-            Err(Fault::Refused { rejection, .. }) => told(Err(rejection)).map(|_| ()),
+            Err(Fault::Refused { rejection, .. }) => to_sdk_outcome(Err(rejection)).map(|_| ()),
             Err(fault) => panic!("{fault}"),
         }
     }
@@ -105,26 +105,27 @@ impl Backend for Function {
         self.entry.term = term;
     }
 
-    fn apply(&mut self, time_ms: u64, payloads: &[Vec<u8>]) -> Vec<Told> {
+    fn apply(&mut self, time_ms: u64, payloads: &[Vec<u8>]) -> Vec<SdkOutcome> {
         let requests: Vec<Request<'_>> =
             payloads.iter().map(|payload| as_test(Request::new(payload))).collect();
         self.next(time_ms, |machine, state, entry| machine.apply_all(state, entry, &requests))
     }
 
-    fn check(&mut self, payload: &[u8]) -> Said<()> {
+    fn check(&mut self, payload: &[u8]) -> SdkResult<()> {
         let request = as_test(Request::new(payload));
-        told(self.specification.check(&self.state, &self.entry, request).unwrap()).map(|_| ())
+        to_sdk_outcome(self.specification.check(&self.state, &self.entry, request).unwrap())
+            .map(|_| ())
     }
 
-    fn query(&mut self, request: &[u8]) -> Told {
-        told(self.specification.query(&self.state, &self.entry, request).unwrap())
+    fn query(&mut self, request: &[u8]) -> SdkOutcome {
+        to_sdk_outcome(self.specification.query(&self.state, &self.entry, request).unwrap())
     }
 
     fn next_wake(&mut self) -> Option<u64> {
         self.state.wake_ms()
     }
 
-    fn wake(&mut self, time_ms: u64) -> Said<()> {
+    fn wake(&mut self, time_ms: u64) -> SdkResult<()> {
         self.next(time_ms, Specification::wake).remove(0).map(|_| ())
     }
 
@@ -133,7 +134,7 @@ impl Backend for Function {
         self.specification.effects(&self.state).into_iter().map(effect).collect()
     }
 
-    fn effect_done(&mut self, time_ms: u64, id: u64, outcome: Told) -> Said<()> {
+    fn effect_done(&mut self, time_ms: u64, id: u64, outcome: SdkOutcome) -> SdkResult<()> {
         let outcome = outcome.map_err(|Error { code, message }| Rejection { code, message });
         let done = |machine: &Specification, state: &State, entry: &EntryContext| {
             machine.effect_done(state, entry, id, outcome)
@@ -146,7 +147,7 @@ impl Backend for Function {
     }
 }
 
-/// Sets the same sender as the commands of `rig`.
+/// Sets the same sender as the commands of `fixtures`.
 fn as_test<'a>(request: Request<'a>) -> Request<'a> {
     Request { principal: "test", ..request }
 }
@@ -213,14 +214,14 @@ impl Pair {
         let name = TEST_MACHINES[place];
         self.time_ms += self.rng.below(200);
         let index = self.node.applier.meta().applied.next();
-        // Must be the same as in `rig::raw_entry`.
+        // Must be the same as in `fixtures::raw_entry`.
         let entropy = index.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let entry = EntryContext { index, term: 1, time_ms: self.time_ms, entropy };
         let payloads: Vec<Vec<u8>> =
             (0..1 + self.rng.below(6)).map(|_| self.payload(name)).collect();
         let kind = self.rng.below(10);
         let (specification, state) = &self.functions[place];
-        let (commands, came) = match kind {
+        let (commands, transition) = match kind {
             0..=1 => {
                 let machine = name.to_owned();
                 (vec![Command::Wake { machine }], specification.wake(state, &entry))
@@ -240,16 +241,16 @@ impl Pair {
                 (commands, specification.apply_all(state, &entry, &requests))
             }
         };
-        let Transition { state, outcomes, events } = came.unwrap();
+        let Transition { state, outcomes, events } = transition.unwrap();
         let applied: Applied = self.node.entry(self.time_ms, &commands);
         self.functions[place].1 = state;
         if (&applied.outcomes, &applied.events) != (&outcomes, &events) {
             return Err(format!("{index} {name}: {applied:?}, {outcomes:?} {events:?}"));
         }
-        self.same(place, &entry)
+        self.check_equal(place, &entry)
     }
 
-    fn same(&mut self, place: usize, entry: &EntryContext) -> Result<(), String> {
+    fn check_equal(&mut self, place: usize, entry: &EntryContext) -> Result<(), String> {
         let name = TEST_MACHINES[place];
         let (specification, state) = &self.functions[place];
         let store = self.node.applier.store();
@@ -291,7 +292,7 @@ fn compare(seed: u64, steps: u32) -> Result<Pair, String> {
 }
 
 #[test]
-fn a_function_does_what_a_node_does() {
+fn the_specification_and_a_node_agree() {
     let pair = compare(seed(SEED), 1_500).unwrap();
     for (specification, state) in &pair.functions {
         assert!(state.rows().count() > 0, "nothing happened to {specification:?}");
@@ -301,9 +302,9 @@ fn a_function_does_what_a_node_does() {
 #[test]
 fn canary_a_function_that_forgets_to_undo_is_noticed() {
     let mistake = Some(Mistake::RowsKeptAfterRollback);
-    let told = canary::with(mistake, || compare(seed(SEED), 1_500).map(|_| ()));
-    println!("{told:?}");
-    assert!(told.is_err(), "the comparison is blind");
+    let comparison = canary::with(mistake, || compare(seed(SEED), 1_500).map(|_| ()));
+    println!("{comparison:?}");
+    assert!(comparison.is_err(), "the comparison missed the planted mistake");
 }
 
 #[test]

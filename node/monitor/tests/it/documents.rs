@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::sample_node::{SampleNode, Server};
 
 /// Metrics that Prometheus adds to each node.
-const OF_PROMETHEUS: [&str; 1] = ["up"];
+const ADDED_BY_PROMETHEUS: [&str; 1] = ["up"];
 
 fn document(path: &str) -> String {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
@@ -39,7 +39,7 @@ fn unknown_metrics(queries: &str) -> Vec<String> {
     let is_known = |word: &str| {
         let of_histogram = ["_bucket", "_sum", "_count"];
         let base = of_histogram.iter().find_map(|end| word.strip_suffix(end));
-        OF_PROMETHEUS.contains(&word)
+        ADDED_BY_PROMETHEUS.contains(&word)
             || exported.iter().any(|(name, kind)| {
                 name == word || kind == "histogram" && Some(name.as_str()) == base
             })

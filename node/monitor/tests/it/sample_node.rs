@@ -15,10 +15,10 @@ const INTERACTION: &str =
 
 /// The answers of the node. `None`: the node is starting.
 #[derive(Clone, Debug)]
-pub(crate) struct SampleNode(pub(crate) Option<Answers>);
+pub(crate) struct SampleNode(pub(crate) Option<SampleReports>);
 
 #[derive(Clone, Debug)]
-pub(crate) struct Answers {
+pub(crate) struct SampleReports {
     pub(crate) status: Value,
     pub(crate) leader_status: Value,
     pub(crate) machines: Value,
@@ -65,7 +65,7 @@ impl SampleNode {
             })
         };
         let machines = json!([machine("kv", 18_234, 5_234_567), machine("membership", 3, 310)]);
-        SampleNode(Some(Answers { leader_status: status.clone(), status, machines }))
+        SampleNode(Some(SampleReports { leader_status: status.clone(), status, machines }))
     }
 
     /// The same cluster without node 3.

@@ -123,13 +123,13 @@ impl LogView {
         }
         if let Some(offset) = low.0.checked_sub(self.recent_first().0) {
             let offset = usize::try_from(offset).expect("the view is in memory");
-            return Ok(fitting(self.recent.range(offset..), high, bytes_max));
+            return Ok(entries_within_limit(self.recent.range(offset..), high, bytes_max));
         }
         for block in self.blocks.iter().rev() {
             let first = block[0].index;
             if first <= low && low.0 < first.0 + block.len() as u64 {
                 let offset = usize::try_from(low.0 - first.0).expect("a block is in memory");
-                return Ok(fitting(block[offset..].iter(), high, bytes_max));
+                return Ok(entries_within_limit(block[offset..].iter(), high, bytes_max));
             }
         }
         Err(Missing::OnDisk)
@@ -198,7 +198,7 @@ impl LogView {
     /// Removes all entries from index `from` on.
     fn cut_tail(&mut self, from: Index) {
         while self.recent.back().is_some_and(|entry| entry.index >= from) {
-            let entry = self.recent.pop_back().expect("just seen");
+            let entry = self.recent.pop_back().expect("the queue is not empty");
             self.recent_bytes -= entry.data.len();
             self.appended_bytes -= entry.data.len() as u64;
         }
@@ -221,7 +221,7 @@ impl LogView {
         if index <= self.truncated.0 {
             return;
         }
-        let term = self.term(index).expect("only what is in the log is truncated");
+        let term = self.term(index).expect("the truncation index is in the log");
         self.truncated = (index, term);
         while self.terms.get(1).is_some_and(|(first, _)| *first <= index.next()) {
             self.terms.pop_front();
@@ -311,7 +311,7 @@ impl LogView {
     }
 }
 
-fn fitting<'a>(
+fn entries_within_limit<'a>(
     entries: impl Iterator<Item = &'a Entry>,
     high: Index,
     bytes_max: u64,

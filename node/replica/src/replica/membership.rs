@@ -90,7 +90,7 @@ impl Replica {
     /// `test_redundant_conf_change_by_snapshot`).
     pub(crate) fn apply_conf_changes(&mut self, index: Index) {
         while self.unapplied_confs.front().is_some_and(|(at, _)| *at <= index) {
-            let (_, change) = self.unapplied_confs.pop_front().expect("just seen");
+            let (_, change) = self.unapplied_confs.pop_front().expect("the queue is not empty");
             let computed = self.conf.changed_by(&change).ok();
             if !self.raft.has_pending_snapshot() {
                 let actual = self.raft.apply_conf_change(&change).ok();

@@ -122,7 +122,7 @@ impl Proposals {
     pub(crate) fn resolve(&mut self, entry: &Entry) -> Resolved {
         let mut resolved = Resolved::default();
         while self.pending.front().is_some_and(|pending| pending.index <= entry.index) {
-            let pending = self.pending.pop_front().expect("just seen");
+            let pending = self.pending.pop_front().expect("the queue is not empty");
             if (pending.index, pending.term) != (entry.index, entry.term) {
                 let refusals = pending.tickets.into_iter();
                 resolved.refused.extend(refusals.map(|ticket| (ticket, Refusal::Overwritten)));

@@ -103,7 +103,7 @@ impl Reads {
         let Some(at) = self.rounds.iter().position(|round| round.context == context) else {
             return;
         };
-        let round = self.rounds.remove(at).expect("just found");
+        let round = self.rounds.remove(at).expect("the position was found above");
         self.count -= round.waiting.len();
         answered.extend(round.waiting.into_iter().map(|(ticket, _)| (ticket, index)));
     }
@@ -112,7 +112,7 @@ impl Reads {
     /// reads whose deadline has passed.
     pub(crate) fn tick(&mut self, now: u64, refused: &mut Vec<(Ticket, Refusal)>) {
         while let Some(at) = self.rounds.iter().position(|round| round.retry_at <= now) {
-            let round = self.rounds.remove(at).expect("just found");
+            let round = self.rounds.remove(at).expect("the position was found above");
             self.attempts = self.attempts.max(round.attempts + 1);
             self.waiting.extend(round.waiting);
         }

@@ -156,7 +156,7 @@ impl Replica {
     /// would ignore it, and a long transmission would be lost when the leader changes. This is
     /// safe, because a snapshot contains only committed entries, and every later leader has them
     /// (Leader Completeness, figure 3 of the Raft paper).
-    pub(crate) fn renewed(&self, message: Message) -> Message {
+    pub(crate) fn with_current_term(&self, message: Message) -> Message {
         let (term, leader) = (self.raft.term(), self.raft.leader());
         match leader.filter(|leader| *leader != self.config.id) {
             Some(from) if message.kind == MessageKind::Snapshot && message.term < term => {

@@ -78,7 +78,7 @@ fn target(state: &TransferState<'_>, to: Option<NodeId>) -> Result<NodeId, Strin
         );
     }
     let Some(to) = to else {
-        let fit = state.peers.iter().filter(|peer| reason_against(state, peer).is_none());
+        let fit = state.peers.iter().filter(|peer| why_ineligible(state, peer).is_none());
         let best = fit.max_by_key(|peer| (peer.match_index, std::cmp::Reverse(peer.id)));
         return best.map(|peer| peer.id).ok_or_else(|| {
             format!("no voter is active and at most {TRANSFER_LAG_ENTRIES_MAX} entries behind")
@@ -90,14 +90,14 @@ fn target(state: &TransferState<'_>, to: Option<NodeId>) -> Result<NodeId, Strin
     let Some(peer) = state.peers.iter().find(|peer| peer.id == to) else {
         return Err(format!("node {to} is not in the cluster"));
     };
-    match reason_against(state, peer) {
+    match why_ineligible(state, peer) {
         Some(reason) => Err(format!("node {to} {reason}")),
         None => Ok(to),
     }
 }
 
 /// The reason why `peer` cannot become leader now.
-fn reason_against(state: &TransferState<'_>, peer: &PeerView) -> Option<String> {
+fn why_ineligible(state: &TransferState<'_>, peer: &PeerView) -> Option<String> {
     let lag = peer.match_index.distance_to(state.last);
     if !state.conf.voters.contains(&peer.id) {
         Some("is not a voter".to_owned())

@@ -72,7 +72,7 @@ impl Writes {
         if self.queue.front().is_none_or(|write| write.number > number) {
             return None;
         }
-        let write = self.queue.pop_front().expect("just seen");
+        let write = self.queue.pop_front().expect("the queue is not empty");
         self.bytes -= write.bytes;
         self.votes -= usize::from(write.has_vote);
         self.snapshots -= usize::from(write.snapshot.is_some());

@@ -9,7 +9,7 @@ use pgraft_replica::{
 };
 
 use crate::cluster::{Cluster, ELECTION_TICKS, id};
-use crate::dice::Dice;
+use crate::rng::Rng;
 
 fn view(number: u64) -> View {
     let mut cluster = Cluster::with_leader(number, 3);
@@ -151,32 +151,32 @@ fn canary_completeness_finds_a_leader_that_lacks_a_committed_entry() {
 /// Runs elections and writes with crashes. With `confirms_early`, the driver confirms writes that
 /// are not durable yet, so that a crash loses them.
 fn run_with(confirms_early: bool, seed: u64) {
-    let mut dice = Dice::new(seed);
+    let mut rng = Rng::new(seed);
     let mut cluster = Cluster::new(seed, 3);
     cluster.fixed_voters = Some(3);
     for _ in 0..3_000 {
-        let number = 1 + dice.next() % 3;
+        let number = 1 + rng.next() % 3;
         if !cluster.is_up(number) {
             cluster.start(number);
         }
-        match dice.below(20) {
+        match rng.below(20) {
             0..5 => cluster.tick(number),
-            5..13 => deliver_some(&mut cluster, &mut dice),
+            5..13 => deliver_some(&mut cluster, &mut rng),
             13..17 if confirms_early => confirm_early(&mut cluster, number),
             13..17 => cluster.persist(number, 2),
             17 => cluster.apply(number, 2),
-            18 => drop(cluster.propose(number, &dice.next().to_le_bytes())),
-            _ if dice.chance(30) => cluster.crash(number, 0, true),
+            18 => drop(cluster.propose(number, &rng.next().to_le_bytes())),
+            _ if rng.chance(30) => cluster.crash(number, 0, true),
             _ => {}
         }
     }
     cluster.check_logs();
 }
 
-fn deliver_some(cluster: &mut Cluster, dice: &mut Dice) {
+fn deliver_some(cluster: &mut Cluster, rng: &mut Rng) {
     for _ in 0..3 {
         if !cluster.net.is_empty() {
-            let at = dice.below(cluster.net.len());
+            let at = rng.below(cluster.net.len());
             let message = cluster.net.remove(at);
             cluster.arrive(message);
         }
@@ -190,18 +190,18 @@ fn confirm_early(cluster: &mut Cluster, number: u64) {
     }
 }
 
-fn is_found(confirms_early: bool) -> bool {
+fn finds_violation(confirms_early: bool) -> bool {
     (0..60).any(|seed| catch_unwind(|| run_with(confirms_early, seed)).is_err())
 }
 
 #[test]
 fn correct_driver_passes() {
-    assert!(!is_found(false));
+    assert!(!finds_violation(false));
 }
 
 #[test]
 fn canary_driver_that_confirms_early_is_found() {
-    assert!(is_found(true));
+    assert!(finds_violation(true));
 }
 
 /// If a disk forgets a vote, two candidates can win the same term.
@@ -216,9 +216,9 @@ fn canary_disk_that_forgets_a_vote_is_found() {
     // Node 3 votes for both candidates, because its disk forgets the first vote.
     for candidate in [1, 2] {
         for _ in 0..4 {
-            let is_meant = |message: &mut Message| is_between(message, candidate, 3);
-            let meant: Vec<Message> = cluster.net.extract_if(.., is_meant).collect();
-            meant.into_iter().for_each(|message| cluster.arrive(message));
+            let is_selected = |message: &mut Message| is_between(message, candidate, 3);
+            let selected: Vec<Message> = cluster.net.extract_if(.., is_selected).collect();
+            selected.into_iter().for_each(|message| cluster.arrive(message));
             cluster.run_waiting_work(3);
             cluster.persist(candidate, usize::MAX);
         }

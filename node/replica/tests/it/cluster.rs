@@ -24,7 +24,7 @@ pub(crate) fn id(number: u64) -> NodeId {
 
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum RequestOutcome {
     Applied(Index),
     Read(Index),
     Refused(Refusal),
@@ -56,7 +56,7 @@ pub(crate) struct Cluster {
     pub(crate) seed: u64,
     pub(crate) nodes: BTreeMap<u64, Node>,
     pub(crate) net: Vec<Message>,
-    pub(crate) answers: BTreeMap<Ticket, Answer>,
+    pub(crate) answers: BTreeMap<Ticket, RequestOutcome>,
     /// Reads, with the commit index at the time of the request.
     reads: BTreeMap<Ticket, Index>,
     /// Snapshot data by index. Real nodes send it on a separate connection.
@@ -255,10 +255,10 @@ impl Cluster {
         for (ticket, index) in reads {
             let committed = self.reads[&ticket];
             assert!(index >= committed, "stale read: {index}, but {committed} was committed");
-            self.answer(ticket, Answer::Read(index));
+            self.record_outcome(ticket, RequestOutcome::Read(index));
         }
         for (ticket, refusal) in refused {
-            self.answer(ticket, Answer::Refused(refusal));
+            self.record_outcome(ticket, RequestOutcome::Refused(refusal));
         }
         let node = self.node(number);
         node.writes.extend(persist);
@@ -273,8 +273,8 @@ impl Cluster {
         }
     }
 
-    fn answer(&mut self, ticket: Ticket, answer: Answer) {
-        let before = self.answers.insert(ticket, answer);
+    fn record_outcome(&mut self, ticket: Ticket, outcome: RequestOutcome) {
+        let before = self.answers.insert(ticket, outcome);
         assert_eq!(before, None, "request {} is answered twice", ticket.0);
     }
 
@@ -369,22 +369,22 @@ impl Cluster {
         ticket
     }
 
-    pub(crate) fn answer_of(&self, ticket: Ticket) -> Option<&Answer> {
+    pub(crate) fn outcome_of(&self, ticket: Ticket) -> Option<&RequestOutcome> {
         self.answers.get(&ticket)
     }
 
     #[track_caller]
     pub(crate) fn assert_applied(&self, ticket: Ticket) -> Index {
-        match self.answer_of(ticket) {
-            Some(Answer::Applied(index)) => *index,
+        match self.outcome_of(ticket) {
+            Some(RequestOutcome::Applied(index)) => *index,
             other => panic!("request {} was not applied: {other:?}", ticket.0),
         }
     }
 
     #[track_caller]
     pub(crate) fn assert_refused(&self, ticket: Ticket) -> Refusal {
-        match self.answer_of(ticket) {
-            Some(Answer::Refused(refusal)) => refusal.clone(),
+        match self.outcome_of(ticket) {
+            Some(RequestOutcome::Refused(refusal)) => refusal.clone(),
             other => panic!("request {} was not refused: {other:?}", ticket.0),
         }
     }
@@ -427,7 +427,7 @@ impl Cluster {
             let first = *self.chains.entry(applied).or_insert(chain);
             assert_eq!(first, chain, "{number} differs from its peers at {applied}");
             for ticket in &committed.tickets {
-                self.answer(*ticket, Answer::Applied(applied));
+                self.record_outcome(*ticket, RequestOutcome::Applied(applied));
             }
         }
         self.step(number, Input::Applied { index: last });
@@ -680,7 +680,7 @@ pub(crate) fn render_message(message: &Message) -> String {
         }
         MessageKind::VoteResponse | MessageKind::PreVoteResponse => no.to_owned(),
         MessageKind::Snapshot => {
-            let meta = message.snapshot.as_ref().expect("it carries one");
+            let meta = message.snapshot.as_ref().expect("the message has a snapshot");
             format!(" {}@{}", meta.index, meta.term)
         }
         MessageKind::Heartbeat | MessageKind::HeartbeatResponse => {

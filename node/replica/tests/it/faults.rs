@@ -14,7 +14,9 @@ use pgraft_replica::{
     Refusal, Replica, RestoreError, Role, Stop, Term,
 };
 
-use crate::cluster::{Answer, Cluster, ELECTION_TICKS, HEARTBEAT_TICKS, id, is_candidacy, is_from};
+use crate::cluster::{
+    Cluster, ELECTION_TICKS, HEARTBEAT_TICKS, RequestOutcome, id, is_candidacy, is_from,
+};
 use crate::disk::Disk;
 
 fn count(cluster: &Cluster, kind: MessageKind) -> usize {
@@ -86,7 +88,7 @@ fn heartbeats_are_answered_while_a_write_is_in_flight() {
         cluster.deliver(|_| true);
     }
     // The read succeeds although no write has finished on any node.
-    assert!(matches!(cluster.answer_of(read), Some(Answer::Read(_))));
+    assert!(matches!(cluster.outcome_of(read), Some(RequestOutcome::Read(_))));
 }
 
 #[test]
@@ -192,7 +194,7 @@ fn overwritten_proposals_are_refused_and_others_of_the_same_index_kept() {
     let kept = cluster.propose(leader, b"kept");
     cluster.settle_where(|message| message.from != id(1) && message.to != id(1));
     cluster.assert_applied(kept);
-    assert_eq!(cluster.answer_of(lost), None, "nobody knows yet");
+    assert_eq!(cluster.outcome_of(lost), None, "the outcome is still unknown");
     cluster.run(3 * HEARTBEAT_TICKS);
     assert_eq!(cluster.assert_refused(lost), Refusal::Overwritten);
     cluster.check_logs();
@@ -223,7 +225,7 @@ fn transfer_moves_leadership_at_once() {
     let ticket = cluster.transfer(1, Some(3));
     cluster.settle();
     assert_eq!(cluster.leader(), Some(3));
-    assert_eq!(cluster.answer_of(ticket), None, "the role change answers it");
+    assert_eq!(cluster.outcome_of(ticket), None, "the role change answers it");
 }
 
 #[test]
@@ -244,7 +246,7 @@ fn transfer_that_cannot_start_is_refused() {
 }
 
 #[test]
-fn transfer_to_a_follower_that_is_gone_comes_to_nothing_and_says_so() {
+fn transfer_to_an_unreachable_follower_fails_with_a_refusal() {
     let mut cluster = Cluster::with_leader(13, 3);
     cluster.run(5);
     cluster.crash(3, 0, true);
@@ -293,11 +295,11 @@ fn leader_that_was_suspended_steps_down_first() {
 }
 
 #[test]
-fn stamps_never_go_back_whatever_the_clocks_say() {
+fn timestamps_never_decrease_even_if_clocks_do() {
     let mut cluster = Cluster::with_leader(15, 3);
     let mut stamps = Vec::new();
     for (wall_ms, leader) in [(5_000_000, 1), (4_000_000, 1), (3_000_000, 2), (6_000_000, 3)] {
-        let current = cluster.leader().expect("somebody leads");
+        let current = cluster.leader().expect("there is a leader");
         if current != leader {
             cluster.transfer(current, Some(leader));
             cluster.settle();
@@ -371,7 +373,7 @@ fn sole_voter_keeps_leading_over_a_stuck_disk() {
     let mut cluster = Cluster::with_leader(19, 1);
     cluster.step(1, Input::DiskStalled { for_ms: 1_000 });
     cluster.step(1, Input::TimeJumped);
-    assert_eq!(cluster.view(1).role, Role::Leader, "nobody else could");
+    assert_eq!(cluster.view(1).role, Role::Leader, "there is no other voter");
     let ticket = cluster.propose(1, b"a");
     assert_eq!(cluster.assert_refused(ticket), Refusal::Busy);
     cluster.step(1, Input::DiskStalled { for_ms: 0 });
@@ -483,7 +485,7 @@ fn old_entries_are_fetched_from_disk_for_a_slow_follower() {
 }
 
 #[test]
-fn fetched_nothing_is_asked_again() {
+fn empty_fetch_is_repeated() {
     let mut cluster = Cluster::with_leader(24, 3);
     cluster.crash(3, 0, true);
     for _ in 0..5 {
@@ -520,7 +522,7 @@ fn log_is_truncated_behind_the_slowest_follower_and_state_db() {
     cluster.crash(3, 0, true);
     fill(&mut cluster, 1_000);
     cluster.checkpoint(1);
-    assert_eq!(cluster.view(1).first_index, first, "n3 was heard of a moment ago");
+    assert_eq!(cluster.view(1).first_index, first, "n3 was active recently");
     cluster.run_where(1_100, &[1, 2], |_| true);
     assert!(cluster.view(1).first_index > first, "it is gone for too long");
 }
@@ -569,7 +571,7 @@ fn snapshot_waits_for_writes_and_applies_in_flight() {
     cluster.arrive(snapshot);
     assert_eq!(cluster.node(3).writes.len(), 1, "the snapshot waits");
     cluster.persist(3, 1);
-    let persist = cluster.node(3).writes.front().expect("now it comes");
+    let persist = cluster.node(3).writes.front().expect("the snapshot is written next");
     assert!(persist.snapshot.is_some());
     assert!(persist.entries.is_empty());
     cluster.settle();
@@ -590,7 +592,7 @@ fn second_snapshot_waits_for_the_first() {
     second.snapshot = Some(state.meta());
     assert!(second.snapshot.as_ref().is_some_and(|meta| meta.index.0 > 5));
     cluster.arrive(second);
-    assert_eq!(cluster.node(3).writes.len(), 1, "one at a time");
+    assert_eq!(cluster.node(3).writes.len(), 1, "only one snapshot is written at a time");
     cluster.persist(3, 1);
     assert_eq!(cluster.node(3).writes.len(), 1);
     cluster.persist(3, 1);
@@ -689,7 +691,7 @@ fn change_that_a_snapshot_overtook_is_not_applied_twice() {
     cluster.persist(3, usize::MAX);
     assert_eq!(cluster.view(3).learners, BTreeSet::from([id(5)]));
     let (ours, theirs) = (cluster.voting_configuration(3), cluster.voting_configuration(1));
-    assert_eq!(ours, theirs, "raft-rs counts as everybody else");
+    assert_eq!(ours, theirs, "raft-rs has the same voters on both nodes");
     // Node 3 must use the same configuration when it becomes leader.
     cluster.settle_where(|message| message.to.get() <= 3);
     cluster.run_where(2 * HEARTBEAT_TICKS, &[1, 2, 3], |message| message.to.get() <= 3);

@@ -3,12 +3,12 @@
 
 mod canaries;
 mod cluster;
-mod dice;
 mod disk;
 mod faults;
 mod membership;
 mod pitfalls;
 mod replay;
+mod rng;
 mod schedules;
 mod scripts;
 mod wire;

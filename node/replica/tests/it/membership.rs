@@ -106,7 +106,7 @@ fn whole_cluster_is_replaced_in_one_joint_change() {
     cluster.assert_applied(ticket);
     cluster.change(1, &[(Remove, 1)]);
     cluster.settle();
-    let leader = cluster.leader().expect("somebody took over");
+    let leader = cluster.leader().expect("there is a new leader");
     cluster.change(leader, &[(Remove, 1)]);
     cluster.settle();
     cluster.run(2 * ELECTION_TICKS);

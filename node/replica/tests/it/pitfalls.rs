@@ -10,9 +10,9 @@ use pgraft_replica::{
     DropReason, Index, Input, Message, MessageKind, PeerState, Proposal, Refusal, Role, Stop, Term,
 };
 
-use crate::cluster::{Answer, Cluster, ELECTION_TICKS, id, is_candidacy, is_from};
+use crate::cluster::{Cluster, ELECTION_TICKS, RequestOutcome, id, is_candidacy, is_from};
 
-fn is_not(numbers: &'static [u64]) -> impl Fn(&Message) -> bool {
+fn involves_none_of(numbers: &'static [u64]) -> impl Fn(&Message) -> bool {
     move |message| !numbers.contains(&message.from.get()) && !numbers.contains(&message.to.get())
 }
 
@@ -26,7 +26,7 @@ fn pitfall_a_leader_asked_to_remove_itself_hands_over_first() {
         "{refusal:?}"
     );
     cluster.settle();
-    let leader = cluster.leader().expect("somebody took over");
+    let leader = cluster.leader().expect("there is a new leader");
     assert_ne!(leader, 1);
     let again = cluster.change(leader, &[(Remove, 1)]);
     cluster.settle();
@@ -128,15 +128,15 @@ fn pitfall_b_delayed_answers_do_not_confirm_a_later_read() {
     let cut = BTreeSet::from([1]);
     let leader = cluster.await_leader(&[2, 3], &cut);
     let ticket = cluster.propose(leader, b"newer");
-    cluster.settle_where(is_not(&[1]));
+    cluster.settle_where(involves_none_of(&[1]));
     cluster.assert_applied(ticket);
     let later = cluster.read(1);
     cluster.net.clear();
     for message in delayed {
         cluster.arrive(message);
     }
-    assert!(matches!(cluster.answer_of(first), Some(Answer::Read(_))), "it began before");
-    assert_eq!(cluster.answer_of(later), None, "a stale read");
+    assert!(matches!(cluster.outcome_of(first), Some(RequestOutcome::Read(_))), "it began before");
+    assert_eq!(cluster.outcome_of(later), None, "a stale read");
     cluster.run_where(2 * ELECTION_TICKS, &[1], |_| false);
     assert!(matches!(cluster.assert_refused(later), Refusal::NotLeader(_) | Refusal::NoQuorum));
 }
@@ -150,9 +150,9 @@ fn pitfall_c_read_before_the_first_commit_of_a_term_waits() {
     }
     let ticket = cluster.read(1);
     cluster.settle_where(|message| message.kind != MessageKind::Append);
-    assert_eq!(cluster.answer_of(ticket), None, "it does not know what is committed");
+    assert_eq!(cluster.outcome_of(ticket), None, "it does not know what is committed");
     cluster.run(10);
-    assert!(matches!(cluster.answer_of(ticket), Some(Answer::Read(Index(1)))));
+    assert!(matches!(cluster.outcome_of(ticket), Some(RequestOutcome::Read(Index(1)))));
 }
 
 #[test]
@@ -260,8 +260,8 @@ fn pitfall_f_lost_snapshot_is_sent_again() {
     cluster.run_where(100, &[1, 2, 3], |message| message.kind != MessageKind::Snapshot);
     let peer = cluster.view(1).peers.into_iter().find(|peer| peer.id == id(3));
     assert_eq!(peer.map(|peer| peer.state), Some(PeerState::Snapshot));
-    let patience = u32::try_from(SNAPSHOT_STALL_MS / TICK_MS).expect("it fits");
-    cluster.run(patience);
+    let stall_ticks = u32::try_from(SNAPSHOT_STALL_MS / TICK_MS).expect("it fits");
+    cluster.run(stall_ticks);
     assert_eq!(cluster.view(3).applied, cluster.view(1).applied);
     cluster.check_logs();
 }
@@ -296,7 +296,7 @@ fn leadership_can_be_handed_over_while_a_node_receives_a_snapshot() {
     let ticket = cluster.transfer(1, Some(2));
     cluster.settle_where(is_other);
     assert_eq!(cluster.leader(), Some(2));
-    assert_eq!(cluster.answer_of(ticket), None, "the role change answers it");
+    assert_eq!(cluster.outcome_of(ticket), None, "the role change answers it");
 }
 
 /// Returns a cluster in which node 3 needs entries that the others have truncated.
@@ -434,13 +434,13 @@ fn pitfall_n_every_proposal_beyond_the_limit_is_refused() {
     let command = vec![7; 1 << 20];
     let tickets: Vec<_> = (0..20).map(|_| cluster.propose(1, &command)).collect();
     let refused = |cluster: &Cluster, ticket| {
-        matches!(cluster.answer_of(ticket), Some(Answer::Refused(Refusal::Busy)))
+        matches!(cluster.outcome_of(ticket), Some(RequestOutcome::Refused(Refusal::Busy)))
     };
     let busy = tickets.iter().filter(|ticket| refused(&cluster, **ticket)).count();
     assert_eq!(busy, 13, "8 MiB may be uncommitted");
     cluster.settle();
     for ticket in &tickets {
-        assert!(cluster.answer_of(*ticket).is_some(), "request {} vanished", ticket.0);
+        assert!(cluster.outcome_of(*ticket).is_some(), "request {} vanished", ticket.0);
     }
     let after = cluster.propose(1, &command);
     cluster.settle();
@@ -452,7 +452,7 @@ fn pitfall_o_removed_node_does_not_disturb() {
     let mut cluster = Cluster::with_leader(21, 3);
     // Node 3 is not informed of its removal.
     let ticket = cluster.change(1, &[(Remove, 3)]);
-    cluster.settle_where(is_not(&[3]));
+    cluster.settle_where(involves_none_of(&[3]));
     cluster.assert_applied(ticket);
     let term = cluster.view(1).term;
     cluster.run(10 * ELECTION_TICKS);
@@ -472,9 +472,9 @@ fn a_follower_far_behind_gets_messages_of_the_usual_size() {
     let mut last = None;
     for _ in 0..60 {
         last = Some(cluster.propose(1, &command));
-        cluster.settle_where(is_not(&[3]));
+        cluster.settle_where(involves_none_of(&[3]));
     }
-    cluster.assert_applied(last.expect("there were some"));
+    cluster.assert_applied(last.expect("a command was proposed"));
     let largest = std::cell::Cell::new(0);
     cluster.run_where(3 * ELECTION_TICKS, &[1, 2, 3], |message| {
         let bytes = message.entries.iter().map(|entry| entry.data.len()).sum::<usize>();

@@ -12,7 +12,7 @@ use pgraft_replay::{
 };
 use pgraft_replica::{Index, Input, MessageKind};
 
-use crate::dice::Dice;
+use crate::rng::Rng;
 use crate::schedules::recordings;
 
 /// Number of schedules of each kind: with fixed members, and with changing members.
@@ -21,7 +21,7 @@ const FIRST_SEED_WITH_CONF: u64 = 10_001;
 /// The seed of the schedule used by the `canary` tests.
 const CANARY_SEED: u64 = 3;
 /// The beginning of the message about a difference.
-const DIFFERS: &str = "replay differs from the recording at record";
+const DIFFERENCE_PREFIX: &str = "replay differs from the recording at record";
 
 fn bodies(recording: &[u8]) -> Vec<RecordContent> {
     let mut records = Records::open(recording).unwrap();
@@ -34,7 +34,7 @@ fn bodies(recording: &[u8]) -> Vec<RecordContent> {
 }
 
 /// Writes a recording with correct record numbers and checksums.
-fn written(bodies: &[RecordContent]) -> Vec<u8> {
+fn encode_recording(bodies: &[RecordContent]) -> Vec<u8> {
     let mut recorder = Recorder::new();
     bodies.iter().for_each(|body| recorder.append_record(body));
     recorder.take()
@@ -79,9 +79,9 @@ fn random_schedules_replay_alike() {
 }
 
 #[test]
-fn what_is_read_and_written_again_is_the_same() {
+fn decoding_and_encoding_gives_the_same_recording() {
     let recording = longest();
-    assert!(written(&bodies(&recording)) == recording);
+    assert!(encode_recording(&bodies(&recording)) == recording);
 }
 
 /// Alters inputs and keeps all checksums correct. The replay must detect each change by the
@@ -89,10 +89,10 @@ fn what_is_read_and_written_again_is_the_same() {
 #[test]
 fn canary_altered_inputs_are_noticed() {
     let bodies = bodies(&longest());
-    let mut dice = Dice::new(CANARY_SEED);
+    let mut rng = Rng::new(CANARY_SEED);
     let (mut proposals, mut messages, mut writes) = (0, 0, 0);
     for _ in 0..400 {
-        let at = dice.below(bodies.len());
+        let at = rng.below(bodies.len());
         let mut altered = bodies.clone();
         let RecordContent::Step(step) = &mut altered[at] else { continue };
         let does_something = step.effects.iter().any(|byte| *byte != 0);
@@ -115,9 +115,12 @@ fn canary_altered_inputs_are_noticed() {
             }
             _ => continue,
         }
-        let told = difference(&written(&altered));
-        let told = told.unwrap_or_else(|| panic!("not noticed: {:?}", bodies[at]));
-        assert!(told.starts_with(&format!("{DIFFERS} {at}, ")) || told.contains("run"));
+        let error_text = difference(&encode_recording(&altered));
+        let error_text = error_text.unwrap_or_else(|| panic!("not noticed: {:?}", bodies[at]));
+        assert!(
+            error_text.starts_with(&format!("{DIFFERENCE_PREFIX} {at}, "))
+                || error_text.contains("run")
+        );
     }
     println!("{proposals} proposals, {messages} messages, {writes} writes");
     assert!(proposals > 0 && messages > 0 && writes > 0);
@@ -126,17 +129,20 @@ fn canary_altered_inputs_are_noticed() {
 #[test]
 fn canary_an_altered_output_is_noticed() {
     let bodies = bodies(&longest());
-    let mut dice = Dice::new(CANARY_SEED);
+    let mut rng = Rng::new(CANARY_SEED);
     for _ in 0..100 {
-        let at = dice.below(bodies.len());
+        let at = rng.below(bodies.len());
         let mut altered = bodies.clone();
         let RecordContent::Step(step) = &mut altered[at] else { continue };
         let mut effects = step.effects.to_vec();
-        let byte = dice.below(effects.len());
+        let byte = rng.below(effects.len());
         effects[byte] ^= 1;
         step.effects = Bytes::from(effects);
-        let told = difference(&written(&altered)).expect("noticed");
-        assert!(told.starts_with(&format!("{DIFFERS} {at}, offset ")), "{told}");
+        let error_text = difference(&encode_recording(&altered)).expect("noticed");
+        assert!(
+            error_text.starts_with(&format!("{DIFFERENCE_PREFIX} {at}, offset ")),
+            "{error_text}"
+        );
     }
 }
 
@@ -149,9 +155,9 @@ fn canary_other_random_numbers_are_noticed() {
             start.config.seed ^= 1;
         }
     }
-    let told = difference(&written(&bodies)).expect("noticed");
-    println!("{told}");
-    assert!(told.contains(", step ") && told.contains("\n+ "), "{told}");
+    let error_text = difference(&encode_recording(&bodies)).expect("noticed");
+    println!("{error_text}");
+    assert!(error_text.contains(", step ") && error_text.contains("\n+ "), "{error_text}");
 }
 
 /// Removes an input from the recording, as if something other than the inputs had changed the
@@ -165,7 +171,7 @@ fn canary_a_hidden_input_is_noticed() {
                 && step.effects.iter().any(|byte| *byte != 0))
     });
     bodies.remove(at.expect("entries were received"));
-    assert!(difference(&written(&bodies)).is_some());
+    assert!(difference(&encode_recording(&bodies)).is_some());
 }
 
 /// The recording contains the input that caused a panic, and the replay executes it again.
@@ -175,10 +181,11 @@ fn a_step_that_never_ended_is_tried() {
     bodies.truncate(30);
     bodies.push(RecordContent::Unfinished(Box::new(Input::Applied { index: Index(1 << 40) })));
     bodies.push(RecordContent::End("the node's thread panicked".to_owned()));
-    let report = replay(&written(&bodies)[..]).unwrap();
-    let lives = bodies.iter().filter(|body| matches!(body, RecordContent::Start(_))).count() as u64;
-    assert_eq!((report.runs, report.unfinished, report.ended), (lives, 1, 1));
-    assert_eq!(report.steps, 30 - lives);
+    let report = replay(&encode_recording(&bodies)[..]).unwrap();
+    let starts =
+        bodies.iter().filter(|body| matches!(body, RecordContent::Start(_))).count() as u64;
+    assert_eq!((report.runs, report.unfinished, report.ended), (starts, 1, 1));
+    assert_eq!(report.steps, 30 - starts);
 
     let mut recorder = Recorder::new();
     recorder.append_record(&bodies[0]);
@@ -246,11 +253,11 @@ fn canary_a_cut_file_is_noticed_wherever_it_is_cut() {
 fn canary_a_changed_byte_is_noticed_wherever_it_is() {
     let recording = longest();
     let offsets = offsets(&recording);
-    let mut dice = Dice::new(CANARY_SEED);
+    let mut rng = Rng::new(CANARY_SEED);
     for _ in 0..300 {
         let mut altered = recording.clone();
-        let at = dice.below(offsets[200]);
-        altered[at] ^= 1 << dice.below(8);
+        let at = rng.below(offsets[200]);
+        altered[at] ^= 1 << rng.below(8);
         let found = damage(&altered);
         assert!(
             matches!(found, RecordError::Checksum { .. } | RecordError::NotARecording),
@@ -263,11 +270,11 @@ fn canary_a_changed_byte_is_noticed_wherever_it_is() {
 #[test]
 fn nonsense_is_refused() {
     let recording = longest();
-    let mut dice = Dice::new(CANARY_SEED);
+    let mut rng = Rng::new(CANARY_SEED);
     for _ in 0..2000 {
-        let length = dice.below(200);
-        let body: Vec<u8> = (0..length).map(|_| dice.next() as u8).collect();
-        let kind = 1 + dice.below(5) as u8;
+        let length = rng.below(200);
+        let body: Vec<u8> = (0..length).map(|_| rng.next() as u8).collect();
+        let kind = 1 + rng.below(5) as u8;
         let mut file = recording[..16].to_vec();
         let mut frame = u32::try_from(length).unwrap().to_le_bytes().to_vec();
         frame.extend_from_slice(&0_u64.to_le_bytes());

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pgraft_replica::{ConfChangeKind, Index, Input, Message, MessageKind, Role, Stop};
 
 use crate::cluster::{Cluster, id};
-use crate::dice::Dice;
+use crate::rng::Rng;
 
 /// Number of schedules per test. Together they take about ten seconds in the dev profile.
 const SCHEDULES: u64 = 120;
@@ -22,7 +22,7 @@ const NODES_MAX: u64 = 6;
 
 /// Counts events, so that a test can check that the schedules covered the interesting cases.
 #[derive(Debug, Default)]
-struct Seen {
+struct Coverage {
     elections: u64,
     applied: u64,
     reads: u64,
@@ -35,7 +35,7 @@ struct Seen {
 
 struct Schedule {
     cluster: Cluster,
-    dice: Dice,
+    rng: Rng,
     with_conf: bool,
     /// Delivered messages that may be delivered again.
     old: Vec<Message>,
@@ -43,7 +43,7 @@ struct Schedule {
     cut: BTreeSet<(u64, u64)>,
     /// Nodes whose removal was requested.
     removed: BTreeSet<u64>,
-    seen: Seen,
+    coverage: Coverage,
 }
 
 impl Schedule {
@@ -52,8 +52,8 @@ impl Schedule {
     }
 
     fn of(seed: u64, with_conf: bool, make: fn(u64, u64) -> Cluster) -> Schedule {
-        let mut dice = Dice::new(seed);
-        let voters = 3 + 2 * (dice.next() % 2);
+        let mut rng = Rng::new(seed);
+        let voters = 3 + 2 * (rng.next() % 2);
         let mut cluster = make(seed, voters);
         if with_conf {
             for number in voters + 1..=NODES_MAX {
@@ -64,12 +64,12 @@ impl Schedule {
         }
         Schedule {
             cluster,
-            dice,
+            rng,
             with_conf,
             old: Vec::new(),
             cut: BTreeSet::new(),
             removed: BTreeSet::new(),
-            seen: Seen::default(),
+            coverage: Coverage::default(),
         }
     }
 
@@ -85,17 +85,17 @@ impl Schedule {
 
     fn act(&mut self) {
         let up = self.cluster.up();
-        let any = self.dice.pick(&up);
-        match (self.dice.below(1000), any) {
+        let any = self.rng.pick(&up);
+        match (self.rng.below(1000), any) {
             (0..60, Some(number)) => self.cluster.tick(number),
             (60..120, _) => up.iter().for_each(|number| self.cluster.tick(*number)),
-            (120..600, _) => (0..=self.dice.below(3)).for_each(|_| self.deliver()),
+            (120..600, _) => (0..=self.rng.below(3)).for_each(|_| self.deliver()),
             (600..740, Some(number)) => {
-                let count = 1 + self.dice.below(3);
+                let count = 1 + self.rng.below(3);
                 self.cluster.persist(number, count);
             }
             (740..850, Some(number)) => {
-                let count = 1 + self.dice.below(4);
+                let count = 1 + self.rng.below(4);
                 self.cluster.apply(number, count);
             }
             (850..870, Some(number)) => {
@@ -115,8 +115,8 @@ impl Schedule {
     }
 
     fn deliver(&mut self) {
-        if self.dice.chance(3)
-            && let Some(at) = (!self.old.is_empty()).then(|| self.dice.below(self.old.len()))
+        if self.rng.chance(3)
+            && let Some(at) = (!self.old.is_empty()).then(|| self.rng.below(self.old.len()))
         {
             let message = self.old[at].clone();
             return self.arrive(message);
@@ -125,14 +125,14 @@ impl Schedule {
             return;
         }
         // Deliver most messages in order, like a TCP connection.
-        let at = if self.dice.chance(70) { 0 } else { self.dice.below(self.cluster.net.len()) };
+        let at = if self.rng.chance(70) { 0 } else { self.rng.below(self.cluster.net.len()) };
         let message = self.cluster.net.remove(at);
-        if self.dice.chance(10) {
+        if self.rng.chance(10) {
             self.old.push(message.clone());
         }
-        if !self.dice.chance(4) {
+        if !self.rng.chance(4) {
             self.arrive(message);
-        } else if message.kind == MessageKind::Snapshot && self.dice.chance(50) {
+        } else if message.kind == MessageKind::Snapshot && self.rng.chance(50) {
             // In the other cases the loss is not reported, and the leader must detect it by a
             // timeout.
             let sent = Input::SnapshotSent { to: message.to, delivered: false };
@@ -147,10 +147,10 @@ impl Schedule {
     }
 
     fn request(&mut self, any: u64) {
-        let at = self.cluster.leader().filter(|_| self.dice.chance(80)).unwrap_or(any);
-        match self.dice.below(10) {
+        let at = self.cluster.leader().filter(|_| self.rng.chance(80)).unwrap_or(any);
+        match self.rng.below(10) {
             0..6 => {
-                for _ in 0..=self.dice.below(3) {
+                for _ in 0..=self.rng.below(3) {
                     self.cluster.propose(at, b"command");
                 }
             }
@@ -158,7 +158,7 @@ impl Schedule {
                 self.cluster.read(at);
             }
             _ => {
-                let to = self.dice.chance(50).then(|| 1 + self.dice.next() % NODES_MAX);
+                let to = self.rng.chance(50).then(|| 1 + self.rng.next() % NODES_MAX);
                 self.cluster.transfer(at, to);
             }
         }
@@ -166,8 +166,8 @@ impl Schedule {
 
     fn crash(&mut self, number: u64) {
         let queued = self.cluster.node(number).writes.len();
-        let survive = self.dice.below(queued + 1);
-        let state = self.dice.chance(50);
+        let survive = self.rng.below(queued + 1);
+        let state = self.rng.chance(50);
         self.cluster.crash(number, survive, state);
     }
 
@@ -175,11 +175,11 @@ impl Schedule {
         let down: Vec<u64> =
             (1..=NODES_MAX).filter(|n| self.cluster.nodes.contains_key(n)).collect();
         let down: Vec<u64> = down.into_iter().filter(|n| !self.cluster.is_up(*n)).collect();
-        let Some(number) = self.dice.pick(&down) else { return };
+        let Some(number) = self.rng.pick(&down) else { return };
         // Simulate a node whose log was truncated earlier.
-        if self.dice.chance(30) {
+        if self.rng.chance(30) {
             let durable = self.cluster.node(number).disk.durable.applied;
-            let below = self.dice.next() % (durable.0 + 1);
+            let below = self.rng.next() % (durable.0 + 1);
             self.cluster.node(number).disk.truncate(Index(below));
         }
         self.cluster.start(number);
@@ -187,14 +187,14 @@ impl Schedule {
 
     fn repartition(&mut self) {
         self.cut.clear();
-        if self.dice.chance(70) {
+        if self.rng.chance(70) {
             return;
         }
         for from in 1..=NODES_MAX {
             for to in 1..=NODES_MAX {
-                if self.dice.chance(25) {
+                if self.rng.chance(25) {
                     self.cut.insert((from, to));
-                    if self.dice.chance(60) {
+                    if self.rng.chance(60) {
                         self.cut.insert((to, from));
                     }
                 }
@@ -210,15 +210,15 @@ impl Schedule {
         let kinds = [ConfChangeKind::AddVoter, ConfChangeKind::AddLearner, ConfChangeKind::Remove];
         let view = self.cluster.view(at);
         let mut changes = Vec::new();
-        for _ in 0..=self.dice.below(3) {
-            let number = 1 + self.dice.next() % NODES_MAX;
-            let kind = kinds[self.dice.below(kinds.len())];
+        for _ in 0..=self.rng.below(3) {
+            let number = 1 + self.rng.next() % NODES_MAX;
+            let kind = kinds[self.rng.below(kinds.len())];
             let is_voter = view.voters.contains(&id(number));
             let can_lose = !is_voter || view.voters.len() > 3;
             let fits = match kind {
                 ConfChangeKind::AddVoter => true,
                 ConfChangeKind::AddLearner => can_lose,
-                ConfChangeKind::Remove => can_lose && self.dice.chance(10),
+                ConfChangeKind::Remove => can_lose && self.rng.chance(10),
             };
             // The id of a removed node must not be reused.
             if fits && !self.removed.contains(&number) {
@@ -234,14 +234,14 @@ impl Schedule {
     }
 
     fn inject_event(&mut self, number: u64) {
-        match self.dice.below(4) {
+        match self.rng.below(4) {
             0 => self.cluster.step(number, Input::TimeJumped),
             1 => {
-                let peer = id(1 + self.dice.next() % NODES_MAX);
+                let peer = id(1 + self.rng.next() % NODES_MAX);
                 self.cluster.step(number, Input::Unreachable(peer));
             }
             2 => {
-                let for_ms = 50 * (self.dice.next() % 6);
+                let for_ms = 50 * (self.rng.next() % 6);
                 self.cluster.step(number, Input::DiskStalled { for_ms });
             }
             _ => self.cluster.step(number, Input::DiskStalled { for_ms: 0 }),
@@ -277,8 +277,8 @@ impl Schedule {
                 let proposed = self.cluster.propose(leader, b"the end");
                 self.cluster.settle();
                 if matches!(
-                    self.cluster.answer_of(proposed),
-                    Some(crate::cluster::Answer::Applied(_))
+                    self.cluster.outcome_of(proposed),
+                    Some(crate::cluster::RequestOutcome::Applied(_))
                 ) {
                     ticket = Some(proposed);
                     break;
@@ -288,16 +288,16 @@ impl Schedule {
         let ticket = ticket.expect("a healed cluster accepts a write");
         let index = self.cluster.assert_applied(ticket);
         // Long enough for the leader to detect a lost snapshot.
-        let mut behind = self.behind(index);
+        let mut behind = self.member_behind(index);
         for _ in 0..13 {
             if behind.is_none() {
                 break;
             }
             self.cluster.run(100);
-            behind = self.behind(index);
+            behind = self.member_behind(index);
         }
         assert_eq!(behind, None, "a member stays behind {index}");
-        let leader = self.cluster.leader().expect("somebody leads");
+        let leader = self.cluster.leader().expect("there is a leader");
         let view = self.cluster.view(leader);
         assert!(!view.joint, "the cluster stays joint");
         self.cluster.check_logs();
@@ -305,8 +305,8 @@ impl Schedule {
     }
 
     /// Returns a member that has not applied `index`, if there is one.
-    fn behind(&self, index: Index) -> Option<u64> {
-        let view = self.cluster.view(self.cluster.leader().expect("somebody leads"));
+    fn member_behind(&self, index: Index) -> Option<u64> {
+        let view = self.cluster.view(self.cluster.leader().expect("there is a leader"));
         let members = view.voters.iter().chain(&view.learners).map(|number| number.get());
         members.into_iter().find(|number| self.cluster.view(*number).applied < index)
     }
@@ -314,14 +314,14 @@ impl Schedule {
     fn sum(&mut self) {
         let trace = &self.cluster.trace;
         let count = |what: &str| trace.matches(what).count() as u64;
-        self.seen.elections += count("is Leader");
-        self.seen.applied += count("commands");
-        self.seen.reads += count("answers read");
-        self.seen.snapshots += count("snapshot ") - count("pins a snapshot ");
-        self.seen.conf_changes += count("Add");
-        self.seen.joint += count("leave joint");
-        self.seen.refused += count("refuses");
-        self.seen.fetches += count("fetches");
+        self.coverage.elections += count("is Leader");
+        self.coverage.applied += count("commands");
+        self.coverage.reads += count("answers read");
+        self.coverage.snapshots += count("snapshot ") - count("pins a snapshot ");
+        self.coverage.conf_changes += count("Add");
+        self.coverage.joint += count("leave joint");
+        self.coverage.refused += count("refuses");
+        self.coverage.fetches += count("fetches");
     }
 }
 
@@ -338,7 +338,7 @@ pub(crate) fn recordings(seed: u64, with_conf: bool) -> BTreeMap<u64, Vec<u8>> {
 }
 
 fn run_all(first_seed: u64, with_conf: bool) {
-    let mut total = Seen::default();
+    let mut total = Coverage::default();
     let schedules = std::env::var(SCHEDULES_VARIABLE).ok();
     let schedules = schedules.and_then(|count| count.parse().ok()).unwrap_or(SCHEDULES);
     for seed in first_seed..first_seed + schedules {
@@ -346,15 +346,15 @@ fn run_all(first_seed: u64, with_conf: bool) {
         println!("reproduce: REPLICA_SEED={seed} cargo test -p pgraft-replica one_schedule");
         let mut schedule = Schedule::new(seed, with_conf);
         schedule.run();
-        let seen = &schedule.seen;
-        total.elections += seen.elections;
-        total.applied += seen.applied;
-        total.reads += seen.reads;
-        total.snapshots += seen.snapshots;
-        total.conf_changes += seen.conf_changes;
-        total.joint += seen.joint;
-        total.refused += seen.refused;
-        total.fetches += seen.fetches;
+        let coverage = &schedule.coverage;
+        total.elections += coverage.elections;
+        total.applied += coverage.applied;
+        total.reads += coverage.reads;
+        total.snapshots += coverage.snapshots;
+        total.conf_changes += coverage.conf_changes;
+        total.joint += coverage.joint;
+        total.refused += coverage.refused;
+        total.fetches += coverage.fetches;
     }
     println!("{total:?}");
     assert!(total.elections > schedules, "hardly anybody was elected: {total:?}");

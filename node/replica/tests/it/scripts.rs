@@ -133,7 +133,7 @@ fn run_on_node(cluster: &mut Cluster, command: &Command) {
         Command::Suspend(node) => cluster.step(*node, Input::TimeJumped),
         Command::Unreachable(node, peer) => cluster.step(*node, Input::Unreachable(id(*peer))),
         Command::Removed(node) => cluster.step(*node, Input::RemovedByPeers),
-        _ => unreachable!("the words about the whole cluster are handled before"),
+        _ => unreachable!("commands for the whole cluster are handled earlier"),
     }
 }
 

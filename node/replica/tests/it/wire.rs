@@ -9,7 +9,7 @@ use pgraft_replica::{
 };
 
 use crate::cluster::{Cluster, id};
-use crate::dice::Dice;
+use crate::rng::Rng;
 
 const SEEDS: u64 = 60;
 const MESSAGES: u32 = 600;
@@ -29,81 +29,81 @@ const KINDS: [MessageKind; 10] = [
 
 /// Returns mostly numbers close to `near`, and sometimes extreme ones. A message with a single
 /// wrong field passes more checks than one with many.
-fn number(dice: &mut Dice, near: u64) -> u64 {
-    match dice.below(120) {
+fn number(rng: &mut Rng, near: u64) -> u64 {
+    match rng.below(120) {
         0 => 0,
-        1 => u64::MAX - dice.next() % 3,
-        2 => dice.next(),
+        1 => u64::MAX - rng.next() % 3,
+        2 => rng.next(),
         3 => NUMBER_MAX + 1,
         4 => near + TERM_JUMP_MAX + 1,
-        _ => (near + dice.next() % 7).saturating_sub(3),
+        _ => (near + rng.next() % 7).saturating_sub(3),
     }
 }
 
-fn entry(dice: &mut Dice, index: u64, term: u64) -> Entry {
-    let kind = if dice.chance(20) { EntryKind::ConfChange } else { EntryKind::Normal };
-    let length = if dice.chance(1) { ENTRY_BYTES_MAX + 1 } else { dice.below(40) };
-    let data: Vec<u8> = (0..length).map(|_| dice.next().to_le_bytes()[0]).collect();
+fn entry(rng: &mut Rng, index: u64, term: u64) -> Entry {
+    let kind = if rng.chance(20) { EntryKind::ConfChange } else { EntryKind::Normal };
+    let length = if rng.chance(1) { ENTRY_BYTES_MAX + 1 } else { rng.below(40) };
+    let data: Vec<u8> = (0..length).map(|_| rng.next().to_le_bytes()[0]).collect();
     Entry { index: Index(index), term: Term(term), kind, data: Bytes::from(data) }
 }
 
-fn conf(dice: &mut Dice) -> ConfState {
-    let mut some = || (1..=5).filter(|_| dice.chance(40)).map(id).collect();
+fn conf(rng: &mut Rng) -> ConfState {
+    let mut some = || (1..=5).filter(|_| rng.chance(40)).map(id).collect();
     let (voters, voters_outgoing, learners) = (some(), some(), some());
-    let learners_next = if dice.chance(30) { [id(2)].into() } else { [].into() };
-    let outgoing = if dice.chance(50) { voters_outgoing } else { [].into() };
+    let learners_next = if rng.chance(30) { [id(2)].into() } else { [].into() };
+    let outgoing = if rng.chance(50) { voters_outgoing } else { [].into() };
     ConfState { voters, voters_outgoing: outgoing, learners, learners_next }
 }
 
-fn random(dice: &mut Dice, cluster: &Cluster) -> Message {
+fn random(rng: &mut Rng, cluster: &Cluster) -> Message {
     let view = cluster.view(1);
-    let kind = KINDS[dice.below(KINDS.len())];
-    let from = id(1 + dice.next() % 5);
-    let to = if dice.chance(95) { id(1) } else { id(2) };
-    let mut message = Message::new(kind, from, to, Term(number(dice, view.term.0)));
-    message.log_term = Term(number(dice, view.term.0));
-    message.index = Index(number(dice, view.last_index.0));
-    message.commit = Index(number(dice, view.committed.0));
-    message.commit_term = Term(number(dice, view.term.0));
-    message.reject_hint = Index(number(dice, view.last_index.0));
-    message.reject = dice.chance(30);
-    if dice.chance(5) {
-        message.request_snapshot = Index(number(dice, view.last_index.0));
+    let kind = KINDS[rng.below(KINDS.len())];
+    let from = id(1 + rng.next() % 5);
+    let to = if rng.chance(95) { id(1) } else { id(2) };
+    let mut message = Message::new(kind, from, to, Term(number(rng, view.term.0)));
+    message.log_term = Term(number(rng, view.term.0));
+    message.index = Index(number(rng, view.last_index.0));
+    message.commit = Index(number(rng, view.committed.0));
+    message.commit_term = Term(number(rng, view.term.0));
+    message.reject_hint = Index(number(rng, view.last_index.0));
+    message.reject = rng.chance(30);
+    if rng.chance(5) {
+        message.request_snapshot = Index(number(rng, view.last_index.0));
         message.priority = 3;
     }
-    if message.index.0 == 0 || dice.chance(5) {
+    if message.index.0 == 0 || rng.chance(5) {
         message.log_term = Term(0);
     }
-    if dice.chance(5) {
+    if rng.chance(5) {
         let contexts: [&'static [u8]; 3] = [b"CampaignTransfer", b"short", &[7; 100]];
-        message.context = Bytes::from_static(contexts[dice.below(3)]);
+        message.context = Bytes::from_static(contexts[rng.below(3)]);
     }
-    if kind == MessageKind::Append || dice.chance(3) {
-        for offset in 1..=dice.below(4) as u64 {
-            let skew = u64::from(dice.chance(3));
+    if kind == MessageKind::Append || rng.chance(3) {
+        for offset in 1..=rng.below(4) as u64 {
+            let skew = u64::from(rng.chance(3));
             let index = message.index.0.saturating_add(offset + skew);
-            let term = if dice.chance(80) { view.term.0 } else { number(dice, view.term.0) };
-            message.entries.push(entry(dice, index, term));
+            let term = if rng.chance(80) { view.term.0 } else { number(rng, view.term.0) };
+            message.entries.push(entry(rng, index, term));
         }
     }
-    if kind == MessageKind::Snapshot || dice.chance(3) {
-        let index = Index(number(dice, view.committed.0));
-        let term = Term(number(dice, view.term.0));
-        message.snapshot = Some(SnapshotMeta { index, term, conf: conf(dice) });
+    if kind == MessageKind::Snapshot || rng.chance(3) {
+        let index = Index(number(rng, view.committed.0));
+        let term = Term(number(rng, view.term.0));
+        message.snapshot = Some(SnapshotMeta { index, term, conf: conf(rng) });
     }
     message
 }
 
 /// Copies a real message and changes one property.
-fn mutated(dice: &mut Dice, real: &Message) -> Message {
+fn mutated(rng: &mut Rng, real: &Message) -> Message {
     let mut message = real.clone();
-    match dice.below(9) {
-        0 => message.term = Term(number(dice, message.term.0)),
-        1 => message.index = Index(number(dice, message.index.0)),
-        2 => message.commit = Index(number(dice, message.commit.0)),
-        3 => message.log_term = Term(number(dice, message.log_term.0)),
-        4 => message.from = id(1 + dice.next() % 5),
-        5 => message.kind = KINDS[dice.below(KINDS.len())],
+    match rng.below(9) {
+        0 => message.term = Term(number(rng, message.term.0)),
+        1 => message.index = Index(number(rng, message.index.0)),
+        2 => message.commit = Index(number(rng, message.commit.0)),
+        3 => message.log_term = Term(number(rng, message.log_term.0)),
+        4 => message.from = id(1 + rng.next() % 5),
+        5 => message.kind = KINDS[rng.below(KINDS.len())],
         6 => message.reject = !message.reject,
         7 => message.entries.reverse(),
         _ => message.entries.truncate(1),
@@ -115,7 +115,7 @@ fn mutated(dice: &mut Dice, real: &Message) -> Message {
 /// the cluster do not hold with forged messages. Returns the number of sent and of dropped
 /// messages.
 fn run_one(seed: u64) -> (u64, u64) {
-    let mut dice = Dice::new(seed);
+    let mut rng = Rng::new(seed);
     let mut cluster = Cluster::with_leader(seed, 3);
     let mut real: Vec<Message> = Vec::new();
     let mut sent = 0;
@@ -123,10 +123,10 @@ fn run_one(seed: u64) -> (u64, u64) {
         if !cluster.is_up(1) || cluster.node(1).stop.is_some() {
             break;
         }
-        let pick = dice.below(real.len() + 1);
+        let pick = rng.below(real.len() + 1);
         let message = match real.get(pick) {
-            Some(message) if dice.chance(50) => mutated(&mut dice, message),
-            _ => random(&mut dice, &cluster),
+            Some(message) if rng.chance(50) => mutated(&mut rng, message),
+            _ => random(&mut rng, &cluster),
         };
         sent += 1;
         let effects = step_alone(&mut cluster, Input::Received(message));
@@ -136,7 +136,7 @@ fn run_one(seed: u64) -> (u64, u64) {
         }));
         let excess = real.len().saturating_sub(30);
         real.drain(..excess);
-        if dice.chance(20) {
+        if rng.chance(20) {
             real.extend(step_alone(&mut cluster, Input::Tick { wall_ms: 0 }));
         }
     }
@@ -181,7 +181,7 @@ fn random_messages_never_panic() {
 }
 
 #[test]
-fn each_kind_of_nonsense_is_dropped_with_its_reason() {
+fn each_kind_of_invalid_message_is_dropped_with_its_reason() {
     let mut cluster = Cluster::with_leader(1, 3);
     let term = cluster.view(2).term;
     let append = || {
@@ -231,8 +231,8 @@ fn each_kind_of_nonsense_is_dropped_with_its_reason() {
         assert_eq!(view.messages_dropped, dropped);
         assert_eq!((view.role, view.term), (Role::Follower, term));
     }
-    let mut lie = Message::new(MessageKind::AppendResponse, id(2), id(1), term);
-    lie.index = Index(99);
-    cluster.step(1, Input::Received(lie));
+    let mut forged = Message::new(MessageKind::AppendResponse, id(2), id(1), term);
+    forged.index = Index(99);
+    cluster.step(1, Input::Received(forged));
     assert_eq!(cluster.view(1).last_dropped, Some((id(2), DropReason::NotSent)));
 }

@@ -4,7 +4,7 @@
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use crate::loss::{Fate, Loss};
+use crate::loss::{Loss, LossOutcome};
 use crate::rng::Rng;
 
 /// Size of a sector. A disk writes a sector completely or not at all.
@@ -29,7 +29,7 @@ pub(crate) struct FileData {
 
 /// How much of the unsynced changes of one file survives a power loss.
 #[derive(Clone, Copy)]
-enum Mood {
+enum Surviving {
     Nothing,
     Everything,
     Prefix(usize),
@@ -148,44 +148,48 @@ impl FileData {
         }
     }
 
-    /// Simulates a power loss. `fate` decides for each unsynced change whether it survives.
-    pub(crate) fn power_loss(&mut self, mut fate: impl FnMut(usize) -> Fate, loss: &mut Loss) {
+    /// Simulates a power loss. `outcome` decides for each unsynced change whether it survives.
+    pub(crate) fn power_loss(
+        &mut self,
+        mut outcome: impl FnMut(usize) -> LossOutcome,
+        loss: &mut Loss,
+    ) {
         let pending = std::mem::take(&mut self.pending);
         let mut gap = false;
         for (place, write) in pending.iter().enumerate() {
-            let fate = fate(place);
-            match fate {
-                Fate::Lost => {}
-                Fate::Kept => apply(&mut self.durable, write),
-                Fate::Torn(mask) => apply_torn(&mut self.durable, write, mask),
+            let outcome = outcome(place);
+            match outcome {
+                LossOutcome::Lost => {}
+                LossOutcome::Kept => apply(&mut self.durable, write),
+                LossOutcome::Torn(mask) => apply_torn(&mut self.durable, write, mask),
             }
-            loss.count(fate, gap);
-            gap |= fate == Fate::Lost;
+            loss.count(outcome, gap);
+            gap |= outcome == LossOutcome::Lost;
         }
         self.view = Arc::clone(&self.durable);
     }
 
     /// Like `power_loss`, but decides at random.
     pub(crate) fn random_power_loss(&mut self, rng: &mut Rng, loss: &mut Loss) {
-        let mood = match rng.below(5) {
-            0 => Mood::Nothing,
-            1 => Mood::Everything,
-            2 => Mood::Prefix(rng.below(self.pending.len() + 1)),
-            _ => Mood::Some,
+        let surviving = match rng.below(5) {
+            0 => Surviving::Nothing,
+            1 => Surviving::Everything,
+            2 => Surviving::Prefix(rng.below(self.pending.len() + 1)),
+            _ => Surviving::Some,
         };
-        let fate = |place: usize| {
-            let (keep, torn) = match mood {
-                Mood::Nothing => (false, false),
-                Mood::Everything => (true, false),
-                Mood::Prefix(end) => (place < end, place + 1 == end && rng.coin()),
-                Mood::Some => (rng.coin(), rng.below(4) == 0),
+        let outcome = |place: usize| {
+            let (keep, torn) = match surviving {
+                Surviving::Nothing => (false, false),
+                Surviving::Everything => (true, false),
+                Surviving::Prefix(end) => (place < end, place + 1 == end && rng.coin()),
+                Surviving::Some => (rng.coin(), rng.below(4) == 0),
             };
             match (keep, torn) {
-                (false, _) => Fate::Lost,
-                (true, false) => Fate::Kept,
-                (true, true) => Fate::Torn(rng.next()),
+                (false, _) => LossOutcome::Lost,
+                (true, false) => LossOutcome::Kept,
+                (true, true) => LossOutcome::Torn(rng.next()),
             }
         };
-        self.power_loss(fate, loss);
+        self.power_loss(outcome, loss);
     }
 }

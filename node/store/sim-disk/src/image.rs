@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::file::{FileData, Pending, SECTOR_BYTES};
-use crate::loss::{Fate, Loss};
+use crate::loss::{Loss, LossOutcome};
 use crate::planned_faults::Call;
 
 /// The content of a disk at one moment, including unsynced changes. Cheap to clone.
@@ -83,24 +83,24 @@ impl Image {
         found
     }
 
-    /// Returns the disk after a power loss. `fates` has one element per element of
+    /// Returns the disk after a power loss. `outcomes` has one element per element of
     /// [`Image::unsynced`], in the same order. Everything in the result is durable.
     ///
     /// # Panics
-    /// When there are fewer fates than unsynced changes.
+    /// When there are fewer outcomes than unsynced changes.
     #[must_use]
-    pub fn after_power_loss(&self, fates: &[Fate]) -> Image {
-        let mut fates = fates.iter().copied();
-        let mut next = move || fates.next().expect("a fate for everything that is un-synced");
+    pub fn after_power_loss(&self, outcomes: &[LossOutcome]) -> Image {
+        let mut outcomes = outcomes.iter().copied();
+        let mut next = move || outcomes.next().expect("one outcome per unsynced change");
         let Image { mut files, unsynced_deletions } = self.clone();
         let mut loss = Loss::default();
         for file in files.values_mut() {
             file.power_loss(|_| next(), &mut loss);
         }
-        files.retain(|_, file| file.name_durable || next() != Fate::Lost);
+        files.retain(|_, file| file.name_durable || next() != LossOutcome::Lost);
         for (name, mut deleted) in unsynced_deletions {
             deleted.power_loss(|_| next(), &mut loss);
-            if next() == Fate::Lost {
+            if next() == LossOutcome::Lost {
                 files.entry(name).or_insert(deleted);
             }
         }

@@ -28,7 +28,7 @@ mod state;
 mod vfs;
 
 pub use image::{Change, Image, Moment, Unsynced};
-pub use loss::{Counters, Fate, Loss};
+pub use loss::{Counters, Loss, LossOutcome};
 pub use planned_faults::{Call, Failure};
 pub use randomness::seed_sqlite_randomness;
 

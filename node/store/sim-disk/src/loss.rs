@@ -2,7 +2,7 @@
 
 /// The effect of a power loss on one unsynced change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Fate {
+pub enum LossOutcome {
     /// The change is lost.
     Lost,
     /// The change survives completely.
@@ -30,14 +30,14 @@ pub struct Loss {
 }
 
 impl Loss {
-    /// Counts the fate of one write. `gap` is true if an earlier write to the same file was lost.
-    pub(crate) fn count(&mut self, fate: Fate, gap: bool) {
-        match fate {
-            Fate::Lost => self.lost += 1,
-            Fate::Kept => self.kept += 1,
-            Fate::Torn(_) => self.torn += 1,
+    /// Counts one write. `gap` is true if an earlier write to the same file was lost.
+    pub(crate) fn count(&mut self, outcome: LossOutcome, gap: bool) {
+        match outcome {
+            LossOutcome::Lost => self.lost += 1,
+            LossOutcome::Kept => self.kept += 1,
+            LossOutcome::Torn(_) => self.torn += 1,
         }
-        self.reordered += u64::from(gap && fate != Fate::Lost);
+        self.reordered += u64::from(gap && outcome != LossOutcome::Lost);
     }
 }
 

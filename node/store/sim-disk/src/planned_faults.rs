@@ -28,7 +28,7 @@ pub enum Call {
 /// The result of a modifying call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    Go,
+    Proceed,
     /// Only for writes: the data goes to a wrong position.
     Misdirected,
     Fail(Failure),
@@ -87,7 +87,7 @@ impl PlannedFaults {
         match (failure, misdirected) {
             (Some(failure), _) => Outcome::Fail(failure),
             (None, Some(())) => Outcome::Misdirected,
-            (None, None) => Outcome::Go,
+            (None, None) => Outcome::Proceed,
         }
     }
 

@@ -72,7 +72,7 @@ impl State {
             }
             Outcome::Fail(_) => self.counters.failures += 1,
             Outcome::Misdirected => self.counters.misdirected += 1,
-            Outcome::Go => {}
+            Outcome::Proceed => {}
         }
         self.calls += 1;
         outcome
@@ -139,16 +139,16 @@ impl State {
 
     /// Chooses the position of a misdirected write that was meant for `at`: the start of any other
     /// sector up to the end of the file.
-    pub(crate) fn elsewhere(&mut self, name: &str, at: usize) -> usize {
+    pub(crate) fn misdirected_offset(&mut self, name: &str, at: usize) -> usize {
         let bytes = self.file(name).map_or(0, |file| file.contents().len());
         let sectors = bytes / SECTOR_BYTES + 1;
-        let meant = at / SECTOR_BYTES;
-        if meant >= sectors {
+        let intended = at / SECTOR_BYTES;
+        if intended >= sectors {
             return SECTOR_BYTES * self.rng.below(sectors);
         }
         // Choose among the other sectors. If there is none, use the one after the end of the file.
         let place = self.rng.below(sectors.max(2) - 1);
-        SECTOR_BYTES * (place + usize::from(place >= meant))
+        SECTOR_BYTES * (place + usize::from(place >= intended))
     }
 
     pub(crate) fn delete(&mut self, name: &str) -> bool {

@@ -140,7 +140,7 @@ impl OpenFile {
                 return failed;
             }
             match state.change(call) {
-                Outcome::Go => done(state, false),
+                Outcome::Proceed => done(state, false),
                 Outcome::Misdirected => done(state, true),
                 Outcome::Fail(Failure::Full) if call == Call::Write => ffi::SQLITE_FULL,
                 Outcome::Fail(Failure::Full) => done(state, false),
@@ -225,7 +225,7 @@ unsafe extern "C" fn x_open(
             return Err(ffi::SQLITE_CANTOPEN);
         }
         match state.change(Call::Create) {
-            Outcome::Go | Outcome::Misdirected => {
+            Outcome::Proceed | Outcome::Misdirected => {
                 let name = match name {
                     None => state.create_temporary(),
                     Some(name) => {
@@ -293,8 +293,9 @@ unsafe extern "C" fn x_write(
     let data = unsafe { std::slice::from_raw_parts(buffer.cast::<u8>(), bytes as usize) };
     let open = unsafe { opened(file) };
     open.change(Call::Write, ffi::SQLITE_IOERR_WRITE, |state, misdirected| {
-        let meant = at as usize;
-        let at = if misdirected { state.elsewhere(&open.name, meant) } else { meant };
+        let intended = at as usize;
+        let at =
+            if misdirected { state.misdirected_offset(&open.name, intended) } else { intended };
         if state.write(&open.name, at, data) { ffi::SQLITE_OK } else { ffi::SQLITE_FULL }
     })
 }
@@ -435,7 +436,7 @@ unsafe extern "C" fn x_delete(
     let name = unsafe { text(name) };
     unsafe { slot_of(vfs) }.with(|state| match state.change(Call::Delete) {
         Outcome::Frozen | Outcome::Fail(Failure::Io) => ffi::SQLITE_IOERR_DELETE,
-        Outcome::Go | Outcome::Misdirected | Outcome::Fail(Failure::Full) => {
+        Outcome::Proceed | Outcome::Misdirected | Outcome::Fail(Failure::Full) => {
             let present = state.delete(&name);
             if sync_directory != 0 {
                 state.sync_directory();

@@ -6,19 +6,19 @@
 //! acknowledged. Canary tests plant bugs in the test driver or the disk, and check that this
 //! comparison finds them.
 
+mod acknowledged;
 mod node;
 mod steps;
-mod truth;
 
 use pgraft_sim_disk::{Failure, SimDisk};
 
+use acknowledged::Acknowledged;
 use node::{Bug, Node, Peer, recover};
 use steps::{Step, random_workload, workload};
-use truth::Truth;
 
 /// How a run ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum End {
+enum CrashKind {
     PowerLoss,
     /// The process crashes, a new one reads the page cache, and then the power fails.
     ProcessThenPower,
@@ -36,44 +36,44 @@ struct Plan<'a> {
 
 /// Runs the workload on a disk that fails at call `at`. Returns `Err` with a description if a
 /// guarantee was violated, and `Ok(false)` if the workload ended before that call.
-fn run(seed: u64, at: u64, end: End, plan: &Plan<'_>) -> Result<bool, String> {
+fn run(seed: u64, at: u64, end: CrashKind, plan: &Plan<'_>) -> Result<bool, String> {
     let Plan { bug, .. } = *plan;
     let disk = SimDisk::new(seed ^ (at << 20));
     if bug == Bug::WalNotSynced {
         disk.defer_syncs("/node/raft.db-wal", "/node/raft.db");
     }
     match end {
-        End::FailedCall => disk.fail_in(at, Failure::Io),
-        End::PowerLoss | End::ProcessThenPower => disk.freeze_in(at),
+        CrashKind::FailedCall => disk.fail_in(at, Failure::Io),
+        CrashKind::PowerLoss | CrashKind::ProcessThenPower => disk.freeze_in(at),
     }
-    let mut truth = Truth::default();
-    let crashed = drive(&disk, plan, &mut truth).is_err();
+    let mut acknowledged = Acknowledged::default();
+    let crashed = drive(&disk, plan, &mut acknowledged).is_err();
     let reached = match end {
-        End::FailedCall => !disk.has_planned_failure(),
-        End::PowerLoss | End::ProcessThenPower => disk.frozen(),
+        CrashKind::FailedCall => !disk.has_planned_failure(),
+        CrashKind::PowerLoss | CrashKind::ProcessThenPower => disk.frozen(),
     };
-    assert!(reached || !crashed, "a run ends only with the disk: {truth:?}");
-    if crashed && end != End::PowerLoss {
+    assert!(reached || !crashed, "a run ends only with the disk: {acknowledged:?}");
+    if crashed && end != CrashKind::PowerLoss {
         disk.process_crash();
         if let Some(found) = recover(&disk)? {
-            truth.check(&found)?;
+            acknowledged.check(&found)?;
             // A node may tell others what it found at its start, so this must be durable.
-            truth.settle(&found);
+            acknowledged.settle(&found);
         }
     }
     disk.power_loss();
     let first = recover(&disk)?;
     match &first {
-        Some(found) => truth.check(found)?,
-        None if truth.created() => return Err("the log is gone".to_owned()),
+        Some(found) => acknowledged.check(found)?,
+        None if acknowledged.created() => return Err("the log is gone".to_owned()),
         None => {}
     }
     disk.power_loss();
     let second = recover(&disk)?;
     match (&first, &second) {
         (Some(first), Some(second)) => {
-            truth.settle(first);
-            truth.check(second)?;
+            acknowledged.settle(first);
+            acknowledged.check(second)?;
         }
         (Some(_), None) => return Err("the log is gone after a second power loss".to_owned()),
         (None, _) => {}
@@ -81,17 +81,17 @@ fn run(seed: u64, at: u64, end: End, plan: &Plan<'_>) -> Result<bool, String> {
     Ok(reached)
 }
 
-fn drive(disk: &SimDisk, plan: &Plan<'_>, truth: &mut Truth) -> Result<(), String> {
-    let mut node = Node::create(disk, plan.bug, truth)?;
+fn drive(disk: &SimDisk, plan: &Plan<'_>, acknowledged: &mut Acknowledged) -> Result<(), String> {
+    let mut node = Node::create(disk, plan.bug, acknowledged)?;
     for step in plan.steps {
-        node.carry_out(step, plan.peer, truth)?;
+        node.execute(step, plan.peer, acknowledged)?;
     }
     Ok(())
 }
 
 /// Repeats the workload with a failure at each of its calls. Returns the number of calls, or a
 /// description of the violated guarantee.
-fn explore(seed: u64, end: End, bug: Bug, steps: &[Step]) -> Result<u64, String> {
+fn explore(seed: u64, end: CrashKind, bug: Bug, steps: &[Step]) -> Result<u64, String> {
     let peer = Peer::new();
     let plan = Plan { steps, peer: &peer, bug };
     let mut at = 0;
@@ -107,22 +107,22 @@ fn explore(seed: u64, end: End, bug: Bug, steps: &[Step]) -> Result<u64, String>
 #[test]
 fn power_loss_at_every_call_loses_nothing_acknowledged() {
     for seed in 1..=4 {
-        let calls = explore(seed, End::PowerLoss, Bug::None, &workload()).unwrap();
+        let calls = explore(seed, CrashKind::PowerLoss, Bug::None, &workload()).unwrap();
         assert!(calls > 150, "the workload has only {calls} calls");
     }
 }
 
 #[test]
-fn what_a_start_reports_lasts_even_when_only_the_page_cache_held_it() {
+fn data_recovered_from_the_page_cache_is_made_durable() {
     for seed in 11..=12 {
-        explore(seed, End::ProcessThenPower, Bug::None, &workload()).unwrap();
+        explore(seed, CrashKind::ProcessThenPower, Bug::None, &workload()).unwrap();
     }
 }
 
 #[test]
 fn any_failed_call_ends_the_process_and_nothing_acknowledged_is_lost() {
     for seed in 31..=32 {
-        explore(seed, End::FailedCall, Bug::None, &workload()).unwrap();
+        explore(seed, CrashKind::FailedCall, Bug::None, &workload()).unwrap();
     }
 }
 
@@ -130,7 +130,8 @@ fn any_failed_call_ends_the_process_and_nothing_acknowledged_is_lost() {
 fn random_workloads_survive_power_loss_at_every_call() {
     for seed in 100..109 {
         let steps = random_workload(seed);
-        let end = [End::PowerLoss, End::ProcessThenPower, End::FailedCall][(seed % 3) as usize];
+        let end = [CrashKind::PowerLoss, CrashKind::ProcessThenPower, CrashKind::FailedCall]
+            [(seed % 3) as usize];
         if let Err(broken) = explore(seed, end, Bug::None, &steps) {
             panic!("{broken}\n{steps:#?}");
         }
@@ -140,21 +141,21 @@ fn random_workloads_survive_power_loss_at_every_call() {
 #[test]
 fn workload_covers_every_kind_of_call() {
     let disk = SimDisk::new(3);
-    let mut truth = Truth::default();
+    let mut acknowledged = Acknowledged::default();
     let (steps, peer) = (workload(), Peer::new());
     let plan = Plan { steps: &steps, peer: &peer, bug: Bug::None };
-    drive(&disk, &plan, &mut truth).unwrap();
+    drive(&disk, &plan, &mut acknowledged).unwrap();
     println!("{} calls, {} syncs", disk.calls(), disk.syncs());
     assert!(disk.syncs() > 30, "{} syncs", disk.syncs());
     assert_eq!(disk.files().iter().filter(|name| name.ends_with(".db")).count(), 2);
     disk.power_loss();
     let found = recover(&disk).unwrap().unwrap();
-    truth.check(&found).unwrap();
+    acknowledged.check(&found).unwrap();
     assert_eq!(found.generation(), 1);
     assert!(found.truncated() > node::SNAPSHOT_INDEX, "the log was truncated after the snapshot");
 }
 
-fn caught(end: End, bug: Bug) -> String {
+fn first_violation(end: CrashKind, bug: Bug) -> String {
     (1..=10)
         .find_map(|seed| explore(seed, end, bug, &workload()).err())
         .expect("the planted bug is caught")
@@ -162,18 +163,18 @@ fn caught(end: End, bug: Bug) -> String {
 
 #[test]
 fn canary_log_without_sync_at_commit_is_caught() {
-    let broken = caught(End::PowerLoss, Bug::WalNotSynced);
+    let broken = first_violation(CrashKind::PowerLoss, Bug::WalNotSynced);
     assert!(broken.contains("entries") || broken.contains("hard state"), "{broken}");
 }
 
 #[test]
 fn canary_acknowledgement_before_commit_is_caught() {
-    let broken = caught(End::PowerLoss, Bug::AcknowledgesBeforeCommit);
+    let broken = first_violation(CrashKind::PowerLoss, Bug::AcknowledgesBeforeCommit);
     assert!(broken.contains("entries") || broken.contains("hard state"), "{broken}");
 }
 
 #[test]
 fn canary_truncation_above_durable_state_is_caught() {
-    let broken = caught(End::PowerLoss, Bug::TruncatesAboveDurable);
+    let broken = first_violation(CrashKind::PowerLoss, Bug::TruncatesAboveDurable);
     assert!(broken.contains("truncated"), "{broken}");
 }

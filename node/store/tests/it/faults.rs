@@ -7,7 +7,7 @@ use pgraft_store::{
     remove_other_generations,
 };
 
-use crate::world::{entries, entry, hard, identity, meta, task};
+use crate::fixtures::{entries, entry, hard, identity, meta, task};
 
 fn log_on(sim: &SimDisk) -> (Disk, LogStore) {
     let disk = Disk { dir: "/node".into(), vfs: Some(sim.vfs()) };
@@ -33,7 +33,7 @@ fn steady_write_costs_one_sync_and_waiting_tasks_share_it() {
     }
     let before = (sim.syncs(), sim.calls());
     store.write(&[task(Vec::new(), None)]).unwrap();
-    assert_eq!((sim.syncs(), sim.calls()), before, "nothing to write costs nothing");
+    assert_eq!((sim.syncs(), sim.calls()), before, "an empty write costs nothing");
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn large_deletion_in_a_savepoint_uses_a_temporary_file() {
 /// Makes each call of a checkpoint fail, one per run. Every index that a checkpointer has reported
 /// as durable must be found again.
 #[test]
-fn failed_checkpoint_vouches_for_nothing() {
+fn failed_checkpoint_reports_nothing_as_durable() {
     for call in 0..40 {
         let sim = SimDisk::new(call);
         let disk = Disk { dir: "/node".into(), vfs: Some(sim.vfs()) };

@@ -4,7 +4,7 @@ use pgraft_replica::{Entry, Fetch, Index, Persist, SnapshotMeta, Term};
 use pgraft_store::{Disk, LogStore, Opened};
 use tempfile::TempDir;
 
-use crate::world::{conf, entries, entry, hard, identity, task};
+use crate::fixtures::{conf, entries, entry, hard, identity, task};
 
 fn created() -> (TempDir, Disk) {
     let dir = tempfile::tempdir().unwrap();

@@ -2,23 +2,23 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
+mod concurrency;
 mod crash;
 mod faults;
+mod fixtures;
 mod log;
 mod refusal;
 mod shrink;
 mod snapshot;
 mod state;
-mod together;
-mod world;
 
 /// Every store can be moved to the thread that uses it.
 const _: () = {
-    const fn sent<T: Send>() {}
-    sent::<pgraft_store::LogStore>();
-    sent::<pgraft_store::StateStore>();
-    sent::<pgraft_store::StateReader>();
-    sent::<pgraft_store::Checkpointer>();
-    sent::<pgraft_store::SnapshotSource>();
-    sent::<pgraft_store::SnapshotSink>();
+    const fn assert_send<T: Send>() {}
+    assert_send::<pgraft_store::LogStore>();
+    assert_send::<pgraft_store::StateStore>();
+    assert_send::<pgraft_store::StateReader>();
+    assert_send::<pgraft_store::Checkpointer>();
+    assert_send::<pgraft_store::SnapshotSource>();
+    assert_send::<pgraft_store::SnapshotSink>();
 };

@@ -6,7 +6,7 @@ use pgraft_sim_disk::SimDisk;
 use pgraft_store::{Disk, Fault, LogStore, OpenError, SnapshotSource, StateReader, StateStore};
 use tempfile::TempDir;
 
-use crate::world::{entries, entry, hard, identity, meta, task};
+use crate::fixtures::{entries, entry, hard, identity, meta, task};
 
 fn filled() -> (TempDir, Disk) {
     let dir = tempfile::tempdir().unwrap();
@@ -48,7 +48,7 @@ fn refused_log(disk: &Disk) -> OpenError {
 
 /// Excludes K9 of docs/PREDECESSOR.md.
 #[test]
-fn second_process_is_told_that_the_log_is_in_use() {
+fn log_in_use_is_refused_for_a_second_process() {
     let (_dir, disk) = filled();
     let first = LogStore::open(&disk).unwrap();
     let refused = refused_log(&disk);
@@ -59,7 +59,7 @@ fn second_process_is_told_that_the_log_is_in_use() {
 }
 
 #[test]
-fn missing_log_is_missing() {
+fn missing_log_is_reported_as_missing() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Disk::new(dir.path());
     assert!(!LogStore::exists(&disk));
@@ -104,7 +104,7 @@ fn foreign_files_are_refused() {
 }
 
 #[test]
-fn damaged_log_says_the_way_out() {
+fn error_for_a_damaged_log_explains_the_repair() {
     let damages = [
         "UPDATE log SET data=x'00' WHERE idx=17",
         "UPDATE log SET term=2 WHERE idx=50",
@@ -124,9 +124,9 @@ fn damaged_log_says_the_way_out() {
         edit(&disk, "raft.db", damage);
         let refused = refused_log(&disk);
         assert!(matches!(refused, OpenError::DamagedLog { .. }), "{damage}: {refused:?}");
-        let said = refused.to_string();
-        for way in ["move the data directory away", "remove the member", "add it again"] {
-            assert!(said.contains(way), "{said}");
+        let message = refused.to_string();
+        for advice in ["move the data directory away", "remove the member", "add it again"] {
+            assert!(message.contains(advice), "{message}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use pgraft_sim_disk::SimDisk;
 use pgraft_store::{Checkpointer, Disk, Fault, ReadTables, StateStore};
 
-use crate::world::meta;
+use crate::fixtures::meta;
 
 /// Number of rows that are written. Each has 3000 bytes, so a page holds only one.
 const ROWS: u32 = 1500;

@@ -8,7 +8,7 @@ use pgraft_store::{
 };
 use tempfile::TempDir;
 
-use crate::world::{Rng, meta};
+use crate::fixtures::{Rng, meta};
 
 /// A state with small rows, empty rows, and one row larger than a chunk.
 fn filled(disk: &Disk) -> StateStore {
@@ -37,7 +37,7 @@ fn chunks(disk: &Disk) -> (SnapshotMeta, Vec<Bytes>) {
     (source.meta(), chunks)
 }
 
-struct World {
+struct Fixture {
     _dir: TempDir,
     disk: Disk,
     store: StateStore,
@@ -45,24 +45,24 @@ struct World {
     chunks: Vec<Bytes>,
 }
 
-fn world() -> World {
+fn fixture() -> Fixture {
     let dir = tempfile::tempdir().unwrap();
     let disk = Disk::new(dir.path());
     let store = filled(&disk);
     let (meta, chunks) = chunks(&disk);
-    World { _dir: dir, disk, store, meta, chunks }
+    Fixture { _dir: dir, disk, store, meta, chunks }
 }
 
-fn send(world: &World, chunks: &[Bytes]) -> Result<(), SinkError> {
-    let mut sink = SnapshotSink::create(&world.disk, 1).unwrap();
+fn send(fixture: &Fixture, chunks: &[Bytes]) -> Result<(), SinkError> {
+    let mut sink = SnapshotSink::create(&fixture.disk, 1).unwrap();
     for chunk in chunks {
         sink.write(chunk)?;
     }
-    sink.finish(&world.meta)
+    sink.finish(&fixture.meta)
 }
 
-fn absent(world: &World) -> bool {
-    let names = std::fs::read_dir(&world.disk.dir).unwrap();
+fn absent(fixture: &Fixture) -> bool {
+    let names = std::fs::read_dir(&fixture.disk.dir).unwrap();
     names
         .map(|name| name.unwrap().file_name())
         .all(|name| !name.to_str().unwrap().starts_with("state-1"))
@@ -70,26 +70,26 @@ fn absent(world: &World) -> bool {
 
 #[test]
 fn snapshot_carries_everything_over() {
-    let world = world();
-    assert!(world.chunks.len() > 4, "{} chunks", world.chunks.len());
-    assert_eq!(world.meta, meta(42, 6).snapshot());
-    send(&world, &world.chunks).unwrap();
-    let copy = StateStore::open(&world.disk, 1).unwrap();
-    assert_eq!(copy.meta(), world.store.meta());
+    let fixture = fixture();
+    assert!(fixture.chunks.len() > 4, "{} chunks", fixture.chunks.len());
+    assert_eq!(fixture.meta, meta(42, 6).snapshot());
+    send(&fixture, &fixture.chunks).unwrap();
+    let copy = StateStore::open(&fixture.disk, 1).unwrap();
+    assert_eq!(copy.meta(), fixture.store.meta());
     copy.verify_digests().unwrap();
     for machine in [0, 1, 2, 77] {
-        assert_eq!(copy.digest(machine), world.store.digest(machine));
-        assert_eq!(copy.size(machine), world.store.size(machine));
+        assert_eq!(copy.digest(machine), fixture.store.digest(machine));
+        assert_eq!(copy.size(machine), fixture.store.size(machine));
     }
     assert_eq!(copy.size_of(1, b"large").unwrap(), Some(700_000));
 }
 
 #[test]
 fn a_new_cluster_gets_the_rows_without_the_members() {
-    let world = world();
-    let mut sink = SnapshotSink::create(&world.disk, 1).unwrap();
+    let fixture = fixture();
+    let mut sink = SnapshotSink::create(&fixture.disk, 1).unwrap();
     let (mut parser, mut rows) = (SnapshotParser::default(), 0);
-    for chunk in &world.chunks {
+    for chunk in &fixture.chunks {
         sink.write(chunk).unwrap();
         let mut count = |_, _: &[u8], _: &[u8]| {
             rows += 1;
@@ -100,9 +100,9 @@ fn a_new_cluster_gets_the_rows_without_the_members() {
     let content = sink.finish_for_new_cluster().unwrap();
     assert_eq!(content, parser.finish().unwrap());
     assert_eq!(rows, content.totals.values().map(|totals| totals.rows).sum::<u64>());
-    let copy = StateStore::open(&world.disk, 1).unwrap();
-    assert_eq!(copy.digest(1), world.store.digest(1));
-    assert_eq!(*copy.meta(), Meta { conf: Default::default(), ..world.store.meta().clone() });
+    let copy = StateStore::open(&fixture.disk, 1).unwrap();
+    assert_eq!(copy.digest(1), fixture.store.digest(1));
+    assert_eq!(*copy.meta(), Meta { conf: Default::default(), ..fixture.store.meta().clone() });
 
     let mut other = content.clone();
     other.meta.applied = Index(43);
@@ -111,41 +111,41 @@ fn a_new_cluster_gets_the_rows_without_the_members() {
 
 #[test]
 fn stream_may_be_cut_anywhere() {
-    let world = world();
+    let fixture = fixture();
     let mut rng = Rng::from_seed(11);
-    let stream = world.chunks.concat();
-    let mut sink = SnapshotSink::create(&world.disk, 1).unwrap();
+    let stream = fixture.chunks.concat();
+    let mut sink = SnapshotSink::create(&fixture.disk, 1).unwrap();
     let mut rest = &stream[..];
     while !rest.is_empty() {
         let (now, later) = rest.split_at((1 + rng.below(50_000) as usize).min(rest.len()));
         sink.write(now).unwrap();
         rest = later;
     }
-    sink.finish(&world.meta).unwrap();
-    StateStore::open(&world.disk, 1).unwrap().verify_digests().unwrap();
+    sink.finish(&fixture.meta).unwrap();
+    StateStore::open(&fixture.disk, 1).unwrap().verify_digests().unwrap();
 }
 
 #[test]
 fn source_is_pinned_while_the_writer_goes_on() {
-    let mut world = world();
-    let mut source = SnapshotSource::open(&world.disk, 0).unwrap();
-    let mut sink = SnapshotSink::create(&world.disk, 1).unwrap();
+    let mut fixture = fixture();
+    let mut source = SnapshotSource::open(&fixture.disk, 0).unwrap();
+    let mut sink = SnapshotSink::create(&fixture.disk, 1).unwrap();
     sink.write(&source.next_chunk().unwrap().unwrap()).unwrap();
-    world.store.begin().unwrap();
-    world.store.delete_range(0, b"", b"").unwrap();
-    world.store.set_meta(meta(43, 6));
-    world.store.commit().unwrap();
+    fixture.store.begin().unwrap();
+    fixture.store.delete_range(0, b"", b"").unwrap();
+    fixture.store.set_meta(meta(43, 6));
+    fixture.store.commit().unwrap();
     while let Some(chunk) = source.next_chunk().unwrap() {
         sink.write(&chunk).unwrap();
     }
-    sink.finish(&world.meta).unwrap();
-    assert_eq!(StateStore::open(&world.disk, 1).unwrap().meta().applied, Index(42));
+    sink.finish(&fixture.meta).unwrap();
+    assert_eq!(StateStore::open(&fixture.disk, 1).unwrap().meta().applied, Index(42));
 }
 
 #[test]
 fn every_flipped_byte_is_refused() {
-    let world = world();
-    let stream = world.chunks.concat();
+    let fixture = fixture();
+    let stream = fixture.chunks.concat();
     let mut rng = Rng::from_seed(5);
     for round in 0..60 {
         // Flip bytes in the headers, in the trailer, and at random positions.
@@ -156,16 +156,16 @@ fn every_flipped_byte_is_refused() {
         };
         let mut bad = stream.clone();
         bad[place] ^= 1 << rng.below(8);
-        let outcome = send(&world, &[bad.into()]);
+        let outcome = send(&fixture, &[bad.into()]);
         assert!(matches!(outcome, Err(SinkError::Malformed(_))), "byte {place}: {outcome:?}");
-        assert!(absent(&world), "what was refused leaves no file");
+        assert!(absent(&fixture), "a refused snapshot leaves no file");
     }
 }
 
 #[test]
 fn lost_repeated_and_swapped_chunks_are_refused() {
-    let world = world();
-    let good = &world.chunks;
+    let fixture = fixture();
+    let good = &fixture.chunks;
     let mut swapped = good.clone();
     swapped.swap(1, 2);
     let without = |place: usize| [&good[..place], &good[place + 1..]].concat();
@@ -173,23 +173,23 @@ fn lost_repeated_and_swapped_chunks_are_refused() {
     let last = good.len() - 1;
     let bad = [swapped, without(0), without(1), without(last - 1), without(last), repeated];
     for (case, chunks) in bad.iter().enumerate() {
-        let outcome = send(&world, chunks);
+        let outcome = send(&fixture, chunks);
         assert!(matches!(outcome, Err(SinkError::Malformed(_))), "case {case}: {outcome:?}");
     }
     let more = [good.clone(), vec![Bytes::from_static(b"more")]].concat();
-    let outcome = send(&world, &more);
+    let outcome = send(&fixture, &more);
     assert!(matches!(outcome, Err(SinkError::Malformed(_))), "{outcome:?}");
-    assert!(absent(&world));
+    assert!(absent(&fixture));
 }
 
 #[test]
-fn every_cut_end_is_refused() {
-    let world = world();
-    let stream = world.chunks.concat();
+fn every_truncated_stream_is_refused() {
+    let fixture = fixture();
+    let stream = fixture.chunks.concat();
     let mut rng = Rng::from_seed(6);
     for _ in 0..20 {
         let cut = rng.below(stream.len() as u64) as usize;
-        let outcome = send(&world, &[Bytes::copy_from_slice(&stream[..cut])]);
+        let outcome = send(&fixture, &[Bytes::copy_from_slice(&stream[..cut])]);
         assert!(matches!(outcome, Err(SinkError::Malformed(_))), "cut at {cut}: {outcome:?}");
     }
 }
@@ -217,8 +217,8 @@ fn row(machine: u32, key: &[u8], value_bytes: u32, value: &[u8]) -> Vec<u8> {
 
 #[test]
 fn forged_lengths_and_rows_are_refused() {
-    let world = world();
-    let header = &world.chunks[0];
+    let fixture = fixture();
+    let header = &fixture.chunks[0];
     let bodies: [(&str, Vec<u8>); 5] = [
         ("value of 4 GiB", row(1, b"k", u32::MAX, b"")),
         ("key of 4 GiB", [&1_u32.to_le_bytes()[..], &[255; 8]].concat()),
@@ -228,24 +228,24 @@ fn forged_lengths_and_rows_are_refused() {
     ];
     let trailer = forged(3, 2, &0_u32.to_le_bytes());
     for (case, body) in bodies {
-        let outcome = send(&world, &[header.clone(), forged(2, 1, &body), trailer.clone()]);
+        let outcome = send(&fixture, &[header.clone(), forged(2, 1, &body), trailer.clone()]);
         assert!(matches!(outcome, Err(SinkError::Malformed(_))), "{case}: {outcome:?}");
     }
     let mut long = forged(1, 0, b"").to_vec();
     long[16..20].copy_from_slice(&u32::MAX.to_le_bytes());
-    let outcome = send(&world, &[long.into()]);
+    let outcome = send(&fixture, &[long.into()]);
     assert!(matches!(outcome, Err(SinkError::Malformed(_))), "chunk of 4 GiB: {outcome:?}");
     let unannounced = forged(2, 1, &row(1, b"k", 1, b"a"));
-    let outcome = send(&world, &[header.clone(), unannounced, trailer]);
+    let outcome = send(&fixture, &[header.clone(), unannounced, trailer]);
     assert!(matches!(outcome, Err(SinkError::Mismatch(_))), "{outcome:?}");
-    assert!(absent(&world));
+    assert!(absent(&fixture));
 }
 
 #[test]
 fn snapshot_of_another_state_is_refused() {
-    let mut world = world();
-    world.meta.index = Index(41);
-    let chunks = world.chunks.clone();
-    assert!(matches!(send(&world, &chunks), Err(SinkError::Mismatch(_))));
-    assert!(absent(&world));
+    let mut fixture = fixture();
+    fixture.meta.index = Index(41);
+    let chunks = fixture.chunks.clone();
+    assert!(matches!(send(&fixture, &chunks), Err(SinkError::Mismatch(_))));
+    assert!(absent(&fixture));
 }

@@ -8,7 +8,7 @@ use pgraft_replica::Index;
 use pgraft_store::{Checkpointer, Disk, Page, ReadTables, StateReader, StateStore};
 use tempfile::TempDir;
 
-use crate::world::{Rng, meta};
+use crate::fixtures::{Rng, meta};
 
 fn opened() -> (TempDir, Disk, StateStore) {
     let dir = tempfile::tempdir().unwrap();
@@ -242,7 +242,7 @@ fn reader_sees_what_it_pinned_while_the_writer_goes_on() {
 }
 
 #[test]
-fn checkpointer_vouches_only_for_what_it_synced() {
+fn checkpointer_reports_only_synced_data_as_durable() {
     let (_dir, disk, mut store) = opened();
     let write = |store: &mut StateStore, applied: u64| {
         store.begin().unwrap();

@@ -27,7 +27,7 @@ pub(crate) struct Inbox {
 
 /// The driver no longer takes events.
 #[derive(Debug)]
-pub(crate) struct Gone;
+pub(crate) struct InboxClosed;
 
 impl Inbox {
     pub(crate) fn new(events: mpsc::Sender<NetworkEvent>) -> Inbox {
@@ -40,13 +40,13 @@ impl Inbox {
     }
 
     /// Waits until there is room, then sends an event that holds `bytes` bytes.
-    pub(crate) async fn put(&self, event: NetworkEvent, bytes: usize) -> Result<(), Gone> {
+    pub(crate) async fn put(&self, event: NetworkEvent, bytes: usize) -> Result<(), InboxClosed> {
         while self.is_full_for(bytes) {
             // All slots are free once the driver has taken all events.
             let slots = self.events.max_capacity();
-            drop(self.events.reserve_many(slots).await.map_err(|_| Gone)?);
+            drop(self.events.reserve_many(slots).await.map_err(|_| InboxClosed)?);
         }
-        let slot = self.events.reserve().await.map_err(|_| Gone)?;
+        let slot = self.events.reserve().await.map_err(|_| InboxClosed)?;
         let mut sizes = self.sizes.lock().unwrap_or_else(PoisonError::into_inner);
         sizes.queue.push_back(bytes);
         sizes.bytes += bytes;
@@ -60,7 +60,7 @@ impl Inbox {
         // early, but never too late.
         let waiting = self.events.max_capacity() - self.events.capacity();
         while sizes.queue.len() > waiting {
-            let taken = sizes.queue.pop_front().expect("longer than a number that is at least 0");
+            let taken = sizes.queue.pop_front().expect("the queue is not empty");
             sizes.bytes -= taken;
         }
         // An event is always accepted if the queue is empty. The frame size limits it.

@@ -19,7 +19,7 @@ struct Pending {
     unreachable: BTreeSet<NodeId>,
     refused: BTreeMap<NodeId, ConnectionRefusal>,
     /// The last refusal of each peer. A refusal is reported only when its reason changes.
-    said: BTreeMap<NodeId, ConnectionRefusal>,
+    last_refusals: BTreeMap<NodeId, ConnectionRefusal>,
 }
 
 /// Reports that wait for the driver.
@@ -37,7 +37,7 @@ impl Reports {
 
     pub(crate) fn refused(&self, node: NodeId, why: ConnectionRefusal) {
         self.with(|pending| {
-            if pending.said.insert(node, why) != Some(why) {
+            if pending.last_refusals.insert(node, why) != Some(why) {
                 pending.refused.insert(node, why);
             }
         });
@@ -46,7 +46,7 @@ impl Reports {
 
     /// A handshake succeeded, so the next refusal must be reported again.
     pub(crate) fn connected(&self, node: NodeId) {
-        self.with(|pending| pending.said.remove(&node));
+        self.with(|pending| pending.last_refusals.remove(&node));
     }
 
     /// Sends reports to the driver until it stops.
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn warnings_are_rationed_per_peer_and_say_how_many_were_left_out() {
+    async fn warnings_are_limited_per_peer_and_suppressed_ones_are_counted() {
         let warnings = WarningLimiter::default();
         let (two, three) = (NodeId::new(2), NodeId::new(3));
         assert_eq!(warnings.suppressed_since_last(two), Some(0));

@@ -20,7 +20,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 type Pending<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;
 
 /// [`Net`] as a trait that can be used as a trait object.
-trait Erased: Send + Sync {
+trait DynNet: Send + Sync {
     fn connect<'a>(&'a self, address: &'a str) -> Pending<'a, Box<dyn Stream>>;
     fn bind<'a>(&'a self, address: &'a str) -> Pending<'a, AnyListener>;
     fn accept<'a>(
@@ -39,7 +39,7 @@ impl AnyListener {
     }
 }
 
-impl<N> Erased for N
+impl<N> DynNet for N
 where
     N: Net + Sync,
     N::Listener: Sync,
@@ -75,7 +75,7 @@ where
 
 /// A network of any type.
 #[derive(Clone)]
-pub struct AnyNet(Arc<dyn Erased>);
+pub struct AnyNet(Arc<dyn DynNet>);
 
 impl AnyNet {
     /// Wraps `net`.

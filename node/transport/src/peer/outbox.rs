@@ -40,7 +40,7 @@ pub(crate) enum Push {
 
 /// The current size of the queue, and its counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Fill {
+pub(crate) struct OutboxStats {
     pub(crate) messages: usize,
     pub(crate) bytes: usize,
     pub(crate) dropped: u64,
@@ -133,8 +133,8 @@ impl Outbox {
         })
     }
 
-    pub(crate) fn fill(&self) -> Fill {
-        self.with(|waiting| Fill {
+    pub(crate) fn fill(&self) -> OutboxStats {
+        self.with(|waiting| OutboxStats {
             messages: waiting.urgent.len() + waiting.rest.len(),
             bytes: waiting.bytes,
             dropped: waiting.dropped,

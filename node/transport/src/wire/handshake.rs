@@ -313,7 +313,7 @@ impl Join {
 
     /// Compares the tokens. The time depends only on their lengths, so it does not reveal the
     /// token.
-    pub(crate) fn knows(&self, token: &[u8]) -> bool {
+    pub(crate) fn has_token(&self, token: &[u8]) -> bool {
         let pairs = self.token.iter().zip(token);
         let difference = pairs.fold(0, |sum, (ours, theirs)| sum | (ours ^ theirs));
         self.token.len() == token.len() && difference == 0

@@ -19,7 +19,7 @@ use pgraft_transport::{
 use tempfile::TempDir;
 
 use crate::memory::Memory;
-use crate::node::{Node, PATIENCE, append, id, local, peer, until};
+use crate::node::{Node, WAIT_TIMEOUT, append, id, local, peer, until};
 
 /// An authority, and the folder with its files.
 pub(crate) struct Certificates {
@@ -74,7 +74,7 @@ fn status(node: &Node<Tcp>) -> PeerStatus {
 }
 
 /// Waits until the last error of the only peer contains `text`.
-async fn told(node: &Node<Tcp>, text: &str) {
+async fn wait_for_error(node: &Node<Tcp>, text: &str) {
     let contains = || status(node).last_error.is_some_and(|error| error.contains(text));
     until(text, contains).await;
     assert!(!status(node).connected);
@@ -99,11 +99,12 @@ async fn nodes_with_certificates_exchange_messages() {
 async fn a_node_without_certificates_is_refused_and_told_why() {
     let ca = Certificates::new();
     let (one, two) = pair(Encryption::Required(ca.of("node1")), Encryption::Off).await;
-    told(&two, "accepts only encrypted connections").await;
-    told(&one, "does not answer to encryption").await;
+    wait_for_error(&two, "accepts only encrypted connections").await;
+    wait_for_error(&one, "does not answer to encryption").await;
     let address = &one.address;
     let (token, nothing) = (Bytes::from_static(b"let me in"), Bytes::new());
-    let asked = join(&Tcp::default(), address, token, nothing, PATIENCE, &Encryption::Off).await;
+    let asked =
+        join(&Tcp::default(), address, token, nothing, WAIT_TIMEOUT, &Encryption::Off).await;
     let refused = matches!(asked, Err(JoinError::Refused(ConnectionRefusal::Unencrypted)));
     assert!(refused, "{asked:?}");
 }
@@ -113,8 +114,8 @@ async fn a_certificate_for_another_node_is_refused_by_both_sides() {
     let ca = Certificates::new();
     let (one, three) = (ca.of("node1"), ca.of("node3"));
     let (one, two) = pair(Encryption::Required(one), Encryption::Required(three)).await;
-    told(&one, "is for \"node3\", but the member is named \"node2\"").await;
-    told(&two, "does not contain its node name").await;
+    wait_for_error(&one, "is for \"node3\", but the member is named \"node2\"").await;
+    wait_for_error(&two, "does not contain its node name").await;
 }
 
 #[tokio::test]
@@ -127,14 +128,14 @@ async fn a_name_that_becomes_known_later_is_checked_then() {
     one.transport.set_peers(BTreeMap::from([(id(2), unnamed)]));
     one.connected(2).await;
     one.transport.set_peers(BTreeMap::from([(id(2), peer(&two.address, 2))]));
-    told(&one, "is for \"node3\"").await;
+    wait_for_error(&one, "is for \"node3\"").await;
 }
 
 /// A network whose first outbound connection breaks at once.
 #[derive(Clone, Default)]
-struct FirstBreaks(Memory, Arc<AtomicBool>);
+struct FirstConnectionBreaks(Memory, Arc<AtomicBool>);
 
-impl Net for FirstBreaks {
+impl Net for FirstConnectionBreaks {
     type Stream = Box<dyn Stream>;
     type Listener = <Memory as Net>::Listener;
 
@@ -161,7 +162,7 @@ impl Net for FirstBreaks {
 
 #[tokio::test(start_paused = true)]
 async fn an_unencrypted_connection_is_replaced_when_the_other_node_can_encrypt() {
-    let (ca, net) = (Certificates::new(), FirstBreaks::default());
+    let (ca, net) = (Certificates::new(), FirstConnectionBreaks::default());
     let with = |node| Local {
         encryption: EncryptionSetting::new(Encryption::Optional(ca.of(&format!("node{node}")))),
         ..local(node)

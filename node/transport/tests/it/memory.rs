@@ -58,7 +58,7 @@ impl Cable {
     }
 
     /// Returns `Some` if a fault determines the result of a read or write.
-    fn verdict(&self, context: &mut Context<'_>) -> Option<Poll<io::Error>> {
+    fn injected_fault(&self, context: &mut Context<'_>) -> Option<Poll<io::Error>> {
         let mut condition = self.0.lock().unwrap();
         if condition.cut {
             return Some(Poll::Ready(io::ErrorKind::ConnectionReset.into()));
@@ -87,8 +87,8 @@ impl AsyncRead for Wire {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match self.cable.verdict(context) {
-            Some(verdict) => verdict.map(Err),
+        match self.cable.injected_fault(context) {
+            Some(injected_fault) => injected_fault.map(Err),
             None => Pin::new(&mut self.pipe).poll_read(context, buffer),
         }
     }
@@ -100,8 +100,8 @@ impl AsyncWrite for Wire {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if let Some(verdict) = self.cable.verdict(context) {
-            return verdict.map(Err);
+        if let Some(injected_fault) = self.cable.injected_fault(context) {
+            return injected_fault.map(Err);
         }
         let rate = self.cable.0.lock().unwrap().rate.filter(|_| self.dialler);
         if let Some(pause) = &mut self.pause {

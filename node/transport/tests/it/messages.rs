@@ -50,12 +50,12 @@ async fn a_cut_connection_is_reported_once_and_made_again() {
     let net = Memory::default();
     let (mut one, mut two) = pair(&net, ADDRESSES).await;
     one.connected(2).await;
-    one.so_far();
+    one.drain_events();
     net.cables(&two.address).iter().for_each(|cable| cable.cut());
     assert_eq!(one.unreachable().await, id(2));
     one.connected(2).await;
     sleep(Duration::from_secs(5)).await;
-    assert_eq!(unreachable_events(&one.so_far(), id(2)), 0);
+    assert_eq!(unreachable_events(&one.drain_events(), id(2)), 0);
     one.transport.send(append(1, 2, 9));
     assert_eq!(two.received().await.index, Index(9));
     assert!(one.transport.status()[0].connects >= 2);
@@ -66,16 +66,16 @@ async fn a_peer_that_is_gone_is_known_within_one_reconnect() {
     let net = Memory::default();
     let (mut one, two) = pair(&net, ADDRESSES).await;
     one.connected(2).await;
-    one.so_far();
+    one.drain_events();
     net.unplug(&two.address, true);
     net.cables(&two.address).iter().for_each(|cable| cable.cut());
     let since = Instant::now();
     assert_eq!(one.unreachable().await, id(2));
-    assert!(since.elapsed() < Duration::from_millis(20), "told after {:?}", since.elapsed());
+    assert!(since.elapsed() < Duration::from_millis(20), "reported after {:?}", since.elapsed());
     // Nothing was lost since the report, so there must be no second one.
     let attempts = net.attempts();
     sleep(Duration::from_secs(10)).await;
-    assert_eq!(unreachable_events(&one.so_far(), id(2)), 0);
+    assert_eq!(unreachable_events(&one.drain_events(), id(2)), 0);
     let attempts = net.attempts() - attempts;
     assert!((20..=60).contains(&attempts), "{attempts} attempts in 10 s");
     // The next message is lost, so there must be a new report.
@@ -92,50 +92,50 @@ async fn a_silent_peer_is_noticed() {
     let net = Memory::default();
     let (mut one, two) = pair(&net, ADDRESSES).await;
     one.connected(2).await;
-    one.so_far();
+    one.drain_events();
     net.cables(&two.address).iter().for_each(|cable| cable.freeze());
     let since = Instant::now();
     assert_eq!(one.unreachable().await, id(2));
     let silence = local(1).timing.silence;
-    assert!(since.elapsed() <= silence * 5 / 4, "told after {:?}", since.elapsed());
+    assert!(since.elapsed() <= silence * 5 / 4, "reported after {:?}", since.elapsed());
     one.connected(2).await;
 }
 
 /// Two megabytes at 100 KB/s take ten times as long as the timeout of a silent connection.
 #[tokio::test(start_paused = true)]
-async fn a_slow_line_is_not_a_dead_one() {
+async fn a_slow_connection_does_not_time_out() {
     let net = Memory::default();
     let (mut one, mut two) = pair(&net, ADDRESSES).await;
     one.connected(2).await;
-    one.so_far();
+    one.drain_events();
     net.cables(&two.address).iter().for_each(|cable| cable.slow(100));
     let since = Instant::now();
     one.transport.send(with_entry(1, 2 << 20));
     assert_eq!(two.received().await, with_entry(1, 2 << 20));
     assert!(since.elapsed() >= local(1).timing.silence * 5, "only {:?}", since.elapsed());
-    assert_eq!(unreachable_events(&one.so_far(), id(2)), 0);
+    assert_eq!(unreachable_events(&one.drain_events(), id(2)), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_queue_drops_and_says_so_once() {
+async fn a_full_queue_drops_messages_and_reports_it_once() {
     let net = Memory::default();
     let (mut one, mut two) = pair(&net, ADDRESSES).await;
     one.connected(2).await;
-    one.so_far();
+    one.drain_events();
     net.cables(&two.address).iter().for_each(|cable| cable.freeze());
     for index in 0..20_000 {
         one.transport.send(append(1, 2, index));
     }
     assert_eq!(one.unreachable().await, id(2));
     sleep(Duration::from_millis(100)).await;
-    assert_eq!(unreachable_events(&one.so_far(), id(2)), 0);
+    assert_eq!(unreachable_events(&one.drain_events(), id(2)), 0);
     let status = &one.transport.status()[0];
     assert!(status.dropped_messages > 0, "{status:?}");
     assert!(status.queued_messages <= 4096 && status.queued_bytes <= 8 << 20, "{status:?}");
     // The frozen connection times out. After that, a new connection must work.
     one.unreachable().await;
     one.connected(2).await;
-    two.so_far();
+    two.drain_events();
     one.transport.send(heartbeat(1, 2, 7));
     assert_eq!(two.received().await, heartbeat(1, 2, 7));
 }
@@ -155,23 +155,23 @@ async fn a_slow_driver_holds_back_and_bounds_memory() {
     }
     let status = &one.transport.status()[0];
     assert!(status.queued_messages > 1000 && status.queued_messages <= 4096, "{status:?}");
-    assert!(two.so_far().len() <= 1024);
+    assert!(two.drain_events().len() <= 1024);
 }
 
 /// A flipped bit must close the connection, and must never produce a wrong message.
 #[tokio::test(start_paused = true)]
-async fn a_damaged_frame_costs_the_connection() {
+async fn a_damaged_frame_closes_the_connection() {
     let net = Memory::default();
     let (mut one, mut two) = pair(&net, ADDRESSES).await;
     one.connected(2).await;
     let mut received = 0;
     for round in 0..64_u64 {
         one.connected(2).await;
-        two.so_far();
+        two.drain_events();
         net.cables(&two.address).last().unwrap().flip(round * 13);
         one.transport.send(append(1, 2, round));
         one.unreachable().await;
-        for event in two.so_far() {
+        for event in two.drain_events() {
             if let NetworkEvent::Received(message) = event {
                 assert_eq!(message, append(1, 2, round), "a forged message");
                 received += 1;
@@ -187,7 +187,7 @@ async fn a_peer_that_restarts_is_found_again() {
     let net = Memory::default();
     let (mut one, two) = pair(&net, ADDRESSES).await;
     one.connected(2).await;
-    one.so_far();
+    one.drain_events();
     two.transport.shutdown().await;
     assert_eq!(one.unreachable().await, id(2));
     let (address, peers) = (two.address.clone(), BTreeMap::from([(id(1), peer("one:1", 1))]));
@@ -200,7 +200,7 @@ async fn a_peer_that_restarts_is_found_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_incarnation_is_strange_until_the_members_say_so() {
+async fn a_new_incarnation_is_refused_until_the_membership_lists_it() {
     let net = Memory::default();
     let (mut one, two) = pair(&net, ADDRESSES).await;
     one.connected(2).await;
@@ -208,9 +208,9 @@ async fn a_new_incarnation_is_strange_until_the_members_say_so() {
     one.unreachable().await;
     let address = two.address.clone();
     drop(two);
-    let mut reborn = local(2);
-    reborn.incarnation = 0xdead;
-    let mut two = Node::start(&net, &address, reborn).await;
+    let mut new_incarnation = local(2);
+    new_incarnation.incarnation = 0xdead;
+    let mut two = Node::start(&net, &address, new_incarnation).await;
     two.transport.set_peers(BTreeMap::from([(id(1), peer("one:1", 1))]));
 
     // Both directions must fail: node 1 refuses the new incarnation, and does not accept its
@@ -263,20 +263,20 @@ async fn a_removed_node_is_told_on_its_open_connection_and_later() {
     };
     let since = Instant::now();
     assert_eq!(two.until(removed).await, (id(1), ConnectionRefusal::Removed));
-    assert!(since.elapsed() < Duration::from_millis(20), "told after {:?}", since.elapsed());
+    assert!(since.elapsed() < Duration::from_millis(20), "reported after {:?}", since.elapsed());
     // Reported only once, although the node keeps trying to connect.
     sleep(Duration::from_secs(5)).await;
-    assert!(!two.so_far().into_iter().any(|event| removed(event).is_some()));
+    assert!(!two.drain_events().into_iter().any(|event| removed(event).is_some()));
     // A node that was down when it was removed learns this at its next start.
     two.transport.shutdown().await;
     let mut again = Node::start(&net, "two:again", local(2)).await;
     again.transport.set_peers(BTreeMap::from([(id(1), peer(&one.address, 1))]));
     assert_eq!(again.until(removed).await, (id(1), ConnectionRefusal::Removed));
-    one.so_far();
+    one.drain_events();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stranger_is_let_in_once_it_is_a_member() {
+async fn an_unknown_node_is_accepted_once_it_is_a_member() {
     let net = Memory::default();
     let mut one = Node::start(&net, "one:1", local(1)).await;
     let mut two = Node::start(&net, "two:2", local(2)).await;
@@ -287,11 +287,11 @@ async fn a_stranger_is_let_in_once_it_is_a_member() {
         _ => None,
     });
     assert_eq!(refused.await, (id(1), ConnectionRefusal::UnknownNode));
-    let came = one.until(|event| match event {
+    let unknown_node = one.until(|event| match event {
         NetworkEvent::UnknownNode(who) => Some(who),
         _ => None,
     });
-    assert_eq!(came.await, id(2));
+    assert_eq!(unknown_node.await, id(2));
     one.transport.set_peers(BTreeMap::from([(id(2), peer("two:2", 2))]));
     two.connected(1).await;
     two.transport.send(append(2, 1, 2));
@@ -299,7 +299,7 @@ async fn a_stranger_is_let_in_once_it_is_a_member() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_moved_peer_is_followed_and_a_former_one_left() {
+async fn a_moved_peer_is_redialled_and_a_former_one_disconnected() {
     let net = Memory::default();
     let (one, two) = pair(&net, ADDRESSES).await;
     one.connected(2).await;
@@ -321,7 +321,7 @@ async fn a_snapshot_message_without_data_is_not_sent_and_not_forgotten() {
     let net = Memory::default();
     let (mut one, _two) = pair(&net, ADDRESSES).await;
     one.connected(2).await;
-    one.so_far();
+    one.drain_events();
     one.transport.send(Message::new(MessageKind::Snapshot, id(1), id(2), Term(1)));
     assert_eq!(one.unreachable().await, id(2));
 }

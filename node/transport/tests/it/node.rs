@@ -12,7 +12,7 @@ use tokio::time::timeout;
 pub(crate) const CLUSTER: u64 = 0xc1;
 pub(crate) const GENESIS: [u8; 32] = [7; 32];
 /// Maximum time that a test waits, in simulated or real time.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn id(node: u64) -> NodeId {
     NodeId::new(node).unwrap()
@@ -75,7 +75,7 @@ impl<N: Net> Node<N> {
                 }
             }
         };
-        timeout(PATIENCE, wait).await.expect("the event did not come")
+        timeout(WAIT_TIMEOUT, wait).await.expect("the event did not come")
     }
 
     pub(crate) async fn received(&mut self) -> Message {
@@ -95,7 +95,7 @@ impl<N: Net> Node<N> {
     }
 
     /// Returns the events that have arrived so far.
-    pub(crate) fn so_far(&mut self) -> Vec<NetworkEvent> {
+    pub(crate) fn drain_events(&mut self) -> Vec<NetworkEvent> {
         std::iter::from_fn(|| self.events.try_recv().ok()).collect()
     }
 
@@ -112,7 +112,7 @@ pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("never happened: {what}"));
+    timeout(WAIT_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never happened: {what}"));
 }
 
 pub(crate) fn peer(address: &str, node: u64) -> Peer {

@@ -15,7 +15,7 @@ use tokio::io::AsyncReadExt;
 use crate::encryption::Certificates;
 use crate::memory::Memory;
 use crate::node::{Node, append, local};
-use crate::refusals::{Raw, hello, one};
+use crate::refusals::{RawDialler, hello, one};
 
 /// Connections per test. All of them take about a second.
 const CONNECTIONS: usize = 2000;
@@ -65,10 +65,10 @@ fn frame(rng: &mut ChaCha8Rng) -> (FrameKind, Vec<u8>) {
 
 /// A member can connect, and its message arrives.
 async fn still_works(net: &Memory, node: &mut Node<Memory>) {
-    let mut member = Raw::member(net, Purpose::Messages).await;
+    let mut member = RawDialler::member(net, Purpose::Messages).await;
     let mut body = Vec::new();
     codec::encode(&append(2, 1, 4711), &mut body);
-    member.say(FrameKind::Message, &body).await;
+    member.send_frame(FrameKind::Message, &body).await;
     while node.received().await.index != Index(4711) {}
 }
 
@@ -85,10 +85,10 @@ async fn random_greetings_are_refused() {
             frame::append(&mut bytes, kind, PROTOCOL_VERSION, &body);
             damage(&mut rng, &mut bytes);
         }
-        let mut raw = Raw::connect(&net, "one:1").await;
-        raw.say_bytes(&bytes).await;
-        while raw.hear().await.is_some() {}
-        node.so_far();
+        let mut raw = RawDialler::connect(&net, "one:1").await;
+        raw.send_bytes(&bytes).await;
+        while raw.read_frame().await.is_some() {}
+        node.drain_events();
     }
     still_works(&net, &mut node).await;
 }
@@ -99,13 +99,13 @@ async fn random_frames_of_a_member_end_only_its_connection() {
     let mut node = one(&net).await;
     for _ in 0..CONNECTIONS {
         let purposes = [Purpose::Messages, Purpose::Requests, Purpose::Snapshot];
-        let mut raw = Raw::member(&net, purposes[rng.random_range(0..3)]).await;
+        let mut raw = RawDialler::member(&net, purposes[rng.random_range(0..3)]).await;
         for _ in 0..rng.random_range(1..5) {
             let (kind, body) = frame(&mut rng);
-            raw.say(kind, &body).await;
+            raw.send_frame(kind, &body).await;
         }
         drop(raw);
-        node.so_far();
+        node.drain_events();
     }
     still_works(&net, &mut node).await;
 }
@@ -133,9 +133,9 @@ async fn random_bytes_do_not_pass_a_tls_handshake() {
             damage(&mut rng, &mut bytes);
         }
         bytes.extend(random_bytes(&mut rng, 100));
-        let mut raw = Raw::connect(&net, "one:1").await;
-        raw.say_bytes(&bytes).await;
-        while raw.hear().await.is_some() {}
-        assert!(node.so_far().is_empty(), "a frame was accepted");
+        let mut raw = RawDialler::connect(&net, "one:1").await;
+        raw.send_bytes(&bytes).await;
+        while raw.read_frame().await.is_some() {}
+        assert!(node.drain_events().is_empty(), "a frame was accepted");
     }
 }

@@ -14,26 +14,26 @@ use tokio::time::timeout;
 
 use crate::memory::{Memory, Wire};
 use crate::node::{
-    CLUSTER, GENESIS, Node, PATIENCE, append, heartbeat, id, incarnation, local, peer,
+    CLUSTER, GENESIS, Node, WAIT_TIMEOUT, append, heartbeat, id, incarnation, local, peer,
 };
 
 /// A dialler that can send arbitrary data.
-pub(crate) struct Raw {
+pub(crate) struct RawDialler {
     reader: FrameReader<ReadHalf<Wire>>,
     writer: WriteHalf<Wire>,
 }
 
-impl Raw {
-    pub(crate) async fn connect(net: &Memory, address: &str) -> Raw {
+impl RawDialler {
+    pub(crate) async fn connect(net: &Memory, address: &str) -> RawDialler {
         let (read, writer) = tokio::io::split(net.connect(address).await.unwrap());
-        Raw { reader: FrameReader::new(read, HANDSHAKE_VERSION, FRAME_BYTES_MAX), writer }
+        RawDialler { reader: FrameReader::new(read, HANDSHAKE_VERSION, FRAME_BYTES_MAX), writer }
     }
 
     /// Returns a dialler that has completed the handshake.
-    pub(crate) async fn member(net: &Memory, purpose: Purpose) -> Raw {
-        let mut raw = Raw::connect(net, "one:1").await;
-        raw.say(FrameKind::Hello, &Hello { purpose, ..hello() }.encode()).await;
-        let frame = raw.hear().await.expect("an answer");
+    pub(crate) async fn member(net: &Memory, purpose: Purpose) -> RawDialler {
+        let mut raw = RawDialler::connect(net, "one:1").await;
+        raw.send_frame(FrameKind::Hello, &Hello { purpose, ..hello() }.encode()).await;
+        let frame = raw.read_frame().await.expect("an answer");
         assert_eq!(frame.kind, FrameKind::Welcome);
         let welcome = Welcome::decode(frame.body).unwrap();
         let expected = Welcome { version: 1, node: id(1), incarnation: incarnation(1) };
@@ -41,25 +41,29 @@ impl Raw {
         raw
     }
 
-    pub(crate) async fn say(&mut self, kind: FrameKind, body: &[u8]) {
+    pub(crate) async fn send_frame(&mut self, kind: FrameKind, body: &[u8]) {
         let mut bytes = Vec::new();
         frame::append(&mut bytes, kind, PROTOCOL_VERSION, body);
-        self.say_bytes(&bytes).await;
+        self.send_bytes(&bytes).await;
     }
 
-    pub(crate) async fn say_bytes(&mut self, bytes: &[u8]) {
+    pub(crate) async fn send_bytes(&mut self, bytes: &[u8]) {
         // The other side may have closed the connection already. The tests check only its answer.
         let _ = self.writer.write_all(bytes).await;
     }
 
-    pub(crate) async fn hear(&mut self) -> Option<Frame> {
-        timeout(PATIENCE, self.reader.next()).await.expect("no answer and no end").ok().flatten()
+    pub(crate) async fn read_frame(&mut self) -> Option<Frame> {
+        timeout(WAIT_TIMEOUT, self.reader.next())
+            .await
+            .expect("no answer and no end")
+            .ok()
+            .flatten()
     }
 
     async fn refusal(&mut self) -> u16 {
-        let frame = self.hear().await.expect("an answer");
+        let frame = self.read_frame().await.expect("an answer");
         assert_eq!(frame.kind, FrameKind::Refused);
-        assert!(self.hear().await.is_none(), "the connection stays open");
+        assert!(self.read_frame().await.is_none(), "the connection stays open");
         u16::from_le_bytes([frame.body[0], frame.body[1]])
     }
 }
@@ -84,7 +88,7 @@ pub(crate) async fn one(net: &Memory) -> Node<Memory> {
 }
 
 fn arrived(node: &mut Node<Memory>) -> usize {
-    let events = node.so_far();
+    let events = node.drain_events();
     events.iter().filter(|event| !matches!(event, NetworkEvent::Unreachable(_))).count()
 }
 
@@ -104,17 +108,17 @@ async fn every_reason_of_a_refusal_reaches_the_dialler() {
         (7, Hello { to: id(3), ..hello() }),
     ];
     for (code, hello) in cases {
-        let mut raw = Raw::connect(&net, "one:1").await;
-        raw.say(FrameKind::Hello, &hello.encode()).await;
+        let mut raw = RawDialler::connect(&net, "one:1").await;
+        raw.send_frame(FrameKind::Hello, &hello.encode()).await;
         assert_eq!(raw.refusal().await, code, "{hello:?}");
     }
-    Raw::member(&net, Purpose::Messages).await;
+    RawDialler::member(&net, Purpose::Messages).await;
 }
 
 /// If the first frame is not a valid greeting, the connection ends without an answer and without an
 /// event.
 #[tokio::test(start_paused = true)]
-async fn no_greeting_no_conversation() {
+async fn a_connection_without_a_valid_greeting_is_closed() {
     let net = Memory::default();
     let mut node = one(&net).await;
     let mut hello_of_later_version = Vec::new();
@@ -137,16 +141,16 @@ async fn no_greeting_no_conversation() {
         long,
     ];
     for opening in openings {
-        let mut raw = Raw::connect(&net, "one:1").await;
-        raw.say_bytes(&opening).await;
-        assert!(raw.hear().await.is_none(), "an answer to {:?}", &opening[..12]);
+        let mut raw = RawDialler::connect(&net, "one:1").await;
+        raw.send_bytes(&opening).await;
+        assert!(raw.read_frame().await.is_none(), "an answer to {:?}", &opening[..12]);
     }
     assert_eq!(arrived(&mut node), 0);
 }
 
 /// If a member sends invalid data, its connection ends, and the driver gets nothing of it.
 #[tokio::test(start_paused = true)]
-async fn nonsense_from_a_member_ends_its_connection() {
+async fn invalid_data_from_a_member_ends_its_connection() {
     let net = Memory::default();
     let mut node = one(&net).await;
     let encoded = |message: &Message| {
@@ -178,23 +182,23 @@ async fn nonsense_from_a_member_ends_its_connection() {
         framed(FrameKind::Hello, 1, &hello().encode()),
     ];
     for (number, bytes) in cases.iter().enumerate() {
-        let mut raw = Raw::member(&net, Purpose::Messages).await;
-        raw.say_bytes(bytes).await;
-        assert!(raw.hear().await.is_none(), "case {number} was answered");
+        let mut raw = RawDialler::member(&net, Purpose::Messages).await;
+        raw.send_bytes(bytes).await;
+        assert!(raw.read_frame().await.is_none(), "case {number} was answered");
         assert_eq!(arrived(&mut node), 0, "case {number} arrived");
     }
     // The connections for other purposes also refuse invalid data.
     for purpose in [Purpose::Requests, Purpose::Snapshot] {
-        let mut raw = Raw::member(&net, purpose).await;
-        raw.say_bytes(&good).await;
-        while let Some(frame) = raw.hear().await {
+        let mut raw = RawDialler::member(&net, purpose).await;
+        raw.send_bytes(&good).await;
+        while let Some(frame) = raw.read_frame().await {
             assert!(matches!(frame.kind, FrameKind::SnapshotAck | FrameKind::Pong));
         }
     }
     assert_eq!(arrived(&mut node), 0);
     // Canary: the valid message on which all cases are based must arrive.
-    let mut raw = Raw::member(&net, Purpose::Messages).await;
-    raw.say_bytes(&good).await;
+    let mut raw = RawDialler::member(&net, Purpose::Messages).await;
+    raw.send_bytes(&good).await;
     assert_eq!(node.received().await, append(2, 1, 1));
 }
 
@@ -207,10 +211,10 @@ async fn a_connection_that_ends_inside_a_frame_leaves_nothing() {
     let mut bytes = Vec::new();
     frame::append(&mut bytes, FrameKind::Message, 1, &body);
     for end in (1..bytes.len()).step_by(7) {
-        let mut raw = Raw::member(&net, Purpose::Messages).await;
-        raw.say_bytes(&bytes[..end]).await;
+        let mut raw = RawDialler::member(&net, Purpose::Messages).await;
+        raw.send_bytes(&bytes[..end]).await;
         raw.writer.shutdown().await.unwrap();
-        assert!(raw.hear().await.is_none());
+        assert!(raw.read_frame().await.is_none());
     }
     assert_eq!(arrived(&mut node), 0);
 }
@@ -220,32 +224,32 @@ async fn a_connection_that_ends_inside_a_frame_leaves_nothing() {
 async fn the_newer_connection_of_a_member_wins() {
     let net = Memory::default();
     let mut node = one(&net).await;
-    let mut older = Raw::member(&net, Purpose::Messages).await;
-    let mut requests = Raw::member(&net, Purpose::Requests).await;
-    let mut newer = Raw::member(&net, Purpose::Messages).await;
-    assert!(older.hear().await.is_none(), "the older connection stays");
+    let mut older = RawDialler::member(&net, Purpose::Messages).await;
+    let mut requests = RawDialler::member(&net, Purpose::Requests).await;
+    let mut newer = RawDialler::member(&net, Purpose::Messages).await;
+    assert!(older.read_frame().await.is_none(), "the older connection stays");
     let mut body = Vec::new();
     codec::encode(&heartbeat(2, 1, 8), &mut body);
-    newer.say(FrameKind::Message, &body).await;
+    newer.send_frame(FrameKind::Message, &body).await;
     assert_eq!(node.received().await, heartbeat(2, 1, 8));
-    requests.say(FrameKind::Ping, &[1; 8]).await;
-    assert_eq!(requests.hear().await.unwrap().kind, FrameKind::Pong);
+    requests.send_frame(FrameKind::Ping, &[1; 8]).await;
+    assert_eq!(requests.read_frame().await.unwrap().kind, FrameKind::Pong);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_says_nothing_is_let_go() {
+async fn a_silent_member_is_disconnected() {
     let net = Memory::default();
     let _node = one(&net).await;
     for purpose in [Purpose::Messages, Purpose::Requests, Purpose::Snapshot] {
-        let mut raw = Raw::member(&net, purpose).await;
-        while let Some(frame) = raw.hear().await {
+        let mut raw = RawDialler::member(&net, purpose).await;
+        while let Some(frame) = raw.read_frame().await {
             assert!(matches!(frame.kind, FrameKind::SnapshotAck | FrameKind::Pong));
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn strangers_are_limited_in_number_and_time() {
+async fn pending_handshakes_are_limited_in_number_and_time() {
     let net = Memory::default();
     let node = one(&net).await;
     let tasks = node.transport.tasks();
@@ -263,7 +267,7 @@ async fn strangers_are_limited_in_number_and_time() {
         assert_eq!(wire.read(&mut [0; 1]).await.unwrap(), 0, "kept");
     }
     assert!(since.elapsed() <= local(1).timing.handshake);
-    Raw::member(&net, Purpose::Messages).await;
+    RawDialler::member(&net, Purpose::Messages).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -273,7 +277,7 @@ async fn a_node_that_knows_the_token_may_ask_to_join() {
     let ask = |token: &'static [u8], request: &'static [u8]| {
         let net = net.clone();
         let (token, request) = (Bytes::from_static(token), Bytes::from_static(request));
-        async move { join(&net, "one:1", token, request, PATIENCE, &Encryption::Off).await }
+        async move { join(&net, "one:1", token, request, WAIT_TIMEOUT, &Encryption::Off).await }
     };
     let asked = tokio::spawn(ask(b"let me in", b"three"));
     let reply = node
@@ -302,10 +306,10 @@ async fn a_node_that_knows_the_token_may_ask_to_join() {
     assert_eq!(arrived(&mut node), 0);
 
     let nobody =
-        join(&net, "nobody:1", Bytes::new(), Bytes::new(), PATIENCE, &Encryption::Off).await;
+        join(&net, "nobody:1", Bytes::new(), Bytes::new(), WAIT_TIMEOUT, &Encryption::Off).await;
     assert!(matches!(nobody, Err(JoinError::Failed { .. })), "{nobody:?}");
     let long =
-        join(&net, "one:1", Bytes::new(), vec![0; 1 << 20].into(), PATIENCE, &Encryption::Off)
+        join(&net, "one:1", Bytes::new(), vec![0; 1 << 20].into(), WAIT_TIMEOUT, &Encryption::Off)
             .await;
     assert!(matches!(long, Err(JoinError::TooLong)), "{long:?}");
 }
@@ -317,7 +321,7 @@ async fn a_request_to_join_ends_in_time() {
     let mut node = one(&net).await;
     let token = Bytes::from_static(b"let me in");
     let since = tokio::time::Instant::now();
-    let asked = join(&net, "one:1", token, Bytes::new(), PATIENCE, &Encryption::Off).await;
+    let asked = join(&net, "one:1", token, Bytes::new(), WAIT_TIMEOUT, &Encryption::Off).await;
     assert!(matches!(asked, Err(JoinError::Failed { .. })), "{asked:?}");
     assert!(since.elapsed() <= local(1).timing.join + Duration::from_secs(1));
     assert_eq!(arrived(&mut node), 1);

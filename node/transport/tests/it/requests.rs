@@ -10,24 +10,24 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::memory::Memory;
-use crate::node::{Node, PATIENCE, id, pair, until};
+use crate::node::{Node, WAIT_TIMEOUT, id, pair, until};
 
 const ADDRESSES: [&str; 2] = ["one:1", "two:2"];
 
 fn ask(from: &Node<Memory>, body: impl Into<Bytes>) -> JoinHandle<Result<Bytes, RpcError>> {
-    ask_within(from, body, PATIENCE)
+    ask_within(from, body, WAIT_TIMEOUT)
 }
 
 fn ask_within(
     from: &Node<Memory>,
     body: impl Into<Bytes>,
-    patience: Duration,
+    time_limit: Duration,
 ) -> JoinHandle<Result<Bytes, RpcError>> {
     let (transport, body) = (from.transport.clone(), body.into());
-    tokio::spawn(async move { transport.rpc(id(2), body, patience).await })
+    tokio::spawn(async move { transport.rpc(id(2), body, time_limit).await })
 }
 
-async fn asked(node: &mut Node<Memory>) -> (Bytes, oneshot::Sender<Bytes>) {
+async fn next_request(node: &mut Node<Memory>) -> (Bytes, oneshot::Sender<Bytes>) {
     node.until(|event| match event {
         NetworkEvent::Rpc { from, body, reply } => {
             assert_eq!(from, id(1));
@@ -47,7 +47,7 @@ async fn replies_come_in_any_order_and_of_any_size() {
         [1, 1000, 3 << 20].map(|bytes| ask(&one, vec![7; bytes])).into_iter().collect();
     let mut waiting = Vec::new();
     for _ in 0..3 {
-        waiting.push(asked(&mut two).await);
+        waiting.push(next_request(&mut two).await);
     }
     for (body, reply) in waiting.into_iter().rev() {
         reply.send(Bytes::from(body.len().to_string())).unwrap();
@@ -58,7 +58,7 @@ async fn replies_come_in_any_order_and_of_any_size() {
     }
     assert_eq!(replies, ["1", "1000", "3145728"]);
     let largest = ask(&one, vec![7; RPC_BYTES_MAX]);
-    let (body, reply) = asked(&mut two).await;
+    let (body, reply) = next_request(&mut two).await;
     reply.send(body).unwrap();
     assert_eq!(largest.await.unwrap().unwrap().len(), RPC_BYTES_MAX);
     let too_large = ask(&one, vec![7; RPC_BYTES_MAX + 1]).await.unwrap();
@@ -71,11 +71,11 @@ async fn the_deadline_ends_a_call_on_both_sides() {
     let (one, mut two) = pair(&net, ADDRESSES).await;
     let since = Instant::now();
     let call = ask_within(&one, "slow", Duration::from_millis(300));
-    let (_, mut reply) = asked(&mut two).await;
+    let (_, mut reply) = next_request(&mut two).await;
     assert_eq!(call.await.unwrap(), Err(RpcError::TimedOut));
     assert_eq!(since.elapsed().as_millis(), 300);
     // The driver of the other side can see that the caller no longer waits.
-    tokio::time::timeout(PATIENCE, reply.closed()).await.unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, reply.closed()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -84,14 +84,14 @@ async fn a_peer_that_dies_meanwhile_loses_the_reply() {
     let (one, mut two) = pair(&net, ADDRESSES).await;
     let since = Instant::now();
     let call = ask(&one, "question");
-    let (_, reply) = asked(&mut two).await;
+    let (_, reply) = next_request(&mut two).await;
     net.cables(&two.address).iter().for_each(|cable| cable.cut());
     assert_eq!(call.await.unwrap(), Err(RpcError::Lost));
     assert!(since.elapsed() < Duration::from_millis(100), "{:?}", since.elapsed());
     drop(reply);
     // The next request opens a new connection.
     let call = ask(&one, "again");
-    let (body, reply) = asked(&mut two).await;
+    let (body, reply) = next_request(&mut two).await;
     reply.send(body).unwrap();
     assert_eq!(call.await.unwrap().unwrap(), "again");
 }
@@ -101,7 +101,7 @@ async fn a_peer_that_falls_silent_loses_the_reply() {
     let net = Memory::default();
     let (one, mut two) = pair(&net, ADDRESSES).await;
     let call = ask(&one, "question");
-    let _kept = asked(&mut two).await;
+    let _kept = next_request(&mut two).await;
     let since = Instant::now();
     net.cables(&two.address).iter().for_each(|cable| cable.freeze());
     assert_eq!(call.await.unwrap(), Err(RpcError::Lost));
@@ -118,21 +118,21 @@ async fn without_a_connection_nothing_is_sent() {
         assert_eq!(ask(&one, "question").await.unwrap(), Err(RpcError::NotSent));
         sleep(Duration::from_millis(30)).await;
     }
-    assert!(since.elapsed() < Duration::from_secs(1), "not told at once: {:?}", since.elapsed());
-    let nobody = one.transport.rpc(id(9), Bytes::new(), PATIENCE).await;
+    assert!(since.elapsed() < Duration::from_secs(1), "reported late: {:?}", since.elapsed());
+    let nobody = one.transport.rpc(id(9), Bytes::new(), WAIT_TIMEOUT).await;
     assert_eq!(nobody, Err(RpcError::NotSent));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_driver_that_gives_no_reply_is_told_at_once() {
+async fn a_reply_dropped_by_the_driver_is_reported_at_once() {
     let net = Memory::default();
     let (one, mut two) = pair(&net, ADDRESSES).await;
     let since = Instant::now();
     let call = ask(&one, "question");
-    drop(asked(&mut two).await);
+    drop(next_request(&mut two).await);
     assert_eq!(call.await.unwrap(), Err(RpcError::Lost));
     let call = ask(&one, "question");
-    asked(&mut two).await.1.send(vec![0; RPC_BYTES_MAX + 1].into()).unwrap();
+    next_request(&mut two).await.1.send(vec![0; RPC_BYTES_MAX + 1].into()).unwrap();
     assert_eq!(call.await.unwrap(), Err(RpcError::Lost));
     assert!(since.elapsed() < Duration::from_secs(1));
 }
@@ -155,10 +155,10 @@ async fn waiting_requests_are_bounded_and_all_end() {
     assert!(outcomes["Err(TimedOut)"] >= 1000);
     assert_eq!(outcomes.len(), 2);
     // The queue must accept requests again.
-    two.so_far();
+    two.drain_events();
     until("the replies nobody waits for are forgotten", || two.events.is_empty()).await;
     let call = ask(&one, "question");
-    asked(&mut two).await.1.send(Bytes::from_static(b"reply")).unwrap();
+    next_request(&mut two).await.1.send(Bytes::from_static(b"reply")).unwrap();
     assert_eq!(call.await.unwrap().unwrap(), "reply");
 }
 
@@ -167,7 +167,7 @@ async fn shutting_down_ends_waiting_calls() {
     let net = Memory::default();
     let (one, mut two) = pair(&net, ADDRESSES).await;
     let call = ask(&one, "question");
-    let _kept = asked(&mut two).await;
+    let _kept = next_request(&mut two).await;
     one.transport.shutdown().await;
     assert_eq!(call.await.unwrap(), Err(RpcError::Lost));
 }
@@ -177,7 +177,7 @@ async fn a_peer_that_is_taken_out_ends_waiting_calls() {
     let net = Memory::default();
     let (one, mut two) = pair(&net, ADDRESSES).await;
     let call = ask(&one, "question");
-    let _kept = asked(&mut two).await;
+    let _kept = next_request(&mut two).await;
     let since = Instant::now();
     one.transport.set_peers(std::collections::BTreeMap::new());
     assert_eq!(call.await.unwrap(), Err(RpcError::Lost));

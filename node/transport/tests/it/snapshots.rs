@@ -68,7 +68,7 @@ async fn a_snapshot_arrives_whole_while_heartbeats_go_on() {
     let mut parts = accept(&mut two).await;
     let mut count = 0;
     let done = loop {
-        match parts.recv().await.expect("cut off") {
+        match parts.recv().await.expect("the snapshot is complete") {
             SnapshotPart::Chunk(bytes) => {
                 assert_eq!(bytes, chunk(count));
                 count += 1;
@@ -164,7 +164,7 @@ async fn a_receiver_may_refuse_at_any_time() {
 }
 
 /// Counts the chunks of an incomplete snapshot. The driver must not get an `End`.
-async fn cut_off(mut parts: mpsc::Receiver<SnapshotPart>) -> usize {
+async fn count_incomplete_chunks(mut parts: mpsc::Receiver<SnapshotPart>) -> usize {
     let mut count = 0;
     while let Some(part) = parts.recv().await {
         assert!(matches!(part, SnapshotPart::Chunk(_)), "half a snapshot looks whole");
@@ -183,12 +183,12 @@ async fn a_source_that_fails_fails_the_snapshot_on_both_sides() {
         if number > 5 { Err("disk".to_owned()) } else { Ok(Some(chunk(number))) }
     });
     let parts = accept(&mut two).await;
-    assert_eq!(cut_off(parts).await, 5);
+    assert_eq!(count_incomplete_chunks(parts).await, 5);
     assert_eq!(sending.await.unwrap(), Err(SnapshotError::Source("disk".to_owned())));
 
     let sending = send(&one, || Ok(Some(vec![0; CHUNK_BYTES_MAX + 1].into())));
     let parts = accept(&mut two).await;
-    assert_eq!(cut_off(parts).await, 0);
+    assert_eq!(count_incomplete_chunks(parts).await, 0);
     assert!(matches!(sending.await.unwrap(), Err(SnapshotError::Source(_))));
 }
 
@@ -201,7 +201,7 @@ async fn a_broken_connection_fails_the_snapshot_on_both_sides() {
     parts.recv().await.unwrap();
     let since = Instant::now();
     net.cables(&two.address).last().unwrap().cut();
-    assert!(cut_off(parts).await < 1000);
+    assert!(count_incomplete_chunks(parts).await < 1000);
     assert!(matches!(sending.await.unwrap(), Err(SnapshotError::Lost(_))));
     assert!(since.elapsed() < Duration::from_millis(100));
 
@@ -210,14 +210,14 @@ async fn a_broken_connection_fails_the_snapshot_on_both_sides() {
     let parts = accept(&mut two).await;
     two.transport.shutdown().await;
     assert!(matches!(sending.await.unwrap(), Err(SnapshotError::Lost(_))));
-    assert!(cut_off(parts).await < 1000);
+    assert!(count_incomplete_chunks(parts).await < 1000);
     // The receiver is not running.
     let sending = send(&one, chunks(1));
     assert!(matches!(sending.await.unwrap(), Err(SnapshotError::NotSent(_))));
 }
 
 #[tokio::test(start_paused = true)]
-async fn standing_still_fails_the_snapshot_on_both_sides() {
+async fn a_stall_fails_the_snapshot_on_both_sides() {
     let net = Memory::default();
     let (one, mut two) = pair(&net, ADDRESSES).await;
     let idle = local(1).timing.snapshot_idle;
@@ -228,7 +228,7 @@ async fn standing_still_fails_the_snapshot_on_both_sides() {
     let since = Instant::now();
     net.cables(&two.address).last().unwrap().freeze();
     assert!(matches!(sending.await.unwrap(), Err(SnapshotError::Lost(_))));
-    assert!(cut_off(parts).await < 1000);
+    assert!(count_incomplete_chunks(parts).await < 1000);
     assert!(since.elapsed() <= idle * 3, "{:?}", since.elapsed());
     // The disk of the receiver stops: it takes only one chunk.
     let sending = send(&one, chunks(1000));
@@ -245,7 +245,7 @@ async fn standing_still_fails_the_snapshot_on_both_sides() {
     let parts = accept(&mut two).await;
     let since = Instant::now();
     assert!(matches!(sending.await.unwrap(), Err(SnapshotError::Source(_))));
-    assert_eq!(cut_off(parts).await, 0);
+    assert_eq!(count_incomplete_chunks(parts).await, 0);
     assert!(since.elapsed() <= idle * 3, "{:?}", since.elapsed());
     drop(source);
 }
@@ -258,13 +258,13 @@ async fn giving_up_and_stopping_end_a_snapshot() {
     let mut parts = accept(&mut two).await;
     parts.recv().await.unwrap();
     sending.abort();
-    assert!(cut_off(parts).await < 1000);
+    assert!(count_incomplete_chunks(parts).await < 1000);
 
     let sending = send(&one, chunks(1000));
     let parts = accept(&mut two).await;
     one.transport.set_peers(BTreeMap::new());
     assert!(matches!(sending.await.unwrap(), Err(SnapshotError::Lost(_))));
-    assert!(cut_off(parts).await < 1000);
+    assert!(count_incomplete_chunks(parts).await < 1000);
     let sending = send(&one, chunks(1));
     assert!(matches!(sending.await.unwrap(), Err(SnapshotError::NotSent(_))));
     one.transport.shutdown().await;

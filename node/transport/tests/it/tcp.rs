@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use crate::node::{Node, PATIENCE, append, heartbeat, id, local, pair, peer};
+use crate::node::{Node, WAIT_TIMEOUT, append, heartbeat, id, local, pair, peer};
 
 #[tokio::test]
 async fn two_nodes_exchange_messages() {
@@ -47,14 +47,14 @@ async fn a_peer_that_dies_and_refuses_is_known_at_once_and_found_again() {
     let net = Tcp::default();
     let (mut one, two) = pair(&net, ["127.0.0.1:0", "127.0.0.1:0"]).await;
     one.connected(2).await;
-    one.so_far();
+    one.drain_events();
     let Node { transport, events, address } = two;
     transport.shutdown().await;
     drop((transport, events));
     let since = Instant::now();
     assert_eq!(one.unreachable().await, id(2));
     assert!(since.elapsed() < Duration::from_secs(1), "{:?}", since.elapsed());
-    let lost = one.transport.rpc(id(2), Bytes::new(), PATIENCE).await;
+    let lost = one.transport.rpc(id(2), Bytes::new(), WAIT_TIMEOUT).await;
     assert_eq!(lost, Err(RpcError::NotSent));
 
     let mut again = Node::start(&net, &address, local(2)).await;
@@ -97,14 +97,15 @@ async fn requests_snapshots_and_joins_work() {
         0
     });
     let question = Bytes::from(vec![5; 1 << 20]);
-    assert_eq!(one.transport.rpc(id(2), question.clone(), PATIENCE).await.unwrap(), question);
+    assert_eq!(one.transport.rpc(id(2), question.clone(), WAIT_TIMEOUT).await.unwrap(), question);
 
     let token = Bytes::from_static(b"let me in");
     let genesis =
-        join(&net, &address, token, Bytes::from_static(b"three"), PATIENCE, &Encryption::Off).await;
+        join(&net, &address, token, Bytes::from_static(b"three"), WAIT_TIMEOUT, &Encryption::Off)
+            .await;
     assert_eq!(genesis.unwrap(), "three");
     let stranger =
-        join(&net, &address, Bytes::new(), Bytes::new(), PATIENCE, &Encryption::Off).await;
+        join(&net, &address, Bytes::new(), Bytes::new(), WAIT_TIMEOUT, &Encryption::Off).await;
     assert!(matches!(stranger, Err(JoinError::Refused(_))), "{stranger:?}");
 
     let mut message = Message::new(MessageKind::Snapshot, id(1), id(2), Term(1));
@@ -120,13 +121,13 @@ async fn requests_snapshots_and_joins_work() {
 
 /// Excludes N3 of docs/PREDECESSOR.md.
 #[tokio::test]
-async fn nonsense_on_the_port_is_cut_off() {
+async fn a_connection_with_another_protocol_is_closed() {
     let net = Tcp::default();
     let (one, _two) = pair(&net, ["127.0.0.1:0", "127.0.0.1:0"]).await;
     let mut stranger = net.connect(&one.address).await.unwrap();
     stranger.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     let mut answer = Vec::new();
-    let end = timeout(PATIENCE, stranger.read_to_end(&mut answer)).await.expect("kept open");
+    let end = timeout(WAIT_TIMEOUT, stranger.read_to_end(&mut answer)).await.expect("it is closed");
     // A reset is also correct: it happens if the node closes the connection with unread data.
     assert!(end.is_ok() || answer.is_empty());
     assert!(answer.is_empty(), "{answer:?}");

@@ -71,7 +71,7 @@ fn assert_same(view: &LogView, list: &[Entry], truncated: (Index, Term), seed: u
 }
 
 #[test]
-fn entries_fit_the_limit_but_are_never_none() {
+fn entries_fit_the_limit_but_at_least_one_is_returned() {
     let mut view = empty();
     view.append(&[entry(1, 1, 10), entry(2, 1, 10), entry(3, 1, 10)]);
     let count = |bytes| view.entries(Index(1), Index(4), bytes).map(|found| found.len());

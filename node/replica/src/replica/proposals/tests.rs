@@ -68,7 +68,7 @@ fn pitfall_d_conf_change_that_became_an_empty_entry_is_refused() {
 }
 
 #[test]
-fn what_a_snapshot_covers_is_forgotten() {
+fn proposals_covered_by_a_snapshot_are_dropped() {
     let mut proposals = Proposals::new(1);
     proposals.track(Index(5), Term(1), EntryKind::Normal, vec![Ticket(1)]);
     proposals.track(Index(9), Term(1), EntryKind::Normal, vec![Ticket(2)]);

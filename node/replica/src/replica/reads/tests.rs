@@ -45,7 +45,7 @@ fn lost_rounds_are_repeated_ever_more_slowly_until_the_deadline() {
 }
 
 #[test]
-fn only_so_many_reads_and_rounds_are_in_flight() {
+fn reads_and_rounds_in_flight_are_limited() {
     let mut reads = Reads::new(1, 5, 100);
     let mut refused = Vec::new();
     for round in 0..READ_ROUNDS_MAX as u64 {

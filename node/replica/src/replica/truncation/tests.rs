@@ -41,18 +41,18 @@ fn peer(match_index: u64, active: bool) -> PeerView {
 }
 
 #[test]
-fn never_above_what_state_db_has() {
+fn truncation_never_passes_the_durable_state() {
     let log = log(7_000, 8 << 10);
     assert_eq!(truncated_to(&log, Index::ZERO, &[], None), None);
     assert_eq!(truncated_to(&log, Index(6_500), &[], None), Some(Index(1_500)));
-    assert_eq!(truncated_to(&log, Index(5_100), &[], None), None, "not worth it");
+    assert_eq!(truncated_to(&log, Index(5_100), &[], None), None, "too few entries to drop");
 }
 
 #[test]
 fn small_entries_are_kept_by_bytes() {
     // 20,000 entries of 1 KiB are about 20 MiB, of which 16 MiB are kept.
     let log = log(20_000, 1 << 10);
-    let target = truncated_to(&log, Index(20_000), &[], None).expect("four may go");
+    let target = truncated_to(&log, Index(20_000), &[], None).expect("4 MiB can be dropped");
     assert!((3_500..=3_616).contains(&target.0), "{target}");
 }
 
@@ -67,10 +67,10 @@ fn living_follower_holds_the_log_up_to_the_cap() {
 }
 
 #[test]
-fn beyond_the_cap_nobody_holds_the_log() {
+fn beyond_the_cap_no_follower_delays_truncation() {
     // The log has 80 MiB, 16 MiB more than allowed.
     let log = log(10_240, 8 << 10);
-    let target = truncated_to(&log, Index(10_240), &[peer(100, true)], None).expect("it must go");
+    let target = truncated_to(&log, Index(10_240), &[peer(100, true)], None).expect("over the cap");
     assert!((2_030..=2_048).contains(&target.0), "{target}");
 }
 
@@ -80,7 +80,7 @@ fn follower_that_receives_a_snapshot_needs_the_log_from_there() {
     let mut peer = peer(0, true);
     peer.state = PeerState::Snapshot;
     peer.pending_snapshot = Some(Index(9_000));
-    let target = truncated_to(&log, Index(10_000), &[peer], None).expect("it is far");
+    let target = truncated_to(&log, Index(10_000), &[peer], None).expect("the log is truncated");
     assert_eq!(target, Index(4_000));
 }
 
@@ -115,7 +115,7 @@ fn follower_holds_the_log_until_it_has_caught_up_after_its_snapshot() {
         snapshots.forget_caught_up(&peers, near);
         assert_eq!(snapshots.oldest(&peers), Some(Index(needed)));
     }
-    assert_eq!(snapshots.oldest(&[peer(1_500, false)]), None, "it is gone");
+    assert_eq!(snapshots.oldest(&[peer(1_500, false)]), None, "the follower is inactive");
     snapshots.forget_caught_up(&[peer(2_000, true)], near);
     assert_eq!(snapshots.oldest(&[peer(1_500, true)]), None, "it had caught up");
 }

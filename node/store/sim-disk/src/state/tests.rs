@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::image::Change;
-use crate::loss::Fate;
+use crate::loss::LossOutcome;
 use crate::planned_faults::Failure;
 
 fn with_file(seed: u64) -> State {
@@ -20,7 +20,7 @@ fn contents(state: &State) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn what_was_synced_survives_every_power_loss() {
+fn synced_data_survives_every_power_loss() {
     for seed in 0..200 {
         let mut state = with_file(seed);
         write(&mut state, 0, b"kept");
@@ -33,7 +33,7 @@ fn what_was_synced_survives_every_power_loss() {
 }
 
 #[test]
-fn what_was_not_synced_is_sometimes_lost_kept_torn_and_reordered() {
+fn unsynced_writes_are_sometimes_lost_kept_torn_and_reordered() {
     let (mut lost, mut kept, mut torn, mut reordered) = (0, 0, 0, 0);
     for seed in 0..400 {
         let mut state = with_file(seed);
@@ -65,7 +65,7 @@ fn what_was_not_synced_is_sometimes_lost_kept_torn_and_reordered() {
 }
 
 #[test]
-fn failed_sync_loses_what_no_later_sync_brings_back() {
+fn writes_lost_by_a_failed_sync_stay_lost() {
     let (mut lost, mut kept) = (0, 0);
     for seed in 0..40 {
         let mut state = with_file(seed);
@@ -90,7 +90,7 @@ fn failed_sync_loses_what_no_later_sync_brings_back() {
 }
 
 #[test]
-fn lying_syncs_are_made_good_by_the_first_honest_one() {
+fn real_sync_after_lying_syncs_makes_all_writes_durable() {
     let mut state = with_file(1);
     state.sync_directory();
     state.lying = true;
@@ -98,7 +98,7 @@ fn lying_syncs_are_made_good_by_the_first_honest_one() {
     state.sync("f");
     state.sync_directory();
     assert_eq!((state.counters.syncs, state.counters.lies), (3, 2));
-    let lied = state.image.after_power_loss(&[Fate::Lost]);
+    let lied = state.image.after_power_loss(&[LossOutcome::Lost]);
     assert_eq!(lied.files(), [("f".to_owned(), 0)]);
     state.lying = false;
     state.sync("f");
@@ -107,7 +107,7 @@ fn lying_syncs_are_made_good_by_the_first_honest_one() {
 }
 
 #[test]
-fn names_last_only_with_the_directory() {
+fn file_names_are_durable_only_after_a_directory_sync() {
     let (mut unsynced, mut undeleted) = (0, 0);
     for seed in 0..100 {
         let mut state = with_file(seed);
@@ -136,10 +136,10 @@ fn names_last_only_with_the_directory() {
 fn frozen_disk_stays_frozen_until_it_loses_power() {
     let mut state = with_file(1);
     state.planned_faults.freeze = Some(1);
-    assert_eq!(state.change(Call::Write), Outcome::Go);
+    assert_eq!(state.change(Call::Write), Outcome::Proceed);
     assert_eq!([Call::Sync, Call::Write].map(|call| state.change(call)), [Outcome::Frozen; 2]);
     state.power_loss();
-    assert_eq!(state.change(Call::Write), Outcome::Go);
+    assert_eq!(state.change(Call::Write), Outcome::Proceed);
 }
 
 #[test]
@@ -149,11 +149,11 @@ fn writes_and_syncs_fail_by_their_own_count_once() {
     state.planned_faults.sync = Some((1, Failure::Io));
     state.planned_faults.misdirect = Some(2);
     let calls = [Call::Write, Call::Sync, Call::Create, Call::Write, Call::Sync, Call::Write];
-    let (go, fail) = (Outcome::Go, Outcome::Fail(Failure::Io));
+    let (proceed, fail) = (Outcome::Proceed, Outcome::Fail(Failure::Io));
     let verdicts = calls.map(|call| state.change(call));
-    assert_eq!(verdicts, [go, go, go, fail, fail, Outcome::Misdirected]);
+    assert_eq!(verdicts, [proceed, proceed, proceed, fail, fail, Outcome::Misdirected]);
     assert!(!state.planned_faults.has_planned_failure());
-    assert_eq!(state.change(Call::Write), go);
+    assert_eq!(state.change(Call::Write), proceed);
     assert_eq!((state.calls, state.counters.failures, state.counters.misdirected), (7, 2, 1));
 }
 
@@ -163,7 +163,7 @@ fn misdirected_writes_never_go_where_they_should() {
         for (bytes, at) in [(0, 0), (512, 0), (600, 512), (4_096, 1_024), (100, 8_192)] {
             let mut state = with_file(seed);
             write(&mut state, 0, &vec![0; bytes]);
-            let place = state.elsewhere("f", at);
+            let place = state.misdirected_offset("f", at);
             assert!(place.is_multiple_of(512) && place != at, "seed {seed}: {at} to {place}");
             assert!(place <= bytes.max(512), "seed {seed}: {at} to {place} of {bytes}");
         }
@@ -193,7 +193,7 @@ fn bytes_are_found_by_part_of_a_name_and_per_mille() {
 }
 
 #[test]
-fn image_goes_through_the_power_loss_it_is_told() {
+fn power_loss_of_an_image_uses_the_given_outcomes() {
     let mut state = with_file(1);
     state.sync_directory();
     write(&mut state, 0, &[1; 1_024]);
@@ -205,19 +205,19 @@ fn image_goes_through_the_power_loss_it_is_told() {
     assert_eq!(changes, [wrote, Change::Truncate { bytes: 600 }, Change::Create]);
     let sectors: Vec<usize> = changes.iter().map(|change| change.sectors()).collect();
     assert_eq!(sectors, [2, 1, 1]);
-    let after = |fates: [Fate; 3]| image.after_power_loss(&fates);
+    let after = |outcomes: [LossOutcome; 3]| image.after_power_loss(&outcomes);
     let (f, new) = ("f".to_owned(), "new".to_owned());
-    assert_eq!(after([Fate::Lost; 3]).files(), [(f.clone(), 0)]);
-    assert_eq!(after([Fate::Kept; 3]).files(), [(f.clone(), 600), (new, 0)]);
-    assert_eq!(after([Fate::Kept; 3]), image.settled());
-    let torn = after([Fate::Torn(2), Fate::Lost, Fate::Lost]);
+    assert_eq!(after([LossOutcome::Lost; 3]).files(), [(f.clone(), 0)]);
+    assert_eq!(after([LossOutcome::Kept; 3]).files(), [(f.clone(), 600), (new, 0)]);
+    assert_eq!(after([LossOutcome::Kept; 3]), image.settled());
+    let torn = after([LossOutcome::Torn(2), LossOutcome::Lost, LossOutcome::Lost]);
     assert_eq!(torn.files["f"].contents(), [[0; 512], [1; 512]].concat());
     // Everything that survived is durable: a second power loss cannot change it.
     assert_eq!(torn.unsynced(), []);
     state.sync_directory();
     state.delete("f");
     let deleted = state.image.clone();
-    let lost = deleted.after_power_loss(&[Fate::Kept, Fate::Kept, Fate::Lost]);
+    let lost = deleted.after_power_loss(&[LossOutcome::Kept, LossOutcome::Kept, LossOutcome::Lost]);
     assert_eq!(lost.files.len(), 2, "the deletion was lost");
     state.restore(&image);
     assert_eq!(state.image, image);

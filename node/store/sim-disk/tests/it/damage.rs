@@ -18,11 +18,11 @@ struct Outcomes {
 
 impl Outcomes {
     /// Counts one result. `recover` panics if an entry has a wrong content.
-    fn count(&mut self, told: u64, outcome: Result<u64, OpenError>) {
+    fn count(&mut self, acknowledged: u64, outcome: Result<u64, OpenError>) {
         match outcome {
-            Ok(found) if found == told => self.unharmed += 1,
+            Ok(found) if found == acknowledged => self.unharmed += 1,
             Ok(found) => {
-                assert!(found < told);
+                assert!(found < acknowledged);
                 self.cut += 1;
             }
             Err(OpenError::DamagedLog { .. }) => self.refused += 1,
@@ -40,11 +40,12 @@ fn misdirected_write_never_makes_a_wrong_entry() {
         let sim = SimDisk::new(seed);
         let mut store = log::create(&sim);
         sim.misdirect_in(at);
-        let told = (1..=6).take_while(|index| log::append(&mut store, *index).is_ok()).count();
+        let acknowledged =
+            (1..=6).take_while(|index| log::append(&mut store, *index).is_ok()).count();
         drop(store);
         sim.process_crash();
         let outcomes = if sim.has_planned_failure() { &mut starts } else { &mut appends };
-        outcomes.count(told as u64, log::recover(&sim));
+        outcomes.count(acknowledged as u64, log::recover(&sim));
         if sim.has_planned_failure() {
             continue;
         }

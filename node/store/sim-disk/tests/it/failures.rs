@@ -13,7 +13,8 @@ fn power_loss_at_every_call_takes_nothing_acknowledged_and_every_kind_of_loss_ha
         let sim = SimDisk::new(at);
         let mut store = log::create(&sim);
         sim.freeze_in(at);
-        let told = (1..=6).take_while(|index| log::append(&mut store, *index).is_ok()).count();
+        let acknowledged =
+            (1..=6).take_while(|index| log::append(&mut store, *index).is_ok()).count();
         if !sim.frozen() {
             assert!(at > 15, "six commits have only {at} calls");
             break;
@@ -25,8 +26,11 @@ fn power_loss_at_every_call_takes_nothing_acknowledged_and_every_kind_of_loss_ha
         lost += loss.lost;
         kept += loss.kept;
         let found = log::recover(&sim).unwrap();
-        let told = told as u64;
-        assert!(found == told || found == told + 1, "call {at}: {found} found, {told} told");
+        let acknowledged = acknowledged as u64;
+        assert!(
+            found == acknowledged || found == acknowledged + 1,
+            "call {at}: {found} found, {acknowledged} acknowledged"
+        );
     }
     println!("{lost} writes lost, {kept} kept, {torn} torn, {reordered} reordered");
     assert!(lost > 0 && kept > 0 && torn > 0 && reordered > 0);
@@ -46,20 +50,23 @@ fn failed_writes_and_syncs_are_faults_and_lose_nothing_acknowledged() {
         let mut store = log::create(&sim);
         order(&sim, sync, at);
         let outcomes: Vec<_> = (1..=6).map(|index| log::append(&mut store, index)).collect();
-        let told = outcomes.iter().take_while(|outcome| outcome.is_ok()).count() as u64;
+        let acknowledged = outcomes.iter().take_while(|outcome| outcome.is_ok()).count() as u64;
         if sim.has_planned_failure() {
             continue;
         }
         faults[usize::from(sync)] += 1;
         assert_eq!(sim.counters().failures, 1);
-        assert!(matches!(outcomes[told as usize], Err(Fault::Io { .. })), "{outcomes:?}");
+        assert!(matches!(outcomes[acknowledged as usize], Err(Fault::Io { .. })), "{outcomes:?}");
         drop(store);
         sim.process_crash();
         sim.drop_caches();
         let found = log::recover(&sim).unwrap();
-        assert!(found == told || found == told + 1, "call {at}: {found} found, {told} told");
+        assert!(
+            found == acknowledged || found == acknowledged + 1,
+            "call {at}: {found} found, {acknowledged} acknowledged"
+        );
         sim.power_loss();
-        assert_eq!(log::recover(&sim).unwrap(), found, "what a start reports lasts");
+        assert_eq!(log::recover(&sim).unwrap(), found, "recovered entries are durable");
     }
     println!("{} failed writes, {} failed syncs", faults[0], faults[1]);
     assert!(faults[0] > 10 && faults[1] >= 6, "{faults:?}");
@@ -68,7 +75,7 @@ fn failed_writes_and_syncs_are_faults_and_lose_nothing_acknowledged() {
 /// Canary with a planted bug: the start trusts the page cache after a failed sync. The real store
 /// avoids this because it rewrites its WAL first.
 #[test]
-fn canary_start_that_trusts_the_page_cache_reports_what_does_not_last() {
+fn canary_start_that_trusts_the_page_cache_reports_unsynced_entries() {
     const READ: &str = "SELECT a FROM meta WHERE k=3";
     let forgets = |seed: &u64| {
         let sim = SimDisk::new(*seed);
@@ -122,7 +129,7 @@ fn lying_syncs_lose_what_was_acknowledged_until_an_honest_one() {
 }
 
 #[test]
-fn full_disk_is_a_fault_of_its_own_and_passes() {
+fn full_disk_is_a_distinct_and_temporary_fault() {
     let sim = SimDisk::new(1);
     let mut store = log::appended(&sim, 3);
     sim.set_capacity(Some(sim.used() + 10_000));

@@ -42,6 +42,10 @@ pub(crate) fn appended(sim: &SimDisk, last: u64) -> LogStore {
 pub(crate) fn recover(sim: &SimDisk) -> Result<u64, OpenError> {
     let (mut store, Opened { last, .. }) = LogStore::open(&on(sim))?;
     let expected: Vec<Entry> = (1..=last.0).map(entry).collect();
-    assert_eq!(store.tail(Index::ZERO, 0)?, expected, "what is found is what was written");
+    assert_eq!(
+        store.tail(Index::ZERO, 0)?,
+        expected,
+        "the recovered entries equal the written ones"
+    );
     Ok(last.0)
 }

@@ -10,9 +10,9 @@ use pgraft_store::{
     StateStore, remove_other_generations,
 };
 
+use super::acknowledged::{Acknowledged, Recovered, Rows, effect};
 use super::steps::Step;
-use super::truth::{Found, Rows, Truth, effect};
-use crate::world::{conf, entry, hard, identity, task};
+use crate::fixtures::{conf, entry, hard, identity, task};
 
 /// Index of the last entry in the peer's snapshot.
 pub(crate) const SNAPSHOT_INDEX: u64 = 30;
@@ -111,12 +111,12 @@ impl<'a> Node<'a> {
     pub(crate) fn create(
         sim: &'a SimDisk,
         bug: Bug,
-        truth: &mut Truth,
+        acknowledged: &mut Acknowledged,
     ) -> Result<Node<'a>, String> {
         let disk = store_disk(sim);
         assert!(!LogStore::exists(&disk));
         LogStore::create(&disk, &identity(), b"genesis").map_err(text)?;
-        truth.acknowledge_creation();
+        acknowledged.acknowledge_creation();
         let stores = Some(Stores::open(&disk)?);
         Ok(Node { sim, disk, bug, stores })
     }
@@ -125,31 +125,32 @@ impl<'a> Node<'a> {
         self.stores.as_mut().unwrap()
     }
 
-    pub(crate) fn carry_out(
+    pub(crate) fn execute(
         &mut self,
         step: &Step,
         peer: &Peer,
-        truth: &mut Truth,
+        acknowledged: &mut Acknowledged,
     ) -> Result<(), String> {
         match *step {
             Step::Write { from, to, term, commit } => {
-                let held = truth.log.hard_state;
+                let held = acknowledged.log.hard_state;
                 let vote = if held.term == Term(term) { held.vote } else { None };
                 let hard_state = HardState { vote, ..hard(term, 0, commit) };
-                self.persist(&task(written(from, to, term), Some(hard_state)), truth)
+                self.persist(&task(written(from, to, term), Some(hard_state)), acknowledged)
             }
             Step::Vote { term, vote } => {
                 let vote = NodeId::new(vote);
-                let hard_state = HardState { term: Term(term), vote, ..truth.log.hard_state };
-                self.persist(&task(Vec::new(), Some(hard_state)), truth)
+                let hard_state =
+                    HardState { term: Term(term), vote, ..acknowledged.log.hard_state };
+                self.persist(&task(Vec::new(), Some(hard_state)), acknowledged)
             }
-            Step::Apply { to } => self.apply(to, truth),
-            Step::Checkpoint => self.checkpoint(truth),
+            Step::Apply { to } => self.apply(to, acknowledged),
+            Step::Checkpoint => self.checkpoint(acknowledged),
             Step::Idle => {
                 while self.stores().log.idle().map_err(text)? {}
                 Ok(())
             }
-            Step::Install => self.install(peer, truth),
+            Step::Install => self.install(peer, acknowledged),
             Step::Restart => {
                 self.stores = None;
                 self.sim.process_crash();
@@ -159,28 +160,32 @@ impl<'a> Node<'a> {
         }
     }
 
-    fn persist(&mut self, task: &Persist, truth: &mut Truth) -> Result<(), String> {
-        let mut after = truth.log.clone();
+    fn persist(&mut self, task: &Persist, acknowledged: &mut Acknowledged) -> Result<(), String> {
+        let mut after = acknowledged.log.clone();
         after.hard_state = task.hard_state.unwrap_or(after.hard_state);
         if let Some(first) = task.entries.first() {
             after.entries.split_off(&first.index.0);
         }
         after.entries.extend(task.entries.iter().map(|entry| (entry.index.0, entry.clone())));
-        truth.begin(after);
+        acknowledged.begin(after);
         if self.bug == Bug::AcknowledgesBeforeCommit {
-            truth.acknowledge();
+            acknowledged.acknowledge();
         }
         self.stores().log.write(std::slice::from_ref(task)).map_err(text)?;
-        truth.acknowledge();
+        acknowledged.acknowledge();
         Ok(())
     }
 
-    fn apply(&mut self, to: u64, truth: &Truth) -> Result<(), String> {
+    fn apply(&mut self, to: u64, acknowledged: &Acknowledged) -> Result<(), String> {
         let bug = self.bug;
         let stores = self.stores();
         let from = stores.state.meta().applied.0 + 1;
-        let entries: Vec<Entry> =
-            truth.log.entries.range(from..to.max(from - 1) + 1).map(|(_, e)| e.clone()).collect();
+        let entries: Vec<Entry> = acknowledged
+            .log
+            .entries
+            .range(from..to.max(from - 1) + 1)
+            .map(|(_, e)| e.clone())
+            .collect();
         if !entries.is_empty() {
             apply(&mut stores.state, &entries)?;
         }
@@ -190,23 +195,23 @@ impl<'a> Node<'a> {
         Ok(())
     }
 
-    fn checkpoint(&mut self, truth: &mut Truth) -> Result<(), String> {
+    fn checkpoint(&mut self, acknowledged: &mut Acknowledged) -> Result<(), String> {
         let stores = self.stores();
         let durable = stores.checkpointer.run().map_err(text)?;
-        truth.durable = durable;
-        truth.truncate_to = truth.truncate_to.max(durable.0);
+        acknowledged.durable = durable;
+        acknowledged.truncate_to = acknowledged.truncate_to.max(durable.0);
         stores.log.truncate_up_to(durable);
         Ok(())
     }
 
-    fn install(&mut self, peer: &Peer, truth: &mut Truth) -> Result<(), String> {
-        let generation = truth.log.generation + 1;
+    fn install(&mut self, peer: &Peer, acknowledged: &mut Acknowledged) -> Result<(), String> {
+        let generation = acknowledged.log.generation + 1;
         let mut sink = SnapshotSink::create(&self.disk, generation).map_err(text)?;
         for chunk in &peer.chunks {
             sink.write(chunk).map_err(text)?;
         }
         sink.finish(&peer.meta).map_err(text)?;
-        let mut after = truth.log.clone();
+        let mut after = acknowledged.log.clone();
         after.hard_state.commit = peer.meta.index;
         after.generation = generation;
         after.floor = peer.meta.index.0;
@@ -214,9 +219,9 @@ impl<'a> Node<'a> {
         let hard_state = Some(after.hard_state);
         let snapshot = Some(peer.meta.clone());
         let task = Persist { number: 1, hard_state, entries: Vec::new(), snapshot };
-        truth.begin(after);
+        acknowledged.begin(after);
         self.stores().log.install(&task, generation).map_err(text)?;
-        truth.acknowledge();
+        acknowledged.acknowledge();
         let Stores { log, state, checkpointer } = self.stores.take().unwrap();
         drop((state, checkpointer));
         let state = StateStore::open(&self.disk, generation).map_err(text)?;
@@ -228,7 +233,7 @@ impl<'a> Node<'a> {
 
 /// Opens the stores like a starting node and returns their content. `None` if no log was ever
 /// created.
-pub(crate) fn recover(sim: &SimDisk) -> Result<Option<Found>, String> {
+pub(crate) fn recover(sim: &SimDisk) -> Result<Option<Recovered>, String> {
     let disk = store_disk(sim);
     if !LogStore::exists(&disk) {
         return Ok(None);
@@ -249,7 +254,7 @@ pub(crate) fn recover(sim: &SimDisk) -> Result<Option<Found>, String> {
         .map_err(text)?;
     let meta = state.meta().clone();
     drop((log, state));
-    Ok(Some(Found { opened, tail, meta, rows: rows(&page.rows) }))
+    Ok(Some(Recovered { opened, tail, meta, rows: rows(&page.rows) }))
 }
 
 fn rows(mut page: &[u8]) -> Rows {

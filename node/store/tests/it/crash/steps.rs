@@ -1,7 +1,7 @@
 //! The workloads of the tests: a fixed one and random ones.
 
 use super::node::{SNAPSHOT_INDEX, SNAPSHOT_TERM};
-use crate::world::Rng;
+use crate::fixtures::Rng;
 
 /// One operation of a driver.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ pub(crate) fn workload() -> Vec<Step> {
 }
 
 /// The position of the log in a random workload.
-struct At {
+struct LogPosition {
     term: u64,
     last: u64,
     commit: u64,
@@ -74,7 +74,7 @@ struct At {
 /// Random steps in an order that Raft allows.
 pub(crate) fn random_workload(seed: u64) -> Vec<Step> {
     let mut rng = Rng::from_seed(seed);
-    let mut at = At { term: 1, last: 0, commit: 0, installed: false };
+    let mut at = LogPosition { term: 1, last: 0, commit: 0, installed: false };
     let mut steps = vec![Step::Vote { term: 1, vote: 1 }];
     for _ in 0..28 {
         match rng.below(12) {
@@ -99,7 +99,7 @@ pub(crate) fn random_workload(seed: u64) -> Vec<Step> {
     steps
 }
 
-fn random_write(rng: &mut Rng, at: &mut At) -> Step {
+fn random_write(rng: &mut Rng, at: &mut LogPosition) -> Step {
     let from = if rng.below(3) == 0 {
         at.commit + 1 + rng.below(at.last - at.commit + 1)
     } else {

@@ -45,13 +45,13 @@ async fn heartbeats_go_first_and_the_rest_keeps_its_order() {
     outbox.drain(&mut buffer, 1);
     let order: Vec<u64> = decoded(&buffer).await.iter().map(|message| message.index.0).collect();
     assert_eq!(order, [2, 4, 1, 3, 5]);
-    let Fill { messages, bytes, dropped, sent, sent_bytes } = outbox.fill();
+    let OutboxStats { messages, bytes, dropped, sent, sent_bytes } = outbox.fill();
     assert_eq!((messages, bytes, dropped, sent), (0, 0, 0, 5));
     assert_eq!(sent_bytes, buffer.len() as u64);
 }
 
 #[test]
-fn the_number_of_messages_is_limited_and_the_first_loss_is_told() {
+fn the_number_of_messages_is_limited_and_the_first_loss_is_reported() {
     let outbox = Outbox::default();
     for index in 0..OUTBOX_MESSAGES_MAX as u64 {
         assert_eq!(outbox.push(message(MessageKind::Append, index, 0)), Push::Queued);

@@ -64,7 +64,7 @@ pub(crate) fn encoded(message: &Message) -> Vec<u8> {
 }
 
 #[test]
-fn every_message_comes_back_as_it_left() {
+fn every_message_survives_encoding_and_decoding() {
     let seed = 11;
     println!("seed {seed}");
     let mut rng = Rng::new(seed);
@@ -98,7 +98,7 @@ fn a_message_cut_anywhere_is_refused() {
 }
 
 #[test]
-fn what_no_encoder_writes_is_refused() {
+fn invalid_encodings_are_refused() {
     let mut message = random_message(&mut Rng::new(6));
     message.snapshot = None;
     message.entries = vec![random_entry(&mut Rng::new(7))];

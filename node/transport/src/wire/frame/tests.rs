@@ -13,13 +13,13 @@ use crate::wire::codec::tests::{damage, encoded, random_message};
 const VERSION: u16 = 1;
 
 /// A stream that returns at most `step` bytes per read and counts them.
-struct Trickle<'a> {
+struct ChunkedStream<'a> {
     bytes: &'a [u8],
     step: usize,
     given: usize,
 }
 
-impl AsyncRead for Trickle<'_> {
+impl AsyncRead for ChunkedStream<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
@@ -34,8 +34,8 @@ impl AsyncRead for Trickle<'_> {
     }
 }
 
-fn reader(bytes: &[u8], step: usize) -> FrameReader<Trickle<'_>> {
-    FrameReader::new(Trickle { bytes, step, given: 0 }, VERSION, FRAME_BYTES_MAX)
+fn reader(bytes: &[u8], step: usize) -> FrameReader<ChunkedStream<'_>> {
+    FrameReader::new(ChunkedStream { bytes, step, given: 0 }, VERSION, FRAME_BYTES_MAX)
 }
 
 fn frame(kind: FrameKind, body: &[u8]) -> Vec<u8> {
@@ -59,7 +59,7 @@ fn kinds_have_one_number_each() {
 }
 
 #[tokio::test]
-async fn frames_of_any_size_come_back_whatever_the_pieces() {
+async fn frames_of_any_size_are_read_from_pieces_of_any_size() {
     let sizes = [0, 1, 8, 100, READ_BYTES - HEADER_BYTES, READ_BYTES, READ_BYTES + 1, 1 << 20];
     let mut stream = Vec::new();
     for (size, seed) in sizes.iter().zip(0..) {
@@ -70,7 +70,7 @@ async fn frames_of_any_size_come_back_whatever_the_pieces() {
     for step in [1021, 16 << 10, 1 << 20, usize::MAX] {
         let mut reader = reader(&stream, step);
         for size in sizes.into_iter().chain([FRAME_BYTES_MAX - HEADER_BYTES]) {
-            let frame = reader.next().await.unwrap().expect("one more");
+            let frame = reader.next().await.unwrap().expect("another frame follows");
             assert_eq!((frame.kind, frame.body.len()), (FrameKind::Message, size));
         }
         assert!(reader.next().await.unwrap().is_none());
@@ -87,7 +87,7 @@ async fn small_frames_arrive_byte_by_byte() {
 }
 
 #[tokio::test]
-async fn what_is_not_a_frame_is_refused_by_name() {
+async fn each_invalid_frame_has_its_own_error() {
     let good = frame(FrameKind::Ping, &[0; 8]);
     let with = |at: usize, byte: u8| {
         let mut bad = good.clone();
@@ -121,19 +121,19 @@ async fn a_length_alone_allocates_nothing() {
     let mut bytes = frame(FrameKind::Message, &[]);
     bytes[0..4].copy_from_slice(&u32::MAX.to_le_bytes());
     bytes.resize(1 << 20, 0);
-    let mut greedy = reader(&bytes, 100);
-    assert!(matches!(greedy.next().await, Err(FrameError::TooLong { .. })));
-    assert!(greedy.capacity() <= 4 * READ_BYTES, "allocated {}", greedy.capacity());
-    assert!(greedy.source.given <= 200, "read on after the header");
+    let mut over_limit = reader(&bytes, 100);
+    assert!(matches!(over_limit.next().await, Err(FrameError::TooLong { .. })));
+    assert!(over_limit.capacity() <= 4 * READ_BYTES, "allocated {}", over_limit.capacity());
+    assert!(over_limit.source.given <= 200, "read on after the header");
 
     // A length within the limit must allocate memory only as data arrives.
     let len = u32::try_from(FRAME_BYTES_MAX - HEADER_BYTES).unwrap();
     bytes[0..4].copy_from_slice(&len.to_le_bytes());
     bytes.truncate(1000);
-    let mut patient = reader(&bytes, 100);
-    assert!(matches!(patient.next().await, Err(FrameError::Truncated)));
+    let mut within_limit = reader(&bytes, 100);
+    assert!(matches!(within_limit.next().await, Err(FrameError::Truncated)));
     let bound = 4 * READ_BYTES + BODY_BYTES_FIRST;
-    assert!(patient.capacity() <= bound, "allocated {}", patient.capacity());
+    assert!(within_limit.capacity() <= bound, "allocated {}", within_limit.capacity());
 }
 
 #[tokio::test]
@@ -224,6 +224,6 @@ fn canary_damage_gets_through_without_the_checksum() {
 
 #[test]
 #[should_panic(expected = "frame body of")]
-fn a_frame_that_everybody_would_refuse_is_not_built() {
+fn an_oversized_frame_is_not_built() {
     frame(FrameKind::Message, &vec![0; FRAME_BYTES_MAX]);
 }

@@ -24,14 +24,14 @@ fn local() -> Local {
 }
 
 fn hello() -> Hello {
-    let them = Local { node: node(2), incarnation: 88, ..local() };
-    Hello::of(&them, node(1), Purpose::Messages)
+    let remote = Local { node: node(2), incarnation: 88, ..local() };
+    Hello::of(&remote, node(1), Purpose::Messages)
 }
 
 const MEMBER: Membership = Membership::Member { incarnation: 88 };
 
 #[test]
-fn greetings_come_back_as_they_left() {
+fn greetings_survive_encoding_and_decoding() {
     for purpose in [Purpose::Messages, Purpose::Requests, Purpose::Snapshot] {
         let hello = Hello { purpose, ..hello() };
         assert_eq!(Hello::decode(hello.encode().into()), Ok(hello));
@@ -47,9 +47,9 @@ fn greetings_come_back_as_they_left() {
 
 #[test]
 fn each_difference_has_its_reason() {
-    let judged = |membership, hello: Hello| check_hello(&local(), membership, &hello);
-    assert_eq!(judged(MEMBER, hello()), Ok(1));
-    assert_eq!(judged(Membership::Member { incarnation: 0 }, hello()), Ok(1));
+    let check = |membership, hello: Hello| check_hello(&local(), membership, &hello);
+    assert_eq!(check(MEMBER, hello()), Ok(1));
+    assert_eq!(check(Membership::Member { incarnation: 0 }, hello()), Ok(1));
     let cases = [
         (MEMBER, Hello { version_min: 2, version_max: 9, ..hello() }, ConnectionRefusal::Version),
         (MEMBER, Hello { version_min: 0, version_max: 0, ..hello() }, ConnectionRefusal::Version),
@@ -64,19 +64,19 @@ fn each_difference_has_its_reason() {
         (Membership::Removed, Hello { to: node(3), ..hello() }, ConnectionRefusal::NotForMe),
     ];
     for (membership, hello, reason) in cases {
-        assert_eq!(judged(membership, hello.clone()), Err(reason), "{membership:?} {hello:?}");
+        assert_eq!(check(membership, hello.clone()), Err(reason), "{membership:?} {hello:?}");
     }
-    assert_eq!(judged(MEMBER, Hello { version_min: 0, version_max: 9, ..hello() }), Ok(1));
+    assert_eq!(check(MEMBER, Hello { version_min: 0, version_max: 9, ..hello() }), Ok(1));
 }
 
 #[test]
-fn a_token_is_known_or_not() {
+fn only_the_same_token_matches() {
     let join = |token: &'static [u8]| Join { token: token.into(), request: Bytes::new() };
-    assert!(join(b"token").knows(b"token"));
+    assert!(join(b"token").has_token(b"token"));
     for wrong in [&b""[..], b"toke", b"tokenn", b"Token", b"tokeN"] {
-        assert!(!join(b"token").knows(wrong), "{wrong:?}");
+        assert!(!join(b"token").has_token(wrong), "{wrong:?}");
     }
-    assert!(join(b"").knows(b""));
+    assert!(join(b"").has_token(b""));
 }
 
 #[test]

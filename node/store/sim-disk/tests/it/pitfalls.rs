@@ -16,7 +16,7 @@ const SEEDS: u64 = 40;
 
 /// How the life of a node ends in a simulation.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum End {
+enum CrashOrder {
     /// The connection is dropped before the power fails. This is the first mistake.
     DropThenPowerLoss,
     /// The power fails while the connection is open.
@@ -38,7 +38,7 @@ fn open(sim: &SimDisk, synchronous: &str) -> Connection {
 }
 
 /// Number of seeds in which acknowledged rows were lost.
-fn losses(synchronous: &str, end: End) -> usize {
+fn losses(synchronous: &str, end: CrashOrder) -> usize {
     let loses = |seed: &u64| {
         let sim = SimDisk::new(*seed);
         // A first, clean shutdown syncs the creation of the database.
@@ -48,17 +48,17 @@ fn losses(synchronous: &str, end: End) -> usize {
             connection.execute("INSERT INTO t VALUES(?1)", [row]).unwrap();
         }
         match end {
-            End::DropThenPowerLoss => drop(connection),
-            End::PowerLossThenDrop => {
+            CrashOrder::DropThenPowerLoss => drop(connection),
+            CrashOrder::PowerLossThenDrop => {
                 sim.power_loss();
                 drop(connection);
             }
-            End::FreezeDropPowerLoss => {
+            CrashOrder::FreezeDropPowerLoss => {
                 sim.freeze();
                 drop(connection);
             }
         }
-        if end != End::PowerLossThenDrop {
+        if end != CrashOrder::PowerLossThenDrop {
             sim.power_loss();
         }
         let count = "SELECT count(*) FROM t";
@@ -70,7 +70,7 @@ fn losses(synchronous: &str, end: End) -> usize {
 
 #[test]
 fn canary_synchronous_normal_is_seen_when_the_disk_dies_before_the_connection() {
-    for end in [End::PowerLossThenDrop, End::FreezeDropPowerLoss] {
+    for end in [CrashOrder::PowerLossThenDrop, CrashOrder::FreezeDropPowerLoss] {
         let (full, normal) = (losses("FULL", end), losses("NORMAL", end));
         println!("{end:?}: FULL loses in {full} of {SEEDS} seeds, NORMAL in {normal}");
         assert_eq!(full, 0);
@@ -81,20 +81,20 @@ fn canary_synchronous_normal_is_seen_when_the_disk_dies_before_the_connection() 
 /// Shows the first mistake: dropping the connection is a clean shutdown, which syncs everything.
 #[test]
 fn dropping_the_connection_first_would_hide_the_loss() {
-    assert_eq!(losses("NORMAL", End::DropThenPowerLoss), 0);
+    assert_eq!(losses("NORMAL", CrashOrder::DropThenPowerLoss), 0);
 }
 
 /// A driver with a planted bug: it acknowledges an entry before it writes it. Returns the last
 /// acknowledged index.
 fn acknowledges_early(mut store: LogStore, last: u64) -> u64 {
-    let mut told = 0;
+    let mut acknowledged = 0;
     for index in 1..=last {
-        told = index;
+        acknowledged = index;
         if log::append(&mut store, index).is_err() {
             break;
         }
     }
-    told
+    acknowledged
 }
 
 #[test]
@@ -104,13 +104,13 @@ fn canary_acknowledgement_before_the_write_is_seen_inside_a_commit() {
         let sim = SimDisk::new(at);
         let store = log::create(&sim);
         sim.freeze_in(at);
-        let told = acknowledges_early(store, 5);
+        let acknowledged = acknowledges_early(store, 5);
         if !sim.frozen() {
             println!("seen at {seen} of {at} calls");
             break;
         }
         sim.power_loss();
-        seen += u64::from(log::recover(&sim).unwrap() < told);
+        seen += u64::from(log::recover(&sim).unwrap() < acknowledged);
     }
     assert!(seen > 3, "{seen}");
 }
@@ -120,8 +120,8 @@ fn canary_acknowledgement_before_the_write_is_seen_inside_a_commit() {
 fn dying_between_two_commits_only_would_hide_the_early_acknowledgement() {
     for seed in 0..SEEDS {
         let sim = SimDisk::new(seed);
-        let told = acknowledges_early(log::create(&sim), 1 + seed % 5);
+        let acknowledged = acknowledges_early(log::create(&sim), 1 + seed % 5);
         sim.power_loss();
-        assert_eq!(log::recover(&sim).unwrap(), told);
+        assert_eq!(log::recover(&sim).unwrap(), acknowledged);
     }
 }

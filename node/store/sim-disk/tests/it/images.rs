@@ -1,6 +1,6 @@
 //! Tests of disk images and counters.
 
-use pgraft_sim_disk::{Call, Change, Fate, SimDisk};
+use pgraft_sim_disk::{Call, Change, LossOutcome, SimDisk};
 use pgraft_store::LogStore;
 
 use crate::log;
@@ -21,7 +21,7 @@ fn older_disk_comes_back_as_it_was() {
 /// Checks what a commit guarantees, for every combination of surviving writes. Before the sync of
 /// the commit, the new entry may be present or missing. After the sync, it is always present.
 #[test]
-fn every_fate_of_every_write_of_a_commit_is_recovered_from() {
+fn log_recovers_from_any_subset_of_the_writes_of_a_commit() {
     let sim = SimDisk::new(1);
     drop(log::appended(&sim, 2));
     let before = sim.image().settled();
@@ -30,23 +30,30 @@ fn every_fate_of_every_write_of_a_commit_is_recovered_from() {
         sim.restore(&before);
         let mut store = LogStore::open(&log::on(&sim)).unwrap().0;
         sim.freeze_in(calls);
-        let told = log::append(&mut store, 3).is_ok();
+        let acknowledged = log::append(&mut store, 3).is_ok();
         let reached = sim.frozen();
         sim.freeze();
         drop(store);
         let image = sim.image();
         let unsynced = image.unsynced();
         assert!(unsynced.len() <= 8, "{unsynced:?}");
-        if told {
+        if acknowledged {
             assert!(unsynced.iter().all(|one| one.what == Change::Create), "{unsynced:?}");
         }
         for mask in 0..1_u32 << unsynced.len() {
-            let fates: Vec<Fate> = (0..unsynced.len())
-                .map(|place| if mask >> place & 1 == 1 { Fate::Kept } else { Fate::Lost })
+            let outcomes: Vec<LossOutcome> = (0..unsynced.len())
+                .map(
+                    |place| {
+                        if mask >> place & 1 == 1 { LossOutcome::Kept } else { LossOutcome::Lost }
+                    },
+                )
                 .collect();
-            sim.restore(&image.after_power_loss(&fates));
+            sim.restore(&image.after_power_loss(&outcomes));
             let found = log::recover(&sim).unwrap();
-            assert!(found == 3 || !told && found == 2, "call {calls}, {fates:?}: {found}");
+            assert!(
+                found == 3 || !acknowledged && found == 2,
+                "call {calls}, {outcomes:?}: {found}"
+            );
             images += 1;
             third += u32::from(found == 3);
         }

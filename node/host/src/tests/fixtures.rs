@@ -130,7 +130,7 @@ impl Node {
 
     /// A node whose machines have a tenth of the fuel, so that commands that use all of it end
     /// sooner.
-    pub(crate) fn thrifty(modules: &Arc<LoadedModules>) -> Node {
+    pub(crate) fn with_little_fuel(modules: &Arc<LoadedModules>) -> Node {
         let mut node = Node::new(modules);
         let store = node.applier.store();
         store.begin().unwrap();

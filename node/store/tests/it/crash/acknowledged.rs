@@ -21,14 +21,14 @@ pub(crate) struct Log {
 
 /// The data found by a start.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct Recovered {
     pub(crate) opened: Opened,
     pub(crate) tail: Vec<Entry>,
     pub(crate) meta: Meta,
     pub(crate) rows: Rows,
 }
 
-impl Found {
+impl Recovered {
     pub(crate) fn generation(&self) -> u64 {
         self.opened.generation
     }
@@ -40,7 +40,7 @@ impl Found {
 
 /// The data acknowledged by a run.
 #[derive(Debug, Default)]
-pub(crate) struct Truth {
+pub(crate) struct Acknowledged {
     created: bool,
     pub(crate) log: Log,
     /// The log after the operation in progress. It may be found even though it was not
@@ -52,7 +52,7 @@ pub(crate) struct Truth {
     pub(crate) durable: Index,
 }
 
-impl Truth {
+impl Acknowledged {
     pub(crate) fn created(&self) -> bool {
         self.created
     }
@@ -75,7 +75,7 @@ impl Truth {
     }
 
     /// Treats the content of `found` as acknowledged, because a start has reported it.
-    pub(crate) fn settle(&mut self, found: &Found) {
+    pub(crate) fn settle(&mut self, found: &Recovered) {
         if let Some(after) = self.under_way.take()
             && matches(&after, found).is_ok()
         {
@@ -87,7 +87,7 @@ impl Truth {
     }
 
     /// Compares the data found by a start with the acknowledged data.
-    pub(crate) fn check(&self, found: &Found) -> Result<(), String> {
+    pub(crate) fn check(&self, found: &Recovered) -> Result<(), String> {
         let acknowledged = matches(&self.log, found);
         let log = match &self.under_way {
             Some(after) if acknowledged.is_err() && matches(after, found).is_ok() => after,
@@ -99,7 +99,7 @@ impl Truth {
         self.check_state(log, found)
     }
 
-    fn check_state(&self, log: &Log, found: &Found) -> Result<(), String> {
+    fn check_state(&self, log: &Log, found: &Recovered) -> Result<(), String> {
         let (applied, truncated) = (found.meta.applied, found.opened.truncated.0);
         if truncated.0 > log.floor.max(self.truncate_to) {
             return Err(format!("truncated at {truncated}, nobody asked for that"));
@@ -125,15 +125,15 @@ impl Truth {
     }
 }
 
-fn matches(log: &Log, found: &Found) -> Result<(), String> {
-    let Found { opened, tail, .. } = found;
+fn matches(log: &Log, found: &Recovered) -> Result<(), String> {
+    let Recovered { opened, tail, .. } = found;
     if opened.hard_state != log.hard_state {
-        let told = log.hard_state;
-        return Err(format!("hard state {:?} instead of {told:?}", opened.hard_state));
+        let expected = log.hard_state;
+        return Err(format!("hard state {:?} instead of {expected:?}", opened.hard_state));
     }
     if opened.generation != log.generation {
-        let told = log.generation;
-        return Err(format!("generation {} instead of {told}", opened.generation));
+        let expected = log.generation;
+        return Err(format!("generation {} instead of {expected}", opened.generation));
     }
     let (truncated, term) = opened.truncated;
     if truncated.0 < log.floor {
@@ -142,9 +142,10 @@ fn matches(log: &Log, found: &Found) -> Result<(), String> {
     if truncated.0 > 0 && log.entries.get(&truncated.0).map(|entry| entry.term) != Some(term) {
         return Err(format!("truncated at {truncated} with term {term}"));
     }
-    let told: Vec<&Entry> = log.entries.range(truncated.0 + 1..).map(|(_, entry)| entry).collect();
-    if tail.iter().collect::<Vec<_>>() != told {
-        return Err(format!("entries {tail:?} instead of {told:?}"));
+    let expected: Vec<&Entry> =
+        log.entries.range(truncated.0 + 1..).map(|(_, entry)| entry).collect();
+    if tail.iter().collect::<Vec<_>>() != expected {
+        return Err(format!("entries {tail:?} instead of {expected:?}"));
     }
     Ok(())
 }

@@ -7,14 +7,14 @@ use pgraft_store::{
     Checkpointer, Disk, ReadTables, SnapshotSink, SnapshotSource, StateReader, StateStore,
 };
 
-use crate::world::{Rng, meta};
+use crate::fixtures::{Rng, meta};
 
 const ROUNDS: u64 = 300;
 
 /// Stops the other threads when it is dropped, also after a panic of the writer.
-struct Done<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Done<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Release);
     }
@@ -85,7 +85,7 @@ fn readers_checkpoints_and_snapshots_do_not_disturb_the_writer() {
         scope.spawn(|| read(&disk, &done));
         let checkpointer = scope.spawn(|| checkpoint(&disk, &done));
         let copier = scope.spawn(|| copy(&disk, &done));
-        let _done = Done(&done);
+        let _done = StopOnDrop(&done);
         for applied in 1..=ROUNDS {
             write(&mut store, applied, &mut rng);
             assert!(!checkpointer.is_finished() && !copier.is_finished(), "a thread gave up");
