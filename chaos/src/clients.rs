@@ -283,15 +283,15 @@ async fn exchange(
     match connection {
         Connection::Simulated => {
             let connecting = TcpStream::connect(format!("n{node}:{CLIENT_PORT}"));
-            talk(connecting, request, deadline).await
+            send_and_receive(connecting, request, deadline).await
         }
         Connection::Sockets(socket) => {
-            talk(UnixStream::connect(socket(node)), request, deadline).await
+            send_and_receive(UnixStream::connect(socket(node)), request, deadline).await
         }
     }
 }
 
-async fn talk<S: AsyncRead + AsyncWrite + Unpin>(
+async fn send_and_receive<S: AsyncRead + AsyncWrite + Unpin>(
     connecting: impl Future<Output = io::Result<S>>,
     request: &Request,
     deadline: Duration,
@@ -318,12 +318,17 @@ async fn talk<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Sends a request that is not part of the workload. Returns `None` if there is no answer.
-pub(crate) async fn ask_aside(roster: &Roster, node: u64, op: Op) -> Option<Answer> {
-    ask_as("nemesis", roster, node, op).await
+pub(crate) async fn send_request(roster: &Roster, node: u64, op: Op) -> Option<Answer> {
+    send_request_as("nemesis", roster, node, op).await
 }
 
-/// Like [`ask_aside`], with another client name.
-pub(crate) async fn ask_as(name: &str, roster: &Roster, node: u64, op: Op) -> Option<Answer> {
+/// Like [`send_request`], with another client name.
+pub(crate) async fn send_request_as(
+    name: &str,
+    roster: &Roster,
+    node: u64,
+    op: Op,
+) -> Option<Answer> {
     let deadline_ms = DEADLINE.as_millis() as u32;
     let request = Request { id: 1, deadline_ms, principal: name.to_owned(), op };
     match exchange(&roster.connection, node, &request, DEADLINE).await {

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use pgraft_chaos::judging;
 use pgraft_chaos::judging::recordings::{self, Replayed};
-use pgraft_chaos::plan::{Case, draw};
+use pgraft_chaos::plan::{RunCase, draw};
 use pgraft_chaos::progress::{Stopwatch, Ticker};
 use pgraft_chaos::real::{self, Outcome, Program};
 use pgraft_chaos::scenario::Scenario;
 use pgraft_chaos::seed::Seed;
 use pgraft_chaos::suite::failure_folder::{self, FailureFolder};
-use pgraft_chaos::suite::{Keep, Smallest, Suite, Trial};
+use pgraft_chaos::suite::{RunOutputs, Smallest, Suite, Trial};
 use pgraft_judge::{History, Judgement, Rank};
 
 use crate::{
@@ -47,7 +47,7 @@ pub(crate) fn run(arguments: &RunArguments) -> Result<bool, String> {
     let case = suite.case(&scenario, seed);
     println!("{}", case.plan);
     let (history, record) = (arguments.history.as_deref(), arguments.record.as_deref());
-    let keep = Keep { history, logs: arguments.log.is_some(), record };
+    let keep = RunOutputs { history, logs: arguments.log.is_some(), record };
     let trial = suite.run(&scenario, &case, keep)?;
     println!("{}", trial.judgement);
     let (simulated, ran, judged) =
@@ -107,7 +107,7 @@ pub(crate) fn real(arguments: &RealArguments) -> Result<bool, String> {
         (true, false) => real::run(&input, &Program::pgraft()?)?,
         (true, true) => real::run(&input, &Program::postgres()?)?,
         (false, _) => {
-            let events = real::ask_running(&input, &arguments.target)?;
+            let events = real::test_running_cluster(&input, &arguments.target)?;
             Outcome { events, log: String::new(), replays: Vec::new() }
         }
     };
@@ -140,7 +140,7 @@ pub(crate) fn replay(arguments: &ReplayArguments) -> Result<bool, String> {
     let (scenario, case) = read_case(&arguments.file)?;
     let suite = suite(&arguments.machine)?;
     println!("{}\n{}", repeats_file("replay", &arguments.file, &suite), case.plan);
-    let trial = suite.run(&scenario, &case, Keep::default())?;
+    let trial = suite.run(&scenario, &case, RunOutputs::default())?;
     println!("{}", trial.judgement);
     if let Some(file) = &arguments.report {
         let reproduce = repeats_file("replay", &arguments.file, &suite);
@@ -155,7 +155,7 @@ pub(crate) fn replay(arguments: &ReplayArguments) -> Result<bool, String> {
 pub(crate) fn shrink(arguments: &ShrinkArguments) -> Result<bool, String> {
     let (scenario, case) = read_case(&arguments.file)?;
     let suite = suite(&arguments.machine)?;
-    let trial = suite.run(&scenario, &case, Keep { logs: true, ..Keep::default() })?;
+    let trial = suite.run(&scenario, &case, RunOutputs { logs: true, ..RunOutputs::default() })?;
     println!("{}", trial.judgement);
     if has_passed(&trial.judgement) {
         println!("the case passed, so there is nothing to reduce");
@@ -194,10 +194,10 @@ fn print_replays(replays: &[Replayed]) -> bool {
     replays.iter().all(Replayed::is_same)
 }
 
-fn read_case(file: &Path) -> Result<(Scenario, Case), String> {
+fn read_case(file: &Path) -> Result<(Scenario, RunCase), String> {
     let shown = file.display();
     let text = fs::read_to_string(file).map_err(|error| format!("{shown}: {error}"))?;
-    let case = Case::from_json(&text).map_err(|error| format!("{shown}: {error}"))?;
+    let case = RunCase::from_json(&text).map_err(|error| format!("{shown}: {error}"))?;
     let scenario = Scenario::find(&case.scenario).map_err(|error| format!("{shown}: {error}"))?;
     Ok((scenario, case))
 }
@@ -232,11 +232,11 @@ fn has_passed(judgement: &Judgement) -> bool {
 fn with_log(
     suite: &Suite,
     scenario: &Scenario,
-    case: &Case,
+    case: &RunCase,
     trial: Trial,
 ) -> Result<Trial, String> {
     match trial.log.is_empty() {
-        true => suite.run(scenario, case, Keep { logs: true, ..Keep::default() }),
+        true => suite.run(scenario, case, RunOutputs { logs: true, ..RunOutputs::default() }),
         false => Ok(trial),
     }
 }
@@ -246,7 +246,7 @@ fn with_log(
 fn keep_failure(
     suite: &Suite,
     scenario: &Scenario,
-    (case, trial): (&Case, &Trial),
+    (case, trial): (&RunCase, &Trial),
     runs_max: u64,
     parent: &Path,
 ) -> Result<Option<Smallest>, String> {
@@ -256,7 +256,7 @@ fn keep_failure(
     let reproduce = suite.repeats(&scenario.name, Seed::new(case.seed));
     let mut ticker = Ticker::new();
     let mut show_run =
-        |runs: u64| ticker.tell(&format!("reducing the case: run {runs} of at most {runs_max}"));
+        |runs: u64| ticker.show(&format!("reducing the case: run {runs} of at most {runs_max}"));
     let smallest = match runs_max {
         0 => None,
         _ => suite.shrink(scenario, (case, trial), runs_max, &mut show_run)?,

@@ -340,7 +340,7 @@ impl Visit for Fields {
             "message" => write!(self.message, "{value:?}"),
             name => write!(self.others, " {name}={value:?}"),
         };
-        written.expect("a string takes everything");
+        written.expect("writing to a String cannot fail");
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
@@ -348,7 +348,7 @@ impl Visit for Fields {
             "message" => write!(self.message, "{value}"),
             name => write!(self.others, " {name}=\"{value}\""),
         };
-        written.expect("a string takes everything");
+        written.expect("writing to a String cannot fail");
     }
 }
 

@@ -121,7 +121,7 @@ fn options(
                 log.coverage.outcomes,
                 log.coverage.digests,
                 log.coverage.entries,
-                of_changes(&log.coverage)
+                describe_upgrades(&log.coverage)
             )),
             Err(difference) => difference.verdict(),
         };
@@ -137,7 +137,7 @@ fn options(
 }
 
 /// Describes the upgrades, rollbacks and migrations that the replay found.
-fn of_changes(coverage: &Coverage) -> String {
+fn describe_upgrades(coverage: &Coverage) -> String {
     let Coverage { switches, steps, given_up, kept_out, .. } = coverage;
     if switches + steps == 0 {
         return String::new();
@@ -218,7 +218,7 @@ struct KvSpec {
 impl KvSpec {
     fn new(exact: MachineSpec) -> KvSpec {
         let by_key = exact.clone().seen_as(Arc::new(workload::without_revisions));
-        let by_key = by_key.told_apart_by(&workload::everything());
+        let by_key = by_key.told_apart_by(&workload::all_keys_query());
         KvSpec { exact, by_key }
     }
 }
@@ -265,7 +265,7 @@ fn checkers_of(workload: Name) -> &'static [&'static str] {
 }
 
 /// The numbers of the operations that the checkers name, sorted and without duplicates.
-pub fn blamed(judgement: &Judgement) -> Vec<u64> {
+pub fn offending_operations(judgement: &Judgement) -> Vec<u64> {
     let all = judgement.verdicts.iter().flat_map(|(_, verdict)| &verdict.operations);
     all.copied().collect::<BTreeSet<u64>>().into_iter().collect()
 }

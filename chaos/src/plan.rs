@@ -14,7 +14,7 @@ mod text;
 
 use serde::{Deserialize, Serialize};
 
-pub use file::{Case, PlanError};
+pub use file::{PlanError, RunCase};
 
 /// Time that a fault waits for its n-th call ([`Fault::CrashAt`], [`Fault::DiskError`],
 /// [`Fault::Misdirect`]), in milliseconds. After this time the fault is cancelled.
@@ -209,7 +209,7 @@ impl Step {
 
 impl Target {
     /// Whether two targets can be the same node.
-    pub fn may_be(self, other: Target) -> bool {
+    pub fn may_be_same_node(self, other: Target) -> bool {
         match (self, other) {
             (Target::Node(one), Target::Node(another)) => one == another,
             // The leader can change, so `Leader` and `Follower` can mean any node.

@@ -37,7 +37,7 @@ impl Ticker {
     }
 
     /// Shows a line.
-    pub fn tell(&mut self, line: &str) {
+    pub fn show(&mut self, line: &str) {
         if self.is_terminal {
             self.last = Some(Stopwatch::start());
             // If the terminal is closed, the command continues.

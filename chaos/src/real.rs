@@ -29,7 +29,7 @@ use tokio::time::sleep;
 use crate::clients::admin::{Admin, Changes};
 use crate::clients::etcd::{Etcd, Network};
 use crate::clients::roster::{FindLeader, Roster};
-use crate::clients::{Client, Shared, ask_aside};
+use crate::clients::{Client, Shared, send_request};
 use crate::journal::Journal;
 use crate::judging::recordings::{self, Replayed};
 use crate::modules::KV;
@@ -44,21 +44,21 @@ pub use network::{check, enter};
 use nodes::Cluster;
 pub use nodes::Program;
 use role_monitor::RoleMonitor;
-pub use running::{ask_running, without_log};
+pub use running::{test_running_cluster, without_log};
 
 /// Pause between two checks of the cluster.
 const TICK: Duration = Duration::from_millis(10);
 /// Pause between two rounds of requests to all nodes.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Maximum time until a new cluster has a leader, even on a busy computer.
-const FORMING: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time until all nodes have applied the same entries. It is longer than the leases of the
 /// clients, because a lease that expires adds an entry.
-const AGREEING: Duration = Duration::from_secs(30);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum share of lost packets, per mille.
 const LOSS_MAX: u32 = 300;
 /// The kinds of faults that are possible with real nodes.
-const POSSIBLE: [Kind; 14] = [
+const SUPPORTED_FAULTS: [Kind; 14] = [
     Kind::Partition,
     Kind::OneWay,
     Kind::Ring,
@@ -105,7 +105,7 @@ pub struct Outcome {
 /// not start the cluster (`is_ours` is false), there are no faults, and the workloads are
 /// `register` and `bank`.
 pub fn adapted(mut scenario: Scenario, is_ours: bool) -> Scenario {
-    scenario.faults.retain(|kind, _| is_ours && POSSIBLE.contains(kind));
+    scenario.faults.retain(|kind, _| is_ours && SUPPORTED_FAULTS.contains(kind));
     scenario.sometimes.run.retain(|mark| is_ours && mark == "leader_elected");
     scenario.workloads.retain(|name, _| !matches!(name, Name::Watch | Name::Members | Name::Large));
     if !is_ours || scenario.workloads.is_empty() {
@@ -255,8 +255,8 @@ impl RealRun {
 
     /// Runs all phases.
     async fn run(&mut self, input: &RunInput<'_>) -> Result<(), String> {
-        if !self.until(FORMING, |run| run.monitor.leader().is_some()).await? {
-            return Err(format!("no leader within {FORMING:?}"));
+        if !self.until(STARTUP_TIMEOUT, |run| run.monitor.leader().is_some()).await? {
+            return Err(format!("no leader within {STARTUP_TIMEOUT:?}"));
         }
         let clients = start_clients(input, &self.shared);
         phase(&self.journal, "safety");
@@ -314,13 +314,13 @@ impl RealRun {
     /// Waits until all nodes have applied the same index. Writes digests of their answers into the
     /// history, and returns the index.
     async fn agree(&self) -> Option<u64> {
-        let (places, patience) = (self.cluster.present(), Stopwatch::start());
-        while patience.elapsed() < AGREEING {
+        let (places, stopwatch) = (self.cluster.present(), Stopwatch::start());
+        while stopwatch.elapsed() < CONVERGENCE_TIMEOUT {
             let mut answers: Vec<Digest> = Vec::new();
             for node in places.iter().copied() {
-                let (machine, payload) = (KV.to_owned(), workload::everything());
+                let (machine, payload) = (KV.to_owned(), workload::all_keys_query());
                 let op = Op::Query { machine, payload, stale: true };
-                let answer = ask_aside(&self.shared.roster, node, op).await;
+                let answer = send_request(&self.shared.roster, node, op).await;
                 if let Some(Answer::Outcome { index, outcome: Ok(reply) }) = answer {
                     let digest = hex(&Sha256::digest(&reply)[..16]);
                     answers.push(Digest { node, index, machine: KV.to_owned(), digest });
@@ -334,7 +334,7 @@ impl RealRun {
             }
             sleep(PAUSE).await;
         }
-        self.journal.violation("replicas converge", format!("not within {AGREEING:?}"));
+        self.journal.violation("replicas converge", format!("not within {CONVERGENCE_TIMEOUT:?}"));
         None
     }
 

@@ -123,7 +123,7 @@ pub struct Allowed {
     /// Duration of each fault, in milliseconds.
     pub for_ms: Option<Range>,
     /// The nodes that the fault may hit. `None`: any node or the leader.
-    pub targets: Option<Vec<Aim>>,
+    pub targets: Option<Vec<TargetKind>>,
     /// Size of the effect, in milliseconds.
     pub ms: Option<Range>,
     /// Size of the effect, per mille.
@@ -139,7 +139,7 @@ fn chance_permille_default() -> u64 {
 /// The node that a fault hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Aim {
+pub enum TargetKind {
     /// A random node, drawn before the run.
     Any,
     /// The leader at the start of the fault.
@@ -267,13 +267,14 @@ impl Scenario {
             no_module.map(|name| format!("has {name}, known are {:?}", modules::HOSTILE));
         let no_work = (self.workloads.values().sum::<u64>() == 0).then(|| "is empty".to_owned());
         // Some requests exist only in one of the two protocols.
-        let unfit: &[Name] = match self.clients.etcd {
+        let unsupported: &[Name] = match self.clients.etcd {
             true => &[Name::Members, Name::Watch],
             false => &[Name::Locks],
         };
-        let unfit = self.workloads.keys().find(|name| unfit.contains(name));
+        let unsupported = self.workloads.keys().find(|name| unsupported.contains(name));
         let etcd = self.clients.etcd;
-        let unfit = unfit.map(|name| format!("is {etcd}, which the workload {name:?} cannot use"));
+        let unsupported =
+            unsupported.map(|name| format!("is {etcd}, which the workload {name:?} cannot use"));
         plain("name", other_name)
             .or_else(|| plain("about", no_about))
             .or_else(|| plain("nodes", even))
@@ -282,7 +283,7 @@ impl Scenario {
             .or_else(|| plain("clients.count", zero(self.clients.count.low)))
             .or_else(|| plain("clients.operations", zero(self.clients.operations.low)))
             .or_else(|| plain("clients.timeout_ms", zero(self.clients.timeout_ms.low)))
-            .or_else(|| plain("clients.etcd", unfit))
+            .or_else(|| plain("clients.etcd", unsupported))
             .or_else(|| plain("clients.hostile_modules", no_module))
             .or_else(|| plain("node.heartbeat_interval_ms", slow_heartbeat))
             .or_else(|| plain("workloads", no_work))

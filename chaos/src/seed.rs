@@ -180,7 +180,7 @@ impl Rng {
     /// # Panics
     /// If `choices` is empty.
     pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
-        assert!(!choices.is_empty(), "a choice between nothing");
+        assert!(!choices.is_empty(), "there is nothing to choose from");
         &choices[self.below(choices.len() as u64) as usize]
     }
 
@@ -190,7 +190,7 @@ impl Rng {
     /// If the sum of the weights is 0.
     pub fn weighted(&mut self, weights: &[u64]) -> usize {
         let total: u64 = weights.iter().sum();
-        assert!(total > 0, "a choice between nothing");
+        assert!(total > 0, "there is nothing to choose from");
         let mut left = self.below(total);
         for (place, weight) in weights.iter().enumerate() {
             if left < *weight {

@@ -65,13 +65,13 @@ use nemesis::Nemesis;
 /// Simulated time of one step of the simulator.
 const TICK: Duration = Duration::from_millis(2);
 /// Maximum time until a new cluster has a leader.
-const FORMING: Duration = Duration::from_secs(20);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Minimum length of the liveness phase, so that every client sends requests in it.
 const LIVENESS_MIN: Duration = Duration::from_secs(4);
 /// Length of the last part of the run, in which every request must be answered.
-const STEADY: Duration = Duration::from_secs(2);
+const FINAL_PERIOD: Duration = Duration::from_secs(2);
 /// Maximum time until the last requests end, after the clients have stopped.
-const DRAINING: Duration = Duration::from_secs(4);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The input of a run.
 pub struct RunInput<'a> {
@@ -276,16 +276,16 @@ impl Simulation {
                 operations: input.plan.operations,
             })
             .collect();
-        let false_node = input.scenario.node.foreign_nodes > 0;
-        let false_node = false_node.then(|| Rc::clone(&self.shared));
+        let impersonator = input.scenario.node.foreign_nodes > 0;
+        let impersonator = impersonator.then(|| Rc::clone(&self.shared));
         let watchers = self.shared.etcd.as_ref().map_or(Vec::new(), |etcd| {
             etcd.watchers.clients(|number| input.seed.stream(&format!("watcher {number}")))
         });
         let hostile = input.scenario.clients.hostile_modules.clone();
         let hostile = call_hostile_modules(Rc::clone(&self.shared), hostile);
         self.cluster.sim.client("clients", async move {
-            if let Some(shared) = false_node {
-                tokio::task::spawn_local(foreign_node::call_itself_a_node(shared));
+            if let Some(shared) = impersonator {
+                tokio::task::spawn_local(foreign_node::impersonate_node(shared));
             }
             tokio::task::spawn_local(hostile);
             for admin in admins {
@@ -303,7 +303,7 @@ impl Simulation {
 
     /// Runs all phases.
     fn run(&mut self, input: &RunInput<'_>) -> Result<(), String> {
-        self.until(FORMING, |run| run.cluster.checker.leader().is_some())?;
+        self.until(STARTUP_TIMEOUT, |run| run.cluster.checker.leader().is_some())?;
         self.phase("safety");
         let start = self.cluster.now();
         let lasts = Duration::from_millis(input.plan.safety_ms);
@@ -330,11 +330,11 @@ impl Simulation {
         if healed {
             // From here on, every request must be answered.
             self.phase("steady");
-            self.until(STEADY, |_| false)?;
+            self.until(FINAL_PERIOD, |_| false)?;
         }
         self.shared.roster.end();
-        self.until(DRAINING, |run| !run.journal.is_writing() && run.has_converged())?;
-        self.until(DRAINING, |run| run.has_converged())?;
+        self.until(DRAIN_TIMEOUT, |run| !run.journal.is_writing() && run.has_converged())?;
+        self.until(DRAIN_TIMEOUT, |run| run.has_converged())?;
         self.compare_digests();
         self.phase("end");
         Ok(())
@@ -380,8 +380,8 @@ impl Simulation {
         let cluster = &self.cluster;
         let last = cluster.checker.last_committed();
         let views = cluster.checker.views();
-        let mut there = cluster.places.keys().filter(|place| cluster.is_there(**place));
-        there.all(|place| cluster.is_up(*place) && views.contains_key(place))
+        let mut members = cluster.places.keys().filter(|place| cluster.is_member(**place));
+        members.all(|place| cluster.is_up(*place) && views.contains_key(place))
             && views.values().all(|view| view.applied == last && view.leader.is_some())
             && views.values().any(pgraft_replica::View::is_leader)
     }
@@ -391,18 +391,18 @@ impl Simulation {
         let (views, last) = (cluster.checker.views(), cluster.checker.last_committed());
         let mut says = Vec::new();
         for (place, node) in &cluster.places {
-            let condition = node.process.condition();
+            let state = node.process.state();
             match views.get(place) {
                 Some(view) => says.push(format!(
-                    "n{place} is {condition:?} as {}: {:?} of {}, term {}, applied {} of {last}",
+                    "n{place} is {state:?} as {}: {:?} of {}, term {}, applied {} of {last}",
                     view.id,
                     view.role,
                     view.leader.map_or("nobody".to_owned(), |leader| leader.to_string()),
                     view.term,
                     view.applied
                 )),
-                None if cluster.is_there(*place) => {
-                    says.push(format!("n{place} is {condition:?}, no replica runs"));
+                None if cluster.is_member(*place) => {
+                    says.push(format!("n{place} is {state:?}, no replica runs"));
                 }
                 None => {}
             }
@@ -443,7 +443,7 @@ fn genesis(nodes: u64, modules: &BuiltInModules) -> Vec<Genesis> {
         let (number, config) = match name {
             "membership" => (1, members.encode()),
             KV => (2, Vec::new()),
-            _ => (others.next().expect("numbers do not end"), Vec::new()),
+            _ => (others.next().expect("the range is unbounded"), Vec::new()),
         };
         Genesis { machine: name.to_owned(), number, config }
     };

@@ -19,7 +19,7 @@ use pgraft_judge::{Judgement, Rank};
 use crate::judging;
 use crate::modules::Modules;
 use crate::plan::budget::Budget;
-use crate::plan::{Case, Plan, draw};
+use crate::plan::{Plan, RunCase, draw};
 use crate::progress::Stopwatch;
 use crate::real;
 use crate::scenario::Scenario;
@@ -41,7 +41,7 @@ pub struct Suite {
 
 /// Optional outputs of a run.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Keep<'a> {
+pub struct RunOutputs<'a> {
     /// File to which the history is written during the run.
     pub history: Option<&'a Path>,
     /// Whether to keep the nodes' log lines.
@@ -56,7 +56,7 @@ pub struct Trial {
     pub history: History,
     /// The verdicts of the checkers.
     pub judgement: Judgement,
-    /// Log lines of all nodes; empty unless [`Keep::logs`] was set.
+    /// Log lines of all nodes; empty unless [`RunOutputs::logs`] was set.
     pub log: String,
     /// How often each mark (see [`crate::scenario::mark`]) occurred.
     pub marks: BTreeMap<String, u64>,
@@ -73,7 +73,7 @@ pub struct Trial {
 /// The smallest case found that still fails.
 pub struct Smallest {
     /// The case.
-    pub case: Case,
+    pub case: RunCase,
     /// The run of the case.
     pub trial: Trial,
     /// Number of cases that were tried.
@@ -128,18 +128,23 @@ impl Suite {
     }
 
     /// The case that the seed gives for a scenario.
-    pub fn case(&self, scenario: &Scenario, seed: Seed) -> Case {
+    pub fn case(&self, scenario: &Scenario, seed: Seed) -> RunCase {
         let plan = draw::plan(scenario, seed);
-        Case { scenario: scenario.name.clone(), seed: seed.number(), plan }
+        RunCase { scenario: scenario.name.clone(), seed: seed.number(), plan }
     }
 
     /// Runs a case and judges it. A panic of a node or of the simulation is a violation.
     ///
     /// # Errors
     /// If a file cannot be written, the simulator fails, or the history is invalid.
-    pub fn run(&self, scenario: &Scenario, case: &Case, keep: Keep<'_>) -> Result<Trial, String> {
+    pub fn run(
+        &self,
+        scenario: &Scenario,
+        case: &RunCase,
+        keep: RunOutputs<'_>,
+    ) -> Result<Trial, String> {
         let seed = Seed::new(case.seed);
-        let simulated = |keep: Keep<'_>| {
+        let simulated = |keep: RunOutputs<'_>| {
             let input = sim::RunInput {
                 scenario,
                 seed,
@@ -202,11 +207,11 @@ impl Suite {
     pub fn shrink(
         &self,
         scenario: &Scenario,
-        (case, trial): (&Case, &Trial),
+        (case, trial): (&RunCase, &Trial),
         runs_max: u64,
         on_run: &mut dyn FnMut(u64),
     ) -> Result<Option<Smallest>, String> {
-        let Some(checker) = blamed(&trial.judgement) else { return Ok(None) };
+        let Some(checker) = first_reducible_checker(&trial.judgement) else { return Ok(None) };
         let wanted = trial.judgement.verdict(&checker).map(|one| subject_of(&checker, &one.says));
         let fails = |trial: &Trial| {
             trial.judgement.verdict(&checker).is_some_and(|verdict| {
@@ -216,15 +221,16 @@ impl Suite {
         };
         let limits = Limits { runs_max, budget: Some(Budget::of(scenario)) };
         let mut runs = 0;
-        let with = |plan: &Plan| Case { plan: plan.clone(), ..case.clone() };
+        let with = |plan: &Plan| RunCase { plan: plan.clone(), ..case.clone() };
         let smallest = shrink(&case.plan, &limits, &mut |plan| {
             runs += 1;
             on_run(runs);
-            self.run(scenario, &with(plan), Keep::default()).is_ok_and(|trial| fails(&trial))
+            self.run(scenario, &with(plan), RunOutputs::default()).is_ok_and(|trial| fails(&trial))
         });
         let Some(plan) = smallest else { return Ok(None) };
         let case = with(&plan);
-        let trial = self.run(scenario, &case, Keep { logs: true, ..Keep::default() })?;
+        let trial =
+            self.run(scenario, &case, RunOutputs { logs: true, ..RunOutputs::default() })?;
         Ok(Some(Smallest { case, trial, runs }))
     }
 }
@@ -240,7 +246,7 @@ impl Default for Suite {
 const NOT_REDUCIBLE: [&str; 2] = ["sometimes", "progress"];
 
 /// The first failed checker for which a smaller case is useful.
-fn blamed(judgement: &Judgement) -> Option<String> {
+fn first_reducible_checker(judgement: &Judgement) -> Option<String> {
     let found = judgement.verdicts.iter().find(|(name, verdict)| {
         verdict.rank == Rank::Fail && !NOT_REDUCIBLE.contains(&name.as_str())
     });
@@ -262,11 +268,11 @@ fn subject_of(checker: &str, says: &str) -> String {
 /// the run, which panics in the same way, and writes the history to a file.
 fn history_until(
     panic: &str,
-    run: impl Fn(Keep<'_>) -> std::thread::Result<Result<sim::Outcome, String>>,
+    run: impl Fn(RunOutputs<'_>) -> std::thread::Result<Result<sim::Outcome, String>>,
 ) -> Result<Vec<Event>, String> {
     let folder = tempfile::tempdir().map_err(|error| format!("temporary folder: {error}"))?;
     let file = folder.path().join("history.jsonl");
-    drop(run(Keep { history: Some(&file), ..Keep::default() }));
+    drop(run(RunOutputs { history: Some(&file), ..RunOutputs::default() }));
     let mut events = History::read(&file).map_err(|error| error.to_string())?.events;
     let at_us = events.last().map_or(0, |event| event.at_us);
     let violation = Violation { of: "nothing panics".to_owned(), says: panic.to_owned() };

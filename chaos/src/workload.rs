@@ -28,7 +28,7 @@ use crate::seed::Rng;
 use append::Append;
 use bank::Bank;
 pub use custom::Custom;
-pub(crate) use kv::{everything, is_empty, traces, without_revisions};
+pub(crate) use kv::{all_keys_query, is_empty, traces, without_revisions};
 use large::Large;
 use leases::Leases;
 use locks::Locks;
@@ -163,7 +163,10 @@ impl Mixed {
     /// # Panics
     /// If no weight is above 0.
     pub(crate) fn new(weights: &[(Name, u64)]) -> Mixed {
-        assert!(weights.iter().any(|(_, weight)| *weight > 0), "a mixture of nothing");
+        assert!(
+            weights.iter().any(|(_, weight)| *weight > 0),
+            "a mixture needs at least one workload"
+        );
         let part = |(name, weight): &(Name, u64)| (*name, *weight, name.workload());
         Mixed { parts: weights.iter().map(part).collect() }
     }

@@ -64,7 +64,7 @@ fn difference(one: &[String], other: &[String]) -> Option<String> {
 }
 
 /// Scenarios that together use every part of a node.
-const BROAD: [&str; 9] = [
+const COVERING_SCENARIOS: [&str; 9] = [
     "bank",
     "clocks",
     "crashes",
@@ -78,37 +78,37 @@ const BROAD: [&str; 9] = [
 
 #[test]
 fn the_same_seed_gives_the_same_bytes() {
-    all_run_alike(&BROAD.map(|name| Scenario::find(name).unwrap()));
+    assert_all_deterministic(&COVERING_SCENARIOS.map(|name| Scenario::find(name).unwrap()));
 }
 
 #[test]
 #[ignore = "takes minutes; scripts/test --all runs it"]
 fn the_same_seed_gives_the_same_bytes_in_every_scenario() {
-    all_run_alike(&Scenario::all());
+    assert_all_deterministic(&Scenario::all());
 }
 
-fn all_run_alike(scenarios: &[Scenario]) {
+fn assert_all_deterministic(scenarios: &[Scenario]) {
     let seed = seed();
     println!("PGRAFT_SEED={seed}");
     for scenario in scenarios {
-        runs_alike(&short(scenario.clone()), seed);
+        assert_deterministic(&short(scenario.clone()), seed);
     }
 }
 
-fn runs_alike(scenario: &Scenario, seed: Seed) {
+fn assert_deterministic(scenario: &Scenario, seed: Seed) {
     let plan = draw::plan(scenario, seed);
     let (one, other) = (lines(scenario, seed, &plan, None), lines(scenario, seed, &plan, None));
     assert!(one.len() > 100, "{}: {} lines are no run", scenario.name, one.len());
     if let Some(difference) = difference(&one, &other) {
-        panic!("{} with PGRAFT_SEED={seed} is two runs: {difference}", scenario.name);
+        panic!("two runs of {} with PGRAFT_SEED={seed} differ: {difference}", scenario.name);
     }
 }
 
 /// A workload that sometimes skips an operation. It decides this with the random hash keys of the
 /// standard library, which also change the order of a hash map in each process.
-struct Wayward(Box<dyn Workload>, RandomState);
+struct Nondeterministic(Box<dyn Workload>, RandomState);
 
-impl Workload for Wayward {
+impl Workload for Nondeterministic {
     fn next(&mut self, client: u64, rng: &mut Rng) -> Option<Operation> {
         if self.1.hash_one(client).is_multiple_of(2) {
             let _left_out = self.0.next(client, rng);
@@ -122,14 +122,14 @@ impl Workload for Wayward {
 }
 
 #[test]
-fn planted_chance_is_noticed() {
+fn planted_nondeterminism_is_noticed() {
     let seed = seed();
     println!("PGRAFT_SEED={seed}");
     let scenario = short(Scenario::find("quiet").unwrap());
     let plan = Plan { steps: Vec::new(), operations: 20, clients: 8, safety_ms: 1_000 };
     let modules = Arc::clone(Modules::built_in().carried());
     let workload = || -> Box<dyn Workload> {
-        Box::new(Wayward(Name::Register.workload(), RandomState::new()))
+        Box::new(Nondeterministic(Name::Register.workload(), RandomState::new()))
     };
     let machine = CustomMachine { modules, workload: Box::new(workload) };
     let first = lines(&scenario, seed, &plan, Some(&machine));
@@ -138,5 +138,5 @@ fn planted_chance_is_noticed() {
         let again = lines(&scenario, seed, &plan, Some(&machine));
         difference(&first, &again).is_some()
     });
-    assert!(noticed, "chance that no seed reaches went unnoticed");
+    assert!(noticed, "the planted nondeterminism was not noticed");
 }

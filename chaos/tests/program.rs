@@ -13,14 +13,14 @@ fn program(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_pgraft-chaos")).args(arguments).output().expect("it runs")
 }
 
-fn told(output: &Output) -> String {
+fn printed(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// The error message of a call that must fail with exit code 2.
 fn refused(arguments: &[&str]) -> String {
     let output = program(arguments);
-    assert_eq!(output.status.code(), Some(2), "{}", told(&output));
+    assert_eq!(output.status.code(), Some(2), "{}", printed(&output));
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -30,7 +30,7 @@ fn path(folder: &TempDir, name: &str) -> String {
 
 #[test]
 fn list_names_every_scenario() {
-    let output = told(&program(&["list"]));
+    let output = printed(&program(&["list"]));
     let names: Vec<&str> = output.lines().filter_map(|line| line.split(' ').next()).collect();
     let known: Vec<String> = Scenario::all().into_iter().map(|scenario| scenario.name).collect();
     assert_eq!(names, known);
@@ -44,7 +44,7 @@ fn a_run_is_judged_now_and_later_and_shown() {
         ["history.jsonl", "log.txt", "report.html", "again.html"].map(|name| path(&folder, name));
     let files = ["--history", &history, "--log", &log, "--report", &report];
     let output = program(&[&["run", "quiet", "--seed", "7"], &files[..]].concat());
-    let text = told(&output);
+    let text = printed(&output);
     assert!(output.status.success(), "{text}");
     let (first, last) = (text.lines().next().unwrap(), text.lines().last().unwrap());
     assert!(first.contains("-- run quiet --seed 7  (commit "), "{first}");
@@ -53,8 +53,8 @@ fn a_run_is_judged_now_and_later_and_shown() {
     assert!(fs::read_to_string(&log).unwrap().contains("leader"));
 
     let judged = program(&["judge", &history, "--report", &again]);
-    assert!(judged.status.success(), "{}", told(&judged));
-    assert!(text.contains(told(&judged).trim()), "{}\n{text}", told(&judged));
+    assert!(judged.status.success(), "{}", printed(&judged));
+    assert!(text.contains(printed(&judged).trim()), "{}\n{text}", printed(&judged));
     assert_eq!(fs::read(&report).unwrap(), fs::read(&again).unwrap());
     assert!(fs::read_to_string(&report).unwrap().contains("PASSED"));
 
@@ -88,7 +88,7 @@ fn canary_an_altered_answer_is_noticed(file: &Path) {
     let altered = file.with_extension("altered");
     fs::write(&altered, history.to_text()).expect("writes");
     let output = program(&["judge", altered.to_str().expect("UTF-8")]);
-    let text = told(&output);
+    let text = printed(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");
     let failed = text.lines().find(|line| line.contains("linearizability  failed"));
     assert!(failed.is_some_and(|line| line.contains(&format!("#{op} was told"))), "{text}");
@@ -115,7 +115,7 @@ fn a_history_of_real_nodes_needs_no_marks_of_the_simulation() {
     let folder = TempDir::new().unwrap();
     let file = path(&folder, "history.jsonl");
     let output = program(&["run", "one-way", "--seed", "1", "--history", &file]);
-    assert!(output.status.success(), "{}", told(&output));
+    assert!(output.status.success(), "{}", printed(&output));
     let mut history = History::read(Path::new(&file)).expect("a history");
     history.events.retain_mut(|event| match &mut event.kind {
         EventKind::Run(run) => {
@@ -134,7 +134,7 @@ fn a_history_of_real_nodes_needs_no_marks_of_the_simulation() {
     let judge = |history: &History| {
         fs::write(&file, history.to_text()).unwrap();
         let output = program(&["judge", &file]);
-        assert!(output.status.success(), "{}", told(&output));
+        assert!(output.status.success(), "{}", printed(&output));
     };
     judge(&history);
     // The history of a cluster that the program did not start (`real --target`).
@@ -147,13 +147,13 @@ fn a_history_of_real_nodes_needs_no_marks_of_the_simulation() {
 #[test]
 fn the_command_that_repeats_a_test_names_the_target() {
     let output = program(&["real", "--target", "n1.sock,n2.sock", "--seed", "3"]);
-    let text = told(&output);
+    let text = printed(&output);
     let expected = "-- real outages --seed 3 --target n1.sock,n2.sock  (commit ";
     assert!(text.contains(expected), "{text}");
 }
 
 #[test]
-fn a_kept_case_runs_again_and_is_left_when_nothing_fails() {
+fn a_saved_case_replays_and_is_not_reduced_if_it_passes() {
     let folder = TempDir::new().unwrap();
     let case = path(&folder, "case.json");
     fs::write(
@@ -163,32 +163,32 @@ fn a_kept_case_runs_again_and_is_left_when_nothing_fails() {
             "fault": {"crash": {"target": "leader", "power": true}}}]}}"#,
     )
     .unwrap();
-    let text = told(&program(&["replay", &case]));
+    let text = printed(&program(&["replay", &case]));
     assert!(text.contains("power loss of the leader"), "{text}");
     assert!(text.contains("leader_changed_with_write_in_flight") || text.contains("sometimes"));
-    let text = told(&program(&["shrink", &case, "--keep", &path(&folder, "kept")]));
+    let text = printed(&program(&["shrink", &case, "--keep", &path(&folder, "kept")]));
     assert!(text.contains("history"), "{text}");
 }
 
 /// Replays recordings after the run and in a later call. A truncated file gives an error with its
 /// name.
 #[test]
-fn a_recording_replays_and_a_cut_one_is_told() {
+fn a_recording_replays_and_a_truncated_one_is_reported() {
     let folder = TempDir::new().unwrap();
     let recordings = path(&folder, "recordings");
     let output = program(&["run", "quiet", "--seed", "9", "--record", &recordings]);
-    let text = told(&output);
+    let text = printed(&output);
     assert!(output.status.success(), "{text}");
     assert_eq!(text.lines().filter(|line| line.starts_with("same: ")).count(), 3, "{text}");
 
     let file = format!("{recordings}/n2.record");
     let output = program(&["replay", &file]);
-    let text = told(&output);
+    let text = printed(&output);
     assert!(output.status.success() && text.contains(" steps/s"), "{text}");
     let bytes = fs::read(&file).unwrap();
     fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
     let output = program(&["replay", &file]);
-    let text = told(&output);
+    let text = printed(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");
     let incomplete = "n2.record: the recording is incomplete: record ";
     assert!(text.contains(incomplete) && text.contains("at offset"), "{text}");
@@ -213,11 +213,11 @@ fn any_machine_is_judged_by_its_own_module() {
     let output = program(
         &[&["run", "crashes", "--seed", "3", "--history", &history], &machine[..]].concat(),
     );
-    let text = told(&output);
+    let text = printed(&output);
     assert!(output.status.success(), "{text}");
     assert!(text.contains("linearizability  passed   counter: "), "{text}");
     let judged = program(&[&["judge", &history], &machine[..]].concat());
-    assert!(text.contains(told(&judged).trim()), "{}", told(&judged));
+    assert!(text.contains(printed(&judged).trim()), "{}", printed(&judged));
 
     let error = refused(&["judge", &history]);
     assert!(error.contains("module counter") && error.contains("--machine"), "{error}");
@@ -230,10 +230,10 @@ fn any_machine_is_judged_by_its_own_module() {
 }
 
 #[test]
-fn a_sweep_tells_what_it_ran() {
+fn a_sweep_prints_a_summary_of_its_runs() {
     let arguments = ["sweep", "quiet", "bank", "--seeds", "1", "--seed", "3"];
     let output = program(&arguments);
-    let text = told(&output);
+    let text = printed(&output);
     assert!(output.status.success(), "{text}");
     assert!(text.contains("quiet                  1      0       0\n"), "{text}");
     assert!(text.contains("all  2/2 runs"), "{text}");
@@ -241,7 +241,7 @@ fn a_sweep_tells_what_it_ran() {
 }
 
 #[test]
-fn wrong_words_are_answered_with_the_value_and_what_there_is() {
+fn argument_errors_name_the_value_and_the_valid_choices() {
     let folder = TempDir::new().unwrap();
     let (missing, empty) = (path(&folder, "missing"), path(&folder, "empty"));
     fs::write(&empty, "").unwrap();

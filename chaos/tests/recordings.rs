@@ -97,5 +97,5 @@ fn canary_an_altered_command_is_noticed() {
         assert!(difference.to_string().contains("another command"));
         noticed += 1;
     }
-    assert!(noticed > 0, "nobody led");
+    assert!(noticed > 0, "no node became leader");
 }

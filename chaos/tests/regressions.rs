@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use pgraft_chaos::scenario::Scenario;
 use pgraft_chaos::seed::Seed;
-use pgraft_chaos::suite::{Keep, Suite};
+use pgraft_chaos::suite::{RunOutputs, Suite};
 use pgraft_judge::Rank;
 
 const FILE: &str = include_str!("../seeds/regressions.txt");
@@ -60,7 +60,7 @@ fn seeds_that_once_failed_pass() {
     for Regression { scenario, seed, why } in parse(FILE).unwrap() {
         println!("run {} --seed {seed}  # {why}", scenario.name);
         let case = suite.case(&scenario, seed);
-        let trial = suite.run(&scenario, &case, Keep::default()).unwrap();
+        let trial = suite.run(&scenario, &case, RunOutputs::default()).unwrap();
         if trial.judgement.overall != Rank::Pass {
             println!("{}", trial.judgement);
             failed.push(format!("{} --seed {seed}", scenario.name));
@@ -93,7 +93,7 @@ fn canary_errors_name_line_and_value() {
 
 /// Faults that a node must notice, each with a seed that causes them.
 #[test]
-fn a_leader_without_its_disk_makes_way() {
+fn a_leader_without_a_working_disk_steps_down() {
     let suite = Suite::new();
     let noticed = [
         ("long-queries", 1, "stuck_applier_noticed"),
@@ -103,7 +103,7 @@ fn a_leader_without_its_disk_makes_way() {
         println!("run {scenario} --seed {seed}");
         let scenario = Scenario::find(scenario).unwrap();
         let case = suite.case(&scenario, Seed::new(seed));
-        let trial = suite.run(&scenario, &case, Keep::default()).unwrap();
+        let trial = suite.run(&scenario, &case, RunOutputs::default()).unwrap();
         assert!(trial.marks.contains_key(mark), "{mark} did not happen: {:?}", trial.marks);
     }
 }

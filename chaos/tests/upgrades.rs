@@ -110,7 +110,7 @@ fn upgrades_are_judged_and_canaries_are_noticed() {
     for (at, position) in &upgrades {
         let other = with_outcome(events, *at, *position, conflict());
         let (rank, says) = replayed(&judge(&other, &modules));
-        assert_eq!(rank, Rank::Fail, "an upgrade that was carried out, told as refused: {says}");
+        assert_eq!(rank, Rank::Fail, "a successful upgrade reported as refused: {says}");
     }
     let (switched, _) = upgrades[0];
     let command = events.iter().enumerate().skip(switched + 1).find(|(at, event)| {

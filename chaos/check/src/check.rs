@@ -66,7 +66,7 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     }
     let output_error = |why: std::io::Error| format!("standard output: {why}");
     let mut printer = VerdictPrinter::new(out);
-    let project = Project::of(&arguments.project, &mut |line| drop(printer.say(line)))?;
+    let project = Project::of(&arguments.project, &mut |line| drop(printer.print_line(line)))?;
     let named = arguments.operations.clone().or_else(|| project.operations());
     let operations = Operations::of(&project.module, named.as_deref())?;
     let candidate = Candidate::read(&project.module, operations.machine())?;
@@ -74,19 +74,19 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     let default = || Path::new("target/pgraft-check").join(operations.machine());
     let folder = arguments.out.clone().unwrap_or_else(default);
     fs::create_dir_all(&folder).map_err(|why| format!("{}: {why}", folder.display()))?;
-    let again = again(&project, &operations);
+    let reproduce = reproduce(&project, &operations);
     let head = format!(
         "module {} as machine {}, operations from {}, seed {seed}",
         project.module.display(),
         operations.machine(),
         operations.path.display()
     );
-    printer.say(&head).map_err(output_error)?;
+    printer.print_line(&head).map_err(output_error)?;
     if parts.facts {
         printer.add(facts::check(&candidate)).map_err(output_error)?;
     }
     if let Some(from) = &arguments.from {
-        let repeat = format!("{again} --from {} --only facts --seed {seed}", from.display());
+        let repeat = format!("{reproduce} --from {} --only facts --seed {seed}", from.display());
         let old = Candidate::read(from, operations.machine())?;
         let part = upgrade::check(&old, &candidate, &operations, seed, UPGRADE_ENTRIES, &repeat)?;
         printer.add(part).map_err(output_error)?;
@@ -94,13 +94,16 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     let time = Duration::from_secs(arguments.seconds);
     if parts.orders {
         let limits = orders::Limits { rounds: 2 * arguments.seeds, time: time / 4 };
-        let repeat =
-            format!("{again} --only {} --seed {seed} --seeds {}", orders::NAME, arguments.seeds);
+        let repeat = format!(
+            "{reproduce} --only {} --seed {seed} --seeds {}",
+            orders::NAME,
+            arguments.seeds
+        );
         let part = orders::check(&candidate, &operations, seed, limits, repeat)?;
         printer.add(part).map_err(output_error)?;
     }
     if !parts.scenarios.is_empty() {
-        let mut clusters = Clusters::new(&candidate, &operations, &folder, &again)?;
+        let mut clusters = Clusters::new(&candidate, &operations, &folder, &reproduce)?;
         let scenarios: Vec<&str> = parts.scenarios.iter().map(String::as_str).collect();
         let Arguments { seeds, shrink, .. } = *arguments;
         let limits = faults::Limits { seed, seeds, time, shrink };
@@ -111,21 +114,23 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     }
     if !candidate.has_invariant {
         let says = facts::invariant(&candidate);
-        printer.say(&format!("invariant          not checked: {says}")).map_err(output_error)?;
+        printer
+            .print_line(&format!("invariant          not checked: {says}"))
+            .map_err(output_error)?;
         printer.remark(says);
     }
-    let whole = format!("{again} --seed {seed} --seeds {}", arguments.seeds);
+    let whole = format!("{reproduce} --seed {seed} --seeds {}", arguments.seeds);
     let title = format!("{} {}", candidate.manifest().name, candidate.manifest().version);
     let overview = printer.overview(title, facts::list(&candidate), whole);
     let report = folder.join("report.html");
     fs::write(&report, pgraft_report::overview(&overview))
         .map_err(|why| format!("{}: {why}", report.display()))?;
-    printer.say(&format!("report: {}", report.display())).map_err(output_error)?;
+    printer.print_line(&format!("report: {}", report.display())).map_err(output_error)?;
     printer.end().map_err(output_error)
 }
 
 /// The command that repeats the check, without the seed.
-fn again(project: &Project, operations: &Operations) -> String {
+fn reproduce(project: &Project, operations: &Operations) -> String {
     format!(
         "pgraft-check check {} --operations {}",
         project.module.display(),

@@ -211,7 +211,7 @@ fn rust(name: &str, sdk: &Path) -> Files {
                   | `tests/machine.rs` | plain tests: `cargo test` |\n\
                   | `examples/native.rs` | the machine as a program, which `test` compares |\n";
     let call = r#"{"put":{"what":"apples","amount":3}}"#;
-    files.extend(around(Language::Rust, name, listed, call, r#"{"get":"apples"}"#));
+    files.extend(common_files(Language::Rust, name, listed, call, r#"{"get":"apples"}"#));
     files
 }
 
@@ -244,12 +244,18 @@ fn plain(language: Language, name: &str) -> Files {
     let operations = include_str!("../templates/operations.toml").replace("{{name}}", name);
     let mut files = vec![(file.to_owned(), own), ("operations.toml".to_owned(), operations)];
     let listed = format!("| `{file}` | the machine |\n");
-    files.extend(around(language, name, &listed, r#"{"add":"apples"}"#, r#"{"get":"apples"}"#));
+    files.extend(common_files(
+        language,
+        name,
+        &listed,
+        r#"{"add":"apples"}"#,
+        r#"{"get":"apples"}"#,
+    ));
     files
 }
 
 /// The files that projects in all languages have.
-fn around(language: Language, name: &str, listed: &str, call: &str, query: &str) -> Files {
+fn common_files(language: Language, name: &str, listed: &str, call: &str, query: &str) -> Files {
     let readme = include_str!("../templates/README.md")
         .replace("{{name}}", name)
         .replace("{{language}}", &language.to_string())
@@ -299,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_of_a_template_is_left() {
+    fn every_placeholder_is_replaced() {
         let sdk = sdk(None).unwrap();
         let mut all = rust("my-lock", &sdk);
         all.extend(

@@ -32,14 +32,14 @@ impl Operations {
     pub fn of(module: &Path, given: Option<&Path>) -> Result<Operations, String> {
         let path = match given {
             Some(given) => given.to_owned(),
-            None => beside(module)?,
+            None => default_path(module)?,
         };
         let shown = path.display();
         let text = std::fs::read_to_string(&path).map_err(|why| format!("{shown}: {why}"))?;
         let templates = Custom::parse(&text).map_err(|why| format!("{shown}: {why}"))?;
         let operations = Operations { path: path.clone(), templates };
-        let chance = Seed::new(0);
-        if operations.commands(chance, "is there one", 1).is_empty() {
+        let seed = Seed::new(0);
+        if operations.commands(seed, "is there one", 1).is_empty() {
             return Err(format!("{shown}: no operation is a command, so nothing would change"));
         }
         Ok(operations)
@@ -52,28 +52,28 @@ impl Operations {
 
     /// Draws `count` commands or queries. The same `seed` and `purpose` give the same operations.
     pub fn draw(&self, seed: Seed, purpose: &str, count: usize) -> Vec<Operation> {
-        let (mut templates, mut chance) = (self.templates.clone(), seed.stream(purpose));
-        let drawn = (0..count).filter_map(|number| templates.next(number as u64 % 4, &mut chance));
+        let (mut templates, mut rng) = (self.templates.clone(), seed.stream(purpose));
+        let drawn = (0..count).filter_map(|number| templates.next(number as u64 % 4, &mut rng));
         drawn.collect()
     }
 
     /// Draws `count` commands. Returns fewer only if the templates rarely or never give a command.
     pub fn commands(&self, seed: Seed, purpose: &str, count: usize) -> Vec<Operation> {
-        let (mut templates, mut chance) = (self.templates.clone(), seed.stream(purpose));
+        let (mut templates, mut rng) = (self.templates.clone(), seed.stream(purpose));
         let mut commands = Vec::new();
         let most = DRAWS_MAX + count as u64;
         for number in 0..most {
             if commands.len() == count {
                 break;
             }
-            let drawn = templates.next(number % 4, &mut chance);
+            let drawn = templates.next(number % 4, &mut rng);
             commands.extend(drawn.filter(|operation| operation.call == Call::Command));
         }
         commands
     }
 }
 
-fn beside(module: &Path) -> Result<PathBuf, String> {
+fn default_path(module: &Path) -> Result<PathBuf, String> {
     let folder = module.parent().unwrap_or(Path::new(""));
     let mut places = vec![folder.join(FILE)];
     let whole = std::path::absolute(module).unwrap_or_else(|_| module.to_owned());

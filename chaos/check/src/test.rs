@@ -53,7 +53,7 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     }
     let output_error = |why: std::io::Error| format!("standard output: {why}");
     let mut printer = VerdictPrinter::new(out);
-    let project = Project::of(&arguments.project, &mut |line| drop(printer.say(line)))?;
+    let project = Project::of(&arguments.project, &mut |line| drop(printer.print_line(line)))?;
     let named = arguments.operations.clone().or_else(|| project.operations());
     let operations = Operations::of(&project.module, named.as_deref())?;
     let candidate = Candidate::read(&project.module, operations.machine())?;
@@ -64,7 +64,7 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
         operations.machine(),
         operations.path.display()
     );
-    printer.say(&head).map_err(output_error)?;
+    printer.print_line(&head).map_err(output_error)?;
     printer.add(facts::check(&candidate)).map_err(output_error)?;
     let log = Log::generate(&candidate, &operations, seed, arguments.entries);
     let log = log.map_err(|why| why.to_string())?;
@@ -76,13 +76,13 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     );
     match project.native() {
         Some(folder) => {
-            printer.say("building the native program").map_err(output_error)?;
+            printer.print_line("building the native program").map_err(output_error)?;
             let mut program = Program::of_project(folder)?;
             let part = native::check(&mut program, &candidate, &log, &repeat)?;
             printer.add(part).map_err(output_error)?;
         }
         None => printer
-            .say("native             skipped: there is no project with examples/native.rs")
+            .print_line("native             skipped: there is no project with examples/native.rs")
             .map_err(output_error)?,
     }
     for part in hosts::check(&candidate, &log, &repeat)? {
@@ -101,7 +101,9 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
         }
         None => {
             let skipped = "no older version is known; pass one with --from OLD.wasm";
-            printer.say(&format!("upgrade            skipped: {skipped}")).map_err(output_error)?;
+            printer
+                .print_line(&format!("upgrade            skipped: {skipped}"))
+                .map_err(output_error)?;
         }
     }
     let passed = printer.end().map_err(output_error)?;

@@ -60,7 +60,7 @@ impl<'a> VerdictPrinter<'a> {
     ///
     /// # Errors
     /// When the output is closed.
-    pub fn say(&mut self, line: &str) -> io::Result<()> {
+    pub fn print_line(&mut self, line: &str) -> io::Result<()> {
         writeln!(self.out, "{line}")?;
         self.out.flush()
     }
@@ -111,7 +111,12 @@ impl<'a> VerdictPrinter<'a> {
     }
 
     /// The data for the report page.
-    pub fn overview(&self, title: String, facts: Vec<(String, String)>, again: String) -> Overview {
+    pub fn overview(
+        &self,
+        title: String,
+        facts: Vec<(String, String)>,
+        reproduce: String,
+    ) -> Overview {
         let lines = self.parts.iter().map(|part| {
             let mut detail = part.detail.clone();
             detail.extend(part.repeat.iter().map(|repeat| format!("again: {repeat}")));
@@ -124,7 +129,7 @@ impl<'a> VerdictPrinter<'a> {
             }
         });
         let lines = lines.collect();
-        Overview { title, verdict: verdict(self.overall()), facts, lines, again }
+        Overview { title, verdict: verdict(self.overall()), facts, lines, reproduce }
     }
 }
 
@@ -151,14 +156,14 @@ mod tests {
     }
 
     #[test]
-    fn a_line_per_part_and_one_word_at_the_end() {
+    fn prints_a_line_per_part_and_the_overall_verdict() {
         let (text, passed) = ended(&[Rank::Pass, Rank::Pass]);
         assert_eq!(text.lines().last(), Some("PASSED"));
         assert!(passed && text.starts_with("part               PASSED   says\n"), "{text}");
     }
 
     #[test]
-    fn canary_what_is_unknown_or_nothing_at_all_is_no_pass() {
+    fn canary_an_unknown_verdict_or_no_verdict_does_not_pass() {
         for parts in [&[Rank::Pass, Rank::Unknown][..], &[Rank::Fail, Rank::Pass], &[]] {
             let (text, passed) = ended(parts);
             assert!(!passed && text.ends_with("FAILED\n"), "{text}");

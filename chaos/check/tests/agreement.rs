@@ -73,7 +73,7 @@ fn canary_a_changed_outcome_event_or_row_is_noticed_in_every_way() {
 }
 
 /// A program that returns these answers in order, whatever it receives.
-fn answering(folder: &TempDir, answers: &[String]) -> Program {
+fn fake_program(folder: &TempDir, answers: &[String]) -> Program {
     let file = folder.path().join("answers");
     fs::write(&file, answers.join("\n") + "\n").unwrap();
     let mut shell = Command::new("bash");
@@ -95,17 +95,18 @@ fn canary_a_native_program_with_another_answer_is_noticed() {
             answers.push(native::expected(outcomes, &[], &entry.state).to_string());
         }
     }
-    let part = native::check(&mut answering(&folder, &answers), &candidate, &log, "again").unwrap();
+    let part =
+        native::check(&mut fake_program(&folder, &answers), &candidate, &log, "again").unwrap();
     assert_eq!(part.rank, Rank::Pass, "{part:?}");
     let at = places[40];
     for field in ["\"ok\":\"", "\"rows\":\"", "\"wake_at_ms\":"] {
         let mut wrong = answers.clone();
         wrong[at] = wrong[at].replacen(field, &format!("{field}1"), 1);
-        let mut program = answering(&folder, &wrong);
+        let mut program = fake_program(&folder, &wrong);
         let part = native::check(&mut program, &candidate, &log, "again").unwrap();
         assert!(part.rank == Rank::Fail && part.says.starts_with("entry 41 ("), "{part:?}");
     }
-    let ended = native::check(&mut answering(&folder, &[]), &candidate, &log, "again");
+    let ended = native::check(&mut fake_program(&folder, &[]), &candidate, &log, "again");
     assert!(ended.is_err(), "an empty line is no answer");
 }
 

@@ -10,18 +10,18 @@ use std::process::{Command, Output};
 use pgraft_hostile::{Interface, Parts};
 use tempfile::TempDir;
 
-const HONEST: &str = "machine = \"counter\"\n\
+const OPERATIONS: &str = "machine = \"counter\"\n\
     [[operation]]\ncall = \"command\"\nweight = 30\ntext = \"name{k}\"\ndraw = { k = [1, 5] }\n\
     [[operation]]\ncall = \"query\"\nweight = 10\ntext = \"name{k}\"\ndraw = { k = [1, 5] }\n";
 
 /// A folder with a module and its operations.toml.
-struct Desk {
+struct Fixture {
     folder: TempDir,
 }
 
-impl Desk {
+impl Fixture {
     /// The machine `counter`. `more` is an additional command that it receives.
-    fn new(more: &str) -> Desk {
+    fn new(more: &str) -> Fixture {
         let folder = tempfile::tempdir().unwrap();
         let counter = pgraft_test_modules::test_module("counter");
         fs::write(folder.path().join("counter.wasm"), counter.component).unwrap();
@@ -29,8 +29,8 @@ impl Desk {
             "" => String::new(),
             text => format!("[[operation]]\ncall = \"command\"\nweight = 10\ntext = \"{text}\"\n"),
         };
-        fs::write(folder.path().join("operations.toml"), format!("{HONEST}{more}")).unwrap();
-        Desk { folder }
+        fs::write(folder.path().join("operations.toml"), format!("{OPERATIONS}{more}")).unwrap();
+        Fixture { folder }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -56,32 +56,32 @@ fn run(words: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_pgraft-check")).args(words).output().unwrap()
 }
 
-fn told(output: &Output) -> String {
+fn printed(output: &Output) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     text(&output.stdout) + &text(&output.stderr)
 }
 
 #[test]
-fn an_honest_machine_passes_and_has_a_report() {
-    let desk = Desk::new("");
+fn a_correct_machine_passes_and_has_a_report() {
+    let fixture = Fixture::new("");
     let parts = ["--only", "facts", "--only", "orders", "--only", "crashes"];
-    let output = desk.check(&parts);
-    let text = told(&output);
+    let output = fixture.check(&parts);
+    let text = printed(&output);
     assert_eq!(output.status.code(), Some(0), "{text}");
     for part in ["facts ", "orders ", "crashes ", "invariant ", "keys ", "outcomes "] {
         let line = text.lines().find(|line| line.starts_with(part));
         assert!(line.is_some_and(|line| line.contains("PASSED")), "{part}: {text}");
     }
     assert_eq!(String::from_utf8_lossy(&output.stdout).lines().last(), Some("PASSED"));
-    let report = fs::read_to_string(desk.path("out/report.html")).unwrap();
+    let report = fs::read_to_string(fixture.path("out/report.html")).unwrap();
     assert!(report.contains("PASSED: counter 0.2.0") && report.contains("crashes-3.html"));
-    assert!(desk.path("out/crashes-3.html").is_file());
+    assert!(fixture.path("out/crashes-3.html").is_file());
 }
 
 /// Runs a check that must fail. Returns the line of `part` and the whole output.
 fn found(more: &str, only: &str, part: &str) -> (String, String) {
-    let output = Desk::new(more).check(&["--only", only]);
-    let text = told(&output);
+    let output = Fixture::new(more).check(&["--only", only]);
+    let text = printed(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");
     let line = text.lines().find(|line| line.starts_with(part)).unwrap_or_default().to_owned();
     assert!(line.contains("FAILED"), "{part}: {text}");
@@ -97,7 +97,7 @@ fn canary_a_broken_invariant_is_found_by_the_model_in_the_fewest_entries() {
 }
 
 #[test]
-fn canary_a_broken_invariant_is_found_in_a_cluster_and_made_small() {
+fn canary_a_broken_invariant_is_found_in_a_cluster_and_reduced() {
     let (line, text) = found("!break", "crashes", "crashes ");
     assert!(line.contains("seed 3: invariant: counter: after entry"), "{line}");
     assert!(text.contains("Smallest failing case, found after "), "{text}");
@@ -112,13 +112,13 @@ fn canary_a_keyed_machine_that_sees_other_keys_is_found() {
 }
 
 #[test]
-fn canary_a_module_that_traps_is_told_of() {
+fn canary_a_module_that_traps_is_reported() {
     let (line, _) = found("!panic", "quiet", "outcomes ");
     assert!(line.contains("the module trapped: as asked") && line.contains("!panic"), "{line}");
 }
 
 fn refused(output: &Output, names: &[&str]) {
-    let text = told(output);
+    let text = printed(output);
     assert_eq!(output.status.code(), Some(2), "{text}");
     for name in names {
         assert!(text.contains(name), "{name}: {text}");
@@ -126,30 +126,30 @@ fn refused(output: &Output, names: &[&str]) {
 }
 
 #[test]
-fn what_cannot_be_checked_is_refused_with_its_reason() {
-    let desk = Desk::new("");
-    refused(&desk.check_file("none.wasm", &[]), &["none.wasm: there is no such file"]);
-    refused(&desk.check(&["--seeds", "0"]), &["--seeds"]);
-    refused(&desk.check(&["--only", "storms"]), &["--only storms", "crashes", "orders"]);
-    let write = |name: &str, bytes: &[u8]| fs::write(desk.path(name), bytes).unwrap();
+fn invalid_input_is_refused_with_a_reason() {
+    let fixture = Fixture::new("");
+    refused(&fixture.check_file("none.wasm", &[]), &["none.wasm: there is no such file"]);
+    refused(&fixture.check(&["--seeds", "0"]), &["--seeds"]);
+    refused(&fixture.check(&["--only", "storms"]), &["--only storms", "crashes", "orders"]);
+    let write = |name: &str, bytes: &[u8]| fs::write(fixture.path(name), bytes).unwrap();
     write("text.wasm", b"no machine");
-    refused(&desk.check_file("text.wasm", &[]), &["text.wasm: not WASM"]);
+    refused(&fixture.check_file("text.wasm", &[]), &["text.wasm: not WASM"]);
     write("empty.wasm", b"");
-    refused(&desk.check_file("empty.wasm", &[]), &["empty.wasm: not WASM: the file is empty"]);
+    refused(&fixture.check_file("empty.wasm", &[]), &["empty.wasm: not WASM: the file is empty"]);
     write("bare.wasm", &wat::parse_str("(module)").unwrap());
-    refused(&desk.check_file("bare.wasm", &[]), &["bare.wasm: ", "guest"]);
+    refused(&fixture.check_file("bare.wasm", &[]), &["bare.wasm: ", "guest"]);
     let foreign = "(component (import \"wasi:clocks/wall-clock@0.2.0\" (instance)))";
     write("foreign.wasm", &wat::parse_str(foreign).unwrap());
     let words = ["foreign.wasm: ", "it imports wasi:clocks/wall-clock@0.2.0"];
-    refused(&desk.check_file("foreign.wasm", &[]), &words);
-    write("kv.toml", HONEST.replace("\"counter\"", "\"kv\"").as_bytes());
-    let kv = desk.path("kv.toml");
+    refused(&fixture.check_file("foreign.wasm", &[]), &words);
+    write("kv.toml", OPERATIONS.replace("\"counter\"", "\"kv\"").as_bytes());
+    let kv = fixture.path("kv.toml");
     let words = ["--operations", kv.to_str().unwrap(), "--only", "quiet"];
-    refused(&desk.check(&words), &["kv is built in"]);
-    write("operations.toml", HONEST.replace("draw", "drawn").as_bytes());
-    refused(&desk.check(&[]), &["operations.toml: ", "drawn"]);
-    fs::remove_file(desk.path("operations.toml")).unwrap();
-    refused(&desk.check(&[]), &["counter.wasm: there is no file", "--operations"]);
+    refused(&fixture.check(&words), &["kv is built in"]);
+    write("operations.toml", OPERATIONS.replace("draw", "drawn").as_bytes());
+    refused(&fixture.check(&[]), &["operations.toml: ", "drawn"]);
+    fs::remove_file(fixture.path("operations.toml")).unwrap();
+    refused(&fixture.check(&[]), &["counter.wasm: there is no file", "--operations"]);
 }
 
 /// A machine that sends a command to another one for each command that it gets. It replies with the
@@ -179,44 +179,44 @@ fn sender() -> Vec<u8> {
 
 #[test]
 fn a_machine_that_sends_commands_passes() {
-    let desk = Desk::new("");
-    fs::write(desk.path("sender.wasm"), sender()).unwrap();
+    let fixture = Fixture::new("");
+    fs::write(fixture.path("sender.wasm"), sender()).unwrap();
     let operations = "machine = \"sender\"\n\
         [[operation]]\ncall = \"command\"\ntext = \"any\"\n\
         [[operation]]\ncall = \"query\"\ntext = \"?\"\n";
-    fs::write(desk.path("operations.toml"), operations).unwrap();
-    let tested = run(&["test", desk.path("sender.wasm").to_str().unwrap(), "--seed", "3"]);
-    let checked = desk.check_file("sender.wasm", &["--only", "quiet"]);
+    fs::write(fixture.path("operations.toml"), operations).unwrap();
+    let tested = run(&["test", fixture.path("sender.wasm").to_str().unwrap(), "--seed", "3"]);
+    let checked = fixture.check_file("sender.wasm", &["--only", "quiet"]);
     for output in [tested, checked] {
-        assert_eq!(output.status.code(), Some(0), "{}", told(&output));
+        assert_eq!(output.status.code(), Some(0), "{}", printed(&output));
     }
 }
 
 #[test]
-fn canary_a_machine_without_an_invariant_is_told_so() {
-    let desk = Desk::new("");
+fn canary_a_missing_invariant_is_reported() {
+    let fixture = Fixture::new("");
     let kv = pgraft_test_modules::test_module("kv-next");
-    fs::write(desk.path("kv.wasm"), kv.component).unwrap();
-    let text = told(&desk.check_file("kv.wasm", &["--only", "facts", "--only", "orders"]));
+    fs::write(fixture.path("kv.wasm"), kv.component).unwrap();
+    let text = printed(&fixture.check_file("kv.wasm", &["--only", "facts", "--only", "orders"]));
     assert!(text.contains("\nPASSED, but no invariant is defined\n"), "{text}");
     assert!(!text.contains("the invariant held"), "{text}");
 }
 
 #[test]
-fn a_new_module_must_go_on_with_the_rows_of_the_old_one() {
-    let desk = Desk::new("");
+fn a_new_module_must_work_with_the_rows_of_the_old_one() {
+    let fixture = Fixture::new("");
     for name in ["counter-v1", "counter", "counter-narrow"] {
         let component = pgraft_test_modules::test_module(name).component;
-        fs::write(desk.path(&format!("{name}.wasm")), component).unwrap();
+        fs::write(fixture.path(&format!("{name}.wasm")), component).unwrap();
     }
     for (old, new, expected) in [
         ("counter-v1", "counter", "goes on with the rows of version 0.1.0"),
         ("counter", "counter-v1", "the rows have schema 2; the module reads 1 to 1"),
         ("counter", "counter-narrow", "on the rows of version 0.2.0: "),
     ] {
-        let from = desk.path(&format!("{old}.wasm")).display().to_string();
+        let from = fixture.path(&format!("{old}.wasm")).display().to_string();
         let arguments = ["--from", &from, "--only", "facts"];
-        let output = desk.check_file(&format!("{new}.wasm"), &arguments);
+        let output = fixture.check_file(&format!("{new}.wasm"), &arguments);
         let text = String::from_utf8_lossy(&output.stdout);
         assert!(text.contains(expected), "{old} to {new}: {text}");
         assert_eq!(output.status.success(), new == "counter", "{text}");

@@ -12,17 +12,17 @@ fn run(folder: &Path, words: &[&str]) -> Output {
     program.args(words).current_dir(folder).output().unwrap()
 }
 
-fn told(output: &Output) -> String {
+fn printed(output: &Output) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     text(&output.stdout) + &text(&output.stderr)
 }
 
 /// Creates a new project, then builds and tests it without changes.
-fn works(language: &str) {
+fn create_build_and_test(language: &str) {
     let folder = tempfile::tempdir().unwrap();
     let done = |words: &[&str]| {
         let output = run(folder.path(), words);
-        let text = told(&output);
+        let text = printed(&output);
         assert!(output.status.success(), "{words:?}: {text}");
         text
     };
@@ -41,33 +41,33 @@ fn works(language: &str) {
 
 #[test]
 #[ignore = "needs zig and QuickJS: scripts/test --all"]
-fn a_project_in_c_works_as_it_is_made() {
-    works("c");
+fn a_new_c_project_builds_and_passes() {
+    create_build_and_test("c");
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("machine.c"), "not C").unwrap();
     let output = run(folder.path(), &["test", "."]);
     assert_eq!(output.status.code(), Some(2));
-    assert!(told(&output).contains("machine.c"));
+    assert!(printed(&output).contains("machine.c"));
 }
 
 #[test]
 #[ignore = "needs zig and QuickJS: scripts/test --all"]
-fn a_project_in_zig_works_as_it_is_made() {
-    works("zig");
+fn a_new_zig_project_builds_and_passes() {
+    create_build_and_test("zig");
 }
 
 #[test]
 #[ignore = "needs zig and QuickJS: scripts/test --all"]
-fn a_project_in_javascript_works_as_it_is_made() {
-    works("js");
+fn a_new_javascript_project_builds_and_passes() {
+    create_build_and_test("js");
 }
 
 #[test]
-fn what_cannot_be_made_built_or_tested_is_refused_with_its_reason() {
+fn new_build_and_test_refuse_invalid_input_with_a_reason() {
     let folder = tempfile::tempdir().unwrap();
     let refused = |words: &[&str], says: &[&str]| {
         let output = run(folder.path(), words);
-        let text = told(&output);
+        let text = printed(&output);
         assert_eq!(output.status.code(), Some(2), "{words:?}: {text}");
         for says in says {
             assert!(text.contains(says), "{says}: {text}");

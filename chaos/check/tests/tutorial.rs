@@ -99,12 +99,12 @@ fn every_command_of_the_page_works_as_written() {
         }
     }
     let output = shell.output().unwrap();
-    let told = format!(
+    let printed = format!(
         "{}{}",
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr)
     );
-    println!("{told}");
+    println!("{printed}");
     assert!(output.status.success(), "the page stopped: {}", output.status);
     let stdout = String::from_utf8_lossy(&output.stdout);
     for (heading, says) in [("Test", "native "), ("Check", "report: ")] {

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_twice_or_nowhere_or_overlaps_is_refused() {
+    fn ambiguous_unmatched_and_overlapping_patches_are_refused() {
         assert!(patch(&[bug("a", "two", "2")]).unwrap_err().contains("2 times in f"));
         assert!(patch(&[bug("a", "four", "4")]).unwrap_err().contains("0 times in f"));
         let bugs = [bug("a", "one two", "x"), bug("b", "two three", "y")];

@@ -100,7 +100,7 @@ fn run(names: &[String], all: bool, jobs: usize, record: bool) -> Result<bool, S
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let jobs = if jobs == 0 { cores } else { jobs };
     let begun = Instant::now();
-    let trials = runner.try_all(&chosen, jobs, tell)?;
+    let trials = runner.try_all(&chosen, jobs, print_trial)?;
     let missed: Vec<&Trial> = trials.iter().filter(|trial| trial.failure.is_some()).collect();
     for bug in known.iter().filter(|bug| all && bug.missed.is_some()) {
         println!("{:32} {:9} known to be missed", bug.name, bug.area);
@@ -124,7 +124,7 @@ fn find(known: &[Bug], name: &str) -> Result<Bug, String> {
     bug.cloned().ok_or_else(|| format!("no bug is called {name:?}; see `list`"))
 }
 
-fn tell(bug: &Bug, trial: &Trial) {
+fn print_trial(bug: &Bug, trial: &Trial) {
     let verdict = trial.failure.as_deref().unwrap_or(&trial.says);
     let (area, seconds) = (&bug.area, trial.with.seconds);
     println!("{:32} {area:9} {seconds:5.1} s  {:44} {verdict}", bug.name, bug.command());

@@ -22,7 +22,7 @@ const RELEASED_KV: &str = "statemachines/released/kv-1.0.0.wasm";
 const PROGRAMS: [&str; 2] = ["pgraft-chaos", "pgraft-model"];
 
 /// The function `mutant` for the code of a node.
-const ASK: &str = r#"
+const MUTANT_FOR_NODE: &str = r#"
 /// Whether the planted bug `name` is awake.
 #[allow(unused_qualifications)]
 fn mutant(name: &str) -> bool {
@@ -32,7 +32,7 @@ fn mutant(name: &str) -> bool {
 "#;
 
 /// The function `mutant` for the code of a WASM module.
-const ASK_AS_GUEST: &str = r#"
+const MUTANT_FOR_GUEST: &str = r#"
 /// Whether the planted bug `name` is awake.
 #[allow(unused_qualifications)]
 fn mutant(name: &str) -> bool {
@@ -63,7 +63,7 @@ const HOST_ANSWER: &str = r#"
 /// If the folder no longer exists.
 pub fn root() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    here.join("../..").canonicalize().expect("the sources of this program are there")
+    here.join("../..").canonicalize().expect("the workspace folder exists")
 }
 
 /// The target folder of cargo. It is shared, so that dependencies are not built again.
@@ -108,8 +108,9 @@ pub fn plant(root: &Path, tree: &Path, bugs: &[Bug]) -> Result<(), String> {
     let answers = host.replace(HOST_FIND, &format!("{HOST_FIND}{HOST_ANSWER}"));
     patched.insert(HOST_FILE.to_owned(), answers);
     for file in asking {
-        let ask = if file.starts_with("statemachines/") { ASK_AS_GUEST } else { ASK };
-        patched.get_mut(&file).expect("only patched files ask").push_str(ask);
+        let function =
+            if file.starts_with("statemachines/") { MUTANT_FOR_GUEST } else { MUTANT_FOR_NODE };
+        patched.get_mut(&file).expect("only patched files call `mutant`").push_str(function);
     }
     for (file, text) in renumbered(root)? {
         patched.insert(file, text);
@@ -126,7 +127,7 @@ pub fn plant(root: &Path, tree: &Path, bugs: &[Bug]) -> Result<(), String> {
             write_changed(&tree.join(file), &bytes).map_err(|error| wrong(file, error))?;
         }
     }
-    forget_others(tree, tree, &tracked).map_err(|error| format!("{}: {error}", tree.display()))
+    remove_stale_files(tree, tree, &tracked).map_err(|error| format!("{}: {error}", tree.display()))
 }
 
 /// The workspace manifest and lock file with another version number. Both source trees share one
@@ -170,11 +171,11 @@ fn write_changed(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Removes files of an earlier copy that no longer exist in the sources.
-fn forget_others(tree: &Path, folder: &Path, tracked: &BTreeSet<String>) -> io::Result<()> {
+fn remove_stale_files(tree: &Path, folder: &Path, tracked: &BTreeSet<String>) -> io::Result<()> {
     for item in fs::read_dir(folder)? {
         let path = item?.path();
         if path.is_dir() {
-            forget_others(tree, &path, tracked)?;
+            remove_stale_files(tree, &path, tracked)?;
             continue;
         }
         let name = path.strip_prefix(tree).expect("it lies in the tree").to_string_lossy();

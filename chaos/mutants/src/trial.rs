@@ -17,7 +17,7 @@ use crate::planting::VARIABLE;
 pub const DURATION_MAX: Duration = Duration::from_secs(60);
 
 /// Time between two checks whether a command has ended.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The result of a command.
 #[derive(Clone, Debug)]
@@ -161,7 +161,7 @@ fn wait(child: &mut std::process::Child, begun: Instant) -> std::io::Result<Opti
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));
         }
-        thread::sleep(LOOK);
+        thread::sleep(POLL_INTERVAL);
     }
     child.kill()?;
     child.wait()?;
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_right_words_count() {
+    fn a_bug_counts_as_found_only_with_the_expected_output() {
         let bug: Bug = toml::from_str(
             "about = 'a'\narea = 'kv'\nfinder = ['model']\nexpected_output = 'durability'\n\
              patch = []",

@@ -28,7 +28,7 @@ fn enough_bugs_in_every_area() {
 }
 
 #[test]
-fn the_page_tells_every_bug_and_the_recorded_results() {
+fn the_page_lists_every_bug_and_the_recorded_results() {
     let root = planting::root();
     let bugs = bug::all(&root).unwrap();
     let record = Record::read(&root).unwrap();

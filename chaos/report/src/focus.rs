@@ -56,7 +56,7 @@ impl Focus {
         let (numbers, lanes_all) = numbered(events, &offending);
         let (kept, reach_us) = nearest(events, &offending, &points, &numbers);
         let whole_us = match reach_us {
-            Some(reach_us) => around(events, &points, reach_us),
+            Some(reach_us) => spans_around(events, &points, reach_us),
             None => vec![(0, events.end_us)],
         };
         let window_us = if found { widened(events, &points) } else { whole_us[0] };
@@ -185,13 +185,13 @@ fn nearest(
 }
 
 /// The time span from the first to the last of the points.
-fn hull(points: &[(u64, u64)]) -> (u64, u64) {
+fn enclosing_span(points: &[(u64, u64)]) -> (u64, u64) {
     let from = points.iter().map(|(from, _)| *from).min().unwrap_or(0);
     (from, points.iter().map(|(_, to)| *to).max().unwrap_or(0))
 }
 
 /// The time spans in which all operations are selected: `reach_us` before and after each point.
-fn around(events: &RunEvents, points: &[(u64, u64)], reach_us: u64) -> Vec<(u64, u64)> {
+fn spans_around(events: &RunEvents, points: &[(u64, u64)], reach_us: u64) -> Vec<(u64, u64)> {
     let mut sorted = points.to_vec();
     sorted.sort_unstable();
     let mut spans: Vec<(u64, u64)> = Vec::new();
@@ -208,7 +208,7 @@ fn around(events: &RunEvents, points: &[(u64, u64)], reach_us: u64) -> Vec<(u64,
 
 /// The time span that is shown first: the failing operations, with some time before and after them.
 fn widened(events: &RunEvents, points: &[(u64, u64)]) -> (u64, u64) {
-    let (from, to) = hull(points);
+    let (from, to) = enclosing_span(points);
     let answered = events.operations.iter().filter(|one| one.outcome <= Outcome::Rejected);
     let mut latencies: Vec<u64> = answered.map(|one| one.to_us - one.from_us).collect();
     latencies.sort_unstable();

@@ -24,7 +24,7 @@ pub struct Overview {
     /// The checks, in the order in which they are shown.
     pub lines: Vec<OverviewLine>,
     /// The command that repeats the checks.
-    pub again: String,
+    pub reproduce: String,
 }
 
 /// One check.
@@ -44,7 +44,7 @@ pub struct OverviewLine {
 
 /// Returns the page as HTML.
 pub fn overview(overview: &Overview) -> String {
-    let Overview { title, verdict, facts, lines, again } = overview;
+    let Overview { title, verdict, facts, lines, reproduce } = overview;
     let mut rows = String::new();
     for OverviewLine { part, verdict, says, detail, page } in lines {
         let part = match page {
@@ -83,26 +83,26 @@ pub fn overview(overview: &Overview) -> String {
          <title>{word}: {title}</title>\n<style>\n{css}</style>\n</head>\n<body>\n\
          <header class=\"banner {class}\"><h1><span class=\"word\">{word}</span> \
          <span class=\"scenario\">{title}</span></h1>\n<p class=\"again\"><span>repeat with</span> \
-         <code>{again}</code></p>\n</header>\n<dl class=\"facts\">\n{about}</dl>\n\
+         <code>{reproduce}</code></p>\n</header>\n<dl class=\"facts\">\n{about}</dl>\n\
          <section><h2>Verdicts</h2>\n<table><thead><tr><th>verdict</th><th>part</th><th>why</th>\
          </tr></thead>\n<tbody>\n{rows}</tbody></table></section>\n</body>\n</html>\n",
         word = word(*verdict),
         class = class(*verdict),
         title = escaped(title),
-        again = escaped(again),
+        reproduce = escaped(reproduce),
         css = include_str!("page/page.css"),
     )
 }
 
 /// Panic message: writing to a `String` cannot fail.
-const WRITES: &str = "strings take everything";
+const WRITES: &str = "writing to a String cannot fail";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_page_shows_every_line_and_lets_nothing_out() {
+    fn a_page_shows_every_line_and_escapes_its_text() {
         let line = |part: &str, verdict, page: Option<&str>| OverviewLine {
             part: part.to_owned(),
             verdict,
@@ -118,7 +118,7 @@ mod tests {
                 line("facts", Verdict::Pass, None),
                 line("crashes", Verdict::Fail, Some("crashes-7.html")),
             ],
-            again: "pgraft-check check a.wasm".to_owned(),
+            reproduce: "pgraft-check check a.wasm".to_owned(),
         });
         assert!(page.contains("FAILED: my &amp; machine"), "{page}");
         assert!(page.contains("<a href=\"crashes-7.html\">crashes</a>"), "{page}");

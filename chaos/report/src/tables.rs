@@ -61,13 +61,13 @@ pub(crate) fn banner(page: &Page, events: &RunEvents) -> String {
         "<header class=\"banner {class}\" id=\"banner\">\n<h1><span class=\"word\">{word}</span> \
          <span class=\"scenario\">{scenario}</span></h1>\n<p class=\"about\">{about}</p>\n\
          <p class=\"lead\">{lead}</p>\n<p class=\"again\"><span>repeat with</span> \
-         <code id=\"reproduce\">{again}</code> <button type=\"button\" id=\"copy\">copy</button>\
+         <code id=\"reproduce\">{command}</code> <button type=\"button\" id=\"copy\">copy</button>\
          </p>\n</header>\n{died}",
         class = class(verdict),
         word = word(verdict),
         scenario = escaped(scenario),
         lead = escaped(&shortened(&lead, CELL_MAX)),
-        again = escaped(&page.reproduce),
+        command = escaped(&page.reproduce),
     )
 }
 
@@ -132,7 +132,7 @@ pub(crate) fn verdicts(lines: &[VerdictLine]) -> String {
 pub(crate) fn violations(events: &RunEvents) -> String {
     let rows = events.violations.iter().map(|(at_us, violation)| {
         let (of, says) = (escaped(&violation.of), escaped(&shortened(&violation.says, CELL_MAX)));
-        let at = look(*at_us, *at_us, &seconds(*at_us));
+        let at = span_button(*at_us, *at_us, &seconds(*at_us));
         format!("<tr class=\"fail\"><td>{at}</td><th scope=\"row\">{of}</th><td>{says}</td></tr>\n")
     });
     let rows: Vec<String> = rows.collect();
@@ -160,7 +160,7 @@ fn offender(one: &Operation) -> String {
     format!(
         "<tr><th scope=\"row\">{}</th><td>{}</td><td>{}</td><td>{call}</td><td><code>{}</code></td>\
          <td><code>{}</code></td><td>{index}</td><td>{}</td><td>{}</td></tr>\n",
-        look(one.from_us, one.to_us, &format!("#{}", asked.op)),
+        span_button(one.from_us, one.to_us, &format!("#{}", asked.op)),
         asked.client,
         asked.node,
         escaped(&shortened(&asked.says, CELL_MAX)),
@@ -180,7 +180,7 @@ pub(crate) fn faults_and_marks(events: &RunEvents) -> String {
         format!(
             "<tr><td>{}</td><td>{}</td><td>{lasts}</td><td>{}</td></tr>\n",
             fault.number,
-            look(fault.from_us, to_us, &seconds(fault.from_us)),
+            span_button(fault.from_us, to_us, &seconds(fault.from_us)),
             escaped(&shortened(fault.says, CELL_MAX)),
         )
     });
@@ -228,7 +228,7 @@ fn table(heads: &[&str], rows: &[String]) -> String {
 }
 
 /// A button that shows a time span in the time line.
-fn look(from_us: u64, to_us: u64, label: &str) -> String {
+fn span_button(from_us: u64, to_us: u64, label: &str) -> String {
     format!(
         "<button type=\"button\" class=\"look\" data-from=\"{from_us}\" data-to=\"{to_us}\">{}\
          </button>",
@@ -244,4 +244,4 @@ pub(crate) fn class(verdict: Verdict) -> &'static str {
     }
 }
 
-const WRITES: &str = "strings take everything";
+const WRITES: &str = "writing to a String cannot fail";

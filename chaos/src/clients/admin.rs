@@ -12,8 +12,8 @@ use pgraft_membership::{Command, Member, Query, Reply, Role};
 use pgraft_node::rpc::{Answer, FailureKind, Op};
 use tokio::time::sleep;
 
-use super::ask_aside;
 use super::roster::{FindLeader, Roster};
+use super::send_request;
 use super::upgrades::Upgrading;
 use crate::journal::Journal;
 use crate::plan::UpgradeTo;
@@ -82,9 +82,9 @@ impl Changes {
     fn is_superseded(&self, change: &Change) -> bool {
         let waiting = self.waiting.borrow();
         match change {
-            Change::Add { address: mine, .. } => waiting
+            Change::Add { address: added, .. } => waiting
                 .iter()
-                .any(|later| matches!(later, Change::Remove { address } if address == mine)),
+                .any(|later| matches!(later, Change::Remove { address } if address == added)),
             Change::Upgrade { .. } => {
                 // An upgrade needs all members to be ready, so a lost member has to be removed
                 // first.
@@ -133,13 +133,13 @@ impl Admin {
             let next = self.changes.waiting.borrow_mut().pop_front();
             if let Some(change) = next {
                 self.changes.under_way.replace(Some(change.clone()));
-                self.make(&change).await;
+                self.carry_out(&change).await;
                 self.changes.under_way.replace(None);
             }
         }
     }
 
-    async fn make(&self, change: &Change) {
+    async fn carry_out(&self, change: &Change) {
         let upgrading = match change {
             Change::Upgrade { to, force } => Some(Upgrading::new(*to, *force)),
             _ => None,
@@ -199,7 +199,7 @@ impl Admin {
             Change::Transfer { address } => match present.find(|one| one.address == *address) {
                 Some(member) if member.role == Role::Voter => {
                     let answer =
-                        ask_aside(&self.roster, node, Op::Transfer { to: member.id }).await;
+                        send_request(&self.roster, node, Op::Transfer { to: member.id }).await;
                     match answer {
                         Some(Answer::Done) => self.journal.mark("leadership_transferred"),
                         Some(Answer::Failed(failure)) => {
@@ -211,7 +211,7 @@ impl Admin {
                 }
                 _ => true,
             },
-            Change::Upgrade { .. } => unreachable!("it is tried by what remembers its beginning"),
+            Change::Upgrade { .. } => unreachable!("`Upgrading` handles upgrades"),
         }
     }
 }
@@ -219,7 +219,7 @@ impl Admin {
 /// The member list according to a node. It may be outdated.
 async fn members(roster: &Roster, node: u64) -> Option<Vec<Member>> {
     let (machine, payload) = (MACHINE.to_owned(), Query::Members.encode());
-    let answer = ask_aside(roster, node, Op::Query { machine, payload, stale: false }).await?;
+    let answer = send_request(roster, node, Op::Query { machine, payload, stale: false }).await?;
     let Answer::Outcome { outcome: Ok(reply), .. } = answer else { return None };
     match Reply::decode(&reply) {
         Ok(Reply::Members(members)) => Some(members),
@@ -231,5 +231,5 @@ async fn members(roster: &Roster, node: u64) -> Option<Vec<Member>> {
 /// list shows the result.
 async fn command(roster: &Roster, node: u64, command: &Command) {
     let (machine, payload) = (MACHINE.to_owned(), command.encode());
-    let _seen_in_the_list = ask_aside(roster, node, Op::Command { machine, payload }).await;
+    let _seen_in_the_list = send_request(roster, node, Op::Command { machine, payload }).await;
 }

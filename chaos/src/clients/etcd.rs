@@ -37,7 +37,7 @@ pub(crate) const PRINCIPAL: &str = "etcd";
 /// The URL in the requests. The connections do not use it.
 const URL: &str = "http://node";
 /// Maximum time that a client waits for a lock.
-const LOCK_PATIENCE: Duration = Duration::from_secs(20);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Texts with which a node says that it did not carry out a request and never will.
 const NOT_DONE: [&str; 2] = ["etcdserver: no leader", "etcdserver: too many requests"];
@@ -76,7 +76,7 @@ impl Etcd {
         let new = || self.network.channel(node, Endpoint::from_static(URL));
         let channel = self.channels.borrow_mut().entry(node).or_insert_with(new).clone();
         let lease = lock_lease(operation);
-        let patience = if lease.is_some() { LOCK_PATIENCE } else { deadline + GRACE };
+        let time_limit = if lease.is_some() { LOCK_TIMEOUT } else { deadline + GRACE };
         let request = async {
             let payload = &operation.payload;
             let stale = operation.call == Call::StaleQuery;
@@ -92,13 +92,13 @@ impl Etcd {
                 }
             }
         };
-        match timeout(patience, request).await {
+        match timeout(time_limit, request).await {
             Ok(Ok(reply)) => End::Ok { index: 0, reply: Reply::Accepted(reply.encode()) },
             Ok(Err(status)) => failed(operation, &status),
             Err(_elapsed) => {
                 // The node may never answer on this connection.
                 self.channels.borrow_mut().remove(&node);
-                silent(operation, "no answer in time".to_owned())
+                unanswered(operation, "no answer in time".to_owned())
             }
         }
     }
@@ -119,12 +119,12 @@ fn failed(operation: &Operation, status: &Status) -> End {
     let is_not_done = NOT_DONE.contains(&message.as_str()) || is_unsent(status);
     match is_not_done && !is_lock {
         true => End::Fail(message),
-        false => silent(operation, message),
+        false => unanswered(operation, message),
     }
 }
 
 /// The client has no answer. A read has no effect, so it counts as failed.
-fn silent(operation: &Operation, why: String) -> End {
+fn unanswered(operation: &Operation, why: String) -> End {
     match operation.call {
         Call::Command => End::Unknown(why),
         Call::Query | Call::StaleQuery => End::Fail(why),
@@ -157,13 +157,13 @@ impl Network {
             Network::Simulated => {
                 let connect = move |_: Uri| async move {
                     let address = format!("n{node}:{ETCD_PORT}");
-                    in_time(turmoil::net::TcpStream::connect(address)).await
+                    connect_with_timeout(turmoil::net::TcpStream::connect(address)).await
                 };
                 endpoint.connect_with_connector_lazy(service_fn(connect))
             }
             Network::Real(address) => {
                 let connect = move |_: Uri| async move {
-                    in_time(tokio::net::TcpStream::connect(address(node))).await
+                    connect_with_timeout(tokio::net::TcpStream::connect(address(node))).await
                 };
                 endpoint.connect_with_connector_lazy(service_fn(connect))
             }
@@ -171,6 +171,8 @@ impl Network {
     }
 }
 
-async fn in_time<S>(connecting: impl Future<Output = io::Result<S>>) -> io::Result<TokioIo<S>> {
+async fn connect_with_timeout<S>(
+    connecting: impl Future<Output = io::Result<S>>,
+) -> io::Result<TokioIo<S>> {
     Ok(TokioIo::new(timeout(CONNECT, connecting).await??))
 }

@@ -11,7 +11,7 @@ use pgraft_node::rpc::{Answer, Op};
 use pgraft_node::staging::Module;
 use tokio::time::sleep;
 
-use super::{Shared, ask_aside};
+use super::{Shared, send_request};
 use crate::modules;
 
 /// Pause between two commands.
@@ -42,7 +42,7 @@ async fn call(shared: &Shared, node: u64, module: &Hostile) {
         Expected::Refused(_) | Expected::NotLoaded(_) => return,
     };
     let (machine, payload) = (module.name.to_owned(), command.clone());
-    let answer = ask_aside(&shared.roster, node, Op::Command { machine, payload }).await;
+    let answer = send_request(&shared.roster, node, Op::Command { machine, payload }).await;
     // Without an outcome, the node was not able to carry out the command. That is no harm.
     let Some(Answer::Outcome { outcome, .. }) = answer else { return };
     match outcome.as_ref().err().and_then(|rejection| rejection.host_code()) {
@@ -62,7 +62,7 @@ async fn call(shared: &Shared, node: u64, module: &Hostile) {
 async fn install(shared: &Shared, node: u64, module: &Hostile) {
     let component = Module::new(&module.bytes).expect("it is a component");
     for (_, part) in component.stage() {
-        ask_aside(&shared.roster, node, part).await;
+        send_request(&shared.roster, node, part).await;
     }
     let install = Change::Install {
         machine: module.name.to_owned(),
@@ -71,5 +71,5 @@ async fn install(shared: &Shared, node: u64, module: &Hostile) {
         limits: Vec::new(),
     };
     let op = Op::Change { change: install.encode(), dry_run: false, force: false };
-    ask_aside(&shared.roster, node, op).await;
+    send_request(&shared.roster, node, op).await;
 }

@@ -8,8 +8,8 @@ use pgraft_node::rpc::{Answer, FailureKind, Op};
 use pgraft_node::staging::Module;
 use serde_json::Value;
 
-use super::ask_aside;
 use super::roster::Roster;
+use super::send_request;
 use crate::journal::Journal;
 use crate::modules::{KV, Variant};
 use crate::plan::UpgradeTo;
@@ -139,14 +139,14 @@ fn rollback(expect: Sha256Bytes) -> Change {
 }
 
 async fn ask(roster: &Roster, node: u64, change: Change, force: bool) -> Option<Answer> {
-    ask_aside(roster, node, Op::Change { change: change.encode(), dry_run: false, force }).await
+    send_request(roster, node, Op::Change { change: change.encode(), dry_run: false, force }).await
 }
 
 /// Uploads a module. Returns true if the cluster has all of its bytes.
 async fn stage(roster: &Roster, node: u64, variant: Variant) -> bool {
     let module = Module::new(variant.component()).expect("a variant is a component");
     for (_, part) in module.stage() {
-        let Some(Answer::Outcome { outcome: Ok(_), .. }) = ask_aside(roster, node, part).await
+        let Some(Answer::Outcome { outcome: Ok(_), .. }) = send_request(roster, node, part).await
         else {
             return false;
         };
@@ -156,7 +156,8 @@ async fn stage(roster: &Roster, node: u64, variant: Variant) -> bool {
 
 /// The state of `kv` according to a node.
 async fn list(roster: &Roster, node: u64) -> Option<Listed> {
-    let Answer::Json(text) = ask_aside(roster, node, Op::Machines { stale: false }).await? else {
+    let Answer::Json(text) = send_request(roster, node, Op::Machines { stale: false }).await?
+    else {
         return None;
     };
     let all: Vec<Value> = serde_json::from_str(&text).ok()?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use pgraft_chaos::progress::{Stopwatch, Ticker};
 use pgraft_chaos::scenario::Scenario;
 use pgraft_chaos::seed::Seed;
-use pgraft_chaos::suite::{Keep, Suite, Trial};
+use pgraft_chaos::suite::{RunOutputs, Suite, Trial};
 use pgraft_judge::Rank;
 
 use super::{keep_failure, with_log};
@@ -100,9 +100,9 @@ impl Sweep<'_> {
     fn try_one(&mut self, place: usize, seed: Seed) -> Result<(), String> {
         let scenario = self.scenarios[place].clone();
         let line = self.progress(&scenario.name);
-        self.ticker.tell(&line);
+        self.ticker.show(&line);
         let case = self.suite.case(&scenario, seed);
-        let trial = self.suite.run(&scenario, &case, Keep::default())?;
+        let trial = self.suite.run(&scenario, &case, RunOutputs::default())?;
         let rank = trial.judgement.overall;
         self.count(&scenario.name, seed, &trial);
         if rank == Rank::Pass {

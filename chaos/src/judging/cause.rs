@@ -12,18 +12,18 @@ const LINES_MAX: usize = 200;
 
 /// Returns the numbers of the operations and one line for each operation and wake-up, in log order.
 ///
-/// `until` is the position of the violation in the log: index and position in the entry. `blamed`
-/// contains the operations that the checker names. `key` returns the key that an operation touches,
-/// or `None` if it may touch all keys.
+/// `until` is the position of the violation in the log: index and position in the entry.
+/// `offending` contains the operations that the checker names. `key` returns the key that an
+/// operation touches, or `None` if it may touch all keys.
 pub(super) fn of(
     history: &PreparedHistory<'_>,
     machine: &str,
     until: (u64, u32),
-    blamed: &[u64],
+    offending: &[u64],
     key: &dyn Fn(&Operation<'_>) -> Option<String>,
 ) -> (Vec<u64>, Vec<String>) {
-    let blamed = blamed.iter().filter_map(|op| history.operations.get(*op));
-    let keys: Vec<Option<String>> = blamed.map(key).collect();
+    let offending = offending.iter().filter_map(|op| history.operations.get(*op));
+    let keys: Vec<Option<String>> = offending.map(key).collect();
     let all = keys.is_empty() || keys.contains(&None);
     let mut lines = Vec::new();
     for operation in history.operations.iter().filter(|one| one.invoke.machine == machine) {
@@ -59,10 +59,10 @@ pub(super) fn explain(
     checkers: &BTreeMap<String, Box<dyn MachineChecker>>,
     verdict: &mut Verdict,
 ) {
-    let blamed: Vec<&Operation<'_>> =
+    let offending: Vec<&Operation<'_>> =
         verdict.operations.iter().filter_map(|op| history.operations.get(*op)).collect();
-    let Some(until) = blamed.iter().filter_map(|one| history.place(one)).max() else { return };
-    let machine = &blamed[0].invoke.machine;
+    let Some(until) = offending.iter().filter_map(|one| history.place(one)).max() else { return };
+    let machine = &offending[0].invoke.machine;
     let checker = checkers.get(machine).filter(|checker| checker.is_by_key());
     let key = |one: &Operation<'_>| checker.and_then(|checker| checker.key(one));
     let (_, mut lines) = of(history, machine, until, &verdict.operations, &key);

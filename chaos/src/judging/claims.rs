@@ -99,17 +99,17 @@ fn key_of(module: &Specification, operation: &Operation<'_>) -> Option<String> {
 }
 
 fn refuted(history: &PreparedHistory<'_>, found: &KeyDependency) -> Verdict {
-    let is_it = |operation: &Operation<'_>| {
+    let is_match = |operation: &Operation<'_>| {
         operation.invoke.machine == found.machine && operation.invoke.payload == found.payload
     };
     let mut operations = applied_at(history, found.index);
     if found.is_query {
         let asked = history.operations.iter().filter(|operation| {
-            is_it(operation) && operation.done().is_some_and(|done| done.index == found.index)
+            is_match(operation) && operation.done().is_some_and(|done| done.index == found.index)
         });
         operations = asked.map(|operation| operation.op()).take(1).collect();
     } else {
-        operations.retain(|op| history.operations.get(*op).is_some_and(is_it));
+        operations.retain(|op| history.operations.get(*op).is_some_and(is_match));
     }
     let window = history.operations.describe(&operations);
     Verdict::fail(found.to_string(), operations).with_window(window)

@@ -221,7 +221,7 @@ fn lies_to(lie: &Step, step: &Step) -> bool {
     let Fault::LyingSync { target } = lie.fault else { return false };
     let may_hit = match step.fault {
         Fault::Crash { target: hit, power: true }
-        | Fault::CrashAt { target: hit, power: true, .. } => target.may_be(hit),
+        | Fault::CrashAt { target: hit, power: true, .. } => target.may_be_same_node(hit),
         Fault::CrashAll { power: true } => true,
         _ => false,
     };

@@ -69,7 +69,7 @@ pub fn plan(scenario: &Scenario, seed: Seed) -> Plan {
     let (mut draw, mut tries) = (seed, 1);
     loop {
         let drawn = draw_all(scenario, draw, safety_ms);
-        let (plan, kinds) = admitted(scenario, empty.clone(), drawn);
+        let (plan, kinds) = add_within_budget(scenario, empty.clone(), drawn);
         // Draws again if the budget had no room for a kind that must occur in every run.
         let mut certain = scenario.faults.iter().filter(|(_, one)| one.chance_permille == 1000);
         if tries == DRAWS_MAX || certain.all(|(kind, _)| kinds.contains(kind)) {
@@ -120,10 +120,10 @@ fn draw_all(scenario: &Scenario, seed: Seed, safety_ms: u64) -> Vec<Group> {
 /// There is at least one, if the scenario has any.
 fn enabled(scenario: &Scenario, seed: Seed) -> Vec<(Kind, &Allowed)> {
     let kinds: Vec<(Kind, &Allowed)> = scenario.faults.iter().map(|(k, a)| (*k, a)).collect();
-    let lot = |(kind, allowed): &&(Kind, &Allowed)| {
+    let is_enabled = |(kind, allowed): &&(Kind, &Allowed)| {
         seed.stream(&format!("swarm/{kind}/enabled")).permille(allowed.chance_permille)
     };
-    let chosen: Vec<(Kind, &Allowed)> = kinds.iter().filter(lot).copied().collect();
+    let chosen: Vec<(Kind, &Allowed)> = kinds.iter().filter(is_enabled).copied().collect();
     match chosen.is_empty() && !kinds.is_empty() {
         true => vec![*seed.stream("swarm/enabled").pick(&kinds)],
         false => chosen,
@@ -133,10 +133,10 @@ fn enabled(scenario: &Scenario, seed: Seed) -> Vec<(Kind, &Allowed)> {
 /// Random start times of one kind of fault. The rate is also random.
 fn times(rng: &mut Rng, allowed: &Allowed, safety_ms: u64) -> Vec<u64> {
     let rate = rng.within(allowed.per_minute);
-    let sure = u64::from(allowed.chance_permille == 1000);
+    let count_min = u64::from(allowed.chance_permille == 1000);
     let expected = rate * safety_ms / 60_000;
     let rest = u64::from(rng.below(60_000) < rate * safety_ms % 60_000);
-    let count = (expected + rest).max(sure).min(STEPS_PER_KIND_MAX);
+    let count = (expected + rest).max(count_min).min(STEPS_PER_KIND_MAX);
     let mut times: Vec<u64> = (0..count).map(|_| rng.below(safety_ms)).collect();
     times.sort_unstable();
     times
@@ -144,11 +144,15 @@ fn times(rng: &mut Rng, allowed: &Allowed, safety_ms: u64) -> Vec<u64> {
 
 /// Adds the groups that the budget allows to the plan. The kinds with special budget rules come
 /// first, because they would find no room later. Returns the plan and the kinds in it.
-fn admitted(scenario: &Scenario, mut plan: Plan, groups: Vec<Group>) -> (Plan, BTreeSet<Kind>) {
+fn add_within_budget(
+    scenario: &Scenario,
+    mut plan: Plan,
+    groups: Vec<Group>,
+) -> (Plan, BTreeSet<Kind>) {
     let mut kinds = BTreeSet::new();
     let budget = Budget::of(scenario);
     let (mut rare, mut common): (Vec<Group>, Vec<Group>) =
-        groups.into_iter().partition(|group| needs_care(group.kind));
+        groups.into_iter().partition(|group| has_special_budget(group.kind));
     for groups in [&mut rare, &mut common] {
         groups.sort_by_key(|group| group.steps[0].at_ms);
         for group in groups.drain(..) {
@@ -165,7 +169,7 @@ fn admitted(scenario: &Scenario, mut plan: Plan, groups: Vec<Group>) -> (Plan, B
 }
 
 /// Whether the budget has special rules for this kind.
-fn needs_care(kind: Kind) -> bool {
+fn has_special_budget(kind: Kind) -> bool {
     matches!(
         kind,
         Kind::Wipe

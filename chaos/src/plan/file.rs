@@ -7,7 +7,7 @@ use super::{Fault, Plan, Target};
 /// Everything that is needed to repeat a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Case {
+pub struct RunCase {
     /// Name of the scenario; it gives the nodes, the workloads and the settings.
     pub scenario: String,
     /// The seed of everything random that is not in the plan.
@@ -37,7 +37,7 @@ pub enum PlanError {
     Plan(&'static str),
 }
 
-impl Case {
+impl RunCase {
     /// The case as indented JSON with a newline at the end.
     pub fn to_json(&self) -> String {
         pretty(self)
@@ -47,8 +47,8 @@ impl Case {
     ///
     /// # Errors
     /// If the text is not a case, or its plan is invalid ([`Plan::check`]).
-    pub fn from_json(text: &str) -> Result<Case, PlanError> {
-        let case: Case = serde_json::from_str(text)?;
+    pub fn from_json(text: &str) -> Result<RunCase, PlanError> {
+        let case: RunCase = serde_json::from_str(text)?;
         case.plan.check()?;
         Ok(case)
     }
@@ -94,17 +94,17 @@ fn invalid_values(fault: &Fault) -> Option<String> {
     let permille = |name: &str, share: u32| {
         (share > 1000).then(|| format!("{name} is {share} per mille, at most 1000 are allowed"))
     };
-    let nobody = |place: u64| (place == 0).then(|| "places are counted from 1".to_owned());
+    let invalid_place = |place: u64| (place == 0).then(|| "places are counted from 1".to_owned());
     let wrong = match fault {
         Fault::Cut { pairs, .. } => pairs.iter().find_map(|(from, to)| {
             let same = (from == to).then(|| format!("node {from} is cut off from itself"));
-            nobody(*from.min(to)).or(same)
+            invalid_place(*from.min(to)).or(same)
         }),
         Fault::Noise { lose, duplicate, reorder, corrupt } => permille("lose", *lose)
             .or(permille("duplicate", *duplicate))
             .or(permille("reorder", *reorder))
             .or(permille("corrupt", *corrupt)),
-        Fault::SlowLink { from, to, .. } => nobody(*from.min(to)),
+        Fault::SlowLink { from, to, .. } => invalid_place(*from.min(to)),
         Fault::BitFlip { byte_permille, bit, .. } => permille("byte_permille", *byte_permille)
             .or_else(|| (*bit > 7).then(|| format!("bit is {bit}, a byte has bits 0 to 7"))),
         Fault::ClockSkew { permille: share, .. } => (share.unsigned_abs() >= 1000)
@@ -112,7 +112,7 @@ fn invalid_values(fault: &Fault) -> Option<String> {
         _ => None,
     };
     wrong.or_else(|| match fault.target() {
-        Some(Target::Node(place)) => nobody(place),
+        Some(Target::Node(place)) => invalid_place(place),
         _ => None,
     })
 }
@@ -127,33 +127,33 @@ mod tests {
         Plan { steps, operations: 5, clients: 2, safety_ms: 1000 }
     }
 
-    fn case_of(fault: Fault) -> Case {
-        Case { scenario: "partitions".to_owned(), seed: u64::MAX, plan: plan_of(fault) }
+    fn case_of(fault: Fault) -> RunCase {
+        RunCase { scenario: "partitions".to_owned(), seed: u64::MAX, plan: plan_of(fault) }
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn json_round_trip() {
         let pairs = vec![(1, 2), (2, 1)];
         let case = case_of(Fault::Cut { shape: "partition".to_owned(), pairs });
-        assert_eq!(Case::from_json(&case.to_json()).unwrap(), case);
+        assert_eq!(RunCase::from_json(&case.to_json()).unwrap(), case);
     }
 
     #[test]
-    fn a_file_is_read_the_same_for_ever() {
+    fn the_file_format_is_stable() {
         let text = r#"{"scenario": "crashes", "seed": 7, "plan": {"clients": 1, "operations": 9,
             "safety_ms": 500, "steps": [
                 {"at_ms": 1, "for_ms": 2, "fault": {"crash": {"target": "leader", "power": true}}},
                 {"at_ms": 3, "for_ms": 0, "fault": {"clock_jump":
                     {"target": {"node": 2}, "ms": -5}}},
                 {"at_ms": 4, "for_ms": 0, "fault": "add_node"}]}}"#;
-        let case = Case::from_json(text).unwrap();
+        let case = RunCase::from_json(text).unwrap();
         assert_eq!(case.plan.steps[1].fault.to_string(), "clock of node 2 jumps -5 ms");
         assert_eq!(case.plan.steps[2].fault, Fault::AddNode);
     }
 
     #[test]
     fn errors_name_line_key_and_value() {
-        let error_of = |text: &str| Case::from_json(text).unwrap_err().to_string();
+        let error_of = |text: &str| RunCase::from_json(text).unwrap_err().to_string();
         let json = case_of(Fault::AddNode).to_json();
         let unknown = error_of(&json.replace("\"at_ms\"", "\"when\""));
         assert!(
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn canary_every_nonsense_is_refused() {
+    fn canary_invalid_plans_are_refused() {
         let target = Target::Leader;
         let wrong = [
             (

@@ -110,7 +110,7 @@ fn write_disk(f: &mut fmt::Formatter<'_>, fault: &Fault) -> fmt::Result {
             let place = Percent(*byte_permille);
             write!(f, "flip bit {bit} at {place} % of {file} of {target}")
         }
-        other => unreachable!("{other:?} is not of a disk"),
+        other => unreachable!("{other:?} is not a disk fault"),
     }
 }
 
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn cuts_are_told_by_what_they_separate() {
+    fn cuts_are_printed_as_sides_or_links() {
         assert_eq!(cut("partition", &both(&[(1, 2), (1, 3)])), "partition 1 | 2 3");
         let three_sides = both(&[(1, 2), (1, 3), (2, 3)]);
         assert_eq!(cut("partition", &three_sides), "partition 1 | 2 | 3");
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_has_words_of_its_own() {
+    fn every_fault_has_a_distinct_text() {
         let target = Target::Leader;
         let parts = [
             (Fault::Isolate { target }, "isolate the leader"),

@@ -103,7 +103,7 @@ impl Nemesis {
                 self.changes.push(Change::Add { name, address, mark: "node_joined" });
             }
             (Fault::RemoveNode { .. }, Some(place)) => {
-                cluster.dismiss(place, monitor.knows(place));
+                cluster.mark_leaving(place, monitor.is_member(place));
                 self.changes.push(Change::Remove { address: network::address(place) });
             }
             (Fault::Transfer { .. }, Some(place)) => {

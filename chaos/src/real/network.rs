@@ -123,18 +123,19 @@ impl Network {
     /// The nftables rules of a node. Loading them replaces the old rules in one transaction.
     fn wanted(&self, to: u64) -> String {
         let cuts = self.cuts.values().flatten().filter(|(_, receiver)| *receiver == to);
-        let unheard: BTreeSet<u64> = cuts.map(|(from, _)| *from).collect();
+        let blocked: BTreeSet<u64> = cuts.map(|(from, _)| *from).collect();
         let mut rules = String::from(
             "table ip chaos\ndelete table ip chaos\ntable ip chaos {\n chain input {\n  \
              type filter hook input priority 0; policy accept;\n",
         );
-        for from in unheard {
-            writeln!(rules, "  ip saddr {} drop", host(from)).expect("a string takes everything");
+        for from in blocked {
+            writeln!(rules, "  ip saddr {} drop", host(from))
+                .expect("writing to a String cannot fail");
         }
-        writeln!(rules, "  ip saddr {CLIENTS} accept").expect("a string takes everything");
+        writeln!(rules, "  ip saddr {CLIENTS} accept").expect("writing to a String cannot fail");
         if self.lost_permille > 0 {
             writeln!(rules, "  numgen random mod 1000 < {} drop", self.lost_permille)
-                .expect("a string takes everything");
+                .expect("writing to a String cannot fail");
         }
         rules + " }\n}\n"
     }

@@ -18,9 +18,9 @@ use crate::journal::{Causes, Journal};
 use crate::progress::Stopwatch;
 
 /// Time after which a node that ended by itself starts again.
-const BACK_AFTER: Duration = Duration::from_millis(500);
+const RESTART_DELAY: Duration = Duration::from_millis(500);
 /// Maximum time in which a node must stop after a request.
-const STOPPING: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The program that runs a node.
 #[derive(Clone, Debug)]
@@ -136,7 +136,7 @@ struct Place {
     /// Set when the node was asked to stop: the time between its end and its next start.
     away: Option<Duration>,
     /// Whether the node leaves the cluster. It then ends by itself and does not start again.
-    leaves: bool,
+    is_leaving: bool,
 }
 
 /// All nodes. They are killed when this value is dropped.
@@ -189,7 +189,8 @@ impl Cluster {
     fn start_new(&mut self, number: u64, members: String, joins: bool) -> Result<(), String> {
         self.network.add(number)?;
         self.program.prepare(&self.home(number))?;
-        let place = Place { child: None, members, joins, starts: None, away: None, leaves: false };
+        let place =
+            Place { child: None, members, joins, starts: None, away: None, is_leaving: false };
         self.places.insert(number, place);
         self.start(number)
     }
@@ -203,7 +204,7 @@ impl Cluster {
         let message = |error: std::io::Error| format!("start n{number}: {error}");
         let log = File::options().create(true).append(true).open(home.with_extension("log"));
         let log = log.map_err(message)?;
-        let place = self.places.get_mut(&number).expect("a number of a place");
+        let place = self.places.get_mut(&number).expect("the place exists");
         let mut command = self.program.command(number, &home, &place.members, place.joins);
         command.stdin(Stdio::null()).stdout(log.try_clone().map_err(message)?).stderr(log);
         place.child = Some(command.spawn().map_err(message)?);
@@ -214,13 +215,17 @@ impl Cluster {
 
     /// The places of all nodes that are members or will become members.
     pub(super) fn present(&self) -> Vec<u64> {
-        self.places.iter().filter(|(_, place)| !place.leaves).map(|(number, _)| *number).collect()
+        self.places
+            .iter()
+            .filter(|(_, place)| !place.is_leaving)
+            .map(|(number, _)| *number)
+            .collect()
     }
 
     /// The places of the members that are running.
     pub(super) fn running(&self) -> impl Iterator<Item = u64> {
         let running =
-            self.places.iter().filter(|(_, place)| !place.leaves && place.child.is_some());
+            self.places.iter().filter(|(_, place)| !place.is_leaving && place.child.is_some());
         running.map(|(number, _)| *number)
     }
 
@@ -229,7 +234,7 @@ impl Cluster {
         let back = self.clock.elapsed() + away;
         let Some(place) = self.places.get_mut(&number) else { return };
         let Some(mut child) = place.child.take() else { return };
-        kill_family(&mut child);
+        kill_with_children(&mut child);
         (place.away, place.starts) = (None, Some(back));
         self.note_down(number);
     }
@@ -238,7 +243,10 @@ impl Cluster {
     /// one.
     pub(super) fn kill_all(&mut self, away: Duration) {
         let places = self.present();
-        signal("STOP", &places.iter().flat_map(|place| self.family(*place)).collect::<Vec<u32>>());
+        signal(
+            "STOP",
+            &places.iter().flat_map(|place| self.process_ids(*place)).collect::<Vec<u32>>(),
+        );
         places.into_iter().for_each(|place| self.kill(place, away));
     }
 
@@ -254,21 +262,21 @@ impl Cluster {
     /// Pauses a node with SIGSTOP.
     pub(super) fn pause(&self, number: u64) {
         self.roster.note_pause(number);
-        signal("STOP", &self.family(number));
+        signal("STOP", &self.process_ids(number));
     }
 
     /// Continues a node with SIGCONT.
     pub(super) fn resume(&self, number: u64) {
-        signal("CONT", &self.family(number));
+        signal("CONT", &self.process_ids(number));
     }
 
     /// Marks a node as leaving the cluster. If it never joined, it would wait forever, so it is
     /// killed.
-    pub(super) fn dismiss(&mut self, number: u64, has_joined: bool) {
+    pub(super) fn mark_leaving(&mut self, number: u64, has_joined: bool) {
         if !has_joined {
             self.kill(number, Duration::ZERO);
         }
-        self.places.get_mut(&number).expect("a number of a place").leaves = true;
+        self.places.get_mut(&number).expect("the place exists").is_leaving = true;
     }
 
     /// Continues all paused nodes, and starts all stopped nodes now.
@@ -276,7 +284,7 @@ impl Cluster {
         let now = self.clock.elapsed();
         for number in self.present() {
             self.resume(number);
-            let place = self.places.get_mut(&number).expect("a number of a place");
+            let place = self.places.get_mut(&number).expect("the place exists");
             place.starts = place.starts.map(|_| now);
             place.away = place.away.map(|_| Duration::ZERO);
         }
@@ -287,9 +295,9 @@ impl Cluster {
         let now = self.clock.elapsed();
         let numbers: Vec<u64> = self.places.keys().copied().collect();
         for number in numbers {
-            let place = self.places.get_mut(&number).expect("a number of a place");
+            let place = self.places.get_mut(&number).expect("the place exists");
             let Some(child) = &mut place.child else {
-                if !place.leaves && place.starts.is_some_and(|at| at <= now) {
+                if !place.is_leaving && place.starts.is_some_and(|at| at <= now) {
                     self.start(number)?;
                 }
                 continue;
@@ -299,10 +307,10 @@ impl Cluster {
                 continue;
             }
             place.child = None;
-            let (away, leaves) = (place.away.take(), place.leaves);
-            place.starts = Some(now + away.unwrap_or(BACK_AFTER));
+            let (away, is_leaving) = (place.away.take(), place.is_leaving);
+            place.starts = Some(now + away.unwrap_or(RESTART_DELAY));
             self.note_down(number);
-            if away.is_none() && !leaves {
+            if away.is_none() && !is_leaving {
                 let log = self.log_of(number);
                 let why = log.lines().last().unwrap_or("it wrote no line");
                 // A real disk can be slow at any time.
@@ -322,13 +330,13 @@ impl Cluster {
     pub(super) fn stop(&mut self) -> Result<(), String> {
         let running = self.places.values().filter_map(|place| place.child.as_ref());
         signal("INT", &running.map(Child::id).collect::<Vec<u32>>());
-        let patience = Stopwatch::start();
+        let stopwatch = Stopwatch::start();
         for (number, place) in &mut self.places {
             let Some(mut child) = place.child.take() else { continue };
             while child.try_wait().map_err(|error| format!("n{number}: {error}"))?.is_none() {
-                if patience.elapsed() > STOPPING {
-                    kill_family(&mut child);
-                    let says = format!("n{number} runs after {STOPPING:?}");
+                if stopwatch.elapsed() > STOP_TIMEOUT {
+                    kill_with_children(&mut child);
+                    let says = format!("n{number} runs after {STOP_TIMEOUT:?}");
                     self.journal.violation("nodes stop when asked", says);
                     break;
                 }
@@ -339,7 +347,7 @@ impl Cluster {
     }
 
     /// The process ids of a node and its children.
-    fn family(&self, number: u64) -> Vec<u32> {
+    fn process_ids(&self, number: u64) -> Vec<u32> {
         let child = self.places.get(&number).and_then(|place| place.child.as_ref());
         child.map_or(Vec::new(), |child| [vec![child.id()], children(child.id())].concat())
     }
@@ -373,7 +381,10 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        self.places.values_mut().filter_map(|place| place.child.as_mut()).for_each(kill_family);
+        self.places
+            .values_mut()
+            .filter_map(|place| place.child.as_mut())
+            .for_each(kill_with_children);
     }
 }
 
@@ -383,7 +394,7 @@ fn member(place: u64) -> String {
 
 /// Kills a process and its children. The process is paused first, so that it cannot start more
 /// children.
-fn kill_family(child: &mut Child) {
+fn kill_with_children(child: &mut Child) {
     signal("STOP", &[child.id()]);
     let all = [vec![child.id()], children(child.id())].concat();
     signal("KILL", &all);

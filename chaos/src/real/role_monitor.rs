@@ -12,8 +12,8 @@ use serde_json::Value;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
-use crate::clients::ask_aside;
 use crate::clients::roster::Roster;
+use crate::clients::send_request;
 use crate::journal::Journal;
 
 /// Pause between two requests to a node.
@@ -39,7 +39,7 @@ impl RoleMonitor {
         let monitor = Rc::clone(self);
         spawn_local(async move {
             while !monitor.roster.is_over() {
-                match look(&monitor.roster, place).await {
+                match fetch_role(&monitor.roster, place).await {
                     Some((term, role)) => monitor.note(place, term, role),
                     None => drop(monitor.roles.borrow_mut().remove(&place)),
                 }
@@ -55,7 +55,7 @@ impl RoleMonitor {
     }
 
     /// Whether the node answers, which means that it is a member.
-    pub(super) fn knows(&self, place: u64) -> bool {
+    pub(super) fn is_member(&self, place: u64) -> bool {
         self.roles.borrow().contains_key(&place)
     }
 
@@ -79,8 +79,8 @@ impl RoleMonitor {
     }
 }
 
-async fn look(roster: &Roster, place: u64) -> Option<(u64, String)> {
-    let Answer::Json(text) = ask_aside(roster, place, Op::Status).await? else { return None };
+async fn fetch_role(roster: &Roster, place: u64) -> Option<(u64, String)> {
+    let Answer::Json(text) = send_request(roster, place, Op::Status).await? else { return None };
     let status: Value = serde_json::from_str(&text).ok()?;
     Some((status["term"].as_u64()?, status["state"].as_str()?.to_owned()))
 }

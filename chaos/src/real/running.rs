@@ -11,14 +11,14 @@ use pgraft_node::rpc::{Answer, Op};
 use tokio::time::sleep;
 
 use super::{PAUSE, RunInput, begin, on_one_thread, phase, shared, start_clients};
-use crate::clients::ask_aside;
 use crate::clients::roster::{FindLeader, Roster};
+use crate::clients::send_request;
 use crate::modules::KV;
 use crate::progress::Stopwatch;
 use crate::workload;
 
 /// Checkers that do not need the log.
-const OF_CLIENTS: [&str; 7] = [
+const CHECKERS_WITHOUT_LOG: [&str; 7] = [
     "linearizability",
     "monotonic reads",
     "bank",
@@ -33,7 +33,10 @@ const OF_CLIENTS: [&str; 7] = [
 ///
 /// # Errors
 /// If the cluster does not answer, or contains keys of an earlier run.
-pub fn ask_running(input: &RunInput<'_>, sockets: &[PathBuf]) -> Result<Vec<Event>, String> {
+pub fn test_running_cluster(
+    input: &RunInput<'_>,
+    sockets: &[PathBuf],
+) -> Result<Vec<Event>, String> {
     on_one_thread(async {
         let (nodes, all) = (sockets.len() as u64, sockets.to_vec());
         let journal = begin(input, nodes, String::new(), Stopwatch::start())?;
@@ -42,7 +45,7 @@ pub fn ask_running(input: &RunInput<'_>, sockets: &[PathBuf]) -> Result<Vec<Even
         (1..=nodes).for_each(|node| roster.set_up(node, true));
         for (prefix, payload) in workload::traces() {
             let op = Op::Query { machine: KV.to_owned(), payload, stale: false };
-            match ask_aside(&roster, 1, op).await {
+            match send_request(&roster, 1, op).await {
                 Some(Answer::Outcome { outcome: Ok(reply), .. }) if workload::is_empty(&reply) => {}
                 Some(Answer::Outcome { .. }) => {
                     let del = format!("pgraft kv del --prefix {prefix}");
@@ -59,8 +62,8 @@ pub fn ask_running(input: &RunInput<'_>, sockets: &[PathBuf]) -> Result<Vec<Even
         phase(&journal, "liveness");
         roster.end_faults();
         let bound = Duration::from_millis(input.scenario.phases.liveness_ms);
-        let patience = Stopwatch::start();
-        while !roster.not_served_yet().is_empty() && patience.elapsed() < bound {
+        let stopwatch = Stopwatch::start();
+        while !roster.not_served_yet().is_empty() && stopwatch.elapsed() < bound {
             sleep(PAUSE).await;
         }
         if !roster.not_served_yet().is_empty() {
@@ -81,7 +84,7 @@ pub fn ask_running(input: &RunInput<'_>, sockets: &[PathBuf]) -> Result<Vec<Even
 
 /// Removes the verdicts of checkers that need the log.
 pub fn without_log(mut judgement: Judgement) -> Judgement {
-    judgement.verdicts.retain(|(name, _)| OF_CLIENTS.contains(&name.as_str()));
+    judgement.verdicts.retain(|(name, _)| CHECKERS_WITHOUT_LOG.contains(&name.as_str()));
     let ranks = judgement.verdicts.iter().map(|(_, verdict)| verdict.rank);
     judgement.overall = ranks.max().unwrap_or(Rank::Unknown);
     judgement

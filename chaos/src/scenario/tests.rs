@@ -32,7 +32,7 @@ run = ["leader_elected"]
 "#;
 
 #[test]
-fn built_in_files_are_read_and_say_different_things() {
+fn built_in_scenarios_parse_and_have_distinct_descriptions() {
     let all = Scenario::all();
     assert_eq!(all.len(), FILES.len());
     let names: BTreeSet<&str> = all.iter().map(|scenario| &scenario.name[..]).collect();
@@ -40,7 +40,7 @@ fn built_in_files_are_read_and_say_different_things() {
 }
 
 #[test]
-fn every_kind_and_every_workload_stands_somewhere() {
+fn every_kind_and_every_workload_is_in_a_scenario() {
     let all = Scenario::all();
     let kinds: BTreeSet<Kind> = all.iter().flat_map(|one| one.faults.keys().copied()).collect();
     let last = Kind::OtherBuild as usize;
@@ -61,12 +61,12 @@ fn files_and_list_are_the_same() {
 }
 
 #[test]
-fn what_is_left_out_has_its_usual_value() {
+fn omitted_keys_have_default_values() {
     let small = Scenario::parse("small", SMALL).unwrap();
     assert_eq!(small.node, NodeSettings::default());
     let pause = &small.faults[&Kind::Pause];
     assert_eq!(pause.chance_permille, 600);
-    assert_eq!(pause.targets, Some(vec![Aim::Leader]));
+    assert_eq!(pause.targets, Some(vec![TargetKind::Leader]));
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn kinds_are_printed_as_they_are_written() {
 }
 
 #[test]
-fn unknown_scenarios_are_told_with_those_there_are() {
+fn the_error_for_an_unknown_scenario_lists_the_known_ones() {
     let error = Scenario::find("crash").unwrap_err().to_string();
     assert!(error.starts_with("there is no scenario \"crash\"; there are quiet, "), "{error}");
 }
@@ -114,7 +114,7 @@ fn canary_unknown_keys_are_named() {
 }
 
 #[test]
-fn canary_values_without_sense_are_named() {
+fn canary_invalid_values_are_named() {
     let error_of = |old: &str, new: &str| {
         assert!(SMALL.contains(old), "{old}");
         Scenario::parse("small", &SMALL.replace(old, new)).unwrap_err().to_string()

@@ -20,17 +20,17 @@ use crate::seed::Seed;
 use crate::sim::environment::{PEER_PORT, Pausable, SimEnvironment};
 use crate::sim::links::Links;
 use crate::sim::net::node_of;
-use crate::sim::process::{CloseConnections, Condition, Process};
+use crate::sim::process::{CloseConnections, Process, ProcessState};
 use crate::sim::raft_checker::RaftChecker;
 
 /// Time after which a failed node restarts, as a supervisor would restart it.
-const BACK_AFTER: Duration = Duration::from_millis(500);
+const RESTART_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of failures in a row before a node stays down.
 const FAILURES_MAX: u32 = 40;
 /// Number of failures in a row after which a node with a damaged disk is replaced.
 const DAMAGED_FAILURES_MAX: u32 = 3;
 /// If a node ran for this time, its next failure is the first in a row.
-const STEADY: Duration = Duration::from_secs(5);
+const STABLE_UPTIME: Duration = Duration::from_secs(5);
 /// Messages of a node that an administrator has to replace, because its disk must not be used
 /// again.
 const DISK_IS_UNUSABLE: [&str; 2] = ["is a copy", "remove the member and add it again"];
@@ -264,19 +264,19 @@ impl Cluster {
     /// Whether a node is running at a place.
     pub(super) fn is_up(&self, place: u64) -> bool {
         let node = self.places.get(&place);
-        node.is_some_and(|node| node.process.condition() == Condition::Up)
+        node.is_some_and(|node| node.process.state() == ProcessState::Up)
     }
 
     /// The places whose node must be replaced.
     pub(super) fn to_be_replaced(&self) -> Vec<u64> {
         let replaced = Some(NextStart::Replaced);
         let nodes = self.places.iter().filter(|(_, node)| node.next_start == replaced);
-        let nodes = nodes.filter(|(_, node)| node.process.condition() == Condition::Down);
+        let nodes = nodes.filter(|(_, node)| node.process.state() == ProcessState::Down);
         nodes.map(|(place, _)| *place).collect()
     }
 
     /// Whether the place belongs to the cluster: its node was not removed.
-    pub(super) fn is_there(&self, place: u64) -> bool {
+    pub(super) fn is_member(&self, place: u64) -> bool {
         self.places.get(&place).is_some_and(|node| node.next_start != Some(NextStart::Never))
     }
 
@@ -297,15 +297,15 @@ impl Cluster {
         let now = self.now();
         let numbers: Vec<u64> = self.places.keys().copied().collect();
         for number in numbers {
-            let place = self.places.get_mut(&number).expect("a number of a place");
+            let place = self.places.get_mut(&number).expect("the place exists");
             if place.process.follow_disk() {
                 self.journal.mark("crash_inside_commit");
             }
-            match place.process.condition() {
-                Condition::Up => {}
-                Condition::Dead => self.clean_up(number, None),
-                Condition::Ended(how) => self.clean_up(number, Some(how)),
-                Condition::Down => {
+            match place.process.state() {
+                ProcessState::Up => {}
+                ProcessState::Dead => self.clean_up(number, None),
+                ProcessState::Ended(how) => self.clean_up(number, Some(how)),
+                ProcessState::Down => {
                     if let Some(NextStart::At(at)) = place.next_start
                         && at <= now
                     {
@@ -319,7 +319,7 @@ impl Cluster {
     /// Stops the host of an ended process, and applies the effects of the crash to its disk.
     fn clean_up(&mut self, number: u64, how: Option<Option<Ended>>) {
         let now = self.now();
-        let place = self.places.get_mut(&number).expect("a number of a place");
+        let place = self.places.get_mut(&number).expect("the place exists");
         let process = Arc::clone(&place.process);
         // A frozen disk returns errors, so the node may end by itself before it is marked as dead.
         let failing = place.causes.failing || process.disk.frozen();
@@ -353,26 +353,26 @@ impl Cluster {
                 NextStart::Never
             }
             Some(Some(Ended::Failed(why))) => {
-                let steady = now.saturating_sub(place.up_since) >= STEADY;
+                let steady = now.saturating_sub(place.up_since) >= STABLE_UPTIME;
                 place.failures = if steady { 1 } else { place.failures + 1 };
                 self.journal.note_end(number, &why, causes);
                 after_failure(place, &why, now)
             }
-            Some(None) | None => NextStart::At(now + down_for.unwrap_or(BACK_AFTER)),
+            Some(None) | None => NextStart::At(now + down_for.unwrap_or(RESTART_DELAY)),
         };
         // A decision that was made before the process ended stays valid.
         let decided = [NextStart::Never, NextStart::WhenAsked, NextStart::Replaced];
         if !place.next_start.is_some_and(|next_start| decided.contains(&next_start)) {
             place.next_start = Some(next_start);
         }
-        self.checker.gone(number);
+        self.checker.on_process_end(number);
         self.roster.set_up(number, false);
     }
 
     /// Starts a node that is down.
     pub(super) fn start(&mut self, number: u64) {
         let now = self.now();
-        let place = self.places.get_mut(&number).expect("a number of a place");
+        let place = self.places.get_mut(&number).expect("the place exists");
         place.next_start = None;
         place.up_since = now;
         self.sim.bounce(format!("n{number}"));
@@ -390,15 +390,15 @@ impl Cluster {
     /// Kills a node now.
     pub(super) fn kill(&mut self, number: u64, power: bool, down_for: Duration) {
         let Some(place) = self.places.get_mut(&number) else { return };
-        match place.process.condition() {
-            Condition::Down => return,
-            Condition::Up => {
+        match place.process.state() {
+            ProcessState::Down => return,
+            ProcessState::Up => {
                 place.power |= power;
                 place.down_for = Some(down_for);
                 place.process.die();
             }
             // It has ended by itself, but its host is not stopped yet.
-            Condition::Dead | Condition::Ended(_) => {}
+            ProcessState::Dead | ProcessState::Ended(_) => {}
         }
         self.update_nodes();
     }
@@ -423,7 +423,7 @@ impl Cluster {
     pub(super) fn renew(&mut self, number: u64) -> String {
         let generation = self.places[&number].generation + 1;
         let settings = self.settings(number, generation, true, &self.others(number));
-        let place = self.places.get_mut(&number).expect("a number of a place");
+        let place = self.places.get_mut(&number).expect("the place exists");
         place.generation = generation;
         place.process.disk.restore(&Image::default());
         (place.causes.damaged, place.causes.removed, place.wiped) = (false, false, false);
@@ -467,14 +467,14 @@ impl Cluster {
 /// Decides how a node comes back after a failure.
 fn after_failure(place: &Place, why: &str, now: Duration) -> NextStart {
     let damaged = place.causes.damaged;
-    let worn_out = damaged && place.failures >= DAMAGED_FAILURES_MAX;
+    let failed_too_often = damaged && place.failures >= DAMAGED_FAILURES_MAX;
     let unusable = damaged && DISK_IS_UNUSABLE.iter().any(|text| why.contains(text));
-    if !place.wiped && (worn_out || unusable) {
+    if !place.wiped && (failed_too_often || unusable) {
         NextStart::Replaced
     } else if place.failures > FAILURES_MAX {
         NextStart::WhenAsked
     } else {
-        NextStart::At(now + BACK_AFTER * place.failures.min(8))
+        NextStart::At(now + RESTART_DELAY * place.failures.min(8))
     }
 }
 
@@ -493,7 +493,7 @@ pub(super) async fn run(
         let node = PgraftNode::run_in(environment, settings, status_sink, stopping);
         node.await
     };
-    let ended = match Pausable::new(caught(node), Arc::clone(&process)).await {
+    let ended = match Pausable::new(catch_panic(node), Arc::clone(&process)).await {
         Some(Ok(ended)) => ended,
         Some(Err(error @ StartError::DataDir(_))) => Some(Ended::Failed(error.to_string())),
         Some(Err(error)) => {
@@ -507,7 +507,7 @@ pub(super) async fn run(
 }
 
 /// Returns the result of a future, or `None` if it panics.
-async fn caught<T>(work: impl Future<Output = T>) -> Option<T> {
+async fn catch_panic<T>(work: impl Future<Output = T>) -> Option<T> {
     let mut work = Box::pin(work);
     std::future::poll_fn(move |context| {
         let poll = std::panic::AssertUnwindSafe(|| work.as_mut().poll(context));

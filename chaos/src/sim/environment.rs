@@ -71,7 +71,7 @@ impl Environment for SimEnvironment {
     }
 
     fn start(&self, _name: &str, work: Work) -> io::Result<()> {
-        tokio::spawn(Paced { work, process: Arc::clone(&self.process), taking: None });
+        tokio::spawn(Paced { work, process: Arc::clone(&self.process), delay: None });
         Ok(())
     }
 
@@ -117,7 +117,7 @@ thread_local! {
 struct Paced {
     work: Work,
     process: Arc<Process>,
-    taking: Option<Pin<Box<Sleep>>>,
+    delay: Option<Pin<Box<Sleep>>>,
 }
 
 impl Future for Paced {
@@ -125,20 +125,20 @@ impl Future for Paced {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         let this = &mut *self;
-        if this.taking.is_none() {
-            let takes = this.process.job_takes();
+        if this.delay.is_none() {
+            let takes = this.process.draw_job_time();
             if takes > Duration::ZERO {
-                this.taking = Some(Box::pin(sleep(takes)));
+                this.delay = Some(Box::pin(sleep(takes)));
             }
         }
-        if let Some(taking) = &mut this.taking {
-            ready!(taking.as_mut().poll(context));
+        if let Some(delay) = &mut this.delay {
+            ready!(delay.as_mut().poll(context));
         }
         ready!(this.process.poll_running(context));
-        if this.process.passes(Point::Job) {
+        if this.process.on_crash_point(Point::Job) {
             return Poll::Pending;
         }
-        this.taking = None;
+        this.delay = None;
         IN_WORKER.set(true);
         let poll = this.work.as_mut().poll(context);
         IN_WORKER.set(false);

@@ -14,7 +14,7 @@ use pgraft_node::settings::Settings;
 use pgraft_node::status::NoStatusSink;
 use pgraft_replica::{Config, Effects, Index, Input, Replica, StoredState};
 
-use crate::clients::{Shared, ask_as};
+use crate::clients::{Shared, send_request_as};
 use crate::sim::cluster::{Cluster, run};
 use crate::sim::environment::{PEER_PORT, SimEnvironment};
 use crate::sim::process::Process;
@@ -51,13 +51,13 @@ pub(super) fn start(cluster: &mut Cluster, count: u64, nodes: u64) {
 
 /// A client that uses the name with which nodes send requests to the membership state machine. Each
 /// node must refuse it.
-pub(super) async fn call_itself_a_node(shared: Rc<Shared>) {
+pub(super) async fn impersonate_node(shared: Rc<Shared>) {
     while !shared.roster.is_over() {
         tokio::time::sleep(PAUSE).await;
         for node in shared.roster.up() {
             let (machine, payload) = ("membership".to_owned(), Vec::new());
             let query = Op::Query { machine, payload, stale: true };
-            match ask_as("sys:node", &shared.roster, node, query).await {
+            match send_request_as("sys:node", &shared.roster, node, query).await {
                 None => {}
                 Some(Answer::Failed(failure)) if failure.kind == FailureKind::BadRequest => {}
                 Some(answer) => {

@@ -12,7 +12,7 @@ use crate::clients::admin::{Change, Changes};
 use crate::plan::{ARMED_MS, Fault, Plan, Step, Target, UpgradeTo};
 use crate::sim::cluster::{Cluster, NextStart};
 use crate::sim::links::Noise;
-use crate::sim::process::Condition;
+use crate::sim::process::ProcessState;
 
 /// Time between two copies of a disk.
 const IMAGE_EVERY: Duration = Duration::from_millis(1_500);
@@ -25,7 +25,7 @@ pub(super) struct Nemesis {
     active: BTreeMap<usize, Active>,
     changes: Rc<Changes>,
     /// The changes of a second administrator, who makes upgrades at the same time.
-    rival: Rc<Changes>,
+    second_admin: Rc<Changes>,
     disk_ms_max: u64,
     /// How long a node with an older disk may run before it is replaced.
     settle: Duration,
@@ -33,7 +33,7 @@ pub(super) struct Nemesis {
     wants_images: bool,
     /// Places whose node came back with an older disk, and the time at which the administrator
     /// replaces it.
-    distrusted: BTreeMap<u64, Duration>,
+    replace_at: BTreeMap<u64, Duration>,
     /// Places with an empty disk, and the name of their new member. The node starts when its member
     /// is being added, after the old member was removed.
     renewed: BTreeMap<u64, String>,
@@ -46,12 +46,12 @@ struct Active {
 }
 
 impl Nemesis {
-    /// A nemesis for `plan`. It passes the changes of the administrators to `changes` and `rival`.
+    /// A nemesis for `plan`. It queues administrative changes in `changes` and `second_admin`.
     /// Jobs of a healthy disk take up to `disk_ms_max`. A node with an older disk runs for `settle`
     /// before it is replaced.
     pub(super) fn new(
         plan: &Plan,
-        [changes, rival]: [Rc<Changes>; 2],
+        [changes, second_admin]: [Rc<Changes>; 2],
         disk_ms_max: u64,
         settle: Duration,
     ) -> Nemesis {
@@ -63,12 +63,12 @@ impl Nemesis {
             next: 0,
             active: BTreeMap::new(),
             changes,
-            rival,
+            second_admin,
             disk_ms_max,
             settle,
             last_image: Duration::ZERO,
             wants_images,
-            distrusted: BTreeMap::new(),
+            replace_at: BTreeMap::new(),
             renewed: BTreeMap::new(),
         }
     }
@@ -96,7 +96,7 @@ impl Nemesis {
         if self.wants_images && is_due {
             self.last_image = at;
             for place in cluster.places.values_mut() {
-                if place.images.len() < IMAGES_MAX && place.process.condition() == Condition::Up {
+                if place.images.len() < IMAGES_MAX && place.process.state() == ProcessState::Up {
                     place.images.push(place.process.disk.image());
                 }
             }
@@ -110,10 +110,10 @@ impl Nemesis {
             self.end(cluster, number);
         }
         let now = cluster.now();
-        self.distrusted.values_mut().for_each(|at| *at = now);
+        self.replace_at.values_mut().for_each(|at| *at = now);
         let places: Vec<u64> = cluster.places.keys().copied().collect();
         for number in places {
-            let place = cluster.places.get_mut(&number).expect("a number of a place");
+            let place = cluster.places.get_mut(&number).expect("the place exists");
             place.process.resume(now);
             place.process.disk.cancel_planned_faults();
             place.process.cancel_planned_faults();
@@ -127,10 +127,10 @@ impl Nemesis {
     pub(super) fn replace_nodes(&mut self, cluster: &mut Cluster) {
         let now = cluster.now();
         let mut places = cluster.to_be_replaced();
-        places.extend(self.distrusted.iter().filter(|(_, at)| **at <= now).map(|(place, _)| place));
+        places.extend(self.replace_at.iter().filter(|(_, at)| **at <= now).map(|(place, _)| place));
         for place in places {
-            self.distrusted.remove(&place);
-            if cluster.is_there(place) {
+            self.replace_at.remove(&place);
+            if cluster.is_member(place) {
                 self.replace(cluster, place);
             }
         }
@@ -157,7 +157,7 @@ impl Nemesis {
             self.active.iter().filter_map(misdirected).collect();
         for (number, place, down_for) in over {
             cluster.journal.mark("write_misdirected");
-            cluster.places.get_mut(&place).expect("a place of a fault").causes.damaged = true;
+            cluster.places.get_mut(&place).expect("the fault's place exists").causes.damaged = true;
             cluster.kill(place, false, down_for);
             self.end(cluster, number);
         }
@@ -173,7 +173,7 @@ impl Nemesis {
                 places.find(|place| cluster.is_up(*place) && Some(*place) != leader)
             }
         };
-        place.filter(|place| cluster.is_there(*place))
+        place.filter(|place| cluster.is_member(*place))
     }
 
     fn begin(&mut self, cluster: &mut Cluster, number: usize, step: &Step, at: Duration) {
@@ -249,7 +249,7 @@ impl Nemesis {
                         UpgradeTo::Again => UpgradeTo::Next,
                         _ => UpgradeTo::Again,
                     };
-                    self.rival.push(Change::Upgrade { to: other, force: true });
+                    self.second_admin.push(Change::Upgrade { to: other, force: true });
                 }
             }
             _ => {}
@@ -295,8 +295,8 @@ impl Nemesis {
             Fault::OldDisk { .. } => {
                 // For every second fault, the copy is in a new folder, so the node can see that it
                 // is a copy.
-                Nemesis::age_disk(cluster, place, down_for, number.is_multiple_of(2));
-                self.distrusted.insert(place, now + down_for + self.settle);
+                Nemesis::restore_old_disk(cluster, place, down_for, number.is_multiple_of(2));
+                self.replace_at.insert(place, now + down_for + self.settle);
             }
             Fault::BitFlip { state, byte_permille, bit, .. } => {
                 cluster.kill(place, false, down_for);
@@ -380,7 +380,7 @@ impl Nemesis {
 
     /// The node comes back with an older copy of its disk. With `elsewhere`, its folder is also a
     /// copy. The node must not take part in the cluster.
-    fn age_disk(cluster: &mut Cluster, place: u64, down_for: Duration, elsewhere: bool) {
+    fn restore_old_disk(cluster: &mut Cluster, place: u64, down_for: Duration, elsewhere: bool) {
         cluster.kill(place, true, down_for);
         let node = cluster.places.get_mut(&place).expect("resolved to a place");
         let Some(image) = node.images.first().cloned() else { return };
@@ -416,7 +416,7 @@ impl Nemesis {
             Fault::CrashAt { .. } => {
                 process.disk.cancel_planned_faults();
                 process.cancel_planned_faults();
-                if process.condition() == Condition::Up {
+                if process.state() == ProcessState::Up {
                     node.power = false;
                     node.down_for = None;
                 }

@@ -51,14 +51,14 @@ impl PeerNet {
         let (read, write) = stream.into_split();
         let (frames, queue) = unbounded_channel();
         let (broken, is_broken) = watch::channel(false);
-        let line = Line {
+        let direction = Direction {
             from: self.process.node,
             to: peer,
             links: Arc::clone(&self.links),
             process: Arc::clone(&self.process),
             write: ConnectionEnd::new(write, &self.process),
         };
-        tokio::spawn(line.carry(queue, broken));
+        tokio::spawn(direction.carry(queue, broken));
         let (process, links) = (Arc::clone(&self.process), Arc::clone(&self.links));
         let read = ConnectionEnd::new(read, &process);
         PeerStream { read, frames, unfinished: BytesMut::new(), is_broken, process, links, peer }
@@ -153,7 +153,7 @@ impl AsyncWrite for PeerStream {
         self.check()?;
         self.unfinished.extend_from_slice(bytes);
         while let Some(frame) = take_frame(&mut self.unfinished) {
-            if self.process.passes(Point::Frame) {
+            if self.process.on_crash_point(Point::Frame) {
                 // The process is dead, so the frame is dropped.
                 continue;
             }
@@ -181,7 +181,7 @@ fn take_frame(bytes: &mut BytesMut) -> Option<Bytes> {
 }
 
 /// One direction of a connection.
-struct Line {
+struct Direction {
     from: u64,
     to: u64,
     links: Arc<Links>,
@@ -189,7 +189,7 @@ struct Line {
     write: ConnectionEnd<OwnedWriteHalf>,
 }
 
-impl Line {
+impl Direction {
     /// Sends the frames until the connection is closed or breaks.
     async fn carry(mut self, mut queue: UnboundedReceiver<Sent>, broken: watch::Sender<bool>) {
         let mut held_back: Option<Bytes> = None;

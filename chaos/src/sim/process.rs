@@ -18,7 +18,7 @@ use crate::seed::{Rng, Seed};
 const EPOCH_MS: u64 = 1_800_000_000_000;
 
 /// A node that has run for this time with correct clocks knows its leader.
-const SETTLING: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// Simulated time since the start of the run. It must be called on a host of turmoil.
 pub(super) fn now() -> Duration {
@@ -27,7 +27,7 @@ pub(super) fn now() -> Duration {
 
 /// The state of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Condition {
+pub(super) enum ProcessState {
     /// Not started, or waiting for its restart.
     Down,
     /// Running or paused.
@@ -70,7 +70,7 @@ impl<T: Send + 'static> ConnectionEnd<T> {
 
     /// The inner connection.
     pub(super) fn get(&mut self) -> &mut T {
-        self.end.as_mut().expect("there until it is dropped")
+        self.end.as_mut().expect("only `drop` takes the value")
     }
 }
 
@@ -94,10 +94,10 @@ impl Drop for CloseConnections {
 }
 
 struct Inner {
-    condition: Condition,
+    state: ProcessState,
     paused: bool,
     wakers: Vec<Waker>,
-    ordered: Option<(Point, u64)>,
+    planned_crash: Option<(Point, u64)>,
     clock: Clock,
     job_ms_max: u64,
     rng: Rng,
@@ -112,9 +112,9 @@ struct Inner {
 #[derive(Clone, Copy, Debug)]
 struct Clock {
     /// Simulated time of the last change.
-    bent_at: Duration,
+    base_at: Duration,
     /// Time that the clock showed at the last change.
-    shown_ns: u64,
+    base_ns: u64,
     /// Speed, per mille of the real speed.
     speed: u64,
     /// Offset of the wall clock, in milliseconds.
@@ -124,15 +124,15 @@ struct Clock {
 }
 
 impl Clock {
-    fn shows_ns(&self, now: Duration) -> u64 {
+    fn read_ns(&self, now: Duration) -> u64 {
         let until = self.frozen_since.unwrap_or(now);
-        let passed = until.saturating_sub(self.bent_at).as_nanos() as u64;
-        self.shown_ns + passed / 1000 * self.speed
+        let passed = until.saturating_sub(self.base_at).as_nanos() as u64;
+        self.base_ns + passed / 1000 * self.speed
     }
 
-    fn bend(&mut self, now: Duration) {
-        self.shown_ns = self.shows_ns(now);
-        self.bent_at = now;
+    fn rebase(&mut self, now: Duration) {
+        self.base_ns = self.read_ns(now);
+        self.base_at = now;
     }
 }
 
@@ -141,8 +141,8 @@ impl Process {
     pub(super) fn new(node: u64, seed: Seed) -> Process {
         let seed = seed.derive(&format!("process {node}"));
         let clock = Clock {
-            bent_at: Duration::ZERO,
-            shown_ns: 1_000_000_000 * node,
+            base_at: Duration::ZERO,
+            base_ns: 1_000_000_000 * node,
             speed: 1000,
             wall_offset_ms: 0,
             frozen_since: None,
@@ -152,10 +152,10 @@ impl Process {
             disk: SimDisk::new(seed.derive("disk").number()),
             dead: AtomicBool::new(false),
             inner: Mutex::new(Inner {
-                condition: Condition::Down,
+                state: ProcessState::Down,
                 paused: false,
                 wakers: Vec::new(),
-                ordered: None,
+                planned_crash: None,
                 clock,
                 job_ms_max: 0,
                 rng: seed.stream("chance"),
@@ -185,7 +185,7 @@ impl Process {
     pub(super) fn boot(&self) -> watch::Receiver<bool> {
         let (stop, stopping) = watch::channel(false);
         let mut inner = self.inner();
-        inner.condition = Condition::Up;
+        inner.state = ProcessState::Up;
         inner.stop = Some(stop);
         inner.correct_since = now();
         inner.has_driver = false;
@@ -212,23 +212,23 @@ impl Process {
         }
     }
 
-    pub(super) fn condition(&self) -> Condition {
-        self.inner().condition.clone()
+    pub(super) fn state(&self) -> ProcessState {
+        self.inner().state.clone()
     }
 
     /// Notes that the process ended by itself.
     pub(super) fn ended(&self, how: Option<Ended>) {
         let mut inner = self.inner();
-        if inner.condition == Condition::Up {
-            inner.condition = Condition::Ended(how);
+        if inner.state == ProcessState::Up {
+            inner.state = ProcessState::Ended(how);
         }
     }
 
     /// Notes that its host has stopped. After that it can be started again.
     pub(super) fn host_stopped(&self) {
         let mut inner = self.inner();
-        inner.condition = Condition::Down;
-        inner.ordered = None;
+        inner.state = ProcessState::Down;
+        inner.planned_crash = None;
         inner.wakers.clear();
         inner.stop = None;
     }
@@ -237,7 +237,7 @@ impl Process {
     pub(super) fn die(&self) {
         self.disk.freeze();
         self.dead.store(true, Ordering::Relaxed);
-        self.inner().condition = Condition::Dead;
+        self.inner().state = ProcessState::Dead;
     }
 
     pub(super) fn is_dead(&self) -> bool {
@@ -249,19 +249,19 @@ impl Process {
         if point == Point::Disk {
             self.disk.freeze_in(after);
         } else {
-            self.inner().ordered = Some((point, after));
+            self.inner().planned_crash = Some((point, after));
         }
     }
 
     /// Called at each point where the process can be killed. Returns true if it is dead.
-    pub(super) fn passes(&self, point: Point) -> bool {
+    pub(super) fn on_crash_point(&self, point: Point) -> bool {
         if self.is_dead() {
             return true;
         }
         let mut inner = self.inner();
-        match &mut inner.ordered {
-            Some((ordered, left)) if *ordered == point && *left == 0 => {}
-            Some((ordered, left)) if *ordered == point => {
+        match &mut inner.planned_crash {
+            Some((planned_crash, left)) if *planned_crash == point && *left == 0 => {}
+            Some((planned_crash, left)) if *planned_crash == point => {
                 *left -= 1;
                 return false;
             }
@@ -274,12 +274,12 @@ impl Process {
 
     /// Cancels [`Process::die_at`].
     pub(super) fn cancel_planned_faults(&self) {
-        self.inner().ordered = None;
+        self.inner().planned_crash = None;
     }
 
     /// Kills the process if its disk has frozen at the requested call. Returns true if it did.
     pub(super) fn follow_disk(&self) -> bool {
-        let dies = !self.is_dead() && self.condition() == Condition::Up && self.disk.frozen();
+        let dies = !self.is_dead() && self.state() == ProcessState::Up && self.disk.frozen();
         if dies {
             self.die();
         }
@@ -300,7 +300,7 @@ impl Process {
         let mut inner = self.inner();
         inner.paused = false;
         if inner.clock.frozen_since.is_some() {
-            inner.clock.bend(now);
+            inner.clock.rebase(now);
             inner.clock.frozen_since = None;
             inner.correct_since = now;
         }
@@ -328,17 +328,17 @@ impl Process {
     /// Sets the speed of all its clocks, per mille.
     pub(super) fn set_speed(&self, now: Duration, speed: u64) {
         let mut inner = self.inner();
-        inner.clock.bend(now);
+        inner.clock.rebase(now);
         inner.clock.speed = speed;
         inner.correct_since = now;
     }
 
     /// Whether the leader leases of this node are reliable: it has run for several election
     /// timeouts since its clocks last stopped or had a wrong speed.
-    pub(super) fn keeps_time(&self, now: Duration) -> bool {
+    pub(super) fn has_reliable_clocks(&self, now: Duration) -> bool {
         let inner = self.inner();
         let is_correct = inner.clock.frozen_since.is_none() && inner.clock.speed == 1000;
-        is_correct && now >= inner.correct_since + SETTLING
+        is_correct && now >= inner.correct_since + SETTLE_TIME
     }
 
     /// Speed of its clocks, per mille.
@@ -348,13 +348,13 @@ impl Process {
 
     /// Time since the computer was started, according to its own clock, in nanoseconds.
     pub(super) fn boottime_ns(&self, now: Duration) -> u64 {
-        self.inner().clock.shows_ns(now)
+        self.inner().clock.read_ns(now)
     }
 
     /// Unix time according to its own clock, in milliseconds.
     pub(super) fn wall_ms(&self, now: Duration) -> u64 {
         let inner = self.inner();
-        let ms = EPOCH_MS + inner.clock.shows_ns(now) / 1_000_000;
+        let ms = EPOCH_MS + inner.clock.read_ns(now) / 1_000_000;
         ms.saturating_add_signed(inner.clock.wall_offset_ms)
     }
 
@@ -364,7 +364,7 @@ impl Process {
     }
 
     /// Draws the time of the next disk job. Without a set maximum, most jobs take no time.
-    pub(super) fn job_takes(&self) -> Duration {
+    pub(super) fn draw_job_time(&self) -> Duration {
         let mut inner = self.inner();
         let slow = inner.job_ms_max;
         let ms = if slow > 0 {
@@ -391,19 +391,19 @@ mod tests {
     fn corrected_clocks_become_reliable_again() {
         let process = Process::new(1, Seed::new(1));
         let at = Duration::from_secs;
-        assert!(process.keeps_time(at(3)));
+        assert!(process.has_reliable_clocks(at(3)));
         process.pause(at(3), false);
         process.resume(at(4));
-        assert!(process.keeps_time(at(4)), "its clocks went on during the pause");
+        assert!(process.has_reliable_clocks(at(4)), "its clocks went on during the pause");
         process.pause(at(10), true);
-        assert!(!process.keeps_time(at(20)));
+        assert!(!process.has_reliable_clocks(at(20)));
         process.resume(at(20));
-        assert!(!process.keeps_time(at(22)));
-        assert!(process.keeps_time(at(23)));
+        assert!(!process.has_reliable_clocks(at(22)));
+        assert!(process.has_reliable_clocks(at(23)));
         process.set_speed(at(30), 1100);
-        assert!(!process.keeps_time(at(40)));
+        assert!(!process.has_reliable_clocks(at(40)));
         process.set_speed(at(40), 1000);
-        assert!(!process.keeps_time(at(42)));
-        assert!(process.keeps_time(at(43)));
+        assert!(!process.has_reliable_clocks(at(42)));
+        assert!(process.has_reliable_clocks(at(43)));
     }
 }

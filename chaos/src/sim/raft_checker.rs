@@ -30,7 +30,7 @@ use crate::plan::Point;
 use crate::sim::process::{Process, now};
 
 /// Each node counts as a watcher of events in the history. These watchers have numbers from here.
-const WATCHERS: u64 = 1_000_000;
+const FIRST_WATCHER: u64 = 1_000_000;
 
 /// Maximum size of the write-ahead log of state.db. A node empties it when it is larger than half
 /// of this; the rest is room for the writes until then.
@@ -102,7 +102,7 @@ impl RaftChecker {
     }
 
     /// Notes that the process of a node has ended.
-    pub(super) fn gone(&self, node: u64) {
+    pub(super) fn on_process_end(&self, node: u64) {
         let view = self.inner().forget(node);
         if view.as_ref().is_some_and(|view| view.joint) {
             self.journal.mark("joint_crashed_through");
@@ -282,7 +282,7 @@ impl NodeObserver {
         let node = self.process.node;
         for machine in &self.checker.machines {
             let watch = WatchEvent {
-                client: WATCHERS + node,
+                client: FIRST_WATCHER + node,
                 node,
                 machine: machine.clone(),
                 prefix: Vec::new(),
@@ -306,7 +306,7 @@ impl NodeObserver {
         }
     }
 
-    fn tell(&self, applied: &Applied) {
+    fn record_commit(&self, applied: &Applied) {
         let mut inner = self.checker.inner();
         if applied.index <= inner.written {
             return;
@@ -381,7 +381,7 @@ impl NodeObserver {
         let node = self.process.node;
         for event in &applied.events {
             let watched = Watched {
-                client: WATCHERS + node,
+                client: FIRST_WATCHER + node,
                 node,
                 index: applied.index.0,
                 event: emitted(event),
@@ -407,12 +407,13 @@ impl StatusSink for NodeObserver {
         let until_ns = if status.is_leader { status.leader_until_ns } else { 0 };
         let (mut inner, now) = (self.checker.inner(), now());
         inner.claims.insert(self.process.node, (Arc::clone(&self.process), until_ns));
-        let is_sure = inner.claims.values().all(|(process, _)| process.keeps_time(now));
+        let are_clocks_reliable =
+            inner.claims.values().all(|(process, _)| process.has_reliable_clocks(now));
         let claims = inner.claims.iter();
         let claims = claims.filter(|(_, (process, until_ns))| process.boottime_ns(now) < *until_ns);
         let leaders: Vec<u64> = claims.map(|(node, _)| *node).collect();
         drop(inner);
-        if is_sure && leaders.len() > 1 {
+        if are_clocks_reliable && leaders.len() > 1 {
             let says = format!("nodes {leaders:?} do at the same time");
             self.checker.journal.violation("one node says that it leads", says);
         }
@@ -463,7 +464,7 @@ impl Observer for NodeObserver {
         if matches!(input, Input::Tick { .. }) && effects.persist.is_empty() {
             return;
         }
-        self.process.passes(Point::Step);
+        self.process.on_crash_point(Point::Step);
     }
 
     fn applied(&self, applied: &[Applied], digests: &(Index, Vec<(u32, u128)>)) {
@@ -472,7 +473,7 @@ impl Observer for NodeObserver {
         }
         for one in applied {
             self.compare(one);
-            self.tell(one);
+            self.record_commit(one);
             self.watched(one);
         }
         let node = self.process.node;
@@ -494,7 +495,7 @@ mod tests {
     use crate::seed::Seed;
 
     #[test]
-    fn canary_a_wal_without_end_is_noticed() {
+    fn canary_unbounded_wal_growth_is_noticed() {
         let is_violation = |name: &str, bytes: usize| {
             let journal = Journal::of_test();
             let checker = RaftChecker::new(journal.clone(), Vec::new());

@@ -12,7 +12,7 @@ use pgraft_report::{Page, Verdict, VerdictLine};
 
 use super::{Smallest, Trial};
 use crate::judging;
-use crate::plan::Case;
+use crate::plan::RunCase;
 
 /// Maximum number of lines; the middle of a longer text is left out.
 const LINES_MAX: usize = 400;
@@ -44,7 +44,7 @@ impl FailureFolder {
     ///
     /// # Errors
     /// If a file cannot be written.
-    pub fn save(&self, case: &Case, trial: &Trial) -> io::Result<()> {
+    pub fn save(&self, case: &RunCase, trial: &Trial) -> io::Result<()> {
         fs::write(self.folder.join("case.json"), case.to_json())?;
         fs::write(self.folder.join("history.jsonl"), trial.history.to_text())?;
         fs::write(self.folder.join("log.txt"), &trial.log)
@@ -81,7 +81,8 @@ impl FailureFolder {
 /// The smallest case as text: its verdict, its faults, and the operations that the checkers name.
 pub fn trace(smallest: &Smallest) -> String {
     let Smallest { case, trial, runs } = smallest;
-    let operations: BTreeSet<u64> = judging::blamed(&trial.judgement).into_iter().collect();
+    let operations: BTreeSet<u64> =
+        judging::offending_operations(&trial.judgement).into_iter().collect();
     let verdict = trial.judgement.worst().map_or(String::new(), |(checker, verdict)| {
         let window: String = verdict.window.iter().map(|line| format!("    {line}\n")).collect();
         format!("{checker}: {}\n{window}", verdict.says)
@@ -90,7 +91,7 @@ pub fn trace(smallest: &Smallest) -> String {
         "Smallest failing case, found after {runs} runs. Operations that the checkers name: \
          {operations:?}.\n{verdict}\n{}\n{}",
         case.plan,
-        story(&trial.history.events, &operations)
+        trace_text(&trial.history.events, &operations)
     )
 }
 
@@ -110,7 +111,7 @@ pub fn page(
         },
         says: verdict.says.clone(),
     });
-    let offending = judging::blamed(judgement);
+    let offending = judging::offending_operations(judgement);
     pgraft_report::render(&Page {
         history: events,
         verdicts: verdicts.collect(),
@@ -121,7 +122,7 @@ pub fn page(
 }
 
 /// The history as text. It contains only the operations whose numbers are in `operations`.
-fn story(events: &[Event], operations: &BTreeSet<u64>) -> String {
+fn trace_text(events: &[Event], operations: &BTreeSet<u64>) -> String {
     let one = |Event { at_us, kind }: &Event| {
         let text: String = line(kind, operations)?.chars().take(LINE_MAX).collect();
         Some(format!("{:>10.3}  {text}\n", *at_us as f64 / 1e6))
@@ -177,23 +178,23 @@ mod tests {
     }
 
     #[test]
-    fn faults_and_chosen_operations_are_told_in_order() {
+    fn faults_and_chosen_operations_are_listed_in_order() {
         let fault = Fault { number: 0, begins: true, says: "kill the leader".to_owned() };
         let lost = |op| EventKind::Unknown(Ended { op, why: "no answer".to_owned() });
         let events =
             [event(5, EventKind::Fault(fault)), event(1_500, lost(7)), event(9_000, lost(8))];
         assert_eq!(
-            story(&events, &BTreeSet::from([7])),
+            trace_text(&events, &BTreeSet::from([7])),
             "     0.000  fault 0 begins: kill the leader\n     \
              0.002  #7 has an unknown outcome: no answer\n"
         );
     }
 
     #[test]
-    fn the_middle_of_a_long_story_is_left_out() {
+    fn the_middle_of_a_long_trace_is_omitted() {
         let phase = |at_us| event(at_us, EventKind::Phase(Phase { name: "safety".to_owned() }));
         let events: Vec<Event> = (0..1_000).map(phase).collect();
-        let text = story(&events, &BTreeSet::new());
+        let text = trace_text(&events, &BTreeSet::new());
         assert_eq!(text.lines().count(), LINES_MAX + 1);
         assert!(text.contains("(600 lines left out)"), "{text}");
     }

@@ -22,20 +22,20 @@ const LISTS_PER_TXN_MAX: u64 = 3;
 const ELEMENTS_MAX: usize = 100;
 
 /// The lists that a client has read and will append to, with their revisions and elements.
-type Basis = BTreeMap<String, (i64, Vec<u64>)>;
+type ReadSet = BTreeMap<String, (i64, Vec<u64>)>;
 
 pub(super) struct Append {
     lists: Vec<u64>,
-    lists_ever: u64,
+    lists_created: u64,
     elements: u64,
-    basis: BTreeMap<u64, Basis>,
+    read_set: BTreeMap<u64, ReadSet>,
 }
 
 impl Append {
     /// Begins without any list in the store.
     pub(super) fn new() -> Append {
-        let (lists, basis) = ((1..=LISTS).collect(), BTreeMap::new());
-        Append { lists, lists_ever: LISTS, elements: 0, basis }
+        let (lists, read_set) = ((1..=LISTS).collect(), BTreeMap::new());
+        Append { lists, lists_created: LISTS, elements: 0, read_set }
     }
 
     fn read(&self, rng: &mut Rng) -> Operation {
@@ -52,9 +52,9 @@ impl Append {
         kv::command(Name::Append, None, &read)
     }
 
-    fn append(&mut self, basis: &Basis) -> Operation {
+    fn append(&mut self, read_set: &ReadSet) -> Operation {
         let (mut txn, mut facts) = (Txn::default(), Vec::new());
-        for (list, (revision, elements)) in basis {
+        for (list, (revision, elements)) in read_set {
             self.elements += 1;
             let element = self.elements;
             let grown = elements.iter().chain([&element]).map(u64::to_string);
@@ -79,16 +79,16 @@ impl Append {
             return;
         }
         if let Some(place) = self.lists.iter().position(|known| format!("a/{known}") == list) {
-            self.lists_ever += 1;
-            self.lists[place] = self.lists_ever;
+            self.lists_created += 1;
+            self.lists[place] = self.lists_created;
         }
     }
 }
 
 impl Workload for Append {
     fn next(&mut self, client: u64, rng: &mut Rng) -> Option<Operation> {
-        match self.basis.remove(&client) {
-            Some(basis) if rng.permille(800) => Some(self.append(&basis)),
+        match self.read_set.remove(&client) {
+            Some(read_set) if rng.permille(800) => Some(self.append(&read_set)),
             _ => Some(self.read(rng)),
         }
     }
@@ -105,7 +105,7 @@ impl Workload for Append {
             self.retire(list, elements.len() + usize::from(appended));
         }
         if !appended && !found.is_empty() {
-            self.basis.insert(client, found);
+            self.read_set.insert(client, found);
         }
         Observation { says, facts }
     }
@@ -113,15 +113,15 @@ impl Workload for Append {
 
 /// The lists in an answer, as they were before the operation, and whether the operation appended to
 /// them.
-fn lists(operation: &Operation, answer: &Answer) -> (Basis, bool) {
+fn lists(operation: &Operation, answer: &Answer) -> (ReadSet, bool) {
     match answer {
         Answer::Range(range) => {
             let name = asked_list(operation);
-            (Basis::from([(name, in_range(range))]), false)
+            (ReadSet::from([(name, in_range(range))]), false)
         }
         Answer::Txn(done) => {
             let command = Command::decode(&operation.payload).expect("encoded by this file");
-            let Command::Txn(txn) = command else { return (Basis::new(), false) };
+            let Command::Txn(txn) = command else { return (ReadSet::new(), false) };
             let ops = if done.succeeded { &txn.success } else { &txn.failure };
             let found = ops.iter().zip(&done.responses).filter_map(|pair| match pair {
                 (Op::Range(range), Answer::Range(found)) => {
@@ -135,7 +135,7 @@ fn lists(operation: &Operation, answer: &Answer) -> (Basis, bool) {
             let appended = done.succeeded && !operation.facts.is_empty();
             (found.collect(), appended)
         }
-        _ => (Basis::new(), false),
+        _ => (ReadSet::new(), false),
     }
 }
 

@@ -74,12 +74,12 @@ pub enum TemplateError {
 #[serde(deny_unknown_fields)]
 struct File {
     machine: String,
-    operation: Vec<Written>,
+    operation: Vec<RawOperation>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Written {
+struct RawOperation {
     call: Call,
     #[serde(default = "once")]
     weight: u64,
@@ -107,14 +107,14 @@ impl Custom {
             true => serde_json::from_str(text).map_err(|error| malformed(error.to_string()))?,
             false => toml::from_str(text).map_err(|error| malformed(error.to_string()))?,
         };
-        let weights: Vec<u64> = file.operation.iter().map(|written| written.weight).collect();
+        let weights: Vec<u64> = file.operation.iter().map(|raw| raw.weight).collect();
         if weights.iter().all(|weight| *weight == 0) {
             return Err(TemplateError::Nothing);
         }
         let mut operations = Vec::new();
-        for (place, written) in file.operation.into_iter().enumerate() {
+        for (place, raw) in file.operation.into_iter().enumerate() {
             let wrong = |why| TemplateError::Operation { number: place + 1, why };
-            operations.push(prepare(written).map_err(wrong)?);
+            operations.push(prepare(raw).map_err(wrong)?);
         }
         Ok(Custom { machine: file.machine, operations, weights, count: 0 })
     }
@@ -125,8 +125,8 @@ impl Custom {
     }
 }
 
-fn prepare(written: Written) -> Result<Prepared, String> {
-    let Written { call, weight: _, text, hex, json, key, says, draw } = written;
+fn prepare(raw: RawOperation) -> Result<Prepared, String> {
+    let RawOperation { call, weight: _, text, hex, json, key, says, draw } = raw;
     let template = |text: String| Template::parse(&text, &draw, false);
     let payload = match (text, hex, json) {
         (Some(text), None, None) => Payload::Text(template(text)?),

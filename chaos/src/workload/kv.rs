@@ -227,7 +227,7 @@ pub(super) fn revision(answer: &Answer) -> Option<i64> {
 
 /// The query for all current keys. The checker uses it to compare two states when it judges each
 /// key separately.
-pub(crate) fn everything() -> Vec<u8> {
+pub(crate) fn all_keys_query() -> Vec<u8> {
     Query::Range(RangeRequest::prefix(b"")).encode()
 }
 

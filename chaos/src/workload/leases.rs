@@ -15,26 +15,26 @@ const TTL_SECONDS: (u64, u64) = (1, 5);
 /// Maximum number of keys of a lease.
 const KEYS_MAX: u64 = 3;
 /// Number of reads after the end of a lease, before the client gets a new one.
-const LOOKS_MAX: u32 = 3;
+const READS_AFTER_END_MAX: u32 = 3;
 
 #[derive(Default)]
 pub(super) struct Leases {
     leases: i64,
     values: u64,
     /// The lease of each client.
-    mine: BTreeMap<u64, Mine>,
+    held: BTreeMap<u64, ClientLease>,
 }
 
-struct Mine {
+struct ClientLease {
     id: i64,
     /// Whether an answer showed that it was granted.
     granted: bool,
     /// Number of attached keys.
     keys: u64,
     /// Whether the client keeps the lease alive.
-    caring: bool,
+    keeps_alive: bool,
     /// Number of reads since an answer showed the end of the lease.
-    looks: u32,
+    reads_after_end: u32,
     over: bool,
 }
 
@@ -42,8 +42,11 @@ impl Leases {
     fn grant(&mut self, client: u64, rng: &mut Rng) -> Operation {
         self.leases += 1;
         let id = self.leases;
-        let (caring, keys, looks) = (rng.coin(), 0, 0);
-        self.mine.insert(client, Mine { id, granted: false, keys, caring, looks, over: false });
+        let (keeps_alive, keys, reads_after_end) = (rng.coin(), 0, 0);
+        self.held.insert(
+            client,
+            ClientLease { id, granted: false, keys, keeps_alive, reads_after_end, over: false },
+        );
         let ttl = rng.between(TTL_SECONDS.0, TTL_SECONDS.1) as i64;
         command(id, &Command::LeaseGrant { id, ttl })
     }
@@ -51,28 +54,30 @@ impl Leases {
 
 impl Workload for Leases {
     fn next(&mut self, client: u64, rng: &mut Rng) -> Option<Operation> {
-        let done = |mine: &Mine| !mine.granted || mine.over && mine.looks >= LOOKS_MAX;
-        if self.mine.get(&client).is_none_or(done) {
+        let done = |held: &ClientLease| {
+            !held.granted || held.over && held.reads_after_end >= READS_AFTER_END_MAX
+        };
+        if self.held.get(&client).is_none_or(done) {
             return Some(self.grant(client, rng));
         }
-        let mine = self.mine.get_mut(&client).expect("just looked");
-        let id = mine.id;
-        let attach = if mine.keys < KEYS_MAX { 6 } else { 0 };
-        let keep = if mine.caring { 5 } else { 0 };
-        let place = match mine.over {
+        let held = self.held.get_mut(&client).expect("checked above");
+        let id = held.id;
+        let attach = if held.keys < KEYS_MAX { 6 } else { 0 };
+        let keep = if held.keeps_alive { 5 } else { 0 };
+        let place = match held.over {
             true => 2,
             false => rng.weighted(&[attach, keep, 6, 2, 1]),
         };
-        let number = rng.between(1, mine.keys.max(1));
+        let number = rng.between(1, held.keys.max(1));
         Some(match place {
             0 => {
                 self.values += 1;
-                let put = Put::new(key(id, mine.keys + 1), self.values.to_string());
+                let put = Put::new(key(id, held.keys + 1), self.values.to_string());
                 command(id, &Command::Put(Put { lease: id, ..put }))
             }
             1 => command(id, &Command::LeaseKeepAlive { id }),
             2 => {
-                mine.looks += u32::from(mine.over);
+                held.reads_after_end += u32::from(held.over);
                 let part = part(id);
                 Operation { key: Some(part), ..kv::get(Name::Leases, &key(id, number), false) }
             }
@@ -86,27 +91,27 @@ impl Workload for Leases {
 
     fn ended(&mut self, client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
         let observed = kv::observe(operation, end);
-        let Some(mine) = self.mine.get_mut(&client) else { return observed };
+        let Some(held) = self.held.get_mut(&client) else { return observed };
         match end {
             End::Ok { .. } => {}
             // After a failed grant, the client requests another lease.
             End::Fail(_) => return observed,
             End::Unknown(_) => {
-                self.mine.remove(&client);
+                self.held.remove(&client);
                 return observed;
             }
         }
         // An error means that the lease has ended, or belongs to another client.
         let is_refused = kv::answer(end).is_none();
         let is_over = |fact: &Fact| matches!(fact, Fact::LeaseKept { ttl_ms: 0, .. });
-        let is_revoked = operation.facts.contains(&Fact::LeaseRevoke { lease: mine.id });
+        let is_revoked = operation.facts.contains(&Fact::LeaseRevoke { lease: held.id });
         let is_attached = operation.facts.iter().any(|fact| matches!(fact, Fact::Put { .. }));
-        mine.keys += u64::from(is_attached && !is_refused);
-        mine.over |= is_refused || is_revoked || observed.facts.iter().any(is_over);
-        mine.granted |= observed.facts.iter().any(|fact| matches!(fact, Fact::LeaseGranted { .. }));
+        held.keys += u64::from(is_attached && !is_refused);
+        held.over |= is_refused || is_revoked || observed.facts.iter().any(is_over);
+        held.granted |= observed.facts.iter().any(|fact| matches!(fact, Fact::LeaseGranted { .. }));
         // If a key of the lease does not exist, the lease has ended.
         let is_gone = |fact: &Fact| matches!(fact, Fact::Got { value: None, .. });
-        mine.over |= mine.keys > 0 && observed.facts.iter().any(is_gone);
+        held.over |= held.keys > 0 && observed.facts.iter().any(is_gone);
         observed
     }
 }

@@ -34,12 +34,12 @@ pub(super) struct Locks {
     leases: i64,
     values: u64,
     /// The lease of each client, and what it does next.
-    mine: BTreeMap<u64, (i64, Next)>,
+    clients: BTreeMap<u64, (i64, NextStep)>,
 }
 
 /// The next step of a client with a lease.
 #[derive(Clone, Copy)]
-enum Next {
+enum NextStep {
     Lock,
     /// It has the lock. The token is the create revision of its key.
     Change {
@@ -63,21 +63,21 @@ impl Locks {
 
 impl Workload for Locks {
     fn next(&mut self, client: u64, rng: &mut Rng) -> Option<Operation> {
-        Some(match self.mine.get(&client).copied() {
+        Some(match self.clients.get(&client).copied() {
             None => {
                 self.leases += 1;
                 let id = LEASES + self.leases;
                 operation(&Command::LeaseGrant { id, ttl: TTL }, format!("lease {id} for a lock"))
             }
-            Some((lease, Next::Lock)) => operation(&request(lease), format!("lock as {lease}")),
-            Some((lease, Next::Change { token, left: 1.. })) => self.change(lease, token),
-            Some((lease, Next::Change { left: 0, .. })) if rng.permille(800) => {
+            Some((lease, NextStep::Lock)) => operation(&request(lease), format!("lock as {lease}")),
+            Some((lease, NextStep::Change { token, left: 1.. })) => self.change(lease, token),
+            Some((lease, NextStep::Change { left: 0, .. })) if rng.permille(800) => {
                 let command = Command::DeleteRange(DeleteRange::key(key(lease)));
                 operation(&command, format!("unlock as {lease}"))
             }
-            Some((_, Next::Change { left: 0, .. })) => {
+            Some((_, NextStep::Change { left: 0, .. })) => {
                 // This client never releases the lock.
-                self.mine.remove(&client);
+                self.clients.remove(&client);
                 return None;
             }
         })
@@ -86,15 +86,17 @@ impl Workload for Locks {
     fn ended(&mut self, client: u64, op: u64, operation: &Operation, end: &End) -> Observation {
         let mut observed = kv::observe(operation, end);
         observed.facts.retain(|fact| matches!(fact, Fact::Revision { .. }));
-        let next = match (kv::answer(end), self.mine.get(&client).copied()) {
-            (Some(Answer::LeaseGrant { id, .. }), _) => Some((id, Next::Lock)),
+        let next = match (kv::answer(end), self.clients.get(&client).copied()) {
+            (Some(Answer::LeaseGrant { id, .. }), _) => Some((id, NextStep::Lock)),
             (
                 Some(Answer::Txn(TxnReply { revision, succeeded: true, .. })),
                 Some((lease, next)),
             ) => {
                 let next = match next {
-                    Next::Lock => Next::Change { token: revision, left: op % CHANGES_MAX + 1 },
-                    Next::Change { token, left } => Next::Change { token, left: left - 1 },
+                    NextStep::Lock => {
+                        NextStep::Change { token: revision, left: op % CHANGES_MAX + 1 }
+                    }
+                    NextStep::Change { token, left } => NextStep::Change { token, left: left - 1 },
                 };
                 Some((lease, next))
             }
@@ -103,8 +105,8 @@ impl Workload for Locks {
             _ => None,
         };
         match next {
-            Some(next) => drop(self.mine.insert(client, next)),
-            None => drop(self.mine.remove(&client)),
+            Some(next) => drop(self.clients.insert(client, next)),
+            None => drop(self.clients.remove(&client)),
         }
         observed
     }

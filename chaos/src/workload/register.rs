@@ -26,14 +26,14 @@ pub(super) struct Register {
     /// Share of the operations that use the hot key, per mille.
     hot_permille: u64,
     /// Short-lived keys that have operations left.
-    open: BTreeMap<u64, Short>,
+    open: BTreeMap<u64, ShortLivedKey>,
     keys: u64,
     values: u64,
     /// The last value that an answer showed for each key. `None`: the key does not exist.
     seen: BTreeMap<String, Option<String>>,
 }
 
-struct Short {
+struct ShortLivedKey {
     clients: BTreeSet<u64>,
     left: u64,
 }
@@ -58,15 +58,15 @@ impl Register {
         if rng.permille(self.hot_permille) {
             return HOT.to_owned();
         }
-        let mine = |(_, short): &(&u64, &Short)| short.clients.contains(&client);
-        let room = |(_, short): &(&u64, &Short)| short.clients.len() < CLIENTS_PER_KEY_MAX;
-        let found = self.open.iter().find(mine).or_else(|| self.open.iter().find(room));
+        let has_client = |(_, short): &(&u64, &ShortLivedKey)| short.clients.contains(&client);
+        let room = |(_, short): &(&u64, &ShortLivedKey)| short.clients.len() < CLIENTS_PER_KEY_MAX;
+        let found = self.open.iter().find(has_client).or_else(|| self.open.iter().find(room));
         let number = match found {
             Some((number, _)) => *number,
             None => {
                 self.keys += 1;
                 let left = rng.between(OPERATIONS_PER_KEY.0, OPERATIONS_PER_KEY.1);
-                self.open.insert(self.keys, Short { clients: BTreeSet::new(), left });
+                self.open.insert(self.keys, ShortLivedKey { clients: BTreeSet::new(), left });
                 self.keys
             }
         };

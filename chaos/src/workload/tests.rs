@@ -1,11 +1,11 @@
 //! Tests of the workloads with the real modules. The modules accept the requests, the facts are
 //! true, operations with different keys are independent, and every workload does something.
 
-mod arena;
+mod harness;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use arena::{Arena, Planted, Record, contradiction, seed};
+use harness::{Harness, Planted, Record, contradiction, seed};
 
 use super::*;
 use crate::seed::Seed;
@@ -23,10 +23,10 @@ const ALL: [Name; 9] = [
 ];
 
 fn records(name: Name, seed: Seed, count: usize) -> Vec<Record> {
-    Arena::new(Planted::Nothing).run(&mut *name.workload(), seed, count, false)
+    Harness::new(Planted::Nothing).run(&mut *name.workload(), seed, count, false)
 }
 
-fn says_of(records: &[Record], count: usize) -> Vec<String> {
+fn descriptions(records: &[Record], count: usize) -> Vec<String> {
     let line = |record: &Record| format!("{} -> {}", record.operation.says, record.observed.says);
     records.iter().take(count).map(line).collect()
 }
@@ -45,25 +45,28 @@ fn with_facts(records: &[Record], wanted: impl Fn(&Fact) -> bool) -> usize {
 }
 
 #[test]
-fn what_is_told_is_true_whatever_ends_unknown() {
+fn reported_facts_are_true_despite_unknown_outcomes() {
     let seed = seed();
     for name in ALL {
         let records = records(name, seed, 1500);
         assert_eq!(contradiction(&records), None, "{name:?}");
-        let said = records.iter().filter(|record| matches!(record.end, End::Ok { .. }));
-        assert!(said.clone().all(|record| !record.observed.says.is_empty()), "{name:?}");
-        let silent = records.iter().filter(|record| !matches!(record.end, End::Ok { .. }));
-        assert!(silent.clone().all(|record| record.observed == Observation::default()), "{name:?}");
-        assert!(said.count() > 1000 && silent.count() > 50);
+        let answered = records.iter().filter(|record| matches!(record.end, End::Ok { .. }));
+        assert!(answered.clone().all(|record| !record.observed.says.is_empty()), "{name:?}");
+        let unanswered = records.iter().filter(|record| !matches!(record.end, End::Ok { .. }));
+        assert!(
+            unanswered.clone().all(|record| record.observed == Observation::default()),
+            "{name:?}"
+        );
+        assert!(answered.count() > 1000 && unanswered.count() > 50);
     }
 }
 
 /// The facts alone show that a state machine loses writes.
 #[test]
-fn canary_lost_writes_contradict_what_is_told() {
+fn canary_lost_writes_contradict_the_reported_facts() {
     for name in [Name::Register, Name::HotKey, Name::Transactions, Name::Append, Name::Bank] {
-        let mut arena = Arena::new(Planted::LostWrites);
-        let records = arena.run(&mut *name.workload(), Seed::new(1), 1500, true);
+        let mut harness = Harness::new(Planted::LostWrites);
+        let records = harness.run(&mut *name.workload(), Seed::new(1), 1500, true);
         assert!(contradiction(&records).is_some(), "{name:?}");
     }
 }
@@ -83,7 +86,7 @@ fn operations_of_different_keys_are_independent() {
             matches!(name, Name::Transactions | Name::Append | Name::Members | Name::OldRevisions);
         assert_eq!(parts.is_empty(), keyless, "{name:?}");
         for (key, part) in parts {
-            let differs = Arena::new(Planted::Nothing).replay(&part);
+            let differs = Harness::new(Planted::Nothing).replay(&part);
             assert_eq!(differs, None, "{name:?}, {key}: it depends on other keys");
         }
     }
@@ -95,7 +98,7 @@ fn canary_revisions_do_not_belong_to_a_key() {
     let records = records(Name::Transactions, Seed::new(3), 800);
     let touches = |record: &&Record| record.operation.says.contains("t/1");
     let part: Vec<&Record> = records.iter().filter(touches).collect();
-    assert!(Arena::new(Planted::Nothing).replay(&part).is_some());
+    assert!(Harness::new(Planted::Nothing).replay(&part).is_some());
 }
 
 #[test]
@@ -113,9 +116,9 @@ fn only_announced_refusals_happen() {
 }
 
 #[test]
-fn the_same_seed_asks_the_same() {
+fn the_same_seed_gives_the_same_operations() {
     for name in ALL {
-        let says = |seed| says_of(&records(name, Seed::new(seed), 200), 200);
+        let says = |seed| descriptions(&records(name, Seed::new(seed), 200), 200);
         assert_eq!(says(4), says(4));
         let has_no_choice = matches!(name, Name::Members | Name::OldRevisions);
         assert!(has_no_choice || says(4) != says(5), "{name:?}");
@@ -213,9 +216,9 @@ fn leases_are_granted_kept_revoked_and_run_out() {
 }
 
 #[test]
-fn followers_are_told_every_change_once() {
-    let mut arena = Arena::new(Planted::Nothing);
-    let records = arena.run(&mut *Name::Watch.workload(), seed(), 2000, true);
+fn watchers_receive_every_change_once() {
+    let mut harness = Harness::new(Planted::Nothing);
+    let records = harness.run(&mut *Name::Watch.workload(), seed(), 2000, true);
     let mut writes = 0;
     let mut observed: BTreeMap<u64, Vec<String>> = BTreeMap::new();
     for record in &records {
@@ -238,13 +241,13 @@ fn followers_are_told_every_change_once() {
 }
 
 #[test]
-fn people_can_read_what_happens() {
-    let mut arena = Arena::new(Planted::Nothing);
+fn operations_have_readable_descriptions() {
+    let mut harness = Harness::new(Planted::Nothing);
     let mut all = Vec::new();
     for name in ALL {
-        let records = arena.run(&mut *name.workload(), Seed::new(9), 40, true);
+        let records = harness.run(&mut *name.workload(), Seed::new(9), 40, true);
         all.push(format!("{name:?}"));
-        all.extend(says_of(&records, 40));
+        all.extend(descriptions(&records, 40));
     }
     let text = all.join("\n");
     for words in [
@@ -268,10 +271,10 @@ fn people_can_read_what_happens() {
 }
 
 #[test]
-fn a_mixture_asks_by_weight_and_gives_answers_to_whom_asked() {
+fn a_mixture_draws_by_weight_and_routes_answers_to_their_workload() {
     let weights = [(Name::Register, 6), (Name::Bank, 3), (Name::Members, 1), (Name::Watch, 0)];
-    let mut arena = Arena::new(Planted::Nothing);
-    let records = arena.run(&mut Mixed::new(&weights), seed(), 2000, false);
+    let mut harness = Harness::new(Planted::Nothing);
+    let records = harness.run(&mut Mixed::new(&weights), seed(), 2000, false);
     assert_eq!(contradiction(&records), None);
     let of = |name| records.iter().filter(|record| record.operation.workload == name).count();
     assert!((1100..1300).contains(&of(Name::Register)), "{}", of(Name::Register));

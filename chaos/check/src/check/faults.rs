@@ -13,7 +13,7 @@ use pgraft_chaos::progress::{Stopwatch, Ticker};
 use pgraft_chaos::scenario::Scenario;
 use pgraft_chaos::seed::Seed;
 use pgraft_chaos::suite::failure_folder;
-use pgraft_chaos::suite::{Keep, Smallest, Suite, Trial};
+use pgraft_chaos::suite::{RunOutputs, Smallest, Suite, Trial};
 use pgraft_judge::Rank;
 
 use crate::candidate::Candidate;
@@ -55,7 +55,7 @@ pub struct Clusters<'a> {
     /// The folder of the report.
     folder: &'a Path,
     /// The command that repeats a part, without `--only` and `--seed`.
-    again: &'a str,
+    reproduce: &'a str,
     /// The machine's replies in all runs.
     pub outcomes: Outcomes,
     /// The worst verdict of the checkers for the module's invariant and for `keyed`, its reason,
@@ -81,13 +81,13 @@ impl<'a> Clusters<'a> {
         candidate: &Candidate,
         operations: &'a Operations,
         folder: &'a Path,
-        again: &'a str,
+        reproduce: &'a str,
     ) -> Result<Clusters<'a>, String> {
         let (machine, module) = (operations.machine(), &candidate.module);
         let modules = Modules::with(machine, &module.component, &module.compiled)?;
         let suite = Suite::of(modules, operations.templates.clone());
         let (outcomes, claims_checked) = (Outcomes::default(), BTreeMap::new());
-        Ok(Clusters { suite, machine, folder, again, outcomes, claims_checked })
+        Ok(Clusters { suite, machine, folder, reproduce, outcomes, claims_checked })
     }
 
     /// Runs the scenarios one after the other. Adds a part for each scenario, then one for the
@@ -129,34 +129,38 @@ impl<'a> Clusters<'a> {
                 break;
             }
             let seed = Seed::new(limits.seed.number().wrapping_add(offset));
-            ticker.tell(&format!(
+            ticker.show(&format!(
                 "{}: seed {seed}, run {} of {}",
                 scenario.name,
                 offset + 1,
                 limits.seeds
             ));
             let case = self.suite.case(scenario, seed);
-            let trial = self.suite.run(scenario, &case, Keep::default())?;
+            let trial = self.suite.run(scenario, &case, RunOutputs::default())?;
             self.note(&trial);
             all.runs += 1;
             all.operations += trial.operations;
             all.faults += case.plan.steps.len();
-            let again = format!("{} --only {} --seed {seed} --seeds 1", self.again, scenario.name);
+            let reproduce =
+                format!("{} --only {} --seed {seed} --seeds 1", self.reproduce, scenario.name);
             if trial.judgement.overall != Rank::Pass {
-                let trial =
-                    self.suite.run(scenario, &case, Keep { logs: true, ..Keep::default() })?;
+                let trial = self.suite.run(
+                    scenario,
+                    &case,
+                    RunOutputs { logs: true, ..RunOutputs::default() },
+                )?;
                 let mut progress = |runs: u64| {
-                    ticker.tell(&format!("{}: reducing the case, run {runs}", scenario.name));
+                    ticker.show(&format!("{}: reducing the case, run {runs}", scenario.name));
                 };
                 let smallest = match limits.shrink {
                     0 => None,
                     most => self.suite.shrink(scenario, (&case, &trial), most, &mut progress)?,
                 };
                 ticker.end();
-                return self.failed(seed, &trial, smallest.as_ref(), again);
+                return self.failed(seed, &trial, smallest.as_ref(), reproduce);
             }
             if all.page.is_none() {
-                all.page = Some(self.page(seed, &trial, again, None)?);
+                all.page = Some(self.page(seed, &trial, reproduce, None)?);
             }
         }
         ticker.end();
@@ -190,18 +194,18 @@ impl<'a> Clusters<'a> {
         seed: Seed,
         trial: &Trial,
         smallest: Option<&Smallest>,
-        again: String,
+        reproduce: String,
     ) -> Result<Part, String> {
         let name = &trial.judgement.run.scenario;
         let (checker, verdict) = trial.judgement.worst().expect("a verdict was worse than a pass");
         let says = format!("seed {seed}: {checker}: {}", verdict.says);
-        let story = smallest.map(failure_folder::trace);
-        let page = self.page(seed, trial, again.clone(), story.clone())?;
+        let trace = smallest.map(failure_folder::trace);
+        let page = self.page(seed, trial, reproduce.clone(), trace.clone())?;
         // If there is a smallest case, its trace replaces the checker's lines.
-        let mut detail = if story.is_some() { Vec::new() } else { verdict.window.clone() };
-        detail.extend(story.iter().flat_map(|story| story.lines()).map(str::to_owned));
+        let mut detail = if trace.is_some() { Vec::new() } else { verdict.window.clone() };
+        detail.extend(trace.iter().flat_map(|trace| trace.lines()).map(str::to_owned));
         let part = Part::new(name, verdict.rank, says);
-        Ok(Part { detail, repeat: Some(again), page: Some(page), ..part })
+        Ok(Part { detail, repeat: Some(reproduce), page: Some(page), ..part })
     }
 
     /// Writes the page of a run and returns its file name.
@@ -209,11 +213,11 @@ impl<'a> Clusters<'a> {
         &self,
         seed: Seed,
         trial: &Trial,
-        again: String,
-        story: Option<String>,
+        reproduce: String,
+        trace: Option<String>,
     ) -> Result<String, String> {
         let name = format!("{}-{seed}.html", trial.judgement.run.scenario);
-        let page = failure_folder::page(&trial.history.events, &trial.judgement, again, story);
+        let page = failure_folder::page(&trial.history.events, &trial.judgement, reproduce, trace);
         let file = self.folder.join(&name);
         fs::write(&file, page).map_err(|why| format!("{}: {why}", file.display()))?;
         Ok(name)

@@ -60,7 +60,7 @@ pub fn check(
         if round > 0 && left.is_zero() {
             break;
         }
-        ticker.tell(&format!("orders: round {} of {}", round + 1, limits.rounds));
+        ticker.show(&format!("orders: round {} of {}", round + 1, limits.rounds));
         let shape = &SHAPES[round as usize % SHAPES.len()];
         let drawn = draw(operations, seed, round, shape);
         let clients: Vec<Vec<Vec<u8>>> =
@@ -116,8 +116,8 @@ fn draw(
 fn refuted(example: &Example, clients: &[Vec<(Vec<u8>, String)>], repeat: String) -> Part {
     let mut detail = Vec::new();
     for (number, commands) in clients.iter().enumerate() {
-        let said: Vec<&str> = commands.iter().map(|(_, says)| says.as_str()).collect();
-        detail.push(format!("client {number}: {}", said.join(", then ")));
+        let texts: Vec<&str> = commands.iter().map(|(_, says)| says.as_str()).collect();
+        detail.push(format!("client {number}: {}", texts.join(", then ")));
     }
     for (place, action) in example.actions.iter().enumerate() {
         detail.push(format!("{:>3} {action}", place + 1));

@@ -108,7 +108,7 @@ impl Log {
                 }
                 _ => generator.batch(),
             };
-            let came = match &kind {
+            let applied = match &kind {
                 EntryKind::Wake => function.wake(&state, &turn)?,
                 EntryKind::EffectDone(id) => {
                     function.effect_done(&state, &turn, *id, not_delivered())?
@@ -118,14 +118,14 @@ impl Log {
                     function.apply_all(&state, &turn, &requests)?
                 }
             };
-            state = came.state;
+            state = applied.state;
             let mut answers = Vec::new();
             for query in queries {
                 let answer = function.query(&state, &turn, &query.payload)?;
                 answers.push((query, answer));
             }
-            let events = came.events.into_iter().map(|event| (event.topic, event.payload));
-            let (outcomes, events) = (came.outcomes, events.collect());
+            let events = applied.events.into_iter().map(|event| (event.topic, event.payload));
+            let (outcomes, events) = (applied.outcomes, events.collect());
             entries.push(Entry { turn, kind, outcomes, events, state: state.clone(), answers });
         }
         Ok(Log { machine: function.name().to_owned(), initial, entries })

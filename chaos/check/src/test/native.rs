@@ -176,8 +176,8 @@ fn differs(
 ) -> Option<String> {
     let mut received = received.clone();
     for outcome in received["outcomes"].as_array_mut().into_iter().flatten() {
-        if let Some(said) = outcome.get_mut("trap") {
-            *said = Value::from("");
+        if let Some(message) = outcome.get_mut("trap") {
+            *message = Value::from("");
         }
     }
     let expected = expected(outcomes, events, state);

@@ -64,8 +64,8 @@ impl Browser {
             Some(127),
             "chromium is not installed, so nobody knows how the page looks: run scripts/setup"
         );
-        let told = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "chromium failed: {told}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "chromium failed: {stderr}");
         String::from_utf8(output.stdout).expect("UTF-8")
     }
 
@@ -86,13 +86,13 @@ impl Browser {
 }
 
 /// A scaled picture: red, green and blue from 0 to 1 per pixel, row by row.
-struct Small(Vec<[f64; 3]>);
+struct Thumbnail(Vec<[f64; 3]>);
 
-const SMALL_WIDTH: usize = WIDTH / SCALE;
-const SMALL_HEIGHT: usize = HEIGHT / SCALE;
+const THUMBNAIL_WIDTH: usize = WIDTH / SCALE;
+const THUMBNAIL_HEIGHT: usize = HEIGHT / SCALE;
 
-impl Small {
-    fn of(bytes: &[u8]) -> Small {
+impl Thumbnail {
+    fn of(bytes: &[u8]) -> Thumbnail {
         let mut decoder = png::Decoder::new(std::io::Cursor::new(bytes));
         decoder.set_transformations(png::Transformations::normalize_to_color8());
         let mut reader = decoder.read_info().expect("a PNG");
@@ -101,27 +101,27 @@ impl Small {
         assert_eq!((info.width as usize, info.height as usize), (WIDTH, WINDOW_HEIGHT));
         let samples = info.color_type.samples();
         let share = 1.0 / (255.0 * (SCALE * SCALE) as f64);
-        let mut small = vec![[0.0; 3]; SMALL_WIDTH * SMALL_HEIGHT];
+        let mut small = vec![[0.0; 3]; THUMBNAIL_WIDTH * THUMBNAIL_HEIGHT];
         for (place, pixel) in pixels.chunks(samples).take(WIDTH * HEIGHT).enumerate() {
             let (x, y) = (place % WIDTH / SCALE, place / WIDTH / SCALE);
-            for (sum, value) in small[y * SMALL_WIDTH + x].iter_mut().zip(pixel) {
+            for (sum, value) in small[y * THUMBNAIL_WIDTH + x].iter_mut().zip(pixel) {
                 *sum += f64::from(*value) * share;
             }
         }
-        Small(small)
+        Thumbnail(small)
     }
 
     /// A picture with one colour.
-    fn blank(colour: [f64; 3]) -> Small {
-        Small(vec![colour; SMALL_WIDTH * SMALL_HEIGHT])
+    fn blank(colour: [f64; 3]) -> Thumbnail {
+        Thumbnail(vec![colour; THUMBNAIL_WIDTH * THUMBNAIL_HEIGHT])
     }
 
     /// Mean difference of the whole picture, and of the tile that differs most.
-    fn difference(&self, other: &Small) -> (f64, f64) {
-        let across = SMALL_WIDTH.div_ceil(TILE);
-        let mut tiles = vec![(0.0, 0.0); across * SMALL_HEIGHT.div_ceil(TILE)];
+    fn difference(&self, other: &Thumbnail) -> (f64, f64) {
+        let across = THUMBNAIL_WIDTH.div_ceil(TILE);
+        let mut tiles = vec![(0.0, 0.0); across * THUMBNAIL_HEIGHT.div_ceil(TILE)];
         for (place, (one, two)) in self.0.iter().zip(&other.0).enumerate() {
-            let (x, y) = (place % SMALL_WIDTH / TILE, place / SMALL_WIDTH / TILE);
+            let (x, y) = (place % THUMBNAIL_WIDTH / TILE, place / THUMBNAIL_WIDTH / TILE);
             let tile: &mut (f64, f64) = &mut tiles[y * across + x];
             tile.0 += one.iter().zip(two).map(|(a, b)| (a - b).abs()).sum::<f64>() / 3.0;
             tile.1 += 1.0;
@@ -130,7 +130,7 @@ impl Small {
         (mean, tiles.iter().map(|(sum, pixels)| sum / pixels).fold(0.0, f64::max))
     }
 
-    fn looks_like(&self, other: &Small) -> bool {
+    fn looks_like(&self, other: &Thumbnail) -> bool {
         let (mean, worst) = self.difference(other);
         mean < MEAN_MAX && worst < TILE_MAX
     }
@@ -147,14 +147,14 @@ fn sample_page() -> String {
 }
 
 #[test]
-fn looks_like_the_kept_picture() {
+fn screenshot_matches_the_golden_file() {
     let picture = Browser::with(&sample_page()).screenshot(&[]);
-    let file = sample::beside("sample.png");
-    if sample::rewrites() {
+    let file = sample::golden_path("sample.png");
+    if sample::updates_golden_files() {
         fs::write(&file, &picture).expect("writes");
     }
     let kept = fs::read(&file).expect("a kept picture");
-    let (seen, kept) = (Small::of(&picture), Small::of(&kept));
+    let (seen, kept) = (Thumbnail::of(&picture), Thumbnail::of(&kept));
     let (mean, worst) = seen.difference(&kept);
     println!("differs by {mean:.5} in the mean and by {worst:.5} in the worst tile");
     if !seen.looks_like(&kept) {
@@ -172,25 +172,25 @@ fn looks_like_the_kept_picture() {
 /// shows another time span.
 #[test]
 fn canary_another_picture_is_noticed() {
-    let kept = Small::of(&fs::read(sample::beside("sample.png")).expect("a kept picture"));
-    assert!(!Small::blank([1.0; 3]).looks_like(&kept), "{:?}", kept.difference(&kept));
-    let silent = sample_page().replace("\"use strict\";", "return;");
+    let kept = Thumbnail::of(&fs::read(sample::golden_path("sample.png")).expect("a kept picture"));
+    assert!(!Thumbnail::blank([1.0; 3]).looks_like(&kept), "{:?}", kept.difference(&kept));
+    let without_script = sample_page().replace("\"use strict\";", "return;");
     let history = sample::kept();
     let mut elsewhere = sample::page(&history);
     elsewhere.offending.clear();
-    for html in [silent, render(&elsewhere)] {
-        let seen = Small::of(&Browser::with(&html).screenshot(&[]));
+    for html in [without_script, render(&elsewhere)] {
+        let seen = Thumbnail::of(&Browser::with(&html).screenshot(&[]));
         println!("differs by {:?}", seen.difference(&kept));
         assert!(!seen.looks_like(&kept));
     }
 }
 
 #[test]
-fn is_dark_where_people_like_it_dark() {
+fn follows_the_dark_mode_preference() {
     let browser = Browser::with(&sample_page());
-    let light = Small::of(&browser.screenshot(&[])).brightness();
+    let light = Thumbnail::of(&browser.screenshot(&[])).brightness();
     let dark = browser.screenshot(&["--blink-settings=preferredColorScheme=0"]);
-    let dark = Small::of(&dark).brightness();
+    let dark = Thumbnail::of(&dark).brightness();
     assert!(light > 0.85 && dark < 0.25, "light {light:.2}, dark {dark:.2}");
 }
 
@@ -201,7 +201,7 @@ fn script_runs_without_an_error() {
     let huge = structure::many(30_000, 20);
     let mut failing = structure::bare(&huge);
     failing.offending = vec![15_000];
-    let crowd = structure::many(2_000, 500);
+    let many_clients = structure::many(2_000, 500);
     let all = sample::kept();
     let all = all.iter().filter(|event| matches!(event.kind, EventKind::Invoke(_))).count();
     let all = format!("data-operations=\"{all}\"");
@@ -211,17 +211,17 @@ fn script_runs_without_an_error() {
         (render(&structure::bare(&[])), ["data-operations=\"0\"", "data-drawn=\"0\""]),
         (render(&failing), ["data-operations=\"20000\"", "data-offending=\"1\""]),
         (render(&structure::bare(&huge)), ["data-operations=\"20000\"", "data-offending=\"0\""]),
-        (render(&structure::bare(&crowd)), ["data-offending=\"0\"", "data-state"]),
+        (render(&structure::bare(&many_clients)), ["data-offending=\"0\"", "data-state"]),
     ] {
         let state = Browser::with(&html).state();
         assert!(state.contains("data-state=\"drawn\""), "{state}");
         assert!(expected.iter().all(|part| state.contains(part)), "{expected:?} in {state}");
-        assert!(!state.contains("broken"), "a text became a program: {state}");
+        assert!(!state.contains("broken"), "a text was run as a script: {state}");
     }
 }
 
 /// A script that uses the page's mouse and keyboard functions and checks the results.
-const HANDS: &str = r#"<script>
+const INTERACTION_SCRIPT: &str = r#"<script>
 const root = document.documentElement;
 const at = (name) => document.getElementById(name);
 const tried = [];
@@ -275,7 +275,8 @@ const press = (key) => at("detail").dispatchEvent(new KeyboardEvent("keydown", {
 fn mouse_and_keyboard_do_what_the_page_says() {
     // A headless browser may never call requestAnimationFrame's callback, so a timer replaces it.
     let timer = "\"use strict\";\nwindow.requestAnimationFrame = (draw) => setTimeout(draw, 1);";
-    let html = sample_page().replacen("\"use strict\";", timer, 1).replace("</body>", HANDS);
+    let html =
+        sample_page().replacen("\"use strict\";", timer, 1).replace("</body>", INTERACTION_SCRIPT);
     let state = Browser::with(&html).state();
     assert!(state.contains("data-state=\"drawn\""), "{state}");
     assert!(state.contains("data-tried=\"everything\""), "{state}");

@@ -24,21 +24,21 @@ const SLOW: (u64, u64) = (3_600 * MS, 4_200 * MS);
 const STALE_READ: u64 = 2_520 * MS;
 
 /// Path of a file in the folder `tests`.
-pub(crate) fn beside(name: &str) -> PathBuf {
+pub(crate) fn golden_path(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests").join(name)
 }
 
 /// Whether the stored files should be written again.
-pub(crate) fn rewrites() -> bool {
+pub(crate) fn updates_golden_files() -> bool {
     std::env::var_os("UPDATE_GOLDENFILES").is_some()
 }
 
-/// The stored history. It is generated if `rewrites` is true.
+/// The stored history. It is generated if `updates_golden_files` is true.
 pub(crate) fn kept() -> Vec<Event> {
-    let text = if rewrites() {
+    let text = if updates_golden_files() {
         text_of(42)
     } else {
-        fs::read_to_string(beside("sample.jsonl")).expect("a kept file")
+        fs::read_to_string(golden_path("sample.jsonl")).expect("a kept file")
     };
     text.lines().map(|line| serde_json::from_str(line).expect("an event")).collect()
 }
@@ -79,8 +79,9 @@ pub(crate) fn page(history: &[Event]) -> Page<'_> {
 fn trace(history: &[Event], write: u64, read: u64) -> String {
     use pgraft_judge::history::EventKind;
     let asked = |op| {
-        let is_it = |event: &&Event| matches!(&event.kind, EventKind::Invoke(one) if one.op == op);
-        let at_us = history.iter().find(is_it).expect("it was asked").at_us;
+        let is_invocation =
+            |event: &&Event| matches!(&event.kind, EventKind::Invoke(one) if one.op == op);
+        let at_us = history.iter().find(is_invocation).expect("it was asked").at_us;
         format!("{}.{:03}", at_us / 1_000_000, at_us % 1_000_000 / 1_000)
     };
     let all = history.iter().filter(|event| matches!(event.kind, EventKind::Invoke(_))).count();
@@ -108,9 +109,9 @@ fn offending(history: &[Event]) -> [u64; 2] {
 }
 
 /// A random number generator (splitmix64).
-struct Chance(u64);
+struct Rng(u64);
 
-impl Chance {
+impl Rng {
     /// A random number from `low` to `high`, without `high`.
     fn between(&mut self, low: u64, high: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -122,7 +123,7 @@ impl Chance {
 }
 
 /// A call, and the time at which it takes effect, if it does.
-struct Asked {
+struct PlannedCall {
     thread: u64,
     client: u64,
     node: u64,
@@ -138,16 +139,16 @@ struct Asked {
 }
 
 fn text_of(seed: u64) -> String {
-    made(seed).iter().map(|line| line.to_string() + "\n").collect()
+    generate(seed).iter().map(|line| line.to_string() + "\n").collect()
 }
 
 /// Generates the history for a seed, as JSON lines.
-fn made(seed: u64) -> Vec<Value> {
-    let mut chance = Chance(seed);
-    let mut asked = schedule(&mut chance);
+fn generate(seed: u64) -> Vec<Value> {
+    let mut rng = Rng(seed);
+    let mut asked = schedule(&mut rng);
     asked.sort_by_key(|one| (one.effect.unwrap_or(one.to), one.thread));
-    let mut lines = surroundings(seed);
-    answer(&asked, &mut chance, &mut lines);
+    let mut lines = other_events(seed);
+    apply_calls(&asked, &mut rng, &mut lines);
     lines.sort_by_key(|(at, _)| *at); // The sort is stable: equal times keep their order.
     let stamp = |(at, mut line): (u64, Value)| {
         line["at_us"] = json!(at);
@@ -156,22 +157,22 @@ fn made(seed: u64) -> Vec<Value> {
     lines.into_iter().map(stamp).collect()
 }
 
-fn schedule(chance: &mut Chance) -> Vec<Asked> {
+fn schedule(rng: &mut Rng) -> Vec<PlannedCall> {
     let mut asked = Vec::new();
     let mut newest = 6;
     for thread in 0..6 {
         let (mut client, node) = (thread + 1, 1 + thread % 3);
-        let mut now = 180 * MS + chance.between(0, 60 * MS);
+        let mut now = 180 * MS + rng.between(0, 60 * MS);
         let mut stale = thread == 0;
         while now < END - 150 * MS {
             let is_planted = stale && now >= STALE_READ;
-            let mut one = ask(chance, thread, client, node, now, stale);
+            let mut one = draw_call(rng, thread, client, node, now, stale);
             if is_planted {
                 stale = false;
                 (one.call, one.verb, one.key, one.stale) = ("query", "get", 0, true);
                 (one.effect, one.to) = (Some(now + 900), now + 2_100);
             }
-            now = one.to + chance.between(30 * MS, 110 * MS);
+            now = one.to + rng.between(30 * MS, 110 * MS);
             if stale && one.to < STALE_READ && now > STALE_READ {
                 now = STALE_READ + 9_000;
             }
@@ -185,9 +186,16 @@ fn schedule(chance: &mut Chance) -> Vec<Asked> {
     asked
 }
 
-fn ask(chance: &mut Chance, thread: u64, client: u64, node: u64, now: u64, reads: bool) -> Asked {
+fn draw_call(
+    rng: &mut Rng,
+    thread: u64,
+    client: u64,
+    node: u64,
+    now: u64,
+    reads: bool,
+) -> PlannedCall {
     let within = |(from, to): (u64, u64)| now >= from && now < to;
-    let (call, verb) = match chance.between(0, 10) {
+    let (call, verb) = match rng.between(0, 10) {
         _ if reads && within(CUT) => ("query", "get"),
         0..4 => ("command", "put"),
         4..6 => ("command", "cas"),
@@ -195,16 +203,16 @@ fn ask(chance: &mut Chance, thread: u64, client: u64, node: u64, now: u64, reads
         _ => ("stale_query", "get"),
     };
     let mut took = match call {
-        "command" => chance.between(6 * MS, 16 * MS),
-        "query" => chance.between(3 * MS, 9 * MS),
-        _ => chance.between(300, 800),
+        "command" => rng.between(6 * MS, 16 * MS),
+        "query" => rng.between(3 * MS, 9 * MS),
+        _ => rng.between(300, 800),
     };
     let mut lost = None;
     if call != "stale_query" {
         if within(SLOW) {
-            took += chance.between(4 * MS, 40 * MS);
+            took += rng.between(4 * MS, 40 * MS);
         }
-        if chance.between(0, 25) == 0 {
+        if rng.between(0, 25) == 0 {
             took *= 4;
         }
         if node == 1 && within(CUT) {
@@ -213,7 +221,7 @@ fn ask(chance: &mut Chance, thread: u64, client: u64, node: u64, now: u64, reads
                 _ => (150 * MS, "fail", "no majority in 150 ms"),
             });
         } else if now >= CUT.0 && now < ELECTED {
-            took += ELECTED - now + chance.between(0, 9 * MS);
+            took += ELECTED - now + rng.between(0, 9 * MS);
         }
     }
     if node == 2 && within(DOWN) {
@@ -221,16 +229,16 @@ fn ask(chance: &mut Chance, thread: u64, client: u64, node: u64, now: u64, reads
     } else if node == 2 && now < DOWN.0 && now + took > DOWN.0 {
         lost = Some((DOWN.0 - now, "unknown", "connection lost"));
     }
-    let key = usize::try_from(chance.between(0, 3)).expect("small");
+    let key = usize::try_from(rng.between(0, 3)).expect("small");
     let (effect, to, lost) = match lost {
         Some((after, how, why)) => (None, now + after, (how, why)),
         None => (Some(now + took * 2 / 3), now + took, ("", "")),
     };
-    Asked { thread, client, node, from: now, effect, to, call, verb, key, lost, stale: false }
+    PlannedCall { thread, client, node, from: now, effect, to, call, verb, key, lost, stale: false }
 }
 
 /// Applies all calls in the order in which they take effect.
-fn answer(asked: &[Asked], chance: &mut Chance, lines: &mut Vec<(u64, Value)>) {
+fn apply_calls(asked: &[PlannedCall], rng: &mut Rng, lines: &mut Vec<(u64, Value)>) {
     const KEYS: [&str; 3] = ["x", "y", "z"];
     let mut index = 12;
     let mut held = [0; 3];
@@ -243,7 +251,7 @@ fn answer(asked: &[Asked], chance: &mut Chance, lines: &mut Vec<(u64, Value)>) {
             before_cut = (held[0], index);
         }
         let wants = op as u64 + 100;
-        let expects = if chance.between(0, 3) == 0 { 1 } else { held[one.key] };
+        let expects = if rng.between(0, 3) == 0 { 1 } else { held[one.key] };
         let says = match one.verb {
             "put" => format!("put {key} {wants}"),
             "cas" => format!("cas {key} {expects} {wants}"),
@@ -261,7 +269,7 @@ fn answer(asked: &[Asked], chance: &mut Chance, lines: &mut Vec<(u64, Value)>) {
             continue;
         }
         let mut reply = json!({"accepted": ""});
-        let mut told = String::from("ok");
+        let mut reply_text = String::from("ok");
         if one.call == "command" {
             index += 1;
             if one.verb == "cas" && expects != held[one.key] {
@@ -281,24 +289,24 @@ fn answer(asked: &[Asked], chance: &mut Chance, lines: &mut Vec<(u64, Value)>) {
                     "outcomes": [reply], "events": []}),
             ));
         } else {
-            told = held[one.key].to_string();
+            reply_text = held[one.key].to_string();
         }
         let mut at_index = index;
         if one.stale {
-            (told, at_index) = (before_cut.0.to_string(), before_cut.1);
+            (reply_text, at_index) = (before_cut.0.to_string(), before_cut.1);
             let seen = writes_of_x.iter().rev().find(|(to, _)| *to < one.from);
             let (_, put) = seen.expect("x was put before the stale read");
             let name = format!("planted stale read: {put} {op}");
             lines.push((one.to, json!({"event": "mark", "name": name})));
         }
         let done =
-            json!({"event": "ok", "op": op, "index": at_index, "reply": reply, "says": told});
+            json!({"event": "ok", "op": op, "index": at_index, "reply": reply, "says": reply_text});
         lines.push((one.to, done));
     }
 }
 
 /// All events except operations: the run, its phases, faults, roles and marks.
-fn surroundings(seed: u64) -> Vec<(u64, Value)> {
+fn other_events(seed: u64) -> Vec<(u64, Value)> {
     let run = json!({"event": "run", "format": 1, "scenario": "partition-heal", "seed": seed,
         "commit": "1a2b3c4d5e6f", "nodes": [1, 2, 3], "machines":
         [["kv", "5f1c6f0a3b9d7e2846c1d0a9b8e7f6054132a1b0c9d8e7f60514233241506f7e"]]});
@@ -360,11 +368,11 @@ fn fault(number: u64, begins: bool, says: &str) -> Value {
 
 /// Tests that the stored history equals the generated one.
 #[test]
-fn kept_history_is_the_generated_one() {
+fn golden_history_equals_the_generated_one() {
     let text = text_of(42);
-    if rewrites() {
-        fs::write(beside("sample.jsonl"), &text).expect("writes");
+    if updates_golden_files() {
+        fs::write(golden_path("sample.jsonl"), &text).expect("writes");
     }
-    let kept = fs::read_to_string(beside("sample.jsonl")).expect("a kept file");
+    let kept = fs::read_to_string(golden_path("sample.jsonl")).expect("a kept file");
     assert!(kept == text, "differs from tests/sample.jsonl; UPDATE_GOLDENFILES=1 rewrites it");
 }

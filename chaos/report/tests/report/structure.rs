@@ -124,11 +124,11 @@ fn outline(html: &str) -> String {
 }
 
 #[test]
-fn text_of_the_sample_is_the_kept_one() {
+fn text_of_the_sample_matches_the_golden_file() {
     let history = sample::kept();
     let text = outline(&render(&sample::page(&history)));
-    let file = sample::beside("sample.txt");
-    if sample::rewrites() {
+    let file = sample::golden_path("sample.txt");
+    if sample::updates_golden_files() {
         fs::write(&file, &text).expect("writes");
     }
     let kept = fs::read_to_string(&file).expect("a kept file");
@@ -163,8 +163,10 @@ fn nothing_is_loaded_from_elsewhere() {
     let history = sample::kept();
     let html = render(&sample::page(&history));
     assert!(html.contains("default-src 'none'"));
-    for way_out in ["src=", "url(", "@import", "http://", "https://", "fetch(", "import("] {
-        assert!(!html.contains(way_out), "{way_out}");
+    for external_reference in
+        ["src=", "url(", "@import", "http://", "https://", "fetch(", "import("]
+    {
+        assert!(!html.contains(external_reference), "{external_reference}");
     }
 }
 
@@ -202,7 +204,7 @@ fn canary_a_violation_is_a_failure() {
 }
 
 #[test]
-fn nothing_breaks_out() {
+fn hostile_text_is_escaped() {
     let (history, page) = hostile();
     let html = render(&Page { history: &history, ..page });
     assert_eq!(html.matches("</script").count(), 2, "one ends the data, one the program");

@@ -42,7 +42,7 @@ const SLOW_MS_MAX: u64 = 2_000;
 /// the node wait.
 const WINDOW_BYTES: u32 = 1 << 10;
 /// Time without a message after which a client asks for progress.
-const QUIET: Duration = Duration::from_millis(100);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum pause before a client opens another stream, in milliseconds.
 const PAUSE_MS_MAX: u64 = 300;
 /// Maximum distance of an old or future start revision from the newest one.
@@ -189,7 +189,7 @@ impl WatchingClient {
             if !faults_ended && self.shared.roster.have_faults_ended() {
                 return;
             }
-            let request = match timeout(QUIET, stream.responses.message()).await {
+            let request = match timeout(IDLE_TIMEOUT, stream.responses.message()).await {
                 Ok(Ok(Some(response))) => {
                     if !self.receive(&mut stream, &response) {
                         return;

@@ -41,7 +41,7 @@ pub(in crate::judging) fn found(
             commands.entry(payload.as_ref()).or_default().push(place);
         }
     }
-    let mut finder = Finder { log, changes, commands, newest: 0, reads: BTreeMap::new() };
+    let mut finder = IndexFinder { log, changes, commands, newest: 0, reads: BTreeMap::new() };
     let mut calls: BTreeMap<u64, (Invoke, u64)> = BTreeMap::new();
     let mut events = history.events.clone();
     for event in &mut events {
@@ -66,7 +66,7 @@ pub(in crate::judging) fn found(
     Ok(History { events, cut_short: history.cut_short })
 }
 
-struct Finder<'a> {
+struct IndexFinder<'a> {
     log: &'a ReplayedLog,
     changes: &'a Changes,
     /// Index and position of the commands that no answer has used, by payload, in log order.
@@ -77,7 +77,7 @@ struct Finder<'a> {
     reads: BTreeMap<(u64, u64), u64>,
 }
 
-impl Finder<'_> {
+impl IndexFinder<'_> {
     /// `after` is the newest index of the answers that were received before the call.
     fn find(&mut self, invoke: &Invoke, after: u64, done: &Done) -> Result<u64, String> {
         let reader = (invoke.client, invoke.node);
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_without_a_revision_are_told_apart() {
+    fn answers_without_a_revision_are_distinguished() {
         let range = pgraft_kv::RangeReply { revision: 7, ..Default::default() };
         let reply = |answer: Answer| Reply::Accepted(answer.encode());
         assert_eq!(revision(&reply(Answer::Range(range))), Some(7));

@@ -114,8 +114,8 @@ impl Stream {
         if response.events.is_empty() {
             counts.bookmarks += 1;
             let all = self.watchers.iter_mut();
-            let mut meant = all.filter(|(own, _)| id == ALL_WATCHERS || **own == id);
-            return meant.try_for_each(|(_, watcher)| watcher.bookmark(revision, changes));
+            let mut addressed = all.filter(|(own, _)| id == ALL_WATCHERS || **own == id);
+            return addressed.try_for_each(|(_, watcher)| watcher.bookmark(revision, changes));
         }
         counts.changes += response.events.len();
         let watcher = self.watchers.get_mut(&id);

@@ -40,7 +40,7 @@ fn power_loss(at_ms: u64, place: u64) -> Step {
 }
 
 #[test]
-fn whatever_raft_promises_may_happen_as_it_likes() {
+fn faults_that_raft_tolerates_are_unlimited() {
     let pairs = vec![(1, 2), (2, 1), (1, 3), (3, 1)];
     assert_eq!(
         judge(vec![

@@ -3,7 +3,7 @@
 
 use crate::plan::budget::Budget;
 use crate::plan::{ARMED_MS, Fault, Point, Step, Target, UpgradeTo};
-use crate::scenario::{Aim, Allowed, Kind, Scenario};
+use crate::scenario::{Allowed, Kind, Scenario, TargetKind};
 use crate::seed::{Range, Rng};
 
 /// The context for drawing one fault.
@@ -125,7 +125,7 @@ impl Draw<'_> {
             Kind::Ring => ring(&places),
             Kind::Bridge => bridge(&places),
             Kind::SlowLink => Fault::SlowLink { from: places[0], to: places[1], ms: self.ms() },
-            other => unreachable!("{other} is not of links"),
+            other => unreachable!("{other} is not a link fault"),
         }
     }
 
@@ -148,16 +148,16 @@ impl Draw<'_> {
             Kind::Misdirect => Fault::Misdirect { target, after: self.after() },
             Kind::RotLog => flip(false, self.rng),
             Kind::RotState => flip(true, self.rng),
-            other => unreachable!("{other} is not of a disk"),
+            other => unreachable!("{other} is not a disk fault"),
         }
     }
 
     /// Each of the four effects occurs with probability 1/2, and at least one occurs.
     fn noise(&mut self) -> Fault {
         let mut shares = [0_u32; 4];
-        let sure = self.rng.below(4) as usize;
+        let required = self.rng.below(4) as usize;
         for (place, share) in shares.iter_mut().enumerate() {
-            if place == sure || self.rng.coin() {
+            if place == required || self.rng.coin() {
                 *share = self.rng.within(needed(self.allowed.permille)) as u32;
             }
         }
@@ -172,12 +172,12 @@ impl Draw<'_> {
     }
 
     fn target(&mut self) -> Target {
-        let usual = [Aim::Any, Aim::Leader];
-        let aims = self.allowed.targets.as_deref().unwrap_or(&usual);
-        match self.rng.pick(aims) {
-            Aim::Any => Target::Node(self.rng.between(1, self.places)),
-            Aim::Leader => Target::Leader,
-            Aim::Follower => Target::Follower,
+        let usual = [TargetKind::Any, TargetKind::Leader];
+        let target_kinds = self.allowed.targets.as_deref().unwrap_or(&usual);
+        match self.rng.pick(target_kinds) {
+            TargetKind::Any => Target::Node(self.rng.between(1, self.places)),
+            TargetKind::Leader => Target::Leader,
+            TargetKind::Follower => Target::Follower,
         }
     }
 

@@ -64,7 +64,7 @@ fn a_seed_always_draws_the_same_plan_and_another_seed_another() {
 }
 
 #[test]
-fn runs_are_different_kinds_of_trouble() {
+fn runs_differ_in_their_kinds_of_faults() {
     let everything = Scenario::find("everything").unwrap();
     let plans: Vec<Plan> = seeds().map(|seed| plan(&everything, seed)).collect();
     let kinds: Vec<BTreeSet<String>> = plans.iter().map(kinds_of).collect();
@@ -81,18 +81,18 @@ fn runs_are_different_kinds_of_trouble() {
 }
 
 #[test]
-fn what_always_comes_comes_and_a_run_is_never_idle() {
+fn required_faults_always_occur_and_no_plan_is_empty() {
     for scenario in Scenario::all().iter().filter(|scenario| !scenario.faults.is_empty()) {
         for seed in seeds() {
             let plan = plan(scenario, seed);
             assert!(!enabled(scenario, seed).is_empty());
-            let sure = |kind: Kind| {
+            let is_required = |kind: Kind| {
                 scenario.faults.get(&kind).is_some_and(|allowed| allowed.chance_permille == 1000)
             };
-            if sure(Kind::Crash) {
+            if is_required(Kind::Crash) {
                 assert!(kinds_of(&plan).contains("Crash"), "{} {seed}: {plan}", scenario.name);
             }
-            if sure(Kind::Pause) {
+            if is_required(Kind::Pause) {
                 assert!(kinds_of(&plan).contains("Pause"), "{} {seed}: {plan}", scenario.name);
             }
         }
@@ -100,7 +100,7 @@ fn what_always_comes_comes_and_a_run_is_never_idle() {
 }
 
 #[test]
-fn rare_faults_find_room() {
+fn rare_faults_fit_in_the_budget() {
     for (name, kind, at_least) in [
         ("old-disk", "OldDisk", 150),
         ("wipe-and-rejoin", "Wipe", 150),
@@ -117,7 +117,7 @@ fn rare_faults_find_room() {
 }
 
 #[test]
-fn one_kind_more_moves_no_other() {
+fn adding_a_kind_of_fault_does_not_change_the_others() {
     let mut scenario = Scenario::find("crashes").unwrap();
     let before: Vec<Plan> = seeds().map(|seed| plan(&scenario, seed)).collect();
     let pauses = Scenario::find("pauses").unwrap();

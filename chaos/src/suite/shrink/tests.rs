@@ -10,7 +10,7 @@ const UNLIMITED: Limits = Limits { runs_max: 10_000, budget: None };
 
 fn shrunk(plan: &Plan, limits: &Limits, mut fails: impl FnMut(&Plan) -> bool) -> Plan {
     let small = shrink(plan, limits, &mut fails).expect("the plan itself fails");
-    assert!(fails(&small), "what is left fails: {small}");
+    assert!(fails(&small), "the reduced plan must fail: {small}");
     small
 }
 
@@ -33,11 +33,11 @@ fn with_pause_and_crash() -> Plan {
     let both = |plan: &Plan| {
         plan.steps.iter().any(is_pause) && plan.steps.iter().any(is_crash) && plan.steps.len() > 20
     };
-    seeds.into_iter().find(both).expect("in a thousand seeds there is one")
+    seeds.into_iter().find(both).expect("one of 1,000 seeds gives such a plan")
 }
 
 #[test]
-fn a_planted_reason_is_all_that_is_left() {
+fn only_the_faults_that_cause_the_failure_remain() {
     let plan = with_pause_and_crash();
     // Fails when a node is paused for 70 ms or more while 3 clients do 11 operations each.
     let mut runs = 0;
@@ -71,7 +71,7 @@ fn faults_that_only_fail_together_stay_together() {
 }
 
 #[test]
-fn a_failure_without_any_fault_loses_them_all() {
+fn all_faults_are_removed_if_the_failure_needs_none() {
     let small = shrunk(&large(1), &UNLIMITED, |plan| plan.operations > 0);
     assert_eq!(small, Plan { steps: Vec::new(), operations: 1, clients: 1, safety_ms: 1 });
 }
@@ -82,7 +82,7 @@ fn a_plan_that_does_not_fail_is_not_shrunk() {
 }
 
 #[test]
-fn runs_are_bounded_and_the_search_repeats_itself() {
+fn runs_are_bounded_and_the_search_is_deterministic() {
     let plan = with_pause_and_crash();
     for runs_max in [1, 2, 5, 17] {
         let limits = Limits { runs_max, budget: None };

@@ -12,7 +12,7 @@ fn payloads(text: &str, count: usize) -> Vec<(Vec<u8>, Option<String>, String)> 
 }
 
 #[test]
-fn a_drawn_number_is_the_same_in_payload_key_and_words() {
+fn a_drawn_number_is_the_same_in_payload_key_and_description() {
     let text = r#"
         machine = "counter"
         [[operation]]
@@ -57,7 +57,7 @@ fn json_numbers_are_numbers_and_the_file_may_be_json() {
 }
 
 #[test]
-fn weights_decide_what_is_asked() {
+fn operations_are_drawn_by_weight() {
     let text = r#"
         machine = "any"
         [[operation]]
@@ -79,7 +79,7 @@ fn weights_decide_what_is_asked() {
 }
 
 #[test]
-fn canary_nonsense_is_refused_by_name() {
+fn canary_invalid_templates_are_refused_with_a_reason() {
     let error_of = |operation: &str| {
         let text = format!("machine = \"m\"\n[[operation]]\ncall = \"command\"\n{operation}");
         Custom::parse(&text).unwrap_err().to_string()

@@ -26,7 +26,7 @@ fn pair(pair: &kv::KeyValue) -> mvccpb::KeyValue {
 }
 
 /// The changes with these numbers, as a node sends them with previous pairs.
-fn told(numbers: &[usize]) -> WatchResponse {
+fn response_with(numbers: &[usize]) -> WatchResponse {
     let changes = changes();
     let event = |number: &usize| {
         let event = &changes.events[*number];
@@ -65,25 +65,25 @@ fn right_messages_pass() {
     let bookmark = response(7);
     for (start, numbers) in [(1, [0, 2, 3, 5].as_slice()), (0, &[2, 3, 5]), (4, &[2, 3, 5])] {
         let (first, rest) = numbers.split_at(1);
-        let verdict = judged(start, &[told(first), told(rest), bookmark.clone()]);
+        let verdict = judged(start, &[response_with(first), response_with(rest), bookmark.clone()]);
         assert_eq!(verdict.rank, Rank::Pass, "{verdict:?}");
     }
 }
 
 #[test]
 fn canary_each_violated_guarantee_is_named() {
-    let mut without_previous = told(&[0, 2]);
+    let mut without_previous = response_with(&[0, 2]);
     without_previous.events[1].prev_kv = None;
-    let mut other_creation = told(&[0, 2]);
+    let mut other_creation = response_with(&[0, 2]);
     other_creation.events[1].kv.as_mut().unwrap().create_revision = 4;
     let ended = WatchResponse { canceled: true, compact_revision: 3, ..response(7) };
     for (start, responses, says) in [
-        (1, vec![told(&[0, 3])], "reliable: there is a gap"),
-        (1, vec![told(&[0, 2, 2])], "ordered, unique"),
-        (1, vec![told(&[0, 2]), told(&[0])], "ordered, unique"),
-        (4, vec![told(&[0])], "resumable"),
-        (1, vec![told(&[0, 1])], "filterable"),
-        (1, vec![told(&[0]), response(4)], "bookmarkable"),
+        (1, vec![response_with(&[0, 3])], "reliable: there is a gap"),
+        (1, vec![response_with(&[0, 2, 2])], "ordered, unique"),
+        (1, vec![response_with(&[0, 2]), response_with(&[0])], "ordered, unique"),
+        (4, vec![response_with(&[0])], "resumable"),
+        (1, vec![response_with(&[0, 1])], "filterable"),
+        (1, vec![response_with(&[0]), response(4)], "bookmarkable"),
         (7, vec![response(4)], "bookmarkable: progress up to revision 4 came to a watcher"),
         (1, vec![without_previous], "previous pair: revision 4"),
         (1, vec![other_creation], "creation"),

@@ -35,7 +35,7 @@ pub(super) enum Planted {
 }
 
 /// The state machines without a cluster.
-pub(super) struct Arena {
+pub(super) struct Harness {
     machines: BTreeMap<&'static str, (Specification, State)>,
     /// The old state that a stale read can see.
     before: BTreeMap<&'static str, State>,
@@ -52,8 +52,8 @@ pub(super) fn seed() -> Seed {
     seed
 }
 
-impl Arena {
-    pub(super) fn new(planted: Planted) -> Arena {
+impl Harness {
+    pub(super) fn new(planted: Planted) -> Harness {
         let mut machines = BTreeMap::new();
         for module in pgraft_bundle::modules() {
             let compiled = pgraft_test_modules::compiled(module.component).unwrap();
@@ -64,25 +64,27 @@ impl Arena {
             machines.insert(module.name, (machine, state));
         }
         let before = machines.iter().map(|(name, (_, state))| (*name, state.clone())).collect();
-        Arena { machines, before, index: 0, time_ms: 1000, planted }
+        Harness { machines, before, index: 0, time_ms: 1000, planted }
     }
 
-    /// Runs a number of operations by several clients. With `sure`, all of them succeed.
+    /// Runs a number of operations by several clients. With `always_answers`, all of them succeed.
     pub(super) fn run(
         &mut self,
         workload: &mut dyn Workload,
         seed: Seed,
         count: usize,
-        sure: bool,
+        always_answers: bool,
     ) -> Vec<Record> {
-        let (mut asks, mut fates) = (seed.stream("asks"), seed.stream("fates"));
+        let (mut request_rng, mut outcome_rng) = (seed.stream("asks"), seed.stream("fates"));
         let mut clients: Vec<u64> = (1..=6).collect();
         let mut records = Vec::new();
         for _ in 0..count {
-            let place = fates.below(clients.len() as u64) as usize;
+            let place = outcome_rng.below(clients.len() as u64) as usize;
             let client = clients[place];
-            let operation = workload.next(client, &mut asks).expect("always something to ask");
-            let (end, reply) = self.end(&operation, &mut fates, sure);
+            let operation = workload
+                .next(client, &mut request_rng)
+                .expect("the workload always has an operation");
+            let (end, reply) = self.end(&operation, &mut outcome_rng, always_answers);
             let observed = workload.ended(client, records.len() as u64, &operation, &end);
             if matches!(end, End::Unknown(_)) {
                 clients[place] = clients.iter().max().unwrap() + 1;
@@ -93,9 +95,14 @@ impl Arena {
         records
     }
 
-    fn end(&mut self, operation: &Operation, fates: &mut Rng, sure: bool) -> (End, Option<Reply>) {
-        let fate = if sure { 99 } else { fates.below(100) };
-        match fate {
+    fn end(
+        &mut self,
+        operation: &Operation,
+        outcome_rng: &mut Rng,
+        always_answers: bool,
+    ) -> (End, Option<Reply>) {
+        let percentile = if always_answers { 99 } else { outcome_rng.below(100) };
+        match percentile {
             0..5 => (End::Fail("no leader".to_owned()), None),
             5..8 => (End::Unknown("no answer".to_owned()), None),
             8..14 => {
@@ -129,19 +136,19 @@ impl Arena {
                 self.index += 1;
                 self.before.insert(name, state.clone());
                 let request = Request { principal: "c1", ..Request::new(&operation.payload) };
-                let mut came = machine.apply(state, &turn(self.index), request).unwrap();
+                let mut applied = machine.apply(state, &turn(self.index), request).unwrap();
                 let lost = self.planted == Planted::LostWrites && self.index.is_multiple_of(50);
                 if !lost {
-                    *state = came.state;
+                    *state = applied.state;
                 }
-                came.outcomes.remove(0)
+                applied.outcomes.remove(0)
             }
             Call::Query | Call::StaleQuery => {
                 let state = if stale { &self.before[name] } else { state };
                 machine.query(state, &turn(self.index), &operation.payload).unwrap()
             }
         };
-        said(&outcome)
+        reply_of(&outcome)
     }
 
     /// Replays only some of the records, as the checker does for each key. Returns the first
@@ -182,7 +189,7 @@ fn config(name: &str) -> Vec<u8> {
     }
 }
 
-fn said(outcome: &Outcome) -> Reply {
+fn reply_of(outcome: &Outcome) -> Reply {
     match outcome {
         Ok(bytes) => Reply::Accepted(bytes.clone()),
         Err(no) => Reply::Rejected { code: no.code, message: no.message.clone() },
