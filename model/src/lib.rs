@@ -68,7 +68,7 @@ mod tests {
     use crate::report::Expected;
 
     #[test]
-    fn names_are_words_and_each_is_there_once() {
+    fn names_are_valid_and_unique() {
         let names: Vec<&str> = models().iter().map(|model| model.name).collect();
         for (place, name) in names.iter().enumerate() {
             assert!(!names[..place].contains(name), "{name} is there twice");

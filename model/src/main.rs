@@ -78,7 +78,7 @@ struct Limits {
 }
 
 impl Limits {
-    fn over(&self, defaults: &Bounds) -> Bounds {
+    fn apply_to(&self, defaults: &Bounds) -> Bounds {
         let depth = match self.depth {
             None => defaults.depth,
             Some(0) => None,
@@ -122,13 +122,13 @@ fn carry_out(command: Command) -> Result<ExitCode, String> {
         Command::Check { names, limits, record } => check(&names, &limits, record),
         Command::Machine { machine, limits } => {
             let (name, subject) = (machine.name()?, machine.subject()?);
-            let bounds = limits.over(&Bounds::everything(machine.clients()?.len()));
+            let bounds = limits.apply_to(&Bounds::everything(machine.clients()?.len()));
             let report = machine::check(&format!("machine-{name}"), subject, &bounds);
-            Ok(tell(&report, Expected::Holds))
+            Ok(print_result(&report, Expected::Holds))
         }
         Command::Explore { name, limits, address } => {
             let model = pgraft_model::find(&name)?;
-            (model.explore)(&limits.over(&model.default_bounds), address);
+            (model.explore)(&limits.apply_to(&model.default_bounds), address);
             Ok(ExitCode::SUCCESS)
         }
     }
@@ -148,8 +148,8 @@ fn check(names: &[String], limits: &Limits, record: bool) -> Result<ExitCode, St
     };
     let mut code = ExitCode::SUCCESS;
     for model in models {
-        let report = (model.check)(&limits.over(&model.default_bounds));
-        if tell(&report, model.expected) != ExitCode::SUCCESS {
+        let report = (model.check)(&limits.apply_to(&model.default_bounds));
+        if print_result(&report, model.expected) != ExitCode::SUCCESS {
             code = ExitCode::FAILURE;
         }
         if record {
@@ -163,7 +163,7 @@ fn check(names: &[String], limits: &Limits, record: bool) -> Result<ExitCode, St
 }
 
 /// Prints the report and the verdict.
-fn tell(report: &Report, expected: Expected) -> ExitCode {
+fn print_result(report: &Report, expected: Expected) -> ExitCode {
     print!("{report}");
     match report.verdict(expected) {
         Ok(()) if report.end == End::Refuted => println!("  PASSED: refuted, as it must be"),

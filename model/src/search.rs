@@ -77,7 +77,7 @@ where
     M::Action: Debug + Clone + PartialEq + Send + Sync + 'static,
 {
     // Port 0 selects a free port. stateright does not report which one, so it is chosen here.
-    let probe = std::net::TcpListener::bind(address).expect("somebody can listen there");
+    let probe = std::net::TcpListener::bind(address).expect("the address is free");
     let address = probe.local_addr().expect("a bound socket has an address");
     drop(probe);
     println!("Explorer: http://{address}/ (end with Ctrl-C)");
@@ -93,7 +93,10 @@ where
 {
     let seconds = start.elapsed().as_secs_f64();
     let bounded = checker.model();
-    let (cut, late) = (bounded.cut.load(Ordering::Relaxed), bounded.late.load(Ordering::Relaxed));
+    let (hit_depth_limit, timed_out) = (
+        bounded.hit_depth_limit.load(Ordering::Relaxed),
+        bounded.timed_out.load(Ordering::Relaxed),
+    );
     bounded.replaying.store(true, Ordering::Relaxed);
     let mut discoveries = checker.discoveries();
     let (mut refuted, mut reached, mut missed) = (Vec::new(), Vec::new(), Vec::new());
@@ -115,13 +118,13 @@ where
             (_, None) => {}
         }
     }
-    let walked = matches!(bounds.search, Search::Walks { .. });
+    let is_random_walk = matches!(bounds.search, Search::Walks { .. });
     let generated = checker.state_count();
     let end = match bounds.states {
         _ if !refuted.is_empty() => End::Refuted,
         Some(states) if generated >= states => End::States,
-        _ if late || walked => End::Time,
-        _ if cut => End::CompleteToDepth,
+        _ if timed_out || is_random_walk => End::Time,
+        _ if hit_depth_limit => End::CompleteToDepth,
         _ => End::Complete,
     };
     Report {
@@ -132,7 +135,7 @@ where
         unique: checker.unique_state_count(),
         // stateright reports the number of states of a path for a search, and of actions for a
         // walk.
-        depth: checker.max_depth().saturating_sub(usize::from(!walked)),
+        depth: checker.max_depth().saturating_sub(usize::from(!is_random_walk)),
         seconds,
         refuted,
         reached,
@@ -147,13 +150,13 @@ struct Reached<S> {
     depth: usize,
     /// Whether this is a random walk. A walk may return to a state, so `depth` then belongs to the
     /// identity of the state. A search visits each state only once.
-    walked: bool,
+    is_random_walk: bool,
 }
 
 impl<S: Hash> Hash for Reached<S> {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         self.state.hash(hasher);
-        if self.walked {
+        if self.is_random_walk {
             self.depth.hash(hasher);
         }
     }
@@ -161,7 +164,7 @@ impl<S: Hash> Hash for Reached<S> {
 
 impl<S: PartialEq> PartialEq for Reached<S> {
     fn eq(&self, other: &Self) -> bool {
-        self.state == other.state && (!self.walked || self.depth == other.depth)
+        self.state == other.state && (!self.is_random_walk || self.depth == other.depth)
     }
 }
 
@@ -169,17 +172,17 @@ impl<S: PartialEq> PartialEq for Reached<S> {
 struct Bounded<M: Model> {
     model: M,
     properties: Vec<Property<M>>,
-    walked: bool,
+    is_random_walk: bool,
     depth: usize,
     deadline: Instant,
     /// One bit per property: set when its first example was found.
-    told: AtomicU32,
+    has_example: AtomicU32,
     /// A property was violated, so that no further states need to be visited.
     refuted: AtomicBool,
     /// Some states were not expanded because of the depth limit.
-    cut: AtomicBool,
+    hit_depth_limit: AtomicBool,
     /// Some states were not expanded because of the time limit.
-    late: AtomicBool,
+    timed_out: AtomicBool,
     /// The run is over, and the paths of its examples are replayed.
     replaying: AtomicBool,
 }
@@ -196,23 +199,23 @@ impl<M: Model> Bounded<M> {
         Bounded {
             model,
             properties,
-            walked: matches!(bounds.search, Search::Walks { .. }),
+            is_random_walk: matches!(bounds.search, Search::Walks { .. }),
             depth: bounds.depth.unwrap_or(usize::MAX),
             deadline: start + Duration::from_secs(bounds.seconds),
-            told: AtomicU32::new(0),
+            has_example: AtomicU32::new(0),
             refuted: AtomicBool::new(false),
-            cut: AtomicBool::new(false),
-            late: AtomicBool::new(false),
+            hit_depth_limit: AtomicBool::new(false),
+            timed_out: AtomicBool::new(false),
             replaying: AtomicBool::new(false),
         }
     }
 
     fn reached(&self, state: M::State, depth: usize) -> Reached<M::State> {
-        Reached { state, depth, walked: self.walked }
+        Reached { state, depth, is_random_walk: self.is_random_walk }
     }
 
     /// Whether the properties of a state at `depth` are checked but its successors are not visited.
-    fn leaf(&self, depth: usize) -> bool {
+    fn is_leaf(&self, depth: usize) -> bool {
         if self.replaying.load(Ordering::Relaxed) {
             return false;
         }
@@ -220,19 +223,19 @@ impl<M: Model> Bounded<M> {
             return true;
         }
         if depth >= self.depth {
-            self.cut.store(true, Ordering::Relaxed);
+            self.hit_depth_limit.store(true, Ordering::Relaxed);
             return true;
         }
-        let late = Instant::now() >= self.deadline;
-        if late {
-            self.late.store(true, Ordering::Relaxed);
+        let timed_out = Instant::now() >= self.deadline;
+        if timed_out {
+            self.timed_out.store(true, Ordering::Relaxed);
         }
-        late
+        timed_out
     }
 
     /// Returns true for the first call with this property, and false for all later calls.
-    fn first(&self, place: usize) -> bool {
-        self.told.fetch_or(1 << place, Ordering::Relaxed) & (1 << place) == 0
+    fn is_first_example(&self, place: usize) -> bool {
+        self.has_example.fetch_or(1 << place, Ordering::Relaxed) & (1 << place) == 0
     }
 }
 
@@ -249,7 +252,7 @@ where
     }
 
     fn actions(&self, last: &Self::State, actions: &mut Vec<Self::Action>) {
-        if !self.leaf(last.depth) {
+        if !self.is_leaf(last.depth) {
             self.model.actions(&last.state, actions);
         }
     }
@@ -258,7 +261,7 @@ where
         let depth = last.depth + 1;
         match self.model.next_state(&last.state, action) {
             Some(state) => Some(self.reached(state, depth)),
-            None if self.walked => Some(Reached { depth, ..last.clone() }),
+            None if self.is_random_walk => Some(Reached { depth, ..last.clone() }),
             None => None,
         }
     }
@@ -304,9 +307,9 @@ fn condition<M: Model, const PLACE: usize>(
     match property.expectation {
         Expectation::Always if !holds => {
             bounded.refuted.store(true, Ordering::Relaxed);
-            !bounded.first(PLACE)
+            !bounded.is_first_example(PLACE)
         }
-        Expectation::Sometimes if holds => bounded.first(PLACE),
+        Expectation::Sometimes if holds => bounded.is_first_example(PLACE),
         _ => holds,
     }
 }

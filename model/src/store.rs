@@ -45,19 +45,21 @@ use crate::report::{Expected, Report};
 use crate::search::{self, ListedModel};
 use node::PlantedBug;
 use properties::AGREES;
-use state::{Faults, Stores};
+use state::{Faults, StoreModel};
 
 /// Number of actions at the end of a path of `store-errors`: failure, start, power loss, start. All
 /// actions before them succeed.
 const ERRORS_DEPTH: usize = 4;
 
-fn stores(faults: Faults, bug: PlantedBug, bounds: &Bounds) -> Stores {
+fn stores(faults: Faults, bug: PlantedBug, bounds: &Bounds) -> StoreModel {
     let depth = bounds.depth.unwrap_or(ERRORS_DEPTH);
     let faults = match faults {
-        Faults::Errors { .. } => Faults::Errors { quiet: depth.saturating_sub(ERRORS_DEPTH) },
+        Faults::Errors { .. } => {
+            Faults::Errors { successful_steps: depth.saturating_sub(ERRORS_DEPTH) }
+        }
         other => other,
     };
-    Stores { faults, bug, entries_max: 5, term_max: 3 }
+    StoreModel { faults, bug, entries_max: 5, term_max: 3 }
 }
 
 macro_rules! model {
@@ -88,7 +90,7 @@ pub fn models() -> Vec<ListedModel> {
             "store",
             "a power loss in any operation, with every subset of un-synced writes",
             depth(3),
-            Faults::Power { few: false },
+            Faults::Power { prefixes_only: false },
             PlantedBug::None
         ),
         model!(
@@ -102,7 +104,7 @@ pub fn models() -> Vec<ListedModel> {
             "store-errors",
             "failed writes and syncs, full disks and killed processes, then a power loss",
             depth(ERRORS_DEPTH),
-            Faults::Errors { quiet: 0 },
+            Faults::Errors { successful_steps: 0 },
             PlantedBug::None
         ),
         model!(
@@ -125,42 +127,42 @@ fn canaries() -> Vec<ListedModel> {
             "store-canary-normal",
             "the log commits without a sync, as with synchronous=NORMAL",
             depth(),
-            Faults::Power { few: true },
+            Faults::Power { prefixes_only: true },
             PlantedBug::SynchronousNormal
         ),
         model!(
             "store-canary-early",
             "an operation is acknowledged before it is done",
             depth(),
-            Faults::Power { few: true },
+            Faults::Power { prefixes_only: true },
             PlantedBug::EarlyAcknowledgement
         ),
         model!(
             "store-canary-outside",
             "the applied index is written in a transaction of its own",
             depth(),
-            Faults::Power { few: true },
+            Faults::Power { prefixes_only: true },
             PlantedBug::AppliedOutside
         ),
         model!(
             "store-canary-truncation",
             "the log is truncated above what is durable of the state",
             depth(),
-            Faults::Power { few: true },
+            Faults::Power { prefixes_only: true },
             PlantedBug::TruncatesAboveDurable
         ),
         model!(
             "store-canary-install",
             "the log points to a snapshot's state before that is complete",
             depth(),
-            Faults::Power { few: true },
+            Faults::Power { prefixes_only: true },
             PlantedBug::InstalledTooEarly
         ),
         model!(
             "store-canary-spec",
             "the specification expects one entry too few",
             depth(),
-            Faults::Power { few: true },
+            Faults::Power { prefixes_only: true },
             PlantedBug::SpecOffByOne
         ),
     ]

@@ -27,35 +27,41 @@ fn list_names_the_models_and_their_bounds() {
 #[test]
 fn check_prints_bounds_states_and_what_happened() {
     let output = run(&["check", "store-errors", "--depth", "2"]);
-    let told = text(&output.stdout);
-    assert!(output.status.success(), "{told}");
-    assert!(told.contains("depth 2") && told.contains("complete to this depth"), "{told}");
-    assert!(told.contains("states/s") && told.contains("PASSED"), "{told}");
+    let printed = text(&output.stdout);
+    assert!(output.status.success(), "{printed}");
+    assert!(printed.contains("depth 2") && printed.contains("complete to this depth"), "{printed}");
+    assert!(printed.contains("states/s") && printed.contains("PASSED"), "{printed}");
 }
 
 #[test]
 fn canary_prints_its_path_and_passes() {
     let output = run(&["check", "store-canary-spec"]);
-    let told = text(&output.stdout);
-    assert!(output.status.success(), "{told}");
-    assert!(told.contains("    1 Append") && told.contains("refuted, as it must be"), "{told}");
+    let printed = text(&output.stdout);
+    assert!(output.status.success(), "{printed}");
+    assert!(
+        printed.contains("    1 Append") && printed.contains("refuted, as it must be"),
+        "{printed}"
+    );
 }
 
 #[test]
 fn run_in_which_something_never_happened_fails() {
     let output = run(&["check", "store", "--depth", "1"]);
     assert!(!output.status.success());
-    let told = text(&output.stdout);
-    assert!(told.contains("FAILED: store: never happened"), "{told}");
+    let printed = text(&output.stdout);
+    assert!(printed.contains("FAILED: store: never happened"), "{printed}");
 }
 
 #[test]
-fn unknown_name_is_told_which_there_are() {
+fn an_unknown_name_prints_the_list_of_models() {
     for arguments in [["check", "stroe"], ["explore", "stroe"]] {
         let output = run(&arguments);
         assert_eq!(output.status.code(), Some(2));
-        let told = text(&output.stderr);
-        assert!(told.contains("\"stroe\"") && told.contains("store-canary-early"), "{told}");
+        let printed = text(&output.stderr);
+        assert!(
+            printed.contains("\"stroe\"") && printed.contains("store-canary-early"),
+            "{printed}"
+        );
     }
 }
 
@@ -74,10 +80,13 @@ fn machine_out_of_a_file_is_checked() {
     std::fs::write(&commands, "a,!half\n\n!panic,0x61\n").unwrap();
     let commands = commands.to_str().unwrap();
     let output = run(&["machine", &module, "--client", "b", "--commands", commands, "--no-hosts"]);
-    let told = text(&output.stdout);
-    assert!(output.status.success(), "{told}{}", text(&output.stderr));
-    assert!(told.contains("machine-counter") && told.contains("every client is done"), "{told}");
-    assert!(told.contains("size 3") && told.contains("complete: "), "{told}");
+    let printed = text(&output.stdout);
+    assert!(output.status.success(), "{printed}{}", text(&output.stderr));
+    assert!(
+        printed.contains("machine-counter") && printed.contains("every client is done"),
+        "{printed}"
+    );
+    assert!(printed.contains("size 3") && printed.contains("complete: "), "{printed}");
     let output = run(&["machine", &module, "--client", "a,b", "--client", "a"]);
     assert!(output.status.success(), "on four hosts: {}", text(&output.stdout));
 }
@@ -89,12 +98,12 @@ fn canary_invariant_of_a_machine_that_does_not_hold_fails() {
     let query = ["--invariant-query", "a", "--expect", "0x0000000000000000", "--no-hosts"];
     let output = run(&[&["machine", &module, "--client", "b,a"][..], &query].concat());
     assert_eq!(output.status.code(), Some(1));
-    let told = text(&output.stdout);
-    assert!(told.contains("violated: the invariant holds (2 actions)"), "{told}");
+    let printed = text(&output.stdout);
+    assert!(printed.contains("violated: the invariant holds (2 actions)"), "{printed}");
     let output = run(&["machine", "no.wasm", "--client", "a"]);
     assert_eq!(output.status.code(), Some(2));
     assert!(text(&output.stderr).contains("no.wasm"), "{}", text(&output.stderr));
-    assert_eq!(run(&["machine", &module]).status.code(), Some(2), "nobody does anything");
+    assert_eq!(run(&["machine", &module]).status.code(), Some(2), "no client is given");
 }
 
 /// Stops the server when the test ends, even if the test fails.

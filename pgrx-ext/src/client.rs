@@ -50,15 +50,15 @@ thread_local! {
 ///
 /// # Errors
 /// If the node is not running, does not reply in time, or could not carry out the request.
-pub(crate) fn ask(op: Op) -> Result<Answer, SqlError> {
-    ask_within(op, settings::request_timeout())
+pub(crate) fn call_node(op: Op) -> Result<Answer, SqlError> {
+    call_node_within(op, settings::request_timeout())
 }
 
-/// Like [`ask`], with another timeout.
+/// Like [`call_node`], with another timeout.
 ///
 /// # Errors
-/// As for [`ask`].
-pub(crate) fn ask_within(op: Op, timeout: Duration) -> Result<Answer, SqlError> {
+/// As for [`call_node`].
+pub(crate) fn call_node_within(op: Op, timeout: Duration) -> Result<Answer, SqlError> {
     shared_status()?;
     let mut exchange = Exchange::new(op, timeout);
     let mut connection = match take_cached() {
@@ -68,7 +68,7 @@ pub(crate) fn ask_within(op: Op, timeout: Duration) -> Result<Answer, SqlError> 
     let answer = match exchange.run(&mut connection) {
         // Only a read may be sent twice. `take_cached` detects a worker that ended before the
         // request; this worker ended during the request.
-        Err(Broken::Closed) if !exchange.writes => {
+        Err(ExchangeError::Closed) if !exchange.writes => {
             connection = connect()?;
             exchange.run(&mut connection)
         }
@@ -83,19 +83,19 @@ pub(crate) fn ask_within(op: Op, timeout: Duration) -> Result<Answer, SqlError> 
             put_back(connection);
             Ok(answer)
         }
-        Err(broken) => Err(exchange.error(broken)),
+        Err(cause) => Err(exchange.error(cause)),
     }
 }
 
 /// Sends a request to a machine. `refused` converts a rejection by the machine into an error.
 ///
 /// # Errors
-/// As for [`ask`], and if the machine rejects the request.
-pub(crate) fn ask_machine(
+/// As for [`call_node`], and if the machine rejects the request.
+pub(crate) fn call_machine(
     op: Op,
     refused: impl FnOnce(&pgraft_host::Rejection) -> SqlError,
 ) -> Result<Vec<u8>, SqlError> {
-    Ok(outcome(ask(op)?, refused)?.1)
+    Ok(outcome(call_node(op)?, refused)?.1)
 }
 
 /// Extracts the result of a request: the log index at which it took effect, and the machine's
@@ -118,7 +118,7 @@ pub(crate) fn outcome(
 }
 
 /// The reason why there is no reply.
-enum Broken {
+enum ExchangeError {
     /// The worker closed the connection.
     Closed,
     /// The request timeout passed.
@@ -159,19 +159,20 @@ impl Exchange {
         Exchange { op, writes, timeout, deadline: Instant::now() + timeout, sent: false }
     }
 
-    fn run(&mut self, connection: &mut Connection) -> Result<Answer, Broken> {
+    fn run(&mut self, connection: &mut Connection) -> Result<Answer, ExchangeError> {
         let id = connection.next_id;
         connection.next_id += 1;
         let frame = self.request(id).encode();
         if frame.len() > self.bytes_max() {
-            return Err(Broken::TooLarge(frame.len()));
+            return Err(ExchangeError::TooLarge(frame.len()));
         }
         self.send(connection, &frame)?;
         let body = self.receive(connection)?;
-        let response = Response::decode(&body).map_err(|e| Broken::Malformed(e.to_string()))?;
+        let response =
+            Response::decode(&body).map_err(|e| ExchangeError::Malformed(e.to_string()))?;
         if response.id != id {
             let text = format!("request {id} was answered with {}", response.id);
-            return Err(Broken::Malformed(text));
+            return Err(ExchangeError::Malformed(text));
         }
         Ok(response.answer)
     }
@@ -194,7 +195,7 @@ impl Exchange {
         Request { id, deadline_ms, principal: principal(), op: self.op.clone() }
     }
 
-    fn send(&mut self, connection: &mut Connection, frame: &[u8]) -> Result<(), Broken> {
+    fn send(&mut self, connection: &mut Connection, frame: &[u8]) -> Result<(), ExchangeError> {
         let mut left = frame;
         while !left.is_empty() {
             match connection.stream.write(left) {
@@ -206,23 +207,23 @@ impl Exchange {
                     self.wait(connection, pg_sys::WL_SOCKET_WRITEABLE)?;
                 }
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
-                Err(_) => return Err(Broken::Closed),
+                Err(_) => return Err(ExchangeError::Closed),
             }
         }
         Ok(())
     }
 
-    fn receive(&self, connection: &mut Connection) -> Result<Vec<u8>, Broken> {
+    fn receive(&self, connection: &mut Connection) -> Result<Vec<u8>, ExchangeError> {
         let mut received = Vec::new();
         let mut piece = [0; READ_BYTES];
         loop {
             match connection.stream.read(&mut piece) {
-                Ok(0) => return Err(Broken::Closed),
+                Ok(0) => return Err(ExchangeError::Closed),
                 Ok(count) => {
                     received.extend_from_slice(&piece[..count]);
                     if let Some(header) = received.first_chunk::<4>() {
-                        let length =
-                            body_length(*header).map_err(|e| Broken::Malformed(e.to_string()))?;
+                        let length = body_length(*header)
+                            .map_err(|e| ExchangeError::Malformed(e.to_string()))?;
                         if received.len() >= 4 + length {
                             received.drain(..4);
                             return Ok(received);
@@ -233,15 +234,15 @@ impl Exchange {
                     self.wait(connection, pg_sys::WL_SOCKET_READABLE)?;
                 }
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
-                Err(_) => return Err(Broken::Closed),
+                Err(_) => return Err(ExchangeError::Closed),
             }
         }
     }
 
-    fn wait(&self, connection: &mut Connection, readiness: u32) -> Result<(), Broken> {
+    fn wait(&self, connection: &mut Connection, readiness: u32) -> Result<(), ExchangeError> {
         let left = self.deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            return Err(Broken::TimedOut);
+            return Err(ExchangeError::TimedOut);
         }
         connection.waits.wait(&connection.stream, readiness, left);
         if !self.writes || !self.sent {
@@ -258,20 +259,26 @@ impl Exchange {
             pg_sys::QueryCancelHoldoffCount -= 1;
             (&raw const pg_sys::QueryCancelPending).read_volatile() != 0
         };
-        if is_canceled { Err(Broken::Canceled) } else { Ok(()) }
+        if is_canceled { Err(ExchangeError::Canceled) } else { Ok(()) }
     }
 
-    fn error(&self, broken: Broken) -> SqlError {
+    fn error(&self, cause: ExchangeError) -> SqlError {
         let timeout_ms = self.timeout.as_millis();
-        let message = match broken {
-            Broken::Malformed(why) if !self.writes => return SqlError::protocol(why),
-            Broken::Malformed(why) => format!("unexpected answer from the pgraft worker: {why}"),
-            Broken::TooLarge(bytes) => {
+        let message = match cause {
+            ExchangeError::Malformed(why) if !self.writes => return SqlError::protocol(why),
+            ExchangeError::Malformed(why) => {
+                format!("unexpected answer from the pgraft worker: {why}")
+            }
+            ExchangeError::TooLarge(bytes) => {
                 return SqlError::too_long("the request", bytes, self.bytes_max());
             }
-            Broken::Closed => "pgraft worker closed the connection".to_owned(),
-            Broken::TimedOut => format!("no answer from the pgraft worker within {timeout_ms} ms"),
-            Broken::Canceled => "the statement was canceled before the write was confirmed".into(),
+            ExchangeError::Closed => "pgraft worker closed the connection".to_owned(),
+            ExchangeError::TimedOut => {
+                format!("no answer from the pgraft worker within {timeout_ms} ms")
+            }
+            ExchangeError::Canceled => {
+                "the statement was canceled before the write was confirmed".into()
+            }
         };
         if self.writes && self.sent {
             return SqlError::unknown(message);

@@ -1,6 +1,6 @@
 //! Leases that the worker renews for sessions, in shared memory.
 //!
-//! A session stores the lease of each lock in a free place. The worker renews these leases
+//! A session stores the lease of each lock in a free slot. The worker renews these leases
 //! (`worker::lease_keeper`), so the session keeps the lock while it is idle or runs a long
 //! statement, and also after a restart of the worker. When the session ends, it marks its leases as
 //! released, and the worker ends them.
@@ -16,7 +16,7 @@ use crate::sql_error::SqlError;
 /// Maximum number of leases that one server renews for its sessions.
 const LEASES_MAX: usize = 1024;
 
-/// The states of a place. Only the session changes `FREE`, `CLAIMED` and `HELD`, except that the
+/// The states of a slot. Only the session changes `FREE`, `CLAIMED` and `HELD`, except that the
 /// worker marks a held lease as lost; only the worker changes `RELEASED`.
 const FREE: u32 = 0;
 /// A session is writing the other fields.
@@ -27,7 +27,7 @@ const RELEASED: u32 = 3;
 const LOST: u32 = 4;
 
 #[derive(Default)]
-struct Place {
+struct Slot {
     state: AtomicU32,
     /// Process id of the session.
     pid: AtomicI32,
@@ -36,12 +36,12 @@ struct Place {
 }
 
 pub(crate) struct HeldLeases {
-    places: [Place; LEASES_MAX],
+    slots: [Slot; LEASES_MAX],
 }
 
 impl Default for HeldLeases {
     fn default() -> HeldLeases {
-        HeldLeases { places: std::array::from_fn(|_| Place::default()) }
+        HeldLeases { slots: std::array::from_fn(|_| Slot::default()) }
     }
 }
 
@@ -59,7 +59,7 @@ pub(crate) fn request() {
 
 /// A lease that the worker renews. When this value is dropped, the worker ends the lease.
 pub(crate) struct HeldLease {
-    place: &'static Place,
+    slot: &'static Slot,
 }
 
 impl HeldLease {
@@ -70,13 +70,10 @@ impl HeldLease {
     pub(crate) fn new(lease: i64, ttl_seconds: i32) -> Result<HeldLease, SqlError> {
         release_at_exit();
         notice_lost_client(ttl_seconds);
-        let claim = |place: &&Place| {
-            place
-                .state
-                .compare_exchange(FREE, CLAIMED, Ordering::Acquire, Ordering::Relaxed)
-                .is_ok()
+        let claim = |slot: &&Slot| {
+            slot.state.compare_exchange(FREE, CLAIMED, Ordering::Acquire, Ordering::Relaxed).is_ok()
         };
-        let Some(place) = LEASES.get().places.iter().find(claim) else {
+        let Some(slot) = LEASES.get().slots.iter().find(claim) else {
             let message = format!("this server holds {LEASES_MAX} locks, which is the maximum");
             return Err(SqlError::new(
                 PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
@@ -84,37 +81,37 @@ impl HeldLease {
             )
             .hint("Release locks with pgraft_unlock, or end the sessions that hold them."));
         };
-        place.pid.store(own_pid(), Ordering::Relaxed);
-        place.ttl_seconds.store(ttl_seconds, Ordering::Relaxed);
-        place.lease.store(lease, Ordering::Relaxed);
-        place.state.store(HELD, Ordering::Release);
-        Ok(HeldLease { place })
+        slot.pid.store(own_pid(), Ordering::Relaxed);
+        slot.ttl_seconds.store(ttl_seconds, Ordering::Relaxed);
+        slot.lease.store(lease, Ordering::Relaxed);
+        slot.state.store(HELD, Ordering::Release);
+        Ok(HeldLease { slot })
     }
 
     pub(crate) fn lease(&self) -> i64 {
-        self.place.lease.load(Ordering::Relaxed)
+        self.slot.lease.load(Ordering::Relaxed)
     }
 
     /// Whether the lease has not ended, as far as the worker knows.
     pub(crate) fn is_held(&self) -> bool {
-        self.place.state.load(Ordering::Acquire) == HELD
+        self.slot.state.load(Ordering::Acquire) == HELD
     }
 
-    /// Frees the place of a lease that has already ended.
+    /// Frees the slot of a lease that has already ended.
     pub(crate) fn forget(self) {
-        self.place.state.store(FREE, Ordering::Release);
+        self.slot.state.store(FREE, Ordering::Release);
         std::mem::forget(self);
     }
 }
 
 impl Drop for HeldLease {
     fn drop(&mut self) {
-        // When the process exits, `release_all` has already released the place, and another session
+        // When the process exits, `release_all` has already released the slot, and another session
         // may use it.
-        if self.place.pid.load(Ordering::Relaxed) == own_pid() {
+        if self.slot.pid.load(Ordering::Relaxed) == own_pid() {
             for state in [HELD, LOST] {
                 let (ok, other) = (Ordering::Release, Ordering::Relaxed);
-                let _is_other = self.place.state.compare_exchange(state, RELEASED, ok, other);
+                let _is_other = self.slot.state.compare_exchange(state, RELEASED, ok, other);
             }
         }
     }
@@ -170,10 +167,10 @@ fn notice_lost_client(ttl_seconds: c_int) {
 #[pg_guard]
 unsafe extern "C-unwind" fn release_all(_code: i32, _argument: pg_sys::Datum) {
     let own = own_pid();
-    let places = LEASES.get().places.iter();
-    for place in places.filter(|place| place.pid.load(Ordering::Relaxed) == own) {
-        if [CLAIMED, HELD, LOST].contains(&place.state.load(Ordering::Acquire)) {
-            place.state.store(RELEASED, Ordering::Release);
+    let slots = LEASES.get().slots.iter();
+    for slot in slots.filter(|slot| slot.pid.load(Ordering::Relaxed) == own) {
+        if [CLAIMED, HELD, LOST].contains(&slot.state.load(Ordering::Acquire)) {
+            slot.state.store(RELEASED, Ordering::Release);
         }
     }
 }
@@ -185,12 +182,12 @@ pub(crate) enum Task {
     End { lease: i64 },
 }
 
-/// The number of each used place, and the task for its lease. Called by the worker.
+/// The number of each used slot, and the task for its lease. Called by the worker.
 pub(crate) fn tasks() -> impl Iterator<Item = (usize, Task)> {
-    LEASES.get().places.iter().enumerate().filter_map(|(number, place)| {
-        let state = place.state.load(Ordering::Acquire);
-        let lease = place.lease.load(Ordering::Relaxed);
-        let ttl_seconds = place.ttl_seconds.load(Ordering::Relaxed);
+    LEASES.get().slots.iter().enumerate().filter_map(|(number, slot)| {
+        let state = slot.state.load(Ordering::Acquire);
+        let lease = slot.lease.load(Ordering::Relaxed);
+        let ttl_seconds = slot.ttl_seconds.load(Ordering::Relaxed);
         match state {
             HELD => Some((number, Task::Renew { lease, ttl_seconds })),
             RELEASED => Some((number, Task::End { lease })),
@@ -201,12 +198,12 @@ pub(crate) fn tasks() -> impl Iterator<Item = (usize, Task)> {
 
 /// Called by the worker when a released lease has ended.
 pub(crate) fn free(number: usize) {
-    LEASES.get().places[number].state.store(FREE, Ordering::Release);
+    LEASES.get().slots[number].state.store(FREE, Ordering::Release);
 }
 
-/// Called by the worker when a held lease has ended. Another session may use the place by now.
-pub(crate) fn lost(number: usize, lease: i64) {
-    let Place { state, lease: current, .. } = &LEASES.get().places[number];
+/// Called by the worker when a held lease has ended. Another session may use the slot by now.
+pub(crate) fn mark_lost(number: usize, lease: i64) {
+    let Slot { state, lease: current, .. } = &LEASES.get().slots[number];
     if current.load(Ordering::Acquire) != lease {
         return;
     }

@@ -15,7 +15,7 @@ use pgrx::prelude::*;
 use pgraft_kv::{Event, EventKind};
 use pgraft_node::rpc::Op;
 
-use crate::client::{ask_within, outcome};
+use crate::client::{call_node_within, outcome};
 use crate::sql::kv::{self, key_of, refused};
 use crate::sql::kv_rows;
 use crate::sql::types::{Text, UTF8};
@@ -69,7 +69,7 @@ pub extern "C-unwind" fn pgraft_notifier_main(database: pg_sys::Datum) {
 /// Waits until the node has applied an entry above `applied`, at most one second, because DROP
 /// DATABASE waits for this process. Returns the applied index.
 fn next_change(applied: u64) -> Result<u64, SqlError> {
-    Ok(outcome(ask_within(Op::Wait { above: applied }, WAIT)?, refused)?.0)
+    Ok(outcome(call_node_within(Op::Wait { above: applied }, WAIT)?, refused)?.0)
 }
 
 /// Delivers the changes since the last delivery.

@@ -21,16 +21,16 @@ pub(crate) const CHANNEL_BYTES_MAX: usize = 63;
 
 /// A text in shared memory.
 #[derive(Clone, Copy)]
-struct Short<const MAX: usize> {
+struct FixedString<const MAX: usize> {
     length: usize,
     bytes: [u8; MAX],
 }
 
-impl<const MAX: usize> Short<MAX> {
-    const EMPTY: Short<MAX> = Short { length: 0, bytes: [0; MAX] };
+impl<const MAX: usize> FixedString<MAX> {
+    const EMPTY: FixedString<MAX> = FixedString { length: 0, bytes: [0; MAX] };
 
-    fn new(text: &str) -> Short<MAX> {
-        let mut short = Short::EMPTY;
+    fn new(text: &str) -> FixedString<MAX> {
+        let mut short = FixedString::EMPTY;
         short.length = text.len();
         short.bytes[..text.len()].copy_from_slice(text.as_bytes());
         short
@@ -46,21 +46,21 @@ impl<const MAX: usize> Short<MAX> {
 }
 
 #[derive(Clone, Copy)]
-struct Place {
-    /// Process id of the session; 0 if the place is free.
+struct Slot {
+    /// Process id of the session; 0 if the slot is free.
     pid: i32,
     database: u32,
     next_revision: i64,
-    prefix: Short<KEY_BYTES_MAX>,
-    channel: Short<CHANNEL_BYTES_MAX>,
+    prefix: FixedString<KEY_BYTES_MAX>,
+    channel: FixedString<CHANNEL_BYTES_MAX>,
 }
 
-pub(crate) struct Watches([Place; WATCHES_MAX]);
+pub(crate) struct Watches([Slot; WATCHES_MAX]);
 
 impl Default for Watches {
     fn default() -> Watches {
-        let (prefix, channel) = (Short::EMPTY, Short::EMPTY);
-        Watches([Place { pid: 0, database: 0, next_revision: 0, prefix, channel }; WATCHES_MAX])
+        let (prefix, channel) = (FixedString::EMPTY, FixedString::EMPTY);
+        Watches([Slot { pid: 0, database: 0, next_revision: 0, prefix, channel }; WATCHES_MAX])
     }
 }
 
@@ -90,8 +90,8 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    fn of(place: &Place) -> Watch {
-        let Place { pid, database, next_revision, prefix, channel } = place;
+    fn of(slot: &Slot) -> Watch {
+        let Slot { pid, database, next_revision, prefix, channel } = slot;
         Watch {
             pid: *pid,
             database: *database,
@@ -101,15 +101,15 @@ impl Watch {
         }
     }
 
-    fn is_same(&self, place: &Place) -> bool {
-        self.pid == place.pid && self.has_same_changes(place)
+    fn is_same(&self, slot: &Slot) -> bool {
+        self.pid == slot.pid && self.has_same_changes(slot)
     }
 
     /// Whether the changes of this watch are also those of another one, maybe of another session.
-    fn has_same_changes(&self, place: &Place) -> bool {
-        self.database == place.database
-            && place.channel.is(&self.channel)
-            && place.prefix.is(&self.prefix)
+    fn has_same_changes(&self, slot: &Slot) -> bool {
+        self.database == slot.database
+            && slot.channel.is(&self.channel)
+            && slot.prefix.is(&self.prefix)
     }
 }
 
@@ -120,12 +120,12 @@ impl Watch {
 /// If there are too many watches, or no free background worker.
 pub(crate) fn add(watch: &Watch) -> Result<(), SqlError> {
     let mut watches = WATCHES.exclusive();
-    if let Some(place) = watches.0.iter_mut().find(|place| watch.is_same(place)) {
-        place.next_revision = watch.next_revision;
+    if let Some(slot) = watches.0.iter_mut().find(|slot| watch.is_same(slot)) {
+        slot.next_revision = watch.next_revision;
         return Ok(());
     }
     let is_first = !watches.0.iter().any(|one| one.pid != 0 && one.database == watch.database);
-    let Some(place) = watches.0.iter_mut().find(|place| place.pid == 0) else {
+    let Some(slot) = watches.0.iter_mut().find(|slot| slot.pid == 0) else {
         let message = format!("this server has {WATCHES_MAX} watches, which is the maximum");
         return Err(SqlError::new(PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED, message)
             .hint("Use fewer watches with shorter prefixes, or pgraft_kv_history()."));
@@ -137,12 +137,12 @@ pub(crate) fn add(watch: &Watch) -> Result<(), SqlError> {
         )
         .hint("Raise max_worker_processes and restart the server."));
     }
-    *place = Place {
+    *slot = Slot {
         pid: watch.pid,
         database: watch.database,
         next_revision: watch.next_revision,
-        prefix: Short::new(&watch.prefix),
-        channel: Short::new(&watch.channel),
+        prefix: FixedString::new(&watch.prefix),
+        channel: FixedString::new(&watch.channel),
     };
     Ok(())
 }
@@ -165,8 +165,8 @@ pub(crate) fn remove(watch: &Watch) -> bool {
     // Only marks the watch as ended. The worker of the database removes it in `of_database`, and
     // ends if no watch is left.
     let mut watches = WATCHES.exclusive();
-    let found = watches.0.iter_mut().find(|place| watch.is_same(place));
-    found.map(|place| place.pid = ENDED).is_some()
+    let found = watches.0.iter_mut().find(|slot| watch.is_same(slot));
+    found.map(|slot| slot.pid = ENDED).is_some()
 }
 
 /// Ends all watches of this session.
@@ -174,7 +174,7 @@ pub(crate) fn remove_all() {
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
     let own = unsafe { pg_sys::MyProcPid };
     let mut watches = WATCHES.exclusive();
-    watches.0.iter_mut().filter(|place| place.pid == own).for_each(|place| place.pid = ENDED);
+    watches.0.iter_mut().filter(|slot| slot.pid == own).for_each(|slot| slot.pid = ENDED);
 }
 
 /// Process id of a watch whose session has ended it.
@@ -183,23 +183,22 @@ const ENDED: i32 = -1;
 /// All watches of running sessions.
 pub(crate) fn all() -> Vec<Watch> {
     let watches = WATCHES.share();
-    watches.0.iter().filter(|place| place.pid > 0).map(Watch::of).collect()
+    watches.0.iter().filter(|slot| slot.pid > 0).map(Watch::of).collect()
 }
 
 /// Removes the ended watches of a database and returns the others. Called only by the worker of the
 /// database, which must end if the result is empty.
 pub(crate) fn of_database(database: u32) -> Vec<Watch> {
     let mut watches = WATCHES.exclusive();
-    let own = watches.0.iter_mut().filter(|place| place.pid != 0 && place.database == database);
+    let own = watches.0.iter_mut().filter(|slot| slot.pid != 0 && slot.database == database);
     let mut kept = Vec::new();
-    for place in own {
+    for slot in own {
         // SAFETY: looks a process up in shared memory.
-        let is_running =
-            place.pid > 0 && !unsafe { pg_sys::BackendPidGetProc(place.pid) }.is_null();
+        let is_running = slot.pid > 0 && !unsafe { pg_sys::BackendPidGetProc(slot.pid) }.is_null();
         if is_running {
-            kept.push(Watch::of(place));
+            kept.push(Watch::of(slot));
         } else {
-            place.pid = 0;
+            slot.pid = 0;
         }
     }
     kept
@@ -208,13 +207,13 @@ pub(crate) fn of_database(database: u32) -> Vec<Watch> {
 /// Stores how far the changes of a prefix were delivered to a channel.
 pub(crate) fn delivered(watch: &Watch, next_revision: i64) {
     let mut watches = WATCHES.exclusive();
-    for place in &mut watches.0 {
+    for slot in &mut watches.0 {
         // A session may have asked for earlier changes meanwhile.
-        if place.pid != 0
-            && place.next_revision >= watch.next_revision
-            && watch.has_same_changes(place)
+        if slot.pid != 0
+            && slot.next_revision >= watch.next_revision
+            && watch.has_same_changes(slot)
         {
-            place.next_revision = place.next_revision.max(next_revision);
+            slot.next_revision = slot.next_revision.max(next_revision);
         }
     }
 }

@@ -74,7 +74,7 @@ pub extern "C-unwind" fn pgraft_worker_main(_argument: pg_sys::Datum) {
     if !has_node && commit_guard::is_on() {
         let text = "pgraft: no node is configured; only pgraft.guard_commits is used";
         SqlError::new(PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION, text).log(PgLogLevel::LOG);
-        exit_for_good(Phase::Refused);
+        exit_without_restart(Phase::Refused);
     }
     if let Err(wrong) = settings.validate() {
         refuse(&wrong.to_string());
@@ -164,7 +164,7 @@ fn serve(shared: &SharedStatus, wakeup: &Wakeup, lines: &LogLines, leases: &Join
             }
             Some(Ended::Removed) => {
                 write_lines(lines);
-                retire();
+                exit_after_removal();
             }
             None => {}
         }
@@ -215,13 +215,13 @@ fn write_lines(lines: &LogLines) {
 }
 
 /// Ends the worker permanently, because the cluster has removed this node.
-fn retire() -> ! {
+fn exit_after_removal() -> ! {
     let message = "pgraft: this node was removed from its cluster";
     SqlError::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
         .detail("The node is stopped; the server runs without it.")
         .hint("To use it again, give it an empty pgraft.data_dir and add it under a new id.")
         .log(PgLogLevel::WARNING);
-    exit_for_good(Phase::Removed)
+    exit_without_restart(Phase::Removed)
 }
 
 /// Ends the worker permanently, because these settings can only change at server start.
@@ -230,10 +230,10 @@ fn refuse(why: &str) -> ! {
         .detail("The node is not started; the server runs without it.")
         .hint("Correct the pgraft settings in postgresql.conf and restart the server.")
         .log(PgLogLevel::WARNING);
-    exit_for_good(Phase::Refused)
+    exit_without_restart(Phase::Refused)
 }
 
-fn exit_for_good(last: Phase) -> ! {
+fn exit_without_restart(last: Phase) -> ! {
     *LAST_PHASE.lock().expect("only this thread uses it") = last;
     // After exit code 0 the postmaster does not restart the worker.
     exit(0)

@@ -12,7 +12,10 @@ use std::time::{Duration, Instant};
 use pgraft_judge::lin::{Budget, Certificate, Outcome, certify, judge_partition, judge_partitions};
 use rand::SeedableRng;
 use rand::rngs::ChaCha8Rng;
-use register::{Answer, Ask, Calls, Register, Shape, brute, correct, mutate, small};
+use register::{
+    Calls, HistorySize, Register, RegisterOp, RegisterReply, brute_force, correct, mutate,
+    small_history,
+};
 
 fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let began = Instant::now();
@@ -25,18 +28,18 @@ fn make_stale(keys: &mut [Calls]) {
     let calls = &mut keys[0];
     let middle = calls.len() / 2;
     let old = calls[..middle / 4].iter().rev().find_map(|call| match call.operation {
-        Ask::Write(value) if call.reply.is_some() => Some(value),
+        RegisterOp::Write(value) if call.reply.is_some() => Some(value),
         _ => None,
     });
-    let read = calls[middle..].iter_mut().find(|call| call.operation == Ask::Read);
+    let read = calls[middle..].iter_mut().find(|call| call.operation == RegisterOp::Read);
     let (Some(old), Some(read)) = (old, read) else { panic!("no write or no read") };
-    read.reply = Some(Answer::Value(old));
+    read.reply = Some(RegisterReply::Value(old));
 }
 
 fn row(name: &str, clients: u64, keys: u64, unknown: u32, stale: bool) {
     let mut rng = ChaCha8Rng::seed_from_u64(7);
-    let shape = Shape { operations: 10_000, clients, keys, values: 0, unknown };
-    let mut parts = correct(&mut rng, shape);
+    let size = HistorySize { operations: 10_000, clients, keys, values: 0, unknown };
+    let mut parts = correct(&mut rng, size);
     if stale {
         make_stale(&mut parts);
     }
@@ -63,13 +66,13 @@ fn main() {
     row("1 hot key, 10 clients, a stale read", 10, 1, 0, true);
 
     for (name, unknown) in [("all answered", 0), ("5 % unknown", 5)] {
-        let shape = cluster::Shape { operations: 10_000, clients: 20, keys: 10, unknown };
-        let history = cluster::history(7, shape);
+        let size = cluster::HistorySize { operations: 10_000, clients: 20, keys: 10, unknown };
+        let history = cluster::history(7, size);
         let text = history.to_text();
         let (parsed, reading) = timed(|| pgraft_judge::History::parse(&text));
         assert_eq!(parsed.expect("it was written"), history);
-        let (judgement, judging) = timed(|| cluster::judged(&history));
-        let (alone, black_box) = timed(|| cluster::judged(&cluster::black_box(&history)));
+        let (judgement, judging) = timed(|| cluster::run_checkers(&history));
+        let (alone, black_box) = timed(|| cluster::run_checkers(&cluster::black_box(&history)));
         let rank = alone.verdict("linearizability").map(|verdict| verdict.rank);
         println!(
             "10,000 operations, 20 clients, 10 keys, {name}: {} MB read {reading:.1?}, checkers \
@@ -82,9 +85,9 @@ fn main() {
     let (refused, time) = timed(|| {
         (0..100_000u64)
             .filter(|seed| {
-                let mut calls = small(*seed);
+                let mut calls = small_history(*seed);
                 mutate(&mut ChaCha8Rng::seed_from_u64(*seed), &mut calls, 3);
-                let right = brute(&Register, &calls);
+                let right = brute_force(&Register, &calls);
                 let outcome = judge_partition(&Register, &calls, Budget::default());
                 assert_eq!(outcome == Outcome::Linearizable, right);
                 !right

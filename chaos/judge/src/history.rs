@@ -302,7 +302,7 @@ pub struct Committed {
 
 impl Committed {
     /// Whether the entry has commands whose outcomes were lost.
-    pub fn tells_nothing(&self) -> bool {
+    pub fn has_lost_outcomes(&self) -> bool {
         !self.body.is_empty() && self.outcomes.is_empty()
     }
 }

@@ -144,7 +144,7 @@ pub fn judge(history: &History, options: &Options) -> Result<Judgement, PrepareE
 }
 
 /// Formats a number with commas between thousands.
-fn grouped(number: u64) -> String {
+fn with_commas(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();
     for (at, digit) in digits.chars().enumerate() {
@@ -161,8 +161,8 @@ impl fmt::Display for Judgement {
         let Run { scenario, seed, commit, .. } = &self.run;
         writeln!(f, "scenario {scenario}  seed {seed}  commit {commit}")?;
         let Counts { ok, failed, unknown } = self.counts;
-        let all = grouped(ok + failed + unknown);
-        let [ok, failed, unknown] = [ok, failed, unknown].map(grouped);
+        let all = with_commas(ok + failed + unknown);
+        let [ok, failed, unknown] = [ok, failed, unknown].map(with_commas);
         writeln!(f, "  history {all} operations: {ok} ok, {failed} failed, {unknown} unknown")?;
         let (passed, other): (Vec<_>, Vec<_>) =
             self.verdicts.iter().partition(|(_, verdict)| verdict.rank == Rank::Pass);

@@ -107,25 +107,26 @@ impl MachineSpec {
 
     fn compared_state(&self, machine: State) -> ComparedState {
         let ask = |query: &Arc<[u8]>| {
-            let outcome = self.module.query(&machine, &turn(None), query).expect(HARNESS);
+            let outcome =
+                self.module.query(&machine, &entry_context(None), query).expect(ENGINE_RUNS);
             Arc::new(reply(&outcome))
         };
         let answer = self.probe.as_ref().map(ask);
         ComparedState { machine, answer }
     }
 
-    fn answer(&self, state: &State, asked: &Asked) -> Reply {
-        let key = (state.digest(), asked.clone());
+    fn answer(&self, state: &State, call: &Asked) -> Reply {
+        let key = (state.digest(), call.clone());
         let lock = || self.answers.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = lock().get(&key) {
             return known.clone();
         }
-        let turn = turn(asked.at);
-        let outcome = match asked.purpose {
-            Purpose::Check => self.module.check(state, &turn, request(asked)),
-            _ => self.module.query(state, &turn, &asked.payload),
+        let context = entry_context(call.at);
+        let outcome = match call.purpose {
+            Purpose::Check => self.module.check(state, &context, request(call)),
+            _ => self.module.query(state, &context, &call.payload),
         };
-        let answer = reply(&outcome.expect(HARNESS));
+        let answer = reply(&outcome.expect(ENGINE_RUNS));
         let mut answers = lock();
         if answers.len() >= ANSWERS_MAX {
             answers.clear();
@@ -141,7 +142,7 @@ impl MachineSpec {
 }
 
 /// Panic message: running a module fails only if this computer lacks memory.
-const HARNESS: &str = "the engine runs on this machine";
+const ENGINE_RUNS: &str = "the engine runs on this machine";
 
 impl Specification for MachineSpec {
     type State = ComparedState;
@@ -154,27 +155,27 @@ impl Specification for MachineSpec {
 
     /// # Panics
     /// When the engine fails because memory or instances are used up.
-    fn step(&self, state: &ComparedState, asked: &Asked) -> (ComparedState, Reply) {
-        assert_eq!(asked.machine, self.module.name(), "a call of another machine");
-        let turn = turn(asked.at);
-        let mut came = match asked.purpose {
+    fn step(&self, state: &ComparedState, call: &Asked) -> (ComparedState, Reply) {
+        assert_eq!(call.machine, self.module.name(), "a call of another machine");
+        let context = entry_context(call.at);
+        let mut transition = match call.purpose {
             Purpose::Query | Purpose::Check => {
-                return (state.clone(), self.answer(&state.machine, asked));
+                return (state.clone(), self.answer(&state.machine, call));
             }
-            Purpose::Wake => self.module.wake(&state.machine, &turn).expect(HARNESS),
+            Purpose::Wake => self.module.wake(&state.machine, &context).expect(ENGINE_RUNS),
             Purpose::Command => {
-                self.module.apply(&state.machine, &turn, request(asked)).expect(HARNESS)
+                self.module.apply(&state.machine, &context, request(call)).expect(ENGINE_RUNS)
             }
         };
-        let reply = reply(&came.outcomes.remove(0));
-        if came.state == state.machine {
+        let reply = reply(&transition.outcomes.remove(0));
+        if transition.state == state.machine {
             return (state.clone(), reply);
         }
-        (self.compared_state(came.state), reply)
+        (self.compared_state(transition.state), reply)
     }
 
-    fn is_read(&self, asked: &Asked) -> bool {
-        matches!(asked.purpose, Purpose::Query | Purpose::Check)
+    fn is_read(&self, call: &Asked) -> bool {
+        matches!(call.purpose, Purpose::Query | Purpose::Check)
     }
 
     /// Only with a view, because replies of `kv` contain the revision of the whole store.
@@ -182,9 +183,9 @@ impl Specification for MachineSpec {
         self.view.is_some()
     }
 
-    fn agrees(&self, asked: &Asked, expected: &Reply, observed: &Reply) -> bool {
+    fn agrees(&self, call: &Asked, expected: &Reply, observed: &Reply) -> bool {
         match &self.view {
-            Some(view) => view(asked, expected) == view(asked, observed),
+            Some(view) => view(call, expected) == view(call, observed),
             None => expected == observed,
         }
     }
@@ -227,14 +228,14 @@ impl MachineChecker for KeyedSpec {
     }
 }
 
-fn turn(at: Option<Stamp>) -> EntryContext {
+fn entry_context(at: Option<Stamp>) -> EntryContext {
     let Stamp { index, term, time_ms, entropy, .. } =
         at.unwrap_or(Stamp { index: 0, term: 0, position: 0, time_ms: 0, entropy: 0 });
     EntryContext { index: pgraft_replica::Index(index), term, time_ms, entropy }
 }
 
-fn request(asked: &Asked) -> Request<'_> {
-    Request { principal: &asked.principal, ..Request::new(&asked.payload) }
+fn request(call: &Asked) -> Request<'_> {
+    Request { principal: &call.principal, ..Request::new(&call.payload) }
 }
 
 /// Converts an outcome into the form that histories use.

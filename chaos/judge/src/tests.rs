@@ -3,9 +3,9 @@
 
 mod canaries;
 mod corpus;
+mod history_builder;
 mod leases;
 mod log_matches;
 mod metamorphic;
 mod store;
-mod story;
 mod transactions;

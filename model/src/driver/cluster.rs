@@ -17,11 +17,11 @@ use super::scope::Scope;
 use super::table::{InFlight, NodeEvent, NodeState, Table, Transition};
 
 /// A random walk chooses an action that makes progress this many times as often as another one.
-const LIKELIER: usize = 6;
+const PROGRESS_WEIGHT: usize = 6;
 
 /// How often each limited event has happened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-struct Used {
+struct EventCounts {
     proposals: u8,
     repeats: u8,
     reads: u8,
@@ -34,7 +34,7 @@ struct Used {
     breaks: u8,
 }
 
-impl Used {
+impl EventCounts {
     /// The ticket of the next request.
     fn ticket(&self) -> u8 {
         1 + self.proposals + self.repeats + self.reads + self.changes + self.transfers
@@ -57,7 +57,7 @@ pub(super) struct State {
     /// Messages in flight, in ascending order of their numbers. Equal messages are stored once.
     pub(super) in_flight: Vec<Arc<InFlight>>,
     history: Arc<History>,
-    used: Used,
+    used: EventCounts,
     marks: Marks,
     violation: Option<Arc<Violation>>,
 }
@@ -119,14 +119,14 @@ pub(super) struct Action {
     pub(super) node: usize,
     pub(super) event: NodeEvent,
     /// The arriving message stays in flight, so that it can arrive again.
-    stays: bool,
+    stays_in_flight: bool,
 }
 
 impl Action {
     /// Whether the action makes progress and is not limited by the scope.
-    fn drives(&self) -> bool {
+    fn makes_progress(&self) -> bool {
         match self.event {
-            NodeEvent::Arrival(_) => !self.stays,
+            NodeEvent::Arrival(_) => !self.stays_in_flight,
             NodeEvent::Input(input) => matches!(input, Input::Write | Input::Apply | Input::Start),
         }
     }
@@ -134,7 +134,7 @@ impl Action {
 
 impl fmt::Debug for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let again = if self.stays { ", which stays in flight" } else { "" };
+        let again = if self.stays_in_flight { ", which stays in flight" } else { "" };
         write!(f, "n{} {:?}{again}", self.node + 1, self.event)
     }
 }
@@ -154,19 +154,19 @@ impl Cluster {
         self.table.lock().expect("panics of replicas are caught")
     }
 
-    fn beginning(&self) -> State {
+    fn initial_state(&self) -> State {
         let mut table = self.table();
         let history = table.history(History::new(self.scope.machine()));
-        let nodes = (1..=self.scope.size).map(|number| table.beginning(number)).collect();
+        let nodes = (1..=self.scope.size).map(|number| table.initial_state(number)).collect();
         drop(table);
-        let (in_flight, used, marks) = (Vec::new(), Used::default(), Marks::default());
+        let (in_flight, used, marks) = (Vec::new(), EventCounts::default(), Marks::default());
         let mut state = State { nodes, in_flight, history, used, marks, violation: None };
         for node in 0..state.nodes.len() {
             state = self.after(&state, node, NodeEvent::Input(Input::Start));
         }
         if self.scope.node_1_leads {
             state = self.elect_node_1(state);
-            state.used = Used::default();
+            state.used = EventCounts::default();
         }
         if self.scope.node_3_behind {
             state = self.leave_node_3_behind(state);
@@ -176,9 +176,9 @@ impl Cluster {
     }
 
     fn after(&self, state: &State, node: usize, event: NodeEvent) -> State {
-        let action = Action { node, event, stays: false };
+        let action = Action { node, event, stays_in_flight: false };
         let unbounded = usize::MAX;
-        self.next(state, &action, unbounded).expect("it can happen in the beginning")
+        self.next(state, &action, unbounded).expect("the setup event is possible")
     }
 
     /// Node 1 is elected, and all voters learn the commit index.
@@ -202,7 +202,7 @@ impl Cluster {
     /// Node 3 receives the first configuration change but does not apply it. Then it is
     /// disconnected while the second change and all commands are committed.
     fn leave_node_3_behind(&self, mut state: State) -> State {
-        let mut used = Used::default();
+        let mut used = EventCounts::default();
         let behind = SettleExceptions { applies_nothing: Some(2), disconnected: None };
         let disconnected = SettleExceptions { applies_nothing: None, disconnected: Some(2) };
         for exceptions in [behind, disconnected] {
@@ -237,7 +237,8 @@ impl Cluster {
                 self.after(&state, node, NodeEvent::Input(Input::Apply))
             } else if let Some(message) = state.in_flight.first().cloned() {
                 let node = receiver(&message);
-                let action = Action { node, event: NodeEvent::Arrival(message), stays: false };
+                let action =
+                    Action { node, event: NodeEvent::Arrival(message), stays_in_flight: false };
                 let arrived = match disconnected == Some(node) {
                     true => None,
                     false => self.next(&state, &action, usize::MAX),
@@ -252,8 +253,8 @@ impl Cluster {
         }
     }
 
-    fn next(&self, state: &State, action: &Action, room: usize) -> Option<State> {
-        let Action { node, event, stays } = action;
+    fn next(&self, state: &State, action: &Action, in_flight_max: usize) -> Option<State> {
+        let Action { node, event, stays_in_flight } = action;
         let mut table = self.table();
         let transition = table.transition(&state.nodes[*node], event);
         let mut next = state.clone();
@@ -263,10 +264,10 @@ impl Cluster {
             return self.scope.walks.then_some(next);
         }
         next.nodes[*node] = transition.to.clone();
-        if let (NodeEvent::Arrival(message), false) = (event, stays) {
+        if let (NodeEvent::Arrival(message), false) = (event, stays_in_flight) {
             next.in_flight.retain(|other| other.id != message.id);
         }
-        count(&mut next.used, event, *stays);
+        count(&mut next.used, event, *stays_in_flight);
         let out = &transition.out;
         next.marks.set(out.marks);
         let has = next.marks.has(Marks::HANDED_OVER);
@@ -275,10 +276,10 @@ impl Cluster {
         let term = transition.to.durable_term;
         if term != state.nodes[*node].durable_term {
             next.in_flight
-                .retain(|message| receiver(message) != *node || !message.item.is_over(term));
+                .retain(|message| receiver(message) != *node || !message.item.is_obsolete(term));
         }
         for message in &transition.sent {
-            send(&mut table, &mut next, message, room);
+            send(&mut table, &mut next, message, in_flight_max);
         }
         Some(next)
     }
@@ -301,7 +302,7 @@ impl Cluster {
         if grown || out.elected {
             for other in &next.nodes {
                 if let Some(view) = other.view.as_ref().filter(|view| view.is_leader()) {
-                    let checked = next.history.is_complete(view, &other.shape);
+                    let checked = next.history.check_leader_completeness(view, &other.shape);
                     checked.map_err(Arc::new)?;
                 }
             }
@@ -313,7 +314,7 @@ impl Cluster {
         if self.scope.changes.is_empty() {
             return Ok(());
         }
-        table.elections_meet(&next.nodes)
+        table.check_election_quorums(&next.nodes)
     }
 
     // The actions that are possible in a state.
@@ -321,64 +322,66 @@ impl Cluster {
     fn actions_of_leader(&self, state: &State, node: usize, view: &View, out: &mut Vec<Action>) {
         let (scope, used) = (&self.scope, &state.used);
         let ticket = used.ticket();
-        let mut may =
-            |input| out.push(Action { node, event: NodeEvent::Input(input), stays: false });
+        let mut add_input = |input| {
+            out.push(Action { node, event: NodeEvent::Input(input), stays_in_flight: false })
+        };
         if used.proposals < scope.proposals {
-            may(Input::Propose { ticket, command: used.proposals });
+            add_input(Input::Propose { ticket, command: used.proposals });
         }
         if used.repeats < scope.repeats {
-            (0..used.proposals).for_each(|command| may(Input::Propose { ticket, command }));
+            (0..used.proposals).for_each(|command| add_input(Input::Propose { ticket, command }));
         }
         if used.reads < scope.reads {
-            may(Input::Read { ticket });
+            add_input(Input::Read { ticket });
         }
         if usize::from(used.changes) < scope.changes.len() {
-            may(Input::Change { ticket, change: used.changes });
+            add_input(Input::Change { ticket, change: used.changes });
         }
         if used.transfers < scope.transfers {
             let others = view.voters.iter().filter(|other| **other != view.id);
-            others.for_each(|to| may(Input::Transfer { ticket, to: byte(to.get()) }));
+            others.for_each(|to| add_input(Input::Transfer { ticket, to: byte(to.get()) }));
         }
         if used.leader_ticks < scope.leader_ticks {
-            may(Input::LeaderTick);
+            add_input(Input::LeaderTick);
         }
         if used.breaks < scope.breaks {
             let streams = view.peers.iter().filter(|peer| peer.state == PeerState::Replicate);
-            streams.for_each(|peer| may(Input::Unreachable { peer: byte(peer.id.get()) }));
+            streams.for_each(|peer| add_input(Input::Unreachable { peer: byte(peer.id.get()) }));
         }
         let sending = &state.nodes[node].sending;
-        sending.iter().for_each(|to| may(Input::SnapshotFailed { to: *to }));
+        sending.iter().for_each(|to| add_input(Input::SnapshotFailed { to: *to }));
     }
 
     fn actions_of_node(&self, state: &State, node: usize, view: &View, out: &mut Vec<Action>) {
         let (scope, used, own) = (&self.scope, &state.used, &state.nodes[node]);
-        let mut may =
-            |input| out.push(Action { node, event: NodeEvent::Input(input), stays: false });
+        let mut add_input = |input| {
+            out.push(Action { node, event: NodeEvent::Input(input), stays_in_flight: false })
+        };
         if !view.is_leader() {
             if view.term.0 < scope.term_max {
-                may(Input::Timeout);
+                add_input(Input::Timeout);
             }
             if scope.leader_silent && view.leader.is_some() && own.elapsed == 0 {
-                may(Input::LeaderSilent);
+                add_input(Input::LeaderSilent);
             }
         }
         if used.suspensions < scope.suspensions && view.is_leader() {
-            may(Input::Suspended);
+            add_input(Input::Suspended);
         }
         if own.writes > 0 {
-            may(Input::Write);
+            add_input(Input::Write);
         }
         if own.applies > 0 {
-            may(Input::Apply);
+            add_input(Input::Apply);
         }
-        if scope.checkpoints && own.unsafe_state && view.applied > Index::ZERO {
-            may(Input::Checkpoint);
+        if scope.checkpoints && own.has_unsynced_state && view.applied > Index::ZERO {
+            add_input(Input::Checkpoint);
         }
         if used.crashes < scope.crashes {
             for writes in 0..=own.writes {
-                may(Input::Crash { writes, state: true });
-                if scope.checkpoints && own.unsafe_state {
-                    may(Input::Crash { writes, state: false });
+                add_input(Input::Crash { writes, state: true });
+                if scope.checkpoints && own.has_unsynced_state {
+                    add_input(Input::Crash { writes, state: false });
                 }
             }
         }
@@ -394,8 +397,8 @@ fn receiver(message: &InFlight) -> usize {
     usize::from(byte(message.item.to().get())) - 1
 }
 
-fn count(used: &mut Used, event: &NodeEvent, stays: bool) {
-    used.duplicates += u8::from(stays);
+fn count(used: &mut EventCounts, event: &NodeEvent, stays_in_flight: bool) {
+    used.duplicates += u8::from(stays_in_flight);
     let NodeEvent::Input(input) = event else { return };
     match input {
         Input::Propose { command, .. } if *command == used.proposals => used.proposals += 1,
@@ -411,18 +414,18 @@ fn count(used: &mut Used, event: &NodeEvent, stays: bool) {
     }
 }
 
-/// Adds a message to those in flight. If there are more than `room`, drops a message that would
-/// have no effect, or else the new one.
-fn send(table: &mut Table, next: &mut State, message: &Arc<InFlight>, room: usize) {
+/// Adds a message to those in flight. If there are more than `in_flight_max`, drops a message that
+/// would have no effect, or else the new one.
+fn send(table: &mut Table, next: &mut State, message: &Arc<InFlight>, in_flight_max: usize) {
     let Some(to) = next.nodes.get(receiver(message)) else { return };
-    if to.stopped || message.item.is_over(to.durable_term) {
+    if to.stopped || message.item.is_obsolete(to.durable_term) {
         return;
     }
     let Err(place) = next.in_flight.binary_search_by_key(&message.id, |other| other.id) else {
         return;
     };
     next.in_flight.insert(place, message.clone());
-    if next.in_flight.len() <= room {
+    if next.in_flight.len() <= in_flight_max {
         return;
     }
     let useless = next.in_flight.iter().position(|other| {
@@ -439,7 +442,7 @@ impl Model for Cluster {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        vec![self.beginning()]
+        vec![self.initial_state()]
     }
 
     fn actions(&self, state: &State, out: &mut Vec<Action>) {
@@ -451,7 +454,7 @@ impl Model for Cluster {
                 _ if own.stopped => {}
                 None => {
                     let event = NodeEvent::Input(Input::Start);
-                    out.push(Action { node, event, stays: false });
+                    out.push(Action { node, event, stays_in_flight: false });
                 }
                 Some(view) => {
                     if view.is_leader() {
@@ -466,16 +469,16 @@ impl Model for Cluster {
             let to = &state.nodes[node];
             if to.view.is_some() && !to.stopped {
                 let event = NodeEvent::Arrival(message.clone());
-                out.push(Action { node, event: event.clone(), stays: false });
+                out.push(Action { node, event: event.clone(), stays_in_flight: false });
                 if state.used.duplicates < self.scope.duplicates {
-                    out.push(Action { node, event, stays: true });
+                    out.push(Action { node, event, stays_in_flight: true });
                 }
             }
         }
         if self.scope.walks {
-            let forward = |action: &&Action| action.drives();
+            let forward = |action: &&Action| action.makes_progress();
             let again: Vec<Action> = out.iter().filter(forward).cloned().collect();
-            (1..LIKELIER).for_each(|_| out.extend(again.iter().cloned()));
+            (1..PROGRESS_WEIGHT).for_each(|_| out.extend(again.iter().cloned()));
         }
     }
 
@@ -488,8 +491,8 @@ impl Model for Cluster {
         properties.push(Property::sometimes("a leader is elected", |_, state: &State| {
             state.history.has_leader()
         }));
-        for must in self.scope.must {
-            properties.push(sometimes(*must));
+        for required_marks in self.scope.required_marks {
+            properties.push(sometimes(*required_marks));
         }
         properties
     }

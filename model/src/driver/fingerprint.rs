@@ -13,30 +13,30 @@ pub(super) struct Fingerprint {
     low: u64,
     high: u64,
     /// A field to leave out, as a planted bug.
-    forget: Option<&'static str>,
-    /// The numbers that follow belong to the field `forget` and are ignored.
-    leaves_out: bool,
+    omitted_field: Option<&'static str>,
+    /// The numbers that follow belong to the field `omitted_field` and are ignored.
+    is_omitting: bool,
 }
 
 impl Fingerprint {
     /// Starts a fingerprint. Different kinds of values use different numbers `kind`.
     pub(super) fn new(kind: u64) -> Fingerprint {
         let (low, high) = (mix(kind ^ 0x9e37_79b9_7f4a_7c15), mix(!kind));
-        Fingerprint { low, high, forget: None, leaves_out: false }
+        Fingerprint { low, high, omitted_field: None, is_omitting: false }
     }
 
-    /// Leaves out the field `forget`.
-    pub(super) fn forgetting(self, forget: Option<&'static str>) -> Fingerprint {
-        Fingerprint { forget, ..self }
+    /// Leaves out the field `omitted_field`.
+    pub(super) fn omitting(self, omitted_field: Option<&'static str>) -> Fingerprint {
+        Fingerprint { omitted_field, ..self }
     }
 
     /// The numbers added from now on belong to the field `name`.
     pub(super) fn field(&mut self, name: &'static str) {
-        self.leaves_out = self.forget.is_some_and(|forgotten| forgotten == name);
+        self.is_omitting = self.omitted_field.is_some_and(|forgotten| forgotten == name);
     }
 
     pub(super) fn add(&mut self, number: u64) {
-        if self.leaves_out {
+        if self.is_omitting {
             return;
         }
         self.low = (self.low ^ number).wrapping_mul(0xff51_afd7_ed55_8ccd).rotate_left(29);
@@ -63,9 +63,9 @@ pub(super) fn mix(number: u64) -> u64 {
 
 /// A fast hasher for keys that consist of numbers.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Mixer(u64);
+pub(super) struct FastHasher(u64);
 
-impl Hasher for Mixer {
+impl Hasher for FastHasher {
     fn write(&mut self, bytes: &[u8]) {
         bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
     }
@@ -90,4 +90,4 @@ impl Hasher for Mixer {
 }
 
 /// A hash map for lookups only. It is never iterated, because its order is not defined.
-pub(super) type Lookup<K, V> = std::collections::HashMap<K, V, BuildHasherDefault<Mixer>>;
+pub(super) type Lookup<K, V> = std::collections::HashMap<K, V, BuildHasherDefault<FastHasher>>;

@@ -102,7 +102,7 @@ impl History {
                 return Err(Violation::new(Rule::StateMachineSafety, what));
             }
         }
-        next.answers(out)?;
+        next.record_replies(out)?;
         Ok(next)
     }
 
@@ -126,10 +126,10 @@ impl History {
         for (_, ticket) in disk::commands(entry) {
             self.committed |= 1 << ticket;
         }
-        self.refused_is_final()
+        self.check_refused_not_committed()
     }
 
-    fn refused_is_final(&self) -> Result<(), Violation> {
+    fn check_refused_not_committed(&self) -> Result<(), Violation> {
         let broken = self.refused & self.committed;
         if broken == 0 {
             return Ok(());
@@ -139,7 +139,7 @@ impl History {
         Err(Violation::new(Rule::ExactlyOnce, what))
     }
 
-    fn answers(&mut self, out: &Outcome) -> Result<(), Violation> {
+    fn record_replies(&mut self, out: &Outcome) -> Result<(), Violation> {
         let last = self.ledger.last();
         self.reads.extend(out.reads_begun.iter().map(|ticket| (*ticket, last)));
         for (ticket, index) in &out.reads {
@@ -150,20 +150,20 @@ impl History {
                 );
                 return Err(Violation::new(Rule::LinearizableReads, what));
             }
-            self.answer(*ticket)?;
+            self.record_reply(*ticket)?;
         }
         for ticket in &out.answered {
-            self.answer(*ticket)?;
+            self.record_reply(*ticket)?;
         }
         for ticket in &out.refused {
-            self.answer(*ticket)?;
+            self.record_reply(*ticket)?;
             self.reads.remove(ticket);
             self.refused |= 1 << ticket;
         }
-        self.refused_is_final()
+        self.check_refused_not_committed()
     }
 
-    fn answer(&mut self, ticket: u8) -> Result<(), Violation> {
+    fn record_reply(&mut self, ticket: u8) -> Result<(), Violation> {
         let bit = 1 << ticket;
         if self.answered & bit != 0 {
             let what = format!("request {ticket} is answered twice");
@@ -174,7 +174,11 @@ impl History {
     }
 
     /// Checks that a leader has every entry that was committed before its term.
-    pub(super) fn is_complete(&self, view: &View, shape: &LogShape) -> Result<(), Violation> {
+    pub(super) fn check_leader_completeness(
+        &self,
+        view: &View,
+        shape: &LogShape,
+    ) -> Result<(), Violation> {
         let checked = self.ledger.leader_completeness(view, shape);
         checked.map_err(|why| Violation::new(Rule::LeaderCompleteness, why.0))
     }
@@ -189,15 +193,15 @@ pub(super) fn voters(conf: &ConfState) -> (u8, u8) {
 }
 
 /// Whether `nodes` contains a majority of both groups of voters. An empty group is ignored.
-pub(super) fn decides(nodes: u8, (incoming, outgoing): (u8, u8)) -> bool {
-    let most = |of: u8| of == 0 || 2 * (nodes & of).count_ones() > of.count_ones();
-    most(incoming) && most(outgoing)
+pub(super) fn is_quorum(nodes: u8, (incoming, outgoing): (u8, u8)) -> bool {
+    let has_majority = |of: u8| of == 0 || 2 * (nodes & of).count_ones() > of.count_ones();
+    has_majority(incoming) && has_majority(outgoing)
 }
 
 /// Whether every majority of one configuration overlaps with every majority of the other.
 fn quorums_overlap(one: &ConfState, other: &ConfState) -> bool {
     let (one, other) = (voters(one), voters(other));
-    (0..=u8::MAX).all(|nodes| !(decides(nodes, one) && decides(!nodes, other)))
+    (0..=u8::MAX).all(|nodes| !(is_quorum(nodes, one) && is_quorum(!nodes, other)))
 }
 
 #[cfg(test)]
@@ -213,13 +217,13 @@ mod tests {
     }
 
     #[test]
-    fn majorities_of_neighbours_meet() {
+    fn quorums_of_successive_configurations_overlap() {
         assert!(quorums_overlap(&conf(&[1, 2, 3], &[]), &conf(&[1, 2, 3, 4], &[])));
         assert!(quorums_overlap(&conf(&[1, 2, 3], &[]), &conf(&[4, 5], &[1, 2, 3])));
     }
 
     #[test]
-    fn canary_majorities_that_need_not_meet_are_found() {
+    fn canary_disjoint_quorums_are_found() {
         assert!(!quorums_overlap(&conf(&[1, 2, 3], &[]), &conf(&[1], &[])));
         assert!(!quorums_overlap(&conf(&[1, 2, 3], &[]), &conf(&[1, 4, 5], &[])));
     }

@@ -32,7 +32,7 @@ macro_rules! canary {
     ($name:literal, $about:literal, $bounds:expr, $rule:ident, $bug:ident, $scope:expr) => {
         model!($name, $about, $bounds, Expected::Refuted(Rule::$rule.name()), |size| Scope {
             bug: Some(PlantedBug::$bug),
-            must: &[],
+            required_marks: &[],
             ..$scope(size)
         })
     };
@@ -137,7 +137,7 @@ fn terms(size: u8) -> Scope {
         leader_ticks: 2,
         writes_at_once: true,
         walks: true,
-        must: &[Marks::ENTRY_COMMITTED, Marks::OVERWRITTEN],
+        required_marks: &[Marks::ENTRY_COMMITTED, Marks::OVERWRITTEN],
         ..Scope::with_leader(size, 5)
     }
 }
@@ -153,7 +153,7 @@ fn found() -> Vec<ListedModel> {
             Expected::Holds,
             |size| Scope {
                 term_max: 2,
-                must: &[Marks::TRUNCATED, Marks::SNAPSHOT_INSTALLED],
+                required_marks: &[Marks::TRUNCATED, Marks::SNAPSHOT_INSTALLED],
                 ..quick_snapshots(size)
             }
         ),
@@ -171,7 +171,7 @@ fn elections(size: u8) -> Scope {
     Scope {
         in_flight_max: 4,
         crashes: 1,
-        must: &[Marks::RESTARTED, Marks::WRITE_KEPT, Marks::WRITE_LOST],
+        required_marks: &[Marks::RESTARTED, Marks::WRITE_KEPT, Marks::WRITE_LOST],
         ..Scope::elections(size, 1)
     }
 }
@@ -180,7 +180,7 @@ fn log(size: u8) -> Scope {
     Scope {
         proposals: 2,
         crashes: 1,
-        must: &[Marks::ENTRY_COMMITTED, Marks::LEADER_CRASHED],
+        required_marks: &[Marks::ENTRY_COMMITTED, Marks::LEADER_CRASHED],
         ..Scope::with_leader(size, 2)
     }
 }
@@ -197,7 +197,7 @@ fn reads(size: u8) -> Scope {
         reads: 1,
         leader_ticks: 1,
         writes_at_once: true,
-        must: &[Marks::READ_SERVED],
+        required_marks: &[Marks::READ_SERVED],
         ..Scope::with_leader(size, 2)
     }
 }
@@ -208,7 +208,7 @@ fn transfer(size: u8) -> Scope {
         proposals: 1,
         transfers: 1,
         writes_at_once: true,
-        must: &[Marks::TRANSFERRED, Marks::ENTRY_COMMITTED],
+        required_marks: &[Marks::TRANSFERRED, Marks::ENTRY_COMMITTED],
         ..Scope::with_leader(size, 1)
     }
 }
@@ -222,7 +222,7 @@ fn repeats(size: u8) -> Scope {
         crashes: 1,
         checkpoints: true,
         writes_at_once: true,
-        must: &[Marks::REPEAT_IGNORED, Marks::STATE_LOST],
+        required_marks: &[Marks::REPEAT_IGNORED, Marks::STATE_LOST],
         ..Scope::with_leader(size, 2)
     }
 }
@@ -230,7 +230,7 @@ fn repeats(size: u8) -> Scope {
 fn snapshots(size: u8) -> Scope {
     Scope {
         crashes: 1,
-        must: &[Marks::TRUNCATED, Marks::SNAPSHOT_INSTALLED],
+        required_marks: &[Marks::TRUNCATED, Marks::SNAPSHOT_INSTALLED],
         ..quick_snapshots(size)
     }
 }
@@ -256,7 +256,7 @@ fn overtaking(size: u8) -> Scope {
         changes: vec![vec![(AddLearner, newcomer)], vec![(Remove, newcomer)]],
         leader_ticks: 2,
         crashes: 1,
-        must: &[Marks::SNAPSHOT_INSTALLED, Marks::CONF_CHANGED],
+        required_marks: &[Marks::SNAPSHOT_INSTALLED, Marks::CONF_CHANGED],
         ..quick_snapshots(size)
     }
 }
@@ -266,7 +266,7 @@ fn removals(size: u8) -> Scope {
         in_flight_max: 4,
         changes: vec![vec![(Remove, id(3))], vec![(Remove, id(2))]],
         crashes: 1,
-        must: &[Marks::CONF_CHANGED],
+        required_marks: &[Marks::CONF_CHANGED],
         ..Scope::with_leader(size, 2)
     }
 }
@@ -282,7 +282,7 @@ fn joint(size: u8) -> Scope {
         crashes: 1,
         leader_ticks: 2,
         writes_at_once: true,
-        must: &[Marks::CONF_CHANGED, Marks::JOINT_ENTERED, Marks::JOINT_CRASHED],
+        required_marks: &[Marks::CONF_CHANGED, Marks::JOINT_ENTERED, Marks::JOINT_CRASHED],
         ..Scope::with_leader(size, 1)
     }
 }
@@ -310,7 +310,7 @@ fn everything(size: u8) -> Scope {
         checkpoints: true,
         applies_at_once: false,
         walks: true,
-        must: EVERYTHING,
+        required_marks: EVERYTHING,
         ..Scope::with_leader(size - 1, 6)
     }
 }
@@ -417,7 +417,7 @@ fn canaries() -> Vec<ListedModel> {
             Consistent AppliedAhead
             |n| Scope { node_1_leads: false, ..quick_log(n) };
         "driver-canary-takes-back" "a leader takes back its last entry"
-            LeaderAppendOnly LeaderTakesBack
+            LeaderAppendOnly LeaderRemovesEntry
             |n| Scope { leader_ticks: 1, breaks: 1, ..quick_log(n) };
     )
 }

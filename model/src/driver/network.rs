@@ -32,7 +32,7 @@ impl Item {
     /// Whether this item can no longer have an effect on a node whose durable term is `term`.
     /// A replica ignores messages of an older term, except for snapshots, which it can install, and
     /// the kinds that raft-rs answers. A durable term never decreases.
-    pub(super) fn is_over(&self, term: u64) -> bool {
+    pub(super) fn is_obsolete(&self, term: u64) -> bool {
         let Item::Message { message, .. } = self else { return false };
         let has_effect = matches!(
             message.kind,

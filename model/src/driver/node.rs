@@ -60,7 +60,7 @@ pub(super) struct Node {
     pub(super) writes: VecDeque<Persist>,
     pub(super) applies: VecDeque<Committed>,
     pub(super) fetches: VecDeque<Fetch>,
-    pub(super) pins: VecDeque<NodeId>,
+    pub(super) snapshot_requests: VecDeque<NodeId>,
     /// Snapshots being sent, by receiver.
     pub(super) sending: BTreeMap<NodeId, Machine>,
     /// Data of received snapshots, by index.
@@ -80,7 +80,7 @@ impl Node {
             writes: VecDeque::new(),
             applies: VecDeque::new(),
             fetches: VecDeque::new(),
-            pins: VecDeque::new(),
+            snapshot_requests: VecDeque::new(),
             sending: BTreeMap::new(),
             received: BTreeMap::new(),
             stopped: false,
@@ -169,19 +169,19 @@ pub(super) struct Outcome {
 }
 
 /// A node and its replica. A node that is down has no replica.
-pub(super) struct Live {
+pub(super) struct LiveNode {
     pub(super) node: Node,
     pub(super) replica: Option<Replica>,
 }
 
-impl Live {
-    pub(super) fn new(node: Node) -> Live {
-        Live { node, replica: None }
+impl LiveNode {
+    pub(super) fn new(node: Node) -> LiveNode {
+        LiveNode { node, replica: None }
     }
 
-    /// The canonical value. `forget` leaves out one field, as a planted bug.
-    pub(super) fn key(&self, forget: Option<&'static str>) -> Key {
-        let mut hash = Fingerprint::new(u64::from(self.replica.is_some())).forgetting(forget);
+    /// The canonical value. `omitted_field` leaves out one field, as a planted bug.
+    pub(super) fn key(&self, omitted_field: Option<&'static str>) -> Key {
+        let mut hash = Fingerprint::new(u64::from(self.replica.is_some())).omitting(omitted_field);
         self.node.hash_into(&mut hash);
         if let Some(replica) = &self.replica {
             replica.canonical(&mut |name, number| {
@@ -197,7 +197,7 @@ impl Live {
     }
 
     /// Checks the properties of a single node after each step.
-    pub(super) fn inspect(
+    pub(super) fn check_invariants(
         &self,
         before: Option<&View>,
         scope: &Scope,
@@ -208,8 +208,8 @@ impl Live {
             return Err(Violation::new(Rule::ExactlyOnce, what));
         }
         let Some(mut after) = self.view() else { return Ok(()) };
-        let took_back = scope.bug == Some(PlantedBug::LeaderTakesBack);
-        if took_back
+        let removes_entry = scope.bug == Some(PlantedBug::LeaderRemovesEntry);
+        if removes_entry
             && before.is_some_and(|view| view.is_leader())
             && out.marks.has(Marks::REJECTED)
         {
@@ -223,12 +223,12 @@ impl Live {
         }
         let checked = invariants::local(&after);
         checked.map_err(|violation| Violation::new(Rule::Consistent, violation.0))?;
-        self.inspect_conf(&after)?;
-        self.inspect_log(&after)
+        self.check_conf(&after)?;
+        self.check_log(&after)
     }
 
     /// Checks that the node counts votes by the configuration that it has applied.
-    fn inspect_conf(&self, view: &View) -> Result<(), Violation> {
+    fn check_conf(&self, view: &View) -> Result<(), Violation> {
         let machine = &self.node.disk.machine;
         let counts = (&view.voters, &view.learners, view.joint);
         let conf = &machine.conf;
@@ -256,7 +256,7 @@ impl Live {
 
     /// Checks that the replica's log has the same first and last index as the written and queued
     /// entries.
-    fn inspect_log(&self, view: &View) -> Result<(), Violation> {
+    fn check_log(&self, view: &View) -> Result<(), Violation> {
         let shape = self.shape();
         let (first, last) = (shape.truncated.next(), shape.last);
         if view.installing || (first, last) == (view.first_index, view.last_index) {

@@ -42,7 +42,7 @@ pub(super) enum PlantedBug {
     /// checksum.
     EntryDamaged,
     /// A leader that steps down removes its last entry.
-    LeaderTakesBack,
+    LeaderRemovesEntry,
     /// The driver reports one more entry as applied than it was given.
     AppliedAhead,
     /// A node votes for every candidate.

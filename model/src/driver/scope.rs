@@ -67,7 +67,7 @@ pub(super) struct Scope {
     pub(super) walks: bool,
     pub(super) bug: Option<PlantedBug>,
     /// Events that must happen in some state, in addition to an election.
-    pub(super) must: &'static [Marks],
+    pub(super) required_marks: &'static [Marks],
 }
 
 impl Scope {
@@ -97,7 +97,7 @@ impl Scope {
             applies_at_once: true,
             walks: false,
             bug: None,
-            must: &[],
+            required_marks: &[],
         }
     }
 

@@ -11,7 +11,7 @@ use pgraft_replica::{
 
 use super::disk;
 use super::network::Item;
-use super::node::{Input, Live, Node, Outcome};
+use super::node::{Input, LiveNode, Node, Outcome};
 use super::planted_bug::PlantedBug;
 use super::properties::{Marks, Rule, Violation};
 use super::scope::{Scope, id};
@@ -22,18 +22,18 @@ use super::scope::{Scope, id};
 /// counters have no other values that matter.
 const ELECTION_TICKS: u32 = 4;
 const HEARTBEAT_TICKS: u32 = 1;
-const LOYAL_TICKS: u32 = ELECTION_TICKS / 2;
+const LEADER_LEASE_TICKS: u32 = ELECTION_TICKS / 2;
 /// Constant, because this model does not test behaviour that depends on the wall clock.
 const WALL_MS: u64 = 1_000;
 
 /// A step that is being executed, with its result so far.
 struct Step<'a> {
-    live: &'a mut Live,
+    live: &'a mut LiveNode,
     scope: &'a Scope,
     out: Outcome,
 }
 
-impl Live {
+impl LiveNode {
     /// Executes one input and everything that follows from it immediately.
     pub(super) fn step(&mut self, input: Input, scope: &Scope) -> Outcome {
         self.carry_out(scope, |step| step.input(input))
@@ -48,7 +48,7 @@ impl Live {
         let before = self.view();
         let was = self.node.disk.machine.applied;
         let mut step = Step { live: self, scope, out: Outcome::default() };
-        let ended = quietly(|| {
+        let ended = catch_panic(|| {
             what(&mut step);
             step.settle();
         });
@@ -56,7 +56,7 @@ impl Live {
         match ended {
             Ok(()) if out.impossible || out.violation.is_some() => {}
             Ok(()) => {
-                out.violation = self.inspect(before.as_ref(), scope, &out).err();
+                out.violation = self.check_invariants(before.as_ref(), scope, &out).err();
                 if self.node.disk.machine.applied != was {
                     let machine = &self.node.disk.machine;
                     out.machine.push((machine.applied, machine.visible()));
@@ -74,26 +74,29 @@ impl Live {
 
 impl Step<'_> {
     fn replica(&mut self) -> &mut Replica {
-        self.live.replica.as_mut().expect("only what runs is given inputs")
+        self.live.replica.as_mut().expect("only running nodes get inputs")
     }
 
-    fn is(&self, bug: PlantedBug) -> bool {
+    fn has_bug(&self, bug: PlantedBug) -> bool {
         self.scope.bug == Some(bug)
     }
 
     fn input(&mut self, input: Input) {
-        use pgraft_replica::Input as Given;
+        use pgraft_replica::Input as ReplicaInput;
         let ticket_of = |ticket: u8| Ticket(u64::from(ticket));
         match input {
             Input::Start => self.start(),
             Input::Crash { writes, state } => self.crash(writes, state),
             Input::Timeout => self.timeout(),
-            Input::LeaderSilent => (0..LOYAL_TICKS).for_each(|_| self.tick()),
+            Input::LeaderSilent => (0..LEADER_LEASE_TICKS).for_each(|_| self.tick()),
             Input::LeaderTick => self.tick(),
-            Input::Suspended => self.feed(Given::TimeJumped),
+            Input::Suspended => self.feed(ReplicaInput::TimeJumped),
             Input::Propose { ticket, command } => {
                 let command = self.scope.command(command, ticket);
-                self.feed(Given::Propose(vec![Proposal { ticket: ticket_of(ticket), command }]));
+                self.feed(ReplicaInput::Propose(vec![Proposal {
+                    ticket: ticket_of(ticket),
+                    command,
+                }]));
             }
             Input::Read { ticket } => self.read(ticket),
             Input::Change { ticket, change } => {
@@ -102,18 +105,18 @@ impl Step<'_> {
                     changes: self.scope.changes[usize::from(change)].clone(),
                     context,
                 };
-                self.feed(Given::ProposeConf { ticket: ticket_of(ticket), change });
+                self.feed(ReplicaInput::ProposeConf { ticket: ticket_of(ticket), change });
             }
             Input::Transfer { ticket, to } => {
-                self.feed(Given::Transfer { ticket: ticket_of(ticket), to: Some(id(to)) });
+                self.feed(ReplicaInput::Transfer { ticket: ticket_of(ticket), to: Some(id(to)) });
             }
             Input::Write => self.write(),
             Input::Apply => self.apply(),
             Input::Checkpoint => self.checkpoint(),
-            Input::Unreachable { peer } => self.feed(Given::Unreachable(id(peer))),
+            Input::Unreachable { peer } => self.feed(ReplicaInput::Unreachable(id(peer))),
             Input::SnapshotFailed { to } => {
                 self.live.node.sending.remove(&id(to));
-                self.feed(Given::SnapshotSent { to: id(to), delivered: false });
+                self.feed(ReplicaInput::SnapshotSent { to: id(to), delivered: false });
             }
         }
     }
@@ -214,10 +217,12 @@ impl Step<'_> {
         self.out.marks.set_if(!was_joint && machine.conf.is_joint(), Marks::JOINT_ENTERED);
         self.out.marks.set_if(was_joint && !machine.conf.is_joint(), Marks::JOINT_LEFT);
         self.out.marks.set_if(committed.conf_change.is_some(), Marks::CONF_CHANGED);
-        let told = committed.tickets.iter().map(|ticket| small(ticket.0));
-        self.out.answered.extend(told);
+        let answered = committed.tickets.iter().map(|ticket| ticket_number(ticket.0));
+        self.out.answered.extend(answered);
         if bug == Some(PlantedBug::AnsweredTwice) {
-            self.out.answered.extend(committed.tickets.iter().map(|ticket| small(ticket.0)));
+            self.out
+                .answered
+                .extend(committed.tickets.iter().map(|ticket| ticket_number(ticket.0)));
         }
         self.out.machine.push((machine.applied, machine.visible()));
         let mut index = committed.entry.index;
@@ -237,7 +242,7 @@ impl Step<'_> {
     fn read(&mut self, ticket: u8) {
         self.out.reads_begun.push(ticket);
         let view = self.replica().view();
-        if self.is(PlantedBug::ReadWithoutQuorum) && view.is_leader() {
+        if self.has_bug(PlantedBug::ReadWithoutQuorum) && view.is_leader() {
             self.out.reads.push((ticket, view.committed));
         } else {
             self.feed(pgraft_replica::Input::Read(vec![Ticket(u64::from(ticket))]));
@@ -256,7 +261,7 @@ impl Step<'_> {
                     self.out.items.push(Item::Delivered { leader: from, to });
                 }
                 self.out.marks.set_if(message.reject, Marks::REJECTED);
-                if self.is(PlantedBug::EntryDamaged) {
+                if self.has_bug(PlantedBug::EntryDamaged) {
                     disk::damage_commands(&mut message.entries);
                 }
                 self.receive(message);
@@ -273,7 +278,7 @@ impl Step<'_> {
         let (kind, from, to, term) = (message.kind, message.from, message.to, message.term);
         let before = self.replica().view().role;
         self.feed(pgraft_replica::Input::Received(message));
-        if kind == MessageKind::Vote && self.is(PlantedBug::VotesForAll) {
+        if kind == MessageKind::Vote && self.has_bug(PlantedBug::VotesForAll) {
             let yes = Message::new(MessageKind::VoteResponse, to, from, term);
             self.out.items.push(Item::plain(yes));
         }
@@ -294,7 +299,7 @@ impl Step<'_> {
                 let entries = node.disk.fetch(fetch);
                 self.out.marks.set(Marks::FETCHED);
                 self.feed(pgraft_replica::Input::Fetched { low: fetch.low, entries });
-            } else if let Some(to) = node.pins.pop_front() {
+            } else if let Some(to) = node.snapshot_requests.pop_front() {
                 let meta = node.disk.machine.meta();
                 node.sending.insert(to, node.disk.machine.clone());
                 self.feed(pgraft_replica::Input::SnapshotReady { to, meta });
@@ -333,17 +338,19 @@ impl Step<'_> {
         send.into_iter().for_each(|message| self.send(message));
         let node = &mut self.live.node;
         node.fetches.extend(fetch);
-        node.pins.extend(prepare_snapshot);
+        node.snapshot_requests.extend(prepare_snapshot);
         node.applies.extend(apply.iter().cloned());
         if let Some(index) = truncate {
             node.disk.truncate(index);
             self.out.marks.set(Marks::TRUNCATED);
         }
         self.out.committed.extend(apply);
-        self.out.reads.extend(reads.iter().map(|(ticket, index)| (small(ticket.0), *index)));
+        self.out
+            .reads
+            .extend(reads.iter().map(|(ticket, index)| (ticket_number(ticket.0), *index)));
         self.out.marks.set_if(!reads.is_empty(), Marks::READ_SERVED);
         for (ticket, refusal) in refused {
-            self.out.refused.push(small(ticket.0));
+            self.out.refused.push(ticket_number(ticket.0));
             self.out.marks.set_if(refusal == Refusal::Overwritten, Marks::OVERWRITTEN);
             self.out.marks.set_if(refusal == Refusal::NoQuorum, Marks::READ_REFUSED);
         }
@@ -351,7 +358,7 @@ impl Step<'_> {
         self.live.node.stopped |= stop.is_some();
         self.out.marks.set_if(stop.is_some(), Marks::STOPPED);
         let deposed = was_leader && !self.replica().view().is_leader();
-        if deposed && self.is(PlantedBug::RefusedInFlight) {
+        if deposed && self.has_bug(PlantedBug::RefusedInFlight) {
             self.refuse_in_flight();
         }
         persist.into_iter().for_each(|persist| self.persist(persist));
@@ -371,7 +378,7 @@ impl Step<'_> {
         let number = persist.number;
         self.send_early(&persist);
         self.live.node.writes.push_back(persist);
-        if self.is(PlantedBug::ConfirmedBeforeDurable) {
+        if self.has_bug(PlantedBug::ConfirmedBeforeDurable) {
             self.feed(pgraft_replica::Input::Persisted { number });
         }
     }
@@ -381,14 +388,16 @@ impl Step<'_> {
         let view = self.replica().view();
         let Some(leader) = view.leader.filter(|_| !view.is_leader()) else {
             let vote = persist.hard_state.and_then(|state| state.vote);
-            if let Some(to) = vote.filter(|to| *to != view.id && self.is(PlantedBug::VotedEarly)) {
+            if let Some(to) =
+                vote.filter(|to| *to != view.id && self.has_bug(PlantedBug::VotedEarly))
+            {
                 let yes = Message::new(MessageKind::VoteResponse, view.id, to, view.term);
                 self.out.items.push(Item::plain(yes));
             }
             return;
         };
         if let Some(last) = persist.entries.last()
-            && self.is(PlantedBug::AcknowledgedEarly)
+            && self.has_bug(PlantedBug::AcknowledgedEarly)
         {
             let mut yes = Message::new(MessageKind::AppendResponse, view.id, leader, view.term);
             yes.index = last.index;
@@ -405,7 +414,7 @@ impl Step<'_> {
     }
 }
 
-fn small(number: u64) -> u8 {
+fn ticket_number(number: u64) -> u8 {
     u8::try_from(number).expect("tickets of a model are few")
 }
 
@@ -414,7 +423,7 @@ thread_local! {
 }
 
 /// Runs `what`. If it panics, returns the panic message as an error and prints nothing.
-fn quietly(what: impl FnOnce()) -> Result<(), String> {
+fn catch_panic(what: impl FnOnce()) -> Result<(), String> {
     static HOOK: std::sync::Once = std::sync::Once::new();
     HOOK.call_once(|| {
         let usual = std::panic::take_hook();

@@ -13,14 +13,14 @@ use pgraft_replica::invariants::{self, LogShape};
 use pgraft_replica::{EntryKind, View};
 
 use super::fingerprint::{Fingerprint, Key, Lookup};
-use super::history::{History, decides, voters};
+use super::history::{History, is_quorum, voters};
 use super::network::Item;
-use super::node::{Input, Live, Node, Outcome};
+use super::node::{Input, LiveNode, Node, Outcome};
 use super::properties::{Rule, Violation};
 use super::scope::Scope;
 
 /// Maximum number of running replicas that are kept, so that their next step needs no rebuild.
-const KEPT: usize = 512;
+const CACHED_REPLICAS_MAX: usize = 512;
 
 /// A network item with a number. Equal items have the same number.
 #[derive(Debug)]
@@ -94,7 +94,7 @@ pub(super) struct NodeState {
     pub(super) writes: u8,
     pub(super) applies: u8,
     /// A power loss would return state.db to an older state.
-    pub(super) unsafe_state: bool,
+    pub(super) has_unsynced_state: bool,
     pub(super) durable_term: u64,
     pub(super) elapsed: u64,
     pub(super) sending: Vec<u8>,
@@ -140,7 +140,7 @@ struct Elector {
 pub(super) struct Table {
     scope: Scope,
     /// A field that is left out of the canonical value, as a planted bug.
-    pub(super) forget: Option<&'static str>,
+    pub(super) omitted_field: Option<&'static str>,
     states: Lookup<Key, Arc<NodeState>>,
     messages: Lookup<Key, Arc<InFlight>>,
     transitions: Lookup<(u32, u64), Arc<Transition>>,
@@ -153,7 +153,7 @@ pub(super) struct Table {
     elector_ids: Lookup<Key, u32>,
     electors: Vec<Elector>,
     elections: Lookup<Key, bool>,
-    kept: Lookup<u32, Live>,
+    kept: Lookup<u32, LiveNode>,
     kept_order: VecDeque<u32>,
 }
 
@@ -161,7 +161,7 @@ impl Table {
     pub(super) fn new(scope: Scope) -> Table {
         Table {
             scope,
-            forget: None,
+            omitted_field: None,
             states: Lookup::default(),
             messages: Lookup::default(),
             transitions: Lookup::default(),
@@ -180,14 +180,14 @@ impl Table {
     }
 
     /// The state of a node that has never run.
-    pub(super) fn beginning(&mut self, number: u8) -> Arc<NodeState> {
-        let live = Live::new(Node::new(number, self.scope.disk()));
+    pub(super) fn initial_state(&mut self, number: u8) -> Arc<NodeState> {
+        let live = LiveNode::new(Node::new(number, self.scope.disk()));
         self.node_state(&live, None)
     }
 
     /// Gives the history a number. Equal histories have the same number.
     pub(super) fn history(&mut self, mut history: History) -> Arc<History> {
-        history.id = u32::try_from(self.histories.len()).expect("memory ends before");
+        history.id = u32::try_from(self.histories.len()).expect("the count fits in u32");
         self.histories.entry(history.key()).or_insert_with(|| Arc::new(history)).clone()
     }
 
@@ -215,7 +215,7 @@ impl Table {
         &mut self,
         from: &Arc<NodeState>,
         event: &NodeEvent,
-        live: &Live,
+        live: &LiveNode,
         mut out: Outcome,
     ) -> Transition {
         self.transitions_made += 1;
@@ -237,7 +237,7 @@ impl Table {
     }
 
     /// A node in the state `state`, ready for its next step.
-    fn live(&mut self, state: &Arc<NodeState>) -> Live {
+    fn live(&mut self, state: &Arc<NodeState>) -> LiveNode {
         match self.kept.remove(&state.id) {
             Some(live) => live,
             None => self.rebuild(state),
@@ -245,49 +245,49 @@ impl Table {
     }
 
     /// Builds a new replica and repeats the inputs that first led to `state`.
-    pub(super) fn rebuild(&mut self, state: &Arc<NodeState>) -> Live {
+    pub(super) fn rebuild(&mut self, state: &Arc<NodeState>) -> LiveNode {
         let mut events = Vec::new();
         let mut at = state;
         let node = loop {
             if let Some(node) = &at.down {
                 break node.clone();
             }
-            let (before, event) = at.from.as_ref().expect("every state comes from one at rest");
+            let (before, event) = at.from.as_ref().expect("a running node has a previous state");
             events.push(event);
             at = before;
         };
-        let mut live = Live::new(node);
+        let mut live = LiveNode::new(node);
         for event in events.into_iter().rev() {
             carry_out(&mut live, event, &self.scope);
         }
         live
     }
 
-    fn keep(&mut self, id: u32, live: Live) {
+    fn keep(&mut self, id: u32, live: LiveNode) {
         if live.replica.is_none() {
             return;
         }
         if self.kept.insert(id, live).is_none() {
             self.kept_order.push_back(id);
         }
-        if self.kept_order.len() > KEPT {
+        if self.kept_order.len() > CACHED_REPLICAS_MAX {
             let oldest = self.kept_order.pop_front().expect("it is not empty");
             self.kept.remove(&oldest);
         }
     }
 
     fn in_flight(&mut self, item: Item) -> Arc<InFlight> {
-        let id = u32::try_from(self.messages.len()).expect("memory ends before");
+        let id = u32::try_from(self.messages.len()).expect("the count fits in u32");
         let messages = &mut self.messages;
         messages.entry(item.key()).or_insert_with(|| Arc::new(InFlight { id, item })).clone()
     }
 
     fn node_state(
         &mut self,
-        live: &Live,
+        live: &LiveNode,
         from: Option<(Arc<NodeState>, NodeEvent)>,
     ) -> Arc<NodeState> {
-        let key = live.key(self.forget);
+        let key = live.key(self.omitted_field);
         if let Some(known) = self.states.get(&key) {
             return known.clone();
         }
@@ -306,7 +306,7 @@ impl Table {
         let count = |length: usize| u8::try_from(length).expect("queues of a model are short");
         let number_of = |to: &pgraft_replica::NodeId| count(usize::try_from(to.get()).expect("u8"));
         let state = Arc::new(NodeState {
-            id: u32::try_from(self.states.len()).expect("memory ends before"),
+            id: u32::try_from(self.states.len()).expect("the count fits in u32"),
             #[cfg(test)]
             key,
             #[cfg(test)]
@@ -318,7 +318,7 @@ impl Table {
             elector,
             writes: count(node.writes.len()),
             applies: count(node.applies.len()),
-            unsafe_state: node.disk.machine != node.disk.durable,
+            has_unsynced_state: node.disk.machine != node.disk.durable,
             durable_term: node.disk.hard_state.term.0,
             elapsed,
             sending: node.sending.keys().map(number_of).collect(),
@@ -330,7 +330,7 @@ impl Table {
         state
     }
 
-    fn log(&mut self, live: &Live) -> u32 {
+    fn log(&mut self, live: &LiveNode) -> u32 {
         let (truncated, term, log) = live.node.log();
         let mut all = Fingerprint::new(6);
         all.add(truncated.0);
@@ -342,7 +342,7 @@ impl Table {
             entry.canonical(&mut |_, number| all.add(number));
             entries.push((entry.term.0, hash.key()));
         }
-        let next = u32::try_from(self.logs.len()).expect("memory ends before");
+        let next = u32::try_from(self.logs.len()).expect("the count fits in u32");
         let id = *self.log_ids.entry(all.key()).or_insert(next);
         if id == next {
             self.logs.push(Log { truncated: truncated.0, entries, shape: live.shape() });
@@ -350,7 +350,7 @@ impl Table {
         id
     }
 
-    fn elector(&mut self, live: &Live, view: Option<&View>) -> u32 {
+    fn elector(&mut self, live: &LiveNode, view: Option<&View>) -> u32 {
         let (index, term, entries) = live.node.log();
         let last = entries.last_key_value();
         let last = last.map_or((term.0, index.0), |(index, entry)| (entry.term.0, *index));
@@ -367,7 +367,7 @@ impl Table {
         let mut hash = Fingerprint::new(u64::from(campaigns));
         let numbers = [conf.0.into(), conf.1.into(), last.0, last.1];
         numbers.into_iter().for_each(|number| hash.add(number));
-        let next = u32::try_from(self.electors.len()).expect("memory ends before");
+        let next = u32::try_from(self.electors.len()).expect("the count fits in u32");
         let id = *self.elector_ids.entry(hash.key()).or_insert(next);
         if id == next {
             self.electors.push(elector);
@@ -411,14 +411,14 @@ impl Table {
     }
 
     /// Checks that no two nodes could be elected by majorities that do not overlap.
-    pub(super) fn elections_meet(&mut self, nodes: &[Arc<NodeState>]) -> Checked<()> {
+    pub(super) fn check_election_quorums(&mut self, nodes: &[Arc<NodeState>]) -> Checked<()> {
         let mut hash = Fingerprint::new(7);
         nodes.iter().for_each(|state| hash.add(u64::from(state.elector)));
         let electors = &self.electors;
         let meet = *self.elections.entry(hash.key()).or_insert_with(|| {
             let all: Vec<Elector> =
                 nodes.iter().map(|state| electors[state.elector as usize]).collect();
-            no_two_elections(&all)
+            election_quorums_overlap(&all)
         });
         if meet {
             return Ok(());
@@ -436,7 +436,7 @@ pub(super) fn extend_path(path: Key, event: &NodeEvent) -> Key {
     hash.key()
 }
 
-pub(super) fn carry_out(live: &mut Live, event: &NodeEvent, scope: &Scope) -> Outcome {
+pub(super) fn carry_out(live: &mut LiveNode, event: &NodeEvent, scope: &Scope) -> Outcome {
     match event {
         NodeEvent::Input(input) => live.step(*input, scope),
         NodeEvent::Arrival(message) => live.arrive(&message.item, scope),
@@ -464,7 +464,7 @@ fn compare(one: &Log, other: &Log) -> Result<(), String> {
     Ok(())
 }
 
-fn no_two_elections(electors: &[Elector]) -> bool {
+fn election_quorums_overlap(electors: &[Elector]) -> bool {
     let nodes = u8::try_from((1u32 << electors.len()) - 1).expect("there are at most 8 nodes");
     let supporters = |candidate: &Elector| {
         let numbered = electors.iter().enumerate();
@@ -480,8 +480,8 @@ fn no_two_elections(electors: &[Elector]) -> bool {
     candidates.iter().enumerate().all(|(place, (one, voters))| {
         candidates[..place].iter().filter(|(_, others)| others != voters).all(|(other, others)| {
             (0..=nodes)
-                .filter(|quorum| quorum & !one == 0 && decides(*quorum, *voters))
-                .all(|quorum| !decides(other & !quorum, *others))
+                .filter(|quorum| quorum & !one == 0 && is_quorum(*quorum, *voters))
+                .all(|quorum| !is_quorum(other & !quorum, *others))
         })
     })
 }

@@ -78,8 +78,8 @@ models! {
 #[test]
 fn snapshots_of_earlier_terms_are_delivered() {
     let item = |kind| Item::plain(Message::new(kind, id(1), id(2), Term(1)));
-    assert!(!item(MessageKind::Snapshot).is_over(2));
-    assert!(item(MessageKind::AppendResponse).is_over(2));
+    assert!(!item(MessageKind::Snapshot).is_obsolete(2));
+    assert!(item(MessageKind::AppendResponse).is_obsolete(2));
 }
 
 /// Reads a number from an environment variable. `PGRAFT_MODEL_SEED` selects other random walks,
@@ -89,7 +89,7 @@ fn variable(name: &str, otherwise: u64) -> u64 {
 }
 
 #[test]
-fn replicas_that_run_for_long_do_what_the_table_says() {
+fn long_running_replicas_agree_with_the_table() {
     let seed = variable("PGRAFT_MODEL_SEED", 1);
     let walks = variable("PGRAFT_MODEL_WALKS", 60);
     let depth = variable("PGRAFT_MODEL_DEPTH", 60);
@@ -97,15 +97,18 @@ fn replicas_that_run_for_long_do_what_the_table_says() {
     for (name, scope) in fidelity_scopes() {
         let walked = walk(&Cluster::new(scope), seed, walks, depth).unwrap();
         println!("{name}: {walked:?}");
-        assert!(walked.steps > 15 * walks, "{name} went nowhere: {walked:?}");
-        assert!(walked.met > 2 * walks, "{name}: too few ways met: {walked:?}");
+        assert!(walked.steps > 15 * walks, "{name} took too few steps: {walked:?}");
+        assert!(
+            walked.reached_differently > 2 * walks,
+            "{name}: too few states were reached twice: {walked:?}"
+        );
         assert!(walked.rebuilt > walks, "{name}: {walked:?}");
     }
 }
 
 /// Fields of the canonical value, each with a scope. If the field is left out, random walks in this
 /// scope must find a difference.
-const MATTERS: &[(&str, &str)] = &[
+const REQUIRED_FIELDS: &[(&str, &str)] = &[
     ("node", "elections"),
     ("disk hard state", "elections"),
     ("disk log", "log"),
@@ -137,13 +140,13 @@ const MATTERS: &[(&str, &str)] = &[
 
 #[test]
 fn canary_forgotten_fields_are_found() {
-    for (field, place) in MATTERS {
+    for (field, place) in REQUIRED_FIELDS {
         let (_, scope) = fidelity_scopes().into_iter().find(|(name, _)| name == place).unwrap();
         let model = Cluster::new(scope);
-        model.table().forget = Some(field);
+        model.table().omitted_field = Some(field);
         match walk(&model, 1, 1_000, 60) {
             Err(what) => println!("{field}: {what}"),
-            Ok(walked) => panic!("nobody misses {field:?} in {walked:?}"),
+            Ok(walked) => panic!("omitting {field:?} caused no difference in {walked:?}"),
         }
     }
 }

@@ -69,7 +69,7 @@ pub struct Hosts {
     machines: [Arc<LoadedModules>; 2],
     number: u32,
     /// A disk with the initial state.
-    born: Image,
+    initial_image: Image,
 }
 
 /// A way to apply a log, as an alternative to entry by entry.
@@ -140,13 +140,13 @@ impl Hosts {
         let mut applier = Applier::open(Arc::clone(&machines), state)?;
         applier.bootstrap(&bootstrap)?;
         drop(applier);
-        Ok(Hosts { machines: [machines, other], number, born: sim.image() })
+        Ok(Hosts { machines: [machines, other], number, initial_image: sim.image() })
     }
 
     /// A new disk with the initial state.
     fn disk(&self, seed: u64) -> SimDisk {
         let sim = SimDisk::new(seed);
-        sim.restore(&self.born);
+        sim.restore(&self.initial_image);
         sim
     }
 
@@ -311,8 +311,8 @@ impl Hosts {
             rest.next();
         }
         for (expected, entry) in rest {
-            let came = apply(&mut applier, std::slice::from_ref(entry)).map_err(text)?;
-            check_results(&came[0], expected)?;
+            let result = apply(&mut applier, std::slice::from_ref(entry)).map_err(text)?;
+            check_results(&result[0], expected)?;
         }
         Ok((self.end(applier), entries.len() - applied))
     }

@@ -53,7 +53,7 @@ fn commands(client: usize) -> Vec<Command> {
 
 /// An invariant that fails after the first put, for a canary.
 pub fn false_invariant() -> Invariant {
-    Invariant::Check(|kv, state, turn| match ask(kv, state, turn, &Query::Status)? {
+    Invariant::Check(|kv, state, context| match run_query(kv, state, context, &Query::Status)? {
         Reply::Status(status) if status.keys == 0 => Ok(()),
         other => Err(format!("the store is not empty: {other:?}")),
     })
@@ -64,7 +64,7 @@ pub fn false_invariant() -> Invariant {
 fn revisions_in_order(
     kv: &Specification,
     state: &State,
-    turn: &EntryContext,
+    context: &EntryContext,
 ) -> Result<(), String> {
     let all = RangeRequest::prefix(b"");
     let history = Query::History(HistoryRequest {
@@ -72,10 +72,10 @@ fn revisions_in_order(
         range_end: all.range_end.clone(),
         start_revision: FIRST_REVISION,
     });
-    let Reply::History(history) = ask(kv, state, turn, &history)? else {
+    let Reply::History(history) = run_query(kv, state, context, &history)? else {
         return Err("history is answered with something else".to_owned());
     };
-    let Reply::Range(range) = ask(kv, state, turn, &Query::Range(all))? else {
+    let Reply::Range(range) = run_query(kv, state, context, &Query::Range(all))? else {
         return Err("a range is answered with something else".to_owned());
     };
     let mut revision = FIRST_REVISION;
@@ -111,13 +111,13 @@ fn revisions_in_order(
     Ok(())
 }
 
-fn ask(
+fn run_query(
     kv: &Specification,
     state: &State,
-    turn: &EntryContext,
+    context: &EntryContext,
     query: &Query,
 ) -> Result<Reply, String> {
-    let answer = kv.query(state, turn, &query.encode()).map_err(|fault| fault.to_string())?;
+    let answer = kv.query(state, context, &query.encode()).map_err(|fault| fault.to_string())?;
     let bytes = answer.map_err(|rejection| format!("{query:?} is rejected: {rejection}"))?;
     Reply::decode(&bytes).map_err(|error| format!("{query:?}: {error}"))
 }

@@ -36,7 +36,7 @@ pub enum Action {
 
 /// A violated property.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Wrong {
+enum Violation {
     Hosts(String),
     Invariant(String),
     Batch(String),
@@ -50,10 +50,10 @@ pub struct State {
     done: Vec<usize>,
     /// Result of the last command of each client.
     last: Vec<Option<Outcome>>,
-    turn: EntryContext,
+    context: EntryContext,
     repeats: u8,
     woken: bool,
-    wrong: Option<Wrong>,
+    violation: Option<Violation>,
     /// The first log that led to this state. This field and the next are not part of the state's
     /// identity.
     log: Vec<Arc<ExpectedEntry>>,
@@ -101,7 +101,12 @@ impl Orders {
     }
 
     /// The next command of each of `clients`, in one entry.
-    fn next(&self, state: &State, turn: &EntryContext, clients: &[usize]) -> Result<Step, Fault> {
+    fn next(
+        &self,
+        state: &State,
+        context: &EntryContext,
+        clients: &[usize],
+    ) -> Result<Step, Fault> {
         let function = &self.subject.function;
         let payload = |client: &usize| self.payload(state, *client).unwrap_or_default();
         let requests: Vec<_> = clients
@@ -111,18 +116,18 @@ impl Orders {
                 request(payload(client), self.session(*client), seq)
             })
             .collect();
-        let mut after = function.apply_all(&state.machine, turn, &requests)?;
+        let mut after = function.apply_all(&state.machine, context, &requests)?;
         let mut alone = (state.machine.clone(), Vec::new());
         for one in requests.iter().filter(|_| requests.len() > 1) {
-            let came = function.apply(&alone.0, turn, *one)?;
-            alone.0 = came.state;
-            alone.1.extend(came.outcomes);
+            let result = function.apply(&alone.0, context, *one)?;
+            alone.0 = result.state;
+            alone.1.extend(result.outcomes);
         }
         if self.subject.bug == PlantedBug::LostWrite && clients == [1] && state.done[1] == 0 {
             after.state = state.machine.clone();
         }
         if self.subject.bug == PlantedBug::HalfBatch && clients.len() == 2 {
-            after.state = function.apply(&state.machine, turn, requests[0])?.state;
+            after.state = function.apply(&state.machine, context, requests[0])?.state;
         }
         let same = requests.len() < 2 || (&alone.0, &alone.1) == (&after.state, &after.outcomes);
         let batch = (!same).then(|| format!("alone {alone:?}, together {after:?}"));
@@ -131,11 +136,11 @@ impl Orders {
         Ok(Step { after, commands, batch })
     }
 
-    fn step(&self, state: &State, turn: &EntryContext, action: &Action) -> Result<Step, Fault> {
+    fn step(&self, state: &State, context: &EntryContext, action: &Action) -> Result<Step, Fault> {
         let function = &self.subject.function;
         match *action {
-            Action::Next(client) => self.next(state, turn, &[client]),
-            Action::Both(one, other) => self.next(state, turn, &[one, other]),
+            Action::Next(client) => self.next(state, context, &[client]),
+            Action::Both(one, other) => self.next(state, context, &[one, other]),
             Action::Again(client) => {
                 let outcome = state.last[client].clone().expect("it has one to repeat");
                 let commands = vec![self.command(client, state.done[client])];
@@ -144,7 +149,7 @@ impl Orders {
                 Ok(Step { after, commands, batch: None })
             }
             Action::Wake => {
-                let after = function.wake(&state.machine, turn)?;
+                let after = function.wake(&state.machine, context)?;
                 let machine = function.name().to_owned();
                 Ok(Step { after, commands: vec![Command::Wake { machine }], batch: None })
             }
@@ -152,14 +157,14 @@ impl Orders {
     }
 
     fn after(&self, last: &State, action: &Action) -> Result<State, Fault> {
-        let index = last.turn.index.next();
+        let index = last.context.index.next();
         let wake_ms = last.machine.wake_ms().filter(|_| *action == Action::Wake);
-        let time_ms = wake_ms.unwrap_or(0).max(last.turn.time_ms + STEP_MS);
+        let time_ms = wake_ms.unwrap_or(0).max(last.context.time_ms + STEP_MS);
         let entropy = index.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let turn = EntryContext { index, time_ms, entropy, ..last.turn };
-        let Step { after, commands, batch } = self.step(last, &turn, action)?;
+        let context = EntryContext { index, time_ms, entropy, ..last.context };
+        let Step { after, commands, batch } = self.step(last, &context, action)?;
         let Transition { state: machine, outcomes, events } = after;
-        let mut state = State { machine, turn, ..last.clone() };
+        let mut state = State { machine, context, ..last.clone() };
         match *action {
             Action::Next(client) => state.answered(client, &outcomes[0]),
             Action::Both(one, other) => {
@@ -173,17 +178,17 @@ impl Orders {
         let failed = outcomes.first().filter(|_| *action == Action::Wake);
         let failed = failed
             .and_then(|outcome| outcome.as_ref().err())
-            .map(|why| Wrong::Invariant(format!("the wake-up failed: {}", why.message)));
+            .map(|why| Violation::Invariant(format!("the wake-up failed: {}", why.message)));
         let events = events.into_iter().map(|event| (event.topic, event.payload)).collect();
         state.log.push(Arc::new(ExpectedEntry { time_ms, entropy, commands, outcomes, events }));
-        state.wrong = failed.or_else(|| batch.map(Wrong::Batch));
-        self.look(&mut state);
+        state.violation = failed.or_else(|| batch.map(Violation::Batch));
+        self.check_state(&mut state);
         Ok(state)
     }
 
     /// Checks a new state.
-    fn look(&self, state: &mut State) {
-        if state.wrong.is_some() {
+    fn check_state(&self, state: &mut State) {
+        if state.violation.is_some() {
             return;
         }
         let Subject { hosts, bug, .. } = &self.subject;
@@ -194,9 +199,9 @@ impl Orders {
         });
         state.again = compared.as_ref().copied().unwrap_or_default();
         if let Err(difference) = compared {
-            state.wrong = Some(Wrong::Hosts(difference));
-        } else if let Some(says) = self.subject.wrong(&state.machine, &state.turn) {
-            state.wrong = Some(Wrong::Invariant(says));
+            state.violation = Some(Violation::Hosts(difference));
+        } else if let Some(message) = self.subject.find_violation(&state.machine, &state.context) {
+            state.violation = Some(Violation::Invariant(message));
         }
     }
 }
@@ -216,7 +221,7 @@ impl Model for Orders {
     fn init_states(&self) -> Vec<State> {
         let clients = self.subject.clients.len();
         let (index, time_ms) = (Index(1), STEP_MS);
-        let turn = EntryContext { index, term: 1, time_ms, entropy: 1 };
+        let context = EntryContext { index, term: 1, time_ms, entropy: 1 };
         let outcomes = (0..clients).map(|client| Ok(self.session(client).to_le_bytes().to_vec()));
         let opened = ExpectedEntry {
             time_ms,
@@ -229,19 +234,19 @@ impl Model for Orders {
             machine: self.subject.initial.clone(),
             done: vec![0; clients],
             last: vec![None; clients],
-            turn,
+            context,
             repeats: 0,
             woken: false,
-            wrong: None,
+            violation: None,
             log: vec![Arc::new(opened)],
             again: 0,
         };
-        self.look(&mut state);
+        self.check_state(&mut state);
         vec![state]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        if state.wrong.is_some() {
+        if state.violation.is_some() {
             return;
         }
         let clients = 0..self.subject.clients.len();
@@ -280,13 +285,13 @@ impl Model for Orders {
     fn properties(&self) -> Vec<Property<Orders>> {
         let mut properties = vec![
             Property::always(AGREE, |_, state: &State| {
-                !matches!(state.wrong, Some(Wrong::Hosts(_)))
+                !matches!(state.violation, Some(Violation::Hosts(_)))
             }),
             Property::always(INVARIANT, |_, state: &State| {
-                !matches!(state.wrong, Some(Wrong::Invariant(_)))
+                !matches!(state.violation, Some(Violation::Invariant(_)))
             }),
             Property::always(BATCHES, |_, state: &State| {
-                !matches!(state.wrong, Some(Wrong::Batch(_)))
+                !matches!(state.violation, Some(Violation::Batch(_)))
             }),
             Property::sometimes("every client is done", |orders: &Orders, state: &State| {
                 let lengths = orders.subject.clients.iter().map(Vec::len);
@@ -307,8 +312,9 @@ impl Model for Orders {
 
 impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        let State { machine, done, last, turn, repeats, woken, wrong, log: _, again: _ } = self;
-        (machine, done, turn, repeats, woken, wrong).hash(hasher);
+        let State { machine, done, last, context, repeats, woken, violation, log: _, again: _ } =
+            self;
+        (machine, done, context, repeats, woken, violation).hash(hasher);
         for outcome in last.iter().flatten() {
             match outcome {
                 Ok(reply) => (0, reply).hash(hasher),
@@ -320,7 +326,8 @@ impl Hash for State {
 
 impl PartialEq for State {
     fn eq(&self, other: &State) -> bool {
-        let of = |state: &State| (state.turn, state.repeats, state.woken, state.wrong.clone());
+        let of =
+            |state: &State| (state.context, state.repeats, state.woken, state.violation.clone());
         self.machine == other.machine
             && self.done == other.done
             && self.last == other.last
@@ -330,13 +337,17 @@ impl PartialEq for State {
 
 impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let State { machine, done, turn, wrong, log, .. } = self;
-        writeln!(f, "entry {} at {} ms: {machine:?}, done {done:?}", turn.index, turn.time_ms)?;
+        let State { machine, done, context, violation, log, .. } = self;
+        writeln!(
+            f,
+            "entry {} at {} ms: {machine:?}, done {done:?}",
+            context.index, context.time_ms
+        )?;
         if let Some(entry) = log.last() {
             writeln!(f, "last answers {:?}", entry.outcomes)?;
         }
-        match wrong {
-            Some(wrong) => write!(f, "{wrong:?}"),
+        match violation {
+            Some(violation) => write!(f, "{violation:?}"),
             None => Ok(()),
         }
     }

@@ -87,25 +87,27 @@ impl Subject {
 
     /// Checks a state with the module's own `invariant` function and with the invariant of this
     /// subject. Returns a description of the error, if any.
-    pub(crate) fn wrong(&self, state: &State, turn: &EntryContext) -> Option<String> {
-        match self.function.invariant(state, turn) {
+    pub(crate) fn find_violation(&self, state: &State, context: &EntryContext) -> Option<String> {
+        match self.function.invariant(state, context) {
             Ok(None | Some(Ok(()))) => {}
-            Ok(Some(Err(says))) => return Some(says),
+            Ok(Some(Err(message))) => return Some(message),
             Err(fault) => return Some(fault.to_string()),
         }
         match &self.invariant {
             Invariant::None => None,
-            Invariant::Query { query, expected } => match self.function.query(state, turn, query) {
-                Ok(Ok(answer)) => match expected {
-                    Some(expected) if *expected != answer => {
-                        Some(format!("it answers {answer:02x?} and not {expected:02x?}"))
-                    }
-                    _ => None,
-                },
-                Ok(Err(rejection)) => Some(format!("the query is rejected: {rejection}")),
-                Err(fault) => Some(fault.to_string()),
-            },
-            Invariant::Check(check) => check(&self.function, state, turn).err(),
+            Invariant::Query { query, expected } => {
+                match self.function.query(state, context, query) {
+                    Ok(Ok(answer)) => match expected {
+                        Some(expected) if *expected != answer => {
+                            Some(format!("it answers {answer:02x?} and not {expected:02x?}"))
+                        }
+                        _ => None,
+                    },
+                    Ok(Err(rejection)) => Some(format!("the query is rejected: {rejection}")),
+                    Err(fault) => Some(fault.to_string()),
+                }
+            }
+            Invariant::Check(check) => check(&self.function, state, context).err(),
         }
     }
 }

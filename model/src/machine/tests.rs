@@ -6,7 +6,7 @@ use crate::bounds::Bounds;
 use crate::report::{End, Expected, Report};
 
 #[test]
-fn all_come_to_what_they_should() {
+fn every_model_has_its_expected_result() {
     for model in models() {
         let report = (model.check)(&model.default_bounds);
         print!("{report}");

@@ -88,7 +88,7 @@ fn shortest_example_is_kept() {
 }
 
 #[test]
-fn canary_what_never_happens_fails_the_run() {
+fn canary_an_unreached_property_fails_the_run() {
     let report = run("counting", Counting { reached: 201, ..MODEL }, &Bounds::everything(1));
     assert_eq!(report.end, End::Complete);
     let why = report.verdict(Expected::Holds).unwrap_err();
@@ -96,7 +96,7 @@ fn canary_what_never_happens_fails_the_run() {
 }
 
 #[test]
-fn run_that_time_ended_says_so() {
+fn a_reached_time_limit_is_reported() {
     let report = run("counting", MODEL, &Bounds { seconds: 0, ..Bounds::everything(1) });
     assert_eq!(report.end, End::Time);
     assert!(!report.finished());
@@ -104,7 +104,7 @@ fn run_that_time_ended_says_so() {
 }
 
 #[test]
-fn walks_repeat_from_their_seed_and_pass_over_what_leads_nowhere() {
+fn walks_are_reproducible_and_allow_actions_without_effect() {
     let walk = |seed| run("counting", MODEL, &Bounds::walks(1, 50, 2_000, seed));
     let (first, again, other) = (walk(3), walk(3), walk(4));
     assert_eq!(first.end, End::States);

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use pgraft_sim_disk::{Call, Image, LossOutcome};
 
-use super::run::{Ended, Failing, Step};
+use super::run::{FailingCall, RunResult, Step};
 use super::spec::Op;
 
 /// The reason why a process ended.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Death {
+pub(super) enum CrashCause {
     /// A power loss. `torn`: a write survived in part. `reordered`: a write survived although an
     /// earlier one was lost.
     Power { torn: bool, reordered: bool },
@@ -26,43 +26,43 @@ pub(super) enum Death {
 #[derive(Clone)]
 pub(super) enum Action {
     /// The step succeeds, or its result differs from the specification.
-    Do { step: Step, ended: Option<Arc<Ended>> },
+    Do { step: Step, ended: Option<Arc<RunResult>> },
     /// The power fails before a call of an operation, or between two operations.
-    PowerLoss { during: Option<Op>, before: Option<(usize, Call)>, cut: Arc<Cut> },
+    PowerLoss { during: Option<Op>, before: Option<(usize, Call)>, cut: Arc<PowerCut> },
     /// The process is killed before a call of an operation.
     Kill { during: Op, before: (usize, Call), image: Arc<Image> },
     /// A write or sync of an operation fails, and the process ends.
-    Failure { during: Op, failing: Failing, evicted: bool },
+    Failure { during: Op, failing: FailingCall, evicted: bool },
     /// The node starts on the remaining data.
-    Start { ended: Arc<Ended> },
+    Start { ended: Arc<RunResult> },
     /// The power fails during or right after a start.
-    PowerLossInStart { before: Option<(usize, Call)>, cut: Arc<Cut> },
+    PowerLossInStart { before: Option<(usize, Call)>, cut: Arc<PowerCut> },
 }
 
 /// A disk image and the effect of a power loss on its un-synced writes.
-pub(super) struct Cut {
+pub(super) struct PowerCut {
     pub(super) image: Image,
-    pub(super) fates: Vec<LossOutcome>,
+    pub(super) outcomes: Vec<LossOutcome>,
 }
 
-impl fmt::Debug for Death {
+impl fmt::Debug for CrashCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Death::Power { torn: true, .. } => write!(f, "without power, torn"),
-            Death::Power { .. } => write!(f, "without power"),
-            Death::Killed => write!(f, "killed"),
-            Death::Failed { sync: true, .. } => write!(f, "ended by a failed sync"),
-            Death::Failed { .. } => write!(f, "ended by a failed write"),
+            CrashCause::Power { torn: true, .. } => write!(f, "without power, torn"),
+            CrashCause::Power { .. } => write!(f, "without power"),
+            CrashCause::Killed => write!(f, "killed"),
+            CrashCause::Failed { sync: true, .. } => write!(f, "ended by a failed sync"),
+            CrashCause::Failed { .. } => write!(f, "ended by a failed write"),
         }
     }
 }
 
-impl fmt::Debug for Cut {
+impl fmt::Debug for PowerCut {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.fates.is_empty() {
+        if self.outcomes.is_empty() {
             return write!(f, "all was synced");
         }
-        for (fate, unsynced) in self.fates.iter().zip(self.image.unsynced()) {
+        for (fate, unsynced) in self.outcomes.iter().zip(self.image.unsynced()) {
             let file = unsynced.name.rsplit('/').next().unwrap_or_default();
             write!(f, "\n          {file} {:?}: {fate:?}", unsynced.what)?;
         }

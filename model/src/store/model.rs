@@ -5,48 +5,50 @@ use std::sync::Arc;
 use pgraft_sim_disk::{Call, Image, LossOutcome, Moment, SimDisk};
 use stateright::{Model, Property};
 
-use super::actions::{Action, Cut, Death};
+use super::actions::{Action, CrashCause, PowerCut};
 use super::node::{self, PlantedBug};
-use super::run::{Ended, Failing, Process, Step};
+use super::run::{FailingCall, Process, RunResult, Step};
 use super::spec::{Op, Spec};
-use super::state::{Down, Faults, Left, Origin, State, Stores, Up, digest};
+use super::state::{CrashImage, Down, Faults, Origin, State, StoreModel, Up, digest};
 use super::{power_loss, properties};
 
-impl Stores {
+impl StoreModel {
     /// `None` if no power loss is tried in `up`; otherwise whether only few of its effects are
     /// tried.
     fn power(&self, up: &Up) -> Option<bool> {
         match self.faults {
-            Faults::Power { few } => (up.losses == 0).then_some(few),
+            Faults::Power { prefixes_only } => (up.losses == 0).then_some(prefixes_only),
             Faults::Starts => (up.losses == 0).then_some(true),
             Faults::Errors { .. } => None,
             Faults::All => Some(true),
         }
     }
 
-    fn initial(&self, since: &[Op]) -> State {
+    fn initial(&self, steps: &[Op]) -> State {
         let sim = SimDisk::new(1);
         node::create(&sim);
         let base = Arc::new(sim.image().settled());
         let mut spec = Spec::new();
         let allowed: Arc<[Spec]> = [spec.clone()].into();
-        for op in since {
+        for op in steps {
             spec = spec.after(*op);
         }
-        let since = since.iter().map(|op| Step { op: *op, full_at: None }).collect();
-        let (digest, origin, quiet) = (digest(&*base), Origin::Created, 0);
-        State::Up(Up { base, digest, allowed, since, spec, origin, quiet, losses: 0 })
+        let steps = steps.iter().map(|op| Step { op: *op, full_at: None }).collect();
+        let (digest, origin, successful_steps) = (digest(&*base), Origin::Created, 0);
+        State::Up(Up { base, digest, allowed, steps, spec, origin, successful_steps, losses: 0 })
     }
 
     fn actions_up(&self, up: &Up, actions: &mut Vec<Action>) {
         let process = up.process(self.bug);
         let errors_only = matches!(self.faults, Faults::Errors { .. });
-        if errors_only && up.went_wrong() {
+        if errors_only && up.had_failure() {
             // A power loss now shows whether the data found or written after the failure is
             // durable.
             if up.losses == 0 {
                 let ended = process.step(Step { op: Op::Restart, full_at: None });
-                all_fates(&ended.before, true, |cut| actions.push(power_loss_between(cut)));
+                for_each_power_cut(&ended.before, true, |cut| {
+                    actions.push(power_loss_between(cut))
+                });
             }
             return;
         }
@@ -56,15 +58,18 @@ impl Stores {
         for op in ops {
             let step = Step { op, full_at: None };
             let ended = Arc::new(process.step(step));
-            let goes_on = !matches!(self.faults, Faults::Errors { quiet } if up.quiet >= quiet);
-            if goes_on || ended.outcome.is_err() {
+            let may_succeed = match self.faults {
+                Faults::Errors { successful_steps } => up.successful_steps < successful_steps,
+                _ => true,
+            };
+            if may_succeed || ended.outcome.is_err() {
                 actions.push(Action::Do { step, ended: Some(Arc::clone(&ended)) });
             }
             if ended.outcome.is_err() {
                 continue;
             }
-            if let Some(few) = self.power(up) {
-                cuts(&ended.moments, few, |before, cut| {
+            if let Some(prefixes_only) = self.power(up) {
+                for_each_power_cut_before_sync(&ended.moments, prefixes_only, |before, cut| {
                     actions.push(Action::PowerLoss { during: Some(op), before, cut });
                 });
             }
@@ -75,26 +80,28 @@ impl Stores {
         }
         // `Op::Restart` is always possible, so there is always a run that began with the current
         // disk.
-        if let (Some(ended), Some(few)) = (idle, self.power(up)) {
-            all_fates(&ended.before, few, |cut| actions.push(power_loss_between(cut)));
+        if let (Some(ended), Some(prefixes_only)) = (idle, self.power(up)) {
+            for_each_power_cut(&ended.before, prefixes_only, |cut| {
+                actions.push(power_loss_between(cut))
+            });
         }
     }
 
     fn actions_down(&self, down: &Down, actions: &mut Vec<Action>) {
-        let base = down.left.image();
-        let process = Process { base: &base, allowed: &down.allowed, since: &[], bug: self.bug };
+        let base = down.disk.image();
+        let process = Process { base: &base, allowed: &down.allowed, steps: &[], bug: self.bug };
         let ended = Arc::new(process.start());
         actions.push(Action::Start { ended: Arc::clone(&ended) });
-        let few = match self.faults {
+        let prefixes_only = match self.faults {
             Faults::Starts if down.losses < 2 => true,
             Faults::All => true,
             Faults::Power { .. } | Faults::Starts | Faults::Errors { .. } => return,
         };
         if ended.outcome.is_ok() {
-            cuts(&ended.moments, few, |before, cut| {
+            for_each_power_cut_before_sync(&ended.moments, prefixes_only, |before, cut| {
                 actions.push(Action::PowerLossInStart { before, cut });
             });
-            all_fates(&ended.image, few, |cut| {
+            for_each_power_cut(&ended.image, prefixes_only, |cut| {
                 actions.push(Action::PowerLossInStart { before: None, cut });
             });
         }
@@ -125,14 +132,19 @@ impl Stores {
                 Some(without_power(cut, allowed, false, up.losses + 1))
             }
             Action::Kill { during, image, .. } => {
-                Some(left(image, both(during), Death::Killed, up.losses))
+                Some(crashed_state(image, both(during), CrashCause::Killed, up.losses))
             }
             Action::Failure { during, failing, evicted } => {
                 Some(match up.process(self.bug).fail(during, failing)? {
                     Ok(dead) => {
-                        let sync = matches!(failing, Failing::Sync(_));
+                        let sync = matches!(failing, FailingCall::Sync(_));
                         let image = if evicted { dead.evicted } else { dead.image };
-                        left(image, both(during), Death::Failed { sync, evicted }, up.losses)
+                        crashed_state(
+                            image,
+                            both(during),
+                            CrashCause::Failed { sync, evicted },
+                            up.losses,
+                        )
                     }
                     Err(text) => State::Wrong(text),
                 })
@@ -157,14 +169,18 @@ impl Stores {
 }
 
 /// All failures of `op` except power losses.
-fn errors(op: Op, ended: &Ended, actions: &mut Vec<Action>) {
+fn errors(op: Op, ended: &RunResult, actions: &mut Vec<Action>) {
     let count = |call| ended.moments.iter().filter(|moment| moment.call == call).count() as u64;
     let (writes, syncs) = (count(Call::Write), count(Call::Sync));
     for at in 0..writes {
-        actions.push(Action::Failure { during: op, failing: Failing::Write(at), evicted: false });
+        actions.push(Action::Failure {
+            during: op,
+            failing: FailingCall::Write(at),
+            evicted: false,
+        });
     }
     for (at, evicted) in (0..syncs).flat_map(|at| [(at, false), (at, true)]) {
-        actions.push(Action::Failure { during: op, failing: Failing::Sync(at), evicted });
+        actions.push(Action::Failure { during: op, failing: FailingCall::Sync(at), evicted });
     }
     for (at, moment) in ended.moments.iter().enumerate() {
         let image = Arc::new(moment.image.clone());
@@ -177,70 +193,76 @@ fn errors(op: Op, ended: &Ended, actions: &mut Vec<Action>) {
     }
 }
 
-fn power_loss_between(cut: Arc<Cut>) -> Action {
+fn power_loss_between(cut: Arc<PowerCut>) -> Action {
     Action::PowerLoss { during: None, before: None, cut }
 }
 
 /// All effects of a power loss before each sync.
-fn cuts(moments: &[Moment], few: bool, mut cut: impl FnMut(Option<(usize, Call)>, Arc<Cut>)) {
+fn for_each_power_cut_before_sync(
+    moments: &[Moment],
+    prefixes_only: bool,
+    mut cut: impl FnMut(Option<(usize, Call)>, Arc<PowerCut>),
+) {
     for (at, moment) in moments.iter().enumerate() {
         // Deleting a file may sync its directory.
         if matches!(moment.call, Call::Sync | Call::Delete) {
-            all_fates(&moment.image, few, |found| cut(Some((at, moment.call)), found));
+            for_each_power_cut(&moment.image, prefixes_only, |found| {
+                cut(Some((at, moment.call)), found)
+            });
         }
     }
 }
 
-fn all_fates(image: &Image, few: bool, mut cut: impl FnMut(Arc<Cut>)) {
-    for fates in power_loss::outcomes(image, few) {
-        cut(Arc::new(Cut { image: image.clone(), fates }));
+fn for_each_power_cut(image: &Image, prefixes_only: bool, mut cut: impl FnMut(Arc<PowerCut>)) {
+    for outcomes in power_loss::outcomes(image, prefixes_only) {
+        cut(Arc::new(PowerCut { image: image.clone(), outcomes }));
     }
 }
 
-fn without_power(cut: Arc<Cut>, allowed: Arc<[Spec]>, starting: bool, losses: u8) -> State {
-    let left = Left::Cut(cut);
-    let Left::Cut(cut) = &left else { unreachable!("made above") };
-    let digest = digest(&*left.image());
-    let torn = cut.fates.iter().any(|fate| matches!(fate, LossOutcome::Torn(_)));
+fn without_power(cut: Arc<PowerCut>, allowed: Arc<[Spec]>, starting: bool, losses: u8) -> State {
+    let disk = CrashImage::PowerCut(cut);
+    let CrashImage::PowerCut(cut) = &disk else { unreachable!("made above") };
+    let digest = digest(&*disk.image());
+    let torn = cut.outcomes.iter().any(|fate| matches!(fate, LossOutcome::Torn(_)));
     let reordered = cut
-        .fates
+        .outcomes
         .windows(2)
         .any(|pair| pair[0] == LossOutcome::Lost && pair[1] != LossOutcome::Lost);
-    let death = Death::Power { torn, reordered };
-    State::Down(Down { left, digest, allowed, death, starting, losses })
+    let cause = CrashCause::Power { torn, reordered };
+    State::Down(Down { disk, digest, allowed, cause, starting, losses })
 }
 
-fn left(image: Arc<Image>, allowed: Arc<[Spec]>, death: Death, losses: u8) -> State {
+fn crashed_state(image: Arc<Image>, allowed: Arc<[Spec]>, cause: CrashCause, losses: u8) -> State {
     let digest = digest(&*image);
-    let left = Left::Image(image);
-    State::Down(Down { left, digest, allowed, death, starting: false, losses })
+    let disk = CrashImage::Image(image);
+    State::Down(Down { disk, digest, allowed, cause, starting: false, losses })
 }
 
-fn started(down: &Down, ended: &Ended, spec: &Spec) -> State {
-    let first = down.allowed.first().expect("a start is allowed to find something");
+fn started(down: &Down, ended: &RunResult, spec: &Spec) -> State {
+    let first = down.allowed.first().expect("at least one specification is allowed");
     let (same, least) = (spec.history == first.history, spec.applied < first.applied);
     let kept =
         down.allowed.len() > 1 && !(same && (spec.term, spec.commit) == (first.term, first.commit));
-    let (base, allowed, origin): (_, Arc<[Spec]>, _) = match down.death {
+    let (base, allowed, origin): (_, Arc<[Spec]>, _) = match down.cause {
         // The computer keeps running for a while and syncs everything. The next steps begin on that
         // disk.
-        Death::Power { .. } => {
+        CrashCause::Power { .. } => {
             let origin = Origin::Power { kept, applied_lost: least };
             (Arc::new(ended.image.settled()), [spec.clone()].into(), origin)
         }
         // The data may still be only in the page cache, and a power loss may follow.
-        Death::Killed | Death::Failed { .. } => {
-            let failed_sync = matches!(down.death, Death::Failed { sync: true, .. });
+        CrashCause::Killed | CrashCause::Failed { .. } => {
+            let failed_sync = matches!(down.cause, CrashCause::Failed { sync: true, .. });
             let origin = Origin::Cache { kept, failed_sync };
-            (down.left.image(), Arc::clone(&down.allowed), origin)
+            (down.disk.image(), Arc::clone(&down.allowed), origin)
         }
     };
     let digest = digest(&*base);
-    let (spec, losses, since, quiet) = (spec.clone(), down.losses, Vec::new(), 0);
-    State::Up(Up { base, digest, allowed, since, spec, origin, quiet, losses })
+    let (spec, losses, steps, successful_steps) = (spec.clone(), down.losses, Vec::new(), 0);
+    State::Up(Up { base, digest, allowed, steps, spec, origin, successful_steps, losses })
 }
 
-impl Model for Stores {
+impl Model for StoreModel {
     type State = State;
     type Action = Action;
 

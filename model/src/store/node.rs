@@ -42,7 +42,7 @@ pub(super) enum PlantedBug {
 
 /// The reason why an operation failed.
 #[derive(Debug)]
-pub(super) enum Stop {
+pub(super) enum OpError {
     /// The disk is full. The process continues.
     Full(String),
     /// The disk failed. The process must end.
@@ -51,10 +51,10 @@ pub(super) enum Stop {
     Wrong(String),
 }
 
-impl From<Fault> for Stop {
-    fn from(fault: Fault) -> Stop {
+impl From<Fault> for OpError {
+    fn from(fault: Fault) -> OpError {
         let text = format!("{fault:?}");
-        if fault.is_full() { Stop::Full(text) } else { Stop::Fault(text) }
+        if fault.is_full() { OpError::Full(text) } else { OpError::Fault(text) }
     }
 }
 
@@ -124,11 +124,11 @@ impl Node {
         sim: &SimDisk,
         history: &[Vec<u64>],
         bug: PlantedBug,
-    ) -> Result<(Node, Found), Stop> {
+    ) -> Result<(Node, Found), OpError> {
         let disk = store_disk(sim);
-        let wrong = |what: String| Stop::Wrong(format!("the node does not start: {what}"));
+        let wrong = |what: String| OpError::Wrong(format!("the node does not start: {what}"));
         let (log, opened) = LogStore::open(&disk).map_err(|error| match error {
-            pgraft_store::OpenError::Fault(fault) => Stop::from(fault),
+            pgraft_store::OpenError::Fault(fault) => OpError::from(fault),
             other => wrong(other.to_string()),
         })?;
         let state = open_state(&disk, opened.generation)?;
@@ -153,11 +153,11 @@ impl Node {
         &mut self,
         histories: &[Vec<u64>],
         opened: Option<&Opened>,
-    ) -> Result<Found, Stop> {
+    ) -> Result<Found, OpError> {
         let tail = self.log.tail(Index::ZERO, 0)?;
         for found in &tail {
             if *found != entry(found.index.0, found.term.0) {
-                return Err(Stop::Wrong(format!("entry {found:?} is none that was written")));
+                return Err(OpError::Wrong(format!("entry {found:?} is none that was written")));
             }
         }
         let state = &self.state.as_ref().expect("open outside an installation").0;
@@ -173,11 +173,11 @@ impl Node {
                 .map(|value| String::from_utf8_lossy(value).into_owned())
                 .collect();
             let what = format!("the state says it has applied {applied} and its rows are {text:?}");
-            return Err(Stop::Wrong(what));
+            return Err(OpError::Wrong(what));
         }
         let known = state.meta();
         if applied > 0 && *known != meta(applied, known.term.0) {
-            return Err(Stop::Wrong(format!("the state's meta row is {known:?}")));
+            return Err(OpError::Wrong(format!("the state's meta row is {known:?}")));
         }
         let log = opened.map(|opened| FoundLog {
             term: opened.hard_state.term.0,
@@ -191,7 +191,7 @@ impl Node {
     }
 
     /// Carries out `op`, which leads from `before` to `after`. [`Op::Restart`] is not supported.
-    pub(super) fn carry_out(&mut self, op: Op, before: &Spec, after: &Spec) -> Result<(), Stop> {
+    pub(super) fn carry_out(&mut self, op: Op, before: &Spec, after: &Spec) -> Result<(), OpError> {
         let hard_state = Some(HardState {
             term: Term(after.term),
             vote: NodeId::new(after.vote),
@@ -211,7 +211,7 @@ impl Node {
                 let (_, checkpointer) = self.state.as_mut().expect("open");
                 let durable = checkpointer.run()?;
                 if durable != Index(after.durable) {
-                    return Err(Stop::Wrong(format!("{durable} is said to be durable")));
+                    return Err(OpError::Wrong(format!("{durable} is said to be durable")));
                 }
                 self.log.truncate_up_to(durable);
                 Ok(())
@@ -225,11 +225,11 @@ impl Node {
         }
     }
 
-    fn write(&mut self, hard_state: Option<HardState>, entries: Vec<Entry>) -> Result<(), Stop> {
+    fn write(&mut self, hard_state: Option<HardState>, entries: Vec<Entry>) -> Result<(), OpError> {
         Ok(self.log.write(&[Persist { number: 1, hard_state, entries, snapshot: None }])?)
     }
 
-    fn apply(&mut self, spec: &Spec, to: u64) -> Result<(), Stop> {
+    fn apply(&mut self, spec: &Spec, to: u64) -> Result<(), OpError> {
         let first = spec.applied + 1;
         let outside = self.bug == PlantedBug::AppliedOutside;
         let state = self.state();
@@ -262,7 +262,7 @@ impl Node {
         Ok(())
     }
 
-    fn install(&mut self, after: &Spec) -> Result<(), Stop> {
+    fn install(&mut self, after: &Spec) -> Result<(), OpError> {
         let Spec { generation, commit, .. } = *after;
         let snapshot = meta(commit, after.term_at(commit)).snapshot();
         let hard_state = Some(HardState {
@@ -289,10 +289,10 @@ impl Node {
     }
 }
 
-fn open_state(disk: &Disk, generation: u64) -> Result<(StateStore, Checkpointer), Stop> {
+fn open_state(disk: &Disk, generation: u64) -> Result<(StateStore, Checkpointer), OpError> {
     let refused = |error: pgraft_store::OpenError| match error {
-        pgraft_store::OpenError::Fault(fault) => Stop::from(fault),
-        other => Stop::Wrong(format!("the state does not open: {other}")),
+        pgraft_store::OpenError::Fault(fault) => OpError::from(fault),
+        other => OpError::Wrong(format!("the state does not open: {other}")),
     };
     let state = StateStore::open(disk, generation).map_err(refused)?;
     let checkpointer = Checkpointer::open(disk, generation).map_err(refused)?;
@@ -304,10 +304,10 @@ fn receive(
     generation: u64,
     history: &[u64],
     expected: &SnapshotMeta,
-) -> Result<(), Stop> {
+) -> Result<(), OpError> {
     let refused = |error: SinkError| match error {
-        SinkError::Fault(fault) => Stop::from(fault),
-        other => Stop::Wrong(format!("the snapshot is refused: {other}")),
+        SinkError::Fault(fault) => OpError::from(fault),
+        other => OpError::Wrong(format!("the snapshot is refused: {other}")),
     };
     let mut sink = SnapshotSink::create(disk, generation)?;
     for chunk in snapshot(history) {
@@ -324,19 +324,19 @@ fn snapshot(history: &[u64]) -> Vec<Bytes> {
 }
 
 fn chunks(history: &[u64]) -> Vec<Bytes> {
-    const SOUND: &str = "the peer's disk is sound";
+    const NO_DISK_FAULTS: &str = "the peer's disk is sound";
     let sim = SimDisk::new(0);
     let disk = store_disk(&sim);
-    let mut state = StateStore::open(&disk, 0).expect(SOUND);
+    let mut state = StateStore::open(&disk, 0).expect(NO_DISK_FAULTS);
     let applied = history.len() as u64;
-    state.begin().expect(SOUND);
+    state.begin().expect(NO_DISK_FAULTS);
     for (key, value) in rows(history, applied) {
-        state.put(MACHINE, &key, &value).expect(SOUND);
+        state.put(MACHINE, &key, &value).expect(NO_DISK_FAULTS);
     }
-    state.set_meta(meta(applied, *history.last().expect("a snapshot of something")));
-    state.commit().expect(SOUND);
-    let mut source = SnapshotSource::open(&disk, 0).expect(SOUND);
-    std::iter::from_fn(|| source.next_chunk().expect(SOUND)).collect()
+    state.set_meta(meta(applied, *history.last().expect("the history is not empty")));
+    state.commit().expect(NO_DISK_FAULTS);
+    let mut source = SnapshotSource::open(&disk, 0).expect(NO_DISK_FAULTS);
+    std::iter::from_fn(|| source.next_chunk().expect(NO_DISK_FAULTS)).collect()
 }
 
 /// Parses a page of rows. Each row has: key length (u32 LE), value length (u32 LE), key, value.

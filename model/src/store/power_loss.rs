@@ -19,13 +19,13 @@ const FILE_SUBSETS_MAX: usize = 5;
 const TORN: [u64; 3] = [0x00ff, 0xff00, 0x5555];
 
 /// The possible effects of a power loss on the un-synced writes of `image`, without duplicates.
-/// With `few`, only prefixes of the writes survive, and one write may be torn.
-pub(super) fn outcomes(image: &Image, few: bool) -> Vec<Vec<LossOutcome>> {
+/// With `prefixes_only`, only prefixes of the writes survive, and one write may be torn.
+pub(super) fn outcomes(image: &Image, prefixes_only: bool) -> Vec<Vec<LossOutcome>> {
     let unsynced = image.unsynced();
     let count = unsynced.len();
     let mut found: BTreeSet<Vec<u64>> = BTreeSet::new();
-    if few {
-        found.extend(beginnings(count));
+    if prefixes_only {
+        found.extend(prefixes(count));
     } else if count <= ALL_SUBSETS_MAX {
         found.extend(subsets(count));
     } else {
@@ -37,34 +37,34 @@ pub(super) fn outcomes(image: &Image, few: bool) -> Vec<Vec<LossOutcome>> {
             let chosen = if places.len() <= FILE_SUBSETS_MAX {
                 subsets(places.len())
             } else {
-                telling(places.len())
+                representative_subsets(places.len())
             };
             for (others, choice) in
                 [LOST, KEPT].iter().flat_map(|o| chosen.iter().map(move |c| (o, c)))
             {
-                let mut fates = vec![*others; count];
+                let mut outcomes = vec![*others; count];
                 for (place, fate) in places.iter().zip(choice) {
-                    fates[*place] = *fate;
+                    outcomes[*place] = *fate;
                 }
-                found.insert(fates);
+                found.insert(outcomes);
             }
         }
     }
     let (masks, laters) =
-        if few { (&TORN[..1], &[LOST][..]) } else { (&TORN[..], &[LOST, KEPT][..]) };
+        if prefixes_only { (&TORN[..1], &[LOST][..]) } else { (&TORN[..], &[LOST, KEPT][..]) };
     for (place, one) in unsynced.iter().enumerate().filter(|(_, one)| one.what.sectors() > 1) {
         // This write is torn. Earlier writes to the same file are kept; later ones are all lost or
         // all kept.
         for (later, mask) in laters.iter().flat_map(|l| masks.iter().map(move |m| (l, m))) {
-            let mut fates = vec![KEPT; count];
+            let mut outcomes = vec![KEPT; count];
             for (other, _) in unsynced.iter().enumerate().filter(|(_, o)| o.name == one.name) {
-                fates[other] = if other < place { KEPT } else { *later };
+                outcomes[other] = if other < place { KEPT } else { *later };
             }
-            fates[place] = *mask;
-            found.insert(fates);
+            outcomes[place] = *mask;
+            found.insert(outcomes);
         }
     }
-    found.into_iter().map(|fates| fates.into_iter().map(fate).collect()).collect()
+    found.into_iter().map(|outcomes| outcomes.into_iter().map(fate).collect()).collect()
 }
 
 /// Sector masks that represent a `LossOutcome`, because `LossOutcome` cannot be sorted.
@@ -87,13 +87,13 @@ fn subsets(count: usize) -> Vec<Vec<u64>> {
         .collect()
 }
 
-fn beginnings(count: usize) -> Vec<Vec<u64>> {
+fn prefixes(count: usize) -> Vec<Vec<u64>> {
     let kept = |end| (0..count).map(|place| if place < end { KEPT } else { LOST }).collect();
     (0..=count).map(kept).collect()
 }
 
 /// Every prefix, every single write, and all writes but one.
-fn telling(count: usize) -> Vec<Vec<u64>> {
+fn representative_subsets(count: usize) -> Vec<Vec<u64>> {
     let by = |keep: &dyn Fn(usize) -> bool| {
         (0..count).map(|place| if keep(place) { KEPT } else { LOST }).collect()
     };

@@ -2,15 +2,15 @@
 
 use stateright::Property;
 
-use super::actions::Death;
+use super::actions::CrashCause;
 use super::node::PlantedBug;
-use super::state::{Down, Faults, Origin, State, Stores, Up};
+use super::state::{Down, Faults, Origin, State, StoreModel, Up};
 
 /// The property that every canary must violate.
 pub(super) const AGREES: &str = "the store agrees with its specification";
 
 /// The properties of a model. A canary only has the property that it violates.
-pub(super) fn of(stores: &Stores) -> Vec<Property<Stores>> {
+pub(super) fn of(stores: &StoreModel) -> Vec<Property<StoreModel>> {
     let mut all = vec![Property::always(AGREES, |_, state| !matches!(state, State::Wrong(_)))];
     if stores.bug != PlantedBug::None {
         return all;
@@ -40,7 +40,7 @@ fn down(state: &State, holds: impl FnOnce(&Down) -> bool) -> bool {
     matches!(state, State::Down(down) if holds(down))
 }
 
-fn power_properties() -> Vec<Property<Stores>> {
+fn power_properties() -> Vec<Property<StoreModel>> {
     vec![
         Property::sometimes("what was under way survived a power loss", |_, state| {
             up(state, |up| matches!(up.origin, Origin::Power { kept: true, .. }))
@@ -52,22 +52,22 @@ fn power_properties() -> Vec<Property<Stores>> {
             up(state, |up| matches!(up.origin, Origin::Power { applied_lost: true, .. }))
         }),
         Property::sometimes("a write was torn", |_, state| {
-            down(state, |down| matches!(down.death, Death::Power { torn: true, .. }))
+            down(state, |down| matches!(down.cause, CrashCause::Power { torn: true, .. }))
         }),
         Property::sometimes("a later write arrived without an earlier one", |_, state| {
-            down(state, |down| matches!(down.death, Death::Power { reordered: true, .. }))
+            down(state, |down| matches!(down.cause, CrashCause::Power { reordered: true, .. }))
         }),
     ]
 }
 
-fn start_properties() -> Vec<Property<Stores>> {
+fn start_properties() -> Vec<Property<StoreModel>> {
     vec![
         Property::sometimes("the power failed in a start", |_, state| {
             down(state, |down| down.starting)
         }),
         Property::sometimes("a start was torn", |_, state| {
-            let torn = |death| matches!(death, Death::Power { torn: true, .. });
-            down(state, |down| down.starting && torn(down.death))
+            let torn = |cause| matches!(cause, CrashCause::Power { torn: true, .. });
+            down(state, |down| down.starting && torn(down.cause))
         }),
         Property::sometimes("a start went through after one that did not", |_, state| {
             up(state, |up| up.losses > 1)
@@ -75,14 +75,14 @@ fn start_properties() -> Vec<Property<Stores>> {
     ]
 }
 
-fn all_properties() -> Vec<Property<Stores>> {
+fn all_properties() -> Vec<Property<StoreModel>> {
     let mut all = power_properties();
     all.extend(start_properties());
     all.extend(error_properties());
     all
 }
 
-fn error_properties() -> Vec<Property<Stores>> {
+fn error_properties() -> Vec<Property<StoreModel>> {
     vec![
         Property::sometimes("what failed to sync is there after a start", |_, state| {
             let kept = Origin::Cache { kept: true, failed_sync: true };
@@ -96,7 +96,7 @@ fn error_properties() -> Vec<Property<Stores>> {
             down(state, |down| down.losses > 0)
         }),
         Property::sometimes("an operation went through after the disk was full", |_, state| {
-            up(state, |up| up.since.iter().any(|step| step.full_at.is_some()))
+            up(state, |up| up.steps.iter().any(|step| step.full_at.is_some()))
         }),
     ]
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use pgraft_sim_disk::{Failure, Image, Moment, SimDisk, seed_sqlite_randomness};
 
-use super::node::{Node, PlantedBug, Stop};
+use super::node::{Node, OpError, PlantedBug};
 use super::spec::{Op, Spec};
 
 /// A step after which the process continues.
@@ -26,12 +26,12 @@ pub(super) struct Process<'a> {
     pub(super) base: &'a Image,
     /// The start must find a state that one of these specifications allows.
     pub(super) allowed: &'a [Spec],
-    pub(super) since: &'a [Step],
+    pub(super) steps: &'a [Step],
     pub(super) bug: PlantedBug,
 }
 
 /// The result of a run that did not crash.
-pub(super) struct Ended {
+pub(super) struct RunResult {
     /// The specification after the run, or a description of the difference.
     pub(super) outcome: Result<Spec, String>,
     /// The disk after the run.
@@ -43,7 +43,7 @@ pub(super) struct Ended {
 }
 
 /// The disk after a process that ended because of a disk error.
-pub(super) struct Dead {
+pub(super) struct FailedDisk {
     pub(super) image: Arc<Image>,
     /// The same disk after the kernel has dropped its clean pages.
     pub(super) evicted: Arc<Image>,
@@ -51,7 +51,7 @@ pub(super) struct Dead {
 
 /// The call that fails, by its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Failing {
+pub(super) enum FailingCall {
     Write(u64),
     Sync(u64),
 }
@@ -79,20 +79,20 @@ impl Process<'_> {
     }
 
     /// Runs the start and records it.
-    pub(super) fn start(&self) -> Ended {
+    pub(super) fn start(&self) -> RunResult {
         let sim = self.disk();
         let before = sim.image();
         sim.record_moments();
-        let outcome = guarded(|| self.begin(&sim).map(|(_, spec)| spec));
+        let outcome = catch_panic(|| self.begin(&sim).map(|(_, spec)| spec));
         ended(&sim, outcome, before)
     }
 
     /// Runs one more step and records it.
-    pub(super) fn step(&self, step: Step) -> Ended {
+    pub(super) fn step(&self, step: Step) -> RunResult {
         let sim = self.disk();
         let mut before = Image::default();
-        let outcome = guarded(|| {
-            let (mut node, spec) = self.live(&sim)?;
+        let outcome = catch_panic(|| {
+            let (mut node, spec) = self.replay(&sim)?;
             before = sim.image();
             sim.record_moments();
             self.advance(&sim, &mut node, &spec, step)
@@ -102,19 +102,19 @@ impl Process<'_> {
 
     /// Runs one more step in which a write or a sync fails. `None` if the step has fewer such
     /// calls.
-    pub(super) fn fail(&self, op: Op, failing: Failing) -> Option<Result<Dead, String>> {
+    pub(super) fn fail(&self, op: Op, failing: FailingCall) -> Option<Result<FailedDisk, String>> {
         let sim = self.disk();
-        let outcome = guarded(|| {
-            let (mut node, spec) = self.live(&sim)?;
+        let outcome = catch_panic(|| {
+            let (mut node, spec) = self.replay(&sim)?;
             match failing {
-                Failing::Write(at) => sim.fail_write_in(at, Failure::Io),
-                Failing::Sync(at) => sim.fail_sync_in(at),
+                FailingCall::Write(at) => sim.fail_write_in(at, Failure::Io),
+                FailingCall::Sync(at) => sim.fail_sync_in(at),
             }
             match self.carry_out(&sim, &mut node, &spec, op) {
-                Err(Stop::Fault(_)) if !sim.has_planned_failure() => {}
+                Err(OpError::Fault(_)) if !sim.has_planned_failure() => {}
                 Ok(_) if sim.has_planned_failure() => {}
                 Ok(_) => {
-                    return Err(Stop::Wrong(format!("{failing:?} of {op:?} failed, unnoticed")));
+                    return Err(OpError::Wrong(format!("{failing:?} of {op:?} failed, unnoticed")));
                 }
                 Err(other) => return Err(other),
             }
@@ -128,13 +128,13 @@ impl Process<'_> {
                 sim.process_crash();
                 let image = Arc::new(sim.image());
                 sim.drop_caches();
-                Some(Ok(Dead { image, evicted: Arc::new(sim.image()) }))
+                Some(Ok(FailedDisk { image, evicted: Arc::new(sim.image()) }))
             }
         }
     }
 
     /// Starts the node and compares its data with the allowed specifications.
-    fn begin(&self, sim: &SimDisk) -> Result<(Node, Spec), Stop> {
+    fn begin(&self, sim: &SimDisk) -> Result<(Node, Spec), OpError> {
         let histories: Vec<Vec<u64>> =
             self.allowed.iter().map(|spec| spec.history.clone()).collect();
         let (node, found) = Node::start(sim, &histories, self.bug)?;
@@ -148,13 +148,13 @@ impl Process<'_> {
                 }
             }
         }
-        Err(Stop::Wrong(why))
+        Err(OpError::Wrong(why))
     }
 
     /// Starts the node and repeats the steps since its start.
-    fn live(&self, sim: &SimDisk) -> Result<(Node, Spec), Stop> {
+    fn replay(&self, sim: &SimDisk) -> Result<(Node, Spec), OpError> {
         let (mut node, mut spec) = self.begin(sim)?;
-        for step in self.since {
+        for step in self.steps {
             spec = self.advance(sim, &mut node, &spec, *step)?;
         }
         Ok((node, spec))
@@ -166,18 +166,18 @@ impl Process<'_> {
         node: &mut Node,
         spec: &Spec,
         step: Step,
-    ) -> Result<Spec, Stop> {
+    ) -> Result<Spec, OpError> {
         if let Some(at) = step.full_at {
             sim.fail_write_in(at, Failure::Full);
             match self.carry_out(sim, node, spec, step.op) {
                 // The operation succeeded. The full disk affected only work that can be repeated
                 // later.
                 Ok(after) => return self.compare(node, &after),
-                Err(Stop::Full(_)) if node.running() => {
+                Err(OpError::Full(_)) if node.running() => {
                     self.compare(node, spec)?;
                 }
                 // The snapshot may or may not be installed. The process must restart to find out.
-                Err(Stop::Full(_)) => {
+                Err(OpError::Full(_)) => {
                     let allowed = [spec.clone(), spec.after(step.op)];
                     return self.restart(sim, node, &allowed);
                 }
@@ -188,7 +188,13 @@ impl Process<'_> {
         self.compare(node, &after)
     }
 
-    fn carry_out(&self, sim: &SimDisk, node: &mut Node, spec: &Spec, op: Op) -> Result<Spec, Stop> {
+    fn carry_out(
+        &self,
+        sim: &SimDisk,
+        node: &mut Node,
+        spec: &Spec,
+        op: Op,
+    ) -> Result<Spec, OpError> {
         let after = spec.after(op);
         if op == Op::Restart {
             return self.restart(sim, node, std::slice::from_ref(spec));
@@ -197,16 +203,16 @@ impl Process<'_> {
         Ok(after)
     }
 
-    fn restart(&self, sim: &SimDisk, node: &mut Node, allowed: &[Spec]) -> Result<Spec, Stop> {
+    fn restart(&self, sim: &SimDisk, node: &mut Node, allowed: &[Spec]) -> Result<Spec, OpError> {
         sim.process_crash();
         let (started, found) = Process { allowed, ..*self }.begin(sim)?;
         *node = started;
         Ok(found)
     }
 
-    fn compare(&self, node: &mut Node, spec: &Spec) -> Result<Spec, Stop> {
+    fn compare(&self, node: &mut Node, spec: &Spec) -> Result<Spec, OpError> {
         let found = node.observe(std::slice::from_ref(&spec.history), None)?;
-        self.expected(spec).check(&found).map_err(Stop::Wrong)?;
+        self.expected(spec).check(&found).map_err(OpError::Wrong)?;
         Ok(spec.clone())
     }
 
@@ -220,17 +226,17 @@ impl Process<'_> {
     }
 }
 
-fn ended(sim: &SimDisk, outcome: Result<Spec, String>, before: Image) -> Ended {
-    Ended { outcome, image: sim.image(), moments: sim.take_moments(), before }
+fn ended(sim: &SimDisk, outcome: Result<Spec, String>, before: Image) -> RunResult {
+    RunResult { outcome, image: sim.image(), moments: sim.take_moments(), before }
 }
 
 /// Reports a panic of the store as a difference from the specification.
-fn guarded(run: impl FnOnce() -> Result<Spec, Stop>) -> Result<Spec, String> {
+fn catch_panic(run: impl FnOnce() -> Result<Spec, OpError>) -> Result<Spec, String> {
     match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(spec)) => Ok(spec),
-        Ok(Err(Stop::Wrong(text))) => Err(text),
-        Ok(Err(Stop::Full(text))) => Err(format!("no space where there is some: {text}")),
-        Ok(Err(Stop::Fault(text))) => Err(format!("a fault of a sound disk: {text}")),
+        Ok(Err(OpError::Wrong(text))) => Err(text),
+        Ok(Err(OpError::Full(text))) => Err(format!("no space where there is some: {text}")),
+        Ok(Err(OpError::Fault(text))) => Err(format!("a fault of a sound disk: {text}")),
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no text");

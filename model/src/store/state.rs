@@ -7,7 +7,7 @@ use std::sync::Arc;
 use pgraft_sim_disk::Image;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::actions::{Cut, Death};
+use super::actions::{CrashCause, PowerCut};
 use super::node::PlantedBug;
 use super::run::{Process, Step};
 use super::spec::Spec;
@@ -18,16 +18,16 @@ pub(super) enum Faults {
     /// One power loss, during an operation.
     Power {
         /// Tries only prefixes of the un-synced writes, instead of all subsets.
-        few: bool,
+        prefixes_only: bool,
     },
     /// A power loss during an operation, then another one during the start. Only prefixes of the
     /// un-synced writes survive.
     Starts,
-    /// After `quiet` successful steps, a write or sync fails, the disk is full, or the process is
+    /// After some successful steps, a write or sync fails, the disk is full, or the process is
     /// killed. Then the power fails.
     Errors {
         /// Number of successful steps before the failure.
-        quiet: usize,
+        successful_steps: usize,
     },
     /// All failures, any number of times. For random walks.
     All,
@@ -35,7 +35,7 @@ pub(super) enum Faults {
 
 /// The model: the store and its specification.
 #[derive(Clone, Debug)]
-pub(super) struct Stores {
+pub(super) struct StoreModel {
     pub(super) faults: Faults,
     pub(super) bug: PlantedBug,
     pub(super) entries_max: u64,
@@ -68,21 +68,21 @@ pub(super) struct Up {
     pub(super) digest: u64,
     /// The specifications that the start was allowed to find.
     pub(super) allowed: Arc<[Spec]>,
-    pub(super) since: Vec<Step>,
+    pub(super) steps: Vec<Step>,
     pub(super) spec: Spec,
     pub(super) origin: Origin,
     /// Number of steps taken since the process started.
-    pub(super) quiet: usize,
+    pub(super) successful_steps: usize,
     pub(super) losses: u8,
 }
 
 /// A node that is not running, and its data.
 #[derive(Clone)]
 pub(super) struct Down {
-    pub(super) left: Left,
+    pub(super) disk: CrashImage,
     pub(super) digest: u64,
     pub(super) allowed: Arc<[Spec]>,
-    pub(super) death: Death,
+    pub(super) cause: CrashCause,
     /// The node ended during its start.
     pub(super) starting: bool,
     pub(super) losses: u8,
@@ -90,9 +90,9 @@ pub(super) struct Down {
 
 /// A disk image. After a power loss it is computed when needed, to save memory in the search queue.
 #[derive(Clone)]
-pub(super) enum Left {
+pub(super) enum CrashImage {
     Image(Arc<Image>),
-    Cut(Arc<Cut>),
+    PowerCut(Arc<PowerCut>),
 }
 
 #[derive(Clone)]
@@ -110,30 +110,30 @@ pub(super) fn digest(value: &impl Hash) -> u64 {
     hasher.finish()
 }
 
-impl Left {
+impl CrashImage {
     pub(super) fn image(&self) -> Arc<Image> {
         match self {
-            Left::Image(image) => Arc::clone(image),
-            Left::Cut(cut) => Arc::new(cut.image.after_power_loss(&cut.fates)),
+            CrashImage::Image(image) => Arc::clone(image),
+            CrashImage::PowerCut(cut) => Arc::new(cut.image.after_power_loss(&cut.outcomes)),
         }
     }
 }
 
 impl Up {
-    pub(super) fn went_wrong(&self) -> bool {
-        self.origin != Origin::Created || self.since.iter().any(|step| step.full_at.is_some())
+    pub(super) fn had_failure(&self) -> bool {
+        self.origin != Origin::Created || self.steps.iter().any(|step| step.full_at.is_some())
     }
 
     pub(super) fn after(&self, step: Step, spec: Spec) -> State {
         let mut next = self.clone();
-        next.since.push(step);
+        next.steps.push(step);
         next.spec = spec;
-        next.quiet += 1;
+        next.successful_steps += 1;
         State::Up(next)
     }
 
     pub(super) fn process(&self, bug: PlantedBug) -> Process<'_> {
-        Process { base: &self.base, allowed: &self.allowed, since: &self.since, bug }
+        Process { base: &self.base, allowed: &self.allowed, steps: &self.steps, bug }
     }
 }
 
@@ -141,12 +141,13 @@ impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         match self {
             State::Up(up) => {
-                let Up { base: _, digest, allowed, since, spec, origin, quiet, losses } = up;
-                (0_u8, digest, allowed, since, spec, origin, quiet, losses).hash(hasher);
+                let Up { base: _, digest, allowed, steps, spec, origin, successful_steps, losses } =
+                    up;
+                (0_u8, digest, allowed, steps, spec, origin, successful_steps, losses).hash(hasher);
             }
             State::Down(down) => {
-                let Down { left: _, digest, allowed, death, starting, losses } = down;
-                (1_u8, digest, allowed, death, starting, losses).hash(hasher);
+                let Down { disk: _, digest, allowed, cause, starting, losses } = down;
+                (1_u8, digest, allowed, cause, starting, losses).hash(hasher);
             }
             State::Wrong(text) => (2_u8, text).hash(hasher),
         }
@@ -163,7 +164,7 @@ impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             State::Up(up) => write!(f, "up: {:?}", up.spec),
-            State::Down(down) => write!(f, "{:?}, was: {:?}", down.death, down.allowed),
+            State::Down(down) => write!(f, "{:?}, was: {:?}", down.cause, down.allowed),
             State::Wrong(text) => write!(f, "WRONG: {text}"),
         }
     }

@@ -3,16 +3,16 @@
 use pgraft_sim_disk::{Image, LossOutcome, SimDisk};
 
 use super::node::{self, PlantedBug};
-use super::run::{Failing, Process, Step};
+use super::run::{FailingCall, Process, Step};
 use super::spec::{Found, FoundLog, Op, Spec};
-use super::state::{Faults, Stores};
+use super::state::{Faults, StoreModel};
 use super::{models, power_loss};
 use crate::bounds::Bounds;
 use crate::report::End;
 use crate::search;
 
 /// Checks a model within its default bounds.
-fn small(name: &str) -> String {
+fn check_model(name: &str) -> String {
     let model = models().into_iter().find(|model| model.name == name).unwrap();
     let report = (model.check)(&model.default_bounds);
     print!("{report}");
@@ -23,62 +23,63 @@ fn small(name: &str) -> String {
 
 #[test]
 fn store_survives_every_power_loss() {
-    small("store");
+    check_model("store");
 }
 
 #[test]
 fn store_survives_power_losses_in_its_starts() {
-    small("store-starts");
+    check_model("store-starts");
 }
 
 #[test]
 fn store_survives_failed_calls_full_disks_and_killed_processes() {
-    small("store-errors");
+    check_model("store-errors");
 }
 
 #[test]
 fn store_survives_long_walks() {
-    small("store-walks");
+    check_model("store-walks");
 }
 
 #[test]
 fn canary_commit_without_sync_is_refuted() {
-    let shown = small("store-canary-normal");
+    let shown = check_model("store-canary-normal");
     assert!(shown.contains("raft.db-wal"), "{shown}");
 }
 
 #[test]
 fn canary_early_acknowledgement_is_refuted() {
-    small("store-canary-early");
+    check_model("store-canary-early");
 }
 
 #[test]
 fn canary_applied_index_outside_the_transaction_is_refuted() {
-    let shown = small("store-canary-outside");
+    let shown = check_model("store-canary-outside");
     assert!(shown.contains("the state says it has applied"), "{shown}");
 }
 
 #[test]
 fn canary_truncation_above_durable_state_is_refuted() {
-    small("store-canary-truncation");
+    check_model("store-canary-truncation");
 }
 
 #[test]
 fn canary_snapshot_installed_too_early_is_refuted() {
-    small("store-canary-install");
+    check_model("store-canary-install");
 }
 
 #[test]
 fn canary_wrong_specification_is_refuted() {
-    small("store-canary-spec");
+    check_model("store-canary-spec");
 }
 
 /// A canary for the simulated power losses: without them, a missing sync is not noticed.
 #[test]
 fn canary_without_power_losses_a_missing_sync_goes_unseen() {
     let bounds = Bounds::to_depth(1, 1);
-    let faults = Faults::Power { few: true };
-    let stores = Stores { faults, bug: PlantedBug::SynchronousNormal, entries_max: 5, term_max: 3 };
+    let faults = Faults::Power { prefixes_only: true };
+    let stores =
+        StoreModel { faults, bug: PlantedBug::SynchronousNormal, entries_max: 5, term_max: 3 };
     let report = search::run("", stores, &bounds);
     assert!(report.refuted.is_empty(), "{report}");
 }
@@ -88,14 +89,14 @@ fn moments(appends: usize, bug: PlantedBug) -> Vec<Image> {
     let sim = SimDisk::new(1);
     node::create(&sim);
     let base = sim.image().settled();
-    let since = vec![Step { op: Op::Append, full_at: None }; appends];
-    let process = Process { base: &base, allowed: &[Spec::new()], since: &since, bug };
+    let steps = vec![Step { op: Op::Append, full_at: None }; appends];
+    let process = Process { base: &base, allowed: &[Spec::new()], steps: &steps, bug };
     let ended = process.step(Step { op: Op::Vote, full_at: None });
     ended.moments.into_iter().map(|moment| moment.image).chain([ended.image]).collect()
 }
 
 #[test]
-fn fates_are_all_subsets_of_few_writes_and_tear_pages() {
+fn power_loss_tries_all_subsets_of_few_writes_and_torn_pages() {
     let page = |image: &Image| image.unsynced().iter().any(|one| one.what.sectors() > 8);
     let images = moments(1, PlantedBug::None);
     let image = images.iter().find(|image| page(image) && image.unsynced().len() < 5).unwrap();
@@ -110,7 +111,7 @@ fn fates_are_all_subsets_of_few_writes_and_tear_pages() {
     }
     for (place, _) in unsynced.iter().enumerate().filter(|(_, one)| one.what.sectors() > 1) {
         for mask in [0x00ff, 0xff00, 0x5555] {
-            let torn = |fates: &&Vec<LossOutcome>| fates[place] == LossOutcome::Torn(mask);
+            let torn = |outcomes: &&Vec<LossOutcome>| outcomes[place] == LossOutcome::Torn(mask);
             assert!(all.iter().filter(torn).count() > 0, "write {place} is not torn {mask:#x}");
         }
     }
@@ -118,14 +119,14 @@ fn fates_are_all_subsets_of_few_writes_and_tear_pages() {
 }
 
 #[test]
-fn fates_of_many_writes_are_some_of_each_kind() {
+fn power_loss_tries_representative_subsets_of_many_writes() {
     let images = moments(4, PlantedBug::SynchronousNormal);
     let image = images.last().unwrap();
     let count = image.unsynced().len();
     let found = power_loss::outcomes(image, false);
     println!("{} fates of {count} writes", found.len());
     assert!(count > 15 && (60..400).contains(&found.len()));
-    assert!(found.iter().all(|fates| fates.len() == count));
+    assert!(found.iter().all(|outcomes| outcomes.len() == count));
     for fate in [LossOutcome::Lost, LossOutcome::Kept] {
         assert!(found.contains(&vec![fate; count]));
     }
@@ -136,18 +137,18 @@ fn every_failed_call_of_every_operation_ends_the_process() {
     let sim = SimDisk::new(1);
     node::create(&sim);
     let base = sim.image().settled();
-    let since = [Op::Extend, Op::Append].map(|op| Step { op, full_at: None });
+    let steps = [Op::Extend, Op::Append].map(|op| Step { op, full_at: None });
     let allowed = [Spec::new()];
-    let process = Process { base: &base, allowed: &allowed, since: &since, bug: PlantedBug::None };
+    let process = Process { base: &base, allowed: &allowed, steps: &steps, bug: PlantedBug::None };
     for op in [Op::Vote, Op::Apply, Op::Install, Op::Restart] {
-        let count = |failing: fn(u64) -> Failing| {
+        let count = |failing: fn(u64) -> FailingCall| {
             let dead = |at: &u64| {
                 let dead = process.fail(op, failing(*at));
                 dead.map(|dead| dead.map(|_| ()).unwrap_or_else(|what| panic!("{what}"))).is_some()
             };
             (0..).take_while(dead).count()
         };
-        let (writes, syncs) = (count(Failing::Write), count(Failing::Sync));
+        let (writes, syncs) = (count(FailingCall::Write), count(FailingCall::Sync));
         println!("{op:?}: {writes} writes, {syncs} syncs");
         assert!(writes > 0 && (syncs > 0 || op == Op::Apply));
     }
@@ -169,7 +170,7 @@ fn found(spec: &Spec) -> Found {
 }
 
 #[test]
-fn specification_takes_what_it_says_and_nothing_else() {
+fn specification_accepts_only_the_expected_content() {
     let ops = [Op::Extend, Op::Append, Op::Apply, Op::Vote, Op::Overwrite, Op::Checkpoint];
     let spec = ops.iter().fold(Spec::new(), |spec, op| spec.after(*op));
     assert_eq!(format!("{spec:?}"), "t3 v0 c2 log [1, 1, 3] truncated 0..=2 applied 2..=2 gen 0");

@@ -96,7 +96,7 @@ impl Cluster {
     /// Returns its position.
     pub fn leader(&self) -> usize {
         let running: Vec<usize> =
-            (0..self.servers.len()).filter(|at| self.servers[*at].runs()).collect();
+            (0..self.servers.len()).filter(|at| self.servers[*at].is_running()).collect();
         self.leader_among(&running)
     }
 

@@ -20,10 +20,10 @@ pub struct Installation {
     account: Account,
     // Makes the tests of a program run one after another, to limit the number of servers. `None`
     // for the second installation of a test.
-    _turn: Option<MutexGuard<'static, ()>>,
+    _guard: Option<MutexGuard<'static, ()>>,
 }
 
-static TURN: Mutex<()> = Mutex::new(());
+static INSTALLATION_LOCK: Mutex<()> = Mutex::new(());
 
 impl Installation {
     /// Uses the major version in the environment variable `PGRAFT_TEST_MAJOR`, or
@@ -39,7 +39,10 @@ impl Installation {
     /// # Panics
     /// If scripts/setup has not downloaded this version, or scripts/install has not built for it.
     pub fn of(major: u32) -> Installation {
-        Installation::find(major, Some(TURN.lock().unwrap_or_else(PoisonError::into_inner)))
+        Installation::find(
+            major,
+            Some(INSTALLATION_LOCK.lock().unwrap_or_else(PoisonError::into_inner)),
+        )
     }
 
     /// Another major version, for the same test.
@@ -57,7 +60,7 @@ impl Installation {
         let home = bin.ancestors().nth(2).expect("bin lies two folders below the home").to_owned();
         let template = home.join(format!("template-{major}"));
         let account = Account::for_servers();
-        let installation = Installation { major, bin, template, account, _turn: turn };
+        let installation = Installation { major, bin, template, account, _guard: turn };
         installation.make_template(&home);
         installation
     }

@@ -34,7 +34,7 @@ impl Module {
         assert!(check.exists(), "build it: cargo build");
         let within = root().join("target/cluster-tests-projects");
         if within.exists() {
-            fs::remove_dir_all(&within).expect("the projects of an earlier run go");
+            fs::remove_dir_all(&within).expect("old projects can be deleted");
         }
         fs::create_dir_all(&within).expect("a folder for the project");
         let status = Command::new(check).args(["new", name, "--within"]).arg(&within).status();

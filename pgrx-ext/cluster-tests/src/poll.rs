@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 /// Pause between two checks.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Calls `look` until it returns a value. Returns `None` if that takes longer than `at_most`.
-pub fn poll<T>(at_most: Duration, mut look: impl FnMut() -> Option<T>) -> Option<T> {
+/// Calls `probe` until it returns a value. Returns `None` if that takes longer than `at_most`.
+pub fn poll<T>(at_most: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<T> {
     let deadline = Instant::now() + at_most;
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = probe() {
             return Some(found);
         }
         if Instant::now() >= deadline {
@@ -24,8 +24,8 @@ pub fn poll<T>(at_most: Duration, mut look: impl FnMut() -> Option<T>) -> Option
 ///
 /// # Panics
 /// If the condition does not become true in time.
-pub fn until<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
-    match poll(Duration::from_secs(60), look) {
+pub fn until<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
+    match poll(Duration::from_secs(60), probe) {
         Some(found) => found,
         None => panic!("waited 60 s in vain until {what}"),
     }

@@ -91,7 +91,7 @@ impl Server {
         let log = log.expect("the folder is ours");
         let mut command = installation.command("postgres");
         command.arg("-D").arg(self.data()).stdin(Stdio::null());
-        command.stdout(log.try_clone().expect("descriptors are not short")).stderr(log);
+        command.stdout(log.try_clone().expect("a descriptor is available")).stderr(log);
         self.postmaster = Some(command.spawn().expect("postgres starts"));
     }
 
@@ -117,7 +117,7 @@ impl Server {
     }
 
     /// Whether the server was started and has not been stopped or killed since.
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.postmaster.is_some()
     }
 
@@ -128,30 +128,30 @@ impl Server {
     /// Stops the server with a fast shutdown, which disconnects all sessions, and waits for its
     /// end.
     pub fn stop(&mut self) {
-        let status = self.end_with(libc::SIGINT);
+        let status = self.signal_and_wait(libc::SIGINT);
         assert!(status.success(), "{} stopped with {status}", self.name);
     }
 
     /// Kills all processes at once, as in a power failure.
     pub fn kill(&mut self) {
-        let processes = hold(self.pid());
+        let processes = suspend_postmaster(self.pid());
         for pid in &processes {
             send_signal(*pid, libc::SIGKILL);
         }
-        self.end_with(libc::SIGKILL);
+        self.signal_and_wait(libc::SIGKILL);
         wait_gone(&processes);
     }
 
     /// Kills only the postmaster. Its child processes must notice this and end by themselves.
     pub fn kill_postmaster(&mut self) {
         let children = children(self.pid());
-        self.end_with(libc::SIGKILL);
+        self.signal_and_wait(libc::SIGKILL);
         wait_gone(&children);
     }
 
     /// Sends a signal to the postmaster and waits for its end, so that its process id is free for
     /// the next start.
-    fn end_with(&mut self, signal: i32) -> ExitStatus {
+    fn signal_and_wait(&mut self, signal: i32) -> ExitStatus {
         send_signal(self.pid(), signal);
         let mut postmaster = self.postmaster.take().expect("the server runs");
         postmaster.wait().expect("it is our child")
@@ -159,7 +159,7 @@ impl Server {
 
     /// Suspends all processes of the server.
     pub fn suspend(&self) {
-        for pid in hold(self.pid()) {
+        for pid in suspend_postmaster(self.pid()) {
             send_signal(pid, libc::SIGSTOP);
         }
     }
@@ -276,7 +276,7 @@ fn send_signal(pid: u32, signal: i32) {
 }
 
 /// Suspends the postmaster, so that it starts no more processes, and returns its child processes.
-fn hold(postmaster: u32) -> Vec<u32> {
+fn suspend_postmaster(postmaster: u32) -> Vec<u32> {
     send_signal(postmaster, libc::SIGSTOP);
     until("the postmaster is held", || (state(postmaster)? == 'T').then_some(()));
     children(postmaster)

@@ -53,7 +53,7 @@ impl Watch {
 fn watch(folder: &std::path::Path, stop: &AtomicBool) -> Leaders {
     let (mut leaders, mut session) = (Leaders::new(), None);
     while !stop.load(Ordering::Relaxed) {
-        match look(&mut session, folder) {
+        match leadership_of(&mut session, folder) {
             Some((term, id)) => {
                 leaders.entry(term).or_default().insert(id);
             }
@@ -64,7 +64,7 @@ fn watch(folder: &std::path::Path, stop: &AtomicBool) -> Leaders {
 }
 
 /// The term and the node's id, if this server says that it is the leader.
-fn look(session: &mut Option<Sql>, folder: &std::path::Path) -> Option<(i64, i32)> {
+fn leadership_of(session: &mut Option<Sql>, folder: &std::path::Path) -> Option<(i64, i32)> {
     // The function reads the shared memory once, so the term and the role are from the same time.
     const QUERY: &str = "SELECT current_term, node_id FROM pgraft_get_cluster_status() \
                          WHERE state = 'leader'";

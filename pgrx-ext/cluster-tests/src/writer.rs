@@ -62,7 +62,7 @@ impl Writer {
         self.thread.join().expect("the writer does not panic");
         let acknowledged = self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner);
         assert!(!acknowledged.is_empty(), "no write was ever acknowledged");
-        for server in cluster.servers.iter().filter(|server| server.runs()) {
+        for server in cluster.servers.iter().filter(|server| server.is_running()) {
             let mut sql = server.connect();
             let keys = sql.one::<String>("SELECT pgraft_kv_list_keys()");
             let keys = keys.unwrap_or_else(|e| panic!("{}: {e}", server.name));

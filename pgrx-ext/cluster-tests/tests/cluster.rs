@@ -90,7 +90,7 @@ fn no_acknowledged_write_is_lost_by_clean_restarts() {
 
 /// After a backend has crashed, the postmaster restarts all processes, including the worker.
 #[test]
-fn a_crashed_backend_takes_the_worker_along_and_both_come_back() {
+fn the_worker_restarts_after_a_backend_crash() {
     let cluster = Cluster::start(1);
     let mut sql = cluster.connect(0);
     sql.put("a", "1").unwrap();

@@ -192,7 +192,7 @@ impl Servers<'_> {
         assert!(!late.thread.is_finished(), "statement_timeout ended a COMMIT");
         assert!(commits.iter().all(|commit| !commit.thread.is_finished()), "confirmed");
         assert_eq!(written(&mut other), "", "a commit is visible before it is confirmed");
-        self.superusers_decide_for_themselves();
+        self.only_superusers_can_bypass_the_guard();
         self.terminated_sessions_get_no_confirmation("");
 
         self.start_standby();
@@ -227,7 +227,7 @@ impl Servers<'_> {
     }
 
     /// Programs for failover need commits that do not wait.
-    fn superusers_decide_for_themselves(&self) {
+    fn only_superusers_can_bypass_the_guard(&self) {
         let mut sql = self.primary.connect();
         sql.run("SET synchronous_commit = local; INSERT INTO written VALUES ('superuser')")
             .unwrap();

@@ -284,7 +284,7 @@ fn reports_a_compaction(cluster: &Cluster, sql: &mut Sql, notifier: u32) {
 
 /// Excludes P10 of docs/PREDECESSOR.md.
 #[test]
-fn roles_reach_only_the_keys_that_they_may() {
+fn roles_access_only_granted_keys() {
     let cluster = Cluster::start(1);
     let mut sql = cluster.connect(0);
     sql.put("app/a", "1").unwrap();

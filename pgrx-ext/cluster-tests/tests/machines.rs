@@ -22,7 +22,7 @@ fn refused(sql: &mut Sql, expression: &str, code: &str, words: &str) {
 }
 
 /// A column of the machine's row in `pgraft.machines`, as text.
-fn shows(sql: &mut Sql, machine: &str, column: &str) -> Option<String> {
+fn machine_column(sql: &mut Sql, machine: &str, column: &str) -> Option<String> {
     let row = format!("SELECT ({column})::text FROM pgraft.machines WHERE name = '{machine}'");
     sql.rows(&row).unwrap().first().and_then(|row| row.get(0))
 }
@@ -34,12 +34,12 @@ fn a_machine_lives_from_install_to_remove() {
     let mut sql = cluster.connect((leader + 1) % 3);
     let module = counter();
     install(&mut sql, &module);
-    use_it(&cluster, leader, &mut sql);
+    call_and_query(&cluster, leader, &mut sql);
     events(&mut sql);
     upgrade(&mut sql, &module);
     limits(&mut sql);
     json(&mut sql, "pgraft_machine_remove('fruit')");
-    assert_eq!(shows(&mut sql, "fruit", "name"), None);
+    assert_eq!(machine_column(&mut sql, "fruit", "name"), None);
     refused(&mut sql, "pgraft_call('fruit', '{}')", "42704", "code 10");
     refused(&mut sql, "pgraft_query('fruit', '{}')", "42704", "code 10");
     refused(&mut sql, "pgraft_machine_remove('fruit')", "42704", "\"fruit\" does not exist");
@@ -51,19 +51,25 @@ fn install(sql: &mut Sql, module: &Module) {
     let literal = module.literal();
     let dry = json(sql, &format!("pgraft_machine_install('fruit', {literal}, dry_run => true)"));
     assert!(dry.contains("\"module\": \"counter\"") && dry.contains("\"complete\": true"), "{dry}");
-    assert_eq!(shows(sql, "fruit", "name"), None, "a dry run changes nothing");
+    assert_eq!(machine_column(sql, "fruit", "name"), None, "a dry run changes nothing");
     let limits = "limits => '{\"events_kept\": 5}'";
     let done = json(sql, &format!("pgraft_machine_install('fruit', {literal}, {limits})"));
     assert!(done.contains("\"index\": ") && done.contains("\"machine\": \"fruit\""), "{done}");
     for (column, value) in
         [("state", "running"), ("module", "counter"), ("schema", "1"), ("changed_by", "postgres")]
     {
-        assert_eq!(shows(sql, "fruit", column).as_deref(), Some(value), "{column}");
+        assert_eq!(machine_column(sql, "fruit", column).as_deref(), Some(value), "{column}");
     }
-    assert_eq!(shows(sql, "kv", "changed_at"), None, "nobody changed it");
-    assert_eq!(shows(sql, "fruit", "limits->>'events_kept'").as_deref(), Some("5"));
-    assert_eq!(shows(sql, "fruit", "now() - changed_at < '10 minutes'").as_deref(), Some("true"));
-    assert_eq!(shows(sql, "fruit", "api LIKE '%{\"add\":NAME}%'").as_deref(), Some("true"));
+    assert_eq!(machine_column(sql, "kv", "changed_at"), None, "nobody changed it");
+    assert_eq!(machine_column(sql, "fruit", "limits->>'events_kept'").as_deref(), Some("5"));
+    assert_eq!(
+        machine_column(sql, "fruit", "now() - changed_at < '10 minutes'").as_deref(),
+        Some("true")
+    );
+    assert_eq!(
+        machine_column(sql, "fruit", "api LIKE '%{\"add\":NAME}%'").as_deref(),
+        Some("true")
+    );
     refused(sql, &format!("pgraft_machine_install('fruit', {literal})"), "42710", "already");
     refused(sql, &format!("pgraft_machine_install('Fruit', {literal})"), "22023", "lower-case");
     refused(sql, &format!("pgraft_machine_install('machines', {literal})"), "22023", "reserved");
@@ -91,7 +97,7 @@ fn install(sql: &mut Sql, module: &Module) {
     }
 }
 
-fn use_it(cluster: &Cluster, leader: usize, sql: &mut Sql) {
+fn call_and_query(cluster: &Cluster, leader: usize, sql: &mut Sql) {
     assert_eq!(json(sql, "pgraft_call('fruit', '{\"add\":\"apples\"}')"), "1", "a plain literal");
     let typed = "pgraft_call('fruit', jsonb_build_object('add', 'apples'))";
     assert_eq!(json(sql, typed), "2", "a jsonb");
@@ -112,7 +118,7 @@ fn use_it(cluster: &Cluster, leader: usize, sql: &mut Sql) {
         .one(&format!("SELECT pgraft_query('fruit', {})", bytea(b"{\"get\":\"apples\"}")))
         .unwrap();
     assert_eq!(asked, b"3");
-    assert_eq!(shows(sql, "fruit", "rows").as_deref(), Some("2"));
+    assert_eq!(machine_column(sql, "fruit", "rows").as_deref(), Some("2"));
 
     // Rejections by the machine and by the SDK, and arguments that are not JSON.
     refused(sql, "pgraft_call('fruit', '{\"add\":\"\"}')", "22023", "code 101");
@@ -155,16 +161,17 @@ fn events(sql: &mut Sql) {
 }
 
 fn upgrade(sql: &mut Sql, module: &Module) {
-    let (other, before) = (module.resealed("again").literal(), shows(sql, "fruit", "sha256"));
+    let (other, before) =
+        (module.resealed("again").literal(), machine_column(sql, "fruit", "sha256"));
     let apples = "pgraft_query('fruit', '{\"get\":\"apples\"}')";
     refused(sql, &format!("pgraft_machine_upgrade('fruit', {other})"), "55000", "code 16");
     refused(sql, &format!("pgraft_machine_upgrade('nobody', {other})"), "42704", "nobody");
     let how = "any_version => true, keep_copy => true";
     json(sql, &format!("pgraft_machine_upgrade('fruit', {other}, {how}, dry_run => true)"));
-    assert_eq!(shows(sql, "fruit", "sha256"), before, "a dry run changes nothing");
+    assert_eq!(machine_column(sql, "fruit", "sha256"), before, "a dry run changes nothing");
     json(sql, &format!("pgraft_machine_upgrade('fruit', {other}, {how})"));
-    assert_eq!(shows(sql, "fruit", "previous_sha256"), before);
-    assert_eq!(shows(sql, "fruit", "has_copy").as_deref(), Some("true"));
+    assert_eq!(machine_column(sql, "fruit", "previous_sha256"), before);
+    assert_eq!(machine_column(sql, "fruit", "has_copy").as_deref(), Some("true"));
     assert_eq!(
         json(sql, "pgraft_call('fruit', '{\"add\":\"apples\"}')"),
         "4",
@@ -173,13 +180,13 @@ fn upgrade(sql: &mut Sql, module: &Module) {
 
     json(sql, "pgraft_machine_rollback('fruit', dry_run => true)");
     json(sql, "pgraft_machine_rollback('fruit', restore => true)");
-    assert_eq!(shows(sql, "fruit", "sha256"), before);
+    assert_eq!(machine_column(sql, "fruit", "sha256"), before);
     assert_eq!(json(sql, apples), "3", "the rows are what they were before the upgrade");
 
     let third = module.resealed("third").literal();
     json(sql, &format!("pgraft_machine_upgrade('fruit', {third}, {how})"));
     json(sql, "pgraft_machine_drop_copy('fruit')");
-    assert_eq!(shows(sql, "fruit", "has_copy").as_deref(), Some("false"));
+    assert_eq!(machine_column(sql, "fruit", "has_copy").as_deref(), Some("false"));
     refused(sql, "pgraft_machine_drop_copy('fruit')", "55000", "code 16");
     refused(sql, "pgraft_machine_rollback('fruit', restore => true)", "55000", "code 16");
     json(sql, "pgraft_call('fruit', '{\"add\":\"apples\"}')");
@@ -189,7 +196,7 @@ fn upgrade(sql: &mut Sql, module: &Module) {
 
 fn limits(sql: &mut Sql) {
     json(sql, "pgraft_machine_limits('fruit', '{\"total_bytes\": 1}')");
-    assert_eq!(shows(sql, "fruit", "limits->>'total_bytes'").as_deref(), Some("1"));
+    assert_eq!(machine_column(sql, "fruit", "limits->>'total_bytes'").as_deref(), Some("1"));
     let full = "pgraft_call('fruit', '{\"add\":\"grapes\"}')";
     refused(sql, full, "53100", "code 6");
     refused(sql, full, "53100", "pgraft_machine_limits");
@@ -216,7 +223,7 @@ fn limits(sql: &mut Sql) {
 
 /// Tests a machine that takes bytes and can trap on request. Its second version has another schema.
 #[test]
-fn a_machine_that_speaks_bytes_migrates_and_fails_in_words() {
+fn a_binary_machine_migrates_and_returns_readable_errors() {
     let cluster = Cluster::start(1);
     let mut sql = cluster.connect(0);
     let first = Module::build("test-modules/counter", &["v1"]).literal();
@@ -233,9 +240,9 @@ fn a_machine_that_speaks_bytes_migrates_and_fails_in_words() {
     }
     json(&mut sql, &format!("pgraft_machine_upgrade('old', {second})"));
     until("it is migrated", || {
-        (shows(&mut sql, "old", "state").as_deref() == Some("running")).then_some(())
+        (machine_column(&mut sql, "old", "state").as_deref() == Some("running")).then_some(())
     });
-    assert_eq!(shows(&mut sql, "old", "schema").as_deref(), Some("2"));
+    assert_eq!(machine_column(&mut sql, "old", "schema").as_deref(), Some("2"));
     let count: Vec<u8> = sql.one(&format!("SELECT pgraft_query('old', {})", bytea(b"a"))).unwrap();
     assert_eq!(count, 1_u64.to_le_bytes());
     refused(&mut sql, "pgraft_machine_rollback('old')", "55000", "code 16");
@@ -304,7 +311,7 @@ fn machines_are_changed_by_pgraft_admin_and_called_by_grant() {
     }
     sql.run("RESET ROLE; SET ROLE boss").unwrap();
     json(&mut sql, &changes[0]);
-    assert_eq!(shows(&mut sql, "fruit", "changed_by").as_deref(), Some("boss"));
+    assert_eq!(machine_column(&mut sql, "fruit", "changed_by").as_deref(), Some("boss"));
     for statement in uses {
         sql.run(&format!("SELECT {statement}")).unwrap_or_else(|e| panic!("{statement}: {e}"));
     }
@@ -323,7 +330,7 @@ fn machines_are_changed_by_pgraft_admin_and_called_by_grant() {
         refused(&mut sql, &query, "42501", "built-in state machine");
     }
     sql.run("RESET ROLE; SET ROLE monitor").unwrap();
-    assert_eq!(shows(&mut sql, "fruit", "name").as_deref(), Some("fruit"));
+    assert_eq!(machine_column(&mut sql, "fruit", "name").as_deref(), Some("fruit"));
     refused(&mut sql, uses[3], "42501", "permission denied");
     sql.run("RESET ROLE; SET ROLE boss").unwrap();
     json(&mut sql, &changes[6]);
@@ -337,7 +344,7 @@ fn other_databases(cluster: &Cluster, sql: &mut Sql) {
     sql.run("CREATE DATABASE second").unwrap();
     let mut second = cluster.servers[0].try_connect("second").unwrap();
     second.run("CREATE SCHEMA pgraft; CREATE EXTENSION pgraft SCHEMA pgraft").unwrap();
-    assert_eq!(shows(&mut second, "kv", "module").as_deref(), Some("kv"));
+    assert_eq!(machine_column(&mut second, "kv", "module").as_deref(), Some("kv"));
     second.run("DROP EXTENSION pgraft").unwrap();
     sql.run("CREATE DATABASE latin ENCODING 'LATIN1' TEMPLATE template0").unwrap();
     let mut latin = cluster.servers[0].try_connect("latin").unwrap();
@@ -359,7 +366,7 @@ fn without_a_compiler_nothing_is_installed_and_the_error_says_why() {
     let mut sql = cluster.connect(0);
     let install = format!("pgraft_machine_install('fruit', {})", counter().literal());
     refused(&mut sql, &install, "57P03", "/nonexistent/compiler");
-    assert_eq!(shows(&mut sql, "fruit", "name"), None);
+    assert_eq!(machine_column(&mut sql, "fruit", "name"), None);
     sql.run("SET statement_timeout = 500").unwrap();
     refused(&mut sql, &install, "40003", "canceled");
     sql.run("RESET statement_timeout").unwrap();

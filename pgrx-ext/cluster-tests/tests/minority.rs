@@ -54,7 +54,7 @@ fn a_minority_neither_leads_nor_writes_nor_reads_except_stale_on_request() {
 
 /// A suspended leader must not return old data after the others have elected a new leader.
 #[test]
-fn a_leader_that_slept_serves_nothing_stale() {
+fn a_resumed_leader_serves_no_stale_reads() {
     let cluster = Cluster::start(3);
     for round in 0..3 {
         let asleep = cluster.leader();

@@ -10,7 +10,7 @@ use pgraft_cluster_tests::{Cluster, Installation, Server, until};
 use runbook::{PAGE, Section};
 
 /// A shell on a server, as the user who runs PostgreSQL, with the variables that the page sets.
-fn on(installation: &Installation, server: &Server) -> Command {
+fn shell_on(installation: &Installation, server: &Server) -> Command {
     let folder = server.data().parent().unwrap().to_owned();
     let variables = folder.join("variables");
     // The first commands of the page set the variables.
@@ -35,14 +35,14 @@ fn after_the_loss_of_a_majority() {
     section.replace("10.0.1.11:7001", &format!("{host}:{port}"));
     let data = cluster.servers[0].data().display().to_string();
     section.replace("/var/lib/postgresql/17/main", &data);
-    section.run(&mut on(&cluster.installation, &cluster.servers[0]));
-    section.run(&mut on(&cluster.installation, &cluster.servers[0]));
+    section.run(&mut shell_on(&cluster.installation, &cluster.servers[0]));
+    section.run(&mut shell_on(&cluster.installation, &cluster.servers[0]));
     cluster.servers[0].stop();
-    section.run(&mut on(&cluster.installation, &cluster.servers[0]));
+    section.run(&mut shell_on(&cluster.installation, &cluster.servers[0]));
     cluster.start_server(0);
     let mut sql = cluster.connect(0);
     until("the new cluster accepts changes", || sql.put("new", "yes").ok());
-    section.run(&mut on(&cluster.installation, &cluster.servers[0]));
+    section.run(&mut shell_on(&cluster.installation, &cluster.servers[0]));
     assert_eq!(sql.get("key").unwrap().as_deref(), Some("value"));
     cluster.servers[0].assert_never_crashed();
 }
@@ -77,8 +77,8 @@ fn a_server_moves_from_postgresql_16_to_17() {
         let data = server.data().display().to_string();
         section.replace(&format!("/var/lib/postgresql/{version}/data"), &data);
     }
-    section.run(&mut on(&next, &new));
-    section.run(&mut on(&next, &new));
+    section.run(&mut shell_on(&next, &new));
+    section.run(&mut shell_on(&next, &new));
     new.start(&next);
     let mut sql = new.connect();
     until("the node has read what it missed", || {

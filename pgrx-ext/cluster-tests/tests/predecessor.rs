@@ -9,9 +9,9 @@ const OLD_SCRIPT: &str = include_str!("../predecessor-1.0.sql");
 
 /// Names of the functions with the types of their arguments and results, and names of the views and
 /// tables with their columns.
-type Surface = BTreeMap<String, String>;
+type SqlInterface = BTreeMap<String, String>;
 
-fn surface(sql: &mut Sql) -> Surface {
+fn sql_interface(sql: &mut Sql) -> SqlInterface {
     let functions = "SELECT p.oid::regprocedure::text, pg_get_function_result(p.oid)
         FROM pg_depend d JOIN pg_proc p ON d.classid = 'pg_proc'::regclass AND p.oid = d.objid
         WHERE d.deptype = 'e'
@@ -22,7 +22,7 @@ fn surface(sql: &mut Sql) -> Surface {
         FROM pg_depend d JOIN pg_class c ON d.classid = 'pg_class'::regclass AND c.oid = d.objid
         WHERE d.deptype = 'e'
             AND d.refobjid = (SELECT oid FROM pg_extension WHERE extname = 'pgraft')";
-    let mut found = Surface::new();
+    let mut found = SqlInterface::new();
     for statement in [functions, relations] {
         found.extend(sql.rows(statement).unwrap().iter().map(|row| (row.get(0), row.get(1))));
     }
@@ -30,7 +30,7 @@ fn surface(sql: &mut Sql) -> Surface {
 }
 
 #[test]
-fn the_c_extension_is_replaced_and_what_users_built_on_it_works() {
+fn dependent_objects_work_after_the_c_extension_is_replaced() {
     let cluster = Cluster::start(1);
     let scripts = cluster.installation.scripts();
     std::fs::write(scripts.join("pgraft--1.0.sql"), OLD_SCRIPT).unwrap();
@@ -38,7 +38,7 @@ fn the_c_extension_is_replaced_and_what_users_built_on_it_works() {
     cluster.connect(0).run("CREATE DATABASE old").unwrap();
     let mut sql = cluster.servers[0].try_connect("old").unwrap();
     sql.run("CREATE EXTENSION pgraft VERSION '1.0'").unwrap();
-    let old = surface(&mut sql);
+    let old = sql_interface(&mut sql);
     assert_eq!(old.len(), 34 + 19 + 3, "the surface of the C extension");
     sql.run(
         "CREATE ROLE app; GRANT EXECUTE ON FUNCTION pgraft_is_leader() TO app;
@@ -51,7 +51,7 @@ fn the_c_extension_is_replaced_and_what_users_built_on_it_works() {
     assert_eq!(value, "1", "a user's view calls the new function, and the key is there");
     let granted = "SELECT has_function_privilege('app', 'pgraft_is_leader()', 'EXECUTE')";
     assert!(sql.one::<bool>(granted).unwrap());
-    let new = surface(&mut sql);
+    let new = sql_interface(&mut sql);
     for (name, types) in &old {
         let now = new.get(name).unwrap_or_else(|| panic!("{name} is missing"));
         // Columns may be added at the end. The times of pgraft.kv are revisions now.
@@ -59,7 +59,7 @@ fn the_c_extension_is_replaced_and_what_users_built_on_it_works() {
         assert!(kept || name == "pgraft.kv", "{name}: {types} became {now}");
     }
     let mut fresh = cluster.connect(0);
-    assert_eq!(new, surface(&mut fresh), "CREATE EXTENSION and UPDATE have the same result");
+    assert_eq!(new, sql_interface(&mut fresh), "CREATE EXTENSION and UPDATE have the same result");
 
     let undescribed =
         "SELECT coalesce(string_agg(objid::text || ' ' || classid::regclass, ', '), '')

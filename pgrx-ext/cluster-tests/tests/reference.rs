@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use pgraft_cluster_tests::{Cluster, Sql};
-use pgraft_tidy::{Tree, with_dots};
+use pgraft_tidy::{Tree, with_placeholders};
 
 const SCRIPT: &str = include_str!("../../sql/pgraft--none--1.1.sql");
 const UPDATE: &str = "UPDATE_GOLDENFILES=1 cargo test -p pgraft-cluster-tests --test reference";
@@ -40,7 +40,7 @@ fn the_reference_describes_all_objects_and_settings() {
 }
 
 /// The first lines of a page.
-fn beginning(title: &str, about: &str) -> String {
+fn page_header(title: &str, about: &str) -> String {
     format!(
         "# {title}\n\n{about}\n\nA test writes this page. To change it, change the source code, \
          and run\n`{UPDATE}`.\n"
@@ -56,7 +56,7 @@ fn sentence(description: &str) -> String {
 }
 
 fn functions(sql: &mut Sql) -> String {
-    let mut page = beginning(
+    let mut page = page_header(
         "Functions",
         "This page lists all SQL functions. [SQL.md](../SQL.md) explains the important ones.\n\n\
          If no roles are named, every role may call the function. Functions for keys, leases, \
@@ -123,7 +123,7 @@ fn overloads(sql: &mut Sql, name: &str) -> Vec<String> {
 }
 
 fn views(sql: &mut Sql) -> String {
-    let mut page = beginning(
+    let mut page = page_header(
         "Views and tables",
         "This page lists all views, and the table `pgraft.kv`. To read a view, a role needs the \
          privileges\nfor the functions that the view calls.",
@@ -149,7 +149,7 @@ fn views(sql: &mut Sql) -> String {
 }
 
 fn settings(sql: &mut Sql) -> String {
-    let mut page = beginning(
+    let mut page = page_header(
         "All settings",
         "This page lists all settings in `postgresql.conf`. [SETTINGS.md](../SETTINGS.md) explains \
          the\nimportant ones.",
@@ -171,7 +171,7 @@ fn settings(sql: &mut Sql) -> String {
 }
 
 fn errors(sql: &mut Sql) -> String {
-    let mut page = beginning(
+    let mut page = page_header(
         "Error codes",
         "This page lists the error codes (SQLSTATE) of all SQL functions, with examples of their \
          messages.\n`...` stands for a part that differs. [SQL.md](../SQL.md#errors) says what a \
@@ -196,7 +196,7 @@ fn messages() -> BTreeMap<String, BTreeSet<String>> {
     let (tree, mut found) = (Tree::read(), BTreeMap::<String, BTreeSet<String>>::new());
     let texts = |folder| {
         let files = tree.files.iter().filter(move |file| file.path.starts_with(folder));
-        files.map(|file| with_dots(&file.text))
+        files.map(|file| with_placeholders(&file.text))
     };
     let mut add = |code: &str, text: &str| {
         let condition = code.trim_start_matches("T_R_").to_lowercase();

@@ -7,7 +7,7 @@ use pgraft_cluster_tests::{Cluster, Module, Server, free_ports, until};
 /// A base backup includes the node's folder. A copy of the node could vote a second time, so it
 /// must refuse to start.
 #[test]
-fn a_copied_node_is_refused_with_the_way_out() {
+fn a_copied_node_is_refused_with_a_hint() {
     let mut cluster = Cluster::start(1);
     cluster.connect(0).put("a", "1").unwrap();
     cluster.servers[0].stop();

@@ -22,7 +22,7 @@ const OLD_KEY: &CStr = c"pgraft_key";
 const OLD_REVISION: &CStr = c"pgraft_revision";
 
 /// Positions of the hidden columns in the rows that UPDATE and DELETE have read.
-struct Hidden {
+struct HiddenColumns {
     key: usize,
     revision: usize,
 }
@@ -69,7 +69,7 @@ pub(super) unsafe extern "C-unwind" fn begin(
         let position = |name: &CStr| {
             pg_sys::ExecFindJunkAttributeInTlist(targets, name.as_ptr()).unsigned_abs().into()
         };
-        let hidden = Hidden { key: position(OLD_KEY), revision: position(OLD_REVISION) };
+        let hidden = HiddenColumns { key: position(OLD_KEY), revision: position(OLD_REVISION) };
         assert!(hidden.key > 0 && hidden.revision > 0, "the planner has added both columns");
         let mut context = PgMemoryContexts::For((*(*state).ps.state).es_query_cxt);
         (*result).ri_FdwState = context.leak_and_drop_on_delete(hidden).cast();
@@ -105,7 +105,7 @@ pub(super) unsafe extern "C-unwind" fn update(
     read: *mut pg_sys::TupleTableSlot,
 ) -> *mut pg_sys::TupleTableSlot {
     // SAFETY: `slot` contains the new row, and `read` the old one with the hidden columns.
-    let (row, old) = unsafe { (Row::of(slot), Old::of(result, read)) };
+    let (row, old) = unsafe { (Row::of(slot), OldRow::of(result, read)) };
     let row = row.unwrap_or_else(|error| error.raise());
     match row.replace(&old).unwrap_or_else(|error| error.raise()) {
         // SAFETY: as above.
@@ -124,7 +124,7 @@ pub(super) unsafe extern "C-unwind" fn delete(
 ) -> *mut pg_sys::TupleTableSlot {
     // SAFETY: `read` contains the old row with the hidden columns.
     let (old, is_returned) =
-        unsafe { (Old::of(result, read), !(*result).ri_projectReturning.is_null()) };
+        unsafe { (OldRow::of(result, read), !(*result).ri_projectReturning.is_null()) };
     let Some(deleted) = old.delete(is_returned).unwrap_or_else(|error| error.raise()) else {
         return std::ptr::null_mut();
     };
@@ -178,7 +178,7 @@ impl Row {
     }
 
     /// Replaces a row. `None` if it was deleted.
-    fn replace(self, old: &Old) -> Result<Option<KeyValue>, SqlError> {
+    fn replace(self, old: &OldRow) -> Result<Option<KeyValue>, SqlError> {
         let mut conditions = vec![old.is_unchanged()];
         let mut changes = vec![self.put()];
         if self.key != old.key {
@@ -196,8 +196,8 @@ impl Row {
             return Ok(Some(self.written(reply.revision, previous)));
         }
         match old.after_refusal(&reply)? {
-            After::Deleted => Ok(None),
-            After::Unchanged => Err(self.exists()),
+            RowAfterRefusal::Deleted => Ok(None),
+            RowAfterRefusal::Unchanged => Err(self.exists()),
         }
     }
 
@@ -226,26 +226,26 @@ impl Row {
 }
 
 /// A row as the statement has read it.
-struct Old {
+struct OldRow {
     key: String,
     revision: i64,
 }
 
 /// The state of a row whose change was refused.
-enum After {
+enum RowAfterRefusal {
     Deleted,
     Unchanged,
 }
 
-impl Old {
-    unsafe fn of(result: *mut pg_sys::ResultRelInfo, read: *mut pg_sys::TupleTableSlot) -> Old {
+impl OldRow {
+    unsafe fn of(result: *mut pg_sys::ResultRelInfo, read: *mut pg_sys::TupleTableSlot) -> OldRow {
         // SAFETY: `begin` has stored the positions of the hidden columns.
         unsafe {
-            let hidden = &*(*result).ri_FdwState.cast::<Hidden>();
+            let hidden = &*(*result).ri_FdwState.cast::<HiddenColumns>();
             let key: Option<Text> = column(read, hidden.key);
             let revision = column(read, hidden.revision);
             let Text(key) = key.expect("a key is never null");
-            Old { key, revision: revision.expect("a revision is never null") }
+            OldRow { key, revision: revision.expect("a revision is never null") }
         }
     }
 
@@ -276,13 +276,13 @@ impl Old {
     }
 
     /// Finds out why a change was refused. The first reply contains the row, if it exists.
-    fn after_refusal(&self, reply: &TxnReply) -> Result<After, SqlError> {
+    fn after_refusal(&self, reply: &TxnReply) -> Result<RowAfterRefusal, SqlError> {
         let Some(Reply::Range(found)) = reply.responses.first() else {
             return Err(SqlError::protocol("the transaction has no reply"));
         };
         match found.kvs.first() {
-            None => Ok(After::Deleted),
-            Some(pair) if pair.mod_revision == self.revision => Ok(After::Unchanged),
+            None => Ok(RowAfterRefusal::Deleted),
+            Some(pair) if pair.mod_revision == self.revision => Ok(RowAfterRefusal::Unchanged),
             Some(_) => Err(SqlError::new(
                 PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
                 format!("key \"{}\" was changed since this statement has read it", self.key),

@@ -9,7 +9,7 @@ use pgrx::prelude::*;
 
 use pgraft_node::rpc::{Answer, Op};
 
-use crate::client::{ask, outcome};
+use crate::client::{call_node, outcome};
 use crate::role::is_admin;
 use crate::settings;
 use crate::sql::types::{Json, Text};
@@ -29,7 +29,7 @@ fn pgraft_call_jsonb(machine: Option<Text>, command: Option<Json>) -> Json {
 /// Like `pgraft_call(text, jsonb)`, for machines that do not use JSON.
 #[pg_extern(volatile, parallel_unsafe, name = "pgraft_call")]
 fn pgraft_call_bytea(machine: Option<Text>, command: Option<&[u8]>) -> Vec<u8> {
-    let reply = given(machine, command, "command")
+    let reply = required_arguments(machine, command, "command")
         .and_then(|(machine, command)| call(&machine, command.to_vec()));
     reply.unwrap_or_else(|error| error.raise()).1
 }
@@ -43,7 +43,7 @@ fn pgraft_query_jsonb(machine: Text, query: Json) -> Json {
 /// Like `pgraft_query(text, jsonb)`, for machines that do not use JSON.
 #[pg_extern(volatile, strict, parallel_restricted, name = "pgraft_query")]
 fn pgraft_query_bytea(machine: Text, query: &[u8]) -> Vec<u8> {
-    ask_query(&machine.0, query.to_vec()).unwrap_or_else(|error| error.raise()).1
+    run_query(&machine.0, query.to_vec()).unwrap_or_else(|error| error.raise()).1
 }
 
 /// Stored events of a machine, oldest first, beginning with number `since`. To continue, call the
@@ -62,7 +62,7 @@ fn pgraft_events(
 }
 
 fn call_json(machine: Option<Text>, command: Option<String>) -> Result<Json, SqlError> {
-    let (machine, command) = given(machine, command, "command")?;
+    let (machine, command) = required_arguments(machine, command, "command")?;
     let (index, reply) = call(&machine, command.into_bytes())?;
     json_of(&machine, reply).map_err(|error| {
         error.hint(format!(
@@ -73,21 +73,21 @@ fn call_json(machine: Option<Text>, command: Option<String>) -> Result<Json, Sql
 }
 
 fn query_json(machine: &str, query: String) -> Result<Json, SqlError> {
-    let (_, reply) = ask_query(machine, query.into_bytes())?;
+    let (_, reply) = run_query(machine, query.into_bytes())?;
     let hint = "To read an answer that is not JSON, pass the query as bytea.";
     json_of(machine, reply).map_err(|error| error.hint(hint))
 }
 
 fn call(machine: &str, payload: Vec<u8>) -> Result<(u64, Vec<u8>), SqlError> {
     may_use(machine)?;
-    let answer = ask(Op::Command { machine: machine.to_owned(), payload })?;
+    let answer = call_node(Op::Command { machine: machine.to_owned(), payload })?;
     outcome(answer, |rejection| SqlError::machine_rejection(machine, rejection))
 }
 
-fn ask_query(machine: &str, payload: Vec<u8>) -> Result<(u64, Vec<u8>), SqlError> {
+fn run_query(machine: &str, payload: Vec<u8>) -> Result<(u64, Vec<u8>), SqlError> {
     may_use(machine)?;
     let stale = settings::reads_stale();
-    let answer = ask(Op::Query { machine: machine.to_owned(), payload, stale })?;
+    let answer = call_node(Op::Query { machine: machine.to_owned(), payload, stale })?;
     outcome(answer, |rejection| SqlError::machine_rejection(machine, rejection))
 }
 
@@ -105,7 +105,7 @@ fn events(machine: &str, since: i64, max: i32) -> Result<Vec<EventRow>, SqlError
     let mut rows = Vec::new();
     while rows.len() < max {
         let limit = u32::try_from(max - rows.len()).expect("below 2^31");
-        let page = match ask(Op::Events { machine: machine.to_owned(), since, limit })? {
+        let page = match call_node(Op::Events { machine: machine.to_owned(), since, limit })? {
             Answer::Events(page) => page,
             other => {
                 outcome(other, |rejection| SqlError::machine_rejection(machine, rejection))?;
@@ -124,7 +124,11 @@ fn events(machine: &str, since: i64, max: i32) -> Result<Vec<EventRow>, SqlError
     Ok(rows)
 }
 
-fn given<T>(machine: Option<Text>, value: Option<T>, what: &str) -> Result<(String, T), SqlError> {
+fn required_arguments<T>(
+    machine: Option<Text>,
+    value: Option<T>,
+    what: &str,
+) -> Result<(String, T), SqlError> {
     let Text(machine) = machine.ok_or_else(|| SqlError::null_argument("machine"))?;
     Ok((machine, value.ok_or_else(|| SqlError::null_argument(what))?))
 }

@@ -14,7 +14,7 @@ use pgraft_kv::{
 };
 use pgraft_node::rpc::Op;
 
-use crate::client::ask_machine;
+use crate::client::call_machine;
 use crate::settings;
 use crate::shared_status::{Call, shared_status};
 use crate::sql::access::{self, Privilege};
@@ -250,7 +250,7 @@ impl Pages {
             match try_range(request.clone(), self.stale)? {
                 Ok(reply) => break reply,
                 // The values do not fit into one reply.
-                Err(rejection) if is_too_much(&rejection) && request.limit > 1 => {
+                Err(rejection) if is_resource_limit(&rejection) && request.limit > 1 => {
                     request.limit /= 8;
                     request.limit = request.limit.max(1);
                 }
@@ -358,7 +358,7 @@ pub(crate) fn check_pair(key: &str, value: &[u8]) -> Result<(), SqlError> {
 /// If it is refused, or if there is no reply.
 pub(crate) fn command(command: &Command) -> Result<Reply, SqlError> {
     let (machine, payload) = (MACHINE.to_owned(), command.encode());
-    decode(&ask_machine(Op::Command { machine, payload }, refused)?)
+    decode(&call_machine(Op::Command { machine, payload }, refused)?)
 }
 
 /// Sends a command that deletes keys. Returns the number of deleted keys.
@@ -417,12 +417,12 @@ pub(crate) fn query(
 ) -> Result<Reply, SqlError> {
     let (machine, payload) = (MACHINE.to_owned(), query.encode());
     let query = Op::Query { machine, payload, stale };
-    decode(&ask_machine(query, refused)?)
+    decode(&call_machine(query, refused)?)
 }
 
-fn is_too_much(rejection: &Rejection) -> bool {
-    let too_much = [HostCode::Quota, HostCode::OutOfMemory, HostCode::OutOfFuel];
-    rejection.host_code().is_some_and(|code| too_much.contains(&code))
+fn is_resource_limit(rejection: &Rejection) -> bool {
+    let limit_codes = [HostCode::Quota, HostCode::OutOfMemory, HostCode::OutOfFuel];
+    rejection.host_code().is_some_and(|code| limit_codes.contains(&code))
 }
 
 fn decode(reply: &[u8]) -> Result<Reply, SqlError> {

@@ -23,8 +23,8 @@ fn pgraft_lease_grant(ttl: Option<i32>) -> i64 {
 #[pg_extern(volatile, parallel_unsafe)]
 fn pgraft_lease_keep_alive(lease: Option<i64>) -> i64 {
     let renewed =
-        checked(lease).and_then(|id| match kv::command(&Command::LeaseKeepAlive { id })? {
-            Reply::LeaseKeepAlive { ttl: 0, .. } => Err(ended(id)),
+        writable_lease(lease).and_then(|id| match kv::command(&Command::LeaseKeepAlive { id })? {
+            Reply::LeaseKeepAlive { ttl: 0, .. } => Err(lease_ended_error(id)),
             Reply::LeaseKeepAlive { ttl, .. } => Ok(ttl),
             other => Err(kv::unexpected(&other)),
         });
@@ -34,7 +34,7 @@ fn pgraft_lease_keep_alive(lease: Option<i64>) -> i64 {
 /// Ends a lease and deletes its keys.
 #[pg_extern(volatile, parallel_unsafe)]
 fn pgraft_lease_revoke(lease: Option<i64>) -> bool {
-    checked(lease).and_then(revoke).unwrap_or_else(|error| error.raise());
+    writable_lease(lease).and_then(revoke).unwrap_or_else(|error| error.raise());
     true
 }
 
@@ -103,7 +103,7 @@ fn read(id: i64) -> Result<Lease, SqlError> {
 }
 
 /// Checks that the role may write all keys of the lease, because the end of a lease deletes them.
-fn checked(lease: Option<i64>) -> Result<i64, SqlError> {
+fn writable_lease(lease: Option<i64>) -> Result<i64, SqlError> {
     let id = lease.ok_or_else(|| SqlError::null_argument("lease"))?;
     if access::check_prefix(Privilege::Write, "").is_ok() {
         return Ok(id);
@@ -112,7 +112,7 @@ fn checked(lease: Option<i64>) -> Result<i64, SqlError> {
     access::check_writer()?;
     let lease = read(id)?;
     if lease.remaining < 0 {
-        return Err(ended(id));
+        return Err(lease_ended_error(id));
     }
     for key in &lease.keys {
         access::check_key(Privilege::Write, &String::from_utf8_lossy(key))?;
@@ -120,7 +120,7 @@ fn checked(lease: Option<i64>) -> Result<i64, SqlError> {
     Ok(id)
 }
 
-fn ended(id: i64) -> SqlError {
+fn lease_ended_error(id: i64) -> SqlError {
     SqlError::new(PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT, format!("lease {id} does not exist"))
         .hint("It has ended, and its keys are deleted. Create another one.")
 }

@@ -16,7 +16,7 @@ use pgraft_kv::{
 };
 use pgraft_node::rpc;
 
-use crate::client::{ask_within, outcome};
+use crate::client::{call_node_within, outcome};
 use crate::held_leases::HeldLease;
 use crate::role::principal;
 use crate::settings;
@@ -160,7 +160,7 @@ fn acquire(
     // From here on, the worker ends the lease if this function fails.
     let lease = HeldLease::new(id, ttl)?;
     let key = key_of(&name, id);
-    let Some(token) = enter(&name, &key, &value.unwrap_or_default(), id, wait)? else {
+    let Some(token) = enqueue(&name, &key, &value.unwrap_or_default(), id, wait)? else {
         return Ok(None);
     };
     if wait {
@@ -197,7 +197,7 @@ fn confirm(name: &str, token: i64, value: Option<&str>) -> Result<bool, SqlError
 
 /// Writes the key of this session into the queue, and returns its create revision. Without `wait`,
 /// this succeeds only if the queue is empty.
-fn enter(
+fn enqueue(
     name: &str,
     key: &[u8],
     value: &str,
@@ -270,7 +270,7 @@ fn wait_for_turn(name: &str, key: &[u8], ttl: i32) -> Result<(), SqlError> {
 /// `wait_max`. Returns the applied index.
 fn next_change(applied: u64, wait_max: Duration) -> Result<u64, SqlError> {
     let timeout = wait_max.min(settings::request_timeout());
-    Ok(outcome(ask_within(rpc::Op::Wait { above: applied }, timeout)?, kv::refused)?.0)
+    Ok(outcome(call_node_within(rpc::Op::Wait { above: applied }, timeout)?, kv::refused)?.0)
 }
 
 fn pause() {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use pgraft_kv::Command;
 use pgraft_node::rpc::{Answer, Op};
 
-use crate::client::ask;
+use crate::client::call_node;
 use crate::sql::machines::time_of;
 use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
@@ -66,7 +66,7 @@ fn entries(start: i64, max: i32) -> Result<Vec<Value>, SqlError> {
     let mut entries: Vec<Value> = Vec::new();
     while entries.len() < max {
         let limit = u32::try_from(max - entries.len()).unwrap_or(u32::MAX);
-        let Answer::Json(page) = ask(Op::Log { from, limit })? else {
+        let Answer::Json(page) = call_node(Op::Log { from, limit })? else {
             return Err(SqlError::protocol("no log entries"));
         };
         let page: Vec<Value> = serde_json::from_str(&page).map_err(SqlError::protocol)?;

@@ -15,7 +15,7 @@ use pgraft_host::{Change, NewLimits, Sha256Bytes, is_name};
 use pgraft_node::rpc::{Answer, Op};
 use pgraft_node::staging::Module;
 
-use crate::client::{ask, ask_within, outcome};
+use crate::client::{call_node, call_node_within, outcome};
 use crate::settings;
 use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
@@ -77,7 +77,7 @@ fn pgraft_machine_upgrade(
         let any_version = flag(any_version, "any_version")?;
         let limits = limits_of(limits)?;
         let bytes = module.map_or_else(|| built_in(&name), Ok)?;
-        let module = checked(bytes)?;
+        let module = check_module(bytes)?;
         let expect = current_module(&name)?;
         stage(&name, module)?;
         let (machine, sha256) = (name.clone(), module.sha256());
@@ -174,7 +174,7 @@ fn pgraft_get_machines() -> TableIterator<
     TableIterator::new(machines.into_iter().map(|machine| {
         let text = |field: &str| machine[field].as_str().map(|text| Text(text.to_owned()));
         let number = |field: &str| machine[field].as_i64();
-        let truth = |field: &str| machine[field].as_bool();
+        let boolean = |field: &str| machine[field].as_bool();
         (
             text("name").unwrap_or(Text(String::new())),
             text("module"),
@@ -186,10 +186,10 @@ fn pgraft_get_machines() -> TableIterator<
             Json::of(&machine["limits"]),
             text("sha256"),
             text("previous_sha256"),
-            truth("has_copy"),
+            boolean("has_copy"),
             text("migrating_to"),
             number("migration_step"),
-            truth("keyed"),
+            boolean("keyed"),
             text("api"),
             number("changed_index"),
             number("changed_ms").and_then(time_of),
@@ -219,7 +219,7 @@ fn install(
     options: ChangeOptions,
 ) -> Result<Json, SqlError> {
     let name = name_of(name)?;
-    let module = checked(module.ok_or_else(|| SqlError::null_argument("module"))?)?;
+    let module = check_module(module.ok_or_else(|| SqlError::null_argument("module"))?)?;
     let config = config.ok_or_else(|| SqlError::null_argument("config"))?;
     if config.len() > CONFIG_BYTES_MAX {
         return Err(SqlError::too_long("config", config.len(), CONFIG_BYTES_MAX));
@@ -287,7 +287,7 @@ fn built_in(name: &str) -> Result<&'static [u8], SqlError> {
     })
 }
 
-fn checked(bytes: &[u8]) -> Result<Module<'_>, SqlError> {
+fn check_module(bytes: &[u8]) -> Result<Module<'_>, SqlError> {
     let most = usize::try_from(MODULE_BYTES_MAX).expect("16 MiB");
     if bytes.len() > most {
         return Err(SqlError::too_long("module", bytes.len(), most));
@@ -299,7 +299,7 @@ fn checked(bytes: &[u8]) -> Result<Module<'_>, SqlError> {
 fn stage(machine: &str, module: Module<'_>) -> Result<(), SqlError> {
     let size = module.size();
     for (there, part) in module.stage() {
-        let staged = ask(part).and_then(|answer| {
+        let staged = call_node(part).and_then(|answer| {
             outcome(answer, |rejection| SqlError::machine_rejection(machine, rejection))
         });
         if let Err(error) = staged {
@@ -323,7 +323,7 @@ fn stage(machine: &str, module: Module<'_>) -> Result<(), SqlError> {
 fn carry_out(machine: &str, change: &Change, options: ChangeOptions) -> Result<Json, SqlError> {
     let ChangeOptions { dry_run, force } = options;
     let timeout = settings::request_timeout().max(CHANGE_TIMEOUT_MIN);
-    match ask_within(Op::Change { change: change.encode(), dry_run, force }, timeout)? {
+    match call_node_within(Op::Change { change: change.encode(), dry_run, force }, timeout)? {
         Answer::Json(rehearsal) => Ok(Json(rehearsal)),
         answer => {
             let refused = |rejection: &_| SqlError::machine_rejection(machine, rejection);
@@ -334,7 +334,7 @@ fn carry_out(machine: &str, change: &Change, options: ChangeOptions) -> Result<J
 }
 
 fn list(stale: bool) -> Result<Vec<Value>, SqlError> {
-    match ask(Op::Machines { stale })? {
+    match call_node(Op::Machines { stale })? {
         Answer::Json(text) => serde_json::from_str(&text).map_err(SqlError::protocol),
         _ => Err(SqlError::protocol("no list of machines")),
     }

@@ -7,7 +7,7 @@ use pgraft_membership::{Command, ID_MAX, Rejection as Refused, Role};
 use pgraft_node::address::Address;
 use pgraft_node::rpc::{Answer, Op};
 
-use crate::client::{ask, ask_machine};
+use crate::client::{call_machine, call_node};
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
 
@@ -48,7 +48,7 @@ fn pgraft_remove_node(node_id: Option<i32>) -> bool {
 /// Makes another node the leader.
 #[pg_extern(volatile, parallel_unsafe)]
 fn pgraft_transfer_leadership(target_node_id: Option<i32>) -> bool {
-    let transferred = id_of(target_node_id).and_then(|to| match ask(Op::Transfer { to })? {
+    let transferred = id_of(target_node_id).and_then(|to| match call_node(Op::Transfer { to })? {
         Answer::Done => Ok(true),
         _ => Err(SqlError::protocol("leadership was not transferred")),
     });
@@ -87,7 +87,7 @@ fn id_of(node_id: Option<i32>) -> Result<u64, SqlError> {
 
 fn command(command: &Command) -> Result<bool, SqlError> {
     let (machine, payload) = ("membership".to_owned(), command.encode());
-    ask_machine(Op::Command { machine, payload }, refused)?;
+    call_machine(Op::Command { machine, payload }, refused)?;
     Ok(true)
 }
 

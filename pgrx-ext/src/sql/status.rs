@@ -14,7 +14,7 @@ use pgraft_node::address::Address;
 use pgraft_node::rpc::{Answer, Op};
 use pgraft_node::status::{State, Status};
 
-use crate::client::{ask, ask_machine, ask_within};
+use crate::client::{call_machine, call_node, call_node_within};
 use crate::shared_status::{Phase, shared_status};
 use crate::sql::kv;
 use crate::sql::types::Json;
@@ -68,7 +68,7 @@ fn number(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-fn small(value: u64) -> i32 {
+fn to_i32(value: u64) -> i32 {
     i32::try_from(value).unwrap_or(i32::MAX)
 }
 
@@ -139,11 +139,11 @@ fn pgraft_get_cluster_status() -> TableIterator<
     let observed = ObservedStatus::read();
     let status = &observed.status;
     TableIterator::once((
-        small(status.node_id),
+        to_i32(status.node_id),
         number(status.term),
         observed.leader_id(),
         observed.state(),
-        small(status.members),
+        to_i32(status.members),
         number(status.messages_sent),
         number(status.heartbeats_sent),
         number(status.elections_started),
@@ -232,7 +232,7 @@ fn pgraft_get_nodes() -> TableIterator<
             // as it is.
             Err(_) => (member.address, 0),
         };
-        let (id, is_leader) = (small(member.id), number(member.id) == leader);
+        let (id, is_leader) = (to_i32(member.id), number(member.id) == leader);
         (id, host, port, is_leader, is_reachable, name, role, match_index, lag)
     };
     TableIterator::new(members.into_iter().map(row))
@@ -268,13 +268,13 @@ fn pgraft_set_debug(enabled: Option<bool>) -> bool {
 }
 
 fn report(op: Op) -> Result<serde_json::Value, SqlError> {
-    let Answer::Json(text) = ask(op)? else { return Err(SqlError::protocol("no status")) };
+    let Answer::Json(text) = call_node(op)? else { return Err(SqlError::protocol("no status")) };
     serde_json::from_str(&text).map_err(SqlError::protocol)
 }
 
 /// The match index and the lag of each member, as the leader knows them. Empty without a leader.
 fn progress() -> BTreeMap<u64, (i64, i64)> {
-    let answer = ask_within(Op::LeaderStatus, PROGRESS_TIMEOUT);
+    let answer = call_node_within(Op::LeaderStatus, PROGRESS_TIMEOUT);
     let Ok(Answer::Json(text)) = answer else { return BTreeMap::new() };
     let status: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
     let last = status["last_index"].as_i64().unwrap_or_default();
@@ -300,7 +300,7 @@ fn members() -> Result<Vec<Member>, SqlError> {
     let (machine, payload) = ("membership".to_owned(), Query::Members.encode());
     // Reads this node's own state, because the list must be available without a majority.
     let query = Op::Query { machine, payload, stale: true };
-    let reply = ask_machine(query, SqlError::rejection)?;
+    let reply = call_machine(query, SqlError::rejection)?;
     match Reply::decode(&reply).map_err(SqlError::protocol)? {
         Reply::Members(mut members) => {
             members.retain(|member| member.role != Role::Gone);

@@ -87,7 +87,7 @@ fn run() {
                                 lease,
                                 "the lease of a lock ended before it was renewed"
                             );
-                            held_leases::lost(number, lease);
+                            held_leases::mark_lost(number, lease);
                         }
                         Some(_) => {
                             current.insert(lease, now);
@@ -108,7 +108,7 @@ fn run() {
 
 /// Sends a command. `Some(Err)` if the lease does not exist, and `None` after any other failure.
 fn send(client: &mut Option<Client>, command: &Command) -> Option<Result<Reply, u32>> {
-    match ask(client, Op::Command { machine: "kv".to_owned(), payload: command.encode() })? {
+    match call_node(client, Op::Command { machine: "kv".to_owned(), payload: command.encode() })? {
         Answer::Outcome { outcome: Ok(reply), .. } => Reply::decode(&reply).ok().map(Ok),
         Answer::Outcome { outcome: Err(rejection), .. } => {
             let is_gone = rejection.code == Rejection::LeaseNotFound.code();
@@ -118,7 +118,7 @@ fn send(client: &mut Option<Client>, command: &Command) -> Option<Result<Reply, 
     }
 }
 
-fn ask(client: &mut Option<Client>, op: Op) -> Option<Answer> {
+fn call_node(client: &mut Option<Client>, op: Op) -> Option<Answer> {
     let mut connected = match client.take() {
         Some(connected) => connected,
         None => Client::connect(Path::new(SOCKET), REQUEST_TIMEOUT).ok()?,

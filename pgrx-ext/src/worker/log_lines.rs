@@ -91,7 +91,7 @@ struct Lines {
 }
 
 impl Lines {
-    fn shows(&self, metadata: &Metadata<'_>) -> bool {
+    fn is_enabled(&self, metadata: &Metadata<'_>) -> bool {
         let (_, most) = LEVELS[self.shared.level.load(Ordering::Relaxed) as usize];
         // Info and debug messages of libraries do not help a database administrator.
         let most =
@@ -107,7 +107,7 @@ impl<S: Subscriber> Layer<S> for Lines {
     }
 
     fn enabled(&self, metadata: &Metadata<'_>, _context: Context<'_, S>) -> bool {
-        self.shows(metadata)
+        self.is_enabled(metadata)
     }
 
     fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {

@@ -38,30 +38,30 @@ const CHECKERS: [(&str, &[&str]); 3] = [
 /// Forbidden dependencies. Simulators are forbidden outside of `chaos` and `model`, even as
 /// optional dependencies.
 pub fn forbidden_dependencies(tree: &Tree) -> Vec<String> {
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for file in tree.ending("Cargo.toml") {
         let Ok(manifest) = file.text.parse::<Table>() else {
-            complaints.push(format!("{}: not TOML", file.path));
+            violations.push(format!("{}: not TOML", file.path));
             continue;
         };
         let found = dependencies(&manifest);
         for rule in FORBIDDEN.iter().filter(|rule| rule.manifest == file.path) {
             for name in rule.packages.iter().filter(|name| found.contains(&(**name).to_owned())) {
-                complaints.push(format!("{}: must not depend on {name}", file.path));
+                violations.push(format!("{}: must not depend on {name}", file.path));
             }
         }
         for (checker, allowed) in CHECKERS {
             if found.contains(&checker.to_owned()) && !allowed.contains(&file.path.as_str()) {
-                complaints.push(format!("{}: nothing builds on {checker}", file.path));
+                violations.push(format!("{}: nothing builds on {checker}", file.path));
             }
         }
         if !file.path.starts_with("chaos/") && !file.path.starts_with("model/") {
             for name in SIMULATORS.iter().filter(|name| found.contains(&(**name).to_owned())) {
-                complaints.push(format!("{}: {name} is for tests only", file.path));
+                violations.push(format!("{}: {name} is for tests only", file.path));
             }
         }
     }
-    complaints
+    violations
 }
 
 /// Names under `[dependencies]`, including those for single targets. Dependencies of tests and

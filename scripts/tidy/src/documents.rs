@@ -29,21 +29,21 @@ pub fn bad_titles(tree: &Tree) -> Vec<String> {
 /// Paths in backticks that do not exist. A word counts as a path if it begins with a folder of the
 /// repository's root.
 pub fn missing_paths(tree: &Tree) -> Vec<String> {
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for file in tree.ending(".md") {
         for word in file.text.split('`').skip(1).step_by(2).flat_map(str::split_whitespace) {
             if is_path(word) && !tree.has(word) {
-                complaints.push(format!("{}: {word} does not exist", file.path));
+                violations.push(format!("{}: {word} does not exist", file.path));
             }
         }
     }
-    complaints
+    violations
 }
 
 /// Files that a comment or document names but that do not exist. A path may begin in the folder of
 /// the comment, or in any folder above it.
 pub fn missing_files(tree: &Tree) -> Vec<String> {
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     // This page names files of old commits.
     for file in tree.files.iter().filter(|file| file.path != "docs/TRACK_RECORD.md") {
         let is_text = |line: &&str| {
@@ -57,28 +57,29 @@ pub fn missing_files(tree: &Tree) -> Vec<String> {
             let name = word.trim_end_matches('.').trim_start_matches("../");
             let mut folders = Path::new(&file.path).ancestors().skip(1);
             if is_file(name) && !folders.any(|at| tree.has(&at.join(name).to_string_lossy())) {
-                complaints.push(format!("{}: {name} does not exist", file.path));
+                violations.push(format!("{}: {name} does not exist", file.path));
             }
         }
     }
-    complaints
+    violations
 }
 
 /// Whether the word is the name of a source file with its path, or of a document such as README.md.
 fn is_file(word: &str) -> bool {
     // Files of a new machine's project, which the tutorial describes, and files that a build makes.
-    const ELSEWHERE: [&str; 6] =
+    const NOT_IN_REPOSITORY: [&str; 6] =
         ["src/lib.rs", "tests/machine.rs", "examples/native.rs", "./operations", "target/", "//"];
     let Some((stem, ending)) = word.rsplit_once('.') else { return false };
     let is_upper = !stem.is_empty() && stem.chars().all(|c| c.is_ascii_uppercase() || c == '_');
     let is_named = stem.contains('/') && ["md", "rs", "toml", "wit"].contains(&ending);
-    (is_named || is_upper && ending == "md") && !ELSEWHERE.iter().any(|at| word.starts_with(at))
+    (is_named || is_upper && ending == "md")
+        && !NOT_IN_REPOSITORY.iter().any(|at| word.starts_with(at))
 }
 
 /// Links in Markdown files whose file or heading does not exist, and pages that the contents of the
 /// documentation site do not link.
 pub fn broken_links(tree: &Tree) -> Vec<String> {
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     let mut listed = BTreeSet::new();
     for file in tree.ending(".md") {
         let links = file.text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
@@ -91,7 +92,7 @@ pub fn broken_links(tree: &Tree) -> Vec<String> {
             if !tree.has(&path)
                 || !heading.is_empty() && !page.is_some_and(|page| has(page, heading))
             {
-                complaints.push(format!("{}: {link} does not exist", file.path));
+                violations.push(format!("{}: {link} does not exist", file.path));
             }
             if file.path == CONTENTS {
                 listed.insert(path);
@@ -100,8 +101,8 @@ pub fn broken_links(tree: &Tree) -> Vec<String> {
     }
     let pages = tree.ending(".md").filter(|file| file.path.starts_with("docs/"));
     let missing = pages.filter(|file| file.path != CONTENTS && !listed.contains(&file.path));
-    complaints.extend(missing.map(|file| format!("{CONTENTS}: no link to {}", file.path)));
-    complaints
+    violations.extend(missing.map(|file| format!("{CONTENTS}: no link to {}", file.path)));
+    violations
 }
 
 /// The path to which a link in a file leads.
@@ -134,21 +135,21 @@ pub fn missing_messages(tree: &Tree) -> Vec<String> {
         (file.path.ends_with(".rs") && file.path != "scripts/tidy/src/documents.rs")
             || file.path.ends_with(".sql")
     });
-    let texts: Vec<String> = sources.map(|file| with_dots(&file.text)).collect();
-    let mut complaints = Vec::new();
+    let texts: Vec<String> = sources.map(|file| with_placeholders(&file.text)).collect();
+    let mut violations = Vec::new();
     for page in tree.ending("TROUBLESHOOTING.md") {
         let rows = page.text.lines().filter_map(|line| line.strip_prefix("| `"));
         for message in rows.filter_map(|row| row.split('`').next()) {
             if !texts.iter().any(|text| text.contains(message)) {
-                complaints.push(format!("{}: no source has \"{message}\"", page.path));
+                violations.push(format!("{}: no source has \"{message}\"", page.path));
             }
         }
     }
-    complaints
+    violations
 }
 
 /// The source code with `...` instead of each value in a text, and without line breaks in texts.
-pub fn with_dots(source: &str) -> String {
+pub fn with_placeholders(source: &str) -> String {
     let mut lines = source.split("\\\n");
     let mut joined = lines.next().unwrap_or_default().to_owned();
     lines.for_each(|line| joined += line.trim_start());
@@ -198,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_are_true() {
+    fn documents_match_the_sources() {
         let tree = Tree::read();
         let rules = [
             bad_titles,
@@ -208,12 +209,12 @@ mod tests {
             missing_messages,
             undocumented_absences,
         ];
-        let complaints: Vec<String> = rules.iter().flat_map(|rule| rule(&tree)).collect();
-        assert_eq!(complaints, Vec::<String>::new());
+        let violations: Vec<String> = rules.iter().flat_map(|rule| rule(&tree)).collect();
+        assert_eq!(violations, Vec::<String>::new());
     }
 
     #[test]
-    fn canary_every_rule_can_complain() {
+    fn canary_every_rule_finds_a_violation() {
         assert_eq!(bad_titles(&Tree::of("a.md", "no title")).len(), 1);
         assert_eq!(missing_paths(&Tree::of("a.md", "# a\nsee `docs/none.md`")).len(), 1);
         for planted in ["// See docs/NONE.md.", "//! as in WASM.md 4.2", "/// (`src/none.rs`)"] {

@@ -15,7 +15,7 @@ mod tree;
 pub use dependencies::forbidden_dependencies;
 pub use documents::{
     bad_titles, broken_links, missing_files, missing_messages, missing_paths,
-    undocumented_absences, with_dots,
+    undocumented_absences, with_placeholders,
 };
 pub use names::{absent_names, bad_file_names};
 pub use predecessor::unnamed_failures;

@@ -40,7 +40,7 @@ const ALLOWED: [AllowedPaths; 13] = [
 
 /// Names used in files where they are not allowed. Tests, examples and this crate may use any name.
 pub fn absent_names(tree: &Tree) -> Vec<String> {
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for file in tree.ending(".rs").filter(|file| !is_test(&file.path)) {
         for (number, line) in shipped_lines(&file.text) {
             for rule in &ALLOWED {
@@ -48,12 +48,12 @@ pub fn absent_names(tree: &Tree) -> Vec<String> {
                     && !rule.allowed.iter().any(|place| file.path.starts_with(place))
                 {
                     let (path, name) = (&file.path, rule.name);
-                    complaints.push(format!("{path}:{number}: {name} is absent here on purpose"));
+                    violations.push(format!("{path}:{number}: {name} is absent here on purpose"));
                 }
             }
         }
     }
-    complaints
+    violations
 }
 
 /// File names that do not describe the content.
@@ -121,12 +121,12 @@ mod tests {
     }
 
     #[test]
-    fn files_are_named_after_what_they_own() {
+    fn no_file_has_a_generic_name() {
         assert_eq!(bad_file_names(&Tree::read()), Vec::<String>::new());
     }
 
     #[test]
-    fn canary_a_file_of_odds_and_ends_is_found() {
+    fn canary_a_generic_file_name_is_found() {
         assert_eq!(bad_file_names(&Tree::of("node/src/utils.rs", "")).len(), 1);
         assert_eq!(bad_file_names(&Tree::of("node/src/common/frame.rs", "")).len(), 1);
     }

@@ -21,14 +21,14 @@ pub fn wrong_metadata(tree: &Tree) -> Vec<String> {
     let version = manifest["workspace"]["package"]["version"].as_str();
     let meta: Value = serde_json::from_str(&text("META.json")).expect("META.json is JSON");
     let missing = REQUIRED.iter().filter(|field| meta[**field].is_null());
-    let mut complaints: Vec<String> =
+    let mut violations: Vec<String> =
         missing.map(|field| format!("META.json: no {field}")).collect();
     for place in [&meta["version"], &meta["provides"]["pgraft"]["version"]] {
         if place.as_str() != version {
-            complaints.push(format!("META.json: version {place} instead of {version:?}"));
+            violations.push(format!("META.json: version {place} instead of {version:?}"));
         }
     }
-    complaints
+    violations
 }
 
 #[cfg(test)]

@@ -11,17 +11,17 @@ const SCRIPT_LINES_MAX: usize = 110;
 
 /// Source lines that are too long.
 pub fn long_lines(tree: &Tree) -> Vec<String> {
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for file in tree.ending(".rs") {
         for (number, line) in file.text.lines().enumerate() {
             let columns = line.chars().count();
             if columns > COLUMNS_MAX {
                 let path = &file.path;
-                complaints.push(format!("{path}:{}: {columns} columns", number + 1));
+                violations.push(format!("{path}:{}: {columns} columns", number + 1));
             }
         }
     }
-    complaints
+    violations
 }
 
 /// Source files that are too long and should be split.
@@ -32,38 +32,38 @@ pub fn long_files(tree: &Tree) -> Vec<String> {
 
 /// Source files without a module comment at the top.
 pub fn undocumented_files(tree: &Tree) -> Vec<String> {
-    let silent = tree.ending(".rs").filter(|file| !file.text.starts_with("//!"));
-    silent.map(|file| format!("{}: does not begin with //!", file.path)).collect()
+    let undocumented = tree.ending(".rs").filter(|file| !file.text.starts_with("//!"));
+    undocumented.map(|file| format!("{}: does not begin with //!", file.path)).collect()
 }
 
 /// Markers of unfinished work.
 pub fn unfinished(tree: &Tree) -> Vec<String> {
     let marks = [concat!("FIX", "ME"), concat!("TO", "DO"), concat!("#[ign", "ore]")];
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for file in tree.files.iter().filter(|file| is_code(&file.path)) {
         for mark in marks.iter().filter(|mark| file.text.contains(**mark)) {
-            complaints.push(format!("{}: {mark}", file.path));
+            violations.push(format!("{}: {mark}", file.path));
         }
     }
-    complaints
+    violations
 }
 
 /// Scripts that do not stop at an error, have no usage line, or are too long.
 pub fn bad_scripts(tree: &Tree) -> Vec<String> {
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for file in tree.files.iter().filter(|file| file.text.starts_with("#!/usr/bin/env bash")) {
-        let mut complain = |what: &str| complaints.push(format!("{}: {what}", file.path));
+        let mut report = |what: &str| violations.push(format!("{}: {what}", file.path));
         if !file.text.contains("set -euo pipefail") {
-            complain("no set -euo pipefail");
+            report("no set -euo pipefail");
         }
         if file.path.starts_with("scripts/") && !file.text.contains(&format!("#   {}", file.path)) {
-            complain("no usage line");
+            report("no usage line");
         }
         if file.text.lines().count() > SCRIPT_LINES_MAX {
-            complain("too long for a script");
+            report("too long for a script");
         }
     }
-    complaints
+    violations
 }
 
 fn is_code(path: &str) -> bool {
@@ -79,12 +79,12 @@ mod tests {
     fn files_are_short_documented_and_finished() {
         let tree = Tree::read();
         let rules = [long_lines, long_files, undocumented_files, unfinished, bad_scripts];
-        let complaints: Vec<String> = rules.iter().flat_map(|rule| rule(&tree)).collect();
-        assert_eq!(complaints, Vec::<String>::new());
+        let violations: Vec<String> = rules.iter().flat_map(|rule| rule(&tree)).collect();
+        assert_eq!(violations, Vec::<String>::new());
     }
 
     #[test]
-    fn canary_every_rule_can_complain() {
+    fn canary_every_rule_finds_a_violation() {
         let line = "x".repeat(COLUMNS_MAX + 1);
         assert_eq!(long_lines(&Tree::of("a.rs", &line)).len(), 1);
         let lines = "//! a\n".repeat(LINES_MAX + 1);

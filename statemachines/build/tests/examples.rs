@@ -14,7 +14,7 @@ fn example(name: &str) -> PathBuf {
 }
 
 /// Builds an example, and a copy of it in another folder. The results must be equal.
-fn twice(name: &str, language: Language) -> Built {
+fn build_twice(name: &str, language: Language) -> Built {
     let out = tempfile::tempdir().expect("a folder");
     let begun = Instant::now();
     let built = build(&example(name), out.path()).unwrap_or_else(|why| panic!("{name}: {why}"));
@@ -39,19 +39,19 @@ fn twice(name: &str, language: Language) -> Built {
 #[test]
 #[ignore = "needs zig and QuickJS: scripts/test --all"]
 fn c() {
-    assert!(twice("counter-c", Language::C).component.len() < 20_000);
+    assert!(build_twice("counter-c", Language::C).component.len() < 20_000);
 }
 
 #[test]
 #[ignore = "needs zig and QuickJS: scripts/test --all"]
 fn zig() {
-    assert!(twice("counter-zig", Language::Zig).component.len() < 100_000);
+    assert!(build_twice("counter-zig", Language::Zig).component.len() < 100_000);
 }
 
 #[test]
 #[ignore = "needs zig and QuickJS: scripts/test --all"]
 fn javascript() {
-    assert!(twice("counter-js", Language::JavaScript).component.len() < 2_000_000);
+    assert!(build_twice("counter-js", Language::JavaScript).component.len() < 2_000_000);
 }
 
 #[test]

@@ -26,7 +26,7 @@ fn with_fields(fields: &str) -> Vec<u8> {
 }
 
 /// Returns a component that contains only this core module.
-fn around(core: &str) -> Vec<u8> {
+fn wrap_in_component(core: &str) -> Vec<u8> {
     wat::parse_str(format!("(component (core module {core}))")).expect("the text is a component")
 }
 
@@ -71,21 +71,33 @@ fn bombs() -> Vec<Hostile> {
     vec![
         refused(
             "memory-of-4-gb",
-            around("(memory 65536)"),
+            wrap_in_component("(memory 65536)"),
             "bytes of memory; the limit is 67108864",
         ),
-        refused("table-of-10-million", around("(table 10000000 funcref)"), "elements of a table"),
+        refused(
+            "table-of-10-million",
+            wrap_in_component("(table 10000000 funcref)"),
+            "elements of a table",
+        ),
         refused("a-million-locals", huge_locals(4_500, 300), "locals; the limit is 1000000"),
         refused("40000-locals", huge_locals(40_000, 1), "locals of one function"),
-        refused("60000-functions", around(&functions), "functions; the limit is 50000"),
-        refused("6000-blocks", around(&format!("(func {nested})")), "blocks within each other"),
+        refused("60000-functions", wrap_in_component(&functions), "functions; the limit is 50000"),
+        refused(
+            "6000-blocks",
+            wrap_in_component(&format!("(func {nested})")),
+            "blocks within each other",
+        ),
         refused(
             "20000-operands",
-            around(&format!("(func {operands})")),
+            wrap_in_component(&format!("(func {operands})")),
             "of stack for one function",
         ),
-        refused("loops-and-locals", around(&loops), "locals times loops"),
-        refused("a-long-function", around(&format!("(func {long})")), "bytes of one function"),
+        refused("loops-and-locals", wrap_in_component(&loops), "locals times loops"),
+        refused(
+            "a-long-function",
+            wrap_in_component(&format!("(func {long})")),
+            "bytes of one function",
+        ),
         refused("nested-components", text(&boxes), "a nested component contains core modules"),
         refused("20-core-modules", text(&modules), "core modules; the limit is 16"),
         refused("9-instances", text(&instances), "core instances; the limit is 8"),
@@ -136,12 +148,16 @@ fn features() -> Vec<Hostile> {
         (i8x16.relaxed_swizzle (local.get 0) (local.get 0)))";
     let atomic = "(memory 1 1 shared)";
     vec![
-        refused("relaxed-simd", around(relaxed), "relaxed SIMD"),
-        refused("shared-memory", around(atomic), "threads must be enabled"),
-        refused("memory64", around("(memory i64 1)"), "memory64 must be enabled"),
-        refused("tail-call", around("(func $f (return_call $f))"), "tail calls support is not"),
-        refused("exceptions", around("(tag)"), "exceptions"),
-        refused("gc", around("(type (struct))"), "without the gc feature"),
+        refused("relaxed-simd", wrap_in_component(relaxed), "relaxed SIMD"),
+        refused("shared-memory", wrap_in_component(atomic), "threads must be enabled"),
+        refused("memory64", wrap_in_component("(memory i64 1)"), "memory64 must be enabled"),
+        refused(
+            "tail-call",
+            wrap_in_component("(func $f (return_call $f))"),
+            "tail calls support is not",
+        ),
+        refused("exceptions", wrap_in_component("(tag)"), "exceptions"),
+        refused("gc", wrap_in_component("(type (struct))"), "without the gc feature"),
     ]
 }
 

@@ -48,7 +48,7 @@ fn recursion() -> Vec<Hostile> {
                 "(local.set $s (i64.xor (i64.rotl (local.get $s) (i64.const 1))
                   (i64.mul (local.get 0) (i64.add (local.get 0) (i64.const {value})))))"
             )
-            .expect("a string takes everything");
+            .expect("writing to a String cannot fail");
         }
         let call = "(local.set $s (i64.add (local.get $s) (call $deep (local.get 0))))";
         format!(
@@ -73,11 +73,11 @@ fn recursion() -> Vec<Hostile> {
 /// Modules that use unlimited time or memory.
 fn floods() -> Vec<Hostile> {
     let forever = |what: &str| format!("(loop $again {what} (br $again))");
-    let hog = |size: u32| format!("(drop (memory.grow (i32.const {size})))");
+    let grow_memory = |size: u32| format!("(drop (memory.grow (i32.const {size})))");
     vec![
         rejected("endless-loop", "", &forever(""), OUT_OF_FUEL),
-        rejected("memory-by-page", "", &forever(&hog(1)), OUT_OF_MEMORY),
-        rejected("memory-at-once", "", &hog(65_000), OUT_OF_MEMORY),
+        rejected("memory-by-page", "", &forever(&grow_memory(1)), OUT_OF_MEMORY),
+        rejected("memory-at-once", "", &grow_memory(65_000), OUT_OF_MEMORY),
         rejected(
             "table-elements",
             "(table $t 1 funcref)",
@@ -201,7 +201,7 @@ fn answers() -> Vec<Hostile> {
         length(4)
     );
     // Reads new memory before writing to it. Another module may have used the same memory before.
-    let looks = format!(
+    let reads_new_memory = format!(
         "(drop (memory.grow (i32.const 900)))
         (local.set $n (i32.const 131072))
         (loop $again
@@ -236,7 +236,7 @@ fn answers() -> Vec<Hostile> {
             &remembers,
             1_u32.to_le_bytes().to_vec(),
         ),
-        answered("looks-at-old-memory", "", &looks, 0_u64.to_le_bytes().to_vec()),
+        answered("looks-at-old-memory", "", &reads_new_memory, 0_u64.to_le_bytes().to_vec()),
         answered("nests-4000-blocks", "", &nested, Vec::new()),
     ]
 }
@@ -273,7 +273,7 @@ fn nans() -> (String, Vec<u8>) {
     let mut reply = Vec::new();
     for value in wide {
         writeln!(text, "(f64.store (i32.const {}) {value})", reply.len())
-            .expect("a string takes everything");
+            .expect("writing to a String cannot fail");
         reply.extend(NAN64.to_le_bytes());
     }
     let narrow = [
@@ -286,12 +286,12 @@ fn nans() -> (String, Vec<u8>) {
     ];
     for value in narrow {
         writeln!(text, "(f32.store (i32.const {}) {value})", reply.len())
-            .expect("a string takes everything");
+            .expect("writing to a String cannot fail");
         reply.extend(NAN32.to_le_bytes());
     }
     // Negation is not an arithmetic operation: it must keep the other bits of the NaN on every CPU.
     writeln!(text, "(f64.store (i32.const {}) (f64.neg {signalling}))", reply.len())
-        .expect("a string takes everything");
+        .expect("writing to a String cannot fail");
     reply.extend(0xfff4_dead_0000_0001_u64.to_le_bytes());
     (text, reply)
 }

@@ -186,7 +186,7 @@ pub fn encode(mut core: Vec<u8>, interface: Interface) -> Vec<u8> {
         wit = wit.replace(from, to);
     }
     let mut resolve = Resolve::new();
-    let package = resolve.push_str("machine.wit", &wit).expect("the interface is one");
+    let package = resolve.push_str("machine.wit", &wit).expect("the interface is valid");
     let world = resolve.select_world(&[package], Some("machine")).expect("it has the world");
     embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8)
         .expect("the module takes another section");

@@ -76,13 +76,13 @@ impl Node {
         let body = Body { time_ms: index.0, entropy: 7, commands: commands.collect() };
         let entry = Entry { index, term: Term(1), kind: EntryKind::Normal, data: body.encode() };
         let entry = Committed { entry, conf_change: None, tickets: Vec::new() };
-        self.applier.apply(&[entry]).expect("a node that goes on").remove(0)
+        self.applier.apply(&[entry]).expect("the host does not fail").remove(0)
     }
 
     fn query(&self, machine: &str, request: &[u8]) -> Outcome {
         let reader = StateReader::open(&disk(&self.folder), 1).unwrap();
         let mut querier = Querier::open(Arc::clone(&self.machines), reader).unwrap();
-        querier.query(machine, "", request).expect("a node that goes on").outcome
+        querier.query(machine, "", request).expect("the host does not fail").outcome
     }
 
     /// Returns the digest and size of every state machine's storage. The first is that of the host
@@ -170,15 +170,15 @@ fn attacks_have_the_same_result_on_every_host() {
             else {
                 unreachable!("the others were filtered out")
             };
-            let harm = (module.name, &command[..]);
-            let together = node.entry(&[("counter", b"a"), harm, ("counter", b"a")]);
-            let alone = node.entry(&[harm]);
-            let again = node.entry(&[harm]);
+            let attack = (module.name, &command[..]);
+            let together = node.entry(&[("counter", b"a"), attack, ("counter", b"a")]);
+            let alone = node.entry(&[attack]);
+            let again = node.entry(&[attack]);
             assert_eq!(count(&together.outcomes[0]), counted + 1, "{}", module.name);
             counted += 2;
             assert_eq!(count(&together.outcomes[2]), counted, "{}", module.name);
             for outcome in [&together.outcomes[1], &alone.outcomes[0], &again.outcomes[0]] {
-                meets(module, outcome);
+                assert_expected(module, outcome);
             }
             let answer = node.query(module.name, command);
             seen.push((together, alone, again, answer));
@@ -193,7 +193,7 @@ fn attacks_have_the_same_result_on_every_host() {
     }
 }
 
-fn meets(module: &Hostile, outcome: &Outcome) {
+fn assert_expected(module: &Hostile, outcome: &Outcome) {
     match (&module.expected, outcome) {
         (Expected::Rejected { code, .. }, Err(rejection)) => {
             assert_eq!(rejection.code, *code, "{}: {rejection}", module.name);

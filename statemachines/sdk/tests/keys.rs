@@ -68,19 +68,19 @@ fn encoded_keys_sort_like_their_values() {
 #[should_panic(expected = "are [[")]
 fn canary_keys_that_begin_with_their_length_do_not_sort() {
     #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-    struct Bad(Vec<u8>);
-    impl KeyOf<Bad> for Bad {
+    struct LengthPrefixed(Vec<u8>);
+    impl KeyOf<LengthPrefixed> for LengthPrefixed {
         fn write_key(&self, bytes: &mut Vec<u8>) {
             bytes.push(self.0.len() as u8);
             bytes.extend_from_slice(&self.0);
         }
     }
-    impl Key for Bad {
-        fn read_key(_bytes: &mut &[u8]) -> Option<Bad> {
+    impl Key for LengthPrefixed {
+        fn read_key(_bytes: &mut &[u8]) -> Option<LengthPrefixed> {
             None
         }
     }
-    sorts(vec![Bad(vec![1, 1]), Bad(vec![2])]);
+    sorts(vec![LengthPrefixed(vec![1, 1]), LengthPrefixed(vec![2])]);
 }
 
 type Name = (String, i64);
@@ -89,9 +89,9 @@ const BEFORE: Item<String> = Item::new(1);
 const AFTER: Table<u8, ()> = Table::new(255);
 
 /// Performs random operations on a table and on a `BTreeMap`, and compares the results.
-struct Walker;
+struct TableFuzzer;
 
-impl Machine for Walker {
+impl Machine for TableFuzzer {
     const NAME: &'static str = "walker";
     type Config = ();
     type Command = u64;
@@ -165,14 +165,14 @@ fn walk(map: &BTreeMap<Name, u64>, a: Name, b: Name) {
 
 #[test]
 fn tables_behave_like_ordered_maps() {
-    Sandbox::<Walker>::new(()).unwrap().apply(2_000).unwrap();
+    Sandbox::<TableFuzzer>::new(()).unwrap().apply(2_000).unwrap();
 }
 
 #[test]
 #[should_panic(expected = "cannot decode a value of table 2")]
 fn a_row_of_another_type_panics() {
-    struct Liar;
-    impl pgraft_sdk::Machine for Liar {
+    struct WrongRowType;
+    impl pgraft_sdk::Machine for WrongRowType {
         const NAME: &'static str = "liar";
         fn apply(_: &Context, _: &pgraft_sdk::Command) -> pgraft_sdk::Result<Vec<u8>> {
             const AS_TEXT: Table<Name, String> = Table::new(2);
@@ -181,5 +181,5 @@ fn a_row_of_another_type_panics() {
             Ok(Vec::new())
         }
     }
-    let _ = Host::<Liar>::new().apply(0, b"");
+    let _ = Host::<WrongRowType>::new().apply(0, b"");
 }

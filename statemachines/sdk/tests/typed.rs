@@ -24,25 +24,25 @@ enum Command {
 }
 
 #[derive(Debug)]
-enum Refusal {
+enum NotesError {
     AsAsked,
     Anonymous,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for NotesError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::AsAsked => f.write_str("as asked"),
-            Refusal::Anonymous => f.write_str("nobody may not write"),
+            NotesError::AsAsked => f.write_str("as asked"),
+            NotesError::Anonymous => f.write_str("nobody may not write"),
         }
     }
 }
 
-impl Rejection for Refusal {
+impl Rejection for NotesError {
     fn code(&self) -> u32 {
         match self {
-            Refusal::AsAsked => 101,
-            Refusal::Anonymous => 102,
+            NotesError::AsAsked => 101,
+            NotesError::Anonymous => 102,
         }
     }
 }
@@ -61,18 +61,18 @@ impl Machine for Notes {
     type Reply = u64;
     type Query = (u64, u64);
     type Answer = Vec<String>;
-    type Error = Refusal;
+    type Error = NotesError;
 
-    fn init(_ctx: &Context, lines: Vec<String>) -> Result<(), Refusal> {
+    fn init(_ctx: &Context, lines: Vec<String>) -> Result<(), NotesError> {
         lines.iter().zip(0..).for_each(|(line, number)| LINES.put(number, line));
         Ok(())
     }
 
-    fn check(_ctx: &Context, from: &Caller, _command: &Command) -> Result<(), Refusal> {
-        if from.principal.is_empty() { Err(Refusal::Anonymous) } else { Ok(()) }
+    fn check(_ctx: &Context, from: &Caller, _command: &Command) -> Result<(), NotesError> {
+        if from.principal.is_empty() { Err(NotesError::Anonymous) } else { Ok(()) }
     }
 
-    fn apply(ctx: &Context, _from: &Caller, command: Command) -> Result<u64, Refusal> {
+    fn apply(ctx: &Context, _from: &Caller, command: Command) -> Result<u64, NotesError> {
         let next = LINES.last().map_or(0, |(number, _)| number + 1);
         match command {
             Command::Note { line } => {
@@ -83,7 +83,7 @@ impl Machine for Notes {
             Command::Forward(line) => return Ok(send_command("other", &Command::Note { line })),
             Command::Fail => {
                 LINES.put(next, &"never seen".to_owned());
-                return Err(Refusal::AsAsked);
+                return Err(NotesError::AsAsked);
             }
             Command::Panic => {
                 LINES.put(next, &"never seen".to_owned());
@@ -93,16 +93,16 @@ impl Machine for Notes {
         Ok(next)
     }
 
-    fn query(_ctx: &Context, (from, to): (u64, u64)) -> Result<Vec<String>, Refusal> {
+    fn query(_ctx: &Context, (from, to): (u64, u64)) -> Result<Vec<String>, NotesError> {
         Ok(LINES.range(from..to).map(|(_, line)| line).collect())
     }
 
-    fn wake(ctx: &Context) -> Result<(), Refusal> {
+    fn wake(ctx: &Context) -> Result<(), NotesError> {
         RINGS.put(&ctx.time_ms);
         Ok(())
     }
 
-    fn effect_done(_ctx: &Context, id: u64, outcome: Outcome) -> Result<(), Refusal> {
+    fn effect_done(_ctx: &Context, id: u64, outcome: Outcome) -> Result<(), NotesError> {
         let line = match decode_reply::<u64>(&outcome) {
             Ok(number) => format!("{id}: line {number} there"),
             Err(error) => format!("{id}: {}", error.message),

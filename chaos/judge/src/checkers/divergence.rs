@@ -17,9 +17,9 @@ pub fn check(history: &PreparedHistory<'_>) -> Option<Verdict> {
             EventKind::Committed(entry) => {
                 let first = *entries.entry(entry.index).or_insert(entry);
                 if first != entry {
-                    let says = format!("two entries were committed at index {}", entry.index);
+                    let message = format!("two entries were committed at index {}", entry.index);
                     let window = vec![format!("{first:?}"), format!("{entry:?}")];
-                    return Some(Verdict::fail(says, Vec::new()).with_window(window));
+                    return Some(Verdict::fail(message, Vec::new()).with_window(window));
                 }
             }
             EventKind::Digest(digest) => {
@@ -34,14 +34,14 @@ pub fn check(history: &PreparedHistory<'_>) -> Option<Verdict> {
         }
     }
     let entries = entries.len();
-    let says = format!("{entries} entries, {compared} digests compared, all equal");
-    (compared > 0).then(|| Verdict::pass(says))
+    let message = format!("{entries} entries, {compared} digests compared, all equal");
+    (compared > 0).then(|| Verdict::pass(message))
 }
 
 fn diverged(one: &Digest, other: &Digest) -> Verdict {
     let Digest { node, index, machine, digest } = one;
-    let says = format!("{machine} diverged at index {index}: nodes {node} and {}", other.node);
+    let message = format!("{machine} diverged at index {index}: nodes {node} and {}", other.node);
     let window =
         vec![format!("node {node}: {digest}"), format!("node {}: {}", other.node, other.digest)];
-    Verdict::fail(says, Vec::new()).with_window(window)
+    Verdict::fail(message, Vec::new()).with_window(window)
 }

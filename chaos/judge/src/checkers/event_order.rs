@@ -9,30 +9,30 @@ use crate::verdict::Verdict;
 
 /// The events that a watcher received between one `Watch` and the next.
 #[derive(Default)]
-struct Stretch<'a> {
+struct Subscription<'a> {
     watch: Option<&'a Watch>,
     /// Time of receipt, in microseconds, and the event.
     received: Vec<(u64, &'a Watched)>,
 }
 
-/// The stretches of each watcher in order, by client and machine.
-type Watchers<'a> = BTreeMap<(u64, &'a str), Vec<Stretch<'a>>>;
+/// The subscriptions of each watcher in order, by client and machine.
+type Watchers<'a> = BTreeMap<(u64, &'a str), Vec<Subscription<'a>>>;
 
 fn watchers<'a>(history: &PreparedHistory<'a>) -> Watchers<'a> {
     let mut watchers = Watchers::new();
     for event in history.events {
         match &event.kind {
             EventKind::Watch(watch) => {
-                let stretches = watchers.entry((watch.client, &watch.machine)).or_default();
-                stretches.push(Stretch { watch: Some(watch), received: Vec::new() });
+                let subscriptions = watchers.entry((watch.client, &watch.machine)).or_default();
+                subscriptions.push(Subscription { watch: Some(watch), received: Vec::new() });
             }
             EventKind::Watched(watched) => {
                 let watcher = (watched.client, watched.event.machine.as_str());
-                let stretches = watchers.entry(watcher).or_default();
-                if stretches.is_empty() {
-                    stretches.push(Stretch::default());
+                let subscriptions = watchers.entry(watcher).or_default();
+                if subscriptions.is_empty() {
+                    subscriptions.push(Subscription::default());
                 }
-                let last = stretches.last_mut().expect("one was pushed");
+                let last = subscriptions.last_mut().expect("one was pushed");
                 last.received.push((event.at_us, watched));
             }
             _ => {}
@@ -45,27 +45,31 @@ fn watchers<'a>(history: &PreparedHistory<'a>) -> Watchers<'a> {
 /// event.
 pub fn check(history: &PreparedHistory<'_>) -> Option<Verdict> {
     let watchers = watchers(history);
-    let stretches = watchers.values().flatten();
-    let received: usize = stretches.clone().map(|stretch| stretch.received.len()).sum();
+    let subscriptions = watchers.values().flatten();
+    let received: usize =
+        subscriptions.clone().map(|subscription| subscription.received.len()).sum();
     if received == 0 {
         return None;
     }
     if history.log.entries.is_empty() {
         return Some(Verdict::unknown("the history does not contain the committed log"));
     }
-    let wrong = watchers.iter().find_map(|((client, _), stretches)| {
-        stretches.iter().find_map(|stretch| check_stretch(history, *client, stretch))
+    let wrong = watchers.iter().find_map(|((client, _), subscriptions)| {
+        subscriptions
+            .iter()
+            .find_map(|subscription| check_subscription(history, *client, subscription))
     });
     let right = || {
-        let stretches = stretches.filter(|stretch| !stretch.received.is_empty()).count();
-        Verdict::pass(format!("{stretches} watchers received {received} events in order"))
+        let subscriptions =
+            subscriptions.filter(|subscription| !subscription.received.is_empty()).count();
+        Verdict::pass(format!("{subscriptions} watchers received {received} events in order"))
     };
-    Some(wrong.or_else(|| unpublished(history)).unwrap_or_else(right))
+    Some(wrong.or_else(|| check_changes_have_events(history)).unwrap_or_else(right))
 }
 
 /// Looks for changes of a store without an event: each new revision must publish at least one
 /// event. This uses only the revisions that clients received and the events in the log.
-fn unpublished(history: &PreparedHistory<'_>) -> Option<Verdict> {
+fn check_changes_have_events(history: &PreparedHistory<'_>) -> Option<Verdict> {
     let mut newest: BTreeMap<&str, BTreeMap<u64, u64>> = BTreeMap::new();
     for operation in history.operations.iter().filter(|operation| operation.is_command()) {
         // A repeated command returns the revision of its first occurrence.
@@ -84,60 +88,64 @@ fn unpublished(history: &PreparedHistory<'_>) -> Option<Verdict> {
         let places: Vec<(u64, u64)> = revisions.into_iter().collect();
         let ends = places.first().zip(places.last()).map(|(first, last)| [*first, *last]);
         let pairs = places.windows(2).map(|pair| [pair[0], pair[1]]).chain(ends);
-        pairs.filter_map(|pair| too_few(history, machine, pair)).next()
+        pairs.filter_map(|pair| check_event_count(history, machine, pair)).next()
     })
 }
 
 /// Fails if the revision grew by more than the number of published events between two log
 /// positions.
-fn too_few(history: &PreparedHistory<'_>, machine: &str, pair: [(u64, u64); 2]) -> Option<Verdict> {
+fn check_event_count(
+    history: &PreparedHistory<'_>,
+    machine: &str,
+    pair: [(u64, u64); 2],
+) -> Option<Verdict> {
     let [(from, before), (to, after)] = pair;
     let entries = history.log.entries.range(from..=to);
     let whole = entries.clone().count() as u64 == to - from + 1;
-    if !whole || entries.clone().any(|(_, entry)| entry.tells_nothing()) {
+    if !whole || entries.clone().any(|(_, entry)| entry.has_lost_outcomes()) {
         return None;
     }
     // All events of the first entry are counted, also those of earlier commands in it.
     let events = entries.flat_map(|(_, entry)| &entry.events);
     let published = events.filter(|event| event.machine == machine).count() as u64;
     let changed = after.saturating_sub(before);
-    let says = || {
+    let message = || {
         format!(
             "the revision of {machine} grew by {changed} from index {from} to {to}, but \
              {published} events were published"
         )
     };
-    (changed > published).then(|| Verdict::fail(says(), Vec::new()))
+    (changed > published).then(|| Verdict::fail(message(), Vec::new()))
 }
 
 /// Whether the history contains the events of this entry.
 fn is_recorded(history: &PreparedHistory<'_>, index: u64) -> bool {
-    history.log.entries.get(&index).is_some_and(|entry| !entry.tells_nothing())
+    history.log.entries.get(&index).is_some_and(|entry| !entry.has_lost_outcomes())
 }
 
 /// The events that the watcher must receive, from its start on.
 fn expected<'a>(
     history: &'a PreparedHistory<'_>,
-    stretch: &Stretch<'_>,
+    subscription: &Subscription<'_>,
     machine: &str,
 ) -> Vec<(u64, &'a Emitted)> {
-    let (_, first) = stretch.received[0];
-    let prefix: &[u8] = stretch.watch.map_or(&[], |watch| &watch.prefix);
-    let after = stretch.watch.and_then(|watch| watch.after);
+    let (_, first) = subscription.received[0];
+    let prefix: &[u8] = subscription.watch.map_or(&[], |watch| &watch.prefix);
+    let after = subscription.watch.and_then(|watch| watch.after);
     let after = after.unwrap_or(first.index.saturating_sub(1));
     let later = history.log.entries.range(after + 1..);
     let all = later.flat_map(|(index, entry)| entry.events.iter().map(move |e| (*index, e)));
     all.filter(|(_, event)| event.machine == machine && event.key.starts_with(prefix)).collect()
 }
 
-fn check_stretch(
+fn check_subscription(
     history: &PreparedHistory<'_>,
     client: u64,
-    stretch: &Stretch<'_>,
+    subscription: &Subscription<'_>,
 ) -> Option<Verdict> {
-    let (_, first) = stretch.received.first()?;
-    let expected = expected(history, stretch, &first.event.machine);
-    let received = stretch.received.iter().filter(|(_, one)| is_recorded(history, one.index));
+    let (_, first) = subscription.received.first()?;
+    let expected = expected(history, subscription, &first.event.machine);
+    let received = subscription.received.iter().filter(|(_, one)| is_recorded(history, one.index));
     for (number, (at_us, one)) in received.enumerate() {
         let next = expected.get(number);
         let same = |(index, event): &(u64, &Emitted)| *index == one.index && **event == one.event;
@@ -149,13 +157,13 @@ fn check_stretch(
             Some(_) => "with a gap before it",
             None => "that no machine published, or that it did not subscribe to",
         };
-        let says = format!("watcher {client} received an event {how}, of index {}", one.index);
+        let message = format!("watcher {client} received an event {how}, of index {}", one.index);
         let received = format!("received at {at_us} us: {}", show(one.index, &one.event));
         let expected = match next {
             Some((index, event)) => format!("expected: {}", show(*index, event)),
             None => "expected: nothing".to_owned(),
         };
-        return Some(Verdict::fail(says, Vec::new()).with_window(vec![received, expected]));
+        return Some(Verdict::fail(message, Vec::new()).with_window(vec![received, expected]));
     }
     None
 }

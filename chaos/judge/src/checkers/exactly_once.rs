@@ -62,8 +62,9 @@ pub fn check(history: &PreparedHistory<'_>, is_from_node: impl Fn(&str, &[u8]) -
         if let LogMatch::Found(number) = history.log_matches.get(operation.op()) {
             let index = history.log.commands[number].index;
             let op = operation.op();
-            let says = format!("#{op} was told that it failed, and took effect at index {index}");
-            return Verdict::fail(says, vec![op]).with_window(vec![operation.describe()]);
+            let message =
+                format!("#{op} was told that it failed, and took effect at index {index}");
+            return Verdict::fail(message, vec![op]).with_window(vec![operation.describe()]);
         }
     }
     let mut repetitions = 0;
@@ -79,7 +80,7 @@ pub fn check(history: &PreparedHistory<'_>, is_from_node: impl Fn(&str, &[u8]) -
             return two_outcomes(owner, first, command);
         }
     }
-    if let Some(verdict) = unexplained(history, is_from_node) {
+    if let Some(verdict) = check_unmatched_commands(history, is_from_node) {
         return verdict;
     }
     let matched = history.log_matches.owner.len();
@@ -96,17 +97,17 @@ fn is_reply_gone(reply: &Reply) -> bool {
 
 fn two_outcomes(owner: Option<u64>, first: &LogCommand, again: &LogCommand) -> Verdict {
     let (one, other) = (first.index, again.index);
-    let says = format!("one command was carried out at index {one} and again at index {other}");
+    let message = format!("one command was carried out at index {one} and again at index {other}");
     let window = vec![
         format!("index {one}: {:?}", first.outcome),
         format!("index {other}: {:?}", again.outcome),
     ];
-    Verdict::fail(says, owner.into_iter().collect()).with_window(window)
+    Verdict::fail(message, owner.into_iter().collect()).with_window(window)
 }
 
 /// Looks for an applied command that no client call explains: either no client sent it, or it was
 /// applied more often than it was sent.
-fn unexplained(
+fn check_unmatched_commands(
     history: &PreparedHistory<'_>,
     is_from_node: impl Fn(&str, &[u8]) -> bool,
 ) -> Option<Verdict> {
@@ -140,7 +141,7 @@ fn unexplained(
         true => "no client sent it",
         false => "clients sent it fewer times than it was applied",
     };
-    let says = format!("a command of {machine} took effect at index {index}, but {why}");
+    let message = format!("a command of {machine} took effect at index {index}, but {why}");
     let window = history.operations.describe(&equal);
-    Some(Verdict::fail(says, equal).with_window(window))
+    Some(Verdict::fail(message, equal).with_window(window))
 }

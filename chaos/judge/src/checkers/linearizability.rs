@@ -121,11 +121,11 @@ fn check_machine(
             verdict
         }
         ((Outcome::Linearizable, _), Some(broken)) => {
-            let says = format!(
+            let message = format!(
                 "{}; another order explains all replies, so clients could not notice",
                 broken.says
             );
-            Verdict { says, ..broken }
+            Verdict { says: message, ..broken }
         }
         ((Outcome::Undecided, _), Some(broken)) => broken,
         ((Outcome::Linearizable, _), None) => {
@@ -147,18 +147,18 @@ fn in_log_order(history: &PreparedHistory<'_>, machine: &str) -> Vec<MachineEntr
         if command.status != CommandStatus::Applied {
             continue;
         }
-        let Some(asked) = asked_by_log(command, machine) else { continue };
+        let Some(request) = request_of_log_command(command, machine) else { continue };
         let owner = history.log_matches.owner.get(&number);
         let owner = owner.and_then(|op| history.operations.get(*op));
         let place = Some(Place { index: command.index, position: command.position });
         entries.push(match owner {
-            Some(operation) => entry(history, operation, asked, place),
+            Some(operation) => entry(history, operation, request, place),
             None => Entry {
                 op: NO_CLIENT,
                 called: 0,
                 returned: None,
                 place,
-                operation: asked,
+                operation: request,
                 reply: None,
             },
         });
@@ -175,7 +175,7 @@ fn in_log_order(history: &PreparedHistory<'_>, machine: &str) -> Vec<MachineEntr
         // An acknowledged command that is missing from the log has no position.
         let absent = operation.is_command() && found == LogMatch::Absent;
         let place = Some(Place { index: done.index, position }).filter(|_| !absent);
-        entries.push(entry(history, operation, asked(history, operation), place));
+        entries.push(entry(history, operation, request_of_call(history, operation), place));
     }
     entries
 }
@@ -183,7 +183,7 @@ fn in_log_order(history: &PreparedHistory<'_>, machine: &str) -> Vec<MachineEntr
 fn entry(
     history: &PreparedHistory<'_>,
     operation: &Operation<'_>,
-    asked: Asked,
+    request: Asked,
     place: Option<Place>,
 ) -> MachineEntry {
     let is_stale = operation.invoke.call == Call::StaleQuery;
@@ -201,7 +201,7 @@ fn entry(
         called: if is_stale { 0 } else { operation.called as u64 },
         returned: returned.filter(|_| !is_stale).map(|line| line as u64),
         place,
-        operation: asked,
+        operation: request,
         reply: operation.done().map(|done| done.reply.clone()),
     }
 }
@@ -211,7 +211,7 @@ fn stamp(command: &LogCommand) -> Stamp {
     Stamp { index, term, position, time_ms, entropy }
 }
 
-fn asked_by_log(command: &LogCommand, of: &str) -> Option<Asked> {
+fn request_of_log_command(command: &LogCommand, of: &str) -> Option<Asked> {
     let (machine, principal, payload, purpose) = match &command.command {
         Command::Machine { machine, principal, payload, .. } => {
             (machine, principal.clone(), payload.to_vec(), Purpose::Command)
@@ -219,12 +219,12 @@ fn asked_by_log(command: &LogCommand, of: &str) -> Option<Asked> {
         Command::Wake { machine } => (machine, String::new(), Vec::new(), Purpose::Wake),
         _ => return None,
     };
-    let asked =
+    let request =
         Asked { machine: machine.clone(), principal, purpose, payload, at: Some(stamp(command)) };
-    (machine == of).then_some(asked)
+    (machine == of).then_some(request)
 }
 
-fn asked(history: &PreparedHistory<'_>, operation: &Operation<'_>) -> Asked {
+fn request_of_call(history: &PreparedHistory<'_>, operation: &Operation<'_>) -> Asked {
     let invoke = operation.invoke;
     let is_applied = is_applied(history, operation);
     let at = if is_applied {
@@ -283,7 +283,7 @@ fn partitions(
         let key = keys.next().flatten().filter(|_| by_key);
         let place = history.log_command(operation);
         let place = place.map(|at| Place { index: at.index, position: at.position });
-        let call = entry(history, operation, asked(history, operation), place);
+        let call = entry(history, operation, request_of_call(history, operation), place);
         partitions.entry(key).or_default().push(call);
     }
     partitions.into_iter().unzip()
@@ -296,22 +296,22 @@ fn explain_break(
     entries: &[MachineEntry],
 ) -> Verdict {
     let op = |at: usize| entries[at].op;
-    let (says, ops) = match broken {
+    let (message, ops) = match broken {
         Break::Answer { at, after, expected, received } => {
             let place = entries[*at].place.map_or(0, |place| place.index);
-            let says = format!(
+            let message = format!(
                 "#{} was told {received} at index {place}, where the answer is {expected}",
                 op(*at)
             );
-            (says, after.iter().map(|after| op(*after)).chain([op(*at)]).collect::<Vec<u64>>())
+            (message, after.iter().map(|after| op(*after)).chain([op(*at)]).collect::<Vec<u64>>())
         }
         Break::RealTime { first, second } => {
             let (first, second) = (op(*first), op(*second));
-            let says = format!(
+            let message = format!(
                 "#{second} was invoked after #{first} had been answered, and stands before it \
                  in the log"
             );
-            (says, vec![first, second])
+            (message, vec![first, second])
         }
         Break::SamePlace { one, other } => {
             let (one, other) = (op(*one), op(*other));
@@ -320,7 +320,7 @@ fn explain_break(
     };
     let ops: Vec<u64> = ops.into_iter().filter(|op| *op != NO_CLIENT).collect();
     let window = history.operations.describe(&ops);
-    Verdict::fail(format!("{machine}: {says}"), ops).with_window(window)
+    Verdict::fail(format!("{machine}: {message}"), ops).with_window(window)
 }
 
 fn explain_stuck(
@@ -333,8 +333,9 @@ fn explain_stuck(
     let at = entries[stuck.at].op;
     let reply = history.operations.get(at).and_then(Operation::done);
     let key = key.map_or(String::new(), |key| format!(" {key}:"));
-    let told = reply.map_or("nothing", |done| done.says.as_str());
-    let says = format!("{machine}:{key} not linearizable: no order explains #{at}, told {told}");
+    let received = reply.map_or("nothing", |done| done.says.as_str());
+    let message =
+        format!("{machine}:{key} not linearizable: no order explains #{at}, told {received}");
     let mut ops = vec![at];
     ops.extend(stuck.concurrent.iter().map(|number| entries[*number].op));
     ops.extend(stuck.after.map(|last| entries[last].op));
@@ -346,5 +347,5 @@ fn explain_stuck(
         None => "at the beginning".to_owned(),
     };
     window.push(format!("{after} the answer to #{at} would be {}", stuck.expected));
-    Verdict::fail(says, ops).with_window(window)
+    Verdict::fail(message, ops).with_window(window)
 }

@@ -41,7 +41,7 @@ pub fn check(history: &PreparedHistory<'_>, bound_us: u64) -> Option<Verdict> {
     let recovered_by = began + bound_us;
     let in_phase = |operation: &&Operation<'_>| operation.called_us >= began;
     let calls = history.operations.iter().filter(in_phase).count();
-    let first = all_served(history, began);
+    let first = recovery_time_us(history, began);
     if calls == 0 {
         return Some(Verdict::unknown("no client made a call after the faults were healed"));
     }
@@ -77,9 +77,9 @@ pub fn check(history: &PreparedHistory<'_>, bound_us: u64) -> Option<Verdict> {
         Some(at) => operation.called_us >= steady && at < down && operation.done().is_none(),
         None => operation.called_us.max(began) + bound_us < ended,
     };
-    let says = "not answered, though everything was healed".to_owned();
+    let message = "not answered, though everything was healed".to_owned();
     if history.operations.iter().any(|operation| unanswered(&operation)) {
-        return Some(fail(history, says, unanswered));
+        return Some(fail(history, message, unanswered));
     }
     let first = first - began;
     Some(Verdict::pass(format!(
@@ -89,7 +89,7 @@ pub fn check(history: &PreparedHistory<'_>, bound_us: u64) -> Option<Verdict> {
 
 /// When every running node had carried out a command and a linearizable query. Kinds that the
 /// workload never calls are not required.
-fn all_served(history: &PreparedHistory<'_>, began: u64) -> Option<u64> {
+fn recovery_time_us(history: &PreparedHistory<'_>, began: u64) -> Option<u64> {
     let answered = |node: Option<u64>, calls: &[Call]| {
         let times = history.operations.iter().filter_map(|operation| match operation.result {
             CallResult::Ok { at_us, .. } if operation.called_us >= began => {
@@ -128,14 +128,14 @@ fn running(events: &[Event]) -> BTreeSet<u64> {
 
 fn fail(
     history: &PreparedHistory<'_>,
-    says: String,
+    message: String,
     which: impl Fn(&&Operation<'_>) -> bool,
 ) -> Verdict {
     let ops: Vec<u64> = history.operations.iter().filter(which).map(Operation::op).collect();
     let count = ops.len();
     let listed = &ops[..count.min(LISTED_MAX)];
     let window = history.operations.describe(listed);
-    Verdict::fail(format!("{count} operations: {says}"), listed.to_vec()).with_window(window)
+    Verdict::fail(format!("{count} operations: {message}"), listed.to_vec()).with_window(window)
 }
 
 /// Checks that log time advances after the faults are healed, even if the nodes' clocks were wrong
@@ -158,7 +158,7 @@ pub fn check_log_time(history: &PreparedHistory<'_>) -> Option<Verdict> {
     if real_ms < LAG_MS_MAX {
         return None;
     }
-    let says = format!("log time advanced by {log_ms} ms in {real_ms} ms");
+    let message = format!("log time advanced by {log_ms} ms in {real_ms} ms");
     let advances = log_ms + LAG_MS_MAX >= real_ms / 2;
-    Some(if advances { Verdict::pass(says) } else { Verdict::fail(says, Vec::new()) })
+    Some(if advances { Verdict::pass(message) } else { Verdict::fail(message, Vec::new()) })
 }

@@ -42,14 +42,14 @@ pub fn check(history: &PreparedHistory<'_>) -> Option<Verdict> {
         if let Some(before) = of_node.insert(place, operation)
             && index(before) > index(operation)
         {
-            let says = format!(
+            let message = format!(
                 "client {} read index {} on node {} after index {}",
                 invoke.client,
                 index(operation),
                 invoke.node,
                 index(before)
             );
-            return Some(fail(says, before, operation));
+            return Some(fail(message, before, operation));
         }
     }
     let wrong = linearizable_reads(history, &answers);
@@ -84,10 +84,10 @@ fn linearizable_reads(
         if operation.done().is_some() && index(latest) > index(operation) {
             let (one, other) = (latest.op(), operation.op());
             let (newer, older) = (index(latest), index(operation));
-            let says = format!(
+            let message = format!(
                 "#{other} read index {older}, though #{one} had been told index {newer} before"
             );
-            return Some(fail(says, latest, operation));
+            return Some(fail(message, latest, operation));
         }
     }
     None
@@ -97,7 +97,7 @@ fn index(operation: &Operation<'_>) -> u64 {
     operation.done().map_or(0, |done| done.index)
 }
 
-fn fail(says: String, one: &Operation<'_>, other: &Operation<'_>) -> Verdict {
+fn fail(message: String, one: &Operation<'_>, other: &Operation<'_>) -> Verdict {
     let window = vec![one.describe(), other.describe()];
-    Verdict::fail(says, vec![one.op(), other.op()]).with_window(window)
+    Verdict::fail(message, vec![one.op(), other.op()]).with_window(window)
 }

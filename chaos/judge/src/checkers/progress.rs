@@ -59,8 +59,8 @@ pub fn check(history: &PreparedHistory<'_>) -> Verdict {
         return Verdict::unknown("no operation");
     }
     if kinds.values().all(|counts| counts.ok == 0) {
-        let says = format!("none of {} operations succeeded", history.operations.len());
-        return Verdict::fail(says, Vec::new());
+        let message = format!("none of {} operations succeeded", history.operations.len());
+        return Verdict::fail(message, Vec::new());
     }
     let tried = |counts: &Counts| counts.failed + counts.unknown >= TRIED_MIN;
     let never = kinds.iter().filter(|(_, counts)| counts.ok == 0 && tried(counts));

@@ -22,9 +22,9 @@ pub fn check_violations(history: &PreparedHistory<'_>) -> Verdict {
     match found.first() {
         None => Verdict::pass("none"),
         Some(first) => {
-            let says = format!("{} found, first at {first}", found.len());
+            let message = format!("{} found, first at {first}", found.len());
             let window = found.into_iter().take(LISTED_MAX).collect();
-            Verdict::fail(says, Vec::new()).with_window(window)
+            Verdict::fail(message, Vec::new()).with_window(window)
         }
     }
 }

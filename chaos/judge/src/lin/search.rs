@@ -8,9 +8,9 @@ use super::table::{EntryOf, Table};
 use super::wgl::Wgl;
 
 /// Number of search steps between two checks of the budget.
-const TURN: u64 = 1_024;
+const STEPS_PER_BUDGET_CHECK: u64 = 1_024;
 /// Each partition may use at least `1 / PARTS` of the budget, whatever the others have used.
-const PARTS: usize = 64;
+const BUDGET_SHARES: usize = 64;
 
 /// The limits of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,10 +61,10 @@ fn search<S: Specification>(spec: &S, entries: &[EntryOf<S>], budget: Budget) ->
     let mut wgl = Wgl::new(&table);
     let mut steps = 0;
     while steps < budget.steps && table.computed() <= budget.computed {
-        match wgl.run(&mut table, TURN) {
+        match wgl.run(&mut table, STEPS_PER_BUDGET_CHECK) {
             Some(Ok(())) => return (Outcome::Linearizable, table.computed()),
             Some(Err(stuck)) => return (Outcome::Not(stuck), table.computed()),
-            None => steps += TURN,
+            None => steps += STEPS_PER_BUDGET_CHECK,
         }
     }
     (Outcome::Undecided, table.computed())
@@ -80,7 +80,7 @@ pub fn judge_partitions<S: Specification>(
     let mut worst = (Outcome::Linearizable, 0);
     let mut left = budget.computed;
     for (number, entries) in partitions.iter().enumerate() {
-        let computed = left.max(budget.computed / PARTS);
+        let computed = left.max(budget.computed / BUDGET_SHARES);
         let (outcome, used) = search(spec, entries, Budget { computed, ..budget });
         left = left.saturating_sub(used);
         match outcome {

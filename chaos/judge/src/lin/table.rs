@@ -77,7 +77,7 @@ impl<'a, S: Specification> Table<'a, S> {
         if let Some(number) = self.numbers.get(&state) {
             return *number;
         }
-        let number = u32::try_from(self.states.len()).expect("memory ends before numbers do");
+        let number = u32::try_from(self.states.len()).expect("the count fits in u32");
         self.states.push(state.clone());
         self.numbers.insert(state, number);
         number

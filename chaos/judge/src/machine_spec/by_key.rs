@@ -109,9 +109,10 @@ pub fn check(
     for key in all {
         let mut queries = asked.remove(&key).unwrap_or_default();
         queries.sort_unstable();
-        let initial = module.initial(&origin.config, log.turn(0).map_or(0, |turn| turn.time_ms))?;
+        let initial = module
+            .initial(&origin.config, log.entry_context(0).map_or(0, |context| context.time_ms))?;
         let mut run = Run { keys: &mut keys, key, state: initial, log, compared: &mut compared };
-        if let Some(found) = run.through(&machine.inputs, &queries)? {
+        if let Some(found) = run.run_all(&machine.inputs, &queries)? {
             return Ok(KeyedCheck::Dependent(Box::new(found)));
         }
     }
@@ -146,7 +147,7 @@ struct Run<'a, 'b> {
 
 impl Run<'_, '_> {
     /// Runs all inputs and queries. Returns the first reply that differs.
-    fn through(
+    fn run_all(
         &mut self,
         inputs: &[Input],
         queries: &[(u64, &[u8])],
@@ -154,7 +155,7 @@ impl Run<'_, '_> {
         let mut queries = queries.iter().peekable();
         for input in inputs {
             while let Some((index, payload)) =
-                queries.next_if(|(index, _)| *index < input.turn.index.0)
+                queries.next_if(|(index, _)| *index < input.context.index.0)
             {
                 if let Some(found) = self.query(*index, payload)? {
                     return Ok(Some(found));
@@ -175,8 +176,8 @@ impl Run<'_, '_> {
     fn query(&mut self, index: u64, payload: &[u8]) -> Result<Option<KeyDependency>, Difference> {
         let machine = self.keys.module.name();
         let Some(together) = self.log.query(machine, index, payload)? else { return Ok(None) };
-        let Some(turn) = self.log.turn(index) else { return Ok(None) };
-        let alone = reply(&self.keys.module.query(&self.state, turn, payload)?);
+        let Some(context) = self.log.entry_context(index) else { return Ok(None) };
+        let alone = reply(&self.keys.module.query(&self.state, context, payload)?);
         self.compared.queries += 1;
         Ok(self.compare(index, payload, (together, alone), true))
     }
@@ -186,7 +187,7 @@ impl Run<'_, '_> {
         let mut own = Vec::new();
         match &input.kind {
             InputKind::Wake => {
-                self.state = module.wake(&self.state, &input.turn)?.state;
+                self.state = module.wake(&self.state, &input.context)?.state;
                 return Ok(None);
             }
             InputKind::Commands(all) => {
@@ -203,13 +204,13 @@ impl Run<'_, '_> {
             return Ok(None);
         }
         let requests: Vec<Request<'_>> = own.iter().map(|(command, ..)| request(command)).collect();
-        let came = module.apply_all(&self.state, &input.turn, &requests)?;
-        self.state = came.state;
-        for ((command, together, is_mine), outcome) in own.into_iter().zip(&came.outcomes) {
+        let transition = module.apply_all(&self.state, &input.context, &requests)?;
+        self.state = transition.state;
+        for ((command, together, is_mine), outcome) in own.into_iter().zip(&transition.outcomes) {
             if is_mine {
                 self.compared.commands += 1;
                 let replies = (together.clone(), reply(outcome));
-                let found = self.compare(input.turn.index.0, &command.payload, replies, false);
+                let found = self.compare(input.context.index.0, &command.payload, replies, false);
                 if found.is_some() {
                     return Ok(found);
                 }

@@ -101,7 +101,7 @@ pub struct ReplayedLog {
     /// Modules to which machines may be upgraded.
     library: Option<Arc<LoadedModules>>,
     sessions: Sessions,
-    turns: Vec<EntryContext>,
+    contexts: Vec<EntryContext>,
     outcomes: Vec<Vec<Reply>>,
     /// Counts what the log contained.
     pub coverage: Coverage,
@@ -130,7 +130,7 @@ impl ReplayedLog {
             names,
             library: None,
             sessions: Sessions::default(),
-            turns: vec![EntryContext { index: Index::ZERO, term: 0, time_ms, entropy: 0 }],
+            contexts: vec![EntryContext { index: Index::ZERO, term: 0, time_ms, entropy: 0 }],
             outcomes: vec![Vec::new()],
             coverage: Coverage::default(),
             broken: None,
@@ -147,7 +147,7 @@ impl ReplayedLog {
 
     /// Whether the machine has changed its module or started a migration.
     pub fn has_changed(&self, machine: &str) -> bool {
-        self.machines.get(machine).is_none_or(|machine| machine.shapes.len() > 1)
+        self.machines.get(machine).is_none_or(|machine| machine.statuses.len() > 1)
     }
 
     /// Whether the machine received something that no client sent: the outcome of an effect, or a
@@ -175,25 +175,26 @@ impl ReplayedLog {
     /// # Errors
     /// As [`ReplayedLog::run`]. No more entries can be added after an error.
     pub fn add(&mut self, committed: &Committed) -> Result<(), Difference> {
-        let before = *self.turns.last().expect("genesis at least");
+        let before = *self.contexts.last().expect("genesis has a context");
         let (index, after) = (committed.index, before.index.0);
         if index != after + 1 {
             return Err(Difference::Gap { after, found: index });
         }
-        let turn = EntryContext { index: Index(index), term: committed.term, entropy: 0, ..before };
+        let context =
+            EntryContext { index: Index(index), term: committed.term, entropy: 0, ..before };
         self.coverage.entries += 1;
         let outcomes = if committed.body.is_empty() {
-            self.turns.push(turn);
-            self.change(committed, &turn)?
+            self.contexts.push(context);
+            self.change(committed, &context)?
         } else {
             let body = Body::decode(Bytes::copy_from_slice(&committed.body))
                 .map_err(|error| Difference::Body { index, why: error.to_string() })?;
             let time_ms = before.time_ms.max(body.time_ms);
-            let turn = EntryContext { time_ms, entropy: body.entropy, ..turn };
-            self.turns.push(turn);
-            self.apply(committed, &turn, &body)?
+            let context = EntryContext { time_ms, entropy: body.entropy, ..context };
+            self.contexts.push(context);
+            self.apply(committed, &context, &body)?
         };
-        let expected = self.turns.last().expect("pushed a moment ago").time_ms;
+        let expected = self.contexts.last().expect("pushed a moment ago").time_ms;
         if committed.time_ms != expected {
             return Err(Difference::Time { index, expected, found: committed.time_ms });
         }
@@ -208,13 +209,13 @@ impl ReplayedLog {
     }
 
     /// Index, term, time and seed of an entry. Index 0 is genesis.
-    pub fn turn(&self, index: u64) -> Option<&EntryContext> {
-        self.turns.get(usize::try_from(index).ok()?)
+    pub fn entry_context(&self, index: u64) -> Option<&EntryContext> {
+        self.contexts.get(usize::try_from(index).ok()?)
     }
 
     /// Index of the last entry.
     pub fn last(&self) -> u64 {
-        self.turns.last().map_or(0, |turn| turn.index.0)
+        self.contexts.last().map_or(0, |context| context.index.0)
     }
 
     /// The state of a machine after an entry. `None`: there is no such machine or entry, or several
@@ -238,7 +239,7 @@ impl ReplayedLog {
         index: u64,
         request: &[u8],
     ) -> Result<Option<Reply>, Difference> {
-        self.ask(machine, index, |module, state, turn| module.query(state, turn, request))
+        self.read_at(machine, index, |module, state, context| module.query(state, context, request))
     }
 
     /// The answer of the machine's function `check` to a command after an entry. `None`: as for
@@ -252,23 +253,24 @@ impl ReplayedLog {
         index: u64,
         command: Request<'_>,
     ) -> Result<Option<Reply>, Difference> {
-        self.ask(machine, index, |module, state, turn| module.check(state, turn, command))
+        self.read_at(machine, index, |module, state, context| module.check(state, context, command))
     }
 
-    fn ask(
+    fn read_at(
         &self,
         machine: &str,
         index: u64,
         call: impl FnOnce(&Specification, &State, &EntryContext) -> Result<Outcome, Fault>,
     ) -> Result<Option<Reply>, Difference> {
-        let (Some(state), Some(turn)) = (self.state(machine, index), self.turn(index)) else {
+        let (Some(state), Some(context)) = (self.state(machine, index), self.entry_context(index))
+        else {
             return Ok(None);
         };
-        let shape = self.machines[machine].shape(index);
-        if shape.migrating {
+        let status = self.machines[machine].status(index);
+        if status.migrating {
             return Ok(Some(reply(&Err(Rejection::host(HostCode::Migrating)))));
         }
-        let outcome = call(&shape.module, state, turn)?;
+        let outcome = call(&status.module, state, context)?;
         Ok(Some(reply(&outcome)))
     }
 
@@ -277,13 +279,13 @@ impl ReplayedLog {
     fn change(
         &mut self,
         committed: &Committed,
-        turn: &EntryContext,
+        context: &EntryContext,
     ) -> Result<Vec<Reply>, Difference> {
         let Some(recorded) = committed.outcomes.first() else { return Ok(Vec::new()) };
         self.coverage.changes += 1;
         let outcome = outcome(recorded);
         for machine in self.machines.values_mut() {
-            machine.add_possible(turn, &outcome)?;
+            machine.add_possible(context, &outcome)?;
         }
         Ok(committed.outcomes.clone())
     }
@@ -291,7 +293,7 @@ impl ReplayedLog {
     fn apply(
         &mut self,
         committed: &Committed,
-        turn: &EntryContext,
+        context: &EntryContext,
         body: &Body,
     ) -> Result<Vec<Reply>, Difference> {
         let count = body.commands.len();
@@ -301,8 +303,8 @@ impl ReplayedLog {
             let index = committed.index;
             return Err(Difference::Count { index, expected: count, found: recorded });
         }
-        self.sessions.pass(turn.time_ms);
-        let mut entry = Entry::new(committed, *turn, count);
+        self.sessions.close_idle(context.time_ms);
+        let mut entry = Entry::new(committed, *context, count);
         let mut next = 0;
         while next < count {
             next = self.plan(&mut entry, body, next)?;
@@ -324,7 +326,7 @@ impl ReplayedLog {
     }
 
     fn step(&mut self, entry: &mut Entry<'_>, step: Step) -> Result<(), Difference> {
-        let turn = entry.turn;
+        let context = entry.context;
         match step {
             Step::Apply { machine, commands } => self.apply_commands(entry, &machine, commands),
             Step::Wake { machine, position } if self.is_migrating(&machine) => {
@@ -332,12 +334,12 @@ impl ReplayedLog {
                 Ok(())
             }
             Step::Wake { machine, position } => {
-                let wake = |module: &Specification, state: &State| module.wake(state, &turn);
-                self.note_input(&machine, turn, || InputKind::Wake);
+                let wake = |module: &Specification, state: &State| module.wake(state, &context);
+                self.note_input(&machine, context, || InputKind::Wake);
                 // The replay does not count fuel. A machine that has used up its share ignores the
                 // wake-up, so both possibilities are followed.
                 let ignored = match &self.machines[&machine] {
-                    one if one.registration.has_share() => one.possible.clone(),
+                    one if one.registration.has_fuel_share() => one.possible.clone(),
                     _ => Vec::new(),
                 };
                 self.advance(entry, &machine, &[position], wake)?;
@@ -347,7 +349,7 @@ impl ReplayedLog {
             Step::Done { machine, id, outcome, position } => {
                 self.note_effect(&machine);
                 self.advance(entry, &machine, &[position], |module, state| {
-                    module.effect_done(state, &turn, id, outcome.clone())
+                    module.effect_done(state, &context, id, outcome.clone())
                 })
             }
             Step::Perform { machine, id, position } => self.perform(entry, &machine, id, position),
@@ -366,7 +368,7 @@ impl ReplayedLog {
         machine: &str,
         commands: Vec<MachineCommand>,
     ) -> Result<(), Difference> {
-        let turn = entry.turn;
+        let context = entry.context;
         let is_throttled =
             |command: &MachineCommand| self.is_throttled(entry, machine, command.position);
         if commands.iter().any(is_throttled) {
@@ -385,7 +387,7 @@ impl ReplayedLog {
         let requests: Vec<Request<'_>> = commands.iter().map(request).collect();
         let positions: Vec<usize> = commands.iter().map(|command| command.position).collect();
         self.advance(entry, machine, &positions, |module, state| {
-            module.apply_all(state, &turn, &requests)
+            module.apply_all(state, &context, &requests)
         })?;
         let mut replies = Vec::with_capacity(commands.len());
         for command in commands {
@@ -393,14 +395,14 @@ impl ReplayedLog {
             self.note_reply(&command, outcome);
             replies.push((command, reply(outcome)));
         }
-        self.note_input(machine, turn, || InputKind::Commands(replies));
+        self.note_input(machine, context, || InputKind::Commands(replies));
         Ok(())
     }
 
     /// Stores the outcome in the command's session, if it has one.
     fn note_reply(&mut self, command: &MachineCommand, outcome: &Outcome) {
         if command.session != 0 {
-            self.sessions.note(command.session, command.seq, outcome);
+            self.sessions.store_reply(command.session, command.seq, outcome);
         }
     }
 
@@ -414,7 +416,7 @@ impl ReplayedLog {
     fn is_throttled(&self, entry: &Entry<'_>, machine: &str, position: usize) -> bool {
         let recorded = entry.recorded(position);
         let throttled = recorded.is_some_and(|outcome| is_rejection(&outcome, HostCode::Throttled));
-        self.machines[machine].registration.has_share() && throttled
+        self.machines[machine].registration.has_fuel_share() && throttled
     }
 
     /// Records that the state of a machine depends on effects.
@@ -423,16 +425,16 @@ impl ReplayedLog {
     }
 
     /// Stores the input of a keyed machine.
-    fn note_input(&mut self, name: &str, turn: EntryContext, kind: impl FnOnce() -> InputKind) {
+    fn note_input(&mut self, name: &str, context: EntryContext, kind: impl FnOnce() -> InputKind) {
         let machine = self.machines.get_mut(name).expect("looked up before");
         if machine.module.manifest().keyed {
-            machine.inputs.push(Input { turn, kind: kind() });
+            machine.inputs.push(Input { context, kind: kind() });
         }
     }
 
     /// Checks the invariant of every machine, until one is violated.
     fn check_invariants(&mut self) -> Result<(), Difference> {
-        let turn = *self.turns.last().expect("genesis at least");
+        let context = *self.contexts.last().expect("genesis has a context");
         for (name, machine) in &self.machines {
             let certain = machine.states.last().and_then(|(_, state)| state.as_ref());
             let has_invariant = machine.module.verifies() && !machine.registration.is_migrating();
@@ -440,10 +442,10 @@ impl ReplayedLog {
             if self.broken.is_some() {
                 return Ok(());
             }
-            let Some(held) = machine.module.invariant(state, &turn)? else { continue };
+            let Some(held) = machine.module.invariant(state, &context)? else { continue };
             self.coverage.invariants += 1;
             if let Err(says) = held {
-                let (machine, index) = (name.clone(), turn.index.0);
+                let (machine, index) = (name.clone(), context.index.0);
                 self.broken = Some(Broken { machine, index, says });
             }
         }
@@ -465,7 +467,7 @@ impl ReplayedLog {
     ) -> Result<(), Difference> {
         let machine = self.machines.get_mut(name).expect("looked up before");
         let recorded = &entry.committed.outcomes;
-        if machine.lost {
+        if machine.is_state_unknown {
             for position in positions {
                 let found = recorded.get(*position).map(outcome);
                 entry.outcomes[*position] = Some(found.unwrap_or_else(|| Ok(Vec::new())));
@@ -524,7 +526,7 @@ impl ReplayedLog {
         for (number, found) in digests {
             let Some(machine) = self.names.get(number) else { continue };
             let Some(state) = self.state(machine, of) else { continue };
-            if !self.machines[machine].shape(of).is_bare {
+            if !self.machines[machine].status(of).has_only_own_rows {
                 continue;
             }
             let expected = state.rows_digest();
@@ -544,20 +546,20 @@ impl ReplayedLog {
         for (name, machine) in &mut self.machines {
             let found: Vec<&Emitted> =
                 committed.events.iter().filter(|event| event.machine == *name).collect();
-            let is_silent = machine.possible.iter().all(|one| one.events.is_empty());
-            if is_recorded && !machine.lost && !(is_silent && found.is_empty()) {
-                let first = machine.possible.first().map(|one| shown(one.events.iter()));
+            let has_no_events = machine.possible.iter().all(|one| one.events.is_empty());
+            if is_recorded && !machine.is_state_unknown && !(has_no_events && found.is_empty()) {
+                let first = machine.possible.first().map(|one| describe_events(one.events.iter()));
                 machine.possible.retain(|one| one.events.iter().eq(found.iter().copied()));
                 if machine.possible.is_empty() {
                     return Err(Difference::Events {
                         index: committed.index,
                         machine: name.clone(),
                         expected: first.unwrap_or_default(),
-                        found: shown(found.into_iter()),
+                        found: describe_events(found.into_iter()),
                     });
                 }
             }
-            machine.settle(committed.index);
+            machine.merge_equal_states(committed.index);
         }
         self.check_invariants()
     }
@@ -582,7 +584,7 @@ fn outcome(reply: &Reply) -> Outcome {
     }
 }
 
-fn shown<'a>(events: impl Iterator<Item = &'a Emitted>) -> String {
+fn describe_events<'a>(events: impl Iterator<Item = &'a Emitted>) -> String {
     let shown: Vec<String> = events.map(|event| format!("{:?}", event.key)).collect();
     format!("events of {} keys: {}", shown.len(), shown.join(" "))
 }

@@ -20,15 +20,15 @@ impl ReplayedSpec {
     }
 
     /// The reply in the replay. `None`: the replay does not know it.
-    fn answer(&self, asked: &Asked) -> Option<Reply> {
-        let at = asked.at?;
-        match asked.purpose {
+    fn answer(&self, call: &Asked) -> Option<Reply> {
+        let at = call.at?;
+        match call.purpose {
             Purpose::Query => {
-                self.0.query(&asked.machine, at.index, &asked.payload).expect(super::HARNESS)
+                self.0.query(&call.machine, at.index, &call.payload).expect(super::ENGINE_RUNS)
             }
             Purpose::Check => {
-                let request = super::request(asked);
-                self.0.check(&asked.machine, at.index, request).expect(super::HARNESS)
+                let request = super::request(call);
+                self.0.check(&call.machine, at.index, request).expect(super::ENGINE_RUNS)
             }
             Purpose::Command | Purpose::Wake => {
                 let position = usize::try_from(at.position).ok()?;
@@ -48,12 +48,12 @@ impl Specification for Stateless<'_> {
 
     fn initial(&self) {}
 
-    fn step(&self, _: &(), asked: &Asked) -> ((), Reply) {
-        ((), self.0.answer(asked).unwrap_or(Reply::Accepted(Vec::new())))
+    fn step(&self, _: &(), call: &Asked) -> ((), Reply) {
+        ((), self.0.answer(call).unwrap_or(Reply::Accepted(Vec::new())))
     }
 
-    fn agrees(&self, asked: &Asked, _: &Reply, observed: &Reply) -> bool {
-        self.0.answer(asked).is_none_or(|answer| answer == *observed)
+    fn agrees(&self, call: &Asked, _: &Reply, observed: &Reply) -> bool {
+        self.0.answer(call).is_none_or(|answer| answer == *observed)
     }
 }
 

@@ -166,7 +166,7 @@ fn commands(entry: &Committed, line: usize) -> Result<Vec<LogCommand>, LogError>
     let body = Body::decode(Bytes::copy_from_slice(&entry.body))
         .map_err(|why| LogError::Body { index, why: why.to_string() })?;
     let (commands, outcomes) = (body.commands.len(), entry.outcomes.len());
-    if commands != outcomes && !entry.tells_nothing() {
+    if commands != outcomes && !entry.has_lost_outcomes() {
         return Err(LogError::Outcomes { index, commands, outcomes });
     }
     let outcomes = entry.outcomes.iter().cloned().map(Some).chain(iter::repeat(None));

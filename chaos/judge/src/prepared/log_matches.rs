@@ -79,8 +79,8 @@ impl LogMatches {
             }
         }
         // Failed commands are matched last, because the log should not contain them.
-        matches.match_silent(operations, log, |operation| operation.is_unknown());
-        matches.match_silent(operations, log, |operation| operation.is_failed());
+        matches.match_unanswered(operations, log, |operation| operation.is_unknown());
+        matches.match_unanswered(operations, log, |operation| operation.is_failed());
         let is_complete = log.whole && has_ended(history);
         let rest = if is_complete { LogMatch::Absent } else { LogMatch::Unknown };
         for operation in operations.iter().filter(|operation| operation.is_command()) {
@@ -131,7 +131,7 @@ impl LogMatches {
     }
 
     /// Matches commands without a reply with the remaining commands of the log, both in order.
-    fn match_silent(
+    fn match_unanswered(
         &mut self,
         operations: &Operations<'_>,
         log: &Log<'_>,

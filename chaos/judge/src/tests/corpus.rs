@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::story::{good, judged};
+use super::history_builder::{good, run_checkers};
 use crate::history::{Fact, History};
 use crate::verdict::Rank;
 
@@ -31,76 +31,76 @@ fn without_log(history: History) -> History {
 
 /// A leader that was replaced answers a read from its old state.
 fn stale_read() -> History {
-    let mut story = good();
-    story.done(1, "put z 1");
-    let before = story.index;
-    story.done(1, "put z 2");
-    let read = story.ask(2, "get z");
-    story.wrong_result(read, Some("1"), before);
-    story.end()
+    let mut builder = good();
+    builder.done(1, "put z 1");
+    let before = builder.index;
+    builder.done(1, "put z 2");
+    let read = builder.invoke(2, "get z");
+    builder.wrong_result(read, Some("1"), before);
+    builder.end()
 }
 
 /// An acknowledged put is missing from the log.
 fn lost_update() -> History {
-    let mut story = good();
-    story.done(1, "put z 1");
-    let lost = story.ask(1, "put z 2");
-    let index = story.index;
-    story.result(lost, index, super::store::accepted("done"), Vec::new());
-    story.done(2, "get z");
-    story.end()
+    let mut builder = good();
+    builder.done(1, "put z 1");
+    let lost = builder.invoke(1, "put z 2");
+    let index = builder.index;
+    builder.result(lost, index, super::store::accepted("done"), Vec::new());
+    builder.done(2, "get z");
+    builder.end()
 }
 
 /// A client reads the value of a put that failed.
 fn dirty_read() -> History {
-    let mut story = good();
-    story.done(1, "put z 1");
-    let failed = story.ask(1, "put z 2");
-    story.fail(failed);
-    let read = story.ask(2, "get z");
-    let index = story.index;
-    story.wrong_result(read, Some("2"), index);
-    story.end()
+    let mut builder = good();
+    builder.done(1, "put z 1");
+    let failed = builder.invoke(1, "put z 2");
+    builder.fail(failed);
+    let read = builder.invoke(2, "get z");
+    let index = builder.index;
+    builder.wrong_result(read, Some("2"), index);
+    builder.end()
 }
 
 /// A command is sent again after a change of leader and is applied a second time.
 fn double_apply() -> History {
-    let mut story = good();
-    let op = story.ask(1, "incr n");
-    story.commit_as(&[op], 5);
-    story.term = 2;
-    story.commit_as(&[op], 5);
-    story.ok(op);
-    story.done(1, "get n");
-    story.end()
+    let mut builder = good();
+    let op = builder.invoke(1, "incr n");
+    builder.commit_in_session(&[op], 5);
+    builder.term = 2;
+    builder.commit_in_session(&[op], 5);
+    builder.ok(op);
+    builder.done(1, "get n");
+    builder.end()
 }
 
 /// Two leaders commit different entries at one index, so two clients get the same lock.
 fn split_brain() -> History {
-    let mut story = good();
-    story.done(1, "put lock free");
-    let (one, two) = (story.ask(1, "cas lock free a"), story.ask(2, "cas lock free b"));
-    let (index, keys) = (story.index, story.keys.clone());
-    story.commit(&[one]);
-    story.ok(one);
-    (story.index, story.keys, story.term) = (index, keys, 2);
-    story.commit(&[two]);
-    story.ok(two);
-    story.end()
+    let mut builder = good();
+    builder.done(1, "put lock free");
+    let (one, two) = (builder.invoke(1, "cas lock free a"), builder.invoke(2, "cas lock free b"));
+    let (index, keys) = (builder.index, builder.keys.clone());
+    builder.commit(&[one]);
+    builder.ok(one);
+    (builder.index, builder.keys, builder.term) = (index, keys, 2);
+    builder.commit(&[two]);
+    builder.ok(two);
+    builder.end()
 }
 
 /// A client reads twice on one node, and the second read returns an older value.
 fn non_monotonic_read() -> History {
-    let mut story = good();
-    story.done(1, "put z 1");
-    let (before, revision) = (story.index, story.keys.revision);
-    story.done(1, "put z 2");
-    story.done(2, "peek z");
-    let read = story.ask(2, "peek z");
+    let mut builder = good();
+    builder.done(1, "put z 1");
+    let (before, revision) = (builder.index, builder.keys.revision);
+    builder.done(1, "put z 2");
+    builder.done(2, "peek z");
+    let read = builder.invoke(2, "peek z");
     let (key, value) = ("z".to_owned(), Some("1".to_owned()));
     let facts = vec![Fact::Got { key, value, revision }];
-    story.result(read, before, super::store::accepted("1"), facts);
-    story.end()
+    builder.result(read, before, super::store::accepted("1"), facts);
+    builder.end()
 }
 
 fn file(name: &str) -> PathBuf {
@@ -110,8 +110,8 @@ fn file(name: &str) -> PathBuf {
 #[test]
 fn the_stored_files_equal_the_generated_histories() {
     let update = std::env::var_os("UPDATE_GOLDENFILES").is_some();
-    for (name, _, story) in CORPUS {
-        let text = story().to_text();
+    for (name, _, builder) in CORPUS {
+        let text = builder().to_text();
         if update {
             std::fs::write(file(name), &text).unwrap();
         }
@@ -123,7 +123,7 @@ fn the_stored_files_equal_the_generated_histories() {
 #[test]
 fn canary_the_corpus_is_refused() {
     for (name, checkers, _) in CORPUS {
-        let judgement = judged(&History::read(&file(name)).unwrap());
+        let judgement = run_checkers(&History::read(&file(name)).unwrap());
         for checker in checkers {
             let verdict = judgement.verdict(checker).expect("the checker found something to check");
             assert_eq!(verdict.rank, Rank::Fail, "{name}: {checker}\n{judgement}");

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::story::judged;
+use super::history_builder::run_checkers;
 use crate::history::{EventKind, History};
 use crate::verdict::Rank;
 
@@ -20,7 +20,7 @@ fn corpus() -> BTreeMap<String, History> {
 }
 
 fn ranks(history: &History) -> Vec<(String, Rank)> {
-    let verdicts = judged(history).verdicts;
+    let verdicts = run_checkers(history).verdicts;
     verdicts.into_iter().map(|(name, verdict)| (name, verdict.rank)).collect()
 }
 
@@ -90,7 +90,8 @@ fn a_history_split_by_key_has_the_worse_verdict() {
     for (_, one) in &black_box {
         for (_, other) in &black_box {
             let both = joined(one, other);
-            let rank = |history: &History| judged(history).verdict("linearizability").unwrap().rank;
+            let rank =
+                |history: &History| run_checkers(history).verdict("linearizability").unwrap().rank;
             assert_eq!(rank(&both), rank(one).max(rank(other)));
         }
     }

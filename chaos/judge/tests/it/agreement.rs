@@ -13,7 +13,7 @@ use pgraft_judge::lin::{
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
 
-use crate::register::{Answer, Ask, Calls, Register, brute, small};
+use crate::register::{Calls, Register, RegisterOp, RegisterReply, brute_force, small_history};
 
 /// Number of histories in a normal run. They take a few seconds in a debug build.
 const HISTORIES: u64 = 80_000;
@@ -23,7 +23,7 @@ fn from_env(name: &str) -> Option<u64> {
 }
 
 /// The result of the search.
-fn searched(calls: &Calls) -> bool {
+fn search_accepts(calls: &Calls) -> bool {
     match judge_partition(&Register, calls, Budget::default()) {
         Outcome::Linearizable => true,
         Outcome::Not(_) => false,
@@ -32,11 +32,11 @@ fn searched(calls: &Calls) -> bool {
 }
 
 /// Whether the history is linearizable. Panics if the search and brute force disagree.
-fn agreed(seed: u64) -> bool {
-    let calls = small(seed);
-    let right = brute(&Register, &calls);
+fn compare_with_brute_force(seed: u64) -> bool {
+    let calls = small_history(seed);
+    let right = brute_force(&Register, &calls);
     let repeat = format!("JUDGE_SEED={seed} cargo test -p pgraft-judge agrees_with_brute_force");
-    assert_eq!(searched(&calls), right, "{repeat}\n{calls:#?}");
+    assert_eq!(search_accepts(&calls), right, "{repeat}\n{calls:#?}");
     if certify(&Register, &calls) == Certificate::Holds {
         assert!(right, "certificate: {repeat}\n{calls:#?}");
     }
@@ -46,14 +46,14 @@ fn agreed(seed: u64) -> bool {
 #[test]
 fn the_search_agrees_with_brute_force() {
     if let Some(seed) = from_env("JUDGE_SEED") {
-        println!("seed {seed}: linearizable {}", agreed(seed));
+        println!("seed {seed}: linearizable {}", compare_with_brute_force(seed));
         return;
     }
     let histories = from_env("JUDGE_HISTORIES").unwrap_or(HISTORIES);
     let began = Instant::now();
     let mut refused = 0u64;
     for seed in 0..histories {
-        refused += u64::from(!agreed(seed));
+        refused += u64::from(!compare_with_brute_force(seed));
         if seed % 100_000 == 99_999 {
             let rate = seed as f64 / began.elapsed().as_secs_f64();
             println!("{} of {histories}, {rate:.0}/s", seed + 1);
@@ -71,12 +71,12 @@ fn the_search_agrees_with_brute_force() {
 fn a_certificate_is_sound() {
     let (mut held, mut false_claims) = (0u64, 0u64);
     for seed in 0..20_000 {
-        let mut calls = small(seed);
+        let mut calls = small_history(seed);
         let mut rng = ChaCha8Rng::seed_from_u64(!seed);
         for call in &mut calls {
             let position = match call.operation {
-                Ask::Read => Place::AFTER,
-                Ask::Write(_) | Ask::Cas(..) => rng.random_range(0..2),
+                RegisterOp::Read => Place::AFTER,
+                RegisterOp::Write(_) | RegisterOp::Cas(..) => rng.random_range(0..2),
             };
             let index = rng.random_range(1..5);
             let claims = call.returned.is_some() || rng.random_range(0..2) == 0;
@@ -85,7 +85,7 @@ fn a_certificate_is_sound() {
         match certify(&Register, &calls) {
             Certificate::Holds => {
                 held += 1;
-                assert!(brute(&Register, &calls), "seed {seed}: {calls:#?}");
+                assert!(brute_force(&Register, &calls), "seed {seed}: {calls:#?}");
             }
             Certificate::Broken(_) => false_claims += 1,
             Certificate::Unplaced(_) => panic!("seed {seed}: all have places"),
@@ -96,19 +96,23 @@ fn a_certificate_is_sound() {
 }
 
 /// Two registers as one object.
-struct Two;
+struct TwoRegisters;
 
-impl Specification for Two {
+impl Specification for TwoRegisters {
     type State = (u32, u32);
-    type Operation = (bool, Ask);
-    type Reply = Answer;
+    type Operation = (bool, RegisterOp);
+    type Reply = RegisterReply;
 
     fn initial(&self) -> (u32, u32) {
         (0, 0)
     }
 
-    fn step(&self, (one, two): &(u32, u32), (first, ask): &(bool, Ask)) -> ((u32, u32), Answer) {
-        let (next, answer) = Register.step(if *first { one } else { two }, ask);
+    fn step(
+        &self,
+        (one, two): &(u32, u32),
+        (first, request): &(bool, RegisterOp),
+    ) -> ((u32, u32), RegisterReply) {
+        let (next, answer) = Register.step(if *first { one } else { two }, request);
         (if *first { (next, *two) } else { (*one, next) }, answer)
     }
 }
@@ -118,21 +122,22 @@ impl Specification for Two {
 fn keys_can_be_judged_one_by_one() {
     let mut refused = 0u64;
     for seed in 0..3_000u64 {
-        let parts = [small(2 * seed), small(2 * seed + 1)];
+        let parts = [small_history(2 * seed), small_history(2 * seed + 1)];
         let (by_key, _) = judge_partitions(&Register, &parts, Budget::default());
-        let tagged = |first: bool, calls: &Calls| -> Vec<Entry<(bool, Ask), Answer>> {
-            let with = |call: &Entry<Ask, Answer>| Entry {
-                op: call.op,
-                called: call.called,
-                returned: call.returned,
-                place: None,
-                operation: (first, call.operation),
-                reply: call.reply,
+        let tagged =
+            |first: bool, calls: &Calls| -> Vec<Entry<(bool, RegisterOp), RegisterReply>> {
+                let with = |call: &Entry<RegisterOp, RegisterReply>| Entry {
+                    op: call.op,
+                    called: call.called,
+                    returned: call.returned,
+                    place: None,
+                    operation: (first, call.operation),
+                    reply: call.reply,
+                };
+                calls.iter().map(with).collect()
             };
-            calls.iter().map(with).collect()
-        };
         let whole = [tagged(true, &parts[0]), tagged(false, &parts[1])].concat();
-        let at_once = judge_partition(&Two, &whole, Budget::default());
+        let at_once = judge_partition(&TwoRegisters, &whole, Budget::default());
         let right = by_key == Outcome::Linearizable;
         assert_eq!(at_once == Outcome::Linearizable, right, "seed {seed}");
         refused += u64::from(!right);
@@ -146,16 +151,16 @@ struct Model;
 
 impl porcupine_rs::Model for Model {
     type State = u32;
-    type Op = (Ask, Option<Answer>);
+    type Op = (RegisterOp, Option<RegisterReply>);
     type Metadata = ();
 
     fn init() -> u32 {
         0
     }
 
-    fn step(state: &u32, (ask, heard): &Self::Op) -> (bool, u32) {
-        let (next, answer) = Register.step(state, ask);
-        (heard.is_none_or(|heard| heard == answer), next)
+    fn step(state: &u32, (request, received): &Self::Op) -> (bool, u32) {
+        let (next, answer) = Register.step(state, request);
+        (received.is_none_or(|received| received == answer), next)
     }
 }
 
@@ -175,7 +180,7 @@ fn by_porcupine(calls: &Calls) -> bool {
     match porcupine_rs::check_operations_timeout(&operations, Duration::from_secs(60)) {
         porcupine_rs::CheckResult::Ok => true,
         porcupine_rs::CheckResult::Illegal => false,
-        porcupine_rs::CheckResult::Unknown => panic!("a minute for eight calls"),
+        porcupine_rs::CheckResult::Unknown => panic!("porcupine-rs timed out"),
     }
 }
 
@@ -184,9 +189,9 @@ fn the_search_agrees_with_porcupine() {
     let histories = from_env("JUDGE_HISTORIES").map_or(2_000, |histories| histories / 20);
     let mut refused = 0u64;
     for seed in 0..histories {
-        let calls = small(seed);
+        let calls = small_history(seed);
         let right = by_porcupine(&calls);
-        assert_eq!(searched(&calls), right, "seed {seed}: {calls:#?}");
+        assert_eq!(search_accepts(&calls), right, "seed {seed}: {calls:#?}");
         refused += u64::from(!right);
     }
     println!("seeds 0 to {histories}: {refused} refused, porcupine-rs agrees");
@@ -194,43 +199,48 @@ fn the_search_agrees_with_porcupine() {
 }
 
 /// A wrong specification: writes without a reply have no effect.
-struct Forgetful;
+struct IgnoresLostWrites;
 
-impl Specification for Forgetful {
+impl Specification for IgnoresLostWrites {
     type State = u32;
-    type Operation = Ask;
-    type Reply = Answer;
+    type Operation = RegisterOp;
+    type Reply = RegisterReply;
 
     fn initial(&self) -> u32 {
         0
     }
 
-    fn step(&self, state: &u32, operation: &Ask) -> (u32, Answer) {
+    fn step(&self, state: &u32, operation: &RegisterOp) -> (u32, RegisterReply) {
         Register.step(state, operation)
     }
 
-    fn is_read(&self, _operation: &Ask) -> bool {
+    fn is_read(&self, _operation: &RegisterOp) -> bool {
         true
     }
 }
 
 /// A wrong specification: it accepts every reply.
-struct Gullible;
+struct AcceptsAnyReply;
 
-impl Specification for Gullible {
+impl Specification for AcceptsAnyReply {
     type State = u32;
-    type Operation = Ask;
-    type Reply = Answer;
+    type Operation = RegisterOp;
+    type Reply = RegisterReply;
 
     fn initial(&self) -> u32 {
         0
     }
 
-    fn step(&self, state: &u32, operation: &Ask) -> (u32, Answer) {
+    fn step(&self, state: &u32, operation: &RegisterOp) -> (u32, RegisterReply) {
         Register.step(state, operation)
     }
 
-    fn agrees(&self, _operation: &Ask, _expected: &Answer, _observed: &Answer) -> bool {
+    fn agrees(
+        &self,
+        _operation: &RegisterOp,
+        _expected: &RegisterReply,
+        _observed: &RegisterReply,
+    ) -> bool {
         true
     }
 }
@@ -239,14 +249,19 @@ impl Specification for Gullible {
 /// force.
 #[test]
 fn canary_a_wrong_search_is_found() {
-    let differs = |searched: &dyn Fn(&Calls) -> bool| {
-        (0..300).filter(|seed| searched(&small(*seed)) != brute(&Register, &small(*seed))).count()
+    let differs = |search_accepts: &dyn Fn(&Calls) -> bool| {
+        (0..300)
+            .filter(|seed| {
+                search_accepts(&small_history(*seed))
+                    != brute_force(&Register, &small_history(*seed))
+            })
+            .count()
     };
     let budget = Budget::default();
-    let forgetful =
-        |calls: &Calls| judge_partition(&Forgetful, calls, budget) == Outcome::Linearizable;
-    let gullible =
-        |calls: &Calls| judge_partition(&Gullible, calls, budget) == Outcome::Linearizable;
-    assert!(differs(&forgetful) > 3, "{}", differs(&forgetful));
-    assert!(differs(&gullible) > 10, "{}", differs(&gullible));
+    let too_strict =
+        |calls: &Calls| judge_partition(&IgnoresLostWrites, calls, budget) == Outcome::Linearizable;
+    let too_lenient =
+        |calls: &Calls| judge_partition(&AcceptsAnyReply, calls, budget) == Outcome::Linearizable;
+    assert!(differs(&too_strict) > 3, "{}", differs(&too_strict));
+    assert!(differs(&too_lenient) > 10, "{}", differs(&too_lenient));
 }

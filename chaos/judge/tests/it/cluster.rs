@@ -20,12 +20,12 @@ use rand::{RngExt, SeedableRng};
 pub(crate) type Keys = imbl::OrdMap<String, String>;
 
 /// A machine with the commands `put k v` and `cas k a b` and the queries `get k` and `peek k`.
-pub(crate) struct Words;
+pub(crate) struct TextMachine;
 
-fn carried_out(keys: &Keys, words: &str) -> (Keys, Reply) {
+fn execute(keys: &Keys, request: &str) -> (Keys, Reply) {
     let accepted = |text: &str| Reply::Accepted(text.as_bytes().to_vec());
-    let words: Vec<&str> = words.split(' ').collect();
-    match words.as_slice() {
+    let request: Vec<&str> = request.split(' ').collect();
+    match request.as_slice() {
         ["put", key, value] => {
             (keys.update((*key).to_owned(), (*value).to_owned()), accepted("done"))
         }
@@ -40,7 +40,7 @@ fn carried_out(keys: &Keys, words: &str) -> (Keys, Reply) {
     }
 }
 
-impl Specification for Words {
+impl Specification for TextMachine {
     type State = Keys;
     type Operation = Asked;
     type Reply = Reply;
@@ -49,18 +49,18 @@ impl Specification for Words {
         Keys::new()
     }
 
-    fn step(&self, keys: &Keys, asked: &Asked) -> (Keys, Reply) {
-        carried_out(keys, std::str::from_utf8(&asked.payload).expect("words"))
+    fn step(&self, keys: &Keys, invoked: &Asked) -> (Keys, Reply) {
+        execute(keys, std::str::from_utf8(&invoked.payload).expect("words"))
     }
 
-    fn is_read(&self, asked: &Asked) -> bool {
-        asked.purpose == Purpose::Query
+    fn is_read(&self, invoked: &Asked) -> bool {
+        invoked.purpose == Purpose::Query
     }
 }
 
 /// The size of a generated history.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shape {
+pub(crate) struct HistorySize {
     pub(crate) operations: u64,
     pub(crate) clients: u64,
     pub(crate) keys: u64,
@@ -72,15 +72,15 @@ pub(crate) struct Shape {
 #[derive(Clone)]
 struct Pending {
     op: u64,
-    words: String,
+    request: String,
     call: Call,
     /// Log index and reply, once the command was applied.
-    came: Option<(u64, Reply)>,
+    applied: Option<(u64, Reply)>,
 }
 
 struct Cluster {
     rng: ChaCha8Rng,
-    shape: Shape,
+    size: HistorySize,
     events: Vec<Event>,
     keys: Keys,
     index: u64,
@@ -88,24 +88,24 @@ struct Cluster {
     /// new number.
     clients: Vec<(u64, Option<Pending>)>,
     /// Commands that clients have given up, and that may still be applied.
-    floating: Vec<Pending>,
+    abandoned: Vec<Pending>,
     /// All applied commands. Some are repeated later.
-    past: Vec<(u64, String, Reply)>,
-    asked: u64,
+    applied_commands: Vec<(u64, String, Reply)>,
+    invoked: u64,
 }
 
 /// Generates the history for this seed.
-pub(crate) fn history(seed: u64, shape: Shape) -> History {
+pub(crate) fn history(seed: u64, size: HistorySize) -> History {
     let mut cluster = Cluster {
         rng: ChaCha8Rng::seed_from_u64(seed),
-        shape,
+        size,
         events: Vec::new(),
         keys: Keys::new(),
         index: 0,
-        clients: (0..shape.clients).map(|client| (client, None)).collect(),
-        floating: Vec::new(),
-        past: Vec::new(),
-        asked: 0,
+        clients: (0..size.clients).map(|client| (client, None)).collect(),
+        abandoned: Vec::new(),
+        applied_commands: Vec::new(),
+        invoked: 0,
     };
     cluster.record(EventKind::Run(Run {
         format: FORMAT,
@@ -116,8 +116,8 @@ pub(crate) fn history(seed: u64, shape: Shape) -> History {
         machines: vec![("words".to_owned(), String::new())],
         genesis: Vec::new(),
     }));
-    while cluster.asked < shape.operations || cluster.clients.iter().any(|(_, p)| p.is_some()) {
-        cluster.turn();
+    while cluster.invoked < size.operations || cluster.clients.iter().any(|(_, p)| p.is_some()) {
+        cluster.step_random_client();
     }
     cluster.record(EventKind::Phase(Phase { name: "end".to_owned() }));
     History { events: cluster.events, cut_short: false }
@@ -133,30 +133,30 @@ impl Cluster {
         self.events.push(Event { at_us, kind });
     }
 
-    fn turn(&mut self) {
+    fn step_random_client(&mut self) {
         let at = self.rng.random_range(0..self.clients.len());
         match self.clients[at].1.clone() {
-            None if self.asked < self.shape.operations => self.ask(at),
+            None if self.invoked < self.size.operations => self.invoke(at),
             None => {}
-            Some(Pending { call, came: Some((index, reply)), op, words }) => {
+            Some(Pending { call, applied: Some((index, reply)), op, request }) => {
                 debug_assert_eq!(call, Call::Command, "queries are answered at once");
-                self.ok(op, index, reply, &words);
+                self.ok(op, index, reply, &request);
                 self.clients[at].1 = None;
             }
             Some(pending) if pending.call == Call::Command => self.command(at, pending),
-            Some(Pending { op, words, .. }) => {
-                let (_, reply) = carried_out(&self.keys, &words);
-                self.ok(op, self.index, reply, &words);
+            Some(Pending { op, request, .. }) => {
+                let (_, reply) = execute(&self.keys, &request);
+                self.ok(op, self.index, reply, &request);
                 self.clients[at].1 = None;
             }
         }
     }
 
-    fn ask(&mut self, at: usize) {
-        self.asked += 1;
-        let op = self.asked;
-        let key = format!("k{}", self.rng.random_range(0..self.shape.keys));
-        let words = match self.rng.random_range(0..10) {
+    fn invoke(&mut self, at: usize) {
+        self.invoked += 1;
+        let op = self.invoked;
+        let key = format!("k{}", self.rng.random_range(0..self.size.keys));
+        let request = match self.rng.random_range(0..10) {
             0..3 => format!("get {key}"),
             3 => format!("peek {key}"),
             4..8 => format!("put {key} {op}"),
@@ -165,12 +165,12 @@ impl Cluster {
                 format!("cas {key} {old} {op}")
             }
         };
-        let call = match &words[..3] {
+        let call = match &request[..3] {
             "get" => Call::Query,
             "pee" => Call::StaleQuery,
             _ => Call::Command,
         };
-        let parts: Vec<&str> = words.split(' ').collect();
+        let parts: Vec<&str> = request.split(' ').collect();
         let value = || (parts[1].to_owned(), parts[parts.len() - 1].to_owned());
         let facts = match call {
             Call::Command => {
@@ -186,20 +186,20 @@ impl Cluster {
             machine: "words".to_owned(),
             principal: "tests".to_owned(),
             call,
-            payload: words.clone().into_bytes(),
+            payload: request.clone().into_bytes(),
             key: Some(key),
-            says: words.clone(),
+            says: request.clone(),
             facts,
         }));
-        self.clients[at].1 = Some(Pending { op, words, call, came: None });
+        self.clients[at].1 = Some(Pending { op, request, call, applied: None });
     }
 
     fn command(&mut self, at: usize, pending: Pending) {
-        if self.percent(self.shape.unknown) {
+        if self.percent(self.size.unknown) {
             let ended = Ended { op: pending.op, why: "no answer".to_owned() };
             self.record(EventKind::Unknown(ended));
             self.clients[at] = (self.clients[at].0 + 1_000, None);
-            self.floating.push(pending);
+            self.abandoned.push(pending);
         } else if self.percent(2) {
             let ended = Ended { op: pending.op, why: "refused".to_owned() };
             self.record(EventKind::Fail(ended));
@@ -216,23 +216,23 @@ impl Cluster {
         let index = self.index + 1;
         for at in 0..self.clients.len() {
             let Some(mut pending) = self.clients[at].1.clone() else { continue };
-            let waits = pending.call == Call::Command && pending.came.is_none();
+            let waits = pending.call == Call::Command && pending.applied.is_none();
             if waits && self.percent(60) {
                 let reply = self.carry_out(&pending, &mut commands, &mut outcomes);
-                pending.came = Some((index, reply));
+                pending.applied = Some((index, reply));
                 self.clients[at].1 = Some(pending);
             }
         }
-        if !self.floating.is_empty() && self.percent(30) {
-            let late = self.floating.remove(0);
+        if !self.abandoned.is_empty() && self.percent(30) {
+            let late = self.abandoned.remove(0);
             if self.percent(50) {
                 self.carry_out(&late, &mut commands, &mut outcomes);
             }
         }
-        if !self.past.is_empty() && self.percent(10) {
-            let again = self.rng.random_range(0..self.past.len());
-            let (op, words, reply) = self.past[again].clone();
-            commands.push(encoded(op, &words));
+        if !self.applied_commands.is_empty() && self.percent(10) {
+            let again = self.rng.random_range(0..self.applied_commands.len());
+            let (op, request, reply) = self.applied_commands[again].clone();
+            commands.push(encoded(op, &request));
             outcomes.push(reply);
         }
         if commands.is_empty() {
@@ -252,16 +252,16 @@ impl Cluster {
         commands: &mut Vec<Bytes>,
         outcomes: &mut Vec<Reply>,
     ) -> Reply {
-        let (keys, reply) = carried_out(&self.keys, &pending.words);
+        let (keys, reply) = execute(&self.keys, &pending.request);
         self.keys = keys;
-        commands.push(encoded(pending.op, &pending.words));
+        commands.push(encoded(pending.op, &pending.request));
         outcomes.push(reply.clone());
-        self.past.push((pending.op, pending.words.clone(), reply.clone()));
+        self.applied_commands.push((pending.op, pending.request.clone(), reply.clone()));
         reply
     }
 
-    fn ok(&mut self, op: u64, index: u64, reply: Reply, words: &str) {
-        let parts: Vec<&str> = words.split(' ').collect();
+    fn ok(&mut self, op: u64, index: u64, reply: Reply, request: &str) {
+        let parts: Vec<&str> = request.split(' ').collect();
         let Reply::Accepted(bytes) = &reply else { panic!("nothing is rejected") };
         let says = String::from_utf8(bytes.clone()).expect("words");
         let facts = match parts[0] {
@@ -277,23 +277,23 @@ impl Cluster {
     }
 }
 
-fn encoded(op: u64, words: &str) -> Bytes {
+fn encoded(op: u64, request: &str) -> Bytes {
     let command = Command::Machine {
         machine: "words".to_owned(),
         principal: "tests".to_owned(),
         session: 42,
         seq: op,
         acked_below: 0,
-        payload: Bytes::from(words.to_owned()),
+        payload: Bytes::from(request.to_owned()),
     };
     command.encode()
 }
 
 /// Checks a generated history.
-pub(crate) fn judged(history: &History) -> Judgement {
-    let specifications = BTreeMap::from([("words".to_owned(), Box::new(Words) as _)]);
+pub(crate) fn run_checkers(history: &History) -> Judgement {
+    let specifications = BTreeMap::from([("words".to_owned(), Box::new(TextMachine) as _)]);
     let options = Options { specifications, ..Options::default() };
-    judge(history, &options).expect("the history makes sense")
+    judge(history, &options).expect("the history is consistent")
 }
 
 /// Removes the log from a history.

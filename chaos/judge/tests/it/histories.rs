@@ -7,7 +7,7 @@ use std::ops::Range;
 use pgraft_judge::history::{EventKind, Fact, Reply};
 use pgraft_judge::{History, Rank};
 
-use crate::cluster::{Shape, black_box, history, judged};
+use crate::cluster::{HistorySize, black_box, history, run_checkers};
 
 fn seeds() -> Range<u64> {
     let from_env = |name| std::env::var(name).ok().and_then(|number| number.parse::<u64>().ok());
@@ -15,15 +15,15 @@ fn seeds() -> Range<u64> {
     from_env("JUDGE_SEED").map_or(0..more, |seed| seed..seed + 1)
 }
 
-fn shape(seed: u64) -> Shape {
-    Shape { operations: 120, clients: 2 + seed % 5, keys: 1 + seed % 4, unknown: 8 }
+fn size(seed: u64) -> HistorySize {
+    HistorySize { operations: 120, clients: 2 + seed % 5, keys: 1 + seed % 4, unknown: 8 }
 }
 
 #[test]
 fn histories_of_a_correct_cluster_pass() {
     for seed in seeds() {
-        let history = history(seed, shape(seed));
-        let judgement = judged(&history);
+        let history = history(seed, size(seed));
+        let judgement = run_checkers(&history);
         assert_eq!(judgement.overall, Rank::Pass, "seed {seed}: {judgement}");
         let text = history.to_text();
         assert_eq!(History::parse(&text).expect("it was written"), history, "seed {seed}");
@@ -31,10 +31,10 @@ fn histories_of_a_correct_cluster_pass() {
 }
 
 #[test]
-fn without_the_log_it_never_fails() {
+fn correct_histories_without_a_log_never_fail() {
     let mut passed = 0;
     for seed in seeds() {
-        let judgement = judged(&black_box(&history(seed, shape(seed))));
+        let judgement = run_checkers(&black_box(&history(seed, size(seed))));
         let verdict = judgement.verdict("linearizability").expect("there are operations");
         assert_ne!(verdict.rank, Rank::Fail, "seed {seed}: {judgement}");
         passed += u64::from(verdict.rank == Rank::Pass);
@@ -47,7 +47,7 @@ fn without_the_log_it_never_fails() {
 #[test]
 fn canary_a_wrong_reply_never_passes() {
     for seed in seeds() {
-        let mut history = history(seed, shape(seed));
+        let mut history = history(seed, size(seed));
         let reads: Vec<usize> = (0..history.events.len())
             .filter(|at| match &history.events[*at].kind {
                 EventKind::Ok(done) => done.facts.iter().any(|f| matches!(f, Fact::Got { .. })),
@@ -55,7 +55,7 @@ fn canary_a_wrong_reply_never_passes() {
             })
             .collect();
         let wrong = reads[seed as usize % reads.len()];
-        let EventKind::Ok(done) = &mut history.events[wrong].kind else { panic!("it is one") };
+        let EventKind::Ok(done) = &mut history.events[wrong].kind else { panic!("not a result") };
         let op = done.op;
         done.reply = Reply::Accepted(b"wrong".to_vec());
         for fact in &mut done.facts {
@@ -63,7 +63,7 @@ fn canary_a_wrong_reply_never_passes() {
                 *value = Some("wrong".to_owned());
             }
         }
-        let judgement = judged(&history);
+        let judgement = run_checkers(&history);
         for checker in ["linearizability", "revisions"] {
             let verdict = judgement.verdict(checker).expect("there are reads");
             assert_eq!(verdict.rank, Rank::Fail, "seed {seed}: {judgement}");

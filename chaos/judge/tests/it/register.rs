@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 
 /// The operations of a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Ask {
+pub(crate) enum RegisterOp {
     Read,
     Write(u32),
     /// Compare-and-swap: expected value, new value.
@@ -18,7 +18,7 @@ pub(crate) enum Ask {
 
 /// The replies of a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Answer {
+pub(crate) enum RegisterReply {
     Value(u32),
     Written,
     Swapped(bool),
@@ -30,32 +30,32 @@ pub(crate) struct Register;
 
 impl Specification for Register {
     type State = u32;
-    type Operation = Ask;
-    type Reply = Answer;
+    type Operation = RegisterOp;
+    type Reply = RegisterReply;
 
     fn initial(&self) -> u32 {
         0
     }
 
-    fn step(&self, state: &u32, operation: &Ask) -> (u32, Answer) {
+    fn step(&self, state: &u32, operation: &RegisterOp) -> (u32, RegisterReply) {
         match *operation {
-            Ask::Read => (*state, Answer::Value(*state)),
-            Ask::Write(value) => (value, Answer::Written),
-            Ask::Cas(from, to) if from == *state => (to, Answer::Swapped(true)),
-            Ask::Cas(..) => (*state, Answer::Swapped(false)),
+            RegisterOp::Read => (*state, RegisterReply::Value(*state)),
+            RegisterOp::Write(value) => (value, RegisterReply::Written),
+            RegisterOp::Cas(from, to) if from == *state => (to, RegisterReply::Swapped(true)),
+            RegisterOp::Cas(..) => (*state, RegisterReply::Swapped(false)),
         }
     }
 
-    fn is_read(&self, operation: &Ask) -> bool {
-        *operation == Ask::Read
+    fn is_read(&self, operation: &RegisterOp) -> bool {
+        *operation == RegisterOp::Read
     }
 }
 
-pub(crate) type Calls = Vec<Entry<Ask, Answer>>;
+pub(crate) type Calls = Vec<Entry<RegisterOp, RegisterReply>>;
 
 /// The size of a random history.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shape {
+pub(crate) struct HistorySize {
     pub(crate) operations: u64,
     pub(crate) clients: u64,
     pub(crate) keys: u64,
@@ -70,38 +70,43 @@ struct Pending {
     op: u64,
     called: u64,
     key: u64,
-    ask: Ask,
+    request: RegisterOp,
     /// Position in the order of effects, and the reply, once the call took effect.
-    done: Option<(u64, Answer)>,
+    done: Option<(u64, RegisterReply)>,
 }
 
 /// Generates a correct history, by key. At each step, a random client makes a call, or its call
 /// takes effect, or it receives the reply.
-pub(crate) fn correct(rng: &mut ChaCha8Rng, shape: Shape) -> Vec<Calls> {
+pub(crate) fn correct(rng: &mut ChaCha8Rng, size: HistorySize) -> Vec<Calls> {
     let mut states: BTreeMap<u64, u32> = BTreeMap::new();
-    let mut pending: Vec<Option<Pending>> = vec![None; shape.clients as usize];
+    let mut pending: Vec<Option<Pending>> = vec![None; size.clients as usize];
     let mut keys: BTreeMap<u64, Calls> = BTreeMap::new();
     let (mut clock, mut op, mut effects) = (0, 0, 0);
-    while op < shape.operations || pending.iter().any(Option::is_some) {
+    while op < size.operations || pending.iter().any(Option::is_some) {
         clock += 1;
         let client = rng.random_range(0..pending.len());
         match pending[client] {
-            None if op < shape.operations => {
-                let key = rng.random_range(0..shape.keys);
+            None if op < size.operations => {
+                let key = rng.random_range(0..size.keys);
                 op += 1;
-                pending[client] =
-                    Some(Pending { op, called: clock, key, ask: ask(rng, shape, op), done: None });
+                pending[client] = Some(Pending {
+                    op,
+                    called: clock,
+                    key,
+                    request: random_operation(rng, size, op),
+                    done: None,
+                });
             }
             None => {}
-            Some(call) if call.done.is_none() && rng.random_range(0..100) >= shape.unknown / 2 => {
+            Some(call) if call.done.is_none() && rng.random_range(0..100) >= size.unknown / 2 => {
                 let state = states.entry(call.key).or_insert(0);
-                let (next, answer) = Register.step(state, &call.ask);
+                let (next, answer) = Register.step(state, &call.request);
                 *state = next;
                 effects += 1;
                 pending[client] = Some(Pending { done: Some((effects, answer)), ..call });
             }
             Some(call) => {
-                let lost = call.done.is_none() || rng.random_range(0..100) < shape.unknown / 2;
+                let lost = call.done.is_none() || rng.random_range(0..100) < size.unknown / 2;
                 keys.entry(call.key).or_default().push(ended(call, clock, lost));
                 pending[client] = None;
             }
@@ -110,30 +115,30 @@ pub(crate) fn correct(rng: &mut ChaCha8Rng, shape: Shape) -> Vec<Calls> {
     keys.into_values().collect()
 }
 
-fn ask(rng: &mut ChaCha8Rng, shape: Shape, op: u64) -> Ask {
+fn random_operation(rng: &mut ChaCha8Rng, size: HistorySize, op: u64) -> RegisterOp {
     // `values` is the number of different values. If it is 0, each operation writes its own value.
-    let mut value = || match shape.values {
+    let mut value = || match size.values {
         0 => op as u32,
         values => rng.random_range(0..values),
     };
     let (one, other) = (value(), value());
     match rng.random_range(0..10) {
-        0..4 => Ask::Read,
-        4..8 => Ask::Write(one),
-        _ => Ask::Cas(one, other),
+        0..4 => RegisterOp::Read,
+        4..8 => RegisterOp::Write(one),
+        _ => RegisterOp::Cas(one, other),
     }
 }
 
-fn ended(call: Pending, clock: u64, lost: bool) -> Entry<Ask, Answer> {
-    let Pending { op, called, ask, done, .. } = call;
-    let heard = done.filter(|_| !lost);
+fn ended(call: Pending, clock: u64, lost: bool) -> Entry<RegisterOp, RegisterReply> {
+    let Pending { op, called, request, done, .. } = call;
+    let received = done.filter(|_| !lost);
     Entry {
         op,
         called,
-        returned: heard.map(|_| clock),
+        returned: received.map(|_| clock),
         place: done.map(|(index, _)| Place { index, position: 0 }),
-        operation: ask,
-        reply: heard.map(|(_, answer)| answer),
+        operation: request,
+        reply: received.map(|(_, answer)| answer),
     }
 }
 
@@ -144,33 +149,36 @@ pub(crate) fn mutate(rng: &mut ChaCha8Rng, calls: &mut Calls, values: u32) {
     }
     let at = rng.random_range(0..calls.len());
     calls[at].reply = calls[at].reply.map(|answer| match answer {
-        Answer::Value(_) => Answer::Value(rng.random_range(0..values)),
-        Answer::Written => Answer::Written,
-        Answer::Swapped(done) => Answer::Swapped(!done),
+        RegisterReply::Value(_) => RegisterReply::Value(rng.random_range(0..values)),
+        RegisterReply::Written => RegisterReply::Written,
+        RegisterReply::Swapped(done) => RegisterReply::Swapped(!done),
     });
 }
 
 /// Generates a small history: 2 to 8 calls by 2 to 4 clients, 15 % of them without a reply. In half
 /// of the histories, one reply is changed.
-pub(crate) fn small(seed: u64) -> Calls {
+pub(crate) fn small_history(seed: u64) -> Calls {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    let shape = Shape {
+    let size = HistorySize {
         operations: rng.random_range(2..=8),
         clients: rng.random_range(2..=4),
         keys: 1,
         values: 3,
         unknown: 15,
     };
-    let mut calls = correct(&mut rng, shape).pop().unwrap_or_default();
+    let mut calls = correct(&mut rng, size).pop().unwrap_or_default();
     if rng.random_range(0..2) == 0 {
-        mutate(&mut rng, &mut calls, shape.values);
+        mutate(&mut rng, &mut calls, size.values);
     }
     calls
 }
 
 /// Whether some order explains all replies. Tries every order.
-pub(crate) fn brute<S: Specification>(spec: &S, calls: &[Entry<S::Operation, S::Reply>]) -> bool {
-    fn go<S: Specification>(
+pub(crate) fn brute_force<S: Specification>(
+    spec: &S,
+    calls: &[Entry<S::Operation, S::Reply>],
+) -> bool {
+    fn extend_order<S: Specification>(
         spec: &S,
         calls: &[Entry<S::Operation, S::Reply>],
         used: u32,
@@ -188,10 +196,11 @@ pub(crate) fn brute<S: Specification>(spec: &S, calls: &[Entry<S::Operation, S::
                 return false;
             }
             let (next, reply) = spec.step(state, &calls[at].operation);
-            let heard = calls[at].reply.as_ref();
-            let right = heard.is_none_or(|heard| spec.agrees(&calls[at].operation, &reply, heard));
-            right && go(spec, calls, used | 1 << at, &next)
+            let received = calls[at].reply.as_ref();
+            let right =
+                received.is_none_or(|received| spec.agrees(&calls[at].operation, &reply, received));
+            right && extend_order(spec, calls, used | 1 << at, &next)
         })
     }
-    go(spec, calls, 0, &spec.initial())
+    extend_order(spec, calls, 0, &spec.initial())
 }

@@ -13,23 +13,23 @@ use stateright::Model;
 
 use crate::driver::cluster::{Cluster, State};
 use crate::driver::fingerprint::{Key, mix};
-use crate::driver::node::{Live, Outcome};
+use crate::driver::node::{LiveNode, Outcome};
 use crate::driver::table::{NodeEvent, NodeState, carry_out, extend_path};
 
 /// Counters of the walks.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Walked {
+pub(super) struct WalkCounts {
     /// Compared steps.
     pub(super) steps: u64,
     /// Compared steps from a state that the walk and the table reached by different inputs.
-    pub(super) met: u64,
+    pub(super) reached_differently: u64,
     /// States that were rebuilt from their sequence of inputs and compared.
     pub(super) rebuilt: u64,
 }
 
 /// A replica that is never rebuilt, with a fingerprint of its inputs.
 struct Walker {
-    live: Live,
+    live: LiveNode,
     path: Key,
 }
 
@@ -37,12 +37,17 @@ struct Walker {
 ///
 /// # Errors
 /// Describes the first difference between a replica and the table.
-pub(super) fn walk(model: &Cluster, seed: u64, walks: u64, depth: u64) -> Result<Walked, String> {
-    let mut walked = Walked::default();
-    let mut chance = mix(seed);
+pub(super) fn walk(
+    model: &Cluster,
+    seed: u64,
+    walks: u64,
+    depth: u64,
+) -> Result<WalkCounts, String> {
+    let mut walked = WalkCounts::default();
+    let mut rng = mix(seed);
     let mut below = |bound: usize| {
-        chance = mix(chance.wrapping_add(0x9e37_79b9_7f4a_7c15));
-        usize::try_from(chance % bound as u64).expect("smaller than a usize")
+        rng = mix(rng.wrapping_add(0x9e37_79b9_7f4a_7c15));
+        usize::try_from(rng % bound as u64).expect("smaller than a usize")
     };
     for number in 0..walks {
         let mut state = model.init_states().remove(0);
@@ -64,7 +69,7 @@ pub(super) fn walk(model: &Cluster, seed: u64, walks: u64, depth: u64) -> Result
                 walked.rebuilt += 1;
                 let state = &next.nodes[action.node];
                 if model.table().rebuild(state).key(None) != walker.live.key(None) {
-                    return Err(format!("{place}: rebuilt, it is something else"));
+                    return Err(format!("{place}: the rebuilt replica has another state"));
                 }
             }
             state = next;
@@ -83,7 +88,7 @@ fn compare(
     node: usize,
     event: &NodeEvent,
     walker: &mut Walker,
-    walked: &mut Walked,
+    walked: &mut WalkCounts,
 ) -> Result<(), String> {
     let from = &state.nodes[node];
     let transition = model.table().transition(from, event);
@@ -91,7 +96,7 @@ fn compare(
         return Ok(());
     }
     walked.steps += 1;
-    walked.met += u64::from(walker.path != from.path);
+    walked.reached_differently += u64::from(walker.path != from.path);
     let mut out = carry_out(&mut walker.live, event, &model.scope);
     let items: BTreeSet<Key> = out.items.drain(..).map(|item| item.key()).collect();
     let sent: BTreeSet<Key> = transition.sent.iter().map(|message| message.item.key()).collect();
@@ -102,7 +107,7 @@ fn compare(
     if done != expected {
         return Err(format!("did {done}, the table says {expected}"));
     }
-    if walker.live.key(model.table().forget) != transition.to.key {
+    if walker.live.key(model.table().omitted_field) != transition.to.key {
         let other = model.table().rebuild(&transition.to);
         return Err(format!(
             "it came to another state than the table says: {}",
@@ -114,8 +119,8 @@ fn compare(
 }
 
 /// The fields of the canonical value in which two replicas differ.
-fn differences(one: &Live, other: &Live) -> String {
-    let numbers = |live: &Live| {
+fn differences(one: &LiveNode, other: &LiveNode) -> String {
+    let numbers = |live: &LiveNode| {
         let mut fields: BTreeMap<&'static str, Vec<u64>> = BTreeMap::new();
         if let Some(replica) = &live.replica {
             replica.canonical(&mut |name, number| fields.entry(name).or_default().push(number));

@@ -60,7 +60,7 @@ pub enum Query {
 
 /// Reasons to refuse a command or query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum BankError {
     /// The account does not exist.
     NoAccount(String),
     /// The balance is too low.
@@ -76,28 +76,28 @@ pub enum Refusal {
     TotalTooLarge,
 }
 
-impl Rejection for Refusal {
+impl Rejection for BankError {
     fn code(&self) -> u32 {
         match self {
-            Refusal::NoAccount(_) => 101,
-            Refusal::InsufficientFunds { .. } => 102,
-            Refusal::InvalidTransfer => 103,
-            Refusal::TotalTooLarge => 104,
+            BankError::NoAccount(_) => 101,
+            BankError::InsufficientFunds { .. } => 102,
+            BankError::InvalidTransfer => 103,
+            BankError::TotalTooLarge => 104,
         }
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for BankError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::NoAccount(name) => write!(f, "there is no account {name:?}"),
-            Refusal::InsufficientFunds { balance, amount } => {
+            BankError::NoAccount(name) => write!(f, "there is no account {name:?}"),
+            BankError::InsufficientFunds { balance, amount } => {
                 write!(f, "cannot transfer {amount}: the balance is {balance}")
             }
-            Refusal::InvalidTransfer => {
+            BankError::InvalidTransfer => {
                 f.write_str("the amount is 0, or both accounts are the same")
             }
-            Refusal::TotalTooLarge => {
+            BankError::TotalTooLarge => {
                 write!(f, "the sum of all balances is greater than {}", u64::MAX)
             }
         }
@@ -120,24 +120,24 @@ impl Machine for Bank {
     type Reply = Balances;
     type Query = Query;
     type Answer = u64;
-    type Error = Refusal;
+    type Error = BankError;
 
-    fn init(_ctx: &Context, config: Config) -> Result<(), Refusal> {
+    fn init(_ctx: &Context, config: Config) -> Result<(), BankError> {
         let mut balances = config.accounts.values();
         let total = balances.try_fold(0_u64, |sum, balance| sum.checked_add(*balance));
-        TOTAL.put(&total.ok_or(Refusal::TotalTooLarge)?);
+        TOTAL.put(&total.ok_or(BankError::TotalTooLarge)?);
         config.accounts.iter().for_each(|(name, balance)| ACCOUNTS.put(name, balance));
         Ok(())
     }
 
-    fn apply(_ctx: &Context, _from: &Caller, command: Command) -> Result<Balances, Refusal> {
+    fn apply(_ctx: &Context, _from: &Caller, command: Command) -> Result<Balances, BankError> {
         let Command::Transfer { from, to, amount } = command;
         if amount == 0 || from == to {
-            return Err(Refusal::InvalidTransfer);
+            return Err(BankError::InvalidTransfer);
         }
         let available = balance(&from)?;
         if amount > available {
-            return Err(Refusal::InsufficientFunds { balance: available, amount });
+            return Err(BankError::InsufficientFunds { balance: available, amount });
         }
         // The addition cannot overflow, because `init` checked that the sum of all balances fits
         // into 64 bits.
@@ -148,7 +148,7 @@ impl Machine for Bank {
         Ok(after)
     }
 
-    fn query(_ctx: &Context, query: Query) -> Result<u64, Refusal> {
+    fn query(_ctx: &Context, query: Query) -> Result<u64, BankError> {
         match query {
             Query::Balance(name) => balance(&name),
             Query::Total => Ok(ACCOUNTS.iter().map(|(_, balance)| balance).sum()),
@@ -162,8 +162,8 @@ impl Machine for Bank {
     }
 }
 
-fn balance(name: &str) -> Result<u64, Refusal> {
-    ACCOUNTS.get(name).ok_or_else(|| Refusal::NoAccount(name.to_owned()))
+fn balance(name: &str) -> Result<u64, BankError> {
+    ACCOUNTS.get(name).ok_or_else(|| BankError::NoAccount(name.to_owned()))
 }
 
 pgraft_sdk::export!(Bank);

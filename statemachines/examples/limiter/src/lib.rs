@@ -54,7 +54,7 @@ pub enum Query {
 
 /// Reasons to refuse a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum LimiterError {
     /// The bucket contains too few tokens.
     Limited {
         /// Time in milliseconds until there are enough tokens.
@@ -74,26 +74,30 @@ pub enum Refusal {
     Config(Config),
 }
 
-impl Rejection for Refusal {
+impl Rejection for LimiterError {
     fn code(&self) -> u32 {
         match self {
-            Refusal::Limited { .. } => 101,
-            Refusal::TooMany { .. } => 102,
-            Refusal::Name { .. } => 103,
-            Refusal::Config(_) => 104,
+            LimiterError::Limited { .. } => 101,
+            LimiterError::TooMany { .. } => 102,
+            LimiterError::Name { .. } => 103,
+            LimiterError::Config(_) => 104,
         }
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for LimiterError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::Limited { after_ms } => write!(f, "try again in {after_ms} ms"),
-            Refusal::TooMany { capacity } => write!(f, "a full bucket has only {capacity} tokens"),
-            Refusal::Name { bytes } => {
+            LimiterError::Limited { after_ms } => write!(f, "try again in {after_ms} ms"),
+            LimiterError::TooMany { capacity } => {
+                write!(f, "a full bucket has only {capacity} tokens")
+            }
+            LimiterError::Name { bytes } => {
                 write!(f, "a name has 1 to {NAME_BYTES_MAX} bytes, not {bytes}")
             }
-            Refusal::Config(config) => write!(f, "numbers must be 1 to {NUMBER_MAX}: {config:?}"),
+            LimiterError::Config(config) => {
+                write!(f, "numbers must be 1 to {NUMBER_MAX}: {config:?}")
+            }
         }
     }
 }
@@ -125,42 +129,42 @@ impl Machine for Limiter {
     type Reply = u64;
     type Query = Query;
     type Answer = u64;
-    type Error = Refusal;
+    type Error = LimiterError;
 
-    fn init(_ctx: &Context, config: Config) -> Result<(), Refusal> {
+    fn init(_ctx: &Context, config: Config) -> Result<(), LimiterError> {
         let valid = |number: u64| (1..=NUMBER_MAX).contains(&number);
         if !valid(config.capacity) || !valid(config.per_second) {
-            return Err(Refusal::Config(config));
+            return Err(LimiterError::Config(config));
         }
         CONFIG.put(&config);
         Ok(())
     }
 
-    fn apply(ctx: &Context, _from: &Caller, command: Command) -> Result<u64, Refusal> {
+    fn apply(ctx: &Context, _from: &Caller, command: Command) -> Result<u64, LimiterError> {
         let Command::Take { client, tokens } = command;
         let config = config();
         if !(1..=NAME_BYTES_MAX).contains(&client.len()) {
-            return Err(Refusal::Name { bytes: client.len() });
+            return Err(LimiterError::Name { bytes: client.len() });
         }
         if tokens > config.capacity {
-            return Err(Refusal::TooMany { capacity: config.capacity });
+            return Err(LimiterError::TooMany { capacity: config.capacity });
         }
         let has = left(ctx, config, &client);
         let Some(milli) = has.checked_sub(tokens * 1000) else {
             let after_ms = (tokens * 1000 - has).div_ceil(config.per_second);
-            return Err(Refusal::Limited { after_ms });
+            return Err(LimiterError::Limited { after_ms });
         };
         fill(ctx.time_ms, config, &client, milli);
         wake_at(FULL.keys(..).next().map(|(at_ms, _)| at_ms));
         Ok(milli / 1000)
     }
 
-    fn query(ctx: &Context, query: Query) -> Result<u64, Refusal> {
+    fn query(ctx: &Context, query: Query) -> Result<u64, LimiterError> {
         let Query::Left(client) = query;
         Ok(left(ctx, config(), &client) / 1000)
     }
 
-    fn wake(ctx: &Context) -> Result<(), Refusal> {
+    fn wake(ctx: &Context) -> Result<(), LimiterError> {
         let due: Vec<(u64, String)> =
             FULL.keys(..(ctx.time_ms + 1, String::new())).take(DELETED_PER_WAKE_MAX).collect();
         for (at_ms, client) in due {

@@ -8,7 +8,7 @@ fn take(client: &str, tokens: u64) -> Command {
 }
 
 fn limiter() -> Sandbox<Limiter> {
-    Sandbox::new(Config { capacity: 10, per_second: 4 }).expect("sound numbers")
+    Sandbox::new(Config { capacity: 10, per_second: 4 }).expect("the configuration is valid")
 }
 
 #[test]

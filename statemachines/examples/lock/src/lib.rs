@@ -85,7 +85,7 @@ pub enum Event {
 
 /// Reasons to refuse a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum LockError {
     /// Another owner holds the lock.
     Held(Holder),
     /// The lock is not held with this token, for example because it expired.
@@ -105,28 +105,28 @@ pub enum Refusal {
     },
 }
 
-impl Rejection for Refusal {
+impl Rejection for LockError {
     fn code(&self) -> u32 {
         match self {
-            Refusal::Held(_) => 101,
-            Refusal::NotHeld { .. } => 102,
-            Refusal::Name { .. } => 103,
-            Refusal::Ttl { .. } => 104,
+            LockError::Held(_) => 101,
+            LockError::NotHeld { .. } => 102,
+            LockError::Name { .. } => 103,
+            LockError::Ttl { .. } => 104,
         }
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::Held(Holder { owner, until_ms, .. }) => {
+            LockError::Held(Holder { owner, until_ms, .. }) => {
                 write!(f, "the lock is held by {owner} until {until_ms} (Unix milliseconds)")
             }
-            Refusal::NotHeld { token } => write!(f, "the lock is not held with token {token}"),
-            Refusal::Name { bytes } => {
+            LockError::NotHeld { token } => write!(f, "the lock is not held with token {token}"),
+            LockError::Name { bytes } => {
                 write!(f, "a name has 1 to {NAME_BYTES_MAX} bytes, not {bytes}")
             }
-            Refusal::Ttl { ms } => write!(f, "the time must be 1 to {TTL_MS_MAX} ms, not {ms}"),
+            LockError::Ttl { ms } => write!(f, "the time must be 1 to {TTL_MS_MAX} ms, not {ms}"),
         }
     }
 }
@@ -155,9 +155,9 @@ impl Machine for Lock {
     type Reply = u64;
     type Query = Query;
     type Answer = Option<Holder>;
-    type Error = Refusal;
+    type Error = LockError;
 
-    fn apply(ctx: &Context, _from: &Caller, command: Command) -> Result<u64, Refusal> {
+    fn apply(ctx: &Context, _from: &Caller, command: Command) -> Result<u64, LockError> {
         let token = match command {
             Command::Acquire { name, owner, ttl_ms } => acquire(ctx, name, owner, ttl_ms)?,
             Command::Renew { name, token, ttl_ms } => {
@@ -176,12 +176,12 @@ impl Machine for Lock {
         Ok(token)
     }
 
-    fn query(ctx: &Context, query: Query) -> Result<Option<Holder>, Refusal> {
+    fn query(ctx: &Context, query: Query) -> Result<Option<Holder>, LockError> {
         let Query::Holder(name) = query;
         Ok(holder(ctx, &name))
     }
 
-    fn wake(ctx: &Context) -> Result<(), Refusal> {
+    fn wake(ctx: &Context) -> Result<(), LockError> {
         let due = DEADLINES.keys(..(ctx.time_ms + 1, String::new())).take(FREED_PER_WAKE_MAX);
         let due: Vec<(u64, String)> = due.collect();
         for (_, name) in due {
@@ -223,15 +223,15 @@ impl Machine for Lock {
     }
 }
 
-fn acquire(ctx: &Context, name: String, owner: String, ttl_ms: u64) -> Result<u64, Refusal> {
+fn acquire(ctx: &Context, name: String, owner: String, ttl_ms: u64) -> Result<u64, LockError> {
     for text in [&name, &owner] {
         if !(1..=NAME_BYTES_MAX).contains(&text.len()) {
-            return Err(Refusal::Name { bytes: text.len() });
+            return Err(LockError::Name { bytes: text.len() });
         }
     }
     let until_ms = deadline(ctx, ttl_ms)?;
     match holder(ctx, &name) {
-        Some(held) if held.owner != owner => Err(Refusal::Held(held)),
+        Some(held) if held.owner != owner => Err(LockError::Held(held)),
         Some(held) => {
             hold(&name, held.token, owner, until_ms);
             Ok(held.token)
@@ -245,9 +245,9 @@ fn acquire(ctx: &Context, name: String, owner: String, ttl_ms: u64) -> Result<u6
     }
 }
 
-fn deadline(ctx: &Context, ttl_ms: u64) -> Result<u64, Refusal> {
+fn deadline(ctx: &Context, ttl_ms: u64) -> Result<u64, LockError> {
     let valid = (1..=TTL_MS_MAX).contains(&ttl_ms);
-    if valid { Ok(ctx.time_ms + ttl_ms) } else { Err(Refusal::Ttl { ms: ttl_ms }) }
+    if valid { Ok(ctx.time_ms + ttl_ms) } else { Err(LockError::Ttl { ms: ttl_ms }) }
 }
 
 /// Returns the holder at the current time. A lock whose time is over counts as free, even if the
@@ -258,8 +258,8 @@ fn holder(ctx: &Context, name: &str) -> Option<Holder> {
     Some(Holder { owner, token, until_ms })
 }
 
-fn holder_with_token(ctx: &Context, name: &str, token: u64) -> Result<Holder, Refusal> {
-    holder(ctx, name).filter(|held| held.token == token).ok_or(Refusal::NotHeld { token })
+fn holder_with_token(ctx: &Context, name: &str, token: u64) -> Result<Holder, LockError> {
+    holder(ctx, name).filter(|held| held.token == token).ok_or(LockError::NotHeld { token })
 }
 
 fn hold(name: &str, token: u64, owner: String, until_ms: u64) {

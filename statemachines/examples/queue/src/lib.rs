@@ -89,7 +89,7 @@ pub struct Counts {
 
 /// Reasons to refuse a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum QueueError {
     /// No worker holds this job with this attempt number, for example because the worker was too
     /// late.
     NotTaken {
@@ -110,26 +110,26 @@ pub enum Refusal {
     },
 }
 
-impl Rejection for Refusal {
+impl Rejection for QueueError {
     fn code(&self) -> u32 {
         match self {
-            Refusal::NotTaken { .. } => 101,
-            Refusal::Body { .. } => 102,
-            Refusal::Time { .. } => 103,
+            QueueError::NotTaken { .. } => 101,
+            QueueError::Body { .. } => 102,
+            QueueError::Time { .. } => 103,
         }
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for QueueError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::NotTaken { id, attempt } => {
+            QueueError::NotTaken { id, attempt } => {
                 write!(f, "job {id} is not taken, or not with attempt number {attempt}")
             }
-            Refusal::Body { bytes } => {
+            QueueError::Body { bytes } => {
                 write!(f, "a body has at most {BODY_BYTES_MAX} bytes, not {bytes}")
             }
-            Refusal::Time { ms } => write!(
+            QueueError::Time { ms } => write!(
                 f,
                 "the time must be 1 to {DELAY_MS_MAX} ms (for `put`: 0 to {DELAY_MS_MAX}), not {ms}"
             ),
@@ -171,9 +171,9 @@ impl Machine for Queue {
     type Reply = Reply;
     type Query = Query;
     type Answer = Counts;
-    type Error = Refusal;
+    type Error = QueueError;
 
-    fn apply(ctx: &Context, _from: &Caller, command: Command) -> Result<Reply, Refusal> {
+    fn apply(ctx: &Context, _from: &Caller, command: Command) -> Result<Reply, QueueError> {
         // Do this first, so that the result of a command does not depend on when the timer runs.
         make_due_jobs_ready(ctx);
         let reply = match command {
@@ -183,7 +183,7 @@ impl Machine for Queue {
                 let job = JOBS.get(id).filter(|job| {
                     matches!(job.state, State::Taken { .. }) && job.attempts == attempt
                 });
-                remove_from_table(id, job.ok_or(Refusal::NotTaken { id, attempt })?.state);
+                remove_from_table(id, job.ok_or(QueueError::NotTaken { id, attempt })?.state);
                 JOBS.delete(id);
                 BODIES.delete(id);
                 Reply::Done
@@ -193,7 +193,7 @@ impl Machine for Queue {
         Ok(reply)
     }
 
-    fn query(_ctx: &Context, query: Query) -> Result<Counts, Refusal> {
+    fn query(_ctx: &Context, query: Query) -> Result<Counts, QueueError> {
         let Query::Counts = query;
         let mut counts = Counts::default();
         for (_, job) in JOBS.iter() {
@@ -206,7 +206,7 @@ impl Machine for Queue {
         Ok(counts)
     }
 
-    fn wake(ctx: &Context) -> Result<(), Refusal> {
+    fn wake(ctx: &Context) -> Result<(), QueueError> {
         make_due_jobs_ready(ctx);
         set_timer();
         Ok(())
@@ -239,12 +239,12 @@ impl Machine for Queue {
     }
 }
 
-fn put(ctx: &Context, body: String, delay_ms: u64) -> Result<u64, Refusal> {
+fn put(ctx: &Context, body: String, delay_ms: u64) -> Result<u64, QueueError> {
     if body.len() > BODY_BYTES_MAX {
-        return Err(Refusal::Body { bytes: body.len() });
+        return Err(QueueError::Body { bytes: body.len() });
     }
     if delay_ms > DELAY_MS_MAX {
-        return Err(Refusal::Time { ms: delay_ms });
+        return Err(QueueError::Time { ms: delay_ms });
     }
     let id = NEXT.get().unwrap_or(1);
     NEXT.put(&(id + 1));
@@ -257,9 +257,9 @@ fn put(ctx: &Context, body: String, delay_ms: u64) -> Result<u64, Refusal> {
     Ok(id)
 }
 
-fn take(ctx: &Context, for_ms: u64) -> Result<Option<Taken>, Refusal> {
+fn take(ctx: &Context, for_ms: u64) -> Result<Option<Taken>, QueueError> {
     if for_ms == 0 || for_ms > DELAY_MS_MAX {
-        return Err(Refusal::Time { ms: for_ms });
+        return Err(QueueError::Time { ms: for_ms });
     }
     let Some(id) = READY.keys(..).next() else { return Ok(None) };
     let job = JOBS.get(id).expect("every listed job exists");

@@ -92,14 +92,14 @@ fn limits(fuel: u64) -> Limits {
 
 /// Everything that is compared between the two hosts.
 #[derive(Debug, PartialEq)]
-struct Seen {
+struct Observations {
     transitions: Vec<Transition>,
     /// For each command: the least fuel with which it ends, or `None` if it does not end.
     fuel: Vec<Option<u64>>,
     query: Outcome,
 }
 
-fn watch(component: &[u8], options: Options) -> Result<Seen, String> {
+fn observe(component: &[u8], options: Options) -> Result<Observations, String> {
     let (specification, mut state) = load(component, options)?;
     let commands: [&[u8]; 3] =
         [b"\0\0\0\0\0\0\0\0", b"go on, do it", b"\xff\xff\xff\xff\xff\xff\xff\x7f"];
@@ -116,25 +116,25 @@ fn watch(component: &[u8], options: Options) -> Result<Seen, String> {
             specification.apply(&state, &turn(index), request).map_err(fault)
         };
         let done = alone(FUEL)?;
-        fuel.push(if starved(&done) { None } else { Some(least(&alone)?) });
+        fuel.push(if is_out_of_fuel(&done) { None } else { Some(minimum_fuel(&alone)?) });
         state = done.state.clone();
         transitions.push(done);
     }
     let query = specification.query(&state, &turn(9), commands[1]).map_err(fault)?;
-    Ok(Seen { transitions, fuel, query })
+    Ok(Observations { transitions, fuel, query })
 }
 
-fn starved(done: &Transition) -> bool {
+fn is_out_of_fuel(done: &Transition) -> bool {
     let code = done.outcomes[0].as_ref().err().and_then(pgraft_host::Rejection::host_code);
     code == Some(HostCode::OutOfFuel)
 }
 
 /// Finds the least sufficient fuel by binary search.
-fn least(alone: &impl Fn(u64) -> Result<Transition, String>) -> Result<u64, String> {
-    let (mut starves, mut enough) = (0, FUEL);
-    while enough - starves > 1 {
-        let middle = starves + (enough - starves) / 2;
-        if starved(&alone(middle)?) { starves = middle } else { enough = middle }
+fn minimum_fuel(alone: &impl Fn(u64) -> Result<Transition, String>) -> Result<u64, String> {
+    let (mut too_little, mut enough) = (0, FUEL);
+    while enough - too_little > 1 {
+        let middle = too_little + (enough - too_little) / 2;
+        if is_out_of_fuel(&alone(middle)?) { too_little = middle } else { enough = middle }
     }
     Ok(enough)
 }
@@ -153,7 +153,7 @@ fn random_modules_have_equal_results_on_two_hosts() {
     let mut wrote = 0;
     for seed in seeds() {
         let component = merge::machine(&random(seed), false, false);
-        let seen = OPTIONS.map(|options| watch(&component, options));
+        let seen = OPTIONS.map(|options| observe(&component, options));
         let repeat = format!("PGRAFT_SEED={seed}");
         assert_eq!(seen[0], seen[1], "{repeat}");
         let seen = match &seen[0] {
@@ -185,9 +185,11 @@ fn canary_a_difference_is_detected() {
     let mut noticed = [0, 0];
     for seed in FIRST_SEED..FIRST_SEED + 20 {
         let random = random(seed);
-        let good = watch(&merge::machine(&random, false, false), OPTIONS[0]);
-        for (at, (tell, tarry)) in [(true, false), (false, true)].into_iter().enumerate() {
-            let bad = watch(&merge::machine(&random, tell, tarry), OPTIONS[1]);
+        let good = observe(&merge::machine(&random, false, false), OPTIONS[0]);
+        for (at, (change_reply, waste_fuel)) in
+            [(true, false), (false, true)].into_iter().enumerate()
+        {
+            let bad = observe(&merge::machine(&random, change_reply, waste_fuel), OPTIONS[1]);
             let answered = matches!(&good, Ok(seen) if seen.transitions[0].outcomes[0].is_ok());
             assert!(!answered || good != bad, "PGRAFT_SEED={seed}");
             noticed[at] += u32::from(good != bad);

@@ -61,10 +61,12 @@ const CODE: usize = 10;
 type Sections = Vec<(u32, Vec<u8>)>;
 
 /// Builds a state machine whose commands run `random`, a core module of the form [`SHAPE`]. To test
-/// the comparison, `tell` changes one bit of the reply, and `tarry` increases the used fuel.
-pub(crate) fn machine(random: &[u8], tell: bool, tarry: bool) -> Vec<u8> {
-    let mut body = if tarry { format!("(drop (i32.const 1)) nop {BODY}") } else { BODY.to_owned() };
-    if tell {
+/// the comparison, `change_reply` changes one bit of the reply, and `waste_fuel` increases the used
+/// fuel.
+pub(crate) fn machine(random: &[u8], change_reply: bool, waste_fuel: bool) -> Vec<u8> {
+    let mut body =
+        if waste_fuel { format!("(drop (i32.const 1)) nop {BODY}") } else { BODY.to_owned() };
+    if change_reply {
         body = body.replace(
             "(i64.store (i32.const 1208) (local.get $x))",
             "(i64.store (i32.const 1208) (i64.xor (local.get $x) (i64.const 1)))",

@@ -14,7 +14,7 @@ const STEPS: usize = 1500;
 
 /// Counts interesting events. The test fails if a run did not reach them.
 #[derive(Debug, Default)]
-struct Seen {
+struct Coverage {
     rejected: usize,
     nested: usize,
     compacted: usize,
@@ -27,13 +27,13 @@ struct Run {
     host: Host<Kv>,
     naive: Naive,
     time_ms: u64,
-    seen: Seen,
+    coverage: Coverage,
 }
 
 impl Run {
     fn new() -> Run {
         let (host, naive) = (Host::new(), Naive::default());
-        Run { host, naive, time_ms: 0, seen: Seen::default() }
+        Run { host, naive, time_ms: 0, coverage: Coverage::default() }
     }
 
     fn step(&mut self, rng: &mut Rng) {
@@ -43,24 +43,24 @@ impl Run {
         if rng.one_in(60) {
             self.naive.term += 1;
             self.host.set_term(self.naive.term);
-            self.seen.terms += 1;
+            self.coverage.terms += 1;
         }
         self.wake_when_due();
         let command = rng.command(&self.naive);
-        self.seen.nested += usize::from(format!("{command:?}").matches("Txn(").count() > 1);
+        self.coverage.nested += usize::from(format!("{command:?}").matches("Txn(").count() > 1);
         let expected = self.naive.apply(self.time_ms, &command);
         let outcome = self.host.apply(self.time_ms, &command.encode());
         match (outcome, expected) {
             (Ok(reply), Ok(expected)) => {
                 assert_eq!(Reply::decode(&reply), Ok(expected), "{command:?}");
                 let compacted = matches!(command, Command::Compact { .. });
-                self.seen.compacted += usize::from(compacted);
+                self.coverage.compacted += usize::from(compacted);
             }
-            (Err(_), Err(())) => self.seen.rejected += 1,
+            (Err(_), Err(())) => self.coverage.rejected += 1,
             (outcome, expected) => panic!("{command:?}: {outcome:?}, expected {expected:?}"),
         }
         self.compare_events();
-        self.read_something(rng);
+        self.random_read(rng);
         if rng.one_in(20) {
             self.compare_everything(rng);
         }
@@ -100,7 +100,7 @@ impl Run {
         if self.host.wake(self.time_ms).expect("waking is never refused") {
             let before = self.naive.events.len();
             self.naive.wake(self.time_ms);
-            self.seen.expired += usize::from(self.naive.events.len() > before);
+            self.coverage.expired += usize::from(self.naive.events.len() > before);
         }
         self.compare_events();
     }
@@ -116,9 +116,9 @@ impl Run {
         }
     }
 
-    fn read_something(&mut self, rng: &mut Rng) {
+    fn random_read(&mut self, rng: &mut Rng) {
         let range = rng.range(self.naive.revision);
-        self.seen.old_reads += usize::from(range.revision > 0);
+        self.coverage.old_reads += usize::from(range.revision > 0);
         let expected = self.naive.range(&range);
         match (self.host.query(&Query::Range(range.clone()).encode()), expected) {
             (Ok(reply), Ok(expected)) => {
@@ -139,8 +139,8 @@ fn agrees_with_the_naive_model() {
         for _ in 0..STEPS {
             run.step(&mut rng);
         }
-        println!("{:?}", run.seen);
-        let Seen { rejected, nested, compacted, expired, old_reads, terms } = run.seen;
+        println!("{:?}", run.coverage);
+        let Coverage { rejected, nested, compacted, expired, old_reads, terms } = run.coverage;
         let all = [rejected, nested, compacted, expired, old_reads, terms];
         assert!(all.iter().all(|times| *times > 0), "something never happened");
     }

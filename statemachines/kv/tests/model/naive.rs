@@ -13,7 +13,7 @@ type Outcome = Result<Reply, ()>;
 struct Lease {
     ttl: i64,
     /// Time at which the state machine checks this lease.
-    look_at: u64,
+    check_at: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -273,7 +273,7 @@ impl Naive {
     }
 
     fn deadline(&self, lease: &Lease) -> u64 {
-        lease.look_at.max(self.term_start.1 + lease.ttl as u64 * 1000)
+        lease.check_at.max(self.term_start.1 + lease.ttl as u64 * 1000)
     }
 
     fn grant(&mut self, time_ms: u64, id: i64, ttl: i64) -> Outcome {
@@ -282,7 +282,7 @@ impl Naive {
         }
         self.enter_term(time_ms);
         let ttl = ttl.max(2);
-        self.leases.insert(id, Lease { ttl, look_at: time_ms + ttl as u64 * 1000 });
+        self.leases.insert(id, Lease { ttl, check_at: time_ms + ttl as u64 * 1000 });
         Ok(Reply::LeaseGrant { revision: self.revision, id, ttl })
     }
 
@@ -314,20 +314,20 @@ impl Naive {
             self.end(id);
         } else {
             ttl = lease.ttl;
-            self.leases.insert(id, Lease { look_at: time_ms + ttl as u64 * 1000, ..lease });
+            self.leases.insert(id, Lease { check_at: time_ms + ttl as u64 * 1000, ..lease });
         }
         Reply::LeaseKeepAlive { revision: self.now(), id, ttl }
     }
 
     pub(crate) fn next_wake(&self) -> Option<u64> {
-        self.leases.values().map(|lease| lease.look_at).min()
+        self.leases.values().map(|lease| lease.check_at).min()
     }
 
     pub(crate) fn wake(&mut self, time_ms: u64) {
         self.enter_term(time_ms);
         let mut due: Vec<(u64, i64)> =
-            self.leases.iter().map(|(id, lease)| (lease.look_at, *id)).collect();
-        due.retain(|(look_at, _)| *look_at <= time_ms);
+            self.leases.iter().map(|(id, lease)| (lease.check_at, *id)).collect();
+        due.retain(|(check_at, _)| *check_at <= time_ms);
         due.sort_unstable();
         for (_, id) in due {
             let lease = self.leases[&id].clone();
@@ -336,7 +336,7 @@ impl Naive {
                 self.end(id);
                 self.finish();
             } else {
-                self.leases.insert(id, Lease { look_at: deadline, ..lease });
+                self.leases.insert(id, Lease { check_at: deadline, ..lease });
             }
         }
     }

@@ -52,7 +52,8 @@ pub fn check(history: &PreparedHistory<'_>, slack_ms: u64) -> Option<Verdict> {
             "the history does not contain the whole log, which has the times of the leases",
         ));
     }
-    let revived = leases.iter().find_map(|(lease, steps)| revived(history, *lease, steps));
+    let revived =
+        leases.iter().find_map(|(lease, steps)| check_no_late_renewal(history, *lease, steps));
     if revived.is_some() {
         return revived;
     }
@@ -66,9 +67,9 @@ pub fn check(history: &PreparedHistory<'_>, slack_ms: u64) -> Option<Verdict> {
             checked += 1;
             let now_ms = history.log.time_ms(read.place.0).expect("the log is whole");
             let wrong = match read.value {
-                None => too_early(history, steps, read, now_ms),
+                None => check_not_ended_early(history, steps, read, now_ms),
                 Some(value) if Some(value) == put.value => {
-                    too_late(history, steps, read, now_ms, slack_ms)
+                    check_not_ended_late(history, steps, read, now_ms, slack_ms)
                 }
                 Some(_) => None,
             };
@@ -82,7 +83,11 @@ pub fn check(history: &PreparedHistory<'_>, slack_ms: u64) -> Option<Verdict> {
 
 /// Looks for a keep-alive that renewed a lease after it had expired. Within a term this check is
 /// exact, because only grants and keep-alives give a lease more time.
-fn revived(history: &PreparedHistory<'_>, lease: i64, steps: &[Step]) -> Option<Verdict> {
+fn check_no_late_renewal(
+    history: &PreparedHistory<'_>,
+    lease: i64,
+    steps: &[Step],
+) -> Option<Verdict> {
     let mut renewals: Vec<((u64, u32), u64)> = Vec::new();
     for step in steps.iter().filter(|step| step.changed != StateChanged::No) {
         let StepKind::Renewed(ttl_ms) = step.kind else { continue };
@@ -98,8 +103,9 @@ fn revived(history: &PreparedHistory<'_>, lease: i64, steps: &[Step]) -> Option<
         let is_one_term = history.log.term(one.0) == history.log.term(other.0);
         if late_ms > 0 && is_one_term {
             let (from, to) = (one.0, other.0);
-            let says = format!("lease {lease} of index {from} revived at {to}, {late_ms} ms late");
-            return Some(Verdict::fail(says, Vec::new()));
+            let message =
+                format!("lease {lease} of index {from} revived at {to}, {late_ms} ms late");
+            return Some(Verdict::fail(message, Vec::new()));
         }
     }
     None
@@ -167,7 +173,7 @@ impl Step {
 }
 
 /// The key does not exist: checks that its lease may have ended.
-fn too_early(
+fn check_not_ended_early(
     history: &PreparedHistory<'_>,
     steps: &[Step],
     read: &Read<'_>,
@@ -187,7 +193,7 @@ fn too_early(
 }
 
 /// The key exists: checks that its lease may still live.
-fn too_late(
+fn check_not_ended_late(
     history: &PreparedHistory<'_>,
     steps: &[Step],
     read: &Read<'_>,
@@ -256,8 +262,8 @@ fn fail(
     (put, lease): (&Change<'_>, i64),
     wrong: &str,
 ) -> Verdict {
-    let says = format!("#{} read {key} (lease {lease}): {wrong}", read.op);
+    let message = format!("#{} read {key} (lease {lease}): {wrong}", read.op);
     let ops = vec![put.op, read.op];
     let window = history.operations.describe(&ops);
-    Verdict::fail(says, ops).with_window(window)
+    Verdict::fail(message, ops).with_window(window)
 }

@@ -25,7 +25,7 @@ pub fn check(history: &PreparedHistory<'_>) -> Option<Verdict> {
         return None;
     }
     let puts = puts(&keys, &revisions);
-    let wrong = growing(history, &revisions).or_else(|| {
+    let wrong = check_revisions_grow(history, &revisions).or_else(|| {
         let mut reads = keys.reads.iter().flat_map(|(key, all)| all.iter().map(move |r| (*key, r)));
         reads.find_map(|(key, read)| check_read(history, &keys, &puts, key, read))
     });
@@ -53,7 +53,10 @@ fn reported<'a, 'b>(history: &'b PreparedHistory<'a>) -> Vec<Reported<'a, 'b>> {
 
 /// Looks for a revision that is less than an earlier one, and for a put that did not get a new
 /// revision.
-fn growing(history: &PreparedHistory<'_>, reported: &[Reported<'_, '_>]) -> Option<Verdict> {
+fn check_revisions_grow(
+    history: &PreparedHistory<'_>,
+    reported: &[Reported<'_, '_>],
+) -> Option<Verdict> {
     for pair in reported.windows(2) {
         let [one, other] = pair else { continue };
         let (before, after) = (one.revision, other.revision);
@@ -63,9 +66,9 @@ fn growing(history: &PreparedHistory<'_>, reported: &[Reported<'_, '_>]) -> Opti
         // Without the log, the order of commands in one entry is not known.
         if is_wrong && (history.log.whole || one.place.0 < other.place.0) {
             let (a, b) = (one.operation.op(), other.operation.op());
-            let says = format!("#{b} has revision {after} behind #{a} with revision {before}");
+            let message = format!("#{b} has revision {after} behind #{a} with revision {before}");
             let window = history.operations.describe(&[a, b]);
-            return Some(Verdict::fail(says, vec![a, b]).with_window(window));
+            return Some(Verdict::fail(message, vec![a, b]).with_window(window));
         }
     }
     None
@@ -104,9 +107,9 @@ fn check_read(
     };
     let expected = last.map_or("absent", |last| last.value.unwrap_or("absent"));
     let (op, index) = (read.op, read.place.0);
-    let says = format!("#{op} read {key} at index {index}: {why}; expected: {expected}");
+    let message = format!("#{op} read {key} at index {index}: {why}; expected: {expected}");
     let window = history.operations.describe(&ops);
-    Some(Verdict::fail(says, ops).with_window(window))
+    Some(Verdict::fail(message, ops).with_window(window))
 }
 
 /// The puts of each key and value: number of the operation, and its revision (`None`: not known).
@@ -140,12 +143,12 @@ fn wrong_revision(
         return None;
     }
     let (put, revision) = puts.last().copied()?;
-    let says = format!(
+    let message = format!(
         "#{} read {key} with revision {}, put by #{put} with revision {}",
         read.op,
         read.revision,
         revision.unwrap_or(0)
     );
     let window = history.operations.describe(&[put, read.op]);
-    Some(Verdict::fail(says, vec![put, read.op]).with_window(window))
+    Some(Verdict::fail(message, vec![put, read.op]).with_window(window))
 }

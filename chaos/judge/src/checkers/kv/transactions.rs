@@ -26,8 +26,9 @@ pub fn check_lists(history: &PreparedHistory<'_>) -> Option<Verdict> {
         let mut elements = BTreeSet::new();
         if let Some(append) = appends.iter().find(|append| !elements.insert(append.element)) {
             let Append { op, element, .. } = append;
-            let says = format!("the workload has a bug: #{op} appended {element} to {list} again");
-            return Some(Verdict::fail(says, vec![*op]));
+            let message =
+                format!("the workload has a bug: #{op} appended {element} to {list} again");
+            return Some(Verdict::fail(message, vec![*op]));
         }
     }
     let mut reads = 0u64;
@@ -113,10 +114,10 @@ fn wrong_list(
     let expected: Vec<u64> = done.clone().map(|append| append.element).collect();
     let missing = done.find(|append| !elements.contains(&append.element));
     let op = read.op();
-    let says = format!("#{op} read {elements:?} in {list}; expected {expected:?}");
+    let message = format!("#{op} read {elements:?} in {list}; expected {expected:?}");
     let ops: Vec<u64> = missing.map(|append| append.op).into_iter().chain([op]).collect();
     let window = history.operations.describe(&ops);
-    Verdict::fail(says, ops).with_window(window)
+    Verdict::fail(message, ops).with_window(window)
 }
 
 /// Checks that the balances in each reply have the right sum. This check also works without the
@@ -130,9 +131,9 @@ pub fn check_accounts(history: &PreparedHistory<'_>) -> Option<Verdict> {
             let sum: i128 = balances.iter().map(|balance| i128::from(*balance)).sum();
             if sum != i128::from(*total) {
                 let op = operation.op();
-                let says = format!("#{op} read {balances:?}: {sum} instead of {total}");
+                let message = format!("#{op} read {balances:?}: {sum} instead of {total}");
                 let window = vec![operation.describe()];
-                return Some(Verdict::fail(says, vec![op]).with_window(window));
+                return Some(Verdict::fail(message, vec![op]).with_window(window));
             }
         }
     }

@@ -34,7 +34,7 @@ fn written() -> String {
 }
 
 #[test]
-fn what_is_written_is_read() {
+fn a_written_history_is_read_back() {
     let text = written();
     let history = History::parse(&text).unwrap();
     assert_eq!(history.run(), &run());
@@ -121,9 +121,9 @@ fn facts_are_left_out_when_there_are_none() {
     };
     let mut event = Event { at_us: 1, kind: EventKind::Ok(done.clone()) };
     let text = serde_json::to_string(&event).unwrap();
-    let told =
+    let expected =
         r#"{"at_us":1,"event":"ok","op":1,"index":2,"reply":{"accepted":"ff"},"says":"done"}"#;
-    assert_eq!(text, told);
+    assert_eq!(text, expected);
     let facts = vec![Fact::Skipped, Fact::Got { key: "k".to_owned(), value: None, revision: 0 }];
     event.kind = EventKind::Ok(Done { facts, ..done });
     let text = serde_json::to_string(&event).unwrap();
@@ -139,18 +139,18 @@ fn a_line_that_was_cut_short_is_left_out() {
 }
 
 #[test]
-fn canary_what_is_no_history_is_refused_with_line_and_value() {
+fn canary_an_invalid_file_is_refused_with_line_and_value() {
     let good = written();
-    let complaint = |text: &str| History::parse(text).unwrap_err().to_string();
-    let bad = complaint(&good.replace("\"op\":1", "\"op\":\"one\""));
+    let parse_error = |text: &str| History::parse(text).unwrap_err().to_string();
+    let bad = parse_error(&good.replace("\"op\":1", "\"op\":\"one\""));
     assert!(bad.starts_with("line 2: not an event: ") && bad.contains("\"op\":\"one\""), "{bad}");
     let first = good.lines().nth(1).unwrap().to_owned() + "\n";
-    assert!(complaint(&first).starts_with("line 1: expected an event of kind \"run\""));
-    assert!(complaint("").starts_with("line 1: expected an event of kind"));
+    assert!(parse_error(&first).starts_with("line 1: expected an event of kind \"run\""));
+    assert!(parse_error("").starts_with("line 1: expected an event of kind"));
     let back = good.replacen("\"at_us\":5", "\"at_us\":6", 1);
-    assert_eq!(complaint(&back), "line 3: at_us 5 goes back from 6");
+    assert_eq!(parse_error(&back), "line 3: at_us 5 goes back from 6");
     let newer = good.replacen("\"format\":1", "\"format\":9", 1);
-    assert!(complaint(&newer).starts_with("line 1: file format 9 is newer than 1, "));
+    assert!(parse_error(&newer).starts_with("line 1: file format 9 is newer than 1, "));
     let missing = History::read(Path::new("/nonexistent/history")).unwrap_err().to_string();
     assert!(missing.starts_with("/nonexistent/history: "), "{missing}");
 }

@@ -22,7 +22,7 @@ impl ReplayedLog {
     ) -> Result<(), Difference> {
         self.note_effect(name);
         let sender = &self.machines[name];
-        let Some(state) = sender.certain() else {
+        let Some(state) = sender.known_state() else {
             let recorded = entry.recorded(position).unwrap_or_else(|| Ok(Vec::new()));
             entry.outcomes[position] = Some(recorded);
             return Ok(());
@@ -33,37 +33,39 @@ impl ReplayedLog {
             entry.outcomes[position] = Some(Ok(Vec::new()));
             return Ok(());
         };
-        let outcome =
-            match target(&effect).filter(|(target, _)| self.machines.contains_key(*target)) {
-                None => Err(Rejection::host(HostCode::UnknownMachine)),
-                Some((target, _)) if self.is_migrating(target) => {
-                    entry.outcomes[position] = Some(Err(Rejection::host(HostCode::Migrating)));
-                    return Ok(());
-                }
-                Some((target, _)) if self.is_throttled(entry, target, position) => {
-                    entry.outcomes[position] = Some(Err(Rejection::host(HostCode::Throttled)));
-                    return Ok(());
-                }
-                Some((target, payload)) => match self.hand_over(entry, name, target, payload)? {
-                    Some(outcome) => outcome,
-                    None => {
-                        let recorded = entry.recorded(position).unwrap_or_else(|| Ok(Vec::new()));
-                        entry.outcomes[position] = Some(recorded);
-                        for name in [name, target] {
-                            self.machines.get_mut(name).expect("looked up before").lost = true;
-                        }
-                        return Ok(());
+        let outcome = match target(&effect)
+            .filter(|(target, _)| self.machines.contains_key(*target))
+        {
+            None => Err(Rejection::host(HostCode::UnknownMachine)),
+            Some((target, _)) if self.is_migrating(target) => {
+                entry.outcomes[position] = Some(Err(Rejection::host(HostCode::Migrating)));
+                return Ok(());
+            }
+            Some((target, _)) if self.is_throttled(entry, target, position) => {
+                entry.outcomes[position] = Some(Err(Rejection::host(HostCode::Throttled)));
+                return Ok(());
+            }
+            Some((target, payload)) => match self.apply_to_target(entry, name, target, payload)? {
+                Some(outcome) => outcome,
+                None => {
+                    let recorded = entry.recorded(position).unwrap_or_else(|| Ok(Vec::new()));
+                    entry.outcomes[position] = Some(recorded);
+                    for name in [name, target] {
+                        self.machines.get_mut(name).expect("looked up before").is_state_unknown =
+                            true;
                     }
-                },
-            };
-        let turn = entry.turn;
+                    return Ok(());
+                }
+            },
+        };
+        let context = entry.context;
         self.advance(entry, name, &[position], |module, state| {
-            module.effect_done(state, &turn, id, outcome.clone())
+            module.effect_done(state, &context, id, outcome.clone())
         })
     }
 
     /// Applies the command to the target. `None`: the target's state is not certain.
-    fn hand_over(
+    fn apply_to_target(
         &mut self,
         entry: &Entry<'_>,
         from: &str,
@@ -72,10 +74,10 @@ impl ReplayedLog {
     ) -> Result<Option<Outcome>, Difference> {
         self.note_effect(to);
         let machine = self.machines.get_mut(to).expect("looked up before");
-        let Some(state) = machine.certain() else { return Ok(None) };
+        let Some(state) = machine.known_state() else { return Ok(None) };
         let principal = format!("sys:machine/{from}");
         let request = Request { principal: &principal, ..Request::new(payload) };
-        let applied = machine.module.apply(state, &entry.turn, request)?;
+        let applied = machine.module.apply(state, &entry.context, request)?;
         let Transition { state, mut outcomes, events } = applied;
         let one = &mut machine.possible[0];
         one.state = state;

@@ -17,7 +17,7 @@ use super::machine::{Machine, MachineCommand, Migration, PossibleState, Registra
 use super::{Difference, Entry, ReplayedLog, is_rejection};
 
 /// The lowest number of a machine that is not built in.
-const OTHERS: u32 = 3;
+const FIRST_INSTALLED_NUMBER: u32 = 3;
 
 struct Upgrade<'a> {
     name: &'a str,
@@ -32,8 +32,8 @@ type Expected = Result<(), u32>;
 
 /// The entry's index, term, time and seed, and whether the module could be used.
 #[derive(Clone, Copy)]
-struct At {
-    turn: EntryContext,
+struct ChangeContext {
+    context: EntryContext,
     /// Set if the cluster refused the module because its bytes were missing or could not be
     /// compiled. The replay cannot check this.
     unusable: Option<HostCode>,
@@ -56,13 +56,15 @@ impl ReplayedLog {
         let unusable = [HostCode::ModuleMissing, HostCode::BadModule]
             .into_iter()
             .find(|code| recorded.as_ref().is_some_and(|outcome| is_rejection(outcome, *code)));
-        let at = At { turn: entry.turn, unusable };
+        let at = ChangeContext { context: entry.context, unusable };
         let expected = self.carry_out(&change, at)?;
         if expected.is_ok()
             && let Some(name) = change.machine()
             && let Some(machine) = self.machines.get_mut(name)
         {
-            machine.shapes.push((entry.turn.index.0, machine.registration.shape(&machine.module)));
+            machine
+                .statuses
+                .push((entry.context.index.0, machine.registration.status(&machine.module)));
         }
         let agrees = match (&recorded, expected) {
             (None, _) => true,
@@ -83,7 +85,7 @@ impl ReplayedLog {
         Ok(recorded.unwrap_or(own))
     }
 
-    fn carry_out(&mut self, change: &Change, at: At) -> Result<Expected, Difference> {
+    fn carry_out(&mut self, change: &Change, at: ChangeContext) -> Result<Expected, Difference> {
         let name = change.machine().expect("staging was handled before");
         let known = self.machines.contains_key(name);
         if !known && !matches!(change, Change::Install { .. }) {
@@ -101,7 +103,7 @@ impl ReplayedLog {
                 let (to, any_version, keep_copy) = (*sha256, *any_version, *keep_copy);
                 self.upgrade(&Upgrade { name, to, any_version, keep_copy, limits }, at)
             }
-            Change::Migrate { step, .. } => self.go_on_migrating(name, *step, at),
+            Change::Migrate { step, .. } => self.continue_migration(name, *step, at),
             Change::Rollback { expect, restore, .. } => self.roll_back(name, expect, *restore, at),
             Change::Limit { limits, .. } => {
                 let machine = self.machines.get_mut(name).expect("looked up before");
@@ -138,7 +140,7 @@ impl ReplayedLog {
         sha256: &Sha256Bytes,
         config: &[u8],
         limits: &NewLimits,
-        at: At,
+        at: ChangeContext,
     ) -> Result<Expected, Difference> {
         if !is_name(name) || name == MACHINES || self.machines.contains_key(name) {
             return Ok(refused(HostCode::Conflict));
@@ -152,13 +154,13 @@ impl ReplayedLog {
         }
         let number = self.number_for(name);
         let module = self.module(name, sha256)?.with_id(number).with_limits(limits);
-        let (state, events) = match module.init(config, &at.turn)? {
+        let (state, events) = match module.init(config, &at.context)? {
             Ok(began) => began,
             Err(why) => return Ok(Err(why.code)),
         };
         let registration = Registration::new(*sha256, &module, limits);
         let initial = PossibleState { state, events: events.into_iter().map(emitted).collect() };
-        let index = at.turn.index.0;
+        let index = at.context.index.0;
         self.names.insert(number, name.to_owned());
         self.machines.insert(name.to_owned(), Machine::new(module, registration, initial, index));
         Ok(Ok(()))
@@ -169,17 +171,19 @@ impl ReplayedLog {
         match name {
             "membership" => 1,
             "kv" => 2,
-            _ => (OTHERS..).find(|number| !taken.contains(number)).expect("there are few"),
+            _ => (FIRST_INSTALLED_NUMBER..)
+                .find(|number| !taken.contains(number))
+                .expect("there are few"),
         }
     }
 
-    fn upgrade(&mut self, wanted: &Upgrade<'_>, at: At) -> Result<Expected, Difference> {
+    fn upgrade(&mut self, wanted: &Upgrade<'_>, at: ChangeContext) -> Result<Expected, Difference> {
         let machine = &self.machines[wanted.name];
         if machine.registration.is_migrating() || machine.registration.sha256 == wanted.to {
             return Ok(refused(HostCode::Conflict));
         }
         let has_effects = |state| !machine.module.effects(state).is_empty();
-        if wanted.keep_copy && machine.certain().is_some_and(has_effects) {
+        if wanted.keep_copy && machine.known_state().is_some_and(has_effects) {
             return Ok(refused(HostCode::Conflict));
         }
         if let Some(code) = at.unusable {
@@ -187,37 +191,40 @@ impl ReplayedLog {
         }
         let new = self.module(wanted.name, &wanted.to)?;
         let (old, manifest) = (machine.module.manifest(), new.manifest());
-        let rises = wanted.any_version || is_above(&manifest.version, &old.version);
+        let is_version_allowed =
+            wanted.any_version || is_higher_version(&manifest.version, &old.version);
         let readable = manifest.migrates_from..=manifest.schema;
-        if !rises || !readable.contains(&machine.registration.schema) {
+        if !is_version_allowed || !readable.contains(&machine.registration.schema) {
             return Ok(refused(HostCode::Conflict));
         }
         let Ok(limits) = machine.registration.limits.with(wanted.limits) else {
             return Ok(refused(HostCode::Quota));
         };
-        let Some(before) = machine.certain().cloned() else { return Err(uncertain(wanted.name)) };
+        let Some(before) = machine.known_state().cloned() else {
+            return Err(uncertain(wanted.name));
+        };
         let Upgrade { to, keep_copy, .. } = *wanted;
         let migration = Migration { to, step: 0, keep_copy, before };
         let (migration, current) = (Some(migration), machine.registration.clone());
         let registration = Registration { limits, copy: None, migration, ..current };
-        self.take_step(wanted.name, registration, new.with_limits(limits), at)
+        self.run_migration_step(wanted.name, registration, new.with_limits(limits), at)
     }
 
     /// Runs one step of the migration in `registration`. If the step fails, nothing changes.
-    fn take_step(
+    fn run_migration_step(
         &mut self,
         name: &str,
         mut registration: Registration,
         new: Specification,
-        at: At,
+        at: ChangeContext,
     ) -> Result<Expected, Difference> {
         let machine = self.machines.get_mut(name).expect("looked up before");
         let mut migration = registration.migration.take().expect("a machine that is migrated");
         let schema = new.manifest().schema;
-        let Some(state) = machine.certain().cloned() else { return Err(uncertain(name)) };
+        let Some(state) = machine.known_state().cloned() else { return Err(uncertain(name)) };
         let mut progress = Progress::Done;
         if registration.schema != schema {
-            let migrated = new.migrate(&state, &at.turn, registration.schema, migration.step)?;
+            let migrated = new.migrate(&state, &at.context, registration.schema, migration.step)?;
             progress = match migrated.progress {
                 Ok(progress) => progress,
                 Err(why) => return Ok(Err(why.code)),
@@ -244,7 +251,12 @@ impl ReplayedLog {
         Ok(Ok(()))
     }
 
-    fn go_on_migrating(&mut self, name: &str, step: u32, at: At) -> Result<Expected, Difference> {
+    fn continue_migration(
+        &mut self,
+        name: &str,
+        step: u32,
+        at: ChangeContext,
+    ) -> Result<Expected, Difference> {
         let registration = self.machines[name].registration.clone();
         let migration = registration.migration.as_ref();
         let Some(migration) = migration.filter(|migration| migration.step == step) else {
@@ -252,14 +264,14 @@ impl ReplayedLog {
             return Ok(Ok(()));
         };
         let new = self.module(name, &migration.to)?.with_limits(registration.limits);
-        if self.take_step(name, registration, new, at)?.is_err() {
-            self.give_up(name);
+        if self.run_migration_step(name, registration, new, at)?.is_err() {
+            self.cancel_migration(name);
         }
         Ok(Ok(()))
     }
 
     /// Cancels the migration and restores the state before it.
-    fn give_up(&mut self, name: &str) {
+    fn cancel_migration(&mut self, name: &str) {
         self.coverage.given_up += 1;
         let machine = self.machines.get_mut(name).expect("looked up before");
         let migration = machine.registration.migration.take().expect("a machine that is migrated");
@@ -273,14 +285,14 @@ impl ReplayedLog {
         name: &str,
         expect: &Sha256Bytes,
         restore: bool,
-        at: At,
+        at: ChangeContext,
     ) -> Result<Expected, Difference> {
         let machine = &self.machines[name];
         if let Some(migration) = &machine.registration.migration {
             if migration.to != *expect {
                 return Ok(refused(HostCode::Conflict));
             }
-            self.give_up(name);
+            self.cancel_migration(name);
             return Ok(Ok(()));
         }
         let is_expected = machine.registration.sha256 == *expect;
@@ -333,7 +345,7 @@ impl Machine {
 }
 
 /// Whether version `new` is higher than `old`. Any valid version is higher than an invalid one.
-fn is_above(new: &str, old: &str) -> bool {
+fn is_higher_version(new: &str, old: &str) -> bool {
     match (semver::Version::parse(new), semver::Version::parse(old)) {
         (Ok(new), Ok(old)) => new > old,
         (Ok(_), Err(_)) => true,

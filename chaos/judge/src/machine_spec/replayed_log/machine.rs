@@ -17,10 +17,10 @@ pub(crate) struct Machine {
     pub(super) module: Specification,
     pub(super) registration: Registration,
     /// The module and its status, by index of the entry that changed them.
-    pub(super) shapes: Vec<(u64, Shape)>,
+    pub(super) statuses: Vec<(u64, ModuleStatus)>,
     pub(super) possible: Vec<PossibleState>,
     /// There were too many possible states, so the machine's state is no longer known.
-    pub(super) lost: bool,
+    pub(super) is_state_unknown: bool,
     /// The state after each entry that may have changed it. `None` if several states are possible.
     pub(super) states: Vec<(u64, Option<State>)>,
     /// The machine received an outcome of an effect, or a command of another machine.
@@ -52,11 +52,11 @@ pub(super) struct Migration {
 
 /// The module of a machine after an entry, and its status.
 #[derive(Clone)]
-pub(super) struct Shape {
+pub(super) struct ModuleStatus {
     pub(super) module: Specification,
     pub(super) migrating: bool,
     /// Whether a digest of the machine's tables covers only the machine's own rows.
-    pub(super) is_bare: bool,
+    pub(super) has_only_own_rows: bool,
 }
 
 #[derive(Clone)]
@@ -68,7 +68,7 @@ pub(super) struct PossibleState {
 
 /// The input that one entry gave to a machine.
 pub(crate) struct Input {
-    pub(crate) turn: EntryContext,
+    pub(crate) context: EntryContext,
     pub(crate) kind: InputKind,
 }
 
@@ -97,22 +97,31 @@ impl Machine {
         index: u64,
     ) -> Machine {
         let states = vec![(index, Some(initial.state.clone()))];
-        let shapes = vec![(index, registration.shape(&module))];
+        let statuses = vec![(index, registration.status(&module))];
         let (possible, inputs) = (vec![initial], Vec::new());
-        let (lost, has_effects) = (false, false);
-        Machine { module, registration, shapes, possible, lost, states, has_effects, inputs }
+        let (is_state_unknown, has_effects) = (false, false);
+        Machine {
+            module,
+            registration,
+            statuses,
+            possible,
+            is_state_unknown,
+            states,
+            has_effects,
+            inputs,
+        }
     }
 
     /// The module and its status after an entry.
-    pub(super) fn shape(&self, index: u64) -> &Shape {
-        let place = self.shapes.partition_point(|(at, _)| *at <= index);
-        &self.shapes[place.saturating_sub(1)].1
+    pub(super) fn status(&self, index: u64) -> &ModuleStatus {
+        let place = self.statuses.partition_point(|(at, _)| *at <= index);
+        &self.statuses[place.saturating_sub(1)].1
     }
 
     /// The state of the machine, if only one is possible.
-    pub(super) fn certain(&self) -> Option<&State> {
+    pub(super) fn known_state(&self) -> Option<&State> {
         match &self.possible[..] {
-            [only] if !self.lost => Some(&only.state),
+            [only] if !self.is_state_unknown => Some(&only.state),
             _ => None,
         }
     }
@@ -121,14 +130,15 @@ impl Machine {
     /// any waiting effect, or none.
     pub(super) fn add_possible(
         &mut self,
-        turn: &EntryContext,
+        context: &EntryContext,
         outcome: &Outcome,
     ) -> Result<(), Difference> {
         let mut more = Vec::new();
         for one in &self.possible {
             let waiting = self.module.effects(&one.state);
             for effect in waiting.iter().filter(|effect| effect.kind == CONF_CHANGE) {
-                let done = self.module.effect_done(&one.state, turn, effect.id, outcome.clone())?;
+                let done =
+                    self.module.effect_done(&one.state, context, effect.id, outcome.clone())?;
                 let mut events = one.events.clone();
                 events.extend(done.events.into_iter().map(emitted));
                 more.push(PossibleState { state: done.state, events });
@@ -139,19 +149,19 @@ impl Machine {
     }
 
     /// Merges equal states, and stores the state if only one is left.
-    pub(super) fn settle(&mut self, index: u64) {
+    pub(super) fn merge_equal_states(&mut self, index: u64) {
         let mut possible: Vec<PossibleState> = Vec::new();
         for one in self.possible.drain(..) {
             if possible.iter().all(|other| other.state != one.state) {
                 possible.push(PossibleState { state: one.state, events: Vec::new() });
             }
         }
-        self.lost |= possible.len() > POSSIBLE_MAX;
-        if self.lost {
+        self.is_state_unknown |= possible.len() > POSSIBLE_MAX;
+        if self.is_state_unknown {
             possible.truncate(1);
         }
         self.possible = possible;
-        let certain = self.certain().cloned();
+        let certain = self.known_state().cloned();
         if self.states.last().is_none_or(|(_, last)| *last != certain) {
             self.states.push((index, certain));
         }
@@ -169,14 +179,14 @@ impl Registration {
     }
 
     /// Whether the machine has a limited share of fuel, so that the host may refuse its commands.
-    pub(super) fn has_share(&self) -> bool {
+    pub(super) fn has_fuel_share(&self) -> bool {
         self.limits.share_fuel != u64::MAX
     }
 
-    pub(super) fn shape(&self, module: &Specification) -> Shape {
+    pub(super) fn status(&self, module: &Specification) -> ModuleStatus {
         let migrating = self.is_migrating();
-        let is_bare = !migrating && self.copy.is_none() && self.limits.events_kept == 0;
-        Shape { module: module.clone(), migrating, is_bare }
+        let has_only_own_rows = !migrating && self.copy.is_none() && self.limits.events_kept == 0;
+        ModuleStatus { module: module.clone(), migrating, has_only_own_rows }
     }
 }
 

@@ -7,7 +7,7 @@ use pgraft_host::{Command, EntryContext, HostCode, MACHINES, Outcome, Rejection}
 use pgraft_replica::body::Body;
 
 use super::machine::MachineCommand;
-use super::sessions::Known;
+use super::sessions::SessionLookup;
 use super::{Difference, ReplayedLog, outcome, reply};
 use crate::history::Committed;
 
@@ -41,7 +41,7 @@ pub(super) enum Step {
 /// The entry that is being replayed.
 pub(super) struct Entry<'a> {
     pub(super) committed: &'a Committed,
-    pub(super) turn: EntryContext,
+    pub(super) context: EntryContext,
     pub(super) steps: Vec<Step>,
     /// The outcome of each command, as soon as it is known.
     pub(super) outcomes: Vec<Option<Outcome>>,
@@ -55,10 +55,14 @@ pub(super) struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    pub(super) fn new(committed: &'a Committed, turn: EntryContext, commands: usize) -> Entry<'a> {
+    pub(super) fn new(
+        committed: &'a Committed,
+        context: EntryContext,
+        commands: usize,
+    ) -> Entry<'a> {
         Entry {
             committed,
-            turn,
+            context,
             steps: Vec::new(),
             outcomes: vec![None; commands],
             repeats: Vec::new(),
@@ -138,13 +142,13 @@ impl ReplayedLog {
         }
         match command {
             Command::OpenSession => {
-                let id = entry.turn.index.0 << 16 | position as u64;
-                self.sessions.open(id, entry.turn.time_ms);
+                let id = entry.context.index.0 << 16 | position as u64;
+                self.sessions.open(id, entry.context.time_ms);
                 self.coverage.sessions += 1;
                 return Ok(Some(Ok(id.to_le_bytes().to_vec())));
             }
             Command::Digest { index, digests } => {
-                self.compare(entry.turn.index.0, index.0, &digests)?;
+                self.compare(entry.context.index.0, index.0, &digests)?;
                 return Ok(Some(Ok(Vec::new())));
             }
             Command::Wake { machine } => {
@@ -179,9 +183,9 @@ impl ReplayedLog {
         self.coverage.commands += 1;
         let MachineCommand { position, session, seq, .. } = command;
         if session != 0 {
-            let now_ms = entry.turn.time_ms;
-            let known = self.sessions.ask(session, seq, acked_below, now_ms);
-            if let Known::Answer(outcome) = known {
+            let now_ms = entry.context.time_ms;
+            let known = self.sessions.look_up(session, seq, acked_below, now_ms);
+            if let SessionLookup::Answered(outcome) = known {
                 self.coverage.answered += 1;
                 return Some(outcome);
             }
@@ -195,7 +199,7 @@ impl ReplayedLog {
             self.coverage.kept_out += 1;
             let outcome = Err(Rejection::host(HostCode::Migrating));
             if session != 0 {
-                self.sessions.note(session, seq, &outcome);
+                self.sessions.store_reply(session, seq, &outcome);
             }
             return Some(outcome);
         }

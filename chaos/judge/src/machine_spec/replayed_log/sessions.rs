@@ -14,12 +14,12 @@ const FRAME_BYTES: usize = 17;
 
 /// What a session knows about a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Known {
+pub(super) enum SessionLookup {
     /// The command is new and must be applied.
-    No,
+    New,
     /// The command must not be applied, and this is its outcome: the stored reply of its first
     /// occurrence, or a refusal.
-    Answer(Outcome),
+    Answered(Outcome),
 }
 
 #[derive(Clone, Debug, Default)]
@@ -37,7 +37,7 @@ pub(super) struct Sessions(BTreeMap<u64, Session>);
 
 impl Sessions {
     /// Closes the sessions that have been idle for too long.
-    pub(super) fn pass(&mut self, now_ms: u64) {
+    pub(super) fn close_idle(&mut self, now_ms: u64) {
         self.0.retain(|_, session| session.used_ms + SESSION_IDLE_MS_MAX >= now_ms);
     }
 
@@ -50,8 +50,14 @@ impl Sessions {
 
     /// Looks up command `seq` of a session. The client has received all replies below
     /// `acked_below`, so they are deleted.
-    pub(super) fn ask(&mut self, id: u64, seq: u64, acked_below: u64, now_ms: u64) -> Known {
-        let refused = |code| Known::Answer(Err(Rejection::host(code)));
+    pub(super) fn look_up(
+        &mut self,
+        id: u64,
+        seq: u64,
+        acked_below: u64,
+        now_ms: u64,
+    ) -> SessionLookup {
+        let refused = |code| SessionLookup::Answered(Err(Rejection::host(code)));
         let Some(session) = self.0.get_mut(&id) else { return refused(HostCode::SessionExpired) };
         session.used_ms = now_ms;
         session.acked_below = session.acked_below.max(acked_below);
@@ -61,17 +67,17 @@ impl Sessions {
             return refused(HostCode::SessionExpired);
         }
         match session.replies.get(&seq) {
-            Some(outcome) => Known::Answer(outcome.clone()),
+            Some(outcome) => SessionLookup::Answered(outcome.clone()),
             None if session.replies.len() >= SESSION_REPLIES_MAX => {
                 self.0.remove(&id);
                 refused(HostCode::SessionExpired)
             }
-            None => Known::No,
+            None => SessionLookup::New,
         }
     }
 
     /// Stores the outcome of command `seq`.
-    pub(super) fn note(&mut self, id: u64, seq: u64, outcome: &Outcome) {
+    pub(super) fn store_reply(&mut self, id: u64, seq: u64, outcome: &Outcome) {
         let Some(session) = self.0.get_mut(&id) else { return };
         if seq < session.acked_below {
             return;

@@ -158,7 +158,7 @@ impl LogGenerator {
                 let (index, digests) = self.applier.digests();
                 Command::Digest { index, digests }
             }
-            4 => to("nobody", "x", (0, 0, 0)),
+            4 => machine_command("nobody", "x", (0, 0, 0)),
             5..=6 => self.membership(),
             7 => Command::EffectDone {
                 machine: "membership".to_owned(),
@@ -172,9 +172,9 @@ impl LogGenerator {
                 *last += u64::from(!again);
                 let (session, seq) = (*session, (*last).max(1));
                 let acked_below = seq.saturating_sub(self.below(3));
-                to("kv", self.kv(), (session, seq, acked_below))
+                machine_command("kv", self.kv(), (session, seq, acked_below))
             }
-            _ => to("kv", self.kv(), (0, 0, 0)),
+            _ => machine_command("kv", self.kv(), (0, 0, 0)),
         }
     }
 
@@ -187,7 +187,7 @@ impl LogGenerator {
             1 => Change::Promote { id },
             _ => Change::Add { id, name, address },
         };
-        to("membership", change.encode(), (0, 0, 0))
+        machine_command("membership", change.encode(), (0, 0, 0))
     }
 
     fn kv(&mut self) -> Vec<u8> {
@@ -251,7 +251,7 @@ fn without_sessions(data: &Bytes) -> Bytes {
     let Ok(mut body) = Body::decode(data.clone()) else { return data.clone() };
     for bytes in &mut body.commands {
         if let Ok(Command::Machine { machine, payload, .. }) = Command::decode(bytes) {
-            *bytes = to(&machine, payload, (0, 0, 0)).encode();
+            *bytes = machine_command(&machine, payload, (0, 0, 0)).encode();
         }
     }
     body.encode()
@@ -261,7 +261,7 @@ fn node(id: u64) -> NodeId {
     NodeId::new(id).unwrap()
 }
 
-pub(super) fn to(
+pub(super) fn machine_command(
     machine: &str,
     payload: impl Into<Bytes>,
     (session, seq, acked_below): (u64, u64, u64),

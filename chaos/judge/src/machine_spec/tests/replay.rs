@@ -71,7 +71,7 @@ fn changed(
 }
 
 #[test]
-fn canary_whatever_is_changed_is_noticed() {
+fn canary_every_change_of_an_entry_is_detected() {
     let log = LogGenerator::generate(seed(), Repeats::Answered, 200).log;
     let accepted = |reply: &Reply| matches!(reply, Reply::Accepted(bytes) if !bytes.is_empty());
     let commands = |entry: &Committed| !entry.body.is_empty();
@@ -120,7 +120,7 @@ fn canary_a_host_that_applies_a_repeated_command_again_is_noticed() {
 }
 
 #[test]
-fn outcomes_that_nobody_knows_are_no_difference() {
+fn lost_outcomes_are_not_a_difference() {
     let mut log = LogGenerator::generate(seed(), Repeats::Answered, 200).log;
     for entry in log.iter_mut().skip(5).step_by(7).filter(|entry| !entry.body.is_empty()) {
         entry.outcomes.clear();

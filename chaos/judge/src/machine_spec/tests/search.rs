@@ -37,7 +37,7 @@ fn history(seed: u64, calls: usize) -> Vec<Call> {
         let effect = called + rng.random_range(1..100);
         let returned = effect + rng.random_range(1..100);
         free_at[client] = returned;
-        let operation = asked(&mut rng, number);
+        let operation = random_request(&mut rng, number);
         let (returned, reply) = (Some(returned), None);
         let call = Entry { op: number, called, returned, place: None, operation, reply };
         planned.push((effect, call));
@@ -49,14 +49,14 @@ fn history(seed: u64, calls: usize) -> Vec<Call> {
     for (_, mut call) in planned {
         let is_read = call.operation.purpose == Purpose::Query;
         index += u64::from(!is_read);
-        let turn = EntryContext { index: Index(index), term: 1, time_ms: 0, entropy: 0 };
+        let context = EntryContext { index: Index(index), term: 1, time_ms: 0, entropy: 0 };
         let payload = &call.operation.payload;
         let outcome = if is_read {
-            kv.query(&state, &turn, payload).unwrap()
+            kv.query(&state, &context, payload).unwrap()
         } else {
-            let mut came = kv.apply(&state, &turn, Request::new(payload)).unwrap();
-            state = came.state;
-            came.outcomes.remove(0)
+            let mut transition = kv.apply(&state, &context, Request::new(payload)).unwrap();
+            state = transition.state;
+            transition.outcomes.remove(0)
         };
         let position = if is_read { Place::AFTER } else { 0 };
         (call.place, call.reply) = (Some(Place { index, position }), Some(reply(&outcome)));
@@ -66,7 +66,7 @@ fn history(seed: u64, calls: usize) -> Vec<Call> {
     calls
 }
 
-fn asked(rng: &mut ChaCha8Rng, number: u64) -> Asked {
+fn random_request(rng: &mut ChaCha8Rng, number: u64) -> Asked {
     let key = format!("k{}", rng.random_range(0..KEYS)).into_bytes();
     let value = number.to_string().into_bytes();
     let (purpose, payload) = match rng.random_range(0..10) {
@@ -116,27 +116,27 @@ fn without_revisions() -> View {
     Arc::new(|_, reply| match reply {
         Reply::Accepted(bytes) => {
             let mut reply = pgraft_kv::Reply::decode(bytes).expect("the machine's own answer");
-            forget(&mut reply);
+            clear_revisions(&mut reply);
             Reply::Accepted(reply.encode())
         }
         rejected => rejected.clone(),
     })
 }
 
-fn forget(reply: &mut pgraft_kv::Reply) {
-    let forget_pair = |pair: &mut KeyValue| (pair.create_revision, pair.mod_revision) = (0, 0);
+fn clear_revisions(reply: &mut pgraft_kv::Reply) {
+    let clear_pair = |pair: &mut KeyValue| (pair.create_revision, pair.mod_revision) = (0, 0);
     match reply {
         pgraft_kv::Reply::Put { revision, prev_kv } => {
             *revision = 0;
-            prev_kv.iter_mut().for_each(forget_pair);
+            prev_kv.iter_mut().for_each(clear_pair);
         }
         pgraft_kv::Reply::Range(range) => {
             range.revision = 0;
-            range.kvs.iter_mut().for_each(forget_pair);
+            range.kvs.iter_mut().for_each(clear_pair);
         }
         pgraft_kv::Reply::Txn(txn) => {
             txn.revision = 0;
-            txn.responses.iter_mut().for_each(forget);
+            txn.responses.iter_mut().for_each(clear_revisions);
         }
         other => panic!("{other:?}"),
     }
@@ -182,7 +182,7 @@ fn calls() -> usize {
 }
 
 #[test]
-fn what_the_module_did_is_linearizable() {
+fn a_history_generated_by_the_module_is_linearizable() {
     let calls = history(seed(), calls());
     let (whole, by_key) = (kv(), kv_by_key());
     let parts = partitions(&calls);

@@ -124,12 +124,12 @@ fn four_counters_give_the_same_results() {
         let turn = EntryContext { index: Index(index), term: 1, time_ms: index, entropy: index };
         step(&mut counters, &turn, &mut random).err()
     });
-    assert!(noticed.expect("the comparison is blind").contains("counter-zig says"));
+    assert!(noticed.expect("the difference is detected").contains("counter-zig says"));
 }
 
 /// A JavaScript state machine that uses the clock and random numbers, which must be equal on all
 /// replicas.
-const CURIOUS: &str = r#"
+const USES_CLOCK_AND_RANDOM: &str = r#"
 import { storage } from "pgraft";
 export function apply(ctx, from, what) {
   if (what === "chance") return Math.random();
@@ -148,7 +148,7 @@ export const query = () => [...storage.scan()];
 fn javascript_gets_time_and_random_numbers_from_the_log_entry() {
     let folder = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("clock");
     std::fs::create_dir_all(&folder).unwrap();
-    std::fs::write(folder.join("machine.js"), CURIOUS).unwrap();
+    std::fs::write(folder.join("machine.js"), USES_CLOCK_AND_RANDOM).unwrap();
     let machine = module(folder.to_str().unwrap(), "clock");
     let empty = machine.initial(b"", 0).unwrap();
     let ask = |what: &str, time_ms: u64, entropy: u64| {
@@ -157,10 +157,10 @@ fn javascript_gets_time_and_random_numbers_from_the_log_entry() {
         let applied = machine.apply(&empty, &turn, Request::new(command.as_bytes())).unwrap();
         comparable(&applied.outcomes[0])
     };
-    let chance = ask("chance", 1, 1);
-    assert!(chance.as_ref().is_ok_and(|number| number.starts_with("0.")), "{chance:?}");
-    assert_eq!(ask("chance", 2, 1), chance, "a function of the entry's chance");
-    assert_ne!(ask("chance", 1, 2), chance);
+    let random_reply = ask("chance", 1, 1);
+    assert!(random_reply.as_ref().is_ok_and(|number| number.starts_with("0.")), "{random_reply:?}");
+    assert_eq!(ask("chance", 2, 1), random_reply, "a function of the entry's chance");
+    assert_ne!(ask("chance", 1, 2), random_reply);
     assert_eq!(ask("clock", 1_700_000_000_123, 1), Ok("[1700000000123,0]".to_owned()));
     assert_eq!(ask("throw", 1, 1).unwrap_err().0, 1, "what is no rejection ends the call");
     assert_eq!(ask("deep", 1, 1).unwrap_err().0, 1);

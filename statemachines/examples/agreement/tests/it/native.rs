@@ -13,7 +13,7 @@ use crate::module::module;
 use crate::random;
 
 /// A function that returns a random command or query in JSON.
-type Draw = fn(&mut Random) -> String;
+type RequestGenerator = fn(&mut Random) -> String;
 
 fn call_outcome(outcome: &Outcome) -> CallOutcome {
     match outcome {
@@ -105,7 +105,7 @@ impl<M: Machine> Pair<M> {
     }
 }
 
-fn agree<M: Machine>(name: &str, command: Draw, query: Draw) {
+fn agree<M: Machine>(name: &str, command: RequestGenerator, query: RequestGenerator) {
     let specification = module(name, name);
     let state = specification.initial(b"", 0).expect("the default configuration is sound");
     let mut native: Server<M> = Server::default();

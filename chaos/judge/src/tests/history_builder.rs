@@ -17,19 +17,19 @@ use crate::judge::{Judgement, Options, judge};
 pub(super) const MACHINE: &str = "store";
 
 /// A history that is being built.
-pub(super) struct Story {
+pub(super) struct HistoryBuilder {
     pub(super) events: Vec<Event>,
     pub(super) keys: Keys,
     pub(super) index: u64,
     pub(super) term: u64,
     pub(super) time_ms: u64,
     at_us: u64,
-    asked: BTreeMap<u64, Invoke>,
+    invoked: BTreeMap<u64, Invoke>,
     outcomes: BTreeMap<u64, (u64, Reply, Vec<Fact>)>,
 }
 
-impl Story {
-    pub(super) fn new() -> Story {
+impl HistoryBuilder {
+    pub(super) fn new() -> HistoryBuilder {
         let run = Run {
             format: FORMAT,
             scenario: "story".to_owned(),
@@ -39,12 +39,13 @@ impl Story {
             machines: vec![(MACHINE.to_owned(), "00".to_owned())],
             genesis: Vec::new(),
         };
-        let (events, asked, outcomes) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+        let (events, invoked, outcomes) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
         let keys = Keys::default();
         let (index, term, time_ms, at_us) = (0, 1, 1_000, 0);
-        let mut story = Story { events, keys, index, term, time_ms, at_us, asked, outcomes };
-        story.event(EventKind::Run(run));
-        story
+        let mut builder =
+            HistoryBuilder { events, keys, index, term, time_ms, at_us, invoked, outcomes };
+        builder.event(EventKind::Run(run));
+        builder
     }
 
     /// Appends an event.
@@ -62,7 +63,7 @@ impl Story {
     }
 
     /// A client makes a call. The facts of the call are derived from its text.
-    pub(super) fn ask(&mut self, client: u64, words: &str) -> u64 {
+    pub(super) fn invoke(&mut self, client: u64, words: &str) -> u64 {
         let parts: Vec<&str> = words.split(' ').collect();
         let facts = match parts.as_slice() {
             ["put", key, value, lease @ ..] => {
@@ -77,11 +78,11 @@ impl Story {
             }
             _ => Vec::new(),
         };
-        self.ask_with(client, words, facts)
+        self.invoke_with(client, words, facts)
     }
 
-    pub(super) fn ask_with(&mut self, client: u64, words: &str, facts: Vec<Fact>) -> u64 {
-        let op = self.asked.len() as u64 + 1;
+    pub(super) fn invoke_with(&mut self, client: u64, words: &str, facts: Vec<Fact>) -> u64 {
+        let op = self.invoked.len() as u64 + 1;
         let parts: Vec<&str> = words.split(' ').collect();
         let call = match parts[0] {
             "get" | "read" => Call::Query,
@@ -100,24 +101,24 @@ impl Story {
             says: words.to_owned(),
             facts,
         };
-        self.asked.insert(op, invoke.clone());
+        self.invoked.insert(op, invoke.clone());
         self.event(EventKind::Invoke(invoke));
         op
     }
 
     /// Commits one entry with the commands of these operations and applies them.
     pub(super) fn commit(&mut self, ops: &[u64]) -> u64 {
-        self.commit_as(ops, 0)
+        self.commit_in_session(ops, 0)
     }
 
     /// As `commit`, within a session. The number of an operation is its sequence number. If an
     /// operation is committed a second time, the test machine applies it a second time.
-    pub(super) fn commit_as(&mut self, ops: &[u64], session: u64) -> u64 {
+    pub(super) fn commit_in_session(&mut self, ops: &[u64], session: u64) -> u64 {
         self.index += 1;
         self.time_ms += 10;
         let (mut commands, mut outcomes, mut events) = (Vec::new(), Vec::new(), Vec::new());
         for op in ops {
-            let invoke = self.asked[op].clone();
+            let invoke = self.invoked[op].clone();
             let command = Command::Machine {
                 machine: invoke.machine.clone(),
                 principal: invoke.principal.clone(),
@@ -157,7 +158,7 @@ impl Story {
 
     /// The correct result with additional facts.
     pub(super) fn ok_with(&mut self, op: u64, more: &[Fact]) {
-        let says = self.asked[&op].says.clone();
+        let says = self.invoked[&op].says.clone();
         let now = || (self.index, self.keys.clone().apply(&says), self.keys.facts(&says));
         let (index, reply, mut facts) = self.outcomes.get(&op).cloned().unwrap_or_else(now);
         facts.extend_from_slice(more);
@@ -166,7 +167,7 @@ impl Story {
 
     /// The result of a read is this value, at this index.
     pub(super) fn wrong_result(&mut self, op: u64, value: Option<&str>, index: u64) {
-        let key = self.asked[&op].key.clone().unwrap_or_default();
+        let key = self.invoked[&op].key.clone().unwrap_or_default();
         let value = value.map(str::to_owned);
         let reply = accepted(value.as_deref().unwrap_or("absent"));
         self.result(op, index, reply, vec![Fact::Got { key, value, revision: 0 }]);
@@ -189,12 +190,12 @@ impl Story {
     }
 
     pub(super) fn is_command(&self, op: u64) -> bool {
-        self.asked[&op].call == Call::Command
+        self.invoked[&op].call == Call::Command
     }
 
     /// Makes a call, commits it if it is a command, and returns the correct result.
     pub(super) fn done(&mut self, client: u64, words: &str) -> u64 {
-        let op = self.ask(client, words);
+        let op = self.invoke(client, words);
         if self.is_command(op) {
             self.commit(&[op]);
         }
@@ -223,30 +224,30 @@ pub(super) fn options() -> Options {
     options
 }
 
-pub(super) fn judged(history: &History) -> Judgement {
+pub(super) fn run_checkers(history: &History) -> Judgement {
     judge(history, &options()).expect("the history is consistent")
 }
 
-/// A story without any defect.
-pub(super) fn good() -> Story {
-    let mut story = Story::new();
-    story.done(1, "put x 1");
-    let (one, two) = (story.ask(1, "put x 2"), story.ask(2, "get x"));
-    story.ok(two);
-    story.commit(&[one]);
-    story.ok(one);
-    story.done(2, "get x");
-    story.done(3, "cas x 2 3");
-    story.done(1, "cas x 2 4");
-    story.done(2, "peek x");
-    let lost = story.ask(3, "put y 5");
-    story.unknown(lost);
-    story.commit(&[lost]);
-    let never = story.ask(13, "put y 6");
-    story.unknown(never);
-    let refused = story.ask(4, "put y 7");
-    story.fail(refused);
-    story.done(1, "get y");
-    story.done(1, "del y");
-    story
+/// A history without any defect.
+pub(super) fn good() -> HistoryBuilder {
+    let mut builder = HistoryBuilder::new();
+    builder.done(1, "put x 1");
+    let (one, two) = (builder.invoke(1, "put x 2"), builder.invoke(2, "get x"));
+    builder.ok(two);
+    builder.commit(&[one]);
+    builder.ok(one);
+    builder.done(2, "get x");
+    builder.done(3, "cas x 2 3");
+    builder.done(1, "cas x 2 4");
+    builder.done(2, "peek x");
+    let lost = builder.invoke(3, "put y 5");
+    builder.unknown(lost);
+    builder.commit(&[lost]);
+    let never = builder.invoke(13, "put y 6");
+    builder.unknown(never);
+    let refused = builder.invoke(4, "put y 7");
+    builder.fail(refused);
+    builder.done(1, "get y");
+    builder.done(1, "del y");
+    builder
 }
