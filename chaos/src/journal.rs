@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 
-use pgraft_judge::history::{Event, EventKind, Mark, Run, Violation, Writer};
+use pgraft_judge::history::{EventKind, HistoryEvent, Mark, Run, Violation, Writer};
 use tracing::field::{Field, Visit};
 use tracing_subscriber::layer::{Context, Layer};
 use tracing_subscriber::registry::LookupSpan;
@@ -79,7 +79,7 @@ pub(crate) struct Causes {
 pub(crate) struct Journal(Arc<Mutex<Inner>>);
 
 struct Inner {
-    events: Vec<Event>,
+    events: Vec<HistoryEvent>,
     file: Option<Writer<BufWriter<File>>>,
     scrub: String,
     clock: Box<dyn Fn() -> Duration + Send>,
@@ -118,7 +118,7 @@ impl Journal {
             None => None,
         };
         let inner = Inner {
-            events: vec![Event { at_us: 0, kind: EventKind::Run(run) }],
+            events: vec![HistoryEvent { at_us: 0, kind: EventKind::Run(run) }],
             file,
             scrub,
             clock,
@@ -246,7 +246,7 @@ impl Journal {
     ///
     /// # Errors
     /// If the history could not be written to its file.
-    pub(crate) fn end(&self) -> io::Result<(Vec<Event>, String)> {
+    pub(crate) fn end(&self) -> io::Result<(Vec<HistoryEvent>, String)> {
         let mut inner = self.inner();
         if let Some(error) = inner.failed.take() {
             return Err(error);
@@ -273,7 +273,7 @@ impl Inner {
         if let Some(text) = text.filter(|text| text.contains(&self.scrub)) {
             *text = text.replace(&self.scrub, "");
         }
-        let event = Event { at_us: self.now_us(), kind };
+        let event = HistoryEvent { at_us: self.now_us(), kind };
         self.last_us = event.at_us;
         if let Some(file) = &mut self.file
             && let Err(error) = file.append(&event)

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use pgraft_host::MACHINES;
 use pgraft_judge::checkers::linearizability::MachineEntry;
-use pgraft_judge::history::{Committed, Event, EventKind, History};
+use pgraft_judge::history::{Committed, EventKind, History, HistoryEvent};
 use pgraft_judge::judge::{Judgement, Options, judge};
 use pgraft_judge::lin::{Budget, Certificate, Outcome};
 use pgraft_judge::machine_spec::{
@@ -138,13 +138,13 @@ fn options(
 
 /// Describes the upgrades, rollbacks and migrations that the replay found.
 fn describe_upgrades(coverage: &Coverage) -> String {
-    let Coverage { switches, steps, given_up, kept_out, .. } = coverage;
+    let Coverage { switches, steps, aborted, refused_in_migration, .. } = coverage;
     if switches + steps == 0 {
         return String::new();
     }
     format!(
-        "; {switches} switches of modules, {steps} steps of migrations, {given_up} given up, \
-         {kept_out} commands kept out"
+        "; {switches} switches of modules, {steps} steps of migrations, {aborted} given up, \
+         {refused_in_migration} commands kept out"
     )
 }
 
@@ -217,8 +217,8 @@ struct KvSpec {
 
 impl KvSpec {
     fn new(exact: MachineSpec) -> KvSpec {
-        let by_key = exact.clone().seen_as(Arc::new(workload::without_revisions));
-        let by_key = by_key.told_apart_by(&workload::all_keys_query());
+        let by_key = exact.clone().with_view(Arc::new(workload::without_revisions));
+        let by_key = by_key.with_state_query(&workload::all_keys_query());
         KvSpec { exact, by_key }
     }
 }
@@ -271,6 +271,6 @@ pub fn offending_operations(judgement: &Judgement) -> Vec<u64> {
 }
 
 /// A complete history with these events.
-pub fn history(events: Vec<Event>) -> History {
+pub fn history(events: Vec<HistoryEvent>) -> History {
     History { events, cut_short: false }
 }

@@ -17,7 +17,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_host::hex;
-use pgraft_judge::history::{Committed, Digest, Event, EventKind, FORMAT, Genesis, Phase, Run};
+use pgraft_judge::history::{
+    Committed, Digest, EventKind, FORMAT, Genesis, HistoryEvent, Phase, Run,
+};
 use pgraft_node::rpc::{Answer, Op};
 use pgraft_replica::body::Body;
 use pgraft_replica::{Entry, EntryKind, Fetch, Index};
@@ -94,7 +96,7 @@ pub struct RunInput<'a> {
 /// The result of a run.
 pub struct Outcome {
     /// The events of the history.
-    pub events: Vec<Event>,
+    pub events: Vec<HistoryEvent>,
     /// Log lines of all nodes.
     pub log: String,
     /// The replays of the nodes' recordings.

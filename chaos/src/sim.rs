@@ -40,7 +40,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use pgraft_host::Place;
-use pgraft_judge::history::{Digest, Event, EventKind, Genesis, Phase, Run};
+use pgraft_judge::history::{Digest, EventKind, Genesis, HistoryEvent, Phase, Run};
 use pgraft_node::BuiltInModules;
 use pgraft_node::settings::Settings;
 use pgraft_replica::LogRetention;
@@ -108,7 +108,7 @@ pub struct CustomMachine {
 /// The result of a run.
 pub struct Outcome {
     /// The events of the history.
-    pub events: Vec<Event>,
+    pub events: Vec<HistoryEvent>,
     /// Log lines of all nodes, with simulated time.
     pub log: String,
     /// How often each mark (see [`crate::scenario::mark`]) occurred.

@@ -13,7 +13,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pgraft_judge::history::{Event, EventKind, History, Violation};
+use pgraft_judge::history::{EventKind, History, HistoryEvent, Violation};
 use pgraft_judge::{Judgement, Rank};
 
 use crate::judging;
@@ -269,14 +269,14 @@ fn subject_of(checker: &str, says: &str) -> String {
 fn history_until(
     panic: &str,
     run: impl Fn(RunOutputs<'_>) -> std::thread::Result<Result<sim::Outcome, String>>,
-) -> Result<Vec<Event>, String> {
+) -> Result<Vec<HistoryEvent>, String> {
     let folder = tempfile::tempdir().map_err(|error| format!("temporary folder: {error}"))?;
     let file = folder.path().join("history.jsonl");
     drop(run(RunOutputs { history: Some(&file), ..RunOutputs::default() }));
     let mut events = History::read(&file).map_err(|error| error.to_string())?.events;
     let at_us = events.last().map_or(0, |event| event.at_us);
     let violation = Violation { of: "nothing panics".to_owned(), says: panic.to_owned() };
-    events.push(Event { at_us, kind: EventKind::Violation(violation) });
+    events.push(HistoryEvent { at_us, kind: EventKind::Violation(violation) });
     Ok(events)
 }
 

@@ -11,7 +11,7 @@ use pgraft_chaos::scenario::Scenario;
 use pgraft_chaos::seed::Seed;
 use pgraft_chaos::sim::{self, Outcome};
 use pgraft_host::{Change, Command, MACHINES};
-use pgraft_judge::history::{Event, EventKind, Reply};
+use pgraft_judge::history::{EventKind, HistoryEvent, Reply};
 use pgraft_judge::judge::Judgement;
 use pgraft_judge::verdict::Rank;
 use pgraft_replica::body::Body;
@@ -45,7 +45,7 @@ fn run(name: &str, steps: Vec<Step>) -> (Scenario, Outcome) {
     (scenario, outcome)
 }
 
-fn judge(events: &[Event], modules: &Modules) -> Judgement {
+fn judge(events: &[HistoryEvent], modules: &Modules) -> Judgement {
     judged(&history(events.to_vec()), None, modules).unwrap()
 }
 
@@ -56,7 +56,7 @@ fn replayed(judgement: &Judgement) -> (Rank, String) {
 }
 
 /// The changes of state machines in an entry, each with its position.
-fn changes(event: &Event) -> Vec<(usize, Change)> {
+fn changes(event: &HistoryEvent) -> Vec<(usize, Change)> {
     let EventKind::Committed(entry) = &event.kind else { return Vec::new() };
     let Ok(body) = Body::decode(entry.body.clone().into()) else { return Vec::new() };
     let change = |(position, bytes): (usize, &bytes::Bytes)| match Command::decode(bytes) {
@@ -69,7 +69,12 @@ fn changes(event: &Event) -> Vec<(usize, Change)> {
 }
 
 /// A copy of the history with another outcome of one command.
-fn with_outcome(events: &[Event], at: usize, position: usize, reply: Reply) -> Vec<Event> {
+fn with_outcome(
+    events: &[HistoryEvent],
+    at: usize,
+    position: usize,
+    reply: Reply,
+) -> Vec<HistoryEvent> {
     let mut events = events.to_vec();
     let EventKind::Committed(entry) = &mut events[at].kind else { panic!("an entry") };
     entry.outcomes[position] = reply;

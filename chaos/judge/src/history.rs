@@ -17,7 +17,7 @@ mod file;
 
 /// One line of a history file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Event {
+pub struct HistoryEvent {
     /// Microseconds since the start of the run. Never less than in the line before.
     pub at_us: u64,
     /// The event.

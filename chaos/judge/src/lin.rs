@@ -22,4 +22,4 @@ mod wgl;
 pub use certificate::{Break, Certificate, certify};
 pub use entry::{Entry, Place, Stuck};
 pub use search::{Budget, Outcome, judge_partition, judge_partitions};
-pub use spec::{Asked, MachineSpecification, Purpose, Specification, Stamp};
+pub use spec::{MachineRequest, MachineSpecification, Purpose, Specification, Stamp};

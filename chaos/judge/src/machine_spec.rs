@@ -17,19 +17,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use pgraft_host::{EntryContext, Outcome, Request, State};
 
 pub use difference::Difference;
-pub use replayed_log::{Broken, Coverage, Origin, ReplayedLog};
+pub use replayed_log::{Coverage, InvariantViolation, Origin, ReplayedLog};
 pub use replayed_spec::ReplayedSpec;
 
 use crate::checkers::linearizability::{MachineChecker, MachineEntry};
 use crate::history::{Call, Reply};
 use crate::lin::{
-    Asked, Budget, Certificate, Outcome as Found, Purpose, Specification, Stamp, certify,
+    Budget, Certificate, MachineRequest, Outcome as Found, Purpose, Specification, Stamp, certify,
     judge_partitions,
 };
 use crate::prepared::Operation;
 
-/// Removes the parts of a reply that depend on other keys; see [`MachineSpec::seen_as`].
-pub type View = Arc<dyn Fn(&Asked, &Reply) -> Reply + Send + Sync>;
+/// Removes the parts of a reply that depend on other keys; see [`MachineSpec::with_view`].
+pub type View = Arc<dyn Fn(&MachineRequest, &Reply) -> Reply + Send + Sync>;
 
 /// The specification of one machine.
 ///
@@ -44,7 +44,7 @@ pub struct MachineSpec {
     probe: Option<Arc<[u8]>>,
     /// Answers to queries and checks, by digest of the state. A search repeats the same queries
     /// many times.
-    answers: Arc<Mutex<HashMap<(u128, Asked), Reply>>>,
+    answers: Arc<Mutex<HashMap<(u128, MachineRequest), Reply>>>,
 }
 
 /// Maximum number of cached answers. When it is reached, the cache is emptied.
@@ -54,7 +54,7 @@ const ANSWERS_MAX: usize = 200_000;
 #[derive(Clone, Debug)]
 pub struct ComparedState {
     machine: State,
-    /// The answer to the query of [`MachineSpec::told_apart_by`], if there is one.
+    /// The answer to the query of [`MachineSpec::with_state_query`], if there is one.
     answer: Option<Arc<Reply>>,
 }
 
@@ -89,7 +89,7 @@ impl MachineSpec {
     /// separately: the machine then runs only the calls of one key, so parts of a reply that depend
     /// on other keys (in `kv`, revisions) are different and must be ignored.
     #[must_use]
-    pub fn seen_as(self, view: View) -> MachineSpec {
+    pub fn with_view(self, view: View) -> MachineSpec {
         MachineSpec { view: Some(view), ..self }
     }
 
@@ -101,7 +101,7 @@ impl MachineSpec {
     /// Use this only if every reply in the history depends on nothing but the answer to `query`.
     /// For calls of `kv` that read only current values, this is a range query over all keys.
     #[must_use]
-    pub fn told_apart_by(self, query: &[u8]) -> MachineSpec {
+    pub fn with_state_query(self, query: &[u8]) -> MachineSpec {
         MachineSpec { probe: Some(query.into()), ..self }
     }
 
@@ -115,7 +115,7 @@ impl MachineSpec {
         ComparedState { machine, answer }
     }
 
-    fn answer(&self, state: &State, call: &Asked) -> Reply {
+    fn answer(&self, state: &State, call: &MachineRequest) -> Reply {
         let key = (state.digest(), call.clone());
         let lock = || self.answers.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = lock().get(&key) {
@@ -146,7 +146,7 @@ const ENGINE_RUNS: &str = "the engine runs on this machine";
 
 impl Specification for MachineSpec {
     type State = ComparedState;
-    type Operation = Asked;
+    type Operation = MachineRequest;
     type Reply = Reply;
 
     fn initial(&self) -> ComparedState {
@@ -155,7 +155,7 @@ impl Specification for MachineSpec {
 
     /// # Panics
     /// When the engine fails because memory or instances are used up.
-    fn step(&self, state: &ComparedState, call: &Asked) -> (ComparedState, Reply) {
+    fn step(&self, state: &ComparedState, call: &MachineRequest) -> (ComparedState, Reply) {
         assert_eq!(call.machine, self.module.name(), "a call of another machine");
         let context = entry_context(call.at);
         let mut transition = match call.purpose {
@@ -174,7 +174,7 @@ impl Specification for MachineSpec {
         (self.compared_state(transition.state), reply)
     }
 
-    fn is_read(&self, call: &Asked) -> bool {
+    fn is_read(&self, call: &MachineRequest) -> bool {
         matches!(call.purpose, Purpose::Query | Purpose::Check)
     }
 
@@ -183,7 +183,7 @@ impl Specification for MachineSpec {
         self.view.is_some()
     }
 
-    fn agrees(&self, call: &Asked, expected: &Reply, observed: &Reply) -> bool {
+    fn agrees(&self, call: &MachineRequest, expected: &Reply, observed: &Reply) -> bool {
         match &self.view {
             Some(view) => view(call, expected) == view(call, observed),
             None => expected == observed,
@@ -234,7 +234,7 @@ fn entry_context(at: Option<Stamp>) -> EntryContext {
     EntryContext { index: pgraft_replica::Index(index), term, time_ms, entropy }
 }
 
-fn request(call: &Asked) -> Request<'_> {
+fn request(call: &MachineRequest) -> Request<'_> {
     Request { principal: &call.principal, ..Request::new(&call.payload) }
 }
 

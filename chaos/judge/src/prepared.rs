@@ -8,7 +8,7 @@ pub mod operations;
 use self::log::{Log, LogCommand, LogError};
 use self::log_matches::{LogMatch, LogMatches};
 use self::operations::{Operations, PairError};
-use crate::history::{Call, Done, Event, Fact, History, Reply};
+use crate::history::{Call, Done, Fact, History, HistoryEvent, Reply};
 
 pub use self::operations::{CallResult, Operation};
 
@@ -16,7 +16,7 @@ pub use self::operations::{CallResult, Operation};
 #[derive(Clone, Debug)]
 pub struct PreparedHistory<'a> {
     /// All events of the history.
-    pub events: &'a [Event],
+    pub events: &'a [HistoryEvent],
     /// Calls with their results.
     pub operations: Operations<'a>,
     /// The part of the committed log that the history contains.

@@ -18,7 +18,7 @@ mod overview;
 mod run_events;
 mod tables;
 
-use pgraft_judge::history::{Event, EventKind};
+use pgraft_judge::history::{EventKind, HistoryEvent};
 
 pub use overview::{Overview, OverviewLine, overview};
 
@@ -28,7 +28,7 @@ use crate::{focus::Focus, html::escaped, run_events::RunEvents};
 #[derive(Clone, Debug)]
 pub struct Page<'a> {
     /// All events of the run, in the order of the history file.
-    pub history: &'a [Event],
+    pub history: &'a [HistoryEvent],
     /// The verdict of each checker. If there are none, the overall verdict is `Unknown`.
     pub verdicts: Vec<VerdictLine>,
     /// Numbers of the operations that show a failure. The page opens at their time.

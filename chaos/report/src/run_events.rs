@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_judge::history::{Ended, Event, EventKind, Invoke, Reply, Role, Run, Violation};
+use pgraft_judge::history::{Ended, EventKind, HistoryEvent, Invoke, Reply, Role, Run, Violation};
 
 /// The result of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,7 +73,7 @@ pub(crate) struct RunEvents<'a> {
 
 impl<'a> RunEvents<'a> {
     /// Combines the events. Results without a call are ignored.
-    pub(crate) fn of(history: &'a [Event]) -> RunEvents<'a> {
+    pub(crate) fn of(history: &'a [HistoryEvent]) -> RunEvents<'a> {
         let mut events = RunEvents::default();
         let mut place = BTreeMap::new();
         for event in history {
@@ -103,7 +103,7 @@ impl<'a> RunEvents<'a> {
         self.phases.iter().any(|(_, name)| *name == "end")
     }
 
-    fn add(&mut self, event: &'a Event, place: &mut BTreeMap<u64, usize>) {
+    fn add(&mut self, event: &'a HistoryEvent, place: &mut BTreeMap<u64, usize>) {
         let at_us = event.at_us;
         match &event.kind {
             EventKind::Run(run) => {

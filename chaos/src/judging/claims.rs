@@ -10,7 +10,7 @@ use pgraft_judge::Verdict;
 use pgraft_judge::history::{Call, EventKind, History};
 use pgraft_judge::judge::Checker;
 use pgraft_judge::machine_spec::by_key::{self, Compared, KeyDependency, KeyedCheck};
-use pgraft_judge::machine_spec::{Broken, Difference, Origin, ReplayedLog};
+use pgraft_judge::machine_spec::{Difference, InvariantViolation, Origin, ReplayedLog};
 use pgraft_judge::prepared::{Operation, PreparedHistory};
 
 use super::cause;
@@ -76,7 +76,7 @@ fn invariant(
 ) -> Verdict {
     match &log.broken {
         None => Verdict::pass(format!("it held in {} states", log.coverage.invariants)),
-        Some(Broken { machine, index, says }) => {
+        Some(InvariantViolation { machine, index, says }) => {
             let says = format!("{machine}: after entry {index}: {says}");
             let module = modules.iter().find(|module| module.name() == machine);
             let key = |one: &Operation<'_>| key_of(module?, one);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_judge::history::Event;
+use pgraft_judge::history::HistoryEvent;
 use pgraft_judge::{Judgement, Rank};
 use pgraft_node::rpc::{Answer, Op};
 use tokio::time::sleep;
@@ -36,7 +36,7 @@ const CHECKERS_WITHOUT_LOG: [&str; 7] = [
 pub fn test_running_cluster(
     input: &RunInput<'_>,
     sockets: &[PathBuf],
-) -> Result<Vec<Event>, String> {
+) -> Result<Vec<HistoryEvent>, String> {
     on_one_thread(async {
         let (nodes, all) = (sockets.len() as u64, sockets.to_vec());
         let journal = begin(input, nodes, String::new(), Stopwatch::start())?;

@@ -6,7 +6,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use pgraft_judge::history::{Event, EventKind};
+use pgraft_judge::history::{EventKind, HistoryEvent};
 use pgraft_judge::{Judgement, Rank};
 use pgraft_report::{Page, Verdict, VerdictLine};
 
@@ -97,7 +97,7 @@ pub fn trace(smallest: &Smallest) -> String {
 
 /// The HTML page about a judged history.
 pub fn page(
-    events: &[Event],
+    events: &[HistoryEvent],
     judgement: &Judgement,
     reproduce: String,
     shrunk: Option<String>,
@@ -122,8 +122,8 @@ pub fn page(
 }
 
 /// The history as text. It contains only the operations whose numbers are in `operations`.
-fn trace_text(events: &[Event], operations: &BTreeSet<u64>) -> String {
-    let one = |Event { at_us, kind }: &Event| {
+fn trace_text(events: &[HistoryEvent], operations: &BTreeSet<u64>) -> String {
+    let one = |HistoryEvent { at_us, kind }: &HistoryEvent| {
         let text: String = line(kind, operations)?.chars().take(LINE_MAX).collect();
         Some(format!("{:>10.3}  {text}\n", *at_us as f64 / 1e6))
     };
@@ -173,8 +173,8 @@ mod tests {
 
     use super::*;
 
-    fn event(at_us: u64, kind: EventKind) -> Event {
-        Event { at_us, kind }
+    fn event(at_us: u64, kind: EventKind) -> HistoryEvent {
+        HistoryEvent { at_us, kind }
     }
 
     #[test]
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn the_middle_of_a_long_trace_is_omitted() {
         let phase = |at_us| event(at_us, EventKind::Phase(Phase { name: "safety".to_owned() }));
-        let events: Vec<Event> = (0..1_000).map(phase).collect();
+        let events: Vec<HistoryEvent> = (0..1_000).map(phase).collect();
         let text = trace_text(&events, &BTreeSet::new());
         assert_eq!(text.lines().count(), LINES_MAX + 1);
         assert!(text.contains("(600 lines left out)"), "{text}");

@@ -4,7 +4,7 @@
 mod describe;
 
 use pgraft_judge::history::{Call, Fact, Reply};
-use pgraft_judge::lin::spec::Asked;
+use pgraft_judge::lin::spec::MachineRequest;
 use pgraft_kv::{
     Command, Compare, CompareResult, CompareTarget, DeleteRange, Op, Put, Query, RangeRequest,
     Reply as Answer,
@@ -243,9 +243,9 @@ pub(crate) fn is_empty(reply: &[u8]) -> bool {
 }
 
 /// Removes everything that depends on other keys from an answer of `kv`, so that each key can be
-/// judged separately (`MachineSpec::seen_as` in pgraft-judge). Answers that do not decode stay
+/// judged separately (`MachineSpec::with_view` in pgraft-judge). Answers that do not decode stay
 /// unchanged.
-pub(crate) fn without_revisions(_asked: &Asked, reply: &Reply) -> Reply {
+pub(crate) fn without_revisions(_asked: &MachineRequest, reply: &Reply) -> Reply {
     let Reply::Accepted(bytes) = reply else { return reply.clone() };
     match Answer::decode(bytes) {
         Ok(mut answer) => {

@@ -74,7 +74,7 @@ pub struct Hosts {
 
 /// A way to apply a log, as an alternative to entry by entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum ApplyMode {
     /// All entries in one transaction, on the second engine.
     AtOnce,
     /// The first half of the entries, then a snapshot to another disk. The second engine continues
@@ -84,15 +84,16 @@ pub enum Way {
     AfterCrash,
 }
 
-impl Way {
+impl ApplyMode {
     /// All ways.
-    pub const ALL: [Way; 3] = [Way::AtOnce, Way::ThroughSnapshot, Way::AfterCrash];
+    pub const ALL: [ApplyMode; 3] =
+        [ApplyMode::AtOnce, ApplyMode::ThroughSnapshot, ApplyMode::AfterCrash];
 
     fn text(self) -> &'static str {
         match self {
-            Way::AtOnce => "in one transaction",
-            Way::ThroughSnapshot => "through a snapshot",
-            Way::AfterCrash => "after a crash",
+            ApplyMode::AtOnce => "in one transaction",
+            ApplyMode::ThroughSnapshot => "through a snapshot",
+            ApplyMode::AfterCrash => "after a crash",
         }
     }
 }
@@ -164,7 +165,7 @@ impl Hosts {
         let entries: Vec<Committed> = log.iter().zip(1..).map(committed).collect();
         let first = self.first(log, &entries, rows)?;
         let mut again = 0;
-        for way in Way::ALL {
+        for way in ApplyMode::ALL {
             again += self.compare_way(&first, way, (log, &entries), rows, bug)?;
         }
         Ok(again)
@@ -177,7 +178,7 @@ impl Hosts {
     /// Describes the difference.
     pub fn compare_with(
         &self,
-        way: Way,
+        way: ApplyMode,
         log: &[ExpectedEntry],
         rows: u128,
     ) -> Result<usize, String> {
@@ -204,15 +205,15 @@ impl Hosts {
     fn compare_way(
         &self,
         first: &End,
-        way: Way,
+        way: ApplyMode,
         (log, entries): (&[ExpectedEntry], &[Committed]),
         rows: u128,
         bug: PlantedBug,
     ) -> Result<usize, String> {
         let (other, again) = match way {
-            Way::AtOnce => (self.at_once(log, bug)?, 0),
-            Way::ThroughSnapshot => (self.through_a_snapshot(log, entries, bug)?, 0),
-            Way::AfterCrash => self.after_a_crash(log, entries, rows, bug)?,
+            ApplyMode::AtOnce => (self.at_once(log, bug)?, 0),
+            ApplyMode::ThroughSnapshot => (self.through_a_snapshot(log, entries, bug)?, 0),
+            ApplyMode::AfterCrash => self.after_a_crash(log, entries, rows, bug)?,
         };
         match other == *first {
             true => Ok(again),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use pgraft_engine::Options;
 use pgraft_judge::Rank;
 use pgraft_model::machine::Module;
-use pgraft_model::machine::hosts::{Hosts, Way};
+use pgraft_model::machine::hosts::{ApplyMode, Hosts};
 
 use crate::candidate::Candidate;
 use crate::facts::grouped;
@@ -30,8 +30,8 @@ pub fn check(candidate: &Candidate, log: &Log, repeat: &str) -> Result<Vec<Part>
     let machines = Arc::clone(&candidate.machines);
     let hosts = Hosts::on(machines, module, (&other, OTHER), b"").map_err(|why| why.to_string())?;
     let (entries, rows) = (log.expected_entries(), log.last().rows_digest());
-    let compare = |way: Way| hosts.compare_with(way, &entries, rows);
-    let part = |(way, name, says): (Way, &str, &str)| match compare(way) {
+    let compare = |way: ApplyMode| hosts.compare_with(way, &entries, rows);
+    let part = |(way, name, says): (ApplyMode, &str, &str)| match compare(way) {
         Ok(_) => {
             let (commands, bytes) = (grouped(log.commands()), grouped(log.last().size()));
             let says = format!("{says}: {commands} outcomes and {bytes} bytes of rows equal");
@@ -41,12 +41,12 @@ pub fn check(candidate: &Candidate, log: &Log, repeat: &str) -> Result<Vec<Part>
     };
     let ways = [
         (
-            Way::AtOnce,
+            ApplyMode::AtOnce,
             "determinism",
             "another allocator, code that is not optimised, all entries in one transaction",
         ),
-        (Way::ThroughSnapshot, "snapshot", "a snapshot to another disk half-way"),
-        (Way::AfterCrash, "crash", "a crash, and the rest of the log again"),
+        (ApplyMode::ThroughSnapshot, "snapshot", "a snapshot to another disk half-way"),
+        (ApplyMode::AfterCrash, "crash", "a crash, and the rest of the log again"),
     ];
     Ok(ways.into_iter().map(part).collect())
 }

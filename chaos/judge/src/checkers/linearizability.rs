@@ -14,8 +14,8 @@ use pgraft_host::Command;
 
 use crate::history::{Call, Reply};
 use crate::lin::{
-    Asked, Break, Budget, Certificate, Entry, MachineSpecification, Outcome, Place, Purpose,
-    Specification, Stamp, Stuck, certify, judge_partitions,
+    Break, Budget, Certificate, Entry, MachineRequest, MachineSpecification, Outcome, Place,
+    Purpose, Specification, Stamp, Stuck, certify, judge_partitions,
 };
 use crate::prepared::log::{CommandStatus, LogCommand, is_refusal};
 use crate::prepared::log_matches::LogMatch;
@@ -23,7 +23,7 @@ use crate::prepared::{Operation, PreparedHistory};
 use crate::verdict::Verdict;
 
 /// A call to a machine, as the search uses it.
-pub type MachineEntry = Entry<Asked, Reply>;
+pub type MachineEntry = Entry<MachineRequest, Reply>;
 
 /// Checks the calls to one machine. The implementations have different specifications.
 pub trait MachineChecker {
@@ -183,7 +183,7 @@ fn in_log_order(history: &PreparedHistory<'_>, machine: &str) -> Vec<MachineEntr
 fn entry(
     history: &PreparedHistory<'_>,
     operation: &Operation<'_>,
-    request: Asked,
+    request: MachineRequest,
     place: Option<Place>,
 ) -> MachineEntry {
     let is_stale = operation.invoke.call == Call::StaleQuery;
@@ -211,7 +211,7 @@ fn stamp(command: &LogCommand) -> Stamp {
     Stamp { index, term, position, time_ms, entropy }
 }
 
-fn request_of_log_command(command: &LogCommand, of: &str) -> Option<Asked> {
+fn request_of_log_command(command: &LogCommand, of: &str) -> Option<MachineRequest> {
     let (machine, principal, payload, purpose) = match &command.command {
         Command::Machine { machine, principal, payload, .. } => {
             (machine, principal.clone(), payload.to_vec(), Purpose::Command)
@@ -219,12 +219,17 @@ fn request_of_log_command(command: &LogCommand, of: &str) -> Option<Asked> {
         Command::Wake { machine } => (machine, String::new(), Vec::new(), Purpose::Wake),
         _ => return None,
     };
-    let request =
-        Asked { machine: machine.clone(), principal, purpose, payload, at: Some(stamp(command)) };
+    let request = MachineRequest {
+        machine: machine.clone(),
+        principal,
+        purpose,
+        payload,
+        at: Some(stamp(command)),
+    };
     (machine == of).then_some(request)
 }
 
-fn request_of_call(history: &PreparedHistory<'_>, operation: &Operation<'_>) -> Asked {
+fn request_of_call(history: &PreparedHistory<'_>, operation: &Operation<'_>) -> MachineRequest {
     let invoke = operation.invoke;
     let is_applied = is_applied(history, operation);
     let at = if is_applied {
@@ -236,7 +241,7 @@ fn request_of_call(history: &PreparedHistory<'_>, operation: &Operation<'_>) -> 
             Some(Stamp { index: done.index, term, position, time_ms, entropy: 0 })
         })
     };
-    Asked {
+    MachineRequest {
         machine: invoke.machine.clone(),
         principal: invoke.principal.clone(),
         purpose: match operation.is_command() && !is_applied {

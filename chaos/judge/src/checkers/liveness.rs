@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::history::{Call, Event, EventKind};
+use crate::history::{Call, EventKind, HistoryEvent};
 use crate::prepared::{CallResult, Operation, PreparedHistory};
 use crate::verdict::Verdict;
 
@@ -17,7 +17,7 @@ const LISTED_MAX: usize = 8;
 const LAG_MS_MAX: u64 = 1_000;
 
 /// When the phase `liveness` began, and when the phase `end` began or the history ended.
-fn phase(events: &[Event]) -> Option<(u64, u64)> {
+fn phase(events: &[HistoryEvent]) -> Option<(u64, u64)> {
     let mut began = None;
     for event in events {
         match (&event.kind, began) {
@@ -113,7 +113,7 @@ fn recovery_time_us(history: &PreparedHistory<'_>, began: u64) -> Option<u64> {
 }
 
 /// The nodes that are running at the end of the history.
-fn running(events: &[Event]) -> BTreeSet<u64> {
+fn running(events: &[HistoryEvent]) -> BTreeSet<u64> {
     let mut running = BTreeSet::new();
     for event in events {
         if let EventKind::Role(role) = &event.kind {

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{Call, Event, EventKind};
+use crate::history::{Call, EventKind, HistoryEvent};
 use crate::prepared::{Operation, PreparedHistory};
 use crate::verdict::Verdict;
 
@@ -58,7 +58,7 @@ pub fn check(history: &PreparedHistory<'_>) -> Option<Verdict> {
 }
 
 /// Lines on which a node goes down, with the number of the node.
-fn crashes(events: &[Event]) -> Vec<(usize, u64)> {
+fn crashes(events: &[HistoryEvent]) -> Vec<(usize, u64)> {
     let lines = events.iter().enumerate();
     let crashes = lines.filter_map(|(line, event)| match &event.kind {
         EventKind::Role(role) if role.role == "down" => Some((line, role.node)),

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 
-use super::{Event, EventKind, Run};
+use super::{EventKind, HistoryEvent, Run};
 
 /// Version of the file format that this program writes.
 pub const FORMAT: u32 = 1;
@@ -13,7 +13,7 @@ pub const FORMAT: u32 = 1;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History {
     /// All lines. The first is a [`Run`].
-    pub events: Vec<Event>,
+    pub events: Vec<HistoryEvent>,
     /// Whether the last line is incomplete because the test program died while writing it.
     pub cut_short: bool,
 }
@@ -81,17 +81,18 @@ impl History {
     /// As [`History::read`].
     pub fn parse(text: &str) -> Result<History, ReadError> {
         let (whole, rest) = text.rfind('\n').map_or(("", text), |at| text.split_at(at + 1));
-        let mut events: Vec<Event> = Vec::new();
+        let mut events: Vec<HistoryEvent> = Vec::new();
         for (number, line) in whole.lines().enumerate() {
             let number = number + 1;
             if line.trim().is_empty() {
                 continue;
             }
-            let event: Event = serde_json::from_str(line).map_err(|why| ReadError::Line {
-                line: number,
-                why: why.to_string(),
-                value: line.chars().take(SHOWN_MAX).collect(),
-            })?;
+            let event: HistoryEvent =
+                serde_json::from_str(line).map_err(|why| ReadError::Line {
+                    line: number,
+                    why: why.to_string(),
+                    value: line.chars().take(SHOWN_MAX).collect(),
+                })?;
             if let Some(before) = events.last().filter(|before| before.at_us > event.at_us) {
                 let (at_us, before_us) = (event.at_us, before.at_us);
                 return Err(ReadError::TimeGoesBack { line: number, at_us, before_us });
@@ -141,7 +142,7 @@ impl<W: Write> Writer<W> {
     /// When writing to `to` fails.
     pub fn begin(to: W, run: Run) -> io::Result<Writer<W>> {
         let mut writer = Writer { to, last_us: 0 };
-        writer.append(&Event { at_us: 0, kind: EventKind::Run(run) })?;
+        writer.append(&HistoryEvent { at_us: 0, kind: EventKind::Run(run) })?;
         Ok(writer)
     }
 
@@ -152,7 +153,7 @@ impl<W: Write> Writer<W> {
     ///
     /// # Panics
     /// When the event's time is less than that of the event before it.
-    pub fn append(&mut self, event: &Event) -> io::Result<()> {
+    pub fn append(&mut self, event: &HistoryEvent) -> io::Result<()> {
         assert!(event.at_us >= self.last_us, "{} goes back from {}", event.at_us, self.last_us);
         self.last_us = event.at_us;
         self.to.write_all(line(event).as_bytes())
@@ -164,7 +165,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-fn line(event: &Event) -> String {
+fn line(event: &HistoryEvent) -> String {
     let mut text = serde_json::to_string(event).expect("strings, numbers and lists only");
     text.push('\n');
     text

@@ -52,7 +52,7 @@ pub trait Specification {
 
 /// A request to a machine. It is the operation of a specification that runs the machine's module.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Asked {
+pub struct MachineRequest {
     /// Name of the machine.
     pub machine: String,
     /// The caller's identity, as the machine sees it.
@@ -106,6 +106,6 @@ pub struct Stamp {
 
 /// A specification of a machine. Its replies are those of the history, so that they can be compared
 /// byte by byte.
-pub trait MachineSpecification: Specification<Operation = Asked, Reply = Reply> {}
+pub trait MachineSpecification: Specification<Operation = MachineRequest, Reply = Reply> {}
 
-impl<S: Specification<Operation = Asked, Reply = Reply>> MachineSpecification for S {}
+impl<S: Specification<Operation = MachineRequest, Reply = Reply>> MachineSpecification for S {}

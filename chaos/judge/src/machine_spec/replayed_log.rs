@@ -75,16 +75,16 @@ pub struct Coverage {
     /// Migration steps that were not the last step of their migration.
     pub steps: u64,
     /// Migrations that failed after their first step or were cancelled.
-    pub given_up: u64,
+    pub aborted: u64,
     /// Commands that were refused because their machine was being migrated.
-    pub kept_out: u64,
+    pub refused_in_migration: u64,
     /// States for which a machine's invariant was checked.
     pub invariants: u64,
 }
 
 /// A violation of a machine's invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Broken {
+pub struct InvariantViolation {
     /// The machine.
     pub machine: String,
     /// Index of the entry after which the invariant was violated; 0: it was violated from the
@@ -106,7 +106,7 @@ pub struct ReplayedLog {
     /// Counts what the log contained.
     pub coverage: Coverage,
     /// The first violation of an invariant.
-    pub broken: Option<Broken>,
+    pub broken: Option<InvariantViolation>,
 }
 
 impl ReplayedLog {
@@ -446,7 +446,7 @@ impl ReplayedLog {
             self.coverage.invariants += 1;
             if let Err(says) = held {
                 let (machine, index) = (name.clone(), context.index.0);
-                self.broken = Some(Broken { machine, index, says });
+                self.broken = Some(InvariantViolation { machine, index, says });
             }
         }
         Ok(())

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::ReplayedLog;
 use crate::checkers::linearizability::{MachineChecker, MachineEntry};
 use crate::history::Reply;
-use crate::lin::{Asked, Budget, Certificate, Outcome, Purpose, Specification, certify};
+use crate::lin::{Budget, Certificate, MachineRequest, Outcome, Purpose, Specification, certify};
 
 /// The machines of a replayed log.
 #[derive(Clone)]
@@ -20,7 +20,7 @@ impl ReplayedSpec {
     }
 
     /// The reply in the replay. `None`: the replay does not know it.
-    fn answer(&self, call: &Asked) -> Option<Reply> {
+    fn answer(&self, call: &MachineRequest) -> Option<Reply> {
         let at = call.at?;
         match call.purpose {
             Purpose::Query => {
@@ -43,16 +43,16 @@ struct Stateless<'a>(&'a ReplayedSpec);
 
 impl Specification for Stateless<'_> {
     type State = ();
-    type Operation = Asked;
+    type Operation = MachineRequest;
     type Reply = Reply;
 
     fn initial(&self) {}
 
-    fn step(&self, _: &(), call: &Asked) -> ((), Reply) {
+    fn step(&self, _: &(), call: &MachineRequest) -> ((), Reply) {
         ((), self.0.answer(call).unwrap_or(Reply::Accepted(Vec::new())))
     }
 
-    fn agrees(&self, call: &Asked, _: &Reply, observed: &Reply) -> bool {
+    fn agrees(&self, call: &MachineRequest, _: &Reply, observed: &Reply) -> bool {
         self.0.answer(call).is_none_or(|answer| answer == *observed)
     }
 }

@@ -9,8 +9,8 @@ use pgraft_replica::body::Body;
 
 use super::store::{Keys, Store, accepted};
 use crate::history::{
-    Call, Committed, Done, Emitted, Ended, Event, EventKind, FORMAT, Fact, History, Invoke, Phase,
-    Reply, Run,
+    Call, Committed, Done, Emitted, Ended, EventKind, FORMAT, Fact, History, HistoryEvent, Invoke,
+    Phase, Reply, Run,
 };
 use crate::judge::{Judgement, Options, judge};
 
@@ -18,7 +18,7 @@ pub(super) const MACHINE: &str = "store";
 
 /// A history that is being built.
 pub(super) struct HistoryBuilder {
-    pub(super) events: Vec<Event>,
+    pub(super) events: Vec<HistoryEvent>,
     pub(super) keys: Keys,
     pub(super) index: u64,
     pub(super) term: u64,
@@ -50,7 +50,7 @@ impl HistoryBuilder {
 
     /// Appends an event.
     pub(super) fn event(&mut self, kind: EventKind) {
-        self.events.push(Event { at_us: self.at_us, kind });
+        self.events.push(HistoryEvent { at_us: self.at_us, kind });
         self.at_us += 1_000;
     }
 
@@ -211,7 +211,7 @@ impl HistoryBuilder {
 
     /// The history without the log and without the phase `end`: only what clients can observe.
     pub(super) fn black_box(self) -> History {
-        let is_log = |event: &Event| matches!(event.kind, EventKind::Committed(_));
+        let is_log = |event: &HistoryEvent| matches!(event.kind, EventKind::Committed(_));
         let clients = self.events.into_iter().filter(|event| !is_log(event));
         History { events: clients.collect(), cut_short: false }
     }

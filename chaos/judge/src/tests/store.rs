@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use crate::history::{Fact, Reply};
-use crate::lin::{Asked, Purpose, Specification};
+use crate::lin::{MachineRequest, Purpose, Specification};
 
 pub(super) struct Store;
 
@@ -85,14 +85,14 @@ impl Keys {
 
 impl Specification for Store {
     type State = Keys;
-    type Operation = Asked;
+    type Operation = MachineRequest;
     type Reply = Reply;
 
     fn initial(&self) -> Keys {
         Keys::default()
     }
 
-    fn step(&self, state: &Keys, operation: &Asked) -> (Keys, Reply) {
+    fn step(&self, state: &Keys, operation: &MachineRequest) -> (Keys, Reply) {
         let words = std::str::from_utf8(&operation.payload).unwrap();
         if operation.purpose == Purpose::Check {
             return (state.clone(), state.check(words));
@@ -102,7 +102,7 @@ impl Specification for Store {
         (next, reply)
     }
 
-    fn is_read(&self, operation: &Asked) -> bool {
+    fn is_read(&self, operation: &MachineRequest) -> bool {
         matches!(operation.purpose, Purpose::Query | Purpose::Check)
     }
 }

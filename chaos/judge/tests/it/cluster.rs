@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use pgraft_host::Command;
 use pgraft_judge::history::{
-    Call, Committed, Done, Ended, Event, EventKind, FORMAT, Fact, History, Invoke, Phase, Reply,
-    Run,
+    Call, Committed, Done, Ended, EventKind, FORMAT, Fact, History, HistoryEvent, Invoke, Phase,
+    Reply, Run,
 };
-use pgraft_judge::lin::{Asked, Purpose, Specification};
+use pgraft_judge::lin::{MachineRequest, Purpose, Specification};
 use pgraft_judge::{Judgement, Options, judge};
 use pgraft_replica::body::Body;
 use rand::rngs::ChaCha8Rng;
@@ -42,18 +42,18 @@ fn execute(keys: &Keys, request: &str) -> (Keys, Reply) {
 
 impl Specification for TextMachine {
     type State = Keys;
-    type Operation = Asked;
+    type Operation = MachineRequest;
     type Reply = Reply;
 
     fn initial(&self) -> Keys {
         Keys::new()
     }
 
-    fn step(&self, keys: &Keys, invoked: &Asked) -> (Keys, Reply) {
+    fn step(&self, keys: &Keys, invoked: &MachineRequest) -> (Keys, Reply) {
         execute(keys, std::str::from_utf8(&invoked.payload).expect("words"))
     }
 
-    fn is_read(&self, invoked: &Asked) -> bool {
+    fn is_read(&self, invoked: &MachineRequest) -> bool {
         invoked.purpose == Purpose::Query
     }
 }
@@ -81,7 +81,7 @@ struct Pending {
 struct Cluster {
     rng: ChaCha8Rng,
     size: HistorySize,
-    events: Vec<Event>,
+    events: Vec<HistoryEvent>,
     keys: Keys,
     index: u64,
     /// The number and the open call of each client. After a call without a reply, the client gets a
@@ -130,7 +130,7 @@ impl Cluster {
 
     fn record(&mut self, kind: EventKind) {
         let at_us = self.events.len() as u64 * 100;
-        self.events.push(Event { at_us, kind });
+        self.events.push(HistoryEvent { at_us, kind });
     }
 
     fn step_random_client(&mut self) {
@@ -298,7 +298,7 @@ pub(crate) fn run_checkers(history: &History) -> Judgement {
 
 /// Removes the log from a history.
 pub(crate) fn black_box(history: &History) -> History {
-    let is_log = |event: &Event| matches!(event.kind, EventKind::Committed(_));
+    let is_log = |event: &HistoryEvent| matches!(event.kind, EventKind::Committed(_));
     let clients = history.events.iter().filter(|event| !is_log(event));
     History { events: clients.cloned().collect(), cut_short: false }
 }

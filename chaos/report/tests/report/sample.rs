@@ -7,7 +7,7 @@
 
 use std::{fs, path::PathBuf};
 
-use pgraft_judge::history::Event;
+use pgraft_judge::history::HistoryEvent;
 use pgraft_report::{Page, Verdict, VerdictLine};
 use serde_json::{Value, json};
 
@@ -34,7 +34,7 @@ pub(crate) fn updates_golden_files() -> bool {
 }
 
 /// The stored history. It is generated if `updates_golden_files` is true.
-pub(crate) fn kept() -> Vec<Event> {
+pub(crate) fn kept() -> Vec<HistoryEvent> {
     let text = if updates_golden_files() {
         text_of(42)
     } else {
@@ -44,7 +44,7 @@ pub(crate) fn kept() -> Vec<Event> {
 }
 
 /// The page about the history.
-pub(crate) fn page(history: &[Event]) -> Page<'_> {
+pub(crate) fn page(history: &[HistoryEvent]) -> Page<'_> {
     let line = |checker: &str, verdict, says: &str| VerdictLine {
         checker: checker.to_owned(),
         verdict,
@@ -76,11 +76,11 @@ pub(crate) fn page(history: &[Event]) -> Page<'_> {
     }
 }
 
-fn trace(history: &[Event], write: u64, read: u64) -> String {
+fn trace(history: &[HistoryEvent], write: u64, read: u64) -> String {
     use pgraft_judge::history::EventKind;
     let asked = |op| {
         let is_invocation =
-            |event: &&Event| matches!(&event.kind, EventKind::Invoke(one) if one.op == op);
+            |event: &&HistoryEvent| matches!(&event.kind, EventKind::Invoke(one) if one.op == op);
         let at_us = history.iter().find(is_invocation).expect("it was asked").at_us;
         format!("{}.{:03}", at_us / 1_000_000, at_us % 1_000_000 / 1_000)
     };
@@ -97,7 +97,7 @@ fn trace(history: &[Event], write: u64, read: u64) -> String {
 }
 
 /// Numbers of the stale read and of the put whose value it should have returned.
-fn offending(history: &[Event]) -> [u64; 2] {
+fn offending(history: &[HistoryEvent]) -> [u64; 2] {
     use pgraft_judge::history::EventKind;
     let mut marked = history.iter().filter_map(|event| match &event.kind {
         EventKind::Mark(mark) => mark.name.strip_prefix("planted stale read: "),

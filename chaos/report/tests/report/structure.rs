@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pgraft_judge::history::{Event, EventKind, Reply};
+use pgraft_judge::history::{EventKind, HistoryEvent, Reply};
 use pgraft_report::{Page, Verdict, VerdictLine, render};
 use serde_json::{Value, json};
 
@@ -12,7 +12,7 @@ use crate::sample;
 const PAGE_MAX: usize = 6 << 20;
 
 /// A page without verdicts.
-pub(crate) fn bare(history: &[Event]) -> Page<'_> {
+pub(crate) fn bare(history: &[HistoryEvent]) -> Page<'_> {
     Page {
         history,
         verdicts: Vec::new(),
@@ -23,7 +23,7 @@ pub(crate) fn bare(history: &[Event]) -> Page<'_> {
 }
 
 /// An event of the stored history that serves as a template for others.
-fn pattern(is_one: fn(&EventKind) -> bool) -> Event {
+fn pattern(is_one: fn(&EventKind) -> bool) -> HistoryEvent {
     let history = sample::kept();
     history.into_iter().find(|event| is_one(&event.kind)).expect("the sample has one")
 }
@@ -35,7 +35,7 @@ fn is_accepted(kind: &EventKind) -> bool {
 
 /// A history with this number of operations, one per millisecond, by clients that all work at the
 /// same time.
-pub(crate) fn many(operations: u64, clients: u64) -> Vec<Event> {
+pub(crate) fn many(operations: u64, clients: u64) -> Vec<HistoryEvent> {
     let ask = pattern(|kind| matches!(kind, EventKind::Invoke(_)));
     let end = pattern(is_accepted);
     let mut history = Vec::new();
@@ -60,7 +60,7 @@ pub(crate) fn many(operations: u64, clients: u64) -> Vec<Event> {
 }
 
 /// A run in which every text contains HTML and script code.
-pub(crate) fn hostile() -> (Vec<Event>, Page<'static>) {
+pub(crate) fn hostile() -> (Vec<HistoryEvent>, Page<'static>) {
     let bad = "</script><!--<script>\"'&<img src=x onerror=\
                \"document.documentElement.dataset.broken=1\">\u{2028}\u{0}${1}";
     let mut history = sample::kept();

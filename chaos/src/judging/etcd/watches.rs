@@ -15,7 +15,7 @@ use pgraft_etcd::proto::etcdserverpb::watch_request::RequestUnion;
 use pgraft_etcd::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use pgraft_etcd::proto::mvccpb;
 use pgraft_judge::Verdict;
-use pgraft_judge::history::{Event, EventKind, Message};
+use pgraft_judge::history::{EventKind, HistoryEvent, Message};
 use pgraft_kv as kv;
 use prost::Message as _;
 
@@ -52,7 +52,7 @@ struct Counts {
 }
 
 /// Compares all received messages with the changes of the store. `None`: there are no messages.
-pub(in crate::judging) fn check(events: &[Event], changes: &Changes) -> Option<Verdict> {
+pub(in crate::judging) fn check(events: &[HistoryEvent], changes: &Changes) -> Option<Verdict> {
     let mut streams: BTreeMap<u64, Stream> = BTreeMap::new();
     let mut counts = Counts::default();
     for event in events {

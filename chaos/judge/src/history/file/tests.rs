@@ -21,9 +21,9 @@ fn run() -> Run {
     }
 }
 
-fn event(at_us: u64, op: u64) -> Event {
+fn event(at_us: u64, op: u64) -> HistoryEvent {
     let why = "no \"answer\"\n".to_owned();
-    Event { at_us, kind: EventKind::Unknown(Ended { op, why }) }
+    HistoryEvent { at_us, kind: EventKind::Unknown(Ended { op, why }) }
 }
 
 fn written() -> String {
@@ -101,10 +101,10 @@ fn one_of_each() -> Vec<EventKind> {
 
 #[test]
 fn every_kind_of_line_is_read_as_it_was_written() {
-    let events: Vec<Event> = one_of_each()
+    let events: Vec<HistoryEvent> = one_of_each()
         .into_iter()
         .enumerate()
-        .map(|(at, kind)| Event { at_us: at as u64, kind })
+        .map(|(at, kind)| HistoryEvent { at_us: at as u64, kind })
         .collect();
     let history = History { events, cut_short: false };
     assert_eq!(History::parse(&history.to_text()).unwrap(), history);
@@ -119,7 +119,7 @@ fn facts_are_left_out_when_there_are_none() {
         says: "done".to_owned(),
         facts: Vec::new(),
     };
-    let mut event = Event { at_us: 1, kind: EventKind::Ok(done.clone()) };
+    let mut event = HistoryEvent { at_us: 1, kind: EventKind::Ok(done.clone()) };
     let text = serde_json::to_string(&event).unwrap();
     let expected =
         r#"{"at_us":1,"event":"ok","op":1,"index":2,"reply":{"accepted":"ff"},"says":"done"}"#;
@@ -127,7 +127,7 @@ fn facts_are_left_out_when_there_are_none() {
     let facts = vec![Fact::Skipped, Fact::Got { key: "k".to_owned(), value: None, revision: 0 }];
     event.kind = EventKind::Ok(Done { facts, ..done });
     let text = serde_json::to_string(&event).unwrap();
-    assert_eq!(serde_json::from_str::<Event>(&text).unwrap(), event);
+    assert_eq!(serde_json::from_str::<HistoryEvent>(&text).unwrap(), event);
 }
 
 #[test]

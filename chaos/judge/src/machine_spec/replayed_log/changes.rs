@@ -272,7 +272,7 @@ impl ReplayedLog {
 
     /// Cancels the migration and restores the state before it.
     fn cancel_migration(&mut self, name: &str) {
-        self.coverage.given_up += 1;
+        self.coverage.aborted += 1;
         let machine = self.machines.get_mut(name).expect("looked up before");
         let migration = machine.registration.migration.take().expect("a machine that is migrated");
         for one in &mut machine.possible {

@@ -196,7 +196,7 @@ impl ReplayedLog {
             }
         }
         if self.is_migrating(&machine) {
-            self.coverage.kept_out += 1;
+            self.coverage.refused_in_migration += 1;
             let outcome = Err(Rejection::host(HostCode::Migrating));
             if session != 0 {
                 self.sessions.store_reply(session, seq, &outcome);

@@ -9,7 +9,7 @@ use pgraft_replica::body::Body;
 
 use crate::history::Committed;
 use crate::machine_spec::by_key::{KeyedCheck, check};
-use crate::machine_spec::{Broken, Origin, ReplayedLog};
+use crate::machine_spec::{InvariantViolation, Origin, ReplayedLog};
 
 fn counter() -> Origin {
     let module = pgraft_test_modules::test_module("counter");
@@ -57,7 +57,10 @@ fn a_correct_log_confirms_every_claim() {
 fn canary_a_broken_invariant_is_reported_with_its_entry() {
     let (_, log) = replayed(&[&["a"], &["b", "!break"], &["a"]]);
     let says = "somebody sent !break".to_owned();
-    assert_eq!(log.broken, Some(Broken { machine: "counter".to_owned(), index: 2, says }));
+    assert_eq!(
+        log.broken,
+        Some(InvariantViolation { machine: "counter".to_owned(), index: 2, says })
+    );
 }
 
 #[test]

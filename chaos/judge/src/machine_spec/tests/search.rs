@@ -14,7 +14,7 @@ use super::log_generator::module;
 use super::seed;
 use crate::history::Reply;
 use crate::lin::{
-    Asked, Budget, Certificate, Entry, Outcome, Place, Purpose, certify, judge_partition,
+    Budget, Certificate, Entry, MachineRequest, Outcome, Place, Purpose, certify, judge_partition,
     judge_partitions,
 };
 use crate::machine_spec::{MachineSpec, View, reply};
@@ -22,7 +22,7 @@ use crate::machine_spec::{MachineSpec, View, reply};
 const KEYS: u64 = 10;
 const CLIENTS: usize = 20;
 
-type Call = Entry<Asked, Reply>;
+type Call = Entry<MachineRequest, Reply>;
 
 /// A history of clients without pauses between their calls. Each call takes effect at a random time
 /// between its start and its end.
@@ -66,7 +66,7 @@ fn history(seed: u64, calls: usize) -> Vec<Call> {
     calls
 }
 
-fn random_request(rng: &mut ChaCha8Rng, number: u64) -> Asked {
+fn random_request(rng: &mut ChaCha8Rng, number: u64) -> MachineRequest {
     let key = format!("k{}", rng.random_range(0..KEYS)).into_bytes();
     let value = number.to_string().into_bytes();
     let (purpose, payload) = match rng.random_range(0..10) {
@@ -87,7 +87,7 @@ fn random_request(rng: &mut ChaCha8Rng, number: u64) -> Asked {
         }
     };
     let (machine, principal) = ("kv".to_owned(), String::new());
-    Asked { machine, principal, purpose, payload, at: None }
+    MachineRequest { machine, principal, purpose, payload, at: None }
 }
 
 fn key_of(call: &Call) -> Vec<u8> {
@@ -152,7 +152,7 @@ fn kv() -> MachineSpec {
 /// do. Therefore states are compared by their current values only.
 fn kv_by_key() -> MachineSpec {
     let now = Query::Range(pgraft_kv::RangeRequest::prefix(b"")).encode();
-    kv().seen_as(without_revisions()).told_apart_by(&now)
+    kv().with_view(without_revisions()).with_state_query(&now)
 }
 
 /// Changes one read so that it returns an old value: a later change of the key had already

@@ -55,9 +55,9 @@ fn judged(start_revision: i64, responses: &[WatchResponse]) -> Verdict {
     let messages = [(true, sent(request))].into_iter().chain(received);
     let event = |(sent, payload)| {
         let message = Message { stream: 1, node: 1, sent, payload };
-        Event { at_us: 1, kind: EventKind::Message(message) }
+        HistoryEvent { at_us: 1, kind: EventKind::Message(message) }
     };
-    check(&messages.map(event).collect::<Vec<Event>>(), &changes()).unwrap()
+    check(&messages.map(event).collect::<Vec<HistoryEvent>>(), &changes()).unwrap()
 }
 
 #[test]
