@@ -1,6 +1,6 @@
 //! Runs every command of docs/WRITE_A_MACHINE.md in one shell. Differences from a user's shell: the
-//! programs that are already built, free ports instead of those on the page, and an empty home
-//! folder.
+//! programs and libraries that are already built, free ports instead of those on the page, and an
+//! empty home folder.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
@@ -79,6 +79,11 @@ fn every_command_of_the_page_works_as_written() {
     let blocks = blocks();
     assert!(blocks.len() >= 8, "only {} blocks were found", blocks.len());
     let home = tempfile::tempdir().unwrap();
+    // Other tests have compiled the SDK's macros there, which takes a minute.
+    let guests = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("guests");
+    fs::create_dir(home.path().join(".cargo")).unwrap();
+    let config = format!("[build]\nbuild-dir = {guests:?}\n");
+    fs::write(home.path().join(".cargo/config.toml"), config).unwrap();
     let file = home.path().join("page.sh");
     fs::write(&file, script(&blocks)).unwrap();
     let mut shell = Command::new("bash");

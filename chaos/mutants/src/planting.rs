@@ -186,44 +186,26 @@ fn remove_stale_files(tree: &Path, folder: &Path, tracked: &BTreeSet<String>) ->
     Ok(())
 }
 
-/// Builds the programs in `tree` and copies them to `folder`. Returns the folder.
+/// Builds the programs in `tree`. Returns their folder, which is inside `folder`.
 ///
 /// # Errors
-/// If the build fails or a file cannot be copied.
+/// If the build fails.
 pub fn build(root: &Path, tree: &Path, folder: &Path) -> Result<PathBuf, String> {
     let target = target(root);
-    cargo_build(tree, &target)?;
-    // The programs contain the released module `kv`. The first build has built this module with the
-    // bugs, so the second build can include it.
-    write_changed(&tree.join(RELEASED_KV), &planted_kv(root, &target)?)
+    // The programs contain the released module `kv`, so it is replaced first.
+    let kv = pgraft_build::Rust::new(&tree.join("statemachines/kv")).locked();
+    let (_, kv) = kv.build(&target.join("guests")).map_err(|error| error.to_string())?;
+    write_changed(&tree.join(RELEASED_KV), &kv)
         .map_err(|error| format!("{RELEASED_KV}: {error}"))?;
-    cargo_build(tree, &target)?;
-    fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-    for program in PROGRAMS {
-        let (from, to) = (target.join("release").join(program), folder.join(program));
-        // Another build may have replaced the program in the shared target folder.
-        let bytes = fs::read(&from).map_err(|error| format!("{}: {error}", from.display()))?;
-        if !bytes.windows(VARIABLE.len()).any(|window| window == VARIABLE.as_bytes()) {
-            return Err(format!(
-                "{} was replaced by another build; run the command again",
-                from.display()
-            ));
-        }
-        // Removes the old file first. A running program keeps its file, and the copy gets a new
-        // one.
-        let _absent = fs::remove_file(&to);
-        fs::copy(&from, &to).map_err(|error| format!("{}: {error}", to.display()))?;
-    }
-    Ok(folder.to_owned())
-}
 
-/// Builds the programs in `tree`.
-fn cargo_build(tree: &Path, target: &Path) -> Result<(), String> {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
-    cargo.current_dir(tree).args(["build", "--release", "--locked", "--quiet"]);
+    cargo.current_dir(tree).args(["build", "--locked", "--quiet", "--package", "pgraft-features"]);
     for program in PROGRAMS {
         cargo.args(["--package", program]);
     }
+    // The checkers must find the bugs without the assertions that a release does not have.
+    cargo.args(["--config", "profile.dev.debug-assertions=false"]);
+    cargo.args(["--config", "profile.dev.package.pgraft-model.opt-level=1"]);
     // The variables that cargo has set for this program must not influence the new build.
     for (name, _) in std::env::vars_os() {
         let name = name.to_string_lossy().into_owned();
@@ -231,28 +213,13 @@ fn cargo_build(tree: &Path, target: &Path) -> Result<(), String> {
             cargo.env_remove(name);
         }
     }
-    let output = cargo.env("CARGO_TARGET_DIR", target).output();
+    // Uses the compiled libraries of the workspace, but does not replace its programs.
+    let output =
+        cargo.env("CARGO_BUILD_BUILD_DIR", target).env("CARGO_TARGET_DIR", folder).output();
     let output = output.map_err(|error| format!("cargo: {error}"))?;
     if !output.status.success() {
         let errors = String::from_utf8_lossy(&output.stderr);
         return Err(format!("{errors}the bugs in {} do not build", tree.display()));
     }
-    Ok(())
-}
-
-/// The module `kv` that the build script of `pgraft-test-modules` has built from planted sources:
-/// the newest one that is not the released module.
-fn planted_kv(root: &Path, target: &Path) -> Result<Vec<u8>, String> {
-    let builds = target.join("release/build");
-    let folders =
-        fs::read_dir(&builds).map_err(|error| format!("{}: {error}", builds.display()))?;
-    let released = fs::read(root.join(RELEASED_KV)).map_err(|error| error.to_string())?;
-    let module = |folder: fs::DirEntry| {
-        let path = folder.path().join("out/kv.wasm");
-        let built = path.metadata().and_then(|file| file.modified()).ok()?;
-        Some((built, fs::read(path).ok()?))
-    };
-    let modules = folders.flatten().filter_map(module).filter(|(_, module)| *module != released);
-    let newest = modules.max_by_key(|(built, _)| *built).map(|(_, module)| module);
-    newest.ok_or_else(|| format!("no module with planted bugs in {}", builds.display()))
+    Ok(folder.join("debug"))
 }

@@ -14,7 +14,7 @@ use crate::bug::Bug;
 use crate::planting::VARIABLE;
 
 /// Maximum duration of a command.
-pub const DURATION_MAX: Duration = Duration::from_secs(60);
+pub const DURATION_MAX: Duration = Duration::from_secs(180);
 
 /// Time between two checks whether a command has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

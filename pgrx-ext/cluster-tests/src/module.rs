@@ -11,16 +11,21 @@ use crate::installation::root;
 pub struct Module(Vec<u8>);
 
 impl Module {
-    /// Builds the project in a folder below statemachines/ with the given features.
+    /// Reads a module of statemachines/test-modules/built.
+    ///
+    /// # Panics
+    /// If there is no module of this name.
+    pub fn for_tests(name: &str) -> Module {
+        let file = root().join(format!("statemachines/test-modules/built/{name}.wasm"));
+        Module(fs::read(file).unwrap_or_else(|e| panic!("{name}: {e}")))
+    }
+
+    /// Builds the project in a folder below statemachines/.
     ///
     /// # Panics
     /// If the build fails.
-    pub fn build(project: &str, features: &[&str]) -> Module {
-        let mut rust =
-            pgraft_build::Rust::new(&root().join("statemachines").join(project)).locked();
-        for feature in features {
-            rust = rust.feature(feature);
-        }
+    pub fn build(project: &str) -> Module {
+        let rust = pgraft_build::Rust::new(&root().join("statemachines").join(project)).locked();
         let built = rust.build(&root().join("target/guests"));
         Module(built.unwrap_or_else(|e| panic!("{project}: {e}")).1)
     }

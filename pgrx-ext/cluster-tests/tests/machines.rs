@@ -6,7 +6,7 @@ use pgraft_cluster_tests::{Cluster, Module, Sql, bytea, until};
 
 /// The example machine `counter`, which takes JSON.
 fn counter() -> Module {
-    Module::build("examples/counter", &[])
+    Module::build("examples/counter")
 }
 
 /// The result of an expression as text.
@@ -226,8 +226,8 @@ fn limits(sql: &mut Sql) {
 fn a_binary_machine_migrates_and_returns_readable_errors() {
     let cluster = Cluster::start(1);
     let mut sql = cluster.connect(0);
-    let first = Module::build("test-modules/counter", &["v1"]).literal();
-    let second = Module::build("test-modules/counter", &[]).literal();
+    let first = Module::for_tests("counter-v1").literal();
+    let second = Module::for_tests("counter").literal();
     json(&mut sql, &format!("pgraft_machine_install('old', {first}, ''::bytea)"));
     let call = |name: &[u8]| format!("pgraft_call('old', {})", bytea(name));
     let reply: Vec<u8> = sql.one(&format!("SELECT {}", call(b"a"))).unwrap();

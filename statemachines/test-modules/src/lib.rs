@@ -6,12 +6,18 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 
 use pgraft_bundle::Module;
 
-// `BUILT`: name and component of every module that the build script builds.
-include!(concat!(env!("OUT_DIR"), "/modules.rs"));
+/// Name and component of every test module. They are files in the repository, because building them
+/// takes minutes. `tests/released.rs` compares them with their sources.
+static BUILT: [(&str, &[u8]); 5] = [
+    ("counter", include_bytes!("../built/counter.wasm")),
+    ("counter-v1", include_bytes!("../built/counter-v1.wasm")),
+    ("counter-narrow", include_bytes!("../built/counter-narrow.wasm")),
+    ("kv-next", include_bytes!("../built/kv-next.wasm")),
+    ("kv-failing-migration", include_bytes!("../built/kv-failing-migration.wasm")),
+];
 
 /// A test module.
 ///
-/// - "kv", "membership" and "auth" are the built-in state machines, built from source.
 /// - "counter" has named counters. "counter-v1" has the first schema of its rows. "counter-narrow"
 ///   has another type of row but the same schema number, which is a mistake.
 /// - "kv-next" and "kv-failing-migration" are later versions of "kv". The first migrates in several

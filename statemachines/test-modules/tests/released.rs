@@ -1,32 +1,60 @@
-//! Tests that the released modules of the built-in state machines match their sources.
+//! Tests that the modules in the repository match their sources. Needs Rust's target for
+//! WebAssembly.
 
 use std::path::Path;
 
+use pgraft_build::Rust;
 use pgraft_bundle::Module;
-use pgraft_test_modules::test_module;
 
-/// Writes the files of `statemachines/released` instead of comparing them.
+/// Writes the files of the modules instead of comparing them.
 const UPDATE: &str = "UPDATE_RELEASED_MODULES";
 
 fn released() -> impl Iterator<Item = &'static Module> {
     pgraft_bundle::modules().iter().chain([pgraft_bundle::auth()])
 }
 
+/// Builds a project and compares the result with a file. Both paths begin in `statemachines`.
+fn assert_built_from(file: &str, project: &str, feature: Option<&str>) {
+    let machines = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let mut build = Rust::new(&machines.join(project)).locked();
+    if let Some(feature) = feature {
+        build = build.feature(feature);
+    }
+    let guests = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("guests");
+    let (_, built) = build.build(&guests).unwrap_or_else(|why| panic!("{project}: {why}"));
+    if std::env::var_os(UPDATE).is_some() {
+        std::fs::write(machines.join(file), &built).expect("the checkout is writable");
+    }
+    assert!(
+        std::fs::read(machines.join(file)).is_ok_and(|stored| stored == built),
+        "the sources of {file} have changed. If this is intended, run\n  \
+         {UPDATE}=1 cargo test -p pgraft-test-modules -- --include-ignored"
+    );
+}
+
+/// Held during builds, because all versions of a project have the same output file.
+static BUILDING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+
 #[test]
 fn released_modules_are_built_from_these_sources() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../released");
-    for released in released() {
-        let built = test_module(released.name).component;
-        if std::env::var_os(UPDATE).is_some() {
-            std::fs::write(folder.join(format!("{}-1.0.0.wasm", released.name)), built).unwrap();
-            continue;
-        }
-        assert!(
-            built == released.component,
-            "the sources of {} have changed since its release. If this is intended, run\n  \
-             {UPDATE}=1 cargo test -p pgraft-test-modules",
-            released.name
-        );
+    let _alone = BUILDING.lock();
+    for Module { name, .. } in released() {
+        assert_built_from(&format!("released/{name}-1.0.0.wasm"), name, None);
+    }
+}
+
+#[test]
+#[ignore = "builds five modules; scripts/test --all runs it"]
+fn test_modules_are_built_from_these_sources() {
+    let _alone = BUILDING.lock();
+    for (name, project, feature) in [
+        ("counter", "test-modules/counter", None),
+        ("counter-v1", "test-modules/counter", Some("v1")),
+        ("counter-narrow", "test-modules/counter", Some("narrow")),
+        ("kv-next", "kv", Some("next")),
+        ("kv-failing-migration", "kv", Some("failing-migration")),
+    ] {
+        assert_built_from(&format!("test-modules/built/{name}.wasm"), project, feature);
     }
 }
 
