@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use crate::state::ApplierReport;
 
 #[derive(Debug)]
-pub(crate) enum Event {
+pub(crate) enum DriverEvent {
     /// A request from the gateway.
     Request(DriverRequest),
     /// All persist tasks up to this number are durable in raft.db.

@@ -11,13 +11,13 @@
 //! ┌─────┴──────────────────────── node ────────────────────────────────┴─────┐
 //! │  ① gateway ⑦  ── DriverRequest ─▶  driver: ② replica ⑤  ── ④ transport   │
 //! └─────┬────────────────────────────────┬──────────────▲────────────┬───────┘
-//!       │ QueryJob                LogJob │        Event │            │ ApplyJob
+//!       │ QueryJob                LogJob │  DriverEvent │            │ ApplyJob
 //! ┌─────▼───── read (0..32) ─┐  ┌────────▼─── log ──────┴──┐  ┌──────▼─── apply ─────────┐
 //! │ snapshots of state.db    │  │ ③ writes raft.db         │  │ ⑥ writes state.db        │
 //! └──────────────────────────┘  └──────────────────────────┘  └──────────────────────────┘
 //! ```
 //!
-//! `log` and `apply` send an `Event` to the driver when a job is done; `read` answers the gateway.
+//! `log` and `apply` send a `DriverEvent` when a job is done; `read` answers the gateway.
 //! A further thread, `checkpoint`, copies the write-ahead log of state.db into the database file.
 //!
 //! The modules form groups. To understand a group, begin with its file, for example `state.rs`, and

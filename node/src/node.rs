@@ -96,7 +96,7 @@ impl Node {
         let shared = Arc::clone(&ended);
         let work = move || {
             let node = || run::run_node(&env, &settings, dir, status_sink, stopping);
-            let end = catch_unwind(AssertUnwindSafe(node)).unwrap_or_else(|_told_by_the_hook| {
+            let end = catch_unwind(AssertUnwindSafe(node)).unwrap_or_else(|_logged_by_the_hook| {
                 Some(Ended::Failed("the node's thread panicked".to_owned()))
             });
             if let Some(recording) = recording {

@@ -65,7 +65,7 @@ pub use modules::cache::{CacheError, CachedCode, CodeCache};
 pub use modules::{Code, LoadedModules};
 pub use pgraft_engine::{Place, STACK_BYTES_MAX, fingerprint as engine_fingerprint};
 pub use query::rehearsal::Rehearsal;
-pub use query::{Answer, Listed, Querier};
+pub use query::{Listed, Querier, QueryResult};
 pub use rejection::{HostCode, Outcome, Rejection};
 pub use specification::state::State;
 pub use specification::{Migrated, Request, Specification, Transition};

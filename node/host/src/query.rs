@@ -27,7 +27,7 @@ use crate::tables::Tables;
 
 /// The result of a query or check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct QueryResult {
     /// Applied index of the snapshot that was read.
     pub index: Index,
     /// The machine's answer, or a rejection.
@@ -112,7 +112,7 @@ impl Querier {
         machine: &str,
         principal: &str,
         request: &[u8],
-    ) -> Result<Answer, Fault> {
+    ) -> Result<QueryResult, Fault> {
         tracing::trace!(machine, principal, "query");
         self.ask(machine, |module, call, context| {
             let (call, returned) = guest::query(module, call, QUERY_FUEL, context, request);
@@ -130,7 +130,7 @@ impl Querier {
         machine: &str,
         principal: &str,
         payload: &[u8],
-    ) -> Result<Answer, Fault> {
+    ) -> Result<QueryResult, Fault> {
         let caller = Caller { principal, session: 0, seq: 0 };
         self.ask(machine, |module, call, context| {
             let command = GuestCommand { caller, payload };
@@ -149,7 +149,7 @@ impl Querier {
         machine: &str,
         principal: &str,
         payload: &[u8],
-    ) -> Result<Answer, Fault> {
+    ) -> Result<QueryResult, Fault> {
         let caller = Caller { principal, session: 0, seq: 0 };
         self.ask(machine, |module, call, context| {
             let commands = [GuestCommand { caller, payload }];
@@ -220,7 +220,7 @@ impl Querier {
         &mut self,
         machine: &str,
         make: impl FnOnce(&Module, Call, Context) -> Returned<CheckedOutcome>,
-    ) -> Result<Answer, Fault> {
+    ) -> Result<QueryResult, Fault> {
         let open = match self.open.take() {
             Some(open) => open,
             None => {
@@ -238,7 +238,7 @@ impl Querier {
             Ok(found) => found,
             Err(code) => {
                 self.end()?;
-                return Ok(Answer { index, outcome: rejected(code) });
+                return Ok(QueryResult { index, outcome: rejected(code) });
             }
         };
         let reader = self.reader.take().expect("looked up over it a moment ago");
@@ -253,7 +253,7 @@ impl Querier {
         } else {
             self.end()?;
         }
-        Ok(Answer { index, outcome: query_outcome(returned)? })
+        Ok(QueryResult { index, outcome: query_outcome(returned)? })
     }
 
     pub(crate) fn end(&mut self) -> Result<(), Fault> {

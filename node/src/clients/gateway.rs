@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::clients::rpc::{Failure, FailureKind};
 use crate::clients::session::{Begin, RequestId, Session};
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
-use crate::consensus::{DriverRequest, Event};
+use crate::consensus::{DriverEvent, DriverRequest};
 use crate::machines::module_loader::ModuleLoader;
 use crate::node::settings::Settings;
 use crate::state::Space;
@@ -70,7 +70,7 @@ impl Leadership {
 
 /// The parts of the node that the gateway uses.
 pub(crate) struct Parts {
-    pub(crate) inbox: UnboundedSender<Event>,
+    pub(crate) inbox: UnboundedSender<DriverEvent>,
     pub(crate) transport: Transport<AnyNet>,
     pub(crate) readers: Readers,
     pub(crate) loader: Arc<ModuleLoader>,
@@ -90,7 +90,7 @@ pub(crate) struct Gateway {
 
 /// State shared by all handles.
 struct Shared {
-    inbox: UnboundedSender<Event>,
+    inbox: UnboundedSender<DriverEvent>,
     leadership: watch::Receiver<Leadership>,
     applied: watch::Receiver<Index>,
     /// See [`Gateway::catch_up`].
@@ -202,7 +202,7 @@ impl Gateway {
         request: impl FnOnce(oneshot::Sender<T>) -> DriverRequest,
     ) -> Option<T> {
         let (reply, answer) = oneshot::channel();
-        let _driver_ended = self.shared.inbox.send(Event::Request(request(reply)));
+        let _driver_ended = self.shared.inbox.send(DriverEvent::Request(request(reply)));
         answer.await.ok()
     }
 

@@ -26,7 +26,7 @@ use tokio::time::{Duration, Instant, MissedTickBehavior};
 
 use crate::clients::gateway::{Gateway, Leadership};
 use crate::consensus::log_writer::{LogJob, LogWriter};
-use crate::consensus::{DriverRequest, Event};
+use crate::consensus::{DriverEvent, DriverRequest};
 use crate::environment::{Environment, Observer};
 use crate::machines::MEMBERSHIP;
 use crate::state::ApplierReport;
@@ -80,9 +80,9 @@ pub(crate) struct Parts {
     pub(crate) replica: Replica,
     pub(crate) transport: Transport<AnyNet>,
     pub(crate) net: mpsc::Receiver<NetworkEvent>,
-    pub(crate) inbox: mpsc::UnboundedReceiver<Event>,
+    pub(crate) inbox: mpsc::UnboundedReceiver<DriverEvent>,
     /// Sends events to `inbox`.
-    pub(crate) events: mpsc::UnboundedSender<Event>,
+    pub(crate) events: mpsc::UnboundedSender<DriverEvent>,
     pub(crate) log: LogWriter,
     pub(crate) applier: ApplyWorker,
     pub(crate) checkpointer: CheckpointWorker,
@@ -226,7 +226,7 @@ impl Driver {
                 gap_ms,
                 "this process was suspended or got no CPU time; if it was the leader, it steps down"
             );
-            self.parts.log.forgive(gap_ms);
+            self.parts.log.discount_pause(gap_ms);
             self.step(Input::TimeJumped);
         }
         self.watch_disk();
@@ -351,21 +351,21 @@ impl Driver {
     }
 
     /// Handles an event from another part of this node.
-    fn on_event(&mut self, event: Event) {
+    fn on_event(&mut self, event: DriverEvent) {
         match event {
-            Event::Request(request) => self.on_request(request),
-            Event::Persisted(number) => self.step(Input::Persisted { number }),
-            Event::Fetched { low, entries } => self.step(Input::Fetched { low, entries }),
-            Event::Applied { applied, report } => self.on_applied(applied, report),
-            Event::Durable(index) => self.step(Input::StateCheckpointed { index }),
-            Event::Members { index, members } if index >= self.members_at => {
+            DriverEvent::Request(request) => self.on_request(request),
+            DriverEvent::Persisted(number) => self.step(Input::Persisted { number }),
+            DriverEvent::Fetched { low, entries } => self.step(Input::Fetched { low, entries }),
+            DriverEvent::Applied { applied, report } => self.on_applied(applied, report),
+            DriverEvent::Durable(index) => self.step(Input::StateCheckpointed { index }),
+            DriverEvent::Members { index, members } if index >= self.members_at => {
                 self.members_at = index;
                 self.parts.members = members;
                 self.update_peers();
             }
-            Event::Members { .. } => {}
-            Event::Welcomed(members) => self.on_welcomed(members),
-            Event::SnapshotReceived { message, generation } => {
+            DriverEvent::Members { .. } => {}
+            DriverEvent::Welcomed(members) => self.on_welcomed(members),
+            DriverEvent::SnapshotReceived { message, generation } => {
                 self.received_generation = Some(generation);
                 self.step(Input::Received(message));
                 // The replica may install the snapshot later, when its pending writes are done. If
@@ -375,29 +375,29 @@ impl Driver {
                     self.parts.snapshots.received(None);
                 }
             }
-            Event::SnapshotLost => self.parts.snapshots.lost(),
-            Event::SnapshotProgress { to, meta } => {
+            DriverEvent::SnapshotLost => self.parts.snapshots.lost(),
+            DriverEvent::SnapshotProgress { to, meta } => {
                 self.step(Input::SnapshotReady { to, meta });
             }
-            Event::SnapshotSent { to, delivered } => {
+            DriverEvent::SnapshotSent { to, delivered } => {
                 self.counts.snapshot_sent(delivered);
                 self.step(Input::SnapshotSent { to, delivered });
             }
-            Event::Installed { task, generation } => {
+            DriverEvent::Installed { task, generation } => {
                 self.parts.applier.give(ApplyJob::Switch { task, generation });
             }
-            Event::Switched { task, generation, report } => {
+            DriverEvent::Switched { task, generation, report } => {
                 self.on_switched(&task, generation, report);
             }
-            Event::Failed(why) => {
+            DriverEvent::Failed(why) => {
                 self.end.get_or_insert(End::Failed(why));
             }
-            Event::DiskFull => {
+            DriverEvent::DiskFull => {
                 // The applier may be the only one that needs space.
                 self.parts.log.give(LogJob::ReleaseBallast);
                 self.hand_over();
             }
-            Event::Stop => self.stop(),
+            DriverEvent::Stop => self.stop(),
         }
     }
 

@@ -16,7 +16,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
 use crate::chain;
-use crate::consensus::Event;
+use crate::consensus::DriverEvent;
 use crate::environment::Environment;
 use crate::environment::worker::{self, WorkerEnded};
 use crate::node::data_dir::{self, Lock};
@@ -30,11 +30,11 @@ const TRANSACTION_BYTES_MAX: usize = 4 << 20;
 /// A job for the log writer. Jobs are done in order.
 #[derive(Debug)]
 pub(crate) enum LogJob {
-    /// Make entries durable. The result is `Event::Persisted`.
+    /// Make entries durable. The result is `DriverEvent::Persisted`.
     Write(Persist),
-    /// Replace the log and the state with a received snapshot. The result is `Event::Installed`.
+    /// Replace the log and the state with a received snapshot. The result is `DriverEvent::Installed`.
     Install { task: Persist, generation: u64 },
-    /// Read old entries. The result is `Event::Fetched`.
+    /// Read old entries. The result is `DriverEvent::Fetched`.
     Fetch(Fetch),
     /// Read entries for a client.
     Show { entries: Fetch, reply: oneshot::Sender<Vec<Entry>> },
@@ -71,7 +71,7 @@ impl LogWriter {
         store: LogStore,
         lock: Lock,
         disk: &Disk,
-        events: UnboundedSender<Event>,
+        events: UnboundedSender<DriverEvent>,
     ) -> std::io::Result<(LogWriter, WorkerEnded)> {
         let (jobs, inbox) = unbounded_channel();
         let busy_since = Arc::new(AtomicU64::new(0));
@@ -115,7 +115,7 @@ impl LogWriter {
     }
 
     /// Subtracts a time in which this process was suspended from the duration of the current job.
-    pub(crate) fn forgive(&self, gap_ms: u64) {
+    pub(crate) fn discount_pause(&self, gap_ms: u64) {
         let now = self.env.boottime_ms();
         let later = |since: u64| (since != 0).then(|| (since + gap_ms).min(now));
         let _idle = self.busy_since.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
@@ -136,7 +136,7 @@ struct Worker {
     /// The data directory.
     dir: PathBuf,
     inbox: UnboundedReceiver<LogJob>,
-    events: UnboundedSender<Event>,
+    events: UnboundedSender<DriverEvent>,
     busy_since: Arc<AtomicU64>,
     write_times: Arc<Histogram>,
     /// `None` until the file is created. This is done in the background, so as not to delay the
@@ -177,7 +177,7 @@ impl Worker {
             LogJob::Fetch(fetch) => {
                 self.write(tasks).await?;
                 let entries = self.timed(|store| store.read(fetch))?;
-                self.send(Event::Fetched { low: fetch.low, entries });
+                self.send(DriverEvent::Fetched { low: fetch.low, entries });
             }
             LogJob::Show { entries, reply } => {
                 self.write(tasks).await?;
@@ -186,7 +186,7 @@ impl Worker {
             LogJob::Install { task, generation } => {
                 self.write(tasks).await?;
                 self.with_space(|store| store.install(&task, generation)).await?;
-                self.send(Event::Installed { task, generation });
+                self.send(DriverEvent::Installed { task, generation });
             }
         }
         Ok(())
@@ -199,7 +199,7 @@ impl Worker {
         self.write_times.record(self.env.since(begun_ns));
         tasks.clear();
         tracing::trace!(number, "way of a write: ③ log");
-        self.send(Event::Persisted(number));
+        self.send(DriverEvent::Persisted(number));
         Ok(())
     }
 
@@ -234,7 +234,7 @@ impl Worker {
             fault = chain(&fault),
             "disk full: no write is acknowledged until there is free space"
         );
-        self.send(Event::DiskFull);
+        self.send(DriverEvent::DiskFull);
         let held = self.ballast().as_ref().is_some_and(Ballast::held);
         match full.found(self.env.boottime_ms(), held) {
             FullDiskAction::ReleaseBallast => self.release_ballast(),
@@ -286,7 +286,7 @@ impl Worker {
         self.ballast.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn send(&self, event: Event) {
+    fn send(&self, event: DriverEvent) {
         let _driver_ended = self.events.send(event);
     }
 }

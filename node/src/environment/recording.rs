@@ -155,7 +155,7 @@ impl Recording {
         }
         if let Some(Sink::Thread(Writer { chunks, thread, .. })) = inner.sink.take() {
             drop(chunks);
-            let _panic_told_by_the_hook = thread.join();
+            let _panic_logged_by_the_hook = thread.join();
         }
     }
 

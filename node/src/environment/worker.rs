@@ -9,7 +9,7 @@ use std::task::Poll;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
-use crate::consensus::Event;
+use crate::consensus::DriverEvent;
 use crate::environment::Environment;
 
 /// Completes when a worker has ended and has closed its files.
@@ -22,7 +22,7 @@ pub(crate) type WorkerEnded = oneshot::Receiver<()>;
 pub(crate) fn start(
     env: &Arc<dyn Environment>,
     name: &str,
-    events: UnboundedSender<Event>,
+    events: UnboundedSender<DriverEvent>,
     work: impl Future<Output = Result<(), String>> + Send + 'static,
 ) -> io::Result<WorkerEnded> {
     let (done, ended) = oneshot::channel();
@@ -36,7 +36,7 @@ pub(crate) fn start(
             None => Some("panicked".to_owned()),
         };
         if let Some(why) = why {
-            let _driver_ended = events.send(Event::Failed(format!("{worker}: {why}")));
+            let _driver_ended = events.send(DriverEvent::Failed(format!("{worker}: {why}")));
         }
         let _nobody_waits = done.send(());
     };
@@ -51,7 +51,7 @@ pub(crate) async fn caught<T>(work: impl Future<Output = T>) -> Option<T> {
     poll_fn(move |context| match catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(context))) {
         Ok(Poll::Pending) => Poll::Pending,
         Ok(Poll::Ready(result)) => Poll::Ready(Some(result)),
-        Err(_told_by_the_hook) => Poll::Ready(None),
+        Err(_logged_by_the_hook) => Poll::Ready(None),
     })
     .await
 }
@@ -70,7 +70,7 @@ mod tests {
         let ended = start(&env, "test", events, work).unwrap();
         ended.blocking_recv().unwrap();
         match inbox.try_recv() {
-            Ok(Event::Failed(why)) => Some(why),
+            Ok(DriverEvent::Failed(why)) => Some(why),
             _ => None,
         }
     }

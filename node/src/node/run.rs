@@ -21,7 +21,7 @@ use crate::clients::auto_compaction;
 use crate::clients::etcd;
 use crate::clients::gateway::{self, Gateway, Leadership};
 use crate::clients::{Service, Socket};
-use crate::consensus::Event;
+use crate::consensus::DriverEvent;
 use crate::consensus::driver::status::{State, Status, StatusSink};
 use crate::consensus::driver::{Driver, End, Parts};
 use crate::consensus::log_writer::LogWriter;
@@ -143,7 +143,7 @@ async fn open_and_run(
     let events = node.events.clone();
     let stop = async move {
         let _stopped_or_gone = stopping.wait_for(|stop| *stop).await;
-        let _ended = events.send(Event::Stop);
+        let _ended = events.send(DriverEvent::Stop);
     };
     let compact = auto_compaction::run(node.gateway.clone(), settings.retention.subscribe());
     let (env, settings, events) = (Arc::clone(env), settings.clone(), node.events.clone());
@@ -224,7 +224,7 @@ async fn listen(
 async fn wait_for(workers: Vec<WorkerEnded>, end: &End) {
     let all = async {
         for worker in workers {
-            let _told_already = worker.await;
+            let _reported_already = worker.await;
         }
     };
     if !matches!(end, End::Failed(_)) {
@@ -240,7 +240,7 @@ async fn refresh_members(
     env: Arc<dyn Environment>,
     settings: Settings,
     me: ThisNode,
-    events: mpsc::UnboundedSender<Event>,
+    events: mpsc::UnboundedSender<DriverEvent>,
     mut requests: watch::Receiver<Vec<String>>,
 ) {
     let mut at_once = settings.joins() && me.applied_nothing;
@@ -249,7 +249,7 @@ async fn refresh_members(
         let known = requests.borrow_and_update().clone();
         match ask_to_join(&*env, &settings, &known, me.incarnation).await {
             Ok(welcome) => {
-                let _ended = events.send(Event::Welcomed(welcome.members()));
+                let _ended = events.send(DriverEvent::Welcomed(welcome.members()));
             }
             Err(why) => {
                 tracing::warn!(why, "could not get the member list from the cluster; trying again");
@@ -280,7 +280,7 @@ struct RunningNode {
     gateway: Gateway,
     identity: etcd::Identity,
     measurements: Measurements,
-    events: mpsc::UnboundedSender<Event>,
+    events: mpsc::UnboundedSender<DriverEvent>,
     member_list_requests: watch::Receiver<Vec<String>>,
     me: ThisNode,
 }
@@ -379,7 +379,7 @@ fn start_state_workers(
     generation: u64,
     loader: &Arc<ModuleLoader>,
     applier: Applier,
-    events: &mpsc::UnboundedSender<Event>,
+    events: &mpsc::UnboundedSender<DriverEvent>,
 ) -> std::io::Result<(ApplyWorker, CheckpointWorker, [WorkerEnded; 2])> {
     let is_wal_large = Arc::new(AtomicBool::new(false));
     let (machines, is_large) = (Arc::clone(loader), Arc::clone(&is_wal_large));
@@ -415,7 +415,7 @@ fn measured_by(
 /// another data directory with the same id is refused.
 fn announce(
     gateway: Gateway,
-    events: mpsc::UnboundedSender<Event>,
+    events: mpsc::UnboundedSender<DriverEvent>,
     me: ThisNode,
 ) -> impl Future<Output = ()> + Send {
     let command =
@@ -434,7 +434,7 @@ fn announce(
                     return;
                 }
                 Ok((_, Err(rejection))) if rejection.code == INCARNATION_MISMATCH => {
-                    let _ended = events.send(Event::Failed(rejection.message));
+                    let _ended = events.send(DriverEvent::Failed(rejection.message));
                     return;
                 }
                 _ => tokio::time::sleep(Duration::from_millis(RETRY_MS)).await,

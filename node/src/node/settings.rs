@@ -379,24 +379,24 @@ mod tests {
 
     #[test]
     fn errors_name_the_value_and_the_limit() {
-        let told = |change: fn(&mut Settings)| {
+        let error_of = |change: fn(&mut Settings)| {
             let mut settings = readme();
             change(&mut settings);
             settings.validate().unwrap_err().to_string()
         };
         assert_eq!(
-            told(|s| s.election_timeout_ms = 5),
+            error_of(|s| s.election_timeout_ms = 5),
             "setting election_timeout is 5 ms, allowed are 200 to 60000 ms"
         );
         assert_eq!(
-            told(|s| s.heartbeat_interval_ms = 500),
+            error_of(|s| s.heartbeat_interval_ms = 500),
             "setting heartbeat_interval is 500 ms, at most a fifth of election_timeout (1000 ms) \
              is allowed"
         );
-        assert!(told(|s| s.name = "node9".to_owned()).contains("is not in initial_cluster"));
-        assert!(told(|s| s.initial_cluster = "node1".to_owned()).contains("no '='"));
-        assert!(told(|s| s.initial_cluster = "node1=a:1,b=a:1".to_owned()).contains("twice"));
-        assert!(told(|s| s.initial_cluster_state = "old".to_owned()).contains("new, existing"));
-        assert!(told(|s| s.listen_address = "x".to_owned()).contains("listen_address"));
+        assert!(error_of(|s| s.name = "node9".to_owned()).contains("is not in initial_cluster"));
+        assert!(error_of(|s| s.initial_cluster = "node1".to_owned()).contains("no '='"));
+        assert!(error_of(|s| s.initial_cluster = "node1=a:1,b=a:1".to_owned()).contains("twice"));
+        assert!(error_of(|s| s.initial_cluster_state = "old".to_owned()).contains("new, existing"));
+        assert!(error_of(|s| s.listen_address = "x".to_owned()).contains("listen_address"));
     }
 }

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::chain;
-use crate::consensus::Event;
+use crate::consensus::DriverEvent;
 use crate::environment::Environment;
 use crate::node::data_dir::{self, DataDir};
 
@@ -58,7 +58,7 @@ impl StateCheck {
     /// becomes true when the check has passed.
     pub(crate) fn continue_in_background(
         self,
-        events: &mpsc::UnboundedSender<Event>,
+        events: &mpsc::UnboundedSender<DriverEvent>,
     ) -> Arc<AtomicBool> {
         let passed = Arc::new(AtomicBool::new(self.passed));
         if let Some(running) = self.running {
@@ -66,7 +66,7 @@ impl StateCheck {
             tokio::spawn(async move {
                 match running.await {
                     Ok(Ok(result)) => passed.store(result, Ordering::Relaxed),
-                    Ok(Err(why)) => drop(events.send(Event::Failed(why))),
+                    Ok(Err(why)) => drop(events.send(DriverEvent::Failed(why))),
                     Err(_panicked) => {}
                 }
             });

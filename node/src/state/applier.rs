@@ -18,7 +18,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep_until};
 
 use crate::chain;
-use crate::consensus::Event;
+use crate::consensus::DriverEvent;
 use crate::environment::Environment;
 use crate::environment::worker::{self, WorkerEnded};
 use crate::machines::module_loader::{ModuleLoader, Readiness, short};
@@ -33,9 +33,9 @@ const COMMIT_AFTER: Duration = Duration::from_millis(100);
 /// A job for the applier. Jobs are done in order.
 #[derive(Debug)]
 pub(crate) enum ApplyJob {
-    /// Apply entries. The result is `Event::Applied`.
+    /// Apply entries. The result is `DriverEvent::Applied`.
     Apply(Vec<Committed>),
-    /// Continue with the state of a received snapshot. The result is `Event::Switched`.
+    /// Continue with the state of a received snapshot. The result is `DriverEvent::Switched`.
     Switch { task: Persist, generation: u64 },
 }
 
@@ -57,7 +57,7 @@ impl ApplyWorker {
         disk: Disk,
         applier: Applier,
         is_wal_large: Arc<AtomicBool>,
-        events: UnboundedSender<Event>,
+        events: UnboundedSender<DriverEvent>,
     ) -> std::io::Result<(ApplyWorker, WorkerEnded)> {
         let (jobs, inbox) = unbounded_channel();
         let times = Arc::<Histogram>::default();
@@ -88,7 +88,7 @@ struct Worker {
     env: Arc<dyn Environment>,
     loader: Arc<ModuleLoader>,
     disk: Disk,
-    events: UnboundedSender<Event>,
+    events: UnboundedSender<DriverEvent>,
     commits: CommitNotifier,
     /// Set by the checkpointer.
     is_wal_large: Arc<AtomicBool>,
@@ -123,7 +123,7 @@ impl Worker {
                         self.space.update(&mut applier)?;
                         self.commits.reached(applier.meta().applied);
                         let report = ApplierReport::of(&applier);
-                        self.send(Event::Switched { task, generation, report });
+                        self.send(DriverEvent::Switched { task, generation, report });
                     }
                 }
                 if batch.len() < ENTRIES_MAX {
@@ -187,7 +187,7 @@ impl Worker {
                     self.space.update(applier)?;
                     let done = applied.len();
                     tracing::trace!(entries = done, "way of a write: ⑥ apply");
-                    self.send(Event::Applied { applied, report: ApplierReport::of(applier) });
+                    self.send(DriverEvent::Applied { applied, report: ApplierReport::of(applier) });
                     rest = &rest[done..];
                     until = rest.len().min(ENTRIES_MAX);
                 }
@@ -257,7 +257,7 @@ impl Worker {
             match work(applier) {
                 Err(Fault::Store(fault)) if fault.is_full() => {
                     tracing::error!(fault = chain(&fault), "disk full: nothing is applied");
-                    self.send(Event::DiskFull);
+                    self.send(DriverEvent::DiskFull);
                     match full.found(self.env.boottime_ms(), false) {
                         FullDiskAction::RetryAfterMs(pause) => {
                             tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -284,7 +284,7 @@ impl Worker {
         open(&self.loader, &self.disk, state).await
     }
 
-    fn send(&self, event: Event) {
+    fn send(&self, event: DriverEvent) {
         let _driver_ended = self.events.send(event);
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::chain;
-use crate::consensus::Event;
+use crate::consensus::DriverEvent;
 use crate::environment::Environment;
 use crate::environment::worker::{self, WorkerEnded};
 
@@ -41,7 +41,7 @@ impl CheckpointWorker {
         generation: u64,
         every_ms: u64,
         is_wal_large: Arc<AtomicBool>,
-        events: UnboundedSender<Event>,
+        events: UnboundedSender<DriverEvent>,
     ) -> std::io::Result<(CheckpointWorker, WorkerEnded)> {
         let (alive, mut over) = oneshot::channel::<()>();
         let shared = Arc::new(AtomicU64::new(generation));
@@ -67,7 +67,7 @@ impl CheckpointWorker {
                 match work.check(&wanted) {
                     Ok(None) => {}
                     Ok(Some(index)) => {
-                        let _ended = news.send(Event::Durable(index));
+                        let _ended = news.send(DriverEvent::Durable(index));
                     }
                     Err(OpenError::Fault(fault)) if fault.is_full() => {
                         tracing::warn!(fault = chain(&fault), "the checkpoint waits for space");

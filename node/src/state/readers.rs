@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pgraft_host::{
-    Answer, Change, Fault, KeptEvent, Listed, LoadedModules, Querier, Rehearsal, Rejection,
+    Change, Fault, KeptEvent, Listed, LoadedModules, Querier, QueryResult, Rehearsal, Rejection,
 };
 use pgraft_replica::Index;
 use pgraft_store::{Disk, OpenError, SnapshotSource, StateReader};
@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use crate::chain;
 use crate::clients::gateway::stopping;
 use crate::clients::rpc::{Failure, FailureKind};
-use crate::consensus::Event;
+use crate::consensus::DriverEvent;
 use crate::environment::Environment;
 use crate::environment::worker::{self, WorkerEnded};
 use crate::state::commits::CommitWaiter;
@@ -71,7 +71,7 @@ struct Shared {
     env: Arc<dyn Environment>,
     machines: Arc<LoadedModules>,
     disk: Disk,
-    events: UnboundedSender<Event>,
+    events: UnboundedSender<DriverEvent>,
     generation: AtomicU64,
     applied: watch::Receiver<Index>,
     committed: CommitWaiter,
@@ -100,7 +100,7 @@ impl Readers {
         machines: &Arc<LoadedModules>,
         disk: &Disk,
         generation: u64,
-        events: &UnboundedSender<Event>,
+        events: &UnboundedSender<DriverEvent>,
         (applied, committed): (watch::Receiver<Index>, CommitWaiter),
     ) -> Readers {
         let shared = Shared {
@@ -163,7 +163,7 @@ impl Readers {
         machine: String,
         principal: String,
         request: Vec<u8>,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<QueryResult, Failure> {
         self.ask(move |querier| querier.query(&machine, &principal, &request)).await
     }
 
@@ -173,7 +173,7 @@ impl Readers {
         machine: String,
         principal: String,
         payload: Vec<u8>,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<QueryResult, Failure> {
         self.ask(move |querier| querier.evaluate(&machine, &principal, &payload)).await
     }
 
@@ -184,7 +184,7 @@ impl Readers {
         machine: String,
         principal: String,
         payload: Bytes,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<QueryResult, Failure> {
         self.ask(move |querier| querier.check(&machine, &principal, &payload)).await
     }
 

@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use crate::chain;
-use crate::consensus::Event;
+use crate::consensus::DriverEvent;
 use crate::environment::Environment;
 use crate::environment::worker::caught;
 use crate::state::CHUNKS_IN_FLIGHT;
@@ -52,7 +52,7 @@ pub(crate) struct Snapshots {
     generation: u64,
     pinned: BTreeMap<NodeId, SnapshotSource>,
     receiving: bool,
-    events: UnboundedSender<Event>,
+    events: UnboundedSender<DriverEvent>,
 }
 
 impl Snapshots {
@@ -60,7 +60,7 @@ impl Snapshots {
         env: Arc<dyn Environment>,
         disk: Disk,
         generation: u64,
-        events: UnboundedSender<Event>,
+        events: UnboundedSender<DriverEvent>,
     ) -> Snapshots {
         Snapshots { env, disk, generation, pinned: BTreeMap::new(), receiving: false, events }
     }
@@ -97,13 +97,13 @@ impl Snapshots {
             }
         };
         let Some(source) = self.pinned.remove(&to) else {
-            return report(Event::SnapshotSent { to, delivered: false });
+            return report(DriverEvent::SnapshotSent { to, delivered: false });
         };
         let chunks = match read_ahead(&*self.env, source) {
             Ok(chunks) => chunks,
             Err(error) => {
                 tracing::error!(%error, "no worker to read a snapshot");
-                return report(Event::SnapshotSent { to, delivered: false });
+                return report(DriverEvent::SnapshotSent { to, delivered: false });
             }
         };
         let transport = transport.clone();
@@ -118,14 +118,14 @@ impl Snapshots {
                     // The transport detects a stalled connection and gives up. Until then, the
                     // replica must not assume that the snapshot was lost.
                     () = sleep(PROGRESS) => {
-                        report(Event::SnapshotProgress { to, meta: meta.clone() });
+                        report(DriverEvent::SnapshotProgress { to, meta: meta.clone() });
                     }
                 }
             };
             if let Err(error) = &result {
                 tracing::warn!(%to, error = chain(error), "snapshot was not delivered");
             }
-            report(Event::SnapshotSent { to, delivered: result.is_ok() });
+            report(DriverEvent::SnapshotSent { to, delivered: result.is_ok() });
         });
     }
 
@@ -140,7 +140,7 @@ impl Snapshots {
         let events = self.events.clone();
         let work = async move {
             if caught(receive(&disk, generation, message, inbox, &events)).await.is_none() {
-                let _ended = events.send(Event::SnapshotLost);
+                let _ended = events.send(DriverEvent::SnapshotLost);
             }
         };
         match self.env.start("snap", Box::pin(work)) {
@@ -172,7 +172,7 @@ impl Snapshots {
             } else {
                 // The next snapshot will use the same file name, so it must wait.
                 log_fault(pgraft_store::remove_other_generations(&disk, keep));
-                let _ended = events.send(Event::SnapshotLost);
+                let _ended = events.send(DriverEvent::SnapshotLost);
             }
         };
         if let Err(error) = self.env.start("remove", Box::pin(remove)) {
@@ -223,17 +223,17 @@ async fn receive(
     generation: u64,
     message: Message,
     parts: Receiver<SnapshotPart>,
-    events: &UnboundedSender<Event>,
+    events: &UnboundedSender<DriverEvent>,
 ) {
     let meta = message.snapshot.clone().unwrap_or_default();
     let event = match write(disk, generation, &meta, parts).await {
         Ok(delivered) => {
             let _gone = delivered.send(Ok(()));
-            Event::SnapshotReceived { message, generation }
+            DriverEvent::SnapshotReceived { message, generation }
         }
         Err(why) => {
             tracing::warn!(from = %message.from, why, "snapshot was not received");
-            Event::SnapshotLost
+            DriverEvent::SnapshotLost
         }
     };
     let _ended = events.send(event);

@@ -155,7 +155,7 @@ mod tests {
 
     use super::*;
     use crate::clients::gateway::{Leadership, Parts};
-    use crate::consensus::Event;
+    use crate::consensus::DriverEvent;
     use crate::environment::Environment;
     use crate::environment::os::OperatingSystem;
     use crate::machines::module_loader::ModuleLoader;
@@ -205,7 +205,7 @@ mod tests {
         // A majority has committed the entry 2, which this node has not applied yet.
         tokio::spawn(async move {
             while let Some(event) = events.recv().await {
-                if let Event::Request(DriverRequest::ReadIndex { reply }) = event {
+                if let DriverEvent::Request(DriverRequest::ReadIndex { reply }) = event {
                     let _gone = reply.send(Ok(Index(2)));
                 }
             }

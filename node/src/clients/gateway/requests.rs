@@ -173,7 +173,7 @@ impl Gateway {
         &self,
         stale: bool,
         deadline: Instant,
-        answer: impl Future<Output = Result<pgraft_host::Answer, Failure>>,
+        answer: impl Future<Output = Result<pgraft_host::QueryResult, Failure>>,
     ) -> Result<Answer, Failure> {
         if !stale {
             self.wait_until_readable(deadline).await?;
@@ -201,7 +201,7 @@ impl Gateway {
         };
         // After a rejection by the host, the command is written to the log, and the result of
         // applying it is final.
-        let is_refused = |answer: &pgraft_host::Answer| {
+        let is_refused = |answer: &pgraft_host::QueryResult| {
             answer.outcome.as_ref().is_err_and(|rejection| rejection.host_code().is_none())
         };
         if !is_refused(&check().await?) {

@@ -7,7 +7,7 @@ use pgraft_replica::{Index, NodeId};
 use tokio::time::Duration;
 
 use super::{Driver, End};
-use crate::consensus::Event;
+use crate::consensus::DriverEvent;
 use crate::consensus::log_writer::LogJob;
 use crate::machines::{MEMBERSHIP, NODE};
 use crate::node::join_protocol::{JoinRequest, Welcome, address_book};
@@ -65,7 +65,7 @@ impl Driver {
             for _ in 0..MEMBER_READS_MAX {
                 match read_members(&readers).await {
                     Ok((index, members)) => {
-                        let _ended = events.send(Event::Members { index, members });
+                        let _ended = events.send(DriverEvent::Members { index, members });
                         return;
                     }
                     Err(why) => error = why,
@@ -73,7 +73,7 @@ impl Driver {
                 tokio::time::sleep(MEMBER_READ_PAUSE).await;
             }
             let why = format!("the member list could not be read: {error}");
-            let _ended = events.send(Event::Failed(why));
+            let _ended = events.send(DriverEvent::Failed(why));
         });
     }
 
