@@ -5,6 +5,7 @@
 pub(crate) mod applier;
 pub(crate) mod checkpointer;
 pub(crate) mod commits;
+pub(crate) mod key_events;
 pub(crate) mod readers;
 pub(crate) mod recovery;
 pub(crate) mod snapshots;
@@ -49,11 +50,12 @@ impl ApplierReport {
     }
 }
 
-/// The disk space that this node's data uses. The applier updates it after each batch.
+/// The disk space that this node's data uses. The applier updates it.
 #[derive(Debug, Default)]
 pub(crate) struct Space {
     used_bytes: AtomicU64,
     has_alarm: AtomicBool,
+    has_quota: AtomicBool,
 }
 
 impl Space {
@@ -67,8 +69,15 @@ impl Space {
         self.has_alarm.load(Ordering::Relaxed)
     }
 
+    /// From now on, the size is measured after each batch, not only after each commit.
+    pub(crate) fn enable_quota(&self) {
+        self.has_quota.store(true, Ordering::Relaxed);
+    }
+
     pub(crate) fn update(&self, applier: &mut Applier) -> Result<(), Fault> {
-        self.used_bytes.store(applier.used_bytes()?, Ordering::Relaxed);
+        if applier.is_committed() || self.has_quota.load(Ordering::Relaxed) {
+            self.used_bytes.store(applier.used_bytes()?, Ordering::Relaxed);
+        }
         self.has_alarm.store(applier.has_machine(NO_SPACE), Ordering::Relaxed);
         Ok(())
     }

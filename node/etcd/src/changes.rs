@@ -1,5 +1,5 @@
-//! The newest changes of the store. All watches of this node read them from here, so that each
-//! change is read from the disk only once.
+//! The newest changes of the store. All watches of this node read them from here. They come from
+//! the events of the state machine, or from its history if events are missing.
 //!
 //! The memory for them is limited. A watch that needs an older revision, for example because its
 //! client reads slowly, asks the state machine for the history.
@@ -81,10 +81,16 @@ impl Changes {
                 continue;
             };
             self.restart(now + 1);
-            let mut applied = 0;
+            let (mut applied, mut is_current) = (0, false);
             while self.next.receiver_count() > 0 {
                 let Some(index) = self.node.applied_above(applied).await else { return };
-                match self.read_new().await {
+                let events = self.node.take_key_events().filter(|_| is_current);
+                let added = match events.and_then(|events| self.add_events(&events)) {
+                    Some(()) => Ok(()),
+                    None => self.read_new().await,
+                };
+                is_current = added.is_ok();
+                match added {
                     Ok(()) => applied = index,
                     Err(error) => {
                         tracing::debug!(%error, "could not read new changes for watches");
@@ -103,6 +109,19 @@ impl Changes {
     fn restart(&self, next: i64) {
         *self.kept() = Kept { first: next, ..Kept::default() };
         self.next.send_replace(next);
+    }
+
+    /// Adds the events that are new. `None` if they do not directly follow the known changes.
+    fn add_events(&self, encoded: &[Vec<u8>]) -> Option<()> {
+        let decoded = encoded.iter().map(|event| kv::Event::decode(event).ok());
+        let (mut events, next) = (decoded.collect::<Option<Vec<_>>>()?, self.next());
+        // The last query of the history may have returned some of them.
+        events.retain(|event| event.kv.mod_revision >= next);
+        let (Some(first), Some(last)) = (events.first(), events.last()) else { return Some(()) };
+        let after = (first.kv.mod_revision == next).then_some(last.kv.mod_revision + 1)?;
+        self.kept().add(events);
+        self.next.send_replace(after);
+        Some(())
     }
 
     async fn read_new(&self) -> Result<(), Status> {

@@ -169,6 +169,10 @@ impl Node for LazyNode {
         }
     }
 
+    fn take_key_events(&self) -> Option<Vec<Vec<u8>>> {
+        None
+    }
+
     async fn leader_lost(&self) {
         std::future::pending().await
     }

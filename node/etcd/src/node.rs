@@ -41,6 +41,10 @@ pub trait Node: Send + Sync + 'static {
     /// `None`: the node has ended.
     async fn applied_above(&self, index: u64) -> Option<u64>;
 
+    /// The encoded events of the state machine `kv` since the last call. `None` if the node does
+    /// not have all of them; a later query then sees the missing changes.
+    fn take_key_events(&self) -> Option<Vec<Vec<u8>>>;
+
     /// Waits until there has been no leader for so long that an election should have ended.
     async fn leader_lost(&self);
 

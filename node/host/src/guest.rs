@@ -27,6 +27,7 @@ use crate::guest::interface::{
 use crate::guest::module::{Export, Module};
 use crate::limits::{HOSTCALL_BYTES_MAX, INSTANTIATION_FUEL, START_FUEL};
 use crate::rejection::{HostCode, Rejection};
+use crate::tables::Tables;
 #[cfg(test)]
 use crate::tests::{Mistake, canary, is_planted};
 
@@ -107,6 +108,39 @@ pub(crate) fn query(
     request: &[u8],
 ) -> Returned<GuestOutcome> {
     invoke(module, Export::Query, call, fuel, (context, request))
+}
+
+/// An instance that answers several queries, which saves the time to create one for each. Use it
+/// only for modules that keep nothing in their memory between two calls.
+pub(crate) struct KeptInstance(Store<State>, Instance);
+
+/// Like [`query`], but uses the instance in `kept` if there is one. After a successful call, the
+/// instance is in `kept`.
+pub(crate) fn query_in(
+    kept: &mut Option<KeptInstance>,
+    module: &Module,
+    mut call: Call,
+    fuel: u64,
+    context: Context,
+    request: &[u8],
+) -> Returned<GuestOutcome> {
+    let no_call = Call::new(Tables::Nothing, call.rights.clone(), 1);
+    let (mut store, instance) = match kept.take() {
+        Some(KeptInstance(store, instance)) => {
+            call.instantiating = false;
+            store.data().replace(call);
+            (store, instance)
+        }
+        None => match enter(module, call, fuel) {
+            Ok(entered) => entered,
+            Err((call, failure)) => return (call, Err(failure)),
+        },
+    };
+    let result = run(&mut store, &instance, module.export(Export::Query), fuel, (context, request));
+    let mut call = store.data().replace(no_call);
+    *kept = result.is_ok().then_some(KeptInstance(store, instance));
+    let result = result.map(|(outcome,)| outcome).map_err(|error| classify(&mut call, &error));
+    (call, result)
 }
 
 /// Asks a machine whether it would accept a command, before the command enters the log.

@@ -16,7 +16,7 @@ use crate::guest::call::{Call, CallRights};
 use crate::guest::interface::{Caller, Context, GuestCommand, GuestOutcome, Manifest};
 use crate::guest::module::Module;
 use crate::guest::verdict::{self, CheckedOutcome, query_outcome};
-use crate::guest::{self, Returned};
+use crate::guest::{self, KeptInstance, Returned};
 use crate::host_rows::events::{self, KeptEvent};
 use crate::host_rows::registration::Registration;
 use crate::host_rows::{blobs, registry, rows};
@@ -63,6 +63,8 @@ pub struct Querier {
 struct OpenSnapshot {
     meta: Meta,
     called: Option<(Arc<Module>, CallRights)>,
+    /// The instance of that machine, if it can answer the next query, too.
+    instance: Option<KeptInstance>,
 }
 
 impl Querier {
@@ -114,8 +116,12 @@ impl Querier {
         request: &[u8],
     ) -> Result<QueryResult, Fault> {
         tracing::trace!(machine, principal, "query");
-        self.ask(machine, |module, call, context| {
-            let (call, returned) = guest::query(module, call, QUERY_FUEL, context, request);
+        self.ask(machine, |module, call, context, kept| {
+            // Only for pgraft's own modules is it known that they keep nothing in their memory.
+            let (call, returned) = match crate::is_built_in(machine) && module.component.is_some() {
+                true => guest::query_in(kept, module, call, QUERY_FUEL, context, request),
+                false => guest::query(module, call, QUERY_FUEL, context, request),
+            };
             (call, returned.map(verdict::outcome))
         })
     }
@@ -132,7 +138,8 @@ impl Querier {
         payload: &[u8],
     ) -> Result<QueryResult, Fault> {
         let caller = Caller { principal, session: 0, seq: 0 };
-        self.ask(machine, |module, call, context| {
+        self.ask(machine, |module, call, context, kept| {
+            *kept = None;
             let command = GuestCommand { caller, payload };
             let (call, returned) = guest::check(module, call, QUERY_FUEL, context, command);
             (call, returned.map(|accepted| verdict::outcome(accepted.map(|()| Vec::new()))))
@@ -151,7 +158,8 @@ impl Querier {
         payload: &[u8],
     ) -> Result<QueryResult, Fault> {
         let caller = Caller { principal, session: 0, seq: 0 };
-        self.ask(machine, |module, call, context| {
+        self.ask(machine, |module, call, context, kept| {
+            *kept = None;
             let commands = [GuestCommand { caller, payload }];
             let (call, returned) = guest::apply(module, call, QUERY_FUEL, context, &commands);
             let only = |mut outcomes: Vec<GuestOutcome>| match (outcomes.pop(), outcomes.len()) {
@@ -216,23 +224,28 @@ impl Querier {
         Ok(done)
     }
 
+    /// Calls a machine. The pool has room for one instance per querier, so `make` must use or drop
+    /// the kept instance.
     fn ask(
         &mut self,
         machine: &str,
-        make: impl FnOnce(&Module, Call, Context) -> Returned<CheckedOutcome>,
+        make: impl FnOnce(&Module, Call, Context, &mut Option<KeptInstance>) -> Returned<CheckedOutcome>,
     ) -> Result<QueryResult, Fault> {
         let open = match self.open.take() {
             Some(open) => open,
             None => {
                 let reader = self.reader.as_mut().expect("not used again after a fault");
-                OpenSnapshot { meta: reader.begin()?, called: None }
+                OpenSnapshot { meta: reader.begin()?, called: None, instance: None }
             }
         };
-        let OpenSnapshot { meta, called } = open;
+        let OpenSnapshot { meta, called, mut instance } = open;
         let index = meta.applied;
         let found = match called {
             Some((module, rights)) if *rights.name == *machine => Ok((module, rights)),
-            _ => self.look_up(machine, &meta)?,
+            _ => {
+                instance = None;
+                self.look_up(machine, &meta)?
+            }
         };
         let (module, rights) = match found {
             Ok(found) => found,
@@ -245,11 +258,11 @@ impl Querier {
         let context = Context { index: index.0, term: meta.term.0, time_ms: meta.time_ms, seed: 0 };
         let mut call = Call::new(Tables::Reader(reader), rights.clone(), 1);
         call.stop.clone_from(&self.stop);
-        let (call, returned) = make(&module, call, context);
+        let (call, returned) = make(&module, call, context, &mut instance);
         let Tables::Reader(reader) = call.tables else { unreachable!("it went in as a reader") };
         self.reader = Some(reader);
         if self.keeps_open {
-            self.open = Some(OpenSnapshot { meta, called: Some((module, rights)) });
+            self.open = Some(OpenSnapshot { meta, called: Some((module, rights)), instance });
         } else {
             self.end()?;
         }

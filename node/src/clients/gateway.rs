@@ -34,6 +34,7 @@ use crate::consensus::{DriverEvent, DriverRequest};
 use crate::machines::module_loader::ModuleLoader;
 use crate::node::settings::Settings;
 use crate::state::Space;
+use crate::state::key_events::KeyEvents;
 use crate::state::readers::Readers;
 
 use quota::Quota;
@@ -86,6 +87,8 @@ pub(crate) struct Parts {
 #[derive(Clone)]
 pub(crate) struct Gateway {
     shared: Arc<Shared>,
+    /// Shared by the reads of one thread.
+    rounds: Arc<Mutex<Rounds>>,
 }
 
 /// State shared by all handles.
@@ -98,6 +101,7 @@ struct Shared {
     transport: Transport<AnyNet>,
     readers: Readers,
     loader: Arc<ModuleLoader>,
+    key_events: KeyEvents,
     quota: Quota,
     client_encryption: EncryptionSetting,
     /// How long a request waits for a leader before it fails.
@@ -107,7 +111,6 @@ struct Shared {
     client_address: String,
     session: Session,
     opening: tokio::sync::Mutex<()>,
-    rounds: Mutex<Rounds>,
     in_flight: AtomicUsize,
     errors: AtomicU64,
     requests: Arc<Requests>,
@@ -133,6 +136,7 @@ impl Gateway {
             transport: parts.transport,
             readers: parts.readers,
             loader: parts.loader,
+            key_events: KeyEvents::default(),
             quota: Quota::new(settings.quota_backend_bytes, parts.space),
             client_encryption: parts.client_encryption,
             // An election takes less than one timeout. The second one is for a split vote.
@@ -141,12 +145,11 @@ impl Gateway {
             client_address: settings.client_address_for_others(),
             session: Session::default(),
             opening: tokio::sync::Mutex::new(()),
-            rounds: Mutex::default(),
             in_flight: AtomicUsize::new(0),
             errors: AtomicU64::new(0),
             requests: Arc::default(),
         };
-        Gateway { shared: Arc::new(shared) }
+        Gateway { shared: Arc::new(shared), rounds: Arc::default() }
     }
 
     /// Number of requests that failed since the node started.
@@ -161,6 +164,10 @@ impl Gateway {
 
     pub(crate) fn readers(&self) -> &Readers {
         &self.shared.readers
+    }
+
+    pub(crate) fn key_events(&self) -> &KeyEvents {
+        &self.shared.key_events
     }
 
     pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {

@@ -8,8 +8,10 @@ mod lease;
 mod log_clock;
 mod members;
 pub mod status;
+mod ticker;
 
 use std::collections::{HashMap, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,7 +24,7 @@ use pgraft_replica::{
 use pgraft_transport::{AnyNet, ConnectionRefusal, NetworkEvent, Transport};
 use pgraft_watch as watch;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Duration, Instant, MissedTickBehavior};
+use tokio::time::{Duration, Instant, sleep_until};
 
 use crate::clients::gateway::{Gateway, Leadership};
 use crate::consensus::log_writer::{LogJob, LogWriter};
@@ -40,14 +42,15 @@ use leader_watch::LeaderWatch;
 use lease::Lease;
 use log_clock::LogClock;
 use status::{Counts, Status, StatusSink};
+use ticker::{TICKS_PER_STEP, Ticker};
 
 /// Maximum number of network events, and of other events, that are handled in one turn. The
 /// commands of one turn are packed into as few log entries as possible.
 const TURN_EVENTS_MAX: usize = 1024;
-/// Replica ticks per wake-up of the timer. Fewer wake-ups reduce the CPU use of an idle node.
-const TICKS_PER_WAKE: u32 = 2;
-/// Ticks between two publications of the status, which cause most of the CPU use of an idle node. A
-/// change of role is published at once.
+/// While an entry is replicated and applied, new commands wait for at most this time, so that they
+/// share the next entry. Each entry costs every node an fsync, messages and a new module instance.
+const COLLECT_MAX: Duration = Duration::from_millis(5);
+/// Ticks between two publications of the status. A change of role is published at once.
 const PUBLISH_TICKS: u64 = 4;
 /// Ticks between two checks for duties of the leader.
 const DUTY_TICKS: u64 = 10;
@@ -100,6 +103,7 @@ pub(crate) struct Parts {
     pub(crate) genesis: Bytes,
     pub(crate) incarnation: u128,
     pub(crate) election_timeout: Duration,
+    pub(crate) heartbeat_ticks: u32,
 }
 
 pub(crate) struct Driver {
@@ -114,6 +118,8 @@ pub(crate) struct Driver {
     /// Leadership was handed over because the applier made no progress, and it still makes none.
     applier_reported: bool,
     proposals: Vec<Proposal>,
+    /// New proposals wait until this time, or until the previous entry is applied.
+    collect_until: Option<Instant>,
     reads: Vec<Ticket>,
     duties: Duties,
     duty_in_flight: Option<Ticket>,
@@ -124,6 +130,7 @@ pub(crate) struct Driver {
     reported_members: Vec<Member>,
     lease: Lease,
     log_clock: LogClock,
+    ticker: Ticker,
     ticks: u64,
     last_tick_ms: u64,
     stalled: bool,
@@ -143,6 +150,7 @@ impl Driver {
         let mut log_clock = LogClock::default();
         log_clock.observe(parts.report.time_ms, last_tick_ms);
         Driver {
+            ticker: Ticker::new(parts.env.tick(), parts.heartbeat_ticks, Instant::now()),
             parts,
             observer,
             waiters: HashMap::new(),
@@ -151,6 +159,7 @@ impl Driver {
             applier_progress_ms: last_tick_ms,
             applier_reported: false,
             proposals: Vec::new(),
+            collect_until: None,
             reads: Vec::new(),
             duties: Duties::default(),
             duty_in_flight: None,
@@ -173,22 +182,44 @@ impl Driver {
 
     /// Runs until the node stops, fails or is removed.
     pub(crate) async fn run(mut self) -> End {
-        let mut ticker = tokio::time::interval(self.parts.env.tick() * TICKS_PER_WAKE);
-        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut timer = pin!(sleep_until(self.wake_at()));
         self.update_peers();
         self.publish();
         while self.end.is_none() {
+            if timer.deadline() != self.wake_at() {
+                timer.as_mut().reset(self.wake_at());
+            }
             tokio::select! {
                 biased;
-                _ = ticker.tick() => self.tick(),
-                Some(event) = self.parts.net.recv() => self.on_network_event(event),
-                Some(event) = self.parts.inbox.recv() => self.on_event(event),
+                () = &mut timer => self.pass_due_ticks(),
+                Some(event) = self.parts.net.recv() => {
+                    self.pass_due_ticks();
+                    self.on_network_event(event);
+                }
+                Some(event) = self.parts.inbox.recv() => {
+                    self.pass_due_ticks();
+                    self.on_event(event);
+                }
             }
             self.drain();
             self.flush();
         }
         self.close().await;
         self.end.expect("the loop ended because there is an end")
+    }
+
+    /// When the driver has work to do even without an event.
+    fn wake_at(&self) -> Instant {
+        match self.collect_until {
+            Some(until) if !self.proposals.is_empty() => until.min(self.ticker.wake_at()),
+            _ => self.ticker.wake_at(),
+        }
+    }
+
+    fn pass_due_ticks(&mut self) {
+        for _ in 0..self.ticker.take_due(Instant::now()) {
+            self.tick();
+        }
     }
 
     /// Handles the events that are already queued, so that their commands are replicated together.
@@ -203,9 +234,11 @@ impl Driver {
         }
     }
 
-    /// Passes this turn's commands to the replica in one input, and its reads in another.
+    /// Passes the collected commands to the replica in one input, and the reads in another.
     fn flush(&mut self) {
-        if !self.proposals.is_empty() {
+        let now = Instant::now();
+        if !self.proposals.is_empty() && self.collect_until.is_none_or(|until| until <= now) {
+            self.collect_until = Some(now + COLLECT_MAX);
             tracing::trace!(commands = self.proposals.len(), "way of a write: ② replica");
             let proposals = std::mem::take(&mut self.proposals);
             self.step(Input::Propose(proposals));
@@ -217,7 +250,7 @@ impl Driver {
     }
 
     fn tick(&mut self) {
-        self.ticks += u64::from(TICKS_PER_WAKE);
+        self.ticks += u64::from(TICKS_PER_STEP);
         let now_ms = self.parts.env.boottime_ms();
         let gap_ms = now_ms.saturating_sub(self.last_tick_ms);
         self.last_tick_ms = now_ms;
@@ -232,7 +265,7 @@ impl Driver {
         self.watch_disk();
         self.watch_applier(now_ms);
         self.watch_leader(now_ms);
-        for _ in 0..TICKS_PER_WAKE {
+        for _ in 0..TICKS_PER_STEP {
             let wall_ms = self.log_now_ms();
             self.step(Input::Tick { wall_ms });
         }
@@ -308,7 +341,16 @@ impl Driver {
             NetworkEvent::Received(mut message) => {
                 let is_own_term = message.term.0 == self.parts.leadership.borrow().term;
                 self.lease.answered(&mut message, is_own_term);
+                let kind = message.kind;
+                let is_for_read = !message.context.is_empty();
                 self.step(Input::Received(message));
+                match kind {
+                    MessageKind::Heartbeat if is_own_term => self.ticker.on_heartbeat_received(),
+                    MessageKind::HeartbeatResponse if is_for_read => {}
+                    // The lease is longer now.
+                    MessageKind::HeartbeatResponse => self.publish(),
+                    _ => self.ticker.end_sleep(),
+                }
             }
             NetworkEvent::Unreachable(peer) => self.step(Input::Unreachable(peer)),
             NetworkEvent::Rpc { from, body, reply } => {
@@ -352,6 +394,7 @@ impl Driver {
 
     /// Handles an event from another part of this node.
     fn on_event(&mut self, event: DriverEvent) {
+        self.ticker.end_sleep();
         match event {
             DriverEvent::Request(request) => self.on_request(request),
             DriverEvent::Persisted(number) => self.step(Input::Persisted { number }),
@@ -509,6 +552,9 @@ impl Driver {
             if message.kind == MessageKind::Append && !message.entries.is_empty() {
                 tracing::trace!(to = %message.to, "way of a write: ④ transport");
             }
+            if message.kind == MessageKind::Heartbeat && message.context.is_empty() {
+                self.ticker.on_heartbeat_sent();
+            }
             Lease::stamp(&mut message, self.parts.env.boottime_ns());
             self.parts.transport.send(message);
         }
@@ -550,12 +596,14 @@ impl Driver {
             observer.applied(&applied, &report.digests);
         }
         self.on_report(report);
+        self.collect_until = None;
         let mut members_changed = false;
-        let mut last = None;
+        let (mut last, mut events) = (None, Vec::new());
         for one in applied {
             last = Some(one.index);
             members_changed |=
                 one.conf.is_some() || one.events.iter().any(|event| event.machine == MEMBERSHIP);
+            events.extend(one.events);
             let (index, tickets) = self.applying.pop_front().expect("applied what was given");
             assert_eq!(index, one.index, "the applier answers in order");
             for (ticket, outcome) in tickets.into_iter().zip(one.outcomes) {
@@ -564,7 +612,7 @@ impl Driver {
         }
         let Some(index) = last else { return };
         self.step(Input::Applied { index });
-        self.parts.applied.send_replace(index);
+        self.parts.gateway.key_events().add(events, || _ = self.parts.applied.send_replace(index));
         if members_changed {
             self.read_member_list();
         }
@@ -580,7 +628,7 @@ impl Driver {
         self.parts.snapshots.received(Some(generation));
         self.step(Input::Persisted { number: task.number });
         self.step(Input::Applied { index: meta.index });
-        self.parts.applied.send_replace(meta.index);
+        self.parts.gateway.key_events().skip(|| _ = self.parts.applied.send_replace(meta.index));
         // The outcome of commands whose entries are in the snapshot is unknown. Dropping their
         // waiters makes the gateway repeat them with the same request id.
         self.waiters.retain(|_, waiter| !matches!(waiter, Waiter::Command(_) | Waiter::Duty));

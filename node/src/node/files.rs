@@ -93,7 +93,7 @@ impl Files {
     }
 }
 
-fn ticks(ms: u64) -> u32 {
+pub(super) fn ticks(ms: u64) -> u32 {
     u32::try_from((ms / TICK_MS).max(1)).unwrap_or(u32::MAX)
 }
 

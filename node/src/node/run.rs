@@ -31,7 +31,7 @@ use crate::machines::module_loader::{ModuleLoader, load_built_in};
 use crate::machines::{BuiltInModules, MEMBERSHIP, NODE};
 use crate::node::create_or_join::{Created, ask_to_join, create_or_join, local};
 use crate::node::data_dir::{self, DataDir};
-use crate::node::files::{Files, Unusable};
+use crate::node::files::{Files, Unusable, ticks};
 use crate::node::settings::Settings;
 use crate::node::state_check::StateCheck;
 use crate::state::ApplierReport;
@@ -361,6 +361,7 @@ fn assemble(
         genesis: Bytes::from(opened.genesis),
         incarnation,
         election_timeout: Duration::from_millis(settings.election_timeout_ms),
+        heartbeat_ticks: ticks(settings.heartbeat_interval_ms),
     });
     let applied_nothing = applied_index == Index::ZERO;
     let me = ThisNode { id, incarnation, announced, applied_nothing };

@@ -156,6 +156,7 @@ impl Worker {
                 job = inbox.recv() => return Ok(job),
             }
             self.commit(applier).await?;
+            self.space.update(applier)?;
         }
         self.restart_large_wal(applier)?;
         // Each step is short, and a new job is done before the next step.

@@ -21,6 +21,8 @@ use crate::environment::worker::{self, WorkerEnded};
 
 /// Longest interval between two checks of the size of the write-ahead log.
 const CHECK_INTERVAL_MS: u64 = 500;
+/// The same while the write-ahead log is empty, so that an idle node rarely wakes up.
+const IDLE_INTERVAL_MS: u64 = 2_000;
 /// A write-ahead log of this size or more is checkpointed at the next check.
 const WAL_BYTES: u64 = 4 << 20;
 
@@ -62,8 +64,12 @@ impl CheckpointWorker {
                 reported,
                 is_wal_large,
                 times: durations,
+                interval_ms,
             };
-            while timeout(Duration::from_millis(interval_ms), &mut over).await.is_err() {
+            while timeout(Duration::from_millis(work.interval_ms.min(every_ms)), &mut over)
+                .await
+                .is_err()
+            {
                 match work.check(&wanted) {
                     Ok(None) => {}
                     Ok(Some(index)) => {
@@ -96,6 +102,8 @@ struct Work {
     reported: Index,
     is_wal_large: Arc<AtomicBool>,
     times: Arc<Histogram>,
+    /// Longest time until the next check.
+    interval_ms: u64,
 }
 
 impl Work {
@@ -115,6 +123,7 @@ impl Work {
         }
         let (_, checkpointer) = self.open.as_mut().expect("opened above");
         let bytes = checkpointer.wal_bytes()?;
+        self.interval_ms = if bytes == 0 { IDLE_INTERVAL_MS } else { CHECK_INTERVAL_MS };
         self.checks += 1;
         if bytes == 0 || (bytes < WAL_BYTES && self.checks < self.checks_max) {
             return Ok(None);

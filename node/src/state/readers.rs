@@ -45,7 +45,7 @@ const IDLE: Duration = Duration::from_secs(10);
 /// Workers for short queries.
 const SHORT_WORKERS: usize = 2;
 /// A second worker starts if more queries wait than this.
-const WAITING_MAX: usize = 4;
+const WAITING_MAX: usize = 64;
 /// Queries share a snapshot for at most this long. An open snapshot lets the WAL grow.
 const SNAPSHOT_MS_MAX: u64 = 10;
 /// A query that takes this long must not delay others.
@@ -252,6 +252,10 @@ impl Readers {
         });
         // If the readers are closed, the job is dropped, and `answer` fails below.
         self.shared.give(QueryJob { work, index });
+        // The other queries of the same ReadIndex round are added first. A worker that is called
+        // earlier would open a snapshot for each of them.
+        tokio::task::yield_now().await;
+        self.shared.call_worker_if_needed();
         let answer = loop {
             match timeout(LONG, &mut answer).await {
                 Ok(answer) => break answer,
@@ -273,15 +277,19 @@ impl Drop for GivenUp {
 }
 
 impl Shared {
-    /// Adds a job to those that wait, and calls a worker if too few are busy.
-    fn give(self: &Arc<Shared>, job: QueryJob) {
+    /// Adds a job to those that wait.
+    fn give(&self, job: QueryJob) {
         let mut pool = self.pool();
-        if pool.is_closed {
-            return;
+        if !pool.is_closed {
+            pool.waiting.push_back(job);
         }
-        pool.waiting.push_back(job);
+    }
+
+    /// Calls a worker if too few are busy for the waiting jobs.
+    fn call_worker_if_needed(self: &Arc<Shared>) {
+        let mut pool = self.pool();
         let busy = pool.workers_alive - pool.workers_idle;
-        if busy == 0 || (busy < SHORT_WORKERS && pool.waiting.len() > WAITING_MAX) {
+        if busy < SHORT_WORKERS && pool.waiting.len() > busy * WAITING_MAX {
             self.call_worker(&mut pool);
         }
     }

@@ -33,6 +33,8 @@ pub struct LogStore {
     truncate_to: Index,
     /// Set by the first fault other than a full disk. The store does not use the disk after it.
     broken: bool,
+    /// [`LogStore::idle`] has kept the WAL small since the last write.
+    is_wal_small: bool,
 }
 
 /// The content of raft.db when it was opened. All of it is durable.
@@ -86,7 +88,14 @@ impl LogStore {
         let Found { identity, genesis, position, terms } = found;
         let Position { hard_state, truncated, last, generation } = position;
         let truncate_to = truncated.0;
-        let store = LogStore { connection, path, position, truncate_to, broken: false };
+        let store = LogStore {
+            connection,
+            path,
+            position,
+            truncate_to,
+            broken: false,
+            is_wal_small: false,
+        };
         let opened = Opened { identity, genesis, hard_state, truncated, terms, last, generation };
         Ok((store, opened))
     }
@@ -257,6 +266,7 @@ impl LogStore {
         if self.wal_bytes()? > LOG_WAL_IDLE_BYTES {
             self.checkpoint()?;
         }
+        self.is_wal_small = true;
         Ok(false)
     }
 
@@ -283,7 +293,7 @@ impl LogStore {
     /// Runs a checkpoint when the WAL is large. Without this, the WAL would grow without bound
     /// while the writer is never idle.
     fn move_large_wal(&mut self) -> Result<(), Fault> {
-        if self.wal_bytes()? <= LOG_WAL_FORCED_BYTES {
+        if std::mem::take(&mut self.is_wal_small) || self.wal_bytes()? <= LOG_WAL_FORCED_BYTES {
             return Ok(());
         }
         match self.checkpoint() {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use pgraft_auth::{Answer, Credentials, Keys, Need, Query};
 use pgraft_kv as kv;
 use pgraft_watch as watch;
+use tokio::sync::Notify;
 use tonic::Status;
 
 use super::ask;
@@ -51,6 +52,8 @@ struct Shared {
     is_asking: AtomicBool,
     /// Whether authentication is enabled, and the revision of the permissions.
     revision: watch::Sender<(bool, u64)>,
+    /// Wakes [`note_changes`] when a watch begins.
+    watch_opened: Arc<Notify>,
 }
 
 impl Permissions {
@@ -61,6 +64,7 @@ impl Permissions {
             disabled_at_ms: AtomicU64::new(0),
             is_asking: AtomicBool::new(false),
             revision: watch::Sender::new((false, 0)),
+            watch_opened: Arc::default(),
         });
         tokio::spawn(note_changes(Arc::downgrade(&shared)));
         Permissions { shared }
@@ -112,6 +116,7 @@ impl Guard for Permissions {
     }
 
     fn revisions(&self) -> Option<watch::Receiver<(bool, u64)>> {
+        self.shared.watch_opened.notify_one();
         Some(self.shared.revision.subscribe())
     }
 }
@@ -168,6 +173,9 @@ async fn note_changes(shared: Weak<Shared>) {
         tokio::time::sleep(WATCHES_CHECKED_EVERY).await;
         let Some(shared) = shared.upgrade() else { return };
         if shared.revision.receiver_count() == 0 {
+            let watch_opened = Arc::clone(&shared.watch_opened);
+            drop(shared);
+            watch_opened.notified().await;
             continue;
         }
         if let Ok(Answer::Status { enabled, revision }) =

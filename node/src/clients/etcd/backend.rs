@@ -239,6 +239,10 @@ impl Node for Backend {
         reached.ok().map(|applied| applied.0)
     }
 
+    fn take_key_events(&self) -> Option<Vec<Vec<u8>>> {
+        self.remote.gateway().key_events().take()
+    }
+
     async fn leader_lost(&self) {
         wait_until_lost(&mut self.remote.gateway().leadership(), self.patience).await;
     }

@@ -1,7 +1,8 @@
-//! Requests from other threads. The gateway's timers and connections belong to the runtime of the
-//! node, so its work must be done there.
+//! Requests from other threads. Reads run on the caller's thread, and end if the caller gives up.
+//! All other requests run on the runtime of the node, because they must not be interrupted.
 
 use std::future::Future;
+use std::sync::Arc;
 
 use tokio::runtime::Handle;
 
@@ -12,6 +13,8 @@ use crate::clients::rpc::{Answer, Op, Request};
 #[derive(Clone)]
 pub(crate) struct RemoteGateway {
     gateway: Gateway,
+    /// The same gateway with its own ReadIndex rounds, which run on the caller's thread.
+    for_reads: Gateway,
     runtime: Handle,
 }
 
@@ -21,7 +24,8 @@ impl RemoteGateway {
     /// # Panics
     /// Outside of the node's runtime.
     pub(crate) fn new(gateway: Gateway) -> RemoteGateway {
-        RemoteGateway { gateway, runtime: Handle::current() }
+        let for_reads = Gateway { rounds: Arc::default(), ..gateway.clone() };
+        RemoteGateway { gateway, for_reads, runtime: Handle::current() }
     }
 
     /// The gateway, for functions that do not wait.
@@ -41,6 +45,9 @@ impl RemoteGateway {
     /// node has ended.
     pub(crate) async fn handle(&self, principal: &str, deadline_ms: u32, op: Op) -> Option<Answer> {
         let request = Request { id: 0, deadline_ms, principal: principal.to_owned(), op };
+        if matches!(request.op, Op::Query { .. } | Op::Evaluate { .. }) {
+            return Some(self.for_reads.handle(request).await);
+        }
         self.run(|gateway| async move { gateway.handle(request).await }).await
     }
 }

@@ -38,6 +38,9 @@ pub(super) struct Quota {
 
 impl Quota {
     pub(super) fn new(bytes_max: u64, space: Arc<Space>) -> Quota {
+        if bytes_max != 0 {
+            space.enable_quota();
+        }
         Quota { bytes_max, space, activating: tokio::sync::Mutex::default() }
     }
 

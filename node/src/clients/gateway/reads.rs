@@ -21,7 +21,7 @@ use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
 /// clients of etcd.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
-/// The ReadIndex rounds of this node.
+/// The ReadIndex rounds of one thread.
 #[derive(Default)]
 pub(super) struct Rounds {
     running: bool,
@@ -114,7 +114,7 @@ impl Gateway {
     }
 
     fn rounds(&self) -> MutexGuard<'_, Rounds> {
-        self.shared.rounds.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rounds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs one ReadIndex round with the current leader. `None` if it fails or the leader changes

@@ -1,7 +1,7 @@
 //! Receives requests of clients and of other nodes, and selects the function that carries them out.
 
 use std::future::Future;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,11 +28,21 @@ const SHOWN_BYTES_MAX: u64 = 256 << 10;
 /// Longest deadline that a client can ask for.
 const DEADLINE_MS_MAX: u32 = 3_600_000;
 
+/// Subtracts a request from the count of running ones when it ends or is dropped.
+struct InFlight<'a>(&'a AtomicUsize);
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 impl Gateway {
     /// Carries out a client's request.
     pub(crate) async fn handle(&self, request: Request) -> Answer {
         let measured = measured_as(&request.op).map(|kind| self.shared.requests.begin(kind));
         let waiting = self.shared.in_flight.fetch_add(1, Ordering::Relaxed);
+        let _counted = InFlight(&self.shared.in_flight);
         let answer = if waiting < REQUESTS_MAX {
             self.carry_out(request).await.unwrap_or_else(Answer::Failed)
         } else {
@@ -40,7 +50,6 @@ impl Gateway {
                 format!("{waiting} requests are in flight, at most {REQUESTS_MAX} may be");
             Answer::Failed(Failure::new(FailureKind::Busy, message).hint("Try again."))
         };
-        self.shared.in_flight.fetch_sub(1, Ordering::Relaxed);
         if let Answer::Failed(failure) = &answer {
             self.shared.errors.fetch_add(1, Ordering::Relaxed);
             let is_refused =
