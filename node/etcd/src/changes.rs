@@ -247,3 +247,26 @@ impl Change {
         self.previous.get_or_try_init(read).await.cloned()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lazy_node::{LazyNode, Log};
+
+    #[test]
+    fn events_are_added_once_and_never_after_a_gap() {
+        let changes = Changes::new(Arc::new(LazyNode::new(&Log::default())));
+        let put = |mod_revision| {
+            let kv = kv::KeyValue { key: vec![1], mod_revision, ..kv::KeyValue::default() };
+            kv::Event { kind: kv::EventKind::Put, kv, prev_revision: 0 }.encode()
+        };
+        changes.restart(5);
+        assert_eq!(changes.add_events(&[4, 5, 6, 6].map(put)), Some(()));
+        assert_eq!(changes.add_events(&[put(6)]), Some(()));
+        assert_eq!(changes.add_events(&[put(8)]), None);
+        assert_eq!(changes.add_events(&[put(7), vec![0xff]]), None);
+        let (kept, next) = changes.since(5, usize::MAX, |_| true).unwrap();
+        assert_eq!(kept.iter().map(|change| change.revision()).collect::<Vec<_>>(), [5, 6, 6]);
+        assert_eq!(next, 7);
+    }
+}

@@ -3,6 +3,14 @@
 //! This crate translates between etcd's messages and the commands and queries of the state machine
 //! `kv`. It reaches the node only through the trait [`Node`], and does not know Raft or the disk.
 //!
+//! All of it runs on one thread, which the caller provides:
+//!
+//! ```text
+//!  gRPC ────────────┬─▶ service ─▶ access ── command, query ──▶ Node
+//!  JSON ─▶ gateway ─┘      ▲                                     │
+//!                          └─ watches ◀── changes ◀── events ────┘
+//! ```
+//!
 //! * `server`: the port, and which paths it serves
 //! * `kv`, `lease`, `watch`, `cluster`, `maintenance`, `lock`, `election`, `health`: the services,
 //!   all implemented for [`Api`]

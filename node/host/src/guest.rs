@@ -1,4 +1,5 @@
-//! Calls one function in a fresh instance of a module and classifies failures.
+//! Calls one function in a fresh instance of a module and classifies failures. Only [`query_in`]
+//! uses an instance again.
 //!
 //! A [`Call`] is the state of one call: the tables that it works on and what it has changed. The
 //! host functions (`imports.rs`) work on it while the guest runs. Each function here returns it
@@ -139,8 +140,8 @@ pub(crate) fn query_in(
     let result = run(&mut store, &instance, module.export(Export::Query), fuel, (context, request));
     let mut call = store.data().replace(no_call);
     *kept = result.is_ok().then_some(KeptInstance(store, instance));
-    let result = result.map(|(outcome,)| outcome).map_err(|error| classify(&mut call, &error));
-    (call, result)
+    let result = result.map_err(|error| failure_of(&mut call, Export::Query, &error));
+    (call, result.map(|(outcome,)| outcome))
 }
 
 /// Asks a machine whether it would accept a command, before the command enters the log.
@@ -282,15 +283,18 @@ where
     let left = store.get_fuel().unwrap_or_default();
     let mut call = leave(module, store, instance, result.is_ok());
     call.fuel_used = fuel.saturating_sub(left);
-    let result = result.map_err(|error| {
-        let failure = classify(&mut call, &error);
-        tracing::debug!(
-            machine = &*call.rights.name, index = call.rights.index.0, ?export, ?failure,
-            error = %format_args!("{error:#}"), "call into a module failed"
-        );
-        failure
-    });
+    let result = result.map_err(|error| failure_of(&mut call, export, &error));
     (call, result.map(|(value,)| value))
+}
+
+/// Classifies and logs a failed call.
+fn failure_of(call: &mut Call, export: Export, error: &wasmtime::Error) -> CallError {
+    let failure = classify(call, error);
+    tracing::debug!(
+        machine = &*call.rights.name, index = call.rights.index.0, ?export, ?failure,
+        error = %format_args!("{error:#}"), "call into a module failed"
+    );
+    failure
 }
 
 /// Creates a fresh instance whose host functions work on `call`.

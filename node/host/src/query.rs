@@ -117,7 +117,8 @@ impl Querier {
     ) -> Result<QueryResult, Fault> {
         tracing::trace!(machine, principal, "query");
         self.ask(machine, |module, call, context, kept| {
-            // Only for pgraft's own modules is it known that they keep nothing in their memory.
+            // A module with a `component` came with the program. Other modules might keep data in
+            // their memory.
             let (call, returned) = match crate::is_built_in(machine) && module.component.is_some() {
                 true => guest::query_in(kept, module, call, QUERY_FUEL, context, request),
                 false => guest::query(module, call, QUERY_FUEL, context, request),

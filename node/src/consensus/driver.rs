@@ -118,7 +118,7 @@ pub(crate) struct Driver {
     /// Leadership was handed over because the applier made no progress, and it still makes none.
     applier_reported: bool,
     proposals: Vec<Proposal>,
-    /// New proposals wait until this time, or until the previous entry is applied.
+    /// New proposals wait until this time, or until the applier reports progress.
     collect_until: Option<Instant>,
     reads: Vec<Ticket>,
     duties: Duties,
@@ -203,6 +203,9 @@ impl Driver {
             }
             self.drain();
             self.flush();
+            if self.draining.is_some() {
+                self.ticker.end_sleep();
+            }
         }
         self.close().await;
         self.end.expect("the loop ended because there is an end")
@@ -345,9 +348,11 @@ impl Driver {
                 let is_for_read = !message.context.is_empty();
                 self.step(Input::Received(message));
                 match kind {
-                    MessageKind::Heartbeat if is_own_term => self.ticker.on_heartbeat_received(),
+                    MessageKind::Heartbeat if is_own_term => {
+                        self.ticker.on_heartbeat_received(Instant::now())
+                    }
+                    // Publishes the longer lease, but not for reads, which are too frequent.
                     MessageKind::HeartbeatResponse if is_for_read => {}
-                    // The lease is longer now.
                     MessageKind::HeartbeatResponse => self.publish(),
                     _ => self.ticker.end_sleep(),
                 }
@@ -454,12 +459,7 @@ impl Driver {
                 let ticket = self.wait(Waiter::Read(reply));
                 self.reads.push(ticket);
             }
-            DriverRequest::Transfer { to, reply } => {
-                let ticket = self.wait(Waiter::Transfer(reply));
-                self.transferring.push(ticket);
-                self.step_aside();
-                self.step(Input::Transfer { ticket, to });
-            }
+            DriverRequest::Transfer { to, reply } => self.transfer(to, reply),
             DriverRequest::State { to, reply } => {
                 let _gone = reply.send(self.rescue(to));
             }
@@ -730,10 +730,17 @@ impl Driver {
             return;
         }
         let (reply, _nobody) = oneshot::channel();
+        self.transfer(None, reply);
+    }
+
+    fn transfer(&mut self, to: Option<NodeId>, reply: oneshot::Sender<Result<(), Refusal>>) {
+        // During the transfer, the replica would refuse the collected commands.
+        self.collect_until = None;
+        self.flush();
         let ticket = self.wait(Waiter::Transfer(reply));
         self.transferring.push(ticket);
         self.step_aside();
-        self.step(Input::Transfer { ticket, to: None });
+        self.step(Input::Transfer { ticket, to });
     }
 
     fn stop_because(&mut self, why: &Stop) {

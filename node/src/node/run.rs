@@ -363,8 +363,7 @@ fn assemble(
         election_timeout: Duration::from_millis(settings.election_timeout_ms),
         heartbeat_ticks: ticks(settings.heartbeat_interval_ms),
     });
-    let applied_nothing = applied_index == Index::ZERO;
-    let me = ThisNode { id, incarnation, announced, applied_nothing };
+    let me = ThisNode { id, incarnation, announced, applied_nothing: applied_index == Index::ZERO };
     let member_list_requests = requests_seen;
     let identity = etcd::Identity { cluster: opened.identity.cluster, node: id };
     let node =

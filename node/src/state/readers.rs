@@ -294,10 +294,14 @@ impl Shared {
         }
     }
 
-    /// Calls a worker for each waiting query, if no query has ended for a while.
+    /// Calls a worker for each waiting query, if no query has ended for a while. Otherwise makes
+    /// sure that all workers for short queries are busy.
     fn start_more_if_stuck(self: &Arc<Shared>) {
         let (mut pool, now_ms) = (self.pool(), self.env.boottime_ms());
         if u128::from(now_ms.saturating_sub(pool.progress_ms)) < LONG.as_millis() {
+            if pool.workers_alive - pool.workers_idle < SHORT_WORKERS && !pool.waiting.is_empty() {
+                self.call_worker(&mut pool);
+            }
             return;
         }
         pool.progress_ms = now_ms;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use pgraft_host::{
     Code, EntryContext, LoadedModules, Outcome, Place, Request, Specification, State,
 };
-use pgraft_judge::lin::spec::{Asked, Purpose};
+use pgraft_judge::lin::spec::{MachineRequest, Purpose};
 use pgraft_replica::Index;
 
 use super::super::*;
@@ -158,7 +158,7 @@ impl Harness {
             let Some(reply) = &record.reply else { continue };
             self.time_ms = record.time_ms - STEP_MS;
             let alone = self.carry_out(&record.operation);
-            let asked = Asked {
+            let asked = MachineRequest {
                 machine: record.operation.machine.clone(),
                 principal: String::new(),
                 purpose: Purpose::from(record.operation.call),

@@ -82,3 +82,22 @@ fn a_check_looks_at_a_command_without_applying_it() {
     let rejected = querier.check("kv", "", b"\xff").unwrap().outcome.unwrap_err();
     assert!(rejected.code >= 100, "{rejected:?}");
 }
+
+#[test]
+fn queries_that_share_an_instance_give_the_same_answers() {
+    let mut node = Node::new(&modules());
+    let put = pgraft_kv::Put::new("large", vec![7; 1 << 20]);
+    node.command(to("kv", pgraft_kv::Command::Put(put).encode())).unwrap();
+    let get = |key: &str| pgraft_kv::Query::Range(pgraft_kv::RangeRequest::key(key)).encode();
+    let members = pgraft_membership::Query::Members.encode();
+    // Together, these replies are larger than the memory of an instance.
+    let mut queries = vec![("kv", get("large")); 70];
+    queries.extend([("kv", vec![0xff]), ("kv", get("none")), ("membership", members)]);
+    queries.extend([("counter", b"a".to_vec()), ("kv", get("large"))]);
+    let (mut sharing, mut fresh) = (node.querier(), node.querier());
+    sharing.reuse_snapshot(Index(1)).unwrap();
+    for (at, (machine, query)) in queries.iter().enumerate() {
+        let expected = fresh.query(machine, "", query).unwrap();
+        assert!(sharing.query(machine, "", query).unwrap() == expected, "query {at}");
+    }
+}

@@ -80,7 +80,7 @@ impl Backend {
         }
     }
 
-    /// Carries out a request on the node's runtime.
+    /// Passes a request to the gateway.
     async fn request(&self, user: &str, op: Op) -> Result<Answer, Failure> {
         self.request_within(0, user, op).await
     }

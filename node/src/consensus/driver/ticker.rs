@@ -1,7 +1,7 @@
 //! Decides when the driver wakes up to pass ticks to the replica.
 //!
 //! Wake-ups cause most of the CPU use of an idle node. So the driver sleeps from one heartbeat to
-//! the next, and passes the ticks of this time before it handles the next event. Any other event
+//! the next, and passes the ticks of this time before it handles the next event. Any other work
 //! ends the sleep. Apart from that, missed ticks are dropped: a node that got no CPU time must read
 //! its messages before it starts an election.
 
@@ -9,7 +9,7 @@ use tokio::time::{Duration, Instant};
 
 /// Ticks of the replica per *step*. A node that does not sleep wakes up for each step.
 pub(super) const TICKS_PER_STEP: u32 = 2;
-/// Longest sleep of a leader, in steps. The leader's duties can be late by this time.
+/// Longer heartbeat intervals count as this many steps, so that the leader's duties are not late.
 const SLEEP_STEPS_MAX: u32 = 5;
 
 #[derive(Debug)]
@@ -55,7 +55,10 @@ impl Ticker {
 
     /// A follower sleeps until the next heartbeat is late. This delays no election: the shortest
     /// election timeout is two and a half heartbeat intervals.
-    pub(super) fn on_heartbeat_received(&mut self) {
+    pub(super) fn on_heartbeat_received(&mut self, now: Instant) {
+        // Drops the steps from before the heartbeat. With them, this node could vote for another
+        // node during the leader's lease.
+        self.next = self.next.max(now);
         self.deferred = self.heartbeat_steps + self.heartbeat_steps / 4;
     }
 
@@ -87,22 +90,23 @@ mod tests {
         }
     }
 
-    /// Otherwise the follower would vote too early after a heartbeat, during the leader's lease.
     #[test]
-    fn no_step_from_before_an_event_is_passed_after_it() {
+    fn a_follower_does_not_catch_up_on_steps_after_a_heartbeat() {
         let (mut ticker, at) = ticker();
-        ticker.on_heartbeat_received();
+        ticker.on_heartbeat_received(at(0));
         assert_eq!(ticker.take_due(at(101)), 5);
-        ticker.on_heartbeat_received();
+        ticker.on_heartbeat_received(at(101));
         assert_eq!(ticker.take_due(at(119)), 0);
         ticker.end_sleep();
         assert_eq!(ticker.wake_at(), at(120));
+        ticker.on_heartbeat_received(at(400));
+        assert_eq!(ticker.take_due(at(400)), 1);
     }
 
     #[test]
     fn the_steps_of_a_suspended_process_are_dropped() {
         let (mut ticker, at) = ticker();
-        ticker.on_heartbeat_received();
+        ticker.on_heartbeat_received(at(0));
         assert_eq!(ticker.take_due(at(5_000)), 7);
         assert_eq!(ticker.wake_at(), at(5_020));
         assert_eq!(ticker.take_due(at(9_000)), 1);
