@@ -187,7 +187,8 @@ impl Journal {
         let errors = std::mem::take(&mut self.inner().errors);
         for LoggedError { host, rule, line } in errors {
             let causes = causes_of(&host);
-            if !causes.damaged && !(causes.failing && rule == STATE_SURVIVES) {
+            let is_explained = causes.damaged || (causes.failing && rule == STATE_SURVIVES);
+            if !is_explained {
                 self.violation(rule, line);
             }
         }

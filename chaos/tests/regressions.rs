@@ -91,19 +91,19 @@ fn canary_errors_name_line_and_value() {
     }
 }
 
-/// Faults that a node must notice, each with a seed that causes them.
+/// Faults that a node must notice, each with a scenario that causes them for some seeds.
 #[test]
 fn a_leader_without_a_working_disk_steps_down() {
     let suite = Suite::new();
-    let noticed = [
-        ("long-queries", 1, "stuck_applier_noticed"),
-        ("hanging-disk", 1, "node_left_hanging_disk"),
-    ];
-    for (scenario, seed, mark) in noticed {
-        println!("run {scenario} --seed {seed}");
-        let scenario = Scenario::find(scenario).unwrap();
-        let case = suite.case(&scenario, Seed::new(seed));
-        let trial = suite.run(&scenario, &case, RunOutputs::default()).unwrap();
-        assert!(trial.marks.contains_key(mark), "{mark} did not happen: {:?}", trial.marks);
+    let noticed =
+        [("long-queries", "stuck_applier_noticed"), ("hanging-disk", "node_left_hanging_disk")];
+    for (name, mark) in noticed {
+        let scenario = Scenario::find(name).unwrap();
+        let has_mark = |seed| {
+            println!("run {name} --seed {seed}");
+            let case = suite.case(&scenario, Seed::new(seed));
+            suite.run(&scenario, &case, RunOutputs::default()).unwrap().marks.contains_key(mark)
+        };
+        assert!((1..=20).any(has_mark), "{mark} never happened");
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! committed entries ──▶ apply: Applier ────┐ Call
-//! outcomes, events  ◀── owns state.db      ├──────▶ guest: a fresh instance for each call
+//! outcomes, events  ◀── owns state.db      ├──────▶ guest: a fresh instance for each entry
 //!                                          │            │                   ▲
 //! requests          ──▶ query: Querier ────┘            ▼                   │
 //! answers           ◀── owns a snapshot        tables: the machine's   modules: compiled code,

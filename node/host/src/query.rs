@@ -64,8 +64,10 @@ struct OpenSnapshot {
     meta: Meta,
     called: Option<(Arc<Module>, CallRights)>,
     /// The instance of that machine, if it can answer the next query, too.
-    instance: Option<KeptInstance>,
+    instance: Kept,
 }
+
+type Kept = Option<KeptInstance>;
 
 impl Querier {
     /// Creates a querier that owns the connection `reader`.
@@ -230,7 +232,7 @@ impl Querier {
     fn ask(
         &mut self,
         machine: &str,
-        make: impl FnOnce(&Module, Call, Context, &mut Option<KeptInstance>) -> Returned<CheckedOutcome>,
+        make: impl FnOnce(&Module, Call, Context, &mut Kept) -> Returned<CheckedOutcome>,
     ) -> Result<QueryResult, Fault> {
         let open = match self.open.take() {
             Some(open) => open,

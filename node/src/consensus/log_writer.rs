@@ -32,7 +32,8 @@ const TRANSACTION_BYTES_MAX: usize = 4 << 20;
 pub(crate) enum LogJob {
     /// Make entries durable. The result is `DriverEvent::Persisted`.
     Write(Persist),
-    /// Replace the log and the state with a received snapshot. The result is `DriverEvent::Installed`.
+    /// Replace the log and the state with a received snapshot. The result is
+    /// `DriverEvent::Installed`.
     Install { task: Persist, generation: u64 },
     /// Read old entries. The result is `DriverEvent::Fetched`.
     Fetch(Fetch),

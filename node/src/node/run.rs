@@ -159,13 +159,8 @@ async fn open_and_run(
     ];
     let readers = node.gateway.readers().clone();
     let end = node.driver.run().await;
-    let why = match &end {
-        End::Failed(why) => why.clone(),
-        End::Stopped => "it was stopped".to_owned(),
-        End::Removed => "it was removed from the cluster".to_owned(),
-    };
     // Open client connections continue, and get this reason as the answer to their requests.
-    service.send_replace(Service::Ended(why));
+    service.send_replace(Service::Ended(reason_for_clients(&end)));
     if end == End::Removed {
         tracing::error!("this node was removed from the cluster and does not take part any more");
     }
@@ -180,6 +175,14 @@ async fn open_and_run(
         dir.closed();
     }
     Ok(end)
+}
+
+fn reason_for_clients(end: &End) -> String {
+    match end {
+        End::Failed(why) => why.clone(),
+        End::Stopped => "it was stopped".to_owned(),
+        End::Removed => "it was removed from the cluster".to_owned(),
+    }
 }
 
 /// Loads the built-in modules. Returns `None` if the node was asked to stop while they were

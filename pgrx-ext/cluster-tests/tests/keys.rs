@@ -25,32 +25,7 @@ fn the_table_reads_only_the_wanted_keys_and_loses_no_update() {
         Some("7"),
         "the other servers have the rows"
     );
-    for (condition, rows) in [
-        ("key = 'app/7'", 1),
-        ("key = ANY (ARRAY['app/7', 'other', 'missing', NULL])", 2),
-        ("key ^@ 'app/29'", 11),
-        ("key LIKE 'app/29%'", 11),
-        (r"key LIKE 'app\/29%'", 11),
-        (r"key LIKE 'app\/29'", 1),
-        ("key = (SELECT 'oth' || 'er')", 1),
-        ("key = NULL", 0),
-        ("true", 301),
-    ] {
-        let plan = sql.rows(&format!("EXPLAIN ANALYZE SELECT * FROM pgraft.kv WHERE {condition}"));
-        let plan: Vec<String> = plan.unwrap().iter().map(|row| row.get(0)).collect();
-        let read_more = plan.iter().any(|line| line.contains("Rows Removed by Filter"));
-        assert!(!read_more, "{condition} read more keys than it needs: {plan:?}");
-        let count = format!("SELECT count(*) FROM pgraft.kv WHERE {condition}");
-        assert_eq!(sql.one::<i64>(&count).unwrap(), rows, "{condition}");
-    }
-    let failure = "SELECT * FROM pgraft.kv
-        WHERE key = (SELECT 1 / count(*) FROM pg_class WHERE relname = '')::text";
-    assert_eq!(sql.refused(failure).code, "22012", "the value of a condition can fail");
-    // Canary: a condition on another column cannot limit the keys.
-    let plan = sql.rows("EXPLAIN ANALYZE SELECT * FROM pgraft.kv WHERE value = 'x'").unwrap();
-    let removed = |row: &postgres::Row| row.get::<_, String>(0).contains("Removed by Filter: 300");
-    assert!(plan.iter().any(removed));
-
+    conditions_limit_the_keys_that_are_read(&mut sql);
     assert_eq!(
         sql.refused("INSERT INTO pgraft.kv (key, value) VALUES ('other', 'y')").code,
         "23505"
@@ -93,6 +68,34 @@ fn the_table_reads_only_the_wanted_keys_and_loses_no_update() {
     sql.run("DELETE FROM pgraft.kv WHERE key ^@ 'app/'").unwrap();
     assert_eq!(text(&mut other, "SELECT pgraft_kv_list_keys()"), r#"[ "renamed" ]"#);
     cluster.assert_never_crashed();
+}
+
+fn conditions_limit_the_keys_that_are_read(sql: &mut Sql) {
+    for (condition, rows) in [
+        ("key = 'app/7'", 1),
+        ("key = ANY (ARRAY['app/7', 'other', 'missing', NULL])", 2),
+        ("key ^@ 'app/29'", 11),
+        ("key LIKE 'app/29%'", 11),
+        (r"key LIKE 'app\/29%'", 11),
+        (r"key LIKE 'app\/29'", 1),
+        ("key = (SELECT 'oth' || 'er')", 1),
+        ("key = NULL", 0),
+        ("true", 301),
+    ] {
+        let plan = sql.rows(&format!("EXPLAIN ANALYZE SELECT * FROM pgraft.kv WHERE {condition}"));
+        let plan: Vec<String> = plan.unwrap().iter().map(|row| row.get(0)).collect();
+        let read_more = plan.iter().any(|line| line.contains("Rows Removed by Filter"));
+        assert!(!read_more, "{condition} read more keys than it needs: {plan:?}");
+        let count = format!("SELECT count(*) FROM pgraft.kv WHERE {condition}");
+        assert_eq!(sql.one::<i64>(&count).unwrap(), rows, "{condition}");
+    }
+    let failure = "SELECT * FROM pgraft.kv
+        WHERE key = (SELECT 1 / count(*) FROM pg_class WHERE relname = '')::text";
+    assert_eq!(sql.refused(failure).code, "22012", "the value of a condition can fail");
+    // Canary: a condition on another column cannot limit the keys.
+    let plan = sql.rows("EXPLAIN ANALYZE SELECT * FROM pgraft.kv WHERE value = 'x'").unwrap();
+    let removed = |row: &postgres::Row| row.get::<_, String>(0).contains("Removed by Filter: 300");
+    assert!(plan.iter().any(removed));
 }
 
 fn reads_one_revision_and_locks_nothing(sql: &mut Sql) {

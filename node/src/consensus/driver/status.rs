@@ -155,6 +155,8 @@ impl Driver {
     /// Name of a member for the log; its id if the name is not known.
     pub(super) fn name_of(&self, id: NodeId) -> String {
         let member = self.parts.members.iter().find(|member| member.id == id.get());
+        // A node that is joining knows the members, but not their names.
+        let member = member.filter(|member| !member.name.is_empty());
         member.map_or_else(|| id.to_string(), |member| member.name.clone())
     }
 
