@@ -9,7 +9,7 @@ use tokio::time::{Duration, Instant};
 
 /// Ticks of the replica per *step*. A node that does not sleep wakes up for each step.
 pub(super) const TICKS_PER_STEP: u32 = 2;
-/// Longer heartbeat intervals count as this many steps, so that the leader's duties are not late.
+/// Limits the sleep if heartbeats are rare, so that the duties of the leader are not late.
 const SLEEP_STEPS_MAX: u32 = 5;
 
 #[derive(Debug)]
