@@ -131,7 +131,8 @@ impl Shared {
         let Some((node, writes)) = missing else { return workload.next(client, rng) };
         for _ in 0..DRAWS_MAX {
             let next = workload.next(client, rng);
-            if next.as_ref().is_some_and(|operation| writes_or_reads(operation) == Some(writes)) {
+            let kind = next.as_ref().and_then(|next| writes_or_reads(next, self.etcd.is_some()));
+            if kind == Some(writes) {
                 return next;
             }
         }
@@ -187,7 +188,8 @@ impl Shared {
             }
         };
         let is_known = !matches!(end, End::Unknown(_));
-        if let (true, End::Ok { .. }, Some(writes)) = (counts, &end, writes_or_reads(&operation)) {
+        let kind = writes_or_reads(&operation, self.etcd.is_some());
+        if let (true, End::Ok { .. }, Some(writes)) = (counts, &end, kind) {
             self.roster.has_served(node, writes);
         }
         let observed = self.workload.borrow_mut().ended(client, op, &operation, &end);
@@ -254,7 +256,10 @@ impl Shared {
 }
 
 /// Returns `true` for a write, `false` for a linearizable read, and `None` for a stale read.
-fn writes_or_reads(operation: &Operation) -> Option<bool> {
+fn writes_or_reads(operation: &Operation, uses_etcd: bool) -> Option<bool> {
+    if uses_etcd && etcd::first_read(operation.call, &operation.payload).is_some() {
+        return Some(false);
+    }
     match operation.call {
         Call::Command => Some(true),
         Call::Query => Some(false),
@@ -334,5 +339,29 @@ pub(crate) async fn send_request_as(
     match exchange(&roster.connection, node, &request, DEADLINE).await {
         Exchange::Answered(answer) => Some(answer),
         Exchange::NotSent(_) | Exchange::Lost(_) | Exchange::Late => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pgraft_kv::{Command, RangeRequest, Txn};
+
+    use super::*;
+
+    /// Otherwise a run ends before the checker for liveness has seen a write on each node.
+    #[test]
+    fn a_transaction_that_only_reads_is_no_write_in_the_api_of_etcd() {
+        let success = vec![pgraft_kv::Op::Range(RangeRequest::prefix(b"a"))];
+        let operation = Operation {
+            workload: crate::workload::Name::Transactions,
+            machine: crate::modules::KV.to_owned(),
+            call: Call::Command,
+            payload: Command::Txn(Txn { success, ..Txn::default() }).encode(),
+            key: None,
+            says: String::new(),
+            facts: Vec::new(),
+        };
+        assert_eq!(writes_or_reads(&operation, true), Some(false));
+        assert_eq!(writes_or_reads(&operation, false), Some(true));
     }
 }

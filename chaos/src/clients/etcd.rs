@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use pgraft_judge::history::{Call, Reply};
-use pgraft_kv::{Command, Query, Rejection};
+use pgraft_kv::{Command, Op, Query, RangeRequest, Rejection};
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, ConnectError, Status};
@@ -101,6 +101,18 @@ impl Etcd {
                 unanswered(operation, "no answer in time".to_owned())
             }
         }
+    }
+}
+
+/// The first read of a transaction that only reads. A node answers such a transaction without the
+/// log. The checkers know no query for it, so they check its first read.
+pub(crate) fn first_read(call: Call, payload: &[u8]) -> Option<RangeRequest> {
+    let Command::Txn(txn) = Command::decode(payload).ok()? else { return None };
+    let reads = |ops: &[Op]| ops.iter().all(|op| matches!(op, Op::Range(_)));
+    let only_reads = call == Call::Command && reads(&txn.success) && reads(&txn.failure);
+    match txn.success.into_iter().next() {
+        Some(Op::Range(read)) if only_reads && txn.compare.is_empty() => Some(read),
+        _ => None,
     }
 }
 

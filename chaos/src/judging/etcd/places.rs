@@ -12,10 +12,10 @@ use pgraft_host::Command;
 use pgraft_judge::history::{Call, Done, EventKind, History, Invoke, Reply};
 use pgraft_judge::machine_spec::ReplayedLog;
 use pgraft_judge::prepared::log::{CommandStatus, Log};
-use pgraft_kv::{Op, Query, RangeRequest, Reply as Answer};
+use pgraft_kv::{Query, Reply as Answer};
 
 use super::changes::Changes;
-use crate::clients::etcd::PRINCIPAL;
+use crate::clients::etcd::{PRINCIPAL, first_read};
 use crate::modules::KV;
 
 /// Maximum number of indexes that are tried for an answer. More are needed only for wrong answers.
@@ -47,7 +47,7 @@ pub(in crate::judging) fn found(
     for event in &mut events {
         match &mut event.kind {
             EventKind::Invoke(invoke) => {
-                if let Some(read) = first_read(invoke) {
+                if let Some(read) = first_read(invoke.call, &invoke.payload) {
                     (invoke.call, invoke.payload) = (Call::Query, Query::Range(read).encode());
                 }
                 calls.insert(invoke.op, (invoke.clone(), finder.newest));
@@ -145,20 +145,6 @@ impl IndexFinder<'_> {
     fn explains(&self, index: u64, invoke: &Invoke, reply: &Reply) -> Result<bool, String> {
         let answer = self.log.query(KV, index, &invoke.payload);
         answer.map(|answer| answer.as_ref() == Some(reply)).map_err(|why| format!("{why:?}"))
-    }
-}
-
-/// The first read of a transaction that only reads. A node answers such a transaction without the
-/// log. The checkers know no query for it, so they check its first read.
-fn first_read(invoke: &Invoke) -> Option<RangeRequest> {
-    let pgraft_kv::Command::Txn(txn) = pgraft_kv::Command::decode(&invoke.payload).ok()? else {
-        return None;
-    };
-    let reads = |ops: &[Op]| ops.iter().all(|op| matches!(op, Op::Range(_)));
-    let only_reads = invoke.call == Call::Command && reads(&txn.success) && reads(&txn.failure);
-    match txn.success.into_iter().next() {
-        Some(Op::Range(read)) if only_reads && txn.compare.is_empty() => Some(read),
-        _ => None,
     }
 }
 
