@@ -95,15 +95,27 @@ impl Runner {
         Ok(trials)
     }
 
-    /// Tries one bug.
+    /// Tries one bug. Each change of the node's timing changes the run that a seed produces. So if
+    /// the bug does not show, the next seeds are tried until [`DURATION_MAX`] has passed.
     ///
     /// # Errors
     /// As [`Runner::try_all`].
     pub fn try_one(&self, bug: &Bug) -> Result<Trial, String> {
-        let clean = self.clean(&bug.finder)?;
-        let with = self.run(&bug.finder, Some(&bug.name))?;
-        let failure = failure(bug, &clean, &with);
-        let says = line_with(&with.output, &bug.expected_output).unwrap_or_default();
+        let (begun, mut finder) = (Instant::now(), bug.finder.clone());
+        let mut with = self.run(&finder, Some(&bug.name))?;
+        while line_with(&with.output, &bug.expected_output).is_none()
+            && begun.elapsed() < DURATION_MAX
+            && let Some(next) = with_next_seed(&finder)
+        {
+            finder = next;
+            with = self.run(&finder, Some(&bug.name))?;
+        }
+        with.seconds = begun.elapsed().as_secs_f64();
+        let failure = failure(bug, &self.clean(&finder)?, &with);
+        let mut says = line_with(&with.output, &bug.expected_output).unwrap_or_default();
+        if finder != bug.finder {
+            says = format!("only with `{}`: {says}", finder.join(" "));
+        }
         Ok(Trial { name: bug.name.clone(), with, failure, says })
     }
 
@@ -146,6 +158,19 @@ impl Runner {
         let output = readers.map(|reader| reader.join().unwrap_or_default()).concat();
         Ok(Run { code: status.and_then(|status| status.code()), output, seconds })
     }
+}
+
+/// The same command with the first seed that it has not used. `None` if it has no seed.
+fn with_next_seed(finder: &[String]) -> Option<Vec<String>> {
+    let value_of = |option| {
+        let at = finder.iter().position(|argument| argument == option)? + 1;
+        Some((at, finder.get(at)?.parse::<u64>().ok()?))
+    };
+    let (at, seed) = value_of("--seed")?;
+    let used = value_of("--seeds").map_or(1, |(_, count)| count);
+    let mut next = finder.to_vec();
+    next[at] = (seed + used).to_string();
+    Some(next)
 }
 
 fn read(stream: Option<Box<dyn Read + Send>>) -> String {
@@ -206,6 +231,17 @@ mod tests {
 
     fn run(code: i32, output: &str) -> Run {
         Run { code: Some(code), output: output.to_owned(), seconds: 0.0 }
+    }
+
+    #[test]
+    fn the_next_command_begins_after_the_used_seeds() {
+        let next = |command: &str| {
+            let finder: Vec<String> = command.split(' ').map(str::to_owned).collect();
+            with_next_seed(&finder).map(|next| next.join(" "))
+        };
+        assert_eq!(next("run quiet --seed 4").unwrap(), "run quiet --seed 5");
+        assert_eq!(next("sweep --seeds 6 --seed 1").unwrap(), "sweep --seeds 6 --seed 7");
+        assert_eq!(next("model store"), None);
     }
 
     #[test]
