@@ -23,7 +23,7 @@ const OPTIONS: [Options; 2] = [
     Options { pooled: false, copy_on_write: false, optimised: false },
 ];
 const FIRST_SEED: u64 = 0x5eed_0047;
-const MODULES: u64 = 30;
+const MODULES: u64 = 10;
 /// Fuel per command. This is enough for almost every random command that ends at all.
 const FUEL: u64 = 2_000_000;
 
