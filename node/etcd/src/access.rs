@@ -120,7 +120,7 @@ impl Access {
         needs.access()
     }
 
-    /// These keys, which the request attaches to the lease; 0 for no lease.
+    /// The access to these keys for a request that attaches them to `lease` (0 = no lease).
     pub fn with_lease(keys: Vec<KeyRange>, lease: i64) -> Access {
         Needs { keys, leases: Vec::from_iter(Some(lease).filter(|lease| *lease != 0)) }.access()
     }

@@ -77,7 +77,8 @@ impl Auth for Api {
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
         let AuthenticateRequest { name, password } = request.into_inner();
-        // Some clients log in only once. In etcd, each use of a token makes it valid for longer.
+        // The token never expires, because some clients log in only once. They rely on etcd, which
+        // extends a token each time it is used.
         let query = Query::LogIn { user: name, until_ms: u64::MAX };
         let Answer::LogIn { password_hash, token } = ask(&*self.node, &query, false).await? else {
             return Err(unexpected());
@@ -284,7 +285,8 @@ async fn ask(node: &dyn Node, query: &Query, stale: bool) -> Result<Answer, Stat
     }
 }
 
-/// The answer of the state machine before its first command. It may not be installed yet.
+/// The answer that the state machine would give before its first command. It is computed here
+/// because the machine may not be installed yet.
 fn answer_without_users(query: &Query) -> Result<Answer, Refusal> {
     match query {
         Query::Status => Ok(Answer::Status { enabled: false, revision: FIRST_REVISION }),

@@ -28,7 +28,7 @@ const CODES: [(u32, &[u8]); 10] = [
     (15, b"<`{"),
 ];
 
-/// The data that a client sends, until it is clear that its requests need no change.
+/// Buffers and repairs the data of a client, until it is clear that its requests need no change.
 #[derive(Debug, Default)]
 pub struct AuthorityRepair {
     data: Vec<u8>,
@@ -55,7 +55,7 @@ impl AuthorityRepair {
         self.ready -= bytes;
     }
 
-    /// Takes data from the client. No data mean that the client sends nothing any more.
+    /// Takes data from the client. Empty data means that the client has finished sending.
     pub fn receive(&mut self, data: &[u8]) {
         self.data.extend_from_slice(data);
         self.is_done |= data.is_empty();

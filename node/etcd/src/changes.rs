@@ -179,7 +179,7 @@ impl Changes {
             }
         }
         let next = kept.changes.back().map_or(start, |last| last.revision() + 1);
-        // Revisions without changes do not exist, so everything up to `self.next` was considered.
+        // Every revision has a change, so all revisions below `self.next` were considered.
         Some((found, next.max(*self.next.borrow()).max(start)))
     }
 }

@@ -119,7 +119,8 @@ where
         Ok(responses) => {
             let mut responses = Box::pin(responses.into_inner());
             let first = responses.next().await;
-            // As in etcd: with another status, Patroni gives up its lease.
+            // Report `Unavailable` in the HTTP status, as etcd does. With another status, Patroni
+            // gives up its lease.
             if let Some(Err(status)) = &first
                 && status.code() == Code::Unavailable
             {

@@ -151,7 +151,7 @@ impl Api {
         loop {
             match self.read_in_parts(user, &request, stale).await? {
                 Ok(reply) => return Ok(reply),
-                // The revision was the current one when the read began.
+                // The current revision was compacted during the read. Start again at a newer one.
                 Err(refusal) if refusal.code == compacted && request.revision <= 0 => {}
                 Err(refusal) => return Err(refused(refusal)),
             }

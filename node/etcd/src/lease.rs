@@ -72,7 +72,7 @@ impl Lease for Api {
             true => self.allow_keys_of_lease(&request, id, false).await?,
             false => self.allow(&request, &Access::AnyUser).await?,
         };
-        // A query sees the time of the last log entry, so write one that changes nothing.
+        // A query sees the time of the last log entry. An empty transaction updates that time.
         self.command(&user, &kv::Command::Txn(kv::Txn::default())).await?;
         match self.query(&user, &kv::Query::LeaseTimeToLive { id, keys }, false).await? {
             kv::Reply::LeaseTimeToLive { revision, id, ttl, granted_ttl, keys } => {

@@ -43,7 +43,8 @@ impl Lock for Api {
     }
 }
 
-/// Reads and writes of all keys with this name and a slash as prefix, with a lease of the client.
+/// The access needed to read and write all keys with the prefix `name/`, and to attach them to
+/// `lease`.
 pub(crate) fn writes_below(name: &[u8], lease: i64) -> Access {
     let (key, range_end) = kv::prefix_range(&[name, b"/"].concat());
     let range = |write| KeyRange { key: key.clone(), range_end: range_end.clone(), write };

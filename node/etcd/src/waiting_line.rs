@@ -181,7 +181,8 @@ impl Api {
                 }
             };
             if result.is_err() {
-                // Before the answer, because the client may then try again with the same lease.
+                // Delete the key before answering: the client may then try again with the same
+                // lease.
                 leave().await;
                 let _gone = sender.send(result);
             } else if sender.send(result).is_err() {

@@ -180,7 +180,7 @@ impl Session {
             if status.code() != Code::Unavailable {
                 return self.refuse(now, go_error(&status)).await;
             }
-            // If only the watcher was refused, the client would not try again.
+            // End the whole stream: a client does not try again if only its watcher is refused.
             if self.needs_leader || status.message() != NO_LEADER {
                 return Err(status.into());
             }

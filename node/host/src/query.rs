@@ -119,8 +119,8 @@ impl Querier {
     ) -> Result<QueryResult, Fault> {
         tracing::trace!(machine, principal, "query");
         self.ask(machine, |module, call, context, kept| {
-            // A module with a `component` came with the program. Other modules might keep data in
-            // their memory.
+            // Reuse an instance only if its module came with the program (`component` is set).
+            // Other modules might keep data in their memory between calls.
             let (call, returned) = match crate::is_built_in(machine) && module.component.is_some() {
                 true => guest::query_in(kept, module, call, QUERY_FUEL, context, request),
                 false => guest::query(module, call, QUERY_FUEL, context, request),

@@ -14,8 +14,8 @@ const FREE_BYTES_MIN: u64 = 1 << 30;
 /// Longest time of a write to the disk that is no problem. It equals the default interval of
 /// heartbeats.
 const DISK_SECONDS_MAX: f64 = 0.1;
-/// The disk is slow if more than half of the last samples are slow. This is their number: one
-/// minute.
+/// Number of recent samples that are checked: one minute. The disk is slow if more than half of
+/// them are slow.
 const DISK_SAMPLES: usize = 12;
 /// A certificate that expires in fewer days is a problem.
 const CERTIFICATE_DAYS_MIN: i64 = 14;

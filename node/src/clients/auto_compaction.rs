@@ -21,7 +21,7 @@ const REVISIONS_INTERVAL: Duration = Duration::from_secs(300);
 /// Maximum number of remembered revisions. If there are more, every second one is removed.
 const SAMPLES_MAX: usize = 1000;
 
-/// Runs as long as the setting exists.
+/// Compacts the history while a retention is set. Ends when the sender of `setting` is dropped.
 pub(crate) async fn run(gateway: Gateway, mut setting: watch::Receiver<Option<Retention>>) {
     let mut ages = Ages::default();
     while setting.wait_for(Option::is_some).await.is_ok() {

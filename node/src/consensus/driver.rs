@@ -351,7 +351,8 @@ impl Driver {
                     MessageKind::Heartbeat if is_own_term => {
                         self.ticker.on_heartbeat_received(Instant::now())
                     }
-                    // Publishes the longer lease, but not for reads, which are too frequent.
+                    // A heartbeat response can extend the lease, so the status is published.
+                    // Responses for reads are skipped, because they are too frequent.
                     MessageKind::HeartbeatResponse if is_for_read => {}
                     MessageKind::HeartbeatResponse => self.publish(),
                     _ => self.ticker.end_sleep(),
@@ -382,8 +383,8 @@ impl Driver {
     fn on_refused_by(&mut self, peer: NodeId, why: &ConnectionRefusal) {
         match why {
             ConnectionRefusal::Removed => self.step(Input::RemovedByPeers),
-            // After the announcement, the cluster refuses every other data directory. So `peer` is
-            // wrong, for example because it belongs to an earlier cluster.
+            // This refusal is fatal only until the member list contains this data directory. After
+            // that, `peer` must be wrong, for example because it belongs to an earlier cluster.
             ConnectionRefusal::Incarnation if !self.is_announced() => {
                 self.end.get_or_insert(End::Failed(format!(
                     "node {peer} refuses connections from this node: another data directory with \
@@ -441,7 +442,7 @@ impl Driver {
                 self.end.get_or_insert(End::Failed(why));
             }
             DriverEvent::DiskFull => {
-                // The applier may be the only one that needs space.
+                // The log writer owns the ballast file, but may not have noticed the full disk.
                 self.parts.log.give(LogJob::ReleaseBallast);
                 self.hand_over();
             }

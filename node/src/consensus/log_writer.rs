@@ -341,7 +341,8 @@ mod tests {
         };
         let (events, _inbox) = unbounded_channel();
         let (log, ended) = LogWriter::start(&env, store, dir.lock(), &disk, events).unwrap();
-        // The log writer may not know the file yet.
+        // Repeat the job: the ballast file is created in the background, so the log writer may not
+        // own it yet.
         let is_released = (0..6_000).any(|_| {
             log.give(LogJob::ReleaseBallast);
             std::thread::park_timeout(Duration::from_millis(10));

@@ -39,7 +39,7 @@ impl CommitNotifier {
         self.committed.send_replace(index);
     }
 
-    /// Returns when there is a query since the last commit.
+    /// Waits until a query has asked for a commit.
     pub(crate) async fn wanted(&self) {
         self.queries.notified().await;
     }

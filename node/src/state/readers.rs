@@ -445,7 +445,8 @@ mod tests {
     use crate::environment::{Compiling, Work};
     use crate::state::commits;
 
-    /// The operating system, but the first threads cannot be started.
+    /// An environment like `OperatingSystem`, except that the first attempts to start a thread
+    /// fail.
     struct FewThreads {
         system: OperatingSystem,
         failures: AtomicU64,

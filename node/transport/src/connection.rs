@@ -141,7 +141,7 @@ pub(crate) struct Dialled {
     peer: Peer,
     pub(crate) incarnation: u128,
     pub(crate) certificate: Option<Certificate>,
-    /// Encryption settings since the connection was opened.
+    /// Reports changes of the encryption setting since the connection was opened.
     encryption: watch::Receiver<Encryption>,
 }
 

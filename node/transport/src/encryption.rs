@@ -23,7 +23,7 @@ pub enum Encryption {
     /// None. Nodes that need encryption refuse this node.
     #[default]
     Off,
-    /// Those to nodes that can encrypt. This is for the time in which encryption is introduced.
+    /// Connections to nodes that can encrypt. Used while a cluster switches to encryption.
     Optional(Tls),
     /// All. Other connections are refused.
     Required(Tls),

@@ -1,4 +1,4 @@
-//! What the driver receives from the transport.
+//! The events that the driver receives from the transport.
 
 pub(crate) mod inbox;
 pub(crate) mod reports;

@@ -41,7 +41,7 @@ struct Accepted {
     writer: WriteHalf<Box<dyn Stream>>,
     /// Certificate of the sender, if the connection is encrypted.
     certificate: Option<Certificate>,
-    /// Encryption settings since the connection was accepted.
+    /// Reports changes of the encryption setting since the connection was accepted.
     encryption: watch::Receiver<Encryption>,
 }
 

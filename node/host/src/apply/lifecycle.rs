@@ -186,7 +186,7 @@ impl Applier {
         if row.sha256 == to {
             return Err(conflict("the machine runs this module already").into());
         }
-        // The copy would not contain the outcomes of these effects.
+        // The kept copy would not contain the outcomes of the effects that are still waiting.
         if keep_copy && self.rows.outbox.count(id) > 0 {
             return Err(has_effects().into());
         }

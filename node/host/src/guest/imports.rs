@@ -136,7 +136,8 @@ fn writes(storage: &mut LinkerInstance<'_, State>) -> Result<()> {
             let (start, end) = (start.as_le_slice(&context), end.as_le_slice(&context));
             let mut call = context.data().borrow_mut();
             match call.count(start, end, rows_max)? {
-                // Charging them ends the call.
+                // The fuel is not enough for these rows. Delete nothing: the charge below ends the
+                // call.
                 rows if rows == rows_max => rows.into(),
                 _ => call.delete_range(start, end)?,
             }

@@ -97,8 +97,8 @@ mod tests {
     fn asking_often_brings_no_less_back() {
         let mut share = Share::default();
         share.charge(999, 3_000, 0);
-        // If each question stored its result, the refill of one millisecond would be rounded down
-        // to 0.
+        // If each call of `admits` stored the refill, the refill of one millisecond would be
+        // rounded down to 0.
         let admitted = (0..5_000).find(|now_ms| share.admits(999, *now_ms));
         let asked_once = (0..5_000).find(|now_ms| {
             let fresh = share;

@@ -31,8 +31,8 @@ impl Replica {
     }
 }
 
-/// The peer needs the log after this index: the end of what it has, or of the snapshot that it
-/// receives.
+/// The index after which the peer needs the log: its match index, or the last index of the snapshot
+/// that it is receiving.
 fn position(peer: &PeerView) -> Index {
     match (peer.state, peer.pending_snapshot) {
         (PeerState::Snapshot, Some(snapshot)) => snapshot,

@@ -28,7 +28,7 @@ impl RemoteGateway {
         RemoteGateway { gateway, for_reads, runtime: Handle::current() }
     }
 
-    /// The gateway, for functions that do not wait.
+    /// Returns the gateway. Use it only to call functions that do not wait.
     pub(crate) fn gateway(&self) -> &Gateway {
         &self.gateway
     }

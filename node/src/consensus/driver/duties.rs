@@ -88,7 +88,8 @@ impl Driver {
         let Some(duty) = duty else { return };
         match duty {
             Duty::Propose(commands) => {
-                // `duty_in_flight` is the last of them, so the next duty waits until all are done.
+                // `duty_in_flight` refers to the last command, so the next duty waits until all
+                // commands are done.
                 commands.iter().for_each(|command| self.propose_duty(command));
             }
             Duty::Reconfigure(change) => {

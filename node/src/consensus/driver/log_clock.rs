@@ -7,9 +7,9 @@
 /// Stores how far the log's time is ahead of this computer's CLOCK_BOOTTIME.
 #[derive(Debug, Default)]
 pub(super) struct LogClock {
-    /// By the newest applied entries.
+    /// The largest offset computed from the timestamp of an applied entry.
     ahead_ms: u64,
-    /// By the wall clock, when this node was last not the leader.
+    /// The offset of the wall clock. It is not updated while this node is the leader.
     wall_ahead_ms: u64,
 }
 

@@ -91,7 +91,7 @@ impl Checkpointer {
             self.durable = meta.applied;
             let units = connection::state_wal_units(wal);
             // While there are old queries, a restart delays the writer and can fail. So it is tried
-            // only once for each unit.
+            // only once for each `STATE_WAL_RESTART_BYTES` by which the WAL grows.
             self.is_wal_large = units > if is_complete { 0 } else { self.wal_units };
             self.wal_units = units;
         }
