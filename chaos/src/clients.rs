@@ -70,7 +70,7 @@ pub(crate) struct Client {
     /// State that all clients share.
     pub(crate) shared: Rc<Shared>,
     pub(crate) rng: Rng,
-    /// Number of operations that it may still invoke in the safety phase.
+    /// Number of operations that this client may still invoke in the safety phase.
     pub(crate) operations: u64,
 }
 

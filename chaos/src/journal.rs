@@ -41,8 +41,8 @@ const ERRORS: [(&str, &str); 3] = [
 ];
 const STATE_SURVIVES: &str = "state.db survives crashes";
 
-/// A node with another build of the program writes this if it fetches its first state because it
-/// does not have the module. Then state.db is not damaged.
+/// Part of the log line of a node that fetches its first state because its build of the program
+/// lacks the cluster's module. This line does not mean that state.db is damaged.
 const MODULE_IS_MISSING: &str = "which is not compiled on this node";
 
 /// Allowed reasons for a node to end by itself: a part of its error message, and the mark.
@@ -61,7 +61,7 @@ const EXPECTED_ENDS: [(&str, &str); 9] = [
 /// The message of a node that ended because it is not a member any more.
 pub(crate) const REMOVED: &str = "it was removed from the cluster";
 
-/// What has happened to a node and can explain that it ended by itself.
+/// The faults and changes that can explain why a node ended by itself.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Causes {
     /// Its disk was damaged or lost writes. Then any error is expected.

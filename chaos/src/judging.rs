@@ -197,7 +197,7 @@ fn specifications(
         let keyed = module.manifest().keyed;
         let exact = MachineSpec::new(module, initial);
         let checker: Box<dyn MachineChecker> = match name.as_str() {
-            // Its operations can be judged separately for each key.
+            // The operations of `kv` can be judged separately for each key.
             KV => Box::new(KvSpec::new(exact)),
             _ if keyed => Box::new(KeyedSpec::new(exact)),
             _ => Box::new(exact),

@@ -63,7 +63,7 @@ pub struct Clients {
     pub operations: Range,
     /// Time that a client waits for an answer, in milliseconds.
     pub timeout_ms: Range,
-    /// Whether the clients use etcd's API. More clients then watch keys through it.
+    /// Whether the clients use etcd's API. If so, additional clients watch keys through this API.
     #[serde(default)]
     pub etcd: bool,
     /// Modules of pgraft-hostile. One more client installs them and calls them again and again.

@@ -28,7 +28,7 @@ const FAULTS: [HostCode; 7] = [
 #[derive(Clone, Debug, Default)]
 pub struct Outcomes {
     accepted: u64,
-    /// Whether one of them was a command.
+    /// Whether at least one accepted call was a command.
     command_accepted: bool,
     /// By rejection code: count, message, and the text of one call that was rejected.
     refused: BTreeMap<u32, (u64, String, String)>,

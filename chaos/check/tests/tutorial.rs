@@ -79,7 +79,7 @@ fn every_command_of_the_page_works_as_written() {
     let blocks = blocks();
     assert!(blocks.len() >= 8, "only {} blocks were found", blocks.len());
     let home = tempfile::tempdir().unwrap();
-    // Other tests have compiled the SDK's macros there, which takes a minute.
+    // Reuses the build folder of other tests, because the SDK's macros take a minute to compile.
     let guests = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("guests");
     fs::create_dir(home.path().join(".cargo")).unwrap();
     let config = format!("[build]\nbuild-dir = {guests:?}\n");

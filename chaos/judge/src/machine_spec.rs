@@ -178,7 +178,8 @@ impl Specification for MachineSpec {
         matches!(call.purpose, Purpose::Query | Purpose::Check)
     }
 
-    /// Only with a view, because replies of `kv` contain the revision of the whole store.
+    /// Keys can be checked separately only if a view is set, because replies of `kv` contain the
+    /// revision of the whole store.
     fn is_by_key(&self) -> bool {
         self.view.is_some()
     }

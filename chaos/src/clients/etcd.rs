@@ -2,8 +2,8 @@
 //!
 //! The workloads stay the same: [`translate`] turns their commands and queries into requests of
 //! etcd's API, and the responses into replies of the state machine `kv`. A response contains the
-//! revision of the store, but not the log index; `judging::places` finds it. [`watchers`] has
-//! additional clients that watch keys.
+//! revision of the store, but not the log index; `judging::etcd::places` finds the index.
+//! [`watchers`] has additional clients that watch keys.
 
 mod translate;
 mod watchers;
@@ -119,7 +119,8 @@ pub(crate) fn first_read(call: Call, payload: &[u8]) -> Option<RangeRequest> {
 /// What a failed request means for the operation.
 fn failed(operation: &Operation, status: &Status) -> End {
     let message = status.message().to_owned();
-    // The service `Lock` sends several commands. Only `NotFound` always belongs to the first one.
+    // The service `Lock` sends several commands for one request. Only the error `NotFound` shows
+    // that the first command was refused; other errors may come from a later one.
     let is_lock = operation.workload == Name::Locks;
     let is_refusal = match is_lock {
         true => status.code() == Code::NotFound,

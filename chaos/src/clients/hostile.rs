@@ -43,7 +43,7 @@ async fn call(shared: &Shared, node: u64, module: &Hostile) {
     };
     let (machine, payload) = (module.name.to_owned(), command.clone());
     let answer = send_request(&shared.roster, node, Op::Command { machine, payload }).await;
-    // Without an outcome, the node was not able to carry out the command. That is no harm.
+    // Without an outcome, the node could not carry out the command. This is not a violation.
     let Some(Answer::Outcome { outcome, .. }) = answer else { return };
     match outcome.as_ref().err().and_then(|rejection| rejection.host_code()) {
         Some(HostCode::UnknownMachine) => install(shared, node, module).await,

@@ -97,8 +97,8 @@ impl Upgrading {
         self.is_final(ask(roster, node, change, self.force).await)
     }
 
-    /// The goal depends on the module that runs at the first attempt. `None` if there is nothing to
-    /// do.
+    /// Returns the goal, which depends on the module that was running at the first attempt. `None`
+    /// if there is nothing to do.
     fn goal(&self, now: &Listed) -> Option<Goal> {
         if self.goal.get().is_none() {
             let from = now.runs;
@@ -124,7 +124,8 @@ impl Upgrading {
         }
     }
 
-    /// Whether another attempt would be useless. An accepted change shows in the next list.
+    /// Whether another attempt would be useless. False for an accepted change, because the next
+    /// attempt finds its result in the list of state machines.
     fn is_final(&self, answer: Option<Answer>) -> bool {
         match answer {
             Some(Answer::Outcome { outcome: Err(_), .. }) => self.wanted == UpgradeTo::Back,

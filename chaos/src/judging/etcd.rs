@@ -2,7 +2,7 @@
 //! store instead of the log index. [`changes`] reads all changes of the store from the replayed
 //! log, [`places`] finds the index of each answer, and then all other checkers work as usual.
 //!
-//! [`watches`] and [`locks`] check what only this API has.
+//! [`watches`] and [`locks`] check the services `Watch` and `Lock`, which only this API has.
 
 pub(super) mod changes;
 pub(super) mod locks;

@@ -18,7 +18,7 @@ pub enum Kind {
     OneWay,
     /// Each node reaches only its two neighbours.
     Ring,
-    /// Two sides that only one node can reach.
+    /// Two sides that cannot reach each other, and one node that reaches both.
     Bridge,
     /// One node without links.
     Isolate,

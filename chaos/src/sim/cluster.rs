@@ -61,7 +61,7 @@ pub(super) struct Place {
     next_start: Option<NextStart>,
     failures: u32,
     up_since: Duration,
-    /// What can explain that the node ends by itself.
+    /// The faults and changes that can explain why the node ends by itself.
     pub(super) causes: Causes,
     /// Whether the disk is empty. Then the nemesis has already planned the replacement.
     pub(super) wiped: bool,
@@ -450,8 +450,8 @@ impl Cluster {
         std::fs::rename(&copy, &folder)
     }
 
-    /// Removes the marker files of a place together with its disk. There are none if the node has
-    /// not started since the last time.
+    /// Removes the marker files of a place when its disk is wiped. There are no such files if the
+    /// node has not started since the previous wipe.
     ///
     /// # Errors
     /// Errors of the real file system.

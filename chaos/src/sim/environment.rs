@@ -80,7 +80,7 @@ impl Environment for SimEnvironment {
     }
 
     fn modules(&self) -> Option<Arc<BuiltInModules>> {
-        // Each process loads the modules that are not built in by itself.
+        // Processes share only the built-in modules. Each process loads other modules itself.
         Some(Arc::new(self.modules.fork()))
     }
 

@@ -303,8 +303,8 @@ impl Nemesis {
                 let part = if *state { "state-" } else { "raft.db" };
                 let node = cluster.places.get_mut(&place).expect("resolved to a place");
                 node.causes.damaged = true;
-                // The write-ahead log is much larger than the database, so each gets every second
-                // flip.
+                // The fault's number selects either the database or its write-ahead log. The log is
+                // much larger, so a random bit of both files would rarely be in the database.
                 let of_wal = number.is_multiple_of(2);
                 let chosen = |name: &str| {
                     name.contains(part)

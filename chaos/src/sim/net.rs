@@ -119,7 +119,7 @@ pub(super) struct PeerStream {
 
 /// A frame in the queue of a connection.
 struct Sent {
-    /// If empty, only the reordered frame that waits is sent.
+    /// An empty frame only makes the connection send the frame that it held back for reordering.
     frame: Bytes,
     at: Instant,
     is_cut: bool,

@@ -46,7 +46,7 @@ pub(super) struct Process {
     pub(super) disk: SimDisk,
     dead: AtomicBool,
     inner: Mutex<Inner>,
-    /// Number of connection ends so far; it numbers the next one.
+    /// Number of connection ends created so far. The next end gets this number.
     ends: AtomicU64,
     /// Connection ends that the process still held when it was killed.
     left_open: Mutex<BTreeMap<u64, Box<dyn Send>>>,

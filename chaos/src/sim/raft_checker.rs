@@ -29,7 +29,8 @@ use crate::journal::Journal;
 use crate::plan::Point;
 use crate::sim::process::{Process, now};
 
-/// Each node counts as a watcher of events in the history. These watchers have numbers from here.
+/// Each node counts as a watcher of events in the history. The client numbers of these watchers
+/// start at this value.
 const FIRST_WATCHER: u64 = 1_000_000;
 
 /// Maximum size of the write-ahead log of state.db. A node empties it when it is larger than half

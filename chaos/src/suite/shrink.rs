@@ -126,7 +126,7 @@ impl Search<'_> {
         }
     }
 
-    /// The phase must not end before the last fault.
+    /// Shortens the safety phase, at most to the end of the last fault.
     fn shorter_phase(&mut self) {
         let floor = self.best.steps.iter().map(Step::ends_ms).max().unwrap_or(0).max(1);
         self.minimize(floor, |plan| plan.safety_ms, |plan, safety_ms| plan.safety_ms = safety_ms);

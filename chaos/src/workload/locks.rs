@@ -4,7 +4,7 @@
 //! A client gets a lease, waits for the lock, changes a value a few times, and releases the lock.
 //! Some clients never release it, so the lock becomes free when their lease ends. Each change is a
 //! transaction that compares the create revision of the client's key, as a fencing token, and reads
-//! the keys of all clients that came before. `judging::locks` checks that there are none.
+//! the keys of all clients that came before. `judging::etcd::locks` checks that there are none.
 
 use std::collections::BTreeMap;
 
@@ -127,7 +127,8 @@ fn key(lease: i64) -> String {
     format!("{LOCK}/{lease:x}")
 }
 
-/// Without facts, because some checkers expect to see every renewal of a lease.
+/// Creates an operation without facts. With facts, some checkers would expect every renewal of the
+/// lease in the history, but the renewals of a waiting client are not recorded.
 fn operation(command: &Command, says: String) -> Operation {
     Operation { says, facts: Vec::new(), ..kv::command(Name::Locks, None, command) }
 }

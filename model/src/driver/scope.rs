@@ -29,8 +29,8 @@ pub(super) struct Scope {
     pub(super) voters: u8,
     /// Start with node 1 as the leader and no messages in flight, instead of with a new cluster.
     pub(super) node_1_leads: bool,
-    /// Start even later: all configuration changes and commands are committed. Node 3 has received
-    /// only the first change, and has not applied it.
+    /// Start with all configuration changes and commands committed. Node 3 has received only the
+    /// first change, and has not applied it.
     pub(super) node_3_behind: bool,
     /// Commands are large and the log is kept short: a leader truncates its log even if a follower
     /// still needs the entries.

@@ -13,8 +13,8 @@ use super::state::{CrashImage, Down, Faults, Origin, State, StoreModel, Up, dige
 use super::{power_loss, properties};
 
 impl StoreModel {
-    /// `None` if no power loss is tried in `up`; otherwise whether only few of its effects are
-    /// tried.
+    /// Returns `None` if the model tries no power loss in the state `up`. Otherwise returns whether
+    /// it tries only prefixes of the un-synced writes.
     fn power(&self, up: &Up) -> Option<bool> {
         match self.faults {
             Faults::Power { prefixes_only } => (up.losses == 0).then_some(prefixes_only),

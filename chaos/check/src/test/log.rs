@@ -102,7 +102,8 @@ impl Log {
             let sent = function.effects(&state);
             let (kind, queries) = match sent.first() {
                 _ if due => (EntryKind::Wake, Vec::new()),
-                // Commands of clients have a chance even if the machine always sends another one.
+                // One time in eight, the entry contains commands of clients instead. Otherwise a
+                // machine that always has a waiting effect would receive no more of them.
                 Some(effect) if generator.rng.below(8) > 0 => {
                     (EntryKind::EffectDone(effect.id), Vec::new())
                 }

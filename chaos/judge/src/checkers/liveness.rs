@@ -87,8 +87,8 @@ pub fn check(history: &PreparedHistory<'_>, bound_us: u64) -> Option<Verdict> {
     )))
 }
 
-/// When every running node had carried out a command and a linearizable query. Kinds that the
-/// workload never calls are not required.
+/// The time by which every running node had carried out a command and a linearizable query. A kind
+/// of call that the workload never makes is not required.
 fn recovery_time_us(history: &PreparedHistory<'_>, began: u64) -> Option<u64> {
     let answered = |node: Option<u64>, calls: &[Call]| {
         let times = history.operations.iter().filter_map(|operation| match operation.result {

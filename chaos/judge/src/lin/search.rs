@@ -9,7 +9,8 @@ use super::wgl::Wgl;
 
 /// Number of search steps between two checks of the budget.
 const STEPS_PER_BUDGET_CHECK: u64 = 1_024;
-/// Each partition may use at least `1 / PARTS` of the budget, whatever the others have used.
+/// Each partition may use at least `1 / BUDGET_SHARES` of the budget, however much the other
+/// partitions have used.
 const BUDGET_SHARES: usize = 64;
 
 /// The limits of a search.

@@ -72,8 +72,8 @@ pub enum Purpose {
     Command,
     /// A read, which never changes the state.
     Query,
-    /// The question to the machine's function `check` whether a command may be written to the log.
-    /// It never changes the state.
+    /// A call of the machine's function `check`, which decides whether a command may be written to
+    /// the log. It never changes the state.
     Check,
     /// A wake-up at the time that the machine had requested.
     Wake,

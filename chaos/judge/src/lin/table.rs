@@ -7,7 +7,7 @@ use std::hash::{BuildHasherDefault, Hasher};
 use super::entry::Entry;
 use super::spec::Specification;
 
-/// The calls of a specification.
+/// A call with the operation and reply types of the specification `S`.
 pub(super) type EntryOf<S> = Entry<<S as Specification>::Operation, <S as Specification>::Reply>;
 
 /// Number of the initial state.

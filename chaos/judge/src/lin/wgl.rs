@@ -67,14 +67,14 @@ struct Taken {
     unknown: Vec<u64>,
 }
 
-/// A call in the order, and the values before it was added.
+/// A call in the order, and the values that the search restores when it removes the call.
 #[derive(Clone, Copy)]
 struct Choice {
     entry: usize,
     state: u32,
     base: usize,
     high: usize,
-    /// Reads have no alternative.
+    /// Whether the call is a read. The search never tries another call in place of a read.
     is_read: bool,
 }
 

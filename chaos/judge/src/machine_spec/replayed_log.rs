@@ -372,7 +372,8 @@ impl ReplayedLog {
         let is_throttled =
             |command: &MachineCommand| self.is_throttled(entry, machine, command.position);
         if commands.iter().any(is_throttled) {
-            // The others ran one by one, and used up the machine's share.
+            // The machine used up its share of fuel, so the host refused some commands. It applied
+            // the other commands one by one.
             for command in commands {
                 if self.is_throttled(entry, machine, command.position) {
                     let outcome = Err(Rejection::host(HostCode::Throttled));

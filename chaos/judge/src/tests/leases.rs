@@ -4,7 +4,8 @@ use super::canaries::{assert_fails, assert_passes};
 use super::history_builder::HistoryBuilder;
 use crate::history::Fact;
 
-/// A lease that lives for ten seconds, and a key with it. It ends shortly after 11 s.
+/// A history with a lease of ten seconds and a key attached to it. The lease expires shortly after
+/// log time 11 s.
 fn with_leased_key() -> HistoryBuilder {
     let mut builder = HistoryBuilder::new();
     let op = builder.invoke(1, "grant 7");

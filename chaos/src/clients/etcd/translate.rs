@@ -38,8 +38,8 @@ pub(super) async fn command(channel: &Channel, command: Command) -> Result<Reply
         }
         Command::DeleteRange(one) => {
             if is_lock_key(&one.key) {
-                // The response does not contain the number of deleted keys, so another deletion
-                // follows.
+                // The response to `unlock` does not contain the number of deleted keys. So the
+                // client also sends a normal deletion and returns its reply.
                 let request = UnlockRequest { key: one.key.clone() };
                 LockClient::new(channel.clone()).unlock(request).await?;
             }

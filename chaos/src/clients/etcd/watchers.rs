@@ -1,5 +1,5 @@
 //! Clients that watch keys through etcd's service `Watch`. All messages are written into the
-//! history; `judging::watches` checks them.
+//! history; `judging::etcd::watches` checks them.
 //!
 //! Each client has one stream with several watchers. The first one follows all keys from the last
 //! revision that the client has seen, as the clients of etcd do after a lost connection. The others

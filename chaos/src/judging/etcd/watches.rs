@@ -34,7 +34,7 @@ struct Stream {
 
 struct Watcher {
     request: WatchCreateRequest,
-    /// The first revision that it can receive.
+    /// The first revision that the watcher can receive.
     start: i64,
     /// The number of the next change that it may receive.
     next: usize,
@@ -265,7 +265,8 @@ impl Watcher {
         Ok(())
     }
 
-    /// Only a client, or a compaction of changes that the watcher needs, can end it.
+    /// Checks why the watcher ended. Only two reasons are allowed: the client cancelled it, or a
+    /// compaction removed changes that it still needed.
     fn end(&self, response: &WatchResponse, changes: &Changes) -> Result<(), String> {
         let (compacted, received) = (response.compact_revision, self.received);
         if !response.cancel_reason.is_empty() {

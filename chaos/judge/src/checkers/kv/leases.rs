@@ -91,7 +91,7 @@ fn check_no_late_renewal(
     let mut renewals: Vec<((u64, u32), u64)> = Vec::new();
     for step in steps.iter().filter(|step| step.changed != StateChanged::No) {
         let StepKind::Renewed(ttl_ms) = step.kind else { continue };
-        // A keep-alive without a reply may have renewed the lease, so nothing can be said.
+        // A keep-alive without a reply may have renewed the lease, so the check is skipped.
         let is_certain = step.acknowledged && step.changed == StateChanged::Yes;
         renewals.push((step.place.filter(|_| is_certain)?, ttl_ms));
     }

@@ -10,9 +10,9 @@ use super::{Difference, Entry, ReplayedLog};
 const COMMAND: &str = "command";
 
 impl ReplayedLog {
-    /// Carries out a command between machines. If the state of one of them is not certain, the
-    /// recorded outcome is used. If this is the target, the states of both machines are unknown
-    /// from then on.
+    /// Carries out a command between machines. If the state of the sender or the target is not
+    /// certain, the recorded outcome is used. If only the target's state is not certain, the states
+    /// of both machines are unknown from then on.
     pub(super) fn perform(
         &mut self,
         entry: &mut Entry<'_>,

@@ -83,7 +83,7 @@ pub(crate) struct MachineCommand {
     /// Position in the entry.
     pub(super) position: usize,
     pub(super) principal: String,
-    /// 0: none.
+    /// Id of the command's session, or 0 if it has none.
     pub(super) session: u64,
     pub(super) seq: u64,
     pub(crate) payload: Bytes,
