@@ -81,7 +81,7 @@ pub(crate) struct Journal(Arc<Mutex<Inner>>);
 struct Inner {
     events: Vec<HistoryEvent>,
     file: Option<Writer<BufWriter<File>>>,
-    scrub: String,
+    temp_path: String,
     clock: Box<dyn Fn() -> Duration + Send>,
     failed: Option<io::Error>,
     last_us: u64,
@@ -102,7 +102,7 @@ struct LoggedError {
 
 impl Journal {
     /// Starts the journal of `run`. If `path` is given, the history is also written to this file
-    /// during the run. `scrub` is the path of the run's temporary folder. It is removed from every
+    /// during the run. `temp_path` is the run's temporary folder. It is removed from every
     /// text, because it differs from run to run. `clock` returns the time since the start.
     ///
     /// # Errors
@@ -110,7 +110,7 @@ impl Journal {
     pub(crate) fn begin(
         run: Run,
         path: Option<&Path>,
-        scrub: String,
+        temp_path: String,
         clock: Box<dyn Fn() -> Duration + Send>,
     ) -> io::Result<Journal> {
         let file = match path {
@@ -120,7 +120,7 @@ impl Journal {
         let inner = Inner {
             events: vec![HistoryEvent { at_us: 0, kind: EventKind::Run(run) }],
             file,
-            scrub,
+            temp_path,
             clock,
             failed: None,
             last_us: 0,
@@ -146,7 +146,7 @@ impl Journal {
             genesis: Vec::new(),
         };
         let clock = Box::new(Duration::default);
-        Journal::begin(run, None, "/scrub".to_owned(), clock).expect("it writes no file")
+        Journal::begin(run, None, "/temp_path".to_owned(), clock).expect("it writes no file")
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -271,8 +271,8 @@ impl Inner {
             EventKind::Violation(violation) => Some(&mut violation.says),
             _ => None,
         };
-        if let Some(text) = text.filter(|text| text.contains(&self.scrub)) {
-            *text = text.replace(&self.scrub, "");
+        if let Some(text) = text.filter(|text| text.contains(&self.temp_path)) {
+            *text = text.replace(&self.temp_path, "");
         }
         let event = HistoryEvent { at_us: self.now_us(), kind };
         self.last_us = event.at_us;
@@ -311,18 +311,18 @@ pub(crate) struct LogLayer {
     journal: Journal,
     /// The text to remove from every line, because it differs from run to run. `None`: lines are
     /// not kept.
-    scrub: Option<String>,
+    temp_path: Option<String>,
 }
 
 impl LogLayer {
-    /// Writes the lines to `journal`, without `scrub`.
-    pub(crate) fn new(journal: Journal, scrub: String) -> LogLayer {
-        LogLayer { journal, scrub: Some(scrub) }
+    /// Writes the lines to `journal`, without `temp_path`.
+    pub(crate) fn new(journal: Journal, temp_path: String) -> LogLayer {
+        LogLayer { journal, temp_path: Some(temp_path) }
     }
 
     /// Looks for marks in the lines, but does not keep them.
     pub(crate) fn marks_only(journal: Journal) -> LogLayer {
-        LogLayer { journal, scrub: None }
+        LogLayer { journal, temp_path: None }
     }
 }
 
@@ -403,8 +403,8 @@ where
         if let (Some((_, rule)), Some(host)) = (error, host) {
             inner.errors.push(LoggedError { host, rule, line: line.trim().to_owned() });
         }
-        if let Some(scrub) = &self.scrub {
-            inner.log.push_str(&line.replace(scrub, ""));
+        if let Some(temp_path) = &self.temp_path {
+            inner.log.push_str(&line.replace(temp_path, ""));
             inner.log.push('\n');
         }
     }

@@ -26,7 +26,7 @@ use crate::scenario::Scenario;
 use crate::workload::{self, Name};
 pub use claims::{INVARIANT, KEYS};
 use etcd::changes::Changes;
-use etcd::{locks, places, watches};
+use etcd::{indexes, locks, watches};
 
 /// Name of the checker that replays the committed log.
 const REPLAYED: &str = "replayed log";
@@ -54,7 +54,7 @@ pub fn judged(
         _ => None,
     };
     let placed = match (&log, &changes) {
-        (Some(Ok(log)), Some(changes)) => Some(places::found(history, log, changes)?),
+        (Some(Ok(log)), Some(changes)) => Some(indexes::found(history, log, changes)?),
         _ => None,
     };
     let history = placed.as_ref().unwrap_or(history);

@@ -27,8 +27,8 @@ pub(crate) const HOSTILE: [&str; 6] = [
 /// The available modules, by name of the state machine.
 #[derive(Clone)]
 pub struct Modules {
-    carried: Arc<NodeModules>,
-    /// The modules in `carried` and those that a run can install. Loaded when a history needs them.
+    embedded: Arc<NodeModules>,
+    /// The modules in `embedded` and those that a run can install. Loaded at the first use.
     library: Arc<OnceLock<Arc<LoadedModules>>>,
 }
 
@@ -42,8 +42,8 @@ impl Modules {
     }
 
     fn of(code: &[Code<'_>]) -> Result<Modules, Fault> {
-        let carried = NodeModules::new(Place::Simulation, code)?;
-        Ok(Modules { carried: Arc::new(carried), library: Arc::default() })
+        let embedded = NodeModules::new(Place::Simulation, code)?;
+        Ok(Modules { embedded: Arc::new(embedded), library: Arc::default() })
     }
 
     /// The built-in modules, and the state machine `name` from a file. The file contains a
@@ -76,8 +76,8 @@ impl Modules {
     }
 
     /// The modules in the form that nodes use.
-    pub fn carried(&self) -> &Arc<NodeModules> {
-        &self.carried
+    pub fn embedded(&self) -> &Arc<NodeModules> {
+        &self.embedded
     }
 
     /// All modules that a run can use, including those that it installs.
@@ -88,7 +88,7 @@ impl Modules {
         if let Some(library) = self.library.get() {
             return Ok(Arc::clone(library));
         }
-        let library = with_installable(self.carried.machines());
+        let library = with_installable(self.embedded.machines());
         let library = library.map_err(|fault| format!("modules to install: {fault}"))?;
         Ok(Arc::clone(self.library.get_or_init(|| Arc::new(library))))
     }
@@ -105,7 +105,7 @@ impl Modules {
         let Genesis { machine, number, config } = genesis;
         let recorded = run.machines.iter().find(|(name, _)| name == machine);
         let recorded = recorded.map_or("", |(_, sha256)| sha256.as_str());
-        let own = self.carried.names().find(|(name, _)| name == machine).map(|(_, sha256)| sha256);
+        let own = self.embedded.names().find(|(name, _)| name == machine).map(|(_, sha256)| sha256);
         let Some(sha256) = own.filter(|own| hex(*own) == recorded) else {
             let own = own.map_or("none".to_owned(), |own| hex(own));
             let way = match is_built_in(machine) {
@@ -120,7 +120,7 @@ impl Modules {
                  carries {own}: {way}"
             ));
         };
-        let module = Specification::new(self.carried.machines(), machine, sha256)
+        let module = Specification::new(self.embedded.machines(), machine, sha256)
             .map_err(|fault| format!("module {machine}: {fault}"))?;
         Ok(Origin { module, number: *number, config: config.clone(), sha256: *sha256 })
     }
@@ -212,12 +212,12 @@ pub(crate) fn other_build() -> Result<NodeModules, Fault> {
     NodeModules::new(Place::Simulation, &codes)
 }
 
-/// The modules in `carried`, all variants and the hostile modules.
+/// The modules in `embedded`, all variants and the hostile modules.
 ///
 /// # Errors
 /// If a module cannot be loaded.
-fn with_installable(carried: &LoadedModules) -> Result<LoadedModules, Fault> {
-    let library = carried.fork();
+fn with_installable(embedded: &LoadedModules) -> Result<LoadedModules, Fault> {
+    let library = embedded.fork();
     for variant in Variant::ALL {
         library.load(&code(variant))?;
     }

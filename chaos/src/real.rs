@@ -161,7 +161,7 @@ fn on_one_thread<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, 
 fn begin(
     input: &RunInput<'_>,
     nodes: u64,
-    scrub: String,
+    temp_path: String,
     clock: Stopwatch,
 ) -> Result<Journal, String> {
     let module = pgraft_bundle::modules().iter().find(|module| module.name == KV);
@@ -176,7 +176,7 @@ fn begin(
         // replayed.
         genesis: vec![Genesis { machine: KV.to_owned(), number: 2, config: Vec::new() }],
     };
-    Journal::begin(run, input.history, scrub, Box::new(move || clock.elapsed()))
+    Journal::begin(run, input.history, temp_path, Box::new(move || clock.elapsed()))
         .map_err(|error| format!("write the history: {error}"))
 }
 

@@ -159,18 +159,18 @@ pub fn run(input: &RunInput<'_>) -> Result<Outcome, String> {
         machines: machines.collect(),
         genesis: genesis(input.scenario.nodes, &modules),
     };
-    let scrub = format!("{}/", folder.path().display());
+    let temp_path = format!("{}/", folder.path().display());
     let clock = Box::new(|| turmoil::sim_elapsed().unwrap_or_default());
-    let journal = Journal::begin(header, input.history, scrub.clone(), clock)
+    let journal = Journal::begin(header, input.history, temp_path.clone(), clock)
         .map_err(|error| format!("write the history: {error}"))?;
-    let layer = input.logs.then(|| LogLayer::new(journal.clone(), scrub.clone()));
+    let layer = input.logs.then(|| LogLayer::new(journal.clone(), temp_path.clone()));
     let marks = (!input.logs).then(|| LogLayer::marks_only(journal.clone()));
     let level = if input.logs { "info" } else { "warn" };
     let filter = tracing_subscriber::EnvFilter::new(format!("off,pgraft={level},turmoil=info"));
     let subscriber = tracing_subscriber::registry().with(filter).with(layer).with(marks);
     let _collecting = tracing::subscriber::set_default(subscriber);
     log_panics();
-    let builds = Builds { carried: modules, other_build };
+    let builds = Builds { embedded: modules, other_build };
     let mut simulation = Simulation::new(input, workload, builds, &journal, folder.path());
     simulation.run(input)?;
     let Simulation { cluster, shared, .. } = simulation;
@@ -185,7 +185,7 @@ pub fn run(input: &RunInput<'_>) -> Result<Outcome, String> {
 
 /// The built-in modules of the two builds of the program.
 struct Builds {
-    carried: Arc<BuiltInModules>,
+    embedded: Arc<BuiltInModules>,
     other_build: Arc<BuiltInModules>,
 }
 
@@ -232,7 +232,7 @@ impl Simulation {
             queries_overlap: scenario.node.queries_overlap,
             mixed: is_mixed(input.plan),
             other_modules: Arc::clone(&modules.other_build),
-            modules: modules.carried,
+            modules: modules.embedded,
             record: input.record.map(Path::to_owned),
         };
         let mut cluster = Cluster::new(sim, journal.clone(), Rc::clone(&roster), setup);

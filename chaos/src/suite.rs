@@ -109,7 +109,7 @@ impl Suite {
     /// state machine that the templates name.
     pub fn of(modules: Modules, templates: Custom) -> Suite {
         let custom_machine = CustomMachine {
-            modules: Arc::clone(modules.carried()),
+            modules: Arc::clone(modules.embedded()),
             workload: Box::new(move || Box::new(templates.clone())),
         };
         let machine_options = String::new();

@@ -28,7 +28,7 @@ use crate::seed::Rng;
 use append::Append;
 use bank::Bank;
 pub use custom::Custom;
-pub(crate) use kv::{all_keys_query, is_empty, traces, without_revisions};
+pub(crate) use kv::{all_keys_query, is_empty, leftover_key_queries, without_revisions};
 use large::Large;
 use leases::Leases;
 use locks::Locks;

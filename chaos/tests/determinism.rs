@@ -127,7 +127,7 @@ fn planted_nondeterminism_is_noticed() {
     println!("PGRAFT_SEED={seed}");
     let scenario = short(Scenario::find("quiet").unwrap());
     let plan = Plan { steps: Vec::new(), operations: 20, clients: 8, safety_ms: 1_000 };
-    let modules = Arc::clone(Modules::built_in().carried());
+    let modules = Arc::clone(Modules::built_in().embedded());
     let workload = || -> Box<dyn Workload> {
         Box::new(Nondeterministic(Name::Register.workload(), RandomState::new()))
     };

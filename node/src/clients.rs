@@ -32,14 +32,14 @@ const CONNECTIONS_MAX: usize = 4096;
 /// descriptors.
 const ACCEPT_PAUSE_MS: u64 = 100;
 /// Time limit for reading the body of a request, after its length.
-const BODY_PATIENCE: Duration = Duration::from_secs(10);
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Total size of all requests in progress, in bytes. Further requests wait in the sockets of their
 /// clients.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 
 /// How long a client may take to read a chunk of a snapshot. While a snapshot is open, SQLite
 /// cannot shorten the write-ahead log of state.db.
-const CHUNK_PATIENCE: Duration = Duration::from_secs(60);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// State of the node, as clients see it.
 #[derive(Clone)]
@@ -126,7 +126,7 @@ async fn talk(
         body.clear();
         // The buffer grows as bytes arrive, so a wrong length does not allocate memory.
         let mut rest = (&mut stream).take(length as u64);
-        let read = timeout(BODY_PATIENCE, rest.read_to_end(&mut body)).await??;
+        let read = timeout(BODY_TIMEOUT, rest.read_to_end(&mut body)).await??;
         if read < length {
             return Ok(());
         }
@@ -200,7 +200,7 @@ async fn send_snapshot(
         match chunk {
             Ok(Some(chunk)) => {
                 let response = Response { id: request.id, answer: Answer::Chunk(chunk.to_vec()) };
-                timeout(CHUNK_PATIENCE, stream.write_all(&response.encode())).await??;
+                timeout(CHUNK_TIMEOUT, stream.write_all(&response.encode())).await??;
             }
             Ok(None) => return Ok(Answer::Done),
             Err(why) => {

@@ -148,8 +148,8 @@ impl Node {
     }
 
     /// Stops the node: transfers leadership to another node, then closes the files. Returns whether
-    /// this was finished within `patience`.
-    pub fn stop(mut self, patience: Duration) -> bool {
+    /// this was finished within `time_limit`.
+    pub fn stop(mut self, time_limit: Duration) -> bool {
         let _already_ended = self.stop.send_replace(true);
         let Some(thread) = self.thread.take() else { return true };
         let (done, finished) = std::sync::mpsc::channel();
@@ -160,7 +160,7 @@ impl Node {
         // `JoinHandle::join` has no time limit, so another thread calls it. That thread may be left
         // running.
         match std::thread::Builder::new().name("pgraft-stop".to_owned()).spawn(join) {
-            Ok(_detached) => finished.recv_timeout(patience).is_ok(),
+            Ok(_detached) => finished.recv_timeout(time_limit).is_ok(),
             Err(_) => false,
         }
     }

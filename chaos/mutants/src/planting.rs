@@ -23,17 +23,17 @@ const PROGRAMS: [&str; 2] = ["pgraft-chaos", "pgraft-model"];
 
 /// The function `mutant` for the code of a node.
 const MUTANT_FOR_NODE: &str = r#"
-/// Whether the planted bug `name` is awake.
+/// Whether the planted bug `name` is enabled.
 #[allow(unused_qualifications)]
 fn mutant(name: &str) -> bool {
-    static AWAKE: std::sync::OnceLock<String> = std::sync::OnceLock::new();
-    AWAKE.get_or_init(|| std::env::var("PGRAFT_MUTANT").unwrap_or_default()) == name
+    static ENABLED: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+    ENABLED.get_or_init(|| std::env::var("PGRAFT_MUTANT").unwrap_or_default()) == name
 }
 "#;
 
 /// The function `mutant` for the code of a WASM module.
 const MUTANT_FOR_GUEST: &str = r#"
-/// Whether the planted bug `name` is awake.
+/// Whether the planted bug `name` is enabled.
 #[allow(unused_qualifications)]
 fn mutant(name: &str) -> bool {
     let key = [b"\0mutant ", name.as_bytes()].concat();
@@ -52,8 +52,8 @@ const HOST_FIND: &str = concat!(
 );
 const HOST_ANSWER: &str = r#"
         if let Some(name) = key.as_le_slice(&context).strip_prefix(b"\0mutant ") {
-            let awake = std::str::from_utf8(name).is_ok_and(mutant);
-            return Ok((awake.then(Vec::new),));
+            let enabled = std::str::from_utf8(name).is_ok_and(mutant);
+            return Ok((enabled.then(Vec::new),));
         }
 "#;
 

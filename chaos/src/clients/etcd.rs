@@ -2,7 +2,7 @@
 //!
 //! The workloads stay the same: [`translate`] turns their commands and queries into requests of
 //! etcd's API, and the responses into replies of the state machine `kv`. A response contains the
-//! revision of the store, but not the log index; `judging::etcd::places` finds the index.
+//! revision of the store, but not the log index; `judging::etcd::indexes` finds the index.
 //! [`watchers`] has additional clients that watch keys.
 
 mod translate;

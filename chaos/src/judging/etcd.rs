@@ -1,12 +1,12 @@
 //! Judges the histories of clients that use etcd's API. Their answers contain the revision of the
 //! store instead of the log index. [`changes`] reads all changes of the store from the replayed
-//! log, [`places`] finds the index of each answer, and then all other checkers work as usual.
+//! log, [`indexes`] finds the index of each answer, and then all other checkers work as usual.
 //!
 //! [`watches`] and [`locks`] check the services `Watch` and `Lock`, which only this API has.
 
 pub(super) mod changes;
+pub(super) mod indexes;
 pub(super) mod locks;
-pub(super) mod places;
 pub(super) mod watches;
 
 use pgraft_judge::history::{EventKind, History};

@@ -152,8 +152,8 @@ impl Budget {
 
     fn check_disturbances(&self, plan: &Plan) -> Result<(), Excess> {
         for (place, step) in plan.steps.iter().enumerate() {
-            let lie = plan.steps.iter().position(|other| lies_to(other, step));
-            if !loses_acknowledged(&step.fault) && lie.is_none() {
+            let skipped_sync = plan.steps.iter().position(|other| loses_power_during(other, step));
+            if !loses_acknowledged(&step.fault) && skipped_sync.is_none() {
                 continue;
             }
             if step.for_ms < self.away_ms {
@@ -166,7 +166,7 @@ impl Budget {
                 .steps
                 .iter()
                 .enumerate()
-                .filter(|(other, _)| *other != place && Some(*other) != lie);
+                .filter(|(other, _)| *other != place && Some(*other) != skipped_sync);
             let mut disturbing = others.map(|(_, other)| other).filter(|other| {
                 let over_ms = other.ends_ms() + self.recovery_ms(&other.fault);
                 disturbs(&other.fault) && other.at_ms <= until_ms && from_ms <= over_ms
@@ -215,10 +215,9 @@ fn loses_copy(fault: &Fault) -> bool {
         || matches!(fault, Fault::Wipe { .. } | Fault::BitFlip { state: true, .. })
 }
 
-/// Whether `lie` is a disk that does not sync, and `step` can cut the power of the same node during
-/// that time.
-fn lies_to(lie: &Step, step: &Step) -> bool {
-    let Fault::LyingSync { target } = lie.fault else { return false };
+/// Whether `step` can cut the power of a node while `skipped_sync` keeps its disk from syncing.
+fn loses_power_during(skipped_sync: &Step, step: &Step) -> bool {
+    let Fault::LyingSync { target } = skipped_sync.fault else { return false };
     let may_hit = match step.fault {
         Fault::Crash { target: hit, power: true }
         | Fault::CrashAt { target: hit, power: true, .. } => target.may_be_same_node(hit),
@@ -226,7 +225,7 @@ fn lies_to(lie: &Step, step: &Step) -> bool {
         _ => false,
     };
     // A crash that waits for its n-th call can happen at any time until `ends_ms`.
-    may_hit && step.at_ms <= lie.ends_ms() && lie.at_ms <= step.ends_ms()
+    may_hit && step.at_ms <= skipped_sync.ends_ms() && skipped_sync.at_ms <= step.ends_ms()
 }
 
 /// Whether the fault can delay the election or the replication of acknowledged entries.

@@ -134,7 +134,7 @@ struct Place {
     /// The time at which the node starts again.
     starts: Option<Duration>,
     /// Set when the node was asked to stop: the time between its end and its next start.
-    away: Option<Duration>,
+    down_for: Option<Duration>,
     /// Whether the node leaves the cluster. It then ends by itself and does not start again.
     is_leaving: bool,
 }
@@ -190,7 +190,7 @@ impl Cluster {
         self.network.add(number)?;
         self.program.prepare(&self.home(number))?;
         let place =
-            Place { child: None, members, joins, starts: None, away: None, is_leaving: false };
+            Place { child: None, members, joins, starts: None, down_for: None, is_leaving: false };
         self.places.insert(number, place);
         self.start(number)
     }
@@ -229,32 +229,32 @@ impl Cluster {
         running.map(|(number, _)| *number)
     }
 
-    /// Kills a node with SIGKILL. It starts again after `away`.
-    pub(super) fn kill(&mut self, number: u64, away: Duration) {
-        let back = self.clock.elapsed() + away;
+    /// Kills a node with SIGKILL. It starts again after `down_for`.
+    pub(super) fn kill(&mut self, number: u64, down_for: Duration) {
+        let back = self.clock.elapsed() + down_for;
         let Some(place) = self.places.get_mut(&number) else { return };
         let Some(mut child) = place.child.take() else { return };
         kill_with_children(&mut child);
-        (place.away, place.starts) = (None, Some(back));
+        (place.down_for, place.starts) = (None, Some(back));
         self.note_down(number);
     }
 
     /// Kills all nodes at once. They are paused first, so that no node notices the end of another
     /// one.
-    pub(super) fn kill_all(&mut self, away: Duration) {
+    pub(super) fn kill_all(&mut self, down_for: Duration) {
         let places = self.present();
         signal(
             "STOP",
             &places.iter().flat_map(|place| self.process_ids(*place)).collect::<Vec<u32>>(),
         );
-        places.into_iter().for_each(|place| self.kill(place, away));
+        places.into_iter().for_each(|place| self.kill(place, down_for));
     }
 
-    /// Asks a node to stop. It starts again `away` after its end.
-    pub(super) fn restart(&mut self, number: u64, away: Duration) {
+    /// Asks a node to stop. It starts again `down_for` after its end.
+    pub(super) fn restart(&mut self, number: u64, down_for: Duration) {
         let Some(place) = self.places.get_mut(&number) else { return };
         if let Some(child) = &place.child {
-            place.away = Some(away);
+            place.down_for = Some(down_for);
             signal("INT", &[child.id()]);
         }
     }
@@ -286,7 +286,7 @@ impl Cluster {
             self.resume(number);
             let place = self.places.get_mut(&number).expect("the place exists");
             place.starts = place.starts.map(|_| now);
-            place.away = place.away.map(|_| Duration::ZERO);
+            place.down_for = place.down_for.map(|_| Duration::ZERO);
         }
     }
 
@@ -307,10 +307,10 @@ impl Cluster {
                 continue;
             }
             place.child = None;
-            let (away, is_leaving) = (place.away.take(), place.is_leaving);
-            place.starts = Some(now + away.unwrap_or(RESTART_DELAY));
+            let (down_for, is_leaving) = (place.down_for.take(), place.is_leaving);
+            place.starts = Some(now + down_for.unwrap_or(RESTART_DELAY));
             self.note_down(number);
-            if away.is_none() && !is_leaving {
+            if down_for.is_none() && !is_leaving {
                 let log = self.log_of(number);
                 let why = log.lines().last().unwrap_or("it wrote no line");
                 // A real disk can be slow at any time.

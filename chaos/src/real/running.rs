@@ -43,7 +43,7 @@ pub fn test_running_cluster(
         let socket = move |node: u64| all[usize::try_from(node).expect("few nodes") - 1].clone();
         let roster = Rc::new(Roster::of_sockets(socket));
         (1..=nodes).for_each(|node| roster.set_up(node, true));
-        for (prefix, payload) in workload::traces() {
+        for (prefix, payload) in workload::leftover_key_queries() {
             let op = Op::Query { machine: KV.to_owned(), payload, stale: false };
             match send_request(&roster, 1, op).await {
                 Some(Answer::Outcome { outcome: Ok(reply), .. }) if workload::is_empty(&reply) => {}

@@ -188,7 +188,7 @@ mod tests {
             links: Arc::new(Links::new(Seed::new(1))),
             journal: journal.clone(),
             observer: Arc::new(NoObserver),
-            modules: Arc::clone(crate::modules::Modules::built_in().carried()),
+            modules: Arc::clone(crate::modules::Modules::built_in().embedded()),
         };
         let compiling = environment.compile(Arc::new([]));
         let (done, ended) = tokio::sync::oneshot::channel();

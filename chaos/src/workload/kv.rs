@@ -232,7 +232,7 @@ pub(crate) fn all_keys_query() -> Vec<u8> {
 }
 
 /// Prefixes of the keys that an earlier run can have left, with a query for each.
-pub(crate) fn traces() -> [(&'static str, Vec<u8>); 2] {
+pub(crate) fn leftover_key_queries() -> [(&'static str, Vec<u8>); 2] {
     ["r/", "b/"]
         .map(|prefix| (prefix, Query::Range(RangeRequest::prefix(prefix.as_bytes())).encode()))
 }

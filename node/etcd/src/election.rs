@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 use crate::access::{Access, Caller, KeyRange};
 use crate::api::{Api, answer, unexpected};
 use crate::convert;
-use crate::lock::writes_below;
+use crate::lock::prefix_access;
 use crate::proto::v3electionpb::election_server::Election;
 use crate::proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
@@ -29,7 +29,7 @@ impl Election for Api {
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
         let CampaignRequest { name, lease, .. } = request.get_ref();
-        let user = self.allow(&request, &writes_below(name, *lease)).await?;
+        let user = self.allow(&request, &prefix_access(name, *lease)).await?;
         let caller = Caller::of(&request);
         let CampaignRequest { name, lease, value } = request.into_inner();
         let place = self.join_line(&user, &name, lease, value.clone()).await?;

@@ -14,7 +14,7 @@ impl Lock for Api {
     /// that the lock protects.
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let LockRequest { name, lease } = request.get_ref();
-        let user = self.allow(&request, &writes_below(name, *lease)).await?;
+        let user = self.allow(&request, &prefix_access(name, *lease)).await?;
         let caller = Caller::of(&request);
         let LockRequest { name, lease } = request.into_inner();
         let place = self.join_line(&user, &name, lease, Vec::new()).await?;
@@ -45,7 +45,7 @@ impl Lock for Api {
 
 /// The access needed to read and write all keys with the prefix `name/`, and to attach them to
 /// `lease`.
-pub(crate) fn writes_below(name: &[u8], lease: i64) -> Access {
+pub(crate) fn prefix_access(name: &[u8], lease: i64) -> Access {
     let (key, range_end) = kv::prefix_range(&[name, b"/"].concat());
     let range = |write| KeyRange { key: key.clone(), range_end: range_end.clone(), write };
     Access::with_lease(vec![range(false), range(true)], lease)

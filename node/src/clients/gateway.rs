@@ -105,7 +105,7 @@ struct Shared {
     quota: Quota,
     client_encryption: EncryptionSetting,
     /// How long a request waits for a leader before it fails.
-    patience: Duration,
+    time_limit: Duration,
     default_deadline: Duration,
     /// The address at which this node serves clients of etcd; empty if it does not.
     client_address: String,
@@ -140,7 +140,7 @@ impl Gateway {
             quota: Quota::new(settings.quota_backend_bytes, parts.space),
             client_encryption: parts.client_encryption,
             // An election takes less than one timeout. The second one is for a split vote.
-            patience: Duration::from_millis(settings.election_timeout_ms) * 2,
+            time_limit: Duration::from_millis(settings.election_timeout_ms) * 2,
             default_deadline: Duration::from_millis(settings.request_timeout_ms),
             client_address: settings.client_address_for_others(),
             session: Session::default(),
@@ -374,10 +374,10 @@ impl Gateway {
         PeerReply::decode(&body).map_err(|_| RpcError::Lost)
     }
 
-    /// Waits for a leader, at most until the deadline and for at most `patience`.
+    /// Waits for a leader, at most until the deadline and for at most `time_limit`.
     async fn leader(&self, deadline: Instant) -> Result<Leadership, Failure> {
         let mut leadership = self.shared.leadership.clone();
-        let until = deadline.min(Instant::now() + self.shared.patience);
+        let until = deadline.min(Instant::now() + self.shared.time_limit);
         let known = leadership.wait_for(|now| now.leader.is_some() || now.closed);
         match timeout_at(until, known).await {
             Ok(Ok(now)) if !now.closed => Ok(*now),
@@ -402,8 +402,8 @@ impl Gateway {
     async fn pause(&self, seen: Leadership, deadline: Instant) {
         let mut leadership = self.shared.leadership.clone();
         let until = deadline.min(Instant::now() + Duration::from_millis(RETRY_MS));
-        let news = leadership.wait_for(|now| *now != seen);
-        let _either = timeout_at(until, news).await;
+        let changed = leadership.wait_for(|now| *now != seen);
+        let _either = timeout_at(until, changed).await;
     }
 }
 

@@ -433,7 +433,7 @@ impl Driver {
                 self.step(Input::SnapshotSent { to, delivered });
             }
             DriverEvent::Installed { task, generation } => {
-                self.parts.applier.give(ApplyJob::Switch { task, generation });
+                self.parts.applier.submit(ApplyJob::Switch { task, generation });
             }
             DriverEvent::Switched { task, generation, report } => {
                 self.on_switched(&task, generation, report);
@@ -443,7 +443,7 @@ impl Driver {
             }
             DriverEvent::DiskFull => {
                 // The log writer owns the ballast file, but may not have noticed the full disk.
-                self.parts.log.give(LogJob::ReleaseBallast);
+                self.parts.log.submit(LogJob::ReleaseBallast);
                 self.hand_over();
             }
             DriverEvent::Stop => self.stop(),
@@ -472,7 +472,7 @@ impl Driver {
                 let _gone = reply.send(self.report_json());
             }
             DriverRequest::Log { entries, reply } => {
-                self.parts.log.give(LogJob::Show { entries, reply });
+                self.parts.log.submit(LogJob::Show { entries, reply });
             }
         }
     }
@@ -523,7 +523,7 @@ impl Driver {
         } = effects;
         send.into_iter().for_each(|message| self.send(message));
         persist.into_iter().for_each(|task| self.persist(task));
-        fetch.into_iter().for_each(|fetch| self.parts.log.give(LogJob::Fetch(fetch)));
+        fetch.into_iter().for_each(|fetch| self.parts.log.submit(LogJob::Fetch(fetch)));
         self.apply(apply);
         for (ticket, index) in reads {
             self.answer_read(ticket, index);
@@ -533,7 +533,7 @@ impl Driver {
             self.on_role_changed(&change);
         }
         if let Some(index) = truncate {
-            self.parts.log.give(LogJob::Truncate(index));
+            self.parts.log.submit(LogJob::Truncate(index));
         }
         if let Some(why) = stop {
             self.stop_because(&why);
@@ -563,11 +563,11 @@ impl Driver {
 
     fn persist(&mut self, task: Persist) {
         if task.snapshot.is_none() {
-            return self.parts.log.give(LogJob::Write(task));
+            return self.parts.log.submit(LogJob::Write(task));
         }
         let generation = self.received_generation.take();
         let generation = generation.expect("the replica persists only a snapshot that came");
-        self.parts.log.give(LogJob::Install { task, generation });
+        self.parts.log.submit(LogJob::Install { task, generation });
     }
 
     fn pin(&mut self, to: NodeId) {
@@ -589,7 +589,7 @@ impl Driver {
             self.applying.push_back((committed.entry.index, tickets));
         }
         tracing::trace!(entries = entries.len(), "way of a write: ⑤ committed");
-        self.parts.applier.give(ApplyJob::Apply(entries));
+        self.parts.applier.submit(ApplyJob::Apply(entries));
     }
 
     fn on_applied(&mut self, applied: Vec<Applied>, report: ApplierReport) {

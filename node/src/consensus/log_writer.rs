@@ -98,7 +98,7 @@ impl LogWriter {
     }
 
     /// Sends a job to the worker. If the worker has ended, it has already reported the reason.
-    pub(crate) fn give(&self, job: LogJob) {
+    pub(crate) fn submit(&self, job: LogJob) {
         let now = self.env.boottime_ms();
         let idle = self.busy_since.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
         let _busy_already = idle;
@@ -344,7 +344,7 @@ mod tests {
         // Repeat the job: the ballast file is created in the background, so the log writer may not
         // own it yet.
         let is_released = (0..6_000).any(|_| {
-            log.give(LogJob::ReleaseBallast);
+            log.submit(LogJob::ReleaseBallast);
             std::thread::park_timeout(Duration::from_millis(10));
             !ballast.exists()
         });

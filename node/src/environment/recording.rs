@@ -166,7 +166,7 @@ impl Recording {
         inner.bytes += bytes.len() as u64;
         let done = match &mut inner.sink {
             Some(Sink::File(file)) => file.write_all(&bytes).map_err(|error| error.to_string()),
-            Some(Sink::Thread(writer)) => writer.give(bytes),
+            Some(Sink::Thread(writer)) => writer.submit(bytes),
             None => return,
         };
         if let Err(why) = done {
@@ -225,7 +225,7 @@ fn resume(file: &File, path: &Path) -> Result<(Recorder, u64), RecordingError> {
 }
 
 impl Writer {
-    fn give(&mut self, bytes: Vec<u8>) -> Result<(), String> {
+    fn submit(&mut self, bytes: Vec<u8>) -> Result<(), String> {
         if self.shared.failed.load(Ordering::Relaxed) {
             return Err("the file could not be written".to_owned());
         }

@@ -55,10 +55,14 @@ pub(crate) fn helper_program() -> PathBuf {
 /// # Errors
 /// [`CompileError`]. The child process has ended in any case.
 pub(crate) fn compile(program: &Path, component: &[u8]) -> Result<Vec<u8>, CompileError> {
-    within(program, component, Duration::from_secs(WALL_SECONDS_MAX))
+    compile_with_timeout(program, component, Duration::from_secs(WALL_SECONDS_MAX))
 }
 
-fn within(program: &Path, component: &[u8], limit: Duration) -> Result<Vec<u8>, CompileError> {
+fn compile_with_timeout(
+    program: &Path,
+    component: &[u8],
+    limit: Duration,
+) -> Result<Vec<u8>, CompileError> {
     let deadline = Instant::now() + limit;
     let failed = |doing: &str, error: io::Error| {
         CompileError::Failed(format!("{doing} {}: {error}", program.display()))

@@ -48,7 +48,7 @@ const NET_EVENTS_MAX: usize = 4096;
 const RETRY_MS: u64 = 500;
 
 /// How long a node that has failed waits for its workers to end.
-const WORKERS_PATIENCE: Duration = Duration::from_secs(1);
+const WORKERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Rejection code of the membership machine: another data directory has already used this node id.
 const INCARNATION_MISMATCH: u32 =
@@ -232,7 +232,7 @@ async fn wait_for(workers: Vec<WorkerEnded>, end: &End) {
     };
     if !matches!(end, End::Failed(_)) {
         all.await;
-    } else if tokio::time::timeout(WORKERS_PATIENCE, all).await.is_err() {
+    } else if tokio::time::timeout(WORKERS_TIMEOUT, all).await.is_err() {
         tracing::error!("the node ends while one of its threads still waits for the disk");
     }
 }

@@ -79,7 +79,7 @@ impl ApplyWorker {
     }
 
     /// Sends a job to the worker. If the worker has ended, it has already reported the reason.
-    pub(crate) fn give(&self, job: ApplyJob) {
+    pub(crate) fn submit(&self, job: ApplyJob) {
         let _ended = self.jobs.send(job);
     }
 }
@@ -151,7 +151,7 @@ impl Worker {
         if !applier.is_committed() {
             tokio::select! {
                 biased;
-                () = self.commits.wanted() => {}
+                () = self.commits.wait_for_request() => {}
                 () = sleep_until(commit_at) => {}
                 job = inbox.recv() => return Ok(job),
             }
@@ -234,7 +234,7 @@ impl Worker {
         let applied = self.when_space(applier, |applier| applier.apply(batch)).await?;
         // A new member may need a snapshot, which must contain the new configuration.
         let conf_changed = applied.iter().any(|one| one.conf.is_some());
-        if self.commits.are_wanted() || conf_changed {
+        if self.commits.is_requested() || conf_changed {
             self.commit(applier).await?;
         }
         Ok(applied)

@@ -48,7 +48,7 @@ impl CheckpointWorker {
         let (alive, mut over) = oneshot::channel::<()>();
         let shared = Arc::new(AtomicU64::new(generation));
         let wanted = Arc::clone(&shared);
-        let news = events.clone();
+        let driver = events.clone();
         let times = Arc::<Histogram>::default();
         let (clock, durations) = (Arc::clone(env), Arc::clone(&times));
         let work = async move {
@@ -73,7 +73,7 @@ impl CheckpointWorker {
                 match work.check(&wanted) {
                     Ok(None) => {}
                     Ok(Some(index)) => {
-                        let _ended = news.send(DriverEvent::Durable(index));
+                        let _ended = driver.send(DriverEvent::Durable(index));
                     }
                     Err(OpenError::Fault(fault)) if fault.is_full() => {
                         tracing::warn!(fault = chain(&fault), "the checkpoint waits for space");
@@ -134,8 +134,8 @@ impl Work {
         self.times.record(self.env.since(begun_ns));
         // The applier resets this.
         self.is_wal_large.fetch_or(checkpointer.is_wal_large(), Ordering::Relaxed);
-        let news = index > self.reported;
+        let has_advanced = index > self.reported;
         self.reported = self.reported.max(index);
-        Ok(news.then_some(index))
+        Ok(has_advanced.then_some(index))
     }
 }

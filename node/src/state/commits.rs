@@ -40,26 +40,26 @@ impl CommitNotifier {
     }
 
     /// Waits until a query has asked for a commit.
-    pub(crate) async fn wanted(&self) {
+    pub(crate) async fn wait_for_request(&self) {
         self.queries.notified().await;
     }
 
-    /// Like [`CommitNotifier::wanted`], without waiting.
-    pub(crate) fn are_wanted(&self) -> bool {
+    /// Like [`CommitNotifier::wait_for_request`], without waiting.
+    pub(crate) fn is_requested(&self) -> bool {
         pin!(self.queries.notified()).enable()
     }
 }
 
 impl CommitWaiter {
     /// Asks the applier to commit the next entries at once, because a query will need them.
-    pub(crate) fn want(&self) {
+    pub(crate) fn request_commit(&self) {
         self.queries.notify_one();
     }
 
     /// Waits until queries can see the entry `index`, which must be applied. Returns false if the
     /// applier has ended.
     pub(crate) async fn contains(&self, index: Index) -> bool {
-        self.want();
+        self.request_commit();
         self.committed.clone().wait_for(|committed| *committed >= index).await.is_ok()
     }
 }

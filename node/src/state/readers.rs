@@ -145,7 +145,7 @@ impl Readers {
 
     /// Announces a query that waits for entries that are not applied yet.
     pub(crate) fn announce_query(&self) {
-        self.shared.committed.want();
+        self.shared.committed.request_commit();
     }
 
     /// Waits until queries see all entries that were applied before this call. Returns the last.
@@ -251,7 +251,7 @@ impl Readers {
             worked
         });
         // If the readers are closed, the job is dropped, and `answer` fails below.
-        self.shared.give(QueryJob { work, index });
+        self.shared.submit(QueryJob { work, index });
         // The other queries of the same ReadIndex round are added first. A worker that is called
         // earlier would open a snapshot for each of them.
         tokio::task::yield_now().await;
@@ -278,7 +278,7 @@ impl Drop for GivenUp {
 
 impl Shared {
     /// Adds a job to those that wait.
-    fn give(&self, job: QueryJob) {
+    fn submit(&self, job: QueryJob) {
         let mut pool = self.pool();
         if !pool.is_closed {
             pool.waiting.push_back(job);
@@ -492,8 +492,8 @@ mod tests {
         let disk = Disk::new(folder.path());
         let _state = StateStore::open(&disk, 0).unwrap();
         let machines = Arc::new(LoadedModules::new(Place::PostgreSql, &[]).unwrap());
-        let (socket, patience) = (std::path::PathBuf::new(), Duration::ZERO);
-        let system = OperatingSystem::new(socket, None, patience, None, Default::default());
+        let (socket, time_limit) = (std::path::PathBuf::new(), Duration::ZERO);
+        let system = OperatingSystem::new(socket, None, time_limit, None, Default::default());
         let env: Arc<dyn Environment> =
             Arc::new(FewThreads { system, failures: AtomicU64::new(3) });
         let (events, mut inbox) = unbounded_channel();

@@ -30,7 +30,7 @@ use crate::state::{CHUNKS_IN_FLIGHT, snapshots};
 /// Network events that may wait while a snapshot is received.
 const EVENTS_MAX: usize = 64;
 /// How long a peer may take to answer and to start sending.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Fetches the state into a new generation of state.db and makes it the current one. Returns
 /// `false` if the cluster has removed this node.
@@ -68,7 +68,7 @@ pub(crate) async fn fetch_state(
         if fetching.is_removed() {
             return Ok(false);
         }
-        tokio::time::sleep(PATIENCE / 10).await;
+        tokio::time::sleep(PEER_TIMEOUT / 10).await;
     };
     fetching.transport.shutdown().await;
     tracing::info!(index = %meta.index, "state fetched from a peer");
@@ -86,14 +86,14 @@ struct Fetching {
 
 impl Fetching {
     async fn from(&mut self, peer: NodeId) -> Result<SnapshotMeta, String> {
-        let reply = self.transport.rpc(peer, PeerRequest::State.encode(), PATIENCE).await;
+        let reply = self.transport.rpc(peer, PeerRequest::State.encode(), PEER_TIMEOUT).await;
         let reply = reply.map_err(|error| error.to_string())?;
         match PeerReply::decode(&reply).map_err(|error| error.to_string())? {
             PeerReply::Done => {}
             PeerReply::Refused(why) => return Err(why),
             other => return Err(format!("unexpected answer {other:?}")),
         }
-        let begun = timeout(PATIENCE, self.begun()).await;
+        let begun = timeout(PEER_TIMEOUT, self.begun()).await;
         let (message, parts) = begun.map_err(|_elapsed| "nothing came".to_owned())??;
         let meta = message.snapshot.ok_or("a snapshot without metadata")?;
         let (disk, generation, expected) = (self.disk.clone(), self.generation, meta.clone());

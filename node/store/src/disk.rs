@@ -52,7 +52,7 @@ impl Disk {
     }
 
     /// Whether the file exists.
-    pub(crate) fn holds(&self, path: &Path) -> Result<bool, Fault> {
+    pub(crate) fn file_exists(&self, path: &Path) -> Result<bool, Fault> {
         let name = c_path(path);
         let mut found = 0;
         let code = call_vfs(self, |vfs| {
@@ -148,11 +148,11 @@ impl Disk {
         let mut found = Vec::new();
         for generation in 0..GENERATIONS_PROBED_MAX {
             let database = self.state_path(generation);
-            let mut any = self.holds(&database)?;
+            let mut any = self.file_exists(&database)?;
             for suffix in SIDE_SUFFIXES {
                 let mut name = database.as_os_str().to_owned();
                 name.push(suffix);
-                any |= self.holds(Path::new(&name))?;
+                any |= self.file_exists(Path::new(&name))?;
             }
             if any {
                 found.push(generation);

@@ -7,7 +7,7 @@ use crate::bindings::exports::pgraft::machine::verification::Guest as Verificati
 use crate::{Command, Context, Error, Machine, Manifest, Outcome, Progress, Trigger, log, storage};
 
 /// Sends panic messages to the node's log, because a module has no standard error. Every exported
-/// function calls this, because each call runs in a new instance.
+/// function calls this, because any call may run in a new instance.
 fn log_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let text = panic.payload_as_str().unwrap_or("a panic");

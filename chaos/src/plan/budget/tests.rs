@@ -31,7 +31,7 @@ fn old_disk(at_ms: u64, for_ms: u64) -> Step {
     step(at_ms, for_ms, Fault::OldDisk { target: node(1) })
 }
 
-fn lie(at_ms: u64, for_ms: u64) -> Step {
+fn skipped_sync(at_ms: u64, for_ms: u64) -> Step {
     step(at_ms, for_ms, Fault::LyingSync { target: node(1) })
 }
 
@@ -135,15 +135,15 @@ fn canary_a_lying_disk_and_a_power_loss_allow_no_other_fault() {
     let other = step(6500, 10, Fault::Transfer { to: 2 });
     // A disk that does not sync is harmless without a power failure, and so is a power failure with
     // a correct disk.
-    assert_eq!(judge(vec![lie(5000, 9000), other.clone(), power_loss(7000, 2)]), Ok(()));
-    assert_eq!(judge(vec![lie(5000, 9000), power_loss(6600, 1)]), Ok(()));
-    let refused = judge(vec![lie(5000, 9000), other.clone(), power_loss(6600, 1)]);
+    assert_eq!(judge(vec![skipped_sync(5000, 9000), other.clone(), power_loss(7000, 2)]), Ok(()));
+    assert_eq!(judge(vec![skipped_sync(5000, 9000), power_loss(6600, 1)]), Ok(()));
+    let refused = judge(vec![skipped_sync(5000, 9000), other.clone(), power_loss(6600, 1)]);
     assert!(matches!(refused, Err(Excess::Disturbed { .. })), "{refused:?}");
-    assert_eq!(judge(vec![lie(0, 6599), other.clone(), power_loss(6600, 1)]), Ok(()));
+    assert_eq!(judge(vec![skipped_sync(0, 6599), other.clone(), power_loss(6600, 1)]), Ok(()));
     let all = step(6600, 2500, Fault::CrashAll { power: true });
-    let refused = judge(vec![lie(5000, 9000), other.clone(), all]);
+    let refused = judge(vec![skipped_sync(5000, 9000), other.clone(), all]);
     assert!(matches!(refused, Err(Excess::Disturbed { .. })), "{refused:?}");
     let ordered = Fault::CrashAt { target: node(1), point: Point::Disk, after: 9, power: true };
-    let refused = judge(vec![step(5000, 2500, ordered), other, lie(8000, 500)]);
+    let refused = judge(vec![step(5000, 2500, ordered), other, skipped_sync(8000, 500)]);
     assert!(matches!(refused, Err(Excess::Disturbed { .. })), "a later crash: {refused:?}");
 }

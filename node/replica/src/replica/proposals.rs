@@ -110,12 +110,18 @@ impl Proposals {
         Pack { tickets, body: body.encode() }
     }
 
-    /// Remembers the requests `t` that wait for the entry at `index` and `term`.
-    pub(crate) fn track(&mut self, index: Index, term: Term, kind: EntryKind, t: Vec<Ticket>) {
+    /// Remembers the requests that wait for the entry at `index` and `term`.
+    pub(crate) fn track(
+        &mut self,
+        index: Index,
+        term: Term,
+        kind: EntryKind,
+        tickets: Vec<Ticket>,
+    ) {
         // The queue may contain proposals of an earlier term at this index or later. They are no
         // longer in this node's log, but another leader may still commit them, so they stay.
         let at = self.pending.partition_point(|pending| pending.index <= index);
-        self.pending.insert(at, Pending { index, term, kind, tickets: t });
+        self.pending.insert(at, Pending { index, term, kind, tickets });
     }
 
     /// Determines the outcome of all proposals up to the committed `entry`.

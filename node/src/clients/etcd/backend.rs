@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::clients::CHUNK_PATIENCE;
+use crate::clients::CHUNK_TIMEOUT;
 use crate::clients::gateway::Leadership;
 use crate::clients::gateway::other_runtime::RemoteGateway;
 use crate::clients::rpc::{self, Answer, Op};
@@ -27,7 +27,7 @@ use crate::node::settings::Settings;
 use crate::state::snapshots;
 
 /// How long to wait for the other nodes' answers with their URLs for clients.
-const URL_PATIENCE: Duration = Duration::from_millis(500);
+const URL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time limit for installing a state machine. All voters compile it first.
 const INSTALL_MS_MAX: u32 = 120_000;
 /// Chunks of a snapshot that wait for the client.
@@ -47,8 +47,8 @@ pub(super) struct Backend {
     remote: RemoteGateway,
     data_dir: PathBuf,
     /// How long an election may take.
-    patience: Duration,
-    /// There has been no leader for longer than `patience`.
+    time_limit: Duration,
+    /// There has been no leader for longer than `time_limit`.
     leader_lost: Arc<AtomicBool>,
     /// The highest index that a client has received from this node. This node may not have applied
     /// it yet, because the answer to a change can come from the leader.
@@ -64,16 +64,16 @@ impl Backend {
         identity: Identity,
         remote: RemoteGateway,
     ) -> Backend {
-        let patience = Duration::from_millis(settings.election_timeout_ms) * 2;
+        let time_limit = Duration::from_millis(settings.election_timeout_ms) * 2;
         let leader_lost = Arc::new(AtomicBool::new(false));
         let leadership = remote.gateway().leadership();
-        tokio::spawn(note_lost_leader(leadership, patience, Arc::clone(&leader_lost)));
+        tokio::spawn(note_lost_leader(leadership, time_limit, Arc::clone(&leader_lost)));
         Backend {
             env: Arc::clone(env),
             identity,
             remote,
             data_dir: settings.data_dir.clone(),
-            patience,
+            time_limit,
             leader_lost,
             confirmed: AtomicU64::new(0),
             client_urls: Mutex::default(),
@@ -132,13 +132,13 @@ impl Backend {
     /// `confirmed`, because a client expects to see its own changes.
     async fn catch_up(&self) -> Result<(), Failure> {
         let mut caught_up = self.remote.gateway().caught_up();
-        if timeout(self.patience, caught_up.wait_for(|is_done| *is_done)).await.is_err() {
+        if timeout(self.time_limit, caught_up.wait_for(|is_done| *is_done)).await.is_err() {
             return Err(internal("this node does not have the newest data yet".to_owned()));
         }
         let Some(before) = self.confirmed.load(Ordering::Relaxed).checked_sub(1) else {
             return Ok(());
         };
-        if timeout(self.patience, self.applied_above(before)).await.is_err() {
+        if timeout(self.time_limit, self.applied_above(before)).await.is_err() {
             // This node is cut off from the others. Later reads must not wait again.
             self.confirmed.store(0, Ordering::Relaxed);
         }
@@ -148,7 +148,7 @@ impl Backend {
     /// Asks all members for the URLs at which they serve clients. For a member that does not
     /// answer, returns the last known URL.
     async fn client_urls(&self, members: &[Member]) -> BTreeMap<u64, String> {
-        let until = Instant::now() + URL_PATIENCE;
+        let until = Instant::now() + URL_TIMEOUT;
         let present = members.iter().filter(|member| member.role != Role::Gone);
         let own = self.identity.node;
         let ids: Vec<NodeId> = present.filter_map(|it| NodeId::new(it.id)).collect();
@@ -244,7 +244,7 @@ impl Node for Backend {
     }
 
     async fn leader_lost(&self) {
-        wait_until_lost(&mut self.remote.gateway().leadership(), self.patience).await;
+        wait_until_lost(&mut self.remote.gateway().leadership(), self.time_limit).await;
     }
 
     fn view(&self) -> View {
@@ -338,25 +338,25 @@ impl Backend {
     }
 }
 
-/// Passes on a snapshot to a client. Closes it if the client does not read for [`CHUNK_PATIENCE`].
+/// Passes on a snapshot to a client. Closes it if the client does not read for [`CHUNK_TIMEOUT`].
 async fn pass_on(
     mut chunks: snapshots::Chunks,
     client: mpsc::Sender<Result<Option<Vec<u8>>, String>>,
 ) {
     while let Some(chunk) = chunks.recv().await {
         let chunk = chunk.map(|chunk| chunk.map(|it| it.to_vec()));
-        let Ok(Ok(())) = timeout(CHUNK_PATIENCE, client.send(chunk)).await else { return };
+        let Ok(Ok(())) = timeout(CHUNK_TIMEOUT, client.send(chunk)).await else { return };
     }
 }
 
-/// Waits until there has been no leader for `patience`.
-async fn wait_until_lost(leadership: &mut watch::Receiver<Leadership>, patience: Duration) {
+/// Waits until there has been no leader for `time_limit`.
+async fn wait_until_lost(leadership: &mut watch::Receiver<Leadership>, time_limit: Duration) {
     loop {
         if leadership.wait_for(|now| now.leader.is_none()).await.is_err() {
             return;
         }
         let elected = leadership.wait_for(|now| now.leader.is_some());
-        match timeout(patience, elected).await {
+        match timeout(time_limit, elected).await {
             Ok(Ok(_)) => {}
             Ok(Err(_)) | Err(_) => return,
         }
@@ -365,11 +365,11 @@ async fn wait_until_lost(leadership: &mut watch::Receiver<Leadership>, patience:
 
 async fn note_lost_leader(
     mut leadership: watch::Receiver<Leadership>,
-    patience: Duration,
+    time_limit: Duration,
     is_lost: Arc<AtomicBool>,
 ) {
     loop {
-        wait_until_lost(&mut leadership, patience).await;
+        wait_until_lost(&mut leadership, time_limit).await;
         is_lost.store(true, Ordering::Relaxed);
         if leadership.wait_for(|now| now.leader.is_some()).await.is_err() {
             return;
@@ -415,6 +415,6 @@ mod tests {
             reader.send(Ok(None)).await.unwrap();
         }
         tokio::spawn(pass_on(chunks, client));
-        timeout(CHUNK_PATIENCE * 2, reader.closed()).await.expect("the snapshot is closed");
+        timeout(CHUNK_TIMEOUT * 2, reader.closed()).await.expect("the snapshot is closed");
     }
 }

@@ -27,7 +27,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const PROBE_AFTER: Duration = Duration::from_secs(30);
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a client may take to begin an encrypted connection.
-const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Listens at the addresses and returns the connections. If an address cannot be used, logs this
 /// and tries again later, so that the node can take part in the cluster meanwhile.
@@ -130,7 +130,7 @@ async fn encrypted(
     changed: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<Connection> {
     let handshake = tls.acceptor(&["h2", "http/1.1"]).accept(stream);
-    let stream = TlsStream::from(tokio::time::timeout(HANDSHAKE_PATIENCE, handshake).await??);
+    let stream = TlsStream::from(tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??);
     let certificate = Tls::peer_certificate(&stream);
     Ok(Connection::new(stream, certificate.and_then(|it| it.common_name), changed))
 }

@@ -122,7 +122,7 @@ impl Gateway {
     async fn read_index(&self) -> Option<Index> {
         let mut changes = self.shared.leadership.clone();
         let leader = *changes.borrow_and_update();
-        let until = Instant::now() + self.shared.patience;
+        let until = Instant::now() + self.shared.time_limit;
         let round = async {
             if leader.own {
                 return self.ask(|reply| DriverRequest::ReadIndex { reply }).await?.ok();
@@ -168,8 +168,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let disk = Disk::new(folder.path());
         let machines = Arc::new(LoadedModules::new(Place::PostgreSql, &[]).unwrap());
-        let (socket, patience) = (std::path::PathBuf::new(), Duration::ZERO);
-        let system = OperatingSystem::new(socket, None, patience, None, Default::default());
+        let (socket, time_limit) = (std::path::PathBuf::new(), Duration::ZERO);
+        let system = OperatingSystem::new(socket, None, time_limit, None, Default::default());
         let env: Arc<dyn Environment> = Arc::new(system);
         let node = NodeId::new(1).unwrap();
         let local = Local {

@@ -117,8 +117,8 @@ impl Gateway {
             Op::Log { from, limit } => self.log_entries(from, limit, deadline).await,
             Op::Wait { above } => {
                 let mut applied = self.shared.applied.clone();
-                let news = applied.wait_for(|index| index.0 > above);
-                let _either = timeout_at(deadline, news).await;
+                let changed = applied.wait_for(|index| index.0 > above);
+                let _either = timeout_at(deadline, changed).await;
                 let index = self.shared.applied.borrow().0;
                 Ok(Answer::Outcome { index, outcome: Ok(Vec::new()) })
             }

@@ -88,7 +88,7 @@ impl Driver {
         members.extend(self.reported_members.iter().filter(newer).cloned());
         let (peers, removed) = address_book(&members, me);
         let addresses = peers.values().map(|peer| peer.address.clone()).collect();
-        self.parts.log.give(LogJob::StoreMembers(addresses));
+        self.parts.log.submit(LogJob::StoreMembers(addresses));
         self.parts.transport.set_peers(peers);
         self.parts.transport.set_removed(removed);
         let own = self.parts.members.iter().find(|member| member.id == me.get());

@@ -20,7 +20,7 @@ fn run(script: &str, component: &[u8], limit: Duration) -> Result<Vec<u8>, Compi
     // A child process of another test can have the file open for writing for a short time after its
     // fork. Then the start fails with "Text file busy".
     loop {
-        match within(&program, component, limit) {
+        match compile_with_timeout(&program, component, limit) {
             Err(CompileError::Failed(why)) if why.contains("Text file busy") => {}
             ended => return ended,
         }
@@ -67,7 +67,7 @@ fn the_machines_fault_is_not_the_modules() {
     {
         failed(run(script, b"component", LONG));
     }
-    let why = failed(within("/nonexistent/pgraft-compile".as_ref(), b"", LONG));
+    let why = failed(compile_with_timeout("/nonexistent/pgraft-compile".as_ref(), b"", LONG));
     assert!(why.contains("/nonexistent/pgraft-compile"), "{why}");
 }
 

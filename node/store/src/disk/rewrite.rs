@@ -24,7 +24,7 @@ pub(crate) fn rewrite_wal(disk: &Disk, database: &Path) -> Result<(), Fault> {
     let mut name = database.as_os_str().to_owned();
     name.push("-wal");
     let path = Path::new(&name);
-    if !disk.holds(path)? {
+    if !disk.file_exists(path)? {
         return Ok(());
     }
     let code = call_vfs(disk, |vfs| {

@@ -140,7 +140,7 @@ pub(crate) fn write_generation(connection: &Connection, generation: u64) -> rusq
 /// Whether the creation of raft.db finished. Returns true if the file cannot be read: opening it
 /// then reports the problem.
 pub(crate) fn completed(disk: &Disk, path: &Path) -> bool {
-    match disk.holds(path) {
+    match disk.file_exists(path) {
         Ok(false) => return false,
         Err(_) => return true,
         Ok(true) => {}
@@ -192,7 +192,7 @@ pub(crate) fn open(disk: &Disk, path: &Path) -> Result<(Connection, Found), Open
         other => OpenError::Fault(other),
     };
     let operation = "open the log";
-    if !disk.holds(path)? {
+    if !disk.file_exists(path)? {
         return Err(OpenError::Missing { path: path.to_owned() });
     }
     let opened = connection::open(disk, path, Purpose::Log, false)

@@ -110,7 +110,7 @@ pub(crate) fn open_existing(
     purpose: Purpose,
 ) -> Result<Connection, OpenError> {
     let operation = "open the state";
-    if !disk.holds(path)? {
+    if !disk.file_exists(path)? {
         return Err(OpenError::Missing { path: path.to_owned() });
     }
     let connection =

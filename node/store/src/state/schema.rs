@@ -84,7 +84,7 @@ pub(crate) fn open_writer(
     generation: u64,
 ) -> Result<(Connection, Meta, AllTotals), OpenError> {
     let operation = "open the state";
-    let fresh = !disk.holds(path)?;
+    let fresh = !disk.file_exists(path)?;
     let connection = connection::open(disk, path, Purpose::StateWriter, true)
         .during(operation, path)
         .map_err(refuse)?;

@@ -37,8 +37,8 @@ pub(in crate::judging) fn found(
             && (machine.as_str(), principal.as_str()) == (KV, PRINCIPAL)
             && command.status == CommandStatus::Applied
         {
-            let place = (command.index, command.position as usize);
-            commands.entry(payload.as_ref()).or_default().push(place);
+            let position = (command.index, command.position as usize);
+            commands.entry(payload.as_ref()).or_default().push(position);
         }
     }
     let mut finder = IndexFinder { log, changes, commands, newest: 0, reads: BTreeMap::new() };
@@ -98,13 +98,14 @@ impl IndexFinder<'_> {
 
     fn command(&mut self, invoke: &Invoke, after: u64, reply: &Reply) -> u64 {
         let log = self.log;
-        let Some(places) = self.commands.get_mut(&invoke.payload[..]) else { return after + 1 };
+        let Some(positions) = self.commands.get_mut(&invoke.payload[..]) else { return after + 1 };
         let is_later = |(index, _): &(u64, usize)| *index > after;
-        let explains =
-            |place: &(u64, usize)| is_later(place) && log.outcome(place.0, place.1) == Some(reply);
-        let found = places.iter().position(explains);
-        match found.or_else(|| places.iter().position(is_later)) {
-            Some(number) => places.remove(number).0,
+        let explains = |position: &(u64, usize)| {
+            is_later(position) && log.outcome(position.0, position.1) == Some(reply)
+        };
+        let found = positions.iter().position(explains);
+        match found.or_else(|| positions.iter().position(is_later)) {
+            Some(number) => positions.remove(number).0,
             None => after + 1,
         }
     }
