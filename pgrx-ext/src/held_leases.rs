@@ -142,9 +142,9 @@ unsafe extern "C-unwind" {
     fn pq_setkeepalivescount(count: c_int, port: *mut pg_sys::Port) -> c_int;
 }
 
-/// Lets the system close the connection when the client's computer has not responded for twice this
-/// time. Linux waits for more than two hours by default, and the session would keep its locks. The
-/// settings `tcp_keepalives_*` have priority.
+/// Lets the system close the connection when the client's computer has not responded for twice
+/// `ttl_seconds`. Linux waits for more than two hours by default, and the session would keep its
+/// locks. The settings `tcp_keepalives_*` have priority.
 fn notice_lost_client(ttl_seconds: c_int) {
     // SAFETY: called on the backend's thread. These functions raise no errors.
     unsafe {
@@ -175,7 +175,7 @@ unsafe extern "C-unwind" fn release_all(_code: i32, _argument: pg_sys::Datum) {
     }
 }
 
-/// What the worker must do with a lease.
+/// The worker's task for a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Task {
     Renew { lease: i64, ttl_seconds: i32 },

@@ -105,7 +105,7 @@ impl Watch {
         self.pid == slot.pid && self.has_same_changes(slot)
     }
 
-    /// Whether the changes of this watch are also those of another one, maybe of another session.
+    /// Whether `slot` has the same database, channel and prefix. Its session may differ.
     fn has_same_changes(&self, slot: &Slot) -> bool {
         self.database == slot.database
             && slot.channel.is(&self.channel)

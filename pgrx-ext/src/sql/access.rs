@@ -22,7 +22,7 @@ const WRITER: &CStr = c"pgraft_writer";
 /// zero byte. The value is the name of the privilege.
 const GRANTS: &[u8] = b"\0grant/";
 
-/// What a role may do with keys. Writing includes reading.
+/// The kind of access that a role has to keys. Writing includes reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Privilege {
     Read,

@@ -1,8 +1,9 @@
 //! The locks that this session has, and when they end.
 //!
-//! As with PostgreSQL's advisory locks, the session can keep a lock for itself, until
-//! `pgraft_unlock`, or for a transaction. If it does both, the later end counts. A lock that was
-//! taken after a savepoint also ends when the transaction is rolled back to this savepoint.
+//! As with PostgreSQL's advisory locks, a session keeps a lock either until `pgraft_unlock` or
+//! until its transaction ends. If it takes a lock in both ways, the lock ends when both have
+//! happened. A lock that was taken after a savepoint also ends when the transaction is rolled back
+//! to this savepoint.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ use crate::sql_error::SqlError;
 /// id.
 const TRANSACTION: SubTransactionId = 1;
 
-/// Until when a function keeps a lock.
+/// The event that releases a lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Until {
     Unlock,
@@ -57,7 +58,7 @@ pub(super) fn keep(name: &str, until: Until) {
     let current = unsafe { pg_sys::GetCurrentSubTransactionId() };
     HELD.with_borrow_mut(|held| match (held.get_mut(name), until) {
         (Some(lock), Until::Unlock) => lock.until_unlock = true,
-        // If there is one already, it contains the current one, so it ends later.
+        // A subtransaction that already keeps the lock lasts at least as long as the current one.
         (Some(lock), Until::EndOfTransaction) => _ = lock.kept_by.get_or_insert(current),
         (None, _) => {}
     });
@@ -86,7 +87,7 @@ pub(super) enum Unlocked {
     Lease(HeldLease),
 }
 
-/// Ends the time for which the session itself keeps a lock.
+/// Releases a lock for `pgraft_unlock`. The lock remains if the transaction also keeps it.
 pub(super) fn unlock(name: &str) -> Unlocked {
     HELD.with_borrow_mut(|held| match held.get_mut(name) {
         Some(lock) if lock.until_unlock && lock.lease.is_held() => {
@@ -151,8 +152,9 @@ unsafe extern "C-unwind" fn on_subtransaction_event(
     }
 }
 
-/// Passes the locks of a subtransaction to the next one, or releases them. The worker ends their
-/// leases a moment later, because the end of a transaction must not wait for the cluster.
+/// Passes the locks of an ended subtransaction to its parent `next`, or releases them. The worker
+/// ends their leases a moment later, because the end of a transaction must not wait for the
+/// cluster.
 fn on_end(ended: SubTransactionId, next: Option<SubTransactionId>) {
     HELD.with_borrow_mut(|held| {
         for lock in held.values_mut().filter(|lock| lock.kept_by == Some(ended)) {

@@ -208,8 +208,9 @@ fn status() -> Result<Json, SqlError> {
     })))
 }
 
-/// Reads ranges in parts, all at the revision of the first one. If this revision is compacted
-/// meanwhile, and the caller has not asked for it, the other parts are read at the current one.
+/// Reads ranges in parts, all at the revision of the first part. If this revision is compacted
+/// meanwhile, the remaining parts are read at the current revision, unless the caller has asked for
+/// a specific revision.
 pub(crate) struct Pages {
     stale: bool,
     /// The revision that the caller has asked for; 0 for the current one.

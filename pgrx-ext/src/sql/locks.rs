@@ -152,7 +152,8 @@ fn acquire(
         held_locks::keep(&name, until);
         return Ok(Some(token));
     }
-    // Programs call `pgraft_try_lock` again and again. Each new lease would have to be ended.
+    // Checks the queue before it creates a lease. Programs call `pgraft_try_lock` repeatedly, and
+    // the worker would have to end a lease for each failed call.
     if !wait && !queue(&name)?.is_empty() {
         return Ok(None);
     }

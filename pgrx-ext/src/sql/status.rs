@@ -200,8 +200,8 @@ fn log_row() -> (i64, i64, i64, i64, i64, i64, i64, i64) {
 }
 
 /// All members known to this node. `reachable`: this node is connected to the member. `role`:
-/// `voter`, `joining` or `leaving`. `match_index` and `lag` show how far its log is, and how many
-/// entries it lacks; they are NULL while there is no leader.
+/// `voter`, `joining` or `leaving`. `match_index` is the last log entry that the member has, and
+/// `lag` the number of entries that it lacks; both are NULL while there is no leader.
 #[pg_extern(volatile, parallel_restricted)]
 #[expect(clippy::type_complexity, reason = "pgrx reads the columns from this type")]
 fn pgraft_get_nodes() -> TableIterator<
@@ -244,7 +244,7 @@ fn pgraft_status() -> Json {
     Json::of(&report(Op::Status).unwrap_or_else(|error| error.raise()))
 }
 
-/// The report of the leader, as JSON. Only the leader knows how far the followers are.
+/// The report of the leader, as JSON. Only the leader knows the lag of the followers.
 #[pg_extern(volatile, parallel_restricted)]
 fn pgraft_leader_status() -> Json {
     Json::of(&report(Op::LeaderStatus).unwrap_or_else(|error| error.raise()))
@@ -257,7 +257,7 @@ fn pgraft_quorum_met() -> bool {
     kv::current_range(RangeRequest { count_only: true, ..RangeRequest::key("quorum") }).is_ok()
 }
 
-/// Writes the node's log lines of level `debug`, or again those of `pgraft.log_level`.
+/// Sets the node's log level to `debug`, or back to `pgraft.log_level`.
 #[pg_extern(volatile, parallel_unsafe)]
 fn pgraft_set_debug(enabled: Option<bool>) -> bool {
     let enabled = enabled.unwrap_or_else(|| SqlError::null_argument("enabled").raise());

@@ -66,7 +66,7 @@ fn run() {
         let mut current = HashMap::new();
         let (ended, mut tasks): (Vec<_>, Vec<_>) =
             held_leases::tasks().partition(|(_, task)| matches!(task, Task::End { .. }));
-        // Last, and only a few, so that all others are renewed in time.
+        // Ends only a few leases, and after the renewals, so that held leases are renewed in time.
         tasks.extend(ended.into_iter().take(ENDED_MAX));
         for (number, task) in tasks {
             if STOPPING.load(Ordering::Relaxed) {

@@ -132,7 +132,7 @@ pub enum Need {
     User,
     /// The role `root`.
     Root,
-    /// The role `root`, or to be this user.
+    /// The client must have the role `root`, or be this user.
     RootOrUser(String),
     /// The role `root`, or this role.
     RootOrRole(String),

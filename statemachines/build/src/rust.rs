@@ -22,7 +22,7 @@ const PROFILE: &[(&str, &str)] = &[
     ("CARGO_PROFILE_RELEASE_STRIP", "true"),
     ("CARGO_PROFILE_RELEASE_DEBUG", "false"),
     ("CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS", "true"),
-    // Macros run once: compiling them faster saves more than it costs.
+    // Macros run only once, so optimising them would take more time than it saves.
     ("CARGO_PROFILE_RELEASE_BUILD_OVERRIDE_OPT_LEVEL", "0"),
 ];
 

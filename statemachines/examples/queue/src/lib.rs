@@ -103,7 +103,7 @@ pub enum QueueError {
         /// Length of the body in bytes.
         bytes: usize,
     },
-    /// The time is too long, or it is 0 where a worker needs time.
+    /// The time is too long, or `for_ms` of the command `take` is 0.
     Time {
         /// The time in milliseconds.
         ms: u64,

@@ -29,7 +29,7 @@ impl Store<'_> {
             return Err(Rejection::FutureRevision);
         }
         // If an earlier compaction is not finished, continue at its position with the new revision.
-        // It has kept the deletions at its own revision, so go back to these.
+        // Start no later than the earlier revision, because the deletions at it were kept.
         let cursor = before.map_or(ChangeId::first_of(0), |compaction| {
             compaction.cursor.min(ChangeId::first_of(compaction.revision))
         });

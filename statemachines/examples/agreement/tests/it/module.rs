@@ -32,8 +32,8 @@ fn component(project: &Path) -> Vec<u8> {
     let project = project.canonicalize().expect("the example is there");
     let tmp = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     if Language::of(&project).expect("it is an example") == Language::Rust {
-        // The same folder as for the modules of the crate pgraft-bundle, because both have the same
-        // dependencies and flags.
+        // The tests of pgraft-test-modules build in this folder too, because their modules have the
+        // same dependencies and flags.
         let guests = tmp.parent().expect("it lies in the target folder").join("guests");
         let built = Rust::new(&project).locked().build(&guests);
         return built.unwrap_or_else(|why| panic!("{project:?}: {why}")).1;
