@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::{CompileError, within};
+use super::{CompileError, compile_with_timeout};
 
 const LONG: Duration = Duration::from_secs(60);
 
