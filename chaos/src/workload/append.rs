@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use pgraft_judge::history::Fact;
 use pgraft_kv::{
-    Command, CompareTarget, KeyValue, Op, Put, RangeReply, RangeRequest, Reply as Answer, Txn,
+    Command, CompareTarget, KeyValue, Op, Put, RangeReply, RangeRequest, Reply as KvReply, Txn,
 };
 
 use super::{End, Name, Observation, Operation, Workload, kv};
@@ -113,21 +113,21 @@ impl Workload for Append {
 
 /// The lists in an answer, as they were before the operation, and whether the operation appended to
 /// them.
-fn lists(operation: &Operation, answer: &Answer) -> (ReadSet, bool) {
+fn lists(operation: &Operation, answer: &KvReply) -> (ReadSet, bool) {
     match answer {
-        Answer::Range(range) => {
+        KvReply::Range(range) => {
             let name = asked_list(operation);
             (ReadSet::from([(name, in_range(range))]), false)
         }
-        Answer::Txn(done) => {
+        KvReply::Txn(done) => {
             let command = Command::decode(&operation.payload).expect("encoded by this file");
             let Command::Txn(txn) = command else { return (ReadSet::new(), false) };
             let ops = if done.succeeded { &txn.success } else { &txn.failure };
             let found = ops.iter().zip(&done.responses).filter_map(|pair| match pair {
-                (Op::Range(range), Answer::Range(found)) => {
+                (Op::Range(range), KvReply::Range(found)) => {
                     Some((kv::text(&range.key), in_range(found)))
                 }
-                (Op::Put(put), Answer::Put { prev_kv, .. }) => {
+                (Op::Put(put), KvReply::Put { prev_kv, .. }) => {
                     Some((kv::text(&put.key), in_pair(prev_kv.as_ref())))
                 }
                 _ => None,

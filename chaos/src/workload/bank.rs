@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use pgraft_judge::history::Fact;
-use pgraft_kv::{Command, CompareTarget, Query, RangeRequest, Reply as Answer, Txn};
+use pgraft_kv::{Command, CompareTarget, Query, RangeRequest, Reply as KvReply, Txn};
 
 use super::{End, Name, Observation, Operation, Workload, kv};
 use crate::seed::Rng;
@@ -87,8 +87,8 @@ impl Workload for Bank {
     fn ended(&mut self, client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
         let mut observed = kv::observe(operation, end);
         let Some(answer) = kv::answer(end) else { return observed };
-        self.is_open |= matches!(answer, Answer::Txn(_));
-        if let Answer::Range(range) = answer {
+        self.is_open |= matches!(answer, KvReply::Txn(_));
+        if let KvReply::Range(range) = answer {
             let pair = |kv: &pgraft_kv::KeyValue| (kv::text(&kv.key), kv::text(&kv.value));
             let accounts: Accounts = range.kvs.iter().map(pair).collect();
             if accounts.len() as u64 >= 2 {

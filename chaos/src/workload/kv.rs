@@ -7,7 +7,7 @@ use pgraft_judge::history::{Call, Fact, Reply};
 use pgraft_judge::lin::spec::MachineRequest;
 use pgraft_kv::{
     Command, Compare, CompareResult, CompareTarget, DeleteRange, Op, Put, Query, RangeRequest,
-    Reply as Answer,
+    Reply as KvReply,
 };
 
 use super::{End, Name, Observation, Operation};
@@ -49,9 +49,9 @@ pub(super) fn get(workload: Name, key: &str, stale: bool) -> Operation {
 
 /// The decoded answer. `None` if there is no answer, or an error, or if the bytes do not decode.
 /// The checkers find the last case, because the specification gives another answer.
-pub(super) fn answer(end: &End) -> Option<Answer> {
+pub(super) fn answer(end: &End) -> Option<KvReply> {
     let End::Ok { reply: Reply::Accepted(bytes), .. } = end else { return None };
-    Answer::decode(bytes).ok()
+    KvReply::decode(bytes).ok()
 }
 
 /// The interpretation of an answer that all workloads on `kv` share.
@@ -149,9 +149,9 @@ fn delete_fact(delete: &DeleteRange) -> Option<Fact> {
     Some(Fact::Delete { key: text(&delete.key) })
 }
 
-fn found_by_command(command: &Command, answer: &Answer, facts: &mut Vec<Fact>) {
+fn found_by_command(command: &Command, answer: &KvReply, facts: &mut Vec<Fact>) {
     match (command, answer) {
-        (Command::Txn(txn), Answer::Txn(done)) => {
+        (Command::Txn(txn), KvReply::Txn(done)) => {
             if !done.succeeded && !asked(command).is_empty() {
                 facts.push(Fact::Skipped);
             }
@@ -166,10 +166,10 @@ fn found_by_command(command: &Command, answer: &Answer, facts: &mut Vec<Fact>) {
                 }
             }
         }
-        (_, Answer::LeaseGrant { id, ttl, .. }) => {
+        (_, KvReply::LeaseGrant { id, ttl, .. }) => {
             facts.push(Fact::LeaseGranted { lease: *id, ttl_ms: milliseconds(*ttl) });
         }
-        (_, Answer::LeaseKeepAlive { id, ttl, .. }) => {
+        (_, KvReply::LeaseKeepAlive { id, ttl, .. }) => {
             facts.push(Fact::LeaseKept { lease: *id, ttl_ms: milliseconds(*ttl) });
         }
         _ => {}
@@ -190,8 +190,8 @@ fn milliseconds(seconds: i64) -> u64 {
 
 /// The current values in an answer. Reads of an older revision say nothing about the current
 /// values.
-fn found_in_range(range: &RangeRequest, answer: &Answer, facts: &mut Vec<Fact>) {
-    let Answer::Range(found) = answer else { return };
+fn found_in_range(range: &RangeRequest, answer: &KvReply, facts: &mut Vec<Fact>) {
+    let KvReply::Range(found) = answer else { return };
     if range.revision > 0 {
         return;
     }
@@ -208,20 +208,20 @@ fn found_in_range(range: &RangeRequest, answer: &Answer, facts: &mut Vec<Fact>) 
 }
 
 /// The revision of the store in an answer.
-pub(super) fn revision(answer: &Answer) -> Option<i64> {
+pub(super) fn revision(answer: &KvReply) -> Option<i64> {
     match answer {
-        Answer::Put { revision, .. }
-        | Answer::DeleteRange { revision, .. }
-        | Answer::Compact { revision }
-        | Answer::LeaseGrant { revision, .. }
-        | Answer::LeaseRevoke { revision }
-        | Answer::LeaseKeepAlive { revision, .. }
-        | Answer::LeaseTimeToLive { revision, .. }
-        | Answer::Leases { revision, .. } => Some(*revision),
-        Answer::Range(range) => Some(range.revision),
-        Answer::Txn(txn) => Some(txn.revision),
-        Answer::Status(status) => Some(status.revision),
-        Answer::History(history) => Some(history.revision),
+        KvReply::Put { revision, .. }
+        | KvReply::DeleteRange { revision, .. }
+        | KvReply::Compact { revision }
+        | KvReply::LeaseGrant { revision, .. }
+        | KvReply::LeaseRevoke { revision }
+        | KvReply::LeaseKeepAlive { revision, .. }
+        | KvReply::LeaseTimeToLive { revision, .. }
+        | KvReply::Leases { revision, .. } => Some(*revision),
+        KvReply::Range(range) => Some(range.revision),
+        KvReply::Txn(txn) => Some(txn.revision),
+        KvReply::Status(status) => Some(status.revision),
+        KvReply::History(history) => Some(history.revision),
     }
 }
 
@@ -239,7 +239,7 @@ pub(crate) fn leftover_key_queries() -> [(&'static str, Vec<u8>); 2] {
 
 /// Whether an answer contains no keys.
 pub(crate) fn is_empty(reply: &[u8]) -> bool {
-    matches!(Answer::decode(reply), Ok(Answer::Range(range)) if range.kvs.is_empty())
+    matches!(KvReply::decode(reply), Ok(KvReply::Range(range)) if range.kvs.is_empty())
 }
 
 /// Removes everything that depends on other keys from an answer of `kv`, so that each key can be
@@ -247,7 +247,7 @@ pub(crate) fn is_empty(reply: &[u8]) -> bool {
 /// unchanged.
 pub(crate) fn without_revisions(_asked: &MachineRequest, reply: &Reply) -> Reply {
     let Reply::Accepted(bytes) = reply else { return reply.clone() };
-    match Answer::decode(bytes) {
+    match KvReply::decode(bytes) {
         Ok(mut answer) => {
             describe::forget_revisions(&mut answer);
             Reply::Accepted(answer.encode())

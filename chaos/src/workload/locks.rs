@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use pgraft_judge::history::{Call, Fact};
 use pgraft_kv::{
-    Command, CompareTarget, DeleteRange, Op, Put, RangeRequest, Reply as Answer, Txn, TxnReply,
+    Command, CompareTarget, DeleteRange, Op, Put, RangeRequest, Reply as KvReply, Txn, TxnReply,
 };
 
 use super::{End, Name, Observation, Operation, Workload, kv};
@@ -87,9 +87,9 @@ impl Workload for Locks {
         let mut observed = kv::observe(operation, end);
         observed.facts.retain(|fact| matches!(fact, Fact::Revision { .. }));
         let next = match (kv::answer(end), self.clients.get(&client).copied()) {
-            (Some(Answer::LeaseGrant { id, .. }), _) => Some((id, NextStep::Lock)),
+            (Some(KvReply::LeaseGrant { id, .. }), _) => Some((id, NextStep::Lock)),
             (
-                Some(Answer::Txn(TxnReply { revision, succeeded: true, .. })),
+                Some(KvReply::Txn(TxnReply { revision, succeeded: true, .. })),
                 Some((lease, next)),
             ) => {
                 let next = match next {
@@ -168,13 +168,13 @@ pub(crate) fn is_of_lock_service(payload: &[u8]) -> bool {
 /// The keys of the clients that a change of the guarded value found: its own, and those that came
 /// before it. `None`: the command is no such change, or had no effect.
 pub(crate) fn holders(payload: &[u8], reply: &[u8]) -> Option<Vec<String>> {
-    let (Ok(Command::Txn(txn)), Ok(Answer::Txn(done))) =
-        (Command::decode(payload), Answer::decode(reply))
+    let (Ok(Command::Txn(txn)), Ok(KvReply::Txn(done))) =
+        (Command::decode(payload), KvReply::decode(reply))
     else {
         return None;
     };
     let [Op::Put(put), Op::Range(_)] = &txn.success[..] else { return None };
-    let [_, Answer::Range(found)] = &done.responses[..] else { return None };
+    let [_, KvReply::Range(found)] = &done.responses[..] else { return None };
     let is_change = put.key == GUARDED.as_bytes() && done.succeeded;
     is_change.then(|| found.kvs.iter().map(|pair| kv::text(&pair.key)).collect())
 }

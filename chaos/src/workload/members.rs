@@ -1,7 +1,7 @@
 //! Reads the member list while the nemesis changes it.
 
 use pgraft_judge::history::{Call, Reply};
-use pgraft_membership::{Query, Reply as Answer, Role};
+use pgraft_membership::{Query, Reply as MembersReply, Role};
 
 use super::{End, Name, Observation, Operation, Workload};
 use crate::seed::Rng;
@@ -37,7 +37,7 @@ fn describe(reply: &Reply) -> String {
         Reply::Accepted(bytes) => bytes,
         Reply::Rejected { code, message } => return format!("refused ({code}): {message}"),
     };
-    let Ok(Answer::Members(members)) = Answer::decode(bytes) else {
+    let Ok(MembersReply::Members(members)) = MembersReply::decode(bytes) else {
         return format!("{} bytes that do not decode", bytes.len());
     };
     let present = members.iter().filter(|member| member.role != Role::Gone);

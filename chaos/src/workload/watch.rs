@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_kv::{Command, DeleteRange, HistoryRequest, Put, Query, Reply as Answer};
+use pgraft_kv::{Command, DeleteRange, HistoryRequest, Put, Query, Reply as KvReply};
 
 use super::{End, Name, Observation, Operation, Workload, kv};
 use crate::seed::Rng;
@@ -46,7 +46,7 @@ impl Workload for Watch {
         let answer = kv::answer(end);
         self.revision = self.revision.max(answer.as_ref().and_then(kv::revision).unwrap_or(0));
         match answer {
-            Some(Answer::History(history)) => {
+            Some(KvReply::History(history)) => {
                 self.next.insert(client, history.next_revision);
             }
             Some(_) => {}

@@ -9,6 +9,14 @@
 //! The parts of a node record into [`Measurements`]. This costs a few atomic additions and no lock.
 //! Everything else is read when somebody asks for it. This crate does not open a port: the caller
 //! serves [`routes`].
+//!
+//! ```text
+//!   threads of the node ──▶ Measurements ──▶ sampling task ──▶ history of the plots
+//!                                │                                  │
+//!   Node ── status ──▶ routes ◀──┴──────────────────────────────────┘
+//! ```
+//!
+//! The sampling task and the routes run on the tokio runtime of the caller.
 #![warn(missing_docs)]
 
 mod gathered;

@@ -75,7 +75,7 @@ mod tests {
         }
     }
 
-    /// Excludes P3 of docs/PREDECESSOR.md.
+    /// Regression test for P3 of docs/PREDECESSOR.md.
     #[test]
     fn errors_and_panics_reach_the_driver() {
         assert_eq!(failure(async { Ok(()) }), None);

@@ -11,7 +11,7 @@ use crate::cluster::{Cluster, free_ports, wait_until};
 const WRITES: usize = 6500;
 const VALUE_BYTES: usize = 4096;
 
-/// Excludes S15 of docs/PREDECESSOR.md.
+/// Regression test for S15 of docs/PREDECESSOR.md.
 #[test]
 fn a_newcomer_catches_up_by_snapshot_and_the_leader_can_leave() {
     let mut cluster = Cluster::start(3);

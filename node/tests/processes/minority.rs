@@ -7,7 +7,7 @@ use pgraft_node::rpc::FailureKind;
 
 use crate::cluster::{Cluster, DEADLINE, wait_until};
 
-/// Excludes S16 of docs/PREDECESSOR.md.
+/// Regression test for S16 of docs/PREDECESSOR.md.
 #[test]
 fn a_minority_refuses_and_recovers() {
     let cluster = Cluster::start(3);
@@ -42,7 +42,7 @@ fn a_minority_refuses_and_recovers() {
     }
 }
 
-/// Excludes S11 of docs/PREDECESSOR.md.
+/// Regression test for S11 of docs/PREDECESSOR.md.
 #[test]
 fn a_frozen_leader_serves_nothing_stale_when_it_wakes() {
     let cluster = Cluster::start(3);

@@ -103,7 +103,7 @@ fn an_idle_client_does_not_delay_shutdown() {
     drop(idle);
 }
 
-/// Excludes P9 of docs/PREDECESSOR.md.
+/// Regression test for P9 of docs/PREDECESSOR.md.
 #[test]
 fn bad_settings_name_the_value_and_the_limit() {
     let run = |arguments: &[&str]| {

@@ -111,7 +111,7 @@ pub(crate) fn assert_no_write_is_lost(cluster: &Cluster, keys: &[String]) {
     }
 }
 
-/// Excludes K1 of docs/PREDECESSOR.md.
+/// Regression test for K1 of docs/PREDECESSOR.md.
 #[test]
 fn a_write_on_any_node_is_read_on_all() {
     let cluster = Cluster::start(3);
@@ -123,7 +123,7 @@ fn a_write_on_any_node_is_read_on_all() {
     }
 }
 
-/// Excludes S2 of docs/PREDECESSOR.md.
+/// Regression test for S2 of docs/PREDECESSOR.md.
 #[test]
 fn kill_9_of_any_node_loses_nothing() {
     let mut cluster = Cluster::start(3);

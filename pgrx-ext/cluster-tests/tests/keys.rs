@@ -8,7 +8,7 @@ fn text(sql: &mut Sql, statement: &str) -> String {
     sql.one::<Option<String>>(statement).unwrap().unwrap_or_default()
 }
 
-/// Excludes K4 of docs/PREDECESSOR.md.
+/// Regression test for K4 of docs/PREDECESSOR.md.
 #[test]
 fn the_table_reads_only_the_wanted_keys_and_loses_no_update() {
     let cluster = Cluster::start(3);
@@ -118,7 +118,7 @@ fn reads_one_revision_and_locks_nothing(sql: &mut Sql) {
         .unwrap();
 }
 
-/// Excludes K7 of docs/PREDECESSOR.md.
+/// Regression test for K7 of docs/PREDECESSOR.md.
 #[test]
 fn revisions_transactions_and_leases_work_in_sql() {
     let cluster = Cluster::start(1);
@@ -285,7 +285,7 @@ fn reports_a_compaction(cluster: &Cluster, sql: &mut Sql, notifier: u32) {
     assert!(received.contains(&gap), "{received:?} without {gap}");
 }
 
-/// Excludes P10 of docs/PREDECESSOR.md.
+/// Regression test for P10 of docs/PREDECESSOR.md.
 #[test]
 fn roles_access_only_granted_keys() {
     let cluster = Cluster::start(1);
@@ -337,7 +337,7 @@ fn roles_access_only_granted_keys() {
 /// nothing may change. The second one may write keys that begin with `fuzz/`: nothing else may
 /// change.
 ///
-/// Excludes K10 of docs/PREDECESSOR.md.
+/// Regression test for K10 of docs/PREDECESSOR.md.
 #[test]
 fn random_calls_crash_nothing_and_change_nothing() {
     fuzz(10_000);

@@ -96,7 +96,7 @@ fn functions_of_others_are_not_called_and_their_tables_not_shown() {
 /// Every view answers with real data, and every old function does what its name says or names its
 /// replacement.
 ///
-/// Excludes K11, P7 of docs/PREDECESSOR.md.
+/// Regression test for K11, P7 of docs/PREDECESSOR.md.
 #[test]
 fn all_views_and_old_functions_work() {
     let cluster = Cluster::start(3);
@@ -189,7 +189,7 @@ const ENCRYPTION: [&str; 6] = [
 
 /// A postgresql.conf with all 43 settings of the C extension, as its documentation shows them.
 ///
-/// Excludes P2, N1 of docs/PREDECESSOR.md.
+/// Regression test for P2, N1 of docs/PREDECESSOR.md.
 #[test]
 fn the_settings_of_the_c_extension_are_accepted_or_refused_with_a_reason() {
     let port = pgraft_cluster_tests::free_ports(1)[0];

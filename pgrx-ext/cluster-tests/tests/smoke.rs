@@ -20,7 +20,7 @@ fn postgresql_16() {
     smoke(16);
 }
 
-/// Excludes S10, K6, P1, P5, P6 of docs/PREDECESSOR.md.
+/// Regression test for S10, K6, P1, P5, P6 of docs/PREDECESSOR.md.
 #[test]
 fn postgresql_17() {
     smoke(17);

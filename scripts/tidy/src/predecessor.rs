@@ -21,7 +21,9 @@ pub fn unnamed_failures(tree: &Tree) -> Vec<String> {
         let Some((before, _)) = text.split_once(&format!("fn {test}(")) else { return false };
         let mut above = before.trim_end().lines().rev().take_while(|line| !line.trim().is_empty());
         above.any(|line| {
-            let ids = line.split_once("Excludes ").and_then(|(_, rest)| rest.split_once(" of "));
+            let ids = line
+                .split_once("Regression test for ")
+                .and_then(|(_, rest)| rest.split_once(" of "));
             ids.is_some_and(|(ids, _)| ids.split(", ").any(|one| one == *id))
         })
     };
@@ -43,7 +45,8 @@ mod tests {
     fn canary_a_test_that_names_another_failure_is_noticed() {
         let file = |path: &str, text: &str| Source { path: path.into(), text: text.into() };
         let page = file(PAGE, "| S1 | a | `t.rs`: `one` |\n| S2 | b | `t.rs`: `two` |");
-        let test = "/// Excludes S1, S3 of x.\nfn one() {}\n\n/// Excludes S3 of x.\nfn two() {}";
+        let test = "/// Regression test for S1, S3 of x.\nfn one() {}\n\n\
+                    /// Regression test for S3 of x.\nfn two() {}";
         let tree = Tree { files: vec![page, file("t.rs", test)] };
         assert_eq!(unnamed_failures(&tree).len(), 1);
     }

@@ -3,7 +3,7 @@
 
 use pgraft_judge::history::Reply;
 use pgraft_judge::machine_spec::ReplayedLog;
-use pgraft_kv::{Event, EventKind, HistoryRequest, KeyValue, Query, Reply as Answer};
+use pgraft_kv::{Event, EventKind, HistoryRequest, KeyValue, Query, Reply as KvReply};
 
 use crate::modules::KV;
 
@@ -36,7 +36,7 @@ impl Changes {
             }
             changes.revisions.push(next - 1);
         }
-        if let Answer::Status(status) = ask(log, log.last(), &Query::Status)? {
+        if let KvReply::Status(status) = ask(log, log.last(), &Query::Status)? {
             changes.compacted = status.compact_revision;
         }
         Ok(changes)
@@ -48,7 +48,7 @@ impl Changes {
         loop {
             let (key, range_end) = pgraft_kv::prefix_range(b"");
             let query = Query::History(HistoryRequest { key, range_end, start_revision: next });
-            let Answer::History(history) = ask(log, index, &query)? else {
+            let KvReply::History(history) = ask(log, index, &query)? else {
                 return Err(format!("index {index}: the module did not return its changes"));
             };
             history.events.into_iter().for_each(|event| self.add(event));
@@ -107,10 +107,10 @@ impl Changes {
     }
 }
 
-fn ask(log: &ReplayedLog, index: u64, query: &Query) -> Result<Answer, String> {
+fn ask(log: &ReplayedLog, index: u64, query: &Query) -> Result<KvReply, String> {
     let reply = log.query(KV, index, &query.encode()).map_err(|error| format!("{error:?}"))?;
     match reply {
-        Some(Reply::Accepted(bytes)) => Answer::decode(&bytes).map_err(|error| error.to_string()),
+        Some(Reply::Accepted(bytes)) => KvReply::decode(&bytes).map_err(|error| error.to_string()),
         other => Err(format!("index {index}: {other:?}")),
     }
 }

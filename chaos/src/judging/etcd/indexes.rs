@@ -12,7 +12,7 @@ use pgraft_host::Command;
 use pgraft_judge::history::{Call, Done, EventKind, History, Invoke, Reply};
 use pgraft_judge::machine_spec::ReplayedLog;
 use pgraft_judge::prepared::log::{CommandStatus, Log};
-use pgraft_kv::{Query, Reply as Answer};
+use pgraft_kv::{Query, Reply as KvReply};
 
 use super::changes::Changes;
 use crate::clients::etcd::{PRINCIPAL, first_read};
@@ -152,7 +152,7 @@ impl IndexFinder<'_> {
 /// Replaces the reply to a transaction by its first response.
 fn first_response(reply: &mut Reply) {
     if let Reply::Accepted(bytes) = reply
-        && let Ok(Answer::Txn(txn)) = Answer::decode(bytes)
+        && let Ok(KvReply::Txn(txn)) = KvReply::decode(bytes)
         && let Some(first) = txn.responses.first()
     {
         *bytes = first.encode();
@@ -162,9 +162,9 @@ fn first_response(reply: &mut Reply) {
 /// The revision of the store in an answer.
 fn revision(reply: &Reply) -> Option<i64> {
     let Reply::Accepted(bytes) = reply else { return None };
-    match Answer::decode(bytes).ok()? {
-        Answer::Range(range) => Some(range.revision),
-        Answer::LeaseTimeToLive { revision, .. } | Answer::Leases { revision, .. } => {
+    match KvReply::decode(bytes).ok()? {
+        KvReply::Range(range) => Some(range.revision),
+        KvReply::LeaseTimeToLive { revision, .. } | KvReply::Leases { revision, .. } => {
             Some(revision)
         }
         _ => None,
@@ -178,8 +178,8 @@ mod tests {
     #[test]
     fn answers_without_a_revision_are_distinguished() {
         let range = pgraft_kv::RangeReply { revision: 7, ..Default::default() };
-        let reply = |answer: Answer| Reply::Accepted(answer.encode());
-        assert_eq!(revision(&reply(Answer::Range(range))), Some(7));
+        let reply = |answer: KvReply| Reply::Accepted(answer.encode());
+        assert_eq!(revision(&reply(KvReply::Range(range))), Some(7));
         let refused = Reply::Rejected { code: 110, message: String::new() };
         assert_eq!(revision(&refused), None);
     }

@@ -44,7 +44,7 @@ fn a_machines_own_rejection_undoes_only_its_command() {
 }
 
 #[test]
-fn the_probe_finds_every_rule() {
+fn each_broken_rule_of_the_interface_is_rejected() {
     let mut node = Node::new(&modules());
     let value_bytes = u32::try_from(limits::Limits::DEFAULT.value_bytes).unwrap();
     let reply_bytes = u32::try_from(limits::REPLY_BYTES_MAX).unwrap();

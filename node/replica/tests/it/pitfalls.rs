@@ -1,5 +1,4 @@
-//! One test for each known problem of raft-rs 0.7 that the replica must avoid. Tests with the same
-//! letter in their name belong to the same problem.
+//! One test for each known problem of raft-rs 0.7 that the replica must avoid.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +16,7 @@ fn involves_none_of(numbers: &'static [u64]) -> impl Fn(&Message) -> bool {
 }
 
 #[test]
-fn pitfall_a_leader_asked_to_remove_itself_hands_over_first() {
+fn leader_asked_to_remove_itself_hands_over_first() {
     let mut cluster = Cluster::with_leader(1, 3);
     let ticket = cluster.change(1, &[(Remove, 1)]);
     let refusal = cluster.assert_refused(ticket);
@@ -40,7 +39,7 @@ fn pitfall_a_leader_asked_to_remove_itself_hands_over_first() {
 
 /// A leader must also transfer leadership before it becomes a learner, even in a joint change.
 #[test]
-fn pitfall_a_leader_asked_to_demote_itself_hands_over_first() {
+fn leader_asked_to_demote_itself_hands_over_first() {
     let mut cluster = Cluster::with_leader(1, 3);
     let ticket = cluster.change(1, &[(AddLearner, 1), (AddLearner, 4)]);
     assert!(matches!(cluster.assert_refused(ticket), Refusal::Transfer(_)));
@@ -51,7 +50,7 @@ fn pitfall_a_leader_asked_to_demote_itself_hands_over_first() {
 /// A node can become leader with its own removal already in the log. It must stop when it applies
 /// the removal; otherwise raft-rs panics because it no longer finds the node's own progress.
 #[test]
-fn pitfall_a2_leader_that_inherits_its_own_removal_stops() {
+fn leader_that_inherits_its_own_removal_stops() {
     let mut cluster = Cluster::with_leader(2, 3);
     cluster.change(1, &[(Remove, 2)]);
     cluster.persist(1, usize::MAX);
@@ -96,7 +95,7 @@ fn pitfall_a2_leader_that_inherits_its_own_removal_stops() {
 /// If a context were reused, late responses to the first read could confirm the second (etcd
 /// #20418).
 #[test]
-fn pitfall_b_read_contexts_are_never_used_twice() {
+fn read_contexts_are_never_used_twice() {
     let mut cluster = Cluster::with_leader(3, 3);
     let mut seen: BTreeSet<Bytes> = BTreeSet::new();
     for _ in 0..3 {
@@ -119,7 +118,7 @@ fn pitfall_b_read_contexts_are_never_used_twice() {
 
 /// Delayed heartbeat responses must not confirm a later read on a leader that has been replaced.
 #[test]
-fn pitfall_b_delayed_answers_do_not_confirm_a_later_read() {
+fn delayed_answers_do_not_confirm_a_later_read() {
     let mut cluster = Cluster::with_leader(4, 3);
     let first = cluster.read(1);
     cluster.deliver(|message| message.kind == MessageKind::Heartbeat);
@@ -142,7 +141,7 @@ fn pitfall_b_delayed_answers_do_not_confirm_a_later_read() {
 }
 
 #[test]
-fn pitfall_c_read_before_the_first_commit_of_a_term_waits() {
+fn read_before_the_first_commit_of_a_term_waits() {
     let mut cluster = Cluster::new(5, 3);
     while cluster.view(1).role != Role::Leader {
         cluster.tick(1);
@@ -156,7 +155,7 @@ fn pitfall_c_read_before_the_first_commit_of_a_term_waits() {
 }
 
 #[test]
-fn pitfall_c2_reads_are_refused_at_step_down() {
+fn reads_are_refused_at_step_down() {
     let mut cluster = Cluster::with_leader(6, 3);
     let tickets: Vec<_> = (0..10).map(|_| cluster.read(1)).collect();
     cluster.run_where(ELECTION_TICKS, &[1], |_| false);
@@ -168,7 +167,7 @@ fn pitfall_c2_reads_are_refused_at_step_down() {
 }
 
 #[test]
-fn pitfall_d_second_conf_change_is_refused_while_one_is_pending() {
+fn second_conf_change_is_refused_while_one_is_pending() {
     let mut cluster = Cluster::with_leader(7, 3);
     let first = cluster.change(1, &[(AddLearner, 4)]);
     let second = cluster.change(1, &[(AddLearner, 5)]);
@@ -182,7 +181,7 @@ fn pitfall_d_second_conf_change_is_refused_while_one_is_pending() {
 }
 
 #[test]
-fn pitfall_e_commit_beyond_the_log_stops_the_node() {
+fn commit_beyond_the_log_stops_the_node() {
     let mut cluster = Cluster::with_leader(8, 3);
     let last = cluster.view(2).last_index;
     let mut heartbeat = Message::new(MessageKind::Heartbeat, id(1), id(2), Term(1));
@@ -202,7 +201,7 @@ fn pitfall_e_commit_beyond_the_log_stops_the_node() {
 
 /// A node restarts with an empty disk. The leader still knows which entries the node had.
 #[test]
-fn pitfall_e_node_with_a_lost_disk_stops() {
+fn node_with_a_lost_disk_stops() {
     let mut cluster = Cluster::with_leader(9, 3);
     cluster.propose(1, b"a");
     cluster.settle();
@@ -214,7 +213,7 @@ fn pitfall_e_node_with_a_lost_disk_stops() {
 }
 
 #[test]
-fn pitfall_e2_proposals_never_cross_the_wire() {
+fn proposals_never_cross_the_wire() {
     let mut cluster = Cluster::with_leader(10, 3);
     let ticket = cluster.propose(2, b"a");
     assert_eq!(cluster.assert_refused(ticket), Refusal::NotLeader(Some(id(1))));
@@ -224,7 +223,7 @@ fn pitfall_e2_proposals_never_cross_the_wire() {
 }
 
 #[test]
-fn pitfall_e3_reads_never_cross_the_wire() {
+fn reads_never_cross_the_wire() {
     let mut cluster = Cluster::with_leader(11, 3);
     let ticket = cluster.read(2);
     assert_eq!(cluster.assert_refused(ticket), Refusal::NotLeader(Some(id(1))));
@@ -233,7 +232,7 @@ fn pitfall_e3_reads_never_cross_the_wire() {
 }
 
 #[test]
-fn pitfall_e4_followers_cannot_move_leadership() {
+fn followers_cannot_move_leadership() {
     let mut cluster = Cluster::with_leader(12, 3);
     let ticket = cluster.transfer(2, Some(2));
     assert_eq!(cluster.assert_refused(ticket), Refusal::NotLeader(Some(id(1))));
@@ -242,7 +241,7 @@ fn pitfall_e4_followers_cannot_move_leadership() {
 }
 
 #[test]
-fn pitfall_e5_timeout_now_counts_only_from_the_leader() {
+fn timeout_now_counts_only_from_the_leader() {
     let mut cluster = Cluster::with_leader(13, 3);
     let term = cluster.view(2).term;
     cluster.arrive(Message::new(MessageKind::TimeoutNow, id(3), id(2), term));
@@ -254,7 +253,7 @@ fn pitfall_e5_timeout_now_counts_only_from_the_leader() {
 }
 
 #[test]
-fn pitfall_f_lost_snapshot_is_sent_again() {
+fn lost_snapshot_is_sent_again() {
     let mut cluster = cluster_that_needs_a_snapshot();
     // The snapshot message is lost, and nobody reports the loss.
     cluster.run_where(100, &[1, 2, 3], |message| message.kind != MessageKind::Snapshot);
@@ -267,7 +266,7 @@ fn pitfall_f_lost_snapshot_is_sent_again() {
 }
 
 #[test]
-fn pitfall_f_failed_snapshot_is_repeated_after_growing_pauses() {
+fn failed_snapshot_is_repeated_after_growing_pauses() {
     let mut cluster = cluster_that_needs_a_snapshot();
     let second = u32::try_from(1_000 / TICK_MS).expect("it fits");
     let before = cluster.trace.len();
@@ -325,7 +324,7 @@ fn truncate_everywhere(cluster: &mut Cluster, numbers: &[u64]) {
 }
 
 #[test]
-fn pitfall_g_joint_configuration_is_left_without_waiting_for_anything() {
+fn joint_configuration_is_left_without_waiting_for_anything() {
     let mut cluster = Cluster::with_leader(15, 3);
     cluster.join(4);
     cluster.join(5);
@@ -339,9 +338,9 @@ fn pitfall_g_joint_configuration_is_left_without_waiting_for_anything() {
     assert_eq!(cluster.view(5).learners, BTreeSet::from([id(4), id(5)]));
 }
 
-/// Excludes K3 of docs/PREDECESSOR.md.
+/// Regression test for K3 of docs/PREDECESSOR.md.
 #[test]
-fn pitfall_j_commands_of_one_turn_share_entries_and_messages() {
+fn commands_proposed_together_share_entries_and_messages() {
     let mut cluster = Cluster::with_leader(16, 3);
     let last = cluster.view(1).last_index;
     let proposals: Vec<Proposal> = (0..600)
@@ -358,7 +357,7 @@ fn pitfall_j_commands_of_one_turn_share_entries_and_messages() {
 }
 
 #[test]
-fn pitfall_k_sole_voter_does_not_campaign_before_its_log_is_durable() {
+fn sole_voter_does_not_campaign_before_its_log_is_durable() {
     let mut cluster = Cluster::with_leader(17, 1);
     cluster.propose(1, b"a");
     assert_eq!(cluster.node(1).writes.len(), 1);
@@ -380,7 +379,7 @@ fn pitfall_k_sole_voter_does_not_campaign_before_its_log_is_durable() {
 /// raft-rs sends the messages of a leader at once, and a sole voter becomes leader before its new
 /// term is durable.
 #[test]
-fn pitfall_k_sole_voter_with_a_learner_says_nothing_in_a_term_that_is_not_durable() {
+fn sole_voter_with_a_learner_says_nothing_in_a_term_that_is_not_durable() {
     let mut cluster = Cluster::with_leader(18, 1);
     cluster.join(2);
     cluster.change(1, &[(AddLearner, 2)]);
@@ -409,7 +408,7 @@ fn pitfall_k_sole_voter_with_a_learner_says_nothing_in_a_term_that_is_not_durabl
 }
 
 #[test]
-fn pitfall_m_conf_changes_take_effect_before_the_applied_index() {
+fn conf_changes_take_effect_before_the_applied_index() {
     let mut cluster = Cluster::with_leader(19, 3);
     let ticket = cluster.change(1, &[(AddVoter, 4), (AddVoter, 5)]);
     for _ in 0..5 {
@@ -429,7 +428,7 @@ fn pitfall_m_conf_changes_take_effect_before_the_applied_index() {
 }
 
 #[test]
-fn pitfall_n_every_proposal_beyond_the_limit_is_refused() {
+fn every_proposal_beyond_the_limit_is_refused() {
     let mut cluster = Cluster::with_leader(20, 3);
     let command = vec![7; 1 << 20];
     let tickets: Vec<_> = (0..20).map(|_| cluster.propose(1, &command)).collect();
@@ -448,7 +447,7 @@ fn pitfall_n_every_proposal_beyond_the_limit_is_refused() {
 }
 
 #[test]
-fn pitfall_o_removed_node_does_not_disturb() {
+fn removed_node_does_not_disturb() {
     let mut cluster = Cluster::with_leader(21, 3);
     // Node 3 is not informed of its removal.
     let ticket = cluster.change(1, &[(Remove, 3)]);

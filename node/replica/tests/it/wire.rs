@@ -165,7 +165,7 @@ fn step_alone(cluster: &mut Cluster, input: Input) -> Vec<Message> {
     sent
 }
 
-/// Excludes N4 of docs/PREDECESSOR.md.
+/// Regression test for N4 of docs/PREDECESSOR.md.
 #[test]
 fn random_messages_never_panic() {
     let (mut sent, mut dropped) = (0, 0);

@@ -119,7 +119,7 @@ async fn requests_snapshots_and_joins_work() {
     assert_eq!(driver.await.unwrap(), 40 * (256 << 10));
 }
 
-/// Excludes N3 of docs/PREDECESSOR.md.
+/// Regression test for N3 of docs/PREDECESSOR.md.
 #[tokio::test]
 async fn a_connection_with_another_protocol_is_closed() {
     let net = Tcp::default();

@@ -12,9 +12,9 @@ fn timeouts(timer: &ElectionTimer, term: u64, voters: u64, leader: Option<u64>) 
     others.map(|v| timer.timeout(*v, Term(term), leader.map(id), all.iter())).collect()
 }
 
-/// Excludes S8 of docs/PREDECESSOR.md.
+/// Regression test for S8 of docs/PREDECESSOR.md.
 #[test]
-fn everybody_has_a_different_rank_and_nobody_exceeds_the_bound() {
+fn election_timeouts_differ_and_stay_below_the_setting() {
     let timer = ElectionTimer::new(1, 100);
     for term in 0..100 {
         for voters in 1..=7 {

@@ -59,7 +59,7 @@ fn proposals_are_found_by_index_and_term() {
 /// If another configuration change is pending, raft-rs appends an empty entry instead of the
 /// proposed change and reports success.
 #[test]
-fn pitfall_d_conf_change_that_became_an_empty_entry_is_refused() {
+fn conf_change_that_became_an_empty_entry_is_refused() {
     let mut proposals = Proposals::new(1);
     proposals.track(Index(5), Term(1), EntryKind::ConfChange, vec![Ticket(1)]);
     let resolved = proposals.resolve(&entry(5, 1, EntryKind::Normal));
