@@ -23,7 +23,8 @@ pub fn explain(error: &io::Error) -> Option<String> {
 
 fn of_certificate(why: &CertificateError) -> String {
     match why {
-        CertificateError::UnknownIssuer => {
+        // The signature is wrong if another authority has the same name as ours.
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "was issued by an authority that is not in our trusted_ca_file; add the authority, or \
              issue the certificate again"
                 .to_owned()

@@ -108,6 +108,11 @@ async fn another_authority_and_an_expired_certificate_are_refused() {
     let (dialler, _) = handshake(&good, &foreign).await;
     assert!(reason(dialler).contains("not in our trusted_ca_file"));
 
+    let elsewhere = TempDir::new().unwrap();
+    let same_name = authority(elsewhere.path(), "ca").issue(&node("d"), now()).unwrap();
+    let same_name = Tls::load(install(dir.path(), "same", &same_name, &["ca"])).unwrap();
+    assert!(reason(handshake(&same_name, &good).await.1).contains("not in our trusted_ca_file"));
+
     let expired = ca.issue(&node("c"), now() - 2 * DAY).unwrap();
     let expired = Tls::load(install(dir.path(), "expired", &expired, &["ca"])).unwrap();
     assert!(expired.certificate().expires < now());
