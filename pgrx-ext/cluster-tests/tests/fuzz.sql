@@ -11,6 +11,7 @@ DECLARE
         '''[{"put":{"key":"fuzz/a","value":"1"}}]''', '''[{"put":{"key":"secret","value":"2"}}]''',
         '''[{"delete":{"prefix":""}}]''', '''[{"delete":{"key":"fuzz/a"}}]'''];
     functions oid[];
+    chosen oid;
     target record;
     arguments text;
 BEGIN
@@ -19,8 +20,9 @@ BEGIN
         FROM pg_depend d JOIN pg_proc p ON d.classid = 'pg_proc'::regclass AND p.oid = d.objid
         WHERE d.deptype = 'e' AND p.prokind = 'f' AND p.prorettype <> 'fdw_handler'::regtype;
     FOR i IN 1..calls LOOP
+        chosen := functions[1 + floor(random() * array_length(functions, 1))];
         SELECT p.oid::regproc AS name, p.proargtypes::oid[] AS types INTO target
-            FROM pg_proc p WHERE p.oid = functions[1 + floor(random() * array_length(functions, 1))];
+            FROM pg_proc p WHERE p.oid = chosen;
         SELECT string_agg((CASE type
                 WHEN 'text'::regtype THEN texts[1 + floor(random() * array_length(texts, 1))]
                 WHEN 'bytea'::regtype THEN blobs[1 + floor(random() * array_length(blobs, 1))]
