@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use pgraft_judge::history::Fact;
-use pgraft_kv::{Command, Put, Query};
+use pgraft_kv::{Command, Put, Query, Reply};
 
 use super::{End, Name, Observation, Operation, Workload, kv};
 use crate::seed::Rng;
@@ -31,22 +31,38 @@ struct ClientLease {
     granted: bool,
     /// Number of attached keys.
     keys: u64,
-    /// Whether the client keeps the lease alive.
-    keeps_alive: bool,
+    renewal: Renewal,
+    /// Number of answers with 1 second left, minus the number of those with 0 seconds left.
+    answers_until_deadline: i64,
     /// Number of reads since an answer showed the end of the lease.
     reads_after_end: u32,
     over: bool,
+}
+
+/// When a client sends keep-alives.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Renewal {
+    Never,
+    Often,
+    /// Just after the deadline, when the leader may not have ended the lease yet. The client asks
+    /// for the remaining seconds, and assumes that it gets equally many answers in each second.
+    TooLate,
 }
 
 impl Leases {
     fn grant(&mut self, client: u64, rng: &mut Rng) -> Operation {
         self.leases += 1;
         let id = self.leases;
-        let (keeps_alive, keys, reads_after_end) = (rng.coin(), 0, 0);
-        self.held.insert(
-            client,
-            ClientLease { id, granted: false, keys, keeps_alive, reads_after_end, over: false },
-        );
+        let lease = ClientLease {
+            id,
+            granted: false,
+            keys: 0,
+            renewal: *rng.pick(&[Renewal::Never, Renewal::Often, Renewal::TooLate]),
+            answers_until_deadline: 0,
+            reads_after_end: 0,
+            over: false,
+        };
+        self.held.insert(client, lease);
         let ttl = rng.between(TTL_SECONDS.0, TTL_SECONDS.1) as i64;
         command(id, &Command::LeaseGrant { id, ttl })
     }
@@ -63,10 +79,12 @@ impl Workload for Leases {
         let held = self.held.get_mut(&client).expect("checked above");
         let id = held.id;
         let attach = if held.keys < KEYS_MAX { 6 } else { 0 };
-        let keep = if held.keeps_alive { 5 } else { 0 };
-        let place = match held.over {
-            true => 2,
-            false => rng.weighted(&[attach, keep, 6, 2, 1]),
+        let keep = if held.renewal == Renewal::Often { 5 } else { 0 };
+        let place = match held.renewal {
+            _ if held.over => 2,
+            Renewal::TooLate if held.answers_until_deadline < 0 => 1,
+            Renewal::TooLate => rng.weighted(&[attach, 0, 0, 1]),
+            _ => rng.weighted(&[attach, keep, 6, 2, 1]),
         };
         let number = rng.between(1, held.keys.max(1));
         Some(match place {
@@ -100,6 +118,13 @@ impl Workload for Leases {
                 self.held.remove(&client);
                 return observed;
             }
+        }
+        match kv::answer(end) {
+            Some(Reply::LeaseTimeToLive { ttl: 1, .. }) => held.answers_until_deadline += 1,
+            Some(Reply::LeaseTimeToLive { ttl: 0, .. }) => held.answers_until_deadline -= 1,
+            Some(Reply::LeaseTimeToLive { ttl: -1, .. }) => held.over = true,
+            Some(Reply::LeaseKeepAlive { .. }) => held.answers_until_deadline = 0,
+            _ => {}
         }
         // An error means that the lease has ended, or belongs to another client.
         let is_refused = kv::answer(end).is_none();
