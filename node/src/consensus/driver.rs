@@ -187,7 +187,8 @@ impl Driver {
         self.publish();
         while self.end.is_none() {
             if timer.deadline() != self.wake_at() {
-                timer.as_mut().reset(self.wake_at());
+                // After `reset`, tokio would also wake the thread at the old deadline.
+                timer.set(sleep_until(self.wake_at()));
             }
             tokio::select! {
                 biased;

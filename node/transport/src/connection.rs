@@ -370,18 +370,23 @@ pub(crate) async fn with_keepalive<T>(
     silence: Duration,
     work: impl Future<Output = T>,
 ) -> Result<T, ConnectionError> {
-    let mut keepalives = keepalive_interval(silence);
     tokio::pin!(work);
     loop {
         tokio::select! {
             biased;
             done = &mut work => return Ok(done),
-            _ = keepalives.tick() => {
+            () = keepalive_due(silence) => {
                 let keepalive = write_frame(writer, FrameKind::Pong, version, &[]);
                 within(silence, "a write", keepalive).await??;
             }
         }
     }
+}
+
+/// Waits until a listener that has sent nothing must send an empty pong. This takes longer than the
+/// time between two pings, so an idle connection needs only the answers to them.
+pub(crate) async fn keepalive_due(silence: Duration) {
+    sleep(silence / 3).await;
 }
 
 /// Appends a ping. It contains the time since `since` in microseconds, to measure the round trip.

@@ -105,8 +105,8 @@ pub struct Timing {
     pub connect: Duration,
     /// Timeout of the handshake, from the first byte to the answer.
     pub handshake: Duration,
-    /// A connection without received data for this long is considered dead. Four pings are sent in
-    /// this time.
+    /// A connection without received data for this long is considered dead. At least four pings are
+    /// sent in this time.
     pub silence: Duration,
     /// Minimum delay between two connection attempts.
     pub reconnect_min: Duration,

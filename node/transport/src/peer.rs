@@ -10,12 +10,10 @@ use bytes::Buf;
 use pgraft_replica::NodeId;
 use pgraft_watch as watch;
 use tokio::io::{AsyncRead, AsyncWrite, ReadHalf, WriteHalf};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::connection::backoff::Backoff;
-use crate::connection::{
-    self, Connection, ConnectionError, append_ping, dial, keepalive_interval, peer_changed,
-};
+use crate::connection::{self, Connection, ConnectionError, append_ping, dial, peer_changed};
 use crate::limits::{FRAME_BYTES_MAX, STABLE_AFTER, WRITE_BUFFER_BYTES_KEPT};
 use crate::net::Net;
 use crate::net::any_net::Stream;
@@ -204,15 +202,16 @@ async fn write<S: AsyncRead + AsyncWrite>(
     silence: Duration,
     since: Instant,
 ) -> ConnectionError {
-    let mut pings = keepalive_interval(silence);
+    let mut pinged_at = since;
     let mut buffer = Vec::new();
     loop {
         buffer.clear();
         buffer.shrink_to(WRITE_BUFFER_BYTES_KEPT);
-        tokio::select! {
-            biased;
-            _ = pings.tick() => append_ping(&mut buffer, version, since),
-            () = link.outbox.ready() => {}
+        let _either = timeout_at(pinged_at + silence / 4, link.outbox.ready()).await;
+        // If possible, the ping is sent together with a message, so that no node wakes up for it.
+        if pinged_at.elapsed() >= silence / 5 {
+            pinged_at = Instant::now();
+            append_ping(&mut buffer, version, since);
         }
         link.outbox.drain(&mut buffer, version);
         if let Err(error) = connection::write_frames(writer, &buffer, silence).await {

@@ -446,7 +446,6 @@ async fn write_answers<S: AsyncRead + AsyncWrite>(
     mut waiting: mpsc::Receiver<Vec<u8>>,
     silence: Duration,
 ) -> ConnectionError {
-    let mut keepalives = keepalive_interval(silence);
     let mut turn = Vec::new();
     loop {
         turn.clear();
@@ -455,7 +454,7 @@ async fn write_answers<S: AsyncRead + AsyncWrite>(
             received = waiting.recv_many(&mut turn, ANSWERS_QUEUED_MAX) => if received == 0 {
                 return ConnectionError::Stopping;
             },
-            _ = keepalives.tick() => {
+            () = connection::keepalive_due(silence) => {
                 let mut keepalive = Vec::new();
                 frame::append(&mut keepalive, FrameKind::Pong, version, &[]);
                 turn.push(keepalive);
