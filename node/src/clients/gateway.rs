@@ -89,6 +89,7 @@ pub(crate) struct Gateway {
     shared: Arc<Shared>,
     /// Shared by the reads of one thread.
     rounds: Arc<Mutex<Rounds>>,
+    readers: Readers,
 }
 
 /// State shared by all handles.
@@ -99,13 +100,12 @@ struct Shared {
     /// See [`Gateway::catch_up`].
     caught_up: watch::Sender<bool>,
     transport: Transport<AnyNet>,
-    readers: Readers,
     loader: Arc<ModuleLoader>,
     key_events: KeyEvents,
     quota: Quota,
     client_encryption: EncryptionSetting,
     /// How long a request waits for a leader before it fails.
-    time_limit: Duration,
+    election_wait: Duration,
     default_deadline: Duration,
     /// The address at which this node serves clients of etcd; empty if it does not.
     client_address: String,
@@ -134,13 +134,12 @@ impl Gateway {
             // Without clients of etcd, nobody waits for this.
             caught_up: watch::Sender::new(settings.client_address.is_empty()),
             transport: parts.transport,
-            readers: parts.readers,
             loader: parts.loader,
             key_events: KeyEvents::default(),
             quota: Quota::new(settings.quota_backend_bytes, parts.space),
             client_encryption: parts.client_encryption,
             // An election takes less than one timeout. The second one is for a split vote.
-            time_limit: Duration::from_millis(settings.election_timeout_ms) * 2,
+            election_wait: Duration::from_millis(settings.election_timeout_ms) * 2,
             default_deadline: Duration::from_millis(settings.request_timeout_ms),
             client_address: settings.client_address_for_others(),
             session: Session::default(),
@@ -149,7 +148,7 @@ impl Gateway {
             errors: AtomicU64::new(0),
             requests: Arc::default(),
         };
-        Gateway { shared: Arc::new(shared), rounds: Arc::default() }
+        Gateway { shared: Arc::new(shared), rounds: Arc::default(), readers: parts.readers }
     }
 
     /// Number of requests that failed since the node started.
@@ -163,7 +162,7 @@ impl Gateway {
     }
 
     pub(crate) fn readers(&self) -> &Readers {
-        &self.shared.readers
+        &self.readers
     }
 
     pub(crate) fn key_events(&self) -> &KeyEvents {
@@ -374,10 +373,10 @@ impl Gateway {
         PeerReply::decode(&body).map_err(|_| RpcError::Lost)
     }
 
-    /// Waits for a leader, at most until the deadline and for at most `time_limit`.
+    /// Waits for a leader, at most until the deadline and for at most `election_wait`.
     async fn leader(&self, deadline: Instant) -> Result<Leadership, Failure> {
         let mut leadership = self.shared.leadership.clone();
-        let until = deadline.min(Instant::now() + self.shared.time_limit);
+        let until = deadline.min(Instant::now() + self.shared.election_wait);
         let known = leadership.wait_for(|now| now.leader.is_some() || now.closed);
         match timeout_at(until, known).await {
             Ok(Ok(now)) if !now.closed => Ok(*now),

@@ -2,12 +2,16 @@
 //! state.db, so queries do not block writes.
 //!
 //! Short queries need few workers. If no query ends for [`LONG`], the workers are busy with long
-//! ones, and every waiting query gets a worker of its own. The operating system then divides the
-//! CPU time among the threads. A query is stopped when its client has given up.
+//! ones, and their number is doubled. The operating system then divides the CPU time among the
+//! threads. A query is stopped when its client has given up.
+//!
+//! Waking another thread costs as much as a short query. So queries and answers are passed between
+//! the threads in batches: see [`Dispatcher`].
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,8 +23,8 @@ use pgraft_store::{Disk, OpenError, SnapshotSource, StateReader};
 use pgraft_watch as watch;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot::error::TryRecvError;
-use tokio::sync::{Semaphore, oneshot};
-use tokio::time::timeout;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{sleep, timeout};
 
 use crate::chain;
 use crate::clients::gateway::stopping;
@@ -52,19 +56,63 @@ const SNAPSHOT_MS_MAX: u64 = 10;
 const LONG: Duration = Duration::from_millis(10);
 
 /// A query, as a function that a worker calls with its `Querier`.
-type Work = Box<dyn FnOnce(Result<&mut Querier, Fault>) -> Result<(), ()> + Send>;
+type Work = Box<dyn FnOnce(Result<&mut Querier, Fault>, &Dispatcher) -> Result<(), ()> + Send>;
 
 /// A query that waits for a worker.
 struct QueryJob {
     work: Work,
     /// The query must see this log entry.
     index: Index,
+    dispatcher: Arc<Dispatcher>,
+}
+
+/// A task on a thread whose queries are not answered yet. It calls workers when the thread has
+/// added all its queries, and delivers the answers when a worker has finished them, or after
+/// [`LONG`].
+#[derive(Default)]
+struct Dispatcher {
+    /// Each function delivers one answer.
+    answers: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
+    wake: Notify,
+}
+
+impl Dispatcher {
+    /// Runs until no query refers to it.
+    async fn run(mut self: Arc<Dispatcher>, shared: Arc<Shared>) {
+        let mut check = pin!(sleep(LONG));
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut check => {
+                    shared.start_more_if_stuck();
+                    check.set(sleep(LONG));
+                }
+                () = self.wake.notified() => shared.call_worker_if_needed(),
+            }
+            self = match Arc::try_unwrap(self) {
+                Ok(unused) => return unused.deliver(),
+                Err(in_use) => in_use,
+            };
+            self.deliver();
+        }
+    }
+
+    fn deliver(&self) {
+        let answers = std::mem::take(&mut *lock(&self.answers));
+        answers.into_iter().for_each(|deliver| deliver());
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Handle of the readers. The workers end after [`Readers::close`].
 #[derive(Clone)]
 pub(crate) struct Readers {
     shared: Arc<Shared>,
+    /// Shared by the queries of one thread.
+    dispatcher: Arc<Mutex<Weak<Dispatcher>>>,
 }
 
 struct Shared {
@@ -76,8 +124,6 @@ struct Shared {
     applied: watch::Receiver<Index>,
     committed: CommitWaiter,
     pool: Mutex<Pool>,
-    /// One permit for each idle worker that was called and has not begun yet.
-    calls: Semaphore,
 }
 
 #[derive(Default)]
@@ -86,11 +132,17 @@ struct Pool {
     waiting: VecDeque<QueryJob>,
     workers: Vec<WorkerEnded>,
     workers_alive: usize,
-    /// Workers that wait for a call.
-    workers_idle: usize,
-    /// When a worker last looked for a query, or workers were last started; milliseconds of
+    /// Workers that wait for a call. The last one is called first, because its cache is the newest.
+    workers_idle: Vec<oneshot::Sender<()>>,
+    /// When a worker last looked for a query, or a worker was last called; milliseconds of
     /// CLOCK_BOOTTIME.
     progress_ms: u64,
+}
+
+impl Pool {
+    fn workers_busy(&self) -> usize {
+        self.workers_alive - self.workers_idle.len()
+    }
 }
 
 impl Readers {
@@ -112,9 +164,13 @@ impl Readers {
             applied,
             committed,
             pool: Mutex::default(),
-            calls: Semaphore::new(0),
         };
-        Readers { shared: Arc::new(shared) }
+        Readers { shared: Arc::new(shared), dispatcher: Arc::default() }
+    }
+
+    /// A handle of the same workers, for the queries of another thread.
+    pub(crate) fn for_other_thread(&self) -> Readers {
+        Readers { shared: Arc::clone(&self.shared), dispatcher: Arc::default() }
     }
 
     /// Makes all following queries read this generation, after a snapshot was installed.
@@ -127,8 +183,7 @@ impl Readers {
         let mut pool = self.shared.pool();
         pool.is_closed = true;
         pool.waiting.clear();
-        let idle = std::mem::take(&mut pool.workers_idle);
-        self.shared.calls.add_permits(idle);
+        pool.workers_idle.clear();
     }
 
     /// Returns the workers, so that the caller can wait for their end after [`Readers::close`].
@@ -231,10 +286,10 @@ impl Readers {
         work: impl FnOnce(&mut Querier) -> Result<T, Fault> + Send + 'static,
     ) -> Result<T, Failure> {
         let index = self.see_applied().await?;
-        let (reply, mut answer) = oneshot::channel();
+        let (reply, answer) = oneshot::channel();
         let given_up = GivenUp::default();
         let is_given_up = Arc::clone(&given_up.0);
-        let work = Box::new(move |querier: Result<&mut Querier, Fault>| {
+        let work = Box::new(move |querier: Result<&mut Querier, Fault>, to: &Dispatcher| {
             if reply.is_closed() {
                 return Ok(());
             }
@@ -247,22 +302,23 @@ impl Readers {
                 Failure::new(FailureKind::Internal, format!("query failed: {}", chain(&fault)))
             });
             let worked = result.as_ref().map_or(Err(()), |_| Ok(()));
-            let _gone = reply.send(result);
+            lock(&to.answers).push(Box::new(move || _ = reply.send(result)));
             worked
         });
         // If the readers are closed, the job is dropped, and `answer` fails below.
-        self.shared.submit(QueryJob { work, index });
-        // The other queries of the same ReadIndex round are added first. A worker that is called
-        // earlier would open a snapshot for each of them.
-        tokio::task::yield_now().await;
-        self.shared.call_worker_if_needed();
-        let answer = loop {
-            match timeout(LONG, &mut answer).await {
-                Ok(answer) => break answer,
-                Err(_elapsed) => self.shared.start_more_if_stuck(),
-            }
-        };
-        answer.unwrap_or_else(|_| Err(stopping()))
+        self.shared.submit(QueryJob { work, index, dispatcher: self.dispatcher() });
+        answer.await.unwrap_or_else(|_| Err(stopping()))
+    }
+
+    /// Returns the dispatcher of this thread. Starts one if none is running.
+    fn dispatcher(&self) -> Arc<Dispatcher> {
+        let mut running = lock(&self.dispatcher);
+        running.upgrade().unwrap_or_else(|| {
+            let new = Arc::<Dispatcher>::default();
+            *running = Arc::downgrade(&new);
+            tokio::spawn(Arc::clone(&new).run(Arc::clone(&self.shared)));
+            new
+        })
     }
 }
 
@@ -281,6 +337,7 @@ impl Shared {
     fn submit(&self, job: QueryJob) {
         let mut pool = self.pool();
         if !pool.is_closed {
+            job.dispatcher.wake.notify_one();
             pool.waiting.push_back(job);
         }
     }
@@ -288,24 +345,23 @@ impl Shared {
     /// Calls a worker if too few are busy for the waiting jobs.
     fn call_worker_if_needed(self: &Arc<Shared>) {
         let mut pool = self.pool();
-        let busy = pool.workers_alive - pool.workers_idle;
+        let busy = pool.workers_busy();
         if busy < SHORT_WORKERS && pool.waiting.len() > busy * WAITING_MAX {
             self.call_worker(&mut pool);
         }
     }
 
-    /// Calls a worker for each waiting query, if no query has ended for a while. Otherwise makes
+    /// Doubles the number of busy workers, if no query has ended for a while. Otherwise makes
     /// sure that all workers for short queries are busy.
     fn start_more_if_stuck(self: &Arc<Shared>) {
         let (mut pool, now_ms) = (self.pool(), self.env.boottime_ms());
         if u128::from(now_ms.saturating_sub(pool.progress_ms)) < LONG.as_millis() {
-            if pool.workers_alive - pool.workers_idle < SHORT_WORKERS && !pool.waiting.is_empty() {
+            if pool.workers_busy() < SHORT_WORKERS && !pool.waiting.is_empty() {
                 self.call_worker(&mut pool);
             }
             return;
         }
-        pool.progress_ms = now_ms;
-        for _ in 0..pool.waiting.len() {
+        for _ in 0..pool.waiting.len().min(pool.workers_busy().max(1)) {
             if !self.call_worker(&mut pool) {
                 return;
             }
@@ -314,9 +370,9 @@ impl Shared {
 
     /// Wakes an idle worker, or starts one. Returns false if no further worker is possible now.
     fn call_worker(self: &Arc<Shared>, pool: &mut Pool) -> bool {
-        if pool.workers_idle > 0 {
-            pool.workers_idle -= 1;
-            self.calls.add_permits(1);
+        pool.progress_ms = self.env.boottime_ms();
+        if let Some(idle) = pool.workers_idle.pop() {
+            let _node_ended = idle.send(());
             return true;
         }
         if pool.workers_alive == WORKERS_MAX {
@@ -345,16 +401,22 @@ impl Shared {
     /// Does jobs until none arrives for a while.
     async fn run(&self) {
         let (mut open, mut opened_ms): (Option<(u64, Querier)>, u64) = (None, 0);
+        let mut has_answers: Option<Arc<Dispatcher>> = None;
         loop {
             let (job, now_ms) = (self.next(), self.env.boottime_ms());
+            let next = job.as_ref().map(|job| &job.dispatcher);
+            let has_more = |of: &_| next.is_some_and(|next| Arc::ptr_eq(next, of));
+            if let Some(finished) = has_answers.take_if(|last| !has_more(last)) {
+                finished.wake.notify_one();
+            }
             if job.is_none() || now_ms.saturating_sub(opened_ms) >= SNAPSHOT_MS_MAX {
                 opened_ms = now_ms;
                 open = open.and_then(|(generation, mut querier)| {
                     querier.close_snapshot().is_ok().then_some((generation, querier))
                 });
             }
-            if let Some(QueryJob { work, index }) = job {
-                if work(self.querier(&mut open, index)).is_err() {
+            if let Some(QueryJob { work, index, dispatcher }) = job {
+                if work(self.querier(&mut open, index), has_answers.insert(dispatcher)).is_err() {
                     // A connection that failed is not used again.
                     open = None;
                 }
@@ -373,6 +435,7 @@ impl Shared {
     /// Waits until a job is there. Returns false if the worker must end; it is then already
     /// subtracted from `workers_alive`.
     async fn wait_for_call(&self) -> bool {
+        let (call, mut called) = oneshot::channel();
         {
             let mut pool = self.pool();
             if !pool.waiting.is_empty() {
@@ -382,27 +445,24 @@ impl Shared {
                 pool.workers_alive -= 1;
                 return false;
             }
-            pool.workers_idle += 1;
+            pool.workers_idle.push(call);
         }
-        if let Ok(call) = timeout(IDLE, self.calls.acquire()).await {
-            call.expect("never closed").forget();
+        if timeout(IDLE, &mut called).await.is_ok() {
             return true;
         }
-        {
-            let mut pool = self.pool();
-            if pool.workers_idle > 0 {
-                pool.workers_idle -= 1;
-                pool.workers_alive -= 1;
-                return false;
-            }
+        let mut pool = self.pool();
+        // It may have been called at the last moment.
+        if called.try_recv().is_ok() {
+            return true;
         }
-        // All idle workers were called at the last moment, so there is a permit for this one.
-        self.calls.acquire().await.expect("never closed").forget();
-        true
+        drop(called);
+        pool.workers_idle.retain(|call| !call.is_closed());
+        pool.workers_alive -= 1;
+        false
     }
 
     fn pool(&self) -> MutexGuard<'_, Pool> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pool)
     }
 
     /// Returns the worker's querier, with a snapshot that contains the entry `index`.

@@ -47,8 +47,8 @@ pub(super) struct Backend {
     remote: RemoteGateway,
     data_dir: PathBuf,
     /// How long an election may take.
-    time_limit: Duration,
-    /// There has been no leader for longer than `time_limit`.
+    election_wait: Duration,
+    /// There has been no leader for longer than `election_wait`.
     leader_lost: Arc<AtomicBool>,
     /// The highest index that a client has received from this node. This node may not have applied
     /// it yet, because the answer to a change can come from the leader.
@@ -64,16 +64,16 @@ impl Backend {
         identity: Identity,
         remote: RemoteGateway,
     ) -> Backend {
-        let time_limit = Duration::from_millis(settings.election_timeout_ms) * 2;
+        let election_wait = Duration::from_millis(settings.election_timeout_ms) * 2;
         let leader_lost = Arc::new(AtomicBool::new(false));
         let leadership = remote.gateway().leadership();
-        tokio::spawn(note_lost_leader(leadership, time_limit, Arc::clone(&leader_lost)));
+        tokio::spawn(note_lost_leader(leadership, election_wait, Arc::clone(&leader_lost)));
         Backend {
             env: Arc::clone(env),
             identity,
             remote,
             data_dir: settings.data_dir.clone(),
-            time_limit,
+            election_wait,
             leader_lost,
             confirmed: AtomicU64::new(0),
             client_urls: Mutex::default(),
@@ -132,13 +132,13 @@ impl Backend {
     /// `confirmed`, because a client expects to see its own changes.
     async fn catch_up(&self) -> Result<(), Failure> {
         let mut caught_up = self.remote.gateway().caught_up();
-        if timeout(self.time_limit, caught_up.wait_for(|is_done| *is_done)).await.is_err() {
+        if timeout(self.election_wait, caught_up.wait_for(|is_done| *is_done)).await.is_err() {
             return Err(internal("this node does not have the newest data yet".to_owned()));
         }
         let Some(before) = self.confirmed.load(Ordering::Relaxed).checked_sub(1) else {
             return Ok(());
         };
-        if timeout(self.time_limit, self.applied_above(before)).await.is_err() {
+        if timeout(self.election_wait, self.applied_above(before)).await.is_err() {
             // This node is cut off from the others. Later reads must not wait again.
             self.confirmed.store(0, Ordering::Relaxed);
         }
@@ -244,7 +244,7 @@ impl Node for Backend {
     }
 
     async fn leader_lost(&self) {
-        wait_until_lost(&mut self.remote.gateway().leadership(), self.time_limit).await;
+        wait_until_lost(&mut self.remote.gateway().leadership(), self.election_wait).await;
     }
 
     fn view(&self) -> View {
@@ -349,14 +349,14 @@ async fn pass_on(
     }
 }
 
-/// Waits until there has been no leader for `time_limit`.
-async fn wait_until_lost(leadership: &mut watch::Receiver<Leadership>, time_limit: Duration) {
+/// Waits until there has been no leader for `election_wait`.
+async fn wait_until_lost(leadership: &mut watch::Receiver<Leadership>, election_wait: Duration) {
     loop {
         if leadership.wait_for(|now| now.leader.is_none()).await.is_err() {
             return;
         }
         let elected = leadership.wait_for(|now| now.leader.is_some());
-        match timeout(time_limit, elected).await {
+        match timeout(election_wait, elected).await {
             Ok(Ok(_)) => {}
             Ok(Err(_)) | Err(_) => return,
         }
@@ -365,11 +365,11 @@ async fn wait_until_lost(leadership: &mut watch::Receiver<Leadership>, time_limi
 
 async fn note_lost_leader(
     mut leadership: watch::Receiver<Leadership>,
-    time_limit: Duration,
+    election_wait: Duration,
     is_lost: Arc<AtomicBool>,
 ) {
     loop {
-        wait_until_lost(&mut leadership, time_limit).await;
+        wait_until_lost(&mut leadership, election_wait).await;
         is_lost.store(true, Ordering::Relaxed);
         if leadership.wait_for(|now| now.leader.is_some()).await.is_err() {
             return;

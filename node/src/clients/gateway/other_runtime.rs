@@ -2,9 +2,10 @@
 //! All other requests run on the runtime of the node, because they must not be interrupted.
 
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
 
 use super::Gateway;
 use crate::clients::rpc::{Answer, Op, Request};
@@ -16,6 +17,25 @@ pub(crate) struct RemoteGateway {
     /// The same gateway with its own ReadIndex rounds, which run on the caller's thread.
     for_reads: Gateway,
     runtime: Handle,
+    /// To the node's thread, and back to the thread of the first caller.
+    queues: Arc<OnceLock<(Queue, Queue)>>,
+}
+
+/// Functions that another thread calls.
+type Queue = mpsc::UnboundedSender<Box<dyn FnOnce() + Send>>;
+
+/// Creates a queue that passes its functions on in batches, because it is expensive to wake a
+/// thread. A batch is complete when the tasks of `from` that were ready have run.
+fn queue(from: &Handle, to: Handle) -> Queue {
+    let (queue, mut waiting): (Queue, _) = mpsc::unbounded_channel();
+    from.spawn(async move {
+        let mut batch = Vec::new();
+        while waiting.recv_many(&mut batch, usize::MAX).await > 0 {
+            let batch = std::mem::take(&mut batch);
+            to.spawn(async move { batch.into_iter().for_each(|function| function()) });
+        }
+    });
+    queue
 }
 
 impl RemoteGateway {
@@ -24,8 +44,9 @@ impl RemoteGateway {
     /// # Panics
     /// Outside of the node's runtime.
     pub(crate) fn new(gateway: Gateway) -> RemoteGateway {
-        let for_reads = Gateway { rounds: Arc::default(), ..gateway.clone() };
-        RemoteGateway { gateway, for_reads, runtime: Handle::current() }
+        let readers = gateway.readers.for_other_thread();
+        let for_reads = Gateway { rounds: Arc::default(), readers, ..gateway.clone() };
+        RemoteGateway { gateway, for_reads, runtime: Handle::current(), queues: Arc::default() }
     }
 
     /// Returns the gateway. Use it only to call functions that do not wait.
@@ -48,6 +69,19 @@ impl RemoteGateway {
         if matches!(request.op, Op::Query { .. } | Op::Evaluate { .. }) {
             return Some(self.for_reads.handle(request).await);
         }
-        self.run(|gateway| async move { gateway.handle(request).await }).await
+        let (to_node, to_caller) = self.queues.get_or_init(|| {
+            let caller = Handle::current();
+            (queue(&caller, self.runtime.clone()), queue(&self.runtime, caller))
+        });
+        let (gateway, to_caller) = (self.gateway.clone(), to_caller.clone());
+        let (reply, answer) = oneshot::channel();
+        let begin = move || {
+            tokio::spawn(async move {
+                let answer = gateway.handle(request).await;
+                let _node_ended = to_caller.send(Box::new(move || _ = reply.send(answer)));
+            });
+        };
+        to_node.send(Box::new(begin)).ok()?;
+        answer.await.ok()
     }
 }

@@ -61,7 +61,7 @@ impl Gateway {
         // The other requests do not wait for the one that activates the alarm: this can take long.
         if !quota.space.has_alarm()
             && let Ok(_only_one) = quota.activating.try_lock()
-            && let Err(failure) = self.report_no_space().await
+            && let Err(failure) = Box::pin(self.report_no_space()).await
         {
             tracing::warn!(%failure, "the alarm NOSPACE could not be activated");
         }

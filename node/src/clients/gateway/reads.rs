@@ -66,7 +66,7 @@ impl Gateway {
             };
             if let Some(index) = index {
                 let mut applied = self.shared.applied.clone();
-                self.shared.readers.announce_query();
+                self.readers.announce_query();
                 let reached = applied.wait_for(|applied| *applied >= index);
                 return match timeout_at(deadline, reached).await {
                     Ok(Ok(_)) => Ok(()),
@@ -122,7 +122,7 @@ impl Gateway {
     async fn read_index(&self) -> Option<Index> {
         let mut changes = self.shared.leadership.clone();
         let leader = *changes.borrow_and_update();
-        let until = Instant::now() + self.shared.time_limit;
+        let until = Instant::now() + self.shared.election_wait;
         let round = async {
             if leader.own {
                 return self.ask(|reply| DriverRequest::ReadIndex { reply }).await?.ok();

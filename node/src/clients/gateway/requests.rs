@@ -61,6 +61,7 @@ impl Gateway {
         answer
     }
 
+    /// Rare work is boxed, because the future of each request is as large as its largest branch.
     async fn carry_out(&self, request: Request) -> Result<Answer, Failure> {
         let deadline = self.deadline(request.deadline_ms);
         // Names with this prefix identify nodes and machines, so a client must not use them.
@@ -103,7 +104,7 @@ impl Gateway {
                 let change = Change::decode(&change)
                     .map_err(|error| Failure::new(FailureKind::BadRequest, error.to_string()))?;
                 let options = ChangeOptions { dry_run, force };
-                self.change(&request.principal, change, options, deadline).await
+                Box::pin(self.change(&request.principal, change, options, deadline)).await
             }
             Op::Machines { stale } => self.list(stale, deadline).await,
             Op::Events { machine, since, limit } => {
@@ -206,7 +207,7 @@ impl Gateway {
         }
         let check = || {
             let (machine, principal) = (machine.to_owned(), principal.to_owned());
-            self.shared.readers.check(machine, principal, payload.clone())
+            self.readers.check(machine, principal, payload.clone())
         };
         // After a rejection by the host, the command is written to the log, and the result of
         // applying it is final.
@@ -229,7 +230,7 @@ impl Gateway {
         if !stale {
             self.wait_until_readable(self.deadline(deadline_ms)).await?;
         }
-        self.shared.readers.snapshot().await
+        self.readers.snapshot().await
     }
 
     pub(super) fn deadline(&self, asked_ms: u32) -> Instant {
