@@ -205,7 +205,6 @@ pub fn build(root: &Path, tree: &Path, folder: &Path) -> Result<PathBuf, String>
     }
     // The checkers must find the bugs without the assertions that a release does not have.
     cargo.args(["--config", "profile.dev.debug-assertions=false"]);
-    cargo.args(["--config", "profile.dev.package.pgraft-model.opt-level=1"]);
     // The variables that cargo has set for this program must not influence the new build.
     for (name, _) in std::env::vars_os() {
         let name = name.to_string_lossy().into_owned();

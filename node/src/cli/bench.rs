@@ -221,7 +221,9 @@ impl Load {
         }
         let address = &self.with.etcd[self.number as usize % self.with.etcd.len()];
         let watched = (self.operation == Operation::Watch).then(|| self.key(0));
-        Ok(Server::Etcd(Box::new(etcd::Client::connect(address, watched).await?)))
+        let client = etcd::Client::connect(address, watched).await;
+        let client = client.map_err(|error| Error::Other(format!("{address}: {error}")))?;
+        Ok(Server::Etcd(Box::new(client)))
     }
 
     /// The key of a request. A client that watches always writes the same key.
