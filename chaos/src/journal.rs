@@ -171,11 +171,11 @@ impl Journal {
         self.inner().mark(name);
     }
 
-    /// Adds a violation to the history. `of` is the violated rule.
-    pub(crate) fn violation(&self, of: &str, says: impl Into<String>) {
+    /// Adds a violation of `rule` to the history.
+    pub(crate) fn violation(&self, rule: &str, says: impl Into<String>) {
         let mut inner = self.inner();
         if inner.violations.len() < VIOLATIONS_MAX {
-            let violation = Violation { of: of.to_owned(), says: says.into() };
+            let violation = Violation { of: rule.to_owned(), says: says.into() };
             inner.violations.push(violation.clone());
             inner.append(EventKind::Violation(violation));
         }

@@ -71,21 +71,23 @@ impl Focus {
         if kept == all {
             return None;
         }
-        let of =
+        let drawn_share =
             format!("{} of {} operations are drawn", grouped(kept as u64), grouped(all as u64));
         let lanes = match self.lanes_all.saturating_sub(LANES_MAX) {
             0 => String::new(),
             more => format!(" Clients of {more} more lanes are not drawn."),
         };
         if self.is_whole {
-            return Some(format!("{of}.{lanes} Throughput and percentiles count all operations."));
+            return Some(format!(
+                "{drawn_share}.{lanes} Throughput and percentiles count all operations."
+            ));
         }
         let beside = if self.offending.is_empty() { "the opening" } else { "the failure" };
         let spans = self.whole_us.iter().take(SPANS_NAMED);
         let spans: Vec<String> =
             spans.map(|(from, to)| format!("{} to {}", seconds(*from), seconds(*to))).collect();
         Some(format!(
-            "{of}: those nearest to {beside}, all from {}.{lanes} \
+            "{drawn_share}: those nearest to {beside}, all from {}.{lanes} \
              Throughput and percentiles count all operations.",
             spans.join(", "),
         ))

@@ -131,9 +131,11 @@ pub(crate) fn verdicts(lines: &[VerdictLine]) -> String {
 /// Violations that were found during the run.
 pub(crate) fn violations(events: &RunEvents) -> String {
     let rows = events.violations.iter().map(|(at_us, violation)| {
-        let (of, says) = (escaped(&violation.of), escaped(&shortened(&violation.says, CELL_MAX)));
+        let (rule, says) = (escaped(&violation.of), escaped(&shortened(&violation.says, CELL_MAX)));
         let at = span_button(*at_us, *at_us, &seconds(*at_us));
-        format!("<tr class=\"fail\"><td>{at}</td><th scope=\"row\">{of}</th><td>{says}</td></tr>\n")
+        format!(
+            "<tr class=\"fail\"><td>{at}</td><th scope=\"row\">{rule}</th><td>{says}</td></tr>\n"
+        )
     });
     let rows: Vec<String> = rows.collect();
     let body = table(&["at", "invariant", "what was found"], &rows);

@@ -113,8 +113,8 @@ impl Sweep<'_> {
         if rank == Rank::Fail {
             let trial = with_log(&self.suite, &scenario, &case, trial)?;
             let arguments = self.arguments;
-            let of = (&case, &trial);
-            keep_failure(&self.suite, &scenario, of, arguments.shrink, &arguments.keep)?;
+            let failed_run = (&case, &trial);
+            keep_failure(&self.suite, &scenario, failed_run, arguments.shrink, &arguments.keep)?;
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ const LINES_MAX: usize = 200;
 /// `until` is the position of the violation in the log: index and position in the entry.
 /// `offending` contains the operations that the checker names. `key` returns the key that an
 /// operation touches, or `None` if it may touch all keys.
-pub(super) fn of(
+pub(super) fn operations_leading_to(
     history: &PreparedHistory<'_>,
     machine: &str,
     until: (u64, u32),
@@ -65,7 +65,7 @@ pub(super) fn explain(
     let machine = &offending[0].invoke.machine;
     let checker = checkers.get(machine).filter(|checker| checker.is_by_key());
     let key = |one: &Operation<'_>| checker.and_then(|checker| checker.key(one));
-    let (_, mut lines) = of(history, machine, until, &verdict.operations, &key);
+    let (_, mut lines) = operations_leading_to(history, machine, until, &verdict.operations, &key);
     lines.extend(verdict.window.drain(..).filter(|line| !line.starts_with('#')));
     verdict.window = lines;
 }

@@ -81,8 +81,13 @@ fn invariant(
             let module = modules.iter().find(|module| module.name() == machine);
             let key = |one: &Operation<'_>| key_of(module?, one);
             let until = (*index, u32::MAX);
-            let (operations, window) =
-                cause::of(history, machine, until, &applied_at(history, *index), &key);
+            let (operations, window) = cause::operations_leading_to(
+                history,
+                machine,
+                until,
+                &applied_at(history, *index),
+                &key,
+            );
             Verdict::fail(says, operations).with_window(window)
         }
     }

@@ -136,9 +136,9 @@ impl RaftChecker {
         self.inner().ledger.last()
     }
 
-    fn require(&self, of: &str, check: Check) {
+    fn require(&self, rule: &str, check: Check) {
         if let Err(violation) = check {
-            self.journal.violation(of, violation.to_string());
+            self.journal.violation(rule, violation.to_string());
         }
     }
 }

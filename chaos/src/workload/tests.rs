@@ -276,9 +276,9 @@ fn a_mixture_draws_by_weight_and_routes_answers_to_their_workload() {
     let mut harness = Harness::new(Planted::Nothing);
     let records = harness.run(&mut Mixed::new(&weights), seed(), 2000, false);
     assert_eq!(contradiction(&records), None);
-    let of = |name| records.iter().filter(|record| record.operation.workload == name).count();
-    assert!((1100..1300).contains(&of(Name::Register)), "{}", of(Name::Register));
-    assert!((500..700).contains(&of(Name::Bank)) && of(Name::Members) > 130);
-    assert_eq!(of(Name::Watch), 0);
+    let count_of = |name| records.iter().filter(|record| record.operation.workload == name).count();
+    assert!((1100..1300).contains(&count_of(Name::Register)), "{}", count_of(Name::Register));
+    assert!((500..700).contains(&count_of(Name::Bank)) && count_of(Name::Members) > 130);
+    assert_eq!(count_of(Name::Watch), 0);
     assert!(with_facts(&records, |fact| matches!(fact, Fact::Balances { .. })) > 100);
 }

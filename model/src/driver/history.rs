@@ -194,7 +194,9 @@ pub(super) fn voters(conf: &ConfState) -> (u8, u8) {
 
 /// Whether `nodes` contains a majority of both groups of voters. An empty group is ignored.
 pub(super) fn is_quorum(nodes: u8, (incoming, outgoing): (u8, u8)) -> bool {
-    let has_majority = |of: u8| of == 0 || 2 * (nodes & of).count_ones() > of.count_ones();
+    let has_majority = |voter_set: u8| {
+        voter_set == 0 || 2 * (nodes & voter_set).count_ones() > voter_set.count_ones()
+    };
     has_majority(incoming) && has_majority(outgoing)
 }
 

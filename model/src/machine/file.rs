@@ -77,14 +77,14 @@ impl MachineFile {
             pgraft_engine::component(&guest).map_err(|error| format!("{shown}: {error:#}"))?;
         let compiled = pgraft_engine::precompile(&component);
         let compiled = compiled.map_err(|error| format!("{shown}: {error:#}"))?;
-        self.of(&Module::new(&self.name()?, component, compiled))
+        self.subject_from(&Module::new(&self.name()?, component, compiled))
     }
 
     /// Makes a subject from a module that is already compiled.
     ///
     /// # Errors
     /// If the module cannot be used, or an option is invalid.
-    pub fn of(&self, module: &Module) -> Result<Subject, String> {
+    pub fn subject_from(&self, module: &Module) -> Result<Subject, String> {
         let config = bytes(&self.config)?;
         let subject =
             Subject::new(module, &config, self.clients()?).map_err(|fault| fault.to_string())?;

@@ -326,12 +326,12 @@ impl Hash for State {
 
 impl PartialEq for State {
     fn eq(&self, other: &State) -> bool {
-        let of =
+        let other_fields =
             |state: &State| (state.context, state.repeats, state.woken, state.violation.clone());
         self.machine == other.machine
             && self.done == other.done
             && self.last == other.last
-            && of(self) == of(other)
+            && other_fields(self) == other_fields(other)
     }
 }
 

@@ -30,7 +30,8 @@ fn counter(clients: &[&str], query: &str) -> Report {
         repeats: 1,
         no_hosts: false,
     };
-    let subject = file.of(&Module::new("counter", component.to_vec(), compiled.to_vec())).unwrap();
+    let subject =
+        file.subject_from(&Module::new("counter", component.to_vec(), compiled.to_vec())).unwrap();
     let report = check("counter", subject, &Bounds::everything(0));
     print!("{report}");
     report
@@ -65,5 +66,5 @@ fn a_file_that_is_no_module_is_refused() {
     };
     assert!(file.subject().unwrap_err().contains("exist.wasm"));
     let odd = MachineFile { clients: vec!["0x123".to_owned()], ..file };
-    assert!(odd.of(&Module::built_in("kv")).unwrap_err().contains("even number"));
+    assert!(odd.subject_from(&Module::built_in("kv")).unwrap_err().contains("even number"));
 }

@@ -294,6 +294,6 @@ impl Model for StoreModel {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        properties::of(self)
+        properties::for_model(self)
     }
 }

@@ -10,7 +10,7 @@ use super::state::{Down, Faults, Origin, State, StoreModel, Up};
 pub(super) const AGREES: &str = "the store agrees with its specification";
 
 /// The properties of a model. A canary only has the property that it violates.
-pub(super) fn of(stores: &StoreModel) -> Vec<Property<StoreModel>> {
+pub(super) fn for_model(stores: &StoreModel) -> Vec<Property<StoreModel>> {
     let mut all = vec![Property::always(AGREES, |_, state| !matches!(state, State::Wrong(_)))];
     if stores.bug != PlantedBug::None {
         return all;

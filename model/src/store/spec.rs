@@ -219,10 +219,12 @@ impl Spec {
         if generation != self.generation {
             return Err(format!("generation {generation} instead of {}", self.generation));
         }
-        let (index, of) = truncated;
+        let (index, truncated_term) = truncated;
         let allowed = self.truncated_min..=self.truncated_max;
-        if !allowed.contains(&index) || of != self.term_at(index) {
-            return Err(format!("truncated at {index} in term {of} instead of {self:?}"));
+        if !allowed.contains(&index) || truncated_term != self.term_at(index) {
+            return Err(format!(
+                "truncated at {index} in term {truncated_term} instead of {self:?}"
+            ));
         }
         Ok(())
     }

@@ -298,14 +298,16 @@ fn global_entry() -> Vec<u8> {
     out
 }
 
-fn value_type(of: wasmparser::ValType) -> ValType {
-    match of {
+fn value_type(parsed_type: wasmparser::ValType) -> ValType {
+    match parsed_type {
         wasmparser::ValType::I32 => ValType::I32,
         wasmparser::ValType::I64 => ValType::I64,
         wasmparser::ValType::F32 => ValType::F32,
         wasmparser::ValType::F64 => ValType::F64,
         wasmparser::ValType::V128 => ValType::V128,
-        wasmparser::ValType::Ref(of) if of.is_extern_ref() => ValType::Ref(RefType::EXTERNREF),
+        wasmparser::ValType::Ref(reference) if reference.is_extern_ref() => {
+            ValType::Ref(RefType::EXTERNREF)
+        }
         wasmparser::ValType::Ref(_) => ValType::Ref(RefType::FUNCREF),
     }
 }

@@ -322,12 +322,12 @@ impl Surveyor {
         let mut locals = body.get_locals_reader().map_err(error_message)?;
         for _ in 0..locals.get_count() {
             let offset = locals.original_position();
-            let (count, of) = locals.read().map_err(error_message)?;
-            wide |= of == ValType::V128;
+            let (count, local_type) = locals.read().map_err(error_message)?;
+            wide |= local_type == ValType::V128;
             // Check the limit first, because defining locals takes memory.
             self.survey.locals = self.survey.locals.saturating_add(u64::from(count));
             at_most("locals", self.survey.locals, LOCALS_MAX)?;
-            validator.define_locals(offset, count, of).map_err(error_message)?;
+            validator.define_locals(offset, count, local_type).map_err(error_message)?;
         }
         let locals = u64::from(validator.len_locals());
         at_most("locals of one function", locals, FUNCTION_LOCALS_MAX)?;
@@ -404,8 +404,8 @@ impl Survey {
     }
 
     fn check_instances(&self) -> Result<(), String> {
-        let sum = |of: fn(&CoreModule) -> u32| -> u64 {
-            self.instantiated().map(|module| u64::from(of(module))).sum()
+        let sum = |count_in: fn(&CoreModule) -> u32| -> u64 {
+            self.instantiated().map(|module| u64::from(count_in(module))).sum()
         };
         at_most("memories", sum(|module| module.memories), MEMORIES_MAX)?;
         at_most("tables", sum(|module| module.tables), TABLES_MAX)

@@ -319,7 +319,7 @@ impl Applier {
                 Some(_) => continue,
                 None => {}
             }
-            let module = self.modules.of(name, sha256)?;
+            let module = self.modules.for_machine(name, sha256)?;
             let state = self.state.as_mut().expect("no call is going on");
             if let Some(component) = self.modules.component(sha256) {
                 self.rows.blobs.keep(state, *sha256, &component)?;

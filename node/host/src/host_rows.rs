@@ -105,7 +105,7 @@ impl Wakes {
     }
 
     /// The wake time of a machine; 0 = none.
-    pub(crate) fn of(&self, machine: u32) -> u64 {
+    pub(crate) fn wake_time(&self, machine: u32) -> u64 {
         self.times.get(&machine).copied().unwrap_or(0)
     }
 

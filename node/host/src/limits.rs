@@ -66,7 +66,7 @@ impl Limits {
     };
 
     /// The limit with this name.
-    pub fn of(&mut self, name: LimitName) -> &mut u64 {
+    pub fn value_mut(&mut self, name: LimitName) -> &mut u64 {
         match name {
             LimitName::CommandFuel => &mut self.command_fuel,
             LimitName::EntryFuel => &mut self.entry_fuel,
@@ -87,12 +87,12 @@ impl Limits {
     pub fn with(mut self, changes: &[(LimitName, u64)]) -> Result<Limits, String> {
         let mut ceiling = Limits::CEILING;
         for (name, value) in changes {
-            let most = *ceiling.of(*name);
+            let most = *ceiling.value_mut(*name);
             if *value > most {
                 let name = name.as_str();
                 return Err(format!("{name} = {value} is too high; at most {most} is allowed"));
             }
-            *self.of(*name) = *value;
+            *self.value_mut(*name) = *value;
         }
         self.entry_fuel = self.entry_fuel.max(self.command_fuel);
         Ok(self)

@@ -138,7 +138,11 @@ impl LoadedModules {
     }
 
     /// The module that `machine` runs.
-    pub(crate) fn of(&self, machine: &str, sha256: &[u8; 32]) -> Result<Arc<Module>, Fault> {
+    pub(crate) fn for_machine(
+        &self,
+        machine: &str,
+        sha256: &[u8; 32],
+    ) -> Result<Arc<Module>, Fault> {
         let (machine, sha256) = (machine.to_owned(), *sha256);
         self.module(&sha256).ok_or(Fault::MissingModule { machine, sha256, index: Index::ZERO })
     }

@@ -286,7 +286,7 @@ impl Querier {
         if row.migration.is_some() {
             return Ok(Err(HostCode::Migrating));
         }
-        let module = self.modules.of(name, &row.sha256)?;
+        let module = self.modules.for_machine(name, &row.sha256)?;
         let rights = CallRights::new(row.id, name, row.limits);
         Ok(Ok((module, CallRights { index: meta.applied, ..rights })))
     }

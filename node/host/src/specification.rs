@@ -97,7 +97,7 @@ impl Specification {
         name: &str,
         sha256: &[u8; 32],
     ) -> Result<Specification, Fault> {
-        let module = modules.of(name, sha256)?;
+        let module = modules.for_machine(name, sha256)?;
         let id = registry::fixed_id(name).unwrap_or(registry::OTHERS_ID);
         let mut rights = CallRights::new(id, name, Limits::DEFAULT);
         rights.may_change_conf = name == registry::MEMBERSHIP;

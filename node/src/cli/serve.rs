@@ -226,8 +226,11 @@ fn settings(arguments: &Arguments) -> Result<Settings, Error> {
 }
 
 fn retention(given: &PartialSettings, file: &PartialSettings) -> Result<Option<Retention>, Error> {
-    let text = |of: fn(&PartialSettings) -> &Option<String>, default: &str| {
-        of(given).as_ref().or(of(file).as_ref()).map_or_else(|| default.to_owned(), Clone::clone)
+    let text = |field: fn(&PartialSettings) -> &Option<String>, default: &str| {
+        field(given)
+            .as_ref()
+            .or(field(file).as_ref())
+            .map_or_else(|| default.to_owned(), Clone::clone)
     };
     let retention = text(|from| &from.auto_compaction_retention, "0");
     let mode = text(|from| &from.auto_compaction_mode, "periodic");
@@ -235,8 +238,8 @@ fn retention(given: &PartialSettings, file: &PartialSettings) -> Result<Option<R
 }
 
 fn certificates(given: &PartialSettings, file: &PartialSettings) -> CertificateSettings {
-    let path = |of: fn(&PartialSettings) -> &Option<PathBuf>| {
-        of(given).as_ref().or(of(file).as_ref()).cloned().unwrap_or_default()
+    let path = |field: fn(&PartialSettings) -> &Option<PathBuf>| {
+        field(given).as_ref().or(field(file).as_ref()).cloned().unwrap_or_default()
     };
     CertificateSettings {
         cert_file: path(|from| &from.cert_file),

@@ -283,7 +283,7 @@ fn listed(listed: &Listed) -> serde_json::Value {
     let mut values = row.limits;
     let limits: serde_json::Map<String, serde_json::Value> = pgraft_host::limits::LimitName::ALL
         .into_iter()
-        .map(|limit| (limit.as_str().to_owned(), (*values.of(limit)).into()))
+        .map(|limit| (limit.as_str().to_owned(), (*values.value_mut(limit)).into()))
         .collect();
     serde_json::json!({
         "name": listed.name,

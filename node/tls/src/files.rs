@@ -44,16 +44,19 @@ impl Files {
     }
 
     /// Our certificate, and intermediate certificates.
-    pub(crate) fn chain(&self, of: &Contents) -> Result<Vec<CertificateDer<'static>>, Error> {
-        certificates(&self.cert_file, &of.cert)
+    pub(crate) fn chain(&self, contents: &Contents) -> Result<Vec<CertificateDer<'static>>, Error> {
+        certificates(&self.cert_file, &contents.cert)
     }
 
-    pub(crate) fn trusted(&self, of: &Contents) -> Result<Vec<CertificateDer<'static>>, Error> {
-        certificates(&self.trusted_ca_file, &of.trusted)
+    pub(crate) fn trusted(
+        &self,
+        contents: &Contents,
+    ) -> Result<Vec<CertificateDer<'static>>, Error> {
+        certificates(&self.trusted_ca_file, &contents.trusted)
     }
 
-    pub(crate) fn key(&self, of: &Contents) -> Result<PrivateKeyDer<'static>, Error> {
-        PrivateKeyDer::from_pem_slice(&of.key)
+    pub(crate) fn key(&self, contents: &Contents) -> Result<PrivateKeyDer<'static>, Error> {
+        PrivateKeyDer::from_pem_slice(&contents.key)
             .map_err(|error| malformed(&self.key_file, &error.to_string(), KEY))
     }
 }

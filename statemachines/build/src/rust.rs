@@ -112,9 +112,10 @@ impl Rust {
     pub fn native(&self) -> Result<Option<String>, Error> {
         let metadata = self.metadata(&self.project)?;
         let file = self.project.join("examples/native.rs");
-        let of = |target: &&Value| target["src_path"].as_str().map(Path::new) == Some(&file);
+        let has_this_source =
+            |target: &&Value| target["src_path"].as_str().map(Path::new) == Some(&file);
         let own = package_in(&metadata, &self.project);
-        let target = own.and_then(|package| items(&package["targets"]).find(of));
+        let target = own.and_then(|package| items(&package["targets"]).find(has_this_source));
         Ok(target.and_then(|target| target["name"].as_str()).map(str::to_owned))
     }
 

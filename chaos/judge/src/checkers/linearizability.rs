@@ -211,7 +211,7 @@ fn stamp(command: &LogCommand) -> Stamp {
     Stamp { index, term, position, time_ms, entropy }
 }
 
-fn request_of_log_command(command: &LogCommand, of: &str) -> Option<MachineRequest> {
+fn request_of_log_command(command: &LogCommand, wanted_machine: &str) -> Option<MachineRequest> {
     let (machine, principal, payload, purpose) = match &command.command {
         Command::Machine { machine, principal, payload, .. } => {
             (machine, principal.clone(), payload.to_vec(), Purpose::Command)
@@ -226,7 +226,7 @@ fn request_of_log_command(command: &LogCommand, of: &str) -> Option<MachineReque
         payload,
         at: Some(stamp(command)),
     };
-    (machine == of).then_some(request)
+    (machine == wanted_machine).then_some(request)
 }
 
 fn request_of_call(history: &PreparedHistory<'_>, operation: &Operation<'_>) -> MachineRequest {

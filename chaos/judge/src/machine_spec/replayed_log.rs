@@ -523,17 +523,22 @@ impl ReplayedLog {
     }
 
     /// Compares digests that a leader put into the log with the replayed rows.
-    fn compare(&mut self, index: u64, of: u64, digests: &[(u32, u128)]) -> Result<(), Difference> {
+    fn compare(
+        &mut self,
+        index: u64,
+        taken_at: u64,
+        digests: &[(u32, u128)],
+    ) -> Result<(), Difference> {
         for (number, found) in digests {
             let Some(machine) = self.names.get(number) else { continue };
-            let Some(state) = self.state(machine, of) else { continue };
-            if !self.machines[machine].status(of).has_only_own_rows {
+            let Some(state) = self.state(machine, taken_at) else { continue };
+            if !self.machines[machine].status(taken_at).has_only_own_rows {
                 continue;
             }
             let expected = state.rows_digest();
             if expected != *found {
                 let (machine, found) = (machine.clone(), *found);
-                return Err(Difference::Digest { index, of, machine, expected, found });
+                return Err(Difference::Digest { index, of: taken_at, machine, expected, found });
             }
             self.coverage.digests += 1;
         }

@@ -211,8 +211,8 @@ fn canary_divergence_of_entries() {
 #[test]
 fn canary_violations() {
     let mut builder = good();
-    let (of, says) = ("election safety".to_owned(), "two leaders".to_owned());
-    builder.event(EventKind::Violation(Violation { of, says }));
+    let (rule, says) = ("election safety".to_owned(), "two leaders".to_owned());
+    builder.event(EventKind::Violation(Violation { of: rule, says }));
     assert_fails(builder, "violations", "election safety");
 }
 

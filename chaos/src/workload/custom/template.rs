@@ -56,7 +56,7 @@ impl<'a> Numbers<'a> {
         Numbers { client, count, drawn, rng }
     }
 
-    fn of(&mut self, source: &Source) -> u64 {
+    fn number_from(&mut self, source: &Source) -> u64 {
         match source {
             Source::Client => self.client,
             Source::Count => self.count,
@@ -103,7 +103,7 @@ impl Template {
     pub(super) fn text(&self, numbers: &mut Numbers<'_>) -> String {
         let pieces = self.0.iter().map(|piece| match piece {
             Piece::Text(text) => text.clone(),
-            Piece::Number { what, form } => written(numbers.of(what), *form),
+            Piece::Number { what, form } => written(numbers.number_from(what), *form),
         });
         pieces.collect()
     }
@@ -111,7 +111,7 @@ impl Template {
     /// The number, if the text consists of one placeholder.
     fn number(&self, numbers: &mut Numbers<'_>) -> Option<u64> {
         match &self.0[..] {
-            [Piece::Number { what, .. }] => Some(numbers.of(what)),
+            [Piece::Number { what, .. }] => Some(numbers.number_from(what)),
             _ => None,
         }
     }

@@ -73,9 +73,10 @@ fn operations_are_drawn_by_weight() {
         text = "seldom"
     "#;
     let all = payloads(text, 500);
-    let of = |word: &str| all.iter().filter(|(payload, _, _)| payload == word.as_bytes()).count();
-    assert_eq!((of("never"), of("often") + of("seldom")), (0, 500));
-    assert!((420..480).contains(&of("often")), "{}", of("often"));
+    let count_of =
+        |word: &str| all.iter().filter(|(payload, _, _)| payload == word.as_bytes()).count();
+    assert_eq!((count_of("never"), count_of("often") + count_of("seldom")), (0, 500));
+    assert!((420..480).contains(&count_of("often")), "{}", count_of("often"));
 }
 
 #[test]

@@ -166,7 +166,7 @@ impl Applier {
             let text = format!("bytes of module {} are missing; send it again", hex(sha256));
             return Err(Rejection::with_message(HostCode::ModuleMissing, text).into());
         }
-        let module = self.modules.of(machine, sha256)?;
+        let module = self.modules.for_machine(machine, sha256)?;
         module.check_manifest()?;
         Ok(module)
     }
@@ -196,7 +196,7 @@ impl Applier {
         row.limits = with_limits(row.limits, &limits)?;
         let state = self.state.as_mut().expect("no call is going on");
         saved_rows::forget(state, id)?;
-        (row.has_copy, row.wake_ms) = (false, self.rows.wakes.of(id));
+        (row.has_copy, row.wake_ms) = (false, self.rows.wakes.wake_time(id));
         row.failure.clear();
         row.migration = Some(Migration { to, step: 0, keep_copy });
         record_change(&mut row, context);
@@ -259,7 +259,7 @@ impl Applier {
             // The step was run already: two leaders proposed it.
             return Ok(());
         };
-        let new = self.modules.of(&machine.name, &migration.to)?;
+        let new = self.modules.for_machine(&machine.name, &migration.to)?;
         // The leader sent this step. The change belongs to the sender of the upgrade.
         let sender = machine.row.changed_by.clone();
         let mut context =

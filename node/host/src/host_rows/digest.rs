@@ -52,13 +52,14 @@ impl Digests {
     ) -> Result<(), Fault> {
         assert!(Digests::are_due(index), "digests are not taken at {index}");
         let machines = std::iter::once(HOST).chain(registry.ids());
-        let of = |machine: u32| match machine {
+        let digest_of = |machine: u32| match machine {
             HOST => state.digest(HOST),
             id => [id, saved_rows::keyspace(id), events::keyspace(id)]
                 .into_iter()
                 .fold(0, |sum: u128, keyspace| sum.wrapping_add(state.digest(keyspace))),
         };
-        let digests: Vec<(u32, u128)> = machines.map(|machine| (machine, of(machine))).collect();
+        let digests: Vec<(u32, u128)> =
+            machines.map(|machine| (machine, digest_of(machine))).collect();
         let mut row = Writer::default();
         row.u64(index.0);
         write_digests(&mut row, &digests);
@@ -87,14 +88,14 @@ impl Digests {
         if at != index {
             return Ok(());
         }
-        let of = |digests: &[(u32, u128)], machine: u32| {
+        let find_digest = |digests: &[(u32, u128)], machine: u32| {
             let found = digests.iter().find(|(id, _)| *id == machine);
             found.map_or(0, |(_, digest)| *digest)
         };
         // The host's keyspace is compared last. It also differs when the outcomes of a machine
         // differ; the error should then name that machine.
         for machine in registry.ids().chain([HOST]) {
-            let (ours, theirs) = (of(&ours, machine), of(theirs, machine));
+            let (ours, theirs) = (find_digest(&ours, machine), find_digest(theirs, machine));
             if ours != theirs {
                 let machine = registry.name(machine).to_owned();
                 return Err(Fault::Diverged { index, machine, ours, theirs });

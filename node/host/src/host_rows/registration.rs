@@ -115,7 +115,7 @@ impl Registration {
         out.u32(id);
         out.raw(&sha256);
         out.u32(schema);
-        LimitName::ALL.into_iter().for_each(|name| out.u64(*limits.of(name)));
+        LimitName::ALL.into_iter().for_each(|name| out.u64(*limits.value_mut(name)));
         out.u8(u8::from(previous.is_some()));
         if let Some(PreviousModule { sha256, schema }) = previous {
             out.raw(&sha256);
@@ -144,7 +144,7 @@ impl Registration {
         let (id, sha256, schema) = (fields.u32()?, fields.array()?, fields.u32()?);
         let mut limits = Limits::DEFAULT;
         for name in LimitName::ALL {
-            *limits.of(name) = fields.u64()?;
+            *limits.value_mut(name) = fields.u64()?;
         }
         let previous = match fields.flag()? {
             true => Some(PreviousModule { sha256: fields.array()?, schema: fields.u32()? }),

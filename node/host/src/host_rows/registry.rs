@@ -183,9 +183,9 @@ impl Registry {
         let mut registry = Registry::default();
         for (name, row) in rows::all(state, rows::MACHINE)? {
             let (name, row) = decode(name, &row)?;
-            let module = modules.of(&name, &row.sha256)?;
+            let module = modules.for_machine(&name, &row.sha256)?;
             if let Some(migration) = row.migration {
-                modules.of(&name, &migration.to)?;
+                modules.for_machine(&name, &migration.to)?;
             }
             registry.insert(Machine::new(&name, row, module));
         }

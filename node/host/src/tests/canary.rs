@@ -42,7 +42,7 @@ pub(crate) fn enter(
 ) -> Result<(Store<State>, Instance), Box<Call>> {
     let address = std::ptr::from_ref(module).addr();
     let kept = KEPT.with_borrow_mut(|kept| {
-        let place = kept.iter().position(|(of, ..)| *of == address)?;
+        let place = kept.iter().position(|(kept_address, ..)| *kept_address == address)?;
         Some(kept.swap_remove(place))
     });
     let Some((_, mut store, instance)) = kept else { return Err(Box::new(call)) };

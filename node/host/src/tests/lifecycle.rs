@@ -119,14 +119,14 @@ fn a_machine_is_installed_from_its_parts_and_answers() {
 fn two_machines_of_one_module_do_not_see_each_others_rows() {
     let (mut node, first) = with_machine();
     node.command(install("other", first)).unwrap();
-    let of = |node: &mut Node, id| node.applier.store().size(id);
-    assert_eq!(of(&mut node, ID + 1), 0);
+    let stored_size = |node: &mut Node, id| node.applier.store().size(id);
+    assert_eq!(stored_size(&mut node, ID + 1), 0);
     node.command(to("other", ask(b'k', 3))).unwrap();
-    assert!(of(&mut node, ID + 1) > 0);
+    assert!(stored_size(&mut node, ID + 1) > 0);
     let remove = Change::Remove { machine: "other".to_owned(), expect: first };
-    let before = of(&mut node, ID);
+    let before = stored_size(&mut node, ID);
     node.command(change(&remove)).unwrap();
-    assert_eq!((of(&mut node, ID), of(&mut node, ID + 1)), (before, 0));
+    assert_eq!((stored_size(&mut node, ID), stored_size(&mut node, ID + 1)), (before, 0));
     assert_rejected(
         &node.command(to("other", ask(b'k', 3))),
         HostCode::UnknownMachine,

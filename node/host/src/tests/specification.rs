@@ -50,8 +50,8 @@ fn specification(name: &str) -> Specification {
 
 fn genesis(specification: &Specification) -> State {
     let bootstrap = fixtures::bootstrap();
-    let of = |(name, ..): &&(String, [u8; 32], Vec<u8>)| *name == specification.name();
-    let (_, _, config) = bootstrap.machines.iter().find(of).unwrap();
+    let has_same_name = |(name, ..): &&(String, [u8; 32], Vec<u8>)| *name == specification.name();
+    let (_, _, config) = bootstrap.machines.iter().find(has_same_name).unwrap();
     specification.initial(config, bootstrap.time_ms).unwrap()
 }
 

@@ -246,8 +246,9 @@ impl Tables<'_> {
         }
         // An emptied keyspace has totals of zero and no rows.
         for machine in expected.keys().chain(&found.keys().copied().collect::<Vec<_>>()) {
-            let of = |totals: &AllTotals| totals.get(machine).copied().unwrap_or_default();
-            let (expected, found) = (of(expected), of(&found));
+            let machine_totals =
+                |totals: &AllTotals| totals.get(machine).copied().unwrap_or_default();
+            let (expected, found) = (machine_totals(expected), machine_totals(&found));
             if expected != found {
                 let what = format!("machine {machine} should be {expected:?} and is {found:?}");
                 return Err(Fault::damaged(operation, self.path, what));

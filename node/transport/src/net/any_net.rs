@@ -34,7 +34,7 @@ trait DynNet: Send + Sync {
 pub struct AnyListener(Box<dyn Any + Send + Sync>);
 
 impl AnyListener {
-    fn of<L: 'static>(&self) -> &L {
+    fn downcast<L: 'static>(&self) -> &L {
         self.0.downcast_ref().expect("a listener goes back to the network that made it")
     }
 }
@@ -69,7 +69,7 @@ where
     }
 
     fn local_addr(&self, listener: &AnyListener) -> io::Result<String> {
-        Net::local_addr(self, listener.of::<N::Listener>())
+        Net::local_addr(self, listener.downcast::<N::Listener>())
     }
 }
 

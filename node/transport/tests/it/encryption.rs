@@ -40,7 +40,7 @@ impl Certificates {
     }
 
     /// A certificate with this name.
-    pub(crate) fn of(&self, name: &str) -> Tls {
+    pub(crate) fn tls_for(&self, name: &str) -> Tls {
         let request = Request { name, hosts: &[], usage: Usage::Node, days: 1 };
         let issued = self.authority.issue(&request, now()).unwrap();
         let file = |end: &str| self.dir.path().join(format!("{name}{end}"));
@@ -83,7 +83,7 @@ async fn wait_for_error(node: &Node<Tcp>, text: &str) {
 #[tokio::test]
 async fn nodes_with_certificates_exchange_messages() {
     let ca = Certificates::new();
-    let (one, two) = (ca.of("node1"), ca.of("node2"));
+    let (one, two) = (ca.tls_for("node1"), ca.tls_for("node2"));
     let (one, mut two) = pair(Encryption::Required(one), Encryption::Required(two)).await;
     one.connected(2).await;
     assert!(status(&one).encrypted);
@@ -98,7 +98,7 @@ async fn nodes_with_certificates_exchange_messages() {
 #[tokio::test]
 async fn a_node_without_certificates_is_refused_and_told_why() {
     let ca = Certificates::new();
-    let (one, two) = pair(Encryption::Required(ca.of("node1")), Encryption::Off).await;
+    let (one, two) = pair(Encryption::Required(ca.tls_for("node1")), Encryption::Off).await;
     wait_for_error(&two, "accepts only encrypted connections").await;
     wait_for_error(&one, "does not answer to encryption").await;
     let address = &one.address;
@@ -112,7 +112,7 @@ async fn a_node_without_certificates_is_refused_and_told_why() {
 #[tokio::test]
 async fn a_certificate_for_another_node_is_refused_by_both_sides() {
     let ca = Certificates::new();
-    let (one, three) = (ca.of("node1"), ca.of("node3"));
+    let (one, three) = (ca.tls_for("node1"), ca.tls_for("node3"));
     let (one, two) = pair(Encryption::Required(one), Encryption::Required(three)).await;
     wait_for_error(&one, "is for \"node3\", but the member is named \"node2\"").await;
     wait_for_error(&two, "does not contain its node name").await;
@@ -121,7 +121,7 @@ async fn a_certificate_for_another_node_is_refused_by_both_sides() {
 #[tokio::test]
 async fn a_name_that_becomes_known_later_is_checked_then() {
     let ca = Certificates::new();
-    let (one, three) = (ca.of("node1"), ca.of("node3"));
+    let (one, three) = (ca.tls_for("node1"), ca.tls_for("node3"));
     let (one, two) = pair(Encryption::Required(one), Encryption::Required(three)).await;
     let mut unnamed = peer(&two.address, 2);
     unnamed.name.clear();
@@ -164,7 +164,9 @@ impl Net for FirstConnectionBreaks {
 async fn an_unencrypted_connection_is_replaced_when_the_other_node_can_encrypt() {
     let (ca, net) = (Certificates::new(), FirstConnectionBreaks::default());
     let with = |node| Local {
-        encryption: EncryptionSetting::new(Encryption::Optional(ca.of(&format!("node{node}")))),
+        encryption: EncryptionSetting::new(Encryption::Optional(
+            ca.tls_for(&format!("node{node}")),
+        )),
         ..local(node)
     };
     let one = Node::start(&net, "one:1", with(1)).await;
@@ -181,7 +183,7 @@ async fn optional_encryption_reaches_all_nodes_and_changes_with_the_setting() {
     let ca = Certificates::new();
     let net = Tcp::default();
     let setting = EncryptionSetting::default();
-    let (one, two) = pair(Encryption::Optional(ca.of("node1")), Encryption::Off).await;
+    let (one, two) = pair(Encryption::Optional(ca.tls_for("node1")), Encryption::Off).await;
     one.connected(2).await;
     two.connected(1).await;
     assert!(!status(&one).encrypted && !status(&two).encrypted);
@@ -189,14 +191,14 @@ async fn optional_encryption_reaches_all_nodes_and_changes_with_the_setting() {
 
     let local = Local { encryption: setting.clone(), ..local(2) };
     let mut two = Node::start(&net, "127.0.0.1:0", local).await;
-    let optional = EncryptionSetting::new(Encryption::Optional(ca.of("node1")));
+    let optional = EncryptionSetting::new(Encryption::Optional(ca.tls_for("node1")));
     let local = Local { encryption: optional, ..crate::node::local(1) };
     let one = Node::start(&net, "127.0.0.1:0", local).await;
     one.transport.set_peers(BTreeMap::from([(id(2), peer(&two.address, 2))]));
     two.transport.set_peers(BTreeMap::from([(id(1), peer(&one.address, 1))]));
     one.connected(2).await;
     assert!(!status(&one).encrypted);
-    setting.set(Encryption::Required(ca.of("node2")));
+    setting.set(Encryption::Required(ca.tls_for("node2")));
     until("the connections are encrypted", || status(&one).encrypted && status(&two).encrypted)
         .await;
     one.transport.send(append(1, 2, 7));

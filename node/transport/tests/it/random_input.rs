@@ -114,7 +114,7 @@ async fn random_frames_of_a_member_end_only_its_connection() {
 async fn random_bytes_do_not_pass_a_tls_handshake() {
     let (mut rng, net) = (rng(), Memory::default());
     let (ca, mut greeting) = (Certificates::new(), Vec::new());
-    let tls = ca.of("node1");
+    let tls = ca.tls_for("node1");
     let (ours, theirs) = tokio::io::duplex(4096);
     let dial = async { drop(tls.connect(ours).await) };
     let record = async {

@@ -192,11 +192,11 @@ struct Shifted {
 }
 
 impl Shifted {
-    fn function(&self, of: u32) -> u32 {
+    fn function(&self, index: u32) -> u32 {
         let imported = self.called.len() as u32;
-        match self.called.get(of as usize) {
+        match self.called.get(index as usize) {
             Some(own) => *own,
-            None => self.functions + of - imported,
+            None => self.functions + index - imported,
         }
     }
 
@@ -261,15 +261,15 @@ impl Shifted {
 impl Reencode for Shifted {
     type Error = Infallible;
 
-    fn type_index(&mut self, of: u32) -> Result<u32, Error<Infallible>> {
-        Ok(self.types + of)
+    fn type_index(&mut self, index: u32) -> Result<u32, Error<Infallible>> {
+        Ok(self.types + index)
     }
 
-    fn function_index(&mut self, of: u32) -> Result<u32, Error<Infallible>> {
-        Ok(self.function(of))
+    fn function_index(&mut self, index: u32) -> Result<u32, Error<Infallible>> {
+        Ok(self.function(index))
     }
 
-    fn global_index(&mut self, of: u32) -> Result<u32, Error<Infallible>> {
-        Ok(self.globals + of)
+    fn global_index(&mut self, index: u32) -> Result<u32, Error<Infallible>> {
+        Ok(self.globals + index)
     }
 }
