@@ -33,6 +33,7 @@ struct ClientLease {
     keys: u64,
     renewal: Renewal,
     /// Number of answers with 1 second left, minus the number of those with 0 seconds left.
+    /// It becomes negative at about the deadline.
     answers_until_deadline: i64,
     /// Number of reads since an answer showed the end of the lease.
     reads_after_end: u32,

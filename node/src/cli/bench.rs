@@ -200,6 +200,10 @@ impl Load {
                 }
                 Server::Etcd(client) => client.ask(self.operation, key, self.with.size).await,
             };
+            if answered.is_none() && matches!(server, Server::Etcd(_)) {
+                // The connection may be broken, or its watch may still report the failed put.
+                server = self.connect().await?;
+            }
             if sent < begin {
                 continue;
             }

@@ -221,8 +221,12 @@ impl Driver {
     }
 
     fn pass_due_ticks(&mut self) {
-        for _ in 0..self.ticker.take_due(Instant::now()) {
-            self.tick();
+        let (steps, before) = (self.ticker.take_due(Instant::now()), self.ticks);
+        // The planned sleep does not count as a suspension.
+        self.last_tick_ms += self.ticker.step_ms() * u64::from(steps.saturating_sub(1));
+        (0..steps).for_each(|_| self.tick());
+        if self.ticks / PUBLISH_TICKS > before / PUBLISH_TICKS {
+            self.publish();
         }
     }
 
@@ -280,9 +284,6 @@ impl Driver {
             self.request_member_list();
         }
         self.finish_stopping();
-        if self.ticks.is_multiple_of(PUBLISH_TICKS) {
-            self.publish();
-        }
     }
 
     /// The timestamp for a log entry created now.

@@ -2,8 +2,8 @@
 //! state.db, so queries do not block writes.
 //!
 //! Short queries need few workers. If no query ends for [`LONG`], the workers are busy with long
-//! ones, and their number is doubled. The operating system then divides the CPU time among the
-//! threads. A query is stopped when its client has given up.
+//! ones, and every waiting query gets a worker of its own. The operating system then divides the
+//! CPU time among the threads. A query is stopped when its client has given up.
 //!
 //! Waking another thread costs as much as a short query. So queries and answers are passed between
 //! the threads in batches: see [`Dispatcher`].
@@ -66,9 +66,8 @@ struct QueryJob {
     dispatcher: Arc<Dispatcher>,
 }
 
-/// A task on a thread whose queries are not answered yet. It calls workers when the thread has
-/// added all its queries, and delivers the answers when a worker has finished them, or after
-/// [`LONG`].
+/// A task that calls workers and delivers their answers. Each thread that waits for queries has
+/// one. It is woken by new queries, by a worker that has finished a batch, and after [`LONG`].
 #[derive(Default)]
 struct Dispatcher {
     /// Each function delivers one answer.
@@ -351,7 +350,7 @@ impl Shared {
         }
     }
 
-    /// Doubles the number of busy workers, if no query has ended for a while. Otherwise makes
+    /// Calls a worker for each waiting query, if no query has ended for a while. Otherwise makes
     /// sure that all workers for short queries are busy.
     fn start_more_if_stuck(self: &Arc<Shared>) {
         let (mut pool, now_ms) = (self.pool(), self.env.boottime_ms());
@@ -361,7 +360,7 @@ impl Shared {
             }
             return;
         }
-        for _ in 0..pool.waiting.len().min(pool.workers_busy().max(1)) {
+        for _ in 0..pool.waiting.len() {
             if !self.call_worker(&mut pool) {
                 return;
             }
@@ -401,12 +400,12 @@ impl Shared {
     /// Does jobs until none arrives for a while.
     async fn run(&self) {
         let (mut open, mut opened_ms): (Option<(u64, Querier)>, u64) = (None, 0);
-        let mut has_answers: Option<Arc<Dispatcher>> = None;
+        let mut last_dispatcher: Option<Arc<Dispatcher>> = None;
         loop {
             let (job, now_ms) = (self.next(), self.env.boottime_ms());
             let next = job.as_ref().map(|job| &job.dispatcher);
-            let has_more = |of: &_| next.is_some_and(|next| Arc::ptr_eq(next, of));
-            if let Some(finished) = has_answers.take_if(|last| !has_more(last)) {
+            let has_more = |last: &_| next.is_some_and(|next| Arc::ptr_eq(next, last));
+            if let Some(finished) = last_dispatcher.take_if(|last| !has_more(last)) {
                 finished.wake.notify_one();
             }
             if job.is_none() || now_ms.saturating_sub(opened_ms) >= SNAPSHOT_MS_MAX {
@@ -416,7 +415,8 @@ impl Shared {
                 });
             }
             if let Some(QueryJob { work, index, dispatcher }) = job {
-                if work(self.querier(&mut open, index), has_answers.insert(dispatcher)).is_err() {
+                if work(self.querier(&mut open, index), last_dispatcher.insert(dispatcher)).is_err()
+                {
                     // A connection that failed is not used again.
                     open = None;
                 }

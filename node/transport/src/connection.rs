@@ -383,8 +383,8 @@ pub(crate) async fn with_keepalive<T>(
     }
 }
 
-/// Waits until a listener that has sent nothing must send an empty pong. This takes longer than the
-/// time between two pings, so an idle connection needs only the answers to them.
+/// Waits until a silent listener must send an empty pong. On an idle connection this is never
+/// necessary, because the listener answers a ping after each quarter of `silence`.
 pub(crate) async fn keepalive_due(silence: Duration) {
     sleep(silence / 3).await;
 }

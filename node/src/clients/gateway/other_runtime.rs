@@ -10,14 +10,14 @@ use tokio::sync::{mpsc, oneshot};
 use super::Gateway;
 use crate::clients::rpc::{Answer, Op, Request};
 
-/// The gateway, for callers on another runtime.
+/// The gateway, for callers on another runtime. All clones must be used on the same one.
 #[derive(Clone)]
 pub(crate) struct RemoteGateway {
     gateway: Gateway,
     /// The same gateway with its own ReadIndex rounds, which run on the caller's thread.
     for_reads: Gateway,
     runtime: Handle,
-    /// To the node's thread, and back to the thread of the first caller.
+    /// The queues to the node's thread and back. They are created at the first request.
     queues: Arc<OnceLock<(Queue, Queue)>>,
 }
 
@@ -25,7 +25,7 @@ pub(crate) struct RemoteGateway {
 type Queue = mpsc::UnboundedSender<Box<dyn FnOnce() + Send>>;
 
 /// Creates a queue that passes its functions on in batches, because it is expensive to wake a
-/// thread. A batch is complete when the tasks of `from` that were ready have run.
+/// thread. The functions are collected on the runtime `from`, and called on `to`.
 fn queue(from: &Handle, to: Handle) -> Queue {
     let (queue, mut waiting): (Queue, _) = mpsc::unbounded_channel();
     from.spawn(async move {

@@ -59,6 +59,7 @@ impl Gateway {
             return None;
         }
         // The other requests do not wait for the one that activates the alarm: this can take long.
+        // The box keeps the future of a normal write small.
         if !quota.space.has_alarm()
             && let Ok(_only_one) = quota.activating.try_lock()
             && let Err(failure) = Box::pin(self.report_no_space()).await

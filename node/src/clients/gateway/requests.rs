@@ -61,7 +61,6 @@ impl Gateway {
         answer
     }
 
-    /// Rare work is boxed, because the future of each request is as large as its largest branch.
     async fn carry_out(&self, request: Request) -> Result<Answer, Failure> {
         let deadline = self.deadline(request.deadline_ms);
         // Names with this prefix identify nodes and machines, so a client must not use them.
@@ -104,6 +103,7 @@ impl Gateway {
                 let change = Change::decode(&change)
                     .map_err(|error| Failure::new(FailureKind::BadRequest, error.to_string()))?;
                 let options = ChangeOptions { dry_run, force };
+                // Without the box, every request would need the memory of this large future.
                 Box::pin(self.change(&request.principal, change, options, deadline)).await
             }
             Op::Machines { stale } => self.list(stale, deadline).await,

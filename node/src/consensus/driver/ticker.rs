@@ -29,6 +29,10 @@ impl Ticker {
         Ticker { step: tick * TICKS_PER_STEP, heartbeat_steps, next: now, deferred: 0 }
     }
 
+    pub(super) fn step_ms(&self) -> u64 {
+        self.step.as_millis() as u64
+    }
+
     /// When the driver must wake up if there is no event.
     pub(super) fn wake_at(&self) -> Instant {
         self.next + self.step * self.deferred
@@ -53,13 +57,14 @@ impl Ticker {
         self.deferred = self.heartbeat_steps.saturating_sub(1);
     }
 
-    /// A follower sleeps until the next heartbeat is late. This delays no election: the shortest
-    /// election timeout is two and a half heartbeat intervals.
+    /// A follower sleeps for up to two heartbeat intervals. This delays no election: the shortest
+    /// election timeout is two and a half. With a shorter sleep, the thread would often wake up
+    /// before the next heartbeat, because tokio looks at a timer up to 64 ms before its end.
     pub(super) fn on_heartbeat_received(&mut self, now: Instant) {
         // Drops the steps from before the heartbeat. With them, this node could vote for another
         // node during the leader's lease.
         self.next = self.next.max(now);
-        self.deferred = self.heartbeat_steps + self.heartbeat_steps / 4;
+        self.deferred = (self.heartbeat_steps * 2).saturating_sub(1);
     }
 
     /// Wakes up for each step until the next heartbeat.
@@ -107,7 +112,7 @@ mod tests {
     fn the_steps_of_a_suspended_process_are_dropped() {
         let (mut ticker, at) = ticker();
         ticker.on_heartbeat_received(at(0));
-        assert_eq!(ticker.take_due(at(5_000)), 7);
+        assert_eq!(ticker.take_due(at(5_000)), 10);
         assert_eq!(ticker.wake_at(), at(5_020));
         assert_eq!(ticker.take_due(at(9_000)), 1);
     }
