@@ -20,16 +20,6 @@ impl Module {
         Module(fs::read(file).unwrap_or_else(|e| panic!("{name}: {e}")))
     }
 
-    /// Builds the project in a folder below statemachines/.
-    ///
-    /// # Panics
-    /// If the build fails.
-    pub fn build(project: &str) -> Module {
-        let rust = pgraft_build::Rust::new(&root().join("statemachines").join(project)).locked();
-        let built = rust.build(&root().join("target/guests"));
-        Module(built.unwrap_or_else(|e| panic!("{project}: {e}")).1)
-    }
-
     /// Creates a project with `pgraft-check new NAME` and builds it.
     ///
     /// # Panics

@@ -6,7 +6,7 @@ use pgraft_cluster_tests::{Cluster, Module, Sql, bytea, until};
 
 /// The example machine `counter`, which takes JSON.
 fn counter() -> Module {
-    Module::build("examples/counter")
+    Module::for_tests("example-counter")
 }
 
 /// The result of an expression as text.

@@ -163,7 +163,7 @@ fn store(sql: &mut Sql) {
 
 /// Tests types and defaults of the functions. tests/machines.rs tests their behaviour.
 fn machines(sql: &mut Sql) {
-    let module = Module::build("examples/counter").literal();
+    let module = Module::for_tests("example-counter").literal();
     sql.run(&format!("SELECT pgraft_machine_install('fruit', {module})")).unwrap();
     let call = "SELECT pgraft_call('fruit', '{\"add\":\"apples\"}')::text";
     assert_eq!(sql.one::<String>(call).unwrap(), "1");

@@ -61,7 +61,7 @@ fn a_hot_standby_works_as_a_node() {
     until("the standby writes to the cluster", || sql.put("b", "from the standby").ok());
     let value = cluster.connect(0).get("b").unwrap();
     assert_eq!(value.as_deref(), Some("from the standby"));
-    let module = Module::build("examples/counter").literal();
+    let module = Module::for_tests("example-counter").literal();
     sql.run(&format!("SELECT pgraft_machine_install('fruit', {module})")).unwrap();
     let add = "SELECT pgraft_call('fruit', '{\"add\":\"apples\"}')::text";
     assert_eq!(sql.one::<String>(add).unwrap(), "1", "a machine, from the standby");

@@ -44,13 +44,14 @@ fn released_modules_are_built_from_these_sources() {
 }
 
 #[test]
-#[ignore = "builds five modules; scripts/test --all runs it"]
+#[ignore = "builds six modules; scripts/test --all runs it"]
 fn test_modules_are_built_from_these_sources() {
     let _alone = BUILDING.lock();
     for (name, project, feature) in [
         ("counter", "test-modules/counter", None),
         ("counter-v1", "test-modules/counter", Some("v1")),
         ("counter-narrow", "test-modules/counter", Some("narrow")),
+        ("example-counter", "examples/counter", None),
         ("kv-next", "kv", Some("next")),
         ("kv-failing-migration", "kv", Some("failing-migration")),
     ] {
