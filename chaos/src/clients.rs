@@ -348,7 +348,8 @@ mod tests {
 
     use super::*;
 
-    /// Otherwise a run ends before the checker for liveness has seen a write on each node.
+    /// If such a transaction counted as a write, a run could end before the checker for liveness
+    /// has seen a write on each node.
     #[test]
     fn a_transaction_that_only_reads_is_no_write_in_the_api_of_etcd() {
         let success = vec![pgraft_kv::Op::Range(RangeRequest::prefix(b"a"))];

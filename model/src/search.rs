@@ -133,8 +133,8 @@ where
         end,
         generated,
         unique: checker.unique_state_count(),
-        // stateright reports the number of states of a path for a search, and of actions for a
-        // walk.
+        // stateright's depth counts the states of a path in a breadth-first search, but the actions
+        // in a random walk.
         depth: checker.max_depth().saturating_sub(usize::from(!is_random_walk)),
         seconds,
         refuted,

@@ -66,8 +66,8 @@ pub(crate) fn call_node_within(op: Op, timeout: Duration) -> Result<Answer, SqlE
         None => connect()?,
     };
     let answer = match exchange.run(&mut connection) {
-        // Only a read may be sent twice. `take_cached` detects a worker that ended before the
-        // request; this worker ended during the request.
+        // Only a read may be sent twice. Here the worker ended during the request. If it had ended
+        // before, `take_cached` would have detected that.
         Err(ExchangeError::Closed) if !exchange.writes => {
             connection = connect()?;
             exchange.run(&mut connection)
@@ -249,8 +249,8 @@ impl Exchange {
             pgrx::check_for_interrupts!();
             return Ok(());
         }
-        // PostgreSQL's own error after a request to cancel would not say that the outcome is
-        // unknown. The request stays pending, so it also ends a function that catches our error.
+        // PostgreSQL's own error for a cancellation would not say that the outcome is unknown. The
+        // cancellation stays pending, so it also ends a function that catches our error.
         // SAFETY: plain variables of PostgreSQL, used on PostgreSQL's thread. If an interrupt
         // raises an error, PostgreSQL sets the counter to 0.
         let is_canceled = unsafe {

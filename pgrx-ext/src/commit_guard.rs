@@ -45,9 +45,9 @@ pub(crate) fn install() {
 
 /// PostgreSQL calls this before and after each commit, and after each rollback.
 ///
-/// It must be fast if the setting is off, so it has no `#[pg_guard]`. An error of PostgreSQL
-/// therefore leaves it with `longjmp`. This is sound, because it has no destructors and cannot
-/// panic.
+/// This function must be fast if the setting is off, so it has no `#[pg_guard]`. A PostgreSQL error
+/// therefore exits the function with `longjmp`. This is sound, because the function has no
+/// destructors and cannot panic.
 unsafe extern "C-unwind" fn on_transaction_event(event: XactEvent::Type, _argument: *mut c_void) {
     match event {
         XactEvent::XACT_EVENT_PRE_COMMIT | XactEvent::XACT_EVENT_PRE_PREPARE if is_guarded() => {

@@ -16,8 +16,8 @@ use crate::sql_error::SqlError;
 /// Maximum number of leases that one server renews for its sessions.
 const LEASES_MAX: usize = 1024;
 
-/// The states of a slot. Only the session changes `FREE`, `CLAIMED` and `HELD`, except that the
-/// worker marks a held lease as lost; only the worker changes `RELEASED`.
+/// The states of a slot. Only the session moves a slot out of `FREE`, `CLAIMED` or `HELD`, except
+/// that the worker may change `HELD` to `LOST`. Only the worker moves a slot out of `RELEASED`.
 const FREE: u32 = 0;
 /// A session is writing the other fields.
 const CLAIMED: u32 = 1;

@@ -38,9 +38,9 @@ pub(crate) fn install() {
 
 /// PostgreSQL calls this for each utility statement.
 ///
-/// It must be fast, so it has no `#[pg_guard]`. An error of PostgreSQL therefore leaves it with
-/// `longjmp`. This is sound, because it has no destructors and cannot panic. The guard for commits
-/// notices the error by itself.
+/// This function must be fast, so it has no `#[pg_guard]`. A PostgreSQL error therefore exits the
+/// function with `longjmp`. This is sound, because the function has no destructors and cannot
+/// panic. The guard for commits notices the error by itself.
 unsafe extern "C-unwind" fn on_utility_statement(
     statement: *mut pg_sys::PlannedStmt,
     text: *const c_char,

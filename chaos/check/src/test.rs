@@ -123,8 +123,8 @@ fn keep_version(candidate: &Candidate) -> Result<(), String> {
         .map_err(|why| format!("{}: {why}", file.display()))
 }
 
-/// The stored module with the highest version up to this one. It may have the same version if the
-/// author has not changed the number yet.
+/// The stored module, other than `candidate`, with the highest version up to that of `candidate`.
+/// The two versions may be equal if the author has not changed the number yet.
 fn older_version(candidate: &Candidate) -> Option<PathBuf> {
     let version = version(candidate)?;
     let files = fs::read_dir(versions(candidate)).ok()?.filter_map(Result::ok);

@@ -203,7 +203,7 @@ pub fn build(root: &Path, tree: &Path, folder: &Path) -> Result<PathBuf, String>
     for program in PROGRAMS {
         cargo.args(["--package", program]);
     }
-    // The checkers must find the bugs without the assertions that a release does not have.
+    // A release has no debug assertions, so the checkers must find the bugs without them.
     cargo.args(["--config", "profile.dev.debug-assertions=false"]);
     // The variables that cargo has set for this program must not influence the new build.
     for (name, _) in std::env::vars_os() {

@@ -11,7 +11,7 @@ use crate::{
 
 /// Maximum number of operations in one page. With more, the page opens slowly and is hard to read.
 pub(crate) const KEPT_MAX: usize = 20_000;
-/// Maximum number of lanes that are drawn. More lanes would be lower than a line of text.
+/// Maximum number of lanes that are drawn. With more, a lane would be thinner than a line of text.
 pub(crate) const LANES_MAX: usize = 48;
 /// Maximum number of failing operations from which distances are measured.
 const POINTS_MAX: usize = 64;

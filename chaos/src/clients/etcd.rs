@@ -105,7 +105,7 @@ impl Etcd {
 }
 
 /// The first read of a transaction that only reads. A node answers such a transaction without the
-/// log. The checkers know no query for it, so they check its first read.
+/// log. The checkers have no query for a whole transaction, so they check only its first read.
 pub(crate) fn first_read(call: Call, payload: &[u8]) -> Option<RangeRequest> {
     let Command::Txn(txn) = Command::decode(payload).ok()? else { return None };
     let reads = |ops: &[Op]| ops.iter().all(|op| matches!(op, Op::Range(_)));

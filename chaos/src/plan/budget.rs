@@ -7,7 +7,7 @@
 //! acknowledged entries are missing, and the node stops. This works only if the leader has these
 //! entries. So two rules hold for these faults:
 //!
-//! - No other fault is active shortly before, during and shortly after them.
+//! - No other fault is active during such a fault, or shortly before or after it.
 //! - The node stays down long enough for the others to elect a leader that has all acknowledged
 //!   entries.
 //!

@@ -122,7 +122,7 @@ impl Nemesis {
             (Fault::Noise { .. }, _) => cluster.network.lose(0)?,
             (Fault::Pause { .. }, Some(place)) => cluster.resume(place),
             (Fault::Hammer { .. }, _) => cluster.roster.hammer(None),
-            // Stopped processes start again at their own time.
+            // A stopped process starts again when its down time is over.
             _ => {}
         }
         let (id, says) = (number as u64, fault.to_string());

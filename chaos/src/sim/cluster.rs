@@ -200,7 +200,7 @@ impl Cluster {
         process.set_job_ms_max(self.setup.disk_ms_max);
         process.disk.set_queries_overlap(self.setup.queries_overlap);
         let settings = Rc::new(RefCell::new(settings));
-        // Every second node that joins later runs the other build.
+        // A node that joins later runs the other build if its place is an even number.
         let joins = settings.borrow().initial_cluster_state == "existing";
         let other_build = self.setup.mixed && joins && number.is_multiple_of(2);
         let other_build = Rc::new(Cell::new(other_build));

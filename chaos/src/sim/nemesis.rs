@@ -287,14 +287,14 @@ impl Nemesis {
                     cluster.journal.mark("leader_paused");
                 }
                 cluster.roster.note_pause(place);
-                // For every second fault the clocks stop too; otherwise they continue, as for a
-                // stopped process.
+                // If the fault has an even number, the clocks stop too. Otherwise they continue, as
+                // after SIGSTOP.
                 cluster.places[&place].process.pause(now, number.is_multiple_of(2));
             }
             Fault::Wipe { .. } => Nemesis::lose_disk(cluster, place),
             Fault::OldDisk { .. } => {
-                // For every second fault, the copy is in a new folder, so the node can see that it
-                // is a copy.
+                // If the fault has an even number, the copy is in a new folder, so the node can
+                // detect that its disk is a copy.
                 Nemesis::restore_old_disk(cluster, place, down_for, number.is_multiple_of(2));
                 self.replace_at.insert(place, now + down_for + self.settle);
             }

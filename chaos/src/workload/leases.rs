@@ -32,8 +32,8 @@ struct ClientLease {
     /// Number of attached keys.
     keys: u64,
     renewal: Renewal,
-    /// Number of answers with 1 second left, minus the number of those with 0 seconds left.
-    /// It becomes negative at about the deadline.
+    /// Number of answers that said "1 second left", minus the number that said "0 seconds left". It
+    /// becomes negative at about the deadline.
     answers_until_deadline: i64,
     /// Number of reads since an answer showed the end of the lease.
     reads_after_end: u32,

@@ -165,8 +165,9 @@ pub(crate) fn is_of_lock_service(payload: &[u8]) -> bool {
     }
 }
 
-/// The keys of the clients that a change of the guarded value found: its own, and those that came
-/// before it. `None`: the command is no such change, or had no effect.
+/// The clients' keys that a transaction read when it changed the guarded value: the key of its own
+/// client, and those of earlier clients. `None`: the command is no such transaction, or had no
+/// effect.
 pub(crate) fn holders(payload: &[u8], reply: &[u8]) -> Option<Vec<String>> {
     let (Ok(Command::Txn(txn)), Ok(KvReply::Txn(done))) =
         (Command::decode(payload), KvReply::decode(reply))

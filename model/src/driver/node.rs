@@ -23,7 +23,7 @@ pub(super) enum Input {
     /// The node loses power. The first `writes` unconfirmed writes are durable, the others are
     /// lost. If `state` is false, state.db returns to its last checkpoint.
     Crash { writes: u8, state: bool },
-    /// The node receives nothing from a leader until it starts an election.
+    /// The node receives nothing from a leader for so long that it starts an election.
     Timeout,
     /// The node receives nothing from its leader for so long that it may vote for another one.
     LeaderSilent,

@@ -149,8 +149,8 @@ impl Spec {
                 (next.truncated_min, next.truncated_max) = (index, index);
                 next.generation += 1;
             }
-            // The state that a start reports must not be lost later. A requested truncation is
-            // forgotten.
+            // The applied index that the store reports at its start must be durable. The store
+            // forgets a requested truncation.
             Op::Restart => (next.durable, next.truncated_max) = (self.applied, self.truncated_min),
         }
         if op.writes_log() {

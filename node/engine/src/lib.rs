@@ -68,8 +68,8 @@ pub const COSTS: OperatorCost = {
 };
 /// Version of [`COSTS`], a part of the [`fingerprint`]. Increase it whenever a cost changes.
 pub const COSTS_VERSION: u32 = 1;
-/// The process clears this much memory of a used pool slot itself. It returns the rest to the
-/// kernel.
+/// When a pool slot is freed, the process fills this many bytes of its memory with zeros and keeps
+/// them. It returns the rest to the kernel.
 const MEMORY_KEEP_RESIDENT_BYTES: usize = 2 << 20;
 /// The same for the table in a pool slot.
 const TABLE_KEEP_RESIDENT_BYTES: usize = 64 << 10;

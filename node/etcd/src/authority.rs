@@ -1,9 +1,10 @@
 //! Lets `etcdctl` 3.4, and programs with version 3.5.0 of etcd's client for Go, send requests.
 //!
 //! They send URLs as the HTTP/2 header `:authority`, where only a host and a port are allowed. The
-//! HTTP library refuses such requests before anybody else sees them. Nobody uses the value of this
-//! header, so this module replaces it with zeros. The number of characters stays the same, because
-//! client and server must agree when their tables of earlier headers are full (HPACK, RFC 7541).
+//! HTTP library refuses such requests before they reach a service. The server does not use the
+//! value of this header, so this module replaces it with zeros. The number of characters stays the
+//! same, because client and server must agree on the moment at which their tables of earlier
+//! headers are full (HPACK, RFC 7541).
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;

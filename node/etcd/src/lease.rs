@@ -99,7 +99,8 @@ impl Lease for Api {
 }
 
 impl Api {
-    /// Renews each lease that `requests` names. The responses end after `requests`.
+    /// Renews each lease that `requests` names. The stream of responses ends after the stream
+    /// `requests` has ended.
     pub(crate) fn open_keep_alive(
         &self,
         caller: Caller,

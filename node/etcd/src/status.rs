@@ -1,7 +1,7 @@
 //! The errors that clients get: etcd's codes and texts, which clients compare.
 //!
 //! Every error that may go away by itself has the code `Unavailable` (14). Clients then try another
-//! node. Patroni takes any other code for the loss of its lock.
+//! node. With any other code, Patroni assumes that it has lost its lock.
 
 use pgraft_kv::{CodecError, Rejection};
 use tonic::{Code, Status};

@@ -70,7 +70,8 @@ impl Api {
         }
     }
 
-    /// Waits until this place is the first one. Returns the revision of the store at which it was.
+    /// Waits until this place is the first one. Returns the revision of the store at which the
+    /// place was found to be the first.
     ///
     /// # Errors
     /// When the key was deleted, for example because its lease has ended.

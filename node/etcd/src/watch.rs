@@ -1,8 +1,8 @@
 //! The service `Watch`.
 //!
-//! One task serves all watchers of a stream. Each watcher has the revision from which on it needs
-//! changes. The task sends them in this order and waits while the client does not read, so a slow
-//! client costs no memory. docs/ETCD.md lists what clients can rely on.
+//! One task serves all watchers of a stream. Each watcher stores the next revision that it needs.
+//! The task sends the changes in the order of their revisions and waits while the client does not
+//! read, so a slow client costs no memory. docs/ETCD.md lists what clients can rely on.
 
 mod watcher;
 

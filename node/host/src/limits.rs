@@ -174,8 +174,8 @@ pub const QUERY_FUEL: u64 = 2_000_000_000;
 /// Fuel for instantiation: unlimited, because the amount that is used depends on the allocator
 /// (wasmtime issue 14331). [`START_FUEL`] limits it when a module is loaded.
 pub const INSTANTIATION_FUEL: u64 = u64::MAX;
-/// Fuel that instantiation may use when a module is loaded: about 5 ms. Every call can take this
-/// much longer, because it creates an instance. Modules with QuickJS use 2 million.
+/// Fuel that instantiation may use when a module is loaded: about 5 ms. Every call creates an
+/// instance, so this time can be added to every call. Modules with QuickJS use 2 million.
 pub const START_FUEL: u64 = 50_000_000;
 /// Fuel of a host call that reads, plus one per byte. This fuel pays for 0.2 us, but a read takes
 /// 1.6 to 2.3 us. So a command that only reads can run ten times as long as its fuel suggests.
@@ -235,7 +235,8 @@ pub const SESSIONS_MAX: usize = 4_096;
 /// Milliseconds of log time after which an unused session expires.
 pub const SESSION_IDLE_MS_MAX: u64 = 3_600_000;
 /// Replies that a session keeps. The next new command closes a session that is full. To avoid this,
-/// the gateway sends no new command while the oldest unanswered one is this many numbers back.
+/// the gateway sends no new command while the oldest unanswered one has a sequence number that is
+/// this much lower.
 pub const SESSION_REPLIES_MAX: usize = 4_096;
 /// Bytes of the largest reply that is kept for a repeated command. If the reply was larger, the
 /// repeated command gets [`crate::HostCode::ReplyNotKept`].

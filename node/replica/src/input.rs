@@ -128,7 +128,7 @@ pub struct LogRetention {
     /// The same limit in bytes. The limit that keeps more of the log applies.
     pub bytes: u64,
     /// Largest size of the log in bytes. A larger log is truncated even if a follower still needs
-    /// it, but not so early if the follower needs it after a snapshot
+    /// it. The limit is higher while a follower needs the entries that follow its snapshot
     /// ([`limits::SNAPSHOT_LOG_FACTOR`]).
     pub bytes_max: u64,
     /// Smallest number of entries that is worth a truncation.

@@ -31,7 +31,8 @@ pub(crate) async fn run(gateway: Gateway, mut setting: watch::Receiver<Option<Re
         {
             let revision = ages.first_kept(retention, current, Instant::now());
             let is_leader = gateway.leadership().borrow().own;
-            // Without this read, the leader of an idle cluster would write to the log each time.
+            // The read checks that there is history to delete. Without it, the leader of an idle
+            // cluster would write to the log in each round.
             if is_leader && revision > 1 && current_revision(&gateway, revision - 1).await.is_some()
             {
                 let payload = Command::Compact { revision }.encode();

@@ -51,7 +51,7 @@ impl Client {
     }
 
     /// Sends a request and waits for the answer. After an [`Answer::Chunk`], call
-    /// [`Client::next_answer`] until there is another answer.
+    /// [`Client::next_answer`] until it returns an answer that is not a chunk.
     ///
     /// # Errors
     /// When the connection broke or the answer is malformed. The client cannot be used afterwards.

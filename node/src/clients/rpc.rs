@@ -67,8 +67,8 @@ pub enum Op {
     },
     /// The status of this node and its peers, as JSON.
     Status,
-    /// The status of the leader and its peers, as JSON. Only the leader knows how far the followers
-    /// are.
+    /// The status of the leader and its peers, as JSON. Only the leader knows how much of the log
+    /// each follower has.
     LeaderStatus,
     /// Entries of this node's Raft log, as JSON.
     Log {

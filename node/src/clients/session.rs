@@ -3,9 +3,9 @@
 //!
 //! A node opens a session through the log before its first command, and again if it expires. Every
 //! replica stores the replies to the session's commands until `acked_below` is higher than their
-//! numbers. To limit the stored replies, the session accepts no new command while the oldest
-//! unanswered command is `SESSION_REPLIES_MAX` numbers back. The replicated part of sessions is in
-//! pgraft-host's `sessions.rs`.
+//! numbers. To limit the stored replies, the session accepts no new command while the number of the
+//! oldest unanswered command is `SESSION_REPLIES_MAX` below the next number. The replicated part of
+//! sessions is in pgraft-host's `sessions.rs`.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};

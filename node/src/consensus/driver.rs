@@ -385,8 +385,9 @@ impl Driver {
     fn on_refused_by(&mut self, peer: NodeId, why: &ConnectionRefusal) {
         match why {
             ConnectionRefusal::Removed => self.step(Input::RemovedByPeers),
-            // This refusal is fatal only until the member list contains this data directory. After
-            // that, `peer` must be wrong, for example because it belongs to an earlier cluster.
+            // This refusal is fatal only while the member list does not contain this data
+            // directory. Once it does, the mistake is on the side of `peer`, which may belong to an
+            // earlier cluster.
             ConnectionRefusal::Incarnation if !self.is_announced() => {
                 self.end.get_or_insert(End::Failed(format!(
                     "node {peer} refuses connections from this node: another data directory with \

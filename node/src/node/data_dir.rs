@@ -118,7 +118,8 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_home(&here)?,
             Err(error) => return Err(failed("read", &home)(error)),
         }
-        // Otherwise a later copy of the directory would contain this file and be accepted.
+        // Delete the file that permits a move. Otherwise a later copy of the directory would
+        // contain it and be accepted.
         match fs::remove_file(&moved) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(failed("remove", &moved)(error))

@@ -325,7 +325,8 @@ fn assemble(
 
     let (member_list_requests, requests_seen) = watch::channel(Vec::new());
     let stored = replica.view();
-    // Clients of etcd leave a node whose term is lower than before.
+    // Begin with the stored term, because clients of etcd stop using a node that reports a lower
+    // term than before.
     let (leadership, leadership_seen) =
         watch::channel(Leadership::of(stored.role, stored.term.0, stored.leader));
     let parts = gateway::Parts {

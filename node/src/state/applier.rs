@@ -183,8 +183,8 @@ impl Worker {
             match self.apply(applier, &rest[..until]).await {
                 Ok(applied) => {
                     self.times.record(self.env.since(begun_ns));
-                    // Clients must get their replies after this update, so that it applies to
-                    // their next requests.
+                    // Update the used space before clients get their replies, so that their next
+                    // requests are checked against the new value.
                     self.space.update(applier)?;
                     let done = applied.len();
                     tracing::trace!(entries = done, "way of a write: ⑥ apply");

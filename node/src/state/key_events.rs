@@ -25,7 +25,8 @@ struct Collected {
 
 impl KeyEvents {
     /// Adds the events of applied entries. `publish` must publish the new applied index. Both
-    /// happen under one lock, so a query always sees the events that were taken or dropped.
+    /// happen under one lock, so a later query always sees the changes whose events were taken or
+    /// dropped.
     pub(crate) fn add(&self, events: Vec<Event>, publish: impl FnOnce()) {
         let mut collected = self.lock();
         if let Some(Collected { payloads, bytes }) = &mut *collected {

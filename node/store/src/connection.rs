@@ -67,8 +67,8 @@ pub(crate) fn open(disk: &Disk, path: &Path, purpose: Purpose, create: bool) -> 
 /// Settings that do not change an existing file.
 fn settings(purpose: Purpose) -> String {
     // A savepoint of SQLite keeps the old content of all changed pages. This can be as much as the
-    // data of a machine, so the writer of state.db moves more than 64 KiB of it to a temporary
-    // file.
+    // data of a machine, so the writer of state.db moves this content to a temporary file when it
+    // exceeds 64 KiB.
     let temp_store = if purpose == Purpose::StateWriter { "FILE" } else { "MEMORY" };
     let (page_bytes, cache_kib, synchronous, locking) = match purpose {
         Purpose::Log => (LOG_PAGE_BYTES, LOG_CACHE_KIB, "FULL", "EXCLUSIVE"),

@@ -118,7 +118,7 @@ impl Disk {
         call_vfs(self, |vfs| {
             let delete = vfs_method(vfs.xDelete);
             let this = ptr::from_ref(vfs).cast_mut();
-            // SAFETY: as in `holds`.
+            // SAFETY: as in `file_exists`.
             #[expect(unsafe_code, reason = "SQLite's VFS is a C interface")]
             unsafe {
                 delete(this, name.as_ptr(), i32::from(sync))

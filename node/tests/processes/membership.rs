@@ -75,7 +75,8 @@ fn a_newcomer_catches_up_by_snapshot_and_the_leader_can_leave() {
     assert!(refused.contains(&id.to_string()), "an id is never used twice: {refused}");
 }
 
-/// Otherwise the cluster would have no majority any more, and nobody could undo the change.
+/// If the member were removed, the cluster would have no majority any more, and nobody could undo
+/// the change.
 #[test]
 fn a_member_stays_if_most_of_the_others_are_down() {
     let mut cluster = Cluster::start(3);
@@ -124,7 +125,7 @@ fn a_founding_member_that_starts_late_finds_a_leader_that_was_added() {
     cluster.converge();
 }
 
-/// Otherwise the cluster would need the answer of a node that may never start.
+/// If the member were promoted, the cluster would need the answer of a node that may never start.
 #[test]
 fn a_member_that_has_never_started_is_not_promoted() {
     let cluster = Cluster::start(1);

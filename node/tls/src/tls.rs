@@ -135,7 +135,8 @@ impl Tls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let connector = TlsConnector::from(self.with(|loaded| Arc::clone(&loaded.connect)));
-        // An IP address is not sent to the other side, and AnyAddress ignores it.
+        // The server name is a placeholder: TLS does not send a name that is an IP address, and
+        // `AnyAddress` ignores the name.
         let unused = ServerName::from(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let stream = TlsStream::from(connector.connect(unused, stream).await?);
         with_certificate(stream)

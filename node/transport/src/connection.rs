@@ -73,7 +73,7 @@ pub(crate) enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// Whether the connection may succeed without encryption.
+    /// Whether encryption may have caused this error, so that an attempt without it could succeed.
     pub(crate) fn may_be_from_encryption(&self) -> bool {
         !matches!(
             self,

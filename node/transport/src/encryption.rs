@@ -147,8 +147,7 @@ pub(crate) fn check_name(
     Err(ConnectionError::WrongCertificate { found, wanted: name.to_owned() })
 }
 
-/// Replaces an error with a clearer one if its cause is a certificate, or that only one side
-/// encrypts.
+/// Replaces an error with a clearer one if a certificate caused it, or if only one side encrypts.
 pub(crate) fn explain_tls_error(error: ConnectionError) -> ConnectionError {
     let explanation = match &error {
         ConnectionError::Frame(FrameError::Io(io)) => explain(io).map(ConnectionError::Certificate),

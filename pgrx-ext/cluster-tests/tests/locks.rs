@@ -49,7 +49,8 @@ fn a_lock_survives_the_leader_and_ends_with_its_session() {
     cluster.leader();
 }
 
-/// Otherwise the worker would be busy with ending these leases, and could renew others too late.
+/// If each attempt created a lease, the worker would be busy ending these leases, and could renew
+/// others too late.
 #[test]
 fn attempts_to_take_a_held_lock_create_no_leases() {
     let cluster = Cluster::start(1);
@@ -118,7 +119,8 @@ fn a_session_that_asks_again_learns_that_it_lost_its_lock() {
     assert_eq!(again, Some(token), "an error does not release the lock");
 }
 
-/// Otherwise the session would hold the lock for hours after its client's computer has failed.
+/// If the server did not notice the lost client, the session would hold the lock for hours after
+/// the client's computer has failed.
 #[test]
 fn the_server_notices_a_lost_client_within_twice_the_ttl() {
     // All test servers use the same port, so this one needs its own address.
@@ -155,7 +157,7 @@ fn discard_all_ends_the_locks_and_watches_of_the_session() {
     assert!(!pooled.one::<bool>("SELECT pgraft_unlock('job')").unwrap());
 }
 
-/// A connection pool can then give each transaction to another session.
+/// Such a lock also works with a connection pool that gives each transaction to another session.
 #[test]
 fn a_lock_of_a_transaction_ends_with_it() {
     let cluster = Cluster::start(1);

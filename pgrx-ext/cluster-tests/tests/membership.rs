@@ -100,7 +100,8 @@ fn a_follower_and_then_the_leader_are_removed() {
     cluster.assert_never_crashed();
 }
 
-/// The third node needs no PostgreSQL server. Then one of the two servers may fail.
+/// The third node needs no PostgreSQL server. With this node, the cluster keeps working if one of
+/// the two servers fails.
 #[test]
 fn two_servers_and_a_node_without_postgresql() {
     let mut cluster = Cluster::start(2);

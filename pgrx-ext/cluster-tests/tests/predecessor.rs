@@ -54,7 +54,7 @@ fn dependent_objects_work_after_the_c_extension_is_replaced() {
     let new = sql_interface(&mut sql);
     for (name, types) in &old {
         let now = new.get(name).unwrap_or_else(|| panic!("{name} is missing"));
-        // Columns may be added at the end. The times of pgraft.kv are revisions now.
+        // Columns may be added at the end. pgraft.kv now has revisions instead of timestamps.
         let kept = now.starts_with(types.trim_end_matches(')'));
         assert!(kept || name == "pgraft.kv", "{name}: {types} became {now}");
     }
@@ -71,7 +71,8 @@ fn dependent_objects_work_after_the_c_extension_is_replaced() {
     std::fs::remove_file(scripts.join("pgraft--1.0.sql")).unwrap();
 }
 
-/// CREATE EXTENSION has the rights of a superuser, and its schema can contain objects of others.
+/// CREATE EXTENSION runs with the rights of a superuser, and the extension's schema can contain
+/// objects of other roles.
 #[test]
 fn functions_of_others_are_not_called_and_their_tables_not_shown() {
     let cluster = Cluster::start(1);

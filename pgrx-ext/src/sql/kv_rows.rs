@@ -92,7 +92,7 @@ fn range(
     }
     if let Some(Text(stop)) = stop {
         let stop = stop.into_bytes();
-        // An end of one zero byte means that there is no end.
+        // If `range_end` is a single zero byte, the range has no upper limit.
         if request.range_end == [0] || stop < request.range_end {
             request.range_end = stop;
         }

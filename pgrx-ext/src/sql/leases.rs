@@ -49,7 +49,7 @@ fn pgraft_get_leases() -> TableIterator<
             return Err(SqlError::protocol("no list of leases"));
         };
         if !ids.is_empty() {
-            // Queries see the time of the last log entry, so write one that changes nothing.
+            // Queries see the time of the last log entry. An empty transaction updates that time.
             kv::command(&Command::Txn(Txn::default()))?;
         }
         let leases = ids.into_iter().map(|id| Ok((id, read(id)?)));

@@ -299,7 +299,7 @@ fn release(Text(name): Text) -> Result<bool, SqlError> {
     }
 }
 
-/// The condition for a transaction that this session has a lock.
+/// A condition for a transaction of the store: true if this session holds the lock `name`.
 pub(super) fn is_held(name: &str) -> Compare {
     match held_locks::find(name) {
         Some((token, lease)) => has_token(key_of(name, lease), token),

@@ -1,4 +1,4 @@
-//! The thread of the worker that renews the leases of sessions, and ends them after the session.
+//! The worker's thread that renews the leases of sessions, and ends a lease when its session ends.
 //!
 //! It uses the socket like any other client, so it needs no access to the node.
 
@@ -66,7 +66,7 @@ fn run() {
         let mut current = HashMap::new();
         let (ended, mut tasks): (Vec<_>, Vec<_>) =
             held_leases::tasks().partition(|(_, task)| matches!(task, Task::End { .. }));
-        // Ends only a few leases, and after the renewals, so that held leases are renewed in time.
+        // Renewals come first, and only a few leases are ended, so held leases are renewed in time.
         tasks.extend(ended.into_iter().take(ENDED_MAX));
         for (number, task) in tasks {
             if STOPPING.load(Ordering::Relaxed) {

@@ -58,8 +58,8 @@ pub struct Clusters<'a> {
     reproduce: &'a str,
     /// The machine's replies in all runs.
     pub outcomes: Outcomes,
-    /// The worst verdict of the checkers for the module's invariant and for `keyed`, its reason,
-    /// and the number of runs.
+    /// For each claim of the module (its invariant, and `keyed`): the worst verdict, the reason for
+    /// that verdict, and the number of runs.
     claims_checked: BTreeMap<&'static str, (Rank, String, u64)>,
 }
 

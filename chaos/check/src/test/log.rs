@@ -103,7 +103,7 @@ impl Log {
             let (kind, queries) = match sent.first() {
                 _ if due => (EntryKind::Wake, Vec::new()),
                 // One time in eight, the entry contains commands of clients instead. Otherwise a
-                // machine that always has a waiting effect would receive no more of them.
+                // machine that always has a waiting effect would receive no more such commands.
                 Some(effect) if generator.rng.below(8) > 0 => {
                     (EntryKind::EffectDone(effect.id), Vec::new())
                 }

@@ -105,7 +105,8 @@ fn check_event_count(
     if !whole || entries.clone().any(|(_, entry)| entry.has_lost_outcomes()) {
         return None;
     }
-    // All events of the first entry are counted, also those of earlier commands in it.
+    // All events of the first entry are counted, also those of commands that came before the
+    // revision `before`.
     let events = entries.flat_map(|(_, entry)| &entry.events);
     let published = events.filter(|event| event.machine == machine).count() as u64;
     let changed = after.saturating_sub(before);

@@ -51,7 +51,7 @@ struct Furthest {
     node: usize,
     /// The order at that time.
     order: Vec<usize>,
-    /// Number of calls at the start of `order` that are also the start of the current order.
+    /// Length of the common prefix of `order` and the current order.
     shared: usize,
     state: u32,
 }

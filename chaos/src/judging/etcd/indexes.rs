@@ -128,8 +128,9 @@ impl IndexFinder<'_> {
         Ok(start.min(end.saturating_sub(1)))
     }
 
-    /// The first index, from `after` on, at which the store refuses the query. A compacted revision
-    /// is refused from the compaction on, and a future revision already at `after`.
+    /// The first index, from `after` on, at which the store refuses the query. A query for a
+    /// compacted revision is refused at every index from the compaction on. A query for a future
+    /// revision is already refused at `after`.
     fn refusal(&self, invoke: &Invoke, after: u64, reply: &Reply) -> Result<u64, String> {
         let (mut low, mut high) = (after, self.log.last());
         while low < high && !self.explains(low, invoke, reply)? {

@@ -78,8 +78,9 @@ impl Guard for Permissions {
             return Ok(ANYBODY.to_owned());
         }
         let query = check_query(caller, access, self.shared.node.unix_ms());
-        // If authentication is disabled in this node's state, the data in it is older than the
-        // change that enables it. So this read needs no majority.
+        // If authentication is disabled in this node's state, all data in this state was written
+        // before authentication was enabled, if it is enabled by now. So this read needs no
+        // majority.
         if let Access::StaleKeys(_) = access
             && let Ok(Answer::Allowed { enabled: false, .. }) =
                 ask(&*self.shared.node, &query, true).await

@@ -34,7 +34,8 @@ impl Applier {
         let limits = *called.limits();
         let commands: Vec<GuestCommand<'_>> = commands.iter().map(guest_command).collect();
         let outcomes = apply_batch_or_each(&limits, &commands, |commands, fuel| {
-            // Commands that run alone may together need more than the share.
+            // Check before each call: if the commands run one by one, the earlier ones may have
+            // used up the machine's share of fuel.
             if !self.rows.registry.get(machine).may_run(entry.time_ms) {
                 return Ok(Err(Rejection::host(HostCode::Throttled)));
             }

@@ -97,8 +97,9 @@ fn scan(
     Ok((GuestPage { rows: page.rows, count: page.count, more: page.more },))
 }
 
-/// One row more than the remaining fuel pays for. Rows are charged after they were counted, so
-/// without this limit, a call could work much longer than its fuel allows.
+/// The maximum number of rows for a host call: the number that the remaining fuel pays for, plus
+/// one. Rows are charged after they were counted, so without this limit, a call could work much
+/// longer than its fuel allows.
 fn rows_max(context: &Context<'_>) -> Result<u32> {
     Ok(u32::try_from(context.get_fuel()? / ROW_FUEL + 1).unwrap_or(u32::MAX))
 }

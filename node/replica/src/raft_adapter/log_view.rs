@@ -279,7 +279,8 @@ impl LogView {
         after.checked_sub(1).map_or(Index::ZERO, |at| self.samples[at].0)
     }
 
-    /// Whether the log, with `entries` and `bytes` more, is large enough for a truncation.
+    /// Whether the log would be large enough for a truncation if it grew by `entries` entries and
+    /// `bytes` bytes.
     pub(crate) fn is_worth_truncating(
         &self,
         retention: &LogRetention,

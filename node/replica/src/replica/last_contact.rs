@@ -27,8 +27,9 @@ impl LastContact {
         self.at = peers.map(|peer| (peer, now)).collect();
     }
 
-    /// All times longer than `ticks_max` count as `ticks_max + 1`. Truncation distinguishes longer
-    /// ones, up to ten seconds, so the model checker must not simulate that much time.
+    /// All times longer than `ticks_max` count as `ticks_max + 1`. The truncation of the log does
+    /// distinguish longer times, up to ten seconds, so the model checker must not simulate that
+    /// much time.
     pub(crate) fn canonical(&self, now: u64, ticks_max: u64, out: &mut CanonicalWriter<'_>) {
         for (peer, at) in &self.at {
             out.number("last contact", peer.get());

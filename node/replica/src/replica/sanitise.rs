@@ -1,5 +1,5 @@
 //! Checks every received message before it reaches raft-rs, which panics on some malformed messages
-//! and believes others.
+//! and accepts other malformed messages as valid.
 //!
 //! This stops damaged and impossible messages. It does not protect against a malicious member: the
 //! transport has authenticated the sender, and its statements about votes and logs are believed.

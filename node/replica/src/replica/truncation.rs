@@ -1,10 +1,10 @@
 //! Truncates the log. The limits are in [`crate::LogRetention`].
 //!
 //! The log keeps all entries that state.db has not durably applied, and those that the slowest
-//! active follower still needs. Before them, it keeps a number of entries or bytes, whichever is
-//! more. If the log exceeds its largest size, it is truncated even if a follower still needs the
-//! entries; that follower gets a snapshot. The entries after the snapshot are kept longer, so that
-//! the follower can catch up while clients write.
+//! active follower still needs. It also keeps a configured number of older entries or of bytes,
+//! whichever keeps more. If the log exceeds its largest size, it is truncated even if a follower
+//! still needs the entries; that follower gets a snapshot. The entries after the snapshot are kept
+//! longer, so that the follower can catch up while clients write.
 
 use crate::limits::SNAPSHOT_LOG_FACTOR;
 use crate::raft_adapter::log_view::LogView;

@@ -177,8 +177,8 @@ impl Gateway {
             .hint("Start the others, or remove them first."))
     }
 
-    /// Waits until this node's state is current, unless it may be stale, and then for the answer of
-    /// a reader.
+    /// Waits until this node's state is current, unless `stale` is set. Then waits for the answer
+    /// of a reader.
     async fn read(
         &self,
         stale: bool,
@@ -209,8 +209,8 @@ impl Gateway {
             let (machine, principal) = (machine.to_owned(), principal.to_owned());
             self.readers.check(machine, principal, payload.clone())
         };
-        // After a rejection by the host, the command is written to the log, and the result of
-        // applying it is final.
+        // Only a rejection by the machine counts. If the host rejects the check, the command is
+        // still written to the log, and the result of applying it is final.
         let is_refused = |answer: &pgraft_host::QueryResult| {
             answer.outcome.as_ref().is_err_and(|rejection| rejection.host_code().is_none())
         };
@@ -224,7 +224,7 @@ impl Gateway {
         Ok(is_final.then_some(Answer::Outcome { index: answer.index.0, outcome: answer.outcome }))
     }
 
-    /// Opens a snapshot of this node's state. Unless it may be stale, it contains every write that
+    /// Opens a snapshot of this node's state. Unless `stale` is set, it contains every write that
     /// was acknowledged before this call.
     pub(crate) async fn snapshot(&self, stale: bool, deadline_ms: u32) -> Result<Chunks, Failure> {
         if !stale {

@@ -27,7 +27,7 @@ pub struct Status {
     /// This node is the leader, and its lease has not ended.
     pub is_leader: bool,
     /// `is_leader` is valid until this time, nanoseconds of CLOCK_BOOTTIME. The leader extends the
-    /// time regularly. If its process hangs, the time ends, although `is_leader` is still set in
+    /// time regularly. If its process hangs, this time passes, although `is_leader` is still set in
     /// shared memory.
     pub leader_until_ns: u64,
     /// Highest index known to be committed.

@@ -1,9 +1,9 @@
 //! Decides when the driver wakes up to pass ticks to the replica.
 //!
 //! Wake-ups cause most of the CPU use of an idle node. So the driver sleeps from one heartbeat to
-//! the next, and passes the ticks of this time before it handles the next event. Any other work
-//! ends the sleep. Apart from that, missed ticks are dropped: a node that got no CPU time must read
-//! its messages before it starts an election.
+//! the next, and passes the ticks that it slept through to the replica before it handles the next
+//! event. Any other work ends the sleep. Ticks that were missed for another reason are dropped: a
+//! node that got no CPU time must read its messages before it starts an election.
 
 use tokio::time::{Duration, Instant};
 
@@ -58,8 +58,9 @@ impl Ticker {
     }
 
     /// A follower sleeps for up to two heartbeat intervals. This delays no election: the shortest
-    /// election timeout is two and a half. With a shorter sleep, the thread would often wake up
-    /// before the next heartbeat, because tokio looks at a timer up to 64 ms before its end.
+    /// election timeout is two and a half intervals. With a shorter sleep, the thread would often
+    /// wake up before the next heartbeat, because tokio wakes the thread up to 64 ms before a timer
+    /// expires.
     pub(super) fn on_heartbeat_received(&mut self, now: Instant) {
         // Drops the steps from before the heartbeat. With them, this node could vote for another
         // node during the leader's lease.

@@ -51,16 +51,14 @@ impl Checkpointer {
             .during("measure the state's WAL", &self.path)
     }
 
-    /// Whether the writer should restart the WAL after the last checkpoint because it is too large.
-    /// Only the writer can do this, between two transactions: see
-    /// [`crate::StateStore::restart_wal`].
+    /// Whether the last checkpoint found the WAL so large that the writer should restart it. Only
+    /// the writer can do this, between two transactions: see [`crate::StateStore::restart_wal`].
     pub fn is_wal_large(&self) -> bool {
         self.is_wal_large
     }
 
     /// Copies the WAL into the database file with fsyncs. Returns the index up to which the state
-    /// is durable. The index does not change if readers prevented that anything was copied; call
-    /// this again later.
+    /// is durable. The index does not change if readers blocked all copying; call this again later.
     ///
     /// # Errors
     /// After [`Fault::Full`] this may be called again. After any other fault every call fails.
@@ -85,7 +83,7 @@ impl Checkpointer {
         let is_complete = wal.moved >= wal.frames;
         self.is_wal_large = false;
         // SQLite syncs the whole WAL before it copies frames. So everything that was committed
-        // before is durable, even if queries prevented that the newest frames were copied.
+        // before is durable, even if queries kept the newest frames from being copied.
         if !wal.busy && (is_complete || wal.moved > before.moved) {
             assert!(meta.applied >= self.durable, "applied went back to {}", meta.applied);
             self.durable = meta.applied;

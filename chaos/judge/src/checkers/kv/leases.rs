@@ -242,7 +242,8 @@ fn late_ms(history: &PreparedHistory<'_>, deadline_ms: u64, index: u64) -> u64 {
     late_ms
 }
 
-/// Index and log time of the first entry of each term, after the entry `after` up to `until`.
+/// Index and log time of the first entry of each term that begins after index `after` and no later
+/// than index `until`.
 fn changes_of_leader(history: &PreparedHistory<'_>, after: u64, until: u64) -> Vec<(u64, u64)> {
     let mut term = history.log.term(after).unwrap_or(0);
     let mut times = Vec::new();
