@@ -192,7 +192,7 @@ impl Shared {
         if let (true, End::Ok { .. }, Some(writes)) = (counts, &end, kind) {
             self.roster.has_served(node, writes);
         }
-        let observed = self.workload.borrow_mut().ended(client, op, &operation, &end);
+        let observed = self.workload.borrow_mut().on_end(client, op, &operation, &end);
         if writes {
             self.journal.write_ends(op);
         }

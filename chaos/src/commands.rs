@@ -80,7 +80,7 @@ pub(crate) fn real(arguments: &RealArguments) -> Result<bool, String> {
     let scenario = Scenario::find(&arguments.scenario)
         .and_then(|found| found.resized(arguments.nodes, arguments.seconds))
         .map_err(|error| error.to_string())?;
-    let scenario = real::adapted(scenario, is_ours);
+    let scenario = real::adapt_to_real_nodes(scenario, is_ours);
     if is_ours {
         real::enter()?;
     }

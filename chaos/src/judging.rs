@@ -42,7 +42,7 @@ const MARKS_OF_WORKLOADS: [&str; 1] = ["lease_expired"];
 ///
 /// # Errors
 /// If the history is invalid, or was made with other modules.
-pub fn judged(
+pub fn judge_history(
     history: &History,
     scenario: Option<&Scenario>,
     modules: &Modules,
@@ -91,7 +91,7 @@ fn replayed(
         .then(|| replay(origins, history, committed, modules).map(Arc::new))
 }
 
-/// The options with which [`judged`] calls the judge.
+/// The options with which [`judge_history`] calls the judge.
 fn options(
     history: &History,
     scenario: Option<&Scenario>,

@@ -79,7 +79,7 @@ const SUPPORTED_FAULTS: [Kind; 14] = [
 
 /// The input of a run.
 pub struct RunInput<'a> {
-    /// The scenario, after [`adapted`].
+    /// The scenario, after [`adapt_to_real_nodes`].
     pub scenario: &'a Scenario,
     /// The seed of the faults and the requests.
     pub seed: Seed,
@@ -106,7 +106,7 @@ pub struct Outcome {
 /// Removes the faults, workloads and marks that only the simulation supports. If this program did
 /// not start the cluster (`is_ours` is false), there are no faults, and the workloads are
 /// `register` and `bank`.
-pub fn adapted(mut scenario: Scenario, is_ours: bool) -> Scenario {
+pub fn adapt_to_real_nodes(mut scenario: Scenario, is_ours: bool) -> Scenario {
     scenario.faults.retain(|kind, _| is_ours && SUPPORTED_FAULTS.contains(kind));
     scenario.sometimes.run.retain(|mark| is_ours && mark == "leader_elected");
     scenario.workloads.retain(|name, _| !matches!(name, Name::Watch | Name::Members | Name::Large));

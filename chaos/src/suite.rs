@@ -177,7 +177,7 @@ impl Suite {
             // A reduced plan may lack the faults that cause the required marks.
             required.sometimes.run.clear();
         }
-        let judgement = judging::judged(&history, Some(&required), &self.modules)?;
+        let judgement = judging::judge_history(&history, Some(&required), &self.modules)?;
         let judged = watch.elapsed().saturating_sub(ran);
         Ok(Trial { history, judgement, log, marks, simulated, ran, judged, operations })
     }
@@ -189,12 +189,12 @@ impl Suite {
     pub fn judge(&self, history: &History) -> Result<Judgement, String> {
         let scenario = Scenario::find(&history.run().scenario).ok();
         if !real::is_real(history.run()) {
-            return judging::judged(history, scenario.as_ref(), &self.modules);
+            return judging::judge_history(history, scenario.as_ref(), &self.modules);
         }
         // The roles of the nodes are recorded only if this program started the cluster.
         let is_ours = history.events.iter().any(|event| matches!(event.kind, EventKind::Role(_)));
-        let scenario = scenario.map(|scenario| real::adapted(scenario, is_ours));
-        let judgement = judging::judged(history, scenario.as_ref(), &self.modules)?;
+        let scenario = scenario.map(|scenario| real::adapt_to_real_nodes(scenario, is_ours));
+        let judgement = judging::judge_history(history, scenario.as_ref(), &self.modules)?;
         Ok(if is_ours { judgement } else { real::without_log(judgement) })
     }
 

@@ -48,7 +48,7 @@ pub trait Workload {
 
     /// Interprets the end of an operation; `op` is its number in the history. The result is empty
     /// if there was no answer.
-    fn ended(&mut self, client: u64, op: u64, operation: &Operation, end: &End) -> Observation;
+    fn on_end(&mut self, client: u64, op: u64, operation: &Operation, end: &End) -> Observation;
 }
 
 /// A request to a state machine.
@@ -179,10 +179,10 @@ impl Workload for Mixed {
         workload.next(client, rng)
     }
 
-    fn ended(&mut self, client: u64, op: u64, operation: &Operation, end: &End) -> Observation {
+    fn on_end(&mut self, client: u64, op: u64, operation: &Operation, end: &End) -> Observation {
         let part = self.parts.iter_mut().find(|(name, _, _)| *name == operation.workload);
         let (_, _, workload) = part.expect("an operation comes from one of the parts");
-        workload.ended(client, op, operation, end)
+        workload.on_end(client, op, operation, end)
     }
 }
 

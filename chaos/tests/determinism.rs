@@ -116,8 +116,8 @@ impl Workload for Nondeterministic {
         self.0.next(client, rng)
     }
 
-    fn ended(&mut self, client: u64, op: u64, operation: &Operation, end: &End) -> Observation {
-        self.0.ended(client, op, operation, end)
+    fn on_end(&mut self, client: u64, op: u64, operation: &Operation, end: &End) -> Observation {
+        self.0.on_end(client, op, operation, end)
     }
 }
 

@@ -4,7 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use pgraft_chaos::judging::{history, judged};
+use pgraft_chaos::judging::{history, judge_history};
 use pgraft_chaos::modules::Modules;
 use pgraft_chaos::plan::{Fault, Plan, Step, Target, UpgradeTo, draw};
 use pgraft_chaos::scenario::Scenario;
@@ -46,7 +46,7 @@ fn run(name: &str, steps: Vec<Step>) -> (Scenario, Outcome) {
 }
 
 fn judge(events: &[HistoryEvent], modules: &Modules) -> Judgement {
-    judged(&history(events.to_vec()), None, modules).unwrap()
+    judge_history(&history(events.to_vec()), None, modules).unwrap()
 }
 
 /// The verdict on the replay of the log.

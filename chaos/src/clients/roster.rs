@@ -29,7 +29,7 @@ pub(crate) struct Roster {
     up: RefCell<BTreeSet<u64>>,
     faults_ended: Cell<bool>,
     over: Cell<bool>,
-    hammered: Cell<Option<u64>>,
+    pinned_to: Cell<Option<u64>>,
     /// Since the end of the faults: the nodes that carried out a write (`true`) or answered a
     /// linearizable read (`false`).
     served: RefCell<BTreeSet<(u64, bool)>>,
@@ -82,13 +82,13 @@ impl Roster {
     }
 
     /// Makes all clients use this node only. `None` ends this.
-    pub(crate) fn hammer(&self, node: Option<u64>) {
-        self.hammered.set(node);
+    pub(crate) fn pin_clients(&self, node: Option<u64>) {
+        self.pinned_to.set(node);
     }
 
     /// Chooses a node for a client.
     pub(crate) fn pick(&self, rng: &mut Rng) -> Option<u64> {
-        if let Some(node) = self.hammered.get() {
+        if let Some(node) = self.pinned_to.get() {
             return Some(node);
         }
         let up = self.up();
@@ -98,7 +98,7 @@ impl Roster {
     /// Notes the end of the faults. From now on every node must work.
     pub(crate) fn end_faults(&self) {
         self.faults_ended.set(true);
-        self.hammered.set(None);
+        self.pinned_to.set(None);
     }
 
     pub(crate) fn have_faults_ended(&self) -> bool {

@@ -90,12 +90,12 @@ impl Nemesis {
                 let pairs = others.flat_map(|other| [(place, other), (other, place)]).collect();
                 cluster.network.cut(number, pairs)?;
             }
-            (Fault::Noise { lose, .. }, _) => cluster.network.lose(*lose)?,
+            (Fault::Noise { lose, .. }, _) => cluster.network.set_packet_loss(*lose)?,
             (Fault::Crash { .. }, Some(place)) => cluster.kill(place, lasts),
             (Fault::CrashAll { .. }, _) => cluster.kill_all(lasts),
             (Fault::Restart { .. }, Some(place)) => cluster.restart(place, lasts),
             (Fault::Pause { .. }, Some(place)) => cluster.pause(place),
-            (Fault::Hammer { .. }, Some(place)) => cluster.roster.hammer(Some(place)),
+            (Fault::Hammer { .. }, Some(place)) => cluster.roster.pin_clients(Some(place)),
             (Fault::AddNode, _) => {
                 let place = cluster.add()?;
                 monitor.follow(place);
@@ -119,9 +119,9 @@ impl Nemesis {
         let fault = &self.steps[number].fault;
         match (fault, place) {
             (Fault::Cut { .. } | Fault::Isolate { .. }, _) => cluster.network.heal(number)?,
-            (Fault::Noise { .. }, _) => cluster.network.lose(0)?,
+            (Fault::Noise { .. }, _) => cluster.network.set_packet_loss(0)?,
             (Fault::Pause { .. }, Some(place)) => cluster.resume(place),
-            (Fault::Hammer { .. }, _) => cluster.roster.hammer(None),
+            (Fault::Hammer { .. }, _) => cluster.roster.pin_clients(None),
             // A stopped process starts again when its down time is over.
             _ => {}
         }

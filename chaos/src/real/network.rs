@@ -46,7 +46,7 @@ pub fn check() -> Result<(), String> {
     let mut network = Network::new()?;
     network.add(1)?;
     network.cut(0, vec![(2, 1)])?;
-    network.lose(1)
+    network.set_packet_loss(1)
 }
 
 fn namespaces() -> Command {
@@ -103,7 +103,7 @@ impl Network {
         self.apply()
     }
 
-    pub(super) fn lose(&mut self, permille: u32) -> Result<(), String> {
+    pub(super) fn set_packet_loss(&mut self, permille: u32) -> Result<(), String> {
         self.lost_permille = permille;
         self.apply()
     }

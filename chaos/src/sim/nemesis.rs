@@ -325,7 +325,7 @@ impl Nemesis {
             Fault::Transfer { .. } => {
                 self.changes.push(Change::Transfer { address: Cluster::address(place) });
             }
-            Fault::Hammer { .. } => cluster.roster.hammer(Some(place)),
+            Fault::Hammer { .. } => cluster.roster.pin_clients(Some(place)),
             _ => {}
         }
     }
@@ -401,7 +401,7 @@ impl Nemesis {
             (Fault::Noise { .. }, _) => cluster.links.set_noise(Noise::default()),
             (Fault::Delay { .. }, _) => cluster.links.set_delay(0),
             (Fault::SlowLink { from, to, .. }, _) => cluster.links.set_slow(*from, *to, 0),
-            (Fault::Hammer { .. }, _) => cluster.roster.hammer(None),
+            (Fault::Hammer { .. }, _) => cluster.roster.pin_clients(None),
             (_, Some(place)) => self.end_on(cluster, &fault, place, now),
             _ => {}
         }

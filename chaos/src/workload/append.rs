@@ -93,7 +93,7 @@ impl Workload for Append {
         }
     }
 
-    fn ended(&mut self, client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
+    fn on_end(&mut self, client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
         let Observation { says, facts } = kv::observe(operation, end);
         // Replaces the facts about values by facts about lists, which say the same.
         let mut facts: Vec<Fact> =

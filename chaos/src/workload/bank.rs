@@ -84,7 +84,7 @@ impl Workload for Bank {
         }
     }
 
-    fn ended(&mut self, client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
+    fn on_end(&mut self, client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
         let mut observed = kv::observe(operation, end);
         let Some(answer) = kv::answer(end) else { return observed };
         self.is_open |= matches!(answer, KvReply::Txn(_));

@@ -163,7 +163,7 @@ impl Workload for Custom {
         })
     }
 
-    fn ended(&mut self, _client: u64, _op: u64, _operation: &Operation, end: &End) -> Observation {
+    fn on_end(&mut self, _client: u64, _op: u64, _operation: &Operation, end: &End) -> Observation {
         let says = match end {
             End::Ok { reply: Reply::Accepted(bytes), .. } => shown(bytes),
             End::Ok { reply: Reply::Rejected { code, message }, .. } => {

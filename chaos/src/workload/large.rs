@@ -32,7 +32,7 @@ impl Workload for Large {
         Some(Operation { facts: short(operation.facts), ..operation })
     }
 
-    fn ended(&mut self, _client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
+    fn on_end(&mut self, _client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
         let observed = kv::observe(operation, end);
         Observation { facts: short(observed.facts), ..observed }
     }

@@ -108,7 +108,7 @@ impl Workload for Leases {
         })
     }
 
-    fn ended(&mut self, client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
+    fn on_end(&mut self, client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
         let observed = kv::observe(operation, end);
         let Some(held) = self.held.get_mut(&client) else { return observed };
         match end {

@@ -83,7 +83,7 @@ impl Workload for Locks {
         })
     }
 
-    fn ended(&mut self, client: u64, op: u64, operation: &Operation, end: &End) -> Observation {
+    fn on_end(&mut self, client: u64, op: u64, operation: &Operation, end: &End) -> Observation {
         let mut observed = kv::observe(operation, end);
         observed.facts.retain(|fact| matches!(fact, Fact::Revision { .. }));
         let next = match (kv::answer(end), self.clients.get(&client).copied()) {

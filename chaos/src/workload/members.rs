@@ -26,7 +26,7 @@ impl Workload for Members {
         })
     }
 
-    fn ended(&mut self, _client: u64, _op: u64, _operation: &Operation, end: &End) -> Observation {
+    fn on_end(&mut self, _client: u64, _op: u64, _operation: &Operation, end: &End) -> Observation {
         let End::Ok { reply, .. } = end else { return Observation::default() };
         Observation { says: describe(reply), facts: Vec::new() }
     }

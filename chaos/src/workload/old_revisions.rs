@@ -23,7 +23,7 @@ impl Workload for OldRevisions {
         Some(kv::query(Name::OldRevisions, None, &Query::Range(request), true))
     }
 
-    fn ended(&mut self, _client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
+    fn on_end(&mut self, _client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
         let revision = kv::answer(end).as_ref().and_then(kv::revision);
         self.newest = self.newest.max(revision.unwrap_or(0));
         kv::observe(operation, end)

@@ -110,7 +110,7 @@ impl Workload for Register {
         Some(kv::command(self.name, Some(&key), &command))
     }
 
-    fn ended(&mut self, _client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
+    fn on_end(&mut self, _client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
         let observed = kv::observe(operation, end);
         if kv::answer(end).is_none() {
             return observed;

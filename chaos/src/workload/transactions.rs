@@ -87,7 +87,7 @@ impl Workload for Transactions {
         Some(kv::command(name, None, &command))
     }
 
-    fn ended(&mut self, _client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
+    fn on_end(&mut self, _client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
         let observed = kv::observe(operation, end);
         let answer = kv::answer(end);
         let Some(revision) = answer.as_ref().and_then(kv::revision) else { return observed };

@@ -41,7 +41,7 @@ impl Workload for Watch {
         Some(kv::command(name, Some(&key), &command))
     }
 
-    fn ended(&mut self, client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
+    fn on_end(&mut self, client: u64, _op: u64, operation: &Operation, end: &End) -> Observation {
         let observed = kv::observe(operation, end);
         let answer = kv::answer(end);
         self.revision = self.revision.max(answer.as_ref().and_then(kv::revision).unwrap_or(0));

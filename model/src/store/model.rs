@@ -15,7 +15,7 @@ use super::{power_loss, properties};
 impl StoreModel {
     /// Returns `None` if the model tries no power loss in the state `up`. Otherwise returns whether
     /// it tries only prefixes of the un-synced writes.
-    fn power(&self, up: &Up) -> Option<bool> {
+    fn power_loss_mode(&self, up: &Up) -> Option<bool> {
         match self.faults {
             Faults::Power { prefixes_only } => (up.losses == 0).then_some(prefixes_only),
             Faults::Starts => (up.losses == 0).then_some(true),
@@ -68,7 +68,7 @@ impl StoreModel {
             if ended.outcome.is_err() {
                 continue;
             }
-            if let Some(prefixes_only) = self.power(up) {
+            if let Some(prefixes_only) = self.power_loss_mode(up) {
                 for_each_power_cut_before_sync(&ended.moments, prefixes_only, |before, cut| {
                     actions.push(Action::PowerLoss { during: Some(op), before, cut });
                 });
@@ -80,7 +80,7 @@ impl StoreModel {
         }
         // `Op::Restart` is always possible, so there is always a run that began with the current
         // disk.
-        if let (Some(ended), Some(prefixes_only)) = (idle, self.power(up)) {
+        if let (Some(ended), Some(prefixes_only)) = (idle, self.power_loss_mode(up)) {
             for_each_power_cut(&ended.before, prefixes_only, |cut| {
                 actions.push(power_loss_between(cut))
             });

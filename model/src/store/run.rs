@@ -84,7 +84,7 @@ impl Process<'_> {
         let before = sim.image();
         sim.record_moments();
         let outcome = catch_panic(|| self.begin(&sim).map(|(_, spec)| spec));
-        ended(&sim, outcome, before)
+        run_result(&sim, outcome, before)
     }
 
     /// Runs one more step and records it.
@@ -97,7 +97,7 @@ impl Process<'_> {
             sim.record_moments();
             self.advance(&sim, &mut node, &spec, step)
         });
-        ended(&sim, outcome, before)
+        run_result(&sim, outcome, before)
     }
 
     /// Runs one more step in which a write or a sync fails. `None` if the step has fewer such
@@ -226,7 +226,7 @@ impl Process<'_> {
     }
 }
 
-fn ended(sim: &SimDisk, outcome: Result<Spec, String>, before: Image) -> RunResult {
+fn run_result(sim: &SimDisk, outcome: Result<Spec, String>, before: Image) -> RunResult {
     RunResult { outcome, image: sim.image(), moments: sim.take_moments(), before }
 }
 

@@ -51,7 +51,7 @@ pub enum Access {
     /// It reads or writes all these keys.
     Keys(Vec<KeyRange>),
     /// It reads or writes all these keys and attaches keys to these leases. The caller must be
-    /// allowed to write all keys of the leases: it would decide when they are deleted.
+    /// allowed to write all keys of the leases, as in etcd.
     KeysAndLeases(Vec<KeyRange>, Vec<i64>),
     /// It reads all these keys from this node's state, which may be out of date.
     StaleKeys(Vec<KeyRange>),

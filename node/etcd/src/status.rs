@@ -12,7 +12,7 @@ use crate::node::{Failure, FailureKind, Refused};
 pub(crate) const HOST_QUOTA: u32 = 6;
 /// Codes of the host for temporary errors: the machine is being migrated, or has used up its share
 /// of computing time.
-const HOST_PASSING: [u32; 2] = [8, 17];
+const HOST_TEMPORARY: [u32; 2] = [8, 17];
 /// The text if there is no leader. Go's client ends a watch that gets it.
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
 /// Codes from here on are from the state machine, lower ones from the host.
@@ -42,7 +42,7 @@ pub(crate) fn stopped() -> Status {
 /// A refusal by the state machine `kv` or by the host.
 pub(crate) fn refused(refused: Refused) -> Status {
     let code = match refused.code {
-        code if HOST_PASSING.contains(&code) => Code::Unavailable,
+        code if HOST_TEMPORARY.contains(&code) => Code::Unavailable,
         HOST_QUOTA => Code::ResourceExhausted,
         code if code < MACHINE_CODES => Code::Internal,
         code => kv_code(code),

@@ -310,7 +310,7 @@ fn enter(
         Err(call) => *call,
     };
     // Instantiation must never run out of fuel: how much it uses depends on the allocator (wasmtime
-    // issue 14331), so not all replicas would fail.
+    // issue 14331), so it could fail on some replicas and succeed on others.
     #[cfg(test)]
     let start =
         if is_planted(Mistake::FuelBeforeInstantiation) { fuel } else { INSTANTIATION_FUEL };

@@ -101,7 +101,8 @@ impl Querier {
         self.end()
     }
 
-    /// From now on, calls end when `stop` becomes true. It is set when the client no longer waits.
+    /// From now on, calls end when `stop` becomes true. The caller sets it when the client
+    /// no longer waits.
     pub fn stop_when(&mut self, stop: Arc<AtomicBool>) {
         self.stop = Some(stop);
     }

@@ -116,7 +116,7 @@ pub(crate) struct Driver {
     /// When the applier last made progress, or had nothing to do; milliseconds of CLOCK_BOOTTIME.
     applier_progress_ms: u64,
     /// Leadership was handed over because the applier made no progress, and it still makes none.
-    applier_reported: bool,
+    handed_over_for_applier: bool,
     proposals: Vec<Proposal>,
     /// New proposals wait until this time, or until the applier reports progress.
     collect_until: Option<Instant>,
@@ -157,7 +157,7 @@ impl Driver {
             next_ticket: 0,
             applying: VecDeque::new(),
             applier_progress_ms: last_tick_ms,
-            applier_reported: false,
+            handed_over_for_applier: false,
             proposals: Vec::new(),
             collect_until: None,
             reads: Vec::new(),
@@ -297,7 +297,7 @@ impl Driver {
         let now_ms = self.parts.env.boottime_ms();
         self.log_clock.observe(report.time_ms, now_ms);
         self.applier_progress_ms = now_ms;
-        self.applier_reported = false;
+        self.handed_over_for_applier = false;
         self.parts.report = report;
     }
 
@@ -334,9 +334,9 @@ impl Driver {
         }
         let for_ms = now_ms.saturating_sub(self.applier_progress_ms);
         let is_stuck = u128::from(for_ms) > self.parts.election_timeout.as_millis();
-        if is_stuck && !self.applier_reported && self.leads() {
+        if is_stuck && !self.handed_over_for_applier && self.leads() {
             tracing::warn!(for_ms, "committed entries are not applied; leadership is handed over");
-            self.applier_reported = true;
+            self.handed_over_for_applier = true;
             self.hand_over();
         }
     }
@@ -465,7 +465,7 @@ impl Driver {
             }
             DriverRequest::Transfer { to, reply } => self.transfer(to, reply),
             DriverRequest::State { to, reply } => {
-                let _gone = reply.send(self.rescue(to));
+                let _gone = reply.send(self.send_state_to(to));
             }
             DriverRequest::Voters { reply } => {
                 let view = self.parts.replica.view();
@@ -482,7 +482,7 @@ impl Driver {
 
     /// Sends this node's state to a member that has lost its own. The replica is not involved: for
     /// Raft, that member is only a slow follower.
-    fn rescue(&mut self, to: NodeId) -> Result<(), Refusal> {
+    fn send_state_to(&mut self, to: NodeId) -> Result<(), Refusal> {
         let Some(meta) = self.parts.snapshots.pin(to) else { return Err(Refusal::Busy) };
         let view = self.parts.replica.view();
         let mut message = Message::new(MessageKind::Snapshot, view.id, to, view.term);

@@ -186,7 +186,7 @@ impl Worker {
             }
             LogJob::Install { task, generation } => {
                 self.write(tasks).await?;
-                self.with_space(|store| store.install(&task, generation)).await?;
+                self.retry_if_full(|store| store.install(&task, generation)).await?;
                 self.send(DriverEvent::Installed { task, generation });
             }
         }
@@ -196,7 +196,7 @@ impl Worker {
     async fn write(&mut self, tasks: &mut Vec<Persist>) -> Result<(), Fault> {
         let Some(number) = tasks.last().map(|task| task.number) else { return Ok(()) };
         let begun_ns = self.env.boottime_ns();
-        self.with_space(|store| store.write(tasks)).await?;
+        self.retry_if_full(|store| store.write(tasks)).await?;
         self.write_times.record(self.env.since(begun_ns));
         tasks.clear();
         tracing::trace!(number, "way of a write: ③ log");
@@ -215,7 +215,7 @@ impl Worker {
     }
 
     /// Repeats a call while the disk is full, until retrying is given up.
-    async fn with_space(
+    async fn retry_if_full(
         &mut self,
         call: impl Fn(&mut LogStore) -> Result<(), Fault>,
     ) -> Result<(), Fault> {

@@ -231,7 +231,7 @@ impl Worker {
         applier: &mut Applier,
         batch: &[Committed],
     ) -> Result<Vec<Applied>, Fault> {
-        let applied = self.when_space(applier, |applier| applier.apply(batch)).await?;
+        let applied = self.retry_if_full(applier, |applier| applier.apply(batch)).await?;
         // A new member may need a snapshot, which must contain the new configuration.
         let conf_changed = applied.iter().any(|one| one.conf.is_some());
         if self.commits.is_requested() || conf_changed {
@@ -241,14 +241,14 @@ impl Worker {
     }
 
     async fn commit(&self, applier: &mut Applier) -> Result<(), Fault> {
-        self.when_space(applier, Applier::commit).await?;
+        self.retry_if_full(applier, Applier::commit).await?;
         self.commits.reached(applier.meta().applied);
         Ok(())
     }
 
     /// Runs `work`, and repeats it while the disk is full. A full disk rolls back everything since
     /// the last commit; the repeated `work` applies these entries again.
-    async fn when_space<T>(
+    async fn retry_if_full<T>(
         &self,
         applier: &mut Applier,
         work: impl Fn(&mut Applier) -> Result<T, Fault>,

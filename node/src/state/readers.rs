@@ -202,7 +202,8 @@ impl Readers {
         self.shared.committed.request_commit();
     }
 
-    /// Waits until queries see all entries that were applied before this call. Returns the last.
+    /// Waits until queries see all entries that were applied before this call. Returns the
+    /// index of the last of them.
     async fn see_applied(&self) -> Result<Index, Failure> {
         let index = *self.shared.applied.borrow();
         match self.shared.committed.contains(index).await {
@@ -269,8 +270,8 @@ impl Readers {
         })
     }
 
-    /// Runs a change of the machines on a snapshot, without changing anything, and returns its
-    /// effects.
+    /// Runs a change of the machines on a snapshot, without changing anything, and reports what
+    /// it would do.
     pub(crate) async fn rehearse(
         &self,
         change: Change,

@@ -40,7 +40,7 @@ pub use snapshot::sink::SnapshotSink;
 pub use snapshot::source::SnapshotSource;
 pub use state::StateStore;
 pub use state::checkpointer::Checkpointer;
-pub use state::digest::{AllTotals, RowHasher, RowShare, Totals};
+pub use state::digest::{AllTotals, RowHasher, RowTotals, Totals};
 pub use state::meta::Meta;
 pub use state::reader::StateReader;
 pub use state::tables::{Page, ReadTables};

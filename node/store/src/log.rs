@@ -33,7 +33,7 @@ pub struct LogStore {
     truncate_to: Index,
     /// Set by the first fault other than a full disk. The store does not use the disk after it.
     broken: bool,
-    /// [`LogStore::idle`] has just checked the size of the WAL, so the next write need not.
+    /// [`LogStore::idle`] has just checked the size of the WAL, so the next write skips this.
     is_wal_small: bool,
 }
 

@@ -24,7 +24,7 @@ use crate::limits::{
     FREE_PAGES_DIVISOR, FREE_PAGES_KEPT, KEY_BYTES_MAX, SAVEPOINTS_MAX, SHRINK_SEARCHED_PAGES,
     SHRINK_STEP_PAGES, STATE_PAGE_BYTES, VALUE_BYTES_MAX,
 };
-use crate::state::digest::{AllTotals, RowHasher, RowShare, Totals};
+use crate::state::digest::{AllTotals, RowHasher, RowTotals, Totals};
 use crate::state::meta::encode_row;
 use crate::state::rows::value;
 use crate::state::savepoint::{Level, Undo};
@@ -326,7 +326,7 @@ impl StateStore {
         if gone.rows == 0 {
             return Ok(0);
         }
-        self.leave_to_sqlite()?;
+        self.open_sqlite_savepoint()?;
         self.last_read.take();
         let outcome = rows::delete_range(&self.connection, machine, (start, end), had_large);
         let deleted = self.check_outcome(outcome.during(operation, &self.path))?;
@@ -511,14 +511,14 @@ impl StateStore {
     fn begin_change(&mut self) -> Result<(), Fault> {
         self.usable()?;
         if self.levels.last().expect("rows change inside a transaction").is_full() {
-            self.leave_to_sqlite()?;
+            self.open_sqlite_savepoint()?;
         }
         Ok(())
     }
 
     /// Opens a savepoint of SQLite for the innermost level, unless it has one. SQLite then records
     /// all further changes.
-    fn leave_to_sqlite(&mut self) -> Result<(), Fault> {
+    fn open_sqlite_savepoint(&mut self) -> Result<(), Fault> {
         if !self.levels.last().expect("rows change inside a transaction").has_sqlite_savepoint {
             self.run("SAVEPOINT s", "begin a savepoint")?;
             self.levels.last_mut().expect("it was there").has_sqlite_savepoint = true;
@@ -555,7 +555,7 @@ enum OldRow {
 /// A row that will be replaced or deleted.
 #[derive(Clone, Copy)]
 struct Replaced {
-    share: RowShare,
+    share: RowTotals,
     is_large: bool,
 }
 

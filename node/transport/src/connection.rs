@@ -74,7 +74,7 @@ pub(crate) enum ConnectionError {
 
 impl ConnectionError {
     /// Whether encryption may have caused this error, so that an attempt without it could succeed.
-    pub(crate) fn may_be_from_encryption(&self) -> bool {
+    pub(crate) fn may_be_caused_by_encryption(&self) -> bool {
         !matches!(
             self,
             ConnectionError::NoSuchPeer
@@ -157,7 +157,7 @@ pub(crate) async fn dial<N: Net>(
     let encryption = changes.borrow().clone();
     let mut opened = open(shared, node, purpose, encryption.tls(), changes.clone()).await;
     if let (Encryption::Optional(_), Err(error)) = (&encryption, &opened)
-        && error.may_be_from_encryption()
+        && error.may_be_caused_by_encryption()
     {
         let why = error.to_string();
         opened = open(shared, node, purpose, None, changes).await;

@@ -61,7 +61,7 @@ pub async fn join<N: Net>(
     let ask = async {
         let answer = ask(net, address, &body, encryption.tls()).await;
         match (encryption, &answer) {
-            (Encryption::Optional(_), Err(error)) if error.may_be_from_encryption() => {
+            (Encryption::Optional(_), Err(error)) if error.may_be_caused_by_encryption() => {
                 ask(net, address, &body, None).await
             }
             _ => answer,

@@ -300,7 +300,7 @@ fn release(Text(name): Text) -> Result<bool, SqlError> {
 }
 
 /// A condition for a transaction of the store: true if this session holds the lock `name`.
-pub(super) fn is_held(name: &str) -> Compare {
+pub(super) fn held_condition(name: &str) -> Compare {
     match held_locks::find(name) {
         Some((token, lease)) => has_token(key_of(name, lease), token),
         // Always false, because tokens are positive.

@@ -147,7 +147,7 @@ fn condition(condition: Condition) -> Result<Compare, SqlError> {
     ];
     let mut targets = targets.into_iter().flatten();
     let (key, target) = match (lock, key, targets.next(), targets.next()) {
-        (Some(name), None, None, None) if is.is_none() => return Ok(locks::is_held(&name)),
+        (Some(name), None, None, None) if is.is_none() => return Ok(locks::held_condition(&name)),
         (None, Some(key), Some(target), None) => (key, target),
         _ => {
             return Err(SqlError::invalid(

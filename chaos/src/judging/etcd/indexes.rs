@@ -112,7 +112,9 @@ impl IndexFinder<'_> {
 
     fn query(&self, invoke: &Invoke, after: u64, reply: &Reply) -> Result<u64, String> {
         let revisions = &self.changes.revisions;
-        let Some(revision) = revision(reply) else { return self.refusal(invoke, after, reply) };
+        let Some(revision) = revision(reply) else {
+            return self.first_refusing_index(invoke, after, reply);
+        };
         let first = revisions.partition_point(|it| *it < revision) as u64;
         let end = revisions.partition_point(|it| *it <= revision) as u64;
         let start = first.max(after);
@@ -131,7 +133,12 @@ impl IndexFinder<'_> {
     /// The first index, from `after` on, at which the store refuses the query. A query for a
     /// compacted revision is refused at every index from the compaction on. A query for a future
     /// revision is already refused at `after`.
-    fn refusal(&self, invoke: &Invoke, after: u64, reply: &Reply) -> Result<u64, String> {
+    fn first_refusing_index(
+        &self,
+        invoke: &Invoke,
+        after: u64,
+        reply: &Reply,
+    ) -> Result<u64, String> {
         let (mut low, mut high) = (after, self.log.last());
         while low < high && !self.explains(low, invoke, reply)? {
             let middle = low + (high - low) / 2;

@@ -85,7 +85,7 @@ impl Harness {
                 .next(client, &mut request_rng)
                 .expect("the workload always has an operation");
             let (end, reply) = self.end(&operation, &mut outcome_rng, always_answers);
-            let observed = workload.ended(client, records.len() as u64, &operation, &end);
+            let observed = workload.on_end(client, records.len() as u64, &operation, &end);
             if matches!(end, End::Unknown(_)) {
                 clients[place] = clients.iter().max().unwrap() + 1;
             }

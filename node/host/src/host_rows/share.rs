@@ -45,13 +45,13 @@ impl Share {
     /// Subtracts the fuel that the machine used at `now_ms`.
     pub(crate) fn charge(&mut self, share_fuel: u64, fuel: u64, now_ms: u64) {
         if share_fuel != u64::MAX {
-            self.used = self.left_used(share_fuel, now_ms).saturating_add(fuel);
+            self.used = self.used_after_refill(share_fuel, now_ms).saturating_add(fuel);
             self.at_ms = self.at_ms.max(now_ms);
         }
     }
 
     /// The fuel that is still missing at `now_ms`.
-    fn left_used(self, share_fuel: u64, now_ms: u64) -> u64 {
+    fn used_after_refill(self, share_fuel: u64, now_ms: u64) -> u64 {
         let passed_ms = u128::from(now_ms.saturating_sub(self.at_ms));
         let back = passed_ms * u128::from(share_fuel) / 1_000;
         self.used.saturating_sub(u64::try_from(back).unwrap_or(u64::MAX))

@@ -30,7 +30,7 @@ pub type AllTotals = BTreeMap<u32, Totals>;
 
 /// The contribution of one row to the totals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RowShare {
+pub struct RowTotals {
     bytes: u64,
     digest: u128,
 }
@@ -46,7 +46,7 @@ impl RowHasher {
     ///
     /// # Panics
     /// When the key is longer than 4 GiB.
-    pub fn share(&mut self, machine: u32, key: &[u8], value: &[u8]) -> RowShare {
+    pub fn share(&mut self, machine: u32, key: &[u8], value: &[u8]) -> RowTotals {
         let key_length = u32::try_from(key.len()).expect("KEY_BYTES_MAX fits u32");
         self.buffer.clear();
         self.buffer.extend_from_slice(&machine.to_le_bytes());
@@ -54,7 +54,7 @@ impl RowHasher {
         self.buffer.extend_from_slice(key);
         self.buffer.extend_from_slice(value);
         let share =
-            RowShare { bytes: (key.len() + value.len()) as u64, digest: xxh3_128(&self.buffer) };
+            RowTotals { bytes: (key.len() + value.len()) as u64, digest: xxh3_128(&self.buffer) };
         // Free the memory of a very large value.
         self.buffer.shrink_to(64 << 10);
         share
@@ -63,7 +63,7 @@ impl RowHasher {
 
 impl Totals {
     /// Adds a row.
-    pub fn add(&mut self, row: RowShare) {
+    pub fn add(&mut self, row: RowTotals) {
         self.rows += 1;
         self.bytes += row.bytes;
         self.digest = self.digest.wrapping_add(row.digest);
@@ -73,7 +73,7 @@ impl Totals {
     ///
     /// # Panics
     /// As [`Totals::remove_all`].
-    pub fn remove(&mut self, row: RowShare) {
+    pub fn remove(&mut self, row: RowTotals) {
         self.remove_all(Totals { rows: 1, bytes: row.bytes, digest: row.digest });
     }
 
