@@ -280,6 +280,7 @@ impl Raft {
     /// Passes a message to raft-rs. `replica/sanitise.rs` must have accepted it.
     pub(crate) fn step(&mut self, message: Message) {
         let (from, rejected) = (message.from, message.reject);
+        let is_heartbeat_response = message.kind == MessageKind::HeartbeatResponse;
         // The only possible error is an unknown peer, and nothing has changed then.
         let _ = self.node.step(message_out(message));
         // raft-rs #555: a delayed rejection can set `next_idx` to `matched` or lower.
@@ -288,6 +289,22 @@ impl Raft {
             && progress.next_idx <= progress.matched
         {
             progress.next_idx = progress.matched + 1;
+        }
+        if is_heartbeat_response && self.is_leader() {
+            self.end_probe_if_caught_up(from);
+        }
+    }
+
+    /// After a broken connection, raft-rs probes a follower until it acknowledges an append. But it
+    /// sends no append to a follower that has all entries. So in an idle cluster, the probe would
+    /// never end, and leadership could not be transferred to this follower.
+    fn end_probe_if_caught_up(&mut self, follower: NodeId) {
+        let last = self.last();
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(follower.get())
+            && progress.state == raft::ProgressState::Probe
+            && progress.matched == last.0
+        {
+            progress.become_replicate();
         }
     }
 

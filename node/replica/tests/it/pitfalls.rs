@@ -484,3 +484,17 @@ fn a_follower_far_behind_gets_messages_of_the_usual_size() {
     let most = pgraft_replica::limits::APPEND_BYTES_MAX as usize;
     assert!((command.len()..=most).contains(&largest.get()), "{} bytes", largest.get());
 }
+
+/// After a broken connection, raft-rs probes a follower until it acknowledges an append. An idle
+/// leader sends no append, so the follower would never count as caught up.
+#[test]
+fn idle_leader_hands_over_to_a_follower_that_has_reconnected() {
+    let mut cluster = Cluster::with_leader(1, 3);
+    cluster.step(1, Input::Unreachable(id(2)));
+    let early = cluster.transfer(1, Some(2));
+    assert!(cluster.outcome_of(early).is_some(), "refused until the follower answers again");
+    cluster.run(ELECTION_TICKS);
+    cluster.transfer(1, Some(2));
+    cluster.settle();
+    assert_eq!(cluster.leader(), Some(2));
+}
