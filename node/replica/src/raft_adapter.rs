@@ -295,9 +295,9 @@ impl Raft {
         }
     }
 
-    /// After a broken connection, raft-rs probes a follower until it acknowledges an append. But it
-    /// sends no append to a follower that has all entries. So in an idle cluster, the probe would
-    /// never end, and leadership could not be transferred to this follower.
+    /// After a broken connection, raft-rs keeps a follower in the state `Probe` until the follower
+    /// acknowledges an append. But a follower that has all entries gets no append. In an idle
+    /// cluster, it would stay in this state, in which it cannot take over leadership.
     fn end_probe_if_caught_up(&mut self, follower: NodeId) {
         let last = self.last();
         if let Some(progress) = self.node.raft.mut_prs().get_mut(follower.get())

@@ -492,7 +492,7 @@ fn idle_leader_hands_over_to_a_follower_that_has_reconnected() {
     let mut cluster = Cluster::with_leader(1, 3);
     cluster.step(1, Input::Unreachable(id(2)));
     let early = cluster.transfer(1, Some(2));
-    assert!(cluster.outcome_of(early).is_some(), "refused until the follower answers again");
+    assert!(matches!(cluster.assert_refused(early), Refusal::Transfer(_)));
     cluster.run(ELECTION_TICKS);
     cluster.transfer(1, Some(2));
     cluster.settle();
