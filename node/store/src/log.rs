@@ -17,7 +17,10 @@ use rusqlite::Connection;
 use crate::connection::{self, Checkpoint};
 use crate::disk::ballast::open_with_ballast;
 use crate::fault::WithOperation;
-use crate::limits::{LOG_PAGE_BYTES, LOG_WAL_FORCED_BYTES, LOG_WAL_IDLE_BYTES, TRUNCATE_ROWS_MAX};
+use crate::limits::{
+    LOG_PAGE_BYTES, LOG_WAL_CHECK_BYTES, LOG_WAL_FORCED_BYTES, LOG_WAL_IDLE_BYTES,
+    TRUNCATE_ROWS_MAX,
+};
 use crate::log::schema::{Found, Identity, Position};
 use crate::{Disk, Fault, OpenError};
 
@@ -33,8 +36,10 @@ pub struct LogStore {
     truncate_to: Index,
     /// Set by the first fault other than a full disk. The store does not use the disk after it.
     broken: bool,
-    /// [`LogStore::idle`] has just checked the size of the WAL, so the next write skips this.
+    /// [`LogStore::idle`] has just run, so the next write does not check the size of the WAL.
     is_wal_small: bool,
+    /// Estimated growth of the WAL since [`LogStore::idle`] checked its size.
+    unchecked_bytes: u64,
 }
 
 /// The content of raft.db when it was opened. All of it is durable.
@@ -95,6 +100,7 @@ impl LogStore {
             truncate_to,
             broken: false,
             is_wal_small: false,
+            unchecked_bytes: 0,
         };
         let opened = Opened { identity, genesis, hard_state, truncated, terms, last, generation };
         Ok((store, opened))
@@ -156,6 +162,8 @@ impl LogStore {
             }
             writer.truncate(truncate_to)
         })?;
+        let entries = tasks.iter().flat_map(|task| &task.entries);
+        self.unchecked_bytes += entries.map(|entry| entry.data.len() as u64).sum::<u64>();
         self.move_large_wal()
     }
 
@@ -263,8 +271,11 @@ impl LogStore {
             self.transaction("truncate the log", |writer| writer.truncate(truncate_to))?;
             return Ok(true);
         }
-        if self.wal_bytes()? > LOG_WAL_IDLE_BYTES {
-            self.checkpoint()?;
+        if self.unchecked_bytes >= LOG_WAL_CHECK_BYTES {
+            if self.wal_bytes()? > LOG_WAL_IDLE_BYTES {
+                self.checkpoint()?;
+            }
+            self.unchecked_bytes = 0;
         }
         self.is_wal_small = true;
         Ok(false)
@@ -345,6 +356,8 @@ impl LogStore {
         }
         self.check_outcome(outcome)?;
         self.position = next;
+        // Most transactions change one page of the log, and the page with the hard state.
+        self.unchecked_bytes += 2 * u64::from(LOG_PAGE_BYTES);
         Ok(())
     }
 }
