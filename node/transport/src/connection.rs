@@ -68,6 +68,8 @@ pub(crate) enum ConnectionError {
     Renewed,
     #[error("a newer connection took its place")]
     Replaced,
+    #[error("it was not used for a while")]
+    Unused,
     #[error("the node is stopping")]
     Stopping,
 }
@@ -122,6 +124,7 @@ impl ConnectionError {
             | ConnectionError::PeerChanged
             | ConnectionError::Renewed
             | ConnectionError::Replaced
+            | ConnectionError::Unused
             | ConnectionError::Stopping => false,
         }
     }

@@ -24,7 +24,7 @@ use crate::connection::{
 use crate::event::NetworkEvent;
 use crate::limits::{
     ANSWERS_QUEUED_MAX, CALLS_IN_FLIGHT_MAX, CALLS_QUEUED_BYTES_MAX, CALLS_QUEUED_MAX,
-    HANDLED_BYTES_UNIT, HANDLED_UNITS_MAX, RPC_BYTES_MAX, TURN_BYTES_MAX,
+    CALLS_UNUSED_MAX, HANDLED_BYTES_UNIT, HANDLED_UNITS_MAX, RPC_BYTES_MAX, TURN_BYTES_MAX,
 };
 use crate::net::Net;
 use crate::net::any_net::Stream;
@@ -210,7 +210,7 @@ async fn write_calls<S: AsyncRead + AsyncWrite>(
 ) -> ConnectionError {
     let since = Instant::now();
     let mut pings = keepalive_interval(silence);
-    let mut next_id = 0;
+    let (mut next_id, mut used_at) = (0, since);
     let mut buffer = Vec::new();
     loop {
         buffer.clear();
@@ -225,10 +225,16 @@ async fn write_calls<S: AsyncRead + AsyncWrite>(
             _ = pings.tick() => {
                 // Forget requests whose callers no longer wait.
                 lock(in_flight).retain(|_, call| !call.reply.is_closed());
+                if lock(in_flight).is_empty() && used_at.elapsed() >= CALLS_UNUSED_MAX {
+                    return ConnectionError::Unused;
+                }
                 room.notify_one();
                 append_ping(&mut buffer, version, since);
             }
-            () = ready => append_calls(calls, in_flight, &mut next_id, &mut buffer, version),
+            () = ready => {
+                used_at = Instant::now();
+                append_calls(calls, in_flight, &mut next_id, &mut buffer, version);
+            }
         }
         if let Err(error) = connection::write_frames(writer, &buffer, silence).await {
             return error;

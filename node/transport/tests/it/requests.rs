@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pgraft_transport::limits::{CALLS_QUEUED_MAX, RPC_BYTES_MAX};
+use pgraft_transport::limits::{CALLS_QUEUED_MAX, CALLS_UNUSED_MAX, RPC_BYTES_MAX};
 use pgraft_transport::{NetworkEvent, RpcError};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -182,4 +182,23 @@ async fn a_peer_that_is_taken_out_ends_waiting_calls() {
     one.transport.set_peers(std::collections::BTreeMap::new());
     assert_eq!(call.await.unwrap(), Err(RpcError::Lost));
     assert!(since.elapsed() < Duration::from_millis(100));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_unused_connection_is_closed() {
+    let net = Memory::default();
+    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let mut new_connections = async |pause, handling| {
+        let before = net.attempts();
+        sleep(pause).await;
+        let call = ask_within(&one, "question", CALLS_UNUSED_MAX * 3);
+        let (body, reply) = next_request(&mut two).await;
+        sleep(handling).await;
+        reply.send(body).unwrap();
+        assert_eq!(call.await.unwrap().unwrap(), "question");
+        net.attempts() - before
+    };
+    new_connections(Duration::ZERO, Duration::ZERO).await;
+    assert_eq!(new_connections(CALLS_UNUSED_MAX / 2, CALLS_UNUSED_MAX * 2).await, 0);
+    assert_eq!(new_connections(CALLS_UNUSED_MAX * 2, Duration::ZERO).await, 1);
 }
