@@ -22,7 +22,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let files = protox::compile(FILES, ["proto"])?;
     let descriptors = files.encode_to_vec();
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    tonic_prost_build::configure().out_dir(&out).compile_fds(files)?;
+    let services = tonic_prost_build::configure().codec_path("crate::codec::Codec");
+    services.out_dir(&out).compile_fds(files)?;
     // The JSON form of etcd's gateway: field names as in the .proto files, unknown fields ignored.
     pbjson_build::Builder::new()
         .register_descriptors(&descriptors)?

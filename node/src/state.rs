@@ -6,6 +6,7 @@ pub(crate) mod applier;
 pub(crate) mod checkpointer;
 pub(crate) mod commits;
 pub(crate) mod key_events;
+mod query_cache;
 pub(crate) mod readers;
 pub(crate) mod recovery;
 pub(crate) mod snapshots;

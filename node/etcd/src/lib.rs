@@ -12,6 +12,7 @@
 //! ```
 //!
 //! * `server`: the port, and which paths it serves
+//! * `codec`: the buffers for the messages of gRPC
 //! * `kv`, `lease`, `watch`, `cluster`, `maintenance`, `lock`, `election`, `health`: the services,
 //!   all implemented for [`Api`]
 //! * `changes`: the newest changes, which all watches of the node share
@@ -26,6 +27,7 @@ mod auth;
 mod authority;
 mod changes;
 mod cluster;
+mod codec;
 mod convert;
 mod election;
 mod gateway;

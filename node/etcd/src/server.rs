@@ -1,18 +1,22 @@
 //! The port for clients: gRPC, the JSON gateway, and further pages, over HTTP/1.1 and HTTP/2.
 
-use std::error::Error;
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::{StatusCode, header};
+use axum::http::{Request, StatusCode, header};
 use axum::response::IntoResponse;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_stream::Stream;
+use tokio::sync::mpsc;
 use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::Service;
 use tonic::service::Routes;
-use tonic::transport::Server;
-use tonic::transport::server::Connected;
 
+use crate::access::CertificateName;
 use crate::api::Api;
 use crate::proto::etcdserverpb::auth_server::AuthServer;
 use crate::proto::etcdserverpb::cluster_server::ClusterServer;
@@ -31,19 +35,15 @@ const REQUEST_BYTES_MAX: usize = 2 << 20;
 /// A connection without traffic is checked after this time.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Serves clients until the node ends. `pages` are further HTTP paths, for example `/metrics`.
-///
-/// # Errors
-/// When the connections cannot be accepted any more.
+/// Serves clients until the node ends. `pages` are further HTTP paths, for example `/metrics`. Each
+/// connection comes with the name in the certificate of its client.
 pub async fn serve<C>(
     api: Api,
     pages: Router,
-    connections: impl Stream<Item = std::io::Result<C>>,
-) -> Result<(), Box<dyn Error + Send + Sync>>
-where
-    C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+    mut connections: mpsc::Receiver<(C, CertificateName)>,
+) where
+    C: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let changes = api.changes.clone();
     let router = services(&api)
         .into_axum_router()
         .reset_fallback()
@@ -51,22 +51,58 @@ where
         .merge(info::router(&api))
         .merge(pages)
         .fallback(unknown);
-    let serving = Server::builder()
-        .accept_http1(true)
-        .tcp_nodelay(true)
-        .http2_keepalive_interval(Some(PING_INTERVAL))
-        .add_routes(Routes::from(router))
-        .serve_with_incoming(connections);
+    let paths = Paths {
+        kv: KvServer::new(api.clone()).max_decoding_message_size(REQUEST_BYTES_MAX),
+        // Without this call, axum prepares the handler again for each request.
+        others: router.with_state(()),
+    };
+    let accept = async {
+        while let Some((connection, name)) = connections.recv().await {
+            tokio::spawn(serve_connection(connection, name, paths.clone()));
+        }
+    };
     tokio::select! {
         biased;
-        served = serving => Ok(served?),
-        () = changes.run() => Ok(()),
+        () = accept => {}
+        () = api.changes.run() => {}
+    }
+}
+
+/// The handlers of all paths. Most requests are for the service `KV`. They do not pass through the
+/// router, which would cost CPU time.
+#[derive(Clone)]
+struct Paths {
+    kv: KvServer<Api>,
+    others: Router,
+}
+
+async fn serve_connection<C>(connection: C, name: CertificateName, paths: Paths)
+where
+    C: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let answer = service_fn(move |mut request: Request<Incoming>| {
+        if name.0.is_some() {
+            request.extensions_mut().insert(name.clone());
+        }
+        // Both are always ready, so `poll_ready` is not called.
+        if request.uri().path().starts_with("/etcdserverpb.KV/") {
+            return paths.kv.clone().call(request);
+        }
+        let response = paths.others.clone().call(request);
+        Box::pin(async { Ok(response.await?.map(Body::new)) })
+    });
+    let mut server = Builder::new(TokioExecutor::new());
+    // With a timer, hyper limits the time for the headers of a request.
+    server.http1().timer(TokioTimer::new());
+    let mut http2 = server.http2();
+    http2.timer(TokioTimer::new()).keep_alive_interval(PING_INTERVAL).max_concurrent_streams(None);
+    if let Err(error) = server.serve_connection(TokioIo::new(connection), answer).await {
+        tracing::debug!(%error, "a connection of a client of etcd has ended");
     }
 }
 
 fn services(api: &Api) -> Routes {
-    Routes::new(KvServer::new(api.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(WatchServer::new(api.clone()))
+    Routes::new(WatchServer::new(api.clone()))
         .add_service(LeaseServer::new(api.clone()))
         .add_service(ClusterServer::new(api.clone()))
         .add_service(MaintenanceServer::new(api.clone()))

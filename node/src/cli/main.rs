@@ -27,6 +27,9 @@ use pgraft_node::client::{Client, ClientError};
 use pgraft_node::rpc::{Answer, Failure, Op};
 use serde_json::Value;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Consensus for PostgreSQL: runs a node, or sends requests to one.
 #[derive(Debug, Parser)]
 #[command(name = "pgraft", version, about)]

@@ -61,13 +61,10 @@ pub(crate) fn start(
             Some(net) => connections::accept_from(net, addresses),
             None => connections::accept(addresses, &encryption),
         };
-        let served = tokio::select! {
+        tokio::select! {
             biased;
-            served = pgraft_etcd::serve(api, pages, connections) => served,
-            _ = stopped => Ok(()),
-        };
-        if let Err(error) = served {
-            tracing::warn!(%error, "the API for clients of etcd has ended");
+            () = pgraft_etcd::serve(api, pages, connections) => {}
+            _ = stopped => {}
         }
     };
     if is_simulated {

@@ -173,10 +173,6 @@ impl Gateway {
         self.shared.leadership.clone()
     }
 
-    pub(crate) fn applied(&self) -> watch::Receiver<Index> {
-        self.shared.applied.clone()
-    }
-
     /// Becomes true when [`Gateway::catch_up`] ends.
     pub(crate) fn caught_up(&self) -> watch::Receiver<bool> {
         self.shared.caught_up.subscribe()

@@ -2,6 +2,8 @@
 //! carries out the effects that the replica returns. Effects go to the log writer, the applier, the
 //! transport or a waiting request. The Raft algorithm is in the replica, not in the driver.
 
+mod batch;
+mod commit_notices;
 mod duties;
 mod leader_watch;
 mod lease;
@@ -9,13 +11,14 @@ mod log_clock;
 mod members;
 pub mod status;
 mod ticker;
+mod waiters;
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pgraft_host::{Applied, Outcome};
+use pgraft_host::Applied;
 use pgraft_membership::Member;
 use pgraft_replica::{
     Committed, Effects, Index, Input, Message, MessageKind, NodeId, Persist, Proposal, Refusal,
@@ -37,19 +40,19 @@ use crate::state::checkpointer::CheckpointWorker;
 use crate::state::readers::Readers;
 use crate::state::snapshots::{ReportTo, Snapshots};
 
+use batch::Batch;
+use commit_notices::CommitNotices;
 use duties::Duties;
 use leader_watch::LeaderWatch;
 use lease::Lease;
 use log_clock::LogClock;
 use status::{Counts, Status, StatusSink};
 use ticker::{TICKS_PER_STEP, Ticker};
+use waiters::Waiter;
 
 /// Maximum number of network events, and of other events, that are handled in one turn. The
 /// commands of one turn are packed into as few log entries as possible.
 const TURN_EVENTS_MAX: usize = 1024;
-/// While an entry is replicated and applied, new commands wait for at most this time, so that they
-/// share the next entry. Each entry costs every node an fsync, messages and a new module instance.
-const COLLECT_MAX: Duration = Duration::from_millis(5);
 /// Ticks between two publications of the status. A change of role is published at once.
 const PUBLISH_TICKS: u64 = 4;
 /// Ticks between two checks for duties of the leader.
@@ -66,15 +69,6 @@ pub(crate) enum End {
     Removed,
     /// A fault of this node. Starting it again may help.
     Failed(String),
-}
-
-/// Receives the replica's answer to a request.
-enum Waiter {
-    Command(oneshot::Sender<Result<(Index, Outcome), Refusal>>),
-    Read(oneshot::Sender<Result<Index, Refusal>>),
-    Transfer(oneshot::Sender<Result<(), Refusal>>),
-    /// A duty of the leader. No request waits for it.
-    Duty,
 }
 
 /// The components that a driver uses.
@@ -117,10 +111,11 @@ pub(crate) struct Driver {
     applier_progress_ms: u64,
     /// Leadership was handed over because the applier made no progress, and it still makes none.
     handed_over_for_applier: bool,
-    proposals: Vec<Proposal>,
-    /// New proposals wait until this time, or until the applier reports progress.
-    collect_until: Option<Instant>,
-    reads: Vec<Ticket>,
+    proposals: Batch<Proposal>,
+    /// Whether `proposals` contains a command that another node has forwarded.
+    has_forwarded: bool,
+    reads: Batch<Ticket>,
+    commit_notices: CommitNotices,
     duties: Duties,
     duty_in_flight: Option<Ticket>,
     received_generation: Option<u64>,
@@ -140,6 +135,8 @@ pub(crate) struct Driver {
     stepping_aside: bool,
     counts: Counts,
     leader_watch: LeaderWatch,
+    /// Id of this process. It is kept because asking for it is a system call.
+    pid: u64,
     end: Option<End>,
 }
 
@@ -158,9 +155,10 @@ impl Driver {
             applying: VecDeque::new(),
             applier_progress_ms: last_tick_ms,
             handed_over_for_applier: false,
-            proposals: Vec::new(),
-            collect_until: None,
-            reads: Vec::new(),
+            proposals: Batch::new(),
+            has_forwarded: false,
+            reads: Batch::new(),
+            commit_notices: CommitNotices::new(Instant::now()),
             duties: Duties::default(),
             duty_in_flight: None,
             received_generation: None,
@@ -176,6 +174,7 @@ impl Driver {
             stepping_aside: false,
             counts: Counts::default(),
             leader_watch: LeaderWatch::default(),
+            pid: u64::from(std::process::id()),
             end: None,
         }
     }
@@ -214,10 +213,8 @@ impl Driver {
 
     /// When the driver has work to do even without an event.
     fn wake_at(&self) -> Instant {
-        match self.collect_until {
-            Some(until) if !self.proposals.is_empty() => until.min(self.ticker.wake_at()),
-            _ => self.ticker.wake_at(),
-        }
+        let due = [self.proposals.due_at(), self.reads.due_at(), self.commit_notices.due_at()];
+        due.into_iter().flatten().fold(self.ticker.wake_at(), Instant::min)
     }
 
     fn pass_due_ticks(&mut self) {
@@ -245,14 +242,16 @@ impl Driver {
     /// Passes the collected commands to the replica in one input, and the reads in another.
     fn flush(&mut self) {
         let now = Instant::now();
-        if !self.proposals.is_empty() && self.collect_until.is_none_or(|until| until <= now) {
-            self.collect_until = Some(now + COLLECT_MAX);
-            tracing::trace!(commands = self.proposals.len(), "way of a write: ② replica");
-            let proposals = std::mem::take(&mut self.proposals);
+        let are_notices_due = self.commit_notices.due_at().is_some_and(|due| due <= now);
+        if let Some(proposals) = self.proposals.take(now) {
+            tracing::trace!(commands = proposals.len(), "way of a write: ② replica");
+            self.commit_notices.on_proposed(now, std::mem::take(&mut self.has_forwarded));
             self.step(Input::Propose(proposals));
         }
-        if !self.reads.is_empty() {
-            let reads = std::mem::take(&mut self.reads);
+        if are_notices_due {
+            self.send_commit_notices();
+        }
+        if let Some(reads) = self.reads.take(now) {
             self.step(Input::Read(reads));
         }
     }
@@ -305,7 +304,7 @@ impl Driver {
     /// when another node is the leader and no command waits for an answer, or when the time is up.
     fn finish_stopping(&mut self) {
         let Some(until) = self.draining else { return };
-        let answered = !self.waiters.values().any(|one| matches!(one, Waiter::Command(_)));
+        let answered = !self.waiters.values().any(Waiter::is_for_command);
         let other_leads = self.parts.replica.view().leader.is_some() && !self.leads();
         if Instant::now() >= until || (other_leads && answered) {
             self.end.get_or_insert(End::Stopped);
@@ -361,14 +360,7 @@ impl Driver {
                 }
             }
             NetworkEvent::Unreachable(peer) => self.step(Input::Unreachable(peer)),
-            NetworkEvent::Rpc { from, body, reply } => {
-                let gateway = self.parts.gateway.clone();
-                tokio::spawn(async move {
-                    if let Some(answer) = gateway.serve_peer(from, body).await {
-                        let _gone = reply.send(answer);
-                    }
-                });
-            }
+            NetworkEvent::Rpc { from, body, reply } => self.on_peer_request(from, body, reply),
             NetworkEvent::SnapshotBegin { from, message, sink } => {
                 let from_node = self.name_of(from);
                 tracing::info!(from = from_node, "receiving snapshot");
@@ -456,8 +448,7 @@ impl Driver {
     fn on_request(&mut self, request: DriverRequest) {
         match request {
             DriverRequest::Propose { command, reply } => {
-                let ticket = self.wait(Waiter::Command(reply));
-                self.proposals.push(Proposal { ticket, command });
+                self.propose(command, Waiter::Command(reply));
             }
             DriverRequest::ReadIndex { reply } => {
                 let ticket = self.wait(Waiter::Read(reply));
@@ -489,13 +480,6 @@ impl Driver {
         message.snapshot = Some(meta);
         self.parts.snapshots.send(&self.parts.transport, message, ReportTo::Nobody);
         Ok(())
-    }
-
-    fn wait(&mut self, waiter: Waiter) -> Ticket {
-        self.next_ticket += 1;
-        let ticket = Ticket(self.next_ticket);
-        self.waiters.insert(ticket, waiter);
-        ticket
     }
 
     fn step(&mut self, input: Input) {
@@ -560,8 +544,14 @@ impl Driver {
                 self.ticker.on_heartbeat_sent();
             }
             Lease::stamp(&mut message, self.parts.env.boottime_ns());
-            self.parts.transport.send(message);
+            if let Some(message) = self.commit_notices.filter(message, Instant::now()) {
+                self.parts.transport.send(message);
+            }
         }
+    }
+
+    fn send_commit_notices(&mut self) {
+        self.commit_notices.take().into_iter().for_each(|one| self.parts.transport.send(one));
     }
 
     fn persist(&mut self, task: Persist) {
@@ -592,7 +582,17 @@ impl Driver {
             self.applying.push_back((committed.entry.index, tickets));
         }
         tracing::trace!(entries = entries.len(), "way of a write: ⑤ committed");
+        let changes_conf = entries.iter().any(|one| one.conf_change.is_some());
         self.parts.applier.submit(ApplyJob::Apply(entries));
+        // Clients wait for the leader. No node can start an election before it has applied the
+        // changes of the configuration.
+        if self.leads() || changes_conf {
+            self.parts.applier.committed.request_entries();
+        }
+        if changes_conf {
+            // A removed member gets no messages after the change is applied.
+            self.send_commit_notices();
+        }
     }
 
     fn on_applied(&mut self, applied: Vec<Applied>, report: ApplierReport) {
@@ -600,7 +600,8 @@ impl Driver {
             observer.applied(&applied, &report.digests);
         }
         self.on_report(report);
-        self.collect_until = None;
+        self.proposals.stop_waiting();
+        self.commit_notices.on_applied(Instant::now());
         let mut members_changed = false;
         let (mut last, mut events) = (None, Vec::new());
         for one in applied {
@@ -635,61 +636,11 @@ impl Driver {
         self.parts.gateway.key_events().skip(|| _ = self.parts.applied.send_replace(meta.index));
         // The outcome of commands whose entries are in the snapshot is unknown. Dropping their
         // waiters makes the gateway repeat them with the same request id.
-        self.waiters.retain(|_, waiter| !matches!(waiter, Waiter::Command(_) | Waiter::Duty));
+        self.waiters
+            .retain(|_, waiter| !waiter.is_for_command() && !matches!(waiter, Waiter::Duty));
         self.duty_in_flight = None;
         self.read_member_list();
         self.publish();
-    }
-
-    fn answer_command(&mut self, ticket: Ticket, index: Index, outcome: Outcome) {
-        match self.waiters.remove(&ticket) {
-            Some(Waiter::Command(reply)) => {
-                let _gone = reply.send(Ok((index, outcome)));
-            }
-            Some(Waiter::Duty) => {
-                self.on_duty_done(ticket);
-                if let Err(rejection) = outcome {
-                    tracing::info!(rejection = rejection.message, "a duty was rejected");
-                }
-            }
-            // The waiter was dropped when a snapshot replaced log entries.
-            None => {}
-            Some(_) => unreachable!("only commands and duties are applied"),
-        }
-    }
-
-    fn answer_read(&mut self, ticket: Ticket, index: Index) {
-        match self.waiters.remove(&ticket) {
-            Some(Waiter::Read(reply)) => {
-                let _gone = reply.send(Ok(index));
-            }
-            None => {}
-            Some(_) => unreachable!("only reads are answered with an index"),
-        }
-    }
-
-    fn refuse(&mut self, ticket: Ticket, why: Refusal) {
-        match self.waiters.remove(&ticket) {
-            Some(Waiter::Command(reply)) => {
-                let _gone = reply.send(Err(why));
-            }
-            Some(Waiter::Read(reply)) => {
-                let _gone = reply.send(Err(why));
-            }
-            Some(Waiter::Transfer(reply)) => {
-                self.transferring.retain(|waiting| *waiting != ticket);
-                self.stepping_aside = !self.transferring.is_empty();
-                let _gone = reply.send(Err(why));
-            }
-            Some(Waiter::Duty) => {
-                tracing::debug!(?why, "a duty was refused");
-                self.on_duty_done(ticket);
-                if let Refusal::ConfChange(error) = why {
-                    self.give_up_change(&error.to_string());
-                }
-            }
-            None => {}
-        }
     }
 
     fn on_role_changed(&mut self, change: &RoleChange) {
@@ -739,7 +690,7 @@ impl Driver {
 
     fn transfer(&mut self, to: Option<NodeId>, reply: oneshot::Sender<Result<(), Refusal>>) {
         // During the transfer, the replica would refuse the collected commands.
-        self.collect_until = None;
+        self.proposals.stop_waiting();
         self.flush();
         let ticket = self.wait(Waiter::Transfer(reply));
         self.transferring.push(ticket);
@@ -765,9 +716,7 @@ impl Driver {
     async fn close(&mut self) {
         let closed = Leadership { closed: true, ..Leadership::default() };
         self.parts.leadership.send_replace(closed);
-        self.parts
-            .status_sink
-            .publish(&Status { pid: u64::from(std::process::id()), ..Status::default() });
+        self.parts.status_sink.publish(&Status { pid: self.pid, ..Status::default() });
         self.parts.readers.close();
         self.parts.transport.shutdown().await;
     }

@@ -2,8 +2,8 @@
 //! to the leader, or asks the leader for a read index.
 
 use bytes::Bytes;
-use pgraft_host::{Outcome, Rejection};
-use pgraft_replica::{Index, NodeId};
+use pgraft_host::{Command, Outcome, Rejection};
+use pgraft_replica::{Index, NodeId, Refusal};
 
 use crate::clients::rpc::{FrameError, Reader, Writer};
 
@@ -93,7 +93,34 @@ impl PeerRequest {
     }
 }
 
+/// The command in an encoded [`PeerRequest::Propose`]. `None` for other requests, and for the
+/// commands of the leader's duties: a node can forward only the commands of clients.
+pub(crate) fn forwarded_command(request: &Bytes) -> Option<Bytes> {
+    let Ok(PeerRequest::Propose(command)) = PeerRequest::decode(request) else { return None };
+    let decoded = Command::decode(&command);
+    matches!(decoded, Ok(Command::Machine { .. } | Command::OpenSession)).then_some(command)
+}
+
+/// Explains a refusal to a client or to another node.
+pub(crate) fn refusal_text(refusal: Refusal) -> String {
+    match refusal {
+        Refusal::NotLeader(_) => "not the leader".to_owned(),
+        Refusal::Overwritten => "another leader took over".to_owned(),
+        Refusal::Busy => "too much is in flight".to_owned(),
+        Refusal::TooLarge(size, limit) => {
+            format!("command is {size} bytes long, at most {limit} are allowed")
+        }
+        Refusal::NoQuorum => "no quorum".to_owned(),
+        Refusal::Transfer(why) => why,
+        Refusal::ConfChange(why) => why.to_string(),
+    }
+}
+
 impl PeerReply {
+    pub(crate) fn refused(refusal: Refusal) -> PeerReply {
+        PeerReply::Refused(refusal_text(refusal))
+    }
+
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = Writer::body();
         match self {

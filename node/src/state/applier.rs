@@ -5,6 +5,9 @@
 //! nobody reads, a transaction therefore stays open for up to [`COMMIT_AFTER`], and clients get
 //! their replies before the commit: the entries are safe in the log. A query that needs a newer
 //! state waits for a commit, see `commits.rs`. After a crash, the node applies the entries again.
+//!
+//! On a follower, usually nobody waits for an entry. The applier then begins at most one batch in
+//! [`BATCH_INTERVAL`], because a large batch needs less CPU time than many small ones.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +18,7 @@ use pgraft_monitor::Histogram;
 use pgraft_replica::{Committed, Persist};
 use pgraft_store::{Disk, FullDisk, FullDiskAction, StateStore};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::chain;
 use crate::consensus::DriverEvent;
@@ -28,7 +31,11 @@ use crate::state::{ApplierReport, Space};
 /// When a batch has this many entries, it is applied before the next job is taken.
 const ENTRIES_MAX: usize = 64;
 /// A transaction of state.db is committed after this time, even if nobody reads.
-const COMMIT_AFTER: Duration = Duration::from_millis(100);
+const COMMIT_AFTER: Duration = Duration::from_millis(500);
+/// It is committed earlier if its entries have this size, because they stay in memory until then.
+const UNCOMMITTED_BYTES_MAX: usize = 8 << 20;
+/// While nobody waits for entries, this is the shortest time from one batch to the next.
+const BATCH_INTERVAL: Duration = Duration::from_millis(25);
 
 /// A job for the applier. Jobs are done in order.
 #[derive(Debug)]
@@ -103,11 +110,12 @@ impl Worker {
         mut applier: Applier,
     ) -> Result<(), Fault> {
         let mut batch: Vec<Committed> = Vec::new();
-        let mut commit_at = Instant::now();
+        let (mut commit_at, mut uncommitted_bytes) = (Instant::now(), 0);
         self.space.update(&mut applier)?;
         while let Some(job) = self.next_job(&mut inbox, &mut applier, commit_at).await? {
+            let begun = Instant::now();
             if applier.is_committed() {
-                commit_at = Instant::now() + COMMIT_AFTER;
+                (commit_at, uncommitted_bytes) = (begun + COMMIT_AFTER, 0);
             }
             let mut next = Some(job);
             while let Some(job) = next.take() {
@@ -130,10 +138,16 @@ impl Worker {
                     next = inbox.try_recv().ok();
                 }
             }
-            if !batch.is_empty() {
-                self.apply_all(&mut applier, &batch).await?;
-                batch.clear();
+            self.apply_all(&mut applier, &batch).await?;
+            uncommitted_bytes += batch.iter().map(|one| one.entry.data.len()).sum::<usize>();
+            if uncommitted_bytes >= UNCOMMITTED_BYTES_MAX {
+                self.commit(&mut applier).await?;
+                self.space.update(&mut applier)?;
+            } else if batch.len() < ENTRIES_MAX {
+                let needed = self.commits.wait_until_needed();
+                let _either = timeout_at(begun + BATCH_INTERVAL, needed).await;
             }
+            batch.clear();
         }
         // The next start would otherwise apply the last entries again.
         unless_full(applier.commit().map(|()| true))?;

@@ -1,7 +1,7 @@
-//! Lets queries wait for the applier's next commit.
+//! Tells the applier that somebody waits for it, and lets queries wait for its next commit.
 //!
-//! Queries see only what is committed in state.db. A commit writes whole pages, so the applier
-//! commits rarely while nobody reads: see `applier.rs`.
+//! Queries see only what is committed in state.db. While nobody waits, the applier collects entries
+//! and commits rarely: see `applier.rs`.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,23 +13,31 @@ use tokio::sync::Notify;
 /// The applier's side of the channel.
 pub(crate) struct CommitNotifier {
     committed: watch::Sender<Index>,
-    queries: Arc<Notify>,
+    requests: Arc<Requests>,
 }
 
 /// The queries' side of the channel.
 #[derive(Clone)]
 pub(crate) struct CommitWaiter {
     committed: watch::Receiver<Index>,
-    queries: Arc<Notify>,
+    requests: Arc<Requests>,
+}
+
+#[derive(Default)]
+struct Requests {
+    /// A query waits for a commit.
+    commit: Notify,
+    /// Somebody waits for the next entries, or for a commit.
+    any: Notify,
 }
 
 /// Creates both sides. `committed` is the last committed entry.
 pub(crate) fn channel(committed: Index) -> (CommitNotifier, CommitWaiter) {
     let (sender, receiver) = watch::channel(committed);
-    let queries = Arc::<Notify>::default();
+    let requests = Arc::<Requests>::default();
     (
-        CommitNotifier { committed: sender, queries: Arc::clone(&queries) },
-        CommitWaiter { committed: receiver, queries },
+        CommitNotifier { committed: sender, requests: Arc::clone(&requests) },
+        CommitWaiter { committed: receiver, requests },
     )
 }
 
@@ -41,19 +49,30 @@ impl CommitNotifier {
 
     /// Waits until a query has asked for a commit.
     pub(crate) async fn wait_for_request(&self) {
-        self.queries.notified().await;
+        self.requests.commit.notified().await;
     }
 
     /// Like [`CommitNotifier::wait_for_request`], without waiting.
     pub(crate) fn is_requested(&self) -> bool {
-        pin!(self.queries.notified()).enable()
+        pin!(self.requests.commit.notified()).enable()
+    }
+
+    /// Waits until somebody has asked for the next entries or for a commit.
+    pub(crate) async fn wait_until_needed(&self) {
+        self.requests.any.notified().await;
     }
 }
 
 impl CommitWaiter {
     /// Asks the applier to commit the next entries at once, because a query will need them.
     pub(crate) fn request_commit(&self) {
-        self.queries.notify_one();
+        self.requests.commit.notify_one();
+        self.request_entries();
+    }
+
+    /// Asks the applier to apply the next entries at once.
+    pub(crate) fn request_entries(&self) {
+        self.requests.any.notify_one();
     }
 
     /// Waits until queries can see the entry `index`, which must be applied. Returns false if the

@@ -33,6 +33,7 @@ use crate::consensus::DriverEvent;
 use crate::environment::Environment;
 use crate::environment::worker::{self, WorkerEnded};
 use crate::state::commits::CommitWaiter;
+use crate::state::query_cache::QueryCache;
 use crate::state::snapshots::{self, Chunks};
 
 /// Workers at the same time. More queries wait until a worker is free or their client gives up.
@@ -122,6 +123,7 @@ struct Shared {
     generation: AtomicU64,
     applied: watch::Receiver<Index>,
     committed: CommitWaiter,
+    cache: Mutex<QueryCache>,
     pool: Mutex<Pool>,
 }
 
@@ -162,6 +164,7 @@ impl Readers {
             generation: AtomicU64::new(generation),
             applied,
             committed,
+            cache: Mutex::default(),
             pool: Mutex::default(),
         };
         Readers { shared: Arc::new(shared), dispatcher: Arc::default() }
@@ -202,6 +205,20 @@ impl Readers {
         self.shared.committed.request_commit();
     }
 
+    /// Waits until this node has applied the entry `index`. Returns the last applied entry; `None`
+    /// if the node has ended.
+    pub(crate) async fn wait_until_applied(&self, index: Index) -> Option<Index> {
+        let mut applied = self.shared.applied.clone();
+        loop {
+            let last = *applied.borrow_and_update();
+            if last >= index {
+                return Some(last);
+            }
+            self.shared.committed.request_entries();
+            applied.changed().await.ok()?;
+        }
+    }
+
     /// Waits until queries see all entries that were applied before this call. Returns the
     /// index of the last of them.
     async fn see_applied(&self) -> Result<Index, Failure> {
@@ -219,7 +236,16 @@ impl Readers {
         principal: String,
         request: Vec<u8>,
     ) -> Result<QueryResult, Failure> {
-        self.ask(move |querier| querier.query(&machine, &principal, &request)).await
+        let (query, index) = ((machine, request), *self.shared.applied.borrow());
+        if let Some(result) = lock(&self.shared.cache).get(&query, index) {
+            return Ok(result);
+        }
+        let work = move |querier: &mut Querier| {
+            querier.query(&query.0, &principal, &query.1).map(|result| (query, result))
+        };
+        let (query, result) = self.ask(work).await?;
+        lock(&self.shared.cache).add(query, &result);
+        Ok(result)
     }
 
     /// Runs a command that changes nothing, on this node's state.
@@ -547,16 +573,37 @@ mod tests {
         }
     }
 
+    fn with_failures(failures: u64) -> Arc<dyn Environment> {
+        let (socket, time_limit) = (std::path::PathBuf::new(), Duration::ZERO);
+        let system = OperatingSystem::new(socket, None, time_limit, None, Default::default());
+        Arc::new(FewThreads { system, failures: AtomicU64::new(failures) })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_applier_is_asked_for_entries_as_long_as_somebody_waits() {
+        let folder = tempfile::tempdir().unwrap();
+        let (env, disk) = (with_failures(0), Disk::new(folder.path()));
+        let machines = Arc::new(LoadedModules::new(Place::PostgreSql, &[]).unwrap());
+        let (applied, applied_seen) = watch::channel(Index::ZERO);
+        let (applier, committed) = commits::channel(Index::ZERO);
+        let seen = (applied_seen, committed);
+        let readers = Readers::new(&env, &machines, &disk, 0, &unbounded_channel().0, seen);
+        let waiter = tokio::spawn(async move { readers.wait_until_applied(Index(2)).await });
+        let mut last = Index::ZERO;
+        while timeout(IDLE, applier.wait_until_needed()).await.is_ok() {
+            last = last.next();
+            applied.send_replace(last);
+        }
+        assert_eq!(last, Index(2));
+        assert_eq!(waiter.await.unwrap(), Some(Index(2)));
+    }
+
     #[tokio::test]
     async fn a_query_waits_until_a_thread_can_be_started() {
         let folder = tempfile::tempdir().unwrap();
-        let disk = Disk::new(folder.path());
+        let (env, disk) = (with_failures(3), Disk::new(folder.path()));
         let _state = StateStore::open(&disk, 0).unwrap();
         let machines = Arc::new(LoadedModules::new(Place::PostgreSql, &[]).unwrap());
-        let (socket, time_limit) = (std::path::PathBuf::new(), Duration::ZERO);
-        let system = OperatingSystem::new(socket, None, time_limit, None, Default::default());
-        let env: Arc<dyn Environment> =
-            Arc::new(FewThreads { system, failures: AtomicU64::new(3) });
         let (events, mut inbox) = unbounded_channel();
         let (_applied, applied_seen) = watch::channel(Index::ZERO);
         let (_commits, committed) = commits::channel(Index::ZERO);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use pgraft_etcd::{Chunks, Failure, FailureKind, Node, Outcome, Refused, Report, View};
 use pgraft_host::Change;
 use pgraft_membership::{Member, Reply, Role};
-use pgraft_replica::NodeId;
+use pgraft_replica::{Index, NodeId};
 use pgraft_watch as watch;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -234,9 +234,8 @@ impl Node for Backend {
     }
 
     async fn applied_above(&self, index: u64) -> Option<u64> {
-        let mut applied = self.remote.gateway().applied();
-        let reached = applied.wait_for(|applied| applied.0 > index).await;
-        reached.ok().map(|applied| applied.0)
+        let reached = self.remote.gateway().readers().wait_until_applied(Index(index).next());
+        reached.await.map(|applied| applied.0)
     }
 
     fn take_key_events(&self) -> Option<Vec<Vec<u8>>> {

@@ -13,8 +13,6 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::server::Connected;
 
 use crate::node::address::Address;
 
@@ -29,24 +27,24 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a client may take to begin an encrypted connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A connection, and the name in the certificate of its client.
+type Accepted = (Connection, CertificateName);
+
 /// Listens at the addresses and returns the connections. If an address cannot be used, logs this
 /// and tries again later, so that the node can take part in the cluster meanwhile.
 pub(super) fn accept(
     addresses: Vec<Address>,
     encryption: &EncryptionSetting,
-) -> ReceiverStream<io::Result<Connection>> {
+) -> mpsc::Receiver<Accepted> {
     let (connections, receiver) = mpsc::channel(WAITING_MAX);
     for address in addresses {
         tokio::spawn(accept_at(address.to_string(), encryption.clone(), connections.clone()));
     }
-    ReceiverStream::new(receiver)
+    receiver
 }
 
 /// Accepts connections from a simulated network.
-pub(super) fn accept_from(
-    net: AnyNet,
-    addresses: Vec<Address>,
-) -> ReceiverStream<io::Result<Connection>> {
+pub(super) fn accept_from(net: AnyNet, addresses: Vec<Address>) -> mpsc::Receiver<Accepted> {
     let (connections, receiver) = mpsc::channel(WAITING_MAX);
     for address in addresses {
         let (net, connections) = (net.clone(), connections.clone());
@@ -54,19 +52,20 @@ pub(super) fn accept_from(
             let mut listener = net.bind(&address.to_string()).await?;
             loop {
                 let (stream, _) = net.accept(&mut listener).await?;
-                if connections.send(Ok(Connection::new(stream, None, pending()))).await.is_err() {
+                let accepted = (Connection::new(stream, pending()), CertificateName(None));
+                if connections.send(accepted).await.is_err() {
                     return io::Result::Ok(());
                 }
             }
         });
     }
-    ReceiverStream::new(receiver)
+    receiver
 }
 
 async fn accept_at(
     address: String,
     encryption: EncryptionSetting,
-    connections: mpsc::Sender<io::Result<Connection>>,
+    connections: mpsc::Sender<Accepted>,
 ) {
     let listener = listen(&address).await;
     tracing::info!(address, "ready to serve client requests");
@@ -91,11 +90,11 @@ async fn accept_at(
             };
             let opened = match encryption.tls() {
                 Some(tls) => encrypted(tls, stream, changed).await,
-                None => Ok(Connection::new(stream, None, changed)),
+                None => Ok((Connection::new(stream, changed), CertificateName(None))),
             };
             match opened {
-                Ok(connection) => {
-                    let _server_ended = connections.send(Ok(connection)).await;
+                Ok(accepted) => {
+                    let _server_ended = connections.send(accepted).await;
                 }
                 Err(error) => tracing::debug!(%error, "a client of etcd was refused"),
             }
@@ -128,11 +127,11 @@ async fn encrypted(
     tls: &Tls,
     stream: TcpStream,
     changed: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<Connection> {
+) -> io::Result<Accepted> {
     let handshake = tls.acceptor(&["h2", "http/1.1"]).accept(stream);
     let stream = TlsStream::from(tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??);
-    let certificate = Tls::peer_certificate(&stream);
-    Ok(Connection::new(stream, certificate.and_then(|it| it.common_name), changed))
+    let name = Tls::peer_certificate(&stream).and_then(|it| it.common_name);
+    Ok((Connection::new(stream, changed), CertificateName(name)))
 }
 
 /// A connection of a client, encrypted or not.
@@ -141,7 +140,6 @@ pub(super) struct Connection {
     /// Completes when the setting for encryption has changed. `None` after that: the connection has
     /// ended.
     changed: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-    certificate_name: CertificateName,
     repair: AuthorityRepair,
 }
 
@@ -152,23 +150,13 @@ impl<S: AsyncRead + AsyncWrite + Send> Stream for S {}
 impl Connection {
     fn new(
         stream: impl Stream + 'static,
-        certificate_name: Option<String>,
         changed: impl Future<Output = ()> + Send + 'static,
     ) -> Connection {
         Connection {
             stream: Box::pin(stream),
             changed: Some(Box::pin(changed)),
-            certificate_name: CertificateName(certificate_name),
             repair: AuthorityRepair::default(),
         }
-    }
-}
-
-impl Connected for Connection {
-    type ConnectInfo = CertificateName;
-
-    fn connect_info(&self) -> CertificateName {
-        self.certificate_name.clone()
     }
 }
 

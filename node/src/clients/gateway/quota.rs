@@ -131,8 +131,7 @@ impl Gateway {
                 Answer::Outcome { index, outcome } => (index, outcome),
                 _ => unreachable!("a change that is not a dry run has an outcome"),
             };
-        let mut applied = self.shared.applied.clone();
-        let _only_later = timeout_at(deadline, applied.wait_for(|it| *it >= Index(index))).await;
+        let _only_later = timeout_at(deadline, self.readers.wait_until_applied(Index(index))).await;
         match outcome {
             // A conflict is no error: another node has made the same change first.
             Err(why) if !matches!(why.host_code(), Some(HostCode::Conflict)) => {

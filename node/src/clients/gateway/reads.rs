@@ -65,12 +65,11 @@ impl Gateway {
                 () = sleep_until(deadline) => None,
             };
             if let Some(index) = index {
-                let mut applied = self.shared.applied.clone();
                 self.readers.announce_query();
-                let reached = applied.wait_for(|applied| *applied >= index);
+                let reached = self.readers.wait_until_applied(index);
                 return match timeout_at(deadline, reached).await {
-                    Ok(Ok(_)) => Ok(()),
-                    Ok(Err(_)) => Err(stopping()),
+                    Ok(Some(_)) => Ok(()),
+                    Ok(None) => Err(stopping()),
                     Err(_elapsed) => Err(no_quorum()),
                 };
             }

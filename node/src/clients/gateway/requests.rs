@@ -5,15 +5,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use pgraft_host::{Change, Command, MACHINES};
+use pgraft_host::{Change, MACHINES};
 use pgraft_monitor::RequestKind;
-use pgraft_replica::{Fetch, Index, NodeId, Refusal};
+use pgraft_replica::{Fetch, Index, NodeId};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Gateway, in_time, log_report, stopping, unknown};
 use crate::clients::rpc::{Answer, Failure, FailureKind, Op, Request};
 use crate::consensus::DriverRequest;
-use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
+use crate::consensus::peer_rpc::{PeerReply, PeerRequest, refusal_text};
 use crate::machines::MEMBERSHIP;
 use crate::machines::changes::ChangeOptions;
 use crate::state::snapshots::Chunks;
@@ -117,8 +117,7 @@ impl Gateway {
             Op::LeaderStatus => self.leader_status(deadline).await,
             Op::Log { from, limit } => self.log_entries(from, limit, deadline).await,
             Op::Wait { above } => {
-                let mut applied = self.shared.applied.clone();
-                let changed = applied.wait_for(|index| index.0 > above);
+                let changed = self.readers.wait_until_applied(Index(above.saturating_add(1)));
                 let _either = timeout_at(deadline, changed).await;
                 let index = self.shared.applied.borrow().0;
                 Ok(Answer::Outcome { index, outcome: Ok(Vec::new()) })
@@ -252,7 +251,7 @@ impl Gateway {
             let answer = self.ask(|reply| DriverRequest::Transfer { to, reply });
             return match timeout_at(deadline, answer).await {
                 Ok(Some(Ok(()))) => Ok(()),
-                Ok(Some(Err(refusal))) => refused(text(refusal)),
+                Ok(Some(Err(refusal))) => refused(refusal_text(refusal)),
                 Ok(None) => Err(unknown("this node stopped during the transfer")),
                 Err(_elapsed) => Err(unknown("the transfer was not finished in time")),
             };
@@ -306,14 +305,17 @@ impl Gateway {
     /// other node then finds that its request was lost.
     pub(crate) async fn serve_peer(&self, from: NodeId, body: Bytes) -> Option<Bytes> {
         let reply = match PeerRequest::decode(&body) {
-            Ok(PeerRequest::Propose(command)) => self.serve_proposal(command).await?,
+            // The driver has already taken the commands that a node may forward.
+            Ok(PeerRequest::Propose(_)) => {
+                PeerReply::Refused("not a command of a client".to_owned())
+            }
             Ok(PeerRequest::ReadIndex) => {
                 let answer = self.ask(|reply| DriverRequest::ReadIndex { reply }).await?;
-                answer.map_or_else(refused, PeerReply::ReadAt)
+                answer.map_or_else(PeerReply::refused, PeerReply::ReadAt)
             }
             Ok(PeerRequest::Transfer(to)) => {
                 let answer = self.ask(|reply| DriverRequest::Transfer { to, reply }).await?;
-                answer.map_or_else(refused, |()| PeerReply::Done)
+                answer.map_or_else(PeerReply::refused, |()| PeerReply::Done)
             }
             Ok(PeerRequest::Prepare(sha256)) => self.serve_prepare(&sha256).await,
             Ok(PeerRequest::Status) => {
@@ -326,23 +328,11 @@ impl Gateway {
             }
             Ok(PeerRequest::State) => {
                 let answer = self.ask(|reply| DriverRequest::State { to: from, reply }).await?;
-                answer.map_or_else(refused, |()| PeerReply::Done)
+                answer.map_or_else(PeerReply::refused, |()| PeerReply::Done)
             }
             Err(error) => PeerReply::Refused(error.to_string()),
         };
         Some(reply.encode())
-    }
-
-    async fn serve_proposal(&self, command: Bytes) -> Option<PeerReply> {
-        // A peer can forward only commands that clients can send, not the commands of leader
-        // duties.
-        match Command::decode(&command) {
-            Ok(Command::Machine { .. } | Command::OpenSession) => {}
-            Ok(_) => return Some(PeerReply::Refused("not a command of a client".to_owned())),
-            Err(error) => return Some(PeerReply::Refused(error.to_string())),
-        }
-        let answer = self.ask(|reply| DriverRequest::Propose { command, reply }).await?;
-        Some(answer.map_or_else(refused, |(index, outcome)| PeerReply::Applied(index, outcome)))
     }
 }
 
@@ -357,23 +347,5 @@ fn measured_as(op: &Op) -> Option<RequestKind> {
         }
         Op::Change { .. } => Some(RequestKind::Machine),
         _ => None,
-    }
-}
-
-fn refused(refusal: Refusal) -> PeerReply {
-    PeerReply::Refused(text(refusal))
-}
-
-fn text(refusal: Refusal) -> String {
-    match refusal {
-        Refusal::NotLeader(_) => "not the leader".to_owned(),
-        Refusal::Overwritten => "another leader took over".to_owned(),
-        Refusal::Busy => "too much is in flight".to_owned(),
-        Refusal::TooLarge(size, limit) => {
-            format!("command is {size} bytes long, at most {limit} are allowed")
-        }
-        Refusal::NoQuorum => "no quorum".to_owned(),
-        Refusal::Transfer(why) => why,
-        Refusal::ConfChange(why) => why.to_string(),
     }
 }
