@@ -14,7 +14,7 @@ use pgraft_store::Disk;
 use pgraft_transport::{AnyListener, Net, Transport};
 use pgraft_watch as watch;
 use tokio::sync::mpsc;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::clients::auto_compaction;
@@ -158,8 +158,8 @@ async fn open_and_run(
         tokio::spawn(catch_up),
     ];
     let readers = node.gateway.readers().clone();
-    // As a task of its own, the driver needs one system call less each time it is woken.
-    let end = JoinSet::from_iter([node.driver.run()]).join_all().await.remove(0);
+    // Do not spawn the driver: the simulation pauses a node by not polling this future.
+    let end = node.driver.run().await;
     // Open client connections continue, and get this reason as the answer to their requests.
     service.send_replace(Service::Ended(reason_for_clients(&end)));
     if end == End::Removed {
