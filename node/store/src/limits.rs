@@ -14,8 +14,8 @@ pub const READER_CACHE_KIB: u32 = 2048;
 pub const TRUNCATE_ROWS_MAX: u64 = 2_000;
 /// The log writer runs a checkpoint when it is idle and the WAL of raft.db is larger than this.
 pub const LOG_WAL_IDLE_BYTES: u64 = 4 << 20;
-/// The idle log writer checks the size of the WAL after about this many bytes. SQLite compiles the
-/// statement again for each check.
+/// The log writer checks the size of the WAL only after it has written about this many bytes,
+/// because SQLite compiles the statement again for each check.
 pub const LOG_WAL_CHECK_BYTES: u64 = 256 << 10;
 /// A write to raft.db also runs a checkpoint when the WAL is larger than this.
 pub const LOG_WAL_FORCED_BYTES: u64 = 32 << 20;

@@ -36,8 +36,6 @@ pub struct LogStore {
     truncate_to: Index,
     /// Set by the first fault other than a full disk. The store does not use the disk after it.
     broken: bool,
-    /// [`LogStore::idle`] has just run, so the next write does not check the size of the WAL.
-    is_wal_small: bool,
     /// Estimated growth of the WAL since [`LogStore::idle`] checked its size.
     unchecked_bytes: u64,
 }
@@ -93,15 +91,8 @@ impl LogStore {
         let Found { identity, genesis, position, terms } = found;
         let Position { hard_state, truncated, last, generation } = position;
         let truncate_to = truncated.0;
-        let store = LogStore {
-            connection,
-            path,
-            position,
-            truncate_to,
-            broken: false,
-            is_wal_small: false,
-            unchecked_bytes: 0,
-        };
+        let store =
+            LogStore { connection, path, position, truncate_to, broken: false, unchecked_bytes: 0 };
         let opened = Opened { identity, genesis, hard_state, truncated, terms, last, generation };
         Ok((store, opened))
     }
@@ -277,7 +268,6 @@ impl LogStore {
             }
             self.unchecked_bytes = 0;
         }
-        self.is_wal_small = true;
         Ok(false)
     }
 
@@ -304,7 +294,7 @@ impl LogStore {
     /// Runs a checkpoint when the WAL is large. Without this, the WAL would grow without bound
     /// while the writer is never idle.
     fn move_large_wal(&mut self) -> Result<(), Fault> {
-        if std::mem::take(&mut self.is_wal_small) || self.wal_bytes()? <= LOG_WAL_FORCED_BYTES {
+        if self.unchecked_bytes < LOG_WAL_CHECK_BYTES || self.wal_bytes()? <= LOG_WAL_FORCED_BYTES {
             return Ok(());
         }
         match self.checkpoint() {

@@ -1,7 +1,6 @@
 //! Reads state.db while the writer continues. Each reader has its own connection and a consistent
 //! snapshot.
 
-use std::cell::RefCell;
 use std::path::PathBuf;
 
 use rusqlite::Connection;
@@ -21,17 +20,6 @@ pub struct StateReader {
     path: PathBuf,
     generation: u64,
     pinned: bool,
-    last_row: RefCell<Option<LastRow>>,
-}
-
-/// The result of a scan for the last key of a range, in the open read transaction. Machines find
-/// their newest row in this way. The machine `kv` does it in every query, to get its revision.
-#[derive(Debug)]
-struct LastRow {
-    machine: u32,
-    start: Vec<u8>,
-    end: Vec<u8>,
-    page: Page,
 }
 
 impl StateReader {
@@ -42,13 +30,7 @@ impl StateReader {
     pub fn open(disk: &Disk, generation: u64) -> Result<StateReader, OpenError> {
         let path = disk.state_path(generation);
         let connection = open_existing(disk, &path, Purpose::StateReader)?;
-        Ok(StateReader {
-            connection,
-            path,
-            generation,
-            pinned: false,
-            last_row: RefCell::new(None),
-        })
+        Ok(StateReader { connection, path, generation, pinned: false })
     }
 
     /// Begins a read transaction on the committed state and returns its position. All reads until
@@ -84,7 +66,6 @@ impl StateReader {
     pub fn end(&mut self) -> Result<(), Fault> {
         if self.pinned {
             self.pinned = false;
-            self.last_row.take();
             self.run("COMMIT")?;
         }
         Ok(())
@@ -162,20 +143,7 @@ impl ReadTables for StateReader {
         keys_only: bool,
     ) -> Result<Page, Fault> {
         assert!(self.pinned, "a reader reads what it pinned");
-        let scan = || self.tables().scan(machine, start, end, limit, max_bytes, reverse, keys_only);
-        // `max_bytes` has no effect on the first row.
-        if !(limit == 1 && reverse && keys_only) {
-            return scan();
-        }
-        let mut last_row = self.last_row.borrow_mut();
-        if let Some(known) = &*last_row
-            && (known.machine, &*known.start, &*known.end) == (machine, start, end)
-        {
-            return Ok(known.page.clone());
-        }
-        let (start, end, page) = (start.to_vec(), end.to_vec(), scan()?);
-        *last_row = Some(LastRow { machine, start, end, page: page.clone() });
-        Ok(page)
+        self.tables().scan(machine, start, end, limit, max_bytes, reverse, keys_only)
     }
 
     fn count(&self, machine: u32, start: &[u8], end: &[u8], limit: u32) -> Result<u32, Fault> {

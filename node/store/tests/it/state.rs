@@ -242,32 +242,6 @@ fn reader_sees_what_it_pinned_while_the_writer_goes_on() {
 }
 
 #[test]
-fn reader_remembers_the_last_key_only_for_the_same_range_and_state() {
-    let (_dir, disk, mut store) = opened();
-    let mut reader = StateReader::open(&disk, 0).unwrap();
-    for key in [b"b", b"c"] {
-        store.begin().unwrap();
-        store.put(1, b"a", b"").unwrap();
-        store.put(1, key, b"").unwrap();
-        store.commit().unwrap();
-        reader.begin().unwrap();
-        let scans: [(u32, &[u8], &[u8]); 6] = [
-            (1, b"", b""),
-            (1, b"", b""),
-            (2, b"", b""),
-            (1, b"", b"b"),
-            (1, b"b", b"b"),
-            (1, b"", b""),
-        ];
-        for (machine, start, end) in scans {
-            let last = |tables: &dyn ReadTables| tables.scan(machine, start, end, 1, 9, true, true);
-            assert_eq!(last(&reader).unwrap(), last(&store).unwrap());
-        }
-        reader.end().unwrap();
-    }
-}
-
-#[test]
 fn checkpointer_reports_only_synced_data_as_durable() {
     let (_dir, disk, mut store) = opened();
     let write = |store: &mut StateStore, applied: u64| {
