@@ -584,13 +584,13 @@ impl Driver {
         tracing::trace!(entries = entries.len(), "way of a write: ⑤ committed");
         let changes_conf = entries.iter().any(|one| one.conf_change.is_some());
         self.parts.applier.submit(ApplyJob::Apply(entries));
-        // Clients wait for the leader. No node can start an election before it has applied the
-        // changes of the configuration.
+        // The applier may delay entries, except in two cases. On the leader, clients wait for the
+        // replies. And a node cannot start an election while a change of the members is unapplied.
         if self.leads() || changes_conf {
             self.parts.applier.committed.request_entries();
         }
         if changes_conf {
-            // A removed member gets no messages after the change is applied.
+            // A member that is removed must get its notice before its connection is closed.
             self.send_commit_notices();
         }
     }

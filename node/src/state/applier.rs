@@ -6,8 +6,8 @@
 //! their replies before the commit: the entries are safe in the log. A query that needs a newer
 //! state waits for a commit, see `commits.rs`. After a crash, the node applies the entries again.
 //!
-//! On a follower, usually nobody waits for an entry. The applier then begins at most one batch in
-//! [`BATCH_INTERVAL`], because a large batch needs less CPU time than many small ones.
+//! On a follower, usually nobody waits for an entry. The applier then collects entries for up to
+//! [`BATCH_INTERVAL`], because one large batch needs less CPU time than many small ones.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,7 +32,8 @@ use crate::state::{ApplierReport, Space};
 const ENTRIES_MAX: usize = 64;
 /// A transaction of state.db is committed after this time, even if nobody reads.
 const COMMIT_AFTER: Duration = Duration::from_millis(500);
-/// It is committed earlier if its entries have this size, because they stay in memory until then.
+/// A transaction is also committed when its entries reach this size, because they stay in memory
+/// until the commit.
 const UNCOMMITTED_BYTES_MAX: usize = 8 << 20;
 /// While nobody waits for entries, this is the shortest time from one batch to the next.
 const BATCH_INTERVAL: Duration = Duration::from_millis(25);

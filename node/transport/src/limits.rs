@@ -44,8 +44,8 @@ pub const CALLS_QUEUED_MAX: usize = 1024;
 pub const CALLS_QUEUED_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of requests to one peer that wait for their reply.
 pub const CALLS_IN_FLIGHT_MAX: usize = 1024;
-/// A connection for requests is closed after this time without requests. Its pings would cause a
-/// third of the wake-ups of an idle node.
+/// A connection for requests is closed after this time without requests. Otherwise its pings
+/// would keep waking an idle node.
 pub const CALLS_UNUSED_MAX: Duration = Duration::from_secs(5);
 /// Requests being handled are counted in units of this size. Each counts as at least one unit.
 pub const HANDLED_BYTES_UNIT: usize = 4 << 10;

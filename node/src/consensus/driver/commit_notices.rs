@@ -1,11 +1,11 @@
-//! Saves messages that only tell a follower the new commit index.
+//! Avoids messages that only tell a follower the new commit index.
 //!
-//! raft-rs sends such a *notice*, an append without entries, after each commit. Notices and their
-//! responses would be half of all messages. An append with entries contains the commit index, too.
-//! So the leader delays a notice while the next entry is likely to follow, and then drops it.
+//! When a majority has stored an entry, raft-rs sends each follower a *notice*: an append without
+//! entries. The append with the next entry contains the commit index, too. So the leader holds a
+//! notice back, and drops it if that append is sent first.
 //!
-//! The next entry is due when the applier has finished the previous one. If a client of the leader
-//! sends one command after the other, the entry is due [`NEXT_COMMAND_WITHIN`] later.
+//! The leader holds a notice until it has applied the entry, but at most for [`WAIT_MAX`]. If one
+//! of its own clients writes without a pause, it waits [`NEXT_COMMAND_WITHIN`] longer.
 
 use pgraft_replica::{Message, MessageKind};
 use tokio::time::{Duration, Instant};
@@ -31,7 +31,8 @@ impl CommitNotices {
         CommitNotices { delayed, delay_until: now, applied_at: None, expects_next_command: false }
     }
 
-    /// Commands were proposed. If one `is_forwarded`, its client may read from a follower next.
+    /// Call this when commands are proposed. `is_forwarded` says that a follower has sent one of
+    /// them. The client of that follower may read there next, so the notice must not wait longer.
     pub(super) fn on_proposed(&mut self, now: Instant, is_forwarded: bool) {
         let came_soon = self.applied_at.is_some_and(|at| now <= at + NEXT_COMMAND_WITHIN);
         self.expects_next_command = came_soon && !is_forwarded;

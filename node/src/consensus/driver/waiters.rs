@@ -11,7 +11,7 @@ use crate::consensus::peer_rpc::{PeerReply, forwarded_command};
 /// Receives the replica's answer to a request.
 pub(super) enum Waiter {
     Command(oneshot::Sender<Result<(Index, Outcome), Refusal>>),
-    /// A command that another node has forwarded. It gets an encoded [`PeerReply`].
+    /// A command that another node has forwarded. The answer is an encoded [`PeerReply`].
     Forwarded(oneshot::Sender<Bytes>),
     Read(oneshot::Sender<Result<Index, Refusal>>),
     Transfer(oneshot::Sender<Result<(), Refusal>>),
@@ -39,7 +39,8 @@ impl Driver {
         self.proposals.push(Proposal { ticket, command });
     }
 
-    /// Handles a request of another node. Forwarded commands are frequent, so they get no task.
+    /// Handles a request of another node. A forwarded command is proposed directly, because a task
+    /// for each one would cost CPU time. Other requests go to the gateway.
     pub(super) fn on_peer_request(
         &mut self,
         from: NodeId,
