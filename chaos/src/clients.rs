@@ -21,8 +21,8 @@ use std::time::Duration;
 use pgraft_host::HostCode;
 use pgraft_judge::history::{Call, Done, Ended, EventKind, Invoke, Reply};
 use pgraft_judge::machine_spec::reply;
-use pgraft_node::rpc::{self, Answer, FailureKind, Op, Request, Response};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use pgraft_node::rpc::{Answer, FailureKind, Op, Request};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
 use turmoil::net::TcpStream;
@@ -306,17 +306,8 @@ async fn send_and_receive<S: AsyncRead + AsyncWrite + Unpin>(
         Ok(Err(error)) => return Exchange::NotSent(format!("connect: {error}")),
         Err(_elapsed) => return Exchange::NotSent("connect: no answer".to_owned()),
     };
-    let answer = async {
-        stream.write_all(&request.encode()).await?;
-        let mut header = [0; 4];
-        stream.read_exact(&mut header).await?;
-        let length = rpc::body_length(header).map_err(io::Error::other)?;
-        let mut body = vec![0; length];
-        stream.read_exact(&mut body).await?;
-        Response::decode(&body).map_err(io::Error::other)
-    };
-    match timeout(deadline + GRACE, answer).await {
-        Ok(Ok(response)) => Exchange::Answered(response.answer),
+    match timeout(deadline + GRACE, pgraft_client::exchange::call(&mut stream, request)).await {
+        Ok(Ok(answer)) => Exchange::Answered(answer),
         Ok(Err(error)) => Exchange::Lost(format!("connection: {error}")),
         Err(_elapsed) => Exchange::Late,
     }

@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+pub use pgraft_host::is_built_in;
 use pgraft_host::{Code, Fault, LoadedModules, Place, Sha256Bytes, Specification, hex};
 use pgraft_hostile::Hostile;
 use pgraft_judge::history::{Genesis, Run};
@@ -124,11 +125,6 @@ impl Modules {
             .map_err(|fault| format!("module {machine}: {fault}"))?;
         Ok(Origin { module, number: *number, config: config.clone(), sha256: *sha256 })
     }
-}
-
-/// Whether the state machine is built into the program.
-pub fn is_built_in(name: &str) -> bool {
-    pgraft_bundle::modules().iter().any(|module| module.name == name)
 }
 
 /// The built-in modules with their code.

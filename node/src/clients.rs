@@ -5,17 +5,17 @@
 //! has one response, except a request for a snapshot.
 
 pub(crate) mod auto_compaction;
-pub mod client;
 pub(crate) mod etcd;
 pub(crate) mod gateway;
+mod main_server;
 pub(crate) mod monitoring;
-pub mod rpc;
 mod session;
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use pgraft_client::rpc;
 use pgraft_transport::{AnyListener, AnyNet, Net};
 use pgraft_watch as watch;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -23,7 +23,22 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use gateway::Gateway;
-use rpc::{Answer, Failure, FailureKind, Op, Request, Response};
+use main_server::{Claim, MainServer};
+use rpc::{Answer, FRAME_BYTES_MAX, Failure, FailureKind, Op, Request, Response};
+
+/// Space for the fields around a reply, command or event, in bytes.
+const ENVELOPE_BYTES: usize = 1 << 10;
+const _: () = {
+    use pgraft_host::limits::{EVENT_BYTES_MAX, REPLY_BYTES_MAX};
+    assert!(REPLY_BYTES_MAX + ENVELOPE_BYTES <= FRAME_BYTES_MAX);
+    assert!(EVENT_BYTES_MAX + ENVELOPE_BYTES <= FRAME_BYTES_MAX);
+    // Nodes also forward commands and replies to each other.
+    assert!(REPLY_BYTES_MAX + ENVELOPE_BYTES <= pgraft_transport::limits::RPC_BYTES_MAX);
+    assert!(
+        pgraft_replica::limits::COMMAND_BYTES_MAX + ENVELOPE_BYTES
+            <= pgraft_transport::limits::RPC_BYTES_MAX
+    );
+};
 
 /// Client connections at the same time. Further clients wait in the socket's backlog.
 const CONNECTIONS_MAX: usize = 4096;
@@ -76,6 +91,7 @@ impl Socket {
             reads_stale,
             request_bytes: Semaphore::new(REQUEST_BYTES_MAX),
             snapshots: Semaphore::new(1),
+            main_server: MainServer::default(),
         });
         loop {
             let place = Arc::clone(&places).acquire_owned().await;
@@ -106,6 +122,16 @@ struct Rules {
     request_bytes: Semaphore,
     /// Snapshots that are being sent at the same time.
     snapshots: Semaphore,
+    main_server: MainServer,
+}
+
+/// State of one connection.
+struct Connection<'a> {
+    rules: &'a Rules,
+    /// Whether all reads may be out of date. [`Op::Hello`] can change it.
+    reads_stale: bool,
+    /// Present if the client is the main server.
+    claim: Option<Claim<'a>>,
 }
 
 async fn talk(
@@ -113,6 +139,7 @@ async fn talk(
     service: watch::Receiver<Service>,
     rules: &Rules,
 ) -> io::Result<()> {
+    let mut connection = Connection { rules, reads_stale: rules.reads_stale, claim: None };
     let mut body = Vec::new();
     loop {
         let mut header = [0; 4];
@@ -130,7 +157,7 @@ async fn talk(
         if read < length {
             return Ok(());
         }
-        let response = respond(&body, &service, &mut stream, rules).await?;
+        let response = respond(&body, &service, &mut stream, &mut connection).await?;
         drop(held);
         stream.write_all(&response.encode()).await?;
         if body.capacity() > 64 << 10 {
@@ -144,8 +171,9 @@ async fn respond(
     body: &[u8],
     service: &watch::Receiver<Service>,
     stream: &mut (impl AsyncWrite + Unpin),
-    rules: &Rules,
+    connection: &mut Connection<'_>,
 ) -> io::Result<Response> {
+    let rules = connection.rules;
     let mut request = match Request::decode(body) {
         Ok(request) => request,
         Err(error) => {
@@ -153,13 +181,22 @@ async fn respond(
             return Ok(Response { id: 0, answer: Answer::Failed(failure) });
         }
     };
-    if let Op::Query { stale, .. } | Op::Evaluate { stale, .. } | Op::Machines { stale } =
-        &mut request.op
-    {
-        *stale |= rules.reads_stale;
+    match &mut request.op {
+        Op::Query { stale, .. } | Op::Evaluate { stale, .. } | Op::Machines { stale } => {
+            *stale |= connection.reads_stale;
+        }
+        Op::Hello { own_consistency, .. } => {
+            connection.reads_stale = rules.reads_stale && !*own_consistency;
+            let answer = Answer::Hello { version: rpc::VERSION };
+            return Ok(Response { id: request.id, answer });
+        }
+        Op::Attach { server } if connection.claim.is_none() => {
+            connection.claim = rules.main_server.claim(*server);
+        }
+        _ => {}
     }
     let (id, service) = (request.id, service.borrow().clone());
-    let answer = match service {
+    let mut answer = match service {
         Service::Running(gateway) if matches!(request.op, Op::Snapshot { .. }) => {
             match rules.snapshots.try_acquire() {
                 Ok(_turn) => send_snapshot(&gateway, &request, stream).await?,
@@ -181,6 +218,9 @@ async fn respond(
             ),
         ),
     };
+    if let Answer::Status(report) = &mut answer {
+        report.main_server = rules.main_server.current();
+    }
     Ok(Response { id, answer })
 }
 

@@ -24,7 +24,8 @@
 //! continue with the folder `state`:
 //!
 //! * `node`: settings, data directory, start and stop
-//! * `clients`: the Unix socket, its protocol, and the gateway, which carries out requests
+//! * `clients`: the Unix socket, and the gateway, which carries out requests. The protocol is in
+//!   the crate `pgraft-client`
 //! * `consensus`: the driver of the replica, the log, and requests between nodes
 //! * `state`: applying entries, answering queries, snapshots
 //! * `machines`: compiling, loading and changing the modules of state machines
@@ -38,13 +39,13 @@ mod machines;
 mod node;
 mod state;
 
-pub use clients::{client, rpc};
 pub use consensus::driver::status;
 pub use environment::{Compiling, Environment, Observer, Work, clock, recording};
 pub use machines::compiler::CompileError;
 pub use machines::{BuiltInModules, staging};
 pub use node::data_dir::DataDirError;
 pub use node::{CertificateError, Ended, Node, StartError, address, restore, settings};
+pub use pgraft_client::{client, rpc};
 
 /// An error and all its sources, on one line.
 fn chain(error: &dyn std::error::Error) -> String {

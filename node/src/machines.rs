@@ -10,15 +10,10 @@ pub mod staging;
 
 use std::sync::Arc;
 
+pub(crate) use pgraft_client::system::{KV, MEMBERSHIP, NO_SPACE};
 use pgraft_host::{Code, Fault, LoadedModules, Place};
 use sha2::{Digest, Sha256};
 
-/// Name of the machine that stores the member list.
-pub(crate) const MEMBERSHIP: &str = "membership";
-/// Name of the key-value state machine.
-pub(crate) const KV: &str = "kv";
-/// Name of the machine that exists while the alarm NOSPACE is active.
-pub(crate) const NO_SPACE: &str = "alarm-nospace";
 /// Principal of the commands and queries that a node sends by itself.
 pub(crate) const NODE: &str = "sys:node";
 

@@ -9,7 +9,7 @@
 //! and the error says so, also if the statement was canceled.
 
 use std::cell::RefCell;
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::io::{self, ErrorKind, Read, Write};
 use std::mem::ManuallyDrop;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixStream;
@@ -17,7 +17,8 @@ use std::time::{Duration, Instant};
 
 use pgrx::prelude::*;
 
-use pgraft_node::rpc::{Answer, FRAME_BYTES_MAX, Op, Request, Response, body_length};
+use pgraft_client::rpc::{Answer, FRAME_BYTES_MAX, Op, Request};
+use pgraft_client::{ClientError, exchange, system};
 
 use crate::role::principal;
 use crate::settings;
@@ -31,8 +32,6 @@ use socket::WaitSet;
 /// Part of the request timeout that is reserved for the node's reply. If the node's own deadline
 /// passes first, its error describes the problem better than a timeout of the backend.
 const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(100);
-/// Size of the read buffer.
-const READ_BYTES: usize = 16 << 10;
 
 struct Connection {
     // Declared before the stream, so that it is freed while the descriptor is still open.
@@ -110,10 +109,8 @@ pub(crate) fn outcome(
     match answer {
         Answer::Outcome { index, outcome: Ok(reply) } => Ok((index, reply)),
         Answer::Outcome { outcome: Err(rejection), .. } => Err(refused(&rejection)),
-        Answer::Json(_) | Answer::Events(_) | Answer::Chunk(_) | Answer::Done => {
-            Err(SqlError::protocol("the outcome is missing"))
-        }
         Answer::Failed(failure) => Err(SqlError::failure(failure)),
+        _ => Err(SqlError::protocol("the outcome is missing")),
     }
 }
 
@@ -129,6 +126,8 @@ enum ExchangeError {
     Malformed(String),
     /// The request is too large. Its size in bytes.
     TooLarge(usize),
+    /// The node does not know the operation, which this version of the protocol added.
+    Unsupported(u32),
 }
 
 struct Exchange {
@@ -143,45 +142,31 @@ struct Exchange {
 
 impl Exchange {
     fn new(op: Op, timeout: Duration) -> Exchange {
-        let writes = match op {
-            Op::Command { .. } | Op::Transfer { .. } => true,
-            Op::Change { dry_run, .. } => !dry_run,
-            Op::Query { .. }
-            | Op::Evaluate { .. }
-            | Op::Status
-            | Op::LeaderStatus
-            | Op::Log { .. }
-            | Op::Wait { .. }
-            | Op::Snapshot { .. }
-            | Op::Machines { .. }
-            | Op::Events { .. } => false,
-        };
+        let writes = op.writes();
         Exchange { op, writes, timeout, deadline: Instant::now() + timeout, sent: false }
     }
 
     fn run(&mut self, connection: &mut Connection) -> Result<Answer, ExchangeError> {
         let id = connection.next_id;
         connection.next_id += 1;
-        let frame = self.request(id).encode();
-        if frame.len() > self.bytes_max() {
-            return Err(ExchangeError::TooLarge(frame.len()));
+        let request = self.request(id);
+        let bytes = request.encode().len();
+        if bytes > self.bytes_max() {
+            return Err(ExchangeError::TooLarge(bytes));
         }
-        self.send(connection, &frame)?;
-        let body = self.receive(connection)?;
-        let response =
-            Response::decode(&body).map_err(|e| ExchangeError::Malformed(e.to_string()))?;
-        if response.id != id {
-            let text = format!("request {id} was answered with {}", response.id);
-            return Err(ExchangeError::Malformed(text));
-        }
-        Ok(response.answer)
+        let mut stream = WaitingStream { exchange: self, connection, gave_up: None };
+        exchange::call_blocking(&mut stream, &request).map_err(|error| match error {
+            ClientError::Broken(_) => stream.gave_up.unwrap_or(ExchangeError::Closed),
+            ClientError::Unsupported { needed } => ExchangeError::Unsupported(needed),
+            other => ExchangeError::Malformed(other.to_string()),
+        })
     }
 
     /// Maximum size of the frame. `pgraft.max_request_bytes` applies only to commands for the
     /// key-value store.
     fn bytes_max(&self) -> usize {
         match &self.op {
-            Op::Command { machine, .. } if machine == "kv" => {
+            Op::Command { machine, .. } if machine == system::KV => {
                 settings::request_bytes_max().min(FRAME_BYTES_MAX)
             }
             _ => FRAME_BYTES_MAX,
@@ -193,50 +178,6 @@ impl Exchange {
         let left = self.deadline.saturating_duration_since(Instant::now()).saturating_sub(margin);
         let deadline_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
         Request { id, deadline_ms, principal: principal(), op: self.op.clone() }
-    }
-
-    fn send(&mut self, connection: &mut Connection, frame: &[u8]) -> Result<(), ExchangeError> {
-        let mut left = frame;
-        while !left.is_empty() {
-            match connection.stream.write(left) {
-                Ok(count) => {
-                    self.sent = true;
-                    left = &left[count..];
-                }
-                Err(e) if e.kind() == ErrorKind::WouldBlock => {
-                    self.wait(connection, pg_sys::WL_SOCKET_WRITEABLE)?;
-                }
-                Err(e) if e.kind() == ErrorKind::Interrupted => {}
-                Err(_) => return Err(ExchangeError::Closed),
-            }
-        }
-        Ok(())
-    }
-
-    fn receive(&self, connection: &mut Connection) -> Result<Vec<u8>, ExchangeError> {
-        let mut received = Vec::new();
-        let mut piece = [0; READ_BYTES];
-        loop {
-            match connection.stream.read(&mut piece) {
-                Ok(0) => return Err(ExchangeError::Closed),
-                Ok(count) => {
-                    received.extend_from_slice(&piece[..count]);
-                    if let Some(header) = received.first_chunk::<4>() {
-                        let length = body_length(*header)
-                            .map_err(|e| ExchangeError::Malformed(e.to_string()))?;
-                        if received.len() >= 4 + length {
-                            received.drain(..4);
-                            return Ok(received);
-                        }
-                    }
-                }
-                Err(e) if e.kind() == ErrorKind::WouldBlock => {
-                    self.wait(connection, pg_sys::WL_SOCKET_READABLE)?;
-                }
-                Err(e) if e.kind() == ErrorKind::Interrupted => {}
-                Err(_) => return Err(ExchangeError::Closed),
-            }
-        }
     }
 
     fn wait(&self, connection: &mut Connection, readiness: u32) -> Result<(), ExchangeError> {
@@ -272,6 +213,12 @@ impl Exchange {
             ExchangeError::TooLarge(bytes) => {
                 return SqlError::too_long("the request", bytes, self.bytes_max());
             }
+            ExchangeError::Unsupported(needed) => {
+                let message = "the pgraft node is too old for this function";
+                return SqlError::new(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED, message)
+                    .detail(format!("The function needs version {needed} of the socket protocol."))
+                    .hint("Nothing was changed. Upgrade pgraft on the node and restart it.");
+            }
             ExchangeError::Closed => "pgraft worker closed the connection".to_owned(),
             ExchangeError::TimedOut => {
                 format!("no answer from the pgraft worker within {timeout_ms} ms")
@@ -285,6 +232,51 @@ impl Exchange {
         }
         SqlError::new(PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW, message)
             .hint("Nothing was changed. Try again, or raise pgraft.request_timeout.")
+    }
+}
+
+/// A connection that waits in a way that PostgreSQL can interrupt, until the exchange's deadline.
+struct WaitingStream<'a> {
+    exchange: &'a mut Exchange,
+    connection: &'a mut Connection,
+    /// Why the wait was ended.
+    gave_up: Option<ExchangeError>,
+}
+
+impl WaitingStream<'_> {
+    fn when_ready(
+        &mut self,
+        readiness: u32,
+        mut attempt: impl FnMut(&mut UnixStream) -> io::Result<usize>,
+    ) -> io::Result<usize> {
+        loop {
+            match attempt(&mut self.connection.stream) {
+                Err(e) if e.kind() == ErrorKind::WouldBlock => {}
+                result => return result,
+            }
+            if let Err(cause) = self.exchange.wait(self.connection, readiness) {
+                self.gave_up = Some(cause);
+                return Err(ErrorKind::TimedOut.into());
+            }
+        }
+    }
+}
+
+impl Read for WaitingStream<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.when_ready(pg_sys::WL_SOCKET_READABLE, |stream| stream.read(buffer))
+    }
+}
+
+impl Write for WaitingStream<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.when_ready(pg_sys::WL_SOCKET_WRITEABLE, |stream| stream.write(bytes))?;
+        self.exchange.sent = true;
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -305,7 +297,7 @@ fn connect() -> Result<Connection, SqlError> {
     Ok(Connection { waits, stream, next_id: 1 })
 }
 
-fn unreachable_worker(error: &std::io::Error) -> SqlError {
+fn unreachable_worker(error: &io::Error) -> SqlError {
     let (phase, starts) = match shared_status() {
         Ok(shared) => (shared.phase(), shared.starts()),
         Err(not_preloaded) => return not_preloaded,

@@ -49,8 +49,6 @@ pub struct Arguments {
 
 /// Maximum length of a name, in bytes.
 const NAME_BYTES_MAX: usize = 40;
-/// Names that the cluster uses itself.
-const RESERVED: [&str; 4] = ["auth", "kv", "membership", "machines"];
 /// Names that a Rust package cannot have (keywords), or that would conflict with a crate that
 /// machines use.
 const RUST_WORDS: [&str; 49] = [
@@ -152,7 +150,7 @@ fn check_name(name: &str) -> Result<(), String> {
     if name.ends_with('-') || name.contains("--") {
         return wrong("each - must be between letters or digits");
     }
-    if RESERVED.contains(&name) {
+    if pgraft_host::system::is_system(name) {
         return wrong("the cluster uses it itself");
     }
     if RUST_WORDS.contains(&name) {

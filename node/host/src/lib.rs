@@ -63,6 +63,7 @@ pub use host_rows::registration::{Migration, PreviousModule, Registration};
 pub use host_rows::registry::{is_built_in, machine_in_row};
 pub use modules::cache::{CacheError, CachedCode, CodeCache};
 pub use modules::{Code, LoadedModules};
+pub use pgraft_client_types::system;
 pub use pgraft_engine::{Place, STACK_BYTES_MAX, fingerprint as engine_fingerprint};
 pub use query::rehearsal::Rehearsal;
 pub use query::{Listed, Querier, QueryResult};

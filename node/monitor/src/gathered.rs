@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use crate::histogram::Durations;
@@ -32,10 +31,8 @@ pub(crate) struct Gathered {
 impl Gathered {
     pub(crate) async fn from(shared: &Shared<impl Node>) -> Gathered {
         let measured = &shared.measurements;
-        let (report, machines) = tokio::join!(
-            ask(&shared.node, Question::Status),
-            ask(&shared.node, Question::Machines)
-        );
+        let (report, machines) =
+            tokio::join!(ask(&shared.node, Question::Status), machines(&shared.node));
         Gathered {
             name: shared.name.clone(),
             report,
@@ -55,7 +52,10 @@ impl Gathered {
 }
 
 /// Asks the node; `None` if it does not answer in time.
-pub(crate) async fn ask<T: DeserializeOwned>(node: &impl Node, question: Question) -> Option<T> {
-    let answer = timeout(ANSWER_TIMEOUT, node.answer(question)).await.ok().flatten()?;
-    serde_json::from_str(&answer).ok()
+pub(crate) async fn ask(node: &impl Node, question: Question) -> Option<Report> {
+    timeout(ANSWER_TIMEOUT, node.report(question)).await.ok()?
+}
+
+async fn machines(node: &impl Node) -> Option<Vec<Machine>> {
+    serde_json::from_str(&timeout(ANSWER_TIMEOUT, node.machines()).await.ok()??).ok()
 }

@@ -56,8 +56,11 @@ const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; \
 
 /// The node that is monitored.
 pub trait Node: Send + Sync + 'static {
-    /// The answer as JSON; `None` if the node cannot answer now.
-    fn answer(&self, question: Question) -> impl Future<Output = Option<String>> + Send;
+    /// A status report; `None` if the node cannot answer now.
+    fn report(&self, question: Question) -> impl Future<Output = Option<Report>> + Send;
+
+    /// The machines as JSON, from this node's state; `None` if the node cannot answer now.
+    fn machines(&self) -> impl Future<Output = Option<String>> + Send;
 }
 
 /// A question to the node.
@@ -67,8 +70,6 @@ pub enum Question {
     Status,
     /// The status report of the leader.
     LeaderStatus,
-    /// The machines, from this node's state.
-    Machines,
 }
 
 /// Counters that the parts of a node update.

@@ -164,6 +164,8 @@ fn listed(names: &[&str]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use pgraft_client::status::State;
+
     use super::*;
     use crate::report::Member;
 
@@ -180,7 +182,7 @@ mod tests {
         Report {
             node_id: 1,
             leader_id: 1,
-            state: "leader".to_owned(),
+            state: State::Leader,
             last_index: 10_000,
             now_ms: 100 * 86_400_000,
             members: (1..=voters).map(member).collect(),
@@ -229,7 +231,7 @@ mod tests {
 
     #[test]
     fn without_a_leader_the_node_does_not_work() {
-        let mut report = Report { leader_id: 0, state: "candidate".to_owned(), ..leader(3) };
+        let mut report = Report { leader_id: 0, state: State::Candidate, ..leader(3) };
         assert!(problem_text(&report).contains("Wait a few seconds for the election."));
         report.members[1].connected = Some(false);
         report.members[2].connected = Some(false);

@@ -12,11 +12,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use hdrhistogram::Histogram;
+use pgraft_client::rpc::{Answer, Op, Request};
+use pgraft_client::{Client, exchange};
 use pgraft_kv::{Command as Change, Put, Query, RangeRequest};
-use pgraft_node::client::Client;
-use pgraft_node::rpc::{self, Answer, Op, Request, Response};
-use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use serde_json::json;
 use tokio::net::UnixStream;
 use tokio::time::Instant;
 
@@ -133,14 +132,9 @@ struct Counters {
 fn counters(nodes: &[PathBuf]) -> Result<Counters, Error> {
     let mut sum = Counters { cpu_us: 0, log_writes: 0, rss_kib: 0 };
     for socket in nodes {
-        let answer = Client::connect(socket, Duration::from_secs(5))?.ask(Op::Status)?;
-        let Answer::Json(text) = answer else {
-            return Err(Error::Other(format!("{} has no status", socket.display())));
-        };
-        let status: Value =
-            serde_json::from_str(&text).map_err(|error| Error::Other(error.to_string()))?;
-        let pid = status["pid"].as_u64().unwrap_or(0);
-        sum.log_writes += status["log_writes"].as_u64().unwrap_or(0);
+        let report = Client::connect(socket, Duration::from_secs(5))?.status()?;
+        let pid = report.pid;
+        sum.log_writes += report.log_writes;
         sum.cpu_us += cpu_us(pid).unwrap_or(0);
         sum.rss_kib = sum.rss_kib.max(rss_kib(pid).unwrap_or(0));
     }
@@ -193,9 +187,8 @@ impl Load {
             let sent = Instant::now();
             let answered = match &mut server {
                 Server::Socket(stream) => {
-                    let response = ask(stream, &self.request(turn, key)).await?;
-                    let succeeded =
-                        matches!(response.answer, Answer::Outcome { outcome: Ok(_), .. });
+                    let answer = exchange::call(stream, &self.request(turn, key)).await?;
+                    let succeeded = matches!(answer, Answer::Outcome { outcome: Ok(_), .. });
                     succeeded.then(Instant::now)
                 }
                 Server::Etcd(client) => client.ask(self.operation, key, self.with.size).await,
@@ -250,17 +243,6 @@ impl Load {
         };
         Request { id: turn, deadline_ms: self.timeout_ms, principal: String::new(), op }
     }
-}
-
-async fn ask(stream: &mut UnixStream, request: &Request) -> Result<Response, Error> {
-    let broken = |error: std::io::Error| Error::Other(format!("bench client: {error}"));
-    stream.write_all(&request.encode()).await.map_err(broken)?;
-    let mut header = [0; 4];
-    stream.read_exact(&mut header).await.map_err(broken)?;
-    let length = rpc::body_length(header).map_err(|error| Error::Other(error.to_string()))?;
-    let mut body = vec![0; length];
-    stream.read_exact(&mut body).await.map_err(broken)?;
-    Response::decode(&body).map_err(|error| Error::Other(error.to_string()))
 }
 
 fn print(

@@ -8,6 +8,7 @@
 mod cluster;
 mod encryption;
 mod hostile;
+mod library;
 mod machines;
 mod membership;
 mod minority;

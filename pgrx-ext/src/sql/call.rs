@@ -15,9 +15,6 @@ use crate::settings;
 use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
 
-/// Machines that have their own SQL functions.
-const BUILT_IN: [&str; 3] = ["auth", "kv", "membership"];
-
 /// Sends a command to a machine and returns its reply. The command is then applied, and durable on
 /// a majority of the nodes.
 #[pg_extern(volatile, parallel_unsafe, name = "pgraft_call")]
@@ -148,7 +145,7 @@ fn json_of(machine: &str, reply: Vec<u8>) -> Result<Json, SqlError> {
 
 /// Checks whether the current role may use a machine through the general functions.
 fn may_use(machine: &str) -> Result<(), SqlError> {
-    if !BUILT_IN.contains(&machine) || is_admin() {
+    if !pgraft_host::system::is_system(machine) || is_admin() {
         return Ok(());
     }
     Err(SqlError::new(

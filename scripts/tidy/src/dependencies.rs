@@ -1,5 +1,7 @@
 //! Checks in the manifests which packages depend on which.
 
+use std::collections::BTreeSet;
+
 use toml::{Table, Value};
 
 use crate::Tree;
@@ -64,6 +66,20 @@ pub fn forbidden_dependencies(tree: &Tree) -> Vec<String> {
     violations
 }
 
+/// All packages that `package` needs, directly or through other packages of the workspace.
+pub fn all_dependencies(tree: &Tree, package: &str) -> BTreeSet<String> {
+    let manifests = tree.ending("Cargo.toml").filter_map(|file| file.text.parse::<Table>().ok());
+    let name = |manifest: &Table| Some(manifest.get("package")?.get("name")?.as_str()?.to_owned());
+    let manifests: Vec<Table> = manifests.collect();
+    let (mut found, mut open) = (BTreeSet::new(), vec![package.to_owned()]);
+    while let Some(next) = open.pop() {
+        let manifest = manifests.iter().find(|manifest| name(manifest).as_ref() == Some(&next));
+        let needed = manifest.map(dependencies).unwrap_or_default();
+        open.extend(needed.into_iter().filter(|needed| found.insert(needed.clone())));
+    }
+    found
+}
+
 /// Names under `[dependencies]`, including those for single targets. Dependencies of tests and
 /// build scripts are not included.
 fn dependencies(manifest: &Table) -> Vec<String> {
@@ -82,6 +98,15 @@ mod tests {
     #[test]
     fn no_dependency_is_forbidden() {
         assert_eq!(forbidden_dependencies(&Tree::read()), Vec::<String>::new());
+    }
+
+    #[test]
+    fn the_client_needs_neither_sqlite_nor_wasmtime() {
+        let tree = Tree::read();
+        for large in ["rusqlite", "wasmtime"] {
+            assert!(all_dependencies(&tree, "pgraft-node").contains(large));
+            assert!(!all_dependencies(&tree, "pgraft-client").contains(large));
+        }
     }
 
     #[test]

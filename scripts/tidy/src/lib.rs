@@ -12,7 +12,7 @@ mod release;
 mod source;
 mod tree;
 
-pub use dependencies::forbidden_dependencies;
+pub use dependencies::{all_dependencies, forbidden_dependencies};
 pub use documents::{
     bad_titles, broken_links, missing_files, missing_messages, missing_paths,
     undocumented_absences, with_placeholders,

@@ -26,6 +26,7 @@ const ALLOWED: [AllowedPaths; 13] = [
         name: "pgraft_kv::",
         allowed: &[
             "statemachines/",
+            "node/client/src/",
             "node/etcd/",
             "node/src/cli/",
             "node/src/clients/auto_compaction.rs",

@@ -9,7 +9,7 @@ use crate::command::fields::{Malformed, Reader, Writer};
 use crate::limits::{CONFIG_BYTES_MAX, LimitName, NAME_BYTES_MAX};
 
 /// Reserved name: commands for it change the machines. No machine can have this name.
-pub const MACHINES: &str = "machines";
+pub const MACHINES: &str = pgraft_client_types::system::MACHINES;
 
 /// SHA-256 of a component; it identifies a module.
 pub type Sha256Bytes = [u8; 32];

@@ -4,6 +4,7 @@
 //! Each machine has a keyspace for its events. Key: event number u64, big endian. Value: index of
 //! the entry u64, topic and payload, each with its length.
 
+pub use pgraft_client_types::KeptEvent;
 use pgraft_store::{ReadTables, StateStore};
 
 use crate::command::fields::{Malformed, Reader, Writer};
@@ -30,19 +31,6 @@ pub struct Event {
     pub payload: Vec<u8>,
     /// Position among the events of the entry, from 0.
     pub sequence: u32,
-}
-
-/// A stored event.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeptEvent {
-    /// Number among the events of the machine, from 0.
-    pub number: u64,
-    /// Index of the entry that published it.
-    pub index: u64,
-    /// Topic. Clients subscribe to a prefix of it.
-    pub topic: Vec<u8>,
-    /// Payload, in the machine's own encoding.
-    pub payload: Vec<u8>,
 }
 
 /// Stores events, numbered from `first` on. Deletes the oldest ones, so that at most `kept` remain.

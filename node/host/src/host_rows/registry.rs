@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use pgraft_client_types::system;
 use pgraft_replica::Index;
 use pgraft_store::StateStore;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
@@ -27,11 +28,7 @@ use crate::rejection::Outcome;
 use crate::tables::saved_rows;
 
 /// The only machine that may request configuration changes.
-pub(crate) const MEMBERSHIP: &str = "membership";
-/// Id of [`MEMBERSHIP`]. Snapshots and tools rely on this number.
-const MEMBERSHIP_ID: u32 = 1;
-/// Name and id of the key-value machine.
-const KV: (&str, u32) = ("kv", 2);
+pub(crate) const MEMBERSHIP: &str = system::MEMBERSHIP;
 /// The lowest id of machines that are not built in.
 pub(crate) const OTHERS_ID: u32 = 3;
 
@@ -155,11 +152,7 @@ pub(crate) fn hash_outcomes<'a>(outcomes: impl Iterator<Item = &'a Outcome>) -> 
 
 /// The fixed id of a built-in machine.
 pub(crate) fn fixed_id(name: &str) -> Option<u32> {
-    match name {
-        MEMBERSHIP => Some(MEMBERSHIP_ID),
-        name if name == KV.0 => Some(KV.1),
-        _ => None,
-    }
+    system::genesis_id(name)
 }
 
 /// Whether a machine comes with the program. Such a machine cannot be removed.

@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use axum::response::Html;
 use axum::routing::get;
+use pgraft_client::report::Report;
 use pgraft_monitor::{Measurements, Node, Question, RequestKind, routes};
 use serde_json::{Value, json};
 
@@ -25,14 +26,17 @@ pub(crate) struct SampleReports {
 }
 
 impl Node for SampleNode {
-    async fn answer(&self, question: Question) -> Option<String> {
+    async fn report(&self, question: Question) -> Option<Report> {
         let answers = self.0.as_ref()?;
         let answer = match question {
             Question::Status => &answers.status,
             Question::LeaderStatus => &answers.leader_status,
-            Question::Machines => &answers.machines,
         };
-        Some(answer.to_string())
+        Some(serde_json::from_value(answer.clone()).unwrap())
+    }
+
+    async fn machines(&self) -> Option<String> {
+        Some(self.0.as_ref()?.machines.to_string())
     }
 }
 

@@ -265,15 +265,11 @@ impl Node for Backend {
     }
 
     async fn report(&self) -> Result<Report, Failure> {
-        let Answer::Json(report) = self.request("", Op::Status).await? else {
-            return Err(stopped());
-        };
-        let report: serde_json::Value = serde_json::from_str(&report).unwrap_or_default();
-        let number = |name: &str| report[name].as_u64().unwrap_or(0);
+        let report = self.request("", Op::Status).await?.into_report().map_err(|_| stopped())?;
         let (used_bytes, quota_bytes) = self.remote.gateway().used_and_quota();
         Ok(Report {
-            committed: number("commit_index"),
-            applied: number("applied_index"),
+            committed: report.commit_index,
+            applied: report.applied_index,
             file_bytes: self.file_bytes(),
             used_bytes,
             quota_bytes,

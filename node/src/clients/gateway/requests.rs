@@ -110,10 +110,7 @@ impl Gateway {
             Op::Events { machine, since, limit } => {
                 self.events(machine, since, limit, deadline).await
             }
-            Op::Status => {
-                let status = self.ask(|reply| DriverRequest::Status { reply }).await;
-                status.map(Answer::Json).ok_or_else(stopping)
-            }
+            Op::Status | Op::Attach { .. } => self.own_status().await,
             Op::LeaderStatus => self.leader_status(deadline).await,
             Op::Log { from, limit } => self.log_entries(from, limit, deadline).await,
             Op::Wait { above } => {
@@ -122,7 +119,7 @@ impl Gateway {
                 let index = self.shared.applied.borrow().0;
                 Ok(Answer::Outcome { index, outcome: Ok(Vec::new()) })
             }
-            Op::Snapshot { .. } => unreachable!("clients.rs sends the snapshot"),
+            Op::Snapshot { .. } | Op::Hello { .. } => unreachable!("clients.rs answers these"),
             Op::Transfer { to } => {
                 self.transfer(NodeId::new(to), deadline).await?;
                 Ok(Answer::Done)
@@ -264,12 +261,17 @@ impl Gateway {
         }
     }
 
+    async fn own_status(&self) -> Result<Answer, Failure> {
+        let status = self.ask(|reply| DriverRequest::Status { reply }).await;
+        let report = status.and_then(|json| Answer::Json(json).into_report().ok());
+        report.map(|report| Answer::Status(Box::new(report))).ok_or_else(stopping)
+    }
+
     /// Gets the status report of the leader.
     async fn leader_status(&self, deadline: Instant) -> Result<Answer, Failure> {
         let leader = self.leader(deadline).await?;
         if leader.own {
-            let status = self.ask(|reply| DriverRequest::Status { reply }).await;
-            return status.map(Answer::Json).ok_or_else(stopping);
+            return self.own_status().await;
         }
         let id = leader.leader.expect("a leader that is not this node has an id");
         match self.call(id, &PeerRequest::Status, deadline).await {

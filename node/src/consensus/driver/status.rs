@@ -1,94 +1,17 @@
-//! The status of a node: as it is published, and as a JSON report.
+//! The status of a node: as it is published, and as a report.
 //!
 //! `is_leader` is true only during the lease (`lease.rs`). It is information for people and for
 //! connection routers. Do not use it as a lock: a majority confirms the leader for each read and
 //! write separately.
 
+use pgraft_client::report::{self, Report};
+pub use pgraft_client::status::{State, Status};
 use pgraft_membership::Member;
 use pgraft_replica::{NodeId, Role, RoleChange, View};
 use pgraft_transport::PeerStatus;
-use serde_json::{Value, json};
 
 use super::Driver;
 use crate::node::genesis::Genesis;
-
-/// The status of a node. It is published several times per second, and when the role changes. Its
-/// size is fixed, so that it fits into shared memory.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Status {
-    /// This node's id.
-    pub node_id: u64,
-    /// State of the node.
-    pub state: State,
-    /// The Raft term.
-    pub term: u64,
-    /// The leader of that term; 0 if unknown.
-    pub leader_id: u64,
-    /// This node is the leader, and its lease has not ended.
-    pub is_leader: bool,
-    /// `is_leader` is valid until this time, nanoseconds of CLOCK_BOOTTIME. The leader extends the
-    /// time regularly. If its process hangs, this time passes, although `is_leader` is still set in
-    /// shared memory.
-    pub leader_until_ns: u64,
-    /// Highest index known to be committed.
-    pub commit: u64,
-    /// Highest index applied to the state machines.
-    pub applied: u64,
-    /// Last index in the log.
-    pub last_index: u64,
-    /// First index still in the log.
-    pub first_index: u64,
-    /// Last index whose entry was deleted from the log. Its effect is contained in snapshots.
-    pub snapshot_index: u64,
-    /// Number of voters and learners.
-    pub members: u64,
-    /// Number of voters.
-    pub voters: u64,
-    /// Raft messages sent since start.
-    pub messages_sent: u64,
-    /// Heartbeats sent since start.
-    pub heartbeats_sent: u64,
-    /// Number of elections that this node has started.
-    pub elections_started: u64,
-    /// Index up to which all active followers have the log: their lowest match index.
-    pub replicated: u64,
-    /// Failed requests since start.
-    pub errors: u64,
-    /// Transactions of raft.db since start: one fsync each.
-    pub log_writes: u64,
-    /// Id of the process that runs the node.
-    pub pid: u64,
-}
-
-/// State of a node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[repr(u8)]
-pub enum State {
-    /// The node is not running.
-    #[default]
-    Stopped = 0,
-    /// The node is opening its files, or is asking to join a cluster.
-    Starting = 1,
-    /// The node follows a leader, or waits for one.
-    Follower = 2,
-    /// The node is asking for votes.
-    Candidate = 3,
-    /// The node is the leader.
-    Leader = 4,
-}
-
-impl State {
-    /// The name of the state in SQL and on the command line.
-    pub fn name(self) -> &'static str {
-        match self {
-            State::Stopped => "stopped",
-            State::Starting => "starting",
-            State::Follower => "follower",
-            State::Candidate => "candidate",
-            State::Leader => "leader",
-        }
-    }
-}
 
 /// Receives the status of a node. In PostgreSQL it is stored in shared memory; the program ignores
 /// it.
@@ -208,73 +131,77 @@ impl Driver {
         }
     }
 
-    /// The report about this node, the members and the connections to them. `pgraft status --json`
-    /// prints it, and scripts read it.
+    /// The report as JSON.
     pub(super) fn report_json(&self) -> String {
+        self.report().to_json()
+    }
+
+    /// The report about this node, the members and the connections to them.
+    pub(super) fn report(&self) -> Report {
         let (status, view) = (self.status(), self.parts.replica.view());
         let connections = self.parts.transport.status();
         let encryption = self.parts.env.encryption().get();
         let members = self.parts.members.iter().map(|one| member(one, &view, &connections));
-        let members: Vec<Value> = members.collect();
         let genesis = Genesis::decode(&self.parts.genesis);
         let cluster = genesis.map_or(0, |genesis| genesis.cluster());
         let (used_bytes, quota_bytes) = self.parts.gateway.used_and_quota();
         let (digest_index, digests) = &self.parts.report.digests;
-        let digests: serde_json::Map<String, Value> = digests
-            .iter()
-            .map(|(id, digest)| (id.to_string(), json!(format!("{digest:032x}"))))
-            .collect();
-        json!({
-            "cluster_id": format!("{cluster:016x}"),
-            "node_id": status.node_id,
-            "state": status.state.name(),
-            "term": status.term,
-            "leader_id": status.leader_id,
-            "commit_index": status.commit,
-            "applied_index": status.applied,
-            "last_index": status.last_index,
-            "first_index": status.first_index,
-            "snapshot_index": status.snapshot_index,
-            "voters": status.voters,
-            "joint": view.joint,
-            "messages_sent": status.messages_sent,
-            "heartbeats_sent": status.heartbeats_sent,
-            "elections_started": status.elections_started,
-            "errors": status.errors,
-            "log_writes": status.log_writes,
-            "pid": status.pid,
-            "encryption": encryption.name(),
-            "certificate_expires": encryption.tls().map_or(0, |tls| tls.certificate().expires),
-            "leader_changes": self.counts.leader_changes,
-            "snapshots_sent": self.counts.snapshots_sent,
-            "snapshots_failed": self.counts.snapshots_failed,
-            "snapshots_received": self.counts.snapshots_received,
-            "used_bytes": used_bytes,
-            "quota_bytes": quota_bytes,
-            "no_space": self.parts.gateway.has_alarm(),
-            "now_ms": self.parts.env.wall_ms(),
-            "digest_index": digest_index.0,
-            "digests": digests,
-            "members": members,
-        })
-        .to_string()
+        let digests = digests.iter().map(|(id, digest)| (id.to_string(), format!("{digest:032x}")));
+        let lease_ns = status.leader_until_ns.saturating_sub(self.parts.env.boottime_ns());
+        Report {
+            cluster_id: format!("{cluster:016x}"),
+            node_id: status.node_id,
+            state: status.state,
+            term: status.term,
+            leader_id: status.leader_id,
+            lease_us: Some(lease_ns / 1000),
+            commit_index: status.commit,
+            applied_index: status.applied,
+            last_index: status.last_index,
+            first_index: status.first_index,
+            snapshot_index: status.snapshot_index,
+            voters: status.voters,
+            joint: view.joint,
+            messages_sent: status.messages_sent,
+            heartbeats_sent: status.heartbeats_sent,
+            elections_started: status.elections_started,
+            errors: status.errors,
+            log_writes: status.log_writes,
+            pid: status.pid,
+            encryption: encryption.name().to_owned(),
+            certificate_expires: encryption.tls().map_or(0, |tls| tls.certificate().expires),
+            leader_changes: self.counts.leader_changes,
+            snapshots_sent: self.counts.snapshots_sent,
+            snapshots_failed: self.counts.snapshots_failed,
+            snapshots_received: self.counts.snapshots_received,
+            used_bytes,
+            quota_bytes,
+            no_space: self.parts.gateway.has_alarm(),
+            now_ms: self.parts.env.wall_ms(),
+            digest_index: digest_index.0,
+            digests: digests.collect(),
+            members: members.collect(),
+            ..Report::default()
+        }
     }
 }
 
-fn member(member: &Member, view: &View, connections: &[PeerStatus]) -> Value {
+fn member(member: &Member, view: &View, connections: &[PeerStatus]) -> report::Member {
     let progress = view.peers.iter().find(|peer| peer.id.get() == member.id);
     let connection = connections.iter().find(|peer| peer.node.get() == member.id);
-    json!({
-        "id": member.id,
-        "name": member.name,
-        "address": member.address,
-        "role": format!("{:?}", member.role).to_lowercase(),
-        "leader": view.leader.map_or(0, NodeId::get) == member.id,
-        "match_index": progress.map(|peer| peer.match_index.0),
-        "active": progress.map(|peer| peer.active),
-        "connected": connection.map(|peer| peer.connected),
-        "encrypted": connection.map(|peer| peer.encrypted),
-        "sent_bytes": connection.map(|peer| peer.sent_bytes),
-        "round_trip_us": connection.and_then(|peer| peer.round_trip).map(|time| time.as_micros()),
-    })
+    let round_trip = connection.and_then(|peer| peer.round_trip);
+    report::Member {
+        id: member.id,
+        name: member.name.clone(),
+        address: member.address.clone(),
+        role: format!("{:?}", member.role).to_lowercase(),
+        leader: view.leader.map_or(0, NodeId::get) == member.id,
+        match_index: progress.map(|peer| peer.match_index.0),
+        active: progress.map(|peer| peer.active),
+        connected: connection.map(|peer| peer.connected),
+        encrypted: connection.map(|peer| peer.encrypted),
+        sent_bytes: connection.map(|peer| peer.sent_bytes),
+        round_trip_us: round_trip.and_then(|time| u64::try_from(time.as_micros()).ok()),
+        ..report::Member::default()
+    }
 }

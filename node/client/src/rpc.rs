@@ -1,0 +1,308 @@
+//! The client protocol of the Unix socket `pgraft.sock`: requests and responses.
+//!
+//! A frame is a u32 length (little endian), followed by that many bytes. A connection carries one
+//! request at a time.
+//!
+//! Client and node are upgraded at different times. These rules keep all versions compatible:
+//!
+//! * The encoding of an existing operation or answer never changes.
+//! * A new operation gets a new number, and [`Op::version`] names the version that added it. An
+//!   older node refuses it with the response id 0, and keeps the connection open.
+//! * A new kind of answer or of failure is sent only for a new operation.
+//! * A report in JSON may get more fields.
+
+mod encoding;
+
+use std::fmt;
+
+use pgraft_client_types::{KeptEvent, Outcome};
+
+pub use crate::fields::{Reader, Writer};
+use crate::report::Report;
+
+/// Version of the protocol. A node that does not know [`Op::Hello`] has version 1.
+pub const VERSION: u32 = 2;
+/// Largest frame: the largest reply or event of a machine, and the other fields of the response.
+pub const FRAME_BYTES_MAX: usize = (4 << 20) + (64 << 10);
+
+/// A request of a client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Request {
+    /// Number chosen by the client. The response contains the same number.
+    pub id: u64,
+    /// How long the client waits, in milliseconds; 0 uses the setting `request_timeout`.
+    pub deadline_ms: u32,
+    /// Name of the user who sends the request. Machines can read it.
+    pub principal: String,
+    /// The requested operation.
+    pub op: Op,
+}
+
+/// Operations that a client can request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Op {
+    /// A command for a machine. It is replicated and applied exactly once.
+    Command {
+        /// Name of the machine.
+        machine: String,
+        /// The command, encoded as the machine defines it.
+        payload: Vec<u8>,
+    },
+    /// A read-only query of a machine.
+    Query {
+        /// Name of the machine.
+        machine: String,
+        /// The query, encoded as the machine defines it.
+        payload: Vec<u8>,
+        /// Answer from this node's state, which may be out of date.
+        stale: bool,
+    },
+    /// A command that changes nothing, for example a transaction that only reads. It is carried out
+    /// like a query, without the log. If it would change something, it is rejected.
+    Evaluate {
+        /// Name of the machine.
+        machine: String,
+        /// The command, encoded as the machine defines it.
+        payload: Vec<u8>,
+        /// Answer from this node's state, which may be out of date.
+        stale: bool,
+    },
+    /// The status of this node and its peers, as JSON.
+    Status,
+    /// The status of the leader and its peers, as JSON. Only the leader knows how much of the log
+    /// each follower has.
+    LeaderStatus,
+    /// Entries of this node's Raft log, as JSON.
+    Log {
+        /// Index of the first entry. Deleted entries are left out.
+        from: u64,
+        /// Maximum number of entries.
+        limit: u32,
+    },
+    /// Wait until this node has applied an entry above this index, or until the deadline. The
+    /// answer is an outcome with the applied index.
+    Wait {
+        /// The index.
+        above: u64,
+    },
+    /// A snapshot of all machines, as chunks and then [`Answer::Done`]. docs/FORMATS.md describes
+    /// the chunks.
+    Snapshot {
+        /// Send this node's state, which may be out of date.
+        stale: bool,
+    },
+    /// Install, upgrade, change or remove a machine.
+    Change {
+        /// An encoded `Change` of the crate `pgraft-host`.
+        change: Vec<u8>,
+        /// Only report what the change would do.
+        dry_run: bool,
+        /// Only a majority of the voters must be ready to run the module, not all.
+        force: bool,
+    },
+    /// List all machines, as JSON.
+    Machines {
+        /// Answer from this node's state, which may be out of date.
+        stale: bool,
+    },
+    /// Read stored events of a machine, oldest first.
+    Events {
+        /// Name of the machine.
+        machine: String,
+        /// Number of the first event to return.
+        since: u64,
+        /// Maximum number of events to return.
+        limit: u32,
+    },
+    /// Transfer leadership to another node.
+    Transfer {
+        /// Id of the new leader; 0 lets the current leader select it.
+        to: u64,
+    },
+    /// Exchange the versions. It is optional, and a node that is starting answers it, too.
+    Hello {
+        /// The client's [`VERSION`].
+        version: u32,
+        /// On this connection, only the field `stale` of a request decides about its consistency.
+        /// The node's setting `read_consistency` is ignored.
+        own_consistency: bool,
+    },
+    /// Like [`Op::Status`], and makes the sender the [`Report::main_server`] if there is none. It
+    /// keeps this role until the connection closes.
+    Attach {
+        /// A random number that identifies a PostgreSQL server.
+        server: u64,
+    },
+}
+
+impl Op {
+    /// The version of the protocol that added the operation.
+    pub fn version(&self) -> u32 {
+        match self {
+            Op::Command { .. }
+            | Op::Query { .. }
+            | Op::Evaluate { .. }
+            | Op::Status
+            | Op::LeaderStatus
+            | Op::Log { .. }
+            | Op::Wait { .. }
+            | Op::Snapshot { .. }
+            | Op::Change { .. }
+            | Op::Machines { .. }
+            | Op::Events { .. }
+            | Op::Transfer { .. } => 1,
+            Op::Hello { .. } | Op::Attach { .. } => 2,
+        }
+    }
+
+    /// Whether the operation can change the cluster. Such a request must not be sent twice.
+    pub fn writes(&self) -> bool {
+        match self {
+            Op::Command { .. } | Op::Transfer { .. } => true,
+            Op::Change { dry_run, .. } => !dry_run,
+            Op::Query { .. }
+            | Op::Evaluate { .. }
+            | Op::Status
+            | Op::LeaderStatus
+            | Op::Log { .. }
+            | Op::Wait { .. }
+            | Op::Snapshot { .. }
+            | Op::Machines { .. }
+            | Op::Events { .. }
+            | Op::Hello { .. }
+            | Op::Attach { .. } => false,
+        }
+    }
+}
+
+/// The response to a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Response {
+    /// The id of the request.
+    pub id: u64,
+    /// The answer.
+    pub answer: Answer,
+}
+
+/// The result of a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// The outcome of a command or query.
+    Outcome {
+        /// Index of the command's log entry, or the applied index at which the query read.
+        index: u64,
+        /// The machine's reply, or its rejection.
+        outcome: Outcome,
+    },
+    /// A report as JSON.
+    Json(String),
+    /// The status of a node, inside its own process. It is sent as JSON, so a client receives
+    /// [`Answer::Json`]. [`Answer::into_report`] accepts both.
+    Status(Box<Report>),
+    /// The answer to [`Op::Hello`].
+    Hello {
+        /// The node's [`VERSION`].
+        version: u32,
+    },
+    /// Stored events of a machine.
+    Events(Vec<KeptEvent>),
+    /// The next chunk of a snapshot. Further responses with the same id follow.
+    Chunk(Vec<u8>),
+    /// The operation succeeded and has no result.
+    Done,
+    /// The node did not carry out the request, or does not know whether it was carried out.
+    Failed(Failure),
+}
+
+impl Answer {
+    /// The report in the answer to [`Op::Status`], [`Op::LeaderStatus`] or [`Op::Attach`].
+    ///
+    /// # Errors
+    /// When the answer is not such a report.
+    pub fn into_report(self) -> Result<Report, FrameError> {
+        let report = match self {
+            Answer::Status(report) => Some(*report),
+            Answer::Json(text) => serde_json::from_str(&text).ok(),
+            _ => None,
+        };
+        report.ok_or(FrameError::Malformed("not a status report"))
+    }
+}
+
+/// Reason why a request failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// The kind of failure, for programs.
+    pub kind: FailureKind,
+    /// A message for people, in lower case and without a full stop.
+    pub message: String,
+    /// A sentence that tells the user what to do. May be empty.
+    pub hint: String,
+}
+
+/// Kinds of failure. Except for `Unknown`, the request has not taken effect and never will.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureKind {
+    /// The node is starting or joining.
+    NotReady,
+    /// There is no known leader.
+    NoLeader,
+    /// The leader cannot reach a majority.
+    NoQuorum,
+    /// The outcome is unknown: the write may have taken effect, or may still do so.
+    Unknown,
+    /// The request is larger than allowed.
+    TooLarge,
+    /// The request is malformed or not allowed.
+    BadRequest,
+    /// The node is stopping.
+    Stopping,
+    /// A fault of this node. Its log contains details.
+    Internal,
+    /// Too many requests are waiting. Try again.
+    Busy,
+    /// A query did not finish before its deadline.
+    TimedOut,
+}
+
+impl Failure {
+    /// Creates a failure without a hint.
+    pub fn new(kind: FailureKind, message: impl Into<String>) -> Failure {
+        Failure { kind, message: message.into(), hint: String::new() }
+    }
+
+    /// Adds a hint.
+    pub fn hint(mut self, hint: impl Into<String>) -> Failure {
+        self.hint = hint.into();
+        self
+    }
+}
+
+impl std::error::Error for Failure {}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)?;
+        if self.hint.is_empty() { Ok(()) } else { write!(f, " ({})", self.hint) }
+    }
+}
+
+/// Reason why a frame is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FrameError {
+    /// The length is over the limit.
+    #[error("frame of {0} bytes, at most {FRAME_BYTES_MAX} are allowed")]
+    TooLarge(usize),
+    /// The body cannot be decoded.
+    #[error("frame is malformed: {0}")]
+    Malformed(&'static str),
+}
+
+/// Returns the length of the body, from the first four bytes of a frame.
+///
+/// # Errors
+/// When it is over [`FRAME_BYTES_MAX`].
+pub fn body_length(header: [u8; 4]) -> Result<usize, FrameError> {
+    let length = u32::from_le_bytes(header) as usize;
+    if length > FRAME_BYTES_MAX { Err(FrameError::TooLarge(length)) } else { Ok(length) }
+}
