@@ -53,6 +53,13 @@ pub enum Access {
     /// It reads or writes all these keys and attaches keys to these leases. The caller must be
     /// allowed to write all keys of the leases, as in etcd.
     KeysAndLeases(Vec<KeyRange>, Vec<i64>),
+    /// It reads or writes all keys of these leases. To renew or revoke a lease counts as writing.
+    Leases {
+        /// The ids of the leases.
+        ids: Vec<i64>,
+        /// Whether the request writes the keys.
+        write: bool,
+    },
     /// It reads all these keys from this node's state, which may be out of date.
     StaleKeys(Vec<KeyRange>),
     /// Every known user may do it, for example create a lease.

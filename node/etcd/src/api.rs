@@ -8,8 +8,9 @@ use tonic::{Request, Response, Status};
 
 use crate::access::{Access, Caller, Guard};
 use crate::changes::Changes;
-use crate::node::{Node, Refused};
+use crate::node::{Node, Outcome, Refused};
 use crate::proto::etcdserverpb::ResponseHeader;
+use crate::sql_keys;
 use crate::status::{failed, refused, unreadable};
 
 /// Name of the key-value state machine.
@@ -52,14 +53,13 @@ impl Api {
         })
     }
 
-    /// Applies a command of the state machine `kv`.
+    /// Applies a command of the state machine `kv`. It does not reach the keys of SQL.
     pub(crate) async fn command(
         &self,
         user: &str,
         command: &kv::Command,
     ) -> Result<kv::Reply, Status> {
-        let outcome = self.node.command(KV, user, encoded(command)?).await.map_err(failed)?;
-        kv::Reply::decode(&outcome.map_err(refused)?).map_err(|error| unreadable(&error))
+        decoded(command, self.node.command(KV, user, encoded(command)?).await.map_err(failed)?)
     }
 
     /// Carries out a command of the state machine `kv` that changes nothing, without the log.
@@ -70,8 +70,7 @@ impl Api {
         stale: bool,
     ) -> Result<kv::Reply, Status> {
         let outcome = self.node.evaluate(KV, user, encoded(command)?, stale).await;
-        let reply = outcome.map_err(failed)?.map_err(refused)?;
-        kv::Reply::decode(&reply).map_err(|error| unreadable(&error))
+        decoded(command, outcome.map_err(failed)?)
     }
 
     /// Runs a query of the state machine `kv`.
@@ -91,11 +90,17 @@ impl Api {
 }
 
 fn encoded(command: &kv::Command) -> Result<Vec<u8>, Status> {
-    let payload = command.encode();
+    let payload = sql_keys::split(command)?.as_ref().unwrap_or(command).encode();
     if payload.len() > kv::REQUEST_BYTES_MAX {
         return Err(Status::invalid_argument("etcdserver: request is too large"));
     }
     Ok(payload)
+}
+
+fn decoded(command: &kv::Command, outcome: Outcome) -> Result<kv::Reply, Status> {
+    let reply =
+        kv::Reply::decode(&outcome.map_err(refused)?).map_err(|error| unreadable(&error))?;
+    Ok(sql_keys::join(command, reply))
 }
 
 /// Runs a query of the state machine `kv`, and returns a refusal as a value.

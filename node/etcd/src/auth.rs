@@ -94,10 +94,11 @@ impl Auth for Api {
         &self,
         request: Request<AuthUserAddRequest>,
     ) -> Result<Response<AuthUserAddResponse>, Status> {
-        let AuthUserAddRequest { name, password, options, .. } = request.get_ref().clone();
+        let AuthUserAddRequest { name, password, options, hashed_password } =
+            request.get_ref().clone();
         let password_hash = match options.is_some_and(|options| options.no_password) {
             true => None,
-            false => Some(self.hash(&request, password).await?),
+            false => Some(self.hash(&request, password, &hashed_password).await?),
         };
         let header = self.change_users(&request, Command::UserAdd { name, password_hash }).await?;
         answer(AuthUserAddResponse { header })
@@ -134,8 +135,13 @@ impl Auth for Api {
         &self,
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
-        let AuthUserChangePasswordRequest { name, password, .. } = request.get_ref().clone();
-        let password_hash = self.hash(&request, password).await?;
+        let AuthUserChangePasswordRequest { name, password, hashed_password } =
+            request.get_ref().clone();
+        // As in etcd, a request without a password ends all logins with a password.
+        let password_hash = match password.is_empty() && hashed_password.is_empty() {
+            true => password::LOCKED.to_owned(),
+            false => self.hash(&request, password, &hashed_password).await?,
+        };
         let command = Command::UserChangePassword { name, password_hash };
         answer(AuthUserChangePasswordResponse {
             header: self.change_users(&request, command).await?,
@@ -206,7 +212,7 @@ impl Auth for Api {
         let AuthRoleGrantPermissionRequest { name: role, perm } = request.get_ref().clone();
         let perm =
             perm.ok_or_else(|| Status::invalid_argument("etcdserver: permission not given"))?;
-        let permission = permission_of_message(perm);
+        let permission = permission_of_message(perm)?;
         let command = Command::RoleGrantPermission { role, permission };
         answer(AuthRoleGrantPermissionResponse {
             header: self.change_users(&request, command).await?,
@@ -262,13 +268,18 @@ impl Api {
         }
     }
 
-    /// Hashes a password for an administrator. Other users may not use so much computing time.
+    /// The hash of a new password: that of `password`, or else the one that the client has sent.
+    /// Only an administrator may use so much computing time.
     async fn hash<T: Sync>(
         &self,
         request: &Request<T>,
         password: String,
+        hashed: &str,
     ) -> Result<String, Status> {
         self.allow(request, &Access::Root).await?;
+        if password.is_empty() && !hashed.is_empty() {
+            return password::decode_hash(hashed);
+        }
         password::hash(password).await
     }
 }
@@ -337,13 +348,14 @@ fn permission_message(Permission { keys, kind }: Permission) -> authpb::Permissi
     authpb::Permission { perm_type: perm_type as i32, key: keys.key, range_end: keys.range_end }
 }
 
-fn permission_of_message(message: authpb::Permission) -> Permission {
-    let kind = match message.perm_type() {
+fn permission_of_message(message: authpb::Permission) -> Result<Permission, Status> {
+    let unknown = |_| Status::invalid_argument("permType must be READ, WRITE or READWRITE");
+    let kind = match authpb::permission::Type::try_from(message.perm_type).map_err(unknown)? {
         authpb::permission::Type::Read => Kind::Read,
         authpb::permission::Type::Write => Kind::Write,
         authpb::permission::Type::Readwrite => Kind::ReadWrite,
     };
-    Permission { keys: Keys { key: message.key, range_end: message.range_end }, kind }
+    Ok(Permission { keys: Keys { key: message.key, range_end: message.range_end }, kind })
 }
 
 #[cfg(test)]

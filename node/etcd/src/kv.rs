@@ -134,9 +134,9 @@ fn collect_ranges<'t>(txn: &'t TxnRequest, ranges: &mut Vec<&'t RangeRequest>) -
 }
 
 impl Api {
-    /// Reads a range. If it does not fit into one reply of the state machine, it is read in parts,
-    /// all at the same revision.
-    pub(crate) async fn read(
+    /// Reads a range, including the keys of SQL. If it does not fit into one reply of the state
+    /// machine, it is read in parts, all at the same revision.
+    pub(crate) async fn read_stored(
         &self,
         user: &str,
         request: kv::RangeRequest,
@@ -266,7 +266,7 @@ impl Parts {
 }
 
 /// Sorts pairs that are ordered by key. Equal ones stay ordered by key.
-fn sort(pairs: &mut [kv::KeyValue], target: kv::SortTarget, order: kv::SortOrder) {
+pub(crate) fn sort(pairs: &mut [kv::KeyValue], target: kv::SortTarget, order: kv::SortOrder) {
     let descending = order == kv::SortOrder::Descend;
     pairs.sort_by(|one, other| {
         let order = match target {
@@ -301,7 +301,7 @@ mod tests {
         }
         let queries = || std::mem::take(&mut node.state().queries).len();
         queries();
-        let all = RangeRequest { key: vec![0], range_end: vec![0], ..RangeRequest::default() };
+        let all = RangeRequest { key: vec![1], range_end: vec![0], ..RangeRequest::default() };
         node.state().refusals = [Some(HOST_QUOTA)].into();
         let reply = api.range(Request::new(all.clone())).await.unwrap().into_inner();
         assert_eq!((reply.kvs.len(), reply.more), (7169, false));

@@ -9,7 +9,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::access::{Access, Caller, KeyRange};
+use crate::access::{Access, Caller};
 use crate::api::{Api, answer, unexpected};
 use crate::proto::etcdserverpb::lease_server::Lease;
 use crate::proto::etcdserverpb::{
@@ -46,7 +46,10 @@ impl Lease for Api {
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let id = request.get_ref().id;
-        let user = self.allow_keys_of_lease(&request, id, true).await?;
+        let user = self.allow(&request, &Access::Leases { ids: vec![id], write: true }).await?;
+        if self.sql_leases(false).await?.contains(&id) {
+            return Err(Status::not_found("etcdserver: requested lease not found"));
+        }
         match self.command(&user, &kv::Command::LeaseRevoke { id }).await? {
             kv::Reply::LeaseRevoke { revision } => {
                 answer(LeaseRevokeResponse { header: self.header(revision) })
@@ -68,10 +71,15 @@ impl Lease for Api {
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let LeaseTimeToLiveRequest { id, keys } = *request.get_ref();
-        let user = match keys {
-            true => self.allow_keys_of_lease(&request, id, false).await?,
-            false => self.allow(&request, &Access::AnyUser).await?,
+        let access = match keys {
+            true => Access::Leases { ids: vec![id], write: false },
+            false => Access::AnyUser,
         };
+        let user = self.allow(&request, &access).await?;
+        if self.sql_leases(false).await?.contains(&id) {
+            let header = self.header(self.revision().await?);
+            return answer(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
+        }
         // A query sees the time of the last log entry. An empty transaction updates that time.
         self.command(&user, &kv::Command::Txn(kv::Txn::default())).await?;
         match self.query(&user, &kv::Query::LeaseTimeToLive { id, keys }, false).await? {
@@ -89,7 +97,11 @@ impl Lease for Api {
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let user = self.allow(&request, &Access::AnyUser).await?;
         match self.query(&user, &kv::Query::Leases, false).await? {
-            kv::Reply::Leases { revision, ids } => {
+            kv::Reply::Leases { revision, mut ids } => {
+                let hidden = self.sql_leases(false).await?;
+                ids.retain(|id| !hidden.contains(id));
+                let access = Access::Leases { ids: ids.clone(), write: false };
+                self.allow(&request, &access).await?;
                 let leases = ids.into_iter().map(|id| LeaseStatus { id }).collect();
                 answer(LeaseLeasesResponse { header: self.header(revision), leases })
             }
@@ -107,15 +119,8 @@ impl Api {
         requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Send + 'static,
     ) -> Responses<LeaseKeepAliveResponse> {
         let (responses, receiver) = mpsc::channel(RENEWALS_MAX);
-        let (api, caller, opened_ms) = (self.clone(), Arc::new(caller), self.node.unix_ms());
+        let (api, caller) = (self.clone(), Arc::new(caller));
         tokio::spawn(async move {
-            let user = match api.guard.check(&caller, &Access::AnyUser).await {
-                Ok(user) => user,
-                Err(status) => {
-                    let _client_gone = responses.send(Err(status)).await;
-                    return;
-                }
-            };
             let places = Arc::new(Semaphore::new(RENEWALS_MAX));
             let mut requests = pin!(requests);
             loop {
@@ -126,15 +131,10 @@ impl Api {
                 };
                 let Some(Ok(request)) = request else { return };
                 let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
-                let (api, user, responses) = (api.clone(), user.clone(), responses.clone());
-                let caller = Arc::clone(&caller);
+                let (api, caller) = (api.clone(), Arc::clone(&caller));
+                let responses = responses.clone();
                 tokio::spawn(async move {
-                    // The user may have been deleted since the stream was opened.
-                    let known = api.guard.check_again(&caller, &Access::AnyUser, opened_ms).await;
-                    let renewed = match known {
-                        Ok(()) => api.renew(&user, request.id).await,
-                        Err(status) => Err(status),
-                    };
+                    let renewed = api.renew(&caller, request.id).await;
                     let _client_gone = responses.send(renewed).await;
                     drop(place);
                 });
@@ -144,34 +144,18 @@ impl Api {
     }
 
     /// Renews a lease. The response has the time to live 0 if the lease does not exist.
-    async fn renew(&self, user: &str, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-        match self.command(user, &kv::Command::LeaseKeepAlive { id }).await? {
+    async fn renew(&self, caller: &Caller, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+        let user = self.guard.check(caller, &Access::Leases { ids: vec![id], write: true }).await?;
+        // This node's state is new enough: at worst, the lease of a very new lock is renewed once.
+        if self.sql_leases(true).await?.contains(&id) {
+            let header = self.header(self.revision().await?);
+            return Ok(LeaseKeepAliveResponse { header, id, ttl: 0 });
+        }
+        match self.command(&user, &kv::Command::LeaseKeepAlive { id }).await? {
             kv::Reply::LeaseKeepAlive { revision, id, ttl } => {
                 Ok(LeaseKeepAliveResponse { header: self.header(revision), id, ttl })
             }
             other => Err(unexpected(&other)),
         }
-    }
-
-    /// Checks that the sender of a request may read or delete all keys of a lease.
-    async fn allow_keys_of_lease<T>(
-        &self,
-        request: &Request<T>,
-        id: i64,
-        write: bool,
-    ) -> Result<String, Status> {
-        // An administrator may access all keys. So the node does not read the keys of the lease:
-        // their list can be too long for a reply.
-        if let Ok(user) = self.allow(request, &Access::Root).await {
-            return Ok(user);
-        }
-        let user = self.allow(request, &Access::AnyUser).await?;
-        let query = kv::Query::LeaseTimeToLive { id, keys: true };
-        let kv::Reply::LeaseTimeToLive { keys, .. } = self.query(&user, &query, false).await?
-        else {
-            return Ok(user);
-        };
-        let range = |key| KeyRange { key, range_end: Vec::new(), write };
-        self.allow(request, &Access::Keys(keys.into_iter().map(range).collect())).await
     }
 }

@@ -19,6 +19,7 @@
 //! * `gateway`: the same services as JSON
 //! * `auth`: users, roles and passwords
 //! * `access`: the access that each request needs, and the check whether its caller has it
+//! * `sql_keys`: hides the grants and locks of SQL
 #![warn(missing_docs)]
 
 mod access;
@@ -44,6 +45,7 @@ pub mod proto;
 mod quota;
 mod server;
 mod snapshot_file;
+mod sql_keys;
 mod status;
 mod waiting_line;
 mod watch;
@@ -56,4 +58,5 @@ pub use node::{Chunks, Failure, FailureKind, Node, Outcome, Refused, Report, Vie
 pub use quota::needs_space;
 pub use server::serve;
 pub use snapshot_file::snapshot_bytes;
+pub use sql_keys::is_sql_key;
 pub use status::failed;

@@ -3,11 +3,15 @@
 
 use std::sync::LazyLock;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
 /// The base-2 logarithm of the number of rounds: etcd's default.
 const COST: u32 = 10;
+/// Stored in place of a hash. No password is right for it.
+pub(super) const LOCKED: &str = "";
 /// Passwords that are hashed at the same time. Others wait, so that logins cannot take the
 /// computing time of a server away from PostgreSQL.
 static TURNS: Semaphore = Semaphore::const_new(2);
@@ -30,9 +34,16 @@ pub(super) async fn hash(password: String) -> Result<String, Status> {
     hash.map_err(|_| Status::invalid_argument("the password is too long: at most 71 bytes"))
 }
 
+/// Reads the field `hashedPassword` of a request: a hash of bcrypt, in base64.
+pub(super) fn decode_hash(field: &str) -> Result<String, Status> {
+    let hash = STANDARD.decode(field).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    hash.filter(|hash| hash.parse::<bcrypt::HashParts>().is_ok())
+        .ok_or_else(|| Status::invalid_argument("hashedPassword is not a bcrypt hash in base64"))
+}
+
 /// Compares a password with a hash. `None`: the user does not exist or has no password.
 pub(super) async fn is_right(password: String, hash: Option<String>) -> bool {
-    let compare = move || match hash {
+    let compare = move || match hash.filter(|hash| hash != LOCKED) {
         Some(hash) => bcrypt::non_truncating_verify(password, &hash).unwrap_or(false),
         None => {
             let _never = bcrypt::verify(password, &NOBODY);

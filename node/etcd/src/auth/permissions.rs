@@ -90,8 +90,14 @@ impl Guard for Permissions {
         let asked_at_ms = self.shared.node.boottime_ms();
         match ask(&*self.shared.node, &query, false).await? {
             Answer::Allowed { enabled: true, user } => {
-                if let Access::KeysAndLeases(_, leases) = access {
-                    self.shared.check_leases(caller, leases).await?;
+                match access {
+                    Access::KeysAndLeases(_, ids) => {
+                        self.shared.check_leases(caller, ids, true).await?;
+                    }
+                    Access::Leases { ids, write } => {
+                        self.shared.check_leases(caller, ids, *write).await?;
+                    }
+                    _ => {}
                 }
                 Ok(user)
             }
@@ -147,10 +153,17 @@ impl Shared {
 }
 
 impl Shared {
-    /// Checks that a caller may write all keys of these leases. The state of this node is new
-    /// enough: it was confirmed for the same request.
-    async fn check_leases(&self, caller: &Caller, leases: &[i64]) -> Result<(), Status> {
+    /// Checks that a caller may read or write all keys of these leases. The state of this node is
+    /// new enough: it was confirmed for the same request.
+    async fn check_leases(
+        &self,
+        caller: &Caller,
+        leases: &[i64],
+        write: bool,
+    ) -> Result<(), Status> {
         let now_ms = self.node.unix_ms();
+        // An administrator may access all keys. So the node does not read the keys of the leases:
+        // their list can be too long for a reply.
         if ask(&*self.node, &check_query(caller, &Access::Root, now_ms), true).await.is_ok() {
             return Ok(());
         }
@@ -160,7 +173,7 @@ impl Shared {
             let kv::Reply::LeaseTimeToLive { keys, .. } = reply else {
                 return Err(unexpected(&reply));
             };
-            let range = |key| KeyRange { key, range_end: Vec::new(), write: true };
+            let range = |key| KeyRange { key, range_end: Vec::new(), write };
             let access = Access::Keys(keys.into_iter().map(range).collect());
             ask(&*self.node, &check_query(caller, &access, now_ms), true).await?;
         }
@@ -199,7 +212,7 @@ pub(super) fn check_query(caller: &Caller, access: &Access, time_ms: u64) -> Que
         Access::Keys(ranges) | Access::KeysAndLeases(ranges, _) | Access::StaleKeys(ranges) => {
             Need::Keys(ranges.iter().map(key_access).collect())
         }
-        Access::AnyUser => Need::User,
+        Access::AnyUser | Access::Leases { .. } => Need::User,
         Access::Root => Need::Root,
         Access::RootOrUser(user) => Need::RootOrUser(user.clone()),
         Access::RootOrRole(role) => Need::RootOrRole(role.clone()),

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use pgraft_auth::Command;
 use pgraft_sdk::typed::Encoding;
 use tokio_stream::StreamExt;
@@ -132,6 +134,70 @@ async fn a_token_is_valid_until_the_password_changes() {
     first.user_change_password(with(&root, change)).await.unwrap();
     let status = first.range(with(&ann, get("a"))).await.unwrap_err();
     assert_eq!(status.message(), "etcdserver: invalid auth token");
+}
+
+#[tokio::test]
+async fn a_request_with_only_a_hash_or_without_a_password_sets_no_empty_password() {
+    let (_nodes, [api, _second]) = two_nodes();
+    let (root, _ann) = with_users(&api).await;
+    let accepts = async |name: &str, password: &str| {
+        let (name, password) = (name.to_owned(), password.to_owned());
+        api.authenticate(Request::new(AuthenticateRequest { name, password })).await.is_ok()
+    };
+    let change = async |hashed_password: String| {
+        let (name, password) = ("ann".to_owned(), String::new());
+        let change = AuthUserChangePasswordRequest { name, password, hashed_password };
+        api.user_change_password(with(&root, change)).await
+    };
+    let hashed_password = STANDARD.encode(bcrypt::hash("new", 4).unwrap());
+    change(hashed_password.clone()).await.unwrap();
+    let add = AuthUserAddRequest { name: "bob".to_owned(), hashed_password, ..Default::default() };
+    api.user_add(with(&root, add)).await.unwrap();
+    for invalid in ["no base64".to_owned(), STANDARD.encode("no hash")] {
+        assert_eq!(change(invalid).await.unwrap_err().code(), Code::InvalidArgument);
+    }
+    for name in ["ann", "bob"] {
+        assert!(accepts(name, "new").await && !accepts(name, "").await, "{name}");
+    }
+    change(String::new()).await.unwrap();
+    assert!(!accepts("ann", "new").await && !accepts("ann", "").await);
+}
+
+#[tokio::test]
+async fn a_permission_of_an_unknown_type_is_refused() {
+    let (_nodes, [api, _second]) = two_nodes();
+    let (root, ann) = with_users(&api).await;
+    let perm = Some(authpb::Permission { perm_type: 7, key: b"z".to_vec(), range_end: Vec::new() });
+    let grant = AuthRoleGrantPermissionRequest { name: "a".to_owned(), perm };
+    let status = api.role_grant_permission(with(&root, grant)).await.unwrap_err();
+    assert_eq!(status.code(), Code::InvalidArgument);
+    denied(api.range(with(&ann, get("z"))).await);
+}
+
+#[tokio::test]
+async fn a_lease_of_foreign_keys_cannot_be_renewed_or_listed() {
+    let (_nodes, [first, second]) = two_nodes();
+    let (root, ann) = with_users(&first).await;
+    first.lease_grant(with(&ann, LeaseGrantRequest { id: 7, ttl: 60 })).await.unwrap();
+    first.put(with(&ann, put("a", 7))).await.unwrap();
+    let caller = Caller { token: Some(ann.clone()), certificate_name: None };
+    let (requests, receiver) = tokio::sync::mpsc::channel(1);
+    let receiver = tokio_stream::wrappers::ReceiverStream::new(receiver);
+    let mut renewed = second.open_keep_alive(caller, receiver);
+    let mut renew = async || {
+        requests.send(Ok(LeaseKeepAliveRequest { id: 7 })).await.unwrap();
+        renewed.next().await.unwrap()
+    };
+    let list = async |token: &str| second.lease_leases(with(token, LeaseLeasesRequest {})).await;
+    assert_eq!(renew().await.unwrap().ttl, 60);
+    assert_eq!(list(&ann).await.unwrap().into_inner().leases.len(), 1);
+    first.put(with(&root, put("secret", 7))).await.unwrap();
+    denied(renew().await);
+    denied(list(&ann).await);
+    let time = |keys| with(&ann, LeaseTimeToLiveRequest { id: 7, keys });
+    denied(second.lease_time_to_live(time(true)).await);
+    second.lease_time_to_live(time(false)).await.unwrap();
+    assert_eq!(list(&root).await.unwrap().into_inner().leases.len(), 1);
 }
 
 #[tokio::test]

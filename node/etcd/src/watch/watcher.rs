@@ -12,6 +12,7 @@ use crate::convert;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use crate::proto::mvccpb;
+use crate::sql_keys::is_sql_key;
 use crate::status::refused;
 
 /// Size of a response in bytes after which the next revision begins a new one.
@@ -75,6 +76,7 @@ impl Watcher {
             end => *key >= self.key && &key[..] < end,
         };
         in_range
+            && !is_sql_key(key)
             && match event.kind {
                 kv::EventKind::Put => self.wants_puts,
                 kv::EventKind::Delete => self.wants_deletes,
