@@ -5,6 +5,7 @@ pub mod address;
 pub(crate) mod certificates;
 pub(crate) mod create_or_join;
 pub(crate) mod data_dir;
+mod etcd_data;
 pub(crate) mod files;
 pub(crate) mod genesis;
 pub(crate) mod join_protocol;
@@ -41,6 +42,9 @@ pub enum StartError {
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
+    /// The data directory belongs to etcd.
+    #[error(transparent)]
+    EtcdData(#[from] etcd_data::EtcdData),
     /// The certificates cannot be used.
     #[error(transparent)]
     Certificates(#[from] CertificateError),
@@ -76,6 +80,7 @@ impl Node {
         wake: Box<dyn Fn() + Send + Sync>,
     ) -> Result<Node, StartError> {
         settings.validate()?;
+        etcd_data::check(&absolute(&settings.data_dir))?;
         raise_open_files();
         let dir = DataDir::open(&absolute(&settings.data_dir))?;
         let user_timeout = Duration::from_millis(settings.election_timeout_ms);
@@ -127,6 +132,7 @@ impl Node {
         stopping: watch::Receiver<bool>,
     ) -> Result<Option<Ended>, StartError> {
         settings.validate()?;
+        etcd_data::check(&absolute(&settings.data_dir))?;
         let dir = DataDir::open(&absolute(&settings.data_dir))?;
         Ok(run::run_node_on_runtime(&env, &settings, &dir, status_sink, stopping).await)
     }

@@ -1,6 +1,9 @@
 //! `pgraft etcd`: runs a node with the command-line flags of etcd, for scripts that start etcd. A
 //! link with the name `etcd` to this program does the same.
 
+mod demands;
+mod flags;
+
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
@@ -9,33 +12,11 @@ use clap::Parser;
 
 use super::{Error, serve};
 
-/// Flags of etcd, and the flags of `pgraft node` with the same meaning.
-const FLAGS: [(&str, &str); 21] = [
-    ("name", "--name"),
-    ("data-dir", "--data-dir"),
-    ("listen-peer-urls", "--listen-address"),
-    ("listen-client-urls", "--client-address"),
-    ("advertise-client-urls", "--advertise-client-address"),
-    ("initial-cluster", "--initial-cluster"),
-    ("initial-cluster-state", "--initial-cluster-state"),
-    ("initial-cluster-token", "--initial-cluster-token"),
-    ("heartbeat-interval", "--heartbeat-interval"),
-    ("election-timeout", "--election-timeout"),
-    ("cert-file", "--cert-file"),
-    ("key-file", "--key-file"),
-    ("trusted-ca-file", "--trusted-ca-file"),
-    ("client-cert-auth", "--client-cert-auth"),
-    ("peer-cert-file", "--peer-cert-file"),
-    ("peer-key-file", "--peer-key-file"),
-    ("peer-trusted-ca-file", "--peer-trusted-ca-file"),
-    ("log-level", "--log-level"),
-    ("quota-backend-bytes", "--quota-backend-bytes"),
-    ("auto-compaction-retention", "--auto-compaction-retention"),
-    ("auto-compaction-mode", "--auto-compaction-mode"),
-];
+pub(super) use demands::Demands;
+use flags::{Meaning, meaning};
 
-/// The only flag in [`FLAGS`] that can be given without a value.
-const BOOLEAN_FLAG: &str = "client-cert-auth";
+/// Variables with the prefix `ETCD_` that are no flags. Images and scripts for etcd set them.
+const OTHER_VARIABLES: [&str; 3] = ["VERSION", "VER", "UNSUPPORTED_ARCH"];
 
 #[derive(Parser)]
 struct Translated {
@@ -59,26 +40,47 @@ pub(super) fn run(flags: &[String]) -> Result<(), Error> {
         println!("pgraft {}", env!("CARGO_PKG_VERSION"));
         return Ok(());
     }
-    for (variable, value) in std::env::vars_os() {
-        let (Ok(variable), Ok(value)) = (variable.into_string(), value.into_string()) else {
-            continue;
-        };
-        // etcd ignores empty variables, too.
-        if let Some(name) = variable.strip_prefix("ETCD_").filter(|_| !value.is_empty()) {
-            given.entry(name.to_lowercase().replace('_', "-")).or_insert(value);
-        }
+    for (flag, value) in variables(std::env::vars_os()).map_err(Error::Other)? {
+        given.entry(flag).or_insert(value);
     }
-    if given.contains_key("config-file") {
-        let why = "pgraft cannot read a configuration file of etcd; use flags or variables";
-        return Err(Error::Other(why.to_owned()));
-    }
-    let (arguments, ignored) = translate(given);
+    let demands = Demands::of(&given);
+    let (arguments, ignored) = translate(given).map_err(Error::Other)?;
     for flag in ignored {
         eprintln!("pgraft etcd: --{flag} has no effect, because pgraft has no such setting");
     }
     let translated =
         Translated::try_parse_from(arguments).map_err(|error| Error::Other(error.to_string()))?;
-    serve::run(&translated.arguments)
+    serve::run(&translated.arguments.demanding(demands))
+}
+
+/// The flags that environment variables stand for, with their values.
+fn variables(
+    environment: impl Iterator<Item = (OsString, OsString)>,
+) -> Result<Vec<(String, String)>, String> {
+    let mut flags = Vec::new();
+    // etcd ignores empty variables, too.
+    for (variable, value) in environment.filter(|(_, value)| !value.is_empty()) {
+        let variable = variable.to_string_lossy();
+        let Some(name) = variable.strip_prefix("ETCD_") else { continue };
+        if OTHER_VARIABLES.contains(&name) || describes_a_service(name) {
+            continue;
+        }
+        let flag = name.to_lowercase().replace('_', "-");
+        if meaning(&flag).is_none() {
+            return Err(format!(
+                "the variable {variable} is unknown; correct its name, or unset it"
+            ));
+        }
+        flags.push((flag, value.into_string().map_err(|_| format!("{variable} is not UTF-8"))?));
+    }
+    Ok(flags)
+}
+
+/// Whether Kubernetes sets this variable for a service, for example `ETCD_SERVICE_HOST` or
+/// `ETCD_CLIENT_PORT_2379_TCP`.
+fn describes_a_service(name: &str) -> bool {
+    name.ends_with("SERVICE_HOST")
+        || (name.split('_').any(|word| word == "PORT") && !name.starts_with("SOCKET_REUSE"))
 }
 
 /// Reads flags in the forms that Go programs accept: `--name x`, `-name x` and `--name=x`.
@@ -94,9 +96,9 @@ fn read(flags: &[String]) -> Result<BTreeMap<String, String>, Error> {
         };
         let (name, value) = match name.split_once('=') {
             Some((name, value)) => (name, value.to_owned()),
-            None if name == BOOLEAN_FLAG => (name, "true".to_owned()),
+            None if matches!(meaning(name), Some(Meaning::Switch(_))) => (name, "true".to_owned()),
             // etcd has many other flags, some without a value.
-            None if !FLAGS.iter().any(|(known, _)| *known == name)
+            None if !matches!(meaning(name), Some(Meaning::Setting(_)))
                 && rest.peek().is_none_or(is_flag) =>
             {
                 (name, "true".to_owned())
@@ -112,8 +114,11 @@ fn read(flags: &[String]) -> Result<BTreeMap<String, String>, Error> {
     Ok(given)
 }
 
-/// The arguments of `pgraft node`, and the flags that it does not have.
-fn translate(mut given: BTreeMap<String, String>) -> (Vec<String>, Vec<String>) {
+/// The arguments of `pgraft node`, and the flags that are ignored.
+///
+/// # Errors
+/// One line for each flag that is unknown or cannot be obeyed.
+fn translate(mut given: BTreeMap<String, String>) -> Result<(Vec<String>, Vec<String>), String> {
     let name = given.entry("name".to_owned()).or_insert_with(|| "default".to_owned()).clone();
     for (flag, default) in [
         ("data-dir", format!("{name}.etcd")),
@@ -128,21 +133,32 @@ fn translate(mut given: BTreeMap<String, String>) -> (Vec<String>, Vec<String>) 
         "0".clone_into(quota);
     }
     let (mut arguments, mut ignored) = (vec!["pgraft".to_owned()], Vec::new());
+    let mut errors = Vec::new();
     for (flag, value) in given {
-        match FLAGS.iter().find(|(etcd, _)| *etcd == flag) {
-            Some((_, own)) => {
+        match meaning(&flag) {
+            Some(Meaning::Setting(own) | Meaning::Switch(own)) => {
                 let value = value.replace("https://", "").replace("http://", "");
                 arguments.push(format!("{own}={value}"));
             }
-            None => ignored.push(flag),
+            Some(Meaning::Checked) => {}
+            Some(other) => match other.obstacle(&value) {
+                Some(why) => errors.push(format!("cannot obey --{flag}={value}: {why}")),
+                None => ignored.push(flag),
+            },
+            None => errors.push(format!("the flag --{flag} is unknown; correct or remove it")),
         }
     }
-    (arguments, ignored)
+    if errors.is_empty() { Ok((arguments, ignored)) } else { Err(errors.join("\n")) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn translated(flags: &str) -> Result<(Vec<String>, Vec<String>), String> {
+        let flags: Vec<String> = flags.split_whitespace().map(str::to_owned).collect();
+        translate(read(&flags).ok().unwrap())
+    }
 
     #[test]
     fn the_flags_of_etcd_become_those_of_pgraft() {
@@ -150,8 +166,7 @@ mod tests {
                      --quota-backend-bytes -1 --auto-compaction-retention 1 \
                      --listen-client-urls http://127.0.0.1:1,http://10.0.0.1:1 \
                      --initial-cluster n1=https://10.0.0.1:2380";
-        let flags: Vec<String> = flags.split_whitespace().map(str::to_owned).collect();
-        let (arguments, ignored) = translate(read(&flags).ok().unwrap());
+        let (arguments, ignored) = translated(flags).unwrap();
         let expected = [
             "pgraft",
             "--auto-compaction-retention=1",
@@ -168,5 +183,41 @@ mod tests {
         assert!(read(&["name".to_owned()]).is_err());
         let started = ["/bin/etcd", "--name", "x"].map(OsString::from);
         assert_eq!(with_command(started.into_iter())[1], "etcd");
+    }
+
+    #[test]
+    fn a_flag_is_ignored_only_with_a_value_that_restricts_nothing() {
+        for (flag, harmless, restricting) in [
+            ("client-crl-file", "", "ca.crl"),
+            ("tls-min-version", "TLS1.2", "TLS1.3"),
+            ("host-whitelist", "*", "a.example"),
+            ("enable-grpc-gateway", "true", "false"),
+            ("force-new-cluster", "false", "true"),
+            ("max-txn-ops", "1000", "127"),
+            ("max-request-bytes", "1572864", "many"),
+        ] {
+            assert_eq!(translated(&format!("--{flag}={harmless}")).unwrap().1, [flag]);
+            let error = translated(&format!("--{flag} {restricting}")).unwrap_err();
+            assert!(error.starts_with(&format!("cannot obey --{flag}={restricting}: ")), "{error}");
+        }
+        translated("--experimental-initial-corrupt-check --backend-batch-limit 1").unwrap();
+        let errors = translated("--client-cert-auht --experimental-cert-file a").unwrap_err();
+        assert_eq!(errors.matches("is unknown").count(), 2, "{errors}");
+    }
+
+    #[test]
+    fn variables_that_are_no_flags_are_skipped() {
+        let environment = [
+            ("ETCD_CLIENT_CERT_AUTH", "true"),
+            ("ETCD_SOCKET_REUSE_PORT", "true"),
+            ("ETCD_EMPTY", ""),
+            ("ETCD_VERSION", "3.5.30"),
+            ("ETCD_SERVICE_HOST", "10.0.0.1"),
+            ("ETCD_CLIENT_PORT_2379_TCP_PROTO", "tcp"),
+            ("ETCDCTL_API", "3"),
+        ];
+        let found = variables(environment.map(|(name, it)| (name.into(), it.into())).into_iter());
+        let flags: Vec<String> = found.unwrap().into_iter().map(|(flag, _)| flag).collect();
+        assert_eq!(flags, ["client-cert-auth", "socket-reuse-port"]);
     }
 }

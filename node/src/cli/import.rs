@@ -27,6 +27,14 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(connection: &Connection, arguments: &Arguments) -> Result<(), Error> {
+    // The client has no TLS, and would send plain text to such a URL.
+    if arguments.from.contains("://") && !arguments.from.starts_with("http://") {
+        return Err(Error::Other(format!(
+            "{}: pgraft import cannot encrypt; let etcd also listen at a URL with http://, on \
+             127.0.0.1, and use that",
+            arguments.from
+        )));
+    }
     check_empty(connection)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Error::Other(error.to_string()))?;
@@ -60,8 +68,8 @@ async fn copy(connection: &Connection, from: &str) -> Result<(usize, usize), Err
     let channel = endpoint.connect().await;
     let channel = channel.map_err(|error| Error::Other(format!("{from}: {error}")))?;
     let mut etcd = KvClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    // All sizes are checked first, so that a key that is too long does not stop the import halfway.
-    let revision = read(&mut etcd, from, 0, |pairs| pairs.iter().try_for_each(check_size)).await?;
+    // All pairs are checked first, so that a key that is too long does not stop the import halfway.
+    let revision = read(&mut etcd, from, 0, |pairs| pairs.iter().try_for_each(check_pair)).await?;
     let (mut copied, mut skipped) = (0, 0);
     let write_some = |pairs: Vec<KeyValue>| {
         let (pairs, leased): (Vec<_>, Vec<_>) = pairs.into_iter().partition(|pair| pair.lease == 0);
@@ -100,7 +108,14 @@ async fn read(
     }
 }
 
-fn check_size(pair: &KeyValue) -> Result<(), Error> {
+fn check_pair(pair: &KeyValue) -> Result<(), Error> {
+    if pair.lease == 0 && pgraft_etcd::is_sql_key(&pair.key) {
+        return Err(Error::Other(format!(
+            "nothing was copied: the key \"{}\" would become a grant or a lock of SQL; delete it \
+             in etcd",
+            text(&pair.key)
+        )));
+    }
     let (key, value) = (pair.key.len(), pair.value.len());
     if pair.lease != 0 || (key <= KEY_BYTES_MAX && value <= VALUE_BYTES_MAX) {
         return Ok(());

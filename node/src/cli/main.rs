@@ -60,7 +60,8 @@ enum Command {
     Node(Box<serve::Arguments>),
     /// Run a node with the command-line flags of etcd.
     Etcd {
-        /// Flags as for the program etcd. Those that pgraft does not have are reported.
+        /// Flags as for the program etcd. Harmless ones are ignored; others that pgraft cannot
+        /// obey stop the start.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         flags: Vec<String>,
     },

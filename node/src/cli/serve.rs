@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
-use pgraft_node::settings::{CertificateSettings, Retention, Settings};
+use pgraft_node::settings::{CertificateSettings, Retention, Settings, misspelled_restriction};
 use pgraft_node::status::NoStatusSink;
 use pgraft_node::{Ended, Node};
 use serde::Deserialize;
 
 use super::Error;
+use super::etcd::Demands;
 use super::log_lines::LogLines;
 
 /// The default of `client_address`: the port of etcd, for programs on this computer.
@@ -27,6 +28,15 @@ pub(super) struct Arguments {
     config: Option<PathBuf>,
     #[command(flatten)]
     given: PartialSettings,
+    #[arg(skip)]
+    demands: Demands,
+}
+
+impl Arguments {
+    /// Adds the demands of etcd's flags.
+    pub(super) fn demanding(self, demands: Demands) -> Arguments {
+        Arguments { demands, ..self }
+    }
 }
 
 /// Settings from one source. A setting that is not given there is `None`.
@@ -116,6 +126,7 @@ struct PartialSettings {
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<(), Error> {
+    check_variables()?;
     let settings = settings(arguments)?;
     let level = settings.log_level.parse().unwrap_or(tracing::Level::INFO);
     tracing_subscriber::fmt()
@@ -151,6 +162,20 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Error> {
             Ok(())
         }
     }
+}
+
+/// Refuses an environment variable that was probably meant to restrict access. Unknown flags and
+/// unknown names in the file are errors anyway.
+fn check_variables() -> Result<(), Error> {
+    for (variable, _) in std::env::vars_os() {
+        let variable = variable.to_string_lossy();
+        if let Some(setting) = variable.strip_prefix("PGRAFT_").and_then(misspelled_restriction) {
+            let right = setting.to_uppercase();
+            let why = format!("the variable {variable} is unknown; write PGRAFT_{right}");
+            return Err(Error::Other(why));
+        }
+    }
+    Ok(())
 }
 
 /// An event for which the main thread waits.
@@ -222,6 +247,7 @@ fn settings(arguments: &Arguments) -> Result<Settings, Error> {
     settings.retention.send_replace(retention(given, &file)?);
     settings.socket = settings.data_dir.join("pgraft.sock");
     settings.validate().map_err(|error| Error::Other(error.to_string()))?;
+    arguments.demands.enforce(&mut settings).map_err(Error::Other)?;
     Ok(settings)
 }
 

@@ -49,6 +49,7 @@ pub(crate) fn start(
     let monitored = MonitoredNode(remote.clone());
     let (name, data_dir) = (settings.name.clone(), settings.data_dir.clone());
     let backend = Backend::new(env, settings, identity, remote);
+    let names_users = settings.certificates_name_users;
     let simulated = env.etcd_clients();
     let is_simulated = simulated.is_some();
     let (stop, stopped) = oneshot::channel::<()>();
@@ -59,7 +60,7 @@ pub(crate) fn start(
         let pages = pgraft_monitor::routes(monitored, name, data_dir, measurements);
         let connections = match simulated {
             Some(net) => connections::accept_from(net, addresses),
-            None => connections::accept(addresses, &encryption),
+            None => connections::accept(addresses, &encryption, names_users),
         };
         tokio::select! {
             biased;

@@ -15,6 +15,7 @@ use pgraft_store::{Disk, LogStore, SNAPSHOT_MAGIC, SinkError, SnapshotSink};
 
 use crate::chain;
 use crate::node::create_or_join::create;
+use crate::node::etcd_data;
 use crate::node::genesis::Genesis;
 use crate::node::settings::Settings;
 
@@ -39,6 +40,7 @@ pub fn restore(snapshot: &Path, settings: &Settings) -> Result<(), String> {
         let doing = doing.to_owned();
         move |error: io::Error| format!("{doing} {target}: {error}")
     };
+    etcd_data::check(&target).map_err(|error| error.to_string())?;
     // Each ext4 file system has a folder lost+found.
     let is_data =
         |file: io::Result<DirEntry>| file.is_ok_and(|file| file.file_name() != "lost+found");

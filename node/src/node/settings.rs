@@ -2,6 +2,7 @@
 //! settings) and the program (flags, environment variables and a file).
 
 pub(crate) mod certificates;
+mod misspelling;
 mod retention;
 
 use std::collections::BTreeSet;
@@ -14,6 +15,7 @@ use pgraft_watch as watch;
 use crate::node::address::Address;
 
 pub use certificates::CertificateSettings;
+pub use misspelling::misspelled_restriction;
 pub use retention::Retention;
 
 /// The settings. [`Settings::validate`] checks them.
@@ -57,6 +59,9 @@ pub struct Settings {
     pub checkpoint_ms: u64,
     /// Settings for encrypted connections.
     pub certificates: CertificateSettings,
+    /// Whether the common name in a checked certificate logs a client of etcd in as this user. Only
+    /// `pgraft etcd` can turn this off.
+    pub certificates_name_users: bool,
     /// The addresses at which to serve clients of etcd, `host:port,...`; empty to serve none.
     pub client_address: String,
     /// The address that this node reports to clients of etcd; empty to report `client_address`.
@@ -186,6 +191,7 @@ impl Settings {
             record: None,
             checkpoint_ms: 10_000,
             certificates: CertificateSettings::default(),
+            certificates_name_users: true,
             client_address: String::new(),
             advertise_client_address: String::new(),
             quota_backend_bytes: 0,

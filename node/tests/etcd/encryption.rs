@@ -19,16 +19,16 @@ use crate::service::Service;
 const KEY: &str = "YQ==";
 
 /// Runs `pgraft cert`.
-fn cert(folder: &Path, arguments: &[&str]) {
+pub(crate) fn cert(folder: &Path, arguments: &[&str]) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_pgraft"));
     let output = command.args(["cert", arguments[0]]).arg(folder).args(&arguments[1..]).output();
     assert!(output.unwrap().status.success());
 }
 
 /// A client with the certificate of a user, or without one.
-struct Client<'a> {
-    folder: &'a Path,
-    user: Option<&'a str>,
+pub(crate) struct Client<'a> {
+    pub(crate) folder: &'a Path,
+    pub(crate) user: Option<&'a str>,
 }
 
 impl Client<'_> {
@@ -54,7 +54,7 @@ impl Client<'_> {
     }
 
     /// Sends JSON and returns the answer.
-    fn post(&self, address: &str, path: &str, body: &Value) -> std::io::Result<Value> {
+    pub(crate) fn post(&self, address: &str, path: &str, body: &Value) -> std::io::Result<Value> {
         let (mut stream, body) = (self.connect(address), body.to_string());
         let length = body.len();
         write!(

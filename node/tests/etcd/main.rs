@@ -14,5 +14,6 @@ mod members;
 mod monitoring;
 mod permissions;
 mod quota;
+mod restrictions;
 mod service;
 mod watches;

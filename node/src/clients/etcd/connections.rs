@@ -31,14 +31,17 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 type Accepted = (Connection, CertificateName);
 
 /// Listens at the addresses and returns the connections. If an address cannot be used, logs this
-/// and tries again later, so that the node can take part in the cluster meanwhile.
+/// and tries again later, so that the node can take part in the cluster meanwhile. Without
+/// `names_users`, no connection has the name in its certificate.
 pub(super) fn accept(
     addresses: Vec<Address>,
     encryption: &EncryptionSetting,
+    names_users: bool,
 ) -> mpsc::Receiver<Accepted> {
     let (connections, receiver) = mpsc::channel(WAITING_MAX);
     for address in addresses {
-        tokio::spawn(accept_at(address.to_string(), encryption.clone(), connections.clone()));
+        let (encryption, connections) = (encryption.clone(), connections.clone());
+        tokio::spawn(accept_at(address.to_string(), encryption, names_users, connections));
     }
     receiver
 }
@@ -65,6 +68,7 @@ pub(super) fn accept_from(net: AnyNet, addresses: Vec<Address>) -> mpsc::Receive
 async fn accept_at(
     address: String,
     encryption: EncryptionSetting,
+    names_users: bool,
     connections: mpsc::Sender<Accepted>,
 ) {
     let listener = listen(&address).await;
@@ -93,8 +97,9 @@ async fn accept_at(
                 None => Ok((Connection::new(stream, changed), CertificateName(None))),
             };
             match opened {
-                Ok(accepted) => {
-                    let _server_ended = connections.send(accepted).await;
+                Ok((connection, CertificateName(name))) => {
+                    let name = CertificateName(name.filter(|_| names_users));
+                    let _server_ended = connections.send((connection, name)).await;
                 }
                 Err(error) => tracing::debug!(%error, "a client of etcd was refused"),
             }
