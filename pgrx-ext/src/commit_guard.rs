@@ -7,11 +7,13 @@
 //! * The wait for the standby ends early: the client cancels it, another session calls
 //!   `pg_cancel_backend`, or a timeout ends it. All of them send SIGINT to the session. The guard
 //!   blocks this signal during the commit.
-//! * The session does not wait, because its `synchronous_commit` is `off` or `local`. The guard
-//!   changes this to `on` for the rest of the transaction, except for superusers.
+//! * The session does not wait for the disk of a standby, because its `synchronous_commit` is
+//!   `off`, `local` or `remote_write`. The guard changes this to `on` for the rest of the
+//!   transaction, except in sessions of superusers.
 //!
-//! The guard does not need a node. It does not change the commits of background processes, because
-//! they have no client. For example, autovacuum must not wait for a standby.
+//! The guard does not need a node. It also applies to background workers, because they confirm
+//! commits, too: for example, the worker of a subscription confirms them to its publisher. It does
+//! not apply to autovacuum, which must not wait for a standby.
 
 use std::ffi::c_void;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,21 +22,40 @@ use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
 use pgrx::pg_sys::{BackendType, SyncCommitLevel, TransactionStmtKind, XactEvent};
 use pgrx::prelude::*;
 
+use crate::settings::mistakes;
+use crate::sql_error::SqlError;
+
 static GUARD_COMMITS: GucSetting<bool> = GucSetting::<bool>::new(false);
 /// Whether this process has blocked SIGINT for a commit.
 static HOLDS_CANCEL: AtomicBool = AtomicBool::new(false);
 
-/// Defines the setting.
+/// Defines the setting. If its name or its value is misspelled, the guard is on.
 pub(crate) fn define() {
+    let mistake = mistakes::find().into_iter().find(|it| it.setting == "guard_commits");
     GucRegistry::define_bool_guc(
         c"pgraft.guard_commits",
         c"Confirms a commit only after a synchronous standby has it.",
-        c"A request to cancel does not end the wait, and sessions of ordinary roles also wait with \
-          synchronous_commit = off or local.",
+        c"A request to cancel does not end the wait, and sessions of ordinary roles and background \
+          workers also wait with synchronous_commit = off, local or remote_write.",
         &GUARD_COMMITS,
         GucContext::Suset,
         GucFlags::default(),
     );
+    let Some(mistake) = mistake else { return };
+    // SAFETY: called by the postmaster, with static strings. As a default, the value gives way to
+    // every valid one, also after a reload.
+    unsafe {
+        pg_sys::SetConfigOption(
+            c"pgraft.guard_commits".as_ptr(),
+            c"on".as_ptr(),
+            pg_sys::GucContext::PGC_POSTMASTER,
+            pg_sys::GucSource::PGC_S_DYNAMIC_DEFAULT,
+        );
+    }
+    let text = format!("pgraft: {}", mistake.message);
+    SqlError::new(PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text)
+        .detail("pgraft.guard_commits is on, unless a valid line turns it off.")
+        .log(PgLogLevel::WARNING);
 }
 
 /// Registers the guard in the postmaster. All sessions inherit it.
@@ -57,7 +78,7 @@ unsafe extern "C-unwind" fn on_transaction_event(event: XactEvent::Type, _argume
         | XactEvent::XACT_EVENT_PREPARE
         | XactEvent::XACT_EVENT_ABORT => {
             // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
-            let statement_ends = unsafe { pg_sys::ActivePortal }.is_null();
+            let statement_ends = unsafe { pg_sys::ActivePortal }.is_null() && !is_worker();
             end_commit(statement_ends);
         }
         _ => {}
@@ -81,12 +102,22 @@ pub(crate) unsafe fn guards(statement: *mut pg_sys::Node) -> bool {
     }
 }
 
-/// Whether the setting is on, and this process serves a client.
+/// Whether the setting is on, and this process serves a client or is a background worker.
 fn is_guarded() -> bool {
     // SAFETY: plain variables of PostgreSQL, read on PostgreSQL's thread.
     let (is_on, process) = unsafe { (*GUARD_COMMITS.as_ptr(), pg_sys::MyBackendType) };
     // A replication connection can also run SQL.
-    is_on && (process == BackendType::B_BACKEND || process == BackendType::B_WAL_SENDER)
+    is_on
+        && (process == BackendType::B_BACKEND
+            || process == BackendType::B_WAL_SENDER
+            || is_worker())
+}
+
+/// Whether this process is a background worker that commits by itself. The workers of a parallel
+/// query do not.
+fn is_worker() -> bool {
+    // SAFETY: plain variables of PostgreSQL, read on PostgreSQL's thread.
+    unsafe { pg_sys::MyBackendType == BackendType::B_BG_WORKER && pg_sys::ParallelWorkerNumber < 0 }
 }
 
 /// Whether the configuration switches the setting on.
@@ -104,9 +135,10 @@ pub(crate) extern "C-unwind" fn begin_commit() {
     // SAFETY: called inside a transaction, with null-terminated strings.
     unsafe {
         let waits =
-            pg_sys::synchronous_commit > SyncCommitLevel::SYNCHRONOUS_COMMIT_LOCAL_FLUSH as i32;
-        // Programs for failover commit as a superuser before a standby can connect.
-        if !waits && !pg_sys::superuser() {
+            pg_sys::synchronous_commit > SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_WRITE as i32;
+        // Programs for failover commit as a superuser before a standby can connect. The worker
+        // of a subscription usually runs as a superuser, too, but is no such program.
+        if !waits && (is_worker() || !pg_sys::superuser()) {
             pg_sys::set_config_option(
                 c"synchronous_commit".as_ptr(),
                 c"on".as_ptr(),
@@ -123,9 +155,9 @@ pub(crate) extern "C-unwind" fn begin_commit() {
 
 /// Allows the session to be canceled again. Must not fail, because the commit is already written.
 ///
-/// `statement_ends` is false for a commit inside a procedure. A request to cancel that arrived
-/// during the commit then cancels the rest of the procedure. Otherwise the request is dropped: it
-/// could only turn the success of the commit into an error.
+/// `statement_ends` is false for a commit inside a procedure or in a background worker. A request
+/// to cancel that arrived during the commit then cancels the remaining work. Otherwise the request
+/// is dropped: it could only turn the success of the commit into an error.
 pub(crate) extern "C-unwind" fn end_commit(statement_ends: bool) {
     if !HOLDS_CANCEL.load(Ordering::Relaxed) {
         return;

@@ -8,6 +8,7 @@
 use std::ffi::{CStr, CString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
@@ -18,6 +19,7 @@ use pgraft_node::settings::{
 };
 
 mod encryption;
+pub(crate) mod mistakes;
 mod predecessor;
 
 pub(crate) use encryption::certificates;
@@ -78,8 +80,24 @@ static READ_CONSISTENCY: GucSetting<ReadConsistency> =
     GucSetting::<ReadConsistency>::new(ReadConsistency::Linearizable);
 static LOG_LEVEL: GucSetting<LogLevel> = GucSetting::<LogLevel>::new(LogLevel::Info);
 
+/// The first misspelled restriction of the node, at the start of the server.
+static MISTAKE: OnceLock<Option<String>> = OnceLock::new();
+
+/// Checks that the node can obey each setting that restricts access.
+///
+/// # Errors
+/// A message for the operator.
+pub(crate) fn check_restrictions(settings: &Settings) -> Result<(), String> {
+    match MISTAKE.get() {
+        Some(Some(mistake)) => Err(mistake.clone()),
+        _ => predecessor::check_restrictions(settings),
+    }
+}
+
 /// Defines all settings and reserves their prefix.
 pub(crate) fn define() {
+    let mistake = mistakes::find().into_iter().find(|it| it.setting != "guard_commits");
+    MISTAKE.get_or_init(|| mistake.map(|it| it.message));
     define_node();
     define_times();
     define_behaviour();

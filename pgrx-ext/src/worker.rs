@@ -79,6 +79,9 @@ pub extern "C-unwind" fn pgraft_worker_main(_argument: pg_sys::Datum) {
     if let Err(wrong) = settings.validate() {
         refuse(&wrong.to_string());
     }
+    if let Err(wrong) = settings::check_restrictions(&settings) {
+        refuse(&wrong);
+    }
     for line in settings::without_effect() {
         SqlError::new(PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION, line).log(PgLogLevel::LOG);
     }
@@ -152,6 +155,11 @@ fn serve(shared: &SharedStatus, wakeup: &Wakeup, lines: &LogLines, leases: &Join
             if let Some(node) = NODE.lock().expect("only this thread uses it").as_ref() {
                 node.change_certificates(settings::certificates());
                 node.change_retention(retention);
+            }
+            if let Err(wrong) = settings::check_restrictions(&settings::for_node()) {
+                let text = format!("pgraft: the node will not start again: {wrong}");
+                SqlError::new(PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text)
+                    .log(PgLogLevel::WARNING);
             }
         }
         if leases.is_finished() {

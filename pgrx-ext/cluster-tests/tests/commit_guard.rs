@@ -111,6 +111,8 @@ fn check(major: u32) {
     let installation = Installation::of(major);
     let mut servers = Servers::start(&installation);
     servers.confirms_nothing_with_the_guard();
+    servers.remote_write_waits_for_the_disk_of_the_standby();
+    servers.a_subscription_waits_for_the_standby();
     servers.confirms_everything_without_the_guard();
     servers.primary.assert_never_crashed();
     servers.standby.assert_never_crashed();
@@ -131,6 +133,7 @@ impl Servers<'_> {
                 ("shared_preload_libraries", "pgraft"),
                 ("pgraft.guard_commits", "on"),
                 ("max_prepared_transactions", "10"),
+                ("wal_level", "logical"),
                 // After the log line of a statement, PostgreSQL checks for a request to cancel. So
                 // the test fails if the guard has not dropped the request.
                 ("log_min_duration_statement", "0"),
@@ -148,7 +151,7 @@ impl Servers<'_> {
             ("primary_conninfo", &format!("host={folder} port=5432 user=postgres")),
             ("wal_retrieve_retry_interval", "100ms"),
         ]);
-        primary.configure(&[("synchronous_standby_names", "*")]);
+        primary.configure(&[("synchronous_standby_names", "walreceiver, archive")]);
         primary.start(installation);
         let mut servers = Servers { installation, primary, standby };
         servers.start_standby();
@@ -159,7 +162,8 @@ impl Servers<'_> {
         self.standby.start(self.installation);
         let mut sql = self.primary.connect();
         until("the standby is synchronous", || {
-            let state = "SELECT sync_state FROM pg_stat_replication";
+            let state = "SELECT sync_state FROM pg_stat_replication
+                WHERE application_name = 'walreceiver'";
             (sql.one::<String>(state).ok()? == "sync").then_some(())
         });
     }
@@ -250,6 +254,80 @@ impl Servers<'_> {
         );
         commit.thread.join().unwrap().1.expect_err("confirmed");
         until("the commit is visible", || written(&mut other).contains("terminated").then_some(()));
+    }
+
+    /// `pg_receivewal` without `--synchronous` reports what it has written, but does not flush it.
+    fn remote_write_waits_for_the_disk_of_the_standby(&mut self) {
+        self.standby.stop();
+        let (data, mut other) = (self.primary.data(), self.primary.connect());
+        let wal = data.with_file_name("received");
+        self.installation.folder(&wal);
+        let mut receive = self.installation.command("pg_receivewal");
+        let server = format!(
+            "host={} user=postgres application_name=archive",
+            data.parent().unwrap().display()
+        );
+        // Without a slot, the program never reports a flush, and does not count as a standby.
+        other.run("SELECT pg_create_physical_replication_slot('archive')").unwrap();
+        receive.args(["--no-loop", "--slot=archive", "--status-interval=1", "--dbname", &server]);
+        let mut receiver = receive.arg("--directory").arg(&wal).spawn().unwrap();
+        let reaches = |sql: &mut Sql, state: &str| {
+            let row = format!(
+                "SELECT FROM pg_stat_replication WHERE application_name = 'archive' AND {state}"
+            );
+            until(state, || sql.rows(&row).unwrap().pop());
+        };
+        reaches(&mut other, "state = 'streaming'");
+        // The program flushes at the end of a file, so the commits must begin a new one.
+        other.run("SELECT pg_create_restore_point('end'), pg_switch_wal()").unwrap();
+        reaches(&mut other, "sync_state = 'sync' AND flush_lsn >= pg_current_wal_lsn() - 8192");
+        let commit = |settings: &str| {
+            let attempt = Attempt {
+                before: "SET ROLE application; SET synchronous_commit = remote_write",
+                commit: "INSERT INTO written VALUES ('remote')",
+                interruption: Interruption::None,
+            };
+            Session::prepare(&self.primary, settings, attempt).commit()
+        };
+        let guarded = commit("");
+        guarded.wait_for_standby(&mut other);
+        // This commit is later, so the receiver has then also written the guarded one.
+        commit("SET pgraft.guard_commits = off").thread.join().unwrap().1.unwrap();
+        let visible = other.one::<i64>("SELECT count(*) FROM written").unwrap();
+        assert!(visible == 1 && !guarded.thread.is_finished(), "confirmed without a flush");
+        receiver.kill().unwrap();
+        receiver.wait().unwrap();
+        self.start_standby();
+        guarded.thread.join().unwrap().1.unwrap();
+        other.run("TRUNCATE written").unwrap();
+    }
+
+    /// The worker of a subscription is a superuser with `synchronous_commit = off`.
+    fn a_subscription_waits_for_the_standby(&mut self) {
+        let mut sql = self.primary.connect();
+        sql.run("CREATE DATABASE source").unwrap();
+        sql.run("CREATE TABLE copied (n int)").unwrap();
+        let mut source = self.primary.try_connect("source").unwrap();
+        source
+            .run("CREATE TABLE copied (n int); CREATE PUBLICATION copy FOR TABLE copied")
+            .unwrap();
+        source.run("SELECT pg_create_logical_replication_slot('copy', 'pgoutput')").unwrap();
+        let folder = self.primary.data().parent().unwrap().display().to_string();
+        sql.run(&format!(
+            "CREATE SUBSCRIPTION copy CONNECTION 'host={folder} dbname=source user=postgres'
+                PUBLICATION copy WITH (create_slot = false, copy_data = false)"
+        ))
+        .unwrap();
+        self.standby.stop();
+        source.run("SET synchronous_commit = local; INSERT INTO copied VALUES (1)").unwrap();
+        let waits = "SELECT count(*) FROM pg_stat_activity
+            WHERE backend_type LIKE 'logical replication%worker' AND wait_event = 'SyncRep'";
+        until("the worker waits", || (sql.one::<i64>(waits).unwrap() == 1).then_some(()));
+        let mut rows = || sql.one::<i64>("SELECT count(*) FROM copied").unwrap();
+        assert_eq!(rows(), 0);
+        self.start_standby();
+        until("the row is visible", || (rows() == 1).then_some(()));
+        sql.run("DROP SUBSCRIPTION copy").unwrap();
     }
 
     fn confirms_everything_without_the_guard(&mut self) {

@@ -1,12 +1,15 @@
 //! The other settings of the C extension pgraft 1.0, so that its postgresql.conf still works.
 //!
-//! A setting that has no effect is accepted, and the worker logs the reason.
+//! A setting that has no effect is accepted, and the worker logs the reason. But if it would
+//! restrict connections that the node has, the node does not start.
 
 use std::ffi::{CStr, CString};
 
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
 
-use pgraft_node::settings::{Retention, SettingsError};
+use pgraft_node::settings::{Retention, Settings, SettingsError};
+
+use super::mistakes::boolean;
 
 type Text = GucSetting<Option<CString>>;
 
@@ -100,6 +103,41 @@ fn value(setting: &'static Text) -> String {
 pub(crate) fn without_effect() -> Vec<String> {
     let set = WITHOUT_EFFECT.iter().zip(&IGNORED).filter(|(_, setting)| !value(setting).is_empty());
     set.map(|((name, why), _)| format!("{} has no effect: {why}", name.to_string_lossy())).collect()
+}
+
+/// Checks that no setting without effect was meant to restrict connections that the node has.
+pub(super) fn check_restrictions(settings: &Settings) -> Result<(), String> {
+    let certificates = &settings.certificates;
+    let nodes_encrypted = certificates.for_nodes() != Ok(None);
+    let clients_unencrypted =
+        !settings.client_address.is_empty() && certificates.for_clients() == Ok(None);
+    for ((name, why), setting) in WITHOUT_EFFECT.iter().zip(&IGNORED) {
+        let (name, text) = (name.to_string_lossy(), value(setting));
+        let is_off = setting.get().is_some_and(|text| boolean(&text) == Some(false));
+        if text.is_empty() || is_off {
+            continue;
+        }
+        let why = match name.trim_start_matches("pgraft.") {
+            "peer_client_cert_auth" if !nodes_encrypted || certificates.allow_unencrypted => {
+                "it needs certificates, and allow_unencrypted must be off"
+            }
+            "listen_client_urls" | "advertise_client_urls"
+                if clients_unencrypted && text.contains("https://") =>
+            {
+                "without certificates, client_address is not encrypted"
+            }
+            "peer_cert_allowed_cn" | "peer_cert_allowed_hostname" | "cipher_suites"
+                if nodes_encrypted =>
+            {
+                why
+            }
+            // etcd, too, applies it only to unencrypted connections.
+            "host_whitelist" if clients_unencrypted && text != "*" => why,
+            _ => continue,
+        };
+        return Err(format!("cannot obey {name} = '{text}': {why}"));
+    }
+    Ok(())
 }
 
 pub(super) fn listen_peer_urls() -> String {
