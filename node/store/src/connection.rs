@@ -7,6 +7,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, Result};
 
 use crate::Disk;
+use crate::disk::long_path;
 use crate::limits::{
     LOG_CACHE_KIB, LOG_PAGE_BYTES, READER_CACHE_KIB, STATE_CACHE_KIB, STATE_PAGE_BYTES,
     STATE_WAL_RESTART_BYTES, WAL_KEEP_BYTES, WAL_RESTART_BUSY_FACTOR_MAX, WAL_RESTART_BUSY_MS,
@@ -43,7 +44,7 @@ pub(crate) fn open(disk: &Disk, path: &Path, purpose: Purpose, create: bool) -> 
     if create {
         flags |= OpenFlags::SQLITE_OPEN_CREATE;
     }
-    let connection = match disk.vfs_name() {
+    let connection = match disk.vfs_name().or_else(|| long_path::vfs_for(disk)) {
         None => Connection::open_with_flags(path, flags)?,
         Some(vfs) => Connection::open_with_flags_and_vfs(path, flags, vfs.as_c_str())?,
     };

@@ -4,6 +4,7 @@
 //! disk handles these calls too.
 
 pub(crate) mod ballast;
+pub(crate) mod long_path;
 pub(crate) mod rewrite;
 
 use std::ffi::{CStr, CString};
@@ -34,9 +35,10 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// A data directory on the disk of the operating system.
+    /// A data directory on the disk of the operating system. If its path is too long for SQLite,
+    /// `dir` is a short path of the same directory.
     pub fn new(dir: impl Into<PathBuf>) -> Disk {
-        Disk { dir: dir.into(), vfs: None }
+        Disk { dir: long_path::shortened(dir.into()), vfs: None }
     }
 
     pub(crate) fn log_path(&self) -> PathBuf {

@@ -64,6 +64,8 @@ impl CodeCache {
     /// When the file cannot be read.
     pub fn find(&self, component_sha256: &[u8; 32]) -> Result<Option<CachedCode>, CacheError> {
         let path = self.path(component_sha256);
+        // Earlier versions put the whole hash into the name.
+        let _absent = fs::rename(self.path_with(component_sha256), &path);
         let read = || -> io::Result<Option<Vec<u8>>> {
             match fs::metadata(&path) {
                 Ok(metadata) if metadata.len() > FILE_BYTES_MAX => Ok(None),
@@ -104,9 +106,15 @@ impl CodeCache {
         write().map_err(doing("write compiled code", &path))
     }
 
+    /// The name is short, because `pg_basebackup` fails at a path of 100 bytes or more in the data
+    /// directory of PostgreSQL. The file contains the whole hash.
     fn path(&self, component_sha256: &[u8; 32]) -> PathBuf {
+        self.path_with(&component_sha256[..8])
+    }
+
+    fn path_with(&self, hash: &[u8]) -> PathBuf {
         let engine = hex(&engine_sha256()[..4]);
-        self.folder.join(format!("{}-{engine}.code", hex(component_sha256)))
+        self.folder.join(format!("{}-{engine}.code", hex(hash)))
     }
 }
 

@@ -155,6 +155,21 @@ fn the_cache_returns_only_the_stored_code() {
 }
 
 #[test]
+fn a_file_with_the_long_name_of_an_earlier_version_is_renamed() {
+    let folder = TempDir::new().unwrap();
+    let cache = CodeCache::new(folder.path());
+    let module = probe_module();
+    cache.keep(&module.sha256(), &module.compiled).unwrap();
+    let short = std::fs::read_dir(folder.path()).unwrap().next().unwrap().unwrap();
+    let name = short.file_name().into_string().unwrap();
+    let hash = module.sha256().map(|byte| format!("{byte:02x}")).concat();
+    let long = folder.path().join(format!("{hash}-{}", name.split_once('-').unwrap().1));
+    std::fs::rename(short.path(), &long).unwrap();
+    assert!(cache.find(&module.sha256()).unwrap().is_some());
+    assert!(short.path().exists() && !long.exists());
+}
+
+#[test]
 fn a_damaged_file_in_the_cache_counts_as_absent() {
     let folder = TempDir::new().unwrap();
     let cache = CodeCache::new(folder.path());
