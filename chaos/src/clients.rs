@@ -23,7 +23,6 @@ use pgraft_judge::history::{Call, Done, Ended, EventKind, Invoke, Reply};
 use pgraft_judge::machine_spec::reply;
 use pgraft_node::rpc::{Answer, FailureKind, Op, Request};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
 use turmoil::net::TcpStream;
 
@@ -291,7 +290,8 @@ async fn exchange(
             send_and_receive(connecting, request, deadline).await
         }
         Connection::Sockets(socket) => {
-            send_and_receive(UnixStream::connect(socket(node)), request, deadline).await
+            send_and_receive(pgraft_client::socket::connect_async(&socket(node)), request, deadline)
+                .await
         }
     }
 }

@@ -27,7 +27,7 @@ impl Client {
     /// When no node listens at `path`.
     pub fn connect(path: &Path, deadline: Duration) -> Result<Client, ClientError> {
         let failed = |source| ClientError::Connect { path: path.to_owned(), source };
-        let stream = UnixStream::connect(path).map_err(failed)?;
+        let stream = crate::socket::connect(path, deadline).map_err(failed)?;
         // The node reports a missed deadline itself, so the client waits one second longer than the
         // deadline.
         let wait = Some(deadline + Duration::from_secs(1));

@@ -14,6 +14,7 @@
 //! * [`exchange`]: sends a request and reads its answer, on any blocking or asynchronous stream
 //! * [`rpc`]: requests, responses, and the rules for versions
 //! * [`report`] and [`status`]: the status of a node
+//! * [`socket`]: the place of the socket, and how a client finds it
 //! * [`system`]: the machines that the cluster uses itself
 //!
 //! The node, the extension and the program `pgraft` all use this crate.
@@ -25,6 +26,7 @@ pub mod exchange;
 mod fields;
 pub mod report;
 pub mod rpc;
+pub mod socket;
 pub mod status;
 
 pub use client::Client;

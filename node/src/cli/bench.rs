@@ -212,7 +212,7 @@ impl Load {
 
     async fn connect(&self) -> Result<Server, Error> {
         if self.with.etcd.is_empty() {
-            let stream = UnixStream::connect(&self.socket).await;
+            let stream = pgraft_client::socket::connect_async(&self.socket).await;
             let broken = |error: std::io::Error| Error::Other(format!("bench client: {error}"));
             return stream.map(Server::Socket).map_err(broken);
         }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use pgraft_client::socket;
 use pgraft_host::CodeCache;
 use pgraft_transport::{AnyNet, EncryptionSetting, Net, Tcp};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -40,9 +41,24 @@ impl OperatingSystem {
         observer: Option<Arc<dyn Observer>>,
         certificates: CertificatesInUse,
     ) -> OperatingSystem {
-        let tcp = Tcp::new(user_timeout);
+        let (tcp, socket) = (Tcp::new(user_timeout), skipped_by_postgresql(socket));
         OperatingSystem { tcp, socket, compiler, observer, certificates }
     }
+}
+
+/// Renames a socket that is inside the data directory of PostgreSQL, so that its tools skip it.
+/// Clients find it under its usual name.
+fn skipped_by_postgresql(path: PathBuf) -> PathBuf {
+    let is_usual = path.ends_with(socket::NAME) && !path.ends_with(socket::IN_SERVER);
+    let place = path.parent().filter(|_| is_usual).map(socket::place_in);
+    let Some(place) = place.filter(|place| *place != path) else { return path };
+    tracing::warn!(
+        "data_dir is inside the data directory of PostgreSQL, whose tools copy and overwrite it; \
+         stop the node, and move the folder out"
+    );
+    // An earlier version can have left its socket.
+    let _absent = std::fs::remove_file(path);
+    place
 }
 
 /// Lets this process open as many files and connections as the system permits. Most systems start
@@ -134,7 +150,7 @@ impl Net for UnixSocket {
     type Listener = Listener;
 
     async fn connect(&self, _address: &str) -> io::Result<UnixStream> {
-        UnixStream::connect(&self.path).await
+        socket::connect_async(&self.path).await
     }
 
     /// Replaces the socket file that a crashed process left behind.
@@ -143,7 +159,7 @@ impl Net for UnixSocket {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let listener = UnixListener::bind(&self.path)?;
+        let listener = socket::with_short_path(&self.path, |short| UnixListener::bind(short))?;
         std::fs::set_permissions(&self.path, std::fs::Permissions::from_mode(0o600))?;
         Ok(Listener { listener, path: self.path.clone() })
     }

@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
+pub(crate) mod access;
+
 /// Reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
@@ -69,14 +71,13 @@ const STATE_DAMAGED: &str = "state-damaged";
 const MEMBERS: &str = "members";
 
 impl DataDir {
-    /// Creates the directory (mode 0700) if it does not exist, locks it, and checks that it is not
-    /// a copy.
+    /// Creates the directory if it does not exist, sets its mode, locks it, and checks that it is
+    /// not a copy.
     ///
     /// # Errors
     /// When the directory cannot be created, is in use, or is a copy.
     pub(crate) fn open(path: &Path) -> Result<DataDir, DataDirError> {
-        fs::create_dir_all(path).map_err(failed("create data directory", path))?;
-        set_private(path)?;
+        access::prepare(path).map_err(failed("create data directory", path))?;
         let lock = lock(path)?;
         let running = path.join(RUNNING);
         let dir = DataDir { path: path.to_owned(), unclean: running.exists(), lock };
@@ -200,12 +201,6 @@ fn same_place(made: &str, here: &str) -> bool {
     };
     let ((made_device, made_inode, made_path), (device, inode, path)) = (place(made), place(here));
     made_inode == inode && (made_device == device || made_path == path)
-}
-
-fn set_private(path: &Path) -> Result<(), DataDirError> {
-    use std::os::unix::fs::PermissionsExt;
-    let private = fs::Permissions::from_mode(0o700);
-    fs::set_permissions(path, private).map_err(failed("make private", path))
 }
 
 fn lock(path: &Path) -> Result<Lock, DataDirError> {
