@@ -31,6 +31,18 @@ fn pgraft_call_bytea(machine: Option<Text>, command: Option<&[u8]>) -> Vec<u8> {
     reply.unwrap_or_else(|error| error.raise()).1
 }
 
+/// `pgraft_call(text, text)` in a database that still has version 1.0 of the extension.
+#[pg_extern(sql = false)]
+fn pgraft_call_text(machine: Option<Text>, command: Option<Text>) -> Json {
+    call_json(machine, command.map(|Text(text)| text)).unwrap_or_else(|error| error.raise())
+}
+
+/// `pgraft_query(text, text)` in a database that still has version 1.0 of the extension.
+#[pg_extern(sql = false)]
+fn pgraft_query_text(machine: Text, query: Text) -> Json {
+    query_json(&machine.0, query.0).unwrap_or_else(|error| error.raise())
+}
+
 /// Sends a query to a machine. A query changes nothing.
 #[pg_extern(volatile, strict, parallel_restricted, name = "pgraft_query")]
 fn pgraft_query_jsonb(machine: Text, query: Json) -> Json {

@@ -6,8 +6,10 @@ use std::path::Path;
 use pgraft_build::Rust;
 use pgraft_bundle::Module;
 
-/// Writes the files of the modules instead of comparing them.
+/// Writes the modules for tests again, and the file of a new version of a built-in module.
 const UPDATE: &str = "UPDATE_RELEASED_MODULES";
+/// The newest released version of each built-in module.
+const VERSIONS: [(&str, &str); 3] = [("kv", "1.0.0"), ("membership", "1.0.0"), ("auth", "1.0.0")];
 
 fn released() -> impl Iterator<Item = &'static Module> {
     pgraft_bundle::modules().iter().chain([pgraft_bundle::auth()])
@@ -22,11 +24,18 @@ fn assert_built_from(file: &str, project: &str, feature: Option<&str>) {
     }
     let guests = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("guests");
     let (_, built) = build.build(&guests).unwrap_or_else(|why| panic!("{project}: {why}"));
-    if std::env::var_os(UPDATE).is_some() {
+    let is_released = file.starts_with("released/") && machines.join(file).exists();
+    if std::env::var_os(UPDATE).is_some() && !is_released {
         std::fs::write(machines.join(file), &built).expect("the checkout is writable");
     }
+    let is_equal = std::fs::read(machines.join(file)).is_ok_and(|stored| stored == built);
     assert!(
-        std::fs::read(machines.join(file)).is_ok_and(|stored| stored == built),
+        is_equal || !is_released,
+        "the sources of {file} have changed, but a released module never changes. \
+         releases/README.md says how to make a new version"
+    );
+    assert!(
+        is_equal,
         "the sources of {file} have changed. If this is intended, run\n  \
          {UPDATE}=1 cargo test -p pgraft-test-modules -- --include-ignored"
     );
@@ -38,8 +47,12 @@ static BUILDING: std::sync::Mutex<()> = std::sync::Mutex::new(());
 #[test]
 fn released_modules_are_built_from_these_sources() {
     let _alone = BUILDING.lock();
-    for Module { name, .. } in released() {
-        assert_built_from(&format!("released/{name}-1.0.0.wasm"), name, None);
+    for Module { name, component, .. } in released() {
+        let (_, version) = VERSIONS.iter().find(|(known, _)| known == name).expect("a version");
+        let file = format!("released/{name}-{version}.wasm");
+        assert_built_from(&file, name, None);
+        let stored = std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(&file));
+        assert!(stored.unwrap() == *component, "pgraft-bundle must contain {file}");
     }
 }
 

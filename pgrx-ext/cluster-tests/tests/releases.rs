@@ -1,0 +1,153 @@
+//! Opens the database of each release, looks for its SQL objects and settings, and upgrades running
+//! servers. See releases/README.md.
+#![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use pgraft_cluster_tests::{Cluster, Installation, Module, Server, Sql, Writer, free_ports, until};
+
+const INTERFACE: &str = include_str!("../../../releases/interface.sql");
+
+fn releases() -> Vec<PathBuf> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../releases");
+    let files = fs::read_dir(folder).unwrap().map(|file| file.unwrap().path());
+    let releases: Vec<PathBuf> = files.filter(|path| path.is_dir()).collect();
+    assert!(!releases.is_empty());
+    releases
+}
+
+fn column(sql: &mut Sql, statement: &str) -> Vec<String> {
+    sql.rows(statement).unwrap().iter().map(|row| row.get(0)).collect()
+}
+
+/// The recorded lines that are not among the present ones. A line may have more columns now.
+fn lost<'a>(recorded: &'a str, present: &[String]) -> Vec<&'a str> {
+    let is_kept = |old: &str| {
+        let mut added = present.iter().filter_map(|new| new.strip_prefix(old));
+        added.any(|added| added.is_empty() || added.starts_with(", "))
+    };
+    recorded.lines().filter(|line| !is_kept(line)).collect()
+}
+
+#[test]
+fn canary_a_lost_or_changed_object_is_found() {
+    let present = ["relation a of x text, y text".to_owned(), "relation b of x text[]".to_owned()];
+    let recorded = "relation a of x text\nrelation b of x text\nrole c";
+    assert_eq!(lost(recorded, &present), ["relation b of x text", "role c"]);
+}
+
+/// Starts the recorded server of a release with this build.
+fn start_recorded(installation: &Installation, release: &Path) -> (Server, Sql) {
+    let mut server = Server::create(installation, &release.display().to_string(), &[]);
+    let home = server.data().parent().unwrap().to_owned();
+    fs::rename(server.data(), home.join("template")).unwrap();
+    let mut tar = installation.command("/bin/tar");
+    tar.env_remove("LD_LIBRARY_PATH").args(["--extract", "--xz"]).current_dir(&home);
+    assert!(
+        tar.stdin(File::open(release.join("server.tar.xz")).unwrap()).status().unwrap().success()
+    );
+    if !server.data().join("pgraft").exists() {
+        installation.folder(&server.data().join("pgraft"));
+    }
+    let _not_compiled_yet =
+        fs::rename(home.join("template/pgraft/code"), server.data().join("pgraft/code"));
+    server.configure(&[
+        ("unix_socket_directories", home.to_str().unwrap()),
+        ("pgraft.listen_address", &format!("127.0.0.1:{}", free_ports(1)[0])),
+        ("fsync", "off"),
+    ]);
+    server.start(installation);
+    let mut sql = server.connect();
+    until("the node answers", || sql.get("absent").ok());
+    (server, sql)
+}
+
+fn assert_works(sql: &mut Sql) {
+    let differences = "SELECT format('%s: %s', statement, now) FROM expected,
+        attempt(role, statement) AS attempt (now) WHERE now IS DISTINCT FROM result";
+    assert_eq!(column(sql, differences), [""; 0]);
+    assert!(sql.one::<bool>("SELECT count(*) > 0 FROM expected").unwrap());
+    // This fails if the library lacks one of the functions.
+    sql.run("SELECT fmgr_c_validator(oid) FROM pg_proc WHERE probin = '$libdir/pgraft'").unwrap();
+    let count = sql.one::<String>(r#"SELECT pgraft_call('fruit', '{"add":"pears"}')::text"#);
+    let asked = sql.one::<String>(r#"SELECT pgraft_query('fruit', '{"get":"pears"}')::text"#);
+    assert_eq!(count.unwrap(), asked.unwrap());
+}
+
+#[test]
+fn the_database_of_each_release_works_before_and_after_the_update() {
+    let installation = Installation::of(17);
+    for release in releases() {
+        println!("{}", release.display());
+        let (server, mut sql) = start_recorded(&installation, &release);
+        let module = Module::for_tests("example-counter").literal();
+        sql.run(&format!("SELECT pgraft_machine_install('fruit', {module})")).unwrap();
+        assert_works(&mut sql);
+        sql.run("ALTER EXTENSION pgraft UPDATE").unwrap();
+        assert_works(&mut sql);
+        let updated = column(&mut sql, INTERFACE);
+        sql.run("CREATE DATABASE fresh").unwrap();
+        let mut fresh = server.try_connect("fresh").unwrap();
+        fresh.run("CREATE EXTENSION pgraft").unwrap();
+        assert_eq!(updated, column(&mut fresh, INTERFACE));
+        let recorded = fs::read_to_string(release.join("sql.txt")).unwrap();
+        assert_eq!(lost(&recorded, &updated), [""; 0]);
+        server.assert_never_crashed();
+    }
+}
+
+/// Replaces the installed files by those of the last release.
+fn install_release(installation: &Installation) {
+    let release = PathBuf::from(std::env::var_os("PGRAFT_RELEASE").unwrap());
+    let programs = installation.programs();
+    for (name, installed) in [
+        ("pgraft", programs.join("pgraft")),
+        ("pgraft-compile", programs.join("pgraft-compile")),
+        ("libpgraft.so", programs.with_file_name("lib").join("pgraft.so")),
+        ("pgraft.control", installation.scripts().join("pgraft.control")),
+    ] {
+        fs::remove_file(&installed).unwrap();
+        fs::copy(release.join(name), installed).unwrap();
+    }
+}
+
+/// Follows "Upgrade pgraft" in docs/OPERATIONS.md.
+#[test]
+#[ignore = "needs the programs of the last release; scripts/test-upgrade runs it"]
+fn rolling_upgrade_of_servers() {
+    let installation = Installation::of(17);
+    install_release(&installation);
+    let mut cluster = Cluster::start_with(installation, 3, &[]);
+    // Installs this build again. The running servers keep the library of the release.
+    cluster.installation.other(17);
+    let is_old = |server: &Server| {
+        let files = fs::read_to_string(format!("/proc/{}/maps", server.worker().unwrap()));
+        files.unwrap().contains("pgraft.so (deleted)")
+    };
+    (0..3).for_each(|at| cluster.connect(at).run("CREATE ROLE app").unwrap());
+    let mut last = cluster.connect(2);
+    last.run("SELECT pgraft_grant('app', 'app/', 'write')").unwrap();
+    let token = last.one::<i64>("SELECT pgraft_lock('job', 600)").unwrap();
+    let writer = Writer::start(&cluster, "upgrade");
+    for at in 0..3 {
+        writer.wait_for(20);
+        assert!(is_old(&cluster.servers[at]));
+        if at == 2 {
+            assert!(last.one::<bool>("SELECT pgraft_unlock('job')").unwrap());
+        }
+        cluster.servers[at].stop();
+        cluster.start_server(at);
+        let mut sql = cluster.connect(at);
+        until("the new node answers", || sql.get("absent").ok());
+        assert!(!is_old(&cluster.servers[at]));
+        let next = sql.one::<Option<i64>>("SELECT pgraft_try_lock('job')").unwrap();
+        assert_eq!(next.map(|next| next > token), (at == 2).then_some(true), "the lock");
+        sql.run("ALTER EXTENSION pgraft UPDATE; SET ROLE app").unwrap();
+        until("the grant is valid", || sql.put("app/key", "value").ok());
+        assert_eq!(sql.refused("SELECT pgraft_kv_put('other', 'value')").code, "42501");
+    }
+    writer.wait_for(20);
+    writer.stop_and_check(&cluster);
+    cluster.assert_never_crashed();
+}
