@@ -1,6 +1,8 @@
 //! Implements [`Environment`] with the sockets, clocks, threads and random numbers of the operating
 //! system.
 
+pub(crate) mod descriptors;
+
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -165,7 +167,7 @@ impl Net for UnixSocket {
     }
 
     async fn accept(&self, listener: &mut Listener) -> io::Result<(UnixStream, String)> {
-        let (stream, _unnamed) = listener.listener.accept().await?;
+        let stream = descriptors::Clients::Socket.accept(|| listener.listener.accept()).await;
         Ok((stream, "a local client".to_owned()))
     }
 

@@ -1,5 +1,8 @@
 //! `pgraft etcd` obeys each flag and variable that restricts access, or it does not start. No
-//! command takes a data directory of etcd for an empty one.
+//! command takes a data directory of etcd for an empty one, and clients cannot use up the file
+//! descriptors.
+
+mod descriptors;
 
 use std::fs;
 use std::process::{Child, Command, Stdio};

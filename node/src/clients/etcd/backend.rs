@@ -11,7 +11,7 @@ use pgraft_host::Change;
 use pgraft_membership::{Member, Reply, Role};
 use pgraft_replica::{Index, NodeId};
 use pgraft_watch as watch;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
@@ -32,6 +32,8 @@ const URL_TIMEOUT: Duration = Duration::from_millis(500);
 const INSTALL_MS_MAX: u32 = 120_000;
 /// Chunks of a snapshot that wait for the client.
 const CHUNKS_WAITING_MAX: usize = 4;
+/// Snapshots that are sent at the same time. Each needs a thread and several file descriptors.
+const SNAPSHOTS_MAX: usize = 4;
 
 /// The ids that every response contains.
 #[derive(Clone, Copy, Debug)]
@@ -55,6 +57,8 @@ pub(super) struct Backend {
     confirmed: AtomicU64,
     /// The last known URL for clients of each member; empty if it serves none.
     client_urls: Mutex<BTreeMap<u64, String>>,
+    /// One permit for each snapshot that can still be opened.
+    snapshots: Arc<Semaphore>,
 }
 
 impl Backend {
@@ -77,6 +81,7 @@ impl Backend {
             leader_lost,
             confirmed: AtomicU64::new(0),
             client_urls: Mutex::default(),
+            snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
         }
     }
 
@@ -312,10 +317,17 @@ impl Node for Backend {
     }
 
     async fn snapshot(&self) -> Result<Chunks, Failure> {
+        let permit = Arc::clone(&self.snapshots).try_acquire_owned().map_err(|_| Failure {
+            kind: FailureKind::Unavailable,
+            message: format!("{SNAPSHOTS_MAX} snapshots are being saved; try again later"),
+        })?;
         let opened = self.remote.run(|gateway| async move { gateway.snapshot(false, 0).await });
         let chunks = opened.await.ok_or_else(stopped)?.map_err(failed)?;
         let (sender, receiver) = mpsc::channel(CHUNKS_WAITING_MAX);
-        tokio::spawn(pass_on(chunks, sender));
+        tokio::spawn(async move {
+            pass_on(chunks, sender).await;
+            drop(permit);
+        });
         Ok(receiver)
     }
 }

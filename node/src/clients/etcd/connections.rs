@@ -14,13 +14,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
+use crate::environment::os::descriptors::Clients;
 use crate::node::address::Address;
 
 /// New connections that wait until the server takes them.
 const WAITING_MAX: usize = 128;
-/// Pause after the address could not be used, or a connection could not be accepted.
+/// Pause after the address could not be used.
 const LISTEN_PAUSE: Duration = Duration::from_secs(5);
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// When to check a connection without traffic, and how often to repeat this without an answer.
 const PROBE_AFTER: Duration = Duration::from_secs(30);
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
@@ -74,14 +74,7 @@ async fn accept_at(
     let listener = listen(&address).await;
     tracing::info!(address, "ready to serve client requests");
     loop {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                tracing::warn!(%error, "could not accept a connection of a client of etcd");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
-        };
+        let stream = Clients::Etcd.accept(|| listener.accept()).await;
         let _only_slower = stream.set_nodelay(true);
         // Detects that the computer of a client no longer answers.
         let probes = TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_INTERVAL);
