@@ -292,7 +292,8 @@ fn put_back(connection: Connection) {
 }
 
 fn connect() -> Result<Connection, SqlError> {
-    let stream = socket::connect(settings::SOCKET).map_err(|e| unreachable_worker(&e))?;
+    let stream =
+        socket::connect(crate::socket_place::path()).map_err(|e| unreachable_worker(&e))?;
     let waits = WaitSet::new(&stream);
     Ok(Connection { waits, stream, next_id: 1 })
 }
@@ -317,7 +318,7 @@ fn unreachable_worker(error: &io::Error) -> SqlError {
         ),
         Phase::Starting | Phase::Running | Phase::Stopping | Phase::Stopped => {
             SqlError::not_running(
-                format!("Connecting to {} failed: {error}.", settings::SOCKET),
+                format!("Connecting to {} failed: {error}.", crate::socket_place::path().display()),
                 "Nothing was changed. The worker may be starting; try again, or see the server's \
                  log.",
             )

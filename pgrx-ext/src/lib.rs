@@ -31,9 +31,11 @@ mod commit_guard;
 mod foreign_table;
 mod held_leases;
 mod notifier;
+mod replication_warning;
 mod role;
 mod settings;
 mod shared_status;
+mod socket_place;
 mod sql;
 mod sql_error;
 mod utility_hook;
@@ -60,6 +62,7 @@ pub extern "C-unwind" fn _PG_init() {
     // First, because `settings::define` reserves the prefix of the settings.
     commit_guard::define();
     settings::define();
+    socket_place::path();
     shared_status::request();
     held_leases::request();
     watches::request();
@@ -69,5 +72,6 @@ pub extern "C-unwind" fn _PG_init() {
         worker::register();
         commit_guard::install();
         utility_hook::install();
+        replication_warning::install();
     }
 }

@@ -25,11 +25,6 @@ mod predecessor;
 pub(crate) use encryption::certificates;
 pub(crate) use predecessor::{request_bytes_max, retention, without_effect};
 
-/// Path of the socket between backends and worker. It is relative to the data directory, which is
-/// the working directory of both. So it is short enough for a socket address and unique for each
-/// server.
-pub(crate) const SOCKET: &str = "pgraft.sock";
-
 /// Maximum quota. All integers up to this one have an exact f64.
 const QUOTA_BYTES_MAX: f64 = 1e15;
 /// Maximum request timeout: one hour.
@@ -274,9 +269,7 @@ pub(crate) fn for_node() -> Settings {
         None => String::new(),
     };
     let millis = |setting: &GucSetting<i32>| u64::try_from(setting.get()).expect("limits are > 0");
-    let data_dir = text(&DATA_DIR);
     let compiler = Some(text(&COMPILER)).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let join = |dir: String| if dir.is_empty() { PathBuf::new() } else { server_dir().join(dir) };
     let listen_address = match text(&LISTEN_ADDRESS) {
         address if address.is_empty() => predecessor::listen_peer_urls(),
         address => address,
@@ -289,14 +282,14 @@ pub(crate) fn for_node() -> Settings {
         initial_cluster: text(&INITIAL_CLUSTER),
         initial_cluster_state: text(&INITIAL_CLUSTER_STATE).to_ascii_lowercase(),
         initial_cluster_token: text(&INITIAL_CLUSTER_TOKEN),
-        data_dir: join(data_dir),
+        data_dir: data_dir(),
         election_timeout_ms: millis(&ELECTION_TIMEOUT),
         heartbeat_interval_ms: millis(&HEARTBEAT_INTERVAL),
         request_timeout_ms: millis(&REQUEST_TIMEOUT),
         // Sent with each request, because every session has its own setting.
         read_consistency: "linearizable".to_owned(),
         log_level: log_level().to_owned(),
-        socket: PathBuf::from(SOCKET),
+        socket: crate::socket_place::path().to_owned(),
         log_keep,
         compiler,
         client_address: text(&CLIENT_ADDRESS),
@@ -307,8 +300,21 @@ pub(crate) fn for_node() -> Settings {
     }
 }
 
+/// The node's folder, absolute. It is empty if the setting is empty.
+pub(crate) fn data_dir() -> PathBuf {
+    let value = DATA_DIR.get().unwrap_or_default();
+    let exact = std::ffi::OsStr::from_bytes(value.to_bytes().trim_ascii());
+    // Earlier versions replaced bytes that are not UTF-8, and created the folder with that name.
+    let replaced = server_dir().join(value.to_string_lossy().trim());
+    match (exact.is_empty(), replaced.exists()) {
+        (true, _) => PathBuf::new(),
+        (false, true) => replaced,
+        (false, false) => server_dir().join(exact),
+    }
+}
+
 /// The server's data directory, absolute.
-fn server_dir() -> PathBuf {
+pub(crate) fn server_dir() -> PathBuf {
     // SAFETY: set before any library is loaded and never changed; a null-terminated string.
     let dir = unsafe { CStr::from_ptr(pg_sys::DataDir) };
     PathBuf::from(std::ffi::OsStr::from_bytes(dir.to_bytes()))

@@ -22,10 +22,9 @@ use pgraft_node::settings::{Retention, Settings};
 use pgraft_node::status::{Status, StatusSink};
 use pgraft_node::{Ended, Node};
 
-use crate::commit_guard;
-use crate::settings;
 use crate::shared_status::{Phase, SharedStatus, shared_status};
 use crate::sql_error::SqlError;
+use crate::{commit_guard, replication_warning, settings, socket_place};
 
 mod lease_keeper;
 mod log_lines;
@@ -69,6 +68,7 @@ pub extern "C-unwind" fn pgraft_worker_main(_argument: pg_sys::Datum) {
         Err(not_preloaded) => not_preloaded.raise(),
     };
     shared.worker_starts();
+    socket_place::remove_unused();
     let settings = settings::for_node();
     let has_node = !settings.name.is_empty() || !settings.initial_cluster.is_empty();
     if !has_node && commit_guard::is_on() {
@@ -91,6 +91,10 @@ pub extern "C-unwind" fn pgraft_worker_main(_argument: pg_sys::Datum) {
         Err(e) => fatal(&format!("could not create an event descriptor: {e}")),
     };
     let lines = log_lines::install(Arc::clone(&wakeup), shared.log_level());
+    replication_warning::on_start();
+    if let Err(unpublished) = with_signals_blocked(socket_place::publish) {
+        unpublished.log(PgLogLevel::WARNING);
+    }
     start_node(shared, settings, &wakeup, &lines);
     let leases = match with_signals_blocked(|| lease_keeper::start(&wakeup)) {
         Ok(leases) => leases,

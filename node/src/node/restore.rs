@@ -51,6 +51,7 @@ pub fn restore(snapshot: &Path, settings: &Settings) -> Result<(), String> {
             target.display()
         ));
     }
+    crate::node::data_dir::access::restrict_new_files();
     let exists = target.is_dir();
     let parent = if exists { Some(&*target) } else { target.parent() };
     let parent = parent.ok_or("the data directory cannot be /")?;

@@ -7,6 +7,7 @@
 
 mod cluster;
 mod encryption;
+mod folders;
 mod hostile;
 mod library;
 mod machines;
@@ -17,6 +18,7 @@ mod queries;
 mod random_input;
 mod recording;
 mod refusals;
+mod releases;
 mod runbook;
 mod snapshots;
 mod survival;

@@ -39,9 +39,12 @@ fn the_settings_of_the_readme_work_as_written() {
             (name.to_owned(), value.trim_matches('\'').to_owned())
         })
         .collect();
-    // Replaces the port of the README, which may be in use on this computer.
-    let listen = settings.iter_mut().find(|(name, _)| name == "pgraft.listen_address").unwrap();
-    listen.1 = format!("0.0.0.0:{}", free_ports(1)[0]);
+    // Replaces the addresses and the folder of the README, which may be in use on this computer.
+    let port = free_ports(1)[0];
+    for (_, value) in &mut settings {
+        *value = value.replace("0.0.0.0", "127.0.1.11").replace("10.0.1.", "127.0.1.");
+        *value = value.replace("7001", &port.to_string()).replace("/var/lib/postgresql", "..");
+    }
     let settings: Vec<(&str, &str)> =
         settings.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     let mut server = Server::create(&installation, "readme", &settings);
@@ -51,7 +54,8 @@ fn the_settings_of_the_readme_work_as_written() {
     let text = "SELECT string_agg(node_id || ' ' || address || ' ' || port, ',' ORDER BY node_id) \
                 FROM pgraft_get_nodes()";
     let nodes = until("the node answers", || sql.one::<String>(text).ok());
-    assert_eq!(nodes, "1 10.0.1.11 7001,2 10.0.1.12 7001,3 10.0.1.13 7001");
+    assert_eq!(nodes, format!("1 127.0.1.11 {port},2 127.0.1.12 {port},3 127.0.1.13 {port}"));
+    assert!(server.data().join("../pgraft/raft.db").exists(), "the node's folder is outside");
     assert!(!sql.one::<bool>("SELECT pgraft_is_leader()").unwrap(), "one of three leads alone");
     server.assert_never_crashed();
 }

@@ -3,7 +3,9 @@
 
 use std::io;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::time::Duration;
 
 use pgrx::prelude::*;
@@ -13,13 +15,19 @@ use pgrx::prelude::*;
 /// # Errors
 /// If no process listens on the socket, or if the listener's queue is full. A blocking `connect`
 /// would wait in that case and could not be cancelled.
-pub(super) fn connect(path: &str) -> io::Result<UnixStream> {
+pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
+    pgraft_client::socket::with_short_path(path, |short| connect_to(short.as_os_str().as_bytes()))
+}
+
+fn connect_to(path: &[u8]) -> io::Result<UnixStream> {
     // SAFETY: all zeros is a valid address.
     let mut address: libc::sockaddr_un = unsafe { std::mem::zeroed() };
-    assert!(path.len() < address.sun_path.len(), "the path is a short constant");
+    if path.len() >= address.sun_path.len() {
+        return Err(io::Error::from_raw_os_error(libc::ENAMETOOLONG));
+    }
     address.sun_family = libc::AF_UNIX as libc::sa_family_t;
-    for (to, from) in address.sun_path.iter_mut().zip(path.bytes()) {
-        *to = from as libc::c_char;
+    for (to, from) in address.sun_path.iter_mut().zip(path) {
+        *to = *from as libc::c_char;
     }
     let flags = libc::SOCK_STREAM | libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
     // SAFETY: takes no pointers.

@@ -4,7 +4,6 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -15,7 +14,7 @@ use pgraft_node::client::Client;
 use pgraft_node::rpc::{Answer, Op};
 
 use crate::held_leases::{self, Task};
-use crate::settings::SOCKET;
+use crate::socket_place;
 use crate::worker::wakeup::Wakeup;
 
 /// Time between two checks of the list of leases.
@@ -121,7 +120,7 @@ fn send(client: &mut Option<Client>, command: &Command) -> Option<Result<Reply, 
 fn call_node(client: &mut Option<Client>, op: Op) -> Option<Answer> {
     let mut connected = match client.take() {
         Some(connected) => connected,
-        None => Client::connect(Path::new(SOCKET), REQUEST_TIMEOUT).ok()?,
+        None => Client::connect(socket_place::path(), REQUEST_TIMEOUT).ok()?,
     };
     let answer = connected.ask(op).ok()?;
     *client = Some(connected);

@@ -1,0 +1,169 @@
+//! Opens the data of each release, and looks for its commands and flags. See releases/README.md.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::cluster::{Cluster, Node, free_ports, wait_until};
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_pgraft");
+
+/// The files with this name of all releases that have one.
+fn recorded(name: &str) -> Vec<PathBuf> {
+    let releases = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../releases")).unwrap();
+    let files = releases.map(|release| release.unwrap().path().join(name));
+    let files: Vec<PathBuf> = files.filter(|file| file.exists()).collect();
+    assert!(!files.is_empty(), "no release has {name}");
+    files
+}
+
+/// Returns the output of a program, or its errors if it failed.
+fn run(command: &mut Command) -> Result<String, String> {
+    let output = command.output().unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+}
+
+fn pgraft(program: impl AsRef<Path>, node: &Node) -> Command {
+    let mut command = Command::new(program.as_ref());
+    command.env("PGRAFT_SOCKET", node.socket()).env("PGRAFT_TIMEOUT", "60000");
+    command
+}
+
+/// Unpacks an archive beside the folders of the nodes. Returns its commands with their output.
+fn unpack(archive: &Path, cluster: &Cluster) -> Vec<(Vec<String>, String)> {
+    println!("{}", archive.display());
+    let home = cluster.nodes[0].dir.parent().unwrap();
+    let mut tar = Command::new("tar");
+    run(tar.args(["--extract", "--no-same-owner", "--file"]).arg(archive).current_dir(home))
+        .unwrap();
+    serde_json::from_slice(&fs::read(home.join("expected.json")).unwrap()).unwrap()
+}
+
+fn assert_answers(node: &Node, expected: &[(Vec<String>, String)]) {
+    wait_until("the node answers", || node.get("absent").is_ok());
+    for (words, output) in expected {
+        assert_eq!(&run(pgraft(PROGRAM, node).args(words)).unwrap(), output, "{words:?}");
+    }
+}
+
+#[test]
+fn the_data_directories_of_each_release_open() {
+    for archive in recorded("nodes.tar.xz") {
+        let mut cluster = Cluster::assemble(3, &["--client-address="]);
+        let expected = unpack(&archive, &cluster);
+        // The addresses are part of the stored data.
+        let addresses = [1, 2, 3].map(|number| format!("127.0.0.1:2710{number}"));
+        wait_until("the ports 27101 to 27103 are free", || {
+            addresses.iter().all(|address| TcpListener::bind(address).is_ok())
+        });
+        let mut members = Vec::new();
+        for (node, address) in cluster.nodes.iter_mut().zip(addresses) {
+            members.push(format!("{}={address}", node.name));
+            node.address = address;
+        }
+        cluster.members = members.join(",");
+        (0..3).for_each(|at| cluster.boot(at));
+        cluster.nodes.iter().for_each(|node| assert_answers(node, &expected));
+        cluster.nodes[0].put("later", "yes").unwrap();
+        assert_eq!(cluster.nodes[2].get("later").unwrap().as_deref(), Some("yes"));
+    }
+}
+
+#[test]
+fn the_snapshot_of_each_release_is_restored_with_its_users() {
+    let mut restored = 0;
+    for archive in recorded("nodes.tar.xz") {
+        let clients = format!("127.0.0.1:{}", free_ports(1)[0]);
+        let mut cluster = Cluster::assemble(1, &["--client-address", &clients]);
+        let mut expected = unpack(&archive, &cluster);
+        let snapshot = cluster.nodes[0].dir.with_file_name("snapshot");
+        if !snapshot.exists() {
+            continue;
+        }
+        cluster.nodes[0].dir.set_file_name("restored");
+        let mut restore = Command::new(PROGRAM);
+        restore.args(["snapshot", "restore", "--name=node1", "--initial-cluster"]);
+        run(restore
+            .arg(&cluster.members)
+            .arg(snapshot)
+            .env("PGRAFT_DATA_DIR", &cluster.nodes[0].dir))
+        .unwrap();
+        cluster.boot(0);
+        // A restored cluster need not have the history of its keys.
+        expected.retain(|(words, _)| !words.iter().any(|word| word == "--revision"));
+        assert_answers(&cluster.nodes[0], &expected);
+        let get = |user: &[&str]| {
+            let mut etcdctl = Command::new("etcdctl");
+            etcdctl.args(["--command-timeout=60s", "--dial-timeout=60s", "--endpoints", &clients]);
+            run(etcdctl.args(user).args(["get", "a"]))
+        };
+        assert_eq!(get(&["--user=root:secret"]).unwrap(), "a\nnew\n");
+        assert!(get(&[]).unwrap_err().contains("user name is empty"));
+        restored += 1;
+    }
+    assert!(restored > 0);
+}
+
+/// `pgraft machine new` and its siblings need the program pgraft-check beside `pgraft`.
+#[test]
+fn every_released_command_has_its_flags_and_variables() {
+    for file in recorded("flags.txt") {
+        for line in fs::read_to_string(file).unwrap().lines() {
+            let is_command = |word: &&str| word.starts_with(|c: char| c.is_ascii_lowercase());
+            let (command, flags): (Vec<_>, Vec<_>) = line.split(' ').skip(1).partition(is_command);
+            let help = run(Command::new(PROGRAM).args(&command).arg("--help")).unwrap();
+            // Descriptions can name flags, too.
+            let defined = help.lines().filter(|line| line.trim_start().starts_with('-'));
+            let defined = defined.flat_map(|line| line.split_whitespace().take(2));
+            let defined: Vec<&str> = defined.map(|word| word.split('[').next().unwrap()).collect();
+            for flag in flags {
+                let exists = defined.contains(&flag) || help.contains(&format!("[env: {flag}="));
+                assert!(exists, "{command:?} has lost {flag}");
+            }
+        }
+    }
+    // A flag that pgraft does not know needs no value.
+    for file in recorded("etcd-flags.txt") {
+        for flag in fs::read_to_string(file).unwrap().lines() {
+            let refusal = run(Command::new(PROGRAM).args(["etcd", "--version=true", flag]));
+            assert!(refusal.is_err_and(|text| text.contains("needs a value")), "{flag} is lost");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs the programs of the last release; scripts/test-upgrade runs it"]
+fn rolling_upgrade_of_nodes() {
+    let old = PathBuf::from(std::env::var_os("PGRAFT_RELEASE").unwrap()).join("pgraft");
+    let mut cluster = Cluster::assemble(3, &["--client-address="]);
+    for at in 0..3 {
+        cluster.nodes[at].program.clone_from(&old);
+        cluster.boot(at);
+    }
+    let mut written = Vec::new();
+    for upgraded in 0..3 {
+        cluster.leader();
+        assert!(cluster.nodes[upgraded].stop());
+        cluster.nodes[upgraded].program = PROGRAM.into();
+        cluster.boot(upgraded);
+        // Each version leads once, and each program talks to nodes of both versions.
+        for leader in [0, 2] {
+            cluster.hand_over_to(leader);
+            for node in &cluster.nodes {
+                wait_until("the node answers", || node.get("absent").is_ok());
+                for program in [&old, Path::new(PROGRAM)] {
+                    let key = format!("key{}", written.len());
+                    run(pgraft(program, node).args(["kv", "put", &key, "value"])).unwrap();
+                    run(pgraft(program, node).arg("status")).unwrap();
+                    run(pgraft(program, node).args(["member", "list"])).unwrap();
+                    written.push(key);
+                }
+            }
+        }
+    }
+    for node in &cluster.nodes {
+        assert!(written.iter().all(|key| node.get(key).unwrap().is_some()), "{}", node.name);
+    }
+}
