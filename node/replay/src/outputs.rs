@@ -108,6 +108,10 @@ impl Encoder<'_> {
                 self.byte(2);
                 self.number(*for_ms);
             }
+            Stop::OtherHistory { index } => {
+                self.byte(3);
+                self.number(index.0);
+            }
         }
     }
 
@@ -229,6 +233,7 @@ impl Decoder {
             0 => Stop::Removed,
             1 => Stop::LogLost { commit: self.index(what)?, last: self.index(what)? },
             2 => Stop::DiskStalled { for_ms: self.number(what)? },
+            3 => Stop::OtherHistory { index: self.index(what)? },
             _ => return Err(Malformed(what)),
         })
     }

@@ -132,6 +132,12 @@ pub enum Stop {
         /// Last index of this node's log.
         last: Index,
     },
+    /// The leader has committed another entry than this node: other nodes have lost entries that
+    /// they had acknowledged.
+    OtherHistory {
+        /// An index at which the entries differ.
+        index: Index,
+    },
     /// One write to the log disk took too long.
     DiskStalled {
         /// Duration of the write so far, in milliseconds.

@@ -6,6 +6,7 @@
 mod canonical;
 mod disk;
 mod election_timer;
+mod history;
 mod last_contact;
 mod membership;
 mod proposals;
@@ -17,13 +18,14 @@ mod transfer;
 mod truncation;
 mod writes;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use crate::limits::{OVERLOAD_BYTES_MAX, UNAPPLIED_BYTES_MAX, UNPERSISTED_BYTES_MAX};
 use crate::raft_adapter::log_view::LogView;
 use crate::raft_adapter::{Raft, Ready, Settings};
 use crate::replica::disk::Disk;
 use crate::replica::election_timer::ElectionTimer;
+use crate::replica::history::Conflict;
 use crate::replica::last_contact::LastContact;
 use crate::replica::proposals::Proposals;
 use crate::replica::reads::Reads;
@@ -157,7 +159,7 @@ impl Replica {
             effects.stop = self.stopped.clone();
             return effects;
         }
-        let before = cfg!(debug_assertions).then(|| self.view());
+        let before = self.view_without_nodes();
         self.take(input, &mut effects);
         if self.stopped.is_none() {
             self.process_readies(&mut effects);
@@ -167,11 +169,10 @@ impl Replica {
             effects.stop = Some(stop.clone());
         }
         self.count(&effects.send);
-        if let Some(before) = before {
-            let after = self.view();
-            invariants::monotonic(&before, &after).expect("a step moves forward");
-            invariants::local(&after).expect("a replica is consistent");
-        }
+        // Only the checks of the peers allocate memory, so only they are left out of fast builds.
+        let after = if cfg!(debug_assertions) { self.view() } else { self.view_without_nodes() };
+        invariants::monotonic(&before, &after).expect("a step moves forward");
+        invariants::local(&after).expect("a replica is consistent");
         effects
     }
 
@@ -256,7 +257,7 @@ impl Replica {
 
     fn receive(&mut self, message: Message) {
         let from = message.from;
-        match check_message(&message, &self.state_for_checks()) {
+        match self.check(&message) {
             CheckResult::Pass => {
                 self.last_contact.record(from, self.now);
                 let was_candidate = self.raft.role() == Role::Candidate;
@@ -273,6 +274,19 @@ impl Replica {
             CheckResult::LogLost { commit } => {
                 self.stopped = Some(Stop::LogLost { commit, last: self.raft.last() });
             }
+            CheckResult::OtherHistory { index } => self.stopped = Some(Stop::OtherHistory { index }),
+        }
+    }
+
+    fn check(&self, message: &Message) -> CheckResult {
+        let checked = check_message(message, &self.state_for_checks());
+        if checked != CheckResult::Pass {
+            return checked;
+        }
+        match self.conflict_with(message) {
+            None => CheckResult::Pass,
+            Some(Conflict::Uncommitted) => CheckResult::Drop(DropReason::Conflict),
+            Some(Conflict::Committed(index)) => CheckResult::OtherHistory { index },
         }
     }
 
@@ -546,6 +560,16 @@ impl Replica {
     /// Returns the visible state of the replica.
     pub fn view(&self) -> View {
         View {
+            voters: self.conf.voters.clone(),
+            learners: self.conf.learners.clone(),
+            peers: self.peers(),
+            ..self.view_without_nodes()
+        }
+    }
+
+    /// The view with empty lists of voters, learners and peers.
+    fn view_without_nodes(&self) -> View {
+        View {
             id: self.config.id,
             role: self.raft.role(),
             term: self.raft.term(),
@@ -554,9 +578,9 @@ impl Replica {
             applied: self.applied,
             last_index: self.raft.last(),
             first_index: self.raft.log().first(),
-            voters: self.conf.voters.clone(),
-            learners: self.conf.learners.clone(),
-            peers: self.peers(),
+            voters: BTreeSet::new(),
+            learners: BTreeSet::new(),
+            peers: Vec::new(),
             joint: self.conf.is_joint(),
             installing: self.is_installing(),
             transferring: self.raft.transfer_target().is_some(),

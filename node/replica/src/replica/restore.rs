@@ -21,7 +21,7 @@ pub enum RestoreError {
     /// state.db has applied entries that are missing in raft.db.
     #[error(
         "state.db has applied entries up to {applied}, but raft.db ends at {last}; raft.db lost \
-         entries, so add this node again as a new member"
+         entries"
     )]
     AppliedBeyondLog {
         /// Applied index in state.db.
@@ -52,8 +52,7 @@ pub enum RestoreError {
     },
     /// The commit index is beyond the end of the log.
     #[error(
-        "entries up to {commit} are committed, but raft.db ends at {last}; raft.db lost entries, \
-         so add this node again as a new member"
+        "entries up to {commit} are committed, but raft.db ends at {last}; raft.db lost entries"
     )]
     CommitBeyondLog {
         /// Commit index of the hard state.

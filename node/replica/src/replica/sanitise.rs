@@ -65,6 +65,9 @@ pub enum DropReason {
     /// This node receives entries faster than it writes or applies them.
     #[error("this node receives entries faster than it can write or apply them")]
     Overloaded,
+    /// The message has an uncommitted entry where this node has committed another one.
+    #[error("this node has committed other entries")]
+    Conflict,
 }
 
 /// The result of the checks.
@@ -76,6 +79,10 @@ pub(crate) enum CheckResult {
     /// replaced by an older copy.
     LogLost {
         commit: Index,
+    },
+    /// The leader has committed another entry than this node; see `history.rs`.
+    OtherHistory {
+        index: Index,
     },
 }
 

@@ -5,6 +5,7 @@ mod canaries;
 mod cluster;
 mod disk;
 mod faults;
+mod history;
 mod membership;
 mod pitfalls;
 mod replay;
