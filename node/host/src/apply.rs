@@ -12,6 +12,7 @@ mod attempt;
 pub(crate) mod checks;
 mod lifecycle;
 mod plan;
+mod renumber;
 
 use std::sync::Arc;
 
@@ -86,7 +87,8 @@ impl Applier {
 
     /// Creates the machines of a new cluster, before its first entry. If the state comes from a
     /// snapshot of another cluster, its machines stay. Only `membership` is created again, because
-    /// the new cluster has other members.
+    /// the new cluster has other members. The first entry then raises the numbers that clients may
+    /// have stored (`apply/renumber.rs`).
     ///
     /// # Errors
     /// When this was done already, a module is missing, a machine refuses its configuration, or
@@ -313,6 +315,9 @@ impl Applier {
         let (index, term, time_ms) = (meta.applied, meta.term.0, meta.time_ms);
         let entry = EntryContext { index, term, time_ms, entropy: 0 };
         self.store().set_meta(meta);
+        if index > Index::ZERO {
+            self.mark_restored()?;
+        }
         for (name, sha256, config) in machines {
             match self.rows.registry.id_of(name) {
                 Some(old) if name == MEMBERSHIP => self.delete_machine(old)?,
@@ -349,7 +354,9 @@ impl Applier {
         let mut applied = Applied { index, term, outcomes: vec![], events: vec![], conf: None };
         let mut entry = EntryContext { index, term: term.0, time_ms: meta.time_ms, entropy: 0 };
         match committed.entry.kind {
-            EntryKind::Normal if committed.entry.data.is_empty() => {}
+            EntryKind::Normal if committed.entry.data.is_empty() => {
+                self.renumber_if_restored(term)?
+            }
             EntryKind::Normal => {
                 let body = Body::decode(committed.entry.data.clone())
                     .map_err(|source| Fault::Entry { index, source })?;

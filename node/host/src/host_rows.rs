@@ -11,6 +11,7 @@
 //! | `s` session u64 | a session and its replies: `sessions.rs` |
 //! | `d` slot u64 | digests at an index: `digest.rs` |
 //! | `B` sha256, `b` sha256 offset u64 | the bytes of a module: `blobs.rs` |
+//! | `R` | empty; exists from a restore until the first entry: `apply/renumber.rs` |
 //!
 //! Each machine has three keyspaces of its own: its rows, the saved old rows
 //! (`tables/saved_rows.rs`) and its last events (`events.rs`).

@@ -16,6 +16,7 @@ pub(crate) const EFFECT: u8 = b'o';
 pub(crate) const WAKE: u8 = b'w';
 pub(crate) const SESSION: u8 = b's';
 pub(crate) const DIGESTS: u8 = b'd';
+pub(crate) const RESTORED: u8 = b'R';
 pub(crate) const BLOB: u8 = b'B';
 pub(crate) const BLOB_PART: u8 = b'b';
 
