@@ -6,6 +6,7 @@
 
 pub(crate) mod auto_compaction;
 pub(crate) mod etcd;
+pub(crate) mod excluded;
 pub(crate) mod gateway;
 mod main_server;
 pub(crate) mod monitoring;
@@ -22,6 +23,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use crate::node::rejoin;
+use crate::state::snapshots::Chunks;
+
+use excluded::Excluded;
 use gateway::Gateway;
 use main_server::{Claim, MainServer};
 use rpc::{Answer, FRAME_BYTES_MAX, Failure, FailureKind, Op, Request, Response};
@@ -59,8 +64,12 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// State of the node, as clients see it.
 #[derive(Clone)]
 pub(crate) enum Service {
-    /// The node is starting or joining.
+    /// The node is starting.
     Starting,
+    /// The node waits until it is added to a cluster.
+    Joining(rejoin::Requests),
+    /// The node must not take part.
+    Excluded(Arc<Excluded>),
     /// The node accepts requests.
     Running(Gateway),
     /// The node has ended, for this reason.
@@ -196,22 +205,21 @@ async fn respond(
         _ => {}
     }
     let (id, service) = (request.id, service.borrow().clone());
-    let mut answer = match service {
-        Service::Running(gateway) if matches!(request.op, Op::Snapshot { .. }) => {
-            match rules.snapshots.try_acquire() {
-                Ok(_turn) => send_snapshot(&gateway, &request, stream).await?,
-                Err(_) => Answer::Failed(
-                    Failure::new(FailureKind::Busy, "another snapshot is being saved")
-                        .hint("Try again when it is finished."),
-                ),
-            }
+    let mut answer = match (service, &request.op) {
+        (Service::Running(gateway), &Op::Snapshot { stale }) => {
+            send_snapshot(gateway.snapshot(stale, request.deadline_ms), id, stream, rules).await?
         }
-        Service::Running(gateway) => gateway.handle(request).await,
-        Service::Ended(why) => Answer::Failed(
+        (Service::Excluded(node), &Op::Snapshot { stale }) => {
+            send_snapshot(async { node.snapshot(stale) }, id, stream, rules).await?
+        }
+        (Service::Excluded(node), _) => node.handle(request).await,
+        (Service::Joining(rejoin), Op::Rejoin) => rejoin.send(request.deadline_ms).await,
+        (Service::Running(gateway), _) => gateway.handle(request).await,
+        (Service::Ended(why), _) => Answer::Failed(
             Failure::new(FailureKind::Stopping, format!("the node has stopped: {why}"))
                 .hint("See the node's log."),
         ),
-        Service::Starting => Answer::Failed(
+        (Service::Starting | Service::Joining(_), _) => Answer::Failed(
             Failure::new(FailureKind::NotReady, "the node is starting or joining").hint(
                 "Try again in a few seconds. If it still fails, see the node's log; a joining \
                  node must be added first.",
@@ -224,14 +232,18 @@ async fn respond(
     Ok(Response { id, answer })
 }
 
-/// Sends the chunks of a snapshot and returns the last answer.
+/// Opens a snapshot, sends its chunks, and returns the last answer to the request `id`.
 async fn send_snapshot(
-    gateway: &Gateway,
-    request: &Request,
+    open: impl Future<Output = Result<Chunks, Failure>>,
+    id: u64,
     stream: &mut (impl AsyncWrite + Unpin),
+    rules: &Rules,
 ) -> io::Result<Answer> {
-    let stale = request.op == Op::Snapshot { stale: true };
-    let mut chunks = match gateway.snapshot(stale, request.deadline_ms).await {
+    let Ok(_turn) = rules.snapshots.try_acquire() else {
+        let failure = Failure::new(FailureKind::Busy, "another snapshot is being saved");
+        return Ok(Answer::Failed(failure.hint("Try again when it is finished.")));
+    };
+    let mut chunks = match open.await {
         Ok(chunks) => chunks,
         Err(failure) => return Ok(Answer::Failed(failure)),
     };
@@ -239,7 +251,7 @@ async fn send_snapshot(
         let chunk = chunks.recv().await.unwrap_or_else(|| Err("its reader has ended".to_owned()));
         match chunk {
             Ok(Some(chunk)) => {
-                let response = Response { id: request.id, answer: Answer::Chunk(chunk.to_vec()) };
+                let response = Response { id, answer: Answer::Chunk(chunk.to_vec()) };
                 timeout(CHUNK_TIMEOUT, stream.write_all(&response.encode())).await??;
             }
             Ok(None) => return Ok(Answer::Done),

@@ -10,11 +10,13 @@ pub(crate) mod peer_rpc;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use pgraft_client::report::Report;
 use pgraft_host::{Applied, Outcome};
 use pgraft_membership::Member;
 use pgraft_replica::{Entry, Fetch, Index, Message, NodeId, Persist, Refusal, SnapshotMeta};
 use tokio::sync::oneshot;
 
+use crate::node::finding::Finding;
 use crate::state::ApplierReport;
 
 #[derive(Debug)]
@@ -47,6 +49,8 @@ pub(crate) enum DriverEvent {
     SnapshotSent { to: NodeId, delivered: bool },
     /// A worker thread failed. The node must stop.
     Failed(String),
+    /// The node must stop, and must not take part again with these files.
+    Excluded(Finding),
     /// The disk is full. Another node should become the leader.
     DiskFull,
     /// Stop the node. A leader hands over leadership first, if there is time.
@@ -67,8 +71,8 @@ pub(crate) enum DriverRequest {
     State { to: NodeId, reply: oneshot::Sender<Result<(), Refusal>> },
     /// Get this node's id, and the voters of the applied configuration.
     Voters { reply: oneshot::Sender<(NodeId, BTreeSet<NodeId>)> },
-    /// Get the status report as JSON.
-    Status { reply: oneshot::Sender<String> },
+    /// Get the status report.
+    Status { reply: oneshot::Sender<Box<Report>> },
     /// Read entries of the log.
     Log { entries: Fetch, reply: oneshot::Sender<Vec<Entry>> },
 }

@@ -80,6 +80,10 @@ pub trait Environment: Send + Sync + 'static {
         Disk::new(dir)
     }
 
+    /// The node has moved the databases out of its data directory. An environment whose
+    /// [`Environment::disk`] keeps them in another place must remove them there.
+    fn databases_were_moved(&self) {}
+
     /// Which connections to other nodes are encrypted.
     fn encryption(&self) -> EncryptionSetting {
         EncryptionSetting::default()

@@ -6,6 +6,7 @@
 pub(crate) mod changes;
 pub(crate) mod compiler;
 pub(crate) mod module_loader;
+pub(crate) mod new_term;
 pub mod staging;
 
 use std::sync::Arc;

@@ -14,7 +14,7 @@ pub(crate) mod snapshots;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use pgraft_host::{Applier, Effect, Fault};
-use pgraft_replica::Index;
+use pgraft_replica::{Index, Term};
 
 use crate::machines::NO_SPACE;
 
@@ -37,6 +37,8 @@ pub(crate) struct ApplierReport {
     /// Timestamp of the last applied entry, Unix milliseconds. It is the only clock that machines
     /// see.
     pub(crate) time_ms: u64,
+    /// Term of the last applied entry.
+    pub(crate) term: Term,
 }
 
 impl ApplierReport {
@@ -47,6 +49,7 @@ impl ApplierReport {
             next_migration: applier.next_migration(),
             digests: applier.digests(),
             time_ms: applier.meta().time_ms,
+            term: applier.meta().term,
         }
     }
 }

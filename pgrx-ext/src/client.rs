@@ -310,7 +310,8 @@ fn unreachable_worker(error: &io::Error) -> SqlError {
         ),
         Phase::Removed => SqlError::not_running(
             "This node was removed from its cluster.",
-            "To use it again, give it an empty pgraft.data_dir and add it under a new id.",
+            "To use it again, add it, create the empty file rejoin in pgraft.data_dir, and restart \
+             the server.",
         ),
         Phase::Stopped if starts == 0 => SqlError::not_running(
             "The worker has never been started.",

@@ -26,8 +26,14 @@ const WORDS: usize = 20;
 /// reaches this limit only if the writer was suspended or killed during a write.
 const READ_ATTEMPTS_MAX: u32 = 100_000;
 
-const STATES: [State; 5] =
-    [State::Stopped, State::Starting, State::Follower, State::Candidate, State::Leader];
+const STATES: [State; 6] = [
+    State::Stopped,
+    State::Starting,
+    State::Follower,
+    State::Candidate,
+    State::Leader,
+    State::Excluded,
+];
 
 /// State of the worker process, as opposed to the state of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -231,7 +231,10 @@ fn exit_after_removal() -> ! {
     let message = "pgraft: this node was removed from its cluster";
     SqlError::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
         .detail("The node is stopped; the server runs without it.")
-        .hint("To use it again, give it an empty pgraft.data_dir and add it under a new id.")
+        .hint(
+            "To use it again, add it, create the empty file rejoin in pgraft.data_dir, and restart \
+             the server.",
+        )
         .log(PgLogLevel::WARNING);
     exit_without_restart(Phase::Removed)
 }

@@ -20,6 +20,9 @@ pub struct Report {
     pub node_id: u64,
     /// State of the node.
     pub state: State,
+    /// In the state [`State::Excluded`]: why the node must not take part.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub finding: Option<String>,
     /// The Raft term.
     pub term: u64,
     /// The leader of that term; 0 if unknown.
@@ -87,6 +90,15 @@ pub struct Report {
     /// Fields of a later version.
     #[serde(flatten)]
     pub other: BTreeMap<String, Value>,
+}
+
+/// The result of [`Op::Rejoin`](crate::rpc::Op::Rejoin).
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Rejoined {
+    /// Id of the new member.
+    pub id: u64,
+    /// The folder with the node's old files, if it had any.
+    pub old_files: Option<String>,
 }
 
 /// A member in the report of a node.

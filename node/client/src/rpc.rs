@@ -18,7 +18,7 @@ use std::fmt;
 use pgraft_client_types::{KeptEvent, Outcome};
 
 pub use crate::fields::{Reader, Writer};
-use crate::report::Report;
+use crate::report::{Rejoined, Report};
 
 /// Version of the protocol. A node that does not know [`Op::Hello`] has version 1.
 pub const VERSION: u32 = 2;
@@ -133,6 +133,9 @@ pub enum Op {
         /// A random number that identifies a PostgreSQL server.
         server: u64,
     },
+    /// Make a node that is excluded, or waits to be added, a new member under its old name. See
+    /// [`Answer::into_rejoined`].
+    Rejoin,
 }
 
 impl Op {
@@ -151,14 +154,14 @@ impl Op {
             | Op::Machines { .. }
             | Op::Events { .. }
             | Op::Transfer { .. } => 1,
-            Op::Hello { .. } | Op::Attach { .. } => 2,
+            Op::Hello { .. } | Op::Attach { .. } | Op::Rejoin => 2,
         }
     }
 
     /// Whether the operation can change the cluster. Such a request must not be sent twice.
     pub fn writes(&self) -> bool {
         match self {
-            Op::Command { .. } | Op::Transfer { .. } => true,
+            Op::Command { .. } | Op::Transfer { .. } | Op::Rejoin => true,
             Op::Change { dry_run, .. } => !dry_run,
             Op::Query { .. }
             | Op::Evaluate { .. }
@@ -226,6 +229,18 @@ impl Answer {
             _ => None,
         };
         report.ok_or(FrameError::Malformed("not a status report"))
+    }
+
+    /// The result of [`Op::Rejoin`].
+    ///
+    /// # Errors
+    /// When the answer is something else.
+    pub fn into_rejoined(self) -> Result<Rejoined, FrameError> {
+        let rejoined = match self {
+            Answer::Json(text) => serde_json::from_str(&text).ok(),
+            _ => None,
+        };
+        rejoined.ok_or(FrameError::Malformed("not the id of a new member"))
     }
 }
 

@@ -66,6 +66,8 @@ pub enum State {
     Candidate = 3,
     /// The node is the leader.
     Leader = 4,
+    /// The node must not take part until it has joined anew.
+    Excluded = 5,
     /// The node does not answer, or reports a state that this version does not know.
     #[serde(other)]
     Unknown = u8::MAX,
@@ -80,6 +82,7 @@ impl State {
             State::Follower => "follower",
             State::Candidate => "candidate",
             State::Leader => "leader",
+            State::Excluded => "excluded",
             State::Unknown => "unknown",
         }
     }

@@ -64,11 +64,11 @@ impl Api {
     }
 }
 
-fn as_json(status: StatusCode, body: &serde_json::Value) -> Response {
+pub(crate) fn as_json(status: StatusCode, body: &serde_json::Value) -> Response {
     (status, [(header::CONTENT_TYPE, "application/json")], body.to_string()).into_response()
 }
 
-fn as_text(checked: Result<(), String>) -> Response {
+pub(crate) fn as_text(checked: Result<(), String>) -> Response {
     match checked {
         Ok(()) => "ok\n".into_response(),
         Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),

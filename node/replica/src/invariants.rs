@@ -1,8 +1,8 @@
 //! The safety properties of Raft (Raft paper, figure 3) as functions over one replica or several.
 //!
-//! The replica checks [`local`] and [`monotonic`] after each step, in every build. The model checker
-//! (`model`) and the simulation (`chaos`) check all of them. For each check there is a test with a
-//! planted defect that it must detect.
+//! The replica checks [`local`] and [`monotonic`] after each step, in every build. The model
+//! checker (`model`) and the simulation (`chaos`) check all of them. For each check there is a test
+//! with a planted defect that it must detect.
 
 use std::collections::BTreeMap;
 

@@ -274,7 +274,9 @@ impl Replica {
             CheckResult::LogLost { commit } => {
                 self.stopped = Some(Stop::LogLost { commit, last: self.raft.last() });
             }
-            CheckResult::OtherHistory { index } => self.stopped = Some(Stop::OtherHistory { index }),
+            CheckResult::OtherHistory { index } => {
+                self.stopped = Some(Stop::OtherHistory { index })
+            }
         }
     }
 

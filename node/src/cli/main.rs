@@ -219,6 +219,9 @@ fn status(connection: &Connection) -> Result<(), Error> {
     ] {
         println!("{name:14} {}", plain(&report[name]));
     }
+    if let Some(finding) = report["finding"].as_str() {
+        println!("{:14} {finding}", "finding");
+    }
     let titles = ["id", "name", "address", "role", "match", "connected", "encrypted"];
     let [id, name, address, role, index, connected, encrypted] = titles;
     println!("{id:>4} {name:12} {address:22} {role:9} {index:>10} {connected} {encrypted}");

@@ -40,6 +40,9 @@ pub(super) enum Command {
         /// Id of the member.
         id: u64,
     },
+    /// Make this node a new member under its old name, if it is excluded or waits to be added. Its
+    /// old files are kept.
+    Rejoin,
     /// Make a learner a voter immediately.
     Promote {
         /// Id of the member.
@@ -57,6 +60,7 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
             change(connection, &Change::Update { id, address: checked(&address)? })
         }
         Command::Remove { id } => change(connection, &Change::Remove { id }),
+        Command::Rejoin => rejoin(connection),
         Command::Promote { id } => change(connection, &Change::Promote { id }),
     }
 }
@@ -79,6 +83,20 @@ fn change(connection: &Connection, command: &Change) -> Result<(), Error> {
         (true, _) => println!("{}", json!({ "index": index, "id": added })),
         (false, Some(id)) => println!("added node {id}"),
         (false, None) => println!("accepted"),
+    }
+    Ok(())
+}
+
+fn rejoin(connection: &Connection) -> Result<(), Error> {
+    let rejoined = connection.ask(Op::Rejoin)?.into_rejoined();
+    let rejoined = rejoined.map_err(|error| Error::Other(error.to_string()))?;
+    if connection.json {
+        println!("{}", json!(rejoined));
+        return Ok(());
+    }
+    println!("joined as node {}", rejoined.id);
+    if let Some(folder) = rejoined.old_files {
+        println!("the old files are in {folder}");
     }
     Ok(())
 }

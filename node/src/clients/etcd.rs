@@ -43,7 +43,6 @@ pub(crate) fn start(
     if addresses.is_empty() {
         return Ok(None);
     }
-    let thread = |error: std::io::Error| format!("start the API for clients of etcd: {error}");
     let encryption = gateway.client_encryption().clone();
     let remote = RemoteGateway::new(gateway);
     let monitored = MonitoredNode(remote.clone());
@@ -72,6 +71,38 @@ pub(crate) fn start(
         tokio::spawn(serve);
         return Ok(Some(EtcdServer { _stop: stop }));
     }
+    on_own_thread(serve)?;
+    Ok(Some(EtcdServer { _stop: stop }))
+}
+
+/// Starts a server that answers every request with `reason`. `None` as for [`start`], and in a
+/// simulation.
+///
+/// # Errors
+/// When the system cannot start a thread.
+pub(crate) fn refuse(
+    env: &Arc<dyn Environment>,
+    settings: &Settings,
+    reason: String,
+) -> Result<Option<EtcdServer>, String> {
+    let addresses = settings.client_addresses().map_err(|error| error.to_string())?;
+    if addresses.is_empty() || env.etcd_clients().is_some() {
+        return Ok(None);
+    }
+    let (encryption, (stop, stopped)) = (env.client_encryption(), oneshot::channel::<()>());
+    on_own_thread(async move {
+        let connections = connections::accept(addresses, &encryption, false);
+        tokio::select! {
+            biased;
+            () = pgraft_etcd::refuse(reason, connections) => {}
+            _ = stopped => {}
+        }
+    })?;
+    Ok(Some(EtcdServer { _stop: stop }))
+}
+
+fn on_own_thread(serve: impl Future<Output = ()> + Send + 'static) -> Result<(), String> {
+    let thread = |error: std::io::Error| format!("start the API for clients of etcd: {error}");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(thread)?;
     let work = move || {
@@ -80,5 +111,5 @@ pub(crate) fn start(
         runtime.shutdown_background();
     };
     std::thread::Builder::new().name("pgraft-etcd".to_owned()).spawn(work).map_err(thread)?;
-    Ok(Some(EtcdServer { _stop: stop }))
+    Ok(())
 }

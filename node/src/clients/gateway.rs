@@ -3,9 +3,11 @@
 //!
 //! A command gets one request id. It is proposed on this node or forwarded to the leader, and
 //! repeated with the same id until it is answered or its deadline passes. `reads.rs` has the reads,
-//! `requests.rs` receives the requests, and `quota.rs` refuses writes when the data are too large.
+//! `requests.rs` receives the requests, `members.rs` changes the members, and `quota.rs` refuses
+//! writes when the data are too large.
 
 mod log_report;
+mod members;
 pub(crate) mod other_runtime;
 mod quota;
 mod reads;
@@ -97,6 +99,8 @@ struct Shared {
     inbox: UnboundedSender<DriverEvent>,
     leadership: watch::Receiver<Leadership>,
     applied: watch::Receiver<Index>,
+    /// Term of the last applied entry.
+    applied_term: AtomicU64,
     /// See [`Gateway::catch_up`].
     caught_up: watch::Sender<bool>,
     transport: Transport<AnyNet>,
@@ -131,6 +135,7 @@ impl Gateway {
             inbox: parts.inbox,
             leadership: parts.leadership,
             applied: parts.applied,
+            applied_term: AtomicU64::new(0),
             // Without clients of etcd, nobody waits for this.
             caught_up: watch::Sender::new(settings.client_address.is_empty()),
             transport: parts.transport,

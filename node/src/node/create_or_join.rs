@@ -1,6 +1,9 @@
 //! Creates raft.db at the first start of a node: from the settings for a new cluster, or from the
 //! answer of the running cluster that the node joins.
 
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,10 +14,12 @@ use pgraft_watch as watch;
 use tokio::task::JoinSet;
 
 use crate::chain;
+use crate::clients::Service;
 use crate::environment::Environment;
 use crate::machines::BuiltInModules;
 use crate::node::genesis::Genesis;
 use crate::node::join_protocol::{JoinRequest, Welcome};
+use crate::node::rejoin::Rejoin;
 use crate::node::settings::Settings;
 
 /// Pause before the same address is asked again.
@@ -28,14 +33,14 @@ pub(crate) enum Created {
     Exists(Option<Welcome>),
 }
 
-/// Creates raft.db if it does not exist.
+/// Creates raft.db if it does not exist. While the node waits to be added, a client can make it
+/// replace the member with its name.
 pub(crate) async fn create_or_join(
-    env: &dyn Environment,
-    settings: &Settings,
-    disk: &Disk,
+    rejoin: &mut Rejoin<'_>,
     modules: &BuiltInModules,
     stopping: &mut watch::Receiver<bool>,
 ) -> Result<Created, String> {
+    let (env, settings, disk) = (&**rejoin.env, rejoin.settings, rejoin.disk);
     if LogStore::exists(disk) {
         return Ok(Created::Exists(None));
     }
@@ -45,17 +50,42 @@ pub(crate) async fn create_or_join(
         let id = own.expect("validate() found it").id;
         let token = &settings.initial_cluster_token;
         let genesis = Genesis::new(token, &members, modules.names(), None);
-        create(disk, &genesis, id, || env.random())?;
+        create(disk, &genesis, id, new_incarnation(|| env.random())?)?;
         return Ok(Created::Exists(None));
     }
+    rejoin.service.send_replace(Service::Joining(rejoin.requests()));
     let welcome = tokio::select! {
         biased;
-        welcome = ask_to_join(env, settings, &[], 0) => welcome?,
+        welcome = join(rejoin) => welcome?,
         _ = stopping.wait_for(|stop| *stop) => return Ok(Created::Stopped),
     };
-    let genesis = Genesis::decode(&welcome.genesis).map_err(|error| error.to_string())?;
-    create(disk, &genesis, welcome.id, || env.random())?;
+    rejoin.service.send_replace(Service::Starting);
     Ok(Created::Exists(Some(welcome)))
+}
+
+/// Waits until the cluster accepts this node, and creates raft.db.
+async fn join(rejoin: &mut Rejoin<'_>) -> Result<Welcome, String> {
+    let (env, settings) = (&**rejoin.env, rejoin.settings);
+    loop {
+        let request = tokio::select! {
+            biased;
+            welcome = ask_to_join(env, settings, &[], 0) => {
+                let welcome = welcome?;
+                let genesis = Genesis::decode(&welcome.genesis).map_err(|error| error.to_string())?;
+                create(rejoin.disk, &genesis, welcome.id, new_incarnation(|| env.random())?)?;
+                return Ok(welcome);
+            }
+            request = rejoin.next_request() => request,
+        };
+        if let Some(welcome) = rejoin.carry_out(request).await? {
+            return Ok(welcome);
+        }
+    }
+}
+
+/// The number that identifies a new data directory.
+pub(crate) fn new_incarnation(random: impl Fn() -> Result<u64, String>) -> Result<u128, String> {
+    Ok(u128::from(random()?) << 64 | u128::from(random()?))
 }
 
 /// Creates raft.db.
@@ -63,13 +93,35 @@ pub(crate) fn create(
     disk: &Disk,
     genesis: &Genesis,
     id: u64,
-    random: impl Fn() -> Result<u64, String>,
+    incarnation: u128,
 ) -> Result<(), String> {
     let node = NodeId::new(id).ok_or("node id 0 is not allowed")?;
-    let incarnation = u128::from(random()?) << 64 | u128::from(random()?);
     let identity =
         Identity { cluster: genesis.cluster(), genesis_hash: genesis.hash(), node, incarnation };
     LogStore::create(disk, &identity, &genesis.encode()).map_err(|fault| chain(&fault))
+}
+
+/// For each address that was asked: the last reason why it did not accept this node.
+#[derive(Clone, Default)]
+pub(crate) struct Refusals(Arc<Mutex<BTreeMap<String, String>>>);
+
+impl Refusals {
+    /// Returns whether this is another reason than before.
+    fn note(&self, address: &str, why: &str) -> bool {
+        let mut reasons = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        reasons.insert(address.to_owned(), why.to_owned()).as_deref() != Some(why)
+    }
+}
+
+impl fmt::Display for Refusals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let reasons = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let reasons: Vec<String> = reasons.iter().map(|(at, why)| format!("{at}: {why}")).collect();
+        match reasons.is_empty() {
+            true => f.write_str("no member has answered in time"),
+            false => f.write_str(&reasons.join("; ")),
+        }
+    }
 }
 
 fn token_of(settings: &Settings) -> Bytes {
@@ -78,20 +130,32 @@ fn token_of(settings: &Settings) -> Bytes {
 
 /// Asks the members at the addresses `known` and in the settings until one of them accepts this
 /// node. `incarnation` is 0 if raft.db does not exist yet.
-///
-/// All addresses are asked at the same time, because a member that is down or still starting does
-/// not answer.
 pub(crate) async fn ask_to_join(
     env: &dyn Environment,
     settings: &Settings,
     known: &[String],
     incarnation: u128,
 ) -> Result<Welcome, String> {
+    ask_members(env, settings, known, incarnation, None, &Refusals::default()).await
+}
+
+/// Like [`ask_to_join`]. `replaces` is the field of the [`JoinRequest`].
+///
+/// All addresses are asked at the same time, because a member that is down or still starting does
+/// not answer.
+pub(crate) async fn ask_members(
+    env: &dyn Environment,
+    settings: &Settings,
+    known: &[String],
+    incarnation: u128,
+    replaces: Option<String>,
+    refusals: &Refusals,
+) -> Result<Welcome, String> {
     let members = settings.members().map_err(|error| error.to_string())?;
     let own = members.iter().find(|member| member.name == settings.name);
     let own = own.expect("validate() found it").address.to_string();
     let (token, address) = (settings.initial_cluster_token.clone(), own.clone());
-    let request = JoinRequest { token, address, incarnation }.encode();
+    let request = JoinRequest { token, address, incarnation, replaces }.encode();
     let named = members.iter().map(|member| member.address.to_string());
     let mut addresses: Vec<String> = known.iter().cloned().chain(named).collect();
     addresses.retain(|address| *address != own);
@@ -103,7 +167,7 @@ pub(crate) async fn ask_to_join(
     let mut asking = JoinSet::new();
     for address in addresses {
         let (token, request) = (token_of(settings), request.clone());
-        asking.spawn(ask(env.peers(), env.encryption(), address, token, request));
+        asking.spawn(ask(env.peers(), env.encryption(), address, token, request, refusals.clone()));
     }
     let welcome = asking.join_next().await.expect("at least one address is asked");
     let welcome = welcome.map_err(|error| error.to_string())?;
@@ -118,8 +182,8 @@ async fn ask(
     address: String,
     token: Bytes,
     request: Bytes,
+    refusals: Refusals,
 ) -> Bytes {
-    let mut last_reason = String::new();
     loop {
         let wait = Timing::default().join;
         let (token, request, encryption) = (token.clone(), request.clone(), encryption.get());
@@ -127,9 +191,8 @@ async fn ask(
             Ok(welcome) => return welcome,
             Err(error) => {
                 let why = error.to_string();
-                if why != last_reason {
+                if refusals.note(&address, &why) {
                     tracing::warn!(peer = address, why, "this node cannot join yet; trying again");
-                    last_reason = why;
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! The node's data directory. Only one process can open it, and a copy of it is refused.
+//! The node's data directory. Only one process can open it, and a copy of it is recognised.
 //!
 //! A base backup or a file copy also copies the node's identity, and possibly a half-written SQLite
 //! file. Two nodes with the same identity could vote twice in one term. The directory therefore
@@ -30,18 +30,6 @@ pub enum DataDirError {
     /// Another process has locked the directory.
     #[error("data directory {0} is in use by another node process")]
     InUse(PathBuf),
-    /// The directory is a copy of another data directory.
-    #[error(
-        "data directory {path} is a copy: it was made as {made}. A copied node would vote twice. \
-         Remove the directory and join as a new member; or, if you moved it and the original is \
-         gone for good, create the empty file {path}/moved and start again"
-    )]
-    Copied {
-        /// The data directory.
-        path: PathBuf,
-        /// Device, inode and path of the original directory.
-        made: String,
-    },
 }
 
 /// An open data directory, locked against other processes.
@@ -49,6 +37,8 @@ pub enum DataDirError {
 pub(crate) struct DataDir {
     path: PathBuf,
     unclean: bool,
+    /// Device, inode and path of the original directory, if this one is a copy.
+    copy_of: Option<String>,
     lock: Lock,
 }
 
@@ -71,17 +61,18 @@ const STATE_DAMAGED: &str = "state-damaged";
 const MEMBERS: &str = "members";
 
 impl DataDir {
-    /// Creates the directory if it does not exist, sets its mode, locks it, and checks that it is
-    /// not a copy.
+    /// Creates the directory if it does not exist, sets its mode, locks it, and checks whether it
+    /// is a copy.
     ///
     /// # Errors
-    /// When the directory cannot be created, is in use, or is a copy.
+    /// When the directory cannot be created, or is in use.
     pub(crate) fn open(path: &Path) -> Result<DataDir, DataDirError> {
         access::prepare(path).map_err(failed("create data directory", path))?;
         let lock = lock(path)?;
         let running = path.join(RUNNING);
-        let dir = DataDir { path: path.to_owned(), unclean: running.exists(), lock };
-        dir.check_home()?;
+        let mut dir =
+            DataDir { path: path.to_owned(), unclean: running.exists(), copy_of: None, lock };
+        dir.copy_of = dir.check_home()?;
         let made = File::create(&running).and_then(|file| file.sync_all());
         made.map_err(failed("create", &running))?;
         Ok(dir)
@@ -106,14 +97,24 @@ impl DataDir {
         let _still_there = fs::remove_file(self.path.join(RUNNING));
     }
 
-    fn check_home(&self) -> Result<(), DataDirError> {
+    /// Describes the original directory, if this one was a copy when it was opened.
+    pub(crate) fn copy_of(&self) -> Option<&str> {
+        self.copy_of.as_deref()
+    }
+
+    /// Records that the directory is not a copy, because it has the files of a new member.
+    pub(crate) fn make_home(&self) -> Result<(), DataDirError> {
+        self.write_home(&self.place()?)
+    }
+
+    /// Returns the place of the original directory, if this one is a copy.
+    fn check_home(&self) -> Result<Option<String>, DataDirError> {
         let here = self.place()?;
         let (home, moved) = (self.path.join(HOME), self.path.join(MOVED));
         match fs::read_to_string(&home) {
             Ok(made) if made.trim_end() == here => {}
             Ok(made) if !moved.exists() && !same_place(&made, &here) => {
-                let made = made.trim().to_owned();
-                return Err(DataDirError::Copied { path: self.path.clone(), made });
+                return Ok(Some(made.trim().to_owned()));
             }
             Ok(_) => self.write_home(&here)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_home(&here)?,
@@ -121,12 +122,8 @@ impl DataDir {
         }
         // Delete the file that permits a move. Otherwise a later copy of the directory would
         // contain it and be accepted.
-        match fs::remove_file(&moved) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(failed("remove", &moved)(error))
-            }
-            _ => Ok(()),
-        }
+        remove(&self.path, MOVED).map_err(failed("remove", &moved))?;
+        Ok(None)
     }
 
     /// Device, inode with the time of its creation, and path of the directory. The time is needed
@@ -145,13 +142,21 @@ impl DataDir {
 }
 
 /// Writes `text` to a file of the directory. After a failure, the file has its old content.
-fn replace(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+pub(crate) fn replace(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.new"));
     let mut file = File::create(&temporary)?;
     writeln!(file, "{text}")?;
     file.sync_all()?;
     fs::rename(&temporary, dir.join(name))?;
     File::open(dir)?.sync_all()
+}
+
+/// Deletes a file of the directory durably, if it exists.
+pub(crate) fn remove(dir: &Path, name: &str) -> io::Result<()> {
+    match fs::remove_file(dir.join(name)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| File::open(dir)?.sync_all()),
+    }
 }
 
 /// Stores the addresses of the other members. If state.db is damaged, the node asks them for the
@@ -186,10 +191,7 @@ pub(crate) fn is_state_damaged(dir: &Path, generation: u64) -> bool {
 
 /// Deletes the record that state.db is damaged, after it was fetched or rebuilt.
 pub(crate) fn clear_state_damaged(dir: &Path) -> io::Result<()> {
-    match fs::remove_file(dir.join(STATE_DAMAGED)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    remove(dir, STATE_DAMAGED)
 }
 
 /// A rename keeps the device number and the inode. A reboot can change the device number, but not
@@ -256,7 +258,7 @@ mod tests {
         let (old, new) = (folder.path().join("old"), folder.path().join("new"));
         drop(DataDir::open(&old).unwrap());
         fs::rename(&old, &new).unwrap();
-        DataDir::open(&new).unwrap();
+        assert_eq!(DataDir::open(&new).unwrap().copy_of(), None);
     }
 
     #[test]
@@ -266,9 +268,9 @@ mod tests {
         drop(DataDir::open(&old).unwrap());
         fs::create_dir(&new).unwrap();
         fs::copy(old.join(HOME), new.join(HOME)).unwrap();
-        assert!(matches!(DataDir::open(&new), Err(DataDirError::Copied { .. })));
+        assert!(DataDir::open(&new).unwrap().copy_of().is_some());
         File::create(new.join(MOVED)).unwrap();
-        drop(DataDir::open(&new).unwrap());
+        assert_eq!(DataDir::open(&new).unwrap().copy_of(), None);
         assert!(!new.join(MOVED).exists(), "the permission is for one start");
         File::create(new.join(MOVED)).unwrap();
         DataDir::open(&new).unwrap();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pgraft_host::{Applier, Fault, LoadedModules, Querier};
 use pgraft_membership::Member;
 use pgraft_replica::limits::{CACHE_BYTES_MAX, TICK_MS};
-use pgraft_replica::{Config, Index, Replica, StoredState};
+use pgraft_replica::{Config, Index, Replica, RestoreError, StoredState};
 use pgraft_store::{Disk, LogStore, OpenError, Opened, StateReader, StateStore};
 
 use crate::chain;
@@ -13,6 +13,7 @@ use crate::environment::Environment;
 use crate::machines::module_loader::ModuleLoader;
 use crate::machines::{BuiltInModules, MEMBERSHIP, NODE};
 use crate::node::data_dir;
+use crate::node::finding::Finding;
 use crate::node::genesis::Genesis;
 use crate::node::join_protocol::Welcome;
 use crate::node::settings::Settings;
@@ -24,6 +25,9 @@ pub(crate) enum Unusable {
     /// raft.db is intact, but state.db must be fetched from a peer.
     #[error("{0}")]
     StateLost(String),
+    /// raft.db has lost votes or entries.
+    #[error("{0}")]
+    LogLost(Finding),
     /// Any other problem: a message for the operator.
     #[error("{0}")]
     Other(String),
@@ -43,6 +47,8 @@ pub(crate) struct Files {
     pub(crate) applier: Applier,
     pub(crate) replica: Replica,
     pub(crate) members: Vec<Member>,
+    /// The node is not one of the first members.
+    pub(crate) was_added: bool,
 }
 
 impl Files {
@@ -60,11 +66,19 @@ impl Files {
     ) -> Result<Files, Unusable> {
         let machines = Arc::clone(modules.machines());
         let loader = ModuleLoader::new(env, &machines, disk, &disk.dir);
-        let (mut log, opened) = LogStore::open(disk).map_err(|error| chain(&error))?;
+        let (mut log, opened) = LogStore::open(disk).map_err(|error| match error {
+            OpenError::DamagedLog { .. } => Unusable::LogLost(Finding::unusable_files(&error)),
+            other => Unusable::Other(chain(&other)),
+        })?;
         let genesis = checked_genesis(settings, &opened)?;
         let applier = open_state(disk, &loader, &opened, &genesis).await?;
         let meta = applier.meta().clone();
-        let tail = log.tail(meta.applied, CACHE_BYTES_MAX).map_err(|fault| chain(&fault))?;
+        let tail = log.tail(meta.applied, CACHE_BYTES_MAX).map_err(|fault| match fault {
+            pgraft_store::Fault::Damaged { .. } => {
+                Unusable::LogLost(Finding::unusable_files(&fault))
+            }
+            other => Unusable::Other(chain(&other)),
+        })?;
         let config = Config {
             id: opened.identity.node,
             seed: env.random()?,
@@ -83,13 +97,17 @@ impl Files {
         if let Some(observer) = env.observer() {
             observer.started(&config, &restored);
         }
-        let replica = Replica::new(config, restored).map_err(|error| chain(&error))?;
+        let replica = Replica::new(config, restored).map_err(|error| match error {
+            RestoreError::Timeouts { .. } => Unusable::Other(chain(&error)),
+            lost => Unusable::LogLost(Finding::unusable_files(&lost)),
+        })?;
         let mut members = members(&machines, disk, opened.generation)?;
         if let Some(welcome) = welcome.filter(|_| meta.applied == Index::ZERO) {
             members = welcome.members();
         }
         let loader = Arc::new(loader);
-        Ok(Files { loader, log, opened, applier, replica, members })
+        let was_added = genesis.members.iter().all(|first| first.id != opened.identity.node);
+        Ok(Files { loader, log, opened, applier, replica, members, was_added })
     }
 }
 

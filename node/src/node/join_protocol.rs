@@ -22,6 +22,8 @@ pub(crate) struct JoinRequest {
     pub(crate) address: String,
     /// Random number that identifies the node's data directory; 0 if raft.db does not exist yet.
     pub(crate) incarnation: u128,
+    /// The node's name, if it wants to replace the member with this name (`rejoin.rs`).
+    pub(crate) replaces: Option<String>,
 }
 
 /// Answer to a [`JoinRequest`] that was accepted.
@@ -41,6 +43,9 @@ impl JoinRequest {
         out.bytes(self.token.as_bytes());
         out.bytes(self.address.as_bytes());
         out.bytes(&self.incarnation.to_le_bytes());
+        if let Some(name) = &self.replaces {
+            out.bytes(name.as_bytes());
+        }
         out.into_body().into()
     }
 
@@ -49,8 +54,9 @@ impl JoinRequest {
         let (token, address) = (body.string()?, body.string()?);
         let incarnation = body.bytes()?.try_into();
         let incarnation = incarnation.map_err(|_| FrameError::Malformed("incarnation"))?;
+        let replaces = if body.end().is_ok() { None } else { Some(body.string()?) };
         body.end()?;
-        Ok(JoinRequest { token, address, incarnation: u128::from_le_bytes(incarnation) })
+        Ok(JoinRequest { token, address, incarnation: u128::from_le_bytes(incarnation), replaces })
     }
 }
 
@@ -128,7 +134,9 @@ mod tests {
     #[test]
     fn both_sides_survive_the_round_trip() {
         let (token, address) = ("t".to_owned(), "a:1".to_owned());
-        let request = JoinRequest { token, address, incarnation: 7 };
+        let request = JoinRequest { token, address, incarnation: 7, replaces: None };
+        assert_eq!(JoinRequest::decode(&request.encode()).unwrap(), request);
+        let request = JoinRequest { replaces: Some("a".to_owned()), ..request };
         assert_eq!(JoinRequest::decode(&request.encode()).unwrap(), request);
         let welcome = Welcome {
             genesis: Bytes::from_static(b"g"),

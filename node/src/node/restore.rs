@@ -1,20 +1,22 @@
 //! Creates the data directory of a member of a new cluster, with the data in a snapshot file.
 //!
 //! Every member of the new cluster does this with an equal file and equal settings. So all of them
-//! begin with the same state, at the index of the snapshot. The new cluster has another id than the
-//! old one, because the genesis contains the id of the snapshot. At its first start, a node creates
-//! the list of members again ([`pgraft_host::Applier::bootstrap`]).
+//! begin with the same state, at the same index. The new cluster has another id than the old one,
+//! because the genesis contains the id of the snapshot. At its first start, a node creates the list
+//! of members again ([`pgraft_host::Applier::bootstrap`]).
 
 use std::fs::{self, DirEntry, File};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
 
-use pgraft_replica::{HardState, Index, Persist};
-use pgraft_store::{Disk, LogStore, SNAPSHOT_MAGIC, SinkError, SnapshotSink};
+use pgraft_replica::{HardState, Index, Persist, Term};
+use pgraft_store::{Disk, LogStore, Meta, SNAPSHOT_MAGIC, SinkError, SnapshotSink};
 
 use crate::chain;
-use crate::node::create_or_join::create;
+use crate::environment::clock;
+use crate::node::create_or_join::{create, new_incarnation};
 use crate::node::etcd_data;
 use crate::node::genesis::Genesis;
 use crate::node::settings::Settings;
@@ -22,6 +24,8 @@ use crate::node::settings::Settings;
 /// Generation of the state.db that is created. It must be higher than 0, the generation of a new
 /// log.
 const GENERATION: u64 = 1;
+/// Log indexes that the new cluster leaves out, because the old one may have used them.
+const INDEXES_SKIPPED: u64 = 1_000_000_000_000;
 /// Bytes of a snapshot file that are read at once.
 const READ_BYTES: usize = 256 << 10;
 
@@ -46,8 +50,7 @@ pub fn restore(snapshot: &Path, settings: &Settings) -> Result<(), String> {
         |file: io::Result<DirEntry>| file.is_ok_and(|file| file.file_name() != "lost+found");
     if fs::read_dir(&target).is_ok_and(|mut files| files.any(is_data)) {
         return Err(format!(
-            "{} is not empty; if this node is to forget its data, delete all files in this folder \
-             first",
+            "{} is not empty; move its files to another folder first",
             target.display()
         ));
     }
@@ -135,19 +138,32 @@ fn fill(disk: &Disk, snapshot: &Path, settings: &Settings) -> Result<(), String>
 
     let mut sink = SnapshotSink::create(disk, GENERATION).map_err(|fault| chain(&fault))?;
     read_snapshot(snapshot, |part| sink.write(part))?;
-    let content = sink.finish_for_new_cluster();
+    let content = sink.finish_for_new_cluster(INDEXES_SKIPPED);
     let content = content.map_err(|error| format!("{}: {}", snapshot.display(), chain(&error)))?;
-    let meta = content.meta.snapshot();
+    let mut meta = content.meta.snapshot();
     if meta.index == Index::ZERO {
         return Err(format!("{}: its cluster never had a leader", snapshot.display()));
     }
+    meta.index.0 = meta.index.0.saturating_add(INDEXES_SKIPPED);
 
     let modules = pgraft_bundle::modules().iter().map(|module| (module.name, &module.sha256));
     let token = &settings.initial_cluster_token;
-    let genesis = Genesis::new(token, &members, modules, Some(content.id()));
-    create(disk, &genesis, id, || getrandom::u64().map_err(|error| error.to_string()))?;
+    // With the plain id, versions of pgraft that leave out no indexes would accept this member.
+    let genesis = Genesis::new(token, &members, modules, Some(!content.id()));
+    let incarnation = new_incarnation(|| getrandom::u64().map_err(|error| error.to_string()))?;
+    create(disk, &genesis, id, incarnation)?;
     let (mut log, _) = LogStore::open(disk).map_err(|error| chain(&error))?;
-    let hard_state = Some(HardState { term: meta.term, vote: None, commit: meta.index });
+    let hard_state =
+        Some(HardState { term: first_term(&content.meta), vote: None, commit: meta.index });
     let task = Persist { number: 0, hard_state, entries: Vec::new(), snapshot: Some(meta) };
     log.install(&task, GENERATION).map_err(|fault| chain(&fault))
+}
+
+/// The time in seconds, which is higher than every term of an earlier cluster. The first entry
+/// derives revisions from it (docs/decisions/0006-restored-clusters.md). Waits for the next second,
+/// so that two restores never get the same one.
+fn first_term(snapshot: &Meta) -> Term {
+    let now_ms = clock::wall_ms();
+    std::thread::sleep(Duration::from_millis(1000 - now_ms % 1000));
+    Term(snapshot.term.0.max(now_ms.max(snapshot.time_ms) / 1000) + 1)
 }

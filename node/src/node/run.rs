@@ -2,6 +2,7 @@
 //! the node ends.
 
 use std::future::Future;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -31,7 +32,10 @@ use crate::machines::module_loader::{ModuleLoader, load_built_in};
 use crate::machines::{BuiltInModules, MEMBERSHIP, NODE};
 use crate::node::create_or_join::{Created, ask_to_join, create_or_join, local};
 use crate::node::data_dir::{self, DataDir};
+use crate::node::exclusion::{self, Start};
 use crate::node::files::{Files, Unusable, ticks};
+use crate::node::finding::{Cause, Finding};
+use crate::node::rejoin::Rejoin;
 use crate::node::settings::Settings;
 use crate::node::state_check::StateCheck;
 use crate::state::ApplierReport;
@@ -88,15 +92,27 @@ pub(crate) async fn run_node_on_runtime(
     settings: &Settings,
     dir: &DataDir,
     status_sink: Arc<dyn StatusSink>,
-    stopping: watch::Receiver<bool>,
+    mut stopping: watch::Receiver<bool>,
 ) -> Option<Ended> {
     let pid = u64::from(std::process::id());
     status_sink.publish(&Status { state: State::Starting, pid, ..Status::default() });
-    let end = open_and_run(env, settings, dir, Arc::clone(&status_sink), stopping).await;
+    let end = open_and_run(env, settings, dir, Arc::clone(&status_sink), stopping.clone()).await;
     status_sink.publish(&Status { pid, ..Status::default() });
     match end {
         Ok(End::Stopped) => None,
-        Ok(End::Removed) => Some(Ended::Removed),
+        Ok(End::Excluded(finding)) => {
+            exclusion::remember(&finding, dir.path(), &mut stopping).await;
+            if finding.cause == Cause::Removed {
+                tracing::error!(
+                    "this node was removed from the cluster and does not take part any more"
+                );
+                return Some(Ended::Removed);
+            }
+            Some(Ended::Failed(format!(
+                "{finding}. The node keeps its files, and is excluded from now on. When it runs \
+                 again, `pgraft member rejoin` makes it a new member"
+            )))
+        }
         Ok(End::Failed(why)) | Err(why) => Some(Ended::Failed(why)),
     }
 }
@@ -108,32 +124,18 @@ async fn open_and_run(
     status_sink: Arc<dyn StatusSink>,
     mut stopping: watch::Receiver<bool>,
 ) -> Result<End, String> {
-    let (listener, address) = listen(&**env, settings).await?;
     let socket = Socket::bind(env.clients()).await.map_err(|error| error.to_string())?;
     let (service, seen) = watch::channel(Service::Starting);
     let clients = tokio::spawn(socket.serve(seen, settings.read_consistency == "stale"));
     let disk = env.disk(dir.path());
-
-    let modules = built_in_modules(&**env, dir, &mut stopping).await?;
-    let Some(modules) = modules else { return Ok(End::Stopped) };
-
-    let created = create_or_join(&**env, settings, &disk, &modules, &mut stopping).await;
-    let Created::Exists(welcome) = created? else { return Ok(End::Stopped) };
-    let opened = Files::open(env, settings, &disk, &modules, welcome).await;
-    let (files, listener) = match opened {
-        Ok(files) => (files, listener),
-        Err(Unusable::StateLost(why)) => {
-            tracing::error!(why, "state.db is damaged or incomplete; fetching it from a peer");
-            tokio::select! {
-                biased;
-                fetched = fetch_state(env, settings, &disk, listener) => if !fetched? {
-                    return Ok(End::Removed);
-                },
-                _ = stopping.wait_for(|stop| *stop) => return Ok(End::Stopped),
-            }
-            files_with_state(env, settings, &disk, &modules, &address).await?
+    let rejoin = Rejoin::new(env, settings, dir, &disk, &service);
+    let (files, listener) = match open(rejoin, &*status_sink, &mut stopping).await? {
+        ControlFlow::Continue(opened) => opened,
+        ControlFlow::Break(end) => {
+            clients.abort();
+            let _cancelled = clients.await;
+            return Ok(end);
         }
-        Err(Unusable::Other(why)) => return Err(why),
     };
     let check = StateCheck::begin(env, &disk, files.opened.generation, dir).await?;
     let (node, mut workers) = assemble(env, settings, dir, &disk, files, listener, status_sink)?;
@@ -162,9 +164,6 @@ async fn open_and_run(
     let end = node.driver.run().await;
     // Open client connections continue, and get this reason as the answer to their requests.
     service.send_replace(Service::Ended(reason_for_clients(&end)));
-    if end == End::Removed {
-        tracing::error!("this node was removed from the cluster and does not take part any more");
-    }
     drop(etcd);
     tasks.iter().for_each(JoinHandle::abort);
     clients.abort();
@@ -178,11 +177,51 @@ async fn open_and_run(
     Ok(end)
 }
 
+/// Takes all steps of the start until the files are open, unless the node ends before.
+async fn open(
+    mut rejoin: Rejoin<'_>,
+    status_sink: &dyn StatusSink,
+    stopping: &mut watch::Receiver<bool>,
+) -> Result<ControlFlow<End, (Files, AnyListener)>, String> {
+    let (env, settings, dir, disk) = (rejoin.env, rejoin.settings, rejoin.dir, rejoin.disk);
+    let stopped = Ok(ControlFlow::Break(End::Stopped));
+    let rejoined = match exclusion::before_start(&mut rejoin, status_sink, stopping).await? {
+        Start::Continue(welcome) => welcome,
+        Start::End(end) => return Ok(ControlFlow::Break(end)),
+    };
+    let pid = u64::from(std::process::id());
+    status_sink.publish(&Status { state: State::Starting, pid, ..Status::default() });
+    let (listener, address) = listen(&**env, settings).await?;
+    let Some(modules) = built_in_modules(&**env, dir, stopping).await? else { return stopped };
+    let created = create_or_join(&mut rejoin, &modules, stopping).await?;
+    let Created::Exists(joined) = created else { return stopped };
+    drop(rejoin);
+    let finding = match Files::open(env, settings, disk, &modules, joined.or(rejoined)).await {
+        Ok(files) => return Ok(ControlFlow::Continue((files, listener))),
+        Err(Unusable::StateLost(why)) => {
+            tracing::error!(why, "state.db is damaged or incomplete; fetching it from a peer");
+            let is_member = tokio::select! {
+                biased;
+                fetched = fetch_state(env, settings, disk, listener) => fetched?,
+                _ = stopping.wait_for(|stop| *stop) => return stopped,
+            };
+            if is_member {
+                let opened = files_with_state(env, settings, disk, &modules, &address).await;
+                return opened.map(ControlFlow::Continue);
+            }
+            Finding::removed()
+        }
+        Err(Unusable::LogLost(finding)) => finding,
+        Err(Unusable::Other(why)) => return Err(why),
+    };
+    Ok(ControlFlow::Break(End::Excluded(finding)))
+}
+
 fn reason_for_clients(end: &End) -> String {
     match end {
         End::Failed(why) => why.clone(),
         End::Stopped => "it was stopped".to_owned(),
-        End::Removed => "it was removed from the cluster".to_owned(),
+        End::Excluded(finding) => finding.to_string(),
     }
 }
 
@@ -247,7 +286,7 @@ async fn refresh_members(
     events: mpsc::UnboundedSender<DriverEvent>,
     mut requests: watch::Receiver<Vec<String>>,
 ) {
-    let mut at_once = settings.joins() && me.applied_nothing;
+    let mut at_once = (settings.joins() || me.was_added) && me.applied_nothing;
     while at_once || requests.changed().await.is_ok() {
         at_once = false;
         let known = requests.borrow_and_update().clone();
@@ -294,6 +333,8 @@ struct ThisNode {
     id: NodeId,
     incarnation: u128,
     announced: bool,
+    /// It is not one of the first members.
+    was_added: bool,
     applied_nothing: bool,
 }
 
@@ -307,7 +348,7 @@ fn assemble(
     listener: AnyListener,
     status_sink: Arc<dyn StatusSink>,
 ) -> Result<(RunningNode, Vec<WorkerEnded>), String> {
-    let Files { loader, log, opened, applier, replica, members } = files;
+    let Files { loader, log, opened, applier, replica, members, was_added } = files;
     let (events, inbox) = mpsc::unbounded_channel();
     let (net, net_events) = mpsc::channel(NET_EVENTS_MAX);
     let identity = local(&**env, settings, &opened.identity)?;
@@ -344,6 +385,8 @@ fn assemble(
     let measurements = measured_by(&gateway, &log, &applier, &checkpointer);
     let (id, incarnation) = (opened.identity.node, opened.identity.incarnation);
     let announced = members.iter().any(|one| one.id == id.get() && one.incarnation == incarnation);
+    let applied_nothing = applied_index == Index::ZERO;
+    let me = ThisNode { id, incarnation, announced, was_added, applied_nothing };
     let driver = Driver::new(Parts {
         env: Arc::clone(env),
         replica,
@@ -368,7 +411,6 @@ fn assemble(
         election_timeout: Duration::from_millis(settings.election_timeout_ms),
         heartbeat_ticks: ticks(settings.heartbeat_interval_ms),
     });
-    let me = ThisNode { id, incarnation, announced, applied_nothing: applied_index == Index::ZERO };
     let member_list_requests = requests_seen;
     let identity = etcd::Identity { cluster: opened.identity.cluster, node: id };
     let node =
@@ -439,7 +481,7 @@ fn announce(
                     return;
                 }
                 Ok((_, Err(rejection))) if rejection.code == INCARNATION_MISMATCH => {
-                    let _ended = events.send(DriverEvent::Failed(rejection.message));
+                    let _ended = events.send(DriverEvent::Excluded(Finding::id_taken(me.id)));
                     return;
                 }
                 _ => tokio::time::sleep(Duration::from_millis(RETRY_MS)).await,

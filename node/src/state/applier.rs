@@ -25,6 +25,7 @@ use crate::consensus::DriverEvent;
 use crate::environment::Environment;
 use crate::environment::worker::{self, WorkerEnded};
 use crate::machines::module_loader::{ModuleLoader, Readiness, short};
+use crate::node::finding::Finding;
 use crate::state::commits::{self, CommitNotifier};
 use crate::state::{ApplierReport, Space};
 
@@ -81,7 +82,15 @@ impl ApplyWorker {
             times: Arc::clone(&times),
             space: Arc::clone(&space),
         };
-        let work = async move { worker.run(inbox, applier).await.map_err(|fault| chain(&fault)) };
+        let work = async move {
+            match worker.run(inbox, applier).await {
+                Err(fault @ Fault::Diverged { .. }) => {
+                    worker.send(DriverEvent::Excluded(Finding::unusable_files(&fault)));
+                    Ok(())
+                }
+                ended => ended.map_err(|fault| chain(&fault)),
+            }
+        };
         let ended = worker::start(env, "apply", events, work)?;
         Ok((ApplyWorker { jobs, times, space, committed }, ended))
     }

@@ -150,9 +150,7 @@ pub enum OpenError {
     /// raft.db is damaged. The node may have lost votes and entries that it acknowledged.
     #[error(
         "{} is damaged: {what}. This node may have forgotten votes and entries it confirmed, so it \
-         must not take part again under its id. Way out: stop it, move the data directory away, \
-         remove the member from the cluster, add it again as a new member (with a new id), and \
-         start it with an empty data directory",
+         must not take part again under its id",
         path.display()
     )]
     DamagedLog {

@@ -52,6 +52,27 @@ fn a_lease_is_renewed_and_takes_its_keys_with_it() {
     });
 }
 
+/// If the new time began only when the old one ends, a lease would last twice as long.
+#[test]
+fn a_lease_begins_again_at_the_election_although_nobody_uses_it() {
+    let mut service = Service::start();
+    let leader = service.cluster.leader();
+    let address = service.addresses[(leader + 1) % 3].clone();
+    let (_, lease) = post(&address, "/v3/lease/grant", r#"{"TTL": 600}"#);
+    let (granted, body) = (std::time::Instant::now(), format!(r#"{{"ID": {}}}"#, lease["ID"]));
+    let seconds_from_grant_to_end = || {
+        let passed = granted.elapsed().as_secs();
+        let (_, lease) = post(&address, "/v3/lease/timetolive", &body);
+        lease["TTL"].as_str().map_or(0, |left| passed + left.parse::<u64>().unwrap())
+    };
+    wait_until("some of its time has passed", || granted.elapsed().as_secs() >= 4);
+    assert!((1..=600).contains(&seconds_from_grant_to_end()));
+    service.cluster.nodes[leader].kill();
+    wait_until("it has its full time again", || seconds_from_grant_to_end() > 601);
+    let (_, all) = post(&address, "/v3/lease/leases", "{}");
+    assert_eq!(all["leases"], serde_json::json!([{ "ID": lease["ID"] }]));
+}
+
 #[test]
 fn a_lock_goes_to_the_next_one_when_it_is_released() {
     let service = Service::start();

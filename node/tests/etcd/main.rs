@@ -6,6 +6,7 @@
 #[expect(dead_code, reason = "the other tests use the rest")]
 mod cluster;
 mod encryption;
+mod excluded;
 mod gateway;
 mod http;
 mod keys;

@@ -96,6 +96,20 @@ impl Cluster {
         self.nodes[at].boot(&self.members, "new", &self.flags);
     }
 
+    /// Starts a node with `initial_cluster_state = existing`.
+    pub(crate) fn boot_existing(&mut self, at: usize) {
+        self.nodes[at].boot(&self.members, "existing", &self.flags);
+    }
+
+    /// Copies a node that is stopped, with its name and address. Returns the position of the copy.
+    pub(crate) fn copy_of(&mut self, at: usize) -> usize {
+        let Node { name, address, dir, .. } = &self.nodes[at];
+        let (name, address, copy) = (name.clone(), address.clone(), dir.with_file_name("copy"));
+        assert!(Command::new("cp").arg("-a").args([dir, &copy]).status().unwrap().success());
+        self.nodes.push(Node { name, address, dir: copy, program: program(), child: None });
+        self.nodes.len() - 1
+    }
+
     /// Starts a new node that asks to join. The test must also add it as a member.
     pub(crate) fn start_joining_node(&mut self) -> usize {
         let name = format!("node{}", self.nodes.len() + 1);

@@ -75,6 +75,18 @@ fn a_newcomer_catches_up_by_snapshot_and_the_leader_can_leave() {
     assert!(refused.contains(&id.to_string()), "an id is never used twice: {refused}");
 }
 
+#[test]
+fn changes_that_are_sent_one_after_the_other_wait_for_each_other() {
+    let cluster = Cluster::start(3);
+    let address = format!("127.0.0.1:{}", free_ports(1)[0]);
+    for id in 4..10 {
+        // The name and the address are free only when the previous removal is complete.
+        let add = Command::Add { id, name: "new".to_owned(), address: address.clone() };
+        cluster.nodes[id as usize % 3].change(&add).unwrap();
+        cluster.nodes[id as usize % 2].change(&Command::Remove { id }).unwrap();
+    }
+}
+
 /// If the member were removed, the cluster would have no majority any more, and nobody could undo
 /// the change.
 #[test]

@@ -18,7 +18,7 @@ fn a_wiped_disk_does_not_come_back_under_the_same_id() {
     cluster.boot(victim);
     assert_eq!(cluster.nodes[victim].wait_for_end(), Some(1));
     let log = cluster.nodes[victim].log();
-    assert!(log.contains("remove the member and add it again"), "{log}");
+    assert!(log.contains("pgraft member rejoin"), "{log}");
     let leader = cluster.leader();
     assert_eq!(cluster.nodes[leader].get("key").unwrap().as_deref(), Some("value"));
 }
@@ -63,6 +63,10 @@ fn a_copied_data_directory_is_refused() {
     cluster.boot(0);
     assert_eq!(cluster.nodes[0].wait_for_end(), Some(1));
     assert!(cluster.nodes[0].log().contains("is a copy"), "{}", cluster.nodes[0].log());
+    std::fs::write(original.join("moved"), "").unwrap();
+    cluster.boot(0);
+    cluster.leader();
+    assert_eq!(cluster.nodes[0].get("key").unwrap().as_deref(), Some("value"));
 }
 
 #[test]

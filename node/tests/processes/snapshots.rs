@@ -5,19 +5,22 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use pgraft_kv::{HistoryRequest, Query, Reply};
+use pgraft_node::client::Client;
+use pgraft_node::rpc::{Answer, Op};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Node, wait_until};
+use crate::cluster::{Cluster, Node, WAIT_TIMEOUT, wait_until};
 use crate::machines;
 
 /// Runs `pgraft` with these arguments. Returns its output, as an error if it failed.
-fn pgraft(arguments: &[&str]) -> Result<String, String> {
+pub(crate) fn pgraft(arguments: &[&str]) -> Result<String, String> {
     let output = Command::new(env!("CARGO_BIN_EXE_pgraft")).args(arguments).output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     if output.status.success() { Ok(text) } else { Err(text) }
 }
 
-fn save(node: &Node, file: &Path, flags: &[&str]) -> Result<Value, String> {
+pub(crate) fn save(node: &Node, file: &Path, flags: &[&str]) -> Result<Value, String> {
     let (socket, file) = (node.socket(), file.to_str().unwrap().to_owned());
     let mut arguments = vec!["--socket", socket.to_str().unwrap(), "--json", "snapshot", "save"];
     arguments.push(&file);
@@ -100,6 +103,80 @@ fn a_new_cluster_has_the_data_of_a_snapshot_and_refuses_old_members() {
         cluster.nodes[2].get("new").is_ok_and(|value| value.as_deref() == Some("yes"))
     });
     assert_states_are_equal(&cluster);
+}
+
+/// The second restore uses the same file, which knows nothing of the first restored cluster.
+#[test]
+fn revisions_and_terms_never_go_back_after_a_restore() {
+    let mut cluster = Cluster::start(1);
+    let file = folder_of(&cluster).join("saved");
+    cluster.nodes[0].put("key", "saved").unwrap();
+    let saved_index =
+        save(&cluster.nodes[0], &file, &[]).unwrap()["applied_index"].as_u64().unwrap();
+    let ask = |node: &Node, query: Query| {
+        let op = Op::Query { machine: "kv".to_owned(), payload: query.encode(), stale: false };
+        match Client::connect(&node.socket(), WAIT_TIMEOUT).unwrap().ask(op).unwrap() {
+            Answer::Outcome { outcome, .. } => outcome.map(|reply| Reply::decode(&reply).unwrap()),
+            other => panic!("{other:?}"),
+        }
+    };
+    let status = |node: &Node| match ask(node, Query::Status) {
+        Ok(Reply::Status(status)) => status,
+        other => panic!("{other:?}"),
+    };
+    let number = |node: &Node, name: &str| node.status().unwrap()[name].as_u64().unwrap();
+    for _ in 0..2 {
+        (0..20).for_each(|_| cluster.nodes[0].put("key", "lost").unwrap());
+        let (revision, term) =
+            (status(&cluster.nodes[0]).revision, number(&cluster.nodes[0], "term"));
+        cluster.nodes[0].kill();
+        std::fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
+        restore(&cluster, 0, &file).unwrap();
+        cluster.boot(0);
+        cluster.leader();
+
+        let node = &cluster.nodes[0];
+        assert!(status(node).revision > revision, "before the first write");
+        assert!(number(node, "term") > term);
+        assert!(number(node, "applied_index") > saved_index + 1_000_000_000);
+        assert_eq!(node.get("key").unwrap().as_deref(), Some("saved"));
+        let since = |start_revision| {
+            let (key, range_end) = (vec![0], vec![0]);
+            ask(node, Query::History(HistoryRequest { key, range_end, start_revision }))
+        };
+        let refused = since(revision + 1).unwrap_err();
+        assert!(refused.message.contains("compacted"), "a watcher must read again: {refused}");
+        wait_until("the old history is deleted", || !status(node).compacting);
+        let first = status(node).compact_revision;
+        node.put("new", "key").unwrap();
+        let Ok(Reply::History(history)) = since(first) else { panic!("no history") };
+        let keys: Vec<&[u8]> = history.events.iter().map(|event| &event.kv.key[..]).collect();
+        assert_eq!((keys, status(node).keys), (vec![&b"new"[..]], 2));
+    }
+}
+
+#[test]
+fn numbers_of_events_never_go_back_after_a_restore() {
+    let mut cluster = Cluster::start(1);
+    let (file, socket) = (folder_of(&cluster).join("saved"), cluster.nodes[0].socket());
+    let counter = include_bytes!("../../../statemachines/test-modules/built/example-counter.wasm");
+    machines::install(&socket, "mine", counter, false).unwrap();
+    save(&cluster.nodes[0], &file, &[]).unwrap();
+    let number_of_a_new_event = || {
+        machines::call(&socket, "mine", r#"{"add":"apples"}"#).unwrap();
+        let op = Op::Events { machine: "mine".to_owned(), since: 0, limit: 100 };
+        match Client::connect(&socket, WAIT_TIMEOUT).unwrap().ask(op).unwrap() {
+            Answer::Events(events) => events.last().unwrap().number,
+            other => panic!("{other:?}"),
+        }
+    };
+    let before = number_of_a_new_event();
+    cluster.nodes[0].kill();
+    std::fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
+    restore(&cluster, 0, &file).unwrap();
+    cluster.boot(0);
+    cluster.leader();
+    assert!(number_of_a_new_event() > before);
 }
 
 /// Compares the snapshots of all nodes, which contain all rows.

@@ -5,6 +5,7 @@ pub(crate) mod reports;
 
 use bytes::Bytes;
 use pgraft_replica::{Message, NodeId};
+use pgraft_tls::Certificate;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::wire::handshake::ConnectionRefusal;
@@ -53,6 +54,8 @@ pub enum NetworkEvent {
     Join {
         /// The request. The transport does not interpret it.
         request: Bytes,
+        /// The certificate of the node, if the connection is encrypted.
+        certificate: Option<Box<Certificate>>,
         /// Sends the answer, or the reason why the request is declined.
         reply: oneshot::Sender<Result<Bytes, String>>,
     },

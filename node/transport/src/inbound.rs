@@ -311,7 +311,8 @@ async fn serve_join<N: Net>(
     };
     let (reply, answer) = oneshot::channel();
     let bytes = join.request.len();
-    let event = NetworkEvent::Join { request: join.request, reply };
+    let certificate = accepted.certificate.clone().map(Box::new);
+    let event = NetworkEvent::Join { request: join.request, certificate, reply };
     let limit = shared.local.timing.join;
     let ask = async {
         shared.inbox.put(event, bytes).await.map_err(|InboxClosed| ConnectionError::Stopping)?;

@@ -90,13 +90,56 @@ fn a_follower_and_then_the_leader_are_removed() {
     // The leader removes itself, and transfers leadership first.
     assert_eq!(cluster.leader_among(&[leader, left]), leader);
     let mut sql = cluster.connect(leader);
-    until("the change before is finished", || sql.one::<bool>(&remove(leader)).ok());
+    assert!(sql.one::<bool>(&remove(leader)).unwrap());
     assert_eq!(cluster.leader_among(&[left]), left);
     until("one is left", || (nodes(&cluster, left).len() == 1).then_some(()));
     let mut sql = cluster.connect(left);
     sql.put("a", "3").unwrap();
     assert_eq!(sql.get("a").unwrap().as_deref(), Some("3"));
     assert_eq!(sql.refused(&remove(left)).code, "55000", "the last voter stays");
+    cluster.assert_never_crashed();
+}
+
+/// The postmaster starts the worker again after it has ended with the finding.
+#[test]
+fn a_server_that_has_lost_its_files_says_so_and_joins_anew() {
+    const FINDING: &str = "refuses connections from this node";
+    let mut cluster = Cluster::start(3);
+    cluster.servers[2].wait_logged("announced");
+    cluster.connect(0).put("a", "1").unwrap();
+    cluster.connect(1).get("a").unwrap();
+    cluster.servers[2].stop();
+    for file in std::fs::read_dir(cluster.servers[2].data().join("pgraft")).unwrap() {
+        let path = file.unwrap().path();
+        if path.is_file() {
+            std::fs::remove_file(path).unwrap();
+        }
+    }
+    cluster.start_server(2);
+    let mut sql = cluster.connect(2);
+    until("the node is excluded", || {
+        let state = sql.one::<String>("SELECT state FROM pgraft_get_cluster_status()");
+        (state.ok()? == "excluded").then_some(())
+    });
+    assert_eq!(sql.one::<String>("SELECT pgraft_get_worker_state()").unwrap(), "ERROR");
+    assert!(!sql.one::<bool>("SELECT (pgraft_health_check()->'healthy')::boolean").unwrap());
+    for source in ["pgraft_health_check()", "pgraft_status()"] {
+        let finding =
+            until(source, || sql.one::<String>(&format!("SELECT {source}->>'finding'")).ok());
+        assert!(finding.contains(FINDING), "{finding}");
+    }
+    for statement in ["SELECT pgraft_kv_get('a')", "SELECT pgraft_lock('a')", "TABLE pgraft.kv"] {
+        let failure = sql.refused(statement);
+        assert_eq!(failure.code, "57P03", "{failure}");
+        assert!(failure.to_string().contains(FINDING), "{failure}");
+    }
+    sql.run("CREATE ROLE plain; SET ROLE plain").unwrap();
+    assert_eq!(sql.refused("SELECT pgraft_rejoin()").code, "42501");
+    sql.run("RESET ROLE; SET pgraft.request_timeout = '30s'").unwrap();
+    assert_eq!(sql.one::<i64>("SELECT pgraft_rejoin()").unwrap(), 4);
+    assert_eq!(until("it has the data", || sql.get("a").ok().flatten()), "1");
+    assert!(!sql.one::<bool>("SELECT pgraft_health_check() ? 'finding'").unwrap());
+    assert_eq!(nodes(&cluster, 2), [1, 2, 4]);
     cluster.assert_never_crashed();
 }
 

@@ -9,7 +9,10 @@ use std::path::Path;
 use pgraft_cluster_tests::{Cluster, Sql};
 use pgraft_tidy::{Tree, with_placeholders};
 
-const SCRIPT: &str = include_str!("../../sql/pgraft--none--1.1.sql");
+const SCRIPTS: [&str; 2] = [
+    include_str!("../../sql/pgraft--none--1.1.sql"),
+    include_str!("../../sql/pgraft--1.1--1.2.sql"),
+];
 const UPDATE: &str = "UPDATE_GOLDENFILES=1 cargo test -p pgraft-cluster-tests --test reference";
 
 /// Objects of the extension in a catalog.
@@ -68,7 +71,13 @@ fn functions(sql: &mut Sql) -> String {
         let comment = line.strip_prefix("-- ");
         comment.is_none_or(|text| text.starts_with(|c: char| c.is_ascii_digit()))
     };
-    let script = SCRIPT.lines().filter(is_kept).collect::<Vec<&str>>().join("\n");
+    let new_parts = SCRIPTS.map(|script| script.split("\n-- Changed functions").next().unwrap());
+    let script = new_parts
+        .iter()
+        .flat_map(|part| part.lines())
+        .filter(is_kept)
+        .collect::<Vec<&str>>()
+        .join("\n");
     let groups = script.split("\n-- ").filter_map(|comment| {
         let (title, text) = comment.split_once('\n')?;
         let (number, title) = title.split_once(". ")?;

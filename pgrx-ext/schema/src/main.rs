@@ -1,8 +1,8 @@
 //! Compares the library `pgraft.so` with the SQL script that creates its functions.
 //!
 //! ```text
-//! pgraft-schema print LIBRARY CONTROL           the SQL that pgrx would generate
-//! pgraft-schema check LIBRARY CONTROL SCRIPT    the script creates exactly these functions
+//! pgraft-schema print LIBRARY CONTROL              the SQL that pgrx would generate
+//! pgraft-schema check LIBRARY CONTROL SCRIPT...    the scripts create exactly these functions
 //! ```
 //!
 //! pgrx stores a description of every `#[pg_extern]` function in a section of the library. The
@@ -21,7 +21,7 @@ use pgrx_sql_entity_graph::section::{decode_entities, is_schema_section_name};
 use pgrx_sql_entity_graph::{ControlFile, PgrxSql, SqlGraphEntity};
 
 const USAGE: &str = "usage: pgraft-schema print LIBRARY CONTROL
-       pgraft-schema check LIBRARY CONTROL SCRIPT";
+       pgraft-schema check LIBRARY CONTROL SCRIPT...";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -30,7 +30,7 @@ fn main() -> ExitCode {
         ["print", library, control] => {
             generated(library, control).map(|sql| println!("{}", sql.trim()))
         }
-        ["check", library, control, script] => check(library, control, script),
+        ["check", library, control, scripts @ ..] => check(library, control, scripts),
         _ => Err(USAGE.into()),
     };
     match done {
@@ -57,10 +57,14 @@ fn generated(library: &str, control: &str) -> Result<String, Box<dyn Error>> {
     Ok(PgrxSql::build(entities.into_iter(), "pgraft".to_owned(), false)?.to_sql()?)
 }
 
-fn check(library: &str, control: &str, script: &str) -> Result<(), Box<dyn Error>> {
+fn check(library: &str, control: &str, scripts: &[&str]) -> Result<(), Box<dyn Error>> {
     let described = functions(&generated(library, control)?);
-    let text = std::fs::read_to_string(script).map_err(|e| format!("read {script}: {e}"))?;
-    let created = functions(&text);
+    let mut created = BTreeSet::new();
+    for script in scripts {
+        let text = std::fs::read_to_string(script).map_err(|e| format!("read {script}: {e}"))?;
+        created.extend(functions(&text));
+    }
+    let script = scripts.join(" with ");
     let missing: Vec<&str> = described.difference(&created).map(String::as_str).collect();
     let unknown: Vec<&str> = created.difference(&described).map(String::as_str).collect();
     if missing.is_empty() && unknown.is_empty() {

@@ -6,8 +6,10 @@ use pgraft_host::Rejection;
 use pgraft_membership::{Command, ID_MAX, Rejection as Refused, Role};
 use pgraft_node::address::Address;
 use pgraft_node::rpc::{Answer, Op};
+use pgraft_node::status::State;
 
 use crate::client::{call_machine, call_node};
+use crate::shared_status::{Phase, shared_status};
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
 
@@ -43,6 +45,29 @@ fn pgraft_add_named_node(
 #[pg_extern(volatile, parallel_unsafe)]
 fn pgraft_remove_node(node_id: Option<i32>) -> bool {
     remove(node_id).unwrap_or_else(|error| error.raise())
+}
+
+/// Why this server's node does not take part in the cluster; NULL if it does.
+#[pg_extern(volatile, parallel_restricted)]
+fn pgraft_get_finding() -> Option<String> {
+    let shared = shared_status().unwrap_or_else(|error| error.raise());
+    if shared.phase() == Phase::Removed {
+        return Some("it was removed from the cluster".to_owned());
+    }
+    shared.fresh().filter(|status| status.state == State::Excluded)?;
+    call_node(Op::Status).ok()?.into_report().ok()?.finding
+}
+
+/// Makes this server's node a new member under its old name, and returns the new id.
+#[pg_extern(volatile, parallel_unsafe)]
+fn pgraft_rejoin() -> i64 {
+    let answer = call_node(Op::Rejoin);
+    let rejoined = answer.and_then(|answer| answer.into_rejoined().map_err(SqlError::protocol));
+    let rejoined = rejoined.unwrap_or_else(|error| error.raise());
+    if let Some(folder) = rejoined.old_files {
+        notice!("the old files of the node are in {folder}");
+    }
+    i64::try_from(rejoined.id).expect("ids end at ID_MAX")
 }
 
 /// Makes another node the leader.

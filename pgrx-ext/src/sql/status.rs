@@ -106,13 +106,16 @@ fn pgraft_get_term() -> i64 {
 }
 
 /// State of the worker: `INITIALIZING`, `RUNNING`, `STOPPING`, `STOPPED`, `UNKNOWN` (it is running
-/// but publishes no status) or `ERROR` (its settings are invalid).
+/// but publishes no status) or `ERROR` (its settings are invalid, or it is excluded).
 #[pg_extern(volatile, parallel_safe)]
 fn pgraft_get_worker_state() -> &'static str {
     let shared = shared_status().unwrap_or_else(|error| error.raise());
     match shared.phase() {
-        Phase::Running if shared.fresh().is_none() => "UNKNOWN",
-        Phase::Running => "RUNNING",
+        Phase::Running => match shared.fresh().map(|status| status.state) {
+            None => "UNKNOWN",
+            Some(State::Excluded) => "ERROR",
+            Some(_) => "RUNNING",
+        },
         Phase::Starting => "INITIALIZING",
         Phase::Stopping => "STOPPING",
         Phase::Stopped | Phase::Removed => "STOPPED",

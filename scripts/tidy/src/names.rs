@@ -30,6 +30,7 @@ const ALLOWED: [AllowedPaths; 13] = [
             "node/etcd/",
             "node/src/cli/",
             "node/src/clients/auto_compaction.rs",
+            "node/src/machines/new_term.rs",
             "pgrx-ext/",
             "chaos/src/clients/etcd",
             "chaos/src/judging/etcd",

@@ -63,6 +63,7 @@ impl Request {
             },
             12 => Op::Hello { version: body.u32()?, own_consistency: body.u8()? != 0 },
             13 => Op::Attach { server: body.u64()? },
+            14 => Op::Rejoin,
             _ => return Err(FrameError::Malformed("unknown operation")),
         };
         body.end()?;
@@ -127,6 +128,7 @@ fn write_op(out: &mut Writer, op: &Op) {
             out.u8(13);
             out.u64(*server);
         }
+        Op::Rejoin => out.u8(14),
     }
 }
 

@@ -5,10 +5,11 @@
 //! starts after the read has arrived (TiKV #7971). The index of a round that is already running may
 //! be older than a write that was acknowledged since.
 
+use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pgraft_replica::Index;
+use pgraft_replica::{Index, Term};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -67,17 +68,29 @@ impl Gateway {
             if let Some(index) = index {
                 self.readers.announce_query();
                 let reached = self.readers.wait_until_applied(index);
-                return match timeout_at(deadline, reached).await {
-                    Ok(Some(_)) => Ok(()),
-                    Ok(None) => Err(stopping()),
-                    Err(_elapsed) => Err(no_quorum()),
-                };
+                match timeout_at(deadline, reached).await {
+                    Ok(Some(_)) if self.has_applied_term(leader.term) => return Ok(()),
+                    Ok(Some(_)) => {}
+                    Ok(None) => return Err(stopping()),
+                    Err(_elapsed) => return Err(no_quorum()),
+                }
             }
             if Instant::now() >= deadline {
                 return Err(no_quorum());
             }
             self.pause(leader, deadline).await;
         }
+    }
+
+    /// Records the term of the last applied entry.
+    pub(crate) fn set_applied_term(&self, term: Term) {
+        self.shared.applied_term.store(term.0, Ordering::Release);
+    }
+
+    /// A read index is an entry of the leader's term. If this node has reached the index without an
+    /// entry of that term, it has another history than the leader, and is about to notice that.
+    fn has_applied_term(&self, term: u64) -> bool {
+        self.shared.applied_term.load(Ordering::Acquire) >= term
     }
 
     /// The index of a round that starts after this call; `None` if the round failed.
@@ -162,8 +175,9 @@ mod tests {
     use crate::state::commits;
     use crate::state::readers::Readers;
 
-    #[tokio::test(start_paused = true)]
-    async fn a_node_with_a_leader_shows_no_old_state() {
+    /// The gateway of a node that has applied the entry 1, in a cluster whose leader of term 1
+    /// gives out this read index. The last value keeps the rest of the node alive.
+    async fn gateway(read_index: Index) -> (Gateway, watch::Sender<Leadership>, impl Sized) {
         let folder = tempfile::tempdir().unwrap();
         let disk = Disk::new(folder.path());
         let machines = Arc::new(LoadedModules::new(Place::PostgreSql, &[]).unwrap());
@@ -182,12 +196,12 @@ mod tests {
             encryption: env.encryption(),
         };
         let listener = env.peers().bind("127.0.0.1:0").await.unwrap();
-        let (net, _net_events) = mpsc::channel(1);
+        let (net, net_events) = mpsc::channel(1);
         let (inbox, mut events) = mpsc::unbounded_channel();
         let leader = Leadership { term: 1, leader: Some(node), own: true, closed: false };
         let (leadership, leadership_seen) = watch::channel(leader);
-        let (_applied, applied) = watch::channel(Index(1));
-        let (_commits, committed) = commits::channel(Index(1));
+        let (applier, applied) = watch::channel(Index(1));
+        let (commits, committed) = commits::channel(Index(1));
         let seen = (applied.clone(), committed);
         let parts = Parts {
             transport: Transport::start(env.peers(), listener, local, net),
@@ -201,14 +215,29 @@ mod tests {
         };
         let client_address = "127.0.0.1:2379".to_owned();
         let gateway = Gateway::new(&Settings { client_address, ..Settings::defaults() }, parts);
-        // A majority has committed the entry 2, which this node has not applied yet.
         tokio::spawn(async move {
             while let Some(event) = events.recv().await {
                 if let DriverEvent::Request(DriverRequest::ReadIndex { reply }) = event {
-                    let _gone = reply.send(Ok(Index(2)));
+                    let _gone = reply.send(Ok(read_index));
                 }
             }
         });
+        (gateway, leadership, (folder, net_events, applier, commits))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_with_another_history_answers_no_linearizable_read() {
+        let (gateway, _leadership, _node) = gateway(Index(1)).await;
+        let read = || gateway.wait_until_readable(Instant::now() + Duration::from_secs(1));
+        assert!(read().await.is_err(), "its entry 1 is not of the leader's term");
+        gateway.set_applied_term(Term(1));
+        assert_eq!(read().await, Ok(()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_with_a_leader_shows_no_old_state() {
+        // A majority has committed the entry 2, which this node has not applied yet.
+        let (gateway, leadership, _node) = gateway(Index(2)).await;
         tokio::spawn(gateway.clone().catch_up());
         let wait = async || {
             let mut caught_up = gateway.caught_up();

@@ -78,18 +78,7 @@ impl Gateway {
                 Err(Failure::new(FailureKind::BadRequest, message))
             }
             Op::Command { machine, payload } => {
-                let payload = Bytes::from(payload);
-                if let Some(why) = self.check_space(&machine, &payload).await {
-                    return Ok(Answer::Outcome { index: 0, outcome: Err(why) });
-                }
-                self.check_member_change(&machine, &payload).await?;
-                let checked = self.checked(&machine, &request.principal, &payload, deadline);
-                if let Some(refused) = in_time(deadline, checked).await? {
-                    return Ok(refused);
-                }
-                let (index, outcome) =
-                    self.command(&machine, &request.principal, payload, deadline).await?;
-                Ok(Answer::Outcome { index: index.0, outcome })
+                self.client_command(&machine, &request.principal, payload.into(), deadline).await
             }
             Op::Query { machine, payload, stale } => {
                 let answer = self.readers().query(machine, request.principal, payload);
@@ -120,6 +109,11 @@ impl Gateway {
                 Ok(Answer::Outcome { index, outcome: Ok(Vec::new()) })
             }
             Op::Snapshot { .. } | Op::Hello { .. } => unreachable!("clients.rs answers these"),
+            Op::Rejoin => Err(Failure::new(FailureKind::BadRequest, "this node is not excluded")
+                .hint(
+                    "To make it a new member anyway, create the empty file rejoin in its data \
+                 directory, and restart it.",
+                )),
             Op::Transfer { to } => {
                 self.transfer(NodeId::new(to), deadline).await?;
                 Ok(Answer::Done)
@@ -127,50 +121,25 @@ impl Gateway {
         }
     }
 
-    /// Refuses changes of the members that could stop the cluster.
-    async fn check_member_change(&self, machine: &str, payload: &[u8]) -> Result<(), Failure> {
-        if machine != MEMBERSHIP {
-            return Ok(());
+    async fn client_command(
+        &self,
+        machine: &str,
+        principal: &str,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<Answer, Failure> {
+        if let Some(why) = self.check_space(machine, &payload).await {
+            return Ok(Answer::Outcome { index: 0, outcome: Err(why) });
         }
-        match pgraft_membership::Command::decode(payload) {
-            Ok(pgraft_membership::Command::Remove { id }) => self.check_removal(id).await,
-            Ok(pgraft_membership::Command::Promote { id }) => self.check_promotion(id),
-            _ => Ok(()),
+        let checked = self.checked(machine, principal, &payload, deadline);
+        if let Some(refused) = in_time(deadline, checked).await? {
+            return Ok(refused);
         }
-    }
-
-    /// Refuses to promote a member that this node does not reach. The leader also checks that the
-    /// member has caught up.
-    fn check_promotion(&self, id: u64) -> Result<(), Failure> {
-        let peers = self.shared.transport.status();
-        if !peers.iter().any(|peer| peer.node.get() == id && !peer.connected) {
-            return Ok(());
-        }
-        let message = format!("member {id} cannot be promoted: this node does not reach it");
-        Err(Failure::new(FailureKind::BadRequest, message)
-            .hint("Start it. It is promoted automatically when it has caught up."))
-    }
-
-    /// Refuses to remove a voter unless this node reaches a majority of the other voters. Without a
-    /// majority, the cluster would stop.
-    async fn check_removal(&self, removed: u64) -> Result<(), Failure> {
-        let voters = self.ask(|reply| DriverRequest::Voters { reply }).await;
-        let (own, mut voters) = voters.ok_or_else(stopping)?;
-        let was_voter = NodeId::new(removed).is_some_and(|id| voters.remove(&id));
-        let peers = self.shared.transport.status();
-        let is_reached = |id: &&NodeId| {
-            **id == own || peers.iter().any(|peer| peer.node == **id && peer.connected)
+        let (index, outcome) = match machine {
+            MEMBERSHIP => Box::pin(self.change_members(principal, payload, deadline)).await?,
+            _ => self.command(machine, principal, payload, deadline).await?,
         };
-        let (reached, left) = (voters.iter().filter(is_reached).count(), voters.len());
-        if !was_voter || reached * 2 > left || left == 0 {
-            return Ok(());
-        }
-        let message = format!(
-            "member {removed} cannot be removed: this node reaches only {reached} of the {left} \
-             other voters, so the cluster would stop"
-        );
-        Err(Failure::new(FailureKind::BadRequest, message)
-            .hint("Start the others, or remove them first."))
+        Ok(Answer::Outcome { index: index.0, outcome })
     }
 
     /// Waits until this node's state is current, unless `stale` is set. Then waits for the answer
@@ -263,8 +232,7 @@ impl Gateway {
 
     async fn own_status(&self) -> Result<Answer, Failure> {
         let status = self.ask(|reply| DriverRequest::Status { reply }).await;
-        let report = status.and_then(|json| Answer::Json(json).into_report().ok());
-        report.map(|report| Answer::Status(Box::new(report))).ok_or_else(stopping)
+        status.map(Answer::Status).ok_or_else(stopping)
     }
 
     /// Gets the status report of the leader.
@@ -320,9 +288,9 @@ impl Gateway {
                 answer.map_or_else(PeerReply::refused, |()| PeerReply::Done)
             }
             Ok(PeerRequest::Prepare(sha256)) => self.serve_prepare(&sha256).await,
-            Ok(PeerRequest::Status) => {
-                PeerReply::Status(self.ask(|reply| DriverRequest::Status { reply }).await?)
-            }
+            Ok(PeerRequest::Status) => PeerReply::Status(
+                self.ask(|reply| DriverRequest::Status { reply }).await?.to_json(),
+            ),
             Ok(PeerRequest::ClientUrl) => {
                 // Clients that get the URL may connect at once.
                 self.caught_up().wait_for(|is_done| *is_done).await.ok()?;

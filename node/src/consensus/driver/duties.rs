@@ -1,6 +1,6 @@
 //! Duties of the leader that no client requests: it performs the effects that machines have
-//! requested, wakes machines, runs migrations, promotes learners that have caught up, and writes
-//! digests to the log.
+//! requested, tells `kv` that a term has begun, wakes machines, runs migrations, promotes learners
+//! that have caught up, and writes digests to the log.
 //!
 //! Every duty is a normal proposal, and a later leader proposes it again if it is still necessary.
 //! So a duty is not lost when the leader fails.
@@ -9,10 +9,12 @@ use bytes::Bytes;
 use pgraft_host::{Change, Command, Effect, MACHINES, Rejection};
 use pgraft_membership::{ConfRequest, ConfRequestKind, Member, Role};
 use pgraft_replica::limits::PROMOTE_LAG_ENTRIES_MAX;
-use pgraft_replica::{ConfChange, ConfChangeKind, Index, Input, NodeId, Proposal, Ticket, View};
+use pgraft_replica::{
+    ConfChange, ConfChangeKind, Index, Input, NodeId, Proposal, Refusal, Term, Ticket, View,
+};
 
-use super::{Driver, Waiter};
-use crate::machines::{MEMBERSHIP, NODE};
+use super::{Driver, Lifecycle, Waiter};
+use crate::machines::{KV, MEMBERSHIP, NODE, new_term};
 use crate::state::ApplierReport;
 
 /// Error code that tells a machine that its effect cannot be performed.
@@ -35,8 +37,12 @@ const KINDS: usize = 6;
 /// Remembers which duties were proposed last.
 #[derive(Debug, Default)]
 pub(super) struct Duties {
+    /// The duty that is in progress.
+    pub(super) in_flight: Option<Ticket>,
     last_digest: Index,
     last_kind: usize,
+    /// The last term whose beginning `kv` does not have to be told any more.
+    begun: Term,
 }
 
 impl Duties {
@@ -48,6 +54,12 @@ impl Duties {
         report: &ApplierReport,
         now_ms: u64,
     ) -> Option<Duty> {
+        if report.term == view.term
+            && std::mem::replace(&mut self.begun, view.term) != view.term
+            && report.wakes.iter().any(|(machine, _)| machine == KV)
+        {
+            return Some(begin_term(view.term));
+        }
         // The kinds take turns: a machine can ask for wake-ups without end, and a configuration
         // change may be refused for a long time.
         (1..=KINDS).find_map(|step| {
@@ -65,6 +77,13 @@ impl Duties {
         })
     }
 
+    /// A refused duty may have been the beginning of the term, which is harmless to repeat.
+    pub(super) fn on_refused(&mut self, why: &Refusal) {
+        if *why == Refusal::Busy {
+            self.begun = Term::default();
+        }
+    }
+
     fn digest(&mut self, report: &ApplierReport) -> Option<Duty> {
         let (index, digests) = &report.digests;
         if *index == Index::ZERO || self.last_digest.distance_to(*index) < DIGEST_EVERY_ENTRIES {
@@ -79,7 +98,8 @@ impl Duties {
 impl Driver {
     /// Proposes the next duty, if this node is the leader and no other duty is in progress.
     pub(super) fn do_duties(&mut self) {
-        if !self.leads() || self.duty_in_flight.is_some() || self.draining.is_some() {
+        if !self.leads() || self.duties.in_flight.is_some() || self.lifecycle != Lifecycle::Running
+        {
             return;
         }
         let view = self.parts.replica.view();
@@ -88,7 +108,7 @@ impl Driver {
         let Some(duty) = duty else { return };
         match duty {
             Duty::Propose(commands) => {
-                // `duty_in_flight` refers to the last command, so the next duty waits until all
+                // `in_flight` refers to the last command, so the next duty waits until all
                 // commands are done.
                 commands.iter().for_each(|command| self.propose_duty(command));
             }
@@ -105,7 +125,7 @@ impl Driver {
 
     fn begin_duty(&mut self) -> Ticket {
         let ticket = self.wait(Waiter::Duty);
-        self.duty_in_flight = Some(ticket);
+        self.duties.in_flight = Some(ticket);
         ticket
     }
 
@@ -115,8 +135,8 @@ impl Driver {
     }
 
     pub(super) fn on_duty_done(&mut self, ticket: Ticket) {
-        if self.duty_in_flight == Some(ticket) {
-            self.duty_in_flight = None;
+        if self.duties.in_flight == Some(ticket) {
+            self.duties.in_flight = None;
         }
     }
 
@@ -128,6 +148,10 @@ impl Driver {
             self.propose_duty(&command);
         }
     }
+}
+
+fn begin_term(term: Term) -> Duty {
+    Duty::Propose(new_term::commands(term).map(|command| system_command(KV, command)).into())
 }
 
 fn migration(report: &ApplierReport) -> Option<Duty> {
@@ -236,7 +260,7 @@ mod tests {
         View {
             id,
             role: pgraft_replica::Role::Leader,
-            term: pgraft_replica::Term(1),
+            term: Term(1),
             leader: Some(id),
             committed: Index::ZERO,
             applied: Index::ZERO,
@@ -269,6 +293,21 @@ mod tests {
         assert_ne!(next(), woken, "the migration has its turn");
         assert_eq!(next(), woken);
     }
+
+    #[test]
+    fn kv_is_told_of_a_new_term_once_if_it_has_leases() {
+        let mut report = ApplierReport { wakes: vec![(KV.to_owned(), 9)], ..Default::default() };
+        let mut duties = Duties::default();
+        assert_eq!(duties.next(&view(), &[], &report, 5), None, "earlier entries are not applied");
+        report.term = Term(1);
+        assert_eq!(duties.next(&view(), &[], &report, 5), Some(begin_term(Term(1))));
+        assert_eq!(duties.next(&view(), &[], &report, 5), None);
+        duties.on_refused(&Refusal::Busy);
+        assert_eq!(duties.next(&view(), &[], &report, 5), Some(begin_term(Term(1))));
+        report.wakes.clear();
+        assert_eq!(Duties::default().next(&view(), &[], &report, 5), None);
+    }
+
     #[test]
     fn only_a_node_that_has_caught_up_becomes_a_voter() {
         let id = NodeId::new(2).unwrap();

@@ -3,13 +3,17 @@
 
 use bytes::Bytes;
 use pgraft_membership::{Member, Role as MemberRole};
-use pgraft_replica::{Index, NodeId};
+use pgraft_replica::{Index, Input, NodeId};
+use pgraft_tls::Certificate;
+use pgraft_transport::ConnectionRefusal;
+use tokio::sync::oneshot;
 use tokio::time::Duration;
 
-use super::{Driver, End};
+use super::Driver;
 use crate::consensus::DriverEvent;
 use crate::consensus::log_writer::LogJob;
 use crate::machines::{MEMBERSHIP, NODE};
+use crate::node::finding::Finding;
 use crate::node::join_protocol::{JoinRequest, Welcome, address_book};
 use crate::state::readers::Readers;
 
@@ -20,8 +24,37 @@ const MEMBER_READ_PAUSE: Duration = Duration::from_millis(100);
 impl Driver {
     /// Answers a node that wants to join. The answer contains the genesis, the node id and the
     /// addresses of the peers.
-    pub(super) fn admit(&self, request: &Bytes) -> Result<Bytes, String> {
-        let request = JoinRequest::decode(request).map_err(|error| error.to_string())?;
+    pub(super) fn on_join(
+        &self,
+        request: &Bytes,
+        certificate: Option<&Certificate>,
+        reply: oneshot::Sender<Result<Bytes, String>>,
+    ) {
+        let answer = match JoinRequest::decode(request) {
+            Err(error) => Err(error.to_string()),
+            Ok(request) => match request.replaces.clone() {
+                None => self.admit(&request),
+                // Otherwise any node could remove any member that is down.
+                Some(name) if certificate.is_some_and(|it| !it.has_name(&name)) => {
+                    Err(format!("the certificate of the node does not contain its name {name}"))
+                }
+                Some(name) => {
+                    let (gateway, genesis) =
+                        (self.parts.gateway.clone(), self.parts.genesis.clone());
+                    tokio::spawn(async move {
+                        let JoinRequest { address, incarnation, .. } = request;
+                        let replaced = gateway.replace_member(&name, &address, incarnation).await;
+                        let welcome = replaced.map(|(id, all)| Welcome::new(&genesis, id, &all));
+                        let _gone = reply.send(welcome.map(|welcome| welcome.encode()));
+                    });
+                    return;
+                }
+            },
+        };
+        let _gone = reply.send(answer);
+    }
+
+    fn admit(&self, request: &JoinRequest) -> Result<Bytes, String> {
         let members = &self.parts.members;
         let welcome = |id| Welcome::new(&self.parts.genesis, id, members).encode();
         // A removed node that has lost its state does not know the members. It gets their
@@ -50,7 +83,8 @@ impl Driver {
         let fresh = member.incarnation == 0 && (new || request.incarnation != 0);
         if !same && !fresh {
             return Err(format!(
-                "node {} at {} has another data directory; remove the member and add it again",
+                "node {} at {} has another data directory; if it is lost, remove the member and \
+                 add it again",
                 member.id, member.address
             ));
         }
@@ -94,10 +128,28 @@ impl Driver {
         let own = self.parts.members.iter().find(|member| member.id == me.get());
         let known = own.map_or(0, |member| member.incarnation);
         if known != 0 && known != self.parts.incarnation {
-            let why = format!(
-                "node id {me} belongs to another data directory; remove the member and add it again"
-            );
-            self.end.get_or_insert(End::Failed(why));
+            self.exclude(Finding::id_taken(me));
+        }
+    }
+
+    pub(super) fn on_refused_by(&mut self, peer: NodeId, why: &ConnectionRefusal) {
+        match why {
+            // An empty directory begins with the id that the member had when the cluster was
+            // founded. The member may have joined anew since.
+            ConnectionRefusal::Removed if self.has_just_founded() => {
+                self.exclude(Finding::refused_by(peer));
+            }
+            ConnectionRefusal::Removed => self.step(Input::RemovedByPeers),
+            // This refusal is fatal only while the member list does not contain this data
+            // directory. Once it does, the mistake is on the side of `peer`, which may belong to an
+            // earlier cluster.
+            ConnectionRefusal::Incarnation if !self.is_announced() => {
+                self.exclude(Finding::refused_by(peer));
+            }
+            other => {
+                let node = self.name_of(peer);
+                tracing::warn!(node, why = %other, "peer refuses connections from this node");
+            }
         }
     }
 
@@ -128,8 +180,14 @@ impl Driver {
         peers.iter().any(|peer| peer.node == leader && !peer.connected).then_some(leader)
     }
 
+    /// Whether this node has created its files from its settings, and has applied nothing.
+    fn has_just_founded(&self) -> bool {
+        let view = self.parts.replica.view();
+        view.applied == Index::ZERO && view.voters.contains(&view.id)
+    }
+
     /// Whether this node's member list contains its data directory.
-    pub(super) fn is_announced(&self) -> bool {
+    fn is_announced(&self) -> bool {
         let (me, incarnation) = (self.parts.replica.view().id.get(), self.parts.incarnation);
         self.parts.members.iter().any(|one| one.id == me && one.incarnation == incarnation)
     }

@@ -53,13 +53,6 @@ impl Counts {
 }
 
 impl Driver {
-    /// Publishes that this node is not the leader any more, before another node can become the
-    /// leader.
-    pub(super) fn step_aside(&mut self) {
-        self.stepping_aside = true;
-        self.publish();
-    }
-
     /// Logs a change of the leader, and the beginning of an election. The other changes of the role
     /// are logged only at the level `debug`.
     pub(super) fn log_role(&self, change: &RoleChange) {
@@ -90,7 +83,8 @@ impl Driver {
     /// When this node stops being the leader if no more heartbeats are answered. 0 if it is not the
     /// leader, is handing over leadership, or is changing the configuration.
     fn leader_until_ns(&self, view: &View) -> u64 {
-        if view.role != Role::Leader || view.transferring || view.joint || self.stepping_aside {
+        let is_handing_over = view.transferring || !self.transferring.is_empty();
+        if view.role != Role::Leader || is_handing_over || view.joint {
             return 0;
         }
         let now_ns = self.parts.env.boottime_ns();
@@ -129,11 +123,6 @@ impl Driver {
             log_writes: self.parts.log.writes(),
             pid: self.pid,
         }
-    }
-
-    /// The report as JSON.
-    pub(super) fn report_json(&self) -> String {
-        self.report().to_json()
     }
 
     /// The report about this node, the members and the connections to them.

@@ -105,12 +105,12 @@ impl Driver {
             }
             Some(Waiter::Transfer(reply)) => {
                 self.transferring.retain(|waiting| *waiting != ticket);
-                self.stepping_aside = !self.transferring.is_empty();
                 let _gone = reply.send(Err(why));
             }
             Some(Waiter::Duty) => {
                 tracing::debug!(?why, "a duty was refused");
                 self.on_duty_done(ticket);
+                self.duties.on_refused(&why);
                 if let Refusal::ConfChange(error) = why {
                     self.give_up_change(&error.to_string());
                 }

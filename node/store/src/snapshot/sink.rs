@@ -6,7 +6,7 @@
 
 use std::path::PathBuf;
 
-use pgraft_replica::{ConfState, SnapshotMeta};
+use pgraft_replica::{ConfState, Index, SnapshotMeta};
 use rusqlite::Connection;
 
 use crate::connection::{self, Purpose};
@@ -82,13 +82,15 @@ impl SnapshotSink {
     }
 
     /// Like [`SnapshotSink::finish`], for the first state of a new cluster. The state gets an empty
-    /// Raft configuration, because the new cluster has other members.
+    /// Raft configuration, because the new cluster has other members. Its applied index is higher
+    /// than that of the snapshot by `skipped`.
     ///
     /// # Errors
     /// As [`SnapshotParser::finish`]. The file is then deleted.
-    pub fn finish_for_new_cluster(mut self) -> Result<SnapshotContent, SinkError> {
+    pub fn finish_for_new_cluster(mut self, skipped: u64) -> Result<SnapshotContent, SinkError> {
         let content = std::mem::take(&mut self.parser).finish()?;
-        let meta = Meta { conf: ConfState::default(), ..content.meta.clone() };
+        let applied = Index(content.meta.applied.0.saturating_add(skipped));
+        let meta = Meta { applied, conf: ConfState::default(), ..content.meta.clone() };
         self.complete(&meta, &content)?;
         Ok(content)
     }

@@ -50,6 +50,18 @@ impl SnapshotSource {
         Ok(SnapshotSource { reader, meta, totals, stage: Stage::Header, number: 0, last, pending })
     }
 
+    /// Opens the newest generation that can be read, for a node whose raft.db cannot be trusted.
+    ///
+    /// # Errors
+    /// The error of the oldest generation, if none can be read.
+    pub fn open_newest(disk: &Disk) -> Result<SnapshotSource, OpenError> {
+        let mut opened = Err(OpenError::Missing { path: disk.state_path(0) });
+        for generation in disk.generations()?.into_iter().rev() {
+            opened = opened.or_else(|_| SnapshotSource::open(disk, generation));
+        }
+        opened
+    }
+
     /// The metadata of the snapshot.
     pub fn meta(&self) -> SnapshotMeta {
         self.meta.snapshot()

@@ -125,9 +125,7 @@ fn error_for_a_damaged_log_explains_the_repair() {
         let refused = refused_log(&disk);
         assert!(matches!(refused, OpenError::DamagedLog { .. }), "{damage}: {refused:?}");
         let message = refused.to_string();
-        for advice in ["move the data directory away", "remove the member", "add it again"] {
-            assert!(message.contains(advice), "{message}");
-        }
+        assert!(message.contains("must not take part again under its id"), "{message}");
     }
 }
 

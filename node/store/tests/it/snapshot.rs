@@ -97,7 +97,7 @@ fn a_new_cluster_gets_the_rows_without_the_members() {
         };
         parser.write(chunk, &mut count).unwrap();
     }
-    let content = sink.finish_for_new_cluster().unwrap();
+    let content = sink.finish_for_new_cluster(0).unwrap();
     assert_eq!(content, parser.finish().unwrap());
     assert_eq!(rows, content.totals.values().map(|totals| totals.rows).sum::<u64>());
     let copy = StateStore::open(&fixture.disk, 1).unwrap();

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     fn event() -> NetworkEvent {
-        NetworkEvent::Join { request: Bytes::new(), reply: oneshot::channel().0 }
+        NetworkEvent::Join { request: Bytes::new(), certificate: None, reply: oneshot::channel().0 }
     }
 
     #[tokio::test(start_paused = true)]

@@ -282,7 +282,7 @@ async fn a_node_that_knows_the_token_may_ask_to_join() {
     let asked = tokio::spawn(ask(b"let me in", b"three"));
     let reply = node
         .until(|event| match event {
-            NetworkEvent::Join { request, reply } if request == "three" => Some(reply),
+            NetworkEvent::Join { request, reply, .. } if request == "three" => Some(reply),
             _ => None,
         })
         .await;

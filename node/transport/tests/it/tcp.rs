@@ -73,7 +73,7 @@ async fn requests_snapshots_and_joins_work() {
         while let Some(event) = two.events.recv().await {
             match event {
                 NetworkEvent::Rpc { body, reply, .. } => reply.send(body).unwrap(),
-                NetworkEvent::Join { request, reply } => reply.send(Ok(request)).unwrap(),
+                NetworkEvent::Join { request, reply, .. } => reply.send(Ok(request)).unwrap(),
                 NetworkEvent::SnapshotBegin { sink, .. } => {
                     let (parts, mut receiver) = mpsc::channel(2);
                     sink.send(Some(parts)).unwrap();

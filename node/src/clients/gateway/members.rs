@@ -1,0 +1,181 @@
+//! Changes of the members. The membership machine makes one change at a time and rejects a second
+//! one, so a request waits here until the previous change is complete.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use pgraft_host::Outcome;
+use pgraft_membership::{Command, Member, Query, Rejection, Reply, Role};
+use pgraft_replica::{Index, NodeId};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{Gateway, RETRY_MS, in_time, stopping};
+use crate::clients::rpc::{Failure, FailureKind};
+use crate::consensus::DriverRequest;
+use crate::machines::{MEMBERSHIP, NODE};
+
+/// Rejection by the membership machine: another change is in progress.
+const BUSY: u32 = Rejection::Busy(0, Role::Joining).code();
+/// A request stops waiting this long before its deadline, so that the machine can still say why it
+/// rejects the change.
+const ANSWER_TIME: Duration = Duration::from_millis(300);
+/// Time in which the replacement of a member must begin, and time for all its steps. The second is
+/// long, because a member that was removed must also be added again.
+const REPLACE_BEGIN_TIME: Duration = Duration::from_secs(3);
+const REPLACE_TIME: Duration = Duration::from_secs(60);
+
+impl Gateway {
+    /// Sends a client's command to the membership machine, when no other change is in progress.
+    pub(super) async fn change_members(
+        &self,
+        principal: &str,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<(Index, Outcome), Failure> {
+        let until = deadline - ANSWER_TIME;
+        loop {
+            self.members_after_change(until, deadline).await?;
+            match Command::decode(&payload) {
+                Ok(Command::Remove { id }) => self.check_removal(id).await?,
+                Ok(Command::Promote { id }) => self.check_promotion(id)?,
+                _ => {}
+            }
+            match self.command(MEMBERSHIP, principal, payload.clone(), deadline).await? {
+                (_, Err(rejection)) if rejection.code == BUSY && Instant::now() < until => {}
+                answer => return Ok(answer),
+            }
+        }
+    }
+
+    /// Replaces the member `name` by a new one with the same name and address, whose data directory
+    /// has this incarnation. Returns its id and all members. Several nodes may do this at the same
+    /// time.
+    ///
+    /// # Errors
+    /// A message for the node that wants to join anew.
+    pub(crate) async fn replace_member(
+        &self,
+        name: &str,
+        address: &str,
+        incarnation: u128,
+    ) -> Result<(u64, Vec<Member>), String> {
+        let (begin_by, deadline) =
+            (Instant::now() + REPLACE_BEGIN_TIME, Instant::now() + REPLACE_TIME);
+        let named = |members: &[Member]| {
+            members.iter().find(|one| one.role != Role::Gone && one.name == name).cloned()
+        };
+        let members = self.members_after_change(begin_by, begin_by).await;
+        let members = members.map_err(|failure| failure.message)?;
+        // A node cannot add itself, so that a removed member stays removed.
+        let old = named(&members).ok_or_else(|| {
+            format!("{name} is not a member; run `pgraft member add {name} {address}` on a member")
+        })?;
+        if old.address != address {
+            return Err(format!("member {name} has the address {}, not {address}", old.address));
+        }
+        if old.incarnation == incarnation {
+            return Ok((old.id, members));
+        }
+        self.check_replacement(&old).await?;
+        while Instant::now() < deadline {
+            if let Ok(members) = self.members_after_change(deadline, deadline).await {
+                let command = match named(&members) {
+                    Some(new) if new.incarnation == incarnation => return Ok((new.id, members)),
+                    Some(Member { id, incarnation: 0, role: Role::Learner, .. }) => {
+                        Command::Announce { id, incarnation }
+                    }
+                    Some(Member { id, .. }) if id == old.id => {
+                        self.check_replacement(&old).await?;
+                        Command::Remove { id }
+                    }
+                    Some(other) => return Err(format!("{name} is now member {}", other.id)),
+                    None => Command::Add { id: 0, name: name.into(), address: address.into() },
+                };
+                // The next member list shows whether the command took effect.
+                let sent = self.command(MEMBERSHIP, NODE, command.encode().into(), deadline).await;
+                if matches!(sent, Ok((_, Ok(_)))) {
+                    continue;
+                }
+            }
+            sleep(Duration::from_millis(10 * RETRY_MS)).await;
+        }
+        Err(format!("member {name} was not replaced in time"))
+    }
+
+    /// Refuses to replace a member that is running: the asking node is then a copy of it.
+    async fn check_replacement(&self, old: &Member) -> Result<(), String> {
+        let voters = self.ask(|reply| DriverRequest::Voters { reply }).await;
+        let (own, _) = voters.ok_or_else(|| stopping().message)?;
+        let peers = self.shared.transport.status();
+        if own.get() == old.id || peers.iter().any(|it| it.node.get() == old.id && it.connected) {
+            let Member { name, address, .. } = old;
+            return Err(format!(
+                "member {name} is running at {address}; give this node its own name and address"
+            ));
+        }
+        self.check_removal(old.id).await.map_err(|failure| failure.message)
+    }
+
+    /// The current member list, as soon as no change is in progress, or at the time `until`.
+    async fn members_after_change(
+        &self,
+        until: Instant,
+        deadline: Instant,
+    ) -> Result<Vec<Member>, Failure> {
+        self.wait_until_readable(deadline).await?;
+        loop {
+            let query = Query::Members.encode();
+            let answer = self.readers.query(MEMBERSHIP.to_owned(), NODE.to_owned(), query);
+            let answer = in_time(deadline, answer).await?;
+            let reply = answer.outcome.as_deref().ok().and_then(|reply| Reply::decode(reply).ok());
+            // The machine answers no query while it is being upgraded. Its rejection of the command
+            // then explains this.
+            let members =
+                if let Some(Reply::Members(members)) = reply { members } else { Vec::new() };
+            let is_changing =
+                |one: &Member| matches!(one.role, Role::Joining | Role::Promoting | Role::Leaving);
+            if !members.iter().any(is_changing) {
+                return Ok(members);
+            }
+            match timeout_at(until, self.readers.wait_until_applied(answer.index.next())).await {
+                Ok(Some(_)) => {}
+                Ok(None) => return Err(stopping()),
+                Err(_elapsed) => return Ok(members),
+            }
+        }
+    }
+
+    /// Refuses to promote a member that this node does not reach. The leader also checks that the
+    /// member has caught up.
+    fn check_promotion(&self, id: u64) -> Result<(), Failure> {
+        let peers = self.shared.transport.status();
+        if !peers.iter().any(|peer| peer.node.get() == id && !peer.connected) {
+            return Ok(());
+        }
+        let message = format!("member {id} cannot be promoted: this node does not reach it");
+        Err(Failure::new(FailureKind::BadRequest, message)
+            .hint("Start it. It is promoted automatically when it has caught up."))
+    }
+
+    /// Refuses to remove a voter unless this node reaches a majority of the other voters. Without a
+    /// majority, the cluster would stop.
+    async fn check_removal(&self, removed: u64) -> Result<(), Failure> {
+        let voters = self.ask(|reply| DriverRequest::Voters { reply }).await;
+        let (own, mut voters) = voters.ok_or_else(stopping)?;
+        let was_voter = NodeId::new(removed).is_some_and(|id| voters.remove(&id));
+        let peers = self.shared.transport.status();
+        let is_reached = |id: &&NodeId| {
+            **id == own || peers.iter().any(|peer| peer.node == **id && peer.connected)
+        };
+        let (reached, left) = (voters.iter().filter(is_reached).count(), voters.len());
+        if !was_voter || reached * 2 > left || left == 0 {
+            return Ok(());
+        }
+        let message = format!(
+            "member {removed} cannot be removed: this node reaches only {reached} of the {left} \
+             other voters, so the cluster would stop"
+        );
+        Err(Failure::new(FailureKind::BadRequest, message)
+            .hint("Start the others, or remove them first."))
+    }
+}
