@@ -46,11 +46,12 @@ const STATE_SURVIVES: &str = "state.db survives crashes";
 const MODULE_IS_MISSING: &str = "which is not compiled on this node";
 
 /// Allowed reasons for a node to end by itself: a part of its error message, and the mark.
-const EXPECTED_ENDS: [(&str, &str); 9] = [
+const EXPECTED_ENDS: [(&str, &str); 10] = [
     ("disk I/O error", "node_stopped_on_io_error"),
     ("full", "disk_full_seen"),
     ("is a copy", "node_refused_old_disk"),
     ("acknowledged entries were lost", "log_loss_noticed"),
+    ("has committed another entry", "other_history_noticed"),
     ("has not answered", "node_stopped_on_slow_disk"),
     ("start again to fetch it", "state_rebuilt"),
     ("belongs to another data directory", "node_refused_wiped_disk"),
@@ -210,7 +211,7 @@ impl Journal {
         drop(inner);
         let explained = match known {
             _ if causes.damaged => true,
-            None | Some((_, "log_loss_noticed")) => false,
+            None | Some((_, "log_loss_noticed" | "other_history_noticed")) => false,
             Some((_, "node_stopped_on_io_error" | "disk_full_seen" | "state_rebuilt")) => {
                 causes.failing
             }

@@ -93,6 +93,9 @@ pub enum Fault {
     /// Kills the process. The node comes back after `for_ms` with an older copy of its disk. It
     /// must refuse to start or do no harm; after that it is replaced.
     OldDisk { target: Target },
+    /// An accident that involves all three nodes of a cluster. Afterwards, an excluded node joins
+    /// anew.
+    Accident { kind: AccidentKind },
     /// The disk reports syncs as done without doing them. It does them when the fault ends.
     LyingSync { target: Target },
     /// The `after`-th write or sync from now on (0 = the next one) fails once with EIO. The node
@@ -128,6 +131,20 @@ pub enum Fault {
     /// which has a different built-in `kv` module than the cluster runs. The next such fault on
     /// this node switches back to the first build.
     OtherBuild { target: Target },
+}
+
+/// Accidents in which disks lose data, and a node can still notice that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AccidentKind {
+    /// A follower is rolled back, ends, and is started again. Then the leader fails, and a follower
+    /// that has missed the same writes returns.
+    RolledBack,
+    /// Both followers start with empty disks and their first settings. Then the leader fails.
+    Emptied,
+    /// A follower that was rolled back elects a leader that lacks a committed entry. Then the old
+    /// leader returns.
+    OtherHistory,
 }
 
 /// The module that an upgrade installs.
@@ -188,6 +205,7 @@ impl Fault {
             | Fault::SlowLink { .. }
             | Fault::CrashAll { .. }
             | Fault::Upgrade { .. }
+            | Fault::Accident { .. }
             | Fault::AddNode => None,
         }
     }

@@ -326,7 +326,7 @@ macro_rules! files {
 }
 
 /// The names and texts of the built-in files.
-const FILES: [(&str, &str); 39] = files![
+const FILES: [(&str, &str); 40] = files![
     "quiet",
     "register-hot-key",
     "crowd",
@@ -352,6 +352,7 @@ const FILES: [(&str, &str); 39] = files![
     "lying-disk",
     "rot",
     "old-disk",
+    "accidents",
     "wipe-and-rejoin",
     "membership",
     "live-upgrade",

@@ -23,6 +23,7 @@
 //!   raft_checker   checks the rules of Raft, and writes the committed log into the journal
 //! ```
 
+mod accident;
 mod cluster;
 mod environment;
 mod foreign_node;

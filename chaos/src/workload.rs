@@ -28,7 +28,9 @@ use crate::seed::Rng;
 use append::Append;
 use bank::Bank;
 pub use custom::Custom;
-pub(crate) use kv::{all_keys_query, is_empty, leftover_key_queries, without_revisions};
+pub(crate) use kv::{
+    all_keys_query, is_empty, leftover_key_queries, put_of_an_unused_key, without_revisions,
+};
 use large::Large;
 use leases::Leases;
 use locks::Locks;

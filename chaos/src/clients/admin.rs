@@ -40,6 +40,15 @@ pub(crate) enum Change {
         /// The mark to report when the node has become a voter.
         mark: &'static str,
     },
+    /// Lets an excluded node join anew.
+    Rejoin {
+        place: u64,
+        name: String,
+        /// `host:port`.
+        address: String,
+    },
+    /// Writes a key that no workload uses, on this node.
+    Write { place: u64 },
     /// Transfers leadership to the node at this address.
     Transfer {
         /// `host:port`.
@@ -59,6 +68,8 @@ impl fmt::Display for Change {
         match self {
             Change::Remove { address } => write!(f, "remove {address}"),
             Change::Add { name, address, .. } => write!(f, "add {name} at {address}"),
+            Change::Rejoin { name, .. } => write!(f, "rejoin {name}"),
+            Change::Write { place } => write!(f, "write on n{place}"),
             Change::Transfer { address } => write!(f, "transfer to {address}"),
             Change::Upgrade { to, .. } => write!(f, "{to}"),
         }
@@ -82,7 +93,7 @@ impl Changes {
     fn is_superseded(&self, change: &Change) -> bool {
         let waiting = self.waiting.borrow();
         match change {
-            Change::Add { address: added, .. } => waiting
+            Change::Add { address: added, .. } | Change::Rejoin { address: added, .. } => waiting
                 .iter()
                 .any(|later| matches!(later, Change::Remove { address } if address == added)),
             Change::Upgrade { .. } => {
@@ -93,7 +104,7 @@ impl Changes {
                 };
                 waiting.iter().any(before)
             }
-            Change::Remove { .. } | Change::Transfer { .. } => false,
+            Change::Remove { .. } | Change::Transfer { .. } | Change::Write { .. } => false,
         }
     }
 
@@ -148,7 +159,10 @@ impl Admin {
             if self.changes.is_superseded(change) {
                 return;
             }
-            let up = self.roster.up();
+            let up = match change {
+                Change::Write { place } => vec![*place],
+                _ => self.roster.up(),
+            };
             if let Some(node) = up.get(attempt as usize % up.len().max(1))
                 && match &upgrading {
                     Some(upgrading) => {
@@ -196,6 +210,15 @@ impl Admin {
                     }
                 }
             }
+            Change::Rejoin { place, name, address } => {
+                let member = present.find(|one| one.address == *address);
+                self.try_rejoin(node, *place, member, (name, address)).await
+            }
+            Change::Write { .. } => {
+                let payload = crate::workload::put_of_an_unused_key();
+                let op = Op::Command { machine: crate::modules::KV.to_owned(), payload };
+                matches!(send_request(&self.roster, node, op).await, Some(Answer::Outcome { .. }))
+            }
             Change::Transfer { address } => match present.find(|one| one.address == *address) {
                 Some(member) if member.role == Role::Voter => {
                     let answer =
@@ -213,6 +236,30 @@ impl Admin {
             },
             Change::Upgrade { .. } => unreachable!("`Upgrading` handles upgrades"),
         }
+    }
+
+    /// Returns true when the node at `place` runs as a voter. `member` has its address.
+    async fn try_rejoin(
+        &self,
+        node: u64,
+        place: u64,
+        member: Option<&Member>,
+        (name, address): (&str, &str),
+    ) -> bool {
+        let Some(member) = member else {
+            // The nodes that were replacing the member have failed between two steps.
+            let (name, address) = (name.to_owned(), address.to_owned());
+            command(&self.roster, node, &Command::Add { id: 0, name, address }).await;
+            return false;
+        };
+        let answer = send_request(&self.roster, place, Op::Rejoin).await;
+        let Some(Answer::Failed(failure)) = answer else { return false };
+        // A node that takes part refuses the request.
+        let is_done = failure.kind == FailureKind::BadRequest && member.role == Role::Voter;
+        if is_done {
+            self.journal.mark("excluded_node_rejoined");
+        }
+        is_done
     }
 }
 

@@ -203,7 +203,7 @@ fn is_removal(fault: &Fault) -> bool {
 /// Whether the node comes back without data that it acknowledged.
 fn loses_acknowledged(fault: &Fault) -> bool {
     match fault {
-        Fault::OldDisk { .. } | Fault::Misdirect { .. } => true,
+        Fault::OldDisk { .. } | Fault::Accident { .. } | Fault::Misdirect { .. } => true,
         Fault::BitFlip { state, .. } => !state,
         _ => false,
     }

@@ -174,6 +174,7 @@ fn has_special_budget(kind: Kind) -> bool {
         kind,
         Kind::Wipe
             | Kind::OldDisk
+            | Kind::Accident
             | Kind::LyingSync
             | Kind::LyingPowerLoss
             | Kind::Misdirect

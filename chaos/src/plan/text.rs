@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use super::{Fault, Plan, Point, Step, Target, UpgradeTo};
+use super::{AccidentKind, Fault, Plan, Point, Step, Target, UpgradeTo};
 
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -97,6 +97,11 @@ fn write_disk(f: &mut fmt::Formatter<'_>, fault: &Fault) -> fmt::Result {
     match fault {
         Fault::Wipe { target } => write!(f, "wipe {target}"),
         Fault::OldDisk { target } => write!(f, "older disk for {target}"),
+        Fault::Accident { kind } => f.write_str(match kind {
+            AccidentKind::RolledBack => "roll back a follower, then lose the leader",
+            AccidentKind::Emptied => "empty both followers, then lose the leader",
+            AccidentKind::OtherHistory => "lose a write on both followers, then return the leader",
+        }),
         Fault::LyingSync { target } => write!(f, "lying syncs on {target}"),
         Fault::DiskError { target, on_sync, after } => {
             let call = if *on_sync { "sync" } else { "write" };

@@ -50,6 +50,8 @@ pub enum Kind {
     Wipe,
     /// A node comes back with an older copy of its disk.
     OldDisk,
+    /// Disks of several nodes are rolled back or emptied, in a cluster of three nodes.
+    Accident,
     /// A disk reports syncs without doing them.
     LyingSync,
     /// A disk reports syncs without doing them, and then the power fails.
@@ -120,7 +122,7 @@ impl Kind {
             Kind::Misdirect => (true, true, Some(SizeKey::After)),
             Kind::ClockJump => (true, false, Some(SizeKey::Ms)),
             Kind::ClockSkew => (true, true, Some(SizeKey::Permille)),
-            Kind::AddNode | Kind::Transfer | Kind::Upgrade => (false, false, None),
+            Kind::AddNode | Kind::Transfer | Kind::Upgrade | Kind::Accident => (false, false, None),
             Kind::RemoveNode => (true, false, None),
         }
     }
@@ -130,7 +132,7 @@ impl Kind {
         match self {
             // In a ring of three, every node still reaches all others.
             Kind::Ring => 4,
-            Kind::Bridge => 3,
+            Kind::Bridge | Kind::Accident => 3,
             Kind::Partition
             | Kind::OneWay
             | Kind::SlowLink

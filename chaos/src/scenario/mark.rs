@@ -3,7 +3,7 @@
 //! scenario should test, so it fails. The clients, the simulation and `real` report the marks.
 
 /// Every mark with its meaning, sorted by name.
-pub const MARKS: [(&str, &str); 60] = [
+pub const MARKS: [(&str, &str); 64] = [
     ("bit_flipped", "a bit of a stored file flipped"),
     ("clock_jumped", "the wall clock of a running node jumped"),
     ("crash_inside_commit", "a process died between the first and the last disk call of a commit"),
@@ -13,6 +13,8 @@ pub const MARKS: [(&str, &str); 60] = [
     ("disk_filled", "a disk had no space left"),
     ("disk_full_seen", "a write was refused because the disk was full"),
     ("disk_slowed", "every job of a disk took longer"),
+    ("emptied_nodes_left_alone", "the leader failed while two nodes ran with empty disks"),
+    ("excluded_node_rejoined", "an excluded node became a voter again under its old name"),
     ("fault_began", "a fault of any other kind began"),
     ("follower_forwarded", "a follower forwarded a client's request to the leader"),
     ("frame_refused", "a node refused a damaged or foreign frame"),
@@ -55,8 +57,10 @@ pub const MARKS: [(&str, &str); 60] = [
     ("node_stopped_on_slow_disk", "a node stopped because its disk had not answered for too long"),
     ("old_disk_returned", "a node came back with an older copy of its disk"),
     ("other_build_started", "a node came back with a build that carries another module"),
+    ("other_history_noticed", "a node stopped because the leader had other committed entries"),
     ("power_lost", "a machine lost power"),
     ("read_refused_without_quorum", "a linearizable read was refused because of no majority"),
+    ("rolled_back_node_met_follower", "a rolled-back node was alone with a node that was behind"),
     ("session_reply_replayed", "a repeated command was answered with the reply of the first time"),
     ("snapshot_installed", "a follower replaced its state by a snapshot"),
     ("snapshot_sent", "a leader sent a snapshot"),

@@ -31,9 +31,8 @@ const FAILURES_MAX: u32 = 40;
 const DAMAGED_FAILURES_MAX: u32 = 3;
 /// If a node ran for this time, its next failure is the first in a row.
 const STABLE_UPTIME: Duration = Duration::from_secs(5);
-/// Messages of a node that an administrator has to replace, because its disk must not be used
-/// again.
-const DISK_IS_UNUSABLE: [&str; 2] = ["is a copy", "remove the member and add it again"];
+/// Part of the last message of a node that has stored a finding.
+const IS_EXCLUDED: &str = "is excluded from now on";
 
 /// When a stopped node starts again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +64,8 @@ pub(super) struct Place {
     pub(super) causes: Causes,
     /// Whether the disk is empty. Then the nemesis has already planned the replacement.
     pub(super) wiped: bool,
+    /// The node has ended with a finding, and no administrator has reacted yet.
+    pub(super) excluded: bool,
     /// Older copies of the disk.
     pub(super) images: Vec<Image>,
     generation: u32,
@@ -215,6 +216,7 @@ impl Cluster {
             up_since: self.now(),
             causes: Causes::default(),
             wiped: false,
+            excluded: false,
             images: Vec::new(),
             generation: 0,
             other_build: Rc::clone(&other_build),
@@ -301,6 +303,10 @@ impl Cluster {
             if place.process.follow_disk() {
                 self.journal.mark("crash_inside_commit");
             }
+            if place.process.take_rejoined() {
+                place.causes.damaged = false;
+                place.images.clear();
+            }
             match place.process.state() {
                 ProcessState::Up => {}
                 ProcessState::Dead => self.clean_up(number, None),
@@ -356,7 +362,8 @@ impl Cluster {
                 let steady = now.saturating_sub(place.up_since) >= STABLE_UPTIME;
                 place.failures = if steady { 1 } else { place.failures + 1 };
                 self.journal.note_end(number, &why, causes);
-                after_failure(place, &why, now)
+                place.excluded |= why.contains(IS_EXCLUDED);
+                after_failure(place, now)
             }
             Some(None) | None => NextStart::At(now + down_for.unwrap_or(RESTART_DELAY)),
         };
@@ -427,7 +434,7 @@ impl Cluster {
         place.generation = generation;
         place.process.disk.restore(&Image::default());
         (place.causes.damaged, place.causes.removed, place.wiped) = (false, false, false);
-        place.failures = 0;
+        (place.failures, place.excluded) = (0, false);
         place.images.clear();
         *place.settings.borrow_mut() = settings;
         self.name(number)
@@ -446,7 +453,7 @@ impl Cluster {
             let item = item?;
             std::fs::copy(item.path(), copy.join(item.file_name()))?;
         }
-        std::fs::rename(&folder, folder.with_extension("original"))?;
+        std::fs::remove_dir_all(&folder)?;
         std::fs::rename(&copy, &folder)
     }
 
@@ -465,11 +472,9 @@ impl Cluster {
 }
 
 /// Decides how a node comes back after a failure.
-fn after_failure(place: &Place, why: &str, now: Duration) -> NextStart {
-    let damaged = place.causes.damaged;
-    let failed_too_often = damaged && place.failures >= DAMAGED_FAILURES_MAX;
-    let unusable = damaged && DISK_IS_UNUSABLE.iter().any(|text| why.contains(text));
-    if !place.wiped && (failed_too_often || unusable) {
+fn after_failure(place: &Place, now: Duration) -> NextStart {
+    let failed_too_often = place.causes.damaged && place.failures >= DAMAGED_FAILURES_MAX;
+    if failed_too_often && !place.wiped && !place.excluded {
         NextStart::Replaced
     } else if place.failures > FAILURES_MAX {
         NextStart::WhenAsked

@@ -79,6 +79,10 @@ impl Environment for SimEnvironment {
         Disk { dir: dir.to_owned(), vfs: Some(self.process.disk.vfs()) }
     }
 
+    fn databases_were_moved(&self) {
+        self.process.rejoins();
+    }
+
     fn modules(&self) -> Option<Arc<BuiltInModules>> {
         // Processes share only the built-in modules. Each process loads other modules itself.
         Some(Arc::new(self.modules.fork()))

@@ -10,6 +10,7 @@ use pgraft_sim_disk::Image;
 
 use crate::clients::admin::{Change, Changes};
 use crate::plan::{ARMED_MS, Fault, Plan, Step, Target, UpgradeTo};
+use crate::sim::accident::Accident;
 use crate::sim::cluster::{Cluster, NextStart};
 use crate::sim::links::Noise;
 use crate::sim::process::ProcessState;
@@ -37,6 +38,7 @@ pub(super) struct Nemesis {
     /// Places with an empty disk, and the name of their new member. The node starts when its member
     /// is being added, after the old member was removed.
     renewed: BTreeMap<u64, String>,
+    accident: Option<Accident>,
 }
 
 /// A fault that has begun.
@@ -70,6 +72,7 @@ impl Nemesis {
             wants_images,
             replace_at: BTreeMap::new(),
             renewed: BTreeMap::new(),
+            accident: None,
         }
     }
 
@@ -123,8 +126,13 @@ impl Nemesis {
     }
 
     /// Replaces nodes as an administrator does: those that cannot be used any more, and those with
-    /// an older disk. This also happens after the safety phase.
+    /// an older disk. An excluded node joins anew. This also happens after the safety phase.
     pub(super) fn replace_nodes(&mut self, cluster: &mut Cluster) {
+        self.accident.take_if(|accident| !accident.advance(cluster, &self.changes));
+        if self.accident.is_some() {
+            return;
+        }
+        self.rejoin_excluded(cluster);
         let now = cluster.now();
         let mut places = cluster.to_be_replaced();
         places.extend(self.replace_at.iter().filter(|(_, at)| **at <= now).map(|(place, _)| place));
@@ -142,6 +150,21 @@ impl Nemesis {
             }
             !starts
         });
+    }
+
+    fn rejoin_excluded(&mut self, cluster: &mut Cluster) {
+        let waiting = cluster.places.iter_mut().filter(|(_, node)| node.excluded && !node.wiped);
+        let places: Vec<u64> = waiting
+            .map(|(place, node)| {
+                node.excluded = false;
+                *place
+            })
+            .collect();
+        for place in places.into_iter().filter(|place| cluster.is_member(*place)) {
+            self.replace_at.remove(&place);
+            let (name, address) = (cluster.name(place), Cluster::address(place));
+            self.changes.push(Change::Rejoin { place, name, address });
+        }
     }
 
     /// Kills a node after its misdirected write, before it writes much more.
@@ -195,6 +218,9 @@ impl Nemesis {
         let lasts = if step.fault.waits() { ARMED_MS } else { step.for_ms };
         self.active.insert(number, Active { ends: at + Duration::from_millis(lasts), place });
         self.begin_network(cluster, number, &step.fault, place);
+        if let Fault::Accident { kind } = step.fault {
+            self.accident = self.accident.take().or_else(|| Accident::new(kind, cluster));
+        }
         if let Some(place) = place {
             let down_for = Duration::from_millis(step.for_ms);
             self.begin_process(cluster, number, &step.fault, place, down_for);

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use pgraft_node::Ended;
-use pgraft_sim_disk::SimDisk;
+use pgraft_sim_disk::{Image, SimDisk};
 use pgraft_watch as watch;
 
 use crate::plan::Point;
@@ -45,6 +45,10 @@ pub(super) struct Process {
     /// The disk of the computer.
     pub(super) disk: SimDisk,
     dead: AtomicBool,
+    /// Whether the checker of Raft sees the steps of the node.
+    observed: AtomicBool,
+    /// The node has joined anew since [`Process::take_rejoined`] was last called.
+    rejoined: AtomicBool,
     inner: Mutex<Inner>,
     /// Number of connection ends created so far. The next end gets this number.
     ends: AtomicU64,
@@ -151,6 +155,8 @@ impl Process {
             node,
             disk: SimDisk::new(seed.derive("disk").number()),
             dead: AtomicBool::new(false),
+            observed: AtomicBool::new(true),
+            rejoined: AtomicBool::new(false),
             inner: Mutex::new(Inner {
                 state: ProcessState::Down,
                 paused: false,
@@ -242,6 +248,29 @@ impl Process {
 
     pub(super) fn is_dead(&self) -> bool {
         self.dead.load(Ordering::Relaxed)
+    }
+
+    /// Whether the process is alive, and the checker of Raft may see its steps.
+    pub(super) fn is_observed(&self) -> bool {
+        !self.is_dead() && self.observed.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_observed(&self, observed: bool) {
+        self.observed.store(observed, Ordering::Relaxed);
+    }
+
+    /// The node joins anew, and so begins with an empty disk.
+    pub(super) fn rejoins(&self) {
+        if !self.is_dead() {
+            self.disk.restore(&Image::default());
+            self.set_observed(true);
+            self.rejoined.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the node has joined anew since the last call.
+    pub(super) fn take_rejoined(&self) -> bool {
+        self.rejoined.swap(false, Ordering::Relaxed)
     }
 
     /// Kills the process at the `after`-th point of this kind.

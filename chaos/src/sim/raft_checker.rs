@@ -427,6 +427,9 @@ impl Observer for NodeObserver {
             recording.started(config, restored);
         }
         self.process.driver_starts();
+        if !self.process.is_observed() {
+            return;
+        }
         let node = self.process.node;
         let mut inner = self.checker.inner();
         inner.forget(node);
@@ -456,7 +459,7 @@ impl Observer for NodeObserver {
         if let Some(recording) = &self.recording {
             recording.stepped(input, effects, replica);
         }
-        if self.process.is_dead() {
+        if !self.process.is_observed() {
             return;
         }
         let view = replica.view();
@@ -469,7 +472,7 @@ impl Observer for NodeObserver {
     }
 
     fn applied(&self, applied: &[Applied], digests: &(Index, Vec<(u32, u128)>)) {
-        if self.process.is_dead() {
+        if !self.process.is_observed() {
             return;
         }
         for one in applied {

@@ -225,6 +225,11 @@ pub(super) fn revision(answer: &KvReply) -> Option<i64> {
     }
 }
 
+/// A command that writes a key which no workload uses.
+pub(crate) fn put_of_an_unused_key() -> Vec<u8> {
+    Command::Put(Put::new("unused", "")).encode()
+}
+
 /// The query for all current keys. The checker uses it to compare two states when it judges each
 /// key separately.
 pub(crate) fn all_keys_query() -> Vec<u8> {

@@ -2,9 +2,14 @@
 //! are the cut links.
 
 use crate::plan::budget::Budget;
-use crate::plan::{ARMED_MS, Fault, Point, Step, Target, UpgradeTo};
+use crate::plan::{ARMED_MS, AccidentKind, Fault, Point, Step, Target, UpgradeTo};
 use crate::scenario::{Allowed, Kind, Scenario, TargetKind};
 use crate::seed::{Range, Rng};
+
+/// An accident begins when the cluster knows the data directories of its members.
+const ACCIDENT_AT_MS_MIN: u64 = 3_000;
+/// Time for all stages of an accident.
+const ACCIDENT_MS: u64 = 10_000;
 
 /// The context for drawing one fault.
 pub(super) struct Draw<'a> {
@@ -30,6 +35,9 @@ impl Draw<'_> {
         if kind == Kind::SlowAnswers {
             return self.slow_answers(at_ms, for_ms);
         }
+        if kind == Kind::Accident {
+            return self.accident(at_ms);
+        }
         let fault = self.fault(kind);
         let armed_ms = if fault.waits() { ARMED_MS } else { 0 };
         let left_ms = self.safety_ms.checked_sub(at_ms + armed_ms)?;
@@ -38,6 +46,13 @@ impl Draw<'_> {
             return None;
         }
         Some(vec![Step { at_ms, for_ms: for_ms.min(left_ms), fault }])
+    }
+
+    fn accident(&mut self, at_ms: u64) -> Option<Vec<Step>> {
+        let kinds = [AccidentKind::RolledBack, AccidentKind::Emptied, AccidentKind::OtherHistory];
+        let fault = Fault::Accident { kind: *self.rng.pick(&kinds) };
+        let at_ms = at_ms.max(ACCIDENT_AT_MS_MIN).min(self.safety_ms.checked_sub(ACCIDENT_MS)?);
+        (at_ms >= ACCIDENT_AT_MS_MIN).then(|| vec![Step { at_ms, for_ms: ACCIDENT_MS, fault }])
     }
 
     /// The disk stops syncing, and some time later its node loses power.
