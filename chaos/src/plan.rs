@@ -106,7 +106,7 @@ pub enum Fault {
     /// Each job of the disk takes a random time up to `ms_max`.
     SlowDisk { target: Target, ms_max: u64 },
     /// The `after`-th write from now on (0 = the next one) goes to a wrong place in the same file.
-    /// Soon after it the process is killed and comes back after `for_ms`. If it then refuses to
+    /// The process is killed with this write and comes back after `for_ms`. If it then refuses to
     /// start, it is replaced.
     Misdirect { target: Target, after: u64 },
     /// Kills the process and flips one bit of state.db (`state`) or raft.db. The node comes back

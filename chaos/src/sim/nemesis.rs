@@ -372,7 +372,7 @@ impl Nemesis {
             }
             Fault::DiskFull { .. } => disk.set_capacity(Some(disk.used())),
             Fault::SlowDisk { ms_max, .. } => node.process.set_job_ms_max(*ms_max),
-            Fault::Misdirect { after, .. } => disk.misdirect_in(*after),
+            Fault::Misdirect { after, .. } => node.process.misdirect_in(*after),
             _ => {}
         }
     }
@@ -458,7 +458,7 @@ impl Nemesis {
             Fault::DiskFull { .. } => process.disk.set_capacity(None),
             Fault::SlowDisk { .. } => process.set_job_ms_max(self.disk_ms_max),
             Fault::ClockSkew { .. } => process.set_speed(now, 1000),
-            Fault::Misdirect { .. } => process.disk.cancel_planned_faults(),
+            Fault::Misdirect { .. } => process.cancel_misdirection(),
             Fault::Wipe { .. } => self.replace(cluster, place),
             _ => {}
         }

@@ -49,6 +49,8 @@ pub(super) struct Process {
     observed: AtomicBool,
     /// The node has joined anew since [`Process::take_rejoined`] was last called.
     rejoined: AtomicBool,
+    /// The process is dead when its disk has counted this many misdirected writes. 0 = never.
+    fatal_misdirection: AtomicU64,
     inner: Mutex<Inner>,
     /// Number of connection ends created so far. The next end gets this number.
     ends: AtomicU64,
@@ -157,6 +159,7 @@ impl Process {
             dead: AtomicBool::new(false),
             observed: AtomicBool::new(true),
             rejoined: AtomicBool::new(false),
+            fatal_misdirection: AtomicU64::new(0),
             inner: Mutex::new(Inner {
                 state: ProcessState::Down,
                 paused: false,
@@ -247,7 +250,21 @@ impl Process {
     }
 
     pub(super) fn is_dead(&self) -> bool {
-        self.dead.load(Ordering::Relaxed)
+        let fatal = self.fatal_misdirection.load(Ordering::Relaxed);
+        self.dead.load(Ordering::Relaxed) || fatal > 0 && self.disk.counters().misdirected >= fatal
+    }
+
+    /// Sends the `after`-th write to a wrong place. Nothing leaves the process after this write:
+    /// SQLite would read the old page back, and only the check at the next start finds that.
+    pub(super) fn misdirect_in(&self, after: u64) {
+        self.disk.misdirect_in(after);
+        self.fatal_misdirection.store(self.disk.counters().misdirected + 1, Ordering::Relaxed);
+    }
+
+    /// Cancels [`Process::misdirect_in`].
+    pub(super) fn cancel_misdirection(&self) {
+        self.fatal_misdirection.store(0, Ordering::Relaxed);
+        self.disk.cancel_planned_faults();
     }
 
     /// Whether the process is alive, and the checker of Raft may see its steps.
