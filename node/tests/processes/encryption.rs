@@ -8,7 +8,10 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
-use crate::cluster::{Cluster, Node, wait_until};
+use pgraft_tls::{Files, Tls};
+use pgraft_transport::{Encryption, Tcp, join};
+
+use crate::cluster::{Cluster, Node, WAIT_TIMEOUT, wait_until};
 use crate::operations::shell_on;
 use crate::runbook::Section;
 use crate::survival::{Writer, assert_no_write_is_lost};
@@ -317,4 +320,35 @@ fn encryption_is_introduced_and_the_authority_replaced_while_the_cluster_works()
 fn elections(cluster: &Cluster) -> u64 {
     let started = |node: &Node| node.status().unwrap()["elections_started"].as_u64().unwrap();
     cluster.nodes.iter().map(started).sum()
+}
+
+/// The request is that of `pgraft member rejoin`, for a member that is down.
+#[test]
+fn a_member_is_replaced_only_at_the_request_of_a_node_with_its_name() {
+    let mut cluster = encrypted(3);
+    wait_connected(&cluster, true);
+    cluster.nodes[2].kill();
+    let ask_as = |name: &str| {
+        let file = |name: String| folder(&cluster).join(name);
+        let tls = Tls::load(Files {
+            cert_file: file(format!("{name}.crt")),
+            key_file: file(format!("{name}.key")),
+            trusted_ca_file: file("ca.crt".to_owned()),
+            client_cert_auth: true,
+        });
+        let mut request = pgraft_node::rpc::Writer::body();
+        for field in [&b"pgraft"[..], cluster.nodes[2].address.as_bytes(), &[7; 16], b"node3"] {
+            request.bytes(field);
+        }
+        let (net, encryption) = (Tcp::new(WAIT_TIMEOUT), Encryption::Required(tls.unwrap()));
+        let (address, request) = (&cluster.nodes[0].address, request.into_body().into());
+        let join = join(&net, address, "pgraft".into(), request, WAIT_TIMEOUT, &encryption);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.unwrap().block_on(join).map_err(|error| error.to_string())
+    };
+    let refused = ask_as("node4").unwrap_err();
+    assert!(refused.contains("does not contain its name node3"), "{refused}");
+    assert_eq!(cluster.nodes[0].role_of(3).as_deref(), Some("voter"));
+    wait_until("its own certificate is accepted", || ask_as("node3").is_ok());
+    wait_until("it is replaced", || cluster.nodes[0].role_of(3).as_deref() == Some("gone"));
 }
