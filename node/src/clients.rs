@@ -26,6 +26,7 @@ use tokio::time::timeout;
 use crate::node::rejoin;
 use crate::state::snapshots::Chunks;
 
+use crate::node::settings::Settings;
 use excluded::Excluded;
 use gateway::Gateway;
 use main_server::{Claim, MainServer};
@@ -92,16 +93,9 @@ impl Socket {
         Ok(Socket { net, listener })
     }
 
-    /// Accepts and serves clients. Never returns. With `reads_stale`, the results of their queries
-    /// may be out of date.
-    pub(crate) async fn serve(mut self, service: watch::Receiver<Service>, reads_stale: bool) {
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        let rules = Arc::new(Rules {
-            reads_stale,
-            request_bytes: Semaphore::new(REQUEST_BYTES_MAX),
-            snapshots: Semaphore::new(1),
-            main_server: MainServer::default(),
-        });
+    /// Accepts and serves clients. Never returns.
+    pub(crate) async fn serve(mut self, service: watch::Receiver<Service>, rules: Rules) {
+        let (places, rules) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Arc::new(rules));
         loop {
             let place = Arc::clone(&places).acquire_owned().await;
             let stream = match self.net.accept(&mut self.listener).await {
@@ -124,7 +118,7 @@ impl Socket {
 }
 
 /// Settings and limits shared by all connections.
-struct Rules {
+pub(crate) struct Rules {
     /// The setting `read_consistency` is `stale`. Always false in PostgreSQL, where each request
     /// contains the consistency that the SQL session has set.
     reads_stale: bool,
@@ -132,6 +126,17 @@ struct Rules {
     /// Snapshots that are being sent at the same time.
     snapshots: Semaphore,
     main_server: MainServer,
+}
+
+impl Rules {
+    pub(crate) fn new(settings: &Settings) -> Rules {
+        Rules {
+            reads_stale: settings.read_consistency == "stale",
+            request_bytes: Semaphore::new(REQUEST_BYTES_MAX),
+            snapshots: Semaphore::new(1),
+            main_server: MainServer::new(settings.is_embedded),
+        }
+    }
 }
 
 /// State of one connection.

@@ -97,7 +97,8 @@ impl Node {
             observer,
             certificates.in_use(),
         );
-        let env: Arc<dyn Environment> = Arc::new(system);
+        let env: Arc<dyn Environment> =
+            Arc::new(system.with_shared_socket(settings.shared_socket.clone()));
         let retention = Arc::clone(&settings.retention);
         let (stop, stopping) = watch::channel(false);
         let ended = Arc::new(Mutex::new(None));

@@ -17,9 +17,10 @@ use std::time::{Duration, Instant};
 
 use pgrx::prelude::*;
 
-use pgraft_client::rpc::{Answer, FRAME_BYTES_MAX, Op, Request};
+use pgraft_client::rpc::{Answer, FRAME_BYTES_MAX, Op, Request, VERSION};
 use pgraft_client::{ClientError, exchange, system};
 
+use crate::attached;
 use crate::role::principal;
 use crate::settings;
 use crate::shared_status::{Phase, shared_status};
@@ -32,6 +33,8 @@ use socket::WaitSet;
 /// Part of the request timeout that is reserved for the node's reply. If the node's own deadline
 /// passes first, its error describes the problem better than a timeout of the backend.
 const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(100);
+/// Time limit for connecting to an attached node. This wait cannot be canceled.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
 struct Connection {
     // Declared before the stream, so that it is freed while the descriptor is still open.
@@ -62,13 +65,13 @@ pub(crate) fn call_node_within(op: Op, timeout: Duration) -> Result<Answer, SqlE
     let mut exchange = Exchange::new(op, timeout);
     let mut connection = match take_cached() {
         Some(cached) => cached,
-        None => connect()?,
+        None => connect(exchange.deadline)?,
     };
     let answer = match exchange.run(&mut connection) {
         // Only a read may be sent twice. Here the worker ended during the request. If it had ended
         // before, `take_cached` would have detected that.
         Err(ExchangeError::Closed) if !exchange.writes => {
-            connection = connect()?;
+            connection = connect(exchange.deadline)?;
             exchange.run(&mut connection)
         }
         other => other,
@@ -205,6 +208,7 @@ impl Exchange {
 
     fn error(&self, cause: ExchangeError) -> SqlError {
         let timeout_ms = self.timeout.as_millis();
+        let peer = if settings::is_attached() { "node" } else { "worker" };
         let message = match cause {
             ExchangeError::Malformed(why) if !self.writes => return SqlError::protocol(why),
             ExchangeError::Malformed(why) => {
@@ -219,9 +223,9 @@ impl Exchange {
                     .detail(format!("The function needs version {needed} of the socket protocol."))
                     .hint("Nothing was changed. Upgrade pgraft on the node and restart it.");
             }
-            ExchangeError::Closed => "pgraft worker closed the connection".to_owned(),
+            ExchangeError::Closed => format!("pgraft {peer} closed the connection"),
             ExchangeError::TimedOut => {
-                format!("no answer from the pgraft worker within {timeout_ms} ms")
+                format!("no answer from the pgraft {peer} within {timeout_ms} ms")
             }
             ExchangeError::Canceled => {
                 "the statement was canceled before the write was confirmed".into()
@@ -291,11 +295,26 @@ fn put_back(connection: Connection) {
     CACHED.with_borrow_mut(|cached| *cached = Some(ManuallyDrop::new(connection)));
 }
 
-fn connect() -> Result<Connection, SqlError> {
-    let stream =
-        socket::connect(crate::socket_place::path()).map_err(|e| unreachable_worker(&e))?;
-    let waits = WaitSet::new(&stream);
-    Ok(Connection { waits, stream, next_id: 1 })
+fn connect(deadline: Instant) -> Result<Connection, SqlError> {
+    let open = |stream| Connection { waits: WaitSet::new(&stream), stream, next_id: 1 };
+    let path = crate::socket_place::path();
+    if !settings::is_attached() {
+        return socket::connect(path).map(open).map_err(|e| unreachable_worker(&e));
+    }
+    // Without the worker, nobody would renew the leases of locks.
+    if shared_status()?.starts() == 0 {
+        return Err(unreachable_worker(&ErrorKind::NotFound.into()));
+    }
+    let stream = pgraft_client::socket::connect(path, CONNECT_TIMEOUT)
+        .and_then(|stream| stream.set_nonblocking(true).map(|()| stream));
+    let mut connection = stream.map(open).map_err(|e| attached::unreachable(path, &e))?;
+    // Each session has its own pgraft.read_consistency, which the node's setting must not replace.
+    let hello = Op::Hello { version: VERSION, own_consistency: true };
+    let mut hello = Exchange::new(hello, deadline.saturating_duration_since(Instant::now()));
+    match hello.run(&mut connection) {
+        Ok(_) | Err(ExchangeError::Unsupported(_)) => Ok(connection),
+        Err(cause) => Err(hello.error(cause)),
+    }
 }
 
 fn unreachable_worker(error: &io::Error) -> SqlError {

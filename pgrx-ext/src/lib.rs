@@ -21,11 +21,14 @@
 //!   `worker::log_lines`, without calling PostgreSQL.
 //! * In backends, the functions in `sql` read `shared_status` or send a request through `client`.
 //!   Every failure is an `sql_error`.
+//! * With `pgraft.node_socket`, the worker starts no node, and the socket is that of a
+//!   `pgraft node` (`attached`).
 
 #![expect(unsafe_code, reason = "PostgreSQL is C: hooks, latches, datums")]
 
 use pgrx::prelude::*;
 
+mod attached;
 mod client;
 mod commit_guard;
 mod foreign_table;
@@ -64,6 +67,7 @@ pub extern "C-unwind" fn _PG_init() {
     settings::define();
     socket_place::path();
     shared_status::request();
+    attached::request();
     held_leases::request();
     watches::request();
     // SAFETY: as above. pg_upgrade starts the old and the new server. Neither may take part in the

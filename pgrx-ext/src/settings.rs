@@ -65,6 +65,7 @@ static INITIAL_CLUSTER_STATE: GucSetting<Option<CString>> =
 static INITIAL_CLUSTER_TOKEN: GucSetting<Option<CString>> =
     GucSetting::<Option<CString>>::new(Some(c"pgraft"));
 static DATA_DIR: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c"pgraft"));
+static NODE_SOCKET: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static COMPILER: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
 static ELECTION_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(1000);
 static HEARTBEAT_INTERVAL: GucSetting<i32> = GucSetting::<i32>::new(100);
@@ -117,6 +118,11 @@ fn text(name: &'static CStr, short: &'static CStr, setting: &'static GucSetting<
 }
 
 fn define_node() {
+    text(
+        c"pgraft.node_socket",
+        c"Socket of a pgraft node to which this server attaches; empty: it runs its own node.",
+        &NODE_SOCKET,
+    );
     text(c"pgraft.name", c"Name of this node; pgraft.initial_cluster must contain it.", &NAME);
     text(
         c"pgraft.listen_address",
@@ -230,6 +236,9 @@ pub(crate) fn request_timeout() -> Duration {
 
 /// Maximum age of a published status. An older one may no longer be true.
 pub(crate) fn status_age_max() -> Duration {
+    if is_attached() {
+        return crate::attached::ANSWER_TIMEOUT;
+    }
     Duration::from_millis(u64::try_from(ELECTION_TIMEOUT.get()).expect("at least 200"))
 }
 
@@ -290,6 +299,7 @@ pub(crate) fn for_node() -> Settings {
         read_consistency: "linearizable".to_owned(),
         log_level: log_level().to_owned(),
         socket: crate::socket_place::path().to_owned(),
+        is_embedded: true,
         log_keep,
         compiler,
         client_address: text(&CLIENT_ADDRESS),
@@ -311,6 +321,49 @@ pub(crate) fn data_dir() -> PathBuf {
         (false, true) => replaced,
         (false, false) => server_dir().join(exact),
     }
+}
+
+/// The socket of the node to which this server attaches, absolute. `None` if it runs its own node.
+pub(crate) fn node_socket() -> Option<PathBuf> {
+    let value = NODE_SOCKET.get()?;
+    let path = std::ffi::OsStr::from_bytes(value.to_bytes().trim_ascii());
+    (!path.is_empty()).then(|| server_dir().join(path))
+}
+
+/// Whether this server uses a node in another process, instead of running its own.
+pub(crate) fn is_attached() -> bool {
+    node_socket().is_some()
+}
+
+/// The settings that are set, but configure only a node that this server runs itself.
+pub(crate) fn only_for_own_node() -> Vec<&'static str> {
+    let (set, default) = (for_node(), Settings::defaults());
+    let files = &set.certificates;
+    let is_set = |path: &PathBuf| !path.as_os_str().is_empty();
+    let all = [
+        ("name", !set.name.is_empty()),
+        ("listen_address", !set.listen_address.is_empty()),
+        ("initial_cluster", !set.initial_cluster.is_empty()),
+        ("initial_cluster_state", set.initial_cluster_state != default.initial_cluster_state),
+        ("initial_cluster_token", set.initial_cluster_token != default.initial_cluster_token),
+        ("data_dir", set.data_dir != server_dir().join("pgraft")),
+        ("election_timeout", set.election_timeout_ms != default.election_timeout_ms),
+        ("heartbeat_interval", set.heartbeat_interval_ms != default.heartbeat_interval_ms),
+        ("compiler", set.compiler.is_some()),
+        ("client_address", !set.client_address.is_empty()),
+        ("advertise_client_address", !set.advertise_client_address.is_empty()),
+        ("quota_backend_bytes", set.quota_backend_bytes != 0),
+        ("auto_compaction_retention", retention() != Ok(None)),
+        ("cert_file", is_set(&files.cert_file)),
+        ("key_file", is_set(&files.key_file)),
+        ("trusted_ca_file", is_set(&files.trusted_ca_file)),
+        ("peer_cert_file", is_set(&files.peer_cert_file)),
+        ("peer_key_file", is_set(&files.peer_key_file)),
+        ("peer_trusted_ca_file", is_set(&files.peer_trusted_ca_file)),
+        ("client_cert_auth", files.client_cert_auth),
+        ("allow_unencrypted", files.allow_unencrypted),
+    ];
+    all.into_iter().filter_map(|(name, is_set)| is_set.then_some(name)).collect()
 }
 
 /// The server's data directory, absolute.

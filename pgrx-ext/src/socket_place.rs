@@ -18,9 +18,10 @@ static PATH: OnceLock<PathBuf> = OnceLock::new();
 /// The path of the socket. A relative path begins in the server's data directory, which is the
 /// working directory of all its processes. The postmaster calls this first, so they all agree.
 pub(crate) fn path() -> &'static Path {
-    PATH.get_or_init(|| match settings::data_dir() {
-        folder if is_copied_with_server(&folder) => socket::IN_SERVER.into(),
-        folder => folder.join(socket::NAME),
+    PATH.get_or_init(|| match (settings::node_socket(), settings::data_dir()) {
+        (Some(attached), _) => attached,
+        (None, folder) if is_copied_with_server(&folder) => socket::IN_SERVER.into(),
+        (None, folder) => folder.join(socket::NAME),
     })
 }
 
@@ -43,9 +44,10 @@ fn is_copied_with_server(folder: &Path) -> bool {
 pub(crate) fn remove_unused() {
     let in_folder = settings::data_dir().join(socket::NAME);
     let in_folder = is_folder_inside().then_some(in_folder.as_path());
+    let real = |path: &Path| socket::resolved(&settings::server_dir().join(path));
     for place in [socket::NAME, socket::IN_SERVER].map(Path::new).into_iter().chain(in_folder) {
         let is_socket = fs::symlink_metadata(place).is_ok_and(|it| it.file_type().is_socket());
-        if is_socket && place != path() {
+        if is_socket && real(place) != real(path()) {
             let _not_ours = fs::remove_file(place);
         }
     }

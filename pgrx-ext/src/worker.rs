@@ -1,4 +1,4 @@
-//! The background worker: starts the node and connects it with PostgreSQL.
+//! The background worker: starts the node, or attaches to one, and connects it with PostgreSQL.
 //!
 //! The main thread waits for its latch (signals), for the node's threads (`wakeup`) and for the end
 //! of the postmaster. It reloads settings, writes the node's log lines to the server log, and ends
@@ -26,6 +26,7 @@ use crate::shared_status::{Phase, SharedStatus, shared_status};
 use crate::sql_error::SqlError;
 use crate::{commit_guard, replication_warning, settings, socket_place};
 
+mod attachment;
 mod lease_keeper;
 mod log_lines;
 mod wakeup;
@@ -69,6 +70,47 @@ pub extern "C-unwind" fn pgraft_worker_main(_argument: pg_sys::Datum) {
     };
     shared.worker_starts();
     socket_place::remove_unused();
+    let settings = own_node();
+    let wakeup = match Wakeup::new() {
+        Ok(wakeup) => Arc::new(wakeup),
+        Err(e) => fatal(&format!("could not create an event descriptor: {e}")),
+    };
+    let lines = log_lines::install(Arc::clone(&wakeup), shared.log_level());
+    replication_warning::on_start();
+    if let Err(unpublished) = with_signals_blocked(socket_place::publish) {
+        unpublished.log(PgLogLevel::WARNING);
+    }
+    let mut threads = Vec::new();
+    let mut keep = |started: std::io::Result<JoinHandle<()>>| match started {
+        Ok(thread) => threads.push(thread),
+        Err(e) => fatal(&format!("could not start a thread: {e}")),
+    };
+    match settings {
+        Some(settings) => start_node(shared, settings, &wakeup, &lines),
+        None => {
+            keep(with_signals_blocked(|| attachment::start(socket_place::path(), shared, &wakeup)));
+            shared.set_phase(Phase::Running);
+        }
+    }
+    keep(with_signals_blocked(|| lease_keeper::start(&wakeup)));
+    serve(shared, &wakeup, &lines, &threads);
+    // With code 1 the postmaster restarts a worker that an administrator has terminated. If the
+    // server is stopping, the postmaster starts no processes anyway.
+    exit(1)
+}
+
+/// The settings of this server's own node; `None` if it is attached to another one. Ends the worker
+/// if they are invalid.
+fn own_node() -> Option<Settings> {
+    if settings::is_attached() {
+        for name in settings::only_for_own_node() {
+            let text = format!("pgraft.{name} has no effect, because pgraft.node_socket is set");
+            SqlError::new(PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text)
+                .hint("The attached node has its own settings. Set it there, and remove it here.")
+                .log(PgLogLevel::WARNING);
+        }
+        return None;
+    }
     let settings = settings::for_node();
     let has_node = !settings.name.is_empty() || !settings.initial_cluster.is_empty();
     if !has_node && commit_guard::is_on() {
@@ -86,24 +128,7 @@ pub extern "C-unwind" fn pgraft_worker_main(_argument: pg_sys::Datum) {
         SqlError::new(PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION, line).log(PgLogLevel::LOG);
     }
     settings.retention.send_replace(retention());
-    let wakeup = match Wakeup::new() {
-        Ok(wakeup) => Arc::new(wakeup),
-        Err(e) => fatal(&format!("could not create an event descriptor: {e}")),
-    };
-    let lines = log_lines::install(Arc::clone(&wakeup), shared.log_level());
-    replication_warning::on_start();
-    if let Err(unpublished) = with_signals_blocked(socket_place::publish) {
-        unpublished.log(PgLogLevel::WARNING);
-    }
-    start_node(shared, settings, &wakeup, &lines);
-    let leases = match with_signals_blocked(|| lease_keeper::start(&wakeup)) {
-        Ok(leases) => leases,
-        Err(e) => fatal(&format!("could not start the thread that renews leases: {e}")),
-    };
-    serve(shared, &wakeup, &lines, &leases);
-    // With code 1 the postmaster restarts a worker that an administrator has terminated. If the
-    // server is stopping, the postmaster starts no processes anyway.
-    exit(1)
+    Some(settings)
 }
 
 /// How much of the history of keys is kept. If the setting is invalid, everything is kept.
@@ -145,7 +170,7 @@ impl StatusSink for Publisher {
 }
 
 /// Runs until SIGTERM. If the node fails, ends the process.
-fn serve(shared: &SharedStatus, wakeup: &Wakeup, lines: &LogLines, leases: &JoinHandle<()>) {
+fn serve(shared: &SharedStatus, wakeup: &Wakeup, lines: &LogLines, threads: &[JoinHandle<()>]) {
     loop {
         wait(wakeup);
         // Handles requests from PostgreSQL, such as the barrier of DROP DATABASE.
@@ -160,14 +185,16 @@ fn serve(shared: &SharedStatus, wakeup: &Wakeup, lines: &LogLines, leases: &Join
                 node.change_certificates(settings::certificates());
                 node.change_retention(retention);
             }
-            if let Err(wrong) = settings::check_restrictions(&settings::for_node()) {
+            if !settings::is_attached()
+                && let Err(wrong) = settings::check_restrictions(&settings::for_node())
+            {
                 let text = format!("pgraft: the node will not start again: {wrong}");
                 SqlError::new(PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text)
                     .log(PgLogLevel::WARNING);
             }
         }
-        if leases.is_finished() {
-            fatal("the thread that renews the leases of locks has ended");
+        if let Some(ended) = threads.iter().find(|thread| thread.is_finished()) {
+            fatal(&format!("the thread {} has ended", ended.thread().name().unwrap_or_default()));
         }
         match ended() {
             Some(Ended::Failed(why)) => {

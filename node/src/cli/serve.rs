@@ -61,6 +61,10 @@ struct PartialSettings {
     /// Directory for the files of the node.
     #[arg(long, env = "PGRAFT_DATA_DIR")]
     data_dir: Option<PathBuf>,
+    /// Path of a second socket, which all members of this process's group can use, for example a
+    /// PostgreSQL server with `pgraft.node_socket`.
+    #[arg(long, env = "PGRAFT_SHARED_SOCKET")]
+    shared_socket: Option<PathBuf>,
     /// Maximum time until a follower that hears nothing from the leader starts an election,
     /// milliseconds.
     #[arg(long, env = "PGRAFT_ELECTION_TIMEOUT")]
@@ -243,6 +247,8 @@ fn settings(arguments: &Arguments) -> Result<Settings, Error> {
         settings.data_dir.clone_from(dir);
     }
     settings.record = given.record.as_ref().or(file.record.as_ref()).cloned();
+    let shared_socket = given.shared_socket.as_ref().or(file.shared_socket.as_ref());
+    settings.shared_socket = shared_socket.filter(|path| !path.as_os_str().is_empty()).cloned();
     settings.certificates = certificates(given, &file);
     settings.retention.send_replace(retention(given, &file)?);
     settings.socket = settings.data_dir.join("pgraft.sock");

@@ -4,13 +4,17 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The number of the selected server.
-#[derive(Default)]
 pub(super) struct MainServer(Mutex<Option<u64>>);
 
 /// A server is the main server until its claim is dropped.
 pub(super) struct Claim<'a>(&'a MainServer);
 
 impl MainServer {
+    /// The server in which an embedded node runs is always its main server. It has the number 0.
+    pub(super) fn new(is_embedded: bool) -> MainServer {
+        MainServer(Mutex::new(is_embedded.then_some(0)))
+    }
+
     /// Selects the server, unless one is selected already.
     pub(super) fn claim(&self, server: u64) -> Option<Claim<'_>> {
         let mut current = self.lock();

@@ -2,6 +2,7 @@
 //! system.
 
 pub(crate) mod descriptors;
+mod shared_socket;
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -19,6 +20,7 @@ use tokio::sync::oneshot;
 use crate::environment::{Compiling, Environment, Observer, Work, clock};
 use crate::machines::compiler::{self, CompileError};
 use crate::node::certificates::CertificatesInUse;
+use shared_socket::SharedSocket;
 
 /// Stack size of the node's thread and of each worker, in bytes. A module may use half of it; the
 /// rest is for the host's functions.
@@ -26,7 +28,7 @@ pub(crate) const STACK_BYTES: usize = 2 * pgraft_host::STACK_BYTES_MAX;
 
 pub(crate) struct OperatingSystem {
     tcp: Tcp,
-    socket: PathBuf,
+    socket: UnixSocket,
     compiler: Option<PathBuf>,
     observer: Option<Arc<dyn Observer>>,
     certificates: CertificatesInUse,
@@ -44,7 +46,14 @@ impl OperatingSystem {
         certificates: CertificatesInUse,
     ) -> OperatingSystem {
         let (tcp, socket) = (Tcp::new(user_timeout), skipped_by_postgresql(socket));
+        let socket = UnixSocket { path: socket, shared: None };
         OperatingSystem { tcp, socket, compiler, observer, certificates }
+    }
+
+    /// Also serves clients at this path, if there is one.
+    pub(crate) fn with_shared_socket(mut self, path: Option<PathBuf>) -> OperatingSystem {
+        self.socket.shared = path;
+        self
     }
 }
 
@@ -78,7 +87,7 @@ impl Environment for OperatingSystem {
     }
 
     fn clients(&self) -> (AnyNet, String) {
-        (AnyNet::new(UnixSocket { path: self.socket.clone() }), self.socket.display().to_string())
+        (AnyNet::new(self.socket.clone()), self.socket.path.display().to_string())
     }
 
     fn wall_ms(&self) -> u64 {
@@ -139,12 +148,15 @@ impl Environment for OperatingSystem {
 #[derive(Clone, Debug)]
 struct UnixSocket {
     path: PathBuf,
+    /// The path of a second socket, which the members of the group can use, too.
+    shared: Option<PathBuf>,
 }
 
 /// The listening socket. Its file is deleted when it is dropped.
 struct Listener {
     listener: UnixListener,
     path: PathBuf,
+    shared: Option<SharedSocket>,
 }
 
 impl Net for UnixSocket {
@@ -163,16 +175,28 @@ impl Net for UnixSocket {
         }
         let listener = socket::with_short_path(&self.path, |short| UnixListener::bind(short))?;
         std::fs::set_permissions(&self.path, std::fs::Permissions::from_mode(0o600))?;
-        Ok(Listener { listener, path: self.path.clone() })
+        let mut listener = Listener { listener, path: self.path.clone(), shared: None };
+        listener.shared = self.shared.as_deref().map(SharedSocket::bind).transpose()?;
+        Ok(listener)
     }
 
     async fn accept(&self, listener: &mut Listener) -> io::Result<(UnixStream, String)> {
-        let stream = descriptors::Clients::Socket.accept(|| listener.listener.accept()).await;
+        let stream = descriptors::Clients::Socket.accept(|| listener.accept()).await;
         Ok((stream, "a local client".to_owned()))
     }
 
     fn local_addr(&self, listener: &Listener) -> io::Result<String> {
         Ok(listener.path.display().to_string())
+    }
+}
+
+impl Listener {
+    async fn accept(&self) -> io::Result<(UnixStream, tokio::net::unix::SocketAddr)> {
+        let Some(shared) = &self.shared else { return self.listener.accept().await };
+        tokio::select! {
+            accepted = self.listener.accept() => accepted,
+            accepted = shared.listener.accept() => accepted,
+        }
     }
 }
 

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use crate::clients::auto_compaction;
 use crate::clients::etcd;
 use crate::clients::gateway::{self, Gateway, Leadership};
-use crate::clients::{Service, Socket};
+use crate::clients::{Rules, Service, Socket};
 use crate::consensus::DriverEvent;
 use crate::consensus::driver::status::{State, Status, StatusSink};
 use crate::consensus::driver::{Driver, End, Parts};
@@ -126,7 +126,7 @@ async fn open_and_run(
 ) -> Result<End, String> {
     let socket = Socket::bind(env.clients()).await.map_err(|error| error.to_string())?;
     let (service, seen) = watch::channel(Service::Starting);
-    let clients = tokio::spawn(socket.serve(seen, settings.read_consistency == "stale"));
+    let clients = tokio::spawn(socket.serve(seen, Rules::new(settings)));
     let disk = env.disk(dir.path());
     let rejoin = Rejoin::new(env, settings, dir, &disk, &service);
     let (files, listener) = match open(rejoin, &*status_sink, &mut stopping).await? {

@@ -46,6 +46,11 @@ pub struct Settings {
     pub log_level: String,
     /// Path of the Unix socket for clients.
     pub socket: PathBuf,
+    /// Path of a second socket, which the members of the node's group can use, too. Only `pgraft
+    /// node` has this setting.
+    pub shared_socket: Option<PathBuf>,
+    /// The node runs inside a PostgreSQL server.
+    pub is_embedded: bool,
     /// How much of the log is kept for slow or disconnected followers. In PostgreSQL, users can set
     /// the number of entries (`pgraft.max_log_entries`).
     pub log_keep: LogRetention,
@@ -186,6 +191,8 @@ impl Settings {
             read_consistency: "linearizable".to_owned(),
             log_level: "info".to_owned(),
             socket: PathBuf::new(),
+            shared_socket: None,
+            is_embedded: false,
             log_keep: LogRetention::default(),
             compiler: None,
             record: None,

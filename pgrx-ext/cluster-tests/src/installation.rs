@@ -111,6 +111,14 @@ impl Installation {
         self.copy(&data.join("pgraft/code"), &folder);
     }
 
+    /// Creates the folder of a node, with the compiled modules that an earlier test has kept.
+    pub fn place_compiled_code(&self, folder: &Path) {
+        self.folder(folder);
+        let mut command = self.command("/bin/cp");
+        command.arg("--archive").arg(self.template.join("pgraft/code")).arg(folder);
+        let _none_kept = command.output();
+    }
+
     /// Copies a folder with its content, under the servers' account.
     pub fn copy(&self, from: &Path, to: &Path) {
         let mut command = Command::new("cp");

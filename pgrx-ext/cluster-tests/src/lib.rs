@@ -4,6 +4,7 @@
 //! [`Cluster`] is several servers that form a cluster. While a test kills processes, [`Writer`]
 //! records which writes were acknowledged, and [`Watch`] records the leader of each term.
 //! [`Module`] is a state machine module to install. [`Psql`] shows results as a user sees them.
+//! [`Node`] is a node in a process of its own.
 //!
 //! Servers end with the thread that started them, so they never outlive a test.
 //!
@@ -13,6 +14,7 @@
 mod cluster;
 mod installation;
 mod module;
+mod node;
 mod poll;
 mod psql;
 mod server;
@@ -23,6 +25,7 @@ mod writer;
 pub use cluster::{Cluster, free_ports};
 pub use installation::{Installation, MAJOR_DEFAULT};
 pub use module::{Module, bytea};
+pub use node::Node;
 pub use poll::{poll, until};
 pub use psql::Psql;
 pub use server::{Server, Setting};

@@ -54,11 +54,7 @@ impl Server {
     }
 
     fn empty(installation: &Installation, name: &str) -> Server {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        let folder = format!("pgraft-test-{}-{count}", std::process::id());
-        let folder = std::env::temp_dir().join(folder);
-        installation.folder(&folder);
+        let folder = new_folder(installation);
         Server { name: name.to_owned(), folder, postmaster: None }
     }
 
@@ -229,6 +225,16 @@ impl Server {
     }
 }
 
+/// Creates an empty folder of the servers' account.
+pub(crate) fn new_folder(installation: &Installation) -> PathBuf {
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    let count = COUNT.fetch_add(1, Ordering::Relaxed);
+    let folder = format!("pgraft-test-{}-{count}", std::process::id());
+    let folder = std::env::temp_dir().join(folder);
+    installation.folder(&folder);
+    folder
+}
+
 impl Drop for Server {
     fn drop(&mut self) {
         if let Some(mut postmaster) = self.postmaster.take() {
@@ -265,7 +271,7 @@ fn title(pid: u32) -> String {
 }
 
 /// Sends a signal. Does nothing if the process has ended.
-fn send_signal(pid: u32, signal: i32) {
+pub(crate) fn send_signal(pid: u32, signal: i32) {
     let pid = i32::try_from(pid).expect("pids are positive and small");
     assert!(pid > 1, "never signal everything");
     // SAFETY: takes no pointers.
@@ -290,7 +296,7 @@ fn wait_gone(pids: &[u32]) {
 }
 
 /// The state letter of a process in /proc.
-fn state(pid: u32) -> Option<char> {
+pub(crate) fn state(pid: u32) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The process name before the state may contain any character, even a parenthesis.
     stat.rsplit_once(") ")?.1.chars().next()

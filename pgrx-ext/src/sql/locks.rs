@@ -192,7 +192,7 @@ fn confirm(name: &str, token: i64, value: Option<&str>) -> Result<bool, SqlError
     let has_value = |value| Entry::of(&holder).is_some_and(|entry| entry.value["value"] == value);
     let Some(value) = value.filter(|value| !has_value(*value)) else { return Ok(true) };
     let is_held = has_token(holder.key.clone(), token);
-    let put = Put { lease: holder.lease, ..Put::new(holder.key, description(value)) };
+    let put = Put { lease: holder.lease, ..Put::new(holder.key, description(value)?) };
     Ok(transactions::run(vec![is_held], vec![Op::Put(put)], Vec::new())?.succeeded)
 }
 
@@ -208,21 +208,25 @@ fn enqueue(
     let (first, range_end) = prefix_range(&prefix(name));
     let (result, target) = (CompareResult::Equal, CompareTarget::Create(0));
     let is_empty = Compare { key: first, range_end, result, target };
-    let put = Op::Put(Put { lease, ..Put::new(key, description(value)) });
+    let put = Op::Put(Put { lease, ..Put::new(key, description(value)?) });
     let compare = if wait { Vec::new() } else { vec![is_empty] };
     let reply = transactions::run(compare, vec![put], Vec::new())?;
     Ok(reply.succeeded.then_some(reply.revision))
 }
 
 /// Describes this session in the queue.
-fn description(value: &str) -> String {
+fn description(value: &str) -> Result<String, SqlError> {
+    let server = match settings::is_attached() {
+        true => crate::attached::node_name()?,
+        false => settings::for_node().name,
+    };
     let holder = json!({
-        "server": settings::for_node().name,
+        "server": server,
         "pid": std::process::id(),
         "role": principal(),
         "value": value,
     });
-    holder.to_string()
+    Ok(holder.to_string())
 }
 
 /// Waits until `key` is the first one of the queue, at most `lock_timeout`. A change of leader only

@@ -1,7 +1,8 @@
 //! SQL functions that show the status of this node.
 //!
-//! The functions before [`pgraft_get_nodes`] read shared memory and do not wait. `pgraft_get_nodes`
-//! and the functions after it send a request to the node, except `pgraft_set_debug`.
+//! The functions before [`pgraft_get_nodes`] read shared memory and do not wait, unless the node is
+//! attached. `pgraft_get_nodes` and the functions after it send a request to the node, except
+//! `pgraft_set_debug`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,6 +20,7 @@ use crate::shared_status::{Phase, shared_status};
 use crate::sql::kv;
 use crate::sql::types::Json;
 use crate::sql_error::SqlError;
+use crate::{attached, settings};
 
 /// How long `pgraft_get_nodes` waits for the leader's report.
 const PROGRESS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -33,7 +35,7 @@ struct ObservedStatus {
 impl ObservedStatus {
     fn read() -> ObservedStatus {
         let shared = shared_status().unwrap_or_else(|error| error.raise());
-        match shared.fresh() {
+        match if settings::is_attached() { attached::status(shared) } else { shared.fresh() } {
             Some(status) => ObservedStatus { status, fresh: true },
             None => ObservedStatus { status: shared.last(), fresh: false },
         }
@@ -278,25 +280,21 @@ fn report(op: Op) -> Result<serde_json::Value, SqlError> {
 /// The match index and the lag of each member, as the leader knows them. Empty without a leader.
 fn progress() -> BTreeMap<u64, (i64, i64)> {
     let answer = call_node_within(Op::LeaderStatus, PROGRESS_TIMEOUT);
-    let Ok(Answer::Json(text)) = answer else { return BTreeMap::new() };
-    let status: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-    let last = status["last_index"].as_i64().unwrap_or_default();
-    let members = status["members"].as_array().into_iter().flatten();
-    let progress = members.filter_map(|member| {
-        let is_leader = member["leader"] == true;
-        let match_index = if is_leader { last } else { member["match_index"].as_i64()? };
-        Some((member["id"].as_u64()?, (match_index, (last - match_index).max(0))))
+    let Some(report) = answer.ok().and_then(|answer| answer.into_report().ok()) else {
+        return BTreeMap::new();
+    };
+    let last = report.last_index;
+    let progress = report.members.iter().filter_map(|member| {
+        let match_index = if member.leader { last } else { member.match_index? };
+        Some((member.id, (number(match_index), number(last.saturating_sub(match_index)))))
     });
     progress.collect()
 }
 
 /// Ids of this node and of the members that it is connected to.
 fn reachable() -> Result<BTreeSet<u64>, SqlError> {
-    let status = report(Op::Status)?;
-    let members = status["members"].as_array().into_iter().flatten();
-    let connected = members.filter(|member| member["connected"] == true);
-    let connected = connected.filter_map(|member| member["id"].as_u64());
-    Ok(connected.chain(status["node_id"].as_u64()).collect())
+    let report = call_node(Op::Status)?.into_report().map_err(SqlError::protocol)?;
+    Ok(report.members.iter().filter(|one| report.can_reach(one)).map(|one| one.id).collect())
 }
 
 fn members() -> Result<Vec<Member>, SqlError> {

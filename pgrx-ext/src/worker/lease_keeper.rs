@@ -15,7 +15,7 @@ use pgraft_node::rpc::{Answer, Op};
 
 use crate::held_leases::{self, Task};
 use crate::socket_place;
-use crate::worker::wakeup::Wakeup;
+use crate::worker::wakeup::{WakeAtEnd, Wakeup};
 
 /// Time between two checks of the list of leases.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -26,15 +26,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Set when the process ends.
 static STOPPING: AtomicBool = AtomicBool::new(false);
-
-/// Wakes the main thread when it is dropped, also by a panic.
-struct WakeAtEnd(Arc<Wakeup>);
-
-impl Drop for WakeAtEnd {
-    fn drop(&mut self) {
-        self.0.notify();
-    }
-}
 
 /// Starts the thread. The main thread must end the process if this thread ends.
 ///

@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::sync::Arc;
 
 /// Any thread can signal it. The main thread waits until its descriptor becomes readable.
 pub(crate) struct Wakeup(File);
@@ -39,5 +40,14 @@ impl Wakeup {
     /// The descriptor to wait for.
     pub(crate) fn descriptor(&self) -> RawFd {
         self.0.as_raw_fd()
+    }
+}
+
+/// Wakes the main thread when it is dropped, also by a panic.
+pub(super) struct WakeAtEnd(pub(super) Arc<Wakeup>);
+
+impl Drop for WakeAtEnd {
+    fn drop(&mut self) {
+        self.0.notify();
     }
 }

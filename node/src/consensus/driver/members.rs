@@ -81,6 +81,16 @@ impl Driver {
         let same = member.incarnation == request.incarnation && request.incarnation != 0;
         // A founding member that starts late has created its raft.db from its settings.
         let fresh = member.incarnation == 0 && (new || request.incarnation != 0);
+        // This node cannot tell a first member that has never run from one that has lost its disk
+        // before this node learnt of it.
+        if !fresh && member.incarnation == 0 {
+            return Err(format!(
+                "node {} at {} is a voter already; if it is a first member that has never run, \
+                 start it with initial_cluster_state = 'new'; if its folder is lost, run `pgraft \
+                 member rejoin` on it",
+                member.id, member.address
+            ));
+        }
         if !same && !fresh {
             return Err(format!(
                 "node {} at {} has another data directory; if it is lost, remove the member and \
