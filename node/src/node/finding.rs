@@ -50,13 +50,13 @@ impl Finding {
         Finding { cause: Cause::Removed, text: "it was removed from the cluster".to_owned() }
     }
 
-    /// `made` describes the original directory.
+    /// `made` describes the original directory: its device, its inode and its path.
     pub(crate) fn copied(path: &Path, made: &str) -> Finding {
-        let path = path.display();
+        let (path, made) = (path.display(), made.splitn(3, ' ').last().unwrap_or(made));
         let text = format!(
-            "data directory {path} is a copy: it was made as {made}. A copied node would vote \
-             twice. If you moved it and the original is gone for good, create the empty file \
-             {path}/moved and start again"
+            "data directory {path} is a copy of one that was created as {made}. A copied node \
+             would vote twice. If you moved it and the original is gone for good, create the empty \
+             file {path}/moved and start again"
         );
         Finding { cause: Cause::Copied, text }
     }

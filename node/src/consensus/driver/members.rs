@@ -93,8 +93,8 @@ impl Driver {
         }
         if !same && !fresh {
             return Err(format!(
-                "node {} at {} has another data directory; if it is lost, remove the member and \
-                 add it again",
+                "node {} at {} has another data directory; if it is lost, run `pgraft member \
+                 rejoin` on this server",
                 member.id, member.address
             ));
         }
