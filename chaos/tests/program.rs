@@ -77,14 +77,14 @@ fn canary_an_altered_answer_is_noticed(file: &Path) {
         })
         .collect();
     let altered = history.events.iter_mut().find_map(|event| match &mut event.kind {
-        EventKind::Ok(done) if reads[reads.len() / 2] == done.op => {
+        EventKind::Ok(done) if reads[reads.len() / 2..].contains(&done.op) => {
             let Reply::Accepted(bytes) = &mut done.reply else { return None };
             *bytes.last_mut()? ^= 1;
             Some(done.op)
         }
         _ => None,
     });
-    let op = altered.expect("the read was answered");
+    let op = altered.expect("a read was answered");
     let altered = file.with_extension("altered");
     fs::write(&altered, history.to_text()).expect("writes");
     let output = program(&["judge", altered.to_str().expect("UTF-8")]);
