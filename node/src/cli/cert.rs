@@ -85,10 +85,11 @@ fn files(dir: &Path, name: &str) -> [PathBuf; 2] {
 }
 
 fn read(file: &Path) -> Result<String, Error> {
-    std::fs::read_to_string(file).map_err(|error| {
-        let file = file.display();
-        Error::Other(format!("read {file}: {error}; `pgraft cert init` creates an authority"))
-    })
+    let name = file.display();
+    let bytes = std::fs::read(file).map_err(|error| {
+        Error::Other(format!("read {name}: {error}; `pgraft cert init` creates an authority"))
+    })?;
+    pgraft_tls::standard_pem(&bytes).map_err(|why| Error::Other(format!("{name}: {why}")))
 }
 
 /// Writes both files. Never replaces a file, because a lost key of an authority cannot be restored.

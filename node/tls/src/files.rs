@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use crate::Error;
+use crate::{Error, standard_pem};
 
 const CERTIFICATE: &str = "a certificate in PEM format (-----BEGIN CERTIFICATE-----)";
 const KEY: &str = "a private key in PEM format without a password (-----BEGIN PRIVATE KEY-----)";
+/// Labels of blocks with certificates that rustls would skip.
+const OTHER_FORMS: [&str; 3] = ["TRUSTED CERTIFICATE", "X509 CERTIFICATE", "PKCS7"];
 
 /// The files of one side of a connection, all in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +58,9 @@ impl Files {
     }
 
     pub(crate) fn key(&self, contents: &Contents) -> Result<PrivateKeyDer<'static>, Error> {
-        PrivateKeyDer::from_pem_slice(&contents.key)
+        let pem =
+            standard_pem(&contents.key).map_err(|why| malformed(&self.key_file, &why, KEY))?;
+        PrivateKeyDer::from_pem_slice(pem.as_bytes())
             .map_err(|error| malformed(&self.key_file, &error.to_string(), KEY))
     }
 }
@@ -66,7 +70,12 @@ pub(crate) fn malformed(file: &Path, reason: &str, expected: &'static str) -> Er
 }
 
 fn certificates(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    let pem = standard_pem(pem).map_err(|why| malformed(file, &why, CERTIFICATE))?;
+    if let Some(label) = OTHER_FORMS.iter().find(|it| pem.contains(&format!("BEGIN {it}-"))) {
+        let why = format!("a block has the form {label}, which openssl can convert");
+        return Err(malformed(file, &why, CERTIFICATE));
+    }
+    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     match read {
         Ok(found) if found.is_empty() => Err(malformed(file, "no certificate", CERTIFICATE)),
         Ok(found) => Ok(found),

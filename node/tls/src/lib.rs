@@ -13,6 +13,7 @@ mod certificate;
 mod error;
 mod explain;
 mod files;
+mod pem;
 mod tls;
 mod verifier;
 
@@ -21,4 +22,5 @@ pub use certificate::Certificate;
 pub use error::Error;
 pub use explain::explain;
 pub use files::Files;
+pub use pem::standard_pem;
 pub use tls::{Tls, TlsStream};

@@ -211,3 +211,52 @@ fn errors_name_the_file_and_what_to_do() {
     let error = load_error(files);
     assert!(error.contains("a-trusted.crt: no certificate"), "{error}");
 }
+
+#[tokio::test]
+async fn files_are_read_as_editors_and_cat_leave_them() {
+    let forms: [fn(&str) -> Vec<u8>; 8] = [
+        |pem| format!("\u{feff}{pem}").into(),
+        |pem| pem.trim_end().into(),
+        |pem| pem.replace('\n', "\r\n").into(),
+        |pem| pem.replace('\n', " ").into(),
+        |pem| format!("\t{}", pem.replace('\n', " \n  ")).into(),
+        |pem| format!("# Zürich\nsubject=CN = a\n{}", pem.trim_end()).into(),
+        |pem| format!("\u{feff}{pem}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        |pem| format!("\u{feff}{pem}").encode_utf16().flat_map(u16::to_be_bytes).collect(),
+    ];
+    let dir = TempDir::new().unwrap();
+    let (dir, names) = (dir.path(), ["first", "second"]);
+    let issued = names.map(|name| authority(dir, name).issue(&node(name), now()).unwrap());
+    let peers = [0, 1].map(|at| Tls::load(install(dir, "peer", &issued[at], &names)).unwrap());
+    let read = |name| std::fs::read_to_string(dir.join(format!("{name}.crt"))).unwrap();
+    let [first, second] = names.map(read);
+    let files = install(dir, "own", &issued[0], &names);
+    for (at, form) in forms.into_iter().enumerate() {
+        std::fs::write(&files.cert_file, form(&issued[0].certificate)).unwrap();
+        std::fs::write(&files.key_file, form(&issued[0].key)).unwrap();
+        for start in [form(&first), first.clone().into()] {
+            std::fs::write(&files.trusted_ca_file, [start, form(&second)].concat()).unwrap();
+            let own = Tls::load(files.clone()).unwrap();
+            for peer in &peers {
+                assert!(handshake(peer, &own).await.1.is_ok(), "form {at}");
+            }
+        }
+    }
+
+    let load = |rest: &str| {
+        std::fs::write(&files.trusted_ca_file, format!("{first}{rest}")).unwrap();
+        Tls::load(files.clone())
+    };
+    let commented = load(&format!("# {}", second.replace('\n', "\n# "))).unwrap();
+    assert!(
+        reason(handshake(&peers[1], &commented).await.1).contains("not in our trusted_ca_file")
+    );
+    for (rest, why) in [
+        (format!("# second{second}"), "block 2 has no line that starts"),
+        (format!("{}{first}", &second[..100]), "block 2 has no matching line"),
+        (second.replace(" CERTIFICATE", " TRUSTED CERTIFICATE"), "openssl can convert"),
+    ] {
+        let error = load(&rest).err().unwrap().to_string();
+        assert!(error.contains(why), "{error}");
+    }
+}
