@@ -1,14 +1,17 @@
 //! `pgraft node`: runs a node. A setting is taken from the flags, else from the environment, else
 //! from the file.
 
-use std::path::{Path, PathBuf};
+mod file;
+
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use clap::Args;
-use clap::builder::BoolishValueParser;
-use pgraft_node::settings::{CertificateSettings, Retention, Settings, misspelled_restriction};
+use pgraft_node::settings::{
+    CertificateSettings, Retention, Settings, misspelled_restriction, units,
+};
 use pgraft_node::status::NoStatusSink;
 use pgraft_node::{Ended, Node};
 use serde::Deserialize;
@@ -65,15 +68,18 @@ struct PartialSettings {
     /// PostgreSQL server with `pgraft.node_socket`.
     #[arg(long, env = "PGRAFT_SHARED_SOCKET")]
     shared_socket: Option<PathBuf>,
-    /// Maximum time until a follower that hears nothing from the leader starts an election,
-    /// milliseconds.
-    #[arg(long, env = "PGRAFT_ELECTION_TIMEOUT")]
+    /// Maximum time until a follower that hears nothing from the leader starts an election, for
+    /// example 1s. A time without a unit is milliseconds.
+    #[arg(long, env = "PGRAFT_ELECTION_TIMEOUT", value_parser = units::milliseconds)]
+    #[serde(default, deserialize_with = "file::milliseconds")]
     election_timeout: Option<u64>,
-    /// Milliseconds between heartbeats.
-    #[arg(long, env = "PGRAFT_HEARTBEAT_INTERVAL")]
+    /// Time between heartbeats, for example 100ms.
+    #[arg(long, env = "PGRAFT_HEARTBEAT_INTERVAL", value_parser = units::milliseconds)]
+    #[serde(default, deserialize_with = "file::milliseconds")]
     heartbeat_interval: Option<u64>,
-    /// Milliseconds that a request may take.
-    #[arg(long, env = "PGRAFT_REQUEST_TIMEOUT")]
+    /// Time that a request may take, for example 5s.
+    #[arg(long, env = "PGRAFT_REQUEST_TIMEOUT", value_parser = units::milliseconds)]
+    #[serde(default, deserialize_with = "file::milliseconds")]
     request_timeout: Option<u64>,
     /// Consistency of reads: linearizable or stale.
     #[arg(long, env = "PGRAFT_READ_CONSISTENCY")]
@@ -87,12 +93,14 @@ struct PartialSettings {
     /// Address that clients of etcd are told to use, if it differs from `client_address`.
     #[arg(long, env = "PGRAFT_ADVERTISE_CLIENT_ADDRESS")]
     advertise_client_address: Option<String>,
-    /// Maximum size of the data, in bytes; 0 for no limit. If they are larger, keys can only be
-    /// read and deleted.
-    #[arg(long, env = "PGRAFT_QUOTA_BACKEND_BYTES")]
+    /// Maximum size of the data, for example 2GB; 0 for no limit. If they are larger, keys can only
+    /// be read and deleted.
+    #[arg(long, env = "PGRAFT_QUOTA_BACKEND_BYTES", value_parser = units::bytes)]
+    #[serde(default, deserialize_with = "file::bytes")]
     quota_backend_bytes: Option<u64>,
-    /// How much of the history of keys is kept, for example 10m, 12h or 1000; 0 keeps everything.
+    /// How much of the history of keys is kept, for example 30min, 7d or 1000; 0 keeps everything.
     #[arg(long, env = "PGRAFT_AUTO_COMPACTION_RETENTION")]
+    #[serde(default, deserialize_with = "file::text")]
     auto_compaction_retention: Option<String>,
     /// Unit of `auto_compaction_retention`: periodic (time) or revision (changes).
     #[arg(long, env = "PGRAFT_AUTO_COMPACTION_MODE")]
@@ -117,11 +125,13 @@ struct PartialSettings {
     peer_trusted_ca_file: Option<PathBuf>,
     /// Clients of etcd need a certificate.
     #[arg(long, env = "PGRAFT_CLIENT_CERT_AUTH", num_args = 0..=1, default_missing_value = "on")]
-    #[arg(value_parser = BoolishValueParser::new())]
+    #[arg(value_parser = units::switch)]
+    #[serde(default, deserialize_with = "file::switch")]
     client_cert_auth: Option<bool>,
     /// Also connect to nodes without certificates, while encryption is being introduced.
     #[arg(long, env = "PGRAFT_ALLOW_UNENCRYPTED", num_args = 0..=1, default_missing_value = "on")]
-    #[arg(value_parser = BoolishValueParser::new())]
+    #[arg(value_parser = units::switch)]
+    #[serde(default, deserialize_with = "file::switch")]
     allow_unencrypted: Option<bool>,
     /// Record all inputs and outputs of the replica in this file, for `pgraft-chaos replay`. The
     /// file contains all commands and grows up to 4 GiB. Use it for tests and bug reports.
@@ -203,7 +213,8 @@ fn reload(node: &Node, arguments: &Arguments) {
 
 fn settings(arguments: &Arguments) -> Result<Settings, Error> {
     let file = match &arguments.config {
-        Some(path) => read(path)?,
+        Some(path) => file::read(path)
+            .map_err(|why| Error::Other(format!("read {}: {why}", path.display())))?,
         None => PartialSettings::default(),
     };
     let given = &arguments.given;
@@ -235,6 +246,13 @@ fn settings(arguments: &Arguments) -> Result<Settings, Error> {
         &given.advertise_client_address,
         &file.advertise_client_address,
     );
+    for word in [
+        &mut settings.initial_cluster_state,
+        &mut settings.read_consistency,
+        &mut settings.log_level,
+    ] {
+        *word = word.trim().to_ascii_lowercase();
+    }
     let number = |to: &mut u64, flag: Option<u64>, file: Option<u64>| {
         *to = flag.or(file).unwrap_or(*to);
     };
@@ -283,12 +301,6 @@ fn certificates(given: &PartialSettings, file: &PartialSettings) -> CertificateS
         client_cert_auth: given.client_cert_auth.or(file.client_cert_auth).unwrap_or(false),
         allow_unencrypted: given.allow_unencrypted.or(file.allow_unencrypted).unwrap_or(false),
     }
-}
-
-fn read(path: &Path) -> Result<PartialSettings, Error> {
-    let read_error = |why: String| Error::Other(format!("read {}: {why}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|error| read_error(error.to_string()))?;
-    toml::from_str(&text).map_err(|error| read_error(error.to_string()))
 }
 
 /// SIGTERM, SIGINT and SIGHUP. They are blocked in all threads, and one thread waits for them.

@@ -23,6 +23,12 @@ pub enum AddressError {
     /// The host is empty or contains characters that are not allowed.
     #[error("host \"{0}\" is not a name, an IPv4 address or an IPv6 address in brackets")]
     Host(String),
+    /// The host is `*` or missing, in an address to which others connect.
+    #[error(
+        "others connect to this address, so its host cannot be * or empty; write a \
+          name or an IP address"
+    )]
+    AnyHost,
 }
 
 impl Address {
@@ -31,15 +37,34 @@ impl Address {
     /// # Errors
     /// When the host or the port is missing or malformed.
     pub fn parse(text: &str) -> Result<Address, AddressError> {
-        let text = text.trim();
-        let text = text.strip_prefix("http://").unwrap_or(text);
+        Address::parse_with(text, None)
+    }
+
+    /// Parses an address to listen on. The host `*`, or none, stands for all addresses of this
+    /// computer: `[::]` with `ipv6`, otherwise `0.0.0.0`.
+    ///
+    /// # Errors
+    /// When the host or the port is malformed.
+    pub fn parse_listening(text: &str, ipv6: bool) -> Result<Address, AddressError> {
+        Address::parse_with(text, Some(if ipv6 { "::" } else { "0.0.0.0" }))
+    }
+
+    fn parse_with(text: &str, any_host: Option<&str>) -> Result<Address, AddressError> {
+        let text = match text.trim().split_once("://") {
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => rest,
+            _ => text.trim(),
+        };
         let text = text.strip_suffix('/').unwrap_or(text);
         let (host, port) = text.rsplit_once(':').ok_or(AddressError::NoPort)?;
         let number: u16 = port.parse().map_err(|_| AddressError::Port(port.to_owned()))?;
         if number == 0 {
             return Err(AddressError::Port(port.to_owned()));
         }
-        Ok(Address { host: host_of(host)?, port: number })
+        let host = match host {
+            "*" | "" => any_host.ok_or(AddressError::AnyHost)?.to_owned(),
+            _ => host_of(host)?,
+        };
+        Ok(Address { host, port: number })
     }
 
     /// The host without brackets.

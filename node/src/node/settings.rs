@@ -4,6 +4,7 @@
 pub(crate) mod certificates;
 mod misspelling;
 mod retention;
+pub mod units;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use pgraft_replica::LogRetention;
 use pgraft_watch as watch;
 
-use crate::node::address::Address;
+use crate::node::address::{Address, AddressError};
 
 pub use certificates::CertificateSettings;
 pub use misspelling::misspelled_restriction;
@@ -156,7 +157,7 @@ pub enum SettingsError {
     /// The settings for automatic compaction are invalid: the retention, and the mode.
     #[error(
         "setting auto_compaction_retention is \"{0}\" and auto_compaction_mode is \"{1}\"; \
-         examples are 10m or 12h with periodic, and 1000 with revision"
+         examples are 30min, 12h or 7d with periodic, and 1000 with revision"
     )]
     Retention(String, String),
     /// An address is malformed: the setting, its value, and the reason.
@@ -227,7 +228,7 @@ impl Settings {
         if !self.client_addresses()?.is_empty() {
             self.certificates.for_clients()?;
         }
-        addresses("advertise_client_address", &self.advertise_client_address)?;
+        self.advertised()?;
         self.members().map(|_| ())
     }
 
@@ -262,7 +263,7 @@ impl Settings {
     /// # Errors
     /// When it is not `host:port`.
     pub fn listen(&self) -> Result<Address, SettingsError> {
-        Address::parse(&self.listen_address).map_err(|why| {
+        self.listening(&self.listen_address).map_err(|why| {
             SettingsError::Address("listen_address", self.listen_address.clone(), why.to_string())
         })
     }
@@ -272,20 +273,33 @@ impl Settings {
     /// # Errors
     /// When it is not `host:port,...`.
     pub fn client_addresses(&self) -> Result<Vec<Address>, SettingsError> {
-        addresses("client_address", &self.client_address)
+        addresses("client_address", &self.client_address, |one| self.listening(one))
+    }
+
+    fn advertised(&self) -> Result<Vec<Address>, SettingsError> {
+        addresses("advertise_client_address", &self.advertise_client_address, Address::parse)
+    }
+
+    /// Parses an address to listen on. `*` has the IP version of this node's own address.
+    fn listening(&self, text: &str) -> Result<Address, AddressError> {
+        let ipv6 = self.own_member().is_some_and(|own| own.address.host().contains(':'));
+        Address::parse_listening(text, ipv6)
+    }
+
+    fn own_member(&self) -> Option<InitialMember> {
+        self.members().ok()?.into_iter().find(|one| one.name == self.name)
     }
 
     /// The address at which clients of etcd reach this node; empty if it does not serve them. If
     /// the node listens on all addresses, this is the host of its address for other nodes.
     pub fn client_address_for_others(&self) -> String {
-        let advertised = addresses("advertise_client_address", &self.advertise_client_address);
+        let advertised = self.advertised();
         let (advertised, listen) = (advertised.unwrap_or_default(), self.client_addresses());
         let Some(listen) = listen.unwrap_or_default().into_iter().next() else {
             return String::new();
         };
         let address = advertised.into_iter().next().unwrap_or(listen);
-        let own = self.members().ok().into_iter().flatten().find(|one| one.name == self.name);
-        match own.filter(|_| ["0.0.0.0", "::"].contains(&address.host())) {
+        match self.own_member().filter(|_| ["0.0.0.0", "::"].contains(&address.host())) {
             Some(own) => own.address.with_port(address.port()).to_string(),
             None => address.to_string(),
         }
@@ -296,11 +310,11 @@ impl Settings {
     /// # Errors
     /// When an entry is malformed or occurs twice, or this node is not in the list.
     pub fn members(&self) -> Result<Vec<InitialMember>, SettingsError> {
-        if self.initial_cluster.trim().is_empty() {
+        if entries(&self.initial_cluster).next().is_none() {
             return Err(SettingsError::Empty("initial_cluster"));
         }
         let (mut members, mut seen) = (Vec::new(), BTreeSet::new());
-        for (position, text) in self.initial_cluster.split(',').enumerate() {
+        for (position, text) in entries(&self.initial_cluster).enumerate() {
             let bad = |why: &str| SettingsError::Member(text.trim().to_owned(), why.to_owned());
             let (name, address) = text.trim().split_once('=').ok_or_else(|| bad("no '='"))?;
             check_name(name.trim())?;
@@ -334,12 +348,18 @@ impl Settings {
     }
 }
 
-fn addresses(name: &'static str, text: &str) -> Result<Vec<Address>, SettingsError> {
-    let parse = |one: &str| {
-        Address::parse(one)
-            .map_err(|why| SettingsError::Address(name, text.to_owned(), why.to_string()))
-    };
-    text.split(',').filter(|one| !one.trim().is_empty()).map(parse).collect()
+/// The entries of a list with commas, without the empty ones.
+fn entries(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').filter(|one| !one.trim().is_empty())
+}
+
+fn addresses(
+    name: &'static str,
+    text: &str,
+    parse: impl Fn(&str) -> Result<Address, AddressError>,
+) -> Result<Vec<Address>, SettingsError> {
+    let parsed: Result<_, _> = entries(text).map(parse).collect();
+    parsed.map_err(|why| SettingsError::Address(name, text.to_owned(), why.to_string()))
 }
 
 fn check_name(name: &str) -> Result<(), SettingsError> {
@@ -388,6 +408,42 @@ mod tests {
             ..readme()
         };
         assert_eq!(settings.members().unwrap()[1].address.to_string(), "[::1]:2381");
+    }
+
+    #[test]
+    fn additional_commas_do_not_change_the_members() {
+        let with = |list: &str| Settings { initial_cluster: list.to_owned(), ..readme() }.members();
+        let plain = with("node1=Db1:1,b=db2:1").unwrap();
+        assert_eq!((plain[0].address.host(), plain[1].id), ("Db1", 2));
+        for list in ["node1=Db1:1,b=db2:1,", ",node1=HTTP://Db1:1, ,,\n b=db2:1 , "] {
+            assert_eq!(with(list).unwrap(), plain, "{list}");
+        }
+        assert_eq!(with(" , "), Err(SettingsError::Empty("initial_cluster")));
+    }
+
+    #[test]
+    fn a_star_is_valid_only_for_listening() {
+        for (own, all) in [("db1", "0.0.0.0:7"), ("[fd00::1]", "[::]:7")] {
+            for any in ["*:7", ":7", "Http://*:7"] {
+                let settings = Settings {
+                    initial_cluster: format!("b=[fd00::2]:7,node1={own}:7"),
+                    listen_address: any.to_owned(),
+                    client_address: any.to_owned(),
+                    ..readme()
+                };
+                assert_eq!(settings.validate(), Ok(()));
+                assert_eq!(settings.listen().unwrap().to_string(), all);
+                assert_eq!(settings.client_addresses().unwrap()[0].to_string(), all);
+                assert_eq!(settings.client_address_for_others(), format!("{own}:7"));
+            }
+        }
+        for settings in [
+            Settings { initial_cluster: "node1=*:7".to_owned(), ..readme() },
+            Settings { advertise_client_address: ":7".to_owned(), ..readme() },
+        ] {
+            let error = settings.validate().unwrap_err().to_string();
+            assert!(error.contains("others connect to this address"), "{error}");
+        }
     }
 
     #[test]

@@ -21,5 +21,6 @@ mod recording;
 mod refusals;
 mod releases;
 mod runbook;
+mod settings;
 mod snapshots;
 mod survival;

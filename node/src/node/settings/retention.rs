@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::SettingsError;
+use super::units::duration;
 
 /// How much of the history of keys is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +21,8 @@ impl Retention {
     /// When they are invalid.
     pub fn parse(retention: &str, mode: &str) -> Result<Option<Retention>, SettingsError> {
         let invalid = || SettingsError::Retention(retention.to_owned(), mode.to_owned());
-        let retention = match (mode, retention.parse::<u32>()) {
+        let mode = mode.trim().to_ascii_lowercase();
+        let retention = match (mode.as_str(), retention.trim().parse::<u32>()) {
             (_, Ok(0)) => return Ok(None),
             ("revision", Ok(kept)) => Retention::Revisions(i64::from(kept)),
             ("periodic", Ok(hours)) => Retention::Age(Duration::from_secs(u64::from(hours) * 3600)),
@@ -28,27 +30,6 @@ impl Retention {
             _ => return Err(invalid()),
         };
         Ok(Some(retention).filter(|it| *it != Retention::Age(Duration::ZERO)))
-    }
-}
-
-/// Parses a duration as Go writes it, for example `1h30m0s`. etcd uses this format.
-fn duration(text: &str) -> Option<Duration> {
-    let (mut rest, mut seconds) = (text, 0.0);
-    loop {
-        let (number, others) = rest.split_at(rest.find(|it: char| it.is_ascii_alphabetic())?);
-        let end = others.find(|it: char| !it.is_ascii_alphabetic()).unwrap_or(others.len());
-        let unit = match &others[..end] {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 0.001,
-            _ => return None,
-        };
-        seconds += number.parse::<f64>().ok()? * unit;
-        rest = &others[end..];
-        if rest.is_empty() {
-            return Duration::try_from_secs_f64(seconds).ok();
-        }
     }
 }
 
@@ -76,8 +57,17 @@ mod tests {
             let age = Retention::Age(Duration::from_secs(minutes * 60));
             assert_eq!(Retention::parse(text, "periodic"), Ok(Some(age)), "{text}");
         }
-        for text in ["", "h", "1h30", "1d", "-1h", "1 h", "m5"] {
+        for text in ["", "h", "1h30", "1w", "-1h", "1 0h", "m5", "6M"] {
             Retention::parse(text, "periodic").unwrap_err();
         }
+    }
+
+    #[test]
+    fn units_of_postgresql_are_valid_in_any_case() {
+        let week = Ok(Some(Retention::Age(Duration::from_secs(7 * 86_400))));
+        for text in ["7d", "7 d", " 7D ", "10080min", "10080 MIN", "6d 23H60M", "604800000000us"] {
+            assert_eq!(Retention::parse(text, "Periodic"), week, "{text}");
+        }
+        assert_eq!(Retention::parse(" 10 ", "REVISION"), Ok(Some(Retention::Revisions(10))));
     }
 }
