@@ -1,6 +1,6 @@
 //! The clients of a run, for simulated and for real nodes. Each client sends one request at a time
 //! to a node and writes the answer into the history. [`admin`] makes an administrator's changes.
-//! [`etcd`] sends the same requests through etcd's API.
+//! [`etcd`] sends the same requests through etcd's API, and [`sql`] as SQL statements.
 //!
 //! All clients share one thread (in the simulation: one host), so the events in the history are in
 //! the right order. After a request with an unknown outcome, a client continues under a new number,
@@ -10,6 +10,7 @@ pub(crate) mod admin;
 pub(crate) mod etcd;
 pub(crate) mod hostile;
 pub(crate) mod roster;
+pub(crate) mod sql;
 mod upgrades;
 
 use std::cell::RefCell;
@@ -31,6 +32,7 @@ use crate::seed::Rng;
 use crate::workload::{End, Operation, Workload};
 use etcd::Etcd;
 use roster::{Connection, FindLeader, Roster};
+use sql::{Sql, Way};
 
 /// The port on which simulated nodes listen for clients.
 pub(crate) const CLIENT_PORT: u16 = 7401;
@@ -63,6 +65,8 @@ pub(crate) struct Shared {
     pub(crate) think_ms_max: u64,
     /// Set if the clients use etcd's API.
     pub(crate) etcd: Option<Etcd>,
+    /// Set if the clients use SQL.
+    pub(crate) sql: Option<Rc<Sql>>,
 }
 
 pub(crate) struct Client {
@@ -104,7 +108,7 @@ impl Client {
                 node = self.shared.roster.pick(&mut self.rng);
             }
             let Some(at) = node else { continue };
-            if !self.shared.ask(number, at, operation).await {
+            if !self.shared.ask(number, at, operation, &mut self.rng).await {
                 number = self.shared.next_number();
                 node = None;
             }
@@ -140,9 +144,12 @@ impl Shared {
     }
 
     /// The watching clients that have not yet received all changes from before the end of the
-    /// faults.
+    /// faults, and the additional SQL clients that have not done their work since then.
     pub(crate) fn watchers_behind(&self) -> Vec<u64> {
-        self.etcd.as_ref().map_or(Vec::new(), |etcd| etcd.watchers.behind())
+        match &self.sql {
+            Some(sql) => sql.behind(),
+            None => self.etcd.as_ref().map_or(Vec::new(), |etcd| etcd.watchers.behind()),
+        }
     }
 
     pub(crate) fn next_number(&self) -> u64 {
@@ -152,14 +159,16 @@ impl Shared {
 
     /// Carries out one operation and writes its start and end into the history. Returns false if
     /// the client does not know whether the operation had an effect.
-    async fn ask(&self, client: u64, node: u64, operation: Operation) -> bool {
+    async fn ask(&self, client: u64, node: u64, mut operation: Operation, rng: &mut Rng) -> bool {
         let counts = self.roster.have_faults_ended();
         *self.operations.borrow_mut() += 1;
         let op = *self.operations.borrow();
-        let principal = match &self.etcd {
-            Some(_) => etcd::PRINCIPAL.to_owned(),
+        let sql = self.sql.as_ref().map(|sql| (sql, Way::choose(&mut operation, rng)));
+        let principal = match (&self.etcd, sql) {
+            (Some(_), _) => etcd::PRINCIPAL.to_owned(),
+            (None, Some((_, way))) => way.principal().to_owned(),
             // This name is unique, so it identifies the log entry of the operation.
-            None => format!("c{client}.{op}"),
+            (None, None) => format!("c{client}.{op}"),
         };
         let writes = operation.call == Call::Command;
         if writes {
@@ -177,9 +186,10 @@ impl Shared {
             says: operation.says.clone(),
             facts: operation.facts.clone(),
         }));
-        let end = match &self.etcd {
-            Some(etcd) => etcd.carry_out(node, &operation, self.deadline).await,
-            None => {
+        let end = match (&self.etcd, sql) {
+            (Some(etcd), _) => etcd.carry_out(node, &operation, self.deadline).await,
+            (None, Some((sql, way))) => sql.carry_out(node, &operation, way).await,
+            (None, None) => {
                 let request = request(op, &principal, self.deadline, &operation);
                 let connection = &self.roster.connection;
                 let exchange = exchange(connection, node, &request, self.deadline).await;

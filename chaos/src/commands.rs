@@ -105,7 +105,7 @@ pub(crate) fn real(arguments: &RealArguments) -> Result<bool, String> {
     let watch = Stopwatch::start();
     let Outcome { events, log, replays } = match (is_ours, arguments.postgres) {
         (true, false) => real::run(&input, &Program::pgraft()?)?,
-        (true, true) => real::run(&input, &Program::postgres()?)?,
+        (true, true) => real::run(&input, &Program::postgres(arguments.pg_config.as_deref())?)?,
         (false, _) => {
             let events = real::test_running_cluster(&input, &arguments.target)?;
             Outcome { events, log: String::new(), replays: Vec::new() }
@@ -213,6 +213,9 @@ fn repeats_real(suite: &Suite, arguments: &RealArguments, seed: Seed) -> String 
         words += &value.map_or(String::new(), |value| format!(" --{flag} {value}"));
     }
     words += if arguments.postgres { " --postgres" } else { "" };
+    if let Some(file) = &arguments.pg_config {
+        words += &format!(" --pg-config {}", file.display());
+    }
     if !arguments.target.is_empty() {
         let sockets = arguments.target.iter().map(|socket| socket.display().to_string());
         words += &format!(" --target {}", sockets.collect::<Vec<String>>().join(","));

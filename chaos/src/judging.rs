@@ -6,6 +6,7 @@ mod cause;
 mod claims;
 mod etcd;
 pub mod recordings;
+mod sql;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -53,8 +54,11 @@ pub fn judge_history(
         Some(Ok(log)) if etcd::is_used(history) => Some(Changes::of(log)?),
         _ => None,
     };
-    let placed = match (&log, &changes) {
-        (Some(Ok(log)), Some(changes)) => Some(indexes::found(history, log, changes)?),
+    let sql_log = log.as_ref().and_then(|log| log.as_ref().ok().cloned());
+    let sql_log = sql_log.filter(|_| sql::is_used(history));
+    let placed = match (&log, &changes, &sql_log) {
+        (Some(Ok(log)), Some(changes), _) => Some(indexes::found(history, log, changes)?),
+        (_, _, Some(log)) => Some(sql::places::found(history, log)?),
         _ => None,
     };
     let history = placed.as_ref().unwrap_or(history);
@@ -64,6 +68,9 @@ pub fn judge_history(
         let watches = move |history: &PreparedHistory<'_>| watches::check(history.events, &changes);
         options.extra_checkers.push(("watches".to_owned(), Box::new(watches)));
         options.extra_checkers.push(("locks".to_owned(), Box::new(locks::check)));
+    }
+    if let Some(log) = &sql_log {
+        sql::add_checkers(&mut options, history, log)?;
     }
     let mut judgement = judge(history, &options).map_err(|error| error.to_string())?;
     let broken = judgement

@@ -64,9 +64,13 @@ struct RealArguments {
     /// Determines the faults and the operations, but not their exact timing [default: random].
     #[arg(long)]
     seed: Option<Seed>,
-    /// Runs PostgreSQL servers with the extension instead of `pgraft node`; needs root.
+    /// Runs PostgreSQL servers with the extension instead of `pgraft node`, and clients that use
+    /// SQL; needs root.
     #[arg(long)]
     postgres: bool,
+    /// The program pg_config of this PostgreSQL [default: PostgreSQL 17 from scripts/setup].
+    #[arg(long, value_name = "FILE", requires = "postgres")]
+    pg_config: Option<PathBuf>,
     /// Tests a cluster that is already running, without faults: the client sockets of its nodes.
     #[arg(
         long,

@@ -6,6 +6,7 @@
 mod nemesis;
 mod network;
 mod nodes;
+mod program;
 mod role_monitor;
 mod running;
 
@@ -31,6 +32,7 @@ use tokio::time::sleep;
 use crate::clients::admin::{Admin, Changes};
 use crate::clients::etcd::{Etcd, Network};
 use crate::clients::roster::{FindLeader, Roster};
+use crate::clients::sql::Sql;
 use crate::clients::{Client, Shared, send_request};
 use crate::journal::Journal;
 use crate::judging::recordings::{self, Replayed};
@@ -44,7 +46,8 @@ use crate::workload::{self, Mixed, Name};
 use nemesis::Nemesis;
 pub use network::{check, enter};
 use nodes::Cluster;
-pub use nodes::Program;
+pub use program::Program;
+use program::Site;
 use role_monitor::RoleMonitor;
 pub use running::{test_running_cluster, without_log};
 
@@ -76,6 +79,9 @@ const SUPPORTED_FAULTS: [Kind; 14] = [
     Kind::Transfer,
     Kind::Hammer,
 ];
+
+/// The workloads of SQL clients, with their weights. They replace those of the scenario.
+const SQL_WORKLOADS: [(Name, u64); 3] = [(Name::Register, 2), (Name::HotKey, 1), (Name::Bank, 3)];
 
 /// The input of a run.
 pub struct RunInput<'a> {
@@ -186,9 +192,11 @@ fn shared(
     journal: &Journal,
     leader: FindLeader,
     etcd: Option<Etcd>,
+    sql: Option<Rc<Sql>>,
 ) -> Rc<Shared> {
+    let workloads = if sql.is_some() { &SQL_WORKLOADS[..] } else { &input.load.workloads };
     Rc::new(Shared {
-        workload: RefCell::new(Box::new(Mixed::new(&input.load.workloads))),
+        workload: RefCell::new(Box::new(Mixed::new(workloads))),
         roster: Rc::clone(roster),
         journal: journal.clone(),
         leader,
@@ -197,6 +205,7 @@ fn shared(
         deadline: Duration::from_millis(input.load.timeout_ms),
         think_ms_max: input.load.pause_ms_max,
         etcd,
+        sql,
     })
 }
 
@@ -210,7 +219,9 @@ fn start_clients(input: &RunInput<'_>, shared: &Rc<Shared>) -> Vec<JoinHandle<()
     let watchers = shared.etcd.as_ref().map_or(Vec::new(), |etcd| {
         etcd.watchers.clients(|number| input.seed.stream(&format!("watcher {number}")))
     });
-    clients.chain(watchers.into_iter().map(|client| spawn_local(client.run()))).collect()
+    let watchers = watchers.into_iter().map(|client| spawn_local(client.run()));
+    let others = shared.sql.iter().flat_map(|sql| sql.start_clients(input.seed));
+    clients.chain(watchers).chain(others).collect()
 }
 
 fn phase(journal: &Journal, name: &str) {
@@ -231,13 +242,13 @@ impl RealRun {
     fn new(input: &RunInput<'_>, program: &Program, folder: &Path) -> Result<RealRun, String> {
         let (clock, nodes) = (Stopwatch::start(), input.scenario.nodes);
         let journal = begin(input, nodes, format!("{}/", folder.display()), clock)?;
-        let home = folder.to_owned();
-        let socket = move |place| home.join(format!("n{place}/pgraft.sock"));
-        let roster = Rc::new(Roster::of_sockets(socket));
+        let site = Rc::new(Site::new(program, folder)?);
+        let sockets = Rc::clone(&site);
+        let roster = Rc::new(Roster::of_sockets(move |place| sockets.socket(place)));
         let monitor = Rc::new(RoleMonitor::new(&journal, &roster));
         let known = Rc::clone(&monitor);
         let leader: FindLeader = Rc::new(move || known.leader());
-        let cluster = Cluster::form(nodes, program, folder, (&journal, &roster), clock)?;
+        let cluster = Cluster::form(nodes, &site, (&journal, &roster), clock)?;
         (1..=nodes).for_each(|place| monitor.follow(place));
         let changes = Rc::new(Changes::default());
         let admin = Admin {
@@ -251,7 +262,10 @@ impl RealRun {
         let etcd = input.scenario.clients.etcd;
         let etcd =
             etcd.then(|| Etcd::new(Network::Real(network::client_address), &roster, &journal));
-        let shared = shared(input, &roster, &journal, leader, etcd);
+        let deadline = Duration::from_millis(input.load.timeout_ms);
+        let psql = site.psql().filter(|_| etcd.is_none());
+        let sql = psql.map(|psql| Sql::new(psql, &roster, &journal, deadline));
+        let shared = shared(input, &roster, &journal, leader, etcd, sql);
         Ok(RealRun { cluster, nemesis, monitor, changes, shared, journal, clock })
     }
 
@@ -277,7 +291,7 @@ impl RealRun {
             client.await.map_err(|error| format!("a client: {error}"))?;
         }
         let last = self.agree().await;
-        self.cluster.stop()?;
+        self.cluster.stop();
         if let Some(last) = last {
             for entry in committed_log(&self.cluster.log_folders(), last)? {
                 self.journal.note(EventKind::Committed(entry));
@@ -305,7 +319,7 @@ impl RealRun {
             let says = format!(
                 "not recovered {bound:?} after the faults ended: running nodes {up:?}; nodes \
                  without a write (true) or a linearizable read (false) {missing:?}; unfinished \
-                 membership changes {unfinished:?}; watching clients without all changes \
+                 membership changes {unfinished:?}; watching or SQL clients that are behind \
                  {behind:?}"
             );
             self.journal.violation("liveness", says);

@@ -252,6 +252,7 @@ impl Simulation {
             think_ms_max: load.pause_ms_max,
             deadline: Duration::from_millis(load.timeout_ms),
             etcd: scenario.clients.etcd.then(|| Etcd::new(Network::Simulated, &roster, journal)),
+            sql: None,
         });
         let admin = |changes: &Rc<Changes>| Admin {
             changes: Rc::clone(changes),

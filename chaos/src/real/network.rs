@@ -10,6 +10,7 @@ use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use crate::clients::etcd::ETCD_PORT;
@@ -171,11 +172,16 @@ pub(super) fn client_address(node: u64) -> String {
     format!("{}:{ETCD_PORT}", host(node))
 }
 
+/// The file of a node's network namespace.
+pub(super) fn namespace(node: u64) -> PathBuf {
+    PathBuf::from(format!("/run/netns/n{node}"))
+}
+
 /// A command that runs in the network namespace of a node. The program replaces the process of
 /// `nsenter`, so it has the same process id.
 pub(super) fn within(node: u64, program: &str) -> Command {
     let mut command = Command::new("nsenter");
-    command.arg(format!("--net=/run/netns/n{node}")).arg(program);
+    command.arg(format!("--net={}", namespace(node).display())).arg(program);
     command
 }
 
@@ -184,7 +190,7 @@ fn ip(words: &str) -> Result<String, String> {
 }
 
 /// Runs a command, waits for its end, and returns its output.
-pub(super) fn run(command: &mut Command) -> Result<String, String> {
+fn run(command: &mut Command) -> Result<String, String> {
     let output = command.output().map_err(|error| format!("{command:?}: {error}"))?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned()),

@@ -55,7 +55,7 @@ pub fn test_running_cluster(
             }
         }
         let leader: FindLeader = Rc::new(|| None);
-        let shared = shared(input, &roster, &journal, leader, None);
+        let shared = shared(input, &roster, &journal, leader, None, None);
         let clients = start_clients(input, &shared);
         phase(&journal, "safety");
         sleep(Duration::from_millis(input.plan.safety_ms)).await;

@@ -12,10 +12,8 @@
 //! has written the paths to target/pgrx/config.toml.
 
 mod cluster;
-mod installation;
 mod module;
 mod node;
-mod poll;
 mod psql;
 mod server;
 mod sql;
@@ -23,12 +21,11 @@ mod watch;
 mod writer;
 
 pub use cluster::{Cluster, free_ports};
-pub use installation::{Installation, MAJOR_DEFAULT};
 pub use module::{Module, bytea};
 pub use node::Node;
-pub use poll::{poll, until};
+pub use pgraft_servers::{Installation, MAJOR_DEFAULT, Setting, poll, until};
 pub use psql::Psql;
-pub use server::{Server, Setting};
+pub use server::Server;
 pub use sql::{Sql, SqlFailure};
 pub use watch::Watch;
 pub use writer::Writer;

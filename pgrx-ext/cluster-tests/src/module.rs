@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::process::Command;
 
-use crate::installation::root;
+use pgraft_servers::root;
 
 /// The bytes of a module.
 #[derive(Clone, Debug, PartialEq, Eq)]

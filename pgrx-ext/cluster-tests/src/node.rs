@@ -1,11 +1,12 @@
 //! A `pgraft node` as a child process, to which servers can attach.
 
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
-use crate::server::{new_folder, send_signal, state};
-use crate::{Installation, free_ports, until};
+use pgraft_servers::Process;
+
+use crate::{Installation, free_ports};
 
 /// A node, which may be running or not. Its folder is deleted when it is dropped, unless the test
 /// failed.
@@ -14,17 +15,15 @@ pub struct Node {
     pub folder: PathBuf,
     /// The command that starts the node. A test may add arguments or change the user.
     pub command: Command,
-    process: Option<Child>,
+    process: Option<Process>,
 }
 
 impl Node {
     /// A node without settings, which runs under the servers' account.
     pub fn new(installation: &Installation, program: &Path) -> Node {
-        let folder = new_folder(installation);
-        let log = OpenOptions::new().create(true).append(true).open(folder.join("log"));
+        let folder = installation.new_folder();
         let mut command = installation.command(program.to_str().expect("a path in UTF-8"));
-        command.arg("node").env("PGRAFT_CLIENT_ADDRESS", "").stdin(Stdio::null());
-        command.stderr(log.expect("the folder is ours"));
+        command.arg("node").env("PGRAFT_CLIENT_ADDRESS", "");
         Node { folder, command, process: None }
     }
 
@@ -53,42 +52,29 @@ impl Node {
     /// Starts the node without waiting until it is ready.
     pub fn start(&mut self) {
         assert!(self.process.is_none(), "the node runs already");
-        self.process = Some(self.command.spawn().expect("pgraft starts"));
+        let process = Process::start(&mut self.command, &self.folder.join("log"));
+        self.process = Some(process.expect("pgraft starts"));
     }
 
     /// Sends a signal that ends the node, and waits for its end.
     pub fn end(&mut self, signal: i32) {
-        let mut process = self.process.take().expect("the node runs");
-        send_signal(process.id(), signal);
-        process.wait().expect("it is our child");
+        self.process.take().expect("the node runs").end(signal);
     }
 
     /// Suspends the node.
     pub fn suspend(&self) {
-        let pid = self.pid();
-        send_signal(pid, libc::SIGSTOP);
-        until("all threads of the node are held", || {
-            let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
-            let mut ids = threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok());
-            ids.all(|id| state(id) == Some('T')).then_some(())
-        });
+        self.process.as_ref().expect("the node runs").suspend();
     }
 
     /// Resumes the node.
     pub fn resume(&self) {
-        send_signal(self.pid(), libc::SIGCONT);
-    }
-
-    fn pid(&self) -> u32 {
-        self.process.as_ref().expect("the node runs").id()
+        self.process.as_ref().expect("the node runs").resume();
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if self.process.is_some() {
-            self.end(libc::SIGKILL);
-        }
+        drop(self.process.take());
         if std::thread::panicking() {
             eprintln!("node: kept {}", self.folder.display());
         } else {

@@ -107,7 +107,12 @@ impl Changes {
     }
 }
 
-fn ask(log: &ReplayedLog, index: u64, query: &Query) -> Result<KvReply, String> {
+/// The answer of `kv` to a query after an entry.
+pub(in crate::judging) fn ask(
+    log: &ReplayedLog,
+    index: u64,
+    query: &Query,
+) -> Result<KvReply, String> {
     let reply = log.query(KV, index, &query.encode()).map_err(|error| format!("{error:?}"))?;
     match reply {
         Some(Reply::Accepted(bytes)) => KvReply::decode(&bytes).map_err(|error| error.to_string()),

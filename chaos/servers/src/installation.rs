@@ -5,6 +5,7 @@ use std::ffi::CStr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The major version for tests that do not choose one.
@@ -53,16 +54,33 @@ impl Installation {
         Installation::find(major, None)
     }
 
-    fn find(major: u32, turn: Option<MutexGuard<'static, ()>>) -> Installation {
-        let pg_config = pg_config(major);
-        install(&pg_config);
-        let bin = pg_config.parent().expect("pg_config lies in a folder").to_owned();
-        let home = bin.ancestors().nth(2).expect("bin lies two folders below the home").to_owned();
+    /// Uses the PostgreSQL of `pg_config` with the extension that it has. Keeps its own files in
+    /// the existing folder `home`, and does not wait for other tests.
+    ///
+    /// # Errors
+    /// If `pg_config` does not run, or the extension is not installed.
+    pub fn at(pg_config: &Path, home: &Path) -> Result<Installation, String> {
+        let version = ask(pg_config, "--version")?;
+        let major = version.split(|c: char| !c.is_ascii_digit()).find_map(|n| n.parse().ok());
+        let major = major.ok_or_else(|| format!("{} names no version", pg_config.display()))?;
+        if !Path::new(&ask(pg_config, "--pkglibdir")?).join("pgraft.so").exists() {
+            let command = format!("scripts/install --pg-config {}", pg_config.display());
+            return Err(format!("{version} does not have the extension; run {command}"));
+        }
+        let bin = PathBuf::from(ask(pg_config, "--bindir")?);
         let template = home.join(format!("template-{major}"));
         let account = Account::for_servers();
-        let installation = Installation { major, bin, template, account, _guard: turn };
-        installation.make_template(&home);
-        installation
+        let installation = Installation { major, bin, template, account, _guard: None };
+        installation.make_template(home);
+        Ok(installation)
+    }
+
+    fn find(major: u32, turn: Option<MutexGuard<'static, ()>>) -> Installation {
+        let pg_config = pg_config(major).unwrap_or_else(|why| panic!("{why}"));
+        install(&pg_config);
+        let home = pg_config.ancestors().nth(3).expect("bin lies two folders below the home");
+        let found = Installation::at(&pg_config, home).unwrap_or_else(|why| panic!("{why}"));
+        Installation { _guard: turn, ..found }
     }
 
     /// The folder of the programs.
@@ -75,9 +93,8 @@ impl Installation {
     /// # Panics
     /// If pg_config does not run.
     pub fn scripts(&self) -> PathBuf {
-        let output = Command::new(self.bin.join("pg_config")).arg("--sharedir").output();
-        let output = String::from_utf8(output.expect("pg_config runs").stdout);
-        PathBuf::from(output.expect("a path").trim_end()).join("extension")
+        let shared = ask(&self.bin.join("pg_config"), "--sharedir");
+        PathBuf::from(shared.expect("pg_config runs")).join("extension")
     }
 
     /// A command that runs a program of this PostgreSQL under the servers' account. It ends with
@@ -86,10 +103,40 @@ impl Installation {
         let mut command = Command::new(self.bin.join(program));
         // A developer's RUST_BACKTRACE setting must not change the servers' messages.
         command.env_remove("RUST_BACKTRACE").current_dir("/");
-        // For replication, the server would otherwise load an older libpq of the system.
-        command.env("LD_LIBRARY_PATH", self.bin.with_file_name("lib"));
+        command.env("LD_LIBRARY_PATH", self.libraries());
         self.account.apply(&mut command);
         command
+    }
+
+    /// Like [`Installation::command`], in the network namespace of the file `network`. The program
+    /// replaces the processes that prepare its start, so it has their process id.
+    pub fn command_in(&self, network: &Path, program: &str) -> Command {
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net={}", network.display())).arg("setpriv");
+        if let Account(Some((user, group))) = self.account {
+            command.args([format!("--reuid={user}"), format!("--regid={group}")]);
+            command.arg("--clear-groups");
+        }
+        // The programs of the system must not load the libraries of this PostgreSQL.
+        command.args(["--pdeathsig", "QUIT", "env"]);
+        command.arg(format!("LD_LIBRARY_PATH={}", self.libraries().display()));
+        command.arg(self.bin.join(program)).env_remove("RUST_BACKTRACE").current_dir("/");
+        command
+    }
+
+    /// For replication, the server would load an older libpq of the system without this folder.
+    fn libraries(&self) -> PathBuf {
+        self.bin.with_file_name("lib")
+    }
+
+    /// Creates an empty temporary folder of the servers' account.
+    pub fn new_folder(&self) -> PathBuf {
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        let count = COUNT.fetch_add(1, Ordering::Relaxed);
+        let folder = format!("pgraft-test-{}-{count}", std::process::id());
+        let folder = std::env::temp_dir().join(folder);
+        self.folder(&folder);
+        folder
     }
 
     /// Creates an empty folder that belongs to the servers' account.
@@ -104,7 +151,7 @@ impl Installation {
     }
 
     /// Gives later servers the modules that a node has compiled, because compiling takes seconds.
-    pub(crate) fn keep_compiled_code(&self, data: &Path) {
+    pub fn keep_compiled_code(&self, data: &Path) {
         let folder = self.template.join("pgraft");
         let _absent = std::fs::remove_dir_all(&folder);
         self.folder(&folder);
@@ -148,18 +195,28 @@ impl Installation {
 }
 
 /// The root folder of the workspace.
-pub(crate) fn root() -> &'static Path {
+pub fn root() -> &'static Path {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2);
     root.expect("this crate lies two folders below the root")
 }
 
 /// The path of pg_config that scripts/setup has stored.
-fn pg_config(major: u32) -> PathBuf {
-    let path = root().join("target/pgrx/config.toml");
-    let text = std::fs::read_to_string(&path).expect("run scripts/setup first");
+///
+/// # Errors
+/// If it has stored none for this major version.
+pub fn pg_config(major: u32) -> Result<PathBuf, String> {
+    let text = std::fs::read_to_string(root().join("target/pgrx/config.toml")).unwrap_or_default();
     let key = format!("pg{major} = ");
     let line = text.lines().find_map(|line| line.strip_prefix(&key));
-    PathBuf::from(line.expect("scripts/setup writes all majors").trim_matches('"'))
+    let line = line.ok_or_else(|| format!("PostgreSQL {major} is missing; run scripts/setup"))?;
+    Ok(PathBuf::from(line.trim_matches('"')))
+}
+
+/// What `pg_config` prints for an option.
+fn ask(pg_config: &Path, option: &str) -> Result<String, String> {
+    let output = Command::new(pg_config).arg(option).output();
+    let output = output.map_err(|error| format!("{}: {error}", pg_config.display()))?;
+    Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
 }
 
 /// Installs the last build of the extension. Running servers keep the library that they have

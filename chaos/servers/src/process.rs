@@ -1,0 +1,122 @@
+//! Signals to a program and its child processes. The children are found in /proc, because every
+//! process of PostgreSQL has its own session, so there is no common process group.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::process::{Child, Command, ExitStatus, Stdio};
+
+use crate::until;
+
+/// A running program. It is killed when this value is dropped.
+pub struct Process(Child);
+
+impl Process {
+    /// Starts a program, and appends its output to the file `log`.
+    ///
+    /// # Errors
+    /// If the file cannot be opened or the program does not start.
+    pub fn start(command: &mut Command, log: &Path) -> io::Result<Process> {
+        let log = File::options().create(true).append(true).open(log)?;
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn().map(Process)
+    }
+
+    /// The process id.
+    pub fn id(&self) -> u32 {
+        self.0.id()
+    }
+
+    /// The ids of the current child processes.
+    pub fn children(&self) -> Vec<u32> {
+        let list = fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.id()));
+        list.unwrap_or_default().split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
+    }
+
+    /// Whether the program has ended. It must get no signal afterwards.
+    pub fn has_ended(&mut self) -> bool {
+        self.0.try_wait().expect("it is our child").is_some()
+    }
+
+    /// Asks the program to stop. For PostgreSQL, this is a fast shutdown.
+    pub fn interrupt(&self) {
+        send_signal(self.id(), libc::SIGINT);
+    }
+
+    /// Sends a signal to the program, but not to its children, and waits for its end.
+    pub fn end(mut self, signal: i32) -> ExitStatus {
+        send_signal(self.id(), signal);
+        self.0.wait().expect("it is our child")
+    }
+
+    /// Suspends the program, so that it starts no more processes, and then its children.
+    pub fn suspend(&self) {
+        let pid = self.id();
+        send_signal(pid, libc::SIGSTOP);
+        until("all threads of the program are held", || {
+            let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
+            let mut ids = threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok());
+            ids.all(|id| state(id) == Some('T') || is_gone(id)).then_some(())
+        });
+        self.children().into_iter().for_each(|child| send_signal(child, libc::SIGSTOP));
+    }
+
+    /// Resumes the program and its children.
+    pub fn resume(&self) {
+        self.children().into_iter().for_each(|child| send_signal(child, libc::SIGCONT));
+        send_signal(self.id(), libc::SIGCONT);
+    }
+
+    /// Kills the program and its children at once, as in a power failure.
+    pub fn kill(self) {
+        drop(self);
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if self.has_ended() {
+            return;
+        }
+        self.suspend();
+        let children = self.children();
+        children.iter().for_each(|child| send_signal(*child, libc::SIGKILL));
+        send_signal(self.id(), libc::SIGKILL);
+        let _status = self.0.wait();
+        wait_gone(&children);
+    }
+}
+
+/// Sends a signal. Does nothing if the process has ended.
+pub(crate) fn send_signal(pid: u32, signal: i32) {
+    let pid = i32::try_from(pid).expect("pids are positive and small");
+    assert!(pid > 1, "never signal everything");
+    // SAFETY: takes no pointers.
+    #[expect(unsafe_code, reason = "no wrapper in std")]
+    unsafe {
+        libc::kill(pid, signal);
+    }
+}
+
+/// Waits until none of these processes is running. PostgreSQL does not start while a process of its
+/// last run still uses the shared memory.
+pub(crate) fn wait_gone(pids: &[u32]) {
+    until("the processes are gone", || pids.iter().all(|pid| is_gone(*pid)).then_some(()));
+}
+
+/// Zombies do not count as running.
+fn is_gone(pid: u32) -> bool {
+    matches!(state(pid), None | Some('Z' | 'X'))
+}
+
+/// The state letter of a process in /proc.
+fn state(pid: u32) -> Option<char> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // The process name before the state may contain any character, even a parenthesis.
+    stat.rsplit_once(") ")?.1.chars().next()
+}
+
+/// The process title as shown by `ps`. PostgreSQL sets it to the role of the process.
+pub(crate) fn title(pid: u32) -> String {
+    let bytes = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).replace('\0', " ").trim().to_owned()
+}

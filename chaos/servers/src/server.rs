@@ -1,0 +1,233 @@
+//! One PostgreSQL server as a child process.
+
+use std::fmt::Write as _;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use crate::process::{send_signal, title, wait_gone};
+use crate::{Installation, Process, until};
+
+/// Name and unquoted value of a line in postgresql.conf.
+pub type Setting<'a> = (&'a str, &'a str);
+
+/// Words in a server's log that indicate a crash.
+const CRASHES: [&str; 4] = ["terminated by signal", "PANIC:", "was terminated", "panicked at"];
+
+/// A server, which may be running or not. Its folder is deleted when it is dropped, unless the test
+/// failed.
+pub struct Server {
+    /// The name shown in messages.
+    pub name: String,
+    folder: PathBuf,
+    network: Option<PathBuf>,
+    postmaster: Option<Process>,
+}
+
+impl Server {
+    /// Creates a data directory with the settings that tests need and with `settings`. Does not
+    /// start the server.
+    pub fn create(installation: &Installation, name: &str, settings: &[Setting<'_>]) -> Server {
+        Server::create_in(installation, &installation.new_folder(), name, settings)
+    }
+
+    /// Like [`Server::create`], in an empty folder of the servers' account.
+    pub fn create_in(
+        installation: &Installation,
+        folder: &Path,
+        name: &str,
+        settings: &[Setting<'_>],
+    ) -> Server {
+        let server = Server::empty(folder, name);
+        installation.copy_template(&server.data());
+        server.configure(&[
+            ("listen_addresses", ""),
+            ("shared_buffers", "16MB"),
+            // PostgreSQL's own files are not tested here. The node always syncs its files.
+            ("fsync", "off"),
+            ("max_connections", "30"),
+            ("autovacuum", "off"),
+            ("log_line_prefix", "%m [%p] "),
+        ]);
+        server.place_socket();
+        server.configure(settings);
+        server
+    }
+
+    /// Creates a server whose data directory is a copy of another one, as after a base backup.
+    pub fn copy_of(installation: &Installation, original: &Server, name: &str) -> Server {
+        let server = Server::empty(&installation.new_folder(), name);
+        installation.copy(&original.data(), &server.data());
+        let _stale = fs::remove_file(server.data().join("postmaster.pid"));
+        server.place_socket();
+        server
+    }
+
+    fn empty(folder: &Path, name: &str) -> Server {
+        Server { name: name.to_owned(), folder: folder.to_owned(), network: None, postmaster: None }
+    }
+
+    /// Makes the server run in the network namespace of this file, from its next start on.
+    pub fn set_network(&mut self, network: &Path) {
+        self.network = Some(network.to_owned());
+    }
+
+    fn place_socket(&self) {
+        let folder = self.folder.display().to_string();
+        self.configure(&[("unix_socket_directories", &folder)]);
+    }
+
+    /// Appends settings to postgresql.conf. The last value of a setting is used.
+    pub fn configure(&self, settings: &[Setting<'_>]) {
+        let mut text = String::new();
+        for (name, value) in settings {
+            let value = value.replace('\'', "''");
+            writeln!(text, "{name} = '{value}'").expect("writing to a String cannot fail");
+        }
+        let path = self.data().join("postgresql.conf");
+        let mut file = OpenOptions::new().append(true).open(&path).expect("initdb made it");
+        file.write_all(text.as_bytes()).expect("the disk is not full");
+    }
+
+    /// The server's data directory.
+    pub fn data(&self) -> PathBuf {
+        self.folder.join("data")
+    }
+
+    /// Starts the server without waiting until it is ready.
+    pub fn start(&mut self, installation: &Installation) {
+        assert!(self.postmaster.is_none(), "{} runs already", self.name);
+        self.postmaster = Some(self.spawn(installation).expect("postgres starts"));
+    }
+
+    /// Starts the server for a caller that controls its process itself.
+    ///
+    /// # Errors
+    /// If the program does not start.
+    pub fn spawn(&self, installation: &Installation) -> io::Result<Process> {
+        let mut command = match &self.network {
+            Some(network) => installation.command_in(network, "postgres"),
+            None => installation.command("postgres"),
+        };
+        Process::start(command.arg("-D").arg(self.data()), &self.log_path())
+    }
+
+    /// The folder of the socket for SQL clients.
+    pub fn socket_folder(&self) -> &Path {
+        &self.folder
+    }
+
+    /// Whether the server was started and has not been stopped or killed since.
+    pub fn is_running(&self) -> bool {
+        self.postmaster.is_some()
+    }
+
+    fn postmaster(&self) -> &Process {
+        self.postmaster.as_ref().expect("the server runs")
+    }
+
+    fn take_postmaster(&mut self) -> Process {
+        self.postmaster.take().expect("the server runs")
+    }
+
+    /// Stops the server with a fast shutdown, which disconnects all sessions, and waits for its
+    /// end.
+    pub fn stop(&mut self) {
+        let status = self.take_postmaster().end(libc::SIGINT);
+        assert!(status.success(), "{} stopped with {status}", self.name);
+    }
+
+    /// Kills all processes at once, as in a power failure.
+    pub fn kill(&mut self) {
+        self.take_postmaster().kill();
+    }
+
+    /// Kills only the postmaster. Its child processes must notice this and end by themselves.
+    pub fn kill_postmaster(&mut self) {
+        let children = self.postmaster().children();
+        self.take_postmaster().end(libc::SIGKILL);
+        wait_gone(&children);
+    }
+
+    /// Suspends all processes of the server.
+    pub fn suspend(&self) {
+        self.postmaster().suspend();
+    }
+
+    /// Resumes all processes of the server.
+    pub fn resume(&self) {
+        self.postmaster().resume();
+    }
+
+    /// The process id of the background worker, if it is running.
+    pub fn worker(&self) -> Option<u32> {
+        let mut children = self.postmaster().children().into_iter();
+        children.find(|pid| title(*pid).contains("pgraft worker"))
+    }
+
+    /// Sends a signal to the background worker.
+    ///
+    /// # Panics
+    /// If the worker is not running.
+    pub fn signal_worker(&self, signal: i32) {
+        send_signal(self.worker().expect("the worker runs"), signal);
+    }
+
+    /// Sends a signal to a child process of the server.
+    ///
+    /// # Panics
+    /// If the process does not belong to this server.
+    pub fn signal_child(&self, child: u32, signal: i32) {
+        assert!(self.postmaster().children().contains(&child), "{child} is not {}'s", self.name);
+        send_signal(child, signal);
+    }
+
+    /// Whether a child process has got this signal, but has not handled it, because it blocks the
+    /// signal.
+    pub fn blocks_signal(&self, child: u32, signal: i32) -> bool {
+        let status = fs::read_to_string(format!("/proc/{child}/status")).unwrap_or_default();
+        let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
+        let pending = pending.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+        pending.is_some_and(|mask| (mask >> (signal - 1)) & 1 == 1)
+    }
+
+    /// The file of the server log.
+    pub fn log_path(&self) -> PathBuf {
+        self.folder.join("log")
+    }
+
+    /// The server log so far.
+    pub fn log(&self) -> String {
+        let bytes = fs::read(self.log_path()).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+
+    /// Waits until the log contains `words`.
+    pub fn wait_logged(&self, words: &str) {
+        let what = format!("{} logs \"{words}\", see {}", self.name, self.log_path().display());
+        until(&what, || self.log().contains(words).then_some(()));
+    }
+
+    /// # Panics
+    /// If a process of the server crashed or panicked.
+    pub fn assert_never_crashed(&self) {
+        let log = self.log();
+        let crash = log.lines().find(|line| CRASHES.iter().any(|crash| line.contains(crash)));
+        assert_eq!(crash, None, "{} crashed, see {}", self.name, self.log_path().display());
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        if let Some(postmaster) = self.postmaster.take() {
+            // The processes may be suspended. SIGQUIT ends the server immediately.
+            postmaster.resume();
+            postmaster.end(libc::SIGQUIT);
+        }
+        if std::thread::panicking() {
+            eprintln!("{}: kept {}", self.name, self.folder.display());
+        } else {
+            let _left_over = fs::remove_dir_all(&self.folder);
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Clients that use SQL instead of pgraft's own protocol.
+//!
+//! [`translate`] turns the operations of the workloads `register` and `bank` into statements, which
+//! call the functions or use the table `pgraft.kv`. A result contains no log index, and often no
+//! revision; `judging::sql::places` finds both. The clients in [`locks`], [`changes`] and
+//! [`binary_keys`] try what only SQL has, and write what they see into the history ([`Seen`]).
+
+mod binary_keys;
+mod changes;
+pub(crate) mod locks;
+mod psql;
+mod translate;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
+use std::rc::Rc;
+use std::time::Duration;
+
+use pgraft_judge::history::{Call, EventKind, Message, Reply};
+use serde::{Deserialize, Serialize};
+use tokio::task::{JoinHandle, spawn_local};
+use tokio::time::sleep;
+
+use super::roster::Roster;
+use crate::journal::Journal;
+use crate::seed::{Rng, Seed};
+use crate::workload::{End, Operation};
+use psql::{Failure, Output, Psql};
+pub(crate) use translate::Way;
+
+/// The role of all sessions. It is the sender of their commands in the log.
+pub(crate) const ROLE: &str = "postgres";
+/// The sender of an operation on the table, in the history. The extension chooses the commands for
+/// it, so the log does not contain the operation itself.
+pub(crate) const TABLE: &str = "pgraft.kv";
+/// Maximum pause before a client opens another session, in milliseconds.
+const PAUSE_MS_MAX: u64 = 200;
+
+/// SQLSTATEs that say that the statement has changed nothing.
+const NOT_DONE: [&str; 5] = ["57P03", "40001", "23505", "53000", "55P03"];
+/// SQLSTATEs after which a change may have taken effect.
+const PERHAPS_DONE: [&str; 4] = ["40003", "57014", "57P01", "57P02"];
+
+/// A change of a key: revision, `put` or `delete`, and the key.
+pub(crate) type Change = (i64, String, String);
+
+/// What a client has seen. It is the payload of a message in the history, as JSON.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Seen {
+    /// A session has released a lock, and has then read `pgraft.locks`, all within `took_ms`.
+    Release { token: i64, took_ms: u64, is_still_shown: bool },
+    /// The next notifications of the watch that the stream stands for.
+    Notified { prefix: String, since: i64, changes: Vec<Change> },
+    /// The result of `pgraft_kv_history`.
+    Page { prefix: String, since: i64, changes: Vec<Change> },
+    /// A `DELETE` of all `keys` keys with this prefix has succeeded, and has counted `rows`.
+    Deleted { prefix: String, keys: u64, rows: u64 },
+}
+
+/// State that the SQL clients share.
+pub(crate) struct Sql {
+    /// The command that starts psql for the server at a place.
+    psql: Box<dyn Fn(u64) -> Command>,
+    roster: Rc<Roster>,
+    journal: Journal,
+    /// The value of `pgraft.request_timeout`.
+    deadline: Duration,
+    /// The sessions that no operation of the workloads uses now, by place.
+    idle: RefCell<BTreeMap<u64, Vec<Psql>>>,
+    sessions: Cell<u64>,
+    /// The additional clients that have not done their work since the end of the faults.
+    behind: RefCell<BTreeSet<u64>>,
+}
+
+impl Sql {
+    pub(crate) fn new(
+        psql: impl Fn(u64) -> Command + 'static,
+        roster: &Rc<Roster>,
+        journal: &Journal,
+        deadline: Duration,
+    ) -> Rc<Sql> {
+        Rc::new(Sql {
+            psql: Box::new(psql),
+            roster: Rc::clone(roster),
+            journal: journal.clone(),
+            deadline,
+            idle: RefCell::default(),
+            sessions: Cell::default(),
+            behind: RefCell::default(),
+        })
+    }
+
+    /// Starts the additional clients.
+    pub(crate) fn start_clients(self: &Rc<Sql>, seed: Seed) -> Vec<JoinHandle<()>> {
+        let start = |(task, number): (Task, u64)| {
+            self.behind.borrow_mut().insert(number);
+            let rng = seed.stream(&format!("sql client {number}"));
+            spawn_local(Client { sql: Rc::clone(self), rng, number, next: 1 }.run(task))
+        };
+        TASKS.into_iter().zip(1..).map(start).collect()
+    }
+
+    /// The additional clients that have not done their work since the end of the faults.
+    pub(crate) fn behind(&self) -> Vec<u64> {
+        self.behind.borrow().iter().copied().collect()
+    }
+
+    /// Carries out an operation of `kv`. In the result, the log index is 0, and so is every number
+    /// that SQL does not show.
+    pub(super) async fn carry_out(&self, node: u64, operation: &Operation, way: Way) -> End {
+        let idle = self.idle.borrow_mut().get_mut(&node).and_then(Vec::pop);
+        let opened = match idle {
+            Some(psql) => Ok(psql),
+            None => self.open(node).await,
+        };
+        let mut psql = match opened {
+            Ok(psql) => psql,
+            Err(failure) => return End::Fail(format!("connect: {failure}")),
+        };
+        let statement = translate::statement(operation, way);
+        let result = self.run(&mut psql, &statement.text).await;
+        match &result {
+            // The other sessions of this server have probably ended, too.
+            Err(Failure::Lost(_)) => drop(self.idle.borrow_mut().remove(&node)),
+            _ => self.idle.borrow_mut().entry(node).or_default().push(psql),
+        }
+        match result.map(|output| statement.reply(&output)) {
+            Ok(Ok(Some(reply))) => End::Ok { index: 0, reply: Reply::Accepted(reply.encode()) },
+            Ok(Ok(None)) => End::Fail("no row was changed".to_owned()),
+            Ok(Err(why)) => {
+                self.violation(&statement.text, &why);
+                End::Unknown(why)
+            }
+            Err(failure) if operation.call != Call::Command || failure.is_one_of(&NOT_DONE) => {
+                End::Fail(failure.to_string())
+            }
+            Err(failure) => End::Unknown(failure.to_string()),
+        }
+    }
+
+    /// Opens a session. The first one on a server creates the extension.
+    async fn open(&self, node: u64) -> Result<Psql, Failure> {
+        self.sessions.set(self.sessions.get() + 1);
+        let mut psql = Psql::start((self.psql)(node), self.sessions.get(), node)?;
+        let setup = format!(
+            "SELECT pg_advisory_lock(1); CREATE EXTENSION IF NOT EXISTS pgraft; \
+             SELECT pg_advisory_unlock(1); SET pgraft.request_timeout = {}",
+            self.deadline.as_millis()
+        );
+        self.run(&mut psql, &setup).await?;
+        Ok(psql)
+    }
+
+    /// Runs a statement. An error that faults do not explain is a violation.
+    async fn run(&self, psql: &mut Psql, statement: &str) -> Result<Output, Failure> {
+        let result = psql.run(statement, self.deadline + psql::GRACE).await;
+        if let Err(failure @ Failure::Error { .. }) = &result
+            && !failure.is_one_of(&NOT_DONE)
+            && !failure.is_one_of(&PERHAPS_DONE)
+        {
+            self.violation(statement, &failure.to_string());
+        }
+        result
+    }
+
+    fn violation(&self, statement: &str, result: &str) {
+        self.journal.violation("SQL answers as documented", format!("{statement}: {result}"));
+    }
+}
+
+/// The work of an additional client.
+#[derive(Clone, Copy)]
+enum Task {
+    Lock,
+    Listen,
+    Page,
+    DeleteBinaryKeys,
+}
+
+/// The additional clients. Three want the lock, so that a waiter can have two predecessors.
+const TASKS: [Task; 6] =
+    [Task::Lock, Task::Lock, Task::Lock, Task::Listen, Task::Page, Task::DeleteBinaryKeys];
+
+/// An additional client. It has one session at a time.
+struct Client {
+    sql: Rc<Sql>,
+    rng: Rng,
+    number: u64,
+    /// The first revision that it has not seen, if it follows changes.
+    next: i64,
+}
+
+impl Client {
+    /// Opens one session after the other until the run ends.
+    async fn run(mut self, task: Task) {
+        while !self.sql.roster.is_over() {
+            self.pause(PAUSE_MS_MAX).await;
+            let Some(node) = self.sql.roster.pick(&mut self.rng) else { continue };
+            let Ok(mut psql) = self.sql.open(node).await else { continue };
+            let _failed = match task {
+                Task::Lock => self.take_locks(&mut psql).await,
+                Task::Listen => self.listen(&mut psql).await,
+                Task::Page => self.read_pages(&mut psql).await,
+                Task::DeleteBinaryKeys => self.delete_binary_keys(&mut psql).await,
+            };
+        }
+    }
+
+    /// Whether the client uses its session for another round.
+    fn goes_on(&mut self) -> bool {
+        !self.sql.roster.is_over() && self.rng.permille(970)
+    }
+
+    async fn pause(&mut self, milliseconds_max: u64) {
+        sleep(Duration::from_millis(self.rng.below(milliseconds_max + 1))).await;
+    }
+
+    /// Runs a statement. `None` if it fails.
+    async fn ask(&self, psql: &mut Psql, statement: &str) -> Option<Output> {
+        self.sql.run(psql, statement).await.ok()
+    }
+
+    /// Runs a statement that returns one JSON value. `None` if it fails.
+    async fn value<T: for<'a> Deserialize<'a>>(
+        &self,
+        psql: &mut Psql,
+        statement: &str,
+    ) -> Option<T> {
+        let value = self.ask(psql, statement).await?.json();
+        value.inspect_err(|why| self.sql.violation(statement, why)).ok()
+    }
+
+    fn note(&self, psql: &Psql, seen: &Seen) {
+        let payload = serde_json::to_vec(seen).expect("only texts and numbers");
+        let message = Message { stream: psql.number, node: psql.node, sent: false, payload };
+        self.sql.journal.note(EventKind::Message(message));
+    }
+
+    /// Notes that the client has done its work once.
+    fn has_worked(&self) {
+        if self.sql.roster.have_faults_ended() {
+            self.sql.behind.borrow_mut().remove(&self.number);
+        }
+    }
+}

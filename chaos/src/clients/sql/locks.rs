@@ -1,0 +1,67 @@
+//! Clients that take turns with a lock, and write their fencing token while they have it.
+//! `judging::sql::locks` checks them.
+
+use std::time::Duration;
+
+use super::psql::Psql;
+use super::{Client, Seen};
+use crate::progress::Stopwatch;
+
+/// The name of the lock.
+pub(crate) const LOCK: &str = "job";
+/// The key that the lock protects. Its value is the token of the last writer.
+pub(crate) const GUARDED: &str = "guarded";
+/// Time to live of the lock, in seconds. Many faults last longer.
+const TTL: u64 = 2;
+/// Maximum time that a client has the lock before it writes, in milliseconds.
+const WORK_MS_MAX: u64 = 30;
+/// Maximum pause between two rounds, in milliseconds.
+const PAUSE_MS_MAX: u64 = 60;
+/// A waiter sometimes gives up after this time, and so leaves the middle of the queue.
+const IMPATIENT: Duration = Duration::from_millis(10);
+const PATIENT: Duration = Duration::from_millis(1500);
+
+impl Client {
+    /// Takes and releases the lock until a statement fails, or the session ends.
+    pub(super) async fn take_locks(&mut self, psql: &mut Psql) -> Option<()> {
+        while self.goes_on() {
+            self.pause(PAUSE_MS_MAX).await;
+            let (take, release) = match self.rng.coin() {
+                true => ("SELECT pgraft_lock", format!("SELECT pgraft_unlock('{LOCK}')")),
+                false => ("BEGIN; SELECT pgraft_xact_lock", "COMMIT".to_owned()),
+            };
+            let wait = if self.rng.permille(150) { IMPATIENT } else { PATIENT };
+            let take = format!("SET lock_timeout = {}; {take}('{LOCK}', {TTL})", wait.as_millis());
+            let token: i64 = match self.sql.run(psql, &take).await {
+                Ok(output) => output.json().ok()?,
+                Err(failure) if failure.is_one_of(&["55P03"]) => {
+                    self.ask(psql, "ROLLBACK; RESET lock_timeout").await?;
+                    continue;
+                }
+                Err(_) => return None,
+            };
+            self.pause(WORK_MS_MAX).await;
+            let write = format!(
+                r#"RESET lock_timeout; SELECT pgraft_kv_txn('[{{"lock": "{LOCK}"}}]', '[{{"put":
+                   {{"key": "{GUARDED}", "value": "{token}"}}}}]') -> 'succeeded'"#
+            );
+            let has_written: bool = self.value(psql, &write).await?;
+            self.release(psql, &release, token).await?;
+            if has_written {
+                self.has_worked();
+            }
+        }
+        Some(())
+    }
+
+    /// Releases the lock, and looks whether it is gone.
+    async fn release(&self, psql: &mut Psql, statement: &str, token: i64) -> Option<()> {
+        let stopwatch = Stopwatch::start();
+        self.ask(psql, statement).await?;
+        let shown = format!("SELECT count(*) FROM pgraft.locks WHERE token = {token}");
+        let is_still_shown = self.value::<u64>(psql, &shown).await? > 0;
+        let took_ms = stopwatch.elapsed().as_millis() as u64;
+        self.note(psql, &Seen::Release { token, took_ms, is_still_shown });
+        Some(())
+    }
+}

@@ -1,0 +1,168 @@
+//! The program that runs a real node, `pgraft node` or a PostgreSQL server, and its files.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::rc::Rc;
+
+use pgraft_servers::{Installation, MAJOR_DEFAULT, Process, Server};
+
+use super::network;
+
+/// The program that runs a node.
+#[derive(Clone, Debug)]
+pub enum Program {
+    /// `pgraft node`, with the path of the program.
+    Pgraft(PathBuf),
+    /// A PostgreSQL server with the extension, with the path of its `pg_config`.
+    Postgres(PathBuf),
+}
+
+impl Program {
+    /// The program `pgraft` in the same folder as this program.
+    ///
+    /// # Errors
+    /// If it has not been built.
+    pub fn pgraft() -> Result<Program, String> {
+        let own = std::env::current_exe().map_err(|error| format!("this program: {error}"))?;
+        let program = own.with_file_name("pgraft");
+        match program.exists() {
+            true => Ok(Program::Pgraft(program)),
+            false => Err(format!(
+                "{} is missing; run cargo build --package pgraft-node, with --release if this \
+                 program was built with it",
+                program.display()
+            )),
+        }
+    }
+
+    /// The PostgreSQL of `pg_config`, by default the one from scripts/setup.
+    ///
+    /// # Errors
+    /// If scripts/setup has not installed it.
+    pub fn postgres(pg_config: Option<&Path>) -> Result<Program, String> {
+        match pg_config {
+            Some(pg_config) => Ok(Program::Postgres(pg_config.to_owned())),
+            None => pgraft_servers::pg_config(MAJOR_DEFAULT).map(Program::Postgres),
+        }
+    }
+}
+
+/// Creates the nodes of a run in a folder.
+pub(super) struct Site {
+    folder: PathBuf,
+    kind: Kind,
+}
+
+enum Kind {
+    Pgraft(PathBuf),
+    Postgres(Rc<Installation>),
+}
+
+/// A node that can be started.
+pub(super) enum Node {
+    Pgraft { command: Command, home: PathBuf },
+    Postgres { server: Server, installation: Rc<Installation> },
+}
+
+impl Site {
+    pub(super) fn new(program: &Program, folder: &Path) -> Result<Site, String> {
+        // PostgreSQL servers run as another user, which needs access to the folder.
+        fs::set_permissions(folder, fs::Permissions::from_mode(0o755))
+            .map_err(|error| format!("{}: {error}", folder.display()))?;
+        let kind = match program {
+            Program::Pgraft(program) => Kind::Pgraft(program.clone()),
+            Program::Postgres(file) => Kind::Postgres(Rc::new(Installation::at(file, folder)?)),
+        };
+        Ok(Site { folder: folder.to_owned(), kind })
+    }
+
+    /// The folder of a node. That of a PostgreSQL server contains its socket for SQL.
+    pub(super) fn home(&self, place: u64) -> PathBuf {
+        self.folder.join(format!("n{place}"))
+    }
+
+    /// The socket for pgraft's own protocol.
+    pub(super) fn socket(&self, place: u64) -> PathBuf {
+        self.home(place).join(match self.kind {
+            Kind::Pgraft(_) => "pgraft.sock",
+            Kind::Postgres(_) => "data/pgraft.sock",
+        })
+    }
+
+    /// If the nodes are PostgreSQL servers: a function that returns the command to connect to one.
+    pub(super) fn psql(self: &Rc<Site>) -> Option<impl Fn(u64) -> Command + use<>> {
+        let Kind::Postgres(installation) = &self.kind else { return None };
+        let (site, installation) = (Rc::clone(self), Rc::clone(installation));
+        Some(move |place| {
+            let mut command = installation.command("psql");
+            command.arg("--host").arg(site.home(place));
+            command
+        })
+    }
+
+    /// Creates the node at a place. Once started, it ends when this program ends.
+    pub(super) fn create(&self, place: u64, members: &str, joins: bool) -> Node {
+        let (name, address) = (format!("n{place}"), network::address(place));
+        let (home, client_address) = (self.home(place), network::client_address(place));
+        let state = if joins { "existing" } else { "new" };
+        match &self.kind {
+            Kind::Pgraft(program) => {
+                let mut command = network::within(place, "setpriv");
+                command.args(["--pdeathsig", "KILL"]).arg(program);
+                command.args(["node", "--name", &name, "--listen-address", &address]);
+                command.args(["--initial-cluster", members, "--initial-cluster-state", state]);
+                command.args(["--client-address", &client_address]);
+                command.arg("--data-dir").arg(&home);
+                command.arg("--record").arg(home.with_extension("record"));
+                Node::Pgraft { command, home }
+            }
+            Kind::Postgres(installation) => {
+                let settings = [
+                    // The session of a client that has given up can remain for some seconds.
+                    ("max_connections", "100"),
+                    ("shared_preload_libraries", "pgraft"),
+                    ("pgraft.name", &name),
+                    ("pgraft.listen_address", &address),
+                    ("pgraft.client_address", &client_address),
+                    ("pgraft.initial_cluster", members),
+                    ("pgraft.initial_cluster_state", state),
+                ];
+                installation.folder(&home);
+                let mut server = Server::create_in(installation, &home, &name, &settings);
+                server.set_network(&network::namespace(place));
+                Node::Postgres { server, installation: Rc::clone(installation) }
+            }
+        }
+    }
+}
+
+impl Node {
+    pub(super) fn start(&mut self) -> io::Result<Process> {
+        match self {
+            Node::Pgraft { command, home } => Process::start(command, &home.with_extension("log")),
+            Node::Postgres { server, installation } => server.spawn(installation),
+        }
+    }
+
+    /// The folder that contains raft.db.
+    pub(super) fn log_folder(&self) -> PathBuf {
+        match self {
+            Node::Pgraft { home, .. } => home.clone(),
+            Node::Postgres { server, .. } => server.data().join("pgraft"),
+        }
+    }
+
+    /// The lines that the node has written.
+    pub(super) fn log(&self) -> String {
+        match self {
+            Node::Pgraft { home, .. } => {
+                let bytes = fs::read(home.with_extension("log")).unwrap_or_default();
+                String::from_utf8_lossy(&bytes).into_owned()
+            }
+            Node::Postgres { server, .. } => server.log(),
+        }
+    }
+}
