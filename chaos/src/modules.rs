@@ -107,7 +107,13 @@ impl Modules {
         let recorded = run.machines.iter().find(|(name, _)| name == machine);
         let recorded = recorded.map_or("", |(_, sha256)| sha256.as_str());
         let own = self.embedded.names().find(|(name, _)| name == machine).map(|(_, sha256)| sha256);
-        let Some(sha256) = own.filter(|own| hex(*own) == recorded) else {
+        let earlier = pgraft_bundle::earlier().iter().find(|old| hex(&old.sha256) == recorded);
+        if let Some(old) = earlier {
+            let loaded = self.embedded.machines().load_built_in(&bundled(old));
+            loaded.map_err(|fault| format!("module {machine}: {fault}"))?;
+        }
+        let known = own.filter(|own| hex(*own) == recorded).or(earlier.map(|old| &old.sha256));
+        let Some(sha256) = known else {
             let own = own.map_or("none".to_owned(), |own| hex(own));
             let way = match is_built_in(machine) {
                 true => format!(
@@ -129,11 +135,12 @@ impl Modules {
 
 /// The built-in modules with their code.
 pub(crate) fn built_in() -> Vec<Code<'static>> {
-    let code = |module: &'static pgraft_bundle::Module| {
-        let compiled = pgraft_test_modules::compiled(module.component);
-        Code::of(module.name, module.component, compiled.expect("a built-in module compiles"))
-    };
-    pgraft_bundle::modules().iter().map(code).collect()
+    pgraft_bundle::modules().iter().map(bundled).collect()
+}
+
+fn bundled(module: &'static pgraft_bundle::Module) -> Code<'static> {
+    let compiled = pgraft_test_modules::compiled(module.component);
+    Code::of(module.name, module.component, compiled.expect("a built-in module compiles"))
 }
 
 /// A module to which a run can upgrade [`KV`]. All variants give the same answers; they differ in

@@ -222,6 +222,7 @@ pub(super) fn revision(answer: &KvReply) -> Option<i64> {
         KvReply::Txn(txn) => Some(txn.revision),
         KvReply::Status(status) => Some(status.revision),
         KvReply::History(history) => Some(history.revision),
+        KvReply::Page(page) => Some(page.revision),
     }
 }
 

@@ -64,7 +64,8 @@ fn answer() -> Result<(u8, Vec<u8>), String> {
 
 fn compile(component: &[u8]) -> Result<Vec<u8>, String> {
     pgraft_engine::inspect(component)?;
-    let is_built_in = pgraft_bundle::modules().iter().any(|module| module.component == component);
+    let mut built_in = pgraft_bundle::modules().iter().chain(pgraft_bundle::earlier());
+    let is_built_in = built_in.any(|module| module.component == component);
     let precompile =
         if is_built_in { pgraft_engine::precompile_built_in } else { pgraft_engine::precompile };
     precompile(component).map_err(|error| format!("{error:#}"))

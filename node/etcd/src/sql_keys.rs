@@ -7,14 +7,12 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_kv as kv;
+use pgraft_kv::{self as kv, LOCKS};
 use tonic::{Code, Status};
 
 use crate::api::Api;
 use crate::kv::sort;
 
-/// Prefix of the keys of sessions that hold a lock or wait for it. Each key has its own lease.
-const LOCKS: &[u8] = b"\0lock/";
 /// All prefixes, in ascending order.
 const PREFIXES: [&[u8]; 2] = [b"\0grant/", LOCKS];
 

@@ -29,20 +29,29 @@ pub(crate) async fn load_built_in(
 ) -> Result<BuiltInModules, String> {
     let cache = env.code_cache(dir);
     let machines = LoadedModules::new(Place::PostgreSql, &[]).map_err(|fault| chain(&fault))?;
-    for Module { name, component, sha256 } in pgraft_bundle::modules() {
-        let load = |code: &CachedCode| machines.load_built_in(&code.code(name, component));
-        if load_cached(cache.as_ref(), sha256, load) {
-            continue;
-        }
-        let code = env.compile((*component).into()).await;
-        let code = code.map_err(|why| format!("compile {name}: {why}"))?;
-        let loaded = machines.load_built_in(&Code::of(name, component, &code));
-        loaded.map_err(|fault| chain(&fault))?;
-        store(cache.as_ref(), sha256, &code);
+    for module in pgraft_bundle::modules() {
+        load_bundled(env, cache.as_ref(), &machines, module).await?;
     }
     let names = pgraft_bundle::modules().iter();
     let names = names.map(|module| (module.name.to_owned(), module.sha256)).collect();
     Ok(BuiltInModules { machines: Arc::new(machines), names })
+}
+
+async fn load_bundled(
+    env: &dyn Environment,
+    cache: Option<&CodeCache>,
+    machines: &LoadedModules,
+    Module { name, component, sha256 }: &Module,
+) -> Result<(), String> {
+    let load = |code: &CachedCode| machines.load_built_in(&code.code(name, component));
+    if load_cached(cache, sha256, load) {
+        return Ok(());
+    }
+    let code = env.compile((*component).into()).await;
+    let code = code.map_err(|why| format!("compile {name}: {why}"))?;
+    machines.load_built_in(&Code::of(name, component, &code)).map_err(|fault| chain(&fault))?;
+    store(cache, sha256, &code);
+    Ok(())
 }
 
 /// Compiles and loads the modules that are not built into the program.
@@ -91,6 +100,13 @@ impl ModuleLoader {
 
     pub(crate) fn machines(&self) -> &Arc<LoadedModules> {
         &self.machines
+    }
+
+    /// Loads a module of a genesis, if an earlier release has created clusters with it.
+    pub(crate) async fn load_earlier(&self, sha256: &Sha256Bytes) -> Result<(), String> {
+        let module = pgraft_bundle::earlier().iter().find(|module| module.sha256 == *sha256);
+        let Some(module) = module else { return Ok(()) };
+        load_bundled(&*self.env, self.cache.as_ref(), &self.machines, module).await
     }
 
     /// Does the same as [`ModuleLoader::prepare`] on a new thread: the module's start function may

@@ -176,6 +176,9 @@ async fn open_state(
     let opened = applier::open(loader, disk, state).await;
     let mut applier = opened.map_err(|fault| chain(&fault))?;
     if !applier.is_bootstrapped() {
+        for (_, sha256) in &genesis.modules {
+            loader.load_earlier(sha256).await?;
+        }
         applier.bootstrap(&genesis.bootstrap()).map_err(|fault| match fault {
             // The cluster was created by another version of this program, so this program does not
             // contain the module. The other members have its bytes.

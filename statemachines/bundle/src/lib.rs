@@ -32,11 +32,19 @@ impl Module {
 pub fn modules() -> &'static [Module] {
     static MODULES: LazyLock<[Module; 2]> = LazyLock::new(|| {
         [
-            Module::new("kv", include_bytes!("../../released/kv-1.0.0.wasm")),
+            Module::new("kv", include_bytes!("../../released/kv-1.1.0.wasm")),
             Module::new("membership", include_bytes!("../../released/membership-1.0.0.wasm")),
         ]
     });
     &*MODULES
+}
+
+/// Returns the modules with which earlier releases have created their clusters. Such a cluster
+/// keeps its module until it is upgraded.
+pub fn earlier() -> &'static [Module] {
+    static EARLIER: LazyLock<[Module; 1]> =
+        LazyLock::new(|| [Module::new("kv", include_bytes!("../../released/kv-1.0.0.wasm"))]);
+    &*EARLIER
 }
 
 /// Returns the module "auth". It is not part of a new cluster: a node installs it when a client

@@ -1,6 +1,10 @@
 //! Commands, queries, replies and events of the key-value state machine. They have the same meaning
 //! as in etcd; see docs/KV.md. codec.rs encodes them.
 
+/// Prefix of the keys of sessions of SQL that hold a lock or wait for it. These keys have no
+/// history: a read of an older revision does not find those that have changed since.
+pub const LOCKS: &[u8] = b"\0lock/";
+
 /// Commands change the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
@@ -54,6 +58,8 @@ pub enum Query {
     Status,
     /// Returns the changes since a revision. Watchers that start at an old revision use this.
     History(HistoryRequest),
+    /// Reads the next keys of several ranges. Since version 1.1.0 of the module.
+    Page(PageRequest),
 }
 
 /// Writes a key.
@@ -259,6 +265,33 @@ pub struct HistoryRequest {
     pub start_revision: i64,
 }
 
+/// Asks for the first keys of some ranges. Unlike a [`RangeRequest`], it does not count the other
+/// keys, so its cost does not depend on their number.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PageRequest {
+    /// The ranges in ascending order, each as `key` and `range_end` of a [`RangeRequest`].
+    pub ranges: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Read the state after this revision; 0 or less means the current state.
+    pub revision: i64,
+    /// Maximum number of pairs to return; 0 or less means as many as fit into a page.
+    pub limit: i64,
+    /// Return the pairs without their values.
+    pub keys_only: bool,
+}
+
+/// Reply to [`Query::Page`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PageReply {
+    /// Current revision, even if an older revision was read.
+    pub revision: i64,
+    /// Reads below this revision are refused; 0 if the store was never compacted.
+    pub compact_revision: i64,
+    /// The key-value pairs. There can be none although the ranges are not finished.
+    pub kvs: Vec<KeyValue>,
+    /// The key with which the next page begins; `None` if the ranges are finished.
+    pub next: Option<Vec<u8>>,
+}
+
 /// A key with its value and metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyValue {
@@ -353,6 +386,8 @@ pub enum Reply {
     Status(Status),
     /// Reply to [`Query::History`].
     History(HistoryReply),
+    /// Reply to [`Query::Page`].
+    Page(PageReply),
 }
 
 /// Reply to [`Query::Range`].

@@ -72,6 +72,14 @@ impl Query {
                 .bytes(&history.key)
                 .bytes(&history.range_end)
                 .i64(history.start_revision),
+            Query::Page(page) => writer
+                .u8(6)
+                .list(&page.ranges, |writer, (key, range_end)| {
+                    writer.bytes(key).bytes(range_end);
+                })
+                .i64(page.revision)
+                .i64(page.limit)
+                .bool(page.keys_only),
         };
         writer.finish()
     }
@@ -91,6 +99,14 @@ impl Query {
                 key: reader.bytes("key")?.to_vec(),
                 range_end: reader.bytes("range end")?.to_vec(),
                 start_revision: reader.i64("start revision")?,
+            }),
+            6 => Query::Page(PageRequest {
+                ranges: reader.list("ranges", |reader| {
+                    Ok((reader.bytes("key")?.to_vec(), reader.bytes("range end")?.to_vec()))
+                })?,
+                revision: reader.i64("revision")?,
+                limit: reader.i64("limit")?,
+                keys_only: reader.bool("keys_only")?,
             }),
             _ => return Err(reader.error("query")),
         };
@@ -401,6 +417,14 @@ fn write_reply(writer: &mut Writer, reply: &Reply) {
             .i64(history.revision)
             .list(&history.events, write_event)
             .i64(history.next_revision),
+        Reply::Page(page) => writer
+            .u8(13)
+            .i64(page.revision)
+            .i64(page.compact_revision)
+            .list(&page.kvs, write_key_value)
+            .option(page.next.as_ref(), |writer, key| {
+                writer.bytes(key);
+            }),
     };
 }
 
@@ -447,6 +471,12 @@ fn read_reply(reader: &mut Reader<'_>, depth: usize) -> Result<Reply, CodecError
             revision,
             events: reader.list("events", read_event)?,
             next_revision: reader.i64("next revision")?,
+        }),
+        13 => Reply::Page(PageReply {
+            revision,
+            compact_revision: reader.i64("compact revision")?,
+            kvs: reader.list("pairs", read_key_value)?,
+            next: reader.option("next key", |reader| reader.bytes("key").map(<[u8]>::to_vec))?,
         }),
         _ => return Err(reader.error("reply")),
     })

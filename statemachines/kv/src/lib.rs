@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!  command ──▶ codec ──▶ store::{txn, lease, compaction} ──▶ rows ──▶ storage of the host
-//!  query ────▶ codec ──▶ store::{range, lease, history} ◀─── rows ◀───┘
+//!  query ────▶ codec ──▶ store::{range, page, lease, history} ◀ rows ◀┘
 //! ```
 //!
 //! The node implements watches (with the events and [`Query::History`]) and linearizable reads.

@@ -40,6 +40,10 @@ pub const HISTORY_EVENTS_MAX: usize = 1000;
 pub const HISTORY_BYTES_SOFT_MAX: usize = 512 << 10;
 /// Maximum number of changes that are read for one history reply.
 pub const HISTORY_CHANGES_MAX: usize = 20_000;
+/// Maximum number of keys, including deleted ones, that are examined for one page.
+pub const PAGE_KEYS_MAX: usize = 8192;
+/// Total size of keys and values, in bytes, after which a page ends.
+pub const PAGE_BYTES_SOFT_MAX: usize = 1 << 20;
 
 const _: () = {
     // The host stores keys up to 2 KiB and values up to 2 MiB (see statemachines/wit). Our keys

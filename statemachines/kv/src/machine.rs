@@ -15,7 +15,7 @@ pub struct Kv;
 impl Machine for Kv {
     const NAME: &'static str = "kv";
     #[cfg(not(feature = "next"))]
-    const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+    const VERSION: &'static str = "1.1.0";
     #[cfg(not(feature = "next"))]
     const SCHEMA: u32 = 1;
     #[cfg(feature = "next")]
@@ -113,6 +113,10 @@ fn answer(store: &mut Store<'_>, query: &Query) -> Result<Reply, Rejection> {
         Query::History(history) => {
             check_key(&history.key, &history.range_end)?;
             store.history(history).map(Reply::History)
+        }
+        Query::Page(page) => {
+            page.ranges.iter().try_for_each(|(key, range_end)| check_key(key, range_end))?;
+            store.page(page).map(Reply::Page)
         }
     }
 }

@@ -9,6 +9,7 @@
 //! | `x` time (8 bytes) lease (8 bytes) | empty; check the lease at this time (Unix milliseconds) |
 //! | `m` | [`Compaction`]; missing before the first compaction |
 //! | `t` | [`TermStart`]; missing before the first lease |
+//! | `g` | key of the `r` row of the last deletion of a lock, which the next one removes |
 //!
 //! Numbers in keys are big endian, so that they sort correctly. `main` is the revision, and `sub`
 //! numbers the changes within it.
@@ -32,6 +33,7 @@ pub(crate) const LEASE_KEY: u8 = b'k';
 pub(crate) const LEASE_TIME: u8 = b'x';
 pub(crate) const COMPACTION: &[u8] = b"m";
 pub(crate) const TERM_START: &[u8] = b"t";
+pub(crate) const LAST_UNLOCK: &[u8] = b"g";
 
 /// Message for rows that cannot be decoded.
 pub(crate) const OURS: &str = "only this machine writes its rows";

@@ -10,6 +10,7 @@
 //! batch ... run                   the commands between them are one log entry
 //! compact REV   grant ID TTL   revoke ID   keepalive ID   ttl ID [keys]   leases
 //! status   history REV [KEY [end=KEY]]
+//! page KEY END [KEY END ...] [rev=N] [limit=N]
 //! advance MS                      log time passes; expired timers wake the state machine
 //! late MS                         log time passes, but the timer does not run
 //! term N                          a new Raft term begins
@@ -267,6 +268,15 @@ impl<B: Backend> Runner for Script<B> {
                 let range_end = bytes(args.take_key("end").unwrap_or(all))?;
                 let key = bytes(key)?;
                 self.query(&Query::History(HistoryRequest { key, range_end, start_revision }))?
+            }
+            "page" => {
+                let (revision, limit) = (amount(&mut args, "rev")?, amount(&mut args, "limit")?);
+                let mut ranges = Vec::new();
+                while let Some(key) = args.next_pos() {
+                    ranges
+                        .push((bytes(key)?, bytes(args.next_pos().ok_or("a key needs an end")?)?));
+                }
+                self.query(&Query::Page(PageRequest { ranges, revision, limit, keys_only: false }))?
             }
             "fill" => self.fill(&mut args)?,
             "raw" => {

@@ -2,17 +2,19 @@
 //! write and delete keys.
 //!
 //! The modules in the folder `store` implement the requests: put, delete and transactions (`txn`),
-//! reads (`range`, `history`), leases and compaction.
+//! reads (`range`, `page`, `history`), leases, locks and compaction.
 
 mod compaction;
 mod history;
 pub(crate) mod lease;
+mod locks;
+mod page;
 mod range;
 pub(crate) mod txn;
 
 use pgraft_sdk::{Context, events, storage};
 
-use crate::api::{EventKind, KeyValue};
+use crate::api::{EventKind, KeyValue, LOCKS};
 use crate::codec::encode_event;
 use crate::limits::{
     KEY_BYTES_MAX, REQUEST_CHANGES_BYTES_MAX, REQUEST_CHANGES_MAX, VALUE_BYTES_MAX,
@@ -137,8 +139,12 @@ impl<'c> Store<'c> {
     fn write(&self, kind: EventKind, row: &Change<'_>, current: Current) {
         let prev_main = row.prev.filter(|_| row.prev_exists).map_or(0, |prev| prev.main);
         assert!(prev_main < current.change.main, "a request changes a key once");
-        storage::put(&current.change.row(), &row.encode());
-        storage::put(&current_row(row.key), &current.encode());
+        if row.key.starts_with(LOCKS) {
+            locks::write(row, current);
+        } else {
+            storage::put(&current.change.row(), &row.encode());
+            storage::put(&current_row(row.key), &current.encode());
+        }
         events::emit(row.key, &encode_event(kind, row, current.change.main, prev_main));
     }
 }

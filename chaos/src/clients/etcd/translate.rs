@@ -98,7 +98,7 @@ pub(super) async fn query(channel: &Channel, query: Query, stale: bool) -> Resul
             let ids = response.leases.iter().map(|lease| lease.id).collect();
             Reply::Leases { revision: revision(response.header), ids }
         }
-        Query::Status | Query::History(_) => {
+        Query::Status | Query::History(_) | Query::Page(_) => {
             return Err(Status::unimplemented("etcd's API has no such request"));
         }
     })

@@ -66,6 +66,7 @@ pub(super) fn query(query: &Query) -> String {
         Query::LeaseTimeToLive { id, .. } => format!("time left of lease {id}"),
         Query::Leases => "leases".to_owned(),
         Query::Status => "status".to_owned(),
+        Query::Page(page) => format!("page of {} ranges", page.ranges.len()),
         Query::History(history) => {
             let keys = span(&history.key, &history.range_end);
             format!("changes of {keys} from {}", history.start_revision)
@@ -138,6 +139,7 @@ pub(super) fn answer(reply: &Reply) -> String {
         Reply::LeaseTimeToLive { id, ttl, .. } => format!("lease {id} has {ttl} s left"),
         Reply::Leases { ids, .. } => format!("leases {}", listed(ids.iter().map(i64::to_string))),
         Reply::Status(status) => format!("{} keys, revision {}", status.keys, status.revision),
+        Reply::Page(page) => format!("{} keys, revision {}", page.kvs.len(), page.revision),
         Reply::History(history) => {
             let (count, next) = (history.events.len(), history.next_revision);
             format!("{count} changes, go on at {next}")
@@ -174,6 +176,10 @@ pub(super) fn forget_revisions(reply: &mut Reply) {
             txn.responses.iter_mut().for_each(forget_revisions);
         }
         Reply::Status(status) => (status.revision, status.compact_revision) = (0, 0),
+        Reply::Page(page) => {
+            (page.revision, page.compact_revision) = (0, 0);
+            page.kvs.iter_mut().for_each(pair);
+        }
         Reply::History(history) => {
             (history.revision, history.next_revision) = (0, 0);
             for event in &mut history.events {

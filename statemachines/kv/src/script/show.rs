@@ -91,6 +91,11 @@ pub(super) fn show_reply(output: &mut String, reply: &Reply, depth: usize) {
         Reply::History(history) => {
             format!("history rev={} next={}", history.revision, history.next_revision)
         }
+        Reply::Page(page) => {
+            let next =
+                page.next.as_ref().map_or(String::new(), |key| format!(" next={}", text(key)));
+            format!("page rev={} compacted={}{next}", page.revision, page.compact_revision)
+        }
     };
     *output += &format!("{}{line}\n", "  ".repeat(depth));
     match reply {
@@ -98,7 +103,9 @@ pub(super) fn show_reply(output: &mut String, reply: &Reply, depth: usize) {
             *output += &format!("{}prev {}\n", "  ".repeat(depth + 1), pair(kv));
         }
         Reply::DeleteRange { prev_kvs, .. } => show_pairs(output, prev_kvs, depth + 1),
-        Reply::Range(range) => show_pairs(output, &range.kvs, depth + 1),
+        Reply::Range(RangeReply { kvs, .. }) | Reply::Page(PageReply { kvs, .. }) => {
+            show_pairs(output, kvs, depth + 1);
+        }
         Reply::Txn(txn) => {
             txn.responses.iter().for_each(|reply| show_reply(output, reply, depth + 1));
         }

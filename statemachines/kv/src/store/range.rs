@@ -15,7 +15,7 @@ const PAGE_ROWS_MAX: u32 = 1000;
 /// Maximum size of a page in bytes.
 const PAGE_BYTES_MAX: u32 = 64 << 10;
 /// Number of values read with one call to the host. The host returns at most 16 MiB per call.
-const VALUES_PER_CROSSING: usize = 8;
+pub(super) const VALUES_PER_CROSSING: usize = 8;
 
 /// A key that exists at the requested revision, without its value.
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ impl Span {
     }
 
     /// The range of `c` rows (see rows.rs) for these keys.
-    fn rows(&self) -> (Vec<u8>, Vec<u8>) {
+    pub(super) fn rows(&self) -> (Vec<u8>, Vec<u8>) {
         match self {
             Span::One(key) => (current_row(key), successor(&current_row(key))),
             Span::Many(start, None) => (current_row(start), prefix_end(&[CURRENT])),
@@ -87,7 +87,7 @@ pub(crate) fn walk(span: &Span, revision: u64, mut found: impl FnMut(&[u8], Curr
 ///
 /// Follows the chain of changes backwards, so the cost grows with the number of changes since
 /// `revision`.
-fn state_at(current: Current, revision: u64) -> Option<Current> {
+pub(super) fn state_at(current: Current, revision: u64) -> Option<Current> {
     let mut state = current;
     while state.change.main > revision {
         let row = storage::get(&state.change.row())?;
@@ -154,7 +154,7 @@ fn passes(request: &RangeRequest, state: &Current) -> bool {
 
 type Located = (KeyValue, ChangeId);
 
-fn without_value(found: Found) -> Located {
+pub(super) fn without_value(found: Found) -> Located {
     let Found { key, state } = found;
     let kv = KeyValue {
         key,
@@ -173,7 +173,7 @@ fn with_values(found: Vec<Found>) -> Vec<Located> {
     fetch_values(located).into_iter().zip(places).collect()
 }
 
-fn fetch_values(pairs: Vec<Located>) -> Vec<KeyValue> {
+pub(super) fn fetch_values(pairs: Vec<Located>) -> Vec<KeyValue> {
     if let [(_, place)] = pairs[..] {
         let row = storage::get(&place.row()).expect("what is visible is never compacted");
         return vec![pair(place.main, &Change::decode(&row))];

@@ -6,7 +6,9 @@ mod naive;
 mod rng;
 
 use naive::Naive;
-use pgraft_kv::{Command, Event, HistoryRequest, Kv, Query, Reply, prefix_range};
+use pgraft_kv::{
+    Command, Event, HistoryRequest, Kv, PageRequest, Query, RangeRequest, Reply, prefix_range,
+};
 use pgraft_sdk::native::Host;
 use rng::Rng;
 
@@ -123,10 +125,26 @@ impl Run {
         match (self.host.query(&Query::Range(range.clone()).encode()), expected) {
             (Ok(reply), Ok(expected)) => {
                 assert_eq!(Reply::decode(&reply), Ok(Reply::Range(expected)), "{range:?}");
+                self.read_in_pages(range);
             }
             (Err(_), Err(())) => {}
             (outcome, expected) => panic!("{range:?}: {outcome:?}, expected {expected:?}"),
         }
+    }
+
+    fn read_in_pages(&mut self, range: RangeRequest) {
+        let RangeRequest { key, range_end, revision, keys_only, limit, .. } = range;
+        let whole = RangeRequest { key, range_end, revision, keys_only, ..RangeRequest::default() };
+        let (mut next, mut pairs) = (Some(whole.key.clone()), Vec::new());
+        while let Some(key) = next {
+            let ranges = vec![(key, whole.range_end.clone())];
+            let reply =
+                self.query(&Query::Page(PageRequest { ranges, revision, limit, keys_only }));
+            let Reply::Page(page) = reply else { panic!("{reply:?}") };
+            pairs.extend(page.kvs);
+            next = page.next;
+        }
+        assert_eq!(pairs, self.naive.range(&whole).expect("it was read before").kvs, "{whole:?}");
     }
 }
 
