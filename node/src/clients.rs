@@ -19,7 +19,7 @@ use std::time::Duration;
 pub(crate) use pgraft_client::rpc;
 use pgraft_transport::{AnyListener, AnyNet, Net};
 use pgraft_watch as watch;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -149,12 +149,13 @@ struct Connection<'a> {
 }
 
 async fn talk(
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
     service: watch::Receiver<Service>,
     rules: &Rules,
 ) -> io::Result<()> {
     let mut connection = Connection { rules, reads_stale: rules.reads_stale, claim: None };
-    let mut body = Vec::new();
+    // One system call reads the length and the body of a small request.
+    let (mut stream, mut body) = (BufReader::with_capacity(1 << 10, stream), Vec::new());
     loop {
         let mut header = [0; 4];
         match stream.read_exact(&mut header).await {

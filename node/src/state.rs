@@ -6,6 +6,7 @@ pub(crate) mod applier;
 pub(crate) mod checkpointer;
 pub(crate) mod commits;
 pub(crate) mod key_events;
+pub(crate) mod key_waiters;
 mod query_cache;
 pub(crate) mod readers;
 pub(crate) mod recovery;
@@ -16,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use pgraft_host::{Applier, Effect, Fault};
 use pgraft_replica::{Index, Term};
 
-use crate::machines::NO_SPACE;
+use crate::machines::{KV, NO_SPACE};
 
 /// Chunks of a snapshot that are buffered between the connection and the worker that reads or
 /// writes the file.
@@ -39,6 +40,8 @@ pub(crate) struct ApplierReport {
     pub(crate) time_ms: u64,
     /// Term of the last applied entry.
     pub(crate) term: Term,
+    /// Whether `kv` runs the module of an earlier release.
+    pub(crate) is_kv_old: bool,
 }
 
 impl ApplierReport {
@@ -50,6 +53,7 @@ impl ApplierReport {
             digests: applier.digests(),
             time_ms: applier.meta().time_ms,
             term: applier.meta().term,
+            is_kv_old: pgraft_bundle::earlier().iter().any(|old| applier.runs(KV, &old.sha256)),
         }
     }
 }

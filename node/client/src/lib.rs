@@ -12,6 +12,7 @@
 //!
 //! * [`client`]: a blocking connection with typed calls
 //! * [`exchange`]: sends a request and reads its answer, on any blocking or asynchronous stream
+//! * [`pages`]: reads any number of keys in parts
 //! * [`rpc`]: requests, responses, and the rules for versions
 //! * [`report`] and [`status`]: the status of a node
 //! * [`socket`]: the place of the socket, and how a client finds it
@@ -24,6 +25,7 @@ pub mod client;
 mod error;
 pub mod exchange;
 mod fields;
+pub mod pages;
 pub mod report;
 pub mod rpc;
 pub mod socket;

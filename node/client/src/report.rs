@@ -10,6 +10,11 @@ use serde_json::Value;
 
 use crate::status::{State, Status};
 
+/// What an administrator must know about a cluster with version 1.0.0 of the module `kv`.
+pub const UPGRADE_KV: &str = "The cluster runs version 1.0.0 of the module kv, which lists many \
+    keys slowly and keeps the history of locks. Run `pgraft machine upgrade kv` or SELECT \
+    pgraft_machine_upgrade('kv').";
+
 /// The status of one node, its members and its connections to them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
@@ -23,6 +28,9 @@ pub struct Report {
     /// In the state [`State::Excluded`]: why the node must not take part.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub finding: Option<String>,
+    /// Present if the cluster runs the module `kv` of an earlier release: [`UPGRADE_KV`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub upgrade: Option<String>,
     /// The Raft term.
     pub term: u64,
     /// The leader of that term; 0 if unknown.

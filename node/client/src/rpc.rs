@@ -21,7 +21,7 @@ pub use crate::fields::{Reader, Writer};
 use crate::report::{Rejoined, Report};
 
 /// Version of the protocol. A node that does not know [`Op::Hello`] has version 1.
-pub const VERSION: u32 = 2;
+pub const VERSION: u32 = 3;
 /// Largest frame: the largest reply or event of a machine, and the other fields of the response.
 pub const FRAME_BYTES_MAX: usize = (4 << 20) + (64 << 10);
 
@@ -136,6 +136,15 @@ pub enum Op {
     /// Make a node that is excluded, or waits to be added, a new member under its old name. See
     /// [`Answer::into_rejoined`].
     Rejoin,
+    /// Wait until this node has applied an entry above an index that changes one of some keys of
+    /// `kv`, or until the deadline. The answer is an outcome with the applied index. Its reply is
+    /// empty if none of the keys has changed up to this index, and `[1]` if one may have.
+    WaitForKeys {
+        /// The keys.
+        keys: Vec<Vec<u8>>,
+        /// The index.
+        above: u64,
+    },
 }
 
 impl Op {
@@ -155,6 +164,7 @@ impl Op {
             | Op::Events { .. }
             | Op::Transfer { .. } => 1,
             Op::Hello { .. } | Op::Attach { .. } | Op::Rejoin => 2,
+            Op::WaitForKeys { .. } => 3,
         }
     }
 
@@ -173,7 +183,8 @@ impl Op {
             | Op::Machines { .. }
             | Op::Events { .. }
             | Op::Hello { .. }
-            | Op::Attach { .. } => false,
+            | Op::Attach { .. }
+            | Op::WaitForKeys { .. } => false,
         }
     }
 }

@@ -194,6 +194,12 @@ impl Applier {
         self.rows.registry.id_of(name).is_some()
     }
 
+    /// Whether the machine with this name runs this module.
+    pub fn runs(&self, name: &str, sha256: &Sha256Bytes) -> bool {
+        let registry = &self.rows.registry;
+        registry.id_of(name).is_some_and(|id| registry.get(id).row.sha256 == *sha256)
+    }
+
     /// Applied index, term, log time and configuration of the state.
     pub fn meta(&self) -> &Meta {
         self.state.as_ref().expect("the store is away only during a call").meta()

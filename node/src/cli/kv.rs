@@ -1,7 +1,13 @@
 //! `pgraft kv`: reads and writes the key-value store.
 
+use std::time::Duration;
+
 use clap::Subcommand;
-use pgraft_kv::{Command as Change, DeleteRange, Put, Query, RangeRequest, Reply};
+use pgraft_client::pages::{Pager, Span};
+use pgraft_client::{Client, ClientError, Rejection};
+use pgraft_kv::{
+    Command as Change, DeleteRange, KeyValue, Put, Query, RangeReply, RangeRequest, Reply,
+};
 use pgraft_node::rpc::Op;
 use serde_json::{Value, json};
 
@@ -89,19 +95,57 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
             print(connection, &change(connection, &Change::DeleteRange(range))?)
         }
         Command::Range { prefix, limit, revision, keys_only, stale } => {
-            let request = RangeRequest {
-                limit,
-                revision,
-                keys_only,
-                ..RangeRequest::prefix(prefix.as_bytes())
-            };
-            print(connection, &read(connection, request, stale)?)
+            let pager = Pager::new([Span::prefix(prefix.as_bytes())], keys_only);
+            let whole = RangeRequest { limit, revision, ..RangeRequest::prefix(prefix.as_bytes()) };
+            list(connection, pager, whole, stale)
         }
         Command::Txn(arguments) => {
             let txn = arguments.parse().map_err(Error::Other)?;
             print(connection, &change(connection, &Change::Txn(txn))?)
         }
     }
+}
+
+/// Prints a range. It is read in pages, all at the revision of the first one.
+fn list(
+    connection: &Connection,
+    mut pager: Pager,
+    mut whole: RangeRequest,
+    stale: bool,
+) -> Result<(), Error> {
+    let time_limit = Duration::from_millis(connection.timeout.into());
+    let mut client = Client::connect(&connection.socket, time_limit)?;
+    let limit = if whole.limit > 0 { whole.limit } else { i64::MAX };
+    let mut all = RangeReply::default();
+    while !all.more {
+        let mut page = match client.next_page(&mut pager, whole.revision, stale) {
+            Ok(Some(page)) => page,
+            Ok(None) => break,
+            Err(ClientError::Rejected(Rejection { code, message })) => {
+                return Err(Error::Rejected { code, message });
+            }
+            Err(error) => return Err(error.into()),
+        };
+        if all.revision == 0 {
+            all.revision = page.revision;
+            whole.revision = if whole.revision > 0 { whole.revision } else { page.revision };
+        }
+        let room = usize::try_from(limit - all.count).unwrap_or(usize::MAX);
+        all.more = page.kvs.len() > room;
+        page.kvs.truncate(room);
+        all.count += page.kvs.len() as i64;
+        match connection.json {
+            true => all.kvs.append(&mut page.kvs),
+            false => print_pairs(&page.kvs),
+        }
+    }
+    if all.more
+        && let Reply::Range(counted) =
+            read(connection, RangeRequest { count_only: true, ..whole }, stale)?
+    {
+        all.count = counted.count;
+    }
+    print(connection, &Reply::Range(all))
 }
 
 pub(super) fn change(connection: &Connection, command: &Change) -> Result<Reply, Error> {
@@ -131,6 +175,12 @@ fn print(connection: &Connection, reply: &Reply) -> Result<(), Error> {
     Ok(())
 }
 
+fn print_pairs(pairs: &[KeyValue]) {
+    for kv in pairs {
+        println!("{}\t{}", show::text(&kv.key), show::text(&kv.value));
+    }
+}
+
 fn print_plain(reply: &Reply) {
     match reply {
         Reply::Put { revision, .. } => println!("OK revision {revision}"),
@@ -138,9 +188,7 @@ fn print_plain(reply: &Reply) {
             println!("deleted {deleted} revision {revision}");
         }
         Reply::Range(range) => {
-            for kv in &range.kvs {
-                println!("{}\t{}", show::text(&kv.key), show::text(&kv.value));
-            }
+            print_pairs(&range.kvs);
             if range.more {
                 println!("... {} keys in all", range.count);
             }

@@ -219,8 +219,10 @@ fn status(connection: &Connection) -> Result<(), Error> {
     ] {
         println!("{name:14} {}", plain(&report[name]));
     }
-    if let Some(finding) = report["finding"].as_str() {
-        println!("{:14} {finding}", "finding");
+    for name in ["finding", "upgrade"] {
+        if let Some(text) = report[name].as_str() {
+            println!("{name:14} {text}");
+        }
     }
     let titles = ["id", "name", "address", "role", "match", "connected", "encrypted"];
     let [id, name, address, role, index, connected, encrypted] = titles;

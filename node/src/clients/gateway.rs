@@ -37,6 +37,7 @@ use crate::machines::module_loader::ModuleLoader;
 use crate::node::settings::Settings;
 use crate::state::Space;
 use crate::state::key_events::KeyEvents;
+use crate::state::key_waiters::KeyWaiters;
 use crate::state::readers::Readers;
 
 use quota::Quota;
@@ -106,6 +107,7 @@ struct Shared {
     transport: Transport<AnyNet>,
     loader: Arc<ModuleLoader>,
     key_events: KeyEvents,
+    key_waiters: KeyWaiters,
     quota: Quota,
     client_encryption: EncryptionSetting,
     /// How long a request waits for a leader before it fails.
@@ -141,6 +143,7 @@ impl Gateway {
             transport: parts.transport,
             loader: parts.loader,
             key_events: KeyEvents::default(),
+            key_waiters: KeyWaiters::default(),
             quota: Quota::new(settings.quota_backend_bytes, parts.space),
             client_encryption: parts.client_encryption,
             // An election takes less than one timeout. The second one is for a split vote.
@@ -172,6 +175,10 @@ impl Gateway {
 
     pub(crate) fn key_events(&self) -> &KeyEvents {
         &self.shared.key_events
+    }
+
+    pub(crate) fn key_waiters(&self) -> &KeyWaiters {
+        &self.shared.key_waiters
     }
 
     pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {

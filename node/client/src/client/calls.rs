@@ -92,7 +92,7 @@ impl Client {
         }
     }
 
-    fn reply(&mut self, op: Op) -> Result<Vec<u8>, ClientError> {
+    pub(crate) fn reply(&mut self, op: Op) -> Result<Vec<u8>, ClientError> {
         match self.call(op)? {
             Answer::Outcome { outcome, .. } => Ok(outcome?),
             _ => Err(UNEXPECTED.into()),

@@ -25,6 +25,8 @@ const NODE_PREFIX: &str = "sys:";
 /// Maximum number and total size of the log entries in one answer.
 const SHOWN_ENTRIES_MAX: u32 = 1000;
 const SHOWN_BYTES_MAX: u64 = 256 << 10;
+/// Maximum number of keys for which one request waits.
+const WAITED_KEYS_MAX: usize = 128;
 /// Longest deadline that a client can ask for.
 const DEADLINE_MS_MAX: u32 = 3_600_000;
 
@@ -108,6 +110,7 @@ impl Gateway {
                 let index = self.shared.applied.borrow().0;
                 Ok(Answer::Outcome { index, outcome: Ok(Vec::new()) })
             }
+            Op::WaitForKeys { keys, above } => self.wait_for_keys(&keys, above, deadline).await,
             Op::Snapshot { .. } | Op::Hello { .. } => unreachable!("clients.rs answers these"),
             Op::Rejoin => Err(Failure::new(FailureKind::BadRequest, "this node is not excluded")
                 .hint(
@@ -119,6 +122,25 @@ impl Gateway {
                 Ok(Answer::Done)
             }
         }
+    }
+
+    async fn wait_for_keys(
+        &self,
+        keys: &[Vec<u8>],
+        above: u64,
+        deadline: Instant,
+    ) -> Result<Answer, Failure> {
+        if keys.len() > WAITED_KEYS_MAX {
+            let message = format!("a request can wait for at most {WAITED_KEYS_MAX} keys");
+            return Err(Failure::new(FailureKind::TooLarge, message));
+        }
+        let applied = || *self.shared.applied.borrow();
+        let waiter = self.key_waiters().wait(keys, Index(above), applied());
+        self.readers.announce_query();
+        // The driver runs on this thread, so it has reported all changes up to the applied index.
+        let has_changed = timeout_at(deadline, waiter.changed.notified()).await.is_ok();
+        let reply = if has_changed { vec![1] } else { Vec::new() };
+        Ok(Answer::Outcome { index: applied().0, outcome: Ok(reply) })
     }
 
     async fn client_command(

@@ -5,7 +5,7 @@ use pgraft_replica::{Committed, Input, Persist};
 use tokio::time::Instant;
 
 use super::{Driver, Waiter};
-use crate::machines::MEMBERSHIP;
+use crate::machines::{KV, MEMBERSHIP};
 use crate::state::ApplierReport;
 use crate::state::applier::ApplyJob;
 
@@ -45,6 +45,11 @@ impl Driver {
             last = Some(one.index);
             members_changed |=
                 one.conf.is_some() || one.events.iter().any(|event| event.machine == MEMBERSHIP);
+            let changes = one.events.iter().filter(|event| event.machine == KV);
+            let keys = changes.map(|event| &event.topic[..]);
+            if self.parts.gateway.key_waiters().add(one.index, keys) {
+                self.parts.applier.committed.request_entries();
+            }
             events.extend(one.events);
             let (index, tickets) = self.applying.pop_front().expect("applied what was given");
             assert_eq!(index, one.index, "the applier answers in order");
@@ -70,6 +75,7 @@ impl Driver {
         self.parts.snapshots.received(Some(generation));
         self.step(Input::Persisted { number: task.number });
         self.step(Input::Applied { index: meta.index });
+        self.parts.gateway.key_waiters().skip(meta.index);
         self.parts.gateway.key_events().skip(|| _ = self.parts.applied.send_replace(meta.index));
         // The outcome of commands whose entries are in the snapshot is unknown. Dropping their
         // waiters makes the gateway repeat them with the same request id.

@@ -141,6 +141,7 @@ impl Driver {
             cluster_id: format!("{cluster:016x}"),
             node_id: status.node_id,
             state: status.state,
+            upgrade: self.parts.report.is_kv_old.then(|| report::UPGRADE_KV.to_owned()),
             term: status.term,
             leader_id: status.leader_id,
             lease_us: Some(lease_ns / 1000),
