@@ -26,6 +26,19 @@ COMMENT ON FUNCTION pgraft_rejoin IS
 REVOKE ALL ON FUNCTION pgraft_rejoin() FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION pgraft_rejoin() TO pgraft_admin;
 
+-- 14. Locks of other sessions.
+
+CREATE OR REPLACE FUNCTION pgraft_break_lock(name text, token bigint DEFAULT NULL) RETURNS boolean
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_break_lock_wrapper';
+
+COMMENT ON FUNCTION pgraft_break_lock IS
+    'takes a lock away from its holder, or removes the holder or waiter with this token; false if there is none';
+
+REVOKE ALL ON FUNCTION pgraft_break_lock(text, bigint) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION pgraft_break_lock(text, bigint) TO pgraft_admin;
+
 -- Changed functions of version 1.1.
 
 CREATE OR REPLACE FUNCTION pgraft_health_check() RETURNS jsonb
@@ -41,3 +54,19 @@ RETURN pg_catalog.jsonb_strip_nulls(pg_catalog.jsonb_build_object(
 
 COMMENT ON FUNCTION pgraft_health_check IS
     'whether the leader reaches a majority, its id, the term, and why this server is excluded if it is, as JSON';
+
+-- Changed views of version 1.1. The status lists removed members, too.
+
+CREATE OR REPLACE VIEW pgraft.cluster_info AS
+SELECT s->>'cluster_id' AS "clusterID",
+    (SELECT count(*) FROM jsonb_array_elements(s->'members') m WHERE m->>'role' <> 'gone')::text
+        AS "memberCount",
+    s->>'leader_id' AS leader, s->>'term' AS "raftTerm", s->>'last_index' AS "raftIndex",
+    s->>'applied_index' AS "raftAppliedIndex"
+FROM pgraft_status() s;
+
+CREATE OR REPLACE VIEW pgraft.watch_status AS
+SELECT pid::text AS watcher_id, 'true' AS is_active, count(*)::text AS watch_count,
+    greatest((SELECT CASE WHEN pgraft_quorum_met() THEN pgraft_kv_revision() END)
+        + 1 - min(next_revision), 0)::text AS watch_pending
+FROM pgraft_get_watches() GROUP BY pid;

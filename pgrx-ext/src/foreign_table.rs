@@ -1,26 +1,45 @@
 //! The foreign table `pgraft.kv`: the keys of the store as rows.
 //!
-//! A SELECT with a condition such as `key = 'a'`, `key IN ('a', 'b')`, `key ^@ 'app/'` or
-//! `key LIKE 'app/%'` reads only these keys. PostgreSQL checks all conditions again, so reading too
-//! many keys is slow but not wrong. INSERT, UPDATE and DELETE are commands of the store. They take
-//! effect at once, and a ROLLBACK does not undo them.
+//! A statement reads only the keys that its conditions allow (`conditions`, `plan`, `scan`).
+//! PostgreSQL checks all conditions again, so reading too many keys is slow but not wrong. All its
+//! scans see one revision (`statement`). INSERT, UPDATE and DELETE are transactions of the store
+//! (`modify`, `batch`). They take effect at once, and a ROLLBACK does not undo them.
 
+use pgrx::PgTupleDesc;
 use pgrx::prelude::*;
 
+mod batch;
+mod collation;
+mod conditions;
 mod modify;
+mod plan;
+mod rows;
 mod scan;
+mod statement;
 
 use pgraft_kv::KeyValue;
 
 use crate::sql::kv::{key_of, value_of};
 use crate::sql::types::Text;
+use crate::sql_error::SqlError;
 
 /// Numbers of the columns.
 const KEY: usize = 1;
 const VALUE: usize = 2;
+const VERSION: usize = 3;
+const CREATE_REVISION: usize = 4;
 const MOD_REVISION: usize = 5;
 const LEASE: usize = 6;
-const COLUMNS: usize = 6;
+
+/// The types that each column of a table may have. They must have the layout of the first one.
+const TYPES: [&[pg_sys::Oid]; 6] = [
+    &[pg_sys::TEXTOID, pg_sys::VARCHAROID],
+    &[pg_sys::TEXTOID, pg_sys::VARCHAROID, pg_sys::BYTEAOID, pg_sys::JSONOID],
+    &[pg_sys::INT8OID],
+    &[pg_sys::INT8OID],
+    &[pg_sys::INT8OID],
+    &[pg_sys::INT8OID],
+];
 
 /// Tells PostgreSQL how to call [`pgraft_kv_table_handler`].
 #[allow(unreachable_pub, reason = "PostgreSQL looks the function up by its name")]
@@ -37,14 +56,17 @@ pub extern "C-unwind" fn pgraft_kv_table_handler(_call: pg_sys::FunctionCallInfo
     // SAFETY: the tag belongs to this type.
     let mut routine =
         unsafe { PgBox::<pg_sys::FdwRoutine>::alloc_node(pg_sys::NodeTag::T_FdwRoutine) };
-    routine.GetForeignRelSize = Some(scan::estimate_size);
-    routine.GetForeignPaths = Some(scan::add_path);
-    routine.GetForeignPlan = Some(scan::plan);
+    routine.GetForeignRelSize = Some(plan::estimate_size);
+    routine.GetForeignPaths = Some(plan::add_paths);
+    routine.GetForeignPlan = Some(plan::make_plan);
     routine.BeginForeignScan = Some(scan::begin);
     routine.IterateForeignScan = Some(scan::next);
     routine.ReScanForeignScan = Some(scan::restart);
     routine.EndForeignScan = Some(scan::end);
-    routine.AddForeignUpdateTargets = Some(modify::add_hidden_columns);
+    routine.ExplainForeignScan = Some(scan::explain);
+    routine.AddForeignUpdateTargets = Some(rows::add_hidden_columns);
+    routine.BeginForeignInsert = Some(modify::begin_copy);
+    routine.EndForeignInsert = Some(modify::end_copy);
     routine.BeginForeignModify = Some(modify::begin);
     routine.ExecForeignInsert = Some(modify::insert);
     routine.ExecForeignUpdate = Some(modify::update);
@@ -52,10 +74,36 @@ pub extern "C-unwind" fn pgraft_kv_table_handler(_call: pg_sys::FunctionCallInfo
     pg_sys::Datum::from(routine.into_pg())
 }
 
+/// Refuses a table that a user has created on the server `pgraft` with other columns.
+///
+/// # Safety
+/// The table must be open.
+unsafe fn check_columns(table: pg_sys::Relation) {
+    // SAFETY: see above.
+    let columns = unsafe { PgTupleDesc::from_pg_unchecked((*table).rd_att) };
+    let fits = |(column, types): (&pg_sys::FormData_pg_attribute, &[pg_sys::Oid])| {
+        // SAFETY: looks up a type in the catalog.
+        !column.attisdropped && types.contains(&unsafe { pg_sys::getBaseType(column.atttypid) })
+    };
+    if columns.len() == TYPES.len() && columns.iter().zip(TYPES).all(fits) {
+        return;
+    }
+    // SAFETY: the name of an open table is a null-terminated string.
+    let name = unsafe { std::ffi::CStr::from_ptr((*(*table).rd_rel).relname.data.as_ptr()) };
+    let Text(name) = Text::from_server(name.to_bytes());
+    SqlError::new(
+        PgSqlErrorCode::ERRCODE_FDW_INVALID_DATA_TYPE,
+        format!("foreign table \"{name}\" must have the columns of pgraft.kv"),
+    )
+    .detail("These are two columns of the type text, and then four of the type bigint.")
+    .hint("For other columns or types, create a view on pgraft.kv.")
+    .raise();
+}
+
 /// Stores a key with its columns in `slot`.
 ///
 /// # Safety
-/// `slot` must be a virtual slot of the table.
+/// `slot` must be an empty slot of a table that [`check_columns`] has accepted.
 unsafe fn store(slot: *mut pg_sys::TupleTableSlot, pair: &KeyValue, with_value: bool) {
     let value = match with_value {
         true => value_of(pair).and_then(Text::into_datum),
@@ -69,9 +117,8 @@ unsafe fn store(slot: *mut pg_sys::TupleTableSlot, pair: &KeyValue, with_value: 
         pair.mod_revision.into_datum(),
         pair.lease.into_datum(),
     ];
-    // SAFETY: the slot has room for all columns of the table, which the extension has created.
+    // SAFETY: the slot has room for all columns of the table.
     unsafe {
-        assert_eq!((*(*slot).tts_tupleDescriptor).natts as usize, COLUMNS, "columns of pgraft.kv");
         for (number, column) in columns.into_iter().enumerate() {
             *(*slot).tts_isnull.add(number) = column.is_none();
             *(*slot).tts_values.add(number) = column.unwrap_or(pg_sys::Datum::from(0usize));

@@ -31,9 +31,13 @@ use pgrx::prelude::*;
 mod attached;
 mod client;
 mod commit_guard;
+mod encoding;
 mod foreign_table;
 mod held_leases;
+mod locks;
+mod monitoring;
 mod notifier;
+mod pages;
 mod replication_warning;
 mod role;
 mod settings;
@@ -69,6 +73,7 @@ pub extern "C-unwind" fn _PG_init() {
     shared_status::request();
     attached::request();
     held_leases::request();
+    locks::wait_event::request();
     watches::request();
     // SAFETY: as above. pg_upgrade starts the old and the new server. Neither may take part in the
     // cluster.

@@ -16,9 +16,10 @@ use pgraft_kv::{Event, EventKind};
 use pgraft_node::rpc::Op;
 
 use crate::client::{call_node_within, outcome};
+use crate::encoding::UTF8;
 use crate::sql::kv::{self, key_of, refused};
 use crate::sql::kv_rows;
-use crate::sql::types::{Text, UTF8};
+use crate::sql::types::Text;
 use crate::sql_error::SqlError;
 use crate::watches::{self, Watch};
 

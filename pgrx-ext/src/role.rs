@@ -1,8 +1,10 @@
 //! The current database role.
 
-use std::ffi::CStr;
+use std::ffi::{CStr, CString};
 
 use pgrx::prelude::*;
+
+use crate::encoding;
 
 /// The role that may manage machines and use all of them.
 const ADMIN: &CStr = c"pgraft_admin";
@@ -19,7 +21,7 @@ pub(crate) fn principal() -> String {
         if name.is_null() {
             return String::new();
         }
-        CStr::from_ptr(name).to_string_lossy().into_owned()
+        encoding::role_name(CStr::from_ptr(name).to_bytes())
     }
 }
 
@@ -38,9 +40,12 @@ pub(crate) fn is_member(role: &CStr) -> bool {
     }
 }
 
-/// Whether a role has this name.
-pub(crate) fn exists(role: &CStr) -> bool {
-    id_of(role) != pg_sys::InvalidOid
+/// The roles that have this name, in UTF-8 or in the encoding of this database.
+pub(crate) fn named(name: &str) -> impl Iterator<Item = CString> {
+    let converted = encoding::exact(name).filter(|bytes| **bytes != *name.as_bytes());
+    let spellings = converted.into_iter().chain([name.as_bytes().into()]);
+    let names = spellings.filter_map(|bytes| CString::new(bytes).ok());
+    names.filter(|name| id_of(name) != pg_sys::InvalidOid)
 }
 
 fn id_of(role: &CStr) -> pg_sys::Oid {

@@ -7,11 +7,10 @@
 
 pub(crate) mod access;
 mod call;
-pub(crate) mod held_locks;
 pub(crate) mod kv;
 pub(crate) mod kv_rows;
-mod leases;
-pub(crate) mod locks;
+pub(crate) mod leases;
+mod locks;
 mod log;
 mod machines;
 mod membership;

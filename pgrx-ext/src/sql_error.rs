@@ -13,6 +13,7 @@ use pgrx::prelude::*;
 use pgraft_host::{HostCode, Rejection};
 use pgraft_node::rpc::{Failure, FailureKind};
 
+use crate::encoding;
 use crate::role::is_admin;
 
 /// An error that was not yet raised.
@@ -44,12 +45,18 @@ impl SqlError {
 
     /// Reports the error with the given level. ERROR and FATAL do not return.
     pub(crate) fn log(self, level: PgLogLevel) {
-        let mut report = ErrorReport::new(self.code, self.message, "pgraft");
+        // SAFETY: pgrx passes these bytes to PostgreSQL, and does not read them as characters.
+        let converted = |text: String| unsafe {
+            String::from_utf8_unchecked(
+                encoding::to_server(&text.replace('\0', "\\0")).into_owned(),
+            )
+        };
+        let mut report = ErrorReport::new(self.code, converted(self.message), "pgraft");
         if let Some(detail) = self.detail {
-            report = report.set_detail(detail);
+            report = report.set_detail(converted(detail));
         }
         if let Some(hint) = self.hint {
-            report = report.set_hint(hint);
+            report = report.set_hint(converted(hint));
         }
         report.report(level);
     }
@@ -174,6 +181,21 @@ impl SqlError {
     /// Whether the error means that a write may have taken effect.
     pub(crate) fn is_unknown(&self) -> bool {
         self.code == PgSqlErrorCode::ERRCODE_T_R_STATEMENT_COMPLETION_UNKNOWN
+    }
+
+    /// Whether the node or the cluster could not be reached. Nothing was changed.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        self.code == PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW
+    }
+
+    /// Whether the node or the request took too long.
+    pub(crate) fn is_timeout(&self) -> bool {
+        self.code == PgSqlErrorCode::ERRCODE_QUERY_CANCELED
+    }
+
+    /// Whether the node lacks the operation.
+    pub(crate) fn is_unsupported(&self) -> bool {
+        self.code == PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED
     }
 
     /// The same error with another SQLSTATE.

@@ -6,8 +6,7 @@ use std::sync::OnceLock;
 
 use pgrx::prelude::*;
 
-use crate::sql::held_locks;
-use crate::{commit_guard, watches};
+use crate::{commit_guard, locks, watches};
 
 /// The hook of a library that was loaded earlier.
 static NEXT: OnceLock<pg_sys::ProcessUtility_hook_type> = OnceLock::new();
@@ -82,6 +81,6 @@ unsafe fn discards_all(statement: *mut pg_sys::Node) -> bool {
 /// A connection pool sends `DISCARD ALL` before it gives the session to another client.
 #[pg_guard]
 extern "C-unwind" fn discard_all() {
-    held_locks::release_all();
+    locks::held::release_all();
     watches::remove_all();
 }

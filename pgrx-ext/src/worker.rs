@@ -94,6 +94,7 @@ pub extern "C-unwind" fn pgraft_worker_main(_argument: pg_sys::Datum) {
     }
     keep(with_signals_blocked(|| lease_keeper::start(&wakeup)));
     serve(shared, &wakeup, &lines, &threads);
+    lease_keeper::finish();
     // With code 1 the postmaster restarts a worker that an administrator has terminated. If the
     // server is stopping, the postmaster starts no processes anyway.
     exit(1)
@@ -127,17 +128,17 @@ fn own_node() -> Option<Settings> {
     for line in settings::without_effect() {
         SqlError::new(PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION, line).log(PgLogLevel::LOG);
     }
-    settings.retention.send_replace(retention());
+    settings.retention.send_replace(retention().flatten());
     Some(settings)
 }
 
-/// How much of the history of keys is kept. If the setting is invalid, everything is kept.
-fn retention() -> Option<Retention> {
-    settings::retention().unwrap_or_else(|why| {
+/// How much of the history of keys is kept; `None` if the setting is invalid.
+fn retention() -> Option<Option<Retention>> {
+    let warn = |why: &_| {
         let text = format!("pgraft: {why}");
         SqlError::new(PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text).log(PgLogLevel::WARNING);
-        None
-    })
+    };
+    settings::retention().inspect_err(warn).ok()
 }
 
 fn start_node(
@@ -183,7 +184,9 @@ fn serve(shared: &SharedStatus, wakeup: &Wakeup, lines: &LogLines, threads: &[Jo
             let retention = retention();
             if let Some(node) = NODE.lock().expect("only this thread uses it").as_ref() {
                 node.change_certificates(settings::certificates());
-                node.change_retention(retention);
+                if let Some(retention) = retention {
+                    node.change_retention(retention);
+                }
             }
             if !settings::is_attached()
                 && let Err(wrong) = settings::check_restrictions(&settings::for_node())

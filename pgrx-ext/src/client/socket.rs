@@ -1,8 +1,7 @@
-//! Socket functions that the standard library lacks: connecting without blocking, checking whether
-//! a connection is open, and waiting in a way that PostgreSQL can interrupt.
+//! Socket functions that the standard library lacks: connecting without blocking, and waiting.
 
 use std::io;
-use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -45,14 +44,26 @@ fn connect_to(path: &[u8]) -> io::Result<UnixStream> {
     Ok(stream)
 }
 
-/// Whether the other side still has the connection open and has sent no unexpected data.
-pub(super) fn is_open(fd: RawFd) -> bool {
-    let mut byte = 0u8;
-    let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT;
-    // SAFETY: the buffer has one byte, as the length says.
-    let count = unsafe { libc::recv(fd, (&raw mut byte).cast(), 1, flags) };
-    // 0 means end of stream. A byte would be a reply without a request.
-    count < 0 && io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock
+/// Waits until the socket is ready or the time has passed, without a call of PostgreSQL.
+pub(super) fn poll(stream: &UnixStream, readiness: u32, at_most: Duration) {
+    let events = if readiness == pg_sys::WL_SOCKET_READABLE { libc::POLLIN } else { libc::POLLOUT };
+    let mut wanted = libc::pollfd { fd: stream.as_raw_fd(), events, revents: 0 };
+    let millis = libc::c_int::try_from(at_most.as_millis() + 1).unwrap_or(libc::c_int::MAX);
+    // SAFETY: there is one descriptor, as the count says.
+    unsafe { libc::poll(&raw mut wanted, 1, millis) };
+}
+
+/// Sleeps in a way that PostgreSQL can interrupt. `pg_stat_activity` shows the wait event.
+pub(crate) fn pause(time: Duration, event: u32) {
+    let events = pg_sys::WL_LATCH_SET | pg_sys::WL_TIMEOUT | pg_sys::WL_EXIT_ON_PM_DEATH;
+    let events = i32::try_from(events).expect("a few low bits");
+    let millis = time.as_millis().try_into().expect("some milliseconds");
+    // SAFETY: called on the backend's thread inside a statement.
+    unsafe {
+        pg_sys::WaitLatch(pg_sys::MyLatch, events, millis, event);
+        pg_sys::ResetLatch(pg_sys::MyLatch);
+    }
+    pgrx::check_for_interrupts!();
 }
 
 /// A wait event set for a connection: latch, end of the postmaster, and socket.
@@ -81,7 +92,7 @@ impl WaitSet {
     }
 
     /// Waits until the socket is ready, the latch is set, or the time has passed.
-    pub(super) fn wait(&mut self, _stream: &UnixStream, readiness: u32, at_most: Duration) {
+    pub(super) fn wait(&mut self, readiness: u32, at_most: Duration, why: u32) {
         // Rounded up, because a wait of 0 ms would cause a busy loop in the last millisecond.
         let millis = libc::c_long::try_from(at_most.as_millis()).unwrap_or(libc::c_long::MAX - 1);
         // SAFETY: as above. There is room for one event, as the count says.
@@ -92,7 +103,6 @@ impl WaitSet {
                 self.readiness = readiness;
             }
             let mut event: pg_sys::WaitEvent = std::mem::zeroed();
-            let why = pg_sys::PG_WAIT_EXTENSION;
             pg_sys::WaitEventSetWait(self.set, millis + 1, &raw mut event, 1, why);
             if event.events & pg_sys::WL_LATCH_SET != 0 {
                 pg_sys::ResetLatch(pg_sys::MyLatch);

@@ -122,7 +122,7 @@ pub(super) fn check_restrictions(settings: &Settings) -> Result<(), String> {
                 "it needs certificates, and allow_unencrypted must be off"
             }
             "listen_client_urls" | "advertise_client_urls"
-                if clients_unencrypted && text.contains("https://") =>
+                if clients_unencrypted && text.to_ascii_lowercase().contains("https://") =>
             {
                 "without certificates, client_address is not encrypted"
             }

@@ -5,16 +5,19 @@
 //! stored in the key-value store itself, under keys that begin with a zero byte. SQL text cannot
 //! contain this byte, so no other function can reach them.
 
-use std::ffi::{CStr, CString};
+use std::cell::OnceCell;
+use std::ffi::CStr;
 
 use pgrx::prelude::*;
 
-use pgraft_kv::{Command, DeleteRange, KEY_BYTES_MAX, Put, RangeRequest, prefix_range};
+use pgraft_client::pages::Span;
+use pgraft_kv::{Command, DeleteRange, KEY_BYTES_MAX, Put};
 
-use crate::role;
+use crate::pages::{Pages, Shows, View, with_prefix};
 use crate::sql::kv;
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
+use crate::{monitoring, role, settings};
 
 const READER: &CStr = c"pgraft_reader";
 const WRITER: &CStr = c"pgraft_writer";
@@ -53,57 +56,92 @@ struct Grant {
 impl Grant {
     /// Whether the current role has the privileges of the role of this grant.
     fn is_own(&self) -> bool {
-        CString::new(&*self.role).is_ok_and(|name| role::is_member(&name))
+        role::named(&self.role).any(|name| role::is_member(&name))
+    }
+}
+
+/// The keys that the current role may read, or those that it may write. The grants are read at most
+/// once, so a statement with many keys keeps one of these.
+pub(crate) struct Access {
+    privilege: Privilege,
+    /// Set from the beginning if the role needs no grant.
+    allowed: OnceCell<Vec<Span>>,
+}
+
+impl Access {
+    pub(crate) fn new(privilege: Privilege) -> Access {
+        let all = role::is_admin()
+            || role::is_member(WRITER)
+            || (privilege == Privilege::Read && role::is_member(READER));
+        let allowed = if all { OnceCell::from(vec![Span::prefix(b"")]) } else { OnceCell::new() };
+        Access { privilege, allowed }
+    }
+
+    /// Whether the role may use all keys without a grant.
+    pub(crate) fn is_unlimited(&self) -> bool {
+        self.allowed.get().is_some_and(|allowed| allowed.contains(&Span::prefix(b"")))
+    }
+
+    fn allowed(&self) -> Result<&[Span], SqlError> {
+        if let Some(allowed) = self.allowed.get() {
+            return Ok(allowed);
+        }
+        // A revoked grant must not allow writes, even if `pgraft.read_consistency` is `stale`.
+        let grants = grants(self.privilege == Privilege::Read && settings::reads_stale())?;
+        let own = grants.iter().filter(|grant| grant.privilege >= self.privilege && grant.is_own());
+        let allowed = own.map(|grant| Span::prefix(grant.prefix.as_bytes())).collect();
+        Ok(self.allowed.get_or_init(|| allowed))
+    }
+
+    /// Checks whether the role may use all keys of a span.
+    ///
+    /// # Errors
+    /// If it may not, or if the grants cannot be read.
+    pub(crate) fn check(&self, span: &Span) -> Result<(), SqlError> {
+        let covers = |allowed: &Span| {
+            allowed.start <= span.start
+                && allowed.end.as_ref().is_none_or(|end| span.ends_before(end))
+        };
+        if self.allowed()?.iter().any(covers) {
+            return Ok(());
+        }
+        let start = String::from_utf8_lossy(&span.start);
+        let keys = match &span.end {
+            _ if *span == with_prefix("") => "all keys".to_owned(),
+            _ if span.is_key() => format!("key \"{start}\""),
+            _ if *span == Span::prefix(&span.start) => format!("keys that begin with \"{start}\""),
+            Some(end) => format!("keys from \"{start}\" to \"{}\"", String::from_utf8_lossy(end)),
+            None => format!("keys from \"{start}\" on"),
+        };
+        Err(denied(self.privilege, &keys))
     }
 }
 
 /// Checks whether the current role may write any key.
 ///
 /// # Errors
-/// As for [`check_key`].
+/// As for [`Access::check`].
 pub(crate) fn check_writer() -> Result<(), SqlError> {
-    if role::is_admin() || role::is_member(WRITER) {
-        return Ok(());
-    }
-    let mut grants = grants(Privilege::Write)?.into_iter();
-    match grants.any(|grant| grant.privilege == Privilege::Write && grant.is_own()) {
-        true => Ok(()),
-        false => Err(denied(Privilege::Write, "any key")),
+    match Access::new(Privilege::Write).allowed()? {
+        [] => Err(denied(Privilege::Write, "any key")),
+        _ => Ok(()),
     }
 }
 
 /// Checks whether the current role may use one key.
 ///
 /// # Errors
-/// If it may not, or if the grants cannot be read.
+/// As for [`Access::check`].
 pub(crate) fn check_key(privilege: Privilege, key: &str) -> Result<(), SqlError> {
-    check(privilege, key, &format!("key \"{key}\""))
+    Access::new(privilege).check(&Span::key(key.as_bytes()))
 }
 
 /// Checks whether the current role may use all keys that begin with `prefix`.
 ///
 /// # Errors
-/// As for [`check_key`].
+/// As for [`Access::check`].
 pub(crate) fn check_prefix(privilege: Privilege, prefix: &str) -> Result<(), SqlError> {
-    let keys = match prefix {
-        "" => "all keys".to_owned(),
-        prefix => format!("keys that begin with \"{prefix}\""),
-    };
-    check(privilege, prefix, &keys)
-}
-
-fn check(privilege: Privilege, key: &str, what: &str) -> Result<(), SqlError> {
-    let all = role::is_admin()
-        || role::is_member(WRITER)
-        || (privilege == Privilege::Read && role::is_member(READER));
-    if all {
-        return Ok(());
-    }
-    let grants = grants(privilege)?;
-    let covers = |grant: &Grant| {
-        grant.privilege >= privilege && key.starts_with(&grant.prefix) && grant.is_own()
-    };
-    if grants.iter().any(covers) { Ok(()) } else { Err(denied(privilege, what)) }
+    Access::new(privilege).check(&with_prefix(prefix))
 }
 
 fn denied(privilege: Privilege, what: &str) -> SqlError {
@@ -135,7 +173,7 @@ fn pgraft_grant(
                 "privilege \"{privilege}\" is unknown: it must be read or write"
             )));
         };
-        if !CString::new(&*role).is_ok_and(|name| role::exists(&name)) {
+        if role::named(&role).next().is_none() {
             return Err(SqlError::new(
                 PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
                 format!("role \"{role}\" does not exist"),
@@ -164,20 +202,17 @@ fn pgraft_get_grants() -> TableIterator<
     'static,
     (name!(role, Text), name!(prefix, Text), name!(privilege, &'static str), name!(revision, i64)),
 > {
-    let rows = grants(Privilege::Read).unwrap_or_else(|error| error.raise()).into_iter();
+    let rows = monitoring::newest(grants).unwrap_or_else(|error| error.raise()).into_iter();
     TableIterator::new(rows.map(|grant| {
         (Text(grant.role), Text(grant.prefix), grant.privilege.name(), grant.revision)
     }))
 }
 
-/// Reads all grants. For [`Privilege::Write`], reads the current ones even if
-/// `pgraft.read_consistency` is `stale`, so that a revoked grant does not allow writes.
-fn grants(purpose: Privilege) -> Result<Vec<Grant>, SqlError> {
-    let (key, range_end) = prefix_range(GRANTS);
-    let request = RangeRequest { key, range_end, ..RangeRequest::default() };
+/// Reads all grants.
+fn grants(stale: bool) -> Result<Vec<Grant>, SqlError> {
+    let pages =
+        Pages::new(View::new(Shows::FirstOrNewer, stale), vec![Span::prefix(GRANTS)], false);
     let mut grants = Vec::new();
-    let pages = kv::Pages::new(request);
-    let pages = if purpose == Privilege::Write { pages.current() } else { pages };
     for pair in pages.all()? {
         let text = String::from_utf8_lossy(&pair.key[GRANTS.len()..]).into_owned();
         let privilege = std::str::from_utf8(&pair.value).ok().and_then(Privilege::parse);

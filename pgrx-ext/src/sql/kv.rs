@@ -7,26 +7,25 @@ use std::fmt::Write as _;
 
 use pgrx::prelude::*;
 
-use pgraft_host::{HostCode, Rejection};
+use pgraft_host::Rejection;
 use pgraft_kv::{
-    Command, DeleteRange, KEY_BYTES_MAX, KeyValue, Put, Query, RangeReply, RangeRequest,
-    Rejection as Refused, Reply, VALUE_BYTES_MAX, prefix_range,
+    Command, DeleteRange, KEY_BYTES_MAX, KeyValue, PageRequest, Put, Query, RangeReply,
+    RangeRequest, Rejection as Refused, Reply, VALUE_BYTES_MAX,
 };
-use pgraft_node::rpc::Op;
+use pgraft_node::rpc::{Answer, Op};
 
-use crate::client::call_machine;
-use crate::settings;
+use crate::client::call_node;
+use crate::pages::{Pages, Shows, View, with_prefix};
 use crate::shared_status::{Call, shared_status};
 use crate::sql::access::{self, Privilege};
 use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
+use crate::{encoding, monitoring, settings};
 
 /// Name of the machine.
 const MACHINE: &str = "kv";
-/// Maximum number of keys per request: without values, and with values. 1000 keys together have at
-/// most 1 MiB.
-const PAGE_KEYS: i64 = 1000;
-const PAGE_PAIRS: i64 = 128;
+/// Number of keys that `pgraft_kv_reset` deletes with one command.
+const DELETED_KEYS_MAX: usize = 1000;
 
 /// Writes a key. Returns true when the write is durable on a majority of the nodes.
 #[pg_extern(volatile, parallel_unsafe)]
@@ -56,6 +55,15 @@ fn pgraft_kv_put_bytea(key: Option<Text>, value: Option<&[u8]>) -> bool {
 fn pgraft_kv_get(key: Text) -> Option<Text> {
     let pair = get(&key.0).unwrap_or_else(|error| error.raise())?;
     Some(value_of(&pair).unwrap_or_else(|| {
+        if std::str::from_utf8(&pair.value).is_ok_and(|text| !text.contains('\0')) {
+            let key = &key.0;
+            SqlError::new(
+                PgSqlErrorCode::ERRCODE_UNTRANSLATABLE_CHARACTER,
+                format!("the value of key \"{key}\" has characters that this database lacks"),
+            )
+            .hint("Read it with pgraft_kv_get_bytea(), or in a database with the encoding UTF8.")
+            .raise();
+        }
         let message = format!("the value of key \"{}\" is not a text", key.0);
         let code = PgSqlErrorCode::ERRCODE_CHARACTER_NOT_IN_REPERTOIRE;
         SqlError::new(code, message).hint("Read it with pgraft_kv_get_bytea().").raise()
@@ -166,32 +174,35 @@ pub(crate) fn revision() -> Result<i64, SqlError> {
 fn list_keys() -> Result<Text, SqlError> {
     access::check_prefix(Privilege::Read, "")?;
     let mut list = String::from("[");
-    let mut pages = Pages::new(RangeRequest { keys_only: true, ..with_prefix("") });
-    while let Some(page) = pages.next()? {
-        for pair in &page {
-            let separator = if list.len() > 1 { "," } else { "" };
-            let key = serde_json::Value::from(key_of(pair));
-            write!(list, "{separator} {key}").expect("writing to a String cannot fail");
-        }
+    for pair in all_keys().rows() {
+        let separator = if list.len() > 1 { "," } else { "" };
+        let key = serde_json::Value::from(key_of(&pair));
+        write!(list, "{separator} {key}").expect("writing to a String cannot fail");
     }
     list.push_str(" ]");
     Ok(Text(list))
 }
 
+fn all_keys() -> Pages {
+    let view = View::new(Shows::FirstOrNewer, settings::reads_stale());
+    Pages::new(view, vec![with_prefix("")], true)
+}
+
 fn reset() -> Result<(), SqlError> {
     access::check_prefix(Privilege::Write, "")?;
-    let mut pages = Pages::new(RangeRequest { keys_only: true, ..with_prefix("") });
+    let mut pages = all_keys();
     while let Some(page) = pages.next()? {
-        let (Some(first), Some(last)) = (page.first(), page.last()) else { break };
-        let (key, range_end) = (first.key.clone(), after(&last.key));
-        deleted(&Command::DeleteRange(DeleteRange { key, range_end, prev_kv: false }))?;
+        for part in page.chunks(DELETED_KEYS_MAX) {
+            let (key, range_end) = (part[0].key.clone(), after(&part[part.len() - 1].key));
+            deleted(&Command::DeleteRange(DeleteRange { key, range_end, prev_kv: false }))?;
+        }
     }
     Ok(())
 }
 
 fn status() -> Result<Json, SqlError> {
     let calls = shared_status()?.calls();
-    let Reply::Status(status) = query(&Query::Status, settings::reads_stale(), refused)? else {
+    let Reply::Status(status) = monitoring::newest(|stale| query(&Query::Status, stale))? else {
         return Err(SqlError::protocol("no status of the store"));
     };
     Ok(Json::of(&serde_json::json!({
@@ -208,98 +219,21 @@ fn status() -> Result<Json, SqlError> {
     })))
 }
 
-/// Reads ranges in parts, all at the revision of the first part. If this revision is compacted
-/// meanwhile, the remaining parts are read at the current revision, unless the caller has asked for
-/// a specific revision.
-pub(crate) struct Pages {
-    stale: bool,
-    /// The revision that the caller has asked for; 0 for the current one.
-    wanted: i64,
-    /// The revision of the parts; 0 before the first one.
-    revision: i64,
-    /// The next request. `None` after the last part.
-    request: Option<RangeRequest>,
-}
-
-impl Pages {
-    pub(crate) fn new(request: RangeRequest) -> Pages {
-        let (stale, revision) = (settings::reads_stale(), request.revision);
-        let mut pages = Pages { stale, wanted: revision, revision, request: None };
-        pages.start(request);
-        pages
-    }
-
-    /// Continues with another range.
-    pub(crate) fn start(&mut self, request: RangeRequest) {
-        let limit = if request.keys_only { PAGE_KEYS } else { PAGE_PAIRS };
-        self.request = Some(RangeRequest { limit, ..request });
-    }
-
-    /// Reads the current data, whatever `pgraft.read_consistency` is.
-    pub(crate) fn current(self) -> Pages {
-        Pages { stale: false, ..self }
-    }
-
-    /// Returns the next part, or `None` after the last one of a range.
-    ///
-    /// # Errors
-    /// As for [`range`].
-    pub(crate) fn next(&mut self) -> Result<Option<Vec<KeyValue>>, SqlError> {
-        let Some(mut request) = self.request.take() else { return Ok(None) };
-        let reply = loop {
-            request.revision = self.revision;
-            match try_range(request.clone(), self.stale)? {
-                Ok(reply) => break reply,
-                // The values do not fit into one reply.
-                Err(rejection) if is_resource_limit(&rejection) && request.limit > 1 => {
-                    request.limit /= 8;
-                    request.limit = request.limit.max(1);
-                }
-                // A large UPDATE can take longer than the history is kept.
-                Err(rejection)
-                    if rejection.code == Refused::Compacted.code()
-                        && self.revision != self.wanted =>
-                {
-                    self.revision = self.wanted;
-                }
-                Err(rejection) => return Err(refused(&rejection)),
-            }
-        };
-        if self.revision == 0 {
-            self.revision = reply.revision;
-        }
-        let Some(last) = reply.kvs.last() else { return Ok(None) };
-        if reply.more {
-            request.key = after(&last.key);
-            self.request = Some(request);
-            pgrx::check_for_interrupts!();
-        }
-        Ok(Some(reply.kvs))
-    }
-
-    /// Returns all parts.
-    ///
-    /// # Errors
-    /// As for [`range`].
-    pub(crate) fn all(mut self) -> Result<Vec<KeyValue>, SqlError> {
-        let mut pairs = Vec::new();
-        while let Some(page) = self.next()? {
-            pairs.extend(page);
-        }
-        Ok(pairs)
-    }
-}
-
 /// The oldest revision whose changes can be read. With `stale`, as far as this server knows.
 ///
 /// # Errors
 /// If the store does not reply.
 pub(crate) fn oldest_revision(stale: bool) -> Result<i64, SqlError> {
-    match query(&Query::Status, stale, refused)? {
-        // 0 if there was no compaction.
-        Reply::Status(status) => Ok(status.compact_revision.max(1)),
-        other => Err(unexpected(&other)),
-    }
+    // The old module knows only the query for the status, which reads every key.
+    let compacted = match ask(&Query::Page(PageRequest::default()), stale)? {
+        (_, Ok(Reply::Page(page))) => page.compact_revision,
+        _ => match query(&Query::Status, stale)? {
+            Reply::Status(status) => status.compact_revision,
+            other => return Err(unexpected(&other)),
+        },
+    };
+    // 0 if there was no compaction.
+    Ok(compacted.max(1))
 }
 
 /// The smallest key after `key`.
@@ -307,24 +241,16 @@ fn after(key: &[u8]) -> Vec<u8> {
     [key, b"\0"].concat()
 }
 
-/// A request for all keys that begin with `prefix`. Keys that begin with a zero byte contain
-/// pgraft's own data, such as locks and grants; they are left out.
-pub(crate) fn with_prefix(prefix: &str) -> RangeRequest {
-    let (key, range_end) = prefix_range(prefix.as_bytes());
-    let key = if prefix.is_empty() { vec![1] } else { key };
-    RangeRequest { key, range_end, ..RangeRequest::default() }
-}
-
 /// The key as text.
 pub(crate) fn key_of(pair: &KeyValue) -> String {
     String::from_utf8_lossy(&pair.key).replace('\0', "\u{fffd}")
 }
 
-/// The value as text. `None` if it is not UTF-8, or contains a zero byte, which PostgreSQL does not
-/// allow in a text.
+/// The value as text. `None` if it is not UTF-8, or contains a zero byte or a character that the
+/// encoding of the database lacks.
 pub(crate) fn value_of(pair: &KeyValue) -> Option<Text> {
     let value = std::str::from_utf8(&pair.value).ok()?;
-    (!value.contains('\0')).then(|| Text(value.to_owned()))
+    (!value.contains('\0') && encoding::exact(value).is_some()).then(|| Text(value.to_owned()))
 }
 
 /// Checks the length of a key.
@@ -347,6 +273,14 @@ pub(crate) fn check_key(key: &str) -> Result<(), SqlError> {
 /// If the key is empty, or if one of them is too long.
 pub(crate) fn check_pair(key: &str, value: &[u8]) -> Result<(), SqlError> {
     check_key(key)?;
+    check_value(value)
+}
+
+/// Checks the length of a value.
+///
+/// # Errors
+/// If it is too long.
+pub(crate) fn check_value(value: &[u8]) -> Result<(), SqlError> {
     if value.len() > VALUE_BYTES_MAX {
         return Err(SqlError::too_long("value", value.len(), VALUE_BYTES_MAX));
     }
@@ -358,8 +292,18 @@ pub(crate) fn check_pair(key: &str, value: &[u8]) -> Result<(), SqlError> {
 /// # Errors
 /// If it is refused, or if there is no reply.
 pub(crate) fn command(command: &Command) -> Result<Reply, SqlError> {
-    let (machine, payload) = (MACHINE.to_owned(), command.encode());
-    decode(&call_machine(Op::Command { machine, payload }, refused)?)
+    send(command)?.1.map_err(|rejection| refused(&rejection))
+}
+
+/// A log index, and the reply of the store or its rejection.
+pub(crate) type Outcome = (u64, Result<Reply, Rejection>);
+
+/// Like [`command`], but returns a rejection and the index.
+///
+/// # Errors
+/// If there is no reply.
+pub(crate) fn send(command: &Command) -> Result<Outcome, SqlError> {
+    outcome(call_node(Op::Command { machine: MACHINE.to_owned(), payload: command.encode() })?)
 }
 
 /// Sends a command that deletes keys. Returns the number of deleted keys.
@@ -373,36 +317,19 @@ pub(crate) fn deleted(delete: &Command) -> Result<i64, SqlError> {
     }
 }
 
-/// Reads a range that fits into one reply.
+fn range(request: RangeRequest) -> Result<RangeReply, SqlError> {
+    Ok(range_at(request, settings::reads_stale())?.1)
+}
+
+/// Reads a range that fits into one reply. Also returns the index at which it was read.
 ///
 /// # Errors
 /// If the request is refused, or if there is no reply.
-pub(crate) fn range(request: RangeRequest) -> Result<RangeReply, SqlError> {
-    try_range(request, settings::reads_stale())?.map_err(|rejection| refused(&rejection))
-}
-
-/// Like [`range`], but always asks the cluster.
-///
-/// # Errors
-/// As for [`range`].
-pub(crate) fn current_range(request: RangeRequest) -> Result<RangeReply, SqlError> {
-    try_range(request, false)?.map_err(|rejection| refused(&rejection))
-}
-
-fn try_range(
-    request: RangeRequest,
-    stale: bool,
-) -> Result<Result<RangeReply, Rejection>, SqlError> {
-    let mut rejected = None;
-    let reply = query(&Query::Range(request), stale, |rejection| {
-        rejected = Some(rejection.clone());
-        refused(rejection)
-    });
-    match (reply, rejected) {
-        (Ok(Reply::Range(reply)), _) => Ok(Ok(reply)),
-        (Ok(other), _) => Err(unexpected(&other)),
-        (Err(_), Some(rejection)) => Ok(Err(rejection)),
-        (Err(error), None) => Err(error),
+pub(crate) fn range_at(request: RangeRequest, stale: bool) -> Result<(u64, RangeReply), SqlError> {
+    match ask(&Query::Range(request), stale)? {
+        (index, Ok(Reply::Range(reply))) => Ok((index, reply)),
+        (_, Ok(other)) => Err(unexpected(&other)),
+        (_, Err(rejection)) => Err(refused(&rejection)),
     }
 }
 
@@ -411,23 +338,26 @@ fn try_range(
 ///
 /// # Errors
 /// If it is refused, or if there is no reply.
-pub(crate) fn query(
-    query: &Query,
-    stale: bool,
-    refused: impl FnOnce(&Rejection) -> SqlError,
-) -> Result<Reply, SqlError> {
-    let (machine, payload) = (MACHINE.to_owned(), query.encode());
-    let query = Op::Query { machine, payload, stale };
-    decode(&call_machine(query, refused)?)
+pub(crate) fn query(query: &Query, stale: bool) -> Result<Reply, SqlError> {
+    ask(query, stale)?.1.map_err(|rejection| refused(&rejection))
 }
 
-fn is_resource_limit(rejection: &Rejection) -> bool {
-    let limit_codes = [HostCode::Quota, HostCode::OutOfMemory, HostCode::OutOfFuel];
-    rejection.host_code().is_some_and(|code| limit_codes.contains(&code))
+/// Like [`query`], but returns a rejection and the index.
+///
+/// # Errors
+/// If there is no reply.
+pub(crate) fn ask(query: &Query, stale: bool) -> Result<Outcome, SqlError> {
+    outcome(call_node(Op::Query { machine: MACHINE.to_owned(), payload: query.encode(), stale })?)
 }
 
-fn decode(reply: &[u8]) -> Result<Reply, SqlError> {
-    Reply::decode(reply).map_err(SqlError::protocol)
+fn outcome(answer: Answer) -> Result<Outcome, SqlError> {
+    match answer {
+        Answer::Outcome { index, outcome: Ok(reply) } => {
+            Ok((index, Ok(Reply::decode(&reply).map_err(SqlError::protocol)?)))
+        }
+        Answer::Outcome { index, outcome: Err(rejection) } => Ok((index, Err(rejection))),
+        _ => Err(SqlError::protocol("the outcome is missing")),
+    }
 }
 
 /// The error for a reply of the wrong type.

@@ -2,13 +2,13 @@
 
 use pgrx::prelude::*;
 
-use pgraft_kv::{
-    Event, EventKind, HistoryReply, HistoryRequest, KeyValue, Query, RangeRequest, Reply,
-};
+use pgraft_client::pages::Span;
+use pgraft_kv::{Event, EventKind, HistoryReply, HistoryRequest, KeyValue, Query, Reply};
 
+use crate::pages::{Pages, Shows, View, with_prefix};
 use crate::settings;
-use crate::sql::access::{self, Privilege};
-use crate::sql::kv::{self, Pages, key_of, value_of, with_prefix};
+use crate::sql::access::{self, Access, Privilege};
+use crate::sql::kv::{self, key_of, value_of};
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
 
@@ -40,8 +40,9 @@ fn pgraft_kv_range(
 }
 
 /// The changes of all keys that begin with `prefix`, oldest first, from revision `since` on.
-/// Without `since`, begins with the oldest change that is not deleted. To continue, call the
-/// function again with the last returned revision plus one.
+/// Without `since`, begins with the oldest change that is not deleted. Ends with the revision that
+/// contains the change number `max`. To continue, call the function again with the last returned
+/// revision plus one.
 #[pg_extern(volatile, parallel_restricted)]
 #[expect(clippy::type_complexity, reason = "pgrx reads the columns from this type")]
 fn pgraft_kv_history(
@@ -69,7 +70,7 @@ fn pgraft_kv_history(
         history(&prefix.0, since, limit(max)?)
     });
     let changes = changes.unwrap_or_else(|error| error.raise());
-    TableIterator::new(changes.into_iter().map(change))
+    TableIterator::new(changes.map(change))
 }
 
 fn range(
@@ -78,36 +79,20 @@ fn range(
     stop: Option<Text>,
     revision: Option<i64>,
     max: Option<i32>,
-) -> Result<Vec<Pair>, SqlError> {
+) -> Result<impl Iterator<Item = Pair>, SqlError> {
     let Text(prefix) = prefix.ok_or_else(|| SqlError::null_argument("prefix"))?;
     let revision = revision.ok_or_else(|| SqlError::null_argument("revision"))?;
     if revision < 0 {
         return Err(SqlError::invalid(format!("revision must not be negative, but is {revision}")));
     }
     let max = limit(max)?;
-    access::check_prefix(Privilege::Read, &prefix)?;
-    let mut request = RangeRequest { revision, ..with_prefix(&prefix) };
-    if let Some(Text(start)) = start {
-        request.key = request.key.max(start.into_bytes());
-    }
-    if let Some(Text(stop)) = stop {
-        let stop = stop.into_bytes();
-        // If `range_end` is a single zero byte, the range has no upper limit.
-        if request.range_end == [0] || stop < request.range_end {
-            request.range_end = stop;
-        }
-        if request.range_end <= request.key {
-            return Ok(Vec::new());
-        }
-    }
-    let (mut pages, mut rows) = (Pages::new(request), Vec::new());
-    while rows.len() < max {
-        let Some(page) = pages.next()? else { break };
-        for pair in page.iter().take(max - rows.len()) {
-            rows.push(row(pair));
-        }
-    }
-    Ok(rows)
+    let bytes = |Text(text)| String::into_bytes(text);
+    let between = Span { start: start.map(bytes).unwrap_or_default(), end: stop.map(bytes) };
+    let span = with_prefix(&prefix).intersection(&between);
+    Access::new(Privilege::Read).check(span.as_ref().unwrap_or(&with_prefix(&prefix)))?;
+    let shows = if revision == 0 { Shows::FirstOrNewer } else { Shows::Revision(revision) };
+    let view = View::new(shows, settings::reads_stale());
+    Ok(Pages::new(view, span.into_iter().collect(), false).rows().take(max).map(|pair| row(&pair)))
 }
 
 fn row(pair: &KeyValue) -> Pair {
@@ -115,27 +100,41 @@ fn row(pair: &KeyValue) -> Pair {
     (Text(key_of(pair)), value_of(pair), version, create_revision, mod_revision, lease)
 }
 
-/// Reads the changes of all keys that begin with `prefix`, from revision `since` on.
+/// Reads the changes of all keys that begin with `prefix`, from revision `since` on. Only the
+/// first part is read at once.
 ///
 /// # Errors
 /// If the role may not read these keys, or if this part of the history was deleted.
-pub(crate) fn history(prefix: &str, since: i64, max: usize) -> Result<Vec<Event>, SqlError> {
+pub(crate) fn history(
+    prefix: &str,
+    since: i64,
+    max: usize,
+) -> Result<impl Iterator<Item = Event> + use<>, SqlError> {
     if since < 1 {
         return Err(SqlError::invalid(format!("since must be at least 1, but is {since}")));
     }
     access::check_prefix(Privilege::Read, prefix)?;
-    let (mut changes, mut next) = (Vec::new(), since);
-    while changes.len() < max {
-        let reply = page(prefix, next, settings::reads_stale())?;
-        changes.extend(reply.events);
-        next = reply.next_revision;
-        if next > reply.revision {
-            break;
-        }
+    let (prefix, stale) = (prefix.to_owned(), settings::reads_stale());
+    let HistoryReply { revision: newest, events, next_revision: mut next } =
+        page(&prefix, since, stale)?;
+    let later = std::iter::from_fn(move || {
         pgrx::check_for_interrupts!();
-    }
-    changes.truncate(max);
-    Ok(changes)
+        let reply = (next <= newest).then(|| page(&prefix, next, stale))?;
+        let reply = reply.unwrap_or_else(|error| error.raise());
+        next = reply.next_revision;
+        Some(reply.events)
+    });
+    let (mut parts, mut left) = ([events].into_iter().chain(later), max);
+    // A part never ends within a revision.
+    let limited = std::iter::from_fn(move || {
+        let mut part = (left > 0).then(|| parts.next())??;
+        if let Some(last) = part.get(left - 1).map(|event| event.kv.mod_revision) {
+            part.retain(|event| event.kv.mod_revision <= last);
+        }
+        left = left.saturating_sub(part.len());
+        Some(part)
+    });
+    Ok(limited.flatten())
 }
 
 /// Reads a part of the history, without a check of privileges. It begins with revision `since`.
@@ -143,9 +142,10 @@ pub(crate) fn history(prefix: &str, since: i64, max: usize) -> Result<Vec<Event>
 /// # Errors
 /// If this part of the history was deleted, or if there is no reply.
 pub(crate) fn page(prefix: &str, since: i64, stale: bool) -> Result<HistoryReply, SqlError> {
-    let RangeRequest { key, range_end, .. } = with_prefix(prefix);
+    let Span { start: key, end } = with_prefix(prefix);
+    let range_end = end.unwrap_or(vec![0]);
     let query = Query::History(HistoryRequest { key, range_end, start_revision: since });
-    match kv::query(&query, stale, kv::refused)? {
+    match kv::query(&query, stale)? {
         Reply::History(reply) => Ok(reply),
         other => Err(kv::unexpected(&other)),
     }

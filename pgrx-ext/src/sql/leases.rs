@@ -2,9 +2,11 @@
 
 use pgrx::prelude::*;
 
+use pgraft_client::pages::Span;
 use pgraft_kv::{Command, Query, Reply, Txn};
 
-use crate::sql::access::{self, Privilege};
+use crate::pages::{Pages, Shows, View};
+use crate::sql::access::{self, Access, Privilege};
 use crate::sql::kv;
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
@@ -45,7 +47,7 @@ fn pgraft_get_leases() -> TableIterator<
     (name!(lease, i64), name!(ttl, i64), name!(remaining, i64), name!(keys, Vec<Text>)),
 > {
     let leases = access::check_prefix(Privilege::Read, "").and_then(|()| {
-        let Reply::Leases { ids, .. } = kv::query(&Query::Leases, false, kv::refused)? else {
+        let Reply::Leases { ids, .. } = kv::query(&Query::Leases, false)? else {
             return Err(SqlError::protocol("no list of leases"));
         };
         if !ids.is_empty() {
@@ -59,7 +61,7 @@ fn pgraft_get_leases() -> TableIterator<
     // A lease may have ended since the list was read.
     TableIterator::new(leases.filter(|(_, lease)| lease.remaining >= 0).map(|(id, lease)| {
         let keys = lease.keys.iter().filter(|key| !key.starts_with(b"\0"));
-        let keys = keys.map(|key| Text(String::from_utf8_lossy(key).into_owned()));
+        let keys = keys.map(|key| Text(String::from_utf8_lossy(key).replace('\0', "\u{fffd}")));
         (id, lease.ttl, lease.remaining, keys.collect())
     }))
 }
@@ -85,17 +87,20 @@ pub(crate) fn grant(ttl: i32) -> Result<i64, SqlError> {
     }
 }
 
-/// Ends a lease.
-///
-/// # Errors
-/// If it does not exist, or if the store does not reply.
-pub(crate) fn revoke(id: i64) -> Result<(), SqlError> {
+fn revoke(id: i64) -> Result<(), SqlError> {
     kv::command(&Command::LeaseRevoke { id }).map(|_| ())
 }
 
 fn read(id: i64) -> Result<Lease, SqlError> {
-    match kv::query(&Query::LeaseTimeToLive { id, keys: true }, false, kv::refused)? {
-        Reply::LeaseTimeToLive { ttl, granted_ttl, keys, .. } => {
+    let (_, with_keys) = kv::ask(&Query::LeaseTimeToLive { id, keys: true }, false)?;
+    let is_too_large = with_keys.is_err();
+    match with_keys.or_else(|_| kv::query(&Query::LeaseTimeToLive { id, keys: false }, false))? {
+        Reply::LeaseTimeToLive { ttl, granted_ttl, mut keys, .. } => {
+            if is_too_large {
+                let all =
+                    Pages::new(View::new(Shows::Current, false), vec![Span::prefix(b"")], true);
+                keys = all.rows().filter(|pair| pair.lease == id).map(|pair| pair.key).collect();
+            }
             Ok(Lease { ttl: granted_ttl, remaining: ttl, keys })
         }
         other => Err(kv::unexpected(&other)),
@@ -114,9 +119,8 @@ fn writable_lease(lease: Option<i64>) -> Result<i64, SqlError> {
     if lease.remaining < 0 {
         return Err(lease_ended_error(id));
     }
-    for key in &lease.keys {
-        access::check_key(Privilege::Write, &String::from_utf8_lossy(key))?;
-    }
+    let access = Access::new(Privilege::Write);
+    lease.keys.iter().try_for_each(|key| access.check(&Span::key(key)))?;
     Ok(id)
 }
 

@@ -83,7 +83,9 @@ fn show(command: &Value) -> Option<Json> {
     let payload = from_hex(command["payload"].as_str()?)?;
     if command["machine"] != "kv" {
         let text = String::from_utf8(payload).ok()?;
-        return serde_json::from_str::<serde::de::IgnoredAny>(&text).is_ok().then_some(Json(text));
+        let value: Value = serde_json::from_str(&text).ok()?;
+        // The text keeps all digits of numbers.
+        return Some(if text.contains(r"\u") { Json::of(&value) } else { Json::shown(&text) });
     }
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let shown = match Command::decode(&payload).ok()? {
@@ -95,8 +97,7 @@ fn show(command: &Value) -> Option<Json> {
         Command::LeaseRevoke { id } => json!({ "lease_revoke": id }),
         Command::LeaseKeepAlive { id } => json!({ "lease_keep_alive": id }),
     };
-    // A jsonb cannot contain zero bytes, which the keys of locks and grants have.
-    Some(Json(shown.to_string().replace("\\u0000", "\\\\0")))
+    Some(Json::of(&shown))
 }
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {

@@ -170,7 +170,7 @@ fn pgraft_get_machines() -> TableIterator<
         name!(last_failure, Option<Text>),
     ),
 > {
-    let machines = list(settings::reads_stale()).unwrap_or_else(|error| error.raise());
+    let machines = crate::monitoring::newest(list).unwrap_or_else(|error| error.raise());
     TableIterator::new(machines.into_iter().map(|machine| {
         let text = |field: &str| machine[field].as_str().map(|text| Text(text.to_owned()));
         let number = |field: &str| machine[field].as_i64();
@@ -324,7 +324,7 @@ fn carry_out(machine: &str, change: &Change, options: ChangeOptions) -> Result<J
     let ChangeOptions { dry_run, force } = options;
     let timeout = settings::request_timeout().max(CHANGE_TIMEOUT_MIN);
     match call_node_within(Op::Change { change: change.encode(), dry_run, force }, timeout)? {
-        Answer::Json(rehearsal) => Ok(Json(rehearsal)),
+        Answer::Json(rehearsal) => Ok(Json::shown(&rehearsal)),
         answer => {
             let refused = |rejection: &_| SqlError::machine_rejection(machine, rejection);
             let (index, _) = outcome(answer, refused)?;

@@ -49,13 +49,13 @@ fn pgraft_remove_node(node_id: Option<i32>) -> bool {
 
 /// Why this server's node does not take part in the cluster; NULL if it does.
 #[pg_extern(volatile, parallel_restricted)]
-fn pgraft_get_finding() -> Option<String> {
+fn pgraft_get_finding() -> Option<Text> {
     let shared = shared_status().unwrap_or_else(|error| error.raise());
     if shared.phase() == Phase::Removed {
-        return Some("it was removed from the cluster".to_owned());
+        return Some(Text("it was removed from the cluster".to_owned()));
     }
     shared.fresh().filter(|status| status.state == State::Excluded)?;
-    call_node(Op::Status).ok()?.into_report().ok()?.finding
+    call_node(Op::Status).ok()?.into_report().ok()?.finding.map(Text)
 }
 
 /// Makes this server's node a new member under its old name, and returns the new id.

@@ -15,9 +15,8 @@ use pgraft_node::address::Address;
 use pgraft_node::rpc::{Answer, Op};
 use pgraft_node::status::{State, Status};
 
-use crate::client::{call_machine, call_node, call_node_within};
+use crate::client::{USUAL, call_machine, call_node, call_node_as, call_node_within};
 use crate::shared_status::{Phase, shared_status};
-use crate::sql::kv;
 use crate::sql::types::Json;
 use crate::sql_error::SqlError;
 use crate::{attached, settings};
@@ -258,8 +257,15 @@ fn pgraft_leader_status() -> Json {
 /// Whether the leader can reach a majority of the voters.
 #[pg_extern(volatile, parallel_restricted)]
 fn pgraft_quorum_met() -> bool {
-    // The leader confirms each such read with a majority.
-    kv::current_range(RangeRequest { count_only: true, ..RangeRequest::key("quorum") }).is_ok()
+    // The leader confirms each such read with a majority. It does not wait for the node's start.
+    let read = RangeRequest { count_only: true, ..RangeRequest::key("quorum") };
+    let (machine, payload) = ("kv".to_owned(), pgraft_kv::Query::Range(read).encode());
+    let answer = call_node_as(
+        Op::Query { machine, payload, stale: false },
+        settings::request_timeout(),
+        USUAL,
+    );
+    matches!(answer, Ok(Answer::Outcome { outcome: Ok(_), .. }))
 }
 
 /// Sets the node's log level to `debug`, or back to `pgraft.log_level`.

@@ -4,14 +4,16 @@ use pgrx::prelude::*;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use pgraft_client::pages::Span;
 use pgraft_kv::{
     Command, Compare, CompareResult, CompareTarget, DeleteRange, KeyValue, Op, Put, RangeRequest,
     Reply, Txn, TxnReply,
 };
 
-use crate::sql::access::{self, Privilege};
-use crate::sql::kv::{self, check_key, check_pair, key_of, value_of, with_prefix};
-use crate::sql::locks;
+use crate::locks;
+use crate::pages::with_prefix;
+use crate::sql::access::{self, Access, Privilege};
+use crate::sql::kv::{self, check_key, check_pair, key_of, value_of};
 use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
 
@@ -85,7 +87,7 @@ fn pgraft_kv_compare_and_set(
             Some(value) => Op::Put(Put::new(&*key, value)),
             None => Op::DeleteRange(DeleteRange::key(&*key)),
         };
-        Ok(run(vec![equal(&key, target)], vec![change], Vec::new())?.succeeded)
+        Ok(run(vec![equal(key.as_bytes(), target)], vec![change], Vec::new())?.succeeded)
     });
     changed.unwrap_or_else(|error| error.raise())
 }
@@ -98,7 +100,12 @@ fn pgraft_kv_txn(
     success: Option<Json>,
     failure: default!(Option<Json>, "'[]'"),
 ) -> Json {
-    let reply = conditions(compare).and_then(|compare| {
+    let (read, write) = (Access::new(Privilege::Read), Access::new(Privilege::Write));
+    let operations = |list, name| {
+        let operations: Vec<Operation> = parse(list, name)?;
+        operations.into_iter().map(|one| operation(one, &read, &write)).collect::<Result<_, _>>()
+    };
+    let reply = conditions(compare, &read).and_then(|compare| {
         run(compare, operations(success, "success")?, operations(failure, "failure")?)
     });
     let reply = reply.unwrap_or_else(|error| error.raise());
@@ -110,9 +117,8 @@ fn pgraft_kv_txn(
 }
 
 /// The condition that a property of a key has this value.
-pub(crate) fn equal(key: &str, target: CompareTarget) -> Compare {
-    let (key, range_end) = (key.as_bytes().to_vec(), Vec::new());
-    Compare { key, range_end, result: CompareResult::Equal, target }
+pub(crate) fn equal(key: &[u8], target: CompareTarget) -> Compare {
+    Compare { key: key.to_vec(), range_end: Vec::new(), result: CompareResult::Equal, target }
 }
 
 /// Runs a transaction.
@@ -130,12 +136,12 @@ pub(crate) fn run(
     }
 }
 
-fn conditions(compare: Option<Json>) -> Result<Vec<Compare>, SqlError> {
+fn conditions(compare: Option<Json>, read: &Access) -> Result<Vec<Compare>, SqlError> {
     let conditions: Vec<Condition> = parse(compare, "compare")?;
-    conditions.into_iter().map(condition).collect()
+    conditions.into_iter().map(|one| condition(one, read)).collect()
 }
 
-fn condition(condition: Condition) -> Result<Compare, SqlError> {
+fn condition(condition: Condition, read: &Access) -> Result<Compare, SqlError> {
     let Condition { lock, key, is, value, version, create_revision, mod_revision, lease } =
         condition;
     let targets = [
@@ -157,7 +163,7 @@ fn condition(condition: Condition) -> Result<Compare, SqlError> {
         }
     };
     check_key(&key)?;
-    access::check_key(Privilege::Read, &key)?;
+    read.check(&Span::key(key.as_bytes()))?;
     let result = match is.unwrap_or_default() {
         Relation::Equal => CompareResult::Equal,
         Relation::NotEqual => CompareResult::NotEqual,
@@ -167,36 +173,33 @@ fn condition(condition: Condition) -> Result<Compare, SqlError> {
     Ok(Compare { key: key.into_bytes(), range_end: Vec::new(), result, target })
 }
 
-fn operations(list: Option<Json>, name: &str) -> Result<Vec<Op>, SqlError> {
-    let operations: Vec<Operation> = parse(list, name)?;
-    operations.into_iter().map(operation).collect()
-}
-
-fn operation(operation: Operation) -> Result<Op, SqlError> {
+fn operation(operation: Operation, read: &Access, write: &Access) -> Result<Op, SqlError> {
     Ok(match operation {
         Operation::Put { key, value, lease } => {
             check_pair(&key, value.as_bytes())?;
-            access::check_key(Privilege::Write, &key)?;
+            write.check(&Span::key(key.as_bytes()))?;
             Op::Put(Put { lease, ..Put::new(key, value) })
         }
-        Operation::Get(keys) => Op::Range(range(keys, Privilege::Read)?),
+        Operation::Get(keys) => Op::Range(range(keys, read)?),
         Operation::Delete(keys) => {
-            let RangeRequest { key, range_end, .. } = range(keys, Privilege::Write)?;
+            let RangeRequest { key, range_end, .. } = range(keys, write)?;
             Op::DeleteRange(DeleteRange { key, range_end, prev_kv: false })
         }
     })
 }
 
-fn range(keys: Keys, privilege: Privilege) -> Result<RangeRequest, SqlError> {
+fn range(keys: Keys, access: &Access) -> Result<RangeRequest, SqlError> {
     match keys {
         Keys::Key(key) => {
             check_key(&key)?;
-            access::check_key(privilege, &key)?;
+            access.check(&Span::key(key.as_bytes()))?;
             Ok(RangeRequest::key(key))
         }
         Keys::Prefix(prefix) => {
-            access::check_prefix(privilege, &prefix)?;
-            Ok(with_prefix(&prefix))
+            let span = with_prefix(&prefix);
+            access.check(&span)?;
+            let range_end = span.end.unwrap_or(vec![0]);
+            Ok(RangeRequest { range_end, ..RangeRequest::key(span.start) })
         }
     }
 }

@@ -16,12 +16,11 @@ use pgrx::pgrx_sql_entity_graph::metadata::{
 };
 use pgrx::prelude::*;
 
+use crate::encoding::{self, UTF8};
 use crate::sql_error::SqlError;
 
-/// A `text` argument or result.
+/// A `text` argument or result. A result has escapes for the characters that the database lacks.
 pub(crate) struct Text(pub(crate) String);
-
-pub(crate) const UTF8: c_int = pg_sys::pg_enc::PG_UTF8 as c_int;
 
 impl Text {
     /// # Errors
@@ -46,17 +45,7 @@ impl Text {
     }
 
     fn into_server(self) -> Option<pg_sys::Datum> {
-        let length = c_int::try_from(self.0.len()).expect("answers are below 1 GiB");
-        // SAFETY: as above. The source lives until `into_datum` has copied it.
-        unsafe {
-            let source = self.0.as_ptr().cast::<c_char>();
-            let converted = pg_sys::pg_any_to_server(source, length, UTF8);
-            if std::ptr::eq(converted.cast_const(), source) {
-                self.0.as_bytes().into_datum()
-            } else {
-                CStr::from_ptr(converted).to_bytes().into_datum()
-            }
-        }
+        (&*encoding::to_server(&self.0)).into_datum()
     }
 }
 
@@ -115,9 +104,16 @@ unsafe impl SqlTranslatable for Text {
 pub(crate) struct Json(pub(crate) String);
 
 impl Json {
-    /// Serialises a value.
+    /// Serialises a value. Its strings get escapes for the characters that the database lacks.
     pub(crate) fn of(value: &serde_json::Value) -> Json {
-        Json(value.to_string())
+        Json::shown(&value.to_string())
+    }
+
+    /// Like [`Json::of`], for JSON whose strings have no `\u` except for control characters.
+    pub(crate) fn shown(json: &str) -> Json {
+        // A jsonb cannot contain zero bytes.
+        let parts: Vec<_> = json.split(r"\\").map(|part| part.replace(r"\u0000", r"\\0")).collect();
+        Json(encoding::escaped(&parts.join(r"\\"), r"\\").into_owned())
     }
 }
 

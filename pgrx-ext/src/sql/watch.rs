@@ -59,7 +59,7 @@ fn watch(prefix: Option<Text>, since: Option<i64>, channel: Option<Text>) -> Res
     let mut watch = of_session(prefix, channel, 0)?;
     // Also checks the privileges, and whether the history still contains this revision.
     let now = kv::revision()?;
-    kv_rows::history(&watch.prefix, since.unwrap_or(now + 1), 1)?;
+    drop(kv_rows::history(&watch.prefix, since.unwrap_or(now + 1), 1)?);
     watch.next_revision = since.unwrap_or(now + 1);
     watches::add(&watch)?;
     warn_unless_listening(watch.channel);

@@ -1,0 +1,139 @@
+//! Locks of sessions.
+//!
+//! A session that wants a lock writes a key into the queue of the lock (`queue`). The key that was
+//! created first holds the lock, and its create revision is the fencing token: each holder has a
+//! higher one than all holders before. The others wait for the key before theirs (`waiting`), and
+//! look for a deadlock (`deadlock`). The session deletes its key to release the lock (`held`).
+//!
+//! All keys of a session with the same time to live share a lease (`place`), which the worker
+//! renews (`held_leases`). So a lock survives a change of leader, and ends with the session.
+
+mod deadlock;
+pub(crate) mod held;
+mod place;
+pub(crate) mod queue;
+pub(crate) mod wait_event;
+mod waiting;
+
+use pgraft_kv::{
+    Command, Compare, CompareResult, CompareTarget, KEY_BYTES_MAX, LOCKS, Op, Put, RangeRequest,
+    Rejection, Reply, Txn, TxnReply,
+};
+
+use crate::sql::access::{self, Privilege};
+use crate::sql::kv;
+use crate::sql::transactions::{self, equal};
+use crate::sql_error::SqlError;
+use held::{Pending, Until};
+use place::Place;
+
+const NAME_BYTES_MAX: usize = KEY_BYTES_MAX - LOCKS.len() - 1 - queue::ID_DIGITS;
+
+/// What a session asks for.
+pub(crate) struct Wish<'a> {
+    pub(crate) name: &'a str,
+    /// The value that other sessions see; `None` keeps the present one.
+    pub(crate) value: Option<&'a str>,
+    pub(crate) ttl: i32,
+    /// Whether the session waits while another one has the lock.
+    pub(crate) waits: bool,
+    pub(crate) until: Until,
+}
+
+/// Checks the length of a name.
+///
+/// # Errors
+/// If it is empty or too long.
+pub(crate) fn check_name(name: &str) -> Result<(), SqlError> {
+    match name.len() {
+        0 => Err(SqlError::invalid("the name of a lock must not be empty")),
+        1..=NAME_BYTES_MAX => Ok(()),
+        bytes => Err(SqlError::too_long("the name of the lock", bytes, NAME_BYTES_MAX)),
+    }
+}
+
+/// Takes a lock, and returns its token. `None` if the session does not wait for it.
+///
+/// # Errors
+/// If the role may not take it, the wait ends without the lock, or the cluster does not answer.
+pub(crate) fn acquire(wish: &Wish<'_>) -> Result<Option<i64>, SqlError> {
+    let Wish { name, value, ttl, waits, until } = *wish;
+    check_name(name)?;
+    access::check_key(Privilege::Write, name)?;
+    held::observe_transactions();
+    if let Some((token, key)) = held::find(name)
+        && confirm(key, token, value)?
+    {
+        held::keep(name, until);
+        return Ok(Some(token));
+    }
+    held::remove(name);
+    // Programs call `pgraft_try_lock` repeatedly. A read costs less than a write that fails.
+    if !waits && queue::holder(name)?.is_some() {
+        return Ok(None);
+    }
+    let mut pending = Pending::new(Place::new(name, ttl)?);
+    let mut outcome = enqueue(&mut pending, wish)?;
+    if outcome.1.as_ref().is_err_and(|why| why.code == Rejection::LeaseNotFound.code()) {
+        // The worker does not know yet that the lease of the session has ended.
+        pending.place().give_up_lease();
+        pending = Pending::new(Place::new(name, ttl)?);
+        outcome = enqueue(&mut pending, wish)?;
+    }
+    let (index, reply) = (outcome.0, outcome.1.map_err(|why| kv::refused(&why))?);
+    let (token, last) = match reply {
+        Reply::Txn(TxnReply { succeeded: false, .. }) => return Ok(None),
+        Reply::Txn(TxnReply { revision, mut responses, .. }) => (revision, responses.pop()),
+        other => return Err(kv::unexpected(&other)),
+    };
+    let Some(Reply::Range(last)) = last else { return Err(SqlError::protocol("no queue")) };
+    if let Some(before) = last.kvs.into_iter().nth(1) {
+        waiting::wait_for_turn(name, pending.place(), token, (before.key, index))?;
+    }
+    held::add(name, token, pending, until);
+    Ok(Some(token))
+}
+
+/// Writes the key of this session into the queue, and reads the last two keys. If the session does
+/// not wait, this succeeds only if the queue is empty.
+fn enqueue(pending: &mut Pending, wish: &Wish<'_>) -> Result<kv::Outcome, SqlError> {
+    let place = pending.place();
+    let last = queue::last_two(wish.name, 0);
+    let is_absent = |key: &[u8]| equal(key, CompareTarget::Create(0));
+    let mut compare = vec![is_absent(&queue::mark(place.id()))];
+    if !wish.waits {
+        compare.push(Compare { range_end: last.range_end.clone(), ..is_absent(&last.key) });
+    }
+    let mut success = place.writes(wish.value.unwrap_or_default());
+    success.push(Op::Range(last));
+    pending.is_sent();
+    let outcome = kv::send(&Command::Txn(Txn { compare, success, failure: Vec::new() }));
+    if !outcome.as_ref().is_err_and(SqlError::is_unknown) {
+        let succeeded =
+            matches!(outcome, Ok((_, Ok(Reply::Txn(TxnReply { succeeded: true, .. })))));
+        pending.is_answered(succeeded);
+    }
+    outcome
+}
+
+/// Asks the cluster whether the session still has a lock. The worker does not know this while the
+/// server has no connection. If there is a `value`, shows it to all sessions.
+fn confirm(key: Vec<u8>, token: i64, value: Option<&str>) -> Result<bool, SqlError> {
+    let own = kv::range_at(RangeRequest::key(key), false)?.1.kvs.pop();
+    let own = own.filter(|own| own.create_revision == token);
+    let Some(mut entry) = own.and_then(queue::Entry::of) else { return Ok(false) };
+    let Some(value) = value.filter(|value| entry.session.value != *value) else { return Ok(true) };
+    value.clone_into(&mut entry.session.value);
+    let is_held = equal(&entry.key, CompareTarget::Create(token));
+    let put = Put { ignore_lease: true, ..Put::new(entry.key, entry.session.encode()) };
+    Ok(transactions::run(vec![is_held], vec![Op::Put(put)], Vec::new())?.succeeded)
+}
+
+/// A condition for a transaction of the store: true if this session holds the lock `name`.
+pub(crate) fn held_condition(name: &str) -> Compare {
+    match held::find(name) {
+        Some((token, key)) => equal(&key, CompareTarget::Create(token)),
+        // Always false, because revisions are not negative.
+        None => Compare { result: CompareResult::Less, ..equal(LOCKS, CompareTarget::Create(0)) },
+    }
+}
