@@ -80,8 +80,9 @@ const SUPPORTED_FAULTS: [Kind; 14] = [
     Kind::Hammer,
 ];
 
-/// The workloads of SQL clients, with their weights. They replace those of the scenario.
-const SQL_WORKLOADS: [(Name, u64); 3] = [(Name::Register, 2), (Name::HotKey, 1), (Name::Bank, 3)];
+/// The workloads of SQL clients, with their weights. They replace those of the scenario. No two of
+/// their operations write the same value, because only the value identifies one in the log.
+const SQL_WORKLOADS: [(Name, u64); 2] = [(Name::Register, 1), (Name::Bank, 1)];
 
 /// The input of a run.
 pub struct RunInput<'a> {

@@ -1,8 +1,6 @@
 //! Clients that take turns with a lock, and write their fencing token while they have it.
 //! `judging::sql::locks` checks them.
 
-use std::time::Duration;
-
 use super::psql::Psql;
 use super::{Client, Seen};
 use crate::progress::Stopwatch;
@@ -14,12 +12,12 @@ pub(crate) const GUARDED: &str = "guarded";
 /// Time to live of the lock, in seconds. Many faults last longer.
 const TTL: u64 = 2;
 /// Maximum time that a client has the lock before it writes, in milliseconds.
-const WORK_MS_MAX: u64 = 30;
+const WORK_MS_MAX: u64 = 50;
 /// Maximum pause between two rounds, in milliseconds.
 const PAUSE_MS_MAX: u64 = 60;
-/// A waiter sometimes gives up after this time, and so leaves the middle of the queue.
-const IMPATIENT: Duration = Duration::from_millis(10);
-const PATIENT: Duration = Duration::from_millis(1500);
+/// Values of `lock_timeout`, in milliseconds. With the short ones, a waiter often gives up, and so
+/// leaves the middle of the queue.
+const WAITS_MS: [u64; 5] = [10, 20, 1500, 1500, 1500];
 
 impl Client {
     /// Takes and releases the lock until a statement fails, or the session ends.
@@ -30,8 +28,8 @@ impl Client {
                 true => ("SELECT pgraft_lock", format!("SELECT pgraft_unlock('{LOCK}')")),
                 false => ("BEGIN; SELECT pgraft_xact_lock", "COMMIT".to_owned()),
             };
-            let wait = if self.rng.permille(150) { IMPATIENT } else { PATIENT };
-            let take = format!("SET lock_timeout = {}; {take}('{LOCK}', {TTL})", wait.as_millis());
+            let wait = *self.rng.pick(&WAITS_MS);
+            let take = format!("SET lock_timeout = {wait}; {take}('{LOCK}', {TTL})");
             let token: i64 = match self.sql.run(psql, &take).await {
                 Ok(output) => output.json().ok()?,
                 Err(failure) if failure.is_one_of(&["55P03"]) => {
