@@ -137,8 +137,7 @@ fn translate(mut given: BTreeMap<String, String>) -> Result<(Vec<String>, Vec<St
     for (flag, value) in given {
         match meaning(&flag) {
             Some(Meaning::Setting(own) | Meaning::Switch(own)) => {
-                let value = value.replace("https://", "").replace("http://", "");
-                arguments.push(format!("{own}={value}"));
+                arguments.push(format!("{own}={}", without_schemes(value)));
             }
             Some(Meaning::Checked) => {}
             Some(other) => match other.obstacle(&value) {
@@ -149,6 +148,15 @@ fn translate(mut given: BTreeMap<String, String>) -> Result<(Vec<String>, Vec<St
         }
     }
     if errors.is_empty() { Ok((arguments, ignored)) } else { Err(errors.join("\n")) }
+}
+
+fn without_schemes(mut urls: String) -> String {
+    for scheme in ["https://", "http://"] {
+        while let Some(at) = urls.to_ascii_lowercase().find(scheme) {
+            urls.replace_range(at..at + scheme.len(), "");
+        }
+    }
+    urls
 }
 
 #[cfg(test)]
@@ -164,7 +172,7 @@ mod tests {
     fn the_flags_of_etcd_become_those_of_pgraft() {
         let flags = "--name n1 --auto-tls -data-dir=/d --unsafe-no-fsync --snapshot-count 100 \
                      --quota-backend-bytes -1 --auto-compaction-retention 1 \
-                     --listen-client-urls http://127.0.0.1:1,http://10.0.0.1:1 \
+                     --listen-client-urls http://127.0.0.1:1,HTTP://10.0.0.1:1 \
                      --initial-cluster n1=https://10.0.0.1:2380";
         let (arguments, ignored) = translated(flags).unwrap();
         let expected = [

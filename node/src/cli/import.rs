@@ -28,7 +28,8 @@ pub(super) struct Arguments {
 
 pub(super) fn run(connection: &Connection, arguments: &Arguments) -> Result<(), Error> {
     // The client has no TLS, and would send plain text to such a URL.
-    if arguments.from.contains("://") && !arguments.from.starts_with("http://") {
+    let scheme = arguments.from.split_once("://").map(|(scheme, _)| scheme);
+    if scheme.is_some_and(|scheme| !scheme.eq_ignore_ascii_case("http")) {
         return Err(Error::Other(format!(
             "{}: pgraft import cannot encrypt; let etcd also listen at a URL with http://, on \
              127.0.0.1, and use that",
