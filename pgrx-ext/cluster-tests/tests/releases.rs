@@ -97,6 +97,49 @@ fn the_database_of_each_release_works_before_and_after_the_update() {
     }
 }
 
+/// What needs pages, and what waits for a lock.
+fn assert_lists_and_locks(server: &Server, sql: &mut Sql) {
+    let count = "SELECT count(*) FROM pgraft.kv WHERE key ^@ 'many/'";
+    sql.run("INSERT INTO pgraft.kv SELECT 'many/' || n, n FROM generate_series(1, 3000) n")
+        .unwrap();
+    assert_eq!(sql.one::<i64>(count).unwrap(), 3000);
+    let joined = "SELECT sum(value::int) FROM generate_series(1, 3) n, pgraft.kv
+        WHERE key = 'many/' || n";
+    assert_eq!(sql.one::<i64>(joined).unwrap(), 6);
+    sql.run("DELETE FROM pgraft.kv WHERE key ^@ 'many/'").unwrap();
+    assert_eq!(sql.one::<i64>(count).unwrap(), 0);
+    let token: i64 = sql.one("SELECT pgraft_lock('queue')").unwrap();
+    let mut other = server.connect();
+    let waiter = std::thread::spawn(move || other.one::<i64>("SELECT pgraft_xact_lock('queue')"));
+    let places = "SELECT count(*) FROM pgraft.locks WHERE name = 'queue'";
+    until("the other session waits", || (sql.one::<i64>(places).ok()? == 2).then_some(()));
+    assert!(sql.one::<bool>("SELECT pgraft_unlock('queue')").unwrap());
+    assert!(waiter.join().unwrap().unwrap() > token);
+}
+
+#[test]
+fn the_first_module_kv_works_and_the_status_names_its_upgrade() {
+    let installation = Installation::of(17);
+    let notice = "SELECT pgraft_status()->>'upgrade'";
+    let release = releases().into_iter().find(|release| release.ends_with("b1a6852")).unwrap();
+    let (server, mut sql) = start_recorded(&installation, &release);
+    sql.run("ALTER EXTENSION pgraft UPDATE").unwrap();
+    assert!(sql.one::<String>(notice).unwrap().contains("pgraft_machine_upgrade('kv')"));
+    assert_lists_and_locks(&server, &mut sql);
+    let mut holder = server.connect();
+    let token: i64 = holder.one("SELECT pgraft_lock('kept', 600)").unwrap();
+    for change in ["upgrade", "rollback", "upgrade"] {
+        sql.run(&format!("SELECT pgraft_machine_{change}('kv')")).unwrap();
+        let has_notice = sql.one::<Option<String>>(notice).unwrap().is_some();
+        assert_eq!(has_notice, change == "rollback");
+        assert_lists_and_locks(&server, &mut sql);
+        assert_eq!(holder.one::<i64>("SELECT pgraft_try_lock('kept')").unwrap(), token);
+    }
+    assert!(holder.one::<bool>("SELECT pgraft_unlock('kept')").unwrap());
+    sql.run("SELECT pgraft_kv_compact(), pgraft_xact_lock('kept')").unwrap();
+    server.assert_never_crashed();
+}
+
 /// Replaces the installed files by those of the last release.
 fn install_release(installation: &Installation) {
     let release = PathBuf::from(std::env::var_os("PGRAFT_RELEASE").unwrap());

@@ -17,6 +17,9 @@ use crate::pages::{Pages, with_prefix};
 use crate::sql::access::{Access, Privilege};
 use crate::sql_error::SqlError;
 
+const NO_CONDITION: &str = "No condition limits the keys. Use key = 'a', key ^@ 'prefix', or \
+    key COLLATE \"C\" BETWEEN 'a' AND 'b'.";
+
 struct Scan {
     statement: Rc<Statement>,
     access: Access,
@@ -136,7 +139,11 @@ impl Scan {
                     Some(condition) => unsafe { condition.spans(context) },
                     None => vec![with_prefix("")],
                 };
-                spans.iter().try_for_each(|span| self.access.check(span))?;
+                let allowed = spans.iter().try_for_each(|span| self.access.check(span));
+                allowed.map_err(|error| match self.condition {
+                    None => error.detail(NO_CONDITION),
+                    Some(_) => error,
+                })?;
                 let view = Rc::clone(&self.statement.view);
                 self.pages.insert(Pages::new(view, spans, !self.with_value))
             }

@@ -180,7 +180,8 @@ fn list_keys() -> Result<Text, SqlError> {
         write!(list, "{separator} {key}").expect("writing to a String cannot fail");
     }
     list.push_str(" ]");
-    Ok(Text(list))
+    // PostgreSQL could not parse JSON's own escape for a character that the database lacks.
+    Ok(Text(if encoding::is_utf8() { list } else { encoding::escaped(&list, r"\\").into_owned() }))
 }
 
 fn all_keys() -> Pages {

@@ -110,11 +110,17 @@ impl Rng {
     }
 
     fn query(&mut self) -> Query {
-        match self.below(5) {
+        match self.below(6) {
             0 => Query::Range(self.range()),
             1 => Query::LeaseTimeToLive { id: self.number(), keys: self.flag() },
             2 => Query::Leases,
             3 => Query::Status,
+            4 => Query::Page(PageRequest {
+                ranges: self.many(|rng| (rng.bytes(), rng.bytes())),
+                revision: self.number(),
+                limit: self.number(),
+                keys_only: self.flag(),
+            }),
             _ => Query::History(HistoryRequest {
                 key: self.bytes(),
                 range_end: self.bytes(),
@@ -141,7 +147,7 @@ impl Rng {
 
     fn reply(&mut self, depth: usize) -> Reply {
         let revision = self.number();
-        match self.below(12) {
+        match self.below(13) {
             0 => Reply::Put { revision, prev_kv: self.flag().then(|| self.pair()) },
             1 => Reply::DeleteRange {
                 revision,
@@ -179,6 +185,12 @@ impl Rng {
                 tombstones: self.below(1000),
                 changes: self.below(1000),
                 leases: self.below(1000),
+            }),
+            11 => Reply::Page(PageReply {
+                revision,
+                compact_revision: self.number(),
+                kvs: self.many(Rng::pair),
+                next: self.flag().then(|| self.bytes()),
             }),
             _ => Reply::History(HistoryReply {
                 revision,
