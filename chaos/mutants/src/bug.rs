@@ -7,7 +7,7 @@ use std::{fs, io};
 use serde::Deserialize;
 
 /// The parts of the product that contain planted bugs. Each part must have some.
-pub const AREAS: [&str; 7] = ["replica", "store", "host", "transport", "node", "etcd", "kv"];
+pub const AREAS: [&str; 8] = ["replica", "store", "host", "transport", "node", "etcd", "kv", "sql"];
 
 /// A planted bug, as in its file in `bugs/`.
 #[derive(Clone, Debug, Deserialize)]
@@ -124,6 +124,11 @@ impl Bug {
             return self.wrong(format!("no patch calls {call}"));
         }
         Ok(())
+    }
+
+    /// Whether its command starts PostgreSQL servers.
+    pub fn needs_postgres(&self) -> bool {
+        self.finder.iter().any(|argument| argument == "--postgres")
     }
 
     /// The command that must find the bug, as text.

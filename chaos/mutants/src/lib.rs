@@ -17,5 +17,6 @@
 
 pub mod bug;
 pub mod planting;
+pub mod postgres;
 pub mod record;
 pub mod trial;

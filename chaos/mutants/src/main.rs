@@ -1,11 +1,13 @@
 //! The program `pgraft-mutants`: lists the planted bugs, and checks that the verifiers find them.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::{Parser, Subcommand};
 use pgraft_mutants::bug::{self, Bug};
 use pgraft_mutants::planting;
+use pgraft_mutants::postgres::Postgres;
 use pgraft_mutants::record::Record;
 use pgraft_mutants::trial::{Runner, Trial};
 
@@ -47,7 +49,7 @@ fn main() -> ExitCode {
     let passed = match Arguments::parse().command {
         Command::List => list(),
         Command::Run { names, all, jobs, record } => run(&names, all, jobs, record),
-        Command::Build => build().map(|_| true),
+        Command::Build => build(false).map(|_| true),
     };
     match passed {
         Ok(true) => ExitCode::SUCCESS,
@@ -74,8 +76,15 @@ fn list() -> Result<bool, String> {
     Ok(true)
 }
 
+/// The folders of a build.
+struct Built {
+    tree: PathBuf,
+    programs: PathBuf,
+    scratch: PathBuf,
+}
+
 /// Builds the programs with all bugs.
-fn build() -> Result<Runner, String> {
+fn build(with_extension: bool) -> Result<Built, String> {
     let (root, begun) = (planting::root(), Instant::now());
     let folder = root.join("target/mutants");
     let (tree, scratch) = (folder.join("tree"), folder.join("scratch"));
@@ -85,18 +94,30 @@ fn build() -> Result<Runner, String> {
     let bugs = bugs()?;
     planting::plant(&root, &tree, &bugs)?;
     println!("{} bugs planted in {}; building", bugs.len(), tree.display());
-    let programs = planting::build(&root, &tree, &folder)?;
+    let programs = planting::build(&root, &tree, &folder, with_extension)?;
     println!("built in {:.0} s: {}", begun.elapsed().as_secs_f64(), programs.display());
-    Ok(Runner::new(&programs, &scratch))
+    Ok(Built { tree, programs, scratch })
 }
 
 fn run(names: &[String], all: bool, jobs: usize, record: bool) -> Result<bool, String> {
     let known = bugs()?;
-    let chosen: Vec<Bug> = match all {
+    let mut chosen: Vec<Bug> = match all {
         true => known.iter().filter(|bug| bug.missed.is_none()).cloned().collect(),
         false => names.iter().map(|name| find(&known, name)).collect::<Result<_, _>>()?,
     };
-    let runner = build()?;
+    let needs_postgres = chosen.iter().any(Bug::needs_postgres);
+    let Built { tree, programs, scratch } = build(needs_postgres)?;
+    let mut postgres = None;
+    match needs_postgres.then(|| Postgres::can_run(&programs)) {
+        None => {}
+        Some(Ok(())) => postgres = Some(Postgres::with_extension(&tree, &programs)?),
+        Some(Err(why)) => {
+            for bug in chosen.extract_if(.., |bug| bug.needs_postgres()) {
+                println!("{:32} {:9} SKIPPED: {why}", bug.name, bug.area);
+            }
+        }
+    }
+    let runner = Runner::new(&programs, &scratch, postgres);
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let jobs = if jobs == 0 { cores } else { jobs };
     let begun = Instant::now();
@@ -112,7 +133,12 @@ fn run(names: &[String], all: bool, jobs: usize, record: bool) -> Result<bool, S
     }
     if record {
         let root = planting::root();
-        let mut record = if all { Record::default() } else { Record::read(&root)? };
+        let mut record = Record::read(&root)?;
+        if all {
+            // A skipped bug keeps its last result.
+            let is_tried = |name: &String| find(&known, name).is_ok_and(|bug| bug.missed.is_none());
+            record.found.retain(|name, _| is_tried(name));
+        }
         record.update(planting::commit(&root), &trials);
         record.write(&root, &known)?;
     }

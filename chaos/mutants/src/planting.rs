@@ -16,10 +16,18 @@ use crate::bug::{self, Bug};
 pub const VARIABLE: &str = "PGRAFT_MUTANT";
 
 /// The released module that contains planted bugs, too.
-const RELEASED_KV: &str = "statemachines/released/kv-1.0.0.wasm";
+const RELEASED_KV: &str = "statemachines/released/kv-1.1.0.wasm";
 
 /// The programs that can find bugs.
 const PROGRAMS: [&str; 2] = ["pgraft-chaos", "pgraft-model"];
+
+/// The packages that a PostgreSQL server needs.
+const EXTENSION: [&str; 2] = ["pgraft", "pgraft-compile"];
+
+/// The library of the extension. The name of such a file contains no hash, so with its usual name
+/// it would replace the library without bugs in the shared target folder.
+pub const LIBRARY: &str = "libpgraft_mutant.so";
+const EXTENSION_MANIFEST: &str = "pgrx-ext/Cargo.toml";
 
 /// The function `mutant` for the code of a node.
 const MUTANT_FOR_NODE: &str = r#"
@@ -115,6 +123,10 @@ pub fn plant(root: &Path, tree: &Path, bugs: &[Bug]) -> Result<(), String> {
     for (file, text) in renumbered(root)? {
         patched.insert(file, text);
     }
+    let manifest =
+        read(EXTENSION_MANIFEST).map_err(|why| format!("{EXTENSION_MANIFEST}: {why}"))?;
+    let renamed = manifest.replacen("[lib]\n", "[lib]\nname = \"pgraft_mutant\"\n", 1);
+    patched.insert(EXTENSION_MANIFEST.to_owned(), renamed);
     let tracked = tracked(root)?;
     let wrong = |file: &str, error: io::Error| format!("{file}: {error}");
     for file in &tracked {
@@ -186,11 +198,17 @@ fn remove_stale_files(tree: &Path, folder: &Path, tracked: &BTreeSet<String>) ->
     Ok(())
 }
 
-/// Builds the programs in `tree`. Returns their folder, which is inside `folder`.
+/// Builds the programs in `tree`, and the extension if `with_extension` is set. Returns their
+/// folder, which is inside `folder`.
 ///
 /// # Errors
 /// If the build fails.
-pub fn build(root: &Path, tree: &Path, folder: &Path) -> Result<PathBuf, String> {
+pub fn build(
+    root: &Path,
+    tree: &Path,
+    folder: &Path,
+    with_extension: bool,
+) -> Result<PathBuf, String> {
     let target = target(root);
     // The programs contain the released module `kv`, so it is replaced first.
     let kv = pgraft_build::Rust::new(&tree.join("statemachines/kv")).locked();
@@ -200,9 +218,11 @@ pub fn build(root: &Path, tree: &Path, folder: &Path) -> Result<PathBuf, String>
 
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
     cargo.current_dir(tree).args(["build", "--locked", "--quiet", "--package", "pgraft-features"]);
-    for program in PROGRAMS {
-        cargo.args(["--package", program]);
+    for package in PROGRAMS.iter().chain(EXTENSION.iter().filter(|_| with_extension)) {
+        cargo.args(["--package", package]);
     }
+    // With another path, pgrx would generate its bindings again.
+    cargo.env("PGRX_HOME", root.join("target/pgrx"));
     // A release has no debug assertions, so the checkers must find the bugs without them.
     cargo.args(["--config", "profile.dev.debug-assertions=false"]);
     // The variables that cargo has set for this program must not influence the new build.

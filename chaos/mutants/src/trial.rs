@@ -12,9 +12,13 @@ use std::time::{Duration, Instant};
 
 use crate::bug::Bug;
 use crate::planting::VARIABLE;
+use crate::postgres::Postgres;
 
 /// Maximum duration of a command.
 pub const DURATION_MAX: Duration = Duration::from_secs(180);
+
+/// The exit code of a command that could not run its test.
+const CANNOT_RUN: i32 = 2;
 
 /// Time between two checks whether a command has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -48,14 +52,15 @@ pub struct Runner {
     programs: PathBuf,
     /// The folder for the files of failed runs.
     scratch: PathBuf,
+    postgres: Option<Postgres>,
     clean: Mutex<BTreeMap<Vec<String>, Run>>,
 }
 
 impl Runner {
-    /// Uses the programs in the folder `programs`.
-    pub fn new(programs: &Path, scratch: &Path) -> Runner {
+    /// Uses the programs in the folder `programs`, and `postgres` for commands that start servers.
+    pub fn new(programs: &Path, scratch: &Path, postgres: Option<Postgres>) -> Runner {
         let (programs, scratch) = (programs.to_owned(), scratch.to_owned());
-        Runner { programs, scratch, clean: Mutex::default() }
+        Runner { programs, scratch, postgres, clean: Mutex::default() }
     }
 
     /// Tries all `bugs`, with `jobs` commands at the same time. Calls `on_result` for each result.
@@ -104,6 +109,7 @@ impl Runner {
         let (begun, mut finder) = (Instant::now(), bug.finder.clone());
         let mut with = self.run(&finder, Some(&bug.name))?;
         while line_with(&with.output, &bug.expected_output).is_none()
+            && with.code != Some(CANNOT_RUN)
             && begun.elapsed() < DURATION_MAX
             && let Some(next) = with_next_seed(&finder)
         {
@@ -135,11 +141,18 @@ impl Runner {
 
     fn run(&self, finder: &[String], bug: Option<&str>) -> Result<Run, String> {
         let (program, arguments) = finder.split_first().expect("checked when it was read");
-        let mut command = Command::new(self.programs.join(format!("pgraft-{program}")));
+        let has = |word| arguments.iter().any(|argument| argument == word);
+        let file = self.programs.join(format!("pgraft-{program}"));
+        let postgres = self.postgres.as_ref().filter(|_| has("--postgres"));
+        let mut command = postgres.map_or_else(|| Command::new(&file), |it| it.command(&file));
         command.args(arguments).current_dir(&self.scratch);
-        // The cause of the failure is known, so the case need not be reduced.
         if program == "chaos" {
-            command.args(["--shrink", "0", "--keep"]).arg(self.scratch.join("kept"));
+            command.arg("--keep").arg(self.scratch.join("kept"));
+            // The cause of the failure is known, so the case need not be reduced.
+            command.args(["--shrink", "0"].iter().filter(|_| !has("real")));
+        }
+        if let Some(postgres) = postgres {
+            command.arg("--pg-config").arg(postgres.pg_config());
         }
         match bug {
             Some(bug) => command.env(VARIABLE, bug),
