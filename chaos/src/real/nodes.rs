@@ -178,6 +178,9 @@ impl Cluster {
                 continue;
             };
             if !child.has_ended() {
+                if place.is_leaving && place.node.outlives_its_node() {
+                    child.interrupt();
+                }
                 continue;
             }
             place.child = None;

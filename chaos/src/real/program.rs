@@ -155,6 +155,11 @@ impl Node {
         }
     }
 
+    /// Whether this is a PostgreSQL server that runs on after its node was removed.
+    pub(super) fn outlives_its_node(&self) -> bool {
+        matches!(self, Node::Postgres { .. }) && self.log().contains("this node was removed")
+    }
+
     /// The lines that the node has written.
     pub(super) fn log(&self) -> String {
         match self {
