@@ -26,6 +26,7 @@ use crate::sql::transactions::{self, equal};
 use crate::sql_error::SqlError;
 use held::{Pending, Until};
 use place::Place;
+use waiting::Ahead;
 
 const NAME_BYTES_MAX: usize = KEY_BYTES_MAX - LOCKS.len() - 1 - queue::ID_DIGITS;
 
@@ -87,18 +88,18 @@ pub(crate) fn acquire(wish: &Wish<'_>) -> Result<Option<i64>, SqlError> {
         other => return Err(kv::unexpected(&other)),
     };
     let Some(Reply::Range(last)) = last else { return Err(SqlError::protocol("no queue")) };
-    if let Some(before) = last.kvs.into_iter().nth(1) {
-        waiting::wait_for_turn(name, pending.place(), token, (before.key, index))?;
+    if last.kvs.len() > 1 {
+        waiting::wait_for_turn(name, pending.place(), token, Ahead::new(index, last))?;
     }
     held::add(name, token, pending, until);
     Ok(Some(token))
 }
 
-/// Writes the key of this session into the queue, and reads the last two keys. If the session does
+/// Writes the key of this session into the queue, and reads the last keys. If the session does
 /// not wait, this succeeds only if the queue is empty.
 fn enqueue(pending: &mut Pending, wish: &Wish<'_>) -> Result<kv::Outcome, SqlError> {
     let place = pending.place();
-    let last = queue::last_two(wish.name, 0);
+    let last = queue::last(wish.name, 0);
     let is_absent = |key: &[u8]| equal(key, CompareTarget::Create(0));
     let mut compare = vec![is_absent(&queue::mark(place.id()))];
     if !wish.waits {

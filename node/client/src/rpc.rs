@@ -136,15 +136,31 @@ pub enum Op {
     /// Make a node that is excluded, or waits to be added, a new member under its old name. See
     /// [`Answer::into_rejoined`].
     Rejoin,
-    /// Wait until this node has applied an entry above an index that changes one of some keys of
-    /// `kv`, or until the deadline. The answer is an outcome with the applied index. Its reply is
-    /// empty if none of the keys has changed up to this index, and `[1]` if one may have.
+    /// Wait until this node has applied a change of one of the first [`WAKING_KEYS`] keys, or until
+    /// the deadline. The answer is an outcome with the applied index. Its reply has one byte for
+    /// each key: its [`KeyChange`] up to this index.
     WaitForKeys {
-        /// The keys.
+        /// Keys of `kv` that begin with [`pgraft_kv::LOCKS`].
         keys: Vec<Vec<u8>>,
-        /// The index.
+        /// The client knows the changes up to this index.
         above: u64,
+        /// It also knows the changes up to this revision.
+        revision: i64,
     },
+}
+
+/// The number of the keys of [`Op::WaitForKeys`] whose change ends the wait.
+pub const WAKING_KEYS: usize = 2;
+
+/// What has happened to a key of [`Op::WaitForKeys`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KeyChange {
+    /// It has not changed.
+    None = 0,
+    /// It was written, or the node does not remember.
+    Possible = 1,
+    /// It was deleted, and perhaps written again.
+    Deleted = 2,
 }
 
 impl Op {

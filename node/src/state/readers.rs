@@ -205,6 +205,11 @@ impl Readers {
         self.shared.committed.request_commit();
     }
 
+    /// Announces a request that waits for the next entries, but reads nothing.
+    pub(crate) fn announce_wait(&self) {
+        self.shared.committed.request_entries();
+    }
+
     /// Waits until this node has applied the entry `index`. Returns the last applied entry; `None`
     /// if the node has ended.
     pub(crate) async fn wait_until_applied(&self, index: Index) -> Option<Index> {

@@ -105,6 +105,22 @@ fn waiters_get_the_lock_in_order_and_each_writes_twice() {
     assert_eq!(commands(&mut holder, "txn"), 1 + 2 * WAITERS);
 }
 
+/// A request for the lock and its release often share a log entry. A waiter that missed the release
+/// would wait for half of the time to live.
+#[test]
+fn sessions_that_take_turns_miss_no_release() {
+    let cluster = Cluster::start(3);
+    cluster.connect(0).put("count", "0").unwrap();
+    let turns = format!(
+        "DO 'BEGIN FOR n IN 1..100 LOOP PERFORM pgraft_xact_lock(''job'', {TTL});
+        PERFORM pgraft_kv_put(''count'', (pgraft_kv_get(''count'')::int + 1)::text); COMMIT;
+        PERFORM pgraft_xact_lock(''job'' || n % 2, {TTL}); COMMIT; END LOOP; END'"
+    );
+    let sessions = [0, 0, 1, 2].map(|at| in_thread(cluster.connect(at), turns.clone()));
+    sessions.into_iter().for_each(|session| session.join().unwrap().1.unwrap());
+    assert_eq!(cluster.connect(0).get("count").unwrap().unwrap(), "400");
+}
+
 #[test]
 fn a_deadlock_across_servers_ends_one_statement() {
     let cluster = Cluster::start(3);

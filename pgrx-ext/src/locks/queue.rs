@@ -21,6 +21,9 @@ use crate::sql_error::SqlError;
 /// An id has this many hexadecimal digits.
 pub(super) const ID_DIGITS: usize = 16;
 
+/// A waiter knows its own key and those before it, together at most this many.
+const LAST_KEYS: i64 = 16;
+
 /// Describes a session in a queue.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -87,13 +90,13 @@ fn prefix(name: &str) -> Vec<u8> {
     [LOCKS, name.as_bytes(), b"\0"].concat()
 }
 
-/// Asks for the last two keys of a queue, the last one first. Leaves out the keys after the
+/// Asks for the last keys of a queue, the last one first. Leaves out the keys after the
 /// token `up_to`, unless that is 0.
-pub(super) fn last_two(name: &str, up_to: i64) -> RangeRequest {
+pub(super) fn last(name: &str, up_to: i64) -> RangeRequest {
     RangeRequest {
         sort_order: SortOrder::Descend,
         sort_target: SortTarget::Create,
-        limit: 2,
+        limit: LAST_KEYS,
         keys_only: true,
         max_create_revision: up_to,
         ..RangeRequest::prefix(&prefix(name))

@@ -1,13 +1,15 @@
 //! Waits until a place is the first one of its queue.
 //!
 //! The node answers when the key before the place changes, or its own. Keys before a place only
-//! disappear, so the state of this node is new enough to tell whether any is left.
+//! disappear, so the state of this node is new enough to tell whether any is left. The answer also
+//! says which of them were deleted, so the next holder of a short queue needs no read.
 
 use std::time::{Duration, Instant};
 
 use pgrx::prelude::*;
 
-use pgraft_client::rpc::Op;
+use pgraft_client::rpc::{KeyChange, Op};
+use pgraft_kv::RangeReply;
 
 use super::place::Place;
 use super::{deadlock, held, queue, wait_event};
@@ -26,10 +28,28 @@ struct Waiter<'a> {
     name: &'a str,
     place: &'a Place,
     token: i64,
-    /// The key before the place, as of the log entry `index`.
-    before: Vec<u8>,
-    index: u64,
+    ahead: Ahead,
     event: u32,
+}
+
+/// The keys before a place, as of a revision.
+pub(super) struct Ahead {
+    /// The nearest one first.
+    keys: Vec<Vec<u8>>,
+    /// Whether there are more.
+    has_more: bool,
+    revision: i64,
+    /// All changes up to this log entry are known.
+    index: u64,
+}
+
+impl Ahead {
+    /// `last` is the reply to [`queue::last`], from the log entry `index`.
+    pub(super) fn new(index: u64, last: RangeReply) -> Ahead {
+        let keys = last.kvs.into_iter().skip(1).map(|pair| pair.key).collect();
+        // That entry can also contain later commands.
+        Ahead { keys, has_more: last.more, revision: last.revision, index: index.saturating_sub(1) }
+    }
 }
 
 enum Position {
@@ -38,8 +58,7 @@ enum Position {
     Removed,
 }
 
-/// Waits at most `lock_timeout`. A change of leader only delays this. `before` is the key before
-/// the place, as of the log entry `index`.
+/// Waits at most `lock_timeout`. A change of leader only delays this.
 ///
 /// # Errors
 /// After `lock_timeout`, in a deadlock, if the place was removed, or if the cluster has not
@@ -48,9 +67,9 @@ pub(super) fn wait_for_turn(
     name: &str,
     place: &Place,
     token: i64,
-    (before, index): (Vec<u8>, u64),
+    ahead: Ahead,
 ) -> Result<(), SqlError> {
-    let mut waiter = Waiter { name, place, token, before, index, event: wait_event::number() };
+    let mut waiter = Waiter { name, place, token, ahead, event: wait_event::number() };
     let started = Instant::now();
     let after = |millis: i32| started + Duration::from_millis(millis.unsigned_abs().into());
     // SAFETY: plain variables of PostgreSQL, read on PostgreSQL's thread.
@@ -93,36 +112,46 @@ pub(super) fn wait_for_turn(
 
 impl Waiter<'_> {
     fn wait(&mut self, time: Duration) -> Result<Position, SqlError> {
-        let (above, how) = (self.index, Waiting::Event(self.event));
-        let keys = vec![self.before.clone(), self.place.key.clone()];
-        let timeout = time + MARGIN.min(time / 9);
-        let (index, changed) = match call_node_as(Op::WaitForKeys { keys, above }, timeout, how) {
-            Err(error) if error.is_unsupported() => {
-                pause(PAUSE, self.event);
-                (outcome(call_node_as(Op::Wait { above }, timeout, how)?, kv::refused)?.0, true)
-            }
-            answer => outcome(answer?, kv::refused).map(|(at, reply)| (at, !reply.is_empty()))?,
-        };
-        if changed {
+        if self.ahead.keys.is_empty() {
+            // The last read has failed.
             return self.read(true);
         }
-        self.index = above.max(index);
-        Ok(Position::Behind)
+        let (above, revision) = (self.ahead.index, self.ahead.revision);
+        let keys = [std::slice::from_ref(&self.place.key), &self.ahead.keys].concat();
+        let (timeout, how) = (time + MARGIN.min(time / 9), Waiting::Event(self.event));
+        let (index, changes) =
+            match call_node_as(Op::WaitForKeys { keys, above, revision }, timeout, how) {
+                Err(error) if error.is_unsupported() => {
+                    pause(PAUSE, self.event);
+                    return self.read(true);
+                }
+                answer => outcome(answer?, kv::refused)?,
+            };
+        let mut changes = changes.into_iter();
+        if changes.next() != Some(KeyChange::None as u8) {
+            return self.read(true);
+        }
+        self.ahead.index = above.max(index);
+        self.ahead.keys.retain(|_| changes.next() != Some(KeyChange::Deleted as u8));
+        if !self.ahead.keys.is_empty() {
+            return Ok(Position::Behind);
+        }
+        if self.ahead.has_more { self.read(true) } else { Ok(Position::First) }
     }
 
     fn read(&mut self, stale: bool) -> Result<Position, SqlError> {
-        let (index, last) = kv::range_at(queue::last_two(self.name, self.token), stale)?;
+        let (index, last) = kv::range_at(queue::last(self.name, self.token), stale)?;
         if last.revision < self.token {
             // This node has not applied the entry of the place yet.
+            pause(PAUSE, self.event);
             return Ok(Position::Behind);
         }
-        let mut last = last.kvs.into_iter();
-        if last.next().is_none_or(|own| own.create_revision != self.token) {
+        if last.kvs.first().is_none_or(|own| own.create_revision != self.token) {
             return Ok(Position::Removed);
         }
-        let Some(before) = last.next() else { return Ok(Position::First) };
-        (self.before, self.index) = (before.key, index);
-        Ok(Position::Behind)
+        // A query sees whole entries.
+        self.ahead = Ahead { index, ..Ahead::new(index, last) };
+        Ok(if self.ahead.keys.is_empty() { Position::First } else { Position::Behind })
     }
 }
 

@@ -64,7 +64,7 @@ impl Request {
             12 => Op::Hello { version: body.u32()?, own_consistency: body.u8()? != 0 },
             13 => Op::Attach { server: body.u64()? },
             14 => Op::Rejoin,
-            15 => Op::WaitForKeys { above: body.u64()?, keys: read_keys(&mut body)? },
+            15 => read_wait(&mut body)?,
             _ => return Err(FrameError::Malformed("unknown operation")),
         };
         body.end()?;
@@ -130,19 +130,25 @@ fn write_op(out: &mut Writer, op: &Op) {
             out.u64(*server);
         }
         Op::Rejoin => out.u8(14),
-        Op::WaitForKeys { keys, above } => write_wait(out, keys, *above),
+        Op::WaitForKeys { keys, above, revision } => write_wait(out, keys, *above, *revision),
     }
 }
 
-fn write_wait(out: &mut Writer, keys: &[Vec<u8>], above: u64) {
+fn write_wait(out: &mut Writer, keys: &[Vec<u8>], above: u64, revision: i64) {
     out.u8(15);
     out.u64(above);
+    out.u64(revision.cast_unsigned());
     out.u32(u32::try_from(keys.len()).expect("they fit into a frame"));
     keys.iter().for_each(|key| out.bytes(key));
 }
 
 fn read_keys(body: &mut Reader<'_>) -> Result<Vec<Vec<u8>>, FrameError> {
     (0..body.u32()?).map(|_| Ok(body.bytes()?.to_vec())).collect()
+}
+
+fn read_wait(body: &mut Reader<'_>) -> Result<Op, FrameError> {
+    let (above, revision) = (body.u64()?, body.u64()?.cast_signed());
+    Ok(Op::WaitForKeys { keys: read_keys(body)?, above, revision })
 }
 
 impl Response {
@@ -265,7 +271,7 @@ mod tests {
             Op::Evaluate { machine: "kv".to_owned(), payload: vec![4], stale: false },
             Op::Hello { version: VERSION, own_consistency: true },
             Op::Attach { server: 8 },
-            Op::WaitForKeys { keys: vec![vec![1], vec![2, 3]], above: 4 },
+            Op::WaitForKeys { keys: vec![vec![1], vec![2, 3]], above: 4, revision: 5 },
         ];
         ops.into_iter()
             .map(|op| Request { id: 7, deadline_ms: 5000, principal: "alice".to_owned(), op })

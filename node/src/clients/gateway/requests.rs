@@ -110,7 +110,9 @@ impl Gateway {
                 let index = self.shared.applied.borrow().0;
                 Ok(Answer::Outcome { index, outcome: Ok(Vec::new()) })
             }
-            Op::WaitForKeys { keys, above } => self.wait_for_keys(&keys, above, deadline).await,
+            Op::WaitForKeys { keys, above, revision } => {
+                self.wait_for_keys(&keys, (Index(above), revision), deadline).await
+            }
             Op::Snapshot { .. } | Op::Hello { .. } => unreachable!("clients.rs answers these"),
             Op::Rejoin => Err(Failure::new(FailureKind::BadRequest, "this node is not excluded")
                 .hint(
@@ -127,19 +129,20 @@ impl Gateway {
     async fn wait_for_keys(
         &self,
         keys: &[Vec<u8>],
-        above: u64,
+        above: (Index, i64),
         deadline: Instant,
     ) -> Result<Answer, Failure> {
-        if keys.len() > WAITED_KEYS_MAX {
-            let message = format!("a request can wait for at most {WAITED_KEYS_MAX} keys");
-            return Err(Failure::new(FailureKind::TooLarge, message));
+        if keys.len() > WAITED_KEYS_MAX || keys.iter().any(|key| !key.starts_with(pgraft_kv::LOCKS))
+        {
+            let message = format!("a request can wait for at most {WAITED_KEYS_MAX} keys of locks");
+            return Err(Failure::new(FailureKind::BadRequest, message));
         }
         let applied = || *self.shared.applied.borrow();
-        let waiter = self.key_waiters().wait(keys, Index(above), applied());
-        self.readers.announce_query();
+        let waiter = self.key_waiters().wait(keys, above, applied());
+        self.readers.announce_wait();
+        let _either = timeout_at(deadline, waiter.changed.notified()).await;
         // The driver runs on this thread, so it has reported all changes up to the applied index.
-        let has_changed = timeout_at(deadline, waiter.changed.notified()).await.is_ok();
-        let reply = if has_changed { vec![1] } else { Vec::new() };
+        let reply = waiter.changes().into_iter().map(|change| change as u8).collect();
         Ok(Answer::Outcome { index: applied().0, outcome: Ok(reply) })
     }
 

@@ -45,9 +45,10 @@ impl Driver {
             last = Some(one.index);
             members_changed |=
                 one.conf.is_some() || one.events.iter().any(|event| event.machine == MEMBERSHIP);
-            let changes = one.events.iter().filter(|event| event.machine == KV);
-            let keys = changes.map(|event| &event.topic[..]);
-            if self.parts.gateway.key_waiters().add(one.index, keys) {
+            let locks = (one.events.iter())
+                .filter(|event| event.machine == KV && event.topic.starts_with(pgraft_kv::LOCKS))
+                .filter_map(|event| pgraft_kv::Event::decode(&event.payload).ok());
+            if self.parts.gateway.key_waiters().add(one.index, locks) {
                 self.parts.applier.committed.request_entries();
             }
             events.extend(one.events);
