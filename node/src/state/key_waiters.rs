@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use pgraft_client::rpc::{KeyChange, WAKING_KEYS};
-use pgraft_kv::{Event, EventKind};
+use pgraft_kv::{Event, EventKind, LOCKS};
 use pgraft_replica::Index;
 use tokio::sync::Notify;
 
@@ -39,6 +39,16 @@ pub(crate) struct KeyWaiter<'a> {
     above: (Index, i64),
     /// Notified when one of the first keys may have changed.
     pub(crate) changed: Arc<Notify>,
+}
+
+/// Whether a request can wait for this key.
+pub(crate) fn is_lock(key: &[u8]) -> bool {
+    key.starts_with(LOCKS)
+}
+
+/// Decodes an event of `kv`, if a request can wait for it.
+pub(crate) fn change_of_lock(topic: &[u8], payload: &[u8]) -> Option<Event> {
+    is_lock(topic).then(|| Event::decode(payload).ok())?
 }
 
 impl KeyWaiters {

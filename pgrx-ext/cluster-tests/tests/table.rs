@@ -45,7 +45,8 @@ fn a_statement_reads_one_revision() {
             "SELECT (SELECT value::int FROM pgraft.kv WHERE key = 'a' AND pg_sleep(0.01)::text = '')
                 + (SELECT value::int FROM pgraft.kv WHERE key = 'b')",
             "SELECT value_of('a') + length(pg_sleep(0.01)::text) + value_of('b')",
-            "SELECT sum(value::int)::int FROM (VALUES ('a'), ('b')) v (key) JOIN pgraft.kv USING (key)",
+            "SELECT sum(value::int)::int FROM (VALUES ('a'), ('b')) v (key)
+                JOIN pgraft.kv USING (key)",
         ];
         let sums: Vec<_> =
             statements.iter().cycle().take(150).map(|it| sql.one::<i32>(it)).collect();
@@ -116,7 +117,8 @@ fn conditions_find_the_same_rows_as_in_a_table() {
     let mut sql = cluster.connect(0);
     sql.run(
         "CREATE COLLATION words (provider = icu, locale = 'en');
-        CREATE COLLATION caseless (provider = icu, locale = 'en-u-ks-level2', deterministic = false);
+        CREATE COLLATION caseless
+            (provider = icu, locale = 'en-u-ks-level2', deterministic = false);
         CREATE TABLE plain AS SELECT unnest('{a,A,B,b,b/1,b0,c,ä,é/1,z,_,%}'::text[]) AS key;
         INSERT INTO pgraft.kv SELECT key, '' FROM plain",
     )

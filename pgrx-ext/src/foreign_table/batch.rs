@@ -103,7 +103,8 @@ impl Batch {
         self.size = (0, 0);
         self.transact(&changes).map_err(|error| match self.rows_written {
             rows @ 1.. if !error.is_unknown() => error.detail(format!(
-                "The statement was too large for one transaction. Its first {rows} rows stay changed."
+                "The statement was too large for one transaction. Its first {rows} rows stay \
+                 changed."
             )),
             _ => error,
         })

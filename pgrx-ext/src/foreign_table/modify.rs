@@ -22,6 +22,7 @@ use super::{VALUE, check_columns, clear, store};
 use crate::pages::Shows;
 use crate::sql_error::SqlError;
 
+#[expect(clippy::large_enum_variant, reason = "a statement has one")]
 enum Mode {
     /// Writes each row by itself, because a trigger can change it, or it comes through a parent.
     Single,
@@ -60,7 +61,8 @@ struct Modify {
 
 thread_local! {
     /// The changes that read ahead, by the plan from which they read.
-    static READING: RefCell<Vec<(*mut PlanState, *mut Modify)>> = const { RefCell::new(Vec::new()) };
+    static READING: RefCell<Vec<(*mut PlanState, *mut Modify)>> =
+        const { RefCell::new(Vec::new()) };
 }
 
 impl Drop for Modify {

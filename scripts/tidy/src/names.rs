@@ -34,6 +34,7 @@ const ALLOWED: [AllowedPaths; 13] = [
             "node/src/cli/",
             "node/src/clients/auto_compaction.rs",
             "node/src/machines/new_term.rs",
+            "node/src/state/key_waiters.rs",
             "pgrx-ext/",
             "chaos/src/clients/etcd",
             "chaos/src/clients/sql",

@@ -16,6 +16,7 @@ use crate::consensus::DriverRequest;
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest, refusal_text};
 use crate::machines::MEMBERSHIP;
 use crate::machines::changes::ChangeOptions;
+use crate::state::key_waiters::is_lock;
 use crate::state::snapshots::Chunks;
 
 /// Client requests that this node handles at the same time.
@@ -132,8 +133,7 @@ impl Gateway {
         above: (Index, i64),
         deadline: Instant,
     ) -> Result<Answer, Failure> {
-        if keys.len() > WAITED_KEYS_MAX || keys.iter().any(|key| !key.starts_with(pgraft_kv::LOCKS))
-        {
+        if keys.len() > WAITED_KEYS_MAX || keys.iter().any(|key| !is_lock(key)) {
             let message = format!("a request can wait for at most {WAITED_KEYS_MAX} keys of locks");
             return Err(Failure::new(FailureKind::BadRequest, message));
         }

@@ -8,6 +8,7 @@ use super::{Driver, Waiter};
 use crate::machines::{KV, MEMBERSHIP};
 use crate::state::ApplierReport;
 use crate::state::applier::ApplyJob;
+use crate::state::key_waiters::change_of_lock;
 
 impl Driver {
     pub(super) fn apply(&mut self, mut entries: Vec<Committed>) {
@@ -45,9 +46,8 @@ impl Driver {
             last = Some(one.index);
             members_changed |=
                 one.conf.is_some() || one.events.iter().any(|event| event.machine == MEMBERSHIP);
-            let locks = (one.events.iter())
-                .filter(|event| event.machine == KV && event.topic.starts_with(pgraft_kv::LOCKS))
-                .filter_map(|event| pgraft_kv::Event::decode(&event.payload).ok());
+            let changes = one.events.iter().filter(|event| event.machine == KV);
+            let locks = changes.filter_map(|event| change_of_lock(&event.topic, &event.payload));
             if self.parts.gateway.key_waiters().add(one.index, locks) {
                 self.parts.applier.committed.request_entries();
             }
