@@ -72,8 +72,8 @@ fn names_in_messages_and_grants_are_converted() {
     sql.run("SET ROLE jürgen; INSERT INTO pgraft.kv VALUES ('größe', 'groß')").unwrap();
     let failure = sql.refused("INSERT INTO pgraft.kv VALUES ('größe', '')");
     assert_eq!(failure.message, "key \"größe\" already exists");
-    let failure = sql.refused("SELECT pgraft_kv_get('maß')").to_string();
-    assert!(failure.contains("jürgen") && failure.contains("maß"), "{failure}");
+    let failure = sql.refused("SELECT pgraft_kv_get('maß')");
+    assert_eq!(failure.message, "permission denied to read key \"maß\"");
     assert_eq!(cluster.connect(0).get("größe").unwrap().unwrap(), "groß");
     sql.run("RESET ROLE; SELECT pgraft_revoke('jürgen', 'größe'); SET ROLE jürgen").unwrap();
     assert_eq!(sql.refused("SELECT pgraft_kv_get('größe')").code, "42501");

@@ -93,8 +93,11 @@ fn run(page: &str, mut execute: impl FnMut(&str, &str, &str) -> String) -> Strin
         let text = parts.get(at + 2).filter(|_| parts[at + 1] == "\n\n");
         let expected = text.and_then(|text| text.strip_prefix("text\n"));
         let output = execute(language, block, expected.unwrap_or_default());
-        if expected.is_some() {
-            parts[at + 2] = format!("text\n{}\n", without_pid(output.trim_end()));
+        if let Some(expected) = expected {
+            let output = with_number_of(expected, "with PID ", output.trim_end());
+            // The end of an unused lease of locks raises the revision, at any time.
+            let output = with_number_of(expected, r#""revision":"#, &output);
+            parts[at + 2] = format!("text\n{output}\n");
         } else {
             assert!(!output.contains("ERROR: "), "{block}\n{output}");
         }
@@ -102,10 +105,15 @@ fn run(page: &str, mut execute: impl FnMut(&str, &str, &str) -> String) -> Strin
     parts.join("```")
 }
 
-/// Replaces the process id in a notification, which differs each time.
-fn without_pid(output: &str) -> String {
-    let Some((before, after)) = output.split_once("with PID ") else { return output.to_owned() };
-    format!("{before}with PID 4711{}", after.trim_start_matches(|c: char| c.is_ascii_digit()))
+/// Replaces a number in a notification, which differs each time, by that of the page.
+fn with_number_of(page: &str, label: &str, output: &str) -> String {
+    let (Some((before, after)), Some((_, shown))) =
+        (output.split_once(label), page.split_once(label))
+    else {
+        return output.to_owned();
+    };
+    let number: String = shown.chars().take_while(char::is_ascii_digit).collect();
+    format!("{before}{label}{number}{}", after.trim_start_matches(|c: char| c.is_ascii_digit()))
 }
 
 #[test]
@@ -134,5 +142,8 @@ fn canary_another_output_is_found() {
     let run_with = |output: &str| run(page, |_, _, _| output.to_owned());
     assert_eq!(run_with("1\n\n"), page);
     assert_eq!(run_with("2"), page.replace("\n1\n", "\n2\n"));
-    assert_eq!(run_with("with PID 1."), page.replace("\n1\n", "\nwith PID 4711.\n"));
+    assert_eq!(
+        with_number_of("a with PID 4711.", "with PID ", "b with PID 1."),
+        "b with PID 4711."
+    );
 }
