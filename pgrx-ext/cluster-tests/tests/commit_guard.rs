@@ -331,7 +331,9 @@ impl Servers<'_> {
     }
 
     fn confirms_everything_without_the_guard(&mut self) {
-        let settings = "SET pgraft.guard_commits = off";
+        // For one request to cancel, PostgreSQL sends two signals. If the second comes after the
+        // wait has ended, it must not meet the check after the log line of the statement.
+        let settings = "SET pgraft.guard_commits = off; SET log_min_duration_statement = -1";
         let sessions = ATTEMPTS.map(|attempt| Session::prepare(&self.primary, settings, attempt));
         self.standby.stop();
         let mut other = self.primary.connect();
