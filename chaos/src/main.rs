@@ -45,7 +45,7 @@ struct MachineArguments {
     /// checkers.
     #[arg(long, value_name = "FILE.wasm", requires = "operations")]
     machine: Option<PathBuf>,
-    /// Templates of the operations that clients send to this state machine (docs/CHAOS.md).
+    /// Templates of the operations that clients send to this state machine (docs/TESTING.md).
     #[arg(long, value_name = "FILE.toml", requires = "machine")]
     operations: Option<PathBuf>,
 }

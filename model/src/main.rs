@@ -28,7 +28,7 @@ enum Command {
         names: Vec<String>,
         #[command(flatten)]
         limits: Limits,
-        /// Writes the results to the table in docs/MODEL.md.
+        /// Writes the results to the table in docs/TESTING.md.
         #[arg(long)]
         record: bool,
     },
@@ -153,7 +153,7 @@ fn check(names: &[String], limits: &Limits, record: bool) -> Result<ExitCode, St
             code = ExitCode::FAILURE;
         }
         if record {
-            let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/MODEL.md");
+            let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/TESTING.md");
             let page = std::fs::read_to_string(path).map_err(|why| format!("{path}: {why}"))?;
             let written = std::fs::write(path, report.record_on(&page));
             written.map_err(|why| format!("{path}: {why}"))?;

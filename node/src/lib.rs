@@ -3,7 +3,7 @@
 //! for both.
 //!
 //! Each box is a thread, except `read`, which is up to 32 threads. ① to ⑦ are the steps of a write,
-//! see docs/ARCHITECTURE.md.
+//! see docs/INTERNALS.md.
 //!
 //! ```text
 //!    clients                                                      other nodes

@@ -1,4 +1,4 @@
-//! Checks the diagram in docs/ARCHITECTURE.md: a put on three nodes must leave the trace messages ①
+//! Checks the diagram in docs/INTERNALS.md: a put on three nodes must leave the trace messages ①
 //! to ⑦ on the leader, in the order of the diagram.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -11,7 +11,7 @@ use cluster::{Cluster, wait_until};
 
 /// The numbered steps of the diagram and their names, in order.
 fn diagram_steps() -> Vec<(char, String)> {
-    let page = include_str!("../../docs/ARCHITECTURE.md");
+    let page = include_str!("../../docs/INTERNALS.md");
     let steps = page.lines().filter_map(|line| {
         let at = line.find(|c: char| ('①'..='⑦').contains(&c))?;
         let mut rest = line[at..].chars();

@@ -4,7 +4,7 @@
 #   kubectl exec pgraft-0 -- pgraft status
 #
 # When all pods are ready, set PGRAFT_INITIAL_CLUSTER_STATE to existing, and apply this file again. Otherwise
-# the others refuse a node that has lost its volume. docs/PACKAGES.md has the commands to replace it.
+# the others refuse a node that has lost its volume. docs/INSTALL.md has the commands to replace it.
 #
 # To add a node, set `replicas: 4`, append pgraft-3=pgraft-3.pgraft:7001 to PGRAFT_INITIAL_CLUSTER, set
 # PGRAFT_INITIAL_CLUSTER_STATE to existing, and apply this file again. Then run:

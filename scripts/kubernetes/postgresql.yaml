@@ -6,7 +6,7 @@
 #   kubectl exec postgresql-0 -- psql --username=postgres --command='create extension pgraft'
 #
 # When all pods are ready, set pgraft.initial_cluster_state to existing, and apply this file again. Otherwise
-# the others refuse a server that has lost its volume. docs/PACKAGES.md has the commands to replace it.
+# the others refuse a server that has lost its volume. docs/INSTALL.md has the commands to replace it.
 apiVersion: v1
 kind: Service
 metadata:

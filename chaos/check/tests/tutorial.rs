@@ -1,4 +1,4 @@
-//! Runs every command of docs/WRITE_A_MACHINE.md in one shell. Differences from a user's shell: the
+//! Runs every command of docs/MACHINES.md in one shell. Differences from a user's shell: the
 //! programs and libraries that are already built, free ports instead of those on the page, and an
 //! empty home folder.
 
@@ -9,7 +9,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-const PAGE: &str = include_str!("../../../docs/WRITE_A_MACHINE.md");
+const PAGE: &str = include_str!("../../../docs/MACHINES.md");
 
 /// The shell commands of each code block, with the heading above it.
 fn blocks() -> Vec<(String, String)> {

@@ -37,7 +37,7 @@ enum Command {
         /// Number of commands that run at the same time; 0 means one per CPU core.
         #[arg(long, default_value_t = 0)]
         jobs: usize,
-        /// Saves the results in chaos/mutants/results.json and docs/TRACK_RECORD.md.
+        /// Saves the results in chaos/mutants/results.json and docs/TESTING.md.
         #[arg(long)]
         record: bool,
     },

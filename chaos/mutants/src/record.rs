@@ -1,5 +1,5 @@
 //! Saves the results in chaos/mutants/results.json, and writes the table between two markers in
-//! docs/TRACK_RECORD.md. The rest of that page is written by hand.
+//! docs/TESTING.md. The rest of that page is written by hand.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,7 +14,7 @@ use crate::trial::Trial;
 /// The file with the results, relative to the root of the workspace.
 pub const DATA: &str = "chaos/mutants/results.json";
 /// The page with the table, relative to the root of the workspace.
-pub const PAGE: &str = "docs/TRACK_RECORD.md";
+pub const PAGE: &str = "docs/TESTING.md";
 const BEGIN: &str = "<!-- planted bugs: written by `pgraft-mutants run --all --record` -->";
 const END: &str = "<!-- end of planted bugs -->";
 

@@ -1,5 +1,5 @@
 //! Checks the planted bugs without building them: every patch fits, every area has bugs, and
-//! docs/TRACK_RECORD.md matches results.json. `scripts/test` checks that the bugs are found.
+//! docs/TESTING.md matches results.json. `scripts/test` checks that the bugs are found.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `/` | the status page, `page.html`; it needs no other file and no other server |
 //! | `/status.json` | what the page shows |
-//! | `/metrics` | metrics, described in docs/METRICS.md |
+//! | `/metrics` | metrics, described in docs/OPERATIONS.md |
 //!
 //! The parts of a node record into [`Measurements`]. This costs a few atomic additions and no lock.
 //! Everything else is read when somebody asks for it. This crate does not open a port: the caller

@@ -1,5 +1,5 @@
 //! All metrics of a node, in Prometheus' text format. Metrics with the same meaning as in etcd have
-//! the same name. docs/METRICS.md describes them for users; a test compares the names.
+//! the same name. docs/OPERATIONS.md describes them for users; a test compares the names.
 
 use std::fmt;
 

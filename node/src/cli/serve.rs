@@ -23,7 +23,7 @@ use super::log_lines::LogLines;
 /// The default of `client_address`: the port of etcd, for programs on this computer.
 const CLIENT_ADDRESS: &str = "127.0.0.1:2379";
 
-/// The settings are the same as the extension's `pgraft.*`; see docs/SETTINGS.md.
+/// The settings are the same as the extension's `pgraft.*`; see docs/INSTALL.md.
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     /// TOML file that may contain any of the settings below.

@@ -46,7 +46,7 @@ pub(super) enum Command {
     Restore(Restore),
 }
 
-/// The settings are those of the new node; see docs/SETTINGS.md.
+/// The settings are those of the new node; see docs/INSTALL.md.
 #[derive(Debug, Args)]
 pub(super) struct Restore {
     /// The file.

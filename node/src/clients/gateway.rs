@@ -1,5 +1,5 @@
 //! The gateway: carries out a client's request, even if the leader changes meanwhile (steps ① and ⑦
-//! of a write, see docs/ARCHITECTURE.md).
+//! of a write, see docs/INTERNALS.md).
 //!
 //! A command gets one request id. It is proposed on this node or forwarded to the leader, and
 //! repeated with the same id until it is answered or its deadline passes. `reads.rs` has the reads,

@@ -1,5 +1,5 @@
 //! The gateway's session: numbers commands so that a repeated command is applied only once (Raft
-//! thesis, section 6.3; step ① of a write, see docs/ARCHITECTURE.md).
+//! thesis, section 6.3; step ① of a write, see docs/INTERNALS.md).
 //!
 //! A node opens a session through the log before its first command, and again if it expires. Every
 //! replica stores the replies to the session's commands until `acked_below` is higher than their

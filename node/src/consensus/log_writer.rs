@@ -1,5 +1,5 @@
 //! The worker that writes to raft.db. It writes all waiting entries with one transaction and one
-//! fsync (step ③ of a write, see docs/ARCHITECTURE.md). If the disk is full, the write is repeated
+//! fsync (step ③ of a write, see docs/INTERNALS.md). If the disk is full, the write is repeated
 //! for some seconds before the node ends. Every other failure ends the node at once. An fsync that
 //! failed is never repeated, because the kernel may have discarded the data.
 

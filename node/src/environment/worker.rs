@@ -75,7 +75,7 @@ mod tests {
         }
     }
 
-    /// Regression test for P3 of docs/PREDECESSOR.md.
+    /// In the C extension, a failure of the node ended the PostgreSQL server.
     #[test]
     fn errors_and_panics_reach_the_driver() {
         assert_eq!(failure(async { Ok(()) }), None);

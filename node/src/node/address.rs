@@ -110,7 +110,7 @@ impl fmt::Display for Address {
 mod tests {
     use super::*;
 
-    /// Regression test for N9 of docs/PREDECESSOR.md.
+    /// In the C extension, IPv6 addresses and names did not work.
     #[test]
     fn names_and_both_kinds_of_address_parse() {
         for text in ["db-1.example:7001", "10.0.0.1:1", "[fe80::1]:65535"] {

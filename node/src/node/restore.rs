@@ -160,7 +160,7 @@ fn fill(disk: &Disk, snapshot: &Path, settings: &Settings) -> Result<(), String>
 }
 
 /// The time in seconds, which is higher than every term of an earlier cluster. The first entry
-/// derives revisions from it (docs/decisions/0006-restored-clusters.md). Waits for the next second,
+/// derives revisions from it (docs/INTERNALS.md). Waits for the next second,
 /// so that two restores never get the same one.
 fn first_term(snapshot: &Meta) -> Term {
     let now_ms = clock::wall_ms();

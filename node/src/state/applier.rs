@@ -1,5 +1,5 @@
 //! The worker that writes to state.db. It applies committed entries to the machines (step ⑥ of a
-//! write, see docs/ARCHITECTURE.md).
+//! write, see docs/INTERNALS.md).
 //!
 //! A commit writes every changed page, even if a transaction changed only a few bytes of it. While
 //! nobody reads, a transaction therefore stays open for up to [`COMMIT_AFTER`], and clients get

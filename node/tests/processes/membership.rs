@@ -11,7 +11,7 @@ use crate::cluster::{Cluster, free_ports, wait_until};
 const WRITES: usize = 6500;
 const VALUE_BYTES: usize = 4096;
 
-/// Regression test for S15 of docs/PREDECESSOR.md.
+/// In the C extension, servers could not join a running cluster, or hand over leadership.
 #[test]
 fn a_newcomer_catches_up_by_snapshot_and_the_leader_can_leave() {
     let mut cluster = Cluster::start(3);

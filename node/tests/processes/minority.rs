@@ -7,7 +7,7 @@ use pgraft_node::rpc::FailureKind;
 
 use crate::cluster::{Cluster, DEADLINE, wait_until};
 
-/// Regression test for S16 of docs/PREDECESSOR.md.
+/// In the C extension, a node hung when it lost leadership during a write.
 #[test]
 fn a_minority_refuses_and_recovers() {
     let cluster = Cluster::start(3);
@@ -42,7 +42,7 @@ fn a_minority_refuses_and_recovers() {
     }
 }
 
-/// Regression test for S11 of docs/PREDECESSOR.md.
+/// In the C extension, reads could be old, and there was no fencing token.
 #[test]
 fn a_frozen_leader_serves_nothing_stale_when_it_wakes() {
     let cluster = Cluster::start(3);

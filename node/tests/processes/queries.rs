@@ -61,7 +61,7 @@ fn a_query_ends_at_its_deadline_and_a_short_one_does_not_wait_for_long_ones() {
 
 /// The total size of the replies is over the limit for stored replies.
 ///
-/// Regression test for K5 of docs/PREDECESSOR.md.
+/// In the C extension, sessions changed a shared queue without a lock.
 #[test]
 fn large_replies_do_not_refuse_writes() {
     let cluster = Cluster::start(1);

@@ -107,7 +107,7 @@ fn an_idle_client_does_not_delay_shutdown() {
     drop(idle);
 }
 
-/// Regression test for P9 of docs/PREDECESSOR.md.
+/// In the C extension, a node whose port was in use did not report it.
 #[test]
 fn bad_settings_name_the_value_and_the_limit() {
     let run = |arguments: &[&str]| {

@@ -111,7 +111,7 @@ pub(crate) fn assert_no_write_is_lost(cluster: &Cluster, keys: &[String]) {
     }
 }
 
-/// Regression test for K1 of docs/PREDECESSOR.md.
+/// In the C extension, a put had no effect.
 #[test]
 fn a_write_on_any_node_is_read_on_all() {
     let cluster = Cluster::start(3);
@@ -123,7 +123,7 @@ fn a_write_on_any_node_is_read_on_all() {
     }
 }
 
-/// Regression test for S2 of docs/PREDECESSOR.md.
+/// In the C extension, a restarted node elected itself, so a term had two leaders.
 #[test]
 fn kill_9_of_any_node_loses_nothing() {
     let mut cluster = Cluster::start(3);

@@ -27,7 +27,8 @@ fn three_servers_form_a_cluster_and_a_put_on_a_follower_is_read_everywhere() {
 /// Kills the leader, then a follower, then all three servers while writes are in progress, and
 /// restarts them.
 ///
-/// Regression test for S3, K2, P4 of docs/PREDECESSOR.md.
+/// In the C extension, the restart of a follower crashed PostgreSQL again and again; a put returned
+/// true before it was stored; the worker survived the postmaster, and the server could not restart.
 #[test]
 fn no_acknowledged_write_is_lost_by_kills() {
     let mut cluster = Cluster::start(3);
@@ -62,7 +63,7 @@ fn no_acknowledged_write_is_lost_by_kills() {
     cluster.assert_never_crashed();
 }
 
-/// Regression test for S4 of docs/PREDECESSOR.md.
+/// In the C extension, a cluster did not recover from a restart of all servers.
 #[test]
 fn no_acknowledged_write_is_lost_by_clean_restarts() {
     let mut cluster = Cluster::start(3);

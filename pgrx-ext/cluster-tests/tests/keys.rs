@@ -8,7 +8,7 @@ fn text(sql: &mut Sql, statement: &str) -> String {
     sql.one::<Option<String>>(statement).unwrap().unwrap_or_default()
 }
 
-/// Regression test for K4 of docs/PREDECESSOR.md.
+/// In the C extension, if a program wrote more than 100 keys at once, writes failed.
 #[test]
 fn the_table_reads_only_the_wanted_keys_and_loses_no_update() {
     let cluster = Cluster::start(3);
@@ -118,7 +118,7 @@ fn reads_one_revision_and_locks_nothing(sql: &mut Sql) {
         .unwrap();
 }
 
-/// Regression test for K7 of docs/PREDECESSOR.md.
+/// In the C extension, there were no revisions, transactions, leases, ranges and notifications.
 #[test]
 fn revisions_transactions_and_leases_work_in_sql() {
     let cluster = Cluster::start(1);
@@ -285,7 +285,7 @@ fn reports_a_compaction(cluster: &Cluster, sql: &mut Sql, notifier: u32) {
     assert!(received.contains(&gap), "{received:?} without {gap}");
 }
 
-/// Regression test for P10 of docs/PREDECESSOR.md.
+/// In the C extension, every role could change everything, and NULL crashed the server.
 #[test]
 fn roles_access_only_granted_keys() {
     let cluster = Cluster::start(1);
@@ -337,7 +337,7 @@ fn roles_access_only_granted_keys() {
 /// nothing may change. The second one may write keys that begin with `fuzz/`: nothing else may
 /// change.
 ///
-/// Regression test for K10 of docs/PREDECESSOR.md.
+/// In the C extension, keys and values could contain SQL that was executed.
 #[test]
 fn random_calls_crash_nothing_and_change_nothing() {
     fuzz(10_000);

@@ -17,7 +17,7 @@ fn log_is_truncated(cluster: &Cluster, position: usize) -> bool {
 
 /// The new server needs a snapshot, because no log contains the first entries any more.
 ///
-/// Regression test for S14 of docs/PREDECESSOR.md.
+/// In the C extension, followers never contacted an added node.
 #[test]
 fn a_fourth_server_joins_catches_up_and_votes() {
     let mut cluster = Cluster::start(3);

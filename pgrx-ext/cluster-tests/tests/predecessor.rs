@@ -97,7 +97,8 @@ fn functions_of_others_are_not_called_and_their_tables_not_shown() {
 /// Every view answers with real data, and every old function does what its name says or names its
 /// replacement.
 ///
-/// Regression test for K11, P7 of docs/PREDECESSOR.md.
+/// In the C extension, many functions returned false for success; the server log grew by 2 GB per
+/// day and contained keys and values.
 #[test]
 fn all_views_and_old_functions_work() {
     let cluster = Cluster::start(3);
@@ -190,7 +191,8 @@ const ENCRYPTION: [&str; 6] = [
 
 /// A postgresql.conf with all 43 settings of the C extension, as its documentation shows them.
 ///
-/// Regression test for P2, N1 of docs/PREDECESSOR.md.
+/// In the C extension, settings without the prefix `pgraft.` prevented the start of the server; the
+/// node listened on all addresses.
 #[test]
 fn the_settings_of_the_c_extension_are_accepted_or_refused_with_a_reason() {
     let port = pgraft_cluster_tests::free_ports(1)[0];

@@ -1,10 +1,10 @@
-//! Runs the statements and settings from README.md and docs/WRITE_A_MACHINE.md.
+//! Runs the statements and settings from README.md and docs/MACHINES.md.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
 use pgraft_cluster_tests::{Cluster, Installation, Module, Server, free_ports, until};
 
 const README: &str = include_str!("../../../README.md");
-const TUTORIAL: &str = include_str!("../../../docs/WRITE_A_MACHINE.md");
+const TUTORIAL: &str = include_str!("../../../docs/MACHINES.md");
 
 /// The lines of a code block, from the line that begins with `first`.
 fn block(page: &str, first: &str) -> Vec<String> {

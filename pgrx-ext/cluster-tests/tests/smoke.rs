@@ -20,7 +20,10 @@ fn postgresql_16() {
     smoke(16);
 }
 
-/// Regression test for S10, K6, P1, P5, P6 of docs/PREDECESSOR.md.
+/// In the C extension, `pgraft_is_leader()` was true before the start and without a worker; there
+/// was room for 1,000 keys and small values; `pg_stat_statements` stopped working; the worker
+/// ignored signals, and waiting functions could not be cancelled; an ordinary error stopped the
+/// worker for a minute.
 #[test]
 fn postgresql_17() {
     smoke(17);

@@ -1,4 +1,4 @@
-//! Runs docs/STANDBYS.md with embedded and with attached nodes.
+//! Runs docs/HIGH_AVAILABILITY.md with embedded and with attached nodes.
 //!
 //! The first line of a block names its servers. If a block of text follows, the block is repeated
 //! until it prints this text. Each server is a folder here, so addresses and paths are replaced.
@@ -10,7 +10,7 @@ use std::time::Duration;
 use pgraft_client::Client;
 use pgraft_cluster_tests::{Installation, Node, Server, free_ports, poll, until};
 
-const PAGE: &str = include_str!("../../../docs/STANDBYS.md");
+const PAGE: &str = include_str!("../../../docs/HIGH_AVAILABILITY.md");
 /// A script that still contains one of these would reach beyond the folders of the test.
 const OUTSIDE: [&str; 5] = ["10.0.", "0.0.0.0", "/var/lib", "/etc/", "/run/"];
 /// The test carries out these commands itself, so that its processes end with it.

@@ -1,4 +1,4 @@
-//! Rules for documents and comments: the files they name exist, and docs/ARCHITECTURE.md lists the
+//! Rules for documents and comments: the files they name exist, and docs/INTERNALS.md lists the
 //! dependencies that are absent on purpose.
 
 use std::collections::BTreeSet;
@@ -45,7 +45,7 @@ pub fn missing_paths(tree: &Tree) -> Vec<String> {
 pub fn missing_files(tree: &Tree) -> Vec<String> {
     let mut violations = Vec::new();
     // This page names files of old commits.
-    for file in tree.files.iter().filter(|file| file.path != "docs/TRACK_RECORD.md") {
+    for file in tree.files.iter().filter(|file| file.path != "docs/TESTING.md") {
         let is_text = |line: &&str| {
             let line = line.trim_start();
             let is_comment = line.starts_with("//") || line.starts_with("# ");
@@ -171,7 +171,7 @@ pub fn with_placeholders(source: &str) -> String {
     text
 }
 
-/// Lines that docs/ARCHITECTURE.md must contain in its list "Absent on purpose", but does not.
+/// Lines that docs/INTERNALS.md must contain in its list "Absent on purpose", but does not.
 pub fn undocumented_absences(tree: &Tree) -> Vec<String> {
     const LINES: [&str; 7] = [
         "`replica` knows no file, socket, clock, thread, random number or hash-map order.",
@@ -182,7 +182,7 @@ pub fn undocumented_absences(tree: &Tree) -> Vec<String> {
         "One module uses `raft::`, one folder `rusqlite::`, and two folders `wasmtime::`.",
         "Only one file reads clocks.",
     ];
-    let page = tree.files.iter().find(|file| file.path == "docs/ARCHITECTURE.md");
+    let page = tree.files.iter().find(|file| file.path == "docs/INTERNALS.md");
     let text = page.map_or("", |page| page.text.as_str());
     LINES.iter().filter(|line| !text.contains(**line)).map(|line| (*line).to_owned()).collect()
 }

@@ -1,4 +1,4 @@
-//! Tests of the repository's style, and of the list "Absent on purpose" in docs/ARCHITECTURE.md.
+//! Tests of the repository's style, and of the list "Absent on purpose" in docs/INTERNALS.md.
 //!
 //! Each rule is a function that takes the files and returns a list of violations. Each rule has a
 //! canary, a test that calls the same function with a planted violation. rustfmt and clippy check
@@ -7,7 +7,6 @@
 mod dependencies;
 mod documents;
 mod names;
-mod predecessor;
 mod release;
 mod source;
 mod tree;
@@ -18,7 +17,6 @@ pub use documents::{
     undocumented_absences, with_placeholders,
 };
 pub use names::{absent_names, bad_file_names};
-pub use predecessor::unnamed_failures;
 pub use release::wrong_metadata;
 pub use source::{bad_scripts, long_files, long_lines, undocumented_files, unfinished};
 pub use tree::{Source, Tree};

@@ -1,5 +1,5 @@
 //! Checks where certain names may be used, according to the list "Absent on purpose" in
-//! docs/ARCHITECTURE.md.
+//! docs/INTERNALS.md.
 
 use crate::Tree;
 

@@ -6,8 +6,6 @@ use crate::Tree;
 const COLUMNS_MAX: usize = 100;
 /// Maximum number of lines in a source file.
 const LINES_MAX: usize = 800;
-/// Maximum number of lines in a script. Longer scripts must be written in Rust.
-const SCRIPT_LINES_MAX: usize = 110;
 
 /// Source lines that are too long.
 pub fn long_lines(tree: &Tree) -> Vec<String> {
@@ -48,7 +46,7 @@ pub fn unfinished(tree: &Tree) -> Vec<String> {
     violations
 }
 
-/// Scripts that do not stop at an error, have no usage line, or are too long.
+/// Scripts that do not stop at an error, or have no usage line.
 pub fn bad_scripts(tree: &Tree) -> Vec<String> {
     let mut violations = Vec::new();
     for file in tree.files.iter().filter(|file| file.text.starts_with("#!/usr/bin/env bash")) {
@@ -58,9 +56,6 @@ pub fn bad_scripts(tree: &Tree) -> Vec<String> {
         }
         if file.path.starts_with("scripts/") && !file.text.contains(&format!("#   {}", file.path)) {
             report("no usage line");
-        }
-        if file.text.lines().count() > SCRIPT_LINES_MAX {
-            report("too long for a script");
         }
     }
     violations

@@ -1,5 +1,5 @@
 //! Commands, queries, replies and events of the key-value state machine. They have the same meaning
-//! as in etcd; see docs/KV.md. codec.rs encodes them.
+//! as in etcd; see docs/SQL.md. codec.rs encodes them.
 
 /// Prefix of the keys of sessions of SQL that hold a lock or wait for it. These keys have no
 /// history: a read of an older revision does not find those that have changed since.

@@ -1,5 +1,5 @@
 //! The built-in key-value state machine. It follows etcd's data model: revisions, leases,
-//! transactions, reads at older revisions, and compaction. Every change emits an event. docs/KV.md
+//! transactions, reads at older revisions, and compaction. Every change emits an event. docs/SQL.md
 //! describes it for users.
 //!
 //! The module `machine` passes each request through these parts:

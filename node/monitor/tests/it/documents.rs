@@ -1,4 +1,4 @@
-//! Compares docs/METRICS.md, the dashboard and the alert rules with the exported metrics.
+//! Compares docs/OPERATIONS.md, the dashboard and the alert rules with the exported metrics.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -23,7 +23,7 @@ fn exported() -> BTreeSet<(String, String)> {
         .collect()
 }
 
-/// The rows of the tables in docs/METRICS.md: name, type, unit and meaning.
+/// The rows of the tables in docs/OPERATIONS.md: name, type, unit and meaning.
 fn documented(page: &str) -> Vec<Vec<String>> {
     let rows = page.lines().filter(|line| line.starts_with("| `") && !line.starts_with("| `/"));
     rows.map(|row| {

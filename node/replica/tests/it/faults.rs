@@ -48,7 +48,7 @@ fn vote_is_kept_over_a_crash_between_write_and_send() {
     assert!(cluster.net.iter().all(|message| !message.reject), "{:?}", cluster.net);
 }
 
-/// Regression test for S7 of docs/PREDECESSOR.md.
+/// In the C extension, two threads processed the results of Raft, in the wrong order.
 #[test]
 fn acknowledgement_leaves_only_when_the_entries_are_durable() {
     let mut cluster = Cluster::with_leader(3, 3);
@@ -161,7 +161,7 @@ fn repeated_and_reordered_appends_change_nothing() {
     assert_eq!(cluster.view(2).applied, cluster.view(1).last_index);
 }
 
-/// Regression test for S9 of docs/PREDECESSOR.md.
+/// In the C extension, a leader without contact to the others reported leadership forever.
 #[test]
 fn isolated_leader_steps_down_within_the_election_timeout() {
     let mut cluster = Cluster::with_leader(8, 3);
@@ -537,7 +537,7 @@ fn fill(cluster: &mut Cluster, entries: u64) {
     cluster.settle();
 }
 
-/// Regression test for S12 of docs/PREDECESSOR.md.
+/// In the C extension, there were no snapshots.
 #[test]
 fn follower_behind_the_truncated_log_gets_a_snapshot_and_goes_on_from_it() {
     let mut cluster = Cluster::with_leader(26, 3);

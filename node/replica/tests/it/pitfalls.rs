@@ -338,7 +338,7 @@ fn joint_configuration_is_left_without_waiting_for_anything() {
     assert_eq!(cluster.view(5).learners, BTreeSet::from([id(4), id(5)]));
 }
 
-/// Regression test for K3 of docs/PREDECESSOR.md.
+/// In the C extension, the cluster accepted ten writes per second.
 #[test]
 fn commands_proposed_together_share_entries_and_messages() {
     let mut cluster = Cluster::with_leader(16, 3);

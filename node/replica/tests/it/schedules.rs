@@ -369,7 +369,7 @@ fn run_all(first_seed: u64, with_conf: bool) {
     }
 }
 
-/// Regression test for S6 of docs/PREDECESSOR.md.
+/// In the C extension, nodes had different entries at the same place of the log.
 #[test]
 fn random_schedules_keep_all_invariants() {
     run_all(1, false);
@@ -394,7 +394,7 @@ fn same_seed_gives_same_trace() {
 
 /// Without faults, the leader does not change.
 ///
-/// Regression test for S13 of docs/PREDECESSOR.md.
+/// In the C extension, the log of an idle cluster grew every second.
 #[test]
 fn quiet_cluster_keeps_its_leader() {
     let mut cluster = Cluster::with_leader(5, 3);

@@ -165,7 +165,7 @@ fn step_alone(cluster: &mut Cluster, input: Input) -> Vec<Message> {
     sent
 }
 
-/// Regression test for N4 of docs/PREDECESSOR.md.
+/// In the C extension, forged messages deposed leaders and crashed nodes.
 #[test]
 fn random_messages_never_panic() {
     let (mut sent, mut dropped) = (0, 0);

@@ -2,7 +2,7 @@
 //!
 //! A new leader begins with its wall clock, but never goes back. From then on, the clock has the
 //! speed of CLOCK_BOOTTIME, so that a step of the wall clock does not end leases
-//! (docs/decisions/0004-time-of-the-log.md).
+//! (docs/INTERNALS.md).
 
 /// Stores how far the log's time is ahead of this computer's CLOCK_BOOTTIME.
 #[derive(Debug, Default)]

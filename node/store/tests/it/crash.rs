@@ -103,7 +103,7 @@ fn explore(seed: u64, end: CrashKind, bug: Bug, steps: &[Step]) -> Result<u64, S
     Ok(at)
 }
 
-/// Regression test for S5 of docs/PREDECESSOR.md.
+/// In the C extension, files were not synced, and a node could forget its vote.
 #[test]
 fn power_loss_at_every_call_loses_nothing_acknowledged() {
     for seed in 1..=4 {

@@ -39,7 +39,7 @@ fn new_log_knows_its_identity_and_is_empty() {
     assert_eq!((opened.terms.len(), opened.generation), (0, 0));
 }
 
-/// Regression test for S1 of docs/PREDECESSOR.md.
+/// In the C extension, the log was not stored beyond its first entry.
 #[test]
 fn written_entries_and_hard_state_are_found_after_reopening() {
     let (_dir, disk) = created();

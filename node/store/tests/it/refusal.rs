@@ -46,7 +46,7 @@ fn refused_log(disk: &Disk) -> OpenError {
     LogStore::open(disk).map(|_| ()).unwrap_err()
 }
 
-/// Regression test for K9 of docs/PREDECESSOR.md.
+/// In the C extension, all servers of a computer shared one file in the folder for temporary files.
 #[test]
 fn log_in_use_is_refused_for_a_second_process() {
     let (_dir, disk) = filled();

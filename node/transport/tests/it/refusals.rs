@@ -92,7 +92,7 @@ fn arrived(node: &mut Node<Memory>) -> usize {
     events.iter().filter(|event| !matches!(event, NetworkEvent::Unreachable(_))).count()
 }
 
-/// Regression test for N2 of docs/PREDECESSOR.md.
+/// In the C extension, nodes did not check who connected to them.
 #[tokio::test(start_paused = true)]
 async fn every_reason_of_a_refusal_reaches_the_dialler() {
     let net = Memory::default();
@@ -219,7 +219,7 @@ async fn a_connection_that_ends_inside_a_frame_leaves_nothing() {
     assert_eq!(arrived(&mut node), 0);
 }
 
-/// Regression test for N8 of docs/PREDECESSOR.md.
+/// In the C extension, two connections of the same node replaced each other endlessly.
 #[tokio::test(start_paused = true)]
 async fn the_newer_connection_of_a_member_wins() {
     let net = Memory::default();

@@ -38,7 +38,7 @@ async fn next_request(node: &mut Node<Memory>) -> (Bytes, oneshot::Sender<Bytes>
     .await
 }
 
-/// Regression test for N5 of docs/PREDECESSOR.md.
+/// In the C extension, large messages were cut.
 #[tokio::test(start_paused = true)]
 async fn replies_come_in_any_order_and_of_any_size() {
     let net = Memory::default();

@@ -119,7 +119,7 @@ async fn requests_snapshots_and_joins_work() {
     assert_eq!(driver.await.unwrap(), 40 * (256 << 10));
 }
 
-/// Regression test for N3 of docs/PREDECESSOR.md.
+/// In the C extension, a few bytes made a node allocate 4 GiB.
 #[tokio::test]
 async fn a_connection_with_another_protocol_is_closed() {
     let net = Tcp::default();

@@ -12,7 +12,7 @@ fn timeouts(timer: &ElectionTimer, term: u64, voters: u64, leader: Option<u64>) 
     others.map(|v| timer.timeout(*v, Term(term), leader.map(id), all.iter())).collect()
 }
 
-/// Regression test for S8 of docs/PREDECESSOR.md.
+/// In the C extension, timeouts were half as long as configured.
 #[test]
 fn election_timeouts_differ_and_stay_below_the_setting() {
     let timer = ElectionTimer::new(1, 100);

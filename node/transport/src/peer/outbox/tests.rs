@@ -70,7 +70,7 @@ fn the_number_of_messages_is_limited_and_the_first_loss_is_reported() {
     assert_eq!(outbox.push(message(MessageKind::Append, 0, 0)), Push::Queued);
 }
 
-/// Regression test for N6 of docs/PREDECESSOR.md.
+/// In the C extension, one slow node stopped the whole cluster.
 #[test]
 fn the_number_of_bytes_is_limited() {
     let outbox = Outbox::default();
