@@ -75,7 +75,7 @@ impl Report {
         self.generated as f64 / self.seconds.max(1e-9)
     }
 
-    /// Returns `page` (docs/TESTING.md) with the result in its table, in place of the model's
+    /// Returns `page` (docs/BENCHMARKS.md) with the result in its table, in place of the model's
     /// previous row.
     ///
     /// # Panics
