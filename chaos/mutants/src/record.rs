@@ -1,8 +1,7 @@
-//! Saves the results in chaos/mutants/results.json, and writes the table between two markers in
-//! docs/TESTING.md. The rest of that page is written by hand.
+//! Saves the results in chaos/mutants/results.json, and writes the number of bugs and the missed
+//! ones between two markers in docs/TESTING.md.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
@@ -13,7 +12,7 @@ use crate::trial::Trial;
 
 /// The file with the results, relative to the root of the workspace.
 pub const DATA: &str = "chaos/mutants/results.json";
-/// The page with the table, relative to the root of the workspace.
+/// The page with the summary, relative to the root of the workspace.
 pub const PAGE: &str = "docs/TESTING.md";
 const BEGIN: &str = "<!-- planted bugs: written by `pgraft-mutants run --all --record` -->";
 const END: &str = "<!-- end of planted bugs -->";
@@ -62,7 +61,7 @@ impl Record {
         serde_json::from_str(&text).map_err(|error| format!("{DATA}: {error}"))
     }
 
-    /// Writes the results and the table.
+    /// Writes the results and the summary.
     ///
     /// # Errors
     /// If a file cannot be read or written, or the page lacks the markers.
@@ -76,7 +75,7 @@ impl Record {
         fs::write(root.join(PAGE), page).map_err(|error| format!("{PAGE}: {error}"))
     }
 
-    /// Returns `page` with the table of this record.
+    /// Returns `page` with the summary of this record.
     ///
     /// # Errors
     /// If the page lacks the markers.
@@ -87,33 +86,39 @@ impl Record {
             Some((before, after))
         };
         let (before, after) = markers().ok_or_else(|| format!("{PAGE} lacks its markers"))?;
-        Ok(format!("{before}{BEGIN}\n\n{}\n{END}{after}", self.table(bugs)))
+        Ok(format!("{before}{BEGIN}\n\n{}\n{END}{after}", self.summary(bugs)))
     }
 
-    fn table(&self, bugs: &[Bug]) -> String {
-        let mut text = String::new();
-        // Writing to a string cannot fail.
-        let _written = writeln!(
-            text,
-            "{} bugs, last tried at {}.\n\n| bug | where | what | found by | s | it says |\n\
-             | --- | --- | --- | --- | --- | --- |",
-            bugs.len(),
-            self.commit
-        );
-        for bug in bugs {
-            let (seconds, says) = match (self.found.get(&bug.name), &bug.missed) {
-                (Some(found), _) => (format!("{:.1}", found.seconds), found.says.clone()),
-                (None, Some(why)) => ("-".to_owned(), format!("**missed**: {why}")),
-                (None, None) => ("-".to_owned(), "NOT FOUND".to_owned()),
-            };
-            let (name, area, command) = (&bug.name, &bug.area, bug.command());
-            let about = bug.about.trim().replace('\n', " ");
-            let says = says.replace('|', "\\|");
-            let _written =
-                writeln!(text, "| {name} | {area} | {about} | `{command}` | {seconds} | {says} |");
+    /// The number of found bugs, and a list of the others.
+    fn summary(&self, bugs: &[Bug]) -> String {
+        let missed: Vec<&Bug> =
+            bugs.iter().filter(|bug| !self.found.contains_key(&bug.name)).collect();
+        let (all, found) = (bugs.len(), bugs.len() - missed.len());
+        let intro = if missed.is_empty() { "" } else { " They miss these:\n" };
+        let mut text = format!("The checkers find {found} of the {all} planted bugs.{intro}\n");
+        for Bug { name, about, missed, .. } in missed {
+            let why = missed.as_deref().unwrap_or("The reason is not known.");
+            text += &list_item(&format!("`{name}`: {about} **Why it is missed:** {why}"));
         }
         text
     }
+}
+
+/// Formats the text as an item of a Markdown list, with lines that fit the manual.
+fn list_item(text: &str) -> String {
+    const COLUMNS_MAX: usize = 120;
+    let (mut item, mut column) = (String::from("-"), 1);
+    for word in text.split_whitespace() {
+        let width = 1 + word.chars().count();
+        if column + width > COLUMNS_MAX {
+            item.push_str("\n ");
+            column = 1;
+        }
+        item.push(' ');
+        item.push_str(word);
+        column += width;
+    }
+    item + "\n"
 }
 
 /// Shortens the output to one line of limited length.
@@ -131,12 +136,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_replaces_what_is_between_the_markers() {
+    fn the_summary_replaces_what_is_between_the_markers() {
         let page = format!("# a\n{BEGIN}\nold\n{END}\nb\n");
         let record = Record { commit: "c".into(), ..Record::default() };
         let new = record.into_page(&page, &[]).unwrap();
         assert!(new.starts_with("# a\n") && new.ends_with("b\n") && !new.contains("old"));
         assert_eq!(record.into_page(&new, &[]).unwrap(), new);
         assert!(record.into_page("# a\n", &[]).is_err());
+    }
+
+    #[test]
+    fn the_summary_counts_found_bugs_and_names_only_the_others() {
+        let bug = |name: &str, missed: Option<&str>| Bug {
+            name: name.into(),
+            about: "It is bad.".into(),
+            area: "kv".into(),
+            finder: Vec::new(),
+            expected_output: String::new(),
+            missed: missed.map(Into::into),
+            patches: Vec::new(),
+        };
+        let found = [("a".to_owned(), Found { seconds: 1.0, says: String::new() })].into();
+        let record = Record { commit: "c".into(), found };
+        assert_eq!(
+            record.summary(&[bug("a", None), bug("b", Some("It is rare.")), bug("c", None)]),
+            "The checkers find 1 of the 3 planted bugs. They miss these:\n\n\
+             - `b`: It is bad. **Why it is missed:** It is rare.\n\
+             - `c`: It is bad. **Why it is missed:** The reason is not known.\n"
+        );
     }
 }

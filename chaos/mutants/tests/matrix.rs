@@ -28,7 +28,7 @@ fn enough_bugs_in_every_area() {
 }
 
 #[test]
-fn the_page_lists_every_bug_and_the_recorded_results() {
+fn every_bug_has_a_recorded_result_and_the_page_names_the_missed_ones() {
     let root = planting::root();
     let bugs = bug::all(&root).unwrap();
     let record = Record::read(&root).unwrap();
