@@ -115,8 +115,13 @@ fn translate(component: &[u8], target: &str, options: Options) -> Result<Vec<u8>
     config.target(target)?;
     let engine = Engine::new(&config)?;
     // wasmtime's compiler has panicked on unusual components. A panic is reported as an error.
-    catch_unwind(AssertUnwindSafe(|| engine.precompile_component(component)))
-        .unwrap_or_else(|_| Err(format_err!("the compiler panicked on this component")))
+    let compile = || {
+        catch_unwind(AssertUnwindSafe(|| engine.precompile_component(component)))
+            .unwrap_or_else(|_| Err(format_err!("the compiler panicked on this component")))
+    };
+    #[cfg(feature = "shared-code")]
+    let compile = || crate::shared_code::get(&engine, component, compile);
+    compile()
 }
 
 /// The target triple of this computer.

@@ -27,6 +27,8 @@ mod frames;
 mod inspect;
 mod interface;
 pub mod limits;
+#[cfg(feature = "shared-code")]
+mod shared_code;
 #[cfg(feature = "compiler")]
 mod survey;
 
