@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use pgraft_servers::{MAJOR_DEFAULT, pg_config};
+use pgraft_servers::{default_major, pg_config};
 
 use crate::planting::LIBRARY;
 
@@ -36,7 +36,7 @@ impl Postgres {
     /// # Errors
     /// If PostgreSQL is missing, or a file cannot be copied.
     pub fn with_extension(tree: &Path, programs: &Path) -> Result<Postgres, String> {
-        let original = pg_config(MAJOR_DEFAULT)?;
+        let original = pg_config(default_major())?;
         let original = original.ancestors().nth(2).ok_or("pg_config lies in no installation")?;
         // Next to the original, hard links are possible.
         let folder = original.with_file_name(format!("mutants-{}", std::process::id()));

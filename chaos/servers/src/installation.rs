@@ -8,9 +8,6 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The major version for tests that do not choose one.
-pub const MAJOR_DEFAULT: u32 = 17;
-
 /// A private PostgreSQL installation with the extension. Only one test of a program uses
 /// installations at a time.
 pub struct Installation {
@@ -28,11 +25,11 @@ static INSTALLATION_LOCK: Mutex<()> = Mutex::new(());
 
 impl Installation {
     /// Uses the major version in the environment variable `PGRAFT_TEST_MAJOR`, or
-    /// [`MAJOR_DEFAULT`].
+    /// [`default_major`].
     pub fn default_major() -> Installation {
         let major = std::env::var("PGRAFT_TEST_MAJOR").ok();
         let major = major.map(|text| text.parse().expect("PGRAFT_TEST_MAJOR=17"));
-        Installation::of(major.unwrap_or(MAJOR_DEFAULT))
+        Installation::of(major.unwrap_or_else(default_major))
     }
 
     /// Uses the given major version.
@@ -200,6 +197,12 @@ pub fn root() -> &'static Path {
     root.expect("this crate lies two folders below the root")
 }
 
+/// The major version for tests that do not choose one: 17, unless scripts/setup has found another.
+pub fn default_major() -> u32 {
+    let text = std::fs::read_to_string(root().join("target/pgrx/major")).unwrap_or_default();
+    text.trim().parse().unwrap_or(17)
+}
+
 /// The path of pg_config that scripts/setup has stored.
 ///
 /// # Errors
@@ -208,7 +211,8 @@ pub fn pg_config(major: u32) -> Result<PathBuf, String> {
     let text = std::fs::read_to_string(root().join("target/pgrx/config.toml")).unwrap_or_default();
     let key = format!("pg{major} = ");
     let line = text.lines().find_map(|line| line.strip_prefix(&key));
-    let line = line.ok_or_else(|| format!("PostgreSQL {major} is missing; run scripts/setup"))?;
+    let line =
+        line.ok_or_else(|| format!("PostgreSQL {major} is missing; run scripts/setup {major}"))?;
     Ok(PathBuf::from(line.trim_matches('"')))
 }
 

@@ -11,7 +11,7 @@ mod poll;
 mod process;
 mod server;
 
-pub use installation::{Installation, MAJOR_DEFAULT, pg_config, root};
+pub use installation::{Installation, default_major, pg_config, root};
 pub use poll::{poll, until};
 pub use process::Process;
 pub use server::{Server, Setting};

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::rc::Rc;
 
-use pgraft_servers::{Installation, MAJOR_DEFAULT, Process, Server};
+use pgraft_servers::{Installation, Process, Server, default_major};
 
 use super::network;
+use crate::origin;
 
 /// The program that runs a node.
 #[derive(Clone, Debug)]
@@ -24,12 +25,16 @@ impl Program {
     /// The program `pgraft` in the same folder as this program.
     ///
     /// # Errors
-    /// If it has not been built.
+    /// If it is not there.
     pub fn pgraft() -> Result<Program, String> {
         let own = std::env::current_exe().map_err(|error| format!("this program: {error}"))?;
         let program = own.with_file_name("pgraft");
         match program.exists() {
             true => Ok(Program::Pgraft(program)),
+            false if origin::is_installed() => Err(format!(
+                "{} is missing; install pgraft and pgraft-compile in the folder of pgraft-chaos",
+                program.display()
+            )),
             false => Err(format!(
                 "{} is missing; run cargo build --package pgraft-node, with --release if this \
                  program was built with it",
@@ -41,11 +46,15 @@ impl Program {
     /// The PostgreSQL of `pg_config`, by default the one from scripts/setup.
     ///
     /// # Errors
-    /// If scripts/setup has not installed it.
+    /// Without `pg_config`, if this program is installed or scripts/setup has not run.
     pub fn postgres(pg_config: Option<&Path>) -> Result<Program, String> {
         match pg_config {
             Some(pg_config) => Ok(Program::Postgres(pg_config.to_owned())),
-            None => pgraft_servers::pg_config(MAJOR_DEFAULT).map(Program::Postgres),
+            None if origin::is_installed() => {
+                let remedy = "pass --pg-config FILE, of a PostgreSQL that has the extension pgraft";
+                Err(format!("--postgres does not know which PostgreSQL to run; {remedy}"))
+            }
+            None => pgraft_servers::pg_config(default_major()).map(Program::Postgres),
         }
     }
 }

@@ -23,7 +23,7 @@ mod writer;
 pub use cluster::{Cluster, free_ports};
 pub use module::{Module, bytea};
 pub use node::Node;
-pub use pgraft_servers::{Installation, MAJOR_DEFAULT, Setting, poll, until};
+pub use pgraft_servers::{Installation, Setting, poll, until};
 pub use psql::Psql;
 pub use server::Server;
 pub use sql::{Sql, SqlFailure};

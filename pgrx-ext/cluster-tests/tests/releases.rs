@@ -76,7 +76,7 @@ fn assert_works(sql: &mut Sql) {
 }
 
 #[test]
-fn the_database_of_each_release_works_before_and_after_the_update() {
+fn postgresql_17_the_database_of_each_release_works_before_and_after_the_update() {
     let installation = Installation::of(17);
     for release in releases() {
         println!("{}", release.display());
@@ -118,7 +118,7 @@ fn assert_lists_and_locks(server: &Server, sql: &mut Sql) {
 }
 
 #[test]
-fn the_first_module_kv_works_and_the_status_names_its_upgrade() {
+fn postgresql_17_the_first_module_kv_works_and_the_status_names_its_upgrade() {
     let installation = Installation::of(17);
     let notice = "SELECT pgraft_status()->>'upgrade'";
     let release = releases().into_iter().find(|release| release.ends_with("b1a6852")).unwrap();
