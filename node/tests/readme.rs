@@ -1,4 +1,4 @@
-//! Runs the `pgraft` commands of the README as they are written there.
+//! Runs the `pgraft` commands of docs/INSTALL.md as they are written there.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The lines in the README's code blocks that start with `pgraft`.
+/// The lines in the page's code blocks that start with `pgraft`.
 fn commands() -> Vec<Vec<String>> {
-    let readme = include_str!("../../README.md");
+    let readme = include_str!("../../docs/INSTALL.md");
     let mut fenced = false;
     let mut found = Vec::new();
     for line in readme.lines() {
@@ -20,7 +20,7 @@ fn commands() -> Vec<Vec<String>> {
     found
 }
 
-/// Splits a line into words like a shell. Supports only what the README uses: spaces and double
+/// Splits a line into words like a shell. Supports only what the page uses: spaces and double
 /// quotes.
 fn words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
@@ -50,12 +50,12 @@ impl Drop for KillOnDrop {
 }
 
 #[test]
-fn the_commands_of_the_readme_work_as_written() {
+fn the_commands_of_the_page_work_as_written() {
     let folder = tempfile::tempdir().unwrap();
     let mut commands = commands().into_iter();
     let serve = commands.next().unwrap();
     assert_eq!(serve[1], "node", "the first command starts a node");
-    // The README's port may be in use on this computer, so it is replaced.
+    // The page's port may be in use on this computer, so it is replaced.
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let free = |word: &String| word.replace(":7001", &format!(":{port}"));
     let serve: Vec<String> = serve.iter().map(free).collect();
@@ -75,7 +75,7 @@ fn the_commands_of_the_readme_work_as_written() {
         assert!(!out.is_empty(), "{words:?} printed nothing");
         ran += 1;
     }
-    assert!(ran >= 8, "only {ran} commands were found in the README");
+    assert!(ran >= 8, "only {ran} commands were found in the page");
 }
 
 fn text(bytes: &[u8]) -> String {

@@ -1,9 +1,10 @@
-//! Runs the statements and settings from README.md and docs/MACHINES.md.
+//! Runs the statements and settings from README.md, docs/INSTALL.md and docs/MACHINES.md.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
 use pgraft_cluster_tests::{Cluster, Installation, Module, Server, free_ports, until};
 
 const README: &str = include_str!("../../../README.md");
+const INSTALL: &str = include_str!("../../../docs/INSTALL.md");
 const TUTORIAL: &str = include_str!("../../../docs/MACHINES.md");
 
 /// The lines of a code block, from the line that begins with `first`.
@@ -16,22 +17,25 @@ fn block(page: &str, first: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_statements_of_the_readme_work_as_written() {
+fn the_statements_of_the_readme_and_the_installation_work_as_written() {
     let cluster = Cluster::start(3);
     cluster.leader();
     cluster.connect(1).run("CREATE DATABASE readme").unwrap();
     let mut sql = cluster.servers[1].try_connect("readme").unwrap();
-    let statements = block(README, "CREATE EXTENSION");
+    let statements = block(INSTALL, "CREATE EXTENSION");
     for statement in &statements {
         sql.run(statement).unwrap();
     }
     assert!(statements.len() >= 8, "only {statements:?}");
+    let first_use = README.split('`').find(|code| code.starts_with("SELECT ")).unwrap();
+    sql.run(first_use).unwrap();
+    assert_eq!(sql.get("app/config").unwrap().as_deref(), Some("on"));
 }
 
 #[test]
-fn the_settings_of_the_readme_work_as_written() {
+fn the_settings_of_the_installation_work_as_written() {
     let installation = Installation::default_major();
-    let lines = block(README, "shared_preload_libraries");
+    let lines = block(INSTALL, "shared_preload_libraries");
     let mut settings: Vec<(String, String)> = lines
         .iter()
         .map(|line| {
@@ -39,7 +43,7 @@ fn the_settings_of_the_readme_work_as_written() {
             (name.to_owned(), value.trim_matches('\'').to_owned())
         })
         .collect();
-    // Replaces the addresses and the folder of the README, which may be in use on this computer.
+    // Replaces the addresses and the folder of the page, which may be in use on this computer.
     let port = free_ports(1)[0];
     for (_, value) in &mut settings {
         *value = value.replace("0.0.0.0", "127.0.1.11").replace("10.0.1.", "127.0.1.");
