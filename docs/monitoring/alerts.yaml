@@ -1,5 +1,5 @@
 # Alert rules for Prometheus: something that an administrator should look at, and what to do.
-# docs/METRICS.md describes the metrics. Change "pgraft" in the first two rules to the name of your job.
+# docs/OPERATIONS.md describes the metrics. Change "pgraft" in the first two rules to the name of your job.
 groups:
   - name: pgraft
     rules:

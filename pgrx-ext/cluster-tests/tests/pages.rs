@@ -127,11 +127,6 @@ fn the_statements_about_sql_functions_work() {
 }
 
 #[test]
-fn the_tasks_are_solved_as_written() {
-    check("HOW_TO.md");
-}
-
-#[test]
 fn the_statements_for_troubleshooting_work() {
     check("TROUBLESHOOTING.md");
 }

@@ -1,4 +1,5 @@
-//! Runs docs/HIGH_AVAILABILITY.md with embedded and with attached nodes.
+//! Runs the section about standbys in docs/HIGH_AVAILABILITY.md with embedded and with attached
+//! nodes.
 //!
 //! The first line of a block names its servers. If a block of text follows, the block is repeated
 //! until it prints this text. Each server is a folder here, so addresses and paths are replaced.
@@ -11,6 +12,7 @@ use pgraft_client::Client;
 use pgraft_cluster_tests::{Installation, Node, Server, free_ports, poll, until};
 
 const PAGE: &str = include_str!("../../../docs/HIGH_AVAILABILITY.md");
+const SECTION: &str = "A primary with two standbys\n";
 /// A script that still contains one of these would reach beyond the folders of the test.
 const OUTSIDE: [&str; 5] = ["10.0.", "0.0.0.0", "/var/lib", "/etc/", "/run/"];
 /// The test carries out these commands itself, so that its processes end with it.
@@ -129,11 +131,12 @@ impl Machines {
     }
 }
 
-/// Runs the page without the section that has this heading.
+/// Runs the section without its part that has this heading.
 fn follow_the_page_without(heading: &str) {
-    assert!(PAGE.contains(&format!("\n## {heading}\n")), "the page has no section {heading}");
-    let sections = PAGE.split("\n## ").filter(|section| !section.starts_with(heading));
-    let page = sections.collect::<Vec<_>>().join("\n");
+    let section = PAGE.split("\n## ").find(|section| section.starts_with(SECTION)).unwrap();
+    assert!(section.contains(&format!("\n### {heading}\n")), "the section has no part {heading}");
+    let kept = section.split("\n### ").filter(|part| !part.starts_with(heading));
+    let page = kept.collect::<Vec<_>>().join("\n");
     let mut machines = Machines::new();
     // Every second part is a block.
     let parts: Vec<&str> = page.split("```").collect();

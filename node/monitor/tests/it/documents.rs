@@ -23,9 +23,11 @@ fn exported() -> BTreeSet<(String, String)> {
         .collect()
 }
 
-/// The rows of the tables in docs/OPERATIONS.md: name, type, unit and meaning.
+/// The rows of the table of metrics in docs/OPERATIONS.md: name, type, unit and meaning.
 fn documented(page: &str) -> Vec<Vec<String>> {
-    let rows = page.lines().filter(|line| line.starts_with("| `") && !line.starts_with("| `/"));
+    let (_, section) = page.split_once("\n### Metrics\n").unwrap();
+    let lines = section.lines().take_while(|line| !line.starts_with('#'));
+    let rows = lines.filter(|line| line.starts_with("| `"));
     rows.map(|row| {
         let cells = row.trim_matches('|').split('|');
         cells.map(|cell| cell.trim().trim_matches('`').to_owned()).collect()
@@ -65,7 +67,7 @@ fn values<'a>(json: &'a serde_json::Value, key: &str, found: &mut Vec<&'a str>) 
 
 #[test]
 fn the_page_describes_all_metrics_and_no_others() {
-    let rows = documented(&document("METRICS.md"));
+    let rows = documented(&document("OPERATIONS.md"));
     let described: BTreeSet<(String, String)> =
         rows.iter().map(|row| (row[0].clone(), row[1].clone())).collect();
     assert_eq!(described, exported());
