@@ -160,14 +160,15 @@ fn views(sql: &mut Sql) -> String {
 fn settings(sql: &mut Sql) -> String {
     let mut page = page_header(
         "All settings",
-        "This page lists all settings in `postgresql.conf`. [SETTINGS.md](../SETTINGS.md) explains \
-         the\nimportant ones.",
+        "This page lists all settings in `postgresql.conf`. \
+         [INSTALL.md](../INSTALL.md#settings) explains the\nimportant ones.",
     );
     page += "\n| setting | default | allowed | changes with | meaning |\n";
     page += "| --- | --- | --- | --- | --- |\n";
     let statement = "SELECT format('| `%s` | %s | %s | %s | %s |', name,
             CASE boot_val WHEN '' THEN 'none' ELSE concat_ws(' ', '`' || boot_val || '`', unit) END,
-            coalesce(array_to_string(enumvals, ', '), min_val || ' to ' || max_val, 'text'),
+            coalesce(array_to_string(enumvals, ', '), min_val || ' to ' || max_val,
+                CASE vartype WHEN 'bool' THEN 'on, off' ELSE 'text' END),
             CASE context
                 WHEN 'postmaster' THEN 'restart' WHEN 'sighup' THEN 'reload' ELSE '`SET`' END,
             concat_ws(' ', short_desc, nullif(extra_desc, '')))
