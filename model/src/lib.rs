@@ -40,6 +40,7 @@ pub mod driver;
 pub mod machine;
 pub mod report;
 pub mod search;
+pub mod stack;
 pub mod store;
 
 use search::ListedModel;

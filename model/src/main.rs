@@ -1,6 +1,7 @@
 //! The program `pgraft-model`: lists the models, checks them, or shows one in a browser.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
@@ -8,6 +9,10 @@ use pgraft_model::bounds::{Bounds, Search};
 use pgraft_model::machine::{self, file::MachineFile};
 use pgraft_model::report::{End, Expected, Report};
 use pgraft_model::search::ListedModel;
+use pgraft_model::stack::with_large_stacks;
+
+/// The page of a checkout to which `check --record` writes.
+const RESULTS_PAGE: &str = "docs/BENCHMARKS.md";
 
 /// Checks the shipped replica, store and machines with a model checker.
 #[derive(Parser)]
@@ -28,7 +33,7 @@ enum Command {
         names: Vec<String>,
         #[command(flatten)]
         limits: Limits,
-        /// Writes the results to the table in docs/TESTING.md.
+        /// Writes the results to the table in docs/BENCHMARKS.md; needs a checkout of pgraft.
         #[arg(long)]
         record: bool,
     },
@@ -98,7 +103,7 @@ impl Limits {
 }
 
 fn main() -> ExitCode {
-    match carry_out(Arguments::parse().command) {
+    match with_large_stacks(|| carry_out(Arguments::parse().command)) {
         Ok(code) => code,
         Err(what) => {
             eprintln!("error: {what}");
@@ -146,20 +151,28 @@ fn check(names: &[String], limits: &Limits, record: bool) -> Result<ExitCode, St
         [all] if all == "all" => pgraft_model::models(),
         names => names.iter().map(|name| pgraft_model::find(name)).collect::<Result<_, _>>()?,
     };
+    let page = record.then(results_page).transpose()?;
     let mut code = ExitCode::SUCCESS;
     for model in models {
         let report = (model.check)(&limits.apply_to(&model.default_bounds));
         if print_result(&report, model.expected) != ExitCode::SUCCESS {
             code = ExitCode::FAILURE;
         }
-        if record {
-            let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/TESTING.md");
-            let page = std::fs::read_to_string(path).map_err(|why| format!("{path}: {why}"))?;
-            let written = std::fs::write(path, report.record_on(&page));
-            written.map_err(|why| format!("{path}: {why}"))?;
+        if let Some(page) = &page {
+            std::fs::read_to_string(page)
+                .and_then(|text| std::fs::write(page, report.record_on(&text)))
+                .map_err(|why| format!("{}: {why}", page.display()))?;
         }
     }
     Ok(code)
+}
+
+/// Finds the page of results in the checkout that contains the current folder.
+fn results_page() -> Result<PathBuf, String> {
+    let here = std::env::current_dir().map_err(|why| format!("the current folder: {why}"))?;
+    let checkout = here.ancestors().find(|folder| folder.join("model/src/report.rs").is_file());
+    let page = checkout.map(|checkout| checkout.join(RESULTS_PAGE));
+    page.ok_or_else(|| format!("--record writes to {RESULTS_PAGE}: run it in a checkout of pgraft"))
 }
 
 /// Prints the report and the verdict.

@@ -9,7 +9,8 @@ use std::process::{Child, Command, Output, Stdio};
 const PROGRAM: &str = env!("CARGO_BIN_EXE_pgraft-model");
 
 fn run(arguments: &[&str]) -> Output {
-    Command::new(PROGRAM).args(arguments).output().unwrap()
+    // An installed program does not get the large stacks of .cargo/config.toml.
+    Command::new(PROGRAM).args(arguments).env("RUST_MIN_STACK", "65536").output().unwrap()
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -65,6 +66,14 @@ fn an_unknown_name_prints_the_list_of_models() {
     }
 }
 
+#[test]
+fn results_are_recorded_only_in_a_checkout() {
+    let mut program = Command::new(PROGRAM);
+    let output = program.args(["check", "all", "--record"]).current_dir("/").output().unwrap();
+    assert_eq!(output.status.code(), Some(2));
+    assert!(text(&output.stderr).contains("run it in a checkout"), "{}", text(&output.stderr));
+}
+
 /// Writes the example machine to a file and returns its path.
 fn counter(folder: &tempfile::TempDir) -> String {
     let counter = pgraft_test_modules::test_module("counter");
@@ -77,7 +86,7 @@ fn counter(folder: &tempfile::TempDir) -> String {
 fn machine_out_of_a_file_is_checked() {
     let folder = tempfile::tempdir().unwrap();
     let (module, commands) = (counter(&folder), folder.path().join("commands"));
-    std::fs::write(&commands, "a,!half\n\n!panic,0x61\n").unwrap();
+    std::fs::write(&commands, "a,!half\n\n!panic,0x61,!deep\n").unwrap();
     let commands = commands.to_str().unwrap();
     let output = run(&["machine", &module, "--client", "b", "--commands", commands, "--no-hosts"]);
     let printed = text(&output.stdout);
