@@ -42,7 +42,7 @@ pub(crate) fn run(arguments: &RunArguments) -> Result<bool, String> {
     let scenario = Scenario::find(&arguments.scenario).map_err(|error| error.to_string())?;
     let seed = arguments.seed.unwrap_or_else(Seed::fresh);
     let suite = suite(&arguments.machine)?;
-    let repeat = format!("{}  (commit {})", suite.repeats(&scenario.name, seed), suite.commit);
+    let repeat = format!("{}  ({})", suite.repeats(&scenario.name, seed), suite.build());
     println!("{repeat}");
     let case = suite.case(&scenario, seed);
     println!("{}", case.plan);
@@ -81,6 +81,11 @@ pub(crate) fn real(arguments: &RealArguments) -> Result<bool, String> {
         .and_then(|found| found.resized(arguments.nodes, arguments.seconds))
         .map_err(|error| error.to_string())?;
     let scenario = real::adapt_to_real_nodes(scenario, is_ours);
+    let program = match (is_ours && !arguments.check, arguments.postgres) {
+        (true, false) => Some(Program::pgraft()?),
+        (true, true) => Some(Program::postgres(arguments.pg_config.as_deref())?),
+        (false, _) => None,
+    };
     if is_ours {
         real::enter()?;
     }
@@ -103,10 +108,9 @@ pub(crate) fn real(arguments: &RealArguments) -> Result<bool, String> {
         history: arguments.history.as_deref(),
     };
     let watch = Stopwatch::start();
-    let Outcome { events, log, replays } = match (is_ours, arguments.postgres) {
-        (true, false) => real::run(&input, &Program::pgraft()?)?,
-        (true, true) => real::run(&input, &Program::postgres(arguments.pg_config.as_deref())?)?,
-        (false, _) => {
+    let Outcome { events, log, replays } = match &program {
+        Some(program) => real::run(&input, program)?,
+        None => {
             let events = real::test_running_cluster(&input, &arguments.target)?;
             Outcome { events, log: String::new(), replays: Vec::new() }
         }
@@ -204,7 +208,7 @@ fn read_case(file: &Path) -> Result<(Scenario, RunCase), String> {
 
 fn repeats_file(command: &str, file: &Path, suite: &Suite) -> String {
     let (program, options) = (suite.program(command), &suite.machine_options);
-    format!("{program} {}{options}  (commit {})", file.display(), suite.commit)
+    format!("{program} {}{options}  ({})", file.display(), suite.build())
 }
 
 fn repeats_real(suite: &Suite, arguments: &RealArguments, seed: Seed) -> String {
@@ -220,7 +224,7 @@ fn repeats_real(suite: &Suite, arguments: &RealArguments, seed: Seed) -> String 
         let sockets = arguments.target.iter().map(|socket| socket.display().to_string());
         words += &format!(" --target {}", sockets.collect::<Vec<String>>().join(","));
     }
-    format!("{words}  (commit {})", suite.commit)
+    format!("{words}  ({})", suite.build())
 }
 
 fn write(file: &Path, text: &str) -> Result<(), String> {

@@ -24,6 +24,7 @@ mod clients;
 mod journal;
 pub mod judging;
 pub mod modules;
+pub mod origin;
 pub mod plan;
 pub mod progress;
 pub mod real;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use pgraft_chaos::origin::failures_folder;
 use pgraft_chaos::seed::Seed;
 
 /// Tests whole clusters of real nodes under simulated or real faults.
@@ -68,7 +69,7 @@ struct RealArguments {
     /// SQL; needs root.
     #[arg(long)]
     postgres: bool,
-    /// The program pg_config of this PostgreSQL [default: PostgreSQL 17 from scripts/setup].
+    /// The program pg_config of this PostgreSQL [default: in a checkout, that of scripts/setup].
     #[arg(long, value_name = "FILE", requires = "postgres")]
     pg_config: Option<PathBuf>,
     /// Tests a cluster that is already running, without faults: the client sockets of its nodes.
@@ -86,7 +87,7 @@ struct RealArguments {
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
     /// If the run fails, saves its files in a new subfolder of this folder.
-    #[arg(long, default_value = "target/chaos", value_name = "FOLDER")]
+    #[arg(long, default_value_os_t = failures_folder(), value_name = "FOLDER")]
     keep: PathBuf,
 }
 
@@ -115,7 +116,7 @@ struct RunArguments {
     #[arg(long, default_value_t = 200, value_name = "RUNS")]
     shrink: u64,
     /// If the run fails, saves its files in a new subfolder of this folder.
-    #[arg(long, default_value = "target/chaos", value_name = "FOLDER")]
+    #[arg(long, default_value_os_t = failures_folder(), value_name = "FOLDER")]
     keep: PathBuf,
 }
 
@@ -141,7 +142,7 @@ struct SweepArguments {
     #[arg(long, default_value_t = 50, value_name = "RUNS")]
     shrink: u64,
     /// Saves the files of each failed run in a new subfolder of this folder.
-    #[arg(long, default_value = "target/chaos", value_name = "FOLDER")]
+    #[arg(long, default_value_os_t = failures_folder(), value_name = "FOLDER")]
     keep: PathBuf,
 }
 
@@ -166,7 +167,7 @@ struct ShrinkArguments {
     #[arg(long, default_value_t = 1_000)]
     runs: u64,
     /// Saves the result in a new subfolder of this folder.
-    #[arg(long, default_value = "target/chaos", value_name = "FOLDER")]
+    #[arg(long, default_value_os_t = failures_folder(), value_name = "FOLDER")]
     keep: PathBuf,
 }
 
@@ -184,8 +185,8 @@ struct JudgeArguments {
     json: bool,
 }
 
-fn main() -> ExitCode {
-    let passed = match Arguments::parse().command {
+fn carry_out(command: Command) -> Result<bool, String> {
+    match command {
         Command::List => {
             commands::list();
             Ok(true)
@@ -196,6 +197,16 @@ fn main() -> ExitCode {
         Command::Replay(arguments) => commands::replay(&arguments),
         Command::Shrink(arguments) => commands::shrink(&arguments),
         Command::Judge(arguments) => commands::judge(&arguments),
+    }
+}
+
+fn main() -> ExitCode {
+    let command = Arguments::parse().command;
+    // Modules run on this thread. The stack of the main thread depends on `ulimit -s`.
+    let builder = std::thread::Builder::new().stack_size(2 * pgraft_host::STACK_BYTES_MAX);
+    let passed = match builder.spawn(move || carry_out(command)) {
+        Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+        Err(why) => Err(format!("cannot start a thread: {why}")),
     };
     match passed {
         Ok(true) => ExitCode::SUCCESS,

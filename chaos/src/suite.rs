@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +17,7 @@ use pgraft_judge::{Judgement, Rank};
 
 use crate::judging;
 use crate::modules::Modules;
+use crate::origin;
 use crate::plan::budget::Budget;
 use crate::plan::{Plan, RunCase, draw};
 use crate::progress::Stopwatch;
@@ -87,7 +87,7 @@ impl Suite {
             modules: Modules::built_in(),
             custom_machine: None,
             machine_options: String::new(),
-            commit: source_commit(),
+            commit: origin::commit(),
         }
     }
 
@@ -113,7 +113,7 @@ impl Suite {
             workload: Box::new(move || Box::new(templates.clone())),
         };
         let machine_options = String::new();
-        let commit = source_commit();
+        let commit = origin::commit();
         Suite { modules, custom_machine: Some(custom_machine), machine_options, commit }
     }
 
@@ -124,7 +124,12 @@ impl Suite {
 
     /// The first words of a shell command that runs a subcommand of this program.
     pub fn program(&self, command: &str) -> String {
-        format!("cargo run --release -p pgraft-chaos -- {command}")
+        format!("{} {command}", origin::program())
+    }
+
+    /// The commit or version of this program, for the line that repeats a run.
+    pub fn build(&self) -> String {
+        origin::build(&self.commit)
     }
 
     /// The case that the seed gives for a scenario.
@@ -283,21 +288,4 @@ fn history_until(
 fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic").to_owned()
-}
-
-/// The first twelve digits of the commit of the source tree, followed by `+` if tracked files have
-/// changed since. `unknown` outside of a git checkout. A seed repeats a run only with the same
-/// commit.
-fn source_commit() -> String {
-    let git = |arguments: &[&str]| {
-        let here = env!("CARGO_MANIFEST_DIR");
-        let output = Command::new("git").args(arguments).current_dir(here).output().ok()?;
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
-    };
-    let changed = git(&["status", "--porcelain", "--untracked-files=no"]);
-    match (git(&["rev-parse", "--short=12", "HEAD"]), changed) {
-        (Some(commit), Some(changed)) if changed.is_empty() => commit,
-        (Some(commit), _) => commit + "+",
-        (None, _) => "unknown".to_owned(),
-    }
 }

@@ -47,7 +47,7 @@ fn a_run_is_judged_now_and_later_and_shown() {
     let text = printed(&output);
     assert!(output.status.success(), "{text}");
     let (first, last) = (text.lines().next().unwrap(), text.lines().last().unwrap());
-    assert!(first.contains("-- run quiet --seed 7  (commit "), "{first}");
+    assert!(first.contains("pgraft-chaos run quiet --seed 7  ("), "{first}");
     assert_eq!(first, last);
     assert!(text.contains("PASSED ("), "{text}");
     assert!(fs::read_to_string(&log).unwrap().contains("leader"));
@@ -148,8 +148,29 @@ fn a_history_of_real_nodes_needs_no_marks_of_the_simulation() {
 fn the_command_that_repeats_a_test_names_the_target() {
     let output = program(&["real", "--target", "n1.sock,n2.sock", "--seed", "3"]);
     let text = printed(&output);
-    let expected = "-- real outages --seed 3 --target n1.sock,n2.sock  (commit ";
+    let expected = "pgraft-chaos real outages --seed 3 --target n1.sock,n2.sock  (";
     assert!(text.contains(expected), "{text}");
+}
+
+#[test]
+fn an_installed_program_does_not_use_the_checkout() {
+    let folder = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    fs::hard_link(env!("CARGO_BIN_EXE_pgraft-chaos"), folder.path().join("pgraft-chaos")).unwrap();
+    for (arguments, expected) in [
+        (&["real", "--postgres"][..], "pass --pg-config FILE"),
+        (&["real"], "install pgraft and pgraft-compile in the folder of pgraft-chaos"),
+        (&["run", "--help"], "[default: pgraft-chaos-failures]"),
+        (
+            &["real", "--target", "n1.sock", "--seed", "3"],
+            "\npgraft-chaos real outages --seed 3 --target n1.sock  (version ",
+        ),
+    ] {
+        let mut program = Command::new("pgraft-chaos");
+        program.env("PATH", folder.path()).current_dir(&folder);
+        let output = program.args(arguments).output().unwrap();
+        let text = format!("\n{}{}", printed(&output), String::from_utf8_lossy(&output.stderr));
+        assert!(text.contains(expected), "{arguments:?}: {text}");
+    }
 }
 
 #[test]

@@ -45,7 +45,7 @@ pub(crate) fn sweep(arguments: &SweepArguments) -> Result<bool, String> {
         arguments.scenarios.iter().map(find).collect::<Result<_, _>>()?
     };
     let suite = super::suite(&arguments.machine)?;
-    let repeat = format!("{}  (commit {})", repeats(arguments, &suite, first), suite.commit);
+    let repeat = format!("{}  ({})", repeats(arguments, &suite, first), suite.build());
     println!("{repeat}");
     let mut sweep = Sweep {
         arguments,

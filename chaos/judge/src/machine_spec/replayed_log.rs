@@ -2,7 +2,7 @@
 //! the expected outcome of each command and the state of each machine after each entry.
 //!
 //! Sessions, repetitions, wake-ups and effects are implemented here a second time, following
-//! docs/INTERNALS.md. The host's code is not used, because the replay checks it.
+//! docs/MACHINES.md and docs/FORMATS.md. The host's code is not used, because the replay checks it.
 //!
 //! The history does not record which effect a configuration change carried out. The replay
 //! therefore keeps every possible state of a machine until an outcome shows which one is right.
