@@ -221,7 +221,8 @@ fn run_check_program(command: &str, rest: ForwardedArguments) -> Result<(), Erro
     let program = sibling.unwrap_or_else(|| PathBuf::from(CHECK_PROGRAM));
     let error = std::process::Command::new(&program).arg(command).args(rest.arguments).exec();
     Err(Error::Other(format!(
-        "run {}: {error} (it comes with pgraft, as a program of its own beside this one)",
+        "run {}: {error}; install {CHECK_PROGRAM} in the folder of pgraft or in PATH \
+         (see docs/INSTALL.md)",
         program.display()
     )))
 }

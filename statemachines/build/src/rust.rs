@@ -98,7 +98,7 @@ impl Rust {
             .arg("--target-dir")
             .arg(target)
             .envs(PROFILE.iter().copied())
-            .env("CARGO_ENCODED_RUSTFLAGS", flags(&package)?.join("\x1f"));
+            .env("CARGO_ENCODED_RUSTFLAGS", flags(&package, &self.project)?.join("\x1f"));
         let output = run("cargo", cargo)?;
         let core = artifact(&output.stdout, &self.project)
             .ok_or_else(|| self.error("cargo succeeded, but did not create a .wasm file"))?;
@@ -203,17 +203,17 @@ fn artifact(messages: &[u8], project: &Path) -> Option<PathBuf> {
 
 /// Returns the compiler flags: a small stack, and replacements for all local paths in panic
 /// messages.
-fn flags(package: &Package) -> Result<Vec<String>, Error> {
+fn flags(package: &Package, project: &Path) -> Result<Vec<String>, Error> {
     let rustc = env::var_os("RUSTC").unwrap_or("rustc".into());
-    let sysroot = rustc_output(&rustc, &["--print", "sysroot"])?;
-    let version = rustc_output(&rustc, &["-vV"])?;
+    let sysroot = rustc_output(&rustc, project, &["--print", "sysroot"])?;
+    let version = rustc_output(&rustc, project, &["-vV"])?;
     let commit = version.lines().find_map(|line| line.strip_prefix("commit-hash: "));
     let installed = Path::new(&sysroot).join("lib/rustlib").join(TARGET);
     if !installed.exists() {
         return Err(Error::NoTool {
             tool: "the target wasm32-unknown-unknown of Rust",
             why: format!("{} does not exist", installed.display()),
-            get: format!("rustup target add {TARGET}"),
+            get: format!("run `rustup target add {TARGET}` in {}", project.display()),
         });
     }
     let mut flags = vec![format!("-Clink-arg=-zstack-size={STACK_BYTES}")];
@@ -233,14 +233,15 @@ fn flags(package: &Package) -> Result<Vec<String>, Error> {
     Ok(flags)
 }
 
-fn cargo_home() -> Option<PathBuf> {
+pub(crate) fn cargo_home() -> Option<PathBuf> {
     let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".cargo"));
     env::var_os("CARGO_HOME").map(PathBuf::from).or_else(home)
 }
 
-fn rustc_output(rustc: &OsString, arguments: &[&str]) -> Result<String, Error> {
+/// Runs rustc in the folder of the project, because rustup chooses the toolchain by the folder.
+fn rustc_output(rustc: &OsString, project: &Path, arguments: &[&str]) -> Result<String, Error> {
     let mut command = Command::new(rustc);
-    command.args(arguments);
+    command.args(arguments).current_dir(project);
     Ok(String::from_utf8_lossy(&run("rustc", command)?.stdout).trim().to_owned())
 }
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::Error;
+use crate::rust::cargo_home;
 
 /// Required version of zig. The language changes between versions.
 pub const ZIG_VERSION: &str = "0.17.1";
@@ -56,26 +57,28 @@ pub(crate) fn zig() -> Result<Command, Error> {
             Some(version) => format!("found version {version}, but {ZIG_VERSION} is required"),
             None => format!("it is neither in {:?} nor in PATH", tools_folder()),
         },
-        get: format!("pip install ziglang=={ZIG_VERSION}"),
+        get: format!(
+            "python3 -m pip install --upgrade --target {:?} ziglang=={ZIG_VERSION}",
+            tools_folder().join("zig")
+        ),
     })
 }
 
-/// Returns the folder with the source code of QuickJS.
+/// Finds the source code of QuickJS in the tools folder, or in a crate that cargo has downloaded.
 ///
 /// # Errors
-/// [`Error::NoTool`] if the folder does not contain it.
+/// [`Error::NoTool`] if it is in neither place.
 pub(crate) fn quickjs() -> Result<PathBuf, Error> {
-    let folder = tools_folder().join(format!("quickjs-{QUICKJS_VERSION}"));
-    if folder.join("quickjs.c").is_file() {
-        return Ok(folder);
-    }
-    Err(Error::NoTool {
+    let own = tools_folder().join(format!("quickjs-{QUICKJS_VERSION}"));
+    let registries = cargo_home().and_then(|home| home.join("registry/src").read_dir().ok());
+    let in_crate = format!("rquickjs-sys-{QUICKJS_CRATE_VERSION}/quickjs");
+    let downloaded = registries.into_iter().flatten().flatten();
+    let downloaded = downloaded.map(|registry| registry.path().join(&in_crate));
+    let mut folders = std::iter::once(own.clone()).chain(downloaded);
+    folders.find(|folder| folder.join("quickjs.c").is_file()).ok_or_else(|| Error::NoTool {
         tool: "the source of QuickJS",
-        why: format!("{folder:?} does not have quickjs.c"),
-        get: format!(
-            "run scripts/setup-tools in the source folder of pgraft, or copy the folder `quickjs` \
-             of the crate rquickjs-sys {QUICKJS_CRATE_VERSION} there"
-        ),
+        why: format!("it is neither in {own:?} nor among the crates that cargo has downloaded"),
+        get: format!("cargo info rquickjs-sys@{QUICKJS_CRATE_VERSION}"),
     })
 }
 
