@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use pgraft_chaos::progress::Ticker;
 use pgraft_host::{LoadedModules, Manifest, Place, Specification, hex};
 use pgraft_model::machine::Module;
 
@@ -29,7 +30,11 @@ impl Candidate {
     pub fn read(path: &Path, name: &str) -> Result<Candidate, String> {
         let shown = path.display();
         let guest = std::fs::read(path).map_err(|why| format!("{shown}: {why}"))?;
-        Candidate::of(path, name, &guest).map_err(|why| format!("{shown}: {why}"))
+        let mut ticker = Ticker::new();
+        ticker.show(&format!("compiling {shown}"));
+        let candidate = Candidate::of(path, name, &guest);
+        ticker.end();
+        candidate.map_err(|why| format!("{shown}: {why}"))
     }
 
     fn of(path: &Path, name: &str, guest: &[u8]) -> Result<Candidate, String> {

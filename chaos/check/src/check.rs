@@ -2,6 +2,8 @@
 
 pub mod faults;
 pub mod orders;
+pub mod sequences;
+pub mod shortest;
 
 use std::fs;
 use std::io::Write;
@@ -12,6 +14,7 @@ use pgraft_chaos::scenario::Scenario;
 use pgraft_chaos::seed::Seed;
 
 use self::faults::{Clusters, SCENARIOS};
+use self::shortest::Reducer;
 use crate::candidate::Candidate;
 use crate::operations::Operations;
 use crate::project::Project;
@@ -40,8 +43,8 @@ pub struct Arguments {
     /// The first seed; the others follow it [default: random].
     #[arg(long)]
     pub seed: Option<Seed>,
-    /// Run only this part: facts, orders, or the name of a scenario (see `pgraft-chaos list`). May
-    /// be repeated.
+    /// Run only this part: facts, sequences, orders, or the name of a scenario (see `pgraft-chaos
+    /// list`). May be repeated.
     #[arg(long, value_name = "PART")]
     pub only: Vec<String>,
     /// Maximum number of runs for reducing a failure to its smallest case; 0 turns this off.
@@ -55,7 +58,7 @@ pub struct Arguments {
     pub out: Option<PathBuf>,
 }
 
-/// Checks a module. Returns whether everything passed.
+/// Checks a module, up to the first part that fails. Returns whether everything passed.
 ///
 /// # Errors
 /// When the check could not run. The error is a message for the user.
@@ -91,27 +94,9 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
         let part = upgrade::check(&old, &candidate, &operations, seed, UPGRADE_ENTRIES, &repeat)?;
         printer.add(part).map_err(output_error)?;
     }
-    let time = Duration::from_secs(arguments.seconds);
-    if parts.orders {
-        let limits = orders::Limits { rounds: 2 * arguments.seeds, time: time / 4 };
-        let repeat = format!(
-            "{reproduce} --only {} --seed {seed} --seeds {}",
-            orders::NAME,
-            arguments.seeds
-        );
-        let part = orders::check(&candidate, &operations, seed, limits, repeat)?;
-        printer.add(part).map_err(output_error)?;
-    }
-    if !parts.scenarios.is_empty() {
-        let mut clusters = Clusters::new(&candidate, &operations, &folder, &reproduce)?;
-        let scenarios: Vec<&str> = parts.scenarios.iter().map(String::as_str).collect();
-        let Arguments { seeds, shrink, .. } = *arguments;
-        let limits = faults::Limits { seed, seeds, time, shrink };
-        clusters.check(&scenarios, limits, &mut printer)?;
-        if !clusters.outcomes.is_empty() {
-            printer.add(clusters.outcomes.part()).map_err(output_error)?;
-        }
-    }
+    let subject =
+        Subject { candidate: &candidate, operations: &operations, seed, reproduce: &reproduce };
+    subject.search(arguments, &parts, &folder, &mut printer)?;
     if !candidate.has_invariant {
         let says = facts::invariant(&candidate);
         printer
@@ -129,6 +114,53 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     printer.end().map_err(output_error)
 }
 
+/// The input of the parts that search for a failure.
+struct Subject<'a> {
+    candidate: &'a Candidate,
+    operations: &'a Operations,
+    seed: Seed,
+    reproduce: &'a str,
+}
+
+impl Subject<'_> {
+    /// Runs these parts, the fastest first.
+    fn search(
+        &self,
+        arguments: &Arguments,
+        parts: &Parts,
+        folder: &Path,
+        printer: &mut VerdictPrinter<'_>,
+    ) -> Result<(), String> {
+        let Subject { candidate, operations, seed, reproduce } = *self;
+        let Arguments { seeds, shrink, seconds, .. } = *arguments;
+        let output_error = |why: std::io::Error| format!("standard output: {why}");
+        let time = Duration::from_secs(seconds);
+        let reducer = Reducer::new(&candidate.function, operations, seed, shrink > 0);
+        let reducer = reducer.map_err(|why| why.to_string())?;
+        if parts.sequences && candidate.has_invariant && !printer.has_failed() {
+            let repeat = format!("{reproduce} --only {} --seed {seed}", sequences::NAME);
+            let part = sequences::check(&reducer, operations, seed, repeat);
+            printer.add(part.map_err(|why| why.to_string())?).map_err(output_error)?;
+        }
+        if parts.orders && !printer.has_failed() {
+            let limits = orders::Limits { rounds: 2 * seeds, time: time / 4 };
+            let only = orders::NAME;
+            let repeat = format!("{reproduce} --only {only} --seed {seed} --seeds {seeds}");
+            let part = orders::check(candidate, &reducer, operations, seed, limits, repeat)?;
+            printer.add(part).map_err(output_error)?;
+        }
+        if !parts.scenarios.is_empty() && !printer.has_failed() {
+            let mut clusters = Clusters::new(candidate, &reducer, operations, folder, reproduce)?;
+            let scenarios: Vec<&str> = parts.scenarios.iter().map(String::as_str).collect();
+            clusters.check(&scenarios, faults::Limits { seed, seeds, time, shrink }, printer)?;
+            if !clusters.outcomes.is_empty() {
+                printer.add(clusters.outcomes.part()).map_err(output_error)?;
+            }
+        }
+        Ok(())
+    }
+}
+
 /// The command that repeats the check, without the seed.
 fn reproduce(project: &Project, operations: &Operations) -> String {
     format!(
@@ -140,6 +172,7 @@ fn reproduce(project: &Project, operations: &Operations) -> String {
 
 struct Parts {
     facts: bool,
+    sequences: bool,
     orders: bool,
     scenarios: Vec<String>,
 }
@@ -148,19 +181,21 @@ impl Parts {
     fn of(only: &[String]) -> Result<Parts, String> {
         if only.is_empty() {
             let scenarios = SCENARIOS.map(str::to_owned).into();
-            return Ok(Parts { facts: true, orders: true, scenarios });
+            return Ok(Parts { facts: true, sequences: true, orders: true, scenarios });
         }
-        let mut parts = Parts { facts: false, orders: false, scenarios: Vec::new() };
+        let mut parts =
+            Parts { facts: false, sequences: false, orders: false, scenarios: Vec::new() };
         for part in only {
             match part.as_str() {
                 facts::NAME => parts.facts = true,
+                sequences::NAME => parts.sequences = true,
                 orders::NAME => parts.orders = true,
                 outcomes::NAME => {
                     return Err(format!("--only {part}: name a scenario; outcomes are part of it"));
                 }
                 scenario => {
                     Scenario::find(scenario).map_err(|why| {
-                        format!("--only {scenario}: neither facts nor orders, and {why}")
+                        format!("--only {scenario}: not facts, sequences or orders, and {why}")
                     })?;
                     parts.scenarios.push(scenario.to_owned());
                 }

@@ -5,14 +5,15 @@
 //! new      new_project ──▶ a project folder
 //! build    project ──▶ NAME.wasm
 //! test     candidate (the module) + operations (the calls) ──▶ a log of random commands
-//!            ├── test::hosts     the log on real hosts: other engine, snapshot, crash
-//!            ├── test::native    the log on the machine as a native program
-//!            └── test::upgrade   the rows of an older version
+//!            ├── test::hosts       the log on real hosts: other engine, snapshot, crash
+//!            ├── test::native      the log on the machine as a native program
+//!            └── test::upgrade     the rows of an older version
 //! check    candidate + operations
-//!            ├── facts           manifest, imports, size
-//!            ├── check::orders   the model checker: every order of a few commands
-//!            ├── check::faults   simulated clusters with crashes and network faults
-//!            └── outcomes        the machine's replies
+//!            ├── facts             manifest, imports, size
+//!            ├── check::sequences  the invariant after each of many random commands
+//!            ├── check::orders     the model checker: every order of a few commands
+//!            ├── check::faults     simulated clusters with crashes and network faults
+//!            └── outcomes          the machine's replies
 //! ```
 //!
 //! [`verdicts`] prints the verdict of each part and the overall verdict.

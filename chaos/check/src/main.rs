@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use pgraft_check::{check, new_project, project, test};
+use pgraft_model::stack::with_large_stacks;
 
 /// Create, build, test and check replicated state machines.
 ///
@@ -31,15 +32,18 @@ enum Command {
     Check(check::Arguments),
 }
 
-fn main() -> ExitCode {
+fn carry_out() -> Result<bool, String> {
     let mut out = io::stdout();
-    let passed = match Arguments::parse().command {
+    match Arguments::parse().command {
         Command::New(arguments) => new_project::run(&arguments, &mut out),
         Command::Build(arguments) => project::run(&arguments, &mut out),
         Command::Test(arguments) => test::run(&arguments, &mut out),
         Command::Check(arguments) => check::run(&arguments, &mut out),
-    };
-    match passed {
+    }
+}
+
+fn main() -> ExitCode {
+    match with_large_stacks(carry_out) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(why) => {

@@ -1,6 +1,8 @@
 //! `pgraft-check new`: creates a project folder with a small working machine, which the author then
 //! replaces.
 
+mod sdk;
+
 use std::fmt;
 use std::fs;
 use std::io::Write;
@@ -41,8 +43,8 @@ pub struct Arguments {
     /// Existing folder in which the project folder is created.
     #[arg(long, value_name = "FOLDER", default_value = ".")]
     pub within: PathBuf,
-    /// For Rust: the folder statemachines/sdk of a checkout of pgraft [default: that of the
-    /// checkout in which this program was built].
+    /// For Rust: use the SDK in this folder, statemachines/sdk of a checkout of pgraft [default:
+    /// the project gets a copy of the SDK].
     #[arg(long, value_name = "FOLDER")]
     pub sdk: Option<PathBuf>,
 }
@@ -51,7 +53,7 @@ pub struct Arguments {
 const NAME_BYTES_MAX: usize = 40;
 /// Names that a Rust package cannot have (keywords), or that would conflict with a crate that
 /// machines use.
-const RUST_WORDS: [&str; 49] = [
+const RUST_WORDS: [&str; 50] = [
     "abstract",
     "alloc",
     "as",
@@ -86,6 +88,7 @@ const RUST_WORDS: [&str; 49] = [
     "mut",
     "override",
     "pgraft",
+    "pgraft-sdk",
     "priv",
     "proc-macro",
     "pub",
@@ -103,11 +106,6 @@ const RUST_WORDS: [&str; 49] = [
     "type",
 ];
 
-/// The checkout in which this program was built.
-fn checkout() -> &'static Path {
-    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
-}
-
 /// Creates the project folder.
 ///
 /// # Errors
@@ -122,7 +120,9 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
         return Err(format!("{shown} already exists; choose another name or remove it"));
     }
     let files = match lang {
-        Language::Rust => rust(name, &sdk(arguments.sdk.as_deref())?),
+        Language::Rust => {
+            rust(name, arguments.sdk.as_deref().map(given_sdk).transpose()?.as_deref())
+        }
         other => plain(*other, name),
     };
     for (path, text) in files {
@@ -159,19 +159,10 @@ fn check_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The folder of the SDK.
-fn sdk(given: Option<&Path>) -> Result<PathBuf, String> {
-    let own = checkout().join("statemachines/sdk");
-    let folder = given.unwrap_or(&own);
+/// Checks the folder of `--sdk`, and returns its absolute path.
+fn given_sdk(folder: &Path) -> Result<PathBuf, String> {
     if !folder.join("Cargo.toml").is_file() {
-        let shown = folder.display();
-        return Err(match given {
-            Some(_) => format!("--sdk {shown}: there is no Cargo.toml in it"),
-            None => format!(
-                "the checkout that this program was built in is gone ({shown}); name the folder \
-                 statemachines/sdk of another one with --sdk"
-            ),
-        });
+        return Err(format!("--sdk {}: there is no Cargo.toml in it", folder.display()));
     }
     folder.canonicalize().map_err(|why| format!("{}: {why}", folder.display()))
 }
@@ -179,15 +170,16 @@ fn sdk(given: Option<&Path>) -> Result<PathBuf, String> {
 /// Path and content of each file.
 type Files = Vec<(String, String)>;
 
-fn rust(name: &str, sdk: &Path) -> Files {
+/// A machine in Rust. It uses the SDK in the folder `given_sdk`, or a copy of its own.
+fn rust(name: &str, given_sdk: Option<&Path>) -> Files {
     const TEMPLATES: [(&str, &str); 5] = [
-        ("Cargo.toml", include_str!("../templates/rust/Cargo.toml")),
+        ("Cargo.toml", include_str!("../templates/rust/Cargo.toml.in")),
         ("src/lib.rs", include_str!("../templates/rust/lib.rs")),
         ("tests/machine.rs", include_str!("../templates/rust/tests.rs")),
         ("examples/native.rs", include_str!("../templates/rust/native.rs")),
         ("operations.toml", include_str!("../templates/rust/operations.toml")),
     ];
-    let sdk_shown = sdk.display().to_string();
+    let sdk_shown = given_sdk.unwrap_or(Path::new(sdk::FOLDER)).display().to_string();
     let (type_name, crate_name) = (type_name(name), name.replace('-', "_"));
     let filled = |text: &str| {
         text.replace("{{name}}", name)
@@ -197,19 +189,24 @@ fn rust(name: &str, sdk: &Path) -> Files {
     };
     let mut files: Files =
         TEMPLATES.iter().map(|(path, text)| ((*path).to_owned(), filled(text))).collect();
-    let toolchain = include_str!("../../../rust-toolchain.toml");
-    files.push(("rust-toolchain.toml".to_owned(), toolchain.to_owned()));
+    let toolchain = include_str!("../../../rust-toolchain.toml").split_inclusive('\n');
+    let toolchain = toolchain.filter(|line| !line.starts_with('#')).collect();
+    files.push(("rust-toolchain.toml".to_owned(), toolchain));
     // Cargo.lock contains the versions with which the SDK is tested. Cargo removes the packages
     // that the project does not use.
-    let root = sdk.ancestors().nth(2).unwrap_or(sdk);
-    if let Ok(lock) = fs::read_to_string(root.join("Cargo.lock")) {
-        files.push(("Cargo.lock".to_owned(), lock));
+    let lock = given_sdk.and_then(|sdk| fs::read_to_string(sdk.join("../../Cargo.lock")).ok());
+    let lock = lock.unwrap_or_else(|| include_str!("../../../Cargo.lock").to_owned());
+    files.push(("Cargo.lock".to_owned(), lock));
+    let mut listed = "| `src/lib.rs` | the machine |\n\
+        | `tests/machine.rs` | plain tests: `cargo test` |\n\
+        | `examples/native.rs` | the machine as a program, which `test` compares |\n"
+        .to_owned();
+    if given_sdk.is_none() {
+        files.extend(sdk::files());
+        listed += "| `sdk/` | a copy of pgraft's SDK: `cargo doc -p pgraft-sdk --open` |\n";
     }
-    let listed = "| `src/lib.rs` | the machine |\n\
-                  | `tests/machine.rs` | plain tests: `cargo test` |\n\
-                  | `examples/native.rs` | the machine as a program, which `test` compares |\n";
     let call = r#"{"put":{"what":"apples","amount":3}}"#;
-    files.extend(common_files(Language::Rust, name, listed, call, r#"{"get":"apples"}"#));
+    files.extend(common_files(Language::Rust, name, &listed, call, r#"{"get":"apples"}"#));
     files
 }
 
@@ -304,8 +301,8 @@ mod tests {
 
     #[test]
     fn every_placeholder_is_replaced() {
-        let sdk = sdk(None).unwrap();
-        let mut all = rust("my-lock", &sdk);
+        let mut all = rust("my-lock", None);
+        all.retain(|(path, _)| !path.starts_with("sdk/src"));
         all.extend(
             [Language::C, Language::Zig, Language::Js].map(|l| plain(l, "my-lock")).concat(),
         );

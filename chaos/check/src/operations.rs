@@ -83,8 +83,8 @@ fn default_path(module: &Path) -> Result<PathBuf, String> {
     found.ok_or_else(|| {
         let shown: Vec<String> = places.iter().map(|place| place.display().to_string()).collect();
         format!(
-            "{}: there is no file {}; write one (docs/TESTING.md, \"Your own machine\") or pass one \
-             with --operations",
+            "{}: there is no file {}; write one (see docs/MACHINES.md) or pass one with \
+             --operations",
             module.display(),
             shown.join(" and no ")
         )

@@ -88,6 +88,11 @@ impl<'a> VerdictPrinter<'a> {
         Ok(())
     }
 
+    /// Whether a part has failed.
+    pub fn has_failed(&self) -> bool {
+        self.overall() == Rank::Fail
+    }
+
     /// The verdicts so far.
     pub fn parts(&self) -> &[Part] {
         &self.parts

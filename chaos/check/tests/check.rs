@@ -45,7 +45,7 @@ impl Fixture {
         let (file, out) = (self.path(name), self.path("out"));
         let (file, out) = (file.to_str().unwrap(), out.to_str().unwrap());
         run(&[
-            &["check", file, "--seed", "3", "--seeds", "1", "--shrink", "12", "--out", out],
+            &["check", file, "--seed", "3", "--seeds", "1", "--shrink", "2", "--out", out],
             words,
         ]
         .concat())
@@ -53,7 +53,9 @@ impl Fixture {
 }
 
 fn run(words: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_pgraft-check")).args(words).output().unwrap()
+    let mut program = Command::new(env!("CARGO_BIN_EXE_pgraft-check"));
+    // An installed program does not get the large stacks of .cargo/config.toml.
+    program.env("RUST_MIN_STACK", "65536").args(words).output().unwrap()
 }
 
 fn printed(output: &Output) -> String {
@@ -64,11 +66,12 @@ fn printed(output: &Output) -> String {
 #[test]
 fn a_correct_machine_passes_and_has_a_report() {
     let fixture = Fixture::new("");
-    let parts = ["--only", "facts", "--only", "orders", "--only", "crashes"];
+    let parts = ["--only", "facts", "--only", "sequences", "--only", "orders", "--only", "crashes"];
     let output = fixture.check(&parts);
     let text = printed(&output);
     assert_eq!(output.status.code(), Some(0), "{text}");
-    for part in ["facts ", "orders ", "crashes ", "invariant ", "keys ", "outcomes "] {
+    for part in ["facts ", "sequences ", "orders ", "crashes ", "invariant ", "keys ", "outcomes "]
+    {
         let line = text.lines().find(|line| line.starts_with(part));
         assert!(line.is_some_and(|line| line.contains("PASSED")), "{part}: {text}");
     }
@@ -91,27 +94,30 @@ fn found(more: &str, only: &str, part: &str) -> (String, String) {
 #[test]
 fn canary_a_broken_invariant_is_found_by_the_model_in_the_fewest_entries() {
     let (line, text) = found("!break", "orders", "orders ");
-    assert!(line.contains("violated after 1 entries: the invariant holds"), "{line}");
-    assert!(text.contains("somebody sent !break") && text.contains("client 1: "), "{text}");
+    assert!(line.contains("fails after 1 command: somebody sent !break"), "{line}");
+    assert!(text.contains("\n    1. !break -> "), "{text}");
     assert!(text.contains("again: pgraft-check check ") && text.contains("--seed 3"), "{text}");
 }
 
 #[test]
 fn canary_a_broken_invariant_is_found_in_a_cluster_and_reduced() {
     let (line, text) = found("!break", "crashes", "crashes ");
-    assert!(line.contains("seed 3: invariant: counter: after entry"), "{line}");
-    assert!(text.contains("Smallest failing case, found after "), "{text}");
+    assert!(line.contains("fails after 1 command: somebody sent !break"), "{line}");
+    assert!(text.contains("\n    1. !break -> "), "{text}");
     assert!(text.contains("--only crashes --seed 3 --seeds 1"), "{text}");
 }
 
 #[test]
+#[ignore = "simulates a cluster; scripts/test --all runs it"]
 fn canary_a_keyed_machine_that_sees_other_keys_is_found() {
     let (_, text) = found("!peek", "quiet", "keys ");
+    assert!(text.contains("Smallest failing case, found after "), "{text}");
     assert!(text.contains("calls itself keyed, but at index"), "{text}");
     assert!(text.contains("\"!peek\" of key \"!peek\""), "{text}");
 }
 
 #[test]
+#[ignore = "simulates a cluster; scripts/test --all runs it"]
 fn canary_a_module_that_traps_is_reported() {
     let (line, _) = found("!panic", "quiet", "outcomes ");
     assert!(line.contains("the module trapped: as asked") && line.contains("!panic"), "{line}");
@@ -178,6 +184,7 @@ fn sender() -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "simulates a cluster; scripts/test --all runs it"]
 fn a_machine_that_sends_commands_passes() {
     let fixture = Fixture::new("");
     fs::write(fixture.path("sender.wasm"), sender()).unwrap();

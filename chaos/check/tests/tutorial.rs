@@ -1,6 +1,6 @@
-//! Runs every command of docs/MACHINES.md in one shell. Differences from a user's shell: the
-//! programs and libraries that are already built, free ports instead of those on the page, and an
-//! empty home folder.
+//! Runs every command of the tutorial in docs/MACHINES.md in one shell. Differences from a user's
+//! shell: the programs and libraries that are already built, free ports instead of those on the
+//! page, and an empty home folder.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
@@ -8,14 +8,17 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Mutex;
 
 const PAGE: &str = include_str!("../../../docs/MACHINES.md");
+/// The first heading after the tutorial.
+const END: &str = "## Run machines in a cluster";
 
 /// The shell commands of each code block, with the heading above it.
 fn blocks() -> Vec<(String, String)> {
     let (mut blocks, mut heading) = (Vec::new(), String::new());
     let mut open: Option<String> = None;
-    for line in PAGE.lines() {
+    for line in PAGE.lines().take_while(|line| *line != END) {
         match (&mut open, line) {
             (None, "```sh") => open = Some(String::new()),
             (None, _) => {
@@ -74,9 +77,42 @@ fn build(programs: &Path) -> String {
     }
 }
 
+/// The check must stop at the planted mistake, and show only a put and a take.
+fn assert_the_mistake_is_shown_with_two_commands(stdout: &str) {
+    let lines = stdout.lines().skip_while(|line| !line.contains(" FAILED "));
+    let lines: Vec<&str> = lines.take_while(|line| *line != "found").collect();
+    let beginnings = [
+        "sequences          FAILED   the invariant fails after 2 commands: there is a row for",
+        "    1. {\"put\":",
+        "    2. {\"take\":",
+        "    again: ",
+        "report: ",
+        "FAILED",
+    ];
+    assert_eq!(lines.len(), beginnings.len(), "{lines:#?}");
+    for (line, beginning) in lines.iter().zip(beginnings) {
+        assert!(line.starts_with(beginning), "{lines:#?}");
+    }
+}
+
 #[test]
+fn every_command_of_the_page_works_with_a_shorter_check() {
+    let mut blocks = blocks();
+    let (_, check) = blocks.iter_mut().find(|(heading, _)| heading == "Check").unwrap();
+    *check = format!("{} --only sequences --only orders\n", check.trim_end());
+    run(&blocks);
+}
+
+#[test]
+#[ignore = "simulates nine clusters; scripts/test --all runs it"]
 fn every_command_of_the_page_works_as_written() {
-    let blocks = blocks();
+    run(&blocks());
+}
+
+fn run(blocks: &[(String, String)]) {
+    // The projects of both tests have the same name and the same build folder.
+    static RUNNING: Mutex<()> = Mutex::new(());
+    let _alone = RUNNING.lock();
     assert!(blocks.len() >= 8, "only {} blocks were found", blocks.len());
     let home = tempfile::tempdir().unwrap();
     // Reuses the build folder of other tests, because the SDK's macros take a minute to compile.
@@ -85,7 +121,7 @@ fn every_command_of_the_page_works_as_written() {
     let config = format!("[build]\nbuild-dir = {guests:?}\n");
     fs::write(home.path().join(".cargo/config.toml"), config).unwrap();
     let file = home.path().join("page.sh");
-    fs::write(&file, script(&blocks)).unwrap();
+    fs::write(&file, script(blocks)).unwrap();
     let mut shell = Command::new("bash");
     shell.arg(&file).current_dir(checkout()).stdin(Stdio::null());
     // The home folder is empty, but cargo and rustup must keep their real folders.
@@ -115,6 +151,7 @@ fn every_command_of_the_page_works_as_written() {
     for (heading, says) in [("Test", "native "), ("Check", "report: ")] {
         assert!(stdout.contains(says), "{heading} printed no {says:?}");
     }
+    assert_the_mistake_is_shown_with_two_commands(&stdout);
     for (says, count) in [("found", 1), ("refused", 2)] {
         assert_eq!(stdout.lines().filter(|line| *line == says).count(), count, "{says}");
     }

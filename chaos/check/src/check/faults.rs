@@ -2,7 +2,7 @@
 //! and power loss. The histories are checked by pgraft-judge, with the module itself as the
 //! specification.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -14,8 +14,12 @@ use pgraft_chaos::scenario::Scenario;
 use pgraft_chaos::seed::Seed;
 use pgraft_chaos::suite::failure_folder;
 use pgraft_chaos::suite::{RunOutputs, Smallest, Suite, Trial};
+use pgraft_host::{Command, EntryContext};
 use pgraft_judge::Rank;
+use pgraft_judge::prepared::log::{Log, LogCommand};
+use pgraft_replica::Index;
 
+use super::shortest::{Reducer, Step, Violation};
 use crate::candidate::Candidate;
 use crate::facts::grouped;
 use crate::operations::Operations;
@@ -51,6 +55,7 @@ pub struct Limits {
 /// Simulated clusters that run one module.
 pub struct Clusters<'a> {
     suite: Suite,
+    reducer: &'a Reducer<'a>,
     machine: &'a str,
     /// The folder of the report.
     folder: &'a Path,
@@ -79,19 +84,23 @@ impl<'a> Clusters<'a> {
     /// When the machine has the name of a built-in one. The error is a message for the user.
     pub fn new(
         candidate: &Candidate,
+        reducer: &'a Reducer<'a>,
         operations: &'a Operations,
         folder: &'a Path,
         reproduce: &'a str,
     ) -> Result<Clusters<'a>, String> {
         let (machine, module) = (operations.machine(), &candidate.module);
-        let modules = Modules::with(machine, &module.component, &module.compiled)?;
-        let suite = Suite::of(modules, operations.templates.clone());
+        let mut ticker = Ticker::new();
+        ticker.show("compiling the built-in machines");
+        let modules = Modules::with(machine, &module.component, &module.compiled);
+        ticker.end();
+        let suite = Suite::of(modules?, operations.templates.clone());
         let (outcomes, claims_checked) = (Outcomes::default(), BTreeMap::new());
-        Ok(Clusters { suite, machine, folder, reproduce, outcomes, claims_checked })
+        Ok(Clusters { suite, reducer, machine, folder, reproduce, outcomes, claims_checked })
     }
 
-    /// Runs the scenarios one after the other. Adds a part for each scenario, then one for the
-    /// module's invariant and one for `keyed`, if the module has them.
+    /// Runs the scenarios until one fails or the module traps. Adds a part for each scenario, then
+    /// one for the module's invariant and one for `keyed`, if the module has them.
     ///
     /// # Errors
     /// When a run is impossible, or the report cannot be written. The error is a message for the
@@ -108,6 +117,9 @@ impl<'a> Clusters<'a> {
             let share = limits.time.saturating_sub(watch.elapsed());
             let part = self.scenario(&scenario, limits, share)?;
             printer.add(part).map_err(|why| format!("standard output: {why}"))?;
+            if printer.has_failed() || self.outcomes.part().rank == Rank::Fail {
+                break;
+            }
         }
         for (name, (rank, says, runs)) in &self.claims_checked {
             let part = Part::new(name, *rank, format!("{says}; so in {runs} runs"));
@@ -144,11 +156,13 @@ impl<'a> Clusters<'a> {
             let reproduce =
                 format!("{} --only {} --seed {seed} --seeds 1", self.reproduce, scenario.name);
             if trial.judgement.overall != Rank::Pass {
-                let trial = self.suite.run(
-                    scenario,
-                    &case,
-                    RunOutputs { logs: true, ..RunOutputs::default() },
-                )?;
+                if let Some(violation) = self.without_cluster(&trial, &mut ticker)? {
+                    ticker.end();
+                    let part = violation.part(&scenario.name);
+                    let trace = Some(part.detail.join("\n"));
+                    let page = Some(self.page(seed, &trial, reproduce.clone(), trace)?);
+                    return Ok(Part { repeat: Some(reproduce), page, ..part });
+                }
                 let mut progress = |runs: u64| {
                     ticker.show(&format!("{}: reducing the case, run {runs}", scenario.name));
                 };
@@ -173,6 +187,32 @@ impl<'a> Clusters<'a> {
             scenario.nodes
         );
         Ok(Part { page, ..Part::pass(&scenario.name, says) })
+    }
+
+    /// If a run has violated the invariant, repeats its commands on the module alone and reduces
+    /// them. Returns `None` if the violation needs more than these commands.
+    fn without_cluster(
+        &self,
+        trial: &Trial,
+        ticker: &mut Ticker,
+    ) -> Result<Option<Violation>, String> {
+        if trial.judgement.verdict(INVARIANT).is_none_or(|verdict| verdict.rank != Rank::Fail) {
+            return Ok(None);
+        }
+        let log = Log::of(&trial.history).map_err(|why| why.to_string())?;
+        // A client may send a command again, but the cluster applies it only once.
+        let mut applied = BTreeSet::new();
+        let steps = log.commands.into_iter().filter_map(|logged| {
+            let LogCommand { index, term, time_ms, entropy, command, .. } = logged;
+            let Command::Machine { machine, principal, session, seq, payload, .. } = command else {
+                return None;
+            };
+            let is_new = session == 0 || applied.insert((session, seq));
+            let entry = EntryContext { index: Index(index), term, time_ms, entropy };
+            let step = Step { entry, principal, payload: payload.to_vec() };
+            (machine == self.machine && is_new).then_some(step)
+        });
+        self.reducer.reduce(&steps.collect::<Vec<Step>>(), ticker).map_err(|why| why.to_string())
     }
 
     /// Counts the replies of a run, and stores the verdicts on the invariant and on `keyed`.

@@ -8,9 +8,10 @@ use pgraft_chaos::progress::{Stopwatch, Ticker};
 use pgraft_chaos::seed::Seed;
 use pgraft_judge::Rank;
 use pgraft_model::bounds::Bounds;
-use pgraft_model::machine::{self, Subject};
+use pgraft_model::machine::{self, INVARIANT, Subject};
 use pgraft_model::report::{End, Example, Report};
 
+use super::shortest::Reducer;
 use crate::candidate::Candidate;
 use crate::facts::grouped;
 use crate::operations::Operations;
@@ -47,6 +48,7 @@ const SHAPES: [Shape; 2] = [
 /// When the machine refuses its initial configuration. The error is a message for the user.
 pub fn check(
     candidate: &Candidate,
+    reducer: &Reducer<'_>,
     operations: &Operations,
     seed: Seed,
     limits: Limits,
@@ -72,8 +74,14 @@ pub fn check(
         let bounds = Bounds { seconds, ..Bounds::everything(shape.clients) };
         let report = machine::check(NAME, subject, &bounds);
         if let Some(example) = report.refuted.first() {
+            let commands: Vec<Vec<u8>> = drawn.iter().flatten().map(|one| one.0.clone()).collect();
+            let length_max = if example.property == INVARIANT { commands.len() } else { 0 };
+            let shortest = reducer.search(commands, length_max, Stopwatch::start(), &mut ticker);
             ticker.end();
-            return Ok(refuted(example, &drawn, repeat));
+            return Ok(match shortest.map_err(|why| why.to_string())? {
+                Some(violation) => Part { repeat: Some(repeat), ..violation.part(NAME) },
+                None => refuted(example, &drawn, repeat),
+            });
         }
         rounds += 1;
         generated += report.generated;
