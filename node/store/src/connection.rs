@@ -44,10 +44,8 @@ pub(crate) fn open(disk: &Disk, path: &Path, purpose: Purpose, create: bool) -> 
     if create {
         flags |= OpenFlags::SQLITE_OPEN_CREATE;
     }
-    let connection = match disk.vfs_name().or_else(|| long_path::vfs_for(disk)) {
-        None => Connection::open_with_flags(path, flags)?,
-        Some(vfs) => Connection::open_with_flags_and_vfs(path, flags, vfs.as_c_str())?,
-    };
+    let vfs = long_path::vfs_for(disk).unwrap_or_else(|| disk.vfs_name());
+    let connection = Connection::open_with_flags_and_vfs(path, flags, vfs.as_c_str())?;
     // SQLite must not run a checkpoint when a connection closes: after a fault, the connection must
     // not touch the disk again. The next open copies the rest of the WAL into the database file.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;

@@ -7,7 +7,7 @@ pub(crate) mod ballast;
 pub(crate) mod long_path;
 pub(crate) mod rewrite;
 
-use std::ffi::{CStr, CString};
+use std::ffi::CString;
 use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -16,8 +16,8 @@ use std::ptr;
 
 use libsqlite3_sys as ffi;
 
-use crate::Fault;
 use crate::limits::GENERATIONS_PROBED_MAX;
+use crate::{Fault, sqlite};
 
 const LOG_NAME: &str = "raft.db";
 const STATE_PREFIX: &str = "state-";
@@ -49,8 +49,13 @@ impl Disk {
         self.dir.join(format!("{STATE_PREFIX}{generation}{STATE_SUFFIX}"))
     }
 
-    pub(crate) fn vfs_name(&self) -> Option<CString> {
-        self.vfs.as_ref().map(|name| CString::new(name.as_str()).expect("a VFS name has no NUL"))
+    /// The name of the VFS. The first call initialises SQLite.
+    pub(crate) fn vfs_name(&self) -> CString {
+        let real = sqlite::initialised_vfs();
+        match &self.vfs {
+            Some(name) => CString::new(name.as_str()).expect("a VFS name has no NUL"),
+            None => real.to_owned(),
+        }
     }
 
     /// Whether the file exists.
@@ -213,14 +218,10 @@ fn vfs_method<F>(method: Option<F>) -> F {
 
 pub(crate) fn call_vfs(disk: &Disk, call: impl FnOnce(&ffi::sqlite3_vfs) -> i32) -> i32 {
     let name = disk.vfs_name();
-    let name = name.as_deref().map_or(ptr::null(), CStr::as_ptr);
-    // SAFETY: the name is NULL or ends in NUL. SQLite may be initialised twice. The program never
-    // unregisters a VFS, so the reference stays valid.
+    // SAFETY: the name ends in NUL. The program never unregisters a VFS, so the reference stays
+    // valid.
     #[expect(unsafe_code, reason = "SQLite's VFS is a C interface")]
-    let vfs = unsafe {
-        ffi::sqlite3_initialize();
-        ffi::sqlite3_vfs_find(name).as_ref()
-    };
+    let vfs = unsafe { ffi::sqlite3_vfs_find(name.as_ptr()).as_ref() };
     call(vfs.expect("the VFS of a Disk is registered before the Disk is used"))
 }
 

@@ -27,6 +27,7 @@ mod fault;
 pub mod limits;
 mod log;
 mod snapshot;
+mod sqlite;
 mod state;
 
 pub use disk::ballast::{Ballast, FullDisk, FullDiskAction};

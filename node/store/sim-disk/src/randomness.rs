@@ -12,6 +12,7 @@ use std::sync::{Mutex, Once, PoisonError};
 use libsqlite3_sys as ffi;
 
 use crate::rng::Rng;
+use crate::vfs::initialise_sqlite;
 
 static RNG: Mutex<Rng> = Mutex::new(Rng::new(0));
 static REGISTERED: Once = Once::new();
@@ -29,10 +30,10 @@ pub fn seed_sqlite_randomness(seed: u64) {
 }
 
 fn register() {
-    // SAFETY: SQLite may be initialised twice. The default VFS is never unregistered here, so the
-    // pointers in the copy stay valid. The copy and its name are never freed.
+    initialise_sqlite();
+    // SAFETY: the default VFS is never unregistered here, so the pointers in the copy stay valid.
+    // The copy and its name are never freed.
     let code = unsafe {
-        ffi::sqlite3_initialize();
         let mut vfs = *ffi::sqlite3_vfs_find(ptr::null());
         vfs.pNext = ptr::null_mut();
         vfs.zName = c"seeded".as_ptr();

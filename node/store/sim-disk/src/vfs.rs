@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ptr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 
 use libsqlite3_sys as ffi;
 
@@ -72,12 +72,21 @@ fn register(slot: &'static Slot) {
     vfs.xCurrentTimeInt64 = Some(x_current_time_int64);
     vfs.xGetLastError = Some(x_get_last_error);
     let vfs = Box::leak(Box::new(vfs));
+    initialise_sqlite();
     // SAFETY: `vfs` and everything it points to are never freed.
-    let code = unsafe {
-        ffi::sqlite3_initialize();
-        ffi::sqlite3_vfs_register(vfs, 0)
-    };
+    let code = unsafe { ffi::sqlite3_vfs_register(vfs, 0) };
     assert_eq!(code, ffi::SQLITE_OK, "SQLite takes a VFS");
+}
+
+/// Initialises SQLite without memory statistics, as the store does. A simulation uses SQLite before
+/// the store can do this.
+pub(crate) fn initialise_sqlite() {
+    static INITIALISED: Once = Once::new();
+    // SAFETY: the option takes one int. If SQLite is initialised already, both calls do nothing.
+    INITIALISED.call_once(|| unsafe {
+        ffi::sqlite3_config(ffi::SQLITE_CONFIG_MEMSTATUS, 0 as c_int);
+        ffi::sqlite3_initialize();
+    });
 }
 
 /// The memory that SQLite allocates for each open file.

@@ -43,4 +43,8 @@ fn same_seed_gives_the_same_bytes_and_another_seed_others() {
         connection.query_row("SELECT random()", [], |row| row.get(0)).unwrap()
     };
     assert_eq!(draw(), draw());
+    // SAFETY: the function has no arguments.
+    #[expect(unsafe_code, reason = "rusqlite does not offer this function")]
+    let counted = unsafe { libsqlite3_sys::sqlite3_memory_used() };
+    assert_eq!(counted, 0, "a simulation runs without SQLite's memory statistics");
 }

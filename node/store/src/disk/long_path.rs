@@ -34,7 +34,7 @@ pub(crate) fn shortened(dir: PathBuf) -> PathBuf {
 /// The name of the VFS that opens the databases of `disk`, if its path was shortened.
 pub(crate) fn vfs_for(disk: &Disk) -> Option<CString> {
     static REGISTERED: Once = Once::new();
-    if !disk.dir.starts_with(DESCRIPTORS) {
+    if disk.vfs.is_some() || !disk.dir.starts_with(DESCRIPTORS) {
         return None;
     }
     REGISTERED.call_once(|| {
