@@ -12,7 +12,6 @@ use clap::Parser;
 
 use super::{Error, serve};
 
-pub(super) use demands::Demands;
 use flags::{Meaning, meaning};
 
 /// Variables with the prefix `ETCD_` that are no flags. Images and scripts for etcd set them.
@@ -43,7 +42,7 @@ pub(super) fn run(flags: &[String]) -> Result<(), Error> {
     for (flag, value) in variables(std::env::vars_os()).map_err(Error::Other)? {
         given.entry(flag).or_insert(value);
     }
-    let demands = Demands::of(&given);
+    let demands = demands::of(&given);
     let (arguments, ignored) = translate(given).map_err(Error::Other)?;
     for flag in ignored {
         eprintln!("pgraft etcd: --{flag} has no effect, because pgraft has no such setting");

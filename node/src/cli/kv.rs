@@ -1,12 +1,15 @@
 //! `pgraft kv`: reads and writes the key-value store.
 
+mod history;
+
 use std::time::Duration;
 
 use clap::Subcommand;
 use pgraft_client::pages::{Pager, Span};
 use pgraft_client::{Client, ClientError, Rejection};
 use pgraft_kv::{
-    Command as Change, DeleteRange, KeyValue, Put, Query, RangeReply, RangeRequest, Reply,
+    Command as Change, DeleteRange, KeyValue, Put, Query, RangeReply, RangeRequest,
+    Rejection as Refusal, Reply,
 };
 use pgraft_node::rpc::Op;
 use serde_json::{Value, json};
@@ -24,7 +27,7 @@ pub(super) enum Command {
         /// The value, up to 1 MiB.
         value: String,
         /// Lease to which the key is attached; 0 = none.
-        #[arg(long, default_value_t = 0)]
+        #[arg(long, default_value_t = 0, value_parser = lease_id, allow_negative_numbers = true)]
         lease: i64,
     },
     /// Read a key. The exit code is 1 if it does not exist.
@@ -66,13 +69,21 @@ pub(super) enum Command {
     },
     /// Compare values, then run one of two lists of operations, all at one revision.
     Txn(txn::Arguments),
+    /// List the changes of a key, or of all keys with a prefix, from the oldest to the newest.
+    History(history::Arguments),
+    /// Delete the history before a revision. The current values stay.
+    Compact {
+        /// The oldest revision that can still be read afterwards.
+        #[arg(value_parser = clap::value_parser!(i64).range(1..))]
+        revision: i64,
+    },
 }
 
 pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error> {
     match command {
         Command::Put { key, value, lease } => {
             let put = Put { lease, ..Put::new(key, value) };
-            let reply = change(connection, &Change::Put(put))?;
+            let reply = change_with_lease(connection, &Change::Put(put), lease)?;
             print(connection, &reply)
         }
         Command::Get { key, stale, revision } => {
@@ -103,6 +114,8 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
             let txn = arguments.parse().map_err(Error::Other)?;
             print(connection, &change(connection, &Change::Txn(txn))?)
         }
+        Command::History(arguments) => history::list(connection, &arguments),
+        Command::Compact { revision } => history::compact(connection, revision),
     }
 }
 
@@ -153,12 +166,60 @@ pub(super) fn change(connection: &Connection, command: &Change) -> Result<Reply,
     decode(&connection.ask_machine(op)?.1)
 }
 
+/// Like [`change`], for a command that needs the lease `id`.
+pub(super) fn change_with_lease(
+    connection: &Connection,
+    command: &Change,
+    id: i64,
+) -> Result<Reply, Error> {
+    change(connection, command).map_err(|error| match is_refused(&error, Refusal::LeaseNotFound) {
+        true => explained(error, &no_lease(id)),
+        false => error,
+    })
+}
+
+pub(super) fn no_lease(id: i64) -> String {
+    format!("lease {id} has ended or never existed; `pgraft lease grant` creates a new one")
+}
+
+/// Reads the id of a lease: decimal as in SQL, or hexadecimal after `0x`.
+pub(super) fn lease_id(text: &str) -> Result<i64, &'static str> {
+    let id = match text.strip_prefix("0x") {
+        Some(digits) => u64::from_str_radix(digits, 16).map(u64::cast_signed),
+        None => text.parse(),
+    };
+    id.map_err(|_| "the id of a lease is a number; write 0x before an id that etcdctl has printed")
+}
+
+pub(super) fn is_refused(error: &Error, refusal: Refusal) -> bool {
+    matches!(error, Error::Rejected { code, .. } if *code == refusal.code())
+}
+
+/// Adds an explanation to a rejection. The machine uses etcd's messages, which name no values.
+pub(super) fn explained(error: Error, explanation: &str) -> Error {
+    match error {
+        Error::Rejected { code, message } => {
+            Error::Rejected { code, message: format!("{message}: {explanation}") }
+        }
+        other => other,
+    }
+}
+
+/// The error for a reply of the wrong type.
+pub(super) fn unexpected(reply: &Reply) -> Error {
+    Error::Other(format!("the node answered {reply:?}"))
+}
+
 pub(super) fn read(
     connection: &Connection,
     request: RangeRequest,
     stale: bool,
 ) -> Result<Reply, Error> {
-    let payload = Query::Range(request).encode();
+    query(connection, &Query::Range(request), stale)
+}
+
+pub(super) fn query(connection: &Connection, query: &Query, stale: bool) -> Result<Reply, Error> {
+    let payload = query.encode();
     decode(&connection.ask_machine(Op::Query { machine: MACHINE.to_owned(), payload, stale })?.1)
 }
 

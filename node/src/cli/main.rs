@@ -10,9 +10,12 @@ mod cert;
 mod etcd;
 mod import;
 mod kv;
+mod lease;
 mod log_lines;
 mod machine;
 mod member;
+#[cfg(test)]
+mod reference;
 mod serve;
 mod show;
 mod snapshot;
@@ -22,7 +25,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use pgraft_node::client::{Client, ClientError};
 use pgraft_node::rpc::{Answer, Failure, Op};
 use serde_json::Value;
@@ -70,6 +73,9 @@ enum Command {
     /// Read and write the key-value store.
     #[command(subcommand)]
     Kv(kv::Command),
+    /// Create, renew and end leases. When a lease ends, its keys are deleted.
+    #[command(subcommand)]
+    Lease(lease::Command),
     /// List, add, remove and promote members.
     #[command(subcommand)]
     Member(member::Command),
@@ -90,6 +96,13 @@ enum Command {
     /// Measure the performance of puts or gets.
     #[command(subcommand)]
     Bench(bench::Command),
+    /// Print the script with which a shell completes the commands and flags of pgraft.
+    ///
+    /// For bash, add `source <(pgraft completions bash)` to ~/.bashrc.
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -139,6 +152,7 @@ fn main() -> ExitCode {
         Command::Etcd { flags } => etcd::run(&flags),
         Command::Status => status(&connection),
         Command::Kv(command) => kv::run(&connection, command),
+        Command::Lease(command) => lease::run(&connection, command),
         Command::Member(command) => member::run(&connection, command),
         Command::Machine(command) => machine::run(&connection, command),
         Command::Import(arguments) => import::run(&connection, &arguments),
@@ -146,6 +160,10 @@ fn main() -> ExitCode {
         Command::Snapshot(command) => snapshot::run(&connection, command),
         Command::Leader(LeaderCommand::Transfer { to }) => transfer(&connection, to),
         Command::Bench(command) => bench::run(&connection, command),
+        Command::Completions { shell } => {
+            print_completions(shell);
+            Ok(())
+        }
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
     match connection.json {
@@ -155,7 +173,21 @@ fn main() -> ExitCode {
     if matches!(error, Error::Removed) { ExitCode::from(REMOVED) } else { ExitCode::FAILURE }
 }
 
+fn print_completions(shell: clap_complete::Shell) {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "pgraft", &mut script);
+    println!("{}", String::from_utf8_lossy(&script).trim_end());
+}
+
 impl Connection {
+    /// Prints a result, as JSON if the user has asked for it.
+    fn print(&self, json: &Value, text: &str) {
+        match self.json {
+            true => println!("{json}"),
+            false => println!("{text}"),
+        }
+    }
+
     fn ask(&self, op: Op) -> Result<Answer, Error> {
         self.ask_within(self.timeout, op)
     }

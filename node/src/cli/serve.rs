@@ -1,6 +1,7 @@
 //! `pgraft node`: runs a node. A setting is taken from the flags, else from the environment, else
 //! from the file.
 
+mod demands;
 mod file;
 
 use std::path::PathBuf;
@@ -17,8 +18,9 @@ use pgraft_node::{Ended, Node};
 use serde::Deserialize;
 
 use super::Error;
-use super::etcd::Demands;
 use super::log_lines::LogLines;
+
+pub(super) use demands::Demands;
 
 /// The default of `client_address`: the port of etcd, for programs on this computer.
 const CLIENT_ADDRESS: &str = "127.0.0.1:2379";

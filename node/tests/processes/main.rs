@@ -7,6 +7,7 @@
 
 mod accidents;
 mod cluster;
+mod commands;
 mod encryption;
 mod folders;
 mod hostile;
