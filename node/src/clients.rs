@@ -7,9 +7,11 @@
 pub(crate) mod auto_compaction;
 pub(crate) mod etcd;
 pub(crate) mod excluded;
+pub(crate) mod failures;
 pub(crate) mod gateway;
 mod main_server;
 pub(crate) mod monitoring;
+pub(crate) mod rejoin_requests;
 mod session;
 
 use std::io;
@@ -23,10 +25,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::node::rejoin;
+use crate::node::settings::Settings;
 use crate::state::snapshots::Chunks;
 
-use crate::node::settings::Settings;
 use excluded::Excluded;
 use gateway::Gateway;
 use main_server::{Claim, MainServer};
@@ -68,7 +69,7 @@ pub(crate) enum Service {
     /// The node is starting.
     Starting,
     /// The node waits until it is added to a cluster.
-    Joining(rejoin::Requests),
+    Joining(rejoin_requests::Requests),
     /// The node must not take part.
     Excluded(Arc<Excluded>),
     /// The node accepts requests.

@@ -28,7 +28,7 @@
 //!   the crate `pgraft-client`
 //! * `consensus`: the driver of the replica, the log, and requests between nodes
 //! * `state`: applying entries, answering queries, snapshots
-//! * `machines`: compiling, loading and changing the modules of state machines
+//! * `machines`: compiling and loading the modules of state machines
 //! * `environment`: clocks, disks, network and threads; a simulation replaces all of it
 #![warn(missing_docs)]
 

@@ -1,9 +1,8 @@
-//! State machines: their modules are compiled, loaded and changed here.
+//! State machines: their modules are compiled and loaded here.
 //!
 //! This file has the modules that are built into the program. The genesis contains their names and
 //! hashes.
 
-pub(crate) mod changes;
 pub(crate) mod compiler;
 pub(crate) mod module_loader;
 pub(crate) mod new_term;

@@ -11,6 +11,8 @@ pub(crate) mod files;
 pub(crate) mod finding;
 pub(crate) mod genesis;
 pub(crate) mod join_protocol;
+pub(crate) mod joining;
+mod new_log;
 pub(crate) mod rejoin;
 pub mod restore;
 pub(crate) mod run;

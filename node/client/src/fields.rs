@@ -1,6 +1,18 @@
 //! The fields of a frame. Nodes also use this encoding for their requests to each other.
 
-use crate::rpc::FrameError;
+/// Largest frame: the largest reply or event of a machine, and the other fields of the response.
+pub const FRAME_BYTES_MAX: usize = (4 << 20) + (64 << 10);
+
+/// Reason why a frame is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FrameError {
+    /// The length is over the limit.
+    #[error("frame of {0} bytes, at most {FRAME_BYTES_MAX} are allowed")]
+    TooLarge(usize),
+    /// The body cannot be decoded.
+    #[error("frame is malformed: {0}")]
+    Malformed(&'static str),
+}
 
 /// Writes fields in little-endian order.
 pub struct Writer(Vec<u8>);

@@ -17,13 +17,11 @@ use std::fmt;
 
 use pgraft_client_types::{KeptEvent, Outcome};
 
-pub use crate::fields::{Reader, Writer};
+pub use crate::fields::{FRAME_BYTES_MAX, FrameError, Reader, Writer};
 use crate::report::{Rejoined, Report};
 
 /// Version of the protocol. A node that does not know [`Op::Hello`] has version 1.
 pub const VERSION: u32 = 3;
-/// Largest frame: the largest reply or event of a machine, and the other fields of the response.
-pub const FRAME_BYTES_MAX: usize = (4 << 20) + (64 << 10);
 
 /// A request of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -327,17 +325,6 @@ impl fmt::Display for Failure {
         f.write_str(&self.message)?;
         if self.hint.is_empty() { Ok(()) } else { write!(f, " ({})", self.hint) }
     }
-}
-
-/// Reason why a frame is invalid.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum FrameError {
-    /// The length is over the limit.
-    #[error("frame of {0} bytes, at most {FRAME_BYTES_MAX} are allowed")]
-    TooLarge(usize),
-    /// The body cannot be decoded.
-    #[error("frame is malformed: {0}")]
-    Malformed(&'static str),
 }
 
 /// Returns the length of the body, from the first four bytes of a frame.

@@ -8,13 +8,11 @@ use tonic::{Request, Response, Status};
 
 use crate::access::{Access, Caller, Guard};
 use crate::changes::Changes;
-use crate::node::{Node, Outcome, Refused};
+use crate::kv_queries::{KV, current_revision, query_kv};
+use crate::node::{Node, Outcome};
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::sql_keys;
 use crate::status::{failed, refused, unreadable};
-
-/// Name of the key-value state machine.
-const KV: &str = "kv";
 
 /// Implements the services of etcd's API. Clones share the same state.
 #[derive(Clone)]
@@ -83,7 +81,7 @@ impl Api {
         query_kv(&*self.node, user, query, stale).await?.map_err(refused)
     }
 
-    /// The revision of this node's store. It includes every write that this node has acknowledged.
+    /// See [`current_revision`].
     pub(crate) async fn revision(&self) -> Result<i64, Status> {
         current_revision(&*self.node).await
     }
@@ -101,35 +99,6 @@ fn decoded(command: &kv::Command, outcome: Outcome) -> Result<kv::Reply, Status>
     let reply =
         kv::Reply::decode(&outcome.map_err(refused)?).map_err(|error| unreadable(&error))?;
     Ok(sql_keys::join(command, reply))
-}
-
-/// Runs a query of the state machine `kv`, and returns a refusal as a value.
-pub(crate) async fn query_kv(
-    node: &dyn Node,
-    user: &str,
-    query: &kv::Query,
-    stale: bool,
-) -> Result<Result<kv::Reply, Refused>, Status> {
-    match node.query(KV, user, query.encode(), stale).await.map_err(failed)? {
-        Ok(reply) => kv::Reply::decode(&reply).map(Ok).map_err(|error| unreadable(&error)),
-        Err(refused) => Ok(Err(refused)),
-    }
-}
-
-/// See [`Api::revision`].
-pub(crate) async fn current_revision(node: &dyn Node) -> Result<i64, Status> {
-    // The default start revision, 0, means the next revision. So this query reads no changes.
-    let request = kv::HistoryRequest { key: vec![0], ..kv::HistoryRequest::default() };
-    match query_kv(node, "", &kv::Query::History(request), true).await?.map_err(refused)? {
-        kv::Reply::History(reply) => Ok(reply.revision),
-        other => Err(unexpected(&other)),
-    }
-}
-
-/// The error for a reply that does not belong to the request. This is a bug of the module.
-pub(crate) fn unexpected(reply: &kv::Reply) -> Status {
-    tracing::error!(?reply, "unexpected reply of the state machine kv");
-    Status::internal("the state machine kv sent the reply to another request")
 }
 
 /// A successful response.

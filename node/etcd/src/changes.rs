@@ -13,9 +13,9 @@ use pgraft_watch as watch;
 use tokio::sync::{Notify, OnceCell};
 use tonic::Status;
 
-use crate::api::{current_revision, query_kv, unexpected};
+use crate::kv_queries::{current_revision, query_kv};
 use crate::node::Node;
-use crate::status::refused;
+use crate::status::{refused, unexpected};
 
 /// Maximum size of the keys and values of all kept changes, in bytes.
 const KEPT_BYTES_MAX: usize = 16 << 20;

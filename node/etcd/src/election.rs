@@ -6,7 +6,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::access::{Access, Caller, KeyRange};
-use crate::api::{Api, answer, unexpected};
+use crate::api::{Api, answer};
 use crate::convert;
 use crate::lock::prefix_access;
 use crate::proto::v3electionpb::election_server::Election;
@@ -14,6 +14,7 @@ use crate::proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
+use crate::status::unexpected;
 use crate::waiting_line::is_created_at;
 use crate::watch::Responses;
 

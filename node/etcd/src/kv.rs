@@ -3,18 +3,21 @@
 use std::time::Duration;
 
 use pgraft_kv as kv;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::access::Access;
-use crate::api::{Api, answer, query_kv, unexpected};
+use crate::api::{Api, answer};
 use crate::convert;
+use crate::kv_queries::query_kv;
 use crate::node::Refused;
 use crate::proto::etcdserverpb::kv_server::Kv;
 use crate::proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse, request_op,
 };
-use crate::status::{HOST_QUOTA, refused};
+use crate::sort::sort;
+use crate::sql_keys::{join_ranges, split_range};
+use crate::status::{HOST_QUOTA, refused, unexpected};
 
 /// Codes of the host for a query that reads too much at once: out of fuel, out of memory, and a
 /// reply that is too large.
@@ -134,6 +137,35 @@ fn collect_ranges<'t>(txn: &'t TxnRequest, ranges: &mut Vec<&'t RangeRequest>) -
 }
 
 impl Api {
+    /// Reads a range without the keys of SQL.
+    pub(crate) async fn read(
+        &self,
+        user: &str,
+        range: kv::RangeRequest,
+        stale: bool,
+    ) -> Result<kv::RangeReply, Status> {
+        let Some(parts) = split_range(&range)? else {
+            return self.read_stored(user, range, stale).await;
+        };
+        'again: loop {
+            let first = self.read_stored(user, parts[0].clone(), stale).await?;
+            let (now, is_current) = (first.revision, range.revision <= 0);
+            let mut replies = vec![first];
+            for part in &parts[1..] {
+                let revision = if is_current { now } else { range.revision };
+                let part = kv::RangeRequest { revision, ..part.clone() };
+                match self.read_stored(user, part, true).await {
+                    // The revision of the first part was compacted meanwhile.
+                    Err(status) if is_current && status.code() == Code::OutOfRange => {
+                        continue 'again;
+                    }
+                    reply => replies.push(reply?),
+                }
+            }
+            return Ok(join_ranges(&range, now, replies));
+        }
+    }
+
     /// Reads a range, including the keys of SQL. If it does not fit into one reply of the state
     /// machine, it is read in parts, all at the same revision.
     pub(crate) async fn read_stored(
@@ -265,21 +297,6 @@ impl Parts {
     }
 }
 
-/// Sorts pairs that are ordered by key. Equal ones stay ordered by key.
-pub(crate) fn sort(pairs: &mut [kv::KeyValue], target: kv::SortTarget, order: kv::SortOrder) {
-    let descending = order == kv::SortOrder::Descend;
-    pairs.sort_by(|one, other| {
-        let order = match target {
-            kv::SortTarget::Key => one.key.cmp(&other.key),
-            kv::SortTarget::Version => one.version.cmp(&other.version),
-            kv::SortTarget::Create => one.create_revision.cmp(&other.create_revision),
-            kv::SortTarget::Mod => one.mod_revision.cmp(&other.mod_revision),
-            kv::SortTarget::Value => one.value.cmp(&other.value),
-        };
-        if descending { order.reverse() } else { order }
-    });
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -333,6 +350,6 @@ mod tests {
         };
         let reply = range(0).await.unwrap().into_inner();
         assert_eq!((reply.count, reply.kvs.len()), (1, 1));
-        assert_eq!(range(2).await.unwrap_err().code(), tonic::Code::OutOfRange);
+        assert_eq!(range(2).await.unwrap_err().code(), Code::OutOfRange);
     }
 }

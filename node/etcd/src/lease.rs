@@ -1,5 +1,6 @@
 //! The service `Lease`.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -10,13 +11,14 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::access::{Access, Caller};
-use crate::api::{Api, answer, unexpected};
+use crate::api::{Api, answer};
 use crate::proto::etcdserverpb::lease_server::Lease;
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
+use crate::status::unexpected;
 use crate::watch::Responses;
 
 /// Renewals that one stream carries out at the same time.
@@ -111,6 +113,13 @@ impl Lease for Api {
 }
 
 impl Api {
+    /// The leases of the locks of SQL. For clients of etcd, they do not exist.
+    pub(crate) async fn sql_leases(&self, stale: bool) -> Result<BTreeSet<i64>, Status> {
+        let locks = kv::RangeRequest { keys_only: true, ..kv::RangeRequest::prefix(kv::LOCKS) };
+        let locks = self.read_stored("", locks, stale).await?;
+        Ok(locks.kvs.iter().map(|pair| pair.lease).collect())
+    }
+
     /// Renews each lease that `requests` names. The stream of responses ends after the stream
     /// `requests` has ended.
     pub(crate) fn open_keep_alive(

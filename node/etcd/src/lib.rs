@@ -35,6 +35,7 @@ mod gateway;
 mod health;
 mod info;
 mod kv;
+mod kv_queries;
 #[cfg(test)]
 mod lazy_node;
 mod lease;
@@ -46,6 +47,7 @@ mod quota;
 mod refusal;
 mod server;
 mod snapshot_file;
+mod sort;
 mod sql_keys;
 mod status;
 mod waiting_line;

@@ -4,9 +4,10 @@ use pgraft_kv as kv;
 use tonic::{Request, Response, Status};
 
 use crate::access::{Access, Caller, KeyRange};
-use crate::api::{Api, answer, unexpected};
+use crate::api::{Api, answer};
 use crate::proto::v3lockpb::lock_server::Lock;
 use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use crate::status::unexpected;
 
 #[tonic::async_trait]
 impl Lock for Api {

@@ -6,7 +6,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::access::Access;
-use crate::api::{Api, answer, unexpected};
+use crate::api::{Api, answer};
 use crate::info::VERSION;
 use crate::kv::Parts;
 use crate::node::Chunks;
@@ -19,7 +19,7 @@ use crate::proto::etcdserverpb::{
     StatusResponse,
 };
 use crate::snapshot_file::End;
-use crate::status::{failed, refused};
+use crate::status::{failed, refused, unexpected};
 use crate::watch::Responses;
 
 /// Responses with parts of a snapshot that wait for the client.

@@ -5,13 +5,10 @@
 //! parts around the prefixes, and the replies for the parts are joined. All parts of a change are
 //! in one transaction, so it still has one revision.
 
-use std::collections::BTreeSet;
-
 use pgraft_kv::{self as kv, LOCKS};
-use tonic::{Code, Status};
+use tonic::Status;
 
-use crate::api::Api;
-use crate::kv::sort;
+use crate::sort::sort;
 
 /// All prefixes, in ascending order.
 const PREFIXES: [&[u8]; 2] = [b"\0grant/", LOCKS];
@@ -130,7 +127,9 @@ fn split_delete(delete: &kv::DeleteRange) -> Result<Option<kv::Txn>, Status> {
     Ok(parts(&delete.key, &delete.range_end)?.map(|parts| all_of(parts, op)))
 }
 
-fn split_range(range: &kv::RangeRequest) -> Result<Option<Vec<kv::RangeRequest>>, Status> {
+pub(crate) fn split_range(
+    range: &kv::RangeRequest,
+) -> Result<Option<Vec<kv::RangeRequest>>, Status> {
     // Without values, the joined pairs could not be sorted by them.
     let keys_only = range.keys_only && range.sort_target != kv::SortTarget::Value;
     let part = |(key, range_end)| kv::RangeRequest { key, range_end, keys_only, ..range.clone() };
@@ -193,7 +192,8 @@ fn join_deletes(reply: kv::TxnReply) -> kv::Reply {
     kv::Reply::DeleteRange { revision: reply.revision, deleted: count, prev_kvs: pairs }
 }
 
-fn join_ranges(
+/// The reply to `range`, made from the replies for its parts.
+pub(crate) fn join_ranges(
     range: &kv::RangeRequest,
     revision: i64,
     parts: impl IntoIterator<Item = kv::RangeReply>,
@@ -213,44 +213,6 @@ fn join_ranges(
         whole.kvs.iter_mut().for_each(|pair| pair.value.clear());
     }
     whole
-}
-
-impl Api {
-    /// Reads a range without the keys of SQL.
-    pub(crate) async fn read(
-        &self,
-        user: &str,
-        range: kv::RangeRequest,
-        stale: bool,
-    ) -> Result<kv::RangeReply, Status> {
-        let Some(parts) = split_range(&range)? else {
-            return self.read_stored(user, range, stale).await;
-        };
-        'again: loop {
-            let first = self.read_stored(user, parts[0].clone(), stale).await?;
-            let (now, is_current) = (first.revision, range.revision <= 0);
-            let mut replies = vec![first];
-            for part in &parts[1..] {
-                let revision = if is_current { now } else { range.revision };
-                let part = kv::RangeRequest { revision, ..part.clone() };
-                match self.read_stored(user, part, true).await {
-                    // The revision of the first part was compacted meanwhile.
-                    Err(status) if is_current && status.code() == Code::OutOfRange => {
-                        continue 'again;
-                    }
-                    reply => replies.push(reply?),
-                }
-            }
-            return Ok(join_ranges(&range, now, replies));
-        }
-    }
-
-    /// The leases of the locks of SQL. For clients of etcd, they do not exist.
-    pub(crate) async fn sql_leases(&self, stale: bool) -> Result<BTreeSet<i64>, Status> {
-        let locks = kv::RangeRequest { keys_only: true, ..kv::RangeRequest::prefix(LOCKS) };
-        let locks = self.read_stored("", locks, stale).await?;
-        Ok(locks.kvs.iter().map(|pair| pair.lease).collect())
-    }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! Every error that may go away by itself has the code `Unavailable` (14). Clients then try another
 //! node. With any other code, Patroni assumes that it has lost its lock.
 
-use pgraft_kv::{CodecError, Rejection};
+use pgraft_kv::{CodecError, Rejection, Reply};
 use tonic::{Code, Status};
 
 use crate::node::{Failure, FailureKind, Refused};
@@ -67,4 +67,10 @@ fn kv_code(code: u32) -> Code {
 /// The state machine's reply cannot be read. Another version of the module may be installed.
 pub(crate) fn unreadable(error: &CodecError) -> Status {
     Status::internal(format!("the state machine kv sent an unexpected reply: {error}"))
+}
+
+/// The error for a reply that does not belong to the request. This is a bug of the module.
+pub(crate) fn unexpected(reply: &Reply) -> Status {
+    tracing::error!(?reply, "unexpected reply of the state machine kv");
+    Status::internal("the state machine kv sent the reply to another request")
 }

@@ -9,10 +9,11 @@ use tokio_stream::StreamExt;
 use tonic::Status;
 
 use crate::access::Caller;
-use crate::api::{Api, unexpected};
+use crate::api::Api;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use crate::status::unexpected;
 
 /// Time to live of the lease that a caller without a lease gets, in seconds.
 const LEASE_SECONDS: i64 = 60;

@@ -16,6 +16,10 @@
 //!
 //! A replay does not show that the outputs are correct: a replica with the same error in both runs
 //! passes. The node writes recordings in `node/src/environment/recording.rs`.
+//!
+//! The codec is not derived with serde. Recordings of version 1 must replay, and their layout is
+//! not that of a derived format: outputs contain digests instead of long data, kinds have fixed
+//! numbers, and an absent node is 0. A derived codec would need the present one beside it.
 #![warn(missing_docs)]
 
 mod decode;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use pgraft_client::report::Report;
 use pgraft_store::{Disk, SnapshotSource};
 
+use crate::clients::rejoin_requests::Requests;
 use crate::clients::rpc::{Answer, Failure, FailureKind, Op, Request};
 use crate::consensus::driver::status::{State, Status};
 use crate::environment::Environment;
 use crate::node::finding::Finding;
-use crate::node::rejoin;
 use crate::state::snapshots::{self, Chunks};
 
 /// A node with a finding, as its clients see it.
@@ -19,7 +19,7 @@ pub(crate) struct Excluded {
     env: Arc<dyn Environment>,
     disk: Disk,
     finding: String,
-    rejoin: rejoin::Requests,
+    rejoin: Requests,
     /// The last index that the data contain; 0 if they cannot be read.
     applied: u64,
 }
@@ -29,7 +29,7 @@ impl Excluded {
         env: &Arc<dyn Environment>,
         disk: &Disk,
         finding: &Finding,
-        rejoin: rejoin::Requests,
+        rejoin: Requests,
     ) -> Excluded {
         let applied = SnapshotSource::open_newest(disk).map_or(0, |source| source.meta().index.0);
         let (env, disk, finding) = (Arc::clone(env), disk.clone(), finding.to_string());

@@ -3,9 +3,10 @@
 //!
 //! A command gets one request id. It is proposed on this node or forwarded to the leader, and
 //! repeated with the same id until it is answered or its deadline passes. `reads.rs` has the reads,
-//! `requests.rs` receives the requests, `members.rs` changes the members, and `quota.rs` refuses
-//! writes when the data are too large.
+//! `requests.rs` receives the requests, `members.rs` changes the members, `changes.rs` changes the
+//! machines, and `quota.rs` refuses writes when the data are too large.
 
+mod changes;
 mod log_report;
 mod members;
 pub(crate) mod other_runtime;
@@ -29,6 +30,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use crate::clients::failures::{no_quorum, stopping, too_many_unanswered, unknown};
 use crate::clients::rpc::{Failure, FailureKind};
 use crate::clients::session::{Begin, RequestId, Session};
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
@@ -432,23 +434,4 @@ fn check_size(what: &str, bytes: usize, max: usize) -> Result<(), Failure> {
     }
     let message = format!("{what} is {bytes} bytes long, at most {max} are allowed");
     Err(Failure::new(FailureKind::TooLarge, message))
-}
-
-pub(crate) fn stopping() -> Failure {
-    Failure::new(FailureKind::Stopping, "this node is stopping or was removed from the cluster")
-}
-
-fn no_quorum() -> Failure {
-    Failure::new(FailureKind::NoQuorum, "the cluster did not answer in time")
-        .hint("A majority of the members must be running and connected.")
-}
-
-fn too_many_unanswered() -> Failure {
-    let message = "earlier commands of this node were not answered in time";
-    Failure::new(FailureKind::Busy, message).hint("Nothing was changed. Try again.")
-}
-
-fn unknown(why: &str) -> Failure {
-    Failure::new(FailureKind::Unknown, format!("outcome unknown: {why}"))
-        .hint("The write may still take effect. Read it back before you repeat it.")
 }

@@ -10,12 +10,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pgraft_engine::compiler_protocol::{
     CODE_BYTES_MAX, COMPILED, CPU_SECONDS_MAX, ERROR_BYTES_MAX, MEMORY_BYTES_MAX, REFUSED,
     WALL_SECONDS_MAX,
 };
+
+use crate::environment::clock::Deadline;
 
 const PROGRAM: &str = "pgraft-compile";
 /// Interval at which a child that has closed its output is checked for its end.
@@ -63,7 +65,7 @@ fn compile_with_timeout(
     component: &[u8],
     limit: Duration,
 ) -> Result<Vec<u8>, CompileError> {
-    let deadline = Instant::now() + limit;
+    let deadline = Deadline::after(limit);
     let failed = |doing: &str, error: io::Error| {
         CompileError::Failed(format!("{doing} {}: {error}", program.display()))
     };
@@ -108,11 +110,11 @@ fn read(output: impl Read) -> io::Result<Vec<u8>> {
 }
 
 /// Waits for the end of a child that has closed its output. `None` when the deadline passes.
-fn wait(child: &mut Child, deadline: Instant) -> Option<ExitStatus> {
+fn wait(child: &mut Child, deadline: Deadline) -> Option<ExitStatus> {
     loop {
         match child.try_wait() {
             Ok(Some(status)) => return Some(status),
-            Ok(None) if Instant::now() < deadline => thread::sleep(POLL),
+            Ok(None) if !deadline.has_passed() => thread::sleep(POLL),
             Ok(None) | Err(_) => return None,
         }
     }

@@ -13,50 +13,25 @@ use std::time::Duration;
 use pgraft_client::report::Rejoined;
 use pgraft_store::Disk;
 use pgraft_watch as watch;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::clients::Service;
+use crate::clients::rejoin_requests::{Request, Requests};
 use crate::clients::rpc::{Answer, Failure, FailureKind};
 use crate::environment::Environment;
-use crate::node::create_or_join::{Refusals, ask_members, create, new_incarnation};
 use crate::node::data_dir::{self, DataDir};
 use crate::node::finding::Finding;
 use crate::node::genesis::Genesis;
 use crate::node::join_protocol::Welcome;
+use crate::node::joining::{Refusals, ask_members};
+use crate::node::new_log::{create, new_incarnation};
 use crate::node::settings::Settings;
 
 /// If this file exists at the start, the node joins anew.
 const REQUEST_FILE: &str = "rejoin";
 /// The folder for the old files, until all of them are in it.
 const UNFINISHED: &str = "old.new";
-
-/// A client's request to join anew.
-pub(crate) struct Request {
-    /// How long the client waits; 0 uses the setting `request_timeout`.
-    deadline_ms: u32,
-    reply: oneshot::Sender<Answer>,
-}
-
-/// Passes the requests of clients to a node that waits for them.
-#[derive(Clone)]
-pub(crate) struct Requests(mpsc::Sender<Request>);
-
-impl Requests {
-    /// Lets the node join anew, and returns the answer for the client.
-    pub(crate) async fn send(&self, deadline_ms: u32) -> Answer {
-        let (reply, answer) = oneshot::channel();
-        let answer = match self.0.try_send(Request { deadline_ms, reply }) {
-            Ok(()) => answer.await.ok(),
-            Err(_full_or_closed) => None,
-        };
-        answer.unwrap_or_else(|| {
-            let failure =
-                Failure::new(FailureKind::Busy, "the node is already joining, or has ended");
-            Answer::Failed(failure.hint("See its status and its log."))
-        })
-    }
-}
 
 /// The parts of a starting node that are needed to join anew.
 pub(crate) struct Rejoin<'a> {

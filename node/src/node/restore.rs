@@ -16,9 +16,9 @@ use pgraft_store::{Disk, LogStore, Meta, SNAPSHOT_MAGIC, SinkError, SnapshotSink
 
 use crate::chain;
 use crate::environment::clock;
-use crate::node::create_or_join::{create, new_incarnation};
 use crate::node::etcd_data;
 use crate::node::genesis::Genesis;
+use crate::node::new_log::{create, new_incarnation};
 use crate::node::settings::Settings;
 
 /// Generation of the state.db that is created. It must be higher than 0, the generation of a new

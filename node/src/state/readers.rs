@@ -27,7 +27,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::chain;
-use crate::clients::gateway::stopping;
+use crate::clients::failures::stopping;
 use crate::clients::rpc::{Failure, FailureKind};
 use crate::consensus::DriverEvent;
 use crate::environment::Environment;

@@ -21,9 +21,9 @@ use crate::chain;
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
 use crate::environment::Environment;
 use crate::environment::worker::caught;
-use crate::node::create_or_join::{ask_to_join, local};
 use crate::node::data_dir;
 use crate::node::join_protocol::address_book;
+use crate::node::joining::{ask_to_join, local};
 use crate::node::settings::Settings;
 use crate::state::{CHUNKS_IN_FLIGHT, snapshots};
 

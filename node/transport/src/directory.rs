@@ -8,7 +8,7 @@ use bytes::Bytes;
 use pgraft_replica::NodeId;
 use pgraft_watch as watch;
 
-use crate::encryption::EncryptionSetting;
+use crate::encryption_setting::EncryptionSetting;
 use crate::limits::Timing;
 
 /// The identity and the settings of this node.

@@ -1,13 +1,13 @@
-//! Decides whether connections between nodes are encrypted, and checks the names in certificates.
+//! Encrypts connections between nodes, and checks the names in certificates.
 
 use std::io::{Cursor, ErrorKind};
-use std::sync::Arc;
 
 use pgraft_tls::{Certificate, Tls, explain};
 use pgraft_watch as watch;
 use tokio::io::AsyncReadExt;
 
-use crate::connection::ConnectionError;
+use crate::connection_error::ConnectionError;
+use crate::encryption_setting::Encryption;
 use crate::net::any_net::Stream;
 use crate::wire::frame::{FrameError, HEADER_BYTES};
 
@@ -15,70 +15,6 @@ use crate::wire::frame::{FrameError, HEADER_BYTES};
 /// greeting that begins with them would be longer than [`crate::limits::GREETING_BYTES_MAX`].
 fn is_tls(begin: [u8; 3]) -> bool {
     begin[..2] == [0x16, 0x03] && begin[2] != 0
-}
-
-/// Which connections between nodes are encrypted.
-#[derive(Clone, Debug, Default)]
-pub enum Encryption {
-    /// None. Nodes that need encryption refuse this node.
-    #[default]
-    Off,
-    /// Connections to nodes that can encrypt. Used while a cluster switches to encryption.
-    Optional(Tls),
-    /// All. Other connections are refused.
-    Required(Tls),
-}
-
-impl Encryption {
-    /// `off`, `optional` or `required`.
-    pub fn name(&self) -> &'static str {
-        match self {
-            Encryption::Off => "off",
-            Encryption::Optional(_) => "optional",
-            Encryption::Required(_) => "required",
-        }
-    }
-
-    /// The certificates of this node, if it has any.
-    pub fn tls(&self) -> Option<&Tls> {
-        match self {
-            Encryption::Off => None,
-            Encryption::Optional(tls) | Encryption::Required(tls) => Some(tls),
-        }
-    }
-}
-
-/// The encryption setting of a transport. Clones share it. After a change, all connections are
-/// opened again with the new setting.
-#[derive(Clone, Debug)]
-pub struct EncryptionSetting(Arc<watch::Sender<Encryption>>);
-
-impl Default for EncryptionSetting {
-    fn default() -> EncryptionSetting {
-        EncryptionSetting::new(Encryption::Off)
-    }
-}
-
-impl EncryptionSetting {
-    /// Begins with `encryption`.
-    pub fn new(encryption: Encryption) -> EncryptionSetting {
-        EncryptionSetting(Arc::new(watch::Sender::new(encryption)))
-    }
-
-    /// Changes the setting. Call it also when the certificates were reloaded.
-    pub fn set(&self, encryption: Encryption) {
-        self.0.send_replace(encryption);
-    }
-
-    /// The current setting.
-    pub fn get(&self) -> Encryption {
-        self.0.borrow().clone()
-    }
-
-    /// Notifies about changes.
-    pub fn changes(&self) -> watch::Receiver<Encryption> {
-        self.0.subscribe()
-    }
 }
 
 /// Waits until the setting is changed.

@@ -15,9 +15,11 @@ use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
-use crate::connection::{self, ConnectionError, within, write_frame};
+use crate::connection::{self, within, write_frame};
+use crate::connection_error::ConnectionError;
 use crate::directory::Membership;
-use crate::encryption::{self, Encryption, MaybeEncrypted};
+use crate::encryption::{self, MaybeEncrypted};
+use crate::encryption_setting::Encryption;
 use crate::event::NetworkEvent;
 use crate::event::inbox::InboxClosed;
 use crate::limits::{

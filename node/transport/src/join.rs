@@ -7,8 +7,10 @@ use bytes::Bytes;
 use pgraft_tls::Tls;
 use tokio::time::timeout;
 
-use crate::connection::{ConnectionError, write_frame};
-use crate::encryption::{self, Encryption, MaybeEncrypted};
+use crate::connection::write_frame;
+use crate::connection_error::ConnectionError;
+use crate::encryption::{self, MaybeEncrypted};
+use crate::encryption_setting::Encryption;
 use crate::limits::{FRAME_BYTES_MAX, GREETING_BYTES_MAX, TOKEN_BYTES_MAX};
 use crate::net::Net;
 use crate::wire::fields::text;

@@ -21,8 +21,10 @@
 #![warn(missing_docs)]
 
 mod connection;
+mod connection_error;
 mod directory;
 mod encryption;
+mod encryption_setting;
 mod event;
 mod inbound;
 mod join;
@@ -36,7 +38,7 @@ mod transport;
 mod wire;
 
 pub use directory::{Local, Peer};
-pub use encryption::{Encryption, EncryptionSetting};
+pub use encryption_setting::{Encryption, EncryptionSetting};
 pub use event::{NetworkEvent, SnapshotPart};
 pub use join::{JoinError, join};
 pub use limits::Timing;

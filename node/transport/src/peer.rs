@@ -13,7 +13,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::connection::backoff::Backoff;
-use crate::connection::{self, Connection, ConnectionError, append_ping, dial, peer_changed};
+use crate::connection::{self, Connection, append_ping, dial, peer_changed};
+use crate::connection_error::ConnectionError;
 use crate::limits::{FRAME_BYTES_MAX, STABLE_AFTER, WRITE_BUFFER_BYTES_KEPT};
 use crate::net::Net;
 use crate::net::any_net::Stream;

@@ -18,9 +18,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::connection::backoff::Backoff;
-use crate::connection::{
-    self, Connection, ConnectionError, append_ping, dial, keepalive_interval, peer_changed,
-};
+use crate::connection::{self, Connection, append_ping, dial, keepalive_interval, peer_changed};
+use crate::connection_error::ConnectionError;
 use crate::event::NetworkEvent;
 use crate::limits::{
     ANSWERS_QUEUED_MAX, CALLS_IN_FLIGHT_MAX, CALLS_QUEUED_BYTES_MAX, CALLS_QUEUED_MAX,

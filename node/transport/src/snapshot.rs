@@ -18,8 +18,9 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::connection::{
-    self, Connection, ConnectionError, dial, keepalive_interval, peer_changed, within, write_frame,
+    self, Connection, dial, keepalive_interval, peer_changed, within, write_frame,
 };
+use crate::connection_error::ConnectionError;
 use crate::event::{NetworkEvent, SnapshotPart};
 use crate::limits::{CHUNK_BYTES_MAX, CHUNKS_IN_FLIGHT_MAX, CHUNKS_PER_ACK, FRAME_BYTES_MAX};
 use crate::net::Net;

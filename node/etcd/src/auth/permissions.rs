@@ -20,9 +20,9 @@ use tonic::Status;
 
 use super::ask;
 use crate::access::{Access, Caller, Guard, KeyRange};
-use crate::api::{query_kv, unexpected};
+use crate::kv_queries::query_kv;
 use crate::node::Node;
-use crate::status::refused;
+use crate::status::{refused, unexpected};
 
 /// How long a node relies on the answer that authentication is disabled.
 const KNOWN_FOR: Duration = Duration::from_secs(1);

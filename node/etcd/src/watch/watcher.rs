@@ -6,14 +6,15 @@ use pgraft_kv as kv;
 use tonic::Status;
 
 use crate::access::{Access, KeyRange};
-use crate::api::{Api, query_kv, unexpected};
+use crate::api::Api;
 use crate::changes::{Change, Newest};
 use crate::convert;
+use crate::kv_queries::query_kv;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use crate::proto::mvccpb;
 use crate::sql_keys::is_sql_key;
-use crate::status::refused;
+use crate::status::{refused, unexpected};
 
 /// Size of a response in bytes after which the next revision begins a new one.
 const RESPONSE_BYTES_SOFT_MAX: usize = 1 << 20;

@@ -15,10 +15,10 @@ use pgraft_host::{Change, HostCode, Listed, Outcome, Rejection};
 use pgraft_replica::Index;
 use tokio::time::timeout_at;
 
+use super::changes::ChangeOptions;
 use super::{Gateway, in_time, stopping};
 use crate::clients::rpc::{Answer, Failure, FailureKind};
 use crate::consensus::DriverRequest;
-use crate::machines::changes::ChangeOptions;
 use crate::machines::{KV, NO_SPACE};
 use crate::state::Space;
 

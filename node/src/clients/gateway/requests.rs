@@ -10,12 +10,12 @@ use pgraft_monitor::RequestKind;
 use pgraft_replica::{Fetch, Index, NodeId};
 use tokio::time::{Instant, timeout_at};
 
+use super::changes::ChangeOptions;
 use super::{Gateway, in_time, log_report, stopping, unknown};
 use crate::clients::rpc::{Answer, Failure, FailureKind, Op, Request};
 use crate::consensus::DriverRequest;
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest, refusal_text};
 use crate::machines::MEMBERSHIP;
-use crate::machines::changes::ChangeOptions;
 use crate::state::key_waiters::is_lock;
 use crate::state::snapshots::Chunks;
 

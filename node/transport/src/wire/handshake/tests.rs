@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::connection::backoff::Rng;
-use crate::encryption::EncryptionSetting;
+use crate::encryption_setting::EncryptionSetting;
 use crate::limits::Timing;
 use crate::wire::codec::tests::damage;
 

@@ -15,7 +15,7 @@ use pgraft_replica::{Index, NodeId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::clients::gateway::{Gateway, in_time, stopping};
+use super::{Gateway, in_time, stopping};
 use crate::clients::rpc::{Answer, Failure, FailureKind};
 use crate::consensus::DriverRequest;
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
