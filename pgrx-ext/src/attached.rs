@@ -17,11 +17,9 @@ use pgraft_client::status::{State, Status};
 use pgraft_client::system::MEMBERSHIP;
 
 use crate::client::{call_node, call_node_within};
+use crate::settings::ANSWER_TIMEOUT;
 use crate::shared_status::SharedStatus;
 use crate::sql_error::SqlError;
-
-/// How long a function for the status waits for the node. A copy of this age is out of date.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Tells a backend whether its server is the main server of the node. Several servers can be
 /// attached to one node, but only one of them may call itself the leader.
@@ -96,18 +94,4 @@ fn report() -> Option<Report> {
 pub(crate) fn node_name() -> Result<String, SqlError> {
     let report = call_node(Op::Status)?.into_report().map_err(SqlError::protocol)?;
     Ok(report.name_of(report.node_id).unwrap_or_default().to_owned())
-}
-
-/// The error of a backend that cannot connect to the node.
-pub(crate) fn unreachable(socket: &std::path::Path, error: &std::io::Error) -> SqlError {
-    let hint = match error.kind() {
-        std::io::ErrorKind::PermissionDenied => {
-            "Nothing was changed. If the node runs as another user, set shared_socket for it, add \
-             the user of PostgreSQL to its group, and restart both."
-        }
-        _ => "Nothing was changed. Start \"pgraft node\", or correct pgraft.node_socket.",
-    };
-    SqlError::new(PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW, "the pgraft node cannot be reached")
-        .detail(format!("Connecting to {} failed: {error}.", socket.display()))
-        .hint(hint)
 }

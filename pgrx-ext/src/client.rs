@@ -19,7 +19,6 @@ use pgrx::prelude::*;
 use pgraft_client::rpc::{Answer, FailureKind, Op, VERSION};
 use pgraft_client::status::State;
 
-use crate::attached;
 use crate::settings;
 use crate::shared_status::{Phase, SharedStatus, shared_status};
 use crate::sql_error::SqlError;
@@ -172,7 +171,7 @@ fn connect(timeout: Duration, how: Waiting) -> Result<Connection, SqlError> {
     }
     let stream = pgraft_client::socket::connect(path, CONNECT_TIMEOUT)
         .and_then(|stream| stream.set_nonblocking(true).map(|()| stream));
-    let mut connection = stream.map(open).map_err(|e| attached::unreachable(path, &e))?;
+    let mut connection = stream.map(open).map_err(|e| unreachable_node(path, &e))?;
     // Each session has its own pgraft.read_consistency, which the node's setting must not replace.
     let hello = Op::Hello { version: VERSION, own_consistency: true };
     let mut hello = Exchange::new(hello, timeout, how);
@@ -209,4 +208,18 @@ fn unreachable_worker(error: &io::Error) -> SqlError {
             )
         }
     }
+}
+
+/// The error of a backend that cannot connect to an attached node.
+fn unreachable_node(socket: &std::path::Path, error: &io::Error) -> SqlError {
+    let hint = match error.kind() {
+        ErrorKind::PermissionDenied => {
+            "Nothing was changed. If the node runs as another user, set shared_socket for it, add \
+             the user of PostgreSQL to its group, and restart both."
+        }
+        _ => "Nothing was changed. Start \"pgraft node\", or correct pgraft.node_socket.",
+    };
+    SqlError::new(PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW, "the pgraft node cannot be reached")
+        .detail(format!("Connecting to {} failed: {error}.", socket.display()))
+        .hint(hint)
 }

@@ -34,6 +34,7 @@ mod commit_guard;
 mod encoding;
 mod foreign_table;
 mod held_leases;
+mod kv_client;
 mod locks;
 mod monitoring;
 mod notifier;

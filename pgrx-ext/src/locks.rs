@@ -20,9 +20,8 @@ use pgraft_kv::{
     Rejection, Reply, Txn, TxnReply,
 };
 
+use crate::kv_client::{self, equal};
 use crate::sql::access::{self, Privilege};
-use crate::sql::kv;
-use crate::sql::transactions::{self, equal};
 use crate::sql_error::SqlError;
 use held::{Pending, Until};
 use place::Place;
@@ -81,11 +80,11 @@ pub(crate) fn acquire(wish: &Wish<'_>) -> Result<Option<i64>, SqlError> {
         pending = Pending::new(Place::new(name, ttl)?);
         outcome = enqueue(&mut pending, wish)?;
     }
-    let (index, reply) = (outcome.0, outcome.1.map_err(|why| kv::refused(&why))?);
+    let (index, reply) = (outcome.0, outcome.1.map_err(|why| kv_client::refused(&why))?);
     let (token, last) = match reply {
         Reply::Txn(TxnReply { succeeded: false, .. }) => return Ok(None),
         Reply::Txn(TxnReply { revision, mut responses, .. }) => (revision, responses.pop()),
-        other => return Err(kv::unexpected(&other)),
+        other => return Err(kv_client::unexpected(&other)),
     };
     let Some(Reply::Range(last)) = last else { return Err(SqlError::protocol("no queue")) };
     if last.kvs.len() > 1 {
@@ -97,7 +96,7 @@ pub(crate) fn acquire(wish: &Wish<'_>) -> Result<Option<i64>, SqlError> {
 
 /// Writes the key of this session into the queue, and reads the last keys. If the session does
 /// not wait, this succeeds only if the queue is empty.
-fn enqueue(pending: &mut Pending, wish: &Wish<'_>) -> Result<kv::Outcome, SqlError> {
+fn enqueue(pending: &mut Pending, wish: &Wish<'_>) -> Result<kv_client::Outcome, SqlError> {
     let place = pending.place();
     let last = queue::last(wish.name, 0);
     let is_absent = |key: &[u8]| equal(key, CompareTarget::Create(0));
@@ -108,7 +107,7 @@ fn enqueue(pending: &mut Pending, wish: &Wish<'_>) -> Result<kv::Outcome, SqlErr
     let mut success = place.writes(wish.value.unwrap_or_default());
     success.push(Op::Range(last));
     pending.is_sent();
-    let outcome = kv::send(&Command::Txn(Txn { compare, success, failure: Vec::new() }));
+    let outcome = kv_client::send(&Command::Txn(Txn { compare, success, failure: Vec::new() }));
     if !outcome.as_ref().is_err_and(SqlError::is_unknown) {
         let succeeded =
             matches!(outcome, Ok((_, Ok(Reply::Txn(TxnReply { succeeded: true, .. })))));
@@ -120,14 +119,14 @@ fn enqueue(pending: &mut Pending, wish: &Wish<'_>) -> Result<kv::Outcome, SqlErr
 /// Asks the cluster whether the session still has a lock. The worker does not know this while the
 /// server has no connection. If there is a `value`, shows it to all sessions.
 fn confirm(key: Vec<u8>, token: i64, value: Option<&str>) -> Result<bool, SqlError> {
-    let own = kv::range_at(RangeRequest::key(key), false)?.1.kvs.pop();
+    let own = kv_client::range_at(RangeRequest::key(key), false)?.1.kvs.pop();
     let own = own.filter(|own| own.create_revision == token);
     let Some(mut entry) = own.and_then(queue::Entry::of) else { return Ok(false) };
     let Some(value) = value.filter(|value| entry.session.value != *value) else { return Ok(true) };
     value.clone_into(&mut entry.session.value);
     let is_held = equal(&entry.key, CompareTarget::Create(token));
     let put = Put { ignore_lease: true, ..Put::new(entry.key, entry.session.encode()) };
-    Ok(transactions::run(vec![is_held], vec![Op::Put(put)], Vec::new())?.succeeded)
+    Ok(kv_client::run(vec![is_held], vec![Op::Put(put)], Vec::new())?.succeeded)
 }
 
 /// A condition for a transaction of the store: true if this session holds the lock `name`.

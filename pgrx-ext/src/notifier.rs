@@ -17,7 +17,8 @@ use pgraft_node::rpc::Op;
 
 use crate::client::{call_node_within, outcome};
 use crate::encoding::UTF8;
-use crate::sql::kv::{self, key_of, refused};
+use crate::kv_client::{self, refused};
+use crate::sql::kv::key_of;
 use crate::sql::kv_rows;
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
@@ -81,7 +82,7 @@ fn deliver(watch: &Watch) -> Result<(), SqlError> {
         let page = match kv_rows::page(&watch.prefix, next, true) {
             Ok(page) => page,
             Err(error) => {
-                let oldest = kv::oldest_revision(true)?;
+                let oldest = kv_client::oldest_revision(true)?;
                 if next >= oldest {
                     return Err(error);
                 }

@@ -9,7 +9,7 @@ use pgraft_client::pages::{Pager, Span};
 use pgraft_client::report::UPGRADE_KV;
 use pgraft_kv::{KeyValue, PageReply, Rejection as Refused};
 
-use crate::sql::kv;
+use crate::kv_client;
 use crate::sql_error::SqlError;
 
 /// From this number of keys on, the old module is so slow that the user gets a warning.
@@ -60,7 +60,7 @@ impl View {
                 true => error.hint(UPGRADE_KV),
                 false => error,
             };
-            let answer = kv::ask(&query, stale);
+            let answer = kv_client::ask(&query, stale);
             let rejection = match answer.map_err(|e| if e.is_timeout() { hint(e) } else { e })? {
                 (_, Err(rejection)) => rejection,
                 (_, Ok(reply)) => {
@@ -73,7 +73,7 @@ impl View {
             let is = |refused: Refused| refused.code() == rejection.code;
             match self.shows.get() {
                 Shows::Revision(_) if self.stale && is(Refused::FutureRevision) => {
-                    return Err(kv::refused(&rejection));
+                    return Err(kv_client::refused(&rejection));
                 }
                 // The node has started again, or has not applied a write of this statement yet.
                 _ if stale && is(Refused::FutureRevision) => stale = false,
@@ -81,9 +81,9 @@ impl View {
                 Shows::First if is(Refused::Compacted) => return Err(history_is_gone()),
                 _ if pager.retry(&rejection) => {}
                 _ if pager.is_old_module() && rejection.host_code().is_some() => {
-                    return Err(kv::refused(&rejection).hint(UPGRADE_KV));
+                    return Err(kv_client::refused(&rejection).hint(UPGRADE_KV));
                 }
-                _ => return Err(kv::refused(&rejection)),
+                _ => return Err(kv_client::refused(&rejection)),
             }
         }
         Ok(None)

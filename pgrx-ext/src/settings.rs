@@ -234,10 +234,14 @@ pub(crate) fn request_timeout() -> Duration {
     Duration::from_millis(u64::try_from(REQUEST_TIMEOUT.get()).expect("at least 1"))
 }
 
+/// How long a function for the status waits for an attached node. A copy of the status of this age
+/// is out of date.
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Maximum age of a published status. An older one may no longer be true.
 pub(crate) fn status_age_max() -> Duration {
     if is_attached() {
-        return crate::attached::ANSWER_TIMEOUT;
+        return ANSWER_TIMEOUT;
     }
     Duration::from_millis(u64::try_from(ELECTION_TIMEOUT.get()).expect("at least 200"))
 }
@@ -271,7 +275,7 @@ pub(crate) fn log_level() -> &'static str {
 }
 
 /// The settings in the form that the node needs, with an absolute `data_dir`. They are not yet
-/// checked.
+/// checked. The worker adds the path of the socket.
 pub(crate) fn for_node() -> Settings {
     let text = |setting: &GucSetting<Option<CString>>| match setting.get() {
         Some(value) => value.to_string_lossy().trim().to_owned(),
@@ -298,7 +302,6 @@ pub(crate) fn for_node() -> Settings {
         // Sent with each request, because every session has its own setting.
         read_consistency: "linearizable".to_owned(),
         log_level: log_level().to_owned(),
-        socket: crate::socket_place::path().to_owned(),
         is_embedded: true,
         log_keep,
         compiler,

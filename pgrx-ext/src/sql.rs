@@ -15,6 +15,6 @@ mod log;
 mod machines;
 mod membership;
 mod status;
-pub(crate) mod transactions;
+mod transactions;
 pub(crate) mod types;
 mod watch;

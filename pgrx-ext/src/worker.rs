@@ -112,7 +112,8 @@ fn own_node() -> Option<Settings> {
         }
         return None;
     }
-    let settings = settings::for_node();
+    let mut settings = settings::for_node();
+    socket_place::path().clone_into(&mut settings.socket);
     let has_node = !settings.name.is_empty() || !settings.initial_cluster.is_empty();
     if !has_node && commit_guard::is_on() {
         let text = "pgraft: no node is configured; only pgraft.guard_commits is used";

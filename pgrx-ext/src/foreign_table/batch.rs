@@ -14,9 +14,9 @@ use pgraft_kv::{
     TXN_OPS_MAX, TxnReply,
 };
 
+use crate::kv_client::{equal, run};
 use crate::pages::View;
 use crate::settings;
-use crate::sql::transactions::{equal, run};
 use crate::sql_error::SqlError;
 
 /// Bytes of a request besides its keys and values: for each key, and once.

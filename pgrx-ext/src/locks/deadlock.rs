@@ -12,7 +12,7 @@ use pgraft_kv::{CompareTarget, DeleteRange, Op, TXN_OPS_MAX};
 
 use super::held;
 use super::queue::{self, Entry};
-use crate::sql::transactions::{self, equal};
+use crate::kv_client::{self, equal};
 use crate::sql_error::SqlError;
 
 /// A session that waits, and the holder of that lock.
@@ -31,7 +31,7 @@ pub(super) fn resolve(name: &str, token: i64) -> Result<Option<SqlError>, SqlErr
         let exists = |entry: &Entry| equal(&entry.key, CompareTarget::Create(entry.token));
         let leave = Op::DeleteRange(DeleteRange::key(&*cycle[0].0.key));
         let compare = keys.take(TXN_OPS_MAX).map(exists).collect();
-        if transactions::run(compare, vec![leave], Vec::new())?.succeeded {
+        if kv_client::run(compare, vec![leave], Vec::new())?.succeeded {
             return Ok(Some(error(&cycle)));
         }
     }

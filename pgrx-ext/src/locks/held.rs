@@ -22,7 +22,7 @@ use pgraft_kv::{Command, DeleteRange, TXN_OPS_MAX, Txn};
 use super::place::{self, Place};
 use crate::client::{Waiting, call_node_as};
 use crate::held_leases;
-use crate::sql::kv;
+use crate::kv_client;
 use crate::sql_error::SqlError;
 
 /// How long the end of a transaction waits for the cluster. Then the worker releases its locks.
@@ -155,7 +155,8 @@ pub(crate) fn unlock(name: &str) -> Result<bool, SqlError> {
     let Some(lock) = lock.filter(|lock| lock.place.is_held()) else { return Ok(false) };
     let mut pending = Pending::new(lock.place);
     pending.is_sent();
-    let deleted = kv::deleted(&Command::DeleteRange(DeleteRange::key(&*pending.place().key)))?;
+    let deleted =
+        kv_client::deleted(&Command::DeleteRange(DeleteRange::key(&*pending.place().key)))?;
     pending.is_answered(false);
     Ok(deleted > 0)
 }

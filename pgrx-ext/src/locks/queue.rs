@@ -13,9 +13,8 @@ use pgraft_kv::{
     CompareTarget, DeleteRange, KeyValue, LOCKS, Op, RangeRequest, SortOrder, SortTarget,
 };
 
+use crate::kv_client::{self, equal};
 use crate::pages::{Pages, Shows, View};
-use crate::sql::kv;
-use crate::sql::transactions::{self, equal};
 use crate::sql_error::SqlError;
 
 /// An id has this many hexadecimal digits.
@@ -65,7 +64,7 @@ impl Entry {
     pub(crate) fn remove(self) -> Result<bool, SqlError> {
         let is_there = equal(&self.key, CompareTarget::Create(self.token));
         let delete = Op::DeleteRange(DeleteRange::key(self.key));
-        Ok(transactions::run(vec![is_there], vec![delete], Vec::new())?.succeeded)
+        Ok(kv_client::run(vec![is_there], vec![delete], Vec::new())?.succeeded)
     }
 }
 
@@ -110,7 +109,7 @@ pub(super) fn last(name: &str, up_to: i64) -> RangeRequest {
 pub(crate) fn holder(name: &str) -> Result<Option<Entry>, SqlError> {
     let queue = RangeRequest::prefix(&prefix(name));
     let first = RangeRequest { sort_target: SortTarget::Create, limit: 1, ..queue };
-    Ok(kv::range_at(first, false)?.1.kvs.pop().and_then(Entry::of))
+    Ok(kv_client::range_at(first, false)?.1.kvs.pop().and_then(Entry::of))
 }
 
 /// The queue of one lock, or all queues, ordered by name. Each begins with its holder.

@@ -14,7 +14,7 @@ use pgraft_kv::RangeReply;
 use super::place::Place;
 use super::{deadlock, held, queue, wait_event};
 use crate::client::{Waiting, call_node_as, outcome, pause};
-use crate::sql::kv;
+use crate::kv_client;
 use crate::sql_error::SqlError;
 
 /// Longest time of one request. The node keeps it for this long after a statement was canceled.
@@ -125,7 +125,7 @@ impl Waiter<'_> {
                     pause(PAUSE, self.event);
                     return self.read(true);
                 }
-                answer => outcome(answer?, kv::refused)?,
+                answer => outcome(answer?, kv_client::refused)?,
             };
         let mut changes = changes.into_iter();
         if changes.next() != Some(KeyChange::None as u8) {
@@ -140,7 +140,7 @@ impl Waiter<'_> {
     }
 
     fn read(&mut self, stale: bool) -> Result<Position, SqlError> {
-        let (index, last) = kv::range_at(queue::last(self.name, self.token), stale)?;
+        let (index, last) = kv_client::range_at(queue::last(self.name, self.token), stale)?;
         if last.revision < self.token {
             // This node has not applied the entry of the place yet.
             pause(PAUSE, self.event);

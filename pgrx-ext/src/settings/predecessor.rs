@@ -75,8 +75,8 @@ pub(super) fn define() {
     );
     GucRegistry::define_int_guc(
         c"pgraft.max_request_bytes",
-        c"Maximum size of a request to the node.",
-        c"",
+        c"Maximum size of a change of keys by an SQL function.",
+        c"It can only lower the limit of the store, 1.5 MiB.",
         &MAX_REQUEST_BYTES,
         1024,
         64 << 20,

@@ -13,8 +13,8 @@ use pgrx::prelude::*;
 use pgraft_client::pages::Span;
 use pgraft_kv::{Command, DeleteRange, KEY_BYTES_MAX, Put};
 
+use crate::kv_client;
 use crate::pages::{Pages, Shows, View, with_prefix};
-use crate::sql::kv;
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
 use crate::{monitoring, role, settings};
@@ -180,7 +180,7 @@ fn pgraft_grant(
             ));
         }
         let key = key_of(&role, &prefix)?;
-        kv::command(&Command::Put(Put::new(key, known.name())))?;
+        kv_client::command(&Command::Put(Put::new(key, known.name())))?;
         Ok(true)
     });
     granted.unwrap_or_else(|error| error.raise())
@@ -191,7 +191,7 @@ fn pgraft_grant(
 fn pgraft_revoke(role: Option<Text>, prefix: Option<Text>) -> bool {
     let revoked = arguments(role, prefix).and_then(|(role, prefix)| {
         let key = key_of(&role, &prefix)?;
-        kv::deleted(&Command::DeleteRange(DeleteRange::key(key)))
+        kv_client::deleted(&Command::DeleteRange(DeleteRange::key(key)))
     });
     revoked.unwrap_or_else(|error| error.raise()) > 0
 }

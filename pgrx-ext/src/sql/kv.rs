@@ -7,14 +7,11 @@ use std::fmt::Write as _;
 
 use pgrx::prelude::*;
 
-use pgraft_host::Rejection;
 use pgraft_kv::{
-    Command, DeleteRange, KEY_BYTES_MAX, KeyValue, PageRequest, Put, Query, RangeReply,
-    RangeRequest, Rejection as Refused, Reply, VALUE_BYTES_MAX,
+    Command, DeleteRange, KEY_BYTES_MAX, KeyValue, Put, Query, RangeRequest, Reply, VALUE_BYTES_MAX,
 };
-use pgraft_node::rpc::{Answer, Op};
 
-use crate::client::call_node;
+use crate::kv_client::{command, deleted, query, range, revision, unexpected};
 use crate::pages::{Pages, Shows, View, with_prefix};
 use crate::shared_status::{Call, shared_status};
 use crate::sql::access::{self, Privilege};
@@ -22,8 +19,6 @@ use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
 use crate::{encoding, monitoring, settings};
 
-/// Name of the machine.
-const MACHINE: &str = "kv";
 /// Number of keys that `pgraft_kv_reset` deletes with one command.
 const DELETED_KEYS_MAX: usize = 1000;
 
@@ -162,15 +157,6 @@ fn exists(key: &str) -> Result<bool, SqlError> {
     Ok(range(request)?.count > 0)
 }
 
-/// The current revision of the store.
-///
-/// # Errors
-/// If there is no reply.
-pub(crate) fn revision() -> Result<i64, SqlError> {
-    let request = RangeRequest { count_only: true, ..RangeRequest::key("revision") };
-    Ok(range(request)?.revision)
-}
-
 fn list_keys() -> Result<Text, SqlError> {
     access::check_prefix(Privilege::Read, "")?;
     let mut list = String::from("[");
@@ -218,23 +204,6 @@ fn status() -> Result<Json, SqlError> {
         "deletes": calls[Call::Delete as usize],
         "gets": calls[Call::Get as usize],
     })))
-}
-
-/// The oldest revision whose changes can be read. With `stale`, as far as this server knows.
-///
-/// # Errors
-/// If the store does not reply.
-pub(crate) fn oldest_revision(stale: bool) -> Result<i64, SqlError> {
-    // The old module knows only the query for the status, which reads every key.
-    let compacted = match ask(&Query::Page(PageRequest::default()), stale)? {
-        (_, Ok(Reply::Page(page))) => page.compact_revision,
-        _ => match query(&Query::Status, stale)? {
-            Reply::Status(status) => status.compact_revision,
-            other => return Err(unexpected(&other)),
-        },
-    };
-    // 0 if there was no compaction.
-    Ok(compacted.max(1))
 }
 
 /// The smallest key after `key`.
@@ -286,100 +255,4 @@ pub(crate) fn check_value(value: &[u8]) -> Result<(), SqlError> {
         return Err(SqlError::too_long("value", value.len(), VALUE_BYTES_MAX));
     }
     Ok(())
-}
-
-/// Sends a command to the store.
-///
-/// # Errors
-/// If it is refused, or if there is no reply.
-pub(crate) fn command(command: &Command) -> Result<Reply, SqlError> {
-    send(command)?.1.map_err(|rejection| refused(&rejection))
-}
-
-/// A log index, and the reply of the store or its rejection.
-pub(crate) type Outcome = (u64, Result<Reply, Rejection>);
-
-/// Like [`command`], but returns a rejection and the index.
-///
-/// # Errors
-/// If there is no reply.
-pub(crate) fn send(command: &Command) -> Result<Outcome, SqlError> {
-    outcome(call_node(Op::Command { machine: MACHINE.to_owned(), payload: command.encode() })?)
-}
-
-/// Sends a command that deletes keys. Returns the number of deleted keys.
-///
-/// # Errors
-/// As for [`command`].
-pub(crate) fn deleted(delete: &Command) -> Result<i64, SqlError> {
-    match command(delete)? {
-        Reply::DeleteRange { deleted, .. } => Ok(deleted),
-        other => Err(unexpected(&other)),
-    }
-}
-
-fn range(request: RangeRequest) -> Result<RangeReply, SqlError> {
-    Ok(range_at(request, settings::reads_stale())?.1)
-}
-
-/// Reads a range that fits into one reply. Also returns the index at which it was read.
-///
-/// # Errors
-/// If the request is refused, or if there is no reply.
-pub(crate) fn range_at(request: RangeRequest, stale: bool) -> Result<(u64, RangeReply), SqlError> {
-    match ask(&Query::Range(request), stale)? {
-        (index, Ok(Reply::Range(reply))) => Ok((index, reply)),
-        (_, Ok(other)) => Err(unexpected(&other)),
-        (_, Err(rejection)) => Err(refused(&rejection)),
-    }
-}
-
-/// Sends a query to the store. With `stale`, this node answers from its own state, which may be
-/// old.
-///
-/// # Errors
-/// If it is refused, or if there is no reply.
-pub(crate) fn query(query: &Query, stale: bool) -> Result<Reply, SqlError> {
-    ask(query, stale)?.1.map_err(|rejection| refused(&rejection))
-}
-
-/// Like [`query`], but returns a rejection and the index.
-///
-/// # Errors
-/// If there is no reply.
-pub(crate) fn ask(query: &Query, stale: bool) -> Result<Outcome, SqlError> {
-    outcome(call_node(Op::Query { machine: MACHINE.to_owned(), payload: query.encode(), stale })?)
-}
-
-fn outcome(answer: Answer) -> Result<Outcome, SqlError> {
-    match answer {
-        Answer::Outcome { index, outcome: Ok(reply) } => {
-            Ok((index, Ok(Reply::decode(&reply).map_err(SqlError::protocol)?)))
-        }
-        Answer::Outcome { index, outcome: Err(rejection) } => Ok((index, Err(rejection))),
-        _ => Err(SqlError::protocol("the outcome is missing")),
-    }
-}
-
-/// The error for a reply of the wrong type.
-pub(crate) fn unexpected(reply: &Reply) -> SqlError {
-    SqlError::protocol(format!("{reply:?} does not answer the request"))
-}
-
-/// Converts rejections by the store to SQLSTATEs.
-pub(crate) fn refused(rejection: &Rejection) -> SqlError {
-    let error = SqlError::rejection(rejection);
-    let is = |refused: Refused| refused.code() == rejection.code;
-    if is(Refused::LeaseNotFound) {
-        error
-            .with_code(PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT)
-            .hint("The lease has ended, or it never existed.")
-    } else if is(Refused::Compacted) {
-        error.with_code(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE).hint(
-            "This part of the history was deleted. pgraft_kv_history() without a revision \
-                 shows what is left.",
-        )
-    } else {
-        error
-    }
 }

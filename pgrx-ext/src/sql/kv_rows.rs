@@ -5,10 +5,11 @@ use pgrx::prelude::*;
 use pgraft_client::pages::Span;
 use pgraft_kv::{Event, EventKind, HistoryReply, HistoryRequest, KeyValue, Query, Reply};
 
+use crate::kv_client;
 use crate::pages::{Pages, Shows, View, with_prefix};
 use crate::settings;
 use crate::sql::access::{self, Access, Privilege};
-use crate::sql::kv::{self, key_of, value_of};
+use crate::sql::kv::{key_of, value_of};
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
 
@@ -65,7 +66,7 @@ fn pgraft_kv_history(
     let changes = prefix.ok_or_else(|| SqlError::null_argument("prefix")).and_then(|prefix| {
         let since = match since {
             Some(since) => since,
-            None => kv::oldest_revision(settings::reads_stale())?,
+            None => kv_client::oldest_revision(settings::reads_stale())?,
         };
         history(&prefix.0, since, limit(max)?)
     });
@@ -145,9 +146,9 @@ pub(crate) fn page(prefix: &str, since: i64, stale: bool) -> Result<HistoryReply
     let Span { start: key, end } = with_prefix(prefix);
     let range_end = end.unwrap_or(vec![0]);
     let query = Query::History(HistoryRequest { key, range_end, start_revision: since });
-    match kv::query(&query, stale)? {
+    match kv_client::query(&query, stale)? {
         Reply::History(reply) => Ok(reply),
-        other => Err(kv::unexpected(&other)),
+        other => Err(kv_client::unexpected(&other)),
     }
 }
 

@@ -5,9 +5,9 @@ use pgrx::prelude::*;
 use pgraft_client::pages::Span;
 use pgraft_kv::{Command, Query, Reply, Txn};
 
+use crate::kv_client;
 use crate::pages::{Pages, Shows, View};
 use crate::sql::access::{self, Access, Privilege};
-use crate::sql::kv;
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
 
@@ -24,12 +24,13 @@ fn pgraft_lease_grant(ttl: Option<i32>) -> i64 {
 /// Gives a lease its full time again. Returns this time in seconds.
 #[pg_extern(volatile, parallel_unsafe)]
 fn pgraft_lease_keep_alive(lease: Option<i64>) -> i64 {
-    let renewed =
-        writable_lease(lease).and_then(|id| match kv::command(&Command::LeaseKeepAlive { id })? {
+    let renewed = writable_lease(lease).and_then(|id| {
+        match kv_client::command(&Command::LeaseKeepAlive { id })? {
             Reply::LeaseKeepAlive { ttl: 0, .. } => Err(lease_ended_error(id)),
             Reply::LeaseKeepAlive { ttl, .. } => Ok(ttl),
-            other => Err(kv::unexpected(&other)),
-        });
+            other => Err(kv_client::unexpected(&other)),
+        }
+    });
     renewed.unwrap_or_else(|error| error.raise())
 }
 
@@ -47,12 +48,12 @@ fn pgraft_get_leases() -> TableIterator<
     (name!(lease, i64), name!(ttl, i64), name!(remaining, i64), name!(keys, Vec<Text>)),
 > {
     let leases = access::check_prefix(Privilege::Read, "").and_then(|()| {
-        let Reply::Leases { ids, .. } = kv::query(&Query::Leases, false)? else {
+        let Reply::Leases { ids, .. } = kv_client::query(&Query::Leases, false)? else {
             return Err(SqlError::protocol("no list of leases"));
         };
         if !ids.is_empty() {
             // Queries see the time of the last log entry. An empty transaction updates that time.
-            kv::command(&Command::Txn(Txn::default()))?;
+            kv_client::command(&Command::Txn(Txn::default()))?;
         }
         let leases = ids.into_iter().map(|id| Ok((id, read(id)?)));
         leases.collect::<Result<Vec<_>, SqlError>>()
@@ -81,20 +82,22 @@ pub(crate) fn grant(ttl: i32) -> Result<i64, SqlError> {
     if ttl < 1 {
         return Err(SqlError::invalid(format!("ttl must be at least 1 second, but is {ttl}")));
     }
-    match kv::command(&Command::LeaseGrant { id: 0, ttl: i64::from(ttl) })? {
+    match kv_client::command(&Command::LeaseGrant { id: 0, ttl: i64::from(ttl) })? {
         Reply::LeaseGrant { id, .. } => Ok(id),
-        other => Err(kv::unexpected(&other)),
+        other => Err(kv_client::unexpected(&other)),
     }
 }
 
 fn revoke(id: i64) -> Result<(), SqlError> {
-    kv::command(&Command::LeaseRevoke { id }).map(|_| ())
+    kv_client::command(&Command::LeaseRevoke { id }).map(|_| ())
 }
 
 fn read(id: i64) -> Result<Lease, SqlError> {
-    let (_, with_keys) = kv::ask(&Query::LeaseTimeToLive { id, keys: true }, false)?;
+    let (_, with_keys) = kv_client::ask(&Query::LeaseTimeToLive { id, keys: true }, false)?;
     let is_too_large = with_keys.is_err();
-    match with_keys.or_else(|_| kv::query(&Query::LeaseTimeToLive { id, keys: false }, false))? {
+    match with_keys
+        .or_else(|_| kv_client::query(&Query::LeaseTimeToLive { id, keys: false }, false))?
+    {
         Reply::LeaseTimeToLive { ttl, granted_ttl, mut keys, .. } => {
             if is_too_large {
                 let all =
@@ -103,7 +106,7 @@ fn read(id: i64) -> Result<Lease, SqlError> {
             }
             Ok(Lease { ttl: granted_ttl, remaining: ttl, keys })
         }
-        other => Err(kv::unexpected(&other)),
+        other => Err(kv_client::unexpected(&other)),
     }
 }
 

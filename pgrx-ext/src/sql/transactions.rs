@@ -6,14 +6,14 @@ use serde_json::{Value, json};
 
 use pgraft_client::pages::Span;
 use pgraft_kv::{
-    Command, Compare, CompareResult, CompareTarget, DeleteRange, KeyValue, Op, Put, RangeRequest,
-    Reply, Txn, TxnReply,
+    Compare, CompareResult, CompareTarget, DeleteRange, KeyValue, Op, Put, RangeRequest, Reply,
 };
 
+use crate::kv_client::{equal, run};
 use crate::locks;
 use crate::pages::with_prefix;
 use crate::sql::access::{self, Access, Privilege};
-use crate::sql::kv::{self, check_key, check_pair, key_of, value_of};
+use crate::sql::kv::{check_key, check_pair, key_of, value_of};
 use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
 
@@ -114,26 +114,6 @@ fn pgraft_kv_txn(
         "revision": reply.revision,
         "results": reply.responses.iter().map(result).collect::<Vec<Value>>(),
     }))
-}
-
-/// The condition that a property of a key has this value.
-pub(crate) fn equal(key: &[u8], target: CompareTarget) -> Compare {
-    Compare { key: key.to_vec(), range_end: Vec::new(), result: CompareResult::Equal, target }
-}
-
-/// Runs a transaction.
-///
-/// # Errors
-/// If the store refuses it, or if there is no reply.
-pub(crate) fn run(
-    compare: Vec<Compare>,
-    success: Vec<Op>,
-    failure: Vec<Op>,
-) -> Result<TxnReply, SqlError> {
-    match kv::command(&Command::Txn(Txn { compare, success, failure }))? {
-        Reply::Txn(reply) => Ok(reply),
-        other => Err(kv::unexpected(&other)),
-    }
 }
 
 fn conditions(compare: Option<Json>, read: &Access) -> Result<Vec<Compare>, SqlError> {

@@ -2,8 +2,9 @@
 
 use pgrx::prelude::*;
 
+use crate::kv_client;
+use crate::sql::kv_rows;
 use crate::sql::types::Text;
-use crate::sql::{kv, kv_rows};
 use crate::sql_error::SqlError;
 use crate::watches::{self, CHANNEL_BYTES_MAX, Watch};
 
@@ -58,7 +59,7 @@ fn watch(prefix: Option<Text>, since: Option<i64>, channel: Option<Text>) -> Res
     }
     let mut watch = of_session(prefix, channel, 0)?;
     // Also checks the privileges, and whether the history still contains this revision.
-    let now = kv::revision()?;
+    let now = kv_client::revision()?;
     drop(kv_rows::history(&watch.prefix, since.unwrap_or(now + 1), 1)?);
     watch.next_revision = since.unwrap_or(now + 1);
     watches::add(&watch)?;

@@ -19,7 +19,8 @@ use pgraft_client::{Client, ClientError};
 use pgraft_node::status::StatusSink as _;
 
 use super::wakeup::{WakeAtEnd, Wakeup};
-use crate::attached::{ANSWER_TIMEOUT, MAIN_SERVER};
+use crate::attached::MAIN_SERVER;
+use crate::settings::ANSWER_TIMEOUT;
 use crate::shared_status::SharedStatus;
 
 /// Time between two copies of the status.
