@@ -30,6 +30,8 @@ const FORBIDDEN: [ForbiddenDependencies; 8] = [
     },
 ];
 const SIMULATORS: [&str; 2] = ["turmoil", "stateright"];
+/// The package that `cargo install` builds. It contains all programs, including the checkers.
+const PROGRAMS: &str = "scripts/programs/Cargo.toml";
 /// Checkers, each with the only manifests that may depend on it.
 const CHECKERS: [(&str, &[&str]); 3] = [
     ("pgraft-chaos", &["chaos/check/Cargo.toml"]),
@@ -41,7 +43,7 @@ const CHECKERS: [(&str, &[&str]); 3] = [
 /// optional dependencies.
 pub fn forbidden_dependencies(tree: &Tree) -> Vec<String> {
     let mut violations = Vec::new();
-    for file in tree.ending("Cargo.toml") {
+    for file in tree.ending("Cargo.toml").filter(|file| file.path != PROGRAMS) {
         let Ok(manifest) = file.text.parse::<Table>() else {
             violations.push(format!("{}: not TOML", file.path));
             continue;

@@ -44,8 +44,7 @@ pub fn missing_paths(tree: &Tree) -> Vec<String> {
 /// the comment, or in any folder above it.
 pub fn missing_files(tree: &Tree) -> Vec<String> {
     let mut violations = Vec::new();
-    // This page names files of old commits.
-    for file in tree.files.iter().filter(|file| file.path != "docs/TESTING.md") {
+    for file in &tree.files {
         let is_text = |line: &&str| {
             let line = line.trim_start();
             let is_comment = line.starts_with("//") || line.starts_with("# ");
@@ -175,12 +174,12 @@ pub fn with_placeholders(source: &str) -> String {
 pub fn undocumented_absences(tree: &Tree) -> Vec<String> {
     const LINES: [&str; 7] = [
         "`replica` knows no file, socket, clock, thread, random number or hash-map order.",
-        "`replica` and the node's write path do not interpret commands: they are bytes.",
+        "`replica`, the log and the transport do not interpret commands: they are bytes.",
         "Only the packages in `chaos` and `model` depend on turmoil and stateright.",
         "A machine imports nothing but the interface: no clock, no randomness, no WASI.",
         "Only the worker's main thread and SQL functions call PostgreSQL.",
         "One module uses `raft::`, one folder `rusqlite::`, and two folders `wasmtime::`.",
-        "Only one file reads clocks.",
+        "Only one file of the node reads the clocks of the operating system.",
     ];
     let page = tree.files.iter().find(|file| file.path == "docs/INTERNALS.md");
     let text = page.map_or("", |page| page.text.as_str());

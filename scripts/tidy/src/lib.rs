@@ -4,6 +4,8 @@
 //! canary, a test that calls the same function with a planted violation. rustfmt and clippy check
 //! the rest.
 
+mod circles;
+mod code;
 mod dependencies;
 mod documents;
 mod names;
@@ -11,6 +13,7 @@ mod release;
 mod source;
 mod tree;
 
+pub use circles::import_circles;
 pub use dependencies::{all_dependencies, forbidden_dependencies};
 pub use documents::{
     bad_titles, broken_links, missing_files, missing_messages, missing_paths,
@@ -18,5 +21,7 @@ pub use documents::{
 };
 pub use names::{absent_names, bad_file_names};
 pub use release::wrong_metadata;
-pub use source::{bad_scripts, long_files, long_lines, undocumented_files, unfinished};
+pub use source::{
+    archive_addresses, bad_scripts, long_files, long_lines, undocumented_files, unfinished,
+};
 pub use tree::{Source, Tree};

@@ -2,6 +2,7 @@
 //! docs/INTERNALS.md.
 
 use crate::Tree;
+use crate::code::{is_test, shipped_lines};
 
 /// A name, and the path prefixes of the files that may use it.
 struct AllowedPaths {
@@ -9,7 +10,7 @@ struct AllowedPaths {
     allowed: &'static [&'static str],
 }
 
-const ALLOWED: [AllowedPaths; 13] = [
+const ALLOWED: [AllowedPaths; 16] = [
     AllowedPaths { name: "raft::", allowed: &["node/replica/src/raft_adapter"] },
     AllowedPaths { name: "eraftpb", allowed: &["node/replica/src/raft_adapter"] },
     AllowedPaths { name: "rusqlite::", allowed: &["node/store/"] },
@@ -18,7 +19,20 @@ const ALLOWED: [AllowedPaths; 13] = [
     AllowedPaths { name: "SystemTime::now", allowed: &["node/src/environment/clock.rs"] },
     AllowedPaths {
         name: "std::time::Instant",
-        allowed: &["pgrx-ext/", "chaos/mutants/", "chaos/servers/"],
+        allowed: &[
+            "node/src/environment/clock.rs",
+            "pgrx-ext/",
+            "chaos/check/",
+            "chaos/mutants/",
+            "chaos/servers/",
+            "model/src/search.rs",
+        ],
+    },
+    AllowedPaths { name: "std::time::*", allowed: &[] },
+    AllowedPaths { name: "UNIX_EPOCH.elapsed", allowed: &[] },
+    AllowedPaths {
+        name: "pgraft_etcd::needs_space",
+        allowed: &["node/src/clients/gateway/quota.rs"],
     },
     AllowedPaths { name: "clock_gettime", allowed: &["node/src/environment/clock.rs"] },
     AllowedPaths { name: "pg_sys::", allowed: &["pgrx-ext/src/"] },
@@ -46,18 +60,35 @@ const ALLOWED: [AllowedPaths; 13] = [
     },
 ];
 
+/// The decoders of commands.
+const DECODERS: [&str; 2] = ["Command::decode", "Change::decode"];
+/// The only files of the node that call them.
+const DECODING: [&str; 6] = [
+    // The host applies commands.
+    "node/host/src/apply",
+    // These decide whether a request is written to the log.
+    "node/etcd/src/quota.rs",
+    "node/src/clients/gateway/members.rs",
+    "node/src/clients/gateway/requests.rs",
+    "node/src/consensus/peer_rpc.rs",
+    // This one shows the log.
+    "node/src/clients/gateway/log_report.rs",
+];
+
 /// Names used in files where they are not allowed. Tests, examples and this crate may use any name.
 pub fn absent_names(tree: &Tree) -> Vec<String> {
     let mut violations = Vec::new();
     for file in tree.ending(".rs").filter(|file| !is_test(&file.path)) {
+        let is_in = |places: &[&str]| places.iter().any(|place| file.path.starts_with(place));
+        let rules = ALLOWED.iter().filter(|rule| !is_in(rule.allowed));
+        let mut absent: Vec<&str> = rules.map(|rule| rule.name).collect();
+        if is_in(&["node/"]) && !is_in(&DECODING) {
+            absent.extend(DECODERS);
+        }
         for (number, line) in shipped_lines(&file.text) {
-            for rule in &ALLOWED {
-                if names(line, rule.name)
-                    && !rule.allowed.iter().any(|place| file.path.starts_with(place))
-                {
-                    let (path, name) = (&file.path, rule.name);
-                    violations.push(format!("{path}:{number}: {name} is absent here on purpose"));
-                }
+            for name in absent.iter().filter(|name| names(&line, name)) {
+                let path = &file.path;
+                violations.push(format!("{path}:{number}: {name} is absent here on purpose"));
             }
         }
     }
@@ -77,23 +108,6 @@ pub fn bad_file_names(tree: &Tree) -> Vec<String> {
         parts.iter().any(|part| BAD.contains(&part.as_str()))
     });
     bad.map(|file| format!("{}: a file is named after the thing it owns", file.path)).collect()
-}
-
-/// The lines before the test module, without comments, with their line numbers.
-fn shipped_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    let lines = text.lines().enumerate().take_while(|(_, line)| !line.starts_with("#[cfg(test)]"));
-    lines
-        .filter(|(_, line)| !line.trim_start().starts_with("//"))
-        .map(|(number, line)| (number + 1, line))
-}
-
-fn is_test(path: &str) -> bool {
-    path.starts_with("scripts/tidy/")
-        || path.contains("/tests/")
-        || path.contains("/examples/")
-        || path.contains("cluster-tests/")
-        || path.contains("sim-disk/")
-        || path.ends_with("tests.rs")
 }
 
 /// Whether `line` contains `name`, but not as the end of a longer word.
@@ -119,7 +133,12 @@ mod tests {
             ("node/src/driver.rs", "use raft::RawNode;"),
             ("node/src/gateway.rs", "let now = std::time::SystemTime::now();"),
             ("node/replica/src/replica.rs", "rusqlite::Connection::open(p)"),
-            ("node/src/driver.rs", "pgraft_kv::Command::decode(bytes)"),
+            ("node/src/driver.rs", "use pgraft_kv::Command;"),
+            ("node/src/driver.rs", "match Command::decode(bytes) {"),
+            ("node/src/driver.rs", "use pgraft_etcd::{Api, needs_space};"),
+            ("node/src/compiler.rs", "use std::time::{Duration, Instant};"),
+            ("node/src/compiler.rs", "use std::{\n    io,\n    time::Instant,\n};"),
+            ("node/src/driver.rs", "#[cfg(test)]\nmod tests;\n\nuse raft::RawNode;"),
             ("node/src/lib.rs", "turmoil::net::TcpStream"),
         ] {
             assert_eq!(absent_names(&Tree::of(path, line)).len(), 1, "{path}: {line}");

@@ -1,4 +1,4 @@
-//! Rules for single files: length, header and unfinished work.
+//! Rules for single files: length, header, unfinished work, and the form of scripts.
 
 use crate::Tree;
 
@@ -61,6 +61,33 @@ pub fn bad_scripts(tree: &Tree) -> Vec<String> {
     violations
 }
 
+/// Lines of scripts with the address of a package archive. A script installs a package by its name,
+/// so that the user's own mirror and its signatures are used.
+pub fn archive_addresses(tree: &Tree) -> Vec<String> {
+    const MARKS: [&str; 7] = ["/pool/", "/dists/", ".deb", ".rpm", ".whl", ".conda", ".crate"];
+    const COMMANDS: [&str; 4] = ["deb ", "deb-src ", "URIs:", "debootstrap"];
+    let is_archive = |line: &str| {
+        let Some((before, address)) = line.split_once("://") else { return false };
+        let address = address.split([' ', '"', '\'']).next().unwrap_or_default();
+        let path = address.find('/').map_or("", |at| &address[at..]);
+        let is_remote = ["http", "https", "ftp"].iter().any(|scheme| before.ends_with(scheme));
+        is_remote
+            && (MARKS.iter().any(|mark| path.contains(mark))
+                || COMMANDS.iter().any(|command| before.contains(command)))
+    };
+    let scripts = tree.files.iter().filter(|file| {
+        let is_script = file.path.starts_with("scripts/") && !file.path.ends_with(".rs");
+        is_script || file.path.starts_with(".ci/") || file.path.ends_with("Dockerfile")
+    });
+    let mut violations = Vec::new();
+    for file in scripts {
+        for (number, _) in (1..).zip(file.text.lines()).filter(|(_, line)| is_archive(line)) {
+            violations.push(format!("{}:{number}: the address of a package archive", file.path));
+        }
+    }
+    violations
+}
+
 fn is_code(path: &str) -> bool {
     [".rs", ".toml", ".sql", ".wit"].iter().any(|end| path.ends_with(end))
         || path.starts_with("scripts/")
@@ -76,6 +103,25 @@ mod tests {
         let rules = [long_lines, long_files, undocumented_files, unfinished, bad_scripts];
         let violations: Vec<String> = rules.iter().flat_map(|rule| rule(&tree)).collect();
         assert_eq!(violations, Vec::<String>::new());
+    }
+
+    #[test]
+    fn scripts_install_packages_by_name() {
+        assert_eq!(archive_addresses(&Tree::read()), Vec::<String>::new());
+    }
+
+    #[test]
+    fn canary_the_address_of_an_archive_is_found() {
+        for (line, count) in [
+            ("curl --output a \"http://mirror.invalid/pool/main/$package\"", 1),
+            ("curl https://mirror.invalid/etcd_1_amd64.deb", 1),
+            ("echo 'deb http://mirror.invalid/security stable main' >> sources.list", 1),
+            ("debootstrap stable root http://mirror.invalid", 1),
+            ("apt-get install ./pgraft.deb", 0),
+            ("curl http://127.0.0.1:2379/health", 0),
+        ] {
+            assert_eq!(archive_addresses(&Tree::of("scripts/a", line)).len(), count, "{line}");
+        }
     }
 
     #[test]
