@@ -62,7 +62,8 @@ impl Installation {
         let major = major.ok_or_else(|| format!("{} names no version", pg_config.display()))?;
         if !Path::new(&ask(pg_config, "--pkglibdir")?).join("pgraft.so").exists() {
             let command = format!("scripts/install --pg-config {}", pg_config.display());
-            return Err(format!("{version} does not have the extension; run {command}"));
+            let remedy = format!("install its package, or run {command} in a checkout");
+            return Err(format!("{version} does not have the extension; {remedy}"));
         }
         let bin = PathBuf::from(ask(pg_config, "--bindir")?);
         let template = home.join(format!("template-{major}"));
