@@ -16,7 +16,7 @@ const RESULTS_PAGE: &str = "docs/BENCHMARKS.md";
 
 /// Checks the shipped replica, store and machines with a model checker.
 #[derive(Parser)]
-#[command(version)]
+#[command(name = "pgraft-model", version)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
