@@ -44,6 +44,7 @@ fn recorded(name: &str, seed: u64, folder: &Path) -> Report {
 }
 
 #[test]
+#[ignore = "slow, and the canary also replays; scripts/test --all runs it"]
 fn simulated_nodes_replay_alike() {
     let mut killed = 0;
     for (name, seed) in [
