@@ -1,0 +1,195 @@
+//! The commands of the machine, and its state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of servers that make statements in one epoch.
+pub const SERVERS_MAX: usize = 64;
+/// Maximum number of voters.
+pub const VOTERS_MAX: usize = 7;
+/// The allowed values of [`Cluster::failover_after_ms`].
+pub const FAILOVER_AFTER_MS: RangeInclusive<u32> = 1_000..=600_000;
+/// Highest timeline of a founder. Each appointment needs one more.
+pub const FIRST_TIMELINE_MAX: u32 = 1 << 31;
+
+/// A PostgreSQL server: the id of the node that runs beside it.
+pub type ServerId = u64;
+
+/// A place in the WAL. Positions are ordered by timeline first. The default is before all WAL.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct Position {
+    /// PostgreSQL's timeline.
+    pub timeline: u32,
+    /// PostgreSQL's log sequence number.
+    pub lsn: u64,
+}
+
+/// Which servers must have a commit before it is acknowledged.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Rule {
+    /// The servers that count, including the primary. The other servers are *copies*.
+    pub voters: BTreeSet<ServerId>,
+    /// How many voters besides the primary must have a commit.
+    pub standbys: usize,
+}
+
+impl Rule {
+    /// The usual rule: the primary and its standbys are a majority of the voters.
+    pub fn majority(voters: BTreeSet<ServerId>) -> Rule {
+        Rule { standbys: voters.len() / 2, voters }
+    }
+
+    /// Whether this primary can obey the rule.
+    pub fn is_valid_for(&self, primary: ServerId) -> bool {
+        self.voters.contains(&primary)
+            && self.standbys < self.voters.len()
+            && self.voters.len() <= VOTERS_MAX
+    }
+}
+
+/// The permission for one statement of one server. A later ticket is greater.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct Ticket {
+    /// The epoch in which it is valid.
+    pub epoch: u64,
+    /// The number of statements that the server has made in this epoch.
+    pub number: u64,
+}
+
+/// What the position of a server is worth.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fitness {
+    /// The server can become the primary.
+    Fit,
+    /// It cannot become the primary, but it has confirmed no commit after this position.
+    Unfit,
+    /// It may have confirmed commits that it does not have any more. It does not count.
+    Blank,
+}
+
+/// What a server states when it has closed its gate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Left {
+    /// The end of its WAL.
+    pub position: Position,
+    /// What this position is worth.
+    pub fitness: Fitness,
+    /// Identifies the present start of its PostgreSQL.
+    pub run: u64,
+}
+
+/// What a server has stated in the present epoch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Server {
+    /// The number of its statements.
+    pub statements: u64,
+    /// Its last `leave`, unless a `follow` came after it.
+    pub left: Option<Left>,
+}
+
+/// The whole state of the machine.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Cluster {
+    /// PostgreSQL's system identifier.
+    pub system: u64,
+    /// The number of appointments, including the founder's.
+    pub epoch: u64,
+    /// The server that was appointed last.
+    pub primary: ServerId,
+    /// Only this run of the primary may promote it. A later run may have other data.
+    pub run: u64,
+    /// The timeline that the primary must begin. No number is given out twice.
+    pub timeline: u32,
+    /// The rule that the primary obeys. It survives appointments.
+    pub rule: Rule,
+    /// The voters that the operator wants. The primary changes the rule when this is safe.
+    pub wanted_voters: BTreeSet<ServerId>,
+    /// How long a standby waits for a silent primary. The lease needs one value on all servers.
+    pub failover_after_ms: u32,
+    /// Whether standbys wait for a silent primary without a limit.
+    pub paused: bool,
+    /// The server that is appointed if several have the same position.
+    pub preferred: Option<ServerId>,
+    /// The servers that have made statements in this epoch.
+    pub servers: BTreeMap<ServerId, Server>,
+}
+
+impl Cluster {
+    /// The ticket for the next statement of a server.
+    pub fn ticket(&self, id: ServerId) -> Ticket {
+        let number = self.servers.get(&id).map_or(0, |server| server.statements);
+        Ticket { epoch: self.epoch, number }
+    }
+
+    /// The `leave` of a server that is in effect.
+    pub fn left(&self, id: ServerId) -> Option<Left> {
+        self.servers.get(&id)?.left
+    }
+}
+
+/// What a server can state.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Statement {
+    /// It wants to follow the primary. Its earlier `leave` is void.
+    Follow,
+    /// Its gate is closed, and stays closed in this epoch unless a `follow` takes effect.
+    Leave(Left),
+    /// From the primary: it obeys this rule, and every acknowledged commit satisfies it.
+    Quorum(Rule),
+}
+
+/// Commands. Servers send the first two, and operators the others.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Command {
+    /// Begins the first epoch. The founder is its primary and its only voter.
+    Found {
+        /// The server whose data the others copy.
+        founder: ServerId,
+        /// The present run of the founder.
+        run: u64,
+        /// Its system identifier.
+        system: u64,
+        /// Its present timeline.
+        timeline: u32,
+        /// See [`Cluster::wanted_voters`].
+        wanted_voters: BTreeSet<ServerId>,
+        /// See [`Cluster::failover_after_ms`].
+        failover_after_ms: u32,
+    },
+    /// A statement takes effect only with the current ticket, and uses it up.
+    State {
+        /// The server that makes the statement.
+        from: ServerId,
+        /// Its ticket.
+        ticket: Ticket,
+        /// What it states.
+        statement: Statement,
+    },
+    /// Sets [`Cluster::paused`].
+    Pause(bool),
+    /// Sets [`Cluster::preferred`].
+    Prefer(Option<ServerId>),
+    /// Asks the primary to make a server a voter.
+    MakeVoter(ServerId),
+    /// Asks the primary to make a server a copy.
+    MakeCopy(ServerId),
+    /// Appoints a voter that has left, although acknowledged commits can be lost.
+    Force(ServerId),
+}
+
+/// Queries.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Query {
+    /// Returns the state, or nothing before `found`.
+    Cluster,
+}

@@ -1,0 +1,130 @@
+//! Carries out commands, and appoints a primary when enough voters have left.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::api::*;
+use crate::refusal::Refusal;
+
+/// The state after a command. It is `None` before the cluster is founded.
+///
+/// # Errors
+/// If the command is refused. The state is then unchanged.
+pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Refusal> {
+    let Some(mut cluster) = cluster else { return found(command) };
+    match command {
+        Command::Found { .. } => return Err(Refusal::Founded { system: cluster.system }),
+        Command::State { from, ticket, statement } => state(&mut cluster, from, ticket, statement)?,
+        Command::Pause(paused) => cluster.paused = paused,
+        Command::Prefer(server) => cluster.preferred = server,
+        Command::MakeVoter(server) => {
+            cluster.wanted_voters.insert(server);
+            check_voters(&cluster.wanted_voters)?;
+        }
+        Command::MakeCopy(server) if server == cluster.primary => {
+            return Err(Refusal::IsPrimary(server));
+        }
+        Command::MakeCopy(server) => {
+            cluster.wanted_voters.remove(&server);
+        }
+        Command::Force(server) => {
+            let has_data = |left: &Left| left.position != Position::default();
+            let left = cluster.left(server).filter(has_data);
+            let left = left.filter(|_| cluster.rule.voters.contains(&server));
+            appoint(&mut cluster, server, left.ok_or(Refusal::CannotBeForced(server))?);
+        }
+    }
+    if let Some((server, left)) = successor(&cluster) {
+        appoint(&mut cluster, server, left);
+    }
+    Ok(cluster)
+}
+
+fn found(command: Command) -> Result<Cluster, Refusal> {
+    let Command::Found { founder, run, system, timeline, wanted_voters, failover_after_ms } =
+        command
+    else {
+        return Err(Refusal::NotFounded);
+    };
+    check_voters(&wanted_voters)?;
+    if !FAILOVER_AFTER_MS.contains(&failover_after_ms) {
+        return Err(Refusal::FailoverAfter(failover_after_ms));
+    }
+    if !(1..=FIRST_TIMELINE_MAX).contains(&timeline) {
+        return Err(Refusal::Timeline { timeline, max: FIRST_TIMELINE_MAX });
+    }
+    Ok(Cluster {
+        system,
+        epoch: 1,
+        primary: founder,
+        run,
+        timeline: timeline + 1,
+        // The others have no data yet. As voters, they would be needed to appoint it again.
+        rule: Rule::majority(BTreeSet::from([founder])),
+        wanted_voters,
+        failover_after_ms,
+        paused: false,
+        preferred: None,
+        servers: BTreeMap::new(),
+    })
+}
+
+fn check_voters(voters: &BTreeSet<ServerId>) -> Result<(), Refusal> {
+    if voters.len() > VOTERS_MAX { Err(Refusal::TooManyVoters(voters.len())) } else { Ok(()) }
+}
+
+fn state(
+    cluster: &mut Cluster,
+    from: ServerId,
+    ticket: Ticket,
+    statement: Statement,
+) -> Result<(), Refusal> {
+    if ticket != cluster.ticket(from) {
+        return Err(Refusal::Stale { ticket, current: cluster.ticket(from) });
+    }
+    let leads = from == cluster.primary && cluster.left(from).is_none();
+    let left = match statement {
+        Statement::Follow if from == cluster.primary => return Err(Refusal::IsPrimary(from)),
+        Statement::Follow => None,
+        Statement::Leave(left) if left.position.timeline > cluster.timeline => {
+            let timeline = left.position.timeline;
+            return Err(Refusal::Timeline { timeline, max: cluster.timeline });
+        }
+        Statement::Leave(left) => Some(left),
+        Statement::Quorum(rule) if leads && rule.is_valid_for(from) => {
+            cluster.rule = rule;
+            None
+        }
+        Statement::Quorum(_) => return Err(Refusal::Rule(from)),
+    };
+    cluster.servers.insert(from, Server { statements: ticket.number + 1, left });
+    if cluster.servers.len() > SERVERS_MAX { Err(Refusal::TooManyServers) } else { Ok(()) }
+}
+
+/// The furthest fit voter that has left, if it must have every acknowledged commit.
+///
+/// Such a commit is on `standbys + 1` voters. So it is on one of any `voters - standbys` voters,
+/// and on every server that is as far as all of these. Without standbys, it is on the primary.
+fn successor(cluster: &Cluster) -> Option<(ServerId, Left)> {
+    let Rule { voters, standbys } = &cluster.rule;
+    let left = voters.iter().filter_map(|id| Some((*id, cluster.left(*id)?)));
+    let fit = left.clone().filter(|(_, left)| left.fitness == Fitness::Fit);
+    let best = fit.max_by_key(|(id, left)| {
+        (left.position, cluster.preferred == Some(*id), *id == cluster.primary, Reverse(*id))
+    })?;
+    let mut covered =
+        left.filter(|(_, left)| left.fitness != Fitness::Blank && left.position <= best.1.position);
+    let is_safe = match standbys {
+        0 => covered.any(|(id, _)| id == cluster.primary),
+        _ => covered.count() >= voters.len() - standbys,
+    };
+    is_safe.then_some(best)
+}
+
+fn appoint(cluster: &mut Cluster, server: ServerId, left: Left) {
+    cluster.epoch += 1;
+    cluster.primary = server;
+    cluster.run = left.run;
+    cluster.timeline = cluster.timeline.checked_add(1).expect("2^31 appointments take too long");
+    cluster.servers.clear();
+}

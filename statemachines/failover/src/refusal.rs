@@ -1,0 +1,98 @@
+//! Reasons to refuse a command.
+
+use std::fmt;
+
+use pgraft_sdk::typed::Rejection;
+
+use crate::api::{FAILOVER_AFTER_MS, SERVERS_MAX, ServerId, Ticket, VOTERS_MAX};
+
+/// Why a command was refused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// Only `found` is possible before the cluster is founded.
+    NotFounded,
+    /// The cluster is founded already.
+    Founded {
+        /// Its system identifier.
+        system: u64,
+    },
+    /// The ticket is used up, or belongs to another epoch.
+    Stale {
+        /// The ticket of the statement.
+        ticket: Ticket,
+        /// The ticket that would be valid.
+        current: Ticket,
+    },
+    /// The command is only possible for a standby.
+    IsPrimary(ServerId),
+    /// This server cannot set this rule.
+    Rule(ServerId),
+    /// A server has a timeline that the machine has not given out.
+    Timeline {
+        /// The timeline of the server.
+        timeline: u32,
+        /// The highest one that is allowed.
+        max: u32,
+    },
+    /// `failover_after_ms` is out of range.
+    FailoverAfter(u32),
+    /// There would be this number of voters.
+    TooManyVoters(usize),
+    /// Too many servers have made statements.
+    TooManyServers,
+    /// The server is no voter, has no data, or has not left.
+    CannotBeForced(ServerId),
+}
+
+impl Rejection for Refusal {
+    fn code(&self) -> u32 {
+        match self {
+            Refusal::NotFounded => 101,
+            Refusal::Founded { .. } => 102,
+            Refusal::Stale { .. } => 103,
+            Refusal::IsPrimary(_) => 104,
+            Refusal::Rule(_) => 105,
+            Refusal::Timeline { .. } => 106,
+            Refusal::FailoverAfter(_) => 107,
+            Refusal::TooManyVoters(_) => 108,
+            Refusal::TooManyServers => 109,
+            Refusal::CannotBeForced(_) => 110,
+        }
+    }
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Refusal::NotFounded => write!(f, "the cluster has no database yet; start its founder"),
+            Refusal::Founded { system } => {
+                write!(f, "the cluster has a database already, with the system identifier {system}")
+            }
+            Refusal::Stale { ticket, current } => {
+                write!(f, "the statement has {ticket:?}, but {current:?} is valid")
+            }
+            Refusal::IsPrimary(id) => write!(f, "server {id} is the primary; switch over first"),
+            Refusal::Rule(id) => write!(
+                f,
+                "server {id} cannot set this rule: it must be the primary and one of at most \
+                 {VOTERS_MAX} voters, and the rule must need fewer standbys than there are voters"
+            ),
+            Refusal::Timeline { timeline, max } => {
+                write!(f, "the server has the timeline {timeline}, but it must be 1 to {max}")
+            }
+            Refusal::FailoverAfter(ms) => {
+                let (min, max) = FAILOVER_AFTER_MS.into_inner();
+                write!(f, "failover_after is {ms} ms, but it must be {min} to {max} ms")
+            }
+            Refusal::TooManyVoters(count) => {
+                write!(f, "{count} voters are more than {VOTERS_MAX}; make one of them a copy")
+            }
+            Refusal::TooManyServers => write!(f, "a cluster has at most {SERVERS_MAX} servers"),
+            Refusal::CannotBeForced(id) => write!(
+                f,
+                "server {id} cannot be forced: it must be a voter with data that runs and has lost \
+                 contact with the primary"
+            ),
+        }
+    }
+}
