@@ -1,0 +1,155 @@
+//! What a supervisor is told, and what it tells its driver to do.
+
+use std::collections::BTreeSet;
+
+use pgraft_failover::{Cluster, Command, Position, ServerId};
+
+use crate::wal::Wal;
+
+/// The settings of one server. All but the first matter only until the cluster is founded.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Config {
+    /// This server.
+    pub id: ServerId,
+    /// The server whose data the others copy.
+    pub founder: ServerId,
+    /// The first voters.
+    pub voters: BTreeSet<ServerId>,
+    /// How long a standby waits for a silent primary.
+    pub failover_after_ms: u32,
+}
+
+/// What a data directory is known to contain. The driver stores this outside of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Contents {
+    /// Every commit that this server has confirmed.
+    Complete,
+    /// A rewind began, which keeps the WAL up to this position. The server cannot be promoted.
+    Rewound(Position),
+    /// It is new, or was restored from an older copy.
+    Blank,
+}
+
+/// The facts at a start of PostgreSQL. It starts as a standby, with a closed gate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Start {
+    /// Differs from the number of every earlier start of this server.
+    pub run: u64,
+    /// The system identifier of the data directory, or `None` if there is no usable one.
+    pub system: Option<u64>,
+    /// The last stored value, or `Blank` if there is none or the data directory is older than it.
+    pub contents: Contents,
+    /// The state of the machine, from a linearizable read after the end of the previous run.
+    pub cluster: Option<Cluster>,
+}
+
+/// What the primary sends to every other server, many times in `failover_after_ms`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Pulse {
+    /// The epoch of the primary.
+    pub epoch: u64,
+    /// Its flushed WAL.
+    pub wal: Wal,
+    /// Whether it has made a checkpoint since its promotion. Before that, `pg_rewind` of PostgreSQL
+    /// 14 and 15 does nothing and reports success.
+    pub checkpointed: bool,
+}
+
+/// The answer to a pulse. It promises that the standby does not leave for `failover_after_ms`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Answer {
+    /// The epoch of the pulse.
+    pub epoch: u64,
+    /// Whether the standby has the WAL that the primary had when the gate opened.
+    pub caught_up: bool,
+}
+
+/// Everything that can happen to a supervisor.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Input {
+    /// This number of milliseconds has passed. The driver reports it before any other input.
+    Elapsed(u32),
+    /// The state of the machine. It is never older than the previous one.
+    Observed(Cluster),
+    /// [`Task::ReadWal`] is done.
+    WalRead(Wal),
+    /// [`Task::Promote`] is done. The WAL ends after the first record of the new timeline.
+    Promoted(Wal),
+    /// [`Task::Checkpoint`] is done.
+    Checkpointed,
+    /// A server has flushed its WAL up to a position: this one, or a standby at its gate.
+    Flushed(ServerId, Position),
+    /// A primary has sent a pulse.
+    Pulse(Pulse),
+    /// A standby has answered a pulse.
+    Answered {
+        /// The standby.
+        from: ServerId,
+        /// The time since the pulse was sent.
+        age_ms: u32,
+        /// Its answer.
+        answer: Answer,
+    },
+}
+
+/// Which replication the gate lets through.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Gate {
+    /// None.
+    #[default]
+    Closed,
+    /// From this primary, if its gate leads in this epoch.
+    Follow {
+        /// The primary.
+        primary: ServerId,
+        /// Its epoch.
+        epoch: u64,
+    },
+    /// To all standbys that follow in this epoch.
+    Lead {
+        /// The epoch.
+        epoch: u64,
+    },
+}
+
+/// Work on PostgreSQL that takes time. A new task replaces one that is not done. If a task fails,
+/// and after each of the last four, the driver starts PostgreSQL and a new supervisor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Task {
+    /// Replay all WAL, and report it.
+    ReadWal,
+    /// Promote the server. It fails unless PostgreSQL begins this timeline.
+    Promote(u32),
+    /// Make a checkpoint.
+    Checkpoint,
+    /// Stop PostgreSQL.
+    Restart,
+    /// Create a data directory with `initdb`.
+    Create,
+    /// Copy the data directory of this server.
+    Copy(ServerId),
+    /// Run `pg_rewind` from this server.
+    Rewind(ServerId),
+    /// Leave the data directory alone and end, because it belongs to another cluster.
+    Refuse,
+}
+
+/// What the driver must do after an input, in the order of the fields.
+#[must_use]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Effects {
+    /// The state of the gate. After it is closed, no WAL and no confirmation may pass.
+    pub gate: Gate,
+    /// How long after the time of the input clients may use this server as the primary.
+    pub lease_ms: u32,
+    /// On the primary: commits up to this position may be acknowledged.
+    pub confirmed: Option<Position>,
+    /// Must be on disk before the following fields are carried out.
+    pub contents: Option<Contents>,
+    /// For the sender of the pulse.
+    pub answer: Option<Answer>,
+    /// Work on PostgreSQL.
+    pub task: Option<Task>,
+    /// For the state machine. It may be lost, repeated or delayed.
+    pub command: Option<Command>,
+}

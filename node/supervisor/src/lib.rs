@@ -1,0 +1,50 @@
+//! Decides what one PostgreSQL server does, so that the primary can fail without the loss of an
+//! acknowledged commit. It does no I/O: a *driver* gives it each [`Input`], and carries out the
+//! [`Effects`]. So far the only driver is that of the models `failover-*`.
+//!
+//! # The protocol
+//!
+//! All replication passes through the *gate* of a server. The primary acknowledges a commit when a
+//! [rule](pgraft_failover::Rule) is satisfied: it and `standbys` other voters have flushed it.
+//!
+//! The primary sends *pulses*. A standby that hears none for `failover_after_ms` *leaves*: it
+//! closes its gate, then reads the end of its WAL, and states this position to the state machine
+//! `failover`. When `voters - standbys` voters have left, one of them has each acknowledged commit,
+//! and too few remain to confirm another one. The machine then appoints the furthest, which begins
+//! a new *epoch*. No clock is needed for this to be safe.
+//!
+//! Six more rules each prevent a way to lose commits:
+//!
+//! - A statement could take effect after its sender has changed its mind. So it needs the sender's
+//!   current *ticket*, and uses it up. A gate opens only when the machine shows no `leave`, and a
+//!   later ticket than any statement on its way can have.
+//! - A server that may have lost commits is [blank](Contents::Blank). It does not count until it
+//!   has caught up with a primary.
+//! - A primary could be restored from an older copy. So every start is a start as a standby, and
+//!   only the *run* whose `leave` was chosen may promote.
+//! - Two primaries could choose the same timeline. So the machine gives out the timelines.
+//! - The founder could lose its disk. So it founds only if a linearizable read shows no cluster.
+//! - A removed voter could be the only standby with a commit. So the primary obeys the old and the
+//!   new rule until the machine shows the new one. It states the new one when all acknowledged
+//!   commits satisfy it.
+//!
+//! Only reads depend on clocks. A standby that has answered a pulse does not leave for
+//! `failover_after_ms`. So the primary has a *lease*: it may answer reads for four fifths of this
+//! time after it has sent a pulse that enough voters answered.
+//!
+//! The supervisor ignores the replies to its commands and looks only at the state of the machine.
+//! So a lost or repeated command, or one of an earlier run, needs no code of its own.
+//!
+//! A rewound server still counts with the WAL that the rewind keeps. If it were blank, a restart of
+//! the primary during the rewind of both standbys would stop a cluster of three for ever.
+
+#![warn(missing_docs)]
+
+mod interface;
+mod primary;
+mod supervisor;
+mod wal;
+
+pub use interface::{Answer, Config, Contents, Effects, Gate, Input, Pulse, Start, Task};
+pub use supervisor::{RESEND_MS, Supervisor};
+pub use wal::Wal;

@@ -1,0 +1,142 @@
+//! The primary's part: counts the confirmations and answers of the standbys, and changes the rule.
+
+use std::collections::BTreeMap;
+
+use pgraft_failover::{Cluster, Position, Rule, ServerId};
+
+use crate::interface::Pulse;
+use crate::wal::Wal;
+
+/// A server that has been promoted in the present epoch.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Primary {
+    pub(crate) pulse: Pulse,
+    /// The end of the first record of its timeline.
+    start: Position,
+    /// The highest position on its timeline that has satisfied the rules.
+    confirmed: Option<Position>,
+    standbys: BTreeMap<ServerId, Standby>,
+    change: Option<Change>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Standby {
+    flushed: Position,
+    lease_ms: u32,
+    caught_up: bool,
+}
+
+/// A rule that the primary obeys besides that of the machine.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Change {
+    rule: Rule,
+    /// Whether it can take effect at any time. The primary then cannot give it up.
+    is_stated: bool,
+}
+
+/// The lease of an answer. The other fifth allows for clocks that run at different speeds.
+fn full_lease_ms(cluster: &Cluster) -> u32 {
+    cluster.failover_after_ms / 5 * 4
+}
+
+impl Primary {
+    pub(crate) fn new(cluster: &Cluster, wal: Wal) -> Primary {
+        let start = wal.end();
+        assert_eq!(start.timeline, cluster.timeline, "the driver checks the timeline");
+        let pulse = Pulse { epoch: cluster.epoch, wal, checkpointed: false };
+        Primary { pulse, start, confirmed: None, standbys: BTreeMap::new(), change: None }
+    }
+
+    pub(crate) fn on_elapsed(&mut self, ms: u32) {
+        for standby in self.standbys.values_mut() {
+            standby.lease_ms = standby.lease_ms.saturating_sub(ms);
+        }
+    }
+
+    pub(crate) fn on_flushed(&mut self, cluster: &Cluster, server: ServerId, position: Position) {
+        // An older record can still lose against a later timeline, however many servers have it.
+        if position.timeline != self.start.timeline {
+            return;
+        }
+        let flushed = match server == cluster.primary {
+            true => self.pulse.wal.0.last_mut().expect("it has a record"),
+            false => &mut self.standbys.entry(server).or_default().flushed,
+        };
+        *flushed = position.max(*flushed);
+    }
+
+    pub(crate) fn on_answer(&mut self, cluster: &Cluster, from: ServerId, age_ms: u32, near: bool) {
+        let standby = self.standbys.entry(from).or_default();
+        standby.lease_ms = standby.lease_ms.max(full_lease_ms(cluster).saturating_sub(age_ms));
+        standby.caught_up = near;
+    }
+
+    /// Updates the rules and the confirmed position. Returns a rule that it wants to state.
+    pub(crate) fn advance(&mut self, cluster: &Cluster) -> Option<Rule> {
+        let is_on_its_way = |change: &Change| change.is_stated && change.rule != cluster.rule;
+        if !self.change.as_ref().is_some_and(is_on_its_way) {
+            let wanted = self.wanted_rule(cluster).filter(|rule| *rule != cluster.rule);
+            self.change = wanted.map(|rule| Change { rule, is_stated: false });
+        }
+        let flushed = self.rules(cluster).map(|rule| self.flushed(cluster, rule)).min();
+        self.confirmed = self.confirmed.max(flushed.filter(|flushed| *flushed >= self.start));
+        // Commits of earlier epochs lie before `start`.
+        let acknowledged = self.confirmed.unwrap_or(self.start);
+        let is_safe = self.flushed(cluster, &self.change.as_ref()?.rule) >= acknowledged;
+        let change = self.change.as_mut()?;
+        change.is_stated |= is_safe;
+        change.is_stated.then(|| change.rule.clone())
+    }
+
+    pub(crate) fn confirmed(&self) -> Option<Position> {
+        self.confirmed
+    }
+
+    /// Clients must wait for the first confirmation, or they could read commits that can be lost.
+    pub(crate) fn lease_ms(&self, cluster: &Cluster) -> u32 {
+        let leases = self.rules(cluster).map(|rule| self.lease_ms_under(cluster, rule));
+        self.confirmed.and(leases.min()).unwrap_or(0)
+    }
+
+    /// The majority of the wanted voters, if enough of them are near. Of two voters, the primary
+    /// continues alone while the other is silent: the machine then appoints nobody without it.
+    fn wanted_rule(&self, cluster: &Cluster) -> Option<Rule> {
+        let mut voters = cluster.wanted_voters.clone();
+        voters.insert(cluster.primary);
+        let wanted = Rule::majority(voters);
+        let is_near = |standby: &Standby| standby.caught_up && standby.lease_ms > 0;
+        if wanted.is_valid_for(cluster.primary) && self.quorum(cluster, &wanted, true, is_near) {
+            return Some(wanted);
+        }
+        let is_alone =
+            cluster.rule.voters.len() == 2 && self.lease_ms_under(cluster, &cluster.rule) == 0;
+        is_alone.then(|| Rule { standbys: 0, ..cluster.rule.clone() })
+    }
+
+    fn rules<'a>(&'a self, cluster: &'a Cluster) -> impl Iterator<Item = &'a Rule> {
+        self.change.iter().map(|change| &change.rule).chain([&cluster.rule])
+    }
+
+    fn flushed(&self, cluster: &Cluster, rule: &Rule) -> Position {
+        self.quorum(cluster, rule, self.pulse.wal.end(), |standby| standby.flushed)
+    }
+
+    fn lease_ms_under(&self, cluster: &Cluster, rule: &Rule) -> u32 {
+        self.quorum(cluster, rule, full_lease_ms(cluster), |standby| standby.lease_ms)
+    }
+
+    /// The highest value that the primary and enough standbys have reached.
+    fn quorum<T: Ord + Copy>(
+        &self,
+        cluster: &Cluster,
+        rule: &Rule,
+        own: T,
+        value: impl Fn(&Standby) -> T,
+    ) -> T {
+        let others = rule.voters.iter().filter(|id| **id != cluster.primary);
+        let others = others.map(|id| value(&self.standbys.get(id).copied().unwrap_or_default()));
+        let mut values: Vec<T> = others.collect();
+        values.sort_unstable();
+        values.into_iter().rev().take(rule.standbys).fold(own, T::min)
+    }
+}
