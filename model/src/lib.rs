@@ -21,6 +21,7 @@
 //!   that log: after a crash an operation is there completely or not at all, and an acknowledged
 //!   operation is always there.
 //! - [`machine`] runs WASM modules in the shipped host.
+//! - [`failover`] runs the protocol for the failover of PostgreSQL on top of such a log.
 //!
 //! So a property of the replica on the modelled log also holds on the real log, within the bounds.
 //! The threads, queues and sockets that connect these parts are not modelled; the crate `chaos`
@@ -37,6 +38,7 @@
 
 pub mod bounds;
 pub mod driver;
+pub mod failover;
 pub mod machine;
 pub mod report;
 pub mod search;
@@ -47,7 +49,7 @@ use search::ListedModel;
 
 /// All models.
 pub fn models() -> Vec<ListedModel> {
-    [store::models(), driver::models(), machine::models()].concat()
+    [store::models(), driver::models(), machine::models(), failover::models()].concat()
 }
 
 /// Finds the model called `name`.

@@ -13,9 +13,11 @@ struct ForbiddenDependencies {
 }
 
 const IO: [&str; 6] = ["tokio", "rusqlite", "wasmtime", "rand", "getrandom", "libc"];
-const FORBIDDEN: [ForbiddenDependencies; 8] = [
+const FORBIDDEN: [ForbiddenDependencies; 10] = [
     ForbiddenDependencies { manifest: "node/replica/Cargo.toml", packages: &IO },
     ForbiddenDependencies { manifest: "node/replay/Cargo.toml", packages: &IO },
+    ForbiddenDependencies { manifest: "node/supervisor/Cargo.toml", packages: &IO },
+    ForbiddenDependencies { manifest: "statemachines/failover/Cargo.toml", packages: &IO },
     ForbiddenDependencies { manifest: "statemachines/sdk/Cargo.toml", packages: &IO },
     ForbiddenDependencies { manifest: "statemachines/auth/Cargo.toml", packages: &IO },
     ForbiddenDependencies { manifest: "statemachines/kv/Cargo.toml", packages: &IO },

@@ -1,0 +1,137 @@
+//! The modelled driver of a supervisor: starts a server, and carries out effects and tasks.
+
+use pgraft_failover::ServerId;
+use pgraft_supervisor::{Config, Contents, Effects, Gate, Input, Start, Supervisor, Task};
+
+use super::planted_bug::PlantedBug;
+use super::server::{Record, Server};
+use super::world::{FAILOVER_AFTER_MS, Scope, World, sender};
+
+impl World {
+    pub(super) fn finish(&mut self, scope: &Scope, id: ServerId) {
+        let server = self.server_mut(id);
+        let Some(task) = server.task.take() else { return };
+        match task {
+            Task::ReadWal => {
+                let wal = server.read_early.take().unwrap_or_else(|| server.wal());
+                return self.step(scope, id, Input::WalRead(wal));
+            }
+            Task::Promote(timeline) => {
+                server.records.push(Record { timeline, content: id });
+                let began_with = server.records.clone();
+                let wal = server.wal();
+                self.step(scope, id, Input::Promoted(wal));
+                if let Gate::Lead { epoch } = self.server(id).gate {
+                    self.epochs.entry(epoch).or_default().began_with = began_with;
+                }
+                return;
+            }
+            Task::Checkpoint => {
+                server.is_checkpointed = scope.bug != Some(PlantedBug::NoCheckpoint);
+                return self.step(scope, id, Input::Checkpointed);
+            }
+            Task::Refuse => return,
+            Task::Restart => {}
+            Task::Create => {
+                server.system = Some(server.run);
+                server.records = vec![Record { timeline: 1, content: server.run }];
+            }
+            Task::Copy(from) | Task::Rewind(from) => self.fetch_data(id, from, task),
+        }
+        self.start(scope, id);
+    }
+
+    /// A copy or a rewind fails if its source is no primary any more.
+    fn fetch_data(&mut self, id: ServerId, from: ServerId, task: Task) {
+        let source = self.server(from).clone();
+        let server = self.server_mut(id);
+        match (source.gate, task) {
+            (Gate::Lead { .. }, Task::Rewind(_)) => server.rewind_to(&source),
+            (Gate::Lead { .. }, _) => {
+                (server.records, server.system) = (source.records, source.system)
+            }
+            _ => server.lose_data(),
+        }
+    }
+
+    pub(super) fn restore(&mut self, scope: &Scope, id: ServerId, is_empty: bool) {
+        let server = self.server_mut(id);
+        server.records.pop();
+        if is_empty {
+            server.lose_data();
+        }
+        match scope.bug {
+            Some(PlantedBug::PrimaryContinues) if server.lease_ms > 0 && !is_empty => return,
+            Some(PlantedBug::NeverBlank) if !is_empty => {}
+            _ => server.contents = None,
+        }
+        if scope.bug == Some(PlantedBug::FoundedAgain) && is_empty && id == 0 {
+            (self.cluster, self.commands) = (None, Vec::new());
+        }
+        self.start(scope, id);
+    }
+
+    pub(super) fn start(&mut self, scope: &Scope, id: ServerId) {
+        let cluster = self.cluster.clone();
+        let server = self.server_mut(id);
+        if matches!(server.task, Some(Task::Rewind(_))) {
+            server.lose_data();
+        }
+        let (system, contents, run) = (server.system, server.contents, server.run + 1);
+        let records = std::mem::take(&mut server.records);
+        let voters = (0..scope.voters).collect();
+        let config = Config { id, founder: 0, voters, failover_after_ms: FAILOVER_AFTER_MS };
+        let start = Start { run, system, contents: contents.unwrap_or(Contents::Blank), cluster };
+        let (supervisor, effects) = Supervisor::start(config, start);
+        let supervisor = Some(supervisor);
+        *server = Server { records, system, contents, run, supervisor, ..Server::default() };
+        self.carry_out(scope, id, effects);
+        if scope.bug == Some(PlantedBug::OpenAtStart) {
+            self.server_mut(id).lease_ms = 1;
+        }
+    }
+
+    pub(super) fn supervisor(&mut self, id: ServerId) -> &mut Supervisor {
+        self.server_mut(id).supervisor.as_mut().expect("every server has started")
+    }
+
+    pub(super) fn step(&mut self, scope: &Scope, id: ServerId, input: Input) {
+        let effects = self.supervisor(id).step(input);
+        self.carry_out(scope, id, effects);
+    }
+
+    pub(super) fn carry_out(&mut self, scope: &Scope, id: ServerId, effects: Effects) {
+        let Effects { gate, lease_ms, confirmed, contents, answer: _, task, command } = effects;
+        let server = self.server_mut(id);
+        if scope.bug == Some(PlantedBug::ReadBeforeClosing) && task == Some(Task::ReadWal) {
+            server.read_early = Some(server.wal());
+        }
+        if server.read_early.is_none() {
+            server.gate = gate;
+        }
+        server.lease_ms = match scope.bug {
+            Some(PlantedBug::LongLease) => server.lease_ms.max(2 * lease_ms),
+            _ => lease_ms,
+        };
+        server.contents = contents.or(server.contents);
+        server.task = task.or(server.task);
+        let is_quick = server.read_early.is_none()
+            && matches!(task, Some(Task::ReadWal | Task::Checkpoint | Task::Restart));
+        if let Some(confirmed) = confirmed {
+            self.acknowledge(id, confirmed.lsn);
+        }
+        if let (Gate::Lead { epoch }, 1..) = (gate, lease_ms) {
+            // Clients can read all that the primary began with, so it must not be lost either.
+            let began_with = self.epochs.get(&epoch).map_or(0, |epoch| epoch.began_with.len());
+            self.acknowledge(id, began_with as u64);
+        }
+        if let Some(command) = command.filter(|command| !self.commands.contains(command)) {
+            self.commands.push(command);
+            // The order in which they were sent does not matter.
+            self.commands.sort_by_key(sender);
+        }
+        if is_quick && !scope.is_walk {
+            self.finish(scope, id);
+        }
+    }
+}

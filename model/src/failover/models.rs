@@ -1,0 +1,205 @@
+//! The list of the models: small scopes that are searched breadth first, random walks through large
+//! ones, and one canary for each planted bug.
+
+use pgraft_failover::Command::{MakeCopy, MakeVoter, Pause, Prefer};
+
+use super::planted_bug::PlantedBug::{self, *};
+use super::properties::Event::{self, *};
+use super::properties::{Failover, NO_LOSS, NO_STALE_READ, ONE_CONTENT, PROGRESS};
+use super::world::{Budget, Scope};
+use crate::bounds::Bounds;
+use crate::report::Expected;
+use crate::search::{self, ListedModel};
+
+/// A model in the list. `$model` is a function of the number of servers.
+macro_rules! model {
+    ($name:expr, $about:expr, $bounds:expr, $expected:expr, $model:expr) => {
+        ListedModel {
+            name: $name,
+            about: $about,
+            default_bounds: $bounds,
+            expected: $expected,
+            check: |bounds| search::run($name, $model(size(bounds)), bounds),
+            explore: |bounds, address| search::explore($model(size(bounds)), bounds, address),
+        }
+    };
+}
+
+/// Models whose properties must hold. Each line has the name, the description, the bounds, the
+/// scope and the events that must happen.
+macro_rules! holding {
+    ($($name:literal, $about:literal, $bounds:expr, $scope:expr, $events:expr;)*) => {
+        vec![$(model!(concat!("failover-", $name), $about, $bounds, Expected::Holds, |size| {
+            Failover { scope: $scope(size), events: Vec::<Event>::from($events) }
+        })),*]
+    };
+}
+
+/// Canaries. Each line has the name, the description, the bug, the property that it must violate,
+/// and the scope, which is searched breadth first with three servers.
+macro_rules! canaries {
+    ($($name:literal, $about:literal, $bug:ident, $property:ident, $scope:expr;)*) => {
+        vec![$(model!(
+            concat!("failover-canary-", $name),
+            $about,
+            Bounds::everything(3),
+            Expected::Refuted($property),
+            |size| planted($bug, $scope(size))
+        )),*]
+    };
+}
+
+fn size(bounds: &Bounds) -> u64 {
+    bounds.size.clamp(2, 7) as u64
+}
+
+fn planted(bug: PlantedBug, scope: Scope) -> Failover {
+    Failover { scope: Scope { bug: Some(bug), ..scope }, events: Vec::new() }
+}
+
+/// All models of the failover.
+pub fn models() -> Vec<ListedModel> {
+    let holding = holding! {
+        "silence", "a commit, and a primary that is silent once",
+            Bounds::everything(3), silence, [Takeover, Rewind];
+        "restart", "a commit, and a restart of any server; also progress",
+            Bounds::everything(3), restart, [Takeover];
+        "restart-two", "the same with two voters",
+            Bounds::everything(2), restart, [Alone];
+        "restore", "a commit, a silence, and a server with an older or empty disk",
+            Bounds::to_depth(3, 8), restore, [];
+        "two", "two voters: two commits and two silences",
+            Bounds::everything(2), two, [Takeover, Rewind, Alone];
+        "replace", "a copy replaces a voter, with a commit and a silence",
+            Bounds::to_depth(4, 6), replace, [RuleChanged];
+        "founding", "the first start, with a restart or a lost disk; also progress",
+            Bounds::to_depth(3, 11), founding, [Founded];
+        "walks", "all faults again and again: random walks",
+            Bounds::walks(3, 500, 100_000, 1), everything, [Takeover, Rewind];
+        "walks-two", "the same with two voters",
+            Bounds::walks(2, 500, 50_000, 1), everything, [Takeover, Rewind, Alone];
+        "walks-five", "the same with five servers, whose roles change",
+            Bounds::walks(5, 500, 30_000, 1), changing, [Takeover, RuleChanged];
+        "progress", "the cluster recovers from every state of random walks",
+            Bounds::walks(3, 500, 10_000, 1), progress, [Takeover];
+        "progress-two", "progress with two voters",
+            Bounds::walks(2, 500, 10_000, 1), progress, [Takeover, Alone];
+        "progress-five", "progress with five servers, whose roles change and disks are lost",
+            Bounds::walks(5, 500, 5_000, 1), changing_progress, [Takeover];
+    };
+    let canaries = canaries! {
+        "ticket", "a late statement takes effect", TicketIgnored, NO_LOSS, silence;
+        "blank", "a restored server counts", NeverBlank, NO_LOSS, restore;
+        "continues", "a restored primary stays the primary", PrimaryContinues, NO_LOSS, restore;
+        "founder", "a founder with an empty disk founds again", FoundedAgain, NO_LOSS, wipe;
+        "rule", "a voter is removed at once", RuleChangedAtOnce, NO_LOSS, shrink;
+        "read", "the position is read before the gate closes", ReadBeforeClosing, NO_LOSS, silence;
+        "second", "the second best is appointed", SecondBest, NO_LOSS, silence;
+        "few", "one voter too few has left", TooFewLeft, NO_LOSS, silence;
+        "timeline", "PostgreSQL chooses the timeline", OwnTimeline, ONE_CONTENT, twice;
+        "checkpoint", "no checkpoint before a rewind", NoCheckpoint, PROGRESS, recovering;
+        "cancel", "a client can cancel the wait of its commit", CancelAllowed, NO_LOSS, silence;
+        "lease", "the lease is longer than the silence", LongLease, NO_STALE_READ, silence;
+        "open", "a server admits clients at its start", OpenAtStart, NO_STALE_READ, restart;
+    };
+    [holding, canaries].concat()
+}
+
+fn scope(servers: u64, commits: u8, silences: u8, restarts: u8, restores: u8) -> Scope {
+    Scope {
+        servers,
+        voters: servers,
+        from_empty: false,
+        budget: Budget { commits, silences, restarts, restores },
+        orders: Vec::new(),
+        is_walk: false,
+        checks_progress: false,
+        bug: None,
+    }
+}
+
+fn silence(servers: u64) -> Scope {
+    scope(servers, 1, 1, 0, 0)
+}
+
+fn twice(servers: u64) -> Scope {
+    scope(servers, 0, 2, 0, 0)
+}
+
+fn restart(servers: u64) -> Scope {
+    Scope { orders: vec![Prefer(Some(1))], checks_progress: true, ..scope(servers, 1, 0, 1, 0) }
+}
+
+fn restore(servers: u64) -> Scope {
+    scope(servers, 1, 1, 0, 1)
+}
+
+fn wipe(servers: u64) -> Scope {
+    scope(servers, 0, 0, 0, 1)
+}
+
+fn two(servers: u64) -> Scope {
+    scope(servers, 2, 2, 0, 0)
+}
+
+fn recovering(servers: u64) -> Scope {
+    Scope { checks_progress: true, ..silence(servers) }
+}
+
+fn shrink(servers: u64) -> Scope {
+    Scope { orders: vec![MakeCopy(1)], ..silence(servers) }
+}
+
+fn replace(servers: u64) -> Scope {
+    let orders = vec![MakeVoter(servers - 1), MakeCopy(1)];
+    Scope { voters: servers - 1, orders, ..silence(servers) }
+}
+
+fn founding(servers: u64) -> Scope {
+    Scope { from_empty: true, checks_progress: true, ..scope(servers, 1, 0, 1, 1) }
+}
+
+fn everything(servers: u64) -> Scope {
+    let orders = vec![Prefer(Some(1)), Pause(true), Pause(false)];
+    Scope { is_walk: true, orders, ..scope(servers, 100, 100, 100, 3) }
+}
+
+fn changing(servers: u64) -> Scope {
+    let last = servers - 1;
+    let orders = vec![MakeVoter(last), MakeCopy(1), MakeCopy(2), MakeVoter(1), MakeCopy(last)];
+    Scope { voters: last, orders, ..everything(servers) }
+}
+
+/// No disk is lost, so the cluster never needs an operator.
+fn progress(servers: u64) -> Scope {
+    let Scope { budget, .. } = everything(servers);
+    Scope { checks_progress: true, budget: Budget { restores: 0, ..budget }, ..everything(servers) }
+}
+
+fn changing_progress(servers: u64) -> Scope {
+    Scope { checks_progress: true, ..changing(servers) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(canaries: bool) {
+        for model in models().iter().filter(|model| model.name.contains("canary") == canaries) {
+            let report = (model.check)(&model.default_bounds);
+            println!("{report}");
+            report.verdict(model.expected).unwrap();
+            assert!(canaries || report.finished(), "{report}");
+        }
+    }
+
+    #[test]
+    fn the_protocol_is_safe_and_recovers() {
+        check(false);
+    }
+
+    #[test]
+    fn canary_every_planted_bug_is_found() {
+        check(true);
+    }
+}

@@ -1,0 +1,33 @@
+//! Planted bugs in what surrounds the supervisor and the machine, which are always the shipped
+//! ones. Each breaks one rule of the protocol.
+
+/// A planted bug.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PlantedBug {
+    /// A statement takes effect although its ticket is used up.
+    TicketIgnored,
+    /// A restored server does not notice that it has forgotten commits.
+    NeverBlank,
+    /// A restored primary continues as the primary.
+    PrimaryContinues,
+    /// A founder that has lost its disk does not ask the others whether there is a cluster.
+    FoundedAgain,
+    /// A new rule takes effect before the acknowledged commits satisfy it.
+    RuleChangedAtOnce,
+    /// The position is read before the gate is closed.
+    ReadBeforeClosing,
+    /// The machine appoints the server that is behind.
+    SecondBest,
+    /// The machine appoints when one voter too few has left.
+    TooFewLeft,
+    /// A promoted server takes the timeline after its own, as PostgreSQL does.
+    OwnTimeline,
+    /// The primary makes no checkpoint after its promotion, so `pg_rewind` does nothing.
+    NoCheckpoint,
+    /// A client can cancel the wait of its commit, which is then acknowledged.
+    CancelAllowed,
+    /// The lease is longer than the silence after which a standby leaves.
+    LongLease,
+    /// A server serves clients as soon as it has started.
+    OpenAtStart,
+}

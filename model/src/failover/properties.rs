@@ -1,0 +1,181 @@
+//! The model for stateright, and what must hold in it.
+
+use pgraft_failover::Rule;
+use pgraft_supervisor::{Contents, Gate, RESEND_MS, Task};
+use stateright::{Model, Property};
+
+use super::server::{Record, Server};
+use super::world::{Action, Scope, World};
+
+pub(super) const NO_LOSS: &str = "every later primary has each acknowledged commit";
+pub(super) const ONE_CONTENT: &str = "no timeline has two contents";
+pub(super) const NO_STALE_READ: &str = "a server that admits clients has each acknowledged commit";
+pub(super) const PROGRESS: &str = "when the faults end, a primary opens and all servers follow it";
+
+/// Rounds of all fair actions in which a cluster must recover. Each is half of `RESEND_MS` long.
+const ROUNDS_MAX: usize = 60;
+/// How much more often a walk picks a fair action than the rarest fault.
+const FAIR_WEIGHT: usize = 40;
+
+/// A model, and the events that must happen in it.
+pub(super) struct Failover {
+    pub(super) scope: Scope,
+    pub(super) events: Vec<Event>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Event {
+    /// Another server than the founder has acknowledged a commit.
+    Takeover,
+    Rewind,
+    /// The primary of two voters has acknowledged a commit alone.
+    Alone,
+    /// The rule is what the operator has ordered.
+    RuleChanged,
+    Founded,
+}
+
+impl Model for Failover {
+    type State = World;
+    type Action = Action;
+
+    fn init_states(&self) -> Vec<World> {
+        let mut world = World::new(&self.scope);
+        if !self.scope.from_empty {
+            assert!(recover(&self.scope, &mut world), "the cluster was not founded: {world:?}");
+        }
+        vec![world]
+    }
+
+    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
+        for _ in 0..if self.scope.is_walk { FAIR_WEIGHT } else { 1 } {
+            world.fair_actions(actions);
+        }
+        world.other_actions(&self.scope, actions);
+    }
+
+    fn next_state(&self, world: &World, action: Action) -> Option<World> {
+        let mut next = world.clone();
+        next.act(&self.scope, action);
+        (next != *world).then_some(next)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        let mut properties = vec![
+            Property::always(NO_LOSS, |_, world| loses_nothing(world)),
+            Property::always(ONE_CONTENT, |_, world| timelines_have_one_content(world)),
+            Property::always(NO_STALE_READ, |_, world: &World| {
+                let mut open = world.servers.iter().filter(|server| server.lease_ms > 0);
+                open.all(|server| has_acknowledged(world, &server.records, u64::MAX))
+            }),
+        ];
+        if self.scope.checks_progress {
+            properties.push(Property::always(PROGRESS, |model: &Failover, world: &World| {
+                let mut world = world.clone();
+                recover(&model.scope, &mut world) || needs_an_operator(&model.scope, &world)
+            }));
+        }
+        properties.extend(self.events.iter().map(|event| event.property()));
+        properties
+    }
+}
+
+impl Event {
+    fn property(self) -> Property<Failover> {
+        match self {
+            Event::Takeover => Property::sometimes("a standby takes over", |_, world: &World| {
+                world.servers[1..].iter().any(|server| server.lease_ms > 0)
+            }),
+            Event::Rewind => Property::sometimes("a server is rewound", |_, world: &World| {
+                world.servers.iter().any(|server| matches!(server.task, Some(Task::Rewind(_))))
+            }),
+            Event::Alone => Property::sometimes("a primary continues alone", |_, world: &World| {
+                let is_alone = world.cluster.as_ref().is_some_and(|it| it.rule.standbys == 0);
+                let lacks = |server: &Server| !has_acknowledged(world, &server.records, u64::MAX);
+                is_alone && world.servers.iter().any(lacks)
+            }),
+            Event::RuleChanged => Property::sometimes("the voters change", |model, world| {
+                let (Failover { scope, .. }, World { cluster, orders_done, .. }) = (model, world);
+                let is_obeyed =
+                    cluster.as_ref().is_some_and(|it| it.rule.voters == it.wanted_voters);
+                is_obeyed && *orders_done == scope.orders.len()
+            }),
+            Event::Founded => Property::sometimes("the founder opens", |_, world: &World| {
+                world.servers[0].lease_ms > 0
+            }),
+        }
+    }
+}
+
+/// Whether `records` contain all that was acknowledged up to this epoch.
+fn has_acknowledged(world: &World, records: &[Record], epoch: u64) -> bool {
+    world.epochs.range(..=epoch).all(|(_, earlier)| records.starts_with(&earlier.acknowledged))
+}
+
+fn loses_nothing(world: &World) -> bool {
+    let mut epochs = world.epochs.iter();
+    epochs.all(|(number, epoch)| has_acknowledged(world, &epoch.began_with, number - 1))
+        && world.servers.iter().all(|server| match server.gate {
+            Gate::Lead { epoch } => has_acknowledged(world, &server.records, epoch),
+            _ => true,
+        })
+}
+
+fn timelines_have_one_content(world: &World) -> bool {
+    let agree = |a: &Server, b: &Server| {
+        a.wal().0.iter().all(|mine| {
+            let theirs = b.wal().0.into_iter().find(|theirs| theirs.timeline == mine.timeline);
+            let both = theirs.map_or(0, |theirs| theirs.lsn.min(mine.lsn));
+            (0..both).zip(a.records.iter().zip(&b.records)).all(|(_, (a, b))| a == b)
+        })
+    };
+    let mut servers = world.servers.iter().enumerate();
+    servers.all(|(at, a)| world.servers[..at].iter().all(|b| a.system != b.system || agree(a, b)))
+}
+
+/// Lets everything happen that happens without faults. Returns whether the cluster recovers.
+fn recover(scope: &Scope, world: &mut World) -> bool {
+    world.isolated = None;
+    let mut actions = Vec::new();
+    // A standby gets one record in a round.
+    let records: usize = world.servers.iter().map(|server| server.records.len()).sum();
+    for _ in 0..ROUNDS_MAX + records {
+        world.fair_actions(&mut actions);
+        actions.drain(..).for_each(|action| world.act(scope, action));
+        if is_healthy(world) {
+            return true;
+        }
+        world.pass(scope, RESEND_MS / 2);
+    }
+    false
+}
+
+fn is_healthy(world: &World) -> bool {
+    let Some(cluster) = &world.cluster else { return false };
+    let primary = world.server(cluster.primary);
+    let mut voters = cluster.wanted_voters.clone();
+    voters.insert(cluster.primary);
+    let follows = |server: &Server| {
+        server.gate == Gate::Follow { primary: cluster.primary, epoch: cluster.epoch }
+            && server.records == primary.records
+            && server.contents == Some(Contents::Complete)
+    };
+    primary.lease_ms > 0
+        && primary.gate == Gate::Lead { epoch: cluster.epoch }
+        && world.epochs[&cluster.epoch].acknowledged == primary.records
+        && world.servers.iter().filter(|server| follows(server)).count() == world.servers.len() - 1
+        && cluster.rule == Rule::majority(voters)
+        && world.commands.is_empty()
+}
+
+/// After the loss of a disk, an acknowledged commit may exist on no usable server: if the primary
+/// needed no standby, or if other voters were being rewound or copied.
+fn needs_an_operator(scope: &Scope, world: &World) -> bool {
+    let Some(cluster) = &world.cluster else { return false };
+    let is_unusable = |id: u64| {
+        let server = world.server(id);
+        server.contents != Some(Contents::Complete) || server.system != Some(cluster.system)
+    };
+    let unusable = cluster.rule.voters.iter().filter(|id| is_unusable(**id)).count();
+    world.budget.restores < scope.budget.restores && unusable > cluster.rule.standbys
+}

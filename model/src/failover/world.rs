@@ -1,0 +1,302 @@
+//! The servers and the log, and all that can happen to them.
+
+use std::collections::BTreeMap;
+
+use pgraft_failover::{Cluster, Command, Rule, ServerId, Statement, decide};
+use pgraft_supervisor::{Gate, Input, Supervisor};
+
+use super::planted_bug::PlantedBug;
+use super::server::{Record, Server};
+
+pub(super) const FAILOVER_AFTER_MS: u32 = 2_000;
+/// The content of commits begins here. That of a promotion is the id of its server.
+const COMMITS: u64 = 100;
+
+/// What may happen in a model. Server 0 is the founder.
+#[derive(Clone, Debug)]
+pub(super) struct Scope {
+    pub(super) servers: u64,
+    /// The first servers are voters, and the others are copies.
+    pub(super) voters: u64,
+    /// Whether the model begins with empty disks instead of a running cluster.
+    pub(super) from_empty: bool,
+    pub(super) budget: Budget,
+    /// What the operator does, in this order.
+    pub(super) orders: Vec<Command>,
+    /// For random walks: every task takes a step of its own, servers can see old states of the
+    /// machine, and a server can be cut off for many steps.
+    pub(super) is_walk: bool,
+    pub(super) checks_progress: bool,
+    pub(super) bug: Option<PlantedBug>,
+}
+
+/// How often each of these may still happen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Budget {
+    pub(super) commits: u8,
+    pub(super) silences: u8,
+    pub(super) restarts: u8,
+    pub(super) restores: u8,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// A client commits on this primary, and waits.
+    Commit(ServerId),
+    /// The client cancels its wait.
+    Cancel(ServerId),
+    /// A standby gets one record, and confirms it.
+    Stream(ServerId),
+    /// A pulse goes from the first server to the second.
+    Pulse(ServerId, ServerId),
+    /// The time `failover_after_ms` passes.
+    Silence,
+    /// A command takes effect in the log.
+    Apply(Command),
+    /// The operator's next command takes effect.
+    Order,
+    /// A server reads the machine, but does not act on it yet.
+    Fetch(ServerId),
+    Observe(ServerId),
+    /// The task of a server is done.
+    Finish(ServerId),
+    Restart(ServerId),
+    /// A server is restarted without its last record.
+    Restore(ServerId),
+    /// A server is restarted with empty disks.
+    Wipe(ServerId),
+    /// A server is cut off from the others and from the log, or nobody is.
+    Isolate(Option<ServerId>),
+}
+
+/// What the primary of an epoch began with, and what it has acknowledged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Epoch {
+    pub(super) began_with: Vec<Record>,
+    pub(super) acknowledged: Vec<Record>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct World {
+    pub(super) cluster: Option<Cluster>,
+    /// Commands on their way to the log.
+    pub(super) commands: Vec<Command>,
+    pub(super) epochs: BTreeMap<u64, Epoch>,
+    pub(super) budget: Budget,
+    pub(super) orders_done: usize,
+    pub(super) isolated: Option<ServerId>,
+    pub(super) servers: Vec<Server>,
+}
+
+impl World {
+    pub(super) fn new(scope: &Scope) -> World {
+        let mut world = World {
+            cluster: None,
+            commands: Vec::new(),
+            epochs: BTreeMap::new(),
+            budget: scope.budget,
+            orders_done: 0,
+            isolated: None,
+            servers: (0..scope.servers).map(|_| Server::default()).collect(),
+        };
+        (0..scope.servers).for_each(|id| world.start(scope, id));
+        world
+    }
+
+    pub(super) fn server(&self, id: ServerId) -> &Server {
+        &self.servers[usize::try_from(id).expect("few servers")]
+    }
+
+    pub(super) fn server_mut(&mut self, id: ServerId) -> &mut Server {
+        &mut self.servers[usize::try_from(id).expect("few servers")]
+    }
+
+    /// The steps that happen by themselves when nothing fails.
+    pub(super) fn fair_actions(&self, actions: &mut Vec<Action>) {
+        let is_connected = |id| self.isolated != Some(id);
+        let commands = self.commands.iter().filter(|command| is_connected(sender(command)));
+        actions.extend(commands.cloned().map(Action::Apply));
+        for (id, server) in (0..).zip(&self.servers) {
+            actions.extend(server.task.map(|_| Action::Finish(id)));
+            if !is_connected(id) {
+                continue;
+            }
+            actions.push(Action::Observe(id));
+            match server.gate {
+                Gate::Follow { primary, .. } if is_connected(primary) => {
+                    actions.push(Action::Stream(id));
+                }
+                Gate::Lead { .. } => {
+                    let others = (0..self.servers.len() as u64).filter(|to| *to != id);
+                    let others = others.filter(|to| is_connected(*to));
+                    actions.extend(others.map(|to| Action::Pulse(id, to)));
+                }
+                Gate::Closed | Gate::Follow { .. } => {}
+            }
+        }
+    }
+
+    /// What clients, the operator and faults can do. A walk picks each entry equally often, so it
+    /// gets several copies of the more common actions.
+    pub(super) fn other_actions(&self, scope: &Scope, actions: &mut Vec<Action>) {
+        let Budget { commits, silences, restarts, restores } = self.budget;
+        let mut add = |possible: bool, weight: usize, action| {
+            let copies = if scope.is_walk { weight } else { 1 };
+            actions.extend(std::iter::repeat_n(action, copies * usize::from(possible)));
+        };
+        add(silences > 0, 12, Action::Silence);
+        add(self.orders_done < scope.orders.len() && self.cluster.is_some(), 2, Action::Order);
+        add(self.isolated.is_some(), 2, Action::Isolate(None));
+        // One lost disk is repaired before the next one is lost.
+        let is_blank = |server: &Server| server.contents.is_none();
+        let may_restore = restores > 0 && (scope.from_empty || !self.servers.iter().any(is_blank));
+        for (id, server) in (0..).zip(&self.servers) {
+            // A transaction that began during the lease can commit after it.
+            let leads = matches!(server.gate, Gate::Lead { .. });
+            add(leads && commits > 0, 20, Action::Commit(id));
+            add(leads && scope.bug == Some(PlantedBug::CancelAllowed), 1, Action::Cancel(id));
+            add(scope.is_walk && server.fetched.is_none(), 4, Action::Fetch(id));
+            add(scope.is_walk, 3, Action::Isolate(Some(id)));
+            add(restarts > 0, 2, Action::Restart(id));
+            add(may_restore && server.records.len() > 1, 1, Action::Restore(id));
+            add(may_restore && server.system.is_some(), 1, Action::Wipe(id));
+        }
+    }
+
+    pub(super) fn act(&mut self, scope: &Scope, action: Action) {
+        match action {
+            Action::Commit(id) => self.commit(scope, id),
+            Action::Cancel(id) => self.acknowledge(id, self.server(id).wal().end().lsn),
+            Action::Stream(id) => self.stream(scope, id),
+            Action::Pulse(from, to) => self.pulse(scope, from, to),
+            Action::Silence => {
+                self.budget.silences -= 1;
+                self.pass(scope, FAILOVER_AFTER_MS);
+            }
+            Action::Apply(command) => self.apply(scope, command),
+            Action::Order => self.order(scope),
+            Action::Fetch(id) => self.server_mut(id).fetched = self.cluster.clone(),
+            Action::Observe(id) => self.observe(scope, id),
+            Action::Finish(id) => self.finish(scope, id),
+            Action::Isolate(id) => self.isolated = id,
+            Action::Restart(id) => {
+                self.budget.restarts -= 1;
+                self.start(scope, id);
+            }
+            Action::Restore(id) | Action::Wipe(id) => {
+                self.budget.restores -= 1;
+                self.restore(scope, id, matches!(action, Action::Wipe(_)));
+            }
+        }
+    }
+
+    pub(super) fn pass(&mut self, scope: &Scope, ms: u32) {
+        for id in 0..scope.servers {
+            let server = self.server_mut(id);
+            server.lease_ms = server.lease_ms.saturating_sub(ms);
+            self.step(scope, id, Input::Elapsed(ms));
+        }
+    }
+
+    fn commit(&mut self, scope: &Scope, id: ServerId) {
+        let content = COMMITS + u64::from(scope.budget.commits - self.budget.commits);
+        self.budget.commits -= 1;
+        let server = self.server_mut(id);
+        server.records.push(Record { timeline: server.wal().end().timeline, content });
+        self.step(scope, id, Input::Flushed(id, self.server(id).wal().end()));
+    }
+
+    pub(super) fn acknowledge(&mut self, id: ServerId, lsn: u64) {
+        let server = self.server(id);
+        let Gate::Lead { epoch } = server.gate else { panic!("server {id} is not the primary") };
+        let records: Vec<Record> = (0..lsn).zip(&server.records).map(|(_, it)| *it).collect();
+        let acknowledged = &mut self.epochs.entry(epoch).or_default().acknowledged;
+        if records.len() > acknowledged.len() {
+            *acknowledged = records;
+        }
+    }
+
+    fn stream(&mut self, scope: &Scope, id: ServerId) {
+        let Gate::Follow { primary, epoch } = self.server(id).gate else { return };
+        if self.server(primary).gate != (Gate::Lead { epoch }) {
+            return;
+        }
+        let next = self.server(id).next_from(self.server(primary));
+        self.server_mut(id).records.extend(next);
+        let flushed = Input::Flushed(id, self.server(id).wal().end());
+        self.step(scope, primary, flushed.clone());
+        if next.is_some() {
+            self.step(scope, id, flushed);
+        }
+    }
+
+    fn pulse(&mut self, scope: &Scope, from: ServerId, to: ServerId) {
+        let Some(pulse) = self.server(from).supervisor.as_ref().and_then(Supervisor::pulse) else {
+            return;
+        };
+        let pulse = Input::Pulse(pulse.clone());
+        let effects = self.supervisor(to).step(pulse);
+        let answer = effects.answer;
+        self.carry_out(scope, to, effects);
+        if let Some(answer) = answer {
+            self.step(scope, from, Input::Answered { from: to, age_ms: 0, answer });
+        }
+    }
+
+    fn apply(&mut self, scope: &Scope, mut command: Command) {
+        self.commands.retain(|other| *other != command);
+        let mut before = self.cluster.clone();
+        let mut extra_standbys = 0;
+        if let (Command::State { from, ticket, statement }, Some(cluster)) =
+            (&mut command, &mut before)
+        {
+            match (scope.bug, statement) {
+                (Some(PlantedBug::TicketIgnored), _) => {
+                    ticket.number = cluster.ticket(*from).number
+                }
+                (Some(PlantedBug::SecondBest), Statement::Leave(left)) => {
+                    left.position.lsn = u64::MAX - left.position.lsn;
+                }
+                (Some(PlantedBug::TooFewLeft), Statement::Leave(_)) => extra_standbys = 1,
+                _ => {}
+            }
+            cluster.rule.standbys += extra_standbys;
+        }
+        let Ok(mut after) = decide(before, command) else { return };
+        after.rule.standbys -= extra_standbys;
+        // These would be refused. Without them, fewer states differ.
+        self.commands.retain(|other| match other {
+            Command::State { .. } if scope.bug == Some(PlantedBug::TicketIgnored) => true,
+            Command::State { from, ticket, .. } => *ticket == after.ticket(*from),
+            _ => false,
+        });
+        self.cluster = Some(after);
+    }
+
+    fn order(&mut self, scope: &Scope) {
+        self.orders_done += 1;
+        self.apply(scope, scope.orders[self.orders_done - 1].clone());
+        if let (Some(PlantedBug::RuleChangedAtOnce), Some(cluster)) = (scope.bug, &mut self.cluster)
+        {
+            cluster.rule = Rule::majority(cluster.wanted_voters.clone());
+        }
+    }
+
+    fn observe(&mut self, scope: &Scope, id: ServerId) {
+        let fetched = self.server_mut(id).fetched.take();
+        let Some(mut cluster) = fetched.or_else(|| self.cluster.clone()) else { return };
+        if scope.bug == Some(PlantedBug::OwnTimeline) && cluster.primary == id {
+            let server = self.server(id);
+            let is_promoted = matches!(server.gate, Gate::Lead { .. });
+            cluster.timeline = server.wal().end().timeline + u32::from(!is_promoted);
+        }
+        self.step(scope, id, Input::Observed(cluster));
+    }
+}
+
+pub(super) fn sender(command: &Command) -> ServerId {
+    match command {
+        Command::State { from, .. } => *from,
+        _ => 0,
+    }
+}
