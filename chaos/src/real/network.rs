@@ -53,6 +53,10 @@ pub fn check() -> Result<(), String> {
 fn namespaces() -> Command {
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount"]);
+    // On Debian, the PATH of an ordinary user lacks the folder of `nft`.
+    let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+    path.push(":/usr/sbin:/sbin");
+    command.env("PATH", path);
     let is_root = fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
     if !is_root {
         command.args(["--user", "--map-root-user"]);
