@@ -50,6 +50,7 @@ fn after_the_loss_of_a_majority() {
 /// The two other servers keep the old version. Without `--all`, `scripts/test` skips all tests with
 /// `postgresql_16` in their names, because PostgreSQL 16 may not be installed.
 #[test]
+#[ignore = "needs two versions of PostgreSQL; scripts/test --all runs it"]
 fn a_server_moves_from_postgresql_16_to_17() {
     let mut cluster = Cluster::start_with(Installation::of(16), 3, &[]);
     let next = cluster.installation.other(17);

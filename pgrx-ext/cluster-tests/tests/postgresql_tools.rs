@@ -224,6 +224,7 @@ fn a_member_of_the_group_can_make_a_backup_with_tar() {
 
 /// The pgBackRest of Debian 12 supports no later version of PostgreSQL.
 #[test]
+#[ignore = "needs pgBackRest; scripts/test --all runs it"]
 fn pgbackrest_backs_up_and_restores_postgresql_15() {
     let installation = Installation::of(15);
     for data_dir in [OUTSIDE, INSIDE] {
