@@ -54,7 +54,7 @@ fn namespaces() -> Command {
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount"]);
     // On Debian, the PATH of an ordinary user lacks the folder of `nft`.
-    let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+    let mut path = env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     path.push(":/usr/sbin:/sbin");
     command.env("PATH", path);
     let is_root = fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
