@@ -15,7 +15,7 @@ fn run(folder: &Path, words: &[&str]) -> Output {
 
 fn printed(output: &Output) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    text(&output.stdout) + &text(&output.stderr)
+    text(&output.stderr) + &text(&output.stdout)
 }
 
 /// Creates a new project and moves it, then builds and tests it without changes.
