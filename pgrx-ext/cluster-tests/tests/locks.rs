@@ -56,7 +56,9 @@ fn attempts_to_take_a_held_lock_create_no_leases() {
     let cluster = Cluster::start(1);
     let (mut holder, mut other) = (cluster.connect(0), cluster.connect(0));
     holder.one::<i64>(LOCK).unwrap();
-    let leases = "SELECT count(*) FROM pgraft_get_log(1, 1000000) WHERE command ? 'lease_grant'";
+    // At some time, a new leader also grants a lease of its own, with another time to live.
+    let leases = "SELECT count(*) FROM pgraft_get_log(1, 1000000)
+        WHERE command->'lease_grant'->>'ttl' = '5'";
     let before: i64 = other.one(leases).unwrap();
     assert!(before > 0, "canary: the log contains the lease of the holder");
     for _ in 0..3 {
