@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of servers that make statements in one epoch.
+/// Maximum number of servers that are registered, or make statements in one epoch.
 pub const SERVERS_MAX: usize = 64;
 /// Maximum number of voters.
 pub const VOTERS_MAX: usize = 7;
@@ -94,6 +94,17 @@ pub struct Server {
     pub left: Option<Left>,
 }
 
+/// What a server tells the others about itself.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Member {
+    /// The name of its node.
+    pub name: String,
+    /// The address of its gate, `host:port`.
+    pub gate: String,
+    /// Becomes [`Cluster::failover_after_ms`] when this server is appointed.
+    pub failover_after_ms: u32,
+}
+
 /// The whole state of the machine.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Cluster {
@@ -117,6 +128,12 @@ pub struct Cluster {
     pub paused: bool,
     /// The server that is appointed if several have the same position.
     pub preferred: Option<ServerId>,
+    /// The server to which the primary is asked to hand over. It wins a tie in this epoch.
+    pub successor: Option<ServerId>,
+    /// The registered servers. A node that is not among them is a *witness*.
+    pub members: BTreeMap<ServerId, Member>,
+    /// The servers that an operator has made copies.
+    pub copies: BTreeSet<ServerId>,
     /// The servers that have made statements in this epoch.
     pub servers: BTreeMap<ServerId, Server>,
 }
@@ -146,7 +163,7 @@ pub enum Statement {
     Quorum(Rule),
 }
 
-/// Commands. Servers send the first two, and operators the others.
+/// Commands. Servers send the first five, and operators the others.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
@@ -173,6 +190,19 @@ pub enum Command {
         ticket: Ticket,
         /// What it states.
         statement: Statement,
+    },
+    /// Adds or changes one of [`Cluster::members`].
+    Register(ServerId, Member),
+    /// From a server that has caught up: makes it a wanted voter, unless it is to be a copy.
+    Enlist(ServerId),
+    /// Removes a server whose node has been removed. It stays a voter until the rule changes.
+    Forget(ServerId),
+    /// Sets [`Cluster::successor`].
+    Switch {
+        /// The epoch of the primary that is to hand over.
+        epoch: u64,
+        /// Another voter, or `None` to withdraw the request.
+        to: Option<ServerId>,
     },
     /// Sets [`Cluster::paused`].
     Pause(bool),

@@ -15,17 +15,39 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
     match command {
         Command::Found { .. } => return Err(Refusal::Founded { system: cluster.system }),
         Command::State { from, ticket, statement } => state(&mut cluster, from, ticket, statement)?,
+        Command::Register(server, member) => {
+            check_failover_after(member.failover_after_ms)?;
+            cluster.members.insert(server, member);
+            if cluster.members.len() > SERVERS_MAX {
+                return Err(Refusal::TooManyServers);
+            }
+        }
+        Command::Enlist(server) => {
+            if cluster.members.contains_key(&server) && !cluster.copies.contains(&server) {
+                cluster.wanted_voters.insert(server);
+                check_voters(&cluster.wanted_voters)?;
+            }
+        }
+        Command::Forget(server) | Command::MakeCopy(server) if server == cluster.primary => {
+            return Err(Refusal::IsPrimary(server));
+        }
+        Command::Forget(server) => {
+            cluster.members.remove(&server);
+            cluster.wanted_voters.remove(&server);
+            cluster.copies.remove(&server);
+            cluster.preferred.take_if(|preferred| *preferred == server);
+        }
+        Command::Switch { epoch, to } => switch(&mut cluster, epoch, to)?,
         Command::Pause(paused) => cluster.paused = paused,
         Command::Prefer(server) => cluster.preferred = server,
         Command::MakeVoter(server) => {
+            cluster.copies.remove(&server);
             cluster.wanted_voters.insert(server);
             check_voters(&cluster.wanted_voters)?;
         }
-        Command::MakeCopy(server) if server == cluster.primary => {
-            return Err(Refusal::IsPrimary(server));
-        }
         Command::MakeCopy(server) => {
             cluster.wanted_voters.remove(&server);
+            cluster.copies.extend(cluster.members.contains_key(&server).then_some(server));
         }
         Command::Force(server) => {
             let has_data = |left: &Left| left.position != Position::default();
@@ -47,9 +69,7 @@ fn found(command: Command) -> Result<Cluster, Refusal> {
         return Err(Refusal::NotFounded);
     };
     check_voters(&wanted_voters)?;
-    if !FAILOVER_AFTER_MS.contains(&failover_after_ms) {
-        return Err(Refusal::FailoverAfter(failover_after_ms));
-    }
+    check_failover_after(failover_after_ms)?;
     if !(1..=FIRST_TIMELINE_MAX).contains(&timeline) {
         return Err(Refusal::Timeline { timeline, max: FIRST_TIMELINE_MAX });
     }
@@ -65,12 +85,30 @@ fn found(command: Command) -> Result<Cluster, Refusal> {
         failover_after_ms,
         paused: false,
         preferred: None,
+        successor: None,
+        members: BTreeMap::new(),
+        copies: BTreeSet::new(),
         servers: BTreeMap::new(),
     })
 }
 
 fn check_voters(voters: &BTreeSet<ServerId>) -> Result<(), Refusal> {
     if voters.len() > VOTERS_MAX { Err(Refusal::TooManyVoters(voters.len())) } else { Ok(()) }
+}
+
+fn check_failover_after(ms: u32) -> Result<(), Refusal> {
+    if FAILOVER_AFTER_MS.contains(&ms) { Ok(()) } else { Err(Refusal::FailoverAfter(ms)) }
+}
+
+fn switch(cluster: &mut Cluster, epoch: u64, to: Option<ServerId>) -> Result<(), Refusal> {
+    if epoch != cluster.epoch {
+        return Err(Refusal::PrimaryChanged);
+    }
+    if let Some(to) = to.filter(|to| *to == cluster.primary || !cluster.rule.voters.contains(to)) {
+        return Err(Refusal::Successor(to));
+    }
+    cluster.successor = to;
+    Ok(())
 }
 
 fn state(
@@ -110,7 +148,8 @@ fn successor(cluster: &Cluster) -> Option<(ServerId, Left)> {
     let left = voters.iter().filter_map(|id| Some((*id, cluster.left(*id)?)));
     let fit = left.clone().filter(|(_, left)| left.fitness == Fitness::Fit);
     let best = fit.max_by_key(|(id, left)| {
-        (left.position, cluster.preferred == Some(*id), *id == cluster.primary, Reverse(*id))
+        let wishes = [cluster.successor, cluster.preferred, Some(cluster.primary)];
+        (left.position, wishes.map(|wish| wish == Some(*id)), Reverse(*id))
     })?;
     let mut covered =
         left.filter(|(_, left)| left.fitness != Fitness::Blank && left.position <= best.1.position);
@@ -127,4 +166,9 @@ fn appoint(cluster: &mut Cluster, server: ServerId, left: Left) {
     cluster.run = left.run;
     cluster.timeline = cluster.timeline.checked_add(1).expect("2^31 appointments take too long");
     cluster.servers.clear();
+    cluster.successor = None;
+    // No lease outlives its epoch, so this is the moment at which the value can change.
+    if let Some(member) = cluster.members.get(&server) {
+        cluster.failover_after_ms = member.failover_after_ms;
+    }
 }

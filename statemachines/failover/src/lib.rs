@@ -6,8 +6,6 @@
 //! | `api` | commands, and the state that a query returns |
 //! | `decide` | carries out the commands, and appoints primaries |
 //! | `refusal` | reasons to refuse a command |
-//!
-//! No node installs this machine yet, so its commands and rows can still change.
 
 #![warn(missing_docs)]
 

@@ -38,10 +38,14 @@ pub enum Refusal {
     FailoverAfter(u32),
     /// There would be this number of voters.
     TooManyVoters(usize),
-    /// Too many servers have made statements.
+    /// Too many servers are registered, or have made statements.
     TooManyServers,
     /// The server is no voter, has no data, or has not left.
     CannotBeForced(ServerId),
+    /// The request was meant for an earlier primary.
+    PrimaryChanged,
+    /// The server is the primary, or no voter.
+    Successor(ServerId),
 }
 
 impl Rejection for Refusal {
@@ -57,6 +61,8 @@ impl Rejection for Refusal {
             Refusal::TooManyVoters(_) => 108,
             Refusal::TooManyServers => 109,
             Refusal::CannotBeForced(_) => 110,
+            Refusal::PrimaryChanged => 111,
+            Refusal::Successor(_) => 112,
         }
     }
 }
@@ -93,6 +99,10 @@ impl fmt::Display for Refusal {
                 "server {id} cannot be forced: it must be a voter with data that runs and has lost \
                  contact with the primary"
             ),
+            Refusal::PrimaryChanged => write!(f, "the primary has changed meanwhile; try again"),
+            Refusal::Successor(id) => {
+                write!(f, "server {id} cannot take over: it must be a standby and a voter")
+            }
         }
     }
 }

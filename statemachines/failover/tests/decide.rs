@@ -115,3 +115,34 @@ fn impossible_commands_are_refused() {
     let crowded = (2..=65).try_fold(three, |it, id| state(&it, id, Statement::Follow));
     assert_eq!(crowded, Err(Refusal::TooManyServers));
 }
+
+fn after(cluster: Cluster, commands: impl IntoIterator<Item = Command>) -> Cluster {
+    commands.into_iter().fold(cluster, |cluster, command| decide(Some(cluster), command).unwrap())
+}
+
+fn register(id: ServerId, failover_after_ms: u32) -> Command {
+    Command::Register(id, Member { name: format!("n{id}"), gate: String::new(), failover_after_ms })
+}
+
+#[test]
+fn the_successor_wins_a_tie_in_one_epoch() {
+    let switch = |epoch, to| Command::Switch { epoch, to: Some(to) };
+    let wished = after(cluster(3, 1), [Command::Prefer(Some(2)), switch(1, 3), register(3, 5_000)]);
+    assert_eq!(appointed(wished.clone(), &[(3, 2, 4, Fit), (2, 2, 5, Fit)]), Some(2));
+    let next = state(&state(&wished, 2, leave(2, 5, Fit)).unwrap(), 3, leave(2, 5, Fit)).unwrap();
+    assert_eq!((next.primary, next.successor, next.failover_after_ms), (3, None, 5_000));
+    assert_eq!(decide(Some(next), switch(1, 2)), Err(Refusal::PrimaryChanged));
+    for other in [1, 4] {
+        assert_eq!(decide(Some(cluster(3, 1)), switch(1, other)), Err(Refusal::Successor(other)));
+    }
+}
+
+#[test]
+fn only_a_registered_server_that_is_no_copy_enlists() {
+    let commands = [register(4, 2_000), register(5, 2_000), Command::MakeCopy(5)];
+    let grown = after(after(cluster(3, 1), commands), [4, 5, 6].map(Command::Enlist));
+    assert_eq!(grown.wanted_voters, [1, 2, 3, 4].into());
+    let shrunk = after(grown, [Command::Forget(4), Command::Enlist(4)]);
+    assert_eq!(shrunk.wanted_voters, [1, 2, 3].into());
+    assert_eq!(decide(Some(shrunk), Command::Forget(1)), Err(Refusal::IsPrimary(1)));
+}
