@@ -6,6 +6,9 @@ pub const MEMBERSHIP: &str = "membership";
 pub const KV: &str = "kv";
 /// The machine that stores the users and roles of etcd's API.
 pub const AUTH: &str = "auth";
+/// The machine that appoints the primary of PostgreSQL. Its module is named `failover`, a name that
+/// users may have given to a machine of their own.
+pub const FAILOVER: &str = "pgraft-failover";
 /// The machine that exists while the alarm NOSPACE is active.
 pub const NO_SPACE: &str = "alarm-nospace";
 /// The receiver of commands that install, upgrade and remove machines.
@@ -27,10 +30,11 @@ pub enum Origin {
 }
 
 /// All system machines.
-pub const ALL: [(&str, Origin); 5] = [
+pub const ALL: [(&str, Origin); 6] = [
     (MEMBERSHIP, Origin::Genesis { id: 1 }),
     (KV, Origin::Genesis { id: 2 }),
     (AUTH, Origin::OnDemand),
+    (FAILOVER, Origin::OnDemand),
     (NO_SPACE, Origin::OnDemand),
     (MACHINES, Origin::Host),
 ];

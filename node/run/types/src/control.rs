@@ -1,0 +1,185 @@
+//! The control socket of `pgraft run`. A client sends one [`Request`] as a line of JSON, and gets
+//! one [`Response`] in the same form. Later versions may add fields, requests and roles.
+
+use std::io::{self, BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// The folder of `pgraft run` in the data directory of its node.
+pub const FOLDER: &str = "run";
+
+/// The control socket for this data directory of a node.
+pub fn socket_in(data_dir: &Path) -> PathBuf {
+    data_dir.join(FOLDER).join("control.sock")
+}
+
+/// Sends a request and waits at most `limit` for the response.
+///
+/// # Errors
+/// `NotFound` or `ConnectionRefused` if no `pgraft run` uses this data directory.
+pub fn ask(data_dir: &Path, request: &Request, limit: Duration) -> io::Result<Response> {
+    let mut stream = pgraft_client::socket::connect(&socket_in(data_dir), limit)?;
+    stream.set_read_timeout(Some(limit))?;
+    stream.write_all(format!("{}\n", serde_json::to_string(request)?).as_bytes())?;
+    let mut line = String::new();
+    BufReader::new(stream).read_line(&mut line)?;
+    Ok(serde_json::from_str(&line)?)
+}
+
+/// Servers are given by the names of their nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Request {
+    /// All servers. Needs no majority, and waits half a second for those that do not answer.
+    Servers,
+    /// Like `Servers`, but lists only this server, and waits for nothing.
+    Own,
+    /// Makes another server the primary.
+    Switch {
+        /// `None` selects one.
+        to: Option<String>,
+        /// Answer only when the new primary is open. Otherwise when the old one has been asked.
+        wait: bool,
+    },
+    /// Standbys wait for a silent primary without a limit.
+    Pause,
+    /// Ends `Pause`.
+    Resume,
+    /// Makes a server a voter or a copy.
+    Role {
+        /// The server.
+        name: String,
+        /// Whether it is to be a voter.
+        is_voter: bool,
+    },
+    /// Names the server that is appointed if several are equally far.
+    Prefer(Option<String>),
+    /// Appoints a server although commits can be lost.
+    Force {
+        /// The server.
+        name: String,
+        /// Without this, the request is refused with what would be lost.
+        lose_commits: bool,
+    },
+    /// Makes this server an ordinary one, outside of the cluster.
+    Abandon,
+}
+
+/// The answer to a [`Request`].
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Response {
+    /// For `Servers` and `Own`.
+    Servers(Overview),
+    /// The request was carried out.
+    Done {
+        /// What happened, in lower case and without a full stop.
+        message: String,
+        /// The server that the request has selected or changed.
+        name: Option<String>,
+    },
+    /// The request was refused, or its outcome is unknown. The text names the remedy.
+    Refused(String),
+}
+
+/// The cluster, as one server sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Overview {
+    /// The number of appointments; 0 before the cluster is founded.
+    pub epoch: u64,
+    /// The server that was appointed last.
+    pub primary: Option<String>,
+    /// How many voters besides the primary must have a commit.
+    pub standbys_needed: usize,
+    /// Whether standbys wait for a silent primary without a limit.
+    pub paused: bool,
+    /// How long they wait otherwise.
+    pub failover_after_ms: u32,
+    /// Why no server takes commits. Only `Servers` reports it.
+    pub problem: Option<String>,
+    /// The servers, ordered by id.
+    pub servers: Vec<Server>,
+}
+
+/// One PostgreSQL server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Server {
+    /// The id of its node.
+    pub id: u64,
+    /// The name of its node.
+    pub name: String,
+    /// What it does now.
+    pub role: Role,
+    /// Whether it counts for commits. Otherwise it is a copy.
+    pub voter: bool,
+    /// Whether it wins a tie.
+    pub preferred: bool,
+    /// Whether its PostgreSQL process runs.
+    pub running: bool,
+    /// Whether it serves clients.
+    pub open: bool,
+    /// The timeline of `position`.
+    pub timeline: Option<u32>,
+    /// The end of its flushed WAL.
+    pub position: Option<u64>,
+    /// The bytes of the primary's WAL that it has not replayed. `None` without a primary.
+    pub lag_bytes: Option<u64>,
+    /// Whether it may have lost commits. It then does not count until it has caught up.
+    pub blank: bool,
+    /// Whether it can be appointed.
+    pub fit: bool,
+    /// Why it is not fit or not open, or the progress of a copy. May be empty.
+    pub note: String,
+}
+
+/// What a server does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    /// It has been promoted. It takes commits only if it is also open.
+    Primary,
+    /// It follows the primary.
+    Standby,
+    /// It has no primary: it starts, has left, or waits for the cluster to be founded.
+    Waiting,
+    /// It has been appointed.
+    Promoting,
+    /// It copies the primary's data directory.
+    Copying,
+    /// It removes WAL that the primary does not have.
+    Rewinding,
+    /// It stops PostgreSQL.
+    Stopping,
+    /// It runs as an ordinary server.
+    Abandoned,
+    /// It does not answer, or has a role that this version does not know.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl Role {
+    /// The name in SQL, in JSON and on the command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            Role::Primary => "primary",
+            Role::Standby => "standby",
+            Role::Waiting => "waiting",
+            Role::Promoting => "promoting",
+            Role::Copying => "copying",
+            Role::Rewinding => "rewinding",
+            Role::Stopping => "stopping",
+            Role::Abandoned => "abandoned",
+            Role::Unknown => "unknown",
+        }
+    }
+}
+
+/// A position in the WAL as PostgreSQL writes it, for example `0/16B3748`.
+pub fn lsn_text(lsn: u64) -> String {
+    format!("{:X}/{:X}", lsn >> 32, lsn & 0xffff_ffff)
+}

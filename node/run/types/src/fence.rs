@@ -1,0 +1,108 @@
+//! What a PostgreSQL server inherits from `pgraft run`: the memory of the [`Fence`], and a datagram
+//! socket on which a background worker answers each [`Question`] with a [`Report`].
+
+use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde::{Deserialize, Serialize};
+
+/// The environment variable that contains [`Inherited`], as JSON.
+pub const VARIABLE: &str = "PGRAFT_INHERITED";
+/// The version of everything in this file. The extension refuses to start with another one.
+pub const VERSION: u32 = 1;
+/// A data directory with this file belongs to a failover cluster.
+pub const MARKER: &str = "pgraft.failover";
+/// No datagram is longer.
+pub const DATAGRAM_BYTES_MAX: usize = 1024;
+
+/// The file descriptors that the server inherits.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub struct Inherited {
+    /// See [`VERSION`].
+    pub version: u32,
+    /// A file for [`Fence::map`].
+    pub memory: RawFd,
+    /// The socket for questions. It is in non-blocking mode.
+    pub socket: RawFd,
+}
+
+/// Says whether the server may serve clients. Only `pgraft run` changes it.
+#[repr(C)]
+#[derive(Debug)]
+pub struct Fence {
+    open_until_ns: AtomicU64,
+}
+
+impl Fence {
+    /// Maps a file that has the size of a fence, until this process ends. Zeros mean closed.
+    ///
+    /// # Errors
+    /// If the file cannot be mapped.
+    #[expect(unsafe_code, reason = "std has no shared memory")]
+    pub fn map(file: BorrowedFd<'_>) -> io::Result<&'static Fence> {
+        let (size, access) = (size_of::<Fence>(), libc::PROT_READ | libc::PROT_WRITE);
+        // SAFETY: the mapping is new, aligned to a page and never removed. All bytes are valid.
+        unsafe {
+            match libc::mmap(
+                std::ptr::null_mut(),
+                size,
+                access,
+                libc::MAP_SHARED,
+                file.as_raw_fd(),
+                0,
+            ) {
+                libc::MAP_FAILED => Err(io::Error::last_os_error()),
+                memory => Ok(&*memory.cast()),
+            }
+        }
+    }
+
+    /// Whether the server may serve clients now.
+    pub fn is_open(&self) -> bool {
+        // The clock is read second, so that a pause between the two cannot extend a lease.
+        self.open_until_ns.load(Ordering::Acquire) > now_ns()
+    }
+
+    /// Opens the server until this value of [`now_ns`]. 0 closes it.
+    pub fn open_until(&self, ns: u64) {
+        self.open_until_ns.store(ns, Ordering::Release);
+    }
+}
+
+/// CLOCK_BOOTTIME, which also counts while the computer is suspended.
+#[expect(unsafe_code, reason = "std has no such clock")]
+pub fn now_ns() -> u64 {
+    let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the pointer is to a local variable. Every Linux has this clock.
+    unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut now) };
+    now.tv_sec.unsigned_abs() * 1_000_000_000 + now.tv_nsec.unsigned_abs()
+}
+
+/// One datagram of JSON from `pgraft run`. SQL could not answer it before recovery is consistent.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub struct Question {
+    /// The report repeats it.
+    pub number: u64,
+    /// End a pause of the replay first.
+    pub resume: bool,
+}
+
+/// One datagram of JSON from the worker. Its values are read after the question has arrived.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+pub struct Report {
+    /// The number of the question.
+    pub number: u64,
+    /// `RecoveryInProgress()`.
+    pub in_recovery: bool,
+    /// Whether a pause of the replay has been requested.
+    pub paused: bool,
+    /// The timeline of `replayed`.
+    pub timeline: u32,
+    /// `GetXLogReplayRecPtr()`: the end of the last replayed record.
+    pub replayed: u64,
+    /// `GetXLogInsertRecPtr()`, or 0 in recovery.
+    pub inserted: u64,
+    /// `GetFlushRecPtr()`, or 0 in recovery.
+    pub flushed: u64,
+}
