@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 /// A module that is part of the program.
 #[derive(Clone, Copy, Debug)]
 pub struct Module {
-    /// Name of the module. Its state machine has the same name.
+    /// Name of the module. Its state machine has the same name, except for [`failover`].
     pub name: &'static str,
     /// The WASM component.
     pub component: &'static [u8],
@@ -53,4 +53,13 @@ pub fn auth() -> &'static Module {
     static AUTH: LazyLock<Module> =
         LazyLock::new(|| Module::new("auth", include_bytes!("../../released/auth-1.0.0.wasm")));
     &AUTH
+}
+
+/// Returns the module "failover". It is not part of a new cluster: `pgraft run` installs it as the
+/// machine "pgraft-failover".
+pub fn failover() -> &'static Module {
+    static FAILOVER: LazyLock<Module> = LazyLock::new(|| {
+        Module::new("failover", include_bytes!("../../released/failover-1.0.0.wasm"))
+    });
+    &FAILOVER
 }

@@ -9,10 +9,11 @@ use pgraft_bundle::Module;
 /// Writes the modules for tests again, and the file of a new version of a built-in module.
 const UPDATE: &str = "UPDATE_RELEASED_MODULES";
 /// The newest released version of each built-in module.
-const VERSIONS: [(&str, &str); 3] = [("kv", "1.1.0"), ("membership", "1.0.0"), ("auth", "1.0.0")];
+const VERSIONS: [(&str, &str); 4] =
+    [("kv", "1.1.0"), ("membership", "1.0.0"), ("auth", "1.0.0"), ("failover", "1.0.0")];
 
 fn released() -> impl Iterator<Item = &'static Module> {
-    pgraft_bundle::modules().iter().chain([pgraft_bundle::auth()])
+    pgraft_bundle::modules().iter().chain([pgraft_bundle::auth(), pgraft_bundle::failover()])
 }
 
 /// Builds a project and compares the result with a file. Both paths begin in `statemachines`.
