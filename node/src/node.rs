@@ -71,6 +71,18 @@ pub struct Node {
 }
 
 impl Node {
+    /// Finds the reasons to refuse a start that need no change of any file.
+    ///
+    /// # Errors
+    /// As [`Node::start`].
+    pub fn check(settings: &Settings) -> Result<(), StartError> {
+        settings.validate()?;
+        let dir = absolute(&settings.data_dir);
+        etcd_data::check(&dir)?;
+        data_dir::check_unused(&dir)?;
+        Ok(certificates::check(settings)?)
+    }
+
     /// Checks the settings, locks the data directory, and starts the node's threads. Everything
     /// that may take long (opening files, joining) happens on these threads.
     ///

@@ -8,6 +8,7 @@ macro_rules! println {
 mod bench;
 mod cert;
 mod etcd;
+mod failover;
 mod import;
 mod kv;
 mod lease;
@@ -16,6 +17,7 @@ mod machine;
 mod member;
 #[cfg(test)]
 mod reference;
+mod run;
 mod serve;
 mod show;
 mod snapshot;
@@ -61,6 +63,14 @@ struct Connection {
 enum Command {
     /// Run a node.
     Node(Box<serve::Arguments>),
+    /// Run a node and a PostgreSQL server, with automatic failover. This is experimental.
+    ///
+    /// Give all servers the same `initial_cluster`. The first of them creates the database, or
+    /// uses the one in its `pgdata`. The others copy it.
+    Run(Box<run::Arguments>),
+    /// Show and control the servers of `pgraft run`.
+    #[command(subcommand)]
+    Failover(failover::Command),
     /// Run a node with the command-line flags of etcd.
     Etcd {
         /// Flags as for the program etcd. Harmless ones are ignored; others that pgraft cannot
@@ -149,6 +159,8 @@ fn main() -> ExitCode {
     let Cli { connection, command } = Cli::parse_from(etcd::with_command(arguments));
     let result = match command {
         Command::Node(arguments) => serve::run(&arguments),
+        Command::Run(arguments) => run::run(&arguments),
+        Command::Failover(command) => failover::run(&connection, command),
         Command::Etcd { flags } => etcd::run(&flags),
         Command::Status => status(&connection),
         Command::Kv(command) => kv::run(&connection, command),

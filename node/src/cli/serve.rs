@@ -2,11 +2,11 @@
 //! from the file.
 
 mod demands;
-mod file;
+pub(super) mod events;
+pub(super) mod file;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use clap::Args;
@@ -18,9 +18,9 @@ use pgraft_node::{Ended, Node};
 use serde::Deserialize;
 
 use super::Error;
-use super::log_lines::LogLines;
 
 pub(super) use demands::Demands;
+use events::{Event, Events};
 
 /// The default of `client_address`: the port of etcd, for programs on this computer.
 const CLIENT_ADDRESS: &str = "127.0.0.1:2379";
@@ -42,12 +42,23 @@ impl Arguments {
     pub(super) fn demanding(self, demands: Demands) -> Arguments {
         Arguments { demands, ..self }
     }
+
+    /// Reads the file of `--config`. Without one, the result is the default.
+    pub(super) fn read_file<T: Default>(
+        &self,
+        parse: fn(&[u8]) -> Result<T, String>,
+    ) -> Result<T, Error> {
+        let Some(path) = &self.config else { return Ok(T::default()) };
+        let bytes = std::fs::read(path).map_err(|error| error.to_string());
+        let parsed = bytes.and_then(|bytes| parse(&bytes));
+        parsed.map_err(|why| Error::Other(format!("read {}: {why}", path.display())))
+    }
 }
 
 /// Settings from one source. A setting that is not given there is `None`.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct PartialSettings {
+pub(super) struct PartialSettings {
     /// Name of this node. It must be in `initial_cluster`.
     #[arg(long, env = "PGRAFT_NAME")]
     name: Option<String>,
@@ -144,27 +155,9 @@ struct PartialSettings {
 pub(super) fn run(arguments: &Arguments) -> Result<(), Error> {
     check_variables()?;
     let settings = settings(arguments)?;
-    let level = settings.log_level.parse().unwrap_or(tracing::Level::INFO);
-    tracing_subscriber::fmt()
-        .event_format(LogLines { name: settings.name.clone() })
-        .with_max_level(level)
-        .with_writer(std::io::stderr)
-        .init();
-    let signals = signals().map_err(|error| Error::Other(error.to_string()))?;
-    let (wake, events) = channel();
-    let (from_node, from_signal) = (wake.clone(), wake);
-    let wake = Box::new(move || {
-        let _stopping = from_node.send(ControlEvent::Stop);
-    });
-    let other = |error: &dyn std::fmt::Display| Error::Other(error.to_string());
-    let node = Node::start(settings.clone(), Arc::new(NoStatusSink), wake)
-        .map_err(|error| other(&error))?;
-    tracing::info!(socket = %settings.socket.display(), "the node is starting");
-    std::thread::Builder::new()
-        .name("pgraft-signal".to_owned())
-        .spawn(move || while from_signal.send(signals.wait()).is_ok() {})
-        .map_err(|error| other(&error))?;
-    while let Ok(ControlEvent::Reload) = events.recv() {
+    let events = Events::begin(&settings)?;
+    let node = start(&settings, &events)?;
+    while events.next() == Event::Reload {
         reload(&node, arguments);
     }
     match node.ended() {
@@ -172,17 +165,29 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Error> {
         Some(Ended::Removed) => Err(Error::Removed),
         None => {
             tracing::info!("stopping");
-            if !node.stop(Duration::from_millis(settings.election_timeout_ms * 2 + 3000)) {
-                return Err(Error::Other("the node did not stop in time".to_owned()));
-            }
-            Ok(())
+            stop(node, &settings)
         }
+    }
+}
+
+/// Starts a node that sends [`Event::Ended`] if it ends by itself.
+pub(super) fn start(settings: &Settings, events: &Events) -> Result<Node, Error> {
+    let node = Node::start(settings.clone(), Arc::new(NoStatusSink), events.on_end());
+    let node = node.map_err(|error| Error::Other(error.to_string()))?;
+    tracing::info!(socket = %settings.socket.display(), "the node is starting");
+    Ok(node)
+}
+
+pub(super) fn stop(node: Node, settings: &Settings) -> Result<(), Error> {
+    match node.stop(Duration::from_millis(settings.election_timeout_ms * 2 + 3000)) {
+        true => Ok(()),
+        false => Err(Error::Other("the node did not stop in time".to_owned())),
     }
 }
 
 /// Refuses an environment variable that was probably meant to restrict access. Unknown flags and
 /// unknown names in the file are errors anyway.
-fn check_variables() -> Result<(), Error> {
+pub(super) fn check_variables() -> Result<(), Error> {
     for (variable, _) in std::env::vars_os() {
         let variable = variable.to_string_lossy();
         if let Some(setting) = variable.strip_prefix("PGRAFT_").and_then(misspelled_restriction) {
@@ -192,14 +197,6 @@ fn check_variables() -> Result<(), Error> {
         }
     }
     Ok(())
-}
-
-/// An event for which the main thread waits.
-enum ControlEvent {
-    /// The node has ended, or should end.
-    Stop,
-    /// SIGHUP was received.
-    Reload,
 }
 
 /// Reads the settings for certificates and compaction again. The other settings need a restart.
@@ -214,14 +211,18 @@ fn reload(node: &Node, arguments: &Arguments) {
 }
 
 fn settings(arguments: &Arguments) -> Result<Settings, Error> {
-    let file = match &arguments.config {
-        Some(path) => file::read(path)
-            .map_err(|why| Error::Other(format!("read {}: {why}", path.display())))?,
-        None => PartialSettings::default(),
-    };
+    merged(arguments, &arguments.read_file(file::parse)?, CLIENT_ADDRESS)
+}
+
+/// Combines the flags and variables with the file. `client_address` is the default of this setting.
+pub(super) fn merged(
+    arguments: &Arguments,
+    file: &PartialSettings,
+    client_address: &str,
+) -> Result<Settings, Error> {
     let given = &arguments.given;
     let mut settings =
-        Settings { client_address: CLIENT_ADDRESS.to_owned(), ..Settings::defaults() };
+        Settings { client_address: client_address.to_owned(), ..Settings::defaults() };
     let text = |to: &mut String, flag: &Option<String>, file: &Option<String>| {
         if let Some(value) = flag.as_ref().or(file.as_ref()) {
             to.clone_from(value);
@@ -269,8 +270,8 @@ fn settings(arguments: &Arguments) -> Result<Settings, Error> {
     settings.record = given.record.as_ref().or(file.record.as_ref()).cloned();
     let shared_socket = given.shared_socket.as_ref().or(file.shared_socket.as_ref());
     settings.shared_socket = shared_socket.filter(|path| !path.as_os_str().is_empty()).cloned();
-    settings.certificates = certificates(given, &file);
-    settings.retention.send_replace(retention(given, &file)?);
+    settings.certificates = certificates(given, file);
+    settings.retention.send_replace(retention(given, file)?);
     settings.socket = settings.data_dir.join("pgraft.sock");
     settings.validate().map_err(|error| Error::Other(error.to_string()))?;
     arguments.demands.enforce(&mut settings).map_err(Error::Other)?;
@@ -302,36 +303,5 @@ fn certificates(given: &PartialSettings, file: &PartialSettings) -> CertificateS
         peer_trusted_ca_file: path(|from| &from.peer_trusted_ca_file),
         client_cert_auth: given.client_cert_auth.or(file.client_cert_auth).unwrap_or(false),
         allow_unencrypted: given.allow_unencrypted.or(file.allow_unencrypted).unwrap_or(false),
-    }
-}
-
-/// SIGTERM, SIGINT and SIGHUP. They are blocked in all threads, and one thread waits for them.
-struct Signals(libc::sigset_t);
-
-/// Blocks the signals in this thread, and therefore in all threads that it starts later.
-#[expect(unsafe_code, reason = "std has no signal masks")]
-fn signals() -> std::io::Result<Signals> {
-    // SAFETY: all pointers are to a local sigset_t; sigemptyset makes it valid before it is used.
-    unsafe {
-        let mut set = std::mem::zeroed();
-        libc::sigemptyset(&raw mut set);
-        libc::sigaddset(&raw mut set, libc::SIGTERM);
-        libc::sigaddset(&raw mut set, libc::SIGINT);
-        libc::sigaddset(&raw mut set, libc::SIGHUP);
-        match libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) {
-            0 => Ok(Signals(set)),
-            error => Err(std::io::Error::from_raw_os_error(error)),
-        }
-    }
-}
-
-impl Signals {
-    /// Waits for one of the signals.
-    #[expect(unsafe_code, reason = "std has no signal masks")]
-    fn wait(&self) -> ControlEvent {
-        let mut signal = 0;
-        // SAFETY: the set is initialised, `signal` is a local.
-        unsafe { libc::sigwait(&raw const self.0, &raw mut signal) };
-        if signal == libc::SIGHUP { ControlEvent::Reload } else { ControlEvent::Stop }
     }
 }

@@ -217,6 +217,15 @@ fn days_left(certificate: &Certificate) -> i64 {
     (certificate.expires - now()).div_euclid(DAY)
 }
 
+/// Reads the certificates without using them.
+pub(crate) fn check(settings: &Settings) -> Result<(), CertificateError> {
+    load(&settings.name, &settings.certificates)?;
+    if !settings.client_address.is_empty() {
+        settings.certificates.for_clients()?.map(Tls::load).transpose()?;
+    }
+    Ok(())
+}
+
 fn load(name: &str, settings: &CertificateSettings) -> Result<Encryption, CertificateError> {
     let Some(files) = settings.for_nodes()? else { return Ok(Encryption::Off) };
     let tls = Tls::load(files)?;

@@ -205,6 +205,11 @@ fn same_place(made: &str, here: &str) -> bool {
     made_inode == inode && (made_device == device || made_path == path)
 }
 
+/// Returns an error if another process has locked the directory. Creates nothing.
+pub(crate) fn check_unused(path: &Path) -> Result<(), DataDirError> {
+    if path.join(LOCK).exists() { lock(path).map(drop) } else { Ok(()) }
+}
+
 fn lock(path: &Path) -> Result<Lock, DataDirError> {
     let name = path.join(LOCK);
     let mut options = OpenOptions::new();

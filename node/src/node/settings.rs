@@ -281,12 +281,16 @@ impl Settings {
     }
 
     /// Parses an address to listen on. `*` has the IP version of this node's own address.
-    fn listening(&self, text: &str) -> Result<Address, AddressError> {
+    ///
+    /// # Errors
+    /// When it is not `host:port`.
+    pub fn listening(&self, text: &str) -> Result<Address, AddressError> {
         let ipv6 = self.own_member().is_some_and(|own| own.address.host().contains(':'));
         Address::parse_listening(text, ipv6)
     }
 
-    fn own_member(&self) -> Option<InitialMember> {
+    /// This node's entry in `initial_cluster`, if this setting is valid.
+    pub fn own_member(&self) -> Option<InitialMember> {
         self.members().ok()?.into_iter().find(|one| one.name == self.name)
     }
 
@@ -298,10 +302,14 @@ impl Settings {
         let Some(listen) = listen.unwrap_or_default().into_iter().next() else {
             return String::new();
         };
-        let address = advertised.into_iter().next().unwrap_or(listen);
+        self.for_others(advertised.into_iter().next().unwrap_or(listen)).to_string()
+    }
+
+    /// Replaces a host that stands for all addresses by this node's host in `initial_cluster`.
+    pub fn for_others(&self, address: Address) -> Address {
         match self.own_member().filter(|_| ["0.0.0.0", "::"].contains(&address.host())) {
-            Some(own) => own.address.with_port(address.port()).to_string(),
-            None => address.to_string(),
+            Some(own) => own.address.with_port(address.port()),
+            None => address,
         }
     }
 

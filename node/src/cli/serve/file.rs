@@ -1,20 +1,39 @@
-//! Reads the TOML file of `pgraft node`. Its values are parsed like those of the flags.
+//! Reads the TOML file of `--config`. Its values are parsed like those of the flags.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use pgraft_node::settings::units;
-use serde::de::{Error, IgnoredAny};
+use serde::de::{DeserializeOwned, Error, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use toml::{Spanned, Value};
 
 use super::PartialSettings;
 
-pub(super) fn read(path: &Path) -> Result<PartialSettings, String> {
-    parse(&std::fs::read(path).map_err(|error| error.to_string())?)
+pub(super) fn parse(bytes: &[u8]) -> Result<PartialSettings, String> {
+    toml::from_str(&normalized(bytes)?).map_err(|error| error.to_string())
 }
 
-fn parse(bytes: &[u8]) -> Result<PartialSettings, String> {
+/// Parses a file that may also contain the settings of `T`, which have these names.
+pub(crate) fn parse_with<T: DeserializeOwned>(
+    bytes: &[u8],
+    names: &[&str],
+) -> Result<(PartialSettings, T), String> {
+    let text = normalized(bytes)?;
+    let failed = |error: toml::de::Error| error.to_string();
+    let more = toml::from_str(&text).map_err(failed)?;
+    let entries: BTreeMap<Spanned<String>, Spanned<IgnoredAny>> =
+        toml::from_str(&text).map_err(failed)?;
+    // The settings of `T` are replaced by spaces, so that errors still show their line.
+    let mut rest = text.into_bytes();
+    for (name, value) in entries.iter().filter(|(name, _)| names.contains(&&**name.get_ref())) {
+        let entry = rest.get_mut(name.span().start..value.span().end).unwrap_or_default();
+        entry.iter_mut().filter(|byte| **byte != b'\n').for_each(|byte| *byte = b' ');
+    }
+    Ok((toml::from_str(&String::from_utf8_lossy(&rest)).map_err(failed)?, more))
+}
+
+/// The text of the file, with the names in lower case.
+fn normalized(bytes: &[u8]) -> Result<String, String> {
     let mut text = decode(bytes).ok_or("the file is not valid UTF-8; save it in this encoding")?;
     let names: BTreeMap<Spanned<String>, IgnoredAny> =
         toml::from_str(&text).map_err(|error| error.to_string())?;
@@ -24,7 +43,7 @@ fn parse(bytes: &[u8]) -> Result<PartialSettings, String> {
             name.make_ascii_lowercase();
         }
     }
-    toml::from_str(&text).map_err(|error| error.to_string())
+    Ok(text)
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark.
@@ -58,7 +77,7 @@ fn value<'de, D: Deserializer<'de>, T>(
     parse(&text).map(Some).map_err(Error::custom)
 }
 
-pub(super) fn milliseconds<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+pub(crate) fn milliseconds<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     value(from, units::milliseconds)
 }
 

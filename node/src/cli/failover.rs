@@ -1,0 +1,178 @@
+//! `pgraft failover`: sends a request to the control socket of `pgraft run`, and prints the answer.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::Duration;
+
+use clap::{Subcommand, ValueEnum};
+use pgraft_run_types::control::{self, Overview, Request, Response, Server, lsn_text};
+use serde_json::json;
+
+use super::{Connection, Error};
+
+/// Least time to wait for a request that stops or promotes a server. A checkpoint comes first.
+const PROMOTION_TIME: Duration = Duration::from_secs(15 * 60);
+/// Least time to wait for another change. `pgraft run` explains a missing majority before it ends.
+const CHANGE_TIME: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Show the role, position and lag of each server. This needs no majority.
+    Status,
+    /// Make another server the primary, and wait until it takes commits.
+    Switch {
+        /// Name of the new primary. Without it, a voter is selected.
+        name: Option<String>,
+    },
+    /// Turn automatic failover off: standbys wait for a silent primary without a limit.
+    Pause,
+    /// Turn automatic failover on again.
+    Resume,
+    /// Make a server a voter or a copy.
+    Role {
+        /// Name of the server.
+        name: String,
+        /// A voter counts for commits and can become the primary. A copy only follows the primary.
+        role: Kind,
+    },
+    /// Name the server that becomes the primary if several have the same WAL.
+    Prefer {
+        /// Name of the server. Without it, no server is preferred.
+        name: Option<String>,
+    },
+    /// Appoint a server although acknowledged commits can be lost.
+    ///
+    /// Use it only if the servers that have these commits will never return.
+    Force {
+        /// Name of the new primary.
+        name: String,
+        /// Accept the loss. Without this flag, the command only says what can be lost.
+        #[arg(long)]
+        lose_commits: bool,
+    },
+    /// Promote this server as an ordinary one, outside of the cluster. This cannot be undone.
+    ///
+    /// Use it only if the majority of the nodes will never return.
+    Abandon,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Kind {
+    Voter,
+    Copy,
+}
+
+pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error> {
+    let (request, time) = match command {
+        Command::Status => (Request::Servers, Duration::from_secs(1)),
+        Command::Switch { name } => (Request::Switch { to: name, wait: true }, PROMOTION_TIME),
+        Command::Pause => (Request::Pause, CHANGE_TIME),
+        Command::Resume => (Request::Resume, CHANGE_TIME),
+        Command::Role { name, role } => {
+            (Request::Role { name, is_voter: role == Kind::Voter }, CHANGE_TIME)
+        }
+        Command::Prefer { name } => (Request::Prefer(name), CHANGE_TIME),
+        Command::Force { name, lose_commits } => {
+            (Request::Force { name, lose_commits }, PROMOTION_TIME)
+        }
+        Command::Abandon => (Request::Abandon, PROMOTION_TIME),
+    };
+    let time = time.max(Duration::from_millis(connection.timeout.into()));
+    match ask(&connection.socket, &request, time).map_err(Error::Other)? {
+        Response::Servers(overview) => connection.print(&json!(overview), &text(&overview)),
+        Response::Done { message, name } => {
+            connection.print(&json!({ "message": message, "name": name }), &message);
+        }
+        Response::Refused(why) => return Err(Error::Other(why)),
+    }
+    Ok(())
+}
+
+/// Asks the `pgraft run` whose node has this socket.
+fn ask(socket: &Path, request: &Request, time: Duration) -> Result<Response, String> {
+    let data_dir = socket.parent().unwrap_or(socket);
+    let path = control::socket_in(data_dir);
+    let path = path.display();
+    let unknown = match request {
+        Request::Servers => "",
+        _ => ". The request may still take effect; see `pgraft failover status`",
+    };
+    control::ask(data_dir, request, time).map_err(|error| match error.kind() {
+        ErrorKind::NotFound if socket.exists() => format!(
+            "the node at {} was not started by `pgraft run`; it may be a witness. Use this \
+             command on one of the servers, with the pgraft.sock in its data_dir",
+            socket.display()
+        ),
+        ErrorKind::NotFound | ErrorKind::ConnectionRefused => format!(
+            "no `pgraft run` listens at {path}; start it, or set --socket to the pgraft.sock in \
+             its data_dir"
+        ),
+        ErrorKind::PermissionDenied => {
+            format!("connect to {path}: {error}; use this command as the user of `pgraft run`")
+        }
+        ErrorKind::WouldBlock | ErrorKind::TimedOut => {
+            format!("`pgraft run` did not answer within {time:?}{unknown}")
+        }
+        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => {
+            format!("`pgraft run` ended before it answered{unknown}")
+        }
+        _ => format!("ask {path}: {error}"),
+    })
+}
+
+fn text(overview: &Overview) -> String {
+    let after = Duration::from_millis(overview.failover_after_ms.into());
+    let failover = if overview.paused { "paused".to_owned() } else { format!("after {after:?}") };
+    let mut lines = vec![
+        format!("primary          {}", overview.primary.as_deref().unwrap_or("-")),
+        format!("epoch            {}", overview.epoch),
+        format!("standbys needed  {}", overview.standbys_needed),
+        format!("failover         {failover}"),
+    ];
+    lines.extend(overview.problem.iter().map(|problem| format!("problem          {problem}")));
+    lines.push(String::new());
+    let titles = ["id", "name", "role", "open", "voter", "timeline", "position", "lag", "note"];
+    let mut rows = vec![titles.map(str::to_owned)];
+    rows.extend(overview.servers.iter().map(row));
+    let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
+    lines.extend(rows.iter().map(|row| {
+        let cells = row.iter().enumerate().map(|(at, cell)| format!("{cell:0$}  ", width(at)));
+        cells.collect::<String>().trim_end().to_owned()
+    }));
+    lines.join("\n")
+}
+
+fn row(server: &Server) -> [String; 9] {
+    let yes = |is_so: bool| if is_so { "yes" } else { "no" }.to_owned();
+    let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+    let is_unfit = !server.fit && !server.blank && server.note.is_empty();
+    let notes = [
+        (server.preferred, "preferred"),
+        (server.blank && !server.note.contains("blank"), "blank"),
+        (is_unfit && server.voter && server.running, "not fit"),
+        (!server.note.is_empty(), &server.note),
+    ];
+    let notes: Vec<&str> = notes.iter().filter(|(is_so, _)| *is_so).map(|note| note.1).collect();
+    [
+        server.id.to_string(),
+        server.name.clone(),
+        server.role.name().to_owned(),
+        yes(server.open),
+        yes(server.voter),
+        or_dash(server.timeline.map(|timeline| timeline.to_string())),
+        or_dash(server.position.map(lsn_text)),
+        or_dash(server.lag_bytes.map(size)),
+        notes.join("; "),
+    ]
+}
+
+/// As PostgreSQL's `pg_size_pretty`.
+fn size(mut bytes: u64) -> String {
+    for unit in ["bytes", "kB", "MB"] {
+        if bytes < 10 * 1024 {
+            return format!("{bytes} {unit}");
+        }
+        bytes = bytes.saturating_add(512) / 1024;
+    }
+    format!("{bytes} GB")
+}

@@ -1,0 +1,157 @@
+//! `pgraft run`: runs a node, and a PostgreSQL server with automatic failover. The crate
+//! `pgraft-run` controls the server. It uses the node only through its socket, so the server and
+//! its replication go on while the node is started again.
+
+mod settings;
+
+use std::net::TcpListener;
+use std::time::{Duration, Instant};
+
+use pgraft_node::address::Address;
+use pgraft_node::settings::Settings;
+use pgraft_node::{Ended, Node};
+use pgraft_run::Run;
+
+use super::Error;
+use super::serve::events::{Event, Events};
+use super::serve::{self, check_variables};
+
+pub(super) use settings::Arguments;
+
+/// The pause before a failed node is started again. It doubles with each failure.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(8);
+/// After a node has run for this time, the pause is short again.
+const RECOVERED: Duration = Duration::from_secs(60);
+
+pub(super) fn run(arguments: &Arguments) -> Result<(), Error> {
+    check_variables()?;
+    let settings::All { node: settings, options, http_address } = arguments.read()?;
+    let events = Events::begin(&settings)?;
+    Node::check(&settings).map_err(|error| Error::Other(error.to_string()))?;
+    // The node would report a used port only after PostgreSQL's data directory was created.
+    let listen = settings.listen().map_err(|error| Error::Other(error.to_string()))?;
+    drop(bind("listen_address", &listen)?);
+    let _http = http_address.map(|address| bind("http_address", &address)).transpose()?;
+    let server = Run::start(options, events.on_end()).map_err(Error::Other)?;
+    let mut node = match RestartingNode::start(settings, &events) {
+        Ok(node) => node,
+        Err(error) => {
+            server.stop();
+            return Err(error);
+        }
+    };
+    let result = supervise(arguments, &server, &mut node, &events);
+    tracing::info!("stopping");
+    server.stop();
+    result.and(node.stop())
+}
+
+fn bind(setting: &str, address: &Address) -> Result<TcpListener, Error> {
+    TcpListener::bind((address.host(), address.port()))
+        .map_err(|error| Error::Other(format!("listen at {address} (setting {setting}): {error}")))
+}
+
+/// Returns when the program must end.
+fn supervise(
+    arguments: &Arguments,
+    server: &Run,
+    node: &mut RestartingNode,
+    events: &Events,
+) -> Result<(), Error> {
+    loop {
+        let event = match node.state {
+            State::Running { .. } => Some(events.next()),
+            State::Down { until } => {
+                events.next_within(until.saturating_duration_since(Instant::now()))
+            }
+        };
+        match event {
+            Some(Event::Stop) => return Ok(()),
+            Some(Event::Reload) => match arguments.read() {
+                Ok(all) => {
+                    server.reload(all.options.certificates);
+                    node.reload(&all.node);
+                }
+                Err(error) => {
+                    tracing::error!("the settings were not read again: {error}");
+                    server.reload(node.settings.certificates.for_nodes().unwrap_or_default());
+                }
+            },
+            Some(Event::Ended) => {
+                node.notice_end()?;
+                if let Some(why) = server.ended() {
+                    return Err(Error::Other(why));
+                }
+            }
+            None => node.start_again(events),
+        }
+    }
+}
+
+/// A node that is started again after each failure.
+struct RestartingNode {
+    settings: Settings,
+    state: State,
+    /// The pause after the next failure.
+    pause: Duration,
+}
+
+enum State {
+    Running { node: Node, since: Instant },
+    Down { until: Instant },
+}
+
+impl RestartingNode {
+    fn start(settings: Settings, events: &Events) -> Result<RestartingNode, Error> {
+        let node = serve::start(&settings, events)?;
+        let state = State::Running { node, since: Instant::now() };
+        Ok(RestartingNode { settings, state, pause: PAUSE_MIN })
+    }
+
+    fn start_again(&mut self, events: &Events) {
+        match serve::start(&self.settings, events) {
+            Ok(node) => self.state = State::Running { node, since: Instant::now() },
+            Err(error) => self.on_failure(&error.to_string()),
+        }
+    }
+
+    /// Begins the pause if the node has failed. Returns an error if it was removed.
+    fn notice_end(&mut self) -> Result<(), Error> {
+        let State::Running { node, since } = &self.state else { return Ok(()) };
+        match node.ended() {
+            None => {}
+            Some(Ended::Removed) => return Err(Error::Removed),
+            Some(Ended::Failed(why)) => {
+                if since.elapsed() > RECOVERED {
+                    self.pause = PAUSE_MIN;
+                }
+                self.on_failure(&why);
+            }
+        }
+        Ok(())
+    }
+
+    fn on_failure(&mut self, why: &str) {
+        let pause = self.pause;
+        tracing::error!("the node has failed, and starts again in {pause:?}: {why}");
+        self.state = State::Down { until: Instant::now() + pause };
+        self.pause = (2 * pause).min(PAUSE_MAX);
+    }
+
+    /// Takes the settings for certificates and compaction. The others need a restart.
+    fn reload(&mut self, new: &Settings) {
+        self.settings.retention.send_replace(*new.retention.borrow());
+        self.settings.certificates.clone_from(&new.certificates);
+        if let State::Running { node, .. } = &self.state {
+            node.change_certificates(new.certificates.clone());
+        }
+    }
+
+    fn stop(self) -> Result<(), Error> {
+        match self.state {
+            State::Running { node, .. } => serve::stop(node, &self.settings),
+            State::Down { .. } => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! The settings of `pgraft run`: those of `pgraft node`, and those for PostgreSQL and the gate.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use clap::builder::{OsStringValueParser, TypedValueParser};
+use pgraft_failover::FAILOVER_AFTER_MS;
+use pgraft_host::{Change, system};
+use pgraft_node::address::Address;
+use pgraft_node::rpc::Op;
+use pgraft_node::settings::{Settings, SettingsError, units};
+use pgraft_node::staging::Module;
+use pgraft_run::Options;
+use serde::Deserialize;
+
+use crate::Error;
+use crate::serve::{self, file};
+
+const FAILOVER_AFTER_MS_DEFAULT: u64 = 2000;
+/// The default of `client_address`. Without a login, every user of the computer could change the
+/// members through etcd's API, and so end the failover.
+const NO_CLIENT_ADDRESS: &str = "";
+/// Contains the options of `postgres`, separated by spaces.
+const OPTIONS_VARIABLE: &str = "PGRAFT_POSTGRES_OPTIONS";
+
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    given: ServerSettings,
+    /// Options for the program `postgres`, for example `-p 5433`. They can also be given in the
+    /// variable `PGRAFT_POSTGRES_OPTIONS`, separated by spaces, or as the list `postgres_options`
+    /// in the file.
+    #[arg(last = true, value_name = "OPTIONS OF POSTGRES")]
+    postgres_options: Vec<OsString>,
+    #[command(flatten, next_help_heading = "Settings of the node")]
+    node: serve::Arguments,
+}
+
+/// Settings from one source. A setting that is not given there is `None`.
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+struct ServerSettings {
+    /// Data directory of PostgreSQL. It must not contain `data_dir`.
+    #[arg(long, env = "PGRAFT_PGDATA", value_name = "DIR", value_parser = any_path())]
+    pgdata: Option<PathBuf>,
+    /// Folder of PostgreSQL's programs. By default, they are searched for.
+    #[arg(long, env = "PGRAFT_BINDIR", value_name = "DIR", value_parser = any_path())]
+    bindir: Option<PathBuf>,
+    /// Address on which to listen for replication, host:port. The default is the next port after
+    /// `listen_address`.
+    #[arg(long, env = "PGRAFT_GATE_ADDRESS")]
+    gate_address: Option<String>,
+    /// Address at which to answer the health checks of load balancers, host:port. The paths are
+    /// those of Patroni, for example /primary and /replica.
+    #[arg(long, env = "PGRAFT_HTTP_ADDRESS")]
+    http_address: Option<String>,
+    /// Time for which a standby waits for a silent primary, from 1s to 10min. The default is 2s.
+    /// The cluster takes this value when this server is appointed.
+    #[arg(long, env = "PGRAFT_FAILOVER_AFTER", value_parser = units::milliseconds)]
+    #[serde(default, deserialize_with = "file::milliseconds")]
+    failover_after: Option<u64>,
+    /// Shell command that creates the first server's data directory, `$PGDATA`, instead of initdb.
+    #[arg(long, env = "PGRAFT_INIT_COMMAND")]
+    init_command: Option<String>,
+    /// Shell command that fills the empty folder `$PGDATA` of a standby, instead of `pg_basebackup`.
+    #[arg(long, env = "PGRAFT_COPY_COMMAND")]
+    copy_command: Option<String>,
+    /// Shell command that runs when this server has a new role. `$PGRAFT_ROLE` is primary or
+    /// standby. Nothing waits for the command, and it is killed after 30 seconds.
+    #[arg(long, env = "PGRAFT_ON_ROLE_CHANGE")]
+    on_role_change: Option<String>,
+    /// Only the file has this field.
+    #[arg(skip)]
+    #[serde(default)]
+    postgres_options: Vec<String>,
+}
+
+/// Unlike clap's parser for paths, this one accepts an empty value.
+fn any_path() -> impl TypedValueParser<Value = PathBuf> {
+    OsStringValueParser::new().map(PathBuf::from)
+}
+
+/// The checked settings.
+pub(super) struct All {
+    pub(super) node: Settings,
+    pub(super) options: Options,
+    pub(super) http_address: Option<Address>,
+}
+
+impl Arguments {
+    /// Takes each setting from the flags, else from the environment, else from the file. An empty
+    /// value selects the default.
+    pub(super) fn read(&self) -> Result<All, Error> {
+        let (node_file, file) = self.node.read_file(parse_file)?;
+        let node = serve::merged(&self.node, &node_file, NO_CLIENT_ADDRESS)?;
+        let given = &self.given;
+        let text = |field: fn(&ServerSettings) -> &Option<String>| {
+            field(given).clone().or_else(|| field(&file).clone()).filter(|it| !it.trim().is_empty())
+        };
+        let path = |field: fn(&ServerSettings) -> &Option<PathBuf>| {
+            let path = field(given).as_deref().or(field(&file).as_deref());
+            path.filter(|it| !it.as_os_str().is_empty()).map(absolute).transpose()
+        };
+        let address = |name, field| text(field).map(|it| listening(&node, name, &it)).transpose();
+        let (gate, advertised) = gate(&node, address("gate_address", |it| &it.gate_address)?)?;
+        let members = node.members().map_err(invalid)?.into_iter();
+        let no_pgdata = "setting pgdata is empty; give PostgreSQL's data directory with --pgdata";
+        let options = Options {
+            name: node.name.clone(),
+            data_dir: absolute(&node.data_dir)?,
+            first_members: members.filter(|_| !node.joins()).map(|it| it.name).collect(),
+            pgdata: path(|it| &it.pgdata)?.ok_or_else(|| Error::Other(no_pgdata.to_owned()))?,
+            bindir: path(|it| &it.bindir)?,
+            postgres_options: self.postgres_options(&file),
+            gate_address: gate.to_string(),
+            advertised_gate_address: advertised.to_string(),
+            certificates: node.certificates.for_nodes().map_err(invalid)?,
+            failover_after_ms: failover_after_ms(given.failover_after.or(file.failover_after))?,
+            init_command: text(|it| &it.init_command),
+            copy_command: text(|it| &it.copy_command),
+            on_role_change: text(|it| &it.on_role_change),
+            installation: installation()?,
+        };
+        let http_address = address("http_address", |it| &it.http_address)?;
+        Ok(All { node, options, http_address })
+    }
+
+    fn postgres_options(&self, file: &ServerSettings) -> Vec<OsString> {
+        match std::env::var(OPTIONS_VARIABLE) {
+            _ if !self.postgres_options.is_empty() => self.postgres_options.clone(),
+            Ok(text) => text.split_whitespace().map(OsString::from).collect(),
+            Err(_) => file.postgres_options.iter().map(OsString::from).collect(),
+        }
+    }
+}
+
+fn parse_file(bytes: &[u8]) -> Result<(serve::PartialSettings, ServerSettings), String> {
+    let flags = ServerSettings::augment_args(clap::Command::default());
+    let names = flags.get_arguments().map(|flag| flag.get_id().as_str());
+    file::parse_with(bytes, &names.chain(["postgres_options"]).collect::<Vec<_>>())
+}
+
+/// Where the gate listens, and where the other servers reach it.
+fn gate(node: &Settings, given: Option<Address>) -> Result<(Address, Address), Error> {
+    if let Some(given) = given {
+        return Ok((given.clone(), node.for_others(given)));
+    }
+    let next = |address: Address| match address.port().checked_add(1) {
+        Some(port) => Ok(address.with_port(port)),
+        None => Err(Error::Other(format!("there is no port after {address}; set gate_address"))),
+    };
+    let own = node.own_member().expect("the settings are valid");
+    // The two ports differ if a container's port is published under another number.
+    Ok((next(node.listen().map_err(invalid)?)?, next(own.address)?))
+}
+
+fn failover_after_ms(given: Option<u64>) -> Result<u32, Error> {
+    let value = given.unwrap_or(FAILOVER_AFTER_MS_DEFAULT);
+    let (min, max) = (u64::from(*FAILOVER_AFTER_MS.start()), u64::from(*FAILOVER_AFTER_MS.end()));
+    let allowed = u32::try_from(value).ok().filter(|ms| FAILOVER_AFTER_MS.contains(ms));
+    allowed.ok_or_else(|| invalid(SettingsError::Range { name: "failover_after", value, min, max }))
+}
+
+/// The requests that upload the module and install the machine.
+fn installation() -> Result<Vec<Op>, Error> {
+    let module = Module::new(pgraft_bundle::failover().component).map_err(Error::Other)?;
+    let (machine, sha256) = (system::FAILOVER.to_owned(), module.sha256());
+    let change = Change::Install { machine, sha256, config: Vec::new(), limits: Vec::new() };
+    let install = Op::Change { change: change.encode(), dry_run: false, force: false };
+    Ok(module.stage().map(|(_, op)| op).chain([install]).collect())
+}
+
+fn listening(node: &Settings, name: &'static str, text: &str) -> Result<Address, Error> {
+    let address = node.listening(text);
+    address.map_err(|why| invalid(SettingsError::Address(name, text.to_owned(), why.to_string())))
+}
+
+fn absolute(path: &Path) -> Result<PathBuf, Error> {
+    std::path::absolute(path).map_err(|error| Error::Other(format!("{}: {error}", path.display())))
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "it is an argument of map_err")]
+fn invalid(error: SettingsError) -> Error {
+    Error::Other(error.to_string())
+}
