@@ -38,6 +38,21 @@ pub struct ListedModel {
     pub explore: fn(&Bounds, SocketAddr),
 }
 
+/// A [`ListedModel`]. `$model` is a function that builds the model for the bounds of a run.
+macro_rules! listed {
+    ($name:expr, $about:expr, $bounds:expr, $expected:expr, $model:expr) => {
+        $crate::search::ListedModel {
+            name: $name,
+            about: $about,
+            default_bounds: $bounds,
+            expected: $expected,
+            check: |bounds| $crate::search::run($name, $model(bounds), bounds),
+            explore: |bounds, address| $crate::search::explore($model(bounds), bounds, address),
+        }
+    };
+}
+pub(crate) use listed;
+
 /// Checks `model` within `bounds`. In addition to stateright's requirements, `actions` must always
 /// return the same actions in the same order for the same state.
 ///

@@ -9,21 +9,12 @@ use super::properties::{Marks, Rule};
 use super::scope::{Scope, id};
 use crate::bounds::Bounds;
 use crate::report::Expected;
-use crate::search::{self, ListedModel};
+use crate::search::{ListedModel, listed};
 
 /// A model in the list. `$scope` is a function of the number of nodes.
 macro_rules! model {
     ($name:literal, $about:literal, $bounds:expr, $expected:expr, $scope:expr) => {
-        ListedModel {
-            name: $name,
-            about: $about,
-            default_bounds: $bounds,
-            expected: $expected,
-            check: |bounds| search::run($name, Cluster::new($scope(size(bounds))), bounds),
-            explore: |bounds, address| {
-                search::explore(Cluster::new($scope(size(bounds))), bounds, address);
-            },
-        }
+        listed!($name, $about, $bounds, $expected, |bounds| Cluster::new($scope(size(bounds))))
     };
 }
 

@@ -1,36 +1,23 @@
 //! The list of the models: small scopes that are searched breadth first, random walks through large
 //! ones, and one canary for each planted bug.
 
-use pgraft_failover::Command::{MakeCopy, MakeVoter, Pause, Prefer};
+use pgraft_failover::Command::{Enlist, MakeCopy, MakeVoter, Pause, Prefer, Register, Switch};
+use pgraft_failover::Member;
 
 use super::planted_bug::PlantedBug::{self, *};
 use super::properties::Event::{self, *};
 use super::properties::{Failover, NO_LOSS, NO_STALE_READ, ONE_CONTENT, PROGRESS};
-use super::world::{Budget, Scope};
+use super::world::{Budget, FAILOVER_AFTER_MS, Scope};
 use crate::bounds::Bounds;
 use crate::report::Expected;
-use crate::search::{self, ListedModel};
-
-/// A model in the list. `$model` is a function of the number of servers.
-macro_rules! model {
-    ($name:expr, $about:expr, $bounds:expr, $expected:expr, $model:expr) => {
-        ListedModel {
-            name: $name,
-            about: $about,
-            default_bounds: $bounds,
-            expected: $expected,
-            check: |bounds| search::run($name, $model(size(bounds)), bounds),
-            explore: |bounds, address| search::explore($model(size(bounds)), bounds, address),
-        }
-    };
-}
+use crate::search::{ListedModel, listed};
 
 /// Models whose properties must hold. Each line has the name, the description, the bounds, the
 /// scope and the events that must happen.
 macro_rules! holding {
     ($($name:literal, $about:literal, $bounds:expr, $scope:expr, $events:expr;)*) => {
-        vec![$(model!(concat!("failover-", $name), $about, $bounds, Expected::Holds, |size| {
-            Failover { scope: $scope(size), events: Vec::<Event>::from($events) }
+        vec![$(listed!(concat!("failover-", $name), $about, $bounds, Expected::Holds, |bounds| {
+            Failover { scope: $scope(size(bounds)), events: Vec::<Event>::from($events) }
         })),*]
     };
 }
@@ -39,12 +26,12 @@ macro_rules! holding {
 /// and the scope, which is searched breadth first with three servers.
 macro_rules! canaries {
     ($($name:literal, $about:literal, $bug:ident, $property:ident, $scope:expr;)*) => {
-        vec![$(model!(
+        vec![$(listed!(
             concat!("failover-canary-", $name),
             $about,
             Bounds::everything(3),
             Expected::Refuted($property),
-            |size| planted($bug, $scope(size))
+            |bounds| planted($bug, $scope(size(bounds)))
         )),*]
     };
 }
@@ -72,6 +59,8 @@ pub fn models() -> Vec<ListedModel> {
             Bounds::everything(2), two, [Takeover, Rewind, Alone];
         "replace", "a copy replaces a voter, with a commit and a silence",
             Bounds::to_depth(4, 6), replace, [RuleChanged];
+        "switch", "a commit, a third server that enlists, and a switchover",
+            Bounds::to_depth(3, 12), switch, [Takeover, RuleChanged];
         "founding", "the first start, with a restart or a lost disk; also progress",
             Bounds::to_depth(3, 11), founding, [Founded];
         "walks", "all faults again and again: random walks",
@@ -153,6 +142,13 @@ fn shrink(servers: u64) -> Scope {
 fn replace(servers: u64) -> Scope {
     let orders = vec![MakeVoter(servers - 1), MakeCopy(1)];
     Scope { voters: servers - 1, orders, ..silence(servers) }
+}
+
+fn switch(servers: u64) -> Scope {
+    let (last, failover_after_ms) = (servers - 1, FAILOVER_AFTER_MS);
+    let member = Member { name: String::new(), gate: String::new(), failover_after_ms };
+    let orders = vec![Register(last, member), Enlist(last), Switch { epoch: 1, to: Some(1) }];
+    Scope { voters: last, orders, ..scope(servers, 1, 0, 0, 0) }
 }
 
 fn founding(servers: u64) -> Scope {

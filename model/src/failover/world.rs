@@ -55,6 +55,10 @@ pub(super) enum Action {
     Apply(Command),
     /// The operator's next command takes effect.
     Order,
+    /// The primary is asked to hand over, and restarts.
+    HandOver(ServerId),
+    /// A standby learns that its primary has done so, and does not wait for the silence.
+    Told(ServerId),
     /// A server reads the machine, but does not act on it yet.
     Fetch(ServerId),
     Observe(ServerId),
@@ -85,6 +89,8 @@ pub(super) struct World {
     pub(super) budget: Budget,
     pub(super) orders_done: usize,
     pub(super) isolated: Option<ServerId>,
+    /// The last epoch whose primary has stopped for a switchover.
+    pub(super) handed_over: Option<u64>,
     pub(super) servers: Vec<Server>,
 }
 
@@ -97,6 +103,7 @@ impl World {
             budget: scope.budget,
             orders_done: 0,
             isolated: None,
+            handed_over: None,
             servers: (0..scope.servers).map(|_| Server::default()).collect(),
         };
         (0..scope.servers).for_each(|id| world.start(scope, id));
@@ -150,7 +157,15 @@ impl World {
         // One lost disk is repaired before the next one is lost.
         let is_blank = |server: &Server| server.contents.is_none();
         let may_restore = restores > 0 && (scope.from_empty || !self.servers.iter().any(is_blank));
+        let switches = self.cluster.as_ref().filter(|it| it.successor.is_some()).map(|it| it.epoch);
         for (id, server) in (0..).zip(&self.servers) {
+            match server.gate {
+                Gate::Lead { epoch } => add(switches == Some(epoch), 4, Action::HandOver(id)),
+                Gate::Follow { epoch, .. } => {
+                    add(self.handed_over == Some(epoch), 4, Action::Told(id));
+                }
+                Gate::Closed => {}
+            }
             // A transaction that began during the lease can commit after it.
             let leads = matches!(server.gate, Gate::Lead { .. });
             add(leads && commits > 0, 20, Action::Commit(id));
@@ -175,6 +190,11 @@ impl World {
             }
             Action::Apply(command) => self.apply(scope, command),
             Action::Order => self.order(scope),
+            Action::HandOver(id) => {
+                self.handed_over = self.cluster.as_ref().map(|cluster| cluster.epoch);
+                self.start(scope, id);
+            }
+            Action::Told(id) => self.step(scope, id, Input::Elapsed(u32::MAX)),
             Action::Fetch(id) => self.server_mut(id).fetched = self.cluster.clone(),
             Action::Observe(id) => self.observe(scope, id),
             Action::Finish(id) => self.finish(scope, id),
