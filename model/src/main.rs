@@ -1,5 +1,6 @@
 //! The program `pgraft-model`: lists the models, checks them, or shows one in a browser.
 
+use std::io::{ErrorKind, Write as _};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -119,8 +120,8 @@ fn carry_out(command: Command) -> Result<ExitCode, String> {
                 let ListedModel { name, about, default_bounds, expected, .. } = model;
                 let Bounds { size, depth, .. } = default_bounds;
                 let depth = depth.map_or("none".to_owned(), |depth| depth.to_string());
-                println!("{name:<28} {about}");
-                println!("{:28} size {size}, depth {depth}{}", "", canary(expected));
+                print(&format!("{name:<28} {about}\n"))?;
+                print(&format!("{:28} size {size}, depth {depth}{}\n", "", canary(expected)))?;
             }
             Ok(ExitCode::SUCCESS)
         }
@@ -129,7 +130,7 @@ fn carry_out(command: Command) -> Result<ExitCode, String> {
             let (name, subject) = (machine.name()?, machine.subject()?);
             let bounds = limits.apply_to(&Bounds::everything(machine.clients()?.len()));
             let report = machine::check(&format!("machine-{name}"), subject, &bounds);
-            Ok(print_result(&report, Expected::Holds))
+            print_result(&report, Expected::Holds)
         }
         Command::Explore { name, limits, address } => {
             let model = pgraft_model::find(&name)?;
@@ -155,7 +156,7 @@ fn check(names: &[String], limits: &Limits, record: bool) -> Result<ExitCode, St
     let mut code = ExitCode::SUCCESS;
     for model in models {
         let report = (model.check)(&limits.apply_to(&model.default_bounds));
-        if print_result(&report, model.expected) != ExitCode::SUCCESS {
+        if print_result(&report, model.expected)? != ExitCode::SUCCESS {
             code = ExitCode::FAILURE;
         }
         if let Some(page) = &page {
@@ -176,17 +177,23 @@ fn results_page() -> Result<PathBuf, String> {
 }
 
 /// Prints the report and the verdict.
-fn print_result(report: &Report, expected: Expected) -> ExitCode {
-    print!("{report}");
-    match report.verdict(expected) {
-        Ok(()) if report.end == End::Refuted => println!("  PASSED: refuted, as it must be"),
-        Ok(()) if report.finished() => println!("  PASSED"),
-        Ok(()) => println!("  PASSED as far as it went: {} states", report.generated),
-        Err(what) => {
-            // The report printed above contains the path.
-            println!("  FAILED: {}", what.lines().next().unwrap_or_default());
-            return ExitCode::FAILURE;
-        }
+fn print_result(report: &Report, expected: Expected) -> Result<ExitCode, String> {
+    let result = report.verdict(expected);
+    let verdict = match &result {
+        Ok(()) if report.end == End::Refuted => "PASSED: refuted, as it must be".to_owned(),
+        Ok(()) if report.finished() => "PASSED".to_owned(),
+        Ok(()) => format!("PASSED as far as it went: {} states", report.generated),
+        // The report contains the path.
+        Err(what) => format!("FAILED: {}", what.lines().next().unwrap_or_default()),
+    };
+    print(&format!("{report}  {verdict}\n"))?;
+    Ok(if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Like `print!`, but a reader such as `head` may end early.
+fn print(text: &str) -> Result<(), String> {
+    match std::io::stdout().write_all(text.as_bytes()) {
+        Err(why) if why.kind() != ErrorKind::BrokenPipe => Err(format!("write the output: {why}")),
+        _ => Ok(()),
     }
-    ExitCode::SUCCESS
 }
