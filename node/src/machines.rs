@@ -4,13 +4,14 @@
 //! hashes.
 
 pub(crate) mod compiler;
+pub mod failover;
 pub(crate) mod module_loader;
 pub(crate) mod new_term;
 pub mod staging;
 
 use std::sync::Arc;
 
-pub(crate) use pgraft_client::system::{KV, MEMBERSHIP, NO_SPACE};
+pub(crate) use pgraft_client::system::{FAILOVER, KV, MEMBERSHIP, NO_SPACE};
 use pgraft_host::{Code, Fault, LoadedModules, Place};
 use sha2::{Digest, Sha256};
 

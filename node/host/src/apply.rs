@@ -16,6 +16,7 @@ mod renumber;
 
 use std::sync::Arc;
 
+use pgraft_client_types::system::FAILOVER;
 use pgraft_replica::body::Body;
 use pgraft_replica::{Committed, ConfChange, ConfState, EntryKind, Index, Term};
 use pgraft_store::{Meta, StateStore};
@@ -86,9 +87,9 @@ impl Applier {
     }
 
     /// Creates the machines of a new cluster, before its first entry. If the state comes from a
-    /// snapshot of another cluster, its machines stay. Only `membership` is created again, because
-    /// the new cluster has other members. The first entry then raises the numbers that clients may
-    /// have stored (`apply/renumber.rs`).
+    /// snapshot of another cluster, its machines stay. Only `membership` is created again and
+    /// `pgraft-failover` is removed, because the new cluster has other members. The first entry
+    /// then raises the numbers that clients may have stored (`apply/renumber.rs`).
     ///
     /// # Errors
     /// When this was done already, a module is missing, a machine refuses its configuration, or
@@ -323,6 +324,9 @@ impl Applier {
         self.store().set_meta(meta);
         if index > Index::ZERO {
             self.mark_restored()?;
+            if let Some(old) = self.rows.registry.id_of(FAILOVER) {
+                self.delete_machine(old)?;
+            }
         }
         for (name, sha256, config) in machines {
             match self.rows.registry.id_of(name) {

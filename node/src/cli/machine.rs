@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use pgraft_host::limits::LimitName;
+use pgraft_host::system::FAILOVER;
 use pgraft_host::{Change, NewLimits, Sha256Bytes};
 use pgraft_node::rpc::{Answer, Op};
 use pgraft_node::staging::Module;
@@ -202,6 +203,9 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
             println!("{:#}", find(connection, &name)?);
             Ok(())
         }
+        Command::Call(payload) if payload.name == FAILOVER => Err(Error::Other(format!(
+            "only `pgraft run` sends commands to \"{FAILOVER}\"; use `pgraft failover`"
+        ))),
         Command::Call(payload) => {
             let (machine, payload) = payload.bytes()?;
             reply(connection, Op::Command { machine, payload })
@@ -232,6 +236,9 @@ fn read(file: &Path) -> Result<Vec<u8>, Error> {
 }
 
 fn built_in(name: &str) -> Result<Vec<u8>, Error> {
+    if name == FAILOVER {
+        return Ok(pgraft_bundle::failover().component.to_vec());
+    }
     let mut modules = pgraft_bundle::modules().iter().chain([pgraft_bundle::auth()]);
     let found = modules.find(|module| module.name == name);
     found.map(|module| module.component.to_vec()).ok_or_else(|| {

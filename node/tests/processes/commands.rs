@@ -12,24 +12,24 @@ use crate::cluster::{Cluster, Node, WAIT_TIMEOUT, wait_until};
 const PROGRAM: &str = env!("CARGO_BIN_EXE_pgraft");
 
 /// The program with the words of `line` as arguments. `''` is an empty argument.
-fn command(node: &Node, line: &str) -> Command {
+pub(crate) fn command(node: &Node, line: &str) -> Command {
     let mut command = Command::new(PROGRAM);
     command.env("PGRAFT_SOCKET", node.socket()).env("PGRAFT_TIMEOUT", "60000");
     command.args(line.split(' ').map(|word| word.trim_matches('\'')));
     command
 }
 
-fn output(node: &Node, line: &str) -> String {
+pub(crate) fn output(node: &Node, line: &str) -> String {
     let output = command(node, line).output().unwrap();
     assert!(output.status.success(), "{line}: {output:?}");
     String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
 }
 
-fn as_json(node: &Node, line: &str) -> Value {
+pub(crate) fn as_json(node: &Node, line: &str) -> Value {
     serde_json::from_str(&output(node, &format!("{line} --json"))).unwrap()
 }
 
-fn assert_fails(node: &Node, line: &str, code: i32, message: &str) {
+pub(crate) fn assert_fails(node: &Node, line: &str, code: i32, message: &str) {
     let output = command(node, line).output().unwrap();
     let printed = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.code() == Some(code) && printed.contains(message), "{line}: {output:?}");

@@ -9,6 +9,8 @@ mod accidents;
 mod cluster;
 mod commands;
 mod encryption;
+mod failover_commands;
+mod failover_machine;
 mod folders;
 mod hostile;
 mod library;

@@ -29,7 +29,7 @@ pub(crate) fn save(node: &Node, file: &Path, flags: &[&str]) -> Result<Value, St
 }
 
 /// Creates the data directory of a node from a snapshot.
-fn restore(cluster: &Cluster, at: usize, file: &Path) -> Result<String, String> {
+pub(crate) fn restore(cluster: &Cluster, at: usize, file: &Path) -> Result<String, String> {
     let Node { name, dir, .. } = &cluster.nodes[at];
     let (file, dir) = (file.to_str().unwrap(), dir.to_str().unwrap());
     let members = &cluster.members;

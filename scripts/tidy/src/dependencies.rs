@@ -13,7 +13,7 @@ struct ForbiddenDependencies {
 }
 
 const IO: [&str; 6] = ["tokio", "rusqlite", "wasmtime", "rand", "getrandom", "libc"];
-const FORBIDDEN: [ForbiddenDependencies; 10] = [
+const FORBIDDEN: [ForbiddenDependencies; 12] = [
     ForbiddenDependencies { manifest: "node/replica/Cargo.toml", packages: &IO },
     ForbiddenDependencies { manifest: "node/replay/Cargo.toml", packages: &IO },
     ForbiddenDependencies { manifest: "node/supervisor/Cargo.toml", packages: &IO },
@@ -29,6 +29,15 @@ const FORBIDDEN: [ForbiddenDependencies; 10] = [
     ForbiddenDependencies {
         manifest: "node/store/Cargo.toml",
         packages: &["pgraft-kv", "wasmtime", "tokio"],
+    },
+    // Replication must go on when the node fails, so `pgraft-run` uses only the node's socket.
+    ForbiddenDependencies {
+        manifest: "node/run/Cargo.toml",
+        packages: &["pgraft-node", "pgraft-host", "pgraft-store", "rusqlite", "wasmtime"],
+    },
+    ForbiddenDependencies {
+        manifest: "node/run/types/Cargo.toml",
+        packages: &["pgraft-run", "pgraft-node", "tokio"],
     },
 ];
 const SIMULATORS: [&str; 2] = ["turmoil", "stateright"];

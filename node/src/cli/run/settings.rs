@@ -6,11 +6,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use pgraft_failover::FAILOVER_AFTER_MS;
-use pgraft_host::{Change, system};
 use pgraft_node::address::Address;
-use pgraft_node::rpc::Op;
 use pgraft_node::settings::{Settings, SettingsError, units};
-use pgraft_node::staging::Module;
 use pgraft_run::Options;
 use serde::Deserialize;
 
@@ -63,7 +60,7 @@ struct ServerSettings {
     /// Shell command that creates the first server's data directory, `$PGDATA`, instead of initdb.
     #[arg(long, env = "PGRAFT_INIT_COMMAND")]
     init_command: Option<String>,
-    /// Shell command that fills the empty folder `$PGDATA` of a standby, instead of `pg_basebackup`.
+    /// Shell command that fills the empty `$PGDATA` of a standby, instead of `pg_basebackup`.
     #[arg(long, env = "PGRAFT_COPY_COMMAND")]
     copy_command: Option<String>,
     /// Shell command that runs when this server has a new role. `$PGRAFT_ROLE` is primary or
@@ -120,7 +117,7 @@ impl Arguments {
             init_command: text(|it| &it.init_command),
             copy_command: text(|it| &it.copy_command),
             on_role_change: text(|it| &it.on_role_change),
-            installation: installation()?,
+            installation: pgraft_node::failover::installation(),
         };
         let http_address = address("http_address", |it| &it.http_address)?;
         Ok(All { node, options, http_address })
@@ -162,15 +159,6 @@ fn failover_after_ms(given: Option<u64>) -> Result<u32, Error> {
     allowed.ok_or_else(|| invalid(SettingsError::Range { name: "failover_after", value, min, max }))
 }
 
-/// The requests that upload the module and install the machine.
-fn installation() -> Result<Vec<Op>, Error> {
-    let module = Module::new(pgraft_bundle::failover().component).map_err(Error::Other)?;
-    let (machine, sha256) = (system::FAILOVER.to_owned(), module.sha256());
-    let change = Change::Install { machine, sha256, config: Vec::new(), limits: Vec::new() };
-    let install = Op::Change { change: change.encode(), dry_run: false, force: false };
-    Ok(module.stage().map(|(_, op)| op).chain([install]).collect())
-}
-
 fn listening(node: &Settings, name: &'static str, text: &str) -> Result<Address, Error> {
     let address = node.listening(text);
     address.map_err(|why| invalid(SettingsError::Address(name, text.to_owned(), why.to_string())))
@@ -183,4 +171,75 @@ fn absolute(path: &Path) -> Result<PathBuf, Error> {
 #[expect(clippy::needless_pass_by_value, reason = "it is an argument of map_err")]
 fn invalid(error: SettingsError) -> Error {
     Error::Other(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Program {
+        #[command(flatten)]
+        arguments: Arguments,
+    }
+
+    const NODE: &str = "name = 'b'\ninitial_cluster = 'a=db1:7001,b=db2:9001'\ndata_dir = 'node'\n\
+                        listen_address = '*:7001'\n";
+
+    fn read(more: &str, flags: &[&str]) -> Result<All, String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, format!("{NODE}{more}")).unwrap();
+        let line = [&["pgraft", "--config", file.path().to_str().unwrap()], flags].concat();
+        Program::parse_from(line).arguments.read().map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn the_defaults_follow_from_the_settings_of_the_node() {
+        let All { node, options, http_address } = read("", &["--pgdata", "pg"]).unwrap();
+        let here = std::env::current_dir().unwrap();
+        assert_eq!((options.data_dir, options.pgdata), (here.join("node"), here.join("pg")));
+        assert_eq!(options.first_members, ["a", "b"]);
+        assert_eq!(options.gate_address, "0.0.0.0:7002");
+        assert_eq!(options.advertised_gate_address, "db2:9002");
+        assert_eq!((options.failover_after_ms, options.bindir), (2000, None));
+        assert_eq!((&*node.client_address, http_address), ("", None));
+        let joining = read("pgdata = 'pg'\ninitial_cluster_state = 'existing'", &[]).unwrap();
+        assert!(joining.options.first_members.is_empty());
+    }
+
+    #[test]
+    fn others_reach_the_gate_at_its_own_host_unless_that_is_a_wildcard() {
+        for (given, advertised) in [("10.1.1.1:5", "10.1.1.1:5"), ("*:5", "db2:5")] {
+            let all = read("pgdata = 'pg'", &["--gate-address", given]).unwrap();
+            assert_eq!(all.options.advertised_gate_address, advertised);
+        }
+        let last_port = read("pgdata = 'pg'", &["--listen-address", "*:65535"]);
+        assert!(last_port.err().unwrap().contains("set gate_address"));
+    }
+
+    #[test]
+    fn flags_override_the_file() {
+        let file = "PGDATA = '/größer' # comment\nfailover_after = '1.5s'\nhttp_address = ':8008'\n\
+                    init_command = \'\'\'\nmake\nit\'\'\'\npostgres_options = [\n'-p', '5433']\n\
+                    \"bindir\" = '/bin'\nlog_level = 'warn'";
+        let All { node, options, http_address } = read(file, &[]).unwrap();
+        assert_eq!((&*options.pgdata, options.failover_after_ms), (Path::new("/größer"), 1500));
+        assert_eq!(options.init_command.as_deref(), Some("make\nit"));
+        assert_eq!(options.postgres_options, ["-p", "5433"]);
+        assert_eq!((http_address.unwrap().port(), &*node.log_level), (8008, "warn"));
+        let flags = ["--failover-after=3s", "--http-address=", "--bindir=", "--", "-c", "a=b c"];
+        let All { options, http_address, .. } = read(file, &flags).unwrap();
+        assert_eq!((options.failover_after_ms, options.bindir, http_address), (3000, None, None));
+        assert_eq!(options.postgres_options, ["-c", "a=b c"]);
+    }
+
+    #[test]
+    fn an_error_in_the_file_shows_its_line() {
+        for (line, reason) in [("pgdta = 1", "unknown field"), ("failover_after = 'x'", "a time")] {
+            let error = read(&format!("postgres_options = [\n]\n{line}"), &[]).err().unwrap();
+            assert!(error.contains("line 7") && error.contains(reason), "{error}");
+        }
+    }
 }

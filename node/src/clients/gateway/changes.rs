@@ -19,6 +19,7 @@ use super::{Gateway, in_time, stopping};
 use crate::clients::rpc::{Answer, Failure, FailureKind};
 use crate::consensus::DriverRequest;
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
+use crate::machines::failover;
 use crate::machines::module_loader::{Readiness, short};
 
 /// Pause before a voter that is not ready is asked again.
@@ -56,6 +57,7 @@ impl Gateway {
             let message = "the name \"auth\" is reserved for the users and roles of etcd's API";
             return Err(Failure::new(FailureKind::BadRequest, message).hint("Use another name."));
         }
+        failover::check_change(&change)?;
         let module = self.module_of(&change, deadline).await?;
         if let Some(sha256) = module
             && let Err(rejection) = self.make_ready(&sha256, options, deadline).await?

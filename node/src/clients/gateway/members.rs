@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pgraft_host::Outcome;
+use pgraft_failover::Cluster;
+use pgraft_host::{HostCode, Outcome};
 use pgraft_membership::{Command, Member, Query, Rejection, Reply, Role};
 use pgraft_replica::{Index, NodeId};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -12,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::{Gateway, RETRY_MS, in_time, stopping};
 use crate::clients::rpc::{Failure, FailureKind};
 use crate::consensus::DriverRequest;
-use crate::machines::{MEMBERSHIP, NODE};
+use crate::machines::{FAILOVER, MEMBERSHIP, NODE, failover};
 
 /// Rejection by the membership machine: another change is in progress.
 const BUSY: u32 = Rejection::Busy(0, Role::Joining).code();
@@ -34,9 +35,17 @@ impl Gateway {
     ) -> Result<(Index, Outcome), Failure> {
         let until = deadline - ANSWER_TIME;
         loop {
-            self.members_after_change(until, deadline).await?;
+            let members = self.members_after_change(until, deadline).await?;
             match Command::decode(&payload) {
-                Ok(Command::Remove { id }) => self.check_removal(id).await?,
+                Ok(Command::Remove { id }) => {
+                    let is_it = |one: &&Member| one.id == id && one.role != Role::Gone;
+                    if let Some(member) = members.iter().find(is_it)
+                        && let Some(cluster) = self.failover_cluster(deadline).await?
+                    {
+                        failover::check_removal(&cluster, member)?;
+                    }
+                    self.check_removal(id).await?;
+                }
                 Ok(Command::Promote { id }) => self.check_promotion(id)?,
                 _ => {}
             }
@@ -143,6 +152,21 @@ impl Gateway {
                 Err(_elapsed) => return Ok(members),
             }
         }
+    }
+
+    /// The state of the servers of `pgraft run` on this node; `None` if there are none.
+    async fn failover_cluster(&self, deadline: Instant) -> Result<Option<Cluster>, Failure> {
+        let query = serde_json::json!(pgraft_failover::Query::Cluster).to_string().into_bytes();
+        let answer = self.readers.query(FAILOVER.to_owned(), NODE.to_owned(), query);
+        let cluster = match in_time(deadline, answer).await?.outcome {
+            Ok(reply) => serde_json::from_slice(&reply).map_err(|error| error.to_string()),
+            Err(why) if why.host_code() == Some(HostCode::UnknownMachine) => Ok(None),
+            Err(why) => Err(why.message),
+        };
+        cluster.map_err(|why| {
+            let message = format!("the voters of the machine \"{FAILOVER}\" are unknown: {why}");
+            Failure::new(FailureKind::NotReady, message).hint("Nothing was changed. Try again.")
+        })
     }
 
     /// Refuses to promote a member that this node does not reach. The leader also checks that the

@@ -15,7 +15,7 @@ use super::{Gateway, in_time, log_report, stopping, unknown};
 use crate::clients::rpc::{Answer, Failure, FailureKind, Op, Request};
 use crate::consensus::DriverRequest;
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest, refusal_text};
-use crate::machines::MEMBERSHIP;
+use crate::machines::{FAILOVER, MEMBERSHIP};
 use crate::state::key_waiters::is_lock;
 use crate::state::snapshots::Chunks;
 
@@ -192,7 +192,7 @@ impl Gateway {
         payload: &Bytes,
         deadline: Instant,
     ) -> Result<Option<Answer>, Failure> {
-        if pgraft_host::is_built_in(machine) {
+        if pgraft_host::is_built_in(machine) || machine == FAILOVER {
             return Ok(None);
         }
         let check = || {
@@ -337,6 +337,8 @@ fn measured_as(op: &Op) -> Option<RequestKind> {
         Op::Command { .. } => Some(RequestKind::Write),
         // The node itself sends these queries, to check the permissions of clients.
         Op::Query { machine, .. } if machine == pgraft_bundle::auth().name => None,
+        // `pgraft run` sends these, also when there is no client.
+        Op::Query { machine, .. } if machine == FAILOVER => None,
         Op::Query { stale, .. } | Op::Evaluate { stale, .. } => {
             Some(if *stale { RequestKind::StaleRead } else { RequestKind::Read })
         }

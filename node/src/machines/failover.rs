@@ -1,0 +1,75 @@
+//! The system machine that appoints the primary of PostgreSQL: how `pgraft run` installs it, and
+//! what the gateway refuses for its sake.
+//!
+//! The refusals are made before a command is written to the log. Nodes of earlier versions do not
+//! know this machine, and must apply every entry in the same way.
+
+use pgraft_failover::Cluster;
+use pgraft_host::Change;
+use pgraft_host::limits::LimitName;
+use pgraft_membership::Member;
+
+use crate::clients::rpc::{Failure, FailureKind, Op};
+use crate::machines::FAILOVER;
+use crate::machines::staging::Module;
+
+/// The requests that upload the module and install the machine, in this order.
+///
+/// # Panics
+/// If the bundled file is no component.
+pub fn installation() -> Vec<Op> {
+    let module = Module::new(pgraft_bundle::failover().component).expect("it is a component");
+    let install = Op::Change { change: install().encode(), dry_run: false, force: false };
+    module.stage().map(|(_, op)| op).chain([install]).collect()
+}
+
+fn install() -> Change {
+    Change::Install {
+        machine: FAILOVER.to_owned(),
+        sha256: pgraft_bundle::failover().sha256,
+        config: Vec::new(),
+        // An appointment must never wait for fuel.
+        limits: vec![(LimitName::ShareFuel, u64::MAX)],
+    }
+}
+
+/// Refuses each change of the machine, except its installation and an upgrade to the module of
+/// this program.
+pub(crate) fn check_change(change: &Change) -> Result<(), Failure> {
+    let is_allowed = match change {
+        _ if change.machine() != Some(FAILOVER) => true,
+        Change::Upgrade { sha256, limits, keep_copy, .. } => {
+            *sha256 == pgraft_bundle::failover().sha256 && limits.is_empty() && !keep_copy
+        }
+        _ => *change == install(),
+    };
+    if is_allowed {
+        return Ok(());
+    }
+    let message = format!("the name \"{FAILOVER}\" is reserved for the machine of `pgraft run`");
+    let hint = match change {
+        Change::Install { .. } => "Use another name.",
+        _ => "Use `pgraft failover` to control it.",
+    };
+    Err(Failure::new(FailureKind::BadRequest, message).hint(hint))
+}
+
+/// Refuses to remove a member whose server may have the only other copy of a commit. The messages
+/// contain the remedy, because clients of etcd get no hints.
+pub(crate) fn check_removal(cluster: &Cluster, member: &Member) -> Result<(), Failure> {
+    let Member { id, name, .. } = member;
+    let copy = format!("`pgraft failover role {name} copy`");
+    let why = if cluster.primary == *id {
+        format!("{name} is the primary; first run `pgraft failover switch`, and then {copy}")
+    } else if !cluster.rule.voters.contains(id) {
+        return Ok(());
+    } else if cluster.wanted_voters.contains(id) {
+        format!("{name} counts for the commits of PostgreSQL; first run {copy}")
+    } else {
+        format!(
+            "{name} counts for the commits of PostgreSQL until the other voters have all of them; \
+             wait until `pgraft failover status` shows that it is no voter"
+        )
+    };
+    Err(Failure::new(FailureKind::BadRequest, format!("member {id} cannot be removed: {why}")))
+}

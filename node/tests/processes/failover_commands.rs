@@ -1,0 +1,148 @@
+//! Tests `pgraft failover` with a control socket of the test, and the refusals of `pgraft run`
+//! that need no PostgreSQL.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::os::unix::net::UnixListener;
+use std::sync::mpsc::{Receiver, channel};
+
+use pgraft_run_types::control::{self, Overview, Request, Response, Role, Server};
+use serde_json::json;
+
+use crate::cluster::{Cluster, Node, free_ports};
+use crate::commands::{as_json, assert_fails, output};
+use crate::snapshots::pgraft;
+
+fn overview() -> Overview {
+    let server = |id: u64, role, lag_bytes: Option<u64>| Server {
+        id,
+        name: format!("node{id}"),
+        role,
+        voter: true,
+        running: true,
+        open: true,
+        fit: true,
+        timeline: Some(3),
+        position: Some(0x1_016B_3748),
+        lag_bytes,
+        ..Server::default()
+    };
+    let (name, note) = ("a-longer-name".to_owned(), "40 % copied".to_owned());
+    let copy = Server { id: 10, name, role: Role::Copying, blank: true, note, ..Server::default() };
+    let preferred = Server { preferred: true, ..server(2, Role::Standby, Some(20 << 20)) };
+    Overview {
+        epoch: 2,
+        primary: Some("node1".to_owned()),
+        standbys_needed: 1,
+        failover_after_ms: 1500,
+        servers: vec![server(1, Role::Primary, Some(0)), preferred, copy],
+        ..Overview::default()
+    }
+}
+
+/// Answers in place of `pgraft run`, and reports each request.
+fn control_socket(node: &Node) -> Receiver<Request> {
+    std::fs::create_dir_all(node.dir.join(control::FOLDER)).unwrap();
+    let socket = UnixListener::bind(control::socket_in(&node.dir)).unwrap();
+    let (report, requests) = channel();
+    std::thread::spawn(move || {
+        for mut stream in socket.incoming().map(Result::unwrap) {
+            let line = BufReader::new(&stream).lines().next().unwrap().unwrap();
+            let request: Request = serde_json::from_str(&line).unwrap();
+            report.send(request.clone()).unwrap();
+            let response = match request {
+                Request::Servers => Response::Servers(overview()),
+                Request::Force { lose_commits: false, .. } => Response::Refused("8 kB".to_owned()),
+                Request::Abandon => continue,
+                _ => Response::Done { message: "done".to_owned(), name: Some("b".to_owned()) },
+            };
+            writeln!(stream, "{}", json!(response)).unwrap();
+        }
+    });
+    requests
+}
+
+#[test]
+fn each_command_sends_its_request_and_prints_the_answer() {
+    let cluster = Cluster::assemble(1, &[]);
+    let node = &cluster.nodes[0];
+    let requests = control_socket(node);
+    let name = || "b".to_owned();
+    for (line, request) in [
+        ("switch", Request::Switch { to: None, wait: true }),
+        ("switch b", Request::Switch { to: Some(name()), wait: true }),
+        ("pause", Request::Pause),
+        ("resume", Request::Resume),
+        ("role b voter", Request::Role { name: name(), is_voter: true }),
+        ("role b copy", Request::Role { name: name(), is_voter: false }),
+        ("prefer", Request::Prefer(None)),
+        ("prefer b", Request::Prefer(Some(name()))),
+        ("force b --lose-commits", Request::Force { name: name(), lose_commits: true }),
+    ] {
+        assert_eq!(output(node, &format!("failover {line}")).trim_end(), "done");
+        assert_eq!(requests.recv().unwrap(), request);
+    }
+    assert_eq!(as_json(node, "failover switch"), json!({ "message": "done", "name": "b" }));
+    assert_eq!(as_json(node, "failover status"), json!(overview()));
+    assert_eq!(
+        output(node, "failover status").trim_end(),
+        "\
+primary          node1
+epoch            2
+standbys needed  1
+failover         after 1.5s
+
+id  name           role     open  voter  timeline  position   lag      note
+1   node1          primary  yes   yes    3         1/16B3748  0 bytes
+2   node2          standby  yes   yes    3         1/16B3748  20 MB    preferred
+10  a-longer-name  copying  no    no     -         -          -        blank; 40 % copied"
+    );
+    assert_fails(node, "failover force b", 1, "pgraft: 8 kB");
+    assert_fails(node, "failover abandon", 1, "ended before it answered. The request may still");
+    assert_fails(node, "failover role b witness", 2, "voter, copy");
+}
+
+#[test]
+fn without_pgraft_run_the_error_says_where_to_ask() {
+    let mut cluster = Cluster::assemble(1, &[]);
+    assert_fails(&cluster.nodes[0], "failover status", 1, "no `pgraft run` listens at");
+    cluster.boot(0);
+    cluster.leader();
+    assert_fails(&cluster.nodes[0], "failover pause", 1, "it may be a witness");
+}
+
+#[test]
+fn a_refused_start_creates_no_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name).display().to_string();
+    let used = TcpListener::bind("127.0.0.1:0").unwrap();
+    let used = used.local_addr().unwrap();
+    let free = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let (pgdata, missing) = (format!("--pgdata {}", path("pg")), path("missing"));
+    let valid = format!("{pgdata} --listen-address {free}");
+    let certificates = ["cert", "key", "trusted-ca"].map(|it| format!("--{it}-file {missing}"));
+    for (flags, message) in [
+        (format!("--listen-address {free}"), "with --pgdata"),
+        (format!("{valid} --failover-after 11min"), "allowed are 1000 to 600000 ms"),
+        (format!("{valid} --gate-address here"), "setting gate_address is \"here\""),
+        (format!("{valid} --http-address {used}"), "(setting http_address): Address already"),
+        (format!("{pgdata} --listen-address {used}"), "(setting listen_address): Address already"),
+        (format!("{valid} {}", certificates.join(" ")), &*missing),
+    ] {
+        let line = format!("run --name a --initial-cluster a={free} --data-dir {}", path("node"));
+        let line = format!("{line} {flags}");
+        let error = pgraft(&line.split(' ').collect::<Vec<_>>()).unwrap_err();
+        assert!(error.contains(message), "{flags}: {error}");
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "{flags}");
+    }
+}
+
+#[test]
+fn pgraft_node_refuses_the_settings_of_pgraft_run() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "pgdata = '/somewhere'").unwrap();
+    let error = pgraft(&["node", "--config", file.path().to_str().unwrap()]).unwrap_err();
+    assert!(error.contains("unknown field `pgdata`"), "{error}");
+    let error = pgraft(&["node", "--pgdata", "/somewhere"]).unwrap_err();
+    assert!(error.contains("unexpected argument '--pgdata'"), "{error}");
+}
