@@ -96,3 +96,27 @@ groups:
         annotations:
           summary: The certificate of the pgraft node {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           description: Issue a new certificate for this node and replace the files.
+
+      - alert: PgraftNoPrimary
+        expr: sum by (job) (pgraft_failover_open * ignoring (role) pgraft_failover_role{role="primary"}) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: No PostgreSQL server of {{ $labels.job }} takes commits.
+          description: Run "pgraft failover status" on a server. It names the reason.
+
+      - alert: PgraftVoterCannotTakeOver
+        expr: pgraft_failover_voter == 1 and (pgraft_failover_blank == 1 or pgraft_failover_fit == 0)
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The PostgreSQL server {{ $labels.instance }} cannot become the primary.
+          description: Run "pgraft failover status", and see the note of this server and its log.
+
+      - alert: PgraftFailoverPaused
+        expr: max by (job) (pgraft_failover_paused) == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: The automatic failover of {{ $labels.job }} is paused.
+          description: Run "pgraft failover resume" when your work is done.

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use pgraft_run_types::control::{Overview, Request};
 use tokio::time::timeout;
 
 use crate::histogram::Durations;
 use crate::report::{Machine, Report};
 use crate::requests::{RequestKind, RequestTotals};
 use crate::system::{Files, Process};
-use crate::{Node, Question, Shared};
+use crate::{Node, Question, Shared, failover};
 
 /// How long to wait for an answer of the node. After that, the pages show only the other values.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,13 +27,19 @@ pub(crate) struct Gathered {
     pub(crate) checkpoint: Durations,
     pub(crate) files: Option<Files>,
     pub(crate) process: Option<Process>,
+    /// `None` without `pgraft run`.
+    pub(crate) failover: Option<Overview>,
 }
 
 impl Gathered {
-    pub(crate) async fn from(shared: &Shared<impl Node>) -> Gathered {
+    /// `servers` is the request for `pgraft run`.
+    pub(crate) async fn from(shared: &Shared<impl Node>, servers: Request) -> Gathered {
         let measured = &shared.measurements;
-        let (report, machines) =
-            tokio::join!(ask(&shared.node, Question::Status), machines(&shared.node));
+        let (report, machines, failover) = tokio::join!(
+            ask(&shared.node, Question::Status),
+            machines(&shared.node),
+            failover::ask(&shared.data_dir, servers)
+        );
         Gathered {
             name: shared.name.clone(),
             report,
@@ -43,6 +50,7 @@ impl Gathered {
             checkpoint: measured.checkpoint.read(),
             files: Files::read(&shared.data_dir),
             process: Process::read(),
+            failover,
         }
     }
 

@@ -19,6 +19,7 @@
 //! The sampling task and the routes run on the tokio runtime of the caller.
 #![warn(missing_docs)]
 
+pub mod failover;
 mod gathered;
 mod histogram;
 mod history;
@@ -39,11 +40,13 @@ use axum::http::StatusCode;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use pgraft_run_types::control::Request;
 use tokio::time::{MissedTickBehavior, interval};
 
 use gathered::{Gathered, ask};
 pub use histogram::{Durations, Histogram};
 use history::{History, SAMPLE_EVERY};
+pub use metrics::CONTENT_TYPE as METRICS_CONTENT_TYPE;
 use report::Report;
 pub use requests::{RequestKind, Requests, Running};
 use status::Status;
@@ -133,7 +136,7 @@ async fn page() -> impl IntoResponse {
 }
 
 async fn status_json<N: Node>(State(shared): State<Arc<Shared<N>>>) -> Response {
-    let gathered = Gathered::from(&shared).await;
+    let gathered = Gathered::from(&shared, Request::Servers).await;
     let follows =
         gathered.report.as_ref().is_some_and(|own| own.leader_id != 0 && !own.is_leader());
     let leader: Option<Report> =
@@ -148,7 +151,7 @@ async fn status_json<N: Node>(State(shared): State<Arc<Shared<N>>>) -> Response 
 }
 
 async fn prometheus<N: Node>(State(shared): State<Arc<Shared<N>>>) -> Response {
-    match metrics::encode(&Gathered::from(&shared).await) {
+    match metrics::encode(&Gathered::from(&shared, Request::Own).await) {
         Ok(text) => ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
         Err(error) => failed(&error),
     }

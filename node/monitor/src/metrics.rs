@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use pgraft_run_types::control::{Overview, Role};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
@@ -14,8 +15,8 @@ use crate::report::{Machine, Member, Report};
 use crate::requests::RequestKind;
 use crate::system::{Files, Process};
 
-/// The `Content-Type` of [`encode`]'s result.
-pub(crate) const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
+/// The `Content-Type` of metrics.
+pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
 
 /// A metric with its current values.
 #[derive(Debug)]
@@ -39,8 +40,17 @@ enum Value {
 
 /// The metrics, as text for Prometheus.
 pub(crate) fn encode(gathered: &Gathered) -> Result<String, fmt::Error> {
+    as_text(metrics(gathered))
+}
+
+/// Only the metrics of `pgraft run`.
+pub(crate) fn encode_failover(own: &Overview) -> Result<String, fmt::Error> {
+    as_text(of_failover(own))
+}
+
+fn as_text(metrics: Vec<Metric>) -> Result<String, fmt::Error> {
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(Metrics(metrics(gathered))));
+    registry.register_collector(Box::new(Metrics(metrics)));
     let mut text = String::new();
     prometheus_text::encode(&mut text, &registry)?;
     Ok(text)
@@ -57,6 +67,7 @@ fn metrics(gathered: &Gathered) -> Vec<Metric> {
     all.extend(gathered.files.iter().flat_map(of_files));
     all.extend(of_machines(gathered));
     all.extend(gathered.process.iter().flat_map(of_process));
+    all.extend(gathered.failover.iter().flat_map(of_failover));
     all
 }
 
@@ -312,6 +323,36 @@ fn of_process(process: &Process) -> Vec<Metric> {
             .open_files_max
             .map(|max| gauge("process_max_fds", "Maximum number of open file descriptors", max)),
     );
+    all
+}
+
+/// `own` lists only this server.
+fn of_failover(own: &Overview) -> Vec<Metric> {
+    let Some(server) = own.servers.first() else { return Vec::new() };
+    // These two are always exported, so that an alert can compare their sum with 0.
+    let mut roles = vec![Role::Primary, Role::Standby];
+    roles.extend(Some(server.role).filter(|role| !matches!(role, Role::Primary | Role::Standby)));
+    let role = |role: Role| (vec![("role", role.name().to_owned())], number(role == server.role));
+    let mut all = vec![
+        Metric {
+            name: "pgraft_failover_role",
+            help: "1 for the present role of this PostgreSQL server",
+            samples: roles.into_iter().map(role).collect(),
+        },
+        gauge("pgraft_failover_open", "1 if this server serves clients", server.open),
+        gauge("pgraft_failover_voter", "1 if this server counts for commits", server.voter),
+        gauge("pgraft_failover_blank", "1 if this server may have lost commits", server.blank),
+        gauge("pgraft_failover_fit", "1 if this server can become the primary", server.fit),
+        gauge("pgraft_failover_paused", "1 while automatic failover is paused", own.paused),
+        gauge("pgraft_failover_epoch", "Number of appointments of a primary", own.epoch),
+        gauge(
+            "pgraft_failover_standbys_needed",
+            "Voters besides the primary that must have a commit",
+            own.standbys_needed as u64,
+        ),
+    ];
+    let help = "WAL of the primary that this server has not replayed";
+    all.extend(server.lag_bytes.map(|lag| gauge("pgraft_failover_lag_bytes", help, lag)));
     all
 }
 

@@ -154,7 +154,7 @@ fn upgrade_failed(Evidence { machines, .. }: Evidence<'_>) -> Option<Problem> {
 }
 
 /// Names as a part of a sentence: `node1, node2 and node3`.
-fn listed(names: &[&str]) -> String {
+pub(crate) fn listed(names: &[&str]) -> String {
     match names {
         [] => String::new(),
         [one] => (*one).to_owned(),

@@ -1,8 +1,10 @@
 //! The content of the status page as JSON. The texts about the state of the cluster are made here,
 //! where tests can compare them.
 
+use pgraft_run_types::control::Overview;
 use serde::Serialize;
 
+use crate::failover;
 use crate::gathered::Gathered;
 use crate::history::{SAMPLE_EVERY, SAMPLES_MAX, Sample};
 use crate::problems::{self, Evidence, Problem};
@@ -22,6 +24,9 @@ pub(crate) struct Status {
     term: Option<u64>,
     leader: Option<String>,
     members: Vec<MemberStatus>,
+    /// The PostgreSQL servers, with `pgraft run`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failover: Option<Overview>,
     machines: Vec<Machine>,
     node: NodeFacts,
     samples: Vec<Sample>,
@@ -68,7 +73,7 @@ struct NodeFacts {
 impl Status {
     /// `leader` is the report of the leader, if another node leads and answers.
     pub(crate) fn of(gathered: Gathered, leader: Option<Report>, samples: Vec<Sample>) -> Status {
-        let Gathered { name, report, machines, files, process, .. } = gathered;
+        let Gathered { name, report, machines, files, process, failover, .. } = gathered;
         let node = NodeFacts {
             started: process.map(|process| process.started),
             memory_bytes: process.map(|process| process.resident_bytes),
@@ -89,6 +94,7 @@ impl Status {
             term: None,
             leader: None,
             members: Vec::new(),
+            failover,
             machines,
             node,
             samples,
@@ -100,12 +106,17 @@ impl Status {
             let (machines, samples) = (&status.machines, &status.samples);
             let evidence = Evidence { cluster, own: &own, machines, files, samples };
             status.problems = problems::find(evidence);
+            status.problems.extend(status.failover.iter().flat_map(failover::warnings));
             (status.health, status.headline) = health(&status.problems);
             status.summary = summary(cluster);
             status.term = Some(own.term);
             status.leader = cluster.name_of(own.leader_id).map(str::to_owned);
             status.members =
                 cluster.current_members().map(|one| member(one, cluster, own.node_id)).collect();
+        }
+        if let Some(outage) = status.failover.as_ref().and_then(failover::outage) {
+            status.problems.insert(0, outage);
+            (status.health, status.headline) = (Health::Critical, "PostgreSQL takes no commits");
         }
         status
     }

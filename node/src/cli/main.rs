@@ -66,7 +66,8 @@ enum Command {
     /// Run a node and a PostgreSQL server, with automatic failover. This is experimental.
     ///
     /// Give all servers the same `initial_cluster`. The first of them creates the database, or
-    /// uses the one in its `pgdata`. The others copy it.
+    /// uses the one in its `pgdata`. The others copy it. Unlike `pgraft node`, it serves clients
+    /// of etcd only if `client_address` is set.
     Run(Box<run::Arguments>),
     /// Show and control the servers of `pgraft run`.
     #[command(subcommand)]

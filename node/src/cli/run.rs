@@ -2,6 +2,8 @@
 //! `pgraft-run` controls the server. It uses the node only through its socket, so the server and
 //! its replication go on while the node is started again.
 
+mod health;
+mod http;
 mod settings;
 
 use std::net::TcpListener;
@@ -32,7 +34,10 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Error> {
     // The node would report a used port only after PostgreSQL's data directory was created.
     let listen = settings.listen().map_err(|error| Error::Other(error.to_string()))?;
     drop(bind("listen_address", &listen)?);
-    let _http = http_address.map(|address| bind("http_address", &address)).transpose()?;
+    if let Some(address) = http_address {
+        let failed = |error| Error::Other(format!("serve {address}: {error}"));
+        http::serve(bind("http_address", &address)?, options.data_dir.clone()).map_err(failed)?;
+    }
     let server = Run::start(options, events.on_end()).map_err(Error::Other)?;
     let mut node = match RestartingNode::start(settings, &events) {
         Ok(node) => node,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::sample_node::{SampleNode, Server};
+use crate::sample_node::{SampleNode, Server, sample_servers};
 
 /// Metrics that Prometheus adds to each node.
 const ADDED_BY_PROMETHEUS: [&str; 1] = ["up"];
@@ -15,7 +15,8 @@ fn document(path: &str) -> String {
 
 /// The name and the type of each exported metric.
 fn exported() -> BTreeSet<(String, String)> {
-    let (_, text) = Server::start(SampleNode::leader()).get("/metrics");
+    let server = Server::start(SampleNode::leader()).with_servers(sample_servers());
+    let (_, text) = server.get("/metrics");
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     types
         .map(|line| line.split_once(' ').unwrap())

@@ -6,7 +6,10 @@ use crate::sample_node::{SampleNode, Server};
 
 /// A page after its script has asked the node, as HTML.
 fn shown(node: SampleNode, path: &str) -> String {
-    let server = Server::start(node);
+    shown_by(&Server::start(node), path)
+}
+
+pub(crate) fn shown_by(server: &Server, path: &str) -> String {
     let profile = tempfile::tempdir().unwrap();
     let output = Command::new("timeout")
         .args(["120", "chromium", "--headless", "--no-sandbox", "--disable-gpu"])

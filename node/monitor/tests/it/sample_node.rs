@@ -1,12 +1,14 @@
 //! Serves the pages of a node that answers with prepared JSON, at a free port.
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::net::UnixListener;
 
 use axum::response::Html;
 use axum::routing::get;
 use pgraft_client::report::Report;
 use pgraft_monitor::{Measurements, Node, Question, RequestKind, routes};
+use pgraft_run_types::control::{self, Overview, Request, Response, Role};
 use serde_json::{Value, json};
 
 const PAGE: &str = include_str!("../../src/page.html");
@@ -91,11 +93,34 @@ impl SampleNode {
     }
 }
 
+/// Three servers of `pgraft run`. Node 2 is the primary.
+pub(crate) fn sample_servers() -> Overview {
+    let server = |id: u64| control::Server {
+        id,
+        name: format!("node{id}"),
+        role: if id == 2 { Role::Primary } else { Role::Standby },
+        voter: true,
+        running: true,
+        open: true,
+        fit: true,
+        lag_bytes: Some(if id == 1 { 52_000 } else { 0 }),
+        ..control::Server::default()
+    };
+    Overview {
+        epoch: 4,
+        primary: Some("node2".to_owned()),
+        standbys_needed: 1,
+        failover_after_ms: 2000,
+        servers: [1, 2, 3].map(server).into(),
+        ..Overview::default()
+    }
+}
+
 /// A running server. It ends with its runtime when this is dropped.
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
     _runtime: tokio::runtime::Runtime,
-    _data_dir: tempfile::TempDir,
+    data_dir: tempfile::TempDir,
 }
 
 impl Server {
@@ -117,7 +142,24 @@ impl Server {
             tokio::spawn(async move { axum::serve(listener, routes).await });
             address
         });
-        Server { address, _runtime: runtime, _data_dir: data_dir }
+        Server { address, _runtime: runtime, data_dir }
+    }
+
+    /// Adds the control socket of `pgraft run`.
+    pub(crate) fn with_servers(self, overview: Overview) -> Server {
+        std::fs::create_dir(self.data_dir.path().join(control::FOLDER)).unwrap();
+        let socket = UnixListener::bind(control::socket_in(self.data_dir.path())).unwrap();
+        std::thread::spawn(move || {
+            for mut stream in socket.incoming().map(Result::unwrap) {
+                let line = BufReader::new(&stream).lines().next().unwrap().unwrap();
+                let mut overview = overview.clone();
+                if serde_json::from_str::<Request>(&line).unwrap() == Request::Own {
+                    overview.servers.truncate(1);
+                }
+                writeln!(stream, "{}", json!(Response::Servers(overview))).unwrap();
+            }
+        });
+        self
     }
 
     /// The head and the body of the answer.

@@ -1,0 +1,197 @@
+//! Serves `--http-address` on a thread of its own. Each answer comes from the control socket, so
+//! none needs the node.
+
+use std::convert::Infallible;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode, Uri};
+use hyper_util::rt::TokioIo;
+use pgraft_monitor::{METRICS_CONTENT_TYPE, failover};
+use pgraft_run_types::control;
+use serde_json::json;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+
+use super::health::Check;
+
+/// Connections at the same time. Clients must not use up the file descriptors that the gate needs.
+const CONNECTIONS_MAX: usize = 256;
+/// A connection carries one request, and is closed after this time.
+const CONNECTION_TIME: Duration = Duration::from_secs(5);
+/// Threads that wait for the control socket.
+const THREADS_MAX: usize = 8;
+/// Longest head of a request.
+const REQUEST_BYTES_MAX: usize = 16 << 10;
+/// Pause after a connection could not be accepted.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Answers until the program ends. `data_dir` is the data directory of the node.
+pub(super) fn serve(listener: std::net::TcpListener, data_dir: PathBuf) -> io::Result<()> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.max_blocking_threads(THREADS_MAX).enable_all().build()?;
+    listener.set_nonblocking(true)?;
+    let listener = runtime.block_on(async { TcpListener::from_std(listener) })?;
+    let work = move || runtime.block_on(accept(listener, data_dir.into()));
+    std::thread::Builder::new().name("pgraft-http".to_owned()).spawn(work).map(drop)
+}
+
+async fn accept(listener: TcpListener, data_dir: Arc<Path>) {
+    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let data_dir = Arc::clone(&data_dir);
+        tokio::spawn(async move {
+            let _answered_or_gone = timeout(CONNECTION_TIME, converse(stream, &data_dir)).await;
+            drop(place);
+        });
+    }
+}
+
+async fn converse(stream: TcpStream, data_dir: &Path) -> hyper::Result<()> {
+    let service = service_fn(|request: Request<_>| async move {
+        let (head, _) = request.into_parts();
+        Ok::<_, Infallible>(answer(&head.method, &head.uri, data_dir).await)
+    });
+    let mut builder = http1::Builder::new();
+    builder.keep_alive(false).half_close(true).max_buf_size(REQUEST_BYTES_MAX);
+    builder.serve_connection(TokioIo::new(stream), service).await
+}
+
+async fn answer(method: &Method, uri: &Uri, data_dir: &Path) -> Response<String> {
+    let mut response = match *method {
+        Method::GET | Method::HEAD => get(uri, data_dir).await,
+        Method::OPTIONS => get(uri, data_dir).await.map(|_| String::new()),
+        _ => error(StatusCode::METHOD_NOT_ALLOWED, "use `pgraft failover` for changes"),
+    };
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD, OPTIONS"));
+    response
+}
+
+async fn get(uri: &Uri, data_dir: &Path) -> Response<String> {
+    const UNAVAILABLE: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
+    let check = match Check::parse(uri.path(), uri.query().unwrap_or_default()) {
+        Ok(None) if uri.path() != "/metrics" => {
+            let paths = "the paths are /primary, /replica, /read-only, /health, /liveness, \
+                         /readiness and /metrics";
+            return error(StatusCode::NOT_FOUND, paths);
+        }
+        Ok(check) => check,
+        Err(why) => return error(UNAVAILABLE, &why),
+    };
+    let overview = failover::ask(data_dir, control::Request::Own).await;
+    let Some((overview, own)) = overview.as_ref().and_then(|it| Some((it, it.servers.first()?)))
+    else {
+        return error(UNAVAILABLE, "pgraft run is starting, or does not answer");
+    };
+    match check {
+        Some(check) => {
+            let status = if check.passes(own) { StatusCode::OK } else { UNAVAILABLE };
+            response(status, "application/json", format!("{}\n", json!(own)))
+        }
+        None => response(StatusCode::OK, METRICS_CONTENT_TYPE, failover::metrics(overview)),
+    }
+}
+
+fn error(status: StatusCode, why: &str) -> Response<String> {
+    response(status, "application/json", format!("{}\n", json!({ "error": why })))
+}
+
+fn response(status: StatusCode, kind: &'static str, body: String) -> Response<String> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Read, Write};
+    use std::net::SocketAddr;
+    use std::os::unix::net::UnixListener;
+
+    use pgraft_run_types::control::{Overview, Role, Server};
+
+    use super::*;
+
+    fn start(data_dir: &Path) -> SocketAddr {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        serve(listener, data_dir.to_owned()).unwrap();
+        address
+    }
+
+    fn control_socket(data_dir: &Path) -> UnixListener {
+        std::fs::create_dir(data_dir.join(control::FOLDER)).unwrap();
+        UnixListener::bind(control::socket_in(data_dir)).unwrap()
+    }
+
+    /// Answers as an open standby.
+    fn answer_as_standby(socket: &UnixListener) {
+        let (role, lag_bytes) = (Role::Standby, Some(2048));
+        let own = Server { name: "b".to_owned(), role, open: true, lag_bytes, ..Server::default() };
+        let overview = Overview { epoch: 3, servers: vec![own], ..Overview::default() };
+        let response = json!(control::Response::Servers(overview));
+        for mut stream in socket.incoming().map(Result::unwrap) {
+            let request = BufReader::new(&stream).lines().next().unwrap().unwrap();
+            assert_eq!(request, "\"own\"");
+            writeln!(stream, "{response}").unwrap();
+        }
+    }
+
+    /// The status and the body.
+    fn send(address: SocketAddr, request: &str) -> (u16, String) {
+        let mut stream = std::net::TcpStream::connect(address).unwrap();
+        write!(stream, "{request}\r\n\r\n").unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).unwrap();
+        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        (head[9..12].parse().unwrap(), body.to_owned())
+    }
+
+    #[test]
+    fn each_method_gets_the_status_and_only_get_a_body() {
+        let folder = tempfile::tempdir().unwrap();
+        let (address, socket) = (start(folder.path()), control_socket(folder.path()));
+        std::thread::spawn(move || answer_as_standby(&socket));
+        let _silent_client = std::net::TcpStream::connect(address).unwrap();
+        for (path, status, text) in [
+            ("/replica", 200, r#""role":"standby""#),
+            ("/replica?lag=2kB", 200, r#""lag_bytes":2048"#),
+            ("/replica?lag=1kB", 503, r#""lag_bytes":2048"#),
+            ("/replica?lag=much", 503, "is not a size"),
+            ("/", 503, r#""name":"b""#),
+            ("/sync", 404, "/primary, /replica"),
+            ("/metrics", 200, "\npgraft_failover_epoch 3\n"),
+        ] {
+            let (found, body) = send(address, &format!("GET {path} HTTP/1.1\r\nHost: b"));
+            assert!(found == status && body.contains(text), "{path}: {found} {body}");
+            for method in ["HEAD", "OPTIONS"] {
+                let answer = send(address, &format!("{method} {path} HTTP/1.0"));
+                assert_eq!(answer, (status, String::new()), "{method} {path}");
+            }
+        }
+        assert_eq!(send(address, "POST /switchover HTTP/1.0").0, 405);
+        assert_eq!(send(address, "no request at all").0, 400);
+    }
+
+    #[test]
+    fn no_check_passes_without_an_answer_of_the_control_socket() {
+        let folder = tempfile::tempdir().unwrap();
+        let address = start(folder.path());
+        assert_eq!(send(address, "GET /liveness HTTP/1.0").0, 503);
+        let _frozen = control_socket(folder.path());
+        let (status, body) = send(address, "GET /liveness HTTP/1.0");
+        assert!(status == 503 && body.contains("does not answer"), "{status} {body}");
+    }
+}
