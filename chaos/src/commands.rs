@@ -1,5 +1,6 @@
 //! The subcommands of the program. Each returns whether everything passed.
 
+pub(crate) mod failover_sim;
 pub(crate) mod sweep;
 
 use std::collections::BTreeMap;

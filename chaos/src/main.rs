@@ -30,6 +30,8 @@ enum Command {
     Real(RealArguments),
     /// Runs all or some scenarios, with a new seed in each round.
     Sweep(SweepArguments),
+    /// Simulates the failover of PostgreSQL, with one seed or many.
+    FailoverSim(commands::failover_sim::Arguments),
     /// Repeats a saved case (case.json, smallest.json), or replays a node's recording (made by `run
     /// --record` or `pgraft node --record`) and compares the results.
     Replay(ReplayArguments),
@@ -194,6 +196,7 @@ fn carry_out(command: Command) -> Result<bool, String> {
         Command::Real(arguments) => commands::real(&arguments),
         Command::Run(arguments) => commands::run(&arguments),
         Command::Sweep(arguments) => commands::sweep::sweep(&arguments),
+        Command::FailoverSim(arguments) => commands::failover_sim::run(&arguments),
         Command::Replay(arguments) => commands::replay(&arguments),
         Command::Shrink(arguments) => commands::shrink(&arguments),
         Command::Judge(arguments) => commands::judge(&arguments),

@@ -280,3 +280,16 @@ fn argument_errors_name_the_value_and_the_valid_choices() {
         assert!(parts.iter().all(|part| error.contains(part)), "{arguments:?}: {error}");
     }
 }
+
+#[test]
+fn the_last_line_of_a_failover_simulation_repeats_it() {
+    let output = program(&["failover-sim", "--seed", "7", "--seconds", "0"]);
+    let text = printed(&output);
+    assert!(output.status.success() && text.contains("1 of 1 runs passed"), "{text}");
+    assert!(text.contains("pgraft-chaos failover-sim --seed 7 --seeds 1  ("), "{text}");
+    let folder = TempDir::new().unwrap();
+    let log = path(&folder, "log.txt");
+    assert!(program(&["failover-sim", "--seed", "7", "--log", &log]).status.success());
+    assert_eq!(fs::read_to_string(&log).unwrap(), pgraft_failover_sim::run(7, None).trace);
+    assert!(refused(&["failover-sim", "--seeds", "2", "--log", &log]).contains("--log"));
+}

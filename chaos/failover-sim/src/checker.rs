@@ -1,0 +1,125 @@
+//! Checks the properties. It is told of each record, promotion, acknowledgement and lease when it
+//! happens, so that no violation can begin and end between two checks.
+
+use std::collections::BTreeMap;
+
+use pgraft_failover::{Position, Rule, ServerId};
+use pgraft_supervisor::{Contents, Gate};
+
+use crate::outcome::{Event, Property};
+use crate::postgres::{Data, Prefix};
+use crate::world::World;
+
+#[derive(Debug, Default)]
+pub(crate) struct Checker {
+    /// By epoch: the data directory of its primary at the promotion.
+    began_with: BTreeMap<u64, Data>,
+    /// By epoch: all that its primary has acknowledged.
+    acknowledged: BTreeMap<u64, Prefix>,
+    /// By system identifier and position: the WAL of the first server that reached it.
+    written: BTreeMap<(u64, Position), Prefix>,
+}
+
+impl World {
+    pub(crate) fn violate(&mut self, property: Property, how: &str) {
+        if !self.outcome.violations.contains_key(&property) {
+            self.note(format_args!("VIOLATED: {property}: {how}"));
+            self.outcome.violations.insert(property, format!("at {} ms, {how}", self.now_ms));
+        }
+    }
+
+    pub(crate) fn check_append(&mut self, id: ServerId) {
+        let (system, all) = (self.data(id).system, self.data(id).all());
+        if *self.checker.written.entry((system, all.end)).or_insert(all) != all {
+            let how = format!("server {id} has other records up to {:?}", all.end);
+            self.violate(Property::OneContent, &how);
+        }
+    }
+
+    pub(crate) fn check_promotion(&mut self, id: ServerId, epoch: u64) {
+        self.checker.began_with.insert(epoch, self.data(id).clone());
+        for earlier in 1..epoch {
+            self.check_succession(earlier, epoch);
+        }
+    }
+
+    /// The primary of this epoch tells its clients that all commits up to `lsn` have succeeded.
+    pub(crate) fn acknowledge(&mut self, id: ServerId, epoch: u64, lsn: u64) {
+        let prefix = self.data(id).prefix(lsn).expect("a primary confirms only its own WAL");
+        if self.checker.acknowledged.insert(epoch, prefix) == Some(prefix) {
+            return;
+        }
+        self.count(Event::Acknowledgement);
+        for later in epoch + 1..=self.cluster().map_or(0, |cluster| cluster.epoch) {
+            self.check_succession(epoch, later);
+        }
+        for reader in self.ids() {
+            self.check_read(reader);
+        }
+    }
+
+    /// Checks a lease that begins now.
+    pub(crate) fn check_lease(&mut self, id: ServerId) {
+        if let Some(other) = self.ids().find(|other| *other != id && self.has_lease(*other)) {
+            self.violate(Property::OneLease, &format!("servers {other} and {id} hold one"));
+        }
+        self.check_read(id);
+    }
+
+    fn check_succession(&mut self, earlier: u64, later: u64) {
+        if let Some(&prefix) = self.checker.acknowledged.get(&earlier)
+            && self.checker.began_with.get(&later).is_some_and(|data| !data.contains(prefix))
+        {
+            let end = prefix.end;
+            let how = format!("epoch {later} lacks {end:?}, which epoch {earlier} acknowledged");
+            self.violate(Property::NoLoss, &how);
+        }
+    }
+
+    fn check_read(&mut self, id: ServerId) {
+        let mut acknowledged = self.checker.acknowledged.values();
+        if self.has_lease(id)
+            && let Some(missing) = acknowledged.find(|prefix| !self.data(id).contains(**prefix))
+        {
+            let how = format!("server {id} answers reads without {:?}", missing.end);
+            self.violate(Property::NoStaleRead, &how);
+        }
+    }
+
+    /// Whether the primary has acknowledged all its WAL and every other server has it, and all
+    /// servers are voters unless an operator has made them copies.
+    pub(crate) fn is_healthy(&self) -> bool {
+        let Some(cluster) = self.cluster() else { return false };
+        let (primary, epoch) = (cluster.primary, cluster.epoch);
+        let Some(&acknowledged) = self.checker.acknowledged.get(&epoch) else { return false };
+        let takes_part = |id: ServerId| {
+            let server = self.server(id);
+            let follows = Gate::Follow { primary, epoch };
+            server.gate == if id == primary { Gate::Lead { epoch } } else { follows }
+                && self.is_usable(id)
+                && self.data(id).all() == acknowledged
+                && cluster.members.contains_key(&id)
+        };
+        let voters = self.ids().filter(|id| *id == primary || !cluster.copies.contains(id));
+        self.has_lease(primary)
+            && self.ids().all(takes_part)
+            && cluster.rule == Rule::majority(voters.collect())
+            && cluster.successor.is_none()
+    }
+
+    /// Whether an acknowledged commit may exist on no usable server if this one is lost, too.
+    pub(crate) fn needs_an_operator(&self, lost: Option<ServerId>) -> bool {
+        let Some(cluster) = self.cluster() else { return false };
+        let is_lost = |id: &&ServerId| Some(**id) == lost || !self.is_usable(**id);
+        match cluster.rule.standbys {
+            0 => is_lost(&&cluster.primary),
+            standbys => cluster.rule.voters.iter().filter(is_lost).count() > standbys,
+        }
+    }
+
+    fn is_usable(&self, id: ServerId) -> bool {
+        let server = self.server(id);
+        server.contents == Some(Contents::Complete)
+            && server.data.as_ref().map(|data| data.system) == self.cluster().map(|it| it.system)
+    }
+}

@@ -1,0 +1,202 @@
+//! The faults and the operator's commands. They are drawn during the run, so that they can aim at
+//! the present primary.
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use pgraft_failover::{Command, ServerId};
+use turmoil::Sim;
+
+use crate::log;
+use crate::network::{LOG, address};
+use crate::outcome::Event;
+use crate::planted_bug::PlantedBug;
+use crate::world::World;
+
+/// The longest delay of a message on a healthy link. Most take a fifth of it.
+pub(crate) const LATENCY_MAX: Duration = Duration::from_millis(40);
+const SLOW_LATENCY_MAX: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Copy, Debug)]
+enum Link {
+    /// Drops messages in both directions.
+    Cut,
+    /// Drops those from the first host.
+    CutOutward,
+    /// Drops those to the first host.
+    CutInward,
+    /// Delivers all messages when the fault ends.
+    Held,
+    /// Delays each message by a different time.
+    Slow,
+}
+
+#[derive(Clone, Debug)]
+enum Fault {
+    /// The links between a host and some others.
+    Links(Link, ServerId, Vec<ServerId>),
+    Crash(ServerId),
+    /// A crash, after which the server has its last backup, or an empty disk.
+    Restore {
+        id: ServerId,
+        is_empty: bool,
+    },
+    /// Suspends a server's `pgraft run`, or the log.
+    Freeze(ServerId),
+    LateLog,
+    Pause,
+}
+
+#[derive(Default)]
+pub(crate) struct Faults {
+    /// The faults in effect, and the times at which they end.
+    active: Vec<(u64, Fault)>,
+    next_ms: u64,
+    epoch: u64,
+}
+
+impl Faults {
+    /// Begins and ends the faults that are due.
+    pub(crate) fn advance(&mut self, sim: &mut Sim<'_>, shared: &RefCell<World>) {
+        let now_ms = shared.borrow().now_ms;
+        self.end_until(sim, shared, now_ms);
+        let Some((end_ms, fault)) = self.draw(&mut shared.borrow_mut()) else { return };
+        begin(sim, shared, &fault);
+        self.active.push((end_ms, fault));
+    }
+
+    /// Ends each fault that lasts at most until this time.
+    pub(crate) fn end_until(&mut self, sim: &mut Sim<'_>, shared: &RefCell<World>, now_ms: u64) {
+        for (_, fault) in self.active.extract_if(.., |(end_ms, _)| *end_ms <= now_ms) {
+            end(sim, shared, &fault);
+        }
+    }
+
+    fn draw(&mut self, world: &mut World) -> Option<(u64, Fault)> {
+        let (epoch, primary) = world.cluster().map_or((0, 0), |it| (it.epoch, it.primary));
+        // The moments around a promotion are short, so chance alone would rarely hit them.
+        if std::mem::replace(&mut self.epoch, epoch) != epoch && world.one_in(3) {
+            self.next_ms = world.now_ms + world.draw(0..=150);
+        }
+        if self.next_ms == 0 {
+            self.next_ms = world.draw(1..=4_000);
+        }
+        if world.now_ms < self.next_ms {
+            return None;
+        }
+        let longest_ms = world.pick(&[300, 3_000, 5_000]);
+        self.next_ms = world.now_ms + world.draw(0..=longest_ms);
+        let any = world.draw(0..=world.ids().end - 1);
+        let id = world.pick(&[primary, any]);
+        let fault = match world.draw(0..=19) {
+            0..=7 => draw_links(world, id),
+            8..=9 => Fault::Crash(id),
+            10..=11 => draw_restore(world, any),
+            12 => Fault::Freeze(id),
+            13 => Fault::Freeze(world.pick(&[id, LOG])),
+            14..=15 => Fault::LateLog,
+            16 if world.one_in(2) => Fault::Pause,
+            _ => {
+                operate(world, epoch, any);
+                return None;
+            }
+        };
+        let longest_ms = match fault {
+            // It does harm only together with another fault.
+            Fault::LateLog => 15_000,
+            _ => world.pick(&[500, 3_000, 6_000]),
+        };
+        Some((world.now_ms + world.draw(0..=longest_ms), fault))
+    }
+}
+
+fn draw_links(world: &mut World, id: ServerId) -> Fault {
+    use Link::{Cut, CutInward, CutOutward, Held, Slow};
+    let link = world.pick(&[Cut, Cut, CutOutward, CutInward, Held, Slow]);
+    let is_isolated = world.one_in(2);
+    let others = world.ids().chain([LOG]).filter(|other| *other != id);
+    Fault::Links(link, id, others.filter(|_| is_isolated || world.one_in(2)).collect())
+}
+
+/// Few runs may lose too many disks, because nothing happens in them afterwards.
+fn draw_restore(world: &mut World, id: ServerId) -> Fault {
+    match world.needs_an_operator(Some(id)) && !world.one_in(8) {
+        true => Fault::Crash(id),
+        false => Fault::Restore { id, is_empty: world.one_in(4) },
+    }
+}
+
+/// The operator takes backups of all servers, and gives a command about one.
+fn operate(world: &mut World, epoch: u64, id: ServerId) {
+    for server in &mut world.servers {
+        server.backup = server.data.clone();
+    }
+    let copy = world.cluster().and_then(|cluster| cluster.copies.first().copied());
+    let command = match (world.draw(0..=7), copy) {
+        (0..=2, Some(copy)) => Command::MakeVoter(copy),
+        (0..=3, _) => Command::MakeCopy(id),
+        (4, _) => Command::Prefer(Some(id)),
+        _ => Command::Switch { epoch, to: Some(id) },
+    };
+    log::apply(world, command);
+}
+
+fn begin(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
+    let world = &mut *shared.borrow_mut();
+    world.note(format_args!("fault: {fault:?}"));
+    match *fault {
+        Fault::Links(link, id, ref others) => {
+            for (a, b) in others.iter().map(|other| (address(id), address(*other))) {
+                match link {
+                    Link::Cut => sim.partition(a, b),
+                    Link::CutOutward => sim.partition_oneway(a, b),
+                    Link::CutInward => sim.partition_oneway(b, a),
+                    Link::Held => sim.hold(a, b),
+                    Link::Slow => sim.set_link_max_message_latency(a, b, SLOW_LATENCY_MAX),
+                }
+            }
+        }
+        Fault::Crash(id) => crash(sim, world, id),
+        Fault::Restore { id, is_empty } => {
+            crash(sim, world, id);
+            world.count(Event::Restore);
+            let notices = world.bug != Some(PlantedBug::NeverBlank);
+            let server = world.server_mut(id);
+            server.data = server.backup.clone().filter(|_| !is_empty);
+            server.contents.take_if(|_| notices || server.data.is_none());
+        }
+        Fault::Freeze(id) => world.frozen.extend([id]),
+        Fault::LateLog => world.is_log_late = true,
+        Fault::Pause => log::apply(world, Command::Pause(true)),
+    }
+}
+
+fn crash(sim: &mut Sim<'_>, world: &mut World, id: ServerId) {
+    sim.crash(address(id));
+    world.stop_postgres(id);
+}
+
+/// Also ends other faults of the same link, host or kind.
+fn end(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
+    let mut world = shared.borrow_mut();
+    world.note(format_args!("repaired: {fault:?}"));
+    match *fault {
+        Fault::Links(_, id, ref others) => {
+            for (a, b) in others.iter().map(|other| (address(id), address(*other))) {
+                // This repairs a cut link, too.
+                sim.release(a, b);
+                sim.set_link_max_message_latency(a, b, LATENCY_MAX);
+            }
+        }
+        Fault::Crash(id) | Fault::Restore { id, .. } if !sim.is_host_running(address(id)) => {
+            world.mail.reset_connections(id);
+            // The new process borrows it.
+            drop(world);
+            sim.bounce(address(id));
+        }
+        Fault::Crash(_) | Fault::Restore { .. } => {}
+        Fault::Freeze(id) => world.frozen.retain(|frozen| *frozen != id),
+        Fault::LateLog => world.is_log_late = false,
+        Fault::Pause => log::apply(&mut world, Command::Pause(false)),
+    }
+}

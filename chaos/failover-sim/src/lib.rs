@@ -1,0 +1,34 @@
+//! Simulates the failover of PostgreSQL: the shipped supervisor on two, three or five hosts of
+//! turmoil, and the decisions of the shipped state machine on one more. A seed determines a run.
+//!
+//! A run begins with empty disks. Then faults overlap each other while clients commit and an
+//! operator changes roles and switches over. At last all faults end, and the cluster must recover.
+//! Unlike the models `failover-*`, the simulation has real durations, clocks that run at different
+//! speeds, and the parts that `pgraft run` adds to the supervisor: enlisting and switchovers.
+//!
+//! Simplifications, and the errors that they can hide:
+//!
+//! - The driver is a model of `pgraft run`. Only the tests on real servers run the shipped one.
+//! - One host stands for the Raft log of all nodes, including the witness of two servers. It can
+//!   be unavailable, late or cut off from a server at any time.
+//! - Messages are datagrams, which can overtake each other. Like data on a connection, they reach
+//!   only the process that ran when they were sent.
+//! - Every record is flushed, and a restored server always notices that it is blank.
+//! - `force` is left out, because it may lose commits.
+
+#![warn(missing_docs)]
+
+mod checker;
+mod driver;
+mod faults;
+mod log;
+mod network;
+mod outcome;
+mod planted_bug;
+mod postgres;
+mod simulation;
+mod world;
+
+pub use outcome::{Event, Outcome, Property};
+pub use planted_bug::PlantedBug;
+pub use simulation::run;

@@ -1,0 +1,104 @@
+//! The Raft log with the state machine `failover`, as one host.
+
+use std::rc::Rc;
+
+use pgraft_failover::{Cluster, Command, Refusal, ServerId, Statement, decide};
+
+use crate::network::{LOG, Message, Process, State};
+use crate::outcome::Event;
+use crate::planted_bug::PlantedBug;
+use crate::world::World;
+
+/// A state that a server has missed is sent again after this time.
+const REPEAT_MS: u64 = 250;
+/// The longest time for which a late log holds back a command.
+const DELAY_MS_MAX: u64 = 4_000;
+
+#[derive(Default)]
+pub(crate) struct Log {
+    /// Commands, and the times at which they take effect.
+    pending: Vec<(u64, Command)>,
+    announced_index: u64,
+    announced_ms: u64,
+}
+
+impl Process for Log {
+    fn tick(&mut self, world: &mut World, inbox: Vec<(ServerId, Message)>) {
+        let now_ms = world.now_ms;
+        for (from, message) in inbox {
+            match message {
+                Message::Command(command) => {
+                    let delay_ms = if world.is_log_late { world.draw(0..=DELAY_MS_MAX) } else { 0 };
+                    self.pending.push((now_ms + delay_ms, command));
+                }
+                Message::Read { run } => send_state(world, from, Some(run)),
+                other => unreachable!("{other:?} is for a server"),
+            }
+        }
+        for (_, command) in self.pending.extract_if(.., |(due_ms, _)| *due_ms <= now_ms) {
+            apply(world, command);
+        }
+        if self.announced_index < world.state.index || self.announced_ms + REPEAT_MS <= now_ms {
+            (self.announced_index, self.announced_ms) = (world.state.index, now_ms);
+            world.ids().for_each(|to| send_state(world, to, None));
+        }
+    }
+}
+
+fn send_state(world: &mut World, to: ServerId, run: Option<u64>) {
+    world.mail.send(LOG, to, Message::State { state: world.state.clone(), run });
+}
+
+/// Lets a command take effect now.
+pub(crate) fn apply(world: &mut World, command: Command) {
+    let before = world.state.cluster.clone();
+    match decide_with_bug(world.bug, before.as_deref().cloned(), command.clone()) {
+        Ok(after) if before.as_deref() == Some(&after) => {}
+        Ok(after) => {
+            world.note(format_args!("the log applies {command:?}"));
+            if let Some(before) = before {
+                count_changes(world, &before, &after);
+            }
+            world.state = State { index: world.state.index + 1, cluster: Some(Rc::new(after)) };
+        }
+        Err(Refusal::Stale { .. }) => world.count(Event::StaleStatement),
+        Err(refusal) => world.note(format_args!("the log refuses {command:?}: {refusal}")),
+    }
+}
+
+fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
+    if after.epoch > before.epoch {
+        world.note(format_args!("server {} is appointed in epoch {}", after.primary, after.epoch));
+        if before.successor == Some(after.primary) {
+            world.count(Event::Switchover);
+        } else if before.primary != after.primary {
+            world.count(Event::Takeover);
+        }
+    }
+    if after.rule != before.rule {
+        world.count(Event::RuleChange);
+        if (after.rule.voters.len(), after.rule.standbys) == (2, 0) {
+            world.count(Event::Alone);
+        }
+    }
+}
+
+fn decide_with_bug(
+    bug: Option<PlantedBug>,
+    mut before: Option<Cluster>,
+    mut command: Command,
+) -> Result<Cluster, Refusal> {
+    let mut extra_standbys = 0;
+    if let (Command::State { from, ticket, statement }, Some(cluster)) = (&mut command, &mut before)
+    {
+        match (bug, statement) {
+            (Some(PlantedBug::TicketIgnored), _) => ticket.number = cluster.ticket(*from).number,
+            (Some(PlantedBug::TooFewLeft), Statement::Leave(_)) => extra_standbys = 1,
+            _ => {}
+        }
+        cluster.rule.standbys += extra_standbys;
+    }
+    let mut after = decide(before, command)?;
+    after.rule.standbys -= extra_standbys;
+    Ok(after)
+}

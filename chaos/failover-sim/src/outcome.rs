@@ -1,0 +1,86 @@
+//! The result of a run.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// What must hold in every run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Property {
+    /// Every later primary has each acknowledged commit.
+    NoLoss,
+    /// No timeline has two contents.
+    OneContent,
+    /// No two servers hold a lease at the same true time.
+    OneLease,
+    /// A server that holds a lease has each acknowledged commit.
+    NoStaleRead,
+    /// When the faults end, a primary takes commits and all servers follow it.
+    Progress,
+    /// No code panics.
+    NoPanic,
+}
+
+impl fmt::Display for Property {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Property::NoLoss => "no acknowledged commit is lost",
+            Property::OneContent => "no timeline has two contents",
+            Property::OneLease => "no two servers hold a lease at the same time",
+            Property::NoStaleRead => "no read is stale",
+            Property::Progress => "the cluster recovers when the faults end",
+            Property::NoPanic => "no code panics",
+        })
+    }
+}
+
+/// Something that must happen in some runs, or the simulation tests too little.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Event {
+    /// A primary has acknowledged more of its WAL.
+    Acknowledgement,
+    /// Another server than the last primary was appointed, without a request.
+    Takeover,
+    /// The requested successor was appointed.
+    Switchover,
+    /// The voters, or the number of needed standbys, have changed.
+    RuleChange,
+    /// The primary of two voters continues alone.
+    Alone,
+    /// A statement came too late and was refused.
+    StaleStatement,
+    /// A server has copied the primary.
+    Copy,
+    /// A server was rewound.
+    Rewind,
+    /// A server was restored from an older copy, or lost its disk.
+    Restore,
+    /// So many disks were lost that the cluster rightly waits for an operator.
+    OperatorNeeded,
+}
+
+impl Event {
+    /// Each event, and its name in the plural.
+    pub const ALL: [(Event, &'static str); 10] = [
+        (Event::Acknowledgement, "acknowledgements"),
+        (Event::Takeover, "takeovers"),
+        (Event::Switchover, "switchovers"),
+        (Event::RuleChange, "changes of the rule"),
+        (Event::Alone, "primaries that continued alone"),
+        (Event::StaleStatement, "late statements"),
+        (Event::Copy, "copies"),
+        (Event::Rewind, "rewinds"),
+        (Event::Restore, "restores"),
+        (Event::OperatorNeeded, "runs that lost too many disks to recover"),
+    ];
+}
+
+/// The result of a run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Outcome {
+    /// The first violation of each property. The run has passed if there is none.
+    pub violations: BTreeMap<Property, String>,
+    /// How often each event has happened.
+    pub events: BTreeMap<Event, u64>,
+    /// The faults, commands and tasks with their times, one in each line.
+    pub trace: String,
+}

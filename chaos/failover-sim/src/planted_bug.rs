@@ -1,0 +1,23 @@
+//! Planted bugs in what surrounds the supervisor and the machine, which are always the shipped
+//! ones.
+
+/// A bug that the simulation must find.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PlantedBug {
+    /// A statement takes effect although its ticket is used up.
+    TicketIgnored,
+    /// The machine appoints when one voter too few has left.
+    TooFewLeft,
+    /// A restored server does not notice that it has forgotten commits.
+    NeverBlank,
+    /// A promoted server takes the timeline after its own, as PostgreSQL does.
+    OwnTimeline,
+    /// The primary makes no checkpoint after its promotion, so `pg_rewind` does nothing.
+    NoCheckpoint,
+    /// The lease is longer than the silence after which a standby leaves.
+    LongLease,
+    /// The lease is as long as that silence, which is safe only with exact clocks.
+    NoMarginForClocks,
+    /// In a switchover, the primary tells the standbys before it has stopped.
+    HandOverEarly,
+}
