@@ -1,0 +1,50 @@
+//! Serves the control socket.
+//!
+//! * `status`: what the servers do, and why there is no primary
+//! * `operator`: the commands that change something
+
+mod operator;
+pub(crate) mod status;
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use pgraft_run_types::control::{Request, Response};
+use tokio::net::UnixListener;
+use tokio::task::spawn_local;
+
+use crate::gate::protocol::Link;
+use crate::server::Server;
+use crate::trouble::Result;
+
+pub(crate) async fn serve(server: Rc<Server>, listener: UnixListener) {
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            continue;
+        };
+        let (server, mut link) = (Rc::clone(&server), Link::over(stream));
+        spawn_local(async move {
+            let response = async { respond(&server, link.receive().await?).await }.await;
+            let response = response.unwrap_or_else(|why| Response::Refused(why.to_string()));
+            let _client_has_left = link.send(&response).await;
+        });
+    }
+}
+
+async fn respond(server: &Rc<Server>, request: Request) -> Result<Response> {
+    match request {
+        Request::Servers => Ok(Response::Servers(status::all(server).await)),
+        Request::Own => Ok(Response::Servers(status::overview(
+            server,
+            vec![status::own(server)],
+        ))),
+        Request::Switch { to, wait } => operator::switch(server, to.as_deref(), wait).await,
+        Request::Pause => operator::pause(server, true).await,
+        Request::Resume => operator::pause(server, false).await,
+        Request::Role { name, is_voter } => operator::role(server, &name, is_voter).await,
+        Request::Prefer(name) => operator::prefer(server, name).await,
+        Request::Force { name, lose_commits } => operator::force(server, &name, lose_commits).await,
+        Request::Abandon => operator::abandon(server).await,
+    }
+}

@@ -1,0 +1,190 @@
+//! What the servers do, and why there is no primary.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use pgraft_failover::{Cluster, Fitness, Position, ServerId};
+use pgraft_run_types::control::{Overview, Role, Server as Status};
+use pgraft_run_types::fence::now_ns;
+use pgraft_supervisor::{Contents, Gate};
+use tokio::task::JoinSet;
+
+use crate::gate::protocol::{Purpose, Reply, dial, in_time};
+use crate::notes::Condition;
+use crate::postgres::process::is_ready;
+use crate::server::{Server, State};
+
+const ANSWER_LIMIT: Duration = Duration::from_millis(500);
+
+/// The end of the primary's WAL, if a pulse has told it lately.
+fn primary_end(state: &State) -> Option<Position> {
+    let is_recent = |at_ns| Duration::from_nanos(now_ns() - at_ns) < state.failover_after();
+    state
+        .last_pulse
+        .filter(|(_, at_ns)| is_recent(*at_ns))
+        .map(|(end, _)| end)
+}
+
+pub(crate) fn own(server: &Server) -> Status {
+    let (state, notes) = (server.state(), server.notes());
+    let role = state.activity.unwrap_or(match state.present.gate {
+        Gate::Lead { .. } => Role::Primary,
+        Gate::Follow { .. } => Role::Standby,
+        Gate::Closed => Role::Waiting,
+    });
+    let running = state.process.is_some();
+    // PostgreSQL itself takes no connections before its recovery is consistent.
+    let open = match role {
+        Role::Primary => server.fence.is_open(),
+        Role::Abandoned => is_ready(&server.options.pgdata) && is_promoted(server),
+        _ => server.fence.is_open() && is_ready(&server.options.pgdata),
+    };
+    let why = match (notes.condition, notes.contents) {
+        _ if !state.note.is_empty() => &state.note,
+        (Condition::Promoted, _) => "it was promoted without an appointment, and needs a copy",
+        (Condition::Ruined, _) if role == Role::Waiting => "it needs a copy of the primary",
+        (_, Contents::Blank) => "it is new or restored, and has not caught up with a primary",
+        (_, Contents::Rewound(_)) => "it is rewound or copied, and has not caught up yet",
+        _ if role == Role::Primary && !open => {
+            state.sickness().unwrap_or("too few standbys answer")
+        }
+        _ => "",
+    };
+    let flushed = Some(state.present.flushed).filter(|it| *it != Position::default());
+    let lag = |end: Position| end.lsn.saturating_sub(state.present.replayed);
+    Status {
+        id: state.id.unwrap_or_default(),
+        name: server.options.name.clone(),
+        role,
+        running,
+        open,
+        timeline: flushed.map(|it| it.timeline),
+        position: flushed.map(|it| it.lsn),
+        lag_bytes: if state.leads() {
+            Some(0)
+        } else {
+            flushed.and(primary_end(&state)).map(lag)
+        },
+        blank: notes.contents == Contents::Blank,
+        fit: notes.contents == Contents::Complete && role != Role::Abandoned,
+        note: why.to_owned(),
+        ..Status::default()
+    }
+}
+
+fn is_promoted(server: &Server) -> bool {
+    !server.options.pgdata.join("recovery.signal").exists()
+}
+
+/// Asks a server for its status.
+pub(super) async fn of(server: &Server, id: ServerId) -> Status {
+    if server.state().id == Some(id) {
+        return own(server);
+    }
+    let note = match in_time(ANSWER_LIMIT, dial(server, id, Purpose::Status)).await {
+        Ok((_, Reply::Status(status))) => return status,
+        Ok((_, other)) => format!("it has answered {other:?}"),
+        Err(trouble) => format!("it cannot be reached: {trouble}"),
+    };
+    Status {
+        id,
+        name: server.state().name_of(id),
+        note,
+        ..Status::default()
+    }
+}
+
+pub(super) async fn all(server: &Rc<Server>) -> Overview {
+    let (mut asked, own_id) = (JoinSet::new(), server.state().id);
+    let cluster = server.state().cluster.clone();
+    for id in cluster
+        .iter()
+        .flat_map(|it| it.members.keys())
+        .filter(|id| Some(**id) != own_id)
+    {
+        let (server, id) = (Rc::clone(server), *id);
+        asked.spawn_local(async move { of(&server, id).await });
+    }
+    let mut servers = asked.join_all().await;
+    servers.push(own(server));
+    servers.sort_by_key(|status| status.id);
+    let problem = problem(&server.state(), &servers);
+    Overview {
+        problem,
+        ..overview(server, servers)
+    }
+}
+
+pub(super) fn overview(server: &Server, mut servers: Vec<Status>) -> Overview {
+    let state = server.state();
+    let Some(cluster) = &state.cluster else {
+        return Overview {
+            servers,
+            ..Overview::default()
+        };
+    };
+    for status in &mut servers {
+        status.voter = cluster.rule.voters.contains(&status.id);
+        status.preferred = cluster.preferred == Some(status.id);
+    }
+    Overview {
+        epoch: cluster.epoch,
+        primary: Some(state.name_of(cluster.primary)),
+        standbys_needed: cluster.rule.standbys,
+        paused: cluster.paused,
+        failover_after_ms: cluster.failover_after_ms,
+        problem: None,
+        servers,
+    }
+}
+
+fn problem(state: &State, servers: &[Status]) -> Option<String> {
+    if servers
+        .iter()
+        .any(|it| it.open && matches!(it.role, Role::Primary | Role::Abandoned))
+    {
+        return None;
+    }
+    let Some(cluster) = &state.cluster else {
+        return Some("the cluster is not founded yet, or the node has not started".to_owned());
+    };
+    let (name, needed) = (state.name_of(cluster.primary), cluster.rule.standbys);
+    let role = servers
+        .iter()
+        .find(|it| it.id == cluster.primary)
+        .map(|it| it.role);
+    Some(match role {
+        Some(Role::Promoting) => format!("{name} is being promoted"),
+        Some(Role::Primary) => format!("{name} is closed until {needed} of its standbys answer"),
+        _ if cluster.paused && cluster.left(cluster.primary).is_none() => {
+            format!("{name} does not serve, and failover is paused; run `pgraft failover resume`")
+        }
+        _ => format!("{name} does not serve, and {}", obstacle(state, cluster)),
+    })
+}
+
+/// Why the machine has appointed nobody.
+fn obstacle(state: &State, cluster: &Cluster) -> String {
+    let (voters, needed) = (&cluster.rule.voters, cluster.rule.standbys);
+    let describe = |id: &ServerId| {
+        let what = match cluster.left(*id).map(|left| left.fitness) {
+            None => "has not stated one",
+            Some(Fitness::Fit) => "has stated it",
+            Some(Fitness::Unfit) => "has stated it, but is not fit",
+            Some(Fitness::Blank) => "is blank",
+        };
+        format!("{} {what}", state.name_of(*id))
+    };
+    let whose = match needed {
+        0 => "its own position, because it has taken commits alone".to_owned(),
+        _ => format!(
+            "a majority of the nodes and the positions of {} voters",
+            voters.len() - needed
+        ),
+    };
+    format!(
+        "an appointment needs {whose}: {}; start the missing servers, or see `pgraft failover \
+         force` and `abandon` if they are gone for good",
+        voters.iter().map(describe).collect::<Vec<_>>().join(", ")
+    )
+}

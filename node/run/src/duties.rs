@@ -1,0 +1,289 @@
+//! What is done again and again, whatever the role.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::rc::Rc;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use pgraft_client::rpc::Op;
+use pgraft_failover::{Command, Member, Position, VOTERS_MAX};
+use pgraft_run_types::control::Role;
+use pgraft_run_types::fence::now_ns;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::life::start;
+use crate::notes::{Condition, Notes};
+use crate::postgres::programs::run_tool;
+use crate::postgres::timelines::PAGE_HEADERS;
+use crate::postgres::wire;
+use crate::server::{Server, State};
+use crate::trouble::{At, Repeated, Result, Trouble};
+use crate::{files, sql};
+
+const TICK: Duration = Duration::from_millis(50);
+const SECOND: Duration = Duration::from_secs(1);
+const HOOK_LIMIT: Duration = Duration::from_secs(30);
+
+pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>) {
+    tasks.spawn_local(tick(Rc::clone(server)));
+    tasks.spawn_local(register(Rc::clone(server)));
+    tasks.spawn_local(announce_roles(Rc::clone(server)));
+    repeat(tasks, server, SECOND, "probe of the disk", probe_disk);
+    repeat(tasks, server, SECOND, "probe of PostgreSQL", probe_postgres);
+    repeat(
+        tasks,
+        server,
+        SECOND * 2,
+        "removal of a server",
+        forget_removed,
+    );
+    repeat(
+        tasks,
+        server,
+        SECOND * 5,
+        "the gate keeps its certificates",
+        reload_certificates,
+    );
+    let mut inserted = Position::default();
+    let watch = async move |server: &Server| watch_replay(server, &mut inserted).await;
+    repeat(tasks, server, SECOND, "note of the position", watch);
+}
+
+fn repeat(
+    tasks: &mut JoinSet<()>,
+    server: &Rc<Server>,
+    pause: Duration,
+    name: &'static str,
+    mut duty: impl AsyncFnMut(&Server) -> Result<()> + 'static,
+) {
+    let (server, mut failures) = (Rc::clone(server), Repeated::default());
+    tasks.spawn_local(async move {
+        loop {
+            sleep(pause).await;
+            failures.warn(name, duty(&server).await);
+        }
+    });
+}
+
+/// Lets time pass, notices the end of PostgreSQL, and logs when a primary opens or closes.
+async fn tick(server: Rc<Server>) {
+    let mut was_open = false;
+    loop {
+        sleep(TICK).await;
+        server.pass_time();
+        let process = server.process().filter(|process| !process.is_stopping());
+        if let Some(end) = process.and_then(|process| process.end()) {
+            server.interrupt(Trouble::Passing(format!("PostgreSQL has ended ({end})")));
+        }
+        let leads = server.change(|state| state.leads() && !state.is_stopping());
+        let is_open = leads && server.fence.is_open();
+        match (std::mem::replace(&mut was_open, is_open), is_open) {
+            (false, true) => tracing::info!("this server is the primary, and takes commits"),
+            (true, false) if leads => {
+                let why = server
+                    .state()
+                    .sickness()
+                    .unwrap_or("too few standbys answer");
+                tracing::warn!("the primary is closed, because {why}");
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The command that the machine needs from this server about itself, if any.
+fn registration(server: &Server, state: &State) -> Option<Command> {
+    let (id, cluster, options) = (state.id?, state.cluster.as_ref()?, &server.options);
+    let (name, gate) = (
+        options.name.clone(),
+        options.advertised_gate_address.clone(),
+    );
+    let own = Member {
+        name,
+        gate,
+        failover_after_ms: options.failover_after_ms,
+    };
+    if cluster.members.get(&id) != Some(&own) {
+        // A server whose data directory is refused must not appear.
+        return state
+            .present
+            .supervisor
+            .is_some()
+            .then_some(Command::Register(id, own));
+    }
+    let is_placed = cluster.wanted_voters.contains(&id) || cluster.copies.contains(&id);
+    let has_room = cluster.wanted_voters.len() < VOTERS_MAX;
+    (state.present.caught_up && has_room && !is_placed).then_some(Command::Enlist(id))
+}
+
+async fn register(server: Rc<Server>) {
+    let mut failures = Repeated::default();
+    loop {
+        let command = server.until(|state| registration(&server, state)).await;
+        failures.warn(
+            "registration",
+            server.node.command(&command).await.map(drop),
+        );
+        let is_done = |state: &State| registration(&server, state).as_ref() != Some(&command);
+        server.within(SECOND, is_done).await;
+    }
+}
+
+/// On the primary: forgets the servers whose nodes have been removed, and drops their slots.
+async fn forget_removed(server: &Server) -> Result<()> {
+    let cluster = server
+        .state()
+        .cluster
+        .clone()
+        .filter(|_| server.state().leads());
+    let (Some(cluster), Ok(report)) = (cluster, server.node.report(Op::Status).await) else {
+        return Ok(());
+    };
+    let gone = report.members.iter().filter(|member| member.role == "gone");
+    for member in gone.filter(|member| cluster.members.contains_key(&member.id)) {
+        let index = server.node.command(&Command::Forget(member.id)).await?;
+        server.within(SECOND, |state| state.index >= index).await;
+        sql::keep_slots(server, None).await?;
+    }
+    Ok(())
+}
+
+async fn reload_certificates(server: &Server) -> Result<()> {
+    let Some(tls) = server.state().tls.clone() else {
+        return Ok(());
+    };
+    let reloaded = files::aside(move || tls.reload()).await;
+    reloaded
+        .map(drop)
+        .map_err(|error| Trouble::Passing(error.to_string()))
+}
+
+async fn probe_disk(server: &Server) -> Result<()> {
+    if server.state().leads() {
+        let path = server.options.pgdata.join("pg_wal/pgraft.probe");
+        let write = move || {
+            let file = File::options()
+                .create(true)
+                .write(true)
+                .truncate(false)
+                .open(&path);
+            file.and_then(|it| it.write_all_at(b"probe\n", 0).and(it.sync_data()))
+                .at(&path)
+        };
+        files::aside(write).await?;
+        server.change_quietly(|state| state.present.healthy_ns[0] = now_ns());
+    }
+    Ok(())
+}
+
+async fn probe_postgres(server: &Server) -> Result<()> {
+    let process = server.process().filter(|_| server.state().leads());
+    if let Some(process) = process
+        && let Ok(Ok(())) = timeout(SECOND * 5, wire::reacts(&process.socket)).await
+    {
+        server.change_quietly(|state| state.present.healthy_ns[1] = now_ns());
+    }
+    Ok(())
+}
+
+/// Notes a position that every later replay must reach, and notices a replay that has paused or
+/// ended. `inserted` is the end of a record on the primary, which may not be flushed yet.
+async fn watch_replay(server: &Server, inserted: &mut Position) -> Result<()> {
+    let is_abandoned = server.state().activity == Some(Role::Abandoned);
+    let Some(process) = server.process().filter(|_| !is_abandoned) else {
+        return Ok(());
+    };
+    let starts = server.notes().starts;
+    let Ok(Ok(report)) = timeout(SECOND, process.report(false)).await else {
+        return Ok(());
+    };
+    if process.is_stopping() || server.state().activity.is_some() {
+        return Ok(());
+    }
+    let (leads, timeline) = (
+        server.state().leads(),
+        server.state().present.flushed.timeline,
+    );
+    let reached = match report.in_recovery {
+        true => Position {
+            timeline: report.timeline,
+            lsn: report.replayed,
+        },
+        false if leads => {
+            // At the end of a page, PostgreSQL reports the place after the next header.
+            let lsn = report.inserted.saturating_sub(PAGE_HEADERS.0);
+            let earlier = std::mem::replace(inserted, Position { timeline, lsn });
+            let is_flushed = |it: &Position| it.timeline == timeline && it.lsn <= report.flushed;
+            [*inserted, earlier]
+                .into_iter()
+                .find(is_flushed)
+                .unwrap_or_default()
+        }
+        // The supervisor can end its role before the task that stops PostgreSQL begins.
+        false if server.state().present.task.is_some() => return Ok(()),
+        false => {
+            start::note_promoted(server)?;
+            let why = "PostgreSQL was promoted without an appointment; this server will be copied \
+                       from the primary, unless you run `pgraft failover abandon`";
+            server.interrupt(Trouble::Passing(why.to_owned()));
+            return Ok(());
+        }
+    };
+    if report.paused
+        && server.state().present.gate != pgraft_supervisor::Gate::Closed
+        && start::needs_higher_settings(server, &process).await?
+    {
+        let why = "PostgreSQL must start again, because the primary has a higher setting";
+        server.interrupt(Trouble::Passing(why.to_owned()));
+    }
+    if server.state().present.supervisor.is_none() {
+        return Ok(());
+    }
+    let notebook = Arc::clone(&server.notebook);
+    let note = move |notes: &mut Notes| {
+        if (notes.starts, notes.condition) == (starts, Condition::Usable) {
+            notes.reached = notes.reached.max(reached);
+        }
+    };
+    files::aside(move || {
+        notebook
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .change(note)
+    })
+    .await
+}
+
+/// Runs `--on-role-change`, one at a time. A primary that has ended is announced as a standby.
+async fn announce_roles(server: Rc<Server>) {
+    let (mut announced, options) = (None, &server.options);
+    let Some(line) = &options.on_role_change else {
+        return std::future::pending().await;
+    };
+    loop {
+        let changed = |state: &State| {
+            let is_primary = state.activity == Some(Role::Abandoned)
+                || (state.leads() && server.fence.is_open());
+            let is_standby = state.present.has_followed || announced.is_some();
+            let role = if is_primary {
+                Role::Primary
+            } else {
+                Role::Standby
+            };
+            Some(role).filter(|role| (is_primary || is_standby) && Some(*role) != announced)
+        };
+        let role = server.until(changed).await;
+        announced = Some(role);
+        let mut command = server.programs.shell(line, &options.pgdata);
+        command
+            .env("PGRAFT_ROLE", role.name())
+            .env("PGRAFT_NAME", &options.name);
+        match timeout(HOOK_LIMIT, run_tool("--on-role-change", &mut command)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(trouble)) => tracing::warn!("{trouble}"),
+            Err(_) => tracing::warn!("--on-role-change was killed after {HOOK_LIMIT:?}"),
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! The gate: all replication passes through it, so closing it is exact.
+//!
+//! ```text
+//! standby                                                         primary
+//!  WAL receiver ─ Unix socket ─ follow ══ TLS ══ lead ─ Unix socket ─ WAL sender
+//!                                                 └─ counter ─ Unix socket ─ WAL sender
+//! ```
+//!
+//! * `protocol`: the connections between two gates
+//! * `follow`: the side of a standby, which opens the connections
+//! * `lead`: the side of the primary
+//! * `counter`: tells PostgreSQL which commits it may acknowledge
+
+mod counter;
+mod follow;
+mod lead;
+pub(crate) mod protocol;
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::task::JoinSet;
+
+use crate::server::Server;
+use crate::trouble::Result;
+
+/// The folder of the Unix sockets at which PostgreSQL's programs reach the primary.
+pub(crate) const FOLDER: &str = "gate";
+/// The number in the name of the socket for the WAL receiver.
+pub(crate) const RECEIVER_PORT: u16 = 1;
+/// The number in the name of the socket for `pg_basebackup` and `pg_rewind`.
+pub(crate) const TOOL_PORT: u16 = 2;
+
+const PIECE_BYTES: usize = 128 << 10;
+/// The pause after a connection has failed.
+const RETRY: Duration = Duration::from_millis(50);
+
+pub(crate) struct Entrances {
+    pub(crate) network: TcpListener,
+    pub(crate) receiver: UnixListener,
+    pub(crate) tools: UnixListener,
+}
+
+pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>, entrances: Entrances) {
+    tasks.spawn_local(lead::serve(Rc::clone(server), entrances.network));
+    tasks.spawn_local(counter::count(Rc::clone(server)));
+    tasks.spawn_local(follow::hear_pulses(Rc::clone(server)));
+    tasks.spawn_local(follow::serve_receiver(
+        Rc::clone(server),
+        entrances.receiver,
+    ));
+    tasks.spawn_local(follow::serve_tools(Rc::clone(server), entrances.tools));
+}
+
+/// The connection string with which a program of this server reaches the primary.
+pub(crate) fn connection_string(server: &Server, port: u16) -> String {
+    let folder = server.sockets.join(FOLDER);
+    // The primary's gate chooses the role. The options replace those of the environment.
+    let fixed = "user=pgraft sslmode=disable gssencmode=disable target_session_attrs=any";
+    format!("host={} port={port} {fixed}", folder.display())
+}
+
+/// Copies both directions until one ends. Each piece passes only if its function allows it.
+async fn carry(
+    mut local: UnixStream,
+    link: protocol::Link,
+    outward: impl FnMut(&[u8]) -> bool,
+    inward: impl FnMut(&[u8]) -> bool,
+) -> Result<()> {
+    let ((from_local, to_local), (from_link, to_link)) = (local.split(), tokio::io::split(link.0));
+    tokio::select! {
+        biased;
+        ended = copy(from_link, to_local, inward) => ended,
+        ended = copy(from_local, to_link, outward) => ended,
+    }
+}
+
+async fn copy(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    mut allows: impl FnMut(&[u8]) -> bool,
+) -> Result<()> {
+    let mut buffer = vec![0; PIECE_BYTES];
+    loop {
+        let length = from.read(&mut buffer).await?;
+        if length == 0 || !allows(&buffer[..length]) {
+            return Ok(());
+        }
+        to.write_all(&buffer[..length]).await?;
+        to.flush().await?;
+    }
+}

@@ -1,0 +1,245 @@
+//! The gate of a standby: hears the pulses, and leads the WAL receiver and the tools to the primary.
+
+use std::rc::Rc;
+
+use pgraft_failover::{Position, ServerId};
+use pgraft_run_types::fence::now_ns;
+use pgraft_supervisor::{Gate, Input, Pulse, Wal};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+
+use super::protocol::{Answered, FromPrimary, Link, Purpose, dial, in_time};
+use super::{RETRY, carry};
+use crate::postgres::process::parent_of;
+use crate::postgres::wire::{self, LOGGED_IN, Progress, Receiver, Scanner};
+use crate::server::{Server, State};
+use crate::trouble::{Repeated, Result, Trouble, passing, refuse};
+
+/// The SQLSTATE with which a WAL sender says that a segment has been removed.
+const UNDEFINED_FILE: &str = "58P01";
+
+/// The primary and its epoch, if it is another server.
+fn other_primary(state: &State) -> Option<(ServerId, u64)> {
+    let cluster = state.cluster.as_ref()?;
+    (cluster.primary != state.id?).then_some((cluster.primary, cluster.epoch))
+}
+
+pub(super) async fn hear_pulses(server: Rc<Server>) {
+    let mut failures = Repeated::default();
+    loop {
+        let (primary, epoch) = server.until(other_primary).await;
+        let ended = tokio::select! {
+            biased;
+            () = server.when(|state| state.epoch() != epoch) => continue,
+            ended = hear(&server, primary, epoch, &mut failures) => ended,
+        };
+        if let Err(trouble @ Trouble::Final(_)) = &ended {
+            server.interrupt(trouble.clone());
+        }
+        let doing = format!("no pulses from {}", server.state().name_of(primary));
+        failures.warn(&doing, ended);
+        server.within(RETRY, |state| state.epoch() != epoch).await;
+    }
+}
+
+async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeated) -> Result<()> {
+    // After a loss of packets, a new connection works sooner than the old one.
+    let limit = server.state().failover_after() / 2;
+    let (mut link, _) = in_time(limit, dial(server, from, Purpose::Pulses { epoch })).await?;
+    let mut history = Vec::new();
+    loop {
+        match in_time(limit, link.receive()).await? {
+            FromPrimary::History(ends) => history = ends,
+            FromPrimary::Pulse {
+                sent_ns,
+                end,
+                checkpointed,
+            } => {
+                *failures = Repeated::default();
+                let wal = Wal(history.iter().copied().chain([end]).collect());
+                check_timelines(server, &wal)?;
+                server.change_quietly(|state| state.last_pulse = Some((end, now_ns())));
+                if let Some(answer) = server.step(Input::Pulse(Pulse {
+                    epoch,
+                    wal,
+                    checkpointed,
+                })) {
+                    let caught_up = answer.caught_up;
+                    server.change_quietly(|state| state.present.caught_up = caught_up);
+                    in_time(limit, link.send(&Answered { sent_ns, caught_up })).await?;
+                }
+            }
+            FromPrimary::Resigned => {
+                // If the others left first, one of them could be appointed.
+                let is_our_turn = |state: &State| {
+                    let waits_for = |it: &pgraft_failover::Cluster| {
+                        it.successor
+                            .filter(|id| Some(*id) != state.id && it.left(*id).is_none())
+                    };
+                    state.cluster.as_ref().and_then(waits_for).is_none()
+                };
+                server.within(limit * 2, is_our_turn).await;
+                server.step(Input::Elapsed(u32::MAX));
+                server.within(limit, |state| state.epoch() != epoch).await;
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Refuses a data directory that was promoted outside of this cluster. It has commits that exist
+/// nowhere else, and `pg_rewind` might take its timeline for ours.
+fn check_timelines(server: &Server, primary: &Wal) -> Result<()> {
+    let state = server.state();
+    let own = &state.present.wal;
+    let (Some((end, history)), latest) = (own.0.split_last(), primary.end().timeline) else {
+        return Ok(());
+    };
+    let same = primary.0.iter().position(|it| it.timeline == end.timeline);
+    if end.timeline <= latest && same.is_none_or(|place| primary.0[..place] == *history) {
+        return Ok(());
+    }
+    refuse(format!(
+        "{} has a timeline {} that is not from this cluster; save what you need from it, and empty \
+         the folder to have it copied",
+        server.options.pgdata.display(),
+        end.timeline
+    ))
+}
+
+/// PostgreSQL has one WAL receiver at a time.
+pub(super) async fn serve_receiver(server: Rc<Server>, listener: UnixListener) {
+    let mut failures = Repeated::default();
+    loop {
+        let Ok((mut receiver, _)) = listener.accept().await else {
+            sleep(RETRY).await;
+            continue;
+        };
+        let parent = receiver
+            .peer_cred()
+            .ok()
+            .and_then(|peer| parent_of(peer.pid()?));
+        if wire::read_startup(&mut receiver).await.is_err() {
+            continue;
+        }
+        server.change(|state| state.receiver_of = parent);
+        let opened = tokio::select! {
+            biased;
+            _ended = receiver.read_u8() => None,
+            opened = open(&server, &mut failures) => Some(opened),
+        };
+        server.change(|state| state.receiver_of = None);
+        if let Some((link, gate)) = opened {
+            tokio::select! {
+                biased;
+                () = server.when(|state| state.present.gate != gate) => {}
+                _logged_by_the_receiver = receive_wal(&server, receiver, link, gate) => {}
+            }
+        }
+    }
+}
+
+/// Waits until the gate is open and the primary has accepted.
+async fn open(server: &Server, failures: &mut Repeated) -> (Link, Gate) {
+    loop {
+        let (gate, primary, epoch) = server
+            .until(|state| match state.present.gate {
+                gate @ Gate::Follow { primary, epoch } => Some((gate, primary, epoch)),
+                _ => None,
+            })
+            .await;
+        let limit = server.state().failover_after() * 2;
+        let dialed = tokio::select! {
+            biased;
+            () = server.when(|state| state.present.gate != gate) => continue,
+            dialed = in_time(limit, dial(server, primary, Purpose::Wal { epoch })) => dialed,
+        };
+        let doing = format!("no WAL from {}", server.state().name_of(primary));
+        failures.warn(&doing, dialed.as_ref().map(drop).map_err(Trouble::clone));
+        match dialed {
+            Ok((link, _)) => return (link, gate),
+            Err(_) => sleep(RETRY).await,
+        }
+    }
+}
+
+async fn receive_wal(server: &Server, mut local: UnixStream, link: Link, gate: Gate) -> Result<()> {
+    local.write_all(LOGGED_IN).await?;
+    let (mut receiver, mut sender) = (Receiver::default(), Scanner::default());
+    let outward = |piece: &[u8]| {
+        receiver
+            .scan(piece)
+            .into_iter()
+            .for_each(|progress| note_progress(server, progress));
+        server.state().present.gate == gate
+    };
+    let inward = |piece: &[u8]| {
+        sender.scan(piece, |kind, body| {
+            if kind == b'E' && wire::field(body, b'C') == UNDEFINED_FILE {
+                server.change(|state| state.present.wal_was_missing += 1);
+            }
+        });
+        server.state().present.gate == gate
+    };
+    carry(local, link, outward, inward).await
+}
+
+fn note_progress(
+    server: &Server,
+    Progress {
+        timeline,
+        flushed,
+        applied,
+    }: Progress,
+) {
+    let position = Position {
+        timeline,
+        lsn: flushed,
+    };
+    // A receiver also repeats its report, which is no sign of life of the primary.
+    let id = server.change_quietly(|State { id, present, .. }| {
+        present.replayed = applied;
+        let id = id.filter(|_| position > present.flushed)?;
+        (present.flushed, present.wal_was_missing) = (position, 0);
+        Some(id)
+    });
+    if let Some(id) = id {
+        server.step(Input::Flushed(id, position));
+    }
+}
+
+/// Tools need no open gate, because their reports do not count.
+pub(super) async fn serve_tools(server: Rc<Server>, listener: UnixListener) {
+    loop {
+        let Ok((tool, _)) = listener.accept().await else {
+            sleep(RETRY).await;
+            continue;
+        };
+        let server = Rc::clone(&server);
+        spawn_local(async move {
+            if let Err(trouble) = lead_tool(&server, tool).await {
+                tracing::warn!("a tool cannot reach the primary: {trouble}");
+            }
+        });
+    }
+}
+
+async fn lead_tool(server: &Server, mut tool: UnixStream) -> Result<()> {
+    let parameters = wire::read_startup(&mut tool).await?;
+    let primary = other_primary(&server.state());
+    let Some((primary, epoch)) = primary else {
+        return passing("there is none");
+    };
+    let (link, _) = dial(server, primary, Purpose::Tool { epoch, parameters }).await?;
+    tool.write_all(LOGGED_IN).await?;
+    let count = |piece: &[u8]| {
+        server.change_quietly(|state| state.fetched += piece.len() as u64);
+        true
+    };
+    tokio::select! {
+        () = server.when(|state| state.epoch() != epoch) => passing("another one is appointed"),
+        _logged_by_the_tool = carry(tool, link, |_| true, count) => Ok(()),
+    }
+}

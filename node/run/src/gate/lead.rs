@@ -1,0 +1,220 @@
+//! The gate of the primary: sends pulses and WAL, and counts what the standbys have flushed. Every
+//! server also answers questions about its status here.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use pgraft_failover::{Position, ServerId};
+use pgraft_run_types::fence::now_ns;
+use pgraft_supervisor::{Answer, Gate, Input};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::spawn_local;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+
+use super::protocol::{Answered, FromPrimary, Link, Purpose, Reply, greet};
+use super::{RETRY, carry, counter};
+use crate::life::switchover;
+use crate::postgres::wire::{self, Parameters, Progress, Receiver};
+use crate::server::{NS_PER_MS, Server, State};
+use crate::trouble::Result;
+use crate::{control, files, sql};
+
+const PULSE_EVERY: Duration = Duration::from_millis(100);
+/// The limit for connections that are open at the same time.
+const CONNECTIONS_MAX: usize = 512;
+
+pub(super) async fn serve(server: Rc<Server>, listener: TcpListener) {
+    let connections = Rc::new(());
+    loop {
+        let Ok((stream, peer)) = listener.accept().await else {
+            sleep(RETRY).await;
+            continue;
+        };
+        let (server, counted) = (Rc::clone(&server), Rc::clone(&connections));
+        if Rc::strong_count(&counted) <= CONNECTIONS_MAX {
+            spawn_local(async move {
+                // The other side logs it.
+                if let Err(trouble) = answer(&server, stream).await {
+                    tracing::debug!(%peer, "a connection to the gate has ended: {trouble}");
+                }
+                drop(counted);
+            });
+        }
+    }
+}
+
+async fn answer(server: &Server, stream: TcpStream) -> Result<()> {
+    let (mut link, from, purpose) = greet(server, stream).await?;
+    let (Purpose::Pulses { epoch } | Purpose::Wal { epoch } | Purpose::Tool { epoch, .. }) =
+        purpose
+    else {
+        let reply = match purpose {
+            Purpose::Size => size(server).await,
+            _ => Reply::Status(control::status::own(server)),
+        };
+        return link.send(&reply).await;
+    };
+    // A standby can learn of the appointment before the promotion.
+    let (gate, limit) = (Gate::Lead { epoch }, server.state().failover_after() / 4);
+    if !server
+        .within(limit, |state| state.present.gate == gate)
+        .await
+    {
+        return link
+            .send(&Reply::Refused("it is not the primary now".to_owned()))
+            .await;
+    }
+    match purpose {
+        Purpose::Wal { .. } => send_wal(server, link, from, gate).await,
+        Purpose::Tool { parameters, .. } => {
+            let must_end = server.when(|state| state.present.gate != gate || state.is_stopping());
+            tokio::select! {
+                biased;
+                () = must_end => Ok(()),
+                ended = pass(server, link, from, parameters, |_| true) => ended,
+            }
+        }
+        _ => send_pulses(server, link, from, epoch).await,
+    }
+}
+
+async fn size(server: &Server) -> Reply {
+    let pgdata = server.options.pgdata.clone();
+    let measure = move || files::size(&pgdata).saturating_sub(files::size(&pgdata.join("pg_wal")));
+    let leads = server.state().leads();
+    match leads {
+        true => Reply::Size(files::aside(measure).await),
+        false => Reply::Refused("it is not the primary now".to_owned()),
+    }
+}
+
+/// Connects the other side with PostgreSQL.
+async fn pass(
+    server: &Server,
+    mut link: Link,
+    from: ServerId,
+    parameters: Parameters,
+    inward: impl FnMut(&[u8]) -> bool,
+) -> Result<()> {
+    let logged_in = async {
+        sql::keep_slots(server, Some(from)).await?;
+        sql::log_in(server, parameters).await
+    };
+    let local = match logged_in.await {
+        Ok(local) => local,
+        Err(trouble) => return link.send(&Reply::Refused(trouble.to_string())).await,
+    };
+    link.send(&Reply::Accepted).await?;
+    carry(local, link, |_| true, inward).await
+}
+
+async fn send_wal(server: &Server, link: Link, from: ServerId, gate: Gate) -> Result<()> {
+    // An earlier connection of this standby would keep its slot.
+    let stream = Some(crate::random());
+    server.change(|state| state.present.followers.entry(from).or_default().stream = stream);
+    let is_current = |state: &State| {
+        state
+            .present
+            .followers
+            .get(&from)
+            .is_some_and(|follower| follower.stream == stream)
+    };
+    // A shutdown waits until each standby has all WAL.
+    let delays = |state: &State| state.is_stopping() && !switchover::is_near(state, from);
+    let must_end = server.when(|it| it.present.gate != gate || !is_current(it) || delays(it));
+    let name = server.state().name_of(from);
+    let parameters = wire::parameters(&[("replication", "true"), ("application_name", &name)]);
+    let mut receiver = Receiver::default();
+    let inward = |piece: &[u8]| {
+        receiver
+            .scan(piece)
+            .into_iter()
+            .for_each(|progress| note_progress(server, from, progress));
+        true
+    };
+    let ended = tokio::select! {
+        biased;
+        () = must_end => Ok(()),
+        ended = pass(server, link, from, parameters, inward) => ended,
+    };
+    if is_current(&server.state()) {
+        server.change(|state| state.present.followers.entry(from).or_default().stream = None);
+    }
+    ended
+}
+
+fn note_progress(
+    server: &Server,
+    from: ServerId,
+    Progress {
+        timeline,
+        flushed,
+        applied,
+    }: Progress,
+) {
+    if timeline != server.state().present.flushed.timeline {
+        return;
+    }
+    let before = server.change_quietly(|state| {
+        let follower = state.present.followers.entry(from).or_default();
+        follower.applied = applied;
+        std::mem::replace(&mut follower.flushed, flushed)
+    });
+    if flushed > before {
+        // PostgreSQL sends only what it has flushed.
+        counter::note_own(server, flushed);
+        server.step(Input::Flushed(
+            from,
+            Position {
+                timeline,
+                lsn: flushed,
+            },
+        ));
+    }
+    counter::note_applied(server);
+}
+
+async fn send_pulses(server: &Server, mut link: Link, to: ServerId, epoch: u64) -> Result<()> {
+    let pulse = || server.state().present.supervisor.as_ref()?.pulse().cloned();
+    let mut history = pulse().map(|pulse| pulse.wal.0).unwrap_or_default();
+    history.pop();
+    link.send(&Reply::Accepted).await?;
+    link.send(&FromPrimary::History(history)).await?;
+    let mut times = interval(PULSE_EVERY);
+    times.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            biased;
+            () = server.when(|state| state.present.gate != Gate::Lead { epoch }) => {
+                return link.send(&FromPrimary::Resigned).await;
+            }
+            () = link.readable() => note_answer(server, to, epoch, &link.receive().await?),
+            _ = times.tick() => {
+                if let Some(pulse) = pulse().filter(|_| server.state().sickness().is_none()) {
+                    let (end, checkpointed) = (pulse.wal.end(), pulse.checkpointed);
+                    link.send(&FromPrimary::Pulse { sent_ns: now_ns(), end, checkpointed }).await?;
+                }
+            }
+        }
+    }
+}
+
+fn note_answer(server: &Server, from: ServerId, epoch: u64, answered: &Answered) {
+    let Answered { sent_ns, caught_up } = *answered;
+    server.change_quietly(|state| {
+        let follower = state.present.followers.entry(from).or_default();
+        (follower.answered_ns, follower.caught_up) = (sent_ns, caught_up);
+    });
+    // In the other order, a pause of this process would make the lease longer.
+    server.pass_time();
+    let age_ms = now_ns().saturating_sub(sent_ns).div_ceil(NS_PER_MS);
+    let (age_ms, answer) = (
+        age_ms.try_into().unwrap_or(u32::MAX),
+        Answer { epoch, caught_up },
+    );
+    server.step_now(Input::Answered {
+        from,
+        age_ms,
+        answer,
+    });
+}

@@ -1,0 +1,235 @@
+//! The connections between two gates. Messages are lines of JSON. A connection begins with a
+//! [`Hello`] and its [`Reply`]; what follows depends on the [`Purpose`].
+
+use std::time::Duration;
+
+use pgraft_failover::{Position, ServerId};
+use pgraft_run_types::control;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::postgres::wire::Parameters;
+use crate::server::Server;
+use crate::trouble::{Result, passing, refuse};
+
+const VERSION: u32 = 1;
+/// The longest message is the history, with about 40 bytes for each timeline.
+const LINE_BYTES_MAX: u64 = 4 << 20;
+const HELLO_LIMIT: Duration = Duration::from_secs(5);
+/// The system closes a connection whose other side has been gone for this time.
+const LOST_AFTER: Duration = Duration::from_secs(30);
+
+#[derive(Deserialize, Serialize)]
+struct Hello {
+    version: u32,
+    /// The system identifier of the sender's cluster.
+    system: u64,
+    /// The major version of its PostgreSQL.
+    major: u32,
+    from: ServerId,
+    to: ServerId,
+    purpose: Purpose,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Purpose {
+    /// The primary sends each [`FromPrimary`], and the standby each [`Answered`].
+    Pulses { epoch: u64 },
+    /// PostgreSQL's protocol after the login, for the WAL receiver. Its reports count.
+    Wal { epoch: u64 },
+    /// PostgreSQL's protocol after the login, for a tool.
+    Tool { epoch: u64, parameters: Parameters },
+    /// Asks for [`Reply::Size`].
+    Size,
+    /// Asks for [`Reply::Status`].
+    Status,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Reply {
+    Accepted,
+    Refused(String),
+    /// The sender of the reply has this major version.
+    OtherMajor(u32),
+    /// The bytes of a copy of the data directory.
+    Size(u64),
+    Status(control::Server),
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum FromPrimary {
+    /// The first message: where each earlier timeline ends.
+    History(Vec<Position>),
+    Pulse {
+        sent_ns: u64,
+        end: Position,
+        checkpointed: bool,
+    },
+    /// The last message: the fence is closed, and stays so in this epoch.
+    Resigned,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Answered {
+    /// That of the pulse.
+    pub(crate) sent_ns: u64,
+    pub(crate) caught_up: bool,
+}
+
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
+
+pub(crate) struct Link(pub(super) BufReader<Box<dyn Stream>>);
+
+impl Link {
+    pub(crate) fn over(stream: impl Stream + 'static) -> Link {
+        Link(BufReader::new(Box::new(stream)))
+    }
+
+    pub(crate) async fn send(&mut self, message: &impl Serialize) -> Result<()> {
+        let mut line = serde_json::to_vec(message).expect("JSON has all its types");
+        line.push(b'\n');
+        self.0.write_all(&line).await?;
+        Ok(self.0.flush().await?)
+    }
+
+    /// Waits until a message begins, or the connection ends. It can be canceled without a loss.
+    pub(crate) async fn readable(&mut self) {
+        let _seen_by_receive = self.0.fill_buf().await;
+    }
+
+    pub(crate) async fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
+        let mut line = Vec::new();
+        if (&mut self.0)
+            .take(LINE_BYTES_MAX)
+            .read_until(b'\n', &mut line)
+            .await?
+            == 0
+        {
+            return passing("the other side has closed the connection");
+        }
+        serde_json::from_slice(&line).or_else(|error| passing(format!("unknown message: {error}")))
+    }
+}
+
+pub(crate) async fn in_time<T>(
+    limit: Duration,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    timeout(limit, work)
+        .await
+        .unwrap_or_else(|_| passing("no answer in time"))
+}
+
+fn tune(stream: &TcpStream, is_encrypted: bool) -> Result<()> {
+    let peer = stream.peer_addr()?;
+    if !is_encrypted && !peer.ip().to_canonical().is_loopback() {
+        return passing(format!(
+            "{peer} is not loopback, and this server has no certificates"
+        ));
+    }
+    let socket = SockRef::from(stream);
+    socket.set_tcp_user_timeout(Some(LOST_AFTER))?;
+    let every = LOST_AFTER / 6;
+    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(every).with_interval(every))?;
+    Ok(stream.set_nodelay(true)?)
+}
+
+/// Connects to the gate of a registered server. The caller must set a time limit.
+pub(crate) async fn dial(server: &Server, to: ServerId, purpose: Purpose) -> Result<(Link, Reply)> {
+    let (known, tls) = {
+        let state = server.state();
+        let cluster = state.cluster.as_ref();
+        let known =
+            cluster.and_then(|it| Some((it.system, it.members.get(&to)?.clone(), state.id?)));
+        (known, state.tls.clone())
+    };
+    let Some((system, member, from)) = known else {
+        return passing("it has not registered yet");
+    };
+    let stream = TcpStream::connect(&member.gate).await;
+    let stream = stream.or_else(|error| passing(format!("{}: {error}", member.gate)))?;
+    tune(&stream, tls.is_some())?;
+    let mut link = match tls {
+        Some(tls) => match tls.connect(stream).await? {
+            (stream, certificate) if certificate.has_name(&member.name) => Link::over(stream),
+            _ => {
+                return passing(format!(
+                    "{} has the certificate of another node",
+                    member.gate
+                ));
+            }
+        },
+        None => Link::over(stream),
+    };
+    let major = server.programs.major;
+    link.send(&Hello {
+        version: VERSION,
+        system,
+        major,
+        from,
+        to,
+        purpose,
+    })
+    .await?;
+    match link.receive().await? {
+        Reply::Refused(why) => passing(why),
+        Reply::OtherMajor(theirs) => refuse(format!(
+            "{} runs PostgreSQL {theirs}, but this server has version {major}; name the programs \
+             of version {theirs} with --bindir",
+            member.name
+        )),
+        reply => Ok((link, reply)),
+    }
+}
+
+/// Finds out which registered server has connected, and what it wants. The caller replies.
+pub(super) async fn greet(server: &Server, stream: TcpStream) -> Result<(Link, ServerId, Purpose)> {
+    let tls = server.state().tls.clone();
+    tune(&stream, tls.is_some())?;
+    let greeting = async {
+        let (mut link, certificate) = match tls {
+            Some(tls) => tls
+                .accept(stream)
+                .await
+                .map(|(it, by)| (Link::over(it), Some(by)))?,
+            None => (Link::over(stream), None),
+        };
+        let hello: Hello = link.receive().await?;
+        let Some(refusal) = refusal(server, &hello, certificate.as_ref()) else {
+            return Ok((link, hello.from, hello.purpose));
+        };
+        link.send(&refusal).await?;
+        passing(format!("{refusal:?}"))
+    };
+    in_time(HELLO_LIMIT, greeting).await
+}
+
+fn refusal(server: &Server, hello: &Hello, by: Option<&pgraft_tls::Certificate>) -> Option<Reply> {
+    let (state, own) = (server.state(), &server.options.name);
+    let cluster = state
+        .cluster
+        .as_ref()
+        .filter(|cluster| cluster.system == hello.system);
+    let why = match cluster.and_then(|cluster| cluster.members.get(&hello.from)) {
+        _ if hello.version != VERSION => format!("{own} has version {VERSION} of the gate"),
+        None => format!("{own} does not know this server yet"),
+        Some(member) if by.is_some_and(|certificate| !certificate.has_name(&member.name)) => {
+            format!("the certificate is not for {}", member.name)
+        }
+        Some(_) if Some(hello.to) != state.id => format!("the address belongs to {own}"),
+        Some(_) => {
+            let is_other = hello.major != server.programs.major;
+            let matters = !matches!(hello.purpose, Purpose::Status);
+            return (is_other && matters).then_some(Reply::OtherMajor(server.programs.major));
+        }
+    };
+    Some(Reply::Refused(why))
+}

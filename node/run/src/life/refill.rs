@@ -1,0 +1,345 @@
+//! Creates, copies and rewinds the data directory.
+//!
+//! New content is written to a folder inside of it, and moved up when it is complete. Old content is
+//! moved aside, and only while a primary serves. The server's own configuration is kept.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use pgraft_failover::{Position, ServerId};
+use pgraft_run_types::control::{FOLDER, Role};
+use tokio::process::Command;
+use tokio::time::sleep;
+
+use super::{start, stop};
+use crate::files::{self, megabytes};
+use crate::gate::protocol::{Purpose, Reply, dial, in_time};
+use crate::notes::Condition;
+use crate::postgres::process::Stop;
+use crate::postgres::programs::{major_of, output, run_tool};
+use crate::server::Server;
+use crate::trouble::{At, Result, Trouble, passing, refuse};
+use crate::{gate, sql};
+
+/// The folder that is being filled, and its name when it is complete.
+const NEW: &str = "pgraft.new";
+const READY: &str = "pgraft.ready";
+/// The end of the name of what was moved aside.
+const OLD: &str = ".pgraft-old";
+/// The files that belong to this server and not to the cluster.
+const OWN_FILES: [&str; 6] = [".conf", "conf.d", ".key", ".crt", ".pem", ".crl"];
+/// `pg_rewind` can do nothing although it is needed, if `pg_control` is behind the WAL.
+const REWINDS_MAX: u32 = 3;
+/// Room for the WAL that arrives during a copy.
+const SPARE_BYTES: u64 = 64 << 20;
+const SIZE_LIMIT: Duration = Duration::from_secs(60);
+
+/// What has been tried without success.
+#[derive(Default)]
+pub(super) struct Attempts {
+    /// Since the server has last followed.
+    pub(super) rewinds: u32,
+    /// Whether the last copy came from `--copy-command`. If it is too old, the next one does not.
+    has_used_command: bool,
+}
+
+/// The names in a data directory, without ours and that of the file system.
+pub(super) fn contents(pgdata: &Path) -> Result<Vec<String>> {
+    let mut names = files::names(pgdata)?;
+    names.retain(|name| ![NEW, READY, "lost+found"].contains(&name.as_str()));
+    Ok(names)
+}
+
+pub(super) fn is_unfinished(pgdata: &Path) -> bool {
+    pgdata.join(READY).exists()
+}
+
+/// Moves complete content into place.
+pub(super) fn finish(pgdata: &Path) -> Result<()> {
+    let ready = pgdata.join(READY);
+    for name in files::names(&ready)? {
+        fs::rename(ready.join(&name), pgdata.join(&name)).at(&pgdata.join(name))?;
+    }
+    if ready.exists() {
+        let mode = fs::metadata(&ready).at(&ready)?.permissions().mode();
+        fs::set_permissions(pgdata, fs::Permissions::from_mode(mode & 0o750)).at(pgdata)?;
+        files::sync(pgdata)?;
+        files::remove(&ready)?;
+    }
+    Ok(())
+}
+
+/// Fills the empty data directory with the program that `command` makes for a folder.
+async fn fill(server: &Server, name: &str, command: impl FnOnce(&Path) -> Command) -> Result<()> {
+    let (pgdata, new) = (&server.options.pgdata, server.options.pgdata.join(NEW));
+    let unfinished = new.clone();
+    files::aside(move || files::remove(&unfinished)).await?;
+    files::private_folder(&new)?;
+    run_tool(name, &mut command(&new)).await?;
+    if major_of(&new) != Some(server.programs.major) {
+        let major = server.programs.major;
+        return passing(format!(
+            "{name} has made no data directory of version {major} in $PGDATA"
+        ));
+    }
+    // The command of an operator need not sync.
+    output(Command::new("sync").arg("-f").arg(&new)).await?;
+    files::rename(&new, &pgdata.join(READY))?;
+    finish(pgdata)
+}
+
+pub(super) async fn create(server: &Server) -> Result<()> {
+    let pgdata = &server.options.pgdata;
+    if !contents(pgdata)?.is_empty() {
+        let pgdata = pgdata.display();
+        return refuse(format!(
+            "{pgdata} is unusable; found the cluster from another server"
+        ));
+    }
+    server.tell("creating the data directory");
+    let filled = match &server.options.init_command {
+        Some(line) => {
+            fill(server, "--init-command", |new| {
+                server.programs.shell(line, new)
+            })
+            .await
+        }
+        None => {
+            let initdb = |new: &Path| {
+                let mut command = server.programs.command("initdb");
+                command.args(["--auth-local=peer", "--auth-host=scram-sha-256"]);
+                command
+                    .args(["--data-checksums", "--no-instructions", "--pgdata"])
+                    .arg(new);
+                command
+            };
+            fill(server, "initdb", initdb).await
+        }
+    };
+    filled.map_err(|trouble| Trouble::Final(trouble.to_string()))?;
+    server.change_notes(|notes| notes.condition = Condition::Usable)
+}
+
+/// The bytes of a copy. This fails unless the server is the primary.
+async fn size_of(server: &Server, primary: ServerId) -> Result<u64> {
+    let epoch = server.state().epoch();
+    tokio::select! {
+        () = server.when(|state| state.epoch() != epoch) => passing("the primary has changed"),
+        dialed = in_time(SIZE_LIMIT, dial(server, primary, Purpose::Size)) => match dialed?.1 {
+            Reply::Size(bytes) => Ok(bytes),
+            other => passing(format!("the primary has answered {other:?}")),
+        },
+    }
+}
+
+/// Waits until a copy fits. Returns its size.
+async fn wait_for_room(server: &Server, primary: ServerId) -> Result<u64> {
+    let pgdata = &server.options.pgdata;
+    loop {
+        let bytes = size_of(server, primary).await?;
+        // These are removed first.
+        let mut replaced = vec![pgdata.join(NEW)];
+        replaced.extend(major_of(pgdata).map(|_| files::with_suffix(pgdata, OLD)));
+        let freed = files::aside(move || replaced.iter().map(|it| files::size(it)).sum::<u64>());
+        let (needed, room) = (bytes + SPARE_BYTES, freed.await + files::space(pgdata)?.0);
+        if room >= needed {
+            return Ok(bytes);
+        }
+        let text = format!(
+            "too little room for a copy: it needs {}, but {} has {}; make room",
+            megabytes(needed),
+            pgdata.display(),
+            megabytes(room)
+        );
+        if !server.state().note.starts_with("too little room") {
+            tracing::error!("{text}");
+        }
+        server.change(|state| state.note = text);
+        sleep(Duration::from_secs(2)).await;
+    }
+}
+
+pub(super) async fn copy(server: &Server, from: ServerId, attempts: &mut Attempts) -> Result<()> {
+    let pgdata = &server.options.pgdata;
+    let bytes = wait_for_room(server, from).await?;
+    let was_usable = server.notes().condition != Condition::Ruined;
+    if !contents(pgdata)?.is_empty() {
+        if was_usable {
+            save_own_files(server).await?;
+            // No confirmation can pass between these two.
+            start::note_unusable(server, Condition::Ruined)?;
+        }
+        stop(server, Stop::Fast).await;
+        let pgdata = pgdata.clone();
+        files::aside(move || move_aside(&pgdata)).await?;
+    }
+    let name = server.state().name_of(from);
+    tracing::info!("copying {} from {name}", megabytes(bytes));
+    server.change(|state| (state.activity, state.fetched) = (Some(Role::Copying), 0));
+    let line = server
+        .options
+        .copy_command
+        .as_ref()
+        .filter(|_| !attempts.has_used_command);
+    attempts.has_used_command = line.is_some();
+    let wal_folder = fs::read_link(saved(server).join("pg_wal")).ok();
+    match line {
+        Some(line) => {
+            fill(server, "--copy-command", |new| {
+                server.programs.shell(line, new)
+            })
+            .await?
+        }
+        None => tokio::select! {
+            copied = base_backup(server, wal_folder) => copied?,
+            () = show_progress(server, &name, bytes) => {}
+        },
+    }
+    take_over(server).await
+}
+
+async fn base_backup(server: &Server, wal_folder: Option<PathBuf>) -> Result<()> {
+    // The old one has been moved aside, so this is what an earlier attempt has left.
+    wal_folder
+        .iter()
+        .try_for_each(|folder| files::remove(folder))?;
+    let slot = sql::slot(server.state().id.unwrap_or_default());
+    let command = |new: &Path| {
+        let mut command = server.programs.command("pg_basebackup");
+        command.args([
+            "--checkpoint=fast",
+            "--no-manifest",
+            "--no-password",
+            "--slot",
+            &slot,
+        ]);
+        command
+            .arg("--dbname")
+            .arg(gate::connection_string(server, gate::TOOL_PORT));
+        command.arg("--pgdata").arg(new);
+        if let Some(folder) = wal_folder {
+            command.arg("--waldir").arg(folder);
+        }
+        command
+    };
+    fill(server, "pg_basebackup", command).await
+}
+
+async fn show_progress(server: &Server, name: &str, bytes: u64) {
+    for round in 1_u64.. {
+        let done = server.state().fetched.min(bytes);
+        let (done, all, percent) = (megabytes(done), megabytes(bytes), done * 100 / bytes.max(1));
+        let text = format!("copied {done} of {all} from {name} ({percent}%)");
+        if round % 50 == 0 {
+            tracing::info!("{text}");
+        }
+        server.change_quietly(|state| state.note = text);
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Renames the data directory, and the folders of its WAL and tablespaces.
+fn move_aside(pgdata: &Path) -> Result<()> {
+    let spaces = pgdata.join("pg_tblspc");
+    let links = files::names(&spaces)?
+        .into_iter()
+        .map(|name| spaces.join(name));
+    let targets = links
+        .chain([pgdata.join("pg_wal")])
+        .filter_map(|it| fs::canonicalize(it).ok());
+    let outside: Vec<PathBuf> = targets
+        .filter(|target| !target.starts_with(pgdata))
+        .collect();
+    for folder in outside.iter().map(PathBuf::as_path).chain([pgdata]) {
+        let old = files::with_suffix(folder, OLD);
+        files::remove(&old)?;
+        files::rename(folder, &old).or_else(|trouble| {
+            passing(format!(
+                "a copy must replace {trouble}; move its content away"
+            ))
+        })?;
+        tracing::info!("the old files are in {}", old.display());
+    }
+    Ok(())
+}
+
+pub(super) async fn rewind(server: &Server, from: ServerId, attempts: &mut Attempts) -> Result<()> {
+    attempts.rewinds += 1;
+    if attempts.rewinds > REWINDS_MAX {
+        attempts.rewinds = 0;
+        return copy(server, from, attempts).await;
+    }
+    let name = server.state().name_of(from);
+    tracing::info!("rewinding, because this server has WAL that {name} does not have");
+    stop(server, Stop::Fast).await;
+    server.change(|state| state.activity = Some(Role::Rewinding));
+    // A rewind that fails ruins the data directory, so it should not begin without a primary.
+    size_of(server, from).await?;
+    save_own_files(server).await?;
+    let mut command = server.programs.command("pg_rewind");
+    command.args(["--no-ensure-shutdown", "--source-server"]);
+    command.arg(gate::connection_string(server, gate::TOOL_PORT));
+    command.arg("--target-pgdata").arg(&server.options.pgdata);
+    server.change_notes(|notes| notes.condition = Condition::Ruined)?;
+    let rewound = run_tool("pg_rewind", &mut command).await;
+    rewound.or_else(|trouble| passing(format!("{trouble}; the data directory will be copied")))?;
+    take_over(server).await
+}
+
+fn saved(server: &Server) -> PathBuf {
+    server.options.data_dir.join(FOLDER).join("saved")
+}
+
+async fn save_own_files(server: &Server) -> Result<()> {
+    let (pgdata, saved) = (&server.options.pgdata, saved(server));
+    files::remove(&saved)?;
+    files::private_folder(&saved)?;
+    let is_own = |name: &String| OWN_FILES.iter().any(|end| name.ends_with(end));
+    copy_files(
+        pgdata,
+        files::names(pgdata)?.into_iter().filter(is_own),
+        &saved,
+    )
+    .await?;
+    let wal = pgdata.join("pg_wal");
+    match fs::canonicalize(&wal) {
+        Ok(outside) if !outside.starts_with(pgdata) => {
+            std::os::unix::fs::symlink(outside, saved.join("pg_wal")).at(&saved)
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn copy_files(from: &Path, names: impl Iterator<Item = String>, to: &Path) -> Result<()> {
+    for name in names {
+        files::remove(&to.join(&name))?;
+        output(Command::new("cp").arg("-a").arg(from.join(&name)).arg(to)).await?;
+        // A link can lead to a file that this user cannot read.
+        let _synced = files::sync(&to.join(name));
+    }
+    files::sync(to)
+}
+
+/// Makes a rewound or copied data directory this server's own.
+async fn take_over(server: &Server) -> Result<()> {
+    let (pgdata, saved) = (&server.options.pgdata, saved(server));
+    let own = files::names(&saved)?
+        .into_iter()
+        .filter(|name| name != "pg_wal");
+    copy_files(&saved, own, pgdata).await?;
+    let system = server.programs.control_data(pgdata).await?.system();
+    if server
+        .state()
+        .cluster
+        .as_ref()
+        .is_some_and(|cluster| cluster.system != system)
+    {
+        return Err(start::foreign(server, system));
+    }
+    server.with_notebook(|notebook| notebook.mark(pgdata, system))?;
+    server
+        .change_notes(|it| (it.condition, it.reached) = (Condition::Usable, Position::default()))?;
+    files::remove(&saved)
+}

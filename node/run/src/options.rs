@@ -1,0 +1,41 @@
+//! The settings of `pgraft run` that the node does not have.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use pgraft_client::rpc::Op;
+use pgraft_tls::Files;
+
+/// What [`Run::start`](crate::Run::start) needs.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The name of the node.
+    pub name: String,
+    /// The absolute path of the node's data directory.
+    pub data_dir: PathBuf,
+    /// The names in `initial_cluster` if the node creates a cluster. The first is the founder.
+    /// Empty if it joins one.
+    pub first_members: Vec<String>,
+    /// The absolute path of PostgreSQL's data directory.
+    pub pgdata: PathBuf,
+    /// The folder of PostgreSQL's programs. `None` searches for it.
+    pub bindir: Option<PathBuf>,
+    /// Options for the program `postgres`.
+    pub postgres_options: Vec<OsString>,
+    /// Where the gate listens, `host:port`.
+    pub gate_address: String,
+    /// Where the other servers reach the gate, `host:port`.
+    pub advertised_gate_address: String,
+    /// The certificates for connections between nodes. Without them, only loopback is allowed.
+    pub certificates: Option<Files>,
+    /// How long a standby waits for a silent primary.
+    pub failover_after_ms: u32,
+    /// A shell command that creates the founder's data directory instead of `initdb`.
+    pub init_command: Option<String>,
+    /// A shell command that fills an empty data directory instead of `pg_basebackup`.
+    pub copy_command: Option<String>,
+    /// A shell command that runs when this server has become the primary or a standby.
+    pub on_role_change: Option<String>,
+    /// The requests to the node that install the machine, in this order.
+    pub installation: Vec<Op>,
+}

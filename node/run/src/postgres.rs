@@ -1,0 +1,13 @@
+//! Everything that knows PostgreSQL's programs, files and protocol.
+//!
+//! * `programs`: finds the programs, and runs the tools
+//! * `settings`: the command line of the server
+//! * `process`: the running server
+//! * `timelines`: history files, and the files of unused timelines
+//! * `wire`: the messages of connections
+
+pub(crate) mod process;
+pub(crate) mod programs;
+pub(crate) mod settings;
+pub(crate) mod timelines;
+pub(crate) mod wire;

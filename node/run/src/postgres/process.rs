@@ -1,0 +1,178 @@
+//! A running PostgreSQL server: its process, and the worker that reports on its WAL.
+
+use std::cell::{Cell, RefCell};
+use std::fs;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use pgraft_run_types::fence::{self, Inherited, Question, Report};
+use rustix::process::Signal;
+use tokio::net::UnixDatagram;
+use tokio::process::{Child, Command};
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+
+use super::programs::{pid_of, spawn};
+use crate::trouble::{Result, passing};
+
+/// How often the end of the process is looked for, while it is expected.
+const END_POLL: Duration = Duration::from_millis(2);
+
+/// How a server is stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stop {
+    /// With a checkpoint. A primary first sends all its WAL to the standbys.
+    Fast,
+    /// As in a crash.
+    Immediate,
+}
+
+pub(crate) struct Process {
+    pub(crate) pid: u32,
+    /// The Unix socket on which only this user can connect.
+    pub(crate) socket: PathBuf,
+    /// The settings that were raised for its start.
+    pub(crate) raised: Vec<(&'static str, String)>,
+    child: RefCell<Child>,
+    is_stopping: Cell<bool>,
+    worker: Mutex<UnixDatagram>,
+}
+
+impl Process {
+    /// Starts the server. With `memory`, it has a fence.
+    #[expect(
+        unsafe_code,
+        reason = "std cannot let a child inherit a file descriptor"
+    )]
+    pub(crate) fn start(
+        mut command: Command,
+        memory: Option<&OwnedFd>,
+        socket: PathBuf,
+        raised: Vec<(&'static str, String)>,
+    ) -> Result<Process> {
+        let (ours, theirs) = UnixDatagram::pair()?;
+        if let Some(memory) = memory {
+            let (memory, socket) = (memory.as_raw_fd(), theirs.as_raw_fd());
+            let inherited = Inherited {
+                version: fence::VERSION,
+                memory,
+                socket,
+            };
+            command.env(
+                fence::VARIABLE,
+                serde_json::to_string(&inherited).expect("only numbers"),
+            );
+            // SAFETY: only system calls are made between fork and exec.
+            unsafe {
+                command.pre_exec(move || {
+                    libc::fcntl(memory, libc::F_SETFD, 0);
+                    libc::fcntl(socket, libc::F_SETFD, 0);
+                    Ok(())
+                });
+            }
+        }
+        let child = spawn(&mut command, libc::SIGQUIT)?;
+        let pid = child.id().expect("nobody has waited for it");
+        let (child, worker) = (RefCell::new(child), Mutex::new(ours));
+        Ok(Process {
+            pid,
+            socket,
+            raised,
+            child,
+            is_stopping: Cell::new(false),
+            worker,
+        })
+    }
+
+    pub(crate) fn signal(&self, signal: Signal) {
+        if let Some(pid) = pid_of(&self.child.borrow()) {
+            let _ended = rustix::process::kill_process(pid, signal);
+        }
+    }
+
+    /// How the process has ended; `None` while it runs.
+    pub(crate) fn end(&self) -> Option<String> {
+        match self.child.borrow_mut().try_wait() {
+            Ok(status) => status.map(|status| status.to_string()),
+            Err(error) => Some(error.to_string()),
+        }
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.get()
+    }
+
+    /// Stops the server. A way that takes too long is followed by a harder one.
+    pub(crate) async fn stop(&self, how: Stop) {
+        self.is_stopping.set(true);
+        let ways = [
+            (Signal::INT, 60),
+            (Signal::QUIT, 10),
+            (Signal::KILL, u64::from(u32::MAX)),
+        ];
+        for (signal, seconds) in ways.into_iter().skip(usize::from(how == Stop::Immediate)) {
+            self.signal(signal);
+            let ended = async {
+                while self.end().is_none() {
+                    sleep(END_POLL).await;
+                }
+            };
+            if timeout(Duration::from_secs(seconds), ended).await.is_ok() {
+                return;
+            }
+            tracing::warn!("PostgreSQL has not stopped within {seconds} s; using a harder signal");
+        }
+    }
+
+    /// Asks the worker, and waits for its answer without a limit.
+    pub(crate) async fn report(&self, resume: bool) -> Result<Report> {
+        let worker = self.worker.lock().await;
+        let question = Question {
+            number: crate::random(),
+            resume,
+        };
+        let mut bytes = [0; fence::DATAGRAM_BYTES_MAX];
+        loop {
+            worker
+                .send(&serde_json::to_vec(&question).expect("only numbers"))
+                .await?;
+            // A worker that ends loses the question that it has read.
+            while let Ok(length) = timeout(Duration::from_secs(1), worker.recv(&mut bytes)).await {
+                match serde_json::from_slice::<Report>(&bytes[..length?]) {
+                    Ok(report) if report.number == question.number => return Ok(report),
+                    Ok(_earlier) => {}
+                    Err(error) => return passing(format!("a report of the extension: {error}")),
+                }
+            }
+        }
+    }
+}
+
+/// A line of `postmaster.pid`, counted from 0.
+fn pid_file_line(pgdata: &Path, line: usize) -> Option<String> {
+    let text = fs::read_to_string(pgdata.join("postmaster.pid")).ok()?;
+    Some(text.lines().nth(line)?.trim().to_owned())
+}
+
+/// Whether the server of this data directory says that it takes connections.
+pub(crate) fn is_ready(pgdata: &Path) -> bool {
+    pid_file_line(pgdata, 7).as_deref() == Some("ready")
+}
+
+/// The id of a server that runs in this data directory.
+pub(crate) fn running_in(pgdata: &Path) -> Option<u32> {
+    let pid: u32 = pid_file_line(pgdata, 0)?
+        .trim_start_matches('-')
+        .parse()
+        .ok()?;
+    // The id can belong to another process by now, and the file can be a copy.
+    let its_folder = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
+    (its_folder == fs::canonicalize(pgdata).ok()?).then_some(pid)
+}
+
+/// The id of the parent of a process.
+pub(crate) fn parent_of(pid: i32) -> Option<u32> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()
+}

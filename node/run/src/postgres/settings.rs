@@ -1,0 +1,198 @@
+//! The settings that `pgraft run` gives PostgreSQL. They are on the command line, after those of
+//! the operator, so neither a configuration file nor `ALTER SYSTEM` can change them.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+
+use super::programs::{ControlData, Programs, major_of, output};
+use crate::files;
+use crate::options::Options;
+use crate::trouble::{At, Result, refuse};
+
+const PRELOAD: &str = "shared_preload_libraries";
+
+const FIXED: [(&str, &str); 17] = [
+    // Every start must be a start as a standby.
+    ("restart_after_crash", "off"),
+    ("hot_standby", "on"),
+    ("fsync", "on"),
+    // For pg_rewind.
+    ("full_page_writes", "on"),
+    ("wal_log_hints", "on"),
+    // WAL must not arrive around the gate, and all of it must be replayed.
+    ("restore_command", ""),
+    ("recovery_min_apply_delay", "0"),
+    ("recovery_target", ""),
+    ("recovery_target_lsn", ""),
+    ("recovery_target_name", ""),
+    ("recovery_target_time", ""),
+    ("recovery_target_xid", ""),
+    ("recovery_target_timeline", "latest"),
+    // The default would add up to 5 s to a takeover.
+    ("wal_retrieve_retry_interval", "50ms"),
+    ("wal_receiver_status_interval", "1s"),
+    ("wal_receiver_create_temp_slot", "off"),
+    ("data_sync_retry", "off"),
+];
+
+/// A standby needs at least the primary's values: the setting, its label in `pg_controldata`, and
+/// our own minimum.
+const AT_LEAST: [(&str, &str, u64); 6] = [
+    ("max_connections", "max_connections setting", 0),
+    ("max_worker_processes", "max_worker_processes setting", 4),
+    ("max_wal_senders", "max_wal_senders setting", 20),
+    ("max_prepared_transactions", "max_prepared_xacts setting", 0),
+    ("max_locks_per_transaction", "max_locks_per_xact setting", 0),
+    ("max_replication_slots", "", 20),
+];
+
+const DELAYS: [&str; 2] = ["max_standby_streaming_delay", "max_standby_archive_delay"];
+
+const OTHERS: [&str; 8] = [
+    "fsync",
+    "port",
+    "wal_level",
+    "archive_mode",
+    "wal_keep_size",
+    "max_slot_wal_keep_size",
+    "unix_socket_directories",
+    PRELOAD,
+];
+
+/// The values that the operator has chosen, or PostgreSQL's defaults.
+pub(crate) struct Configured(BTreeMap<&'static str, String>);
+
+impl Configured {
+    /// Without a data directory, only the operator's options are checked.
+    pub(crate) async fn read(programs: &Programs, options: &Options) -> Result<Configured> {
+        let names = AT_LEAST
+            .map(|(name, ..)| name)
+            .into_iter()
+            .chain(DELAYS)
+            .chain(OTHERS);
+        let mut asked = tokio::task::JoinSet::new();
+        for name in names {
+            let mut command = show(programs, &options.pgdata, &options.postgres_options, name);
+            asked.spawn(async move { output(&mut command).await.map(|value| (name, value)) });
+        }
+        let values: Result<_> = asked.join_all().await.into_iter().collect();
+        let configured = Configured(values?);
+        if configured.get("fsync") == "off" {
+            return refuse(
+                "PostgreSQL has fsync = off, so a power failure could lose acknowledged commits; \
+                 remove this setting",
+            );
+        }
+        Ok(configured)
+    }
+
+    pub(crate) fn get(&self, name: &str) -> &str {
+        &self.0[name]
+    }
+
+    /// The settings that must be higher than configured for this data directory.
+    pub(crate) fn raised(&self, control: &ControlData) -> Vec<(&'static str, String)> {
+        let needed = AT_LEAST.map(|(name, label, least)| (name, control.number(label).max(least)));
+        let is_higher = |(name, value): &(&str, u64)| self.get(name).parse().ok() < Some(*value);
+        needed
+            .into_iter()
+            .filter(is_higher)
+            .map(|(name, it)| (name, it.to_string()))
+            .collect()
+    }
+
+    /// What every start needs, also that of an abandoned server.
+    pub(crate) fn attached(&self, options: &Options) -> Vec<(&'static str, String)> {
+        let socket = options.data_dir.join(pgraft_client::socket::NAME);
+        vec![
+            (PRELOAD, with_pgraft(self.get(PRELOAD))),
+            ("pgraft.node_socket", socket.display().to_string()),
+        ]
+    }
+
+    /// What a start in the cluster needs, but for the names of the gate.
+    pub(crate) fn for_cluster(&self, options: &Options) -> Result<Vec<(&'static str, String)>> {
+        let mut all = self.attached(options);
+        all.extend(FIXED.map(|(name, value)| (name, value.to_owned())));
+        let (_, disk_bytes) = files::space(&options.pgdata.join("pg_wal"))?;
+        let mut instead_of = |name: &'static str, unwanted: &[&str], value: String| {
+            all.extend(unwanted.contains(&self.get(name)).then_some((name, value)));
+        };
+        instead_of("wal_level", &["minimal"], "replica".to_owned());
+        // A rewind reads the WAL since the last checkpoint that both servers have.
+        instead_of("wal_keep_size", &["0"], "128MB".to_owned());
+        let megabytes = ((disk_bytes / 4) >> 20).clamp(1, 1 << 30);
+        instead_of("max_slot_wal_keep_size", &["-1"], format!("{megabytes}MB"));
+        // A takeover waits for the replay, and so for queries that delay it.
+        for name in DELAYS {
+            instead_of(name, &["30000", "-1"], "1s".to_owned());
+        }
+        Ok(all)
+    }
+}
+
+fn show(
+    programs: &Programs,
+    pgdata: &Path,
+    options: &[OsString],
+    name: &str,
+) -> tokio::process::Command {
+    let mut command = programs.command("postgres");
+    command.args(["-C", name, "-D"]);
+    match major_of(pgdata) {
+        Some(_) => command.arg(pgdata),
+        None => command.args(["/", "-c", "config_file=/dev/null"]),
+    };
+    command.args(options);
+    command
+}
+
+fn with_pgraft(libraries: &str) -> String {
+    let is_ours =
+        |one: &str| Path::new(one.trim().trim_matches('"')).file_stem() == Some("pgraft".as_ref());
+    match libraries.trim() {
+        "" => "pgraft".to_owned(),
+        all if all.split(',').any(is_ours) => all.to_owned(),
+        all => format!("{all}, pgraft"),
+    }
+}
+
+/// Makes the configuration files load the extension, which refuses a start without `pgraft run`.
+pub(crate) async fn preload_always(programs: &Programs, pgdata: &Path) -> Result<()> {
+    for name in ["postgresql.conf", "postgresql.auto.conf"] {
+        // This fails if the files are in another folder. They then belong to the operator.
+        let Ok(libraries) = output(&mut show(programs, pgdata, &[], PRELOAD)).await else {
+            break;
+        };
+        let (wanted, path) = (with_pgraft(&libraries), pgdata.join(name));
+        if wanted == libraries.trim() {
+            break;
+        }
+        let wanted = wanted.replace('\\', "\\\\").replace('\'', "''");
+        let line = format!("\n{PRELOAD} = '{wanted}' # added by pgraft run\n");
+        let file = File::options().append(true).open(&path);
+        file.and_then(|mut file| file.write_all(line.as_bytes()))
+            .at(&path)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_library_is_added_once() {
+        assert_eq!(with_pgraft(" "), "pgraft");
+        assert_eq!(
+            with_pgraft("pgraft_other,auto_explain"),
+            "pgraft_other,auto_explain, pgraft"
+        );
+        for has_it in ["pgraft", "a, \"pgraft\" ,b", "$libdir/pgraft.so"] {
+            assert_eq!(with_pgraft(has_it), has_it);
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! The timelines in `pg_wal`: reads their history, removes unused ones, and makes PostgreSQL choose
+//! the number that the state machine has given out.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use pgraft_failover::Position;
+use pgraft_supervisor::Wal;
+
+use super::programs::ControlData;
+use crate::files;
+use crate::trouble::Result;
+
+const RECORD_HEADER: usize = 24;
+/// The place of the checksum in the header of a record.
+const RECORD_CHECKSUM: usize = 20;
+/// The first record of a timeline marks the end of recovery, and is much shorter.
+const FIRST_RECORD_MAX: usize = 4096;
+/// The header of the first page of a segment, and that of the other pages.
+pub(crate) const PAGE_HEADERS: (u64, u64) = (40, 24);
+
+/// The folder `pg_wal` of a data directory.
+pub(crate) struct Timelines(PathBuf);
+
+impl Timelines {
+    pub(crate) fn of(pgdata: &Path) -> Timelines {
+        Timelines(pgdata.join("pg_wal"))
+    }
+
+    fn history_file(&self, timeline: u32) -> PathBuf {
+        self.0.join(format!("{timeline:08X}.history"))
+    }
+
+    /// Where each ancestor of a timeline ends.
+    fn history(&self, timeline: u32) -> Vec<Position> {
+        let text = fs::read(self.history_file(timeline)).unwrap_or_default();
+        let ancestor = |line: &str| {
+            let mut words = line.split_whitespace();
+            Some(Position {
+                timeline: words.next()?.parse().ok()?,
+                lsn: parse_lsn(words.next()?)?,
+            })
+        };
+        String::from_utf8_lossy(&text)
+            .lines()
+            .filter_map(ancestor)
+            .collect()
+    }
+
+    /// The WAL that ends at this position.
+    pub(crate) fn wal(&self, end: Position) -> Wal {
+        Wal(self
+            .history(end.timeline)
+            .into_iter()
+            .chain([end])
+            .collect())
+    }
+
+    /// The highest timeline that has a file.
+    pub(crate) fn newest(&self) -> Result<u32> {
+        Ok(files::names(&self.0)?
+            .iter()
+            .filter_map(|it| timeline_of(it))
+            .max()
+            .unwrap_or(1))
+    }
+
+    /// The newest timeline, if it has no record here. Its files would keep a standby from starting,
+    /// from following another timeline, or from reaching the end of its WAL.
+    pub(crate) fn unused(&self, control: &ControlData) -> Result<Option<u32>> {
+        let sizes = (
+            control.number("Bytes per WAL segment"),
+            control.number("WAL block size"),
+        );
+        let newest = self.newest()?;
+        Ok((newest > control.timeline() && !self.has_record(newest, sizes)).then_some(newest))
+    }
+
+    /// Removes the files of unused timelines. PostgreSQL must not run.
+    pub(crate) fn clean(&self, control: &ControlData) -> Result<()> {
+        while let Some(unused) = self.unused(control)? {
+            tracing::info!("removing the files of timeline {unused}, which has no record here");
+            for folder in [self.0.join("archive_status"), self.0.clone()] {
+                let names = files::names(&folder)?;
+                let names = names
+                    .iter()
+                    .filter(|name| timeline_of(name) == Some(unused));
+                names
+                    .into_iter()
+                    .try_for_each(|name| files::remove(&folder.join(name)))?;
+            }
+            files::sync(&self.0)?;
+        }
+        Ok(())
+    }
+
+    /// Makes a promotion from timeline `from` begin timeline `to`. PostgreSQL takes the first number
+    /// that has no history file.
+    pub(crate) fn skip(&self, from: u32, to: u32) -> Result<()> {
+        let missing = (from + 1..to)
+            .map(|it| self.history_file(it))
+            .filter(|it| !it.exists());
+        // An empty file would never be archived.
+        let comment = "# This timeline was given to another server.\n";
+        missing
+            .into_iter()
+            .try_for_each(|file| files::write(&file, comment))
+    }
+
+    /// Whether the first record of a timeline is complete. `sizes` are those of segment and page.
+    fn has_record(&self, timeline: u32, sizes: (u64, u64)) -> bool {
+        let checked = || {
+            let start = self.history(timeline).last()?.lsn;
+            let length = self.read(timeline, start, 4, sizes)?;
+            let length = u32::from_ne_bytes(length.try_into().ok()?) as usize;
+            let length =
+                Some(length).filter(|it| (RECORD_HEADER..=FIRST_RECORD_MAX).contains(it))?;
+            let record = self.read(timeline, start, length, sizes)?;
+            let (header, data) = record.split_at(RECORD_HEADER);
+            let (fields, stored) = header.split_at(RECORD_CHECKSUM);
+            Some(crc32c::crc32c_append(crc32c::crc32c(data), fields).to_ne_bytes() == stored)
+        };
+        checked() == Some(true)
+    }
+
+    /// Bytes of the WAL without the headers of its pages; `None` if they have not been written.
+    fn read(
+        &self,
+        timeline: u32,
+        mut at: u64,
+        length: usize,
+        sizes: (u64, u64),
+    ) -> Option<Vec<u8>> {
+        let ((segment_bytes, page_bytes), mut bytes) = (sizes, Vec::new());
+        while bytes.len() < length {
+            let start = at - at.checked_rem(page_bytes)?;
+            let (high, low) = (
+                start >> 32,
+                (start & 0xffff_ffff).checked_div(segment_bytes)?,
+            );
+            let file =
+                File::open(self.0.join(format!("{timeline:08X}{high:08X}{low:08X}"))).ok()?;
+            let mut page = vec![0; usize::try_from(page_bytes).ok()?];
+            file.read_exact_at(&mut page, start % segment_bytes).ok()?;
+            // A file that is used again still has the pages of its earlier place.
+            if page.get(8..16)? != start.to_ne_bytes() {
+                return None;
+            }
+            let header = if start % segment_bytes == 0 {
+                PAGE_HEADERS.0
+            } else {
+                PAGE_HEADERS.1
+            };
+            bytes.extend(&page[usize::try_from((at - start).max(header)).ok()?..]);
+            at = start + page_bytes;
+        }
+        bytes.truncate(length);
+        Some(bytes)
+    }
+}
+
+/// The timeline in the name of a segment or history file, or of their marks for the archiver.
+fn timeline_of(name: &str) -> Option<u32> {
+    let (stem, rest) = name.split_once('.').unwrap_or((name, ""));
+    let is_ours = stem.len() == 24 || (stem.len() == 8 && rest.starts_with("history"));
+    let is_hex = stem.bytes().all(|byte| byte.is_ascii_hexdigit());
+    u32::from_str_radix(stem.get(..8).filter(|_| is_ours && is_hex)?, 16).ok()
+}
+
+pub(crate) fn parse_lsn(text: &str) -> Option<u64> {
+    let (high, low) = text.split_once('/')?;
+    let half = |text| u32::from_str_radix(text, 16).ok().map(u64::from);
+    Some(half(high)? << 32 | half(low)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SIZES: (u64, u64) = (1 << 20, 8192);
+
+    /// Timeline 3 begins at `start`, with a record of 50 bytes of which `written` have arrived.
+    fn has_record(start: u64, written: usize) -> bool {
+        let folder = tempfile::tempdir().unwrap();
+        let timelines = Timelines(folder.path().to_owned());
+        fs::write(
+            timelines.history_file(3),
+            format!("1\t0/40\twhy\n\n2\t0/{start:X}\t\n"),
+        )
+        .unwrap();
+        let mut record = [7; 50];
+        record[..4].copy_from_slice(&50_u32.to_ne_bytes());
+        let checksum = crc32c::crc32c(&[&record[24..], &record[..20]].concat());
+        record[20..24].copy_from_slice(&checksum.to_ne_bytes());
+        let mut wal = vec![0; 2 << 20];
+        for (number, page) in wal.chunks_mut(8192).enumerate() {
+            page[8..16].copy_from_slice(&(number as u64 * 8192).to_ne_bytes());
+        }
+        let places = (start..).filter(|at| at % SIZES.0 >= 40 && at % SIZES.1 >= 24);
+        for (at, byte) in places.zip(&record[..written]) {
+            wal[at as usize] = *byte;
+        }
+        for (number, segment) in wal.chunks(1 << 20).enumerate() {
+            fs::write(
+                folder.path().join(format!("00000003{number:016X}")),
+                segment,
+            )
+            .unwrap();
+        }
+        assert_eq!(timelines.newest(), Ok(3));
+        timelines.has_record(3, SIZES)
+    }
+
+    #[test]
+    fn only_a_whole_record_counts_also_across_pages_and_segments() {
+        for start in [96, 8192 - 8, 8192, (1 << 20) - 16, 1 << 20] {
+            assert_eq!(
+                [0, 49, 50].map(|written| has_record(start, written)),
+                [false, false, true]
+            );
+        }
+    }
+
+    #[test]
+    fn skipped_timelines_have_no_history_and_replace_no_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let timelines = Timelines(folder.path().to_owned());
+        fs::write(timelines.history_file(3), "1\tA/10\t\n").unwrap();
+        timelines.skip(1, 5).unwrap();
+        assert_eq!(timelines.newest(), Ok(4));
+        assert_eq!(
+            timelines.history(3),
+            [Position {
+                timeline: 1,
+                lsn: 0xA_0000_0010
+            }]
+        );
+        assert!(timelines.history(4).is_empty() && !timelines.has_record(4, SIZES));
+    }
+}

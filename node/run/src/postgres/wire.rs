@@ -1,0 +1,256 @@
+//! As much of PostgreSQL's protocol as the gate needs: logging in, simple queries, and the positions
+//! in a stream of WAL.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+
+use crate::trouble::{At, Result, passing};
+
+const PROTOCOL: u32 = 3 << 16;
+/// The longest message that is read as a whole.
+const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// How much of a message a [`Scanner`] keeps.
+const HEAD_BYTES: usize = 128;
+/// The message `AuthenticationOk`.
+pub(crate) const LOGGED_IN: &[u8] = b"R\0\0\0\x08\0\0\0\0";
+
+/// The parameters of a connection, such as `user` and `replication`.
+pub(crate) type Parameters = BTreeMap<String, String>;
+
+pub(crate) fn parameters(pairs: &[(&str, &str)]) -> Parameters {
+    pairs
+        .iter()
+        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+        .collect()
+}
+
+/// A message with its type and length.
+pub(crate) fn message(kind: u8, body: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(body.len() + 4).expect("our messages are short");
+    [&[kind][..], &length.to_be_bytes(), body].concat()
+}
+
+async fn read_body(stream: &mut UnixStream) -> Result<Vec<u8>> {
+    let length = (stream.read_u32().await? as usize).wrapping_sub(4);
+    if length > MESSAGE_BYTES_MAX {
+        return passing("a message is not in PostgreSQL's protocol");
+    }
+    let mut body = vec![0; length];
+    stream.read_exact(&mut body).await?;
+    Ok(body)
+}
+
+/// Reads the first message of a client.
+pub(crate) async fn read_startup(client: &mut UnixStream) -> Result<Parameters> {
+    let body = read_body(client).await?;
+    let texts = String::from_utf8_lossy(body.get(4..).unwrap_or_default());
+    let texts: Vec<&str> = texts.split('\0').collect();
+    let pairs = texts.chunks_exact(2).take_while(|pair| !pair[0].is_empty());
+    Ok(pairs
+        .map(|pair| (pair[0].to_owned(), pair[1].to_owned()))
+        .collect())
+}
+
+/// Logs in without a password. What the server sends after [`LOGGED_IN`] has not been read.
+pub(crate) async fn log_in(socket: &Path, parameters: &Parameters) -> Result<UnixStream> {
+    let mut stream = UnixStream::connect(socket).await.at(socket)?;
+    let texts: String = parameters
+        .iter()
+        .map(|(name, it)| format!("{name}\0{it}\0"))
+        .collect();
+    let body = [&PROTOCOL.to_be_bytes(), texts.as_bytes(), b"\0"].concat();
+    stream.write_all(&message(0, &body)[1..]).await?;
+    match (stream.read_u8().await?, read_body(&mut stream).await?) {
+        (b'R', method) if method == [0; 4] => Ok(stream),
+        (b'E', error) => passing(field(&error, b'M')),
+        _ => passing("PostgreSQL asks for a password"),
+    }
+}
+
+/// Whether the server reacts to a new connection. This leaves nothing in its log.
+pub(crate) async fn reacts(socket: &Path) -> Result<()> {
+    const ENCRYPTION_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+    let mut stream = UnixStream::connect(socket).await?;
+    stream.write_all(&ENCRYPTION_REQUEST).await?;
+    Ok(stream.read_u8().await.map(drop)?)
+}
+
+/// Reads until the server is ready for a query. Returns the texts of the last row.
+pub(crate) async fn read_result(stream: &mut UnixStream) -> Result<Vec<String>> {
+    let mut row = Vec::new();
+    loop {
+        match (stream.read_u8().await?, read_body(stream).await?) {
+            (b'Z', _) => return Ok(row),
+            (b'E', error) => return passing(field(&error, b'M')),
+            (b'D', body) => row = columns(body.get(2..).unwrap_or_default()),
+            _ => {}
+        }
+    }
+}
+
+pub(crate) async fn send_query(stream: &mut UnixStream, text: &str) -> Result<()> {
+    Ok(stream
+        .write_all(&message(b'Q', format!("{text}\0").as_bytes()))
+        .await?)
+}
+
+pub(crate) async fn query(stream: &mut UnixStream, text: &str) -> Result<Vec<String>> {
+    send_query(stream, text).await?;
+    read_result(stream).await
+}
+
+/// Without this message, the server would log the end of the connection.
+pub(crate) async fn close(mut stream: UnixStream) {
+    let _closed_already = stream.write_all(&message(b'X', b"")).await;
+}
+
+fn columns(mut rest: &[u8]) -> Vec<String> {
+    let mut texts = Vec::new();
+    while let Some((length, after)) = rest.split_first_chunk() {
+        let length = usize::try_from(i32::from_be_bytes(*length)).unwrap_or(0);
+        let (text, after) = after.split_at(length.min(after.len()));
+        texts.push(String::from_utf8_lossy(text).into_owned());
+        rest = after;
+    }
+    texts
+}
+
+/// A field of an error message: `M` is the text, and `C` the SQLSTATE.
+pub(crate) fn field(error: &[u8], kind: u8) -> String {
+    let found = error
+        .split(|byte| *byte == 0)
+        .find_map(|it| it.strip_prefix(&[kind]));
+    String::from_utf8_lossy(found.unwrap_or_default()).into_owned()
+}
+
+/// The number at this place of a message.
+pub(crate) fn number_at(body: &[u8], at: usize) -> Option<u64> {
+    Some(u64::from_be_bytes(*body.get(at..)?.first_chunk()?))
+}
+
+/// The message with which a standby reports its progress.
+pub(crate) fn progress_message(flushed: u64, applied: u64) -> Vec<u8> {
+    let numbers = [flushed, flushed, applied, 0].map(u64::to_be_bytes);
+    message(b'd', &[b"r", numbers.as_flattened(), &[0]].concat())
+}
+
+/// Finds the messages in a stream of bytes that arrives in pieces of any size.
+#[derive(Default)]
+pub(crate) struct Scanner {
+    /// The type and length of the present message, and the beginning of its body.
+    head: Vec<u8>,
+    /// The bytes of its body that have not arrived.
+    missing: usize,
+}
+
+impl Scanner {
+    /// Calls `found` with the type and the beginning of each message that ends in this piece.
+    pub(crate) fn scan(&mut self, mut piece: &[u8], mut found: impl FnMut(u8, &[u8])) {
+        while !piece.is_empty() {
+            let is_in_header = self.head.len() < 5;
+            let wanted = if is_in_header {
+                5 - self.head.len()
+            } else {
+                self.missing
+            };
+            let (taken, rest) = piece.split_at(wanted.min(piece.len()));
+            piece = rest;
+            self.head
+                .extend_from_slice(&taken[..taken.len().min(HEAD_BYTES - self.head.len())]);
+            let Some(([kind, length @ ..], body)) = self.head.split_first_chunk::<5>() else {
+                return;
+            };
+            self.missing = match is_in_header {
+                true => (u32::from_be_bytes(*length) as usize).saturating_sub(4),
+                false => self.missing - taken.len(),
+            };
+            if self.missing == 0 {
+                found(*kind, body);
+                self.head.clear();
+            }
+        }
+    }
+}
+
+/// What a standby reports about the timeline that it has asked for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Progress {
+    pub(crate) timeline: u32,
+    pub(crate) flushed: u64,
+    pub(crate) applied: u64,
+}
+
+/// Reads what a WAL receiver sends.
+#[derive(Default)]
+pub(crate) struct Receiver {
+    scanner: Scanner,
+    timeline: u32,
+}
+
+impl Receiver {
+    /// The last report in this piece.
+    pub(crate) fn scan(&mut self, piece: &[u8]) -> Option<Progress> {
+        let mut last = None;
+        self.scanner.scan(piece, |kind, body| match (kind, body) {
+            (b'Q', text) => {
+                let text = String::from_utf8_lossy(text);
+                let number = text.trim_end_matches('\0').rsplit_once(" TIMELINE ");
+                self.timeline = number
+                    .and_then(|(_, number)| number.parse().ok())
+                    .unwrap_or(0);
+            }
+            (b'd', [b'r', ..]) => {
+                if let (Some(flushed), Some(applied)) = (number_at(body, 9), number_at(body, 17)) {
+                    last = Some(Progress {
+                        timeline: self.timeline,
+                        flushed,
+                        applied,
+                    });
+                }
+            }
+            _ => {}
+        });
+        last
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_have_the_timeline_of_their_stream_however_the_bytes_are_cut() {
+        let start = |n| {
+            message(
+                b'Q',
+                format!("START_REPLICATION 0/0 TIMELINE {n}\0").as_bytes(),
+            )
+        };
+        // The long message contains the bytes of a report, which must not count.
+        let long = message(
+            b'd',
+            &[b"h".to_vec(), progress_message(9, 9).repeat(20)].concat(),
+        );
+        let end = message(b'c', b"");
+        let parts = [
+            start(2),
+            progress_message(5, 4),
+            long,
+            end,
+            start(3),
+            progress_message(8, 5),
+        ];
+        let expected = [(2, 5, 4), (3, 8, 5)];
+        for size in 1..60 {
+            let (mut receiver, bytes) = (Receiver::default(), parts.concat());
+            let found = bytes.chunks(size).filter_map(|piece| receiver.scan(piece));
+            let found: Vec<_> = found
+                .map(|it| (it.timeline, it.flushed, it.applied))
+                .collect();
+            assert_eq!(found, expected, "pieces of {size} bytes");
+        }
+    }
+}

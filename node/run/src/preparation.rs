@@ -1,0 +1,145 @@
+//! Checks everything that can be checked without the cluster, and only then creates files.
+
+use std::fs::{self, File};
+use std::os::fd::{AsFd, IntoRawFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use pgraft_client::socket::resolved;
+use pgraft_run_types::control::{self, FOLDER};
+use pgraft_run_types::fence::Fence;
+use pgraft_tls::Tls;
+use rustix::fs::MemfdFlags;
+use tokio::net::{TcpListener, UnixListener, lookup_host};
+
+use crate::gate::{self, Entrances};
+use crate::notes::{Condition, Notebook};
+use crate::options::Options;
+use crate::postgres::programs::Programs;
+use crate::postgres::settings::Configured;
+use crate::server::{Server, Surroundings};
+use crate::trouble::{At, Result, Trouble, refuse};
+use crate::{files, life};
+
+/// The longest path of a folder whose sockets fit into an address.
+const FOLDER_BYTES_MAX: usize = 80;
+
+pub(crate) struct Listeners {
+    pub(crate) gate: Entrances,
+    pub(crate) control: UnixListener,
+}
+
+pub(crate) async fn prepare(mut options: Options) -> Result<(Rc<Server>, Listeners)> {
+    options.pgdata = resolved(&options.pgdata);
+    check_folders(&options)?;
+    let tls = options.certificates.clone().map(Tls::load).transpose();
+    let tls = tls.map_err(|error| Trouble::Final(error.to_string()))?;
+    if tls.is_none() {
+        check_loopback(&options.gate_address).await?;
+        check_loopback(&options.advertised_gate_address).await?;
+    }
+    let programs = Programs::find(options.bindir.as_deref(), &options.pgdata).await?;
+    let folder = options.data_dir.join(FOLDER);
+    let notebook = Notebook::read(&folder)?;
+    if notebook.notes().condition != Condition::Ruined {
+        life::start::check_contents(&options.pgdata)?;
+        Configured::read(&programs, &options).await?;
+    }
+    life::start::wait_until_unused(&options.pgdata).await?;
+    let address = &options.gate_address;
+    let network = TcpListener::bind(address).await.or_else(|error| {
+        refuse(format!(
+            "the gate cannot listen at {address}: {error}; set --gate-address"
+        ))
+    })?;
+
+    files::private_folder(&folder.join(gate::FOLDER))?;
+    let sockets = plain_path(&folder)?;
+    let control = control::socket_in(&options.data_dir);
+    let control = listen(&sockets.join(control.file_name().unwrap_or_default()))?;
+    let local = |port| listen(&sockets.join(gate::FOLDER).join(format!(".s.PGSQL.{port}")));
+    let (receiver, tools) = (local(gate::RECEIVER_PORT)?, local(gate::TOOL_PORT)?);
+    let memory = rustix::fs::memfd_create("pgraft-fence", MemfdFlags::CLOEXEC);
+    let memory = File::from(memory.map_err(std::io::Error::from)?);
+    memory.set_len(size_of::<Fence>() as u64)?;
+    let (fence, memory) = (Fence::map(memory.as_fd())?, memory.into());
+    let server = Server::new(
+        Surroundings {
+            options,
+            programs,
+            sockets,
+            fence,
+            memory,
+        },
+        notebook,
+    );
+    server.change(|state| state.tls = tls);
+    Ok((
+        Rc::new(server),
+        Listeners {
+            gate: Entrances {
+                network,
+                receiver,
+                tools,
+            },
+            control,
+        },
+    ))
+}
+
+fn check_folders(
+    Options {
+        data_dir, pgdata, ..
+    }: &Options,
+) -> Result<()> {
+    let user = rustix::process::geteuid();
+    if user.is_root() {
+        return refuse("PostgreSQL does not run as root; start pgraft run as the user postgres");
+    }
+    if resolved(data_dir).starts_with(pgdata) {
+        return refuse(format!(
+            "--data-dir {} lies inside --pgdata {}, where a rewind or a copy would replace it; \
+             choose a folder outside",
+            data_dir.display(),
+            pgdata.display()
+        ));
+    }
+    match fs::metadata(pgdata) {
+        Ok(found) if !found.is_dir() || found.uid() != user.as_raw() => refuse(format!(
+            "--pgdata {} is no folder of the user who starts pgraft run; start it as the owner",
+            pgdata.display()
+        )),
+        _ => Ok(()),
+    }
+}
+
+async fn check_loopback(address: &str) -> Result<()> {
+    if lookup_host(address)
+        .await
+        .is_ok_and(|mut all| all.all(|it| it.ip().is_loopback()))
+    {
+        return Ok(());
+    }
+    refuse(format!(
+        "the gate at {address} gives access to the whole database, so it needs certificates \
+         unless all addresses are loopback; make them with `pgraft cert`, and set cert_file, \
+         key_file and trusted_ca_file"
+    ))
+}
+
+/// A path of this folder that is short, and needs no quotes in PostgreSQL's settings.
+fn plain_path(folder: &Path) -> Result<PathBuf> {
+    let bytes = folder.as_os_str().as_encoded_bytes();
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._-".contains(byte);
+    if bytes.len() <= FOLDER_BYTES_MAX && bytes.iter().all(is_plain) {
+        return Ok(folder.to_owned());
+    }
+    let open_for_good = File::open(folder).at(folder)?.into_raw_fd();
+    Ok(format!("/proc/{}/fd/{open_for_good}", std::process::id()).into())
+}
+
+fn listen(path: &Path) -> Result<UnixListener> {
+    files::remove(path)?;
+    UnixListener::bind(path).at(path)
+}

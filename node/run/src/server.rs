@@ -1,0 +1,365 @@
+//! The state that all tasks share. It gives the inputs to the supervisor, and applies the effects
+//! before anything else can happen.
+
+use std::cell::{Cell, Ref, RefCell};
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use pgraft_failover::{Cluster, Position, ServerId};
+use pgraft_run_types::control::Role;
+use pgraft_run_types::fence::{Fence, now_ns};
+use pgraft_supervisor::{Answer, Config, Effects, Gate, Input, Start, Supervisor, Task, Wal};
+use pgraft_tls::Tls;
+use tokio::sync::watch;
+
+use crate::machine::Node;
+use crate::notes::{Notebook, Notes};
+use crate::options::Options;
+use crate::postgres::process::Process;
+use crate::postgres::programs::Programs;
+use crate::trouble::{Result, Trouble};
+
+pub(crate) const NS_PER_MS: u64 = 1_000_000;
+/// A pause of this process counts as no more silence than this. So a standby that wakes up reads its
+/// pulses before it leaves, and a stall of all servers causes no takeover.
+const SILENCE_STEP_MS_MAX: u32 = 250;
+/// A primary whose disk or PostgreSQL has not answered for this time lets the standbys take over.
+const SICK_AFTER_NS: u64 = 10_000 * NS_PER_MS;
+
+/// What does not change.
+pub(crate) struct Surroundings {
+    pub(crate) options: Options,
+    pub(crate) programs: Programs,
+    /// The folder of the Unix sockets.
+    pub(crate) sockets: PathBuf,
+    pub(crate) fence: &'static Fence,
+    pub(crate) memory: OwnedFd,
+}
+
+pub(crate) struct Server {
+    surroundings: Surroundings,
+    pub(crate) node: Node,
+    /// The name of the connection that is PostgreSQL's only synchronous standby.
+    pub(crate) counter_name: String,
+    /// The positions that this connection reports as flushed and as applied.
+    pub(crate) confirmed: watch::Sender<(u64, u64)>,
+    /// Held while slots are created or dropped.
+    pub(crate) slots: tokio::sync::Mutex<()>,
+    pub(crate) notebook: Arc<Mutex<Notebook>>,
+    /// A copy that never waits for the disk.
+    notes: Cell<Notes>,
+    state: RefCell<State>,
+    changed: watch::Sender<()>,
+}
+
+impl std::ops::Deref for Server {
+    type Target = Surroundings;
+
+    fn deref(&self) -> &Surroundings {
+        &self.surroundings
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct State {
+    /// The id of the node, once it is known.
+    pub(crate) id: Option<ServerId>,
+    /// The state of the machine, and the index of the log at which it was read.
+    pub(crate) cluster: Option<Cluster>,
+    pub(crate) index: u64,
+    pub(crate) tls: Option<Tls>,
+    pub(crate) process: Option<Rc<Process>>,
+    /// The database role with which logging in has worked.
+    pub(crate) user: Option<String>,
+    /// The PostgreSQL server whose WAL receiver waits at the gate.
+    pub(crate) receiver_of: Option<u32>,
+    /// The role, unless the gate tells it.
+    pub(crate) activity: Option<Role>,
+    /// For the status: what this server waits for, or what has failed.
+    pub(crate) note: String,
+    /// The bytes that tools have fetched through the gate.
+    pub(crate) fetched: u64,
+    /// The end of the primary's WAL in its last pulse, and the time of that pulse.
+    pub(crate) last_pulse: Option<(Position, u64)>,
+    pub(crate) is_ending: bool,
+    pub(crate) present: Present,
+}
+
+/// What is forgotten when a run of PostgreSQL ends.
+#[derive(Default)]
+pub(crate) struct Present {
+    pub(crate) supervisor: Option<Supervisor>,
+    /// The time up to which the supervisor knows that it has passed.
+    time_ns: u64,
+    pub(crate) gate: Gate,
+    pub(crate) task: Option<Task>,
+    /// Ends the run.
+    pub(crate) trouble: Option<Trouble>,
+    /// A standby serves clients from the moment at which it first follows.
+    pub(crate) has_followed: bool,
+    /// Whether this standby's last answer said that it has caught up.
+    pub(crate) caught_up: bool,
+    /// The WAL when it was last read with a closed gate.
+    pub(crate) wal: Wal,
+    /// The end of the flushed WAL. No confirmation in this run was for a later position.
+    pub(crate) flushed: Position,
+    pub(crate) replayed: u64,
+    /// How often in a row the primary did not have the WAL that this standby needs.
+    pub(crate) wal_was_missing: u32,
+    /// On the primary: when its disk and its PostgreSQL have last answered.
+    pub(crate) healthy_ns: [u64; 2],
+    pub(crate) followers: BTreeMap<ServerId, Follower>,
+}
+
+/// What the primary knows about a standby.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Follower {
+    /// Identifies the connection of its WAL receiver.
+    pub(crate) stream: Option<u64>,
+    pub(crate) answered_ns: u64,
+    pub(crate) caught_up: bool,
+    pub(crate) flushed: u64,
+    pub(crate) applied: u64,
+}
+
+impl State {
+    pub(crate) fn leads(&self) -> bool {
+        matches!(self.present.gate, Gate::Lead { .. })
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.activity == Some(Role::Stopping)
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.cluster.as_ref().map_or(0, |cluster| cluster.epoch)
+    }
+
+    pub(crate) fn failover_after(&self) -> Duration {
+        Duration::from_millis(
+            self.cluster
+                .as_ref()
+                .map_or(2_000, |it| it.failover_after_ms)
+                .into(),
+        )
+    }
+
+    pub(crate) fn name_of(&self, id: ServerId) -> String {
+        let member = self
+            .cluster
+            .as_ref()
+            .and_then(|cluster| cluster.members.get(&id));
+        member.map_or_else(|| format!("server {id}"), |member| member.name.clone())
+    }
+
+    /// What keeps this primary from working, if anything. It then sends no pulses, and no commands.
+    pub(crate) fn sickness(&self) -> Option<&'static str> {
+        let texts = [
+            "the disk of the WAL does not answer",
+            "PostgreSQL does not answer",
+        ];
+        let mut probes = self.present.healthy_ns.into_iter().zip(texts);
+        let failed = probes.find(|(at_ns, _)| now_ns() - at_ns > SICK_AFTER_NS);
+        failed.filter(|_| self.leads()).map(|(_, text)| text)
+    }
+}
+
+impl Server {
+    pub(crate) fn new(surroundings: Surroundings, notebook: Notebook) -> Server {
+        Server {
+            node: Node::in_folder(&surroundings.options.data_dir),
+            surroundings,
+            counter_name: format!("pgraft_{:016x}", crate::random()),
+            confirmed: watch::Sender::default(),
+            slots: tokio::sync::Mutex::default(),
+            notes: Cell::new(notebook.notes()),
+            notebook: Arc::new(Mutex::new(notebook)),
+            state: RefCell::default(),
+            changed: watch::Sender::default(),
+        }
+    }
+
+    /// The result must be dropped before the next `await`.
+    pub(crate) fn state(&self) -> Ref<'_, State> {
+        self.state.borrow()
+    }
+
+    /// Changes the state, and wakes all that wait in [`Server::until`].
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        self.changed.send_replace(());
+        self.change_quietly(change)
+    }
+
+    /// For what happens at each commit. The others notice it at the next tick.
+    pub(crate) fn change_quietly<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        change(&mut self.state.borrow_mut())
+    }
+
+    /// Waits for a result of `check`, which is called after each change and each tick.
+    pub(crate) async fn until<T>(&self, check: impl Fn(&State) -> Option<T>) -> T {
+        let mut changed = self.changed.subscribe();
+        loop {
+            if let Some(result) = check(&self.state()) {
+                return result;
+            }
+            let _never_closed = changed.changed().await;
+        }
+    }
+
+    pub(crate) async fn when(&self, check: impl Fn(&State) -> bool) {
+        self.until(|state| check(state).then_some(())).await;
+    }
+
+    /// Whether the condition came true within the limit.
+    pub(crate) async fn within(&self, limit: Duration, check: impl Fn(&State) -> bool) -> bool {
+        tokio::time::timeout(limit, self.when(check)).await.is_ok()
+    }
+
+    pub(crate) fn process(&self) -> Option<Rc<Process>> {
+        self.state().process.clone()
+    }
+
+    pub(crate) fn notes(&self) -> Notes {
+        self.notes.get()
+    }
+
+    /// Waits for the disk, so this is for rare events.
+    pub(crate) fn with_notebook(
+        &self,
+        work: impl FnOnce(&mut Notebook) -> Result<()>,
+    ) -> Result<()> {
+        let mut notebook = self.notebook.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = work(&mut notebook);
+        self.notes.set(notebook.notes());
+        result
+    }
+
+    pub(crate) fn change_notes(&self, change: impl FnOnce(&mut Notes)) -> Result<()> {
+        self.with_notebook(|notebook| notebook.change(change))
+    }
+
+    /// Shows a text in the status, and logs it if it is new.
+    pub(crate) fn tell(&self, note: impl Into<String>) {
+        let note = note.into();
+        if !note.is_empty() && self.state().note != note {
+            tracing::info!("{note}");
+        }
+        self.change_quietly(|state| state.note = note);
+    }
+
+    /// Ends the present run of PostgreSQL.
+    pub(crate) fn interrupt(&self, trouble: Trouble) {
+        self.change(|state| state.present.trouble = state.present.trouble.take().or(Some(trouble)));
+    }
+
+    pub(crate) fn begin_run(&self, config: Config, start: Start) {
+        let (supervisor, effects) = Supervisor::start(config, start);
+        self.change(|state| {
+            (state.present.supervisor, state.present.time_ns) = (Some(supervisor), now_ns());
+        });
+        self.apply(effects);
+    }
+
+    /// Closes fence and gate, and forgets the supervisor.
+    pub(crate) fn end_run(&self) {
+        self.fence.open_until(0);
+        self.confirmed.send_replace((0, 0));
+        self.change(|state| state.present = Present::default());
+    }
+
+    /// Gives the supervisor the time that has passed.
+    pub(crate) fn pass_time(&self) {
+        let (ms, limit) = self.change_quietly(|state| {
+            let ms = (now_ns() - state.present.time_ns) / NS_PER_MS;
+            state.present.time_ns += ms * NS_PER_MS;
+            (
+                ms,
+                if state.leads() {
+                    u32::MAX
+                } else {
+                    SILENCE_STEP_MS_MAX
+                },
+            )
+        });
+        if ms > 0 {
+            self.step_now(Input::Elapsed(
+                u32::try_from(ms).unwrap_or(limit).min(limit),
+            ));
+        }
+    }
+
+    /// Gives the supervisor the time that has passed, and then an input.
+    pub(crate) fn step(&self, input: Input) -> Option<Answer> {
+        self.pass_time();
+        self.step_now(input)
+    }
+
+    /// For an input that was measured after [`Server::pass_time`].
+    pub(crate) fn step_now(&self, input: Input) -> Option<Answer> {
+        let step = |state: &mut State| Some(state.present.supervisor.as_mut()?.step(input));
+        self.apply(self.change_quietly(step)?)
+    }
+
+    fn apply(&self, effects: Effects) -> Option<Answer> {
+        let Effects {
+            gate,
+            lease_ms,
+            confirmed,
+            contents,
+            answer,
+            task,
+            command,
+        } = effects;
+        if gate != self.state().present.gate {
+            self.change(|state| set_gate(state, gate));
+        }
+        self.fence.open_until(self.change_quietly(|state| {
+            state.present.has_followed &= matches!(task, None | Some(Task::ReadWal));
+            match (state.is_stopping(), state.present.has_followed, lease_ms) {
+                (false, true, _) => u64::MAX,
+                (false, false, 1..) => state.present.time_ns + u64::from(lease_ms) * NS_PER_MS,
+                _ => 0,
+            }
+        }));
+        if let Some(Position { lsn, .. }) = confirmed {
+            self.confirmed
+                .send_if_modified(|(flushed, _)| std::mem::replace(flushed, lsn) != lsn);
+        }
+        if let Some(Err(trouble)) = contents.map(|new| self.change_notes(|it| it.contents = new)) {
+            self.change(|state| {
+                (state.present.supervisor, state.present.gate) = Default::default()
+            });
+            self.fence.open_until(0);
+            self.interrupt(trouble);
+            return None;
+        }
+        if task.is_some() {
+            self.change(|state| state.present.task = task);
+        }
+        if let Some(command) = command.filter(|_| self.state().sickness().is_none()) {
+            tracing::debug!(?command, "statement");
+            let node = self.node.clone();
+            // The supervisor sees the outcome in the state of the machine.
+            tokio::task::spawn_local(async move { node.command(&command).await });
+        }
+        answer
+    }
+}
+
+fn set_gate(state: &mut State, gate: Gate) {
+    state.note.clear();
+    state.present.caught_up = false;
+    match gate {
+        Gate::Closed => tracing::info!("the gate is closed"),
+        Gate::Follow { primary, .. } => {
+            tracing::info!("following {}", state.name_of(primary));
+            state.present.has_followed = true;
+        }
+        Gate::Lead { .. } => state.present.healthy_ns = [now_ns(); 2],
+    }
+    state.present.gate = gate;
+}

@@ -1,0 +1,103 @@
+//! Connections of `pgraft run` to its own PostgreSQL server, and what it does in SQL.
+
+use pgraft_failover::ServerId;
+use tokio::net::UnixStream;
+
+use crate::postgres::wire::{self, Parameters};
+use crate::server::Server;
+use crate::trouble::{Result, passing};
+
+pub(crate) const SLOT_PREFIX: &str = "pgraft_";
+
+/// The slot that the primary keeps for a server.
+pub(crate) fn slot(id: ServerId) -> String {
+    format!("{SLOT_PREFIX}{id}")
+}
+
+/// The roles that are tried, unless `PGUSER` names one.
+fn usual_users() -> Vec<String> {
+    let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let own = rustix::process::geteuid().as_raw().to_string();
+    let own = users
+        .lines()
+        .find(|line| line.split(':').nth(2) == Some(&own));
+    let own = own
+        .and_then(|line| line.split(':').next())
+        .map(str::to_owned);
+    let mut users = Vec::from_iter(own.or_else(|| std::env::var("USER").ok()));
+    users.push("postgres".to_owned());
+    users.dedup();
+    users
+}
+
+/// Logs in as the superuser. The parameters of the server have not been read.
+pub(crate) async fn log_in(server: &Server, mut parameters: Parameters) -> Result<UnixStream> {
+    let Some(process) = server.process() else {
+        return passing("PostgreSQL does not run");
+    };
+    let database = std::env::var("PGDATABASE").unwrap_or_else(|_| "postgres".to_owned());
+    parameters.insert("database".to_owned(), database);
+    let known = server
+        .state()
+        .user
+        .clone()
+        .or_else(|| std::env::var("PGUSER").ok());
+    let mut failures = Vec::new();
+    for user in known.map_or_else(usual_users, |user| vec![user]) {
+        parameters.insert("user".to_owned(), user.clone());
+        match wire::log_in(&process.socket, &parameters).await {
+            Ok(stream) => {
+                server.change_quietly(|state| state.user = Some(user));
+                return Ok(stream);
+            }
+            Err(trouble) => failures.push(format!("as {user}: {trouble}")),
+        }
+    }
+    passing(format!(
+        "pgraft run cannot log in to its server ({}); it needs a superuser that pg_hba.conf admits \
+         without a password in `local` lines, also for replication; PGUSER and PGDATABASE choose \
+         role and database",
+        failures.join("; ")
+    ))
+}
+
+/// Runs statements on a replication connection, which `max_connections` does not limit.
+pub(crate) async fn run(server: &Server, statements: &str) -> Result<()> {
+    let options = "-c search_path=pg_catalog -c statement_timeout=0";
+    let pairs = [
+        ("replication", "database"),
+        ("application_name", "pgraft"),
+        ("options", options),
+    ];
+    let mut stream = log_in(server, wire::parameters(&pairs)).await?;
+    wire::read_result(&mut stream).await?;
+    wire::query(&mut stream, statements).await?;
+    wire::close(stream).await;
+    Ok(())
+}
+
+/// Makes sure that exactly the other registered servers have slots. A slot that has passed its limit
+/// is renewed only for the server that `connects`, so that an absent server holds no WAL again.
+pub(crate) async fn keep_slots(server: &Server, connects: Option<ServerId>) -> Result<()> {
+    let _turn = server.slots.lock().await;
+    let names = {
+        let state = server.state();
+        let members = state
+            .cluster
+            .iter()
+            .flat_map(|cluster| cluster.members.keys());
+        let others = members
+            .filter(|id| Some(**id) != state.id)
+            .map(|id| slot(*id));
+        format!("'{{{}}}'::name[]", others.collect::<Vec<_>>().join(","))
+    };
+    let renewed = connects.map(slot).unwrap_or_default();
+    let statements = format!(
+        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
+          WHERE slot_name ~ '^{SLOT_PREFIX}[0-9]+$' AND NOT active AND (slot_name <> ALL ({names})
+             OR slot_name = '{renewed}' AND (wal_status = 'lost' OR restart_lsn IS NULL));
+         SELECT pg_create_physical_replication_slot(name, true) FROM unnest({names}) AS name
+          WHERE name NOT IN (SELECT slot_name FROM pg_replication_slots)"
+    );
+    run(server, &statements).await
+}
