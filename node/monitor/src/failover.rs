@@ -24,11 +24,6 @@ pub async fn ask(data_dir: &Path, request: Request) -> Option<Overview> {
     }
 }
 
-/// The metrics for an answer to [`Request::Own`], as text for Prometheus.
-pub fn metrics(own: &Overview) -> String {
-    crate::metrics::encode_failover(own).unwrap_or_default()
-}
-
 /// The problem that PostgreSQL takes no commits.
 pub(crate) fn outage(overview: &Overview) -> Option<Problem> {
     Some(Problem {

@@ -46,7 +46,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use gathered::{Gathered, ask};
 pub use histogram::{Durations, Histogram};
 use history::{History, SAMPLE_EVERY};
-pub use metrics::CONTENT_TYPE as METRICS_CONTENT_TYPE;
+pub use metrics::{CONTENT_TYPE as METRICS_CONTENT_TYPE, failover_metrics};
 use report::Report;
 pub use requests::{RequestKind, Requests, Running};
 use status::Status;

@@ -43,9 +43,9 @@ pub(crate) fn encode(gathered: &Gathered) -> Result<String, fmt::Error> {
     as_text(metrics(gathered))
 }
 
-/// Only the metrics of `pgraft run`.
-pub(crate) fn encode_failover(own: &Overview) -> Result<String, fmt::Error> {
-    as_text(of_failover(own))
+/// Only the metrics of `pgraft run`, as text for Prometheus. `own` lists only this server.
+pub fn failover_metrics(own: &Overview) -> String {
+    as_text(of_failover(own)).unwrap_or_default()
 }
 
 fn as_text(metrics: Vec<Metric>) -> Result<String, fmt::Error> {

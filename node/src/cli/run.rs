@@ -7,12 +7,13 @@ mod http;
 mod settings;
 
 use std::net::TcpListener;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pgraft_node::address::Address;
 use pgraft_node::settings::Settings;
 use pgraft_node::{Ended, Node};
 use pgraft_run::Run;
+use tokio::time::Instant;
 
 use super::Error;
 use super::serve::events::{Event, Events};
@@ -158,5 +159,48 @@ impl RestartingNode {
             State::Running { node, .. } => serve::stop(node, &self.settings),
             State::Down { .. } => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn settings(data_dir: &std::path::Path, address: &str) -> Settings {
+        Settings {
+            name: "a".to_owned(),
+            listen_address: address.to_owned(),
+            initial_cluster: format!("a={address}"),
+            data_dir: data_dir.to_owned(),
+            socket: data_dir.join("pgraft.sock"),
+            ..Settings::defaults()
+        }
+    }
+
+    #[test]
+    fn a_node_is_started_again_until_it_is_removed() {
+        let folder = tempfile::tempdir().unwrap();
+        let (dir, events) = (folder.path().join("node"), Events::without_signals());
+        let used = TcpListener::bind("127.0.0.1:0").unwrap();
+        let settings = settings(&dir, &used.local_addr().unwrap().to_string());
+        let mut node = RestartingNode::start(settings, &events).unwrap();
+        assert_eq!(events.next(), Event::Ended);
+        node.notice_end().unwrap();
+        assert!(matches!(node.state, State::Down { .. }));
+
+        // The start itself fails while the data directory is a file.
+        std::fs::remove_dir_all(&dir).unwrap();
+        std::fs::write(&dir, "").unwrap();
+        for pause in [2, 4, 8, 8].map(Duration::from_secs) {
+            node.start_again(&events);
+            assert!(matches!(node.state, State::Down { .. }) && node.pause == pause);
+        }
+
+        std::fs::remove_file(&dir).unwrap();
+        std::fs::create_dir(&dir).unwrap();
+        std::fs::write(dir.join("excluded"), "removed\nit was removed").unwrap();
+        node.start_again(&events);
+        assert_eq!(events.next(), Event::Ended);
+        assert!(matches!(node.notice_end(), Err(Error::Removed)));
     }
 }

@@ -12,7 +12,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
-use pgraft_monitor::{METRICS_CONTENT_TYPE, failover};
+use pgraft_monitor::{METRICS_CONTENT_TYPE, failover, failover_metrics};
 use pgraft_run_types::control;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
@@ -98,7 +98,7 @@ async fn get(uri: &Uri, data_dir: &Path) -> Response<String> {
             let status = if check.passes(own) { StatusCode::OK } else { UNAVAILABLE };
             response(status, "application/json", format!("{}\n", json!(own)))
         }
-        None => response(StatusCode::OK, METRICS_CONTENT_TYPE, failover::metrics(overview)),
+        None => response(StatusCode::OK, METRICS_CONTENT_TYPE, failover_metrics(overview)),
     }
 }
 

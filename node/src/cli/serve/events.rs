@@ -35,13 +35,18 @@ impl Events {
             .init();
         let failed = |error: std::io::Error| Error::Other(error.to_string());
         let signals = signals().map_err(failed)?;
-        let (sender, receiver) = channel();
-        let from_signal = sender.clone();
+        let events = Events::without_signals();
+        let from_signal = events.sender.clone();
         std::thread::Builder::new()
             .name("pgraft-signal".to_owned())
             .spawn(move || while from_signal.send(signals.wait()).is_ok() {})
             .map_err(failed)?;
-        Ok(Events { sender, receiver })
+        Ok(events)
+    }
+
+    pub(crate) fn without_signals() -> Events {
+        let (sender, receiver) = channel();
+        Events { sender, receiver }
     }
 
     /// A function that sends [`Event::Ended`].
