@@ -75,16 +75,33 @@ pub(crate) fn run(arguments: &RunArguments) -> Result<bool, String> {
     Ok(passed && same)
 }
 
+/// Tests the failover of real PostgreSQL servers.
+pub(crate) fn real_failover(arguments: &RealArguments) -> Result<bool, String> {
+    let suite = Suite::new();
+    pgraft_failover_chaos::run(&pgraft_failover_chaos::Input {
+        scenarios: arguments.scenario.as_deref(),
+        options: &arguments.failover_options,
+        pg_config: &real::pg_config(arguments.pg_config.as_deref())?,
+        seed: arguments.seed.unwrap_or_else(Seed::fresh).number(),
+        keep: &arguments.keep,
+        command: &suite.program("real --failover"),
+        commit: &suite.commit,
+    })
+}
+
 /// Tests real processes.
 pub(crate) fn real(arguments: &RealArguments) -> Result<bool, String> {
+    if arguments.failover_options != pgraft_failover_chaos::Options::default() {
+        return Err("--quick, --full, --repeat and --upgrade-from need --failover".to_owned());
+    }
     let is_ours = arguments.target.is_empty();
-    let scenario = Scenario::find(&arguments.scenario)
+    let scenario = Scenario::find(arguments.scenario.as_deref().unwrap_or("outages"))
         .and_then(|found| found.resized(arguments.nodes, arguments.seconds))
         .map_err(|error| error.to_string())?;
     let scenario = real::adapt_to_real_nodes(scenario, is_ours);
     let program = match (is_ours && !arguments.check, arguments.postgres) {
         (true, false) => Some(Program::pgraft()?),
-        (true, true) => Some(Program::postgres(arguments.pg_config.as_deref())?),
+        (true, true) => Some(Program::Postgres(real::pg_config(arguments.pg_config.as_deref())?)),
         (false, _) => None,
     };
     if is_ours {
@@ -96,7 +113,7 @@ pub(crate) fn real(arguments: &RealArguments) -> Result<bool, String> {
         return Ok(true);
     }
     let (suite, seed) = (Suite::new(), arguments.seed.unwrap_or_else(Seed::fresh));
-    let repeat = repeats_real(&suite, arguments, seed);
+    let repeat = repeats_real(&suite, arguments, &scenario.name, seed);
     let mut case = suite.case(&scenario, seed);
     real::as_loss(&mut case.plan);
     println!("{repeat}\n{}", case.plan);
@@ -212,8 +229,8 @@ fn repeats_file(command: &str, file: &Path, suite: &Suite) -> String {
     format!("{program} {}{options}  ({})", file.display(), suite.build())
 }
 
-fn repeats_real(suite: &Suite, arguments: &RealArguments, seed: Seed) -> String {
-    let mut words = format!("{} {} --seed {seed}", suite.program("real"), arguments.scenario);
+fn repeats_real(suite: &Suite, arguments: &RealArguments, name: &str, seed: Seed) -> String {
+    let mut words = format!("{} {name} --seed {seed}", suite.program("real"));
     for (flag, value) in [("nodes", arguments.nodes), ("seconds", arguments.seconds)] {
         words += &value.map_or(String::new(), |value| format!(" --{flag} {value}"));
     }

@@ -54,10 +54,11 @@ struct MachineArguments {
 }
 
 #[derive(clap::Args)]
+#[command(group = clap::ArgGroup::new("servers").args(["postgres", "failover"]))]
 struct RealArguments {
-    /// Name of the scenario (see `list`); faults that need the simulation are left out.
-    #[arg(default_value = "outages")]
-    scenario: String,
+    /// Name of the scenario (see `list`); faults that need the simulation are left out [default:
+    /// outages]. With --failover: names, numbers and ranges, as in 1-3,witness [default: all].
+    scenario: Option<String>,
     /// Number of nodes at the start [default: the scenario's].
     #[arg(long)]
     nodes: Option<u64>,
@@ -71,8 +72,14 @@ struct RealArguments {
     /// SQL; needs root.
     #[arg(long)]
     postgres: bool,
+    /// Runs the scenarios of failover (docs/TESTING.md) on PostgreSQL servers under `pgraft run`;
+    /// needs root.
+    #[arg(long, conflicts_with_all = ["nodes", "seconds", "target", "check", "history"])]
+    failover: bool,
+    #[command(flatten)]
+    failover_options: pgraft_failover_chaos::Options,
     /// The program pg_config of this PostgreSQL [default: in a checkout, that of scripts/setup].
-    #[arg(long, value_name = "FILE", requires = "postgres")]
+    #[arg(long, value_name = "FILE", requires = "servers")]
     pg_config: Option<PathBuf>,
     /// Tests a cluster that is already running, without faults: the client sockets of its nodes.
     #[arg(
@@ -88,7 +95,7 @@ struct RealArguments {
     /// Writes the history to this file during the run.
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
-    /// If the run fails, saves its files in a new subfolder of this folder.
+    /// If the run fails, and always with --failover, saves its files in a subfolder of this folder.
     #[arg(long, default_value_os_t = failures_folder(), value_name = "FOLDER")]
     keep: PathBuf,
 }
@@ -193,6 +200,7 @@ fn carry_out(command: Command) -> Result<bool, String> {
             commands::list();
             Ok(true)
         }
+        Command::Real(arguments) if arguments.failover => commands::real_failover(&arguments),
         Command::Real(arguments) => commands::real(&arguments),
         Command::Run(arguments) => commands::run(&arguments),
         Command::Sweep(arguments) => commands::sweep::sweep(&arguments),

@@ -4,7 +4,6 @@
 //! power exist only in the simulation.
 
 mod nemesis;
-mod network;
 mod nodes;
 mod program;
 mod role_monitor;
@@ -44,10 +43,10 @@ use crate::scenario::{Kind, Scenario};
 use crate::seed::Seed;
 use crate::workload::{self, Mixed, Name};
 use nemesis::Nemesis;
-pub use network::{check, enter};
 use nodes::Cluster;
-pub use program::Program;
+pub use pgraft_servers::network::{check, enter};
 use program::Site;
+pub use program::{Program, pg_config};
 use role_monitor::RoleMonitor;
 pub use running::{test_running_cluster, without_log};
 
@@ -262,7 +261,7 @@ impl RealRun {
         let nemesis = Nemesis::new(input.plan, Rc::clone(&changes));
         let etcd = input.scenario.clients.etcd;
         let etcd =
-            etcd.then(|| Etcd::new(Network::Real(network::client_address), &roster, &journal));
+            etcd.then(|| Etcd::new(Network::Real(program::client_address), &roster, &journal));
         let deadline = Duration::from_millis(input.load.timeout_ms);
         let psql = site.psql().filter(|_| etcd.is_none());
         let sql = psql.map(|psql| Sql::new(psql, &roster, &journal, deadline));

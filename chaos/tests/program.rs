@@ -158,6 +158,9 @@ fn an_installed_program_does_not_use_the_checkout() {
     fs::hard_link(env!("CARGO_BIN_EXE_pgraft-chaos"), folder.path().join("pgraft-chaos")).unwrap();
     for (arguments, expected) in [
         (&["real", "--postgres"][..], "pass --pg-config FILE"),
+        (&["real", "--failover"], "pass --pg-config FILE"),
+        (&["real", "--failover", "99", "--pg-config", "x"], "\"99\" is no scenario of --failover"),
+        (&["real", "--quick"], "need --failover"),
         (&["real"], "install pgraft and pgraft-compile in the folder of pgraft-chaos"),
         (&["run", "--help"], "[default: pgraft-chaos-failures]"),
         (

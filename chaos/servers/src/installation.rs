@@ -143,8 +143,13 @@ impl Installation {
         self.account.own(path);
     }
 
+    /// Makes the servers' account the owner of a file or folder.
+    pub fn own(&self, path: &Path) {
+        self.account.own(path);
+    }
+
     /// Creates a new data directory.
-    pub(crate) fn copy_template(&self, to: &Path) {
+    pub fn copy_template(&self, to: &Path) {
         self.copy(&self.template, to);
     }
 

@@ -5,8 +5,25 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
 
 use crate::until;
+
+/// How often [`Process::suspend`] looks whether a process has stopped, a millisecond apart. One that
+/// waits for a disk stops only afterwards.
+const LOOKS_MAX: u32 = 1_000;
+
+/// Runs a command, waits for its end, and returns its output.
+///
+/// # Errors
+/// The command and its error output, if it fails.
+pub fn run(command: &mut Command) -> Result<String, String> {
+    let output = command.output().map_err(|error| format!("{command:?}: {error}"))?;
+    match output.status.success() {
+        true => Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
+        false => Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim())),
+    }
+}
 
 /// A running program. It is killed when this value is dropped.
 pub struct Process(Child);
@@ -32,9 +49,37 @@ impl Process {
         list.unwrap_or_default().split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
     }
 
+    /// The ids of the child processes of all threads, of their children, and so on.
+    fn descendants(&self) -> Vec<u32> {
+        let mut found = children_of(self.id());
+        let mut next = 0;
+        while let Some(pid) = found.get(next) {
+            found.extend(children_of(*pid));
+            next += 1;
+        }
+        found
+    }
+
+    /// Sends a signal to the program, but not to its children.
+    pub fn signal(&self, signal: i32) {
+        send_signal(self.id(), signal);
+    }
+
+    /// Sends a signal to the processes below the program whose titles contain `words`, and returns
+    /// their number.
+    pub fn signal_titled(&self, words: &str, signal: i32) -> usize {
+        let found = self.descendants().into_iter().filter(|pid| title(*pid).contains(words));
+        found.inspect(|pid| send_signal(*pid, signal)).count()
+    }
+
+    /// The exit status, if the program has ended. It must get no signal afterwards.
+    pub fn status(&mut self) -> Option<ExitStatus> {
+        self.0.try_wait().expect("it is our child")
+    }
+
     /// Whether the program has ended. It must get no signal afterwards.
     pub fn has_ended(&mut self) -> bool {
-        self.0.try_wait().expect("it is our child").is_some()
+        self.status().is_some()
     }
 
     /// Asks the program to stop. For PostgreSQL, this is a fast shutdown.
@@ -48,21 +93,22 @@ impl Process {
         self.0.wait().expect("it is our child")
     }
 
-    /// Suspends the program, so that it starts no more processes, and then its children.
+    /// Suspends the program, so that it starts no more processes, then its children, and so on.
     pub fn suspend(&self) {
-        let pid = self.id();
-        send_signal(pid, libc::SIGSTOP);
-        until("all threads of the program are held", || {
-            let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
-            let mut ids = threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok());
-            ids.all(|id| state(id) == Some('T') || is_gone(id)).then_some(())
-        });
-        self.children().into_iter().for_each(|child| send_signal(child, libc::SIGSTOP));
+        let mut generation = vec![self.id()];
+        while !generation.is_empty() {
+            generation.iter().for_each(|pid| send_signal(*pid, libc::SIGSTOP));
+            for _ in (0..LOOKS_MAX).take_while(|_| !generation.iter().all(|pid| is_held(*pid))) {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            until("all threads of the program are held", || is_held(self.id()).then_some(()));
+            generation = generation.into_iter().flat_map(children_of).collect();
+        }
     }
 
-    /// Resumes the program and its children.
+    /// Resumes the program and all processes below it.
     pub fn resume(&self) {
-        self.children().into_iter().for_each(|child| send_signal(child, libc::SIGCONT));
+        self.descendants().into_iter().rev().for_each(|pid| send_signal(pid, libc::SIGCONT));
         send_signal(self.id(), libc::SIGCONT);
     }
 
@@ -78,8 +124,8 @@ impl Drop for Process {
             return;
         }
         self.suspend();
-        let children = self.children();
-        children.iter().for_each(|child| send_signal(*child, libc::SIGKILL));
+        let children = self.descendants();
+        children.iter().rev().for_each(|child| send_signal(*child, libc::SIGKILL));
         send_signal(self.id(), libc::SIGKILL);
         let _status = self.0.wait();
         wait_gone(&children);
@@ -101,6 +147,22 @@ pub(crate) fn send_signal(pid: u32, signal: i32) {
 /// last run still uses the shared memory.
 pub(crate) fn wait_gone(pids: &[u32]) {
     until("the processes are gone", || pids.iter().all(|pid| is_gone(*pid)).then_some(()));
+}
+
+fn threads(pid: u32) -> impl Iterator<Item = u32> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok())
+}
+
+fn children_of(pid: u32) -> Vec<u32> {
+    let list = |thread| fs::read_to_string(format!("/proc/{pid}/task/{thread}/children"));
+    let lists: Vec<String> = threads(pid).flat_map(list).collect();
+    lists.iter().flat_map(|list| list.split_whitespace()).flat_map(str::parse).collect()
+}
+
+/// Whether no thread of a process runs.
+fn is_held(pid: u32) -> bool {
+    threads(pid).all(|thread| state(thread) == Some('T') || is_gone(thread))
 }
 
 /// Zombies do not count as running.

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_judge::history::{EventKind, Fault as FaultEvent};
+use pgraft_servers::network;
 
-use super::network;
 use super::nodes::Cluster;
 use super::role_monitor::RoleMonitor;
 use crate::clients::admin::{Change, Changes};

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use pgraft_judge::history::{EventKind, Role};
 use pgraft_servers::Process;
+use pgraft_servers::network::{self, Network};
 
-use super::network::{self, Network};
 use super::program::{Node, Site};
 use crate::clients::roster::Roster;
 use crate::journal::{Causes, Journal};

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::rc::Rc;
 
-use pgraft_servers::{Installation, Process, Server, default_major};
+use pgraft_servers::{Installation, Process, Server, default_major, network};
 
-use super::network;
+use crate::clients::etcd::ETCD_PORT;
 use crate::origin;
 
 /// The program that runs a node.
@@ -42,21 +42,26 @@ impl Program {
             )),
         }
     }
+}
 
-    /// The PostgreSQL of `pg_config`, by default the one from scripts/setup.
-    ///
-    /// # Errors
-    /// Without `pg_config`, if this program is installed or scripts/setup has not run.
-    pub fn postgres(pg_config: Option<&Path>) -> Result<Program, String> {
-        match pg_config {
-            Some(pg_config) => Ok(Program::Postgres(pg_config.to_owned())),
-            None if origin::is_installed() => {
-                let remedy = "pass --pg-config FILE, of a PostgreSQL that has the extension pgraft";
-                Err(format!("--postgres does not know which PostgreSQL to run; {remedy}"))
-            }
-            None => pgraft_servers::pg_config(default_major()).map(Program::Postgres),
+/// The given program `pg_config`, by default the one from scripts/setup.
+///
+/// # Errors
+/// If none is given, and this program is installed or scripts/setup has not run.
+pub fn pg_config(given: Option<&Path>) -> Result<PathBuf, String> {
+    match given {
+        Some(pg_config) => Ok(pg_config.to_owned()),
+        None if origin::is_installed() => {
+            let remedy = "pass --pg-config FILE, of a PostgreSQL that has the extension pgraft";
+            Err(format!("this program does not know which PostgreSQL to run; {remedy}"))
         }
+        None => pgraft_servers::pg_config(default_major()),
     }
+}
+
+/// The address at which a node serves etcd's API.
+pub(super) fn client_address(node: u64) -> String {
+    format!("{}:{ETCD_PORT}", network::host(node))
 }
 
 /// Creates the nodes of a run in a folder.
@@ -115,7 +120,7 @@ impl Site {
     /// Creates the node at a place. Once started, it ends when this program ends.
     pub(super) fn create(&self, place: u64, members: &str, joins: bool) -> Node {
         let (name, address) = (format!("n{place}"), network::address(place));
-        let (home, client_address) = (self.home(place), network::client_address(place));
+        let (home, client_address) = (self.home(place), client_address(place));
         let state = if joins { "existing" } else { "new" };
         match &self.kind {
             Kind::Pgraft(program) => {

@@ -13,12 +13,12 @@ use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use crate::clients::etcd::ETCD_PORT;
+use crate::process::run;
 
 /// Environment variable with the network namespace in which the program was first started.
 const OUTSIDE: &str = "PGRAFT_CHAOS_OUTSIDE";
 /// The port for peers.
-const PORT: u16 = 7400;
+pub const PORT: u16 = 7400;
 /// The address of this program in the network of the nodes.
 const CLIENTS: &str = "10.0.0.254";
 
@@ -50,6 +50,11 @@ pub fn check() -> Result<(), String> {
     network.set_packet_loss(1)
 }
 
+/// Whether this program runs as root. After [`enter`], it always does.
+pub fn is_root() -> bool {
+    fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0)
+}
+
 fn namespaces() -> Command {
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount"]);
@@ -57,25 +62,50 @@ fn namespaces() -> Command {
     let mut path = env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     path.push(":/usr/sbin:/sbin");
     command.env("PATH", path);
-    let is_root = fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
-    if !is_root {
+    if !is_root() {
         command.args(["--user", "--map-root-user"]);
     }
     command
 }
 
+/// Which packets a cut link drops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Packets {
+    /// Every packet.
+    All,
+    /// Those of the TCP connections to this port, on either node.
+    Port(u16),
+    /// Like `Port`, but only after a connection has carried this number of bytes.
+    PortAfter(u16, u64),
+}
+
+impl Packets {
+    /// The conditions of nftables, of which a packet must meet one.
+    fn conditions(self) -> Vec<String> {
+        let (port, more) = match self {
+            Packets::All => return vec![String::new()],
+            Packets::Port(port) => (port, String::new()),
+            Packets::PortAfter(port, bytes) => (port, format!("ct bytes > {bytes}")),
+        };
+        ["sport", "dport"].map(|end| format!("tcp {end} {port} {more}")).into()
+    }
+}
+
+/// The bridge, the nodes and their cut links. The links to this program are never cut. A method
+/// fails if `ip` or `nft` fails.
 #[derive(Default)]
-pub(super) struct Network {
-    /// The cut links of each fault, by its number. Packets from the first to the second node of a
-    /// pair are dropped.
-    cuts: BTreeMap<usize, Vec<(u64, u64)>>,
+pub struct Network {
+    /// The cut links of each fault, by its number. Packets from the first to the second node are
+    /// dropped.
+    cuts: BTreeMap<usize, Vec<(u64, u64, Packets)>>,
     lost_permille: u32,
     /// The current nftables rules of each node.
     rules: BTreeMap<u64, String>,
 }
 
 impl Network {
-    pub(super) fn new() -> Result<Network, String> {
+    /// Creates the bridge. Call [`enter`] first, and this function only once.
+    pub fn new() -> Result<Network, String> {
         // `ip netns` stores names in /run, so this program needs its own /run.
         run(Command::new("mount").args(["-t", "tmpfs", "pgraft", "/run"]))?;
         ip("link add nodes type bridge")?;
@@ -85,7 +115,7 @@ impl Network {
     }
 
     /// Adds a node to the bridge.
-    pub(super) fn add(&mut self, node: u64) -> Result<(), String> {
+    pub fn add(&mut self, node: u64) -> Result<(), String> {
         ip(&format!("netns add n{node}"))?;
         ip(&format!("link add port{node} type veth peer name eth0 netns n{node}"))?;
         ip(&format!("link set port{node} master nodes"))?;
@@ -98,17 +128,30 @@ impl Network {
         self.apply()
     }
 
-    pub(super) fn cut(&mut self, fault: usize, pairs: Vec<(u64, u64)>) -> Result<(), String> {
-        self.cuts.insert(fault, pairs);
+    /// Drops all packets from the first to the second node of each pair.
+    pub fn cut(&mut self, fault: usize, pairs: Vec<(u64, u64)>) -> Result<(), String> {
+        self.cut_only(fault, pairs, Packets::All)
+    }
+
+    /// Like [`Network::cut`], for some of the packets.
+    pub fn cut_only(
+        &mut self,
+        fault: usize,
+        pairs: Vec<(u64, u64)>,
+        packets: Packets,
+    ) -> Result<(), String> {
+        self.cuts.insert(fault, pairs.into_iter().map(|(from, to)| (from, to, packets)).collect());
         self.apply()
     }
 
-    pub(super) fn heal(&mut self, fault: usize) -> Result<(), String> {
+    /// Ends the cut with this number.
+    pub fn heal(&mut self, fault: usize) -> Result<(), String> {
         self.cuts.remove(&fault);
         self.apply()
     }
 
-    pub(super) fn set_packet_loss(&mut self, permille: u32) -> Result<(), String> {
+    /// Drops this share of the packets between all nodes.
+    pub fn set_packet_loss(&mut self, permille: u32) -> Result<(), String> {
         self.lost_permille = permille;
         self.apply()
     }
@@ -127,15 +170,17 @@ impl Network {
 
     /// The nftables rules of a node. Loading them replaces the old rules in one transaction.
     fn wanted(&self, to: u64) -> String {
-        let cuts = self.cuts.values().flatten().filter(|(_, receiver)| *receiver == to);
-        let blocked: BTreeSet<u64> = cuts.map(|(from, _)| *from).collect();
+        let cuts = self.cuts.values().flatten().filter(|(_, receiver, _)| *receiver == to);
+        let blocked: BTreeSet<_> = cuts.map(|(from, _, packets)| (*from, *packets)).collect();
         let mut rules = String::from(
             "table ip chaos\ndelete table ip chaos\ntable ip chaos {\n chain input {\n  \
              type filter hook input priority 0; policy accept;\n",
         );
-        for from in blocked {
-            writeln!(rules, "  ip saddr {} drop", host(from))
-                .expect("writing to a String cannot fail");
+        for (from, packets) in blocked {
+            for condition in packets.conditions() {
+                writeln!(rules, "  ip saddr {} {condition} drop", host(from))
+                    .expect("writing to a String cannot fail");
+            }
         }
         writeln!(rules, "  ip saddr {CLIENTS} accept").expect("writing to a String cannot fail");
         if self.lost_permille > 0 {
@@ -162,28 +207,24 @@ fn load(node: u64, rules: &str) -> Result<(), String> {
     }
 }
 
-fn host(node: u64) -> String {
+/// The IP address of a node.
+pub fn host(node: u64) -> String {
     format!("10.0.0.{node}")
 }
 
 /// The address at which a node listens for its peers.
-pub(super) fn address(node: u64) -> String {
+pub fn address(node: u64) -> String {
     format!("{}:{PORT}", host(node))
 }
 
-/// The address at which a node serves etcd's API.
-pub(super) fn client_address(node: u64) -> String {
-    format!("{}:{ETCD_PORT}", host(node))
-}
-
 /// The file of a node's network namespace.
-pub(super) fn namespace(node: u64) -> PathBuf {
+pub fn namespace(node: u64) -> PathBuf {
     PathBuf::from(format!("/run/netns/n{node}"))
 }
 
 /// A command that runs in the network namespace of a node. The program replaces the process of
 /// `nsenter`, so it has the same process id.
-pub(super) fn within(node: u64, program: &str) -> Command {
+pub fn within(node: u64, program: &str) -> Command {
     let mut command = Command::new("nsenter");
     command.arg(format!("--net={}", namespace(node).display())).arg(program);
     command
@@ -191,13 +232,4 @@ pub(super) fn within(node: u64, program: &str) -> Command {
 
 fn ip(words: &str) -> Result<String, String> {
     run(Command::new("ip").args(words.split(' ')))
-}
-
-/// Runs a command, waits for its end, and returns its output.
-fn run(command: &mut Command) -> Result<String, String> {
-    let output = command.output().map_err(|error| format!("{command:?}: {error}"))?;
-    match output.status.success() {
-        true => Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
-        false => Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim())),
-    }
 }

@@ -1,0 +1,145 @@
+//! The clients: three write numbered rows, and one reads the row that was acknowledged last. Each
+//! has a connection string with all servers, and keeps its session until an error.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use crate::journal::{Answered, Journal, Kind};
+use crate::psql::{PATIENCE, Psql, Session};
+use crate::timelines::parse_lsn;
+
+/// The table of the clients. Large values are not compressed.
+pub(crate) const TABLE: &str = "CREATE TABLE entries (id bigint PRIMARY KEY, filler text); \
+                                ALTER TABLE entries ALTER filler SET STORAGE EXTERNAL";
+/// Lists the rows that have the content that was written.
+pub(crate) const INTACT_ROWS: &str = "SELECT id FROM entries \
+    WHERE filler = repeat(md5(id::text), greatest(length(filler) / 32, 1))";
+/// The timeline, as the first part of a file name, and the position.
+const PLACE: &str = "pg_walfile_name(pg_current_wal_insert_lsn()), pg_current_wal_insert_lsn()";
+/// Whether each client writes, and how long it waits for an answer. The patient one would get a
+/// late acknowledgement from a former primary.
+const CLIENTS: [(bool, Duration); 4] = [
+    (true, Duration::from_secs(1)),
+    (true, Duration::from_secs(3)),
+    (true, PATIENCE),
+    (false, Duration::from_secs(5)),
+];
+const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
+/// Usually, one of this number of rows is large.
+const LARGE_RARELY: u64 = 200;
+
+struct Shared {
+    psql: Psql,
+    journal: Arc<Journal>,
+    must_stop: AtomicBool,
+    large_every: AtomicU64,
+}
+
+/// The running clients. Dropping them waits for their last operations.
+pub(crate) struct Clients {
+    shared: Arc<Shared>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Clients {
+    pub(crate) fn start(psql: &Psql, journal: &Arc<Journal>, servers: &[u64], seed: u64) -> Self {
+        let shared = Arc::new(Shared {
+            psql: psql.clone(),
+            journal: Arc::clone(journal),
+            must_stop: AtomicBool::new(false),
+            large_every: AtomicU64::new(LARGE_RARELY),
+        });
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let threads = CLIENTS.into_iter().enumerate().map(|(place, (writes, limit))| {
+            let mut servers = servers.to_vec();
+            let first = place % servers.len();
+            servers.rotate_left(first);
+            let (shared, rng) = (Arc::clone(&shared), ChaCha8Rng::from_rng(&mut rng));
+            thread::spawn(move || Client { shared, servers, writes, limit, rng }.run())
+        });
+        Clients { threads: threads.collect(), shared }
+    }
+
+    /// Makes most rows large, or few.
+    pub(crate) fn write_large_rows(&self, often: bool) {
+        self.shared.large_every.store(if often { 2 } else { LARGE_RARELY }, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Clients {
+    fn drop(&mut self) {
+        self.shared.must_stop.store(true, Ordering::Relaxed);
+        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+    }
+}
+
+struct Client {
+    shared: Arc<Shared>,
+    servers: Vec<u64>,
+    writes: bool,
+    limit: Duration,
+    rng: ChaCha8Rng,
+}
+
+impl Client {
+    fn must_stop(&self) -> bool {
+        self.shared.must_stop.load(Ordering::Relaxed)
+    }
+
+    fn run(mut self) {
+        static SESSIONS: AtomicU64 = AtomicU64::new(1);
+        while !self.must_stop() {
+            if let Ok(mut session) = self.shared.psql.primary_of(&self.servers) {
+                let number = SESSIONS.fetch_add(1, Ordering::Relaxed);
+                while !self.must_stop() && self.operate(number, &mut session) {
+                    thread::sleep(Duration::from_millis(self.rng.random_range(0..30)));
+                }
+            }
+            thread::sleep(RECONNECT_PAUSE);
+        }
+    }
+
+    /// Returns whether the session can be used again.
+    fn operate(&mut self, client: u64, session: &mut Session) -> bool {
+        let journal = Arc::clone(&self.shared.journal);
+        let kind = match (self.writes, journal.last_commit()) {
+            (true, _) => Kind::Write,
+            (false, Some(last)) => Kind::Read(last.number),
+            (false, None) => return true,
+        };
+        let begun = journal.begin(client, session.server, kind);
+        session.send(&match kind {
+            Kind::Write => self.insert(begun.number),
+            Kind::Read(row) => {
+                format!("SELECT {PLACE}, EXISTS (SELECT FROM entries WHERE id = {row})")
+            }
+        });
+        let result = session.receive(self.limit);
+        let result = result.and_then(|row| completed(begun, &row).ok_or(row));
+        result.map(|it| journal.end(it)).map_err(|why| journal.give_up(begun.number, why)).is_ok()
+    }
+
+    fn insert(&mut self, id: u64) -> String {
+        let (mut repeats, mut more) = (self.rng.random_range(1..20), String::new());
+        if self.rng.random_range(0..self.shared.large_every.load(Ordering::Relaxed)) == 0 {
+            // A large value is stored in small parts. A message is one record, across segments.
+            let bytes = self.rng.random_range(100_000..1_200_000);
+            more = format!(", pg_logical_emit_message(true, 'chaos', repeat('x', {bytes}))");
+            repeats = 2_000;
+        }
+        let values = format!("{id}, repeat(md5('{id}'), {repeats})");
+        format!("INSERT INTO entries VALUES ({values}) RETURNING {PLACE}, true{more}")
+    }
+}
+
+fn completed(begun: Answered, row: &str) -> Option<Answered> {
+    let mut columns = row.split('|');
+    let timeline = u32::from_str_radix(columns.next()?.get(..8)?, 16).ok()?;
+    let lsn = parse_lsn(columns.next()?)?;
+    Some(Answered { timeline, lsn, found: columns.next()? == "t", ..begun })
+}

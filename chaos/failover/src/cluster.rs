@@ -1,0 +1,313 @@
+//! The servers of one scenario: their files and processes. Server N has the name `nN` and runs in
+//! the network namespace N. Server 1 is the founder.
+
+mod faults;
+mod programs;
+mod roles;
+mod waits;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use pgraft_judge::history::{EventKind, Phase};
+use pgraft_servers::{Process, network, run};
+use rand::SeedableRng as _;
+use rand::rngs::ChaCha8Rng;
+
+use crate::clients::{self, Clients};
+use crate::disks::Disk;
+use crate::journal::Journal;
+use crate::psql::Psql;
+use crate::site::{Site, at, isolated};
+use crate::timelines::names;
+pub(crate) use faults::{GATE, RAFT, pairs};
+pub(crate) use programs::{COPY, POSTGRES, REWIND};
+use roles::RoleMonitor;
+pub(crate) use waits::seconds;
+
+/// The port of the health checks.
+pub(crate) const HTTP_PORT: u16 = 8008;
+/// Settings of all servers. All that concern failover have their defaults.
+const SETTINGS: [&str; 5] = [
+    "listen_addresses=*",
+    "shared_buffers=16MB",
+    "max_prepared_transactions=5",
+    // It could cancel the checker's queries on the standbys.
+    "autovacuum=off",
+    "log_line_prefix=%m [%p] ",
+];
+
+/// The first members of a cluster.
+#[derive(Clone, Copy)]
+pub(crate) struct Shape {
+    pub(crate) servers: u64,
+    pub(crate) witnesses: u64,
+}
+
+/// A server or a witness. Changes take effect at its next start.
+#[derive(Clone)]
+pub(crate) struct Member {
+    is_witness: bool,
+    joins: bool,
+    /// Its folder, which has the socket of PostgreSQL.
+    pub(crate) home: PathBuf,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) pgdata: PathBuf,
+    pub(crate) bindir: PathBuf,
+    /// The folder of its certificates, if it has any.
+    pub(crate) certificates: Option<PathBuf>,
+    /// More settings of PostgreSQL.
+    pub(crate) settings: Vec<&'static str>,
+}
+
+pub(crate) struct Cluster<'a> {
+    pub(crate) site: &'a Site,
+    pub(crate) psql: Psql,
+    pub(crate) journal: Arc<Journal>,
+    pub(crate) rng: ChaCha8Rng,
+    /// The temporary folder of all members.
+    pub(crate) folder: PathBuf,
+    /// `--failover-after` in seconds, if it is not the default.
+    pub(crate) failover_after: Option<u64>,
+    pub(crate) members: BTreeMap<u64, Member>,
+    pub(crate) disks: Vec<Disk>,
+    pub(crate) is_skipped: bool,
+    shape: Shape,
+    logs: PathBuf,
+    processes: BTreeMap<u64, Process>,
+    clients: Option<Clients>,
+    monitors: BTreeMap<u64, RoleMonitor>,
+    /// The number of faults so far, and those that are cuts and last.
+    faults: usize,
+    cuts: Vec<usize>,
+    notes: Vec<String>,
+    pauses_us: Vec<u64>,
+}
+
+impl<'a> Cluster<'a> {
+    /// Creates the folders and certificates of the members, but no data directory of PostgreSQL.
+    pub(crate) fn new(site: &'a Site, shape: Shape, logs: &Path) -> Result<Cluster<'a>, String> {
+        let mut cluster = Cluster {
+            site,
+            psql: site.psql.clone(),
+            journal: Arc::new(Journal::new()),
+            rng: ChaCha8Rng::seed_from_u64(site.seed),
+            folder: site.installation.new_folder(),
+            failover_after: None,
+            members: BTreeMap::new(),
+            disks: Vec::new(),
+            is_skipped: false,
+            shape,
+            logs: logs.to_owned(),
+            processes: BTreeMap::new(),
+            clients: None,
+            monitors: BTreeMap::new(),
+            faults: 0,
+            cuts: Vec::new(),
+            notes: Vec::new(),
+            pauses_us: Vec::new(),
+        };
+        run(site.command("pgraft").args(["cert", "init"]).arg(cluster.folder.join("ca")))?;
+        (1..=shape.servers + shape.witnesses).try_for_each(|node| cluster.create(node))?;
+        Ok(cluster)
+    }
+
+    /// Creates the files of a first member, or of a server that joins.
+    pub(crate) fn create(&mut self, node: u64) -> Result<(), String> {
+        let home = self.folder.join(format!("n{node}"));
+        let joins = node > self.shape.servers + self.shape.witnesses;
+        let member = Member {
+            is_witness: node > self.shape.servers && !joins,
+            joins,
+            data_dir: home.join("node"),
+            pgdata: home.join("pgdata"),
+            bindir: home.join("bin"),
+            certificates: Some(self.folder.join("ca")),
+            settings: Vec::new(),
+            home,
+        };
+        self.site.installation.folder(&member.home);
+        self.site.create_data_dir(&member.data_dir);
+        self.issue_certificate(&self.folder.join("ca"), node)?;
+        if !member.is_witness {
+            self.monitors.insert(node, RoleMonitor::start(node, &member.data_dir, &self.journal));
+        }
+        let bindir = member.bindir.clone();
+        self.members.insert(node, member);
+        self.create_bindir(node, &bindir, self.site.installation.programs())
+    }
+
+    pub(crate) fn issue_certificate(&self, authority: &Path, node: u64) -> Result<(), String> {
+        let mut command = self.site.command("pgraft");
+        command.args(["cert", "issue", "--name", &format!("n{node}")]).arg(authority);
+        run(&mut command).map(drop)
+    }
+
+    pub(crate) fn member(&mut self, node: u64) -> &mut Member {
+        self.members.get_mut(&node).expect("the scenario has created it")
+    }
+
+    /// The members that are not witnesses.
+    pub(crate) fn servers(&self) -> Vec<u64> {
+        self.members.iter().filter(|(_, it)| !it.is_witness).map(|(node, _)| *node).collect()
+    }
+
+    /// The servers except one.
+    pub(crate) fn others(&self, node: u64) -> Vec<u64> {
+        self.servers().into_iter().filter(|other| *other != node).collect()
+    }
+
+    pub(crate) fn wal(&self, node: u64) -> PathBuf {
+        self.members[&node].pgdata.join("pg_wal")
+    }
+
+    fn command(&self, node: u64) -> Command {
+        let member = &self.members[&node];
+        let namespace = network::namespace(node);
+        let mut command = isolated(self.site.installation.command_in(&namespace, "pgraft"));
+        let first = 1..=self.shape.servers + self.shape.witnesses;
+        let known = if member.joins {
+            self.members.keys().copied().collect()
+        } else {
+            Vec::from_iter(first)
+        };
+        let known = known.iter().map(|it| format!("n{it}={}", network::address(*it)));
+        command.arg(if member.is_witness { "node" } else { "run" });
+        command.args(["--name", &format!("n{node}"), "--listen-address", &network::address(node)]);
+        command.args(["--initial-cluster", &known.collect::<Vec<_>>().join(",")]);
+        command.args(member.joins.then_some("--initial-cluster-state=existing"));
+        command.arg("--data-dir").arg(&member.data_dir);
+        if let Some(folder) = &member.certificates {
+            command.arg("--cert-file").arg(folder.join(format!("n{node}.crt")));
+            command.arg("--key-file").arg(folder.join(format!("n{node}.key")));
+            command.arg("--trusted-ca-file").arg(folder.join("ca.crt"));
+        }
+        if !member.is_witness {
+            command.arg("--pgdata").arg(&member.pgdata).arg("--bindir").arg(&member.bindir);
+            command.arg(format!("--http-address={}:{HTTP_PORT}", network::host(node)));
+            command.args(self.failover_after.map(|time| format!("--failover-after={time}s")));
+            command.args(["--", "-k"]).arg(&member.home);
+            command.args(["-c", &format!("hba_file={}", self.site.hba_file().display())]);
+            command.args(SETTINGS.iter().chain(&member.settings).flat_map(|it| ["-c", it]));
+        }
+        command
+    }
+
+    pub(crate) fn start(&mut self, node: u64) -> Result<(), String> {
+        assert!(!self.processes.contains_key(&node), "n{node} runs already");
+        self.event(&format!("start n{node}"));
+        let log = self.log_file(node);
+        let process = Process::start(&mut self.command(node), &log).map_err(at(&log))?;
+        self.processes.insert(node, process);
+        Ok(())
+    }
+
+    /// Starts the members that do not run.
+    pub(crate) fn start_all(&mut self) -> Result<(), String> {
+        let stopped = self.members.keys().filter(|node| !self.processes.contains_key(node));
+        stopped.copied().collect::<Vec<_>>().into_iter().try_for_each(|node| self.start(node))
+    }
+
+    /// Gives the founder a new data directory unless it has one, and calls [`Cluster::found`].
+    pub(crate) fn begin(&mut self) -> Result<u64, String> {
+        if !self.members[&1].pgdata.exists() {
+            self.site.installation.copy_template(&self.members[&1].pgdata);
+        }
+        self.found()
+    }
+
+    /// Starts all members and then the clients. Returns the primary.
+    pub(crate) fn found(&mut self) -> Result<u64, String> {
+        self.start_all()?;
+        let primary = self.settle()?;
+        self.site.keep_code(&self.members[&primary].data_dir);
+        self.sql(primary, &format!("CREATE EXTENSION amcheck; {}", clients::TABLE))?;
+        self.start_clients(&self.servers());
+        self.phase("safety");
+        self.commit(20)?;
+        self.settle()
+    }
+
+    /// Starts new clients, which know these servers.
+    pub(crate) fn start_clients(&mut self, servers: &[u64]) {
+        self.stop_clients();
+        self.clients = Some(Clients::start(&self.psql, &self.journal, servers, self.site.seed));
+    }
+
+    /// Waits for the clients' last operations, so the cluster should have a primary.
+    pub(crate) fn stop_clients(&mut self) {
+        self.clients = None;
+    }
+
+    pub(crate) fn write_large_rows(&self, often: bool) {
+        self.clients.iter().for_each(|clients| clients.write_large_rows(often));
+    }
+
+    /// Runs statements in a new session of the superuser.
+    pub(crate) fn sql(&self, node: u64, sql: &str) -> Result<String, String> {
+        self.psql.server(node).and_then(|mut it| it.ask(sql)).map_err(|it| format!("n{node}: {it}"))
+    }
+
+    /// Runs the program `pgraft` with the socket of a node, and returns all that it prints.
+    pub(crate) fn pgraft(&self, node: u64, words: &str) -> Result<String, String> {
+        let mut command = self.site.command("pgraft");
+        command.arg("--socket").arg(self.members[&node].data_dir.join("pgraft.sock"));
+        let output = command.args(words.split(' ')).output().map_err(|error| error.to_string())?;
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        match output.status.success() {
+            true => Ok(text),
+            false => Err(format!("pgraft on n{node}: {}", text.trim())),
+        }
+    }
+
+    fn log_file(&self, node: u64) -> PathBuf {
+        self.logs.join(format!("n{node}.log"))
+    }
+
+    /// The log of a member, from this byte on.
+    pub(crate) fn log(&self, node: u64, from: usize) -> String {
+        let bytes = fs::read(self.log_file(node)).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).get(from..).unwrap_or("").to_owned()
+    }
+
+    pub(crate) fn logs(&self) -> String {
+        self.members.keys().map(|node| self.log(*node, 0)).collect()
+    }
+
+    pub(crate) fn phase(&self, name: &str) {
+        self.journal.note(EventKind::Phase(Phase { name: name.to_owned() }));
+    }
+
+    /// Adds words to the line that is printed about the scenario.
+    pub(crate) fn note(&mut self, words: String) {
+        self.notes.push(words);
+    }
+
+    pub(crate) fn notes(&self) -> Vec<String> {
+        waits::describe_pauses(&self.pauses_us).into_iter().chain(self.notes.clone()).collect()
+    }
+
+    /// Ends all processes and faults. The logs and data directories remain only after a failure.
+    pub(crate) fn end(mut self, has_failed: bool) -> Result<Arc<Journal>, String> {
+        self.phase("end");
+        self.monitors.clear();
+        if has_failed {
+            let text = format!("{}\nThe data are in {}.\n", self.state(), self.folder.display());
+            fs::write(self.logs.join("state.txt"), text).map_err(at(&self.logs))?;
+        }
+        self.processes.values().for_each(Process::suspend);
+        self.processes.clear();
+        self.stop_clients();
+        self.heal_all()?;
+        self.disks.clear();
+        if !has_failed {
+            fs::remove_dir_all(&self.folder).map_err(at(&self.folder))?;
+            let mut logs = names(&self.logs).into_iter().map(|name| self.logs.join(name));
+            logs.try_for_each(fs::remove_file).map_err(at(&self.logs))?;
+        }
+        Ok(self.journal)
+    }
+}

@@ -1,0 +1,78 @@
+//! Each server has its own folder of programs, which records the starts of three of them. So a
+//! scenario knows about restarts, rewinds and copies without trusting `pgraft run`.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+
+use super::Cluster;
+use crate::site::at;
+use crate::timelines::names;
+
+pub(crate) const POSTGRES: &str = "postgres";
+pub(crate) const REWIND: &str = "pg_rewind";
+pub(crate) const COPY: &str = "pg_basebackup";
+/// With these options, a program only prints something.
+const QUESTIONS: [&str; 4] = ["--version", "-V", "-C", "--describe-config"];
+
+impl Cluster<'_> {
+    fn starts_file(&self, node: u64) -> PathBuf {
+        self.members[&node].home.join("starts")
+    }
+
+    /// Creates a folder whose programs lead to those in `real`.
+    pub(crate) fn create_bindir(
+        &self,
+        node: u64,
+        bindir: &Path,
+        real: &Path,
+    ) -> Result<(), String> {
+        self.site.installation.folder(bindir);
+        let starts = self.starts_file(node);
+        for name in names(real) {
+            let (file, target) = (bindir.join(&name), real.join(&name));
+            let created = if [POSTGRES, REWIND, COPY].contains(&name.as_str()) {
+                let record = format!("echo {name} \"$@\" >> '{}'", starts.display());
+                fs::write(
+                    &file,
+                    format!("#!/bin/sh\n{record}\nexec '{}' \"$@\"\n", target.display()),
+                )
+                .and_then(|()| fs::set_permissions(&file, Permissions::from_mode(0o755)))
+            } else {
+                symlink(target, &file)
+            };
+            created.map_err(at(&file))?;
+        }
+        Ok(())
+    }
+
+    /// The programs that a server has started, in order.
+    pub(crate) fn starts(&self, node: u64) -> Vec<String> {
+        let text = fs::read_to_string(self.starts_file(node)).unwrap_or_default();
+        let lines = text.lines().filter(|line| !line.split(' ').any(|it| QUESTIONS.contains(&it)));
+        lines.filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
+    }
+
+    /// How often these servers have started a program.
+    pub(crate) fn count(&self, nodes: &[u64], program: &str) -> usize {
+        nodes.iter().flat_map(|node| self.starts(*node)).filter(|it| it == program).count()
+    }
+
+    /// Runs `work`, and fails if one of these servers starts one of the programs meanwhile.
+    pub(crate) fn without<T>(
+        &mut self,
+        programs: &[&str],
+        nodes: &[u64],
+        work: impl FnOnce(&mut Self) -> Result<T, String>,
+    ) -> Result<T, String> {
+        let before: Vec<usize> = nodes.iter().map(|node| self.starts(*node).len()).collect();
+        let result = work(self)?;
+        for (node, before) in nodes.iter().zip(before) {
+            let starts = self.starts(*node).split_off(before);
+            if let Some(program) = starts.iter().find(|it| programs.contains(&it.as_str())) {
+                return Err(format!("n{node} has started {program}, which it should not need"));
+            }
+        }
+        Ok(result)
+    }
+}

@@ -1,0 +1,188 @@
+//! Waits for states of the cluster, and measures how long the writers pause.
+
+use std::thread;
+use std::time::Duration;
+
+use pgraft_run_types::control::Role;
+use pgraft_servers::poll;
+
+use super::Cluster;
+use crate::psql::PATIENCE;
+
+/// The default of `--failover-after`, in seconds.
+const FAILOVER_AFTER: u64 = 2;
+
+/// A time for people.
+pub(crate) fn seconds(us: u64) -> String {
+    format!("{:.2} s", Duration::from_micros(us).as_secs_f64())
+}
+
+pub(super) fn describe_pauses(pauses_us: &[u64]) -> Option<String> {
+    let mut sorted = pauses_us.to_vec();
+    sorted.sort_unstable();
+    let percentile = |share: usize| seconds(sorted[(sorted.len() * share).div_ceil(100) - 1]);
+    let each: Vec<String> = pauses_us.iter().copied().map(seconds).collect();
+    match each.len() {
+        0 => None,
+        1..5 => Some(format!("writers paused {}", each.join(", "))),
+        count => Some(format!("{count} pauses: p50 {}, p99 {}", percentile(50), percentile(99))),
+    }
+}
+
+impl Cluster<'_> {
+    /// Calls `probe` until it returns a value. Fails early if a member ends by itself.
+    pub(crate) fn wait<T>(
+        &mut self,
+        what: &str,
+        mut probe: impl FnMut(&Self) -> Option<T>,
+    ) -> Result<T, String> {
+        // A standby may have gigabytes of WAL to fetch.
+        let limit = if self.site.options.full { 10 * PATIENCE } else { PATIENCE };
+        let result = poll(limit, || {
+            let mut processes = self.processes.iter_mut();
+            let Some((node, status)) = processes.find_map(|(n, it)| Some((*n, it.status()?)))
+            else {
+                return probe(self).map(Ok);
+            };
+            self.processes.remove(&node);
+            let last = self.log(node, 0).lines().next_back().unwrap_or("").to_owned();
+            Some(Err(format!("n{node} has ended with {status} before {what}: {last}")))
+        });
+        result.unwrap_or_else(|| Err(format!("waited in vain until {what}\n{}", self.state())))
+    }
+
+    /// Like [`Cluster::wait`], for a condition.
+    pub(crate) fn until(
+        &mut self,
+        what: &str,
+        holds: impl Fn(&Self) -> bool,
+    ) -> Result<(), String> {
+        self.wait(what, |cluster| holds(cluster).then_some(()))
+    }
+
+    /// Fails unless a condition holds for this number of seconds.
+    pub(crate) fn during(
+        &mut self,
+        seconds: u64,
+        what: &str,
+        holds: impl Fn(&Self) -> bool,
+    ) -> Result<(), String> {
+        let end_us = self.journal.now_us() + seconds * 1_000_000;
+        let held = self.wait(&format!("it is certain that {what}"), |cluster| {
+            let (is_over, holds) = (cluster.journal.now_us() >= end_us, holds(cluster));
+            (is_over || !holds).then_some(holds)
+        })?;
+        held.then_some(()).ok_or_else(|| format!("expected that {what}\n{}", self.state()))
+    }
+
+    /// The seconds after which a takeover that has not happened is not expected any more.
+    pub(crate) fn takeover_time(&self) -> u64 {
+        self.failover_after.unwrap_or(FAILOVER_AFTER) + 4
+    }
+
+    pub(crate) fn wait_for_role(&mut self, node: u64, role: Role) -> Result<(), String> {
+        self.until(&format!("n{node} is {}", role.name()), |it| it.own(node).role == role)
+    }
+
+    pub(crate) fn wait_for_sql(
+        &mut self,
+        node: u64,
+        sql: &str,
+        result: &str,
+    ) -> Result<(), String> {
+        self.until(&format!("n{node} answers {result} to {sql}"), |cluster| {
+            let holds = cluster.sql(node, sql).is_ok_and(|found| found == result);
+            thread::sleep(Duration::from_millis(if holds { 0 } else { 100 }));
+            holds
+        })
+    }
+
+    /// Waits until the clients have made this number of new commits.
+    pub(crate) fn commit(&mut self, count: usize) -> Result<(), String> {
+        let since_us = self.journal.now_us();
+        self.until("the clients commit", |it| it.journal.commits_since(since_us).len() >= count)
+    }
+
+    /// Waits for the first commit that began after a fault, on a server for which `is_right` holds.
+    /// Records the pause of the writers, and returns the server.
+    pub(crate) fn resumption(
+        &mut self,
+        since_us: u64,
+        is_right: impl Fn(u64) -> bool,
+    ) -> Result<u64, String> {
+        let first = self.wait("the expected server acknowledges a commit", |cluster| {
+            cluster.journal.commits_since(since_us).into_iter().find(|it| is_right(it.server))
+        })?;
+        self.pauses_us.push(self.journal.longest_pause_us(since_us, first.ended_us));
+        Ok(first.server)
+    }
+
+    /// Waits until another server than `old` acknowledges a commit, and returns it.
+    pub(crate) fn takeover(&mut self, since_us: u64, old: u64) -> Result<u64, String> {
+        self.resumption(since_us, |server| server != old)
+    }
+
+    /// Waits until one server is the primary, and all others are voters that have caught up with
+    /// it. Returns the primary.
+    pub(crate) fn settle(&mut self) -> Result<u64, String> {
+        let servers = self.servers();
+        let mut goal = None;
+        self.wait("all servers follow one primary", |cluster| {
+            let all: Vec<_> = servers.iter().map(|node| (*node, cluster.own(*node))).collect();
+            let leads = |role| matches!(role, Role::Primary | Role::Abandoned);
+            let (primary, own) = all.iter().find(|(_, own)| leads(own.role))?;
+            let view = cluster.view(*primary);
+            let goal = *goal.get_or_insert((own.timeline?, own.position?));
+            let is_ready = all.iter().all(|(node, it)| {
+                (node == primary || it.role == Role::Standby)
+                    && (it.open && it.voter && !it.blank && it.timeline == own.timeline)
+                    && it.timeline.zip(it.position) >= Some(goal)
+                    && cluster.view(*node).epoch == view.epoch
+            });
+            let is_ready = is_ready && view.standbys_needed == servers.len() / 2;
+            (is_ready || (own.role == Role::Abandoned && own.open)).then_some(*primary)
+        })
+    }
+
+    /// Ends all cuts, starts all members, and waits until they work. Returns the primary.
+    pub(crate) fn recover(&mut self) -> Result<u64, String> {
+        self.heal_all()?;
+        self.start_all()?;
+        if self.clients.is_none() {
+            self.start_clients(&self.servers());
+        }
+        self.settle()?;
+        self.commit(10)?;
+        self.settle()
+    }
+
+    /// The timeline on which a primary writes.
+    pub(crate) fn timeline(&self, node: u64) -> Result<u32, String> {
+        let file = self.sql(node, "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)")?;
+        u32::from_str_radix(&file, 16).map_err(|_| format!("{file} is no timeline"))
+    }
+
+    /// Makes a server the primary, unless it is the primary.
+    pub(crate) fn lead(&mut self, node: u64) -> Result<(), String> {
+        if self.settle()? != node {
+            self.event(&format!("switch to n{node}"));
+            self.pgraft(node, &format!("failover switch n{node}"))?;
+        }
+        let primary = self.recover()?;
+        (primary == node).then_some(()).ok_or(format!("n{primary} leads instead of n{node}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_pauses_are_shown_as_percentiles() {
+        assert_eq!(describe_pauses(&[]), None);
+        assert_eq!(describe_pauses(&[2_300_000, 10_000]).unwrap(), "writers paused 2.30 s, 0.01 s");
+        let pauses: Vec<u64> = (1..=100).rev().map(|it| it * 10_000).collect();
+        assert_eq!(describe_pauses(&pauses).unwrap(), "100 pauses: p50 0.50 s, p99 0.99 s");
+        assert_eq!(describe_pauses(&pauses[..5]).unwrap(), "5 pauses: p50 0.98 s, p99 1.00 s");
+    }
+}

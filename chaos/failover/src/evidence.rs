@@ -1,0 +1,72 @@
+//! Ends a scenario: waits until the servers agree, reads their tables and WAL, and runs all
+//! checkers.
+
+use pgraft_judge::Verdict;
+use pgraft_servers::{network, run};
+
+use crate::check::{self, DURABILITY, Verdicts};
+use crate::clients::INTACT_ROWS;
+use crate::cluster::Cluster;
+use crate::timelines::{self, parse_lsn};
+
+/// The name, the number of rows and a hash of each table.
+const DIGESTS: &str = "SELECT format('SELECT %L, count(*), sum(hashtextextended(t::text, 0)) \
+    FROM %I t', tablename, tablename) FROM pg_tables WHERE schemaname = 'public' ORDER BY 1 \\gexec";
+
+pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
+    cluster.phase("liveness");
+    let primary = cluster.recover()?;
+    cluster.stop_clients();
+    cluster.phase("steady");
+    // A commit whose client has given up could still change the tables.
+    let busy = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' \
+                AND state = 'active' AND query LIKE 'INSERT%'";
+    cluster.wait_for_sql(primary, busy, "0")?;
+    let end = cluster.sql(primary, "SELECT pg_current_wal_flush_lsn()")?;
+    let mut servers = cluster.servers();
+    servers.sort_by_key(|server| *server != primary);
+    let mut digests = Vec::new();
+    for server in servers.iter().copied() {
+        if server != primary {
+            cluster.wait_for_sql(
+                server,
+                &format!("SELECT pg_last_wal_replay_lsn() >= '{end}'"),
+                "t",
+            )?;
+        }
+        digests.push((server, cluster.sql(server, DIGESTS)?));
+    }
+    let rows = cluster.sql(primary, INTACT_ROWS)?.lines().flat_map(str::parse).collect();
+    let history = cluster.journal.answered_since(0);
+    let folders: Vec<_> = servers.iter().map(|it| (*it, cluster.wal(*it))).collect();
+    let end = parse_lsn(&end).ok_or(format!("{end} is no position"))?;
+    let timelines = match timelines::compare(&folders, cluster.timeline(primary)?, end) {
+        Ok(0) if servers.len() > 1 => Verdict::unknown("the servers share no WAL"),
+        Ok(pages) => Verdict::pass(format!("{pages} pages of WAL are equal")),
+        Err(why) => Verdict::fail(why, Vec::new()),
+    };
+    let durability = check::durability(&history, &rows);
+    cluster.note(durability.says.split(';').next().unwrap_or("").replace(" or damaged", ""));
+    Ok(vec![
+        (DURABILITY, durability),
+        ("succession", check::succession(&history, &timelines::histories(&folders[0].1)?)),
+        ("one primary", check::one_primary(&history)),
+        ("fresh reads", check::fresh_reads(&history)),
+        ("tables", check::equal_tables(&digests)),
+        ("timelines", timelines),
+        ("pg_amcheck", amcheck(cluster, &servers)),
+        ("crashes", check::no_crashes(&cluster.logs())),
+    ])
+}
+
+fn amcheck(cluster: &Cluster<'_>, servers: &[u64]) -> Verdict {
+    let checked = servers.iter().try_for_each(|server| {
+        let mut command = cluster.site.command("pg_amcheck");
+        command.args(["--host", &network::host(*server), "--username", &cluster.psql.user]);
+        run(command.args(["--heapallindexed", "postgres"])).map(drop)
+    });
+    match checked {
+        Ok(()) => Verdict::pass(format!("no damage on {} servers", servers.len())),
+        Err(why) => Verdict::fail(why, Vec::new()),
+    }
+}

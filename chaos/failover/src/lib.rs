@@ -1,0 +1,101 @@
+//! Tests the failover of PostgreSQL on real servers: `pgraft-chaos real --failover`.
+//!
+//! ```text
+//! scenarios ──▶ cluster: `pgraft run` in namespaces ◀── clients: psql over TCP
+//!                   │ tables and WAL at the end              │ rows and their outcomes
+//!                   ▼                                        ▼
+//!               evidence ───────────▶ check ◀──────────── journal
+//!                                       │
+//!                                       ▼
+//!                                    report
+//! ```
+//!
+//! A scenario is a function that causes faults, and waits for the results that they must have.
+//! It reports times, but fails only for a wrong order of events, or after a generous limit.
+#![warn(missing_docs)]
+
+mod check;
+mod clients;
+mod cluster;
+mod disks;
+mod evidence;
+mod journal;
+mod options;
+mod psql;
+mod report;
+mod scenarios;
+mod site;
+mod timelines;
+
+use std::fs;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+
+use pgraft_judge::{Rank, Verdict};
+use pgraft_servers::network;
+
+use cluster::Cluster;
+pub use options::{Input, Options};
+use report::Outcome;
+use scenarios::Scenario;
+use site::{Site, at};
+
+/// Restarts this program in new namespaces, runs the scenarios, and prints a line for each. Returns
+/// whether all passed.
+///
+/// # Errors
+/// If the input is wrong, or this computer cannot run the scenarios.
+pub fn run(input: &Input<'_>) -> Result<bool, String> {
+    let selected = scenarios::select(input.scenarios, input.options.quick)?;
+    if !network::is_root() {
+        return Err("--failover needs root, because the servers run as another user".to_owned());
+    }
+    network::enter()?;
+    let site = Site::new(input)?;
+    let folder = input.keep.join(format!("failover-{}-{}", site.installation.major, input.seed));
+    let repeat = input.repeats(input.scenarios);
+    println!("{repeat}");
+    let mut outcomes = Vec::new();
+    for scenario in selected {
+        let outcome = run_one(input, &site, scenario, &folder.join(scenario.name))?;
+        println!("{outcome}");
+        outcomes.push(outcome);
+    }
+    let page = folder.join("report.html");
+    fs::write(&page, report::overview(&outcomes, &site.version, &repeat)).map_err(at(&page))?;
+    let failed = outcomes.iter().filter(|outcome| outcome.has_failed()).count();
+    println!("{failed} of {} scenarios failed; open {}\n{repeat}", outcomes.len(), page.display());
+    Ok(failed == 0)
+}
+
+fn run_one(
+    input: &Input<'_>,
+    site: &Site,
+    scenario: &Scenario,
+    folder: &Path,
+) -> Result<Outcome, String> {
+    let _absent = fs::remove_dir_all(folder);
+    fs::create_dir_all(folder).map_err(at(folder))?;
+    let mut cluster = Cluster::new(site, scenario.shape, folder)?;
+    let checked = catch_unwind(AssertUnwindSafe(|| {
+        (scenario.script)(&mut cluster)?;
+        if cluster.is_skipped { Ok(Vec::new()) } else { evidence::check(&mut cluster) }
+    }));
+    let checked = checked.unwrap_or_else(|_| Err("the test has panicked".to_owned()));
+    let mut verdicts = checked.unwrap_or_else(|why| vec![("scenario", Verdict::fail(why, vec![]))]);
+    if let Some(checker) = scenario.planted {
+        verdicts = check::expect_failure(verdicts, checker);
+    }
+    let has_failed = verdicts.iter().any(|(_, verdict)| verdict.rank != Rank::Pass);
+    let (notes, journal) = (cluster.notes(), cluster.end(has_failed)?);
+    let outcome = Outcome {
+        number: scenario.number,
+        name: scenario.name,
+        seconds: journal.now_us() / 1_000_000,
+        verdicts,
+        notes,
+        folder: folder.to_owned(),
+    };
+    report::save(input, &outcome, journal.events())?;
+    Ok(outcome)
+}

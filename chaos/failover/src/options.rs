@@ -1,0 +1,75 @@
+//! The input of a run.
+
+use std::path::{Path, PathBuf};
+
+/// The flags of `pgraft-chaos real --failover` that other runs do not have.
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+#[group(id = "failover_options")]
+pub struct Options {
+    /// With --failover: only a short selection of the scenarios.
+    #[arg(long, conflicts_with = "full")]
+    pub quick: bool,
+    /// With --failover: 100 kills, 100 switchovers, and 5 GB of WAL for a stopped standby.
+    #[arg(long)]
+    pub full: bool,
+    /// With --failover: the number of kills and of switchovers [default: 5].
+    #[arg(long, value_name = "TIMES", value_parser = clap::value_parser!(u32).range(1..))]
+    pub repeat: Option<u32>,
+    /// With --failover: the programs of an earlier minor version with the extension, for the
+    /// rolling upgrade [default: the same version in another folder].
+    #[arg(long, value_name = "FOLDER")]
+    pub upgrade_from: Option<PathBuf>,
+}
+
+impl Options {
+    pub(crate) fn repetitions(&self) -> u32 {
+        self.repeat.unwrap_or(match (self.full, self.quick) {
+            (true, _) => 100,
+            (_, true) => 2,
+            _ => 5,
+        })
+    }
+
+    /// The megabytes of WAL that a stopped standby misses.
+    pub(crate) fn missed_megabytes(&self) -> u64 {
+        if self.full { 5 << 10 } else { 96 }
+    }
+
+    /// The flags, each after a space.
+    pub(crate) fn words(&self) -> String {
+        let words = [
+            self.quick.then(|| " --quick".to_owned()),
+            self.full.then(|| " --full".to_owned()),
+            self.repeat.map(|times| format!(" --repeat {times}")),
+            self.upgrade_from.as_ref().map(|from| format!(" --upgrade-from {}", from.display())),
+        ];
+        words.into_iter().flatten().collect()
+    }
+}
+
+/// What [`run`](crate::run) needs.
+pub struct Input<'a> {
+    /// Names, numbers and ranges of numbers, separated by commas. `None` selects all.
+    pub scenarios: Option<&'a str>,
+    /// The size of the scenarios.
+    pub options: &'a Options,
+    /// The program pg_config of a PostgreSQL that has the extension and the program `pgraft`.
+    pub pg_config: &'a Path,
+    /// Determines the rows and the random choices of the scenarios, but not their timing.
+    pub seed: u64,
+    /// The histories, reports and logs go to a subfolder of this folder.
+    pub keep: &'a Path,
+    /// The first words of the command that repeats the run.
+    pub command: &'a str,
+    /// The commit of the source tree.
+    pub commit: &'a str,
+}
+
+impl Input<'_> {
+    /// The command that runs these scenarios again.
+    pub(crate) fn repeats(&self, scenarios: Option<&str>) -> String {
+        let scenarios = scenarios.map_or(String::new(), |scenarios| format!(" {scenarios}"));
+        let (options, pg_config) = (self.options.words(), self.pg_config.display());
+        format!("{}{scenarios}{options} --seed {} --pg-config {pg_config}", self.command, self.seed)
+    }
+}

@@ -1,0 +1,119 @@
+//! The results of scenarios, as lines and as files.
+
+use std::fmt;
+use std::fs;
+use std::path::PathBuf;
+
+use pgraft_judge::history::{EventKind, FORMAT, HistoryEvent, Run};
+use pgraft_judge::{History, Rank};
+use pgraft_report::{Overview, OverviewLine, Page, Verdict, VerdictLine};
+
+use crate::check::Verdicts;
+use crate::options::Input;
+use crate::site::at;
+
+/// The result of a scenario.
+pub(crate) struct Outcome {
+    pub(crate) number: Option<u32>,
+    pub(crate) name: &'static str,
+    pub(crate) seconds: u64,
+    /// Empty if the scenario was skipped.
+    pub(crate) verdicts: Verdicts,
+    /// What was measured, or why the scenario was skipped.
+    pub(crate) notes: Vec<String>,
+    pub(crate) folder: PathBuf,
+}
+
+impl Outcome {
+    pub(crate) fn has_failed(&self) -> bool {
+        self.rank().is_some_and(|rank| rank != Rank::Pass)
+    }
+
+    fn rank(&self) -> Option<Rank> {
+        self.verdicts.iter().map(|(_, verdict)| verdict.rank).max()
+    }
+
+    fn failures(&self) -> Vec<String> {
+        let failed = self.verdicts.iter().filter(|(_, verdict)| verdict.rank != Rank::Pass);
+        failed.map(|(checker, verdict)| format!("{checker}: {}", verdict.says)).collect()
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Outcome { name, seconds, .. } = self;
+        let number = self.number.map_or(String::new(), |number| number.to_string());
+        let rank = self.rank().map_or("SKIPPED".to_owned(), |rank| rank.to_string());
+        write!(f, "{number:>2} {name:<20} {rank:<7} {seconds:>4} s  {}", self.notes.join("; "))?;
+        for failure in self.failures() {
+            write!(f, "\n     {}", failure.replace('\n', "\n     "))?;
+        }
+        match self.has_failed() {
+            true => write!(f, "\n     the logs are in {}", self.folder.display()),
+            false => Ok(()),
+        }
+    }
+}
+
+fn shown(rank: Rank) -> Verdict {
+    match rank {
+        Rank::Pass => Verdict::Pass,
+        Rank::Unknown => Verdict::Unknown,
+        Rank::Fail => Verdict::Fail,
+    }
+}
+
+/// Writes the history and the page of a scenario.
+pub(crate) fn save(
+    input: &Input<'_>,
+    outcome: &Outcome,
+    mut events: Vec<HistoryEvent>,
+) -> Result<(), String> {
+    let run = Run {
+        format: FORMAT,
+        scenario: format!("failover {}", outcome.name),
+        seed: input.seed,
+        commit: input.commit.to_owned(),
+        nodes: Vec::new(),
+        machines: Vec::new(),
+        genesis: Vec::new(),
+    };
+    events.insert(0, HistoryEvent { at_us: 0, kind: EventKind::Run(run) });
+    let lines = outcome.verdicts.iter().map(|(checker, verdict)| VerdictLine {
+        checker: (*checker).to_owned(),
+        verdict: shown(verdict.rank),
+        says: verdict.says.clone(),
+    });
+    let page = pgraft_report::render(&Page {
+        history: &events,
+        verdicts: lines.collect(),
+        offending: outcome.verdicts.iter().flat_map(|(_, it)| it.operations.clone()).collect(),
+        reproduce: input.repeats(Some(outcome.name)),
+        shrunk: None,
+    });
+    let history = History { events, cut_short: false }.to_text();
+    for (name, text) in [("history.jsonl", history), ("report.html", page)] {
+        let file = outcome.folder.join(name);
+        fs::write(&file, text).map_err(at(&file))?;
+    }
+    Ok(())
+}
+
+/// The page that lists all scenarios.
+pub(crate) fn overview(outcomes: &[Outcome], version: &str, reproduce: &str) -> String {
+    let lines = outcomes.iter().map(|outcome| OverviewLine {
+        part: outcome.name.to_owned(),
+        verdict: outcome.rank().map_or(Verdict::Unknown, shown),
+        says: outcome.notes.join("; "),
+        detail: outcome.failures(),
+        page: Some(format!("{}/report.html", outcome.name)),
+    });
+    let lines: Vec<OverviewLine> = lines.collect();
+    pgraft_report::overview(&Overview {
+        title: "failover".to_owned(),
+        verdict: lines.iter().map(|line| line.verdict).max().unwrap_or(Verdict::Unknown),
+        facts: vec![("server".to_owned(), version.to_owned())],
+        lines,
+        reproduce: reproduce.to_owned(),
+    })
+}

@@ -1,0 +1,157 @@
+//! The list of the scenarios. Scenarios that test the same promise have the same number.
+//!
+//! In the scripts, `a` is the first primary, and `b` and `c` are its standbys. After a script, all
+//! cuts end, all members are started, and the checkers run.
+
+mod founding;
+mod planned;
+mod promotion;
+mod refusals;
+mod resources;
+mod restore;
+mod rewind;
+mod takeover;
+mod witness;
+
+use crate::check::DURABILITY;
+use crate::cluster::{Cluster, Shape};
+
+type Script = fn(&mut Cluster<'_>) -> Result<(), String>;
+
+pub(crate) struct Scenario {
+    pub(crate) number: Option<u32>,
+    pub(crate) name: &'static str,
+    pub(crate) shape: Shape,
+    pub(crate) script: Script,
+    /// The checker that must fail, because the script loses commits on purpose.
+    pub(crate) planted: Option<&'static str>,
+}
+
+const TWO: Shape = Shape { servers: 2, witnesses: 1 };
+const THREE: Shape = Shape { servers: 3, witnesses: 0 };
+const FIVE: Shape = Shape { servers: 5, witnesses: 0 };
+
+const fn scenario(number: u32, name: &'static str, shape: Shape, script: Script) -> Scenario {
+    let number = if number == 0 { None } else { Some(number) };
+    Scenario { number, name, shape, script, planted: None }
+}
+
+static ALL: [Scenario; 30] = [
+    scenario(1, "found-empty", THREE, founding::from_empty_folders),
+    scenario(1, "found-existing", THREE, founding::from_a_server),
+    scenario(2, "kills", THREE, takeover::kills),
+    scenario(3, "cut-off", THREE, takeover::cut_off),
+    scenario(4, "freezes", THREE, takeover::freezes),
+    scenario(4, "blocked-disk", THREE, takeover::blocked_disk),
+    scenario(5, "bad-links", THREE, takeover::bad_links),
+    scenario(6, "wiped-founder", THREE, founding::wiped_founder),
+    scenario(7, "restored-standby", THREE, restore::standby),
+    scenario(8, "restored-primary", THREE, restore::primary),
+    scenario(8, "restored-of-two", TWO, restore::primary),
+    scenario(9, "unreplayed-wal", THREE, promotion::unreplayed_wal),
+    scenario(10, "killed-successor", THREE, promotion::killed_successor),
+    scenario(11, "first-segment", THREE, promotion::first_segment),
+    scenario(12, "two-successors", FIVE, promotion::two_successors),
+    scenario(13, "rewind-standby", FIVE, rewind::standby_ahead),
+    scenario(13, "rewind-primary", THREE, rewind::primary_without_third),
+    scenario(14, "interruptions", THREE, rewind::interruptions),
+    scenario(15, "switchovers", THREE, planned::switchovers),
+    scenario(15, "minor-upgrade", THREE, planned::minor_upgrade),
+    scenario(15, "certificates", THREE, planned::certificates),
+    scenario(16, "witness", TWO, witness::faults),
+    scenario(17, "late-quorum", TWO, witness::late_quorum),
+    scenario(18, "members", THREE, planned::members),
+    scenario(19, "full-raft-disks", THREE, resources::full_raft_disks),
+    scenario(20, "max-connections", THREE, resources::max_connections),
+    scenario(21, "absent-standby", THREE, resources::absent_standby),
+    scenario(25, "abandon", THREE, restore::abandon),
+    scenario(0, "bad-input", THREE, refusals::bad_input),
+    Scenario { planted: Some(DURABILITY), ..scenario(0, "canary", TWO, witness::forced_loss) },
+];
+
+/// The scenarios of `--quick`.
+const QUICK: &str = "kills,cut-off,switchovers,bad-input,canary";
+
+/// The scenarios for a list of names, numbers and ranges of numbers, in their usual order.
+pub(crate) fn select(list: Option<&str>, quick: bool) -> Result<Vec<&'static Scenario>, String> {
+    let Some(list) = list.or(quick.then_some(QUICK)) else { return Ok(ALL.iter().collect()) };
+    let matches = |scenario: &Scenario, word: &str| {
+        let (first, last) = word.split_once('-').unwrap_or((word, word));
+        match (first.parse(), last.parse(), scenario.number) {
+            (Ok(first), Ok(last), Some(number)) => (first..=last).contains(&number),
+            _ => scenario.name == word,
+        }
+    };
+    if let Some(word) = list.split(',').find(|word| !ALL.iter().any(|it| matches(it, word))) {
+        let known = ALL.iter().map(|Scenario { number, name, .. }| {
+            number.map_or((*name).to_owned(), |number| format!("{name} ({number})"))
+        });
+        let known = known.collect::<Vec<_>>().join(", ");
+        return Err(format!("\"{word}\" is no scenario of --failover; these exist: {known}"));
+    }
+    Ok(ALL.iter().filter(|it| list.split(',').any(|word| matches(it, word))).collect())
+}
+
+/// Fails with a message unless a condition holds.
+fn require(holds: bool, otherwise: &str) -> Result<(), String> {
+    holds.then_some(()).ok_or_else(|| otherwise.to_owned())
+}
+
+/// Fails unless a message contains one of the words.
+fn require_words(message: &str, words: &[&str]) -> Result<(), String> {
+    let holds = words.iter().any(|word| message.contains(word));
+    require(holds, &format!("expected one of {words:?} in: {}", message.trim()))
+}
+
+/// The message of a command that must fail.
+fn refusal(result: Result<String, String>) -> Result<String, String> {
+    result.map_or_else(Ok, |output| Err(format!("expected a refusal, but got: {output}")))
+}
+
+/// The primary and the two standbys of a new cluster of three.
+fn begin_three(cluster: &mut Cluster<'_>) -> Result<[u64; 3], String> {
+    let a = cluster.begin()?;
+    Ok(roles(cluster, a))
+}
+
+/// This primary and its two standbys.
+fn roles(cluster: &Cluster<'_>, primary: u64) -> [u64; 3] {
+    let others = cluster.others(primary);
+    [primary, others[0], others[1]]
+}
+
+/// A statement that writes one record of this size into the WAL, and commits.
+fn wal_record(bytes: u64) -> String {
+    format!("SELECT pg_logical_emit_message(true, 'chaos', repeat('x', {bytes}))")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(list: Option<&str>, quick: bool) -> Vec<&'static str> {
+        select(list, quick).unwrap().iter().map(|it| it.name).collect()
+    }
+
+    #[test]
+    fn scenarios_are_selected_by_name_number_and_range() {
+        let expected = ["found-empty", "found-existing", "kills", "cut-off", "abandon", "canary"];
+        assert_eq!(names(Some("canary,25,2-3,1,cut-off"), true), expected);
+        assert_eq!(names(None, false).len(), ALL.len());
+        assert_eq!(names(None, true).len(), QUICK.split(',').count());
+        for word in ["", "0", "22", "3-2", "kill"] {
+            let error = select(Some(&format!("2,{word}")), false).err().unwrap();
+            assert!(error.starts_with(&format!("\"{word}\" is no scenario")), "{error}");
+            assert!(error.contains("kills (2)"), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_manual_lists_every_scenario() {
+        let manual = std::fs::read_to_string(pgraft_servers::root().join("docs/TESTING.md"));
+        let manual = manual.unwrap();
+        for Scenario { name, .. } in &ALL {
+            assert!(manual.contains(&format!("`{name}`")), "{name}");
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! The first start of a cluster, and a founder that has lost everything.
+
+use std::fs;
+
+use pgraft_servers::{Server, run};
+
+use super::refusals::{OTHER_CLUSTER, create_foreign, fingerprint};
+use super::{require, require_words};
+use crate::cluster::{COPY, Cluster};
+use crate::site::at;
+
+pub(super) fn from_empty_folders(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    // initdb names the superuser after the account.
+    cluster.psql.user = run(cluster.site.command("/usr/bin/id").arg("-un"))?;
+    cluster.start(1)?;
+    cluster.start(2)?;
+    cluster.until("two nodes have a leader", |it| it.pgraft(1, "kv put key value").is_ok())?;
+    cluster.during(4, "nobody serves before all first members have started", |it| {
+        [1, 2].iter().all(|node| it.view(*node).epoch == 0 && it.psql.server(*node).is_err())
+    })?;
+    let primary = cluster.found()?;
+    let copies = [1, 2, 3].map(|node| cluster.count(&[node], COPY));
+    require((primary, copies) == (1, [0, 1, 1]), &format!("n{primary} leads; copies: {copies:?}"))
+}
+
+pub(super) fn from_a_server(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let (installation, folder) = (&cluster.site.installation, cluster.folder.join("earlier"));
+    installation.folder(&folder);
+    let mut server = Server::create_in(installation, &folder, "earlier", &[("fsync", "on")]);
+    server.start(installation);
+    let keywords = format!("host={}", folder.display());
+    let mut session = cluster.wait("the server runs", |it| it.psql.connect(&keywords).ok())?;
+    session.ask("CREATE TABLE earlier AS SELECT generate_series(1, 1000) AS n")?;
+    server.stop();
+    fs::rename(server.data(), &cluster.members[&1].pgdata).map_err(at(&folder))?;
+
+    let foreign = cluster.members[&3].pgdata.clone();
+    create_foreign(cluster, &foreign)?;
+    let before = fingerprint(&foreign)?;
+    cluster.start_all()?;
+    require(!cluster.wait_for_end(3)?.success(), "n3 has ended without an error")?;
+    require_words(&cluster.log(3, 0), &OTHER_CLUSTER)?;
+    require(fingerprint(&foreign)? == before, "the foreign data directory of n3 was changed")?;
+    fs::remove_dir_all(&foreign).map_err(at(&foreign))?;
+
+    cluster.found()?;
+    let mut servers = cluster.servers().into_iter();
+    servers.try_for_each(|it| cluster.wait_for_sql(it, "SELECT sum(n) FROM earlier", "500500"))?;
+    require(cluster.count(&[1], COPY) == 0, "the founder has made a copy")
+}
+
+pub(super) fn wiped_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    cluster.begin()?;
+    cluster.lead(1)?;
+    let since_us = cluster.kill(&[1]);
+    let founder = cluster.members[&1].clone();
+    for folder in [&founder.data_dir, &founder.pgdata] {
+        fs::remove_dir_all(folder).map_err(at(folder))?;
+    }
+    cluster.site.create_data_dir(&founder.data_dir);
+    let logged = cluster.log(1, 0).len();
+    cluster.start(1)?;
+    let is_closed = |cluster: &Cluster<'_>| cluster.psql.server(1).is_err();
+    let has_served = cluster.wait("the log of n1 says how to add it again", |it| {
+        let has_served = !is_closed(it);
+        (has_served || it.log(1, logged).contains("rejoin")).then_some(has_served)
+    })?;
+    require(!has_served, "n1 has accepted a client")?;
+    cluster.during(cluster.takeover_time(), "n1 accepts no client", is_closed)?;
+    cluster.takeover(since_us, 1)?;
+    cluster.event("n1 joins anew");
+    cluster.pgraft(1, "--timeout 30000 member rejoin")?;
+    let mut session = cluster.wait("n1 serves again", |it| it.psql.server(1).ok())?;
+    require(session.ask("SELECT count(*) > 0 FROM entries")? == "t", "n1 has served no rows")
+}

@@ -1,0 +1,126 @@
+//! Faults in the middle of a takeover. Cuts of the gates hold the servers at the wanted moment.
+
+use std::path::PathBuf;
+
+use pgraft_run_types::control::Role;
+
+use super::{begin_three, require, roles, wal_record};
+use crate::cluster::{COPY, Cluster, GATE, pairs};
+use crate::timelines::{histories, names};
+
+fn history_file(cluster: &Cluster<'_>, node: u64, timeline: u32) -> PathBuf {
+    cluster.wal(node).join(format!("{timeline:08X}.history"))
+}
+
+/// Waits until `node` knows of a successor of `old`, and returns it.
+fn appointment(cluster: &mut Cluster<'_>, node: u64, old: u64) -> Result<u64, String> {
+    cluster.wait("a server is appointed", |it| it.appointed(node).filter(|new| *new != old))
+}
+
+pub(super) fn unreplayed_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let [a, b, c] = begin_three(cluster)?;
+    for standby in [b, c] {
+        cluster.event(&format!("freeze the replay of n{standby}"));
+        let found = cluster.process(standby).signal_titled("startup", libc::SIGSTOP);
+        require(found == 1, &format!("n{standby} has {found} startup processes"))?;
+    }
+    cluster.write_large_rows(true);
+    cluster.commit(50)?;
+    cluster.write_large_rows(false);
+    let behind = "SELECT pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn()";
+    let bytes = [cluster.sql(b, behind)?, cluster.sql(c, behind)?];
+    require(bytes.iter().all(|it| it != "0"), "a standby has replayed its WAL")?;
+    cluster.note(format!("{} bytes were not replayed", bytes.join(" and ")));
+    let since_us = cluster.kill(&[a, b, c]);
+    cluster.start(b)?;
+    cluster.start(c)?;
+    cluster.takeover(since_us, a).map(drop)
+}
+
+pub(super) fn killed_successor(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let mut primary = cluster.begin()?;
+    for (is_promoted, returns) in [(false, false), (false, true), (true, false), (true, true)] {
+        let [a, b, c] = roles(cluster, primary);
+        let timeline = cluster.timeline(a)? + 1;
+        // `b` gets ahead of `c` and leaves. It is appointed as soon as `c` reaches a majority.
+        let isolation = cluster.isolate(c)?;
+        cluster.commit(10)?;
+        cluster.cut(pairs(&[a, b, c], &[a, b, c]), GATE)?;
+        cluster.until("the first standby has left", |it| it.has_left(b))?;
+        if !is_promoted {
+            cluster.kill(&[b]);
+        }
+        cluster.heal(isolation)?;
+        require(appointment(cluster, c, a)? == b, "the furthest standby was not appointed")?;
+        if is_promoted {
+            cluster.wait_for_role(b, Role::Primary)?;
+            cluster.kill(&[b]);
+        }
+        let exists = history_file(cluster, b, timeline).exists();
+        require(exists == is_promoted, "the successor was killed at another moment")?;
+        let since_us = cluster.journal.now_us();
+        cluster.heal_all()?;
+        if returns {
+            cluster.start(b)?;
+        }
+        cluster.resumption(since_us, |_| true)?;
+        primary = cluster.recover()?;
+    }
+    Ok(())
+}
+
+pub(super) fn first_segment(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let [a, b, c] = begin_three(cluster)?;
+    let timeline = format!("{:08X}", cluster.timeline(a)? + 1);
+    // The new timeline begins late in a segment, and the standby gets only the first part of it.
+    cluster.stop_clients();
+    cluster.sql(a, &format!("SELECT pg_switch_wal(); {}", wal_record(800_000)))?;
+    cluster.settle()?;
+    cluster.stall(&[b], c, 300_000)?;
+    cluster.stall(&[c], b, 300_000)?;
+    let place = |cluster: &Cluster<'_>, node| {
+        let own = cluster.own(node);
+        own.timeline.zip(own.position).filter(|_| own.running)
+    };
+    let places = [place(cluster, b), place(cluster, c)];
+    cluster.kill(&[a]);
+    let (standby, before) = match appointment(cluster, b, a)? == b {
+        true => (c, places[1]),
+        false => (b, places[0]),
+    };
+    cluster.until("the standby has a segment of the new timeline", |it| {
+        names(&it.wal(standby)).iter().any(|name| name.len() == 24 && name.starts_with(&timeline))
+    })?;
+    cluster.kill(&[standby]);
+    cluster.cut(pairs(&[b], &[c]), GATE)?;
+    cluster.without(&[COPY], &[standby], |cluster| {
+        cluster.start(standby)?;
+        cluster.until("the standby has started and left", |it| it.has_left(standby))?;
+        let (after, is_blank) = (place(cluster, standby), cluster.own(standby).blank);
+        require(after >= before && before.is_some(), &format!("{before:?} has become {after:?}"))?;
+        require(!is_blank, "the standby has become blank")?;
+        cluster.recover().map(drop)
+    })
+}
+
+pub(super) fn two_successors(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let a = cluster.begin()?;
+    let (standbys, timeline) = (cluster.others(a), cluster.timeline(a)? + 1);
+    // This standby stays behind. So it is not appointed, and needs no rewind.
+    let (slow, others) = (standbys[0], &standbys[1..]);
+    cluster.cut(pairs(&[a], &[slow]), GATE)?;
+    cluster.commit(10)?;
+    cluster.cut(pairs(others, others), GATE)?;
+    let since_us = cluster.kill(&[a]);
+    let successor = appointment(cluster, slow, a)?;
+    cluster.until("one standby has the history file", |it| {
+        history_file(it, slow, timeline).exists()
+    })?;
+    cluster.kill(&[successor]);
+    require(cluster.journal.commits_since(since_us).is_empty(), "two servers have committed")?;
+    cluster.heal_all()?;
+    let third = cluster.takeover(since_us, a)?;
+    let known = histories(&cluster.wal(third))?;
+    let is_complete = (timeline..=timeline + 1).all(|it| known.contains_key(&it));
+    require(is_complete, &format!("the history files of n{third} are {known:?}"))
+}

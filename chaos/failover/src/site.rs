@@ -1,0 +1,98 @@
+//! What all scenarios of a run share: programs, the network and a temporary folder.
+
+use std::cell::RefCell;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, io};
+
+use pgraft_servers::network::Network;
+use pgraft_servers::{Installation, run};
+use tempfile::TempDir;
+
+use crate::options::{Input, Options};
+use crate::psql::Psql;
+
+/// The number of network namespaces.
+const NODES_MAX: u64 = 6;
+/// The clients are in the private network of the run, so they need no passwords.
+const ACCESS: &str = "local all all trust\nlocal replication all trust\n\
+                      host all all samenet trust\nhost replication all samenet trust\n";
+
+pub(crate) struct Site {
+    pub(crate) installation: Installation,
+    /// As `postgres --version` prints it.
+    pub(crate) version: String,
+    pub(crate) options: Options,
+    pub(crate) seed: u64,
+    pub(crate) network: RefCell<Network>,
+    pub(crate) psql: Psql,
+    folder: TempDir,
+}
+
+/// Adds the path to an error.
+pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> String + '_ {
+    move |error| format!("{}: {error}", path.display())
+}
+
+/// Keeps the settings of the caller's own PostgreSQL and pgraft away from a command.
+pub(crate) fn isolated(mut command: Command) -> Command {
+    let names = env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    for name in names.filter(|name| name.starts_with("PG") && name != "PGRAFT_TEST_CODE") {
+        command.env_remove(name);
+    }
+    command
+}
+
+impl Site {
+    pub(crate) fn new(input: &Input<'_>) -> Result<Site, String> {
+        let folder = tempfile::tempdir().map_err(|error| format!("temporary folder: {error}"))?;
+        fs::set_permissions(&folder, Permissions::from_mode(0o755)).map_err(at(folder.path()))?;
+        let installation = Installation::at(input.pg_config, folder.path())?;
+        let own = ["pgraft", "pg_amcheck"].map(|name| installation.programs().join(name));
+        let older = input.options.upgrade_from.iter().map(|folder| folder.join("postgres"));
+        if let Some(missing) = own.into_iter().chain(older).find(|file| !file.exists()) {
+            return Err(format!("the scenarios need {}, which is missing", missing.display()));
+        }
+        let mut network = Network::new()?;
+        (1..=NODES_MAX).try_for_each(|node| network.add(node))?;
+        let site = Site {
+            version: run(installation.command("postgres").arg("--version"))?,
+            psql: Psql::new(installation.programs()),
+            installation,
+            options: input.options.clone(),
+            seed: input.seed,
+            network: RefCell::new(network),
+            folder,
+        };
+        fs::write(site.hba_file(), ACCESS).map_err(at(&site.hba_file()))?;
+        site.installation.own(&site.hba_file());
+        Ok(site)
+    }
+
+    /// A program of the installation, under the servers' account.
+    pub(crate) fn command(&self, program: &str) -> Command {
+        isolated(self.installation.command(program))
+    }
+
+    pub(crate) fn hba_file(&self) -> PathBuf {
+        self.folder.path().join("pg_hba.conf")
+    }
+
+    /// Creates the folder of a node, with the modules that an earlier node has compiled.
+    pub(crate) fn create_data_dir(&self, data_dir: &Path) {
+        self.installation.folder(data_dir);
+        let code = self.folder.path().join("code");
+        if code.exists() {
+            self.installation.copy(&code, data_dir);
+        }
+    }
+
+    /// Keeps the compiled modules of a node, because compiling them takes seconds.
+    pub(crate) fn keep_code(&self, data_dir: &Path) {
+        let mut copy = Command::new("cp");
+        copy.args(["--archive", "--no-clobber"]).arg(data_dir.join("code")).arg(self.folder.path());
+        let _compiled_again = copy.output();
+    }
+}
