@@ -15,7 +15,7 @@ use pgrx::prelude::*;
 use pgraft_kv::{Event, EventKind};
 use pgraft_node::rpc::Op;
 
-use crate::client::{call_node_within, outcome};
+use crate::client::{call_node_within, outcome, pause};
 use crate::encoding::UTF8;
 use crate::kv_client::{self, refused};
 use crate::sql::kv::key_of;
@@ -24,17 +24,26 @@ use crate::sql::types::Text;
 use crate::sql_error::SqlError;
 use crate::watches::{self, Watch};
 
-/// How long to wait for a change before looking for signals.
+/// How long to wait for a change before looking at the watches again.
 const WAIT: Duration = Duration::from_secs(1);
 /// Pause after the node did not answer.
 const PAUSE: Duration = Duration::from_millis(200);
+
+unsafe extern "C" {
+    // Declared again, because the function in `pg_sys` cannot be a signal handler.
+    fn die(signal: std::ffi::c_int);
+}
 
 /// Entry point of the process. The argument is the object id of the database.
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pgraft_notifier_main(database: pg_sys::Datum) {
     let database = u32::try_from(database.value()).expect("an object id has 32 bits");
-    BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGHUP | SignalWakeFlags::SIGTERM);
+    // With this handler, SIGTERM also ends a wait for the node, which would delay a shutdown. The
+    // exit code is then 1, so the postmaster starts another worker, unless the server stops.
+    // SAFETY: PostgreSQL's handler for sessions. Signals are still blocked.
+    unsafe { libc::signal(libc::SIGTERM, die as *const () as libc::sighandler_t) };
+    BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGHUP);
     // Checked before connecting: the postmaster restarts this worker even if its database was
     // dropped.
     if watches::of_database(database).is_empty() {
@@ -58,13 +67,10 @@ pub extern "C-unwind" fn pgraft_notifier_main(database: pg_sys::Datum) {
             applied = index;
             deliveries.values().try_for_each(deliver)
         });
-        // `wait_latch` returns false after SIGTERM.
-        let is_ended = outcome.is_err() && !BackgroundWorker::wait_latch(Some(PAUSE));
-        if is_ended || BackgroundWorker::sigterm_received() {
-            // With code 1, the postmaster starts another worker, unless the server stops.
-            // SAFETY: called on the main thread, outside of a transaction.
-            unsafe { pg_sys::proc_exit(1) };
+        if outcome.is_err() {
+            pause(PAUSE, pg_sys::PG_WAIT_EXTENSION);
         }
+        pgrx::check_for_interrupts!();
     }
 }
 
