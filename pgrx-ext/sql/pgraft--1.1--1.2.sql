@@ -39,6 +39,72 @@ COMMENT ON FUNCTION pgraft_break_lock IS
 REVOKE ALL ON FUNCTION pgraft_break_lock(text, bigint) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION pgraft_break_lock(text, bigint) TO pgraft_admin;
 
+-- 15. Automatic failover.
+
+CREATE OR REPLACE FUNCTION pgraft_failover_status() RETURNS jsonb
+STRICT VOLATILE PARALLEL RESTRICTED
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_failover_status_wrapper';
+
+CREATE OR REPLACE FUNCTION pgraft_switchover(name text DEFAULT NULL) RETURNS text
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_switchover_wrapper';
+
+CREATE OR REPLACE FUNCTION pgraft_failover_pause() RETURNS boolean
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_failover_pause_wrapper';
+
+CREATE OR REPLACE FUNCTION pgraft_failover_resume() RETURNS boolean
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_failover_resume_wrapper';
+
+CREATE OR REPLACE FUNCTION pgraft_failover_role(name text, role text) RETURNS boolean
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_failover_role_wrapper';
+
+CREATE OR REPLACE FUNCTION pgraft_failover_prefer(name text DEFAULT NULL) RETURNS boolean
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_failover_prefer_wrapper';
+
+CREATE VIEW pgraft.servers AS
+SELECT id, name, role, voter, preferred, running, open, timeline,
+    '0/0'::pg_lsn + s.position AS position, lag_bytes AS lag, blank, fit, nullif(note, '') AS note
+FROM jsonb_to_recordset(pgraft_failover_status()->'servers'::text) AS s (
+    id bigint, name text, role text, voter boolean, preferred boolean, running boolean, open boolean,
+    timeline bigint, position numeric, lag_bytes bigint, blank boolean, fit boolean, note text
+);
+
+COMMENT ON FUNCTION pgraft_failover_status IS
+    'the primary, whether failover is paused, why no server takes commits, and all servers, as JSON; NULL without pgraft run';
+COMMENT ON FUNCTION pgraft_switchover IS
+    'asks the primary to hand over to this server, or with NULL to any, and returns the name of the successor';
+COMMENT ON FUNCTION pgraft_failover_pause IS
+    'makes the standbys wait for a silent primary without a limit';
+COMMENT ON FUNCTION pgraft_failover_resume IS
+    'lets the standbys replace a silent primary again';
+COMMENT ON FUNCTION pgraft_failover_role IS
+    'makes a server a voter, or a copy, which does not count for commits and never becomes the primary';
+COMMENT ON FUNCTION pgraft_failover_prefer IS
+    'names the server that becomes the primary if several are equally far; NULL names none';
+COMMENT ON VIEW pgraft.servers IS
+    'the PostgreSQL servers of the failover cluster; no rows without pgraft run';
+
+REVOKE ALL ON FUNCTION
+    pgraft_failover_status(), pgraft_switchover(text), pgraft_failover_pause(), pgraft_failover_resume(),
+    pgraft_failover_role(text, text), pgraft_failover_prefer(text)
+FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION pgraft_failover_status() TO pg_monitor, pgraft_admin;
+GRANT EXECUTE ON FUNCTION
+    pgraft_switchover(text), pgraft_failover_pause(), pgraft_failover_resume(),
+    pgraft_failover_role(text, text), pgraft_failover_prefer(text)
+TO pgraft_admin;
+GRANT SELECT ON pgraft.servers TO PUBLIC;
+
 -- Changed functions of version 1.1.
 
 CREATE OR REPLACE FUNCTION pgraft_health_check() RETURNS jsonb

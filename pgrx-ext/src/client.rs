@@ -23,6 +23,7 @@ use crate::settings;
 use crate::shared_status::{Phase, SharedStatus, shared_status};
 use crate::sql_error::SqlError;
 
+pub(crate) mod control;
 mod exchange;
 mod socket;
 

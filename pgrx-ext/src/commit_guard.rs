@@ -14,22 +14,36 @@
 //! The guard does not need a node. It also applies to background workers, because they confirm
 //! commits, too: for example, the worker of a subscription confirms them to its publisher. It does
 //! not apply to autovacuum, which must not wait for a standby.
+//!
+//! Under `pgraft run` the guard is always on, also for superusers. Only `pgraft.async_commits` then
+//! allows a lower `synchronous_commit`.
 
-use std::ffi::c_void;
+use std::ffi::{CStr, c_void};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
 use pgrx::pg_sys::{BackendType, SyncCommitLevel, TransactionStmtKind, XactEvent};
 use pgrx::prelude::*;
 
+use crate::failover;
 use crate::settings::mistakes;
 use crate::sql_error::SqlError;
 
+#[derive(Clone, Copy, PartialEq, Eq, PostgresGucEnum)]
+enum AsyncCommits {
+    #[name = c"deny"]
+    Deny,
+    #[name = c"allow"]
+    Allow,
+}
+
 static GUARD_COMMITS: GucSetting<bool> = GucSetting::<bool>::new(false);
+static ASYNC_COMMITS: GucSetting<AsyncCommits> =
+    GucSetting::<AsyncCommits>::new(AsyncCommits::Deny);
 /// Whether this process has blocked SIGINT for a commit.
 static HOLDS_CANCEL: AtomicBool = AtomicBool::new(false);
 
-/// Defines the setting. If its name or its value is misspelled, the guard is on.
+/// Defines the settings. If the name or value of `guard_commits` is misspelled, the guard is on.
 pub(crate) fn define() {
     let mistake = mistakes::find().into_iter().find(|it| it.setting == "guard_commits");
     GucRegistry::define_bool_guc(
@@ -38,6 +52,14 @@ pub(crate) fn define() {
         c"A request to cancel does not end the wait, and sessions of ordinary roles and background \
           workers also wait with synchronous_commit = off, local or remote_write.",
         &GUARD_COMMITS,
+        GucContext::Suset,
+        GucFlags::default(),
+    );
+    GucRegistry::define_enum_guc(
+        c"pgraft.async_commits",
+        c"Whether synchronous_commit = off, local and remote_write take effect under pgraft run.",
+        c"A failover can lose such commits. Only superusers can change this setting.",
+        &ASYNC_COMMITS,
         GucContext::Suset,
         GucFlags::default(),
     );
@@ -72,6 +94,7 @@ pub(crate) fn install() {
 unsafe extern "C-unwind" fn on_transaction_event(event: XactEvent::Type, _argument: *mut c_void) {
     match event {
         XactEvent::XACT_EVENT_PRE_COMMIT | XactEvent::XACT_EVENT_PRE_PREPARE if is_guarded() => {
+            failover::fence::check_commit();
             begin_commit();
         }
         XactEvent::XACT_EVENT_COMMIT
@@ -102,12 +125,12 @@ pub(crate) unsafe fn guards(statement: *mut pg_sys::Node) -> bool {
     }
 }
 
-/// Whether the setting is on, and this process serves a client or is a background worker.
+/// Whether the guard is on, and this process serves a client or is a background worker.
 fn is_guarded() -> bool {
     // SAFETY: plain variables of PostgreSQL, read on PostgreSQL's thread.
     let (is_on, process) = unsafe { (*GUARD_COMMITS.as_ptr(), pg_sys::MyBackendType) };
     // A replication connection can also run SQL.
-    is_on
+    (is_on || failover::is_active())
         && (process == BackendType::B_BACKEND
             || process == BackendType::B_WAL_SENDER
             || is_worker())
@@ -132,24 +155,42 @@ pub(crate) extern "C-unwind" fn begin_commit() {
     change_signal_mask(libc::SIG_BLOCK);
     // A request to cancel that arrived earlier would still end the wait.
     pgrx::check_for_interrupts!();
+    // SAFETY: plain variables of PostgreSQL, read on PostgreSQL's thread.
+    let (level, exits) = unsafe { (pg_sys::synchronous_commit, pg_sys::proc_exit_inprogress) };
+    if exits && failover::is_active() {
+        // The session drops its temporary tables, which is confirmed to nobody. No signal could end
+        // this wait, so a primary without standbys would never finish a fast shutdown.
+        set_for_transaction(c"off");
+    } else if level <= SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_WRITE as i32 && must_wait() {
+        set_for_transaction(c"on");
+    }
+}
+
+/// Whether a commit must wait for the disk of a standby, whatever `synchronous_commit` says.
+fn must_wait() -> bool {
+    if failover::is_active() {
+        // The fence does not end a worker, so it could confirm commits for ever.
+        return ASYNC_COMMITS.get() == AsyncCommits::Deny || (is_worker() && failover::is_closed());
+    }
+    // Programs for failover commit as a superuser before a standby can connect. The worker of a
+    // subscription usually runs as a superuser, too, but is no such program.
+    // SAFETY: called inside a transaction.
+    is_worker() || !unsafe { pg_sys::superuser() }
+}
+
+fn set_for_transaction(synchronous_commit: &CStr) {
     // SAFETY: called inside a transaction, with null-terminated strings.
     unsafe {
-        let waits =
-            pg_sys::synchronous_commit > SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_WRITE as i32;
-        // Programs for failover commit as a superuser before a standby can connect. The worker
-        // of a subscription usually runs as a superuser, too, but is no such program.
-        if !waits && (is_worker() || !pg_sys::superuser()) {
-            pg_sys::set_config_option(
-                c"synchronous_commit".as_ptr(),
-                c"on".as_ptr(),
-                pg_sys::GucContext::PGC_USERSET,
-                pg_sys::GucSource::PGC_S_SESSION,
-                pg_sys::GucAction::GUC_ACTION_LOCAL,
-                true,
-                0,
-                false,
-            );
-        }
+        pg_sys::set_config_option(
+            c"synchronous_commit".as_ptr(),
+            synchronous_commit.as_ptr(),
+            pg_sys::GucContext::PGC_USERSET,
+            pg_sys::GucSource::PGC_S_SESSION,
+            pg_sys::GucAction::GUC_ACTION_LOCAL,
+            true,
+            0,
+            false,
+        );
     }
 }
 

@@ -23,6 +23,7 @@
 //!   Every failure is an `sql_error`.
 //! * With `pgraft.node_socket`, the worker starts no node, and the socket is that of a
 //!   `pgraft node` (`attached`).
+//! * If `pgraft run` has started the server, it takes part in automatic failover (`failover`).
 
 #![expect(unsafe_code, reason = "PostgreSQL is C: hooks, latches, datums")]
 
@@ -32,6 +33,7 @@ mod attached;
 mod client;
 mod commit_guard;
 mod encoding;
+mod failover;
 mod foreign_table;
 mod held_leases;
 mod kv_client;
@@ -79,6 +81,7 @@ pub extern "C-unwind" fn _PG_init() {
     // SAFETY: as above. pg_upgrade starts the old and the new server. Neither may take part in the
     // cluster.
     if !unsafe { pg_sys::IsBinaryUpgrade } {
+        failover::install();
         worker::register();
         commit_guard::install();
         utility_hook::install();

@@ -1,12 +1,12 @@
-//! The hook for utility statements. `COMMIT PREPARED` needs the guard for commits, and
-//! `DISCARD ALL` ends the locks and watches of the session.
+//! The hook for utility statements. All of them need the fence, `COMMIT PREPARED` needs the guard
+//! for commits, and `DISCARD ALL` ends the locks and watches of the session.
 
 use std::ffi::c_char;
 use std::sync::OnceLock;
 
 use pgrx::prelude::*;
 
-use crate::{commit_guard, locks, watches};
+use crate::{commit_guard, failover, locks, watches};
 
 /// The hook of a library that was loaded earlier.
 static NEXT: OnceLock<pg_sys::ProcessUtility_hook_type> = OnceLock::new();
@@ -50,6 +50,7 @@ unsafe extern "C-unwind" fn on_utility_statement(
     receiver: *mut pg_sys::DestReceiver,
     completion: *mut pg_sys::QueryCompletion,
 ) {
+    failover::fence::check();
     // SAFETY: PostgreSQL passes a valid statement. The arguments are passed on unchanged.
     unsafe {
         let node = (*statement).utilityStmt;

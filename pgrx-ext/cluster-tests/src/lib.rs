@@ -4,7 +4,7 @@
 //! [`Cluster`] is several servers that form a cluster. While a test kills processes, [`Writer`]
 //! records which writes were acknowledged, and [`Watch`] records the leader of each term.
 //! [`Module`] is a state machine module to install. [`Psql`] shows results as a user sees them.
-//! [`Node`] is a node in a process of its own.
+//! [`Node`] is a node in a process of its own. [`Supervisor`] imitates `pgraft run`.
 //!
 //! Servers end with the thread that started them, so they never outlive a test.
 //!
@@ -17,6 +17,7 @@ mod node;
 mod psql;
 mod server;
 mod sql;
+mod supervisor;
 mod watch;
 mod writer;
 
@@ -27,5 +28,6 @@ pub use pgraft_servers::{Installation, Setting, poll, until};
 pub use psql::Psql;
 pub use server::Server;
 pub use sql::{Sql, SqlFailure};
+pub use supervisor::Supervisor;
 pub use watch::Watch;
 pub use writer::Writer;

@@ -22,9 +22,17 @@ impl Psql {
     /// # Panics
     /// If psql does not start.
     pub fn start(installation: &Installation, server: &Server) -> Psql {
+        let folder = server.socket_folder().display();
+        Psql::connect(installation, &format!("host='{folder}' user=postgres dbname=postgres"))
+    }
+
+    /// Like [`Psql::start`], with a connection string.
+    ///
+    /// # Panics
+    /// If psql does not start.
+    pub fn connect(installation: &Installation, connection: &str) -> Psql {
         let mut command = installation.command("psql");
-        command.args(["--no-psqlrc", "--username=postgres", "--dbname=postgres", "--host"]);
-        command.arg(server.socket_folder()).stdin(Stdio::piped());
+        command.args(["--no-psqlrc", connection]).stdin(Stdio::piped());
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut process = command.spawn().expect("psql starts");
         let input = process.stdin.take().expect("it is a pipe");

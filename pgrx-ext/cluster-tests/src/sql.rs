@@ -57,6 +57,18 @@ impl Sql {
     pub(crate) fn connect(folder: &Path, database: &str) -> Result<Sql, SqlFailure> {
         let mut config = Config::new();
         config.host_path(folder).port(5432).user("postgres").dbname(database);
+        Sql::with(config)
+    }
+
+    /// Opens a session with a connection string.
+    ///
+    /// # Errors
+    /// If the server does not accept the connection.
+    pub fn connect_to(connection: &str) -> Result<Sql, SqlFailure> {
+        Sql::with(connection.parse()?)
+    }
+
+    fn with(mut config: Config) -> Result<Sql, SqlFailure> {
         config.options(&format!("-c statement_timeout={STATEMENT_TIMEOUT_MS}"));
         config.connect_timeout(std::time::Duration::from_secs(10));
         Ok(Sql { client: config.connect(NoTls)? })

@@ -110,7 +110,8 @@ fn all_views_and_old_functions_work() {
     let views: Vec<String> = sql.rows(views).unwrap().iter().map(|row| row.get(0)).collect();
     for view in &views {
         let rows = sql.rows(&format!("SELECT * FROM {view}")).unwrap();
-        let can_be_empty = ["pgraft.alarm_list", "pgraft.watch_status", "pgraft.locks"];
+        let can_be_empty =
+            ["pgraft.alarm_list", "pgraft.watch_status", "pgraft.locks", "pgraft.servers"];
         assert!(!rows.is_empty() || can_be_empty.contains(&&**view), "{view} is empty");
     }
     let followers = "SELECT count(*) FROM pgraft_get_nodes() WHERE NOT is_leader AND lag >= 0";

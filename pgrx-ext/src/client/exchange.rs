@@ -1,6 +1,6 @@
 //! One request to the node: its deadline, the wait for its reply, and the error if there is none.
 
-use std::io::{self, BufReader, ErrorKind, Read, Write};
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use pgraft_client::rpc::{Answer, FRAME_BYTES_MAX, Op, Request};
 use pgraft_client::{ClientError, exchange, system};
 
 use super::socket::{self, WaitSet};
-use super::{Connection, DEADLINE_MARGIN_MAX, Waiting, connect, put_back, take_cached};
+use super::{Connection, DEADLINE_MARGIN_MAX, USUAL, Waiting, connect, put_back, take_cached};
 use crate::role::principal;
 use crate::settings;
 use crate::sql_error::SqlError;
@@ -142,6 +142,24 @@ impl Exchange {
         }
         SqlError::new(PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW, message)
             .hint("Nothing was changed. Try again, or raise pgraft.request_timeout.")
+    }
+}
+
+/// Sends a line to another program than the node, and reads one.
+pub(super) fn exchange_line(
+    stream: UnixStream,
+    line: &str,
+    writes: bool,
+    timeout: Duration,
+) -> Result<String, ExchangeError> {
+    let deadline = Instant::now() + timeout;
+    let wait = &mut Wait { how: USUAL, writes, timeout, deadline, sent: false };
+    let connection = &mut Connection { waits: None, stream };
+    let stream = WaitingStream { wait, connection, has_written: false, gave_up: None };
+    let (mut stream, mut reply) = (Buffered(BufReader::new(stream)), String::new());
+    match stream.write_all(line.as_bytes()).and_then(|()| stream.0.read_line(&mut reply)) {
+        Ok(1..) => Ok(reply),
+        _ => Err(stream.0.into_inner().gave_up.unwrap_or(ExchangeError::Closed)),
     }
 }
 

@@ -12,6 +12,7 @@ use pgraft_node::rpc::{Answer, Op};
 use crate::client::{call_node, outcome};
 use crate::role::is_admin;
 use crate::settings;
+use crate::sql::machines::may_change;
 use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
 
@@ -89,6 +90,7 @@ fn query_json(machine: &str, query: String) -> Result<Json, SqlError> {
 
 fn call(machine: &str, payload: Vec<u8>) -> Result<(u64, Vec<u8>), SqlError> {
     may_use(machine)?;
+    may_change(machine)?;
     let answer = call_node(Op::Command { machine: machine.to_owned(), payload })?;
     outcome(answer, |rejection| SqlError::machine_rejection(machine, rejection))
 }

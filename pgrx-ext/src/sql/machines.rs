@@ -11,7 +11,7 @@ use pgrx::prelude::*;
 use serde_json::{Value, json};
 
 use pgraft_host::limits::{CONFIG_BYTES_MAX, LimitName, MODULE_BYTES_MAX, NAME_BYTES_MAX};
-use pgraft_host::{Change, NewLimits, Sha256Bytes, is_name};
+use pgraft_host::{Change, NewLimits, Sha256Bytes, is_name, system};
 use pgraft_node::rpc::{Answer, Op};
 use pgraft_node::staging::Module;
 
@@ -76,6 +76,9 @@ fn pgraft_machine_upgrade(
         let keep_copy = flag(keep_copy, "keep_copy")?;
         let any_version = flag(any_version, "any_version")?;
         let limits = limits_of(limits)?;
+        if module.is_some() || keep_copy || !limits.is_empty() {
+            may_change(&name)?;
+        }
         let bytes = module.map_or_else(|| built_in(&name), Ok)?;
         let module = check_module(bytes)?;
         let expect = current_module(&name)?;
@@ -99,6 +102,7 @@ fn pgraft_machine_rollback(
     let rolled_back = ChangeOptions::of(dry_run, force).and_then(|options| {
         let name = name_of(name)?;
         let restore = flag(restore, "restore")?;
+        may_change(&name)?;
         let expect = current_module(&name)?;
         let change = Change::Rollback { machine: name.clone(), expect, restore };
         carry_out(&name, &change, options)
@@ -110,6 +114,7 @@ fn pgraft_machine_rollback(
 #[pg_extern(volatile, parallel_unsafe)]
 fn pgraft_machine_limits(name: Option<Text>, limits: Option<Json>) -> Json {
     let limited = name_of(name).and_then(|name| {
+        may_change(&name)?;
         let limits = limits.ok_or_else(|| SqlError::null_argument("limits"))?;
         let limits = limits_of(Some(limits))?;
         if limits.is_empty() {
@@ -126,6 +131,7 @@ fn pgraft_machine_limits(name: Option<Text>, limits: Option<Json>) -> Json {
 #[pg_extern(volatile, parallel_unsafe)]
 fn pgraft_machine_remove(name: Option<Text>) -> Json {
     let removed = name_of(name).and_then(|name| {
+        may_change(&name)?;
         let expect = current_module(&name)?;
         let change = Change::Remove { machine: name.clone(), expect };
         carry_out(&name, &change, ChangeOptions::default())
@@ -137,6 +143,7 @@ fn pgraft_machine_remove(name: Option<Text>) -> Json {
 #[pg_extern(volatile, parallel_unsafe)]
 fn pgraft_machine_drop_copy(name: Option<Text>) -> Json {
     let dropped = name_of(name).and_then(|name| {
+        may_change(&name)?;
         let change = Change::DropCopy { machine: name.clone() };
         carry_out(&name, &change, ChangeOptions::default())
     });
@@ -219,6 +226,7 @@ fn install(
     options: ChangeOptions,
 ) -> Result<Json, SqlError> {
     let name = name_of(name)?;
+    may_change(&name)?;
     let module = check_module(module.ok_or_else(|| SqlError::null_argument("module"))?)?;
     let config = config.ok_or_else(|| SqlError::null_argument("config"))?;
     if config.len() > CONFIG_BYTES_MAX {
@@ -251,6 +259,19 @@ fn name_of(name: Option<Text>) -> Result<String, SqlError> {
     )))
 }
 
+/// Refuses the machine that appoints the primary. Any change of its rows or its rules could lose
+/// commits, so it can only move to the module in this library.
+pub(super) fn may_change(machine: &str) -> Result<(), SqlError> {
+    if machine != system::FAILOVER {
+        return Ok(());
+    }
+    Err(SqlError::new(
+        PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
+        format!("only pgraft run can change the state machine \"{machine}\""),
+    )
+    .hint("Use pgraft_switchover and the functions that begin with pgraft_failover."))
+}
+
 fn flag(value: Option<bool>, name: &str) -> Result<bool, SqlError> {
     value.ok_or_else(|| SqlError::null_argument(name))
 }
@@ -279,6 +300,9 @@ fn limits_hint() -> String {
 
 /// The module of a built-in machine that is included in this library.
 fn built_in(name: &str) -> Result<&'static [u8], SqlError> {
+    if name == system::FAILOVER {
+        return Ok(pgraft_bundle::failover().component);
+    }
     let found = pgraft_bundle::modules().iter().find(|module| module.name == name);
     found.map(|module| module.component).ok_or_else(|| {
         SqlError::null_argument("module").hint(format!(

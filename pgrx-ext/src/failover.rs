@@ -1,0 +1,90 @@
+//! The part of automatic failover that runs inside PostgreSQL. It needs `pgraft run`, which starts
+//! the server and passes on two file descriptors (`pgraft_run_types::fence`).
+//!
+//! * `fence` keeps clients away while the server is closed.
+//! * `reporter` tells `pgraft run` the positions in the WAL.
+//! * `marker` refuses to start a data directory of a failover cluster without `pgraft run`.
+
+use std::io;
+use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd, RawFd};
+use std::os::unix::net::UnixDatagram;
+use std::sync::OnceLock;
+
+use pgrx::prelude::*;
+
+use pgraft_run_types::fence::{Fence, Inherited, VARIABLE, VERSION};
+
+use crate::sql_error::SqlError;
+
+pub(crate) mod fence;
+mod marker;
+mod reporter;
+
+/// What this server has inherited from `pgraft run`.
+struct Supervisor {
+    fence: &'static Fence,
+    socket: UnixDatagram,
+}
+
+static SUPERVISOR: OnceLock<Supervisor> = OnceLock::new();
+
+/// Whether `pgraft run` has started this server.
+pub(crate) fn is_active() -> bool {
+    SUPERVISOR.get().is_some()
+}
+
+/// Whether `pgraft run` forbids this server to serve clients now.
+pub(crate) fn is_closed() -> bool {
+    SUPERVISOR.get().is_some_and(|supervisor| !supervisor.fence.is_open())
+}
+
+/// Called by the postmaster, before other workers are registered: `max_worker_processes` may not be
+/// enough for all.
+pub(crate) fn install() {
+    let Some(value) = std::env::var_os(VARIABLE) else { return marker::install() };
+    // SAFETY: the postmaster has only one thread.
+    unsafe { std::env::remove_var(VARIABLE) };
+    match inherit(&value.to_string_lossy()) {
+        Ok(supervisor) => {
+            SUPERVISOR.get_or_init(|| supervisor);
+            fence::install();
+            reporter::register();
+        }
+        Err(error) => error.log(PgLogLevel::FATAL),
+    }
+}
+
+fn inherit(value: &str) -> Result<Supervisor, SqlError> {
+    let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
+    let invalid = |why: &dyn std::fmt::Display| {
+        SqlError::new(code, format!("pgraft: the variable {VARIABLE} is \"{value}\": {why}"))
+            .hint("Only \"pgraft run\" sets this variable. Remove it from the environment.")
+    };
+    // Another version may have other fields.
+    let fields: serde_json::Value = serde_json::from_str(value).map_err(|why| invalid(&why))?;
+    if let Some(version) = fields["version"].as_u64().filter(|it| *it != u64::from(VERSION)) {
+        let message = format!(
+            "pgraft: \"pgraft run\" has version {version} of the fence, the extension has {VERSION}"
+        );
+        let hint = "Install the program and the extension of one release, and restart pgraft run.";
+        return Err(SqlError::new(code, message).hint(hint));
+    }
+    let inherited: Inherited = serde_json::from_value(fields).map_err(|why| invalid(&why))?;
+    let memory = take(inherited.memory).map_err(|why| invalid(&why))?;
+    let fence = Fence::map(memory.as_fd()).map_err(|why| invalid(&why))?;
+    drop(memory);
+    let socket = take(inherited.socket).map_err(|why| invalid(&why))?.into();
+    Ok(Supervisor { fence, socket })
+}
+
+/// Takes an inherited descriptor. Programs such as the `archive_command` do not inherit it.
+fn take(descriptor: RawFd) -> io::Result<OwnedFd> {
+    // SAFETY: takes no pointers. The descriptor is open if the call succeeds, and PostgreSQL does
+    // not know it.
+    unsafe {
+        match libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC) {
+            0 => Ok(OwnedFd::from_raw_fd(descriptor)),
+            _ => Err(io::Error::last_os_error()),
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Keeps clients away while `pgraft run` has closed the server, because its data may be out of date
+//! or may contain commits that nobody has confirmed. New connections are refused. A statement waits
+//! for a short time, and then its session ends.
+//!
+//! A superuser on a Unix socket is exempt: `pgraft run`, the standbys and `pg_rewind` connect in
+//! this way. Background workers are not ended, because some would never start again and others at
+//! once. They answer no client, and their commits wait for the standbys (`commit_guard`).
+//!
+//! The hooks must be fast, so they have no `#[pg_guard]`. A PostgreSQL error therefore exits them
+//! with `longjmp`. This is sound, because they have no destructors and cannot panic.
+
+use std::ffi::{c_char, c_int, c_void};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use pgrx::pg_sys::{ObjectAccessType, Oid, QueryDesc, ScanDirection, libpq};
+use pgrx::prelude::*;
+
+use super::is_closed;
+use crate::client::pause;
+use crate::sql_error::SqlError;
+
+/// How long a statement waits for the server to open again.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// Whether this process serves a client that is not exempt.
+static IS_FENCED: AtomicBool = AtomicBool::new(false);
+static NEXT: OnceLock<Hooks> = OnceLock::new();
+
+/// The hooks of libraries that were loaded earlier.
+struct Hooks {
+    authentication: libpq::ClientAuthentication_hook_type,
+    start: pg_sys::ExecutorStart_hook_type,
+    run: pg_sys::ExecutorRun_hook_type,
+    access: pg_sys::object_access_hook_type,
+}
+
+/// The beginning of PostgreSQL's `Port`. The definition in pgrx is wrong for PostgreSQL 17.
+#[repr(C)]
+struct Port {
+    sock: pg_sys::pgsocket,
+    noblock: bool,
+    proto: u32,
+    laddr: pg_sys::SockAddr,
+    raddr: pg_sys::SockAddr,
+    remote_host: *const c_char,
+    remote_hostname: *const c_char,
+    remote_hostname_resolv: c_int,
+    remote_hostname_errcode: c_int,
+    remote_port: *const c_char,
+    #[cfg(any(feature = "pg14", feature = "pg15", feature = "pg16"))]
+    can_accept_connections: c_int,
+    #[cfg(feature = "pg18")]
+    local_host: [c_char; 64],
+    database_name: *const c_char,
+    user_name: *const c_char,
+}
+
+unsafe extern "C-unwind" {
+    // Declared again, because the functions in `pg_sys` catch errors, which costs time.
+    fn standard_ExecutorStart(query: *mut QueryDesc, flags: c_int);
+    fn standard_ExecutorRun(
+        query: *mut QueryDesc,
+        direction: ScanDirection::Type,
+        count: u64,
+        #[cfg(not(feature = "pg18"))] once: bool,
+    );
+}
+
+/// Registers the hooks in the postmaster. `utility_hook` and `commit_guard` call the other checks.
+pub(super) fn install() {
+    // SAFETY: called by the postmaster while it loads libraries. The library is never unloaded.
+    unsafe {
+        NEXT.get_or_init(|| Hooks {
+            authentication: libpq::ClientAuthentication_hook,
+            start: pg_sys::ExecutorStart_hook,
+            run: pg_sys::ExecutorRun_hook,
+            access: pg_sys::object_access_hook,
+        });
+        libpq::ClientAuthentication_hook = Some(on_authentication);
+        pg_sys::ExecutorStart_hook = Some(on_start);
+        pg_sys::ExecutorRun_hook = Some(on_run);
+        pg_sys::object_access_hook = Some(on_access);
+    }
+}
+
+/// Returns if the server is open for this session, or opens soon. Otherwise ends the session.
+pub(crate) fn check() {
+    if must_wait() {
+        wait_or_end();
+    }
+}
+
+/// Like [`check`], if the transaction has written something.
+pub(crate) fn check_commit() {
+    if must_wait() {
+        wait_or_end_if_written();
+    }
+}
+
+fn must_wait() -> bool {
+    // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
+    IS_FENCED.load(Ordering::Relaxed) && is_closed() && !unsafe { pg_sys::proc_exit_inprogress }
+}
+
+#[pg_guard]
+extern "C-unwind" fn wait_or_end_if_written() {
+    // SAFETY: called inside a transaction.
+    if unsafe { pg_sys::GetTopTransactionIdIfAny() } != pg_sys::InvalidTransactionId {
+        wait_or_end();
+    }
+}
+
+#[pg_guard]
+extern "C-unwind" fn wait_or_end() {
+    let started = Instant::now();
+    while is_closed() {
+        if started.elapsed() >= WAIT_MAX {
+            end(SqlError::new(
+                PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+                "terminating connection because pgraft has closed this server",
+            ));
+        }
+        pause(PAUSE, pg_sys::PG_WAIT_EXTENSION);
+    }
+}
+
+/// With SQLSTATE 57P03, libpq tries the next host of its list.
+fn end(error: SqlError) {
+    error
+        .detail("The server is not in contact with enough other servers of its failover cluster.")
+        .hint("Connect to another server. \"pgraft failover status\" shows all servers.")
+        .log(PgLogLevel::FATAL);
+}
+
+unsafe extern "C-unwind" fn on_authentication(port: *mut libpq::be::Port, status: c_int) {
+    // SAFETY: called by PostgreSQL, on its thread, with the arguments for the next hook.
+    unsafe {
+        if let Some(next) = NEXT.get().and_then(|next| next.authentication) {
+            next(port, status);
+        }
+        // PostgreSQL itself refuses a client that has failed to authenticate.
+        if status == 0 {
+            admit(port.cast());
+        }
+    }
+}
+
+/// # Safety
+/// `port` must be that of this session.
+#[pg_guard]
+unsafe extern "C-unwind" fn admit(port: *const Port) {
+    // SAFETY: authentication runs in a transaction, and can read the catalog of roles.
+    let is_exempt = unsafe {
+        c_int::from((*port).laddr.addr.ss_family) == libc::AF_UNIX
+            && pg_sys::superuser_arg(pg_sys::get_role_oid((*port).user_name, true))
+    };
+    IS_FENCED.store(!is_exempt, Ordering::Relaxed);
+    if must_wait() {
+        end(SqlError::new(
+            PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+            "pgraft has closed this server",
+        ));
+    }
+}
+
+unsafe extern "C-unwind" fn on_start(query: *mut QueryDesc, flags: c_int) {
+    check();
+    let next = NEXT.get().and_then(|next| next.start).unwrap_or(standard_ExecutorStart);
+    // SAFETY: the arguments are passed on unchanged.
+    unsafe { next(query, flags) };
+}
+
+/// A client can fetch more rows of a statement that has started earlier.
+unsafe extern "C-unwind" fn on_run(
+    query: *mut QueryDesc,
+    direction: ScanDirection::Type,
+    count: u64,
+    #[cfg(not(feature = "pg18"))] once: bool,
+) {
+    check();
+    let next = NEXT.get().and_then(|next| next.run).unwrap_or(standard_ExecutorRun);
+    // SAFETY: the arguments are passed on unchanged.
+    unsafe {
+        #[cfg(not(feature = "pg18"))]
+        next(query, direction, count, once);
+        #[cfg(feature = "pg18")]
+        next(query, direction, count);
+    }
+}
+
+/// A client can call a function without a statement. It reads large objects in this way.
+unsafe extern "C-unwind" fn on_access(
+    access: ObjectAccessType::Type,
+    class: Oid,
+    object: Oid,
+    column: c_int,
+    argument: *mut c_void,
+) {
+    // SAFETY: reads a plain variable of PostgreSQL. The arguments are passed on unchanged.
+    unsafe {
+        if access == ObjectAccessType::OAT_FUNCTION_EXECUTE && pg_sys::debug_query_string.is_null()
+        {
+            check();
+        }
+        if let Some(next) = NEXT.get().and_then(|next| next.access) {
+            next(access, class, object, column, argument);
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The background worker that tells `pgraft run` the positions in the WAL. It uses no database, so
+//! it also answers before recovery is consistent.
+
+use std::os::fd::AsRawFd as _;
+use std::os::unix::net::UnixDatagram;
+use std::time::Duration;
+
+use pgrx::bgworkers::{
+    BackgroundWorker, BackgroundWorkerBuilder, BgWorkerStartTime, SignalWakeFlags,
+};
+use pgrx::prelude::*;
+
+use pgraft_run_types::fence::{DATAGRAM_BYTES_MAX, Question, Report};
+
+pub(super) fn register() {
+    BackgroundWorkerBuilder::new("pgraft reporter")
+        .set_type("pgraft reporter")
+        .set_library("pgraft")
+        .set_function("pgraft_reporter_main")
+        .enable_shmem_access(None)
+        .set_start_time(BgWorkerStartTime::PostmasterStart)
+        .set_restart_time(Some(Duration::from_secs(1)))
+        .load();
+}
+
+/// Entry point of the process.
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn pgraft_reporter_main(_argument: pg_sys::Datum) {
+    BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGTERM);
+    let socket = &super::SUPERVISOR.get().expect("set before the worker is registered").socket;
+    let events = pg_sys::WL_LATCH_SET | pg_sys::WL_SOCKET_READABLE | pg_sys::WL_EXIT_ON_PM_DEATH;
+    let events = i32::try_from(events).expect("a few low bits");
+    while !BackgroundWorker::sigterm_received() {
+        // SAFETY: called on the only thread. The socket lives as long as the process.
+        unsafe {
+            let (latch, why) = (pg_sys::MyLatch, pg_sys::PG_WAIT_EXTENSION);
+            pg_sys::WaitLatchOrSocket(latch, events, socket.as_raw_fd(), -1, why);
+            pg_sys::ResetLatch(latch);
+        }
+        pgrx::check_for_interrupts!();
+        // `pgraft run` asks again if it gets no answer.
+        let _unanswered = answer(socket);
+    }
+    // With code 1 the postmaster starts another worker, unless the server stops.
+    // SAFETY: called on the only thread, outside of a transaction.
+    unsafe { pg_sys::proc_exit(1) };
+}
+
+fn answer(socket: &UnixDatagram) -> std::io::Result<usize> {
+    let mut datagram = [0; DATAGRAM_BYTES_MAX];
+    let length = socket.recv(&mut datagram)?;
+    let question = serde_json::from_slice(&datagram[..length])?;
+    socket.send(&serde_json::to_vec(&report(question))?)
+}
+
+fn report(question: Question) -> Report {
+    let mut report = Report { number: question.number, ..Report::default() };
+    // SAFETY: these functions only use shared memory, which exists before any worker starts.
+    unsafe {
+        report.in_recovery = pg_sys::RecoveryInProgress();
+        if report.in_recovery {
+            if question.resume {
+                pg_sys::SetRecoveryPause(false);
+            }
+            report.paused =
+                pg_sys::GetRecoveryPauseState() != pg_sys::RecoveryPauseState::RECOVERY_NOT_PAUSED;
+        } else {
+            #[cfg(feature = "pg14")]
+            let flushed = pg_sys::GetFlushRecPtr();
+            #[cfg(not(feature = "pg14"))]
+            let flushed = pg_sys::GetFlushRecPtr(std::ptr::null_mut());
+            // Read second, so that it is never behind.
+            (report.flushed, report.inserted) = (flushed, pg_sys::GetXLogInsertRecPtr());
+        }
+        report.replayed = pg_sys::GetXLogReplayRecPtr(&raw mut report.timeline);
+    }
+    report
+}
