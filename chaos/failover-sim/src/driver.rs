@@ -12,7 +12,8 @@ use pgraft_supervisor::{
 
 use self::switchover::Switchover;
 use self::tasks::Work;
-use crate::network::{LOG, Message, Process, State};
+use crate::host::Process;
+use crate::network::{LOG, Message, State};
 use crate::planted_bug::PlantedBug;
 use crate::postgres::Record;
 use crate::world::World;
@@ -54,6 +55,10 @@ impl Process for Driver {
         for (from, message) in inbox {
             self.on_message(world, from, message);
         }
+        if std::mem::take(&mut world.server_mut(self.id).postgres_crashes) {
+            world.note(format_args!("fault: PostgreSQL of server {} crashes", self.id));
+            self.restart(world);
+        }
         self.advance_work(world);
         self.advance_switchover(world);
         self.commit(world);
@@ -77,6 +82,9 @@ impl Driver {
     }
 
     fn restart(&mut self, world: &mut World) {
+        if let Gate::Lead { epoch } = world.server(self.id).gate {
+            self.tell_standbys(world, epoch);
+        }
         *self = Driver::new(world, self.id);
     }
 

@@ -7,8 +7,9 @@ use std::time::Duration;
 use pgraft_failover::{Command, ServerId};
 use turmoil::Sim;
 
+use crate::host::address;
 use crate::log;
-use crate::network::{LOG, address};
+use crate::network::LOG;
 use crate::outcome::Event;
 use crate::planted_bug::PlantedBug;
 use crate::world::World;
@@ -90,6 +91,10 @@ impl Faults {
         let id = world.pick(&[primary, any]);
         let fault = match world.draw(0..=19) {
             0..=7 => draw_links(world, id),
+            8..=9 if world.one_in(3) => {
+                world.server_mut(id).postgres_crashes = true;
+                return None;
+            }
             8..=9 => Fault::Crash(id),
             10..=11 => draw_restore(world, any),
             12 => Fault::Freeze(id),

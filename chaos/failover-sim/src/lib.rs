@@ -18,9 +18,9 @@
 
 #![warn(missing_docs)]
 
-mod checker;
 mod driver;
 mod faults;
+mod host;
 mod log;
 mod network;
 mod outcome;

@@ -4,7 +4,8 @@ use std::rc::Rc;
 
 use pgraft_failover::{Cluster, Command, Refusal, ServerId, Statement, decide};
 
-use crate::network::{LOG, Message, Process, State};
+use crate::host::Process;
+use crate::network::{LOG, Message, State};
 use crate::outcome::Event;
 use crate::planted_bug::PlantedBug;
 use crate::world::World;

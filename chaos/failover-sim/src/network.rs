@@ -1,23 +1,15 @@
-//! The messages between the hosts, and the loop that each host runs.
+//! The messages between the hosts.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
-use std::time::Duration;
 
 use pgraft_failover::{Cluster, Command, Position, ServerId};
 use pgraft_supervisor::{Answer, Pulse};
-use turmoil::net::UdpSocket;
 
 use crate::postgres::{Data, Record};
-use crate::world::World;
 
-/// The resolution of the simulated time.
-pub(crate) const TICK_MS: u64 = 10;
 /// The host of the log. The other hosts have the ids of their servers.
 pub(crate) const LOG: ServerId = 9;
-const PORT: u16 = 7000;
 
 /// A state of the machine, and the number of commands that led to it.
 #[derive(Clone, Debug, Default)]
@@ -56,7 +48,7 @@ pub(crate) enum Message {
         epoch: u64,
         position: Position,
     },
-    /// The primary has stopped PostgreSQL for a switchover.
+    /// The PostgreSQL of the primary has ended.
     Stopped {
         epoch: u64,
     },
@@ -83,7 +75,8 @@ struct Envelope {
 #[derive(Debug, Default)]
 pub(crate) struct Mail {
     sent: Vec<Option<Envelope>>,
-    outbox: Vec<(ServerId, usize)>,
+    /// The receivers and numbers of the messages of this tick.
+    pub(crate) outbox: Vec<(ServerId, usize)>,
     crashes: BTreeMap<ServerId, u64>,
 }
 
@@ -93,6 +86,12 @@ impl Mail {
         self.sent.push(Some(Envelope { from, crashes: self.crashes(to), message }));
     }
 
+    /// The message with this number and its sender, unless it was for an earlier process.
+    pub(crate) fn receive(&mut self, id: ServerId, number: usize) -> Option<(ServerId, Message)> {
+        let Envelope { from, crashes, message } = self.sent[number].take()?;
+        (crashes == self.crashes(id)).then_some((from, message))
+    }
+
     /// Drops all that is on its way to this host.
     pub(crate) fn reset_connections(&mut self, id: ServerId) {
         *self.crashes.entry(id).or_default() += 1;
@@ -100,41 +99,5 @@ impl Mail {
 
     fn crashes(&self, id: ServerId) -> u64 {
         self.crashes.get(&id).copied().unwrap_or(0)
-    }
-}
-
-/// The program on a host. Its fields are lost in a crash.
-pub(crate) trait Process {
-    /// Runs once in each tick, with the messages that have arrived and their senders.
-    fn tick(&mut self, world: &mut World, inbox: Vec<(ServerId, Message)>);
-}
-
-pub(crate) fn address(id: ServerId) -> IpAddr {
-    Ipv4Addr::new(192, 168, 0, 1 + u8::try_from(id).expect("few hosts")).into()
-}
-
-/// Runs a process until its host crashes. Messages wait in the socket while it is frozen.
-pub(crate) async fn serve(
-    id: ServerId,
-    world: Rc<RefCell<World>>,
-    mut process: impl Process,
-) -> turmoil::Result {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
-    loop {
-        tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
-        let world = &mut *world.borrow_mut();
-        if world.frozen.contains(&id) {
-            continue;
-        }
-        let (mut inbox, mut number) = (Vec::new(), 0_usize.to_le_bytes());
-        while socket.try_recv_from(&mut number).is_ok() {
-            let envelope = world.mail.sent[usize::from_le_bytes(number)].take();
-            let envelope = envelope.filter(|envelope| envelope.crashes == world.mail.crashes(id));
-            inbox.extend(envelope.map(|envelope| (envelope.from, envelope.message)));
-        }
-        process.tick(world, inbox);
-        for (to, number) in world.mail.outbox.drain(..) {
-            socket.try_send_to(&number.to_le_bytes(), (address(to), PORT))?;
-        }
     }
 }

@@ -9,8 +9,9 @@ use turmoil::Sim;
 
 use crate::driver::Driver;
 use crate::faults::{Faults, LATENCY_MAX};
+use crate::host::{TICK_MS, address, serve};
 use crate::log::Log;
-use crate::network::{LOG, TICK_MS, address, serve};
+use crate::network::LOG;
 use crate::outcome::{Event, Outcome, Property};
 use crate::planted_bug::PlantedBug;
 use crate::world::World;

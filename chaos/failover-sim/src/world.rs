@@ -1,5 +1,7 @@
 //! All that outlives the crash of a process, and all that the checker looks at.
 
+mod checker;
+
 use std::collections::BTreeSet;
 use std::fmt::{Arguments, Write as _};
 use std::ops::{Range, RangeInclusive};
@@ -9,7 +11,7 @@ use pgraft_supervisor::{Contents, Gate};
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::checker::Checker;
+use self::checker::Checker;
 use crate::network::{Mail, State};
 use crate::outcome::{Event, Outcome};
 use crate::planted_bug::PlantedBug;
@@ -27,6 +29,8 @@ pub(crate) struct Server {
     /// What is stored outside of the data directory.
     pub(crate) contents: Option<Contents>,
     pub(crate) run: u64,
+    /// Whether PostgreSQL ends by itself in the next tick, while `pgraft run` goes on.
+    pub(crate) postgres_crashes: bool,
     pub(crate) gate: Gate,
     /// The end of the lease, on its own clock.
     pub(crate) open_until_ms: u64,
@@ -49,7 +53,7 @@ pub(crate) struct World {
     /// Clients commit on each primary in one of so many ticks.
     pub(crate) ticks_per_commit: u64,
     pub(crate) mail: Mail,
-    pub(crate) checker: Checker,
+    checker: Checker,
     pub(crate) outcome: Outcome,
     rng: ChaCha8Rng,
 }

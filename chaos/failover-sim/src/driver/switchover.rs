@@ -1,5 +1,6 @@
 //! A switchover: the primary stops PostgreSQL and tells the standbys, which then need not wait for
 //! its lease to end. The successor leaves first, so that it is among those that can be appointed.
+//! The standbys are also told when PostgreSQL has crashed.
 
 use pgraft_supervisor::{Gate, Input};
 
@@ -56,7 +57,7 @@ impl Driver {
                 self.switchover = None;
             }
             (Some(Switchover::Told { .. }), _)
-                if has_left || cluster.successor == Some(self.id) =>
+                if has_left || cluster.successor.is_none_or(|id| id == self.id) =>
             {
                 self.switchover = None;
                 self.step(world, Input::Elapsed(u32::MAX));
@@ -65,7 +66,7 @@ impl Driver {
         }
     }
 
-    fn tell_standbys(&self, world: &mut World, epoch: u64) {
+    pub(super) fn tell_standbys(&self, world: &mut World, epoch: u64) {
         for to in world.ids().filter(|to| *to != self.id) {
             world.mail.send(self.id, to, Message::Stopped { epoch });
         }

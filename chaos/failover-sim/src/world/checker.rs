@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use pgraft_failover::{Position, Rule, ServerId};
 use pgraft_supervisor::{Contents, Gate};
 
+use super::World;
 use crate::outcome::{Event, Property};
 use crate::postgres::{Data, Prefix};
-use crate::world::World;
 
 #[derive(Debug, Default)]
-pub(crate) struct Checker {
+pub(super) struct Checker {
     /// By epoch: the data directory of its primary at the promotion.
     began_with: BTreeMap<u64, Data>,
     /// By epoch: all that its primary has acknowledged.
