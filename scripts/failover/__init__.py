@@ -1,0 +1,1 @@
+"""The parts of scripts/cluster --failover, scripts/demo --failover and scripts/bench-failover."""

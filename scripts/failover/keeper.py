@@ -1,0 +1,30 @@
+"""Runs the command in its arguments, and ends when all processes that it has started have ended.
+
+SIGTERM is passed on to the command. SIGUSR1 kills all its processes. SIGUSR2 does the same, for a server whose files
+will be deleted.
+"""
+
+import contextlib
+import os
+import signal
+import sys
+from pathlib import Path
+
+from failover import processes
+
+
+def main() -> None:
+    processes.adopt_orphans()
+    os.chdir("/")
+    keeper = os.getpid()
+    pgdata = Path(sys.argv[sys.argv.index("--pgdata") + 1])
+    signal.signal(signal.SIGTERM, lambda *_: processes.send(processes.children(keeper), signal.SIGTERM))
+    signal.signal(signal.SIGUSR1, lambda *_: processes.kill(processes.children(keeper)))
+    signal.signal(signal.SIGUSR2, lambda *_: processes.destroy(processes.children(keeper), pgdata))
+    os.posix_spawnp(sys.argv[1], sys.argv[1:], os.environ, setsigdef=[signal.SIGPIPE])
+    with contextlib.suppress(ChildProcessError):
+        while True:
+            os.wait()
+
+
+main()

@@ -1,0 +1,80 @@
+"""Finds and signals all processes of a server."""
+
+import contextlib
+import ctypes
+import os
+import signal
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+PR_SET_CHILD_SUBREAPER = 36
+
+
+def adopt_orphans() -> None:
+    """Makes this process the parent of its descendants whose parent ends.
+
+    Process 1 of a container may never wait for them, and PostgreSQL does not start beside a zombie of its postmaster.
+    """
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def children(pid: int) -> list[int]:
+    found: list[int] = []
+    with contextlib.suppress(OSError):
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with contextlib.suppress(OSError):
+                found += map(int, (thread / "children").read_text().split())
+    return found
+
+
+def reap_postgres(*_signal: object) -> None:
+    """Handles SIGCHLD. Patroni waits until the postmaster, which is an orphan, is not even a zombie."""
+    for pid in children(os.getpid()):
+        with contextlib.suppress(OSError):
+            if Path(f"/proc/{pid}/comm").read_text() == "postgres\n":
+                os.waitpid(pid, os.WNOHANG)
+
+
+def send(pids: Iterable[int], number: signal.Signals) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def freeze(roots: Iterable[int]) -> list[int]:
+    """Suspends these processes and their descendants, and returns all of them, parents first."""
+    frozen: list[int] = []
+    new = list(roots)
+    while new:
+        send(new, signal.SIGSTOP)
+        frozen += new
+        new = [child for pid in frozen for child in children(pid) if child not in frozen]
+    return frozen
+
+
+def kill(roots: Iterable[int]) -> list[int]:
+    """Like a power failure: all are suspended first, so that none notices the end of another one."""
+    pids = freeze(roots)
+    send(pids, signal.SIGKILL)
+    return pids
+
+
+def postmaster(pgdata: Path) -> int | None:
+    with contextlib.suppress(OSError, ValueError, IndexError):
+        return int((pgdata / "postmaster.pid").read_text().split()[0])
+    return None
+
+
+def destroy(roots: Iterable[int], pgdata: Path) -> list[int]:
+    """Like `kill`, but first lets PostgreSQL remove its shared memory, which would stay until the computer restarts."""
+    roots = list(roots)
+    pids = freeze(roots)
+    server = postmaster(pgdata)
+    if server is not None and server in pids:
+        send([server], signal.SIGQUIT)
+        send(freeze([server]), signal.SIGCONT)
+        deadline = time.monotonic() + 10
+        while postmaster(pgdata) == server and time.monotonic() < deadline:
+            time.sleep(0.02)
+    return kill(roots)
