@@ -1,0 +1,173 @@
+"""The parts of scripts/bench-failover. Each starts its own servers, and returns cells of the table by their row."""
+
+import math
+import os
+import random
+import re
+import shutil
+import statistics
+import subprocess
+import sys
+import time
+
+from failover.client import Failure, Writer
+from failover.products import SERVERS, Pgraft, Plain, Product
+
+Cells = dict[str, str]
+
+
+def progress(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def summary(seconds: list[float]) -> str:
+    ordered = sorted(seconds)
+    p50, p99 = (ordered[math.ceil(share * len(ordered)) - 1] for share in (0.5, 0.99))
+    return f"{p50:.2f} / {p99:.2f} / {ordered[-1]:.2f} s ({len(ordered)} runs)"
+
+
+def kill(product: Product, writer: Writer, primary: int) -> float:
+    began = time.monotonic()
+    product.kill(primary)
+    seconds = writer.next_commit(time.monotonic()) - began
+    product.start(primary)
+    return seconds
+
+
+def freeze(product: Product, writer: Writer, primary: int) -> float:
+    began = time.monotonic()
+    with product.frozen(primary):
+        return writer.next_commit(time.monotonic()) - began
+
+
+def switch(product: Product, writer: Writer, _primary: int) -> float:
+    began = time.monotonic()
+    product.switch()
+    return writer.longest_pause(began)
+
+
+FAULTS = {
+    "kill": (kill, "kill of the primary to the next commit: p50 / p99 / max"),
+    "freeze": (freeze, "freeze of the primary to the next commit: p50 / p99 / max"),
+    "switch": (switch, "pause at a switchover: p50 / p99 / max"),
+}
+
+
+def faults(product: Product, names: list[str], runs: int) -> tuple[Cells, int]:
+    """Also returns the number of lost commits."""
+    cells: Cells = {}
+    with product.created():
+        product.libpq.query(product.connection(product.primary()), "CREATE TABLE numbers (number bigint PRIMARY KEY)")
+        writer = Writer(product.libpq, [product.connection(server) for server in SERVERS])
+        try:
+            for name in names:
+                fault, title = FAULTS[name]
+                seconds = []
+                for run in range(runs):
+                    product.primary()
+                    writer.next_commit(time.monotonic())
+                    time.sleep(1 + random.uniform(0, product.period_s))
+                    old = product.primary()
+                    seconds.append(fault(product, writer, old))
+                    new = product.primary()
+                    progress(f"  {name} {run + 1} of {runs}: {seconds[-1]:.2f} s, node{old} to node{new}")
+                cells[title] = summary(seconds)
+        finally:
+            writer.stop()
+        connection = product.connection(product.primary())
+        lost = writer.missing(connection)
+        writer.check_canary(connection)
+    return {"acknowledged commits lost": f"{lost} of {len(writer.commits):,}"} | cells, lost
+
+
+def pgbench(product: Product, *flags: str) -> tuple[bool, str]:
+    target = ["--host", product.host(product.primary()), "--username=bench"]
+    return product.attempt(product.programs.bindir / "pgbench", *target, *flags)
+
+
+def fill(product: Product, scale: int) -> None:
+    succeeded, output = pgbench(product, "--initialize", "--quiet", f"--scale={scale}")
+    if not succeeded:
+        raise Failure(output)
+    product.libpq.query(product.connection(product.primary()), "CHECKPOINT")
+
+
+def load(product: Product, clients: int, seconds: int) -> tuple[bool, str]:
+    jobs = min(clients, len(os.sched_getaffinity(0)))
+    return pgbench(product, "--no-vacuum", "--protocol=prepared", f"-c{clients}", f"-j{jobs}", f"-T{seconds}")
+
+
+def rate(product: Product, clients: int, seconds: int) -> float:
+    succeeded, output = load(product, clients, seconds)
+    found = re.search(r"^tps = ([0-9.]+)", output, re.MULTILINE)
+    if not succeeded or not found:
+        raise Failure(output)
+    return float(found[1])
+
+
+def throughput(product: Product, scale: int, seconds: int, rounds: int) -> Cells:
+    cells: Cells = {}
+    plain = Plain(product.programs)
+    with product.created(), plain.created():
+        rates: dict[Product, list[float]] = {product: [], plain: []}
+        for one in rates:
+            fill(one, scale)
+            rate(one, 16, seconds)  # The first change of each page writes all of it into the WAL.
+        for clients in (1, 16):
+            rates = {product: [], plain: []}
+            for number in range(rounds):
+                for one in (plain, product) if number % 2 else (product, plain):
+                    rates[one].append(rate(one, clients, seconds))
+                progress(f"  pgbench -c {clients}: {rates[product][-1]:.0f} per second, ANY 1: {rates[plain][-1]:.0f}")
+            ours, theirs = statistics.median(rates[product]), statistics.median(rates[plain])
+            title = f"pgbench, {clients} client{'s' * (clients > 1)}: ratio to ANY 1 (transactions per second)"
+            cells[title] = f"{ours / theirs:.2f} ({ours:,.0f} to {theirs:,.0f})"
+    return cells
+
+
+def takeovers(product: Pgraft, scale: int, seconds: int) -> Cells:
+    with product.created():
+        fill(product, scale)
+        epoch, aborted = product.epoch(), 0
+        loops = [subprocess.Popen(["sh", "-c", "while :; do :; done"]) for _ in os.sched_getaffinity(0)]
+        try:
+            end = time.monotonic() + seconds
+            while (left := round(end - time.monotonic())) > 0:
+                succeeded, output = load(product, 16, left)
+                if not succeeded:
+                    aborted += 1
+                    progress(f"  pgbench was aborted: {output.strip()}")
+        finally:
+            for loop in loops:
+                loop.kill()
+                loop.wait()
+        product.primary()
+        return {
+            f"takeovers in {seconds} s of pgbench with all cores busy": str(product.epoch() - epoch),
+            "aborts of pgbench in this time": str(aborted),
+            "peak memory of pgraft run in this time": f"{product.peak_mib():.0f} MiB",
+        }
+
+
+def memory(product: Pgraft, megabytes: int) -> Cells:
+    needed = 3 * (megabytes + min(megabytes, 1500)) * 10**6  # with the WAL
+    if shutil.disk_usage(product.home).free < needed:
+        raise Failure(f"{product.home} needs {needed // 10**6} MB of free space; choose a smaller --copy-mb")
+    with product.created():
+        idle = product.peak_mib()
+        with product.libpq.connect(product.connection(product.primary())) as run:
+            run("CREATE TABLE ballast (filler text)")
+            while (size := int(run("SELECT pg_relation_size('ballast')")[0])) < megabytes * 10**6:
+                rows = min(50_000, (megabytes * 10**6 - size) // 2048 + 1)  # PostgreSQL does not compress these rows
+                run(f"INSERT INTO ballast SELECT repeat('x', 1900) FROM generate_series(1, {rows})")
+        written, standby = product.peak_mib(), product.primary() % 3 + 1
+        product.kill(standby)
+        shutil.rmtree(product.pgdata(standby))
+        began = time.monotonic()
+        product.start(standby)
+        product.primary(seconds=300 + megabytes)
+        progress(f"  node{standby} has copied {megabytes} MB in {time.monotonic() - began:.0f} s")
+        return {
+            "peak memory of pgraft run after the first start": f"{idle:.0f} MiB",
+            f"the same after replicating and copying {megabytes:,} MB": f"{max(written, product.peak_mib()):.0f} MiB",
+        }
