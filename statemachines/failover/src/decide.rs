@@ -149,7 +149,9 @@ fn successor(cluster: &Cluster) -> Option<(ServerId, Left)> {
     let fit = left.clone().filter(|(_, left)| left.fitness == Fitness::Fit);
     let best = fit.max_by_key(|(id, left)| {
         let wishes = [cluster.successor, cluster.preferred, Some(cluster.primary)];
-        (left.position, wishes.map(|wish| wish == Some(*id)), Reverse(*id))
+        // A server whose promotion has failed must not win again and again.
+        let has_failed = *id == cluster.primary && left.position.timeline < cluster.timeline;
+        (left.position, !has_failed, wishes.map(|wish| wish == Some(*id)), Reverse(*id))
     })?;
     let mut covered =
         left.filter(|(_, left)| left.fitness != Fitness::Blank && left.position <= best.1.position);

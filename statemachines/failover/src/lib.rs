@@ -33,7 +33,11 @@ impl Machine for Failover {
     type Answer = Option<Cluster>;
     type Error = Refusal;
 
-    fn apply(_ctx: &Context, _from: &Caller, command: Command) -> Result<u64, Refusal> {
+    fn apply(_ctx: &Context, from: &Caller, command: Command) -> Result<u64, Refusal> {
+        // The module decides this, because it is the same on nodes of all versions.
+        if from.principal.starts_with("sys:machine/") {
+            return Err(Refusal::FromMachine);
+        }
         let cluster = decide(CLUSTER.get(), command)?;
         CLUSTER.put(&cluster);
         Ok(cluster.epoch)

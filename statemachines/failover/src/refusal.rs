@@ -46,6 +46,8 @@ pub enum Refusal {
     PrimaryChanged,
     /// The server is the primary, or no voter.
     Successor(ServerId),
+    /// The sender is another state machine.
+    FromMachine,
 }
 
 impl Rejection for Refusal {
@@ -63,6 +65,7 @@ impl Rejection for Refusal {
             Refusal::CannotBeForced(_) => 110,
             Refusal::PrimaryChanged => 111,
             Refusal::Successor(_) => 112,
+            Refusal::FromMachine => 113,
         }
     }
 }
@@ -102,6 +105,9 @@ impl fmt::Display for Refusal {
             Refusal::PrimaryChanged => write!(f, "the primary has changed meanwhile; try again"),
             Refusal::Successor(id) => {
                 write!(f, "server {id} cannot take over: it must be a standby and a voter")
+            }
+            Refusal::FromMachine => {
+                write!(f, "other state machines cannot send commands to this one")
             }
         }
     }

@@ -146,3 +146,20 @@ fn only_a_registered_server_that_is_no_copy_enlists() {
     assert_eq!(shrunk.wanted_voters, [1, 2, 3].into());
     assert_eq!(decide(Some(shrunk), Command::Forget(1)), Err(Refusal::IsPrimary(1)));
 }
+
+#[test]
+fn other_machines_cannot_send_commands() {
+    let mut host = pgraft_sdk::native::Host::<Failover>::new();
+    host.init(b"").unwrap();
+    let found = pgraft_sdk::typed::Encoding::Compact.encode(&founding(1, 2_000));
+    host.set_principal("sys:machine/mine");
+    assert_eq!(host.apply(1, &found).unwrap_err().code, 113);
+    host.set_principal("pgraft run");
+    host.apply(2, &found).unwrap();
+}
+
+#[test]
+fn a_server_whose_promotion_has_failed_loses_the_tie() {
+    let preferring = after(cluster(3, 1), [Command::Prefer(Some(1))]);
+    assert_eq!(appointed(preferring, &[(1, 1, 5, Fit), (3, 1, 5, Fit)]), Some(3));
+}
