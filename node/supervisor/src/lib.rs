@@ -1,6 +1,7 @@
 //! Decides what one PostgreSQL server does, so that the primary can fail without the loss of an
 //! acknowledged commit. It does no I/O: a *driver* gives it each [`Input`], and carries out the
-//! [`Effects`]. So far the only driver is that of the models `failover-*`.
+//! [`Effects`]. The real driver is the crate `pgraft-run`; the models `failover-*` and the
+//! simulation have their own.
 //!
 //! # The protocol
 //!

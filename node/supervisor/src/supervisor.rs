@@ -46,6 +46,8 @@ impl Supervisor {
     /// Begins a run. The silence begins now, because the previous run may have answered a pulse.
     pub fn start(config: Config, start: Start) -> (Supervisor, Effects) {
         let Start { run, system, contents, cluster } = start;
+        let is_lost = system.is_none() && contents == Contents::Complete;
+        let contents = if is_lost { Contents::Blank } else { contents };
         let last_ticket = cluster.as_ref().map(|it| it.ticket(config.id)).unwrap_or_default();
         let role = if system.is_some() { Role::Reading } else { Role::Closed(Wal::default()) };
         let effects = Effects { task: system.map(|_| Task::ReadWal), ..Effects::default() };
@@ -150,7 +152,8 @@ impl Supervisor {
             return effects;
         };
         let is_foreign = self.system.is_some_and(|system| system != cluster.system);
-        let is_silent = self.silence_ms == cluster.failover_after_ms && !cluster.paused;
+        let may_leave = !cluster.paused || cluster.successor.is_some();
+        let is_silent = self.silence_ms == cluster.failover_after_ms && may_leave;
         // A primary that has left has no lease.
         let must_leave = is_silent || cluster.left(cluster.primary).is_some();
         match &mut self.role {
