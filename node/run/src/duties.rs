@@ -32,20 +32,8 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>) {
     tasks.spawn_local(announce_roles(Rc::clone(server)));
     repeat(tasks, server, SECOND, "probe of the disk", probe_disk);
     repeat(tasks, server, SECOND, "probe of PostgreSQL", probe_postgres);
-    repeat(
-        tasks,
-        server,
-        SECOND * 2,
-        "removal of a server",
-        forget_removed,
-    );
-    repeat(
-        tasks,
-        server,
-        SECOND * 5,
-        "the gate keeps its certificates",
-        reload_certificates,
-    );
+    repeat(tasks, server, SECOND * 2, "removal of a server", forget_removed);
+    repeat(tasks, server, SECOND * 5, "the gate keeps its certificates", reload_certificates);
     let mut inserted = Position::default();
     let watch = async move |server: &Server| watch_replay(server, &mut inserted).await;
     repeat(tasks, server, SECOND, "note of the position", watch);
@@ -82,10 +70,7 @@ async fn tick(server: Rc<Server>) {
         match (std::mem::replace(&mut was_open, is_open), is_open) {
             (false, true) => tracing::info!("this server is the primary, and takes commits"),
             (true, false) if leads => {
-                let why = server
-                    .state()
-                    .sickness()
-                    .unwrap_or("too few standbys answer");
+                let why = server.state().sickness().unwrap_or("too few standbys answer");
                 tracing::warn!("the primary is closed, because {why}");
             }
             _ => {}
@@ -96,22 +81,11 @@ async fn tick(server: Rc<Server>) {
 /// The command that the machine needs from this server about itself, if any.
 fn registration(server: &Server, state: &State) -> Option<Command> {
     let (id, cluster, options) = (state.id?, state.cluster.as_ref()?, &server.options);
-    let (name, gate) = (
-        options.name.clone(),
-        options.advertised_gate_address.clone(),
-    );
-    let own = Member {
-        name,
-        gate,
-        failover_after_ms: options.failover_after_ms,
-    };
+    let (name, gate) = (options.name.clone(), options.advertised_gate_address.clone());
+    let own = Member { name, gate, failover_after_ms: options.failover_after_ms };
     if cluster.members.get(&id) != Some(&own) {
         // A server whose data directory is refused must not appear.
-        return state
-            .present
-            .supervisor
-            .is_some()
-            .then_some(Command::Register(id, own));
+        return state.present.supervisor.is_some().then_some(Command::Register(id, own));
     }
     let is_placed = cluster.wanted_voters.contains(&id) || cluster.copies.contains(&id);
     let has_room = cluster.wanted_voters.len() < VOTERS_MAX;
@@ -122,10 +96,7 @@ async fn register(server: Rc<Server>) {
     let mut failures = Repeated::default();
     loop {
         let command = server.until(|state| registration(&server, state)).await;
-        failures.warn(
-            "registration",
-            server.node.command(&command).await.map(drop),
-        );
+        failures.warn("registration", server.node.command(&command).await.map(drop));
         let is_done = |state: &State| registration(&server, state).as_ref() != Some(&command);
         server.within(SECOND, is_done).await;
     }
@@ -133,11 +104,7 @@ async fn register(server: Rc<Server>) {
 
 /// On the primary: forgets the servers whose nodes have been removed, and drops their slots.
 async fn forget_removed(server: &Server) -> Result<()> {
-    let cluster = server
-        .state()
-        .cluster
-        .clone()
-        .filter(|_| server.state().leads());
+    let cluster = server.state().cluster.clone().filter(|_| server.state().leads());
     let (Some(cluster), Ok(report)) = (cluster, server.node.report(Op::Status).await) else {
         return Ok(());
     };
@@ -145,7 +112,7 @@ async fn forget_removed(server: &Server) -> Result<()> {
     for member in gone.filter(|member| cluster.members.contains_key(&member.id)) {
         let index = server.node.command(&Command::Forget(member.id)).await?;
         server.within(SECOND, |state| state.index >= index).await;
-        sql::keep_slots(server, None).await?;
+        sql::keep_slots(server).await;
     }
     Ok(())
 }
@@ -155,22 +122,15 @@ async fn reload_certificates(server: &Server) -> Result<()> {
         return Ok(());
     };
     let reloaded = files::aside(move || tls.reload()).await;
-    reloaded
-        .map(drop)
-        .map_err(|error| Trouble::Passing(error.to_string()))
+    reloaded.map(drop).map_err(|error| Trouble::Passing(error.to_string()))
 }
 
 async fn probe_disk(server: &Server) -> Result<()> {
     if server.state().leads() {
         let path = server.options.pgdata.join("pg_wal/pgraft.probe");
         let write = move || {
-            let file = File::options()
-                .create(true)
-                .write(true)
-                .truncate(false)
-                .open(&path);
-            file.and_then(|it| it.write_all_at(b"probe\n", 0).and(it.sync_data()))
-                .at(&path)
+            let file = File::options().create(true).write(true).truncate(false).open(&path);
+            file.and_then(|it| it.write_all_at(b"probe\n", 0).and(it.sync_data())).at(&path)
         };
         files::aside(write).await?;
         server.change_quietly(|state| state.present.healthy_ns[0] = now_ns());
@@ -202,29 +162,20 @@ async fn watch_replay(server: &Server, inserted: &mut Position) -> Result<()> {
     if process.is_stopping() || server.state().activity.is_some() {
         return Ok(());
     }
-    let (leads, timeline) = (
-        server.state().leads(),
-        server.state().present.flushed.timeline,
-    );
+    let (leads, timeline) = (server.state().leads(), server.state().present.flushed.timeline);
     let reached = match report.in_recovery {
-        true => Position {
-            timeline: report.timeline,
-            lsn: report.replayed,
-        },
+        true => Position { timeline: report.timeline, lsn: report.replayed },
         false if leads => {
-            // At the end of a page, PostgreSQL reports the place after the next header.
-            let lsn = report.inserted.saturating_sub(PAGE_HEADERS.0);
+            // At the end of a page, PostgreSQL reports the place after the next header instead.
+            let lsn = Some(report.inserted).filter(|it| it % 1024 > PAGE_HEADERS.0).unwrap_or(0);
             let earlier = std::mem::replace(inserted, Position { timeline, lsn });
             let is_flushed = |it: &Position| it.timeline == timeline && it.lsn <= report.flushed;
-            [*inserted, earlier]
-                .into_iter()
-                .find(is_flushed)
-                .unwrap_or_default()
+            [*inserted, earlier].into_iter().find(is_flushed).unwrap_or_default()
         }
         // The supervisor can end its role before the task that stops PostgreSQL begins.
         false if server.state().present.task.is_some() => return Ok(()),
         false => {
-            start::note_promoted(server)?;
+            server.note_unusable(Condition::Promoted)?;
             let why = "PostgreSQL was promoted without an appointment; this server will be copied \
                        from the primary, unless you run `pgraft failover abandon`";
             server.interrupt(Trouble::Passing(why.to_owned()));
@@ -247,13 +198,7 @@ async fn watch_replay(server: &Server, inserted: &mut Position) -> Result<()> {
             notes.reached = notes.reached.max(reached);
         }
     };
-    files::aside(move || {
-        notebook
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .change(note)
-    })
-    .await
+    files::aside(move || notebook.lock().unwrap_or_else(PoisonError::into_inner).change(note)).await
 }
 
 /// Runs `--on-role-change`, one at a time. A primary that has ended is announced as a standby.
@@ -267,19 +212,13 @@ async fn announce_roles(server: Rc<Server>) {
             let is_primary = state.activity == Some(Role::Abandoned)
                 || (state.leads() && server.fence.is_open());
             let is_standby = state.present.has_followed || announced.is_some();
-            let role = if is_primary {
-                Role::Primary
-            } else {
-                Role::Standby
-            };
+            let role = if is_primary { Role::Primary } else { Role::Standby };
             Some(role).filter(|role| (is_primary || is_standby) && Some(*role) != announced)
         };
         let role = server.until(changed).await;
         announced = Some(role);
         let mut command = server.programs.shell(line, &options.pgdata);
-        command
-            .env("PGRAFT_ROLE", role.name())
-            .env("PGRAFT_NAME", &options.name);
+        command.env("PGRAFT_ROLE", role.name()).env("PGRAFT_NAME", &options.name);
         match timeout(HOOK_LIMIT, run_tool("--on-role-change", &mut command)).await {
             Ok(Ok(())) => {}
             Ok(Err(trouble)) => tracing::warn!("{trouble}"),

@@ -12,18 +12,14 @@ pub(crate) fn names(folder: &Path) -> Result<Vec<String>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.at(folder)?,
     };
-    entries
-        .map(|entry| Ok(entry.at(folder)?.file_name().to_string_lossy().into_owned()))
-        .collect()
+    entries.map(|entry| Ok(entry.at(folder)?.file_name().to_string_lossy().into_owned())).collect()
 }
 
 /// Replaces the content of a file, and syncs it and its folder.
 pub(crate) fn write(path: &Path, content: &str) -> Result<()> {
     let fresh = with_suffix(path, ".tmp");
     let mut file = File::create(&fresh).at(&fresh)?;
-    file.write_all(content.as_bytes())
-        .and_then(|()| file.sync_all())
-        .at(&fresh)?;
+    file.write_all(content.as_bytes()).and_then(|()| file.sync_all()).at(&fresh)?;
     rename(&fresh, path)
 }
 
@@ -49,11 +45,7 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
 /// Creates a folder that only this user can enter, if it does not exist.
 pub(crate) fn private_folder(path: &Path) -> Result<()> {
     use std::os::unix::fs::DirBuilderExt;
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
-        .at(path)
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).at(path)
 }
 
 pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
@@ -65,36 +57,23 @@ pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 /// The bytes of all files below a path. Links are not followed, and files that vanish do not count.
 pub(crate) fn size(path: &Path) -> u64 {
     match fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => fs::read_dir(path)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|it| size(&it.path()))
-            .sum(),
+        Ok(found) if found.is_dir() => {
+            fs::read_dir(path).into_iter().flatten().flatten().map(|it| size(&it.path())).sum()
+        }
         found => found.map_or(0, |found| found.len()),
     }
 }
 
 /// The available and the total bytes of the file system in which a path lies, or would lie.
 pub(crate) fn space(path: &Path) -> Result<(u64, u64)> {
-    let existing = path
-        .ancestors()
-        .find(|above| above.exists())
-        .unwrap_or(path);
-    let found = rustix::fs::statvfs(existing)
-        .map_err(io::Error::from)
-        .at(existing)?;
-    Ok((
-        found.f_bavail * found.f_frsize,
-        found.f_blocks * found.f_frsize,
-    ))
+    let existing = path.ancestors().find(|above| above.exists()).unwrap_or(path);
+    let found = rustix::fs::statvfs(existing).map_err(io::Error::from).at(existing)?;
+    Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
 }
 
 /// Does slow work on another thread, so that pulses go on.
 pub(crate) async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work)
-        .await
-        .expect("the work does not panic")
+    tokio::task::spawn_blocking(work).await.expect("the work does not panic")
 }
 
 /// A size for people.

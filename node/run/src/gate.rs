@@ -8,6 +8,7 @@
 //!
 //! * `protocol`: the connections between two gates
 //! * `follow`: the side of a standby, which opens the connections
+//! * `timelines`: whether a standby can ever follow this primary
 //! * `lead`: the side of the primary
 //! * `counter`: tells PostgreSQL which commits it may acknowledge
 
@@ -15,6 +16,7 @@ mod counter;
 mod follow;
 mod lead;
 pub(crate) mod protocol;
+mod timelines;
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -47,10 +49,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>, entrances: Ent
     tasks.spawn_local(lead::serve(Rc::clone(server), entrances.network));
     tasks.spawn_local(counter::count(Rc::clone(server)));
     tasks.spawn_local(follow::hear_pulses(Rc::clone(server)));
-    tasks.spawn_local(follow::serve_receiver(
-        Rc::clone(server),
-        entrances.receiver,
-    ));
+    tasks.spawn_local(follow::serve_receiver(Rc::clone(server), entrances.receiver));
     tasks.spawn_local(follow::serve_tools(Rc::clone(server), entrances.tools));
 }
 

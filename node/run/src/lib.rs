@@ -1,5 +1,5 @@
-//! The driver of `pgraft run`: starts PostgreSQL, carries all replication through the gate, and does
-//! what the supervisor (`node/supervisor`) decides.
+//! The driver of `pgraft run`: starts PostgreSQL, carries all replication through the gate, and
+//! does what the supervisor (`node/supervisor`) decides.
 //!
 //! Everything runs on one thread, which does not need the node: a primary continues when Raft has
 //! trouble. The tasks on this thread share one `Server`.
@@ -9,20 +9,24 @@
 //! | `server` | the shared state; gives inputs to the supervisor, and applies its effects |
 //! | `life` | one run of PostgreSQL after the other, and the supervisor's tasks |
 //! | `gate` | WAL, pulses and copies between the servers |
-//! | `machine` | reads and changes the state machine `failover`, through the node's socket |
+//! | `machine`, `node` | read and change the state machine `failover`, through the node's socket |
 //! | `duties` | what is done again and again: time, probes, notes, registration |
 //! | `control` | the status, and the commands of operators |
 //! | `postgres` | PostgreSQL's programs, files and protocol |
+//! | `sql` | logging in to PostgreSQL, and its replication slots |
+//! | `directory` | what the data directory contains |
 //! | `notes` | what is remembered about the data directory |
 //! | `preparation` | the checks before anything is changed |
 #![warn(missing_docs)]
 
 mod control;
+mod directory;
 mod duties;
 mod files;
 mod gate;
 mod life;
 mod machine;
+mod node;
 mod notes;
 mod options;
 mod postgres;
@@ -69,18 +73,9 @@ impl Run {
                 wake();
             }
         };
-        let thread = std::thread::Builder::new()
-            .name("pgraft-run".to_owned())
-            .spawn(work);
-        let run = Run {
-            reloads,
-            ended,
-            thread: thread.map_err(|error| error.to_string())?,
-        };
-        has_started
-            .recv()
-            .map(|()| ())
-            .map_err(|_| run.ended().unwrap_or_default())?;
+        let thread = std::thread::Builder::new().name("pgraft-run".to_owned()).spawn(work);
+        let run = Run { reloads, ended, thread: thread.map_err(|error| error.to_string())? };
+        has_started.recv().map(|()| ()).map_err(|_| run.ended().unwrap_or_default())?;
         Ok(run)
     }
 
@@ -107,9 +102,7 @@ fn drive(
     started: &mpsc::Sender<()>,
     reloads: UnboundedReceiver<Option<Files>>,
 ) -> Result<(), String> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     let result = LocalSet::new().block_on(&runtime, async {
         let (server, listeners) = preparation::prepare(options).await?;

@@ -16,15 +16,17 @@ use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
 use pgraft_run_types::control::{Role, lsn_text};
+use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::{Config, Gate, Input, Start, Task, Wal};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::notes::Condition;
 use crate::postgres::process::Stop;
 use crate::postgres::timelines::Timelines;
 use crate::server::{Server, State};
 use crate::trouble::{Result, Trouble, passing};
-use crate::{files, sql};
+use crate::{directory, files, sql};
 
 /// The pause after failed runs grows up to this. A run that has lasted longer starts without one.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -49,11 +51,7 @@ pub(crate) async fn live(server: &Server) -> Result<()> {
             Err(Trouble::Passing(why)) => {
                 tracing::warn!("{why}");
                 server.change(|state| state.note = why);
-                pause = if began.elapsed() > PAUSE_MAX {
-                    Duration::ZERO
-                } else {
-                    pause
-                };
+                pause = if began.elapsed() > PAUSE_MAX { Duration::ZERO } else { pause };
                 server.within(pause, |state| state.is_ending).await;
                 pause = (pause * 2).clamp(PAUSE_MAX / 20, PAUSE_MAX);
             }
@@ -74,41 +72,36 @@ async fn stop(server: &Server, how: Stop) {
     if let Some(process) = server.process() {
         server.fence.open_until(0);
         server.change(|state| state.activity = Some(Role::Stopping));
-        process.stop(how).await;
+        let streams =
+            |state: &State| state.present.followers.values().any(|it| it.stream.is_some());
+        let has_standbys = streams(&server.state());
+        // The standbys need not wait for the archiver, which ends last.
+        let resign = async {
+            server.when(|state| has_standbys && !streams(state)).await;
+            server.end_run();
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = process.stop(how) => {}
+            () = resign => {}
+        }
     }
     server.end_run();
     server.change(|state| (state.process, state.activity) = (None, None));
 }
 
 async fn one_run(server: &Server, attempts: &mut refill::Attempts) -> Result<()> {
-    refill::finish(&server.options.pgdata)?;
+    directory::finish(&server.options.pgdata)?;
     if abandoned::is_abandoned(server) {
         return abandoned::serve(server).await;
     }
     let id = server.until(|state| state.id).await;
     let system = start::as_standby(server, id).await?;
-    let founder = if start::is_founder(server) {
-        id
-    } else {
-        ServerId::default()
-    };
+    let founder = if start::is_founder(server) { id } else { ServerId::default() };
     let (voters, failover_after_ms) = (BTreeSet::from([id]), server.options.failover_after_ms);
     let (contents, cluster) = (server.notes().contents, server.state().cluster.clone());
-    let start = Start {
-        run: crate::random(),
-        system,
-        contents,
-        cluster,
-    };
-    server.begin_run(
-        Config {
-            id,
-            founder,
-            voters,
-            failover_after_ms,
-        },
-        start,
-    );
+    let start = Start { run: crate::random(), system, contents, cluster };
+    server.begin_run(Config { id, founder, voters, failover_after_ms }, start);
     loop {
         let task = server.change_quietly(|state| state.present.task.take());
         let step = async {
@@ -179,37 +172,29 @@ async fn perform(
 /// The whole WAL of a standby whose gate is closed. Its WAL receiver connects only when all WAL on
 /// the disk has been replayed. The received position would not do: it can lie inside a record.
 async fn read_wal(server: &Server, id: ServerId) -> Result<Wal> {
-    let (pgdata, timelines) = (
-        &server.options.pgdata,
-        Timelines::of(&server.options.pgdata),
-    );
+    let (pgdata, timelines) = (&server.options.pgdata, Timelines::of(&server.options.pgdata));
     loop {
         let Some(process) = server.process() else {
             return passing("PostgreSQL does not run");
         };
         let has_replayed = |state: &State| state.receiver_of == Some(process.pid);
-        let is_at_end = server
-            .within(Duration::from_millis(200), has_replayed)
-            .await;
+        let is_at_end = server.within(Duration::from_millis(200), has_replayed).await;
         let report = process.report(false).await?;
         let needs_restart = match is_at_end {
             false if report.paused => start::needs_higher_settings(server, &process).await?,
             false => false,
             // The server would stay bound to a timeline of which it has only the history.
-            true if timelines.newest()? > report.timeline => timelines
-                .unused(&server.programs.control_data(pgdata).await?)?
-                .is_some(),
+            true if timelines.newest()? > report.timeline => {
+                timelines.unused(&server.programs.control_data(pgdata).await?)?.is_some()
+            }
             true => false,
         };
         if needs_restart {
             // Nothing has reached the data directory since the gate closed, so the run goes on.
             process.stop(Stop::Immediate).await;
             start::postgres(server, id).await?;
-        } else if is_at_end && report.in_recovery && report.timeline != 0 {
-            let end = Position {
-                timeline: report.timeline,
-                lsn: report.replayed,
-            };
+        } else if is_at_end && report.in_recovery {
+            let end = Position { timeline: report.timeline, lsn: report.replayed };
             let wal = timelines.wal(end);
             server.change(|state| {
                 state.present.flushed = state.present.flushed.max(end);
@@ -218,6 +203,8 @@ async fn read_wal(server: &Server, id: ServerId) -> Result<Wal> {
             return Ok(wal);
         } else if report.paused {
             process.report(true).await?;
+        } else if is_at_end {
+            sleep(PROMOTION_POLL).await;
         }
     }
 }
@@ -226,18 +213,18 @@ async fn promote(server: &Server, timeline: u32) -> Result<Wal> {
     let Some(process) = server.process() else {
         return passing("PostgreSQL does not run");
     };
-    server.change(|state| state.activity = Some(Role::Promoting));
+    server.change(|state| {
+        (state.activity, state.present.healthy_ns) = (Some(Role::Promoting), [now_ns(); 2]);
+    });
     let (pgdata, from) = (&server.options.pgdata, server.state().present.wal.end());
     tracing::info!(timeline, at = %lsn_text(from.lsn), "promoting PostgreSQL");
     // The checkpoint after the promotion would remove WAL that absent servers need. A standby does
     // not always take connections, so `checkpoint` repeats this.
-    let _tried = timeout(Duration::from_millis(200), sql::keep_slots(server, None)).await;
+    let _tried = timeout(Duration::from_millis(200), sql::keep_slots(server)).await;
     let timelines = Timelines::of(pgdata);
     timelines.skip(from.timeline, timeline)?;
     if timelines.newest()? >= timeline {
-        return passing(format!(
-            "pg_wal has files of timeline {timeline} or a later one"
-        ));
+        return passing(format!("pg_wal has files of timeline {timeline} or a later one"));
     }
     files::write(&pgdata.join("promote"), "")?;
     process.signal(Signal::USR1);
@@ -247,16 +234,11 @@ async fn promote(server: &Server, timeline: u32) -> Result<Wal> {
             _ => sleep(PROMOTION_POLL).await,
         }
     };
-    let end = Position {
-        timeline,
-        lsn: flushed,
-    };
+    let end = Position { timeline, lsn: flushed };
     let wal = timelines.wal(end);
     if timelines.newest()? != timeline || wal.0.iter().rev().nth(1) != Some(&from) {
-        start::note_promoted(server)?;
-        return passing(format!(
-            "PostgreSQL has not begun timeline {timeline} where it should"
-        ));
+        server.note_unusable(Condition::Promoted)?;
+        return passing(format!("PostgreSQL has not begun timeline {timeline} where it should"));
     }
     server.change(|state| (state.present.flushed, state.activity) = (end, None));
     Ok(wal)
@@ -264,13 +246,11 @@ async fn promote(server: &Server, timeline: u32) -> Result<Wal> {
 
 async fn checkpoint(server: &Server) {
     let attempt = async || {
-        sql::keep_slots(server, None).await?;
+        sql::keep_slots(server).await;
         sql::run(server, "CHECKPOINT").await
     };
     while let Err(trouble) = attempt().await {
-        server.tell(format!(
-            "the checkpoint after the promotion has failed: {trouble}"
-        ));
+        server.tell(format!("the checkpoint after the promotion has failed: {trouble}"));
         sleep(Duration::from_millis(200)).await;
     }
     server.tell("");

@@ -114,13 +114,8 @@ impl Notebook {
 
     /// Marks the data directory as the newest one of this server.
     pub(crate) fn mark(&mut self, pgdata: &Path, system: u64) -> Result<()> {
-        let Notes {
-            identity, starts, ..
-        } = self.notes;
-        let text = format!(
-            "{identity} {}\nStart this server with pgraft run.\n",
-            starts + 1
-        );
+        let Notes { identity, starts, .. } = self.notes;
+        let text = format!("{identity} {}\nStart this server with pgraft run.\n", starts + 1);
         files::write(&pgdata.join(MARKER), &text)?;
         self.change(|notes| (notes.starts, notes.system) = (starts + 1, system))
     }
@@ -130,9 +125,7 @@ impl Notes {
     /// Why the data directory may lack commits that these notes promise, as far as its files show.
     pub(crate) fn sign_of_restore(&self, pgdata: &Path) -> Option<&'static str> {
         let marker = fs::read_to_string(pgdata.join(MARKER)).unwrap_or_default();
-        let mut numbers = marker
-            .split_whitespace()
-            .map(|word| word.parse::<u64>().ok());
+        let mut numbers = marker.split_whitespace().map(|word| word.parse::<u64>().ok());
         // Our own rewind or copy leaves a label, too.
         let has_run = self.contents == Contents::Complete || self.reached != Position::default();
         if numbers.next().flatten() != Some(self.identity) {
@@ -155,26 +148,17 @@ mod tests {
     fn an_older_or_foreign_data_directory_is_recognised() {
         let [folder, other, pgdata] = [(); 3].map(|()| tempfile::tempdir().unwrap());
         let (mut book, pgdata) = (Notebook::read(folder.path()).unwrap(), pgdata.path());
-        let sign = || {
-            Notebook::read(folder.path())
-                .unwrap()
-                .notes()
-                .sign_of_restore(pgdata)
-        };
+        let sign = || Notebook::read(folder.path()).unwrap().notes().sign_of_restore(pgdata);
         book.mark(pgdata, 7).unwrap();
         let older = fs::read(pgdata.join(MARKER)).unwrap();
         book.mark(pgdata, 7).unwrap();
         fs::write(pgdata.join("backup_label"), "").unwrap();
         assert_eq!(sign(), None);
-        book.change(|notes| notes.contents = Contents::Complete)
-            .unwrap();
+        book.change(|notes| notes.contents = Contents::Complete).unwrap();
         assert_eq!(sign(), Some("it was restored from a backup"));
         fs::write(pgdata.join(MARKER), older).unwrap();
         assert_eq!(sign(), Some("it is a copy from before the last start"));
-        Notebook::read(other.path())
-            .unwrap()
-            .mark(pgdata, 7)
-            .unwrap();
+        Notebook::read(other.path()).unwrap().mark(pgdata, 7).unwrap();
         assert_eq!(sign(), Some("this server has not started it before"));
     }
 
@@ -182,21 +166,10 @@ mod tests {
     fn the_largest_notes_fit_and_damaged_ones_are_refused() {
         let folder = tempfile::tempdir().unwrap();
         let mut book = Notebook::read(folder.path()).unwrap();
-        let reached = Position {
-            timeline: u32::MAX,
-            lsn: u64::MAX,
-        };
+        let reached = Position { timeline: u32::MAX, lsn: u64::MAX };
         let (identity, starts, system) = (u64::MAX, u64::MAX, u64::MAX);
         let (contents, condition) = (Contents::Rewound(reached), Condition::Promoted);
-        let largest = Notes {
-            version: 1,
-            identity,
-            starts,
-            system,
-            contents,
-            reached,
-            condition,
-        };
+        let largest = Notes { version: 1, identity, starts, system, contents, reached, condition };
         book.change(|notes| *notes = largest).unwrap();
         assert_eq!(fs::read(&book.path).unwrap().len(), FILE_BYTES);
         assert_eq!(Notebook::read(folder.path()).unwrap().notes(), largest);

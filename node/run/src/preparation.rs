@@ -11,6 +11,7 @@ use pgraft_run_types::control::{self, FOLDER};
 use pgraft_run_types::fence::Fence;
 use pgraft_tls::Tls;
 use rustix::fs::MemfdFlags;
+use rustix::io::Errno;
 use tokio::net::{TcpListener, UnixListener, lookup_host};
 
 use crate::gate::{self, Entrances};
@@ -20,7 +21,7 @@ use crate::postgres::programs::Programs;
 use crate::postgres::settings::Configured;
 use crate::server::{Server, Surroundings};
 use crate::trouble::{At, Result, Trouble, refuse};
-use crate::{files, life};
+use crate::{directory, files};
 
 /// The longest path of a folder whose sockets fit into an address.
 const FOLDER_BYTES_MAX: usize = 80;
@@ -43,15 +44,13 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(Rc<Server>, Listene
     let folder = options.data_dir.join(FOLDER);
     let notebook = Notebook::read(&folder)?;
     if notebook.notes().condition != Condition::Ruined {
-        life::start::check_contents(&options.pgdata)?;
+        directory::check_contents(&options.pgdata)?;
         Configured::read(&programs, &options).await?;
     }
-    life::start::wait_until_unused(&options.pgdata).await?;
+    directory::wait_until_unused(&options.pgdata).await?;
     let address = &options.gate_address;
     let network = TcpListener::bind(address).await.or_else(|error| {
-        refuse(format!(
-            "the gate cannot listen at {address}: {error}; set --gate-address"
-        ))
+        refuse(format!("the gate cannot listen at {address}: {error}; set --gate-address"))
     })?;
 
     files::private_folder(&folder.join(gate::FOLDER))?;
@@ -64,35 +63,12 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(Rc<Server>, Listene
     let memory = File::from(memory.map_err(std::io::Error::from)?);
     memory.set_len(size_of::<Fence>() as u64)?;
     let (fence, memory) = (Fence::map(memory.as_fd())?, memory.into());
-    let server = Server::new(
-        Surroundings {
-            options,
-            programs,
-            sockets,
-            fence,
-            memory,
-        },
-        notebook,
-    );
+    let server = Server::new(Surroundings { options, programs, sockets, fence, memory }, notebook);
     server.change(|state| state.tls = tls);
-    Ok((
-        Rc::new(server),
-        Listeners {
-            gate: Entrances {
-                network,
-                receiver,
-                tools,
-            },
-            control,
-        },
-    ))
+    Ok((Rc::new(server), Listeners { gate: Entrances { network, receiver, tools }, control }))
 }
 
-fn check_folders(
-    Options {
-        data_dir, pgdata, ..
-    }: &Options,
-) -> Result<()> {
+fn check_folders(Options { data_dir, pgdata, .. }: &Options) -> Result<()> {
     let user = rustix::process::geteuid();
     if user.is_root() {
         return refuse("PostgreSQL does not run as root; start pgraft run as the user postgres");
@@ -105,6 +81,18 @@ fn check_folders(
             pgdata.display()
         ));
     }
+    let is_fixed = |parent: &Path| {
+        let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
+        device(pgdata).is_some_and(|own| Some(own) != device(parent))
+            || rustix::fs::access(parent, rustix::fs::Access::WRITE_OK) == Err(Errno::ACCESS)
+    };
+    if pgdata.parent().is_some_and(is_fixed) {
+        tracing::warn!(
+            "{} cannot be renamed, so you must empty it if it ever needs a new copy; to avoid \
+             this, use a subfolder of a folder that this user owns",
+            pgdata.display()
+        );
+    }
     match fs::metadata(pgdata) {
         Ok(found) if !found.is_dir() || found.uid() != user.as_raw() => refuse(format!(
             "--pgdata {} is no folder of the user who starts pgraft run; start it as the owner",
@@ -115,10 +103,7 @@ fn check_folders(
 }
 
 async fn check_loopback(address: &str) -> Result<()> {
-    if lookup_host(address)
-        .await
-        .is_ok_and(|mut all| all.all(|it| it.ip().is_loopback()))
-    {
+    if lookup_host(address).await.is_ok_and(|mut all| all.all(|it| it.ip().is_loopback())) {
         return Ok(());
     }
     refuse(format!(

@@ -9,26 +9,32 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use pgraft_failover::{Cluster, Position, ServerId};
+use pgraft_failover::{Cluster, Command, Position, ServerId};
 use pgraft_run_types::control::Role;
 use pgraft_run_types::fence::{Fence, now_ns};
-use pgraft_supervisor::{Answer, Config, Effects, Gate, Input, Start, Supervisor, Task, Wal};
+use pgraft_supervisor::{
+    Answer, Config, Contents, Effects, Gate, Input, Start, Supervisor, Task, Wal,
+};
 use pgraft_tls::Tls;
 use tokio::sync::watch;
 
-use crate::machine::Node;
-use crate::notes::{Notebook, Notes};
+use crate::node::Node;
+use crate::notes::{Condition, Notebook, Notes};
 use crate::options::Options;
 use crate::postgres::process::Process;
 use crate::postgres::programs::Programs;
 use crate::trouble::{Result, Trouble};
 
 pub(crate) const NS_PER_MS: u64 = 1_000_000;
-/// A pause of this process counts as no more silence than this. So a standby that wakes up reads its
-/// pulses before it leaves, and a stall of all servers causes no takeover.
+/// A pause of this process counts as no more silence than this. So a standby that wakes up reads
+/// its pulses before it leaves, and a stall of all servers causes no takeover.
 const SILENCE_STEP_MS_MAX: u32 = 250;
 /// A primary whose disk or PostgreSQL has not answered for this time lets the standbys take over.
 const SICK_AFTER_NS: u64 = 10_000 * NS_PER_MS;
+
+/// A founder with an existing data directory skips this number of timelines. One of its former
+/// standbys may have used the next number, from the same position.
+const FOUNDING_GAP: u32 = 9;
 
 /// What does not change.
 pub(crate) struct Surroundings {
@@ -68,6 +74,8 @@ impl std::ops::Deref for Server {
 pub(crate) struct State {
     /// The id of the node, once it is known.
     pub(crate) id: Option<ServerId>,
+    /// Whether the node must join anew before it takes part.
+    pub(crate) is_excluded: bool,
     /// The state of the machine, and the index of the log at which it was read.
     pub(crate) cluster: Option<Cluster>,
     pub(crate) index: u64,
@@ -85,6 +93,8 @@ pub(crate) struct State {
     pub(crate) fetched: u64,
     /// The end of the primary's WAL in its last pulse, and the time of that pulse.
     pub(crate) last_pulse: Option<(Position, u64)>,
+    /// Whether this process has created the data directory.
+    pub(crate) has_created: bool,
     pub(crate) is_ending: bool,
     pub(crate) present: Present,
 }
@@ -95,6 +105,8 @@ pub(crate) struct Present {
     pub(crate) supervisor: Option<Supervisor>,
     /// The time up to which the supervisor knows that it has passed.
     time_ns: u64,
+    /// Until this time, no silence is counted.
+    patient_until_ns: u64,
     pub(crate) gate: Gate,
     pub(crate) task: Option<Task>,
     /// Ends the run.
@@ -105,6 +117,8 @@ pub(crate) struct Present {
     pub(crate) caught_up: bool,
     /// The WAL when it was last read with a closed gate.
     pub(crate) wal: Wal,
+    /// The position at which the data directory becomes consistent, if its WAL ends before it.
+    pub(crate) needed: Option<Position>,
     /// The end of the flushed WAL. No confirmation in this run was for a later position.
     pub(crate) flushed: Position,
     pub(crate) replayed: u64,
@@ -140,28 +154,17 @@ impl State {
     }
 
     pub(crate) fn failover_after(&self) -> Duration {
-        Duration::from_millis(
-            self.cluster
-                .as_ref()
-                .map_or(2_000, |it| it.failover_after_ms)
-                .into(),
-        )
+        Duration::from_millis(self.cluster.as_ref().map_or(2_000, |it| it.failover_after_ms).into())
     }
 
     pub(crate) fn name_of(&self, id: ServerId) -> String {
-        let member = self
-            .cluster
-            .as_ref()
-            .and_then(|cluster| cluster.members.get(&id));
+        let member = self.cluster.as_ref().and_then(|cluster| cluster.members.get(&id));
         member.map_or_else(|| format!("server {id}"), |member| member.name.clone())
     }
 
     /// What keeps this primary from working, if anything. It then sends no pulses, and no commands.
     pub(crate) fn sickness(&self) -> Option<&'static str> {
-        let texts = [
-            "the disk of the WAL does not answer",
-            "PostgreSQL does not answer",
-        ];
+        let texts = ["the disk of the WAL does not answer", "PostgreSQL does not answer"];
         let mut probes = self.present.healthy_ns.into_iter().zip(texts);
         let failed = probes.find(|(at_ns, _)| now_ns() - at_ns > SICK_AFTER_NS);
         failed.filter(|_| self.leads()).map(|(_, text)| text)
@@ -242,6 +245,21 @@ impl Server {
         self.with_notebook(|notebook| notebook.change(change))
     }
 
+    /// Notes that the data directory must be replaced. It counts with all WAL that it has
+    /// confirmed.
+    pub(crate) fn note_unusable(&self, condition: Condition) -> Result<()> {
+        let flushed = self.state().present.flushed;
+        self.change_notes(|notes| {
+            notes.condition = condition;
+            notes.contents = match notes.contents {
+                Contents::Complete if flushed == Position::default() => Contents::Blank,
+                Contents::Complete => Contents::Rewound(flushed),
+                Contents::Rewound(kept) => Contents::Rewound(kept.max(flushed)),
+                Contents::Blank => Contents::Blank,
+            };
+        })
+    }
+
     /// Shows a text in the status, and logs it if it is new.
     pub(crate) fn tell(&self, note: impl Into<String>) {
         let note = note.into();
@@ -276,20 +294,22 @@ impl Server {
         let (ms, limit) = self.change_quietly(|state| {
             let ms = (now_ns() - state.present.time_ns) / NS_PER_MS;
             state.present.time_ns += ms * NS_PER_MS;
-            (
-                ms,
-                if state.leads() {
-                    u32::MAX
-                } else {
-                    SILENCE_STEP_MS_MAX
-                },
-            )
+            match state.leads() {
+                true => (ms, u32::MAX),
+                false if state.present.time_ns < state.present.patient_until_ns => (0, 0),
+                false => (ms, SILENCE_STEP_MS_MAX),
+            }
         });
         if ms > 0 {
-            self.step_now(Input::Elapsed(
-                u32::try_from(ms).unwrap_or(limit).min(limit),
-            ));
+            self.step_now(Input::Elapsed(u32::try_from(ms).unwrap_or(limit).min(limit)));
         }
+    }
+
+    /// The appointed server is being promoted. If that were silence, a slow promotion would be
+    /// ended again and again.
+    pub(crate) fn hold_silence(&self) {
+        let until_ns = now_ns() + u64::from(SILENCE_STEP_MS_MAX) * NS_PER_MS;
+        self.change_quietly(|state| state.present.patient_until_ns = until_ns);
     }
 
     /// Gives the supervisor the time that has passed, and then an input.
@@ -305,15 +325,7 @@ impl Server {
     }
 
     fn apply(&self, effects: Effects) -> Option<Answer> {
-        let Effects {
-            gate,
-            lease_ms,
-            confirmed,
-            contents,
-            answer,
-            task,
-            command,
-        } = effects;
+        let Effects { gate, lease_ms, confirmed, contents, answer, task, command } = effects;
         if gate != self.state().present.gate {
             self.change(|state| set_gate(state, gate));
         }
@@ -326,8 +338,7 @@ impl Server {
             }
         }));
         if let Some(Position { lsn, .. }) = confirmed {
-            self.confirmed
-                .send_if_modified(|(flushed, _)| std::mem::replace(flushed, lsn) != lsn);
+            self.confirmed.send_if_modified(|(flushed, _)| std::mem::replace(flushed, lsn) != lsn);
         }
         if let Some(Err(trouble)) = contents.map(|new| self.change_notes(|it| it.contents = new)) {
             self.change(|state| {
@@ -340,7 +351,10 @@ impl Server {
         if task.is_some() {
             self.change(|state| state.present.task = task);
         }
-        if let Some(command) = command.filter(|_| self.state().sickness().is_none()) {
+        if let Some(mut command) = command.filter(|_| self.state().sickness().is_none()) {
+            if let Command::Found { timeline, .. } = &mut command {
+                *timeline += if self.state().has_created { 0 } else { FOUNDING_GAP };
+            }
             tracing::debug!(?command, "statement");
             let node = self.node.clone();
             // The supervisor sees the outcome in the state of the machine.

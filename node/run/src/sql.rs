@@ -1,13 +1,18 @@
 //! Connections of `pgraft run` to its own PostgreSQL server, and what it does in SQL.
 
+use std::time::Duration;
+
 use pgraft_failover::ServerId;
 use tokio::net::UnixStream;
+use tokio::time::timeout;
 
+use crate::files;
 use crate::postgres::wire::{self, Parameters};
 use crate::server::Server;
 use crate::trouble::{Result, passing};
 
-pub(crate) const SLOT_PREFIX: &str = "pgraft_";
+const SLOT_PREFIX: &str = "pgraft_";
+const RENEWAL_LIMIT: Duration = Duration::from_millis(500);
 
 /// The slot that the primary keeps for a server.
 pub(crate) fn slot(id: ServerId) -> String {
@@ -18,12 +23,8 @@ pub(crate) fn slot(id: ServerId) -> String {
 fn usual_users() -> Vec<String> {
     let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
     let own = rustix::process::geteuid().as_raw().to_string();
-    let own = users
-        .lines()
-        .find(|line| line.split(':').nth(2) == Some(&own));
-    let own = own
-        .and_then(|line| line.split(':').next())
-        .map(str::to_owned);
+    let own = users.lines().find(|line| line.split(':').nth(2) == Some(&own));
+    let own = own.and_then(|line| line.split(':').next()).map(str::to_owned);
     let mut users = Vec::from_iter(own.or_else(|| std::env::var("USER").ok()));
     users.push("postgres".to_owned());
     users.dedup();
@@ -37,11 +38,7 @@ pub(crate) async fn log_in(server: &Server, mut parameters: Parameters) -> Resul
     };
     let database = std::env::var("PGDATABASE").unwrap_or_else(|_| "postgres".to_owned());
     parameters.insert("database".to_owned(), database);
-    let known = server
-        .state()
-        .user
-        .clone()
-        .or_else(|| std::env::var("PGUSER").ok());
+    let known = server.state().user.clone().or_else(|| std::env::var("PGUSER").ok());
     let mut failures = Vec::new();
     for user in known.map_or_else(usual_users, |user| vec![user]) {
         parameters.insert("user".to_owned(), user.clone());
@@ -63,12 +60,13 @@ pub(crate) async fn log_in(server: &Server, mut parameters: Parameters) -> Resul
 
 /// Runs statements on a replication connection, which `max_connections` does not limit.
 pub(crate) async fn run(server: &Server, statements: &str) -> Result<()> {
+    run_as(server, "database", statements).await
+}
+
+async fn run_as(server: &Server, replication: &str, statements: &str) -> Result<()> {
     let options = "-c search_path=pg_catalog -c statement_timeout=0";
-    let pairs = [
-        ("replication", "database"),
-        ("application_name", "pgraft"),
-        ("options", options),
-    ];
+    let pairs =
+        [("replication", replication), ("application_name", "pgraft"), ("options", options)];
     let mut stream = log_in(server, wire::parameters(&pairs)).await?;
     wire::read_result(&mut stream).await?;
     wire::query(&mut stream, statements).await?;
@@ -76,28 +74,44 @@ pub(crate) async fn run(server: &Server, statements: &str) -> Result<()> {
     Ok(())
 }
 
-/// Makes sure that exactly the other registered servers have slots. A slot that has passed its limit
-/// is renewed only for the server that `connects`, so that an absent server holds no WAL again.
-pub(crate) async fn keep_slots(server: &Server, connects: Option<ServerId>) -> Result<()> {
+/// The names of our slots in this server.
+pub(crate) fn slots(server: &Server) -> Result<Vec<String>> {
+    let mut names = files::names(&server.options.pgdata.join("pg_replslot"))?;
+    names.retain(|it| it.strip_prefix(SLOT_PREFIX).is_some_and(|id| id.parse::<u64>().is_ok()));
+    Ok(names)
+}
+
+/// Makes sure that exactly the other registered servers have slots. A failure is only logged, so
+/// that it stops no standby that has its slot. This needs no database, and waits for no lock.
+pub(crate) async fn keep_slots(server: &Server) {
     let _turn = server.slots.lock().await;
-    let names = {
+    let wanted: Vec<String> = {
         let state = server.state();
-        let members = state
-            .cluster
-            .iter()
-            .flat_map(|cluster| cluster.members.keys());
-        let others = members
-            .filter(|id| Some(**id) != state.id)
-            .map(|id| slot(*id));
-        format!("'{{{}}}'::name[]", others.collect::<Vec<_>>().join(","))
+        let members = state.cluster.iter().flat_map(|cluster| cluster.members.keys());
+        members.filter(|id| Some(**id) != state.id).map(|id| slot(*id)).collect()
     };
-    let renewed = connects.map(slot).unwrap_or_default();
-    let statements = format!(
-        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
-          WHERE slot_name ~ '^{SLOT_PREFIX}[0-9]+$' AND NOT active AND (slot_name <> ALL ({names})
-             OR slot_name = '{renewed}' AND (wal_status = 'lost' OR restart_lsn IS NULL));
-         SELECT pg_create_physical_replication_slot(name, true) FROM unnest({names}) AS name
-          WHERE name NOT IN (SELECT slot_name FROM pg_replication_slots)"
+    let present = slots(server).unwrap_or_default();
+    let drops = present.iter().filter(|name| !wanted.contains(name));
+    let drops = drops.map(|name| format!("DROP_REPLICATION_SLOT {name}"));
+    let creations = wanted.iter().filter(|name| !present.contains(name));
+    let creations =
+        creations.map(|it| format!("CREATE_REPLICATION_SLOT {it} PHYSICAL RESERVE_WAL"));
+    for command in drops.chain(creations) {
+        if let Err(trouble) = run_as(server, "true", &command).await {
+            tracing::debug!("{command}: {trouble}");
+        }
+    }
+}
+
+/// Prepares the slot of a server that connects. One that has passed its limit is renewed only now,
+/// so that an absent server does not hold WAL again.
+pub(crate) async fn prepare_slot(server: &Server, id: ServerId) {
+    let statement = format!(
+        "SET lock_timeout = 200;
+         SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
+          WHERE slot_name = '{}' AND NOT active AND (wal_status = 'lost' OR restart_lsn IS NULL)",
+        slot(id)
     );
-    run(server, &statements).await
+    let _tried = timeout(RENEWAL_LIMIT, run(server, &statement)).await;
+    keep_slots(server).await;
 }

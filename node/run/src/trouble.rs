@@ -54,9 +54,7 @@ pub(crate) struct Repeated(Option<Trouble>);
 impl Repeated {
     pub(crate) fn warn(&mut self, doing: &str, result: Result<()>) {
         let trouble = result.err();
-        if let Some(trouble) = trouble
-            .as_ref()
-            .filter(|trouble| Some(*trouble) != self.0.as_ref())
+        if let Some(trouble) = trouble.as_ref().filter(|trouble| Some(*trouble) != self.0.as_ref())
         {
             tracing::warn!("{doing}: {trouble}");
         }

@@ -21,49 +21,28 @@ const RESULT_LIMIT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);
 
 fn done(message: impl Into<String>, name: Option<&str>) -> Result<Response> {
-    Ok(Response::Done {
-        message: message.into(),
-        name: name.map(str::to_owned),
-    })
+    Ok(Response::Done { message: message.into(), name: name.map(str::to_owned) })
 }
 
 async fn current(server: &Server) -> Result<Cluster> {
     let read = read_linearizably(server).await;
     read.or_else(|trouble| passing(format!("this needs a majority of the nodes: {trouble}")))?;
     let cluster = server.state().cluster.clone();
-    cluster.map_or_else(
-        || passing("the cluster is not founded yet; start its first server"),
-        Ok,
-    )
+    cluster.map_or_else(|| passing("the cluster is not founded yet; start its first server"), Ok)
 }
 
 fn id_of(cluster: &Cluster, name: &str) -> Result<ServerId> {
     // A server that has joined again has a higher id.
-    let found = cluster
-        .members
-        .iter()
-        .rev()
-        .find(|(_, member)| member.name == name);
-    let names: Vec<&str> = cluster
-        .members
-        .values()
-        .map(|member| member.name.as_str())
-        .collect();
-    let unknown = || {
-        passing(format!(
-            "there is no server {name:?}; use {}",
-            names.join(", ")
-        ))
-    };
+    let found = cluster.members.iter().rev().find(|(_, member)| member.name == name);
+    let names: Vec<&str> = cluster.members.values().map(|member| member.name.as_str()).collect();
+    let unknown = || passing(format!("there is no server {name:?}; use {}", names.join(", ")));
     found.map_or_else(unknown, |(id, _)| Ok(*id))
 }
 
 /// Returns when this server sees the effect.
 async fn send(server: &Server, command: &Command) -> Result<()> {
     let index = server.node.command(command).await?;
-    server
-        .within(RESULT_LIMIT, |state| state.index >= index)
-        .await;
+    server.within(RESULT_LIMIT, |state| state.index >= index).await;
     Ok(())
 }
 
@@ -76,9 +55,7 @@ async fn until_it_serves(server: &Server, id: ServerId, limit: Duration) -> Resu
     };
     timeout(limit, wait).await.or_else(|_| {
         let name = server.state().name_of(id);
-        passing(format!(
-            "{name} is chosen, but takes no commits yet; see `pgraft failover status`"
-        ))
+        passing(format!("{name} is chosen, but takes no commits yet; see `pgraft failover status`"))
     })
 }
 
@@ -90,17 +67,11 @@ pub(super) async fn switch(server: &Rc<Server>, to: Option<&str>, wait: bool) ->
     }
     let wished = to.map(|name| id_of(&cluster, name)).transpose()?;
     if wished == Some(cluster.primary) {
-        return done(
-            format!("{} is the primary already", to.unwrap_or_default()),
-            to,
-        );
+        return done(format!("{} is the primary already", to.unwrap_or_default()), to);
     }
     let is_able = |it: &&Status| it.voter && it.fit && it.role == Role::Standby;
-    let able = overview
-        .servers
-        .iter()
-        .filter(is_able)
-        .filter(|it| wished.is_none_or(|id| id == it.id));
+    let able =
+        overview.servers.iter().filter(is_able).filter(|it| wished.is_none_or(|id| id == it.id));
     let Some(Status { id, name, .. }) = able.min_by_key(|it| (!it.preferred, it.lag_bytes)) else {
         let who = to.map_or("no server can".to_owned(), |name| format!("{name} cannot"));
         return passing(format!(
@@ -110,35 +81,14 @@ pub(super) async fn switch(server: &Rc<Server>, to: Option<&str>, wait: bool) ->
     };
     let epoch = cluster.epoch;
     if !wait {
-        server
-            .node
-            .command(&Command::Switch {
-                epoch,
-                to: Some(*id),
-            })
-            .await?;
+        server.node.command(&Command::Switch { epoch, to: Some(*id) }).await?;
         return done(format!("{name} is about to become the primary"), Some(name));
     }
-    send(
-        server,
-        &Command::Switch {
-            epoch,
-            to: Some(*id),
-        },
-    )
-    .await?;
-    let is_decided = |state: &State| {
-        state
-            .cluster
-            .as_ref()
-            .is_some_and(|it| it.successor != Some(*id))
-    };
+    send(server, &Command::Switch { epoch, to: Some(*id) }).await?;
+    let is_decided =
+        |state: &State| state.cluster.as_ref().is_some_and(|it| it.successor != Some(*id));
     server.within(HAND_OVER_MAX, is_decided).await;
-    let primary = server
-        .state()
-        .cluster
-        .as_ref()
-        .map_or(0, |cluster| cluster.primary);
+    let primary = server.state().cluster.as_ref().map_or(0, |cluster| cluster.primary);
     if primary != *id {
         let primary = server.state().name_of(primary);
         return passing(format!(
@@ -152,23 +102,14 @@ pub(super) async fn switch(server: &Rc<Server>, to: Option<&str>, wait: bool) ->
 pub(super) async fn pause(server: &Server, paused: bool) -> Result<Response> {
     current(server).await?;
     send(server, &Command::Pause(paused)).await?;
-    done(
-        if paused {
-            "failover is paused"
-        } else {
-            "failover is automatic"
-        },
-        None,
-    )
+    done(if paused { "failover is paused" } else { "failover is automatic" }, None)
 }
 
 pub(super) async fn role(server: &Server, name: &str, is_voter: bool) -> Result<Response> {
     let cluster = current(server).await?;
     let id = id_of(&cluster, name)?;
     if id == cluster.primary && !is_voter {
-        return passing(format!(
-            "{name} is the primary; run `pgraft failover switch` first"
-        ));
+        return passing(format!("{name} is the primary; run `pgraft failover switch` first"));
     }
     let (command, role) = match is_voter {
         true => (Command::MakeVoter(id), "voter"),
@@ -176,31 +117,16 @@ pub(super) async fn role(server: &Server, name: &str, is_voter: bool) -> Result<
     };
     send(server, &command).await?;
     let has_role = |it: &Cluster| it.rule.voters.contains(&id) == is_voter;
-    match server
-        .within(RESULT_LIMIT / 4, |it| {
-            it.cluster.as_ref().is_some_and(has_role)
-        })
-        .await
-    {
+    match server.within(RESULT_LIMIT / 4, |it| it.cluster.as_ref().is_some_and(has_role)).await {
         true => done(format!("{name} is a {role}"), Some(name)),
-        false => done(
-            format!("{name} becomes a {role} when enough voters are near"),
-            Some(name),
-        ),
+        false => done(format!("{name} becomes a {role} when enough voters are near"), Some(name)),
     }
 }
 
 pub(super) async fn prefer(server: &Server, name: Option<String>) -> Result<Response> {
     let (cluster, name) = (current(server).await?, name.as_deref());
-    send(
-        server,
-        &Command::Prefer(name.map(|name| id_of(&cluster, name)).transpose()?),
-    )
-    .await?;
-    done(
-        format!("{} is preferred", name.unwrap_or("no server")),
-        name,
-    )
+    send(server, &Command::Prefer(name.map(|name| id_of(&cluster, name)).transpose()?)).await?;
+    done(format!("{} is preferred", name.unwrap_or("no server")), name)
 }
 
 pub(super) async fn force(server: &Rc<Server>, name: &str, lose_commits: bool) -> Result<Response> {
@@ -210,25 +136,18 @@ pub(super) async fn force(server: &Rc<Server>, name: &str, lose_commits: bool) -
     if overview.problem.is_none() {
         return passing("the cluster has a primary; use `pgraft failover switch`");
     }
-    let Some(left) = cluster
-        .left(id)
-        .filter(|_| cluster.rule.voters.contains(&id))
-    else {
+    let Some(left) = cluster.left(id).filter(|_| cluster.rule.voters.contains(&id)) else {
         return passing(format!(
             "{name} cannot be forced: it must be a voter that runs and has stated its position, \
              which it does not while failover is paused"
         ));
     };
-    let stated = cluster
-        .servers
-        .values()
-        .filter_map(|it| Some(it.left?.position));
+    if !overview.servers.iter().any(|it| it.id == id && it.running) {
+        return passing(format!("{name} cannot be forced: its PostgreSQL does not run"));
+    }
+    let stated = cluster.servers.values().filter_map(|it| Some(it.left?.position));
     let pulsed = server.state().last_pulse.map(|(end, _)| end);
-    let loss = loss(
-        name,
-        left.position,
-        stated.chain(pulsed).max().unwrap_or_default(),
-    );
+    let loss = loss(name, left.position, stated.chain(pulsed).max().unwrap_or_default());
     if !lose_commits {
         return passing(format!("{loss}; add --lose-commits to accept this"));
     }
@@ -259,39 +178,22 @@ pub(super) async fn abandon(server: &Rc<Server>) -> Result<Response> {
     let name = &server.options.name;
     if !abandoned::is_abandoned(server) {
         let overview = status::all(server).await;
-        let is_alone = overview
-            .servers
-            .iter()
-            .all(|it| it.name == *name || !it.open);
+        let is_alone = overview.servers.iter().all(|it| it.name == *name || !it.open);
         if overview.problem.is_none() && !is_alone {
             return passing("the cluster has a primary, so nothing needs to be abandoned");
         }
         let notes = server.notes();
         let has_data = major_of(&server.options.pgdata).is_some() && notes.starts > 0;
         if !has_data || notes.condition == Condition::Ruined {
-            return passing(format!(
-                "{name} has no usable data; run this on another server"
-            ));
+            return passing(format!("{name} has no usable data; run this on another server"));
         }
         abandoned::mark(server)?;
-        server.interrupt(Trouble::Passing(
-            "this server abandons its cluster".to_owned(),
-        ));
+        server.interrupt(Trouble::Passing("this server abandons its cluster".to_owned()));
     }
-    let serves = |_: &State| {
-        matches!(
-            status::own(server),
-            Status {
-                role: Role::Abandoned,
-                open: true,
-                ..
-            }
-        )
-    };
+    let serves =
+        |_: &State| matches!(status::own(server), Status { role: Role::Abandoned, open: true, .. });
     if !server.within(HAND_OVER_MAX, serves).await {
-        return passing(format!(
-            "{name} has left its cluster, but does not serve; see its log"
-        ));
+        return passing(format!("{name} has left its cluster, but does not serve; see its log"));
     }
     let message = format!(
         "{name} is an ordinary server now, and may lack acknowledged commits. If the other servers \

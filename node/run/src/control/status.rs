@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use pgraft_client::rpc::Op;
 use pgraft_failover::{Cluster, Fitness, Position, ServerId};
 use pgraft_run_types::control::{Overview, Role, Server as Status};
 use pgraft_run_types::fence::now_ns;
@@ -15,14 +16,14 @@ use crate::postgres::process::is_ready;
 use crate::server::{Server, State};
 
 const ANSWER_LIMIT: Duration = Duration::from_millis(500);
+const NO_MAJORITY: &str = "\
+    no primary serves, and this node reaches no majority of the nodes; start the others, or see \
+    `pgraft failover abandon` if they are gone for good";
 
 /// The end of the primary's WAL, if a pulse has told it lately.
 fn primary_end(state: &State) -> Option<Position> {
     let is_recent = |at_ns| Duration::from_nanos(now_ns() - at_ns) < state.failover_after();
-    state
-        .last_pulse
-        .filter(|(_, at_ns)| is_recent(*at_ns))
-        .map(|(end, _)| end)
+    state.last_pulse.filter(|(_, at_ns)| is_recent(*at_ns)).map(|(end, _)| end)
 }
 
 pub(crate) fn own(server: &Server) -> Status {
@@ -60,11 +61,7 @@ pub(crate) fn own(server: &Server) -> Status {
         open,
         timeline: flushed.map(|it| it.timeline),
         position: flushed.map(|it| it.lsn),
-        lag_bytes: if state.leads() {
-            Some(0)
-        } else {
-            flushed.and(primary_end(&state)).map(lag)
-        },
+        lag_bytes: if state.leads() { Some(0) } else { flushed.and(primary_end(&state)).map(lag) },
         blank: notes.contents == Contents::Blank,
         fit: notes.contents == Contents::Complete && role != Role::Abandoned,
         note: why.to_owned(),
@@ -86,42 +83,36 @@ pub(super) async fn of(server: &Server, id: ServerId) -> Status {
         Ok((_, other)) => format!("it has answered {other:?}"),
         Err(trouble) => format!("it cannot be reached: {trouble}"),
     };
-    Status {
-        id,
-        name: server.state().name_of(id),
-        note,
-        ..Status::default()
-    }
+    Status { id, name: server.state().name_of(id), note, ..Status::default() }
 }
 
 pub(super) async fn all(server: &Rc<Server>) -> Overview {
     let (mut asked, own_id) = (JoinSet::new(), server.state().id);
     let cluster = server.state().cluster.clone();
-    for id in cluster
-        .iter()
-        .flat_map(|it| it.members.keys())
-        .filter(|id| Some(**id) != own_id)
-    {
+    for id in cluster.iter().flat_map(|it| it.members.keys()).filter(|id| Some(**id) != own_id) {
         let (server, id) = (Rc::clone(server), *id);
         asked.spawn_local(async move { of(&server, id).await });
     }
     let mut servers = asked.join_all().await;
     servers.push(own(server));
     servers.sort_by_key(|status| status.id);
-    let problem = problem(&server.state(), &servers);
-    Overview {
-        problem,
-        ..overview(server, servers)
+    let mut problem = problem(&server.state(), &servers);
+    if problem.is_some() {
+        let report = in_time(ANSWER_LIMIT, server.node.report(Op::Status)).await;
+        if server.state().is_excluded {
+            problem = Some("this node is excluded; run `pgraft member rejoin`".to_owned());
+        } else if !report.is_ok_and(|report| report.leader_id != 0) {
+            problem = Some(NO_MAJORITY.to_owned());
+        }
     }
+    Overview { problem, ..overview(server, servers) }
 }
 
 pub(super) fn overview(server: &Server, mut servers: Vec<Status>) -> Overview {
     let state = server.state();
     let Some(cluster) = &state.cluster else {
-        return Overview {
-            servers,
-            ..Overview::default()
-        };
+        let failover_after_ms = server.options.failover_after_ms;
+        return Overview { servers, failover_after_ms, ..Overview::default() };
     };
     for status in &mut servers {
         status.voter = cluster.rule.voters.contains(&status.id);
@@ -139,20 +130,14 @@ pub(super) fn overview(server: &Server, mut servers: Vec<Status>) -> Overview {
 }
 
 fn problem(state: &State, servers: &[Status]) -> Option<String> {
-    if servers
-        .iter()
-        .any(|it| it.open && matches!(it.role, Role::Primary | Role::Abandoned))
-    {
+    if servers.iter().any(|it| it.open && matches!(it.role, Role::Primary | Role::Abandoned)) {
         return None;
     }
     let Some(cluster) = &state.cluster else {
-        return Some("the cluster is not founded yet, or the node has not started".to_owned());
+        return Some("the cluster is not founded yet".to_owned());
     };
     let (name, needed) = (state.name_of(cluster.primary), cluster.rule.standbys);
-    let role = servers
-        .iter()
-        .find(|it| it.id == cluster.primary)
-        .map(|it| it.role);
+    let role = servers.iter().find(|it| it.id == cluster.primary).map(|it| it.role);
     Some(match role {
         Some(Role::Promoting) => format!("{name} is being promoted"),
         Some(Role::Primary) => format!("{name} is closed until {needed} of its standbys answer"),
@@ -177,10 +162,9 @@ fn obstacle(state: &State, cluster: &Cluster) -> String {
     };
     let whose = match needed {
         0 => "its own position, because it has taken commits alone".to_owned(),
-        _ => format!(
-            "a majority of the nodes and the positions of {} voters",
-            voters.len() - needed
-        ),
+        _ => {
+            format!("the positions of {} voters", voters.len() - needed)
+        }
     };
     format!(
         "an appointment needs {whose}: {}; start the missing servers, or see `pgraft failover \

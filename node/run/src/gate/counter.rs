@@ -1,6 +1,6 @@
-//! The counting connection. For PostgreSQL, it is the only synchronous standby. It reports as flushed
-//! what the supervisor has confirmed, and PostgreSQL then acknowledges these commits. So the voters
-//! can change without a change of PostgreSQL's settings.
+//! The counting connection. For PostgreSQL, it is the only synchronous standby. It reports as
+//! flushed what the supervisor has confirmed, and PostgreSQL then acknowledges these commits. So
+//! the voters can change without a change of PostgreSQL's settings.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::{PIECE_BYTES, RETRY};
-use crate::postgres::timelines::parse_lsn;
+use crate::postgres::programs::parse_lsn;
 use crate::postgres::wire::{self, Scanner};
 use crate::server::{Server, State};
 use crate::sql;
@@ -24,9 +24,7 @@ const REPEAT_EVERY: Duration = Duration::from_millis(100);
 pub(super) async fn count(server: Rc<Server>) {
     let mut failures = Repeated::default();
     loop {
-        server
-            .when(|state| state.leads() && !state.is_stopping())
-            .await;
+        server.when(|state| state.leads() && !state.is_stopping()).await;
         let ended = tokio::select! {
             biased;
             () = server.when(|state| !state.leads() || would_block_the_stop(state)) => continue,
@@ -44,19 +42,12 @@ fn would_block_the_stop(state: &State) -> bool {
     let Some(cluster) = state.cluster.as_ref().filter(|_| state.is_stopping()) else {
         return false;
     };
-    let voters = cluster
-        .rule
-        .voters
-        .iter()
-        .filter_map(|id| state.present.followers.get(id));
+    let voters = cluster.rule.voters.iter().filter_map(|id| state.present.followers.get(id));
     voters.filter(|voter| voter.stream.is_some()).count() < cluster.rule.standbys
 }
 
 async fn report(server: &Server) -> Result<()> {
-    let pairs = [
-        ("replication", "true"),
-        ("application_name", &server.counter_name),
-    ];
+    let pairs = [("replication", "true"), ("application_name", &server.counter_name)];
     let mut stream = sql::log_in(server, wire::parameters(&pairs)).await?;
     wire::read_result(&mut stream).await?;
     let identity = wire::query(&mut stream, "IDENTIFY_SYSTEM").await?;
@@ -64,11 +55,7 @@ async fn report(server: &Server) -> Result<()> {
         return passing(format!("IDENTIFY_SYSTEM has answered {identity:?}"));
     };
     note_own(server, end);
-    wire::send_query(
-        &mut stream,
-        &format!("START_REPLICATION PHYSICAL {}", lsn_text(end)),
-    )
-    .await?;
+    wire::send_query(&mut stream, &format!("START_REPLICATION PHYSICAL {}", lsn_text(end))).await?;
     let (mut buffer, mut scanner) = (vec![0; PIECE_BYTES], Scanner::default());
     let (mut confirmed, mut times) = (server.confirmed.subscribe(), interval(REPEAT_EVERY));
     times.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -84,9 +71,7 @@ async fn report(server: &Server) -> Result<()> {
             }
         }
         let (flushed, applied) = *confirmed.borrow_and_update();
-        stream
-            .write_all(&wire::progress_message(flushed, applied.min(flushed)))
-            .await?;
+        stream.write_all(&wire::progress_message(flushed, applied.min(flushed))).await?;
     }
 }
 
@@ -102,9 +87,7 @@ fn scan(server: &Server, scanner: &mut Scanner, piece: &[u8]) -> Result<bool> {
         (b'E', _) => result = passing(wire::field(body, b'M')),
         _ => {}
     });
-    flushed
-        .into_iter()
-        .for_each(|flushed| note_own(server, flushed));
+    flushed.into_iter().for_each(|flushed| note_own(server, flushed));
     result
 }
 
@@ -125,18 +108,10 @@ pub(super) fn note_applied(server: &Server) {
     let Some(rule) = state.cluster.as_ref().map(|cluster| &cluster.rule) else {
         return;
     };
-    let voters = rule
-        .voters
-        .iter()
-        .filter_map(|id| state.present.followers.get(id));
+    let voters = rule.voters.iter().filter_map(|id| state.present.followers.get(id));
     let applied = voters.map(|voter| voter.applied);
     let is_enough = |at: &u64| applied.clone().filter(|other| other >= at).count() >= rule.standbys;
-    let reached = applied
-        .clone()
-        .chain([u64::MAX])
-        .filter(is_enough)
-        .max()
-        .unwrap_or(0);
+    let reached = applied.clone().chain([u64::MAX]).filter(is_enough).max().unwrap_or(0);
     // Under load, the next confirmation carries it.
     server.confirmed.send_if_modified(|(flushed, applied)| {
         std::mem::replace(applied, reached) < *flushed && reached >= *flushed

@@ -1,4 +1,5 @@
-//! The gate of a standby: hears the pulses, and leads the WAL receiver and the tools to the primary.
+//! The gate of a standby: hears the pulses, and leads the WAL receiver and the tools to the
+//! primary.
 
 use std::rc::Rc;
 
@@ -11,19 +12,20 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 
 use super::protocol::{Answered, FromPrimary, Link, Purpose, dial, in_time};
-use super::{RETRY, carry};
+use super::{RETRY, carry, timelines};
 use crate::postgres::process::parent_of;
 use crate::postgres::wire::{self, LOGGED_IN, Progress, Receiver, Scanner};
 use crate::server::{Server, State};
-use crate::trouble::{Repeated, Result, Trouble, passing, refuse};
+use crate::trouble::{Repeated, Result, Trouble, passing};
 
 /// The SQLSTATE with which a WAL sender says that a segment has been removed.
 const UNDEFINED_FILE: &str = "58P01";
 
-/// The primary and its epoch, if it is another server.
+/// The primary and its epoch, if it is another server and both have registered.
 fn other_primary(state: &State) -> Option<(ServerId, u64)> {
-    let cluster = state.cluster.as_ref()?;
-    (cluster.primary != state.id?).then_some((cluster.primary, cluster.epoch))
+    let (cluster, id) = (state.cluster.as_ref()?, state.id?);
+    let are_registered = [id, cluster.primary].iter().all(|it| cluster.members.contains_key(it));
+    (cluster.primary != id && are_registered).then_some((cluster.primary, cluster.epoch))
 }
 
 pub(super) async fn hear_pulses(server: Rc<Server>) {
@@ -52,31 +54,24 @@ async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeat
     loop {
         match in_time(limit, link.receive()).await? {
             FromPrimary::History(ends) => history = ends,
-            FromPrimary::Pulse {
-                sent_ns,
-                end,
-                checkpointed,
-            } => {
+            FromPrimary::Pulse { sent_ns, end, checkpointed } => {
                 *failures = Repeated::default();
-                let wal = Wal(history.iter().copied().chain([end]).collect());
-                check_timelines(server, &wal)?;
+                let mut wal = Wal(history.iter().copied().chain([end]).collect());
+                timelines::compare(server, &mut wal)?;
                 server.change_quietly(|state| state.last_pulse = Some((end, now_ns())));
-                if let Some(answer) = server.step(Input::Pulse(Pulse {
-                    epoch,
-                    wal,
-                    checkpointed,
-                })) {
+                if let Some(answer) = server.step(Input::Pulse(Pulse { epoch, wal, checkpointed }))
+                {
                     let caught_up = answer.caught_up;
                     server.change_quietly(|state| state.present.caught_up = caught_up);
                     in_time(limit, link.send(&Answered { sent_ns, caught_up })).await?;
                 }
             }
+            FromPrimary::Promoting => server.hold_silence(),
             FromPrimary::Resigned => {
                 // If the others left first, one of them could be appointed.
                 let is_our_turn = |state: &State| {
                     let waits_for = |it: &pgraft_failover::Cluster| {
-                        it.successor
-                            .filter(|id| Some(*id) != state.id && it.left(*id).is_none())
+                        it.successor.filter(|id| Some(*id) != state.id && it.left(*id).is_none())
                     };
                     state.cluster.as_ref().and_then(waits_for).is_none()
                 };
@@ -89,26 +84,6 @@ async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeat
     }
 }
 
-/// Refuses a data directory that was promoted outside of this cluster. It has commits that exist
-/// nowhere else, and `pg_rewind` might take its timeline for ours.
-fn check_timelines(server: &Server, primary: &Wal) -> Result<()> {
-    let state = server.state();
-    let own = &state.present.wal;
-    let (Some((end, history)), latest) = (own.0.split_last(), primary.end().timeline) else {
-        return Ok(());
-    };
-    let same = primary.0.iter().position(|it| it.timeline == end.timeline);
-    if end.timeline <= latest && same.is_none_or(|place| primary.0[..place] == *history) {
-        return Ok(());
-    }
-    refuse(format!(
-        "{} has a timeline {} that is not from this cluster; save what you need from it, and empty \
-         the folder to have it copied",
-        server.options.pgdata.display(),
-        end.timeline
-    ))
-}
-
 /// PostgreSQL has one WAL receiver at a time.
 pub(super) async fn serve_receiver(server: Rc<Server>, listener: UnixListener) {
     let mut failures = Repeated::default();
@@ -117,10 +92,7 @@ pub(super) async fn serve_receiver(server: Rc<Server>, listener: UnixListener) {
             sleep(RETRY).await;
             continue;
         };
-        let parent = receiver
-            .peer_cred()
-            .ok()
-            .and_then(|peer| parent_of(peer.pid()?));
+        let parent = receiver.peer_cred().ok().and_then(|peer| parent_of(peer.pid()?));
         if wire::read_startup(&mut receiver).await.is_err() {
             continue;
         }
@@ -169,10 +141,7 @@ async fn receive_wal(server: &Server, mut local: UnixStream, link: Link, gate: G
     local.write_all(LOGGED_IN).await?;
     let (mut receiver, mut sender) = (Receiver::default(), Scanner::default());
     let outward = |piece: &[u8]| {
-        receiver
-            .scan(piece)
-            .into_iter()
-            .for_each(|progress| note_progress(server, progress));
+        receiver.scan(piece).into_iter().for_each(|progress| note_progress(server, progress));
         server.state().present.gate == gate
     };
     let inward = |piece: &[u8]| {
@@ -186,18 +155,8 @@ async fn receive_wal(server: &Server, mut local: UnixStream, link: Link, gate: G
     carry(local, link, outward, inward).await
 }
 
-fn note_progress(
-    server: &Server,
-    Progress {
-        timeline,
-        flushed,
-        applied,
-    }: Progress,
-) {
-    let position = Position {
-        timeline,
-        lsn: flushed,
-    };
+fn note_progress(server: &Server, Progress { timeline, flushed, applied }: Progress) {
+    let position = Position { timeline, lsn: flushed };
     // A receiver also repeats its report, which is no sign of life of the primary.
     let id = server.change_quietly(|State { id, present, .. }| {
         present.replayed = applied;

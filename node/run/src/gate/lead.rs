@@ -5,21 +5,27 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
+use pgraft_run_types::control::Role;
 use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::{Answer, Gate, Input};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use super::protocol::{Answered, FromPrimary, Link, Purpose, Reply, greet};
+use super::protocol::{Answered, FromPrimary, Link, Purpose, Reply, Size, greet};
 use super::{RETRY, carry, counter};
 use crate::life::switchover;
 use crate::postgres::wire::{self, Parameters, Progress, Receiver};
 use crate::server::{NS_PER_MS, Server, State};
 use crate::trouble::Result;
-use crate::{control, files, sql};
+use crate::{control, directory, files, sql};
 
 const PULSE_EVERY: Duration = Duration::from_millis(100);
+/// A commit that changes nothing, and does not wait for the standby that asks for it.
+const FLUSH: &str = "SET pgraft.async_commits = allow; SET synchronous_commit = local; \
+                     SELECT pg_logical_emit_message(true, 'pgraft', '')";
+/// The standbys wait this long for a promotion.
+const PROMOTION_NS_MAX: u64 = 60_000 * NS_PER_MS;
 /// The limit for connections that are open at the same time.
 const CONNECTIONS_MAX: usize = 512;
 
@@ -50,19 +56,21 @@ async fn answer(server: &Server, stream: TcpStream) -> Result<()> {
     else {
         let reply = match purpose {
             Purpose::Size => size(server).await,
+            Purpose::Flush => {
+                let flushed = sql::run(server, FLUSH).await;
+                flushed.map_or_else(|why| Reply::Refused(why.to_string()), |()| Reply::Accepted)
+            }
             _ => Reply::Status(control::status::own(server)),
         };
         return link.send(&reply).await;
     };
     // A standby can learn of the appointment before the promotion.
     let (gate, limit) = (Gate::Lead { epoch }, server.state().failover_after() / 4);
-    if !server
-        .within(limit, |state| state.present.gate == gate)
-        .await
-    {
-        return link
-            .send(&Reply::Refused("it is not the primary now".to_owned()))
-            .await;
+    let wants_pulses = matches!(purpose, Purpose::Pulses { .. });
+    let is_ready =
+        |it: &State| it.present.gate == gate || (wants_pulses && is_promoting(it, epoch));
+    if !server.within(limit, is_ready).await {
+        return link.send(&Reply::Refused("it is not the primary now".to_owned())).await;
     }
     match purpose {
         Purpose::Wal { .. } => send_wal(server, link, from, gate).await,
@@ -78,9 +86,16 @@ async fn answer(server: &Server, stream: TcpStream) -> Result<()> {
     }
 }
 
+fn is_promoting(state: &State, epoch: u64) -> bool {
+    state.epoch() == epoch && state.activity == Some(Role::Promoting)
+}
+
 async fn size(server: &Server) -> Reply {
     let pgdata = server.options.pgdata.clone();
-    let measure = move || files::size(&pgdata).saturating_sub(files::size(&pgdata.join("pg_wal")));
+    let measure = move || Size {
+        bytes: files::size(&pgdata).saturating_sub(files::size(&pgdata.join("pg_wal"))),
+        tablespaces: directory::tablespaces(&pgdata),
+    };
     let leads = server.state().leads();
     match leads {
         true => Reply::Size(files::aside(measure).await),
@@ -96,11 +111,8 @@ async fn pass(
     parameters: Parameters,
     inward: impl FnMut(&[u8]) -> bool,
 ) -> Result<()> {
-    let logged_in = async {
-        sql::keep_slots(server, Some(from)).await?;
-        sql::log_in(server, parameters).await
-    };
-    let local = match logged_in.await {
+    sql::prepare_slot(server, from).await;
+    let local = match sql::log_in(server, parameters).await {
         Ok(local) => local,
         Err(trouble) => return link.send(&Reply::Refused(trouble.to_string())).await,
     };
@@ -113,11 +125,7 @@ async fn send_wal(server: &Server, link: Link, from: ServerId, gate: Gate) -> Re
     let stream = Some(crate::random());
     server.change(|state| state.present.followers.entry(from).or_default().stream = stream);
     let is_current = |state: &State| {
-        state
-            .present
-            .followers
-            .get(&from)
-            .is_some_and(|follower| follower.stream == stream)
+        state.present.followers.get(&from).is_some_and(|follower| follower.stream == stream)
     };
     // A shutdown waits until each standby has all WAL.
     let delays = |state: &State| state.is_stopping() && !switchover::is_near(state, from);
@@ -126,10 +134,7 @@ async fn send_wal(server: &Server, link: Link, from: ServerId, gate: Gate) -> Re
     let parameters = wire::parameters(&[("replication", "true"), ("application_name", &name)]);
     let mut receiver = Receiver::default();
     let inward = |piece: &[u8]| {
-        receiver
-            .scan(piece)
-            .into_iter()
-            .for_each(|progress| note_progress(server, from, progress));
+        receiver.scan(piece).into_iter().for_each(|progress| note_progress(server, from, progress));
         true
     };
     let ended = tokio::select! {
@@ -146,11 +151,7 @@ async fn send_wal(server: &Server, link: Link, from: ServerId, gate: Gate) -> Re
 fn note_progress(
     server: &Server,
     from: ServerId,
-    Progress {
-        timeline,
-        flushed,
-        applied,
-    }: Progress,
+    Progress { timeline, flushed, applied }: Progress,
 ) {
     if timeline != server.state().present.flushed.timeline {
         return;
@@ -163,22 +164,21 @@ fn note_progress(
     if flushed > before {
         // PostgreSQL sends only what it has flushed.
         counter::note_own(server, flushed);
-        server.step(Input::Flushed(
-            from,
-            Position {
-                timeline,
-                lsn: flushed,
-            },
-        ));
+        server.step(Input::Flushed(from, Position { timeline, lsn: flushed }));
     }
     counter::note_applied(server);
 }
 
 async fn send_pulses(server: &Server, mut link: Link, to: ServerId, epoch: u64) -> Result<()> {
     let pulse = || server.state().present.supervisor.as_ref()?.pulse().cloned();
+    link.send(&Reply::Accepted).await?;
+    while !server.within(PULSE_EVERY, |state| !is_promoting(state, epoch)).await {
+        if now_ns() - server.state().present.healthy_ns[0] < PROMOTION_NS_MAX {
+            link.send(&FromPrimary::Promoting).await?;
+        }
+    }
     let mut history = pulse().map(|pulse| pulse.wal.0).unwrap_or_default();
     history.pop();
-    link.send(&Reply::Accepted).await?;
     link.send(&FromPrimary::History(history)).await?;
     let mut times = interval(PULSE_EVERY);
     times.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -208,13 +208,6 @@ fn note_answer(server: &Server, from: ServerId, epoch: u64, answered: &Answered)
     // In the other order, a pause of this process would make the lease longer.
     server.pass_time();
     let age_ms = now_ns().saturating_sub(sent_ns).div_ceil(NS_PER_MS);
-    let (age_ms, answer) = (
-        age_ms.try_into().unwrap_or(u32::MAX),
-        Answer { epoch, caught_up },
-    );
-    server.step_now(Input::Answered {
-        from,
-        age_ms,
-        answer,
-    });
+    let (age_ms, answer) = (age_ms.try_into().unwrap_or(u32::MAX), Answer { epoch, caught_up });
+    server.step_now(Input::Answered { from, age_ms, answer });
 }

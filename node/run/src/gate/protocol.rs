@@ -1,6 +1,7 @@
 //! The connections between two gates. Messages are lines of JSON. A connection begins with a
 //! [`Hello`] and its [`Reply`]; what follows depends on the [`Purpose`].
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
@@ -13,13 +14,14 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::postgres::wire::Parameters;
-use crate::server::Server;
+use crate::server::{Server, State};
 use crate::trouble::{Result, passing, refuse};
 
 const VERSION: u32 = 1;
 /// The longest message is the history, with about 40 bytes for each timeline.
 const LINE_BYTES_MAX: u64 = 4 << 20;
 const HELLO_LIMIT: Duration = Duration::from_secs(5);
+const REGISTRATION_LIMIT: Duration = Duration::from_millis(200);
 /// The system closes a connection whose other side has been gone for this time.
 const LOST_AFTER: Duration = Duration::from_secs(30);
 
@@ -46,6 +48,8 @@ pub(crate) enum Purpose {
     Tool { epoch: u64, parameters: Parameters },
     /// Asks for [`Reply::Size`].
     Size,
+    /// Asks the primary to flush its WAL.
+    Flush,
     /// Asks for [`Reply::Status`].
     Status,
 }
@@ -57,15 +61,16 @@ pub(crate) enum Reply {
     Refused(String),
     /// The sender of the reply has this major version.
     OtherMajor(u32),
-    /// The bytes of a copy of the data directory.
-    Size(u64),
+    Size(Size),
     Status(control::Server),
 }
 
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum FromPrimary {
-    /// The first message: where each earlier timeline ends.
+    /// Repeated while the promotion runs.
+    Promoting,
+    /// Before the first pulse: where each earlier timeline ends.
     History(Vec<Position>),
     Pulse {
         sent_ns: u64,
@@ -74,6 +79,15 @@ pub(crate) enum FromPrimary {
     },
     /// The last message: the fence is closed, and stays so in this epoch.
     Resigned,
+}
+
+/// What a copy of the data directory needs.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Size {
+    /// Without the WAL and the tablespaces.
+    pub(crate) bytes: u64,
+    /// The folders of the tablespaces.
+    pub(crate) tablespaces: Vec<PathBuf>,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -107,12 +121,7 @@ impl Link {
 
     pub(crate) async fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
         let mut line = Vec::new();
-        if (&mut self.0)
-            .take(LINE_BYTES_MAX)
-            .read_until(b'\n', &mut line)
-            .await?
-            == 0
-        {
+        if (&mut self.0).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await? == 0 {
             return passing("the other side has closed the connection");
         }
         serde_json::from_slice(&line).or_else(|error| passing(format!("unknown message: {error}")))
@@ -123,17 +132,13 @@ pub(crate) async fn in_time<T>(
     limit: Duration,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    timeout(limit, work)
-        .await
-        .unwrap_or_else(|_| passing("no answer in time"))
+    timeout(limit, work).await.unwrap_or_else(|_| passing("no answer in time"))
 }
 
 fn tune(stream: &TcpStream, is_encrypted: bool) -> Result<()> {
     let peer = stream.peer_addr()?;
     if !is_encrypted && !peer.ip().to_canonical().is_loopback() {
-        return passing(format!(
-            "{peer} is not loopback, and this server has no certificates"
-        ));
+        return passing(format!("{peer} is not loopback, and this server has no certificates"));
     }
     let socket = SockRef::from(stream);
     socket.set_tcp_user_timeout(Some(LOST_AFTER))?;
@@ -161,24 +166,13 @@ pub(crate) async fn dial(server: &Server, to: ServerId, purpose: Purpose) -> Res
         Some(tls) => match tls.connect(stream).await? {
             (stream, certificate) if certificate.has_name(&member.name) => Link::over(stream),
             _ => {
-                return passing(format!(
-                    "{} has the certificate of another node",
-                    member.gate
-                ));
+                return passing(format!("{} has the certificate of another node", member.gate));
             }
         },
         None => Link::over(stream),
     };
     let major = server.programs.major;
-    link.send(&Hello {
-        version: VERSION,
-        system,
-        major,
-        from,
-        to,
-        purpose,
-    })
-    .await?;
+    link.send(&Hello { version: VERSION, system, major, from, to, purpose }).await?;
     match link.receive().await? {
         Reply::Refused(why) => passing(why),
         Reply::OtherMajor(theirs) => refuse(format!(
@@ -196,13 +190,13 @@ pub(super) async fn greet(server: &Server, stream: TcpStream) -> Result<(Link, S
     tune(&stream, tls.is_some())?;
     let greeting = async {
         let (mut link, certificate) = match tls {
-            Some(tls) => tls
-                .accept(stream)
-                .await
-                .map(|(it, by)| (Link::over(it), Some(by)))?,
+            Some(tls) => tls.accept(stream).await.map(|(it, by)| (Link::over(it), Some(by)))?,
             None => (Link::over(stream), None),
         };
         let hello: Hello = link.receive().await?;
+        // The sender can see its registration before this server does.
+        let knows = |it: &State| it.cluster.iter().any(|it| it.members.contains_key(&hello.from));
+        server.within(REGISTRATION_LIMIT, knows).await;
         let Some(refusal) = refusal(server, &hello, certificate.as_ref()) else {
             return Ok((link, hello.from, hello.purpose));
         };
@@ -214,10 +208,7 @@ pub(super) async fn greet(server: &Server, stream: TcpStream) -> Result<(Link, S
 
 fn refusal(server: &Server, hello: &Hello, by: Option<&pgraft_tls::Certificate>) -> Option<Reply> {
     let (state, own) = (server.state(), &server.options.name);
-    let cluster = state
-        .cluster
-        .as_ref()
-        .filter(|cluster| cluster.system == hello.system);
+    let cluster = state.cluster.as_ref().filter(|cluster| cluster.system == hello.system);
     let why = match cluster.and_then(|cluster| cluster.members.get(&hello.from)) {
         _ if hello.version != VERSION => format!("{own} has version {VERSION} of the gate"),
         None => format!("{own} does not know this server yet"),

@@ -8,20 +8,20 @@ use pgraft_run_types::control::Role;
 use pgraft_run_types::fence::MARKER;
 
 use super::start;
+use crate::directory::{ABANDONED, wait_until_unused};
 use crate::files;
 use crate::postgres::settings::Configured;
 use crate::postgres::timelines::Timelines;
 use crate::server::Server;
-use crate::trouble::{Result, refuse};
+use crate::trouble::Result;
 
-const FILE: &str = "pgraft.abandoned";
 /// Its timeline is this far above the last one known, so that it differs from the next timelines of
 /// the other servers, should they continue.
 const TIMELINE_GAP: u32 = 100;
 
 /// The numbers in the file: the identity of the notes, and the timeline to begin.
 fn numbers(pgdata: &Path) -> Option<(u64, u32)> {
-    let text = fs::read_to_string(pgdata.join(FILE)).ok()?;
+    let text = fs::read_to_string(pgdata.join(ABANDONED)).ok()?;
     let mut words = text.split_whitespace();
     Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?))
 }
@@ -31,33 +31,14 @@ pub(crate) fn is_abandoned(server: &Server) -> bool {
     numbers(&server.options.pgdata).is_some_and(|(identity, _)| identity == server.notes().identity)
 }
 
-pub(super) fn forget(pgdata: &Path) -> Result<()> {
-    files::remove(&pgdata.join(FILE))
-}
-
-pub(super) fn check_absent(pgdata: &Path) -> Result<()> {
-    if !pgdata.join(FILE).exists() {
-        return Ok(());
-    }
-    refuse(format!(
-        "{} has abandoned its cluster, and may have commits of its own; found a new cluster from \
-         it, or name an empty folder to have it copied",
-        pgdata.display()
-    ))
-}
-
 /// The next run is that of an ordinary server.
 pub(crate) fn mark(server: &Server) -> Result<()> {
     let pgdata = &server.options.pgdata;
-    let known = server
-        .state()
-        .cluster
-        .as_ref()
-        .map_or(0, |cluster| cluster.timeline);
+    let known = server.state().cluster.as_ref().map_or(0, |cluster| cluster.timeline);
     let timeline = Timelines::of(pgdata).newest()?.max(known) + TIMELINE_GAP;
     let identity = server.notes().identity;
     files::write(
-        &pgdata.join(FILE),
+        &pgdata.join(ABANDONED),
         &format!("{identity} {timeline}\nIt has left its cluster.\n"),
     )
 }
@@ -65,13 +46,10 @@ pub(crate) fn mark(server: &Server) -> Result<()> {
 /// Starts PostgreSQL without gate and fence. It replays all its WAL, and takes commits.
 pub(super) async fn serve(server: &Server) -> Result<()> {
     let (options, pgdata) = (&server.options, &server.options.pgdata);
-    start::wait_until_unused(pgdata).await?;
+    wait_until_unused(pgdata).await?;
     let configured = Configured::read(&server.programs, options).await?;
     let mut settings = configured.attached(options);
-    let (standby, recovery) = (
-        pgdata.join("standby.signal"),
-        pgdata.join("recovery.signal"),
-    );
+    let (standby, recovery) = (pgdata.join("standby.signal"), pgdata.join("recovery.signal"));
     if standby.exists() {
         files::rename(&standby, &recovery)?;
     }

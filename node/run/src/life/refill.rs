@@ -1,10 +1,9 @@
 //! Creates, copies and rewinds the data directory.
 //!
-//! New content is written to a folder inside of it, and moved up when it is complete. Old content is
-//! moved aside, and only while a primary serves. The server's own configuration is kept.
+//! New content is written to a folder inside of it, and moved up when it is complete. Old content
+//! is moved aside, and only while a primary serves. The server's own configuration is kept.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,8 +13,9 @@ use tokio::process::Command;
 use tokio::time::sleep;
 
 use super::{start, stop};
+use crate::directory::{self, NEW, READY, contents, finish};
 use crate::files::{self, megabytes};
-use crate::gate::protocol::{Purpose, Reply, dial, in_time};
+use crate::gate::protocol::{Purpose, Reply, Size, dial, in_time};
 use crate::notes::Condition;
 use crate::postgres::process::Stop;
 use crate::postgres::programs::{major_of, output, run_tool};
@@ -23,13 +23,12 @@ use crate::server::Server;
 use crate::trouble::{At, Result, Trouble, passing, refuse};
 use crate::{gate, sql};
 
-/// The folder that is being filled, and its name when it is complete.
-const NEW: &str = "pgraft.new";
-const READY: &str = "pgraft.ready";
 /// The end of the name of what was moved aside.
 const OLD: &str = ".pgraft-old";
 /// The files that belong to this server and not to the cluster.
 const OWN_FILES: [&str; 6] = [".conf", "conf.d", ".key", ".crt", ".pem", ".crl"];
+/// The list of the folders that a copy has begun to fill.
+const TABLESPACES: &str = "tablespaces";
 /// `pg_rewind` can do nothing although it is needed, if `pg_control` is behind the WAL.
 const REWINDS_MAX: u32 = 3;
 /// Room for the WAL that arrives during a copy.
@@ -45,32 +44,6 @@ pub(super) struct Attempts {
     has_used_command: bool,
 }
 
-/// The names in a data directory, without ours and that of the file system.
-pub(super) fn contents(pgdata: &Path) -> Result<Vec<String>> {
-    let mut names = files::names(pgdata)?;
-    names.retain(|name| ![NEW, READY, "lost+found"].contains(&name.as_str()));
-    Ok(names)
-}
-
-pub(super) fn is_unfinished(pgdata: &Path) -> bool {
-    pgdata.join(READY).exists()
-}
-
-/// Moves complete content into place.
-pub(super) fn finish(pgdata: &Path) -> Result<()> {
-    let ready = pgdata.join(READY);
-    for name in files::names(&ready)? {
-        fs::rename(ready.join(&name), pgdata.join(&name)).at(&pgdata.join(name))?;
-    }
-    if ready.exists() {
-        let mode = fs::metadata(&ready).at(&ready)?.permissions().mode();
-        fs::set_permissions(pgdata, fs::Permissions::from_mode(mode & 0o750)).at(pgdata)?;
-        files::sync(pgdata)?;
-        files::remove(&ready)?;
-    }
-    Ok(())
-}
-
 /// Fills the empty data directory with the program that `command` makes for a folder.
 async fn fill(server: &Server, name: &str, command: impl FnOnce(&Path) -> Command) -> Result<()> {
     let (pgdata, new) = (&server.options.pgdata, server.options.pgdata.join(NEW));
@@ -80,9 +53,7 @@ async fn fill(server: &Server, name: &str, command: impl FnOnce(&Path) -> Comman
     run_tool(name, &mut command(&new)).await?;
     if major_of(&new) != Some(server.programs.major) {
         let major = server.programs.major;
-        return passing(format!(
-            "{name} has made no data directory of version {major} in $PGDATA"
-        ));
+        return passing(format!("{name} has made no data directory of version {major} in $PGDATA"));
     }
     // The command of an operator need not sync.
     output(Command::new("sync").arg("-f").arg(&new)).await?;
@@ -94,58 +65,50 @@ pub(super) async fn create(server: &Server) -> Result<()> {
     let pgdata = &server.options.pgdata;
     if !contents(pgdata)?.is_empty() {
         let pgdata = pgdata.display();
-        return refuse(format!(
-            "{pgdata} is unusable; found the cluster from another server"
-        ));
+        return refuse(format!("{pgdata} is unusable; found the cluster from another server"));
     }
     server.tell("creating the data directory");
     let filled = match &server.options.init_command {
-        Some(line) => {
-            fill(server, "--init-command", |new| {
-                server.programs.shell(line, new)
-            })
-            .await
-        }
+        Some(line) => fill(server, "--init-command", |new| server.programs.shell(line, new)).await,
         None => {
             let initdb = |new: &Path| {
                 let mut command = server.programs.command("initdb");
                 command.args(["--auth-local=peer", "--auth-host=scram-sha-256"]);
-                command
-                    .args(["--data-checksums", "--no-instructions", "--pgdata"])
-                    .arg(new);
+                command.args(["--data-checksums", "--no-instructions", "--pgdata"]).arg(new);
                 command
             };
             fill(server, "initdb", initdb).await
         }
     };
     filled.map_err(|trouble| Trouble::Final(trouble.to_string()))?;
+    server.change(|state| state.has_created = true);
     server.change_notes(|notes| notes.condition = Condition::Usable)
 }
 
-/// The bytes of a copy. This fails unless the server is the primary.
-async fn size_of(server: &Server, primary: ServerId) -> Result<u64> {
+/// This fails unless the server is the primary.
+async fn size_of(server: &Server, primary: ServerId) -> Result<Size> {
     let epoch = server.state().epoch();
     tokio::select! {
         () = server.when(|state| state.epoch() != epoch) => passing("the primary has changed"),
         dialed = in_time(SIZE_LIMIT, dial(server, primary, Purpose::Size)) => match dialed?.1 {
-            Reply::Size(bytes) => Ok(bytes),
+            Reply::Size(size) => Ok(size),
             other => passing(format!("the primary has answered {other:?}")),
         },
     }
 }
 
 /// Waits until a copy fits. Returns its size.
-async fn wait_for_room(server: &Server, primary: ServerId) -> Result<u64> {
+async fn wait_for_room(server: &Server, primary: ServerId) -> Result<Size> {
     let pgdata = &server.options.pgdata;
     loop {
-        let bytes = size_of(server, primary).await?;
+        let size = size_of(server, primary).await?;
         // These are removed first.
         let mut replaced = vec![pgdata.join(NEW)];
         replaced.extend(major_of(pgdata).map(|_| files::with_suffix(pgdata, OLD)));
         let freed = files::aside(move || replaced.iter().map(|it| files::size(it)).sum::<u64>());
-        let (needed, room) = (bytes + SPARE_BYTES, freed.await + files::space(pgdata)?.0);
+        let (needed, room) = (size.bytes + SPARE_BYTES, freed.await + files::space(pgdata)?.0);
         if room >= needed {
-            return Ok(bytes);
+            return Ok(size);
         }
         let text = format!(
             "too little room for a copy: it needs {}, but {} has {}; make room",
@@ -163,34 +126,29 @@ async fn wait_for_room(server: &Server, primary: ServerId) -> Result<u64> {
 
 pub(super) async fn copy(server: &Server, from: ServerId, attempts: &mut Attempts) -> Result<()> {
     let pgdata = &server.options.pgdata;
-    let bytes = wait_for_room(server, from).await?;
-    let was_usable = server.notes().condition != Condition::Ruined;
+    let Size { bytes, tablespaces } = wait_for_room(server, from).await?;
+    // After a failed rewind, the files in the data directory are not this server's own.
+    let is_saved = server.notes().condition == Condition::Ruined && saved(server).exists();
     if !contents(pgdata)?.is_empty() {
-        if was_usable {
+        if !is_saved {
             save_own_files(server).await?;
-            // No confirmation can pass between these two.
-            start::note_unusable(server, Condition::Ruined)?;
         }
+        // No confirmation can pass between these two.
+        server.note_unusable(Condition::Ruined)?;
         stop(server, Stop::Fast).await;
         let pgdata = pgdata.clone();
         files::aside(move || move_aside(&pgdata)).await?;
     }
+    clear_tablespaces(server, &tablespaces)?;
     let name = server.state().name_of(from);
     tracing::info!("copying {} from {name}", megabytes(bytes));
     server.change(|state| (state.activity, state.fetched) = (Some(Role::Copying), 0));
-    let line = server
-        .options
-        .copy_command
-        .as_ref()
-        .filter(|_| !attempts.has_used_command);
+    let line = server.options.copy_command.as_ref().filter(|_| !attempts.has_used_command);
     attempts.has_used_command = line.is_some();
     let wal_folder = fs::read_link(saved(server).join("pg_wal")).ok();
     match line {
         Some(line) => {
-            fill(server, "--copy-command", |new| {
-                server.programs.shell(line, new)
-            })
-            .await?
+            fill(server, "--copy-command", |new| server.programs.shell(line, new)).await?
         }
         None => tokio::select! {
             copied = base_backup(server, wal_folder) => copied?,
@@ -200,24 +158,31 @@ pub(super) async fn copy(server: &Server, from: ServerId, attempts: &mut Attempt
     take_over(server).await
 }
 
+/// Removes what an earlier attempt has left in the folders of tablespaces. Only a folder that was
+/// empty before that attempt is ours.
+fn clear_tablespaces(server: &Server, folders: &[PathBuf]) -> Result<()> {
+    let list = saved(server).join(TABLESPACES);
+    let ours: Vec<PathBuf> =
+        serde_json::from_slice(&fs::read(&list).unwrap_or_default()).unwrap_or_default();
+    let prefix = format!("PG_{}_", server.programs.major);
+    for folder in folders.iter().filter(|folder| ours.contains(folder)) {
+        for name in files::names(folder)?.iter().filter(|name| name.starts_with(&prefix)) {
+            files::remove(&folder.join(name))?;
+        }
+    }
+    let empty = folders.iter().filter(|it| files::names(it).is_ok_and(|names| names.is_empty()));
+    files::private_folder(&saved(server))?;
+    files::write(&list, &serde_json::to_string(&Vec::from_iter(empty)).expect("they came as JSON"))
+}
+
 async fn base_backup(server: &Server, wal_folder: Option<PathBuf>) -> Result<()> {
     // The old one has been moved aside, so this is what an earlier attempt has left.
-    wal_folder
-        .iter()
-        .try_for_each(|folder| files::remove(folder))?;
+    wal_folder.iter().try_for_each(|folder| files::remove(folder))?;
     let slot = sql::slot(server.state().id.unwrap_or_default());
     let command = |new: &Path| {
         let mut command = server.programs.command("pg_basebackup");
-        command.args([
-            "--checkpoint=fast",
-            "--no-manifest",
-            "--no-password",
-            "--slot",
-            &slot,
-        ]);
-        command
-            .arg("--dbname")
-            .arg(gate::connection_string(server, gate::TOOL_PORT));
+        command.args(["--checkpoint=fast", "--no-manifest", "--no-password", "--slot", &slot]);
+        command.arg("--dbname").arg(gate::connection_string(server, gate::TOOL_PORT));
         command.arg("--pgdata").arg(new);
         if let Some(folder) = wal_folder {
             command.arg("--waldir").arg(folder);
@@ -242,23 +207,14 @@ async fn show_progress(server: &Server, name: &str, bytes: u64) {
 
 /// Renames the data directory, and the folders of its WAL and tablespaces.
 fn move_aside(pgdata: &Path) -> Result<()> {
-    let spaces = pgdata.join("pg_tblspc");
-    let links = files::names(&spaces)?
-        .into_iter()
-        .map(|name| spaces.join(name));
-    let targets = links
-        .chain([pgdata.join("pg_wal")])
-        .filter_map(|it| fs::canonicalize(it).ok());
-    let outside: Vec<PathBuf> = targets
-        .filter(|target| !target.starts_with(pgdata))
-        .collect();
+    let folders = directory::tablespaces(pgdata).into_iter().chain([pgdata.join("pg_wal")]);
+    let targets = folders.filter_map(|folder| fs::canonicalize(folder).ok());
+    let outside: Vec<PathBuf> = targets.filter(|target| !target.starts_with(pgdata)).collect();
     for folder in outside.iter().map(PathBuf::as_path).chain([pgdata]) {
         let old = files::with_suffix(folder, OLD);
         files::remove(&old)?;
         files::rename(folder, &old).or_else(|trouble| {
-            passing(format!(
-                "a copy must replace {trouble}; move its content away"
-            ))
+            passing(format!("a copy must replace {trouble}; move its content away"))
         })?;
         tracing::info!("the old files are in {}", old.display());
     }
@@ -285,24 +241,27 @@ pub(super) async fn rewind(server: &Server, from: ServerId, attempts: &mut Attem
     server.change_notes(|notes| notes.condition = Condition::Ruined)?;
     let rewound = run_tool("pg_rewind", &mut command).await;
     rewound.or_else(|trouble| passing(format!("{trouble}; the data directory will be copied")))?;
-    take_over(server).await
+    take_over(server).await?;
+    // The server is consistent only with WAL that an idle primary does not flush for seconds.
+    let _tried = in_time(SIZE_LIMIT / 60, dial(server, from, Purpose::Flush)).await;
+    Ok(())
 }
 
 fn saved(server: &Server) -> PathBuf {
     server.options.data_dir.join(FOLDER).join("saved")
 }
 
+fn is_own(name: &str) -> bool {
+    OWN_FILES.iter().any(|end| name.ends_with(end))
+}
+
 async fn save_own_files(server: &Server) -> Result<()> {
     let (pgdata, saved) = (&server.options.pgdata, saved(server));
     files::remove(&saved)?;
     files::private_folder(&saved)?;
-    let is_own = |name: &String| OWN_FILES.iter().any(|end| name.ends_with(end));
-    copy_files(
-        pgdata,
-        files::names(pgdata)?.into_iter().filter(is_own),
-        &saved,
-    )
-    .await?;
+
+    copy_files(pgdata, files::names(pgdata)?.into_iter().filter(|name| is_own(name)), &saved)
+        .await?;
     let wal = pgdata.join("pg_wal");
     match fs::canonicalize(&wal) {
         Ok(outside) if !outside.starts_with(pgdata) => {
@@ -325,17 +284,10 @@ async fn copy_files(from: &Path, names: impl Iterator<Item = String>, to: &Path)
 /// Makes a rewound or copied data directory this server's own.
 async fn take_over(server: &Server) -> Result<()> {
     let (pgdata, saved) = (&server.options.pgdata, saved(server));
-    let own = files::names(&saved)?
-        .into_iter()
-        .filter(|name| name != "pg_wal");
+    let own = files::names(&saved)?.into_iter().filter(|name| is_own(name));
     copy_files(&saved, own, pgdata).await?;
     let system = server.programs.control_data(pgdata).await?.system();
-    if server
-        .state()
-        .cluster
-        .as_ref()
-        .is_some_and(|cluster| cluster.system != system)
-    {
+    if server.state().cluster.as_ref().is_some_and(|cluster| cluster.system != system) {
         return Err(start::foreign(server, system));
     }
     server.with_notebook(|notebook| notebook.mark(pgdata, system))?;

@@ -1,7 +1,6 @@
 //! Examines the data directory, and starts PostgreSQL as a standby with a closed gate. A data
 //! directory that this server does not know is left alone until the cluster has been asked.
 
-use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -9,61 +8,28 @@ use pgraft_client::report::Member;
 use pgraft_client::rpc::Op;
 use pgraft_failover::{Position, ServerId};
 use pgraft_run_types::control::lsn_text;
+use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::Contents;
 use tokio::time::sleep;
 
-use super::{abandoned, read_wal, refill};
-use crate::notes::{Condition, Notes};
-use crate::postgres::process::{Process, running_in};
+use super::{read_wal, stop};
+use crate::directory::{self, check_contents, wait_until_unused};
+use crate::notes::Condition;
+use crate::postgres::process::{Process, Stop};
 use crate::postgres::programs::major_of;
 use crate::postgres::settings::{Configured, preload_always};
 use crate::postgres::timelines::Timelines;
 use crate::server::Server;
-use crate::trouble::{Result, Trouble, passing, refuse};
+use crate::trouble::{Result, Trouble, passing};
 use crate::{files, gate, machine, sql};
 
 const RETRY: Duration = Duration::from_millis(100);
-/// How long the server of a killed `pgraft run` may take to end.
-const END_OF_EARLIER: Duration = Duration::from_secs(3);
-
 pub(super) fn is_founder(server: &Server) -> bool {
     server.options.first_members.first() == Some(&server.options.name)
 }
 
-/// Refuses a folder that is neither empty nor a data directory.
-pub(crate) fn check_contents(pgdata: &Path) -> Result<()> {
-    match refill::contents(pgdata)?.first() {
-        Some(name) if major_of(pgdata).is_none() && !refill::is_unfinished(pgdata) => {
-            refuse(format!(
-                "--pgdata {} is no data directory of PostgreSQL, but it contains {name}; name a \
-                 data directory or an empty folder",
-                pgdata.display()
-            ))
-        }
-        _ => Ok(()),
-    }
-}
-
-pub(crate) async fn wait_until_unused(pgdata: &Path) -> Result<()> {
-    let began = tokio::time::Instant::now();
-    while let Some(pid) = running_in(pgdata) {
-        if began.elapsed() > END_OF_EARLIER {
-            let pgdata = pgdata.display();
-            return refuse(format!(
-                "PostgreSQL runs in {pgdata} as process {pid}; stop it first"
-            ));
-        }
-        sleep(RETRY).await;
-    }
-    Ok(())
-}
-
 pub(super) fn foreign(server: &Server, system: u64) -> Trouble {
-    let wanted = server
-        .state()
-        .cluster
-        .as_ref()
-        .map_or(0, |cluster| cluster.system);
+    let wanted = server.state().cluster.as_ref().map_or(0, |cluster| cluster.system);
     Trouble::Final(format!(
         "{} belongs to another cluster: its system identifier is {system}, not {wanted}; name the \
          right data directory, or an empty folder to have it copied",
@@ -76,11 +42,8 @@ pub(super) fn foreign(server: &Server, system: u64) -> Trouble {
 pub(super) async fn as_standby(server: &Server, id: ServerId) -> Result<Option<u64>> {
     let (pgdata, notes) = (&server.options.pgdata, server.notes());
     if notes.condition != Condition::Usable {
-        let system = server
-            .programs
-            .control_data(pgdata)
-            .await
-            .map(|control| control.system());
+        server.note_unusable(notes.condition)?;
+        let system = server.programs.control_data(pgdata).await.map(|control| control.system());
         return admit(server, system.ok()).await.map(|()| None);
     }
     check_contents(pgdata)?;
@@ -88,21 +51,33 @@ pub(super) async fn as_standby(server: &Server, id: ServerId) -> Result<Option<u
         make_blank(server, "it is empty")?;
         return admit(server, None).await.map(|()| None);
     }
-    let system = server.programs.control_data(pgdata).await?.system();
+    let control = server.programs.control_data(pgdata).await?;
+    let system = control.system();
     let sign = notes.sign_of_restore(pgdata);
     if sign.is_some() || system != notes.system {
         admit(server, Some(system)).await?;
         make_blank(server, sign.unwrap_or("it has another system identifier"))?;
+        // Such a server can have written WAL of its own on a timeline of the cluster.
+        let signs = [MARKER, "standby.signal", "backup_label"].map(|name| pgdata.join(name));
+        if server.state().cluster.is_some() && !signs.iter().any(|file| file.exists()) {
+            server.tell("the data directory has run outside of the cluster, and needs a copy");
+            return Ok(None);
+        }
     }
     postgres(server, id).await?;
-    server.tell("PostgreSQL replays its WAL");
+    server.change(|state| state.note = "PostgreSQL replays its WAL".to_owned());
     let (end, reached) = (read_wal(server, id).await?.end(), reached(server));
+    if end == Position::default() {
+        tracing::warn!("the data directory lacks the WAL of its checkpoint, and cannot be used");
+        stop(server, Stop::Immediate).await;
+        make_blank(server, "it was restored without its WAL")?;
+        return admit(server, Some(system)).await.map(|()| None);
+    }
+    let needed = Some(control.consistent_at()).filter(|needed| needed.lsn > end.lsn);
+    server.change(|state| state.present.needed = needed);
     if end < reached {
         let (end, reached) = (lsn_text(end.lsn), lsn_text(reached.lsn));
-        make_blank(
-            server,
-            &format!("its WAL ends at {end}, but had reached {reached}"),
-        )?;
+        make_blank(server, &format!("its WAL ends at {end}, but had reached {reached}"))?;
     }
     admit(server, Some(system)).await.map(|()| Some(system))
 }
@@ -120,49 +95,29 @@ fn make_blank(server: &Server, why: &str) -> Result<()> {
     server.change_notes(|it| (it.contents, it.reached) = (Contents::Blank, Position::default()))
 }
 
-/// Notes that the data directory must be replaced. It keeps all WAL that it has confirmed.
-pub(crate) fn note_unusable(server: &Server, condition: Condition) -> Result<()> {
-    let flushed = server.state().present.flushed;
-    server.change_notes(|notes: &mut Notes| {
-        notes.condition = condition;
-        notes.contents = match notes.contents {
-            Contents::Complete if flushed == Position::default() => Contents::Blank,
-            Contents::Complete => Contents::Rewound(flushed),
-            Contents::Rewound(kept) => Contents::Rewound(kept.max(flushed)),
-            Contents::Blank => Contents::Blank,
-        };
-    })
-}
-
-pub(crate) fn note_promoted(server: &Server) -> Result<()> {
-    note_unusable(server, Condition::Promoted)
-}
-
 /// Waits until a majority has shown that this server belongs to the cluster, or may found it.
 async fn admit(server: &Server, system: Option<u64>) -> Result<()> {
     let pgdata = &server.options.pgdata;
     loop {
         let read = machine::read_linearizably(server).await;
-        let founded = server
-            .state()
-            .cluster
-            .as_ref()
-            .map(|cluster| cluster.system);
+        let founded = server.state().cluster.as_ref().map(|cluster| cluster.system);
         let waits_for = match (read, founded) {
             (Err(_), _) => "a majority of the nodes".to_owned(),
             (Ok(()), Some(founded)) => {
-                abandoned::check_absent(pgdata)?;
+                directory::check_not_abandoned(pgdata)?;
                 server.tell("");
                 let other = system.filter(|system| *system != founded);
                 return other.map_or(Ok(()), |other| Err(foreign(server, other)));
             }
             (Ok(()), None) if is_founder(server) => match prepare_founding(server).await {
-                Ok(()) => return abandoned::forget(pgdata),
+                Ok(()) => return directory::forget_abandoning(pgdata),
                 Err(trouble) => trouble.to_string(),
             },
             (Ok(()), None) => "the first server of initial_cluster to found the cluster".to_owned(),
         };
-        server.tell(format!("waiting for {waits_for}"));
+        if !server.state().is_excluded {
+            server.tell(format!("waiting for {waits_for}"));
+        }
         sleep(RETRY).await;
     }
 }
@@ -170,24 +125,13 @@ async fn admit(server: &Server, system: Option<u64>) -> Result<()> {
 /// A founder that has lost its disk could form a majority with a node that has never run. So all
 /// first members must take part; one that knows the real cluster never does.
 async fn prepare_founding(server: &Server) -> Result<()> {
-    let report = server
-        .node
-        .report(Op::LeaderStatus)
-        .await
-        .or(passing("a leader"))?;
+    let report = server.node.report(Op::LeaderStatus).await.or(passing("a leader"))?;
     let takes_part = |it: &Member| it.leader || it.role == "gone" || it.match_index > Some(0);
     let is_first = |member: &&Member| server.options.first_members.contains(&member.name);
-    let absent = report
-        .members
-        .iter()
-        .filter(is_first)
-        .filter(|member| !takes_part(member));
+    let absent = report.members.iter().filter(is_first).filter(|member| !takes_part(member));
     let absent: Vec<&str> = absent.map(|member| member.name.as_str()).collect();
     if !absent.is_empty() {
-        return passing(format!(
-            "{}: founding needs all first members",
-            absent.join(" and ")
-        ));
+        return passing(format!("{}: founding needs all first members", absent.join(" and ")));
     }
     let installed = server.node.install(&server.options.installation).await;
     installed.or_else(|trouble| passing(format!("the installation of the machine: {trouble}")))?;
@@ -211,33 +155,18 @@ pub(super) async fn postgres(server: &Server, id: ServerId) -> Result<()> {
     server.with_notebook(|notebook| notebook.mark(pgdata, control.system()))?;
     Timelines::of(pgdata).clean(&control)?;
     // The slots of a former primary would hold its WAL for ever.
-    let slots = pgdata.join("pg_replslot");
-    for name in files::names(&slots)? {
-        if name
-            .strip_prefix(sql::SLOT_PREFIX)
-            .is_some_and(|id| id.parse::<u64>().is_ok())
-        {
-            files::remove(&slots.join(name))?;
-        }
+    for name in sql::slots(server)? {
+        files::remove(&pgdata.join("pg_replslot").join(name))?;
     }
     files::write(&pgdata.join("standby.signal"), "")?;
     files::remove(&pgdata.join("recovery.signal"))?;
-    let (mut settings, raised) = (
-        configured.for_cluster(options)?,
-        configured.raised(&control),
-    );
+    let (mut settings, raised) = (configured.for_cluster(options)?, configured.raised(&control));
     let directories = configured.get("unix_socket_directories");
     let directories = [directories.trim(), &server.sockets.to_string_lossy()].join(",");
     settings.extend(raised.iter().cloned().chain([
-        (
-            "unix_socket_directories",
-            directories.trim_start_matches(',').to_owned(),
-        ),
+        ("unix_socket_directories", directories.trim_start_matches(',').to_owned()),
         ("synchronous_standby_names", server.counter_name.clone()),
-        (
-            "primary_conninfo",
-            gate::connection_string(server, gate::RECEIVER_PORT),
-        ),
+        ("primary_conninfo", gate::connection_string(server, gate::RECEIVER_PORT)),
         ("primary_slot_name", sql::slot(id)),
     ]));
     spawn(server, &configured, &settings, Some(raised))
@@ -252,18 +181,9 @@ pub(super) fn spawn(
 ) -> Result<()> {
     let pgdata = &server.options.pgdata;
     let mut command = server.programs.command("postgres");
-    command
-        .arg("-D")
-        .arg(pgdata)
-        .args(&server.options.postgres_options);
-    command.args(
-        settings
-            .iter()
-            .map(|(name, value)| format!("--{name}={value}")),
-    );
-    let socket = server
-        .sockets
-        .join(format!(".s.PGSQL.{}", configured.get("port")));
+    command.arg("-D").arg(pgdata).args(&server.options.postgres_options);
+    command.args(settings.iter().map(|(name, value)| format!("--{name}={value}")));
+    let socket = server.sockets.join(format!(".s.PGSQL.{}", configured.get("port")));
     // The process ids in these files can belong to other processes by now.
     files::remove(&files::with_suffix(&socket, ".lock"))?;
     files::remove(&pgdata.join("postmaster.pid"))?;

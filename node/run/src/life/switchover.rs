@@ -35,9 +35,7 @@ fn can_succeed(state: &State, id: ServerId) -> bool {
 }
 
 pub(super) async fn when_asked(server: &Server) {
-    server
-        .when(|state| state.leads() && successor(state).is_some())
-        .await;
+    server.when(|state| state.leads() && successor(state).is_some()).await;
 }
 
 fn successor(state: &State) -> Option<ServerId> {
@@ -61,29 +59,15 @@ pub(super) async fn hand_over(server: &Server) -> Result<bool> {
     let name = server.state().name_of(to);
     if !is_ready {
         tracing::warn!("no switchover, because {name} does not answer or is too far behind");
-        let _repeated_if_lost = server
-            .node
-            .command(&Command::Switch { epoch, to: None })
-            .await;
-        server
-            .within(limit, |state| successor(state).is_none())
-            .await;
+        let _repeated_if_lost = server.node.command(&Command::Switch { epoch, to: None }).await;
+        server.within(limit, |state| successor(state).is_none()).await;
         return Ok(true);
     }
     tracing::info!("handing over to {name}");
     stop(server, Stop::Fast).await;
-    let has_left = |state: &State| {
-        state
-            .cluster
-            .as_ref()
-            .is_some_and(|it| it.left(to).is_some())
-    };
-    server
-        .within(limit, |state| state.epoch() != epoch || has_left(state))
-        .await;
-    server
-        .within(ELECTION, |state| state.epoch() != epoch)
-        .await;
+    let has_left = |state: &State| state.cluster.as_ref().is_some_and(|it| it.left(to).is_some());
+    server.within(limit, |state| state.epoch() != epoch || has_left(state)).await;
+    server.within(ELECTION, |state| state.epoch() != epoch).await;
     Ok(false)
 }
 
@@ -92,17 +76,9 @@ pub(crate) async fn before_the_end(server: &Server) {
     let (epoch, limit, to) = {
         let state = server.state();
         let preferred = state.cluster.as_ref().and_then(|cluster| cluster.preferred);
-        let able = state
-            .present
-            .followers
-            .iter()
-            .filter(|(id, _)| can_succeed(&state, **id));
+        let able = state.present.followers.iter().filter(|(id, _)| can_succeed(&state, **id));
         let best = able.max_by_key(|(id, follower)| (preferred == Some(**id), follower.applied));
-        (
-            state.epoch(),
-            state.failover_after(),
-            best.map(|(id, _)| *id),
-        )
+        (state.epoch(), state.failover_after(), best.map(|(id, _)| *id))
     };
     let Some(id) = to else { return };
     if let Err(trouble) = server.node.command(&Command::Switch { epoch, to }).await {
@@ -111,7 +87,5 @@ pub(crate) async fn before_the_end(server: &Server) {
     let is_over = |it: &State| !it.leads() || !(it.is_stopping() || can_succeed(it, id));
     server.within(HAND_OVER_MAX, is_over).await;
     // If a standby is down, the appointment needs this server's `leave`.
-    server
-        .within(limit * 2, |state| state.leads() || state.epoch() != epoch)
-        .await;
+    server.within(limit * 2, |state| state.leads() || state.epoch() != epoch).await;
 }

@@ -41,10 +41,7 @@ pub(crate) struct Process {
 
 impl Process {
     /// Starts the server. With `memory`, it has a fence.
-    #[expect(
-        unsafe_code,
-        reason = "std cannot let a child inherit a file descriptor"
-    )]
+    #[expect(unsafe_code, reason = "std cannot let a child inherit a file descriptor")]
     pub(crate) fn start(
         mut command: Command,
         memory: Option<&OwnedFd>,
@@ -54,15 +51,8 @@ impl Process {
         let (ours, theirs) = UnixDatagram::pair()?;
         if let Some(memory) = memory {
             let (memory, socket) = (memory.as_raw_fd(), theirs.as_raw_fd());
-            let inherited = Inherited {
-                version: fence::VERSION,
-                memory,
-                socket,
-            };
-            command.env(
-                fence::VARIABLE,
-                serde_json::to_string(&inherited).expect("only numbers"),
-            );
+            let inherited = Inherited { version: fence::VERSION, memory, socket };
+            command.env(fence::VARIABLE, serde_json::to_string(&inherited).expect("only numbers"));
             // SAFETY: only system calls are made between fork and exec.
             unsafe {
                 command.pre_exec(move || {
@@ -75,14 +65,7 @@ impl Process {
         let child = spawn(&mut command, libc::SIGQUIT)?;
         let pid = child.id().expect("nobody has waited for it");
         let (child, worker) = (RefCell::new(child), Mutex::new(ours));
-        Ok(Process {
-            pid,
-            socket,
-            raised,
-            child,
-            is_stopping: Cell::new(false),
-            worker,
-        })
+        Ok(Process { pid, socket, raised, child, is_stopping: Cell::new(false), worker })
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -106,11 +89,7 @@ impl Process {
     /// Stops the server. A way that takes too long is followed by a harder one.
     pub(crate) async fn stop(&self, how: Stop) {
         self.is_stopping.set(true);
-        let ways = [
-            (Signal::INT, 60),
-            (Signal::QUIT, 10),
-            (Signal::KILL, u64::from(u32::MAX)),
-        ];
+        let ways = [(Signal::INT, 60), (Signal::QUIT, 10), (Signal::KILL, u64::from(u32::MAX))];
         for (signal, seconds) in ways.into_iter().skip(usize::from(how == Stop::Immediate)) {
             self.signal(signal);
             let ended = async {
@@ -128,15 +107,10 @@ impl Process {
     /// Asks the worker, and waits for its answer without a limit.
     pub(crate) async fn report(&self, resume: bool) -> Result<Report> {
         let worker = self.worker.lock().await;
-        let question = Question {
-            number: crate::random(),
-            resume,
-        };
+        let question = Question { number: crate::random(), resume };
         let mut bytes = [0; fence::DATAGRAM_BYTES_MAX];
         loop {
-            worker
-                .send(&serde_json::to_vec(&question).expect("only numbers"))
-                .await?;
+            worker.send(&serde_json::to_vec(&question).expect("only numbers")).await?;
             // A worker that ends loses the question that it has read.
             while let Ok(length) = timeout(Duration::from_secs(1), worker.recv(&mut bytes)).await {
                 match serde_json::from_slice::<Report>(&bytes[..length?]) {
@@ -162,10 +136,7 @@ pub(crate) fn is_ready(pgdata: &Path) -> bool {
 
 /// The id of a server that runs in this data directory.
 pub(crate) fn running_in(pgdata: &Path) -> Option<u32> {
-    let pid: u32 = pid_file_line(pgdata, 0)?
-        .trim_start_matches('-')
-        .parse()
-        .ok()?;
+    let pid: u32 = pid_file_line(pgdata, 0)?.trim_start_matches('-').parse().ok()?;
     // The id can belong to another process by now, and the file can be a copy.
     let its_folder = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
     (its_folder == fs::canonicalize(pgdata).ok()?).then_some(pid)

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 
+use pgraft_failover::Position;
 use rustix::process::{Pid, Signal};
 use tokio::process::{Child, Command};
 
@@ -27,26 +28,16 @@ pub(crate) fn major_of(pgdata: &Path) -> Option<u32> {
 }
 
 fn first_number(text: &str) -> Option<u32> {
-    text.split(|c: char| !c.is_ascii_digit())
-        .find_map(|digits| digits.parse().ok())
+    text.split(|c: char| !c.is_ascii_digit()).find_map(|digits| digits.parse().ok())
 }
 
 impl Programs {
     pub(crate) async fn find(bindir: Option<&Path>, pgdata: &Path) -> Result<Programs> {
-        let Some(bindir) = bindir
-            .map(Path::to_owned)
-            .or_else(|| search(major_of(pgdata)))
-        else {
+        let Some(bindir) = bindir.map(Path::to_owned).or_else(|| search(major_of(pgdata))) else {
             return refuse("the program postgres was not found; name its folder with --bindir");
         };
         let bindir = std::path::absolute(&bindir).at(&bindir)?;
-        for name in [
-            "postgres",
-            "pg_controldata",
-            "pg_basebackup",
-            "pg_rewind",
-            "initdb",
-        ] {
+        for name in ["postgres", "pg_controldata", "pg_basebackup", "pg_rewind", "initdb"] {
             if !bindir.join(name).exists() {
                 let bindir = bindir.display();
                 return refuse(format!("{bindir} has no program {name}; correct --bindir"));
@@ -79,11 +70,7 @@ impl Programs {
         path.push(":");
         path.push(std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into()));
         let mut command = Command::new("/bin/sh");
-        command
-            .args(["-c", line])
-            .env("PATH", path)
-            .env("PGDATA", pgdata)
-            .stdin(Stdio::null());
+        command.args(["-c", line]).env("PATH", path).env("PGDATA", pgdata).stdin(Stdio::null());
         command
     }
 
@@ -91,8 +78,8 @@ impl Programs {
         let mut command = self.command("pg_controldata");
         let text = output(command.env("LC_ALL", "C").arg("-D").arg(pgdata)).await?;
         let lines = text.lines().filter_map(|line| line.split_once(':'));
-        let numbers =
-            lines.filter_map(|(name, it)| Some((name.to_owned(), it.trim().parse().ok()?)));
+        let number = |text: &str| text.parse().ok().or_else(|| parse_lsn(text));
+        let numbers = lines.filter_map(|(name, it)| Some((name.to_owned(), number(it.trim())?)));
         let data = ControlData(numbers.collect());
         match data.system() == 0 || text.contains("WARNING") {
             true => passing(format!("{}/global/pg_control is damaged", pgdata.display())),
@@ -104,22 +91,12 @@ impl Programs {
 fn search(major: Option<u32>) -> Option<PathBuf> {
     let debian = |major: u32| Path::new(DEBIAN).join(major.to_string()).join("bin");
     let installed = files::names(Path::new(DEBIAN)).unwrap_or_default();
-    let mut installed: Vec<u32> = installed
-        .iter()
-        .filter_map(|name| name.parse().ok())
-        .collect();
+    let mut installed: Vec<u32> = installed.iter().filter_map(|name| name.parse().ok()).collect();
     installed.sort_unstable_by(|one, other| other.cmp(one));
-    let beside = std::env::current_exe()
-        .ok()
-        .and_then(|own| Some(own.parent()?.to_owned()));
+    let beside = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.to_owned()));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = beside
-        .into_iter()
-        .chain(major.map(debian))
-        .chain(std::env::split_paths(&path));
-    folders
-        .chain(installed.into_iter().map(debian))
-        .find(|it| it.join("postgres").exists())
+    let folders = beside.into_iter().chain(major.map(debian)).chain(std::env::split_paths(&path));
+    folders.chain(installed.into_iter().map(debian)).find(|it| it.join("postgres").exists())
 }
 
 /// The numbers in the file `pg_control`.
@@ -134,17 +111,23 @@ impl ControlData {
         self.number("Database system identifier")
     }
 
+    /// Recovery must reach this position. It is the default if there is none.
+    pub(crate) fn consistent_at(&self) -> Position {
+        let timeline = self.number("Min recovery ending loc's timeline").try_into().unwrap_or(0);
+        Position { timeline, lsn: self.number("Minimum recovery ending location") }
+    }
+
     /// The latest timeline that recovery must reach.
     pub(crate) fn timeline(&self) -> u32 {
-        let labels = [
-            "Latest checkpoint's TimeLineID",
-            "Min recovery ending loc's timeline",
-        ];
-        let latest = labels.map(|label| self.number(label)).into_iter().max();
-        latest
-            .and_then(|latest| latest.try_into().ok())
-            .unwrap_or(1)
+        let checkpoint = self.number("Latest checkpoint's TimeLineID").try_into().unwrap_or(1);
+        self.consistent_at().timeline.max(checkpoint)
     }
+}
+
+pub(crate) fn parse_lsn(text: &str) -> Option<u64> {
+    let (high, low) = text.split_once('/')?;
+    let half = |text| u32::from_str_radix(text, 16).ok().map(u64::from);
+    Some(half(high)? << 32 | half(low)?)
 }
 
 /// What a quick program prints.
@@ -155,17 +138,12 @@ pub(crate) async fn output(command: &mut Command) -> Result<String> {
         let why = String::from_utf8_lossy(&output.stderr);
         return passing(format!("{} failed: {}", program.display(), why.trim()));
     }
-    Ok(String::from_utf8_lossy(&output.stdout)
-        .trim_end()
-        .to_owned())
+    Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
 }
 
 /// Starts a program in a process group of its own, so that Ctrl-C reaches only `pgraft run`. The
 /// program gets the signal `at_our_end` when this thread ends.
-#[expect(
-    unsafe_code,
-    reason = "std has no signal masks, and no signal at the parent's end"
-)]
+#[expect(unsafe_code, reason = "std has no signal masks, and no signal at the parent's end")]
 pub(crate) fn spawn(command: &mut Command, at_our_end: i32) -> Result<Child> {
     let program = PathBuf::from(command.as_std().get_program());
     let parent = std::process::id();
@@ -187,7 +165,8 @@ pub(crate) fn spawn(command: &mut Command, at_our_end: i32) -> Result<Child> {
     command.process_group(0).spawn().at(&program)
 }
 
-/// Runs a slow program, whose messages go to our log. Dropping the future kills it and its children.
+/// Runs a slow program, whose messages go to our log. Dropping the future kills it and its
+/// children.
 pub(crate) async fn run_tool(name: &str, command: &mut Command) -> Result<()> {
     struct Group(Child);
     impl Drop for Group {
@@ -199,11 +178,7 @@ pub(crate) async fn run_tool(name: &str, command: &mut Command) -> Result<()> {
     }
     let mut group = Group(spawn(command.stdout(std::io::stderr()), libc::SIGKILL)?);
     let status: ExitStatus = group.0.wait().await?;
-    if status.success() {
-        Ok(())
-    } else {
-        passing(format!("{name} failed ({status})"))
-    }
+    if status.success() { Ok(()) } else { passing(format!("{name} failed ({status})")) }
 }
 
 /// `None` after the child has been waited for, when the id can belong to another process.

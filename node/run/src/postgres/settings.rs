@@ -14,10 +14,9 @@ use crate::trouble::{At, Result, refuse};
 
 const PRELOAD: &str = "shared_preload_libraries";
 
-const FIXED: [(&str, &str); 17] = [
+const FIXED: [(&str, &str); 16] = [
     // Every start must be a start as a standby.
     ("restart_after_crash", "off"),
-    ("hot_standby", "on"),
     ("fsync", "on"),
     // For pg_rewind.
     ("full_page_writes", "on"),
@@ -51,9 +50,10 @@ const AT_LEAST: [(&str, &str, u64); 6] = [
 
 const DELAYS: [&str; 2] = ["max_standby_streaming_delay", "max_standby_archive_delay"];
 
-const OTHERS: [&str; 8] = [
+const OTHERS: [&str; 9] = [
     "fsync",
     "port",
+    "hot_standby",
     "wal_level",
     "archive_mode",
     "wal_keep_size",
@@ -68,11 +68,7 @@ pub(crate) struct Configured(BTreeMap<&'static str, String>);
 impl Configured {
     /// Without a data directory, only the operator's options are checked.
     pub(crate) async fn read(programs: &Programs, options: &Options) -> Result<Configured> {
-        let names = AT_LEAST
-            .map(|(name, ..)| name)
-            .into_iter()
-            .chain(DELAYS)
-            .chain(OTHERS);
+        let names = AT_LEAST.map(|(name, ..)| name).into_iter().chain(DELAYS).chain(OTHERS);
         let mut asked = tokio::task::JoinSet::new();
         for name in names {
             let mut command = show(programs, &options.pgdata, &options.postgres_options, name);
@@ -95,13 +91,13 @@ impl Configured {
 
     /// The settings that must be higher than configured for this data directory.
     pub(crate) fn raised(&self, control: &ControlData) -> Vec<(&'static str, String)> {
-        let needed = AT_LEAST.map(|(name, label, least)| (name, control.number(label).max(least)));
+        // Without queries, a standby can have lower values. This is the only way to lower them.
+        let of_primary = |label| {
+            if self.get("hot_standby") == "off" { 0 } else { control.number(label) }
+        };
+        let needed = AT_LEAST.map(|(name, label, least)| (name, of_primary(label).max(least)));
         let is_higher = |(name, value): &(&str, u64)| self.get(name).parse().ok() < Some(*value);
-        needed
-            .into_iter()
-            .filter(is_higher)
-            .map(|(name, it)| (name, it.to_string()))
-            .collect()
+        needed.into_iter().filter(is_higher).map(|(name, it)| (name, it.to_string())).collect()
     }
 
     /// What every start needs, also that of an abandoned server.
@@ -109,6 +105,8 @@ impl Configured {
         let socket = options.data_dir.join(pgraft_client::socket::NAME);
         vec![
             (PRELOAD, with_pgraft(self.get(PRELOAD))),
+            // A copied configuration can name another one.
+            ("data_directory", options.pgdata.display().to_string()),
             ("pgraft.node_socket", socket.display().to_string()),
         ]
     }
@@ -143,7 +141,7 @@ fn show(
     let mut command = programs.command("postgres");
     command.args(["-C", name, "-D"]);
     match major_of(pgdata) {
-        Some(_) => command.arg(pgdata),
+        Some(_) => command.arg(pgdata).arg(format!("--data_directory={}", pgdata.display())),
         None => command.args(["/", "-c", "config_file=/dev/null"]),
     };
     command.args(options);
@@ -174,8 +172,7 @@ pub(crate) async fn preload_always(programs: &Programs, pgdata: &Path) -> Result
         let wanted = wanted.replace('\\', "\\\\").replace('\'', "''");
         let line = format!("\n{PRELOAD} = '{wanted}' # added by pgraft run\n");
         let file = File::options().append(true).open(&path);
-        file.and_then(|mut file| file.write_all(line.as_bytes()))
-            .at(&path)?;
+        file.and_then(|mut file| file.write_all(line.as_bytes())).at(&path)?;
     }
     Ok(())
 }
@@ -187,10 +184,7 @@ mod tests {
     #[test]
     fn the_library_is_added_once() {
         assert_eq!(with_pgraft(" "), "pgraft");
-        assert_eq!(
-            with_pgraft("pgraft_other,auto_explain"),
-            "pgraft_other,auto_explain, pgraft"
-        );
+        assert_eq!(with_pgraft("pgraft_other,auto_explain"), "pgraft_other,auto_explain, pgraft");
         for has_it in ["pgraft", "a, \"pgraft\" ,b", "$libdir/pgraft.so"] {
             assert_eq!(with_pgraft(has_it), has_it);
         }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use pgraft_failover::Position;
 use pgraft_supervisor::Wal;
 
-use super::programs::ControlData;
+use super::programs::{ControlData, parse_lsn};
 use crate::files;
 use crate::trouble::Result;
 
@@ -37,42 +37,25 @@ impl Timelines {
         let text = fs::read(self.history_file(timeline)).unwrap_or_default();
         let ancestor = |line: &str| {
             let mut words = line.split_whitespace();
-            Some(Position {
-                timeline: words.next()?.parse().ok()?,
-                lsn: parse_lsn(words.next()?)?,
-            })
+            Some(Position { timeline: words.next()?.parse().ok()?, lsn: parse_lsn(words.next()?)? })
         };
-        String::from_utf8_lossy(&text)
-            .lines()
-            .filter_map(ancestor)
-            .collect()
+        String::from_utf8_lossy(&text).lines().filter_map(ancestor).collect()
     }
 
     /// The WAL that ends at this position.
     pub(crate) fn wal(&self, end: Position) -> Wal {
-        Wal(self
-            .history(end.timeline)
-            .into_iter()
-            .chain([end])
-            .collect())
+        Wal(self.history(end.timeline).into_iter().chain([end]).collect())
     }
 
     /// The highest timeline that has a file.
     pub(crate) fn newest(&self) -> Result<u32> {
-        Ok(files::names(&self.0)?
-            .iter()
-            .filter_map(|it| timeline_of(it))
-            .max()
-            .unwrap_or(1))
+        Ok(files::names(&self.0)?.iter().filter_map(|it| timeline_of(it)).max().unwrap_or(1))
     }
 
     /// The newest timeline, if it has no record here. Its files would keep a standby from starting,
     /// from following another timeline, or from reaching the end of its WAL.
     pub(crate) fn unused(&self, control: &ControlData) -> Result<Option<u32>> {
-        let sizes = (
-            control.number("Bytes per WAL segment"),
-            control.number("WAL block size"),
-        );
+        let sizes = (control.number("Bytes per WAL segment"), control.number("WAL block size"));
         let newest = self.newest()?;
         Ok((newest > control.timeline() && !self.has_record(newest, sizes)).then_some(newest))
     }
@@ -83,29 +66,21 @@ impl Timelines {
             tracing::info!("removing the files of timeline {unused}, which has no record here");
             for folder in [self.0.join("archive_status"), self.0.clone()] {
                 let names = files::names(&folder)?;
-                let names = names
-                    .iter()
-                    .filter(|name| timeline_of(name) == Some(unused));
-                names
-                    .into_iter()
-                    .try_for_each(|name| files::remove(&folder.join(name)))?;
+                let names = names.iter().filter(|name| timeline_of(name) == Some(unused));
+                names.into_iter().try_for_each(|name| files::remove(&folder.join(name)))?;
             }
             files::sync(&self.0)?;
         }
         Ok(())
     }
 
-    /// Makes a promotion from timeline `from` begin timeline `to`. PostgreSQL takes the first number
-    /// that has no history file.
+    /// Makes a promotion from timeline `from` begin timeline `to`. PostgreSQL takes the first
+    /// number that has no history file.
     pub(crate) fn skip(&self, from: u32, to: u32) -> Result<()> {
-        let missing = (from + 1..to)
-            .map(|it| self.history_file(it))
-            .filter(|it| !it.exists());
+        let missing = (from + 1..to).map(|it| self.history_file(it)).filter(|it| !it.exists());
         // An empty file would never be archived.
         let comment = "# This timeline was given to another server.\n";
-        missing
-            .into_iter()
-            .try_for_each(|file| files::write(&file, comment))
+        missing.into_iter().try_for_each(|file| files::write(&file, comment))
     }
 
     /// Whether the first record of a timeline is complete. `sizes` are those of segment and page.
@@ -135,10 +110,7 @@ impl Timelines {
         let ((segment_bytes, page_bytes), mut bytes) = (sizes, Vec::new());
         while bytes.len() < length {
             let start = at - at.checked_rem(page_bytes)?;
-            let (high, low) = (
-                start >> 32,
-                (start & 0xffff_ffff).checked_div(segment_bytes)?,
-            );
+            let (high, low) = (start >> 32, (start & 0xffff_ffff).checked_div(segment_bytes)?);
             let file =
                 File::open(self.0.join(format!("{timeline:08X}{high:08X}{low:08X}"))).ok()?;
             let mut page = vec![0; usize::try_from(page_bytes).ok()?];
@@ -147,11 +119,7 @@ impl Timelines {
             if page.get(8..16)? != start.to_ne_bytes() {
                 return None;
             }
-            let header = if start % segment_bytes == 0 {
-                PAGE_HEADERS.0
-            } else {
-                PAGE_HEADERS.1
-            };
+            let header = if start % segment_bytes == 0 { PAGE_HEADERS.0 } else { PAGE_HEADERS.1 };
             bytes.extend(&page[usize::try_from((at - start).max(header)).ok()?..]);
             at = start + page_bytes;
         }
@@ -168,12 +136,6 @@ fn timeline_of(name: &str) -> Option<u32> {
     u32::from_str_radix(stem.get(..8).filter(|_| is_ours && is_hex)?, 16).ok()
 }
 
-pub(crate) fn parse_lsn(text: &str) -> Option<u64> {
-    let (high, low) = text.split_once('/')?;
-    let half = |text| u32::from_str_radix(text, 16).ok().map(u64::from);
-    Some(half(high)? << 32 | half(low)?)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -184,11 +146,8 @@ mod tests {
     fn has_record(start: u64, written: usize) -> bool {
         let folder = tempfile::tempdir().unwrap();
         let timelines = Timelines(folder.path().to_owned());
-        fs::write(
-            timelines.history_file(3),
-            format!("1\t0/40\twhy\n\n2\t0/{start:X}\t\n"),
-        )
-        .unwrap();
+        fs::write(timelines.history_file(3), format!("1\t0/40\twhy\n\n2\t0/{start:X}\t\n"))
+            .unwrap();
         let mut record = [7; 50];
         record[..4].copy_from_slice(&50_u32.to_ne_bytes());
         let checksum = crc32c::crc32c(&[&record[24..], &record[..20]].concat());
@@ -202,11 +161,7 @@ mod tests {
             wal[at as usize] = *byte;
         }
         for (number, segment) in wal.chunks(1 << 20).enumerate() {
-            fs::write(
-                folder.path().join(format!("00000003{number:016X}")),
-                segment,
-            )
-            .unwrap();
+            fs::write(folder.path().join(format!("00000003{number:016X}")), segment).unwrap();
         }
         assert_eq!(timelines.newest(), Ok(3));
         timelines.has_record(3, SIZES)
@@ -215,10 +170,7 @@ mod tests {
     #[test]
     fn only_a_whole_record_counts_also_across_pages_and_segments() {
         for start in [96, 8192 - 8, 8192, (1 << 20) - 16, 1 << 20] {
-            assert_eq!(
-                [0, 49, 50].map(|written| has_record(start, written)),
-                [false, false, true]
-            );
+            assert_eq!([0, 49, 50].map(|written| has_record(start, written)), [false, false, true]);
         }
     }
 
@@ -229,13 +181,7 @@ mod tests {
         fs::write(timelines.history_file(3), "1\tA/10\t\n").unwrap();
         timelines.skip(1, 5).unwrap();
         assert_eq!(timelines.newest(), Ok(4));
-        assert_eq!(
-            timelines.history(3),
-            [Position {
-                timeline: 1,
-                lsn: 0xA_0000_0010
-            }]
-        );
+        assert_eq!(timelines.history(3), [Position { timeline: 1, lsn: 0xA_0000_0010 }]);
         assert!(timelines.history(4).is_empty() && !timelines.has_record(4, SIZES));
     }
 }

@@ -1,5 +1,5 @@
-//! As much of PostgreSQL's protocol as the gate needs: logging in, simple queries, and the positions
-//! in a stream of WAL.
+//! As much of PostgreSQL's protocol as the gate needs: logging in, simple queries, and the
+//! positions in a stream of WAL.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,10 +21,7 @@ pub(crate) const LOGGED_IN: &[u8] = b"R\0\0\0\x08\0\0\0\0";
 pub(crate) type Parameters = BTreeMap<String, String>;
 
 pub(crate) fn parameters(pairs: &[(&str, &str)]) -> Parameters {
-    pairs
-        .iter()
-        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-        .collect()
+    pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
 /// A message with its type and length.
@@ -49,18 +46,13 @@ pub(crate) async fn read_startup(client: &mut UnixStream) -> Result<Parameters> 
     let texts = String::from_utf8_lossy(body.get(4..).unwrap_or_default());
     let texts: Vec<&str> = texts.split('\0').collect();
     let pairs = texts.chunks_exact(2).take_while(|pair| !pair[0].is_empty());
-    Ok(pairs
-        .map(|pair| (pair[0].to_owned(), pair[1].to_owned()))
-        .collect())
+    Ok(pairs.map(|pair| (pair[0].to_owned(), pair[1].to_owned())).collect())
 }
 
 /// Logs in without a password. What the server sends after [`LOGGED_IN`] has not been read.
 pub(crate) async fn log_in(socket: &Path, parameters: &Parameters) -> Result<UnixStream> {
     let mut stream = UnixStream::connect(socket).await.at(socket)?;
-    let texts: String = parameters
-        .iter()
-        .map(|(name, it)| format!("{name}\0{it}\0"))
-        .collect();
+    let texts: String = parameters.iter().map(|(name, it)| format!("{name}\0{it}\0")).collect();
     let body = [&PROTOCOL.to_be_bytes(), texts.as_bytes(), b"\0"].concat();
     stream.write_all(&message(0, &body)[1..]).await?;
     match (stream.read_u8().await?, read_body(&mut stream).await?) {
@@ -92,9 +84,7 @@ pub(crate) async fn read_result(stream: &mut UnixStream) -> Result<Vec<String>> 
 }
 
 pub(crate) async fn send_query(stream: &mut UnixStream, text: &str) -> Result<()> {
-    Ok(stream
-        .write_all(&message(b'Q', format!("{text}\0").as_bytes()))
-        .await?)
+    Ok(stream.write_all(&message(b'Q', format!("{text}\0").as_bytes())).await?)
 }
 
 pub(crate) async fn query(stream: &mut UnixStream, text: &str) -> Result<Vec<String>> {
@@ -120,9 +110,7 @@ fn columns(mut rest: &[u8]) -> Vec<String> {
 
 /// A field of an error message: `M` is the text, and `C` the SQLSTATE.
 pub(crate) fn field(error: &[u8], kind: u8) -> String {
-    let found = error
-        .split(|byte| *byte == 0)
-        .find_map(|it| it.strip_prefix(&[kind]));
+    let found = error.split(|byte| *byte == 0).find_map(|it| it.strip_prefix(&[kind]));
     String::from_utf8_lossy(found.unwrap_or_default()).into_owned()
 }
 
@@ -151,15 +139,10 @@ impl Scanner {
     pub(crate) fn scan(&mut self, mut piece: &[u8], mut found: impl FnMut(u8, &[u8])) {
         while !piece.is_empty() {
             let is_in_header = self.head.len() < 5;
-            let wanted = if is_in_header {
-                5 - self.head.len()
-            } else {
-                self.missing
-            };
+            let wanted = if is_in_header { 5 - self.head.len() } else { self.missing };
             let (taken, rest) = piece.split_at(wanted.min(piece.len()));
             piece = rest;
-            self.head
-                .extend_from_slice(&taken[..taken.len().min(HEAD_BYTES - self.head.len())]);
+            self.head.extend_from_slice(&taken[..taken.len().min(HEAD_BYTES - self.head.len())]);
             let Some(([kind, length @ ..], body)) = self.head.split_first_chunk::<5>() else {
                 return;
             };
@@ -198,17 +181,11 @@ impl Receiver {
             (b'Q', text) => {
                 let text = String::from_utf8_lossy(text);
                 let number = text.trim_end_matches('\0').rsplit_once(" TIMELINE ");
-                self.timeline = number
-                    .and_then(|(_, number)| number.parse().ok())
-                    .unwrap_or(0);
+                self.timeline = number.and_then(|(_, number)| number.parse().ok()).unwrap_or(0);
             }
             (b'd', [b'r', ..]) => {
                 if let (Some(flushed), Some(applied)) = (number_at(body, 9), number_at(body, 17)) {
-                    last = Some(Progress {
-                        timeline: self.timeline,
-                        flushed,
-                        applied,
-                    });
+                    last = Some(Progress { timeline: self.timeline, flushed, applied });
                 }
             }
             _ => {}
@@ -223,33 +200,16 @@ mod tests {
 
     #[test]
     fn reports_have_the_timeline_of_their_stream_however_the_bytes_are_cut() {
-        let start = |n| {
-            message(
-                b'Q',
-                format!("START_REPLICATION 0/0 TIMELINE {n}\0").as_bytes(),
-            )
-        };
+        let start = |n| message(b'Q', format!("START_REPLICATION 0/0 TIMELINE {n}\0").as_bytes());
         // The long message contains the bytes of a report, which must not count.
-        let long = message(
-            b'd',
-            &[b"h".to_vec(), progress_message(9, 9).repeat(20)].concat(),
-        );
+        let long = message(b'd', &[b"h".to_vec(), progress_message(9, 9).repeat(20)].concat());
         let end = message(b'c', b"");
-        let parts = [
-            start(2),
-            progress_message(5, 4),
-            long,
-            end,
-            start(3),
-            progress_message(8, 5),
-        ];
+        let parts = [start(2), progress_message(5, 4), long, end, start(3), progress_message(8, 5)];
         let expected = [(2, 5, 4), (3, 8, 5)];
         for size in 1..60 {
             let (mut receiver, bytes) = (Receiver::default(), parts.concat());
             let found = bytes.chunks(size).filter_map(|piece| receiver.scan(piece));
-            let found: Vec<_> = found
-                .map(|it| (it.timeline, it.flushed, it.applied))
-                .collect();
+            let found: Vec<_> = found.map(|it| (it.timeline, it.flushed, it.applied)).collect();
             assert_eq!(found, expected, "pieces of {size} bytes");
         }
     }
