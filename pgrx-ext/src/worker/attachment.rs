@@ -20,6 +20,7 @@ use pgraft_node::status::StatusSink as _;
 
 use super::wakeup::{WakeAtEnd, Wakeup};
 use crate::attached::MAIN_SERVER;
+use crate::failover;
 use crate::settings::ANSWER_TIMEOUT;
 use crate::shared_status::SharedStatus;
 
@@ -159,6 +160,10 @@ impl Situation {
     fn log(&self, socket: &Path) {
         let socket = socket.display();
         match self {
+            // `pgraft run` starts the server together with the node, and logs the node's failures.
+            Situation::Detached(why) if failover::is_active() => {
+                tracing::info!(%socket, why, "waiting for the node");
+            }
             Situation::Detached(why) => {
                 tracing::warn!(%socket, why, "the attached node does not answer; trying again");
             }
