@@ -11,7 +11,8 @@ use crate::timelines::{self, parse_lsn};
 
 /// The name, the number of rows and a hash of each table.
 const DIGESTS: &str = "SELECT format('SELECT %L, count(*), sum(hashtextextended(t::text, 0)) \
-    FROM %I t', tablename, tablename) FROM pg_tables WHERE schemaname = 'public' ORDER BY 1 \\gexec";
+    FROM %I t', tablename, tablename) FROM pg_tables WHERE schemaname = 'public' \
+    ORDER BY 1 \\gexec";
 
 pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     cluster.phase("liveness");

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use crate::until;
 
-/// How often [`Process::suspend`] looks whether a process has stopped, a millisecond apart. One that
-/// waits for a disk stops only afterwards.
+/// How often [`Process::suspend`] looks whether a process has stopped, a millisecond apart. One
+/// that waits for a disk stops only afterwards.
 const LOOKS_MAX: u32 = 1_000;
 
 /// Runs a command, waits for its end, and returns its output.

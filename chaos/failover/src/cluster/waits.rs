@@ -131,6 +131,9 @@ impl Cluster<'_> {
             let all: Vec<_> = servers.iter().map(|node| (*node, cluster.own(*node))).collect();
             let leads = |role| matches!(role, Role::Primary | Role::Abandoned);
             let (primary, own) = all.iter().find(|(_, own)| leads(own.role))?;
+            if own.role == Role::Abandoned {
+                return own.open.then_some(*primary);
+            }
             let view = cluster.view(*primary);
             let goal = *goal.get_or_insert((own.timeline?, own.position?));
             let is_ready = all.iter().all(|(node, it)| {
@@ -139,8 +142,7 @@ impl Cluster<'_> {
                     && it.timeline.zip(it.position) >= Some(goal)
                     && cluster.view(*node).epoch == view.epoch
             });
-            let is_ready = is_ready && view.standbys_needed == servers.len() / 2;
-            (is_ready || (own.role == Role::Abandoned && own.open)).then_some(*primary)
+            (is_ready && view.standbys_needed == servers.len() / 2).then_some(*primary)
         })
     }
 

@@ -103,10 +103,9 @@ pub(super) fn interruptions(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let third = cluster.others(target).into_iter().find(|node| *node != source).unwrap_or(target);
     let cut = cluster.cut(pairs(&[third], &[source, target]), RAFT)?;
     cluster.until("Raft commits", |it| it.pgraft(source, "kv put key value").is_ok())?;
-    require(cluster.own(target).blank, "the copy has ended too early")?;
+    require(cluster.own(target).role == Role::Copying, "the copy has ended too early")?;
     cluster.heal(cut)?;
     // The source is killed during the copy.
-    cluster.wait_for_role(target, Role::Copying)?;
     cluster.kill(&[source]);
     let second = cluster.recover()?;
     require_copy_after_rewind(cluster, target, rewinds)?;
