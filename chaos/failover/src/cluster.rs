@@ -30,6 +30,8 @@ pub(crate) use waits::seconds;
 
 /// The port of the health checks.
 pub(crate) const HTTP_PORT: u16 = 8008;
+/// With this `--failover-after` in seconds, a busy computer causes no takeover.
+pub(crate) const CALM_FAILOVER_AFTER: u64 = 4;
 /// Settings of all servers. All that concern failover have their defaults.
 const SETTINGS: [&str; 5] = [
     "listen_addresses=*",
@@ -96,7 +98,7 @@ impl<'a> Cluster<'a> {
             journal: Arc::new(Journal::new()),
             rng: ChaCha8Rng::seed_from_u64(site.seed),
             folder: site.installation.new_folder(),
-            failover_after: None,
+            failover_after: site.options.quick.then_some(CALM_FAILOVER_AFTER),
             members: BTreeMap::new(),
             disks: Vec::new(),
             is_skipped: false,

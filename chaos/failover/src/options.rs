@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 #[group(id = "failover_options")]
 pub struct Options {
-    /// With --failover: only a short selection of the scenarios.
+    /// With --failover: a short selection of the scenarios, for a busy computer: standbys wait
+    /// 4 s for a silent primary.
     #[arg(long, conflicts_with = "full")]
     pub quick: bool,
     /// With --failover: 100 kills, 100 switchovers, and 5 GB of WAL for a stopped standby.

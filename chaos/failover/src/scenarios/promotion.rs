@@ -71,7 +71,7 @@ pub(super) fn killed_successor(cluster: &mut Cluster<'_>) -> Result<(), String> 
 
 pub(super) fn first_segment(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = begin_three(cluster)?;
-    let timeline = format!("{:08X}", cluster.timeline(a)? + 1);
+    let timeline = cluster.timeline(a)? + 1;
     // The new timeline begins late in a segment, and the standby gets only the first part of it.
     cluster.stop_clients();
     cluster.sql(a, &format!("SELECT pg_switch_wal(); {}", wal_record(800_000)))?;
@@ -88,8 +88,13 @@ pub(super) fn first_segment(cluster: &mut Cluster<'_>) -> Result<(), String> {
         true => (c, places[1]),
         false => (b, places[0]),
     };
+    // Its first connection may hang in the old timeline, whose last segment it fetches again.
+    cluster
+        .until("it knows the new timeline", |it| history_file(it, standby, timeline).exists())?;
+    cluster.process(standby).signal_titled("walreceiver", libc::SIGTERM);
+    let prefix = format!("{timeline:08X}");
     cluster.until("the standby has a segment of the new timeline", |it| {
-        names(&it.wal(standby)).iter().any(|name| name.len() == 24 && name.starts_with(&timeline))
+        names(&it.wal(standby)).iter().any(|name| name.len() == 24 && name.starts_with(&prefix))
     })?;
     cluster.kill(&[standby]);
     cluster.cut(pairs(&[b], &[c]), GATE)?;
@@ -98,6 +103,7 @@ pub(super) fn first_segment(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.until("the standby has started and left", |it| it.has_left(standby))?;
         let (after, is_blank) = (place(cluster, standby), cluster.own(standby).blank);
         require(after >= before && before.is_some(), &format!("{before:?} has become {after:?}"))?;
+        require(after < Some((timeline, 0)), "the standby was killed too late")?;
         require(!is_blank, "the standby has become blank")?;
         cluster.recover().map(drop)
     })

@@ -10,13 +10,16 @@ use pgraft_servers::{Server, run};
 use rand::RngExt as _;
 
 use super::{begin_three, require, roles};
-use crate::cluster::{COPY, Cluster, POSTGRES, REWIND, pairs, seconds};
+use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster, POSTGRES, REWIND, pairs, seconds};
 use crate::disks::{Blockage, Disk};
 use crate::journal::Kind;
 use crate::psql::{PATIENCE, Session};
 use crate::site::at;
 
 const READ: &str = "SELECT count(*) FROM probes";
+const READS: [(&str, &str); 3] = [("", READ), ("BEGIN", READ), ("", "SHOW ALL")];
+const COMMIT_ALL_PREPARED: &str =
+    "SELECT format('COMMIT PREPARED %L', gid) FROM pg_prepared_xacts \\gexec";
 const WRITE: &str = "INSERT INTO probes VALUES (1)";
 const PROBES: &str = "CREATE TABLE probes (n int); CREATE ROLE ordinary LOGIN; \
                       GRANT ALL ON probes TO ordinary";
@@ -55,6 +58,19 @@ impl Probes {
 
     fn send(&mut self) {
         self.0.iter_mut().for_each(|(statement, session)| session.send(statement));
+    }
+
+    /// On a healthy primary, this shows that the statements have no errors of their own.
+    fn require_successes(mut self) -> Result<(), String> {
+        self.send();
+        self.0.into_iter().try_for_each(|(statement, mut session)| {
+            match session.receive(PATIENCE) {
+                Err(why) if !why.contains("statement timeout") => {
+                    Err(format!("{statement}: {why}"))
+                }
+                _ => Ok(()),
+            }
+        })
     }
 
     fn require_errors(self) -> Result<(), String> {
@@ -108,8 +124,11 @@ pub(super) fn cut_off(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, ..] = begin_three(cluster)?;
     cluster.sql(a, PROBES)?;
     let (_server, mut publisher) = publisher(cluster, a)?;
+    commits(cluster, a, "control")?.require_successes()?;
+    Probes::open(cluster, a, &READS)?.require_successes()?;
+    cluster.sql(a, COMMIT_ALL_PREPARED)?;
     let (mut early, mut late) = (commits(cluster, a, "early")?, commits(cluster, a, "late")?);
-    let mut reads = Probes::open(cluster, a, &[("", READ), ("BEGIN", READ), ("", "SHOW ALL")])?;
+    let mut reads = Probes::open(cluster, a, &READS)?;
     let mut admin =
         cluster.psql.connect(&format!("host={}", cluster.members[&a].home.display()))?;
     cluster.isolate(a)?;
@@ -204,8 +223,7 @@ pub(super) fn blocked_disk(cluster: &mut Cluster<'_>) -> Result<(), String> {
 }
 
 pub(super) fn bad_links(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    // With one standby missing, a busy computer must not make the other one leave.
-    cluster.failover_after = Some(4);
+    cluster.failover_after = Some(CALM_FAILOVER_AFTER);
     let [a, b, c] = begin_three(cluster)?;
     let epoch = cluster.view(a).epoch;
     let endure = |cluster: &mut Cluster<'_>, seconds| {
