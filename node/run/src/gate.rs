@@ -61,12 +61,21 @@ pub(crate) fn connection_string(server: &Server, port: u16) -> String {
     format!("host={} port={port} {fixed}", folder.display())
 }
 
-/// Copies both directions until one ends. Each piece passes only if its function allows it.
+/// What happens to a piece of a stream.
+#[derive(Clone, Copy)]
+enum Passage {
+    Pass,
+    /// It consists of whole messages that the other side does not need.
+    Skip,
+    End,
+}
+
+/// Copies both directions until one ends. The functions decide about each piece.
 async fn carry(
     mut local: UnixStream,
     link: protocol::Link,
-    outward: impl FnMut(&[u8]) -> bool,
-    inward: impl FnMut(&[u8]) -> bool,
+    outward: impl FnMut(&[u8]) -> Passage,
+    inward: impl FnMut(&[u8]) -> Passage,
 ) -> Result<()> {
     let ((from_local, to_local), (from_link, to_link)) = (local.split(), tokio::io::split(link.0));
     tokio::select! {
@@ -79,15 +88,16 @@ async fn carry(
 async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    mut allows: impl FnMut(&[u8]) -> bool,
+    mut decide: impl FnMut(&[u8]) -> Passage,
 ) -> Result<()> {
     let mut buffer = vec![0; PIECE_BYTES];
     loop {
         let length = from.read(&mut buffer).await?;
-        if length == 0 || !allows(&buffer[..length]) {
-            return Ok(());
+        match if length == 0 { Passage::End } else { decide(&buffer[..length]) } {
+            Passage::Pass => to.write_all(&buffer[..length]).await?,
+            Passage::Skip => continue,
+            Passage::End => return Ok(()),
         }
-        to.write_all(&buffer[..length]).await?;
         to.flush().await?;
     }
 }

@@ -75,7 +75,7 @@ impl Run {
         };
         let thread = std::thread::Builder::new().name("pgraft-run".to_owned()).spawn(work);
         let run = Run { reloads, ended, thread: thread.map_err(|error| error.to_string())? };
-        has_started.recv().map(|()| ()).map_err(|_| run.ended().unwrap_or_default())?;
+        has_started.recv().map_err(|_| run.ended().unwrap_or_default())?;
         Ok(run)
     }
 

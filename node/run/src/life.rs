@@ -31,19 +31,20 @@ use crate::{directory, files, sql};
 /// The pause after failed runs grows up to this. A run that has lasted longer starts without one.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 const PROMOTION_POLL: Duration = Duration::from_millis(2);
+const SLOTS_LIMIT: Duration = Duration::from_millis(200);
 /// A standby is copied when the primary has lacked its next segment this often in a row.
 const MISSING_WAL_MAX: u32 = 3;
 
 /// Returns after PostgreSQL has stopped for good.
 pub(crate) async fn live(server: &Server) -> Result<()> {
-    let (mut pause, mut attempts) = (Duration::ZERO, refill::Attempts::default());
+    let mut pause = Duration::ZERO;
     loop {
         let began = Instant::now();
         let ended = tokio::select! {
             biased;
             () = server.when(|state| state.is_ending) => Ok(()),
             trouble = server.until(|state| state.present.trouble.clone()) => Err(trouble),
-            ended = one_run(server, &mut attempts) => ended,
+            ended = one_run(server) => ended,
         };
         stop(server, Stop::Fast).await;
         match ended {
@@ -90,7 +91,7 @@ async fn stop(server: &Server, how: Stop) {
     server.change(|state| (state.process, state.activity) = (None, None));
 }
 
-async fn one_run(server: &Server, attempts: &mut refill::Attempts) -> Result<()> {
+async fn one_run(server: &Server) -> Result<()> {
     directory::finish(&server.options.pgdata)?;
     if abandoned::is_abandoned(server) {
         return abandoned::serve(server).await;
@@ -106,8 +107,8 @@ async fn one_run(server: &Server, attempts: &mut refill::Attempts) -> Result<()>
         let task = server.change_quietly(|state| state.present.task.take());
         let step = async {
             match task {
-                Some(task) => perform(server, id, task, attempts).await,
-                None => idle(server, attempts).await,
+                Some(task) => perform(server, id, task).await,
+                None => idle(server).await,
             }
         };
         tokio::select! {
@@ -121,10 +122,7 @@ async fn one_run(server: &Server, attempts: &mut refill::Attempts) -> Result<()>
 }
 
 /// Waits for work that is not the supervisor's. Returns whether the run goes on.
-async fn idle(server: &Server, attempts: &mut refill::Attempts) -> Result<bool> {
-    if server.state().present.has_followed {
-        attempts.rewinds = 0;
-    }
+async fn idle(server: &Server) -> Result<bool> {
     let lacks_wal = |state: &State| match state.present.gate {
         Gate::Follow { primary, .. } if state.present.wal_was_missing >= MISSING_WAL_MAX => {
             Some(primary)
@@ -135,18 +133,13 @@ async fn idle(server: &Server, attempts: &mut refill::Attempts) -> Result<bool> 
         () = switchover::when_asked(server) => switchover::hand_over(server).await,
         primary = server.until(lacks_wal) => {
             tracing::warn!("the primary has removed WAL that this server still needs");
-            refill::copy(server, primary, attempts).await.map(|()| false)
+            refill::copy(server, primary).await.map(|()| false)
         }
     }
 }
 
 /// Returns whether the run goes on.
-async fn perform(
-    server: &Server,
-    id: ServerId,
-    task: Task,
-    attempts: &mut refill::Attempts,
-) -> Result<bool> {
+async fn perform(server: &Server, id: ServerId, task: Task) -> Result<bool> {
     let input = match task {
         Task::ReadWal => Input::WalRead(read_wal(server, id).await?),
         Task::Promote(timeline) => Input::Promoted(promote(server, timeline).await?),
@@ -161,8 +154,8 @@ async fn perform(
             return Ok(false);
         }
         Task::Create => return refill::create(server).await.map(|()| false),
-        Task::Copy(from) => return refill::copy(server, from, attempts).await.map(|()| false),
-        Task::Rewind(from) => return refill::rewind(server, from, attempts).await.map(|()| false),
+        Task::Copy(from) => return refill::copy(server, from).await.map(|()| false),
+        Task::Rewind(from) => return refill::rewind(server, from).await.map(|()| false),
         Task::Refuse => return Err(start::foreign(server, server.notes().system)),
     };
     server.step(input);
@@ -214,13 +207,10 @@ async fn promote(server: &Server, timeline: u32) -> Result<Wal> {
         return passing("PostgreSQL does not run");
     };
     server.change(|state| {
-        (state.activity, state.present.healthy_ns) = (Some(Role::Promoting), [now_ns(); 2]);
+        (state.activity, state.present.promoted_ns) = (Some(Role::Promoting), now_ns());
     });
     let (pgdata, from) = (&server.options.pgdata, server.state().present.wal.end());
     tracing::info!(timeline, at = %lsn_text(from.lsn), "promoting PostgreSQL");
-    // The checkpoint after the promotion would remove WAL that absent servers need. A standby does
-    // not always take connections, so `checkpoint` repeats this.
-    let _tried = timeout(Duration::from_millis(200), sql::keep_slots(server)).await;
     let timelines = Timelines::of(pgdata);
     timelines.skip(from.timeline, timeline)?;
     if timelines.newest()? >= timeline {
@@ -228,13 +218,19 @@ async fn promote(server: &Server, timeline: u32) -> Result<Wal> {
     }
     files::write(&pgdata.join("promote"), "")?;
     process.signal(Signal::USR1);
-    let flushed = loop {
-        match process.report(true).await? {
-            report if !report.in_recovery && report.flushed > from.lsn => break report.flushed,
-            _ => sleep(PROMOTION_POLL).await,
+    let promoted = async {
+        loop {
+            match process.report(true).await {
+                Ok(report) if report.in_recovery || report.flushed <= from.lsn => {}
+                ended => break ended,
+            }
+            sleep(PROMOTION_POLL).await;
         }
     };
-    let end = Position { timeline, lsn: flushed };
+    // The checkpoint after the promotion would remove WAL that absent servers need. A standby does
+    // not always take connections, so `checkpoint` repeats this.
+    let (_tried, report) = tokio::join!(timeout(SLOTS_LIMIT, sql::keep_slots(server)), promoted);
+    let end = Position { timeline, lsn: report?.flushed };
     let wal = timelines.wal(end);
     if timelines.newest()? != timeline || wal.0.iter().rev().nth(1) != Some(&from) {
         server.note_unusable(Condition::Promoted)?;

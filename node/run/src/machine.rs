@@ -19,8 +19,8 @@ const RETRY: Duration = Duration::from_millis(50);
 const QUERY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Brings the server's view of the machine up to date, with the help of a majority.
-pub(crate) async fn read_linearizably(server: &Server) -> Result<()> {
-    let (index, cluster) = server.node.connect().await?.read(false).await?;
+pub(crate) async fn read_linearizably(server: &Server, limit: Duration) -> Result<()> {
+    let (index, cluster) = server.node.connect().await?.read(false, limit).await?;
     show(server, index, cluster);
     Ok(())
 }
@@ -53,7 +53,7 @@ async fn follow(server: &Server) -> Result<()> {
         server.interrupt(Trouble::Passing("the node has joined again, with a new id".to_owned()));
     }
     loop {
-        let (index, cluster) = connection.read(true).await?;
+        let (index, cluster) = connection.read(true, REQUEST_LIMIT).await?;
         if !show(server, index, cluster) {
             sleep(QUERY_PAUSE).await;
         }

@@ -41,10 +41,14 @@ impl Connection {
     }
 
     /// The state of the machine, and the index at which it was read.
-    pub(crate) async fn read(&mut self, stale: bool) -> Result<(u64, Option<Cluster>)> {
+    pub(crate) async fn read(
+        &mut self,
+        stale: bool,
+        limit: Duration,
+    ) -> Result<(u64, Option<Cluster>)> {
         let payload = serde_json::to_vec(&Query::Cluster).expect("it is a word");
         let op = Op::Query { machine: FAILOVER.to_owned(), payload, stale };
-        match self.ask(op, REQUEST_LIMIT).await? {
+        match self.ask(op, limit).await? {
             Answer::Outcome { index, outcome: Ok(json) } => match serde_json::from_slice(&json) {
                 Ok(cluster) => Ok((index, cluster)),
                 Err(error) => passing(format!("the machine {FAILOVER} is not ours: {error}")),

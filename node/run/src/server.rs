@@ -95,8 +95,18 @@ pub(crate) struct State {
     pub(crate) last_pulse: Option<(Position, u64)>,
     /// Whether this process has created the data directory.
     pub(crate) has_created: bool,
+    pub(crate) attempts: Attempts,
     pub(crate) is_ending: bool,
     pub(crate) present: Present,
+}
+
+/// What has been tried since this server last caught up with a primary.
+#[derive(Default)]
+pub(crate) struct Attempts {
+    pub(crate) rewinds: u32,
+    /// Whether the last attempt to copy has used `--copy-command`.
+    pub(crate) has_used_command: bool,
+    pub(crate) has_copied: bool,
 }
 
 /// What is forgotten when a run of PostgreSQL ends.
@@ -124,6 +134,8 @@ pub(crate) struct Present {
     pub(crate) replayed: u64,
     /// How often in a row the primary did not have the WAL that this standby needs.
     pub(crate) wal_was_missing: u32,
+    /// When the promotion began.
+    pub(crate) promoted_ns: u64,
     /// On the primary: when its disk and its PostgreSQL have last answered.
     pub(crate) healthy_ns: [u64; 2],
     pub(crate) followers: BTreeMap<ServerId, Follower>,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pgraft_failover::ServerId;
+use pgraft_run_types::fence::now_ns;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -12,6 +13,7 @@ use crate::server::Server;
 use crate::trouble::{Result, passing};
 
 const SLOT_PREFIX: &str = "pgraft_";
+const SLOTS_ARE_NEW: Duration = Duration::from_secs(2);
 const RENEWAL_LIMIT: Duration = Duration::from_millis(500);
 
 /// The slot that the primary keeps for a server.
@@ -112,6 +114,9 @@ pub(crate) async fn prepare_slot(server: &Server, id: ServerId) {
           WHERE slot_name = '{}' AND NOT active AND (wal_status = 'lost' OR restart_lsn IS NULL)",
         slot(id)
     );
-    let _tried = timeout(RENEWAL_LIMIT, run(server, &statement)).await;
+    // At a takeover, the slots are new, and the writers wait for this standby.
+    if Duration::from_nanos(now_ns() - server.state().present.promoted_ns) > SLOTS_ARE_NEW {
+        let _tried = timeout(RENEWAL_LIMIT, run(server, &statement)).await;
+    }
     keep_slots(server).await;
 }

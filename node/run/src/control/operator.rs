@@ -11,6 +11,7 @@ use super::status;
 use crate::life::abandoned;
 use crate::life::switchover::HAND_OVER_MAX;
 use crate::machine::read_linearizably;
+use crate::node::REQUEST_LIMIT;
 use crate::notes::Condition;
 use crate::postgres::programs::major_of;
 use crate::server::{Server, State};
@@ -25,7 +26,7 @@ fn done(message: impl Into<String>, name: Option<&str>) -> Result<Response> {
 }
 
 async fn current(server: &Server) -> Result<Cluster> {
-    let read = read_linearizably(server).await;
+    let read = read_linearizably(server, REQUEST_LIMIT).await;
     read.or_else(|trouble| passing(format!("this needs a majority of the nodes: {trouble}")))?;
     let cluster = server.state().cluster.clone();
     cluster.map_or_else(|| passing("the cluster is not founded yet; start its first server"), Ok)

@@ -24,26 +24,17 @@ const REPEAT_EVERY: Duration = Duration::from_millis(100);
 pub(super) async fn count(server: Rc<Server>) {
     let mut failures = Repeated::default();
     loop {
-        server.when(|state| state.leads() && !state.is_stopping()).await;
+        // A shutdown would wait until this connection has confirmed all WAL.
+        let counts = |state: &State| state.leads() && !state.is_stopping();
+        server.when(counts).await;
         let ended = tokio::select! {
             biased;
-            () = server.when(|state| !state.leads() || would_block_the_stop(state)) => continue,
+            () = server.when(|state| !counts(state)) => continue,
             ended = report(&server) => ended,
         };
-        if !server.state().is_stopping() {
-            failures.warn("no commit can be acknowledged", ended);
-        }
+        failures.warn("no commit can be acknowledged", ended);
         sleep(RETRY).await;
     }
-}
-
-/// A shutdown waits until this connection has confirmed all WAL.
-fn would_block_the_stop(state: &State) -> bool {
-    let Some(cluster) = state.cluster.as_ref().filter(|_| state.is_stopping()) else {
-        return false;
-    };
-    let voters = cluster.rule.voters.iter().filter_map(|id| state.present.followers.get(id));
-    voters.filter(|voter| voter.stream.is_some()).count() < cluster.rule.standbys
 }
 
 async fn report(server: &Server) -> Result<()> {

@@ -12,10 +12,10 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 
 use super::protocol::{Answered, FromPrimary, Link, Purpose, dial, in_time};
-use super::{RETRY, carry, timelines};
+use super::{Passage, RETRY, carry, timelines};
 use crate::postgres::process::parent_of;
 use crate::postgres::wire::{self, LOGGED_IN, Progress, Receiver, Scanner};
-use crate::server::{Server, State};
+use crate::server::{Attempts, Server, State};
 use crate::trouble::{Repeated, Result, Trouble, passing};
 
 /// The SQLSTATE with which a WAL sender says that a segment has been removed.
@@ -63,6 +63,9 @@ async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeat
                 {
                     let caught_up = answer.caught_up;
                     server.change_quietly(|state| state.present.caught_up = caught_up);
+                    if caught_up {
+                        server.change_quietly(|state| state.attempts = Attempts::default());
+                    }
                     in_time(limit, link.send(&Answered { sent_ns, caught_up })).await?;
                 }
             }
@@ -140,9 +143,13 @@ async fn open(server: &Server, failures: &mut Repeated) -> (Link, Gate) {
 async fn receive_wal(server: &Server, mut local: UnixStream, link: Link, gate: Gate) -> Result<()> {
     local.write_all(LOGGED_IN).await?;
     let (mut receiver, mut sender) = (Receiver::default(), Scanner::default());
+    let if_open =
+        |passage| if server.state().present.gate == gate { passage } else { Passage::End };
     let outward = |piece: &[u8]| {
-        receiver.scan(piece).into_iter().for_each(|progress| note_progress(server, progress));
-        server.state().present.gate == gate
+        let Some(progress) = receiver.scan(piece) else { return if_open(Passage::Pass) };
+        // A receiver reports each piece of WAL twice: when it is written, and when it is flushed.
+        let is_early = !note_progress(server, progress) && progress.has_more && progress.is_alone;
+        if_open(if is_early { Passage::Skip } else { Passage::Pass })
     };
     let inward = |piece: &[u8]| {
         sender.scan(piece, |kind, body| {
@@ -150,12 +157,13 @@ async fn receive_wal(server: &Server, mut local: UnixStream, link: Link, gate: G
                 server.change(|state| state.present.wal_was_missing += 1);
             }
         });
-        server.state().present.gate == gate
+        if_open(Passage::Pass)
     };
     carry(local, link, outward, inward).await
 }
 
-fn note_progress(server: &Server, Progress { timeline, flushed, applied }: Progress) {
+/// Returns whether more has been flushed.
+fn note_progress(server: &Server, Progress { timeline, flushed, applied, .. }: Progress) -> bool {
     let position = Position { timeline, lsn: flushed };
     // A receiver also repeats its report, which is no sign of life of the primary.
     let id = server.change_quietly(|State { id, present, .. }| {
@@ -167,6 +175,7 @@ fn note_progress(server: &Server, Progress { timeline, flushed, applied }: Progr
     if let Some(id) = id {
         server.step(Input::Flushed(id, position));
     }
+    id.is_some()
 }
 
 /// Tools need no open gate, because their reports do not count.
@@ -195,10 +204,10 @@ async fn lead_tool(server: &Server, mut tool: UnixStream) -> Result<()> {
     tool.write_all(LOGGED_IN).await?;
     let count = |piece: &[u8]| {
         server.change_quietly(|state| state.fetched += piece.len() as u64);
-        true
+        Passage::Pass
     };
     tokio::select! {
         () = server.when(|state| state.epoch() != epoch) => passing("another one is appointed"),
-        _logged_by_the_tool = carry(tool, link, |_| true, count) => Ok(()),
+        _logged_by_the_tool = carry(tool, link, |_| Passage::Pass, count) => Ok(()),
     }
 }

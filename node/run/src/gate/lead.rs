@@ -13,7 +13,7 @@ use tokio::task::spawn_local;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::protocol::{Answered, FromPrimary, Link, Purpose, Reply, Size, greet};
-use super::{RETRY, carry, counter};
+use super::{Passage, RETRY, carry, counter};
 use crate::life::switchover;
 use crate::postgres::wire::{self, Parameters, Progress, Receiver};
 use crate::server::{NS_PER_MS, Server, State};
@@ -24,6 +24,9 @@ const PULSE_EVERY: Duration = Duration::from_millis(100);
 /// A commit that changes nothing, and does not wait for the standby that asks for it.
 const FLUSH: &str = "SET pgraft.async_commits = allow; SET synchronous_commit = local; \
                      SELECT pg_logical_emit_message(true, 'pgraft', '')";
+/// No commit waits for the WAL sender of a standby, so it gets at most one report in this time. A
+/// standby repeats its last report every second.
+const REPORT_EVERY_NS: u64 = 20 * NS_PER_MS;
 /// The standbys wait this long for a promotion.
 const PROMOTION_NS_MAX: u64 = 60_000 * NS_PER_MS;
 /// The limit for connections that are open at the same time.
@@ -79,7 +82,7 @@ async fn answer(server: &Server, stream: TcpStream) -> Result<()> {
             tokio::select! {
                 biased;
                 () = must_end => Ok(()),
-                ended = pass(server, link, from, parameters, |_| true) => ended,
+                ended = pass(server, link, from, parameters, |_| Passage::Pass) => ended,
             }
         }
         _ => send_pulses(server, link, from, epoch).await,
@@ -109,7 +112,7 @@ async fn pass(
     mut link: Link,
     from: ServerId,
     parameters: Parameters,
-    inward: impl FnMut(&[u8]) -> bool,
+    inward: impl FnMut(&[u8]) -> Passage,
 ) -> Result<()> {
     sql::prepare_slot(server, from).await;
     let local = match sql::log_in(server, parameters).await {
@@ -117,7 +120,7 @@ async fn pass(
         Err(trouble) => return link.send(&Reply::Refused(trouble.to_string())).await,
     };
     link.send(&Reply::Accepted).await?;
-    carry(local, link, |_| true, inward).await
+    carry(local, link, |_| Passage::Pass, inward).await
 }
 
 async fn send_wal(server: &Server, link: Link, from: ServerId, gate: Gate) -> Result<()> {
@@ -132,10 +135,18 @@ async fn send_wal(server: &Server, link: Link, from: ServerId, gate: Gate) -> Re
     let must_end = server.when(|it| it.present.gate != gate || !is_current(it) || delays(it));
     let name = server.state().name_of(from);
     let parameters = wire::parameters(&[("replication", "true"), ("application_name", &name)]);
-    let mut receiver = Receiver::default();
+    let (mut receiver, mut passed_ns) = (Receiver::default(), 0);
     let inward = |piece: &[u8]| {
-        receiver.scan(piece).into_iter().for_each(|progress| note_progress(server, from, progress));
-        true
+        let Some(progress) = receiver.scan(piece) else { return Passage::Pass };
+        note_progress(server, from, progress);
+        if progress.is_alone
+            && now_ns() - passed_ns < REPORT_EVERY_NS
+            && !server.state().is_stopping()
+        {
+            return Passage::Skip;
+        }
+        passed_ns = now_ns();
+        Passage::Pass
     };
     let ended = tokio::select! {
         biased;
@@ -151,7 +162,7 @@ async fn send_wal(server: &Server, link: Link, from: ServerId, gate: Gate) -> Re
 fn note_progress(
     server: &Server,
     from: ServerId,
-    Progress { timeline, flushed, applied }: Progress,
+    Progress { timeline, flushed, applied, .. }: Progress,
 ) {
     if timeline != server.state().present.flushed.timeline {
         return;
@@ -173,7 +184,7 @@ async fn send_pulses(server: &Server, mut link: Link, to: ServerId, epoch: u64) 
     let pulse = || server.state().present.supervisor.as_ref()?.pulse().cloned();
     link.send(&Reply::Accepted).await?;
     while !server.within(PULSE_EVERY, |state| !is_promoting(state, epoch)).await {
-        if now_ns() - server.state().present.healthy_ns[0] < PROMOTION_NS_MAX {
+        if now_ns() - server.state().present.promoted_ns < PROMOTION_NS_MAX {
             link.send(&FromPrimary::Promoting).await?;
         }
     }

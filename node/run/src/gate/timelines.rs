@@ -26,7 +26,7 @@ pub(super) fn compare(server: &Server, primary: &mut Wal) -> Result<()> {
                 server.options.pgdata.display()
             ));
         }
-        state.present.needed
+        state.present.needed.filter(|needed| needed.lsn > state.present.replayed)
     };
     if needed.is_none_or(|needed| extend_to(primary, needed)) {
         return Ok(());

@@ -35,15 +35,6 @@ const REWINDS_MAX: u32 = 3;
 const SPARE_BYTES: u64 = 64 << 20;
 const SIZE_LIMIT: Duration = Duration::from_secs(60);
 
-/// What has been tried without success.
-#[derive(Default)]
-pub(super) struct Attempts {
-    /// Since the server has last followed.
-    pub(super) rewinds: u32,
-    /// Whether the last copy came from `--copy-command`. If it is too old, the next one does not.
-    has_used_command: bool,
-}
-
 /// Fills the empty data directory with the program that `command` makes for a folder.
 async fn fill(server: &Server, name: &str, command: impl FnOnce(&Path) -> Command) -> Result<()> {
     let (pgdata, new) = (&server.options.pgdata, server.options.pgdata.join(NEW));
@@ -55,8 +46,10 @@ async fn fill(server: &Server, name: &str, command: impl FnOnce(&Path) -> Comman
         let major = server.programs.major;
         return passing(format!("{name} has made no data directory of version {major} in $PGDATA"));
     }
-    // The command of an operator need not sync.
-    output(Command::new("sync").arg("-f").arg(&new)).await?;
+    if name.starts_with("--") {
+        // The command of an operator need not sync.
+        output(server.programs.command("initdb").arg("--sync-only").arg(&new)).await?;
+    }
     files::rename(&new, &pgdata.join(READY))?;
     finish(pgdata)
 }
@@ -124,7 +117,7 @@ async fn wait_for_room(server: &Server, primary: ServerId) -> Result<Size> {
     }
 }
 
-pub(super) async fn copy(server: &Server, from: ServerId, attempts: &mut Attempts) -> Result<()> {
+pub(super) async fn copy(server: &Server, from: ServerId) -> Result<()> {
     let pgdata = &server.options.pgdata;
     let Size { bytes, tablespaces } = wait_for_room(server, from).await?;
     // After a failed rewind, the files in the data directory are not this server's own.
@@ -136,15 +129,17 @@ pub(super) async fn copy(server: &Server, from: ServerId, attempts: &mut Attempt
         // No confirmation can pass between these two.
         server.note_unusable(Condition::Ruined)?;
         stop(server, Stop::Fast).await;
-        let pgdata = pgdata.clone();
-        files::aside(move || move_aside(&pgdata)).await?;
+        let (pgdata, keeps) = (pgdata.clone(), !server.state().attempts.has_copied);
+        files::aside(move || move_aside(&pgdata, keeps)).await?;
     }
     clear_tablespaces(server, &tablespaces)?;
     let name = server.state().name_of(from);
     tracing::info!("copying {} from {name}", megabytes(bytes));
     server.change(|state| (state.activity, state.fetched) = (Some(Role::Copying), 0));
-    let line = server.options.copy_command.as_ref().filter(|_| !attempts.has_used_command);
-    attempts.has_used_command = line.is_some();
+    // The backup that the command has used may be too old, so every other attempt does without.
+    let has_used_command = server.state().attempts.has_used_command;
+    let line = server.options.copy_command.as_ref().filter(|_| !has_used_command);
+    server.change(|state| state.attempts.has_used_command = line.is_some());
     let wal_folder = fs::read_link(saved(server).join("pg_wal")).ok();
     match line {
         Some(line) => {
@@ -155,6 +150,7 @@ pub(super) async fn copy(server: &Server, from: ServerId, attempts: &mut Attempt
             () = show_progress(server, &name, bytes) => {}
         },
     }
+    server.change(|state| state.attempts.has_copied = true);
     take_over(server).await
 }
 
@@ -205,12 +201,17 @@ async fn show_progress(server: &Server, name: &str, bytes: u64) {
     }
 }
 
-/// Renames the data directory, and the folders of its WAL and tablespaces.
-fn move_aside(pgdata: &Path) -> Result<()> {
+/// Renames the data directory, and the folders of its WAL and tablespaces. Unless it `keeps`
+/// them, they are removed, so that a useless copy does not replace the server's old data.
+fn move_aside(pgdata: &Path, keeps: bool) -> Result<()> {
     let folders = directory::tablespaces(pgdata).into_iter().chain([pgdata.join("pg_wal")]);
     let targets = folders.filter_map(|folder| fs::canonicalize(folder).ok());
     let outside: Vec<PathBuf> = targets.filter(|target| !target.starts_with(pgdata)).collect();
     for folder in outside.iter().map(PathBuf::as_path).chain([pgdata]) {
+        if !keeps {
+            files::names(folder)?.iter().try_for_each(|name| files::remove(&folder.join(name)))?;
+            continue;
+        }
         let old = files::with_suffix(folder, OLD);
         files::remove(&old)?;
         files::rename(folder, &old).or_else(|trouble| {
@@ -221,11 +222,11 @@ fn move_aside(pgdata: &Path) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn rewind(server: &Server, from: ServerId, attempts: &mut Attempts) -> Result<()> {
-    attempts.rewinds += 1;
-    if attempts.rewinds > REWINDS_MAX {
-        attempts.rewinds = 0;
-        return copy(server, from, attempts).await;
+pub(super) async fn rewind(server: &Server, from: ServerId) -> Result<()> {
+    server.change(|state| state.attempts.rewinds += 1);
+    if server.state().attempts.rewinds > REWINDS_MAX {
+        server.change(|state| state.attempts.rewinds = 0);
+        return copy(server, from).await;
     }
     let name = server.state().name_of(from);
     tracing::info!("rewinding, because this server has WAL that {name} does not have");

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 
 use super::{read_wal, stop};
 use crate::directory::{self, check_contents, wait_until_unused};
+use crate::node::REQUEST_LIMIT;
 use crate::notes::Condition;
 use crate::postgres::process::{Process, Stop};
 use crate::postgres::programs::major_of;
@@ -98,8 +99,11 @@ fn make_blank(server: &Server, why: &str) -> Result<()> {
 /// Waits until a majority has shown that this server belongs to the cluster, or may found it.
 async fn admit(server: &Server, system: Option<u64>) -> Result<()> {
     let pgdata = &server.options.pgdata;
+    // A request that went to a leader which has just failed uses up its whole time.
+    let mut limit = RETRY * 2;
     loop {
-        let read = machine::read_linearizably(server).await;
+        limit = (limit + RETRY).min(REQUEST_LIMIT);
+        let read = machine::read_linearizably(server, limit).await;
         let founded = server.state().cluster.as_ref().map(|cluster| cluster.system);
         let waits_for = match (read, founded) {
             (Err(_), _) => "a majority of the nodes".to_owned(),

@@ -16,6 +16,8 @@ use crate::trouble::Result;
 const LAG_BYTES_MAX: u64 = 64 << 20;
 /// How long the old primary lets the others elect, before it starts again and takes part.
 const ELECTION: Duration = Duration::from_millis(200);
+/// How long the primary goes on working while the standbys fetch the WAL of its checkpoint.
+const LAST_WAL: Duration = Duration::from_millis(300);
 /// A checkpoint can take minutes.
 pub(crate) const HAND_OVER_MAX: Duration = Duration::from_secs(600);
 
@@ -46,12 +48,16 @@ fn successor(state: &State) -> Option<ServerId> {
 pub(super) async fn hand_over(server: &Server) -> Result<bool> {
     let (epoch, limit) = (server.state().epoch(), server.state().failover_after());
     let is_ready = |state: &State| successor(state).is_some_and(|id| can_succeed(state, id));
-    // The checkpoint of the shutdown is then short.
+    // The checkpoint of the shutdown is then short, and so is the last segment, which each standby
+    // fetches again from the new primary.
     if server.within(limit, is_ready).await
-        && let Err(trouble) = sql::run(server, "CHECKPOINT").await
+        && let Err(trouble) = sql::run(server, "SELECT pg_switch_wal(); CHECKPOINT").await
     {
         tracing::warn!("the checkpoint before the switchover has failed: {trouble}");
     }
+    let end = server.state().present.flushed.lsn;
+    let has_all = |state: &State| state.present.followers.values().all(|it| it.flushed >= end);
+    server.within(LAST_WAL, has_all).await;
     let is_ready = server.within(limit, is_ready).await;
     let Some(to) = successor(&server.state()) else {
         return Ok(true);

@@ -119,7 +119,8 @@ impl Timelines {
             if page.get(8..16)? != start.to_ne_bytes() {
                 return None;
             }
-            let header = if start % segment_bytes == 0 { PAGE_HEADERS.0 } else { PAGE_HEADERS.1 };
+            let is_first = start.is_multiple_of(segment_bytes);
+            let header = if is_first { PAGE_HEADERS.0 } else { PAGE_HEADERS.1 };
             bytes.extend(&page[usize::try_from((at - start).max(header)).ok()?..]);
             at = start + page_bytes;
         }

@@ -164,6 +164,10 @@ pub(crate) struct Progress {
     pub(crate) timeline: u32,
     pub(crate) flushed: u64,
     pub(crate) applied: u64,
+    /// Whether it has written more. It then reports again when that is flushed.
+    pub(crate) has_more: bool,
+    /// Whether the piece consists of whole reports that ask for no reply.
+    pub(crate) is_alone: bool,
 }
 
 /// Reads what a WAL receiver sends.
@@ -176,6 +180,9 @@ pub(crate) struct Receiver {
 impl Receiver {
     /// The last report in this piece.
     pub(crate) fn scan(&mut self, piece: &[u8]) -> Option<Progress> {
+        let is_report =
+            |it: &[u8]| matches!(it, [b'd', 0, 0, 0, 38, b'r', .., 0]) && it.len() == 39;
+        let is_alone = self.scanner.head.is_empty() && piece.chunks(39).all(is_report);
         let mut last = None;
         self.scanner.scan(piece, |kind, body| match (kind, body) {
             (b'Q', text) => {
@@ -185,7 +192,8 @@ impl Receiver {
             }
             (b'd', [b'r', ..]) => {
                 if let (Some(flushed), Some(applied)) = (number_at(body, 9), number_at(body, 17)) {
-                    last = Some(Progress { timeline: self.timeline, flushed, applied });
+                    let (timeline, has_more) = (self.timeline, number_at(body, 1) > Some(flushed));
+                    last = Some(Progress { timeline, flushed, applied, has_more, is_alone });
                 }
             }
             _ => {}
@@ -197,6 +205,16 @@ impl Receiver {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_whole_reports_are_alone() {
+        let (report, mut receiver) = (progress_message(5, 4), Receiver::default());
+        let mut is_alone = |piece: &[u8]| receiver.scan(piece).map(|it| it.is_alone);
+        assert_eq!(is_alone(&report.repeat(2)), Some(true));
+        assert_eq!(is_alone(&[report.clone(), message(b'c', b"")].concat()), Some(false));
+        assert_eq!(is_alone(&[&report, &report[..9]].concat()), Some(false));
+        assert_eq!(is_alone(&[&report[9..], &report].concat()), Some(false));
+    }
 
     #[test]
     fn reports_have_the_timeline_of_their_stream_however_the_bytes_are_cut() {
