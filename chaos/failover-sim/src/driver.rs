@@ -112,13 +112,12 @@ impl Driver {
                 self.step(world, Input::Answered { from, age_ms, answer });
             }
             Message::Wal { epoch, after, records }
-                if gate == (Gate::Follow { primary: from, epoch }) =>
+                if gate == (Gate::Follow { primary: from, epoch })
+                    && self.receive_wal(world, after, &records) =>
             {
-                if self.receive_wal(world, after, &records) {
-                    let position = world.data(self.id).end();
-                    world.mail.send(self.id, from, Message::Flushed { epoch, position });
-                    self.step(world, Input::Flushed(self.id, position));
-                }
+                let position = world.data(self.id).end();
+                world.mail.send(self.id, from, Message::Flushed { epoch, position });
+                self.step(world, Input::Flushed(self.id, position));
             }
             Message::Flushed { epoch, position } if gate == (Gate::Lead { epoch }) => {
                 self.standbys.insert(from, position);
