@@ -61,6 +61,8 @@ pub(crate) struct Member {
     pub(crate) bindir: PathBuf,
     /// The folder of its certificates, if it has any.
     pub(crate) certificates: Option<PathBuf>,
+    /// More flags of `pgraft run`.
+    pub(crate) flags: Vec<String>,
     /// More settings of PostgreSQL.
     pub(crate) settings: Vec<&'static str>,
 }
@@ -128,6 +130,7 @@ impl<'a> Cluster<'a> {
             pgdata: home.join("pgdata"),
             bindir: home.join("bin"),
             certificates: Some(self.folder.join("ca")),
+            flags: Vec::new(),
             settings: Vec::new(),
             home,
         };
@@ -191,7 +194,7 @@ impl<'a> Cluster<'a> {
             command.arg("--pgdata").arg(&member.pgdata).arg("--bindir").arg(&member.bindir);
             command.arg(format!("--http-address={}:{HTTP_PORT}", network::host(node)));
             command.args(self.failover_after.map(|time| format!("--failover-after={time}s")));
-            command.args(["--", "-k"]).arg(&member.home);
+            command.args(&member.flags).args(["--", "-k"]).arg(&member.home);
             command.args(["-c", &format!("hba_file={}", self.site.hba_file().display())]);
             command.args(SETTINGS.iter().chain(&member.settings).flat_map(|it| ["-c", it]));
         }

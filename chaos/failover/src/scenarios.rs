@@ -4,6 +4,7 @@
 //! cuts end, all members are started, and the checkers run.
 
 mod founding;
+mod operators;
 mod planned;
 mod promotion;
 mod refusals;
@@ -36,7 +37,7 @@ const fn scenario(number: u32, name: &'static str, shape: Shape, script: Script)
     Scenario { number, name, shape, script, planted: None }
 }
 
-static ALL: [Scenario; 30] = [
+static ALL: [Scenario; 33] = [
     scenario(1, "found-empty", THREE, founding::from_empty_folders),
     scenario(1, "found-existing", THREE, founding::from_a_server),
     scenario(2, "kills", THREE, takeover::kills),
@@ -65,6 +66,9 @@ static ALL: [Scenario; 30] = [
     scenario(20, "max-connections", THREE, resources::max_connections),
     scenario(21, "absent-standby", THREE, resources::absent_standby),
     scenario(25, "abandon", THREE, restore::abandon),
+    scenario(0, "accidents", THREE, operators::accidents),
+    scenario(0, "founded-again", THREE, operators::founded_again),
+    scenario(0, "commands", THREE, operators::commands),
     scenario(0, "bad-input", THREE, refusals::bad_input),
     Scenario { planted: Some(DURABILITY), ..scenario(0, "canary", TWO, witness::forced_loss) },
 ];
