@@ -15,7 +15,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::life::start;
 use crate::notes::{Condition, Notes};
-use crate::postgres::programs::run_tool;
 use crate::postgres::timelines::PAGE_HEADERS;
 use crate::postgres::wire;
 use crate::server::{Server, State};
@@ -24,12 +23,10 @@ use crate::{files, sql};
 
 const TICK: Duration = Duration::from_millis(50);
 const SECOND: Duration = Duration::from_secs(1);
-const HOOK_LIMIT: Duration = Duration::from_secs(30);
 
 pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>) {
     tasks.spawn_local(tick(Rc::clone(server)));
     tasks.spawn_local(register(Rc::clone(server)));
-    tasks.spawn_local(announce_roles(Rc::clone(server)));
     repeat(tasks, server, SECOND, "probe of the disk", probe_disk);
     repeat(tasks, server, SECOND, "probe of PostgreSQL", probe_postgres);
     repeat(tasks, server, SECOND * 2, "removal of a server", forget_removed);
@@ -199,30 +196,4 @@ async fn watch_replay(server: &Server, inserted: &mut Position) -> Result<()> {
         }
     };
     files::aside(move || notebook.lock().unwrap_or_else(PoisonError::into_inner).change(note)).await
-}
-
-/// Runs `--on-role-change`, one at a time. A primary that has ended is announced as a standby.
-async fn announce_roles(server: Rc<Server>) {
-    let (mut announced, options) = (None, &server.options);
-    let Some(line) = &options.on_role_change else {
-        return std::future::pending().await;
-    };
-    loop {
-        let changed = |state: &State| {
-            let is_primary = state.activity == Some(Role::Abandoned)
-                || (state.leads() && server.fence.is_open());
-            let is_standby = state.present.has_followed || announced.is_some();
-            let role = if is_primary { Role::Primary } else { Role::Standby };
-            Some(role).filter(|role| (is_primary || is_standby) && Some(*role) != announced)
-        };
-        let role = server.until(changed).await;
-        announced = Some(role);
-        let mut command = server.programs.shell(line, &options.pgdata);
-        command.env("PGRAFT_ROLE", role.name()).env("PGRAFT_NAME", &options.name);
-        match timeout(HOOK_LIMIT, run_tool("--on-role-change", &mut command)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(trouble)) => tracing::warn!("{trouble}"),
-            Err(_) => tracing::warn!("--on-role-change was killed after {HOOK_LIMIT:?}"),
-        }
-    }
 }

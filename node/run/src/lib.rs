@@ -11,6 +11,7 @@
 //! | `gate` | WAL, pulses and copies between the servers |
 //! | `machine`, `node` | read and change the state machine `failover`, through the node's socket |
 //! | `duties` | what is done again and again: time, probes, notes, registration |
+//! | `announcement` | the operator's command for a change of the role |
 //! | `control` | the status, and the commands of operators |
 //! | `postgres` | PostgreSQL's programs, files and protocol |
 //! | `sql` | logging in to PostgreSQL, and its replication slots |
@@ -19,6 +20,7 @@
 //! | `preparation` | the checks before anything is changed |
 #![warn(missing_docs)]
 
+mod announcement;
 mod control;
 mod directory;
 mod duties;
@@ -112,10 +114,16 @@ fn drive(
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn_local(machine::observe(Rc::clone(&server)));
         tasks.spawn_local(control::serve(Rc::clone(&server), listeners.control));
+        tasks.spawn_local(announcement::announce(Rc::clone(&server)));
         gate::start(&mut tasks, &server, listeners.gate);
         duties::start(&mut tasks, &server);
+        let life = async {
+            let result = life::live(&server).await;
+            announcement::finish(&server).await;
+            result
+        };
         tokio::select! {
-            result = life::live(&server) => result,
+            result = life => result,
             _ = tasks.join_next() => trouble::refuse("a task of the driver has panicked"),
         }
     });

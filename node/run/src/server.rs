@@ -95,6 +95,9 @@ pub(crate) struct State {
     pub(crate) last_pulse: Option<(Position, u64)>,
     /// Whether this process has created the data directory.
     pub(crate) has_created: bool,
+    /// The role for which `--on-role-change` has last been started, and whether it still runs.
+    pub(crate) announced: Option<Role>,
+    pub(crate) is_announcing: bool,
     pub(crate) attempts: Attempts,
     pub(crate) is_ending: bool,
     pub(crate) present: Present,
@@ -380,7 +383,7 @@ fn set_gate(state: &mut State, gate: Gate) {
     state.note.clear();
     state.present.caught_up = false;
     match gate {
-        Gate::Closed => tracing::info!("the gate is closed"),
+        Gate::Closed => tracing::info!("no longer following: the primary is silent or has ended"),
         Gate::Follow { primary, .. } => {
             tracing::info!("following {}", state.name_of(primary));
             state.present.has_followed = true;

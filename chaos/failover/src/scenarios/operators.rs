@@ -91,12 +91,14 @@ pub(super) fn commands(cluster: &mut Cluster<'_>) -> Result<(), String> {
         let from = pgraft_servers::network::host(1);
         format!("--copy-command=pg_basebackup -h {from} -U postgres -c fast -X {wal} -D $PGDATA")
     };
-    let announce = "--on-role-change=echo $PGRAFT_NAME $PGRAFT_ROLE >> $PGDATA/../roles";
+    let announce = "--on-role-change=sleep 1; echo $PGRAFT_NAME $PGRAFT_ROLE >> $PGDATA/../roles";
     cluster.member(1).flags = vec![announce.to_owned()];
     cluster.member(2).flags = vec![announce.to_owned(), copy("stream")];
     // This backup cannot start, so the next attempt must do without the command.
     cluster.member(3).flags = vec![copy("none")];
+    cluster.member(1).settings = vec!["archive_mode=on", "archive_command=true"];
     cluster.begin()?;
+    require_words(&cluster.log(1, 0), &["archive can have gaps"])?;
     let copies = [2, 3].map(|node| cluster.count(&[node], COPY));
     require(copies == [1, 2], &format!("n2 and n3 have made {copies:?} copies"))?;
     let kept = cluster.members[&3].home.join("pgdata.pgraft-old");
@@ -108,5 +110,7 @@ pub(super) fn commands(cluster: &mut Cluster<'_>) -> Result<(), String> {
             |_: &Cluster<'_>| fs::read_to_string(&file).is_ok_and(|it| it.ends_with(last));
         cluster.until("the roles are announced", is_there)?;
     }
-    Ok(())
+    cluster.stop(2)?;
+    let roles = fs::read_to_string(cluster.members[&2].home.join("roles")).unwrap_or_default();
+    require(roles.ends_with("n2 standby\n"), "n2 has ended before its last announcement")
 }
