@@ -1,4 +1,4 @@
-# PostgreSQL 17 with pgraft, for the file compose.yaml.
+# PostgreSQL 17 with pgraft, for the files compose.yaml and failover.yaml.
 
 # Builds pgraft. PostgreSQL comes from scripts/setup, too: pgraft is compiled and tested with exactly
 # this version.
@@ -11,9 +11,9 @@ RUN --mount=type=cache,target=target --mount=type=cache,target=/usr/local/cargo/
     scripts/setup 17 && scripts/install --dev --pg-config $PGRAFT_PG_HOME/17/bin/pg_config
 
 FROM debian:bookworm-slim
-RUN useradd postgres && install --directory --owner=postgres /data
+RUN useradd postgres && install --directory --owner=postgres /data /certificates
 COPY --from=build /usr/local/pgsql/17 /usr/local/pgsql/17
-COPY scripts/docker/start /usr/local/bin/
+COPY scripts/docker/start scripts/docker/start-failover /usr/local/bin/
 ENV PATH=/usr/local/pgsql/17/bin:$PATH PGDATA=/data/postgres PGHOST=/tmp
 USER postgres
 # Ends all connections and stops; the default would wait for the clients.

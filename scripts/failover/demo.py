@@ -1,4 +1,7 @@
-"""The steps of scripts/demo --failover, on the servers that scripts/cluster has started."""
+"""The steps of scripts/demo --failover, on the servers that scripts/cluster has started.
+
+The arguments are the folder of PostgreSQL's programs, and the options of scripts/cluster.
+"""
 
 import os
 import subprocess
@@ -8,16 +11,18 @@ from pathlib import Path
 
 from failover.client import Failure, Libpq, Writer, wait_for
 
+BINDIR, *OPTIONS = sys.argv[1:]
+
 
 def cluster(*words: str, check: bool = True) -> str:
-    done = subprocess.run(["scripts/cluster", *words], capture_output=True, text=True, check=False)
+    done = subprocess.run(["scripts/cluster", *OPTIONS, *words], capture_output=True, text=True, check=False)
     if check and done.returncode != 0:
         raise Failure(done.stderr.strip())
     return done.stdout.strip()
 
 
 def main() -> None:
-    libpq = Libpq(Path(os.environ["PGRAFT_CLUSTER_HOME"]) / "bin")
+    libpq = Libpq(Path(BINDIR))
     connection = cluster("--connection")
     libpq.query(connection, "CREATE TABLE numbers (number bigint PRIMARY KEY)")
     writer = Writer(libpq, [connection])
@@ -45,4 +50,5 @@ def main() -> None:
 try:
     main()
 except Failure as failure:
-    sys.exit(f"FAILED: {failure}\nThe logs of the servers are in {os.environ['PGRAFT_CLUSTER_HOME']}.")
+    logs = "`docker logs pgraft-node1` and so on" if OPTIONS else os.environ["PGRAFT_CLUSTER_HOME"]
+    sys.exit(f"FAILED: {failure}\nThe logs of the servers are in {logs}.")
