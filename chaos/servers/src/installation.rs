@@ -115,8 +115,9 @@ impl Installation {
             command.args([format!("--reuid={user}"), format!("--regid={group}")]);
             command.arg("--clear-groups");
         }
+        // A shell lets its background jobs ignore SIGQUIT.
+        command.args(["--pdeathsig", "QUIT", "env", "--default-signal=QUIT"]);
         // The programs of the system must not load the libraries of this PostgreSQL.
-        command.args(["--pdeathsig", "QUIT", "env"]);
         command.arg(format!("LD_LIBRARY_PATH={}", self.libraries().display()));
         command.arg(self.bin.join(program)).env_remove("RUST_BACKTRACE").current_dir("/");
         command
