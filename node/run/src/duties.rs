@@ -85,6 +85,9 @@ fn registration(server: &Server, state: &State) -> Option<Command> {
         return state.present.supervisor.is_some().then_some(Command::Register(id, own));
     }
     let is_placed = cluster.wanted_voters.contains(&id) || cluster.copies.contains(&id);
+    if options.joins_as_copy && !is_placed {
+        return Some(Command::MakeCopy(id));
+    }
     let has_room = cluster.wanted_voters.len() < VOTERS_MAX;
     (state.present.caught_up && has_room && !is_placed).then_some(Command::Enlist(id))
 }

@@ -30,6 +30,8 @@ pub struct Options {
     pub certificates: Option<Files>,
     /// How long a standby waits for a silent primary.
     pub failover_after_ms: u32,
+    /// Whether a server that has no role yet becomes a copy instead of a voter.
+    pub joins_as_copy: bool,
     /// A shell command that creates the founder's data directory instead of `initdb`.
     pub init_command: Option<String>,
     /// A shell command that fills an empty data directory instead of `pg_basebackup`.

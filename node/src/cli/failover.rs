@@ -1,5 +1,7 @@
 //! `pgraft failover`: sends a request to the control socket of `pgraft run`, and prints the answer.
 
+mod removal;
+
 use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
@@ -35,6 +37,14 @@ pub(super) enum Command {
         /// A voter counts for commits and can become the primary. A copy only follows the primary.
         role: Kind,
     },
+    /// Remove a server or a witness permanently. Its program ends, and its files are kept.
+    ///
+    /// A primary first hands over, and a voter first becomes a copy. If the command is
+    /// interrupted, run it again.
+    Remove {
+        /// Name of the server. It need not run.
+        name: String,
+    },
     /// Name the server that becomes the primary if several have the same WAL.
     Prefer {
         /// Name of the server. Without it, no server is preferred.
@@ -56,7 +66,8 @@ pub(super) enum Command {
     Abandon,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub(super) enum Kind {
     Voter,
     Copy,
@@ -71,6 +82,7 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
         Command::Role { name, role } => {
             (Request::Role { name, is_voter: role == Kind::Voter }, CHANGE_TIME)
         }
+        Command::Remove { name } => return removal::run(connection, &name),
         Command::Prefer { name } => (Request::Prefer(name), CHANGE_TIME),
         Command::Force { name, lose_commits } => {
             (Request::Force { name, lose_commits }, PROMOTION_TIME)

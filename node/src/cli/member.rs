@@ -101,13 +101,24 @@ fn rejoin(connection: &Connection) -> Result<(), Error> {
     Ok(())
 }
 
-fn list(connection: &Connection, all: bool) -> Result<(), Error> {
+/// All members, including the removed ones.
+pub(super) fn members(connection: &Connection) -> Result<Vec<Member>, Error> {
     let payload = Query::Members.encode();
     let op = Op::Query { machine: MACHINE.to_owned(), payload, stale: false };
-    let (_, reply) = connection.ask_machine(op)?;
-    let Ok(Reply::Members(members)) = Reply::decode(&reply) else {
-        return Err(Error::Other("the membership machine answered something else".to_owned()));
-    };
+    match Reply::decode(&connection.ask_machine(op)?.1) {
+        Ok(Reply::Members(members)) => Ok(members),
+        _ => Err(Error::Other("the membership machine answered something else".to_owned())),
+    }
+}
+
+/// Removes a member without printing anything.
+pub(super) fn remove(connection: &Connection, id: u64) -> Result<(), Error> {
+    let op = Op::Command { machine: MACHINE.to_owned(), payload: Change::Remove { id }.encode() };
+    connection.ask_machine(op).map(drop)
+}
+
+fn list(connection: &Connection, all: bool) -> Result<(), Error> {
+    let members = members(connection)?;
     let shown = members.iter().filter(|one| all || one.role != pgraft_membership::Role::Gone);
     if connection.json {
         let shown: Vec<_> = shown.map(as_json).collect();

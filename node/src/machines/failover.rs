@@ -58,13 +58,13 @@ pub(crate) fn check_change(change: &Change) -> Result<(), Failure> {
 /// contain the remedy, because clients of etcd get no hints.
 pub(crate) fn check_removal(cluster: &Cluster, member: &Member) -> Result<(), Failure> {
     let Member { id, name, .. } = member;
-    let copy = format!("`pgraft failover role {name} copy`");
+    let remedy = format!("use `pgraft failover remove {name}`");
     let why = if cluster.primary == *id {
-        format!("{name} is the primary; first run `pgraft failover switch`, and then {copy}")
+        format!("{name} is the primary; {remedy}")
     } else if !cluster.rule.voters.contains(id) {
         return Ok(());
     } else if cluster.wanted_voters.contains(id) {
-        format!("{name} counts for the commits of PostgreSQL; first run {copy}")
+        format!("{name} counts for the commits of PostgreSQL; {remedy}")
     } else {
         format!(
             "{name} counts for the commits of PostgreSQL until the other voters have all of them; \

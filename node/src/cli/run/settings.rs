@@ -12,6 +12,7 @@ use pgraft_run::Options;
 use serde::Deserialize;
 
 use crate::Error;
+use crate::failover::Kind;
 use crate::serve::{self, file};
 
 const FAILOVER_AFTER_MS_DEFAULT: u64 = 2000;
@@ -57,6 +58,10 @@ struct ServerSettings {
     #[arg(long, env = "PGRAFT_FAILOVER_AFTER", value_parser = units::milliseconds)]
     #[serde(default, deserialize_with = "file::milliseconds")]
     failover_after: Option<u64>,
+    /// The role that this server takes when it has joined the cluster. The default is voter. Later,
+    /// `pgraft failover role` changes it.
+    #[arg(long, env = "PGRAFT_INITIAL_ROLE")]
+    initial_role: Option<Kind>,
     /// Shell command that creates the first server's data directory, `$PGDATA`, instead of initdb.
     #[arg(long, env = "PGRAFT_INIT_COMMAND")]
     init_command: Option<String>,
@@ -114,11 +119,18 @@ impl Arguments {
             advertised_gate_address: advertised.to_string(),
             certificates: node.certificates.for_nodes().map_err(invalid)?,
             failover_after_ms: failover_after_ms(given.failover_after.or(file.failover_after))?,
+            joins_as_copy: given.initial_role.or(file.initial_role) == Some(Kind::Copy),
             init_command: text(|it| &it.init_command),
             copy_command: text(|it| &it.copy_command),
             on_role_change: text(|it| &it.on_role_change),
             installation: pgraft_node::failover::installation(),
         };
+        if options.joins_as_copy && options.first_members.first() == Some(&options.name) {
+            return Err(Error::Other(format!(
+                "initial_role is copy, but {} is the founder; put a voter first in initial_cluster",
+                options.name
+            )));
+        }
         let http_address = address("http_address", |it| &it.http_address)?;
         Ok(All { node, options, http_address })
     }
@@ -233,6 +245,14 @@ mod tests {
         let All { options, http_address, .. } = read(file, &flags).unwrap();
         assert_eq!((options.failover_after_ms, options.bindir, http_address), (3000, None, None));
         assert_eq!(options.postgres_options, ["-c", "a=b c"]);
+    }
+
+    #[test]
+    fn only_the_founder_cannot_begin_as_a_copy() {
+        let file = "pgdata = 'pg'\ninitial_role = 'copy'";
+        assert!(read(file, &[]).unwrap().options.joins_as_copy);
+        assert!(!read(file, &["--initial-role=voter"]).unwrap().options.joins_as_copy);
+        assert!(read(file, &["--name=a"]).err().unwrap().contains("a is the founder"));
     }
 
     #[test]
