@@ -350,6 +350,11 @@ fn of_failover(own: &Overview) -> Vec<Metric> {
             "Voters besides the primary that must have a commit",
             own.standbys_needed as u64,
         ),
+        gauge(
+            "pgraft_failover_archive_delay_seconds",
+            "Time for which the oldest file of WAL has waited for the archiver",
+            server.archive_delay_seconds,
+        ),
     ];
     let help = "WAL of the primary that this server has not replayed";
     all.extend(server.lag_bytes.map(|lag| gauge("pgraft_failover_lag_bytes", help, lag)));

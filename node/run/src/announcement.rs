@@ -11,13 +11,13 @@ use crate::server::{Server, State};
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// The role that must be announced next. A primary that has closed or ended is a standby.
+/// The role that must be announced next. A primary that has closed or ended is a standby. So is
+/// a server that starts: it may have been killed as the primary, and still have its address.
 fn next(server: &Server, state: &State) -> Option<Role> {
     let is_primary =
         state.activity == Some(Role::Abandoned) || (state.leads() && server.fence.is_open());
-    let is_standby = state.present.has_followed || state.announced.is_some();
     let role = if is_primary { Role::Primary } else { Role::Standby };
-    Some(role).filter(|role| (is_primary || is_standby) && Some(*role) != state.announced)
+    Some(role).filter(|role| Some(*role) != state.announced)
 }
 
 pub(crate) async fn announce(server: Rc<Server>) {

@@ -31,6 +31,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>) {
     repeat(tasks, server, SECOND, "probe of PostgreSQL", probe_postgres);
     repeat(tasks, server, SECOND * 2, "removal of a server", forget_removed);
     repeat(tasks, server, SECOND * 5, "the gate keeps its certificates", reload_certificates);
+    repeat(tasks, server, SECOND * 5, "delay of the archive", measure_archive_delay);
     let mut inserted = Position::default();
     let watch = async move |server: &Server| watch_replay(server, &mut inserted).await;
     repeat(tasks, server, SECOND, "note of the position", watch);
@@ -123,6 +124,20 @@ async fn reload_certificates(server: &Server) -> Result<()> {
     };
     let reloaded = files::aside(move || tls.reload()).await;
     reloaded.map(drop).map_err(|error| Trouble::Passing(error.to_string()))
+}
+
+/// PostgreSQL marks each file that waits for the archiver. The folder is absent during a copy.
+async fn measure_archive_delay(server: &Server) -> Result<()> {
+    let folder = server.options.pgdata.join("pg_wal/archive_status");
+    let longest = move || {
+        let names = files::names(&folder).unwrap_or_default().into_iter();
+        let marks = names.filter(|name| name.ends_with(".ready"));
+        let age = |name: String| folder.join(name).metadata().ok()?.modified().ok()?.elapsed().ok();
+        marks.filter_map(age).max().unwrap_or_default()
+    };
+    let delay = files::aside(longest).await;
+    server.change_quietly(|state| state.archive_delay = delay);
+    Ok(())
 }
 
 async fn probe_disk(server: &Server) -> Result<()> {

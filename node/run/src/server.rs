@@ -93,6 +93,8 @@ pub(crate) struct State {
     pub(crate) fetched: u64,
     /// The end of the primary's WAL in its last pulse, and the time of that pulse.
     pub(crate) last_pulse: Option<(Position, u64)>,
+    /// How long the oldest file of WAL has waited for the archiver.
+    pub(crate) archive_delay: Duration,
     /// Whether this process has created the data directory.
     pub(crate) has_created: bool,
     /// The role for which `--on-role-change` has last been started, and whether it still runs.

@@ -91,7 +91,7 @@ pub(super) fn commands(cluster: &mut Cluster<'_>) -> Result<(), String> {
         let from = pgraft_servers::network::host(1);
         format!("--copy-command=pg_basebackup -h {from} -U postgres -c fast -X {wal} -D $PGDATA")
     };
-    let announce = "--on-role-change=sleep 1; echo $PGRAFT_NAME $PGRAFT_ROLE >> $PGDATA/../roles";
+    let announce = "--on-role-change=sleep 1; echo $PGRAFT_NAME $PGRAFT_ROLE >> ${PGDATA%/*}/roles";
     cluster.member(1).flags = vec![announce.to_owned()];
     cluster.member(2).flags = vec![announce.to_owned(), copy("stream")];
     // This backup cannot start, so the next attempt must do without the command.

@@ -80,11 +80,13 @@ fn the_page_describes_all_metrics_and_no_others() {
 
 #[test]
 fn the_dashboard_and_the_alerts_use_metrics_that_exist() {
-    let dashboard = serde_json::from_str(&document("monitoring/grafana.json")).unwrap();
-    let mut queries = Vec::new();
-    values(&dashboard, "expr", &mut queries);
-    assert!(queries.len() > 10, "{queries:?}");
-    assert_eq!(unknown_metrics(&queries.join("\n")), Vec::<String>::new());
+    for file in ["monitoring/grafana.json", "monitoring/grafana-failover.json"] {
+        let dashboard = serde_json::from_str(&document(file)).unwrap();
+        let mut queries = Vec::new();
+        values(&dashboard, "expr", &mut queries);
+        assert!(queries.len() > 10, "{queries:?}");
+        assert_eq!(unknown_metrics(&queries.join("\n")), Vec::<String>::new());
+    }
     let alerts = document("monitoring/alerts.yaml");
     assert_eq!(unknown_metrics(&alerts), Vec::<String>::new());
     let count = |text: &str| alerts.matches(text).count();

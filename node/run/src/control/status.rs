@@ -64,6 +64,7 @@ pub(crate) fn own(server: &Server) -> Status {
         lag_bytes: if state.leads() { Some(0) } else { flushed.and(primary_end(&state)).map(lag) },
         blank: notes.contents == Contents::Blank,
         fit: notes.contents == Contents::Complete && role != Role::Abandoned,
+        archive_delay_seconds: state.archive_delay.as_secs(),
         note: why.to_owned(),
         ..Status::default()
     }

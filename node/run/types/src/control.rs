@@ -132,6 +132,8 @@ pub struct Server {
     pub blank: bool,
     /// Whether it can be appointed.
     pub fit: bool,
+    /// How long its oldest file of WAL has waited for the archiver. 0 if none waits.
+    pub archive_delay_seconds: u64,
     /// Why it is not fit or not open, or the progress of a copy. May be empty.
     pub note: String,
 }

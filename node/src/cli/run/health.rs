@@ -11,12 +11,33 @@ const READY_LAG_BYTES: u64 = 1 << 20;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Check {
     Primary,
-    /// A standby with at most this lag.
-    Replica(Option<u64>),
-    /// The primary, or a standby with at most this lag.
-    Readable(Option<u64>),
+    Replica(Standbys),
+    /// The primary, or one of these standbys.
+    Readable(Standbys),
     Running,
     Alive,
+    /// The leader of a standby cluster. pgraft has no such clusters.
+    StandbyLeader,
+}
+
+/// The standbys that a check accepts.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Standbys {
+    lag_max: Option<u64>,
+    /// Only voters, or only copies.
+    voter: Option<bool>,
+}
+
+impl Standbys {
+    /// A standby goes on serving reads while it waits for the next primary. One that is not fit
+    /// has not caught up since it was created, restored or rewound, so its data can have any age.
+    fn include(self, server: &Server) -> bool {
+        let is_near = |max| server.lag_bytes.is_some_and(|lag| lag <= max);
+        matches!(server.role, Role::Standby | Role::Waiting)
+            && (server.open && server.fit)
+            && self.lag_max.is_none_or(is_near)
+            && self.voter.is_none_or(|voter| voter == server.voter)
+    }
 }
 
 impl Check {
@@ -25,11 +46,21 @@ impl Check {
     /// # Errors
     /// If a parameter is invalid, or selects servers by something that pgraft does not know.
     pub(super) fn parse(path: &str, query: &str) -> Result<Option<Check>, String> {
+        let standbys = |voter| lag_max(query).map(|lag_max| Standbys { lag_max, voter });
         Ok(Some(match path.trim_end_matches('/') {
             "" | "/primary" | "/master" | "/leader" | "/read-write" => Check::Primary,
-            "/replica" => Check::Replica(lag_max(query)?),
-            "/read-only" => Check::Readable(lag_max(query)?),
-            "/readiness" => Check::Readable(lag_max(query)?.or(Some(READY_LAG_BYTES))),
+            "/replica" | "/replicas" => Check::Replica(standbys(None)?),
+            "/quorum" | "/sync" | "/synchronous" => Check::Replica(standbys(Some(true))?),
+            "/async" | "/asynchronous" => Check::Replica(standbys(Some(false))?),
+            "/read-only" => Check::Readable(standbys(None)?),
+            "/read-only-quorum" | "/read-only-sync" | "/read-only-synchronous" => {
+                Check::Readable(standbys(Some(true))?)
+            }
+            "/readiness" => {
+                let lag_max = lag_max(query)?.or(Some(READY_LAG_BYTES));
+                Check::Readable(Standbys { lag_max, voter: None })
+            }
+            "/standby-leader" | "/standby_leader" => Check::StandbyLeader,
             "/health" => Check::Running,
             "/liveness" => Check::Alive,
             _ => return Ok(None),
@@ -39,15 +70,11 @@ impl Check {
     pub(super) fn passes(self, server: &Server) -> bool {
         match self {
             Check::Primary => server.open && matches!(server.role, Role::Primary | Role::Abandoned),
-            Check::Replica(max) => {
-                let is_near = max.is_none_or(|max| server.lag_bytes.is_some_and(|lag| lag <= max));
-                server.open && server.role == Role::Standby && is_near
-            }
-            Check::Readable(max) => {
-                Check::Primary.passes(server) || Check::Replica(max).passes(server)
-            }
+            Check::Replica(standbys) => standbys.include(server),
+            Check::Readable(standbys) => Check::Primary.passes(server) || standbys.include(server),
             Check::Running => server.running,
             Check::Alive => true,
+            Check::StandbyLeader => false,
         }
     }
 }
@@ -72,9 +99,9 @@ fn lag_max(query: &str) -> Result<Option<u64>, String> {
 mod tests {
     use super::*;
 
-    /// The paths at which a running server passes.
+    /// The paths at which a fit server passes.
     fn passed(role: Role, open: bool, lag_bytes: Option<u64>) -> String {
-        let server = Server { role, open, lag_bytes, running: true, ..Server::default() };
+        let server = Server { role, open, lag_bytes, fit: true, ..Server::default() };
         let paths = ["/primary", "/replica", "/replica?lag=1+kB", "/read-only", "/readiness"];
         let passes = |path: &&str| {
             let (path, query) = path.split_once('?').unwrap_or((path, ""));
@@ -93,9 +120,24 @@ mod tests {
         assert_eq!(standby(Some(1025)), "/replica /read-only /readiness");
         assert_eq!(standby(Some(READY_LAG_BYTES + 1)), "/replica /read-only");
         assert_eq!(standby(None), "/replica /read-only");
+        assert_eq!(passed(Role::Waiting, true, None), "/replica /read-only");
         for role in [Role::Primary, Role::Standby, Role::Abandoned, Role::Promoting] {
             assert_eq!(passed(role, false, Some(0)), "", "{role:?}");
         }
+    }
+
+    #[test]
+    fn standbys_are_selected_by_their_vote_and_only_if_they_are_fit() {
+        let passed = |role, voter, fit| {
+            let server = Server { role, voter, fit, open: true, ..Server::default() };
+            let paths = ["/replica", "/sync", "/async", "/read-only-sync", "/standby-leader"];
+            let passes = |path: &&str| Check::parse(path, "").unwrap().unwrap().passes(&server);
+            paths.into_iter().filter(passes).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(passed(Role::Primary, true, true), "/read-only-sync");
+        assert_eq!(passed(Role::Standby, true, true), "/replica /sync /read-only-sync");
+        assert_eq!(passed(Role::Standby, false, true), "/replica /async");
+        assert_eq!([true, false].map(|voter| passed(Role::Standby, voter, false)), ["", ""]);
     }
 
     #[test]

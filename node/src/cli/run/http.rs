@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use pgraft_monitor::{METRICS_CONTENT_TYPE, failover, failover_metrics};
 use pgraft_run_types::control;
 use serde_json::json;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -57,14 +58,28 @@ async fn accept(listener: TcpListener, data_dir: Arc<Path>) {
     }
 }
 
-async fn converse(stream: TcpStream, data_dir: &Path) -> hyper::Result<()> {
+/// For `option httpchk OPTIONS/master`, without a space, HAProxy sends `OPTIONS OPTIONS/master`.
+/// Patroni accepts this, so many configurations have it.
+fn corrected(request_line: Vec<u8>) -> Vec<u8> {
+    let starts = ["OPTIONS OPTIONS/", "OPTIONS GET/", "OPTIONS HEAD/"];
+    match starts.iter().find_map(|start| request_line.strip_prefix(start.as_bytes())) {
+        Some(rest) => [b"OPTIONS /".as_slice(), rest].concat(),
+        None => request_line,
+    }
+}
+
+async fn converse(stream: TcpStream, data_dir: &Path) -> io::Result<()> {
+    let (reader, writer) = stream.into_split();
+    let (mut reader, mut line) = (BufReader::new(reader), Vec::new());
+    (&mut reader).take(REQUEST_BYTES_MAX as u64).read_until(b'\n', &mut line).await?;
+    let stream = tokio::io::join(io::Cursor::new(corrected(line)).chain(reader), writer);
     let service = service_fn(|request: Request<_>| async move {
         let (head, _) = request.into_parts();
         Ok::<_, Infallible>(answer(&head.method, &head.uri, data_dir).await)
     });
     let mut builder = http1::Builder::new();
     builder.keep_alive(false).half_close(true).max_buf_size(REQUEST_BYTES_MAX);
-    builder.serve_connection(TokioIo::new(stream), service).await
+    builder.serve_connection(TokioIo::new(stream), service).await.map_err(io::Error::other)
 }
 
 async fn answer(method: &Method, uri: &Uri, data_dir: &Path) -> Response<String> {
@@ -81,8 +96,8 @@ async fn get(uri: &Uri, data_dir: &Path) -> Response<String> {
     const UNAVAILABLE: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
     let check = match Check::parse(uri.path(), uri.query().unwrap_or_default()) {
         Ok(None) if uri.path() != "/metrics" => {
-            let paths = "the paths are /primary, /replica, /read-only, /health, /liveness, \
-                         /readiness and /metrics";
+            let paths = "the paths are /primary, /replica, /sync, /async, /read-only, \
+                         /read-only-sync, /health, /liveness, /readiness and /metrics";
             return error(StatusCode::NOT_FOUND, paths);
         }
         Ok(check) => check,
@@ -139,7 +154,8 @@ mod tests {
     /// Answers as an open standby.
     fn answer_as_standby(socket: &UnixListener) {
         let (role, lag_bytes) = (Role::Standby, Some(2048));
-        let own = Server { name: "b".to_owned(), role, open: true, lag_bytes, ..Server::default() };
+        let (name, open, fit) = ("b".to_owned(), true, true);
+        let own = Server { name, role, open, fit, lag_bytes, ..Server::default() };
         let overview = Overview { epoch: 3, servers: vec![own], ..Overview::default() };
         let response = json!(control::Response::Servers(overview));
         for mut stream in socket.incoming().map(Result::unwrap) {
@@ -171,7 +187,7 @@ mod tests {
             ("/replica?lag=1kB", 503, r#""lag_bytes":2048"#),
             ("/replica?lag=much", 503, "is not a size"),
             ("/", 503, r#""name":"b""#),
-            ("/sync", 404, "/primary, /replica"),
+            ("/cluster", 404, "/primary, /replica"),
             ("/metrics", 200, "\npgraft_failover_epoch 3\n"),
         ] {
             let (found, body) = send(address, &format!("GET {path} HTTP/1.1\r\nHost: b"));
@@ -181,6 +197,8 @@ mod tests {
                 assert_eq!(answer, (status, String::new()), "{method} {path}");
             }
         }
+        assert_eq!(send(address, "OPTIONS OPTIONS/replica HTTP/1.0").0, 200);
+        assert_eq!(send(address, "OPTIONS GET/master HTTP/1.0").0, 503);
         assert_eq!(send(address, "POST /switchover HTTP/1.0").0, 405);
         assert_eq!(send(address, "no request at all").0, 400);
     }

@@ -68,8 +68,8 @@ struct ServerSettings {
     /// Shell command that fills the empty `$PGDATA` of a standby, instead of `pg_basebackup`.
     #[arg(long, env = "PGRAFT_COPY_COMMAND")]
     copy_command: Option<String>,
-    /// Shell command that runs when this server has a new role. `$PGRAFT_ROLE` is primary or
-    /// standby. Nothing waits for the command, and it is killed after 30 seconds.
+    /// Shell command that runs at the start and when this server has a new role. `$PGRAFT_ROLE` is
+    /// primary or standby. Nothing waits for the command, and it is killed after 30 seconds.
     #[arg(long, env = "PGRAFT_ON_ROLE_CHANGE")]
     on_role_change: Option<String>,
     /// Only the file has this field.
