@@ -2,8 +2,10 @@
 //!
 //! * `status`: what the servers do, and why there is no primary
 //! * `operator`: the commands that change something
+//! * `release`: the command that gives the data directory back
 
 mod operator;
+mod release;
 pub(crate) mod status;
 
 use std::rc::Rc;
@@ -43,5 +45,6 @@ async fn respond(server: &Rc<Server>, request: Request) -> Result<Response> {
         Request::Prefer(name) => operator::prefer(server, name).await,
         Request::Force { name, lose_commits } => operator::force(server, &name, lose_commits).await,
         Request::Abandon => operator::abandon(server).await,
+        Request::Release => release::release(server).await,
     }
 }

@@ -5,9 +5,11 @@
 //! * `refill`: creates, copies and rewinds the data directory
 //! * `switchover`: stops a primary so that a chosen standby takes over
 //! * `abandoned`: a server that has left the cluster
+//! * `released`: a server whose data directory was given back to the operator
 
 pub(crate) mod abandoned;
 mod refill;
+pub(crate) mod released;
 pub(crate) mod start;
 pub(crate) mod switchover;
 
@@ -92,6 +94,7 @@ async fn stop(server: &Server, how: Stop) {
 }
 
 async fn one_run(server: &Server) -> Result<()> {
+    released::hold(server).await?;
     directory::finish(&server.options.pgdata)?;
     if abandoned::is_abandoned(server) {
         return abandoned::serve(server).await;

@@ -18,6 +18,7 @@ use pgraft_supervisor::{
 use pgraft_tls::Tls;
 use tokio::sync::watch;
 
+use crate::life::released;
 use crate::node::Node;
 use crate::notes::{Condition, Notebook, Notes};
 use crate::options::Options;
@@ -101,6 +102,7 @@ pub(crate) struct State {
     pub(crate) announced: Option<Role>,
     pub(crate) is_announcing: bool,
     pub(crate) attempts: Attempts,
+    pub(crate) release: Option<released::Pending>,
     pub(crate) is_ending: bool,
     pub(crate) present: Present,
 }

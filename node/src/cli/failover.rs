@@ -64,6 +64,11 @@ pub(super) enum Command {
     ///
     /// Use it only if the majority of the nodes will never return.
     Abandon,
+    /// Stop this PostgreSQL server, and give its data directory back. This cannot be undone.
+    ///
+    /// Use it on the primary first, to upgrade PostgreSQL or to run it with another program. No
+    /// server takes over, and no commit is lost. The node continues to run.
+    Release,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Deserialize)]
@@ -88,6 +93,7 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
             (Request::Force { name, lose_commits }, PROMOTION_TIME)
         }
         Command::Abandon => (Request::Abandon, PROMOTION_TIME),
+        Command::Release => (Request::Release, PROMOTION_TIME),
     };
     let time = time.max(Duration::from_millis(connection.timeout.into()));
     match ask(&connection.socket, &request, time).map_err(Error::Other)? {

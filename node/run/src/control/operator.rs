@@ -8,8 +8,8 @@ use pgraft_run_types::control::{Response, Role, Server as Status, lsn_text};
 use tokio::time::{sleep, timeout};
 
 use super::status;
-use crate::life::abandoned;
 use crate::life::switchover::HAND_OVER_MAX;
+use crate::life::{abandoned, released};
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
 use crate::notes::Condition;
@@ -21,11 +21,11 @@ use crate::trouble::{Result, Trouble, passing};
 const RESULT_LIMIT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);
 
-fn done(message: impl Into<String>, name: Option<&str>) -> Result<Response> {
+pub(super) fn done(message: impl Into<String>, name: Option<&str>) -> Result<Response> {
     Ok(Response::Done { message: message.into(), name: name.map(str::to_owned) })
 }
 
-async fn current(server: &Server) -> Result<Cluster> {
+pub(super) async fn current(server: &Server) -> Result<Cluster> {
     let read = read_linearizably(server, REQUEST_LIMIT).await;
     read.or_else(|trouble| passing(format!("this needs a majority of the nodes: {trouble}")))?;
     let cluster = server.state().cluster.clone();
@@ -41,7 +41,7 @@ fn id_of(cluster: &Cluster, name: &str) -> Result<ServerId> {
 }
 
 /// Returns when this server sees the effect.
-async fn send(server: &Server, command: &Command) -> Result<()> {
+pub(super) async fn send(server: &Server, command: &Command) -> Result<()> {
     let index = server.node.command(command).await?;
     server.within(RESULT_LIMIT, |state| state.index >= index).await;
     Ok(())
@@ -177,6 +177,9 @@ fn loss(name: &str, own: Position, furthest: Position) -> String {
 
 pub(super) async fn abandon(server: &Rc<Server>) -> Result<Response> {
     let name = &server.options.name;
+    if released::is_released(server) {
+        return passing(format!("{name} is released; start its PostgreSQL yourself"));
+    }
     if !abandoned::is_abandoned(server) {
         let overview = status::all(server).await;
         let is_alone = overview.servers.iter().all(|it| it.name == *name || !it.open);

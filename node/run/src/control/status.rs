@@ -63,7 +63,8 @@ pub(crate) fn own(server: &Server) -> Status {
         position: flushed.map(|it| it.lsn),
         lag_bytes: if state.leads() { Some(0) } else { flushed.and(primary_end(&state)).map(lag) },
         blank: notes.contents == Contents::Blank,
-        fit: notes.contents == Contents::Complete && role != Role::Abandoned,
+        fit: notes.contents == Contents::Complete
+            && !matches!(role, Role::Abandoned | Role::Released),
         archive_delay_seconds: state.archive_delay.as_secs(),
         note: why.to_owned(),
         ..Status::default()
@@ -140,6 +141,7 @@ fn problem(state: &State, servers: &[Status]) -> Option<String> {
     let (name, needed) = (state.name_of(cluster.primary), cluster.rule.standbys);
     let role = servers.iter().find(|it| it.id == cluster.primary).map(|it| it.role);
     Some(match role {
+        Some(Role::Released) => format!("{name} is released; found a new cluster to continue"),
         Some(Role::Promoting) => format!("{name} is being promoted"),
         Some(Role::Primary) => format!("{name} is closed until {needed} of its standbys answer"),
         _ if cluster.paused && cluster.left(cluster.primary).is_none() => {

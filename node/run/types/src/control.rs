@@ -65,6 +65,8 @@ pub enum Request {
     },
     /// Makes this server an ordinary one, outside of the cluster.
     Abandon,
+    /// Stops PostgreSQL for good, and leaves an ordinary data directory with all commits.
+    Release,
 }
 
 /// The answer to a [`Request`].
@@ -158,6 +160,8 @@ pub enum Role {
     Stopping,
     /// It runs as an ordinary server.
     Abandoned,
+    /// Its data directory was given back to the operator, and only its node runs.
+    Released,
     /// It does not answer, or has a role that this version does not know.
     #[default]
     #[serde(other)]
@@ -176,6 +180,7 @@ impl Role {
             Role::Rewinding => "rewinding",
             Role::Stopping => "stopping",
             Role::Abandoned => "abandoned",
+            Role::Released => "released",
             Role::Unknown => "unknown",
         }
     }
