@@ -13,13 +13,14 @@ use pgraft_run_types::fence::now_ns;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::gate::segments;
 use crate::life::start;
 use crate::notes::{Condition, Notes};
 use crate::postgres::timelines::PAGE_HEADERS;
 use crate::postgres::wire;
 use crate::server::{Server, State};
 use crate::trouble::{At, Repeated, Result, Trouble};
-use crate::{files, sql};
+use crate::{archive, files, sql};
 
 const TICK: Duration = Duration::from_millis(50);
 const SECOND: Duration = Duration::from_secs(1);
@@ -32,6 +33,11 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>) {
     repeat(tasks, server, SECOND * 2, "removal of a server", forget_removed);
     repeat(tasks, server, SECOND * 5, "the gate keeps its certificates", reload_certificates);
     repeat(tasks, server, SECOND * 5, "delay of the archive", measure_archive_delay);
+    repeat(tasks, server, SECOND, "inherited files of the archive", archive::watch);
+    repeat(tasks, server, SECOND, "WAL for the primary's archive", offer_wal);
+    let mut kept = None;
+    let keep = async move |server: &Server| archive::keep_wal(server, &mut kept).await;
+    repeat(tasks, server, SECOND, "the slot for the archive", keep);
     let mut inserted = Position::default();
     let watch = async move |server: &Server| watch_replay(server, &mut inserted).await;
     repeat(tasks, server, SECOND, "note of the position", watch);
@@ -126,8 +132,25 @@ async fn reload_certificates(server: &Server) -> Result<()> {
     reloaded.map(drop).map_err(|error| Trouble::Passing(error.to_string()))
 }
 
-/// PostgreSQL marks each file that waits for the archiver. The folder is absent during a copy.
+async fn offer_wal(server: &Server) -> Result<()> {
+    let primary = {
+        let State { present, cluster, .. } = &*server.state();
+        // Before a run has begun, this server does not know its WAL.
+        let can_answer = present.is_asked_for_wal && present.supervisor.is_some();
+        cluster.as_ref().filter(|_| can_answer).map(|cluster| cluster.primary)
+    };
+    match primary.filter(|primary| Some(*primary) != server.state().id) {
+        Some(primary) => segments::offer(server, primary).await,
+        None => Ok(()),
+    }
+}
+
+/// PostgreSQL marks each file that waits for the archiver. A standby can have old marks.
 async fn measure_archive_delay(server: &Server) -> Result<()> {
+    if !server.state().leads() {
+        server.change_quietly(|state| state.archive_delay = Duration::ZERO);
+        return Ok(());
+    }
     let folder = server.options.pgdata.join("pg_wal/archive_status");
     let longest = move || {
         let names = files::names(&folder).unwrap_or_default().into_iter();
@@ -207,8 +230,9 @@ async fn watch_replay(server: &Server, inserted: &mut Position) -> Result<()> {
     if server.state().present.supervisor.is_none() {
         return Ok(());
     }
-    let notebook = Arc::clone(&server.notebook);
+    let (notebook, archived) = (Arc::clone(&server.notebook), server.state().archived);
     let note = move |notes: &mut Notes| {
+        notes.archived = archived;
         if (notes.starts, notes.condition) == (starts, Condition::Usable) {
             notes.reached = notes.reached.max(reached);
         }

@@ -11,11 +11,13 @@
 //! * `timelines`: whether a standby can ever follow this primary
 //! * `lead`: the side of the primary
 //! * `counter`: tells PostgreSQL which commits it may acknowledge
+//! * `segments`: brings the primary the WAL that it must archive
 
 mod counter;
 mod follow;
 mod lead;
 pub(crate) mod protocol;
+pub(crate) mod segments;
 mod timelines;
 
 use std::rc::Rc;
@@ -26,6 +28,7 @@ use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
 use crate::server::Server;
+use crate::sql;
 use crate::trouble::Result;
 
 /// The folder of the Unix sockets at which PostgreSQL's programs reach the primary.
@@ -58,7 +61,8 @@ pub(crate) fn connection_string(server: &Server, port: u16) -> String {
     let folder = server.sockets.join(FOLDER);
     // The primary's gate chooses the role. The options replace those of the environment.
     let fixed = "user=pgraft sslmode=disable gssencmode=disable target_session_attrs=any";
-    format!("host={} port={port} {fixed}", folder.display())
+    let database = sql::database().replace('\\', "\\\\").replace('\'', "\\'");
+    format!("host={} port={port} dbname='{database}' {fixed}", folder.display())
 }
 
 /// What happens to a piece of a stream.

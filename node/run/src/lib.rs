@@ -12,6 +12,7 @@
 //! | `machine`, `node` | read and change the state machine `failover`, through the node's socket |
 //! | `duties` | what is done again and again: time, probes, notes, registration |
 //! | `announcement` | the operator's command for a change of the role |
+//! | `archive` | keeps the WAL archive complete across failovers |
 //! | `control` | the status, and the commands of operators |
 //! | `postgres` | PostgreSQL's programs, files and protocol |
 //! | `sql` | logging in to PostgreSQL, and its replication slots |
@@ -21,6 +22,7 @@
 #![warn(missing_docs)]
 
 mod announcement;
+mod archive;
 mod control;
 mod directory;
 mod duties;

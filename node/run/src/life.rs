@@ -28,7 +28,7 @@ use crate::postgres::process::Stop;
 use crate::postgres::timelines::Timelines;
 use crate::server::{Server, State};
 use crate::trouble::{Result, Trouble, passing};
-use crate::{directory, files, sql};
+use crate::{archive, directory, files, sql};
 
 /// The pause after failed runs grows up to this. A run that has lasted longer starts without one.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -136,7 +136,10 @@ async fn idle(server: &Server) -> Result<bool> {
         () = switchover::when_asked(server) => switchover::hand_over(server).await,
         primary = server.until(lacks_wal) => {
             tracing::warn!("the primary has removed WAL that this server still needs");
-            refill::copy(server, primary).await.map(|()| false)
+            if !start::try_archive(server).await? {
+                refill::copy(server, primary).await?;
+            }
+            Ok(false)
         }
     }
 }
@@ -188,7 +191,7 @@ async fn read_wal(server: &Server, id: ServerId) -> Result<Wal> {
         if needs_restart {
             // Nothing has reached the data directory since the gate closed, so the run goes on.
             process.stop(Stop::Immediate).await;
-            start::postgres(server, id).await?;
+            start::postgres(server, id, false).await?;
         } else if is_at_end && report.in_recovery {
             let end = Position { timeline: report.timeline, lsn: report.replayed };
             let wal = timelines.wal(end);
@@ -219,6 +222,7 @@ async fn promote(server: &Server, timeline: u32) -> Result<Wal> {
     if timelines.newest()? >= timeline {
         return passing(format!("pg_wal has files of timeline {timeline} or a later one"));
     }
+    archive::inherit(server, timeline)?;
     files::write(&pgdata.join("promote"), "")?;
     process.signal(Signal::USR1);
     let promoted = async {

@@ -34,6 +34,9 @@ pub(crate) struct Notes {
     /// A replay of the data directory reaches at least this position.
     pub(crate) reached: Position,
     pub(crate) condition: Condition,
+    /// How far the WAL archive is complete.
+    #[serde(default)]
+    pub(crate) archived: Option<Position>,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -73,6 +76,7 @@ impl Notebook {
                 contents: Contents::Blank,
                 reached: Position::default(),
                 condition: Condition::Usable,
+                archived: None,
             },
             bytes => match serde_json::from_slice::<Notes>(&bytes.at(&path)?) {
                 Ok(notes) if notes.version == VERSION => notes,
@@ -169,7 +173,9 @@ mod tests {
         let reached = Position { timeline: u32::MAX, lsn: u64::MAX };
         let (identity, starts, system) = (u64::MAX, u64::MAX, u64::MAX);
         let (contents, condition) = (Contents::Rewound(reached), Condition::Promoted);
-        let largest = Notes { version: 1, identity, starts, system, contents, reached, condition };
+        let (version, archived) = (1, Some(reached));
+        let largest =
+            Notes { version, identity, starts, system, contents, reached, condition, archived };
         book.change(|notes| *notes = largest).unwrap();
         assert_eq!(fs::read(&book.path).unwrap().len(), FILE_BYTES);
         assert_eq!(Notebook::read(folder.path()).unwrap().notes(), largest);

@@ -4,8 +4,10 @@
 //! * `settings`: the command line of the server
 //! * `process`: the running server
 //! * `timelines`: history files, and the files of unused timelines
+//! * `logical`: logical replication slots that follow the primary
 //! * `wire`: the messages of connections
 
+pub(crate) mod logical;
 pub(crate) mod process;
 pub(crate) mod programs;
 pub(crate) mod settings;

@@ -18,12 +18,14 @@ use pgraft_supervisor::{
 use pgraft_tls::Tls;
 use tokio::sync::watch;
 
+use crate::archive::Backlog;
 use crate::life::released;
 use crate::node::Node;
 use crate::notes::{Condition, Notebook, Notes};
 use crate::options::Options;
 use crate::postgres::process::Process;
 use crate::postgres::programs::Programs;
+use crate::postgres::settings::Configured;
 use crate::trouble::{Result, Trouble};
 
 pub(crate) const NS_PER_MS: u64 = 1_000_000;
@@ -56,6 +58,8 @@ pub(crate) struct Server {
     pub(crate) confirmed: watch::Sender<(u64, u64)>,
     /// Held while slots are created or dropped.
     pub(crate) slots: tokio::sync::Mutex<()>,
+    /// Held while a standby sends files for the archive.
+    pub(crate) incoming: tokio::sync::Mutex<()>,
     pub(crate) notebook: Arc<Mutex<Notebook>>,
     /// A copy that never waits for the disk.
     notes: Cell<Notes>,
@@ -82,6 +86,11 @@ pub(crate) struct State {
     pub(crate) index: u64,
     pub(crate) tls: Option<Tls>,
     pub(crate) process: Option<Rc<Process>>,
+    /// The operator's settings at its last start in the cluster, and the size of its WAL segments.
+    pub(crate) configured: Option<Configured>,
+    pub(crate) segment_bytes: u64,
+    /// The archive has the history files up to this timeline, and the WAL before this place.
+    pub(crate) archived: Option<Position>,
     /// The database role with which logging in has worked.
     pub(crate) user: Option<String>,
     /// The PostgreSQL server whose WAL receiver waits at the gate.
@@ -114,6 +123,17 @@ pub(crate) struct Attempts {
     /// Whether the last attempt to copy has used `--copy-command`.
     pub(crate) has_used_command: bool,
     pub(crate) has_copied: bool,
+    pub(crate) restore: Restore,
+}
+
+/// Whether PostgreSQL fetches WAL with `restore_command`, which leads around the gate. So this is
+/// allowed only before a run begins.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Restore {
+    #[default]
+    Untried,
+    AtNextStart,
+    Tried,
 }
 
 /// What is forgotten when a run of PostgreSQL ends.
@@ -146,6 +166,9 @@ pub(crate) struct Present {
     /// On the primary: when its disk and its PostgreSQL have last answered.
     pub(crate) healthy_ns: [u64; 2],
     pub(crate) followers: BTreeMap<ServerId, Follower>,
+    pub(crate) backlog: Backlog,
+    /// On a standby: whether the primary lacks files for the archive, which it may have.
+    pub(crate) is_asked_for_wal: bool,
 }
 
 /// What the primary knows about a standby.
@@ -198,9 +221,10 @@ impl Server {
             counter_name: format!("pgraft_{:016x}", crate::random()),
             confirmed: watch::Sender::default(),
             slots: tokio::sync::Mutex::default(),
+            incoming: tokio::sync::Mutex::default(),
             notes: Cell::new(notebook.notes()),
+            state: RefCell::new(State { archived: notebook.notes().archived, ..State::default() }),
             notebook: Arc::new(Mutex::new(notebook)),
-            state: RefCell::default(),
             changed: watch::Sender::default(),
         }
     }

@@ -7,10 +7,10 @@ use pgraft_run_types::fence::now_ns;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::files;
 use crate::postgres::wire::{self, Parameters};
 use crate::server::Server;
 use crate::trouble::{Result, passing};
+use crate::{archive, files};
 
 const SLOT_PREFIX: &str = "pgraft_";
 const SLOTS_ARE_NEW: Duration = Duration::from_secs(2);
@@ -33,13 +33,16 @@ fn usual_users() -> Vec<String> {
     users
 }
 
+pub(crate) fn database() -> String {
+    std::env::var("PGDATABASE").unwrap_or_else(|_| "postgres".to_owned())
+}
+
 /// Logs in as the superuser. The parameters of the server have not been read.
 pub(crate) async fn log_in(server: &Server, mut parameters: Parameters) -> Result<UnixStream> {
     let Some(process) = server.process() else {
         return passing("PostgreSQL does not run");
     };
-    let database = std::env::var("PGDATABASE").unwrap_or_else(|_| "postgres".to_owned());
-    parameters.insert("database".to_owned(), database);
+    parameters.insert("database".to_owned(), database());
     let known = server.state().user.clone().or_else(|| std::env::var("PGUSER").ok());
     let mut failures = Vec::new();
     for user in known.map_or_else(usual_users, |user| vec![user]) {
@@ -62,24 +65,30 @@ pub(crate) async fn log_in(server: &Server, mut parameters: Parameters) -> Resul
 
 /// Runs statements on a replication connection, which `max_connections` does not limit.
 pub(crate) async fn run(server: &Server, statements: &str) -> Result<()> {
+    row(server, statements).await.map(drop)
+}
+
+/// Like [`run`]. Returns the last row.
+pub(crate) async fn row(server: &Server, statements: &str) -> Result<Vec<String>> {
     run_as(server, "database", statements).await
 }
 
-async fn run_as(server: &Server, replication: &str, statements: &str) -> Result<()> {
+async fn run_as(server: &Server, replication: &str, statements: &str) -> Result<Vec<String>> {
     let options = "-c search_path=pg_catalog -c statement_timeout=0";
     let pairs =
         [("replication", replication), ("application_name", "pgraft"), ("options", options)];
     let mut stream = log_in(server, wire::parameters(&pairs)).await?;
     wire::read_result(&mut stream).await?;
-    wire::query(&mut stream, statements).await?;
+    let row = wire::query(&mut stream, statements).await?;
     wire::close(stream).await;
-    Ok(())
+    Ok(row)
 }
 
 /// The names of our slots in this server.
 pub(crate) fn slots(server: &Server) -> Result<Vec<String>> {
     let mut names = files::names(&server.options.pgdata.join("pg_replslot"))?;
-    names.retain(|it| it.strip_prefix(SLOT_PREFIX).is_some_and(|id| id.parse::<u64>().is_ok()));
+    let is_id = |text: &str| text.parse::<u64>().is_ok();
+    names.retain(|it| it == archive::SLOT || it.strip_prefix(SLOT_PREFIX).is_some_and(is_id));
     Ok(names)
 }
 
@@ -93,7 +102,7 @@ pub(crate) async fn keep_slots(server: &Server) {
         members.filter(|id| Some(**id) != state.id).map(|id| slot(*id)).collect()
     };
     let present = slots(server).unwrap_or_default();
-    let drops = present.iter().filter(|name| !wanted.contains(name));
+    let drops = present.iter().filter(|name| *name != archive::SLOT && !wanted.contains(name));
     let drops = drops.map(|name| format!("DROP_REPLICATION_SLOT {name}"));
     let creations = wanted.iter().filter(|name| !present.contains(name));
     let creations =

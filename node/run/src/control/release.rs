@@ -57,7 +57,9 @@ fn check_primary(server: &Server, cluster: &Cluster) -> Result<()> {
         return passing("it takes no commits now; see `pgraft failover status`");
     }
     let standbys = cluster.members.iter().filter(|(id, _)| **id != cluster.primary);
-    let far = standbys.filter(|(id, _)| !is_near(&state, **id)).map(|(_, it)| it.name.as_str());
+    let streams = |id| state.present.followers.get(id).is_some_and(|it| it.stream.is_some());
+    let far = standbys.filter(|(id, _)| !streams(*id) || !is_near(&state, **id));
+    let far = far.map(|(_, member)| member.name.as_str());
     match far.collect::<Vec<_>>().join(" and ").as_str() {
         "" => Ok(()),
         far => passing(format!(

@@ -12,7 +12,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::{PIECE_BYTES, RETRY};
+use crate::postgres::logical::CONFIRMED_SLOT;
 use crate::postgres::programs::parse_lsn;
+use crate::postgres::settings::Configured;
 use crate::postgres::wire::{self, Scanner};
 use crate::server::{Server, State};
 use crate::sql;
@@ -46,7 +48,14 @@ async fn report(server: &Server) -> Result<()> {
         return passing(format!("IDENTIFY_SYSTEM has answered {identity:?}"));
     };
     note_own(server, end);
-    wire::send_query(&mut stream, &format!("START_REPLICATION PHYSICAL {}", lsn_text(end))).await?;
+    let mut slot = String::new();
+    if server.state().configured.as_ref().is_some_and(Configured::moves_slots) {
+        let creation = format!("CREATE_REPLICATION_SLOT {CONFIRMED_SLOT} TEMPORARY PHYSICAL");
+        wire::query(&mut stream, &creation).await?;
+        slot = format!("SLOT {CONFIRMED_SLOT} ");
+    }
+    let start = format!("START_REPLICATION {slot}PHYSICAL {}", lsn_text(end));
+    wire::send_query(&mut stream, &start).await?;
     let (mut buffer, mut scanner) = (vec![0; PIECE_BYTES], Scanner::default());
     let (mut confirmed, mut times) = (server.confirmed.subscribe(), interval(REPEAT_EVERY));
     times.set_missed_tick_behavior(MissedTickBehavior::Delay);

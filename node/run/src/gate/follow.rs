@@ -2,24 +2,27 @@
 //! primary.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
 use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::{Gate, Input, Pulse, Wal};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::Mutex;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
 use super::protocol::{Answered, FromPrimary, Link, Purpose, dial, in_time};
 use super::{Passage, RETRY, carry, timelines};
 use crate::postgres::process::parent_of;
-use crate::postgres::wire::{self, LOGGED_IN, Progress, Receiver, Scanner};
+use crate::postgres::wire::{self, LOGGED_IN, Parameters, Progress, Receiver, Scanner};
 use crate::server::{Attempts, Server, State};
 use crate::trouble::{Repeated, Result, Trouble, passing};
 
 /// The SQLSTATE with which a WAL sender says that a segment has been removed.
 const UNDEFINED_FILE: &str = "58P01";
+const SLOT_WORKER_WAITS: Duration = Duration::from_secs(60);
 
 /// The primary and its epoch, if it is another server and both have registered.
 fn other_primary(state: &State) -> Option<(ServerId, u64)> {
@@ -54,11 +57,14 @@ async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeat
     loop {
         match in_time(limit, link.receive()).await? {
             FromPrimary::History(ends) => history = ends,
-            FromPrimary::Pulse { sent_ns, end, checkpointed } => {
+            FromPrimary::Pulse { sent_ns, end, checkpointed, archived, lacks_wal } => {
                 *failures = Repeated::default();
                 let mut wal = Wal(history.iter().copied().chain([end]).collect());
                 timelines::compare(server, &mut wal)?;
-                server.change_quietly(|state| state.last_pulse = Some((end, now_ns())));
+                server.change_quietly(|state| {
+                    (state.last_pulse, state.archived) = (Some((end, now_ns())), archived);
+                    state.present.is_asked_for_wal = lacks_wal;
+                });
                 if let Some(answer) = server.step(Input::Pulse(Pulse { epoch, wal, checkpointed }))
                 {
                     let caught_up = answer.caught_up;
@@ -87,31 +93,60 @@ async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeat
     }
 }
 
-/// PostgreSQL has one WAL receiver at a time.
+/// The WAL receiver connects here, and so does the worker that copies logical slots.
 pub(super) async fn serve_receiver(server: Rc<Server>, listener: UnixListener) {
-    let mut failures = Repeated::default();
+    // PostgreSQL has one WAL receiver at a time.
+    let receiver = Rc::new(Mutex::new(Repeated::default()));
     loop {
-        let Ok((mut receiver, _)) = listener.accept().await else {
+        let Ok((mut local, _)) = listener.accept().await else {
             sleep(RETRY).await;
             continue;
         };
-        let parent = receiver.peer_cred().ok().and_then(|peer| parent_of(peer.pid()?));
-        if wire::read_startup(&mut receiver).await.is_err() {
-            continue;
-        }
-        server.change(|state| state.receiver_of = parent);
-        let opened = tokio::select! {
-            biased;
-            _ended = receiver.read_u8() => None,
-            opened = open(&server, &mut failures) => Some(opened),
-        };
-        server.change(|state| state.receiver_of = None);
-        if let Some((link, gate)) = opened {
-            tokio::select! {
-                biased;
-                () = server.when(|state| state.present.gate != gate) => {}
-                _logged_by_the_receiver = receive_wal(&server, receiver, link, gate) => {}
+        let (server, receiver) = (Rc::clone(&server), Rc::clone(&receiver));
+        spawn_local(async move {
+            let parent = local.peer_cred().ok().and_then(|peer| parent_of(peer.pid()?));
+            match wire::read_startup(&mut local).await {
+                Ok(parameters) if parameters.contains_key("replication") => {
+                    lead_receiver(&server, local, parent, &mut *receiver.lock().await).await;
+                }
+                Ok(parameters) => lead_slot_worker(&server, local, parameters).await,
+                Err(_) => {}
             }
+        });
+    }
+}
+
+async fn lead_receiver(
+    server: &Server,
+    mut receiver: UnixStream,
+    parent: Option<u32>,
+    failures: &mut Repeated,
+) {
+    server.change(|state| state.receiver_of = parent);
+    let opened = tokio::select! {
+        biased;
+        _ended = receiver.read_u8() => None,
+        opened = open(server, failures) => Some(opened),
+    };
+    server.change(|state| state.receiver_of = None);
+    if let Some((link, gate)) = opened {
+        tokio::select! {
+            biased;
+            () = server.when(|state| state.present.gate != gate) => {}
+            _logged_by_the_receiver = receive_wal(server, receiver, link, gate) => {}
+        }
+    }
+}
+
+/// A promotion waits for this worker, so it must not wait for a primary that is gone. It logs a
+/// failure, and starts again after some seconds.
+async fn lead_slot_worker(server: &Server, worker: UnixStream, parameters: Parameters) {
+    let follows = |state: &State| matches!(state.present.gate, Gate::Follow { .. });
+    if server.within(SLOT_WORKER_WAITS, |it| follows(it) || it.activity.is_some()).await {
+        tokio::select! {
+            biased;
+            () = server.when(|state| !follows(state)) => {}
+            _logged_by_the_worker = lead_tool(server, worker, parameters) => {}
         }
     }
 }
@@ -181,21 +216,21 @@ fn note_progress(server: &Server, Progress { timeline, flushed, applied, .. }: P
 /// Tools need no open gate, because their reports do not count.
 pub(super) async fn serve_tools(server: Rc<Server>, listener: UnixListener) {
     loop {
-        let Ok((tool, _)) = listener.accept().await else {
+        let Ok((mut tool, _)) = listener.accept().await else {
             sleep(RETRY).await;
             continue;
         };
         let server = Rc::clone(&server);
         spawn_local(async move {
-            if let Err(trouble) = lead_tool(&server, tool).await {
+            let Ok(parameters) = wire::read_startup(&mut tool).await else { return };
+            if let Err(trouble) = lead_tool(&server, tool, parameters).await {
                 tracing::warn!("a tool cannot reach the primary: {trouble}");
             }
         });
     }
 }
 
-async fn lead_tool(server: &Server, mut tool: UnixStream) -> Result<()> {
-    let parameters = wire::read_startup(&mut tool).await?;
+async fn lead_tool(server: &Server, mut tool: UnixStream, parameters: Parameters) -> Result<()> {
     let primary = other_primary(&server.state());
     let Some((primary, epoch)) = primary else {
         return passing("there is none");

@@ -13,7 +13,7 @@ use tokio::task::spawn_local;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::protocol::{Answered, FromPrimary, Link, Purpose, Reply, Size, greet};
-use super::{Passage, RETRY, carry, counter};
+use super::{Passage, RETRY, carry, counter, segments};
 use crate::life::switchover;
 use crate::postgres::wire::{self, Parameters, Progress, Receiver};
 use crate::server::{NS_PER_MS, Server, State};
@@ -59,6 +59,7 @@ async fn answer(server: &Server, stream: TcpStream) -> Result<()> {
     else {
         let reply = match purpose {
             Purpose::Size => size(server).await,
+            Purpose::Archive => return segments::fetch(server, link, from).await,
             Purpose::Flush => {
                 let flushed = sql::run(server, FLUSH).await;
                 flushed.map_or_else(|why| Reply::Refused(why.to_string()), |()| Reply::Accepted)
@@ -203,7 +204,10 @@ async fn send_pulses(server: &Server, mut link: Link, to: ServerId, epoch: u64) 
             _ = times.tick() => {
                 if let Some(pulse) = pulse().filter(|_| server.state().sickness().is_none()) {
                     let (end, checkpointed) = (pulse.wal.end(), pulse.checkpointed);
-                    link.send(&FromPrimary::Pulse { sent_ns: now_ns(), end, checkpointed }).await?;
+                    let (sent_ns, archived) = (now_ns(), server.state().archived);
+                    let lacks_wal = server.state().present.backlog.lacking(to).next().is_some();
+                    let pulse = FromPrimary::Pulse { sent_ns, end, checkpointed, archived, lacks_wal };
+                    link.send(&pulse).await?;
                 }
             }
         }

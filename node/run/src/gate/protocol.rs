@@ -13,6 +13,7 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWrite
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use crate::archive::Name;
 use crate::postgres::wire::Parameters;
 use crate::server::{Server, State};
 use crate::trouble::{Result, passing, refuse};
@@ -52,6 +53,8 @@ pub(crate) enum Purpose {
     Flush,
     /// Asks for [`Reply::Status`].
     Status,
+    /// Asks for [`Reply::Lacking`], and sends these files.
+    Archive,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -63,6 +66,8 @@ pub(crate) enum Reply {
     OtherMajor(u32),
     Size(Size),
     Status(control::Server),
+    /// The files that the primary must archive, and does not have.
+    Lacking(Vec<Name>),
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -76,6 +81,10 @@ pub(crate) enum FromPrimary {
         sent_ns: u64,
         end: Position,
         checkpointed: bool,
+        /// How far the WAL archive is complete, if there is one.
+        archived: Option<Position>,
+        /// Whether the standby should connect for [`Purpose::Archive`].
+        lacks_wal: bool,
     },
     /// The last message: the fence is closed, and stays so in this epoch.
     Resigned,

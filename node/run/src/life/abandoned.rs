@@ -9,11 +9,11 @@ use pgraft_run_types::fence::MARKER;
 
 use super::start;
 use crate::directory::{ABANDONED, wait_until_unused};
-use crate::files;
 use crate::postgres::settings::Configured;
 use crate::postgres::timelines::Timelines;
 use crate::server::Server;
 use crate::trouble::Result;
+use crate::{files, sql};
 
 /// Its timeline is this far above the last one known, so that it differs from the next timelines of
 /// the other servers, should they continue.
@@ -62,6 +62,10 @@ pub(super) async fn serve(server: &Server) -> Result<()> {
         settings.push(("restore_command", "false".to_owned()));
         settings.push(("hot_standby", "off".to_owned()));
     }
+    // Nothing would move these slots.
+    sql::slots(server)?
+        .iter()
+        .try_for_each(|it| files::remove(&pgdata.join("pg_replslot").join(it)))?;
     files::remove(&pgdata.join(MARKER))?;
     start::spawn(server, &configured, &settings, None)?;
     server.change(|state| state.activity = Some(Role::Abandoned));

@@ -16,10 +16,11 @@ use super::{start, stop};
 use crate::directory::{self, NEW, READY, contents, finish};
 use crate::files::{self, megabytes};
 use crate::gate::protocol::{Purpose, Reply, Size, dial, in_time};
+use crate::gate::segments;
 use crate::notes::Condition;
 use crate::postgres::process::Stop;
-use crate::postgres::programs::{major_of, output, run_tool};
-use crate::server::Server;
+use crate::postgres::programs::{SHELL, major_of, output, run_tool};
+use crate::server::{Restore, Server};
 use crate::trouble::{At, Result, Trouble, passing, refuse};
 use crate::{gate, sql};
 
@@ -29,6 +30,8 @@ const OLD: &str = ".pgraft-old";
 const OWN_FILES: [&str; 6] = [".conf", "conf.d", ".key", ".crt", ".pem", ".crl"];
 /// The list of the folders that a copy has begun to fill.
 const TABLESPACES: &str = "tablespaces";
+/// The file that exists while `--copy-command` runs.
+const RESTORING: &str = "restoring";
 /// `pg_rewind` can do nothing although it is needed, if `pg_control` is behind the WAL.
 const REWINDS_MAX: u32 = 3;
 /// Room for the WAL that arrives during a copy.
@@ -40,18 +43,40 @@ async fn fill(server: &Server, name: &str, command: impl FnOnce(&Path) -> Comman
     let (pgdata, new) = (&server.options.pgdata, server.options.pgdata.join(NEW));
     let unfinished = new.clone();
     files::aside(move || files::remove(&unfinished)).await?;
-    files::private_folder(&new)?;
-    run_tool(name, &mut command(&new)).await?;
-    if major_of(&new) != Some(server.programs.major) {
+    fill_in_place(server, name, command(&new), &new).await?;
+    files::rename(&new, &pgdata.join(READY))?;
+    finish(pgdata)
+}
+
+async fn fill_in_place(server: &Server, name: &str, mut command: Command, at: &Path) -> Result<()> {
+    files::private_folder(at)?;
+    run_tool(name, &mut command).await?;
+    if major_of(at) != Some(server.programs.major) {
         let major = server.programs.major;
         return passing(format!("{name} has made no data directory of version {major} in $PGDATA"));
     }
-    if name.starts_with("--") {
-        // The command of an operator need not sync.
-        output(server.programs.command("initdb").arg("--sync-only").arg(&new)).await?;
+    // The command of an operator need not sync.
+    if command.as_std().get_program() == SHELL {
+        output(server.programs.command("initdb").arg("--sync-only").arg(at)).await?;
     }
-    files::rename(&new, &pgdata.join(READY))?;
-    finish(pgdata)
+    Ok(())
+}
+
+/// Programs for backups have the path of the data directory in their own configuration, so this
+/// command fills the data directory itself. The notes keep its remains from being started.
+async fn restore(server: &Server, line: &str) -> Result<()> {
+    let (pgdata, sign) = (&server.options.pgdata, saved(server).join(RESTORING));
+    server.note_unusable(Condition::Ruined)?;
+    files::write(&sign, "")?;
+    let unfinished = pgdata.join(NEW);
+    files::aside(move || files::remove(&unfinished)).await?;
+    let command = server.programs.shell(line, pgdata);
+    let filled = fill_in_place(server, "--copy-command", command, pgdata).await;
+    if filled.is_err() {
+        let pgdata = pgdata.clone();
+        files::aside(move || move_aside(&pgdata, false)).await?;
+    }
+    files::remove(&sign).and(filled)
 }
 
 pub(super) async fn create(server: &Server) -> Result<()> {
@@ -123,13 +148,17 @@ pub(super) async fn copy(server: &Server, from: ServerId) -> Result<()> {
     // After a failed rewind, the files in the data directory are not this server's own.
     let is_saved = server.notes().condition == Condition::Ruined && saved(server).exists();
     if !contents(pgdata)?.is_empty() {
+        offer_wal(server, from).await;
         if !is_saved {
             save_own_files(server).await?;
         }
         // No confirmation can pass between these two.
         server.note_unusable(Condition::Ruined)?;
         stop(server, Stop::Fast).await;
-        let (pgdata, keeps) = (pgdata.clone(), !server.state().attempts.has_copied);
+        // The remains of an interrupted command must not replace the server's old data.
+        let are_remains =
+            saved(server).join(RESTORING).exists() && files::with_suffix(pgdata, OLD).exists();
+        let (pgdata, keeps) = (pgdata.clone(), !server.state().attempts.has_copied && !are_remains);
         files::aside(move || move_aside(&pgdata, keeps)).await?;
     }
     clear_tablespaces(server, &tablespaces)?;
@@ -142,15 +171,13 @@ pub(super) async fn copy(server: &Server, from: ServerId) -> Result<()> {
     server.change(|state| state.attempts.has_used_command = line.is_some());
     let wal_folder = fs::read_link(saved(server).join("pg_wal")).ok();
     match line {
-        Some(line) => {
-            fill(server, "--copy-command", |new| server.programs.shell(line, new)).await?
-        }
+        Some(line) => restore(server, line).await?,
         None => tokio::select! {
             copied = base_backup(server, wal_folder) => copied?,
             () = show_progress(server, &name, bytes) => {}
         },
     }
-    server.change(|state| state.attempts.has_copied = true);
+    server.change(|it| (it.attempts.has_copied, it.attempts.restore) = (true, Restore::Untried));
     take_over(server).await
 }
 
@@ -230,6 +257,7 @@ pub(super) async fn rewind(server: &Server, from: ServerId) -> Result<()> {
     }
     let name = server.state().name_of(from);
     tracing::info!("rewinding, because this server has WAL that {name} does not have");
+    offer_wal(server, from).await;
     stop(server, Stop::Fast).await;
     server.change(|state| state.activity = Some(Role::Rewinding));
     // A rewind that fails ruins the data directory, so it should not begin without a primary.
@@ -246,6 +274,13 @@ pub(super) async fn rewind(server: &Server, from: ServerId) -> Result<()> {
     // The server is consistent only with WAL that an idle primary does not flush for seconds.
     let _tried = in_time(SIZE_LIMIT / 60, dial(server, from, Purpose::Flush)).await;
     Ok(())
+}
+
+/// A rewind or a copy removes the files that only this server may have.
+async fn offer_wal(server: &Server, primary: ServerId) {
+    if let Err(trouble) = segments::offer(server, primary).await {
+        tracing::warn!("WAL for the primary's archive: {trouble}");
+    }
 }
 
 fn saved(server: &Server) -> PathBuf {

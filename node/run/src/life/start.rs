@@ -1,6 +1,8 @@
 //! Examines the data directory, and starts PostgreSQL as a standby with a closed gate. A data
 //! directory that this server does not know is left alone until the cluster has been asked.
 
+use std::fs;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -16,13 +18,14 @@ use super::{read_wal, stop};
 use crate::directory::{self, check_contents, wait_until_unused};
 use crate::node::REQUEST_LIMIT;
 use crate::notes::Condition;
+use crate::postgres::logical;
 use crate::postgres::process::{Process, Stop};
 use crate::postgres::programs::major_of;
 use crate::postgres::settings::{Configured, preload_always};
 use crate::postgres::timelines::Timelines;
-use crate::server::Server;
+use crate::server::{Restore, Server};
 use crate::trouble::{Result, Trouble, passing};
-use crate::{files, gate, machine, sql};
+use crate::{archive, files, gate, machine, sql};
 
 const RETRY: Duration = Duration::from_millis(100);
 pub(super) fn is_founder(server: &Server) -> bool {
@@ -65,10 +68,17 @@ pub(super) async fn as_standby(server: &Server, id: ServerId) -> Result<Option<u
             return Ok(None);
         }
     }
-    postgres(server, id).await?;
+    if server.state().attempts.restore == Restore::AtNextStart {
+        replay_archive(server, id).await?;
+    }
+    postgres(server, id, false).await?;
     server.change(|state| state.note = "PostgreSQL replays its WAL".to_owned());
     let (end, reached) = (read_wal(server, id).await?.end(), reached(server));
     if end == Position::default() {
+        if try_archive(server).await? {
+            stop(server, Stop::Immediate).await;
+            return passing("the data directory lacks the WAL of its checkpoint");
+        }
         tracing::warn!("the data directory lacks the WAL of its checkpoint, and cannot be used");
         stop(server, Stop::Immediate).await;
         make_blank(server, "it was restored without its WAL")?;
@@ -143,23 +153,49 @@ async fn prepare_founding(server: &Server) -> Result<()> {
     Ok(())
 }
 
-/// Starts the process as a standby.
-pub(super) async fn postgres(server: &Server, id: ServerId) -> Result<()> {
+/// Makes the next start use `restore_command`, if there is one and it has not been tried. Returns
+/// whether it will.
+pub(super) async fn try_archive(server: &Server) -> Result<bool> {
+    let configured = Configured::read(&server.programs, &server.options).await?;
+    let is_untried = server.state().attempts.restore == Restore::Untried;
+    let tries = is_untried && !configured.get("restore_command").is_empty();
+    if tries {
+        server.change(|state| state.attempts.restore = Restore::AtNextStart);
+    }
+    Ok(tries)
+}
+
+/// Lets PostgreSQL replay all WAL that the archive has, and stops it.
+async fn replay_archive(server: &Server, id: ServerId) -> Result<()> {
+    server.change(|state| state.attempts.restore = Restore::Tried);
+    server.tell("PostgreSQL replays WAL from the archive");
+    postgres(server, id, true).await?;
+    read_wal(server, id).await?;
+    stop(server, Stop::Fast).await;
+    Ok(())
+}
+
+/// Starts the process as a standby. If it `restores`, it gets WAL without the gate.
+pub(super) async fn postgres(server: &Server, id: ServerId, restores: bool) -> Result<()> {
     let (options, pgdata) = (&server.options, &server.options.pgdata);
     wait_until_unused(pgdata).await?;
     let configured = Configured::read(&server.programs, options).await?;
     let control = server.programs.control_data(pgdata).await?;
-    if configured.get("archive_mode") != "off" {
+    if configured.moves_slots() {
+        logical::mark_as_copies(pgdata)?;
+    } else if configured.get("wal_level") == "logical" && server.state().configured.is_none() {
         tracing::warn!(
-            "archive_mode is on, but the archive can have gaps after a failover; make a new base \
-             backup after each one"
+            "before PostgreSQL {}, logical replication slots do not follow the primary; create \
+             each subscription anew after a failover",
+            logical::FIRST_MAJOR
         );
     }
     preload_always(&server.programs, pgdata).await?;
     server.with_notebook(|notebook| notebook.mark(pgdata, control.system()))?;
     Timelines::of(pgdata).clean(&control)?;
     // The slots of a former primary would hold its WAL for ever.
-    for name in sql::slots(server)? {
+    let keeps = |name: &String| name == archive::SLOT && configured.get("archive_mode") == "on";
+    for name in sql::slots(server)?.into_iter().filter(|name| !keeps(name)) {
         files::remove(&pgdata.join("pg_replslot").join(name))?;
     }
     files::write(&pgdata.join("standby.signal"), "")?;
@@ -173,7 +209,13 @@ pub(super) async fn postgres(server: &Server, id: ServerId) -> Result<()> {
         ("primary_conninfo", gate::connection_string(server, gate::RECEIVER_PORT)),
         ("primary_slot_name", sql::slot(id)),
     ]));
-    spawn(server, &configured, &settings, Some(raised))
+    if !restores {
+        settings.push(("restore_command", String::new()));
+    }
+    spawn(server, &configured, &settings, Some(raised))?;
+    let segment_bytes = control.number("Bytes per WAL segment");
+    server.change(|it| (it.configured, it.segment_bytes) = (Some(configured), segment_bytes));
+    Ok(())
 }
 
 /// `raised` is `None` for a server outside of the cluster, which has no fence.
@@ -187,9 +229,18 @@ pub(super) fn spawn(
     let mut command = server.programs.command("postgres");
     command.arg("-D").arg(pgdata).args(&server.options.postgres_options);
     command.args(settings.iter().map(|(name, value)| format!("--{name}={value}")));
-    let socket = server.sockets.join(format!(".s.PGSQL.{}", configured.get("port")));
+    let name = format!(".s.PGSQL.{}", configured.get("port"));
+    let socket = server.sockets.join(&name);
     // The process ids in these files can belong to other processes by now.
     files::remove(&files::with_suffix(&socket, ".lock"))?;
+    for folder in configured.get("unix_socket_directories").split(',') {
+        let lock = Path::new(folder.trim().trim_matches('"')).join(format!("{name}.lock"));
+        // Its second line is the data directory of its server.
+        let text = fs::read_to_string(&lock).unwrap_or_default();
+        if text.lines().nth(1).map(Path::new) == Some(pgdata) {
+            files::remove(&lock)?;
+        }
+    }
     files::remove(&pgdata.join("postmaster.pid"))?;
     let memory = raised.as_ref().map(|_| &server.memory);
     let process = Process::start(command, memory, socket, raised.unwrap_or_default())?;

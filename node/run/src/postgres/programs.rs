@@ -15,6 +15,9 @@ use crate::trouble::{At, Result, passing, refuse};
 /// Where Debian and Ubuntu install each major version.
 const DEBIAN: &str = "/usr/lib/postgresql";
 
+/// The program that runs the commands of the operator.
+pub(crate) const SHELL: &str = "/bin/sh";
+
 /// One installation of PostgreSQL.
 #[derive(Clone, Debug)]
 pub(crate) struct Programs {
@@ -69,7 +72,7 @@ impl Programs {
         let mut path = self.bindir.clone().into_os_string();
         path.push(":");
         path.push(std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into()));
-        let mut command = Command::new("/bin/sh");
+        let mut command = Command::new(SHELL);
         command.args(["-c", line]).env("PATH", path).env("PGDATA", pgdata).stdin(Stdio::null());
         command
     }

@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
+use super::logical;
 use super::programs::{ControlData, Programs, major_of, output};
 use crate::files;
 use crate::options::Options;
@@ -14,15 +15,14 @@ use crate::trouble::{At, Result, refuse};
 
 const PRELOAD: &str = "shared_preload_libraries";
 
-const FIXED: [(&str, &str); 16] = [
+const FIXED: [(&str, &str); 15] = [
     // Every start must be a start as a standby.
     ("restart_after_crash", "off"),
     ("fsync", "on"),
     // For pg_rewind.
     ("full_page_writes", "on"),
     ("wal_log_hints", "on"),
-    // WAL must not arrive around the gate, and all of it must be replayed.
-    ("restore_command", ""),
+    // All WAL must be replayed.
     ("recovery_min_apply_delay", "0"),
     ("recovery_target", ""),
     ("recovery_target_lsn", ""),
@@ -50,12 +50,13 @@ const AT_LEAST: [(&str, &str, u64); 6] = [
 
 const DELAYS: [&str; 2] = ["max_standby_streaming_delay", "max_standby_archive_delay"];
 
-const OTHERS: [&str; 9] = [
+const OTHERS: [&str; 10] = [
     "fsync",
     "port",
     "hot_standby",
     "wal_level",
     "archive_mode",
+    "restore_command",
     "wal_keep_size",
     "max_slot_wal_keep_size",
     "unix_socket_directories",
@@ -63,7 +64,10 @@ const OTHERS: [&str; 9] = [
 ];
 
 /// The values that the operator has chosen, or PostgreSQL's defaults.
-pub(crate) struct Configured(BTreeMap<&'static str, String>);
+pub(crate) struct Configured {
+    values: BTreeMap<&'static str, String>,
+    major: u32,
+}
 
 impl Configured {
     /// Without a data directory, only the operator's options are checked.
@@ -75,7 +79,7 @@ impl Configured {
             asked.spawn(async move { output(&mut command).await.map(|value| (name, value)) });
         }
         let values: Result<_> = asked.join_all().await.into_iter().collect();
-        let configured = Configured(values?);
+        let configured = Configured { values: values?, major: programs.major };
         if configured.get("fsync") == "off" {
             return refuse(
                 "PostgreSQL has fsync = off, so a power failure could lose acknowledged commits; \
@@ -86,7 +90,12 @@ impl Configured {
     }
 
     pub(crate) fn get(&self, name: &str) -> &str {
-        &self.0[name]
+        &self.values[name]
+    }
+
+    /// Whether logical replication slots follow the primary.
+    pub(crate) fn moves_slots(&self) -> bool {
+        self.get("wal_level") == "logical" && self.major >= logical::FIRST_MAJOR
     }
 
     /// The settings that must be higher than configured for this data directory.
@@ -115,6 +124,8 @@ impl Configured {
     pub(crate) fn for_cluster(&self, options: &Options) -> Result<Vec<(&'static str, String)>> {
         let mut all = self.attached(options);
         all.extend(FIXED.map(|(name, value)| (name, value.to_owned())));
+        let for_slots = logical::SETTINGS.into_iter().filter(|_| self.moves_slots());
+        all.extend(for_slots.map(|(name, value)| (name, value.to_owned())));
         let (_, disk_bytes) = files::space(&options.pgdata.join("pg_wal"))?;
         let mut instead_of = |name: &'static str, unwanted: &[&str], value: String| {
             all.extend(unwanted.contains(&self.get(name)).then_some((name, value)));

@@ -1,0 +1,62 @@
+//! Lets logical replication slots with the option `failover` follow the primary. PostgreSQL can do
+//! this from version 17 on: each standby keeps a copy of them, and the primary sends subscribers
+//! only the WAL that the slot of the counting connection has reached.
+
+use std::fs;
+use std::path::Path;
+
+use crate::files;
+use crate::trouble::{At, Result};
+
+/// The first version that copies slots to standbys.
+pub(crate) const FIRST_MAJOR: u32 = 17;
+/// The temporary slot of the counting connection.
+pub(crate) const CONFIRMED_SLOT: &str = "pgraft_confirmed";
+
+pub(super) const SETTINGS: [(&str, &str); 3] = [
+    ("sync_replication_slots", "on"),
+    ("hot_standby_feedback", "on"),
+    ("synchronized_standby_slots", CONFIRMED_SLOT),
+];
+
+/// The file `state` of a slot in PostgreSQL 17 and 18: its length, its version, and the places of
+/// checksum, version and the flags `synced` and `failover`.
+const STATE_BYTES: usize = 200;
+const STATE_VERSION: u32 = 5;
+const CHECKSUM: usize = 4;
+const VERSION: usize = 8;
+const SYNCED: usize = 193;
+const FAILOVER: usize = 194;
+
+/// Marks the failover slots that were created on this server as copies. A standby stops copying all
+/// slots if it has an original of the same name. To drop that would leave the server without the
+/// slot for a while, and SQL cannot change the flag. PostgreSQL must not run.
+pub(crate) fn mark_as_copies(pgdata: &Path) -> Result<()> {
+    let folder = pgdata.join("pg_replslot");
+    for name in files::names(&folder)? {
+        let path = folder.join(name).join("state");
+        if let Some(state) = fs::read(&path).ok().and_then(as_copy) {
+            // PostgreSQL removes a file of this name at its start.
+            let fresh = files::with_suffix(&path, ".tmp");
+            fs::write(&fresh, state).at(&fresh)?;
+            files::sync(&fresh)?;
+            files::rename(&fresh, &path)?;
+        }
+    }
+    Ok(())
+}
+
+/// `None` if the slot needs no change, or has an unknown format.
+fn as_copy(mut state: Vec<u8>) -> Option<Vec<u8>> {
+    let checksum = |state: &[u8]| crc32c::crc32c(&state[VERSION..]).to_ne_bytes();
+    let is_original = state.len() == STATE_BYTES
+        && state[VERSION..].starts_with(&STATE_VERSION.to_ne_bytes())
+        && state[CHECKSUM..VERSION] == checksum(&state)
+        && (state[SYNCED], state[FAILOVER]) == (0, 1);
+    is_original.then(|| {
+        state[SYNCED] = 1;
+        let checksum = checksum(&state);
+        state[CHECKSUM..VERSION].copy_from_slice(&checksum);
+        state
+    })
+}
