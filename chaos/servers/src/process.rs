@@ -161,7 +161,7 @@ fn children_of(pid: u32) -> Vec<u32> {
 }
 
 /// Whether no thread of a process runs.
-fn is_held(pid: u32) -> bool {
+pub(crate) fn is_held(pid: u32) -> bool {
     threads(pid).all(|thread| state(thread) == Some('T') || is_gone(thread))
 }
 

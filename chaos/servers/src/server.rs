@@ -5,7 +5,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use crate::process::{send_signal, title, wait_gone};
+use crate::process::{is_held, send_signal, title, wait_gone};
 use crate::{Installation, Process, until};
 
 /// Name and unquoted value of a line in postgresql.conf.
@@ -170,7 +170,7 @@ impl Server {
     /// # Panics
     /// If the worker is not running.
     pub fn signal_worker(&self, signal: i32) {
-        send_signal(self.worker().expect("the worker runs"), signal);
+        self.signal_child(self.worker().expect("the worker runs"), signal);
     }
 
     /// Sends a signal to a child process of the server.
@@ -180,6 +180,10 @@ impl Server {
     pub fn signal_child(&self, child: u32, signal: i32) {
         assert!(self.postmaster().children().contains(&child), "{child} is not {}'s", self.name);
         send_signal(child, signal);
+        // The other threads go on until one has received the signal.
+        if signal == libc::SIGSTOP {
+            until("all threads of the process are held", || is_held(child).then_some(()));
+        }
     }
 
     /// Whether a child process has got this signal, but has not handled it, because it blocks the
