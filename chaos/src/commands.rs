@@ -82,6 +82,7 @@ pub(crate) fn real_failover(arguments: &RealArguments) -> Result<bool, String> {
         scenarios: arguments.scenario.as_deref(),
         options: &arguments.failover_options,
         pg_config: &real::pg_config(arguments.pg_config.as_deref())?,
+        seconds: arguments.seconds,
         seed: arguments.seed.unwrap_or_else(Seed::fresh).number(),
         keep: &arguments.keep,
         command: &suite.program("real --failover"),

@@ -62,7 +62,8 @@ struct RealArguments {
     /// Number of nodes at the start [default: the scenario's].
     #[arg(long)]
     nodes: Option<u64>,
-    /// Length of the phase with faults, in seconds [default: drawn from the seed].
+    /// Length of the phase with faults, in seconds [default: drawn from the seed]. With --failover:
+    /// of the scenario soak [default: 90].
     #[arg(long)]
     seconds: Option<u64>,
     /// Determines the faults and the operations, but not their exact timing [default: random].
@@ -74,7 +75,7 @@ struct RealArguments {
     postgres: bool,
     /// Runs the scenarios of failover (docs/TESTING.md) on PostgreSQL servers under `pgraft run`;
     /// needs root.
-    #[arg(long, conflicts_with_all = ["nodes", "seconds", "target", "check", "history"])]
+    #[arg(long, conflicts_with_all = ["nodes", "target", "check", "history"])]
     failover: bool,
     #[command(flatten)]
     failover_options: pgraft_failover_chaos::Options,

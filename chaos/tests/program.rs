@@ -160,6 +160,7 @@ fn an_installed_program_does_not_use_the_checkout() {
         (&["real", "--postgres"][..], "pass --pg-config FILE"),
         (&["real", "--failover"], "pass --pg-config FILE"),
         (&["real", "--failover", "99", "--pg-config", "x"], "\"99\" is no scenario of --failover"),
+        (&["real", "--failover", "2", "--seconds=9", "--pg-config=x"], "needs the scenario soak"),
         (&["real", "--quick"], "need --failover"),
         (&["real"], "install pgraft and pgraft-compile in the folder of pgraft-chaos"),
         (&["run", "--help"], "[default: pgraft-chaos-failures]"),

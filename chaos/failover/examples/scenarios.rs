@@ -20,17 +20,21 @@ struct Arguments {
     /// The program pg_config of the PostgreSQL [default: that of scripts/setup].
     #[arg(long)]
     pg_config: Option<PathBuf>,
+    /// The length of the scenario soak [default: 90].
+    #[arg(long)]
+    seconds: Option<u64>,
     /// Determines the random choices.
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
 
 fn main() -> Result<ExitCode, String> {
-    let Arguments { scenarios, options, pg_config: given, seed } = Arguments::parse();
+    let Arguments { scenarios, options, pg_config: given, seconds, seed } = Arguments::parse();
     let passed = pgraft_failover_chaos::run(&Input {
         scenarios: scenarios.as_deref(),
         options: &options,
         pg_config: &given.map_or_else(|| pg_config(default_major()), Ok)?,
+        seconds,
         seed,
         keep: &root().join("target/chaos"),
         command: "pgraft-chaos real --failover",

@@ -1,6 +1,6 @@
 //! The checkers of the clients' history and of the servers' tables. They do no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_judge::{Rank, Verdict};
 
@@ -39,9 +39,15 @@ pub(crate) fn durability(history: &[Answered], rows: &BTreeSet<u64>) -> Verdict 
 
 /// Each later timeline contains the place of each acknowledged commit.
 pub(crate) fn succession(history: &[Answered], histories: &Histories) -> Verdict {
+    let earliest_end = |timeline: u32| {
+        let later = histories.range(timeline + 1..).filter(|(_, it)| !it.is_empty());
+        let ends =
+            later.map(|(_, it)| it.iter().find(|end| end.0 == timeline).map_or(0, |it| it.1));
+        ends.min().unwrap_or(u64::MAX)
+    };
+    let mut ends = BTreeMap::new();
     let is_cut_off = |commit: &&Answered| {
-        let mut later = histories.range(commit.timeline + 1..).filter(|(_, it)| !it.is_empty());
-        later.any(|(_, it)| !it.iter().any(|end| end.0 == commit.timeline && commit.lsn < end.1))
+        commit.lsn >= *ends.entry(commit.timeline).or_insert_with(|| earliest_end(commit.timeline))
     };
     let lost: Vec<_> = commits(history).filter(is_cut_off).collect();
     verdict(commits(history).count(), &lost, "commits are not in a later primary's WAL")
@@ -57,7 +63,9 @@ pub(crate) fn one_primary(history: &[Answered]) -> Verdict {
         }
     }
     let is_late = |it: &&Answered| {
-        firsts.iter().any(|first| {
+        // Of the later timelines, the next one had its first commit first.
+        let from = firsts.partition_point(|first| first.timeline < it.timeline);
+        firsts[from..].iter().take(2).any(|first| {
             (first.timeline > it.timeline && first.ended_us < it.began_us)
                 || (first.timeline == it.timeline && first.server != it.server)
         })

@@ -29,7 +29,10 @@ const CLIENTS: [(bool, Duration); 4] = [
     (true, PATIENCE),
     (false, Duration::from_secs(5)),
 ];
-const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
+const RECONNECT_PAUSE_MS: u64 = 50;
+/// The longest pause between two operations of a client, usually and when it is slowed down.
+const PAUSE_MS: u64 = 30;
+const SLOW_PAUSE_MS: u64 = 300;
 /// Usually, one of this number of rows is large.
 const LARGE_RARELY: u64 = 200;
 
@@ -38,6 +41,7 @@ struct Shared {
     journal: Arc<Journal>,
     must_stop: AtomicBool,
     large_every: AtomicU64,
+    pause_ms: AtomicU64,
 }
 
 /// The running clients. Dropping them waits for their last operations.
@@ -53,6 +57,7 @@ impl Clients {
             journal: Arc::clone(journal),
             must_stop: AtomicBool::new(false),
             large_every: AtomicU64::new(LARGE_RARELY),
+            pause_ms: AtomicU64::new(PAUSE_MS),
         });
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let threads = CLIENTS.into_iter().enumerate().map(|(place, (writes, limit))| {
@@ -63,6 +68,10 @@ impl Clients {
             thread::spawn(move || Client { shared, servers, writes, limit, rng }.run())
         });
         Clients { threads: threads.collect(), shared }
+    }
+
+    pub(crate) fn slow_down(&self) {
+        self.shared.pause_ms.store(SLOW_PAUSE_MS, Ordering::Relaxed);
     }
 
     /// Makes most rows large, or few.
@@ -91,16 +100,21 @@ impl Client {
         self.shared.must_stop.load(Ordering::Relaxed)
     }
 
+    fn pause_ms(&self) -> u64 {
+        self.shared.pause_ms.load(Ordering::Relaxed)
+    }
+
     fn run(mut self) {
         static SESSIONS: AtomicU64 = AtomicU64::new(1);
         while !self.must_stop() {
             if let Ok(mut session) = self.shared.psql.primary_of(&self.servers) {
                 let number = SESSIONS.fetch_add(1, Ordering::Relaxed);
                 while !self.must_stop() && self.operate(number, &mut session) {
-                    thread::sleep(Duration::from_millis(self.rng.random_range(0..30)));
+                    let longest_ms = self.pause_ms();
+                    thread::sleep(Duration::from_millis(self.rng.random_range(0..longest_ms)));
                 }
             }
-            thread::sleep(RECONNECT_PAUSE);
+            thread::sleep(Duration::from_millis(RECONNECT_PAUSE_MS.max(self.pause_ms())));
         }
     }
 

@@ -4,6 +4,7 @@
 mod faults;
 mod programs;
 mod roles;
+mod usage;
 mod waits;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use pgraft_servers::{Process, network, run};
 use rand::SeedableRng as _;
 use rand::rngs::ChaCha8Rng;
 
+use crate::check::Verdicts;
 use crate::clients::{self, Clients};
 use crate::disks::Disk;
 use crate::journal::Journal;
@@ -54,6 +56,8 @@ pub(crate) struct Shape {
 pub(crate) struct Member {
     is_witness: bool,
     joins: bool,
+    /// Whether the scenario expects it to be a copy.
+    pub(crate) is_copy: bool,
     /// Its folder, which has the socket of PostgreSQL.
     pub(crate) home: PathBuf,
     pub(crate) data_dir: PathBuf,
@@ -79,6 +83,8 @@ pub(crate) struct Cluster<'a> {
     pub(crate) members: BTreeMap<u64, Member>,
     pub(crate) disks: Vec<Disk>,
     pub(crate) is_skipped: bool,
+    /// Those of checkers that only this scenario has.
+    pub(crate) verdicts: Verdicts,
     shape: Shape,
     logs: PathBuf,
     processes: BTreeMap<u64, Process>,
@@ -104,6 +110,7 @@ impl<'a> Cluster<'a> {
             members: BTreeMap::new(),
             disks: Vec::new(),
             is_skipped: false,
+            verdicts: Vec::new(),
             shape,
             logs: logs.to_owned(),
             processes: BTreeMap::new(),
@@ -126,6 +133,7 @@ impl<'a> Cluster<'a> {
         let member = Member {
             is_witness: node > self.shape.servers && !joins,
             joins,
+            is_copy: false,
             data_dir: home.join("node"),
             pgdata: home.join("pgdata"),
             bindir: home.join("bin"),
@@ -251,16 +259,33 @@ impl<'a> Cluster<'a> {
         self.clients.iter().for_each(|clients| clients.write_large_rows(often));
     }
 
+    /// Lets the present clients make about a tenth of their operations.
+    pub(crate) fn slow_clients_down(&self) {
+        self.clients.iter().for_each(Clients::slow_down);
+    }
+
     /// Runs statements in a new session of the superuser.
     pub(crate) fn sql(&self, node: u64, sql: &str) -> Result<String, String> {
         self.psql.server(node).and_then(|mut it| it.ask(sql)).map_err(|it| format!("n{node}: {it}"))
     }
 
-    /// Runs the program `pgraft` with the socket of a node, and returns all that it prints.
-    pub(crate) fn pgraft(&self, node: u64, words: &str) -> Result<String, String> {
+    fn pgraft_command(&self, node: u64, words: &str) -> Command {
         let mut command = self.site.command("pgraft");
         command.arg("--socket").arg(self.members[&node].data_dir.join("pgraft.sock"));
-        let output = command.args(words.split(' ')).output().map_err(|error| error.to_string())?;
+        command.args(words.split(' '));
+        command
+    }
+
+    /// Like [`Cluster::pgraft`], but it does not wait. The output goes to the log of the node.
+    pub(crate) fn begin_pgraft(&mut self, node: u64, words: &str) -> Result<Process, String> {
+        self.event(&format!("on n{node}: {words}"));
+        let log = self.log_file(node);
+        Process::start(&mut self.pgraft_command(node, words), &log).map_err(at(&log))
+    }
+
+    /// Runs the program `pgraft` with the socket of a node, and returns all that it prints.
+    pub(crate) fn pgraft(&self, node: u64, words: &str) -> Result<String, String> {
+        let output = self.pgraft_command(node, words).output().map_err(|it| it.to_string())?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         match output.status.success() {
             true => Ok(text),
@@ -310,7 +335,8 @@ impl<'a> Cluster<'a> {
         self.disks.clear();
         if !has_failed {
             fs::remove_dir_all(&self.folder).map_err(at(&self.folder))?;
-            let mut logs = names(&self.logs).into_iter().map(|name| self.logs.join(name));
+            let logs = names(&self.logs).into_iter().filter(|name| name != usage::FILE);
+            let mut logs = logs.map(|name| self.logs.join(name));
             logs.try_for_each(fs::remove_file).map_err(at(&self.logs))?;
         }
         Ok(self.journal)

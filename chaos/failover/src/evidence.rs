@@ -48,7 +48,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     };
     let durability = check::durability(&history, &rows);
     cluster.note(durability.says.split(';').next().unwrap_or("").replace(" or damaged", ""));
-    Ok(vec![
+    let mut verdicts = vec![
         (DURABILITY, durability),
         ("succession", check::succession(&history, &timelines::histories(&folders[0].1)?)),
         ("one primary", check::one_primary(&history)),
@@ -57,7 +57,9 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
         ("timelines", timelines),
         ("pg_amcheck", amcheck(cluster, &servers)),
         ("crashes", check::no_crashes(&cluster.logs())),
-    ])
+    ];
+    verdicts.append(&mut cluster.verdicts);
+    Ok(verdicts)
 }
 
 fn amcheck(cluster: &Cluster<'_>, servers: &[u64]) -> Verdict {

@@ -19,6 +19,7 @@ mod clients;
 mod cluster;
 mod disks;
 mod evidence;
+mod growth;
 mod journal;
 mod options;
 mod psql;
@@ -47,6 +48,9 @@ use site::{Site, at};
 /// If the input is wrong, or this computer cannot run the scenarios.
 pub fn run(input: &Input<'_>) -> Result<bool, String> {
     let selected = scenarios::select(input.scenarios, input.options.quick)?;
+    if input.seconds.is_some_and(|it| it == 0 || !selected.iter().any(|it| it.name == "soak")) {
+        return Err("with --failover, --seconds needs the scenario soak, and at least 1".to_owned());
+    }
     if !network::is_root() {
         return Err("--failover needs root, because the servers run as another user".to_owned());
     }

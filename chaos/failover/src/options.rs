@@ -56,6 +56,8 @@ pub struct Input<'a> {
     pub options: &'a Options,
     /// The program pg_config of a PostgreSQL that has the extension and the program `pgraft`.
     pub pg_config: &'a Path,
+    /// The length of the scenario `soak`, if it is not the default.
+    pub seconds: Option<u64>,
     /// Determines the rows and the random choices of the scenarios, but not their timing.
     pub seed: u64,
     /// The histories, reports and logs go to a subfolder of this folder.
@@ -71,6 +73,8 @@ impl Input<'_> {
     pub(crate) fn repeats(&self, scenarios: Option<&str>) -> String {
         let scenarios = scenarios.map_or(String::new(), |scenarios| format!(" {scenarios}"));
         let (options, pg_config) = (self.options.words(), self.pg_config.display());
-        format!("{}{scenarios}{options} --seed {} --pg-config {pg_config}", self.command, self.seed)
+        let seconds = self.seconds.map_or(String::new(), |seconds| format!(" --seconds {seconds}"));
+        let Input { command, seed, .. } = self;
+        format!("{command}{scenarios}{options}{seconds} --seed {seed} --pg-config {pg_config}")
     }
 }

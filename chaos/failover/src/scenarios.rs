@@ -4,6 +4,7 @@
 //! cuts end, all members are started, and the checkers run.
 
 mod founding;
+mod members;
 mod operators;
 mod planned;
 mod promotion;
@@ -11,7 +12,9 @@ mod refusals;
 mod resources;
 mod restore;
 mod rewind;
+mod soak;
 mod takeover;
+mod wishes;
 mod witness;
 
 use crate::check::DURABILITY;
@@ -28,6 +31,7 @@ pub(crate) struct Scenario {
     pub(crate) planted: Option<&'static str>,
 }
 
+const ONE: Shape = Shape { servers: 1, witnesses: 0 };
 const TWO: Shape = Shape { servers: 2, witnesses: 1 };
 const THREE: Shape = Shape { servers: 3, witnesses: 0 };
 const FIVE: Shape = Shape { servers: 5, witnesses: 0 };
@@ -37,7 +41,7 @@ const fn scenario(number: u32, name: &'static str, shape: Shape, script: Script)
     Scenario { number, name, shape, script, planted: None }
 }
 
-static ALL: [Scenario; 33] = [
+static ALL: &[Scenario] = &[
     scenario(1, "found-empty", THREE, founding::from_empty_folders),
     scenario(1, "found-existing", THREE, founding::from_a_server),
     scenario(2, "kills", THREE, takeover::kills),
@@ -61,7 +65,10 @@ static ALL: [Scenario; 33] = [
     scenario(15, "certificates", THREE, planned::certificates),
     scenario(16, "witness", TWO, witness::faults),
     scenario(17, "late-quorum", TWO, witness::late_quorum),
-    scenario(18, "members", THREE, planned::members),
+    scenario(18, "members", ONE, members::without_faults),
+    scenario(18, "members-killed", ONE, members::with_kills),
+    scenario(18, "copies", THREE, wishes::copies),
+    scenario(18, "preferred", THREE, wishes::preferred),
     scenario(19, "full-raft-disks", THREE, resources::full_raft_disks),
     scenario(20, "max-connections", THREE, resources::max_connections),
     scenario(21, "absent-standby", THREE, resources::absent_standby),
@@ -70,6 +77,7 @@ static ALL: [Scenario; 33] = [
     scenario(0, "founded-again", THREE, operators::founded_again),
     scenario(0, "commands", THREE, operators::commands),
     scenario(0, "bad-input", THREE, refusals::bad_input),
+    scenario(0, "soak", THREE, soak::soak),
     Scenario { planted: Some(DURABILITY), ..scenario(0, "canary", TWO, witness::forced_loss) },
 ];
 
@@ -143,7 +151,7 @@ mod tests {
         assert_eq!(names(Some("canary,25,2-3,1,cut-off"), true), expected);
         assert_eq!(names(None, false).len(), ALL.len());
         assert_eq!(names(None, true).len(), QUICK.split(',').count());
-        for word in ["", "0", "22", "3-2", "kill"] {
+        for word in ["", "0", "26", "3-2", "kill"] {
             let error = select(Some(&format!("2,{word}")), false).err().unwrap();
             assert!(error.starts_with(&format!("\"{word}\" is no scenario")), "{error}");
             assert!(error.contains("kills (2)"), "{error}");
@@ -154,7 +162,7 @@ mod tests {
     fn the_manual_lists_every_scenario() {
         let manual = std::fs::read_to_string(pgraft_servers::root().join("docs/TESTING.md"));
         let manual = manual.unwrap();
-        for Scenario { name, .. } in &ALL {
+        for Scenario { name, .. } in ALL {
             assert!(manual.contains(&format!("`{name}`")), "{name}");
         }
     }

@@ -25,6 +25,7 @@ pub(crate) struct Site {
     /// As `postgres --version` prints it.
     pub(crate) version: String,
     pub(crate) options: Options,
+    pub(crate) seconds: Option<u64>,
     pub(crate) seed: u64,
     pub(crate) network: RefCell<Network>,
     pub(crate) psql: Psql,
@@ -62,6 +63,7 @@ impl Site {
             psql: Psql::new(installation.programs()),
             installation,
             options: input.options.clone(),
+            seconds: input.seconds,
             seed: input.seed,
             network: RefCell::new(network),
             folder,

@@ -78,8 +78,13 @@ impl Cluster<'_> {
 
     /// Waits until a member ends by itself.
     pub(crate) fn wait_for_end(&mut self, node: u64) -> Result<ExitStatus, String> {
-        let mut process = self.processes.remove(&node).expect("it was started");
+        let mut process = self.release(node);
         self.wait(&format!("n{node} ends"), |_| process.status())
+    }
+
+    /// Gives the process of a member to the caller, so that its end is no failure.
+    pub(crate) fn release(&mut self, node: u64) -> Process {
+        self.processes.remove(&node).expect("it was started")
     }
 
     /// Drops packets from the first to the second node of each pair. Returns a number for `heal`.
@@ -113,7 +118,14 @@ impl Cluster<'_> {
         self.site.network.borrow_mut().heal(cut)
     }
 
+    /// Drops this share of the packets between all members.
+    pub(crate) fn lose_packets(&mut self, permille: u32) -> Result<(), String> {
+        self.event(&format!("lose {permille} of 1000 packets"));
+        self.site.network.borrow_mut().set_packet_loss(permille)
+    }
+
     pub(crate) fn heal_all(&mut self) -> Result<(), String> {
+        self.site.network.borrow_mut().set_packet_loss(0)?;
         self.cuts.clone().into_iter().try_for_each(|cut| self.heal(cut))
     }
 

@@ -43,11 +43,15 @@ impl Cluster<'_> {
         self.view(node).primary?.strip_prefix('n')?.parse().ok()
     }
 
+    /// The state of the machine, or null if this node cannot read it.
+    pub(crate) fn machine(&self, node: u64) -> Value {
+        let state = self.pgraft(node, "machine query pgraft-failover \"cluster\"");
+        state.ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
+    }
+
     /// Whether the machine contains a `leave` of this server.
     pub(crate) fn has_left(&self, node: u64) -> bool {
-        let state = self.pgraft(node, "machine query pgraft-failover \"cluster\"");
-        let state = state.ok().and_then(|text| serde_json::from_str::<Value>(&text).ok());
-        state.is_some_and(|it| it["servers"][self.own(node).id.to_string()]["left"].is_object())
+        self.machine(node)["servers"][self.own(node).id.to_string()]["left"].is_object()
     }
 
     /// The status of all servers, for messages.

@@ -122,10 +122,11 @@ impl Cluster<'_> {
         self.resumption(since_us, |server| server != old)
     }
 
-    /// Waits until one server is the primary, and all others are voters that have caught up with
-    /// it. Returns the primary.
+    /// Waits until one server is the primary, and all others have caught up with it and are voters,
+    /// unless they are to be copies. Returns the primary.
     pub(crate) fn settle(&mut self) -> Result<u64, String> {
         let servers = self.servers();
+        let voters = servers.iter().filter(|node| !self.members[node].is_copy).count();
         let mut goal = None;
         self.wait("all servers follow one primary", |cluster| {
             let all: Vec<_> = servers.iter().map(|node| (*node, cluster.own(*node))).collect();
@@ -138,11 +139,12 @@ impl Cluster<'_> {
             let goal = *goal.get_or_insert((own.timeline?, own.position?));
             let is_ready = all.iter().all(|(node, it)| {
                 (node == primary || it.role == Role::Standby)
-                    && (it.open && it.voter && !it.blank && it.timeline == own.timeline)
+                    && (it.open && !it.blank && it.timeline == own.timeline)
+                    && it.voter != cluster.members[node].is_copy
                     && it.timeline.zip(it.position) >= Some(goal)
                     && cluster.view(*node).epoch == view.epoch
             });
-            (is_ready && view.standbys_needed == servers.len() / 2).then_some(*primary)
+            (is_ready && view.standbys_needed == voters / 2).then_some(*primary)
         })
     }
 

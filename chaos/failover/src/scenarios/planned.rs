@@ -1,13 +1,13 @@
-//! What an operator does on purpose: switchovers, upgrades, new certificates, other members.
+//! What an operator does on purpose: switchovers, upgrades, new certificates.
 
 use std::fs;
 use std::path::Path;
 
-use pgraft_servers::{network, run};
+use pgraft_servers::run;
 use rand::RngExt as _;
 
-use super::{begin_three, refusal, require, require_words};
-use crate::cluster::{COPY, Cluster, POSTGRES, REWIND};
+use super::{begin_three, require, require_words};
+use crate::cluster::{COPY, Cluster, REWIND};
 use crate::site::at;
 
 pub(super) fn switchovers(cluster: &mut Cluster<'_>) -> Result<(), String> {
@@ -88,44 +88,4 @@ pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // This server can follow only if the others use their new certificates.
     cluster.stop(b)?;
     require(cluster.recover()? == a && cluster.view(a).epoch == epoch, "there was a takeover")
-}
-
-fn add(cluster: &mut Cluster<'_>, primary: u64, node: u64) -> Result<(), String> {
-    cluster.create(node)?;
-    cluster.start(node)?;
-    let words = format!("--timeout 30000 member add n{node} {}", network::address(node));
-    cluster.pgraft(primary, &words).map(drop)
-}
-
-fn remove(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
-    let node = cluster.others(primary)[0];
-    let words = format!("--timeout 30000 member remove {}", cluster.own(node).id);
-    require_words(&refusal(cluster.pgraft(primary, &words))?, &["failover role"])?;
-    cluster.event(&format!("remove n{node}"));
-    cluster.pgraft(primary, &format!("failover role n{node} copy"))?;
-    cluster.until("the server is a copy", |it| !it.own(node).voter)?;
-    cluster.pgraft(primary, &words)?;
-    cluster.discard(node);
-    Ok(())
-}
-
-/// Grows to five servers, shrinks to three, and replaces one. `None` removes a standby.
-pub(super) fn members(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let mut primary = cluster.begin()?;
-    for step in [Some(4), Some(5), None, None, Some(6), None] {
-        let mut staying = cluster.servers();
-        staying.retain(|node| step.is_some() || *node != cluster.others(primary)[0]);
-        cluster.without(&[POSTGRES], &staying, |cluster| {
-            match step {
-                Some(node) => add(cluster, primary, node)?,
-                None => remove(cluster, primary)?,
-            }
-            cluster.start_clients(&cluster.servers());
-            cluster.recover()
-        })?;
-        let since_us = cluster.kill(&[primary]);
-        cluster.takeover(since_us, primary)?;
-        primary = cluster.recover()?;
-    }
-    Ok(())
 }

@@ -1,0 +1,54 @@
+//! The soak: rounds of random faults for a given time. After each round, the cluster must recover
+//! without help, and its use of memory and disks is measured.
+
+mod plan;
+mod round;
+
+use std::thread;
+use std::time::Duration;
+
+use pgraft_judge::Rank;
+use rand::RngExt as _;
+
+use crate::cluster::{COPY, Cluster, REWIND, seconds};
+use crate::growth;
+use plan::Plan;
+use round::Round;
+
+const DEFAULT_SECONDS: u64 = 90;
+/// With these, `pg_wal` reaches its full size within minutes.
+const SETTINGS: [&str; 3] = ["min_wal_size=4MB", "max_wal_size=8MB", "wal_keep_size=16MB"];
+/// The time without faults before each measurement.
+const REST: Duration = Duration::from_secs(1);
+
+pub(super) fn soak(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let length = cluster.site.seconds.unwrap_or(DEFAULT_SECONDS);
+    cluster.members.values_mut().for_each(|member| member.settings.extend(SETTINGS));
+    cluster.begin()?;
+    cluster.slow_clients_down();
+    let (began_us, watched) = (cluster.journal.now_us(), cluster.rng.random_range(1..=3));
+    let second = |cluster: &Cluster<'_>| (cluster.journal.now_us() - began_us) / 1_000_000;
+    let (mut plan, mut samples, mut faults) = (Plan::default(), Vec::new(), 0);
+    while second(cluster) < length {
+        let round = plan.round(&mut cluster.rng);
+        // Only a process that runs for long can show a leak.
+        let spared = (second(cluster) >= length / 6).then_some(watched);
+        Round::new(cluster, spared).run(&round)?;
+        faults += round.len();
+        thread::sleep(REST);
+        samples.extend(cluster.usage(second(cluster), watched)?);
+    }
+    let [rewinds, copies] = [REWIND, COPY].map(|it| cluster.count(&cluster.servers(), it));
+    let longest = seconds(cluster.journal.longest_pause_us(began_us, cluster.journal.now_us()));
+    cluster.note(format!(
+        "{faults} faults, {} appointments, {rewinds} rewinds, {copies} copies, longest pause \
+         {longest}",
+        cluster.view(watched).epoch
+    ));
+    let verdict = growth::levels_off(&samples, length);
+    if verdict.rank == Rank::Pass || length < growth::SECONDS_MIN {
+        cluster.note(verdict.says.clone());
+    }
+    cluster.verdicts.extend((length >= growth::SECONDS_MIN).then_some(("growth", verdict)));
+    Ok(())
+}

@@ -1,0 +1,121 @@
+//! Draws the faults of the soak. The draws do not depend on what the cluster does.
+
+use rand::RngExt as _;
+use rand::rngs::ChaCha8Rng;
+use rand::seq::SliceRandom as _;
+
+/// The faults of a round begin within this time, and last at most as long.
+const SPAN_MS: u64 = 9_000;
+const FAULTS_PER_ROUND_MAX: usize = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// This number of servers loses power.
+    Kill(usize),
+    KillRun,
+    KillPostmaster,
+    KillBackend,
+    Terminate,
+    Freeze,
+    FreezeRun,
+    /// The server is cut off from both others, or from one.
+    Isolate,
+    CutLink,
+    CutGate,
+    CutRaft,
+    CutOneWay,
+    LosePackets,
+    Switch,
+    Pause,
+    MakeCopy,
+    /// The server is killed, and loses its `pgdata`.
+    Wipe,
+}
+
+const KINDS: [Kind; 20] = [
+    Kind::Kill(1),
+    Kind::Kill(1),
+    Kind::Kill(2),
+    Kind::Kill(3),
+    Kind::KillRun,
+    Kind::KillPostmaster,
+    Kind::KillBackend,
+    Kind::Terminate,
+    Kind::Freeze,
+    Kind::FreezeRun,
+    Kind::Isolate,
+    Kind::CutLink,
+    Kind::CutGate,
+    Kind::CutRaft,
+    Kind::CutOneWay,
+    Kind::LosePackets,
+    Kind::Switch,
+    Kind::Pause,
+    Kind::MakeCopy,
+    Kind::Wipe,
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Fault {
+    pub(super) kind: Kind,
+    /// The times since the round began.
+    pub(super) begin_ms: u64,
+    pub(super) end_ms: u64,
+    /// Its server: 0 is the primary at that moment, and 1 and 2 are the servers after it.
+    pub(super) place: usize,
+    /// Decides the details.
+    pub(super) variant: u32,
+}
+
+/// Every kind comes up before any comes up again.
+#[derive(Default)]
+pub(super) struct Plan(Vec<Kind>);
+
+impl Plan {
+    /// The faults of the next round, in the order in which they begin.
+    pub(super) fn round(&mut self, rng: &mut ChaCha8Rng) -> Vec<Fault> {
+        if self.0.is_empty() {
+            self.0.extend(KINDS);
+            self.0.shuffle(rng);
+        }
+        let mut faults: Vec<Fault> = Vec::new();
+        for _ in 0..rng.random_range(1..=FAULTS_PER_ROUND_MAX + 1).min(FAULTS_PER_ROUND_MAX) {
+            // Of two voters, one can be alone with a commit. So it must not lose its disk.
+            let is_unsafe = |it: Kind| matches!(it, Kind::Wipe | Kind::MakeCopy);
+            let has_unsafe = faults.iter().any(|fault| is_unsafe(fault.kind));
+            let Some(kind) = self.0.pop_if(|kind| !(has_unsafe && is_unsafe(*kind))) else { break };
+            // The disk is lost first, while the other servers are whole.
+            let begin_ms = if kind == Kind::Wipe { 0 } else { rng.random_range(1..SPAN_MS) };
+            let end_ms = begin_ms + rng.random_range(100..SPAN_MS);
+            let place = rng.random_range(0..5_usize).saturating_sub(2);
+            faults.push(Fault { kind, begin_ms, end_ms, place, variant: rng.random() });
+        }
+        faults.sort_by_key(|fault| fault.begin_ms);
+        faults
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng as _;
+
+    use super::*;
+
+    #[test]
+    fn all_kinds_come_up_and_overlap_but_a_disk_is_lost_only_in_a_whole_cluster() {
+        let draw = |seed| {
+            let (mut plan, mut rng) = (Plan::default(), ChaCha8Rng::seed_from_u64(seed));
+            (0..KINDS.len()).map(|_| plan.round(&mut rng)).collect::<Vec<_>>()
+        };
+        assert!(draw(1) == draw(1) && draw(1) != draw(2));
+        for rounds in (0..100).map(draw) {
+            let has = |faults: &[Fault], kind| faults.iter().any(|it| it.kind == kind);
+            assert!(KINDS.iter().all(|kind| has(&rounds.concat(), *kind)));
+            let mut neighbours = rounds.iter().flat_map(|round| round.windows(2));
+            assert!(neighbours.any(|pair| pair[1].begin_ms < pair[0].end_ms));
+            for round in rounds.iter().filter(|round| has(round, Kind::Wipe)) {
+                assert!(!has(&round[1..], Kind::Wipe) && !has(round, Kind::MakeCopy), "{round:?}");
+            }
+        }
+    }
+}
