@@ -97,21 +97,68 @@ groups:
           summary: The certificate of the pgraft node {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           description: Issue a new certificate for this node and replace the files.
 
+  # For pgraft run. Each cluster needs its own job.
+  - name: pgraft-failover
+    rules:
       - alert: PgraftNoPrimary
-        expr: sum by (job) (pgraft_failover_open * ignoring (role) pgraft_failover_role{role="primary"}) == 0
+        expr: |
+          count by (job) (pgraft_failover_open) unless on (job)
+            (pgraft_failover_open == 1 and on (job, instance) pgraft_failover_role{role=~"primary|abandoned"} == 1)
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: No PostgreSQL server of {{ $labels.job }} takes commits.
           description: Run "pgraft failover status" on a server. It names the reason.
 
-      - alert: PgraftVoterCannotTakeOver
-        expr: pgraft_failover_voter == 1 and (pgraft_failover_blank == 1 or pgraft_failover_fit == 0)
+      - alert: PgraftQuorumLost
+        expr: pgraft_failover_open == 0 and on (job, instance) pgraft_failover_role{role="primary"} == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: The primary {{ $labels.instance }} refuses clients, because too few standbys answer or its disk hangs.
+          description: Start the standbys, or repair the network. If they are gone for good, see "When no server takes over" in docs/FAILOVER.md.
+
+      - alert: PgraftCommitsOnOneDisk
+        expr: pgraft_failover_standbys_needed == 0 and on (job, instance) pgraft_failover_role{role="primary"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The primary {{ $labels.instance }} takes commits without a standby, so no server can take over from it.
+          description: Start the other voter, or add a server.
+
+      - alert: PgraftStandbyDetached
+        expr: |
+          pgraft_failover_open unless on (job, instance) pgraft_failover_lag_bytes
+            unless on (job, instance) pgraft_failover_role{role="abandoned"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The PostgreSQL server {{ $labels.instance }} does not hear from a primary, so its data get old.
+          description: Run "pgraft failover status" on this server, and see its note and its log. It must reach the gate of the primary.
+
+      - alert: PgraftStandbyBehind
+        expr: pgraft_failover_lag_bytes > 16 * 1024 * 1024
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The standby {{ $labels.instance }} has not replayed {{ $value | humanize1024 }}B of WAL.
+          description: Its reads are old, and its takeover would be slow. Look for a slow disk or network, and for a paused replay.
+
+      - alert: PgraftServerUnfit
+        expr: pgraft_failover_fit == 0 unless on (job, instance) pgraft_failover_role{role="abandoned"} == 1
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: The PostgreSQL server {{ $labels.instance }} cannot become the primary.
-          description: Run "pgraft failover status", and see the note of this server and its log.
+          summary: The PostgreSQL server {{ $labels.instance }} is blank or rewound, and cannot become the primary until it has caught up.
+          description: Run "pgraft failover status", and see the note of this server and its log. Replace no other disk meanwhile.
+
+      - alert: PgraftArchiveBehind
+        expr: pgraft_failover_archive_delay_seconds > 300
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: WAL of {{ $labels.instance }} has waited {{ $value | humanizeDuration }} for the archiver.
+          description: See the errors of archive_command in the log of this server. Until it works, backups lack the latest commits, and pg_wal grows.
 
       - alert: PgraftFailoverPaused
         expr: max by (job) (pgraft_failover_paused) == 1
@@ -120,3 +167,10 @@ groups:
         annotations:
           summary: The automatic failover of {{ $labels.job }} is paused.
           description: Run "pgraft failover resume" when your work is done.
+
+      - alert: PgraftPrimaryChanged
+        expr: max by (job) (pgraft_failover_epoch) > (max by (job) (pgraft_failover_epoch offset 10m) > 0)
+        labels: { severity: info }
+        annotations:
+          summary: A failover, a switchover or a restart of the primary has happened in {{ $labels.job }}.
+          description: If nobody has planned it, see the log of the former primary.

@@ -1,0 +1,216 @@
+//! Clients that know only one address: that of HAProxy, of PgBouncer, or a virtual one.
+
+mod haproxy;
+mod writers;
+
+use std::collections::BTreeSet;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::Path;
+
+use pgraft_run_types::control::Role;
+use pgraft_servers::network::{Packets, host, within};
+use pgraft_servers::{Process, run};
+
+use super::tools::{self, OUTPOST, VIRTUAL};
+use super::{begin_three, require, require_words, roles};
+use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, pairs};
+use crate::disks::Disk;
+use crate::site::at;
+use writers::{PASSWORD, Route, Writers};
+
+/// The network namespace of the PgBouncer that a callback points at the primary.
+const REPOINTED: u64 = 5;
+const ROUTES: [Route; 5] = [
+    ("HAProxy", OUTPOST, 5000),
+    ("slow checks", OUTPOST, haproxy::USUAL_PORTS[0]),
+    ("PgBouncer behind", OUTPOST, haproxy::USUAL_PORTS[1]),
+    ("PgBouncer in front", OUTPOST, 6432),
+    ("callback", REPOINTED, 6432),
+];
+const READ_PORT: Route = ("the port for reads", OUTPOST, 5001);
+
+/// Gives all servers the example of `on_role_change` that names this script, and writes the script.
+fn set_command(cluster: &mut Cluster<'_>, path: &str, script: &str) -> Result<(), String> {
+    let script = tools::write(cluster, "script", script)?;
+    let setting = tools::example(&format!("on_role_change = '{path}"))?.replace(path, &script);
+    let flag = format!("--config={}", tools::write(cluster, "run.toml", &setting)?);
+    cluster.servers().into_iter().for_each(|node| cluster.member(node).flags.push(flag.clone()));
+    cluster.failover_after = Some(CALM_FAILOVER_AFTER);
+    writers::name_servers(cluster);
+    Ok(())
+}
+
+/// Starts PgBouncer in front of HAProxy, on each server, and where the callback finds it.
+fn start_pools(cluster: &Cluster<'_>, program: &Path) -> Result<Vec<Process>, String> {
+    let users = tools::write(cluster, "users", &format!("\"postgres\" \"{PASSWORD}\"\n"))?;
+    let front = tools::example("[pgbouncer]")?.replace("/etc/pgbouncer/userlist.txt", &users)
+        + "unix_socket_dir =\nadmin_users = postgres\n";
+    let behind = front.replace("port=5000", "port=5432");
+    let started = [1, 2, 3, OUTPOST, REPOINTED].map(|node| {
+        let text = if node == OUTPOST { &front } else { &behind };
+        let file = tools::write(cluster, &format!("pgbouncer-{node}.ini"), text)?;
+        tools::start(cluster, node, program, &[&file])
+    });
+    started.into_iter().collect()
+}
+
+/// A script as it would be written for Patroni.
+fn callback(folder: &Path) -> String {
+    let (folder, pool) = (folder.display(), host(REPOINTED));
+    format!(
+        "#!/bin/sh -e\n\
+         echo \"$*\" >> {folder}/calls\n\
+         [ \"$2\" = primary ] || exit 0\n\
+         own=$(ip -brief -4 address show eth0 | sed 's|.* \\(.*\\)/.*|\\1|')\n\
+         sed -i \"s/host=[0-9.]*/host=$own/\" {folder}/pgbouncer-{REPOINTED}.ini\n\
+         psql 'host={pool} port=6432 user=postgres password={PASSWORD} dbname=pgbouncer' \
+         -c RELOAD\n"
+    )
+}
+
+/// The servers that some connections to the port for reads reach.
+fn readers(cluster: &Cluster<'_>) -> BTreeSet<u64> {
+    (0..4).flat_map(|_| writers::connect(&cluster.psql, READ_PORT)).map(|it| it.server).collect()
+}
+
+/// Waits until HAProxy has noticed the roles, and tries the port for reads.
+fn expect_roles(cluster: &mut Cluster<'_>, primary: u64, standbys: &[u64]) -> Result<(), String> {
+    haproxy::expect(cluster, primary, standbys, &[])?;
+    let (found, expected) = (readers(cluster), standbys.iter().copied().collect());
+    require(found == expected, &format!("the port for reads leads to {found:?}, not {standbys:?}"))
+}
+
+pub(super) fn proxies(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let Some([haproxy, pgbouncer]) = tools::find(cluster, ["haproxy", "pgbouncer"]) else {
+        return Ok(());
+    };
+    let script = callback(&cluster.folder);
+    set_command(cluster, "/etc/patroni/callback", &script)?;
+    let _programs = (haproxy::start(cluster, &haproxy)?, start_pools(cluster, &pgbouncer)?);
+    let [a, b, c] = begin_three(cluster)?;
+    cluster.slow_clients_down();
+    let (writers, since_us) = (Writers::start(cluster, &ROUTES), cluster.journal.now_us());
+    writers.reach(cluster, a, since_us)?;
+    expect_roles(cluster, a, &[b, c])?;
+    for fault in ["kill", "cut from the standbys", "cut from all", "switch"] {
+        let old = cluster.settle()?;
+        let since_us = cluster.journal.now_us();
+        match fault {
+            "kill" => drop(cluster.kill(&[old])),
+            "cut from the standbys" => drop(cluster.isolate(old)?),
+            "cut from all" => {
+                cluster.cut(pairs(&[old], &[1, 2, 3, OUTPOST, REPOINTED]), Packets::All)?;
+            }
+            _ => drop(cluster.pgraft(old, "failover switch")?),
+        }
+        let new = cluster.takeover(since_us, old)?;
+        let times = writers.reach(cluster, new, since_us)?;
+        cluster.note(format!("{fault}: {times}"));
+        let mut standbys = cluster.others(new);
+        standbys.retain(|node| *node != old || fault == "switch");
+        expect_roles(cluster, new, &standbys)?;
+        cluster.recover()?;
+    }
+    drop(writers);
+    let calls = cluster.folder.join("calls");
+    let calls = fs::read_to_string(&calls).map_err(at(&calls))?;
+    require_words(&calls, &["on_role_change replica main\n"])?;
+    special_standbys(cluster)
+}
+
+/// A copy and a standby without a primary get reads. A blank standby gets none.
+fn special_standbys(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let primary = cluster.settle()?;
+    let [a, b, c] = roles(cluster, primary);
+    cluster.pgraft(a, &format!("failover role n{c} copy"))?;
+    haproxy::expect(cluster, a, &[b], &[c])?;
+    cluster.pgraft(a, &format!("failover role n{c} voter"))?;
+    cluster.settle()?;
+
+    tools::hold_back(cluster, a, c)?;
+    tools::make_blank(cluster, c)?;
+    expect_roles(cluster, a, &[b])?;
+    cluster.during(3, "only the complete standby gets reads", |it| readers(it) == [b].into())?;
+    require(cluster.own(c).blank, "the blank standby has caught up too early")?;
+    require(cluster.recover()? == a, "there was a takeover")?;
+    expect_roles(cluster, a, &[b, c])?;
+
+    cluster.kill(&[a, b]);
+    cluster.wait_for_role(c, Role::Waiting)?;
+    cluster.during(3, "the last standby gets reads", |it| readers(it) == [c].into())
+}
+
+/// Gives the servers' account the manual's rules for sudo, only in the namespace of this program.
+fn allow_sudo(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let account = fs::metadata(&cluster.folder).map_err(at(&cluster.folder))?.uid();
+    let rules = tools::example("NOPASSWD")?.replace("postgres ", &format!("#{account} "));
+    let folder = Path::new("/etc/sudoers.d");
+    cluster.disks.push(Disk::in_memory(folder, 1)?);
+    let file = folder.join("pgraft");
+    let written = fs::write(&file, format!("Defaults !fqdn, !syslog\n{rules}"));
+    written
+        .and_then(|()| fs::set_permissions(&file, Permissions::from_mode(0o440)))
+        .map_err(at(&file))
+}
+
+/// Waits until exactly these servers have the virtual address.
+fn expect_holders(cluster: &mut Cluster<'_>, expected: &[u64]) -> Result<(), String> {
+    let expected: BTreeSet<u64> = expected.iter().copied().collect();
+    tools::expect(cluster, "the right servers have the address", &expected, || {
+        let mut holders = BTreeSet::new();
+        for node in 1..=3 {
+            let shown = run(within(node, "ip").args(["address", "show", "to", &host(VIRTUAL)]))?;
+            holders.extend((!shown.is_empty()).then_some(node));
+        }
+        Ok(holders)
+    })
+}
+
+pub(super) fn virtual_address(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    if tools::find(cluster, ["sudo", "arping"]).is_none() {
+        return Ok(());
+    }
+    allow_sudo(cluster)?;
+    set_command(cluster, "/etc/pgraft/move-address", &tools::example("arping")?)?;
+    let moved = move_address(cluster);
+    // Later scenarios use the same namespaces.
+    for node in 1..=3 {
+        run(within(node, "ip").args(["address", "flush", "to", &host(VIRTUAL)]))?;
+    }
+    moved
+}
+
+fn move_address(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let first = cluster.begin()?;
+    cluster.slow_clients_down();
+    let since_us = cluster.journal.now_us();
+    let writers = Writers::start(cluster, &[("the address", VIRTUAL, 5432)]);
+    writers.reach(cluster, first, since_us)?;
+    for fault in ["kill -9", "cut", "switch", "stop"] {
+        let old = cluster.recover()?;
+        expect_holders(cluster, &[old])?;
+        let since_us = cluster.journal.now_us();
+        match fault {
+            "kill -9" => {
+                cluster.event(&format!("kill only pgraft run of n{old}"));
+                cluster.process(old).signal(libc::SIGKILL);
+                cluster.wait_for_end(old)?;
+            }
+            "cut" => drop(cluster.isolate(old)?),
+            "switch" => drop(cluster.pgraft(old, "failover switch")?),
+            _ => cluster.stop(old)?,
+        }
+        let new = cluster.takeover(since_us, old)?;
+        let times = writers.reach(cluster, new, since_us)?;
+        cluster.note(format!("{fault}: {times}"));
+        if fault == "kill -9" {
+            expect_holders(cluster, &[old, new])?;
+            // It must give up the address before it finds the new primary.
+            cluster.isolate(old)?;
+            cluster.start(old)?;
+        }
+        expect_holders(cluster, &[new])?;
+    }
+    require(!cluster.logs().contains("--on-role-change failed"), "the manual's script has failed")
+}

@@ -1,0 +1,126 @@
+//! Runs other people's programs with the configurations that docs/OPERATIONS.md shows.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::{env, thread};
+
+use pgraft_servers::network::{self, host};
+use pgraft_servers::{Process, root};
+
+use super::wal_record;
+use crate::cluster::Cluster;
+use crate::site::at;
+
+/// The network namespace of proxies and of Prometheus.
+pub(super) const OUTPOST: u64 = 4;
+/// The last part of the virtual address.
+pub(super) const VIRTUAL: u64 = 100;
+const MANUAL: &str = "docs/OPERATIONS.md";
+
+/// The paths of these programs. If one or the manual is missing, the scenario is skipped.
+pub(super) fn find<const N: usize>(
+    cluster: &mut Cluster<'_>,
+    names: [&str; N],
+) -> Option<[PathBuf; N]> {
+    let tools = env::var_os("PGRAFT_TOOLS").map_or("/var/tmp/pgraft-tools".into(), PathBuf::from);
+    let folders =
+        [tools.join("proxies"), tools.join("clients"), "/usr/bin".into(), "/usr/sbin".into()];
+    let found = names.map(|name| folders.iter().map(|it| it.join(name)).find(|it| it.exists()));
+    let missing = names.iter().zip(&found).find(|(_, path)| path.is_none());
+    let why = match missing {
+        Some((name, _)) => format!("this needs {name}, which scripts/setup --all installs"),
+        None if !root().join(MANUAL).exists() => format!("this needs {MANUAL} of a checkout"),
+        None => return Some(found.map(Option::unwrap_or_default)),
+    };
+    cluster.is_skipped = true;
+    cluster.note(why);
+    None
+}
+
+/// A file of the checkout.
+pub(super) fn document(path: &str) -> Result<String, String> {
+    let path = root().join(path);
+    fs::read_to_string(&path).map_err(at(&path))
+}
+
+/// The example of the manual that contains these words, with the addresses of this network.
+pub(super) fn example(words: &str) -> Result<String, String> {
+    let manual = document(MANUAL)?;
+    let block = manual.split("```").skip(1).step_by(2).find(|block| block.contains(words));
+    let block = block.ok_or(format!("{MANUAL} has no example with \"{words}\""))?;
+    let indent = block.rsplit('\n').next().unwrap_or("");
+    let lines = block.lines().skip(1).map(|line| line.strip_prefix(indent).unwrap_or(line));
+    let text = lines.collect::<Vec<_>>().join("\n") + "\n";
+    let addresses = [(10, VIRTUAL), (11, 1), (12, 2), (13, 3)];
+    Ok(addresses
+        .iter()
+        .fold(text, |text, (old, new)| text.replace(&format!("10.0.1.{old}"), &host(*new))))
+}
+
+/// Writes a configuration or a script into the folder of the scenario, and returns its path.
+pub(super) fn write(cluster: &Cluster<'_>, name: &str, text: &str) -> Result<String, String> {
+    let file = cluster.folder.join(name);
+    let written = fs::write(&file, text);
+    written
+        .and_then(|()| fs::set_permissions(&file, Permissions::from_mode(0o755)))
+        .map_err(at(&file))?;
+    cluster.site.installation.own(&file);
+    Ok(file.display().to_string())
+}
+
+/// Starts a program in a network namespace, under the servers' account. Its log is in the folder
+/// of the scenario.
+pub(super) fn start(
+    cluster: &Cluster<'_>,
+    node: u64,
+    program: &Path,
+    arguments: &[&str],
+) -> Result<Process, String> {
+    let name = program.file_name().unwrap_or_default().display();
+    let log = cluster.folder.join(format!("{name}-{node}.log"));
+    let namespace = network::namespace(node);
+    // These programs do not end at the signal that ends PostgreSQL, and have their own libraries.
+    let mut command = cluster.site.installation.command_in(&namespace, "/usr/bin/setpriv");
+    command.args(["--pdeathsig", "KILL", "env", "--ignore-environment"]).arg(program);
+    Process::start(command.args(arguments), &log).map_err(at(&log))
+}
+
+/// Waits until `look` finds the expected value. A failure shows the last one.
+pub(super) fn expect<T: PartialEq + std::fmt::Debug>(
+    cluster: &mut Cluster<'_>,
+    what: &str,
+    expected: &T,
+    look: impl Fn() -> Result<T, String>,
+) -> Result<(), String> {
+    let mut last = Err(String::new());
+    let waited = cluster.wait(what, |_| {
+        thread::sleep(std::time::Duration::from_millis(200));
+        last = look();
+        (last.as_ref() == Ok(expected)).then_some(())
+    });
+    waited.map_err(|why| format!("expected {expected:?}, but found {last:?}: {why}"))
+}
+
+/// Lets a standby miss 32 MB of WAL, while it still hears from the primary. Returns the cut.
+pub(super) fn hold_back(
+    cluster: &mut Cluster<'_>,
+    primary: u64,
+    standby: u64,
+) -> Result<usize, String> {
+    let cut = cluster.stall(&[primary], standby, 512 << 10)?;
+    cluster.sql(primary, &wal_record(32 << 20))?;
+    Ok(cut)
+}
+
+/// Restarts a standby that is held back as a blank one, and waits until it serves clients.
+pub(super) fn make_blank(cluster: &mut Cluster<'_>, standby: u64) -> Result<(), String> {
+    cluster.kill(&[standby]);
+    let notes = cluster.members[&standby].data_dir.join("run/notes");
+    fs::remove_file(&notes).map_err(at(&notes))?;
+    cluster.start(standby)?;
+    cluster.until("the blank standby is open", |cluster| {
+        let own = cluster.own(standby);
+        own.blank && own.open
+    })
+}
