@@ -3,17 +3,23 @@
 //! In the scripts, `a` is the first primary, and `b` and `c` are its standbys. After a script, all
 //! cuts end, all members are started, and the checkers run.
 
+mod backups;
 mod founding;
+mod logical;
 mod members;
+mod monitoring;
 mod operators;
+mod ordinary;
 mod planned;
 mod promotion;
+mod proxies;
 mod refusals;
 mod resources;
 mod restore;
 mod rewind;
 mod soak;
 mod takeover;
+mod tools;
 mod wishes;
 mod witness;
 
@@ -72,10 +78,16 @@ static ALL: &[Scenario] = &[
     scenario(19, "full-raft-disks", THREE, resources::full_raft_disks),
     scenario(20, "max-connections", THREE, resources::max_connections),
     scenario(21, "absent-standby", THREE, resources::absent_standby),
+    scenario(22, "archive", THREE, backups::plain),
+    scenario(22, "pgbackrest", THREE, backups::pgbackrest),
+    scenario(23, "subscriber", THREE, logical::subscriber),
+    scenario(24, "proxies", THREE, proxies::proxies),
+    scenario(24, "virtual-address", THREE, proxies::virtual_address),
     scenario(25, "abandon", THREE, restore::abandon),
     scenario(0, "accidents", THREE, operators::accidents),
     scenario(0, "founded-again", THREE, operators::founded_again),
     scenario(0, "commands", THREE, operators::commands),
+    scenario(0, "alerts", THREE, monitoring::alerts),
     scenario(0, "bad-input", THREE, refusals::bad_input),
     scenario(0, "soak", THREE, soak::soak),
     Scenario { planted: Some(DURABILITY), ..scenario(0, "canary", TWO, witness::forced_loss) },

@@ -96,9 +96,7 @@ pub(super) fn commands(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.member(2).flags = vec![announce.to_owned(), copy("stream")];
     // This backup cannot start, so the next attempt must do without the command.
     cluster.member(3).flags = vec![copy("none")];
-    cluster.member(1).settings = vec!["archive_mode=on", "archive_command=true"];
     cluster.begin()?;
-    require_words(&cluster.log(1, 0), &["archive can have gaps"])?;
     let copies = [2, 3].map(|node| cluster.count(&[node], COPY));
     require(copies == [1, 2], &format!("n2 and n3 have made {copies:?} copies"))?;
     let kept = cluster.members[&3].home.join("pgdata.pgraft-old");

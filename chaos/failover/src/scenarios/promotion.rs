@@ -37,27 +37,37 @@ pub(super) fn unreplayed_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.takeover(since_us, a).map(drop)
 }
 
+/// Kills a server just before or after its promotion, and returns it. The gates stay cut.
+pub(super) fn kill_the_successor(
+    cluster: &mut Cluster<'_>,
+    primary: u64,
+    is_promoted: bool,
+) -> Result<u64, String> {
+    let [a, b, c] = roles(cluster, primary);
+    let timeline = cluster.timeline(a)? + 1;
+    // `b` gets ahead of `c` and leaves. It is appointed as soon as `c` reaches a majority.
+    let isolation = cluster.isolate(c)?;
+    cluster.commit(10)?;
+    cluster.cut(pairs(&[a, b, c], &[a, b, c]), GATE)?;
+    cluster.until("the first standby has left", |it| it.has_left(b))?;
+    if !is_promoted {
+        cluster.kill(&[b]);
+    }
+    cluster.heal(isolation)?;
+    require(appointment(cluster, c, a)? == b, "the furthest standby was not appointed")?;
+    if is_promoted {
+        cluster.wait_for_role(b, Role::Primary)?;
+        cluster.kill(&[b]);
+    }
+    let exists = history_file(cluster, b, timeline).exists();
+    require(exists == is_promoted, "the successor was killed at another moment")?;
+    Ok(b)
+}
+
 pub(super) fn killed_successor(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let mut primary = cluster.begin()?;
     for (is_promoted, returns) in [(false, false), (false, true), (true, false), (true, true)] {
-        let [a, b, c] = roles(cluster, primary);
-        let timeline = cluster.timeline(a)? + 1;
-        // `b` gets ahead of `c` and leaves. It is appointed as soon as `c` reaches a majority.
-        let isolation = cluster.isolate(c)?;
-        cluster.commit(10)?;
-        cluster.cut(pairs(&[a, b, c], &[a, b, c]), GATE)?;
-        cluster.until("the first standby has left", |it| it.has_left(b))?;
-        if !is_promoted {
-            cluster.kill(&[b]);
-        }
-        cluster.heal(isolation)?;
-        require(appointment(cluster, c, a)? == b, "the furthest standby was not appointed")?;
-        if is_promoted {
-            cluster.wait_for_role(b, Role::Primary)?;
-            cluster.kill(&[b]);
-        }
-        let exists = history_file(cluster, b, timeline).exists();
-        require(exists == is_promoted, "the successor was killed at another moment")?;
+        let b = kill_the_successor(cluster, primary, is_promoted)?;
         let since_us = cluster.journal.now_us();
         cluster.heal_all()?;
         if returns {

@@ -1,0 +1,105 @@
+//! Logical replication across failovers.
+
+use super::ordinary::{DIGEST, Ordinary};
+use super::{begin_three, require, require_words, roles};
+use crate::clients::TABLE;
+use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, GATE, REWIND, pairs};
+
+const FIRST_MAJOR: u32 = 17;
+/// The query of the manual: whether a standby could continue the subscription.
+const IS_READY: &str = "SELECT count(*) FROM pg_replication_slots \
+    WHERE synced AND NOT temporary AND invalidation_reason IS NULL";
+/// A row of the table `unconfirmed` is written while the primary reaches no standby.
+const UNCONFIRMED: &str = "SELECT count(*) FROM unconfirmed";
+
+pub(super) fn subscriber(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    cluster.failover_after = Some(2 * CALM_FAILOVER_AFTER);
+    cluster.members.values_mut().for_each(|member| member.settings.push("wal_level=logical"));
+    let [a, b, c] = begin_three(cluster)?;
+    if cluster.site.installation.major < FIRST_MAJOR {
+        cluster.note("this version only warns".to_owned());
+        return require_words(&cluster.log(a, 0), &["slots do not follow the primary"]);
+    }
+    cluster.slow_clients_down();
+    let subscriber = subscribe(cluster, a)?;
+    wait_for_slots(cluster, a)?;
+
+    // The server on which the slot was created must continue with it later.
+    cluster.without(&[REWIND], &[a], |cluster| cluster.lead(b))?;
+    catches_up(cluster, &subscriber)?;
+    let place = cluster.sql(b, "SELECT pg_current_wal_lsn()")?;
+    let has_moved = format!("{IS_READY} AND confirmed_flush_lsn > '{place}'");
+    cluster.wait_for_sql(a, &has_moved, "1")?;
+    cluster.lead(a)?;
+
+    cluster.stop(c)?;
+    catches_up(cluster, &subscriber)?;
+    cluster.recover()?;
+    wait_for_slots(cluster, a)?;
+    let next = loses_a_commit(cluster, &subscriber, a)?;
+    catches_up(cluster, &subscriber)?;
+
+    // A rewind has removed the slot of `a`, which gets it again.
+    cluster.recover()?;
+    wait_for_slots(cluster, next)?;
+    cluster.lead(a)?;
+    cluster.stop_clients();
+    let rows = cluster.sql(a, DIGEST)?;
+    subscriber.wait_for(cluster, DIGEST, &rows)?;
+    require(subscriber.sql(cluster, UNCONFIRMED)? == "0", "the subscriber has a lost row")?;
+    cluster.note(format!("the subscriber has all {} rows", rows.split('|').next().unwrap_or("")));
+    Ok(())
+}
+
+fn subscribe(cluster: &mut Cluster<'_>, primary: u64) -> Result<Ordinary, String> {
+    let pgdata = cluster.folder.join("subscriber");
+    cluster.site.installation.copy_template(&pgdata);
+    let subscriber = Ordinary::start(cluster, &pgdata, &["wal_retrieve_retry_interval=200ms"])?;
+    let table = "CREATE TABLE unconfirmed (n int)";
+    cluster.sql(primary, &format!("{table}; CREATE PUBLICATION everything FOR ALL TABLES"))?;
+    let hosts: Vec<_> = cluster.servers().into_iter().map(pgraft_servers::network::host).collect();
+    let hosts = format!("host={} target_session_attrs=read-write", hosts.join(","));
+    let from = format!("CONNECTION '{hosts} user=postgres dbname=postgres' PUBLICATION everything");
+    let subscription = format!("CREATE SUBSCRIPTION follows {from} WITH (failover = true)");
+    subscriber.sql(cluster, &format!("{TABLE}; {table}; {subscription}"))?;
+    let is_copied = "SELECT count(*) FROM pg_subscription_rel WHERE srsubstate = 'r'";
+    subscriber.wait_for(cluster, is_copied, "2")?;
+    Ok(subscriber)
+}
+
+/// Waits until both standbys have the slot. The snapshots shorten this.
+fn wait_for_slots(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
+    let [_, standbys @ ..] = roles(cluster, primary);
+    cluster.until("the standbys have the slot", |cluster| {
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        cluster.sql(primary, "SELECT pg_log_standby_snapshot()").is_ok()
+            && standbys.iter().all(|it| cluster.sql(*it, IS_READY).is_ok_and(|count| count == "1"))
+    })
+}
+
+/// Waits until the subscriber has a new commit.
+fn catches_up(cluster: &mut Cluster<'_>, subscriber: &Ordinary) -> Result<(), String> {
+    cluster.commit(3)?;
+    let last = cluster.journal.last_commit().map_or(0, |commit| commit.number);
+    subscriber.wait_for(cluster, &format!("SELECT count(*) FROM entries WHERE id = {last}"), "1")
+}
+
+/// Kills the primary after a commit that no standby has. A slot without `failover` gets it, which
+/// shows that the subscriber would, too. Returns the new primary.
+fn loses_a_commit(cluster: &mut Cluster<'_>, subscriber: &Ordinary, a: u64) -> Result<u64, String> {
+    let mut session = cluster.psql.server(a)?;
+    session.ask("SELECT pg_create_logical_replication_slot('plain', 'test_decoding')")?;
+    session.ask("SET pgraft.async_commits = allow; SET synchronous_commit = local")?;
+    cluster.cut(pairs(&[a], &cluster.others(a)), GATE)?;
+    session.ask("INSERT INTO unconfirmed VALUES (1)")?;
+    let changes = "SELECT count(*) FROM pg_logical_slot_peek_changes('plain', NULL, NULL) \
+                   WHERE data LIKE '%unconfirmed%'";
+    require(session.ask(changes)? == "1", "the commit cannot be decoded")?;
+    cluster.during(2, "the subscriber is not ahead", |cluster| {
+        subscriber.sql(cluster, UNCONFIRMED).is_ok_and(|count| count == "0")
+    })?;
+    let since_us = cluster.kill(&[a]);
+    let next = cluster.takeover(since_us, a)?;
+    require(cluster.sql(next, UNCONFIRMED)? == "0", "the commit has reached a standby")?;
+    Ok(next)
+}
