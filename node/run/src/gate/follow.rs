@@ -72,7 +72,9 @@ async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeat
                     if caught_up {
                         server.change_quietly(|state| state.attempts = Attempts::default());
                     }
-                    in_time(limit, link.send(&Answered { sent_ns, caught_up })).await?;
+                    // A primary that has closed the connection may have resigned before.
+                    let _next_receive_fails =
+                        in_time(limit, link.send(&Answered { sent_ns, caught_up })).await;
                 }
             }
             FromPrimary::Promoting => server.hold_silence(),
