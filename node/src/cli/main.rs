@@ -63,7 +63,7 @@ struct Connection {
 enum Command {
     /// Run a node.
     Node(Box<serve::Arguments>),
-    /// Run a node and a PostgreSQL server, with automatic failover. This is experimental.
+    /// Run a node and a PostgreSQL server, with automatic failover.
     ///
     /// Give all servers the same `initial_cluster`. The first of them creates the database, or
     /// uses the one in its `pgdata`. The others copy it. Unlike `pgraft node`, it serves clients

@@ -84,8 +84,8 @@ fn a_voter_is_not_removed_but_can_join_anew() {
     found(&cluster.nodes[0], &[1, 2, 3]);
     set_voters(&cluster.nodes[0], 0, &[1, 2, 3]);
     let second = &cluster.nodes[1];
-    assert_fails(second, "member remove 1", 1, "`pgraft failover switch`");
-    assert_fails(second, "member remove 3", 1, "`pgraft failover role node3 copy`");
+    assert_fails(second, "member remove 1", 1, "primary; use `pgraft failover remove node1`");
+    assert_fails(second, "member remove 3", 1, "`pgraft failover remove node3`");
 
     cluster.nodes[2].kill();
     std::fs::write(cluster.nodes[2].dir.join("rejoin"), "").unwrap();

@@ -49,6 +49,7 @@ extern "C-unwind" fn check() {
             .detail("Without \"pgraft run\", the server could become a second primary.")
             .hint(format!(
                 "Start it with \"pgraft run\". To take it out of the cluster for good, use \
+                 \"pgraft failover release\". If the cluster is lost, use \
                  \"pgraft failover abandon\", or remove the files {MARKER} and standby.signal \
                  from {}.",
                 server.display()
