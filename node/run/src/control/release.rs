@@ -2,9 +2,11 @@
 //! server can take commits.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use pgraft_failover::{Cluster, Command, Position};
 use pgraft_run_types::control::{Response, Role, lsn_text};
+use tokio::time::{Instant, sleep};
 
 use super::operator::{current, done, send};
 use super::status;
@@ -14,6 +16,10 @@ use crate::life::switchover::is_near;
 use crate::server::Server;
 use crate::sql;
 use crate::trouble::{Result, passing};
+
+/// How long a standby asks a primary that does not answer. One question waits only for a moment.
+const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_millis(100);
 
 pub(super) async fn release(server: &Rc<Server>) -> Result<Response> {
     let (name, pgdata) = (&server.options.name, server.options.pgdata.display());
@@ -70,7 +76,11 @@ fn check_primary(server: &Server, cluster: &Cluster) -> Result<()> {
 }
 
 async fn standby(server: &Server, cluster: &Cluster) -> Result<()> {
-    let primary = status::of(server, cluster.primary).await;
+    let (began, mut primary) = (Instant::now(), status::of(server, cluster.primary).await);
+    while primary.role == Role::Unknown && began.elapsed() < ANSWER_LIMIT {
+        sleep(RETRY).await;
+        primary = status::of(server, cluster.primary).await;
+    }
     let name = &primary.name;
     let (Role::Released, Some(timeline), Some(lsn)) =
         (primary.role, primary.timeline, primary.position)
