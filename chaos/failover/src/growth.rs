@@ -43,7 +43,8 @@ impl Quantity {
             Quantity::Descriptors => ("descriptors", "", 3),
             Quantity::Threads => ("threads", "", 3),
             Quantity::Children => ("children", "", 1),
-            Quantity::DataDir => ("data_dir", " kB", 2 << 10),
+            // The WAL of raft.db grows to 4 MB after each start, which can take most of a run.
+            Quantity::DataDir => ("data_dir", " kB", 3 << 10),
             Quantity::Wal => ("pg_wal", " kB", 8 << 10),
             Quantity::Pgdata => ("pgdata", " kB", 1 << 10),
             // One old data directory is kept.
@@ -142,7 +143,7 @@ mod tests {
     #[test]
     fn canary_slow_leaks_are_found() {
         let counts = [Descriptors, Threads, Children, Leftovers].map(|it| (it, 15));
-        let sizes = [(Memory, 8_000), (DataDir, 8_000), (Pgdata, 4_000), (Wal, 60_000)];
+        let sizes = [(Memory, 8_000), (DataDir, 10_000), (Pgdata, 4_000), (Wal, 60_000)];
         for (quantity, hourly) in counts.into_iter().chain(sizes) {
             let verdict = judged(quantity, HOUR, |second| 50_000 + hourly * second / HOUR);
             let expected = format!("{} on n2 grows from", quantity.properties().0);
