@@ -170,7 +170,9 @@ impl Cluster<'_> {
     pub(crate) fn lead(&mut self, node: u64) -> Result<(), String> {
         if self.settle()? != node {
             self.event(&format!("switch to n{node}"));
-            self.pgraft(node, &format!("failover switch n{node}"))?;
+            // It is refused if a busy primary does not report its status in time.
+            let words = format!("failover switch n{node}");
+            self.until(&format!("{words} succeeds"), |it| it.pgraft(node, &words).is_ok())?;
         }
         let primary = self.recover()?;
         (primary == node).then_some(()).ok_or(format!("n{primary} leads instead of n{node}"))
