@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, SystemTime};
+use std::time::UNIX_EPOCH;
 
 use pgraft_run_types::control::Role;
 use pgraft_servers::network::host;
@@ -185,8 +185,9 @@ fn of_the_primary(cluster: &mut Cluster<'_>, watch: &mut Watch) -> Result<(), St
     let marks = cluster.wal(a).join("archive_status");
     let mark = format!("{segment}.ready");
     cluster.until("a segment waits for the archiver", |_| names(&marks).contains(&mark))?;
-    let (mark, earlier) = (marks.join(mark), SystemTime::now() - Duration::from_secs(600));
-    File::open(&mark).and_then(|it| it.set_modified(earlier)).map_err(at(&mark))?;
+    // It has waited for a long time.
+    let mark = marks.join(mark);
+    File::open(&mark).and_then(|it| it.set_modified(UNIX_EPOCH)).map_err(at(&mark))?;
     watch.alerts(cluster, &[("ArchiveBehind", a)])?;
     fs::remove_file(&obstacle).map_err(at(&obstacle))?;
     // The archiver tries again when the next segment is complete.
