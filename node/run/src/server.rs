@@ -18,8 +18,7 @@ use pgraft_supervisor::{
 use pgraft_tls::Tls;
 use tokio::sync::watch;
 
-use crate::archive::Backlog;
-use crate::life::released;
+use crate::archive::backlog::Backlog;
 use crate::node::Node;
 use crate::notes::{Condition, Notebook, Notes};
 use crate::options::Options;
@@ -75,6 +74,16 @@ impl std::ops::Deref for Server {
     }
 }
 
+/// What the server was when its release was asked for.
+#[derive(Clone, Copy)]
+pub(crate) enum Former {
+    Primary {
+        epoch: u64,
+    },
+    /// Its WAL ends here, after the last record of the released primary.
+    Standby(Position),
+}
+
 #[derive(Default)]
 pub(crate) struct State {
     /// The id of the node, once it is known.
@@ -111,7 +120,7 @@ pub(crate) struct State {
     pub(crate) announced: Option<Role>,
     pub(crate) is_announcing: bool,
     pub(crate) attempts: Attempts,
-    pub(crate) release: Option<released::Pending>,
+    pub(crate) release: Option<(Former, tokio::sync::oneshot::Sender<Result<()>>)>,
     pub(crate) is_ending: bool,
     pub(crate) present: Present,
 }

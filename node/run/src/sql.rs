@@ -7,12 +7,14 @@ use pgraft_run_types::fence::now_ns;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
+use crate::files;
 use crate::postgres::wire::{self, Parameters};
 use crate::server::Server;
 use crate::trouble::{Result, passing};
-use crate::{archive, files};
 
 const SLOT_PREFIX: &str = "pgraft_";
+/// The slot that keeps the WAL which the archive may lack.
+pub(crate) const ARCHIVE_SLOT: &str = "pgraft_archive";
 const SLOTS_ARE_NEW: Duration = Duration::from_secs(2);
 const RENEWAL_LIMIT: Duration = Duration::from_millis(500);
 
@@ -88,7 +90,7 @@ async fn run_as(server: &Server, replication: &str, statements: &str) -> Result<
 pub(crate) fn slots(server: &Server) -> Result<Vec<String>> {
     let mut names = files::names(&server.options.pgdata.join("pg_replslot"))?;
     let is_id = |text: &str| text.parse::<u64>().is_ok();
-    names.retain(|it| it == archive::SLOT || it.strip_prefix(SLOT_PREFIX).is_some_and(is_id));
+    names.retain(|it| it == ARCHIVE_SLOT || it.strip_prefix(SLOT_PREFIX).is_some_and(is_id));
     Ok(names)
 }
 
@@ -102,7 +104,7 @@ pub(crate) async fn keep_slots(server: &Server) {
         members.filter(|id| Some(**id) != state.id).map(|id| slot(*id)).collect()
     };
     let present = slots(server).unwrap_or_default();
-    let drops = present.iter().filter(|name| *name != archive::SLOT && !wanted.contains(name));
+    let drops = present.iter().filter(|name| *name != ARCHIVE_SLOT && !wanted.contains(name));
     let drops = drops.map(|name| format!("DROP_REPLICATION_SLOT {name}"));
     let creations = wanted.iter().filter(|name| !present.contains(name));
     let creations =

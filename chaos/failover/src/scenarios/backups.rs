@@ -179,7 +179,8 @@ fn has_all_commits(cluster: &mut Cluster<'_>, tool: &Tool, primary: u64) -> Resu
     cluster.stop_clients();
     let place = cluster.sql(primary, "SELECT pg_current_wal_insert_lsn()")?;
     let is_complete = format!(
-        "SELECT restart_lsn >= '{place}' FROM pg_replication_slots WHERE slot_name = 'pgraft_archive'"
+        "SELECT restart_lsn >= '{place}' FROM pg_replication_slots
+          WHERE slot_name = 'pgraft_archive'"
     );
     cluster.until("the archive is complete", |cluster| {
         // A file that has failed is tried again only after the archive has taken another one.

@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep};
 use super::operator::{current, done, send};
 use super::status;
 use crate::life::abandoned;
-use crate::life::released::{self, Former};
+use crate::life::released;
 use crate::life::switchover::is_near;
-use crate::server::Server;
+use crate::server::{Former, Server};
 use crate::sql;
 use crate::trouble::{Result, passing};
 

@@ -206,7 +206,8 @@ async fn send_pulses(server: &Server, mut link: Link, to: ServerId, epoch: u64) 
                     let (end, checkpointed) = (pulse.wal.end(), pulse.checkpointed);
                     let (sent_ns, archived) = (now_ns(), server.state().archived);
                     let lacks_wal = server.state().present.backlog.lacking(to).next().is_some();
-                    let pulse = FromPrimary::Pulse { sent_ns, end, checkpointed, archived, lacks_wal };
+                    let pulse =
+                        FromPrimary::Pulse { sent_ns, end, checkpointed, archived, lacks_wal };
                     link.send(&pulse).await?;
                 }
             }

@@ -17,26 +17,13 @@ use tokio::time::{Instant, sleep};
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
 use crate::postgres::programs::output;
-use crate::server::Server;
+use crate::server::{Former, Server};
 use crate::trouble::{At, Result, Trouble, passing, refuse};
 use crate::{files, sql};
 
 /// How long the stopped primary waits for a majority of the nodes.
 const MAJORITY_LIMIT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(100);
-
-/// What the server was when it was asked.
-#[derive(Clone, Copy)]
-pub(crate) enum Former {
-    Primary {
-        epoch: u64,
-    },
-    /// Its WAL ends here, after the last record of the released primary.
-    Standby(Position),
-}
-
-/// A release that waits for the end of the present run.
-pub(crate) struct Pending(Former, oneshot::Sender<Result<()>>);
 
 fn file(server: &Server) -> PathBuf {
     server.options.data_dir.join(FOLDER).join("released")
@@ -49,7 +36,7 @@ pub(crate) fn is_released(server: &Server) -> bool {
 /// Stops PostgreSQL, and releases its data directory. After a failure, the server starts again.
 pub(crate) async fn release(server: &Server, former: Former) -> Result<()> {
     let (sender, result) = oneshot::channel();
-    server.change(|state| state.release = Some(Pending(former, sender)));
+    server.change(|state| state.release = Some((former, sender)));
     server.interrupt(Trouble::Passing("PostgreSQL has stopped for its release".to_owned()));
     result.await.unwrap_or_else(|_| passing("it was interrupted; see `pgraft failover status`"))
 }
@@ -58,7 +45,7 @@ pub(crate) async fn release(server: &Server, former: Former) -> Result<()> {
 pub(super) async fn hold(server: &Server) -> Result<()> {
     let is_released = match server.change_quietly(|state| state.release.take()) {
         None => finish(server)?,
-        Some(Pending(former, sender)) => {
+        Some((former, sender)) => {
             let result = record(server, former).await.and_then(|()| finish(server));
             let _operator_has_left = sender.send(result.clone().map(drop));
             result?

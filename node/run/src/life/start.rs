@@ -25,7 +25,7 @@ use crate::postgres::settings::{Configured, preload_always};
 use crate::postgres::timelines::Timelines;
 use crate::server::{Restore, Server};
 use crate::trouble::{Result, Trouble, passing};
-use crate::{archive, files, gate, machine, sql};
+use crate::{files, gate, machine, sql};
 
 const RETRY: Duration = Duration::from_millis(100);
 pub(super) fn is_founder(server: &Server) -> bool {
@@ -194,7 +194,7 @@ pub(super) async fn postgres(server: &Server, id: ServerId, restores: bool) -> R
     server.with_notebook(|notebook| notebook.mark(pgdata, control.system()))?;
     Timelines::of(pgdata).clean(&control)?;
     // The slots of a former primary would hold its WAL for ever.
-    let keeps = |name: &String| name == archive::SLOT && configured.get("archive_mode") == "on";
+    let keeps = |name: &String| name == sql::ARCHIVE_SLOT && configured.get("archive_mode") == "on";
     for name in sql::slots(server)?.into_iter().filter(|name| !keeps(name)) {
         files::remove(&pgdata.join("pg_replslot").join(name))?;
     }

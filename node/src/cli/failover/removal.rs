@@ -2,11 +2,12 @@
 //! as each is needed. The node itself refuses to remove a voter, so a stale view does no harm.
 
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pgraft_membership::{Member, Role};
 use pgraft_run_types::control::{Request, Response};
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::{CHANGE_TIME, PROMOTION_TIME, ask};
 use crate::{Connection, Error, member};
