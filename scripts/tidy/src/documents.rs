@@ -65,9 +65,10 @@ pub fn missing_files(tree: &Tree) -> Vec<String> {
 
 /// Whether the word is the name of a source file with its path, or of a document such as README.md.
 fn is_file(word: &str) -> bool {
-    // Files of a new machine's project, which the tutorial describes, and files that a build makes.
+    // Files of a new machine's project, which the tutorial describes, files that a build makes, and
+    // files of the user's computer.
     const NOT_IN_REPOSITORY: [&str; 6] =
-        ["src/lib.rs", "tests/machine.rs", "examples/native.rs", "./operations", "target/", "//"];
+        ["src/lib.rs", "tests/machine.rs", "examples/native.rs", "./operations", "target/", "/"];
     let Some((stem, ending)) = word.rsplit_once('.') else { return false };
     let is_upper = !stem.is_empty() && stem.chars().all(|c| c.is_ascii_uppercase() || c == '_');
     let is_named = stem.contains('/') && ["md", "rs", "toml", "wit"].contains(&ending);
