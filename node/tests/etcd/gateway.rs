@@ -115,12 +115,12 @@ fn a_minority_says_at_once_that_there_is_no_leader() {
     crate::cluster::wait_until("the node knows that there is no leader", || {
         post(address, "/v3/kv/range", &body).1["message"] == "etcdserver: no leader"
     });
-    let began = std::time::Instant::now();
-    let (status, error) = post(address, "/v3/kv/put", &body);
-    assert_eq!((status, &error["code"]), (503, &json!(14)), "{error}");
-    let (status, error) = post(address, "/v3/lease/keepalive", r#"{"ID": "1"}"#);
-    assert_eq!((status, &error["code"]), (503, &json!(14)), "{error}");
-    assert!(began.elapsed() < std::time::Duration::from_secs(1), "{:?}", began.elapsed());
+    // A request that had waited would say that it has timed out.
+    for (path, body) in [("/v3/kv/put", &*body), ("/v3/lease/keepalive", r#"{"ID": "1"}"#)] {
+        let (status, error) = post(address, path, body);
+        assert_eq!((status, &error["code"]), (503, &json!(14)), "{error}");
+        assert_eq!(error["message"], "etcdserver: no leader");
+    }
     let stale = json!({ "key": LEADER, "serializable": true }).to_string();
     assert_eq!(post(address, "/v3/kv/range", &stale).0, 200);
     assert_eq!(send(address, "/health", "").status, 503);
