@@ -28,6 +28,7 @@ const SECOND: Duration = Duration::from_secs(1);
 pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>) {
     tasks.spawn_local(tick(Rc::clone(server)));
     tasks.spawn_local(register(Rc::clone(server)));
+    tasks.spawn_local(look_up_gates(Rc::clone(server)));
     repeat(tasks, server, SECOND, "probe of the disk", probe_disk);
     repeat(tasks, server, SECOND, "probe of PostgreSQL", probe_postgres);
     repeat(tasks, server, SECOND * 2, "removal of a server", forget_removed);
@@ -41,6 +42,17 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>) {
     let mut inserted = Position::default();
     let watch = async move |server: &Server| watch_replay(server, &mut inserted).await;
     repeat(tasks, server, SECOND, "note of the position", watch);
+}
+
+/// Looks up the names of all gates in advance, because DNS may fail together with the primary.
+async fn look_up_gates(server: Rc<Server>) {
+    loop {
+        let cluster = server.state().cluster.clone();
+        for member in cluster.iter().flat_map(|it| it.members.values()) {
+            let _logged_by_the_one_who_dials = server.resolver.resolve(&member.gate).await;
+        }
+        sleep(SECOND * 3).await;
+    }
 }
 
 fn repeat(

@@ -59,6 +59,8 @@ pub(crate) struct Server {
     pub(crate) slots: tokio::sync::Mutex<()>,
     /// Held while a standby sends files for the archive.
     pub(crate) incoming: tokio::sync::Mutex<()>,
+    /// Remembers the addresses of the other gates.
+    pub(crate) resolver: pgraft_transport::Tcp,
     pub(crate) notebook: Arc<Mutex<Notebook>>,
     /// A copy that never waits for the disk.
     notes: Cell<Notes>,
@@ -231,6 +233,7 @@ impl Server {
             confirmed: watch::Sender::default(),
             slots: tokio::sync::Mutex::default(),
             incoming: tokio::sync::Mutex::default(),
+            resolver: pgraft_transport::Tcp::default(),
             notes: Cell::new(notebook.notes()),
             state: RefCell::new(State { archived: notebook.notes().archived, ..State::default() }),
             notebook: Arc::new(Mutex::new(notebook)),

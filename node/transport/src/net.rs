@@ -98,7 +98,8 @@ impl Tcp {
         Ok(())
     }
 
-    async fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
+    /// Returns the addresses of `host:port`. While DNS fails or is slow, they are the last known.
+    pub async fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
         if let Ok(literal) = address.parse() {
             return Ok(vec![literal]);
         }

@@ -168,8 +168,8 @@ pub(crate) async fn dial(server: &Server, to: ServerId, purpose: Purpose) -> Res
     let Some((system, member, from)) = known else {
         return passing("it has not registered yet");
     };
-    let stream = TcpStream::connect(&member.gate).await;
-    let stream = stream.or_else(|error| passing(format!("{}: {error}", member.gate)))?;
+    let stream = async { TcpStream::connect(&*server.resolver.resolve(&member.gate).await?).await };
+    let stream = stream.await.or_else(|error| passing(format!("{}: {error}", member.gate)))?;
     tune(&stream, tls.is_some())?;
     let mut link = match tls {
         Some(tls) => match tls.connect(stream).await? {
