@@ -26,19 +26,15 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     let end = cluster.sql(primary, "SELECT pg_current_wal_flush_lsn()")?;
     let mut servers = cluster.servers();
     servers.sort_by_key(|server| *server != primary);
-    let mut digests = Vec::new();
-    for server in servers.iter().copied() {
-        if server != primary {
-            cluster.wait_for_sql(
-                server,
-                &format!("SELECT pg_last_wal_replay_lsn() >= '{end}'"),
-                "t",
-            )?;
-        }
-        digests.push((server, cluster.sql(server, DIGESTS)?));
+    for standby in &servers[1..] {
+        cluster.wait_for_sql(
+            *standby,
+            &format!("SELECT pg_last_wal_replay_lsn() >= '{end}'"),
+            "t",
+        )?;
     }
-    let rows = cluster.sql(primary, INTACT_ROWS)?.lines().flat_map(str::parse).collect();
-    let history = cluster.journal.answered_since(0);
+    // The WAL comes first. Reading the tables sets hint bits, whose WAL can displace that before
+    // `end`.
     let folders: Vec<_> = servers.iter().map(|it| (*it, cluster.wal(*it))).collect();
     let end = parse_lsn(&end).ok_or(format!("{end} is no position"))?;
     let timelines = match timelines::compare(&folders, cluster.timeline(primary)?, end) {
@@ -46,6 +42,12 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
         Ok(pages) => Verdict::pass(format!("{pages} pages of WAL are equal")),
         Err(why) => Verdict::fail(why, Vec::new()),
     };
+    let mut digests = Vec::new();
+    for server in servers.iter().copied() {
+        digests.push((server, cluster.sql(server, DIGESTS)?));
+    }
+    let rows = cluster.sql(primary, INTACT_ROWS)?.lines().flat_map(str::parse).collect();
+    let history = cluster.journal.answered_since(0);
     let durability = check::durability(&history, &rows);
     cluster.note(durability.says.split(';').next().unwrap_or("").replace(" or damaged", ""));
     let mut verdicts = vec![
