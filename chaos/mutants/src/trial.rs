@@ -14,8 +14,8 @@ use crate::bug::Bug;
 use crate::planting::VARIABLE;
 use crate::postgres::Postgres;
 
-/// Maximum duration of a command.
-pub const DURATION_MAX: Duration = Duration::from_secs(180);
+/// Maximum duration of a command. The slowest needs two minutes if it has a core for itself.
+pub const DURATION_MAX: Duration = Duration::from_secs(600);
 
 /// The exit code of a command that could not run its test.
 const CANNOT_RUN: i32 = 2;
