@@ -136,3 +136,8 @@ SELECT pid::text AS watcher_id, 'true' AS is_active, count(*)::text AS watch_cou
     greatest((SELECT CASE WHEN pgraft_quorum_met() THEN pgraft_kv_revision() END)
         + 1 - min(next_revision), 0)::text AS watch_pending
 FROM pgraft_get_watches() GROUP BY pid;
+
+-- 16. The limits of the module kv 1.2.0.
+
+COMMENT ON COLUMN pgraft.kv.key IS 'the key, 1 to 2000 bytes';
+COMMENT ON COLUMN pgraft.kv.value IS 'the value, up to 2,000,000 bytes; NULL if it is not UTF-8';

@@ -5,8 +5,8 @@ use pgrx::prelude::*;
 
 use pgraft_host::Rejection;
 use pgraft_kv::{
-    Command, Compare, CompareResult, CompareTarget, PageRequest, Query, RangeReply, RangeRequest,
-    Rejection as Refused, Reply, Txn, TxnReply,
+    Command, Compare, CompareResult, CompareTarget, HistoryReply, HistoryRequest, LargeRevision,
+    PageRequest, Query, RangeReply, RangeRequest, Rejection as Refused, Reply, Txn, TxnReply,
 };
 use pgraft_node::rpc::{Answer, Op};
 
@@ -74,6 +74,29 @@ pub(crate) fn range_at(request: RangeRequest, stale: bool) -> Result<(u64, Range
 /// If it is refused, or if there is no reply.
 pub(crate) fn query(query: &Query, stale: bool) -> Result<Reply, SqlError> {
     ask(query, stale)?.1.map_err(|rejection| refused(&rejection))
+}
+
+/// Reads the next part of the history: at least one whole revision.
+///
+/// # Errors
+/// If it is refused, or if there is no reply.
+pub(crate) fn history(request: HistoryRequest, stale: bool) -> Result<HistoryReply, SqlError> {
+    let mut parts = match ask(&Query::History(request.clone()), stale)?.1 {
+        Ok(Reply::History(reply)) => return Ok(reply),
+        Ok(other) => return Err(unexpected(&other)),
+        Err(why) if why.code == Refused::RevisionTooLarge.code() => LargeRevision::new(request),
+        Err(why) => return Err(refused(&why)),
+    };
+    loop {
+        let query = Op::Query { machine: MACHINE.to_owned(), payload: parts.query(), stale };
+        let Answer::Outcome { outcome, .. } = call_node(query)? else {
+            return Err(SqlError::protocol("the outcome is missing"));
+        };
+        let part = outcome.map_err(|why| refused(&why))?;
+        if let Some(whole) = parts.accept(&part).map_err(SqlError::protocol)? {
+            return Ok(whole);
+        }
+    }
 }
 
 /// Like [`query`], but returns a rejection and the index.

@@ -119,12 +119,16 @@ fn payload(event: &Event) -> String {
         EventKind::Delete => "delete",
     };
     let (revision, key) = (event.kv.mod_revision, key_of(&event.kv));
-    let payload = serde_json::json!({ "revision": revision, "operation": operation, "key": key });
-    // SAFETY: reads a variable of this process.
-    match unsafe { pg_sys::GetDatabaseEncoding() } == UTF8 {
-        true => payload.to_string(),
-        false => payload.to_string().encode_utf16().map(ascii).collect(),
-    }
+    let text = |key: Option<String>| -> String {
+        let json = serde_json::json!({ "revision": revision, "operation": operation, "key": key });
+        // SAFETY: reads a variable of this process.
+        match unsafe { pg_sys::GetDatabaseEncoding() } == UTF8 {
+            true => json.to_string(),
+            false => json.to_string().encode_utf16().map(ascii).collect(),
+        }
+    };
+    // A long key with many escaped characters does not fit into a notification.
+    Some(text(Some(key))).filter(|text| text.len() < 8000).unwrap_or_else(|| text(None))
 }
 
 /// Escapes a UTF-16 unit for JSON, because the encoding of the database may lack the character.

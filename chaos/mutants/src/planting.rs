@@ -16,7 +16,7 @@ use crate::bug::{self, Bug};
 pub const VARIABLE: &str = "PGRAFT_MUTANT";
 
 /// The released module that contains planted bugs, too.
-const RELEASED_KV: &str = "statemachines/released/kv-1.1.0.wasm";
+const RELEASED_KV: &str = "statemachines/released/kv-1.2.0.wasm";
 
 /// The programs that can find bugs.
 const PROGRAMS: [&str; 2] = ["pgraft-chaos", "pgraft-model"];

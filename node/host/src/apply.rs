@@ -341,7 +341,8 @@ impl Applier {
             }
             self.check_new_name(name).map_err(|why| Fault::Bootstrap(why.message))?;
             let registry = &self.rows.registry;
-            let row = registry.new_row(name, sha256, &module, Limits::DEFAULT, &entry);
+            let limits = Limits::at_bootstrap(name, &module.manifest.version);
+            let row = registry.new_row(name, sha256, &module, limits, &entry);
             let id = row.id;
             let state = self.state.as_mut().expect("no call is going on");
             self.rows.registry.create(state, name, row, module)?;

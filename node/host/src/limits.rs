@@ -52,6 +52,20 @@ impl Limits {
     pub const INSTALLED: Limits =
         Limits { share_fuel: 2_500_000_000, events_kept: 1_024, ..Limits::DEFAULT };
 
+    /// The limits in which the module `kv` needs more than the default since its version 1.2.0.
+    pub const OF_KV: [(LimitName, u64); 3] = [
+        (LimitName::CommandFuel, 6_000_000_000),
+        (LimitName::EntryFuel, 6_000_000_000),
+        (LimitName::WrittenBytes, 64 << 20),
+    ];
+
+    /// The limits with which a new cluster runs a module. They must never change for a module.
+    pub(crate) fn at_bootstrap(name: &str, version: &str) -> Limits {
+        let is_raised = name == "kv" && !["1.0.0", "1.1.0"].contains(&version);
+        let raised = if is_raised { &Limits::OF_KV[..] } else { &[] };
+        Limits::DEFAULT.with(raised).expect("they are below the ceiling")
+    }
+
     /// The highest value that can be set for each limit.
     const CEILING: Limits = Limits {
         command_fuel: 20_000_000_000,

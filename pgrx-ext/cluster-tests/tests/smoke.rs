@@ -152,7 +152,7 @@ fn store(sql: &mut Sql) {
     assert!(!sql.one::<bool>("SELECT pgraft_kv_exists('c')").unwrap());
     sql.run("BEGIN; SELECT pgraft_kv_put('kept', '1'); ROLLBACK").unwrap();
     assert_eq!(sql.get("kept").unwrap().as_deref(), Some("1"), "ROLLBACK does not undo a put");
-    let (long_key, long_value) = ("k".repeat(1024), "v".repeat(1 << 20));
+    let (long_key, long_value) = ("k".repeat(2000), "v".repeat(1 << 20));
     sql.put(&long_key, &long_value).unwrap();
     assert_eq!(sql.get(&long_key).unwrap(), Some(long_value), "the limits themselves are allowed");
     sql.run("SELECT count(pgraft_kv_put('many/' || i, 'x')) FROM generate_series(1, 1200) i")
@@ -192,8 +192,8 @@ fn arguments(sql: &mut Sql) {
         ("SELECT pgraft_remove_node(NULL)", "22004"),
         ("SELECT pgraft_kv_put('', 'x')", "22023"),
         ("SELECT pgraft_kv_get('')", "22023"),
-        ("SELECT pgraft_kv_put(repeat('k', 1025), 'x')", "54000"),
-        ("SELECT pgraft_kv_put('k', repeat('v', 1048577))", "54000"),
+        ("SELECT pgraft_kv_put(repeat('k', 2001), 'x')", "54000"),
+        ("SELECT pgraft_kv_put('k', repeat('v', 2000001))", "54000"),
         ("SELECT pgraft_add_node(0, 'h', 1)", "22023"),
         ("SELECT pgraft_add_node(-1, 'h', 1)", "22023"),
         ("SELECT pgraft_add_node(9, 'h', 0)", "22023"),
@@ -205,8 +205,8 @@ fn arguments(sql: &mut Sql) {
         let failure = sql.refused(statement);
         assert_eq!(failure.code, code, "{statement}: {failure}");
     }
-    let too_long = sql.refused("SELECT pgraft_kv_put(repeat('k', 1025), 'x')");
-    assert_eq!(too_long.message, "key is 1025 bytes long, at most 1024 are allowed");
+    let too_long = sql.refused("SELECT pgraft_kv_put(repeat('k', 2001), 'x')");
+    assert_eq!(too_long.message, "key is 2001 bytes long, at most 2000 are allowed");
     for statement in ["SELECT pgraft_kv_get(NULL)", "SELECT pgraft_kv_exists(NULL)::text"] {
         assert_eq!(sql.one::<Option<String>>(statement).unwrap(), None, "{statement}");
     }

@@ -77,5 +77,6 @@ pub(crate) fn certificates() -> CertificateSettings {
         peer_trusted_ca_file: path(&PEER_TRUSTED_CA_FILE),
         client_cert_auth: CLIENT_CERT_AUTH.get(),
         allow_unencrypted: ALLOW_UNENCRYPTED.get(),
+        chosen: None,
     }
 }

@@ -3,7 +3,7 @@
 use pgrx::prelude::*;
 
 use pgraft_client::pages::Span;
-use pgraft_kv::{Event, EventKind, HistoryReply, HistoryRequest, KeyValue, Query, Reply};
+use pgraft_kv::{Event, EventKind, HistoryReply, HistoryRequest, KeyValue};
 
 use crate::kv_client;
 use crate::pages::{Pages, Shows, View, with_prefix};
@@ -145,11 +145,7 @@ pub(crate) fn history(
 pub(crate) fn page(prefix: &str, since: i64, stale: bool) -> Result<HistoryReply, SqlError> {
     let Span { start: key, end } = with_prefix(prefix);
     let range_end = end.unwrap_or(vec![0]);
-    let query = Query::History(HistoryRequest { key, range_end, start_revision: since });
-    match kv_client::query(&query, stale)? {
-        Reply::History(reply) => Ok(reply),
-        other => Err(kv_client::unexpected(&other)),
-    }
+    kv_client::history(HistoryRequest { key, range_end, start_revision: since }, stale)
 }
 
 type Change = (i64, &'static str, Text, Option<Text>, i64, i64, i64, i64);

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use pgraft_host::limits::{CONFIG_BYTES_MAX, LimitName, MODULE_BYTES_MAX, NAME_BYTES_MAX};
 use pgraft_host::{Change, NewLimits, Sha256Bytes, is_name, system};
 use pgraft_node::rpc::{Answer, Op};
-use pgraft_node::staging::Module;
+use pgraft_node::staging::{Module, with_built_in_limits};
 
 use crate::client::{call_node, call_node_within, outcome};
 use crate::settings;
@@ -79,6 +79,7 @@ fn pgraft_machine_upgrade(
         if module.is_some() || keep_copy || !limits.is_empty() {
             may_change(&name)?;
         }
+        let limits = if module.is_some() { limits } else { with_built_in_limits(&name, limits) };
         let bytes = module.map_or_else(|| built_in(&name), Ok)?;
         let module = check_module(bytes)?;
         let expect = current_module(&name)?;

@@ -32,18 +32,23 @@ impl Module {
 pub fn modules() -> &'static [Module] {
     static MODULES: LazyLock<[Module; 2]> = LazyLock::new(|| {
         [
-            Module::new("kv", include_bytes!("../../released/kv-1.1.0.wasm")),
-            Module::new("membership", include_bytes!("../../released/membership-1.0.0.wasm")),
+            Module::new("kv", include_bytes!("../../released/kv-1.2.0.wasm")),
+            Module::new("membership", include_bytes!("../../released/membership-1.1.0.wasm")),
         ]
     });
     &*MODULES
 }
 
-/// Returns the modules with which earlier releases have created their clusters. Such a cluster
-/// keeps its module until it is upgraded.
+/// Returns the modules with which earlier releases have created their clusters, oldest first. Such
+/// a cluster keeps its modules until they are upgraded.
 pub fn earlier() -> &'static [Module] {
-    static EARLIER: LazyLock<[Module; 1]> =
-        LazyLock::new(|| [Module::new("kv", include_bytes!("../../released/kv-1.0.0.wasm"))]);
+    static EARLIER: LazyLock<[Module; 3]> = LazyLock::new(|| {
+        [
+            Module::new("kv", include_bytes!("../../released/kv-1.0.0.wasm")),
+            Module::new("kv", include_bytes!("../../released/kv-1.1.0.wasm")),
+            Module::new("membership", include_bytes!("../../released/membership-1.0.0.wasm")),
+        ]
+    });
     &*EARLIER
 }
 

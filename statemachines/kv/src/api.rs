@@ -370,7 +370,8 @@ pub enum Reply {
         id: i64,
         /// Remaining time in seconds; -1 if the lease does not exist.
         ttl: i64,
-        /// The granted time to live in seconds.
+        /// The granted time to live in seconds; -1 if the lease has ended, but some of its keys
+        /// are not deleted yet.
         granted_ttl: i64,
         /// The attached keys in ascending order, if requested.
         keys: Vec<Vec<u8>>,

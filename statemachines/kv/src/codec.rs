@@ -155,13 +155,13 @@ impl Event {
     }
 }
 
-fn begin(content_bytes: usize) -> Writer {
+pub(crate) fn begin(content_bytes: usize) -> Writer {
     let mut writer = Writer::with_capacity(HEADER_BYTES + content_bytes);
     writer.u8(FORMAT);
     writer
 }
 
-fn open(bytes: &[u8]) -> Result<Reader<'_>, CodecError> {
+pub(crate) fn open(bytes: &[u8]) -> Result<Reader<'_>, CodecError> {
     let mut reader = Reader::new(bytes);
     match reader.u8("format 1")? {
         FORMAT => Ok(reader),
@@ -317,7 +317,7 @@ fn read_compare(reader: &mut Reader<'_>) -> Result<Compare, CodecError> {
     })
 }
 
-fn write_key_value(writer: &mut Writer, kv: &KeyValue) {
+pub(crate) fn write_key_value(writer: &mut Writer, kv: &KeyValue) {
     writer
         .bytes(&kv.key)
         .i64(kv.create_revision)
@@ -348,7 +348,7 @@ pub(crate) fn encode_event(
     writer.finish()
 }
 
-fn read_key_value(reader: &mut Reader<'_>) -> Result<KeyValue, CodecError> {
+pub(crate) fn read_key_value(reader: &mut Reader<'_>) -> Result<KeyValue, CodecError> {
     Ok(KeyValue {
         key: reader.bytes("key")?.to_vec(),
         create_revision: reader.i64("create revision")?,
@@ -359,13 +359,13 @@ fn read_key_value(reader: &mut Reader<'_>) -> Result<KeyValue, CodecError> {
     })
 }
 
-fn write_event(writer: &mut Writer, event: &Event) {
+pub(crate) fn write_event(writer: &mut Writer, event: &Event) {
     writer.u8(event.kind as u8);
     write_key_value(writer, &event.kv);
     writer.i64(event.prev_revision);
 }
 
-fn read_event(reader: &mut Reader<'_>) -> Result<Event, CodecError> {
+pub(crate) fn read_event(reader: &mut Reader<'_>) -> Result<Event, CodecError> {
     Ok(Event {
         kind: match reader.u8("event")? {
             0 => EventKind::Put,

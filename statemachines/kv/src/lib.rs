@@ -16,6 +16,7 @@
 #![warn(missing_docs)]
 
 mod api;
+mod bulk;
 mod codec;
 mod limits;
 mod machine;
@@ -28,6 +29,7 @@ pub mod script;
 mod store;
 
 pub use api::*;
+pub use bulk::{Import, LargeRevision};
 pub use codec::{CodecError, FORMAT};
 pub use limits::*;
 pub use machine::Kv;

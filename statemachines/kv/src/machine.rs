@@ -4,7 +4,8 @@
 use pgraft_sdk::{Command as Call, Context, Machine, Outcome, Result, Trigger, each};
 
 use crate::api::{Command, Query, Reply};
-use crate::limits::REQUEST_BYTES_MAX;
+use crate::bulk::{Import, LargeRevision};
+use crate::limits::REQUEST_BYTES_CEILING;
 use crate::rejection::Rejection;
 use crate::store::Store;
 use crate::store::txn::{check_key, check_put, validate};
@@ -15,7 +16,7 @@ pub struct Kv;
 impl Machine for Kv {
     const NAME: &'static str = "kv";
     #[cfg(not(feature = "next"))]
-    const VERSION: &'static str = "1.1.0";
+    const VERSION: &'static str = "1.2.0";
     #[cfg(not(feature = "next"))]
     const SCHEMA: u32 = 1;
     #[cfg(feature = "next")]
@@ -27,7 +28,9 @@ impl Machine for Kv {
     const MIGRATES_FROM: u32 = 1;
 
     fn check(_ctx: &Context, call: &Call) -> Result<()> {
-        read(&call.payload)?;
+        if !Import::is_one(&call.payload) {
+            read(&call.payload)?;
+        }
         Ok(())
     }
 
@@ -61,6 +64,9 @@ impl Machine for Kv {
     }
 
     fn query(ctx: &Context, request: &[u8]) -> Result<Vec<u8>> {
+        if let Some((request, from)) = LargeRevision::decode(request).map_err(Rejection::from)? {
+            return Ok(Store::new(ctx).part(&request, from)?.encode());
+        }
         let query = Query::decode(request).map_err(Rejection::from)?;
         Ok(answer(&mut Store::new(ctx), &query)?.encode())
     }
@@ -73,7 +79,7 @@ impl Machine for Kv {
 
 /// Decodes a command and checks everything that does not depend on stored data.
 fn read(payload: &[u8]) -> Result<Command, Rejection> {
-    if payload.len() > REQUEST_BYTES_MAX {
+    if payload.len() > REQUEST_BYTES_CEILING {
         return Err(Rejection::RequestTooLarge);
     }
     let command = Command::decode(payload)?;
@@ -90,6 +96,9 @@ fn read(payload: &[u8]) -> Result<Command, Rejection> {
 }
 
 fn run(store: &mut Store<'_>, payload: &[u8]) -> Result<Reply, Rejection> {
+    if Import::is_one(payload) {
+        return store.import(&Import::decode(payload)?);
+    }
     match read(payload)? {
         Command::Put(put) => store.put_request(&put),
         Command::DeleteRange(delete) => store.delete_request(&delete),

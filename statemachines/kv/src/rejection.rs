@@ -19,7 +19,7 @@ pub enum Rejection {
     KeyTooLarge(usize),
     /// The value is longer than [`VALUE_BYTES_MAX`].
     ValueTooLarge(usize),
-    /// The command is longer than [`crate::REQUEST_BYTES_MAX`].
+    /// The command is longer than [`crate::REQUEST_BYTES_CEILING`].
     RequestTooLarge,
     /// `ignore_value` or `ignore_lease` was set for a key that does not exist.
     KeyNotFound,
@@ -27,7 +27,7 @@ pub enum Rejection {
     ValueProvided,
     /// `ignore_lease` was set together with a lease.
     LeaseProvided,
-    /// The transaction has more operations than [`crate::TXN_OPS_MAX`].
+    /// The transaction has more operations than [`crate::TXN_OPS_CEILING`].
     TooManyOps,
     /// The transaction writes a key twice.
     DuplicateKey,
@@ -44,11 +44,18 @@ pub enum Rejection {
     /// The request changes more keys than [`crate::REQUEST_CHANGES_MAX`], or these keys and their
     /// new values have more than [`crate::REQUEST_CHANGES_BYTES_MAX`] bytes in total.
     TooManyChanges,
+    /// The changes of the first requested revision do not fit into one reply. Read them with
+    /// [`crate::LargeRevision`].
+    RevisionTooLarge,
+    /// An import cannot begin, because clients have written keys.
+    HasKeys,
+    /// The pairs of an import are out of order, or newer than its beginning.
+    InvalidImport,
 }
 
 impl Rejection {
     /// All codes with their texts; see docs/FORMATS.md. A code never changes its meaning.
-    pub const TABLE: [(u32, &'static str); 16] = [
+    pub const TABLE: [(u32, &'static str); 19] = [
         (100, "malformed command or query"),
         (101, "etcdserver: key is not provided"),
         (102, "key is too large"),
@@ -65,6 +72,9 @@ impl Rejection {
         (113, "etcdserver: lease already exists"),
         (114, "etcdserver: too large lease TTL"),
         (115, "request changes too many keys"),
+        (116, "the changes of this revision do not fit into one reply"),
+        (117, "the cluster has keys already"),
+        (118, "the pairs do not belong to this import"),
     ];
 
     const fn position(&self) -> usize {
@@ -85,6 +95,9 @@ impl Rejection {
             Rejection::LeaseExists => 13,
             Rejection::LeaseTtlTooLarge => 14,
             Rejection::TooManyChanges => 15,
+            Rejection::RevisionTooLarge => 16,
+            Rejection::HasKeys => 17,
+            Rejection::InvalidImport => 18,
         }
     }
 

@@ -10,6 +10,7 @@
 //! | `m` | [`Compaction`]; missing before the first compaction |
 //! | `t` | [`TermStart`]; missing before the first lease |
 //! | `g` | key of the `r` row of the last deletion of a lock, which the next one removes |
+//! | `i` | the revision at which the last import began, and the last `sub` of an imported pair |
 //!
 //! Numbers in keys are big endian, so that they sort correctly. `main` is the revision, and `sub`
 //! numbers the changes within it.
@@ -34,6 +35,7 @@ pub(crate) const LEASE_TIME: u8 = b'x';
 pub(crate) const COMPACTION: &[u8] = b"m";
 pub(crate) const TERM_START: &[u8] = b"t";
 pub(crate) const LAST_UNLOCK: &[u8] = b"g";
+pub(crate) const IMPORT: &[u8] = b"i";
 
 /// Message for rows that cannot be decoded.
 pub(crate) const OURS: &str = "only this machine writes its rows";

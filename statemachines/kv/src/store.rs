@@ -2,10 +2,11 @@
 //! write and delete keys.
 //!
 //! The modules in the folder `store` implement the requests: put, delete and transactions (`txn`),
-//! reads (`range`, `page`, `history`), leases, locks and compaction.
+//! reads (`range`, `page`, `history`), leases, locks, compaction and imports.
 
 mod compaction;
 mod history;
+mod import;
 pub(crate) mod lease;
 mod locks;
 mod page;
@@ -15,9 +16,10 @@ pub(crate) mod txn;
 use pgraft_sdk::{Context, events, storage};
 
 use crate::api::{EventKind, KeyValue, LOCKS};
-use crate::codec::encode_event;
+use crate::codec::{FORMAT, encode_event};
 use crate::limits::{
-    KEY_BYTES_MAX, REQUEST_CHANGES_BYTES_MAX, REQUEST_CHANGES_MAX, VALUE_BYTES_MAX,
+    EVENTS_BYTES_MAX, EVENTS_MAX, KEY_BYTES_MAX, REQUEST_CHANGES_BYTES_MAX, REQUEST_CHANGES_MAX,
+    VALUE_BYTES_MAX,
 };
 use crate::rejection::Rejection;
 use crate::rows::{
@@ -35,11 +37,13 @@ pub(crate) struct Store<'c> {
     /// Number of changes made by the current request, and total size of their keys and values.
     changes: u32,
     changed_bytes: usize,
+    /// The current request has more changes than events.
+    lacks_events: bool,
 }
 
 impl<'c> Store<'c> {
     pub(crate) fn new(context: &'c Context) -> Store<'c> {
-        Store { context, revision: None, changes: 0, changed_bytes: 0 }
+        Store { context, revision: None, changes: 0, changed_bytes: 0, lacks_events: false }
     }
 
     /// Resets the cached values after a request was undone.
@@ -136,7 +140,7 @@ impl<'c> Store<'c> {
         change
     }
 
-    fn write(&self, kind: EventKind, row: &Change<'_>, current: Current) {
+    fn write(&mut self, kind: EventKind, row: &Change<'_>, current: Current) {
         let prev_main = row.prev.filter(|_| row.prev_exists).map_or(0, |prev| prev.main);
         assert!(prev_main < current.change.main, "a request changes a key once");
         if row.key.starts_with(LOCKS) {
@@ -145,8 +149,17 @@ impl<'c> Store<'c> {
             storage::put(&current.change.row(), &row.encode());
             storage::put(&current_row(row.key), &current.encode());
         }
-        events::emit(row.key, &encode_event(kind, row, current.change.main, prev_main));
+        if self.changes <= EVENTS_MAX && self.changed_bytes <= EVENTS_BYTES_MAX {
+            events::emit(row.key, &encode_event(kind, row, current.change.main, prev_main));
+        } else if !std::mem::replace(&mut self.lacks_events, true) {
+            emit_gap();
+        }
     }
+}
+
+/// Tells the readers of events that they must read the history.
+fn emit_gap() {
+    events::emit(&[], &[FORMAT]);
 }
 
 fn move_to_lease(key: &[u8], old: i64, new: i64) {

@@ -5,7 +5,7 @@ use pgraft_sdk::Outcome;
 use pgraft_sdk::native::Host;
 
 fn puts(from: usize, count: usize) -> Vec<Op> {
-    (from..from + count).map(|number| Op::Put(Put::new(format!("k{number:05}"), "v"))).collect()
+    (from..from + count).map(|number| Op::Put(Put::new(format!("{number:x}"), ""))).collect()
 }
 
 fn success(ops: Vec<Op>) -> Txn {
@@ -23,10 +23,10 @@ fn refused(txn: Txn) -> bool {
 }
 
 #[test]
-fn a_transaction_has_at_most_128_operations() {
-    assert!(!refused(success(puts(0, TXN_OPS_MAX))));
-    assert!(refused(success(puts(0, TXN_OPS_MAX + 1))));
-    assert!(refused(Txn { failure: puts(0, TXN_OPS_MAX + 1), ..Txn::default() }));
+fn a_transaction_has_a_limited_number_of_operations() {
+    assert!(!refused(success(puts(0, TXN_OPS_CEILING))));
+    assert!(refused(success(puts(0, TXN_OPS_CEILING + 1))));
+    assert!(refused(Txn { failure: puts(0, TXN_OPS_CEILING + 1), ..Txn::default() }));
     let compare = Compare {
         key: b"a".to_vec(),
         range_end: Vec::new(),
@@ -34,28 +34,28 @@ fn a_transaction_has_at_most_128_operations() {
         target: CompareTarget::Version(0),
     };
     let compares = |count| Txn { compare: vec![compare.clone(); count], ..Txn::default() };
-    assert!(!refused(compares(TXN_OPS_MAX)));
-    assert!(refused(compares(TXN_OPS_MAX + 1)));
+    assert!(!refused(compares(TXN_OPS_CEILING)));
+    assert!(refused(compares(TXN_OPS_CEILING + 1)));
     // The longest of the three lists counts, not their sum.
-    let (success, failure) = (puts(0, TXN_OPS_MAX), puts(0, TXN_OPS_MAX));
-    assert!(!refused(Txn { success, failure, ..compares(TXN_OPS_MAX) }));
+    let (success, failure) = (puts(0, TXN_OPS_CEILING), puts(0, TXN_OPS_CEILING));
+    assert!(!refused(Txn { success, failure, ..compares(TXN_OPS_CEILING) }));
 }
 
 #[test]
 fn nested_transactions_share_the_remaining_operations() {
     let nested = |outer: usize, inner: usize| {
         let mut ops = puts(0, outer - 1);
-        ops.push(Op::Txn(success(puts(1000, inner))));
+        ops.push(Op::Txn(success(puts(100_000, inner))));
         success(ops)
     };
-    assert!(!refused(nested(64, 64)));
-    assert!(refused(nested(64, 65)));
+    assert!(!refused(nested(64, TXN_OPS_CEILING - 64)));
+    assert!(refused(nested(64, TXN_OPS_CEILING - 63)));
     // Each nested transaction can use all operations that its parent leaves.
     let twice = |inner: usize| {
-        success(vec![Op::Txn(success(puts(0, inner))), Op::Txn(success(puts(1000, inner)))])
+        success(vec![Op::Txn(success(puts(0, inner))), Op::Txn(success(puts(100_000, inner)))])
     };
-    assert!(!refused(twice(126)));
-    assert!(refused(twice(127)));
+    assert!(!refused(twice(TXN_OPS_CEILING - 2)));
+    assert!(refused(twice(TXN_OPS_CEILING - 1)));
 }
 
 #[test]
@@ -75,33 +75,53 @@ fn a_transaction_of_maximum_depth_runs() {
 }
 
 #[test]
-fn keys_of_more_than_3_mib_are_not_changed_together() {
+fn keys_of_more_than_20_mib_are_not_changed_together() {
     let mut host: Host<Kv> = Host::new();
-    for number in 0..3100 {
-        let key = [format!("{number:04}").into_bytes(), vec![b'k'; KEY_BYTES_MAX - 4]].concat();
+    for number in 0..10_500 {
+        let key = [format!("{number:05}").into_bytes(), vec![b'k'; KEY_BYTES_MAX - 5]].concat();
         host.apply(0, &Command::Put(Put::new(key, "")).encode()).expect("the key is not too long");
     }
     let all = Command::DeleteRange(DeleteRange::prefix(b"")).encode();
-    let error = host.apply(0, &all).expect_err("3100 keys of 1 KiB are more than 3 MiB");
+    assert_eq!(host.apply(0, &all).unwrap_err().code, Rejection::TooManyChanges.code());
+    // In a transaction, all operations count together.
+    let both = [b"0", b"1"].map(|prefix| Op::DeleteRange(DeleteRange::prefix(prefix)));
+    let error = host.apply(0, &Command::Txn(success(both.into())).encode()).unwrap_err();
     assert_eq!(error.code, Rejection::TooManyChanges.code());
-    let most = Command::DeleteRange(DeleteRange::prefix(b"0")).encode();
-    host.apply(0, &most).expect("1000 keys of 1 KiB are less");
+    host.apply(0, &Command::DeleteRange(DeleteRange::prefix(b"0")).encode()).unwrap();
 }
 
-/// A larger revision would not fit into one reply, and all watches would stop.
+/// With `ignore_value`, a short request writes long values.
 #[test]
-fn values_of_more_than_3_mib_are_not_written_together() {
+fn a_revision_that_does_not_fit_into_a_reply_is_read_in_parts() {
     let mut host: Host<Kv> = Host::new();
     let key = |number| format!("k{number}");
-    for number in 0..3 {
+    for number in 0..11 {
         let put = Put::new(key(number), vec![7; VALUE_BYTES_MAX]);
         host.apply(0, &Command::Put(put).encode()).expect("the value is not too long");
     }
     let again = |number| Op::Put(Put { ignore_value: true, ..Put::new(key(number), "") });
     let txn = |count| Command::Txn(success((0..count).map(again).collect())).encode();
-    let error = host.apply(0, &txn(3)).expect_err("three values and their keys are more");
-    assert_eq!(error.code, Rejection::TooManyChanges.code());
-    host.apply(0, &txn(2)).expect("2 MiB are less");
+    assert_eq!(host.apply(0, &txn(11)).unwrap_err().code, Rejection::TooManyChanges.code());
+    host.apply(0, &Command::Put(Put::new("k", "")).encode()).unwrap();
+    host.apply(0, &txn(5)).unwrap();
+
+    let (key, range_end) = prefix_range(b"k");
+    let request = HistoryRequest { key, range_end, start_revision: 13 };
+    let before = Reply::decode(&host.query(&Query::History(request.clone()).encode()).unwrap());
+    assert!(
+        matches!(before, Ok(Reply::History(it)) if (it.events.len(), it.next_revision) == (1, 14))
+    );
+    let request = HistoryRequest { start_revision: 14, ..request };
+    let error = host.query(&Query::History(request.clone()).encode()).unwrap_err();
+    assert_eq!(error.code, Rejection::RevisionTooLarge.code());
+    let mut parts = LargeRevision::new(request);
+    let whole = std::iter::repeat_with(|| {
+        let part = host.query(&parts.query()).unwrap();
+        assert!(part.len() < HISTORY_BYTES_MAX);
+        parts.accept(&part).unwrap()
+    });
+    let whole = whole.flatten().next().unwrap();
+    assert_eq!((whole.events.len(), whole.next_revision), (5, 15));
 }
 
 /// Every history reply must be small enough for the host.

@@ -61,6 +61,21 @@ pub enum Command {
         /// The new address, `host:port`.
         address: String,
     },
+    /// Like [`Command::Add`] with the id 0, but the member stays a learner until a client promotes
+    /// it. Since version 1.1.0 of the module.
+    AddLearner {
+        /// Name of the new member. Must be unique.
+        name: String,
+        /// Address of the new member, `host:port`.
+        address: String,
+    },
+    /// Changes the name of a member. Since version 1.1.0 of the module.
+    Rename {
+        /// Id of the member.
+        id: u64,
+        /// The new name. Must be unique.
+        name: String,
+    },
 }
 
 /// Queries only read the member list.
@@ -68,6 +83,8 @@ pub enum Command {
 pub enum Query {
     /// Returns all members, including removed ones, in ascending order of ids.
     Members,
+    /// Returns the members that [`Command::AddLearner`] has added. Since version 1.1.0.
+    Learners,
 }
 
 /// Replies to commands and queries.
@@ -154,6 +171,10 @@ impl Command {
             Command::Promote { id } => writer.u8(3).u64(*id),
             Command::Announce { id, incarnation } => writer.u8(4).u64(*id).u128(*incarnation),
             Command::Update { id, address } => writer.u8(5).u64(*id).bytes(address.as_bytes()),
+            Command::AddLearner { name, address } => {
+                writer.u8(6).bytes(name.as_bytes()).bytes(address.as_bytes())
+            }
+            Command::Rename { id, name } => writer.u8(7).u64(*id).bytes(name.as_bytes()),
         };
         writer.finish()
     }
@@ -177,6 +198,10 @@ impl Command {
                 incarnation: reader.u128("incarnation")?,
             },
             5 => Command::Update { id: reader.u64("id")?, address: reader.text("address")? },
+            6 => {
+                Command::AddLearner { name: reader.text("name")?, address: reader.text("address")? }
+            }
+            7 => Command::Rename { id: reader.u64("id")?, name: reader.text("name")? },
             _ => return Err(reader.error("command")),
         };
         reader.end()?;
@@ -190,6 +215,7 @@ impl Query {
         let mut writer = begin();
         match self {
             Query::Members => writer.u8(1),
+            Query::Learners => writer.u8(2),
         };
         writer.finish()
     }
@@ -202,6 +228,7 @@ impl Query {
         let mut reader = open(bytes)?;
         let query = match reader.u8("query")? {
             1 => Query::Members,
+            2 => Query::Learners,
             _ => return Err(reader.error("query")),
         };
         reader.end()?;

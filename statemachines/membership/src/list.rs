@@ -90,6 +90,8 @@ impl List {
             Command::Promote { id } => self.promote(*id),
             Command::Announce { id, incarnation } => self.announce(*id, *incarnation),
             Command::Update { id, address } => self.update(*id, address),
+            Command::AddLearner { name, address } => self.add(0, name, address),
+            Command::Rename { id, name } => self.rename(*id, name),
         }
     }
 
@@ -160,13 +162,18 @@ impl List {
         Ok(id)
     }
 
-    fn check_name_and_address(&self, name: &str, address: &str) -> Result<(), Rejection> {
+    fn check_name(&self, name: &str) -> Result<(), Rejection> {
         if !is_name(name) {
             return Err(Rejection::MalformedName(name.to_owned()));
         }
         if let Some(member) = self.present().find(|member| member.name == name) {
             return Err(Rejection::DuplicateName(name.to_owned(), member.id));
         }
+        Ok(())
+    }
+
+    fn check_name_and_address(&self, name: &str, address: &str) -> Result<(), Rejection> {
+        self.check_name(name)?;
         self.check_address(address)?;
         if self.present().count() >= MEMBERS_MAX {
             return Err(Rejection::TooManyMembers);
@@ -229,6 +236,16 @@ impl List {
             known if known == announced => None,
             _ => return Err(Rejection::IncarnationMismatch { id, known, announced }),
         };
+        Ok(Decision { reply: Reply::Done, member, request: None })
+    }
+
+    fn rename(&self, id: u64, name: &str) -> Result<Decision, Rejection> {
+        let member = self.member(id)?;
+        if member.name == name {
+            return Ok(Decision { reply: Reply::Done, member: None, request: None });
+        }
+        self.check_name(name)?;
+        let member = Some(Member { name: name.to_owned(), ..member.clone() });
         Ok(Decision { reply: Reply::Done, member, request: None })
     }
 

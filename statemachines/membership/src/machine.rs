@@ -2,7 +2,7 @@
 //! result.
 //!
 //! Rows: `n` contains the next free id, `c` the current change, and `m` followed by an id (big
-//! endian) a member.
+//! endian) a member. `l` followed by an id is empty: only a client may promote this member.
 
 use pgraft_sdk::codec::{CodecError, Reader, Writer};
 use pgraft_sdk::{
@@ -17,13 +17,14 @@ use crate::{CONF_CHANGE, Command, Genesis, Member, Query, Reply, Role, TOPIC};
 const NEXT_ID: &[u8] = b"n";
 const CHANGE: &[u8] = b"c";
 const MEMBERS: &[u8] = b"m";
+const LEARNERS: &[u8] = b"l";
 
 /// The membership state machine.
 pub struct Membership;
 
 impl Machine for Membership {
     const NAME: &'static str = "membership";
-    const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+    const VERSION: &'static str = "1.1.0";
     const SCHEMA: u32 = 1;
 
     fn init(_ctx: &Context, config: &[u8]) -> Result<()> {
@@ -47,6 +48,9 @@ impl Machine for Membership {
         let mut list = load();
         let Decision { reply, member, request } = list.decide(&command)?;
         if let Some(member) = member {
+            if let Command::AddLearner { .. } = command {
+                storage::put(&learner_row(member.id), &[]);
+            }
             if let Some((request, from)) = request {
                 let effect = effects::request(CONF_CHANGE, &request.encode());
                 write_change(&mut list, Some(Change { effect, id: member.id, from }));
@@ -78,12 +82,21 @@ impl Machine for Membership {
     fn query(_ctx: &Context, request: &[u8]) -> Result<Vec<u8>> {
         match Query::decode(request).map_err(Rejection::from)? {
             Query::Members => Ok(Reply::Members(load().members()).encode()),
+            Query::Learners => {
+                let mut members = load().members();
+                members.retain(|member| storage::size_of(&learner_row(member.id)).is_some());
+                Ok(Reply::Members(members).encode())
+            }
         }
     }
 }
 
 fn member_row(id: u64) -> Vec<u8> {
     [MEMBERS, &id.to_be_bytes()].concat()
+}
+
+fn learner_row(id: u64) -> Vec<u8> {
+    [LEARNERS, &id.to_be_bytes()].concat()
 }
 
 fn load() -> List {

@@ -3,13 +3,14 @@
 //! ```text
 //! init n1=h1:5001 n2=h2:5002     first members, ids from 1
 //! add <name> <address> [id=N]    remove <id>    promote <id>    announce <id> <hex>
-//! update <id> <address>
+//! update <id> <address>          rename <id> <name>    add-learner <name> <address>
 //! check add ...                  only checks the command
 //! done                           reports that the leader has carried out the oldest effect
 //! failed                         reports that the leader could not carry it out
 //! stray                          reports the outcome of an effect that does not exist
 //! raw <text>                     sends these bytes as a command
 //! members                        prints the member list
+//! learners                       prints the members that were added with add-learner
 //! ```
 //!
 //! To run the scripts with another host, implement [`Backend`] and pass a [`Script`] with it to
@@ -101,8 +102,8 @@ impl<B: Backend> Script<B> {
         Ok(())
     }
 
-    fn members(&mut self) -> Output {
-        let answer = match self.backend.query(&Query::Members.encode()) {
+    fn members(&mut self, query: Query) -> Output {
+        let answer = match self.backend.query(&query.encode()) {
             Ok(answer) => answer,
             Err(error) => return Ok(show_rejection(&error)),
         };
@@ -120,7 +121,8 @@ impl<B: Backend> Runner for Script<B> {
         let mut args = command.consume_args();
         let output = match command.name.as_str() {
             "init" => self.init(&mut args)?,
-            "members" => self.members()?,
+            "members" => self.members(Query::Members)?,
+            "learners" => self.members(Query::Learners)?,
             "done" => self.finish(false, Ok(Vec::new()))?,
             "failed" => self.finish(false, Err(Error::new(100, "not carried out")))?,
             "stray" => self.finish(true, Ok(Vec::new()))?,
@@ -160,6 +162,10 @@ fn parse(word: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Box<dyn
             incarnation: u128::from_str_radix(next()?, 16)?,
         },
         "update" => Command::Update { id: next()?.parse()?, address: next()?.to_owned() },
+        "add-learner" => {
+            Command::AddLearner { name: next()?.to_owned(), address: next()?.to_owned() }
+        }
+        "rename" => Command::Rename { id: next()?.parse()?, name: next()?.to_owned() },
         _ => return Err(format!("unknown word {word}").into()),
     })
 }

@@ -3,9 +3,13 @@
 use pgraft_sdk::{Rows, scan, storage, successor};
 
 use super::range::Span;
-use super::{Store, compacted, compaction_progress, pair};
+use super::{Store, compacted, compaction_progress, pair, readable};
 use crate::api::{Event, EventKind, HistoryReply, HistoryRequest, Status};
-use crate::limits::{HISTORY_BYTES_SOFT_MAX, HISTORY_CHANGES_MAX, HISTORY_EVENTS_MAX};
+use crate::bulk::Part;
+use crate::limits::{
+    EVENT_HEADER_BYTES_MAX, HISTORY_BYTES_MAX, HISTORY_BYTES_SOFT_MAX, HISTORY_CHANGES_MAX,
+    HISTORY_EVENTS_MAX,
+};
 use crate::rejection::Rejection;
 use crate::rows::{CHANGE, CURRENT, Change, ChangeId, Current, LEASE};
 
@@ -45,6 +49,14 @@ impl Store<'_> {
                     bytes += change.key.len() + change.value.len();
                     reply.events.push(event(id, &change));
                 }
+                if bytes + reply.events.len() * EVENT_HEADER_BYTES_MAX > HISTORY_BYTES_MAX {
+                    if id.main == start {
+                        return Err(Rejection::RevisionTooLarge);
+                    }
+                    reply.next_revision = id.main as i64;
+                    reply.events.retain(|event| event.kv.mod_revision < id.main as i64);
+                    return Ok(reply);
+                }
                 main_before = id.main;
                 from = successor(row);
             }
@@ -53,6 +65,27 @@ impl Store<'_> {
                 return Ok(reply);
             }
         }
+    }
+
+    /// Returns the changes of the first revision of a request, from the change `from` on.
+    pub(crate) fn part(&mut self, request: &HistoryRequest, from: u32) -> Result<Part, Rejection> {
+        let main = readable(request.start_revision, self.revision())?;
+        let span = Span::new(&request.key, &request.range_end);
+        let (mut part, mut bytes) =
+            (Part { revision: self.header(), events: Vec::new(), next: 0 }, 0);
+        let (first, end) = (ChangeId { main, sub: from }, ChangeId::first_of(main + 1));
+        for (row, change) in scan(&first.row(), &end.row()) {
+            let (id, change) = (ChangeId::of_row(&row), Change::decode(&change));
+            if bytes >= HISTORY_BYTES_SOFT_MAX {
+                part.next = id.sub;
+                break;
+            }
+            if span.contains(change.key) {
+                bytes += change.key.len() + change.value.len() + EVENT_HEADER_BYTES_MAX;
+                part.events.push(event(id, &change));
+            }
+        }
+        Ok(part)
     }
 
     /// Returns statistics about the store. Reads every key.

@@ -12,8 +12,8 @@ use pgraft_sdk::{prefix_end, scan_keys, storage};
 use super::{Store, compaction_progress, current};
 use crate::api::Reply;
 use crate::limits::{
-    LEASE_KEYS_PER_REVISION_MAX, LEASE_TTL_SECONDS_MAX, LEASE_TTL_SECONDS_MIN,
-    LEASES_ENDED_PER_WAKE_MAX,
+    LEASE_BYTES_PER_REVISION_MAX, LEASE_KEYS_PER_REVISION_MAX, LEASE_KEYS_PER_WAKE_SOFT_MAX,
+    LEASE_TTL_SECONDS_MAX, LEASE_TTL_SECONDS_MIN, LEASES_ENDED_PER_WAKE_MAX,
 };
 use crate::rejection::Rejection;
 use crate::rows::{
@@ -175,7 +175,7 @@ impl Store<'_> {
                 write(id, &Lease { deadline_ms, ..lease });
             }
             // Limit the work of one log entry. The next wake-up handles the other leases.
-            if deleted >= LEASE_KEYS_PER_REVISION_MAX {
+            if deleted >= LEASE_KEYS_PER_WAKE_SOFT_MAX {
                 break;
             }
         }
@@ -186,21 +186,27 @@ impl Store<'_> {
     /// number of deleted keys.
     fn end_lease(&mut self, id: i64, lease: Lease) -> usize {
         let prefix = lease_keys(id);
-        let keys: Vec<Vec<u8>> = scan_keys(&prefix, &prefix_end(&prefix))
-            .map(|(row, _)| row[prefix.len()..].to_vec())
-            .take(LEASE_KEYS_PER_REVISION_MAX)
-            .collect();
+        let (mut keys, mut bytes, mut has_more) = (Vec::new(), 0, false);
+        for (row, _) in scan_keys(&prefix, &prefix_end(&prefix)) {
+            has_more =
+                keys.len() == LEASE_KEYS_PER_REVISION_MAX || bytes >= LEASE_BYTES_PER_REVISION_MAX;
+            if has_more {
+                break;
+            }
+            bytes += row.len() - prefix.len();
+            keys.push(row[prefix.len()..].to_vec());
+        }
         for key in &keys {
             let state = current(key).expect("a key with a lease exists");
             assert_eq!(state.lease, id, "the key is attached to this lease");
             self.delete(key, state);
         }
         remove_time(id, &lease);
-        if keys.len() < LEASE_KEYS_PER_REVISION_MAX {
-            storage::delete(&lease_row(id));
-        } else {
+        if has_more {
             let deadline_ms = self.context.time_ms;
             write(id, &Lease { deadline_ms, ending: true, ..lease });
+        } else {
+            storage::delete(&lease_row(id));
         }
         keys.len()
     }
@@ -209,7 +215,9 @@ impl Store<'_> {
     pub(crate) fn time_to_live(&mut self, id: i64, with_keys: bool) -> Reply {
         let revision = self.header();
         let Some(lease) = live_lease(id) else {
-            let (ttl, granted_ttl, keys) = (-1, 0, Vec::new());
+            // A lease whose keys are still being deleted has the granted time -1.
+            let granted_ttl = -i64::from(storage::size_of(&lease_row(id)).is_some());
+            let (ttl, keys) = (-1, Vec::new());
             return Reply::LeaseTimeToLive { revision, id, ttl, granted_ttl, keys };
         };
         let left_ms = deadline_ms(&lease, term_start()).saturating_sub(self.context.time_ms);

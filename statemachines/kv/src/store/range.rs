@@ -7,6 +7,7 @@ use pgraft_sdk::{Rows, prefix_end, storage, successor};
 
 use super::{Store, current_pair, pair, readable};
 use crate::api::{KeyValue, RangeReply, RangeRequest, SortOrder, SortTarget};
+use crate::limits::{REQUEST_CHANGES_BYTES_MAX, REQUEST_CHANGES_MAX};
 use crate::rejection::Rejection;
 use crate::rows::{CURRENT, Change, ChangeId, Current, OURS, current_row};
 
@@ -64,14 +65,23 @@ impl Span {
 /// Calls `found` for each key of `span` that exists at `revision`, in ascending order. `found` may
 /// write the key that it is given.
 pub(crate) fn walk(span: &Span, revision: u64, mut found: impl FnMut(&[u8], Current)) {
+    walk_while(span, revision, |key, state| {
+        found(key, state);
+        true
+    });
+}
+
+/// Like [`walk`], but ends when `found` returns false.
+fn walk_while(span: &Span, revision: u64, mut found: impl FnMut(&[u8], Current) -> bool) {
     let (mut start, end) = span.rows();
     loop {
         let page = storage::scan(&start, &end, PAGE_ROWS_MAX, PAGE_BYTES_MAX, false, false);
         let mut last: &[u8] = &[];
         for (row, state) in Rows::new(&page.rows) {
             last = row;
-            if let Some(state) = state_at(Current::decode(state), revision) {
-                found(&row[1..], state);
+            let state = state_at(Current::decode(state), revision);
+            if state.is_some_and(|state| !found(&row[1..], state)) {
+                return;
             }
         }
         if !page.more {
@@ -208,11 +218,16 @@ fn sorted(request: &RangeRequest, mut pairs: Vec<Located>) -> Vec<Located> {
 }
 
 /// Returns all existing keys of a span. Collecting them first makes it safe to write them
-/// afterwards.
-pub(crate) fn existing(span: &Span) -> Vec<Found> {
-    let mut keys = Vec::new();
-    walk(span, u64::MAX, |key, state| keys.push(Found { key: key.to_vec(), state }));
-    keys
+/// afterwards. Fails as soon as they are more than a request may change.
+pub(crate) fn existing(span: &Span) -> Result<Vec<Found>, Rejection> {
+    let (mut keys, mut bytes, mut fits) = (Vec::new(), 0, true);
+    walk_while(span, u64::MAX, |key, state| {
+        keys.push(Found { key: key.to_vec(), state });
+        bytes += key.len();
+        fits = keys.len() <= REQUEST_CHANGES_MAX as usize && bytes <= REQUEST_CHANGES_BYTES_MAX;
+        fits
+    });
+    if fits { Ok(keys) } else { Err(Rejection::TooManyChanges) }
 }
 
 /// Returns the current key-value pairs of these keys.

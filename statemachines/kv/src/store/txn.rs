@@ -8,13 +8,14 @@
 //!    undoes the whole command.
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 use super::range::{Found, Span, change_value, existing, pairs_of, walk};
 use super::{Store, current, current_pair, readable};
 use crate::api::{
     Compare, CompareResult, CompareTarget, DeleteRange, Op, Put, RangeRequest, Reply, Txn, TxnReply,
 };
-use crate::limits::{KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX};
+use crate::limits::{KEY_BYTES_MAX, TXN_OPS_CEILING, VALUE_BYTES_MAX};
 use crate::rejection::Rejection;
 use crate::rows::Current;
 
@@ -33,14 +34,14 @@ pub(crate) fn check_put(put: &Put) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks the two ends of a range. `range_end` may be one byte longer than a key, because the
-/// successor of the longest key is one byte longer.
+/// Checks the two ends of a range. They may be one byte longer than a key, because the successor of
+/// the longest key is one byte longer.
 pub(crate) fn check_key(key: &[u8], range_end: &[u8]) -> Result<(), Rejection> {
     if key.is_empty() {
         return Err(Rejection::EmptyKey);
     }
-    let longest = key.len().max(range_end.len().saturating_sub(1));
-    if longest > KEY_BYTES_MAX {
+    let longest = key.len().max(range_end.len());
+    if longest > KEY_BYTES_MAX + usize::from(!range_end.is_empty()) {
         return Err(Rejection::KeyTooLarge(longest));
     }
     Ok(())
@@ -48,7 +49,7 @@ pub(crate) fn check_key(key: &[u8], range_end: &[u8]) -> Result<(), Rejection> {
 
 /// Checks everything in a transaction that does not depend on stored data, in all branches.
 pub(crate) fn validate(txn: &Txn) -> Result<(), Rejection> {
-    validate_ops(txn, TXN_OPS_MAX)?;
+    validate_ops(txn, TXN_OPS_CEILING)?;
     written_keys(&txn.success)?;
     written_keys(&txn.failure)?;
     Ok(())
@@ -75,46 +76,41 @@ fn validate_ops(txn: &Txn, ops_max: usize) -> Result<(), Rejection> {
 /// must not be put twice, or put and deleted. Only the two branches of one transaction may put the
 /// same key, because only one of them is run.
 fn written_keys(ops: &[Op]) -> Result<(BTreeSet<&[u8]>, Vec<Span>), Rejection> {
-    let mut deleted: Vec<Span> = ops
-        .iter()
-        .filter_map(|op| match op {
-            Op::DeleteRange(delete) => Some(Span::new(&delete.key, &delete.range_end)),
-            _ => None,
-        })
-        .collect();
-    let mut put: BTreeSet<&[u8]> = BTreeSet::new();
+    let (mut put, mut deleted) = (BTreeSet::new(), Vec::new());
+    // The puts of this list, and each nested transaction, must avoid the deletes of all others.
+    let mut writers = Vec::new();
     for op in ops {
-        let Op::Txn(txn) = op else { continue };
-        let (put_then, mut deleted_here) = written_keys(&txn.success)?;
-        let (put_else, deleted_else) = written_keys(&txn.failure)?;
-        deleted_here.extend(deleted_else);
-        // `put` contains the keys of earlier nested transactions.
-        if put.iter().any(|key| deleted_here.iter().any(|span| span.contains(key))) {
+        let (keys, spans) = match op {
+            Op::Range(_) => continue,
+            Op::Put(one) => (BTreeSet::from([&one.key[..]]), Vec::new()),
+            Op::DeleteRange(it) => (BTreeSet::new(), vec![Span::new(&it.key, &it.range_end)]),
+            Op::Txn(txn) => {
+                let (mut keys, mut spans) = written_keys(&txn.success)?;
+                let (other_keys, other_spans) = written_keys(&txn.failure)?;
+                keys.extend(other_keys);
+                spans.extend(other_spans);
+                (keys, spans)
+            }
+        };
+        if !keys.iter().all(|key| put.insert(*key)) {
             return Err(Rejection::DuplicateKey);
         }
-        let either: BTreeSet<&[u8]> = put_then.union(&put_else).copied().collect();
-        for key in either {
-            put_once(&mut put, &deleted, key)?;
+        if !spans.is_empty() {
+            writers.push((keys, spans));
         }
-        deleted.extend(deleted_here);
     }
-    for op in ops {
-        if let Op::Put(one) = op {
-            put_once(&mut put, &deleted, &one.key)?;
+    for (own, spans) in writers {
+        for span in &spans {
+            let (Span::One(first) | Span::Many(first, _)) = span;
+            let from = (Bound::Included(&first[..]), Bound::Unbounded);
+            let mut inside = put.range::<[u8], _>(from).take_while(|key| span.contains(key));
+            if inside.any(|key| !own.contains(key)) {
+                return Err(Rejection::DuplicateKey);
+            }
         }
+        deleted.extend(spans);
     }
     Ok((put, deleted))
-}
-
-fn put_once<'a>(
-    put: &mut BTreeSet<&'a [u8]>,
-    deleted: &[Span],
-    key: &'a [u8],
-) -> Result<(), Rejection> {
-    if !put.insert(key) || deleted.iter().any(|span| span.contains(key)) {
-        return Err(Rejection::DuplicateKey);
-    }
-    Ok(())
 }
 
 /// The operations selected by the conditions.
@@ -141,7 +137,7 @@ impl Store<'_> {
                 let state = current(key).filter(Current::exists);
                 state.map(|state| Found { key: key.clone(), state }).into_iter().collect()
             }
-            Span::Many(..) => existing(&span),
+            Span::Many(..) => existing(&span)?,
         };
         self.check_change_limits(found.iter().map(|found| &found.key[..]))?;
         let prev_kvs = if delete.prev_kv { pairs_of(&found) } else { Vec::new() };
