@@ -1,10 +1,13 @@
 //! Collects the data that the pages show, when a client requests a page.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use pgraft_run_types::control::{Overview, Request};
 use tokio::time::timeout;
 
+use crate::calls::Calls;
 use crate::histogram::Durations;
 use crate::report::{Machine, Report};
 use crate::requests::{RequestKind, RequestTotals};
@@ -22,6 +25,9 @@ pub(crate) struct Gathered {
     pub(crate) report: Option<Report>,
     pub(crate) machines: Vec<Machine>,
     pub(crate) requests: [RequestTotals; RequestKind::ALL.len()],
+    pub(crate) calls: Arc<Calls>,
+    /// By the id of a peer.
+    pub(crate) round_trips: BTreeMap<u64, Durations>,
     pub(crate) log_write: Durations,
     pub(crate) apply: Durations,
     pub(crate) checkpoint: Durations,
@@ -42,6 +48,8 @@ impl Gathered {
         );
         Gathered {
             name: shared.name.clone(),
+            calls: Arc::clone(&measured.calls),
+            round_trips: report.as_ref().map(|it| round_trips(shared, it)).unwrap_or_default(),
             report,
             machines: machines.unwrap_or_default(),
             requests: RequestKind::ALL.map(|kind| measured.requests.read(kind)),
@@ -57,6 +65,17 @@ impl Gathered {
     pub(crate) fn requests(&self, kind: RequestKind) -> RequestTotals {
         self.requests[kind as usize]
     }
+}
+
+fn round_trips(shared: &Shared<impl Node>, report: &Report) -> BTreeMap<u64, Durations> {
+    let mut all = shared.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+    all.retain(|id, _| report.current_members().any(|peer| peer.id == *id));
+    for peer in report.current_members() {
+        if let Some(micros) = peer.round_trip_us {
+            all.entry(peer.id).or_default().record(Duration::from_micros(micros));
+        }
+    }
+    all.iter().map(|(id, times)| (*id, times.read())).collect()
 }
 
 /// Asks the node; `None` if it does not answer in time.

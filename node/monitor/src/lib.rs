@@ -19,6 +19,7 @@
 //! The sampling task and the routes run on the tokio runtime of the caller.
 #![warn(missing_docs)]
 
+mod calls;
 pub mod failover;
 mod gathered;
 mod histogram;
@@ -30,6 +31,7 @@ mod requests;
 mod status;
 mod system;
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -43,6 +45,7 @@ use axum::routing::get;
 use pgraft_run_types::control::Request;
 use tokio::time::{MissedTickBehavior, interval};
 
+pub use calls::{Call, Calls, Method};
 use gathered::{Gathered, ask};
 pub use histogram::{Durations, Histogram};
 use history::{History, SAMPLE_EVERY};
@@ -80,6 +83,8 @@ pub enum Question {
 pub struct Measurements {
     /// The requests of clients.
     pub requests: Arc<Requests>,
+    /// The calls of clients of etcd.
+    pub calls: Arc<Calls>,
     /// Write transactions of the Raft log, each with one fsync.
     pub log_write: Arc<Histogram>,
     /// Transactions that apply committed entries.
@@ -95,6 +100,8 @@ struct Shared<N> {
     data_dir: PathBuf,
     measurements: Measurements,
     history: Mutex<History>,
+    /// By the id of a peer. Each request for a page adds the last measured time.
+    round_trips: Mutex<BTreeMap<u64, Histogram>>,
 }
 
 /// The routes for a node with this name and data directory.
@@ -107,8 +114,8 @@ pub fn routes(
     data_dir: PathBuf,
     measurements: Measurements,
 ) -> Router {
-    let history = Mutex::default();
-    let shared = Arc::new(Shared { node, name, data_dir, measurements, history });
+    let (history, round_trips) = (Mutex::default(), Mutex::default());
+    let shared = Arc::new(Shared { node, name, data_dir, measurements, history, round_trips });
     tokio::spawn(take_samples(Arc::downgrade(&shared)));
     Router::new()
         .route("/", get(page))

@@ -1,6 +1,8 @@
 //! All metrics of a node, in Prometheus' text format. Metrics with the same meaning as in etcd have
 //! the same name. docs/OPERATIONS.md describes them for users; a test compares the names.
 
+mod traffic;
+
 use std::fmt;
 
 use pgraft_run_types::control::{Overview, Role};
@@ -62,6 +64,8 @@ fn metrics(gathered: &Gathered) -> Vec<Metric> {
     all.extend(gathered.report.iter().flat_map(of_space));
     all.extend(gathered.report.as_ref().and_then(of_certificate));
     all.extend(gathered.report.iter().flat_map(of_peers));
+    all.extend(traffic::with_peers(gathered));
+    all.extend(traffic::with_clients(&gathered.calls));
     all.extend(of_requests(gathered));
     all.extend(of_disk(gathered));
     all.extend(gathered.files.iter().flat_map(of_files));
@@ -183,16 +187,6 @@ fn of_peers(report: &Report) -> Vec<Metric> {
             name: "pgraft_follower_lag_entries",
             help: "Log entries that the member does not have yet; only the leader knows this",
             samples: by_name(&|peer| report.lag(peer).map(number)),
-        },
-        Metric {
-            name: "etcd_network_peer_sent_bytes_total",
-            help: "Bytes of Raft messages sent to the member with this id",
-            samples: peers()
-                .filter_map(|peer| {
-                    let sent = Value::Counter(peer.sent_bytes? as f64);
-                    Some((vec![("To", format!("{:x}", peer.id))], sent))
-                })
-                .collect(),
         },
     ]
 }

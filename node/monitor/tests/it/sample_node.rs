@@ -48,6 +48,7 @@ fn member(id: u64, leads: bool) -> Value {
         "id": id, "name": format!("node{id}"), "address": format!("10.0.1.1{id}:7001"),
         "role": "voter", "leader": id == 1, "match_index": leads.then_some(20_000 - 7 * (id - 1)),
         "connected": other.then_some(true), "encrypted": other.then_some(true),
+        "received_bytes": other.then_some(9000), "dropped_messages": other.then_some(0),
         "sent_bytes": other.then_some(40_000), "round_trip_us": other.then_some(350),
     })
 }
@@ -132,6 +133,7 @@ impl Server {
         for kind in [RequestKind::Write, RequestKind::Read] {
             drop(measured.requests.begin(kind));
         }
+        drop(measured.calls.add("unary", "etcdserverpb.KV", "Put").begin());
         let path = data_dir.path().to_owned();
         let address = runtime.block_on(async {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
