@@ -76,18 +76,7 @@ impl Authority {
     /// # Errors
     /// [`Error::Issue`], when a name is not valid or the system provides no random numbers.
     pub fn issue(&self, request: &Request<'_>, now: i64) -> Result<Issued, Error> {
-        let mut params = params(request.name, request.days, now)?;
-        for host in request.hosts {
-            params.subject_alt_names.push(match host.parse() {
-                Ok(address) => SanType::IpAddress(address),
-                Err(_) => {
-                    let name = host.as_str().try_into();
-                    SanType::DnsName(name.map_err(|error| {
-                        Error::Issue(format!("{host:?} is not a host name: {error}"))
-                    })?)
-                }
-            });
-        }
+        let mut params = with_hosts(request, now)?;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = match request.usage {
@@ -100,6 +89,32 @@ impl Authority {
         let certificate = params.signed_by(&key, &self.issuer).map_err(refused)?;
         Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
     }
+
+    /// Makes a certificate that is its own authority. `now` is the time in seconds since 1970.
+    ///
+    /// # Errors
+    /// As [`Authority::issue`].
+    pub fn self_signed(request: &Request<'_>, now: i64) -> Result<Issued, Error> {
+        let key = KeyPair::generate().map_err(refused)?;
+        let certificate = with_hosts(request, now)?.self_signed(&key).map_err(refused)?;
+        Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
+    }
+}
+
+fn with_hosts(request: &Request<'_>, now: i64) -> Result<CertificateParams, Error> {
+    let mut params = params(request.name, request.days, now)?;
+    for host in request.hosts {
+        params.subject_alt_names.push(match host.parse() {
+            Ok(address) => SanType::IpAddress(address),
+            Err(_) => {
+                let name = host.as_str().try_into();
+                SanType::DnsName(name.map_err(|error| {
+                    Error::Issue(format!("{host:?} is not a host name: {error}"))
+                })?)
+            }
+        });
+    }
+    Ok(params)
 }
 
 fn params(name: &str, days: u32, now: i64) -> Result<CertificateParams, Error> {

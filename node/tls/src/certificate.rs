@@ -1,8 +1,10 @@
 //! Reads the names and the validity of a certificate.
 
+use std::net::IpAddr;
+
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 /// The content of a certificate. Its signature is not checked here.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +21,22 @@ pub struct Certificate {
     /// Whether the certificate may be used by servers. Certificates of nodes may, certificates of
     /// clients may not.
     pub for_servers: bool,
+    /// The DNS names and IP addresses among its alternative names.
+    pub(crate) hosts: Vec<String>,
+    pub(crate) public_key: Vec<u8>,
+    pub(crate) is_version_1: bool,
+    pub(crate) proof: Proof,
+}
+
+/// What the certificate of a member must contain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Proof {
+    Name,
+    /// Its name, or the host of its address.
+    Address,
+    /// The same, unless it has no hosts. The members have separate certificates as clients.
+    AddressIfAny,
+    Nothing,
 }
 
 impl Certificate {
@@ -31,13 +49,14 @@ impl Certificate {
             X509Certificate::from_der(der).map_err(|error| format!("not X.509: {error}"))?;
         let common = parsed.subject().iter_common_name().filter_map(|name| name.as_str().ok());
         let mut names: Vec<String> = common.map(str::to_owned).collect();
-        let common_name = names.first().cloned();
+        let (common_name, mut hosts) = (names.first().cloned(), Vec::new());
         for extension in parsed.extensions() {
             let ParsedExtension::SubjectAlternativeName(other) = extension.parsed_extension()
             else {
                 continue;
             };
             for name in &other.general_names {
+                hosts.extend(host_in(name));
                 if let GeneralName::DNSName(name) = name
                     && !names.iter().any(|known| known == name)
                 {
@@ -52,11 +71,49 @@ impl Certificate {
             valid_from: parsed.validity().not_before.timestamp(),
             expires: parsed.validity().not_after.timestamp(),
             for_servers: usage.is_none_or(|usage| usage.value.any || usage.value.server_auth),
+            hosts,
+            public_key: parsed.public_key().raw.to_vec(),
+            is_version_1: parsed.version() == X509Version::V1,
+            proof: Proof::Name,
         })
     }
 
     /// Whether the certificate contains this name, exactly as written.
     pub fn has_name(&self, name: &str) -> bool {
         self.names.iter().any(|known| known == name)
+    }
+
+    /// Whether the other side of a connection may be the member with this name and address. While
+    /// the name is not known, it is empty, and each node of the cluster is accepted.
+    pub fn is_of_member(&self, name: &str, address: &str) -> bool {
+        let is_named = name.is_empty() || self.has_name(name);
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        match self.proof {
+            Proof::Name => self.for_servers && is_named,
+            Proof::Address => self.for_servers && (is_named || self.is_for_host(host)),
+            Proof::AddressIfAny => is_named || self.hosts.is_empty() || self.is_for_host(host),
+            Proof::Nothing => true,
+        }
+    }
+
+    pub(crate) fn is_for_host(&self, host: &str) -> bool {
+        let address = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+        let host = address.map_or(host.trim_end_matches('.').to_owned(), |it| it.to_string());
+        let parent = host.split_once('.').filter(|_| address.is_none());
+        let wildcard = parent.map(|(_, parent)| format!("*.{parent}"));
+        let mut names = wildcard.iter().chain([&host]);
+        names.any(|name| self.hosts.iter().any(|known| known.eq_ignore_ascii_case(name)))
+    }
+}
+
+fn host_in(name: &GeneralName<'_>) -> Option<String> {
+    match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let short = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            let address = short.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+            Some(address.ok()?.to_canonical().to_string())
+        }
+        _ => None,
     }
 }

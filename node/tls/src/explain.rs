@@ -4,6 +4,16 @@ use std::io;
 
 use tokio_rustls::rustls::{AlertDescription, CertificateError, Error};
 
+pub(crate) const VERSION_1: &str = "has the format X.509 version 1; sign its request again with \
+    `openssl x509 -req -in NAME.csr -CA ca.crt -CAkey ca.key -out NAME.crt -extfile <(echo \
+    basicConstraints=CA:FALSE)`";
+
+/// Like [`explain`], but only if the certificate of the other side was refused.
+pub fn explain_certificate(error: &io::Error) -> Option<String> {
+    let cause = error.get_ref()?.downcast_ref::<Error>()?;
+    explain(error).filter(|_| matches!(cause, Error::InvalidCertificate(_)))
+}
+
 /// The reason why the certificates of the two sides do not fit, with what to do. `None` for other
 /// errors, such as a broken connection.
 pub fn explain(error: &io::Error) -> Option<String> {
@@ -38,6 +48,12 @@ fn of_certificate(why: &CertificateError) -> String {
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             "is not for a node; issue one that is valid for servers and for clients".to_owned()
         }
+        CertificateError::Revoked => "is revoked".to_owned(),
+        CertificateError::ApplicationVerificationFailure => {
+            "has none of the allowed names".to_owned()
+        }
+        // rustls does not export the type of this error.
+        other if format!("{other:?}").contains("UnsupportedCertVersion") => VERSION_1.to_owned(),
         other => format!("is not valid: {other}"),
     }
 }

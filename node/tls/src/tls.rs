@@ -6,19 +6,21 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::rustls::client::Resumption;
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::client::danger::ServerCertVerifier;
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio_rustls::rustls::version::{TLS12, TLS13};
-use tokio_rustls::rustls::{
-    self, ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion,
-};
+use tokio_rustls::rustls::sign::SingleCertAndKey;
+use tokio_rustls::rustls::version::TLS13;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::files::{Contents, malformed};
+use crate::certificate::Proof;
+use crate::explain::VERSION_1;
+use crate::files::{Contents, OWN, malformed, provider};
 use crate::verifier::AnyAddress;
-use crate::{Certificate, Error, Files};
+use crate::{Certificate, Error, Files, etcd_configs};
 
 /// An encrypted connection, of the side that accepted it or of the side that connected.
 pub type TlsStream<S> = tokio_rustls::TlsStream<S>;
@@ -121,7 +123,7 @@ impl Tls {
     {
         let acceptor = TlsAcceptor::from(self.with(|loaded| Arc::clone(&loaded.nodes)));
         let stream = TlsStream::from(acceptor.accept(stream).await?);
-        with_certificate(stream)
+        with_certificate(stream, self.proof(true))
     }
 
     /// Encrypts a connection to another node. Its certificate was signed by a trusted authority;
@@ -139,7 +141,7 @@ impl Tls {
         // `AnyAddress` ignores the name.
         let unused = ServerName::from(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let stream = TlsStream::from(connector.connect(unused, stream).await?);
-        with_certificate(stream)
+        with_certificate(stream, self.proof(false))
     }
 
     /// The certificate of the other side, if it has sent one.
@@ -149,14 +151,26 @@ impl Tls {
         Certificate::parse(first).ok()
     }
 
+    fn proof(&self, is_inbound: bool) -> Proof {
+        match &self.files.etcd_rules {
+            None => Proof::Name,
+            Some(it) if it.accepts_anybody || (is_inbound && it.skips_addresses) => Proof::Nothing,
+            Some(it) if is_inbound && it.outgoing.is_some() => Proof::AddressIfAny,
+            Some(_) => Proof::Address,
+        }
+    }
+
     fn with<T>(&self, read: impl FnOnce(&Loaded) -> T) -> T {
         read(&self.loaded.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-fn with_certificate<S>(stream: TlsStream<S>) -> io::Result<(TlsStream<S>, Certificate)> {
+fn with_certificate<S>(
+    stream: TlsStream<S>,
+    proof: Proof,
+) -> io::Result<(TlsStream<S>, Certificate)> {
     match Tls::peer_certificate(&stream) {
-        Some(certificate) => Ok((stream, certificate)),
+        Some(certificate) => Ok((stream, Certificate { proof, ..certificate })),
         None => Err(io::Error::new(io::ErrorKind::InvalidData, "unreadable certificate")),
     }
 }
@@ -164,70 +178,66 @@ fn with_certificate<S>(stream: TlsStream<S>) -> io::Result<(TlsStream<S>, Certif
 impl Loaded {
     fn of(files: &Files, contents: Contents) -> Result<Loaded, Error> {
         let provider = Arc::new(provider());
-        let trusted = Arc::new(trusted(files, &contents)?);
-        let chain = files.chain(&contents)?;
-        let certificate = "a certificate for this node (`pgraft cert issue` makes one)";
-        let unusable = |reason: String| malformed(&files.cert_file, &reason, certificate);
-        let own = chain.first().ok_or_else(|| unusable("no certificate".to_owned()))?;
-        let own = Certificate::parse(own).map_err(unusable)?;
-        let key = files.key(&contents)?;
-        let key = CertifiedKey::from_der(chain, key, &provider).map_err(|error| match error {
-            rustls::Error::InconsistentKeys(_) => Error::OtherKey {
-                cert_file: files.cert_file.clone(),
-                key_file: files.key_file.clone(),
-            },
-            other => malformed(
-                &files.key_file,
-                &other.to_string(),
-                "an ECDSA, Ed25519 or RSA key of at least 2048 bits",
-            ),
-        })?;
-        let key = Arc::new(SingleCertAndKey::from(key));
-        let unsupported = |error: rustls::Error| unusable(error.to_string());
+        let (of_servers, of_clients) = verifiers(files, &contents, &provider)?;
+        let (key, own) = contents.own.load(&provider)?;
+        let unusable = |reason: String| malformed(&files.cert_file, &reason, OWN);
+        if own.is_version_1 && files.etcd_rules.is_none() {
+            return Err(unusable(format!("the certificate {VERSION_1}")));
+        }
+        let outgoing = contents.outgoing.as_ref().map(|it| it.load(&provider)).transpose()?;
+        let outgoing = outgoing.map_or_else(|| Arc::clone(&key), |(key, _)| key);
 
         let connect = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
-            .map_err(unsupported)?
+            .map_err(|error| unusable(error.to_string()))?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyAddress {
-                trusted: Arc::clone(&trusted),
-                algorithms: provider.signature_verification_algorithms,
-            }));
-        let mut connect = connect.with_client_cert_resolver(Arc::clone(&key) as _);
+            .with_custom_certificate_verifier(of_servers);
+        let mut connect = connect.with_client_cert_resolver(outgoing);
         connect.resumption = Resumption::disabled();
 
-        let nodes = server(&provider, &[&TLS13], Some(&trusted), &key).map_err(unusable)?;
-        let needed = files.client_cert_auth.then_some(&trusted);
+        let nodes = server(&provider, &[&TLS13], Some(&of_clients), &key).map_err(unusable)?;
+        let needed = files.client_cert_auth.then_some(&of_clients);
         // Like etcd. Programs with OpenSSL 1.0 or Java 8 do not support TLS 1.3.
-        let versions = [&TLS13, &TLS12];
-        let clients = server(&provider, &versions, needed, &key).map_err(unusable)?;
+        let rules = files.etcd_rules.clone().unwrap_or_default();
+        let (provider, versions) = etcd_configs::for_clients(&rules, (*provider).clone());
+        let clients = server(&Arc::new(provider), &versions, needed, &key).map_err(unusable)?;
         let (nodes, clients) = (Arc::new(nodes), Arc::new(clients));
         Ok(Loaded { contents, own, nodes, clients, connect: Arc::new(connect) })
     }
 }
 
-#[expect(deprecated, reason = "post-quantum algorithms need aws-lc, which builds for minutes")]
-fn provider() -> CryptoProvider {
-    ring::default_provider()
+type Verifiers = (Arc<dyn ServerCertVerifier>, Arc<dyn ClientCertVerifier>);
+
+fn verifiers(
+    files: &Files,
+    contents: &Contents,
+    provider: &Arc<CryptoProvider>,
+) -> Result<Verifiers, Error> {
+    if let Some(rules) = &files.etcd_rules {
+        let (trusted, revoked) = (files.trusted(contents)?, files.revoked(contents)?);
+        let both = Arc::new(etcd_configs::verifier(rules, trusted, revoked, provider));
+        return Ok((Arc::clone(&both) as _, both));
+    }
+    let trusted = Arc::new(trusted(files, contents)?);
+    let of_clients = WebPkiClientVerifier::builder_with_provider(trusted.clone(), provider.clone());
+    let of_clients = of_clients.build().expect("there is an authority");
+    let algorithms = provider.signature_verification_algorithms;
+    Ok((Arc::new(AnyAddress { trusted, algorithms }), of_clients))
 }
 
-/// A server that requires clients to have a certificate signed by `trusted`. With `None`, clients
-/// need no certificate.
+/// A server that requires clients to have a certificate that `verifier` accepts. With `None`,
+/// clients need no certificate.
 fn server(
     provider: &Arc<CryptoProvider>,
     versions: &[&'static SupportedProtocolVersion],
-    trusted: Option<&Arc<RootCertStore>>,
+    verifier: Option<&Arc<dyn ClientCertVerifier>>,
     key: &Arc<SingleCertAndKey>,
 ) -> Result<ServerConfig, String> {
     let config = ServerConfig::builder_with_provider(Arc::clone(provider));
     let config = config.with_protocol_versions(versions).map_err(|error| error.to_string())?;
-    let config = match trusted {
+    let config = match verifier {
         None => config.with_no_client_auth(),
-        Some(trusted) => {
-            let (trusted, provider) = (Arc::clone(trusted), Arc::clone(provider));
-            let verifier = WebPkiClientVerifier::builder_with_provider(trusted, provider).build();
-            config.with_client_cert_verifier(verifier.map_err(|error| error.to_string())?)
-        }
+        Some(verifier) => config.with_client_cert_verifier(Arc::clone(verifier)),
     };
     let mut config = config.with_cert_resolver(Arc::clone(key) as _);
     // A resumed connection would skip the check of the certificate, even after a reload.

@@ -37,6 +37,7 @@ fn node(name: &str) -> Request<'_> {
 /// Writes the certificate of a node that trusts the authorities `trusted`.
 fn install(dir: &Path, name: &str, issued: &Issued, trusted: &[&str]) -> Files {
     let files = Files {
+        etcd_rules: None,
         cert_file: dir.join(format!("{name}.crt")),
         key_file: dir.join(format!("{name}.key")),
         trusted_ca_file: dir.join(format!("{name}-trusted.crt")),

@@ -105,7 +105,7 @@ async fn greet<N: Net>(
     mut dialled: Dialled,
 ) -> Result<Connection, ConnectionError> {
     let node = dialled.node;
-    check_name(dialled.certificate.as_ref(), &dialled.peer.name)?;
+    check_name(dialled.certificate.as_ref(), Some(&dialled.peer))?;
     let (read, mut writer) = tokio::io::split(stream);
     let hello = Hello::of(&shared.local, node, purpose).encode();
     write_frame(&mut writer, FrameKind::Hello, HANDSHAKE_VERSION, &hello).await?;
@@ -165,7 +165,7 @@ async fn member_changed(directory: &Directory, dialled: &Dialled) -> ConnectionE
         {
             return ConnectionError::PeerChanged;
         }
-        if let Err(error) = check_name(dialled.certificate.as_ref(), &peer.name) {
+        if let Err(error) = check_name(dialled.certificate.as_ref(), Some(&peer)) {
             return error;
         }
         if changes.changed().await.is_err() {
@@ -186,7 +186,7 @@ async fn can_be_encrypted<N: Net>(shared: &Shared<N>, dialled: &Dialled) {
         let connect = async {
             let stream = shared.net.connect(&dialled.peer.address).await.ok()?;
             let (mut stream, certificate) = tls.connect(stream).await.ok()?;
-            check_name(Some(&certificate), &dialled.peer.name).ok()?;
+            check_name(Some(&certificate), Some(&dialled.peer)).ok()?;
             // With TLS 1.3, a refusal of our certificate appears only at the first read. A node
             // that accepts it sends nothing, because it waits for our greeting.
             timeout(REFUSAL_TIMEOUT, stream.read_u8()).await.is_err().then_some(())

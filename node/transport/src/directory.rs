@@ -24,7 +24,7 @@ pub struct Local {
     /// Incarnation of this node's data directory.
     pub incarnation: u128,
     /// Secret that a new node must present to get the genesis. At most
-    /// [`crate::limits::TOKEN_BYTES_MAX`] bytes.
+    /// [`crate::limits::TOKEN_BYTES_MAX`] bytes. If it is empty, none is needed.
     pub token: Bytes,
     /// Seed for the jitter of reconnects.
     pub seed: u64,

@@ -7,6 +7,7 @@ use pgraft_watch as watch;
 use tokio::io::AsyncReadExt;
 
 use crate::connection_error::ConnectionError;
+use crate::directory::Peer;
 use crate::encryption_setting::Encryption;
 use crate::net::any_net::Stream;
 use crate::wire::frame::{FrameError, HEADER_BYTES};
@@ -65,17 +66,18 @@ pub(crate) async fn accept(
     Ok(MaybeEncrypted { stream: Box::new(stream), certificate: Some(certificate) })
 }
 
-/// Checks that the other side may use the name of a member. `name` is empty while this node does
-/// not know the name; then each node of the cluster is accepted.
+/// Checks that the other side may use the name of a member. While this node does not know the
+/// member or its name, each node of the cluster is accepted.
 ///
 /// # Errors
 /// [`ConnectionError::WrongCertificate`].
 pub(crate) fn check_name(
     certificate: Option<&Certificate>,
-    name: &str,
+    member: Option<&Peer>,
 ) -> Result<(), ConnectionError> {
     let Some(certificate) = certificate else { return Ok(()) };
-    if certificate.for_servers && (name.is_empty() || certificate.has_name(name)) {
+    let (name, address) = member.map_or(("", ""), |it| (&it.name, &it.address));
+    if certificate.is_of_member(name, address) {
         return Ok(());
     }
     let found = if certificate.for_servers { "" } else { "a client, " };

@@ -234,6 +234,12 @@ async fn take_message<N: Net>(
     match frame.kind {
         FrameKind::Message => {
             let bytes = frame.body.len();
+            *shared
+                .received
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .entry(from)
+                .or_default() += bytes as u64;
             let message = codec::decode(frame.body)?;
             if message.from != from || message.to != shared.local.node {
                 return Err(ConnectionError::Protocol("a message of another sender or receiver"));
@@ -277,7 +283,7 @@ fn check_certificate<N: Net>(
     certificate: Option<&Certificate>,
 ) -> Result<(), ConnectionError> {
     let peer = shared.directory.peer(node);
-    encryption::check_name(certificate, peer.as_ref().map_or("", |peer| &peer.name))
+    encryption::check_name(certificate, peer.as_ref())
 }
 
 /// Sends the reason for a refusal, and gives the other side time to read it.
@@ -299,12 +305,12 @@ async fn serve_join<N: Net>(
     join: Result<Join, ConnectionRefusal>,
 ) -> ConnectionError {
     // The name of the new node is checked when it connects as a member.
-    if let Err(error) = encryption::check_name(accepted.certificate.as_ref(), "") {
+    if let Err(error) = encryption::check_name(accepted.certificate.as_ref(), None) {
         refuse(accepted, HANDSHAKE_VERSION, ConnectionRefusal::WrongCertificate).await;
         return error;
     }
     let join = match join {
-        Ok(join) if join.has_token(&shared.local.token) => join,
+        Ok(join) if shared.local.token.is_empty() || join.has_token(&shared.local.token) => join,
         refused => {
             let why = refused.err().unwrap_or(ConnectionRefusal::WrongToken);
             refuse(accepted, HANDSHAKE_VERSION, why).await;

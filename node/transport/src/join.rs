@@ -98,7 +98,7 @@ async fn ask<N: Net>(
         .await
         .map_err(|source| ConnectionError::Connect { address: address.to_owned(), source })?;
     let MaybeEncrypted { stream, certificate } = encryption::connect(tls, stream).await?;
-    encryption::check_name(certificate.as_ref(), "")?;
+    encryption::check_name(certificate.as_ref(), None)?;
     let (read, mut writer) = tokio::io::split(stream);
     write_frame(&mut writer, FrameKind::Join, HANDSHAKE_VERSION, body).await?;
     let mut reader = FrameReader::new(read, HANDSHAKE_VERSION, FRAME_BYTES_MAX);

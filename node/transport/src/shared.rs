@@ -1,8 +1,10 @@
 //! The state shared by all tasks of a transport, and the start of a task.
 
+use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
+use pgraft_replica::NodeId;
 use pgraft_watch as watch;
 
 use crate::directory::{Directory, Local};
@@ -18,6 +20,8 @@ pub(crate) struct Shared<N: Net> {
     pub(crate) inbox: Inbox,
     pub(crate) reports: Reports,
     pub(crate) warnings: WarningLimiter,
+    /// Bytes of the messages of each member.
+    pub(crate) received: Mutex<BTreeMap<NodeId, u64>>,
     pub(crate) stop: watch::Receiver<bool>,
     /// Number of running tasks.
     pub(crate) tasks: Arc<watch::Sender<usize>>,

@@ -51,6 +51,8 @@ pub struct PeerStatus {
     pub sent_messages: u64,
     /// Total size of the messages passed to a connection so far.
     pub sent_bytes: u64,
+    /// Total size of the messages of this peer so far.
+    pub received_bytes: u64,
     /// Number of messages dropped so far.
     pub dropped_messages: u64,
     /// Why the last connection ended or could not be opened. `None` while connected.
@@ -100,6 +102,7 @@ impl<N: Net> Transport<N> {
             inbox: Inbox::new(events),
             reports: Reports::default(),
             warnings: WarningLimiter::default(),
+            received: Mutex::default(),
             stop: stopping,
             tasks: Arc::new(watch::Sender::new(0)),
         });
@@ -244,7 +247,9 @@ impl<N: Net> Transport<N> {
         let health = link.health();
         let fill = link.outbox.fill();
         let address = self.shared.directory.peer(link.node).map_or(String::new(), |p| p.address);
+        let received = self.shared.received.lock().unwrap_or_else(PoisonError::into_inner);
         PeerStatus {
+            received_bytes: received.get(&link.node).copied().unwrap_or(0),
             node: link.node,
             address,
             connected: health.connected,

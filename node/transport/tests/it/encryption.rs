@@ -48,7 +48,14 @@ impl Certificates {
         write_key(&file(".key"), &issued.key);
         let trusted_ca_file = self.dir.path().join("ca.crt");
         let (cert_file, key_file) = (file(".crt"), file(".key"));
-        Tls::load(Files { cert_file, key_file, trusted_ca_file, client_cert_auth: true }).unwrap()
+        Tls::load(Files {
+            cert_file,
+            key_file,
+            trusted_ca_file,
+            client_cert_auth: true,
+            etcd_rules: None,
+        })
+        .unwrap()
     }
 }
 
