@@ -6,7 +6,8 @@
 use std::collections::VecDeque;
 
 use pgraft_kv::{
-    CodecError, KEY_BYTES_MAX, PageReply, PageRequest, Query, RangeRequest, Reply, prefix_range,
+    CodecError, KEY_BYTES_BEFORE_1_2, KEY_BYTES_MAX, PageReply, PageRequest, Query, RangeRequest,
+    Reply, prefix_range,
 };
 
 use crate::rpc::FrameError;
@@ -20,6 +21,7 @@ const KEYS_MAX: i64 = 8192;
 const RANGES_MAX: usize = 1000;
 /// The code with which the module refuses a query that it does not know.
 const UNKNOWN_QUERY: u32 = pgraft_kv::Rejection::TABLE[0].0;
+const LONG_KEY: u32 = pgraft_kv::Rejection::KeyTooLarge(0).code();
 
 /// The keys from `start` on, up to `end`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,12 +62,12 @@ impl Span {
     }
 
     /// The same keys, with ends that are valid in a request; `None` if there can be none.
-    fn valid(mut self) -> Option<Span> {
-        if self.start.len() > KEY_BYTES_MAX {
-            self.start = Span::prefix(&self.start[..KEY_BYTES_MAX]).end?;
+    fn valid(mut self, key_bytes: usize) -> Option<Span> {
+        if self.start.len() > key_bytes {
+            self.start = Span::prefix(&self.start[..key_bytes]).end?;
         }
-        if let Some(end) = self.end.as_mut().filter(|end| end.len() > KEY_BYTES_MAX) {
-            end.truncate(KEY_BYTES_MAX);
+        if let Some(end) = self.end.as_mut().filter(|end| end.len() > key_bytes) {
+            end.truncate(key_bytes);
             end.push(0);
         }
         self.intersection(&Span { start: vec![0], end: None })
@@ -85,15 +87,25 @@ pub struct Pager {
     limit: i64,
     limit_max: i64,
     is_old_module: bool,
+    /// The longest key that the module may accept.
+    key_bytes: usize,
     remaining: i64,
 }
 
 impl Pager {
     /// Begins to read spans. They must be in ascending order, and must not overlap.
     pub fn new(spans: impl IntoIterator<Item = Span>, keys_only: bool) -> Pager {
-        let spans = spans.into_iter().filter_map(Span::valid).collect();
+        let spans = spans.into_iter().filter_map(|span| span.valid(KEY_BYTES_MAX)).collect();
         let (limit, limit_max) = (FIRST_KEYS, KEYS_MAX);
-        Pager { spans, keys_only, limit, limit_max, is_old_module: false, remaining: 0 }
+        Pager {
+            spans,
+            keys_only,
+            limit,
+            limit_max,
+            is_old_module: false,
+            key_bytes: KEY_BYTES_MAX,
+            remaining: 0,
+        }
     }
 
     /// Whether the module has refused [`Query::Page`].
@@ -138,7 +150,8 @@ impl Pager {
                 while self.spans.pop_front_if(|span| span.ends_before(next)).is_some() {}
                 let rest = Span { start: next.clone(), end: None };
                 let first = self.spans.pop_front().and_then(|span| span.intersection(&rest));
-                first.and_then(Span::valid).into_iter().for_each(|it| self.spans.push_front(it));
+                let first = first.and_then(|span| span.valid(self.key_bytes));
+                first.into_iter().for_each(|it| self.spans.push_front(it));
             }
         }
         self.limit = (self.limit * GROWTH).min(self.limit_max);
@@ -150,6 +163,12 @@ impl Pager {
         let limits = [HostCode::Quota, HostCode::OutOfMemory, HostCode::OutOfFuel];
         if rejection.code == UNKNOWN_QUERY {
             return !std::mem::replace(&mut self.is_old_module, true);
+        }
+        if rejection.code == LONG_KEY && self.key_bytes > KEY_BYTES_BEFORE_1_2 {
+            self.key_bytes = KEY_BYTES_BEFORE_1_2;
+            let spans = std::mem::take(&mut self.spans).into_iter();
+            self.spans = spans.filter_map(|span| span.valid(KEY_BYTES_BEFORE_1_2)).collect();
+            return true;
         }
         let is_too_large = rejection.host_code().is_some_and(|code| limits.contains(&code));
         if is_too_large && self.limit > 1 {
@@ -197,11 +216,14 @@ mod tests {
     #[test]
     fn ends_that_are_longer_than_a_key_are_shortened() {
         let long = [b'a'; KEY_BYTES_MAX + 1];
-        assert_eq!(Span::key(&long).valid(), None);
-        assert_eq!(Span::prefix(&long).valid(), None);
-        assert_eq!(Span::key(&long[1..]).valid(), Some(Span::key(&long[1..])));
-        assert_eq!(Span::key(b"").valid(), None);
-        assert_eq!(Span::prefix(b"").valid(), Some(Span { start: vec![0], end: None }));
+        assert_eq!(Span::key(&long).valid(KEY_BYTES_MAX), None);
+        assert_eq!(Span::prefix(&long).valid(KEY_BYTES_MAX), None);
+        assert_eq!(Span::key(&long[1..]).valid(KEY_BYTES_MAX), Some(Span::key(&long[1..])));
+        assert_eq!(Span::key(b"").valid(KEY_BYTES_MAX), None);
+        assert_eq!(
+            Span::prefix(b"").valid(KEY_BYTES_MAX),
+            Some(Span { start: vec![0], end: None })
+        );
     }
 
     #[test]
@@ -210,10 +232,11 @@ mod tests {
         assert!(matches!(pager.query(0), Some(Query::Page(_))));
         let unknown = Rejection { code: UNKNOWN_QUERY, message: String::new() };
         assert!(pager.retry(&unknown) && !pager.retry(&unknown));
-        let kvs = vec![KeyValue { key: vec![b'a'; KEY_BYTES_MAX], ..KeyValue::default() }];
+        let kvs = vec![KeyValue { key: vec![b'a'; KEY_BYTES_BEFORE_1_2], ..KeyValue::default() }];
         pager.accept(Reply::Range(RangeReply { revision: 2, kvs, more: true, count: 2 })).unwrap();
+        assert!(pager.retry(&Rejection { code: LONG_KEY, message: String::new() }));
         let Some(Query::Range(next)) = pager.query(2) else { panic!("no range") };
-        assert_eq!((next.key.len(), next.key.last()), (KEY_BYTES_MAX, Some(&b'b')));
+        assert_eq!((next.key.len(), next.key.last()), (KEY_BYTES_BEFORE_1_2, Some(&b'b')));
         for expected in [Some(b"c".to_vec()), None] {
             pager.accept(Reply::Range(RangeReply::default())).unwrap();
             assert_eq!(pager.spans.front().map(|span| span.start.clone()), expected);

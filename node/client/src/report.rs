@@ -133,6 +133,10 @@ pub struct Member {
     pub encrypted: Option<bool>,
     /// Bytes sent to the member.
     pub sent_bytes: Option<u64>,
+    /// Bytes received from the member.
+    pub received_bytes: Option<u64>,
+    /// Messages that could not be sent to the member.
+    pub dropped_messages: Option<u64>,
     /// Time until the member answers, microseconds.
     pub round_trip_us: Option<u64>,
     /// Fields of a later version.

@@ -1,15 +1,16 @@
 //! The state that all services share: the node, the permissions, and the recent changes.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use pgraft_kv as kv;
 use tonic::{Request, Response, Status};
 
 use crate::access::{Access, Caller, Guard};
 use crate::changes::Changes;
+use crate::counts::Counts;
 use crate::kv_queries::{KV, current_revision, query_kv};
-use crate::node::{Node, Outcome};
+use crate::node::{Node, Refused};
+use crate::options::{Options, too_large};
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::sql_keys;
 use crate::status::{failed, refused, unreadable};
@@ -20,15 +21,25 @@ pub struct Api {
     pub(crate) node: Arc<dyn Node>,
     pub(crate) guard: Arc<dyn Guard>,
     pub(crate) changes: Arc<Changes>,
-    pub(crate) progress_interval: Duration,
+    pub(crate) counts: Arc<Counts>,
+    pub(crate) options: Options,
+}
+
+/// How a command is carried out.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Way {
+    Log,
+    /// Without the log, because it changes nothing.
+    Read {
+        stale: bool,
+    },
 }
 
 impl Api {
-    /// Creates the services of a node. `progress_interval` is the time after which a watcher that
-    /// asked for progress notifications gets one if there were no changes.
-    pub fn new(node: Arc<dyn Node>, guard: Arc<dyn Guard>, progress_interval: Duration) -> Api {
+    /// Creates the services of a node.
+    pub fn new(node: Arc<dyn Node>, guard: Arc<dyn Guard>, options: Options) -> Api {
         let changes = Arc::new(Changes::new(Arc::clone(&node)));
-        Api { node, guard, changes, progress_interval }
+        Api { node, guard, changes, counts: Arc::default(), options }
     }
 
     /// Checks that the sender of a request has this access, and returns the name of the user.
@@ -57,18 +68,25 @@ impl Api {
         user: &str,
         command: &kv::Command,
     ) -> Result<kv::Reply, Status> {
-        decoded(command, self.node.command(KV, user, encoded(command)?).await.map_err(failed)?)
+        self.send(user, command, Way::Log).await?.map_err(refused)
     }
 
-    /// Carries out a command of the state machine `kv` that changes nothing, without the log.
-    pub(crate) async fn evaluate(
+    /// Like [`Api::command`], but returns a refusal as a value.
+    pub(crate) async fn send(
         &self,
         user: &str,
         command: &kv::Command,
-        stale: bool,
-    ) -> Result<kv::Reply, Status> {
-        let outcome = self.node.evaluate(KV, user, encoded(command)?, stale).await;
-        decoded(command, outcome.map_err(failed)?)
+        way: Way,
+    ) -> Result<Result<kv::Reply, Refused>, Status> {
+        let outcome = match way {
+            Way::Log => self.node.command(KV, user, encoded(command)?).await,
+            Way::Read { stale } => self.node.evaluate(KV, user, encoded(command)?, stale).await,
+        };
+        let reply = match outcome.map_err(failed)? {
+            Ok(reply) => kv::Reply::decode(&reply).map_err(|error| unreadable(&error))?,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        Ok(Ok(sql_keys::join(command, reply)))
     }
 
     /// Runs a query of the state machine `kv`.
@@ -89,16 +107,10 @@ impl Api {
 
 fn encoded(command: &kv::Command) -> Result<Vec<u8>, Status> {
     let payload = sql_keys::split(command)?.as_ref().unwrap_or(command).encode();
-    if payload.len() > kv::REQUEST_BYTES_MAX {
-        return Err(Status::invalid_argument("etcdserver: request is too large"));
+    if payload.len() > kv::REQUEST_BYTES_CEILING {
+        return Err(too_large());
     }
     Ok(payload)
-}
-
-fn decoded(command: &kv::Command, outcome: Outcome) -> Result<kv::Reply, Status> {
-    let reply =
-        kv::Reply::decode(&outcome.map_err(refused)?).map_err(|error| unreadable(&error))?;
-    Ok(sql_keys::join(command, reply))
 }
 
 /// A successful response.

@@ -249,7 +249,7 @@ impl Api {
             // If another node installs it at the same time, this fails, but the command succeeds.
             let installed = self.node.install(AUTH, config).await.map_err(failed)?;
             outcome = send().await.map_err(failed)?;
-            if let (Err(why), Err(_)) = (installed, &outcome) {
+            if let (Err(why), Err(Refused { code: UNKNOWN_MACHINE, .. })) = (installed, &outcome) {
                 return Err(auth_refused(why));
             }
         }
@@ -280,7 +280,7 @@ impl Api {
         if password.is_empty() && !hashed.is_empty() {
             return password::decode_hash(hashed);
         }
-        password::hash(password).await
+        password::hash(password, self.options.bcrypt_cost).await
     }
 }
 

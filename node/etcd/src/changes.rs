@@ -192,9 +192,10 @@ impl Kept {
             self.changes.push_back(change);
         }
         while self.bytes > KEPT_BYTES_MAX || self.changes.len() > KEPT_CHANGES_MAX {
-            let Some(revision) = self.changes.front().map(|oldest| oldest.revision()) else {
-                return;
-            };
+            // The newest revision stays, however large it is, because every watcher needs it.
+            let newest = self.changes.back().map(|newest| newest.revision());
+            let oldest = self.changes.front().map(|oldest| oldest.revision());
+            let Some(revision) = oldest.filter(|_| oldest != newest) else { return };
             self.first = revision + 1;
             while let Some(oldest) = self.changes.pop_front_if(|one| one.revision() == revision) {
                 self.bytes -= oldest.bytes();

@@ -1,11 +1,13 @@
 //! The service `Cluster`: the members of the pgraft cluster.
 
-use pgraft_membership::{Command, Member as PgraftMember, Reply, Role};
+use std::time::Duration;
+
+use pgraft_membership::{Command, Member as PgraftMember, NAME_BYTES_MAX, Query, Reply, Role};
 use tonic::{Code, Request, Response, Status};
 
 use crate::access::Access;
 use crate::api::{Api, answer};
-use crate::node::Refused;
+use crate::node::{FailureKind, Refused};
 use crate::proto::etcdserverpb::cluster_server::Cluster;
 use crate::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
@@ -16,20 +18,26 @@ use crate::status::failed;
 
 /// Name of the state machine with the list of members.
 const MEMBERSHIP: &str = "membership";
+const INVALID_URLS: &str = "etcdserver: given member URLs are invalid";
+/// Pause between two checks whether a promotion has ended.
+const PROMOTION_PAUSE: Duration = Duration::from_millis(20);
 
 #[tonic::async_trait]
 impl Cluster for Api {
-    /// A new member is a learner first. The leader makes it a voter when it has the data.
+    /// Every new member gets its vote only when it has the data. Unless the client asks for a
+    /// learner, the leader sees to that.
     async fn member_add(
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
         let user = self.allow(&request, &Access::Root).await?;
-        let address = address_in(&request.into_inner().peer_ur_ls)?;
-        // etcd's request has no name. The node that joins is recognised by its address.
-        let name = address.replace([':', '[', ']'], "-").trim_matches('-').to_owned();
-        let reply = self.change(&user, &Command::Add { id: 0, name, address }).await?;
-        let Reply::Added { id } = reply else {
+        let address = address_in(&request.get_ref().peer_ur_ls)?;
+        let name = provisional_name(&address);
+        let command = match request.get_ref().is_learner && self.learners().await?.is_some() {
+            true => Command::AddLearner { name, address },
+            false => Command::Add { id: 0, name, address },
+        };
+        let Reply::Added { id } = self.change(&user, &command).await? else {
             return Err(Status::internal("the new member has no id"));
         };
         let members = self.members(false).await?;
@@ -76,7 +84,17 @@ impl Cluster for Api {
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
         let user = self.allow(&request, &Access::Root).await?;
-        self.change(&user, &Command::Promote { id: request.get_ref().id }).await?;
+        let id = request.get_ref().id;
+        self.change(&user, &Command::Promote { id }).await?;
+        // The leader gives the change up if the member has not caught up.
+        loop {
+            let members = self.node.members(false).await.map_err(failed)?;
+            match members.iter().find(|(it, _)| it.id == id).map(|(it, _)| it.role) {
+                Some(Role::Promoting) => tokio::time::sleep(PROMOTION_PAUSE).await,
+                Some(Role::Voter) => break,
+                _ => return Err(not_in_sync()),
+            }
+        }
         let members = self.members(false).await?;
         answer(MemberPromoteResponse { header: self.header(0), members })
     }
@@ -85,54 +103,82 @@ impl Cluster for Api {
 impl Api {
     async fn change(&self, user: &str, command: &Command) -> Result<Reply, Status> {
         let outcome = self.node.command(MEMBERSHIP, user, command.encode()).await;
-        let reply = outcome.map_err(failed)?.map_err(refused)?;
+        let outcome = outcome.map_err(|failure| match (command, failure.kind) {
+            (Command::Promote { .. }, FailureKind::Refused) => not_in_sync(),
+            (Command::Remove { .. }, FailureKind::Refused) => {
+                tracing::warn!("{}", failure.message);
+                Status::unavailable("etcdserver: unhealthy cluster")
+            }
+            _ => failed(failure),
+        });
+        let reply = outcome?.map_err(refused)?;
         Reply::decode(&reply).map_err(|error| Status::internal(error.to_string()))
     }
 
     /// The members that are not removed, and not being removed.
     async fn members(&self, stale: bool) -> Result<Vec<Member>, Status> {
         let members = self.node.members(stale).await.map_err(failed)?;
+        let learners = self.learners().await?;
+        let scheme = if self.node.are_peers_encrypted() { "https" } else { "http" };
         let present = members.into_iter().filter(|(it, _)| it.role < Role::Leaving);
-        Ok(present.map(|(member, url)| described(member, url)).collect())
+        let described = |(member, urls): (PgraftMember, Option<String>)| {
+            // As in etcd, a member that has never started has no name.
+            let has_started = member.incarnation != 0 || urls.is_some();
+            let waits = learners.as_ref().is_none_or(|all| all.iter().any(|it| it.id == member.id));
+            Member {
+                id: member.id,
+                name: if has_started { member.name } else { String::new() },
+                peer_ur_ls: vec![format!("{scheme}://{}", member.address)],
+                client_ur_ls: urls.iter().flat_map(|it| it.split(',')).map(str::to_owned).collect(),
+                is_learner: waits && member.role != Role::Voter,
+            }
+        };
+        Ok(present.map(described).collect())
+    }
+
+    /// The members that were added as learners; `None` if the module is too old to have any.
+    async fn learners(&self) -> Result<Option<Vec<PgraftMember>>, Status> {
+        let reply = self.node.query(MEMBERSHIP, "", Query::Learners.encode(), true).await;
+        Ok(match reply.map_err(failed)?.map(|reply| Reply::decode(&reply)) {
+            Ok(Ok(Reply::Members(members))) => Some(members),
+            _ => None,
+        })
     }
 }
 
-/// A member that has never started has no name, as in etcd.
-fn described(member: PgraftMember, client_url: Option<String>) -> Member {
-    let has_started = member.incarnation != 0 || client_url.is_some();
-    Member {
-        id: member.id,
-        name: if has_started { member.name } else { String::new() },
-        peer_ur_ls: vec![format!("http://{}", member.address)],
-        client_ur_ls: client_url.into_iter().collect(),
-        is_learner: member.role != Role::Voter,
+/// The name of a member until its node has started. etcd's request to add one has none.
+pub fn provisional_name(address: &str) -> String {
+    let name = address.replace([':', '[', ']'], "-");
+    let name = name.trim_matches('-');
+    if name.len() <= NAME_BYTES_MAX {
+        return name.to_owned();
     }
+    format!("member-{:08x}", crc32c::crc32c(address.as_bytes()))
 }
 
-/// The address in the only URL of a member.
+/// The address in the first URL of a member.
 fn address_in(urls: &[String]) -> Result<String, Status> {
-    let [url] = urls else {
-        let message = "etcdserver: given member URLs are invalid: pgraft needs exactly one";
-        return Err(Status::invalid_argument(message));
-    };
+    let url = urls.first().ok_or_else(|| Status::invalid_argument(INVALID_URLS))?;
     let address = url.trim_start_matches("https://").trim_start_matches("http://");
     Ok(address.trim_end_matches('/').to_owned())
 }
 
+fn not_in_sync() -> Status {
+    let text = "etcdserver: can only promote a learner member which is in sync with leader";
+    Status::failed_precondition(text)
+}
+
 /// A refusal by the state machine `membership` (docs/FORMATS.md has its codes), with the text of
-/// etcd if there is one.
+/// etcd if there is one. Go's client compares the whole text.
 fn refused(refusal: Refused) -> Status {
     let (code, text) = match refusal.code {
         102 | 103 => (Code::NotFound, "etcdserver: member not found"),
-        106 => (Code::InvalidArgument, "etcdserver: given member URLs are invalid"),
+        106 => (Code::InvalidArgument, INVALID_URLS),
         107 | 108 => (Code::FailedPrecondition, "etcdserver: Peer URLs already exists"),
         109 => (Code::Unavailable, "etcdserver: unhealthy cluster"),
         111 => (Code::FailedPrecondition, "etcdserver: can only promote a learner member"),
-        code if code < 100 => (Code::Internal, ""),
-        _ => (Code::FailedPrecondition, ""),
+        code if code < 100 => (Code::Internal, &*refusal.message),
+        _ => (Code::FailedPrecondition, &*refusal.message),
     };
-    if text.is_empty() {
-        return Status::new(code, refusal.message);
-    }
-    Status::new(code, format!("{text}: {}", refusal.message))
+    Status::new(code, text)
 }

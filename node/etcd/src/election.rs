@@ -65,7 +65,7 @@ impl Election for Api {
         let user = self.allow(&request, &reads_below(&request.get_ref().name)).await?;
         match self.first_in_line(&user, &request.get_ref().name).await? {
             response if response.kv.is_some() => answer(response),
-            _ => Err(Status::not_found("election: no leader")),
+            _ => Err(Status::unknown("election: no leader")),
         }
     }
 
@@ -106,7 +106,7 @@ impl Api {
         };
         match self.command(user, &kv::Command::Txn(txn)).await? {
             kv::Reply::Txn(reply) if reply.succeeded => Ok(reply.revision),
-            kv::Reply::Txn(_) => Err(Status::failed_precondition("election: not leader")),
+            kv::Reply::Txn(_) => Err(Status::unknown("election: not leader")),
             other => Err(unexpected(&other)),
         }
     }
@@ -168,7 +168,7 @@ impl Api {
 }
 
 fn no_leader_key() -> Status {
-    Status::invalid_argument("\"leader\" field must be provided")
+    Status::unknown("\"leader\" field must be provided")
 }
 
 fn writes(leader: &LeaderKey) -> Access {

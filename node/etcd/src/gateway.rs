@@ -12,12 +12,15 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio_stream::{Stream, StreamExt};
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
 use crate::access::CertificateName;
 
 pub(crate) use routes::router;
 
+/// The header that stands for the metadata `hasleader`.
+pub(crate) const HAS_LEADER: &str = "grpc-metadata-hasleader";
 /// Largest body of a request: the largest request of etcd in base64, and some space.
 const BODY_BYTES_MAX: usize = 4 << 20;
 
@@ -31,7 +34,7 @@ struct HttpRequest {
 impl HttpRequest {
     async fn read(request: axum::extract::Request) -> Result<HttpRequest, Status> {
         let (parts, body) = request.into_parts();
-        let too_large = |_| Status::invalid_argument("etcdserver: request is too large");
+        let too_large = |_| crate::options::too_large();
         Ok(HttpRequest {
             certificate_name: parts.extensions.get::<CertificateName>().cloned(),
             headers: parts.headers,
@@ -59,6 +62,9 @@ impl HttpRequest {
         let token = self.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         if let Some(token) = token.and_then(|token| token.parse().ok()) {
             request.metadata_mut().insert("authorization", token);
+        }
+        if self.headers.get(HAS_LEADER).is_some_and(|is| is == "true") {
+            request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         }
         if let Some(name) = &self.certificate_name {
             request.extensions_mut().insert(name.clone());
@@ -157,7 +163,7 @@ fn line<R: Serialize>(response: Result<R, Status>) -> Result<Vec<u8>, serde_json
 }
 
 /// An error in a form that contains the fields of all versions of etcd's gateway.
-fn refusal(status: &Status) -> Response {
+pub(crate) fn refusal(status: &Status) -> Response {
     let message = status.message();
     let code = status.code() as i32;
     let body = json!({ "error": message, "message": message, "code": code, "details": [] });

@@ -11,12 +11,12 @@ use serde_json::json;
 use crate::api::Api;
 
 /// The version of etcd whose API this is. Clients derive from it which methods exist.
-pub(crate) const VERSION: &str = "3.5.33";
+pub const VERSION: &str = "3.5.33";
 /// Its first two parts.
 const CLUSTER_VERSION: &str = "3.5.0";
 
 pub(crate) fn router(api: &Api) -> Router {
-    let (health, ready, live) = (api.clone(), api.clone(), api.clone());
+    let health = api.clone();
     Router::new()
         .route("/version", get(version))
         .route(
@@ -29,8 +29,24 @@ pub(crate) fn router(api: &Api) -> Router {
                 ),
             }),
         )
-        .route("/readyz", get(async move || as_text(ready.check_health(false).await)))
-        .route("/livez", get(async move || as_text(live.check_health(true).await)))
+        .merge(checks(api, "/livez", &["serializable_read"]))
+        .merge(checks(
+            api,
+            "/readyz",
+            &["data_corruption", "linearizable_read", "serializable_read"],
+        ))
+}
+
+/// A path that runs all these checks, and below it a path for each of them.
+fn checks(api: &Api, path: &str, names: &'static [&'static str]) -> Router {
+    let route = |names: &'static [&'static str]| {
+        let api = api.clone();
+        get(async move |RawQuery(query): RawQuery| api.run_checks(names, query).await)
+    };
+    let add = |router: Router, name: &'static &'static str| {
+        router.route(&format!("{path}/{name}"), route(std::slice::from_ref(name)))
+    };
+    names.iter().fold(Router::new().route(path, route(names)), add)
 }
 
 async fn version() -> Response {
@@ -38,6 +54,31 @@ async fn version() -> Response {
 }
 
 impl Api {
+    /// Leaves out the checks in `exclude=NAME`. With `verbose`, lists the others.
+    async fn run_checks(&self, names: &[&str], query: Option<String>) -> Response {
+        let query = query.unwrap_or_default();
+        let is_excluded =
+            |name| query.split('&').any(|it| it.strip_prefix("exclude=") == Some(name));
+        let (mut lines, mut status) = (Vec::new(), StatusCode::OK);
+        for &name in names.iter().filter(|name| !is_excluded(name)) {
+            // A node whose data are damaged stops, so it passes `data_corruption` if it answers.
+            match self.check_health(name != "linearizable_read").await {
+                Ok(()) => lines.push(format!("[+]{name} ok\n")),
+                Err(why) => {
+                    lines.push(format!("[-]{name} failed: {why}\n"));
+                    status = StatusCode::SERVICE_UNAVAILABLE;
+                }
+            }
+        }
+        if status == StatusCode::OK {
+            if !query.split('&').any(|it| it.starts_with("verbose")) {
+                lines.clear();
+            }
+            lines.push("ok\n".to_owned());
+        }
+        (status, lines.concat()).into_response()
+    }
+
     /// Checks the health, and the alarm NOSPACE unless the URL contains `exclude=NOSPACE`. With
     /// `serializable=true`, a node without a leader is healthy.
     async fn check_all(&self, query: Option<String>) -> Result<(), String> {

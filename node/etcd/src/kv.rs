@@ -6,10 +6,11 @@ use pgraft_kv as kv;
 use tonic::{Code, Request, Response, Status};
 
 use crate::access::Access;
-use crate::api::{Api, answer};
+use crate::api::{Api, Way, answer};
 use crate::convert;
 use crate::kv_queries::query_kv;
 use crate::node::Refused;
+use crate::paging;
 use crate::proto::etcdserverpb::kv_server::Kv;
 use crate::proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
@@ -17,11 +18,8 @@ use crate::proto::etcdserverpb::{
 };
 use crate::sort::sort;
 use crate::sql_keys::{join_ranges, split_range};
-use crate::status::{HOST_QUOTA, refused, unexpected};
+use crate::status::{TOO_MUCH, refused, unexpected};
 
-/// Codes of the host for a query that reads too much at once: out of fuel, out of memory, and a
-/// reply that is too large.
-const TOO_MUCH: [u32; 3] = [2, 3, HOST_QUOTA];
 /// Number of pairs in the first part of a large range.
 const FIRST_PART_PAIRS: i64 = 1024;
 /// Shortest and longest pause between two checks whether a compaction is finished.
@@ -44,6 +42,7 @@ impl Kv for Api {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let user = self.allow(&request, &Access::put(request.get_ref())).await?;
+        self.options.check_size(request.get_ref())?;
         let command = kv::Command::Put(convert::put(request.into_inner()));
         match self.command(&user, &command).await? {
             kv::Reply::Put { revision, prev_kv } => {
@@ -60,7 +59,7 @@ impl Kv for Api {
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let user = self.allow(&request, &Access::delete(request.get_ref())).await?;
         let command = kv::Command::DeleteRange(convert::delete(request.into_inner()));
-        match self.command(&user, &command).await? {
+        match self.carry_out(&user, &command, Way::Log).await? {
             kv::Reply::DeleteRange { revision, deleted, prev_kvs } => {
                 let response = convert::delete_response(revision, deleted, prev_kvs);
                 answer(DeleteRangeResponse { header: self.header(revision), ..response })
@@ -70,18 +69,17 @@ impl Kv for Api {
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        self.options.check_ops(request.get_ref())?;
         let reads = Reads::of(request.get_ref());
         let access = match (Access::txn(request.get_ref()), reads) {
             (Access::Keys(keys), Some(Reads { stale: true })) => Access::StaleKeys(keys),
             (access, _) => access,
         };
         let user = self.allow(&request, &access).await?;
+        self.options.check_size(request.get_ref())?;
         let command = kv::Command::Txn(convert::txn(request.into_inner())?);
-        let reply = match reads {
-            Some(Reads { stale }) => self.evaluate(&user, &command, stale).await?,
-            None => self.command(&user, &command).await?,
-        };
-        match reply {
+        let way = reads.map_or(Way::Log, |Reads { stale }| Way::Read { stale });
+        match self.carry_out(&user, &command, way).await? {
             kv::Reply::Txn(reply) => {
                 let header = self.header(reply.revision);
                 answer(TxnResponse { header, ..convert::txn_response(reply) })
@@ -174,6 +172,23 @@ impl Api {
         request: kv::RangeRequest,
         stale: bool,
     ) -> Result<kv::RangeReply, Status> {
+        if !paging::is_plain(&request) {
+            return self.read_counting(user, request, stale).await;
+        }
+        let reply = match self.read_next_page(user, &request, stale).await? {
+            Some(reply) => reply,
+            None => self.read_counting(user, request.clone(), stale).await?,
+        };
+        self.counts.remember(&request, &reply);
+        Ok(reply)
+    }
+
+    async fn read_counting(
+        &self,
+        user: &str,
+        request: kv::RangeRequest,
+        stale: bool,
+    ) -> Result<kv::RangeReply, Status> {
         match self.try_read(user, request.clone(), stale).await? {
             Ok(reply) => return Ok(reply),
             Err(refusal) if TOO_MUCH.contains(&refusal.code) && !request.count_only => {}
@@ -211,11 +226,16 @@ impl Api {
     ) -> Result<Result<kv::RangeReply, Refused>, Status> {
         let count = kv::RangeRequest { count_only: true, ..request.clone() };
         let mut whole = self.try_read(user, count, stale).await?.map_err(refused)?;
+        let revision = if request.revision > 0 { request.revision } else { whole.revision };
+        let fixed = kv::RangeRequest { revision, ..request.clone() };
+        if let Some(read) = self.read_pages(user, &fixed, whole.count, true).await? {
+            return Ok(Ok(kv::RangeReply { revision: whole.revision, ..read }));
+        }
         let by_key = request.sort_target == kv::SortTarget::Key
             && request.sort_order != kv::SortOrder::Descend;
         let wanted = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
         let mut parts = Parts::new(kv::RangeRequest {
-            revision: if request.revision > 0 { request.revision } else { whole.revision },
+            revision,
             sort_order: kv::SortOrder::None,
             sort_target: kv::SortTarget::Key,
             // Without values, the pairs could not be sorted by them.
@@ -306,6 +326,7 @@ mod tests {
     use crate::lazy_node::{LazyNode, Log, api};
     use crate::proto::etcdserverpb::HashKvRequest;
     use crate::proto::etcdserverpb::maintenance_server::Maintenance;
+    use crate::status::HOST_QUOTA;
 
     #[tokio::test]
     async fn the_parts_of_a_large_range_grow() {
@@ -318,7 +339,9 @@ mod tests {
         }
         let queries = || std::mem::take(&mut node.state().queries).len();
         queries();
-        let all = RangeRequest { key: vec![1], range_end: vec![0], ..RangeRequest::default() };
+        // Pages have no filters.
+        let filtered = RangeRequest { min_mod_revision: 1, ..RangeRequest::default() };
+        let all = RangeRequest { key: vec![1], range_end: vec![0], ..filtered };
         node.state().refusals = [Some(HOST_QUOTA)].into();
         let reply = api.range(Request::new(all.clone())).await.unwrap().into_inner();
         assert_eq!((reply.kvs.len(), reply.more), (7169, false));

@@ -217,7 +217,7 @@ impl Node for LazyNode {
 /// The services of a node. `None`: it checks the permissions of users.
 pub(crate) fn api(node: &Arc<LazyNode>, guard: Option<Arc<dyn Guard>>) -> Api {
     let guard = guard.unwrap_or_else(|| Arc::new(Permissions::new(node.clone())));
-    let api = Api::new(node.clone(), guard, Duration::from_secs(60));
+    let api = Api::new(node.clone(), guard, crate::Options::default());
     let changes = api.changes.clone();
     tokio::spawn(async move { changes.run().await });
     api

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use pgraft_kv as kv;
 use tokio::sync::{Semaphore, mpsc};
@@ -18,11 +19,13 @@ use crate::proto::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use crate::status::unexpected;
-use crate::watch::Responses;
+use crate::status::{no_leader, unexpected};
+use crate::watch::{Responses, leader_lost, needs_leader};
 
 /// Renewals that one stream carries out at the same time.
 const RENEWALS_MAX: usize = 64;
+/// Pause between two checks whether the keys of a lease are deleted.
+const ENDING_PAUSE: Duration = Duration::from_millis(20);
 
 #[tonic::async_trait]
 impl Lease for Api {
@@ -54,6 +57,7 @@ impl Lease for Api {
         }
         match self.command(&user, &kv::Command::LeaseRevoke { id }).await? {
             kv::Reply::LeaseRevoke { revision } => {
+                let revision = self.wait_until_ended(id).await?.unwrap_or(revision);
                 answer(LeaseRevokeResponse { header: self.header(revision) })
             }
             other => Err(unexpected(&other)),
@@ -64,8 +68,8 @@ impl Lease for Api {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let caller = Caller::of(&request);
-        Ok(Response::new(self.open_keep_alive(caller, request.into_inner())))
+        let (caller, needs_leader) = (Caller::of(&request), needs_leader(&request));
+        Ok(Response::new(self.open_keep_alive(caller, needs_leader, request.into_inner())))
     }
 
     async fn lease_time_to_live(
@@ -86,7 +90,7 @@ impl Lease for Api {
         self.command(&user, &kv::Command::Txn(kv::Txn::default())).await?;
         match self.query(&user, &kv::Query::LeaseTimeToLive { id, keys }, false).await? {
             kv::Reply::LeaseTimeToLive { revision, id, ttl, granted_ttl, keys } => {
-                let header = self.header(revision);
+                let (header, granted_ttl) = (self.header(revision), granted_ttl.max(0));
                 answer(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
             }
             other => Err(unexpected(&other)),
@@ -120,11 +124,29 @@ impl Api {
         Ok(locks.kvs.iter().map(|pair| pair.lease).collect())
     }
 
+    /// Waits until all keys of a revoked lease are deleted. Returns the revision if this took more
+    /// than one.
+    async fn wait_until_ended(&self, id: i64) -> Result<Option<i64>, Status> {
+        let (query, mut has_waited) = (kv::Query::LeaseTimeToLive { id, keys: false }, false);
+        loop {
+            // After the first time, the query must fail if there is no leader.
+            match self.query("", &query, !has_waited).await? {
+                kv::Reply::LeaseTimeToLive { granted_ttl: -1, .. } => has_waited = true,
+                kv::Reply::LeaseTimeToLive { revision, .. } => {
+                    return Ok(has_waited.then_some(revision));
+                }
+                other => return Err(unexpected(&other)),
+            }
+            tokio::time::sleep(ENDING_PAUSE).await;
+        }
+    }
+
     /// Renews each lease that `requests` names. The stream of responses ends after the stream
     /// `requests` has ended.
     pub(crate) fn open_keep_alive(
         &self,
         caller: Caller,
+        needs_leader: bool,
         requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Send + 'static,
     ) -> Responses<LeaseKeepAliveResponse> {
         let (responses, receiver) = mpsc::channel(RENEWALS_MAX);
@@ -132,10 +154,12 @@ impl Api {
         tokio::spawn(async move {
             let places = Arc::new(Semaphore::new(RENEWALS_MAX));
             let mut requests = pin!(requests);
+            let mut leader_lost = pin!(leader_lost(&api, needs_leader));
             loop {
                 let request = tokio::select! {
                     biased;
                     () = responses.closed() => return,
+                    () = &mut leader_lost => return drop(responses.send(Err(no_leader())).await),
                     request = requests.next() => request,
                 };
                 let Some(Ok(request)) = request else { return };

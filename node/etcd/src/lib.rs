@@ -15,6 +15,8 @@
 //! * `codec`: the buffers for the messages of gRPC
 //! * `kv`, `lease`, `watch`, `cluster`, `maintenance`, `lock`, `election`, `health`: the services,
 //!   all implemented for [`Api`]
+//! * `large_replies`, `paging`, `counts`: replies that are larger than those of the state machine
+//! * `measured`: counts the calls for the metrics
 //! * `changes`: the newest changes, which all watches of the node share
 //! * `gateway`: the same services as JSON
 //! * `auth`: users, roles and passwords
@@ -30,18 +32,23 @@ mod changes;
 mod cluster;
 mod codec;
 mod convert;
+mod counts;
 mod election;
 mod gateway;
 mod health;
 mod info;
 mod kv;
 mod kv_queries;
+mod large_replies;
 #[cfg(test)]
 mod lazy_node;
 mod lease;
 mod lock;
 mod maintenance;
+mod measured;
 mod node;
+mod options;
+mod paging;
 pub mod proto;
 mod quota;
 mod refusal;
@@ -57,10 +64,13 @@ pub use access::{Access, AllowAll, Caller, CertificateName, Guard, KeyRange};
 pub use api::Api;
 pub use auth::Permissions;
 pub use authority::AuthorityRepair;
+pub use cluster::provisional_name;
+pub use info::VERSION;
 pub use node::{Chunks, Failure, FailureKind, Node, Outcome, Refused, Report, View};
+pub use options::Options;
 pub use quota::needs_space;
 pub use refusal::refuse;
-pub use server::serve;
+pub use server::{Origin, Port, serve};
 pub use snapshot_file::snapshot_bytes;
 pub use sql_keys::is_sql_key;
 pub use status::failed;

@@ -1,6 +1,7 @@
 //! The service `Maintenance`.
 
 use pgraft_kv as kv;
+use pgraft_membership::Role;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -87,7 +88,7 @@ impl Maintenance for Api {
             raft_applied_index: report.applied,
             db_size_quota: i64::try_from(report.quota_bytes).unwrap_or(i64::MAX),
             errors,
-            is_learner: own.is_some_and(|(it, _)| it.role != pgraft_membership::Role::Voter),
+            is_learner: own.is_some_and(|(it, _)| it.role != Role::Voter),
             ..StatusResponse::default()
         })
     }
@@ -158,7 +159,14 @@ impl Maintenance for Api {
         if view.leader != view.member {
             return Err(Status::failed_precondition("etcdserver: not leader"));
         }
-        self.node.transfer(request.get_ref().target_id).await.map_err(failed)?;
+        let target = request.get_ref().target_id;
+        let members = self.node.members(true).await.map_err(failed)?;
+        if !members.iter().any(|(it, _)| it.id == target && it.role == Role::Voter) {
+            return Err(Status::failed_precondition("etcdserver: bad leader transferee"));
+        }
+        if target != view.member {
+            self.node.transfer(target).await.map_err(failed)?;
+        }
         answer(MoveLeaderResponse { header: self.header(0) })
     }
 

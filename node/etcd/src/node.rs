@@ -51,6 +51,11 @@ pub trait Node: Send + Sync + 'static {
     /// The node's identity, and the leader that it knows.
     fn view(&self) -> View;
 
+    /// Whether the connections between nodes are encrypted.
+    fn are_peers_encrypted(&self) -> bool {
+        false
+    }
+
     /// The time in milliseconds since 1970.
     fn unix_ms(&self) -> u64;
 
@@ -66,8 +71,8 @@ pub trait Node: Send + Sync + 'static {
     /// Activates the alarm NOSPACE for a member, or ends it.
     async fn set_alarm(&self, member: Option<u64>) -> Result<(), Failure>;
 
-    /// The members, including removed ones, and the URL at which each member serves this API, as
-    /// far as this node knows it.
+    /// The members, including removed ones, and the URLs at which each member serves this API,
+    /// separated by commas, as far as this node knows them.
     async fn members(&self, stale: bool) -> Result<Vec<(Member, Option<String>)>, Failure>;
 
     /// Transfers leadership to a member.

@@ -1,14 +1,15 @@
 //! Selects the commands of the state machine `kv` that are refused while the alarm NOSPACE is
 //! active: the same ones as in etcd.
 
-use pgraft_kv::{Command, Op, Txn};
+use pgraft_kv::{Command, Import, Op, Txn};
 
 /// Whether an encoded command for the state machine `kv` stores something new.
 pub fn needs_space(command: &[u8]) -> bool {
     match Command::decode(command) {
         Ok(Command::Put(_) | Command::LeaseGrant { .. }) => true,
         Ok(Command::Txn(txn)) => puts(&txn),
-        Ok(_) | Err(_) => false,
+        Ok(_) => false,
+        Err(_) => Import::is_one(command),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 
-use axum::http::{Request, StatusCode, header};
+use axum::http::{Request, StatusCode};
 use axum::response::Response;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -13,11 +13,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tonic::{Code, Status};
 
-use crate::access::CertificateName;
 use crate::info::{as_json, as_text};
+use crate::server::{Origin, is_grpc};
 
 /// Answers all requests with `reason`, until the channel is closed.
-pub async fn refuse<C>(reason: String, mut connections: mpsc::Receiver<(C, CertificateName)>)
+pub async fn refuse<C>(reason: String, mut connections: mpsc::Receiver<(C, Origin)>)
 where
     C: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -35,13 +35,12 @@ where
 }
 
 fn refusal(request: &Request<Incoming>, reason: &str) -> Response {
-    let kind = request.headers().get(header::CONTENT_TYPE);
-    if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+    if is_grpc(request) {
         return Status::unavailable(reason).into_http();
     }
     let body = match request.uri().path() {
         // A supervisor restarts a process that fails this check, which would not help.
-        "/livez" => return as_text(Ok(())),
+        path if path.starts_with("/livez") => return as_text(Ok(())),
         "/health" => json!({ "health": "false", "reason": reason }),
         path if path.starts_with("/v3") => {
             json!({ "error": reason, "code": Code::Unavailable as i32, "message": reason })

@@ -10,6 +10,9 @@ use crate::node::{Failure, FailureKind, Refused};
 
 /// Code of the host: a reply or another part of the request is too large.
 pub(crate) const HOST_QUOTA: u32 = 6;
+/// Codes of the host for a request that reads too much at once: out of fuel, out of memory, and a
+/// reply that is too large.
+pub(crate) const TOO_MUCH: [u32; 3] = [2, 3, HOST_QUOTA];
 /// Codes of the host for temporary errors: the machine is being migrated, or has used up its share
 /// of computing time.
 const HOST_TEMPORARY: [u32; 2] = [8, 17];

@@ -42,8 +42,7 @@ impl Watch for Api {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let needs_leader = request.metadata().get("hasleader").is_some_and(|is| is == "true");
-        let caller = Caller::of(&request);
+        let (caller, needs_leader) = (Caller::of(&request), needs_leader(&request));
         Ok(Response::new(self.open_watch(caller, needs_leader, request.into_inner())))
     }
 }
@@ -112,11 +111,9 @@ impl Session {
         mut requests: Pin<&mut impl Stream<Item = Result<WatchRequest, Status>>>,
     ) -> Result<(), End> {
         let mut news = self.api.changes.subscribe();
-        let (node, needs_leader) = (self.api.node.clone(), self.needs_leader);
-        let mut leader_lost = pin!(async {
-            if needs_leader { node.leader_lost().await } else { std::future::pending().await }
-        });
-        let mut idle = tokio::time::interval(self.api.progress_interval);
+        let api = self.api.clone();
+        let mut leader_lost = pin!(leader_lost(&api, self.needs_leader));
+        let mut idle = tokio::time::interval(self.api.options.progress_interval);
         idle.reset();
         let responses = self.responses.clone();
         let mut revisions = self.api.guard.revisions();
@@ -196,7 +193,13 @@ impl Session {
         let header = self.api.header(now);
         let created = WatchResponse { header, watch_id: id, created: true, ..Default::default() };
         self.send(created).await?;
-        self.watchers.insert(id, Watcher::new(id, request, now));
+        let watcher = Watcher::new(id, request, now);
+        if watcher.next < now
+            && let Some(last) = watcher.check_start(&self.api).await?
+        {
+            return self.send(last).await;
+        }
+        self.watchers.insert(id, watcher);
         Ok(())
     }
 
@@ -309,6 +312,16 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// Whether the client wants an error when there is no leader.
+pub(crate) fn needs_leader<T>(request: &Request<T>) -> bool {
+    request.metadata().get("hasleader").is_some_and(|is| is == "true")
+}
+
+/// Waits until the leader is lost, or for ever if the client does not need one.
+pub(crate) async fn leader_lost(api: &Api, needs_leader: bool) {
+    if needs_leader { api.node.leader_lost().await } else { std::future::pending().await }
 }
 
 /// Waits until permissions have changed.

@@ -28,10 +28,13 @@ async fn on_thread<T: Send + 'static>(
 }
 
 /// Hashes a new password, with a random salt.
-pub(super) async fn hash(password: String) -> Result<String, Status> {
-    let hash = on_thread(move || bcrypt::non_truncating_hash(password, COST)).await?;
+pub(super) async fn hash(password: String, cost: u32) -> Result<String, Status> {
     // bcrypt ignores further bytes.
-    hash.map_err(|_| Status::invalid_argument("the password is too long: at most 71 bytes"))
+    if password.len() > 72 {
+        return Err(Status::unknown("bcrypt: password length exceeds 72 bytes"));
+    }
+    let hash = on_thread(move || bcrypt::hash(password, cost)).await?;
+    hash.map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Reads the field `hashedPassword` of a request: a hash of bcrypt, in base64.
@@ -44,7 +47,7 @@ pub(super) fn decode_hash(field: &str) -> Result<String, Status> {
 /// Compares a password with a hash. `None`: the user does not exist or has no password.
 pub(super) async fn is_right(password: String, hash: Option<String>) -> bool {
     let compare = move || match hash.filter(|hash| hash != LOCKED) {
-        Some(hash) => bcrypt::non_truncating_verify(password, &hash).unwrap_or(false),
+        Some(hash) => bcrypt::verify(password, &hash).unwrap_or(false),
         None => {
             let _never = bcrypt::verify(password, &NOBODY);
             false
@@ -59,13 +62,19 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_same_password_is_right() {
-        let first = hash("secret".to_owned()).await.unwrap();
-        assert_ne!(first, hash("secret".to_owned()).await.unwrap(), "each hash has its own salt");
+        let first = hash("secret".to_owned(), 4).await.unwrap();
+        assert_ne!(
+            first,
+            hash("secret".to_owned(), 4).await.unwrap(),
+            "each hash has its own salt"
+        );
         assert!(is_right("secret".to_owned(), Some(first.clone())).await);
         assert!(!is_right("Secret".to_owned(), Some(first)).await);
         assert!(!is_right("a password that no user has".to_owned(), None).await);
         assert!(!is_right("secret".to_owned(), Some("no hash".to_owned())).await);
-        let status = hash("x".repeat(72)).await.unwrap_err();
-        assert_eq!(status.message(), "the password is too long: at most 71 bytes");
+        let longest = hash("x".repeat(72), 4).await.ok();
+        assert!(is_right("x".repeat(72), longest.clone()).await);
+        assert!(!is_right("x".repeat(71), longest).await);
+        hash("x".repeat(73), 4).await.unwrap_err();
     }
 }

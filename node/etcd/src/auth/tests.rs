@@ -183,7 +183,7 @@ async fn a_lease_of_foreign_keys_cannot_be_renewed_or_listed() {
     let caller = Caller { token: Some(ann.clone()), certificate_name: None };
     let (requests, receiver) = tokio::sync::mpsc::channel(1);
     let receiver = tokio_stream::wrappers::ReceiverStream::new(receiver);
-    let mut renewed = second.open_keep_alive(caller, receiver);
+    let mut renewed = second.open_keep_alive(caller, false, receiver);
     let mut renew = async || {
         requests.send(Ok(LeaseKeepAliveRequest { id: 7 })).await.unwrap();
         renewed.next().await.unwrap()
@@ -301,7 +301,7 @@ async fn a_deleted_user_cannot_renew_leases_on_an_open_stream() {
     let caller = Caller { token: Some(ann), certificate_name: None };
     let (requests, receiver) = tokio::sync::mpsc::channel(1);
     let receiver = tokio_stream::wrappers::ReceiverStream::new(receiver);
-    let mut renewed = first.open_keep_alive(caller, receiver);
+    let mut renewed = first.open_keep_alive(caller, false, receiver);
     requests.send(Ok(LeaseKeepAliveRequest { id: 7 })).await.unwrap();
     assert_eq!(renewed.next().await.unwrap().unwrap().ttl, 60);
     let request = AuthUserDeleteRequest { name: "ann".to_owned() };

@@ -15,6 +15,7 @@ use crate::proto::etcdserverpb::lease_server::Lease;
 use crate::proto::etcdserverpb::maintenance_server::Maintenance;
 use crate::proto::v3electionpb::election_server::Election;
 use crate::proto::v3lockpb::lock_server::Lock;
+use crate::watch::needs_leader;
 
 /// A path whose method has one request and one response.
 macro_rules! method {
@@ -132,9 +133,9 @@ fn watch(api: &Api) -> MethodRouter {
     let api = api.clone();
     post(move |request: axum::extract::Request| async move {
         streaming(request, async |request| {
-            let caller = Caller::of(&request);
+            let (caller, needs_leader) = (Caller::of(&request), needs_leader(&request));
             let requests = tokio_stream::iter(request.into_inner()).map(Ok);
-            Ok(Response::new(api.open_watch(caller, false, requests)))
+            Ok(Response::new(api.open_watch(caller, needs_leader, requests)))
         })
         .await
     })
@@ -144,9 +145,9 @@ fn keep_alive(api: &Api) -> MethodRouter {
     let api = api.clone();
     post(move |request: axum::extract::Request| async move {
         streaming(request, async |request| {
-            let caller = Caller::of(&request);
+            let (caller, needs_leader) = (Caller::of(&request), needs_leader(&request));
             let requests = tokio_stream::iter(request.into_inner()).map(Ok);
-            Ok(Response::new(api.open_keep_alive(caller, requests)))
+            Ok(Response::new(api.open_keep_alive(caller, needs_leader, requests)))
         })
         .await
     })

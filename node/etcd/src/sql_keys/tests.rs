@@ -186,7 +186,7 @@ async fn the_lease_of_a_lock_does_not_exist_for_clients() {
     assert_eq!((time.ttl, time.keys.len()), (-1, 0));
     for (id, ttl) in [(id, 0), (8, 60)] {
         let requests = tokio_stream::iter([Ok(LeaseKeepAliveRequest { id })]);
-        let mut renewed = api.open_keep_alive(Caller::default(), requests);
+        let mut renewed = api.open_keep_alive(Caller::default(), false, requests);
         assert_eq!(renewed.next().await.unwrap().unwrap().ttl, ttl);
     }
     assert_untouched(&api).await;

@@ -112,6 +112,14 @@ impl Watcher {
         }
     }
 
+    /// The last response, if the first revision is compacted. Its changes may still be in memory.
+    pub(super) async fn check_start(&self, api: &Api) -> Result<Option<WatchResponse>, Status> {
+        match is_compacted(api, self.next).await? {
+            true => self.compacted(api).await.map(Some),
+            false => Ok(None),
+        }
+    }
+
     /// Finds the compacted revision, which is the first one that can be read. The statistics of the
     /// store also contain it, but they need every key.
     async fn compacted(&self, api: &Api) -> Result<WatchResponse, Status> {
@@ -119,14 +127,9 @@ impl Watcher {
         let (mut deleted, mut readable) = (self.next, now);
         while readable - deleted > 1 {
             let revision = deleted + (readable - deleted) / 2;
-            let range =
-                kv::RangeRequest { revision, count_only: true, ..kv::RangeRequest::key([0_u8]) };
-            match query_kv(&*api.node, "", &kv::Query::Range(range), true).await? {
-                Ok(_) => readable = revision,
-                Err(refusal) if refusal.code == kv::Rejection::Compacted.code() => {
-                    deleted = revision;
-                }
-                Err(refusal) => return Err(refused(refusal)),
+            match is_compacted(api, revision).await? {
+                true => deleted = revision,
+                false => readable = revision,
             }
         }
         Ok(WatchResponse {
@@ -170,6 +173,15 @@ impl Watcher {
         responses.push(response);
         self.is_idle = false;
         Ok(responses)
+    }
+}
+
+async fn is_compacted(api: &Api, revision: i64) -> Result<bool, Status> {
+    let range = kv::RangeRequest { revision, count_only: true, ..kv::RangeRequest::key([0_u8]) };
+    match query_kv(&*api.node, "", &kv::Query::Range(range), true).await? {
+        Ok(_) => Ok(false),
+        Err(refusal) if refusal.code == kv::Rejection::Compacted.code() => Ok(true),
+        Err(refusal) => Err(refused(refusal)),
     }
 }
 
