@@ -35,8 +35,9 @@ pub(crate) enum DriverEvent {
     Applied { applied: Vec<Applied>, report: ApplierReport },
     /// state.db is durable up to this index.
     Durable(Index),
-    /// The member list, and the index at which it was read from the membership machine.
-    Members { index: Index, members: Vec<Member> },
+    /// The member list, and the index at which it was read from the membership machine. `held` are
+    /// the learners that only a client may promote.
+    Members { index: Index, members: Vec<Member>, held: Vec<u64> },
     /// The member list that another node sent, because this node is joining or has fallen behind.
     Welcomed(Vec<Member>),
     /// A complete snapshot was written to the file of this generation.

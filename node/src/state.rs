@@ -53,7 +53,7 @@ impl ApplierReport {
             digests: applier.digests(),
             time_ms: applier.meta().time_ms,
             term: applier.meta().term,
-            is_kv_old: pgraft_bundle::earlier().iter().any(|old| applier.runs(KV, &old.sha256)),
+            is_kv_old: applier.runs(KV, &pgraft_bundle::earlier()[0].sha256),
         }
     }
 }

@@ -16,15 +16,15 @@ use serde_json::{Value, json};
 
 use super::{Connection, Error, show, txn};
 
-const MACHINE: &str = "kv";
+pub(super) const MACHINE: &str = "kv";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Write a key.
     Put {
-        /// The key, 1 to 1024 bytes.
+        /// The key, 1 to 2000 bytes.
         key: String,
-        /// The value, up to 1 MiB.
+        /// The value, up to 2,000,000 bytes.
         value: String,
         /// Lease to which the key is attached; 0 = none.
         #[arg(long, default_value_t = 0, value_parser = lease_id, allow_negative_numbers = true)]

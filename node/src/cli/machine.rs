@@ -12,7 +12,7 @@ use pgraft_host::limits::LimitName;
 use pgraft_host::system::FAILOVER;
 use pgraft_host::{Change, NewLimits, Sha256Bytes};
 use pgraft_node::rpc::{Answer, Op};
-use pgraft_node::staging::Module;
+use pgraft_node::staging::{Module, with_built_in_limits};
 use serde_json::{Value, json};
 
 use super::{Connection, Error, outcome, show};
@@ -178,7 +178,10 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
             };
             let expect = current_module(connection, &name)?;
             let sha256 = stage(connection, &module)?;
-            let limits: NewLimits = options.limits.clone();
+            let limits: NewLimits = match file {
+                Some(_) => options.limits.clone(),
+                None => with_built_in_limits(&name, options.limits.clone()),
+            };
             let machine = name;
             let change =
                 Change::Upgrade { machine, sha256, expect, any_version, keep_copy, limits };

@@ -93,7 +93,7 @@ enum Command {
     /// Create, test, install and call state machines.
     #[command(subcommand)]
     Machine(machine::Command),
-    /// Copy the keys of an etcd cluster into this new cluster.
+    /// Copy the keys, leases, users and roles of etcd into a cluster that has no keys.
     Import(import::Arguments),
     /// Make certificates, with which nodes encrypt their connections.
     #[command(subcommand)]

@@ -101,12 +101,17 @@ fn cell(text: &str) -> String {
 
 #[test]
 fn the_page_describes_the_present_commands() {
+    assert_stored("PROGRAM.md", &page());
+}
+
+/// Compares a generated page with the one in the manual.
+pub(crate) fn assert_stored(name: &str, page: &str) {
     let mut folders = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     let folder = folders.find_map(|at| Some(at.join("docs/reference")).filter(|it| it.exists()));
-    let path = folder.expect("the checkout contains the manual").join("PROGRAM.md");
+    let path = folder.expect("the checkout contains the manual").join(name);
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
-        std::fs::write(&path, page()).unwrap();
+        std::fs::write(&path, page).unwrap();
     }
     let stored = std::fs::read_to_string(&path).unwrap();
-    assert!(stored == page(), "{} is out of date; set UPDATE_GOLDENFILES=1", path.display());
+    assert!(stored == page, "{} is out of date; set UPDATE_GOLDENFILES=1", path.display());
 }

@@ -1,9 +1,9 @@
 //! `pgraft node`: runs a node. A setting is taken from the flags, else from the environment, else
 //! from the file.
 
-mod demands;
 pub(super) mod events;
 pub(super) mod file;
+mod readiness;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,7 +19,6 @@ use serde::Deserialize;
 
 use super::Error;
 
-pub(super) use demands::Demands;
 use events::{Event, Events};
 
 /// The default of `client_address`: the port of etcd, for programs on this computer.
@@ -34,13 +33,17 @@ pub(super) struct Arguments {
     #[command(flatten)]
     given: PartialSettings,
     #[arg(skip)]
-    demands: Demands,
+    adjust: Option<Box<dyn Adjust>>,
+}
+
+/// Changes the settings after they were read, before they are checked.
+pub(super) trait Adjust: std::fmt::Debug + Send + Sync {
+    fn adjust(&self, settings: &mut Settings) -> Result<(), String>;
 }
 
 impl Arguments {
-    /// Adds the demands of etcd's flags.
-    pub(super) fn demanding(self, demands: Demands) -> Arguments {
-        Arguments { demands, ..self }
+    pub(super) fn adjusted_by(self, adjust: impl Adjust + 'static) -> Arguments {
+        Arguments { adjust: Some(Box::new(adjust)), ..self }
     }
 
     /// Reads the file of `--config`. Without one, the result is the default.
@@ -157,6 +160,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Error> {
     let settings = settings(arguments)?;
     let events = Events::begin(&settings)?;
     let node = start(&settings, &events)?;
+    readiness::tell_systemd(&settings);
     while events.next() == Event::Reload {
         reload(&node, arguments);
     }
@@ -273,8 +277,8 @@ pub(super) fn merged(
     settings.certificates = certificates(given, file);
     settings.retention.send_replace(retention(given, file)?);
     settings.socket = settings.data_dir.join("pgraft.sock");
+    arguments.adjust.iter().try_for_each(|it| it.adjust(&mut settings)).map_err(Error::Other)?;
     settings.validate().map_err(|error| Error::Other(error.to_string()))?;
-    arguments.demands.enforce(&mut settings).map_err(Error::Other)?;
     Ok(settings)
 }
 
@@ -303,5 +307,6 @@ fn certificates(given: &PartialSettings, file: &PartialSettings) -> CertificateS
         peer_trusted_ca_file: path(|from| &from.peer_trusted_ca_file),
         client_cert_auth: given.client_cert_auth.or(file.client_cert_auth).unwrap_or(false),
         allow_unencrypted: given.allow_unencrypted.or(file.allow_unencrypted).unwrap_or(false),
+        chosen: None,
     }
 }

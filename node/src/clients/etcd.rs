@@ -5,7 +5,6 @@ mod backend;
 mod connections;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use pgraft_etcd::{Api, Permissions};
 use pgraft_monitor::Measurements;
@@ -19,9 +18,6 @@ use crate::node::settings::Settings;
 
 use backend::Backend;
 pub(crate) use backend::Identity;
-
-/// After this time without changes, a watcher that requested progress notifications gets one.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The running server. It stops when this is dropped.
 pub(crate) struct EtcdServer {
@@ -39,7 +35,7 @@ pub(crate) fn start(
     gateway: Gateway,
     measurements: Measurements,
 ) -> Result<Option<EtcdServer>, String> {
-    let addresses = settings.client_addresses().map_err(|error| error.to_string())?;
+    let addresses = settings.listeners().map_err(|error| error.to_string())?;
     if addresses.is_empty() {
         return Ok(None);
     }
@@ -49,13 +45,15 @@ pub(crate) fn start(
     let (name, data_dir) = (settings.name.clone(), settings.data_dir.clone());
     let backend = Backend::new(env, settings, identity, remote);
     let names_users = settings.certificates_name_users;
+    let options = settings.etcd.as_ref().map(|etcd| etcd.api).unwrap_or_default();
     let simulated = env.etcd_clients();
     let is_simulated = simulated.is_some();
     let (stop, stopped) = oneshot::channel::<()>();
     let serve = async move {
         let backend = Arc::new(backend);
         let permissions = Arc::new(Permissions::new(backend.clone()));
-        let api = Api::new(backend, permissions, PROGRESS_INTERVAL);
+        let api = Api::new(backend, permissions, options);
+        let calls = Arc::clone(&measurements.calls);
         let pages = pgraft_monitor::routes(monitored, name, data_dir, measurements);
         let connections = match simulated {
             Some(net) => connections::accept_from(net, addresses),
@@ -63,7 +61,7 @@ pub(crate) fn start(
         };
         tokio::select! {
             biased;
-            () = pgraft_etcd::serve(api, pages, connections) => {}
+            () = pgraft_etcd::serve(api, pages, calls, connections) => {}
             _ = stopped => {}
         }
     };
@@ -85,7 +83,7 @@ pub(crate) fn refuse(
     settings: &Settings,
     reason: String,
 ) -> Result<Option<EtcdServer>, String> {
-    let addresses = settings.client_addresses().map_err(|error| error.to_string())?;
+    let addresses = settings.listeners().map_err(|error| error.to_string())?;
     if addresses.is_empty() || env.etcd_clients().is_some() {
         return Ok(None);
     }

@@ -117,6 +117,8 @@ struct Shared {
     default_deadline: Duration,
     /// The address at which this node serves clients of etcd; empty if it does not.
     client_address: String,
+    /// The URLs that `pgraft etcd` has in its place.
+    client_urls: String,
     session: Session,
     opening: tokio::sync::Mutex<()>,
     in_flight: AtomicUsize,
@@ -152,6 +154,7 @@ impl Gateway {
             election_wait: Duration::from_millis(settings.election_timeout_ms) * 2,
             default_deadline: Duration::from_millis(settings.request_timeout_ms),
             client_address: settings.client_address_for_others(),
+            client_urls: settings.etcd.iter().map(|etcd| &*etcd.client_urls).collect(),
             session: Session::default(),
             opening: tokio::sync::Mutex::new(()),
             in_flight: AtomicUsize::new(0),
@@ -197,6 +200,7 @@ impl Gateway {
         let address = &self.shared.client_address;
         match self.shared.client_encryption.get().tls() {
             _ if address.is_empty() => String::new(),
+            _ if !self.shared.client_urls.is_empty() => self.shared.client_urls.clone(),
             Some(_) => format!("https://{address}"),
             None => format!("http://{address}"),
         }

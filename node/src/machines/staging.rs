@@ -1,7 +1,7 @@
 //! Splits a module into the requests that upload it to the cluster.
 
-use pgraft_host::limits::{MODULE_BYTES_MAX, STAGE_BYTES_MAX};
-use pgraft_host::{Change, Sha256Bytes};
+use pgraft_host::limits::{Limits, MODULE_BYTES_MAX, STAGE_BYTES_MAX};
+use pgraft_host::{Change, NewLimits, Sha256Bytes};
 use sha2::{Digest, Sha256};
 
 use crate::clients::rpc::Op;
@@ -10,6 +10,16 @@ use crate::clients::rpc::Op;
 const COMPONENT: [u8; 8] = [0, b'a', b's', b'm', 0x0d, 0, 1, 0];
 /// The first bytes of a core module.
 const CORE: [u8; 8] = [0, b'a', b's', b'm', 1, 0, 0, 0];
+
+/// Adds the limits that the program's own module for this machine needs, unless they are given.
+pub fn with_built_in_limits(machine: &str, mut given: NewLimits) -> NewLimits {
+    for (name, value) in Limits::OF_KV {
+        if machine == super::KV && given.iter().all(|(other, _)| *other != name) {
+            given.push((name, value));
+        }
+    }
+    given
+}
 
 /// A WebAssembly component that can be uploaded.
 #[derive(Clone, Copy, Debug)]

@@ -239,7 +239,7 @@ fn load(name: &str, settings: &CertificateSettings) -> Result<Encryption, Certif
 
 fn check_name(name: &str, tls: &Tls) -> Result<(), CertificateError> {
     let certificate = tls.certificate();
-    if certificate.has_name(name) {
+    if certificate.has_name(name) || tls.files().etcd_rules.is_some() {
         return Ok(());
     }
     Err(CertificateError::OtherName {

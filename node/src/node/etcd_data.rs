@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, thiserror::Error)]
 #[error(
     "{0} contains data of etcd, which pgraft cannot read. Keep these files, and give pgraft \
-     another data directory. To copy the keys, start etcd with these files and run `pgraft import \
-     --from URL`; then add the users again"
+     another data directory. To copy the data, stop etcd and run `pgraft import` with \
+     its file member/snap/db"
 )]
 pub struct EtcdData(PathBuf);
 

@@ -121,7 +121,7 @@ fn checked_genesis(settings: &Settings, opened: &Opened) -> Result<Genesis, Stri
     if genesis.hash() != opened.identity.genesis_hash {
         return Err("raft.db: genesis and its hash do not agree; the file is damaged".to_owned());
     }
-    if genesis.token != settings.initial_cluster_token {
+    if genesis.token != settings.initial_cluster_token && settings.etcd.is_none() {
         return Err(format!(
             "initial_cluster_token is \"{}\", but this data directory belongs to a cluster with \
              the token \"{}\"",

@@ -127,7 +127,7 @@ pub(crate) fn local(
         genesis_hash: identity.genesis_hash,
         node: identity.node,
         incarnation: identity.incarnation,
-        token: token_of(settings),
+        token: if settings.etcd.is_some() { Bytes::new() } else { token_of(settings) },
         seed: env.random()?,
         timing: Timing::default(),
         encryption: env.encryption(),

@@ -149,6 +149,8 @@ async fn open_and_run(
         let _ended = events.send(DriverEvent::Stop);
     };
     let compact = auto_compaction::run(node.gateway.clone(), settings.retention.subscribe());
+    let take_name = || node.gateway.clone().take_name(node.me.id.get(), settings.name.clone());
+    let renaming = settings.etcd.is_some().then(|| tokio::spawn(take_name()));
     let (env, settings, events) = (Arc::clone(env), settings.clone(), node.events.clone());
     let refresh = refresh_members(env, settings, node.me, events, node.member_list_requests);
     let announce = announce(node.gateway.clone(), node.events, node.me);
@@ -166,7 +168,7 @@ async fn open_and_run(
     // Open client connections continue, and get this reason as the answer to their requests.
     service.send_replace(Service::Ended(reason_for_clients(&end)));
     drop(etcd);
-    tasks.iter().for_each(JoinHandle::abort);
+    tasks.iter().chain(&renaming).for_each(JoinHandle::abort);
     clients.abort();
     let _cancelled = clients.await;
     drop(node.gateway);
@@ -453,6 +455,7 @@ fn measured_by(
 ) -> Measurements {
     Measurements {
         requests: gateway.requests(),
+        calls: Arc::default(),
         log_write: log.write_times(),
         apply: Arc::clone(&applier.times),
         checkpoint: Arc::clone(&checkpointer.times),

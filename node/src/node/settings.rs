@@ -2,6 +2,7 @@
 //! settings) and the program (flags, environment variables and a file).
 
 pub(crate) mod certificates;
+mod etcd;
 mod misspelling;
 mod retention;
 pub mod units;
@@ -15,7 +16,8 @@ use pgraft_watch as watch;
 
 use crate::node::address::{Address, AddressError};
 
-pub use certificates::CertificateSettings;
+pub use certificates::{CertificateSettings, ChosenFiles};
+pub use etcd::{EtcdSettings, Listener, Options, Port};
 pub use misspelling::misspelled_restriction;
 pub use retention::Retention;
 
@@ -68,6 +70,8 @@ pub struct Settings {
     /// Whether the common name in a checked certificate logs a client of etcd in as this user. Only
     /// `pgraft etcd` can turn this off.
     pub certificates_name_users: bool,
+    /// `None` except in `pgraft etcd`.
+    pub etcd: Option<EtcdSettings>,
     /// The addresses at which to serve clients of etcd, `host:port,...`; empty to serve none.
     pub client_address: String,
     /// The address that this node reports to clients of etcd; empty to report `client_address`.
@@ -200,6 +204,7 @@ impl Settings {
             checkpoint_ms: 10_000,
             certificates: CertificateSettings::default(),
             certificates_name_users: true,
+            etcd: None,
             client_address: String::new(),
             advertise_client_address: String::new(),
             quota_backend_bytes: 0,
@@ -274,6 +279,15 @@ impl Settings {
     /// When it is not `host:port,...`.
     pub fn client_addresses(&self) -> Result<Vec<Address>, SettingsError> {
         addresses("client_address", &self.client_address, |one| self.listening(one))
+    }
+
+    /// All addresses at which the node serves clients of etcd.
+    pub(crate) fn listeners(&self) -> Result<Vec<Listener>, SettingsError> {
+        let listener = |address| Listener { address, is_plain: false, port: Port::All };
+        match &self.etcd {
+            Some(etcd) => Ok(etcd.listeners.clone()),
+            None => Ok(self.client_addresses()?.into_iter().map(listener).collect()),
+        }
     }
 
     fn advertised(&self) -> Result<Vec<Address>, SettingsError> {

@@ -28,7 +28,7 @@ fn members_are_listed_added_and_removed() {
         let added = cluster.member_add(request.clone()).await.unwrap().into_inner();
         assert_eq!(added.members.len(), 4);
         let member = added.member.unwrap();
-        assert_eq!((&member.name[..], member.is_learner), ("", true));
+        assert_eq!((&member.name[..], member.is_learner), ("", false));
         let twice = cluster.member_add(request).await.unwrap_err();
         assert!(twice.message().contains("Peer URLs already exists"), "{twice}");
         // The change of the Raft configuration must end before the next one.

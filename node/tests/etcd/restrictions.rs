@@ -5,74 +5,14 @@
 mod descriptors;
 
 use std::fs;
-use std::process::{Child, Command, Stdio};
 
 use serde_json::json;
-use tempfile::TempDir;
 
-use crate::cluster::{Cluster, free_ports, wait_until};
+use crate::cluster::{Cluster, wait_until};
 use crate::encryption::{Client, cert};
+use crate::setup::{Setup, etcd};
 
 const CLIENT_FILES: &str = "--cert-file a.crt --key-file a.key --trusted-ca-file ca.crt";
-
-/// A folder with certificates, and the addresses of a node named `a`.
-struct Setup {
-    folder: TempDir,
-    peer: String,
-    client: String,
-}
-
-/// A process that is killed when the test ends.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ended = self.0.kill();
-        let _reaped = self.0.wait();
-    }
-}
-
-impl Setup {
-    fn new() -> Setup {
-        let folder = tempfile::tempdir().unwrap();
-        cert(folder.path(), &["init"]);
-        cert(folder.path(), &["issue", "--name", "a", "--host", "127.0.0.1"]);
-        let ports = free_ports(2);
-        let [peer, client] = [0, 1].map(|at| format!("127.0.0.1:{}", ports[at]));
-        Setup { folder, peer, client }
-    }
-
-    /// Runs `pgraft` with these words. A word like `NAME=value` is an environment variable.
-    fn spawn(&self, words: &str) -> Process {
-        let words = words.replace("PEER", &self.peer).replace("PORT", &self.client);
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pgraft"));
-        for word in words.split_whitespace() {
-            match word.split_once('=').filter(|_| word.starts_with(char::is_uppercase)) {
-                Some((name, value)) => command.env(name, value),
-                None => command.arg(word),
-            };
-        }
-        let log = fs::File::create(self.folder.path().join("log")).unwrap();
-        command.current_dir(&self.folder).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        Process(command.spawn().unwrap())
-    }
-
-    /// The error message of a command that must fail.
-    fn refusal(&self, words: &str) -> String {
-        let mut process = self.spawn(words);
-        wait_until(&format!("the end of {words}"), || process.0.try_wait().unwrap().is_some());
-        assert_eq!(process.0.wait().unwrap().code(), Some(1), "{words}");
-        fs::read_to_string(self.folder.path().join("log")).unwrap()
-    }
-}
-
-/// The words for `pgraft etcd`. Of two equal flags, the later one is used.
-fn etcd(more: &str) -> String {
-    format!(
-        "etcd --name a --data-dir data --listen-peer-urls http://PEER --initial-cluster \
-         a=http://PEER --listen-client-urls http://PORT {more}"
-    )
-}
 
 const NODE: &str = "node --name a --data-dir data --listen-address PEER --initial-cluster a=PEER \
                     --client-address PORT";
@@ -83,17 +23,22 @@ fn a_restriction_that_cannot_be_obeyed_stops_the_start() {
     let optional = format!("{CLIENT_FILES} --peer-client-cert-auth PGRAFT_ALLOW_UNENCRYPTED=on");
     for (words, message) in [
         ("--listen-client-urls https://PORT", "needs certificates: set --cert-file"),
-        ("--listen-client-urls https://PORT --auto-tls", "--auto-tls does not"),
-        ("ETCD_ADVERTISE_CLIENT_URLS=https://PORT", "needs certificates: set --cert-file"),
+        ("--listen-metrics-urls https://PORT", "needs certificates: set --cert-file"),
+        ("--listen-client-urls unix://a:1", "use http:// or https://"),
+        (&format!("{CLIENT_FILES} --client-cert-auth"), "write https:// in --listen-client-urls"),
+        (&format!("{CLIENT_FILES} --initial-cluster a=https://PEER"), "need the same scheme"),
+        ("--peer-auto-tls --peer-client-cert-auth", "needs certificates: set --peer-cert-file"),
+        ("--max-txn-ops many", "--max-txn-ops=many is not a number"),
+        ("--config-file none.yml", "none.yml: No such file"),
         ("--listen-peer-urls https://PEER", "needs certificates: set --peer-cert-file"),
         ("--initial-cluster a=https://PEER", "needs certificates: set --peer-cert-file"),
         ("--initial-advertise-peer-urls https://PEER", "needs certificates: set --peer-cert-file"),
         ("--peer-client-cert-auth", "needs certificates: set --peer-cert-file"),
         (&optional, "set allow_unencrypted to off"),
         ("--client-cert-auth", "set cert_file, key_file and trusted_ca_file"),
-        ("--client-crl-file ca.crl", "cannot obey --client-crl-file=ca.crl"),
-        ("ETCD_CLIENT_CRL_FILE=ca.crl", "cannot obey --client-crl-file=ca.crl"),
-        ("--client-cert-allowed-hostname ann", "cannot obey --client-cert-allowed-hostname=ann"),
+        ("ETCD_CLIENT_CRL_FILE=ca.crl", "set cert_file, key_file and trusted_ca_file"),
+        ("--client-cert-allowed-hostname ann", "set cert_file, key_file and trusted_ca_file"),
+        ("--auth-token-ttl 300", "cannot obey --auth-token-ttl=300"),
         ("--client-cert-auht", "the flag --client-cert-auht is unknown"),
         ("ETCD_CLIENT_CERT_AUHT=true", "the variable ETCD_CLIENT_CERT_AUHT is unknown"),
     ] {
@@ -102,8 +47,6 @@ fn a_restriction_that_cannot_be_obeyed_stops_the_start() {
     }
     let log = setup.refusal(&format!("{NODE} PGRAFT_CLIENT_CERT_AUHT=on"));
     assert!(log.contains("write PGRAFT_CLIENT_CERT_AUTH"), "{log}");
-    let log = setup.refusal("import --from https://PORT");
-    assert!(log.contains("pgraft import cannot encrypt"), "{log}");
     assert!(!setup.folder.path().join("data").exists());
 }
 
@@ -151,7 +94,8 @@ fn a_data_directory_of_etcd_is_refused_and_not_changed() {
     fs::create_dir_all(data.join("member/snap")).unwrap();
     fs::write(data.join("member/snap/db"), "data of etcd").unwrap();
     let restore = "snapshot restore saved --name a --initial-cluster a=PEER --data-dir data";
-    for words in [&etcd(""), &etcd("--data-dir data/member"), NODE, restore] {
+    let auto = etcd("--listen-client-urls https://PORT --auto-tls");
+    for words in [&etcd(""), &auto, &etcd("--data-dir data/member"), NODE, restore] {
         let log = setup.refusal(words);
         assert!(log.contains("contains data of etcd") && log.contains("pgraft import"), "{log}");
     }

@@ -331,6 +331,7 @@ fn a_member_is_replaced_only_at_the_request_of_a_node_with_its_name() {
     let ask_as = |name: &str| {
         let file = |name: String| folder(&cluster).join(name);
         let tls = Tls::load(Files {
+            etcd_rules: None,
             cert_file: file(format!("{name}.crt")),
             key_file: file(format!("{name}.key")),
             trusted_ca_file: file("ca.crt".to_owned()),

@@ -2,11 +2,13 @@
 
 use clap::Args;
 use pgraft_kv::{
-    Command, Event, EventKind, HistoryRequest, PageRequest, Query, RangeRequest, Rejection, Reply,
+    Command, Event, EventKind, HistoryReply, HistoryRequest, LargeRevision, PageRequest, Query,
+    RangeRequest, Rejection, Reply,
 };
+use pgraft_node::rpc::Op;
 use serde_json::{Value, json};
 
-use super::{change, explained, is_refused, query, unexpected};
+use super::{MACHINE, change, explained, is_refused, query, unexpected};
 use crate::{Connection, Error, show};
 
 #[derive(Debug, Args)]
@@ -44,6 +46,9 @@ pub(super) fn list(connection: &Connection, arguments: &Arguments) -> Result<(),
         let page = match reply {
             Ok(Reply::History(page)) => page,
             Ok(other) => return Err(unexpected(&other)),
+            Err(error) if is_refused(&error, Rejection::RevisionTooLarge) => {
+                large_revision(connection, LargeRevision::new(request.clone()))?
+            }
             Err(error) if is_refused(&error, Rejection::Compacted) => {
                 let oldest = *revisions(connection, arguments.stale)?.start();
                 let asked = request.start_revision;
@@ -65,6 +70,20 @@ pub(super) fn list(connection: &Connection, arguments: &Arguments) -> Result<(),
         println!("{}", json!({ "revision": last, "events": collected }));
     }
     Ok(())
+}
+
+fn large_revision(
+    connection: &Connection,
+    mut parts: LargeRevision,
+) -> Result<HistoryReply, Error> {
+    loop {
+        // This node has the revision, because it has just refused it.
+        let query = Op::Query { machine: MACHINE.to_owned(), payload: parts.query(), stale: true };
+        let whole = parts.accept(&connection.ask_machine(query)?.1);
+        if let Some(whole) = whole.map_err(|error| Error::Other(error.to_string()))? {
+            return Ok(whole);
+        }
+    }
 }
 
 pub(super) fn compact(connection: &Connection, revision: i64) -> Result<(), Error> {

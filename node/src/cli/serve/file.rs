@@ -47,7 +47,7 @@ fn normalized(bytes: &[u8]) -> Result<String, String> {
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark.
-fn decode(bytes: &[u8]) -> Option<String> {
+pub(crate) fn decode(bytes: &[u8]) -> Option<String> {
     let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
         let units = rest.chunks(2).map(|pair| pair.try_into().ok().map(unit));
         String::from_utf16(&units.collect::<Option<Vec<_>>>()?).ok()

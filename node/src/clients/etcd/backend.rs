@@ -261,6 +261,10 @@ impl Node for Backend {
         }
     }
 
+    fn are_peers_encrypted(&self) -> bool {
+        self.env.encryption().get().tls().is_some()
+    }
+
     fn unix_ms(&self) -> u64 {
         self.env.wall_ms()
     }

@@ -3,10 +3,11 @@
 use std::future::{Future, pending};
 use std::io;
 use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use pgraft_etcd::{AuthorityRepair, CertificateName};
+use pgraft_etcd::{AuthorityRepair, CertificateName, Origin, Port};
 use pgraft_tls::{Tls, TlsStream};
 use pgraft_transport::{AnyNet, EncryptionSetting, Net};
 use socket2::{SockRef, TcpKeepalive};
@@ -15,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 use crate::environment::os::descriptors::Clients;
-use crate::node::address::Address;
+use crate::node::settings::Listener;
 
 /// New connections that wait until the server takes them.
 const WAITING_MAX: usize = 128;
@@ -27,35 +28,40 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a client may take to begin an encrypted connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection, and the name in the certificate of its client.
-type Accepted = (Connection, CertificateName);
+type Accepted = (Connection, Origin);
 
 /// Listens at the addresses and returns the connections. If an address cannot be used, logs this
 /// and tries again later, so that the node can take part in the cluster meanwhile. Without
 /// `names_users`, no connection has the name in its certificate.
 pub(super) fn accept(
-    addresses: Vec<Address>,
+    addresses: Vec<Listener>,
     encryption: &EncryptionSetting,
     names_users: bool,
 ) -> mpsc::Receiver<Accepted> {
     let (connections, receiver) = mpsc::channel(WAITING_MAX);
-    for address in addresses {
-        let (encryption, connections) = (encryption.clone(), connections.clone());
-        tokio::spawn(accept_at(address.to_string(), encryption, names_users, connections));
+    for Listener { address, is_plain, port } in addresses {
+        let encryption = if is_plain { EncryptionSetting::default() } else { encryption.clone() };
+        tokio::spawn(accept_at(
+            address.to_string(),
+            port,
+            encryption,
+            names_users,
+            connections.clone(),
+        ));
     }
     receiver
 }
 
 /// Accepts connections from a simulated network.
-pub(super) fn accept_from(net: AnyNet, addresses: Vec<Address>) -> mpsc::Receiver<Accepted> {
+pub(super) fn accept_from(net: AnyNet, addresses: Vec<Listener>) -> mpsc::Receiver<Accepted> {
     let (connections, receiver) = mpsc::channel(WAITING_MAX);
-    for address in addresses {
+    for Listener { address, .. } in addresses {
         let (net, connections) = (net.clone(), connections.clone());
         tokio::spawn(async move {
             let mut listener = net.bind(&address.to_string()).await?;
             loop {
                 let (stream, _) = net.accept(&mut listener).await?;
-                let accepted = (Connection::new(stream, pending()), CertificateName(None));
+                let accepted = (Connection::new(stream, pending()), Origin::default());
                 if connections.send(accepted).await.is_err() {
                     return io::Result::Ok(());
                 }
@@ -67,12 +73,17 @@ pub(super) fn accept_from(net: AnyNet, addresses: Vec<Address>) -> mpsc::Receive
 
 async fn accept_at(
     address: String,
+    port: Port,
     encryption: EncryptionSetting,
     names_users: bool,
     connections: mpsc::Sender<Accepted>,
 ) {
     let listener = listen(&address).await;
-    tracing::info!(address, "ready to serve client requests");
+    match port {
+        Port::Metrics => tracing::info!(address, "serving the metrics"),
+        _ => tracing::info!(address, "ready to serve client requests"),
+    }
+    let last_refusal = Arc::new(Mutex::new(String::new()));
     loop {
         let stream = Clients::Etcd.accept(|| listener.accept()).await;
         let _only_slower = stream.set_nodelay(true);
@@ -80,6 +91,7 @@ async fn accept_at(
         let probes = TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_INTERVAL);
         let _only_later = SockRef::from(&stream).set_tcp_keepalive(&probes);
         let (connections, mut changes) = (connections.clone(), encryption.changes());
+        let last_refusal = Arc::clone(&last_refusal);
         tokio::spawn(async move {
             let encryption = changes.borrow_and_update().clone();
             let changed = async move {
@@ -92,11 +104,23 @@ async fn accept_at(
             match opened {
                 Ok((connection, CertificateName(name))) => {
                     let name = CertificateName(name.filter(|_| names_users));
-                    let _server_ended = connections.send((connection, name)).await;
+                    let _server_ended = connections.send((connection, Origin { name, port })).await;
                 }
-                Err(error) => tracing::debug!(%error, "a client of etcd was refused"),
+                Err(error) => log_refusal(&error, &last_refusal),
             }
         });
+    }
+}
+
+/// Warns about a certificate, unless the last warning had the same reason.
+fn log_refusal(error: &io::Error, last: &Mutex<String>) {
+    let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+    match pgraft_tls::explain_certificate(error).filter(|why| *why != *last) {
+        Some(why) => {
+            tracing::warn!("a client of etcd was refused: {why}");
+            *last = why;
+        }
+        None => tracing::debug!(%error, "a client of etcd was refused"),
     }
 }
 
@@ -125,7 +149,7 @@ async fn encrypted(
     tls: &Tls,
     stream: TcpStream,
     changed: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<Accepted> {
+) -> io::Result<(Connection, CertificateName)> {
     let handshake = tls.acceptor(&["h2", "http/1.1"]).accept(stream);
     let stream = TlsStream::from(tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??);
     let name = Tls::peer_certificate(&stream).and_then(|it| it.common_name);

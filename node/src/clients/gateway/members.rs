@@ -111,6 +111,30 @@ impl Gateway {
         Err(format!("member {name} was not replaced in time"))
     }
 
+    /// Gives this node's member the name of the node.
+    pub(crate) async fn take_name(self, id: u64, name: String) {
+        let rename = Bytes::from(Command::Rename { id, name: name.clone() }.encode());
+        loop {
+            let deadline = Instant::now() + REPLACE_BEGIN_TIME;
+            let members = self.members_after_change(deadline, deadline).await.unwrap_or_default();
+            match members.iter().find(|member| member.id == id) {
+                Some(own) if own.name == name => return,
+                Some(own) => {
+                    let renamed = self.command(MEMBERSHIP, NODE, rename.clone(), deadline).await;
+                    if let Ok((_, Err(why))) = renamed {
+                        return tracing::warn!(
+                            why = why.message,
+                            "the member keeps the name {}",
+                            own.name
+                        );
+                    }
+                }
+                None => {}
+            }
+            sleep(Duration::from_millis(10 * RETRY_MS)).await;
+        }
+    }
+
     /// Refuses to replace a member that is running: the asking node is then a copy of it.
     async fn check_replacement(&self, old: &Member) -> Result<(), String> {
         let voters = self.ask(|reply| DriverRequest::Voters { reply }).await;

@@ -39,6 +39,8 @@ const KINDS: usize = 6;
 pub(super) struct Duties {
     /// The duty that is in progress.
     pub(super) in_flight: Option<Ticket>,
+    /// The learners that only a client may promote; `None` until they were read.
+    pub(super) held: Option<Vec<u64>>,
     last_digest: Index,
     last_kind: usize,
     /// The last term whose beginning `kv` does not have to be told any more.
@@ -69,7 +71,7 @@ impl Duties {
                 1 => wake(report, now_ms),
                 2 => migration(report),
                 3 => deliver_commands(report, now_ms),
-                4 => promotion(view, members),
+                4 => promotion(view, members, self.held.as_deref().unwrap_or_default()),
                 _ => self.digest(report),
             }?;
             self.last_kind = kind;
@@ -101,6 +103,12 @@ impl Driver {
         if !self.leads() || self.duties.in_flight.is_some() || self.lifecycle != Lifecycle::Running
         {
             return;
+        }
+        if self.duties.held.is_none() {
+            let learners = self.parts.members.iter().filter(|member| member.role == Role::Learner);
+            if !self.duties.held.insert(learners.map(|member| member.id).collect()).is_empty() {
+                self.read_member_list();
+            }
         }
         let view = self.parts.replica.view();
         let now_ms = self.log_now_ms();
@@ -213,9 +221,10 @@ fn conf_change(effect: &Effect) -> Option<Duty> {
 }
 
 /// Promotes a learner that has caught up.
-fn promotion(view: &View, members: &[Member]) -> Option<Duty> {
+fn promotion(view: &View, members: &[Member], held: &[u64]) -> Option<Duty> {
     let mut learners = members.iter().filter(|member| member.role == Role::Learner);
-    let learner = learners.find(|member| is_ready(view, member.id))?;
+    let learner =
+        learners.find(|member| is_ready(view, member.id) && !held.contains(&member.id))?;
     let promote = pgraft_membership::Command::Promote { id: learner.id };
     Some(Duty::Propose(vec![system_command(MEMBERSHIP, promote.encode())]))
 }

@@ -54,7 +54,8 @@ impl Driver {
             DriverEvent::Fetched { low, entries } => self.step(Input::Fetched { low, entries }),
             DriverEvent::Applied { applied, report } => self.on_applied(applied, report),
             DriverEvent::Durable(index) => self.step(Input::StateCheckpointed { index }),
-            DriverEvent::Members { index, members } if index >= self.members_at => {
+            DriverEvent::Members { index, members, held } if index >= self.members_at => {
+                self.duties.held = Some(held);
                 self.members_at = index;
                 self.parts.members = members;
                 self.update_peers();

@@ -2,7 +2,7 @@
 //! nodes that want to join.
 
 use bytes::Bytes;
-use pgraft_membership::{Member, Role as MemberRole};
+use pgraft_membership::{Member, Query, Role as MemberRole};
 use pgraft_replica::{Index, Input, NodeId};
 use pgraft_tls::Certificate;
 use pgraft_transport::ConnectionRefusal;
@@ -14,6 +14,7 @@ use crate::consensus::DriverEvent;
 use crate::consensus::log_writer::LogJob;
 use crate::machines::{MEMBERSHIP, NODE};
 use crate::node::finding::Finding;
+use crate::node::genesis::Genesis;
 use crate::node::join_protocol::{JoinRequest, Welcome, address_book};
 use crate::state::readers::Readers;
 
@@ -35,8 +36,17 @@ impl Driver {
             Ok(request) => match request.replaces.clone() {
                 None => self.admit(&request),
                 // Otherwise any node could remove any member that is down.
-                Some(name) if certificate.is_some_and(|it| !it.has_name(&name)) => {
+                Some(name)
+                    if certificate.is_some_and(|it| !it.is_of_member(&name, &request.address)) =>
+                {
                     Err(format!("the certificate of the node does not contain its name {name}"))
+                }
+                // The transport of `pgraft etcd` has not checked it.
+                Some(_)
+                    if !Genesis::decode(&self.parts.genesis)
+                        .is_ok_and(|it| it.token == request.token) =>
+                {
+                    Err("initial_cluster_token is not that of the cluster".to_owned())
                 }
                 Some(name) => {
                     let (gateway, genesis) =
@@ -67,9 +77,11 @@ impl Driver {
         if let Some(member) = removed {
             return Ok(welcome(member.id));
         }
-        let known = members
-            .iter()
-            .find(|member| member.role != MemberRole::Gone && member.address == request.address);
+        // `pgraft etcd` needs no flag with its address when it starts again.
+        let present = || members.iter().filter(|member| member.role != MemberRole::Gone);
+        let known =
+            present().find(|it| it.incarnation == request.incarnation && it.incarnation != 0);
+        let known = known.or_else(|| present().find(|member| member.address == request.address));
         let Some(member) = known else {
             return Err(format!(
                 "{} is not the address of a member; add it first",
@@ -107,9 +119,10 @@ impl Driver {
         tokio::spawn(async move {
             let mut error = String::new();
             for _ in 0..MEMBER_READS_MAX {
-                match read_members(&readers).await {
+                match read_members(&readers, Query::Members).await {
                     Ok((index, members)) => {
-                        let _ended = events.send(DriverEvent::Members { index, members });
+                        let held = held_learners(&readers, &members).await;
+                        let _ended = events.send(DriverEvent::Members { index, members, held });
                         return;
                     }
                     Err(why) => error = why,
@@ -214,10 +227,18 @@ impl Driver {
     }
 }
 
-/// Returns the member list and the index at which it was read.
-async fn read_members(readers: &Readers) -> Result<(Index, Vec<Member>), String> {
-    let query = pgraft_membership::Query::Members.encode();
-    let answer = readers.query(MEMBERSHIP.to_owned(), NODE.to_owned(), query).await;
+/// The ids of the learners that only a client may promote. An older module refuses the query.
+async fn held_learners(readers: &Readers, members: &[Member]) -> Vec<u64> {
+    if members.iter().all(|member| member.role != MemberRole::Learner) {
+        return Vec::new();
+    }
+    let held = read_members(readers, Query::Learners).await.unwrap_or_default().1;
+    held.iter().map(|member| member.id).collect()
+}
+
+/// Returns a list of members and the index at which it was read.
+async fn read_members(readers: &Readers, query: Query) -> Result<(Index, Vec<Member>), String> {
+    let answer = readers.query(MEMBERSHIP.to_owned(), NODE.to_owned(), query.encode()).await;
     let answer = answer.map_err(|failure| failure.to_string())?;
     let reply = answer.outcome.map_err(|rejection| rejection.message)?;
     match pgraft_membership::Reply::decode(&reply) {

@@ -191,6 +191,8 @@ fn member(member: &Member, view: &View, connections: &[PeerStatus]) -> report::M
         connected: connection.map(|peer| peer.connected),
         encrypted: connection.map(|peer| peer.encrypted),
         sent_bytes: connection.map(|peer| peer.sent_bytes),
+        received_bytes: connection.map(|peer| peer.received_bytes),
+        dropped_messages: connection.map(|peer| peer.dropped_messages),
         round_trip_us: round_trip.and_then(|time| u64::try_from(time.as_micros()).ok()),
         ..report::Member::default()
     }

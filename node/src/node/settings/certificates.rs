@@ -25,6 +25,17 @@ pub struct CertificateSettings {
     pub client_cert_auth: bool,
     /// Whether connections to nodes without certificates are allowed.
     pub allow_unencrypted: bool,
+    /// Replaces the files above. Only `pgraft etcd` sets it.
+    pub chosen: Option<Box<ChosenFiles>>,
+}
+
+/// The files for both kinds of connections; `None` if they are not encrypted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChosenFiles {
+    /// For connections between nodes.
+    pub nodes: Option<Files>,
+    /// For connections with clients of etcd.
+    pub clients: Option<Files>,
 }
 
 impl CertificateSettings {
@@ -33,6 +44,9 @@ impl CertificateSettings {
     /// # Errors
     /// [`SettingsError::Certificates`], when only some of the three files are set.
     pub fn for_nodes(&self) -> Result<Option<Files>, SettingsError> {
+        if let Some(chosen) = &self.chosen {
+            return Ok(chosen.nodes.clone());
+        }
         let or = |peer: &Path, general: &Path| {
             let peer_is_set = !peer.as_os_str().is_empty();
             if peer_is_set { peer.to_owned() } else { general.to_owned() }
@@ -49,6 +63,9 @@ impl CertificateSettings {
     /// # Errors
     /// When only some of the three files are set, or none although clients need a certificate.
     pub fn for_clients(&self) -> Result<Option<Files>, SettingsError> {
+        if let Some(chosen) = &self.chosen {
+            return Ok(chosen.clients.clone());
+        }
         let (cert, key) = (self.cert_file.clone(), self.key_file.clone());
         match self.files(cert, key, self.trusted_ca_file.clone())? {
             None if self.client_cert_auth => Err(SettingsError::ClientCertAuth),
@@ -72,7 +89,13 @@ impl CertificateSettings {
         match missing[..] {
             [] => {
                 let client_cert_auth = self.client_cert_auth;
-                Ok(Some(Files { cert_file, key_file, trusted_ca_file, client_cert_auth }))
+                Ok(Some(Files {
+                    cert_file,
+                    key_file,
+                    trusted_ca_file,
+                    client_cert_auth,
+                    etcd_rules: None,
+                }))
             }
             [_, _, _] => Ok(None),
             [first, ..] => Err(SettingsError::Certificates(first)),

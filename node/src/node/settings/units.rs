@@ -20,7 +20,7 @@ const SIZE_UNITS: [[&str; 2]; 5] =
     [["b", ""], ["kb", "kib"], ["mb", "mib"], ["gb", "gib"], ["tb", "tib"]];
 
 /// Parses one or more numbers with units, for example `7 d` or `1h30m0s`.
-pub(super) fn duration(text: &str) -> Option<Duration> {
+pub fn duration(text: &str) -> Option<Duration> {
     // `6M` can mean months. Taking it for minutes would delete history that should be kept.
     if text.matches(char::is_alphabetic).eq(["M"]) {
         return None;
