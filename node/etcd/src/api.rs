@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use pgraft_kv as kv;
+use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use crate::access::{Access, Caller, Guard};
@@ -15,6 +16,9 @@ use crate::proto::etcdserverpb::ResponseHeader;
 use crate::sql_keys;
 use crate::status::{failed, refused, unreadable};
 
+/// Renewals of leases that all streams together carry out at the same time. Each needs about 10 KiB.
+const RENEWALS_MAX: usize = 512;
+
 /// Implements the services of etcd's API. Clones share the same state.
 #[derive(Clone)]
 pub struct Api {
@@ -22,6 +26,7 @@ pub struct Api {
     pub(crate) guard: Arc<dyn Guard>,
     pub(crate) changes: Arc<Changes>,
     pub(crate) counts: Arc<Counts>,
+    pub(crate) renewals: Arc<Semaphore>,
     pub(crate) options: Options,
 }
 
@@ -39,7 +44,8 @@ impl Api {
     /// Creates the services of a node.
     pub fn new(node: Arc<dyn Node>, guard: Arc<dyn Guard>, options: Options) -> Api {
         let changes = Arc::new(Changes::new(Arc::clone(&node)));
-        Api { node, guard, changes, counts: Arc::default(), options }
+        let renewals = Arc::new(Semaphore::new(RENEWALS_MAX));
+        Api { node, guard, changes, counts: Arc::default(), renewals, options }
     }
 
     /// Checks that the sender of a request has this access, and returns the name of the user.

@@ -5,7 +5,7 @@
 //! client reads slowly, asks the state machine for the history.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use pgraft_kv as kv;
@@ -13,6 +13,7 @@ use pgraft_watch as watch;
 use tokio::sync::{Notify, OnceCell};
 use tonic::Status;
 
+use crate::interests::{Concerned, Inbox, Interests, lock};
 use crate::kv_queries::{current_revision, query_kv};
 use crate::node::Node;
 use crate::status::{refused, unexpected};
@@ -20,7 +21,7 @@ use crate::status::{refused, unexpected};
 /// Maximum size of the keys and values of all kept changes, in bytes.
 const KEPT_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of kept changes.
-const KEPT_CHANGES_MAX: usize = 20_000;
+const KEPT_CHANGES_MAX: usize = 4096;
 /// Pause after a history could not be read.
 const RETRY: Duration = Duration::from_millis(100);
 
@@ -37,6 +38,8 @@ pub(crate) struct Changes {
     kept: Mutex<Kept>,
     /// Every revision below this one is in `kept`, or in the history.
     next: watch::Sender<i64>,
+    /// They are told about each revision below `next`, which changes only while they are locked.
+    pub(crate) interests: Arc<Mutex<Interests>>,
     /// Wakes [`Changes::run`] when somebody subscribes.
     wanted: Notify,
 }
@@ -56,7 +59,8 @@ struct Kept {
 impl Changes {
     pub(crate) fn new(node: Arc<dyn Node>) -> Changes {
         let (next, _) = watch::channel(0);
-        Changes { node, kept: Mutex::default(), next, wanted: Notify::new() }
+        let (kept, interests) = Default::default();
+        Changes { node, kept, next, interests, wanted: Notify::new() }
     }
 
     /// The revision after the last one that can be delivered.
@@ -69,6 +73,12 @@ impl Changes {
         let receiver = self.next.subscribe();
         self.wanted.notify_one();
         receiver
+    }
+
+    /// Returns [`Changes::next`], and the watchers that the revisions before it can concern.
+    pub(crate) fn take_news(&self, inbox: &Inbox) -> (i64, Concerned) {
+        let _interests = lock(&self.interests);
+        (self.next(), inbox.take())
     }
 
     /// Reads new changes as long as somebody has subscribed. Ends with the node.
@@ -102,13 +112,24 @@ impl Changes {
     }
 
     fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.kept)
     }
 
     /// Forgets all changes. Watches that have not seen them read the history.
     fn restart(&self, next: i64) {
+        let interests = lock(&self.interests);
         *self.kept() = Kept { first: next, ..Kept::default() };
-        self.next.send_replace(next);
+        interests.tell_all(self.next.send_replace(next));
+    }
+
+    /// Adds all changes up to the revision before `after`.
+    fn add(&self, events: Vec<kv::Event>, after: i64) {
+        let interests = lock(&self.interests);
+        events.iter().for_each(|event| interests.tell(&event.kv.key, event.kv.mod_revision));
+        self.kept().add(events);
+        if after > self.next() {
+            self.next.send_replace(after);
+        }
     }
 
     /// Adds the events that are new. `None` if they do not directly follow the known changes.
@@ -119,8 +140,7 @@ impl Changes {
         events.retain(|event| event.kv.mod_revision >= next);
         let (Some(first), Some(last)) = (events.first(), events.last()) else { return Some(()) };
         let after = (first.kv.mod_revision == next).then_some(last.kv.mod_revision + 1)?;
-        self.kept().add(events);
-        self.next.send_replace(after);
+        self.add(events, after);
         Some(())
     }
 
@@ -141,12 +161,7 @@ impl Changes {
                 }
                 Err(refusal) => return Err(refused(refusal)),
             };
-            self.kept().add(reply.events);
-            self.next.send_if_modified(|next| {
-                let changed = *next < reply.next_revision;
-                *next = reply.next_revision.max(*next);
-                changed
-            });
+            self.add(reply.events, reply.next_revision);
             if reply.next_revision > reply.revision {
                 return Ok(());
             }

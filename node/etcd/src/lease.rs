@@ -164,10 +164,12 @@ impl Api {
                 };
                 let Some(Ok(request)) = request else { return };
                 let Ok(place) = Arc::clone(&places).acquire_owned().await else { return };
+                let Ok(turn) = Arc::clone(&api.renewals).acquire_owned().await else { return };
                 let (api, caller) = (api.clone(), Arc::clone(&caller));
                 let responses = responses.clone();
                 tokio::spawn(async move {
                     let renewed = api.renew(&caller, request.id).await;
+                    drop(turn); // a client that does not read must not delay the others
                     let _client_gone = responses.send(renewed).await;
                     drop(place);
                 });
@@ -190,5 +192,32 @@ impl Api {
             }
             other => Err(unexpected(&other)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lazy_node::{LazyNode, Log, api};
+
+    #[tokio::test]
+    async fn clients_that_do_not_read_do_not_delay_the_renewals_of_others() {
+        let node = Arc::new(LazyNode::new(&Log::default()));
+        let api = api(&node, Some(Arc::new(crate::AllowAll)));
+        let open = || {
+            let requests =
+                tokio_stream::iter(std::iter::repeat(Ok(LeaseKeepAliveRequest { id: 1 })));
+            api.open_keep_alive(Caller::of(&Request::new(())), false, requests)
+        };
+        let clients = 2 * api.renewals.available_permits() / RENEWALS_MAX;
+        let _unread: Vec<_> = (0..clients).map(|_| open()).collect();
+        let all_are_blocked = async {
+            // Half of these responses are in the channel, and half wait for it.
+            while node.state().applied < clients * 2 * RENEWALS_MAX {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), all_are_blocked).await.unwrap();
+        assert_eq!(open().next().await.unwrap().unwrap().id, 1);
     }
 }

@@ -18,6 +18,7 @@
 //! * `large_replies`, `paging`, `counts`: replies that are larger than those of the state machine
 //! * `measured`: counts the calls for the metrics
 //! * `changes`: the newest changes, which all watches of the node share
+//! * `interests`: finds the watchers that a change can concern
 //! * `gateway`: the same services as JSON
 //! * `auth`: users, roles and passwords
 //! * `access`: the access that each request needs, and the check whether its caller has it
@@ -37,6 +38,7 @@ mod election;
 mod gateway;
 mod health;
 mod info;
+mod interests;
 mod kv;
 mod kv_queries;
 mod large_replies;

@@ -2,12 +2,14 @@
 //!
 //! One task serves all watchers of a stream. Each watcher stores the next revision that it needs.
 //! The task sends the changes in the order of their revisions and waits while the client does not
-//! read, so a slow client costs no memory. docs/ETCD.md lists what clients can rely on.
+//! read, so a slow client costs no memory. It looks only at the watchers that a change can concern.
+//! docs/ETCD.md lists what clients can rely on.
 
 mod watcher;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -17,6 +19,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::access::{Access, Caller, KeyRange};
 use crate::api::Api;
+use crate::interests::Inbox;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::watch_server::Watch;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -63,6 +66,8 @@ impl Api {
             opened_ms: self.node.unix_ms(),
             responses: responses.clone(),
             watchers: BTreeMap::new(),
+            inbox: Arc::default(),
+            behind: BTreeSet::new(),
             next_id: 0,
             progress_wanted: false,
         };
@@ -99,6 +104,9 @@ struct Session {
     opened_ms: u64,
     responses: mpsc::Sender<Result<WatchResponse, Status>>,
     watchers: BTreeMap<i64, Watcher>,
+    inbox: Arc<Inbox>,
+    /// The watchers that may lack changes. The others lack only those that `inbox` announces.
+    behind: BTreeSet<i64>,
     /// The id of the next watcher for which the client chooses none.
     next_id: i64,
     /// The client has asked for progress and has not got it yet.
@@ -117,12 +125,17 @@ impl Session {
         idle.reset();
         let responses = self.responses.clone();
         let mut revisions = self.api.guard.revisions();
-        let mut half_closed = false;
+        let (mut half_closed, mut has_ticked) = (false, false);
+        let inbox = Arc::clone(&self.inbox);
         loop {
-            let up_to = *news.borrow_and_update();
+            news.borrow_and_update();
+            let up_to = self.read_inbox();
             let is_behind = self.deliver(up_to).await?;
             if !is_behind {
                 self.send_wanted_progress(up_to).await?;
+            }
+            if std::mem::take(&mut has_ticked) {
+                self.send_idle_progress(up_to).await?;
             }
             tokio::select! {
                 biased;
@@ -134,11 +147,25 @@ impl Session {
                     None => half_closed = true,
                 },
                 () = changed(&mut revisions) => self.cancel_forbidden().await?,
-                _ = idle.tick() => self.send_idle_progress(up_to).await?,
+                _ = idle.tick() => has_ticked = true,
                 () = std::future::ready(()), if is_behind => {}
-                changed = news.changed() => changed.map_err(|_| stopped())?,
+                () = inbox.filled.notified() => {}
+                changed = news.changed(), if self.progress_wanted => changed.map_err(|_| stopped())?,
             }
         }
+    }
+
+    /// Notes the watchers that have new changes. Returns the revision after these changes.
+    fn read_inbox(&mut self) -> i64 {
+        let (up_to, concerned) = self.api.changes.take_news(&self.inbox);
+        for (id, revision) in concerned {
+            if let Some(watcher) = self.watchers.get_mut(&id)
+                && self.behind.insert(id)
+            {
+                watcher.next = watcher.next.max(revision);
+            }
+        }
+        up_to
     }
 
     async fn send(&self, response: WatchResponse) -> Result<(), End> {
@@ -193,13 +220,15 @@ impl Session {
         let header = self.api.header(now);
         let created = WatchResponse { header, watch_id: id, created: true, ..Default::default() };
         self.send(created).await?;
-        let watcher = Watcher::new(id, request, now);
+        let mut watcher = Watcher::new(id, request, now);
         if watcher.next < now
             && let Some(last) = watcher.check_start(&self.api).await?
         {
             return self.send(last).await;
         }
+        watcher.subscribe(&self.api, &self.inbox);
         self.watchers.insert(id, watcher);
+        self.behind.insert(id);
         Ok(())
     }
 
@@ -240,11 +269,11 @@ impl Session {
 
     /// Sends each watcher its next changes. Returns whether one of them needs more.
     async fn deliver(&mut self, up_to: i64) -> Result<bool, End> {
-        let (mut is_behind, mut cancelled) = (false, Vec::new());
-        for watcher in self.watchers.values_mut() {
-            if watcher.next >= up_to {
+        let mut cancelled = Vec::new();
+        for id in std::mem::take(&mut self.behind) {
+            let Some(watcher) = self.watchers.get_mut(&id).filter(|it| it.next < up_to) else {
                 continue;
-            }
+            };
             match watcher.step(&self.api).await? {
                 Step::Changes(changes) if changes.is_empty() => {}
                 Step::Changes(changes) => {
@@ -266,10 +295,12 @@ impl Session {
                     cancelled.push(watcher.id);
                 }
             }
-            is_behind |= watcher.next < up_to;
+            if watcher.next < up_to {
+                self.behind.insert(id);
+            }
         }
         cancelled.iter().for_each(|id| drop(self.watchers.remove(id)));
-        Ok(is_behind)
+        Ok(!self.behind.is_empty())
     }
 
     /// Cancels the watchers whose keys the client may not read any more.
@@ -289,8 +320,8 @@ impl Session {
     /// Answers a request for progress: every change before `up_to` was sent. There is no answer
     /// while a watcher waits for a revision in the future.
     async fn send_wanted_progress(&mut self, up_to: i64) -> Result<(), End> {
-        let is_early = up_to == 0 || self.watchers.values().any(|watcher| watcher.next > up_to);
-        if !self.progress_wanted || is_early {
+        let is_early = || up_to == 0 || self.watchers.values().any(|watcher| watcher.next > up_to);
+        if !self.progress_wanted || is_early() {
             return Ok(());
         }
         self.progress_wanted = false;
@@ -304,7 +335,8 @@ impl Session {
         let header = self.api.header(up_to - 1);
         for watcher in self.watchers.values_mut() {
             let was_idle = std::mem::replace(&mut watcher.is_idle, true);
-            if was_idle && watcher.wants_progress && watcher.next == up_to {
+            let is_current = watcher.next <= up_to && !self.behind.contains(&watcher.id);
+            if was_idle && watcher.wants_progress && is_current {
                 let watch_id = watcher.id;
                 let response = WatchResponse { header, watch_id, ..Default::default() };
                 self.responses.send(Ok(response)).await.map_err(|_| End::ClientGone)?;

@@ -9,6 +9,7 @@ use crate::access::{Access, KeyRange};
 use crate::api::Api;
 use crate::changes::{Change, Newest};
 use crate::convert;
+use crate::interests::{Inbox, Interest};
 use crate::kv_queries::query_kv;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
@@ -35,6 +36,7 @@ pub(super) struct Watcher {
     pub(super) next: i64,
     /// There were no changes since the last notification of idle watchers.
     pub(super) is_idle: bool,
+    interest: Option<Interest>,
 }
 
 /// The result of [`Watcher::step`].
@@ -58,9 +60,16 @@ impl Watcher {
             wants_progress: request.progress_notify,
             next: if request.start_revision == 0 { now + 1 } else { request.start_revision },
             is_idle: false,
+            interest: None,
             key: request.key,
             range_end: request.range_end,
         }
+    }
+
+    /// From now on, `inbox` is told about the changes of its keys.
+    pub(super) fn subscribe(&mut self, api: &Api, inbox: &Arc<Inbox>) {
+        let range = (&self.key[..], &self.range_end[..]);
+        self.interest = Some(Interest::new(&api.changes.interests, range, (inbox, self.id)));
     }
 
     /// The access that the client needs.
