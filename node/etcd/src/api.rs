@@ -16,7 +16,7 @@ use crate::proto::etcdserverpb::ResponseHeader;
 use crate::sql_keys;
 use crate::status::{failed, refused, unreadable};
 
-/// Renewals of leases that all streams together carry out at the same time. Each needs about 10 KiB.
+/// Renewals of leases that all streams carry out at the same time. Each needs about 10 KiB.
 const RENEWALS_MAX: usize = 512;
 
 /// Implements the services of etcd's API. Clones share the same state.

@@ -150,7 +150,7 @@ impl Session {
                 _ = idle.tick() => has_ticked = true,
                 () = std::future::ready(()), if is_behind => {}
                 () = inbox.filled.notified() => {}
-                changed = news.changed(), if self.progress_wanted => changed.map_err(|_| stopped())?,
+                new = news.changed(), if self.progress_wanted => new.map_err(|_| stopped())?,
             }
         }
     }
