@@ -32,7 +32,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::status::{failed, refused};
 
-pub use permissions::Permissions;
+pub use permissions::{NOTICED_AFTER, Permissions};
 
 /// Name of the state machine.
 pub(crate) const AUTH: &str = "auth";
@@ -47,7 +47,7 @@ impl Auth for Api {
     ) -> Result<Response<AuthEnableResponse>, Status> {
         let header = self.change_users(&request, Command::Enable).await?;
         // During this time, other nodes may still treat authentication as disabled.
-        tokio::time::sleep(permissions::NOTICED_AFTER).await;
+        tokio::time::sleep(NOTICED_AFTER).await;
         answer(AuthEnableResponse { header })
     }
 

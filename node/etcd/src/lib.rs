@@ -64,7 +64,7 @@ mod watch;
 
 pub use access::{Access, AllowAll, Caller, CertificateName, Guard, KeyRange};
 pub use api::Api;
-pub use auth::Permissions;
+pub use auth::{NOTICED_AFTER, Permissions};
 pub use authority::AuthorityRepair;
 pub use cluster::provisional_name;
 pub use info::VERSION;

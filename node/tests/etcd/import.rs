@@ -60,6 +60,20 @@ fn a_snapshot_keeps_its_revisions_leases_and_users() {
 }
 
 #[test]
+fn protected_keys_cannot_be_read_without_a_login_during_the_import() {
+    let setup = Setup::new();
+    let _node = start(&setup);
+    let read = || setup.run("etcdctl", "--endpoints PORT get /app/1");
+    std::thread::scope(|scope| {
+        let importing = scope.spawn(|| import(&setup, "snapshot.db").unwrap());
+        while !importing.is_finished() {
+            assert_eq!(read().unwrap_or_default(), "");
+        }
+    });
+    assert!(read().unwrap_err().contains("user name is empty"));
+}
+
+#[test]
 fn a_damaged_file_changes_nothing() {
     let setup = Setup::new();
     let _node = start(&setup);

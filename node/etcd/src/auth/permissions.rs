@@ -28,9 +28,9 @@ use crate::status::{refused, unexpected};
 const KNOWN_FOR: Duration = Duration::from_secs(1);
 /// After this time, a node asks again in the background.
 const ASKED_AFTER: Duration = Duration::from_millis(500);
-/// How long it takes until no node relies on an older answer. The clocks of two nodes may differ in
-/// speed by a tenth.
-pub(super) const NOTICED_AFTER: Duration = Duration::from_millis(1100);
+/// How long it takes until all nodes have noticed that authentication is enabled. The clocks of two
+/// nodes may differ in speed by a tenth.
+pub const NOTICED_AFTER: Duration = Duration::from_millis(1100);
 /// How often open watches are checked for revoked permissions if there are no changes to send.
 const WATCHES_CHECKED_EVERY: Duration = Duration::from_millis(500);
 /// The sender of commands while authentication is disabled.

@@ -50,7 +50,12 @@ pub(super) fn write(connection: &Connection, summary: &Summary) -> Result<(), Er
             send(json!({ "user_grant_role": { "user": user.name, "role": role } }))?;
         }
     }
-    if summary.is_auth_enabled { send(json!("enable")) } else { Ok(()) }
+    if summary.is_auth_enabled {
+        send(json!("enable"))?;
+        // During this time, a node may still serve the keys without a login.
+        std::thread::sleep(pgraft_etcd::NOTICED_AFTER);
+    }
+    Ok(())
 }
 
 fn install(connection: &Connection) -> Result<(), Error> {
