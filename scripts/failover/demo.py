@@ -40,8 +40,9 @@ def main() -> None:
     if missing:
         raise Failure("acknowledged rows are missing")
     writer.check_canary(connection)
-    cluster("--start", old)
+    # Before the start: Docker's port accepts connections while a server starts, and libpq then tries no other host.
     rows = libpq.query(connection, "SELECT count(*) FROM numbers")[0]
+    cluster("--start", old)
     question = "SELECT pg_is_in_recovery(), count(*) FROM numbers"
     wait_for(f"node{old} has all rows", lambda: cluster("--sql", old, question, check=False) == f"t {rows}")
     print(f"node{old} is back as a standby, and has all rows")
