@@ -58,6 +58,8 @@ fn all_nodes_refuse_writes_until_space_is_free_and_the_alarm_ends() {
                 Ok(_) => keys += 1,
                 Err(status) => break status,
             }
+            // A node compares its own data with the quota. A read waits until it has the new key.
+            nodes[1].range(get("small")).await.unwrap();
         };
         assert_no_space(&refused);
         let quota_keys = QUOTA_BYTES as usize / VALUE_BYTES;
