@@ -227,8 +227,11 @@ fn check_older_nodes(installation: &Installation, program: &Path, socket: fn(&No
     nodes.iter_mut().for_each(Node::start);
     let sockets: Vec<PathBuf> = nodes.iter().map(socket).collect();
     let (servers, mut sessions) = check_leadership(installation, &nodes, &sockets);
-    assert_eq!(sessions[0].refused("SELECT pgraft_rejoin()").code, "0A000");
-    servers[0].wait_logged("the attached node has an older version");
+    let has_version_1 = sockets[0] != nodes[0].socket();
+    if has_version_1 {
+        assert_eq!(sessions[0].refused("SELECT pgraft_rejoin()").code, "0A000");
+        servers[0].wait_logged("the attached node has an older version");
+    }
     drop((servers, nodes));
     let mut node = Node::cluster(installation, program, 1).remove(0);
     node.start();

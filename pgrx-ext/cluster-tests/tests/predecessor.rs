@@ -42,13 +42,16 @@ fn dependent_objects_work_after_the_c_extension_is_replaced() {
     assert_eq!(old.len(), 34 + 19 + 3, "the surface of the C extension");
     sql.run(
         "CREATE ROLE app; GRANT EXECUTE ON FUNCTION pgraft_is_leader() TO app;
-         CREATE VIEW config AS SELECT pgraft_kv_get('before') AS value",
+         CREATE VIEW config AS SELECT pgraft_kv_get('before') AS value;
+         CREATE VIEW members AS SELECT n.port, m.status, h.health
+             FROM pgraft_get_nodes() n, pgraft.member_list m, pgraft.cluster_health h",
     )
     .unwrap();
 
     sql.run("ALTER EXTENSION pgraft UPDATE").unwrap();
     let value = sql.one::<String>("SELECT value FROM config").unwrap();
     assert_eq!(value, "1", "a user's view calls the new function, and the key is there");
+    assert_eq!(sql.one::<String>("SELECT status || health FROM members").unwrap(), "leaderhealthy");
     let granted = "SELECT has_function_privilege('app', 'pgraft_is_leader()', 'EXECUTE')";
     assert!(sql.one::<bool>(granted).unwrap());
     let new = sql_interface(&mut sql);
@@ -110,8 +113,13 @@ fn all_views_and_old_functions_work() {
     let views: Vec<String> = sql.rows(views).unwrap().iter().map(|row| row.get(0)).collect();
     for view in &views {
         let rows = sql.rows(&format!("SELECT * FROM {view}")).unwrap();
-        let can_be_empty =
-            ["pgraft.alarm_list", "pgraft.watch_status", "pgraft.locks", "pgraft.servers"];
+        let can_be_empty = [
+            "pgraft.alarm_list",
+            "pgraft.watch_status",
+            "pgraft.locks",
+            "pgraft.servers",
+            "pgraft.execute_grants",
+        ];
         assert!(!rows.is_empty() || can_be_empty.contains(&&**view), "{view} is empty");
     }
     let followers = "SELECT count(*) FROM pgraft_get_nodes() WHERE NOT is_leader AND lag >= 0";

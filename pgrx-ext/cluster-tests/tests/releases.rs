@@ -97,6 +97,103 @@ fn postgresql_17_the_database_of_each_release_works_before_and_after_the_update(
     }
 }
 
+/// What an administrator of 92ad055 could do.
+const OLD_GRANTS: &str =
+    "CREATE ROLE putter; CREATE ROLE member IN ROLE putter; CREATE ROLE getter;
+    CREATE ROLE watcher; CREATE ROLE idle;
+    GRANT EXECUTE ON FUNCTION pgraft_kv_put, pgraft_call(text, text) TO putter;
+    GRANT EXECUTE ON FUNCTION pgraft_kv_get, pgraft_kv_list_keys, pgraft_kv_delete TO getter;
+    GRANT EXECUTE ON FUNCTION pgraft_get_nodes, pgraft_get_machines, pgraft_events TO watcher";
+const PUT: &str = "SELECT pgraft_kv_put('key', 'value')";
+/// Roles, statements, and whether they are allowed.
+const OLD_RIGHTS: [(&str, &str, bool); 10] = [
+    ("putter", PUT, true),
+    ("member", PUT, true),
+    ("putter", r#"SELECT pgraft_call('fruit', '{"add":"pears"}')"#, true),
+    ("putter", "SELECT pgraft_kv_get('key')", false),
+    ("putter", "SELECT pgraft_kv_delete('key')", false),
+    ("getter", "SELECT pgraft_kv_get('key')", true),
+    ("getter", "SELECT pgraft_kv_list_keys()", true),
+    ("getter", "SELECT pgraft_kv_delete('key')", true),
+    ("getter", PUT, false),
+    ("idle", PUT, false),
+];
+
+fn start_first_release(installation: &Installation) -> (Server, Sql) {
+    let release = releases().into_iter().find(|release| release.ends_with("92ad055")).unwrap();
+    let (server, mut sql) = start_recorded(installation, &release);
+    let module = Module::for_tests("example-counter").literal();
+    sql.run(&format!("SELECT pgraft_machine_install('fruit', {module}); {OLD_GRANTS}")).unwrap();
+    (server, sql)
+}
+
+#[track_caller]
+fn assert_rights(sql: &mut Sql, rights: &[(&str, &str, bool)]) {
+    for (role, statement, is_allowed) in rights {
+        let failure = sql.run(&format!("SET LOCAL ROLE {role}; {statement}")).err();
+        let code = failure.as_ref().map(|it| it.code.as_str());
+        assert_eq!(code, (!is_allowed).then_some("42501"), "{role}: {statement}: {failure:?}");
+    }
+}
+
+#[test]
+fn postgresql_17_grants_and_views_of_the_first_release_survive_the_update() {
+    let installation = Installation::of(17);
+    let (server, mut sql) = start_first_release(&installation);
+    let objects = "CREATE VIEW ours AS SELECT * FROM pgraft.machines;
+        CREATE MATERIALIZED VIEW stored AS SELECT name FROM pgraft.machines;
+        CREATE VIEW nodes AS SELECT * FROM pgraft_get_nodes();
+        CREATE VIEW events AS SELECT * FROM pgraft_events('fruit');
+        GRANT SELECT ON ours, nodes, events TO PUBLIC;
+        GRANT EXECUTE ON FUNCTION pgraft_kv_exists, pgraft_query(text, jsonb) TO PUBLIC;
+        REVOKE EXECUTE ON FUNCTION pgraft_get_nodes FROM pg_monitor";
+    let rights = [
+        ("watcher", "SELECT 1 / count(*) FROM ours, nodes; TABLE events", true),
+        ("watcher", "SELECT pgraft_get_nodes()", true),
+        ("postgres", "REFRESH MATERIALIZED VIEW stored", true),
+        ("pg_monitor", "TABLE nodes", false),
+        ("idle", "TABLE ours", false),
+        ("idle", "SELECT pgraft_kv_exists('key')", true),
+        ("idle", r#"SELECT pgraft_query('fruit', '{"get":"pears"}'::jsonb)"#, true),
+    ];
+    for step in [objects, "ALTER EXTENSION pgraft UPDATE"] {
+        sql.run(step).unwrap();
+        assert_rights(&mut sql, &[&OLD_RIGHTS[..], &rights].concat());
+    }
+    let later = "CREATE ROLE writer IN ROLE pgraft_writer; SELECT pgraft_grant('member', 'own/');
+        GRANT EXECUTE ON FUNCTION pgraft_kv_put(text, text) TO idle";
+    sql.run(later).unwrap();
+    assert_rights(&mut sql, &[("writer", PUT, true), ("idle", PUT, false), ("member", PUT, false)]);
+    assert_rights(&mut sql, &[("putter", "SELECT pgraft_lock('key')", false)]);
+    sql.run("REVOKE ALL ON FUNCTION pgraft_kv_put(text, text) FROM putter").unwrap();
+    assert_rights(&mut sql, &[("putter", PUT, false)]);
+
+    sql.run("DROP OWNED BY getter; DROP ROLE getter").unwrap();
+    sql.run("CREATE DATABASE restored").unwrap();
+    let mut shell = installation.command("/bin/sh");
+    shell.env("PGHOST", server.socket_folder()).env("PGUSER", "postgres");
+    shell.args(["-c", "./pg_dump postgres | ./psql -X --set=ON_ERROR_STOP=1 restored"]);
+    pgraft_servers::run(shell.current_dir(installation.programs())).unwrap();
+    assert_rights(&mut server.try_connect("restored").unwrap(), &rights[..5]);
+}
+
+#[test]
+fn postgresql_17_only_grants_from_before_an_earlier_update_work_again() {
+    let installation = Installation::of(17);
+    let (_server, mut sql) = start_first_release(&installation);
+    for step in [
+        // The path of the releases b1a6852 and 486c60c.
+        "ALTER EXTENSION pgraft UPDATE TO 'none'; ALTER EXTENSION pgraft UPDATE TO '1.2'",
+        "CREATE ROLE later; GRANT EXECUTE ON FUNCTION pgraft_kv_put(text, text) TO later, idle",
+        "GRANT EXECUTE ON FUNCTION pgraft_kv_get TO PUBLIC",
+        "ALTER EXTENSION pgraft UPDATE",
+    ] {
+        sql.run(step).unwrap();
+    }
+    assert_rights(&mut sql, &OLD_RIGHTS);
+    assert_rights(&mut sql, &[("later", PUT, false)]);
+}
+
 /// What needs pages, and what waits for a lock.
 fn assert_lists_and_locks(server: &Server, sql: &mut Sql) {
     let count = "SELECT count(*) FROM pgraft.kv WHERE key ^@ 'many/'";

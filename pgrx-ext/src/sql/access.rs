@@ -5,7 +5,9 @@
 //! stored in the key-value store itself, under keys that begin with a zero byte. SQL text cannot
 //! contain this byte, so no other function can reach them.
 
-use std::cell::OnceCell;
+mod version_1_0;
+
+use std::cell::{Cell, OnceCell};
 use std::ffi::CStr;
 
 use pgrx::prelude::*;
@@ -66,6 +68,8 @@ pub(crate) struct Access {
     privilege: Privilege,
     /// Set from the beginning if the role needs no grant.
     allowed: OnceCell<Vec<Span>>,
+    /// Whether the grants were read, and the role has one with any privilege.
+    has_grant: Cell<bool>,
 }
 
 impl Access {
@@ -74,7 +78,7 @@ impl Access {
             || role::is_member(WRITER)
             || (privilege == Privilege::Read && role::is_member(READER));
         let allowed = if all { OnceCell::from(vec![Span::prefix(b"")]) } else { OnceCell::new() };
-        Access { privilege, allowed }
+        Access { privilege, allowed, has_grant: Cell::new(false) }
     }
 
     /// Whether the role may use all keys without a grant.
@@ -88,7 +92,9 @@ impl Access {
         }
         // A revoked grant must not allow writes, even if `pgraft.read_consistency` is `stale`.
         let grants = grants(self.privilege == Privilege::Read && settings::reads_stale())?;
-        let own = grants.iter().filter(|grant| grant.privilege >= self.privilege && grant.is_own());
+        let own =
+            grants.iter().filter(|grant| grant.is_own()).inspect(|_| self.has_grant.set(true));
+        let own = own.filter(|grant| grant.privilege >= self.privilege);
         let allowed = own.map(|grant| Span::prefix(grant.prefix.as_bytes())).collect();
         Ok(self.allowed.get_or_init(|| allowed))
     }
@@ -142,6 +148,23 @@ pub(crate) fn check_key(privilege: Privilege, key: &str) -> Result<(), SqlError>
 /// As for [`Access::check`].
 pub(crate) fn check_prefix(privilege: Privilege, prefix: &str) -> Result<(), SqlError> {
     Access::new(privilege).check(&with_prefix(prefix))
+}
+
+/// Like [`Access::check`], for a function that version 1.0 had. A role with a grant for a prefix is
+/// always limited to its prefixes.
+///
+/// # Errors
+/// As for [`Access::check`].
+pub(crate) fn check_call(
+    function: &str,
+    privilege: Privilege,
+    keys: &Span,
+) -> Result<(), SqlError> {
+    let access = Access::new(privilege);
+    access.check(keys).or_else(|error| {
+        let has_no_grant = access.allowed.get().is_some() && !access.has_grant.get();
+        if has_no_grant && version_1_0::allows(function) { Ok(()) } else { Err(error) }
+    })
 }
 
 fn denied(privilege: Privilege, what: &str) -> SqlError {

@@ -7,6 +7,7 @@ use std::fmt::Write as _;
 
 use pgrx::prelude::*;
 
+use pgraft_client::pages::Span;
 use pgraft_kv::{
     Command, DeleteRange, KEY_BYTES_MAX, KeyValue, Put, Query, RangeRequest, Reply, VALUE_BYTES_MAX,
 };
@@ -126,7 +127,10 @@ fn put(key: Option<Text>, value: Option<Vec<u8>>, lease: i64) -> Result<bool, Sq
         SqlError::null_argument("value").hint("Use pgraft_kv_delete to remove a key.")
     })?;
     check_pair(&key, &value)?;
-    access::check_key(Privilege::Write, &key)?;
+    match lease {
+        0 => access::check_call("pgraft_kv_put", Privilege::Write, &Span::key(key.as_bytes()))?,
+        _ => access::check_key(Privilege::Write, &key)?,
+    }
     shared_status()?.count(Call::Put);
     match command(&Command::Put(Put { lease, ..Put::new(key, value) }))? {
         Reply::Put { .. } => Ok(true),
@@ -137,7 +141,7 @@ fn put(key: Option<Text>, value: Option<Vec<u8>>, lease: i64) -> Result<bool, Sq
 fn delete(key: Option<Text>) -> Result<bool, SqlError> {
     let Text(key) = key.ok_or_else(|| SqlError::null_argument("key"))?;
     check_key(&key)?;
-    access::check_key(Privilege::Write, &key)?;
+    access::check_call("pgraft_kv_delete", Privilege::Write, &Span::key(key.as_bytes()))?;
     shared_status()?.count(Call::Delete);
     deleted(&Command::DeleteRange(DeleteRange::key(key)))?;
     Ok(true)
@@ -145,20 +149,20 @@ fn delete(key: Option<Text>) -> Result<bool, SqlError> {
 
 fn get(key: &str) -> Result<Option<KeyValue>, SqlError> {
     check_key(key)?;
-    access::check_key(Privilege::Read, key)?;
+    access::check_call("pgraft_kv_get", Privilege::Read, &Span::key(key.as_bytes()))?;
     shared_status()?.count(Call::Get);
     Ok(range(RangeRequest::key(key))?.kvs.pop())
 }
 
 fn exists(key: &str) -> Result<bool, SqlError> {
     check_key(key)?;
-    access::check_key(Privilege::Read, key)?;
+    access::check_call("pgraft_kv_exists", Privilege::Read, &Span::key(key.as_bytes()))?;
     let request = RangeRequest { count_only: true, ..RangeRequest::key(key) };
     Ok(range(request)?.count > 0)
 }
 
 fn list_keys() -> Result<Text, SqlError> {
-    access::check_prefix(Privilege::Read, "")?;
+    access::check_call("pgraft_kv_list_keys", Privilege::Read, &with_prefix(""))?;
     let mut list = String::from("[");
     for pair in all_keys().rows() {
         let separator = if list.len() > 1 { "," } else { "" };

@@ -1,0 +1,138 @@
+-- Updates the objects of the extension pgraft from version 1.2 to 1.3. CREATE EXTENSION pgraft runs
+-- this script after pgraft--1.1--1.2.sql.
+--
+-- Written by hand; scripts/test compares the functions in C with the library. Do not edit it after
+-- the release of 1.3: later changes go into a new script.
+
+\echo Use "ALTER EXTENSION pgraft UPDATE" to load this file. \quit
+
+-- 17. Databases that had version 1.0.
+
+-- Other users can have created functions and operators with the same names in the schema.
+SET LOCAL search_path = pg_catalog, pg_temp;
+
+-- Objects of users depend on what pgraft--1.0--kept.sql has renamed. An old view takes the place of the
+-- new one. Where this is impossible, the old object selects from the new one, and leaves the extension.
+DO $$
+DECLARE
+    members oid[] := ARRAY(
+        SELECT objid FROM pg_depend JOIN pg_extension e ON refobjid = e.oid AND extname = 'pgraft' WHERE deptype = 'e');
+    object record;
+BEGIN
+    FOR object IN
+        SELECT o.oid::regclass::text AS old, n.oid::regclass::text AS new, n.relname,
+            pg_get_viewdef(n.oid) AS query, obj_description(n.oid, 'pg_class') AS description,
+            (SELECT string_agg(format('%I::%s', attname, format_type(atttypid, atttypmod)), ', ' ORDER BY attnum)
+                FROM pg_attribute WHERE attrelid = o.oid) AS columns
+        FROM pg_class o JOIN pg_class n ON o.relname = n.relname || '_1_0' AND o.relnamespace = n.relnamespace
+        WHERE o.oid = ANY (members) AND o.relkind = 'v'
+    LOOP
+        BEGIN
+            EXECUTE format('CREATE OR REPLACE VIEW %s AS %s', object.old, object.query);
+            EXECUTE format('DROP VIEW %s', object.new);
+            EXECUTE format('ALTER VIEW %s RENAME TO %I', object.old, object.relname);
+            EXECUTE format('COMMENT ON VIEW %s IS %L', object.new, object.description);
+            EXECUTE format('GRANT SELECT ON %s TO PUBLIC', object.new);
+        EXCEPTION WHEN invalid_table_definition OR dependent_objects_still_exist THEN
+            EXECUTE format('CREATE OR REPLACE VIEW %s AS SELECT %s FROM %s', object.old, object.columns, object.new);
+            EXECUTE format('ALTER EXTENSION pgraft DROP VIEW %s', object.old);
+        END;
+    END LOOP;
+    FOR object IN
+        SELECT oid::regprocedure::text AS old, pg_get_function_result(oid) AS result,
+            format('SELECT %s FROM %s.%I()', (SELECT string_agg(quote_ident(name), ', ') FROM unnest(proargnames) name),
+                pronamespace::regnamespace, left(proname, -4)) AS query
+        FROM pg_proc WHERE oid = ANY (members) AND right(proname, 4) = '_1_0'
+    LOOP
+        BEGIN
+            EXECUTE format('DROP FUNCTION %s', object.old);
+        EXCEPTION WHEN dependent_objects_still_exist THEN
+            EXECUTE format('CREATE OR REPLACE FUNCTION %s RETURNS %s LANGUAGE sql AS %L',
+                object.old, object.result, object.query);
+            -- The caller needs the privilege for the new function.
+            EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO PUBLIC', object.old);
+            EXECUTE format('ALTER EXTENSION pgraft DROP FUNCTION %s', object.old);
+        END;
+    END LOOP;
+END
+$$;
+
+DO $$
+DECLARE
+    members oid[] := ARRAY(
+        SELECT objid FROM pg_depend JOIN pg_extension e ON refobjid = e.oid AND extname = 'pgraft' WHERE deptype = 'e');
+    -- Only version 1.0 has taken these functions from PUBLIC in its script.
+    closed oid[] := ARRAY(
+        SELECT p.oid FROM pg_proc p JOIN pg_init_privs i ON i.classoid = 'pg_proc'::regclass AND i.objoid = p.oid
+        WHERE p.oid = ANY (members) AND NOT EXISTS (SELECT FROM aclexplode(i.initprivs) WHERE grantee = 0)
+            AND (proname ~ '^pgraft_kv_(put|get|delete|exists|list_keys)$'
+                OR proname IN ('pgraft_call', 'pgraft_query') AND proargtypes[1] = 'text'::regtype));
+    comes_from_1_0 boolean := coalesce(to_regclass('pgraft.changed_privileges')::oid = ANY (members), false);
+    kept text[] := '{}';
+    item record;
+BEGIN
+    IF comes_from_1_0 THEN
+        FOR item IN
+            SELECT *, coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') AS role FROM pgraft.changed_privileges
+        LOOP
+            EXECUTE format(CASE WHEN NOT item.is_granted THEN 'REVOKE ALL ON FUNCTION %s FROM %s'
+                WHEN item.is_grantable THEN 'GRANT EXECUTE ON FUNCTION %s TO %s WITH GRANT OPTION'
+                ELSE 'GRANT EXECUTE ON FUNCTION %s TO %s' END, item.function, item.role);
+        END LOOP;
+        DROP TABLE pgraft.changed_privileges;
+    END IF;
+
+    -- If the database left version 1.0 earlier, a later grant must not count. That update has created
+    -- pgraft.kv and its wrapper, so the role and the grant must be older than these.
+    FOR item IN
+        SELECT DISTINCT p.pronamespace, p.proname, a.grantee FROM pg_proc p, aclexplode(p.proacl) a
+        WHERE p.oid = ANY (closed) AND a.grantee NOT IN (p.proowner, 'pgraft_admin'::regrole)
+            AND (comes_from_1_0 OR a.grantee < 'pgraft.kv'::regclass::oid AND EXISTS (
+                SELECT FROM pg_shdepend s, pg_database d, pg_foreign_data_wrapper w, pg_depend created
+                WHERE (s.dbid, s.objid, s.refobjid, s.deptype) = (d.oid, p.oid, a.grantee, 'a')
+                    AND d.datname = current_database() AND w.fdwname = 'pgraft'
+                    AND (created.objid, created.deptype) = (w.oid, 'e')
+                    AND age(s.xmin) > age(created.xmin) AND age(created.xmin) >= 0))
+    LOOP
+        IF item.proname ^@ 'pgraft_kv_' THEN
+            kept := kept || format('%s %s', item.grantee, item.proname);
+        ELSE
+            -- The function for a text now calls that for jsonb.
+            EXECUTE format('GRANT EXECUTE ON FUNCTION %s.%I(text, jsonb) TO %s', item.pronamespace::regnamespace,
+                item.proname, coalesce(nullif(item.grantee, 0)::regrole::text, 'PUBLIC'));
+        END IF;
+    END LOOP;
+
+    -- A table would become part of each publication of all tables. A row ends with its grant.
+    EXECUTE format($view$
+        CREATE VIEW pgraft.execute_grants AS
+        SELECT DISTINCT pg_get_userbyid(nullif(a.grantee, 0)) AS role, p.proname::text AS function
+        FROM pg_proc p, aclexplode(p.proacl) a
+        WHERE p.proname IN ('pgraft_kv_put', 'pgraft_kv_get', 'pgraft_kv_delete', 'pgraft_kv_exists', 'pgraft_kv_list_keys')
+            AND p.probin IS NOT NULL AND p.prosrc = p.proname || '_wrapper'
+            AND a.grantee || ' ' || p.proname = ANY (%L::text[])
+    $view$, kept);
+
+    -- As in a new database, these functions check the privileges for keys themselves.
+    FOR item IN SELECT oid FROM pg_proc WHERE oid = ANY (closed) AND proname ^@ 'pgraft_kv_' AND comes_from_1_0 LOOP
+        EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO PUBLIC', item.oid::regprocedure);
+    END LOOP;
+
+    -- A GRANT in a script records all grants of its object as the extension's own. pg_dump would leave
+    -- those of users out, and would name roles that were dropped since.
+    IF closed <> '{}' THEN
+        UPDATE pg_init_privs SET initprivs = ARRAY(
+            SELECT entry FROM unnest(initprivs) entry, aclexplode(ARRAY[entry]) a
+            WHERE a.grantee IN (0, a.grantor, 'pgraft_admin'::regrole, 'pg_monitor'::regrole) GROUP BY entry)
+        WHERE objoid = ANY (members);
+        DELETE FROM pg_shdepend s USING pg_database d, pg_init_privs i
+        WHERE (d.datname, s.dbid, s.deptype) = (current_database(), d.oid, 'i')
+            AND (s.classid, s.objid) = (i.classoid, i.objoid) AND i.objoid = ANY (members)
+            AND NOT EXISTS (SELECT FROM aclexplode(i.initprivs) WHERE s.refobjid IN (grantee, grantor));
+    END IF;
+END
+$$;
+
+COMMENT ON VIEW pgraft.execute_grants IS
+    'roles that may use a function with all keys, because they got EXECUTE in version 1.0; NULL stands for PUBLIC';
+GRANT SELECT ON pgraft.execute_grants TO PUBLIC;

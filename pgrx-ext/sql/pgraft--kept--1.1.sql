@@ -1,0 +1,1 @@
+pgraft--none--1.1.sql
