@@ -17,8 +17,18 @@
 //!
 //! Under `pgraft run` the guard is always on, also for superusers. Only `pgraft.async_commits` then
 //! allows a lower `synchronous_commit`.
+//!
+//! Some messages report WAL as durable although no commit of their session has waited for it. The
+//! modules `answer`, `feedback` and `decoding` hold them back, with the wait in `confirmed`.
+
+pub(crate) mod answer;
+mod cancel;
+pub(crate) mod confirmed;
+pub(crate) mod decoding;
+mod feedback;
 
 use std::ffi::{CStr, c_void};
+use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
@@ -95,7 +105,7 @@ unsafe extern "C-unwind" fn on_transaction_event(event: XactEvent::Type, _argume
     match event {
         XactEvent::XACT_EVENT_PRE_COMMIT | XactEvent::XACT_EVENT_PRE_PREPARE if is_guarded() => {
             failover::fence::check_commit();
-            begin_commit();
+            begin_commit(event == XactEvent::XACT_EVENT_PRE_PREPARE);
         }
         XactEvent::XACT_EVENT_COMMIT
         | XactEvent::XACT_EVENT_PREPARE
@@ -150,18 +160,61 @@ pub(crate) fn is_on() -> bool {
 
 /// Called before anything of the commit is written. An error here rolls the transaction back.
 #[pg_guard]
-pub(crate) extern "C-unwind" fn begin_commit() {
+pub(crate) extern "C-unwind" fn begin_commit(is_two_phase: bool) {
+    static FIRST_COMMIT: Once = Once::new();
+    FIRST_COMMIT.call_once(|| {
+        cancel::keep_in_this_thread();
+        answer::register();
+    });
+    if is_worker() {
+        feedback::install();
+    }
     HOLDS_CANCEL.store(true, Ordering::Relaxed);
-    change_signal_mask(libc::SIG_BLOCK);
+    cancel::block();
     // A request to cancel that arrived earlier would still end the wait.
     pgrx::check_for_interrupts!();
-    // SAFETY: plain variables of PostgreSQL, read on PostgreSQL's thread.
-    let (level, exits) = unsafe { (pg_sys::synchronous_commit, pg_sys::proc_exit_inprogress) };
-    if exits && failover::is_active() {
+    // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
+    if unsafe { pg_sys::proc_exit_inprogress } && failover::is_active() {
         // The session drops its temporary tables, which is confirmed to nobody. No signal could end
         // this wait, so a primary without standbys would never finish a fast shutdown.
         set_for_transaction(c"off");
-    } else if level <= SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_WRITE as i32 && must_wait() {
+    } else if !asks_to_wait() && must_wait() {
+        raise_level();
+    }
+    if failover::is_active() && asks_to_wait() {
+        answer::prepare(is_two_phase);
+    }
+}
+
+/// Whether `synchronous_commit` asks for the disk of a standby.
+fn asks_to_wait() -> bool {
+    // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
+    unsafe { pg_sys::synchronous_commit > SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_WRITE as i32 }
+}
+
+/// Whether a commit of this process would wait for the disk of a standby.
+fn is_synchronous() -> bool {
+    asks_to_wait() || must_wait()
+}
+
+fn raise_level() {
+    // SAFETY: called inside a transaction, with static strings.
+    unsafe {
+        if !is_worker() || !pg_sys::IsLogicalWorker() || ASYNC_COMMITS.get() == AsyncCommits::Allow
+        {
+            return set_for_transaction(c"on");
+        }
+        // No hook runs before such a worker commits a prepared transaction, so the value must stay.
+        // It has the source with which the worker sets the value of its subscription.
+        pg_sys::SetConfigOption(
+            c"synchronous_commit".as_ptr(),
+            c"on".as_ptr(),
+            pg_sys::GucContext::PGC_BACKEND,
+            pg_sys::GucSource::PGC_S_OVERRIDE,
+        );
+    }
+    // A trigger can have set a value that outranks this source.
+    if !asks_to_wait() {
         set_for_transaction(c"on");
     }
 }
@@ -194,31 +247,26 @@ fn set_for_transaction(synchronous_commit: &CStr) {
     }
 }
 
+/// Called after `COMMIT PREPARED` and `ROLLBACK PREPARED`.
+pub(crate) fn end_two_phase() {
+    // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
+    answer::check(unsafe { pg_sys::XactLastRecEnd });
+    end_commit(true);
+}
+
 /// Allows the session to be canceled again. Must not fail, because the commit is already written.
 ///
 /// `statement_ends` is false for a commit inside a procedure or in a background worker. A request
 /// to cancel that arrived during the commit then cancels the remaining work. Otherwise the request
 /// is dropped: it could only turn the success of the commit into an error.
-pub(crate) extern "C-unwind" fn end_commit(statement_ends: bool) {
+fn end_commit(statement_ends: bool) {
     if !HOLDS_CANCEL.load(Ordering::Relaxed) {
         return;
     }
     HOLDS_CANCEL.store(false, Ordering::Relaxed);
-    // PostgreSQL's handler runs now if the signal has arrived.
-    change_signal_mask(libc::SIG_UNBLOCK);
+    cancel::unblock();
     if statement_ends {
         // SAFETY: a plain variable of PostgreSQL, which only this thread changes.
         unsafe { (&raw mut pg_sys::QueryCancelPending).write_volatile(0) };
-    }
-}
-
-/// Blocks or unblocks SIGINT.
-fn change_signal_mask(how: i32) {
-    // SAFETY: the signal set is on this stack, and the signal mask belongs to this thread.
-    unsafe {
-        let mut cancel: libc::sigset_t = std::mem::zeroed();
-        libc::sigemptyset(&raw mut cancel);
-        libc::sigaddset(&raw mut cancel, libc::SIGINT);
-        libc::pthread_sigmask(how, &raw const cancel, std::ptr::null_mut());
     }
 }

@@ -38,6 +38,16 @@ pub(crate) fn is_closed() -> bool {
     SUPERVISOR.get().is_some_and(|supervisor| !supervisor.fence.is_open())
 }
 
+/// Whether the postmaster still runs. This asks the kernel: the signal of its end comes later than
+/// the moment at which waiting commits give up.
+pub(crate) fn has_postmaster() -> bool {
+    unsafe extern "C-unwind" {
+        fn PostmasterIsAliveInternal() -> bool;
+    }
+    // SAFETY: reads from a pipe that every process of the server has.
+    unsafe { PostmasterIsAliveInternal() }
+}
+
 /// Called by the postmaster, before other workers are registered: `max_worker_processes` may not be
 /// enough for all.
 pub(crate) fn install() {

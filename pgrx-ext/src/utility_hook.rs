@@ -56,12 +56,12 @@ unsafe extern "C-unwind" fn on_utility_statement(
         let node = (*statement).utilityStmt;
         let (is_guarded, discards_all) = (commit_guard::guards(node), discards_all(node));
         if is_guarded {
-            commit_guard::begin_commit();
+            commit_guard::begin_commit(true);
         }
         let next = NEXT.get().copied().flatten().unwrap_or(standard_ProcessUtility);
         next(statement, text, read_only, context, parameters, environment, receiver, completion);
         if is_guarded {
-            commit_guard::end_commit(true);
+            commit_guard::end_two_phase();
         }
         if discards_all {
             discard_all();

@@ -190,9 +190,9 @@ impl Server {
     /// signal.
     pub fn blocks_signal(&self, child: u32, signal: i32) -> bool {
         let status = fs::read_to_string(format!("/proc/{child}/status")).unwrap_or_default();
-        let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
-        let pending = pending.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-        pending.is_some_and(|mask| (mask >> (signal - 1)) & 1 == 1)
+        let masks = status.lines().filter_map(|line| line.split_once("Pnd:"));
+        let mut masks = masks.filter_map(|(_, mask)| u64::from_str_radix(mask.trim(), 16).ok());
+        masks.any(|mask| (mask >> (signal - 1)) & 1 == 1)
     }
 
     /// The file of the server log.

@@ -347,8 +347,13 @@ impl Primary<'_> {
     /// The worker of a subscription has `synchronous_commit = off`. It confirms its commits to the
     /// publisher.
     fn subscriptions(&mut self) {
+        let role = "CREATE ROLE publisher LOGIN SUPERUSER;
+            ALTER ROLE publisher SET pgraft.async_commits = allow;
+            ALTER ROLE publisher SET synchronous_commit = local";
+        self.admin.run(role).unwrap();
         let mut subscribe = |name: &str, setting: &str| {
-            let source = self.local("user=postgres");
+            // The server is also the publisher, which must send commits that no standby has.
+            let source = self.local("user=publisher");
             let slot = format!("SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')");
             for statement in [
                 format!("CREATE DATABASE {name}"),
@@ -358,7 +363,8 @@ impl Primary<'_> {
             ] {
                 self.admin.run(&statement).unwrap();
             }
-            let mut sql = Sql::connect_to(&format!("{source} dbname={name}")).unwrap();
+            let mut sql =
+                Sql::connect_to(&format!("{source} user=postgres dbname={name}")).unwrap();
             sql.run(&format!("{ALONE}; CREATE TABLE written (way text)")).unwrap();
             sql.run(&format!(
                 "CREATE SUBSCRIPTION {name} CONNECTION '{source}' PUBLICATION {name}

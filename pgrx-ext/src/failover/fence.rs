@@ -17,8 +17,9 @@ use std::time::{Duration, Instant};
 use pgrx::pg_sys::{ObjectAccessType, Oid, QueryDesc, ScanDirection, libpq};
 use pgrx::prelude::*;
 
-use super::is_closed;
+use super::{has_postmaster, is_closed};
 use crate::client::pause;
+use crate::commit_guard::{answer, confirmed, decoding};
 use crate::sql_error::SqlError;
 
 /// How long a statement waits for the server to open again.
@@ -91,6 +92,10 @@ pub(crate) fn check() {
     if must_wait() {
         wait_or_end();
     }
+    // At the end of the postmaster, all waiting commits become visible without a confirmation.
+    if is_fenced() && !has_postmaster() {
+        end_session();
+    }
 }
 
 /// Like [`check`], if the transaction has written something.
@@ -100,9 +105,13 @@ pub(crate) fn check_commit() {
     }
 }
 
-fn must_wait() -> bool {
+fn is_fenced() -> bool {
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
-    IS_FENCED.load(Ordering::Relaxed) && is_closed() && !unsafe { pg_sys::proc_exit_inprogress }
+    IS_FENCED.load(Ordering::Relaxed) && !unsafe { pg_sys::proc_exit_inprogress }
+}
+
+fn must_wait() -> bool {
+    is_fenced() && is_closed()
 }
 
 #[pg_guard]
@@ -118,13 +127,18 @@ extern "C-unwind" fn wait_or_end() {
     let started = Instant::now();
     while is_closed() {
         if started.elapsed() >= WAIT_MAX {
-            end(SqlError::new(
-                PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
-                "terminating connection because pgraft has closed this server",
-            ));
+            end_session();
         }
         pause(PAUSE, pg_sys::PG_WAIT_EXTENSION);
     }
+}
+
+#[pg_guard]
+pub(crate) extern "C-unwind" fn end_session() {
+    end(SqlError::new(
+        PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+        "terminating connection because pgraft has closed this server",
+    ));
 }
 
 /// With SQLSTATE 57P03, libpq tries the next host of its list.
@@ -164,6 +178,11 @@ unsafe extern "C-unwind" fn admit(port: *const Port) {
             "pgraft has closed this server",
         ));
     }
+    decoding::install();
+    // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
+    if !is_exempt && unsafe { pg_sys::am_walsender } {
+        confirmed::hide_standby_names();
+    }
 }
 
 unsafe extern "C-unwind" fn on_start(query: *mut QueryDesc, flags: c_int) {
@@ -180,7 +199,10 @@ unsafe extern "C-unwind" fn on_run(
     count: u64,
     #[cfg(not(feature = "pg18"))] once: bool,
 ) {
-    check();
+    // The snapshot is from before the last `check`, so the end of the postmaster does not matter.
+    if must_wait() {
+        wait_or_end();
+    }
     let next = NEXT.get().and_then(|next| next.run).unwrap_or(standard_ExecutorRun);
     // SAFETY: the arguments are passed on unchanged.
     unsafe {
@@ -201,9 +223,11 @@ unsafe extern "C-unwind" fn on_access(
 ) {
     // SAFETY: reads a plain variable of PostgreSQL. The arguments are passed on unchanged.
     unsafe {
-        if access == ObjectAccessType::OAT_FUNCTION_EXECUTE && pg_sys::debug_query_string.is_null()
-        {
-            check();
+        if access == ObjectAccessType::OAT_FUNCTION_EXECUTE {
+            answer::note_function(object);
+            if pg_sys::debug_query_string.is_null() {
+                check();
+            }
         }
         if let Some(next) = NEXT.get().and_then(|next| next.access) {
             next(access, class, object, column, argument);

@@ -66,10 +66,7 @@ fn report(question: Question) -> Report {
             report.paused =
                 pg_sys::GetRecoveryPauseState() != pg_sys::RecoveryPauseState::RECOVERY_NOT_PAUSED;
         } else {
-            #[cfg(feature = "pg14")]
-            let flushed = pg_sys::GetFlushRecPtr();
-            #[cfg(not(feature = "pg14"))]
-            let flushed = pg_sys::GetFlushRecPtr(std::ptr::null_mut());
+            let flushed = crate::commit_guard::confirmed::flushed_here();
             // Read second, so that it is never behind.
             (report.flushed, report.inserted) = (flushed, pg_sys::GetXLogInsertRecPtr());
         }

@@ -1,0 +1,108 @@
+//! Under `pgraft run`: holds back the results of logical decoding until the standbys have their WAL.
+//!
+//! Decoding reads a commit as soon as it is flushed here. Its results leave the server in three
+//! ways: as a stream, as rows of a function, and as the snapshot of a new slot, with which a
+//! subscriber copies the tables. All of them pass the functions that write to the client.
+//!
+//! These must be fast, so they have no `#[pg_guard]`. A PostgreSQL error therefore exits them with
+//! `longjmp`. This is sound, because they have no destructors and cannot panic.
+
+use std::ffi::c_int;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use pgrx::prelude::*;
+
+use super::confirmed;
+use crate::failover::{self, fence};
+
+/// PostgreSQL's `PQcommMethods`, which pgrx lacks.
+#[repr(C)]
+#[derive(Clone, Copy)]
+struct Methods {
+    others: [usize; 4],
+    put: unsafe extern "C-unwind" fn(u8, *const u8, usize) -> c_int,
+    put_without_blocking: unsafe extern "C-unwind" fn(u8, *const u8, usize),
+}
+
+unsafe extern "C" {
+    static mut PqCommMethods: *const Methods;
+}
+
+static NEXT: OnceLock<Methods> = OnceLock::new();
+/// Whether this session has decoded WAL since its last wait.
+static HAS_DECODED: AtomicBool = AtomicBool::new(false);
+
+/// Called by each session after its authentication.
+pub(crate) fn install() {
+    // SAFETY: the table belongs to this process, and its copy is never freed.
+    unsafe {
+        if pg_sys::wal_level < pg_sys::WalLevel::WAL_LEVEL_LOGICAL as c_int {
+            return;
+        }
+        let next = *NEXT.get_or_init(|| *PqCommMethods);
+        let methods = Methods { put: on_message, put_without_blocking: on_stream, ..next };
+        PqCommMethods = Box::into_raw(Box::new(methods));
+        let any_cache = pg_sys::SysCacheIdentifier::AMOID as c_int;
+        pg_sys::CacheRegisterSyscacheCallback(any_cache, Some(on_reset), pg_sys::Datum::null());
+    }
+}
+
+fn holds_logical_slot() -> bool {
+    // SAFETY: a slot that this process holds does not change its database.
+    unsafe {
+        let slot = pg_sys::MyReplicationSlot;
+        !slot.is_null() && (*slot).data.database != pg_sys::InvalidOid
+    }
+}
+
+/// Decoding has no hook, but each function that decodes first resets the caches of the catalog.
+unsafe extern "C-unwind" fn on_reset(_argument: pg_sys::Datum, _cache: c_int, _hash: u32) {
+    HAS_DECODED.fetch_or(holds_logical_slot(), Ordering::Relaxed);
+}
+
+unsafe extern "C-unwind" fn on_message(kind: u8, bytes: *const u8, length: usize) -> c_int {
+    // A row of a query or of COPY. The row that describes a new slot is sent while it is held.
+    if matches!(kind, b'D' | b'd') && (HAS_DECODED.load(Ordering::Relaxed) || holds_logical_slot())
+    {
+        wait(u64::MAX);
+        HAS_DECODED.store(false, Ordering::Relaxed);
+    }
+    // SAFETY: the arguments are passed on unchanged.
+    NEXT.get().map_or(-1, |next| unsafe { (next.put)(kind, bytes, length) })
+}
+
+unsafe extern "C-unwind" fn on_stream(kind: u8, bytes: *const u8, length: usize) {
+    // SAFETY: a message of this kind has `length` bytes. The arguments are passed on unchanged.
+    unsafe {
+        // The message of a commit has the position at which its record ends.
+        if kind == b'd'
+            && holds_logical_slot()
+            && let [b'w', rest @ ..] = std::slice::from_raw_parts(bytes, length)
+            && let Some(lsn) = rest.first_chunk().copied().map(u64::from_be_bytes)
+            && !confirmed::has(lsn)
+        {
+            wait(lsn);
+        }
+        if let Some(next) = NEXT.get() {
+            (next.put_without_blocking)(kind, bytes, length);
+        }
+    }
+}
+
+/// Waits for this position, or for the end of the flushed WAL if that is earlier.
+#[pg_guard]
+extern "C-unwind" fn wait(lsn: u64) {
+    if !confirmed::is_needed() {
+        // A standby gives its subscribers what it would show to a query.
+        return fence::check();
+    }
+    // A shutdown waits for the senders of WAL, and nothing is confirmed after it has begun.
+    let gives_up = || {
+        pgrx::check_for_interrupts!();
+        failover::is_closed()
+    };
+    if super::is_synchronous() && !confirmed::wait(lsn.min(confirmed::flushed_here()), gives_up) {
+        fence::end_session();
+    }
+}
