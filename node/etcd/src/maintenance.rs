@@ -25,6 +25,8 @@ use crate::watch::Responses;
 
 /// Responses with parts of a snapshot that wait for the client.
 const WAITING_RESPONSES_MAX: usize = 4;
+/// Every user that this node knows. Unlike [`Access::AnyUser`], this needs no leader.
+const KNOWN_USER: Access = Access::StaleKeys(Vec::new());
 
 #[tonic::async_trait]
 impl Maintenance for Api {
@@ -40,6 +42,7 @@ impl Maintenance for Api {
         let asked = AlarmType::try_from(alarm).unwrap_or_default();
         let alarms = match AlarmAction::try_from(action).unwrap_or_default() {
             AlarmAction::Get => {
+                self.allow(&request, &KNOWN_USER).await?;
                 let is_asked = |it: &AlarmMember| asked == AlarmType::None || it.alarm == alarm;
                 self.alarms().await?.into_iter().filter(is_asked).collect()
             }
@@ -66,8 +69,9 @@ impl Maintenance for Api {
 
     async fn status(
         &self,
-        _request: Request<StatusRequest>,
+        request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
+        self.allow(&request, &KNOWN_USER).await?;
         let (report, view) = (self.node.report().await.map_err(failed)?, self.node.view());
         let members = self.node.members(true).await.map_err(failed)?;
         let own = members.iter().find(|(member, _)| member.id == view.member);

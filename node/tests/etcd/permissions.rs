@@ -2,12 +2,14 @@
 
 use pgraft_etcd::proto::authpb;
 use pgraft_etcd::proto::etcdserverpb::auth_client::AuthClient;
+use pgraft_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use pgraft_etcd::proto::etcdserverpb::watch_client::WatchClient;
 use pgraft_etcd::proto::etcdserverpb::watch_request::RequestUnion;
 use pgraft_etcd::proto::etcdserverpb::{
-    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest,
-    AuthUserAddRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, AuthenticateRequest,
-    WatchCreateRequest, WatchRequest,
+    AlarmRequest, AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest,
+    AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+    AuthUserRevokeRoleRequest, AuthenticateRequest, StatusRequest, WatchCreateRequest,
+    WatchRequest,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Request};
@@ -93,5 +95,21 @@ fn permissions_apply_at_once_on_all_nodes() {
         for kv in &mut nodes {
             kv.range(get("a")).await.unwrap();
         }
+    });
+}
+
+#[test]
+fn status_and_alarms_need_a_login() {
+    let service = Service::start();
+    run(async {
+        let mut auth = AuthClient::new(service.channel(0).await);
+        add_users(&mut auth).await;
+        let mut node = MaintenanceClient::new(service.channel(1).await);
+        let status = node.status(StatusRequest {}).await.unwrap_err();
+        let alarms = node.alarm(AlarmRequest::default()).await.unwrap_err();
+        assert_eq!([status.message(), alarms.message()], ["etcdserver: user name is empty"; 2]);
+        let ann = log_in(&mut auth, "ann").await;
+        node.status(with(&ann, StatusRequest {})).await.unwrap();
+        node.alarm(with(&ann, AlarmRequest::default())).await.unwrap();
     });
 }
