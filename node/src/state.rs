@@ -42,6 +42,8 @@ pub(crate) struct ApplierReport {
     pub(crate) term: Term,
     /// Whether `kv` runs the module of an earlier release.
     pub(crate) is_kv_old: bool,
+    /// Whether the machine of `pgraft run` is installed.
+    pub(crate) has_failover: bool,
 }
 
 impl ApplierReport {
@@ -54,6 +56,7 @@ impl ApplierReport {
             time_ms: applier.meta().time_ms,
             term: applier.meta().term,
             is_kv_old: applier.runs(KV, &pgraft_bundle::earlier()[0].sha256),
+            has_failover: applier.has_machine(crate::machines::FAILOVER),
         }
     }
 }

@@ -4,6 +4,7 @@
 use pgraft_failover::{Command, Rule, Statement, Ticket};
 use pgraft_host::system::FAILOVER;
 use pgraft_membership::Command as Members;
+use pgraft_node::rpc::Op;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Node, wait_until};
@@ -101,4 +102,26 @@ fn a_voter_is_not_removed_but_can_join_anew() {
             || first.role_of(2).is_none_or(|role| role != "voter")
     });
     assert_eq!(cluster.nodes[1].wait_for_end(), Some(3));
+}
+
+#[test]
+fn a_machine_of_a_user_cannot_remove_a_voter() {
+    let cluster = Cluster::start(3);
+    let node = &cluster.nodes[0];
+    found(node, &[1, 2, 3]);
+    set_voters(node, 0, &[1, 2, 3]);
+    // Each command of this machine is the payload of an effect.
+    let relay = pgraft_hostile::machine(
+        r#"(data (i32.const 0) "command")"#,
+        "(drop (call $request (i32.const 0) (i32.const 7) (local.get $in) (local.get $length)))",
+    );
+    machines::install(&node.socket(), "relay", &relay, true).unwrap();
+    let put = pgraft_kv::Command::Put(pgraft_kv::Put::new("later", "yes")).encode();
+    for (to, command) in [("membership", Members::Remove { id: 3 }.encode()), ("kv", put)] {
+        let length = u32::try_from(to.len()).unwrap().to_le_bytes();
+        let payload = [&length, to.as_bytes(), &command].concat();
+        machines::ask(&node.socket(), Op::Command { machine: "relay".into(), payload }).unwrap();
+    }
+    wait_until("the later command arrives", || node.get("later").is_ok_and(|it| it.is_some()));
+    assert_eq!(node.role_of(3).as_deref(), Some("voter"));
 }
