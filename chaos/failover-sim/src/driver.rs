@@ -180,7 +180,9 @@ impl Driver {
     }
 
     fn carry_out(&mut self, world: &mut World, effects: Effects) -> Option<Answer> {
-        let Effects { gate, lease_ms, confirmed, contents, answer, task, command } = effects;
+        // The clients of the simulation read only on a primary. The models also check standbys.
+        let Effects { gate, lease_ms, is_readable: _, confirmed, contents, answer, task, command } =
+            effects;
         let (id, had_lease, bug) = (self.id, world.has_lease(self.id), world.bug);
         if world.server(id).gate != gate {
             world.note(format_args!("the gate of server {id} is {gate:?}"));

@@ -101,7 +101,8 @@ impl World {
     }
 
     pub(super) fn carry_out(&mut self, scope: &Scope, id: ServerId, effects: Effects) {
-        let Effects { gate, lease_ms, confirmed, contents, answer: _, task, command } = effects;
+        let Effects { gate, lease_ms, is_readable, confirmed, contents, answer: _, task, command } =
+            effects;
         let server = self.server_mut(id);
         if scope.bug == Some(PlantedBug::ReadBeforeClosing) && task == Some(Task::ReadWal) {
             server.read_early = Some(server.wal());
@@ -113,6 +114,7 @@ impl World {
             Some(PlantedBug::LongLease) => server.lease_ms.max(2 * lease_ms),
             _ => lease_ms,
         };
+        server.is_readable = is_readable || scope.bug == Some(PlantedBug::OpenWhenFollowing);
         server.contents = contents.or(server.contents);
         server.task = task.or(server.task);
         let is_quick = server.read_early.is_none()
@@ -125,6 +127,7 @@ impl World {
             let began_with = self.epochs.get(&epoch).map_or(0, |epoch| epoch.began_with.len());
             self.acknowledge(id, began_with as u64);
         }
+        self.note_shown(scope, id);
         if let Some(command) = command.filter(|command| !self.commands.contains(command)) {
             self.commands.push(command);
             // The order in which they were sent does not matter.

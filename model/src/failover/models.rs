@@ -6,7 +6,7 @@ use pgraft_failover::Member;
 
 use super::planted_bug::PlantedBug::{self, *};
 use super::properties::Event::{self, *};
-use super::properties::{Failover, NO_LOSS, NO_STALE_READ, ONE_CONTENT, PROGRESS};
+use super::properties::{Failover, NO_LOSS, NO_STALE_READ, NO_VANISHING, ONE_CONTENT, PROGRESS};
 use super::world::{Budget, FAILOVER_AFTER_MS, Scope};
 use crate::bounds::Bounds;
 use crate::report::Expected;
@@ -63,6 +63,8 @@ pub fn models() -> Vec<ListedModel> {
             Bounds::to_depth(3, 12), switch, [Takeover, RuleChanged];
         "founding", "the first start, with a restart or a lost disk; also progress",
             Bounds::to_depth(3, 11), founding, [Founded];
+        "fork", "a silence after two takeovers that no standby has confirmed",
+            Bounds::everything(3), forked, [Takeover, Rewind];
         "walks", "all faults again and again: random walks",
             Bounds::walks(3, 500, 100_000, 1), everything, [Takeover, Rewind];
         "walks-two", "the same with two voters",
@@ -90,6 +92,7 @@ pub fn models() -> Vec<ListedModel> {
         "cancel", "a client can cancel the wait of its commit", CancelAllowed, NO_LOSS, silence;
         "lease", "the lease is longer than the silence", LongLease, NO_STALE_READ, silence;
         "open", "a server admits clients at its start", OpenAtStart, NO_STALE_READ, restart;
+        "follow", "a standby opens as soon as it follows", OpenWhenFollowing, NO_VANISHING, forked;
     };
     [holding, canaries].concat()
 }
@@ -99,6 +102,7 @@ fn scope(servers: u64, commits: u8, silences: u8, restarts: u8, restores: u8) ->
         servers,
         voters: servers,
         from_empty: false,
+        begins_forked: false,
         budget: Budget { commits, silences, restarts, restores },
         orders: Vec::new(),
         is_walk: false,
@@ -109,6 +113,11 @@ fn scope(servers: u64, commits: u8, silences: u8, restarts: u8, restores: u8) ->
 
 fn silence(servers: u64) -> Scope {
     scope(servers, 1, 1, 0, 0)
+}
+
+/// The fork needs exactly three servers.
+fn forked(_servers: u64) -> Scope {
+    Scope { begins_forked: true, ..silence(3) }
 }
 
 fn twice(servers: u64) -> Scope {

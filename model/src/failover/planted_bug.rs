@@ -30,4 +30,6 @@ pub(super) enum PlantedBug {
     LongLease,
     /// A server serves clients as soon as it has started.
     OpenAtStart,
+    /// A standby serves clients as soon as it follows a primary.
+    OpenWhenFollowing,
 }

@@ -10,6 +10,7 @@ use super::world::{Action, Scope, World};
 pub(super) const NO_LOSS: &str = "every later primary has each acknowledged commit";
 pub(super) const ONE_CONTENT: &str = "no timeline has two contents";
 pub(super) const NO_STALE_READ: &str = "a server that admits clients has each acknowledged commit";
+pub(super) const NO_VANISHING: &str = "every later primary has what one of three voters has shown";
 pub(super) const PROGRESS: &str = "when the faults end, a primary opens and all servers follow it";
 
 /// Rounds of all fair actions in which a cluster must recover. Each is half of `RESEND_MS` long.
@@ -44,6 +45,9 @@ impl Model for Failover {
         if !self.scope.from_empty {
             assert!(recover(&self.scope, &mut world), "the cluster was not founded: {world:?}");
         }
+        if self.scope.begins_forked {
+            fork(&self.scope, &mut world);
+        }
         vec![world]
     }
 
@@ -64,6 +68,7 @@ impl Model for Failover {
         let mut properties = vec![
             Property::always(NO_LOSS, |_, world| loses_nothing(world)),
             Property::always(ONE_CONTENT, |_, world| timelines_have_one_content(world)),
+            Property::always(NO_VANISHING, |_, world| keeps_what_was_shown(world)),
             Property::always(NO_STALE_READ, |_, world: &World| {
                 let mut open = world.servers.iter().filter(|server| server.lease_ms > 0);
                 open.all(|server| has_acknowledged(world, &server.records, u64::MAX))
@@ -121,6 +126,12 @@ fn loses_nothing(world: &World) -> bool {
         })
 }
 
+fn keeps_what_was_shown(world: &World) -> bool {
+    world.epochs.iter().all(|(number, later)| {
+        world.epochs.range(..number).all(|(_, it)| later.began_with.starts_with(&it.shown))
+    })
+}
+
 fn timelines_have_one_content(world: &World) -> bool {
     let agree = |a: &Server, b: &Server| {
         a.wal().0.iter().all(|mine| {
@@ -131,6 +142,24 @@ fn timelines_have_one_content(world: &World) -> bool {
     };
     let mut servers = world.servers.iter().enumerate();
     servers.all(|(at, a)| world.servers[..at].iter().all(|b| a.system != b.system || agree(a, b)))
+}
+
+/// The beginning of figure 8 in the paper about Raft. Only server 0 has its last commit. Server 1 is
+/// promoted without it, then server 0 again, and no other server has a record of either timeline.
+fn fork(scope: &Scope, world: &mut World) {
+    world.act(scope, Action::Commit(0));
+    let mut actions = Vec::new();
+    for (isolated, primary, epoch) in [(0, 1, 2), (1, 0, 3)] {
+        world.isolated = Some(isolated);
+        let is_promoted = (0..ROUNDS_MAX).any(|_| {
+            world.pass(scope, RESEND_MS / 2);
+            world.fair_actions(&mut actions);
+            actions.drain(..).for_each(|action| world.act(scope, action));
+            world.server(primary).gate == Gate::Lead { epoch }
+        });
+        assert!(is_promoted, "server {primary} was not promoted: {world:?}");
+    }
+    world.isolated = None;
 }
 
 /// Lets everything happen that happens without faults. Returns whether the cluster recovers.
@@ -157,6 +186,7 @@ fn is_healthy(world: &World) -> bool {
     voters.insert(cluster.primary);
     let follows = |server: &Server| {
         server.gate == Gate::Follow { primary: cluster.primary, epoch: cluster.epoch }
+            && server.is_readable
             && server.records == primary.records
             && server.contents == Some(Contents::Complete)
     };

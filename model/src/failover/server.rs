@@ -28,6 +28,8 @@ pub(super) struct Server {
     pub(super) gate: Gate,
     /// How long the fence still admits clients.
     pub(super) lease_ms: u32,
+    /// Whether the fence admits clients to a standby.
+    pub(super) is_readable: bool,
     pub(super) is_checkpointed: bool,
     pub(super) task: Option<Task>,
     /// The WAL as it was read too early, with a planted bug.

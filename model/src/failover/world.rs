@@ -20,6 +20,8 @@ pub(super) struct Scope {
     pub(super) voters: u64,
     /// Whether the model begins with empty disks instead of a running cluster.
     pub(super) from_empty: bool,
+    /// Whether it begins after two takeovers, whose primaries have different WAL.
+    pub(super) begins_forked: bool,
     pub(super) budget: Budget,
     /// What the operator does, in this order.
     pub(super) orders: Vec<Command>,
@@ -78,6 +80,8 @@ pub(super) enum Action {
 pub(super) struct Epoch {
     pub(super) began_with: Vec<Record>,
     pub(super) acknowledged: Vec<Record>,
+    /// What a standby has shown beyond that, if there are at most three voters.
+    pub(super) shown: Vec<Record>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -233,6 +237,21 @@ impl World {
         let acknowledged = &mut self.epochs.entry(epoch).or_default().acknowledged;
         if records.len() > acknowledged.len() {
             *acknowledged = records;
+        }
+    }
+
+    /// Clients read all that an open standby has.
+    pub(super) fn note_shown(&mut self, scope: &Scope, id: ServerId) {
+        let server = self.server(id);
+        let Gate::Follow { epoch, .. } = server.gate else { return };
+        let is_voter = self.cluster.iter().any(|it| it.rule.voters.contains(&id));
+        let is_new = |it: &Epoch| server.records.len() > it.acknowledged.len().max(it.shown.len());
+        if scope.servers <= 3
+            && is_voter
+            && server.is_readable
+            && self.epochs.get(&epoch).is_some_and(is_new)
+        {
+            self.epochs.entry(epoch).or_default().shown = server.records.clone();
         }
     }
 

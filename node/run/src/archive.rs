@@ -42,7 +42,7 @@ pub(crate) fn inherit(server: &Server, timeline: u32) -> Result<()> {
         let is_always = server.state().configured.iter().any(|it| it.get("archive_mode") != "off");
         let marks = Marks::new(&server.options.pgdata, 0);
         let mut skipped = (wal.end().timeline + 1..timeline).filter(|_| is_always);
-        return skipped.try_for_each(|skipped| marks.set_ready(Name::History(skipped)));
+        return skipped.try_for_each(|it| marks.set_ready(Name::History(it)).and(marks.sync()));
     };
     let end = Position { lsn: wal.end().lsn - wal.end().lsn % marks.segment_bytes, ..wal.end() };
     // A founder has only the marks of its earlier life.
@@ -51,14 +51,17 @@ pub(crate) fn inherit(server: &Server, timeline: u32) -> Result<()> {
         Some(known) => Position { lsn: known.lsn.min(end.lsn), ..known },
         None => marks.ready()?.into_iter().fold(end, Name::limit),
     };
+    // The next step erases what the marks say, and a power cut can follow it.
+    server.change(|state| state.archived = Some(from));
+    server.change_notes(|notes| notes.archived = Some(from))?;
     marks.set_all_done(end)?;
     let mut backlog = Backlog::new(end.lsn);
     let histories = (from.timeline + 1..timeline).map(Name::History);
     for name in histories.chain(marks.segments(&wal, from.lsn)) {
         backlog.queue(&marks, name, 0)?;
     }
-    server.change(|state| (state.archived, state.present.backlog) = (Some(from), backlog));
-    Ok(())
+    server.change(|state| state.present.backlog = backlog);
+    marks.sync()
 }
 
 /// On the primary: follows the archiver.

@@ -35,12 +35,11 @@ fn is_unfinished(pgdata: &Path) -> bool {
 pub(crate) fn finish(pgdata: &Path) -> Result<()> {
     let ready = pgdata.join(READY);
     for name in files::names(&ready)? {
-        fs::rename(ready.join(&name), pgdata.join(&name)).at(&pgdata.join(name))?;
+        files::rename(&ready.join(&name), &pgdata.join(name))?;
     }
     if ready.exists() {
         let mode = fs::metadata(&ready).at(&ready)?.permissions().mode();
         fs::set_permissions(pgdata, fs::Permissions::from_mode(mode & 0o750)).at(pgdata)?;
-        files::sync(pgdata)?;
         files::remove(&ready)?;
     }
     Ok(())

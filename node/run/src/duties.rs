@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use crate::gate::segments;
 use crate::life::start;
 use crate::notes::{Condition, Notes};
-use crate::postgres::timelines::PAGE_HEADERS;
+use crate::postgres::records::PAGE_HEADERS;
 use crate::postgres::wire;
 use crate::server::{Server, State};
 use crate::trouble::{At, Repeated, Result, Trouble};
@@ -33,6 +33,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>) {
     repeat(tasks, server, SECOND, "probe of PostgreSQL", probe_postgres);
     repeat(tasks, server, SECOND * 2, "removal of a server", forget_removed);
     repeat(tasks, server, SECOND * 5, "the gate keeps its certificates", reload_certificates);
+    repeat(tasks, server, SECOND, "check of the connections", check_peers);
     repeat(tasks, server, SECOND * 5, "delay of the archive", measure_archive_delay);
     repeat(tasks, server, SECOND, "inherited files of the archive", archive::watch);
     repeat(tasks, server, SECOND, "WAL for the primary's archive", offer_wal);
@@ -142,6 +143,12 @@ async fn reload_certificates(server: &Server) -> Result<()> {
     };
     let reloaded = files::aside(move || tls.reload()).await;
     reloaded.map(drop).map_err(|error| Trouble::Passing(error.to_string()))
+}
+
+async fn check_peers(server: &Server) -> Result<()> {
+    let state = server.state();
+    server.peers.check(state.cluster.as_ref(), state.tls.as_ref());
+    Ok(())
 }
 
 async fn offer_wal(server: &Server) -> Result<()> {

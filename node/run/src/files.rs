@@ -1,7 +1,11 @@
 //! Small operations on files, with errors that name the path.
+//!
+//! Each change is on disk when its function returns. New content gets its name only through
+//! [`install`], so after a power cut a file is whole or unchanged.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use crate::trouble::{At, Result};
@@ -15,18 +19,81 @@ pub(crate) fn names(folder: &Path) -> Result<Vec<String>> {
     entries.map(|entry| Ok(entry.at(folder)?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Replaces the content of a file, and syncs it and its folder.
-pub(crate) fn write(path: &Path, content: &str) -> Result<()> {
-    let fresh = with_suffix(path, ".tmp");
-    let mut file = File::create(&fresh).at(&fresh)?;
-    file.write_all(content.as_bytes()).and_then(|()| file.sync_all()).at(&fresh)?;
-    rename(&fresh, path)
+/// Gives a finished file, link or folder its name. Its content reaches the disk first.
+pub(crate) fn install(fresh: &Path, path: &Path) -> Result<()> {
+    sync_tree(fresh)?;
+    rename(fresh, path)
 }
 
-/// Renames, and syncs the folder of the new name.
+/// Replaces a file or link by what `fill` creates at the path that it gets. A folder is replaced,
+/// too, but after a power cut it can be missing.
+pub(crate) fn replace(path: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+    let fresh = with_suffix(path, ".tmp");
+    remove(&fresh)?;
+    let replaced = fill(&fresh).and_then(|()| {
+        if is_folder(path) || is_folder(&fresh) {
+            discard(path)?;
+        }
+        install(&fresh, path)
+    });
+    replaced.inspect_err(|_| drop(remove(&fresh)))
+}
+
+/// Replaces the content of a file. It keeps its mode and its group, and a link to it stays a link.
+pub(crate) fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
+    let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    replace(&path, |fresh| {
+        let mut file = File::create(fresh).at(fresh)?;
+        if let Ok(old) = fs::metadata(&path) {
+            give_access(fresh, &old)?;
+        }
+        file.write_all(content.as_ref()).at(fresh)
+    })
+}
+
+/// For [`replace`]: copies a file, a link, or a folder with its content.
+pub(crate) fn copy_tree(from: &Path, to: &Path) -> Result<()> {
+    let found = fs::symlink_metadata(from).at(from)?;
+    if found.is_symlink() {
+        return symlink(fs::read_link(from).at(from)?, to).at(to);
+    } else if found.is_dir() {
+        fs::create_dir(to).at(to)?;
+        for entry in fs::read_dir(from).at(from)? {
+            let name = entry.at(from)?.file_name();
+            copy_tree(&from.join(&name), &to.join(name))?;
+        }
+    } else {
+        fs::copy(from, to).at(from)?;
+    }
+    give_access(to, &found)
+}
+
+fn give_access(path: &Path, like: &fs::Metadata) -> Result<()> {
+    let _not_our_group = chown(path, None, Some(like.gid()));
+    fs::set_permissions(path, like.permissions()).at(path)
+}
+
+/// Renames something whose content is on disk.
 pub(crate) fn rename(from: &Path, to: &Path) -> Result<()> {
     fs::rename(from, to).at(from)?;
-    sync(to.parent().unwrap_or(to))
+    sync_parent(to)?;
+    if from.parent() == to.parent() { Ok(()) } else { sync_parent(from) }
+}
+
+fn is_folder(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|found| found.is_dir())
+}
+
+fn sync_tree(path: &Path) -> Result<()> {
+    if is_folder(path) {
+        fs::read_dir(path).at(path)?.try_for_each(|entry| sync_tree(&entry.at(path)?.path()))?;
+    }
+    // A link is stored in its folder.
+    if path.is_symlink() { Ok(()) } else { sync(path) }
+}
+
+fn sync_parent(path: &Path) -> Result<()> {
+    sync(path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new(".")))
 }
 
 pub(crate) fn sync(path: &Path) -> Result<()> {
@@ -36,16 +103,29 @@ pub(crate) fn sync(path: &Path) -> Result<()> {
 /// Removes a file, or a folder with its content, if it exists.
 pub(crate) fn remove(path: &Path) -> Result<()> {
     match fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path).at(path),
-        Ok(_) => fs::remove_file(path).at(path),
-        Err(_) => Ok(()),
+        Ok(found) if found.is_dir() => fs::remove_dir_all(path).at(path)?,
+        Ok(_) => fs::remove_file(path).at(path)?,
+        Err(_) => return Ok(()),
     }
+    sync_parent(path)
+}
+
+/// Like [`remove`], but a power cut leaves no part of a folder under its name.
+pub(crate) fn discard(path: &Path) -> Result<()> {
+    let remains = with_suffix(path, ".removed");
+    remove(&remains)?;
+    if is_folder(path) {
+        rename(path, &remains)?;
+    }
+    remove(path).and_then(|()| remove(&remains))
 }
 
 /// Creates a folder that only this user can enter, if it does not exist.
 pub(crate) fn private_folder(path: &Path) -> Result<()> {
     use std::os::unix::fs::DirBuilderExt;
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).at(path)
+    let missing: Vec<&Path> = path.ancestors().take_while(|folder| !folder.exists()).collect();
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).at(path)?;
+    missing.into_iter().try_for_each(sync_parent)
 }
 
 pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
@@ -79,4 +159,39 @@ pub(crate) async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
 /// A size for people.
 pub(crate) fn megabytes(bytes: u64) -> String {
     format!("{} MB", bytes.div_ceil(1 << 20))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn a_file_keeps_its_mode_and_its_links_and_survives_a_failure() {
+        let folder = tempfile::tempdir().unwrap();
+        let [file, link] = ["file", "link"].map(|name| folder.path().join(name));
+        write(&file, "old").unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o604)).unwrap();
+        symlink("file", &link).unwrap();
+        write(&link, "new").unwrap();
+        assert!(link.is_symlink() && fs::metadata(&file).unwrap().mode() & 0o777 == 0o604);
+        let fails = |fresh: &Path| write(fresh, "half").and(crate::trouble::passing("full"));
+        assert!(replace(&file, fails).is_err());
+        assert_eq!(fs::read(&file).unwrap(), b"new");
+        assert_eq!(names(folder.path()).unwrap().len(), 2);
+    }
+
+    #[test]
+    fn a_copy_replaces_a_whole_folder() {
+        let folder = tempfile::tempdir().unwrap();
+        let [from, to] = ["from", "to"].map(|name| folder.path().join(name));
+        private_folder(&from.join("inner")).unwrap();
+        symlink("absent", from.join("inner/link")).unwrap();
+        private_folder(&to.join("old")).unwrap();
+        replace(&to, |fresh| copy_tree(&from, fresh)).unwrap();
+        assert_eq!(names(&to).unwrap(), ["inner"]);
+        assert_eq!(fs::read_link(to.join("inner/link")).unwrap(), Path::new("absent"));
+        assert_eq!(names(folder.path()).unwrap().len(), 2);
+    }
 }

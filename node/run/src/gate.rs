@@ -7,6 +7,7 @@
 //! ```
 //!
 //! * `protocol`: the connections between two gates
+//! * `peers`: who may have such a connection
 //! * `follow`: the side of a standby, which opens the connections
 //! * `timelines`: whether a standby can ever follow this primary
 //! * `lead`: the side of the primary
@@ -16,6 +17,7 @@
 mod counter;
 mod follow;
 mod lead;
+pub(crate) mod peers;
 pub(crate) mod protocol;
 pub(crate) mod segments;
 mod timelines;

@@ -88,7 +88,7 @@ impl Run {
         self.ended.get().cloned()
     }
 
-    /// Uses these certificates for new connections, and reloads PostgreSQL's configuration.
+    /// Uses these certificates, and reloads PostgreSQL's configuration.
     pub fn reload(&self, certificates: Option<Files>) {
         let _ended = self.reloads.send(certificates);
     }

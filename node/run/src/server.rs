@@ -19,6 +19,7 @@ use pgraft_tls::Tls;
 use tokio::sync::watch;
 
 use crate::archive::backlog::Backlog;
+use crate::gate::peers::Peers;
 use crate::node::Node;
 use crate::notes::{Condition, Notebook, Notes};
 use crate::options::Options;
@@ -61,6 +62,8 @@ pub(crate) struct Server {
     pub(crate) incoming: tokio::sync::Mutex<()>,
     /// Remembers the addresses of the other gates.
     pub(crate) resolver: pgraft_transport::Tcp,
+    /// The open connections with other gates.
+    pub(crate) peers: Peers,
     pub(crate) notebook: Arc<Mutex<Notebook>>,
     /// A copy that never waits for the disk.
     notes: Cell<Notes>,
@@ -159,8 +162,6 @@ pub(crate) struct Present {
     pub(crate) task: Option<Task>,
     /// Ends the run.
     pub(crate) trouble: Option<Trouble>,
-    /// A standby serves clients from the moment at which it first follows.
-    pub(crate) has_followed: bool,
     /// Whether this standby's last answer said that it has caught up.
     pub(crate) caught_up: bool,
     /// The WAL when it was last read with a closed gate.
@@ -234,6 +235,7 @@ impl Server {
             slots: tokio::sync::Mutex::default(),
             incoming: tokio::sync::Mutex::default(),
             resolver: pgraft_transport::Tcp::default(),
+            peers: Peers::default(),
             notes: Cell::new(notebook.notes()),
             state: RefCell::new(State { archived: notebook.notes().archived, ..State::default() }),
             notebook: Arc::new(Mutex::new(notebook)),
@@ -380,18 +382,16 @@ impl Server {
     }
 
     fn apply(&self, effects: Effects) -> Option<Answer> {
-        let Effects { gate, lease_ms, confirmed, contents, answer, task, command } = effects;
+        let Effects { gate, lease_ms, is_readable, confirmed, contents, answer, task, command } =
+            effects;
         if gate != self.state().present.gate {
             self.change(|state| set_gate(state, gate));
         }
-        self.fence.open_until(self.change_quietly(|state| {
-            state.present.has_followed &= matches!(task, None | Some(Task::ReadWal));
-            match (state.is_stopping(), state.present.has_followed, lease_ms) {
-                (false, true, _) => u64::MAX,
-                (false, false, 1..) => state.present.time_ns + u64::from(lease_ms) * NS_PER_MS,
-                _ => 0,
-            }
-        }));
+        self.fence.open_until(match (self.state().is_stopping(), is_readable, lease_ms) {
+            (false, true, _) => u64::MAX,
+            (false, false, 1..) => self.state().present.time_ns + u64::from(lease_ms) * NS_PER_MS,
+            _ => 0,
+        });
         if let Some(Position { lsn, .. }) = confirmed {
             self.confirmed.send_if_modified(|(flushed, _)| std::mem::replace(flushed, lsn) != lsn);
         }
@@ -424,10 +424,7 @@ fn set_gate(state: &mut State, gate: Gate) {
     state.present.caught_up = false;
     match gate {
         Gate::Closed => tracing::info!("no longer following: the primary is silent or has ended"),
-        Gate::Follow { primary, .. } => {
-            tracing::info!("following {}", state.name_of(primary));
-            state.present.has_followed = true;
-        }
+        Gate::Follow { primary, .. } => tracing::info!("following {}", state.name_of(primary)),
         Gate::Lead { .. } => state.present.healthy_ns = [now_ns(); 2],
     }
     state.present.gate = gate;

@@ -101,7 +101,8 @@ fn save(dir: &Path, name: &str, issued: &Issued) -> Result<(), Error> {
         let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
         let written = file.and_then(|mut file: File| {
             file.write_all(text.as_bytes())?;
-            file.sync_all()
+            file.sync_all()?;
+            File::open(dir)?.sync_all()
         });
         written.map_err(|error| {
             let path = path.display();

@@ -53,6 +53,9 @@ pub struct Pulse {
     /// Whether it has made a checkpoint since its promotion. Before that, `pg_rewind` of PostgreSQL
     /// 14 and 15 does nothing and reports success.
     pub checkpointed: bool,
+    /// Whether enough voters have a record of its timeline. Before that, the WAL with which it
+    /// began can still be lost.
+    pub is_established: bool,
 }
 
 /// The answer to a pulse. It promises that the standby does not leave for `failover_after_ms`.
@@ -142,6 +145,8 @@ pub struct Effects {
     pub gate: Gate,
     /// How long after the time of the input clients may use this server as the primary.
     pub lease_ms: u32,
+    /// Whether clients may read on this server as a standby. It applies before more WAL passes.
+    pub is_readable: bool,
     /// On the primary: commits up to this position may be acknowledged.
     pub confirmed: Option<Position>,
     /// Must be on disk before the following fields are carried out.

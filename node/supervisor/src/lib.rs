@@ -33,6 +33,10 @@
 //! `failover_after_ms`. So the primary has a *lease*: it may answer reads for four fifths of this
 //! time after it has sent a pulse that enough voters answered.
 //!
+//! A record of an earlier timeline can be lost although most voters have it (figure 8 in the paper
+//! about Raft). So a standby that lacks such records shows nothing until it has caught up, or until
+//! the primary reports a confirmed record of its own timeline.
+//!
 //! The supervisor ignores the replies to its commands and looks only at the state of the machine.
 //! So a lost or repeated command, or one of an earlier run, needs no code of its own.
 //!

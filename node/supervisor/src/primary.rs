@@ -43,7 +43,7 @@ impl Primary {
     pub(crate) fn new(cluster: &Cluster, wal: Wal) -> Primary {
         let start = wal.end();
         assert_eq!(start.timeline, cluster.timeline, "the driver checks the timeline");
-        let pulse = Pulse { epoch: cluster.epoch, wal, checkpointed: false };
+        let pulse = Pulse { epoch: cluster.epoch, wal, checkpointed: false, is_established: false };
         Primary { pulse, start, confirmed: None, standbys: BTreeMap::new(), change: None }
     }
 
@@ -80,6 +80,7 @@ impl Primary {
         }
         let flushed = self.rules(cluster).map(|rule| self.flushed(cluster, rule)).min();
         self.confirmed = self.confirmed.max(flushed.filter(|flushed| *flushed >= self.start));
+        self.pulse.is_established = self.confirmed.is_some();
         // Commits of earlier epochs lie before `start`.
         let acknowledged = self.confirmed.unwrap_or(self.start);
         let is_safe = self.flushed(cluster, &self.change.as_ref()?.rule) >= acknowledged;

@@ -32,6 +32,8 @@ pub struct Supervisor {
     contents: Contents,
     cluster: Option<Cluster>,
     role: Role,
+    /// Whether this standby may show all WAL that it has, and all that its gate lets in.
+    is_readable: bool,
     /// The time since the last sign of life of the primary, up to `failover_after_ms`.
     silence_ms: u32,
     /// The last pulse in this epoch, while the gate is closed and the primary is not silent.
@@ -59,6 +61,7 @@ impl Supervisor {
             contents,
             cluster,
             role,
+            is_readable: false,
             silence_ms,
             pulse,
             last_ticket,
@@ -181,7 +184,11 @@ impl Supervisor {
             if missing.is_none() {
                 self.store(Contents::Complete, &mut effects);
             }
+            let is_established = self.pulse.as_ref().is_some_and(|pulse| pulse.is_established);
+            self.is_readable |= is_established || missing.is_none();
         }
+        self.is_readable &= !matches!(self.role, Role::Promoting | Role::Ending);
+        effects.is_readable = self.is_readable;
         self.cluster = Some(cluster);
         effects
     }
@@ -215,6 +222,8 @@ impl Supervisor {
                 self.end(Task::Rewind(cluster.primary), effects);
             }
         } else if cluster.ticket(id) > self.last_ticket && cluster.left(id).is_none() {
+            // Records of earlier timelines would arrive first, and a later primary may lack them.
+            self.is_readable &= pulse.wal.0.iter().rev().nth(1) <= Some(&wal.end());
             self.role = Role::Following(Some(end).filter(|end| *end > wal.end()));
         } else {
             self.state(cluster, Statement::Follow, effects);

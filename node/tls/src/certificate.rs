@@ -26,6 +26,8 @@ pub struct Certificate {
     pub(crate) public_key: Vec<u8>,
     pub(crate) is_version_1: bool,
     pub(crate) proof: Proof,
+    /// This certificate, and those of its issuers that another node has sent with it.
+    pub(crate) chain: Vec<CertificateDer<'static>>,
 }
 
 /// What the certificate of a member must contain.
@@ -75,6 +77,7 @@ impl Certificate {
             public_key: parsed.public_key().raw.to_vec(),
             is_version_1: parsed.version() == X509Version::V1,
             proof: Proof::Name,
+            chain: vec![der.clone().into_owned()],
         })
     }
 

@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
 use tokio_rustls::rustls::crypto::CryptoProvider;
-use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::pki_types::{ServerName, UnixTime};
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use tokio_rustls::rustls::sign::SingleCertAndKey;
@@ -40,6 +40,7 @@ struct Loaded {
     /// For connections from clients of other programs.
     clients: Arc<ServerConfig>,
     connect: Arc<ClientConfig>,
+    verifiers: Verifiers,
 }
 
 impl std::fmt::Debug for Tls {
@@ -137,11 +138,20 @@ impl Tls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let connector = TlsConnector::from(self.with(|loaded| Arc::clone(&loaded.connect)));
-        // The server name is a placeholder: TLS does not send a name that is an IP address, and
-        // `AnyAddress` ignores the name.
-        let unused = ServerName::from(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        let stream = TlsStream::from(connector.connect(unused, stream).await?);
+        let stream = TlsStream::from(connector.connect(unused_name(), stream).await?);
         with_certificate(stream, self.proof(false))
+    }
+
+    /// Whether a new connection with this certificate would be accepted now. It comes from
+    /// [`Tls::accept`] if it `is_inbound`, and otherwise from [`Tls::connect`].
+    pub fn still_trusts(&self, certificate: &Certificate, is_inbound: bool) -> bool {
+        let Some((first, rest)) = certificate.chain.split_first() else { return false };
+        let ((of_servers, of_clients), now) =
+            (self.with(|it| it.verifiers.clone()), UnixTime::now());
+        match is_inbound {
+            true => of_clients.verify_client_cert(first, rest, now).is_ok(),
+            false => of_servers.verify_server_cert(first, rest, &unused_name(), &[], now).is_ok(),
+        }
     }
 
     /// The certificate of the other side, if it has sent one.
@@ -165,12 +175,18 @@ impl Tls {
     }
 }
 
+/// TLS does not send a name that is an IP address, and `AnyAddress` ignores the name.
+fn unused_name() -> ServerName<'static> {
+    ServerName::from(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED))
+}
+
 fn with_certificate<S>(
     stream: TlsStream<S>,
     proof: Proof,
 ) -> io::Result<(TlsStream<S>, Certificate)> {
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
     match Tls::peer_certificate(&stream) {
-        Some(certificate) => Ok((stream, Certificate { proof, ..certificate })),
+        Some(certificate) => Ok((stream, Certificate { proof, chain, ..certificate })),
         None => Err(io::Error::new(io::ErrorKind::InvalidData, "unreadable certificate")),
     }
 }
@@ -191,7 +207,7 @@ impl Loaded {
             .with_protocol_versions(&[&TLS13])
             .map_err(|error| unusable(error.to_string()))?
             .dangerous()
-            .with_custom_certificate_verifier(of_servers);
+            .with_custom_certificate_verifier(Arc::clone(&of_servers));
         let mut connect = connect.with_client_cert_resolver(outgoing);
         connect.resumption = Resumption::disabled();
 
@@ -202,7 +218,8 @@ impl Loaded {
         let (provider, versions) = etcd_configs::for_clients(&rules, (*provider).clone());
         let clients = server(&Arc::new(provider), &versions, needed, &key).map_err(unusable)?;
         let (nodes, clients) = (Arc::new(nodes), Arc::new(clients));
-        Ok(Loaded { contents, own, nodes, clients, connect: Arc::new(connect) })
+        let (connect, verifiers) = (Arc::new(connect), (of_servers, of_clients));
+        Ok(Loaded { contents, own, nodes, clients, connect, verifiers })
     }
 }
 

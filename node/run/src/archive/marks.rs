@@ -96,6 +96,11 @@ impl Marks {
         fs::rename(self.mark(text, old), &new).or_else(|_| File::create(&new).map(drop)).at(&new)
     }
 
+    /// Brings the changed marks to the disk. A mark is empty, so it is always whole.
+    pub(super) fn sync(&self) -> Result<()> {
+        files::sync(&self.folder.join("archive_status"))
+    }
+
     pub(super) fn set_ready(&self, name: Name) -> Result<()> {
         self.set(&self.text(name), "done", "ready")
     }

@@ -57,7 +57,14 @@ async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeat
     loop {
         match in_time(limit, link.receive()).await? {
             FromPrimary::History(ends) => history = ends,
-            FromPrimary::Pulse { sent_ns, end, checkpointed, archived, lacks_wal } => {
+            FromPrimary::Pulse {
+                sent_ns,
+                end,
+                checkpointed,
+                is_established,
+                archived,
+                lacks_wal,
+            } => {
                 *failures = Repeated::default();
                 let mut wal = Wal(history.iter().copied().chain([end]).collect());
                 timelines::compare(server, &mut wal)?;
@@ -65,8 +72,8 @@ async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeat
                     (state.last_pulse, state.archived) = (Some((end, now_ns())), archived);
                     state.present.is_asked_for_wal = lacks_wal;
                 });
-                if let Some(answer) = server.step(Input::Pulse(Pulse { epoch, wal, checkpointed }))
-                {
+                let pulse = Pulse { epoch, wal, checkpointed, is_established };
+                if let Some(answer) = server.step(Input::Pulse(pulse)) {
                     let caught_up = answer.caught_up;
                     server.change_quietly(|state| state.present.caught_up = caught_up);
                     if caught_up {

@@ -29,8 +29,8 @@ const FLUSH: &str = "SET pgraft.async_commits = allow; SET synchronous_commit = 
 const REPORT_EVERY_NS: u64 = 20 * NS_PER_MS;
 /// The standbys wait this long for a promotion.
 const PROMOTION_NS_MAX: u64 = 60_000 * NS_PER_MS;
-/// The limit for connections that are open at the same time.
-const CONNECTIONS_MAX: usize = 512;
+/// The limit for connections that are open at the same time. Each needs two file descriptors.
+const CONNECTIONS_MAX: usize = 256;
 
 pub(super) async fn serve(server: Rc<Server>, listener: TcpListener) {
     let connections = Rc::new(());
@@ -78,7 +78,9 @@ async fn answer(server: &Server, stream: TcpStream) -> Result<()> {
     }
     match purpose {
         Purpose::Wal { .. } => send_wal(server, link, from, gate).await,
-        Purpose::Tool { parameters, .. } => {
+        Purpose::Tool { mut parameters, .. } => {
+            // Otherwise a running statement would outlive its connection.
+            parameters.extend(wire::parameters(&[("client_connection_check_interval", "1s")]));
             let must_end = server.when(|state| state.present.gate != gate || state.is_stopping());
             tokio::select! {
                 biased;
@@ -207,7 +209,7 @@ async fn send_pulses(server: &Server, mut link: Link, to: ServerId, epoch: u64) 
                     let (sent_ns, archived) = (now_ns(), server.state().archived);
                     let lacks_wal = server.state().present.backlog.lacking(to).next().is_some();
                     let pulse =
-                        FromPrimary::Pulse { sent_ns, end, checkpointed, archived, lacks_wal };
+                        FromPrimary::Pulse { sent_ns, end, checkpointed, is_established: pulse.is_established, archived, lacks_wal };
                     link.send(&pulse).await?;
                 }
             }

@@ -2,6 +2,7 @@
 //! [`Hello`] and its [`Reply`]; what follows depends on the [`Purpose`].
 
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
@@ -13,6 +14,7 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWrite
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use super::peers::Peer;
 use crate::archive::Name;
 use crate::postgres::wire::Parameters;
 use crate::server::{Server, State};
@@ -81,6 +83,9 @@ pub(crate) enum FromPrimary {
         sent_ns: u64,
         end: Position,
         checkpointed: bool,
+        /// A primary of release 486c60c does not send it.
+        #[serde(default)]
+        is_established: bool,
         /// How far the WAL archive is complete, if there is one.
         archived: Option<Position>,
         /// Whether the standby should connect for [`Purpose::Archive`].
@@ -109,11 +114,12 @@ pub(crate) struct Answered {
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
 
-pub(crate) struct Link(pub(super) BufReader<Box<dyn Stream>>);
+/// A connection, and its other side if that is a gate.
+pub(crate) struct Link(pub(super) BufReader<Box<dyn Stream>>, Option<Rc<Peer>>);
 
 impl Link {
     pub(crate) fn over(stream: impl Stream + 'static) -> Link {
-        Link(BufReader::new(Box::new(stream)))
+        Link(BufReader::new(Box::new(stream)), None)
     }
 
     pub(crate) async fn send(&mut self, message: &impl Serialize) -> Result<()> {
@@ -171,15 +177,16 @@ pub(crate) async fn dial(server: &Server, to: ServerId, purpose: Purpose) -> Res
     let stream = async { TcpStream::connect(&*server.resolver.resolve(&member.gate).await?).await };
     let stream = stream.await.or_else(|error| passing(format!("{}: {error}", member.gate)))?;
     tune(&stream, tls.is_some())?;
-    let mut link = match tls {
-        Some(tls) => match tls.connect(stream).await? {
-            (stream, certificate) if certificate.has_name(&member.name) => Link::over(stream),
-            _ => {
-                return passing(format!("{} has the certificate of another node", member.gate));
-            }
-        },
-        None => Link::over(stream),
+    let socket = SockRef::from(&stream).try_clone()?.into();
+    let (mut link, certificate) = match &tls {
+        Some(tls) => tls.connect(stream).await.map(|(it, by)| (Link::over(it), Some(by)))?,
+        None => (Link::over(stream), None),
     };
+    let peer = Peer { id: to, certificate, is_inbound: false, socket };
+    if let Some(why) = peer.refusal(server.state().cluster.as_ref(), tls.as_ref()) {
+        return passing(format!("{}: {why}", member.gate));
+    }
+    link.1 = Some(server.peers.add(peer));
     let major = server.programs.major;
     link.send(&Hello { version: VERSION, system, major, from, to, purpose }).await?;
     match link.receive().await? {
@@ -197,6 +204,7 @@ pub(crate) async fn dial(server: &Server, to: ServerId, purpose: Purpose) -> Res
 pub(super) async fn greet(server: &Server, stream: TcpStream) -> Result<(Link, ServerId, Purpose)> {
     let tls = server.state().tls.clone();
     tune(&stream, tls.is_some())?;
+    let socket = SockRef::from(&stream).try_clone()?.into();
     let greeting = async {
         let (mut link, certificate) = match tls {
             Some(tls) => tls.accept(stream).await.map(|(it, by)| (Link::over(it), Some(by)))?,
@@ -206,7 +214,9 @@ pub(super) async fn greet(server: &Server, stream: TcpStream) -> Result<(Link, S
         // The sender can see its registration before this server does.
         let knows = |it: &State| it.cluster.iter().any(|it| it.members.contains_key(&hello.from));
         server.within(REGISTRATION_LIMIT, knows).await;
-        let Some(refusal) = refusal(server, &hello, certificate.as_ref()) else {
+        let peer = Peer { id: hello.from, certificate, is_inbound: true, socket };
+        let Some(refusal) = refusal(server, &hello, &peer) else {
+            link.1 = Some(server.peers.add(peer));
             return Ok((link, hello.from, hello.purpose));
         };
         link.send(&refusal).await?;
@@ -215,15 +225,13 @@ pub(super) async fn greet(server: &Server, stream: TcpStream) -> Result<(Link, S
     in_time(HELLO_LIMIT, greeting).await
 }
 
-fn refusal(server: &Server, hello: &Hello, by: Option<&pgraft_tls::Certificate>) -> Option<Reply> {
+fn refusal(server: &Server, hello: &Hello, peer: &Peer) -> Option<Reply> {
     let (state, own) = (server.state(), &server.options.name);
     let cluster = state.cluster.as_ref().filter(|cluster| cluster.system == hello.system);
     let why = match cluster.and_then(|cluster| cluster.members.get(&hello.from)) {
         _ if hello.version != VERSION => format!("{own} has version {VERSION} of the gate"),
         None => format!("{own} does not know this server yet"),
-        Some(member) if by.is_some_and(|certificate| !certificate.has_name(&member.name)) => {
-            format!("the certificate is not for {}", member.name)
-        }
+        Some(_) if let Some(why) = peer.refusal(cluster, state.tls.as_ref()) => why,
         Some(_) if Some(hello.to) != state.id => format!("the address belongs to {own}"),
         Some(_) => {
             let is_other = hello.major != server.programs.major;

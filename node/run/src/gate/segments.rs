@@ -80,7 +80,7 @@ pub(super) async fn fetch(server: &Server, mut link: Link, from: ServerId) -> Re
             return Ok(());
         };
         if is_whole {
-            files::rename(&incoming, &marks.file(name))?;
+            files::install(&incoming, &marks.file(name))?;
         }
         server.change_quietly(|state| state.present.backlog.note_answer(&marks, name, from))?;
     }

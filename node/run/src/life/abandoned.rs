@@ -11,6 +11,7 @@ use super::start;
 use crate::directory::{ABANDONED, wait_until_unused};
 use crate::postgres::settings::Configured;
 use crate::postgres::timelines::Timelines;
+use crate::postgres::two_phase;
 use crate::server::Server;
 use crate::trouble::Result;
 use crate::{files, sql};
@@ -39,7 +40,7 @@ pub(crate) fn mark(server: &Server) -> Result<()> {
     let identity = server.notes().identity;
     files::write(
         &pgdata.join(ABANDONED),
-        &format!("{identity} {timeline}\nIt has left its cluster.\n"),
+        format!("{identity} {timeline}\nIt has left its cluster.\n"),
     )
 }
 
@@ -55,7 +56,9 @@ pub(super) async fn serve(server: &Server) -> Result<()> {
     }
     if recovery.exists() {
         let timelines = Timelines::of(pgdata);
-        timelines.clean(&server.programs.control_data(pgdata).await?)?;
+        let control = server.programs.control_data(pgdata).await?;
+        timelines.clean(&control)?;
+        two_phase::remove_early_files(pgdata, &control).await?;
         let last = timelines.newest()?;
         timelines.skip(last, numbers(pgdata).map_or(0, |(_, timeline)| timeline))?;
         settings.push(("recovery_target_timeline", last.to_string()));

@@ -19,7 +19,7 @@ use crate::gate::protocol::{Purpose, Reply, Size, dial, in_time};
 use crate::gate::segments;
 use crate::notes::Condition;
 use crate::postgres::process::Stop;
-use crate::postgres::programs::{SHELL, major_of, output, run_tool};
+use crate::postgres::programs::{SHELL, major_of, run_tool};
 use crate::server::{Restore, Server};
 use crate::trouble::{At, Result, Trouble, passing, refuse};
 use crate::{gate, sql};
@@ -57,7 +57,7 @@ async fn fill_in_place(server: &Server, name: &str, mut command: Command, at: &P
     }
     // The command of an operator need not sync.
     if command.as_std().get_program() == SHELL {
-        output(server.programs.command("initdb").arg("--sync-only").arg(at)).await?;
+        server.programs.sync(at).await?;
     }
     Ok(())
 }
@@ -195,7 +195,7 @@ fn clear_tablespaces(server: &Server, folders: &[PathBuf]) -> Result<()> {
     }
     let empty = folders.iter().filter(|it| files::names(it).is_ok_and(|names| names.is_empty()));
     files::private_folder(&saved(server))?;
-    files::write(&list, &serde_json::to_string(&Vec::from_iter(empty)).expect("they came as JSON"))
+    files::write(&list, serde_json::to_string(&Vec::from_iter(empty)).expect("they came as JSON"))
 }
 
 async fn base_backup(server: &Server, wal_folder: Option<PathBuf>) -> Result<()> {
@@ -292,36 +292,30 @@ fn is_own(name: &str) -> bool {
 }
 
 async fn save_own_files(server: &Server) -> Result<()> {
-    let (pgdata, saved) = (&server.options.pgdata, saved(server));
-    files::remove(&saved)?;
-    files::private_folder(&saved)?;
-
-    copy_files(pgdata, files::names(pgdata)?.into_iter().filter(|name| is_own(name)), &saved)
-        .await?;
-    let wal = pgdata.join("pg_wal");
-    match fs::canonicalize(&wal) {
-        Ok(outside) if !outside.starts_with(pgdata) => {
-            std::os::unix::fs::symlink(outside, saved.join("pg_wal")).at(&saved)
+    let (pgdata, saved) = (server.options.pgdata.clone(), saved(server));
+    let fill = move |fresh: &Path| {
+        files::private_folder(fresh)?;
+        copy_own_files(&pgdata, fresh)?;
+        match fs::canonicalize(pgdata.join("pg_wal")) {
+            Ok(outside) if !outside.starts_with(&pgdata) => {
+                std::os::unix::fs::symlink(outside, fresh.join("pg_wal")).at(fresh)
+            }
+            _ => Ok(()),
         }
-        _ => Ok(()),
-    }
+    };
+    files::aside(move || files::replace(&saved, fill)).await
 }
 
-async fn copy_files(from: &Path, names: impl Iterator<Item = String>, to: &Path) -> Result<()> {
-    for name in names {
-        files::remove(&to.join(&name))?;
-        output(Command::new("cp").arg("-a").arg(from.join(&name)).arg(to)).await?;
-        // A link can lead to a file that this user cannot read.
-        let _synced = files::sync(&to.join(name));
-    }
-    files::sync(to)
+fn copy_own_files(from: &Path, to: &Path) -> Result<()> {
+    files::names(from)?.iter().filter(|name| is_own(name)).try_for_each(|name| {
+        files::replace(&to.join(name), |fresh| files::copy_tree(&from.join(name), fresh))
+    })
 }
 
 /// Makes a rewound or copied data directory this server's own.
 async fn take_over(server: &Server) -> Result<()> {
     let (pgdata, saved) = (&server.options.pgdata, saved(server));
-    let own = files::names(&saved)?.into_iter().filter(|name| is_own(name));
-    copy_files(&saved, own, pgdata).await?;
+    copy_own_files(&saved, pgdata)?;
     let system = server.programs.control_data(pgdata).await?.system();
     if server.state().cluster.as_ref().is_some_and(|cluster| cluster.system != system) {
         return Err(start::foreign(server, system));
@@ -329,5 +323,5 @@ async fn take_over(server: &Server) -> Result<()> {
     server.with_notebook(|notebook| notebook.mark(pgdata, system))?;
     server
         .change_notes(|it| (it.condition, it.reached) = (Condition::Usable, Position::default()))?;
-    files::remove(&saved)
+    files::discard(&saved)
 }

@@ -63,7 +63,7 @@ async fn record(server: &Server, former: Former) -> Result<()> {
             checkpoint
         }
     };
-    files::write(&file(server), &serde_json::to_string(&position).expect("only numbers"))
+    files::write(&file(server), serde_json::to_string(&position).expect("only numbers"))
 }
 
 /// The start of the last record of a primary that has stopped. All its commits lie before it.
@@ -112,10 +112,8 @@ fn finish(server: &Server) -> Result<bool> {
     if pgdata.join(MARKER).exists() {
         let slots = pgdata.join("pg_replslot");
         sql::slots(server)?.iter().try_for_each(|name| files::remove(&slots.join(name)))?;
-        files::sync(&slots)?;
         files::remove(&pgdata.join("pg_wal/pgraft.probe"))?;
         files::remove(&pgdata.join(MARKER))?;
-        files::sync(pgdata)?;
     }
     server.change(|it| (it.activity, it.present.flushed) = (Some(Role::Released), position));
     server.tell("its data directory is released, and only its node runs");

@@ -18,11 +18,11 @@ use super::{read_wal, stop};
 use crate::directory::{self, check_contents, wait_until_unused};
 use crate::node::REQUEST_LIMIT;
 use crate::notes::Condition;
-use crate::postgres::logical;
 use crate::postgres::process::{Process, Stop};
 use crate::postgres::programs::major_of;
 use crate::postgres::settings::{Configured, preload_always};
 use crate::postgres::timelines::Timelines;
+use crate::postgres::{logical, two_phase};
 use crate::server::{Restore, Server};
 use crate::trouble::{Result, Trouble, passing};
 use crate::{files, gate, machine, sql};
@@ -67,6 +67,8 @@ pub(super) async fn as_standby(server: &Server, id: ServerId) -> Result<Option<u
             server.tell("the data directory has run outside of the cluster, and needs a copy");
             return Ok(None);
         }
+        // PostgreSQL does not sync a data directory that was shut down cleanly and then copied.
+        server.programs.sync(pgdata).await?;
     }
     if server.state().attempts.restore == Restore::AtNextStart {
         replay_archive(server, id).await?;
@@ -193,6 +195,13 @@ pub(super) async fn postgres(server: &Server, id: ServerId, restores: bool) -> R
     preload_always(&server.programs, pgdata).await?;
     server.with_notebook(|notebook| notebook.mark(pgdata, control.system()))?;
     Timelines::of(pgdata).clean(&control)?;
+    let is_checked = two_phase::remove_early_files(pgdata, &control).await?;
+    if restores && !is_checked && server.programs.major >= two_phase::FIRST_FAULTY_MAJOR {
+        return passing(
+            "a replay of the archive could lose a prepared transaction of this backup; the data \
+             directory will be copied from the primary",
+        );
+    }
     // The slots of a former primary would hold its WAL for ever.
     let keeps = |name: &String| name == sql::ARCHIVE_SLOT && configured.get("archive_mode") == "on";
     for name in sql::slots(server)?.into_iter().filter(|name| !keeps(name)) {
@@ -235,9 +244,9 @@ pub(super) fn spawn(
     files::remove(&files::with_suffix(&socket, ".lock"))?;
     for folder in configured.get("unix_socket_directories").split(',') {
         let lock = Path::new(folder.trim().trim_matches('"')).join(format!("{name}.lock"));
-        // Its second line is the data directory of its server.
-        let text = fs::read_to_string(&lock).unwrap_or_default();
-        if text.lines().nth(1).map(Path::new) == Some(pgdata) {
+        // Its second line is the data directory of its server. A power cut can leave it empty.
+        let Ok(text) = fs::read_to_string(&lock) else { continue };
+        if text.lines().nth(1).is_none_or(|owner| Path::new(owner) == pgdata) {
             files::remove(&lock)?;
         }
     }

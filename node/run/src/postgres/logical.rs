@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::files;
-use crate::trouble::{At, Result};
+use crate::trouble::Result;
 
 /// The first version that copies slots to standbys.
 pub(crate) const FIRST_MAJOR: u32 = 17;
@@ -36,11 +36,7 @@ pub(crate) fn mark_as_copies(pgdata: &Path) -> Result<()> {
     for name in files::names(&folder)? {
         let path = folder.join(name).join("state");
         if let Some(state) = fs::read(&path).ok().and_then(as_copy) {
-            // PostgreSQL removes a file of this name at its start.
-            let fresh = files::with_suffix(&path, ".tmp");
-            fs::write(&fresh, state).at(&fresh)?;
-            files::sync(&fresh)?;
-            files::rename(&fresh, &path)?;
+            files::write(&path, state)?;
         }
     }
     Ok(())

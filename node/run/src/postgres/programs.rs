@@ -77,11 +77,17 @@ impl Programs {
         command
     }
 
+    /// Syncs a data directory that another program has written.
+    pub(crate) async fn sync(&self, pgdata: &Path) -> Result<()> {
+        output(self.command("initdb").arg("--sync-only").arg(pgdata)).await.map(drop)
+    }
+
     pub(crate) async fn control_data(&self, pgdata: &Path) -> Result<ControlData> {
         let mut command = self.command("pg_controldata");
         let text = output(command.env("LC_ALL", "C").arg("-D").arg(pgdata)).await?;
         let lines = text.lines().filter_map(|line| line.split_once(':'));
-        let number = |text: &str| text.parse().ok().or_else(|| parse_lsn(text));
+        // The id of a transaction follows its epoch and a colon.
+        let number = |text: &str| text.rsplit(':').next()?.parse().ok().or_else(|| parse_lsn(text));
         let numbers = lines.filter_map(|(name, it)| Some((name.to_owned(), number(it.trim())?)));
         let data = ControlData(numbers.collect());
         match data.system() == 0 || text.contains("WARNING") {
@@ -103,7 +109,8 @@ fn search(major: Option<u32>) -> Option<PathBuf> {
 }
 
 /// The numbers in the file `pg_control`.
-pub(crate) struct ControlData(BTreeMap<String, u64>);
+#[derive(Clone)]
+pub(crate) struct ControlData(pub(super) BTreeMap<String, u64>);
 
 impl ControlData {
     pub(crate) fn number(&self, label: &str) -> u64 {
@@ -112,6 +119,11 @@ impl ControlData {
 
     pub(crate) fn system(&self) -> u64 {
         self.number("Database system identifier")
+    }
+
+    /// The sizes of a segment and of a page of the WAL.
+    pub(crate) fn sizes(&self) -> (u64, u64) {
+        (self.number("Bytes per WAL segment"), self.number("WAL block size"))
     }
 
     /// Recovery must reach this position. It is the default if there is none.

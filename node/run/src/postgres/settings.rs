@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::Write;
+use std::fs;
 use std::path::Path;
 
 use super::logical;
@@ -171,6 +170,7 @@ fn with_pgraft(libraries: &str) -> String {
 
 /// Makes the configuration files load the extension, which refuses a start without `pgraft run`.
 pub(crate) async fn preload_always(programs: &Programs, pgdata: &Path) -> Result<()> {
+    let mut result = Ok(());
     for name in ["postgresql.conf", "postgresql.auto.conf"] {
         // This fails if the files are in another folder. They then belong to the operator.
         let Ok(libraries) = output(&mut show(programs, pgdata, &[], PRELOAD)).await else {
@@ -182,10 +182,12 @@ pub(crate) async fn preload_always(programs: &Programs, pgdata: &Path) -> Result
         }
         let wanted = wanted.replace('\\', "\\\\").replace('\'', "''");
         let line = format!("\n{PRELOAD} = '{wanted}' # added by pgraft run\n");
-        let file = File::options().append(true).open(&path);
-        file.and_then(|mut file| file.write_all(line.as_bytes())).at(&path)?;
+        // The first file can be read-only, or a mount point in a container.
+        let writable = fs::File::options().append(true).open(&path);
+        let old = writable.and_then(|_| fs::read(&path)).at(&path);
+        result = old.and_then(|old| files::write(&path, [old, line.into_bytes()].concat()));
     }
-    Ok(())
+    result
 }
 
 #[cfg(test)]

@@ -1,24 +1,16 @@
 //! The timelines in `pg_wal`: reads their history, removes unused ones, and makes PostgreSQL choose
 //! the number that the state machine has given out.
 
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use pgraft_failover::Position;
 use pgraft_supervisor::Wal;
 
 use super::programs::{ControlData, parse_lsn};
+use super::records::Reader;
 use crate::files;
 use crate::trouble::Result;
-
-const RECORD_HEADER: usize = 24;
-/// The place of the checksum in the header of a record.
-const RECORD_CHECKSUM: usize = 20;
-/// The first record of a timeline marks the end of recovery, and is much shorter.
-const FIRST_RECORD_MAX: usize = 4096;
-/// The header of the first page of a segment, and that of the other pages.
-pub(crate) const PAGE_HEADERS: (u64, u64) = (40, 24);
 
 /// The folder `pg_wal` of a data directory.
 pub(crate) struct Timelines(PathBuf);
@@ -55,8 +47,7 @@ impl Timelines {
     /// The newest timeline, if it has no record here. Its files would keep a standby from starting,
     /// from following another timeline, or from reaching the end of its WAL.
     pub(crate) fn unused(&self, control: &ControlData) -> Result<Option<u32>> {
-        let sizes = (control.number("Bytes per WAL segment"), control.number("WAL block size"));
-        let newest = self.newest()?;
+        let (newest, sizes) = (self.newest()?, control.sizes());
         Ok((newest > control.timeline() && !self.has_record(newest, sizes)).then_some(newest))
     }
 
@@ -69,7 +60,6 @@ impl Timelines {
                 let names = names.iter().filter(|name| timeline_of(name) == Some(unused));
                 names.into_iter().try_for_each(|name| files::remove(&folder.join(name)))?;
             }
-            files::sync(&self.0)?;
         }
         Ok(())
     }
@@ -85,47 +75,13 @@ impl Timelines {
 
     /// Whether the first record of a timeline is complete. `sizes` are those of segment and page.
     fn has_record(&self, timeline: u32, sizes: (u64, u64)) -> bool {
-        let checked = || {
-            let start = self.history(timeline).last()?.lsn;
-            let length = self.read(timeline, start, 4, sizes)?;
-            let length = u32::from_ne_bytes(length.try_into().ok()?) as usize;
-            let length =
-                Some(length).filter(|it| (RECORD_HEADER..=FIRST_RECORD_MAX).contains(it))?;
-            let record = self.read(timeline, start, length, sizes)?;
-            let (header, data) = record.split_at(RECORD_HEADER);
-            let (fields, stored) = header.split_at(RECORD_CHECKSUM);
-            Some(crc32c::crc32c_append(crc32c::crc32c(data), fields).to_ne_bytes() == stored)
-        };
-        checked() == Some(true)
+        let start = self.history(timeline).last().map(|fork| fork.lsn);
+        start.is_some_and(|start| self.reader(timeline, sizes).record_at(start).is_some())
     }
 
-    /// Bytes of the WAL without the headers of its pages; `None` if they have not been written.
-    fn read(
-        &self,
-        timeline: u32,
-        mut at: u64,
-        length: usize,
-        sizes: (u64, u64),
-    ) -> Option<Vec<u8>> {
-        let ((segment_bytes, page_bytes), mut bytes) = (sizes, Vec::new());
-        while bytes.len() < length {
-            let start = at - at.checked_rem(page_bytes)?;
-            let (high, low) = (start >> 32, (start & 0xffff_ffff).checked_div(segment_bytes)?);
-            let file =
-                File::open(self.0.join(format!("{timeline:08X}{high:08X}{low:08X}"))).ok()?;
-            let mut page = vec![0; usize::try_from(page_bytes).ok()?];
-            file.read_exact_at(&mut page, start % segment_bytes).ok()?;
-            // A file that is used again still has the pages of its earlier place.
-            if page.get(8..16)? != start.to_ne_bytes() {
-                return None;
-            }
-            let is_first = start.is_multiple_of(segment_bytes);
-            let header = if is_first { PAGE_HEADERS.0 } else { PAGE_HEADERS.1 };
-            bytes.extend(&page[usize::try_from((at - start).max(header)).ok()?..]);
-            at = start + page_bytes;
-        }
-        bytes.truncate(length);
-        Some(bytes)
+    /// Reads the WAL of a timeline and of its ancestors.
+    pub(super) fn reader(&self, timeline: u32, sizes: (u64, u64)) -> Reader {
+        Reader::new(self.0.clone(), self.wal(Position { timeline, lsn: u64::MAX }), sizes)
     }
 }
 

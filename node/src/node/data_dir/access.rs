@@ -24,11 +24,17 @@ pub(crate) fn restrict_new_files() {
 
 /// Creates the data directory if it does not exist, and sets its mode if this is permitted.
 pub(super) fn prepare(path: &Path) -> io::Result<()> {
+    let whole = std::path::absolute(path)?;
+    let missing = whole.ancestors().take_while(|folder| !folder.exists()).count();
     if let Some(parent) = path.parent().filter(|_| !path.exists()) {
         fs::create_dir_all(parent)?;
     }
     restrict_new_files();
     DirBuilder::new().recursive(true).mode(OWNER).create(path)?;
+    for parent in whole.ancestors().skip(1).take(missing) {
+        // A folder that this user may only write to cannot be opened.
+        fs::File::open(parent).map_or(Ok(()), |folder| folder.sync_all())?;
+    }
     let mode_of = |path: &Path| fs::metadata(path).map(|it| it.permissions().mode() & 0o7777);
     let server = socket::server_around(path).and_then(|server| mode_of(&server).ok());
     let mode = mode_of(path)?;

@@ -1,0 +1,66 @@
+//! Decides whether the other side of a connection is a server of this cluster: when it connects,
+//! and again and again while the connection is open.
+
+use std::cell::RefCell;
+use std::net::{Shutdown, TcpStream};
+use std::rc::{Rc, Weak};
+
+use pgraft_failover::{Cluster, ServerId};
+use pgraft_tls::{Certificate, Tls};
+
+/// The other side of a connection.
+pub(crate) struct Peer {
+    /// The server that it claims to be.
+    pub(super) id: ServerId,
+    pub(super) certificate: Option<Certificate>,
+    pub(super) is_inbound: bool,
+    /// A second handle of the connection.
+    pub(super) socket: TcpStream,
+}
+
+impl Peer {
+    /// Why it has no right to the connection now.
+    pub(super) fn refusal(&self, cluster: Option<&Cluster>, tls: Option<&Tls>) -> Option<String> {
+        let Some(member) = cluster.and_then(|cluster| cluster.members.get(&self.id)) else {
+            return Some(format!("server {} is not a member", self.id));
+        };
+        let (tls, name) = (tls?, &member.name);
+        match &self.certificate {
+            None => Some(format!("{name} has shown no certificate")),
+            Some(it) if name.is_empty() || !it.is_of_member(name, &member.gate) => {
+                let kind = if it.for_servers { "" } else { "the client " };
+                Some(format!(
+                    "the certificate is not for {name}, but for {kind}{}",
+                    it.names.join(", ")
+                ))
+            }
+            Some(it) if !tls.still_trusts(it, self.is_inbound) => Some(format!(
+                "the certificate of {name} has expired, or its authority is not trusted"
+            )),
+            Some(_) => None,
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Peers(RefCell<Vec<Weak<Peer>>>);
+
+impl Peers {
+    /// The peer is checked until the result is dropped.
+    pub(super) fn add(&self, peer: Peer) -> Rc<Peer> {
+        let peer = Rc::new(peer);
+        self.0.borrow_mut().push(Rc::downgrade(&peer));
+        peer
+    }
+
+    /// Ends the connections that would be refused now.
+    pub(crate) fn check(&self, cluster: Option<&Cluster>, tls: Option<&Tls>) {
+        self.0.borrow_mut().retain(|peer| {
+            let Some(peer) = peer.upgrade() else { return false };
+            let Some(why) = peer.refusal(cluster, tls) else { return true };
+            tracing::info!("ending a connection of the gate: {why}");
+            let _ended_already = peer.socket.shutdown(Shutdown::Both);
+            false
+        });
+    }
+}

@@ -1,0 +1,99 @@
+//! Removes the files in `pg_twophase` that are newer than the checkpoint at which recovery begins.
+//! The replay finds their transactions in the WAL. Such files come from a rewind, from a copy, and
+//! from a checkpoint that a crash has interrupted.
+//!
+//! PostgreSQL reads them before the replay. No version starts if one is incomplete. Versions 17 and
+//! 18 ignore a file whose transaction began after the checkpoint, fail to remove it, and then skip
+//! the record because the file exists. The transaction is lost without an error.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use super::programs::{ControlData, parse_lsn};
+use super::records::Reader;
+use super::timelines::Timelines;
+use crate::files;
+use crate::trouble::Result;
+
+/// The first version that can lose a transaction.
+pub(crate) const FIRST_FAULTY_MAJOR: u32 = 17;
+/// The kind of the record of `PREPARE TRANSACTION`.
+const PREPARE: (u8, u8) = (1, 0x10);
+/// The places of two fields in the data of a checkpoint's record.
+const REDO: usize = 2;
+const NEXT_TRANSACTION: usize = 26;
+
+struct Checkpoint {
+    /// Where the replay begins.
+    redo: u64,
+    next_transaction: u32,
+}
+
+/// PostgreSQL must not run. Returns false if there are files, and the checkpoint is not in `pg_wal`.
+pub(crate) async fn remove_early_files(pgdata: &Path, control: &ControlData) -> Result<bool> {
+    let (owned, control) = (pgdata.to_owned(), control.clone());
+    let Some(names) = files::aside(move || early_files(&owned, &control)).await? else {
+        return Ok(false);
+    };
+    for name in names {
+        tracing::info!("removing pg_twophase/{name}; the replay prepares this transaction again");
+        files::remove(&pgdata.join("pg_twophase").join(name))?;
+    }
+    Ok(true)
+}
+
+fn early_files(pgdata: &Path, control: &ControlData) -> Result<Option<Vec<String>>> {
+    let names = files::names(&pgdata.join("pg_twophase"))?.into_iter();
+    let mut names: BTreeMap<u32, String> =
+        names.filter_map(|name| Some((transaction_of(&name)?, name))).collect();
+    if names.is_empty() {
+        return Ok(Some(Vec::new()));
+    }
+    let timelines = Timelines::of(pgdata);
+    let mut reader = timelines.reader(timelines.newest()?, control.sizes());
+    let Some(Checkpoint { redo, next_transaction }) = checkpoint(pgdata, control, &mut reader)
+    else {
+        return Ok(None);
+    };
+    // The ids of transactions wrap around.
+    let later = names.extract_if(.., |id, _| id.wrapping_sub(next_transaction).cast_signed() >= 0);
+    let (mut early, mut at) = (Vec::from_iter(later.map(|(_, name)| name)), redo);
+    // A transaction can also begin before the checkpoint, and be prepared after it.
+    while !names.is_empty()
+        && let Some(record) = reader.record_at(at)
+    {
+        if record.kind == PREPARE {
+            early.extend(names.remove(&record.transaction));
+        }
+        at = record.next;
+    }
+    Ok(Some(early))
+}
+
+/// From PostgreSQL 17 on, the name begins with the epoch.
+fn transaction_of(name: &str) -> Option<u32> {
+    let id = match name.len() {
+        8 => name,
+        16 => name.get(8..)?,
+        _ => return None,
+    };
+    u32::from_str_radix(id, 16).ok()
+}
+
+fn checkpoint(pgdata: &Path, control: &ControlData, reader: &mut Reader) -> Option<Checkpoint> {
+    let in_control = control.number("Latest checkpoint location");
+    let label = fs::read(pgdata.join("backup_label")).unwrap_or_default();
+    let label = String::from_utf8_lossy(&label);
+    let in_label =
+        label.lines().find_map(|it| parse_lsn(it.strip_prefix("CHECKPOINT LOCATION: ")?));
+    let Some(lsn) = in_label.filter(|lsn| *lsn != in_control) else {
+        let redo = *control.0.get("Latest checkpoint's REDO location")?;
+        let next_transaction = (*control.0.get("Latest checkpoint's NextXID")?).try_into().ok()?;
+        return Some(Checkpoint { redo, next_transaction });
+    };
+    let data = reader.record_at(lsn)?.data;
+    let number_at = |at: usize| Some(u64::from_ne_bytes(*data.get(at..)?.first_chunk()?));
+    let next_transaction = (number_at(NEXT_TRANSACTION)? & 0xffff_ffff).try_into().ok()?;
+    Some(Checkpoint { redo: number_at(REDO)?, next_transaction })
+}
