@@ -11,11 +11,12 @@ use crate::timelines::Histories;
 pub(crate) type Verdicts = Vec<(&'static str, Verdict)>;
 
 pub(crate) const DURABILITY: &str = "durability";
+pub(crate) const FILES: &str = "files";
 /// A verdict names at most this number of operations.
 const NAMED_MAX: usize = 20;
 
 fn commits(history: &[Answered]) -> impl Iterator<Item = &Answered> {
-    history.iter().filter(|it| it.kind == Kind::Write)
+    history.iter().filter(|it| matches!(it.kind, Kind::Write | Kind::Prepare))
 }
 
 /// Fails if there are `wrong` operations, and is unknown if none was checked.
@@ -76,9 +77,19 @@ pub(crate) fn one_primary(history: &[Answered]) -> Verdict {
 
 /// Each read found the row that was acknowledged before it began.
 pub(crate) fn fresh_reads(history: &[Answered]) -> Verdict {
-    let reads = history.iter().filter(|it| it.kind != Kind::Write);
+    let reads = history.iter().filter(|it| matches!(it.kind, Kind::Read(_)));
     let stale: Vec<_> = reads.clone().filter(|it| !it.found).collect();
     verdict(reads.count(), &stale, "reads missed an acknowledged row")
+}
+
+/// No number of the sequence was given out twice, and no prepared transaction was committed twice.
+/// `None` if the clients have asked for neither.
+pub(crate) fn only_once(history: &[Answered]) -> Option<Verdict> {
+    let mut seen = BTreeSet::new();
+    let all = history.iter().filter(|it| matches!(it.kind, Kind::Number(_) | Kind::Finish(_)));
+    let twice: Vec<_> = all.clone().filter(|it| !seen.insert(it.kind)).collect();
+    let problem = "numbers and commits of prepared transactions were acknowledged twice";
+    (!seen.is_empty()).then(|| verdict(all.count(), &twice, problem))
 }
 
 /// All servers have the same digests of their tables.
@@ -106,7 +117,9 @@ pub(crate) fn expect_failure(verdicts: Verdicts, checker: &'static str) -> Verdi
     let verdict = match verdicts.iter().find(|(name, _)| *name == checker) {
         Some((_, it)) if it.rank == Rank::Fail => Verdict::pass(format!("found: {}", it.says)),
         Some((_, it)) => Verdict::fail(format!("the planted loss is missed: {}", it.says), vec![]),
-        None => return verdicts,
+        None if verdicts.iter().any(|(_, it)| it.rank != Rank::Pass) => return verdicts,
+        None if verdicts.is_empty() => return verdicts,
+        None => Verdict::fail("the planted loss is missed", vec![]),
     };
     vec![(checker, verdict)]
 }
@@ -171,6 +184,19 @@ mod tests {
     }
 
     #[test]
+    fn canary_a_repeated_number_and_a_lost_prepared_row_are_found() {
+        let with = |kinds: [Kind; 3]| -> Vec<Answered> {
+            history().into_iter().zip(kinds).map(|(it, kind)| Answered { kind, ..it }).collect()
+        };
+        let right = with([Kind::Prepare, Kind::Finish(1), Kind::Number(1)]);
+        assert_eq!(only_once(&right).unwrap().rank, Rank::Pass);
+        assert_eq!(failed(durability(&right, &[].into())), [1]);
+        for kind in [Kind::Number(7), Kind::Finish(7)] {
+            assert_eq!(failed(only_once(&with([kind, Kind::Write, kind])).unwrap()), [4]);
+        }
+    }
+
+    #[test]
     fn canary_other_tables_and_crashes_are_found() {
         let rank = |digests: [&str; 3]| {
             equal_tables(&(1..).zip(digests.map(str::to_owned)).collect::<Vec<_>>()).rank
@@ -187,6 +213,7 @@ mod tests {
         let rank = |name, verdict| expect_failure(vec![(name, verdict)], DURABILITY)[0].1.rank;
         assert_eq!(rank(DURABILITY, Verdict::fail("", vec![])), Rank::Pass);
         assert_eq!(rank(DURABILITY, Verdict::pass("")), Rank::Fail);
+        assert_eq!(rank("tables", Verdict::pass("")), Rank::Fail);
         assert_eq!(rank("scenario", Verdict::fail("", vec![])), Rank::Fail);
     }
 }

@@ -1,5 +1,6 @@
 //! The clients: three write numbered rows, and one reads the row that was acknowledged last. Each
-//! has a connection string with all servers, and keeps its session until an error.
+//! has a connection string with all servers, and keeps its session until an error. In a harsh
+//! scenario, one more commits its rows in two phases, and one fetches numbers of a sequence.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,26 +16,46 @@ use crate::timelines::parse_lsn;
 
 /// The table of the clients. Large values are not compressed.
 pub(crate) const TABLE: &str = "CREATE TABLE entries (id bigint PRIMARY KEY, filler text); \
-                                ALTER TABLE entries ALTER filler SET STORAGE EXTERNAL";
+                                ALTER TABLE entries ALTER filler SET STORAGE EXTERNAL; \
+                                CREATE SEQUENCE numbers";
+/// Commits the prepared transactions of the clients. Their names are the numbers of their rows.
+pub(crate) const FINISH_ALL: &str = "SELECT format('COMMIT PREPARED %L', gid) \
+    FROM pg_prepared_xacts WHERE gid ~ '^[0-9]+$' \\gexec";
+/// Ten transactions stay prepared. A random one is committed, so some outlive several faults.
+const DUE: &str =
+    "SELECT gid FROM pg_prepared_xacts WHERE gid ~ '^[0-9]+$' ORDER BY random() OFFSET 10 LIMIT 1";
+/// Writes a record of the sequence that no commit waits for.
+const SKIP_NUMBERS: &str =
+    "BEGIN; SELECT max(nextval('numbers')) FROM generate_series(1, 33) \\gset\nROLLBACK";
 /// Lists the rows that have the content that was written.
 pub(crate) const INTACT_ROWS: &str = "SELECT id FROM entries \
     WHERE filler = repeat(md5(id::text), greatest(length(filler) / 32, 1))";
 /// The timeline, as the first part of a file name, and the position.
 const PLACE: &str = "pg_walfile_name(pg_current_wal_insert_lsn()), pg_current_wal_insert_lsn()";
-/// Whether each client writes, and how long it waits for an answer. The patient one would get a
+/// What each client does, and how long it waits for an answer. The patient one would get a
 /// late acknowledgement from a former primary.
-const CLIENTS: [(bool, Duration); 4] = [
-    (true, Duration::from_secs(1)),
-    (true, Duration::from_secs(3)),
-    (true, PATIENCE),
-    (false, Duration::from_secs(5)),
+const CLIENTS: [(Job, Duration); 4] = [
+    (Job::Write, Duration::from_secs(1)),
+    (Job::Write, Duration::from_secs(3)),
+    (Job::Write, PATIENCE),
+    (Job::Read, Duration::from_secs(5)),
 ];
+const HARSH_CLIENTS: [(Job, Duration); 2] =
+    [(Job::TwoPhases, Duration::from_secs(3)), (Job::Numbers, Duration::from_secs(3))];
 const RECONNECT_PAUSE_MS: u64 = 50;
 /// The longest pause between two operations of a client, usually and when it is slowed down.
 const PAUSE_MS: u64 = 30;
 const SLOW_PAUSE_MS: u64 = 300;
 /// Usually, one of this number of rows is large.
 const LARGE_RARELY: u64 = 200;
+
+#[derive(Clone, Copy)]
+enum Job {
+    Write,
+    Read,
+    TwoPhases,
+    Numbers,
+}
 
 struct Shared {
     psql: Psql,
@@ -51,7 +72,13 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    pub(crate) fn start(psql: &Psql, journal: &Arc<Journal>, servers: &[u64], seed: u64) -> Self {
+    pub(crate) fn start(
+        psql: &Psql,
+        journal: &Arc<Journal>,
+        servers: &[u64],
+        seed: u64,
+        is_harsh: bool,
+    ) -> Self {
         let shared = Arc::new(Shared {
             psql: psql.clone(),
             journal: Arc::clone(journal),
@@ -60,12 +87,13 @@ impl Clients {
             pause_ms: AtomicU64::new(PAUSE_MS),
         });
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let threads = CLIENTS.into_iter().enumerate().map(|(place, (writes, limit))| {
+        let all = CLIENTS.into_iter().chain(HARSH_CLIENTS.into_iter().filter(|_| is_harsh));
+        let threads = all.enumerate().map(|(place, (job, limit))| {
             let mut servers = servers.to_vec();
             let first = place % servers.len();
             servers.rotate_left(first);
             let (shared, rng) = (Arc::clone(&shared), ChaCha8Rng::from_rng(&mut rng));
-            thread::spawn(move || Client { shared, servers, writes, limit, rng }.run())
+            thread::spawn(move || Client { shared, servers, job, limit, rng }.run())
         });
         Clients { threads: threads.collect(), shared }
     }
@@ -90,7 +118,7 @@ impl Drop for Clients {
 struct Client {
     shared: Arc<Shared>,
     servers: Vec<u64>,
-    writes: bool,
+    job: Job,
     limit: Duration,
     rng: ChaCha8Rng,
 }
@@ -121,14 +149,32 @@ impl Client {
     /// Returns whether the session can be used again.
     fn operate(&mut self, client: u64, session: &mut Session) -> bool {
         let journal = Arc::clone(&self.shared.journal);
-        let kind = match (self.writes, journal.last_commit()) {
-            (true, _) => Kind::Write,
-            (false, Some(last)) => Kind::Read(last.number),
-            (false, None) => return true,
+        let kind = match (self.job, journal.last_commit()) {
+            (Job::Write, _) => Kind::Write,
+            (Job::Read, Some(last)) => Kind::Read(last.number),
+            (Job::Read, None) => return true,
+            (Job::Numbers, _) => Kind::Number(0),
+            (Job::TwoPhases, _) => {
+                session.send(DUE);
+                let Ok(row) = session.receive(self.limit) else { return false };
+                row.parse().map_or(Kind::Prepare, Kind::Finish)
+            }
         };
         let begun = journal.begin(client, session.server, kind);
         session.send(&match kind {
             Kind::Write => self.insert(begun.number),
+            Kind::Prepare => {
+                format!(
+                    "BEGIN; {}; PREPARE TRANSACTION '{}'",
+                    self.insert(begun.number),
+                    begun.number
+                )
+            }
+            Kind::Finish(row) => format!("SELECT {PLACE}, true; COMMIT PREPARED '{row}'"),
+            Kind::Number(_) => {
+                let skip = if self.rng.random_ratio(1, 20) { SKIP_NUMBERS } else { "" };
+                format!("{skip}; SELECT {PLACE}, true, nextval('numbers')")
+            }
             Kind::Read(row) => {
                 format!("SELECT {PLACE}, EXISTS (SELECT FROM entries WHERE id = {row})")
             }
@@ -155,5 +201,10 @@ fn completed(begun: Answered, row: &str) -> Option<Answered> {
     let mut columns = row.split('|');
     let timeline = u32::from_str_radix(columns.next()?.get(..8)?, 16).ok()?;
     let lsn = parse_lsn(columns.next()?)?;
-    Some(Answered { timeline, lsn, found: columns.next()? == "t", ..begun })
+    let found = columns.next()? == "t";
+    let kind = match begun.kind {
+        Kind::Number(_) => Kind::Number(columns.next()?.parse().ok()?),
+        other => other,
+    };
+    Some(Answered { kind, timeline, lsn, found, ..begun })
 }

@@ -2,6 +2,7 @@
 //! the network namespace N. Server 1 is the founder.
 
 mod faults;
+mod power;
 mod programs;
 mod roles;
 mod usage;
@@ -26,6 +27,7 @@ use crate::psql::Psql;
 use crate::site::{Site, at, isolated};
 use crate::timelines::names;
 pub(crate) use faults::{GATE, RAFT, pairs};
+use power::Power;
 pub(crate) use programs::{COPY, POSTGRES, REWIND};
 use roles::RoleMonitor;
 pub(crate) use waits::seconds;
@@ -34,11 +36,13 @@ pub(crate) use waits::seconds;
 pub(crate) const HTTP_PORT: u16 = 8008;
 /// With this `--failover-after` in seconds, a busy computer causes no takeover.
 pub(crate) const CALM_FAILOVER_AFTER: u64 = 4;
+/// Only the command line of a running server's postmaster contains this.
+pub(crate) const POSTMASTER: &str = "synchronous_standby_names=";
 /// Settings of all servers. All that concern failover have their defaults.
 const SETTINGS: [&str; 5] = [
     "listen_addresses=*",
     "shared_buffers=16MB",
-    "max_prepared_transactions=5",
+    "max_prepared_transactions=20",
     // It could cancel the checker's queries on the standbys.
     "autovacuum=off",
     "log_line_prefix=%m [%p] ",
@@ -49,6 +53,8 @@ const SETTINGS: [&str; 5] = [
 pub(crate) struct Shape {
     pub(crate) servers: u64,
     pub(crate) witnesses: u64,
+    /// Whether a kill is a real power cut, and clients also use two phases and a sequence.
+    pub(crate) is_harsh: bool,
 }
 
 /// A server or a witness. Changes take effect at its next start.
@@ -63,6 +69,8 @@ pub(crate) struct Member {
     pub(crate) data_dir: PathBuf,
     pub(crate) pgdata: PathBuf,
     pub(crate) bindir: PathBuf,
+    /// The program `pgraft`: a name in the installation, or a path.
+    pub(crate) program: String,
     /// The folder of its certificates, if it has any.
     pub(crate) certificates: Option<PathBuf>,
     /// More flags of `pgraft run`.
@@ -86,6 +94,7 @@ pub(crate) struct Cluster<'a> {
     /// Those of checkers that only this scenario has.
     pub(crate) verdicts: Verdicts,
     shape: Shape,
+    power: Power,
     logs: PathBuf,
     processes: BTreeMap<u64, Process>,
     clients: Option<Clients>,
@@ -112,6 +121,7 @@ impl<'a> Cluster<'a> {
             is_skipped: false,
             verdicts: Vec::new(),
             shape,
+            power: Power { is_real: shape.is_harsh, ..Power::default() },
             logs: logs.to_owned(),
             processes: BTreeMap::new(),
             clients: None,
@@ -130,20 +140,22 @@ impl<'a> Cluster<'a> {
     pub(crate) fn create(&mut self, node: u64) -> Result<(), String> {
         let home = self.folder.join(format!("n{node}"));
         let joins = node > self.shape.servers + self.shape.witnesses;
+        self.site.installation.folder(&home);
         let member = Member {
             is_witness: node > self.shape.servers && !joins,
             joins,
             is_copy: false,
-            data_dir: home.join("node"),
-            pgdata: home.join("pgdata"),
+            data_dir: self.create_disk(node, &home, "node"),
+            pgdata: self.create_disk(node, &home, "pgdata"),
             bindir: home.join("bin"),
+            program: "pgraft".to_owned(),
             certificates: Some(self.folder.join("ca")),
             flags: Vec::new(),
             settings: Vec::new(),
             home,
         };
-        self.site.installation.folder(&member.home);
         self.site.create_data_dir(&member.data_dir);
+        self.power.disks.get(&node).into_iter().flatten().try_for_each(Disk::sync)?;
         self.issue_certificate(&self.folder.join("ca"), node)?;
         if !member.is_witness {
             self.monitors.insert(node, RoleMonitor::start(node, &member.data_dir, &self.journal));
@@ -180,7 +192,7 @@ impl<'a> Cluster<'a> {
     fn command(&self, node: u64) -> Command {
         let member = &self.members[&node];
         let namespace = network::namespace(node);
-        let mut command = isolated(self.site.installation.command_in(&namespace, "pgraft"));
+        let mut command = isolated(self.site.installation.command_in(&namespace, &member.program));
         let first = 1..=self.shape.servers + self.shape.witnesses;
         let known = if member.joins {
             self.members.keys().copied().collect()
@@ -247,7 +259,8 @@ impl<'a> Cluster<'a> {
     /// Starts new clients, which know these servers.
     pub(crate) fn start_clients(&mut self, servers: &[u64]) {
         self.stop_clients();
-        self.clients = Some(Clients::start(&self.psql, &self.journal, servers, self.site.seed));
+        let (seed, is_harsh) = (self.site.seed, self.shape.is_harsh);
+        self.clients = Some(Clients::start(&self.psql, &self.journal, servers, seed, is_harsh));
     }
 
     /// Waits for the clients' last operations, so the cluster should have a primary.
@@ -317,7 +330,9 @@ impl<'a> Cluster<'a> {
     }
 
     pub(crate) fn notes(&self) -> Vec<String> {
-        waits::describe_pauses(&self.pauses_us).into_iter().chain(self.notes.clone()).collect()
+        let cuts = (self.power.cuts > 0).then(|| format!("{} power cuts", self.power.cuts));
+        let counted = waits::describe_pauses(&self.pauses_us).into_iter().chain(cuts);
+        counted.chain(self.notes.clone()).collect()
     }
 
     /// Ends all processes and faults. The logs and data directories remain only after a failure.
@@ -333,6 +348,7 @@ impl<'a> Cluster<'a> {
         self.stop_clients();
         self.heal_all()?;
         self.disks.clear();
+        self.power.disks.clear();
         if !has_failed {
             fs::remove_dir_all(&self.folder).map_err(at(&self.folder))?;
             let logs = names(&self.logs).into_iter().filter(|name| name != usage::FILE);

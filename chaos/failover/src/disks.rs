@@ -1,15 +1,24 @@
-//! Small file systems that can be filled or blocked. They are mounted only in the namespace of this
-//! program.
+//! Small file systems that can be filled or blocked, or lose power. They are mounted only in the
+//! namespace of this program.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use pgraft_servers::run;
+use pgraft_servers::{poll, run};
 
+use crate::psql::PATIENCE;
 use crate::site::at;
+
+/// `EXT4_IOC_SHUTDOWN`, and its flag that flushes neither the data nor the journal.
+const SHUTDOWN: libc::Ioctl = 0x8004_587d;
+const WITHOUT_FLUSH: u32 = 2;
+/// Only `fsync` brings data to the disk: neither a rename nor the time does. The image itself never
+/// loses power, so it needs no barriers.
+const OPTIONS: &str = "loop,noauto_da_alloc,commit=300,barrier=0,noinit_itable";
 
 /// A mounted file system. It is removed when the value is dropped and nothing uses it any more.
 pub(crate) struct Disk(PathBuf);
@@ -22,13 +31,42 @@ impl Disk {
         Ok(Disk(folder.to_owned()))
     }
 
-    /// Mounts a loop device on a folder. Only such a disk can be blocked.
+    /// Mounts a loop device on a folder. Only such a disk can be blocked, or lose power.
     pub(crate) fn in_file(folder: &Path, megabytes: u64) -> Result<Disk, String> {
         let image = folder.with_extension("img");
         File::create(&image).and_then(|it| it.set_len(megabytes << 20)).map_err(at(&image))?;
-        run(Command::new("mkfs.ext4").arg("-q").arg(&image))?;
-        run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(folder))?;
-        Ok(Disk(folder.to_owned()))
+        run(Command::new("mkfs.ext4").args(["-q", "-E", "lazy_journal_init=1"]).arg(&image))?;
+        let disk = Disk(folder.to_owned());
+        disk.mount().map(|()| disk)
+    }
+
+    fn mount(&self) -> Result<(), String> {
+        let image = self.0.with_extension("img");
+        run(Command::new("mount").args(["-o", OPTIONS]).arg(image).arg(&self.0)).map(drop)
+    }
+
+    pub(crate) fn sync(&self) -> Result<(), String> {
+        run(Command::new("sync").arg("--file-system").arg(&self.0)).map(drop)
+    }
+
+    /// From now on, nothing more reaches the disk, and each access fails.
+    #[expect(unsafe_code, reason = "no wrapper in std")]
+    pub(crate) fn cut_power(&self) -> Result<(), String> {
+        // Otherwise this would end the file system of the computer.
+        run(Command::new("mountpoint").arg(&self.0))?;
+        let folder = File::open(&self.0).map_err(at(&self.0))?;
+        // SAFETY: the call reads one number through the pointer.
+        match unsafe { libc::ioctl(folder.as_raw_fd(), SHUTDOWN, &WITHOUT_FLUSH) } {
+            0 => Ok(()),
+            _ => Err(at(&self.0)(io::Error::last_os_error())),
+        }
+    }
+
+    /// Drops the kernel's cache, and recovers the file system. Its processes must have ended.
+    pub(crate) fn restore_power(&self) -> Result<(), String> {
+        let unmount = || run(Command::new("umount").arg(&self.0));
+        poll(PATIENCE, || unmount().ok()).map_or_else(unmount, Ok)?;
+        self.mount()
     }
 }
 

@@ -5,7 +5,7 @@ use pgraft_judge::Verdict;
 use pgraft_servers::{network, run};
 
 use crate::check::{self, DURABILITY, Verdicts};
-use crate::clients::INTACT_ROWS;
+use crate::clients::{FINISH_ALL, INTACT_ROWS};
 use crate::cluster::Cluster;
 use crate::timelines::{self, parse_lsn};
 
@@ -21,8 +21,9 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     cluster.phase("steady");
     // A commit whose client has given up could still change the tables.
     let busy = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' \
-                AND state = 'active' AND query LIKE 'INSERT%'";
+                AND state = 'active' AND query ~ '^(INSERT|PREPARE|COMMIT)'";
     cluster.wait_for_sql(primary, busy, "0")?;
+    cluster.sql(primary, FINISH_ALL)?;
     let end = cluster.sql(primary, "SELECT pg_current_wal_flush_lsn()")?;
     let mut servers = cluster.servers();
     servers.sort_by_key(|server| *server != primary);
@@ -60,6 +61,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
         ("pg_amcheck", amcheck(cluster, &servers)),
         ("crashes", check::no_crashes(&cluster.logs())),
     ];
+    verdicts.extend(check::only_once(&history).map(|verdict| ("only once", verdict)));
     verdicts.append(&mut cluster.verdicts);
     Ok(verdicts)
 }

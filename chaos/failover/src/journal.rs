@@ -6,12 +6,18 @@ use std::time::Instant;
 use pgraft_judge::history::{Call, Done, Ended, EventKind, HistoryEvent, Invoke, Reply};
 
 /// What a client asks for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     /// Insert the row that has the number of the operation.
     Write,
     /// Look for this row, which was acknowledged before.
     Read(u64),
+    /// Like `Write`, in a transaction that is only prepared.
+    Prepare,
+    /// Commit the prepared transaction of this row.
+    Finish(u64),
+    /// Fetch a number of the sequence, in a transaction that stores nothing. The answer has it.
+    Number(u64),
 }
 
 /// An operation that a server has answered. Times are microseconds since the scenario began.
@@ -69,6 +75,9 @@ impl Journal {
         let (call, says) = match kind {
             Kind::Write => (Call::Command, format!("insert row {number}")),
             Kind::Read(row) => (Call::Query, format!("look for row {row}")),
+            Kind::Prepare => (Call::Command, format!("prepare row {number}")),
+            Kind::Finish(row) => (Call::Command, format!("commit the prepared row {row}")),
+            Kind::Number(_) => (Call::Command, "fetch a number".to_owned()),
         };
         let invoke = Invoke {
             op: number,

@@ -20,6 +20,10 @@ pub struct Options {
     /// rolling upgrade [default: the same version in another folder].
     #[arg(long, value_name = "FOLDER")]
     pub upgrade_from: Option<PathBuf>,
+    /// With --failover: the files pgraft, pgraft-compile and libpgraft.so of an earlier release,
+    /// for the scenario upgrade.
+    #[arg(long, value_name = "FOLDER")]
+    pub release: Option<PathBuf>,
 }
 
 impl Options {
@@ -43,6 +47,7 @@ impl Options {
             self.full.then(|| " --full".to_owned()),
             self.repeat.map(|times| format!(" --repeat {times}")),
             self.upgrade_from.as_ref().map(|from| format!(" --upgrade-from {}", from.display())),
+            self.release.as_ref().map(|from| format!(" --release {}", from.display())),
         ];
         words.into_iter().flatten().collect()
     }

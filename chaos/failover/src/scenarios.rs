@@ -4,6 +4,7 @@
 //! cuts end, all members are started, and the checkers run.
 
 mod backups;
+mod doors;
 mod founding;
 mod logical;
 mod members;
@@ -11,6 +12,8 @@ mod monitoring;
 mod operators;
 mod ordinary;
 mod planned;
+mod power;
+mod prepared;
 mod promotion;
 mod proxies;
 mod refusals;
@@ -23,7 +26,7 @@ mod tools;
 mod wishes;
 mod witness;
 
-use crate::check::DURABILITY;
+use crate::check::{DURABILITY, FILES};
 use crate::cluster::{Cluster, Shape};
 
 type Script = fn(&mut Cluster<'_>) -> Result<(), String>;
@@ -33,14 +36,18 @@ pub(crate) struct Scenario {
     pub(crate) name: &'static str,
     pub(crate) shape: Shape,
     pub(crate) script: Script,
-    /// The checker that must fail, because the script loses commits on purpose.
+    /// The checker that must fail, because the script loses something on purpose.
     pub(crate) planted: Option<&'static str>,
 }
 
-const ONE: Shape = Shape { servers: 1, witnesses: 0 };
-const TWO: Shape = Shape { servers: 2, witnesses: 1 };
-const THREE: Shape = Shape { servers: 3, witnesses: 0 };
-const FIVE: Shape = Shape { servers: 5, witnesses: 0 };
+const ONE: Shape = Shape { servers: 1, witnesses: 0, is_harsh: false };
+const TWO: Shape = Shape { servers: 2, witnesses: 1, is_harsh: false };
+const THREE: Shape = Shape { servers: 3, witnesses: 0, is_harsh: false };
+const FIVE: Shape = Shape { servers: 5, witnesses: 0, is_harsh: false };
+
+const fn harsh(shape: Shape) -> Shape {
+    Shape { is_harsh: true, ..shape }
+}
 
 const fn scenario(number: u32, name: &'static str, shape: Shape, script: Script) -> Scenario {
     let number = if number == 0 { None } else { Some(number) };
@@ -50,29 +57,29 @@ const fn scenario(number: u32, name: &'static str, shape: Shape, script: Script)
 static ALL: &[Scenario] = &[
     scenario(1, "found-empty", THREE, founding::from_empty_folders),
     scenario(1, "found-existing", THREE, founding::from_a_server),
-    scenario(2, "kills", THREE, takeover::kills),
-    scenario(3, "cut-off", THREE, takeover::cut_off),
-    scenario(4, "freezes", THREE, takeover::freezes),
+    scenario(2, "kills", harsh(THREE), takeover::kills),
+    scenario(3, "cut-off", harsh(THREE), takeover::cut_off),
+    scenario(4, "freezes", harsh(THREE), takeover::freezes),
     scenario(4, "blocked-disk", THREE, takeover::blocked_disk),
     scenario(5, "bad-links", THREE, takeover::bad_links),
     scenario(6, "wiped-founder", THREE, founding::wiped_founder),
     scenario(7, "restored-standby", THREE, restore::standby),
     scenario(8, "restored-primary", THREE, restore::primary),
     scenario(8, "restored-of-two", TWO, restore::primary),
-    scenario(9, "unreplayed-wal", THREE, promotion::unreplayed_wal),
-    scenario(10, "killed-successor", THREE, promotion::killed_successor),
-    scenario(11, "first-segment", THREE, promotion::first_segment),
-    scenario(12, "two-successors", FIVE, promotion::two_successors),
-    scenario(13, "rewind-standby", FIVE, rewind::standby_ahead),
-    scenario(13, "rewind-primary", THREE, rewind::primary_without_third),
-    scenario(14, "interruptions", THREE, rewind::interruptions),
-    scenario(15, "switchovers", THREE, planned::switchovers),
+    scenario(9, "unreplayed-wal", harsh(THREE), promotion::unreplayed_wal),
+    scenario(10, "killed-successor", harsh(THREE), promotion::killed_successor),
+    scenario(11, "first-segment", harsh(THREE), promotion::first_segment),
+    scenario(12, "two-successors", harsh(FIVE), promotion::two_successors),
+    scenario(13, "rewind-standby", harsh(FIVE), rewind::standby_ahead),
+    scenario(13, "rewind-primary", harsh(THREE), rewind::primary_without_third),
+    scenario(14, "interruptions", harsh(THREE), rewind::interruptions),
+    scenario(15, "switchovers", harsh(THREE), planned::switchovers),
     scenario(15, "minor-upgrade", THREE, planned::minor_upgrade),
     scenario(15, "certificates", THREE, planned::certificates),
-    scenario(16, "witness", TWO, witness::faults),
-    scenario(17, "late-quorum", TWO, witness::late_quorum),
+    scenario(16, "witness", harsh(TWO), witness::faults),
+    scenario(17, "late-quorum", harsh(TWO), witness::late_quorum),
     scenario(18, "members", ONE, members::without_faults),
-    scenario(18, "members-killed", ONE, members::with_kills),
+    scenario(18, "members-killed", harsh(ONE), members::with_kills),
     scenario(18, "copies", THREE, wishes::copies),
     scenario(18, "preferred", THREE, wishes::preferred),
     scenario(19, "full-raft-disks", THREE, resources::full_raft_disks),
@@ -84,17 +91,29 @@ static ALL: &[Scenario] = &[
     scenario(24, "proxies", THREE, proxies::proxies),
     scenario(24, "virtual-address", THREE, proxies::virtual_address),
     scenario(25, "abandon", THREE, restore::abandon),
+    scenario(26, "power-cuts", harsh(THREE), power::under_load),
+    scenario(26, "power-founding", harsh(THREE), power::founding),
+    scenario(26, "power-refill", harsh(THREE), power::refill),
+    scenario(26, "power-release", harsh(THREE), power::release),
+    scenario(27, "prepared", THREE, prepared::early_files),
+    scenario(28, "doors", THREE, doors::certificates),
+    scenario(0, "upgrade", THREE, planned::upgrade),
     scenario(0, "accidents", THREE, operators::accidents),
     scenario(0, "founded-again", THREE, operators::founded_again),
     scenario(0, "commands", THREE, operators::commands),
     scenario(0, "alerts", THREE, monitoring::alerts),
     scenario(0, "bad-input", THREE, refusals::bad_input),
-    scenario(0, "soak", THREE, soak::soak),
+    scenario(0, "soak", harsh(THREE), soak::soak),
     Scenario { planted: Some(DURABILITY), ..scenario(0, "canary", TWO, witness::forced_loss) },
+    Scenario {
+        planted: Some(FILES),
+        ..scenario(0, "canary-sync", harsh(ONE), power::missing_sync)
+    },
 ];
 
 /// The scenarios of `--quick`.
-const QUICK: &str = "kills,cut-off,switchovers,bad-input,canary";
+const QUICK: &str =
+    "kills,cut-off,switchovers,power-founding,prepared,doors,bad-input,canary,canary-sync";
 
 /// The scenarios for a list of names, numbers and ranges of numbers, in their usual order.
 pub(crate) fn select(list: Option<&str>, quick: bool) -> Result<Vec<&'static Scenario>, String> {
@@ -163,7 +182,7 @@ mod tests {
         assert_eq!(names(Some("canary,25,2-3,1,cut-off"), true), expected);
         assert_eq!(names(None, false).len(), ALL.len());
         assert_eq!(names(None, true).len(), QUICK.split(',').count());
-        for word in ["", "0", "26", "3-2", "kill"] {
+        for word in ["", "0", "99", "3-2", "kill"] {
             let error = select(Some(&format!("2,{word}")), false).err().unwrap();
             assert!(error.starts_with(&format!("\"{word}\" is no scenario")), "{error}");
             assert!(error.contains("kills (2)"), "{error}");

@@ -45,11 +45,12 @@ impl Cluster<'_> {
         &self.processes[&node]
     }
 
-    /// Kills all processes of these members at once, and returns the time.
+    /// Kills all processes of these members at once, and returns the time. In a harsh scenario,
+    /// their disks lose power.
     pub(crate) fn kill(&mut self, nodes: &[u64]) -> u64 {
         nodes.iter().for_each(|node| self.process(*node).suspend());
         let at_us = self.event(&format!("kill {nodes:?}"));
-        nodes.iter().for_each(|node| drop(self.processes.remove(node)));
+        nodes.iter().for_each(|node| self.cut_power(*node));
         at_us
     }
 

@@ -61,7 +61,7 @@ impl Cluster<'_> {
                 (Quantity::DataDir, kilobytes(&member.data_dir, |_| false)),
                 (Quantity::Wal, kilobytes(&self.wal(server), |name| name.contains(".history"))),
                 (Quantity::Pgdata, kilobytes(&member.pgdata, is_wal_or_table)),
-                (Quantity::Leftovers, names(&member.home).len() as u64),
+                (Quantity::Leftovers, names(&member.pgdata.with_file_name("")).len() as u64),
             ];
             if server == watched {
                 values.extend(of_process(self.process(server).id())?);

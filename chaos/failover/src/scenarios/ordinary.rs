@@ -25,7 +25,7 @@ impl Ordinary {
     ) -> Result<Ordinary, String> {
         let mut command = cluster.site.command("postgres");
         command.arg("-D").arg(pgdata).arg("-k").arg(pgdata);
-        let fixed = ["listen_addresses=", "fsync=off", "max_prepared_transactions=5"];
+        let fixed = ["listen_addresses=", "fsync=off", "max_prepared_transactions=20"];
         command.args(fixed.iter().chain(settings).flat_map(|setting| ["-c", setting]));
         let log = pgdata.with_extension("log");
         let mut process = Process::start(&mut command, &log).map_err(at(&log))?;

@@ -59,32 +59,85 @@ pub(super) fn minor_upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// Replaces the authority: all trust both, all get new certificates, all trust only the new one.
-pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
+/// The servers of an earlier release get first the new extension and then the new program, one by
+/// one. Each is the primary after both steps, and is then killed.
+pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let Some(release) = &cluster.site.options.release else {
+        cluster.is_skipped = true;
+        cluster.note("this needs --release; scripts/test-upgrade runs it".to_owned());
+        return Ok(());
+    };
+    // The servers' account may not be able to read the given folder.
+    let old = cluster.folder.join("release");
+    cluster.site.installation.folder(&old);
+    // PostgreSQL would take a program named pgraft in the same folder for the library.
+    cluster.site.installation.folder(&old.join("lib"));
+    for name in ["pgraft", "pgraft-compile", "libpgraft.so"] {
+        let file = release.join(name);
+        fs::copy(&file, old.join(name.replace("lib", "lib/"))).map_err(at(&file))?;
+    }
+    let library = format!("dynamic_library_path={}/lib:$libdir", old.display()).leak();
+    for member in cluster.members.values_mut() {
+        member.program = old.join("pgraft").display().to_string();
+        member.settings.push(library);
+    }
     let [a, b, c] = begin_three(cluster)?;
+    let is_old = format!("SELECT pg_read_file('/proc/self/maps') ~ '{}'", old.display());
+    cluster.without(&[COPY], &[a, b, c], |cluster| {
+        for node in [b, c, a] {
+            require(cluster.sql(node, &is_old)? == "t", "the old extension is not loaded")?;
+            cluster.member(node).settings.pop();
+            for program in [cluster.members[&node].program.clone(), "pgraft".to_owned()] {
+                cluster.stop(node)?;
+                cluster.member(node).program = program;
+                cluster.recover()?;
+                cluster.lead(node)?;
+            }
+            require(cluster.sql(node, &is_old)? == "f", "the new extension is not loaded")?;
+            let since_us = cluster.kill(&[node]);
+            cluster.takeover(since_us, node)?;
+            cluster.recover()?;
+        }
+        Ok(())
+    })
+}
+
+/// Replaces the authority: all trust both, all get new certificates, all trust only the new one.
+pub(super) fn replace_authority(
+    cluster: &mut Cluster<'_>,
+    before_last_step: impl FnOnce(&Cluster<'_>) -> Result<(), String>,
+) -> Result<(), String> {
+    let (primary, servers) = (cluster.settle()?, cluster.servers());
     let (used, new) = (cluster.folder.join("ca"), cluster.folder.join("new-ca"));
     run(cluster.site.command("pgraft").args(["cert", "init"]).arg(&new))?;
-    [a, b, c].iter().try_for_each(|node| cluster.issue_certificate(&new, *node))?;
+    servers.iter().try_for_each(|node| cluster.issue_certificate(&new, *node))?;
     let read = |file: &Path| fs::read(file).map_err(at(file));
     let write = |name: &str, bytes: &[u8]| fs::write(used.join(name), bytes).map_err(at(&used));
     let reload = |cluster: &mut Cluster<'_>| {
         cluster.event("reload the certificates");
-        [a, b, c].iter().for_each(|node| cluster.process(*node).signal(libc::SIGHUP));
-        cluster.during(3, "the primary stays open", |it| it.own(a).open)
+        servers.iter().for_each(|node| cluster.process(*node).signal(libc::SIGHUP));
+        cluster.during(3, "the primary stays open", |it| it.own(primary).open)
     };
+    write("ca.crt", &[read(&used.join("ca.crt"))?, read(&new.join("ca.crt"))?].concat())?;
+    reload(cluster)?;
+    for name in servers.iter().flat_map(|it| [format!("n{it}.crt"), format!("n{it}.key")]) {
+        write(&name, &read(&new.join(&name))?)?;
+    }
+    reload(cluster)?;
+    before_last_step(cluster)?;
+    write("ca.crt", &read(&new.join("ca.crt"))?)?;
+    reload(cluster)
+}
+
+pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let [a, b, c] = begin_three(cluster)?;
     let receivers = |cluster: &Cluster<'_>| {
         [b, c].map(|node| cluster.sql(node, "SELECT pid FROM pg_stat_wal_receiver"))
     };
     let (epoch, before) = (cluster.view(a).epoch, receivers(cluster));
-    write("ca.crt", &[read(&used.join("ca.crt"))?, read(&new.join("ca.crt"))?].concat())?;
-    reload(cluster)?;
-    for name in [a, b, c].iter().flat_map(|it| [format!("n{it}.crt"), format!("n{it}.key")]) {
-        write(&name, &read(&new.join(&name))?)?;
-    }
-    reload(cluster)?;
-    write("ca.crt", &read(&new.join("ca.crt"))?)?;
-    reload(cluster)?;
-    require(receivers(cluster) == before, "a reload has interrupted the replication")?;
+    replace_authority(cluster, |cluster| {
+        require(receivers(cluster) == before, "a reload has interrupted the replication")
+    })?;
     // This server can follow only if the others use their new certificates.
     cluster.stop(b)?;
     require(cluster.recover()? == a && cluster.view(a).epoch == epoch, "there was a takeover")

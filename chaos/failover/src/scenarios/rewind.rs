@@ -47,7 +47,7 @@ pub(super) fn primary_without_third(cluster: &mut Cluster<'_>) -> Result<(), Str
 
 /// Isolates the primary while it writes, until another server has taken over. Returns that one,
 /// and the cut.
-fn diverge(cluster: &mut Cluster<'_>, primary: u64) -> Result<(u64, usize), String> {
+pub(super) fn diverge(cluster: &mut Cluster<'_>, primary: u64) -> Result<(u64, usize), String> {
     let mut session = cluster.psql.server(primary)?;
     let cut = cluster.isolate(primary)?;
     let since_us = cluster.journal.now_us();

@@ -18,8 +18,8 @@ use crate::site::at;
 
 const READ: &str = "SELECT count(*) FROM probes";
 const READS: [(&str, &str); 3] = [("", READ), ("BEGIN", READ), ("", "SHOW ALL")];
-const COMMIT_ALL_PREPARED: &str =
-    "SELECT format('COMMIT PREPARED %L', gid) FROM pg_prepared_xacts \\gexec";
+const COMMIT_ALL_PREPARED: &str = "SELECT format('COMMIT PREPARED %L', gid) \
+     FROM pg_prepared_xacts WHERE gid ^@ 'control' \\gexec";
 const WRITE: &str = "INSERT INTO probes VALUES (1)";
 const PROBES: &str = "CREATE TABLE probes (n int); CREATE ROLE ordinary LOGIN; \
                       GRANT ALL ON probes TO ordinary";
@@ -157,7 +157,7 @@ pub(super) fn cut_off(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_sql(new, "SELECT count(*) FROM published", "11")?;
     cluster.sql(new, "DROP SUBSCRIPTION sink; COMMIT PREPARED 'early'; COMMIT PREPARED 'late'")?;
     let answered = cluster.journal.answered_since(since_us);
-    let last = answered.iter().rfind(|it| it.server == a && it.kind != Kind::Write);
+    let last = answered.iter().rfind(|it| it.server == a && matches!(it.kind, Kind::Read(_)));
     let last_us = last.map_or(0, |read| read.began_us.saturating_sub(since_us));
     cluster.note(format!("last read {} after the cut; {cancels} cancels", seconds(last_us)));
     Ok(())

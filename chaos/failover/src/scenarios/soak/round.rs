@@ -8,12 +8,10 @@ use pgraft_servers::Process;
 use pgraft_servers::network::Packets;
 
 use super::plan::{Fault, Kind};
-use crate::cluster::{Cluster, GATE, RAFT, pairs};
+use crate::cluster::{Cluster, GATE, POSTMASTER, RAFT, pairs};
 use crate::scenarios::require;
 use crate::site::at;
 
-/// Only the command line of a running server's postmaster contains this.
-const POSTMASTER: &str = "synchronous_standby_names=";
 /// Parts of the titles of backends. Each server has the last one.
 const BACKENDS: [&str; 5] =
     [": postgres postgres 10.", ": walsender", ": walreceiver", ": startup", ": checkpointer"];
@@ -105,6 +103,9 @@ impl<'a, 'b> Round<'a, 'b> {
                 let (end, pgdata) =
                     (self.kill(1, servers, &mortal), &self.cluster.members[&node].pgdata);
                 fs::remove_dir_all(pgdata).map_err(at(pgdata))?;
+                // Otherwise the next power cut could bring a part of it back.
+                let disk = fs::File::open(pgdata.with_file_name(""));
+                disk.and_then(|disk| disk.sync_all()).map_err(at(pgdata))?;
                 self.cluster.event(&format!("wipe the pgdata of n{node}"));
                 return Ok(end);
             }

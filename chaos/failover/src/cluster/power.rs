@@ -1,0 +1,78 @@
+//! Real power cuts. A killed process leaves its writes in the kernel's cache, but a power cut loses
+//! all that was not synced.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use pgraft_judge::Verdict;
+use pgraft_run_types::fence::MARKER;
+
+use super::{Cluster, POSTMASTER};
+use crate::check::FILES;
+use crate::disks::Disk;
+use crate::timelines::names;
+
+/// The images are sparse.
+const MEGABYTES: u64 = 8 << 10;
+
+#[derive(Default)]
+pub(super) struct Power {
+    /// Whether new members get disks that can lose power.
+    pub(super) is_real: bool,
+    pub(super) disks: BTreeMap<u64, Vec<Disk>>,
+    /// How often a member has lost power.
+    pub(super) cuts: usize,
+}
+
+/// The files that `pgraft run` has finished when it starts PostgreSQL, with their contents.
+fn settled_files(pgdata: &Path) -> Vec<(PathBuf, Option<Vec<u8>>)> {
+    let folders = [pgdata.to_owned(), pgdata.join("conf.d")];
+    let files = folders.iter().flat_map(|folder| {
+        let names = names(folder).into_iter().filter(|it| it.ends_with(".conf") || it == MARKER);
+        names.map(|name| folder.join(name))
+    });
+    files.map(|file| (file.clone(), fs::read(file).ok())).collect()
+}
+
+impl Cluster<'_> {
+    /// Whether [`Cluster::kill`] cuts the power. If not, the scenario is skipped.
+    pub(crate) fn require_real_power(&mut self) -> bool {
+        self.is_skipped = !self.power.is_real;
+        self.power.is_real
+    }
+
+    /// Returns the folder in which a member keeps `name`. Each has a disk of its own, because a sync
+    /// of one file also stores the names of all others on its disk.
+    pub(super) fn create_disk(&mut self, node: u64, home: &Path, name: &str) -> PathBuf {
+        let folder = home.join(format!("{name}-disk"));
+        if self.power.is_real {
+            self.site.installation.folder(&folder);
+            match Disk::in_file(&folder, MEGABYTES) {
+                Ok(disk) => self.power.disks.entry(node).or_default().push(disk),
+                Err(why) => {
+                    self.power.is_real = false;
+                    self.note(format!("power cuts need a loop device and mkfs.ext4: {why}"));
+                }
+            }
+            self.site.installation.own(&folder);
+        }
+        if self.power.is_real { folder.join(name) } else { home.join(name) }
+    }
+
+    /// Ends a suspended member, and checks that its files have survived.
+    pub(super) fn cut_power(&mut self, node: u64) {
+        let has_started = self.process(node).signal_titled(POSTMASTER, 0) > 0;
+        let Some(disks) = self.power.disks.get(&node) else { return self.kill_if_running(node) };
+        let before = if has_started { settled_files(&self.members[&node].pgdata) } else { vec![] };
+        let cut = disks.iter().try_for_each(Disk::cut_power);
+        self.processes.remove(&node);
+        let restored = cut.and_then(|()| disks.iter().try_for_each(Disk::restore_power));
+        self.power.cuts += 1;
+        let changed = before.iter().find(|(file, content)| fs::read(file).ok() != *content);
+        let changed =
+            changed.map(|(file, _)| format!("a power cut has changed {}", file.display()));
+        let failure = restored.err().map(|why| ("disks", why)).or(changed.map(|why| (FILES, why)));
+        self.verdicts.extend(failure.map(|(checker, why)| (checker, Verdict::fail(why, vec![]))));
+    }
+}
