@@ -19,10 +19,10 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use pgraft_core::rpc::{Answer, FailureKind, Op, Request};
 use pgraft_host::HostCode;
 use pgraft_judge::history::{Call, Done, Ended, EventKind, Invoke, Reply};
 use pgraft_judge::machine_spec::reply;
-use pgraft_node::rpc::{Answer, FailureKind, Op, Request};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
 use turmoil::net::TcpStream;

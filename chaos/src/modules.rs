@@ -4,12 +4,12 @@
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use pgraft_core::BuiltInModules as NodeModules;
 pub use pgraft_host::is_built_in;
 use pgraft_host::{Code, Fault, LoadedModules, Place, Sha256Bytes, Specification, hex};
 use pgraft_hostile::Hostile;
 use pgraft_judge::history::{Genesis, Run};
 use pgraft_judge::machine_spec::Origin;
-use pgraft_node::BuiltInModules as NodeModules;
 use sha2::{Digest, Sha256};
 
 /// The built-in state machine that clients use and that upgrades change.

@@ -16,11 +16,11 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
+use pgraft_core::rpc::{Answer, Op};
 use pgraft_host::hex;
 use pgraft_judge::history::{
     Committed, Digest, EventKind, FORMAT, Genesis, HistoryEvent, Phase, Run,
 };
-use pgraft_node::rpc::{Answer, Op};
 use pgraft_replica::body::Body;
 use pgraft_replica::{Entry, EntryKind, Fetch, Index};
 use pgraft_store::{Disk, LogStore};

@@ -16,7 +16,7 @@
 //!   process        running, paused or dead; has the clocks and the disk of the node
 //!      │
 //!      ▼
-//!   environment    what the node (pgraft-node) gets instead of the operating system;
+//!   environment    what the node (pgraft-core) gets instead of the operating system;
 //!      │           `net` and `links` carry its frames to the other nodes
 //!      │ every step of the node
 //!      ▼
@@ -40,10 +40,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use pgraft_core::BuiltInModules;
+use pgraft_core::settings::Settings;
 use pgraft_host::Place;
 use pgraft_judge::history::{Digest, EventKind, Genesis, HistoryEvent, Phase, Run};
-use pgraft_node::BuiltInModules;
-use pgraft_node::settings::Settings;
 use pgraft_replica::LogRetention;
 use tracing_subscriber::layer::SubscriberExt;
 

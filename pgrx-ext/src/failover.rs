@@ -21,21 +21,21 @@ mod marker;
 mod reporter;
 
 /// What this server has inherited from `pgraft run`.
-struct Supervisor {
+struct Inheritance {
     fence: &'static Fence,
     socket: UnixDatagram,
 }
 
-static SUPERVISOR: OnceLock<Supervisor> = OnceLock::new();
+static INHERITANCE: OnceLock<Inheritance> = OnceLock::new();
 
 /// Whether `pgraft run` has started this server.
 pub(crate) fn is_active() -> bool {
-    SUPERVISOR.get().is_some()
+    INHERITANCE.get().is_some()
 }
 
 /// Whether `pgraft run` forbids this server to serve clients now.
 pub(crate) fn is_closed() -> bool {
-    SUPERVISOR.get().is_some_and(|supervisor| !supervisor.fence.is_open())
+    INHERITANCE.get().is_some_and(|inheritance| !inheritance.fence.is_open())
 }
 
 /// Whether the postmaster still runs. This asks the kernel: the signal of its end comes later than
@@ -55,8 +55,8 @@ pub(crate) fn install() {
     // SAFETY: the postmaster has only one thread.
     unsafe { std::env::remove_var(VARIABLE) };
     match inherit(&value.to_string_lossy()) {
-        Ok(supervisor) => {
-            SUPERVISOR.get_or_init(|| supervisor);
+        Ok(inheritance) => {
+            INHERITANCE.get_or_init(|| inheritance);
             fence::install();
             reporter::register();
         }
@@ -64,7 +64,7 @@ pub(crate) fn install() {
     }
 }
 
-fn inherit(value: &str) -> Result<Supervisor, SqlError> {
+fn inherit(value: &str) -> Result<Inheritance, SqlError> {
     let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
     let invalid = |why: &dyn std::fmt::Display| {
         SqlError::new(code, format!("pgraft: the variable {VARIABLE} is \"{value}\": {why}"))
@@ -84,7 +84,7 @@ fn inherit(value: &str) -> Result<Supervisor, SqlError> {
     let fence = Fence::map(memory.as_fd()).map_err(|why| invalid(&why))?;
     drop(memory);
     let socket = take(inherited.socket).map_err(|why| invalid(&why))?.into();
-    Ok(Supervisor { fence, socket })
+    Ok(Inheritance { fence, socket })
 }
 
 /// Takes an inherited descriptor. Programs such as the `archive_command` do not inherit it.

@@ -3,12 +3,12 @@
 
 use pgrx::prelude::*;
 
+use pgraft_core::rpc::{Answer, Op};
 use pgraft_host::Rejection;
 use pgraft_kv::{
     Command, Compare, CompareResult, CompareTarget, HistoryReply, HistoryRequest, LargeRevision,
     PageRequest, Query, RangeReply, RangeRequest, Rejection as Refused, Reply, Txn, TxnReply,
 };
-use pgraft_node::rpc::{Answer, Op};
 
 use crate::client::call_node;
 use crate::settings;

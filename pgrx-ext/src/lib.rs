@@ -1,13 +1,13 @@
 //! The extension `pgraft`: runs a node of the cluster in a PostgreSQL background worker and
 //! provides SQL functions to use it.
 //!
-//! This crate only connects PostgreSQL with the crate `pgraft_node`, which contains consensus,
+//! This crate only connects PostgreSQL with the crate `pgraft_core`, which contains consensus,
 //! storage and state machines.
 //!
 //! ```text
 //!  backends                                   worker process
 //!
-//!  sql functions ──▶ client ──── socket ────▶ threads of the node (crate pgraft_node)
+//!  sql functions ──▶ client ──── socket ────▶ threads of the node (crate pgraft_core)
 //!       ▲                                        │ status       │ log lines, wakeup
 //!       └────────────── shared_status ◀──────────┘              ▼
 //!                      (shared memory)                 main thread (worker) ──▶ server log

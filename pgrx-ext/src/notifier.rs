@@ -12,8 +12,8 @@ use pgrx::bgworkers::{BackgroundWorker, SignalWakeFlags};
 use pgrx::fcinfo::direct_function_call_as_datum;
 use pgrx::prelude::*;
 
+use pgraft_core::rpc::Op;
 use pgraft_kv::{Event, EventKind};
-use pgraft_node::rpc::Op;
 
 use crate::client::{call_node_within, outcome, pause};
 use crate::encoding::UTF8;

@@ -1,7 +1,7 @@
 //! The settings `pgraft.*`: names, defaults and contexts, and their conversion for the node.
 //!
 //! PostgreSQL replaces an invalid value in postgresql.conf by the default and only logs a warning.
-//! Therefore settings whose default could do harm are texts: `pgraft_node::settings` checks them,
+//! Therefore settings whose default could do harm are texts: `pgraft_core::settings` checks them,
 //! and the combination of all values, when the worker starts. A node does not start with invalid
 //! settings.
 
@@ -14,7 +14,7 @@ use std::time::Duration;
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
 use pgrx::prelude::*;
 
-use pgraft_node::settings::{
+use pgraft_core::settings::{
     ELECTION_TIMEOUT_MS_MAX, ELECTION_TIMEOUT_MS_MIN, HEARTBEAT_INTERVAL_MS_MIN, Settings,
 };
 

@@ -14,8 +14,8 @@ use std::time::Duration;
 use pgrx::prelude::*;
 use pgrx::{PGRXSharedMemory, PgAtomic, pg_shmem_init};
 
-use pgraft_node::clock::boottime_ns;
-use pgraft_node::status::{State, Status, StatusSink};
+use pgraft_core::clock::boottime_ns;
+use pgraft_core::status::{State, Status, StatusSink};
 
 use crate::settings;
 use crate::sql_error::SqlError;

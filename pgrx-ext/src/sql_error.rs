@@ -10,8 +10,8 @@
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::prelude::*;
 
+use pgraft_core::rpc::{Failure, FailureKind};
 use pgraft_host::{HostCode, Rejection};
-use pgraft_node::rpc::{Failure, FailureKind};
 
 use crate::encoding;
 use crate::role::is_admin;

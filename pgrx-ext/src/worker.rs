@@ -18,9 +18,9 @@ use pgrx::bgworkers::{
 };
 use pgrx::prelude::*;
 
-use pgraft_node::settings::{Retention, Settings};
-use pgraft_node::status::{Status, StatusSink};
-use pgraft_node::{Ended, Node};
+use pgraft_core::settings::{Retention, Settings};
+use pgraft_core::status::{Status, StatusSink};
+use pgraft_core::{Ended, Node};
 
 use crate::shared_status::{Phase, SharedStatus, shared_status};
 use crate::sql_error::SqlError;

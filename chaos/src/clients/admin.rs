@@ -8,8 +8,8 @@ use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
 
+use pgraft_core::rpc::{Answer, FailureKind, Op};
 use pgraft_membership::{Command, Member, Query, Reply, Role};
-use pgraft_node::rpc::{Answer, FailureKind, Op};
 use tokio::time::sleep;
 
 use super::roster::{FindLeader, Roster};

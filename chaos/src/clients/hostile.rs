@@ -5,10 +5,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use pgraft_core::rpc::{Answer, Op};
+use pgraft_core::staging::Module;
 use pgraft_host::{Change, HostCode};
 use pgraft_hostile::{Expected, Hostile};
-use pgraft_node::rpc::{Answer, Op};
-use pgraft_node::staging::Module;
 use tokio::time::sleep;
 
 use super::{Shared, send_request};

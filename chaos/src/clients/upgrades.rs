@@ -3,9 +3,9 @@
 
 use std::cell::Cell;
 
+use pgraft_core::rpc::{Answer, FailureKind, Op};
+use pgraft_core::staging::Module;
 use pgraft_host::{Change, Sha256Bytes};
-use pgraft_node::rpc::{Answer, FailureKind, Op};
-use pgraft_node::staging::Module;
 use serde_json::Value;
 
 use super::roster::Roster;

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use pgraft_node::clock;
+use pgraft_core::clock;
 use pgraft_replay::{MAGIC, ReplayError, Report, replay};
 
 /// The result of replaying one file.

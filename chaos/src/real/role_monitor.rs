@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use pgraft_core::rpc::{Answer, Op};
 use pgraft_judge::history::{EventKind, Role};
-use pgraft_node::rpc::{Answer, Op};
 use serde_json::Value;
 use tokio::task::spawn_local;
 use tokio::time::sleep;

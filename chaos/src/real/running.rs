@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use pgraft_core::rpc::{Answer, Op};
 use pgraft_judge::history::HistoryEvent;
 use pgraft_judge::{Judgement, Rank};
-use pgraft_node::rpc::{Answer, Op};
 use tokio::time::sleep;
 
 use super::{PAUSE, RunInput, begin, on_one_thread, phase, shared, start_clients};

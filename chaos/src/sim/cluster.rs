@@ -8,10 +8,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pgraft_node::recording::Recording;
-use pgraft_node::settings::Settings;
-use pgraft_node::status::StatusSink;
-use pgraft_node::{BuiltInModules, Ended, Environment, Node as PgraftNode, StartError};
+use pgraft_core::recording::Recording;
+use pgraft_core::settings::Settings;
+use pgraft_core::status::StatusSink;
+use pgraft_core::{BuiltInModules, Ended, Environment, Node as PgraftNode, StartError};
 use pgraft_sim_disk::Image;
 
 use crate::clients::roster::Roster;

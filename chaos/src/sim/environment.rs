@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use pgraft_node::{BuiltInModules, CompileError, Compiling, Environment, Observer, Work};
+use pgraft_core::{BuiltInModules, CompileError, Compiling, Environment, Observer, Work};
 use pgraft_replica::limits::TICK_MS;
 use pgraft_store::Disk;
 use pgraft_transport::AnyNet;

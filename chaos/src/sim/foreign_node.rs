@@ -7,11 +7,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pgraft_core::Observer;
+use pgraft_core::rpc::{Answer, FailureKind, Op};
+use pgraft_core::settings::Settings;
+use pgraft_core::status::NoStatusSink;
 use pgraft_host::Applied;
-use pgraft_node::Observer;
-use pgraft_node::rpc::{Answer, FailureKind, Op};
-use pgraft_node::settings::Settings;
-use pgraft_node::status::NoStatusSink;
 use pgraft_replica::{Config, Effects, Index, Input, Replica, StoredState};
 
 use crate::clients::{Shared, send_request_as};

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use pgraft_node::Ended;
+use pgraft_core::Ended;
 use pgraft_sim_disk::{Image, SimDisk};
 use pgraft_watch as watch;
 

@@ -9,15 +9,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use pgraft_core::Observer;
+use pgraft_core::recording::Recording;
+use pgraft_core::status::{Status, StatusSink};
 use pgraft_host::{Applied, Command, Outcome};
 use pgraft_judge::history::{
     Committed as CommittedEvent, Emitted, EventKind, Role as RoleEvent, Watch as WatchEvent,
     Watched,
 };
 use pgraft_judge::machine_spec::reply;
-use pgraft_node::Observer;
-use pgraft_node::recording::Recording;
-use pgraft_node::status::{Status, StatusSink};
 use pgraft_replica::body::Body;
 use pgraft_replica::invariants::{Check, Leaders, Ledger, LogShape, local, monotonic};
 use pgraft_replica::{

@@ -15,7 +15,7 @@
 //! or memory that survived a restart. The file format is described in docs/FORMATS.md.
 //!
 //! A replay does not show that the outputs are correct: a replica with the same error in both runs
-//! passes. The node writes recordings in `node/src/environment/recording.rs`.
+//! passes. The node writes recordings in `node/core/src/environment/recording.rs`.
 //!
 //! The codec is not derived with serde. Recordings of version 1 must replay, and their layout is
 //! not that of a derived format: outputs contain digests instead of long data, kinds have fixed

@@ -1,7 +1,7 @@
 //! The replica makes all consensus decisions of a node and does no I/O.
 //!
 //! [`Replica::step`] takes an [`Input`] and returns [`Effects`], whose fields are listed in the
-//! order in which they must be executed. In production the driver in `pgraft-node` executes them.
+//! order in which they must be executed. In production the driver in `pgraft-core` executes them.
 //! The simulation and the model checker execute them on simulated disks and networks.
 //!
 //! ```text

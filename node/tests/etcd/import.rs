@@ -1,4 +1,4 @@
-//! `pgraft import`, from a snapshot of etcd and from a server. `scripts/test-etcd` uses a real one.
+//! `pgraft import`, from a snapshot of etcd and from a server. `scripts/test etcd` uses a real one.
 
 use serde_json::Value;
 

@@ -134,7 +134,7 @@ fn every_released_command_has_its_flags_and_variables() {
 }
 
 #[test]
-#[ignore = "needs the programs of the last release; scripts/test-upgrade runs it"]
+#[ignore = "needs the programs of the last release; scripts/test upgrade runs it"]
 fn rolling_upgrade_of_nodes() {
     let old = PathBuf::from(std::env::var_os("PGRAFT_RELEASE").unwrap()).join("pgraft");
     let mut cluster = Cluster::assemble(3, &["--client-address="]);

@@ -4,7 +4,7 @@
 //! [`Cluster`] is several servers that form a cluster. While a test kills processes, [`Writer`]
 //! records which writes were acknowledged, and [`Watch`] records the leader of each term.
 //! [`Module`] is a state machine module to install. [`Psql`] shows results as a user sees them.
-//! [`Node`] is a node in a process of its own. [`Supervisor`] imitates `pgraft run`.
+//! [`Node`] is a node in a process of its own. [`Fenced`] imitates `pgraft run`.
 //!
 //! Servers end with the thread that started them, so they never outlive a test.
 //!
@@ -12,22 +12,22 @@
 //! has written the paths to target/pgrx/config.toml.
 
 mod cluster;
+mod fenced;
 mod module;
 mod node;
 mod psql;
 mod server;
 mod sql;
-mod supervisor;
 mod watch;
 mod writer;
 
 pub use cluster::{Cluster, free_ports};
+pub use fenced::Fenced;
 pub use module::{Module, bytea};
 pub use node::Node;
 pub use pgraft_servers::{Installation, Setting, poll, until};
 pub use psql::Psql;
 pub use server::Server;
 pub use sql::{Sql, SqlFailure};
-pub use supervisor::Supervisor;
 pub use watch::Watch;
 pub use writer::Writer;

@@ -210,7 +210,7 @@ fn a_node_with_version_1_of_the_protocol_works() {
 }
 
 #[test]
-#[ignore = "needs the programs of the last release; scripts/test-upgrade runs it"]
+#[ignore = "needs the programs of the last release; scripts/test upgrade runs it"]
 fn rolling_upgrade_of_servers_before_their_nodes() {
     let installation = Installation::default_major();
     let release = PathBuf::from(std::env::var_os("PGRAFT_RELEASE").expect("PGRAFT_RELEASE is set"));

@@ -6,7 +6,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixListener;
 
-use pgraft_cluster_tests::{Cluster, Installation, Module, Node, Server, Sql, Supervisor};
+use pgraft_cluster_tests::{Cluster, Fenced, Installation, Module, Node, Server, Sql};
 use pgraft_cluster_tests::{free_ports, until};
 use pgraft_run_types::control::{FOLDER, socket_in};
 use pgraft_servers::Process;
@@ -65,7 +65,7 @@ fn a_wait_for_pgraft_run_can_be_canceled() {
     let server = Server::create(&installation, "server", &[("shared_preload_libraries", "pgraft")]);
     let folder = server.socket_folder();
     server.configure(&[("pgraft.node_socket", folder.join("pgraft.sock").to_str().unwrap())]);
-    let _supervisor = Supervisor::start(&installation, &server, true);
+    let _supervisor = Fenced::start(&installation, &server, true);
     let mut sql = server.connect();
     sql.run("CREATE EXTENSION pgraft").unwrap();
     assert_eq!(sql.refused("SELECT pgraft_switchover()").code, "57P03");

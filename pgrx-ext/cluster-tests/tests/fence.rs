@@ -7,7 +7,7 @@
 
 use std::thread::scope;
 
-use pgraft_cluster_tests::{Installation, Psql, Server, Sql, SqlFailure, Supervisor};
+use pgraft_cluster_tests::{Fenced, Installation, Psql, Server, Sql, SqlFailure};
 use pgraft_cluster_tests::{free_ports, until};
 use pgraft_run_types::fence::now_ns;
 use pgraft_servers::Process;
@@ -68,7 +68,7 @@ struct Primary<'a> {
     admin: Sql,
     /// `pg_receivewal` is the synchronous standby. It flushes only at the end of a file.
     receiver: Option<Process>,
-    supervisor: Supervisor,
+    fenced: Fenced,
     server: Server,
     port: u16,
 }
@@ -90,7 +90,7 @@ impl Primary<'_> {
             ("autovacuum_naptime", "1s"),
         ];
         let server = Server::create(installation, "primary", &settings);
-        let supervisor = Supervisor::start(installation, &server, is_fenced);
+        let fenced = Fenced::start(installation, &server, is_fenced);
         let local = format!("host={} port={port} user=postgres", server.socket_folder().display());
         let mut admin = until("the server is ready", || Sql::connect_to(&local).ok());
         admin.run(ALONE).unwrap();
@@ -101,7 +101,7 @@ impl Primary<'_> {
             GRANT ALL ON written, secret TO application;
             GRANT ALL ON LARGE OBJECT 4711 TO application";
         admin.run(objects).unwrap();
-        Primary { installation, is_fenced, admin, receiver: None, supervisor, server, port }
+        Primary { installation, is_fenced, admin, receiver: None, fenced, server, port }
     }
 
     /// A connection string for the Unix socket.
@@ -176,7 +176,7 @@ impl Primary<'_> {
             ),
             (user.clone() + " replication=database", String::new(), select.to_owned()),
         ];
-        self.supervisor.open();
+        self.fenced.open();
         let sessions = ways.map(|(connection, before, read)| {
             let mut psql = Psql::connect(self.installation, &connection);
             let output = psql.run(&format!("SELECT 'ready';\n{before}"));
@@ -187,7 +187,7 @@ impl Primary<'_> {
         let mut transaction = client.transaction().unwrap();
         let portal = transaction.bind(select, &[]).unwrap();
         assert_eq!(transaction.query_portal(&portal, 1).unwrap().len(), 1);
-        self.supervisor.fence.open_until(now_ns());
+        self.fenced.fence.open_until(now_ns());
         let is_fenced = self.is_fenced;
         scope(|threads| {
             for (mut psql, read) in sessions {
@@ -202,7 +202,7 @@ impl Primary<'_> {
     }
 
     fn a_running_statement_commits(&mut self) {
-        self.supervisor.open();
+        self.fenced.open();
         let statements = [
             "INSERT INTO written SELECT 'late' FROM pg_advisory_xact_lock_shared(1)",
             "SELECT pg_advisory_xact_lock_shared(1)",
@@ -214,7 +214,7 @@ impl Primary<'_> {
             std::thread::spawn(move || sql.run(statement))
         });
         self.wait_for_event("advisory", 2);
-        self.supervisor.close();
+        self.fenced.close();
         self.admin.run("SELECT pg_advisory_unlock(1)").unwrap();
         read.join().unwrap().expect("its snapshot is from the time of the lease");
         assert_eq!(write.join().unwrap().is_err(), self.is_fenced);
@@ -232,10 +232,10 @@ impl Primary<'_> {
 
     /// Lets a statement wait, and then cancels it or opens the server.
     fn end_wait(&mut self, cancels: bool) -> Result<(), SqlFailure> {
-        self.supervisor.open();
+        self.fenced.open();
         let mut sql = Sql::connect_to(&self.local("user=application")).unwrap();
         let cancel = sql.canceler();
-        self.supervisor.close();
+        self.fenced.close();
         let statement = std::thread::spawn(move || sql.run("SELECT 1"));
         let waits = "SELECT FROM pg_stat_activity
             WHERE usename = 'application' AND wait_event = 'Extension'";
@@ -245,14 +245,14 @@ impl Primary<'_> {
         match (statement.is_finished(), cancels) {
             (true, _) => return Err(statement.join().unwrap().expect_err("it did not wait")),
             (false, true) => cancel(),
-            (false, false) => self.supervisor.open(),
+            (false, false) => self.fenced.open(),
         }
         statement.join().unwrap()
     }
 
     /// The server is closed, and has no standby.
     fn autovacuum_goes_on(&mut self) {
-        self.supervisor.close();
+        self.fenced.close();
         let mut sql = Sql::connect_to(&self.local("user=postgres")).unwrap();
         sql.run(ALONE).unwrap();
         sql.run("CREATE TABLE analyzed AS SELECT generate_series(1, 100) AS n").unwrap();
@@ -339,7 +339,7 @@ impl Primary<'_> {
         commits.into_iter().for_each(|(_, commit)| commit.join().unwrap().unwrap());
         assert_eq!(self.written(), "canceled first local off remote second set");
         self.admin.run("ROLLBACK PREPARED 'unfinished'").unwrap();
-        self.supervisor.open();
+        self.fenced.open();
         let mut sql = Sql::connect_to(&self.local("user=application")).unwrap();
         assert_eq!(sql.refused("SET pgraft.async_commits = allow").code, "42501");
     }
@@ -379,7 +379,7 @@ impl Primary<'_> {
         self.wait_until("SELECT count(*) = 0 FROM pg_stat_replication WHERE sync_state = 'sync'");
         self.admin.run("INSERT INTO written VALUES ('open')").unwrap();
         until("the row arrives", || (allowed() == 1).then_some(()));
-        self.supervisor.close();
+        self.fenced.close();
         self.admin.run("INSERT INTO written VALUES ('closed')").unwrap();
         if self.is_fenced {
             self.wait_for_event("SyncRep", 2);

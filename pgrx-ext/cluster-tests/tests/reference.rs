@@ -225,7 +225,7 @@ fn messages() -> BTreeMap<String, BTreeSet<String>> {
         // The match that gives each kind of failure of the node a code.
         codes += text.split("match kind {").nth(1).unwrap_or_default();
     }
-    for text in texts("node/src/") {
+    for text in texts("node/core/src/") {
         for (kind, rest) in text.split("Failure::new(FailureKind::").skip(1).map(word) {
             let arm = codes.split(&format!("FailureKind::{kind}")).nth(1).unwrap_or_default();
             let code = arm.split("=> ").nth(1).unwrap().strip_prefix(CODE);

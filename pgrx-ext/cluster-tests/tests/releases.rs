@@ -254,7 +254,7 @@ fn install_release(installation: &Installation) {
 
 /// Follows "Upgrade pgraft" in docs/OPERATIONS.md.
 #[test]
-#[ignore = "needs the programs of the last release; scripts/test-upgrade runs it"]
+#[ignore = "needs the programs of the last release; scripts/test upgrade runs it"]
 fn rolling_upgrade_of_servers() {
     let installation = Installation::of(17);
     install_release(&installation);

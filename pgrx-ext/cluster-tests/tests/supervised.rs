@@ -5,7 +5,7 @@
 use std::fs;
 use std::process::Command;
 
-use pgraft_cluster_tests::{Installation, Server, Sql, Supervisor, until};
+use pgraft_cluster_tests::{Fenced, Installation, Server, Sql, until};
 use pgraft_run_types::fence::{MARKER, VARIABLE};
 use pgraft_servers::Process;
 
@@ -40,12 +40,12 @@ fn check(major: u32) {
     fs::write(server.data().join(MARKER), "").unwrap();
     a_wrong_variable_is_refused(&installation, &server);
     only_pgraft_run_starts_the_server(&installation, &server);
-    let mut supervisor = Supervisor::start(&installation, &server, true);
+    let mut fenced = Fenced::start(&installation, &server, true);
     let mut sql = server.connect();
     programs_inherit_nothing(&mut sql);
     a_backup_starts_as_an_ordinary_server(&installation, &server);
-    let flushed = a_primary_reports(&mut supervisor, &mut sql);
-    supervisor.stop();
+    let flushed = a_primary_reports(&mut fenced, &mut sql);
+    fenced.stop();
     a_standby_reports(&installation, &server, flushed);
     server.assert_never_crashed();
 }
@@ -121,49 +121,49 @@ fn a_backup_starts_as_an_ordinary_server(installation: &Installation, server: &S
 }
 
 /// Returns a position that the server has flushed.
-fn a_primary_reports(supervisor: &mut Supervisor, sql: &mut Sql) -> u64 {
+fn a_primary_reports(fenced: &mut Fenced, sql: &mut Sql) -> u64 {
     let position = |sql: &mut Sql| {
         let number = sql.one::<i64>("SELECT (pg_current_wal_flush_lsn() - '0/0')::bigint");
         number.unwrap().unsigned_abs()
     };
     let before = position(sql);
-    let report = supervisor.ask(true);
+    let report = fenced.ask(true);
     assert!((before..=position(sql)).contains(&report.flushed), "{report:?}");
     assert!(!report.in_recovery && !report.paused && report.inserted >= report.flushed);
     let is_reporter = |pid: &u32| {
         let title = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         title.contains("pgraft reporter")
     };
-    let reporter = supervisor.process.children().into_iter().find(is_reporter).unwrap();
+    let reporter = fenced.process.children().into_iter().find(is_reporter).unwrap();
     assert!(
         Command::new("sh").args(["-c", &format!("kill {reporter}")]).status().unwrap().success()
     );
     until("the worker ends", || (!is_reporter(&reporter)).then_some(()));
-    assert!(supervisor.ask(false).flushed >= before, "another worker answers");
+    assert!(fenced.ask(false).flushed >= before, "another worker answers");
     before
 }
 
 fn a_standby_reports(installation: &Installation, server: &Server, flushed: u64) {
     fs::write(server.data().join("standby.signal"), "").unwrap();
     server.configure(&[("hot_standby", "off")]);
-    let mut supervisor = Supervisor::start(installation, server, true);
+    let mut fenced = Fenced::start(installation, server, true);
     let report = until("the WAL is replayed", || {
-        Some(supervisor.ask(false)).filter(|report| report.replayed >= flushed)
+        Some(fenced.ask(false)).filter(|report| report.replayed >= flushed)
     });
     assert!(report.in_recovery && server.try_connect("postgres").is_err());
     assert_eq!((report.timeline, report.inserted, report.flushed), (1, 0, 0));
-    supervisor.stop();
+    fenced.stop();
 
     server.configure(&[("hot_standby", "on")]);
-    let mut supervisor = Supervisor::start(installation, server, true);
+    let mut fenced = Fenced::start(installation, server, true);
     let mut sql = server.connect();
     sql.run("SELECT pg_wal_replay_pause()").unwrap();
-    assert!(supervisor.ask(false).paused);
-    assert!(!supervisor.ask(true).paused);
+    assert!(fenced.ask(false).paused);
+    assert!(!fenced.ask(true).paused);
     sql.run("SELECT pg_promote()").unwrap();
-    assert!(!supervisor.ask(false).in_recovery);
-    let children = supervisor.process.children();
-    supervisor.process.end(libc::SIGKILL);
+    assert!(!fenced.ask(false).in_recovery);
+    let children = fenced.process.children();
+    fenced.process.end(libc::SIGKILL);
     until("all processes end with the postmaster", || {
         let runs = |pid| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|it| !it.is_empty());
         (!children.iter().any(runs)).then_some(())

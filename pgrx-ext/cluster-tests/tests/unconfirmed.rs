@@ -9,7 +9,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use pgraft_cluster_tests::{Installation, Server, Sql, Supervisor, until};
+use pgraft_cluster_tests::{Fenced, Installation, Server, Sql, until};
 use pgraft_servers::{Process, run};
 
 #[test]
@@ -68,7 +68,7 @@ struct Primary<'a> {
     admin: Sql,
     /// `pg_receivewal`, in the place of the gate. It confirms nothing while it is suspended.
     gate: Process,
-    supervisor: Supervisor,
+    fenced: Fenced,
     server: Server,
 }
 
@@ -109,8 +109,8 @@ impl Primary<'_> {
             ("shared_preload_libraries", &format!("pgraft, {library}")),
             ("synchronous_standby_names", "gate"),
         ]);
-        let supervisor = Supervisor::start(installation, &server, is_guarded);
-        supervisor.open();
+        let fenced = Fenced::start(installation, &server, is_guarded);
+        fenced.open();
         let mut admin = server.connect();
         admin.run(ALONE).unwrap();
         let objects = format!(
@@ -125,7 +125,7 @@ impl Primary<'_> {
         let gate =
             client(installation, &server, "gate", &["pg_receivewal", "--synchronous", "-Dwal"]);
         wait_until(&mut admin, "pg_stat_replication WHERE sync_state = 'sync'");
-        Primary { installation, is_guarded, admin, gate, supervisor, server }
+        Primary { installation, is_guarded, admin, gate, fenced, server }
     }
 
     fn client(&self, name: &str, words: &[&str]) -> Process {
@@ -302,7 +302,7 @@ impl Primary<'_> {
         let _writer = self.psql("writer", "", &["INSERT INTO written VALUES (2)"]);
         wait_until(&mut self.admin, &waiting("writer"));
         until("the function runs", || self.output("look").contains("looking").then_some(()));
-        self.supervisor.process.signal(libc::SIGKILL);
+        self.fenced.process.signal(libc::SIGKILL);
         until("the function ends", || reader.status());
         assert_eq!(self.output("look").contains("FOUND"), !self.is_guarded);
     }

@@ -28,7 +28,7 @@ pub(super) fn register() {
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pgraft_reporter_main(_argument: pg_sys::Datum) {
     BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGTERM);
-    let socket = &super::SUPERVISOR.get().expect("set before the worker is registered").socket;
+    let socket = &super::INHERITANCE.get().expect("set before the worker is registered").socket;
     let events = pg_sys::WL_LATCH_SET | pg_sys::WL_SOCKET_READABLE | pg_sys::WL_EXIT_ON_PM_DEATH;
     let events = i32::try_from(events).expect("a few low bits");
     while !BackgroundWorker::sigterm_received() {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
 
-use pgraft_node::settings::CertificateSettings;
+use pgraft_core::settings::CertificateSettings;
 
 type Text = GucSetting<Option<CString>>;
 

@@ -8,7 +8,7 @@ use std::ffi::CStr;
 
 use pgrx::prelude::*;
 
-use pgraft_node::settings::misspelled_restriction;
+use pgraft_core::settings::misspelled_restriction;
 
 /// The restricting settings that are on or off.
 const SWITCHES: [&str; 2] = ["client_cert_auth", "guard_commits"];

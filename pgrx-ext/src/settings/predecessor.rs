@@ -7,7 +7,7 @@ use std::ffi::{CStr, CString};
 
 use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
 
-use pgraft_node::settings::{Retention, Settings, SettingsError};
+use pgraft_core::settings::{Retention, Settings, SettingsError};
 
 use super::mistakes::boolean;
 

@@ -7,7 +7,7 @@
 
 use pgrx::prelude::*;
 
-use pgraft_node::rpc::{Answer, Op};
+use pgraft_core::rpc::{Answer, Op};
 
 use crate::client::{call_node, outcome};
 use crate::role::is_admin;

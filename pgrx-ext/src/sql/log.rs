@@ -4,8 +4,8 @@ use pgrx::datum::TimestampWithTimeZone;
 use pgrx::prelude::*;
 use serde_json::{Value, json};
 
+use pgraft_core::rpc::{Answer, Op};
 use pgraft_kv::Command;
-use pgraft_node::rpc::{Answer, Op};
 
 use crate::client::call_node;
 use crate::sql::machines::time_of;

@@ -10,10 +10,10 @@ use pgrx::datum::TimestampWithTimeZone;
 use pgrx::prelude::*;
 use serde_json::{Value, json};
 
+use pgraft_core::rpc::{Answer, Op};
+use pgraft_core::staging::{Module, with_built_in_limits};
 use pgraft_host::limits::{CONFIG_BYTES_MAX, LimitName, MODULE_BYTES_MAX, NAME_BYTES_MAX};
 use pgraft_host::{Change, NewLimits, Sha256Bytes, is_name, system};
-use pgraft_node::rpc::{Answer, Op};
-use pgraft_node::staging::{Module, with_built_in_limits};
 
 use crate::client::{call_node, call_node_within, outcome};
 use crate::settings;

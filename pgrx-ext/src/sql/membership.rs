@@ -2,11 +2,11 @@
 
 use pgrx::prelude::*;
 
+use pgraft_core::address::Address;
+use pgraft_core::rpc::{Answer, Op};
+use pgraft_core::status::State;
 use pgraft_host::Rejection;
 use pgraft_membership::{Command, ID_MAX, Rejection as Refused, Role};
-use pgraft_node::address::Address;
-use pgraft_node::rpc::{Answer, Op};
-use pgraft_node::status::State;
 
 use crate::client::{call_machine, call_node};
 use crate::shared_status::{Phase, shared_status};

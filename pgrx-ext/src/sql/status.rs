@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use pgrx::prelude::*;
 
+use pgraft_core::address::Address;
+use pgraft_core::rpc::{Answer, Op};
+use pgraft_core::status::{State, Status};
 use pgraft_kv::RangeRequest;
 use pgraft_membership::{Member, Query, Reply, Role};
-use pgraft_node::address::Address;
-use pgraft_node::rpc::{Answer, Op};
-use pgraft_node::status::{State, Status};
 
 use crate::client::{USUAL, call_machine, call_node, call_node_as, call_node_within};
 use crate::shared_status::{Phase, shared_status};

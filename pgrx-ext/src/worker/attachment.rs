@@ -16,7 +16,7 @@ use pgraft_client::report::Report;
 use pgraft_client::rpc::{FailureKind, Op};
 use pgraft_client::status::{State, Status};
 use pgraft_client::{Client, ClientError};
-use pgraft_node::status::StatusSink as _;
+use pgraft_core::status::StatusSink as _;
 
 use super::wakeup::{WakeAtEnd, Wakeup};
 use crate::attached::MAIN_SERVER;

@@ -13,10 +13,10 @@ struct ForbiddenDependencies {
 }
 
 const IO: [&str; 6] = ["tokio", "rusqlite", "wasmtime", "rand", "getrandom", "libc"];
-const FORBIDDEN: [ForbiddenDependencies; 12] = [
+const FORBIDDEN: [ForbiddenDependencies; 13] = [
     ForbiddenDependencies { manifest: "node/replica/Cargo.toml", packages: &IO },
     ForbiddenDependencies { manifest: "node/replay/Cargo.toml", packages: &IO },
-    ForbiddenDependencies { manifest: "node/supervisor/Cargo.toml", packages: &IO },
+    ForbiddenDependencies { manifest: "node/failover/supervisor/Cargo.toml", packages: &IO },
     ForbiddenDependencies { manifest: "statemachines/failover/Cargo.toml", packages: &IO },
     ForbiddenDependencies { manifest: "statemachines/sdk/Cargo.toml", packages: &IO },
     ForbiddenDependencies { manifest: "statemachines/auth/Cargo.toml", packages: &IO },
@@ -32,12 +32,17 @@ const FORBIDDEN: [ForbiddenDependencies; 12] = [
     },
     // Replication must go on when the node fails, so `pgraft-run` uses only the node's socket.
     ForbiddenDependencies {
-        manifest: "node/run/Cargo.toml",
-        packages: &["pgraft-node", "pgraft-host", "pgraft-store", "rusqlite", "wasmtime"],
+        manifest: "node/failover/run/Cargo.toml",
+        packages: &["pgraft-core", "pgraft-host", "pgraft-store", "rusqlite", "wasmtime"],
     },
     ForbiddenDependencies {
-        manifest: "node/run/types/Cargo.toml",
-        packages: &["pgraft-run", "pgraft-node", "tokio"],
+        manifest: "node/failover/types/Cargo.toml",
+        packages: &["pgraft-run", "pgraft-core", "tokio"],
+    },
+    // Otherwise an edit of the failover would compile the node, the extension and the simulation.
+    ForbiddenDependencies {
+        manifest: "node/core/Cargo.toml",
+        packages: &["pgraft-run", "pgraft-supervisor"],
     },
 ];
 const SIMULATORS: [&str; 2] = ["turmoil", "stateright"];

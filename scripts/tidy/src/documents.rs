@@ -218,7 +218,7 @@ mod tests {
         assert_eq!(bad_titles(&Tree::of("a.md", "no title")).len(), 1);
         assert_eq!(missing_paths(&Tree::of("a.md", "# a\nsee `docs/none.md`")).len(), 1);
         for planted in ["// See docs/NONE.md.", "//! as in WASM.md 4.2", "/// (`src/none.rs`)"] {
-            let tree = Tree::of("node/src/lib.rs", planted);
+            let tree = Tree::of("node/core/src/lib.rs", planted);
             assert_eq!(missing_files(&tree).len(), 1, "{planted}");
         }
         assert_eq!(undocumented_absences(&Tree::default()).len(), 7);

@@ -16,11 +16,11 @@ const ALLOWED: [AllowedPaths; 16] = [
     AllowedPaths { name: "rusqlite::", allowed: &["node/store/"] },
     AllowedPaths { name: "libsqlite3_sys", allowed: &["node/store/"] },
     AllowedPaths { name: "wasmtime::", allowed: &["node/engine/", "node/host/"] },
-    AllowedPaths { name: "SystemTime::now", allowed: &["node/src/environment/clock.rs"] },
+    AllowedPaths { name: "SystemTime::now", allowed: &["node/core/src/environment/clock.rs"] },
     AllowedPaths {
         name: "std::time::Instant",
         allowed: &[
-            "node/src/environment/clock.rs",
+            "node/core/src/environment/clock.rs",
             "pgrx-ext/",
             "chaos/check/",
             "chaos/failover/",
@@ -33,11 +33,11 @@ const ALLOWED: [AllowedPaths; 16] = [
     AllowedPaths { name: "UNIX_EPOCH.elapsed", allowed: &[] },
     AllowedPaths {
         name: "pgraft_etcd::needs_space",
-        allowed: &["node/src/clients/gateway/quota.rs"],
+        allowed: &["node/core/src/clients/gateway/quota.rs"],
     },
     AllowedPaths {
         name: "clock_gettime",
-        allowed: &["node/src/environment/clock.rs", "node/run/types/src/fence.rs"],
+        allowed: &["node/core/src/environment/clock.rs", "node/failover/types/src/fence.rs"],
     },
     AllowedPaths { name: "pg_sys::", allowed: &["pgrx-ext/src/"] },
     AllowedPaths { name: "pgrx::", allowed: &["pgrx-ext/"] },
@@ -50,9 +50,9 @@ const ALLOWED: [AllowedPaths; 16] = [
             "node/client/src/",
             "node/etcd/",
             "node/src/cli/",
-            "node/src/clients/auto_compaction.rs",
-            "node/src/machines/new_term.rs",
-            "node/src/state/key_waiters.rs",
+            "node/core/src/clients/auto_compaction.rs",
+            "node/core/src/machines/new_term.rs",
+            "node/core/src/state/key_waiters.rs",
             "pgrx-ext/",
             "chaos/src/clients/etcd",
             "chaos/src/clients/sql",
@@ -72,11 +72,11 @@ const DECODING: [&str; 6] = [
     "node/host/src/apply",
     // These decide whether a request is written to the log.
     "node/etcd/src/quota.rs",
-    "node/src/clients/gateway/members.rs",
-    "node/src/clients/gateway/requests.rs",
-    "node/src/consensus/peer_rpc.rs",
+    "node/core/src/clients/gateway/members.rs",
+    "node/core/src/clients/gateway/requests.rs",
+    "node/core/src/consensus/peer_rpc.rs",
     // This one shows the log.
-    "node/src/clients/gateway/log_report.rs",
+    "node/core/src/clients/gateway/log_report.rs",
 ];
 
 /// Names used in files where they are not allowed. Tests, examples and this crate may use any name.
@@ -134,20 +134,20 @@ mod tests {
     #[test]
     fn canary_a_stray_name_is_found() {
         for (path, line) in [
-            ("node/src/driver.rs", "use raft::RawNode;"),
-            ("node/src/gateway.rs", "let now = std::time::SystemTime::now();"),
+            ("node/core/src/driver.rs", "use raft::RawNode;"),
+            ("node/core/src/gateway.rs", "let now = std::time::SystemTime::now();"),
             ("node/replica/src/replica.rs", "rusqlite::Connection::open(p)"),
-            ("node/src/driver.rs", "use pgraft_kv::Command;"),
-            ("node/src/driver.rs", "match Command::decode(bytes) {"),
-            ("node/src/driver.rs", "use pgraft_etcd::{Api, needs_space};"),
-            ("node/src/compiler.rs", "use std::time::{Duration, Instant};"),
-            ("node/src/compiler.rs", "use std::{\n    io,\n    time::Instant,\n};"),
-            ("node/src/driver.rs", "#[cfg(test)]\nmod tests;\n\nuse raft::RawNode;"),
-            ("node/src/lib.rs", "turmoil::net::TcpStream"),
+            ("node/core/src/driver.rs", "use pgraft_kv::Command;"),
+            ("node/core/src/driver.rs", "match Command::decode(bytes) {"),
+            ("node/core/src/driver.rs", "use pgraft_etcd::{Api, needs_space};"),
+            ("node/core/src/compiler.rs", "use std::time::{Duration, Instant};"),
+            ("node/core/src/compiler.rs", "use std::{\n    io,\n    time::Instant,\n};"),
+            ("node/core/src/driver.rs", "#[cfg(test)]\nmod tests;\n\nuse raft::RawNode;"),
+            ("node/core/src/lib.rs", "turmoil::net::TcpStream"),
         ] {
             assert_eq!(absent_names(&Tree::of(path, line)).len(), 1, "{path}: {line}");
         }
-        let own_word = Tree::of("node/src/driver.rs", "pgraft::start()");
+        let own_word = Tree::of("node/core/src/driver.rs", "pgraft::start()");
         assert_eq!(absent_names(&own_word), Vec::<String>::new());
     }
 
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn canary_a_generic_file_name_is_found() {
-        assert_eq!(bad_file_names(&Tree::of("node/src/utils.rs", "")).len(), 1);
-        assert_eq!(bad_file_names(&Tree::of("node/src/common/frame.rs", "")).len(), 1);
+        assert_eq!(bad_file_names(&Tree::of("node/core/src/utils.rs", "")).len(), 1);
+        assert_eq!(bad_file_names(&Tree::of("node/core/src/common/frame.rs", "")).len(), 1);
     }
 }

@@ -64,7 +64,7 @@ pub(super) fn minor_upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
 pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let Some(release) = &cluster.site.options.release else {
         cluster.is_skipped = true;
-        cluster.note("this needs --release; scripts/test-upgrade runs it".to_owned());
+        cluster.note("this needs --release; scripts/test upgrade runs it".to_owned());
         return Ok(());
     };
     // The servers' account may not be able to read the given folder.

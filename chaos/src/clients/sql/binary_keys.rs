@@ -1,8 +1,8 @@
 //! A client that writes keys that are not UTF-8, as a program can that uses the socket or etcd's
 //! API, and deletes them with SQL. `judging::sql::deletes` checks it.
 
+use pgraft_core::rpc::{Answer, Op};
 use pgraft_kv::{Command, Put, Txn};
-use pgraft_node::rpc::{Answer, Op};
 
 use super::psql::Psql;
 use super::{Client, Seen};

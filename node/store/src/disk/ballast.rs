@@ -1,7 +1,7 @@
 //! Reserves disk space in a ballast file, and decides what the node does when the disk is full.
 //!
 //! Not here: the transfer of leadership (the driver), and the repeated writes
-//! (`node/src/consensus/log_writer.rs`). The caller supplies the time.
+//! (`node/core/src/consensus/log_writer.rs`). The caller supplies the time.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

@@ -1,0 +1,164 @@
+"""Reads the flags of scripts/bench-failover, installs the programs, runs the parts, and prints the table."""
+
+import argparse
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+from failover import measure, processes
+from failover.client import Failure
+from failover.measure import Cells, progress
+from failover.products import Patroni, Pgraft, Product, Programs
+
+ROOT = Path(__file__).resolve().parents[3]
+PRODUCTS = ["pgraft", "pgraft-1s", "patroni", "patroni-fastest"]
+PARTS = [*measure.FAULTS, "pgbench", "load", "memory"]
+# Patroni raises lower values to these.
+FASTEST = {"ttl": 20, "loop_wait": 1, "retry_timeout": 3}
+
+
+def some_of(names: list[str]) -> Callable[[str], list[str]]:
+    def parse(text: str) -> list[str]:
+        for name in text.split(","):
+            if name not in names:
+                raise argparse.ArgumentTypeError(f"'{name}' is not one of {','.join(names)}")
+        return [name for name in names if name in text.split(",")]
+
+    return parse
+
+
+def positive(text: str) -> int:
+    if not text.isdecimal() or int(text) == 0:
+        raise argparse.ArgumentTypeError(f"'{text}' is not a positive whole number")
+    return int(text)
+
+
+def existing(text: str) -> Path:
+    if not Path(text).exists():
+        raise argparse.ArgumentTypeError(f"'{text}' does not exist")
+    return Path(text).absolute()
+
+
+def parse_flags() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="scripts/bench-failover", description="Compares pgraft run with Patroni.")
+
+    def flag(name: str, kind: Callable[[str], object], default: object, value: str, text: str) -> None:
+        text += "" if default is None else "; default: %(default)s"
+        parser.add_argument(name, type=kind, default=default, metavar=value, help=text)
+
+    flag("--products", some_of(PRODUCTS), ",".join(PRODUCTS), "LIST", "the columns")
+    flag("--parts", some_of(PARTS), ",".join(PARTS), "LIST", "the rows")
+    flag("--runs", positive, 100, "N", "how often pgraft gets each fault")
+    flag("--patroni-runs", positive, 10, "N", "how often Patroni gets each fault")
+    flag("--scale", positive, 16, "N", "the scale of pgbench")
+    flag("--seconds", positive, 5, "N", "the length of one run in the part pgbench")
+    flag("--rounds", positive, 5, "N", "the number of these runs, of which the median is printed")
+    flag("--load-seconds", positive, 1200, "N", "the length of the part load")
+    flag("--copy-mb", positive, 5000, "N", "the size of the database in the part memory")
+    flag("--bindir", existing, None, "DIR", "use this PostgreSQL, in which pgraft is installed, and build nothing")
+    flag("--pgraft", existing, None, "FILE", "use this program pgraft; pgraft-compile must be in its folder")
+    flag("--patroni", existing, None, "DIR", "use the Patroni of this virtual environment, and install none")
+    flag("--etcd", existing, None, "FILE", "use this program etcd for Patroni, and not that of Debian 13")
+    parser.add_argument("--unencrypted", action="store_true", help="give pgraft run no certificates")
+    return parser.parse_args()
+
+
+def install(flags: argparse.Namespace, home: Path) -> Programs:
+    def run(*words: str | Path) -> None:
+        if subprocess.run(words, cwd=ROOT, stdout=sys.stderr, check=False).returncode != 0:
+            raise Failure(f"{words[0]} has failed")
+
+    bindir = flags.bindir
+    if bindir is None:
+        run("scripts/setup")
+        major = (ROOT / "target/pgrx/major").read_text().strip()
+        pg_config = re.findall(f'^pg{major} = "(.*)"', (ROOT / "target/pgrx/config.toml").read_text(), re.MULTILINE)[0]
+        run("scripts/install", *os.environ.get("PGRAFT_INSTALL", "--dist").split(), "--pg-config", pg_config)
+        bindir = Path(pg_config).parent
+    pgraft = flags.pgraft or bindir / "pgraft"
+    for source, name in ((pgraft, "pgraft"), (pgraft.with_name("pgraft-compile"), "pgraft-compile")):
+        if not source.is_file():
+            raise Failure(f"{source} does not exist; scripts/install builds it")
+        shutil.copy(source, home / name)  # The user of the servers may be unable to read the checkout.
+    patroni, etcd = flags.patroni or home / "patroni", flags.etcd or home / "debian/usr/bin/etcd"
+    has_patroni = any(name.startswith("patroni") for name in flags.products)
+    # Not the installed etcd: when a frozen leader of Debian 12's version continues, it ends the new primary's lease.
+    if has_patroni and not flags.etcd:
+        run("scripts/parts/setup-packages", "mmdebstrap")
+        run("mmdebstrap", "--quiet", "--variant=extract", "--include=etcd-server", "trixie", home / "debian")
+    if has_patroni and not flags.patroni:
+        run("scripts/parts/setup-packages", "python3-venv")
+        run("/usr/bin/python3", "-m", "venv", patroni)  # Every user can read the Python of the system.
+        packages = re.findall(r"pip install '(.*)' '(.*)'", (ROOT / "docs/HIGH_AVAILABILITY.md").read_text())[0]
+        run(patroni / "bin/pip", "install", "--quiet", "--disable-pip-version-check", *packages)
+    if has_patroni:
+        run(patroni / "bin/patroni", "--version")
+        run(etcd, "--version")
+    return Programs(home, bindir, home / "pgraft", patroni, etcd)
+
+
+def measure_column(name: str, flags: argparse.Namespace, programs: Programs, cells: Cells) -> int:
+    """Adds the results for one product to `cells`, and returns the number of lost commits."""
+
+    def pgraft() -> Pgraft:
+        return Pgraft(programs, ["--failover-after=1s"] if name == "pgraft-1s" else [], not flags.unencrypted)
+
+    def product() -> Product:
+        return pgraft() if is_pgraft else Patroni(programs, FASTEST if name == "patroni-fastest" else {})
+
+    is_pgraft, lost = name.startswith("pgraft"), 0
+    if names := [part for part in flags.parts if part in measure.FAULTS]:
+        results, lost = measure.faults(product(), names, flags.runs if is_pgraft else flags.patroni_runs)
+        cells |= results
+    # Shorter timeouts change neither the rates nor the memory.
+    is_first = name == next(one for one in flags.products if one.startswith(name.split("-")[0]))
+    if "pgbench" in flags.parts and is_first:
+        cells |= measure.throughput(product(), flags.scale, flags.seconds, flags.rounds)
+    if "load" in flags.parts and is_pgraft:
+        cells |= measure.takeovers(pgraft(), flags.scale, flags.load_seconds)
+    if "memory" in flags.parts and is_pgraft and is_first:
+        cells |= measure.memory(pgraft(), flags.copy_mb)
+    return lost
+
+
+def print_table(columns: dict[str, Cells]) -> None:
+    rows = dict.fromkeys(row for cells in columns.values() for row in cells)
+    if rows:
+        print(f"| | {' | '.join(columns)} |\n|{' --- |' * (len(columns) + 1)}")
+    for row in rows:
+        print(f"| {row} | {' | '.join(cells.get(row, '') for cells in columns.values())} |")
+
+
+def main() -> None:
+    flags = parse_flags()
+    os.umask(0o022)
+    processes.adopt_orphans()
+    signal.signal(signal.SIGCHLD, processes.reap_postgres)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    home = Path(tempfile.mkdtemp(prefix="pgraft-bench-failover.", dir="/var/tmp"))
+    home.chmod(0o755)
+    columns: dict[str, Cells] = {}
+    try:
+        programs = install(flags, home)
+        for name in flags.products:
+            progress(name)
+            if measure_column(name, flags, programs, columns.setdefault(name, {})) and name.startswith("pgraft"):
+                raise Failure(f"{name} has lost acknowledged commits")
+    except Failure as failure:
+        sys.exit(f"FAILED: {failure}\nThe logs are in {home}.")
+    except KeyboardInterrupt:
+        shutil.rmtree(home)
+        sys.exit("interrupted")
+    finally:
+        processes.kill(processes.children(os.getpid()))
+        print_table(columns)
+    shutil.rmtree(home)
+
+
+main()
