@@ -52,8 +52,7 @@ pub(super) fn define() {
         GucRegistry::define_string_guc(name, about, c"", setting, context, GucFlags::default());
     };
     for ((name, _), setting) in WITHOUT_EFFECT.iter().zip(&IGNORED) {
-        let about = c"Has no effect; accepted for the configuration of the C extension pgraft 1.0.";
-        text(*name, about, setting, GucContext::Postmaster);
+        text(*name, description(name), setting, GucContext::Postmaster);
     }
     text(
         c"pgraft.listen_peer_urls",
@@ -93,6 +92,25 @@ pub(super) fn define() {
         GucContext::Postmaster,
         GucFlags::default(),
     );
+}
+
+/// The description of a setting in [`WITHOUT_EFFECT`]. It must agree with [`check_restrictions`].
+fn description(name: &CStr) -> &'static CStr {
+    match name.to_string_lossy().trim_start_matches("pgraft.") {
+        "peer_client_cert_auth" => {
+            c"If on, the node starts only with certificates and without pgraft.allow_unencrypted."
+        }
+        "listen_client_urls" | "advertise_client_urls" => {
+            c"Not used. With https://, a node that serves clients unencrypted does not start."
+        }
+        "peer_cert_allowed_cn" | "peer_cert_allowed_hostname" | "cipher_suites" => {
+            c"Not supported. If set, a node with certificates does not start."
+        }
+        "host_whitelist" => {
+            c"Not supported. Unless empty or *, a node with unencrypted clients does not start."
+        }
+        _ => c"Has no effect; accepted from the C extension.",
+    }
 }
 
 fn value(setting: &'static Text) -> String {
