@@ -28,5 +28,9 @@ find . ! -type d -path './etc/*' -printf '%%%%config(noreplace) /%%P\n' >> %{_bu
 systemd-sysusers pgraft.conf
 
 %preun
-if [ $1 = 0 ] && [ -d /run/systemd/system ]; then systemctl disable --now pgraft; fi
+if [ $1 = 0 ] && [ -d /run/systemd/system ]; then
+  systemctl disable --now pgraft
+  # An administrator's own unit of this name need not use this package.
+  [ -e /etc/systemd/system/pgraft-run.service ] || systemctl disable --now pgraft-run
+fi
 %endif
