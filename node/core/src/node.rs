@@ -79,8 +79,8 @@ impl Node {
         settings.validate()?;
         let dir = absolute(&settings.data_dir);
         etcd_data::check(&dir)?;
-        data_dir::check_unused(&dir)?;
-        Ok(certificates::check(settings)?)
+        certificates::check(settings)?;
+        Ok(data_dir::check_unused(&dir)?)
     }
 
     /// Checks the settings, locks the data directory, and starts the node's threads. Everything

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::{Subcommand, ValueEnum};
 use pgraft_run_types::control::{self, Overview, Request, Response, Server, lsn_text};
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::{Connection, Error};
 
@@ -16,11 +17,20 @@ use super::{Connection, Error};
 const PROMOTION_TIME: Duration = Duration::from_secs(15 * 60);
 /// Least time to wait for another change. `pgraft run` explains a missing majority before it ends.
 const CHANGE_TIME: Duration = Duration::from_secs(30);
+/// The usual limit of `status --wait`, the limit of each question, and the pause between two.
+const WAIT_TIME: Duration = Duration::from_secs(180);
+const QUESTION_TIME: Duration = Duration::from_secs(3);
+const PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Show the role, position and lag of each server. This needs no majority.
-    Status,
+    Status {
+        /// First wait until a primary takes commits, or with `running` only until `pgraft run`
+        /// answers. Fails after 3 minutes, or after --timeout if it is given.
+        #[arg(long, value_name = "UNTIL", num_args = 0..=1, default_missing_value = "primary")]
+        wait: Option<Until>,
+    },
     /// Make another server the primary, and wait until it takes commits.
     Switch {
         /// Name of the new primary. Without it, a voter is selected.
@@ -78,9 +88,16 @@ pub(super) enum Kind {
     Copy,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Until {
+    Primary,
+    Running,
+}
+
 pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error> {
     let (request, time) = match command {
-        Command::Status => (Request::Servers, Duration::from_secs(1)),
+        Command::Status { wait: Some(until) } => return wait(connection, until),
+        Command::Status { wait: None } => (Request::Servers, Duration::from_secs(1)),
         Command::Switch { name } => (Request::Switch { to: name, wait: true }, PROMOTION_TIME),
         Command::Pause => (Request::Pause, CHANGE_TIME),
         Command::Resume => (Request::Resume, CHANGE_TIME),
@@ -104,6 +121,31 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
         Response::Refused(why) => return Err(Error::Other(why)),
     }
     Ok(())
+}
+
+fn wait(connection: &Connection, until: Until) -> Result<(), Error> {
+    let limit = if connection.has_timeout {
+        Duration::from_millis(connection.timeout.into())
+    } else {
+        WAIT_TIME
+    };
+    let began = Instant::now();
+    loop {
+        let why = match ask(&connection.socket, &Request::Servers, QUESTION_TIME) {
+            Ok(Response::Servers(overview)) => match &overview.problem {
+                Some(problem) if until == Until::Primary => problem.clone(),
+                _ => {
+                    connection.print(&json!(overview), &text(&overview));
+                    return Ok(());
+                }
+            },
+            Ok(Response::Done { message: why, .. } | Response::Refused(why)) | Err(why) => why,
+        };
+        if began.elapsed() >= limit {
+            return Err(Error::Other(format!("after waiting for {limit:?}: {why}")));
+        }
+        std::thread::sleep(PAUSE);
+    }
 }
 
 /// Asks the `pgraft run` whose node has this socket.

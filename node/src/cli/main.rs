@@ -27,7 +27,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::parser::ValueSource;
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use pgraft_node::client::{Client, ClientError};
 use pgraft_node::rpc::{Answer, Failure, Op};
 use serde_json::Value;
@@ -54,6 +55,9 @@ struct Connection {
     /// Milliseconds to wait for an answer.
     #[arg(long, global = true, env = "PGRAFT_TIMEOUT", default_value_t = 5000)]
     timeout: u32,
+    /// Whether `timeout` was given.
+    #[arg(skip)]
+    has_timeout: bool,
     /// Print the result as JSON.
     #[arg(long, global = true)]
     json: bool,
@@ -157,10 +161,13 @@ fn print_line(text: std::fmt::Arguments<'_>) {
 /// The exit code is 0 for success, 1 for a failure, 2 for invalid arguments, or [`REMOVED`].
 fn main() -> ExitCode {
     let arguments = std::env::args_os();
-    let Cli { connection, command } = Cli::parse_from(etcd::with_command(arguments));
+    let matches = Cli::command().get_matches_from(etcd::with_command(arguments));
+    let Cli { mut connection, command } =
+        Cli::from_arg_matches(&matches).unwrap_or_else(|it| it.exit());
+    connection.has_timeout = matches.value_source("timeout") != Some(ValueSource::DefaultValue);
     let result = match command {
         Command::Node(arguments) => serve::run(&arguments),
-        Command::Run(arguments) => run::run(&arguments),
+        Command::Run(arguments) => run::run(&connection, &arguments),
         Command::Failover(command) => failover::run(&connection, command),
         Command::Etcd { flags } => etcd::run(&flags),
         Command::Status => status(&connection),

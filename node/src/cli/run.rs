@@ -2,6 +2,7 @@
 //! `pgraft-run` controls the server. It uses the node only through its socket, so the server and
 //! its replication go on while the node is started again.
 
+mod check;
 mod health;
 mod http;
 mod settings;
@@ -15,9 +16,9 @@ use pgraft_node::{Ended, Node};
 use pgraft_run::Run;
 use tokio::time::Instant;
 
-use super::Error;
 use super::serve::events::{Event, Events};
 use super::serve::{self, check_variables};
+use super::{Connection, Error};
 
 pub(super) use settings::Arguments;
 
@@ -27,9 +28,12 @@ const PAUSE_MAX: Duration = Duration::from_secs(8);
 /// After a node has run for this time, the pause is short again.
 const RECOVERED: Duration = Duration::from_secs(60);
 
-pub(super) fn run(arguments: &Arguments) -> Result<(), Error> {
+pub(super) fn run(connection: &Connection, arguments: &Arguments) -> Result<(), Error> {
     check_variables()?;
-    let settings::All { node: settings, options, http_address } = arguments.read()?;
+    if arguments.check {
+        return check::run(connection, arguments.read()?);
+    }
+    let settings::All { node: settings, options, http_address, .. } = arguments.read()?;
     let events = Events::begin(&settings)?;
     Node::check(&settings).map_err(|error| Error::Other(error.to_string()))?;
     // The node would report a used port only after PostgreSQL's data directory was created.

@@ -79,7 +79,7 @@ pub(super) struct PartialSettings {
     initial_cluster_token: Option<String>,
     /// Directory for the files of the node.
     #[arg(long, env = "PGRAFT_DATA_DIR")]
-    data_dir: Option<PathBuf>,
+    pub(super) data_dir: Option<PathBuf>,
     /// Path of a second socket, which all members of this process's group can use, for example a
     /// PostgreSQL server with `pgraft.node_socket`.
     #[arg(long, env = "PGRAFT_SHARED_SOCKET")]

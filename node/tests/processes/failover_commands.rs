@@ -104,6 +104,29 @@ id  name           role     open  voter  timeline  position   lag      note
 }
 
 #[test]
+fn the_status_waits_for_the_program_and_for_a_primary() {
+    let cluster = Cluster::assemble(1, &[]);
+    let node = &cluster.nodes[0];
+    let socket = format!("--socket={}", node.socket().display());
+    let status = |flags: [&str; 2]| pgraft(&[&socket, "failover", "status", flags[0], flags[1]]);
+    let error = status(["--wait=running", "--timeout=300"]).unwrap_err();
+    assert!(error.contains("after waiting for 300ms: no `pgraft run` listens"), "{error}");
+    std::fs::create_dir_all(node.dir.join(control::FOLDER)).unwrap();
+    let listener = UnixListener::bind(control::socket_in(&node.dir)).unwrap();
+    std::thread::spawn(move || {
+        for (number, mut stream) in listener.incoming().map(Result::unwrap).enumerate() {
+            BufReader::new(&stream).lines().next();
+            let problem = (number < 4).then(|| "not founded".to_owned());
+            let response = Response::Servers(Overview { problem, ..overview() });
+            writeln!(stream, "{}", json!(response)).unwrap();
+        }
+    });
+    assert!(status(["--wait=running", "--json"]).unwrap().contains("not founded"));
+    assert!(status(["--wait", "--timeout=0"]).unwrap_err().contains("not founded"));
+    assert!(!status(["--wait", "--json"]).unwrap().contains("not founded"));
+}
+
+#[test]
 fn without_pgraft_run_the_error_says_where_to_ask() {
     let mut cluster = Cluster::assemble(1, &[]);
     assert_fails(&cluster.nodes[0], "failover status", 1, "no `pgraft run` listens at");
@@ -131,9 +154,10 @@ fn a_refused_start_creates_no_file() {
         (format!("{valid} {}", certificates.join(" ")), &*missing),
     ] {
         let line = format!("run --name a --initial-cluster a={free} --data-dir {}", path("node"));
-        let line = format!("{line} {flags}");
-        let error = pgraft(&line.split(' ').collect::<Vec<_>>()).unwrap_err();
-        assert!(error.contains(message), "{flags}: {error}");
+        for line in [format!("{line} {flags}"), format!("{line} {flags} --check")] {
+            let error = pgraft(&line.split(' ').collect::<Vec<_>>()).unwrap_err();
+            assert!(error.contains(message), "{line}: {error}");
+        }
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "{flags}");
     }
 }

@@ -60,6 +60,15 @@ pub struct Run {
 }
 
 impl Run {
+    /// Checks the options and the data directory, which may be in use. Changes no file.
+    ///
+    /// # Errors
+    /// What is wrong, and the remedy.
+    pub fn check(options: &mut Options) -> Result<(), String> {
+        let checked = runtime()?.block_on(preparation::check(options));
+        checked.map(drop).map_err(|trouble| trouble.to_string())
+    }
+
     /// Checks the options and the data directory, and starts the thread, which inherits the signal
     /// mask. `wake` is called when [`Run::ended`] becomes `Some`.
     ///
@@ -101,13 +110,17 @@ impl Run {
     }
 }
 
+fn runtime() -> Result<tokio::runtime::Runtime, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| error.to_string())
+}
+
 fn drive(
     options: Options,
     started: &mpsc::Sender<()>,
     reloads: UnboundedReceiver<Option<Files>>,
 ) -> Result<(), String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| error.to_string())?;
+    let runtime = runtime()?;
     let result = LocalSet::new().block_on(&runtime, async {
         let (server, listeners) = preparation::prepare(options).await?;
         let _waits = started.send(());

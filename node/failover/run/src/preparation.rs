@@ -31,9 +31,10 @@ pub(crate) struct Listeners {
     pub(crate) control: UnixListener,
 }
 
-pub(crate) async fn prepare(mut options: Options) -> Result<(Rc<Server>, Listeners)> {
+/// The checks that also pass while the servers run.
+pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Programs, Notebook)> {
     options.pgdata = resolved(&options.pgdata);
-    check_folders(&options)?;
+    check_folders(options)?;
     let tls = options.certificates.clone().map(Tls::load).transpose();
     let tls = tls.map_err(|error| Trouble::Final(error.to_string()))?;
     if tls.is_none() {
@@ -41,12 +42,17 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(Rc<Server>, Listene
         check_loopback(&options.advertised_gate_address).await?;
     }
     let programs = Programs::find(options.bindir.as_deref(), &options.pgdata).await?;
-    let folder = options.data_dir.join(FOLDER);
-    let notebook = Notebook::read(&folder)?;
+    let notebook = Notebook::read(&options.data_dir.join(FOLDER))?;
     if notebook.notes().condition != Condition::Ruined {
         directory::check_contents(&options.pgdata)?;
-        Configured::read(&programs, &options).await?;
+        Configured::read(&programs, options).await?;
     }
+    Ok((tls, programs, notebook))
+}
+
+pub(crate) async fn prepare(mut options: Options) -> Result<(Rc<Server>, Listeners)> {
+    let (tls, programs, notebook) = check(&mut options).await?;
+    let folder = options.data_dir.join(FOLDER);
     directory::wait_until_unused(&options.pgdata).await?;
     let address = &options.gate_address;
     let network = TcpListener::bind(address).await.or_else(|error| {

@@ -25,6 +25,13 @@ const OPTIONS_VARIABLE: &str = "PGRAFT_POSTGRES_OPTIONS";
 #[derive(Debug, Args)]
 #[group(skip)]
 pub(crate) struct Arguments {
+    /// Check the settings and the data directory, print the main settings, and change nothing.
+    /// This also works while the server runs.
+    #[arg(long)]
+    pub(super) check: bool,
+    /// The value of `data_dir` if neither a flag, a variable nor the file has one.
+    #[arg(long, value_name = "DIR")]
+    default_data_dir: Option<PathBuf>,
     #[command(flatten)]
     given: ServerSettings,
     /// Options for the program `postgres`, for example `-p 5433`. They can also be given in the
@@ -88,13 +95,16 @@ pub(super) struct All {
     pub(super) node: Settings,
     pub(super) options: Options,
     pub(super) http_address: Option<Address>,
+    /// The settings for PostgreSQL in the file that a flag or a variable replaces.
+    pub(super) overridden: Vec<&'static str>,
 }
 
 impl Arguments {
     /// Takes each setting from the flags, else from the environment, else from the file. An empty
     /// value selects the default.
     pub(super) fn read(&self) -> Result<All, Error> {
-        let (node_file, file) = self.node.read_file(parse_file)?;
+        let (mut node_file, file) = self.node.read_file(parse_file)?;
+        node_file.data_dir = node_file.data_dir.or_else(|| self.default_data_dir.clone());
         let node = serve::merged(&self.node, &node_file, NO_CLIENT_ADDRESS)?;
         let given = &self.given;
         let text = |field: fn(&ServerSettings) -> &Option<String>| {
@@ -132,7 +142,17 @@ impl Arguments {
             )));
         }
         let http_address = address("http_address", |it| &it.http_address)?;
-        Ok(All { node, options, http_address })
+        Ok(All { node, options, http_address, overridden: self.overridden(&file) })
+    }
+
+    fn overridden(&self, file: &ServerSettings) -> Vec<&'static str> {
+        let has_options = !self.postgres_options(&ServerSettings::default()).is_empty();
+        let all = [
+            ("pgdata", self.given.pgdata.is_some() && file.pgdata.is_some()),
+            ("bindir", self.given.bindir.is_some() && file.bindir.is_some()),
+            ("postgres_options", has_options && !file.postgres_options.is_empty()),
+        ];
+        all.into_iter().filter(|(_, is_so)| *is_so).map(|(name, _)| name).collect()
     }
 
     fn postgres_options(&self, file: &ServerSettings) -> Vec<OsString> {

@@ -1,0 +1,46 @@
+//! `pgraft run --check`: makes the checks of a start, and prints the settings for other programs.
+
+use std::net::TcpListener;
+
+use pgraft_node::{DataDirError, Node, StartError};
+use pgraft_run::Run;
+use serde_json::json;
+
+use super::settings::All;
+use crate::{Connection, Error};
+
+pub(super) fn run(connection: &Connection, all: All) -> Result<(), Error> {
+    let All { node, mut options, http_address, overridden } = all;
+    let other = |error: &dyn std::error::Error| Error::Other(error.to_string());
+    let is_running = match Node::check(&node) {
+        Err(StartError::DataDir(DataDirError::InUse(_))) => true,
+        checked => checked.map(|()| false).map_err(|error| other(&error))?,
+    };
+    let addresses = [
+        ("listen_address", Some(node.listen().map_err(|error| other(&error))?.to_string())),
+        ("gate_address", Some(options.gate_address.clone())),
+        ("http_address", http_address.map(|it| it.to_string())),
+    ];
+    let members = node.members().map_err(|error| other(&error))?;
+    let members = Vec::from_iter(members.iter().map(|it| format!("{}={}", it.name, it.address)));
+    let mut values = json!({
+        "name": options.name,
+        "founder": options.first_members.first(),
+        "initial_cluster": members.join(","),
+        "data_dir": options.data_dir.to_string_lossy(),
+        "pgdata": options.pgdata.to_string_lossy(),
+        "overridden": (!overridden.is_empty()).then(|| overridden.join(", ")),
+    });
+    for (setting, address) in addresses {
+        if let Some(address) = address.as_ref().filter(|_| !is_running) {
+            let used = |error| format!("listen at {address} (setting {setting}): {error}");
+            TcpListener::bind(address).map_err(used).map_err(Error::Other)?;
+        }
+        values[setting] = json!(address);
+    }
+    Run::check(&mut options).map_err(Error::Other)?;
+    let pairs = values.as_object().into_iter().flatten();
+    let lines = pairs.filter_map(|(name, value)| Some(format!("{name:17}{}\n", value.as_str()?)));
+    connection.print(&values, &(lines.collect::<String>() + "the settings are valid"));
+    Ok(())
+}
