@@ -1,10 +1,11 @@
 //! The modelled driver of a supervisor: starts a server, and carries out effects and tasks.
 
 use pgraft_failover::ServerId;
+use pgraft_model_postgres::Data;
 use pgraft_supervisor::{Config, Contents, Effects, Gate, Input, Start, Supervisor, Task};
 
 use super::planted_bug::PlantedBug;
-use super::server::{Record, Server};
+use super::server::Server;
 use super::world::{FAILOVER_AFTER_MS, Scope, World, sender};
 
 impl World {
@@ -17,8 +18,8 @@ impl World {
                 return self.step(scope, id, Input::WalRead(wal));
             }
             Task::Promote(timeline) => {
-                server.records.push(Record { timeline, content: id });
-                let began_with = server.records.clone();
+                server.append(timeline, id);
+                let began_with = server.records().to_vec();
                 let wal = server.wal();
                 self.step(scope, id, Input::Promoted(wal));
                 if let Gate::Lead { epoch } = self.server(id).gate {
@@ -32,10 +33,7 @@ impl World {
             }
             Task::Refuse => return,
             Task::Restart => {}
-            Task::Create => {
-                server.system = Some(server.run);
-                server.records = vec![Record { timeline: 1, content: server.run }];
-            }
+            Task::Create => server.data = Some(Data::create(server.run)),
             Task::Copy(from) | Task::Rewind(from) => self.fetch_data(id, from, task),
         }
         self.start(scope, id);
@@ -45,20 +43,22 @@ impl World {
     fn fetch_data(&mut self, id: ServerId, from: ServerId, task: Task) {
         let source = self.server(from).clone();
         let server = self.server_mut(id);
-        match (source.gate, task) {
-            (Gate::Lead { .. }, Task::Rewind(_)) => server.rewind_to(&source),
-            (Gate::Lead { .. }, _) => {
-                (server.records, server.system) = (source.records, source.system)
+        let from = source.data.filter(|_| matches!(source.gate, Gate::Lead { .. }));
+        match (task, &mut server.data, from) {
+            (Task::Rewind(_), Some(data), Some(from)) if source.is_checkpointed => {
+                data.rewind_to(&from)
             }
-            _ => server.lose_data(),
+            (Task::Rewind(_), _, Some(_)) => {}
+            (_, data, from) => *data = from,
         }
     }
 
     pub(super) fn restore(&mut self, scope: &Scope, id: ServerId, is_empty: bool) {
         let server = self.server_mut(id);
-        server.records.pop();
-        if is_empty {
-            server.lose_data();
+        if let Some(data) = server.data.as_mut().filter(|_| !is_empty) {
+            data.records.pop();
+        } else {
+            server.data = None;
         }
         match scope.bug {
             Some(PlantedBug::PrimaryContinues) if server.lease_ms > 0 && !is_empty => return,
@@ -75,16 +75,16 @@ impl World {
         let cluster = self.cluster.clone();
         let server = self.server_mut(id);
         if matches!(server.task, Some(Task::Rewind(_))) {
-            server.lose_data();
+            server.data = None;
         }
-        let (system, contents, run) = (server.system, server.contents, server.run + 1);
-        let records = std::mem::take(&mut server.records);
+        let (system, contents, run) = (server.system(), server.contents, server.run + 1);
+        let data = server.data.take();
         let voters = (0..scope.voters).collect();
         let config = Config { id, founder: 0, voters, failover_after_ms: FAILOVER_AFTER_MS };
         let start = Start { run, system, contents: contents.unwrap_or(Contents::Blank), cluster };
         let (supervisor, effects) = Supervisor::start(config, start);
         let supervisor = Some(supervisor);
-        *server = Server { records, system, contents, run, supervisor, ..Server::default() };
+        *server = Server { data, contents, run, supervisor, ..Server::default() };
         self.carry_out(scope, id, effects);
         if scope.bug == Some(PlantedBug::OpenAtStart) {
             self.server_mut(id).lease_ms = 1;

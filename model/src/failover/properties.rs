@@ -1,10 +1,11 @@
 //! The model for stateright, and what must hold in it.
 
 use pgraft_failover::Rule;
+use pgraft_model_postgres::Record;
 use pgraft_supervisor::{Contents, Gate, RESEND_MS, Task};
 use stateright::{Model, Property};
 
-use super::server::{Record, Server};
+use super::server::Server;
 use super::world::{Action, Scope, World};
 
 pub(super) const NO_LOSS: &str = "every later primary has each acknowledged commit";
@@ -71,7 +72,7 @@ impl Model for Failover {
             Property::always(NO_VANISHING, |_, world| keeps_what_was_shown(world)),
             Property::always(NO_STALE_READ, |_, world: &World| {
                 let mut open = world.servers.iter().filter(|server| server.lease_ms > 0);
-                open.all(|server| has_acknowledged(world, &server.records, u64::MAX))
+                open.all(|server| has_acknowledged(world, server.records(), u64::MAX))
             }),
         ];
         if self.scope.checks_progress {
@@ -96,7 +97,7 @@ impl Event {
             }),
             Event::Alone => Property::sometimes("a primary continues alone", |_, world: &World| {
                 let is_alone = world.cluster.as_ref().is_some_and(|it| it.rule.standbys == 0);
-                let lacks = |server: &Server| !has_acknowledged(world, &server.records, u64::MAX);
+                let lacks = |server: &Server| !has_acknowledged(world, server.records(), u64::MAX);
                 is_alone && world.servers.iter().any(lacks)
             }),
             Event::RuleChanged => Property::sometimes("the voters change", |model, world| {
@@ -121,7 +122,7 @@ fn loses_nothing(world: &World) -> bool {
     let mut epochs = world.epochs.iter();
     epochs.all(|(number, epoch)| has_acknowledged(world, &epoch.began_with, number - 1))
         && world.servers.iter().all(|server| match server.gate {
-            Gate::Lead { epoch } => has_acknowledged(world, &server.records, epoch),
+            Gate::Lead { epoch } => has_acknowledged(world, server.records(), epoch),
             _ => true,
         })
 }
@@ -137,11 +138,12 @@ fn timelines_have_one_content(world: &World) -> bool {
         a.wal().0.iter().all(|mine| {
             let theirs = b.wal().0.into_iter().find(|theirs| theirs.timeline == mine.timeline);
             let both = theirs.map_or(0, |theirs| theirs.lsn.min(mine.lsn));
-            (0..both).zip(a.records.iter().zip(&b.records)).all(|(_, (a, b))| a == b)
+            (0..both).zip(a.records().iter().zip(b.records())).all(|(_, (a, b))| a == b)
         })
     };
     let mut servers = world.servers.iter().enumerate();
-    servers.all(|(at, a)| world.servers[..at].iter().all(|b| a.system != b.system || agree(a, b)))
+    servers
+        .all(|(at, a)| world.servers[..at].iter().all(|b| a.system() != b.system() || agree(a, b)))
 }
 
 /// The beginning of figure 8 in the paper about Raft. Only server 0 has its last commit. Server 1 is
@@ -167,7 +169,7 @@ fn recover(scope: &Scope, world: &mut World) -> bool {
     world.isolated = None;
     let mut actions = Vec::new();
     // A standby gets one record in a round.
-    let records: usize = world.servers.iter().map(|server| server.records.len()).sum();
+    let records: usize = world.servers.iter().map(|server| server.records().len()).sum();
     for _ in 0..ROUNDS_MAX + records {
         world.fair_actions(&mut actions);
         actions.drain(..).for_each(|action| world.act(scope, action));
@@ -187,12 +189,12 @@ fn is_healthy(world: &World) -> bool {
     let follows = |server: &Server| {
         server.gate == Gate::Follow { primary: cluster.primary, epoch: cluster.epoch }
             && server.is_readable
-            && server.records == primary.records
+            && server.records() == primary.records()
             && server.contents == Some(Contents::Complete)
     };
     primary.lease_ms > 0
         && primary.gate == Gate::Lead { epoch: cluster.epoch }
-        && world.epochs[&cluster.epoch].acknowledged == primary.records
+        && world.epochs[&cluster.epoch].acknowledged == primary.records()
         && world.servers.iter().filter(|server| follows(server)).count() == world.servers.len() - 1
         && cluster.rule == Rule::majority(voters)
         && world.commands.is_empty()
@@ -204,7 +206,7 @@ fn needs_an_operator(scope: &Scope, world: &World) -> bool {
     let Some(cluster) = &world.cluster else { return false };
     let is_unusable = |id: u64| {
         let server = world.server(id);
-        server.contents != Some(Contents::Complete) || server.system != Some(cluster.system)
+        server.contents != Some(Contents::Complete) || server.system() != Some(cluster.system)
     };
     let unusable = cluster.rule.voters.iter().filter(|id| is_unusable(**id)).count();
     world.budget.restores < scope.budget.restores && unusable > cluster.rule.standbys

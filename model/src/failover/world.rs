@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use pgraft_failover::{Cluster, Command, Rule, ServerId, Statement, decide};
+use pgraft_model_postgres::Record;
 use pgraft_supervisor::{Gate, Input, Supervisor};
 
 use super::planted_bug::PlantedBug;
-use super::server::{Record, Server};
+use super::server::Server;
 
 pub(super) const FAILOVER_AFTER_MS: u32 = 2_000;
 /// The content of commits begins here. That of a promotion is the id of its server.
@@ -177,8 +178,8 @@ impl World {
             add(scope.is_walk && server.fetched.is_none(), 4, Action::Fetch(id));
             add(scope.is_walk, 3, Action::Isolate(Some(id)));
             add(restarts > 0, 2, Action::Restart(id));
-            add(may_restore && server.records.len() > 1, 1, Action::Restore(id));
-            add(may_restore && server.system.is_some(), 1, Action::Wipe(id));
+            add(may_restore && server.records().len() > 1, 1, Action::Restore(id));
+            add(may_restore && server.system().is_some(), 1, Action::Wipe(id));
         }
     }
 
@@ -226,14 +227,14 @@ impl World {
         let content = COMMITS + u64::from(scope.budget.commits - self.budget.commits);
         self.budget.commits -= 1;
         let server = self.server_mut(id);
-        server.records.push(Record { timeline: server.wal().end().timeline, content });
+        server.append(server.wal().end().timeline, content);
         self.step(scope, id, Input::Flushed(id, self.server(id).wal().end()));
     }
 
     pub(super) fn acknowledge(&mut self, id: ServerId, lsn: u64) {
         let server = self.server(id);
         let Gate::Lead { epoch } = server.gate else { panic!("server {id} is not the primary") };
-        let records: Vec<Record> = (0..lsn).zip(&server.records).map(|(_, it)| *it).collect();
+        let records: Vec<Record> = (0..lsn).zip(server.records()).map(|(_, it)| *it).collect();
         let acknowledged = &mut self.epochs.entry(epoch).or_default().acknowledged;
         if records.len() > acknowledged.len() {
             *acknowledged = records;
@@ -245,13 +246,14 @@ impl World {
         let server = self.server(id);
         let Gate::Follow { epoch, .. } = server.gate else { return };
         let is_voter = self.cluster.iter().any(|it| it.rule.voters.contains(&id));
-        let is_new = |it: &Epoch| server.records.len() > it.acknowledged.len().max(it.shown.len());
+        let is_new =
+            |it: &Epoch| server.records().len() > it.acknowledged.len().max(it.shown.len());
         if scope.servers <= 3
             && is_voter
             && server.is_readable
             && self.epochs.get(&epoch).is_some_and(is_new)
         {
-            self.epochs.entry(epoch).or_default().shown = server.records.clone();
+            self.epochs.entry(epoch).or_default().shown = server.records().to_vec();
         }
     }
 
@@ -260,8 +262,11 @@ impl World {
         if self.server(primary).gate != (Gate::Lead { epoch }) {
             return;
         }
-        let next = self.server(id).next_from(self.server(primary));
-        self.server_mut(id).records.extend(next);
+        let (source, end) = (self.server(primary).data.as_ref(), self.server(id).wal().end());
+        let next = source.and_then(|data| data.after(end).first().copied());
+        if let Some(record) = next {
+            self.server_mut(id).append(record.timeline, record.content);
+        }
         let flushed = Input::Flushed(id, self.server(id).wal().end());
         self.step(scope, primary, flushed.clone());
         if next.is_some() {

@@ -6,6 +6,7 @@ mod tasks;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{Cluster, Command, Member, Position, ServerId};
+use pgraft_model_postgres::Record;
 use pgraft_supervisor::{
     Answer, Config, Contents, Effects, Gate, Input, RESEND_MS, Start, Supervisor,
 };
@@ -15,7 +16,6 @@ use self::tasks::Work;
 use crate::host::Process;
 use crate::network::{LOG, Message, State};
 use crate::planted_bug::PlantedBug;
-use crate::postgres::Record;
 use crate::world::World;
 
 const FOUNDER: ServerId = 0;

@@ -25,7 +25,6 @@ mod log;
 mod network;
 mod outcome;
 mod planted_bug;
-mod postgres;
 mod simulation;
 mod world;
 

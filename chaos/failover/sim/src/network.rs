@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use pgraft_failover::{Cluster, Command, Position, ServerId};
+use pgraft_model_postgres::{Data, Record};
 use pgraft_supervisor::{Answer, Pulse};
-
-use crate::postgres::{Data, Record};
 
 /// The host of the log. The other hosts have the ids of their servers.
 pub(crate) const LOG: ServerId = 9;

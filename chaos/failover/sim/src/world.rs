@@ -7,6 +7,7 @@ use std::fmt::{Arguments, Write as _};
 use std::ops::{Range, RangeInclusive};
 
 use pgraft_failover::{Cluster, ServerId};
+use pgraft_model_postgres::Data;
 use pgraft_supervisor::{Contents, Gate};
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -15,7 +16,6 @@ use self::checker::Checker;
 use crate::network::{Mail, State};
 use crate::outcome::{Event, Outcome};
 use crate::planted_bug::PlantedBug;
-use crate::postgres::Data;
 
 /// The speeds of clocks, in thousandths. The lease allows the slowest to be four fifths of the
 /// fastest; the rest is for the rounding to milliseconds.

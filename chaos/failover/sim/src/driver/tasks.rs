@@ -1,12 +1,12 @@
 //! The work on PostgreSQL, which takes time and can be interrupted by a crash.
 
+use pgraft_model_postgres::Data;
 use pgraft_supervisor::{Input, Task};
 
 use super::Driver;
 use crate::network::Message;
 use crate::outcome::Event;
 use crate::planted_bug::PlantedBug;
-use crate::postgres::Data;
 use crate::world::World;
 
 /// A copy or a rewind fails if its source does not answer in this time.

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use pgraft_failover::{Position, Rule, ServerId};
+use pgraft_model_postgres::{Data, Prefix};
 use pgraft_supervisor::{Contents, Gate};
 
 use super::World;
 use crate::outcome::{Event, Property};
-use crate::postgres::{Data, Prefix};
 
 #[derive(Debug, Default)]
 pub(super) struct Checker {

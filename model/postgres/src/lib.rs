@@ -1,29 +1,37 @@
-//! The model of PostgreSQL's data directory: its WAL is a list of records.
+//! The model of PostgreSQL's data directory: its WAL is a list of records. The models and the
+//! simulation of the failover share it.
 
 use pgraft_failover::Position;
 use pgraft_supervisor::Wal;
 
 /// A record of the WAL. Its LSN is its place in the list, beginning with 1.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Record {
-    pub(crate) timeline: u32,
-    pub(crate) content: u64,
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Record {
+    pub timeline: u32,
+    /// Tells records at the same position apart.
+    pub content: u64,
     /// A hash of this record and all before it.
     digest: u64,
 }
 
+impl std::fmt::Debug for Record {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.timeline, self.content)
+    }
+}
+
 /// Identifies the first records of a WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Prefix {
-    pub(crate) end: Position,
+pub struct Prefix {
+    pub end: Position,
     digest: u64,
 }
 
 /// A data directory. It has at least one record.
-#[derive(Clone, Debug)]
-pub(crate) struct Data {
-    pub(crate) system: u64,
-    records: Vec<Record>,
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Data {
+    pub system: u64,
+    pub records: Vec<Record>,
 }
 
 fn place(lsn: u64) -> usize {
@@ -31,34 +39,34 @@ fn place(lsn: u64) -> usize {
 }
 
 impl Data {
-    pub(crate) fn create(system: u64) -> Data {
+    pub fn create(system: u64) -> Data {
         Data { system, records: vec![Record { timeline: 1, content: system, digest: system }] }
     }
 
-    pub(crate) fn append(&mut self, timeline: u32, content: u64) {
+    pub fn append(&mut self, timeline: u32, content: u64) {
         let digest = (self.all().digest ^ content).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.records.push(Record { timeline, content, digest: digest.rotate_left(31) });
     }
 
     /// The records up to this LSN, if it has them.
-    pub(crate) fn prefix(&self, lsn: u64) -> Option<Prefix> {
+    pub fn prefix(&self, lsn: u64) -> Option<Prefix> {
         let &Record { timeline, digest, .. } = self.records.get(place(lsn).checked_sub(1)?)?;
         Some(Prefix { end: Position { timeline, lsn }, digest })
     }
 
-    pub(crate) fn all(&self) -> Prefix {
+    pub fn all(&self) -> Prefix {
         self.prefix(self.records.len() as u64).expect("it has a record")
     }
 
-    pub(crate) fn end(&self) -> Position {
+    pub fn end(&self) -> Position {
         self.all().end
     }
 
-    pub(crate) fn contains(&self, prefix: Prefix) -> bool {
+    pub fn contains(&self, prefix: Prefix) -> bool {
         self.prefix(prefix.end.lsn) == Some(prefix)
     }
 
-    pub(crate) fn wal(&self) -> Wal {
+    pub fn wal(&self) -> Wal {
         let mut lsn = 0;
         let timelines = self.records.chunk_by(|a, b| a.timeline == b.timeline);
         let ends = timelines.map(|records| {
@@ -69,7 +77,7 @@ impl Data {
     }
 
     /// The records that follow a position. Like PostgreSQL, it compares timelines, not contents.
-    pub(crate) fn after(&self, position: Position) -> &[Record] {
+    pub fn after(&self, position: Position) -> &[Record] {
         match self.prefix(position.lsn) {
             Some(prefix) if prefix.end == position => &self.records[place(position.lsn)..],
             _ => &[],
@@ -77,7 +85,7 @@ impl Data {
     }
 
     /// What `pg_rewind` does. It also copies the source's WAL, which is streamed here instead.
-    pub(crate) fn rewind_to(&mut self, source: &Data) {
+    pub fn rewind_to(&mut self, source: &Data) {
         self.records.truncate(place(self.wal().shared_with(&source.wal()).lsn));
     }
 }
