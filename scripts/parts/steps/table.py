@@ -1,0 +1,146 @@
+"""The steps of scripts/test.
+
+Tests of servers mostly wait, so they run beside steps that only compute, which have a low priority.
+"""
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from steps.step import Step
+
+# cargo knows what it has built, so these run whenever a step needs them. "tools" is `scripts/setup --all`.
+BUILDS = [
+    Step("extensions", "", "for other in 14 15 16 18; do extension $other; done"),
+    Step("packaging", "", "scripts/package --dev"),
+    Step("extension", "", 'extension "$major"; compile_modules'),
+    Step("scenarios", "", "cargo build --quiet --package pgraft-failover-chaos --example scenarios"),
+    Step("tests", "", "build_tests"),
+]
+
+NODE = "pgraft-node pgraft-compile"
+SERVER = f"{NODE} pgraft scripts/install scripts/setup scripts/parts/setup- scripts/parts/check-headers"
+PAGES = "README.md docs/"
+CHAOS = "pgraft-chaos pgraft-compile statemachines/"
+DEMO = "scripts/demo scripts/cluster scripts/parts/failover/ scripts/parts/cluster-"
+FAILOVER = f"{SERVER} pgraft-failover-chaos"
+HARNESS = "pgraft-servers chaos/deployments/"
+PACKAGES = f"{SERVER} {HARNESS} scripts/package scripts/parts/copyright scripts/kubernetes/"
+TESTS = "extension tests"
+
+# The packages with steps of their own: name, subject, lane, and what their tests use besides their dependencies.
+GROUPS = {
+    "pgraft-node": ("nodes", "nodes as processes, and etcd's API", "nodes", f"{NODE} {PAGES} releases/"),
+    "pgraft-cluster-tests": ("sql", "PostgreSQL servers with the extension", "servers",
+                             f"{SERVER} {PAGES} {DEMO} releases/ statemachines/"),
+    "pgraft-check": ("machines", "the tools for state machines", "machines", f"{NODE} {PAGES} statemachines/"),
+    "pgraft-chaos": ("simulation", "simulated clusters", "computing", f"{CHAOS} {NODE} {PAGES}"),
+    "pgraft-model": ("models", "the model checker", "computing", f"pgraft-compile {PAGES} statemachines/"),
+}
+
+
+def in_lane(stage: int, lane: str, *steps: Step) -> list[Step]:
+    return [replace(step, stage=stage, lane=lane) for step in steps]
+
+
+def cargo_tests(packages: Iterable[str]) -> list[Step]:
+    groups = [([package], *group) for package, group in GROUPS.items()]
+    rest = sorted(set(packages) - {*GROUPS, "pgraft", "pgraft-tidy"})
+    groups.append((rest, "libraries", "all other packages", "computing", f"{PAGES} statemachines/ pgrx-ext/src/"))
+    quick, slow = [], []
+    for names, name, about, lane, more in groups:
+        options = " ".join(f"--package={it}" for it in names)
+        inputs = " ".join([more, *(f"{it}+" for it in names)])
+        how = "gently " if lane == "computing" else ""
+        quick += in_lane(1, lane, Step(name, about, f"{how}tests {options}", inputs, TESTS, is_quick=True))
+        needs = f"tools {TESTS} {'extensions' if name == 'sql' else ''}"
+        slow += in_lane(3, "servers" if name in ("nodes", "sql") else "computing",
+                        Step(f"{name}-slow", f"the slow tests of {about}", f"{how}slow_tests {options}", inputs, needs))
+    return quick + [step for step in slow if step.name != "models-slow"]
+
+
+def failover(name: str, about: str, scenarios: str, major: str = "$major", needs: str = "", more: str = "") -> Step:
+    return Step(name, about, f"failover {major} {scenarios}", f"{FAILOVER} {more}", f"extension scenarios {needs}")
+
+
+def deployment(name: str, about: str, inputs: str, needs: str = "", words: str = "") -> Step:
+    script = f"chaos/deployments/test-{name}"
+    return Step(name, about, f"{script} {words}", f"{script} {inputs}", f"tools {needs}")
+
+
+def for_release(step: Step, how: str = "") -> Step:
+    return replace(step, is_for_release=True, command=f"{how} {step.command}")
+
+
+def all_steps(packages: Iterable[str]) -> list[Step]:
+    tidy = ("cargo fmt --all --check; tests --package pgraft-tidy;"
+            "python3 -B -m unittest --quiet --buffer steps.tests.test_steps")
+    faults = ("needs_namespaces; real --seconds 20; real etcd-api --seconds 20;"
+              "needs_root; real --postgres --seconds 15")
+    versions = "cargo test --quiet --no-fail-fast --package pgraft-cluster-tests -- postgresql_1{4,5,6,8}"
+    seeds = ("gently chaos sweep --seeds 1; chaos failover-sim --seconds 60;"
+             "chaos sweep everything slow-answers pauses accidents live-upgrade --seeds 3;"
+             "PGRAFT_MODULES=100 tests --package pgraft-hostile --test random")
+    return [
+        Step("tidy", "formatting, rules for sources, links of the manual", tidy, "./", is_quick=True),
+        *cargo_tests(packages),
+        Step("faults", "real nodes and servers under real faults", faults, f"{SERVER} {CHAOS}", TESTS,
+             is_quick=True, stage=1, lane="nodes"),
+        *in_lane(
+            2, "",
+            Step("demo", "the demonstrations", "demo", f"{SERVER} {DEMO} pgraft-servers", "extension", is_quick=True),
+            replace(failover("failover", "a selection of the failover's scenarios", "--quick"), is_quick=True),
+        ),
+        *in_lane(
+            3, "failover",
+            failover("failover-takeover", "kills, cuts, restores and promotions", "1-12"),
+            failover("failover-changes", "rewinds, switchovers, members and resources", "13-21"),
+            failover("failover-tools", "backups, subscribers, proxies and alerts", "22-24,alerts", needs="tools",
+                     more="docs/"),
+            failover("failover-accidents", "power cuts, mistakes of operators, and the soak",
+                     "25-99,accidents,founded-again,commands,soak"),
+            *(
+                for_release(failover(f"failover-{major}", f"scenarios with PostgreSQL {major}", some, str(major),
+                                     "tools extensions"))
+                # Debian's pgBackRest knows no version after 15.
+                for major, some in [(14, "1-3,10-15,23,27"), (15, "22,27"), (16, "27"), (18, "1-3,10-15,23,27")]
+            ),
+        ),
+        *in_lane(
+            3, "servers",
+            Step("sql-versions", "the extension with PostgreSQL 14 to 18", versions,
+                 f"{SERVER} pgraft-cluster-tests+", f"tools extensions {TESTS}"),
+            deployment("packages", "the packages in a fresh Debian", f"{PACKAGES} pgraft-check", "packaging", "--dev"),
+            deployment("debian", "the page for Debian", f"{PACKAGES} docs/DEBIAN.md", "packaging", "target/package"),
+            deployment("migration", "from Patroni and back, and a major upgrade",
+                       f"{SERVER} {HARNESS} scripts/package-files/ docs/MIGRATION.md", "extensions"),
+            deployment("patroni", "pgraft as the store of Patroni", f"{SERVER} {HARNESS} docs/HIGH_AVAILABILITY.md"),
+            deployment("clients", "other programs for etcd", f"{NODE} {HARNESS} docs/monitoring/"),
+            deployment("etcd", "deployments of etcd", f"{NODE} {HARNESS} docs/ETCD.md"),
+            for_release(deployment("kubernetes", "the official image and Kubernetes",
+                                   f"{PACKAGES} scripts/docker/ docs/CONTAINERS.md", "packaging")),
+            for_release(deployment("aarch64", "a node on aarch64", f"{NODE} pgraft-servers")),
+        ),
+        *in_lane(
+            3, "computing",
+            Step("seeds", "every simulated scenario with a fresh seed, and random modules", seeds,
+                 f"{CHAOS} pgraft-hostile+", TESTS),
+            Step("website", "the manual as a website", "scripts/docs", f"{PAGES} CHANGELOG.md scripts/docs", "tools"),
+            Step("lint", "clippy, rustdoc, shellcheck, ruff and mypy", "gently scripts/lint",
+                 "Cargo. chaos/ clippy.toml model/ node/ pgrx-ext/ scripts/ statemachines/"),
+            for_release(Step("planted-bugs", "the checkers find all planted bugs",
+                             "cargo run --quiet --package pgraft-mutants -- run --all",
+                             f"{SERVER} {CHAOS} pgraft-model pgraft-mutants", TESTS), "gently"),
+        ),
+        *in_lane(
+            3, "building",
+            for_release(deployment("docker", "clusters in containers",
+                                   f"{SERVER} {DEMO} {HARNESS} scripts/docker/ docs/CONTAINERS.md"), "gently"),
+            for_release(deployment("cargo-install", "cargo install of the last commit",
+                                   "pgraft-programs pgraft-compile chaos/deployments/packages/"), "committed gently"),
+            for_release(deployment("fresh", "the last commit on a fresh Debian 13", f"{SERVER} {DEMO} pgraft-check",
+                                   words="trixie install"), "committed gently"),
+        ),
+        # It installs the last release for a moment, so nothing else may run.
+        *in_lane(4, "", deployment("upgrade", "a rolling upgrade from the last release",
+                                   f"{FAILOVER} pgraft-node+ pgraft-cluster-tests+")),
+    ]
