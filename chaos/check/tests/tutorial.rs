@@ -5,38 +5,20 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Mutex;
+
+use pgraft_servers::free_ports;
+use pgraft_servers::page::{self, Block};
 
 const PAGE: &str = include_str!("../../../docs/MACHINES.md");
 /// The first heading after the tutorial.
-const END: &str = "## Run machines in a cluster";
+const END: &str = "\n## Run machines in a cluster\n";
 
-/// The shell commands of each code block, with the heading above it.
-fn blocks() -> Vec<(String, String)> {
-    let (mut blocks, mut heading) = (Vec::new(), String::new());
-    let mut open: Option<String> = None;
-    for line in PAGE.lines().take_while(|line| *line != END) {
-        match (&mut open, line) {
-            (None, "```sh") => open = Some(String::new()),
-            (None, _) => {
-                if let Some(title) = line.strip_prefix("## ") {
-                    heading = title.to_owned();
-                }
-            }
-            (Some(text), "```") => {
-                blocks.push((heading.clone(), std::mem::take(text)));
-                open = None;
-            }
-            (Some(text), line) => {
-                text.push_str(line);
-                text.push('\n');
-            }
-        }
-    }
-    blocks
+fn blocks() -> Vec<Block> {
+    let blocks = page::blocks(PAGE.split_once(END).unwrap().0);
+    blocks.into_iter().filter(|block| block.language == "sh").collect()
 }
 
 fn checkout() -> PathBuf {
@@ -49,18 +31,15 @@ fn programs() -> PathBuf {
 }
 
 /// All commands of the page as one script.
-fn script(blocks: &[(String, String)]) -> String {
-    let mut script = String::from(
-        "set -euo pipefail\ntrap 'for job in $(jobs -p); do kill -9 $job; done' EXIT\n",
-    );
-    for (heading, commands) in blocks {
-        script.push_str(&format!("echo '== {heading}'\nset -x\n{commands}{{ set +x; }} 2>&-\n"));
+fn script(blocks: &[Block]) -> String {
+    let mut script = String::from("trap 'for job in $(jobs -p); do kill -9 $job; done' EXIT\n");
+    for Block { text, .. } in blocks {
+        script.push_str(&format!("set -x\n{text}{{ set +x; }} 2>&-\n"));
     }
     let programs = programs();
     script = script.replace("cargo build", &build(&programs));
     script = script.replace("$PWD/target/debug", &programs.to_string_lossy());
-    for port in ["7001", "7002", "7003"] {
-        let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    for (port, free) in (7001..).zip(free_ports(3)) {
         script = script.replace(&format!(":{port}"), &format!(":{free}"));
     }
     script
@@ -98,7 +77,7 @@ fn assert_the_mistake_is_shown_with_two_commands(stdout: &str) {
 #[test]
 fn every_command_of_the_page_works_with_a_shorter_check() {
     let mut blocks = blocks();
-    let (_, check) = blocks.iter_mut().find(|(heading, _)| heading == "Check").unwrap();
+    let check = &mut blocks.iter_mut().find(|block| block.is_in("Check")).unwrap().text;
     *check = format!("{} --only sequences --only orders\n", check.trim_end());
     run(&blocks);
 }
@@ -109,7 +88,7 @@ fn every_command_of_the_page_works_as_written() {
     run(&blocks());
 }
 
-fn run(blocks: &[(String, String)]) {
+fn run(blocks: &[Block]) {
     // The projects of both tests have the same name and the same build folder.
     static RUNNING: Mutex<()> = Mutex::new(());
     let _alone = RUNNING.lock();
@@ -120,10 +99,8 @@ fn run(blocks: &[(String, String)]) {
     fs::create_dir(home.path().join(".cargo")).unwrap();
     let config = format!("[build]\nbuild-dir = {guests:?}\n");
     fs::write(home.path().join(".cargo/config.toml"), config).unwrap();
-    let file = home.path().join("page.sh");
-    fs::write(&file, script(blocks)).unwrap();
     let mut shell = Command::new("bash");
-    shell.arg(&file).current_dir(checkout()).stdin(Stdio::null());
+    shell.current_dir(checkout());
     // The home folder is empty, but cargo and rustup must keep their real folders.
     let real = PathBuf::from(std::env::var_os("HOME").unwrap_or_default());
     for (variable, usual) in [("CARGO_HOME", ".cargo"), ("RUSTUP_HOME", ".rustup")] {
@@ -139,15 +116,7 @@ fn run(blocks: &[(String, String)]) {
             shell.env_remove(name);
         }
     }
-    let output = shell.output().unwrap();
-    let printed = format!(
-        "{}{}",
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr)
-    );
-    println!("{printed}");
-    assert!(output.status.success(), "the page stopped: {}", output.status);
-    let stdout = String::from_utf8_lossy(&output.stdout);
+    let [stdout, _] = page::run(&mut shell, &script(blocks)).expect("the page runs to its end");
     for (heading, says) in [("Test", "native "), ("Check", "report: ")] {
         assert!(stdout.contains(says), "{heading} printed no {says:?}");
     }

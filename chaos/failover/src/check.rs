@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_judge::{Rank, Verdict};
+use pgraft_servers::writer;
 
 use crate::journal::{Answered, Kind};
 use crate::timelines::Histories;
@@ -34,7 +35,7 @@ fn verdict(checked: usize, wrong: &[&Answered], problem: &str) -> Verdict {
 
 /// Each acknowledged row is among the `rows` of the last primary.
 pub(crate) fn durability(history: &[Answered], rows: &BTreeSet<u64>) -> Verdict {
-    let lost: Vec<_> = commits(history).filter(|it| !rows.contains(&it.number)).collect();
+    let lost = writer::lost(commits(history), |it| rows.contains(&it.number));
     verdict(commits(history).count(), &lost, "acknowledged rows are missing or damaged")
 }
 

@@ -8,13 +8,13 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
+use pgraft_servers::page::{self, Section};
 use pgraft_tls::{Files, Tls};
 use pgraft_transport::{Encryption, Tcp, join};
 
 use crate::cluster::{Cluster, Node, WAIT_TIMEOUT, wait_until};
 use crate::operations::shell_on;
-use crate::runbook::Section;
-use crate::survival::{Writer, assert_no_write_is_lost};
+use crate::survival::{assert_no_write_is_lost, write_keys};
 
 const PAGE: &str = include_str!("../../../docs/SECURITY.md");
 /// Flags for the certificates in the cluster's folder. `{dir}` ends with the name of the node.
@@ -222,9 +222,9 @@ fn a_new_node_joins_with_its_certificate_only() {
 
 /// The settings in the n-th `conf` block of a section, as a file for `pgraft node`.
 fn settings(title: &str, number: usize) -> BTreeMap<String, String> {
-    let section = PAGE.split_once(&format!("\n## {title}\n")).unwrap().1;
-    let block = section.split("```conf\n").nth(number + 1).unwrap().split("```").next().unwrap();
-    let lines = block.lines().filter_map(|line| line.trim().split_once(" = "));
+    let blocks = page::blocks(PAGE).into_iter();
+    let block = blocks.filter(|it| it.is_in(title) && it.language == "conf").nth(number).unwrap();
+    let lines = block.text.lines().filter_map(|line| line.trim().split_once(" = "));
     let setting = |(name, value): (&str, &str)| {
         let name = name.strip_prefix("pgraft.").unwrap().to_owned();
         let value = match value {
@@ -257,7 +257,7 @@ fn encryption_is_introduced_and_the_authority_replaced_while_the_cluster_works()
     cluster.leader();
     wait_connected(&cluster, false);
     assert_eq!(cluster.nodes[0].status().unwrap()["encryption"], "off");
-    let writer = Writer::start(&cluster, 0);
+    let writer = write_keys(&cluster, 0);
     wait_until("there are writes", || writer.count() > 0);
     let elections = elections(&cluster);
 

@@ -23,7 +23,6 @@ mod random_input;
 mod recording;
 mod refusals;
 mod releases;
-mod runbook;
 mod settings;
 mod snapshots;
 mod survival;

@@ -6,44 +6,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
+use pgraft_servers::writer::{Writer, lost};
+
 use crate::cluster::{Cluster, put, wait_until};
 
-/// A client that writes new keys through one node, and stores the keys whose writes were
-/// acknowledged.
-pub(crate) struct Writer {
-    acknowledged: Arc<Mutex<Vec<String>>>,
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl Writer {
-    pub(crate) fn start(cluster: &Cluster, at: usize) -> Writer {
-        let (acknowledged, stop) = (Arc::new(Mutex::new(Vec::new())), Arc::default());
-        let (log, stopped) = (Arc::clone(&acknowledged), Arc::<AtomicBool>::clone(&stop));
-        let socket = cluster.nodes[at].socket();
-        let thread = std::thread::spawn(move || {
-            for number in 0.. {
-                if stopped.load(Ordering::Relaxed) {
-                    return;
-                }
-                let key = format!("writer{at}/{number}");
-                if put(&socket, &key, &key).is_ok() {
-                    log.lock().unwrap().push(key);
-                }
-            }
-        });
-        Writer { acknowledged, stop, thread: Some(thread) }
-    }
-
-    pub(crate) fn count(&self) -> usize {
-        self.acknowledged.lock().unwrap().len()
-    }
-
-    pub(crate) fn finish(mut self) -> Vec<String> {
-        self.stop.store(true, Ordering::Relaxed);
-        self.thread.take().unwrap().join().unwrap();
-        std::mem::take(&mut self.acknowledged.lock().unwrap())
-    }
+/// Writes new keys through one node.
+pub(crate) fn write_keys(cluster: &Cluster, at: usize) -> Writer<String> {
+    let socket = cluster.nodes[at].socket();
+    Writer::start(std::time::Duration::ZERO, move |number| {
+        let key = format!("writer{at}/{number}");
+        put(&socket, &key, &key).is_ok().then_some(key)
+    })
 }
 
 /// Records which nodes report that they are the leader, for each term.
@@ -104,10 +77,8 @@ fn leadership(socket: &std::path::Path) -> Option<(u64, u64)> {
 pub(crate) fn assert_no_write_is_lost(cluster: &Cluster, keys: &[String]) {
     cluster.converge();
     for node in &cluster.nodes {
-        for key in keys {
-            let value = node.get(key).unwrap_or_else(|why| panic!("{key} on {}: {why}", node.name));
-            assert_eq!(value.as_deref(), Some(key.as_str()), "{key} is lost on {}", node.name);
-        }
+        let lost = lost(keys, |key| node.get(key).unwrap().as_ref() == Some(*key));
+        assert!(lost.is_empty(), "{lost:?} is lost on {}", node.name);
     }
 }
 
@@ -128,7 +99,7 @@ fn a_write_on_any_node_is_read_on_all() {
 fn kill_9_of_any_node_loses_nothing() {
     let mut cluster = Cluster::start(3);
     let observer = Observer::start(&cluster);
-    let writers: Vec<Writer> = (0..3).map(|at| Writer::start(&cluster, at)).collect();
+    let writers: Vec<_> = (0..3).map(|at| write_keys(&cluster, at)).collect();
     for round in 0..6 {
         let before: usize = writers.iter().map(Writer::count).sum();
         wait_until("writes go on", || {

@@ -8,6 +8,7 @@
 use std::path::Path;
 
 use pgraft_cluster_tests::{Cluster, Psql, until};
+use pgraft_servers::page;
 
 const NOTIFICATION: &str = "Asynchronous notification";
 
@@ -83,26 +84,20 @@ fn check(name: &str) {
 /// Returns the page with the output of its blocks. `execute` gets the language of a block, its
 /// lines, and the expected output.
 fn run(page: &str, mut execute: impl FnMut(&str, &str, &str) -> String) -> String {
-    // Every second part is a block.
-    let mut parts: Vec<String> = page.split("```").map(str::to_owned).collect();
-    for at in (1..parts.len()).step_by(2) {
-        let (language, block) = parts[at].split_once('\n').unwrap();
-        if !["sql", "sh"].contains(&language) {
-            continue;
-        }
-        let text = parts.get(at + 2).filter(|_| parts[at + 1] == "\n\n");
-        let expected = text.and_then(|text| text.strip_prefix("text\n"));
-        let output = execute(language, block, expected.unwrap_or_default());
-        if let Some(expected) = expected {
-            let output = with_number_of(expected, "with PID ", output.trim_end());
+    let (mut actual, mut copied) = (String::new(), 0);
+    for block in page::blocks(page).iter().filter(|it| matches!(&*it.language, "sql" | "sh")) {
+        let output = execute(&block.language, &block.text, block.expected().unwrap_or_default());
+        if let Some(expected) = &block.output {
+            let output = with_number_of(&expected.text, "with PID ", output.trim_end());
             // The end of an unused lease of locks raises the revision, at any time.
-            let output = with_number_of(expected, r#""revision":"#, &output);
-            parts[at + 2] = format!("text\n{output}\n");
+            let output = with_number_of(&expected.text, r#""revision":"#, &output);
+            actual.extend([&page[copied..expected.span.start], &output, "\n"]);
+            copied = expected.span.end;
         } else {
-            assert!(!output.contains("ERROR: "), "{block}\n{output}");
+            assert!(!output.contains("ERROR: "), "{}\n{output}", block.text);
         }
     }
-    parts.join("```")
+    actual + &page[copied..]
 }
 
 /// Replaces a number in a notification, which differs each time, by that of the page.

@@ -9,9 +9,9 @@ const TUTORIAL: &str = include_str!("../../../docs/MACHINES.md");
 
 /// The lines of a code block, from the line that begins with `first`.
 fn block(page: &str, first: &str) -> Vec<String> {
-    let lines = page.lines().skip_while(|line| !line.starts_with(first));
-    let lines: Vec<String> =
-        lines.take_while(|line| !line.starts_with("```")).map(str::to_owned).collect();
+    let block = pgraft_servers::page::example(page, first).unwrap();
+    let lines = block.lines().skip_while(|line| !line.starts_with(first));
+    let lines: Vec<String> = lines.map(str::to_owned).collect();
     assert!(!lines.is_empty(), "the page has no block that begins with {first}");
     lines
 }

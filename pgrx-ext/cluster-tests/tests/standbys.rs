@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use pgraft_client::Client;
 use pgraft_cluster_tests::{Installation, Node, Server, free_ports, poll, until};
+use pgraft_servers::page;
 
 const PAGE: &str = include_str!("../../../docs/HIGH_AVAILABILITY.md");
-const SECTION: &str = "A primary with two standbys\n";
+const SECTION: &str = "A primary with two standbys";
 /// A script that still contains one of these would reach beyond the folders of the test.
 const OUTSIDE: [&str; 5] = ["10.0.", "0.0.0.0", "/var/lib", "/etc/", "/run/"];
 /// The test carries out these commands itself, so that its processes end with it.
@@ -118,35 +119,25 @@ impl Machines {
             script = script.replace(&format!("@{other}"), self.folder(other).to_str().unwrap());
         }
         let path = format!("{}:/usr/bin:/bin", self.installation.programs().display());
-        let mut shell = self.installation.command("/bin/sh");
-        shell.args(["-ec", &script]).env("PATH", path).env("NAME", &self.servers[at].name);
+        let mut shell = self.installation.command("/bin/bash");
+        shell.env("PATH", path).env("NAME", &self.servers[at].name);
         shell.env("PGDATA", self.servers[at].data()).env("PGHOST", self.folder(at));
         shell.env("PGPORT", "5432").env("PGUSER", "postgres").env("HOME", self.folder(at));
-        let output = shell.output().unwrap();
-        let errors = String::from_utf8_lossy(&output.stderr).into_owned();
-        match output.status.success() && !errors.to_lowercase().contains("warning") {
-            true => Ok(String::from_utf8(output.stdout).unwrap()),
-            false => Err(errors),
-        }
+        let [output, errors] = page::run(&mut shell, &script)?;
+        if errors.to_lowercase().contains("warning") { Err(errors) } else { Ok(output) }
     }
 }
 
 /// Runs the section without its part that has this heading.
 fn follow_the_page_without(heading: &str) {
-    let section = PAGE.split("\n## ").find(|section| section.starts_with(SECTION)).unwrap();
-    assert!(section.contains(&format!("\n### {heading}\n")), "the section has no part {heading}");
-    let kept = section.split("\n### ").filter(|part| !part.starts_with(heading));
-    let page = kept.collect::<Vec<_>>().join("\n");
+    let mut blocks = page::blocks(PAGE);
+    blocks.retain(|block| block.is_in(SECTION) && block.language == "sh");
+    assert!(blocks.iter().any(|block| block.is_in(heading)), "the section has no part {heading}");
     let mut machines = Machines::new();
-    // Every second part is a block.
-    let parts: Vec<&str> = page.split("```").collect();
-    for (number, part) in parts.iter().enumerate().skip(1).step_by(2) {
-        let Some(block) = part.strip_prefix("sh\n# server") else {
-            assert!(!part.starts_with("sh"), "the block names no server: {part}");
-            continue;
-        };
-        let (servers, block) = block.split_once('\n').unwrap();
-        let expected = parts.get(number + 2).and_then(|next| next.strip_prefix("text\n"));
+    for block in blocks.iter().filter(|block| !block.is_in(heading)) {
+        let expected = block.expected();
+        let (servers, block) = block.text.split_once('\n').unwrap();
+        assert!(servers.starts_with("# server"), "the block names no server: {block}");
         for at in servers.chars().filter_map(|c| c.to_digit(10)).map(|digit| digit as usize - 1) {
             let mut result = Err(String::new());
             let succeeded = poll(Duration::from_secs(60), || {

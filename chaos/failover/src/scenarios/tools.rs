@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{env, thread};
 
 use pgraft_servers::network::{self, host};
-use pgraft_servers::{Process, root};
+use pgraft_servers::{Process, page, root};
 
 use super::wal_record;
 use crate::cluster::Cluster;
@@ -46,12 +46,7 @@ pub(super) fn document(path: &str) -> Result<String, String> {
 
 /// The example of the manual that contains these words, with the addresses of this network.
 pub(super) fn example(words: &str) -> Result<String, String> {
-    let manual = document(MANUAL)?;
-    let block = manual.split("```").skip(1).step_by(2).find(|block| block.contains(words));
-    let block = block.ok_or(format!("{MANUAL} has no example with \"{words}\""))?;
-    let indent = block.rsplit('\n').next().unwrap_or("");
-    let lines = block.lines().skip(1).map(|line| line.strip_prefix(indent).unwrap_or(line));
-    let text = lines.collect::<Vec<_>>().join("\n") + "\n";
+    let text = page::example(&document(MANUAL)?, words)?;
     let addresses = [(10, VIRTUAL), (11, 1), (12, 2), (13, 3)];
     Ok(addresses
         .iter()
