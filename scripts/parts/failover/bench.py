@@ -61,7 +61,7 @@ def parse_flags() -> argparse.Namespace:
     flag("--rounds", positive, 5, "N", "the number of these runs, of which the median is printed")
     flag("--load-seconds", positive, 1200, "N", "the length of the part load")
     flag("--copy-mb", positive, 5000, "N", "the size of the database in the part memory")
-    flag("--bindir", existing, None, "DIR", "use this PostgreSQL, in which pgraft is installed, and build nothing")
+    flag("--bindir", existing, None, "DIR", "use this PostgreSQL, in which pgraft is installed, and do not build it")
     flag("--pgraft", existing, None, "FILE", "use this program pgraft; pgraft-compile must be in its folder")
     flag("--patroni", existing, None, "DIR", "use the Patroni of this virtual environment, and install none")
     flag("--etcd", existing, None, "FILE", "use this program etcd for Patroni, and not that of Debian 13")
@@ -86,6 +86,8 @@ def install(flags: argparse.Namespace, home: Path) -> Programs:
         if not source.is_file():
             raise Failure(f"{source} does not exist; scripts/install builds it")
         shutil.copy(source, home / name)  # The user of the servers may be unable to read the checkout.
+    run("cargo", "build", "--quiet", "--package=pgraft-servers", "--package=pgraft-features")
+    harness = Path(shutil.copy(ROOT / "target/debug/pgraft-servers", home))
     patroni, etcd = flags.patroni or home / "patroni", flags.etcd or home / "debian/usr/bin/etcd"
     has_patroni = any(name.startswith("patroni") for name in flags.products)
     # Not the installed etcd: when a frozen leader of Debian 12's version continues, it ends the new primary's lease.
@@ -95,12 +97,13 @@ def install(flags: argparse.Namespace, home: Path) -> Programs:
     if has_patroni and not flags.patroni:
         run("scripts/parts/setup-packages", "python3-venv")
         run("/usr/bin/python3", "-m", "venv", patroni)  # Every user can read the Python of the system.
-        packages = re.findall(r"pip install '(.*)' '(.*)'", (ROOT / "docs/HIGH_AVAILABILITY.md").read_text())[0]
+        page = [str(harness), "page", "docs/HIGH_AVAILABILITY.md", "--containing=pip install"]
+        packages = re.findall(r"pip install '(.*)' '(.*)'", subprocess.check_output(page, cwd=ROOT, text=True))[0]
         run(patroni / "bin/pip", "install", "--quiet", "--disable-pip-version-check", *packages)
     if has_patroni:
         run(patroni / "bin/patroni", "--version")
         run(etcd, "--version")
-    return Programs(home, bindir, home / "pgraft", patroni, etcd)
+    return Programs(home, bindir, home / "pgraft", harness, patroni, etcd)
 
 
 def measure_column(name: str, flags: argparse.Namespace, programs: Programs, cells: Cells) -> int:

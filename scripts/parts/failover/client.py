@@ -1,17 +1,12 @@
-"""A client that inserts rows and notes which of them were acknowledged. It needs only libpq."""
+"""Runs SQL with nothing but libpq, because scripts/demo --docker must work without Rust."""
 
 import contextlib
 import ctypes
-import itertools
-import threading
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 CONNECTION_OK, COMMAND_OK, TUPLES_OK = 0, 1, 2
-WRITE_INTERVAL_S = 0.01
-CONNECT_INTERVAL_S = 0.05
 
 
 class Failure(Exception):
@@ -72,68 +67,3 @@ class Libpq:
     def query(self, connection: str, statement: str) -> list[str]:
         with self.connect(connection) as run:
             return run(statement)
-
-
-@dataclass(frozen=True)
-class Commit:
-    number: int
-    sent: float
-    acknowledged: float
-
-
-class Writer:
-    """Inserts numbers into the table `numbers`, with one thread for each connection string.
-
-    A thread connects only while no other one commits. With one string for each server, a frozen server blocks only its
-    own thread. So no time limit of the client is part of a measurement, and a late acknowledgement is still checked.
-    """
-
-    def __init__(self, libpq: Libpq, connections: list[str]) -> None:
-        self.libpq = libpq
-        self.commits: list[Commit] = []
-        self.numbers = itertools.count(1)
-        self.stopped = threading.Event()
-        self.threads = [threading.Thread(target=self.write, args=[one], daemon=True) for one in connections]
-        for thread in self.threads:
-            thread.start()
-
-    def write(self, connection: str) -> None:
-        while not self.stopped.wait(CONNECT_INTERVAL_S):
-            if self.commits and time.monotonic() - self.commits[-1].acknowledged < CONNECT_INTERVAL_S:
-                continue
-            with contextlib.suppress(SqlError), self.libpq.connect(connection) as run:
-                while not self.stopped.is_set():
-                    number, sent = next(self.numbers), time.monotonic()
-                    run(f"INSERT INTO numbers VALUES ({number})")
-                    self.commits.append(Commit(number, sent, time.monotonic()))
-                    time.sleep(WRITE_INTERVAL_S)
-
-    def next_commit(self, after: float) -> float:
-        """Waits for the first acknowledgement of a statement that was sent after this time, and returns its time."""
-        wait_for("a commit is acknowledged", lambda: self.commits and self.commits[-1].sent > after)
-        return min(commit.acknowledged for commit in self.commits if commit.sent > after)
-
-    def longest_pause(self, since: float) -> float:
-        """The longest time between two acknowledgements, of which the second is between `since` and the next commit."""
-        self.next_commit(time.monotonic())
-        times = sorted(commit.acknowledged for commit in self.commits)
-        return max(second - first for first, second in itertools.pairwise(times) if second > since)
-
-    def stop(self) -> None:
-        self.stopped.set()
-        for thread in self.threads:
-            thread.join(10)
-
-    def missing(self, connection: str) -> int:
-        """Counts the acknowledged rows that are not in the table."""
-        acknowledged = {str(commit.number) for commit in list(self.commits)}
-        return len(acknowledged - set(self.libpq.query(connection, "SELECT number FROM numbers")))
-
-    def check_canary(self, connection: str) -> None:
-        """Deletes an acknowledged row for a moment, and fails unless `missing` notices it."""
-        number, before = self.commits[-1].number, self.missing(connection)
-        deleted = self.libpq.query(connection, f"DELETE FROM numbers WHERE number = {number} RETURNING number")
-        if self.missing(connection) != before + len(deleted):
-            raise Failure("the count of missing rows did not notice a deleted row")
-        if deleted:
-            self.libpq.query(connection, f"INSERT INTO numbers VALUES ({number})")

@@ -3,13 +3,16 @@
 The arguments are the folder of PostgreSQL's programs, and the options of scripts/cluster.
 """
 
+import contextlib
+import itertools
 import os
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
-from failover.client import Failure, Libpq, Writer, wait_for
+from failover.client import Failure, Libpq, SqlError, wait_for
 
 BINDIR, *OPTIONS = sys.argv[1:]
 
@@ -21,25 +24,42 @@ def cluster(*words: str, check: bool = True) -> str:
     return done.stdout.strip()
 
 
+def write(libpq: Libpq, connection: str, acknowledged: dict[str, float], stopped: threading.Event) -> None:
+    """Notes the time of each acknowledged row. The writer of chaos/servers would need Rust, and a longer build."""
+    numbers = map(str, itertools.count(1))
+    while not stopped.wait(0.05):
+        with contextlib.suppress(SqlError), libpq.connect(connection) as run:
+            while not stopped.wait(0.01):
+                number = next(numbers)
+                run(f"INSERT INTO numbers VALUES ({number})")
+                acknowledged[number] = time.monotonic()
+
+
 def main() -> None:
     libpq = Libpq(Path(BINDIR))
     connection = cluster("--connection")
     libpq.query(connection, "CREATE TABLE numbers (number bigint PRIMARY KEY)")
-    writer = Writer(libpq, [connection])
-    wait_for("100 rows are written", lambda: len(writer.commits) >= 100)
+    acknowledged: dict[str, float] = {}
+    stopped = threading.Event()
+    writer = threading.Thread(target=write, args=[libpq, connection, acknowledged, stopped], daemon=True)
+    writer.start()
+    wait_for("100 rows are written", lambda: len(acknowledged) >= 100)
     old, began = cluster("--primary"), time.monotonic()
     print(f"a program inserts rows through this connection string; killing all processes of node{old}", flush=True)
     cluster("--kill", old)
-    pause = writer.longest_pause(began)
+    before = len(acknowledged)
+    wait_for("100 more rows are written", lambda: len(acknowledged) >= before + 100)
+    stopped.set()
+    writer.join(10)
+    pause = max(second - first for first, second in itertools.pairwise(acknowledged.values()) if second > began)
     print(f"node{cluster('--primary')} is the primary; the writes paused for {pause:.1f} s", flush=True)
-    before = len(writer.commits)
-    wait_for("100 more rows are written", lambda: len(writer.commits) >= before + 100)
-    writer.stop()
-    missing = writer.missing(connection)
-    print(f"acknowledged rows: {len(writer.commits)}, missing in the table: {missing}", flush=True)
+    tables = ["TABLE numbers", f"TABLE numbers EXCEPT SELECT {min(acknowledged)}"]
+    missing, planted = (len(acknowledged.keys() - libpq.query(connection, table)) for table in tables)
+    print(f"acknowledged rows: {len(acknowledged)}, missing in the table: {missing}", flush=True)
     if missing:
         raise Failure("acknowledged rows are missing")
-    writer.check_canary(connection)
+    if planted != 1:
+        raise Failure("the count of missing rows did not notice a planted loss")
     # Before the start: Docker's port accepts connections while a server starts, and libpq then tries no other host.
     rows = libpq.query(connection, "SELECT count(*) FROM numbers")[0]
     cluster("--start", old)

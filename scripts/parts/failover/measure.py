@@ -1,5 +1,6 @@
 """The parts of scripts/bench-failover. Each starts its own servers, and returns cells of the table by their row."""
 
+import itertools
 import math
 import os
 import random
@@ -10,10 +11,48 @@ import subprocess
 import sys
 import time
 
-from failover.client import Failure, Writer
+from failover.client import Failure, wait_for
 from failover.products import SERVERS, Pgraft, Plain, Product
 
 Cells = dict[str, str]
+
+
+class Writer:
+    """Runs the writer of chaos/servers, with a connection for each server, and reads its times."""
+
+    def __init__(self, product: Product) -> None:
+        self.product, self.file = product, product.home / "acknowledged"
+        self.commits: list[list[float]] = []  # the number, and the times of the answer and of the request
+        self.offset = 0
+        # Every user can read a command line, so the password is only in PGPASSWORD.
+        connections = [re.sub(r"password=\S+ ", "", product.connection(server)) for server in SERVERS]
+        with self.file.open("w") as file:
+            words = [product.programs.harness, "write", *connections]
+            self.process = product.spawn(words, stdout=file)
+
+    def read(self) -> list[list[float]]:
+        with self.file.open() as file:
+            file.seek(self.offset)
+            lines = file.read().split("\n")[:-1]
+        self.offset += sum(len(line) + 1 for line in lines)
+        self.commits += [list(map(float, line.split())) for line in lines]
+        return self.commits
+
+    def next_commit(self, after: float) -> float:
+        """Waits for the first acknowledgement of a statement that was sent after this time, and returns its time."""
+        wait_for("a commit is acknowledged", lambda: self.read() and self.commits[-1][2] > after)
+        return min(answered for _, answered, sent in self.commits if sent > after)
+
+    def longest_pause(self, since: float) -> float:
+        """The longest time between two acknowledgements, of which the second is between `since` and the next commit."""
+        self.next_commit(time.monotonic())
+        times = sorted(answered for _, answered, _ in self.commits)
+        return max(second - first for first, second in itertools.pairwise(times) if second > since)
+
+    def lost(self, statement: str) -> list[str]:
+        """The acknowledged rows that the statement does not return."""
+        rows = self.product.libpq.query(self.product.connection(self.product.primary()), statement)
+        return self.product.run(self.product.programs.harness, "lost", self.file, text="\n".join(rows)).split()
 
 
 def progress(text: str) -> None:
@@ -58,7 +97,7 @@ def faults(product: Product, names: list[str], runs: int) -> tuple[Cells, int]:
     cells: Cells = {}
     with product.created():
         product.libpq.query(product.connection(product.primary()), "CREATE TABLE numbers (number bigint PRIMARY KEY)")
-        writer = Writer(product.libpq, [product.connection(server) for server in SERVERS])
+        writer = Writer(product)
         try:
             for name in names:
                 fault, title = FAULTS[name]
@@ -73,10 +112,11 @@ def faults(product: Product, names: list[str], runs: int) -> tuple[Cells, int]:
                     progress(f"  {name} {run + 1} of {runs}: {seconds[-1]:.2f} s, node{old} to node{new}")
                 cells[title] = summary(seconds)
         finally:
-            writer.stop()
-        connection = product.connection(product.primary())
-        lost = writer.missing(connection)
-        writer.check_canary(connection)
+            writer.process.kill()
+            writer.process.wait()
+        lost, planted = len(writer.lost("TABLE numbers")), f"{writer.read()[-1][0]:.0f}"
+        if planted not in writer.lost(f"TABLE numbers EXCEPT SELECT {planted}"):
+            raise Failure("the count of lost commits did not notice a planted loss")
     return {"acknowledged commits lost": f"{lost} of {len(writer.commits):,}"} | cells, lost
 
 

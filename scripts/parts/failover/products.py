@@ -31,6 +31,7 @@ class Programs:
     home: Path
     bindir: Path
     pgraft: Path
+    harness: Path
     patroni: Path
     etcd: Path
 
@@ -221,13 +222,12 @@ class Pgraft(Product):
         self.create_role(self.primary())
 
     def start(self, server: int) -> None:
-        flags = [f"--name=node{server}", f"--listen-address={self.host(server)}:{PEER_PORT}"]
-        flags += [f"--initial-cluster={self.members()}", f"--data-dir={self.folder(server)}/pgraft"]
-        flags += [f"--pgdata={self.pgdata(server)}", f"--bindir={self.programs.bindir}", *self.flags]
+        start = [self.programs.harness, "start", self.members(), f"node{server}", self.folder(server) / "pgraft"]
+        flags = [f"--pgdata={self.pgdata(server)}", f"--bindir={self.programs.bindir}", *self.flags]
         if self.encrypted:
             own = self.home / f"certs/node{server}"
             flags += [f"--cert-file={own}.crt", f"--key-file={own}.key", f"--trusted-ca-file={self.home}/certs/ca.crt"]
-        self.launch(server, self.programs.pgraft, "run", *flags, "--", *self.postgres_options(server))
+        self.launch(server, *start, self.programs.pgraft, "run", *flags, "--", *self.postgres_options(server))
 
     def command(self, *words: str) -> list[Any]:
         return [self.programs.pgraft, "--socket", self.folder(1) / "pgraft/pgraft.sock", "failover", *words]
