@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use pgraft_servers::{PATIENCE, Sql, network};
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::journal::{Answered, Journal, Kind};
-use crate::psql::{PATIENCE, Psql, Session};
+use crate::login::Login;
 use crate::timelines::parse_lsn;
 
 /// The table of the clients. Large values are not compressed.
@@ -20,13 +21,13 @@ pub(crate) const TABLE: &str = "CREATE TABLE entries (id bigint PRIMARY KEY, fil
                                 CREATE SEQUENCE numbers";
 /// Commits the prepared transactions of the clients. Their names are the numbers of their rows.
 pub(crate) const FINISH_ALL: &str = "SELECT format('COMMIT PREPARED %L', gid) \
-    FROM pg_prepared_xacts WHERE gid ~ '^[0-9]+$' \\gexec";
+    FROM pg_prepared_xacts WHERE gid ~ '^[0-9]+$'";
 /// Ten transactions stay prepared. A random one is committed, so some outlive several faults.
 const DUE: &str =
     "SELECT gid FROM pg_prepared_xacts WHERE gid ~ '^[0-9]+$' ORDER BY random() OFFSET 10 LIMIT 1";
 /// Writes a record of the sequence that no commit waits for.
 const SKIP_NUMBERS: &str =
-    "BEGIN; SELECT max(nextval('numbers')) FROM generate_series(1, 33) \\gset\nROLLBACK";
+    "BEGIN; SELECT FROM generate_series(1, 33) WHERE nextval('numbers') < 0; ROLLBACK";
 /// Lists the rows that have the content that was written.
 pub(crate) const INTACT_ROWS: &str = "SELECT id FROM entries \
     WHERE filler = repeat(md5(id::text), greatest(length(filler) / 32, 1))";
@@ -58,7 +59,7 @@ enum Job {
 }
 
 struct Shared {
-    psql: Psql,
+    login: Login,
     journal: Arc<Journal>,
     must_stop: AtomicBool,
     large_every: AtomicU64,
@@ -73,14 +74,14 @@ pub(crate) struct Clients {
 
 impl Clients {
     pub(crate) fn start(
-        psql: &Psql,
+        login: &Login,
         journal: &Arc<Journal>,
         servers: &[u64],
         seed: u64,
         is_harsh: bool,
     ) -> Self {
         let shared = Arc::new(Shared {
-            psql: psql.clone(),
+            login: login.clone(),
             journal: Arc::clone(journal),
             must_stop: AtomicBool::new(false),
             large_every: AtomicU64::new(LARGE_RARELY),
@@ -135,7 +136,7 @@ impl Client {
     fn run(mut self) {
         static SESSIONS: AtomicU64 = AtomicU64::new(1);
         while !self.must_stop() {
-            if let Ok(mut session) = self.shared.psql.primary_of(&self.servers) {
+            if let Ok(mut session) = self.shared.login.primary_of(&self.servers) {
                 let number = SESSIONS.fetch_add(1, Ordering::Relaxed);
                 while !self.must_stop() && self.operate(number, &mut session) {
                     let longest_ms = self.pause_ms();
@@ -147,7 +148,7 @@ impl Client {
     }
 
     /// Returns whether the session can be used again.
-    fn operate(&mut self, client: u64, session: &mut Session) -> bool {
+    fn operate(&mut self, client: u64, session: &mut Sql) -> bool {
         let journal = Arc::clone(&self.shared.journal);
         let kind = match (self.job, journal.last_commit()) {
             (Job::Write, _) => Kind::Write,
@@ -155,13 +156,13 @@ impl Client {
             (Job::Read, None) => return true,
             (Job::Numbers, _) => Kind::Number(0),
             (Job::TwoPhases, _) => {
-                session.send(DUE);
-                let Ok(row) = session.receive(self.limit) else { return false };
+                let Ok(row) = session.ask_within(DUE, self.limit) else { return false };
                 row.parse().map_or(Kind::Prepare, Kind::Finish)
             }
         };
-        let begun = journal.begin(client, session.server, kind);
-        session.send(&match kind {
+        let server = self.servers.iter().find(|it| network::host(**it) == session.host());
+        let begun = journal.begin(client, *server.expect("it is one of the hosts"), kind);
+        let script = match kind {
             Kind::Write => self.insert(begun.number),
             Kind::Prepare => {
                 format!(
@@ -178,8 +179,8 @@ impl Client {
             Kind::Read(row) => {
                 format!("SELECT {PLACE}, EXISTS (SELECT FROM entries WHERE id = {row})")
             }
-        });
-        let result = session.receive(self.limit);
+        };
+        let result = session.ask_within(&script, self.limit).map_err(String::from);
         let result = result.and_then(|row| completed(begun, &row).ok_or(row));
         result.map(|it| journal.end(it)).map_err(|why| journal.give_up(begun.number, why)).is_ok()
     }

@@ -15,15 +15,15 @@ use std::process::Command;
 use std::sync::Arc;
 
 use pgraft_judge::history::{EventKind, Phase};
-use pgraft_servers::{Process, network, run};
+use pgraft_servers::disks::Disk;
+use pgraft_servers::{Identity, Process, network, run};
 use rand::SeedableRng as _;
 use rand::rngs::ChaCha8Rng;
 
 use crate::check::Verdicts;
 use crate::clients::{self, Clients};
-use crate::disks::Disk;
 use crate::journal::Journal;
-use crate::psql::Psql;
+use crate::login::Login;
 use crate::site::{Site, at, isolated};
 use crate::timelines::names;
 pub(crate) use faults::{GATE, RAFT, pairs};
@@ -81,7 +81,7 @@ pub(crate) struct Member {
 
 pub(crate) struct Cluster<'a> {
     pub(crate) site: &'a Site,
-    pub(crate) psql: Psql,
+    pub(crate) login: Login,
     pub(crate) journal: Arc<Journal>,
     pub(crate) rng: ChaCha8Rng,
     /// The temporary folder of all members.
@@ -111,7 +111,7 @@ impl<'a> Cluster<'a> {
     pub(crate) fn new(site: &'a Site, shape: Shape, logs: &Path) -> Result<Cluster<'a>, String> {
         let mut cluster = Cluster {
             site,
-            psql: site.psql.clone(),
+            login: Login { user: "postgres".to_owned() },
             journal: Arc::new(Journal::new()),
             rng: ChaCha8Rng::seed_from_u64(site.seed),
             folder: site.installation.new_folder(),
@@ -192,7 +192,7 @@ impl<'a> Cluster<'a> {
     fn command(&self, node: u64) -> Command {
         let member = &self.members[&node];
         let namespace = network::namespace(node);
-        let mut command = isolated(self.site.installation.command_in(&namespace, &member.program));
+        let pgraft = isolated(self.site.installation.command_in(&namespace, &member.program));
         let first = 1..=self.shape.servers + self.shape.witnesses;
         let known = if member.joins {
             self.members.keys().copied().collect()
@@ -200,11 +200,9 @@ impl<'a> Cluster<'a> {
             Vec::from_iter(first)
         };
         let known = known.iter().map(|it| format!("n{it}={}", network::address(*it)));
-        command.arg(if member.is_witness { "node" } else { "run" });
-        command.args(["--name", &format!("n{node}"), "--listen-address", &network::address(node)]);
-        command.args(["--initial-cluster", &known.collect::<Vec<_>>().join(",")]);
-        command.args(member.joins.then_some("--initial-cluster-state=existing"));
-        command.arg("--data-dir").arg(&member.data_dir);
+        let identity = Identity::in_network(node, &Vec::from_iter(known).join(","), member.joins);
+        let subcommand = if member.is_witness { "node" } else { "run" };
+        let mut command = identity.command(pgraft, subcommand, &member.data_dir);
         if let Some(folder) = &member.certificates {
             command.arg("--cert-file").arg(folder.join(format!("n{node}.crt")));
             command.arg("--key-file").arg(folder.join(format!("n{node}.key")));
@@ -260,7 +258,7 @@ impl<'a> Cluster<'a> {
     pub(crate) fn start_clients(&mut self, servers: &[u64]) {
         self.stop_clients();
         let (seed, is_harsh) = (self.site.seed, self.shape.is_harsh);
-        self.clients = Some(Clients::start(&self.psql, &self.journal, servers, seed, is_harsh));
+        self.clients = Some(Clients::start(&self.login, &self.journal, servers, seed, is_harsh));
     }
 
     /// Waits for the clients' last operations, so the cluster should have a primary.
@@ -279,7 +277,15 @@ impl<'a> Cluster<'a> {
 
     /// Runs statements in a new session of the superuser.
     pub(crate) fn sql(&self, node: u64, sql: &str) -> Result<String, String> {
-        self.psql.server(node).and_then(|mut it| it.ask(sql)).map_err(|it| format!("n{node}: {it}"))
+        self.login
+            .server(node)
+            .and_then(|mut it| it.ask(sql))
+            .map_err(|it| format!("n{node}: {it}"))
+    }
+
+    /// Runs the statements that a query returns, one in each row.
+    pub(crate) fn generated_sql(&self, node: u64, query: &str) -> Result<String, String> {
+        self.sql(node, &self.sql(node, query)?.replace('\n', ";"))
     }
 
     fn pgraft_command(&self, node: u64, words: &str) -> Command {

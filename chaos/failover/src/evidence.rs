@@ -12,7 +12,7 @@ use crate::timelines::{self, parse_lsn};
 /// The name, the number of rows and a hash of each table.
 const DIGESTS: &str = "SELECT format('SELECT %L, count(*), sum(hashtextextended(t::text, 0)) \
     FROM %I t', tablename, tablename) FROM pg_tables WHERE schemaname = 'public' \
-    ORDER BY 1 \\gexec";
+    ORDER BY 1";
 
 pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     cluster.phase("liveness");
@@ -23,7 +23,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     let busy = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' \
                 AND state = 'active' AND query ~ '^(INSERT|PREPARE|COMMIT)'";
     cluster.wait_for_sql(primary, busy, "0")?;
-    cluster.sql(primary, FINISH_ALL)?;
+    cluster.generated_sql(primary, FINISH_ALL)?;
     let end = cluster.sql(primary, "SELECT pg_current_wal_flush_lsn()")?;
     let mut servers = cluster.servers();
     servers.sort_by_key(|server| *server != primary);
@@ -45,7 +45,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     };
     let mut digests = Vec::new();
     for server in servers.iter().copied() {
-        digests.push((server, cluster.sql(server, DIGESTS)?));
+        digests.push((server, cluster.generated_sql(server, DIGESTS)?));
     }
     let rows = cluster.sql(primary, INTACT_ROWS)?.lines().flat_map(str::parse).collect();
     let history = cluster.journal.answered_since(0);
@@ -69,7 +69,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
 fn amcheck(cluster: &Cluster<'_>, servers: &[u64]) -> Verdict {
     let checked = servers.iter().try_for_each(|server| {
         let mut command = cluster.site.command("pg_amcheck");
-        command.args(["--host", &network::host(*server), "--username", &cluster.psql.user]);
+        command.args(["--host", &network::host(*server), "--username", &cluster.login.user]);
         run(command.args(["--heapallindexed", "postgres"])).map(drop)
     });
     match checked {

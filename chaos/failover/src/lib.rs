@@ -1,7 +1,7 @@
 //! Tests the failover of PostgreSQL on real servers: `pgraft-chaos real --failover`.
 //!
 //! ```text
-//! scenarios ──▶ cluster: `pgraft run` in namespaces ◀── clients: psql over TCP
+//! scenarios ──▶ cluster: `pgraft run` in namespaces ◀── clients: SQL over TCP
 //!                   │ tables and WAL at the end              │ rows and their outcomes
 //!                   ▼                                        ▼
 //!               evidence ───────────▶ check ◀──────────── journal
@@ -17,12 +17,11 @@
 mod check;
 mod clients;
 mod cluster;
-mod disks;
 mod evidence;
 mod growth;
 mod journal;
+mod login;
 mod options;
-mod psql;
 mod report;
 mod scenarios;
 mod site;

@@ -1,18 +1,18 @@
 //! What all scenarios of a run share: programs, the network and a temporary folder.
 
 use std::cell::RefCell;
+use std::env;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::{env, io};
 
+pub(crate) use pgraft_servers::at;
 use pgraft_servers::network::Network;
 use pgraft_servers::{Installation, run};
 use tempfile::TempDir;
 
 use crate::options::{Input, Options};
-use crate::psql::Psql;
 
 /// The number of network namespaces.
 const NODES_MAX: u64 = 6;
@@ -28,13 +28,7 @@ pub(crate) struct Site {
     pub(crate) seconds: Option<u64>,
     pub(crate) seed: u64,
     pub(crate) network: RefCell<Network>,
-    pub(crate) psql: Psql,
     folder: TempDir,
-}
-
-/// Adds the path to an error.
-pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> String + '_ {
-    move |error| format!("{}: {error}", path.display())
 }
 
 /// Keeps the settings of the caller's own PostgreSQL and pgraft away from a command.
@@ -60,7 +54,6 @@ impl Site {
         (1..=NODES_MAX).try_for_each(|node| network.add(node))?;
         let site = Site {
             version: run(installation.command("postgres").arg("--version"))?,
-            psql: Psql::new(installation.programs()),
             installation,
             options: input.options.clone(),
             seconds: input.seconds,

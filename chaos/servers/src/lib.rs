@@ -1,19 +1,31 @@
-//! Starts real PostgreSQL servers for tests, and kills and suspends them. Both the tests of the
-//! extension and `pgraft-chaos real` use this crate.
+//! The harness of all tests with real processes: it starts servers, causes faults, and runs SQL.
 //!
-//! [`Installation`] is an installed PostgreSQL with the extension, and [`Server`] is one server,
-//! which can run in a network namespace. [`Process`] is a running program with its children.
-//! [`network`] creates the namespaces and cuts the links between them.
+//! [`Installation`] is an installed PostgreSQL with the extension, and [`Server`] is one server.
+//! [`Node`] is `pgraft node` or `pgraft run`, and [`Identity`] makes any of them a member of a
+//! cluster. [`Process`] is a running program with its children. [`network`] creates namespaces and
+//! cuts the links between them, and [`disks`] can be filled or lose power. [`Sql`] is a session.
+//! [`writer`] finds lost writes, and [`page`] runs the code blocks of the manual.
 //!
 //! Servers end with the thread that started them, so they never outlive a test.
 
+mod connection;
+pub mod disks;
+mod identity;
 mod installation;
 pub mod network;
+mod node;
+pub mod page;
 mod poll;
 mod process;
 mod server;
+mod sql;
+pub mod writer;
 
+pub use connection::{Connection, Output, SqlFailure};
+pub use identity::{Identity, free_ports};
 pub use installation::{Installation, default_major, pg_config, root};
-pub use poll::{poll, until};
-pub use process::{Process, run};
+pub use node::Node;
+pub use poll::{PATIENCE, poll, until};
+pub use process::{Process, at, run};
 pub use server::{Server, Setting};
+pub use sql::Sql;

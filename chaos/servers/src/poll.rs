@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+/// The time for a step that must succeed, even on a busy computer.
+pub const PATIENCE: Duration = Duration::from_secs(90);
 /// Pause between two checks.
 const PAUSE: Duration = Duration::from_millis(20);
 

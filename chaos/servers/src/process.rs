@@ -13,6 +13,11 @@ use crate::until;
 /// that waits for a disk stops only afterwards.
 const LOOKS_MAX: u32 = 1_000;
 
+/// Adds the path to an error.
+pub fn at(path: &Path) -> impl Fn(io::Error) -> String + '_ {
+    move |error| format!("{}: {error}", path.display())
+}
+
 /// Runs a command, waits for its end, and returns its output.
 ///
 /// # Errors
@@ -80,6 +85,11 @@ impl Process {
     /// Whether the program has ended. It must get no signal afterwards.
     pub fn has_ended(&mut self) -> bool {
         self.status().is_some()
+    }
+
+    /// Waits until the program ends by itself.
+    pub fn wait(mut self) -> ExitStatus {
+        until("the program ends", || self.status())
     }
 
     /// Asks the program to stop. For PostgreSQL, this is a fast shutdown.

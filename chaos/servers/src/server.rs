@@ -2,11 +2,12 @@
 
 use std::fmt::Write as _;
 use std::fs::{self, OpenOptions};
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use crate::process::{is_held, send_signal, title, wait_gone};
-use crate::{Installation, Process, until};
+use crate::{Installation, Process, Sql, SqlFailure, until};
 
 /// Name and unquoted value of a line in postgresql.conf.
 pub type Setting<'a> = (&'a str, &'a str);
@@ -20,6 +21,8 @@ pub struct Server {
     /// The name shown in messages.
     pub name: String,
     folder: PathBuf,
+    data: PathBuf,
+    log: PathBuf,
     network: Option<PathBuf>,
     postmaster: Option<Process>,
 }
@@ -63,8 +66,17 @@ impl Server {
         server
     }
 
+    /// A server for an existing data directory, which also gets the socket and is never deleted.
+    pub fn at(pgdata: &Path) -> Server {
+        let mut server = Server::empty(pgdata, &pgdata.display().to_string());
+        (server.data, server.log) = (pgdata.to_owned(), pgdata.with_extension("log"));
+        server.place_socket();
+        server
+    }
+
     fn empty(folder: &Path, name: &str) -> Server {
-        Server { name: name.to_owned(), folder: folder.to_owned(), network: None, postmaster: None }
+        let (name, data, log) = (name.to_owned(), folder.join("data"), folder.join("log"));
+        Server { name, folder: folder.to_owned(), data, log, network: None, postmaster: None }
     }
 
     /// Makes the server run in the network namespace of this file, from its next start on.
@@ -91,25 +103,42 @@ impl Server {
 
     /// The server's data directory.
     pub fn data(&self) -> PathBuf {
-        self.folder.join("data")
+        self.data.clone()
     }
 
     /// Starts the server without waiting until it is ready.
     pub fn start(&mut self, installation: &Installation) {
-        assert!(self.postmaster.is_none(), "{} runs already", self.name);
-        self.postmaster = Some(self.spawn(installation).expect("postgres starts"));
+        self.start_with(&mut self.command(installation));
     }
 
-    /// Starts the server for a caller that controls its process itself.
-    ///
-    /// # Errors
-    /// If the program does not start.
-    pub fn spawn(&self, installation: &Installation) -> io::Result<Process> {
+    /// Like [`Server::start`], with a changed [`Server::command`].
+    pub fn start_with(&mut self, command: &mut Command) {
+        assert!(self.postmaster.is_none(), "{} runs already", self.name);
+        self.postmaster = Some(Process::start(command, &self.log).expect("postgres starts"));
+    }
+
+    /// The command that starts the server.
+    pub fn command(&self, installation: &Installation) -> Command {
         let mut command = match &self.network {
             Some(network) => installation.command_in(network, "postgres"),
             None => installation.command("postgres"),
         };
-        Process::start(command.arg("-D").arg(self.data()), &self.log_path())
+        command.arg("-D").arg(&self.data);
+        command
+    }
+
+    /// Opens a session in the database `postgres` as soon as the server accepts connections.
+    pub fn connect(&self) -> Sql {
+        let what = format!("{} accepts connections, see {}", self.name, self.log.display());
+        until(&what, || self.try_connect("postgres").ok())
+    }
+
+    /// Tries once to open a session.
+    ///
+    /// # Errors
+    /// If the server does not accept the connection.
+    pub fn try_connect(&self, database: &str) -> Result<Sql, SqlFailure> {
+        Sql::connect(&self.folder, database)
     }
 
     /// The folder of the socket for SQL clients.
@@ -120,6 +149,12 @@ impl Server {
     /// Whether the server was started and has not been stopped or killed since.
     pub fn is_running(&self) -> bool {
         self.postmaster.is_some()
+    }
+
+    /// Whether the server does not run, for example because its start has failed.
+    pub fn has_ended(&mut self) -> bool {
+        self.postmaster.take_if(Process::has_ended);
+        !self.is_running()
     }
 
     fn postmaster(&self) -> &Process {
@@ -197,7 +232,7 @@ impl Server {
 
     /// The file of the server log.
     pub fn log_path(&self) -> PathBuf {
-        self.folder.join("log")
+        self.log.clone()
     }
 
     /// The server log so far.
@@ -230,7 +265,7 @@ impl Drop for Server {
         }
         if std::thread::panicking() {
             eprintln!("{}: kept {}", self.name, self.folder.display());
-        } else {
+        } else if self.data != self.folder {
             let _left_over = fs::remove_dir_all(&self.folder);
         }
     }

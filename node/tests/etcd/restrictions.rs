@@ -89,7 +89,7 @@ fn a_data_directory_of_etcd_is_refused_and_not_changed() {
     cluster.nodes[0].put("key", "value").unwrap();
     let setup = Setup::new();
     let save = format!("--socket {} snapshot save saved", cluster.nodes[0].socket().display());
-    assert!(setup.spawn(&save).0.wait().unwrap().success());
+    assert!(setup.spawn(&save).wait().success());
     let data = setup.folder.path().join("data");
     fs::create_dir_all(data.join("member/snap")).unwrap();
     fs::write(data.join("member/snap/db"), "data of etcd").unwrap();

@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
+pub(crate) use pgraft_servers::Process;
 use tempfile::TempDir;
 
 use crate::cluster::{free_ports, wait_until};
@@ -14,16 +15,6 @@ pub(crate) struct Setup {
     pub(crate) folder: TempDir,
     pub(crate) peer: String,
     pub(crate) client: String,
-}
-
-/// A process that is killed when the test ends.
-pub(crate) struct Process(pub(crate) Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ended = self.0.kill();
-        let _reaped = self.0.wait();
-    }
 }
 
 impl Setup {
@@ -46,17 +37,13 @@ impl Setup {
                 None => command.arg(word),
             };
         }
-        let log = fs::File::options().append(true).create(true).open(self.path("log")).unwrap();
-        command.current_dir(&self.folder).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        Process(command.spawn().unwrap())
+        Process::start(command.current_dir(&self.folder), &self.path("log")).unwrap()
     }
 
     /// The error message of a command that must fail.
     pub(crate) fn refusal(&self, words: &str) -> String {
         fs::write(self.path("log"), "").unwrap();
-        let mut process = self.spawn(words);
-        wait_until(&format!("the end of {words}"), || process.0.try_wait().unwrap().is_some());
-        assert_eq!(process.0.wait().unwrap().code(), Some(1), "{words}");
+        assert_eq!(self.spawn(words).wait().code(), Some(1), "{words}");
         self.log()
     }
 

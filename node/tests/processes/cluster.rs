@@ -2,16 +2,17 @@
 //! signals to the processes, and wait for conditions instead of fixed times.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use pgraft_kv::{Command as Change, Put, Query, RangeRequest, Reply};
 use pgraft_node::client::Client;
 use pgraft_node::rpc::{Answer, Failure, Op};
+pub(crate) use pgraft_servers::free_ports;
+use pgraft_servers::{Identity, Process};
 use serde_json::Value;
 
 /// Maximum time to wait for a condition on a busy computer.
@@ -41,7 +42,7 @@ pub(crate) struct Node {
     pub(crate) dir: PathBuf,
     /// The program `pgraft` that runs the node.
     pub(crate) program: PathBuf,
-    child: Option<Child>,
+    child: Option<Process>,
 }
 
 impl Cluster {
@@ -73,21 +74,16 @@ impl Cluster {
         let seed = seed.unwrap_or_else(|| u64::from(std::process::id()) * 2_654_435_761);
         println!("seed: PGRAFT_SEED={seed}");
         let folder = tempfile::tempdir().unwrap();
-        let ports = free_ports(count);
-        let nodes: Vec<Node> = ports
-            .iter()
-            .enumerate()
-            .map(|(at, port)| Node {
-                name: format!("node{}", at + 1),
-                address: format!("127.0.0.1:{port}"),
-                dir: folder.path().join(format!("node{}", at + 1)),
-                program: program(),
-                child: None,
-            })
-            .collect();
-        let members: Vec<String> =
-            nodes.iter().map(|node| format!("{}={}", node.name, node.address)).collect();
-        let members = members.join(",");
+        let identities = Identity::on_loopback(&free_ports(count));
+        let members = identities[0].members.clone();
+        let node = |Identity { name, address, .. }| Node {
+            dir: folder.path().join(&name),
+            name,
+            address,
+            program: program(),
+            child: None,
+        };
+        let nodes = identities.into_iter().map(node).collect();
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         Cluster { nodes, members, flags, folder, rng_state: seed, _alone: alone }
     }
@@ -113,9 +109,8 @@ impl Cluster {
     /// Starts a new node that asks to join. The test must also add it as a member.
     pub(crate) fn start_joining_node(&mut self) -> usize {
         let name = format!("node{}", self.nodes.len() + 1);
-        let address = format!("127.0.0.1:{}", free_ports(1)[0]);
+        let Identity { address, members, .. } = Identity::joining(&name, &self.members);
         let dir = self.folder.path().join(&name);
-        let members = format!("{},{name}={address}", self.members);
         let mut node = Node { name, address, dir, program: program(), child: None };
         node.boot(&members, "existing", &self.flags);
         self.nodes.push(node);
@@ -193,26 +188,12 @@ fn copy_files(from: &Path, to: &Path) {
 impl Node {
     fn boot(&mut self, members: &str, state: &str, flags: &[String]) {
         assert!(self.child.is_none(), "{} runs already", self.name);
-        let log = std::fs::File::options()
-            .create(true)
-            .append(true)
-            .open(self.dir.with_extension("log"))
-            .unwrap();
         self.place_compiled_code();
-        let child = Command::new(&self.program)
-            .args(["node", "--name", &self.name, "--listen-address", &self.address])
-            .args(["--initial-cluster", members, "--initial-cluster-state", state])
-            .arg("--data-dir")
-            .arg(&self.dir)
-            .args(flags.iter().map(|flag| flag.replace("{dir}", &self.dir.display().to_string())))
-            // Cargo sets this variable for test threads. The nodes of users run without it.
-            .env_remove("RUST_MIN_STACK")
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        self.child = Some(child);
+        let (name, address, members) = (self.name.clone(), self.address.clone(), members.into());
+        let identity = Identity { name, address, members, joins: state == "existing" };
+        let mut command = identity.command(Command::new(&self.program), "node", &self.dir);
+        command.args(flags.iter().map(|it| it.replace("{dir}", &self.dir.display().to_string())));
+        self.child = Some(Process::start(&mut command, &self.dir.with_extension("log")).unwrap());
     }
 
     /// Gives a new node the code that an earlier one compiled, because compiling takes seconds.
@@ -224,32 +205,18 @@ impl Node {
 
     /// Kills the process with SIGKILL.
     pub(crate) fn kill(&mut self) {
-        let mut child = self.child.take().expect("the node runs");
-        child.kill().unwrap();
-        child.wait().unwrap();
+        self.child.take().expect("the node runs").end(libc::SIGKILL);
     }
 
     /// Stops the process with SIGTERM. Returns whether its exit code was 0.
     pub(crate) fn stop(&mut self) -> bool {
         self.signal("TERM");
-        let mut child = self.child.take().expect("the node runs");
-        let mut status = None;
-        wait_until("a clean end", || {
-            status = child.try_wait().unwrap();
-            status.is_some()
-        });
-        status.unwrap().success()
+        self.child.take().expect("the node runs").wait().success()
     }
 
     /// Waits until the process ends by itself, and returns its exit code.
     pub(crate) fn wait_for_end(&mut self) -> Option<i32> {
-        let mut child = self.child.take().expect("the node runs");
-        let mut status = None;
-        wait_until("the process to end by itself", || {
-            status = child.try_wait().unwrap();
-            status.is_some()
-        });
-        let status = status.unwrap();
+        let status = self.child.take().expect("the node runs").wait();
         assert_eq!(status.signal(), None, "{} crashed: {}", self.name, self.log());
         status.code()
     }
@@ -257,16 +224,13 @@ impl Node {
     /// Sends the signal with this name. After "STOP", waits until all threads have stopped: on a
     /// busy computer, some go on for a moment.
     pub(crate) fn signal(&self, name: &str) {
-        let pid = self.child.as_ref().expect("the node runs").id().to_string();
-        let sent = Command::new("kill").args(["-s", name, &pid]).status().unwrap();
-        assert!(sent.success());
-        if name == "STOP" {
-            wait_until("all threads have stopped", || {
-                let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
-                let status =
-                    threads.filter_map(|it| std::fs::read_to_string(it.path().join("stat")).ok());
-                status.into_iter().all(|stat| stat.contains(") T "))
-            });
+        let process = self.child.as_ref().expect("the node runs");
+        match name {
+            "STOP" => process.suspend(),
+            "CONT" => process.resume(),
+            "HUP" => process.signal(libc::SIGHUP),
+            "TERM" => process.signal(libc::SIGTERM),
+            _ => panic!("unknown signal {name}"),
         }
     }
 
@@ -324,10 +288,7 @@ impl Node {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for node in &mut self.nodes {
-            if let Some(mut child) = node.child.take() {
-                let _already_dead = child.kill();
-                let _reaped = child.wait();
-            }
+            node.child = None;
             if std::thread::panicking() {
                 println!("--- log of {}\n{}", node.name, node.log());
             }
@@ -361,13 +322,6 @@ fn ask(socket: &Path, op: Op) -> Result<Result<Vec<u8>, String>, Failure> {
         Answer::Failed(failure) => Err(failure),
         other => panic!("unexpected answer {other:?}"),
     }
-}
-
-/// Ports that were free when this function checked them.
-pub(crate) fn free_ports(count: usize) -> Vec<u16> {
-    let taken: Vec<TcpListener> =
-        (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    taken.iter().map(|listener| listener.local_addr().unwrap().port()).collect()
 }
 
 /// Waits until the condition is true.

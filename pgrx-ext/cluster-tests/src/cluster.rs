@@ -1,15 +1,13 @@
 //! Several servers that form a cluster on the loopback interface.
 
-use std::net::TcpListener;
-
-use crate::{Installation, Server, Setting, Sql, poll, until};
+use crate::{Identity, Installation, Server, Setting, Sql, free_ports, poll, until};
 
 /// Servers `node1`, `node2`, ... with the ids 1, 2, ... `installation` is dropped last, because
 /// this allows the next test to start its servers.
 pub struct Cluster {
     /// The server at position `n` has the id `n + 1`.
     pub servers: Vec<Server>,
-    addresses: Vec<String>,
+    identities: Vec<Identity>,
     settings: Vec<(String, String)>,
     /// The PostgreSQL installation of the servers.
     pub installation: Installation,
@@ -28,10 +26,10 @@ impl Cluster {
         size: usize,
         settings: &[Setting<'_>],
     ) -> Cluster {
-        let addresses = free_ports(size).iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let identities = Identity::on_loopback(&free_ports(size));
         let owned = |(name, value): &Setting<'_>| ((*name).to_owned(), (*value).to_owned());
         let settings = settings.iter().map(owned).collect();
-        let mut cluster = Cluster { servers: Vec::new(), addresses, settings, installation };
+        let mut cluster = Cluster { servers: Vec::new(), identities, settings, installation };
         for position in 0..size {
             let server = cluster.create(position);
             cluster.servers.push(server);
@@ -49,28 +47,18 @@ impl Cluster {
     }
 
     fn create(&self, position: usize) -> Server {
-        let name = format!("node{}", position + 1);
-        let members = self.addresses.iter().enumerate();
-        let members = members.map(|(at, address)| format!("node{}={address}", at + 1));
-        let members = members.collect::<Vec<_>>().join(",");
-        let mut settings: Vec<Setting<'_>> = vec![
-            ("shared_preload_libraries", "pgraft"),
-            ("pgraft.name", &name),
-            ("pgraft.listen_address", &self.addresses[position]),
-            ("pgraft.initial_cluster", &members),
-        ];
+        let identity = &self.identities[position];
+        let mut settings = identity.settings();
         settings.extend(self.settings.iter().map(|(name, value)| (&**name, &**value)));
-        Server::create(&self.installation, &name, &settings)
+        Server::create(&self.installation, &identity.name, &settings)
     }
 
     /// Starts one more server, which joins when `pgraft_add_node` is called. Returns its position.
     pub fn start_joining(&mut self) -> usize {
-        let port = free_ports(1)[0];
-        self.addresses.push(format!("127.0.0.1:{port}"));
         let position = self.servers.len();
-        let server = self.create(position);
-        server.configure(&[("pgraft.initial_cluster_state", "existing")]);
-        self.servers.push(server);
+        let members = &self.identities[position - 1].members;
+        self.identities.push(Identity::joining(&format!("node{}", position + 1), members));
+        self.servers.push(self.create(position));
         self.start_server(position);
         let mut sql = self.connect(position);
         sql.run("CREATE EXTENSION pgraft").unwrap_or_else(|e| panic!("joining server: {e}"));
@@ -79,7 +67,7 @@ impl Cluster {
 
     /// Host and port on which a server listens for its peers.
     pub fn address(&self, position: usize) -> (&str, &str) {
-        self.addresses[position].split_once(':').expect("made by free_ports")
+        self.identities[position].address.split_once(':').expect("made by free_ports")
     }
 
     /// Starts a server that is not running.
@@ -140,13 +128,4 @@ impl Cluster {
 
 fn id_of(position: usize) -> i64 {
     i64::try_from(position + 1).expect("few servers")
-}
-
-/// Finds free ports on the loopback interface.
-pub fn free_ports(count: usize) -> Vec<u16> {
-    // All listeners stay open until the end, so that the ports differ.
-    let listeners: Vec<TcpListener> = (0..count)
-        .map(|_| TcpListener::bind("127.0.0.1:0").expect("loopback has free ports"))
-        .collect();
-    listeners.iter().map(|one| one.local_addr().expect("it is bound").port()).collect()
 }

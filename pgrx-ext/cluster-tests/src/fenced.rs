@@ -37,7 +37,7 @@ impl Fenced {
         let (socket, theirs) = UnixDatagram::pair().expect("there are free descriptors");
         theirs.set_nonblocking(true).expect("it is a socket");
         socket.set_read_timeout(Some(Duration::from_millis(200))).expect("it is a socket");
-        let mut command = installation.command("postgres");
+        let mut command = server.command(installation);
         if inherits {
             let (memory, socket) = (memory.as_raw_fd(), theirs.as_raw_fd());
             for descriptor in [memory, socket] {
@@ -47,7 +47,7 @@ impl Fenced {
             let inherited = Inherited { version: VERSION, memory, socket };
             command.env(VARIABLE, serde_json::to_string(&inherited).expect("only numbers"));
         }
-        let process = Process::start(command.arg("-D").arg(server.data()), &server.log_path());
+        let process = Process::start(&mut command, &server.log_path());
         let fence = Fence::map(memory.as_fd()).expect("it has the right size");
         Fenced { process: process.expect("postgres starts"), fence, socket, questions: 0 }
     }

@@ -14,20 +14,15 @@
 mod cluster;
 mod fenced;
 mod module;
-mod node;
 mod psql;
-mod server;
-mod sql;
 mod watch;
 mod writer;
 
-pub use cluster::{Cluster, free_ports};
+pub use cluster::Cluster;
 pub use fenced::Fenced;
 pub use module::{Module, bytea};
-pub use node::Node;
-pub use pgraft_servers::{Installation, Setting, poll, until};
+pub use pgraft_servers::{Identity, Installation, Node, Server, Setting, Sql, SqlFailure};
+pub use pgraft_servers::{free_ports, poll, until};
 pub use psql::Psql;
-pub use server::Server;
-pub use sql::{Sql, SqlFailure};
 pub use watch::Watch;
 pub use writer::Writer;

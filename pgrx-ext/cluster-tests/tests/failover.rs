@@ -7,9 +7,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixListener;
 
 use pgraft_cluster_tests::{Cluster, Fenced, Installation, Module, Node, Server, Sql};
-use pgraft_cluster_tests::{free_ports, until};
+use pgraft_cluster_tests::{Identity, free_ports, until};
 use pgraft_run_types::control::{FOLDER, socket_in};
-use pgraft_servers::Process;
 
 const CHANGES: [&str; 5] = [
     "pgraft_switchover()",
@@ -103,32 +102,25 @@ fn a_wait_for_pgraft_run_can_be_canceled() {
 
 /// A server under `pgraft run`.
 struct Member {
-    _process: Process,
-    /// Keeps the folder if the test fails.
     node: Node,
 }
 
 impl Member {
     fn start_all(installation: &Installation) -> Vec<Member> {
         let ports = free_ports(6);
-        let address = |at: usize| format!("127.0.0.1:{}", ports[at]);
-        let all = [0, 1, 2].map(|at| format!("node{}={}", at + 1, address(at))).join(",");
-        let start = |at: usize| {
-            let node = Node::new(installation, &installation.programs().join("pgraft"));
-            let folder = &node.folder;
-            installation.place_compiled_code(&folder.join("node"));
-            let mut command = installation.command("pgraft");
-            command.args(["run", "--name", &format!("node{}", at + 1), "--initial-cluster", &all]);
-            command.args(["--listen-address", &address(at), "--gate-address", &address(at + 3)]);
-            command.args(["--client-address", "", "--failover-after", "30s", "--init-command"]);
+        let start = |(identity, gate): (&Identity, &u16)| {
+            let mut node = Node::member(installation, "pgraft".as_ref(), "run", identity);
+            let Node { command, folder, .. } = &mut node;
+            command.args(["--gate-address", &format!("127.0.0.1:{gate}")]);
+            command.args(["--failover-after", "30s", "--init-command"]);
             command.arg("initdb --auth=trust --username=postgres --no-sync --wal-segsize=1");
-            command.arg("--data-dir").arg(folder.join("node")).env("PGUSER", "postgres");
-            command.arg("--pgdata").arg(folder.join("data"));
+            command.arg("--pgdata").arg(folder.join("pgdata")).env("PGUSER", "postgres");
             command.args(["--", "-c", "listen_addresses=", "-c", "shared_buffers=16MB", "-k"]);
-            let process = Process::start(command.arg(folder), &folder.join("log")).unwrap();
-            Member { _process: process, node }
+            command.arg(folder);
+            node.start();
+            Member { node }
         };
-        (0..3).map(start).collect()
+        Identity::on_loopback(&ports[..3]).iter().zip(&ports[3..]).map(start).collect()
     }
 
     /// Waits until a query returns this text.

@@ -3,7 +3,7 @@
 
 use std::thread;
 
-use pgraft_cluster_tests::{Cluster, Installation, until};
+use pgraft_cluster_tests::{Cluster, Installation, Sql, until};
 
 const LOCK: &str = "SELECT pgraft_lock('job', 5)";
 const TRY: &str = "SELECT pgraft_try_lock('job', 5)";
@@ -131,12 +131,12 @@ fn the_server_notices_a_lost_client_within_twice_the_ttl() {
     let settings = [("listen_addresses", &*address), ("tcp_keepalives_count", "7")];
     let cluster = Cluster::start_with(Installation::default_major(), 1, &settings);
     let url = format!("host={address} port=5432 user=postgres");
-    let mut sql = postgres::Client::connect(&url, postgres::NoTls).unwrap();
+    let mut sql = Sql::connect_to(&url).unwrap();
     let mut keepalives = |ttl: i32| {
-        sql.query_one(&format!("SELECT pgraft_lock('ttl {ttl}', {ttl})"), &[]).unwrap();
+        sql.run(&format!("SELECT pgraft_lock('ttl {ttl}', {ttl})")).unwrap();
         ["idle", "interval", "count"].map(|name| {
             let setting = format!("SELECT current_setting('tcp_keepalives_{name}')");
-            sql.query_one(&setting, &[]).unwrap().get::<_, String>(0)
+            sql.one::<String>(&setting).unwrap()
         })
     };
     assert_eq!(keepalives(60), ["60", "20", "7"], "the configured count is kept");

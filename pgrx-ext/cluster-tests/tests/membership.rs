@@ -1,7 +1,7 @@
 //! Adds and removes servers while the cluster is working.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
-use pgraft_cluster_tests::{Cluster, free_ports, until};
+use pgraft_cluster_tests::{Cluster, Identity, Node, until};
 
 fn nodes(cluster: &Cluster, position: usize) -> Vec<i32> {
     let mut sql = cluster.connect(position);
@@ -149,14 +149,11 @@ fn a_server_that_has_lost_its_files_says_so_and_joins_anew() {
 fn two_servers_and_a_node_without_postgresql() {
     let mut cluster = Cluster::start(2);
     let mut sql = cluster.connect(0);
-    let port = free_ports(1)[0];
     let members: String = sql.one("SHOW pgraft.initial_cluster").unwrap();
-    let parent = cluster.servers[0].data().parent().unwrap().join("node3");
-    let mut node = cluster.installation.command("pgraft");
-    node.args(["node", "--name", "witness", "--initial-cluster-state", "existing"]);
-    node.args(["--initial-cluster", &format!("{members},witness=127.0.0.1:{port}")]);
-    node.args(["--listen-address", &format!("127.0.0.1:{port}"), "--client-address", ""]);
-    let mut node = node.arg("--data-dir").arg(parent).spawn().unwrap();
+    let identity = Identity::joining("witness", &members);
+    let (_, port) = identity.address.split_once(':').unwrap();
+    let mut node = Node::member(&cluster.installation, "pgraft".as_ref(), "node", &identity);
+    node.start();
     sql.run(&format!("SELECT pgraft_add_node(3, '127.0.0.1', {port}, 'witness')")).unwrap();
     until("the node may vote", || {
         let role = "SELECT role FROM pgraft_get_nodes() WHERE name = 'witness'";
@@ -164,6 +161,4 @@ fn two_servers_and_a_node_without_postgresql() {
     });
     cluster.servers[1].kill();
     until("a majority is left", || sql.put("without", "node2").ok());
-    node.kill().unwrap();
-    node.wait().unwrap();
 }

@@ -50,12 +50,6 @@ fn check(major: u32) {
     server.assert_never_crashed();
 }
 
-fn postgres(installation: &Installation, server: &Server) -> Command {
-    let mut command = installation.command("postgres");
-    command.arg("-D").arg(server.data());
-    command
-}
-
 /// Returns the log of a server that must end by itself.
 fn refused(command: &mut Command, server: &Server) -> String {
     let before = server.log().len();
@@ -70,22 +64,22 @@ fn a_wrong_variable_is_refused(installation: &Installation, server: &Server) {
         (r#"{"version": 1, "memory": 900, "socket": 901}"#, "Bad file descriptor"),
         ("yes", "the variable PGRAFT_INHERITED is \"yes\""),
     ] {
-        let log = refused(postgres(installation, server).env(VARIABLE, value), server);
+        let log = refused(server.command(installation).env(VARIABLE, value), server);
         assert!(log.contains("FATAL") && log.contains(message), "{log}");
     }
 }
 
 fn only_pgraft_run_starts_the_server(installation: &Installation, server: &Server) {
-    let log = refused(&mut postgres(installation, server), server);
+    let log = refused(&mut server.command(installation), server);
     assert!(log.contains("FATAL:  pgraft: this data directory belongs to a failover"), "{log}");
     assert!(log.contains("pgraft failover abandon"), "{log}");
     // From PostgreSQL 15 on, the second one loads the library.
     for setting in ["max_connections", "data_checksums"] {
-        let output = postgres(installation, server).args(["-C", setting]).output().unwrap();
+        let output = server.command(installation).args(["-C", setting]).output().unwrap();
         assert!(output.status.success() && !output.stdout.is_empty(), "{output:?}");
     }
     // pg_upgrade starts a server in this way.
-    let upgrade = Process::start(postgres(installation, server).arg("-b"), &server.log_path());
+    let upgrade = Process::start(server.command(installation).arg("-b"), &server.log_path());
     let upgrade = upgrade.unwrap();
     drop(server.connect());
     assert!(upgrade.end(libc::SIGINT).success());

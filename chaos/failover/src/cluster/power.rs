@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use pgraft_judge::Verdict;
 use pgraft_run_types::fence::MARKER;
+use pgraft_servers::disks::Disk;
 
 use super::{Cluster, POSTMASTER};
 use crate::check::FILES;
-use crate::disks::Disk;
 use crate::timelines::names;
 
 /// The images are sparse.
@@ -42,7 +42,7 @@ impl Cluster<'_> {
         self.power.is_real
     }
 
-    /// Returns the folder in which a member keeps `name`. Each has a disk of its own, because a sync
+    /// Returns the folder in which a member keeps `name`. Each has its own disk, because a sync
     /// of one file also stores the names of all others on its disk.
     pub(super) fn create_disk(&mut self, node: u64, home: &Path, name: &str) -> PathBuf {
         let folder = home.join(format!("{name}-disk"));

@@ -4,10 +4,9 @@ use std::thread;
 use std::time::Duration;
 
 use pgraft_run_types::control::Role;
-use pgraft_servers::poll;
+use pgraft_servers::{PATIENCE, poll};
 
 use super::Cluster;
-use crate::psql::PATIENCE;
 
 /// The default of `--failover-after`, in seconds.
 const FAILOVER_AFTER: u64 = 2;

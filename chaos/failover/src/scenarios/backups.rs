@@ -7,7 +7,7 @@ use std::path::Path;
 use pgraft_run_types::control::Role;
 use pgraft_servers::{network, run};
 
-use super::ordinary::{DIGEST, Ordinary};
+use super::ordinary::{self, DIGEST};
 use super::promotion::kill_the_successor;
 use super::{begin_three, require, roles, wal_record};
 use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster};
@@ -205,7 +205,9 @@ fn restored(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<String, String> {
     cluster.site.installation.folder(&pgdata);
     shell(cluster, &format!("chmod 700 $PGDATA && {}", tool.restore), &pgdata)?;
     let fetch = format!("restore_command={}", tool.fetch);
-    Ordinary::start(cluster, &pgdata, &[&fetch, "hot_standby=off"])?.sql(cluster, DIGEST)
+    ordinary::start(cluster, &pgdata, &[&fetch, "hot_standby=off"])?
+        .try_connect("postgres")?
+        .ask(DIGEST)
 }
 
 #[cfg(test)]

@@ -11,12 +11,12 @@ use crate::site::at;
 
 pub(super) fn from_empty_folders(cluster: &mut Cluster<'_>) -> Result<(), String> {
     // initdb names the superuser after the account.
-    cluster.psql.user = run(cluster.site.command("/usr/bin/id").arg("-un"))?;
+    cluster.login.user = run(cluster.site.command("/usr/bin/id").arg("-un"))?;
     cluster.start(1)?;
     cluster.start(2)?;
     cluster.until("two nodes have a leader", |it| it.pgraft(1, "kv put key value").is_ok())?;
     cluster.during(4, "nobody serves before all first members have started", |it| {
-        [1, 2].iter().all(|node| it.view(*node).epoch == 0 && it.psql.server(*node).is_err())
+        [1, 2].iter().all(|node| it.view(*node).epoch == 0 && it.login.server(*node).is_err())
     })?;
     let primary = cluster.found()?;
     let copies = [1, 2, 3].map(|node| cluster.count(&[node], COPY));
@@ -29,7 +29,7 @@ pub(super) fn from_a_server(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let mut server = Server::create_in(installation, &folder, "earlier", &[("fsync", "on")]);
     server.start(installation);
     let keywords = format!("host={}", folder.display());
-    let mut session = cluster.wait("the server runs", |it| it.psql.connect(&keywords).ok())?;
+    let mut session = cluster.wait("the server runs", |it| it.login.connect(&keywords).ok())?;
     session.ask("CREATE TABLE earlier AS SELECT generate_series(1, 1000) AS n")?;
     server.stop();
     fs::rename(server.data(), &cluster.members[&1].pgdata).map_err(at(&folder))?;
@@ -60,7 +60,7 @@ pub(super) fn wiped_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.site.create_data_dir(&founder.data_dir);
     let logged = cluster.log(1, 0).len();
     cluster.start(1)?;
-    let is_closed = |cluster: &Cluster<'_>| cluster.psql.server(1).is_err();
+    let is_closed = |cluster: &Cluster<'_>| cluster.login.server(1).is_err();
     let has_served = cluster.wait("the log of n1 says how to add it again", |it| {
         let has_served = !is_closed(it);
         (has_served || it.log(1, logged).contains("rejoin")).then_some(has_served)
@@ -70,6 +70,6 @@ pub(super) fn wiped_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.takeover(since_us, 1)?;
     cluster.event("n1 joins anew");
     cluster.pgraft(1, "--timeout 30000 member rejoin")?;
-    let mut session = cluster.wait("n1 serves again", |it| it.psql.server(1).ok())?;
+    let mut session = cluster.wait("n1 serves again", |it| it.login.server(1).ok())?;
     require(session.ask("SELECT count(*) > 0 FROM entries")? == "t", "n1 has served no rows")
 }

@@ -1,6 +1,8 @@
 //! Logical replication across failovers.
 
-use super::ordinary::{DIGEST, Ordinary};
+use pgraft_servers::Server;
+
+use super::ordinary::{self, DIGEST};
 use super::{begin_three, require, require_words, roles};
 use crate::clients::TABLE;
 use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, GATE, REWIND, pairs};
@@ -45,25 +47,25 @@ pub(super) fn subscriber(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.lead(a)?;
     cluster.stop_clients();
     let rows = cluster.sql(a, DIGEST)?;
-    subscriber.wait_for(cluster, DIGEST, &rows)?;
-    require(subscriber.sql(cluster, UNCONFIRMED)? == "0", "the subscriber has a lost row")?;
+    ordinary::wait_for(cluster, &subscriber, DIGEST, &rows)?;
+    require(subscriber.connect().ask(UNCONFIRMED)? == "0", "the subscriber has a lost row")?;
     cluster.note(format!("the subscriber has all {} rows", rows.split('|').next().unwrap_or("")));
     Ok(())
 }
 
-fn subscribe(cluster: &mut Cluster<'_>, primary: u64) -> Result<Ordinary, String> {
+fn subscribe(cluster: &mut Cluster<'_>, primary: u64) -> Result<Server, String> {
     let pgdata = cluster.folder.join("subscriber");
     cluster.site.installation.copy_template(&pgdata);
-    let subscriber = Ordinary::start(cluster, &pgdata, &["wal_retrieve_retry_interval=200ms"])?;
+    let subscriber = ordinary::start(cluster, &pgdata, &["wal_retrieve_retry_interval=200ms"])?;
     let table = "CREATE TABLE unconfirmed (n int)";
     cluster.sql(primary, &format!("{table}; CREATE PUBLICATION everything FOR ALL TABLES"))?;
     let hosts: Vec<_> = cluster.servers().into_iter().map(pgraft_servers::network::host).collect();
     let hosts = format!("host={} target_session_attrs=read-write", hosts.join(","));
     let from = format!("CONNECTION '{hosts} user=postgres dbname=postgres' PUBLICATION everything");
     let subscription = format!("CREATE SUBSCRIPTION follows {from} WITH (failover = true)");
-    subscriber.sql(cluster, &format!("{TABLE}; {table}; {subscription}"))?;
+    subscriber.connect().ask(&format!("{TABLE}; {table}; {subscription}"))?;
     let is_copied = "SELECT count(*) FROM pg_subscription_rel WHERE srsubstate = 'r'";
-    subscriber.wait_for(cluster, is_copied, "2")?;
+    ordinary::wait_for(cluster, &subscriber, is_copied, "2")?;
     Ok(subscriber)
 }
 
@@ -78,16 +80,21 @@ fn wait_for_slots(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String>
 }
 
 /// Waits until the subscriber has a new commit.
-fn catches_up(cluster: &mut Cluster<'_>, subscriber: &Ordinary) -> Result<(), String> {
+fn catches_up(cluster: &mut Cluster<'_>, subscriber: &Server) -> Result<(), String> {
     cluster.commit(3)?;
     let last = cluster.journal.last_commit().map_or(0, |commit| commit.number);
-    subscriber.wait_for(cluster, &format!("SELECT count(*) FROM entries WHERE id = {last}"), "1")
+    ordinary::wait_for(
+        cluster,
+        subscriber,
+        &format!("SELECT count(*) FROM entries WHERE id = {last}"),
+        "1",
+    )
 }
 
 /// Kills the primary after a commit that no standby has. A slot without `failover` gets it, which
 /// shows that the subscriber would, too. Returns the new primary.
-fn loses_a_commit(cluster: &mut Cluster<'_>, subscriber: &Ordinary, a: u64) -> Result<u64, String> {
-    let mut session = cluster.psql.server(a)?;
+fn loses_a_commit(cluster: &mut Cluster<'_>, subscriber: &Server, a: u64) -> Result<u64, String> {
+    let mut session = cluster.login.server(a)?;
     session.ask("SELECT pg_create_logical_replication_slot('plain', 'test_decoding')")?;
     session.ask("SET pgraft.async_commits = allow; SET synchronous_commit = local")?;
     cluster.cut(pairs(&[a], &cluster.others(a)), GATE)?;
@@ -95,8 +102,8 @@ fn loses_a_commit(cluster: &mut Cluster<'_>, subscriber: &Ordinary, a: u64) -> R
     let changes = "SELECT count(*) FROM pg_logical_slot_peek_changes('plain', NULL, NULL) \
                    WHERE data LIKE '%unconfirmed%'";
     require(session.ask(changes)? == "1", "the commit cannot be decoded")?;
-    cluster.during(2, "the subscriber is not ahead", |cluster| {
-        subscriber.sql(cluster, UNCONFIRMED).is_ok_and(|count| count == "0")
+    cluster.during(2, "the subscriber is not ahead", |_| {
+        subscriber.connect().ask(UNCONFIRMED).is_ok_and(|count| count == "0")
     })?;
     let since_us = cluster.kill(&[a]);
     let next = cluster.takeover(since_us, a)?;

@@ -67,7 +67,7 @@ pub(super) fn founded_again(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.stop_clients();
     // The successor begins the next timeline at the very end of the founder's WAL.
     cluster.stop(1)?;
-    let mut session = cluster.wait("another leads", |it| it.psql.primary_of(&[2, 3]).ok())?;
+    let mut session = cluster.wait("another leads", |it| it.login.primary_of(&[2, 3]).ok())?;
     session.ask("CREATE TABLE later AS SELECT 1 AS n")?;
     cluster.wait_for_sql(2, "SELECT to_regclass('later') IS NOT NULL", "t")?;
     cluster.kill(&[2, 3]);

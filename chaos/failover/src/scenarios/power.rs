@@ -40,7 +40,7 @@ pub(super) fn under_load(cluster: &mut Cluster<'_>) -> Result<(), String> {
         {
             let mut nodes = roles(cluster, primary);
             let mut sessions: Vec<_> =
-                nodes.iter().flat_map(|it| cluster.psql.server(*it)).collect();
+                nodes.iter().flat_map(|it| cluster.login.server(*it)).collect();
             sessions.iter_mut().for_each(|session| session.send(&"CHECKPOINT;".repeat(500)));
             nodes.rotate_left(cluster.rng.random_range(0..3));
             cut_soon(cluster, &nodes[..count], 300);
@@ -55,7 +55,7 @@ pub(super) fn founding(cluster: &mut Cluster<'_>) -> Result<(), String> {
     if !cluster.require_real_power() {
         return Ok(());
     }
-    cluster.psql.user = run(cluster.site.command("/usr/bin/id").arg("-un"))?;
+    cluster.login.user = run(cluster.site.command("/usr/bin/id").arg("-un"))?;
     type Stage = (&'static str, fn(&Cluster<'_>) -> bool);
     let stages: [Stage; 6] = [
         ("the nodes start", |_| true),

@@ -26,8 +26,8 @@ pub(super) fn early_files(cluster: &mut Cluster<'_>) -> Result<(), String> {
     })?;
     require_prepared(cluster, b, "later old rewound torn")?;
     let finish = "VACUUM prepared; \
-                  SELECT format('COMMIT PREPARED %L', gid) FROM pg_prepared_xacts \\gexec";
-    cluster.sql(b, finish)?;
+                  SELECT format('COMMIT PREPARED %L', gid) FROM pg_prepared_xacts";
+    cluster.generated_sql(b, finish)?;
     require(cluster.sql(b, "SELECT count(*) FROM prepared")? == "4", "a prepared row is lost")
 }
 
@@ -40,7 +40,7 @@ fn require_prepared(cluster: &Cluster<'_>, node: u64, expected: &str) -> Result<
 /// Gives a standby what a power cut in a checkpoint leaves: the whole file of a transaction that
 /// began after the last checkpoint, and the empty file of one that began before it.
 fn interrupt_checkpoint(cluster: &mut Cluster<'_>, primary: u64, node: u64) -> Result<(), String> {
-    let mut session = cluster.psql.server(primary)?;
+    let mut session = cluster.login.server(primary)?;
     let mut replicate = |cluster: &mut Cluster<'_>, sql: &str| {
         session.ask(sql)?;
         let end = session.ask("SELECT pg_current_wal_flush_lsn()")?;

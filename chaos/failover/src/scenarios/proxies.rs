@@ -9,13 +9,13 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use pgraft_run_types::control::Role;
+use pgraft_servers::disks::Disk;
 use pgraft_servers::network::{Packets, host, within};
 use pgraft_servers::{Process, run};
 
 use super::tools::{self, OUTPOST, VIRTUAL};
 use super::{begin_three, require, require_words, roles};
 use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, pairs};
-use crate::disks::Disk;
 use crate::site::at;
 use writers::{PASSWORD, Route, Writers};
 
@@ -71,7 +71,10 @@ fn callback(folder: &Path) -> String {
 
 /// The servers that some connections to the port for reads reach.
 fn readers(cluster: &Cluster<'_>) -> BTreeSet<u64> {
-    (0..4).flat_map(|_| writers::connect(&cluster.psql, READ_PORT)).map(|it| it.server).collect()
+    (0..4)
+        .flat_map(|_| writers::connect(&cluster.login, READ_PORT))
+        .map(|(_, server)| server)
+        .collect()
 }
 
 /// Waits until HAProxy has noticed the roles, and tries the port for reads.

@@ -4,11 +4,11 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use pgraft_servers::disks::Disk;
 use pgraft_servers::run;
 
 use super::{begin_three, refusal, require, require_words};
 use crate::cluster::{COPY, Cluster, Member};
-use crate::disks::Disk;
 use crate::site::at;
 use crate::timelines::names;
 

@@ -4,12 +4,11 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use pgraft_servers::network;
+use pgraft_servers::disks::{self, Disk};
+use pgraft_servers::{PATIENCE, network};
 
 use super::{begin_three, require, require_words, wal_record};
 use crate::cluster::{COPY, Cluster, HTTP_PORT, REWIND, seconds};
-use crate::disks::{self, Disk};
-use crate::psql::PATIENCE;
 use crate::site::at;
 
 /// The status code of a health check.
@@ -79,7 +78,7 @@ pub(super) fn max_connections(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// Writes WAL, with checkpoints that remove what nothing keeps. Returns the largest size that
 /// `pg_wal` had after a checkpoint, in megabytes.
 fn write_wal(cluster: &mut Cluster<'_>, primary: u64, megabytes: u64) -> Result<u64, String> {
-    let (mut session, mut largest) = (cluster.psql.server(primary)?, 0);
+    let (mut session, mut largest) = (cluster.login.server(primary)?, 0);
     for _ in 0..megabytes / 16 {
         (0..4).try_for_each(|_| session.ask(&wal_record(4 << 20)).map(drop))?;
         let size = session.ask("CHECKPOINT; SELECT sum(size)::bigint >> 20 FROM pg_ls_waldir()")?;

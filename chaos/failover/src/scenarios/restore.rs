@@ -86,7 +86,7 @@ pub(super) fn abandon(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.resumption(since_us, |server| server == c)?;
     cluster.without(&[REWIND, COPY], &[c], |cluster| {
         cluster.start_all()?;
-        let mut other = cluster.wait("the two continue", |it| it.psql.primary_of(&[a, b]).ok())?;
+        let mut other = cluster.wait("the two continue", |it| it.login.primary_of(&[a, b]).ok())?;
         other.ask("CREATE TABLE elsewhere AS SELECT 1 AS n")?;
         for restarts in [true, false] {
             let is_alone = |it: &Cluster<'_>| it.own(c).role == Role::Abandoned;

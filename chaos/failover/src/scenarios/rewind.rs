@@ -23,7 +23,7 @@ pub(super) fn standby_ahead(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let a = cluster.begin()?;
     let standbys = cluster.others(a);
     let (ahead, others) = (standbys[0], &standbys[1..]);
-    let mut session = cluster.psql.server(a)?;
+    let mut session = cluster.login.server(a)?;
     rewinding(cluster, ahead, |cluster| {
         cluster.cut(pairs(&[a], others), GATE)?;
         let since_us = cluster.journal.now_us();
@@ -48,7 +48,7 @@ pub(super) fn primary_without_third(cluster: &mut Cluster<'_>) -> Result<(), Str
 /// Isolates the primary while it writes, until another server has taken over. Returns that one,
 /// and the cut.
 pub(super) fn diverge(cluster: &mut Cluster<'_>, primary: u64) -> Result<(u64, usize), String> {
-    let mut session = cluster.psql.server(primary)?;
+    let mut session = cluster.login.server(primary)?;
     let cut = cluster.isolate(primary)?;
     let since_us = cluster.journal.now_us();
     session.send(&wal_record(100_000));

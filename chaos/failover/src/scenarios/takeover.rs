@@ -5,21 +5,21 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
+use pgraft_servers::disks::{Blockage, Disk};
 use pgraft_servers::network::Packets;
-use pgraft_servers::{Server, run};
+use pgraft_servers::{PATIENCE, Server, Sql, run};
 use rand::RngExt as _;
 
 use super::{begin_three, require, roles};
 use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster, POSTGRES, REWIND, pairs, seconds};
-use crate::disks::{Blockage, Disk};
 use crate::journal::Kind;
-use crate::psql::{PATIENCE, Session};
+use crate::login::Login;
 use crate::site::at;
 
 const READ: &str = "SELECT count(*) FROM probes";
 const READS: [(&str, &str); 3] = [("", READ), ("BEGIN", READ), ("", "SHOW ALL")];
 const COMMIT_ALL_PREPARED: &str = "SELECT format('COMMIT PREPARED %L', gid) \
-     FROM pg_prepared_xacts WHERE gid ^@ 'control' \\gexec";
+     FROM pg_prepared_xacts WHERE gid ^@ 'control'";
 const WRITE: &str = "INSERT INTO probes VALUES (1)";
 const PROBES: &str = "CREATE TABLE probes (n int); CREATE ROLE ordinary LOGIN; \
                       GRANT ALL ON probes TO ordinary";
@@ -43,13 +43,13 @@ pub(super) fn kills(cluster: &mut Cluster<'_>) -> Result<(), String> {
 }
 
 /// Sessions on a primary that will be replaced, each with a statement that must not succeed.
-struct Probes(Vec<(String, Session)>);
+struct Probes(Vec<(String, Sql)>);
 
 impl Probes {
     /// Opens a session for each pair of a preparation and a statement.
     fn open(cluster: &Cluster<'_>, node: u64, probes: &[(&str, &str)]) -> Result<Probes, String> {
         let opened = probes.iter().map(|(preparation, statement)| {
-            let mut session = cluster.psql.server(node)?;
+            let mut session = cluster.login.server(node)?;
             session.ask(preparation)?;
             Ok((format!("{statement} /* after {preparation} */"), session))
         });
@@ -65,7 +65,7 @@ impl Probes {
         self.send();
         self.0.into_iter().try_for_each(|(statement, mut session)| {
             match session.receive(PATIENCE) {
-                Err(why) if !why.contains("statement timeout") => {
+                Err(why) if !why.message.contains("statement timeout") => {
                     Err(format!("{statement}: {why}"))
                 }
                 _ => Ok(()),
@@ -90,27 +90,29 @@ fn commits(cluster: &Cluster<'_>, node: u64, name: &str) -> Result<Probes, Strin
         ("SET synchronous_commit = off", WRITE),
         ("SET synchronous_commit = local", WRITE),
         ("SET synchronous_commit = remote_write", WRITE),
-        ("\\connect - ordinary\nSET synchronous_commit = off", WRITE),
         (&format!("{begin}; SET LOCAL synchronous_commit = off"), "COMMIT"),
         (&begin, &format!("PREPARE TRANSACTION '{second}'")),
         (&format!("{prepare}; SET statement_timeout = 300"), &commit),
     ];
     let mut probes = Probes::open(cluster, node, &probes)?;
+    let mut ordinary = Login { user: "ordinary".to_owned() }.server(node)?;
+    ordinary.ask("SET synchronous_commit = off")?;
+    probes.0.push((format!("{WRITE} /* as an ordinary user */"), ordinary));
     let local = format!("host={}", cluster.members[&node].home.display());
     let statement = format!("SET synchronous_commit = off; {WRITE} /* on the Unix socket */");
-    probes.0.push((statement, cluster.psql.connect(&local)?));
+    probes.0.push((statement, cluster.login.connect(&local)?));
     Ok(probes)
 }
 
 /// Starts a server outside of the cluster, whose table `published` the primary subscribes to.
-fn publisher(cluster: &mut Cluster<'_>, primary: u64) -> Result<(Server, Session), String> {
+fn publisher(cluster: &mut Cluster<'_>, primary: u64) -> Result<(Server, Sql), String> {
     let (installation, folder) = (&cluster.site.installation, cluster.folder.join("publisher"));
     installation.folder(&folder);
     let settings = [("wal_level", "logical"), ("wal_sender_timeout", "3s")];
     let mut server = Server::create_in(installation, &folder, "publisher", &settings);
     server.start(installation);
     let keywords = format!("host={} user=postgres", folder.display());
-    let mut session = cluster.wait("the publisher runs", |it| it.psql.connect(&keywords).ok())?;
+    let mut session = cluster.wait("the publisher runs", |it| it.login.connect(&keywords).ok())?;
     let table = "CREATE TABLE published (n int PRIMARY KEY)";
     session.ask(&format!("{table}; CREATE PUBLICATION source FOR TABLE published"))?;
     let subscribe = format!("CREATE SUBSCRIPTION sink CONNECTION '{keywords}' PUBLICATION source");
@@ -126,11 +128,11 @@ pub(super) fn cut_off(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let (_server, mut publisher) = publisher(cluster, a)?;
     commits(cluster, a, "control")?.require_successes()?;
     Probes::open(cluster, a, &READS)?.require_successes()?;
-    cluster.sql(a, COMMIT_ALL_PREPARED)?;
+    cluster.generated_sql(a, COMMIT_ALL_PREPARED)?;
     let (mut early, mut late) = (commits(cluster, a, "early")?, commits(cluster, a, "late")?);
     let mut reads = Probes::open(cluster, a, &READS)?;
     let mut admin =
-        cluster.psql.connect(&format!("host={}", cluster.members[&a].home.display()))?;
+        cluster.login.connect(&format!("host={}", cluster.members[&a].home.display()))?;
     cluster.isolate(a)?;
     let since_us = cluster.journal.now_us();
     early.send();
@@ -146,7 +148,7 @@ pub(super) fn cut_off(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let new = cluster.takeover(since_us, a)?;
     late.send();
     reads.send();
-    require(cluster.psql.server(a).is_err(), "the former primary has accepted a client")?;
+    require(cluster.login.server(a).is_err(), "the former primary has accepted a client")?;
     reads.require_errors()?;
     cluster.recover()?;
     early.require_errors()?;

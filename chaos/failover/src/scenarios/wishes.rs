@@ -1,9 +1,10 @@
 //! The operator's wishes about the next primary: a copy never is, and a preferred server wins ties.
 
+use pgraft_servers::PATIENCE;
+
 use super::members::start_new;
 use super::{begin_three, refusal, require, require_words, wal_record};
 use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster, GATE, POSTGRES, pairs};
-use crate::psql::PATIENCE;
 
 /// The server that joins as a copy.
 const D: u64 = 4;
@@ -38,7 +39,7 @@ pub(super) fn copies(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
     // Only the copy gets this commit. The pause keeps the voters from taking over.
     cluster.pgraft(a, "failover pause")?;
-    let (mut session, begin) = (cluster.psql.server(a)?, cluster.own(a).position);
+    let (mut session, begin) = (cluster.login.server(a)?, cluster.own(a).position);
     cluster.cut(pairs(&[a], &[b, c]), GATE)?;
     let since_us = cluster.journal.now_us();
     session.send(&format!("CREATE TABLE lonely (); {}", wal_record(100_000)));

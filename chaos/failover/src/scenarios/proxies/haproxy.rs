@@ -5,11 +5,10 @@ use std::io::{self, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
 
-use pgraft_servers::Process;
 use pgraft_servers::network::host;
+use pgraft_servers::{PATIENCE, Process};
 
 use crate::cluster::Cluster;
-use crate::psql::PATIENCE;
 use crate::scenarios::tools::{self, OUTPOST};
 
 const STATISTICS_PORT: u16 = 7000;

@@ -6,11 +6,12 @@ use std::sync::{Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use pgraft_servers::Sql;
 use pgraft_servers::network::host;
 
 use crate::cluster::{Cluster, seconds};
 use crate::journal::{Answered, Journal, Kind};
-use crate::psql::{Psql, Session};
+use crate::login::Login;
 use crate::timelines::parse_lsn;
 
 /// The password of the superuser in PgBouncer.
@@ -29,14 +30,13 @@ pub(super) fn name_servers(cluster: &mut Cluster<'_>) {
     (1..).zip(NAMES).for_each(|(node, name)| cluster.member(node).settings.push(name));
 }
 
-/// A session that knows to which server the route has led.
-pub(super) fn connect(psql: &Psql, (_, node, port): Route) -> Result<Session, String> {
+/// A session, and the server to which the route has led.
+pub(super) fn connect(login: &Login, (_, node, port): Route) -> Result<(Sql, u64), String> {
     let keywords = format!("host={} port={port} password={PASSWORD} connect_timeout=4", host(node));
-    let mut session = psql.connect(&keywords)?;
-    session.send(&format!("SELECT {SERVER}"));
-    let name = session.receive(ANSWER_LIMIT)?;
-    session.server = name.parse().map_err(|_| format!("{name} is no server"))?;
-    Ok(session)
+    let mut session = login.connect(&keywords)?;
+    let name = session.ask_within(&format!("SELECT {SERVER}"), ANSWER_LIMIT)?;
+    let server = name.parse().map_err(|_| format!("{name} is no server"))?;
+    Ok((session, server))
 }
 
 struct Writer {
@@ -46,10 +46,10 @@ struct Writer {
 }
 
 impl Writer {
-    fn run(&self, client: u64, psql: &Psql, journal: &Journal) {
+    fn run(&self, client: u64, login: &Login, journal: &Journal) {
         let mut session = None;
         while !self.must_stop.load(Ordering::Relaxed) {
-            session = session.or_else(|| connect(psql, self.route).ok());
+            session = session.or_else(|| connect(login, self.route).ok());
             match session.as_mut().and_then(|session| insert(client, session, journal)) {
                 Some(it) => self.commits.lock().unwrap_or_else(PoisonError::into_inner).push(it),
                 None => session = None,
@@ -66,13 +66,13 @@ impl Writer {
     }
 }
 
-fn insert(client: u64, session: &mut Session, journal: &Journal) -> Option<Answered> {
-    let begun = journal.begin(client, session.server, Kind::Write);
+fn insert(client: u64, (session, server): &mut (Sql, u64), journal: &Journal) -> Option<Answered> {
+    let begun = journal.begin(client, *server, Kind::Write);
     let (id, lsn) = (begun.number, "pg_current_wal_insert_lsn()");
-    session.send(&format!(
+    let insert = format!(
         "INSERT INTO entries VALUES ({id}, md5('{id}')) \
          RETURNING left(pg_walfile_name({lsn}), 8), {lsn}, {SERVER}"
-    ));
+    );
     // A pool can give each statement to another server.
     let parse = |row: &str| {
         let mut columns = row.split('|');
@@ -80,7 +80,8 @@ fn insert(client: u64, session: &mut Session, journal: &Journal) -> Option<Answe
         let (lsn, server) = (parse_lsn(columns.next()?)?, columns.next()?.parse().ok()?);
         Some(Answered { timeline, lsn, server, found: true, ended_us: journal.now_us(), ..begun })
     };
-    let result = session.receive(ANSWER_LIMIT).and_then(|row| parse(&row).ok_or(row));
+    let result = session.ask_within(&insert, ANSWER_LIMIT).map_err(String::from);
+    let result = result.and_then(|row| parse(&row).ok_or(row));
     result.inspect(|it| journal.end(*it)).map_err(|why| journal.give_up(id, why)).ok()
 }
 
@@ -92,8 +93,8 @@ impl Writers {
         let started = routes.iter().zip(1_000_000..).map(|(&route, client)| {
             let (commits, must_stop) = Default::default();
             let writer = Arc::new(Writer { route, commits, must_stop });
-            let (psql, journal) = (cluster.psql.clone(), Arc::clone(&cluster.journal));
-            (Arc::clone(&writer), thread::spawn(move || writer.run(client, &psql, &journal)))
+            let (login, journal) = (cluster.login.clone(), Arc::clone(&cluster.journal));
+            (Arc::clone(&writer), thread::spawn(move || writer.run(client, &login, &journal)))
         });
         Writers(started.collect())
     }

@@ -1,12 +1,10 @@
-//! A `pgraft node` as a child process, to which servers can attach.
+//! `pgraft node` or `pgraft run` as a child process, under the servers' account.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use pgraft_servers::Process;
-
-use crate::{Installation, free_ports};
+use crate::{Identity, Installation, Process, free_ports};
 
 /// A node, which may be running or not. Its folder is deleted when it is dropped, unless the test
 /// failed.
@@ -27,24 +25,28 @@ impl Node {
         Node { folder, command, process: None }
     }
 
-    /// The nodes `node1`, `node2`, ... of a cluster. They are not started.
-    pub fn cluster(installation: &Installation, program: &Path, size: usize) -> Vec<Node> {
-        let ports = free_ports(size).into_iter().enumerate();
-        let members: Vec<String> =
-            ports.map(|(at, port)| format!("node{}=127.0.0.1:{port}", at + 1)).collect();
-        let node = |member: &String| {
-            let (name, address) = member.split_once('=').expect("made above");
-            let mut node = Node::new(installation, program);
-            let data = node.folder.join("data");
-            installation.place_compiled_code(&data);
-            node.command.args(["--name", name, "--listen-address", address]);
-            node.command.args(["--initial-cluster", &members.join(","), "--data-dir"]).arg(data);
-            node
-        };
-        members.iter().map(node).collect()
+    /// A member of a cluster, with the subcommand `node` or `run`. It is not started.
+    pub fn member(
+        installation: &Installation,
+        program: &Path,
+        subcommand: &str,
+        identity: &Identity,
+    ) -> Node {
+        let folder = installation.new_folder();
+        installation.place_compiled_code(&folder.join("data"));
+        let pgraft = installation.command(program.to_str().expect("a path in UTF-8"));
+        let mut command = identity.command(pgraft, subcommand, &folder.join("data"));
+        command.env("PGRAFT_CLIENT_ADDRESS", "");
+        Node { folder, command, process: None }
     }
 
-    /// The socket of a node from [`Node::cluster`].
+    /// The nodes `node1`, `node2`, ... of a cluster. They are not started.
+    pub fn cluster(installation: &Installation, program: &Path, size: usize) -> Vec<Node> {
+        let all = Identity::on_loopback(&free_ports(size));
+        all.iter().map(|identity| Node::member(installation, program, "node", identity)).collect()
+    }
+
+    /// The socket of a [member](Node::member).
     pub fn socket(&self) -> PathBuf {
         self.folder.join("data/pgraft.sock")
     }

@@ -8,10 +8,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use pgraft_servers::{poll, run};
-
-use crate::psql::PATIENCE;
-use crate::site::at;
+use crate::{PATIENCE, at, poll, run};
 
 /// `EXT4_IOC_SHUTDOWN`, and its flag that flushes neither the data nor the journal.
 const SHUTDOWN: libc::Ioctl = 0x8004_587d;
@@ -21,18 +18,18 @@ const WITHOUT_FLUSH: u32 = 2;
 const OPTIONS: &str = "loop,noauto_da_alloc,commit=300,barrier=0,noinit_itable";
 
 /// A mounted file system. It is removed when the value is dropped and nothing uses it any more.
-pub(crate) struct Disk(PathBuf);
+pub struct Disk(PathBuf);
 
 impl Disk {
     /// Mounts a tmpfs on a folder.
-    pub(crate) fn in_memory(folder: &Path, megabytes: u64) -> Result<Disk, String> {
+    pub fn in_memory(folder: &Path, megabytes: u64) -> Result<Disk, String> {
         let options = format!("size={megabytes}m,mode=700");
         run(Command::new("mount").args(["-t", "tmpfs", "-o", &options, "pgraft"]).arg(folder))?;
         Ok(Disk(folder.to_owned()))
     }
 
     /// Mounts a loop device on a folder. Only such a disk can be blocked, or lose power.
-    pub(crate) fn in_file(folder: &Path, megabytes: u64) -> Result<Disk, String> {
+    pub fn in_file(folder: &Path, megabytes: u64) -> Result<Disk, String> {
         let image = folder.with_extension("img");
         File::create(&image).and_then(|it| it.set_len(megabytes << 20)).map_err(at(&image))?;
         run(Command::new("mkfs.ext4").args(["-q", "-E", "lazy_journal_init=1"]).arg(&image))?;
@@ -45,13 +42,14 @@ impl Disk {
         run(Command::new("mount").args(["-o", OPTIONS]).arg(image).arg(&self.0)).map(drop)
     }
 
-    pub(crate) fn sync(&self) -> Result<(), String> {
+    /// Makes all writes so far durable.
+    pub fn sync(&self) -> Result<(), String> {
         run(Command::new("sync").arg("--file-system").arg(&self.0)).map(drop)
     }
 
     /// From now on, nothing more reaches the disk, and each access fails.
     #[expect(unsafe_code, reason = "no wrapper in std")]
-    pub(crate) fn cut_power(&self) -> Result<(), String> {
+    pub fn cut_power(&self) -> Result<(), String> {
         // Otherwise this would end the file system of the computer.
         run(Command::new("mountpoint").arg(&self.0))?;
         let folder = File::open(&self.0).map_err(at(&self.0))?;
@@ -63,7 +61,7 @@ impl Disk {
     }
 
     /// Drops the kernel's cache, and recovers the file system. Its processes must have ended.
-    pub(crate) fn restore_power(&self) -> Result<(), String> {
+    pub fn restore_power(&self) -> Result<(), String> {
         let unmount = || run(Command::new("umount").arg(&self.0));
         poll(PATIENCE, || unmount().ok()).map_or_else(unmount, Ok)?;
         self.mount()
@@ -77,7 +75,7 @@ impl Drop for Disk {
 }
 
 /// Writes a file until its disk is full. Use it only on a [`Disk`].
-pub(crate) fn fill(file: &Path) -> Result<(), String> {
+pub fn fill(file: &Path) -> Result<(), String> {
     let mut filler = File::options().create(true).append(true).open(file).map_err(at(file))?;
     match io::copy(&mut io::repeat(0).take(1 << 30), &mut filler) {
         Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(()),
@@ -88,10 +86,11 @@ pub(crate) fn fill(file: &Path) -> Result<(), String> {
 }
 
 /// While this value exists, each write to a disk waits.
-pub(crate) struct Blockage(Child);
+pub struct Blockage(Child);
 
 impl Blockage {
-    pub(crate) fn begin(disk: &Disk) -> Result<Blockage, String> {
+    /// Blocks a disk from [`Disk::in_file`].
+    pub fn begin(disk: &Disk) -> Result<Blockage, String> {
         // Waiting processes cannot be killed. So a separate process ends the blockage when its
         // input ends, even if this program is killed.
         let script = r#"fsfreeze --freeze "$0" && { echo; read -r _; fsfreeze --unfreeze "$0"; }"#;
