@@ -263,8 +263,8 @@ impl RealRun {
         let etcd =
             etcd.then(|| Etcd::new(Network::Real(program::client_address), &roster, &journal));
         let deadline = Duration::from_millis(input.load.timeout_ms);
-        let psql = site.psql().filter(|_| etcd.is_none());
-        let sql = psql.map(|psql| Sql::new(psql, &roster, &journal, deadline));
+        let folder = site.sql_folder().filter(|_| etcd.is_none());
+        let sql = folder.map(|folder| Sql::new(folder, &roster, &journal, deadline));
         let shared = shared(input, &roster, &journal, leader, etcd, sql);
         Ok(RealRun { cluster, nemesis, monitor, changes, shared, journal, clock })
     }

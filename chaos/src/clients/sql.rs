@@ -8,16 +8,17 @@
 mod binary_keys;
 mod changes;
 pub(crate) mod locks;
-mod psql;
+mod session;
 mod translate;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::Command;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_judge::history::{Call, EventKind, Message, Reply};
+use pgraft_servers::{Connection, Output, SqlFailure};
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::sleep;
@@ -26,7 +27,7 @@ use super::roster::Roster;
 use crate::journal::Journal;
 use crate::seed::{Rng, Seed};
 use crate::workload::{End, Operation};
-use psql::{Failure, Output, Psql};
+use session::{Session, is_one_of, json};
 pub(crate) use translate::Way;
 
 /// The role of all sessions. It is the sender of their commands in the log.
@@ -34,6 +35,9 @@ pub(crate) const ROLE: &str = "postgres";
 /// The sender of an operation on the table, in the history. The extension chooses the commands for
 /// it, so the log does not contain the operation itself.
 pub(crate) const TABLE: &str = "pgraft.kv";
+/// Time that a client waits after `pgraft.request_timeout`. A statement can send several requests,
+/// or wait for a lock.
+const GRACE: Duration = Duration::from_secs(2);
 /// Maximum pause before a client opens another session, in milliseconds.
 const PAUSE_MS_MAX: u64 = 200;
 
@@ -61,14 +65,14 @@ pub(crate) enum Seen {
 
 /// State that the SQL clients share.
 pub(crate) struct Sql {
-    /// The command that starts psql for the server at a place.
-    psql: Box<dyn Fn(u64) -> Command>,
+    /// The folder of the socket of the server at a place.
+    folder: Box<dyn Fn(u64) -> PathBuf>,
     roster: Rc<Roster>,
     journal: Journal,
     /// The value of `pgraft.request_timeout`.
     deadline: Duration,
     /// The sessions that no operation of the workloads uses now, by place.
-    idle: RefCell<BTreeMap<u64, Vec<Psql>>>,
+    idle: RefCell<BTreeMap<u64, Vec<Session>>>,
     sessions: Cell<u64>,
     /// The additional clients that have not done their work since the end of the faults.
     behind: RefCell<BTreeSet<u64>>,
@@ -76,13 +80,13 @@ pub(crate) struct Sql {
 
 impl Sql {
     pub(crate) fn new(
-        psql: impl Fn(u64) -> Command + 'static,
+        folder: impl Fn(u64) -> PathBuf + 'static,
         roster: &Rc<Roster>,
         journal: &Journal,
         deadline: Duration,
     ) -> Rc<Sql> {
         Rc::new(Sql {
-            psql: Box::new(psql),
+            folder: Box::new(folder),
             roster: Rc::clone(roster),
             journal: journal.clone(),
             deadline,
@@ -112,19 +116,19 @@ impl Sql {
     pub(super) async fn carry_out(&self, node: u64, operation: &Operation, way: Way) -> End {
         let idle = self.idle.borrow_mut().get_mut(&node).and_then(Vec::pop);
         let opened = match idle {
-            Some(psql) => Ok(psql),
+            Some(session) => Ok(session),
             None => self.open(node).await,
         };
-        let mut psql = match opened {
-            Ok(psql) => psql,
+        let session = match opened {
+            Ok(session) => session,
             Err(failure) => return End::Fail(format!("connect: {failure}")),
         };
         let statement = translate::statement(operation, way);
-        let result = self.run(&mut psql, &statement.text).await;
+        let result = self.run(&session, &statement.text).await;
         match &result {
             // The other sessions of this server have probably ended, too.
-            Err(Failure::Lost(_)) => drop(self.idle.borrow_mut().remove(&node)),
-            _ => self.idle.borrow_mut().entry(node).or_default().push(psql),
+            Err(failure) if !failure.keeps_session => drop(self.idle.borrow_mut().remove(&node)),
+            _ => self.idle.borrow_mut().entry(node).or_default().push(session),
         }
         match result.map(|output| statement.reply(&output)) {
             Ok(Ok(Some(reply))) => End::Ok { index: 0, reply: Reply::Accepted(reply.encode()) },
@@ -133,7 +137,7 @@ impl Sql {
                 self.violation(&statement.text, &why);
                 End::Unknown(why)
             }
-            Err(failure) if operation.call != Call::Command || failure.is_one_of(&NOT_DONE) => {
+            Err(failure) if operation.call != Call::Command || is_one_of(&failure, &NOT_DONE) => {
                 End::Fail(failure.to_string())
             }
             Err(failure) => End::Unknown(failure.to_string()),
@@ -141,24 +145,28 @@ impl Sql {
     }
 
     /// Opens a session. The first one on a server creates the extension.
-    async fn open(&self, node: u64) -> Result<Psql, Failure> {
+    async fn open(&self, node: u64) -> Result<Session, SqlFailure> {
         self.sessions.set(self.sessions.get() + 1);
-        let mut psql = Psql::start((self.psql)(node), self.sessions.get(), node)?;
+        let (number, limit) = (self.sessions.get(), (self.deadline + GRACE).as_secs());
+        let folder = (self.folder)(node);
+        let keywords = format!("host={} user={ROLE} connect_timeout={limit}", folder.display());
+        let session = Session { number, node, connection: Connection::open(&keywords).await? };
         let setup = format!(
             "SELECT pg_advisory_lock(1); CREATE EXTENSION IF NOT EXISTS pgraft; \
              SELECT pg_advisory_unlock(1); SET pgraft.request_timeout = {}",
             self.deadline.as_millis()
         );
-        self.run(&mut psql, &setup).await?;
-        Ok(psql)
+        self.run(&session, &setup).await?;
+        Ok(session)
     }
 
     /// Runs a statement. An error that faults do not explain is a violation.
-    async fn run(&self, psql: &mut Psql, statement: &str) -> Result<Output, Failure> {
-        let result = psql.run(statement, self.deadline + psql::GRACE).await;
-        if let Err(failure @ Failure::Error { .. }) = &result
-            && !failure.is_one_of(&NOT_DONE)
-            && !failure.is_one_of(&PERHAPS_DONE)
+    async fn run(&self, session: &Session, statement: &str) -> Result<Output, SqlFailure> {
+        let result = session.connection.script(statement, self.deadline + GRACE).await;
+        if let Err(failure) = &result
+            && failure.keeps_session
+            && !is_one_of(failure, &NOT_DONE)
+            && !is_one_of(failure, &PERHAPS_DONE)
         {
             self.violation(statement, &failure.to_string());
         }
@@ -198,12 +206,12 @@ impl Client {
         while !self.sql.roster.is_over() {
             self.pause(PAUSE_MS_MAX).await;
             let Some(node) = self.sql.roster.pick(&mut self.rng) else { continue };
-            let Ok(mut psql) = self.sql.open(node).await else { continue };
+            let Ok(session) = self.sql.open(node).await else { continue };
             let _failed = match task {
-                Task::Lock => self.take_locks(&mut psql).await,
-                Task::Listen => self.listen(&mut psql).await,
-                Task::Page => self.read_pages(&mut psql).await,
-                Task::DeleteBinaryKeys => self.delete_binary_keys(&mut psql).await,
+                Task::Lock => self.take_locks(&session).await,
+                Task::Listen => self.listen(&session).await,
+                Task::Page => self.read_pages(&session).await,
+                Task::DeleteBinaryKeys => self.delete_binary_keys(&session).await,
             };
         }
     }
@@ -218,23 +226,23 @@ impl Client {
     }
 
     /// Runs a statement. `None` if it fails.
-    async fn ask(&self, psql: &mut Psql, statement: &str) -> Option<Output> {
-        self.sql.run(psql, statement).await.ok()
+    async fn ask(&self, session: &Session, statement: &str) -> Option<Output> {
+        self.sql.run(session, statement).await.ok()
     }
 
     /// Runs a statement that returns one JSON value. `None` if it fails.
     async fn value<T: for<'a> Deserialize<'a>>(
         &self,
-        psql: &mut Psql,
+        session: &Session,
         statement: &str,
     ) -> Option<T> {
-        let value = self.ask(psql, statement).await?.json();
+        let value = json(&self.ask(session, statement).await?);
         value.inspect_err(|why| self.sql.violation(statement, why)).ok()
     }
 
-    fn note(&self, psql: &Psql, seen: &Seen) {
+    fn note(&self, session: &Session, seen: &Seen) {
         let payload = serde_json::to_vec(seen).expect("only texts and numbers");
-        let message = Message { stream: psql.number, node: psql.node, sent: false, payload };
+        let message = Message { stream: session.number, node: session.node, sent: false, payload };
         self.sql.journal.note(EventKind::Message(message));
     }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::rc::Rc;
 
-use pgraft_servers::{Installation, Process, Server, default_major, network};
+use pgraft_servers::{Identity, Installation, Process, Server, default_major, network};
 
 use crate::clients::etcd::ETCD_PORT;
 use crate::origin;
@@ -106,46 +106,32 @@ impl Site {
         })
     }
 
-    /// If the nodes are PostgreSQL servers: a function that returns the command to connect to one.
-    pub(super) fn psql(self: &Rc<Site>) -> Option<impl Fn(u64) -> Command + use<>> {
-        let Kind::Postgres(installation) = &self.kind else { return None };
-        let (site, installation) = (Rc::clone(self), Rc::clone(installation));
-        Some(move |place| {
-            let mut command = installation.command("psql");
-            command.arg("--host").arg(site.home(place));
-            command
-        })
+    /// If the nodes are PostgreSQL servers: a function that returns the folder of a socket for SQL.
+    pub(super) fn sql_folder(self: &Rc<Site>) -> Option<impl Fn(u64) -> PathBuf + use<>> {
+        let site = Rc::clone(self);
+        matches!(self.kind, Kind::Postgres(_)).then_some(move |place| site.home(place))
     }
 
     /// Creates the node at a place. Once started, it ends when this program ends.
     pub(super) fn create(&self, place: u64, members: &str, joins: bool) -> Node {
-        let (name, address) = (format!("n{place}"), network::address(place));
+        let identity = Identity::in_network(place, members, joins);
         let (home, client_address) = (self.home(place), client_address(place));
-        let state = if joins { "existing" } else { "new" };
         match &self.kind {
             Kind::Pgraft(program) => {
                 let mut command = network::within(place, "setpriv");
                 command.args(["--pdeathsig", "KILL"]).arg(program);
-                command.args(["node", "--name", &name, "--listen-address", &address]);
-                command.args(["--initial-cluster", members, "--initial-cluster-state", state]);
+                let mut command = identity.command(command, "node", &home);
                 command.args(["--client-address", &client_address]);
-                command.arg("--data-dir").arg(&home);
                 command.arg("--record").arg(home.with_extension("record"));
                 Node::Pgraft { command, home }
             }
             Kind::Postgres(installation) => {
-                let settings = [
-                    // The session of a client that has given up can remain for some seconds.
-                    ("max_connections", "100"),
-                    ("shared_preload_libraries", "pgraft"),
-                    ("pgraft.name", &name),
-                    ("pgraft.listen_address", &address),
-                    ("pgraft.client_address", &client_address),
-                    ("pgraft.initial_cluster", members),
-                    ("pgraft.initial_cluster_state", state),
-                ];
+                let mut settings = identity.settings();
+                // The session of a client that has given up can remain for some seconds.
+                settings.push(("max_connections", "100"));
+                settings.push(("pgraft.client_address", &client_address));
                 installation.folder(&home);
-                let mut server = Server::create_in(installation, &home, &name, &settings);
+                let mut server = Server::create_in(installation, &home, &identity.name, &settings);
                 server.set_network(&network::namespace(place));
                 Node::Postgres { server, installation: Rc::clone(installation) }
             }
@@ -157,7 +143,9 @@ impl Node {
     pub(super) fn start(&mut self) -> io::Result<Process> {
         match self {
             Node::Pgraft { command, home } => Process::start(command, &home.with_extension("log")),
-            Node::Postgres { server, installation } => server.spawn(installation),
+            Node::Postgres { server, installation } => {
+                Process::start(&mut server.command(installation), &server.log_path())
+            }
         }
     }
 

@@ -3,7 +3,7 @@
 
 use serde::Deserialize;
 
-use super::psql::Psql;
+use super::session::Session;
 use super::{Change, Client, Seen};
 
 /// The prefixes that the clients follow: the registers, and more often the accounts. A transfer
@@ -24,31 +24,32 @@ struct Notification {
 
 impl Client {
     /// Watches keys from the last received revision on, until the session ends.
-    pub(super) async fn listen(&mut self, psql: &mut Psql) -> Option<()> {
+    pub(super) async fn listen(&mut self, session: &Session) -> Option<()> {
         let (prefix, since) = (*self.rng.pick(&PREFIXES), self.next);
-        let channel = format!("session{}", psql.number);
-        self.ask(psql, &format!("LISTEN {channel}")).await?;
-        self.ask(psql, &format!("SELECT pgraft_watch('{prefix}', {since}, '{channel}')")).await?;
+        let channel = format!("session{}", session.number);
+        self.ask(session, &format!("LISTEN {channel}")).await?;
+        self.ask(session, &format!("SELECT pgraft_watch('{prefix}', {since}, '{channel}')"))
+            .await?;
         while self.goes_on() {
             self.pause(PAUSE_MS_MAX).await;
-            // psql shows the notifications after a statement.
-            self.ask(psql, "SELECT").await?;
+            // A statement shows whether the session is still open.
+            self.ask(session, "SELECT").await?;
             let mut changes: Vec<Change> = Vec::new();
-            for payload in std::mem::take(&mut psql.notifications) {
+            for payload in session.connection.notifications() {
                 let parsed = serde_json::from_str(&payload);
                 let Notification { revision, operation, key } =
                     parsed.inspect_err(|_| self.sql.violation("LISTEN", &payload)).ok()?;
                 changes.push((revision, operation, key));
             }
             if self.has_received(&changes) {
-                self.note(psql, &Seen::Notified { prefix: prefix.to_owned(), since, changes });
+                self.note(session, &Seen::Notified { prefix: prefix.to_owned(), since, changes });
             }
         }
         Some(())
     }
 
     /// Reads the history in small pages, as the manual says, until the session ends.
-    pub(super) async fn read_pages(&mut self, psql: &mut Psql) -> Option<()> {
+    pub(super) async fn read_pages(&mut self, session: &Session) -> Option<()> {
         let prefix = *self.rng.pick(&PREFIXES);
         while self.goes_on() {
             self.pause(PAUSE_MS_MAX).await;
@@ -57,9 +58,9 @@ impl Client {
                 "SELECT coalesce(json_agg(json_build_array(revision, operation, key)), '[]') \
                  FROM pgraft_kv_history('{prefix}', {since}, max => {max})"
             );
-            let changes: Vec<Change> = self.value(psql, &page).await?;
+            let changes: Vec<Change> = self.value(session, &page).await?;
             if self.has_received(&changes) {
-                self.note(psql, &Seen::Page { prefix: prefix.to_owned(), since, changes });
+                self.note(session, &Seen::Page { prefix: prefix.to_owned(), since, changes });
             }
         }
         Some(())

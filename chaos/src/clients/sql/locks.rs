@@ -1,7 +1,7 @@
 //! Clients that take turns with a lock, and write their fencing token while they have it.
 //! `judging::sql::locks` checks them.
 
-use super::psql::Psql;
+use super::session::{Session, is_one_of, json};
 use super::{Client, Seen};
 use crate::progress::Stopwatch;
 
@@ -21,7 +21,7 @@ const WAITS_MS: [u64; 5] = [10, 20, 1500, 1500, 1500];
 
 impl Client {
     /// Takes and releases the lock until a statement fails, or the session ends.
-    pub(super) async fn take_locks(&mut self, psql: &mut Psql) -> Option<()> {
+    pub(super) async fn take_locks(&mut self, session: &Session) -> Option<()> {
         while self.goes_on() {
             self.pause(PAUSE_MS_MAX).await;
             let (take, release) = match self.rng.coin() {
@@ -30,10 +30,10 @@ impl Client {
             };
             let wait = *self.rng.pick(&WAITS_MS);
             let take = format!("SET lock_timeout = {wait}; {take}('{LOCK}', {TTL})");
-            let token: i64 = match self.sql.run(psql, &take).await {
-                Ok(output) => output.json().ok()?,
-                Err(failure) if failure.is_one_of(&["55P03"]) => {
-                    self.ask(psql, "ROLLBACK; RESET lock_timeout").await?;
+            let token: i64 = match self.sql.run(session, &take).await {
+                Ok(output) => json(&output).ok()?,
+                Err(failure) if is_one_of(&failure, &["55P03"]) => {
+                    self.ask(session, "ROLLBACK; RESET lock_timeout").await?;
                     continue;
                 }
                 Err(_) => return None,
@@ -43,8 +43,8 @@ impl Client {
                 r#"RESET lock_timeout; SELECT pgraft_kv_txn('[{{"lock": "{LOCK}"}}]', '[{{"put":
                    {{"key": "{GUARDED}", "value": "{token}"}}}}]') -> 'succeeded'"#
             );
-            let has_written: bool = self.value(psql, &write).await?;
-            self.release(psql, &release, token).await?;
+            let has_written: bool = self.value(session, &write).await?;
+            self.release(session, &release, token).await?;
             if has_written {
                 self.has_worked();
             }
@@ -53,13 +53,13 @@ impl Client {
     }
 
     /// Releases the lock, and looks whether it is gone.
-    async fn release(&self, psql: &mut Psql, statement: &str, token: i64) -> Option<()> {
+    async fn release(&self, session: &Session, statement: &str, token: i64) -> Option<()> {
         let stopwatch = Stopwatch::start();
-        self.ask(psql, statement).await?;
+        self.ask(session, statement).await?;
         let shown = format!("SELECT count(*) FROM pgraft.locks WHERE token = {token}");
-        let is_still_shown = self.value::<u64>(psql, &shown).await? > 0;
+        let is_still_shown = self.value::<u64>(session, &shown).await? > 0;
         let took_ms = stopwatch.elapsed().as_millis() as u64;
-        self.note(psql, &Seen::Release { token, took_ms, is_still_shown });
+        self.note(session, &Seen::Release { token, took_ms, is_still_shown });
         Some(())
     }
 }

@@ -6,10 +6,11 @@ use pgraft_kv::{
     Command, Compare, CompareTarget, KeyValue, Op, Query, RangeReply, RangeRequest, Reply, Txn,
     TxnReply,
 };
+use pgraft_servers::Output;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::psql::Output;
+use super::session;
 use super::{ROLE, TABLE};
 use crate::seed::Rng;
 use crate::workload::Operation;
@@ -195,9 +196,9 @@ impl Statement {
     pub(super) fn reply(&self, output: &Output) -> Result<Option<Reply>, String> {
         Ok(Some(match &self.returns {
             Returns::Always(reply) => reply.clone(),
-            Returns::Rows => range(output.json()?),
+            Returns::Rows => range(session::json(output)?),
             Returns::Txn => {
-                let TxnResult { succeeded, revision, results } = output.json()?;
+                let TxnResult { succeeded, revision, results } = session::json(output)?;
                 let response = |result| match serde_json::from_value(result) {
                     Ok(rows) => range(rows),
                     Err(_no_array) => Reply::Put { revision, prev_kv: None },
