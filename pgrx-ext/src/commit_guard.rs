@@ -104,7 +104,7 @@ pub(crate) fn install() {
 unsafe extern "C-unwind" fn on_transaction_event(event: XactEvent::Type, _argument: *mut c_void) {
     match event {
         XactEvent::XACT_EVENT_PRE_COMMIT | XactEvent::XACT_EVENT_PRE_PREPARE if is_guarded() => {
-            failover::fence::check_commit();
+            failover::closed::check_commit();
             begin_commit(event == XactEvent::XACT_EVENT_PRE_PREPARE);
         }
         XactEvent::XACT_EVENT_COMMIT

@@ -16,7 +16,8 @@ use pgraft_run_types::fence::{Fence, Inherited, VARIABLE, VERSION};
 
 use crate::sql_error::SqlError;
 
-pub(crate) mod fence;
+pub(crate) mod closed;
+mod fence;
 mod marker;
 mod reporter;
 

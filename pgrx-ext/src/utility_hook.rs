@@ -50,7 +50,7 @@ unsafe extern "C-unwind" fn on_utility_statement(
     receiver: *mut pg_sys::DestReceiver,
     completion: *mut pg_sys::QueryCompletion,
 ) {
-    failover::fence::check();
+    failover::closed::check();
     // SAFETY: PostgreSQL passes a valid statement. The arguments are passed on unchanged.
     unsafe {
         let node = (*statement).utilityStmt;

@@ -1,4 +1,4 @@
-//! Under `pgraft run`: holds back the results of logical decoding until the standbys have their WAL.
+//! Under `pgraft run`: holds back logical decoding until the standbys have the decoded WAL.
 //!
 //! Decoding reads a commit as soon as it is flushed here. Its results leave the server in three
 //! ways: as a stream, as rows of a function, and as the snapshot of a new slot, with which a
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use pgrx::prelude::*;
 
 use super::confirmed;
-use crate::failover::{self, fence};
+use crate::failover::{self, closed};
 
 /// PostgreSQL's `PQcommMethods`, which pgrx lacks.
 #[repr(C)]
@@ -95,7 +95,7 @@ unsafe extern "C-unwind" fn on_stream(kind: u8, bytes: *const u8, length: usize)
 extern "C-unwind" fn wait(lsn: u64) {
     if !confirmed::is_needed() {
         // A standby gives its subscribers what it would show to a query.
-        return fence::check();
+        return closed::check();
     }
     // A shutdown waits for the senders of WAL, and nothing is confirmed after it has begun.
     let gives_up = || {
@@ -103,6 +103,6 @@ extern "C-unwind" fn wait(lsn: u64) {
         failover::is_closed()
     };
     if super::is_synchronous() && !confirmed::wait(lsn.min(confirmed::flushed_here()), gives_up) {
-        fence::end_session();
+        closed::end_session();
     }
 }

@@ -1,0 +1,79 @@
+//! What a session does while `pgraft run` has closed the server: it waits for a moment, then ends.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use pgrx::prelude::*;
+
+use super::{has_postmaster, is_closed};
+use crate::client::pause;
+use crate::sql_error::SqlError;
+
+/// How long a statement waits for the server to open again.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// Whether this process serves a client that is not exempt.
+pub(super) static IS_FENCED: AtomicBool = AtomicBool::new(false);
+
+/// Returns if the server is open for this session, or opens soon. Otherwise ends the session.
+pub(crate) fn check() {
+    if must_wait() {
+        wait_or_end();
+    }
+    // At the end of the postmaster, all waiting commits become visible without a confirmation.
+    if is_fenced() && !has_postmaster() {
+        end_session();
+    }
+}
+
+/// Like [`check`], if the transaction has written something.
+pub(crate) fn check_commit() {
+    if must_wait() {
+        wait_or_end_if_written();
+    }
+}
+
+fn is_fenced() -> bool {
+    // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
+    IS_FENCED.load(Ordering::Relaxed) && !unsafe { pg_sys::proc_exit_inprogress }
+}
+
+pub(super) fn must_wait() -> bool {
+    is_fenced() && is_closed()
+}
+
+#[pg_guard]
+extern "C-unwind" fn wait_or_end_if_written() {
+    // SAFETY: called inside a transaction.
+    if unsafe { pg_sys::GetTopTransactionIdIfAny() } != pg_sys::InvalidTransactionId {
+        wait_or_end();
+    }
+}
+
+#[pg_guard]
+pub(super) extern "C-unwind" fn wait_or_end() {
+    let started = Instant::now();
+    while is_closed() {
+        if started.elapsed() >= WAIT_MAX {
+            end_session();
+        }
+        pause(PAUSE, pg_sys::PG_WAIT_EXTENSION);
+    }
+}
+
+#[pg_guard]
+pub(crate) extern "C-unwind" fn end_session() {
+    end(SqlError::new(
+        PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+        "terminating connection because pgraft has closed this server",
+    ));
+}
+
+/// With SQLSTATE 57P03, libpq tries the next host of its list.
+pub(super) fn end(error: SqlError) {
+    error
+        .detail("The server is not in contact with enough other servers of its failover cluster.")
+        .hint("Connect to another server. \"pgraft failover status\" shows all servers.")
+        .log(PgLogLevel::FATAL);
+}
