@@ -146,7 +146,7 @@ fn timelines_have_one_content(world: &World) -> bool {
         .all(|(at, a)| world.servers[..at].iter().all(|b| a.system() != b.system() || agree(a, b)))
 }
 
-/// The beginning of figure 8 in the paper about Raft. Only server 0 has its last commit. Server 1 is
+/// The start of figure 8 in the paper about Raft. Only server 0 has its last commit. Server 1 is
 /// promoted without it, then server 0 again, and no other server has a record of either timeline.
 fn fork(scope: &Scope, world: &mut World) {
     world.act(scope, Action::Commit(0));

@@ -109,7 +109,7 @@ def all_steps(packages: Iterable[str]) -> list[Step]:
             3, "servers",
             Step("sql-versions", "the extension with PostgreSQL 14 to 18", versions,
                  f"{SERVER} pgraft-cluster-tests+", f"tools extensions {TESTS}"),
-            deployment("packages", "the packages in a fresh Debian", f"{PACKAGES} pgraft-check", "packaging", "--dev"),
+            deployment("packages", "the packages in a fresh Debian", f"{PACKAGES} pgraft-check", "packaging", "--built"),
             deployment("debian", "the page for Debian", f"{PACKAGES} docs/DEBIAN.md", "packaging", "target/package"),
             deployment("migration", "from Patroni and back, and a major upgrade",
                        f"{SERVER} {HARNESS} scripts/package-files/ docs/MIGRATION.md", "extensions"),

@@ -37,7 +37,11 @@ const ALLOWED: [AllowedPaths; 16] = [
     },
     AllowedPaths {
         name: "clock_gettime",
-        allowed: &["node/core/src/environment/clock.rs", "node/failover/types/src/fence.rs"],
+        allowed: &[
+            "node/core/src/environment/clock.rs",
+            "node/failover/types/src/fence.rs",
+            "chaos/servers/src/main.rs",
+        ],
     },
     AllowedPaths { name: "pg_sys::", allowed: &["pgrx-ext/src/"] },
     AllowedPaths { name: "pgrx::", allowed: &["pgrx-ext/"] },
@@ -67,7 +71,7 @@ const ALLOWED: [AllowedPaths; 16] = [
 /// The decoders of commands.
 const DECODERS: [&str; 2] = ["Command::decode", "Change::decode"];
 /// The only files of the node that call them.
-const DECODING: [&str; 6] = [
+const DECODING: [&str; 7] = [
     // The host applies commands.
     "node/host/src/apply",
     // These decide whether a request is written to the log.
@@ -75,6 +79,7 @@ const DECODING: [&str; 6] = [
     "node/core/src/clients/gateway/members.rs",
     "node/core/src/clients/gateway/requests.rs",
     "node/core/src/consensus/peer_rpc.rs",
+    "node/core/src/machines/failover.rs",
     // This one shows the log.
     "node/core/src/clients/gateway/log_report.rs",
 ];

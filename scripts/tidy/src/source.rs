@@ -54,7 +54,10 @@ pub fn bad_scripts(tree: &Tree) -> Vec<String> {
         if !file.text.contains("set -euo pipefail") {
             report("no set -euo pipefail");
         }
-        if file.path.starts_with("scripts/") && !file.text.contains(&format!("#   {}", file.path)) {
+        // `scripts/test-NAME` is a link.
+        let usage =
+            format!("#   {}", file.path).replace("scripts/test-", "chaos/deployments/test-");
+        if file.path.starts_with("scripts/") && !file.text.contains(&usage) {
             report("no usage line");
         }
     }

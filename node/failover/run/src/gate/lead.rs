@@ -208,8 +208,10 @@ async fn send_pulses(server: &Server, mut link: Link, to: ServerId, epoch: u64) 
                     let (end, checkpointed) = (pulse.wal.end(), pulse.checkpointed);
                     let (sent_ns, archived) = (now_ns(), server.state().archived);
                     let lacks_wal = server.state().present.backlog.lacking(to).next().is_some();
-                    let pulse =
-                        FromPrimary::Pulse { sent_ns, end, checkpointed, is_established: pulse.is_established, archived, lacks_wal };
+                    let is_established = pulse.is_established;
+                    let pulse = FromPrimary::Pulse {
+                        sent_ns, end, checkpointed, is_established, archived, lacks_wal
+                    };
                     link.send(&pulse).await?;
                 }
             }

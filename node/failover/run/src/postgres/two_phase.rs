@@ -30,7 +30,7 @@ struct Checkpoint {
     next_transaction: u32,
 }
 
-/// PostgreSQL must not run. Returns false if there are files, and the checkpoint is not in `pg_wal`.
+/// PostgreSQL must not run. Returns false if there are files, and `pg_wal` lacks the checkpoint.
 pub(crate) async fn remove_early_files(pgdata: &Path, control: &ControlData) -> Result<bool> {
     let (owned, control) = (pgdata.to_owned(), control.clone());
     let Some(names) = files::aside(move || early_files(&owned, &control)).await? else {
