@@ -85,7 +85,7 @@ fn functions(sql: &mut Sql) -> String {
         number.parse::<u32>().ok().map(|_| (title.trim_end_matches('.'), text))
     });
     for (title, text) in groups {
-        let names = text.split("CREATE OR REPLACE FUNCTION ").skip(1);
+        let names = text.lines().filter_map(|it| it.strip_prefix("CREATE OR REPLACE FUNCTION "));
         let mut names: Vec<&str> = names.filter_map(|rest| rest.split('(').next()).collect();
         names.dedup();
         if !names.is_empty() {

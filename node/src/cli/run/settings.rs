@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn the_defaults_follow_from_the_settings_of_the_node() {
-        let All { node, options, http_address } = read("", &["--pgdata", "pg"]).unwrap();
+        let All { node, options, http_address, .. } = read("", &["--pgdata", "pg"]).unwrap();
         let here = std::env::current_dir().unwrap();
         assert_eq!((options.data_dir, options.pgdata), (here.join("node"), here.join("pg")));
         assert_eq!(options.first_members, ["a", "b"]);
@@ -256,7 +256,7 @@ mod tests {
         let file = "PGDATA = '/größer' # comment\nfailover_after = '1.5s'\nhttp_address = ':8008'\n\
                     init_command = \'\'\'\nmake\nit\'\'\'\npostgres_options = [\n'-p', '5433']\n\
                     \"bindir\" = '/bin'\nlog_level = 'warn'";
-        let All { node, options, http_address } = read(file, &[]).unwrap();
+        let All { node, options, http_address, .. } = read(file, &[]).unwrap();
         assert_eq!((&*options.pgdata, options.failover_after_ms), (Path::new("/größer"), 1500));
         assert_eq!(options.init_command.as_deref(), Some("make\nit"));
         assert_eq!(options.postgres_options, ["-p", "5433"]);
