@@ -12,12 +12,13 @@ pub(crate) mod readers;
 pub(crate) mod recovery;
 pub(crate) mod snapshots;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use pgraft_host::{Applier, Effect, Fault};
+use pgraft_host::{Applier, Effect, Fault, Rejection};
 use pgraft_replica::{Index, Term};
 
-use crate::machines::{KV, NO_SPACE};
+use crate::machines::{KV, NO_SPACE, failover};
 
 /// Chunks of a snapshot that are buffered between the connection and the worker that reads or
 /// writes the file.
@@ -42,21 +43,25 @@ pub(crate) struct ApplierReport {
     pub(crate) term: Term,
     /// Whether `kv` runs the module of an earlier release.
     pub(crate) is_kv_old: bool,
-    /// Whether the machine of `pgraft run` is installed.
-    pub(crate) has_failover: bool,
+    /// The commands in `outbox` that must not be delivered, by machine and id of the effect.
+    pub(crate) refusals: BTreeMap<(u32, u64), Rejection>,
 }
 
 impl ApplierReport {
     pub(crate) fn of(applier: &Applier) -> ApplierReport {
+        let outbox = applier.due_effects();
+        let refusals = outbox.iter().filter_map(|(_, effect)| {
+            Some(((effect.machine, effect.id), failover::refusal_of(applier, effect)?))
+        });
         ApplierReport {
-            outbox: applier.due_effects(),
+            refusals: refusals.collect(),
+            outbox,
             wakes: applier.wakes(),
             next_migration: applier.next_migration(),
             digests: applier.digests(),
             time_ms: applier.meta().time_ms,
             term: applier.meta().term,
             is_kv_old: applier.runs(KV, &pgraft_bundle::earlier()[0].sha256),
-            has_failover: applier.has_machine(crate::machines::FAILOVER),
         }
     }
 }

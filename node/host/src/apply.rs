@@ -232,6 +232,12 @@ impl Applier {
         due.collect()
     }
 
+    /// The command of a waiting effect, if it is one for the machine with this name.
+    pub fn command_for(&self, target: &str, effect: &Effect) -> Option<bytes::Bytes> {
+        self.rows.outbox.target(effect.machine, effect.id).filter(|name| *name == target)?;
+        Some(self.rows.outbox.command(effect.machine, effect.id)?.1)
+    }
+
     /// The machines that want to be woken, and the time from which this is possible, in Unix
     /// milliseconds. A machine that has used up its share of fuel must wait for more. Machines that
     /// are migrating do not count.

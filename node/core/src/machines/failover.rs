@@ -6,7 +6,7 @@
 
 use pgraft_failover::Cluster;
 use pgraft_host::limits::LimitName;
-use pgraft_host::{Change, Effect, HostCode, Rejection};
+use pgraft_host::{Applier, Change, Effect, HostCode, Rejection};
 use pgraft_membership::{Command, Member};
 
 use crate::clients::rpc::{Failure, FailureKind, Op};
@@ -76,8 +76,10 @@ pub(crate) fn check_removal(cluster: &Cluster, member: &Member) -> Result<(), Fa
 
 /// What a machine gets instead of a reply if it asks `membership` to remove a member. Its commands
 /// do not pass the gateway, and so not [`check_removal`].
-pub(crate) fn refusal_of(effect: &Effect) -> Option<Rejection> {
-    let Command::Remove { id } = Command::decode(effect.command_for(MEMBERSHIP)?).ok()? else {
+pub(crate) fn refusal_of(applier: &Applier, effect: &Effect) -> Option<Rejection> {
+    let command =
+        applier.command_for(MEMBERSHIP, effect).filter(|_| applier.has_machine(FAILOVER))?;
+    let Command::Remove { id } = Command::decode(&command).ok()? else {
         return None;
     };
     let message = format!(

@@ -37,12 +37,6 @@ impl Effect {
     pub fn is_command(&self) -> bool {
         self.kind == COMMAND
     }
-
-    /// The command, if this is one for the machine with this name.
-    pub fn command_for(&self, machine: &str) -> Option<&[u8]> {
-        let mut fields = Reader(&self.payload);
-        (self.is_command() && fields.string().ok()? == machine).then_some(fields.0)
-    }
 }
 
 /// The waiting effects: an in-memory copy of their rows.

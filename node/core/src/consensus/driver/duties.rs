@@ -14,7 +14,7 @@ use pgraft_replica::{
 };
 
 use super::{Driver, Lifecycle, Waiter};
-use crate::machines::{KV, MEMBERSHIP, NODE, failover, new_term};
+use crate::machines::{KV, MEMBERSHIP, NODE, new_term};
 use crate::state::ApplierReport;
 
 /// Error code that tells a machine that its effect cannot be performed.
@@ -174,7 +174,7 @@ fn deliver_commands(report: &ApplierReport, now_ms: u64) -> Option<Duty> {
         report.outbox.iter().filter(|(from_ms, effect)| effect.is_command() && *from_ms <= now_ms);
     let perform = |(_, effect): &(u64, Effect)| {
         let (machine, id) = (effect.machine_name.clone(), effect.id);
-        match failover::refusal_of(effect).filter(|_| report.has_failover) {
+        match report.refusals.get(&(effect.machine, id)).cloned() {
             Some(rejection) => Command::EffectDone { machine, id, outcome: Err(rejection) },
             None => Command::Perform { machine, id },
         }
