@@ -69,15 +69,20 @@ DECLARE
                 OR proname IN ('pgraft_call', 'pgraft_query') AND proargtypes[1] = 'text'::regtype));
     comes_from_1_0 boolean := coalesce(to_regclass('pgraft.changed_privileges')::oid = ANY (members), false);
     kept text[] := '{}';
+    ours aclitem[];
     item record;
 BEGIN
     IF comes_from_1_0 THEN
         FOR item IN
             SELECT *, coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') AS role FROM pgraft.changed_privileges
         LOOP
+            SELECT coalesce(initprivs, acldefault('f', proowner)) INTO ours
+            FROM pg_proc LEFT JOIN pg_init_privs ON objoid = oid WHERE oid = item.function::regprocedure;
             EXECUTE format(CASE WHEN NOT item.is_granted THEN 'REVOKE ALL ON FUNCTION %s FROM %s'
                 WHEN item.is_grantable THEN 'GRANT EXECUTE ON FUNCTION %s TO %s WITH GRANT OPTION'
                 ELSE 'GRANT EXECUTE ON FUNCTION %s TO %s' END, item.function, item.role);
+            -- pg_dump saves the difference from these.
+            UPDATE pg_init_privs SET initprivs = ours WHERE objoid = item.function::regprocedure;
         END LOOP;
         DROP TABLE pgraft.changed_privileges;
     END IF;

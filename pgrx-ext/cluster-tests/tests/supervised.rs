@@ -93,11 +93,13 @@ fn programs_inherit_nothing(sql: &mut Sql) {
         sql.one::<String>("SELECT string_agg(line, ' ') FROM output").unwrap()
     };
     assert!(!output("env | cut -d= -f1").contains(VARIABLE));
-    assert!(!output("ls -l /proc/$PPID/fd").contains("fence-memory"));
+    // The session closes an end of the pipe meanwhile, which `ls` reports with exit code 1.
+    let of_session = "ls -l /proc/$PPID/fd || [ $? = 1 ]";
+    assert!(!output(of_session).contains("fence-memory"));
     // The numbers of all connected datagram sockets. The session has only the inherited one.
     let unix = output("cat /proc/net/unix | grep \" 0002 03 \" | awk \"{ print \\$7 }\"");
     let has_socket = |list: String| unix.split(' ').any(|id| list.contains(&format!("[{id}]")));
-    assert!(has_socket(output("ls -l /proc/$PPID/fd")));
+    assert!(has_socket(output(of_session)));
     assert!(!has_socket(output("ls -l /proc/self/fd")));
 }
 
