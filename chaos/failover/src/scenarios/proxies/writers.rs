@@ -1,13 +1,11 @@
 //! Clients that write through one address each. The usual checkers judge their rows.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use pgraft_servers::Sql;
 use pgraft_servers::network::host;
+use pgraft_servers::writer::Writer;
 
 use crate::cluster::{Cluster, seconds};
 use crate::journal::{Answered, Journal, Kind};
@@ -39,33 +37,6 @@ pub(super) fn connect(login: &Login, (_, node, port): Route) -> Result<(Sql, u64
     Ok((session, server))
 }
 
-struct Writer {
-    route: Route,
-    commits: Mutex<Vec<Answered>>,
-    must_stop: AtomicBool,
-}
-
-impl Writer {
-    fn run(&self, client: u64, login: &Login, journal: &Journal) {
-        let mut session = None;
-        while !self.must_stop.load(Ordering::Relaxed) {
-            session = session.or_else(|| connect(login, self.route).ok());
-            match session.as_mut().and_then(|session| insert(client, session, journal)) {
-                Some(it) => self.commits.lock().unwrap_or_else(PoisonError::into_inner).push(it),
-                None => session = None,
-            }
-            thread::sleep(PAUSE);
-        }
-    }
-
-    /// When a server first acknowledged a write that began after this time.
-    fn reached_us(&self, server: u64, since_us: u64) -> Option<u64> {
-        let commits = self.commits.lock().unwrap_or_else(PoisonError::into_inner);
-        let first = commits.iter().find(|it| it.server == server && it.began_us >= since_us);
-        first.map(|it| it.ended_us)
-    }
-}
-
 fn insert(client: u64, (session, server): &mut (Sql, u64), journal: &Journal) -> Option<Answered> {
     let begun = journal.begin(client, *server, Kind::Write);
     let (id, lsn) = (begun.number, "pg_current_wal_insert_lsn()");
@@ -86,15 +57,18 @@ fn insert(client: u64, (session, server): &mut (Sql, u64), journal: &Journal) ->
 }
 
 /// The running writers. Dropping them waits for their last operations.
-pub(super) struct Writers(Vec<(Arc<Writer>, JoinHandle<()>)>);
+pub(super) struct Writers(Vec<(&'static str, Writer<Answered>)>);
 
 impl Writers {
     pub(super) fn start(cluster: &Cluster<'_>, routes: &[Route]) -> Writers {
         let started = routes.iter().zip(1_000_000..).map(|(&route, client)| {
-            let (commits, must_stop) = Default::default();
-            let writer = Arc::new(Writer { route, commits, must_stop });
             let (login, journal) = (cluster.login.clone(), Arc::clone(&cluster.journal));
-            (Arc::clone(&writer), thread::spawn(move || writer.run(client, &login, &journal)))
+            let mut session = None;
+            let attempt = move |_| {
+                let mut open = session.take().or_else(|| connect(&login, route).ok())?;
+                insert(client, &mut open, &journal).inspect(|_| session = Some(open))
+            };
+            (route.0, Writer::start(PAUSE, attempt))
         });
         Writers(started.collect())
     }
@@ -106,19 +80,13 @@ impl Writers {
         server: u64,
         since_us: u64,
     ) -> Result<String, String> {
-        let times = self.0.iter().map(|(writer, _)| {
-            let name = writer.route.0;
+        let times = self.0.iter().map(|(name, writer)| {
             let what = format!("n{server} acknowledges a commit through {name}");
-            let at_us = cluster.wait(&what, |_| writer.reached_us(server, since_us))?;
+            let is_new = |it: &&Answered| it.server == server && it.began_us >= since_us;
+            let at_us = cluster
+                .wait(&what, |_| Some(writer.acknowledged().iter().find(is_new)?.ended_us))?;
             Ok(format!("{name} {}", seconds(at_us - since_us)))
         });
         Ok(times.collect::<Result<Vec<_>, String>>()?.join(", "))
-    }
-}
-
-impl Drop for Writers {
-    fn drop(&mut self) {
-        self.0.iter().for_each(|(writer, _)| writer.must_stop.store(true, Ordering::Relaxed));
-        self.0.drain(..).for_each(|(_, thread)| drop(thread.join()));
     }
 }
