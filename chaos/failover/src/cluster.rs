@@ -288,7 +288,7 @@ impl<'a> Cluster<'a> {
         self.sql(node, &self.sql(node, query)?.replace('\n', ";"))
     }
 
-    fn pgraft_command(&self, node: u64, words: &str) -> Command {
+    pub(crate) fn pgraft_command(&self, node: u64, words: &str) -> Command {
         let mut command = self.site.command("pgraft");
         command.arg("--socket").arg(self.members[&node].data_dir.join("pgraft.sock"));
         command.args(words.split(' '));

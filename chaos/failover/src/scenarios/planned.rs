@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use pgraft_servers::run;
 use rand::RngExt as _;
@@ -25,6 +26,23 @@ pub(super) fn switchovers(cluster: &mut Cluster<'_>) -> Result<(), String> {
         }
         Ok(())
     })
+}
+
+/// A server that answers after most of a second is busy, not gone.
+pub(super) fn slow_successor(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let mut primary = cluster.begin()?;
+    // Both standbys, because the command waits anyway for the one whose node is the leader.
+    for wished in cluster.others(primary) {
+        let mut command = cluster.pgraft_command(primary, &format!("failover switch n{wished}"));
+        cluster.freeze(wished);
+        let switch = std::thread::spawn(move || run(&mut command));
+        std::thread::sleep(Duration::from_millis(900));
+        cluster.thaw(wished);
+        switch.join().expect("running a command does not panic")?;
+        primary = cluster.recover()?;
+        require(primary == wished, &format!("n{primary} leads, not n{wished}"))?;
+    }
+    Ok(())
 }
 
 pub(super) fn minor_upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {

@@ -36,7 +36,7 @@ pub(crate) async fn serve(server: Rc<Server>, listener: UnixListener) {
 
 async fn respond(server: &Rc<Server>, request: Request) -> Result<Response> {
     match request {
-        Request::Servers => Ok(Response::Servers(status::all(server).await)),
+        Request::Servers => Ok(Response::Servers(status::all(server, status::ANSWER_LIMIT).await)),
         Request::Own => Ok(Response::Servers(status::overview(server, vec![status::own(server)]))),
         Request::Switch { to, wait } => operator::switch(server, to.as_deref(), wait).await,
         Request::Pause => operator::pause(server, true).await,

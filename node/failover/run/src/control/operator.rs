@@ -62,7 +62,7 @@ async fn until_it_serves(server: &Server, id: ServerId, limit: Duration) -> Resu
 
 pub(super) async fn switch(server: &Rc<Server>, to: Option<&str>, wait: bool) -> Result<Response> {
     let cluster = current(server).await?;
-    let overview = status::all(server).await;
+    let overview = status::all(server, status::COMMAND_LIMIT).await;
     if let Some(problem) = overview.problem {
         return passing(format!("a switchover needs a primary, but {problem}"));
     }
@@ -133,7 +133,7 @@ pub(super) async fn prefer(server: &Server, name: Option<String>) -> Result<Resp
 pub(super) async fn force(server: &Rc<Server>, name: &str, lose_commits: bool) -> Result<Response> {
     let cluster = current(server).await?;
     let id = id_of(&cluster, name)?;
-    let overview = status::all(server).await;
+    let overview = status::all(server, status::COMMAND_LIMIT).await;
     if overview.problem.is_none() {
         return passing("the cluster has a primary; use `pgraft failover switch`");
     }
@@ -181,7 +181,7 @@ pub(super) async fn abandon(server: &Rc<Server>) -> Result<Response> {
         return passing(format!("{name} is released; start its PostgreSQL yourself"));
     }
     if !abandoned::is_abandoned(server) {
-        let overview = status::all(server).await;
+        let overview = status::all(server, status::COMMAND_LIMIT).await;
         let is_alone = overview.servers.iter().all(|it| it.name == *name || !it.open);
         if overview.problem.is_none() && !is_alone {
             return passing("the cluster has a primary, so nothing needs to be abandoned");

@@ -15,7 +15,9 @@ use crate::notes::Condition;
 use crate::postgres::process::is_ready;
 use crate::server::{Server, State};
 
-const ANSWER_LIMIT: Duration = Duration::from_millis(500);
+pub(super) const ANSWER_LIMIT: Duration = Duration::from_millis(500);
+/// A command that acts on the answers must not take a busy server for one that is gone.
+pub(super) const COMMAND_LIMIT: Duration = Duration::from_secs(2);
 const NO_MAJORITY: &str = "\
     no primary serves, and this node reaches no majority of the nodes; start the others, or see \
     `pgraft failover abandon` if they are gone for good";
@@ -75,12 +77,16 @@ fn is_promoted(server: &Server) -> bool {
     !server.options.pgdata.join("recovery.signal").exists()
 }
 
-/// Asks a server for its status.
+/// Asks a server for its status, for a command.
 pub(super) async fn of(server: &Server, id: ServerId) -> Status {
+    ask(server, id, COMMAND_LIMIT).await
+}
+
+async fn ask(server: &Server, id: ServerId, limit: Duration) -> Status {
     if server.state().id == Some(id) {
         return own(server);
     }
-    let note = match in_time(ANSWER_LIMIT, dial(server, id, Purpose::Status)).await {
+    let note = match in_time(limit, dial(server, id, Purpose::Status)).await {
         Ok((_, Reply::Status(status))) => return status,
         Ok((_, other)) => format!("it has answered {other:?}"),
         Err(trouble) => format!("it cannot be reached: {trouble}"),
@@ -88,12 +94,12 @@ pub(super) async fn of(server: &Server, id: ServerId) -> Status {
     Status { id, name: server.state().name_of(id), note, ..Status::default() }
 }
 
-pub(super) async fn all(server: &Rc<Server>) -> Overview {
+pub(super) async fn all(server: &Rc<Server>, limit: Duration) -> Overview {
     let (mut asked, own_id) = (JoinSet::new(), server.state().id);
     let cluster = server.state().cluster.clone();
     for id in cluster.iter().flat_map(|it| it.members.keys()).filter(|id| Some(**id) != own_id) {
         let (server, id) = (Rc::clone(server), *id);
-        asked.spawn_local(async move { of(&server, id).await });
+        asked.spawn_local(async move { ask(&server, id, limit).await });
     }
     let mut servers = asked.join_all().await;
     servers.push(own(server));
