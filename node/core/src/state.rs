@@ -10,6 +10,7 @@ pub(crate) mod key_waiters;
 mod query_cache;
 pub(crate) mod readers;
 pub(crate) mod recovery;
+mod refusals;
 pub(crate) mod snapshots;
 
 use std::collections::BTreeMap;
@@ -18,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use pgraft_host::{Applier, Effect, Fault, Rejection};
 use pgraft_replica::{Index, Term};
 
-use crate::machines::{KV, NO_SPACE, failover};
+use crate::machines::{KV, NO_SPACE};
 
 /// Chunks of a snapshot that are buffered between the connection and the worker that reads or
 /// writes the file.
@@ -51,7 +52,7 @@ impl ApplierReport {
     pub(crate) fn of(applier: &Applier) -> ApplierReport {
         let outbox = applier.due_effects();
         let refusals = outbox.iter().filter_map(|(_, effect)| {
-            Some(((effect.machine, effect.id), failover::refusal_of(applier, effect)?))
+            Some(((effect.machine, effect.id), refusals::refusal_of(applier, effect)?))
         });
         ApplierReport {
             refusals: refusals.collect(),

@@ -79,7 +79,7 @@ const DECODING: [&str; 7] = [
     "node/core/src/clients/gateway/members.rs",
     "node/core/src/clients/gateway/requests.rs",
     "node/core/src/consensus/peer_rpc.rs",
-    "node/core/src/machines/failover.rs",
+    "node/core/src/state/refusals.rs",
     // This one shows the log.
     "node/core/src/clients/gateway/log_report.rs",
 ];

@@ -1,17 +1,17 @@
 //! The system machine that appoints the primary of PostgreSQL: how `pgraft run` installs it, and
-//! what the gateway and the leader refuse for its sake.
+//! what the gateway refuses for its sake.
 //!
 //! The refusals are made before a command is written to the log. Nodes of earlier versions do not
 //! know this machine, and must apply every entry in the same way.
 
 use pgraft_failover::Cluster;
+use pgraft_host::Change;
 use pgraft_host::limits::LimitName;
-use pgraft_host::{Applier, Change, Effect, HostCode, Rejection};
-use pgraft_membership::{Command, Member};
+use pgraft_membership::Member;
 
 use crate::clients::rpc::{Failure, FailureKind, Op};
+use crate::machines::FAILOVER;
 use crate::machines::staging::Module;
-use crate::machines::{FAILOVER, MEMBERSHIP};
 
 /// The requests that upload the module and install the machine, in this order.
 ///
@@ -72,19 +72,4 @@ pub(crate) fn check_removal(cluster: &Cluster, member: &Member) -> Result<(), Fa
         )
     };
     Err(Failure::new(FailureKind::BadRequest, format!("member {id} cannot be removed: {why}")))
-}
-
-/// What a machine gets instead of a reply if it asks `membership` to remove a member. Its commands
-/// do not pass the gateway, and so not [`check_removal`].
-pub(crate) fn refusal_of(applier: &Applier, effect: &Effect) -> Option<Rejection> {
-    let command =
-        applier.command_for(MEMBERSHIP, effect).filter(|_| applier.has_machine(FAILOVER))?;
-    let Command::Remove { id } = Command::decode(&command).ok()? else {
-        return None;
-    };
-    let message = format!(
-        "a state machine cannot remove member {id} of a failover cluster; use `pgraft failover \
-         remove`"
-    );
-    Some(Rejection { message, ..Rejection::host(HostCode::Conflict) })
 }
