@@ -24,4 +24,35 @@ machine_list_u8_t pgraft_bytes(const void *bytes, size_t length);
 // Sets `error` and returns false. Example: `return pgraft_reject(error, 101, "no such key");`
 bool pgraft_reject(types_error_t *error, uint32_t code, const char *message);
 
+// Like storage_wake_at, but the time 0 means at once, and does not stop the timer.
+static inline void pgraft_set_timer(uint64_t time_ms) { storage_wake_at(time_ms ? time_ms : 1); }
+
+// Optional: describes the tables, with one call of pgraft_table for each. Example:
+//
+//   pgraft_table("accounts", "a/", PGRAFT_TEXT,
+//                PGRAFT_STRUCT(struct row, PGRAFT_FIELD(struct row, paid), PGRAFT_FIELD(struct row, owed)));
+void machine_tables(void);
+
+// A table has the rows whose keys begin with `prefix`. `key` is the format of the rest of the key.
+void pgraft_table(const char *name, const char *prefix, const char *key, const char *value);
+
+// Formats. A number or a struct is stored as it is in memory. Other fields are shown as bytes.
+#define PGRAFT_TEXT "\"text\""
+#define PGRAFT_JSON "\"json\""
+#define PGRAFT_BYTES "\"raw\""
+#define PGRAFT_NUMBER(type) PGRAFT_FORMAT_OF((type)0)
+#define PGRAFT_STRUCT(type, ...) pgraft_struct(sizeof(type), (const char *[]){__VA_ARGS__, NULL})
+#define PGRAFT_FIELD(type, name) \
+  pgraft_field(#name, __builtin_offsetof(type, name), PGRAFT_FORMAT_OF(((type *)0)->name))
+
+// Used by these macros.
+#define PGRAFT_FORMAT_OF(value) \
+  _Generic(value, bool: "\"bool\"", float: "\"f32\"", double: "\"f64\"", uint8_t: "\"u8\"", int8_t: "\"i8\"", \
+           uint16_t: "\"u16le\"", uint32_t: "\"u32le\"", unsigned long: "\"u32le\"", uint64_t: "\"u64le\"", \
+           int16_t: "\"i16le\"", int32_t: "\"i32le\"", long: "\"i32le\"", int64_t: "\"i64le\"", \
+           default: pgraft_array(sizeof(value)))
+const char *pgraft_array(size_t size);
+const char *pgraft_field(const char *name, size_t offset, const char *format);
+const char *pgraft_struct(size_t size, const char **fields);
+
 #endif

@@ -2,6 +2,7 @@
 // they call the state machine. Arguments and results are text. A rejection is thrown as an object
 // with a numeric `code`.
 import * as machine from "machine.js";
+import { toJson } from "pgraft";
 
 const MALFORMED = 100;
 
@@ -18,11 +19,25 @@ function parse(payload) {
   } catch (error) {
     reject(MALFORMED, `malformed: ${error.message}`);
   }
+  if (/\d{16}|\de/i.test(payload)) refuseRounded(payload);
   return value;
 }
 
+/// Rejects a number that would come back as another one.
+function refuseRounded(json) {
+  for (const [token] of json.replace(/\\./g, "").matchAll(/"[^"]*"|\d[\d.e+-]*/gi)) {
+    if (token[0] === '"') continue;
+    const number = Number(token);
+    // Large numbers are printed with an exponent, which PostgreSQL turns into zeros.
+    const digits = (text) => text.replace(/\.|e.*/g, "").replace(/0+$/, "");
+    if (!Number.isFinite(number) || (/^\d+$/.test(token) && digits(`${number}`) !== digits(token))) {
+      reject(MALFORMED, `malformed: JavaScript would round ${token}; send it as a string`);
+    }
+  }
+}
+
 /// Converts a reply to JSON. `undefined` becomes null.
-const json = (value) => JSON.stringify(value === undefined ? null : value);
+const json = (value) => toJson(value === undefined ? null : value);
 
 const key = (of, payload) => {
   if (!of) return null;
@@ -43,6 +58,8 @@ globalThis.dispatch = {
     machine.api ?? "",
     machine.keyed ?? false,
   ],
+  tables: () =>
+    machine.tables ? toJson({ tables: machine.tables.map((it) => ({ key: "text", ...it })) }) : "",
   init: (ctx, config) => machine.init?.(ctx, config === "" ? undefined : parse(config)),
   check: (ctx, from, payload) => machine.check?.(ctx, from, parse(payload)),
   apply: (ctx, from, payload) => json(machine.apply(ctx, from, parse(payload))),

@@ -368,6 +368,13 @@ void exports_guest_describe(exports_guest_manifest_t *manifest) {
   manifest->keyed = JS_ToBool(js, JS_GetPropertyUint32(js, result, 5)) == 1;
 }
 
+void exports_layout_tables(machine_string_t *tables) {
+  start();
+  JSValue result;
+  call("tables", 0, NULL, &result, NULL);
+  *tables = string_of(result);
+}
+
 bool exports_guest_init(exports_guest_context_t *ctx, machine_list_u8_t *config,
                         exports_guest_error_t *error) {
   JSValue result, at = context(ctx);

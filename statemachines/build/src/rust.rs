@@ -57,6 +57,8 @@ struct Package {
     workspace: PathBuf,
     /// Names and folders of path dependencies outside the workspace.
     others: Vec<(String, PathBuf)>,
+    /// It uses the SDK, and so does one of its dependencies, which may be a state machine itself.
+    uses_machine: bool,
 }
 
 impl Rust {
@@ -99,6 +101,9 @@ impl Rust {
             .arg(target)
             .envs(PROFILE.iter().copied())
             .env("CARGO_ENCODED_RUSTFLAGS", flags(&package, &self.project)?.join("\x1f"));
+        if package.uses_machine {
+            cargo.args(["--", "--cfg=pgraft_module"]);
+        }
         let output = run("cargo", cargo)?;
         let core = artifact(&output.stdout, &self.project)
             .ok_or_else(|| self.error("cargo succeeded, but did not create a .wasm file"))?;
@@ -160,7 +165,12 @@ impl Rust {
             }
         }
         others.retain(|(_, folder)| !folder.starts_with(&workspace));
-        Ok(Package { name, workspace, others })
+        let uses_sdk = |package: &Value| needed(package).any(|it| it["name"] == "pgraft-sdk");
+        let mut uses_machine = false;
+        for folder in needed(own).filter_map(|it| it["path"].as_str().map(Path::new)) {
+            uses_machine |= package_in(&self.metadata(folder)?, folder).is_some_and(uses_sdk);
+        }
+        Ok(Package { name, workspace, others, uses_machine: uses_machine && uses_sdk(own) })
     }
 
     /// Runs `cargo metadata` for the workspace of `folder`, without network access.
@@ -181,6 +191,11 @@ fn package_in<'a>(metadata: &'a Value, folder: &Path) -> Option<&'a Value> {
     let manifest = folder.join("Cargo.toml");
     items(&metadata["packages"])
         .find(|package| package["manifest_path"].as_str().map(Path::new) == Some(&manifest))
+}
+
+/// The dependencies of a package, without those of its tests.
+fn needed(package: &Value) -> impl Iterator<Item = &Value> {
+    items(&package["dependencies"]).filter(|dependency| dependency["kind"].is_null())
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
@@ -217,6 +232,7 @@ fn flags(package: &Package, project: &Path) -> Result<Vec<String>, Error> {
         });
     }
     let mut flags = vec![format!("-Clink-arg=-zstack-size={STACK_BYTES}")];
+    flags.extend(package.uses_machine.then(|| "--cfg=pgraft_several".to_owned()));
     let mut remap =
         |from: &Path, to: &str| flags.push(format!("--remap-path-prefix={}={to}", from.display()));
     remap(&package.workspace, "/machine");

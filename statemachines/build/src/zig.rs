@@ -16,23 +16,27 @@ use crate::{Error, INTERFACE, STACK_BYTES, make_folder, read, tools, write};
 
 /// The WIT world that these state machines implement. Functions that they do not define have
 /// default implementations.
-const WORLD: &str = "verified-machine";
+const WORLD: &str = "described-machine";
 
 /// Interfaces whose functions get short names, such as `storage_get`, without the name of the
 /// package.
-const INTERFACES: [&str; 7] =
-    ["types", "storage", "events", "effects", "log", "guest", "verification"];
+const INTERFACES: [&str; 8] =
+    ["types", "storage", "events", "effects", "log", "guest", "verification", "layout"];
 
 /// The generated code refers to this symbol, which normally comes from an object file with the
 /// description of the interface. We add the description later, so an empty function is enough.
 const LINKED: &str = "\nvoid __component_type_object_force_link_machine(void) {}\n";
 
 /// Files that are added to state machines in C.
-const C_FILES: [(&str, &str); 2] =
-    [("pgraft.h", include_str!("../c/pgraft.h")), ("defaults.c", include_str!("../c/defaults.c"))];
+const C_FILES: [(&str, &str); 3] = [
+    ("pgraft.h", include_str!("../c/pgraft.h")),
+    ("defaults.c", include_str!("../c/defaults.c")),
+    ("tables.c", include_str!("../c/tables.c")),
+];
 
 /// Files that are added to state machines in Zig.
-const ZIG_FILES: [(&str, &str); 4] = [
+const ZIG_FILES: [(&str, &str); 5] = [
+    ("tables.zig", include_str!("../zig/tables.zig")),
     ("pgraft.zig", include_str!("../zig/pgraft.zig")),
     ("root.zig", include_str!("../zig/root.zig")),
     ("libc/stdlib.h", include_str!("../zig/libc/stdlib.h")),
@@ -66,7 +70,7 @@ pub(crate) fn build_c(project: &Path, out: &Path) -> Result<Vec<u8>, Error> {
         .arg(format!("-ffile-prefix-map={}=/glue", glue.display()))
         .arg("-I")
         .arg(&glue)
-        .args(["machine.c", "defaults.c"].map(|file| glue.join(file)))
+        .args(["machine.c", "defaults.c", "tables.c"].map(|file| glue.join(file)))
         .args(files_with_extension(project, "c")?)
         .arg("-o")
         .arg(&core);

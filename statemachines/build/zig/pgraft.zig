@@ -3,6 +3,7 @@
 //! The file machine.zig must define `name`, `version`, `apply(Context, Caller, payload) Outcome`
 //! and `query(Context, request) Outcome`. It can also define:
 //!  * `schema`, `migrates_from`, `api`, `keyed`
+//!  * `tables`: an array of `Table`
 //!  * `init`, `check`, `react`: return null, or a rejection
 //!  * `migrate`, `commandKey`, `queryKey`
 //!  * `invariant`: returns null, or a description of the violation
@@ -11,6 +12,9 @@
 //! structs below have the memory layout of the generated C code.
 
 const std = @import("std");
+const layout = @import("tables.zig");
+
+pub const Table = layout.Table;
 
 /// Allocator. The host discards all memory after the log entry, so you need not free it.
 pub const memory = std.heap.wasm_allocator;
@@ -115,6 +119,11 @@ pub const storage = struct {
     /// Sets the timer: the host calls `react` with `Trigger.wake` at or after this time (Unix
     /// milliseconds). 0 stops the timer.
     pub const wakeAt = storage_wake_at;
+
+    /// Like `wakeAt`, but the time 0 means at once. Only null stops the timer.
+    pub fn setTimer(time_ms: ?u64) void {
+        wakeAt(if (time_ms) |time| @max(time, 1) else 0);
+    }
 };
 
 /// The rows returned by a scan. `more` is true if the range contains further rows.
@@ -177,6 +186,10 @@ pub fn machine(comptime M: type) void {
                 .api = .copy(if (@hasDecl(M, "api")) M.api else ""),
                 .keyed = @hasDecl(M, "keyed") and M.keyed,
             };
+        }
+
+        fn tables(text: *Raw) callconv(.c) void {
+            text.* = .copy(if (@hasDecl(M, "tables")) comptime layout.describe(&M.tables) else "");
         }
 
         fn init(ctx: *const Context, config: *const Raw, err: *RawError) callconv(.c) bool {
@@ -274,6 +287,7 @@ pub fn machine(comptime M: type) void {
         }
     };
     @export(&Exports.describe, .{ .name = "exports_guest_describe" });
+    @export(&Exports.tables, .{ .name = "exports_layout_tables" });
     @export(&Exports.init, .{ .name = "exports_guest_init" });
     @export(&Exports.check, .{ .name = "exports_guest_check" });
     @export(&Exports.apply, .{ .name = "exports_guest_apply" });

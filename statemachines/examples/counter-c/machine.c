@@ -185,3 +185,6 @@ void exports_guest_describe(exports_guest_manifest_t *manifest) {
   manifest->migrates_from = 1;
   manifest->keyed = true;
 }
+
+// List every table here. Nodes can then check an upgrade, and show the rows.
+void machine_tables(void) { pgraft_table("counts", "", PGRAFT_TEXT, PGRAFT_NUMBER(uint64_t)); }

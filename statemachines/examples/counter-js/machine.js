@@ -10,6 +10,8 @@ export const name = "counter";
 export const version = "1.0.0";
 export const api = 'commands {"add":NAME} {"reset":NAME}, query {"get":NAME}';
 export const keyed = true;
+/// A table has the rows whose keys begin with its prefix. Its values are "json" or "text".
+export const tables = [{ name: "counts", prefix: "", value: "json" }];
 
 /// Returns the verb and the name. Rejects names that are not valid Unicode (unpaired surrogates).
 function parse(request, verbs, what) {

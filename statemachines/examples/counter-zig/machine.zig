@@ -9,6 +9,8 @@ pub const api =
     \\commands {"add":NAME} {"reset":NAME}, query {"get":NAME}
 ;
 pub const keyed = true;
+/// List every table here. Nodes can then check an upgrade, and show the rows.
+pub const tables = [_]pgraft.Table{.{ .name = "counts", .key = []const u8, .value = u64 }};
 
 const empty_name = 101;
 const long_name = 102;

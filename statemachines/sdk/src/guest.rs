@@ -8,7 +8,7 @@ use crate::{Command, Context, Error, Machine, Manifest, Outcome, Progress, Trigg
 
 /// Sends panic messages to the node's log, because a module has no standard error. Every exported
 /// function calls this, because any call may run in a new instance.
-fn log_panics() {
+pub fn log_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let text = panic.payload_as_str().unwrap_or("a panic");
         let place = panic.location().map_or(String::new(), |place| format!(" ({place})"));

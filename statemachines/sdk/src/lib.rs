@@ -33,6 +33,7 @@
 #![warn(missing_docs)]
 
 pub mod codec;
+mod export;
 mod keyspace;
 mod machine;
 
@@ -46,6 +47,19 @@ pub mod bindings {
         pub_export_macro: true,
         export_macro_name: "export_component",
         default_bindings_module: "pgraft_sdk::bindings",
+    });
+}
+/// Bindings of the optional description of the tables.
+#[cfg(target_arch = "wasm32")]
+#[doc(hidden)]
+#[allow(unsafe_code, missing_docs, reason = "generated: the boundary to the host is a C interface")]
+pub mod layout_bindings {
+    wit_bindgen::generate!({
+        path: "../wit/v0.1",
+        world: "description",
+        pub_export_macro: true,
+        export_macro_name: "export_layout",
+        default_bindings_module: "pgraft_sdk::layout_bindings",
     });
 }
 #[cfg(target_arch = "wasm32")]
@@ -65,7 +79,7 @@ pub use bindings::{
 };
 #[cfg(target_arch = "wasm32")]
 #[doc(hidden)]
-pub use guest::Shim;
+pub use guest::{Shim, log_panics};
 #[cfg(not(target_arch = "wasm32"))]
 pub use native::interface::{
     Caller, Command, Context, Error, Manifest, Outcome, Progress, Trigger, effects, events, log,
@@ -92,26 +106,3 @@ pub fn send_command(machine: &str, payload: &[u8]) -> u64 {
 
 /// Kind of the effect that sends a command to another state machine.
 pub const COMMAND_EFFECT: &str = "command";
-
-/// Exports a [`Machine`] as a WASM module. Use it once in a crate.
-///
-/// For targets other than `wasm32` it does nothing, so that the same crate can be used as a
-/// library.
-#[cfg(target_arch = "wasm32")]
-#[macro_export]
-macro_rules! export {
-    ($machine:ty) => {
-        type __PgraftMachine = $crate::Shim<$machine>;
-        $crate::bindings::export_component!(__PgraftMachine with_types_in $crate::bindings);
-    };
-}
-
-/// Exports a [`Machine`] as a WASM module. Use it once in a crate.
-///
-/// For targets other than `wasm32` it does nothing, so that the same crate can be used as a
-/// library.
-#[cfg(not(target_arch = "wasm32"))]
-#[macro_export]
-macro_rules! export {
-    ($machine:ty) => {};
-}

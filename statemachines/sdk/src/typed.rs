@@ -50,7 +50,10 @@
 
 mod encoding;
 mod key;
+mod layout;
 mod machine;
+mod row;
+mod survey;
 mod table;
 
 use serde::Serialize;
@@ -61,6 +64,8 @@ use crate::{events, storage};
 pub use crate::{Caller, Context, Error, Outcome, Progress};
 pub use encoding::{Encoding, MALFORMED, Malformed};
 pub use key::{Key, KeyOf};
+#[doc(hidden)]
+pub use layout::describe;
 pub use machine::{Machine, Rejection};
 pub use table::{Entries, Item, Keys, Table};
 
@@ -73,7 +78,21 @@ pub fn emit<T: Serialize + ?Sized>(topic: impl AsRef<[u8]>, payload: &T) {
 /// Sends a command to another state machine of this cluster. The command is applied exactly once.
 /// Returns an id; [`Machine::effect_done`] receives the outcome with the same id. Decode it with
 /// [`decode_reply`].
+///
+/// The command travels as JSON, so the names of its variants and fields must be those of the
+/// receiver, and their order does not matter. What JSON cannot carry travels as with
+/// [`send_compact`]: a plain number, NaN, `Some(None)`, or a map whose keys are structs or tuples.
 pub fn send_command<T: Serialize + ?Sized>(machine: &str, command: &T) -> u64 {
+    let reads_json = !["kv", "membership"].contains(&machine);
+    match encoding::exact_json(command).filter(|json| reads_json && Encoding::of(json).is_ok()) {
+        Some(json) => crate::send_command(machine, &json),
+        None => send_compact(machine, command),
+    }
+}
+
+/// Like [`send_command`], in the compact format. It has positions instead of names, so the receiver
+/// must never change the order of its variants and fields.
+pub fn send_compact<T: Serialize + ?Sized>(machine: &str, command: &T) -> u64 {
     crate::send_command(machine, &Encoding::Compact.encode(command))
 }
 
@@ -83,14 +102,15 @@ pub fn send_command<T: Serialize + ?Sized>(machine: &str, command: &T) -> u64 {
 /// If the other state machine rejected the command, or if its reply is not of type `T`.
 pub fn decode_reply<T: DeserializeOwned>(outcome: &Outcome) -> Result<T, Error> {
     let reply = outcome.as_ref().map_err(Clone::clone)?;
-    Ok(Encoding::Compact.decode(reply)?)
+    Ok(Encoding::of(reply).unwrap_or(Encoding::Json).decode(reply)?)
 }
 
 /// Sets the timer: the host calls [`Machine::wake`] at or after this time (Unix milliseconds).
 /// There is only one timer; a new value replaces the old one, and `None` stops it. The timer runs
 /// once: to be woken again, set it again.
 pub fn wake_at(time_ms: Option<u64>) {
-    storage::wake_at(time_ms.unwrap_or(0));
+    // For the host, 0 stops the timer.
+    storage::wake_at(time_ms.map_or(0, |time_ms| time_ms.max(1)));
 }
 
 /// Pseudorandom numbers that are equal on every replica. Do not use them for secrets.

@@ -226,7 +226,7 @@ fn the_timer_expires_at_the_exact_millisecond() {
 fn commands_for_other_state_machines_get_outcomes() {
     let mut sandbox = sandbox();
     let id = sandbox.apply(Command::Forward("x".to_owned())).unwrap();
-    let sent = Encoding::Compact.encode(&note("x"));
+    let sent = Encoding::Json.encode(&note("x"));
     assert_eq!(sandbox.sent_commands(), [(id, "other".to_owned(), sent)]);
     sandbox.effect_done(id, Ok(Encoding::Compact.encode(&9_u64))).unwrap();
     sandbox.effect_done(7, Err(Error::new(101, "not today"))).unwrap();

@@ -33,6 +33,49 @@ pub fn test_module(name: &str) -> &'static Module {
     found.unwrap_or_else(|| panic!("there is no test module {name:?}"))
 }
 
+/// The editions of the module in the folder `ledger`. All describe their table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ledger {
+    /// Rows have the fields paid, owed and state.
+    First,
+    /// The first two fields have changed places.
+    Reordered,
+    /// There is a third state.
+    Wider,
+    /// Schema 2, like all that follow. Moves one row in each step to another table.
+    Converting,
+    /// Its conversion violates its invariant.
+    Damaging,
+    /// Its conversion deletes all rows.
+    Deleting,
+    /// The same under the name of another machine.
+    Foreign,
+    /// It does not move the rows.
+    Forgetful,
+}
+
+impl Ledger {
+    /// The modules of all editions.
+    pub fn all() -> &'static [Module] {
+        static ALL: LazyLock<Vec<Module>> = LazyLock::new(|| {
+            let built = include_bytes!("../built/ledger.wasm");
+            let mark = built.windows(10).position(|part| part == b"edition: 0");
+            let edition = |number: u8| {
+                let component = built.to_vec().leak();
+                component[mark.expect("the module has its mark") + 9] += number;
+                Module::new("ledger", component)
+            };
+            (0..=Ledger::Forgetful as u8).map(edition).collect()
+        });
+        &ALL
+    }
+
+    /// The module of this edition.
+    pub fn module(self) -> &'static Module {
+        &Ledger::all()[self as usize]
+    }
+}
+
 /// Compiles a component with the default options of pgraft-engine. Each process compiles a
 /// component once and keeps the result.
 ///

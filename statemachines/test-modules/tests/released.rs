@@ -1,7 +1,8 @@
 //! Tests that the modules in the repository match their sources. Needs Rust's target for
 //! WebAssembly.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use pgraft_build::Rust;
 use pgraft_bundle::Module;
@@ -16,15 +17,28 @@ fn released() -> impl Iterator<Item = &'static Module> {
     pgraft_bundle::modules().iter().chain([pgraft_bundle::auth(), pgraft_bundle::failover()])
 }
 
-/// Builds a project and compares the result with a file. Both paths begin in `statemachines`.
-fn assert_built_from(file: &str, project: &str, feature: Option<&str>) {
+/// A copy of the folder `statemachines` with the SDK with which the modules were released. Any
+/// change of the SDK changes the bytes of a module, and a released one must keep them.
+fn with_released_sdk() -> PathBuf {
+    const SCRIPT: &str = r#"rm -rf "$0"; mkdir -p "$0"
+        cp -a Cargo.* rust-toolchain.toml chaos model node pgrx-ext scripts statemachines "$0"
+        tar -xf releases/486c60c/sdk.tar.xz -C "$0""#;
+    let copy = Path::new(env!("CARGO_TARGET_TMPDIR")).join("released-sdk");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let status = Command::new("sh").args(["-ec", SCRIPT]).arg(&copy).current_dir(root).status();
+    assert!(status.is_ok_and(|status| status.success()));
+    copy.join("statemachines")
+}
+
+/// Builds a project and compares the result with a file. Relative paths begin in `statemachines`.
+fn assert_built_from(file: &str, project: &Path, feature: Option<&str>) {
     let machines = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut build = Rust::new(&machines.join(project)).locked();
     if let Some(feature) = feature {
         build = build.feature(feature);
     }
     let guests = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("guests");
-    let (_, built) = build.build(&guests).unwrap_or_else(|why| panic!("{project}: {why}"));
+    let (_, built) = build.build(&guests).unwrap_or_else(|why| panic!("{file}: {why}"));
     let is_released = file.starts_with("released/") && machines.join(file).exists();
     if std::env::var_os(UPDATE).is_some() && !is_released {
         std::fs::write(machines.join(file), &built).expect("the checkout is writable");
@@ -48,17 +62,18 @@ static BUILDING: std::sync::Mutex<()> = std::sync::Mutex::new(());
 #[test]
 fn released_modules_are_built_from_these_sources() {
     let _alone = BUILDING.lock();
+    let machines = with_released_sdk();
     for Module { name, component, .. } in released() {
         let (_, version) = VERSIONS.iter().find(|(known, _)| known == name).expect("a version");
         let file = format!("released/{name}-{version}.wasm");
-        assert_built_from(&file, name, None);
+        assert_built_from(&file, &machines.join(name), None);
         let stored = std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(&file));
         assert!(stored.unwrap() == *component, "pgraft-bundle must contain {file}");
     }
 }
 
 #[test]
-#[ignore = "builds six modules; scripts/test --all runs it"]
+#[ignore = "builds seven modules; scripts/test --all runs it"]
 fn test_modules_are_built_from_these_sources() {
     let _alone = BUILDING.lock();
     for (name, project, feature) in [
@@ -66,10 +81,11 @@ fn test_modules_are_built_from_these_sources() {
         ("counter-v1", "test-modules/counter", Some("v1")),
         ("counter-narrow", "test-modules/counter", Some("narrow")),
         ("example-counter", "examples/counter", None),
+        ("ledger", "test-modules/ledger", None),
         ("kv-next", "kv", Some("next")),
         ("kv-failing-migration", "kv", Some("failing-migration")),
     ] {
-        assert_built_from(&format!("test-modules/built/{name}.wasm"), project, feature);
+        assert_built_from(&format!("test-modules/built/{name}.wasm"), project.as_ref(), feature);
     }
 }
 

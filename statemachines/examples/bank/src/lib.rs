@@ -166,4 +166,4 @@ fn balance(name: &str) -> Result<u64, BankError> {
     ACCOUNTS.get(name).ok_or_else(|| BankError::NoAccount(name.to_owned()))
 }
 
-pgraft_sdk::export!(Bank);
+pgraft_sdk::export!(Bank, tables = [ACCOUNTS, TOTAL]);

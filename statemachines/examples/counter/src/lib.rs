@@ -95,4 +95,4 @@ impl Machine for Counter {
     }
 }
 
-pgraft_sdk::export!(Counter);
+pgraft_sdk::export!(Counter, tables = [COUNTS]);

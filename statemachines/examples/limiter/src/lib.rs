@@ -227,4 +227,4 @@ fn fill(now_ms: u64, Config { capacity, per_second }: Config, client: &str, mill
     BUCKETS.put(client, &Bucket { milli, at_ms: now_ms });
 }
 
-pgraft_sdk::export!(Limiter);
+pgraft_sdk::export!(Limiter, tables = [CONFIG, BUCKETS, FULL]);

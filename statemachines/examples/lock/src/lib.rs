@@ -278,4 +278,4 @@ fn set_timer() {
     wake_at(DEADLINES.keys(..).next().map(|(until_ms, _)| until_ms));
 }
 
-pgraft_sdk::export!(Lock);
+pgraft_sdk::export!(Lock, tables = [LOCKS, DEADLINES]);

@@ -305,4 +305,4 @@ fn set_timer() {
     wake_at(TIMES.keys(..).next().map(|(at_ms, _)| at_ms));
 }
 
-pgraft_sdk::export!(Queue);
+pgraft_sdk::export!(Queue, tables = [NEXT, JOBS, BODIES, READY, TIMES]);

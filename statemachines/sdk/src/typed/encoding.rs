@@ -17,6 +17,7 @@ use std::fmt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::survey::Survey;
 use crate::Error;
 
 /// Code of the rejection of a request that cannot be decoded. Your own codes start at 101.
@@ -79,14 +80,20 @@ impl Encoding {
     /// Encodes a value.
     ///
     /// # Panics
-    /// If the format does not support the type. Examples: a map in JSON whose keys are not text, or
-    /// a sequence of unknown length in postcard.
+    /// If the format does not support the type. Examples: NaN or a map whose keys are not text in
+    /// JSON, or a sequence of unknown length in postcard.
     pub fn encode<T: Serialize + ?Sized>(self, value: &T) -> Vec<u8> {
         match self {
             Encoding::Compact => {
                 postcard::to_extend(value, vec![COMPACT]).expect("postcard supports the type")
             }
-            Encoding::Json => serde_json::to_vec(value).expect("JSON supports the type"),
+            Encoding::Json => {
+                assert!(
+                    !Survey::of(value).has_odd_float,
+                    "JSON has no NaN and no infinity; use None or a text for such a number"
+                );
+                serde_json::to_vec(value).expect("JSON supports the type")
+            }
         }
     }
 
@@ -105,6 +112,12 @@ impl Encoding {
             }
         }
     }
+}
+
+/// The value as JSON, unless it would come back as another one.
+pub(super) fn exact_json<T: Serialize + ?Sized>(value: &T) -> Option<Vec<u8>> {
+    let survey = Survey::of(value);
+    serde_json::to_vec(value).ok().filter(|_| !survey.has_odd_float && !survey.has_some_null)
 }
 
 /// Decodes postcard without the leading 0x01. Rows are stored in this format.

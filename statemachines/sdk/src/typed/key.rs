@@ -24,6 +24,12 @@ pub trait Key: KeyOf<Self> + Sized {
     /// Decodes the key at the start of `bytes`, and removes it from `bytes`. Returns `None` if the
     /// bytes are not a valid key.
     fn read_key(bytes: &mut &[u8]) -> Option<Self>;
+
+    /// The format in the description of a table; `None` shows the key as bytes. A type that wraps
+    /// another key can return the format of that one.
+    fn key_format() -> Option<String> {
+        None
+    }
 }
 
 impl<K, Q: KeyOf<K> + ?Sized> KeyOf<K> for &Q {
@@ -41,6 +47,10 @@ macro_rules! integers {
         }
 
         impl Key for $unsigned {
+            fn key_format() -> Option<String> {
+                Some(format!("\"{}key\"", stringify!($unsigned)))
+            }
+
             fn read_key(bytes: &mut &[u8]) -> Option<$unsigned> {
                 let (first, rest) = bytes.split_first_chunk()?;
                 *bytes = rest;
@@ -56,6 +66,10 @@ macro_rules! integers {
         }
 
         impl Key for $signed {
+            fn key_format() -> Option<String> {
+                Some(format!("\"{}key\"", stringify!($signed)))
+            }
+
             fn read_key(bytes: &mut &[u8]) -> Option<$signed> {
                 Some(<$unsigned>::read_key(bytes)? as $signed ^ <$signed>::MIN)
             }
@@ -72,6 +86,10 @@ impl KeyOf<bool> for bool {
 }
 
 impl Key for bool {
+    fn key_format() -> Option<String> {
+        Some("\"bool\"".into())
+    }
+
     fn read_key(bytes: &mut &[u8]) -> Option<bool> {
         match u8::read_key(bytes)? {
             0 => Some(false),
@@ -106,6 +124,10 @@ impl KeyOf<Vec<u8>> for Vec<u8> {
 }
 
 impl Key for Vec<u8> {
+    fn key_format() -> Option<String> {
+        Some("\"key_bytes\"".into())
+    }
+
     fn read_key(bytes: &mut &[u8]) -> Option<Vec<u8>> {
         let mut key = Vec::new();
         loop {
@@ -141,6 +163,10 @@ impl KeyOf<String> for String {
 }
 
 impl Key for String {
+    fn key_format() -> Option<String> {
+        Some("\"key_string\"".into())
+    }
+
     fn read_key(bytes: &mut &[u8]) -> Option<String> {
         String::from_utf8(Vec::read_key(bytes)?).ok()
     }
@@ -153,6 +179,10 @@ impl<const N: usize> KeyOf<[u8; N]> for [u8; N] {
 }
 
 impl<const N: usize> Key for [u8; N] {
+    fn key_format() -> Option<String> {
+        Some(format!(r#"{{"array":{N}}}"#))
+    }
+
     fn read_key(bytes: &mut &[u8]) -> Option<[u8; N]> {
         let (first, rest) = bytes.split_first_chunk()?;
         *bytes = rest;
@@ -170,6 +200,10 @@ impl<K, Q: KeyOf<K>> KeyOf<Option<K>> for Option<Q> {
 }
 
 impl<K: Key> Key for Option<K> {
+    fn key_format() -> Option<String> {
+        Some(format!(r#"{{"option":{}}}"#, K::key_format()?))
+    }
+
     fn read_key(bytes: &mut &[u8]) -> Option<Option<K>> {
         Some(if bool::read_key(bytes)? { Some(K::read_key(bytes)?) } else { None })
     }
@@ -184,6 +218,12 @@ macro_rules! tuples {
         }
 
         impl<$($key: Key),*> Key for ($($key,)*) {
+            fn key_format() -> Option<String> {
+                let parts: &[String] = &[$($key::key_format()?),*];
+                let tuple = format!(r#"{{"tuple":[{}]}}"#, parts.join(","));
+                Some(if parts.is_empty() { "\"unit\"".into() } else { tuple })
+            }
+
             fn read_key(_bytes: &mut &[u8]) -> Option<($($key,)*)> {
                 Some(($($key::read_key(_bytes)?,)*))
             }

@@ -6,6 +6,7 @@ use std::fmt::Display;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::encoding::exact_json;
 use super::{Encoding, MALFORMED};
 use crate::{Caller, Context, Error, Outcome, Progress, Trigger};
 
@@ -21,7 +22,7 @@ pub trait Machine {
     const NAME: &'static str;
     /// Version of the module (semantic versioning).
     const VERSION: &'static str = "0.0.0";
-    /// Version of the data format in your tables. Increase it when you change the type of a row.
+    /// Version of the data format in your tables. Increase it when rows must be converted.
     const SCHEMA: u32 = 1;
     /// The oldest schema from which [`Machine::migrate`] can convert.
     const MIGRATES_FROM: u32 = Self::SCHEMA;
@@ -81,7 +82,8 @@ pub trait Machine {
     /// again if you need it.
     ///
     /// # Errors
-    /// Undoes the changes made by this call. The node writes the error to its log.
+    /// Undoes the changes made by this call, so the timer stays off. `pgraft machine show` has the
+    /// error, and `pgraft machine wake` starts the timer again.
     fn wake(_ctx: &Context) -> Result<(), Self::Error> {
         Ok(())
     }
@@ -170,6 +172,9 @@ impl<M: Machine> crate::Machine for M {
     fn apply(ctx: &Context, command: &crate::Command) -> Result<Vec<u8>, Error> {
         let (encoding, parsed) = read(&command.payload)?;
         let reply = M::apply(ctx, &command.caller, parsed).map_err(Into::into)?;
+        if encoding == Encoding::Json && command.caller.principal.starts_with("sys:machine/") {
+            return Ok(exact_json(&reply).unwrap_or_else(|| Encoding::Compact.encode(&reply)));
+        }
         Ok(encoding.encode(&reply))
     }
 

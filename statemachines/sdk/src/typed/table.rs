@@ -2,7 +2,11 @@
 //!
 //! The key of a row consists of the number of its table (one byte) and the encoded key (see
 //! [`super::Key`]). The value is encoded with postcard. If a row cannot be decoded, it was written
-//! with another type under the same number. The call then panics, on every replica alike.
+//! with another type under the same number. The call then panics, on every replica alike. So does
+//! a write of a value that would not come back.
+//!
+//! Fields and variants are stored by position. Without a migration, an enum can get a new last
+//! variant, and the struct of a row a new last field with `#[serde(default)]`.
 
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
@@ -10,8 +14,7 @@ use std::ops::{Bound, RangeBounds};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::encoding::from_postcard;
-use super::{Key, KeyOf};
+use super::{Key, KeyOf, layout, row};
 use crate::keyspace::Scan;
 use crate::{prefix_end, storage, successor};
 
@@ -34,6 +37,16 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
         Table { number, types: PhantomData }
     }
 
+    /// The number with which it was created.
+    pub const fn number(&self) -> u8 {
+        self.number
+    }
+
+    #[doc(hidden)]
+    pub fn describe(&self, name: &str) -> String {
+        layout::table::<K, V>(name, self.number)
+    }
+
     /// Returns the value of a key.
     pub fn get(&self, key: impl KeyOf<K>) -> Option<V> {
         storage::get(&self.row(key)).map(|value| read_value(self.number, &value))
@@ -46,7 +59,7 @@ impl<K: Key, V: Serialize + DeserializeOwned> Table<K, V> {
 
     /// Writes a value. It replaces the old value of the key.
     pub fn put(&self, key: impl KeyOf<K>, value: &V) {
-        storage::put(&self.row(key), &write_value(value));
+        storage::put(&self.row(key), &write_value(self.number, value));
     }
 
     /// Deletes a key. Returns true if it existed.
@@ -200,6 +213,16 @@ impl<V: Serialize + DeserializeOwned> Item<V> {
         Item { number, types: PhantomData }
     }
 
+    /// The number with which it was created.
+    pub const fn number(&self) -> u8 {
+        self.number
+    }
+
+    #[doc(hidden)]
+    pub fn describe(&self, name: &str) -> String {
+        layout::table::<(), V>(name, self.number)
+    }
+
     /// Returns the value, or `None` if it was never written.
     pub fn get(&self) -> Option<V> {
         storage::get(&[self.number]).map(|value| read_value(self.number, &value))
@@ -207,7 +230,7 @@ impl<V: Serialize + DeserializeOwned> Item<V> {
 
     /// Writes the value.
     pub fn put(&self, value: &V) {
-        storage::put(&[self.number], &write_value(value));
+        storage::put(&[self.number], &write_value(self.number, value));
     }
 
     /// Deletes the value. Returns true if it existed.
@@ -216,12 +239,13 @@ impl<V: Serialize + DeserializeOwned> Item<V> {
     }
 }
 
-fn write_value<V: Serialize>(value: &V) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("postcard supports the type")
+fn write_value<V: Serialize + DeserializeOwned>(number: u8, value: &V) -> Vec<u8> {
+    row::encode(value)
+        .unwrap_or_else(|why| panic!("a value of table {number} could not be read again: {why}"))
 }
 
 fn read_value<V: DeserializeOwned>(number: u8, bytes: &[u8]) -> V {
-    from_postcard(bytes).unwrap_or_else(|why| {
+    row::decode(bytes).unwrap_or_else(|why| {
         panic!(
             "cannot decode a value of table {number}: {why}. Was it written with another type? \
              Increase SCHEMA and migrate the rows"

@@ -1,0 +1,72 @@
+//! Derives the description of the tables from their types, at compile time.
+
+const std = @import("std");
+const print = std.fmt.comptimePrint;
+
+/// The rows whose keys begin with `prefix`. `key` is the type of the rest of the key.
+///
+/// `[]const u8` stands for text, `std.json.Value` for JSON, and `anyopaque` for any bytes. Other
+/// types are stored as they are in memory, as with `std.mem.asBytes`.
+pub const Table = struct { name: []const u8, prefix: []const u8 = "", key: type, value: type };
+
+pub fn describe(comptime tables: []const Table) []const u8 {
+    @setEvalBranchQuota(10_000_000);
+    var list: []const u8 = "";
+    for (tables) |table| {
+        list = append(list, "{\"name\":" ++ quoted(table.name) ++ ",\"prefix\":" ++ quoted(table.prefix) ++
+            ",\"key\":" ++ whole(table.key) ++ ",\"value\":" ++ whole(table.value) ++ "}");
+    }
+    return "{\"tables\":[" ++ list ++ "]}";
+}
+
+fn whole(comptime T: type) []const u8 {
+    return switch (T) {
+        []const u8 => "\"text\"",
+        std.json.Value => "\"json\"",
+        anyopaque => "\"raw\"",
+        else => format(T),
+    };
+}
+
+fn format(comptime T: type) []const u8 {
+    const bytes = print("{{\"array\":{d}}}", .{@sizeOf(T)});
+    var list: []const u8 = "";
+    switch (T) {
+        void => return "\"unit\"",
+        bool, f32, f64 => return quoted(@typeName(T)),
+        u8, u16, u32, u64, u128, i8, i16, i32, i64, i128 => return quoted(@typeName(T) ++ "le"),
+        else => {},
+    }
+    switch (@typeInfo(T)) {
+        .pointer => @compileError("a row cannot contain a pointer: " ++ @typeName(T)),
+        .@"enum" => {
+            for (std.meta.fieldNames(T), 0..) |name, place| {
+                if (@sizeOf(T) != 1 or place > 127 or @intFromEnum(@field(T, name)) != place) return bytes;
+                list = append(list, "{\"name\":" ++ quoted(name) ++ ",\"format\":\"unit\"}");
+            }
+            return "{\"enum\":[" ++ list ++ "]}";
+        },
+        .@"struct" => |info| {
+            if (info.layout == .@"packed") return bytes;
+            for (std.meta.fieldNames(T)) |name| {
+                const field = .{ quoted(name), @offsetOf(T, name), format(@FieldType(T, name)) };
+                list = append(list, print("{{\"name\":{s},\"at\":{d},\"format\":{s}}}", field));
+            }
+            return print("{{\"record\":{{\"size\":{d},\"fields\":[{s}]}}}}", .{ @sizeOf(T), list });
+        },
+        else => return bytes,
+    }
+}
+
+fn append(comptime list: []const u8, comptime item: []const u8) []const u8 {
+    return if (list.len == 0) item else list ++ "," ++ item;
+}
+
+fn quoted(comptime text: []const u8) []const u8 {
+    var json: []const u8 = "\"";
+    for (text) |byte| {
+        const is_plain = byte >= ' ' and byte != '"' and byte != '\\';
+        json = if (is_plain) json ++ [_]u8{byte} else json ++ print("\\u{x:0>4}", .{byte});
+    }
+    return json ++ "\"";
+}
