@@ -50,7 +50,10 @@ pub fn call_blocking(
 }
 
 /// Reads the answer that follows an [`Answer::Chunk`] of the request `id`.
-pub(crate) fn next_blocking(stream: impl Read + Unpin, id: u64) -> Result<Answer, ClientError> {
+///
+/// # Errors
+/// As [`call`].
+pub fn next_blocking(stream: impl Read + Unpin, id: u64) -> Result<Answer, ClientError> {
     answer_to(id, finish(receive(&mut Blocking(stream)))?)
 }
 

@@ -21,7 +21,7 @@ pub use crate::fields::{FRAME_BYTES_MAX, FrameError, Reader, Writer};
 use crate::report::{Rejoined, Report};
 
 /// Version of the protocol. A node that does not know [`Op::Hello`] has version 1.
-pub const VERSION: u32 = 3;
+pub const VERSION: u32 = 4;
 
 /// A request of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -145,6 +145,27 @@ pub enum Op {
         /// It also knows the changes up to this revision.
         revision: i64,
     },
+    /// Like [`Op::Change`], but lasts until a conversion has ended. Each second a chunk has the
+    /// progress as a text, or nothing if that is unchanged. The deadline applies to each exchange
+    /// with other nodes. The last answer is the report of the trial as JSON, or a rejection.
+    FollowChange {
+        /// An encoded `Change` of the crate `pgraft-host`.
+        change: Vec<u8>,
+        /// Only report what the change would do.
+        dry_run: bool,
+        /// Only a majority of the voters must be ready to run the module, not all.
+        force: bool,
+        /// Make the change even if it misreads or damages rows.
+        anyway: bool,
+    },
+    /// The rows of a machine in one linearizable snapshot, as chunks and then [`Answer::Done`].
+    /// Together the chunks are lines of JSON.
+    Rows {
+        /// Name of the machine.
+        machine: String,
+        /// Name or number of a table; `None` for all.
+        table: Option<String>,
+    },
 }
 
 /// The number of the keys of [`Op::WaitForKeys`] whose change ends the wait.
@@ -179,6 +200,7 @@ impl Op {
             | Op::Transfer { .. } => 1,
             Op::Hello { .. } | Op::Attach { .. } | Op::Rejoin => 2,
             Op::WaitForKeys { .. } => 3,
+            Op::FollowChange { .. } | Op::Rows { .. } => 4,
         }
     }
 
@@ -186,7 +208,7 @@ impl Op {
     pub fn writes(&self) -> bool {
         match self {
             Op::Command { .. } | Op::Transfer { .. } | Op::Rejoin => true,
-            Op::Change { dry_run, .. } => !dry_run,
+            Op::Change { dry_run, .. } | Op::FollowChange { dry_run, .. } => !dry_run,
             Op::Query { .. }
             | Op::Evaluate { .. }
             | Op::Status
@@ -198,6 +220,7 @@ impl Op {
             | Op::Events { .. }
             | Op::Hello { .. }
             | Op::Attach { .. }
+            | Op::Rows { .. }
             | Op::WaitForKeys { .. } => false,
         }
     }
@@ -234,7 +257,7 @@ pub enum Answer {
     },
     /// Stored events of a machine.
     Events(Vec<KeptEvent>),
-    /// The next chunk of a snapshot. Further responses with the same id follow.
+    /// The next part of a long answer. Further responses with the same id follow.
     Chunk(Vec<u8>),
     /// The operation succeeded and has no result.
     Done,

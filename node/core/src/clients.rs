@@ -2,13 +2,14 @@
 //! writes responses.
 //!
 //! Each connection handles one request at a time. A client can open several connections. A request
-//! has one response, except a request for a snapshot.
+//! has one response, except those of `long_answers.rs`.
 
 pub(crate) mod auto_compaction;
 pub(crate) mod etcd;
 pub(crate) mod excluded;
 pub(crate) mod failures;
 pub(crate) mod gateway;
+mod long_answers;
 mod main_server;
 pub(crate) mod monitoring;
 pub(crate) mod rejoin_requests;
@@ -26,10 +27,10 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::node::settings::Settings;
-use crate::state::snapshots::Chunks;
 
 use excluded::Excluded;
 use gateway::Gateway;
+use long_answers::{follow_change, send_chunks};
 use main_server::{Claim, MainServer};
 use rpc::{Answer, FRAME_BYTES_MAX, Failure, FailureKind, Op, Request, Response};
 
@@ -59,9 +60,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// clients.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 
-/// How long a client may take to read a chunk of a snapshot. While a snapshot is open, SQLite
-/// cannot shorten the write-ahead log of state.db.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Lists of rows at the same time. Each needs a thread.
+const LISTINGS_MAX: usize = 128;
 
 /// State of the node, as clients see it.
 #[derive(Clone)]
@@ -126,6 +126,7 @@ pub(crate) struct Rules {
     request_bytes: Semaphore,
     /// Snapshots that are being sent at the same time.
     snapshots: Semaphore,
+    listings: Semaphore,
     main_server: MainServer,
 }
 
@@ -135,6 +136,7 @@ impl Rules {
             reads_stale: settings.read_consistency == "stale",
             request_bytes: Semaphore::new(REQUEST_BYTES_MAX),
             snapshots: Semaphore::new(1),
+            listings: Semaphore::new(LISTINGS_MAX),
             main_server: MainServer::new(settings.is_embedded),
         }
     }
@@ -212,26 +214,28 @@ async fn respond(
         _ => {}
     }
     let (id, service) = (request.id, service.borrow().clone());
+    let saving = (&rules.snapshots, "another snapshot is being saved");
     let mut answer = match (service, &request.op) {
         (Service::Running(gateway), &Op::Snapshot { stale }) => {
-            send_snapshot(gateway.snapshot(stale, request.deadline_ms), id, stream, rules).await?
+            let open = gateway.snapshot(stale, request.deadline_ms);
+            send_chunks(async { open.await.map_err(Answer::Failed) }, saving, id, stream).await?
         }
         (Service::Excluded(node), &Op::Snapshot { stale }) => {
-            send_snapshot(async { node.snapshot(stale) }, id, stream, rules).await?
+            let open = async { node.snapshot(stale).map_err(Answer::Failed) };
+            send_chunks(open, saving, id, stream).await?
+        }
+        (Service::Running(gateway), Op::Rows { machine, table }) => {
+            let open = gateway.rows(machine, table.as_deref(), request.deadline_ms);
+            send_chunks(open, (&rules.listings, "too many rows are being listed"), id, stream)
+                .await?
+        }
+        (Service::Running(it), Op::FollowChange { .. }) => {
+            follow_change(&it, request, stream).await?
         }
         (Service::Excluded(node), _) => node.handle(request).await,
         (Service::Joining(rejoin), Op::Rejoin) => rejoin.send(request.deadline_ms).await,
         (Service::Running(gateway), _) => gateway.handle(request).await,
-        (Service::Ended(why), _) => Answer::Failed(
-            Failure::new(FailureKind::Stopping, format!("the node has stopped: {why}"))
-                .hint("See the node's log."),
-        ),
-        (Service::Starting | Service::Joining(_), _) => Answer::Failed(
-            Failure::new(FailureKind::NotReady, "the node is starting or joining").hint(
-                "Try again in a few seconds. If it still fails, see the node's log; a joining \
-                 node must be added first.",
-            ),
-        ),
+        (service, _) => Answer::Failed(unavailable(&service)),
     };
     if let Answer::Status(report) = &mut answer {
         report.main_server = rules.main_server.current();
@@ -239,33 +243,13 @@ async fn respond(
     Ok(Response { id, answer })
 }
 
-/// Opens a snapshot, sends its chunks, and returns the last answer to the request `id`.
-async fn send_snapshot(
-    open: impl Future<Output = Result<Chunks, Failure>>,
-    id: u64,
-    stream: &mut (impl AsyncWrite + Unpin),
-    rules: &Rules,
-) -> io::Result<Answer> {
-    let Ok(_turn) = rules.snapshots.try_acquire() else {
-        let failure = Failure::new(FailureKind::Busy, "another snapshot is being saved");
-        return Ok(Answer::Failed(failure.hint("Try again when it is finished.")));
-    };
-    let mut chunks = match open.await {
-        Ok(chunks) => chunks,
-        Err(failure) => return Ok(Answer::Failed(failure)),
-    };
-    loop {
-        let chunk = chunks.recv().await.unwrap_or_else(|| Err("its reader has ended".to_owned()));
-        match chunk {
-            Ok(Some(chunk)) => {
-                let response = Response { id, answer: Answer::Chunk(chunk.to_vec()) };
-                timeout(CHUNK_TIMEOUT, stream.write_all(&response.encode())).await??;
-            }
-            Ok(None) => return Ok(Answer::Done),
-            Err(why) => {
-                let message = format!("the state cannot be read: {why}");
-                return Ok(Answer::Failed(Failure::new(FailureKind::Internal, message)));
-            }
-        }
+fn unavailable(service: &Service) -> Failure {
+    if let Service::Ended(why) = service {
+        return Failure::new(FailureKind::Stopping, format!("the node has stopped: {why}"))
+            .hint("See the node's log.");
     }
+    Failure::new(FailureKind::NotReady, "the node is starting or joining").hint(
+        "Try again in a few seconds. If it still fails, see the node's log; a joining node must be \
+         added first.",
+    )
 }

@@ -42,6 +42,7 @@ mod state;
 pub use consensus::driver::status;
 pub use environment::{Compiling, Environment, Observer, Work, clock, recording};
 pub use machines::compiler::CompileError;
+pub use machines::saved_rows::saved_rows;
 pub use machines::{BuiltInModules, failover, staging};
 pub use node::data_dir::DataDirError;
 pub use node::{CertificateError, Ended, Node, StartError, address, restore, settings};

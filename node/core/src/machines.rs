@@ -7,6 +7,8 @@ pub(crate) mod compiler;
 pub mod failover;
 pub(crate) mod module_loader;
 pub(crate) mod new_term;
+pub(crate) mod probes;
+pub(crate) mod saved_rows;
 pub mod staging;
 
 use std::sync::Arc;
@@ -22,6 +24,8 @@ pub(crate) const NODE: &str = "sys:node";
 pub struct BuiltInModules {
     machines: Arc<LoadedModules>,
     names: Vec<(String, [u8; 32])>,
+    /// The configuration of a user's machine among them, in a simulation.
+    pub config: Vec<u8>,
 }
 
 impl BuiltInModules {
@@ -33,14 +37,22 @@ impl BuiltInModules {
         let identified =
             |code: &Code<'_>| (code.name.to_owned(), Sha256::digest(code.component).into());
         let names = code.iter().map(identified).collect();
-        Ok(BuiltInModules { machines: Arc::new(LoadedModules::new(place, code)?), names })
+        Ok(BuiltInModules {
+            machines: Arc::new(LoadedModules::new(place, code)?),
+            names,
+            config: Vec::new(),
+        })
     }
 
     /// Returns a copy for another node in this process. A module that one node loads later is not
     /// loaded for the other.
     #[must_use]
     pub fn fork(&self) -> BuiltInModules {
-        BuiltInModules { machines: Arc::new(self.machines.fork()), names: self.names.clone() }
+        BuiltInModules {
+            machines: Arc::new(self.machines.fork()),
+            names: self.names.clone(),
+            config: self.config.clone(),
+        }
     }
 
     /// Name and SHA-256 of each module.

@@ -12,6 +12,7 @@ pub(crate) mod readers;
 pub(crate) mod recovery;
 mod refusals;
 pub(crate) mod snapshots;
+pub(crate) mod timer_failures;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -14,6 +14,7 @@ mod lifecycle;
 mod plan;
 mod renumber;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pgraft_client_types::system::FAILOVER;
@@ -63,6 +64,9 @@ pub struct Applied {
     pub conf: Option<ConfState>,
 }
 
+/// For each machine that was woken or removed: the log time and the message if that has failed.
+pub type WakeUps = BTreeMap<String, Option<(u64, String)>>;
+
 /// Owns state.db and applies entries to it. Use it on one thread, whose stack must have at least
 /// twice [`crate::STACK_BYTES_MAX`].
 pub struct Applier {
@@ -74,6 +78,7 @@ pub struct Applier {
     stale: bool,
     /// The entries that were applied since the last commit.
     uncommitted: Vec<Committed>,
+    wake_ups: WakeUps,
 }
 
 impl Applier {
@@ -83,7 +88,8 @@ impl Applier {
     /// When a needed module is not in `modules`, when a row is malformed, or when the disk fails.
     pub fn open(modules: Arc<LoadedModules>, state: StateStore) -> Result<Applier, Fault> {
         let rows = HostRows::load(&state, &modules)?;
-        Ok(Applier { modules, state: Some(state), rows, stale: false, uncommitted: Vec::new() })
+        let (uncommitted, wake_ups) = Default::default();
+        Ok(Applier { modules, state: Some(state), rows, stale: false, uncommitted, wake_ups })
     }
 
     /// Creates the machines of a new cluster, before its first entry. If the state comes from a
@@ -249,6 +255,11 @@ impl Applier {
             Some((registry.name(id).to_owned(), from_ms.max(time_ms)))
         });
         wakes.collect()
+    }
+
+    /// The last wake-up of each machine since the last call. The state does not contain it.
+    pub fn take_wake_ups(&mut self) -> WakeUps {
+        std::mem::take(&mut self.wake_ups)
     }
 
     /// A machine that is migrating, and its next step.
@@ -511,11 +522,23 @@ impl Applier {
         if !due || !may {
             return Ok(Ok(Vec::new()));
         }
+        self.end_timer(machine, entry, events)
+    }
+
+    fn end_timer(
+        &mut self,
+        machine: u32,
+        entry: &EntryContext,
+        events: &mut Vec<Event>,
+    ) -> Result<Outcome, Fault> {
         // The wake time is cleared before the call and stays cleared if the call fails. Otherwise a
         // machine that always fails would be woken forever.
         let state = self.state.as_mut().expect("no call is going on");
         self.rows.wakes.set(state, machine, 0)?;
-        self.react(machine, &Trigger::Wake, entry, events)
+        let outcome = self.react(machine, &Trigger::Wake, entry, events)?;
+        let failure = outcome.as_ref().err().map(|why| (entry.time_ms, why.message.clone()));
+        self.wake_ups.insert(self.rows.registry.name(machine).to_owned(), failure);
+        Ok(outcome)
     }
 
     fn effect_done(

@@ -71,7 +71,7 @@ pub enum Command {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// A newer version of the program wrote the command.
-    #[error("command has version {0}, this program knows 1")]
+    #[error("command has version {0}, this program knows 1 and 2")]
     Version(u8),
     /// The kind is unknown.
     #[error("command is of unknown kind {0}")]
@@ -99,7 +99,9 @@ impl Command {
     /// Encodes the command for the log.
     pub fn encode(&self) -> Bytes {
         let mut out = Writer(Vec::with_capacity(64));
-        out.u8(VERSION);
+        let is_newer = matches!(self, Command::Machine { machine, payload, .. }
+            if machine == change::MACHINES && payload.first() == Some(&change::NEWER_VERSION));
+        out.u8(if is_newer { change::NEWER_VERSION } else { VERSION });
         match self {
             Command::Machine { machine, principal, session, seq, acked_below, payload } => {
                 out.0.reserve(machine.len() + principal.len() + payload.len());
@@ -143,7 +145,7 @@ impl Command {
     pub fn decode(data: &Bytes) -> Result<Command, CommandError> {
         let mut fields = Reader(data);
         let version = fields.u8()?;
-        if version != VERSION {
+        if ![VERSION, change::NEWER_VERSION].contains(&version) {
             return Err(CommandError::Version(version));
         }
         let command = match fields.u8()? {

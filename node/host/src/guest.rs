@@ -263,6 +263,11 @@ pub(crate) fn describe(module: &Module, call: Call, fuel: u64) -> Returned<Manif
     invoke(module, Export::Describe, call, fuel, ())
 }
 
+/// Asks a module that exports `layout` for the description of its tables.
+pub(crate) fn tables(module: &Module, call: Call, fuel: u64) -> Returned<String> {
+    invoke(module, Export::Tables, call, fuel, ())
+}
+
 /// Calls a function that returns one value.
 fn invoke<P, R>(
     module: &Module,

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use pgraft_engine::{PACKAGE, Place, VERSION, check_supported, unversioned_name};
+use pgraft_layout::Layout;
 use pgraft_replica::Index;
 use sha2::{Digest, Sha256};
 use wasmtime::Engine;
@@ -20,7 +21,7 @@ use crate::guest::imports::linker;
 use crate::guest::interface::Manifest;
 use crate::guest::module::{Export, Module};
 use crate::guest::{self, CallError};
-use crate::limits::Limits;
+use crate::limits::{Limits, QUERY_FUEL};
 use crate::tables::Tables;
 
 /// A module and its compiled code, from `pgraft-compile` or from the cache.
@@ -123,6 +124,11 @@ impl LoadedModules {
         self.module(sha256).map(|module| module.manifest.clone())
     }
 
+    /// The description of the tables of a loaded module, if it has a valid one.
+    pub fn layout(&self, sha256: &[u8; 32]) -> Option<Arc<Layout>> {
+        self.module(sha256)?.layout().cloned()
+    }
+
     /// The bytes of a module that came with the program.
     pub(crate) fn component(&self, sha256: &[u8; 32]) -> Option<Arc<[u8]>> {
         self.module(sha256)?.component.clone()
@@ -183,6 +189,17 @@ fn link(engine: &Engine, name: &str, component: &Component) -> Result<Module, Fa
     if module.manifest.keyed && !module.verifies() {
         let why = "its manifest says keyed, but it does not export the interface verification";
         return Err(refused(name, why));
+    }
+    let layout = exported(engine, name, component, "layout").ok().flatten();
+    module.tables = layout.and_then(|layout| component.get_export_index(Some(&layout), "tables"));
+    if module.tables.is_some() {
+        let call = Call::new(Tables::Nothing, CallRights::new(u32::MAX, name, Limits::DEFAULT), 1);
+        let layout = match CallError::split(guest::tables(&module, call, QUERY_FUEL).1)? {
+            Ok(text) if text.is_empty() => Ok(None),
+            Ok(text) => Layout::parse(&text).map(|layout| Some(Arc::new(layout))),
+            Err(why) => Err(why.message),
+        };
+        module.layout = layout.map_err(|why| format!("the tables cannot be described: {why}"));
     }
     tracing::debug!(name, manifest = ?module.manifest, "loaded");
     Ok(module)

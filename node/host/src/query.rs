@@ -1,11 +1,13 @@
 //! Queries. They run in read-only instances on a snapshot of state.db and do not block the writer.
 //! The engine's pool of instances limits how many run at the same time.
 
+pub(crate) mod listing;
 pub(crate) mod rehearsal;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use pgraft_layout::Layout;
 use pgraft_replica::Index;
 use pgraft_store::{AllTotals, Meta, ReadTables, StateReader, Totals};
 
@@ -20,10 +22,10 @@ use crate::guest::{self, KeptInstance, Returned};
 use crate::host_rows::events::{self, KeptEvent};
 use crate::host_rows::registration::Registration;
 use crate::host_rows::{blobs, registry, rows};
-use crate::limits::{HOST, NAME_BYTES_MAX, PAGE_ROWS_MAX, QUERY_FUEL};
+use crate::limits::{HOST, Limits, NAME_BYTES_MAX, PAGE_ROWS_MAX, QUERY_FUEL};
 use crate::modules::LoadedModules;
 use crate::rejection::{HostCode, Outcome, rejected};
-use crate::tables::Tables;
+use crate::tables::{Tables, saved_rows};
 
 /// The result of a query or check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,6 +49,12 @@ pub struct Listed {
     pub bytes: u64,
     /// The machine's registration.
     pub row: Registration,
+    /// The description of its tables, if its module has one.
+    pub layout: Option<Arc<Layout>>,
+    /// Bytes of the kept copy.
+    pub copy_bytes: u64,
+    /// The time of its timer, Unix milliseconds.
+    pub wake_ms: Option<u64>,
 }
 
 /// Answers queries on one database connection, one at a time.
@@ -130,6 +138,27 @@ impl Querier {
         })
     }
 
+    /// Runs a query on the rows of a built-in machine, with another module and the default limits.
+    ///
+    /// # Errors
+    /// Same as [`Querier::query`].
+    pub fn query_with(
+        &mut self,
+        sha256: &Sha256Bytes,
+        machine: &str,
+        request: &[u8],
+    ) -> Result<QueryResult, Fault> {
+        self.close_snapshot()?;
+        let meta = self.reader.as_mut().expect("not used again after a fault").begin()?;
+        let rights =
+            registry::fixed_id(machine).map(|id| CallRights::new(id, machine, Limits::DEFAULT));
+        let called = self.modules.module(sha256).zip(rights);
+        self.open = Some(OpenSnapshot { meta, called, instance: None });
+        let result = self.query(machine, "", request)?;
+        self.close_snapshot()?;
+        Ok(result)
+    }
+
     /// Asks a machine whether it would accept a command, before the command enters the log. `Ok` is
     /// no guarantee: the state can change before the command is applied.
     ///
@@ -185,7 +214,11 @@ impl Querier {
                 let (name, row) = registry::decode(name, &row)?;
                 let manifest = modules.manifest(&row.sha256);
                 let Totals { rows, bytes, .. } = totals.get(&row.id).copied().unwrap_or_default();
-                Ok(Listed { name, manifest, rows, bytes, row })
+                let layout = modules.layout(&row.sha256);
+                let copy_bytes = totals.get(&saved_rows::keyspace(row.id)).map_or(0, |it| it.bytes);
+                let timer = reader.get(HOST, &rows::key(rows::WAKE, &[&row.id.to_be_bytes()]))?;
+                let wake_ms = timer.and_then(|time| time.try_into().ok()).map(u64::from_le_bytes);
+                Ok(Listed { name, manifest, rows, bytes, row, layout, copy_bytes, wake_ms })
             };
             rows.into_iter().map(listed).collect()
         })

@@ -13,6 +13,7 @@ pub(crate) mod state;
 use std::fmt;
 use std::sync::Arc;
 
+use pgraft_layout::Layout;
 use pgraft_replica::Index;
 
 use crate::fault::Fault;
@@ -212,6 +213,14 @@ impl Specification {
         if state.wake_ms.is_none_or(|time_ms| time_ms > entry.time_ms) {
             return Ok(nothing_done(state));
         }
+        self.wake_now(state, entry)
+    }
+
+    /// Like [`Specification::wake`], whatever the wake time is.
+    ///
+    /// # Errors
+    /// When the engine fails, for example because there is no free instance.
+    pub fn wake_now(&self, state: &State, entry: &EntryContext) -> Result<Transition, Fault> {
         // The wake time is cleared before the call and stays cleared if the call fails. Otherwise a
         // machine that always fails would be woken forever.
         let mut cleared = state.clone();
@@ -303,6 +312,14 @@ impl Specification {
     /// The module's description of itself.
     pub fn manifest(&self) -> &Manifest {
         &self.module.manifest
+    }
+
+    /// The description of the module's tables, if it has one.
+    ///
+    /// # Errors
+    /// What is wrong with the description.
+    pub fn layout(&self) -> Result<Option<Arc<Layout>>, String> {
+        self.module.layout.clone()
     }
 
     /// Whether the module exports `verification`. If not, [`Specification::command_key`],

@@ -14,7 +14,6 @@ use crate::tables::overlay::Overlay;
 
 /// The tables that a call works on.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "there is one at a time")]
 pub(crate) enum Tables {
     /// state.db, in the transaction of the batch.
     Writer(StateStore),

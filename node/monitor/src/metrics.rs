@@ -285,6 +285,21 @@ fn of_machines(gathered: &Gathered) -> Vec<Metric> {
             help: "1 while the data of a state machine is converted for another version",
             samples: samples(&|one| number(one.state == "migrating")),
         },
+        Metric {
+            name: "pgraft_machine_copy_bytes",
+            help: "Size of the old rows that an upgrade of a state machine has kept",
+            samples: samples(&|one| number(one.copy_bytes)),
+        },
+        Metric {
+            name: "pgraft_machine_timer_timestamp_seconds",
+            help: "Time of a state machine's timer; 0 if it is off",
+            samples: samples(&|one| number(one.timer_ms.unwrap_or(0).div_ceil(1000))),
+        },
+        Metric {
+            name: "pgraft_machine_timer_failed",
+            help: "1 if the last wake-up of a state machine has failed",
+            samples: samples(&|one| number(one.timer_failed_ms.is_some())),
+        },
     ]
 }
 

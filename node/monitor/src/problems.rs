@@ -9,6 +9,8 @@ use crate::system::Files;
 
 /// A follower that lacks more log entries than this may need a snapshot.
 const LAG_ENTRIES_MAX: u64 = 5000;
+/// A kept copy of twice this size is no problem.
+const COPY_BYTES_MIN: u64 = 32 << 20;
 /// Smallest free space on the disk that is no problem.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 /// Longest time of a write to the disk that is no problem. It equals the default interval of
@@ -44,8 +46,17 @@ pub(crate) struct Evidence<'a> {
 
 /// All problems, the critical ones first.
 pub(crate) fn find(evidence: Evidence<'_>) -> Vec<Problem> {
-    let rules =
-        [unreachable, no_space, follower_behind, disk_full, disk_slow, certificate, upgrade_failed];
+    let rules = [
+        unreachable,
+        no_space,
+        follower_behind,
+        disk_full,
+        disk_slow,
+        certificate,
+        upgrade_failed,
+        timer_failed,
+        copy_grows,
+    ];
     let mut found: Vec<Problem> = rules.iter().filter_map(|rule| rule(evidence)).collect();
     found.sort_by_key(|problem| !problem.critical);
     found
@@ -150,6 +161,22 @@ fn upgrade_failed(Evidence { machines, .. }: Evidence<'_>) -> Option<Problem> {
     warning(
         format!("The last upgrade of the machine {} failed: {}", failed.name, failed.last_failure),
         "The machine still runs its old version. Correct the module, and upgrade again.",
+    )
+}
+
+fn timer_failed(Evidence { machines, .. }: Evidence<'_>) -> Option<Problem> {
+    let failed = machines.iter().find(|machine| machine.timer_failed_ms.is_some())?;
+    warning(
+        format!("The timer of the machine {} has failed.", failed.name),
+        "`pgraft machine show` has the reason. Remove it, and run `pgraft machine wake`.",
+    )
+}
+
+fn copy_grows(Evidence { machines, .. }: Evidence<'_>) -> Option<Problem> {
+    let large = machines.iter().find(|it| it.copy_bytes > 2 * it.bytes.max(COPY_BYTES_MIN))?;
+    warning(
+        format!("The copy that an upgrade of {} has kept is larger than its data.", large.name),
+        "If the new version works, run `pgraft machine drop-copy`.",
     )
 }
 

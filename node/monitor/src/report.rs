@@ -16,4 +16,7 @@ pub(crate) struct Machine {
     pub(crate) bytes: u64,
     /// Error of the last migration that failed. Empty if there is none.
     pub(crate) last_failure: String,
+    pub(crate) copy_bytes: u64,
+    pub(crate) timer_ms: Option<u64>,
+    pub(crate) timer_failed_ms: Option<u64>,
 }

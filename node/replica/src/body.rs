@@ -1,7 +1,7 @@
 //! The body of a normal log entry: a batch of commands, and the time and random number that the
 //! leader chose for them.
 //!
-//! Layout, little endian: version u8 = 1, time_ms u64, entropy u64, count u32, then for each
+//! Layout, little endian: version u8, time_ms u64, entropy u64, count u32, then for each
 //! command its length u32 and its bytes. The empty entry that a new leader appends first has no
 //! body.
 
@@ -20,14 +20,17 @@ pub struct Body {
 }
 
 const VERSION: u8 = 1;
+/// The version of a body with a command whose first byte is this number. A program that knows only
+/// version 1 would reject such a command while others apply it. At the body it stops instead.
+const NEWER_VERSION: u8 = 2;
 
 /// Why a body cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BodyError {
     /// Written by a newer version of the program.
     #[error(
-        "the log entry has format version {0}, but this program supports only version 1; upgrade \
-         this node"
+        "the log entry has format version {0}, but this program supports only versions 1 and 2; \
+         upgrade this node"
     )]
     Version(u8),
     /// The data is cut short or too long.
@@ -40,7 +43,8 @@ impl Body {
     pub fn encode(&self) -> Bytes {
         let size: usize = self.commands.iter().map(|command| 4 + command.len()).sum();
         let mut out = BytesMut::with_capacity(21 + size);
-        out.put_u8(VERSION);
+        let is_newer = self.commands.iter().any(|command| command.first() == Some(&NEWER_VERSION));
+        out.put_u8(if is_newer { NEWER_VERSION } else { VERSION });
         out.put_u64_le(self.time_ms);
         out.put_u64_le(self.entropy);
         out.put_u32_le(u32::try_from(self.commands.len()).expect("PACK_COMMANDS_MAX fits"));
@@ -62,7 +66,7 @@ impl Body {
             return Err(at(&data));
         }
         let version = data.get_u8();
-        if version != VERSION {
+        if ![VERSION, NEWER_VERSION].contains(&version) {
             return Err(BodyError::Version(version));
         }
         let (time_ms, entropy, count) = (data.get_u64_le(), data.get_u64_le(), data.get_u32_le());
@@ -85,7 +89,7 @@ impl Body {
 pub(crate) fn time_ms(data: &[u8]) -> Option<u64> {
     let (version, rest) = data.split_first()?;
     let time = rest.first_chunk::<8>()?;
-    (*version == VERSION).then(|| u64::from_le_bytes(*time))
+    [VERSION, NEWER_VERSION].contains(version).then(|| u64::from_le_bytes(*time))
 }
 
 #[cfg(test)]

@@ -3,6 +3,9 @@
 //! The subcommands that need a compiler or a simulation (new, build, test, check) are run by the
 //! program `pgraft-check`, which is in the same folder as `pgraft`.
 
+mod change;
+mod rows;
+
 use std::io::IsTerminal as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -13,14 +16,14 @@ use pgraft_host::system::FAILOVER;
 use pgraft_host::{Change, NewLimits, Sha256Bytes};
 use pgraft_node::rpc::{Answer, Op};
 use pgraft_node::staging::{Module, with_built_in_limits};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+use self::change::{ChangeOptions, limit, submit};
 use super::{Connection, Error, outcome, show};
 
 /// The program that runs the subcommands new, build, test and check.
 const CHECK_PROGRAM: &str = "pgraft-check";
-/// Minimum deadline of a change, in milliseconds. Every voter must compile the module first.
-const CHANGE_MS_MIN: u32 = 120_000;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -32,6 +35,8 @@ pub(super) enum Command {
     Test(ForwardedArguments),
     /// Check a module in all orders of events up to a limit, and in clusters with faults.
     Check(ForwardedArguments),
+    /// Give a project in Rust the SDK of this version.
+    UpdateSdk(ForwardedArguments),
     /// Install a module as a new machine.
     Install {
         /// Name of the machine: lower-case letters, digits, _ and -.
@@ -57,6 +62,9 @@ pub(super) enum Command {
         /// Allow a version that is not higher than the current one.
         #[arg(long)]
         any_version: bool,
+        /// Continue even if the trial finds that rows would be misread, left behind or damaged.
+        #[arg(long)]
+        anyway: bool,
         #[command(flatten)]
         options: ChangeOptions,
     },
@@ -67,6 +75,9 @@ pub(super) enum Command {
         /// Restore the data from the copy. Everything written since the upgrade is lost.
         #[arg(long)]
         restore: bool,
+        /// Continue even if the trial finds that rows would be misread, left behind or damaged.
+        #[arg(long)]
+        anyway: bool,
         #[command(flatten)]
         options: ChangeOptions,
     },
@@ -88,6 +99,13 @@ pub(super) enum Command {
         /// Name of the machine.
         name: String,
     },
+    /// Call a machine as if its timer had expired. This starts a timer again that has failed.
+    Wake {
+        /// Name of the machine.
+        name: String,
+    },
+    /// Print the rows of a machine as lines of JSON.
+    Rows(rows::Arguments),
     /// List all machines.
     List,
     /// Show all information about a machine.
@@ -127,20 +145,6 @@ pub(super) struct ForwardedArguments {
     arguments: Vec<std::ffi::OsString>,
 }
 
-/// Options of a change.
-#[derive(Debug, Default, Args)]
-pub(super) struct ChangeOptions {
-    /// Limit that differs from its default, name=value.
-    #[arg(long = "limit", value_name = "NAME=VALUE", value_parser = limit)]
-    limits: Vec<(LimitName, u64)>,
-    /// Only report what the change would do.
-    #[arg(long)]
-    dry_run: bool,
-    /// Require only a majority of the voters to be ready to run the module, not all.
-    #[arg(long)]
-    force: bool,
-}
-
 /// A command or query for a machine.
 #[derive(Debug, Args)]
 pub(super) struct Payload {
@@ -153,25 +157,17 @@ pub(super) struct Payload {
     hex: bool,
 }
 
-fn limit(text: &str) -> Result<(LimitName, u64), String> {
-    let (name, value) = text.split_once('=').ok_or("a limit is name=value")?;
-    let known = || LimitName::ALL.map(LimitName::as_str).join(", ");
-    let name = LimitName::parse(name)
-        .ok_or_else(|| format!("there is no limit \"{name}\"; there are {}", known()))?;
-    let value = value.parse().map_err(|_| format!("\"{value}\" is not a number"))?;
-    Ok((name, value))
-}
-
 pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error> {
     match command {
         Command::New(rest) => run_check_program("new", rest),
         Command::Build(rest) => run_check_program("build", rest),
         Command::Test(rest) => run_check_program("test", rest),
         Command::Check(rest) => run_check_program("check", rest),
+        Command::UpdateSdk(rest) => run_check_program("update-sdk", rest),
         Command::Install { name, file, config, options } => {
             install(connection, name, &file, config, options)
         }
-        Command::Upgrade { name, file, keep_copy, any_version, options } => {
+        Command::Upgrade { name, file, keep_copy, any_version, anyway, options } => {
             let module = match &file {
                 Some(file) => read(file)?,
                 None => built_in(&name)?,
@@ -185,11 +181,12 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
             let machine = name;
             let change =
                 Change::Upgrade { machine, sha256, expect, any_version, keep_copy, limits };
-            submit(connection, &change, &options)
+            submit(connection, &change, &ChangeOptions { anyway, ..options })
         }
-        Command::Rollback { name, restore, options } => {
+        Command::Rollback { name, restore, anyway, options } => {
             let expect = current_module(connection, &name)?;
-            submit(connection, &Change::Rollback { machine: name, expect, restore }, &options)
+            let change = Change::Rollback { machine: name, expect, restore };
+            submit(connection, &change, &ChangeOptions { anyway, ..options })
         }
         Command::DropCopy { name } => {
             submit_with_defaults(connection, &Change::DropCopy { machine: name })
@@ -201,11 +198,10 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
             let expect = current_module(connection, &name)?;
             submit_with_defaults(connection, &Change::Remove { machine: name, expect })
         }
+        Command::Wake { name } => submit_with_defaults(connection, &Change::Wake { machine: name }),
+        Command::Rows(arguments) => rows::run(connection, arguments),
         Command::List => list(connection),
-        Command::Show { name } => {
-            println!("{:#}", find(connection, &name)?);
-            Ok(())
-        }
+        Command::Show { name } => find(connection, &name).map(|machine| println!("{machine:#}")),
         Command::Call(payload) if payload.name == FAILOVER => Err(Error::Other(format!(
             "only `pgraft run` sends commands to \"{FAILOVER}\"; use `pgraft failover`"
         ))),
@@ -256,6 +252,7 @@ fn stage(connection: &Connection, bytes: &[u8]) -> Result<Sha256Bytes, Error> {
         outcome(connection.ask(op)?)?;
         progress(connection, &format!("staged {staged_bytes} of {} bytes", module.size()));
     }
+    progress(connection, "waiting until every voter has loaded the module");
     Ok(module.sha256())
 }
 
@@ -279,30 +276,6 @@ fn install(
 
 fn submit_with_defaults(connection: &Connection, change: &Change) -> Result<(), Error> {
     submit(connection, change, &ChangeOptions::default())
-}
-
-fn submit(connection: &Connection, change: &Change, options: &ChangeOptions) -> Result<(), Error> {
-    progress(
-        connection,
-        "waiting until every voter has loaded the module; then the change is tried on a snapshot \
-         and proposed",
-    );
-    let (dry_run, force) = (options.dry_run, options.force);
-    let op = Op::Change { change: change.encode(), dry_run, force };
-    match connection.ask_within(connection.timeout.max(CHANGE_MS_MIN), op)? {
-        Answer::Json(report) => {
-            println!("{report}");
-            Ok(())
-        }
-        answer => {
-            let (index, _) = outcome(answer)?;
-            match connection.json {
-                true => println!("{}", json!({ "index": index })),
-                false => println!("OK at index {index}"),
-            }
-            Ok(())
-        }
-    }
 }
 
 fn machines(connection: &Connection) -> Result<Vec<Value>, Error> {
@@ -364,9 +337,12 @@ fn reply(connection: &Connection, op: Op) -> Result<(), Error> {
     match connection.json {
         false => println!("{}", show::text(&reply)),
         true => {
-            let value = serde_json::from_slice(&reply)
-                .unwrap_or_else(|_| json!({ "hex": pgraft_host::hex(&reply) }));
-            println!("{}", json!({ "index": index, "reply": value }));
+            // Parsing would round large numbers.
+            let value = match serde_json::from_slice::<&RawValue>(&reply) {
+                Ok(json) => json.get().replace(['\r', '\n'], ""),
+                Err(_) => json!({ "hex": pgraft_host::hex(&reply) }).to_string(),
+            };
+            println!("{{\"index\":{index},\"reply\":{value}}}");
         }
     }
     Ok(())
@@ -379,6 +355,8 @@ fn events(connection: &Connection, machine: String, since: u64, limit: u32) -> R
             return outcome(answer).map(|_| ());
         }
     };
+    // The escapes for other bytes than UTF-8 cannot be told from text.
+    let exact = |bytes: &[u8]| std::str::from_utf8(bytes).err().map(|_| pgraft_host::hex(bytes));
     for event in events {
         let (topic, payload) = (show::text(&event.topic), show::text(&event.payload));
         match connection.json {
@@ -387,7 +365,8 @@ fn events(connection: &Connection, machine: String, since: u64, limit: u32) -> R
                 "{}",
                 json!({
                     "number": event.number, "index": event.index,
-                    "topic": topic, "payload": payload
+                    "topic": topic, "payload": payload,
+                    "topic_hex": exact(&event.topic), "payload_hex": exact(&event.payload)
                 })
             ),
         }

@@ -150,7 +150,11 @@ const REMOVED: u8 = 3;
 
 fn print_line(text: std::fmt::Arguments<'_>) {
     use std::io::Write as _;
-    if let Err(error) = writeln!(std::io::stdout(), "{text}") {
+    exit_if_unwritten(writeln!(std::io::stdout(), "{text}"));
+}
+
+fn exit_if_unwritten(written: std::io::Result<()>) {
+    if let Err(error) = written {
         if error.kind() != std::io::ErrorKind::BrokenPipe {
             eprintln!("pgraft: write the output: {error}");
         }

@@ -26,3 +26,4 @@ mod releases;
 mod settings;
 mod snapshots;
 mod survival;
+mod swaps;

@@ -56,6 +56,7 @@ const ALLOWED: [AllowedPaths; 16] = [
             "node/src/cli/",
             "node/core/src/clients/auto_compaction.rs",
             "node/core/src/machines/new_term.rs",
+            "node/core/src/machines/probes.rs",
             "node/core/src/state/key_waiters.rs",
             "pgrx-ext/",
             "chaos/src/clients/etcd",
@@ -71,7 +72,9 @@ const ALLOWED: [AllowedPaths; 16] = [
 /// The decoders of commands.
 const DECODERS: [&str; 2] = ["Command::decode", "Change::decode"];
 /// The only files of the node that call them.
-const DECODING: [&str; 7] = [
+const DECODING: [&str; 8] = [
+    // A change can contain another one.
+    "node/host/src/command/change.rs",
     // The host applies commands.
     "node/host/src/apply",
     // These decide whether a request is written to the log.

@@ -65,6 +65,16 @@ impl Request {
             13 => Op::Attach { server: body.u64()? },
             14 => Op::Rejoin,
             15 => read_wait(&mut body)?,
+            16 => Op::FollowChange {
+                change: body.bytes()?.to_vec(),
+                dry_run: body.u8()? != 0,
+                force: body.u8()? != 0,
+                anyway: body.u8()? != 0,
+            },
+            17 => Op::Rows {
+                machine: body.string()?,
+                table: if body.u8()? != 0 { Some(body.string()?) } else { None },
+            },
             _ => return Err(FrameError::Malformed("unknown operation")),
         };
         body.end()?;
@@ -90,12 +100,11 @@ fn write_op(out: &mut Writer, op: &Op) {
             out.u8(3);
             out.u64(*to);
         }
-        Op::Change { change, dry_run, force } => {
-            out.u8(4);
-            out.bytes(change);
-            out.u8(u8::from(*dry_run));
-            out.u8(u8::from(*force));
+        Op::Change { change, dry_run, force } => write_change(out, 4, change, &[dry_run, force]),
+        Op::FollowChange { change, dry_run, force, anyway } => {
+            write_change(out, 16, change, &[dry_run, force, anyway]);
         }
+        Op::Rows { machine, table } => write_rows(out, machine, table.as_deref()),
         Op::Machines { stale } => {
             out.u8(5);
             out.u8(u8::from(*stale));
@@ -132,6 +141,19 @@ fn write_op(out: &mut Writer, op: &Op) {
         Op::Rejoin => out.u8(14),
         Op::WaitForKeys { keys, above, revision } => write_wait(out, keys, *above, *revision),
     }
+}
+
+fn write_change(out: &mut Writer, number: u8, change: &[u8], flags: &[&bool]) {
+    out.u8(number);
+    out.bytes(change);
+    flags.iter().for_each(|flag| out.u8(u8::from(**flag)));
+}
+
+fn write_rows(out: &mut Writer, machine: &str, table: Option<&str>) {
+    out.u8(17);
+    out.bytes(machine.as_bytes());
+    out.u8(u8::from(table.is_some()));
+    table.iter().for_each(|table| out.bytes(table.as_bytes()));
 }
 
 fn write_wait(out: &mut Writer, keys: &[Vec<u8>], above: u64, revision: i64) {
@@ -272,6 +294,9 @@ mod tests {
             Op::Hello { version: VERSION, own_consistency: true },
             Op::Attach { server: 8 },
             Op::WaitForKeys { keys: vec![vec![1], vec![2, 3]], above: 4, revision: 5 },
+            Op::FollowChange { change: vec![1], dry_run: false, force: false, anyway: true },
+            Op::Rows { machine: "stock".to_owned(), table: Some("lent".to_owned()) },
+            Op::Rows { machine: "stock".to_owned(), table: None },
         ];
         ops.into_iter()
             .map(|op| Request { id: 7, deadline_ms: 5000, principal: "alice".to_owned(), op })

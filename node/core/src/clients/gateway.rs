@@ -6,11 +6,13 @@
 //! `requests.rs` receives the requests, `members.rs` changes the members, `changes.rs` changes the
 //! machines, and `quota.rs` refuses writes when the data are too large.
 
-mod changes;
+pub(crate) mod changes;
+mod listings;
 mod log_report;
 mod members;
 pub(crate) mod other_runtime;
 mod quota;
+mod readiness;
 mod reads;
 mod requests;
 

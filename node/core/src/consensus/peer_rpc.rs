@@ -24,6 +24,8 @@ pub(crate) enum PeerRequest {
     Status,
     /// Get the URL at which the node serves clients of etcd.
     ClientUrl,
+    /// Ask whether the node can apply entries of version 2. An older node refuses the request.
+    KnowsVersion2,
 }
 
 /// The answer to a [`PeerRequest`].
@@ -70,6 +72,7 @@ impl PeerRequest {
             }
             PeerRequest::Status => out.u8(5),
             PeerRequest::ClientUrl => out.u8(6),
+            PeerRequest::KnowsVersion2 => out.u8(7),
         }
         out.into_body().into()
     }
@@ -86,6 +89,7 @@ impl PeerRequest {
             ),
             5 => PeerRequest::Status,
             6 => PeerRequest::ClientUrl,
+            7 => PeerRequest::KnowsVersion2,
             _ => return Err(FrameError::Malformed("unknown request of a node")),
         };
         body.end()?;
@@ -202,6 +206,7 @@ mod tests {
             PeerRequest::Prepare([7; 32]),
             PeerRequest::Status,
             PeerRequest::ClientUrl,
+            PeerRequest::KnowsVersion2,
         ];
         for request in requests {
             assert_eq!(PeerRequest::decode(&request.encode()).unwrap(), request);

@@ -11,6 +11,10 @@ const COMPONENT: [u8; 8] = [0, b'a', b's', b'm', 0x0d, 0, 1, 0];
 /// The first bytes of a core module.
 const CORE: [u8; 8] = [0, b'a', b's', b'm', 1, 0, 0, 0];
 
+/// The warning of a client whose node does not know [`Op::FollowChange`].
+pub const OLDER_NODE: &str = "the node has an earlier version of pgraft, which does not compare \
+    the tables of the modules, and does not wait for the end of a conversion";
+
 /// Adds the limits that the program's own module for this machine needs, unless they are given.
 pub fn with_built_in_limits(machine: &str, mut given: NewLimits) -> NewLimits {
     for (name, value) in Limits::OF_KV {

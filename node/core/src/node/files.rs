@@ -11,6 +11,7 @@ use pgraft_store::{Disk, LogStore, OpenError, Opened, StateReader, StateStore};
 use crate::chain;
 use crate::environment::Environment;
 use crate::machines::module_loader::ModuleLoader;
+use crate::machines::probes::members_despite;
 use crate::machines::{BuiltInModules, MEMBERSHIP, NODE};
 use crate::node::data_dir;
 use crate::node::finding::Finding;
@@ -71,7 +72,7 @@ impl Files {
             other => Unusable::Other(chain(&other)),
         })?;
         let genesis = checked_genesis(settings, &opened)?;
-        let applier = open_state(disk, &loader, &opened, &genesis).await?;
+        let applier = open_state(disk, &loader, &opened, &genesis, &modules.config).await?;
         let meta = applier.meta().clone();
         let tail = log.tail(meta.applied, CACHE_BYTES_MAX).map_err(|fault| match fault {
             pgraft_store::Fault::Damaged { .. } => {
@@ -149,6 +150,7 @@ async fn open_state(
     loader: &ModuleLoader,
     opened: &Opened,
     genesis: &Genesis,
+    config: &[u8],
 ) -> Result<Applier, Unusable> {
     let generation = opened.generation;
     let state = match whole_state(disk, generation) {
@@ -179,7 +181,7 @@ async fn open_state(
         for (_, sha256) in &genesis.modules {
             loader.load_earlier(sha256).await?;
         }
-        applier.bootstrap(&genesis.bootstrap()).map_err(|fault| match fault {
+        applier.bootstrap(&genesis.bootstrap(config)).map_err(|fault| match fault {
             // The cluster was created by another version of this program, so this program does not
             // contain the module. The other members have its bytes.
             Fault::MissingModule { .. } => Unusable::StateLost(chain(&fault)),
@@ -209,9 +211,10 @@ fn members(
     let mut querier = querier.map_err(|fault| chain(&fault))?;
     let query = pgraft_membership::Query::Members.encode();
     let answer = querier.query(MEMBERSHIP, NODE, &query).map_err(|fault| chain(&fault))?;
-    let reply = answer.outcome.map_err(|rejection| rejection.message)?;
-    match pgraft_membership::Reply::decode(&reply) {
-        Ok(pgraft_membership::Reply::Members(members)) => Ok(members),
-        other => Err(format!("the membership machine answered {other:?}")),
-    }
+    let why = match answer.outcome.map(|reply| pgraft_membership::Reply::decode(&reply)) {
+        Ok(Ok(pgraft_membership::Reply::Members(members))) => return Ok(members),
+        Ok(other) => format!("the membership machine answered {other:?}"),
+        Err(rejection) => rejection.message,
+    };
+    Ok(members_despite(why, &mut querier).map_err(|fault| chain(&fault))??.1)
 }

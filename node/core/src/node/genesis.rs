@@ -131,7 +131,7 @@ impl Genesis {
     }
 
     /// The initial state of the machines. It is the same on every node.
-    pub(crate) fn bootstrap(&self) -> Bootstrap {
+    pub(crate) fn bootstrap(&self, config_of_others: &[u8]) -> Bootstrap {
         let members = self.members.iter().map(|member| Member {
             id: member.id.get(),
             name: member.name.clone(),
@@ -142,7 +142,8 @@ impl Genesis {
         let members = pgraft_membership::Genesis { members: members.collect() };
         let config = |name: &str| match name {
             MEMBERSHIP => members.encode(),
-            _ => Vec::new(),
+            crate::machines::KV => Vec::new(),
+            _ => config_of_others.to_vec(),
         };
         let machines = self.modules.iter();
         Bootstrap {

@@ -27,7 +27,7 @@ use crate::environment::worker::{self, WorkerEnded};
 use crate::machines::module_loader::{ModuleLoader, Readiness, short};
 use crate::node::finding::Finding;
 use crate::state::commits::{self, CommitNotifier};
-use crate::state::{ApplierReport, Space};
+use crate::state::{ApplierReport, Space, timer_failures};
 
 /// When a batch has this many entries, it is applied before the next job is taken.
 const ENTRIES_MAX: usize = 64;
@@ -256,6 +256,7 @@ impl Worker {
         batch: &[Committed],
     ) -> Result<Vec<Applied>, Fault> {
         let applied = self.retry_if_full(applier, |applier| applier.apply(batch)).await?;
+        timer_failures::record(&self.disk.dir, applier.take_wake_ups());
         // A new member may need a snapshot, which must contain the new configuration.
         let conf_changed = applied.iter().any(|one| one.conf.is_some());
         if self.commits.is_requested() || conf_changed {

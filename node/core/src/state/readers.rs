@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pgraft_host::{
-    Change, Fault, KeptEvent, Listed, LoadedModules, Querier, QueryResult, Rehearsal, Rejection,
+    Fault, KeptEvent, Listed, LoadedModules, Querier, QueryResult, Rejection, RowListing,
 };
 use pgraft_replica::Index;
 use pgraft_store::{Disk, OpenError, SnapshotSource, StateReader};
@@ -35,6 +35,7 @@ use crate::environment::worker::{self, WorkerEnded};
 use crate::state::commits::CommitWaiter;
 use crate::state::query_cache::QueryCache;
 use crate::state::snapshots::{self, Chunks};
+use crate::state::timer_failures::{self, TimerFailure};
 
 /// Workers at the same time. More queries wait until a worker is free or their client gives up.
 const WORKERS_MAX: usize = 32;
@@ -279,6 +280,18 @@ impl Readers {
         self.ask(Querier::machines).await
     }
 
+    /// Lists all machines, each with the failure of its last wake-up.
+    pub(crate) async fn machines_with_timers(
+        &self,
+    ) -> Result<Vec<(Listed, Option<TimerFailure>)>, Failure> {
+        let dir = self.shared.disk.dir.clone();
+        let with_failure = move |listed: Listed| {
+            let failure = timer_failures::read(&dir, &listed.name);
+            (listed, failure)
+        };
+        self.ask(|querier| Ok(querier.machines()?.into_iter().map(with_failure).collect())).await
+    }
+
     /// Stored events of a machine; `None` if there is no such machine.
     pub(crate) async fn events(
         &self,
@@ -296,23 +309,29 @@ impl Readers {
         let chunks = source.and_then(|source| {
             snapshots::read_ahead(&*self.shared.env, source).map_err(|error| error.to_string())
         });
-        chunks.map_err(|why| {
-            Failure::new(FailureKind::Internal, format!("the state cannot be read: {why}"))
-        })
+        chunks.map_err(unreadable)
     }
 
-    /// Runs a change of the machines on a snapshot, without changing anything, and reports what
-    /// it would do.
-    pub(crate) async fn rehearse(
+    /// Opens the rows of a machine in the newest committed state of this node.
+    pub(crate) async fn rows(
         &self,
-        change: Change,
-    ) -> Result<Result<Rehearsal, Rejection>, Failure> {
-        self.ask(move |querier| querier.rehearse(&change)).await
+        machine: &str,
+        table: Option<&str>,
+    ) -> Result<Result<Chunks, Rejection>, Failure> {
+        let Shared { disk, machines, env, .. } = &*self.shared;
+        let reader = StateReader::open(disk, self.generation().await?).map_err(Fault::from);
+        let listing = reader.and_then(|reader| RowListing::open(machines, reader, machine, table));
+        let mut listing = match listing.map_err(|fault| unreadable(chain(&fault)))? {
+            Ok(listing) => listing,
+            Err(rejection) => return Ok(Err(rejection)),
+        };
+        let read = move || Ok(listing.next_part().map_err(|it| chain(&it))?.map(Bytes::from));
+        snapshots::chunks_of(&**env, read).map(Ok).map_err(|error| unreadable(error.to_string()))
     }
 
     /// Runs `work` on a worker. It sees all entries that were applied before this call. Dropping
     /// the returned future stops the work.
-    async fn ask<T: Send + 'static>(
+    pub(crate) async fn ask<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Querier) -> Result<T, Fault> + Send + 'static,
     ) -> Result<T, Failure> {
@@ -351,6 +370,10 @@ impl Readers {
             new
         })
     }
+}
+
+fn unreadable(why: String) -> Failure {
+    Failure::new(FailureKind::Internal, format!("the state cannot be read: {why}"))
 }
 
 /// Set to true when the client does not wait for the answer any more.

@@ -198,10 +198,18 @@ pub(crate) fn read_ahead(
     env: &dyn Environment,
     mut source: SnapshotSource,
 ) -> std::io::Result<Chunks> {
+    chunks_of(env, move || source.next_chunk().map_err(|fault| chain(&fault)))
+}
+
+/// Like [`read_ahead`], for any source of chunks.
+pub(crate) fn chunks_of(
+    env: &dyn Environment,
+    mut read: impl FnMut() -> Result<Option<Bytes>, String> + Send + 'static,
+) -> std::io::Result<Chunks> {
     let (chunks, inbox) = channel(CHUNKS_IN_FLIGHT);
     let work = async move {
         loop {
-            let next = source.next_chunk().map_err(|fault| chain(&fault));
+            let next = read();
             let last = !matches!(next, Ok(Some(_)));
             if chunks.send(next).await.is_err() || last {
                 return;

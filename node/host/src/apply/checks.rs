@@ -13,6 +13,11 @@ pub(crate) fn conflict(text: impl Into<String>) -> Rejection {
     Rejection::with_message(HostCode::Conflict, text)
 }
 
+/// The rejection of an upgrade that needs a copy of the rows while effects are waiting.
+pub fn has_effects() -> Rejection {
+    conflict("the machine has effects that are not done yet; try the upgrade again later")
+}
+
 /// Checks that a new machine may have this name. `taken` is the machine that has it already.
 pub(crate) fn check_name(name: &str, taken: Option<&Registration>) -> Result<(), Rejection> {
     if !is_name(name) {

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use crate::apply::Applier;
 use crate::apply::checks::{
-    check_name, check_running_module, check_schema, check_version, conflict, with_limits,
+    check_name, check_running_module, check_schema, check_version, conflict, has_effects,
+    with_limits,
 };
 use crate::apply::plan::PlannedCommand;
 use crate::command::change::{Change, NewLimits, Sha256Bytes};
@@ -24,6 +25,7 @@ use crate::host_rows::registration::{Migration, PreviousModule, Registration};
 use crate::host_rows::registry::fixed_id;
 use crate::limits::{Limits, MACHINES_MAX, MESSAGE_BYTES_MAX};
 use crate::rejection::{HostCode, Outcome, Rejection, rejected};
+use crate::tables::access::has_rows;
 use crate::tables::saved_rows;
 
 /// The entry with the change, its sender, and the events published so far.
@@ -125,7 +127,26 @@ impl Applier {
             Change::Limit { limits, .. } => self.limit(id, &limits),
             Change::DropCopy { .. } => self.drop_copy(id),
             Change::Remove { expect, .. } => self.remove(id, &expect),
+            Change::Wake { .. } => self.wake_now(id, context),
+            Change::IfEmpty { prefixes, change } => {
+                for prefix in prefixes {
+                    if has_rows(self.store(), id, &prefix).map_err(Fault::from)? {
+                        let text = "a table that the module cannot read has got rows since the \
+                                    trial; repeat the change to see which";
+                        return Err(conflict(text).into());
+                    }
+                }
+                self.change_machine(*change, context)
+            }
         }
+    }
+
+    fn wake_now(&mut self, id: u32, context: &mut ChangeContext<'_>) -> Result<(), CallError> {
+        if self.rows.registry.is_migrating(id) {
+            return Err(Rejection::host(HostCode::Migrating).into());
+        }
+        self.end_timer(id, context.entry, context.events)??;
+        Ok(())
     }
 
     fn install(
@@ -367,14 +388,11 @@ impl Applier {
     /// Deletes a machine with its rows, effects and wake time.
     pub(crate) fn delete_machine(&mut self, id: u32) -> Result<(), Fault> {
         let state = self.state.as_mut().expect("no call is going on");
+        self.wake_ups.insert(self.rows.registry.name(id).to_owned(), None);
         self.rows.outbox.clear(state, id)?;
         self.rows.wakes.set(state, id, 0)?;
         self.rows.registry.remove(state, id)
     }
-}
-
-fn has_effects() -> Rejection {
-    conflict("the machine has effects that are not done yet; try the upgrade again later")
 }
 
 /// Stores the index, the time and the sender of a change in the registration.

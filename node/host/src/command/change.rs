@@ -1,7 +1,7 @@
 //! Commands that change the machines themselves, for example install or upgrade. They are sent to
 //! the reserved machine name [`MACHINES`]; their payload is a [`Change`].
 //!
-//! Layout, little endian: version u8 = 1, kind u8, then the fields of the kind in the order of
+//! Layout, little endian: version u8, kind u8, then the fields of the kind in the order of
 //! [`Change`]. docs/FORMATS.md lists every byte. `apply/lifecycle.rs` carries the changes out.
 
 use crate::command::CommandError;
@@ -94,9 +94,23 @@ pub enum Change {
         /// The module that must be running now.
         expect: Sha256Bytes,
     },
+    /// Calls a machine now, as if its timer had expired.
+    Wake {
+        /// Name of the machine.
+        machine: String,
+    },
+    /// Makes a change only if some tables of its machine are still empty, as in its rehearsal.
+    IfEmpty {
+        /// The first bytes of the keys of each table.
+        prefixes: Vec<Vec<u8>>,
+        /// An upgrade or a rollback.
+        change: Box<Change>,
+    },
 }
 
 const VERSION: u8 = 1;
+/// The version of the last two kinds, and of a command that contains one.
+pub(super) const NEWER_VERSION: u8 = 2;
 const STAGE: u8 = 1;
 const INSTALL: u8 = 2;
 const UPGRADE: u8 = 3;
@@ -105,6 +119,8 @@ const ROLLBACK: u8 = 5;
 const LIMIT: u8 = 6;
 const DROP_COPY: u8 = 7;
 const REMOVE: u8 = 8;
+const WAKE: u8 = 9;
+const IF_EMPTY: u8 = 10;
 
 impl Change {
     /// Name of the machine that changes; `None` for [`Change::Stage`].
@@ -117,14 +133,17 @@ impl Change {
             | Change::Rollback { machine, .. }
             | Change::Limit { machine, .. }
             | Change::DropCopy { machine }
+            | Change::Wake { machine }
             | Change::Remove { machine, .. } => Some(machine),
+            Change::IfEmpty { change, .. } => change.machine(),
         }
     }
 
     /// Encodes the change as the payload of a command.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Writer::default();
-        out.u8(VERSION);
+        let is_newer = matches!(self, Change::Wake { .. } | Change::IfEmpty { .. });
+        out.u8(if is_newer { NEWER_VERSION } else { VERSION });
         match self {
             Change::Stage { sha256, total, offset, bytes } => {
                 out.u8(STAGE);
@@ -174,6 +193,11 @@ impl Change {
                 out.bytes(machine.as_bytes());
                 out.raw(expect);
             }
+            Change::Wake { machine } => {
+                out.u8(WAKE);
+                out.bytes(machine.as_bytes());
+            }
+            Change::IfEmpty { prefixes, change } => write_if_empty(&mut out, prefixes, change),
         }
         out.0
     }
@@ -185,10 +209,13 @@ impl Change {
     pub fn decode(data: &[u8]) -> Result<Change, CommandError> {
         let mut fields = Reader(data);
         let version = fields.u8()?;
-        if version != VERSION {
+        if ![VERSION, NEWER_VERSION].contains(&version) {
             return Err(CommandError::Version(version));
         }
         let change = match fields.u8()? {
+            WAKE if version == NEWER_VERSION => Change::Wake { machine: name(&mut fields)? },
+            IF_EMPTY if version == NEWER_VERSION => read_if_empty(&mut fields)?,
+            kind if version == NEWER_VERSION => return Err(CommandError::Kind(kind)),
             STAGE => Change::Stage {
                 sha256: fields.array()?,
                 total: fields.u64()?,
@@ -225,6 +252,22 @@ impl Change {
         fields.end()?;
         Ok(change)
     }
+}
+
+fn write_if_empty(out: &mut Writer, prefixes: &[Vec<u8>], change: &Change) {
+    out.u8(IF_EMPTY);
+    out.u32(u32::try_from(prefixes.len()).expect("there are few tables"));
+    prefixes.iter().for_each(|prefix| out.bytes(prefix));
+    out.bytes(&change.encode());
+}
+
+fn read_if_empty(fields: &mut Reader<'_>) -> Result<Change, CommandError> {
+    let prefixes = (0..fields.u32()?).map(|_| fields.bytes().map(<[u8]>::to_vec));
+    let prefixes = prefixes.collect::<Result<_, _>>()?;
+    let change @ [VERSION, UPGRADE | ROLLBACK, ..] = fields.bytes()? else {
+        return Err(Malformed.into());
+    };
+    Ok(Change::IfEmpty { prefixes, change: Box::new(Change::decode(change)?) })
 }
 
 fn name(fields: &mut Reader<'_>) -> Result<String, Malformed> {

@@ -43,7 +43,7 @@ fn a_cut_or_longer_command_is_malformed() {
 
 #[test]
 fn unknown_versions_and_kinds_say_so() {
-    assert_eq!(Command::decode(&Bytes::from_static(&[2, 1])), Err(CommandError::Version(2)));
+    assert_eq!(Command::decode(&Bytes::from_static(&[3, 1])), Err(CommandError::Version(3)));
     assert_eq!(Command::decode(&Bytes::from_static(&[1, 99])), Err(CommandError::Kind(99)));
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use pgraft_layout::Layout;
 use wasmtime::component::{ComponentExportIndex, Instance, InstancePre};
 use wasmtime::{Engine, Store};
 
@@ -23,6 +24,7 @@ pub(crate) enum Export {
     CommandKey,
     QueryKey,
     Invariant,
+    Tables,
 }
 
 impl Export {
@@ -55,6 +57,11 @@ pub(crate) struct Module {
     pub(crate) component: Option<Arc<[u8]>>,
     /// The module's description of itself.
     pub(crate) manifest: Manifest,
+    /// The description of its tables, if it has one, or what is wrong with it. Nodes of earlier
+    /// versions do not read it, so it must not decide whether the module is loaded or installed.
+    pub(crate) layout: Result<Option<Arc<Layout>>, String>,
+    /// The function `tables`.
+    pub(crate) tables: Option<ComponentExportIndex>,
     linked: InstancePre<State>,
     /// Indexed by [`Export`]. The functions of `verification` are present only if the module
     /// exports them.
@@ -64,7 +71,13 @@ pub(crate) struct Module {
 impl Module {
     /// A module whose manifest is not known yet. `exports` has the order of [`Export`].
     pub(crate) fn new(linked: InstancePre<State>, exports: Vec<ComponentExportIndex>) -> Module {
-        Module { component: None, manifest: Manifest::default(), linked, exports }
+        let manifest = Manifest::default();
+        Module { component: None, manifest, layout: Ok(None), tables: None, linked, exports }
+    }
+
+    /// The description of its tables, if it has a valid one.
+    pub(crate) fn layout(&self) -> Option<&Arc<Layout>> {
+        self.layout.as_ref().ok()?.as_ref()
     }
 
     pub(crate) fn engine(&self) -> &Engine {
@@ -72,7 +85,10 @@ impl Module {
     }
 
     pub(crate) fn export(&self, export: Export) -> &ComponentExportIndex {
-        &self.exports[export as usize]
+        match (export, &self.tables) {
+            (Export::Tables, Some(tables)) => tables,
+            _ => &self.exports[export as usize],
+        }
     }
 
     /// Schema version of the rows that the module reads and writes.

@@ -1,162 +1,210 @@
 //! Rehearses a change of the machines: makes its calls on a snapshot and discards the writes.
 //!
-//! The node that receives a change rehearses it before it proposes it. If a module cannot start or
-//! cannot migrate the existing rows, the change is refused and never enters the log. The state can
-//! change before the entry is applied, so everything is checked again at that time.
+//! The node that receives a change rehearses it before it proposes it. If a module cannot start, or
+//! would damage or misread the existing rows, the change is refused and never enters the log. Only
+//! the checks in `apply/checks.rs` are made again when the entry is applied: all versions of the
+//! program must agree on those.
+
+pub(crate) mod probes;
+pub(crate) mod report;
+mod stage;
+mod swap;
 
 use std::sync::Arc;
 
-use pgraft_store::{AllTotals, Meta};
+use pgraft_layout::Comparison;
+use pgraft_store::{AllTotals, Meta, ReadTables as _};
 
+use self::probes::Probes;
+use self::report::Rehearsal;
+use self::stage::{Invariant, Stage};
+use self::swap::Swap;
 use crate::apply::checks::{
     check_name, check_running_module, check_schema, check_version, conflict, with_limits,
 };
-use crate::command::change::{Change, Sha256Bytes};
+use crate::command::change::{Change, NewLimits, Sha256Bytes};
 use crate::fault::Fault;
-use crate::guest::call::{Call, CallRights};
-use crate::guest::interface::{Context, GuestError, Manifest, Progress};
+use crate::guest::CallError;
 use crate::guest::module::Module;
-use crate::guest::{self, CallError, Returned, verdict};
 use crate::host_rows::registration::Registration;
-use crate::host_rows::registry::{MEMBERSHIP, fixed_id};
-use crate::limits::{Limits, MIGRATION_COMMANDS, QUERY_FUEL};
+use crate::host_rows::registry::{self, MEMBERSHIP, fixed_id};
+use crate::host_rows::rows;
+use crate::limits::{HOST, LimitName, Limits};
 use crate::query::{Querier, row_of};
 use crate::rejection::{HostCode, Rejection};
-use crate::tables::Tables;
-use crate::tables::overlay::Overlay;
 
-/// Maximum number of migration steps in a rehearsal.
-const STEPS_MAX: u32 = 1_000;
-/// Bytes that a rehearsal may write; they are kept in memory.
-const BYTES_MAX: u64 = 64 << 20;
 /// Id of the machine in a rehearsed install. No machine has such a high id, so the new machine
 /// finds no rows.
 const NEW_ID: u32 = 1 << 20;
 
-/// The result of a rehearsal.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rehearsal {
-    /// The manifest of the module that would run.
-    pub manifest: Option<Manifest>,
-    /// Schema version of the existing rows; 0 = there are none.
-    pub schema: u32,
-    /// Number of calls that were made: the steps of the migration, or one `init`.
-    pub steps: u32,
-    /// False if the migration needs more steps or writes than a rehearsal may make.
-    pub complete: bool,
-    /// Fuel that the calls used.
-    pub fuel: u64,
-    /// Number of writes.
-    pub rows_written: u64,
-    /// Bytes of the written keys and values.
-    pub bytes_written: u64,
-    /// Whether the new module's invariant read the rows. If not, the rehearsal does not show
-    /// whether the module understands them.
-    pub rows_read: bool,
-    /// The violation that the new module's invariant reports, if there is one.
-    pub invariant_violation: Option<String>,
-}
-
-/// The call that a rehearsal makes.
-enum RehearsedCall<'a> {
+/// What a rehearsal does.
+enum Task<'a> {
     /// `init` of a new machine, with this configuration.
     Init(&'a [u8]),
-    /// The migration from `schema`. `reads`: afterwards the module's invariant must be able to read
-    /// the rows.
-    Migrate { schema: u32, reads: bool },
+    /// A change of the module; see [`Swap`].
+    Swap { old: Arc<Module>, back: Option<bool> },
+    /// The same module with other limits.
+    Limit,
     /// No call: the old module gets its own rows back.
     Nothing,
 }
 
-impl RehearsedCall<'_> {
-    /// Makes the call, or step `step` of a migration.
-    fn make(
-        &self,
-        module: &Module,
-        call: Call,
-        command_fuel: u64,
-        context: Context,
-        step: u32,
-    ) -> Returned<Result<Progress, GuestError>> {
-        match self {
-            RehearsedCall::Init(config) => {
-                let (call, done) = guest::init(module, call, command_fuel, context, config);
-                (call, done.map(|done| done.map(|()| Progress::Done)))
-            }
-            RehearsedCall::Migrate { schema, .. } => {
-                let fuel = command_fuel.saturating_mul(MIGRATION_COMMANDS);
-                guest::migrate(module, call, fuel, context, *schema, step)
-            }
-            RehearsedCall::Nothing => unreachable!("it was complete before the first step"),
-        }
-    }
-}
+/// The module that would run, the machine's registration, and the task.
+type Plan<'a> = (Arc<Module>, Registration, Task<'a>);
 
-/// The module that would run, the machine's registration, and the call to make.
-type RehearsalPlan<'a> = (Arc<Module>, Registration, RehearsedCall<'a>);
+type Snapshot = (Meta, AllTotals);
 
 impl Querier {
-    /// Rehearses a change. The inner error is the rejection that the change would get.
+    /// Rehearses a change. The inner error says why it must not be made. With `anyway`, a danger
+    /// for the rows is only a warning.
     ///
     /// # Errors
     /// Same as [`Querier::query`].
-    pub fn rehearse(&mut self, change: &Change) -> Result<Result<Rehearsal, Rejection>, Fault> {
+    pub fn rehearse(
+        &mut self,
+        change: &Change,
+        probes: &Probes,
+        anyway: bool,
+    ) -> Result<Result<Rehearsal, Rejection>, Fault> {
+        let Some(name) = change.machine() else { return Ok(Ok(Rehearsal::default())) };
+        self.with_machine(name, |own, row, snapshot| {
+            let mut report = Rehearsal { complete: true, ..Rehearsal::default() };
+            let Some((new, row, task)) = own.plan(change, name, row)? else { return Ok(report) };
+            let limits = new_limits(change, row.limits, &mut report)?;
+            let sender = own.undescribed_sender(name)?;
+            (report.manifest, report.schema) = (Some(new.manifest.clone()), row.schema);
+            own.on_stage(name, &row, snapshot, |stage| {
+                let (report, new) = (&mut report, &*new);
+                (report.rows_before, report.rows_after) =
+                    (stage.rows().rows(), stage.rows().rows());
+                let running = if let Task::Swap { old, .. } = &task { old } else { new };
+                let answers = probes.send(stage, running)?;
+                stage.reset();
+                stage.rights.limits = limits;
+                match task {
+                    Task::Init(config) => stage.init(new, config, report),
+                    Task::Swap { ref old, back } => {
+                        Swap { old, new, back, anyway, sender, stage, report }
+                            .judge(probes, &answers)
+                    }
+                    Task::Limit if name == MEMBERSHIP => probes.check(stage, new, &answers),
+                    Task::Limit | Task::Nothing => Ok(()),
+                }
+            })?;
+            Ok(report)
+        })
+    }
+
+    /// Looks at the rows after a change, and says what is wrong with them. With `all`, each row
+    /// must belong to a table, and the invariant must hold.
+    ///
+    /// # Errors
+    /// Same as [`Querier::query`].
+    pub fn review(&mut self, name: &str, all: bool) -> Result<Option<String>, Fault> {
+        let found = self.with_machine(name, |own, row, snapshot| {
+            let Some(row) = row.filter(|row| row.migration.is_none()) else { return Ok(None) };
+            let module = own.module(&row.sha256)?;
+            own.on_stage(name, &row, snapshot, |stage| {
+                if let Some(layout) = module.layout() {
+                    let comparison = Comparison::new(None, layout);
+                    let wrong = stage.wrong_row(|key, value, _| match layout.place_of(key) {
+                        None if !all => Ok(()),
+                        _ => comparison.new_row(key, value),
+                    })?;
+                    if wrong.is_some() || !all {
+                        return Ok(wrong);
+                    }
+                }
+                Ok(match stage.invariant(&module)? {
+                    Invariant::Violated(why)
+                    | Invariant::Trapped(Rejection { message: why, .. }) => {
+                        Some(format!("the module's invariant objects: {why}"))
+                    }
+                    _ => None,
+                })
+            })
+        })?;
+        Ok(found.unwrap_or_else(|why| Some(why.message)))
+    }
+
+    /// Calls `work` with a new snapshot, and the machine in it.
+    fn with_machine<T>(
+        &mut self,
+        name: &str,
+        work: impl FnOnce(&mut Self, Option<Registration>, &Snapshot) -> Result<T, CallError>,
+    ) -> Result<Result<T, Rejection>, Fault> {
         self.close_snapshot()?;
         let reader = self.reader.as_mut().expect("not used again after a fault");
         let snapshot = reader.begin_with_totals()?;
-        let rehearsed = self.rehearse_on_snapshot(change, &snapshot);
-        if self.reader.is_some() {
-            self.end()?;
-        }
-        CallError::split(rehearsed)
-    }
-
-    fn rehearse_on_snapshot(
-        &mut self,
-        change: &Change,
-        snapshot: &(Meta, AllTotals),
-    ) -> Result<Rehearsal, CallError> {
-        let Some(name) = change.machine() else { return Ok(Rehearsal::default()) };
-        let reader = self.reader.as_ref().expect("no call is going on");
         let row = row_of(reader, name)?;
-        match self.plan(change, name, row)? {
-            Some(plan) => self.run(name, &plan, snapshot),
-            None => Ok(Rehearsal { complete: true, ..Rehearsal::default() }),
-        }
+        let done = CallError::split(work(self, row, &snapshot))?;
+        self.end()?;
+        Ok(done)
     }
 
-    /// Determines the module, the limits and the call; `None` if the change makes no call.
+    fn on_stage<T>(
+        &mut self,
+        name: &str,
+        row: &Registration,
+        (meta, totals): &Snapshot,
+        work: impl FnOnce(&mut Stage) -> T,
+    ) -> T {
+        let reader = self.reader.take().expect("no call is going on");
+        let totals = totals.get(&row.id).copied().unwrap_or_default();
+        let mut stage = Stage::new((reader, meta, totals), name, row);
+        stage.stop.clone_from(&self.stop);
+        let done = work(&mut stage);
+        self.reader = Some(stage.into_reader());
+        done
+    }
+
+    /// Another machine that has sent commands, and may have an SDK that sends positions for names.
+    fn undescribed_sender(&self, receiver: &str) -> Result<Option<String>, Fault> {
+        let reader = self.reader.as_ref().expect("no call is going on");
+        for (name, row) in rows::all(reader, rows::MACHINE)? {
+            let (name, row) = registry::decode(name, &row)?;
+            let counter = rows::key(rows::NEXT_EFFECT, &[&row.id.to_be_bytes()]);
+            if ![receiver, MEMBERSHIP].contains(&&*name)
+                && self.modules.layout(&row.sha256).is_none()
+                && reader.get(HOST, &counter)?.is_some()
+            {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Determines the module and the task; `None` if the change makes no call.
     fn plan<'a>(
         &self,
         change: &'a Change,
         name: &str,
         row: Option<Registration>,
-    ) -> Result<Option<RehearsalPlan<'a>>, Rejection> {
-        if let Change::Install { sha256, config, limits, .. } = change {
+    ) -> Result<Option<Plan<'a>>, Rejection> {
+        if let Change::Install { sha256, config, .. } = change {
             check_name(name, row.as_ref())?;
-            let limits = with_limits(Limits::INSTALLED, limits)?;
-            let module = self.module(sha256)?;
-            let row = Registration::new(NEW_ID, module.schema(), limits);
-            return Ok(Some((module, row, RehearsedCall::Init(config))));
+            let row = Registration::new(NEW_ID, 0, Limits::INSTALLED);
+            return Ok(Some((self.new_module(sha256)?, row, Task::Init(config))));
         }
-        let Some(mut row) = row else {
+        let Some(row) = row else {
             let text = format!("there is no machine {name:?}");
             return Err(Rejection::with_message(HostCode::UnknownMachine, text));
         };
         match change {
-            Change::Upgrade { sha256, expect, any_version, limits, .. } => {
+            Change::Upgrade { sha256, expect, any_version, .. } => {
+                if row.migration.is_some() {
+                    return Err(conflict("a migration is under way; roll it back first"));
+                }
                 check_running_module(&row.sha256, expect)?;
-                let (old, new) = (self.module(&row.sha256)?, self.module(sha256)?);
+                let (old, new) = (self.module(&row.sha256)?, self.new_module(sha256)?);
                 check_version(&old, &new, *any_version)?;
                 check_schema(&new, row.schema)?;
-                row.limits = with_limits(row.limits, limits)?;
-                let call = RehearsedCall::Migrate { schema: row.schema, reads: true };
-                Ok(Some((new, row, call)))
+                Ok(Some((new, row, Task::Swap { old, back: None })))
             }
             Change::Rollback { expect, restore, .. } => {
                 self.plan_rollback(row, expect, *restore).map(Some)
             }
-            Change::Limit { limits, .. } => with_limits(row.limits, limits).map(|_| None),
+            Change::Limit { .. } => Ok(Some((self.module(&row.sha256)?, row, Task::Limit))),
             _ => Ok(None),
         }
     }
@@ -166,10 +214,10 @@ impl Querier {
         row: Registration,
         expect: &Sha256Bytes,
         restore: bool,
-    ) -> Result<RehearsalPlan<'static>, Rejection> {
+    ) -> Result<Plan<'static>, Rejection> {
         if let Some(migration) = row.migration {
             check_running_module(&migration.to, expect)?;
-            return Ok((self.module(&row.sha256)?, row, RehearsedCall::Nothing));
+            return Ok((self.module(&row.sha256)?, row, Task::Nothing));
         }
         check_running_module(&row.sha256, expect)?;
         let Some(previous) = row.previous else {
@@ -183,7 +231,7 @@ impl Querier {
             ));
         }
         if restore && row.has_copy {
-            return Ok((module, row, RehearsedCall::Nothing));
+            return Ok((module, row, Task::Nothing));
         }
         if restore {
             return Err(conflict("the upgrade kept no copy of the rows"));
@@ -196,8 +244,15 @@ impl Querier {
             };
             conflict(format!("{}; {way_out}", why.message))
         })?;
-        let call = RehearsedCall::Migrate { schema: row.schema, reads: false };
-        Ok((module, row, call))
+        if module.schema() != row.schema {
+            return Err(conflict(format!(
+                "the machine has been rolled back already: another rollback would return to \
+                 version {} and convert the rows again. Use upgrade to select a module",
+                module.manifest.version
+            )));
+        }
+        let task = Task::Swap { old: self.module(&row.sha256)?, back: Some(row.has_copy) };
+        Ok((module, row, task))
     }
 
     fn module(&self, sha256: &Sha256Bytes) -> Result<Arc<Module>, Rejection> {
@@ -207,103 +262,25 @@ impl Querier {
         Ok(module)
     }
 
-    /// Makes the planned calls. Their writes are kept in memory and dropped at the end.
-    fn run(
-        &mut self,
-        name: &str,
-        (module, row, planned): &RehearsalPlan<'_>,
-        (meta, totals): &(Meta, AllTotals),
-    ) -> Result<Rehearsal, CallError> {
-        let (schema, complete) = match planned {
-            RehearsedCall::Init(_) => (0, false),
-            RehearsedCall::Migrate { schema, .. } => (*schema, *schema == module.schema()),
-            RehearsedCall::Nothing => (row.schema, true),
-        };
-        let manifest = Some(module.manifest.clone());
-        let mut rehearsal = Rehearsal { manifest, schema, complete, ..Rehearsal::default() };
-        let reader = self.reader.take().expect("no call is going on");
-        let bytes = totals.get(&row.id).map_or(0, |totals| totals.bytes);
-        let (mut scratch, index) = (Overlay::new(reader, bytes), meta.applied.next());
-        let stop = self.stop.clone();
-        let new_call = |scratch| {
-            let rights = CallRights { index, ..CallRights::new(row.id, name, row.limits) };
-            let mut call = Call::new(Tables::Scratch(scratch), rights, 1);
-            call.stop.clone_from(&stop);
-            call
-        };
-        let context = Context { index: index.0, term: meta.term.0, time_ms: meta.time_ms, seed: 0 };
-        let mut outcome = Ok(());
-        while !rehearsal.complete
-            && outcome.is_ok()
-            && rehearsal.steps < STEPS_MAX
-            && scratch.bytes_written < BYTES_MAX
-        {
-            let call = new_call(scratch);
-            let (fuel, step) = (row.limits.command_fuel, rehearsal.steps);
-            let (mut call, returned) = planned.make(module, call, fuel, context, step);
-            call.close_marks()?;
-            rehearsal.fuel = rehearsal.fuel.saturating_add(call.fuel_used);
-            rehearsal.steps += 1;
-            let Tables::Scratch(tables) = call.tables else { unreachable!("it went in so") };
-            scratch = tables;
-            match progress(returned)? {
-                Ok(step) => rehearsal.complete = step == Progress::Done,
-                Err(why) => outcome = Err(why),
-            }
-        }
-        (rehearsal.rows_written, rehearsal.bytes_written) =
-            (scratch.rows_written, scratch.bytes_written);
-        let reads = matches!(planned, RehearsedCall::Migrate { reads: true, .. });
-        if reads && module.verifies() && rehearsal.complete && outcome.is_ok() {
-            let call = new_call(scratch);
-            let (call, held) = guest::invariant(module, call, QUERY_FUEL, context);
-            rehearsal.rows_read = call.has_read;
-            let Tables::Scratch(tables) = call.tables else { unreachable!("it went in so") };
-            scratch = tables;
-            match invariant_violation(held)? {
-                Ok(violation) => rehearsal.invariant_violation = violation,
-                Err(why) => outcome = Err(why),
-            }
-        }
-        self.reader = Some(scratch.into_below());
-        outcome?;
-        Ok(rehearsal)
+    fn new_module(&self, sha256: &Sha256Bytes) -> Result<Arc<Module>, Rejection> {
+        let module = self.module(sha256)?;
+        module.layout.as_ref().map_err(|why| Rejection::with_message(HostCode::BadModule, why))?;
+        Ok(module)
     }
 }
 
-/// Evaluates the result of the new module's invariant on the existing rows. If the module cannot
-/// read them, the change is rejected. A violation is only reported: the new module may be the one
-/// that repairs the rows.
-fn invariant_violation(
-    held: Result<Result<(), String>, CallError>,
-) -> Result<Result<Option<String>, Rejection>, Fault> {
-    match held {
-        Ok(held) => Ok(Ok(held.err())),
-        Err(CallError::Rejected(why)) if why.host_code() == Some(HostCode::Trap) => {
-            let text = format!(
-                "the module cannot read the rows that are there ({why}); if their type changed, \
-                 raise SCHEMA and write migrate"
-            );
-            Ok(Err(Rejection::with_message(HostCode::BadModule, text)))
-        }
-        // The call reached a limit, usually because there are too many rows. The module may still
-        // be good.
-        Err(CallError::Rejected(_)) => Ok(Ok(None)),
-        Err(CallError::Fault(fault)) => Err(fault),
+/// The limits after a change.
+fn new_limits(change: &Change, old: Limits, report: &mut Rehearsal) -> Result<Limits, Rejection> {
+    let given: &NewLimits = match change {
+        Change::Install { limits, .. }
+        | Change::Upgrade { limits, .. }
+        | Change::Limit { limits, .. } => limits,
+        _ => return Ok(old),
+    };
+    let new @ Limits { entry_fuel, .. } = with_limits(old, given)?;
+    if given.iter().any(|(name, value)| *name == LimitName::EntryFuel && *value < entry_fuel) {
+        let text = format!("entry_fuel cannot be below command_fuel, so it becomes {entry_fuel}");
+        report.warnings.push(text);
     }
-}
-
-/// Evaluates one step. Outer error: this node failed. Inner error: the module failed.
-fn progress(
-    returned: Result<Result<Progress, GuestError>, CallError>,
-) -> Result<Result<Progress, Rejection>, Fault> {
-    match returned {
-        Ok(Ok(progress)) => Ok(Ok(progress)),
-        Ok(Err(error)) => Ok(Err(verdict::rejection(error).unwrap_or_else(Rejection::host))),
-        Err(CallError::Rejected(why)) => Ok(Err(why)),
-        Err(CallError::Fault(Fault::StackOverflow { .. })) => {
-            Ok(Err(Rejection::host(HostCode::StackOverflow)))
-        }
-        Err(CallError::Fault(fault)) => Err(fault),
-    }
+    Ok(new)
 }

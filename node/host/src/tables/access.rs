@@ -89,3 +89,16 @@ pub(crate) fn rows_of(page: &Page) -> Result<Vec<Row>, Malformed> {
     };
     (0..page.count).map(|_| row()).collect()
 }
+
+/// The end of the range of all keys with this prefix.
+pub(crate) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+    match prefix.iter().rposition(|byte| *byte < u8::MAX) {
+        Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
+        None => Vec::new(),
+    }
+}
+
+/// Whether a machine has a key with this prefix.
+pub(crate) fn has_rows(tables: &dyn ReadTables, id: u32, prefix: &[u8]) -> Result<bool, Fault> {
+    Ok(tables.count(id, prefix, &prefix_end(prefix), 1)? > 0)
+}

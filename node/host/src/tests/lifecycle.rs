@@ -318,7 +318,7 @@ fn a_kept_copy_brings_the_rows_back() {
     let mut node = node.restarted();
     let rehearse = |restore| {
         let change = Change::Rollback { machine: "mine".to_owned(), expect: second, restore };
-        node.querier().rehearse(&change).unwrap()
+        node.querier().rehearse(&change, &Default::default(), false).unwrap()
     };
     assert!(rehearse(false).unwrap_err().message.contains("restore => true"));
     let rehearsal = rehearse(true).unwrap();
@@ -669,7 +669,10 @@ fn a_rehearsed_install_finds_no_rows() {
     let (node, first) = with_machine();
     let (machine, config, limits) = ("other".to_owned(), Vec::new(), Vec::new());
     let change = Change::Install { machine, sha256: first, config, limits };
-    assert_eq!(node.querier().rehearse(&change).unwrap().unwrap().steps, 1);
+    assert_eq!(
+        node.querier().rehearse(&change, &Default::default(), false).unwrap().unwrap().steps,
+        1
+    );
 }
 
 #[test]
@@ -687,7 +690,11 @@ fn a_rehearsal_compares_the_size_of_all_rows_with_the_limit() {
             keep_copy: false,
             limits: vec![(LimitName::TotalBytes, total_bytes)],
         };
-        assert_eq!(node.querier().rehearse(&change).unwrap().is_ok(), fits, "{total_bytes}");
+        assert_eq!(
+            node.querier().rehearse(&change, &Default::default(), false).unwrap().is_ok(),
+            fits,
+            "{total_bytes}"
+        );
     }
 }
 
@@ -703,8 +710,11 @@ fn a_rehearsal_reads_the_rows_that_are_there() {
         keep_copy: false,
         limits: Vec::new(),
     };
-    assert!(node.querier().rehearse(&change).unwrap().is_ok(), "there are no rows yet");
+    assert!(
+        node.querier().rehearse(&change, &Default::default(), false).unwrap().is_ok(),
+        "there are no rows yet"
+    );
     node.command(to("counter", "apples")).unwrap();
-    let why = node.querier().rehearse(&change).unwrap().unwrap_err();
+    let why = node.querier().rehearse(&change, &Default::default(), false).unwrap().unwrap_err();
     assert!(why.message.contains("cannot read the rows that are there"), "{why}");
 }

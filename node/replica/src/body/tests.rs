@@ -24,8 +24,8 @@ fn damaged_bodies_are_refused() {
     longer.push(0);
     assert!(Body::decode(longer.into()).is_err());
     let mut newer = data.to_vec();
-    newer[0] = 2;
-    assert_eq!(Body::decode(newer.clone().into()), Err(BodyError::Version(2)));
+    newer[0] = 3;
+    assert_eq!(Body::decode(newer.clone().into()), Err(BodyError::Version(3)));
     assert_eq!(time_ms(&newer), None);
     assert_eq!(time_ms(&[]), None);
 }

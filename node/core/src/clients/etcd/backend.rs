@@ -15,9 +15,9 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::clients::CHUNK_TIMEOUT;
 use crate::clients::gateway::Leadership;
 use crate::clients::gateway::other_runtime::RemoteGateway;
+use crate::clients::long_answers::CHUNK_TIMEOUT;
 use crate::clients::rpc::{self, Answer, Op};
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
 use crate::environment::Environment;

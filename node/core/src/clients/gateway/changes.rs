@@ -1,39 +1,67 @@
-//! Changes of the machines (install, upgrade, roll back, remove, limits), and the list of machines.
+//! Changes of the machines: install, upgrade, roll back, remove, set limits, wake.
 //!
 //! A change is written to the log like any other command, but only after every voter (with `force`:
 //! a majority) has loaded its module and a trial run on a snapshot succeeded. So these voters need
 //! no compiler when they apply the change, and no machine gets a module that cannot run.
 
-use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-use pgraft_host::{
-    Change, HostCode, Listed, MACHINES, Outcome, Rehearsal, Rejection, Sha256Bytes, hex,
-};
-use pgraft_replica::{Index, NodeId};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout_at};
+use pgraft_host::{Change, HostCode, MACHINES, Registration, Rehearsal, Rejection, Sha256Bytes};
+use pgraft_replica::Index;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
 
 use super::{Gateway, in_time, stopping};
 use crate::clients::rpc::{Answer, Failure, FailureKind};
-use crate::consensus::DriverRequest;
-use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
-use crate::machines::failover;
-use crate::machines::module_loader::{Readiness, short};
+use crate::machines::{MEMBERSHIP, failover, probes};
 
-/// Pause before a voter that is not ready is asked again.
-const RETRY: Duration = Duration::from_millis(100);
-/// How long a voter may be unreachable or fail before the change is given up.
-const FAILING_MAX: Duration = Duration::from_secs(10);
+/// Pause before the machine is looked at again.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Attempts to keep a copy for a machine that is sending commands.
+const COPY_ATTEMPTS: u32 = 10;
 
 /// Options of a change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ChangeOptions {
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ChangeOptions<'a> {
     /// Only report what the change would do.
     pub(crate) dry_run: bool,
     /// Only a majority of the voters must be ready, not all.
     pub(crate) force: bool,
+    /// Dangers for the rows are accepted.
+    pub(crate) anyway: bool,
+    /// Present if the client follows the change to its end.
+    pub(crate) progress: Option<&'a Progress>,
+}
+
+/// Connects a change with the client that follows it.
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    text: Mutex<String>,
+    /// Notified when the client has gone.
+    pub(crate) gone: Notify,
+}
+
+impl Progress {
+    /// Replaces the text that is still to be sent, and returns it.
+    pub(crate) fn replace(&self, text: String) -> String {
+        std::mem::replace(&mut self.text.lock().unwrap_or_else(PoisonError::into_inner), text)
+    }
+}
+
+/// The answer to a change that has not succeeded.
+struct Ended(Answer);
+
+impl From<Failure> for Ended {
+    fn from(failure: Failure) -> Ended {
+        Ended(Answer::Failed(failure))
+    }
+}
+
+impl From<Rejection> for Ended {
+    fn from(why: Rejection) -> Ended {
+        Ended(Answer::Outcome { index: 0, outcome: Err(why) })
+    }
 }
 
 impl Gateway {
@@ -42,10 +70,10 @@ impl Gateway {
         &self,
         principal: &str,
         change: Change,
-        options: ChangeOptions,
+        options: ChangeOptions<'_>,
         deadline: Instant,
     ) -> Result<Answer, Failure> {
-        if let Change::Migrate { .. } = change {
+        if let Change::Migrate { .. } | Change::IfEmpty { .. } = change {
             let message = "a client cannot request a migration step; the leader does it by itself";
             return Err(Failure::new(FailureKind::BadRequest, message));
         }
@@ -58,211 +86,222 @@ impl Gateway {
             return Err(Failure::new(FailureKind::BadRequest, message).hint("Use another name."));
         }
         failover::check_change(&change)?;
-        let module = self.module_of(&change, deadline).await?;
-        if let Some(sha256) = module
-            && let Err(rejection) = self.make_ready(&sha256, options, deadline).await?
+        if matches!(change, Change::Wake { .. })
+            && let Some(id) = self.older_member().await
         {
-            return Ok(answer(Index::ZERO, Err(rejection)));
+            let message = format!("node {id} has a version of pgraft that cannot start a timer");
+            return Err(Failure::new(FailureKind::BadRequest, message).hint("Upgrade it first."));
         }
-        if options.dry_run || module.is_some() {
-            match in_time(deadline, self.readers().rehearse(change.clone())).await? {
-                Ok(rehearsal) if options.dry_run => return Ok(Answer::Json(report(&rehearsal))),
-                Ok(_) => {}
-                Err(rejection) => return Ok(answer(Index::ZERO, Err(rejection))),
-            }
-        }
-        let payload = Bytes::from(change.encode());
-        let (index, outcome) = self.command(MACHINES, principal, payload, deadline).await?;
-        Ok(answer(index, outcome))
-    }
-
-    /// The module that a machine would run after the change.
-    async fn module_of(
-        &self,
-        change: &Change,
-        deadline: Instant,
-    ) -> Result<Option<Sha256Bytes>, Failure> {
-        match change {
-            Change::Install { sha256, .. } | Change::Upgrade { sha256, .. } => Ok(Some(*sha256)),
-            Change::Rollback { machine, .. } => {
-                self.wait_until_readable(deadline).await?;
-                let machines = in_time(deadline, self.readers().machines()).await?;
-                let row = machines.into_iter().find(|listed| listed.name == *machine);
-                // This node may have started after the previous module last ran, so it may not be
-                // loaded.
-                Ok(row.and_then(|listed| listed.row.previous).map(|previous| previous.sha256))
-            }
-            _ => Ok(None),
+        let (gateway, change, wait) = (self, &change, deadline - Instant::now());
+        let changing = Changing { gateway, principal, change, options, deadline, wait };
+        match changing.run().await {
+            Err(Ended(Answer::Failed(failure))) => Err(failure),
+            Ok(answer) | Err(Ended(answer)) => Ok(answer),
         }
     }
+}
 
-    /// Waits until the voters have loaded a module.
-    async fn make_ready(
-        &self,
-        sha256: &Sha256Bytes,
-        options: ChangeOptions,
-        deadline: Instant,
-    ) -> Result<Result<(), Rejection>, Failure> {
-        let Some((id, readiness)) = self.unready(*sha256, options, deadline).await? else {
-            return Ok(Ok(()));
+struct Changing<'a> {
+    gateway: &'a Gateway,
+    principal: &'a str,
+    change: &'a Change,
+    options: ChangeOptions<'a>,
+    deadline: Instant,
+    /// The time from the request to its deadline.
+    wait: Duration,
+}
+
+impl Changing<'_> {
+    async fn run(&self) -> Result<Answer, Ended> {
+        let mut trial = self.try_out().await?;
+        if self.options.dry_run {
+            return Ok(Answer::Json(report(&trial, None)));
+        }
+        if let Some(text) = trial.refusal.take() {
+            return Err(Rejection::with_message(HostCode::BadModule, text).into());
+        }
+        let (index, reply) = self.propose_with_copy(&mut trial).await?;
+        for warning in &trial.warnings {
+            tracing::warn!(machine = self.name(), index = index.0, warning, "machine changed");
+        }
+        let Some(progress) = self.options.progress else {
+            return Ok(Answer::Outcome { index: index.0, outcome: Ok(reply) });
         };
-        let module = short(sha256);
-        match readiness {
-            Readiness::Refused(why) => {
-                let text = format!("module {module} cannot be run: {why}");
-                Ok(Err(Rejection::with_message(HostCode::BadModule, text)))
-            }
-            Readiness::NotHere => {
-                let text = format!("module {module} is not uploaded completely; upload it again");
-                Ok(Err(Rejection::with_message(HostCode::ModuleMissing, text)))
-            }
-            Readiness::Failed(why) => {
-                let message = format!("node {id} is not ready to run module {module}: {why}");
-                let hint = "All voters must be ready; a majority is enough with force.";
-                Err(Failure::new(FailureKind::NotReady, message).hint(hint))
-            }
-            Readiness::Ready => unreachable!("it is among the unready"),
-        }
+        let problem =
+            self.while_client_waits(self.follow(&trial, progress)).await.map_err(|why| {
+                let message =
+                    format!("the change has begun, but its end is unknown: {}", why.message);
+                Failure::new(FailureKind::Unknown, message).hint("See the list of machines.")
+            })?;
+        let outcome = match problem {
+            None => return Ok(Answer::Json(report(&trial, Some(index)))),
+            Some(text) => Err(Rejection::with_message(HostCode::Conflict, text)),
+        };
+        Ok(Answer::Outcome { index: index.0, outcome })
     }
 
-    /// Returns a node that is not ready, or `None` if all required nodes are. The voters are
-    /// required, and also this node, which runs the change on a snapshot first. Nodes are asked
-    /// until they are ready, the module is refused, or the time is up.
-    async fn unready(
-        &self,
-        sha256: Sha256Bytes,
-        options: ChangeOptions,
-        deadline: Instant,
-    ) -> Result<Option<(NodeId, Readiness)>, Failure> {
-        let answer = self.ask(|reply| DriverRequest::Voters { reply }).await;
-        let (own, voters) = answer.ok_or_else(stopping)?;
-        // Loading continues after the deadline, so a later attempt can succeed.
-        let pending = Readiness::Failed("it did not answer in time; try again later".to_owned());
-        let mut unready: BTreeMap<NodeId, Readiness> =
-            voters.iter().chain([&own]).map(|node| (*node, pending.clone())).collect();
-        let mut asking = JoinSet::new();
-        for node in unready.keys().copied() {
-            let gateway = self.clone();
-            asking.spawn(async move {
-                let until_ready = gateway.until_ready(node, node == own, sha256, deadline);
-                (node, until_ready.await)
-            });
+    async fn try_out(&self) -> Result<Rehearsal, Ended> {
+        let (gateway, change, options) = (self.gateway, self.change, self.options);
+        let module = self.module().await?;
+        if let Some(sha256) = module {
+            // The way back must not depend on a node that is down.
+            let force = options.force || matches!(change, Change::Rollback { .. });
+            gateway.make_ready(&sha256, force, self.deadline()).await??;
+        } else if !options.dry_run && !matches!(change, Change::Limit { .. }) {
+            return Ok(Rehearsal::default());
         }
-        while let Ok(Some(readiness)) = timeout_at(deadline, asking.join_next()).await {
-            let (node, readiness) = readiness.map_err(|_| stopping())?;
-            match readiness {
-                Readiness::Ready => unready.remove(&node),
-                // A refused module is a better error message than a node that has not answered yet.
-                Readiness::Refused(_) => return Ok(Some((node, readiness))),
-                _ => unready.insert(node, readiness),
-            };
-            let missing = voters.iter().filter(|voter| unready.contains_key(voter)).count();
-            if options.force && 2 * missing < voters.len() && !unready.contains_key(&own) {
-                return Ok(None);
-            }
+        gateway.wait_until_readable(self.deadline()).await?;
+        if let Some(progress) = options.progress {
+            progress.replace("trying the change on a copy of the rows".to_owned());
         }
-        Ok(unready.pop_first())
+        let (change, probes, anyway) = (change.clone(), probes::for_change(change), options.anyway);
+        let trial = gateway.readers().ask(move |on| on.rehearse(&change, &probes, anyway));
+        Ok(self.while_client_waits(trial).await??)
     }
 
-    /// Asks one node repeatedly until it is ready, refuses the module, or is given up.
-    async fn until_ready(
-        &self,
-        node: NodeId,
-        own: bool,
-        sha256: Sha256Bytes,
-        deadline: Instant,
-    ) -> Readiness {
-        let mut failing_since = None;
-        let mut readiness = Readiness::Failed("it was not asked in time; try again".to_owned());
-        while Instant::now() + RETRY < deadline {
-            readiness = if own {
-                self.prepare(&sha256).await
-            } else {
-                match self.call(node, &PeerRequest::Prepare(sha256), deadline).await {
-                    Ok(PeerReply::Prepared(engine)) => same_engine(&engine),
-                    Ok(PeerReply::Unrunnable(why)) => Readiness::Refused(why),
-                    Ok(PeerReply::Missing) => Readiness::NotHere,
-                    Ok(PeerReply::Refused(why)) => Readiness::Failed(why),
-                    Ok(_) => Readiness::Failed("it answered something else".to_owned()),
-                    Err(error) => Readiness::Failed(error.to_string()),
-                }
-            };
-            let now = Instant::now();
-            let since = match readiness {
-                Readiness::Ready | Readiness::Refused(_) => break,
-                Readiness::NotHere => *failing_since.insert(now),
-                Readiness::Failed(_) => *failing_since.get_or_insert(now),
-            };
-            if now.duration_since(since) > FAILING_MAX {
-                break;
-            }
-            sleep(RETRY).await;
-        }
-        readiness
-    }
-
-    /// Loads a module on this node.
-    async fn prepare(&self, sha256: &Sha256Bytes) -> Readiness {
-        match self.readers().generation().await {
-            Ok(generation) => self.loader().prepare_on_thread(*sha256, generation).await,
-            Err(failure) => Readiness::Failed(failure.to_string()),
-        }
-    }
-
-    /// Answers a peer that asks whether this node can run a module.
-    pub(crate) async fn serve_prepare(&self, sha256: &Sha256Bytes) -> PeerReply {
-        match self.prepare(sha256).await {
-            Readiness::Ready => PeerReply::Prepared(pgraft_host::engine_fingerprint()),
-            Readiness::NotHere => PeerReply::Missing,
-            Readiness::Refused(why) => PeerReply::Unrunnable(why),
-            Readiness::Failed(why) => PeerReply::Refused(why),
-        }
-    }
-
-    /// Lists all machines, as JSON.
-    pub(crate) async fn list(&self, stale: bool, deadline: Instant) -> Result<Answer, Failure> {
-        if !stale {
-            self.wait_until_readable(deadline).await?;
-        }
-        let machines = in_time(deadline, self.readers().machines()).await?;
-        let machines: Vec<serde_json::Value> = machines.iter().map(listed).collect();
-        Ok(Answer::Json(serde_json::Value::from(machines).to_string()))
-    }
-
-    /// Reads the stored events of a machine.
-    pub(crate) async fn events(
-        &self,
-        machine: String,
-        since: u64,
-        limit: u32,
-        deadline: Instant,
-    ) -> Result<Answer, Failure> {
-        self.wait_until_readable(deadline).await?;
-        Ok(match in_time(deadline, self.readers().events(machine, since, limit)).await? {
-            Some(events) => Answer::Events(events),
-            None => answer(Index::ZERO, Err(Rejection::host(HostCode::UnknownMachine))),
+    /// The module that the machine would run after the change.
+    async fn module(&self) -> Result<Option<Sha256Bytes>, Failure> {
+        Ok(match self.change {
+            Change::Install { sha256, .. } | Change::Upgrade { sha256, .. } => Some(*sha256),
+            // This node may have started after the previous module last ran, so it may not be
+            // loaded.
+            Change::Rollback { .. } => self.machine().await?.map(|row| {
+                row.previous.filter(|_| row.migration.is_none()).map_or(row.sha256, |it| it.sha256)
+            }),
+            _ => None,
         })
     }
-}
 
-fn answer(index: Index, outcome: Outcome) -> Answer {
-    Answer::Outcome { index: index.0, outcome }
-}
-
-/// A node is ready only if it has the wasmtime configuration of this node: with another one, it
-/// could compute different results.
-fn same_engine(theirs: &str) -> Readiness {
-    let ours = pgraft_host::engine_fingerprint();
-    if theirs == ours {
-        return Readiness::Ready;
+    /// Writes the change to the log. An upgrade that can damage rows keeps a copy of them.
+    async fn propose_with_copy(&self, trial: &mut Rehearsal) -> Result<(Index, Vec<u8>), Ended> {
+        let mut change = self.change.clone();
+        let adds_copy = trial.needs_copy && self.name() != MEMBERSHIP;
+        let (true, Change::Upgrade { keep_copy: keep @ false, .. }) = (adds_copy, &mut change)
+        else {
+            return self.propose(change, trial).await;
+        };
+        *keep = true;
+        for _ in 0..COPY_ATTEMPTS {
+            match self.propose(change.clone(), trial).await {
+                Err(Ended(Answer::Outcome { outcome: Err(why), .. }))
+                    if why == pgraft_host::has_effects() =>
+                {
+                    sleep(PAUSE).await;
+                }
+                done => {
+                    let text = "a copy of the old rows is kept for a rollback with restore; it \
+                                grows with each changed row until you drop it";
+                    trial.warnings.push(text.to_owned());
+                    return done;
+                }
+            }
+        }
+        if trial.rows_after < trial.rows_before && !self.options.anyway {
+            return Err(pgraft_host::has_effects().into());
+        }
+        let text = "no copy of the old rows is kept, because the machine is sending commands";
+        trial.warnings.push(text.to_owned());
+        self.propose(self.change.clone(), trial).await
     }
-    Readiness::Failed(format!(
-        "it runs modules with {theirs:?}, this node with {ours:?}; upgrade the program everywhere"
-    ))
+
+    async fn propose(
+        &self,
+        mut change: Change,
+        trial: &mut Rehearsal,
+    ) -> Result<(Index, Vec<u8>), Ended> {
+        if !trial.empty_tables.is_empty() && !self.options.anyway {
+            if let Some(id) = self.gateway.older_member().await {
+                trial.empty_tables.clear();
+                trial.warnings.push(format!(
+                    "node {id} has an earlier version of pgraft, so it was not checked that the \
+                     changed tables have stayed empty since the trial"
+                ));
+            } else {
+                let prefixes = trial.empty_tables.clone();
+                change = Change::IfEmpty { prefixes, change: Box::new(change) };
+            }
+        }
+        let payload = change.encode().into();
+        match self.gateway.command(MACHINES, self.principal, payload, self.deadline()).await? {
+            (index, Ok(reply)) => Ok((index, reply)),
+            (Index(index), outcome) => Err(Ended(Answer::Outcome { index, outcome })),
+        }
+    }
+
+    /// Waits for the end of the conversion. Returns what has gone wrong.
+    async fn follow(&self, trial: &Rehearsal, to: &Progress) -> Result<Option<String>, Failure> {
+        while let (Change::Upgrade { sha256, .. }, 1..) = (self.change, trial.steps) {
+            let Some(row) = self.machine_after_election().await? else {
+                return Ok(Some("the machine was removed during its conversion".to_owned()));
+            };
+            let step = match row.migration {
+                Some(migration) if migration.to == *sha256 => migration.step,
+                _ if row.sha256 == *sha256 => break,
+                _ if row.failure.is_empty() => {
+                    return Ok(Some("somebody has changed the module again".to_owned()));
+                }
+                _ => {
+                    let end = "the old module continues with the old rows";
+                    return Ok(Some(format!("the conversion has failed ({}); {end}", row.failure)));
+                }
+            };
+            let bound = if trial.complete { "about" } else { "more than" };
+            to.replace(format!("converting the rows: step {step} of {bound} {}", trial.steps));
+            sleep(PAUSE).await;
+        }
+        if !trial.needs_review || self.options.anyway {
+            return Ok(None);
+        }
+        self.machine_after_election().await?;
+        to.replace("checking the rows".to_owned());
+        let (name, all) = (self.name().to_owned(), !trial.complete);
+        let found = self.gateway.readers().ask(move |on| on.review(&name, all)).await?;
+        let how = if trial.steps > 0 { " with restore" } else { "" };
+        Ok(found.map(|why| format!("the module has changed, but {why}. A rollback{how} undoes it")))
+    }
+
+    async fn machine(&self) -> Result<Option<Registration>, Failure> {
+        self.gateway.wait_until_readable(self.deadline()).await?;
+        let machines = in_time(self.deadline(), self.gateway.readers().machines()).await?;
+        Ok(machines.into_iter().find(|it| it.name == self.name()).map(|listed| listed.row))
+    }
+
+    async fn machine_after_election(&self) -> Result<Option<Registration>, Failure> {
+        let deadline = self.deadline();
+        loop {
+            match self.machine().await {
+                Err(why) if why.kind == FailureKind::NoLeader && Instant::now() < deadline => {}
+                done => return done,
+            }
+        }
+    }
+
+    /// Runs work that may be given up at any point, and whose time grows with the rows.
+    async fn while_client_waits<T>(
+        &self,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let Some(progress) = self.options.progress else {
+            return in_time(self.deadline, work).await;
+        };
+        tokio::select! {
+            biased;
+            () = progress.gone.notified() => Err(stopping()),
+            done = work => done,
+        }
+    }
+
+    fn deadline(&self) -> Instant {
+        if self.options.progress.is_some() { Instant::now() + self.wait } else { self.deadline }
+    }
+
+    fn name(&self) -> &str {
+        self.change.machine().unwrap_or_default()
+    }
 }
 
 /// The result of a trial run, as JSON.
-fn report(rehearsal: &Rehearsal) -> String {
+fn report(rehearsal: &Rehearsal, index: Option<Index>) -> String {
     let manifest = rehearsal.manifest.as_ref();
     serde_json::json!({
         "module": manifest.map(|manifest| &manifest.name),
@@ -276,36 +315,11 @@ fn report(rehearsal: &Rehearsal) -> String {
         "bytes_written": rehearsal.bytes_written,
         "rows_read": rehearsal.rows_read,
         "objection": rehearsal.invariant_violation,
+        "rows_now": rehearsal.rows_before,
+        "rows_then": rehearsal.rows_after,
+        "refusal": rehearsal.refusal,
+        "warnings": rehearsal.warnings,
+        "index": index.map(|index| index.0),
     })
     .to_string()
-}
-
-fn listed(listed: &Listed) -> serde_json::Value {
-    let (row, manifest) = (&listed.row, listed.manifest.as_ref());
-    let mut values = row.limits;
-    let limits: serde_json::Map<String, serde_json::Value> = pgraft_host::limits::LimitName::ALL
-        .into_iter()
-        .map(|limit| (limit.as_str().to_owned(), (*values.value_mut(limit)).into()))
-        .collect();
-    serde_json::json!({
-        "name": listed.name,
-        "module": manifest.map(|manifest| &manifest.name),
-        "version": manifest.map(|manifest| &manifest.version),
-        "sha256": hex(&row.sha256),
-        "schema": row.schema,
-        "state": if row.migration.is_some() { "migrating" } else { "running" },
-        "migrating_to": row.migration.map(|migration| hex(&migration.to)),
-        "migration_step": row.migration.map(|migration| migration.step),
-        "previous_sha256": row.previous.map(|previous| hex(&previous.sha256)),
-        "has_copy": row.has_copy,
-        "rows": listed.rows,
-        "bytes": listed.bytes,
-        "limits": limits,
-        "keyed": manifest.map(|manifest| manifest.keyed),
-        "api": manifest.map(|manifest| &manifest.api),
-        "changed_index": row.changed_at.0,
-        "changed_ms": row.changed_ms,
-        "changed_by": row.changed_by,
-        "last_failure": row.failure,
-    })
 }

@@ -125,7 +125,7 @@ impl Gateway {
     async fn change_alarm(&self, principal: &str, change: Change) -> Result<(), Failure> {
         let deadline = self.deadline(0);
         // All nodes run the module already, so a node that is down need not be asked.
-        let options = ChangeOptions { dry_run: false, force: true };
+        let options = ChangeOptions { dry_run: false, force: true, anyway: false, progress: None };
         let (index, outcome): (u64, Outcome) =
             match self.change(principal, change, options, deadline).await? {
                 Answer::Outcome { index, outcome } => (index, outcome),

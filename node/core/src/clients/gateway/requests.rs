@@ -10,7 +10,7 @@ use pgraft_monitor::RequestKind;
 use pgraft_replica::{Fetch, Index, NodeId};
 use tokio::time::{Instant, timeout_at};
 
-use super::changes::ChangeOptions;
+use super::changes::{ChangeOptions, Progress};
 use super::{Gateway, in_time, log_report, stopping, unknown};
 use crate::clients::rpc::{Answer, Failure, FailureKind, Op, Request};
 use crate::consensus::DriverRequest;
@@ -42,12 +42,21 @@ impl Drop for InFlight<'_> {
 
 impl Gateway {
     /// Carries out a client's request.
-    pub(crate) async fn handle(&self, request: Request) -> Answer {
+    pub(crate) fn handle(&self, request: Request) -> impl Future<Output = Answer> {
+        self.handle_with(request, None)
+    }
+
+    /// Like [`Gateway::handle`], for a client that follows the progress of a change.
+    pub(crate) async fn handle_with(
+        &self,
+        request: Request,
+        progress: Option<&Progress>,
+    ) -> Answer {
         let measured = measured_as(&request.op).map(|kind| self.shared.requests.begin(kind));
         let waiting = self.shared.in_flight.fetch_add(1, Ordering::Relaxed);
         let _counted = InFlight(&self.shared.in_flight);
         let answer = if waiting < REQUESTS_MAX {
-            self.carry_out(request).await.unwrap_or_else(Answer::Failed)
+            self.carry_out(request, progress).await.unwrap_or_else(Answer::Failed)
         } else {
             let message =
                 format!("{waiting} requests are in flight, at most {REQUESTS_MAX} may be");
@@ -64,16 +73,14 @@ impl Gateway {
         answer
     }
 
-    async fn carry_out(&self, request: Request) -> Result<Answer, Failure> {
+    async fn carry_out(
+        &self,
+        request: Request,
+        progress: Option<&Progress>,
+    ) -> Result<Answer, Failure> {
         let deadline = self.deadline(request.deadline_ms);
-        // Names with this prefix identify nodes and machines, so a client must not use them.
-        if request.principal.starts_with(NODE_PREFIX) {
-            let name = &request.principal;
-            let message =
-                format!("the name \"{name}\" is reserved: {NODE_PREFIX} stands for nodes");
-            return Err(Failure::new(FailureKind::BadRequest, message)
-                .hint("Nothing was changed. Use a role with another name."));
-        }
+        check_principal(&request.principal)?;
+        let anyway = matches!(request.op, Op::FollowChange { anyway: true, .. });
         match request.op {
             Op::Command { machine, .. } if machine == MACHINES => {
                 let message = "commands for \"machines\" are not allowed; use `pgraft machine`, \
@@ -91,10 +98,11 @@ impl Gateway {
                 let answer = self.readers().evaluate(machine, request.principal, payload);
                 self.read(stale, deadline, answer).await
             }
-            Op::Change { change, dry_run, force } => {
+            Op::Change { change, dry_run, force }
+            | Op::FollowChange { change, dry_run, force, .. } => {
                 let change = Change::decode(&change)
                     .map_err(|error| Failure::new(FailureKind::BadRequest, error.to_string()))?;
-                let options = ChangeOptions { dry_run, force };
+                let options = ChangeOptions { dry_run, force, anyway, progress };
                 // Without the box, every request would need the memory of this large future.
                 Box::pin(self.change(&request.principal, change, options, deadline)).await
             }
@@ -114,7 +122,9 @@ impl Gateway {
             Op::WaitForKeys { keys, above, revision } => {
                 self.wait_for_keys(&keys, (Index(above), revision), deadline).await
             }
-            Op::Snapshot { .. } | Op::Hello { .. } => unreachable!("clients.rs answers these"),
+            Op::Snapshot { .. } | Op::Rows { .. } | Op::Hello { .. } => {
+                unreachable!("clients.rs answers these")
+            }
             Op::Rejoin => Err(Failure::new(FailureKind::BadRequest, "this node is not excluded")
                 .hint(
                     "To make it a new member anyway, create the empty file rejoin in its data \
@@ -313,6 +323,7 @@ impl Gateway {
                 answer.map_or_else(PeerReply::refused, |()| PeerReply::Done)
             }
             Ok(PeerRequest::Prepare(sha256)) => self.serve_prepare(&sha256).await,
+            Ok(PeerRequest::KnowsVersion2) => PeerReply::Done,
             Ok(PeerRequest::Status) => PeerReply::Status(
                 self.ask(|reply| DriverRequest::Status { reply }).await?.to_json(),
             ),
@@ -331,6 +342,16 @@ impl Gateway {
     }
 }
 
+/// Names with the prefix identify nodes and machines, so a client must not use them.
+fn check_principal(name: &str) -> Result<(), Failure> {
+    if !name.starts_with(NODE_PREFIX) {
+        return Ok(());
+    }
+    let message = format!("the name \"{name}\" is reserved: {NODE_PREFIX} stands for nodes");
+    Err(Failure::new(FailureKind::BadRequest, message)
+        .hint("Nothing was changed. Use a role with another name."))
+}
+
 /// How the metrics count this request; `None` if it is not measured.
 fn measured_as(op: &Op) -> Option<RequestKind> {
     match op {
@@ -342,7 +363,7 @@ fn measured_as(op: &Op) -> Option<RequestKind> {
         Op::Query { stale, .. } | Op::Evaluate { stale, .. } => {
             Some(if *stale { RequestKind::StaleRead } else { RequestKind::Read })
         }
-        Op::Change { .. } => Some(RequestKind::Machine),
+        Op::Change { .. } | Op::FollowChange { .. } => Some(RequestKind::Machine),
         _ => None,
     }
 }

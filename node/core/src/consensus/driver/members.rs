@@ -12,6 +12,7 @@ use tokio::time::Duration;
 use super::Driver;
 use crate::consensus::DriverEvent;
 use crate::consensus::log_writer::LogJob;
+use crate::machines::probes::members_despite;
 use crate::machines::{MEMBERSHIP, NODE};
 use crate::node::finding::Finding;
 use crate::node::genesis::Genesis;
@@ -240,9 +241,13 @@ async fn held_learners(readers: &Readers, members: &[Member]) -> Vec<u64> {
 async fn read_members(readers: &Readers, query: Query) -> Result<(Index, Vec<Member>), String> {
     let answer = readers.query(MEMBERSHIP.to_owned(), NODE.to_owned(), query.encode()).await;
     let answer = answer.map_err(|failure| failure.to_string())?;
-    let reply = answer.outcome.map_err(|rejection| rejection.message)?;
-    match pgraft_membership::Reply::decode(&reply) {
-        Ok(pgraft_membership::Reply::Members(members)) => Ok((answer.index, members)),
-        other => Err(format!("{other:?}")),
+    let why = match answer.outcome.map(|reply| pgraft_membership::Reply::decode(&reply)) {
+        Ok(Ok(pgraft_membership::Reply::Members(members))) => return Ok((answer.index, members)),
+        Ok(other) => format!("{other:?}"),
+        Err(rejection) => rejection.message,
+    };
+    if query != Query::Members {
+        return Err(why);
     }
+    readers.ask(|querier| members_despite(why, querier)).await.map_err(|it| it.to_string())?
 }

@@ -50,6 +50,6 @@ fn every_cut_is_refused_and_every_flip_survived() {
 
 #[test]
 fn another_version_is_refused_by_name() {
-    assert_eq!(Change::decode(&[2, 1]), Err(CommandError::Version(2)));
+    assert_eq!(Change::decode(&[3, 1]), Err(CommandError::Version(3)));
     assert_eq!(Change::decode(&[1, 99]), Err(CommandError::Kind(99)));
 }

@@ -12,7 +12,7 @@ use crate::tests::{Rng, seed};
 const MACHINE: u32 = 3;
 
 fn random_key(rng: &mut Rng) -> Vec<u8> {
-    let length = 1 + rng.below(3);
+    let length = rng.below(4);
     (0..length).map(|_| u8::try_from(rng.below(4)).unwrap()).collect()
 }
 
@@ -27,28 +27,49 @@ fn range(map: &BTreeMap<Vec<u8>, Vec<u8>>, start: &[u8], end: &[u8]) -> Vec<Row>
     rows.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
-#[test]
-fn scratch_tables_do_what_a_map_does() {
-    let mut rng = Rng(seed(1));
+/// An overlay on these rows, and what must outlive it.
+fn overlay_on(rows: &BTreeMap<Vec<u8>, Vec<u8>>) -> (Overlay, impl Sized + use<>) {
     let folder = TempDir::new().unwrap();
     let disk = Disk { dir: folder.path().to_owned(), vfs: None };
     let mut store = StateStore::open(&disk, 1).unwrap();
-    let mut map = BTreeMap::new();
     store.begin().unwrap();
-    for _ in 0..30 {
-        let (key, value) = (random_key(&mut rng), random_key(&mut rng));
-        store.put(MACHINE, &key, &value).unwrap();
-        store.put(MACHINE + 1, &key, b"not ours").unwrap();
-        map.insert(key, value);
+    for (key, value) in rows {
+        store.put(MACHINE, key, value).unwrap();
+        store.put(MACHINE + 1, key, b"not ours").unwrap();
     }
     store.commit().unwrap();
     let mut reader = StateReader::open(&disk, 1).unwrap();
-    reader.begin().unwrap();
-    let mut overlay = Overlay::new(reader, store.size(MACHINE));
+    let (_, totals) = reader.begin_with_totals().unwrap();
+    (Overlay::new(reader, MACHINE, totals[&MACHINE]), (store, folder))
+}
+
+#[test]
+fn rows_that_were_deleted_in_any_order_become_one_range() {
+    let key = |number: u32| (number * 7 % 3000).to_be_bytes().to_vec();
+    let (mut overlay, _files) = overlay_on(&(0..3000).map(|n| (key(n), Vec::new())).collect());
+    for number in 0..3000 {
+        assert!(overlay.delete(MACHINE, &key(number)).unwrap());
+        if number % 100 == 0 {
+            let page = overlay.scan(MACHINE, &[], &[], 3000, 1 << 20, number % 200 == 0, true);
+            assert_eq!(page.unwrap().count, 2999 - number);
+        }
+    }
+    assert_eq!((overlay.changes.hidden.len(), overlay.rows()), (1, 0));
+}
+
+#[test]
+fn scratch_tables_do_what_a_map_does() {
+    let mut rng = Rng(seed(1));
+    (0..30).for_each(|_| compare_with_a_map(&mut rng));
+}
+
+fn compare_with_a_map(rng: &mut Rng) {
+    let mut map = (0..60).map(|_| (random_key(rng), random_key(rng))).collect();
+    let (mut overlay, _files) = overlay_on(&map);
     let mut saved = Vec::new();
-    for _ in 0..3_000 {
-        let (key, value) = (random_key(&mut rng), random_key(&mut rng));
-        let end = random_end(&mut rng);
+    for _ in 0..300 {
+        let (key, value) = (random_key(rng), random_key(rng));
+        let end = random_end(rng);
         match rng.below(9) {
             0 | 1 => {
                 overlay.put(MACHINE, &key, &value).unwrap();
