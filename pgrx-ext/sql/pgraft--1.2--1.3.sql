@@ -6,7 +6,76 @@
 
 \echo Use "ALTER EXTENSION pgraft UPDATE" to load this file. \quit
 
--- 17. Databases that had version 1.0.
+-- 17. State machines.
+
+CREATE FUNCTION pgraft_machine_upgrade_anyway(
+    name text,
+    module bytea,
+    any_version boolean DEFAULT false,
+    limits jsonb DEFAULT NULL,
+    dry_run boolean DEFAULT false,
+    force boolean DEFAULT false
+) RETURNS jsonb
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_machine_upgrade_anyway_wrapper';
+
+CREATE FUNCTION pgraft_machine_rollback_anyway(name text) RETURNS jsonb
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_machine_rollback_anyway_wrapper';
+
+CREATE FUNCTION pgraft_machine_wake(name text) RETURNS jsonb
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_machine_wake_wrapper';
+
+CREATE FUNCTION pgraft_machine_rows(machine text, table_name text DEFAULT NULL) RETURNS TABLE (key jsonb, value jsonb)
+VOLATILE PARALLEL RESTRICTED
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_machine_rows_wrapper';
+
+CREATE FUNCTION pgraft_get_machine_details() RETURNS TABLE (
+    name text,
+    tables jsonb,
+    copy_bytes bigint,
+    timer_at timestamp with time zone,
+    timer_failed_at timestamp with time zone,
+    timer_failure text
+)
+STRICT VOLATILE PARALLEL RESTRICTED
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_get_machine_details_wrapper';
+
+ALTER FUNCTION pgraft_get_machine_details() SET search_path = pg_catalog, pg_temp;
+
+-- The details are read once and after the list, which waits until this node has the newest state.
+CREATE OR REPLACE VIEW pgraft.machines AS
+WITH details AS MATERIALIZED (SELECT * FROM pgraft_get_machine_details())
+SELECT m.*, d.tables, d.copy_bytes, d.timer_at, d.timer_failed_at, d.timer_failure
+FROM pgraft_get_machines() m LEFT JOIN LATERAL (SELECT * FROM details WHERE details.name = m.name LIMIT 1) d ON true;
+
+COMMENT ON FUNCTION pgraft_machine_upgrade_anyway(text, bytea, boolean, jsonb, boolean, boolean) IS
+    'replaces the module of a state machine, even if rows would be misread, left behind or damaged';
+COMMENT ON FUNCTION pgraft_machine_rollback_anyway(text) IS
+    'returns to the previous module, even if rows would be misread or left behind';
+COMMENT ON FUNCTION pgraft_machine_wake(text) IS
+    'calls a state machine as if its timer had expired';
+COMMENT ON FUNCTION pgraft_machine_rows(text, text) IS
+    'the rows of a state machine, from one linearizable snapshot';
+COMMENT ON FUNCTION pgraft_get_machine_details() IS
+    'tables and timers of the state machines on this node; needs the privilege for pgraft_get_machines';
+
+REVOKE ALL ON FUNCTION
+    pgraft_machine_upgrade_anyway(text, bytea, boolean, jsonb, boolean, boolean), pgraft_machine_rollback_anyway(text),
+    pgraft_machine_wake(text), pgraft_machine_rows(text, text)
+FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION
+    pgraft_machine_upgrade_anyway(text, bytea, boolean, jsonb, boolean, boolean), pgraft_machine_rollback_anyway(text),
+    pgraft_machine_wake(text), pgraft_machine_rows(text, text)
+TO pgraft_admin;
+
+-- 18. Databases that had version 1.0.
 
 -- Other users can have created functions and operators with the same names in the schema.
 SET LOCAL search_path = pg_catalog, pg_temp;

@@ -116,6 +116,39 @@ pub(crate) fn call_node_as(op: Op, timeout: Duration, how: Waiting) -> Result<An
     }
 }
 
+/// The answers to a request that has several. It has a connection of its own, so a statement can
+/// send other requests in between.
+pub(crate) struct Answers {
+    exchange: Exchange,
+    connection: Connection,
+    is_sent: bool,
+}
+
+impl Answers {
+    /// `timeout` applies to each answer.
+    ///
+    /// # Errors
+    /// If the node is not running.
+    pub(crate) fn to(op: Op, timeout: Duration) -> Result<Answers, SqlError> {
+        // This request waits for a node that is starting.
+        call_node(Op::Machines { stale: true })?;
+        let connection = connect(timeout, USUAL)?;
+        Ok(Answers { exchange: Exchange::new(op, timeout, USUAL), connection, is_sent: false })
+    }
+
+    /// The next answer. Only a chunk is followed by another one.
+    ///
+    /// # Errors
+    /// As for [`call_node`].
+    pub(crate) fn next(&mut self) -> Result<Answer, SqlError> {
+        let answer = match std::mem::replace(&mut self.is_sent, true) {
+            true => self.exchange.next(&mut self.connection),
+            false => self.exchange.run(&mut self.connection),
+        };
+        answer.map_err(|cause| self.exchange.error(cause))
+    }
+}
+
 /// Whether the worker is about to open the socket, or to attach.
 fn will_listen(shared: &SharedStatus) -> bool {
     match settings::is_attached() {

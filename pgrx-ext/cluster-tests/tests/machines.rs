@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
 use pgraft_cluster_tests::{Cluster, Module, Sql, bytea, until};
+use pgraft_test_modules::Ledger;
 
 /// The example machine `counter`, which takes JSON.
 fn counter() -> Module {
@@ -371,5 +372,46 @@ fn without_a_compiler_nothing_is_installed_and_the_error_says_why() {
     refused(&mut sql, &install, "40003", "canceled");
     sql.run("RESET statement_timeout").unwrap();
     sql.put("others", "go on").unwrap();
+    cluster.assert_never_crashed();
+}
+
+#[test]
+fn rows_are_joined_and_guarded() {
+    let cluster = Cluster::start(1);
+    let sql = &mut cluster.connect(cluster.leader());
+    let module = |edition: Ledger| format!("('ledger', {})", bytea(edition.module().component));
+    json(sql, &format!("pgraft_machine_install{}", module(Ledger::First)));
+    json(sql, r"pgraft_call('ledger', '\x01640500'::bytea)");
+    let join = "SELECT name || ' ' || (value->>'paid') FROM (VALUES (1, 'first')) v(id, name)
+        JOIN pgraft_machine_rows('ledger', 'accounts') ON key::int = id";
+    assert_eq!(json(sql, join), "first 100");
+    refused(sql, "pgraft_machine_rows('ledger', 'other')", "42704", "the tables are accounts");
+    refused(sql, &format!("pgraft_machine_upgrade{}", module(Ledger::Reordered)), "22023", "paid");
+    let done = json(sql, &format!("pgraft_machine_upgrade_anyway{}", module(Ledger::Reordered)));
+    assert!(done.contains("would be read as") && json(sql, join) == "first 5", "{done}");
+    json(sql, "pgraft_machine_rollback_anyway('ledger')");
+    json(sql, &format!("pgraft_machine_upgrade{}", module(Ledger::Converting)));
+    assert_eq!(json(sql, join), "first 100");
+
+    json(sql, r"pgraft_call('ledger', '\xff010100'::bytea)");
+    refused(sql, "pgraft_machine_wake('ledger')", "38000", "account 255 exists");
+    let columns = "tables, timer_at, timer_failed_at IS NULL, timer_failure LIKE '%255 exists%'";
+    assert_eq!(machine_column(sql, "ledger", columns).unwrap(), r#"("[""accounts""]",,f,t)"#);
+    // More lists than a node serves at once are left unfinished.
+    for _ in 0..200 {
+        json(sql, "SELECT pgraft_machine_rows('ledger') LIMIT 1");
+    }
+
+    sql.run("CREATE ROLE clerk IN ROLE pgraft_writer; SET ROLE clerk").unwrap();
+    for call in ["machine_rows('ledger')", "machine_wake('ledger')", "get_machine_details()"] {
+        refused(sql, &format!("pgraft_{call}"), "42501", "permission denied");
+    }
+    let grant = "GRANT EXECUTE ON FUNCTION pgraft_machine_rows, pgraft_get_machines TO clerk";
+    sql.run(&format!("RESET ROLE; {grant}; SET ROLE clerk")).unwrap();
+    assert_eq!(json(sql, join), "first 100");
+    assert_eq!(machine_column(sql, "ledger", "copy_bytes > 0").unwrap(), "true");
+    for name in ["kv", "auth", "membership", "pgraft-failover"] {
+        refused(sql, &format!("pgraft_machine_rows('{name}')"), "42501", "not shown");
+    }
     cluster.assert_never_crashed();
 }

@@ -88,16 +88,16 @@ impl Exchange {
         if bytes > self.bytes_max() {
             return Err(ExchangeError::TooLarge(bytes));
         }
-        let stream =
-            WaitingStream { wait: &mut self.wait, connection, has_written: false, gave_up: None };
-        let mut stream = Buffered(BufReader::with_capacity(BUFFER_BYTES, stream));
-        exchange::call_blocking(&mut stream, &self.request).map_err(|error| match error {
-            ClientError::Broken(_) => {
-                stream.0.into_inner().gave_up.unwrap_or(ExchangeError::Closed)
-            }
-            ClientError::Unsupported { needed } => ExchangeError::Unsupported(needed),
-            other => ExchangeError::Malformed(other.to_string()),
-        })
+        // A buffer would also take the beginning of the next response.
+        let is_long = matches!(self.request.op, Op::FollowChange { .. } | Op::Rows { .. });
+        let buffer = if is_long { 0 } else { BUFFER_BYTES };
+        self.wait.talk(connection, buffer, |stream| exchange::call_blocking(stream, &self.request))
+    }
+
+    /// Reads the answer that follows a chunk. The timeout begins anew.
+    pub(super) fn next(&mut self, connection: &mut Connection) -> Result<Answer, ExchangeError> {
+        self.wait.deadline = Instant::now() + self.wait.timeout;
+        self.wait.talk(connection, 0, |stream| exchange::next_blocking(stream, self.request.id))
     }
 
     /// Maximum size of the frame. `pgraft.max_request_bytes` applies only to commands for the
@@ -164,6 +164,23 @@ pub(super) fn exchange_line(
 }
 
 impl Wait {
+    fn talk(
+        &mut self,
+        connection: &mut Connection,
+        buffer_bytes: usize,
+        talk: impl FnOnce(&mut Buffered<'_>) -> Result<Answer, ClientError>,
+    ) -> Result<Answer, ExchangeError> {
+        let stream = WaitingStream { wait: self, connection, has_written: false, gave_up: None };
+        let mut stream = Buffered(BufReader::with_capacity(buffer_bytes, stream));
+        talk(&mut stream).map_err(|error| match error {
+            ClientError::Broken(_) => {
+                stream.0.into_inner().gave_up.unwrap_or(ExchangeError::Closed)
+            }
+            ClientError::Unsupported { needed } => ExchangeError::Unsupported(needed),
+            other => ExchangeError::Malformed(other.to_string()),
+        })
+    }
+
     fn is_in_doubt(&self) -> bool {
         self.writes && self.sent
     }

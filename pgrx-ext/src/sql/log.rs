@@ -8,7 +8,7 @@ use pgraft_core::rpc::{Answer, Op};
 use pgraft_kv::Command;
 
 use crate::client::call_node;
-use crate::sql::machines::time_of;
+use crate::sql::machine_data::time_of;
 use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
 

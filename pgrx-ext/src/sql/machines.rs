@@ -1,4 +1,4 @@
-//! SQL functions that change machines (install, upgrade, rollback, limits, remove) and list them.
+//! SQL functions that change machines (install, upgrade, rollback, limits, remove, wake).
 //!
 //! A change is an entry in the log, so all nodes carry it out at the same index. Before that, the
 //! module is sent to all nodes in parts, every voter compiles it, and the change is rehearsed. This
@@ -6,24 +6,22 @@
 
 use std::time::Duration;
 
-use pgrx::datum::TimestampWithTimeZone;
 use pgrx::prelude::*;
 use serde_json::{Value, json};
 
 use pgraft_core::rpc::{Answer, Op};
-use pgraft_core::staging::{Module, with_built_in_limits};
+use pgraft_core::staging::{Module, OLDER_NODE, with_built_in_limits};
 use pgraft_host::limits::{CONFIG_BYTES_MAX, LimitName, MODULE_BYTES_MAX, NAME_BYTES_MAX};
 use pgraft_host::{Change, NewLimits, Sha256Bytes, is_name, system};
 
-use crate::client::{call_node, call_node_within, outcome};
+use crate::client::{Answers, call_node, call_node_within, outcome};
 use crate::settings;
+use crate::sql::machine_data::list;
 use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
 
 /// Minimum timeout of a change, because every voter must compile the module.
 const CHANGE_TIMEOUT_MIN: Duration = Duration::from_secs(120);
-/// Milliseconds between the epoch of Unix (1970) and the epoch of PostgreSQL (2000).
-const EPOCH_MS: i64 = 946_684_800_000;
 
 /// Creates a machine. Returns the log index at which it was created, or with `dry_run` the result
 /// of a rehearsal. All voters must be ready to run the module; with `force`, a majority is enough.
@@ -71,23 +69,8 @@ fn pgraft_machine_upgrade(
     dry_run: default!(Option<bool>, false),
     force: default!(Option<bool>, false),
 ) -> Json {
-    let upgraded = ChangeOptions::of(dry_run, force).and_then(|options| {
-        let name = name_of(name)?;
-        let keep_copy = flag(keep_copy, "keep_copy")?;
-        let any_version = flag(any_version, "any_version")?;
-        let limits = limits_of(limits)?;
-        if module.is_some() || keep_copy || !limits.is_empty() {
-            may_change(&name)?;
-        }
-        let limits = if module.is_some() { limits } else { with_built_in_limits(&name, limits) };
-        let bytes = module.map_or_else(|| built_in(&name), Ok)?;
-        let module = check_module(bytes)?;
-        let expect = current_module(&name)?;
-        stage(&name, module)?;
-        let (machine, sha256) = (name.clone(), module.sha256());
-        let change = Change::Upgrade { machine, sha256, expect, any_version, keep_copy, limits };
-        carry_out(&name, &change, options)
-    });
+    let upgraded = ChangeOptions::of(dry_run, force)
+        .and_then(|options| upgrade(name, module, [keep_copy, any_version], limits, options));
     upgraded.unwrap_or_else(|error| error.raise())
 }
 
@@ -100,15 +83,43 @@ fn pgraft_machine_rollback(
     dry_run: default!(Option<bool>, false),
     force: default!(Option<bool>, false),
 ) -> Json {
-    let rolled_back = ChangeOptions::of(dry_run, force).and_then(|options| {
-        let name = name_of(name)?;
-        let restore = flag(restore, "restore")?;
-        may_change(&name)?;
-        let expect = current_module(&name)?;
-        let change = Change::Rollback { machine: name.clone(), expect, restore };
-        carry_out(&name, &change, options)
-    });
+    let rolled_back =
+        ChangeOptions::of(dry_run, force).and_then(|options| roll_back(name, restore, options));
     rolled_back.unwrap_or_else(|error| error.raise())
+}
+
+/// Like `pgraft_machine_upgrade`, even if rows would be misread, left behind or damaged.
+#[pg_extern(volatile, parallel_unsafe)]
+fn pgraft_machine_upgrade_anyway(
+    name: Option<Text>,
+    module: Option<&[u8]>,
+    any_version: default!(Option<bool>, false),
+    limits: default!(Option<Json>, NULL),
+    dry_run: default!(Option<bool>, false),
+    force: default!(Option<bool>, false),
+) -> Json {
+    let upgraded = ChangeOptions::of(dry_run, force).and_then(|options| {
+        let options = ChangeOptions { anyway: true, ..options };
+        upgrade(name, module, [Some(false), any_version], limits, options)
+    });
+    upgraded.unwrap_or_else(|error| error.raise())
+}
+
+/// Like `pgraft_machine_rollback`, even if rows would be misread or left behind.
+#[pg_extern(volatile, parallel_unsafe)]
+fn pgraft_machine_rollback_anyway(name: Option<Text>) -> Json {
+    let options = ChangeOptions { anyway: true, ..ChangeOptions::default() };
+    roll_back(name, Some(false), options).unwrap_or_else(|error| error.raise())
+}
+
+/// Calls a machine as if its timer had expired.
+#[pg_extern(volatile, parallel_unsafe)]
+fn pgraft_machine_wake(name: Option<Text>) -> Json {
+    let woken = name_of(name).and_then(|name| {
+        may_change(&name)?;
+        carry_out(&name, &Change::Wake { machine: name.clone() }, ChangeOptions::default())
+    });
+    woken.unwrap_or_else(|error| error.raise())
 }
 
 /// Sets limits of a machine. `limits` is a JSON object of names and numbers.
@@ -151,71 +162,20 @@ fn pgraft_machine_drop_copy(name: Option<Text>) -> Json {
     dropped.unwrap_or_else(|error| error.raise())
 }
 
-/// Lists all machines. The view `pgraft.machines` shows the same rows.
-#[pg_extern(volatile, parallel_restricted)]
-#[expect(clippy::type_complexity, reason = "pgrx reads the columns from this type")]
-fn pgraft_get_machines() -> TableIterator<
-    'static,
-    (
-        name!(name, Text),
-        name!(module, Option<Text>),
-        name!(version, Option<Text>),
-        name!(state, Option<Text>),
-        name!(schema, Option<i64>),
-        name!(rows, Option<i64>),
-        name!(bytes, Option<i64>),
-        name!(limits, Json),
-        name!(sha256, Option<Text>),
-        name!(previous_sha256, Option<Text>),
-        name!(has_copy, Option<bool>),
-        name!(migrating_to, Option<Text>),
-        name!(migration_step, Option<i64>),
-        name!(keyed, Option<bool>),
-        name!(api, Option<Text>),
-        name!(changed_index, Option<i64>),
-        name!(changed_at, Option<TimestampWithTimeZone>),
-        name!(changed_by, Option<Text>),
-        name!(last_failure, Option<Text>),
-    ),
-> {
-    let machines = crate::monitoring::newest(list).unwrap_or_else(|error| error.raise());
-    TableIterator::new(machines.into_iter().map(|machine| {
-        let text = |field: &str| machine[field].as_str().map(|text| Text(text.to_owned()));
-        let number = |field: &str| machine[field].as_i64();
-        let boolean = |field: &str| machine[field].as_bool();
-        (
-            text("name").unwrap_or(Text(String::new())),
-            text("module"),
-            text("version"),
-            text("state"),
-            number("schema"),
-            number("rows"),
-            number("bytes"),
-            Json::of(&machine["limits"]),
-            text("sha256"),
-            text("previous_sha256"),
-            boolean("has_copy"),
-            text("migrating_to"),
-            number("migration_step"),
-            boolean("keyed"),
-            text("api"),
-            number("changed_index"),
-            number("changed_ms").and_then(time_of),
-            text("changed_by"),
-            text("last_failure"),
-        )
-    }))
-}
-
 #[derive(Clone, Copy, Default)]
 struct ChangeOptions {
     dry_run: bool,
     force: bool,
+    anyway: bool,
 }
 
 impl ChangeOptions {
     fn of(dry_run: Option<bool>, force: Option<bool>) -> Result<ChangeOptions, SqlError> {
-        Ok(ChangeOptions { dry_run: flag(dry_run, "dry_run")?, force: flag(force, "force")? })
+        Ok(ChangeOptions {
+            dry_run: flag(dry_run, "dry_run")?,
+            force: flag(force, "force")?,
+            anyway: false,
+        })
     }
 }
 
@@ -245,6 +205,43 @@ fn install(
     stage(&name, module)?;
     let (machine, sha256) = (name.clone(), module.sha256());
     carry_out(&name, &Change::Install { machine, sha256, config, limits }, options)
+}
+
+fn upgrade(
+    name: Option<Text>,
+    module: Option<&[u8]>,
+    [keep_copy, any_version]: [Option<bool>; 2],
+    limits: Option<Json>,
+    options: ChangeOptions,
+) -> Result<Json, SqlError> {
+    let name = name_of(name)?;
+    let keep_copy = flag(keep_copy, "keep_copy")?;
+    let any_version = flag(any_version, "any_version")?;
+    let limits = limits_of(limits)?;
+    if module.is_some() || keep_copy || !limits.is_empty() {
+        may_change(&name)?;
+    }
+    let limits = if module.is_some() { limits } else { with_built_in_limits(&name, limits) };
+    let bytes = module.map_or_else(|| built_in(&name), Ok)?;
+    let module = check_module(bytes)?;
+    let expect = current_module(&name)?;
+    stage(&name, module)?;
+    let (machine, sha256) = (name.clone(), module.sha256());
+    let change = Change::Upgrade { machine, sha256, expect, any_version, keep_copy, limits };
+    carry_out(&name, &change, options)
+}
+
+fn roll_back(
+    name: Option<Text>,
+    restore: Option<bool>,
+    options: ChangeOptions,
+) -> Result<Json, SqlError> {
+    let name = name_of(name)?;
+    let restore = flag(restore, "restore")?;
+    may_change(&name)?;
+    let expect = current_module(&name)?;
+    let change = Change::Rollback { machine: name.clone(), expect, restore };
+    carry_out(&name, &change, options)
 }
 
 fn name_of(name: Option<Text>) -> Result<String, SqlError> {
@@ -346,23 +343,44 @@ fn stage(machine: &str, module: Module<'_>) -> Result<(), SqlError> {
 }
 
 fn carry_out(machine: &str, change: &Change, options: ChangeOptions) -> Result<Json, SqlError> {
-    let ChangeOptions { dry_run, force } = options;
-    let timeout = settings::request_timeout().max(CHANGE_TIMEOUT_MIN);
-    match call_node_within(Op::Change { change: change.encode(), dry_run, force }, timeout)? {
-        Answer::Json(rehearsal) => Ok(Json::shown(&rehearsal)),
+    let report: Value = match send(change, options)? {
+        Answer::Json(report) => serde_json::from_str(&report).map_err(SqlError::protocol)?,
         answer => {
             let refused = |rejection: &_| SqlError::machine_rejection(machine, rejection);
-            let (index, _) = outcome(answer, refused)?;
-            Ok(Json::of(&json!({ "machine": machine, "index": index })))
+            json!({ "index": outcome(answer, refused)?.0, "warnings": [] })
+        }
+    };
+    let warnings = &report["warnings"];
+    let texts = warnings.as_array().into_iter().flatten().chain([&report["refusal"]]);
+    texts.filter_map(Value::as_str).for_each(warn);
+    let done = json!({ "machine": machine, "index": report["index"], "warnings": warnings });
+    Ok(Json::of(if options.dry_run { &report } else { &done }))
+}
+
+/// Sends a change, shows its progress, and returns the last answer.
+fn send(change: &Change, options: ChangeOptions) -> Result<Answer, SqlError> {
+    let ChangeOptions { dry_run, force, anyway } = options;
+    let timeout = settings::request_timeout().max(CHANGE_TIMEOUT_MIN);
+    let op = Op::FollowChange { change: change.encode(), dry_run, force, anyway };
+    let mut answers = Answers::to(op, timeout)?;
+    loop {
+        match answers.next() {
+            Ok(Answer::Chunk(text)) if text.is_empty() => {}
+            Ok(Answer::Chunk(text)) => notice!("{}", String::from_utf8_lossy(&text)),
+            Err(error) if error.is_unsupported() && !matches!(change, Change::Wake { .. }) => {
+                if matches!(change, Change::Upgrade { .. } | Change::Rollback { .. }) {
+                    warn(OLDER_NODE);
+                }
+                let op = Op::Change { change: change.encode(), dry_run, force };
+                return call_node_within(op, timeout);
+            }
+            last => return last,
         }
     }
 }
 
-fn list(stale: bool) -> Result<Vec<Value>, SqlError> {
-    match call_node(Op::Machines { stale })? {
-        Answer::Json(text) => serde_json::from_str(&text).map_err(SqlError::protocol),
-        _ => Err(SqlError::protocol("no list of machines")),
-    }
+fn warn(text: &str) {
+    SqlError::new(PgSqlErrorCode::ERRCODE_WARNING, text).log(PgLogLevel::WARNING);
 }
 
 fn find(name: &str) -> Result<Option<Value>, SqlError> {
@@ -388,14 +406,4 @@ fn hash_of(hex: &str) -> Option<Sha256Bytes> {
         hex.chars().map(|digit| u8::try_from(digit.to_digit(16)?).ok()).collect();
     let bytes: Vec<u8> = digits?.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect();
     bytes.try_into().ok()
-}
-
-/// Converts a machine's time to PostgreSQL's type. `None` if it is out of range, or 0, which means
-/// that a built-in machine was never changed.
-pub(crate) fn time_of(ms: i64) -> Option<TimestampWithTimeZone> {
-    if ms == 0 {
-        return None;
-    }
-    let us = ms.checked_sub(EPOCH_MS)?.checked_mul(1000)?;
-    TimestampWithTimeZone::try_from(us).ok()
 }
