@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use pgraft_chaos::progress::Ticker;
-use pgraft_host::{LoadedModules, Manifest, Place, Specification, hex};
+use pgraft_host::{Layout, LoadedModules, Manifest, Place, Specification, hex};
 use pgraft_model::machine::Module;
 
 /// The module to be tested or checked.
@@ -19,6 +19,8 @@ pub struct Candidate {
     pub function: Specification,
     /// Whether the machine defines an invariant.
     pub has_invariant: bool,
+    /// The description of its tables, if it has one.
+    pub layout: Option<Arc<Layout>>,
 }
 
 impl Candidate {
@@ -49,7 +51,8 @@ impl Candidate {
         let function = Specification::new(&machines, name, &module.sha256);
         let function = function.map_err(|why| why.to_string())?;
         let has_invariant = function.has_invariant().map_err(|why| why.to_string())?;
-        Ok(Candidate { path: path.to_owned(), module, machines, function, has_invariant })
+        let layout = function.layout()?;
+        Ok(Candidate { path: path.to_owned(), module, machines, function, has_invariant, layout })
     }
 
     /// The module's description of itself.

@@ -34,6 +34,9 @@ pub struct Arguments {
     /// Templates of the commands and queries to send [default: operations.toml beside the module].
     #[arg(long, value_name = "FILE.toml")]
     pub operations: Option<PathBuf>,
+    /// Initial configuration of the machine [default: `config` in the file of the operations].
+    #[arg(long, value_name = "TEXT")]
+    pub config: Option<String>,
     /// Number of seeds with which each scenario is run.
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub seeds: u64,
@@ -70,9 +73,7 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     let output_error = |why: std::io::Error| format!("standard output: {why}");
     let mut printer = VerdictPrinter::new(out);
     let project = Project::of(&arguments.project, &mut |line| drop(printer.print_line(line)))?;
-    let named = arguments.operations.clone().or_else(|| project.operations());
-    let operations = Operations::of(&project.module, named.as_deref())?;
-    let candidate = Candidate::read(&project.module, operations.machine())?;
+    let (operations, candidate) = project.load(&arguments.operations, &arguments.config)?;
     let seed = arguments.seed.unwrap_or_else(Seed::fresh);
     let default = || Path::new("target/pgraft-check").join(operations.machine());
     let folder = arguments.out.clone().unwrap_or_else(default);
@@ -163,11 +164,7 @@ impl Subject<'_> {
 
 /// The command that repeats the check, without the seed.
 fn reproduce(project: &Project, operations: &Operations) -> String {
-    format!(
-        "pgraft-check check {} --operations {}",
-        project.module.display(),
-        operations.path.display()
-    )
+    format!("pgraft-check check {} {}", project.module.display(), operations.options())
 }
 
 struct Parts {

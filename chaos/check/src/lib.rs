@@ -7,7 +7,8 @@
 //! test     candidate (the module) + operations (the calls) ──▶ a log of random commands
 //!            ├── test::hosts       the log on real hosts: other engine, snapshot, crash
 //!            ├── test::native      the log on the machine as a native program
-//!            └── test::upgrade     the rows of an older version
+//!            ├── test::tables      the rows fit the description of the tables
+//!            └── test::upgrade     the rows and the answers of an older version
 //! check    candidate + operations
 //!            ├── facts             manifest, imports, size
 //!            ├── check::sequences  the invariant after each of many random commands

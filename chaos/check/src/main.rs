@@ -23,6 +23,8 @@ struct Arguments {
 enum Command {
     /// Create a project folder with a small working machine.
     New(new_project::Arguments),
+    /// Give a project in Rust the SDK of this version.
+    UpdateSdk(new_project::update::Arguments),
     /// Build the module of a project.
     Build(project::Arguments),
     /// Test a machine: its module must give the same results on other hosts and as a native
@@ -36,6 +38,7 @@ fn carry_out() -> Result<bool, String> {
     let mut out = io::stdout();
     match Arguments::parse().command {
         Command::New(arguments) => new_project::run(&arguments, &mut out),
+        Command::UpdateSdk(arguments) => new_project::update::run(&arguments, &mut out),
         Command::Build(arguments) => project::run(&arguments, &mut out),
         Command::Test(arguments) => test::run(&arguments, &mut out),
         Command::Check(arguments) => check::run(&arguments, &mut out),

@@ -2,11 +2,15 @@
 //! replaces.
 
 mod sdk;
+pub mod update;
+mod workspace;
 
 use std::fmt;
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+
+use self::workspace::Workspace;
 
 /// The programming language of a project.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -119,20 +123,28 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     if folder.exists() {
         return Err(format!("{shown} already exists; choose another name or remove it"));
     }
-    let files = match lang {
-        Language::Rust => {
-            rust(name, arguments.sdk.as_deref().map(given_sdk).transpose()?.as_deref())
+    let given_sdk = arguments.sdk.as_deref().map(given_sdk).transpose()?;
+    let workspace = Workspace::around(&folder);
+    let files = match (lang, &workspace) {
+        (Language::Rust, Workspace::Member { sdk }) => member(name, given_sdk, &folder, sdk)?,
+        (Language::Rust, _) => rust(name, given_sdk.as_deref()),
+        _ if given_sdk.is_some() => return Err(format!("--sdk is for Rust, not for {lang}")),
+        (_, Workspace::Member { .. }) => {
+            return Err(format!(
+                "a cargo workspace has {shown} among its members, and would fail at a project in \
+                 {lang}; choose another folder with --within, or add it to exclude"
+            ));
         }
-        other => plain(*other, name),
+        (other, _) => plain(*other, name),
     };
-    for (path, text) in files {
-        let file = folder.join(&path);
-        let parent = file.parent().expect("the file is in the folder");
-        fs::create_dir_all(parent).map_err(|why| format!("{}: {why}", parent.display()))?;
-        fs::write(&file, text).map_err(|why| format!("{}: {why}", file.display()))?;
-    }
+    write_files(&folder, &files)?;
     let output_error = |why: std::io::Error| format!("standard output: {why}");
     writeln!(out, "created {shown}: a machine in {lang}").map_err(output_error)?;
+    if let (Language::Rust, Workspace::Foreign) = (lang, workspace) {
+        let how = format!("add it to members, and run pgraft machine update-sdk {shown}");
+        writeln!(out, "to make it a part of the workspace above it, {how}")
+            .map_err(output_error)?;
+    }
     writeln!(out, "next: pgraft machine test {shown}").map_err(output_error)?;
     Ok(true)
 }
@@ -170,6 +182,35 @@ fn given_sdk(folder: &Path) -> Result<PathBuf, String> {
 /// Path and content of each file.
 type Files = Vec<(String, String)>;
 
+fn write_files(folder: &Path, files: &Files) -> Result<(), String> {
+    for (path, text) in files {
+        let file = folder.join(path);
+        let parent = file.parent().expect("the file is in a folder");
+        fs::create_dir_all(parent).map_err(|why| format!("{}: {why}", parent.display()))?;
+        fs::write(&file, text).map_err(|why| format!("{}: {why}", file.display()))?;
+    }
+    Ok(())
+}
+
+/// A machine in Rust as a member of a workspace, whose copy of the SDK is at the path `shared`.
+fn member(
+    name: &str,
+    given: Option<PathBuf>,
+    folder: &Path,
+    shared: &str,
+) -> Result<Files, String> {
+    let mut files = rust(name, Some(given.as_deref().unwrap_or(Path::new(shared))));
+    files.retain(|(path, _)| path != "Cargo.lock" && path != "rust-toolchain.toml");
+    // The examples of all members are built into one folder.
+    let example = format!("[[example]]\nname = \"{name}-native\"\npath = \"examples/native.rs\"\n");
+    files[0].1 = workspace::without_own(&files[0].1) + &example;
+    fs::create_dir_all(folder).map_err(|why| format!("{}: {why}", folder.display()))?;
+    if given.is_none() && !folder.join(shared).exists() {
+        files.extend(sdk::files(shared));
+    }
+    Ok(files)
+}
+
 /// A machine in Rust. It uses the SDK in the folder `given_sdk`, or a copy of its own.
 fn rust(name: &str, given_sdk: Option<&Path>) -> Files {
     const TEMPLATES: [(&str, &str); 5] = [
@@ -202,7 +243,7 @@ fn rust(name: &str, given_sdk: Option<&Path>) -> Files {
         | `examples/native.rs` | the machine as a program, which `test` compares |\n"
         .to_owned();
     if given_sdk.is_none() {
-        files.extend(sdk::files());
+        files.extend(sdk::files(sdk::FOLDER));
         listed += "| `sdk/` | a copy of pgraft's SDK: `cargo doc -p pgraft-sdk --open` |\n";
     }
     let call = r#"{"put":{"what":"apples","amount":3}}"#;

@@ -45,6 +45,27 @@ impl Operations {
         Ok(operations)
     }
 
+    /// Uses the option `--config` instead of the configuration in the file.
+    #[must_use]
+    pub fn configured(mut self, config: Option<&String>) -> Operations {
+        self.templates.config = config.cloned().unwrap_or(self.templates.config);
+        self
+    }
+
+    /// The initial configuration of the machine.
+    pub fn config(&self) -> &[u8] {
+        self.templates.config.as_bytes()
+    }
+
+    /// The options that select these operations again, for a shell.
+    pub fn options(&self) -> String {
+        let path = self.path.display();
+        match self.templates.config.replace('\'', r"'\''") {
+            config if config.is_empty() => format!("--operations {path}"),
+            config => format!("--operations {path} --config '{config}'"),
+        }
+    }
+
     /// Name of the machine.
     pub fn machine(&self) -> &str {
         self.templates.machine()

@@ -5,8 +5,9 @@ use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use crate::candidate::Candidate;
 use crate::facts::grouped;
-use crate::operations::FILE;
+use crate::operations::{FILE, Operations};
 
 /// Name of the cargo example that runs the machine as a native program.
 pub const NATIVE_EXAMPLE: &str = "native";
@@ -29,6 +30,8 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     let mut progress = |line: &str| drop(writeln!(out, "{line}"));
     let module = built(&arguments.project, arguments.out.as_deref(), &mut progress)?;
+    // Only a module that runs can describe its tables.
+    Candidate::read(&module, "machine")?;
     let bytes = fs::metadata(&module).map_err(|why| format!("{}: {why}", module.display()))?.len();
     let size = grouped(bytes);
     writeln!(out, "{}: {size} bytes", module.display())
@@ -57,6 +60,28 @@ impl Project {
         }
         let module = built(place, None, progress)?;
         Ok(Project { folder: Some(place.to_owned()), module })
+    }
+
+    /// Reads the operations and the module, with the options `--operations` and `--config`.
+    ///
+    /// # Errors
+    /// When one of them is unusable, or the machine refuses its configuration. The error is a
+    /// message for the user.
+    pub fn load(
+        &self,
+        file: &Option<PathBuf>,
+        config: &Option<String>,
+    ) -> Result<(Operations, Candidate), String> {
+        let file = file.clone().or_else(|| self.operations());
+        let operations = Operations::of(&self.module, file.as_deref())?.configured(config.as_ref());
+        let candidate = Candidate::read(&self.module, operations.machine())?;
+        if let Err(why) = candidate.function.initial(operations.config(), 0) {
+            let path = operations.path.display();
+            return Err(format!(
+                "{why}; give a configuration with --config, or as config in {path}"
+            ));
+        }
+        Ok((operations, candidate))
     }
 
     /// The project's operations.toml, if there is one.

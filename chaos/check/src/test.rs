@@ -2,9 +2,11 @@
 //! environments. All must give the same results. The tested versions of a module are kept in the
 //! folder `versions` beside it. The next version is tested on the rows of the previous one.
 
+mod answers;
 pub mod hosts;
 pub mod log;
 pub mod native;
+mod tables;
 pub mod upgrade;
 
 use std::fs;
@@ -18,7 +20,6 @@ use self::log::Log;
 use self::native::Program;
 use crate::candidate::Candidate;
 use crate::facts;
-use crate::operations::Operations;
 use crate::project::Project;
 use crate::verdicts::VerdictPrinter;
 
@@ -31,6 +32,9 @@ pub struct Arguments {
     /// Templates of the commands and queries to send [default: the project's operations.toml].
     #[arg(long, value_name = "FILE.toml")]
     pub operations: Option<PathBuf>,
+    /// Initial configuration of the machine [default: `config` in the file of the operations].
+    #[arg(long, value_name = "TEXT")]
+    pub config: Option<String>,
     /// An older module whose rows the new module must be able to use [default: the highest version
     /// that has passed in this project, unless it is the same module].
     #[arg(long, value_name = "OLD.wasm")]
@@ -54,9 +58,7 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     let output_error = |why: std::io::Error| format!("standard output: {why}");
     let mut printer = VerdictPrinter::new(out);
     let project = Project::of(&arguments.project, &mut |line| drop(printer.print_line(line)))?;
-    let named = arguments.operations.clone().or_else(|| project.operations());
-    let operations = Operations::of(&project.module, named.as_deref())?;
-    let candidate = Candidate::read(&project.module, operations.machine())?;
+    let (operations, candidate) = project.load(&arguments.operations, &arguments.config)?;
     let seed = arguments.seed.unwrap_or_else(Seed::fresh);
     let head = format!(
         "module {} as machine {}, operations from {}, seed {seed}",
@@ -69,9 +71,9 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     let log = Log::generate(&candidate, &operations, seed, arguments.entries);
     let log = log.map_err(|why| why.to_string())?;
     let repeat = format!(
-        "pgraft-check test {} --operations {} --entries {} --seed {seed}",
+        "pgraft-check test {} {} --entries {} --seed {seed}",
         arguments.project.display(),
-        operations.path.display(),
+        operations.options(),
         arguments.entries
     );
     match project.native() {
@@ -89,6 +91,10 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
         printer.add(part).map_err(output_error)?;
     }
     printer.add(log.outcomes()).map_err(output_error)?;
+    match tables::check(&candidate, &log) {
+        Some(part) => printer.add(part).map_err(output_error)?,
+        None => printer.print_line(tables::SKIPPED).map_err(output_error)?,
+    }
     let is_project = project.folder.is_some();
     let older = || older_version(&candidate).filter(|_| is_project);
     match arguments.from.clone().or_else(older) {

@@ -34,7 +34,7 @@ fn create_build_and_test(language: &str, version: &str) {
     let built = done(&["build", "my-machine", "--out", "here.wasm"]);
     assert!(built.contains("here.wasm: ") && folder.path().join("here.wasm").is_file(), "{built}");
     let tested = done(&["test", "my-machine", "--seed", "3", "--entries", "60"]);
-    for part in ["facts", "determinism", "snapshot", "crash", "outcomes"] {
+    for part in ["facts", "determinism", "snapshot", "crash", "outcomes", "tables"] {
         let line = tested.lines().find(|line| line.starts_with(part));
         assert!(line.is_some_and(|line| line.contains(" PASSED ")), "{part}: {tested}");
     }

@@ -2,6 +2,7 @@
 //!
 //! ```toml
 //! machine = "counter"
+//! config = { limit = 5 }    # optional, for `init`: a text, or a value that becomes JSON
 //!
 //! [[operation]]
 //! call = "command"          # or "query", "stale_query"
@@ -10,6 +11,7 @@
 //! key = "name{k}"           # optional: operations of different keys are independent
 //! says = "add 1 to name{k}" # optional: the operation as text in reports
 //! draw = { k = [1, 5] }     # numbers drawn once per operation
+//! changed_in = "0.2.0"      # optional: this version answers differently, on purpose
 //! ```
 //!
 //! The placeholders are `{client}`, `{n}` (number of the operation in the run), `{random 1..9}` and
@@ -37,6 +39,8 @@ const SHOWN_BYTES_MAX: usize = 4096;
 #[derive(Clone, Debug)]
 pub struct Custom {
     machine: String,
+    /// The initial configuration of the machine.
+    pub config: String,
     operations: Vec<Prepared>,
     weights: Vec<u64>,
     count: u64,
@@ -49,6 +53,7 @@ struct Prepared {
     key: Option<Template>,
     says: Option<Template>,
     draw: BTreeMap<String, Range>,
+    changed_in: Option<String>,
 }
 
 /// An error in a template file.
@@ -74,6 +79,7 @@ pub enum TemplateError {
 #[serde(deny_unknown_fields)]
 struct File {
     machine: String,
+    config: Option<serde_json::Value>,
     operation: Vec<RawOperation>,
 }
 
@@ -88,6 +94,7 @@ struct RawOperation {
     json: Option<serde_json::Value>,
     key: Option<String>,
     says: Option<String>,
+    changed_in: Option<String>,
     #[serde(default)]
     draw: BTreeMap<String, Range>,
 }
@@ -116,7 +123,19 @@ impl Custom {
             let wrong = |why| TemplateError::Operation { number: place + 1, why };
             operations.push(prepare(raw).map_err(wrong)?);
         }
-        Ok(Custom { machine: file.machine, operations, weights, count: 0 })
+        let config = file.config.map(|it| it.as_str().map_or(it.to_string(), str::to_owned));
+        let config = config.unwrap_or_default();
+        Ok(Custom { machine: file.machine, config, operations, weights, count: 0 })
+    }
+
+    /// The templates without those whose `changed_in` is a version for which `applies` is true.
+    /// `None` if none is left.
+    pub fn unchanged(&self, applies: impl Fn(&str) -> bool) -> Option<Custom> {
+        let mut rest = self.clone();
+        for (operation, weight) in self.operations.iter().zip(&mut rest.weights) {
+            *weight *= u64::from(!operation.changed_in.as_deref().is_some_and(&applies));
+        }
+        rest.weights.iter().any(|weight| *weight > 0).then_some(rest)
     }
 
     /// Name of the state machine.
@@ -126,7 +145,7 @@ impl Custom {
 }
 
 fn prepare(raw: RawOperation) -> Result<Prepared, String> {
-    let RawOperation { call, weight: _, text, hex, json, key, says, draw } = raw;
+    let RawOperation { call, weight: _, text, hex, json, key, says, draw, changed_in } = raw;
     let template = |text: String| Template::parse(&text, &draw, false);
     let payload = match (text, hex, json) {
         (Some(text), None, None) => Payload::Text(template(text)?),
@@ -136,7 +155,7 @@ fn prepare(raw: RawOperation) -> Result<Prepared, String> {
     };
     payload.check()?;
     let (key, says) = (key.map(template).transpose()?, says.map(template).transpose()?);
-    Ok(Prepared { call, payload, key, says, draw })
+    Ok(Prepared { changed_in, call, payload, key, says, draw })
 }
 
 impl Workload for Custom {

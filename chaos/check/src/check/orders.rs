@@ -67,7 +67,7 @@ pub fn check(
         let drawn = draw(operations, seed, round, shape);
         let clients: Vec<Vec<Vec<u8>>> =
             drawn.iter().map(|own| own.iter().map(|one| one.0.clone()).collect()).collect();
-        let subject = Subject::new(&candidate.module, b"", clients);
+        let subject = Subject::new(&candidate.module, operations.config(), clients);
         let subject = subject.map_err(|why| why.to_string())?;
         let subject = if shape.hosts { subject } else { subject.without_hosts() };
         let seconds = left.as_secs().max(1);

@@ -80,7 +80,11 @@ impl<'a> Reducer<'a> {
         seed: Seed,
         reduces: bool,
     ) -> Result<Reducer<'a>, Fault> {
-        let start = Run { state: function.initial(b"", 0)?, steps: Vec::new(), lines: Vec::new() };
+        let start = Run {
+            state: function.initial(operations.config(), 0)?,
+            steps: Vec::new(),
+            lines: Vec::new(),
+        };
         let drawn = operations.commands(seed, "shortest", DRAWN).into_iter();
         let drawn = reduces.then(|| drawn.map(|command| command.payload).collect());
         Ok(Reducer { function, start, drawn })

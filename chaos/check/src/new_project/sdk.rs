@@ -14,6 +14,7 @@ macro_rules! sources {
 
 const SOURCES: &[(&str, &str)] = sources![
     "src/codec.rs",
+    "src/export.rs",
     "src/guest.rs",
     "src/keyspace.rs",
     "src/lib.rs",
@@ -27,13 +28,18 @@ const SOURCES: &[(&str, &str)] = sources![
     "src/typed.rs",
     "src/typed/encoding.rs",
     "src/typed/key.rs",
+    "src/typed/layout.rs",
+    "src/typed/layout/probe.rs",
+    "src/typed/layout/trace.rs",
     "src/typed/machine.rs",
+    "src/typed/row.rs",
+    "src/typed/survey.rs",
     "src/typed/table.rs",
 ];
 const MANIFEST: &str = include_str!("../../templates/rust/sdk.toml");
 
-/// The files of the copy, with their paths in the project.
-pub(super) fn files() -> Files {
+/// The files of the copy, with their paths below `folder`.
+pub(super) fn files(folder: &str) -> Files {
     let manifest = MANIFEST.replace("{{version}}", env!("CARGO_PKG_VERSION"));
     let others = [
         ("Cargo.toml", manifest.as_str()),
@@ -42,7 +48,7 @@ pub(super) fn files() -> Files {
     ];
     // In a checkout, the folder of the interface is beside that of the SDK.
     let file = |(path, text): &(&str, &str)| {
-        (format!("{FOLDER}/{path}"), text.replace("path: \"../wit/", "path: \"wit/"))
+        (format!("{folder}/{path}"), text.replace("path: \"../wit/", "path: \"wit/"))
     };
     SOURCES.iter().chain(&others).map(file).collect()
 }

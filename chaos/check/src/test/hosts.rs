@@ -28,7 +28,8 @@ pub fn check(candidate: &Candidate, log: &Log, repeat: &str) -> Result<Vec<Part>
     let compiled = compiled.map_err(|why| format!("{why:#}"))?;
     let other = Module::new(&module.name, module.component.clone(), compiled);
     let machines = Arc::clone(&candidate.machines);
-    let hosts = Hosts::on(machines, module, (&other, OTHER), b"").map_err(|why| why.to_string())?;
+    let hosts =
+        Hosts::on(machines, module, (&other, OTHER), &log.config).map_err(|why| why.to_string())?;
     let (entries, rows) = (log.expected_entries(), log.last().rows_digest());
     let compare = |way: ApplyMode| hosts.compare_with(way, &entries, rows);
     let part = |(way, name, says): (ApplyMode, &str, &str)| match compare(way) {

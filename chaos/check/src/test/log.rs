@@ -57,6 +57,8 @@ pub struct Entry {
 pub struct Log {
     /// Name of the machine.
     pub machine: String,
+    /// Its initial configuration.
+    pub config: Vec<u8>,
     /// The state before the first entry.
     pub initial: State,
     /// The entries. The first has index 1.
@@ -74,7 +76,7 @@ impl Log {
         seed: Seed,
         count: u64,
     ) -> Result<Log, Fault> {
-        let initial = candidate.function.initial(b"", 0)?;
+        let initial = candidate.function.initial(operations.config(), 0)?;
         let before = EntryContext { index: Index::ZERO, term: 1, time_ms: 0, entropy: 0 };
         Log::continued(candidate, operations, seed, count, (initial, before))
     }
@@ -129,7 +131,12 @@ impl Log {
             let (outcomes, events) = (applied.outcomes, events.collect());
             entries.push(Entry { turn, kind, outcomes, events, state: state.clone(), answers });
         }
-        Ok(Log { machine: function.name().to_owned(), initial, entries })
+        Ok(Log {
+            machine: function.name().to_owned(),
+            config: operations.config().to_vec(),
+            initial,
+            entries,
+        })
     }
 
     /// The verdict on all replies in the log.
@@ -246,6 +253,6 @@ pub fn not_delivered() -> Outcome {
     Err(Rejection::host(HostCode::UnknownMachine))
 }
 
-fn request(operation: &Operation) -> Request<'_> {
+pub(super) fn request(operation: &Operation) -> Request<'_> {
     Request { principal: PRINCIPAL, ..Request::new(&operation.payload) }
 }

@@ -93,7 +93,8 @@ pub fn check(
         ..Part::new(NAME, Rank::Fail, says)
     };
     let begin = EntryContext { index: pgraft_replica::Index(0), term: 0, time_ms: 0, entropy: 0 };
-    let ask = json!({ "call": "init", "turn": turn(function, &begin), "config": "" });
+    let config = hex(&log.config);
+    let ask = json!({ "call": "init", "turn": turn(function, &begin), "config": config });
     let received = program.ask(&ask)?;
     let accepted: Vec<Outcome> = vec![Ok(Vec::new())];
     if let Some(other) = differs(&received, &accepted, &[], &log.initial) {

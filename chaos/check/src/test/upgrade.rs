@@ -8,12 +8,15 @@ use pgraft_judge::Rank;
 use crate::candidate::Candidate;
 use crate::operations::Operations;
 use crate::test::log::Log;
+use crate::test::{answers, tables};
 use crate::verdicts::Part;
 
 /// Name of this part in the output.
 pub const NAME: &str = "upgrade";
 /// Maximum number of steps of a migration.
 const STEPS_MAX: u32 = 1_000;
+/// Number of states on which the two modules are compared.
+const STATES: usize = 10;
 
 /// Lets the old module write rows, then migrates them and runs the new module on them.
 ///
@@ -31,15 +34,33 @@ pub fn check(
     let version = &old.manifest().version;
     let failed = |says: String| Part { repeat: Some(repeat.to_owned()), ..Part::fail(NAME, says) };
     let before = Log::generate(old, operations, seed, entries).map_err(engine_error)?;
-    let last = before.entries.last().filter(|_| before.last().size() > 0);
-    let Some(mut turn) = last.map(|entry| entry.turn) else {
+    let on_old_rows = |says: String| failed(format!("on the rows of version {version}: {says}"));
+    let filled: Vec<_> = before.entries.iter().filter(|entry| entry.state.size() > 0).collect();
+    let (mut last, mut compared) = (None, 0);
+    for entry in filled.iter().rev().step_by(filled.len() / STATES + 1) {
+        let mut turn = entry.turn;
+        let state = match migrated(old, new, &entry.state, &mut turn).map_err(engine_error)? {
+            Ok(state) => state,
+            Err(says) => return Ok(failed(says)),
+        };
+        let sides = [(old, &entry.state), (new, &state)];
+        if let Err(says) = tables::check_upgrade(sides[0], sides[1]) {
+            let file = old.path.display();
+            return Ok(on_old_rows(format!(
+                "{says}. Keep the stored layout, or raise SCHEMA and convert the rows in migrate. \
+                 If no cluster runs that version, delete {file}"
+            )));
+        }
+        turn.index = turn.index.next();
+        match answers::compare(sides, operations, seed, &turn).map_err(engine_error)? {
+            Ok(count) => compared += count,
+            Err(says) => return Ok(on_old_rows(says)),
+        }
+        last.get_or_insert((state, turn));
+    }
+    let Some((state, turn)) = last else {
         return Ok(Part::pass(NAME, format!("version {version} wrote no row")));
     };
-    let state = match migrated(old, new, before.last(), &mut turn).map_err(engine_error)? {
-        Ok(state) => state,
-        Err(says) => return Ok(failed(says)),
-    };
-    let on_old_rows = |says: String| failed(format!("on the rows of version {version}: {says}"));
     if let Some(Err(says)) = new.function.invariant(&state, &turn).map_err(engine_error)? {
         return Ok(on_old_rows(says));
     }
@@ -49,7 +70,10 @@ pub fn check(
     if outcomes.rank == Rank::Fail {
         return Ok(on_old_rows(outcomes.says));
     }
-    let says = format!("goes on with the rows of version {version}: {}", outcomes.says);
+    let says = format!(
+        "goes on with the rows of version {version}: {compared} answers as before; {}",
+        outcomes.says
+    );
     Ok(Part::pass(NAME, says))
 }
 

@@ -14,7 +14,7 @@ pub const TOO_MUCH: u32 = 102;
 
 /// Commands, which change the stock. In JSON: `{"put":{"what":"apples","amount":3}}`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
     /// Adds to the stock. The reply is the new amount.
     Put { what: String, amount: u64 },
@@ -24,7 +24,7 @@ pub enum Command {
 
 /// Queries, which read the stock. In JSON: `{"get":"apples"}`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Query {
     /// The amount in stock.
     Get(String),
@@ -103,4 +103,5 @@ impl Machine for {{Type}} {
     }
 }
 
-pgraft_sdk::export!({{Type}});
+// List every table here. Nodes can then check an upgrade, and show the rows.
+pgraft_sdk::export!({{Type}}, tables = [STOCK]);
