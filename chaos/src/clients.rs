@@ -10,6 +10,7 @@ pub(crate) mod admin;
 pub(crate) mod etcd;
 pub(crate) mod hostile;
 pub(crate) mod roster;
+pub(crate) mod slips;
 pub(crate) mod sql;
 mod upgrades;
 

@@ -10,6 +10,7 @@ use pgraft_host::{Code, Fault, LoadedModules, Place, Sha256Bytes, Specification,
 use pgraft_hostile::Hostile;
 use pgraft_judge::history::{Genesis, Run};
 use pgraft_judge::machine_spec::Origin;
+use pgraft_test_modules::Ledger;
 use sha2::{Digest, Sha256};
 
 /// The built-in state machine that clients use and that upgrades change.
@@ -74,6 +75,13 @@ impl Modules {
         let mut code = built_in();
         code.push(Code::of(name, component, compiled));
         Modules::of(&code).map_err(|why| why.to_string())
+    }
+
+    /// Sets the configuration of the state machine that is not built in.
+    pub(crate) fn configured(self, config: &str) -> Modules {
+        let mut embedded = self.embedded.fork();
+        embedded.config = config.into();
+        Modules { embedded: Arc::new(embedded), ..self }
     }
 
     /// The modules in the form that nodes use.
@@ -215,7 +223,7 @@ pub(crate) fn other_build() -> Result<NodeModules, Fault> {
     NodeModules::new(Place::Simulation, &codes)
 }
 
-/// The modules in `embedded`, all variants and the hostile modules.
+/// The modules in `embedded`, all variants, the ledgers and the hostile modules.
 ///
 /// # Errors
 /// If a module cannot be loaded.
@@ -228,6 +236,7 @@ fn with_installable(embedded: &LoadedModules) -> Result<LoadedModules, Fault> {
         let compiled = pgraft_test_modules::compiled(bytes);
         library.load(&Code::of(name, bytes, compiled.expect("these modules compile")))?;
     }
+    Ledger::all().iter().try_for_each(|module| library.load(&bundled(module)))?;
     Ok(library)
 }
 

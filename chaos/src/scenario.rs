@@ -69,6 +69,9 @@ pub struct Clients {
     /// Modules of pgraft-hostile. One more client installs them and calls them again and again.
     #[serde(default)]
     pub hostile_modules: Vec<String>,
+    /// Whether one more client upgrades machines of its own, and makes an operator's slips.
+    #[serde(default)]
+    pub slips: bool,
 }
 
 /// Settings of the nodes.
@@ -326,7 +329,7 @@ macro_rules! files {
 }
 
 /// The names and texts of the built-in files.
-const FILES: [(&str, &str); 40] = files![
+const FILES: [(&str, &str); 41] = files![
     "quiet",
     "register-hot-key",
     "crowd",
@@ -360,6 +363,7 @@ const FILES: [(&str, &str); 40] = files![
     "snapshots",
     "large-replies",
     "constant-writes",
+    "slips",
     "slow-answers",
     "long-queries",
     "hanging-disk",

@@ -51,6 +51,7 @@ use crate::clients::admin::{Admin, Changes};
 use crate::clients::etcd::{ETCD_PORT, Etcd, Network};
 use crate::clients::hostile::call_hostile_modules;
 use crate::clients::roster::{FindLeader, Roster};
+use crate::clients::slips::make_slips;
 use crate::clients::{Client, Shared};
 use crate::journal::{Journal, LogLayer, log_panics};
 use crate::modules::{self, KV};
@@ -285,11 +286,14 @@ impl Simulation {
         });
         let hostile = input.scenario.clients.hostile_modules.clone();
         let hostile = call_hostile_modules(Rc::clone(&self.shared), hostile);
+        let slips = || make_slips(Rc::clone(&self.shared), input.seed.stream("slips"));
+        let slips = input.scenario.clients.slips.then(slips);
         self.cluster.sim.client("clients", async move {
             if let Some(shared) = impersonator {
                 tokio::task::spawn_local(foreign_node::impersonate_node(shared));
             }
             tokio::task::spawn_local(hostile);
+            slips.map(tokio::task::spawn_local);
             for admin in admins {
                 tokio::task::spawn_local(admin.run());
             }
@@ -445,7 +449,7 @@ fn genesis(nodes: u64, modules: &BuiltInModules) -> Vec<Genesis> {
         let (number, config) = match name {
             "membership" => (1, members.encode()),
             KV => (2, Vec::new()),
-            _ => (others.next().expect("the range is unbounded"), Vec::new()),
+            _ => (others.next().expect("the range is unbounded"), modules.config.clone()),
         };
         Genesis { machine: name.to_owned(), number, config }
     };

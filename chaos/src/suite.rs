@@ -108,6 +108,7 @@ impl Suite {
     /// A suite whose clients send only the operations of the templates. `modules` must contain the
     /// state machine that the templates name.
     pub fn of(modules: Modules, templates: Custom) -> Suite {
+        let modules = modules.configured(&templates.config);
         let custom_machine = CustomMachine {
             modules: Arc::clone(modules.embedded()),
             workload: Box::new(move || Box::new(templates.clone())),

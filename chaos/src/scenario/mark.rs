@@ -3,7 +3,7 @@
 //! scenario should test, so it fails. The clients, the simulation and `real` report the marks.
 
 /// Every mark with its meaning, sorted by name.
-pub const MARKS: [(&str, &str); 64] = [
+pub const MARKS: [(&str, &str); 65] = [
     ("bit_flipped", "a bit of a stored file flipped"),
     ("clock_jumped", "the wall clock of a running node jumped"),
     ("crash_inside_commit", "a process died between the first and the last disk call of a commit"),
@@ -62,6 +62,7 @@ pub const MARKS: [(&str, &str); 64] = [
     ("read_refused_without_quorum", "a linearizable read was refused because of no majority"),
     ("rolled_back_node_met_follower", "a rolled-back node was alone with a node that was behind"),
     ("session_reply_replayed", "a repeated command was answered with the reply of the first time"),
+    ("slip_survived", "the rows of a machine were right after a wrong upgrade or rollback"),
     ("snapshot_installed", "a follower replaced its state by a snapshot"),
     ("snapshot_sent", "a leader sent a snapshot"),
     ("state_rebuilt", "a damaged state was rebuilt from the log or fetched from a peer"),

@@ -118,7 +118,31 @@ impl ReplayedLog {
                 Ok(Ok(()))
             }
             Change::Remove { expect, .. } => Ok(self.remove(name, expect)),
+            Change::Wake { .. } => self.wake_now(name, at),
+            Change::IfEmpty { prefixes, change } => {
+                let state = self.machines[name].known_state().ok_or_else(|| uncertain(name))?;
+                if state.rows().any(|(key, _)| prefixes.iter().any(|it| key.starts_with(it))) {
+                    return Ok(refused(HostCode::Conflict));
+                }
+                self.carry_out(change, at)
+            }
         }
+    }
+
+    fn wake_now(&mut self, name: &str, at: ChangeContext) -> Result<Expected, Difference> {
+        let machine = self.machines.get_mut(name).expect("looked up before");
+        if machine.registration.is_migrating() {
+            return Ok(refused(HostCode::Migrating));
+        }
+        let state = machine.known_state().ok_or_else(|| uncertain(name))?;
+        let woken = machine.module.wake_now(state, &at.context)?;
+        if let Err(why) = &woken.outcomes[0] {
+            return Ok(Err(why.code));
+        }
+        let one = &mut machine.possible[0];
+        one.state = woken.state;
+        one.events.extend(woken.events.into_iter().map(emitted));
+        Ok(Ok(()))
     }
 
     /// Loads the module that a machine will run.
@@ -372,6 +396,8 @@ fn describe(change: &Change) -> String {
         Change::Limit { .. } => "limit",
         Change::DropCopy { .. } => "drop the copy of",
         Change::Remove { .. } => "remove",
+        Change::Wake { .. } => "wake",
+        Change::IfEmpty { change, .. } => return describe(change),
     };
     format!("{kind} {}", change.machine().unwrap_or("a module"))
 }
