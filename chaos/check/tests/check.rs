@@ -222,6 +222,10 @@ fn a_new_module_must_work_with_the_rows_of_the_old_one() {
         ("counter", "counter-narrow", "on the rows of version 0.2.0: "),
     ] {
         let from = fixture.path(&format!("{old}.wasm")).display().to_string();
+        // Version 0.2.0 answers with wider numbers.
+        let declared = OPERATIONS.replace("call =", "changed_in = '0.2.0'\ncall =");
+        let operations = if new == "counter" { &declared } else { OPERATIONS };
+        fs::write(fixture.path("operations.toml"), operations).unwrap();
         let arguments = ["--from", &from, "--only", "facts"];
         let output = fixture.check_file(&format!("{new}.wasm"), &arguments);
         let text = String::from_utf8_lossy(&output.stdout);
