@@ -1,8 +1,9 @@
 //! The modelled driver of a supervisor: starts a server, and carries out effects and tasks.
 
-use pgraft_failover::ServerId;
-use pgraft_model_postgres::Data;
-use pgraft_supervisor::{Config, Contents, Effects, Gate, Input, Start, Supervisor, Task};
+use pgraft_failover::{Position, ServerId};
+use pgraft_model_postgres::{Data, examine};
+use pgraft_supervisor::directory::Worth;
+use pgraft_supervisor::{Config, Contents, Effects, Gate, Input, Start, Supervisor, Task, release};
 
 use super::planted_bug::PlantedBug;
 use super::server::Server;
@@ -31,7 +32,12 @@ impl World {
                 server.is_checkpointed = scope.bug != Some(PlantedBug::NoCheckpoint);
                 return self.step(scope, id, Input::Checkpointed);
             }
-            Task::Refuse => return,
+            Task::Refuse | Task::RefuseWal => return,
+            Task::Prepare => return self.step(scope, id, Input::Prepared),
+            Task::HandOver(_) => {
+                let Gate::Lead { epoch } = server.gate else { unreachable!("only a primary does") };
+                self.handed_over = Some(epoch);
+            }
             Task::Restart => {}
             Task::Create => server.data = Some(Data::create(server.run)),
             Task::Copy(from) | Task::Rewind(from) => self.fetch_data(id, from, task),
@@ -43,6 +49,9 @@ impl World {
     fn fetch_data(&mut self, id: ServerId, from: ServerId, task: Task) {
         let source = self.server(from).clone();
         let server = self.server_mut(id);
+        if server.unmounted.take().is_some() {
+            server.contents = None;
+        }
         let from = source.data.filter(|_| matches!(source.gate, Gate::Lead { .. }));
         match (task, &mut server.data, from) {
             (Task::Rewind(_), Some(data), Some(from)) if source.is_checkpointed => {
@@ -55,20 +64,47 @@ impl World {
 
     pub(super) fn restore(&mut self, scope: &Scope, id: ServerId, is_empty: bool) {
         let server = self.server_mut(id);
+        // The copy is from the present run, and older than the last note of the position.
+        let noted = (server.run, server.wal().end());
         if let Some(data) = server.data.as_mut().filter(|_| !is_empty) {
             data.records.pop();
         } else {
             server.data = None;
         }
+        let worth = examine(noted, server.data.as_ref().map(|data| (server.run, data)));
         match scope.bug {
             Some(PlantedBug::PrimaryContinues) if server.lease_ms > 0 && !is_empty => return,
             Some(PlantedBug::NeverBlank) if !is_empty => {}
+            _ if worth == Worth::Same => {}
             _ => server.contents = None,
         }
         if scope.bug == Some(PlantedBug::FoundedAgain) && is_empty && id == 0 {
             (self.cluster, self.commands) = (None, Vec::new());
         }
         self.start(scope, id);
+    }
+
+    /// The server starts without its disk, or again with it.
+    pub(super) fn remount(&mut self, scope: &Scope, id: ServerId) {
+        let server = self.server_mut(id);
+        std::mem::swap(&mut server.data, &mut server.unmounted);
+        self.start(scope, id);
+    }
+
+    /// A primary stops for its release, or a stopped one sends its last command.
+    pub(super) fn release(&mut self, scope: &Scope, id: ServerId) {
+        let server = self.server_mut(id);
+        if let Gate::Lead { epoch } = server.gate {
+            (server.supervisor, server.task, server.gate, server.lease_ms) = Default::default();
+            (server.release, self.handed_over) = (Some((epoch, false)), Some(epoch));
+            return;
+        }
+        let (epoch, _) = server.release.expect("it has stopped");
+        match self.cluster.as_ref().and_then(|cluster| release::last_command(cluster, epoch)) {
+            Some(command) => self.apply(scope, command),
+            None => return self.start(scope, id),
+        }
+        self.server_mut(id).release = Some((epoch, true));
     }
 
     pub(super) fn start(&mut self, scope: &Scope, id: ServerId) {
@@ -78,25 +114,32 @@ impl World {
             server.data = None;
         }
         let (system, contents, run) = (server.system(), server.contents, server.run + 1);
-        let data = server.data.take();
+        let (data, unmounted) = (server.data.take(), server.unmounted.take());
         let voters = (0..scope.voters).collect();
         let config = Config { id, founder: 0, voters, failover_after_ms: FAILOVER_AFTER_MS };
-        let start = Start { run, system, contents: contents.unwrap_or(Contents::Blank), cluster };
+        let start = Start {
+            run,
+            system,
+            contents: contents.filter(|_| unmounted.is_none()).unwrap_or(Contents::Blank),
+            is_created: system == Some(server.run),
+            consistent_at: Position::default(),
+            cluster,
+        };
         let (supervisor, effects) = Supervisor::start(config, start);
         let supervisor = Some(supervisor);
-        *server = Server { data, contents, run, supervisor, ..Server::default() };
+        *server = Server { data, unmounted, contents, run, supervisor, ..Server::default() };
         self.carry_out(scope, id, effects);
         if scope.bug == Some(PlantedBug::OpenAtStart) {
             self.server_mut(id).lease_ms = 1;
         }
     }
 
-    pub(super) fn supervisor(&mut self, id: ServerId) -> &mut Supervisor {
-        self.server_mut(id).supervisor.as_mut().expect("every server has started")
+    pub(super) fn effects(&mut self, id: ServerId, input: Input) -> Effects {
+        self.server_mut(id).supervisor.as_mut().map(|it| it.step(input)).unwrap_or_default()
     }
 
     pub(super) fn step(&mut self, scope: &Scope, id: ServerId, input: Input) {
-        let effects = self.supervisor(id).step(input);
+        let effects = self.effects(id, input);
         self.carry_out(scope, id, effects);
     }
 
@@ -118,7 +161,10 @@ impl World {
         server.contents = contents.or(server.contents);
         server.task = task.or(server.task);
         let is_quick = server.read_early.is_none()
-            && matches!(task, Some(Task::ReadWal | Task::Checkpoint | Task::Restart));
+            && matches!(
+                task,
+                Some(Task::ReadWal | Task::Checkpoint | Task::Prepare | Task::Restart)
+            );
         if let Some(confirmed) = confirmed {
             self.acknowledge(id, confirmed.lsn);
         }

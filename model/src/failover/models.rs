@@ -60,7 +60,9 @@ pub fn models() -> Vec<ListedModel> {
         "replace", "a copy replaces a voter, with a commit and a silence",
             Bounds::to_depth(4, 6), replace, [RuleChanged];
         "switch", "a commit, a third server that enlists, and a switchover",
-            Bounds::to_depth(3, 12), switch, [Takeover, RuleChanged];
+            Bounds::to_depth(3, 13), switch, [Takeover, RuleChanged];
+        "release", "a commit, and a release of the primary that races with a takeover",
+            Bounds::everything(3), release, [Takeover, Released];
         "founding", "the first start, with a restart or a lost disk; also progress",
             Bounds::to_depth(3, 11), founding, [Founded];
         "fork", "a silence after two takeovers that no standby has confirmed",
@@ -106,6 +108,7 @@ fn scope(servers: u64, commits: u8, silences: u8, restarts: u8, restores: u8) ->
         budget: Budget { commits, silences, restarts, restores },
         orders: Vec::new(),
         is_walk: false,
+        releases: false,
         checks_progress: false,
         bug: None,
     }
@@ -158,6 +161,10 @@ fn switch(servers: u64) -> Scope {
     let member = Member { name: String::new(), gate: String::new(), failover_after_ms };
     let orders = vec![Register(last, member), Enlist(last), Switch { epoch: 1, to: Some(1) }];
     Scope { voters: last, orders, ..scope(servers, 1, 0, 0, 0) }
+}
+
+fn release(servers: u64) -> Scope {
+    Scope { releases: true, ..scope(servers, 1, 0, 0, 0) }
 }
 
 fn founding(servers: u64) -> Scope {

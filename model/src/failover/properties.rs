@@ -2,7 +2,7 @@
 
 use pgraft_failover::Rule;
 use pgraft_model_postgres::Record;
-use pgraft_supervisor::{Contents, Gate, RESEND_MS, Task};
+use pgraft_supervisor::{Ailments, Contents, Gate, RESEND_MS, Task};
 use stateright::{Model, Property};
 
 use super::server::Server;
@@ -12,6 +12,7 @@ pub(super) const NO_LOSS: &str = "every later primary has each acknowledged comm
 pub(super) const ONE_CONTENT: &str = "no timeline has two contents";
 pub(super) const NO_STALE_READ: &str = "a server that admits clients has each acknowledged commit";
 pub(super) const NO_VANISHING: &str = "every later primary has what one of three voters has shown";
+const LAST_PRIMARY: &str = "no server is appointed after a released one";
 pub(super) const PROGRESS: &str = "when the faults end, a primary opens and all servers follow it";
 
 /// Rounds of all fair actions in which a cluster must recover. Each is half of `RESEND_MS` long.
@@ -35,6 +36,7 @@ pub(super) enum Event {
     /// The rule is what the operator has ordered.
     RuleChanged,
     Founded,
+    Released,
 }
 
 impl Model for Failover {
@@ -75,6 +77,12 @@ impl Model for Failover {
                 open.all(|server| has_acknowledged(world, server.records(), u64::MAX))
             }),
         ];
+        if self.scope.releases {
+            properties.push(Property::always(LAST_PRIMARY, |_, world: &World| {
+                let Some((epoch, true)) = world.servers[0].release else { return true };
+                world.cluster.as_ref().is_some_and(|cluster| cluster.epoch == epoch)
+            }));
+        }
         if self.scope.checks_progress {
             properties.push(Property::always(PROGRESS, |model: &Failover, world: &World| {
                 let mut world = world.clone();
@@ -106,6 +114,11 @@ impl Event {
                     cluster.as_ref().is_some_and(|it| it.rule.voters == it.wanted_voters);
                 is_obeyed && *orders_done == scope.orders.len()
             }),
+            Event::Released => {
+                Property::sometimes("the founder is released", |_, world: &World| {
+                    matches!(world.servers[0].release, Some((_, true)))
+                })
+            }
             Event::Founded => Property::sometimes("the founder opens", |_, world: &World| {
                 world.servers[0].lease_ms > 0
             }),
@@ -167,6 +180,7 @@ fn fork(scope: &Scope, world: &mut World) {
 /// Lets everything happen that happens without faults. Returns whether the cluster recovers.
 fn recover(scope: &Scope, world: &mut World) -> bool {
     world.isolated = None;
+    (0..scope.servers).for_each(|id| world.act(scope, Action::Ail(id, Ailments::default())));
     let mut actions = Vec::new();
     // A standby gets one record in a round.
     let records: usize = world.servers.iter().map(|server| server.records().len()).sum();

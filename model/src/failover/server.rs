@@ -8,6 +8,10 @@ pub(super) struct Server {
     pub(super) data: Option<Data>,
     /// What is stored outside of the data directory.
     pub(super) contents: Option<Contents>,
+    /// The data on a disk that is not mounted yet.
+    pub(super) unmounted: Option<Data>,
+    /// The epoch in which it has stopped for its release, and whether that is complete.
+    pub(super) release: Option<(u64, bool)>,
     pub(super) run: u64,
     pub(super) gate: Gate,
     /// How long the fence still admits clients.
@@ -20,7 +24,7 @@ pub(super) struct Server {
     pub(super) read_early: Option<Wal>,
     /// A state of the machine that is on its way to the supervisor.
     pub(super) fetched: Option<pgraft_failover::Cluster>,
-    /// `None` only before the first start.
+    /// `None` before the first start, and during and after a release.
     pub(super) supervisor: Option<Supervisor>,
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pgraft_failover::{Cluster, Command, Rule, ServerId, Statement, decide};
 use pgraft_model_postgres::Record;
-use pgraft_supervisor::{Gate, Input, Supervisor};
+use pgraft_supervisor::{Ailments, Gate, Input, Supervisor};
 
 use super::planted_bug::PlantedBug;
 use super::server::Server;
@@ -29,6 +29,8 @@ pub(super) struct Scope {
     /// For random walks: every task takes a step of its own, servers can see old states of the
     /// machine, and a server can be cut off for many steps.
     pub(super) is_walk: bool,
+    /// Whether the operator releases the founder.
+    pub(super) releases: bool,
     pub(super) checks_progress: bool,
     pub(super) bug: Option<PlantedBug>,
 }
@@ -58,10 +60,15 @@ pub(super) enum Action {
     Apply(Command),
     /// The operator's next command takes effect.
     Order,
-    /// The primary is asked to hand over, and restarts.
-    HandOver(ServerId),
-    /// A standby learns that its primary has done so, and does not wait for the silence.
-    Told(ServerId),
+    /// The next step of the release of a primary.
+    Release(ServerId),
+    /// A server starts before its disk is mounted.
+    Unmount(ServerId),
+    Mount(ServerId),
+    /// A standby learns that its primary has stopped, and does not wait for the silence.
+    Told(ServerId, u64),
+    /// The health of a server changes.
+    Ail(ServerId, Ailments),
     /// A server reads the machine, but does not act on it yet.
     Fetch(ServerId),
     Observe(ServerId),
@@ -130,6 +137,7 @@ impl World {
         actions.extend(commands.cloned().map(Action::Apply));
         for (id, server) in (0..).zip(&self.servers) {
             actions.extend(server.task.map(|_| Action::Finish(id)));
+            actions.extend(server.unmounted.iter().map(|_| Action::Mount(id)));
             if !is_connected(id) {
                 continue;
             }
@@ -160,23 +168,31 @@ impl World {
         add(self.orders_done < scope.orders.len() && self.cluster.is_some(), 2, Action::Order);
         add(self.isolated.is_some(), 2, Action::Isolate(None));
         // One lost disk is repaired before the next one is lost.
-        let is_blank = |server: &Server| server.contents.is_none();
+        let is_blank = |server: &Server| server.contents.is_none() || server.unmounted.is_some();
         let may_restore = restores > 0 && (scope.from_empty || !self.servers.iter().any(is_blank));
-        let switches = self.cluster.as_ref().filter(|it| it.successor.is_some()).map(|it| it.epoch);
         for (id, server) in (0..).zip(&self.servers) {
             match server.gate {
-                Gate::Lead { epoch } => add(switches == Some(epoch), 4, Action::HandOver(id)),
+                Gate::Lead { epoch } => add(scope.releases && epoch == 1, 1, Action::Release(id)),
                 Gate::Follow { epoch, .. } => {
-                    add(self.handed_over == Some(epoch), 4, Action::Told(id));
+                    add(self.handed_over == Some(epoch), 4, Action::Told(id, epoch));
                 }
-                Gate::Closed => {}
+                Gate::Closed => {
+                    add(matches!(server.release, Some((_, false))), 1, Action::Release(id))
+                }
             }
+            let is_idle = server.data.is_some() && server.task.is_none();
+            add(scope.is_walk && may_restore && is_idle, 1, Action::Unmount(id));
             // A transaction that began during the lease can commit after it.
             let leads = matches!(server.gate, Gate::Lead { .. });
             add(leads && commits > 0, 20, Action::Commit(id));
             add(leads && scope.bug == Some(PlantedBug::CancelAllowed), 1, Action::Cancel(id));
             add(scope.is_walk && server.fetched.is_none(), 4, Action::Fetch(id));
             add(scope.is_walk, 3, Action::Isolate(Some(id)));
+            let well = Ailments::default();
+            let ill = Ailments { hangs: leads, stores_nothing: !leads, ..well };
+            add(scope.is_walk, 1, Action::Ail(id, ill));
+            add(scope.is_walk, 1, Action::Ail(id, Ailments { cannot_lead: true, ..well }));
+            add(scope.is_walk, 6, Action::Ail(id, well));
             add(restarts > 0, 2, Action::Restart(id));
             add(may_restore && server.records().len() > 1, 1, Action::Restore(id));
             add(may_restore && server.system().is_some(), 1, Action::Wipe(id));
@@ -195,11 +211,15 @@ impl World {
             }
             Action::Apply(command) => self.apply(scope, command),
             Action::Order => self.order(scope),
-            Action::HandOver(id) => {
-                self.handed_over = self.cluster.as_ref().map(|cluster| cluster.epoch);
-                self.start(scope, id);
+            Action::Release(id) => self.release(scope, id),
+            Action::Unmount(id) => {
+                self.budget.restores -= 1;
+                self.remount(scope, id);
             }
-            Action::Told(id) => self.step(scope, id, Input::Elapsed(u32::MAX)),
+            Action::Mount(id) if self.server(id).unmounted.is_none() => {}
+            Action::Mount(id) => self.remount(scope, id),
+            Action::Told(id, epoch) => self.step(scope, id, Input::Resigned(epoch)),
+            Action::Ail(id, ailments) => self.step(scope, id, Input::Ailing(ailments)),
             Action::Fetch(id) => self.server_mut(id).fetched = self.cluster.clone(),
             Action::Observe(id) => self.observe(scope, id),
             Action::Finish(id) => self.finish(scope, id),
@@ -279,7 +299,7 @@ impl World {
             return;
         };
         let pulse = Input::Pulse(pulse.clone());
-        let effects = self.supervisor(to).step(pulse);
+        let effects = self.effects(to, pulse);
         let answer = effects.answer;
         self.carry_out(scope, to, effects);
         if let Some(answer) = answer {
@@ -287,7 +307,7 @@ impl World {
         }
     }
 
-    fn apply(&mut self, scope: &Scope, mut command: Command) {
+    pub(super) fn apply(&mut self, scope: &Scope, mut command: Command) {
         self.commands.retain(|other| *other != command);
         let mut before = self.cluster.clone();
         let mut extra_standbys = 0;

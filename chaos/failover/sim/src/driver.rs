@@ -1,6 +1,5 @@
 //! The model of `pgraft run`: gives the supervisor its inputs and carries out its effects.
 
-mod switchover;
 mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use pgraft_failover::{Cluster, Command, Member, Position, ServerId};
 use pgraft_model_postgres::Record;
 use pgraft_supervisor::{
-    Answer, Config, Contents, Effects, Gate, Input, RESEND_MS, Start, Supervisor,
+    Answer, Config, Contents, Duty, Effects, Gate, HandedOver, Health, Input, Probe, RESEND_MS,
+    STEP_MS_MAX, Start, Supervisor,
 };
 
-use self::switchover::Switchover;
 use self::tasks::Work;
 use crate::host::Process;
 use crate::network::{LOG, Message, State};
@@ -20,8 +19,6 @@ use crate::world::World;
 
 const FOUNDER: ServerId = 0;
 const PULSE_MS: u64 = 100;
-/// A standby that was suspended must not blame the primary for the silence.
-const STANDBY_ELAPSED_MS_MAX: u32 = 250;
 /// The most records in one message, so that catching up takes time.
 const RECORDS_MAX: usize = 8;
 
@@ -41,17 +38,22 @@ pub(crate) struct Driver {
     is_checkpointed: bool,
     /// On the primary: the position that each standby has reported last.
     standbys: BTreeMap<ServerId, Position>,
-    switchover: Option<Switchover>,
+    /// After the stop for a switchover, with its time.
+    handed_over: Option<(HandedOver, u64)>,
+    health: Health,
+    /// The end of the primary's WAL in its last pulse.
+    primary_end: Position,
 }
 
 impl Process for Driver {
     fn tick(&mut self, world: &mut World, inbox: Vec<(ServerId, Message)>) {
         let mut elapsed_ms = self.age_ms(world, self.now_ms);
         self.now_ms = world.clock_ms(self.id);
-        if self.supervisor.as_ref().and_then(Supervisor::pulse).is_none() {
-            elapsed_ms = elapsed_ms.min(STANDBY_ELAPSED_MS_MAX);
+        if !matches!(world.server(self.id).gate, Gate::Lead { .. }) {
+            elapsed_ms = elapsed_ms.min(STEP_MS_MAX);
         }
         self.step(world, Input::Elapsed(elapsed_ms));
+        self.probe(world, elapsed_ms);
         for (from, message) in inbox {
             self.on_message(world, from, message);
         }
@@ -60,7 +62,7 @@ impl Process for Driver {
             self.restart(world);
         }
         self.advance_work(world);
-        self.advance_switchover(world);
+        self.wait_for_successor(world);
         self.commit(world);
         if self.next_pulse_ms <= self.now_ms {
             self.next_pulse_ms = self.now_ms + PULSE_MS;
@@ -82,10 +84,25 @@ impl Driver {
     }
 
     fn restart(&mut self, world: &mut World) {
-        if let Gate::Lead { epoch } = world.server(self.id).gate {
-            self.tell_standbys(world, epoch);
-        }
+        self.tell_standbys(world);
         *self = Driver::new(world, self.id);
+    }
+
+    fn probe(&mut self, world: &mut World, elapsed_ms: u32) {
+        let server = world.server(self.id);
+        let duty = match server.gate {
+            Gate::Lead { .. } => Duty::Lead,
+            Gate::Follow { .. } => Duty::Store,
+            Gate::Closed => Duty::Wait,
+        };
+        self.health.pass(elapsed_ms, duty);
+        let probes = if server.postgres_hangs { &[Probe::Disk][..] } else { &Probe::ALL };
+        probes.iter().for_each(|probe| self.health.answered(*probe));
+        if duty == Duty::Store && world.data(self.id).end() >= self.primary_end {
+            self.health.stored();
+        }
+        let Some(cluster) = self.cluster() else { return };
+        self.step(world, Input::Ailing(self.health.ailments(cluster.failover_after_ms, false)));
     }
 
     fn cluster(&self) -> Option<&Cluster> {
@@ -101,6 +118,7 @@ impl Driver {
         match message {
             Message::State { state, run } => self.on_state(world, state, run),
             Message::Pulse { pulse, sent_ms } => {
+                self.primary_end = pulse.wal.end();
                 if let Some(answer) = self.step(world, Input::Pulse(pulse)) {
                     let (epoch, position) = (answer.epoch, world.data(self.id).end());
                     world.mail.send(self.id, from, Message::Answer { answer, sent_ms });
@@ -113,8 +131,10 @@ impl Driver {
             }
             Message::Wal { epoch, after, records }
                 if gate == (Gate::Follow { primary: from, epoch })
+                    && !world.server(self.id).postgres_hangs
                     && self.receive_wal(world, after, &records) =>
             {
+                self.health.stored();
                 let position = world.data(self.id).end();
                 world.mail.send(self.id, from, Message::Flushed { epoch, position });
                 self.step(world, Input::Flushed(self.id, position));
@@ -124,7 +144,7 @@ impl Driver {
                 self.send_wal(world, epoch, from, position);
                 self.step(world, Input::Flushed(from, position));
             }
-            Message::Stopped { epoch } => self.on_primary_stopped(epoch),
+            Message::Stopped { epoch } => _ = self.step(world, Input::Resigned(epoch)),
             Message::Fetch { run } if matches!(gate, Gate::Lead { .. }) => {
                 let (data, is_checkpointed) = (world.data(self.id).clone(), self.is_checkpointed);
                 world.mail.send(self.id, from, Message::Fetched { run, data, is_checkpointed });
@@ -152,6 +172,8 @@ impl Driver {
                 run: self.run,
                 system: server.data.as_ref().map(|data| data.system),
                 contents: server.contents.unwrap_or(Contents::Blank),
+                is_created: true,
+                consistent_at: Position::default(),
                 cluster: self.observed(world),
             };
             let (supervisor, effects) = Supervisor::start(config, start);
@@ -161,7 +183,7 @@ impl Driver {
     }
 
     fn is_starting(&self) -> bool {
-        self.supervisor.is_none() && !matches!(self.switchover, Some(Switchover::Stopped { .. }))
+        self.supervisor.is_none() && self.handed_over.is_none()
     }
 
     fn observed(&self, world: &World) -> Option<Cluster> {
@@ -219,7 +241,8 @@ impl Driver {
     /// Clients commit. They need no lease, because their transaction can have begun during one.
     fn commit(&mut self, world: &mut World) {
         let Gate::Lead { epoch } = world.server(self.id).gate else { return };
-        if self.switchover.is_none() && world.one_in(world.ticks_per_commit) {
+        let works = !self.is_stopping() && !world.server(self.id).postgres_hangs;
+        if works && world.one_in(world.ticks_per_commit) {
             let content = world.draw(0..=u64::MAX);
             world.append(self.id, world.data(self.id).end().timeline, content);
             for (to, position) in &self.standbys {

@@ -5,6 +5,8 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use pgraft_failover::{Command, ServerId};
+use pgraft_model_postgres::{Data, examine};
+use pgraft_supervisor::directory::Worth;
 use turmoil::Sim;
 
 use crate::host::address;
@@ -44,6 +46,8 @@ enum Fault {
     },
     /// Suspends a server's `pgraft run`, or the log.
     Freeze(ServerId),
+    /// Suspends a server's PostgreSQL.
+    Hang(ServerId),
     LateLog,
     Pause,
 }
@@ -97,6 +101,7 @@ impl Faults {
             }
             8..=9 => Fault::Crash(id),
             10..=11 => draw_restore(world, any),
+            12 if world.one_in(2) => Fault::Hang(id),
             12 => Fault::Freeze(id),
             13 => Fault::Freeze(world.pick(&[id, LOG])),
             14..=15 => Fault::LateLog,
@@ -109,6 +114,7 @@ impl Faults {
         let longest_ms = match fault {
             // It does harm only together with another fault.
             Fault::LateLog => 15_000,
+            Fault::Hang(_) => 10_000,
             _ => world.pick(&[500, 3_000, 6_000]),
         };
         Some((world.now_ms + world.draw(0..=longest_ms), fault))
@@ -134,7 +140,7 @@ fn draw_restore(world: &mut World, id: ServerId) -> Fault {
 /// The operator takes backups of all servers, and gives a command about one.
 fn operate(world: &mut World, epoch: u64, id: ServerId) {
     for server in &mut world.servers {
-        server.backup = server.data.clone();
+        server.backup = server.data.clone().map(|data| (server.run, data));
     }
     let copy = world.cluster().and_then(|cluster| cluster.copies.first().copied());
     let command = match (world.draw(0..=7), copy) {
@@ -167,10 +173,17 @@ fn begin(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
             world.count(Event::Restore);
             let notices = world.bug != Some(PlantedBug::NeverBlank);
             let server = world.server_mut(id);
-            server.data = server.backup.clone().filter(|_| !is_empty);
-            server.contents.take_if(|_| notices || server.data.is_none());
+            // A backup of the present run is older than the last note of the position. A rewind
+            // or a copy, during which there are no data, counts as a start.
+            let reached = server.data.as_ref().map(Data::end);
+            let noted = (server.run + u64::from(reached.is_none()), reached.unwrap_or_default());
+            let found = server.backup.as_ref().filter(|_| !is_empty).map(|(run, it)| (*run, it));
+            let is_other = examine(noted, found) != Worth::Same;
+            server.data = found.map(|(_, data)| data.clone());
+            server.contents.take_if(|_| is_other && (notices || server.data.is_none()));
         }
         Fault::Freeze(id) => world.frozen.extend([id]),
+        Fault::Hang(id) => world.server_mut(id).postgres_hangs = true,
         Fault::LateLog => world.is_log_late = true,
         Fault::Pause => log::apply(world, Command::Pause(true)),
     }
@@ -201,6 +214,7 @@ fn end(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
         }
         Fault::Crash(_) | Fault::Restore { .. } => {}
         Fault::Freeze(id) => world.frozen.retain(|frozen| *frozen != id),
+        Fault::Hang(id) => world.server_mut(id).postgres_hangs = false,
         Fault::LateLog => world.is_log_late = false,
         Fault::Pause => log::apply(&mut world, Command::Pause(false)),
     }

@@ -25,12 +25,15 @@ const CLOCK_SPEEDS: [u64; 3] = [900, 1000, 1120];
 #[derive(Debug, Default)]
 pub(crate) struct Server {
     pub(crate) data: Option<Data>,
-    pub(crate) backup: Option<Data>,
+    /// With the run in which it was made.
+    pub(crate) backup: Option<(u64, Data)>,
     /// What is stored outside of the data directory.
     pub(crate) contents: Option<Contents>,
     pub(crate) run: u64,
     /// Whether PostgreSQL ends by itself in the next tick, while `pgraft run` goes on.
     pub(crate) postgres_crashes: bool,
+    /// Whether PostgreSQL neither commits nor stores WAL, while `pgraft run` goes on.
+    pub(crate) postgres_hangs: bool,
     pub(crate) gate: Gate,
     /// The end of the lease, on its own clock.
     pub(crate) open_until_ms: u64,

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use pgraft_failover::{Cluster, Command, Position, ServerId};
 
+use crate::health::Ailments;
 use crate::wal::Wal;
 
 /// The settings of one server. All but the first matter only until the cluster is founded.
@@ -39,6 +40,10 @@ pub struct Start {
     pub system: Option<u64>,
     /// The last stored value, or `Blank` if there is none or the data directory is older than it.
     pub contents: Contents,
+    /// Whether [`Task::Create`] has just made the data directory.
+    pub is_created: bool,
+    /// The position at which a rewound or copied data directory becomes consistent.
+    pub consistent_at: Position,
     /// The state of the machine, from a linearizable read after the end of the previous run.
     pub cluster: Option<Cluster>,
 }
@@ -63,7 +68,7 @@ pub struct Pulse {
 pub struct Answer {
     /// The epoch of the pulse.
     pub epoch: u64,
-    /// Whether the standby has the WAL that the primary had when the gate opened.
+    /// Whether the standby has the WAL that the primary had when the gate opened, and stores more.
     pub caught_up: bool,
 }
 
@@ -80,10 +85,19 @@ pub enum Input {
     Promoted(Wal),
     /// [`Task::Checkpoint`] is done.
     Checkpointed,
+    /// [`Task::Prepare`] is done, or has failed.
+    Prepared,
     /// A server has flushed its WAL up to a position: this one, or a standby at its gate.
     Flushed(ServerId, Position),
     /// A primary has sent a pulse.
     Pulse(Pulse),
+    /// The primary of this epoch is being promoted. If that were silence, a slow promotion would be
+    /// ended again and again.
+    Promoting(u64),
+    /// The primary of this epoch has closed for good, so nobody need wait for the end of its lease.
+    Resigned(u64),
+    /// What [`Health`](crate::Health) says now.
+    Ailing(Ailments),
     /// A standby has answered a pulse.
     Answered {
         /// The standby.
@@ -116,7 +130,7 @@ pub enum Gate {
 }
 
 /// Work on PostgreSQL that takes time. A new task replaces one that is not done. If a task fails,
-/// and after each of the last four, the driver starts PostgreSQL and a new supervisor.
+/// and after `HandOver` and the next four, the driver starts PostgreSQL and a new supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Task {
     /// Replay all WAL, and report it.
@@ -125,6 +139,10 @@ pub enum Task {
     Promote(u32),
     /// Make a checkpoint.
     Checkpoint,
+    /// Make the coming shutdown short.
+    Prepare,
+    /// Shut down, and wait as [`HandedOver`](crate::HandedOver) says. Inputs go on until the stop.
+    HandOver(ServerId),
     /// Stop PostgreSQL.
     Restart,
     /// Create a data directory with `initdb`.
@@ -135,6 +153,8 @@ pub enum Task {
     Rewind(ServerId),
     /// Leave the data directory alone and end, because it belongs to another cluster.
     Refuse,
+    /// The same, because it has commits from outside of the cluster.
+    RefuseWal,
 }
 
 /// What the driver must do after an input, in the order of the fields.
@@ -157,4 +177,19 @@ pub struct Effects {
     pub task: Option<Task>,
     /// For the state machine. It may be lost, repeated or delayed.
     pub command: Option<Command>,
+}
+
+impl Effects {
+    pub(crate) fn assert_consistent(&self) {
+        let leads = matches!(self.gate, Gate::Lead { .. });
+        assert!(leads || self.confirmed.is_none(), "only a primary confirms: {self:?}");
+        assert!(self.lease_ms == 0 || self.confirmed.is_some(), "an early lease: {self:?}");
+        assert!(!(leads && self.is_readable), "a primary needs a lease: {self:?}");
+        let fits_gate = match self.task {
+            Some(Task::Checkpoint | Task::Prepare | Task::HandOver(_)) => leads,
+            Some(_) => self.gate == Gate::Closed,
+            None => true,
+        };
+        assert!(fits_gate, "the task needs another gate: {self:?}");
+    }
 }

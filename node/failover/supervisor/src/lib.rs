@@ -45,11 +45,19 @@
 
 #![warn(missing_docs)]
 
+pub mod directory;
+mod health;
 mod interface;
+mod phase;
 mod primary;
+pub mod release;
 mod supervisor;
+mod switchover;
 mod wal;
 
+pub use health::{Ailments, Duty, Health, PROBE_MS, Probe, STEP_MS_MAX};
 pub use interface::{Answer, Config, Contents, Effects, Gate, Input, Pulse, Start, Task};
+pub use phase::Phase;
 pub use supervisor::{RESEND_MS, Supervisor};
+pub use switchover::HandedOver;
 pub use wal::Wal;

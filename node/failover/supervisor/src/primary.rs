@@ -7,6 +7,9 @@ use pgraft_failover::{Cluster, Position, Rule, ServerId};
 use crate::interface::Pulse;
 use crate::wal::Wal;
 
+/// A successor that lacks more WAL than this would make the writers wait.
+const LAG_BYTES_MAX: u64 = 64 << 20;
+
 /// A server that has been promoted in the present epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Primary {
@@ -87,6 +90,30 @@ impl Primary {
         let change = self.change.as_mut()?;
         change.is_stated |= is_safe;
         change.is_stated.then(|| change.rule.clone())
+    }
+
+    /// Whether a standby stores WAL, and has answered in the last half of `failover_after_ms`.
+    pub(crate) fn answers(&self, cluster: &Cluster, id: ServerId) -> bool {
+        let least_ms = full_lease_ms(cluster) - cluster.failover_after_ms / 2;
+        self.standbys.get(&id).is_some_and(|it| it.caught_up && it.lease_ms > least_ms)
+    }
+
+    pub(crate) fn is_near(&self, cluster: &Cluster, id: ServerId) -> bool {
+        self.answers(cluster, id)
+            && self.standbys[&id].flushed.lsn + LAG_BYTES_MAX >= self.pulse.wal.end().lsn
+    }
+
+    pub(crate) fn can_succeed(&self, cluster: &Cluster, id: ServerId) -> bool {
+        cluster.rule.standbys > 0 && cluster.rule.voters.contains(&id) && self.is_near(cluster, id)
+    }
+
+    pub(crate) fn all_have(&self, end: Position) -> bool {
+        self.standbys.values().all(|standby| standby.flushed >= end)
+    }
+
+    /// Whether enough standbys were storing WAL when they last answered.
+    pub(crate) fn is_followed(&self, cluster: &Cluster) -> bool {
+        self.quorum(cluster, &cluster.rule, true, |standby| standby.caught_up)
     }
 
     pub(crate) fn confirmed(&self) -> Option<Position> {

@@ -1,13 +1,18 @@
 //! The roles of a server during one run of PostgreSQL, and the changes between them.
 
-use pgraft_failover::{Cluster, Command, Fitness, Left, Position, Statement, Ticket};
+use pgraft_failover::{Cluster, Command, Fitness, Left, Position, ServerId, Statement, Ticket};
 
+use crate::health::Ailments;
 use crate::interface::{Answer, Config, Contents, Effects, Gate, Input, Pulse, Start, Task};
 use crate::primary::Primary;
+use crate::switchover::Switchover;
 use crate::wal::Wal;
 
 /// A command that has had no effect for this time is sent again.
 pub const RESEND_MS: u32 = 500;
+/// A founder with an existing data directory skips this number of timelines. One of its former
+/// standbys may have used the next number, from the same position.
+const FOUNDING_GAP: u32 = 9;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Role {
@@ -30,8 +35,14 @@ pub struct Supervisor {
     run: u64,
     system: Option<u64>,
     contents: Contents,
+    is_created: bool,
+    consistent_at: Position,
+    ailments: Ailments,
     cluster: Option<Cluster>,
     role: Role,
+    switchover: Switchover,
+    /// Whether the primary has resigned, and this server waits for its turn to leave.
+    is_told: bool,
     /// Whether this standby may show all WAL that it has, and all that its gate lets in.
     is_readable: bool,
     /// The time since the last sign of life of the primary, up to `failover_after_ms`.
@@ -47,7 +58,7 @@ pub struct Supervisor {
 impl Supervisor {
     /// Begins a run. The silence begins now, because the previous run may have answered a pulse.
     pub fn start(config: Config, start: Start) -> (Supervisor, Effects) {
-        let Start { run, system, contents, cluster } = start;
+        let Start { run, system, contents, is_created, consistent_at, cluster } = start;
         let is_lost = system.is_none() && contents == Contents::Complete;
         let contents = if is_lost { Contents::Blank } else { contents };
         let last_ticket = cluster.as_ref().map(|it| it.ticket(config.id)).unwrap_or_default();
@@ -59,8 +70,13 @@ impl Supervisor {
             run,
             system,
             contents,
+            is_created,
+            consistent_at,
+            ailments: Ailments::default(),
             cluster,
             role,
+            switchover: Switchover::Unasked,
+            is_told: false,
             is_readable: false,
             silence_ms,
             pulse,
@@ -84,6 +100,10 @@ impl Supervisor {
                 effects.task = Some(Task::Checkpoint);
             }
             (Input::Checkpointed, Role::Primary(primary), _) => primary.pulse.checkpointed = true,
+            (Input::Prepared, Role::Primary(primary), _) => {
+                assert_eq!(self.switchover, Switchover::Preparing, "nothing was to be prepared");
+                self.switchover = Switchover::Sending(primary.pulse.wal.end(), 0);
+            }
             (Input::Flushed(server, position), Role::Primary(primary), Some(cluster)) => {
                 primary.on_flushed(cluster, server, position);
             }
@@ -99,23 +119,43 @@ impl Supervisor {
             (Input::Pulse(pulse), ..) if is_pulse => {
                 (self.pulse, self.silence_ms) = (Some(pulse), 0);
             }
+            (Input::Promoting(epoch), _, Some(it)) if epoch == it.epoch => self.silence_ms = 0,
+            (Input::Resigned(epoch), _, Some(it)) if epoch == it.epoch => self.is_told = true,
+            (Input::Ailing(ailments), ..) => self.ailments = ailments,
             // The input belongs to an earlier role or to another epoch.
             _ => {}
         }
         let mut effects = self.advance(effects);
-        if let (Role::Following(missing), Some(epoch)) = (&self.role, self.epoch()) {
-            effects.answer = is_pulse.then_some(Answer { epoch, caught_up: missing.is_none() });
+        if let (Role::Following(missing), Some(cluster)) = (&self.role, &self.cluster) {
+            let stores = !self.ailments.stores_nothing;
+            // Without an answer, the primary of two continues alone. A primary of more would close.
+            let answers = is_pulse && (stores || cluster.rule.voters.len() != 2);
+            let caught_up = missing.is_none() && stores;
+            effects.answer = answers.then_some(Answer { epoch: cluster.epoch, caught_up });
             self.pulse = None;
         }
         effects
     }
 
-    /// The pulse that the driver sends, if this server is the primary.
+    /// The pulse that the driver sends, if this server is the primary. One that hangs sends none,
+    /// so that the standbys take over.
     pub fn pulse(&self) -> Option<&Pulse> {
         match &self.role {
-            Role::Primary(primary) => Some(&primary.pulse),
+            Role::Primary(primary) if !self.ailments.hangs => Some(&primary.pulse),
             _ => None,
         }
+    }
+
+    /// On the primary: whether a standby answers, and has nearly all WAL.
+    pub fn is_near(&self, id: ServerId) -> bool {
+        let Role::Primary(primary) = &self.role else { return false };
+        self.cluster.as_ref().is_some_and(|cluster| primary.is_near(cluster, id))
+    }
+
+    /// On the primary: whether it would hand over to this server.
+    pub fn can_succeed(&self, id: ServerId) -> bool {
+        let Role::Primary(primary) = &self.role else { return false };
+        self.cluster.as_ref().is_some_and(|cluster| primary.can_succeed(cluster, id))
     }
 
     fn epoch(&self) -> Option<u64> {
@@ -123,6 +163,7 @@ impl Supervisor {
     }
 
     fn on_elapsed(&mut self, ms: u32) {
+        self.switchover.on_elapsed(ms);
         let sent = self.sent.take().filter(|(_, wait_ms)| *wait_ms > ms);
         self.sent = sent.map(|(command, wait_ms)| (command, wait_ms - ms));
         match (&mut self.role, &self.cluster) {
@@ -138,7 +179,7 @@ impl Supervisor {
     fn on_observed(&mut self, cluster: Cluster, effects: &mut Effects) {
         assert!(self.epoch() <= Some(cluster.epoch), "the epoch went back to {}", cluster.epoch);
         if self.epoch() != Some(cluster.epoch) {
-            (self.pulse, self.silence_ms, self.sent) = (None, 0, None);
+            (self.pulse, self.silence_ms, self.sent, self.is_told) = (None, 0, None, false);
             match self.role {
                 Role::Following(_) => self.close(effects),
                 Role::Promoting | Role::Primary(_) => self.end(Task::Restart, effects),
@@ -154,6 +195,8 @@ impl Supervisor {
             self.found(&mut effects);
             return effects;
         };
+        self.take_turn(&cluster);
+        let Ailments { cannot_lead, cannot_count, hangs, .. } = self.ailments;
         let is_foreign = self.system.is_some_and(|system| system != cluster.system);
         let may_leave = !cluster.paused || cluster.successor.is_some();
         let is_silent = self.silence_ms == cluster.failover_after_ms && may_leave;
@@ -169,13 +212,20 @@ impl Supervisor {
                 let wal = wal.clone();
                 self.advance_closed(&cluster, &wal, must_leave, &mut effects);
             }
+            Role::Primary(it) if cannot_count || (cannot_lead && !it.is_followed(&cluster)) => {
+                self.end(Task::Restart, &mut effects);
+            }
             Role::Primary(primary) => {
-                let rule = primary.advance(&cluster);
+                // If it went on alone, no standby could take over.
+                let rule = primary.advance(&cluster).filter(|_| !hangs);
                 effects.gate = Gate::Lead { epoch: cluster.epoch };
                 effects.lease_ms = primary.lease_ms(&cluster);
                 effects.confirmed = primary.confirmed();
+                effects.task = self.switchover.advance(primary, &cluster).or(effects.task);
                 if let Some(rule) = rule {
                     self.state(&cluster, Statement::Quorum(rule), &mut effects);
+                } else if self.switchover.has_failed(primary, &cluster) {
+                    self.send(Command::Switch { epoch: cluster.epoch, to: None }, &mut effects);
                 }
             }
         }
@@ -189,8 +239,17 @@ impl Supervisor {
         }
         self.is_readable &= !matches!(self.role, Role::Promoting | Role::Ending);
         effects.is_readable = self.is_readable;
+        effects.assert_consistent();
         self.cluster = Some(cluster);
         effects
+    }
+
+    /// After a resignation, the successor leaves first. Otherwise another one could be appointed.
+    fn take_turn(&mut self, cluster: &Cluster) {
+        let is_turn = |id| id == self.config.id || cluster.left(id).is_some();
+        if self.is_told && cluster.successor.is_none_or(is_turn) {
+            (self.is_told, self.pulse, self.silence_ms) = (false, None, cluster.failover_after_ms);
+        }
     }
 
     fn advance_closed(&mut self, cluster: &Cluster, wal: &Wal, leave: bool, effects: &mut Effects) {
@@ -202,6 +261,7 @@ impl Supervisor {
         }
         if leave || cluster.primary == id {
             let (position, fitness) = match self.contents {
+                Contents::Complete if self.ailments.cannot_lead => (wal.end(), Fitness::Unfit),
                 Contents::Complete => (wal.end(), Fitness::Fit),
                 Contents::Rewound(kept) => (wal.end().max(kept), Fitness::Unfit),
                 Contents::Blank => (wal.end(), Fitness::Blank),
@@ -214,7 +274,11 @@ impl Supervisor {
         }
         let Some(pulse) = &self.pulse else { return };
         let (shared, end) = (wal.shared_with(&pulse.wal), pulse.wal.end());
-        if self.system.is_none() {
+        let needed = Some(self.consistent_at).filter(|needed| needed.lsn > wal.end().lsn);
+        let first_timeline = (u64::from(cluster.timeline) + 1).saturating_sub(cluster.epoch);
+        if wal.is_from_outside(&pulse.wal, first_timeline) {
+            self.end(Task::RefuseWal, effects);
+        } else if self.system.is_none() || needed.is_some_and(|it| !pulse.wal.leads_to(it)) {
             self.end(Task::Copy(cluster.primary), effects);
         } else if shared != wal.end() && wal.end().timeline != end.timeline {
             if pulse.checkpointed {
@@ -224,7 +288,8 @@ impl Supervisor {
         } else if cluster.ticket(id) > self.last_ticket && cluster.left(id).is_none() {
             // Records of earlier timelines would arrive first, and a later primary may lack them.
             self.is_readable &= pulse.wal.0.iter().rev().nth(1) <= Some(&wal.end());
-            self.role = Role::Following(Some(end).filter(|end| *end > wal.end()));
+            // To be consistent, it can need WAL that the primary has not flushed yet.
+            self.role = Role::Following(Some(end).max(needed).filter(|end| *end > wal.end()));
         } else {
             self.state(cluster, Statement::Follow, effects);
         }
@@ -244,7 +309,8 @@ impl Supervisor {
         match (&self.role, self.system) {
             (Role::Closed(_), None) if id == founder => self.end(Task::Create, effects),
             (Role::Closed(wal), Some(system)) if id == founder => {
-                let (run, timeline, wanted_voters) = (self.run, wal.end().timeline, voters.clone());
+                let timeline = wal.end().timeline + if self.is_created { 0 } else { FOUNDING_GAP };
+                let (run, wanted_voters) = (self.run, voters.clone());
                 self.store(Contents::Complete, effects);
                 let found = Command::Found {
                     founder,

@@ -19,6 +19,23 @@ impl Wal {
         let shared = pairs.take_while(|(mine, theirs)| mine.timeline == theirs.timeline);
         shared.map(|(mine, theirs)| *mine.min(theirs)).last().unwrap_or_default()
     }
+
+    /// Whether it has commits that exist nowhere else. A rewind would remove them, or would take
+    /// their timeline for ours. `first` is the first timeline of the cluster.
+    pub(crate) fn is_from_outside(&self, primary: &Wal, first: u64) -> bool {
+        let Some((end, history)) = self.0.split_last() else { return false };
+        let same = primary.0.iter().position(|it| it.timeline == end.timeline);
+        let shared = self.shared_with(primary);
+        end.timeline > primary.end().timeline
+            || same.is_some_and(|place| primary.0[..place] != *history)
+            || (u64::from(shared.timeline) < first && shared != *end)
+    }
+
+    /// Whether the WAL of a primary has this position, or will have it.
+    pub(crate) fn leads_to(&self, needed: Position) -> bool {
+        self.end().timeline == needed.timeline
+            || self.0.iter().any(|end| end.timeline == needed.timeline && *end >= needed)
+    }
 }
 
 #[cfg(test)]
@@ -27,6 +44,31 @@ mod tests {
 
     fn wal(ends: &[(u32, u64)]) -> Wal {
         Wal(ends.iter().map(|&(timeline, lsn)| Position { timeline, lsn }).collect())
+    }
+
+    #[test]
+    fn only_wal_of_this_cluster_is_rewound() {
+        let primary = wal(&[(1, 5), (12, 8), (14, 9)]);
+        for (own, expected) in [
+            (wal(&[]), false),
+            (wal(&[(1, 5)]), false),
+            (wal(&[(1, 5), (12, 20)]), false),
+            (wal(&[(1, 5), (12, 7), (13, 20)]), false),
+            (wal(&[(1, 5), (12, 8), (14, 20)]), false),
+            (wal(&[(1, 6)]), true),
+            (wal(&[(1, 5), (2, 6)]), true),
+            (wal(&[(1, 5), (12, 7), (14, 8)]), true),
+            (wal(&[(1, 5), (12, 8), (15, 9)]), true),
+        ] {
+            assert_eq!(own.is_from_outside(&primary, 12), expected, "{own:?}");
+        }
+    }
+
+    #[test]
+    fn a_rewound_server_needs_the_wal_of_its_source() {
+        let primary = wal(&[(1, 5), (3, 8)]);
+        let needed = wal(&[(1, 5), (1, 6), (2, 6), (3, 9)]).0.into_iter();
+        assert!(needed.map(|it| primary.leads_to(it)).eq([true, false, false, true]));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The work on PostgreSQL, which takes time and can be interrupted by a crash.
 
 use pgraft_model_postgres::Data;
-use pgraft_supervisor::{Input, Task};
+use pgraft_supervisor::{Gate, HandedOver, Input, Task};
 
 use super::Driver;
 use crate::network::Message;
@@ -22,7 +22,11 @@ pub(super) struct Work {
 impl Driver {
     pub(super) fn begin_work(&mut self, world: &mut World, task: Task) {
         world.note(format_args!("server {} begins {task:?}", self.id));
-        let longest_ms = if world.one_in(8) { 1_500 } else { 50 };
+        let longest_ms = if world.one_in(if matches!(task, Task::HandOver(_)) { 2 } else { 8 }) {
+            1_500
+        } else {
+            50
+        };
         let mut work =
             Work { task, due_ms: self.now_ms + world.draw(0..=longest_ms), rewound: None };
         if let Task::Copy(source) | Task::Rewind(source) = task {
@@ -31,6 +35,30 @@ impl Driver {
             world.mail.send(self.id, source, Message::Fetch { run: self.run });
         }
         self.work = Some(work);
+        if self.is_stopping() && world.bug == Some(PlantedBug::HandOverEarly) {
+            self.tell_standbys(world);
+        }
+    }
+
+    /// Whether PostgreSQL takes no more commits, but still sends its WAL.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.work.as_ref().is_some_and(|work| matches!(work.task, Task::HandOver(_)))
+    }
+
+    pub(super) fn tell_standbys(&self, world: &mut World) {
+        let Gate::Lead { epoch } = world.server(self.id).gate else { return };
+        for to in world.ids().filter(|to| *to != self.id) {
+            world.mail.send(self.id, to, Message::Stopped { epoch });
+        }
+    }
+
+    pub(super) fn wait_for_successor(&mut self, world: &mut World) {
+        let age_ms = self.handed_over.map_or(0, |(_, at_ms)| self.age_ms(world, at_ms));
+        if let (Some((stopped, _)), Some(cluster)) = (&mut self.handed_over, &self.state.cluster)
+            && stopped.may_start(cluster, age_ms)
+        {
+            self.restart(world);
+        }
     }
 
     pub(super) fn advance_work(&mut self, world: &mut World) {
@@ -49,12 +77,19 @@ impl Driver {
                 self.is_checkpointed = world.bug != Some(PlantedBug::NoCheckpoint);
                 self.step(world, Input::Checkpointed);
             }
+            Task::Prepare => _ = self.step(world, Input::Prepared),
+            Task::HandOver(to) => {
+                let stopped = HandedOver::new(self.cluster().expect("it leads").epoch, to);
+                self.tell_standbys(world);
+                world.stop_postgres(self.id);
+                (self.supervisor, self.handed_over) = (None, Some((stopped, self.now_ms)));
+            }
             Task::Create => {
                 world.server_mut(self.id).data = Some(Data::create(world.draw(0..=u64::MAX)));
                 self.restart(world);
             }
             Task::Restart | Task::Copy(_) | Task::Rewind(_) => self.restart(world),
-            Task::Refuse => {}
+            Task::Refuse | Task::RefuseWal => {}
         }
     }
 

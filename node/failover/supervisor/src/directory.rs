@@ -1,0 +1,211 @@
+//! What becomes of a data directory before a run, and after a rewind has failed.
+
+use pgraft_failover::Position;
+
+use crate::interface::Contents;
+
+/// `pg_rewind` can do nothing although it is needed, if `pg_control` is behind the WAL.
+const REWINDS_MAX: u32 = 3;
+
+/// Whose data directory it is, and how often this server had started one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Marker {
+    /// A random number of the server.
+    pub identity: u64,
+    /// The number of its starts of PostgreSQL.
+    pub starts: u64,
+}
+
+/// What a server has stored outside of its data directory.
+#[derive(Clone, Copy, Debug)]
+pub struct Remembered {
+    /// That of the last start.
+    pub marker: Marker,
+    /// The system identifier at the last start.
+    pub system: u64,
+    /// What it must contain.
+    pub contents: Contents,
+    /// A replay must reach this position.
+    pub reached: Position,
+}
+
+/// What the files of a data directory show.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Found {
+    /// `None` if there is no such file.
+    pub marker: Option<Marker>,
+    /// The system identifier.
+    pub system: u64,
+    /// Whether it has the label of a backup.
+    pub has_label: bool,
+    /// Whether it was last started as a standby.
+    pub is_standby: bool,
+}
+
+/// What a data directory is worth.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Worth {
+    /// As much as the server remembers.
+    Same,
+    /// It may lack commits, for this reason. That must be stored before it is used.
+    Blank(&'static str),
+    /// The same, and it can have WAL of its own on a timeline of the cluster. Only a founder may
+    /// use it.
+    Outside,
+    /// It or its WAL is not there. The server is blank in this run. Nothing is stored before a
+    /// copy begins, because the disk may only be late.
+    Missing,
+}
+
+impl Remembered {
+    /// Judges the files, before PostgreSQL starts.
+    pub fn examine(&self, found: Option<Found>) -> Worth {
+        let Some(Found { marker, system, has_label, is_standby }) = found else {
+            return Worth::Missing;
+        };
+        // Our own rewind or copy leaves a label, too.
+        let has_run = self.contents == Contents::Complete || self.reached != Position::default();
+        Worth::Blank(match marker.filter(|it| it.identity == self.marker.identity) {
+            None if marker.is_none() && !has_label && !is_standby => return Worth::Outside,
+            None => "this server has not started it before",
+            Some(it) if it.starts < self.marker.starts => "it is a copy from before the last start",
+            Some(_) if has_run && has_label => "it was restored from a backup",
+            Some(_) if system != self.system => "it has another system identifier",
+            Some(_) => return Worth::Same,
+        })
+    }
+
+    /// Judges the end of the replay.
+    pub fn examine_replay(&self, end: Position) -> Worth {
+        match end {
+            _ if end == Position::default() => Worth::Missing,
+            _ if end < self.reached => Worth::Blank("its WAL ends earlier than it did"),
+            _ => Worth::Same,
+        }
+    }
+}
+
+impl Contents {
+    /// What to store when a data directory is given up. It counts with all WAL that it has
+    /// confirmed, if the end of this WAL is known.
+    pub fn given_up(self, flushed: Position) -> Contents {
+        match self {
+            Contents::Complete if flushed == Position::default() => Contents::Blank,
+            Contents::Complete => Contents::Rewound(flushed),
+            Contents::Rewound(kept) => Contents::Rewound(kept.max(flushed)),
+            Contents::Blank => Contents::Blank,
+        }
+    }
+}
+
+/// How far `pg_rewind` came.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rewind {
+    /// It has not reached the primary.
+    Unconnected,
+    /// It has failed before its first change.
+    Unchanged,
+    /// It may have left a mixture of two servers.
+    Broken,
+    /// It has reported a success.
+    Done,
+}
+
+/// Whether PostgreSQL fetches WAL with `restore_command`, which leads around the gate. So this is
+/// allowed only before a run begins.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Archive {
+    #[default]
+    Untried,
+    AtNextStart,
+    Tried,
+}
+
+/// What has been tried since a server last caught up. Each remedy is followed by a dearer one.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Attempts {
+    rewinds: u32,
+    has_used_command: bool,
+    has_copied: bool,
+    archive: Archive,
+}
+
+impl Attempts {
+    /// Whether a rewind is worth trying. Otherwise the server is copied.
+    pub fn may_rewind(&self) -> bool {
+        self.rewinds < REWINDS_MAX
+    }
+
+    /// Notes the end of a rewind. Returns whether the data directory can be started.
+    pub fn after_rewind(&mut self, rewind: Rewind) -> bool {
+        self.rewinds += u32::from(rewind != Rewind::Unconnected);
+        rewind != Rewind::Broken
+    }
+
+    /// WAL is missing. Returns whether the next start looks for it in the archive.
+    pub fn try_archive(&mut self) -> bool {
+        let is_untried = self.archive == Archive::Untried;
+        self.archive = if is_untried { Archive::AtNextStart } else { self.archive };
+        is_untried
+    }
+
+    /// A start begins. Returns whether it uses the archive.
+    pub fn begin_start(&mut self) -> bool {
+        let restores = self.archive == Archive::AtNextStart;
+        self.archive = if restores { Archive::Tried } else { self.archive };
+        restores
+    }
+
+    /// A copy begins. Returns whether it may use the operator's command. The backup that this
+    /// restores may be too old, so every other attempt does without.
+    pub fn begin_copy(&mut self) -> bool {
+        self.has_used_command = !self.has_used_command;
+        self.has_used_command
+    }
+
+    /// A copy is complete.
+    pub fn after_copy(&mut self) {
+        (self.has_copied, self.rewinds, self.archive) = (true, 0, Archive::Untried);
+    }
+
+    /// Whether the data directory is a copy that never caught up. It must not replace the old one.
+    pub fn is_useless_copy(&self) -> bool {
+        self.has_copied
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_older_or_foreign_data_directory_is_recognised() {
+        let (marker, reached) = (Marker { identity: 5, starts: 2 }, Position::default());
+        let notes = Remembered { marker, system: 7, contents: Contents::Complete, reached };
+        let own = Found { marker: Some(marker), system: 7, ..Found::default() };
+        let labeled = Found { has_label: true, ..own };
+        for other in [
+            labeled,
+            Found { marker: Some(Marker { starts: 1, ..marker }), ..own },
+            Found { marker: Some(Marker { identity: 6, ..marker }), ..own },
+            Found { marker: None, is_standby: true, ..own },
+            Found { system: 8, ..own },
+        ] {
+            assert!(matches!(notes.examine(Some(other)), Worth::Blank(_)), "{other:?}");
+        }
+        assert_eq!(notes.examine(Some(own)), Worth::Same);
+        assert_eq!(notes.examine(Some(Found { marker: None, ..own })), Worth::Outside);
+        let copied = Remembered { contents: Contents::Blank, ..notes };
+        assert_eq!(copied.examine(Some(labeled)), Worth::Same);
+    }
+
+    #[test]
+    fn only_rewinds_that_reach_the_primary_lead_to_a_copy() {
+        let mut attempts = Attempts::default();
+        assert!(
+            (0..9).all(|_| attempts.after_rewind(Rewind::Unconnected)) && attempts.may_rewind()
+        );
+        assert!((0..3).all(|_| attempts.after_rewind(Rewind::Unchanged)) && !attempts.may_rewind());
+        assert!(!attempts.after_rewind(Rewind::Broken));
+    }
+}

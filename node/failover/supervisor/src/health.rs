@@ -1,0 +1,146 @@
+//! Judges a server by its progress. A process that answers the pulses may still be unable to work.
+
+/// A longer pause of the driver itself is not counted against PostgreSQL, or against the primary.
+pub const STEP_MS_MAX: u32 = 250;
+/// How often the driver makes each [`Probe`] but that of the disk.
+pub const PROBE_MS: u32 = 500;
+/// How long a single part of the primary may be silent. It can be busy.
+const PART_MS: u32 = 10_000;
+/// How long a standby that is behind may store nothing.
+const STORING_MS: u32 = 5_000;
+
+/// A part of the primary that every commit needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Probe {
+    /// The disk of the WAL syncs a file.
+    Disk,
+    /// PostgreSQL reacts to a new connection.
+    Postmaster,
+    /// The WAL sender that releases the commits answers.
+    Counter,
+}
+
+impl Probe {
+    /// All of them.
+    pub const ALL: [Probe; 3] = [Probe::Disk, Probe::Postmaster, Probe::Counter];
+}
+
+/// What keeps a server from working.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Ailments {
+    /// It lacks something that a primary needs.
+    pub cannot_lead: bool,
+    /// A standby is behind, and its WAL does not grow.
+    pub stores_nothing: bool,
+    /// PostgreSQL or the primary's disk does not answer. A restart would hang, too.
+    pub hangs: bool,
+    /// The primary answers, but cannot release commits.
+    pub cannot_count: bool,
+}
+
+/// What a server is expected to do at the moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Duty {
+    /// Take commits.
+    Lead,
+    /// Send its last WAL as the primary. No commit is released any more.
+    Stop,
+    /// Store WAL that the primary has.
+    Store,
+    /// Nothing.
+    Wait,
+}
+
+/// The times without progress. They outlast a run, because a server with a full disk can start
+/// again and again.
+#[derive(Clone, Debug, Default)]
+pub struct Health {
+    silent_ms: [u32; 3],
+    behind_ms: u32,
+}
+
+impl Health {
+    /// Time has passed.
+    pub fn pass(&mut self, ms: u32, duty: Duty) {
+        let add = |sum: u32| sum.saturating_add(ms.min(STEP_MS_MAX));
+        let [disk, postmaster, counter] = self.silent_ms.map(add);
+        (self.silent_ms, self.behind_ms) = match duty {
+            Duty::Lead => ([disk, postmaster, counter], 0),
+            Duty::Stop => ([disk, postmaster, 0], 0),
+            Duty::Store => ([0, postmaster, 0], add(self.behind_ms)),
+            Duty::Wait => ([0; 3], self.behind_ms),
+        };
+    }
+
+    /// A probe has succeeded.
+    pub fn answered(&mut self, probe: Probe) {
+        self.silent_ms[probe as usize] = 0;
+    }
+
+    /// A standby has flushed more WAL, or has all.
+    pub fn stored(&mut self) {
+        self.behind_ms = 0;
+    }
+
+    /// The part that has failed.
+    pub fn failure(&self, failover_after_ms: u32) -> Option<Probe> {
+        let [disk, postmaster, counter] = self.silent_ms;
+        let frozen_ms = failover_after_ms + PROBE_MS;
+        if disk > PART_MS {
+            Some(Probe::Disk)
+        } else if postmaster > PART_MS || postmaster.min(counter) > frozen_ms {
+            Some(Probe::Postmaster)
+        } else {
+            // The WAL sender may only wait for one of the others.
+            let is_alone = disk.max(postmaster) < PART_MS / 4;
+            (counter > PART_MS.max(frozen_ms) && is_alone).then_some(Probe::Counter)
+        }
+    }
+
+    /// The input for the supervisor.
+    pub fn ailments(&self, failover_after_ms: u32, cannot_lead: bool) -> Ailments {
+        let failure = self.failure(failover_after_ms);
+        Ailments {
+            cannot_lead,
+            stores_nothing: self.behind_ms > STORING_MS.max(failover_after_ms),
+            hangs: matches!(failure, Some(Probe::Disk | Probe::Postmaster)),
+            cannot_count: failure == Some(Probe::Counter),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Probe::{Counter, Disk, Postmaster};
+    use super::*;
+
+    fn first_failure(duty: Duty, answering: &[Probe]) -> Option<(u32, Probe)> {
+        let mut health = Health::default();
+        (1..600).find_map(|tenths| {
+            health.pass(100, duty);
+            answering.iter().for_each(|probe| health.answered(*probe));
+            Some((tenths, health.failure(2_000)?))
+        })
+    }
+
+    #[test]
+    fn a_frozen_server_fails_sooner_than_a_busy_part() {
+        assert_eq!(first_failure(Duty::Lead, &[Disk]), Some((26, Postmaster)));
+        assert_eq!(first_failure(Duty::Lead, &[Disk, Counter]), Some((101, Postmaster)));
+        assert_eq!(first_failure(Duty::Lead, &[Disk, Postmaster]), Some((101, Counter)));
+        assert_eq!(first_failure(Duty::Lead, &[Postmaster]), Some((101, Disk)));
+        assert_eq!(first_failure(Duty::Stop, &[Disk, Postmaster]), None);
+        assert_eq!(first_failure(Duty::Store, &[]), Some((101, Postmaster)));
+    }
+
+    #[test]
+    fn a_restart_is_no_progress_and_a_pause_of_the_driver_is_no_failure() {
+        let mut health = Health::default();
+        health.pass(60_000, Duty::Lead);
+        assert_eq!(health.ailments(2_000, false), Ailments::default());
+        [Duty::Store, Duty::Wait].repeat(51).into_iter().for_each(|duty| health.pass(100, duty));
+        assert!(health.ailments(2_000, false).stores_nothing);
+        health.stored();
+        assert_eq!(health.ailments(2_000, false), Ailments::default());
+    }
+}
