@@ -60,6 +60,14 @@ pub(super) enum Command {
         /// Name of the server. Without it, no server is preferred.
         name: Option<String>,
     },
+    /// Replace the data directory of a standby by a new copy of the primary.
+    ///
+    /// The old files are moved aside, and the server keeps its own configuration. The command does
+    /// not wait for the copy.
+    Reinit {
+        /// Name of the standby.
+        name: String,
+    },
     /// Appoint a server although acknowledged commits can be lost.
     ///
     /// Use it only if the servers that have these commits will never return.
@@ -106,6 +114,7 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
         }
         Command::Remove { name } => return removal::run(connection, &name),
         Command::Prefer { name } => (Request::Prefer(name), CHANGE_TIME),
+        Command::Reinit { name } => (Request::Reinit(name), CHANGE_TIME),
         Command::Force { name, lose_commits } => {
             (Request::Force { name, lose_commits }, PROMOTION_TIME)
         }

@@ -74,6 +74,7 @@ fn each_command_sends_its_request_and_prints_the_answer() {
         ("pause", Request::Pause),
         ("resume", Request::Resume),
         ("role b voter", Request::Role { name: name(), is_voter: true }),
+        ("reinit b", Request::Reinit("b".to_owned())),
         ("release", Request::Release),
         ("role b copy", Request::Role { name: name(), is_voter: false }),
         ("prefer", Request::Prefer(None)),

@@ -10,7 +10,7 @@ COPY target/package/postgresql-$PG_MAJOR-pgraft_*.deb /tmp/
 RUN apt-get update && apt-get install --yes --no-install-recommends tini /tmp/postgresql-*.deb && \
     rm --recursive /tmp/*.deb /var/lib/apt/lists/*
 COPY scripts/docker/official/pgraft-entrypoint /usr/local/bin/
-# A mount point cannot be renamed, which a new copy of the database needs. So PGDATA is a subfolder.
+# PGDATA is a subfolder, so that a new copy of the database can keep the old files beside it.
 ENV PGDATA=$VOLUME/postgresql \
     PGRAFT_DATA_DIR=$VOLUME/pgraft \
     PGRAFT_SOCKET=$VOLUME/pgraft/pgraft.sock \

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_run_types::control::Role;
+use pgraft_supervisor::Phase;
 use tokio::time::timeout;
 
 use crate::postgres::programs::run_tool;
@@ -14,8 +15,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// The role that must be announced next. A primary that has closed or ended is a standby. So is
 /// a server that starts: it may have been killed as the primary, and still have its address.
 fn next(server: &Server, state: &State) -> Option<Role> {
-    let is_primary =
-        state.activity == Some(Role::Abandoned) || (state.leads() && server.fence.is_open());
+    let is_primary = state.phase == Phase::Abandoned || (state.leads() && server.fence.is_open());
     let role = if is_primary { Role::Primary } else { Role::Standby };
     Some(role).filter(|role| Some(*role) != state.announced)
 }

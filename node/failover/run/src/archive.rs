@@ -14,7 +14,6 @@ pub(crate) mod backlog;
 mod marks;
 
 use pgraft_failover::Position;
-use pgraft_run_types::control::lsn_text;
 use rustix::process::{Pid, Signal};
 
 use crate::server::{Server, State};
@@ -30,7 +29,7 @@ const ARCHIVER: &str = "SELECT archived_count, failed_count, last_failed_wal,
 /// archives all WAL by itself.
 pub(crate) fn marks(server: &Server) -> Option<Marks> {
     let state = server.state();
-    state.configured.as_ref().filter(|it| it.get("archive_mode") == "on")?;
+    state.configured.as_ref().filter(|it| it.archives())?;
     Some(Marks::new(&server.options.pgdata, state.segment_bytes))
 }
 
@@ -115,8 +114,8 @@ pub(crate) async fn keep_wal(server: &Server, kept: &mut Option<(u32, Option<u64
         return Ok(());
     };
     let wanted = {
-        let State { present, archived, activity, .. } = &*server.state();
-        if activity.is_some() || !(present.caught_up || server.state().leads()) {
+        let State { present, archived, phase, .. } = &*server.state();
+        if !phase.is_steady() || !(present.caught_up || server.state().leads()) {
             return Ok(());
         }
         // The slot of a standby cannot pass its replay.
@@ -127,16 +126,9 @@ pub(crate) async fn keep_wal(server: &Server, kept: &mut Option<(u32, Option<u64
         return Ok(());
     }
     let ours = format!("FROM pg_replication_slots WHERE slot_name = '{SLOT}'");
-    let statements = match wanted.map(lsn_text) {
+    let statements = match wanted {
         None => format!("SELECT pg_drop_replication_slot(slot_name) {ours}"),
-        // A slot that has passed `max_slot_wal_keep_size` begins anew.
-        Some(lsn) => format!(
-            "SELECT pg_drop_replication_slot(slot_name) {ours} AND wal_status = 'lost';
-             SELECT pg_create_physical_replication_slot('{SLOT}', true)
-              WHERE NOT EXISTS (SELECT {ours});
-             SELECT pg_replication_slot_advance(slot_name, '{lsn}') {ours}
-                AND restart_lsn < '{lsn}'"
-        ),
+        Some(lsn) => sql::moving_slot(SLOT, lsn.max(1)),
     };
     sql::run(server, &statements).await?;
     *kept = Some((process.pid, wanted));

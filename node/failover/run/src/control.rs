@@ -44,6 +44,7 @@ async fn respond(server: &Rc<Server>, request: Request) -> Result<Response> {
         Request::Role { name, is_voter } => operator::role(server, &name, is_voter).await,
         Request::Prefer(name) => operator::prefer(server, name).await,
         Request::Force { name, lose_commits } => operator::force(server, &name, lose_commits).await,
+        Request::Reinit(name) => operator::reinit(server, &name).await,
         Request::Abandon => operator::abandon(server).await,
         Request::Release => release::release(server).await,
     }

@@ -2,28 +2,33 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::files;
-use crate::postgres::process::running_in;
+use crate::files::{self, LOST};
+use crate::postgres::family::{end_orphans, running_in};
 use crate::postgres::programs::major_of;
 use crate::trouble::{At, Result, refuse};
 
 /// The folder that is being filled, and its name when it is complete.
 pub(crate) const NEW: &str = "pgraft.new";
 pub(crate) const READY: &str = "pgraft.ready";
+/// The folder for old content, if that cannot leave its disk.
+pub(crate) const OLD: &str = "pgraft.old";
+pub(crate) const WAL: &str = "pg_wal";
 /// The file of a server that has left its cluster for good.
 pub(crate) const ABANDONED: &str = "pgraft.abandoned";
 /// How long the server of a killed `pgraft run` may take to end.
 const END_OF_EARLIER: Duration = Duration::from_secs(3);
 
-/// The names in a data directory, without ours and that of the file system.
+/// The names in a data directory, without ours and that of the file system. An empty `pg_wal` only
+/// says where the WAL shall be.
 pub(crate) fn contents(pgdata: &Path) -> Result<Vec<String>> {
     let mut names = files::names(pgdata)?;
-    names.retain(|name| ![NEW, READY, "lost+found"].contains(&name.as_str()));
+    let lacks_wal = || contents(&pgdata.join(WAL)).is_ok_and(|names| names.is_empty());
+    names.retain(|it| !([NEW, READY, OLD, LOST].contains(&&**it) || (it == WAL && lacks_wal())));
     Ok(names)
 }
 
@@ -35,10 +40,13 @@ fn is_unfinished(pgdata: &Path) -> bool {
 pub(crate) fn finish(pgdata: &Path) -> Result<()> {
     let ready = pgdata.join(READY);
     for name in files::names(&ready)? {
-        files::rename(&ready.join(&name), &pgdata.join(name))?;
+        if name != LOST {
+            files::move_tree(&ready.join(&name), &pgdata.join(name))?;
+        }
     }
     if ready.exists() {
-        let mode = fs::metadata(&ready).at(&ready)?.permissions().mode();
+        // The tools give the access of the group only to folders that they create.
+        let mode = fs::metadata(pgdata.join("global")).at(pgdata)?.permissions().mode();
         fs::set_permissions(pgdata, fs::Permissions::from_mode(mode & 0o750)).at(pgdata)?;
         files::remove(&ready)?;
     }
@@ -66,6 +74,9 @@ pub(crate) async fn wait_until_unused(pgdata: &Path) -> Result<()> {
         }
         sleep(END_OF_EARLIER / 60).await;
     }
+    while end_orphans(pgdata) && began.elapsed() < END_OF_EARLIER * 2 {
+        sleep(END_OF_EARLIER / 60).await;
+    }
     Ok(())
 }
 
@@ -82,10 +93,4 @@ pub(crate) fn check_not_abandoned(pgdata: &Path) -> Result<()> {
          it, or name an empty folder to have it copied",
         pgdata.display()
     ))
-}
-
-/// The folders of the tablespaces outside of a data directory.
-pub(crate) fn tablespaces(pgdata: &Path) -> Vec<PathBuf> {
-    let links = fs::read_dir(pgdata.join("pg_tblspc")).into_iter().flatten().flatten();
-    links.filter_map(|link| fs::read_link(link.path()).ok()).collect()
 }

@@ -1,26 +1,24 @@
 //! What is done again and again, whatever the role.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use pgraft_client::rpc::Op;
 use pgraft_failover::{Command, Member, Position, VOTERS_MAX};
-use pgraft_run_types::control::Role;
-use pgraft_run_types::fence::now_ns;
+use pgraft_supervisor::{PROBE_MS, Phase};
+use rustix::process::Signal;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::gate::segments;
 use crate::life::start;
 use crate::notes::{Condition, Notes};
+use crate::postgres::family;
 use crate::postgres::records::PAGE_HEADERS;
-use crate::postgres::wire;
 use crate::server::{Server, State};
-use crate::trouble::{At, Repeated, Result, Trouble};
-use crate::{archive, files, sql};
+use crate::trouble::{Repeated, Result, Trouble};
+use crate::{archive, files, probes, slots, sql};
 
 const TICK: Duration = Duration::from_millis(50);
 const SECOND: Duration = Duration::from_secs(1);
@@ -29,8 +27,22 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>) {
     tasks.spawn_local(tick(Rc::clone(server)));
     tasks.spawn_local(register(Rc::clone(server)));
     tasks.spawn_local(look_up_gates(Rc::clone(server)));
-    repeat(tasks, server, SECOND, "probe of the disk", probe_disk);
-    repeat(tasks, server, SECOND, "probe of PostgreSQL", probe_postgres);
+    repeat(tasks, server, SECOND, "probe of the disk", probes::disk);
+    repeat(tasks, server, SECOND, "probe for a shutdown", probes::shutdown);
+    repeat(
+        tasks,
+        server,
+        Duration::from_millis(PROBE_MS.into()),
+        "probe of PostgreSQL",
+        probes::postmaster,
+    );
+    repeat(tasks, server, SECOND, "note of the folders", probes::prove_readiness);
+    tasks.spawn_local(hurry_replay(Rc::clone(server)));
+    let (mut followed, mut epoch) = (None, 0);
+    let follow = async move |server: &Server| slots::follow(server, &mut followed).await;
+    repeat(tasks, server, SECOND, "copies of physical slots", follow);
+    let advance = async move |server: &Server| slots::advance_originals(server, &mut epoch).await;
+    repeat(tasks, server, SECOND, "copies of logical slots", advance);
     repeat(tasks, server, SECOND * 2, "removal of a server", forget_removed);
     repeat(tasks, server, SECOND * 5, "the gate keeps its certificates", reload_certificates);
     repeat(tasks, server, SECOND, "check of the connections", check_peers);
@@ -56,6 +68,22 @@ async fn look_up_gates(server: Rc<Server>) {
     }
 }
 
+/// Without a WAL receiver, the replay sleeps for `wal_retrieve_retry_interval`, which would delay a
+/// takeover. That setting is also the pause of a failing subscription, so it must stay as it is.
+/// SIGUSR2 ends the sleep, and does nothing else without the file `promote`.
+async fn hurry_replay(server: Rc<Server>) {
+    let mut replay = None;
+    loop {
+        let sleeps =
+            |it: &State| matches!(it.phase, Phase::Waiting | Phase::Standby) && !it.has_receiver;
+        let pid = server.until(|it| Some(it.process.as_ref().filter(|_| sleeps(it))?.pid)).await;
+        replay = replay.filter(|known| family::parent_of(*known) == Some(pid));
+        replay = replay.or_else(|| family::children(pid, "startup").first().copied());
+        replay.into_iter().for_each(|pid| family::signal(pid, Signal::USR2));
+        sleep(TICK / 2).await;
+    }
+}
+
 fn repeat(
     tasks: &mut JoinSet<()>,
     server: &Rc<Server>,
@@ -77,7 +105,7 @@ async fn tick(server: Rc<Server>) {
     let mut was_open = false;
     loop {
         sleep(TICK).await;
-        server.pass_time();
+        server.judge_health(TICK);
         let process = server.process().filter(|process| !process.is_stopping());
         if let Some(end) = process.and_then(|process| process.end()) {
             server.interrupt(Trouble::Passing(format!("PostgreSQL has ended ({end})")));
@@ -182,33 +210,10 @@ async fn measure_archive_delay(server: &Server) -> Result<()> {
     Ok(())
 }
 
-async fn probe_disk(server: &Server) -> Result<()> {
-    if server.state().leads() {
-        let path = server.options.pgdata.join("pg_wal/pgraft.probe");
-        let write = move || {
-            let file = File::options().create(true).write(true).truncate(false).open(&path);
-            file.and_then(|it| it.write_all_at(b"probe\n", 0).and(it.sync_data())).at(&path)
-        };
-        files::aside(write).await?;
-        server.change_quietly(|state| state.present.healthy_ns[0] = now_ns());
-    }
-    Ok(())
-}
-
-async fn probe_postgres(server: &Server) -> Result<()> {
-    let process = server.process().filter(|_| server.state().leads());
-    if let Some(process) = process
-        && let Ok(Ok(())) = timeout(SECOND * 5, wire::reacts(&process.socket)).await
-    {
-        server.change_quietly(|state| state.present.healthy_ns[1] = now_ns());
-    }
-    Ok(())
-}
-
 /// Notes a position that every later replay must reach, and notices a replay that has paused or
 /// ended. `inserted` is the end of a record on the primary, which may not be flushed yet.
 async fn watch_replay(server: &Server, inserted: &mut Position) -> Result<()> {
-    let is_abandoned = server.state().activity == Some(Role::Abandoned);
+    let is_abandoned = server.state().phase == Phase::Abandoned;
     let Some(process) = server.process().filter(|_| !is_abandoned) else {
         return Ok(());
     };
@@ -216,7 +221,7 @@ async fn watch_replay(server: &Server, inserted: &mut Position) -> Result<()> {
     let Ok(Ok(report)) = timeout(SECOND, process.report(false)).await else {
         return Ok(());
     };
-    if process.is_stopping() || server.state().activity.is_some() {
+    if process.is_stopping() || !server.state().phase.is_steady() {
         return Ok(());
     }
     let (leads, timeline) = (server.state().leads(), server.state().present.flushed.timeline);

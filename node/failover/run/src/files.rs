@@ -5,10 +5,13 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, chown, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use crate::trouble::{At, Result};
+
+/// The folder that a file system has at its top.
+pub(crate) const LOST: &str = "lost+found";
 
 /// The names in a folder; none if it does not exist.
 pub(crate) fn names(folder: &Path) -> Result<Vec<String>> {
@@ -46,6 +49,9 @@ pub(crate) fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
         let mut file = File::create(fresh).at(fresh)?;
         if let Ok(old) = fs::metadata(&path) {
             give_access(fresh, &old)?;
+        } else if let Some(Ok(folder)) = path.parent().map(fs::metadata) {
+            // As PostgreSQL does, for a backup by another user of the group.
+            file.set_permissions(fs::Permissions::from_mode(folder.mode() & 0o640)).at(fresh)?;
         }
         file.write_all(content.as_ref()).at(fresh)
     })
@@ -62,8 +68,11 @@ pub(crate) fn copy_tree(from: &Path, to: &Path) -> Result<()> {
             let name = entry.at(from)?.file_name();
             copy_tree(&from.join(&name), &to.join(name))?;
         }
+    } else if !found.is_file() {
+        return Ok(());
     } else {
         fs::copy(from, to).at(from)?;
+        File::open(to).and_then(|file| file.set_modified(found.modified()?)).at(to)?;
     }
     give_access(to, &found)
 }
@@ -80,7 +89,41 @@ pub(crate) fn rename(from: &Path, to: &Path) -> Result<()> {
     if from.parent() == to.parent() { Ok(()) } else { sync_parent(from) }
 }
 
-fn is_folder(path: &Path) -> bool {
+/// Like [`rename`], also between disks. A folder is merged into one that exists, and a mount point
+/// is only emptied.
+pub(crate) fn move_tree(from: &Path, to: &Path) -> Result<()> {
+    if !(is_folder(from) && to.is_dir()) {
+        match fs::rename(from, to) {
+            Err(it) if matches!(it.kind(), ErrorKind::CrossesDevices | ErrorKind::ResourceBusy) => {
+            }
+            renamed => return renamed.at(from).and(sync_parent(to)).and(sync_parent(from)),
+        }
+    }
+    if is_folder(from) {
+        private_folder(to)?;
+        let names = names(from)?.into_iter().filter(|name| name != LOST);
+        names.into_iter().try_for_each(|name| move_tree(&from.join(&name), &to.join(name)))?;
+    } else {
+        replace(to, |fresh| copy_tree(from, fresh))?;
+    }
+    clear(from)
+}
+
+/// Like [`remove`], but a mount point is only emptied.
+pub(crate) fn clear(path: &Path) -> Result<()> {
+    if fs::remove_dir(path).is_err_and(|error| error.kind() == ErrorKind::ResourceBusy) {
+        let mut names = names(path)?.into_iter().filter(|name| name != LOST);
+        return names.try_for_each(|name| remove(&path.join(name)));
+    }
+    remove(path).and(sync_parent(path))
+}
+
+/// Creates or changes a link.
+pub(crate) fn link(path: &Path, target: &Path) -> Result<()> {
+    replace(path, |fresh| symlink(target, fresh).at(fresh))
+}
+
+pub(crate) fn is_folder(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok_and(|found| found.is_dir())
 }
 
@@ -163,8 +206,6 @@ pub(crate) fn megabytes(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
 
     #[test]

@@ -9,7 +9,6 @@
 //! * `protocol`: the connections between two gates
 //! * `peers`: who may have such a connection
 //! * `follow`: the side of a standby, which opens the connections
-//! * `timelines`: whether a standby can ever follow this primary
 //! * `lead`: the side of the primary
 //! * `counter`: tells PostgreSQL which commits it may acknowledge
 //! * `segments`: brings the primary the WAL that it must archive
@@ -20,8 +19,8 @@ mod lead;
 pub(crate) mod peers;
 pub(crate) mod protocol;
 pub(crate) mod segments;
-mod timelines;
 
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -58,11 +57,23 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>, entrances: Ent
     tasks.spawn_local(follow::serve_tools(Rc::clone(server), entrances.tools));
 }
 
+pub(crate) fn socket(server: &Server, port: u16) -> PathBuf {
+    server.sockets.join(FOLDER).join(format!(".s.PGSQL.{port}"))
+}
+
 /// The connection string with which a program of this server reaches the primary.
 pub(crate) fn connection_string(server: &Server, port: u16) -> String {
     let folder = server.sockets.join(FOLDER);
     // The primary's gate chooses the role. The options replace those of the environment.
-    let fixed = "user=pgraft sslmode=disable gssencmode=disable target_session_attrs=any";
+    let fixed = [
+        ("user=pgraft sslmode=disable gssencmode=disable target_session_attrs=any", 0),
+        ("hostaddr='' options='' requirepeer='' sslrootcert='' channel_binding=disable", 0),
+        ("require_auth='' sslcertmode=disable", 16),
+        ("sslnegotiation=postgres", 17),
+        ("min_protocol_version=3.0 max_protocol_version=3.0", 18),
+    ];
+    let fixed = fixed.iter().filter(|(_, first)| server.programs.major >= *first);
+    let fixed = Vec::from_iter(fixed.map(|(options, _)| *options)).join(" ");
     let database = sql::database().replace('\\', "\\\\").replace('\'', "\\'");
     format!("host={} port={port} dbname='{database}' {fixed}", folder.display())
 }

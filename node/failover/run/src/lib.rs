@@ -10,13 +10,16 @@
 //! | `life` | one run of PostgreSQL after the other, and the supervisor's tasks |
 //! | `gate` | WAL, pulses and copies between the servers |
 //! | `machine`, `node` | read and change the state machine `failover`, through the node's socket |
-//! | `duties` | what is done again and again: time, probes, notes, registration |
+//! | `duties` | what is done again and again: time, notes, registration |
+//! | `probes`, `readiness` | whether the server works, and could be the primary |
+//! | `slots` | the replication slots of the operator's programs |
 //! | `announcement` | the operator's command for a change of the role |
 //! | `archive` | keeps the WAL archive complete across failovers |
 //! | `control` | the status, and the commands of operators |
 //! | `postgres` | PostgreSQL's programs, files and protocol |
 //! | `sql` | logging in to PostgreSQL, and its replication slots |
 //! | `directory` | what the data directory contains |
+//! | `layout` | the folders of its WAL and its tablespaces |
 //! | `notes` | what is remembered about the data directory |
 //! | `preparation` | the checks before anything is changed |
 #![warn(missing_docs)]
@@ -28,6 +31,7 @@ mod directory;
 mod duties;
 mod files;
 mod gate;
+mod layout;
 mod life;
 mod machine;
 mod node;
@@ -35,7 +39,10 @@ mod notes;
 mod options;
 mod postgres;
 mod preparation;
+mod probes;
+mod readiness;
 mod server;
+mod slots;
 mod sql;
 mod trouble;
 
@@ -156,6 +163,7 @@ async fn obey_signals(server: Rc<Server>, mut reloads: UnboundedReceiver<Option<
         }
         if let Some(process) = server.process() {
             process.signal(rustix::process::Signal::HUP);
+            server.change(|state| state.readiness.doubt());
         }
     }
     life::switchover::before_the_end(&server).await;

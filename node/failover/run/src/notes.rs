@@ -1,5 +1,4 @@
-//! What a server remembers about its data directory, outside of it, and how it recognises a data
-//! directory that was restored from an older copy.
+//! What a server remembers about its data directory, outside of it, and its marker inside.
 //!
 //! The file has the size of one sector and is overwritten in place. So a write is atomic, and works
 //! on a full disk.
@@ -12,6 +11,7 @@ use std::path::{Path, PathBuf};
 use pgraft_failover::Position;
 use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::Contents;
+use pgraft_supervisor::directory::{Found, Marker, Remembered};
 use serde::{Deserialize, Serialize};
 
 use crate::files;
@@ -126,22 +126,20 @@ impl Notebook {
 }
 
 impl Notes {
-    /// Why the data directory may lack commits that these notes promise, as far as its files show.
-    pub(crate) fn sign_of_restore(&self, pgdata: &Path) -> Option<&'static str> {
-        let marker = fs::read_to_string(pgdata.join(MARKER)).unwrap_or_default();
-        let mut numbers = marker.split_whitespace().map(|word| word.parse::<u64>().ok());
-        // Our own rewind or copy leaves a label, too.
-        let has_run = self.contents == Contents::Complete || self.reached != Position::default();
-        if numbers.next().flatten() != Some(self.identity) {
-            Some("this server has not started it before")
-        } else if numbers.next().flatten() < Some(self.starts) {
-            Some("it is a copy from before the last start")
-        } else if has_run && pgdata.join("backup_label").exists() {
-            Some("it was restored from a backup")
-        } else {
-            None
-        }
+    pub(crate) fn remembered(&self) -> Remembered {
+        let Notes { identity, starts, system, contents, reached, .. } = *self;
+        Remembered { marker: Marker { identity, starts }, system, contents, reached }
     }
+}
+
+/// What the files of a data directory show.
+pub(crate) fn found_in(pgdata: &Path, system: u64) -> Found {
+    let marker = fs::read_to_string(pgdata.join(MARKER)).ok().map(|text| {
+        let number = |at| text.split_whitespace().nth(at).and_then(|it| it.parse().ok());
+        Marker { identity: number(0).unwrap_or(0), starts: number(1).unwrap_or(0) }
+    });
+    let has = |name| pgdata.join(name).exists();
+    Found { marker, system, has_label: has("backup_label"), is_standby: has("standby.signal") }
 }
 
 #[cfg(test)]
@@ -149,21 +147,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_or_foreign_data_directory_is_recognised() {
-        let [folder, other, pgdata] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-        let (mut book, pgdata) = (Notebook::read(folder.path()).unwrap(), pgdata.path());
-        let sign = || Notebook::read(folder.path()).unwrap().notes().sign_of_restore(pgdata);
-        book.mark(pgdata, 7).unwrap();
-        let older = fs::read(pgdata.join(MARKER)).unwrap();
-        book.mark(pgdata, 7).unwrap();
-        fs::write(pgdata.join("backup_label"), "").unwrap();
-        assert_eq!(sign(), None);
-        book.change(|notes| notes.contents = Contents::Complete).unwrap();
-        assert_eq!(sign(), Some("it was restored from a backup"));
-        fs::write(pgdata.join(MARKER), older).unwrap();
-        assert_eq!(sign(), Some("it is a copy from before the last start"));
-        Notebook::read(other.path()).unwrap().mark(pgdata, 7).unwrap();
-        assert_eq!(sign(), Some("this server has not started it before"));
+    fn the_marker_repeats_the_notes() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path();
+        for starts in 1..3 {
+            Notebook::read(path).unwrap().mark(path, 7).unwrap();
+            let noted = Notebook::read(path).unwrap().notes().remembered().marker;
+            assert_eq!((found_in(path, 7).marker, noted.starts), (Some(noted), starts));
+        }
     }
 
     #[test]

@@ -3,13 +3,19 @@
 //! * `programs`: finds the programs, and runs the tools
 //! * `settings`: the command line of the server
 //! * `process`: the running server
+//! * `family`: its processes
+//! * `preload`: our line in its configuration
+//! * `own_files`: the files that belong to one server
 //! * `timelines`: history files, and the files of unused timelines
 //! * `records`: reads the records of the WAL
 //! * `two_phase`: the files of prepared transactions
 //! * `logical`: logical replication slots that follow the primary
 //! * `wire`: the messages of connections
 
+pub(crate) mod family;
 pub(crate) mod logical;
+pub(crate) mod own_files;
+pub(crate) mod preload;
 pub(crate) mod process;
 pub(crate) mod programs;
 pub(crate) mod records;

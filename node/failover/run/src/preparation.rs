@@ -11,7 +11,6 @@ use pgraft_run_types::control::{self, FOLDER};
 use pgraft_run_types::fence::Fence;
 use pgraft_tls::Tls;
 use rustix::fs::MemfdFlags;
-use rustix::io::Errno;
 use tokio::net::{TcpListener, UnixListener, lookup_host};
 
 use crate::gate::{self, Entrances};
@@ -46,6 +45,12 @@ pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Program
     if notebook.notes().condition != Condition::Ruined {
         directory::check_contents(&options.pgdata)?;
         Configured::read(&programs, options).await?;
+    }
+    if notebook.notes().starts == 0
+        && options.first_members.first() == Some(&options.name)
+        && let Ok(control) = programs.control_data(&options.pgdata).await
+    {
+        control.check_wal_level()?;
     }
     Ok((tls, programs, notebook))
 }
@@ -86,18 +91,6 @@ fn check_folders(Options { data_dir, pgdata, .. }: &Options) -> Result<()> {
             data_dir.display(),
             pgdata.display()
         ));
-    }
-    let is_fixed = |parent: &Path| {
-        let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
-        device(pgdata).is_some_and(|own| Some(own) != device(parent))
-            || rustix::fs::access(parent, rustix::fs::Access::WRITE_OK) == Err(Errno::ACCESS)
-    };
-    if pgdata.parent().is_some_and(is_fixed) {
-        tracing::warn!(
-            "{} cannot be renamed, so you must empty it if it ever needs a new copy; to avoid \
-             this, use a subfolder of a folder that this user owns",
-            pgdata.display()
-        );
     }
     match fs::metadata(pgdata) {
         Ok(found) if !found.is_dir() || found.uid() != user.as_raw() => refuse(format!(

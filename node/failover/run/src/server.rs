@@ -12,8 +12,10 @@ use std::time::Duration;
 use pgraft_failover::{Cluster, Command, Position, ServerId};
 use pgraft_run_types::control::Role;
 use pgraft_run_types::fence::{Fence, now_ns};
+use pgraft_supervisor::directory::Attempts;
 use pgraft_supervisor::{
-    Answer, Config, Contents, Effects, Gate, Input, Start, Supervisor, Task, Wal,
+    Ailments, Answer, Config, Duty, Effects, Gate, Health, Input, Phase, Probe, STEP_MS_MAX, Start,
+    Supervisor, Task, Wal,
 };
 use pgraft_tls::Tls;
 use tokio::sync::watch;
@@ -26,18 +28,13 @@ use crate::options::Options;
 use crate::postgres::process::Process;
 use crate::postgres::programs::Programs;
 use crate::postgres::settings::Configured;
+use crate::readiness::Readiness;
 use crate::trouble::{Result, Trouble};
 
 pub(crate) const NS_PER_MS: u64 = 1_000_000;
-/// A pause of this process counts as no more silence than this. So a standby that wakes up reads
-/// its pulses before it leaves, and a stall of all servers causes no takeover.
-const SILENCE_STEP_MS_MAX: u32 = 250;
-/// A primary whose disk or PostgreSQL has not answered for this time lets the standbys take over.
-const SICK_AFTER_NS: u64 = 10_000 * NS_PER_MS;
 
-/// A founder with an existing data directory skips this number of timelines. One of its former
-/// standbys may have used the next number, from the same position.
-const FOUNDING_GAP: u32 = 9;
+/// The name of each slot, and the position from which it keeps the WAL, or 0.
+pub(crate) type Slots = BTreeMap<String, u64>;
 
 /// What does not change.
 pub(crate) struct Surroundings {
@@ -105,12 +102,17 @@ pub(crate) struct State {
     pub(crate) segment_bytes: u64,
     /// The archive has the history files up to this timeline, and the WAL before this place.
     pub(crate) archived: Option<Position>,
-    /// The database role with which logging in has worked.
-    pub(crate) user: Option<String>,
+    /// The role and the database with which logging in has worked.
+    pub(crate) login: Option<(String, String)>,
+    pub(crate) health: Health,
+    pub(crate) readiness: Readiness,
+    /// Whether the operator has asked for a new copy.
+    pub(crate) is_copy_wanted: bool,
+    /// Whether a WAL receiver is connected to the gate.
+    pub(crate) has_receiver: bool,
     /// The PostgreSQL server whose WAL receiver waits at the gate.
     pub(crate) receiver_of: Option<u32>,
-    /// The role, unless the gate tells it.
-    pub(crate) activity: Option<Role>,
+    pub(crate) phase: Phase,
     /// For the status: what this server waits for, or what has failed.
     pub(crate) note: String,
     /// The bytes that tools have fetched through the gate.
@@ -130,34 +132,12 @@ pub(crate) struct State {
     pub(crate) present: Present,
 }
 
-/// What has been tried since this server last caught up with a primary.
-#[derive(Default)]
-pub(crate) struct Attempts {
-    pub(crate) rewinds: u32,
-    /// Whether the last attempt to copy has used `--copy-command`.
-    pub(crate) has_used_command: bool,
-    pub(crate) has_copied: bool,
-    pub(crate) restore: Restore,
-}
-
-/// Whether PostgreSQL fetches WAL with `restore_command`, which leads around the gate. So this is
-/// allowed only before a run begins.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Restore {
-    #[default]
-    Untried,
-    AtNextStart,
-    Tried,
-}
-
 /// What is forgotten when a run of PostgreSQL ends.
 #[derive(Default)]
 pub(crate) struct Present {
     pub(crate) supervisor: Option<Supervisor>,
     /// The time up to which the supervisor knows that it has passed.
     time_ns: u64,
-    /// Until this time, no silence is counted.
-    patient_until_ns: u64,
     pub(crate) gate: Gate,
     pub(crate) task: Option<Task>,
     /// Ends the run.
@@ -166,8 +146,8 @@ pub(crate) struct Present {
     pub(crate) caught_up: bool,
     /// The WAL when it was last read with a closed gate.
     pub(crate) wal: Wal,
-    /// The position at which the data directory becomes consistent, if its WAL ends before it.
-    pub(crate) needed: Option<Position>,
+    /// Whether the data directory or its WAL was missing at the start.
+    pub(crate) is_missing: bool,
     /// The end of the flushed WAL. No confirmation in this run was for a later position.
     pub(crate) flushed: Position,
     pub(crate) replayed: u64,
@@ -175,8 +155,8 @@ pub(crate) struct Present {
     pub(crate) wal_was_missing: u32,
     /// When the promotion began.
     pub(crate) promoted_ns: u64,
-    /// On the primary: when its disk and its PostgreSQL have last answered.
-    pub(crate) healthy_ns: [u64; 2],
+    /// The primary's physical slots for the operator's programs.
+    pub(crate) slots: Option<Slots>,
     pub(crate) followers: BTreeMap<ServerId, Follower>,
     pub(crate) backlog: Backlog,
     /// On a standby: whether the primary lacks files for the archive, which it may have.
@@ -188,8 +168,8 @@ pub(crate) struct Present {
 pub(crate) struct Follower {
     /// Identifies the connection of its WAL receiver.
     pub(crate) stream: Option<u64>,
-    pub(crate) answered_ns: u64,
-    pub(crate) caught_up: bool,
+    /// The process of its WAL sender.
+    pub(crate) sender: i32,
     pub(crate) flushed: u64,
     pub(crate) applied: u64,
 }
@@ -200,7 +180,7 @@ impl State {
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        self.activity == Some(Role::Stopping)
+        self.phase == Phase::Stopping
     }
 
     pub(crate) fn epoch(&self) -> u64 {
@@ -208,7 +188,20 @@ impl State {
     }
 
     pub(crate) fn failover_after(&self) -> Duration {
-        Duration::from_millis(self.cluster.as_ref().map_or(2_000, |it| it.failover_after_ms).into())
+        Duration::from_millis(self.failover_after_ms().into())
+    }
+
+    fn failover_after_ms(&self) -> u32 {
+        self.cluster.as_ref().map_or(2_000, |cluster| cluster.failover_after_ms)
+    }
+
+    /// On the primary: whether a standby answers, and has nearly all WAL.
+    pub(crate) fn is_near(&self, id: ServerId) -> bool {
+        self.present.supervisor.as_ref().is_some_and(|supervisor| supervisor.is_near(id))
+    }
+
+    pub(crate) fn ailments(&self) -> Ailments {
+        self.health.ailments(self.failover_after_ms(), self.readiness.obstacle().is_some())
     }
 
     pub(crate) fn name_of(&self, id: ServerId) -> String {
@@ -216,12 +209,13 @@ impl State {
         member.map_or_else(|| format!("server {id}"), |member| member.name.clone())
     }
 
-    /// What keeps this primary from working, if anything. It then sends no pulses, and no commands.
+    /// What keeps this primary from working, if anything.
     pub(crate) fn sickness(&self) -> Option<&'static str> {
-        let texts = ["the disk of the WAL does not answer", "PostgreSQL does not answer"];
-        let mut probes = self.present.healthy_ns.into_iter().zip(texts);
-        let failed = probes.find(|(at_ns, _)| now_ns() - at_ns > SICK_AFTER_NS);
-        failed.filter(|_| self.leads()).map(|(_, text)| text)
+        self.health.failure(self.failover_after_ms()).map(|probe| match probe {
+            Probe::Disk => "the disk of the WAL does not answer",
+            Probe::Postmaster => "PostgreSQL does not answer",
+            Probe::Counter => "the WAL sender that releases the commits does not answer",
+        })
     }
 }
 
@@ -308,12 +302,7 @@ impl Server {
         let flushed = self.state().present.flushed;
         self.change_notes(|notes| {
             notes.condition = condition;
-            notes.contents = match notes.contents {
-                Contents::Complete if flushed == Position::default() => Contents::Blank,
-                Contents::Complete => Contents::Rewound(flushed),
-                Contents::Rewound(kept) => Contents::Rewound(kept.max(flushed)),
-                Contents::Blank => Contents::Blank,
-            };
+            notes.contents = notes.contents.given_up(flushed);
         })
     }
 
@@ -337,36 +326,52 @@ impl Server {
             (state.present.supervisor, state.present.time_ns) = (Some(supervisor), now_ns());
         });
         self.apply(effects);
+        self.judge_health(Duration::ZERO);
     }
 
     /// Closes fence and gate, and forgets the supervisor.
     pub(crate) fn end_run(&self) {
         self.fence.open_until(0);
         self.confirmed.send_replace((0, 0));
-        self.change(|state| state.present = Present::default());
+        self.change(|state| {
+            state.present = Present::default();
+            follow_gate(state);
+        });
     }
 
-    /// Gives the supervisor the time that has passed.
+    /// Gives the supervisor the time that has passed. A pause of this process is little silence, so
+    /// a standby that wakes up reads its pulses before it leaves.
     pub(crate) fn pass_time(&self) {
         let (ms, limit) = self.change_quietly(|state| {
             let ms = (now_ns() - state.present.time_ns) / NS_PER_MS;
             state.present.time_ns += ms * NS_PER_MS;
-            match state.leads() {
-                true => (ms, u32::MAX),
-                false if state.present.time_ns < state.present.patient_until_ns => (0, 0),
-                false => (ms, SILENCE_STEP_MS_MAX),
-            }
+            (ms, if state.leads() { u32::MAX } else { STEP_MS_MAX })
         });
         if ms > 0 {
             self.step_now(Input::Elapsed(u32::try_from(ms).unwrap_or(limit).min(limit)));
         }
     }
 
-    /// The appointed server is being promoted. If that were silence, a slow promotion would be
-    /// ended again and again.
-    pub(crate) fn hold_silence(&self) {
-        let until_ns = now_ns() + u64::from(SILENCE_STEP_MS_MAX) * NS_PER_MS;
-        self.change_quietly(|state| state.present.patient_until_ns = until_ns);
+    /// Gives the supervisor the health of this server, after a tick of this length.
+    pub(crate) fn judge_health(&self, tick: Duration) {
+        let ailments = self.change_quietly(|state| {
+            let duty = match state.present.gate {
+                Gate::Lead { .. } if state.is_stopping() => Duty::Stop,
+                Gate::Lead { .. } => Duty::Lead,
+                Gate::Follow { .. } => Duty::Store,
+                Gate::Closed => Duty::Wait,
+            };
+            state.health.pass(tick.as_millis().try_into().unwrap_or(u32::MAX), duty);
+            if state.last_pulse.is_some_and(|(end, _)| state.present.flushed >= end) {
+                state.health.stored();
+            }
+            state.ailments()
+        });
+        self.step(Input::Ailing(ailments));
+    }
+
+    pub(crate) fn enter(&self, phase: Phase) {
+        self.change(|state| state.phase.enter(phase));
     }
 
     /// Gives the supervisor the time that has passed, and then an input.
@@ -406,9 +411,9 @@ impl Server {
         if task.is_some() {
             self.change(|state| state.present.task = task);
         }
-        if let Some(mut command) = command.filter(|_| self.state().sickness().is_none()) {
-            if let Command::Found { timeline, .. } = &mut command {
-                *timeline += if self.state().has_created { 0 } else { FOUNDING_GAP };
+        if let Some(command) = command {
+            if let Command::Switch { to: None, .. } = command {
+                tracing::warn!("no switchover, because the successor is silent or too far behind");
             }
             tracing::debug!(?command, "statement");
             let node = self.node.clone();
@@ -423,9 +428,20 @@ fn set_gate(state: &mut State, gate: Gate) {
     state.note.clear();
     state.present.caught_up = false;
     match gate {
+        Gate::Closed if state.leads() => {}
         Gate::Closed => tracing::info!("no longer following: the primary is silent or has ended"),
         Gate::Follow { primary, .. } => tracing::info!("following {}", state.name_of(primary)),
-        Gate::Lead { .. } => state.present.healthy_ns = [now_ns(); 2],
+        Gate::Lead { .. } => {}
     }
-    state.present.gate = gate;
+    (state.present.gate, state.present.slots) = (gate, None);
+    follow_gate(state);
+}
+
+fn follow_gate(state: &mut State) {
+    match state.present.gate {
+        Gate::Lead { .. } => state.phase.enter(Phase::Primary),
+        Gate::Follow { .. } => state.phase.enter(Phase::Standby),
+        Gate::Closed if state.phase.is_steady() => state.phase.enter(Phase::Waiting),
+        Gate::Closed => {}
+    }
 }

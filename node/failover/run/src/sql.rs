@@ -1,22 +1,42 @@
 //! Connections of `pgraft run` to its own PostgreSQL server, and what it does in SQL.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pgraft_failover::ServerId;
+use pgraft_run_types::control::lsn_text;
 use pgraft_run_types::fence::now_ns;
-use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use crate::files;
-use crate::postgres::wire::{self, Parameters};
+use crate::postgres::wire::{self, Parameters, Session};
 use crate::server::Server;
-use crate::trouble::{Result, passing};
+use crate::trouble::{Result, Trouble, passing};
 
 const SLOT_PREFIX: &str = "pgraft_";
 /// The slot that keeps the WAL which the archive may lack.
 pub(crate) const ARCHIVE_SLOT: &str = "pgraft_archive";
 const SLOTS_ARE_NEW: Duration = Duration::from_secs(2);
 const RENEWAL_LIMIT: Duration = Duration::from_millis(500);
+const LOGIN_LIMIT: Duration = Duration::from_secs(10);
+
+/// The settings of our sessions, which outrank those of the server, the database and the role, with
+/// the first version that has them.
+const NEUTRAL: [(&str, &str, u32); 13] = [
+    ("role", "none", 0),
+    ("search_path", "pg_catalog", 0),
+    ("default_transaction_isolation", "read committed", 0),
+    ("default_transaction_read_only", "off", 0),
+    ("statement_timeout", "0", 0),
+    ("lock_timeout", "0", 0),
+    ("idle_session_timeout", "0", 0),
+    ("idle_in_transaction_session_timeout", "0", 0),
+    ("temp_file_limit", "-1", 0),
+    ("session_preload_libraries", "", 0),
+    ("local_preload_libraries", "", 0),
+    ("transaction_timeout", "0", 17),
+    ("event_triggers", "off", 17),
+];
 
 /// The slot that the primary keeps for a server.
 pub(crate) fn slot(id: ServerId) -> String {
@@ -39,30 +59,42 @@ pub(crate) fn database() -> String {
     std::env::var("PGDATABASE").unwrap_or_else(|_| "postgres".to_owned())
 }
 
-/// Logs in as the superuser. The parameters of the server have not been read.
-pub(crate) async fn log_in(server: &Server, mut parameters: Parameters) -> Result<UnixStream> {
+/// Logs in as the superuser. A failure that will not pass by itself makes the server unfit.
+pub(crate) async fn log_in(server: &Server, mut parameters: Parameters) -> Result<Session> {
     let Some(process) = server.process() else {
         return passing("PostgreSQL does not run");
     };
-    parameters.insert("database".to_owned(), database());
-    let known = server.state().user.clone().or_else(|| std::env::var("PGUSER").ok());
-    let mut failures = Vec::new();
-    for user in known.map_or_else(usual_users, |user| vec![user]) {
-        parameters.insert("user".to_owned(), user.clone());
-        match wire::log_in(&process.socket, &parameters).await {
-            Ok(stream) => {
-                server.change_quietly(|state| state.user = Some(user));
-                return Ok(stream);
+    let neutral = NEUTRAL.iter().filter(|(.., first)| server.programs.major >= *first);
+    parameters.extend(neutral.map(|(name, it, _)| ((*name).to_owned(), (*it).to_owned())));
+    let users = std::env::var("PGUSER").map_or_else(|_| usual_users(), |user| vec![user]);
+    let databases = [database(), "template1".to_owned()].into_iter();
+    let mut logins: Vec<_> =
+        databases.flat_map(|it| users.iter().map(move |user| (user.clone(), it.clone()))).collect();
+    // A tool can stay for long, and a session in template1 prevents CREATE DATABASE.
+    let (known, is_tool) = (server.state().login.clone(), !parameters.contains_key("replication"));
+    logins.sort_by_key(|it| known.as_ref().map(|to| (to.0 != it.0, !is_tool && to.1 != it.1)));
+    let mut failures = BTreeMap::new();
+    for (user, database) in logins {
+        parameters.extend(wire::parameters(&[("user", &user), ("database", &database)]));
+        let login = timeout(LOGIN_LIMIT, wire::log_in(&process.socket, &parameters)).await;
+        match login.unwrap_or_else(|_| passing("PostgreSQL does not answer")) {
+            Ok(session) => {
+                server.change_quietly(|state| state.login = Some((user, database)));
+                return Ok(session);
             }
-            Err(trouble) => failures.push(format!("as {user}: {trouble}")),
+            Err(Trouble::Final(why)) => _ = failures.entry(user).or_insert(why),
+            busy => return busy,
         }
     }
-    passing(format!(
+    let failures = Vec::from_iter(failures.iter().map(|(user, why)| format!("as {user}: {why}")));
+    let why = format!(
         "pgraft run cannot log in to its server ({}); it needs a superuser that pg_hba.conf admits \
          without a password in `local` lines, also for replication; PGUSER and PGDATABASE choose \
          role and database",
         failures.join("; ")
-    ))
+    );
+    server.change_quietly(|state| state.readiness.fail(&why));
+    passing(why)
 }
 
 /// Runs statements on a replication connection, which `max_connections` does not limit.
@@ -75,12 +107,13 @@ pub(crate) async fn row(server: &Server, statements: &str) -> Result<Vec<String>
     run_as(server, "database", statements).await
 }
 
-async fn run_as(server: &Server, replication: &str, statements: &str) -> Result<Vec<String>> {
-    let options = "-c search_path=pg_catalog -c statement_timeout=0";
-    let pairs =
-        [("replication", replication), ("application_name", "pgraft"), ("options", options)];
-    let mut stream = log_in(server, wire::parameters(&pairs)).await?;
-    wire::read_result(&mut stream).await?;
+pub(crate) async fn run_as(
+    server: &Server,
+    replication: &str,
+    statements: &str,
+) -> Result<Vec<String>> {
+    let pairs = [("replication", replication), ("application_name", "pgraft")];
+    let mut stream = log_in(server, wire::parameters(&pairs)).await?.stream;
     let row = wire::query(&mut stream, statements).await?;
     wire::close(stream).await;
     Ok(row)
@@ -130,4 +163,20 @@ pub(crate) async fn prepare_slot(server: &Server, id: ServerId) {
         let _tried = timeout(RENEWAL_LIMIT, run(server, &statement)).await;
     }
     keep_slots(server).await;
+}
+
+/// The statements that make a physical slot keep the WAL from a position on, or none for 0. A slot
+/// that has passed `max_slot_wal_keep_size` begins anew. So does one that was in use on a former
+/// primary, and would keep old rows for ever.
+pub(crate) fn moving_slot(name: &str, lsn: u64) -> String {
+    let it = format!("FROM pg_replication_slots WHERE slot_name = '{name}'");
+    let (keeps, lsn, idle) = (lsn > 0, lsn_text(lsn), "AND NOT active AND slot_type = 'physical'");
+    format!(
+        "SELECT pg_drop_replication_slot(slot_name) {it} {idle}
+            AND (wal_status = 'lost' OR age(xmin) IS NOT NULL OR (restart_lsn IS NULL) = {keeps});
+         SELECT pg_create_physical_replication_slot('{name}', {keeps})
+          WHERE NOT EXISTS (SELECT {it});
+         SELECT pg_replication_slot_advance(slot_name, '{lsn}') {it} {idle}
+            AND restart_lsn < '{lsn}'"
+    )
 }

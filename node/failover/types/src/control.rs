@@ -63,6 +63,8 @@ pub enum Request {
         /// Without this, the request is refused with what would be lost.
         lose_commits: bool,
     },
+    /// Replaces the data directory of this standby by a copy. The answer does not wait for it.
+    Reinit(String),
     /// Makes this server an ordinary one, outside of the cluster.
     Abandon,
     /// Stops PostgreSQL for good, and leaves an ordinary data directory with all commits.

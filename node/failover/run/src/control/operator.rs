@@ -8,8 +8,9 @@ use pgraft_run_types::control::{Response, Role, Server as Status, lsn_text};
 use tokio::time::{sleep, timeout};
 
 use super::status;
+use crate::gate::protocol::{Purpose, dial, in_time};
 use crate::life::switchover::HAND_OVER_MAX;
-use crate::life::{abandoned, released};
+use crate::life::{abandoned, order_copy, released};
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
 use crate::notes::Condition;
@@ -128,6 +129,25 @@ pub(super) async fn prefer(server: &Server, name: Option<String>) -> Result<Resp
     let (cluster, name) = (current(server).await?, name.as_deref());
     send(server, &Command::Prefer(name.map(|name| id_of(&cluster, name)).transpose()?)).await?;
     done(format!("{} is preferred", name.unwrap_or("no server")), name)
+}
+
+pub(super) async fn reinit(server: &Rc<Server>, name: &str) -> Result<Response> {
+    let cluster = current(server).await?;
+    let id = id_of(&cluster, name)?;
+    if id == cluster.primary {
+        return passing(format!("{name} is the primary; run `pgraft failover switch` first"));
+    }
+    // A closed one will do: it may wait for this very standby.
+    if status::of(server, cluster.primary).await.role != Role::Primary {
+        return passing("a copy needs a primary; see `pgraft failover status`");
+    }
+    if server.state().id == Some(id) {
+        order_copy(server)?;
+    } else if let Err(why) = in_time(status::COMMAND_LIMIT, dial(server, id, Purpose::Reinit)).await
+    {
+        return passing(format!("{name} has not accepted: {why}; it must run this version"));
+    }
+    done(format!("{name} gets a new copy; `pgraft failover status` shows the progress"), Some(name))
 }
 
 pub(super) async fn force(server: &Rc<Server>, name: &str, lose_commits: bool) -> Result<Response> {

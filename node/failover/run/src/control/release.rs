@@ -12,7 +12,6 @@ use super::operator::{current, done, send};
 use super::status;
 use crate::life::abandoned;
 use crate::life::released;
-use crate::life::switchover::is_near;
 use crate::server::{Former, Server};
 use crate::sql;
 use crate::trouble::{Result, passing};
@@ -64,7 +63,7 @@ fn check_primary(server: &Server, cluster: &Cluster) -> Result<()> {
     }
     let standbys = cluster.members.iter().filter(|(id, _)| **id != cluster.primary);
     let streams = |id| state.present.followers.get(id).is_some_and(|it| it.stream.is_some());
-    let far = standbys.filter(|(id, _)| !streams(*id) || !is_near(&state, **id));
+    let far = standbys.filter(|(id, _)| !streams(*id) || !state.is_near(**id));
     let far = far.map(|(_, member)| member.name.as_str());
     match far.collect::<Vec<_>>().join(" and ").as_str() {
         "" => Ok(()),
@@ -91,7 +90,7 @@ async fn standby(server: &Server, cluster: &Cluster) -> Result<()> {
         ));
     };
     let end = server.state().present.flushed;
-    if end <= (Position { timeline, lsn }) {
+    if !pgraft_supervisor::release::has_all(end, Position { timeline, lsn }) {
         return passing(format!(
             "it may lack commits, because it has not read the WAL of {name} beyond {}; if it is \
              starting, try again, and otherwise replace its data directory by a copy",

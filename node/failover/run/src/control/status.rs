@@ -7,17 +7,18 @@ use pgraft_client::rpc::Op;
 use pgraft_failover::{Cluster, Fitness, Position, ServerId};
 use pgraft_run_types::control::{Overview, Role, Server as Status};
 use pgraft_run_types::fence::now_ns;
-use pgraft_supervisor::{Contents, Gate};
+use pgraft_supervisor::{Contents, Phase};
 use tokio::task::JoinSet;
 
 use crate::gate::protocol::{Purpose, Reply, dial, in_time};
 use crate::notes::Condition;
-use crate::postgres::process::is_ready;
+use crate::postgres::family::is_ready;
 use crate::server::{Server, State};
 
 pub(super) const ANSWER_LIMIT: Duration = Duration::from_millis(500);
 /// A command that acts on the answers must not take a busy server for one that is gone.
 pub(super) const COMMAND_LIMIT: Duration = Duration::from_secs(2);
+const TOO_FEW: &str = "too few standbys answer";
 const NO_MAJORITY: &str = "\
     no primary serves, and this node reaches no majority of the nodes; start the others, or see \
     `pgraft failover abandon` if they are gone for good";
@@ -28,29 +29,45 @@ fn primary_end(state: &State) -> Option<Position> {
     state.last_pulse.filter(|(_, at_ns)| is_recent(*at_ns)).map(|(end, _)| end)
 }
 
+fn role_of(phase: Phase) -> Role {
+    match phase {
+        Phase::Waiting => Role::Waiting,
+        Phase::Standby => Role::Standby,
+        Phase::Promoting => Role::Promoting,
+        Phase::Primary => Role::Primary,
+        Phase::Stopping => Role::Stopping,
+        Phase::Rewinding => Role::Rewinding,
+        Phase::Copying => Role::Copying,
+        Phase::Abandoned => Role::Abandoned,
+        Phase::Released => Role::Released,
+    }
+}
+
 pub(crate) fn own(server: &Server) -> Status {
     let (state, notes) = (server.state(), server.notes());
-    let role = state.activity.unwrap_or(match state.present.gate {
-        Gate::Lead { .. } => Role::Primary,
-        Gate::Follow { .. } => Role::Standby,
-        Gate::Closed => Role::Waiting,
-    });
+    let (role, ailments) = (role_of(state.phase), state.ailments());
+    let contents = if state.present.is_missing { Contents::Blank } else { notes.contents };
+    let is_stuck = (ailments.stores_nothing || ailments.hangs) && role == Role::Standby;
     let running = state.process.is_some();
     // PostgreSQL itself takes no connections before its recovery is consistent.
     let open = match role {
         Role::Primary => server.fence.is_open(),
         Role::Abandoned => is_ready(&server.options.pgdata) && is_promoted(server),
-        _ => server.fence.is_open() && is_ready(&server.options.pgdata),
+        _ => server.fence.is_open() && !is_stuck && is_ready(&server.options.pgdata),
     };
-    let why = match (notes.condition, notes.contents) {
+    let why = match (notes.condition, contents) {
+        _ if let Some(why) = state.readiness.obstacle().filter(|_| running) => why,
         _ if !state.note.is_empty() => &state.note,
+        _ if let Some(why) = state.sickness() => why,
+        _ if is_stuck => "it stores no WAL; see its log, and check its disk",
+        _ if state.present.is_missing && notes.starts > 0 => {
+            "its data directory or its WAL is missing; mount the disk, or wait for a copy"
+        }
         (Condition::Promoted, _) => "it was promoted without an appointment, and needs a copy",
         (Condition::Ruined, _) if role == Role::Waiting => "it needs a copy of the primary",
         (_, Contents::Blank) => "it is new or restored, and has not caught up with a primary",
         (_, Contents::Rewound(_)) => "it is rewound or copied, and has not caught up yet",
-        _ if role == Role::Primary && !open => {
-            state.sickness().unwrap_or("too few standbys answer")
-        }
+        _ if role == Role::Primary && !open => TOO_FEW,
         _ => "",
     };
     let flushed = Some(state.present.flushed).filter(|it| *it != Position::default());
@@ -64,8 +81,10 @@ pub(crate) fn own(server: &Server) -> Status {
         timeline: flushed.map(|it| it.timeline),
         position: flushed.map(|it| it.lsn),
         lag_bytes: if state.leads() { Some(0) } else { flushed.and(primary_end(&state)).map(lag) },
-        blank: notes.contents == Contents::Blank,
-        fit: notes.contents == Contents::Complete
+        blank: contents == Contents::Blank,
+        fit: contents == Contents::Complete
+            && !ailments.cannot_lead
+            && !is_stuck
             && !matches!(role, Role::Abandoned | Role::Released),
         archive_delay_seconds: state.archive_delay.as_secs(),
         note: why.to_owned(),
@@ -110,10 +129,23 @@ pub(super) async fn all(server: &Rc<Server>, limit: Duration) -> Overview {
         if server.state().is_excluded {
             problem = Some("this node is excluded; run `pgraft member rejoin`".to_owned());
         } else if !report.is_ok_and(|report| report.leader_id != 0) {
-            problem = Some(NO_MAJORITY.to_owned());
+            problem = Some(moved(server).unwrap_or_else(|| NO_MAJORITY.to_owned()));
         }
     }
     Overview { problem, ..overview(server, servers) }
+}
+
+/// Why the others do not find this server, if it has another address than they know.
+fn moved(server: &Server) -> Option<String> {
+    let (state, now) = (server.state(), &server.options.advertised_gate_address);
+    let known = &state.cluster.as_ref()?.members.get(&state.id?)?.gate;
+    (known != now).then(|| {
+        format!(
+            "this node reaches no majority, and its gate has moved from {known} to {now}. \
+             initial_cluster is read only at the first start; give the servers their old \
+             addresses, and move one at a time with `pgraft member update`"
+        )
+    })
 }
 
 pub(super) fn overview(server: &Server, mut servers: Vec<Status>) -> Overview {
@@ -145,20 +177,23 @@ fn problem(state: &State, servers: &[Status]) -> Option<String> {
         return Some("the cluster is not founded yet".to_owned());
     };
     let (name, needed) = (state.name_of(cluster.primary), cluster.rule.standbys);
-    let role = servers.iter().find(|it| it.id == cluster.primary).map(|it| it.role);
-    Some(match role {
+    let primary = servers.iter().find(|it| it.id == cluster.primary);
+    let note = primary.map_or("", |it| &it.note);
+    Some(match primary.map(|it| it.role) {
         Some(Role::Released) => format!("{name} is released; found a new cluster to continue"),
         Some(Role::Promoting) => format!("{name} is being promoted"),
+        Some(Role::Primary) if note != TOO_FEW => format!("{name} is closed: {note}"),
         Some(Role::Primary) => format!("{name} is closed until {needed} of its standbys answer"),
         _ if cluster.paused && cluster.left(cluster.primary).is_none() => {
             format!("{name} does not serve, and failover is paused; run `pgraft failover resume`")
         }
-        _ => format!("{name} does not serve, and {}", obstacle(state, cluster)),
+        _ => format!("{name} does not serve, and {}", obstacle(state, cluster, servers)),
     })
 }
 
 /// Why the machine has appointed nobody.
-fn obstacle(state: &State, cluster: &Cluster) -> String {
+fn obstacle(state: &State, cluster: &Cluster, servers: &[Status]) -> String {
+    let reached = |id| servers.iter().find(|it| it.id == id && it.role != Role::Unknown);
     let (voters, needed) = (&cluster.rule.voters, cluster.rule.standbys);
     let describe = |id: &ServerId| {
         let what = match cluster.left(*id).map(|left| left.fitness) {
@@ -167,7 +202,9 @@ fn obstacle(state: &State, cluster: &Cluster) -> String {
             Some(Fitness::Unfit) => "has stated it, but is not fit",
             Some(Fitness::Blank) => "is blank",
         };
-        format!("{} {what}", state.name_of(*id))
+        let note =
+            reached(*id).filter(|it| !it.note.is_empty()).map(|it| format!(" ({})", it.note));
+        format!("{} {what}{}", state.name_of(*id), note.unwrap_or_default())
     };
     let whose = match needed {
         0 => "its own position, because it has taken commits alone".to_owned(),
@@ -175,9 +212,21 @@ fn obstacle(state: &State, cluster: &Cluster) -> String {
             format!("the positions of {} voters", voters.len() - needed)
         }
     };
+    let may_count = |id: &ServerId| reached(*id).is_some_and(|it| !it.blank);
+    let are_enough = match needed {
+        0 => may_count(&cluster.primary),
+        _ => voters.iter().filter(|id| may_count(id)).count() >= voters.len() - needed,
+    };
+    let is_pending = voters.iter().any(|id| may_count(id) && cluster.left(*id).is_none());
+    let advice = match are_enough && is_pending {
+        true => "enough servers run, so wait, or see their notes",
+        false => {
+            "start the missing servers, or see `pgraft failover force` and `abandon` if they are \
+             gone for good"
+        }
+    };
     format!(
-        "an appointment needs {whose}: {}; start the missing servers, or see `pgraft failover \
-         force` and `abandon` if they are gone for good",
+        "an appointment needs {whose}: {}; {advice}",
         voters.iter().map(describe).collect::<Vec<_>>().join(", ")
     )
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pgraft_failover::Position;
 use pgraft_run_types::control::lsn_text;
-use pgraft_supervisor::Input;
+use pgraft_supervisor::{Input, Probe};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
@@ -40,9 +40,12 @@ pub(super) async fn count(server: Rc<Server>) {
 }
 
 async fn report(server: &Server) -> Result<()> {
-    let pairs = [("replication", "true"), ("application_name", &server.counter_name)];
-    let mut stream = sql::log_in(server, wire::parameters(&pairs)).await?;
-    wire::read_result(&mut stream).await?;
+    let pairs = [
+        ("replication", "true"),
+        ("application_name", &server.counter_name),
+        ("wal_sender_timeout", "0"),
+    ];
+    let mut stream = sql::log_in(server, wire::parameters(&pairs)).await?.stream;
     let identity = wire::query(&mut stream, "IDENTIFY_SYSTEM").await?;
     let Some(end) = identity.get(2).and_then(|text| parse_lsn(text)) else {
         return passing(format!("IDENTIFY_SYSTEM has answered {identity:?}"));
@@ -60,10 +63,11 @@ async fn report(server: &Server) -> Result<()> {
     let (mut confirmed, mut times) = (server.confirmed.subscribe(), interval(REPEAT_EVERY));
     times.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
+        let mut message: fn(u64, u64) -> Vec<u8> = wire::progress_message;
         tokio::select! {
             biased;
             _ = confirmed.changed() => {}
-            _ = times.tick() => {}
+            _ = times.tick() => message = wire::progress_question,
             length = stream.read(&mut buffer) => {
                 if !scan(server, &mut scanner, &buffer[..length?])? {
                     continue;
@@ -71,7 +75,7 @@ async fn report(server: &Server) -> Result<()> {
             }
         }
         let (flushed, applied) = *confirmed.borrow_and_update();
-        stream.write_all(&wire::progress_message(flushed, applied.min(flushed))).await?;
+        stream.write_all(&message(flushed, applied.min(flushed))).await?;
     }
 }
 
@@ -87,6 +91,9 @@ fn scan(server: &Server, scanner: &mut Scanner, piece: &[u8]) -> Result<bool> {
         (b'E', _) => result = passing(wire::field(body, b'M')),
         _ => {}
     });
+    if result.is_ok() {
+        server.change_quietly(|state| state.health.answered(Probe::Counter));
+    }
     flushed.into_iter().for_each(|flushed| note_own(server, flushed));
     result
 }

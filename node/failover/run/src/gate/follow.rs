@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
 use pgraft_run_types::fence::now_ns;
+use pgraft_supervisor::directory::Attempts;
 use pgraft_supervisor::{Gate, Input, Pulse, Wal};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
@@ -14,14 +15,15 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 
 use super::protocol::{Answered, FromPrimary, Link, Purpose, dial, in_time};
-use super::{Passage, RETRY, carry, timelines};
-use crate::postgres::process::parent_of;
+use super::{Passage, RETRY, carry};
+use crate::postgres::family::parent_of;
 use crate::postgres::wire::{self, LOGGED_IN, Parameters, Progress, Receiver, Scanner};
-use crate::server::{Attempts, Server, State};
+use crate::server::{Server, State};
 use crate::trouble::{Repeated, Result, Trouble, passing};
 
 /// The SQLSTATE with which a WAL sender says that a segment has been removed.
 const UNDEFINED_FILE: &str = "58P01";
+const TOOL_WAITS: Duration = Duration::from_secs(30);
 const SLOT_WORKER_WAITS: Duration = Duration::from_secs(60);
 
 /// The primary and its epoch, if it is another server and both have registered.
@@ -64,13 +66,13 @@ async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeat
                 is_established,
                 archived,
                 lacks_wal,
+                slots,
             } => {
                 *failures = Repeated::default();
-                let mut wal = Wal(history.iter().copied().chain([end]).collect());
-                timelines::compare(server, &mut wal)?;
+                let wal = Wal(history.iter().copied().chain([end]).collect());
                 server.change_quietly(|state| {
                     (state.last_pulse, state.archived) = (Some((end, now_ns())), archived);
-                    state.present.is_asked_for_wal = lacks_wal;
+                    (state.present.is_asked_for_wal, state.present.slots) = (lacks_wal, slots);
                 });
                 let pulse = Pulse { epoch, wal, checkpointed, is_established };
                 if let Some(answer) = server.step(Input::Pulse(pulse)) {
@@ -84,17 +86,9 @@ async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeat
                         in_time(limit, link.send(&Answered { sent_ns, caught_up })).await;
                 }
             }
-            FromPrimary::Promoting => server.hold_silence(),
+            FromPrimary::Promoting => _ = server.step(Input::Promoting(epoch)),
             FromPrimary::Resigned => {
-                // If the others left first, one of them could be appointed.
-                let is_our_turn = |state: &State| {
-                    let waits_for = |it: &pgraft_failover::Cluster| {
-                        it.successor.filter(|id| Some(*id) != state.id && it.left(*id).is_none())
-                    };
-                    state.cluster.as_ref().and_then(waits_for).is_none()
-                };
-                server.within(limit * 2, is_our_turn).await;
-                server.step(Input::Elapsed(u32::MAX));
+                server.step(Input::Resigned(epoch));
                 server.within(limit, |state| state.epoch() != epoch).await;
                 return Ok(());
             }
@@ -131,7 +125,7 @@ async fn lead_receiver(
     parent: Option<u32>,
     failures: &mut Repeated,
 ) {
-    server.change(|state| state.receiver_of = parent);
+    server.change(|state| (state.receiver_of, state.has_receiver) = (parent, true));
     let opened = tokio::select! {
         biased;
         _ended = receiver.read_u8() => None,
@@ -145,13 +139,14 @@ async fn lead_receiver(
             _logged_by_the_receiver = receive_wal(server, receiver, link, gate) => {}
         }
     }
+    server.change(|state| state.has_receiver = false);
 }
 
 /// A promotion waits for this worker, so it must not wait for a primary that is gone. It logs a
 /// failure, and starts again after some seconds.
 async fn lead_slot_worker(server: &Server, worker: UnixStream, parameters: Parameters) {
     let follows = |state: &State| matches!(state.present.gate, Gate::Follow { .. });
-    if server.within(SLOT_WORKER_WAITS, |it| follows(it) || it.activity.is_some()).await {
+    if server.within(SLOT_WORKER_WAITS, |it| follows(it) || !it.phase.is_steady()).await {
         tokio::select! {
             biased;
             () = server.when(|state| !follows(state)) => {}
@@ -199,6 +194,11 @@ async fn receive_wal(server: &Server, mut local: UnixStream, link: Link, gate: G
         sender.scan(piece, |kind, body| {
             if kind == b'E' && wire::field(body, b'C') == UNDEFINED_FILE {
                 server.change(|state| state.present.wal_was_missing += 1);
+            } else if kind == b'c' {
+                // At the end of a timeline, the receiver stays and waits for the replay.
+                server.change(|state| state.has_receiver = false);
+            } else if kind == b'W' {
+                server.change_quietly(|state| state.has_receiver = true);
             }
         });
         if_open(Passage::Pass)
@@ -210,10 +210,11 @@ async fn receive_wal(server: &Server, mut local: UnixStream, link: Link, gate: G
 fn note_progress(server: &Server, Progress { timeline, flushed, applied, .. }: Progress) -> bool {
     let position = Position { timeline, lsn: flushed };
     // A receiver also repeats its report, which is no sign of life of the primary.
-    let id = server.change_quietly(|State { id, present, .. }| {
+    let id = server.change_quietly(|State { id, present, health, .. }| {
         present.replayed = applied;
         let id = id.filter(|_| position > present.flushed)?;
         (present.flushed, present.wal_was_missing) = (position, 0);
+        health.stored();
         Some(id)
     });
     if let Some(id) = id {
@@ -244,7 +245,8 @@ async fn lead_tool(server: &Server, mut tool: UnixStream, parameters: Parameters
     let Some((primary, epoch)) = primary else {
         return passing("there is none");
     };
-    let (link, _) = dial(server, primary, Purpose::Tool { epoch, parameters }).await?;
+    let dialed = dial(server, primary, Purpose::Tool { epoch, parameters });
+    let (link, _) = in_time(TOOL_WAITS, dialed).await?;
     tool.write_all(LOGGED_IN).await?;
     let count = |piece: &[u8]| {
         server.change_quietly(|state| state.fetched += piece.len() as u64);

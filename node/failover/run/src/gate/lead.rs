@@ -1,20 +1,21 @@
 //! The gate of the primary: sends pulses and WAL, and counts what the standbys have flushed. Every
 //! server also answers questions about its status here.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
-use pgraft_run_types::control::Role;
 use pgraft_run_types::fence::now_ns;
-use pgraft_supervisor::{Answer, Gate, Input};
+use pgraft_supervisor::{Answer, Gate, Input, Phase};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::protocol::{Answered, FromPrimary, Link, Purpose, Reply, Size, greet};
 use super::{Passage, RETRY, carry, counter, segments};
-use crate::life::switchover;
+use crate::layout::{self, Layout};
 use crate::postgres::wire::{self, Parameters, Progress, Receiver};
 use crate::server::{NS_PER_MS, Server, State};
 use crate::trouble::Result;
@@ -64,6 +65,10 @@ async fn answer(server: &Server, stream: TcpStream) -> Result<()> {
                 let flushed = sql::run(server, FLUSH).await;
                 flushed.map_or_else(|why| Reply::Refused(why.to_string()), |()| Reply::Accepted)
             }
+            Purpose::Reinit => match crate::life::order_copy(server) {
+                Ok(()) => Reply::Accepted,
+                Err(why) => Reply::Refused(why.to_string()),
+            },
             _ => Reply::Status(control::status::own(server)),
         };
         return link.send(&reply).await;
@@ -93,14 +98,24 @@ async fn answer(server: &Server, stream: TcpStream) -> Result<()> {
 }
 
 fn is_promoting(state: &State, epoch: u64) -> bool {
-    state.epoch() == epoch && state.activity == Some(Role::Promoting)
+    state.epoch() == epoch && state.phase == Phase::Promoting
 }
 
 async fn size(server: &Server) -> Reply {
     let pgdata = server.options.pgdata.clone();
-    let measure = move || Size {
-        bytes: files::size(&pgdata).saturating_sub(files::size(&pgdata.join("pg_wal"))),
-        tablespaces: directory::tablespaces(&pgdata),
+    let measure = move || {
+        let layout = Layout::of(&pgdata, 0);
+        layout.remove_lost_and_found();
+        let links = layout.links.into_iter().filter(|(link, _)| link != directory::WAL);
+        let links = links.filter_map(|(link, folder)| {
+            let text = std::fs::read_link(pgdata.join(&link)).ok()?;
+            Some((link, (text, layout::identity(&folder))))
+        });
+        let links: BTreeMap<_, _> = links.collect();
+        let names = directory::contents(&pgdata).unwrap_or_default().into_iter();
+        let sizes = names.filter(|it| it != directory::WAL).map(|it| files::size(&pgdata.join(it)));
+        let tablespaces = links.values().map(|(text, _)| text.clone()).collect();
+        Size { bytes: sizes.sum(), tablespaces, links }
     };
     let leads = server.state().leads();
     match leads {
@@ -118,12 +133,19 @@ async fn pass(
     inward: impl FnMut(&[u8]) -> Passage,
 ) -> Result<()> {
     sql::prepare_slot(server, from).await;
+    let is_receiver = parameters.get("application_name") == Some(&server.state().name_of(from));
     let local = match sql::log_in(server, parameters).await {
         Ok(local) => local,
         Err(trouble) => return link.send(&Reply::Refused(trouble.to_string())).await,
     };
     link.send(&Reply::Accepted).await?;
-    carry(local, link, |_| Passage::Pass, inward).await
+    link.0.write_all(&local.greeting).await?;
+    link.0.flush().await?;
+    if is_receiver {
+        server
+            .change_quietly(|it| it.present.followers.entry(from).or_default().sender = local.pid);
+    }
+    carry(local.stream, link, |_| Passage::Pass, inward).await
 }
 
 async fn send_wal(server: &Server, link: Link, from: ServerId, gate: Gate) -> Result<()> {
@@ -134,7 +156,7 @@ async fn send_wal(server: &Server, link: Link, from: ServerId, gate: Gate) -> Re
         state.present.followers.get(&from).is_some_and(|follower| follower.stream == stream)
     };
     // A shutdown waits until each standby has all WAL.
-    let delays = |state: &State| state.is_stopping() && !switchover::is_near(state, from);
+    let delays = |state: &State| state.is_stopping() && !state.is_near(from);
     let must_end = server.when(|it| it.present.gate != gate || !is_current(it) || delays(it));
     let name = server.state().name_of(from);
     let parameters = wire::parameters(&[("replication", "true"), ("application_name", &name)]);
@@ -191,8 +213,8 @@ async fn send_pulses(server: &Server, mut link: Link, to: ServerId, epoch: u64) 
             link.send(&FromPrimary::Promoting).await?;
         }
     }
-    let mut history = pulse().map(|pulse| pulse.wal.0).unwrap_or_default();
-    history.pop();
+    // The WAL that was read before the promotion ends where the new timeline begins.
+    let history = server.state().present.wal.0.clone();
     link.send(&FromPrimary::History(history)).await?;
     let mut times = interval(PULSE_EVERY);
     times.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -204,13 +226,14 @@ async fn send_pulses(server: &Server, mut link: Link, to: ServerId, epoch: u64) 
             }
             () = link.readable() => note_answer(server, to, epoch, &link.receive().await?),
             _ = times.tick() => {
-                if let Some(pulse) = pulse().filter(|_| server.state().sickness().is_none()) {
+                if let Some(pulse) = pulse() {
                     let (end, checkpointed) = (pulse.wal.end(), pulse.checkpointed);
                     let (sent_ns, archived) = (now_ns(), server.state().archived);
                     let lacks_wal = server.state().present.backlog.lacking(to).next().is_some();
                     let is_established = pulse.is_established;
+                    let slots = server.state().present.slots.clone();
                     let pulse = FromPrimary::Pulse {
-                        sent_ns, end, checkpointed, is_established, archived, lacks_wal
+                        sent_ns, end, checkpointed, is_established, archived, lacks_wal, slots
                     };
                     link.send(&pulse).await?;
                 }
@@ -221,10 +244,6 @@ async fn send_pulses(server: &Server, mut link: Link, to: ServerId, epoch: u64) 
 
 fn note_answer(server: &Server, from: ServerId, epoch: u64, answered: &Answered) {
     let Answered { sent_ns, caught_up } = *answered;
-    server.change_quietly(|state| {
-        let follower = state.present.followers.entry(from).or_default();
-        (follower.answered_ns, follower.caught_up) = (sent_ns, caught_up);
-    });
     // In the other order, a pause of this process would make the lease longer.
     server.pass_time();
     let age_ms = now_ns().saturating_sub(sent_ns).div_ceil(NS_PER_MS);

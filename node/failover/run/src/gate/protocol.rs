@@ -1,6 +1,7 @@
 //! The connections between two gates. Messages are lines of JSON. A connection begins with a
 //! [`Hello`] and its [`Reply`]; what follows depends on the [`Purpose`].
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use tokio::time::timeout;
 use super::peers::Peer;
 use crate::archive::Name;
 use crate::postgres::wire::Parameters;
-use crate::server::{Server, State};
+use crate::server::{Server, Slots, State};
 use crate::trouble::{Result, passing, refuse};
 
 const VERSION: u32 = 1;
@@ -57,6 +58,8 @@ pub(crate) enum Purpose {
     Status,
     /// Asks for [`Reply::Lacking`], and sends these files.
     Archive,
+    /// Asks a standby to replace its data directory by a copy.
+    Reinit,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -90,6 +93,8 @@ pub(crate) enum FromPrimary {
         archived: Option<Position>,
         /// Whether the standby should connect for [`Purpose::Archive`].
         lacks_wal: bool,
+        #[serde(default)]
+        slots: Option<Slots>,
     },
     /// The last message: the fence is closed, and stays so in this epoch.
     Resigned,
@@ -102,6 +107,9 @@ pub(crate) struct Size {
     pub(crate) bytes: u64,
     /// The folders of the tablespaces.
     pub(crate) tablespaces: Vec<PathBuf>,
+    /// For the link of each tablespace: its text, and the identity of its folder.
+    #[serde(default)]
+    pub(crate) links: BTreeMap<String, (PathBuf, Option<String>)>,
 }
 
 #[derive(Debug, Deserialize, Serialize)]

@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-use pgraft_run_types::control::Role;
 use pgraft_run_types::fence::MARKER;
+use pgraft_supervisor::Phase;
 
 use super::start;
 use crate::directory::{ABANDONED, wait_until_unused};
@@ -71,7 +71,7 @@ pub(super) async fn serve(server: &Server) -> Result<()> {
         .try_for_each(|it| files::remove(&pgdata.join("pg_replslot").join(it)))?;
     files::remove(&pgdata.join(MARKER))?;
     start::spawn(server, &configured, &settings, None)?;
-    server.change(|state| state.activity = Some(Role::Abandoned));
+    server.enter(Phase::Abandoned);
     server.tell("this server has abandoned its cluster, and runs as an ordinary one");
     std::future::pending().await
 }

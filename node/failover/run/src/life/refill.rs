@@ -1,51 +1,57 @@
-//! Creates, copies and rewinds the data directory.
+//! Creates and copies the data directory.
 //!
 //! New content is written to a folder inside of it, and moved up when it is complete. Old content
 //! is moved aside, and only while a primary serves. The server's own configuration is kept.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
-use pgraft_run_types::control::{FOLDER, Role};
+use pgraft_supervisor::Phase;
 use tokio::process::Command;
 use tokio::time::sleep;
 
 use super::{start, stop};
-use crate::directory::{self, NEW, READY, contents, finish};
+use crate::directory::{self, NEW, READY, WAL, contents, finish};
 use crate::files::{self, megabytes};
 use crate::gate::protocol::{Purpose, Reply, Size, dial, in_time};
 use crate::gate::segments;
+use crate::layout::{self, Layout, old_folder};
 use crate::notes::Condition;
+use crate::postgres::own_files;
 use crate::postgres::process::Stop;
 use crate::postgres::programs::{SHELL, major_of, run_tool};
-use crate::server::{Restore, Server};
-use crate::trouble::{At, Result, Trouble, passing, refuse};
+use crate::server::Server;
+use crate::trouble::{Result, Trouble, passing, refuse};
 use crate::{gate, sql};
 
-/// The end of the name of what was moved aside.
-const OLD: &str = ".pgraft-old";
-/// The files that belong to this server and not to the cluster.
-const OWN_FILES: [&str; 6] = [".conf", "conf.d", ".key", ".crt", ".pem", ".crl"];
-/// The list of the folders that a copy has begun to fill.
-const TABLESPACES: &str = "tablespaces";
-/// The file that exists while `--copy-command` runs.
+/// The files that exist while the old content is moved aside, and afterwards until a copy is whole.
+const MOVING: &str = "moving";
 const RESTORING: &str = "restoring";
-/// `pg_rewind` can do nothing although it is needed, if `pg_control` is behind the WAL.
-const REWINDS_MAX: u32 = 3;
 /// Room for the WAL that arrives during a copy.
 const SPARE_BYTES: u64 = 64 << 20;
 const SIZE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Fills the empty data directory with the program that `command` makes for a folder.
-async fn fill(server: &Server, name: &str, command: impl FnOnce(&Path) -> Command) -> Result<()> {
+async fn fill(
+    server: &Server,
+    layout: &Layout,
+    name: &str,
+    command: impl FnOnce(&Path) -> Command,
+) -> Result<()> {
     let (pgdata, new) = (&server.options.pgdata, server.options.pgdata.join(NEW));
     let unfinished = new.clone();
     files::aside(move || files::remove(&unfinished)).await?;
     fill_in_place(server, name, command(&new), &new).await?;
-    files::rename(&new, &pgdata.join(READY))?;
-    finish(pgdata)
+    let (pgdata, layout) = (pgdata.clone(), layout.clone());
+    files::aside(move || {
+        layout.publish(&new)?;
+        files::rename(&new, &pgdata.join(READY))?;
+        finish(&pgdata)
+    })
+    .await
 }
 
 async fn fill_in_place(server: &Server, name: &str, mut command: Command, at: &Path) -> Result<()> {
@@ -64,19 +70,16 @@ async fn fill_in_place(server: &Server, name: &str, mut command: Command, at: &P
 
 /// Programs for backups have the path of the data directory in their own configuration, so this
 /// command fills the data directory itself. The notes keep its remains from being started.
-async fn restore(server: &Server, line: &str) -> Result<()> {
-    let (pgdata, sign) = (&server.options.pgdata, saved(server).join(RESTORING));
+async fn restore(server: &Server, layout: Layout, line: &str) -> Result<()> {
+    let pgdata = server.options.pgdata.clone();
     server.note_unusable(Condition::Ruined)?;
-    files::write(&sign, "")?;
-    let unfinished = pgdata.join(NEW);
-    files::aside(move || files::remove(&unfinished)).await?;
-    let command = server.programs.shell(line, pgdata);
-    let filled = fill_in_place(server, "--copy-command", command, pgdata).await;
-    if filled.is_err() {
-        let pgdata = pgdata.clone();
-        files::aside(move || move_aside(&pgdata, false)).await?;
-    }
-    files::remove(&sign).and(filled)
+    let command = server.programs.shell(line, &pgdata);
+    let filled = fill_in_place(server, "--copy-command", command, &pgdata).await;
+    files::aside(move || match filled {
+        Ok(()) => layout.link_wal(),
+        failed => layout.remove_files().and(failed),
+    })
+    .await
 }
 
 pub(super) async fn create(server: &Server) -> Result<()> {
@@ -85,9 +88,15 @@ pub(super) async fn create(server: &Server) -> Result<()> {
         let pgdata = pgdata.display();
         return refuse(format!("{pgdata} is unusable; found the cluster from another server"));
     }
+    start::make_blank(server, "it is empty")?;
     server.tell("creating the data directory");
     let filled = match &server.options.init_command {
-        Some(line) => fill(server, "--init-command", |new| server.programs.shell(line, new)).await,
+        Some(line) => {
+            fill(server, &Layout::default(), "--init-command", |new| {
+                server.programs.shell(line, new)
+            })
+            .await
+        }
         None => {
             let initdb = |new: &Path| {
                 let mut command = server.programs.command("initdb");
@@ -95,7 +104,7 @@ pub(super) async fn create(server: &Server) -> Result<()> {
                 command.args(["--data-checksums", "--no-instructions", "--pgdata"]).arg(new);
                 command
             };
-            fill(server, "initdb", initdb).await
+            fill(server, &Layout::default(), "initdb", initdb).await
         }
     };
     filled.map_err(|trouble| Trouble::Final(trouble.to_string()))?;
@@ -104,7 +113,7 @@ pub(super) async fn create(server: &Server) -> Result<()> {
 }
 
 /// This fails unless the server is the primary.
-async fn size_of(server: &Server, primary: ServerId) -> Result<Size> {
+pub(super) async fn size_of(server: &Server, primary: ServerId) -> Result<Size> {
     let epoch = server.state().epoch();
     tokio::select! {
         () = server.when(|state| state.epoch() != epoch) => passing("the primary has changed"),
@@ -122,7 +131,7 @@ async fn wait_for_room(server: &Server, primary: ServerId) -> Result<Size> {
         let size = size_of(server, primary).await?;
         // These are removed first.
         let mut replaced = vec![pgdata.join(NEW)];
-        replaced.extend(major_of(pgdata).map(|_| files::with_suffix(pgdata, OLD)));
+        replaced.extend(major_of(pgdata).map(|_| old_folder(pgdata)));
         let freed = files::aside(move || replaced.iter().map(|it| files::size(it)).sum::<u64>());
         let (needed, room) = (size.bytes + SPARE_BYTES, freed.await + files::space(pgdata)?.0);
         if room >= needed {
@@ -143,76 +152,110 @@ async fn wait_for_room(server: &Server, primary: ServerId) -> Result<Size> {
 }
 
 pub(super) async fn copy(server: &Server, from: ServerId) -> Result<()> {
-    let pgdata = &server.options.pgdata;
-    let Size { bytes, tablespaces } = wait_for_room(server, from).await?;
+    let (options, pgdata) = (&server.options, &server.options.pgdata);
+    server.change(|state| state.is_copy_wanted = false);
+    if server.state().id == Some(from) {
+        return passing("this server has been appointed, and is not copied");
+    }
+    let size = wait_for_room(server, from).await?;
+    let (layout, mappings) = plan(Layout::recall(options, server.programs.major), &size)?;
+    if server.state().present.is_missing {
+        start::make_blank(server, "it or its WAL is missing")?;
+    }
     // After a failed rewind, the files in the data directory are not this server's own.
-    let is_saved = server.notes().condition == Condition::Ruined && saved(server).exists();
-    if !contents(pgdata)?.is_empty() {
+    let is_saved =
+        server.notes().condition == Condition::Ruined && own_files::saved(&server.options).exists();
+    if !contents(pgdata)?.is_empty() || layout.links.values().any(|it| it.starts_with(pgdata)) {
         offer_wal(server, from).await;
         if !is_saved {
             save_own_files(server).await?;
         }
-        // No confirmation can pass between these two.
+        // No confirmation can pass between this and the stop.
         server.note_unusable(Condition::Ruined)?;
-        stop(server, Stop::Fast).await;
-        // The remains of an interrupted command must not replace the server's old data.
-        let are_remains =
-            saved(server).join(RESTORING).exists() && files::with_suffix(pgdata, OLD).exists();
-        let (pgdata, keeps) = (pgdata.clone(), !server.state().attempts.has_copied && !are_remains);
-        files::aside(move || move_aside(&pgdata, keeps)).await?;
+    } else if server.notes().condition == Condition::Usable {
+        start::make_blank(server, "it is empty")?;
     }
-    clear_tablespaces(server, &tablespaces)?;
+    stop(server, Stop::Fast).await;
+    server.enter(Phase::Copying);
+    directory::wait_until_unused(pgdata).await?;
+    layout.store(options)?;
+    make_room(server, layout.clone()).await?;
     let name = server.state().name_of(from);
-    tracing::info!("copying {} from {name}", megabytes(bytes));
-    server.change(|state| (state.activity, state.fetched) = (Some(Role::Copying), 0));
-    // The backup that the command has used may be too old, so every other attempt does without.
-    let has_used_command = server.state().attempts.has_used_command;
-    let line = server.options.copy_command.as_ref().filter(|_| !has_used_command);
-    server.change(|state| state.attempts.has_used_command = line.is_some());
-    let wal_folder = fs::read_link(saved(server).join("pg_wal")).ok();
-    match line {
-        Some(line) => restore(server, line).await?,
+    tracing::info!("copying {} from {name}", megabytes(size.bytes));
+    server.change(|state| state.fetched = 0);
+    match options.copy_command.as_ref().filter(|_| server.change(|it| it.attempts.begin_copy())) {
+        Some(line) => restore(server, layout, line).await?,
         None => tokio::select! {
-            copied = base_backup(server, wal_folder) => copied?,
-            () = show_progress(server, &name, bytes) => {}
+            copied = base_backup(server, &layout, mappings) => copied?,
+            () = show_progress(server, &name, size.bytes) => {}
         },
     }
-    server.change(|it| (it.attempts.has_copied, it.attempts.restore) = (true, Restore::Untried));
+    server.change(|state| state.attempts.after_copy());
     take_over(server).await
 }
 
-/// Removes what an earlier attempt has left in the folders of tablespaces. Only a folder that was
-/// empty before that attempt is ours.
-fn clear_tablespaces(server: &Server, folders: &[PathBuf]) -> Result<()> {
-    let list = saved(server).join(TABLESPACES);
-    let ours: Vec<PathBuf> =
-        serde_json::from_slice(&fs::read(&list).unwrap_or_default()).unwrap_or_default();
-    let prefix = format!("PG_{}_", server.programs.major);
-    for folder in folders.iter().filter(|folder| ours.contains(folder)) {
-        for name in files::names(folder)?.iter().filter(|name| name.starts_with(&prefix)) {
-            files::remove(&folder.join(name))?;
+/// Adds the primary's tablespaces to the folders of this server. Returns the options that lead
+/// `pg_basebackup` to their subfolders, because it accepts only empty ones.
+fn plan(mut layout: Layout, size: &Size) -> Result<(Layout, Vec<OsString>)> {
+    let mut options = Vec::new();
+    for (link, (theirs, identity)) in &size.links {
+        let folder = layout.links.get(link).cloned();
+        let folder = folder.unwrap_or_else(|| pgraft_client::socket::resolved(theirs));
+        let is_ours = layout.links.values().any(|known| *known == folder);
+        let path = folder.display();
+        if identity.is_some() && *identity == layout::identity(&folder) {
+            return passing(format!("the primary uses {path}, too; each server needs its own"));
+        } else if !is_ours && !layout.own_names(link, &folder)?.is_empty() {
+            return passing(format!("a copy needs {path} for a tablespace; move its content away"));
         }
+        files::private_folder(&folder)?;
+        let [from, to] =
+            [theirs, &folder.join(NEW)].map(|it| it.to_string_lossy().replace('=', "\\="));
+        options.push(format!("--tablespace-mapping={from}={to}").into());
+        // The folder may have been that of a tablespace that is dropped.
+        layout.links.retain(|other, known| *known != folder || other == WAL);
+        layout.links.insert(link.clone(), folder);
     }
-    let empty = folders.iter().filter(|it| files::names(it).is_ok_and(|names| names.is_empty()));
-    files::private_folder(&saved(server))?;
-    files::write(&list, serde_json::to_string(&Vec::from_iter(empty)).expect("they came as JSON"))
+    if let Some(folder) = layout.links.get(WAL) {
+        files::private_folder(folder)?;
+        options.extend(["--waldir".into(), folder.join(NEW).into()]);
+    }
+    Ok((layout, options))
 }
 
-async fn base_backup(server: &Server, wal_folder: Option<PathBuf>) -> Result<()> {
-    // The old one has been moved aside, so this is what an earlier attempt has left.
-    wal_folder.iter().try_for_each(|folder| files::remove(folder))?;
+/// Moves the old files aside. A useless or interrupted copy is removed instead, so that it does not
+/// replace the server's old data.
+async fn make_room(server: &Server, layout: Layout) -> Result<()> {
+    let (saved, pgdata) = (own_files::saved(&server.options), server.options.pgdata.clone());
+    let is_useless = server.state().attempts.is_useless_copy();
+    files::aside(move || {
+        let (moving, restoring) = (saved.join(MOVING), saved.join(RESTORING));
+        files::private_folder(&saved)?;
+        layout.remove_lost_and_found();
+        layout.links.values().chain([&pgdata]).try_for_each(|it| files::remove(&it.join(NEW)))?;
+        let are_remains = is_useless || (restoring.exists() && old_folder(&pgdata).exists());
+        if !moving.exists() && !are_remains && layout.has_files()? {
+            layout.remove_old_files()?;
+            files::write(&moving, "")?;
+        }
+        match moving.exists() {
+            true => layout.move_aside().and_then(|()| files::rename(&moving, &restoring)),
+            false => layout.remove_files().and_then(|()| files::write(&restoring, "")),
+        }
+    })
+    .await
+}
+
+async fn base_backup(server: &Server, layout: &Layout, options: Vec<OsString>) -> Result<()> {
     let slot = sql::slot(server.state().id.unwrap_or_default());
     let command = |new: &Path| {
-        let mut command = server.programs.command("pg_basebackup");
+        let mut command = server.programs.tool("pg_basebackup");
         command.args(["--checkpoint=fast", "--no-manifest", "--no-password", "--slot", &slot]);
         command.arg("--dbname").arg(gate::connection_string(server, gate::TOOL_PORT));
-        command.arg("--pgdata").arg(new);
-        if let Some(folder) = wal_folder {
-            command.arg("--waldir").arg(folder);
-        }
+        command.arg("--pgdata").arg(new).args(options).stderr(Stdio::piped());
         command
     };
-    fill(server, "pg_basebackup", command).await
+    fill(server, layout, "pg_basebackup", command).await
 }
 
 async fn show_progress(server: &Server, name: &str, bytes: u64) {
@@ -228,94 +271,23 @@ async fn show_progress(server: &Server, name: &str, bytes: u64) {
     }
 }
 
-/// Renames the data directory, and the folders of its WAL and tablespaces. Unless it `keeps`
-/// them, they are removed, so that a useless copy does not replace the server's old data.
-fn move_aside(pgdata: &Path, keeps: bool) -> Result<()> {
-    let folders = directory::tablespaces(pgdata).into_iter().chain([pgdata.join("pg_wal")]);
-    let targets = folders.filter_map(|folder| fs::canonicalize(folder).ok());
-    let outside: Vec<PathBuf> = targets.filter(|target| !target.starts_with(pgdata)).collect();
-    for folder in outside.iter().map(PathBuf::as_path).chain([pgdata]) {
-        if !keeps {
-            files::names(folder)?.iter().try_for_each(|name| files::remove(&folder.join(name)))?;
-            continue;
-        }
-        let old = files::with_suffix(folder, OLD);
-        files::remove(&old)?;
-        files::rename(folder, &old).or_else(|trouble| {
-            passing(format!("a copy must replace {trouble}; move its content away"))
-        })?;
-        tracing::info!("the old files are in {}", old.display());
-    }
-    Ok(())
-}
-
-pub(super) async fn rewind(server: &Server, from: ServerId) -> Result<()> {
-    server.change(|state| state.attempts.rewinds += 1);
-    if server.state().attempts.rewinds > REWINDS_MAX {
-        server.change(|state| state.attempts.rewinds = 0);
-        return copy(server, from).await;
-    }
-    let name = server.state().name_of(from);
-    tracing::info!("rewinding, because this server has WAL that {name} does not have");
-    offer_wal(server, from).await;
-    stop(server, Stop::Fast).await;
-    server.change(|state| state.activity = Some(Role::Rewinding));
-    // A rewind that fails ruins the data directory, so it should not begin without a primary.
-    size_of(server, from).await?;
-    save_own_files(server).await?;
-    let mut command = server.programs.command("pg_rewind");
-    command.args(["--no-ensure-shutdown", "--source-server"]);
-    command.arg(gate::connection_string(server, gate::TOOL_PORT));
-    command.arg("--target-pgdata").arg(&server.options.pgdata);
-    server.change_notes(|notes| notes.condition = Condition::Ruined)?;
-    let rewound = run_tool("pg_rewind", &mut command).await;
-    rewound.or_else(|trouble| passing(format!("{trouble}; the data directory will be copied")))?;
-    take_over(server).await?;
-    // The server is consistent only with WAL that an idle primary does not flush for seconds.
-    let _tried = in_time(SIZE_LIMIT / 60, dial(server, from, Purpose::Flush)).await;
-    Ok(())
-}
-
 /// A rewind or a copy removes the files that only this server may have.
-async fn offer_wal(server: &Server, primary: ServerId) {
+pub(super) async fn offer_wal(server: &Server, primary: ServerId) {
     if let Err(trouble) = segments::offer(server, primary).await {
         tracing::warn!("WAL for the primary's archive: {trouble}");
     }
 }
 
-fn saved(server: &Server) -> PathBuf {
-    server.options.data_dir.join(FOLDER).join("saved")
-}
-
-fn is_own(name: &str) -> bool {
-    OWN_FILES.iter().any(|end| name.ends_with(end))
-}
-
-async fn save_own_files(server: &Server) -> Result<()> {
-    let (pgdata, saved) = (server.options.pgdata.clone(), saved(server));
-    let fill = move |fresh: &Path| {
-        files::private_folder(fresh)?;
-        copy_own_files(&pgdata, fresh)?;
-        match fs::canonicalize(pgdata.join("pg_wal")) {
-            Ok(outside) if !outside.starts_with(&pgdata) => {
-                std::os::unix::fs::symlink(outside, fresh.join("pg_wal")).at(fresh)
-            }
-            _ => Ok(()),
-        }
-    };
-    files::aside(move || files::replace(&saved, fill)).await
-}
-
-fn copy_own_files(from: &Path, to: &Path) -> Result<()> {
-    files::names(from)?.iter().filter(|name| is_own(name)).try_for_each(|name| {
-        files::replace(&to.join(name), |fresh| files::copy_tree(&from.join(name), fresh))
-    })
+pub(super) async fn save_own_files(server: &Server) -> Result<()> {
+    let (options, saved) = (server.options.clone(), own_files::saved(&server.options));
+    files::aside(move || own_files::save(&options, &saved)).await
 }
 
 /// Makes a rewound or copied data directory this server's own.
-async fn take_over(server: &Server) -> Result<()> {
-    let (pgdata, saved) = (&server.options.pgdata, saved(server));
-    copy_own_files(&saved, pgdata)?;
+pub(super) async fn take_over(server: &Server) -> Result<()> {
+    let (pgdata, saved) = (&server.options.pgdata, own_files::saved(&server.options));
+    let target = pgdata.clone();
+    files::aside(move || own_files::put_back(&saved, &target)).await?;
     let system = server.programs.control_data(pgdata).await?.system();
     if server.state().cluster.as_ref().is_some_and(|cluster| cluster.system != system) {
         return Err(start::foreign(server, system));
@@ -323,5 +295,5 @@ async fn take_over(server: &Server) -> Result<()> {
     server.with_notebook(|notebook| notebook.mark(pgdata, system))?;
     server
         .change_notes(|it| (it.condition, it.reached) = (Condition::Usable, Position::default()))?;
-    files::discard(&saved)
+    files::discard(&own_files::saved(&server.options))
 }

@@ -2,21 +2,20 @@
 //! all commits. `pgraft run` then runs only the node. A file in the node's folder keeps it from
 //! ever starting, rewinding or replacing this data directory.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pgraft_failover::{Command, Position, Rule, Statement};
-use pgraft_run_types::control::{FOLDER, Role};
+use pgraft_failover::Position;
+use pgraft_run_types::control::FOLDER;
 use pgraft_run_types::fence::MARKER;
+use pgraft_supervisor::{Phase, release};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
-use crate::postgres::programs::output;
 use crate::server::{Former, Server};
 use crate::trouble::{At, Result, Trouble, passing, refuse};
 use crate::{files, sql};
@@ -68,29 +67,23 @@ async fn record(server: &Server, former: Former) -> Result<()> {
 
 /// The start of the last record of a primary that has stopped. All its commits lie before it.
 async fn shutdown_checkpoint(server: &Server) -> Result<Position> {
-    let (pgdata, mut command) = (&server.options.pgdata, server.programs.command("pg_controldata"));
-    let text = output(command.env("LC_ALL", "C").arg("-D").arg(pgdata)).await?;
-    let state = text.lines().find_map(|line| line.strip_prefix("Database cluster state:"));
-    if state.map(str::trim) != Some("shut down") {
+    let control = server.programs.control_data(&server.options.pgdata).await?;
+    if control.text("Database cluster state") != "shut down" {
         return passing("PostgreSQL has not shut down cleanly; see its log, and try again");
     }
-    let control = server.programs.control_data(pgdata).await?;
     Ok(Position { timeline: control.timeline(), lsn: control.number("Latest checkpoint location") })
 }
 
-/// Makes this server the only voter. No other one can then be appointed, not even with `force`.
-/// A pause would not do, because a standby may not have seen it yet.
 async fn end_appointments(server: &Server, epoch: u64) -> Result<()> {
     let began = Instant::now();
     loop {
         let _the_command_fails_too = read_linearizably(server, REQUEST_LIMIT).await;
-        let cluster = server.state().cluster.clone().filter(|cluster| cluster.epoch == epoch);
-        let Some(cluster) = cluster else {
+        let command =
+            server.state().cluster.as_ref().and_then(|it| release::last_command(it, epoch));
+        let Some(command) = command else {
             return passing("another server has taken over; try again on that one");
         };
-        let (from, ticket) = (cluster.primary, cluster.ticket(cluster.primary));
-        let statement = Statement::Quorum(Rule::majority(BTreeSet::from([from])));
-        match server.node.command(&Command::State { from, ticket, statement }).await {
+        match server.node.command(&command).await {
             Ok(_) => return Ok(()),
             Err(trouble) if began.elapsed() > MAJORITY_LIMIT => {
                 return passing(format!("this needs a majority of the nodes: {trouble}"));
@@ -115,7 +108,8 @@ fn finish(server: &Server) -> Result<bool> {
         files::remove(&pgdata.join("pg_wal/pgraft.probe"))?;
         files::remove(&pgdata.join(MARKER))?;
     }
-    server.change(|it| (it.activity, it.present.flushed) = (Some(Role::Released), position));
+    server.enter(Phase::Released);
+    server.change(|state| state.present.flushed = position);
     server.tell("its data directory is released, and only its node runs");
     Ok(true)
 }

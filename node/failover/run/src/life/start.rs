@@ -2,6 +2,7 @@
 //! directory that this server does not know is left alone until the cluster has been asked.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -9,21 +10,21 @@ use std::time::Duration;
 use pgraft_client::report::Member;
 use pgraft_client::rpc::Op;
 use pgraft_failover::{Position, ServerId};
-use pgraft_run_types::control::lsn_text;
-use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::Contents;
+use pgraft_supervisor::directory::{Remembered, Worth};
 use tokio::time::sleep;
 
 use super::{read_wal, stop};
 use crate::directory::{self, check_contents, wait_until_unused};
+use crate::layout::Layout;
 use crate::node::REQUEST_LIMIT;
-use crate::notes::Condition;
+use crate::notes::{Condition, found_in};
 use crate::postgres::process::{Process, Stop};
-use crate::postgres::programs::major_of;
-use crate::postgres::settings::{Configured, preload_always};
+use crate::postgres::programs::{ControlData, major_of};
+use crate::postgres::settings::Configured;
 use crate::postgres::timelines::Timelines;
-use crate::postgres::{logical, two_phase};
-use crate::server::{Restore, Server};
+use crate::postgres::{logical, own_files, preload, two_phase};
+use crate::server::Server;
 use crate::trouble::{Result, Trouble, passing};
 use crate::{files, gate, machine, sql};
 
@@ -41,9 +42,9 @@ pub(super) fn foreign(server: &Server, system: u64) -> Trouble {
     ))
 }
 
-/// Prepares a run: the notes and the view of the machine are then up to date. Returns the system
-/// identifier, or `None` if there is no usable data directory, and PostgreSQL was not started.
-pub(super) async fn as_standby(server: &Server, id: ServerId) -> Result<Option<u64>> {
+/// Prepares a run: the notes and the view of the machine are then up to date. Returns
+/// `None` if there is no usable data directory, and PostgreSQL was not started.
+pub(super) async fn as_standby(server: &Server, id: ServerId) -> Result<Option<ControlData>> {
     let (pgdata, notes) = (&server.options.pgdata, server.notes());
     if notes.condition != Condition::Usable {
         server.note_unusable(notes.condition)?;
@@ -51,57 +52,77 @@ pub(super) async fn as_standby(server: &Server, id: ServerId) -> Result<Option<u
         return admit(server, system.ok()).await.map(|()| None);
     }
     check_contents(pgdata)?;
-    if major_of(pgdata).is_none() {
-        make_blank(server, "it is empty")?;
-        return admit(server, None).await.map(|()| None);
-    }
-    let control = server.programs.control_data(pgdata).await?;
-    let system = control.system();
-    let sign = notes.sign_of_restore(pgdata);
-    if sign.is_some() || system != notes.system {
-        admit(server, Some(system)).await?;
-        make_blank(server, sign.unwrap_or("it has another system identifier"))?;
-        // Such a server can have written WAL of its own on a timeline of the cluster.
-        let signs = [MARKER, "standby.signal", "backup_label"].map(|name| pgdata.join(name));
-        if server.state().cluster.is_some() && !signs.iter().any(|file| file.exists()) {
-            server.tell("the data directory has run outside of the cluster, and needs a copy");
-            return Ok(None);
+    let control = match major_of(pgdata) {
+        Some(_) => Some(server.programs.control_data(pgdata).await?),
+        None => None,
+    };
+    let system = control.as_ref().map(ControlData::system);
+    match notes.remembered().examine(system.map(|system| found_in(pgdata, system))) {
+        Worth::Same => {}
+        Worth::Missing => return without_data(server, system).await,
+        worth => {
+            admit(server, system).await?;
+            make_blank(
+                server,
+                if let Worth::Blank(why) = worth { why } else { "it has no marker" },
+            )?;
+            if worth == Worth::Outside && server.state().cluster.is_some() {
+                server.tell("the data directory has run outside of the cluster, and needs a copy");
+                return Ok(None);
+            }
+            // PostgreSQL does not sync a data directory that was shut down cleanly and then copied.
+            server.programs.sync(pgdata).await?;
         }
-        // PostgreSQL does not sync a data directory that was shut down cleanly and then copied.
-        server.programs.sync(pgdata).await?;
     }
-    if server.state().attempts.restore == Restore::AtNextStart {
+    if server.change(|state| state.attempts.begin_start()) {
         replay_archive(server, id).await?;
     }
     postgres(server, id, false).await?;
     server.change(|state| state.note = "PostgreSQL replays its WAL".to_owned());
-    let (end, reached) = (read_wal(server, id).await?.end(), reached(server));
-    if end == Position::default() {
-        if try_archive(server).await? {
+    let end = read_wal(server, id).await?.end();
+    match remembered(server).examine_replay(end) {
+        Worth::Missing => {
             stop(server, Stop::Immediate).await;
-            return passing("the data directory lacks the WAL of its checkpoint");
+            if try_archive(server).await? {
+                return passing("the data directory lacks the WAL of its checkpoint");
+            }
+            tracing::warn!(
+                "the data directory lacks the WAL of its checkpoint, and cannot be used"
+            );
+            return without_data(server, system).await;
         }
-        tracing::warn!("the data directory lacks the WAL of its checkpoint, and cannot be used");
-        stop(server, Stop::Immediate).await;
-        make_blank(server, "it was restored without its WAL")?;
-        return admit(server, Some(system)).await.map(|()| None);
+        Worth::Blank(why) => make_blank(server, why)?,
+        Worth::Same | Worth::Outside => {}
     }
-    let needed = Some(control.consistent_at()).filter(|needed| needed.lsn > end.lsn);
-    server.change(|state| state.present.needed = needed);
-    if end < reached {
-        let (end, reached) = (lsn_text(end.lsn), lsn_text(reached.lsn));
-        make_blank(server, &format!("its WAL ends at {end}, but had reached {reached}"))?;
-    }
-    admit(server, Some(system)).await.map(|()| Some(system))
+    admit(server, system).await.map(|()| control)
 }
 
-fn reached(server: &Server) -> Position {
+async fn without_data(server: &Server, system: Option<u64>) -> Result<Option<ControlData>> {
+    server.change(|state| state.present.is_missing = true);
+    tokio::select! {
+        () = until_disk_appears(server) => passing("the files in the data directory have changed"),
+        admitted = admit(server, system) => admitted.map(|()| None),
+    }
+}
+
+/// Returns when a disk has been mounted. A restore by hand writes to the same disk, and must not be
+/// started before it is complete.
+pub(super) async fn until_disk_appears(server: &Server) {
+    let wal = server.options.pgdata.join(directory::WAL);
+    let disk = || wal.ancestors().find_map(|it| Some(fs::metadata(it).ok()?.dev()));
+    let before = disk();
+    while disk() == before {
+        sleep(RETRY).await;
+    }
+}
+
+fn remembered(server: &Server) -> Remembered {
     // This brings the copy of the notes up to date.
     let _nothing_fails = server.with_notebook(|_| Ok(()));
-    server.notes().reached
+    server.notes().remembered()
 }
 
-fn make_blank(server: &Server, why: &str) -> Result<()> {
+pub(super) fn make_blank(server: &Server, why: &str) -> Result<()> {
     if server.notes().contents != Contents::Blank {
         tracing::warn!("the data directory may lack commits, because {why}; this server is blank");
     }
@@ -159,17 +180,12 @@ async fn prepare_founding(server: &Server) -> Result<()> {
 /// whether it will.
 pub(super) async fn try_archive(server: &Server) -> Result<bool> {
     let configured = Configured::read(&server.programs, &server.options).await?;
-    let is_untried = server.state().attempts.restore == Restore::Untried;
-    let tries = is_untried && !configured.get("restore_command").is_empty();
-    if tries {
-        server.change(|state| state.attempts.restore = Restore::AtNextStart);
-    }
-    Ok(tries)
+    let has_archive = !configured.get("restore_command").is_empty();
+    Ok(has_archive && server.change(|state| state.attempts.try_archive()))
 }
 
 /// Lets PostgreSQL replay all WAL that the archive has, and stops it.
 async fn replay_archive(server: &Server, id: ServerId) -> Result<()> {
-    server.change(|state| state.attempts.restore = Restore::Tried);
     server.tell("PostgreSQL replays WAL from the archive");
     postgres(server, id, true).await?;
     read_wal(server, id).await?;
@@ -181,8 +197,18 @@ async fn replay_archive(server: &Server, id: ServerId) -> Result<()> {
 pub(super) async fn postgres(server: &Server, id: ServerId, restores: bool) -> Result<()> {
     let (options, pgdata) = (&server.options, &server.options.pgdata);
     wait_until_unused(pgdata).await?;
+    let layout = Layout::of(pgdata, server.programs.major);
+    layout.check_complete()?;
+    let _repeated_by_a_duty = layout.store(options);
+    // The data directory is whole, so its own files are the newest.
+    files::discard(&own_files::saved(options))?;
+    if let Err(trouble) = preload::refresh(&server.programs, pgdata).await {
+        tracing::warn!("a change of shared_preload_libraries may have no effect: {trouble}");
+    }
     let configured = Configured::read(&server.programs, options).await?;
     let control = server.programs.control_data(pgdata).await?;
+    control.check_wal_level()?;
+    let (segment_bytes, _) = control.sizes();
     if configured.moves_slots() {
         logical::mark_as_copies(pgdata)?;
     } else if configured.get("wal_level") == "logical" && server.state().configured.is_none() {
@@ -192,7 +218,7 @@ pub(super) async fn postgres(server: &Server, id: ServerId, restores: bool) -> R
             logical::FIRST_MAJOR
         );
     }
-    preload_always(&server.programs, pgdata).await?;
+    preload::add(&server.programs, pgdata).await?;
     server.with_notebook(|notebook| notebook.mark(pgdata, control.system()))?;
     Timelines::of(pgdata).clean(&control)?;
     let is_checked = two_phase::remove_early_files(pgdata, &control).await?;
@@ -203,13 +229,14 @@ pub(super) async fn postgres(server: &Server, id: ServerId, restores: bool) -> R
         );
     }
     // The slots of a former primary would hold its WAL for ever.
-    let keeps = |name: &String| name == sql::ARCHIVE_SLOT && configured.get("archive_mode") == "on";
+    let keeps = |name: &String| name == sql::ARCHIVE_SLOT && configured.archives();
     for name in sql::slots(server)?.into_iter().filter(|name| !keeps(name)) {
         files::remove(&pgdata.join("pg_replslot").join(name))?;
     }
     files::write(&pgdata.join("standby.signal"), "")?;
     files::remove(&pgdata.join("recovery.signal"))?;
-    let (mut settings, raised) = (configured.for_cluster(options)?, configured.raised(&control));
+    let (mut settings, raised) =
+        (configured.for_cluster(options, segment_bytes)?, configured.raised(&control));
     let directories = configured.get("unix_socket_directories");
     let directories = [directories.trim(), &server.sockets.to_string_lossy()].join(",");
     settings.extend(raised.iter().cloned().chain([
@@ -222,7 +249,7 @@ pub(super) async fn postgres(server: &Server, id: ServerId, restores: bool) -> R
         settings.push(("restore_command", String::new()));
     }
     spawn(server, &configured, &settings, Some(raised))?;
-    let segment_bytes = control.number("Bytes per WAL segment");
+    server.change(|state| state.readiness.doubt());
     server.change(|it| (it.configured, it.segment_bytes) = (Some(configured), segment_bytes));
     Ok(())
 }
@@ -259,7 +286,6 @@ pub(super) fn spawn(
 
 /// Whether the replay has paused because a setting of the primary is higher than ours.
 pub(crate) async fn needs_higher_settings(server: &Server, process: &Process) -> Result<bool> {
-    let configured = Configured::read(&server.programs, &server.options).await?;
     let control = server.programs.control_data(&server.options.pgdata).await?;
-    Ok(configured.raised(&control) != process.raised)
+    Ok(server.state().configured.iter().any(|it| it.raised(&control) != process.raised))
 }

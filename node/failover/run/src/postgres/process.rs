@@ -1,9 +1,8 @@
 //! A running PostgreSQL server: its process, and the worker that reports on its WAL.
 
 use std::cell::{Cell, RefCell};
-use std::fs;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use pgraft_run_types::fence::{self, Inherited, Question, Report};
@@ -24,6 +23,8 @@ const END_POLL: Duration = Duration::from_millis(2);
 pub(crate) enum Stop {
     /// With a checkpoint. A primary first sends all its WAL to the standbys.
     Fast,
+    /// The same for work that needs a clean shutdown, however slow the disk is.
+    Patient,
     /// As in a crash.
     Immediate,
 }
@@ -89,7 +90,8 @@ impl Process {
     /// Stops the server. A way that takes too long is followed by a harder one.
     pub(crate) async fn stop(&self, how: Stop) {
         self.is_stopping.set(true);
-        let ways = [(Signal::INT, 60), (Signal::QUIT, 10), (Signal::KILL, u64::from(u32::MAX))];
+        let first = if how == Stop::Patient { 3_600 } else { 60 };
+        let ways = [(Signal::INT, first), (Signal::QUIT, 10), (Signal::KILL, u64::from(u32::MAX))];
         for (signal, seconds) in ways.into_iter().skip(usize::from(how == Stop::Immediate)) {
             self.signal(signal);
             let ended = async {
@@ -121,29 +123,4 @@ impl Process {
             }
         }
     }
-}
-
-/// A line of `postmaster.pid`, counted from 0.
-fn pid_file_line(pgdata: &Path, line: usize) -> Option<String> {
-    let text = fs::read_to_string(pgdata.join("postmaster.pid")).ok()?;
-    Some(text.lines().nth(line)?.trim().to_owned())
-}
-
-/// Whether the server of this data directory says that it takes connections.
-pub(crate) fn is_ready(pgdata: &Path) -> bool {
-    pid_file_line(pgdata, 7).as_deref() == Some("ready")
-}
-
-/// The id of a server that runs in this data directory.
-pub(crate) fn running_in(pgdata: &Path) -> Option<u32> {
-    let pid: u32 = pid_file_line(pgdata, 0)?.trim_start_matches('-').parse().ok()?;
-    // The id can belong to another process by now, and the file can be a copy.
-    let its_folder = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
-    (its_folder == fs::canonicalize(pgdata).ok()?).then_some(pid)
-}
-
-/// The id of the parent of a process.
-pub(crate) fn parent_of(pid: i32) -> Option<u32> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()
 }

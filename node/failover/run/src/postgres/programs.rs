@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
 
 use pgraft_failover::Position;
 use rustix::process::{Pid, Signal};
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
+use tokio::time::timeout;
 
 use crate::files;
 use crate::trouble::{At, Result, passing, refuse};
@@ -67,6 +70,19 @@ impl Programs {
         command
     }
 
+    /// A program that connects to the gate. No variable of libpq may lead it elsewhere, and its
+    /// messages are in English.
+    pub(crate) fn tool(&self, program: &str) -> Command {
+        let mut command = self.command(program);
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"PG") {
+                command.env_remove(name);
+            }
+        }
+        command.env("LC_ALL", "C");
+        command
+    }
+
     /// A command of the operator. It finds the programs, and has the variable `PGDATA`.
     pub(crate) fn shell(&self, line: &str, pgdata: &Path) -> Command {
         let mut path = self.bindir.clone().into_os_string();
@@ -87,9 +103,8 @@ impl Programs {
         let text = output(command.env("LC_ALL", "C").arg("-D").arg(pgdata)).await?;
         let lines = text.lines().filter_map(|line| line.split_once(':'));
         // The id of a transaction follows its epoch and a colon.
-        let number = |text: &str| text.rsplit(':').next()?.parse().ok().or_else(|| parse_lsn(text));
-        let numbers = lines.filter_map(|(name, it)| Some((name.to_owned(), number(it.trim())?)));
-        let data = ControlData(numbers.collect());
+        let value = |text: &str| text.rsplit(':').next().unwrap_or_default().trim().to_owned();
+        let data = ControlData(lines.map(|(name, text)| (name.to_owned(), value(text))).collect());
         match data.system() == 0 || text.contains("WARNING") {
             true => passing(format!("{}/global/pg_control is damaged", pgdata.display())),
             false => Ok(data),
@@ -108,13 +123,32 @@ fn search(major: Option<u32>) -> Option<PathBuf> {
     folders.chain(installed.into_iter().map(debian)).find(|it| it.join("postgres").exists())
 }
 
-/// The numbers in the file `pg_control`.
+/// The values in the file `pg_control`.
 #[derive(Clone)]
-pub(crate) struct ControlData(pub(super) BTreeMap<String, u64>);
+pub(crate) struct ControlData(BTreeMap<String, String>);
 
 impl ControlData {
     pub(crate) fn number(&self, label: &str) -> u64 {
-        self.0.get(label).copied().unwrap_or_default()
+        self.known(label).unwrap_or_default()
+    }
+
+    pub(super) fn known(&self, label: &str) -> Option<u64> {
+        self.text(label).parse().ok().or_else(|| parse_lsn(self.text(label)))
+    }
+
+    pub(crate) fn text(&self, label: &str) -> &str {
+        self.0.get(label).map_or("", String::as_str)
+    }
+
+    /// Every start is a start as a standby, which PostgreSQL refuses after this level.
+    pub(crate) fn check_wal_level(&self) -> Result<()> {
+        match self.text("wal_level setting") {
+            "minimal" => refuse(
+                "the data directory has last run with wal_level = minimal; set wal_level = \
+                 replica, start and stop it once with pg_ctl, and then start pgraft run",
+            ),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn system(&self) -> u64 {
@@ -183,6 +217,16 @@ pub(crate) fn spawn(command: &mut Command, at_our_end: i32) -> Result<Child> {
 /// Runs a slow program, whose messages go to our log. Dropping the future kills it and its
 /// children.
 pub(crate) async fn run_tool(name: &str, command: &mut Command) -> Result<()> {
+    run_reading(name, command, |_| {}).await
+}
+
+/// Like [`run_tool`]. If the messages of the command are piped, `each` sees their lines, and the
+/// first error is part of the failure.
+pub(crate) async fn run_reading(
+    name: &str,
+    command: &mut Command,
+    mut each: impl FnMut(&str),
+) -> Result<()> {
     struct Group(Child);
     impl Drop for Group {
         fn drop(&mut self) {
@@ -192,8 +236,28 @@ pub(crate) async fn run_tool(name: &str, command: &mut Command) -> Result<()> {
         }
     }
     let mut group = Group(spawn(command.stdout(std::io::stderr()), libc::SIGKILL)?);
+    let mut lines = group.0.stderr.take().map(|pipe| BufReader::new(pipe).split(b'\n'));
+    let (mut error, leader) = (None, pid_of(&group.0));
+    while let Some(lines) = &mut lines {
+        let line = match timeout(Duration::from_secs(1), lines.next_segment()).await {
+            Ok(line) => line?,
+            // A child that has outlived the program keeps the pipe open.
+            Err(_) if group.0.try_wait()?.is_some() => {
+                let _ended = leader.map(|it| rustix::process::kill_process_group(it, Signal::KILL));
+                continue;
+            }
+            Err(_) => continue,
+        };
+        let Some(line) = line else { break };
+        let line = String::from_utf8_lossy(&line);
+        tracing::info!("{line}");
+        each(&line);
+        let found = line.split_once(": error").or_else(|| line.split_once(": fatal"));
+        error = error.or(found.map(|(_, text)| text.to_owned()));
+    }
+    let error = error.unwrap_or_default();
     let status: ExitStatus = group.0.wait().await?;
-    if status.success() { Ok(()) } else { passing(format!("{name} failed ({status})")) }
+    if status.success() { Ok(()) } else { passing(format!("{name} failed ({status}){error}")) }
 }
 
 /// `None` after the child has been waited for, when the id can belong to another process.

@@ -3,18 +3,17 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs;
 use std::path::Path;
 
 use super::logical;
 use super::programs::{ControlData, Programs, major_of, output};
 use crate::files;
 use crate::options::Options;
-use crate::trouble::{At, Result, refuse};
+use crate::trouble::{Result, refuse};
 
-const PRELOAD: &str = "shared_preload_libraries";
+pub(super) const PRELOAD: &str = "shared_preload_libraries";
 
-const FIXED: [(&str, &str); 15] = [
+const FIXED: [(&str, &str); 14] = [
     // Every start must be a start as a standby.
     ("restart_after_crash", "off"),
     ("fsync", "on"),
@@ -29,8 +28,6 @@ const FIXED: [(&str, &str); 15] = [
     ("recovery_target_time", ""),
     ("recovery_target_xid", ""),
     ("recovery_target_timeline", "latest"),
-    // The default would add up to 5 s to a takeover.
-    ("wal_retrieve_retry_interval", "50ms"),
     ("wal_receiver_status_interval", "1s"),
     ("wal_receiver_create_temp_slot", "off"),
     ("data_sync_retry", "off"),
@@ -108,6 +105,11 @@ impl Configured {
         needed.into_iter().filter(is_higher).map(|(name, it)| (name, it.to_string())).collect()
     }
 
+    /// Whether the WAL is archived by the primary alone.
+    pub(crate) fn archives(&self) -> bool {
+        self.get("archive_mode") == "on"
+    }
+
     /// What every start needs, also that of an abandoned server.
     pub(crate) fn attached(&self, options: &Options) -> Vec<(&'static str, String)> {
         let socket = options.data_dir.join(pgraft_client::socket::NAME);
@@ -120,7 +122,11 @@ impl Configured {
     }
 
     /// What a start in the cluster needs, but for the names of the gate.
-    pub(crate) fn for_cluster(&self, options: &Options) -> Result<Vec<(&'static str, String)>> {
+    pub(crate) fn for_cluster(
+        &self,
+        options: &Options,
+        segment_bytes: u64,
+    ) -> Result<Vec<(&'static str, String)>> {
         let mut all = self.attached(options);
         all.extend(FIXED.map(|(name, value)| (name, value.to_owned())));
         let for_slots = logical::SETTINGS.into_iter().filter(|_| self.moves_slots());
@@ -131,8 +137,10 @@ impl Configured {
         };
         instead_of("wal_level", &["minimal"], "replica".to_owned());
         // A rewind reads the WAL since the last checkpoint that both servers have.
-        instead_of("wal_keep_size", &["0"], "128MB".to_owned());
-        let megabytes = ((disk_bytes / 4) >> 20).clamp(1, 1 << 30);
+        // PostgreSQL rounds both sizes down to whole segments.
+        let least = (2 * segment_bytes) >> 20;
+        instead_of("wal_keep_size", &["0"], format!("{}MB", least.max(128)));
+        let megabytes = ((disk_bytes / 4) >> 20).clamp(least, 1 << 30);
         instead_of("max_slot_wal_keep_size", &["-1"], format!("{megabytes}MB"));
         // A takeover waits for the replay, and so for queries that delay it.
         for name in DELAYS {
@@ -142,7 +150,7 @@ impl Configured {
     }
 }
 
-fn show(
+pub(super) fn show(
     programs: &Programs,
     pgdata: &Path,
     options: &[OsString],
@@ -158,48 +166,12 @@ fn show(
     command
 }
 
-fn with_pgraft(libraries: &str) -> String {
+pub(super) fn with_pgraft(libraries: &str) -> String {
     let is_ours =
         |one: &str| Path::new(one.trim().trim_matches('"')).file_stem() == Some("pgraft".as_ref());
     match libraries.trim() {
         "" => "pgraft".to_owned(),
         all if all.split(',').any(is_ours) => all.to_owned(),
         all => format!("{all}, pgraft"),
-    }
-}
-
-/// Makes the configuration files load the extension, which refuses a start without `pgraft run`.
-pub(crate) async fn preload_always(programs: &Programs, pgdata: &Path) -> Result<()> {
-    let mut result = Ok(());
-    for name in ["postgresql.conf", "postgresql.auto.conf"] {
-        // This fails if the files are in another folder. They then belong to the operator.
-        let Ok(libraries) = output(&mut show(programs, pgdata, &[], PRELOAD)).await else {
-            break;
-        };
-        let (wanted, path) = (with_pgraft(&libraries), pgdata.join(name));
-        if wanted == libraries.trim() {
-            break;
-        }
-        let wanted = wanted.replace('\\', "\\\\").replace('\'', "''");
-        let line = format!("\n{PRELOAD} = '{wanted}' # added by pgraft run\n");
-        // The first file can be read-only, or a mount point in a container.
-        let writable = fs::File::options().append(true).open(&path);
-        let old = writable.and_then(|_| fs::read(&path)).at(&path);
-        result = old.and_then(|old| files::write(&path, [old, line.into_bytes()].concat()));
-    }
-    result
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_library_is_added_once() {
-        assert_eq!(with_pgraft(" "), "pgraft");
-        assert_eq!(with_pgraft("pgraft_other,auto_explain"), "pgraft_other,auto_explain, pgraft");
-        for has_it in ["pgraft", "a, \"pgraft\" ,b", "$libdir/pgraft.so"] {
-            assert_eq!(with_pgraft(has_it), has_it);
-        }
     }
 }

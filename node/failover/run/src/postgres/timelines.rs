@@ -31,7 +31,11 @@ impl Timelines {
             let mut words = line.split_whitespace();
             Some(Position { timeline: words.next()?.parse().ok()?, lsn: parse_lsn(words.next()?)? })
         };
-        String::from_utf8_lossy(&text).lines().filter_map(ancestor).collect()
+        String::from_utf8_lossy(&text)
+            .lines()
+            .filter_map(ancestor)
+            .filter(|it| it.timeline > 0)
+            .collect()
     }
 
     /// The WAL that ends at this position.
@@ -68,9 +72,10 @@ impl Timelines {
     /// number that has no history file.
     pub(crate) fn skip(&self, from: u32, to: u32) -> Result<()> {
         let missing = (from + 1..to).map(|it| self.history_file(it)).filter(|it| !it.exists());
-        // An empty file would never be archived.
-        let comment = "# This timeline was given to another server.\n";
-        missing.into_iter().try_for_each(|file| files::write(&file, comment))
+        // An empty file would never be archived, and Barman rejects one without a parent. No
+        // server can follow timeline 0.
+        let line = "0\t0/0\tthis timeline was given to another server\n";
+        missing.into_iter().try_for_each(|file| files::write(&file, line))
     }
 
     /// Whether the first record of a timeline is complete. `sizes` are those of segment and page.

@@ -88,8 +88,8 @@ fn checkpoint(pgdata: &Path, control: &ControlData, reader: &mut Reader) -> Opti
     let in_label =
         label.lines().find_map(|it| parse_lsn(it.strip_prefix("CHECKPOINT LOCATION: ")?));
     let Some(lsn) = in_label.filter(|lsn| *lsn != in_control) else {
-        let redo = *control.0.get("Latest checkpoint's REDO location")?;
-        let next_transaction = (*control.0.get("Latest checkpoint's NextXID")?).try_into().ok()?;
+        let redo = control.known("Latest checkpoint's REDO location")?;
+        let next_transaction = control.known("Latest checkpoint's NextXID")?.try_into().ok()?;
         return Some(Checkpoint { redo, next_transaction });
     };
     let data = reader.record_at(lsn)?.data;

@@ -7,13 +7,15 @@ use std::path::Path;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::trouble::{At, Result, passing};
+use crate::trouble::{At, Result, passing, refuse};
 
 const PROTOCOL: u32 = 3 << 16;
 /// The longest message that is read as a whole.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// How much of a message a [`Scanner`] keeps.
 const HEAD_BYTES: usize = 128;
+/// The SQLSTATEs for a role or a database that is missing or not admitted.
+const LASTING: [&str; 4] = ["28", "3D", "42", "55000"];
 /// The message `AuthenticationOk`.
 pub(crate) const LOGGED_IN: &[u8] = b"R\0\0\0\x08\0\0\0\0";
 
@@ -49,16 +51,40 @@ pub(crate) async fn read_startup(client: &mut UnixStream) -> Result<Parameters> 
     Ok(pairs.map(|pair| (pair[0].to_owned(), pair[1].to_owned())).collect())
 }
 
-/// Logs in without a password. What the server sends after [`LOGGED_IN`] has not been read.
-pub(crate) async fn log_in(socket: &Path, parameters: &Parameters) -> Result<UnixStream> {
+/// A connection that is ready for a query.
+pub(crate) struct Session {
+    pub(crate) stream: UnixStream,
+    /// What the server has sent after [`LOGGED_IN`].
+    pub(crate) greeting: Vec<u8>,
+    /// The id of its process.
+    pub(crate) pid: i32,
+}
+
+/// Logs in as a superuser without a password. The failure is [final](crate::trouble::Trouble)
+/// unless the server is only busy, starting or stopping.
+pub(crate) async fn log_in(socket: &Path, parameters: &Parameters) -> Result<Session> {
     let mut stream = UnixStream::connect(socket).await.at(socket)?;
     let texts: String = parameters.iter().map(|(name, it)| format!("{name}\0{it}\0")).collect();
     let body = [&PROTOCOL.to_be_bytes(), texts.as_bytes(), b"\0"].concat();
     stream.write_all(&message(0, &body)[1..]).await?;
-    match (stream.read_u8().await?, read_body(&mut stream).await?) {
-        (b'R', method) if method == [0; 4] => Ok(stream),
-        (b'E', error) => passing(field(&error, b'M')),
-        _ => passing("PostgreSQL asks for a password"),
+    let (mut greeting, mut pid) = (Vec::new(), 0);
+    loop {
+        let (kind, body) = (stream.read_u8().await?, read_body(&mut stream).await?);
+        match (kind, &body[..]) {
+            (b'R', [0, 0, 0, 0]) => continue,
+            (b'R', _) => return refuse("PostgreSQL asks for a password"),
+            (b'S', b"is_superuser\0off\0") => return refuse("this role is no superuser"),
+            (b'E', _) if LASTING.iter().any(|class| field(&body, b'C').starts_with(class)) => {
+                return refuse(field(&body, b'M'));
+            }
+            (b'E', _) => return passing(field(&body, b'M')),
+            (b'K', key) => pid = key.first_chunk().map_or(0, |it| i32::from_be_bytes(*it)),
+            _ => {}
+        }
+        greeting.extend(message(kind, &body));
+        if kind == b'Z' {
+            return Ok(Session { stream, greeting, pid });
+        }
     }
 }
 
@@ -71,7 +97,7 @@ pub(crate) async fn reacts(socket: &Path) -> Result<()> {
 }
 
 /// Reads until the server is ready for a query. Returns the texts of the last row.
-pub(crate) async fn read_result(stream: &mut UnixStream) -> Result<Vec<String>> {
+async fn read_result(stream: &mut UnixStream) -> Result<Vec<String>> {
     let mut row = Vec::new();
     loop {
         match (stream.read_u8().await?, read_body(stream).await?) {
@@ -123,6 +149,14 @@ pub(crate) fn number_at(body: &[u8], at: usize) -> Option<u64> {
 pub(crate) fn progress_message(flushed: u64, applied: u64) -> Vec<u8> {
     let numbers = [flushed, flushed, applied, 0].map(u64::to_be_bytes);
     message(b'd', &[b"r", numbers.as_flattened(), &[0]].concat())
+}
+
+/// The same, asking for an answer.
+pub(crate) fn progress_question(flushed: u64, applied: u64) -> Vec<u8> {
+    let mut message = progress_message(flushed, applied);
+    message.pop();
+    message.push(1);
+    message
 }
 
 /// Finds the messages in a stream of bytes that arrives in pieces of any size.

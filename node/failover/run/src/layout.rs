@@ -1,0 +1,186 @@
+//! The folders outside of the data directory that belong to it: that of the WAL, and those of the
+//! tablespaces. Each can be a mount point, so only their content is ever moved.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use pgraft_run_types::control::FOLDER;
+use serde::{Deserialize, Serialize};
+
+use crate::directory::{NEW, OLD, WAL, contents};
+use crate::files::{self, LOST};
+use crate::options::Options;
+use crate::trouble::{Result, passing};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct Layout {
+    pgdata: PathBuf,
+    major: u32,
+    /// Each link in the data directory, and the folder to which it leads.
+    pub(crate) links: BTreeMap<String, PathBuf>,
+}
+
+impl Layout {
+    /// The links that exist now.
+    pub(crate) fn of(pgdata: &Path, major: u32) -> Layout {
+        let spaces = files::names(&pgdata.join("pg_tblspc")).unwrap_or_default().into_iter();
+        let names = spaces.map(|oid| format!("pg_tblspc/{oid}")).chain([WAL.to_owned()]);
+        let links = names.filter_map(|name| {
+            let link = pgdata.join(&name);
+            let target = link.parent()?.join(fs::read_link(&link).ok()?);
+            Some((name, pgraft_client::socket::resolved(&target)))
+        });
+        Layout { pgdata: pgdata.to_owned(), major, links: links.collect() }
+    }
+
+    fn file(options: &Options) -> PathBuf {
+        options.data_dir.join(FOLDER).join("layout")
+    }
+
+    /// Like [`Layout::of`], with the links that an emptied or half moved data directory had.
+    pub(crate) fn recall(options: &Options, major: u32) -> Layout {
+        let mut layout = Layout::of(&options.pgdata, major);
+        let stored = serde_json::from_slice(&fs::read(Layout::file(options)).unwrap_or_default());
+        let stored: Layout = stored.unwrap_or_default();
+        if (&stored.pgdata, stored.major) == (&layout.pgdata, major) {
+            layout.links = stored.links.into_iter().chain(layout.links).collect();
+        }
+        layout
+    }
+
+    pub(crate) fn store(&self, options: &Options) -> Result<()> {
+        // JSON has no paths that are not UTF-8.
+        let Ok(json) = serde_json::to_vec(self) else { return Ok(()) };
+        let path = Layout::file(options);
+        if fs::read(&path).is_ok_and(|old| old == json) {
+            Ok(())
+        } else {
+            files::write(&path, json)
+        }
+    }
+
+    /// What belongs to this server in the folder of a link. Major versions can share a tablespace.
+    pub(crate) fn own_names(&self, link: &str, folder: &Path) -> Result<Vec<String>> {
+        let (mut names, prefix) = (contents(folder)?, format!("PG_{}_", self.major));
+        names.retain(|name| link == WAL || name.starts_with(&prefix));
+        Ok(names)
+    }
+
+    /// Fails if the disk of a link is not there.
+    pub(crate) fn check_complete(&self) -> Result<()> {
+        for (link, folder) in &self.links {
+            let is_backup = link == WAL && self.pgdata.join("backup_label").exists();
+            if !is_backup && self.own_names(link, folder)?.is_empty() {
+                return passing(format!(
+                    "{link} leads to {}, which has no files of this server; mount its disk, or \
+                     run `pgraft failover reinit` if they are lost",
+                    folder.display()
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// `pg_basebackup` and `pg_rewind` fail at a folder that they cannot read. `fsck` creates this
+    /// one again if it needs it.
+    pub(crate) fn remove_lost_and_found(&self) {
+        for lost in self.links.values().chain([&self.pgdata, &self.pgdata.join(WAL)]) {
+            let lost = lost.join(LOST);
+            if fs::read_dir(&lost).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
+                match (fs::remove_dir(&lost), lost.display()) {
+                    (Ok(()), lost) => tracing::info!("removed the empty folder {lost}"),
+                    (Err(_), lost) => tracing::warn!("copies and rewinds fail at {lost}; move it"),
+                }
+            }
+        }
+    }
+
+    /// Each folder, with its names that belong to the server. The data directory is the last.
+    fn parts(&self) -> Result<Vec<(&Path, Vec<String>)>> {
+        let outside = self.links.iter().filter(|(_, folder)| !folder.starts_with(&self.pgdata));
+        let outside = outside.map(|(link, it)| Ok((it.as_path(), self.own_names(link, it)?)));
+        outside.chain([contents(&self.pgdata).map(|names| (&*self.pgdata, names))]).collect()
+    }
+
+    pub(crate) fn has_files(&self) -> Result<bool> {
+        Ok(self.parts()?.iter().any(|(_, names)| !names.is_empty()))
+    }
+
+    pub(crate) fn remove_files(&self) -> Result<()> {
+        self.parts()?.iter().try_for_each(|(folder, names)| {
+            names.iter().try_for_each(|name| files::clear(&folder.join(name)))
+        })
+    }
+
+    /// Removes what an earlier copy has moved aside.
+    pub(crate) fn remove_old_files(&self) -> Result<()> {
+        self.parts()?.iter().try_for_each(|(folder, _)| files::remove(&old_folder(folder)))
+    }
+
+    /// Moves all files aside, where they form a complete data directory. It can be repeated after
+    /// an interruption.
+    pub(crate) fn move_aside(&self) -> Result<()> {
+        for (folder, names) in self.parts()?.into_iter().filter(|(_, names)| !names.is_empty()) {
+            let old = old_folder(folder);
+            files::private_folder(&old)?;
+            names.iter().try_for_each(|it| files::move_tree(&folder.join(it), &old.join(it)))?;
+            tracing::info!("the old files are in {}", old.display());
+        }
+        let old = old_folder(&self.pgdata);
+        let is_link = |name: &str| {
+            old.join(name).is_symlink() || (name == WAL && old.exists() && !old.join(WAL).exists())
+        };
+        for (link, folder) in self.links.iter().filter(|(link, _)| is_link(link)) {
+            let inside = folder.strip_prefix(&self.pgdata).map(|rest| old.join(rest));
+            files::link(&old.join(link), &inside.unwrap_or_else(|_| old_folder(folder)))?;
+        }
+        Ok(())
+    }
+
+    /// Moves up what `pg_basebackup` has written to a subfolder of each folder, and corrects the
+    /// links in the `new` data directory.
+    pub(crate) fn publish(&self, new: &Path) -> Result<()> {
+        for (link, folder) in self.links.iter().filter(|(link, _)| new.join(link).is_symlink()) {
+            // A primary of release 486c60c does not tell its links, so they have no subfolder.
+            if !folder.join(NEW).exists() {
+                continue;
+            }
+            files::move_tree(&folder.join(NEW), folder)?;
+            files::link(&new.join(link), folder)?;
+        }
+        Ok(())
+    }
+
+    /// Moves the WAL to its own folder, if the operator's command has not put it there.
+    pub(crate) fn link_wal(&self) -> Result<()> {
+        let link = self.pgdata.join(WAL);
+        let Some(folder) = self.links.get(WAL).filter(|_| !link.is_symlink()) else {
+            return Ok(());
+        };
+        files::move_tree(&link, folder)?;
+        files::link(&link, folder)
+    }
+}
+
+/// Where the old content of a folder is kept: beside it if it can be renamed to there. Backups
+/// leave out what has the name of temporary files.
+pub(crate) fn old_folder(folder: &Path) -> PathBuf {
+    let (beside, parent) = (files::with_suffix(folder, ".pgraft-old"), folder.join(".."));
+    let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
+    // Linux compares the mounts before it looks for the file.
+    let absent = format!("pgraft.{}", crate::random());
+    let tried = fs::rename(folder.join(&absent), parent.join(&absent));
+    let is_fixed = tried.is_err_and(|error| error.kind() == ErrorKind::CrossesDevices)
+        || device(folder) != device(&parent)
+        || rustix::fs::access(&parent, rustix::fs::Access::WRITE_OK).is_err();
+    if is_fixed && folder.exists() { folder.join(OLD).join("pgsql_tmp") } else { beside }
+}
+
+/// Tells a folder from one with the same path on another computer, or in another container.
+pub(crate) fn identity(folder: &Path) -> Option<String> {
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    fs::metadata(folder).ok().map(|it| format!("{} {} {}", boot.trim(), it.dev(), it.ino()))
+}

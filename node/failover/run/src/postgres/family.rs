@@ -1,0 +1,80 @@
+//! Finds the processes of a PostgreSQL server in `/proc`.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+/// A line of `postmaster.pid`, counted from 0.
+fn pid_file_line(pgdata: &Path, line: usize) -> Option<String> {
+    let text = fs::read_to_string(pgdata.join("postmaster.pid")).ok()?;
+    Some(text.lines().nth(line)?.trim().to_owned())
+}
+
+/// Whether the server of this data directory says that it takes connections.
+pub(crate) fn is_ready(pgdata: &Path) -> bool {
+    pid_file_line(pgdata, 7).as_deref() == Some("ready")
+}
+
+/// Whether it has begun a shutdown.
+pub(crate) fn is_stopping(pgdata: &Path) -> bool {
+    pid_file_line(pgdata, 7).as_deref() == Some("stopping")
+}
+
+fn is_postgres(pid: i64) -> bool {
+    fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name.starts_with(b"post"))
+}
+
+/// The id of a server that runs in this data directory.
+pub(crate) fn running_in(pgdata: &Path) -> Option<u32> {
+    let pid: u32 = pid_file_line(pgdata, 0)?.trim_start_matches('-').parse().ok()?;
+    // The id can belong to another process by now, and the file can be a copy.
+    let its_folder = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
+    (its_folder == fs::canonicalize(pgdata).ok()? && is_postgres(pid.into())).then_some(pid)
+}
+
+/// The id of the parent of a process.
+pub(crate) fn parent_of(pid: i32) -> Option<u32> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()
+}
+
+/// The processes that a postmaster has started, with their titles.
+fn titled() -> impl Iterator<Item = (i32, String)> {
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
+        // To read the title of a foreign process can hang.
+        let pid = entry
+            .file_name()
+            .to_str()?
+            .parse()
+            .ok()
+            .filter(|it: &i32| is_postgres((*it).into()))?;
+        let title = fs::read(entry.path().join("cmdline")).ok()?;
+        Some((pid, String::from_utf8_lossy(title.strip_prefix(b"postgres: ")?).into_owned()))
+    })
+}
+
+/// The children of a postmaster whose titles begin with this word, after `cluster_name`.
+pub(crate) fn children(postmaster: u32, kind: &str) -> Vec<i32> {
+    let is_kind = |text: &str| text.split([' ', '\0']).next() == Some(kind);
+    let found = titled().filter(|(_, title)| title.split(": ").any(is_kind));
+    found.map(|(pid, _)| pid).filter(|pid| parent_of(*pid) == Some(postmaster)).collect()
+}
+
+pub(crate) fn signal(pid: i32, signal: Signal) {
+    let _ended = Pid::from_raw(pid).map(|pid| kill_process(pid, signal));
+}
+
+/// Kills the processes that have outlived their postmaster, because a busy one does not notice its
+/// end, and prevents the next start. Returns whether there were any.
+pub(crate) fn end_orphans(pgdata: &Path) -> bool {
+    let identity = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+    let Some(own) = identity(pgdata) else { return false };
+    let is_here =
+        |pid: i64| is_postgres(pid) && identity(format!("/proc/{pid}/cwd").as_ref()) == Some(own);
+    let is_orphan =
+        |pid: &i32| is_here((*pid).into()) && parent_of(*pid).is_some_and(|it| !is_here(it.into()));
+    titled().map(|(pid, _)| pid).filter(is_orphan).inspect(|it| signal(*it, Signal::KILL)).count()
+        > 0
+}

@@ -1,0 +1,205 @@
+//! The files in a data directory that belong to one server: its configuration, its log, and all
+//! that its settings name. They are saved during a rewind or a copy.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use pgraft_client::socket::resolved;
+use pgraft_run_types::control::FOLDER;
+
+use crate::files;
+use crate::layout::Layout;
+use crate::options::Options;
+use crate::trouble::Result;
+
+/// The ends of the names that are kept although no setting has them.
+const ENDS: [&str; 6] = [".conf", "conf.d", ".key", ".crt", ".pem", ".crl"];
+/// What belongs to the cluster, whatever a setting says.
+const SHARED: &str = "base global PG_VERSION backup_label tablespace_map standby.signal \
+    recovery.signal promote postmaster.pid pg_commit_ts pg_dynshmem pg_logical pg_multixact \
+    pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_tblspc \
+    pg_twophase pg_wal pg_xact";
+/// In the folder of the saved files: the list of the named ones, and their copies.
+const LIST: &str = "list";
+const NAMED: &str = "named";
+
+/// Any word of a setting can be a path, also in a command or in the setting of an extension.
+struct Search<'a> {
+    pgdata: &'a Path,
+    read: BTreeSet<PathBuf>,
+    found: BTreeSet<PathBuf>,
+}
+
+impl Search<'_> {
+    fn file(&mut self, path: &Path) {
+        if !self.read.insert(resolved(path)) {
+            return;
+        }
+        self.note(path);
+        for name in files::names(path).unwrap_or_default().iter().filter(|it| is_usual(it)) {
+            self.file(&path.join(name));
+        }
+        let text = if path.is_file() { fs::read(path).unwrap_or_default() } else { Vec::new() };
+        for line in String::from_utf8_lossy(&text).lines() {
+            self.line(line, path.parent().unwrap_or(path));
+        }
+    }
+
+    fn line(&mut self, line: &str, folder: &Path) {
+        let line = line.trim().trim_start_matches("--");
+        let Some((name, value)) = line.split_once([' ', '\t', '=', '\'']) else { return };
+        let (name, value) = (name.to_lowercase(), value.trim_start_matches([' ', '\t', '=']));
+        if name.starts_with('#') {
+            return;
+        }
+        let quoted = value.split(['\'', '"']).find(|text| !text.is_empty()).unwrap_or_default();
+        let first = quoted.split(" #").next().unwrap_or_default().trim();
+        if name.starts_with("include") {
+            self.file(&folder.join(first));
+        } else if ["config", "hba", "ident"]
+            .iter()
+            .any(|it| name.replace('-', "_").ends_with(&format!("{it}_file")))
+        {
+            self.file(&self.pgdata.join(first));
+        }
+        for word in value.split([' ', '\t', '\'', '"', '=', ',', ';', '<', '>']).chain([first]) {
+            let path = self.pgdata.join(word.trim_start_matches("$PGDATA/"));
+            match word.strip_prefix('@') {
+                Some(list) if folder.join(list).is_file() => self.file(&folder.join(list)),
+                _ if path.exists() => self.note(&path),
+                _ => {}
+            }
+        }
+    }
+
+    /// Notes the links on the way, too.
+    fn note(&mut self, path: &Path) {
+        let links = path.ancestors().filter(|above| above.is_symlink());
+        let links = links.filter_map(|it| Some(resolved(it.parent()?).join(it.file_name()?)));
+        for path in links.chain([resolved(path)]) {
+            let Ok(inner) = path.strip_prefix(self.pgdata) else { continue };
+            let top = inner.iter().next().and_then(|top| top.to_str());
+            let is_own =
+                |top: &str| !top.starts_with("pgraft.") && !SHARED.split(' ').any(|it| it == top);
+            if top.is_some_and(is_own) && inner.to_str().is_some() {
+                self.found.insert(inner.to_owned());
+            }
+        }
+    }
+}
+
+fn is_usual(name: &str) -> bool {
+    ENDS.iter().any(|end| name.ends_with(end))
+}
+
+/// Paths in the data directory. An included file is listed even if it does not exist.
+fn named(pgdata: &Path, options: &[std::ffi::OsString]) -> Vec<PathBuf> {
+    let mut search = Search { pgdata, read: BTreeSet::new(), found: BTreeSet::new() };
+    search.file(pgdata);
+    search.note(&pgdata.join("log"));
+    options.iter().for_each(|option| search.line(&option.to_string_lossy(), pgdata));
+    let links = Layout::of(pgdata, 0).links;
+    let has_data = |it: &PathBuf| links.values().any(|folder| folder.starts_with(pgdata.join(it)));
+    let mut found = Vec::from_iter(search.found.into_iter().filter(|it| !has_data(it)));
+    found.dedup_by(|inner, outer| inner.starts_with(outer));
+    found.retain(|it| !it.iter().take(1).any(|top| is_usual(&top.to_string_lossy())));
+    found
+}
+
+fn copy_usual(from: &Path, to: &Path) -> Result<()> {
+    files::names(from)?.iter().filter(|name| is_usual(name)).try_for_each(|name| {
+        files::replace(&to.join(name), |fresh| files::copy_tree(&from.join(name), fresh))
+    })
+}
+
+/// The folder of the saved files.
+pub(crate) fn saved(options: &Options) -> PathBuf {
+    options.data_dir.join(FOLDER).join("saved")
+}
+
+pub(crate) fn save(Options { pgdata, postgres_options, .. }: &Options, to: &Path) -> Result<()> {
+    files::replace(to, |fresh| {
+        files::private_folder(fresh)?;
+        copy_usual(pgdata, fresh)?;
+        let named = named(pgdata, postgres_options);
+        for name in named.iter().filter(|name| pgdata.join(name).symlink_metadata().is_ok()) {
+            let copy = fresh.join(NAMED).join(name);
+            files::private_folder(copy.parent().unwrap_or(fresh))?;
+            copy_newest(&pgdata.join(name), &copy)?;
+        }
+        files::write(&fresh.join(LIST), serde_json::to_string(&named).expect("they are UTF-8"))
+    })
+}
+
+/// Years of logs must not fill the disk of the node, and a file of root must not stop a rewind.
+fn copy_newest(from: &Path, to: &Path) -> Result<()> {
+    let mut room = files::space(to)?.0 / 2;
+    if !files::is_folder(from) {
+        return files::copy_tree(from, to);
+    } else if files::size(from) <= room && files::copy_tree(from, to).is_ok() {
+        return Ok(());
+    }
+    files::remove(to).and_then(|()| files::private_folder(to))?;
+    let mut names = files::names(from)?;
+    names.sort_by_cached_key(|it| {
+        Reverse(from.join(it).metadata().and_then(|it| it.modified()).ok())
+    });
+    for name in names {
+        let (path, bytes) = (from.join(&name), files::size(&from.join(&name)));
+        match bytes <= room && files::copy_tree(&path, &to.join(name)).is_ok() {
+            true => room -= bytes,
+            false => {
+                tracing::warn!("{} is too large or unreadable, and is not kept", path.display())
+            }
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn put_back(saved: &Path, pgdata: &Path) -> Result<()> {
+    let list = fs::read(saved.join(LIST)).unwrap_or_default();
+    for name in serde_json::from_slice::<Vec<PathBuf>>(&list).unwrap_or_default() {
+        let (copy, path) = (saved.join(NAMED).join(&name), pgdata.join(name));
+        if path.symlink_metadata().is_ok() {
+            files::clear(&path)?;
+        }
+        if copy.symlink_metadata().is_ok() {
+            let fresh = files::with_suffix(&path, ".own");
+            files::private_folder(path.parent().unwrap_or(pgdata))?;
+            files::replace(&fresh, |fresh| files::copy_tree(&copy, fresh))?;
+            files::move_tree(&fresh, &path)?;
+        }
+    }
+    copy_usual(saved, pgdata)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_the_settings_name_is_found_however_they_are_typed() {
+        let folder = tempfile::tempdir().unwrap();
+        let pgdata = &resolved(folder.path());
+        let main = "INCLUDE 'etc/my file'\r\ninclude_if_exists = 'absent' # why\r\n\
+                    #include 'no'\r\n\
+                    archive_command='sh ./bin/push %p pg_wal'\r\nunix_socket_directories = '.'";
+        let included = "include 'my file'\ninclude '../deep'\nlog_directory = pg_log";
+        let texts = [
+            ("postgresql.conf", main),
+            ("etc/my file", included),
+            ("pg_hba.conf", "local all @staff peer"),
+        ];
+        let empty = ["no", "bin/push", "pg_wal/1", "deep", "pg_log/1", "staff", "v2/key"];
+        for (name, text) in texts.into_iter().chain(empty.map(|name| (name, ""))) {
+            fs::create_dir_all(pgdata.join(name).parent().unwrap()).unwrap();
+            fs::write(pgdata.join(name), text).unwrap();
+        }
+        files::link(&pgdata.join("tls"), Path::new("v2")).unwrap();
+        let expected = "absent,bin/push,deep,etc/my file,log,pg_log,staff,tls,v2/key".split(',');
+        let found = named(pgdata, &["-c".into(), "ssl_key_file=tls/key".into()]);
+        assert_eq!(found, Vec::from_iter(expected.map(PathBuf::from)));
+    }
+}

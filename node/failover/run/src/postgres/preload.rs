@@ -1,0 +1,94 @@
+//! Makes the configuration files load the extension, which refuses a start without `pgraft run`.
+//!
+//! Our line overrules the operator's. So it remembers the list from which it was made, and is made
+//! again when that has changed. Libraries that the operator has added to our line stay.
+
+use std::fs;
+use std::path::Path;
+
+use super::programs::{Programs, output};
+use super::settings::{PRELOAD, show, with_pgraft};
+use crate::files;
+use crate::trouble::{At, Result};
+
+const END: &str = " # added by pgraft run";
+const FROM: &str = " # from ";
+
+/// The text without our lines, and the last of these without its end.
+fn split(text: &[u8]) -> (Vec<u8>, Option<String>) {
+    let (mut rest, mut ours) = (Vec::new(), None);
+    for line in text.split_inclusive(|byte| *byte == b'\n') {
+        match line.trim_ascii().strip_suffix(END.as_bytes()).filter(|it| !it.starts_with(b"#")) {
+            Some(line) => ours = Some(String::from_utf8_lossy(line).into_owned()),
+            None => rest.extend(line),
+        }
+    }
+    (rest, ours)
+}
+
+fn write(path: &Path, libraries: &str, from: &str) -> Result<()> {
+    let wanted = with_pgraft(libraries).replace('\\', "\\\\").replace('\'', "''");
+    let from = if from.is_empty() { String::new() } else { format!("{FROM}{from}") };
+    // The file can be read-only, or a mount point in a container.
+    let writable = fs::File::options().append(true).open(path);
+    let (rest, _) = split(&writable.and_then(|_| fs::read(path)).at(path)?);
+    let line = format!("\n{PRELOAD} = '{wanted}'{from}{END}\n");
+    files::write(path, [rest.strip_suffix(b"\n").unwrap_or(&rest), line.as_bytes()].concat())
+}
+
+/// The operator's `new` list, and what is in `effective` but did not come from the `old` one.
+fn merged(new: &str, old: &str, effective: &str) -> String {
+    let has = |list: &str, name: &str| list.split(',').any(|it| it.trim() == name);
+    let added = effective.split(',').map(str::trim).filter(|it| !has(old, it) && !has(new, it));
+    Vec::from_iter([new].into_iter().chain(added).filter(|it| !it.is_empty())).join(", ")
+}
+
+/// Lets a change of the operator's own line take effect.
+pub(crate) async fn refresh(programs: &Programs, pgdata: &Path) -> Result<()> {
+    let (path, without) = (pgdata.join("postgresql.conf"), pgdata.join("pgraft.settings"));
+    let (rest, Some(ours)) = split(&fs::read(&path).unwrap_or_default()) else { return Ok(()) };
+    fs::write(&without, rest).at(&without)?;
+    let option = [format!("--config_file={}", without.display()).into()];
+    let new = output(&mut show(programs, pgdata, &option, PRELOAD)).await;
+    fs::remove_file(&without).at(&without)?;
+    let (new, old) = (new?, ours.split_once(FROM).map_or("", |(_, old)| old));
+    if new == old {
+        return Ok(());
+    }
+    let effective = output(&mut show(programs, pgdata, &[], PRELOAD)).await?;
+    write(&path, &merged(&new, old, &effective), &new)
+}
+
+/// Adds our line, unless the extension is loaded without it.
+pub(crate) async fn add(programs: &Programs, pgdata: &Path) -> Result<()> {
+    let mut result = Ok(());
+    for name in ["postgresql.conf", "postgresql.auto.conf"] {
+        // This fails if the files are in another folder. They then belong to the operator.
+        match output(&mut show(programs, pgdata, &[], PRELOAD)).await {
+            Ok(it) if with_pgraft(&it) != it.trim() => result = write(&pgdata.join(name), &it, &it),
+            _ => break,
+        }
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn edits_of_both_lines_take_effect() {
+        assert_eq!(merged("a", "", "pgraft"), "a, pgraft");
+        assert_eq!(merged("", "a", "a, pgraft,b"), "pgraft, b");
+        assert_eq!(merged("a,c", "", "a, pgraft"), "a,c, pgraft");
+    }
+
+    #[test]
+    fn the_library_is_added_once() {
+        assert_eq!(with_pgraft(" "), "pgraft");
+        assert_eq!(with_pgraft("pgraft_other,auto_explain"), "pgraft_other,auto_explain, pgraft");
+        for has_it in ["pgraft", "a, \"pgraft\" ,b", "$libdir/pgraft.so"] {
+            assert_eq!(with_pgraft(has_it), has_it);
+        }
+    }
+}
