@@ -4,8 +4,10 @@
 //! cuts end, all members are started, and the checkers run.
 
 mod backups;
+mod disks;
 mod doors;
 mod founding;
+mod health;
 mod logical;
 mod members;
 mod monitoring;
@@ -20,6 +22,8 @@ mod refusals;
 mod resources;
 mod restore;
 mod rewind;
+mod settings;
+mod slots;
 mod soak;
 mod takeover;
 mod tools;
@@ -98,6 +102,16 @@ static ALL: &[Scenario] = &[
     scenario(26, "power-release", harsh(THREE), power::release),
     scenario(27, "prepared", THREE, prepared::early_files),
     scenario(28, "doors", THREE, doors::certificates),
+    scenario(29, "stuck-standby", TWO, health::stuck_standby),
+    scenario(29, "stuck-primary", THREE, health::stuck_primary),
+    scenario(29, "unfit-standby", THREE, health::unfit_standby),
+    scenario(29, "third-parties", THREE, health::third_parties),
+    scenario(30, "layouts", THREE, disks::layouts),
+    scenario(30, "late-disks", THREE, disks::late_disks),
+    scenario(30, "own-files", THREE, disks::own_files),
+    scenario(31, "settings", THREE, settings::hostile),
+    scenario(32, "physical-slots", THREE, slots::physical),
+    scenario(32, "logical-slots", THREE, slots::logical_ahead),
     scenario(0, "upgrade", THREE, planned::upgrade),
     scenario(0, "accidents", THREE, operators::accidents),
     scenario(0, "founded-again", THREE, operators::founded_again),

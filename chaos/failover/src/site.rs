@@ -71,6 +71,12 @@ impl Site {
         isolated(self.installation.command(program))
     }
 
+    /// Runs shell commands under the servers' account, with the variable `PGDATA`.
+    pub(crate) fn shell(&self, line: &str, pgdata: &Path) -> Result<String, String> {
+        let path = format!("{}:/usr/bin:/bin", self.installation.programs().display());
+        run(self.command("/bin/sh").args(["-ec", line]).env("PATH", path).env("PGDATA", pgdata))
+    }
+
     pub(crate) fn hba_file(&self) -> PathBuf {
         self.folder.path().join("pg_hba.conf")
     }

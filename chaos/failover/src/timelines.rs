@@ -35,7 +35,7 @@ pub(crate) fn histories(folder: &Path) -> Result<Histories, String> {
         let Some(Ok(timeline)) = timeline else { continue };
         let file = folder.join(name);
         let text = fs::read_to_string(&file).map_err(at(&file))?;
-        let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with(['#', '0']));
         let parsed = lines.map(|line| {
             let mut words = line.split_whitespace();
             Some((words.next()?.parse().ok()?, parse_lsn(words.next()?)?))

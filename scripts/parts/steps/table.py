@@ -97,12 +97,14 @@ def all_steps(packages: Iterable[str]) -> list[Step]:
             failover("failover-tools", "backups, subscribers, proxies and alerts", "22-24,alerts", needs="tools",
                      more="docs/"),
             failover("failover-accidents", "power cuts, mistakes of operators, and the soak",
-                     "25-99,accidents,founded-again,commands,soak"),
+                     "25-28,accidents,founded-again,commands,soak"),
+            failover("failover-servers", "stuck processes, disks, settings and slots", "29-99"),
             *(
                 for_release(failover(f"failover-{major}", f"scenarios with PostgreSQL {major}", some, str(major),
                                      "tools extensions"))
                 # Debian's pgBackRest knows no version after 15.
-                for major, some in [(14, "1-3,10-15,23,27"), (15, "22,27"), (16, "27"), (18, "1-3,10-15,23,27")]
+                for major, some in [(14, "1-3,10-15,23,27,29-32"), (15, "14,22,27,31"), (16, "14,27,31"),
+                                    (18, "1-3,10-15,23,27,29-32")]
             ),
         ),
         *in_lane(

@@ -40,6 +40,12 @@ impl Cluster<'_> {
         now_us
     }
 
+    /// Runs shell commands in the data directory of a server.
+    pub(crate) fn shell(&mut self, node: u64, line: &str) -> Result<String, String> {
+        self.event(&format!("on n{node}: {line}"));
+        self.site.shell(&format!("cd \"$PGDATA\"; {line}"), &self.members[&node].pgdata)
+    }
+
     /// The program `pgraft` of a running member.
     pub(crate) fn process(&self, node: u64) -> &Process {
         &self.processes[&node]

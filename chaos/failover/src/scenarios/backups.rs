@@ -38,7 +38,8 @@ pub(super) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     };
     survives(cluster, &tool)?;
     // The comparison must notice a gap among the history files, which PostgreSQL does not report.
-    let is_skipped = |name: &String| fs::read(archive.join(name)).is_ok_and(|it| it[0] == b'#');
+    let is_skipped =
+        |name: &String| fs::read(archive.join(name)).is_ok_and(|it| it.starts_with(b"0\t"));
     let skipped = names(&archive).into_iter().find(is_skipped).ok_or("no timeline was skipped")?;
     fs::remove_file(archive.join(skipped)).map_err(at(&archive))?;
     let primary = cluster.settle()?;
@@ -76,9 +77,7 @@ pub(super) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<(), String> {
 }
 
 fn shell(cluster: &Cluster<'_>, line: &str, pgdata: &Path) -> Result<(), String> {
-    let path = format!("{}:/usr/bin:/bin", cluster.site.installation.programs().display());
-    let mut command = cluster.site.command("/bin/sh");
-    run(command.args(["-c", line]).env("PATH", path).env("PGDATA", pgdata)).map(drop)
+    cluster.site.shell(line, pgdata).map(drop)
 }
 
 fn survives(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<(), String> {

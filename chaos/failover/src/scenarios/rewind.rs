@@ -9,7 +9,7 @@ use crate::cluster::{COPY, Cluster, GATE, RAFT, REWIND, pairs};
 const STALL_BYTES: u64 = 3_000_000;
 
 /// Runs `work`, in which a server must be rewound and no server may be copied.
-fn rewinding(
+pub(super) fn rewinding(
     cluster: &mut Cluster<'_>,
     node: u64,
     work: impl FnOnce(&mut Cluster<'_>) -> Result<(), String>,

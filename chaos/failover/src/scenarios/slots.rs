@@ -1,0 +1,53 @@
+//! Replication slots of the operator's programs.
+
+use super::rewind::{diverge, rewinding};
+use super::{begin_three, require};
+use crate::cluster::Cluster;
+
+const NAMES: &str = "SELECT string_agg(slot_name, ',' ORDER BY slot_name) \
+    FROM pg_replication_slots WHERE slot_name !~ '^pgraft' AND NOT temporary";
+
+pub(super) fn physical(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let [a, b, c] = begin_three(cluster)?;
+    let create = |name| format!("SELECT pg_create_physical_replication_slot('{name}', true)");
+    cluster.sql(a, &create("backup"))?;
+    let advance = "SELECT end_lsn FROM pg_replication_slot_advance('backup', pg_current_wal_lsn())";
+    [b, c].iter().try_for_each(|node| cluster.wait_for_sql(*node, NAMES, "backup"))?;
+    let lsn = cluster.sql(a, advance)?;
+    cluster.sql(a, "CHECKPOINT")?;
+    let place = "SELECT restart_lsn FROM pg_replication_slots WHERE slot_name = 'backup'";
+    [b, c].iter().try_for_each(|node| cluster.wait_for_sql(*node, place, &lsn))?;
+    rewinding(cluster, a, |cluster| diverge(cluster, a).map(drop))?;
+    let new = cluster.settle()?;
+    require(cluster.sql(new, place)? == lsn, "the slot has moved in the failover")?;
+    cluster.wait_for_sql(a, NAMES, "backup")?;
+    cluster.sql(a, &create("local"))?;
+    cluster.sql(new, "SELECT pg_drop_replication_slot('backup')")?;
+    cluster.wait_for_sql(a, NAMES, "local")
+}
+
+/// The slot of the former primary is ahead of its copy on the new one.
+pub(super) fn logical_ahead(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    if cluster.site.installation.major < 17 {
+        cluster.is_skipped = true;
+        return Ok(());
+    }
+    cluster.members.values_mut().for_each(|member| member.settings.push("wal_level=logical"));
+    let [a, b, _] = begin_three(cluster)?;
+    cluster.sql(
+        a,
+        "SELECT pg_create_logical_replication_slot('idle', 'pgoutput', failover => true)",
+    )?;
+    let advance = "SELECT end_lsn FROM pg_log_standby_snapshot(), \
+                   pg_replication_slot_advance('idle', pg_current_wal_flush_lsn())";
+    cluster.until("the standby has the slot", |it| {
+        it.sql(a, advance).is_ok() && it.sql(b, NAMES).is_ok_and(|names| names == "idle")
+    })?;
+    // PostgreSQL starts this worker at most once in ten seconds.
+    cluster.process(b).signal_titled("slotsync", libc::SIGTERM);
+    cluster.commit(10)?;
+    let lsn = cluster.sql(a, advance)?;
+    cluster.lead(b)?;
+    let place = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = 'idle'";
+    cluster.wait_for_sql(b, place, &lsn)
+}
