@@ -7,7 +7,8 @@ use std::{fs, io};
 use serde::Deserialize;
 
 /// The parts of the product that contain planted bugs. Each part must have some.
-pub const AREAS: [&str; 8] = ["replica", "store", "host", "transport", "node", "etcd", "kv", "sql"];
+pub const AREAS: [&str; 9] =
+    ["replica", "store", "host", "transport", "node", "etcd", "kv", "sql", "failover"];
 
 /// A planted bug, as in its file in `bugs/`.
 #[derive(Clone, Debug, Deserialize)]

@@ -116,8 +116,9 @@ pub fn plant(root: &Path, tree: &Path, bugs: &[Bug]) -> Result<(), String> {
     let answers = host.replace(HOST_FIND, &format!("{HOST_FIND}{HOST_ANSWER}"));
     patched.insert(HOST_FILE.to_owned(), answers);
     for file in asking {
-        let function =
-            if file.starts_with("statemachines/") { MUTANT_FOR_GUEST } else { MUTANT_FOR_NODE };
+        // The models call the machine of the failover directly.
+        let is_guest = file.starts_with("statemachines/") && !file.contains("/failover/");
+        let function = if is_guest { MUTANT_FOR_GUEST } else { MUTANT_FOR_NODE };
         patched.get_mut(&file).expect("only patched files call `mutant`").push_str(function);
     }
     for (file, text) in renumbered(root)? {
