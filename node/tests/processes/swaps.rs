@@ -200,6 +200,7 @@ fn rolling_upgrade_never_lets_an_old_node_apply_a_new_entry() {
     cluster.nodes[2].wait_for_end();
     assert!(cluster.nodes[2].log().contains("upgrade this node"));
     boot_renewed(&mut cluster, 2);
+    cluster.converge();
     assert!(rows(&cluster.nodes[2]).contains("\"key\":254"));
 }
 
