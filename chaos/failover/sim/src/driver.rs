@@ -120,9 +120,12 @@ impl Driver {
             Message::Pulse { pulse, sent_ms } => {
                 self.primary_end = pulse.wal.end();
                 if let Some(answer) = self.step(world, Input::Pulse(pulse)) {
-                    let (epoch, position) = (answer.epoch, world.data(self.id).end());
                     world.mail.send(self.id, from, Message::Answer { answer, sent_ms });
-                    world.mail.send(self.id, from, Message::Flushed { epoch, position });
+                }
+                // The WAL receiver has its own connection, and asks for WAL without an answer, too.
+                if let Gate::Follow { primary, epoch } = world.server(self.id).gate {
+                    let position = world.data(self.id).end();
+                    world.mail.send(self.id, primary, Message::Flushed { epoch, position });
                 }
             }
             Message::Answer { answer, sent_ms } => {
