@@ -12,9 +12,14 @@ static const char *tables;
 static const char *join(const char *separator, const char **parts) {
   size_t length = 1;
   for (const char **part = parts; *part; part++) length += strlen(*part) + strlen(separator);
-  char *text = calloc(length, 1);
+  char *text = malloc(length), *end = text;
   if (text == NULL) abort();
-  for (const char **part = parts; *part; part++) strcat(strcat(text, part == parts ? "" : separator), *part);
+  // strcat would add its code to every module.
+  for (const char **part = parts; *part; part++) {
+    for (const char *at = separator; part != parts && *at; at++) *end++ = *at;
+    for (const char *at = *part; *at; at++) *end++ = *at;
+  }
+  *end = 0;
   return text;
 }
 

@@ -39,7 +39,7 @@ fn build_twice(name: &str, language: Language) -> Built {
 #[test]
 #[ignore = "needs zig and QuickJS: scripts/test --all"]
 fn c() {
-    assert!(build_twice("counter-c", Language::C).component.len() < 24_000);
+    assert!(build_twice("counter-c", Language::C).component.len() < 20_000);
 }
 
 #[test]
