@@ -18,7 +18,7 @@ from failover.products import Patroni, Pgraft, Product, Programs
 
 ROOT = Path(__file__).resolve().parents[3]
 PRODUCTS = ["pgraft", "pgraft-1s", "patroni", "patroni-fastest"]
-PARTS = [*measure.FAULTS, "pgbench", "load", "memory"]
+PARTS = [*measure.FAULTS, "pgbench", "bulk", "dirty", "load", "memory"]
 # Patroni raises lower values to these.
 FASTEST = {"ttl": 20, "loop_wait": 1, "retry_timeout": 3}
 
@@ -56,9 +56,10 @@ def parse_flags() -> argparse.Namespace:
     flag("--parts", some_of(PARTS), ",".join(PARTS), "LIST", "the rows")
     flag("--runs", positive, 100, "N", "how often pgraft gets each fault")
     flag("--patroni-runs", positive, 10, "N", "how often Patroni gets each fault")
-    flag("--scale", positive, 16, "N", "the scale of pgbench")
+    flag("--scale", positive, 60, "N", "the scale of pgbench")
     flag("--seconds", positive, 5, "N", "the length of one run in the part pgbench")
-    flag("--rounds", positive, 5, "N", "the number of these runs, of which the median is printed")
+    flag("--rounds", positive, 5, "N", "the number of runs in the parts pgbench, bulk and dirty")
+    flag("--bulk-mb", positive, 400, "N", "the size of the table in the part bulk")
     flag("--load-seconds", positive, 1200, "N", "the length of the part load")
     flag("--copy-mb", positive, 5000, "N", "the size of the database in the part memory")
     flag("--bindir", existing, None, "DIR", "use this PostgreSQL, in which pgraft is installed, and do not build it")
@@ -123,6 +124,10 @@ def measure_column(name: str, flags: argparse.Namespace, programs: Programs, cel
     is_first = name == next(one for one in flags.products if one.startswith(name.split("-")[0]))
     if "pgbench" in flags.parts and is_first:
         cells |= measure.throughput(product(), flags.scale, flags.seconds, flags.rounds)
+    if "bulk" in flags.parts and is_first:
+        cells |= measure.bulk(product(), flags.bulk_mb, flags.rounds)
+    if "dirty" in flags.parts and is_pgraft and is_first:
+        cells |= measure.dirty(pgraft(), flags.scale, flags.rounds)
     if "load" in flags.parts and is_pgraft:
         cells |= measure.takeovers(pgraft(), flags.scale, flags.load_seconds)
     if "memory" in flags.parts and is_pgraft and is_first:

@@ -9,12 +9,14 @@ import shutil
 import statistics
 import subprocess
 import sys
+import threading
 import time
 
 from failover.client import Failure, wait_for
 from failover.products import SERVERS, Pgraft, Plain, Product
 
 Cells = dict[str, str]
+ROW_BYTES = 2048
 
 
 class Writer:
@@ -165,6 +167,72 @@ def throughput(product: Product, scale: int, seconds: int, rounds: int) -> Cells
     return cells
 
 
+def bulk(product: Product, megabytes: int, rounds: int) -> Cells:
+    def seconds_of(one: Product) -> float:
+        with one.libpq.connect(one.connection(one.primary())) as run:
+            run("DROP TABLE IF EXISTS ballast; CREATE TABLE ballast (filler text)")
+            began = time.monotonic()
+            run(ballast(megabytes * 10**6 // ROW_BYTES))
+            seconds = time.monotonic() - began
+            # The other cluster must not pay for the work that is left.
+            run("DROP TABLE ballast")
+            run("CHECKPOINT")
+            behind = "SELECT FROM pg_stat_replication WHERE replay_lsn < pg_current_wal_lsn() - 100000"
+            wait_for("the standbys have replayed", lambda: run(f"SELECT EXISTS ({behind})") == ["f"])
+        os.sync()
+        return seconds
+
+    plain = Plain(product.programs)
+    times: dict[Product, list[float]] = {product: [], plain: []}
+    with product.created(), plain.created():
+        for number in range(rounds):
+            for one in (plain, product) if number % 2 else (product, plain):
+                times[one].append(seconds_of(one))
+            progress(f"  bulk load: {times[product][-1]:.2f} s, ANY 1: {times[plain][-1]:.2f} s")
+    ours, theirs = (megabytes / statistics.median(times[one]) for one in (product, plain))
+    title = f"bulk load of {megabytes} MB: ratio to ANY 1 (MB per second)"
+    return {title: f"{ours / theirs:.2f} ({ours:.0f} to {theirs:.0f})"}
+
+
+def dirty(product: Pgraft, scale: int, rounds: int) -> Cells:
+    """Kills a primary under pgbench, when all its tables are in dirty buffers."""
+    product.settings = [f"--shared_buffers={scale * 20}MB", "--max_wal_size=8GB", "--checkpoint_timeout=1h"]
+    pauses, returns = [], []
+    with product.created():
+        fill(product, scale)
+        product.libpq.query(product.connection(product.primary()), "CREATE TABLE numbers (number bigint PRIMARY KEY)")
+        writer = Writer(product)
+        try:
+            for _ in range(rounds):
+                old = product.primary()
+                # A page has 61 rows.
+                rows = f"aid IN (SELECT generate_series(1, {scale * 100_000}, 61))"
+                product.libpq.query(product.connection(old), f"UPDATE pgbench_accounts SET bid = bid WHERE {rows}")
+                clients = threading.Thread(target=load, args=(product, 16, 60))
+                clients.start()
+                time.sleep(5 + random.uniform(0, product.period_s))
+                pauses.append(kill(product, writer, old))
+                began = time.monotonic()
+                clients.join()
+                product.primary()
+                returns.append(time.monotonic() - began)
+                progress(f"  pause: {pauses[-1]:.2f} s; node{old} is back after {returns[-1]:.1f} s")
+        finally:
+            writer.process.kill()
+            writer.process.wait()
+        if lost := writer.lost("TABLE numbers"):
+            raise Failure(f"{len(lost)} acknowledged commits are lost")
+    return {
+        "kill with dirty buffers to the next commit: p50 / p99 / max": summary(pauses),
+        "start of this server to an open standby: p50 / p99 / max": summary(returns),
+    }
+
+
+def ballast(rows: int) -> str:
+    """PostgreSQL does not compress these rows."""
+    return f"INSERT INTO ballast SELECT repeat('x', 1900) FROM generate_series(1, {rows})"
+
+
 def takeovers(product: Pgraft, scale: int, seconds: int) -> Cells:
     with product.created():
         fill(product, scale)
@@ -198,8 +266,7 @@ def memory(product: Pgraft, megabytes: int) -> Cells:
         with product.libpq.connect(product.connection(product.primary())) as run:
             run("CREATE TABLE ballast (filler text)")
             while (size := int(run("SELECT pg_relation_size('ballast')")[0])) < megabytes * 10**6:
-                rows = min(50_000, (megabytes * 10**6 - size) // 2048 + 1)  # PostgreSQL does not compress these rows
-                run(f"INSERT INTO ballast SELECT repeat('x', 1900) FROM generate_series(1, {rows})")
+                run(ballast(min(50_000, (megabytes * 10**6 - size) // ROW_BYTES + 1)))
         written, standby = product.peak_mib(), product.primary() % 3 + 1
         product.kill(standby)
         shutil.rmtree(product.pgdata(standby))

@@ -57,6 +57,7 @@ class Product(ABC):
         self.network = f"127.{random.randint(1, 250)}.{random.randint(1, 250)}"
         self.home = programs.home / f"{type(self).__name__.lower()}-{self.network}"
         self.password = secrets.token_hex(16)
+        self.settings: list[str] = []  # more options for PostgreSQL
         self.running: dict[int, list[subprocess.Popen[bytes]]] = {server: [] for server in SERVERS}
         for folder in (self.home, *map(self.folder, SERVERS)):
             folder.mkdir(mode=0o700)
@@ -121,7 +122,7 @@ class Product(ABC):
         return ",".join(f"node{server}={scheme}{self.host(server)}:{PEER_PORT}" for server in SERVERS)
 
     def postgres_options(self, server: int) -> list[str]:
-        return ["-p", str(SQL_PORT), "-h", self.host(server), "-k", str(self.folder(server))]
+        return ["-p", str(SQL_PORT), "-h", self.host(server), "-k", str(self.folder(server)), *self.settings]
 
     def spawn(self, words: list[Any], **streams: Any) -> subprocess.Popen[bytes]:
         environment = {"PATH": os.environ["PATH"], "HOME": str(self.home), "LC_ALL": "C.UTF-8"}
@@ -257,7 +258,7 @@ class Patroni(Product):
 
     def __init__(self, programs: Programs, settings: dict[str, int]) -> None:
         super().__init__(programs)
-        self.settings = settings
+        self.timeouts = settings
         self.period_s = settings.get("loop_wait", 10)
 
     def create(self) -> None:
@@ -269,7 +270,7 @@ class Patroni(Product):
                 "etcd3": {"hosts": [f"{self.host(one)}:{STORE_PORT}" for one in SERVERS]},
                 "restapi": {"listen": rest, "connect_address": rest},
                 "bootstrap": {
-                    "dcs": {"synchronous_mode": True, "postgresql": {"use_pg_rewind": True}, **self.settings},
+                    "dcs": {"synchronous_mode": True, "postgresql": {"use_pg_rewind": True}, **self.timeouts},
                     "initdb": ["data-checksums"],
                 },
                 "postgresql": {
