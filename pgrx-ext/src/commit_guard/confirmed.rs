@@ -3,6 +3,7 @@
 //!
 //! It polls, because PostgreSQL's queue of waiters is made for one waiter per position.
 
+use std::ffi::CStr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -37,6 +38,17 @@ fn has_standby_names() -> bool {
         let names = pg_sys::SyncRepStandbyNames;
         pg_sys::max_wal_senders > 0 && !names.is_null() && *names != 0
     }
+}
+
+/// Whether this sender of WAL is the one through which the gate releases the commits.
+pub(super) fn serves_gate() -> bool {
+    // SAFETY: both settings are strings, and are read on PostgreSQL's thread.
+    has_standby_names()
+        && unsafe {
+            let name = CStr::from_ptr(pg_sys::SyncRepStandbyNames);
+            name.to_bytes().starts_with(b"pgraft_")
+                && name == CStr::from_ptr(pg_sys::application_name)
+        }
 }
 
 /// PostgreSQL takes every sender of WAL for the gate if its client gives the gate's name. So this

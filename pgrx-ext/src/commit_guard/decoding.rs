@@ -29,6 +29,9 @@ unsafe extern "C" {
     static mut PqCommMethods: *const Methods;
 }
 
+/// The type, two positions and the time of a message with WAL.
+const HEADER_BYTES: usize = 25;
+
 static NEXT: OnceLock<Methods> = OnceLock::new();
 /// Whether this session has decoded WAL since its last wait.
 static HAS_DECODED: AtomicBool = AtomicBool::new(false);
@@ -37,7 +40,8 @@ static HAS_DECODED: AtomicBool = AtomicBool::new(false);
 pub(crate) fn install() {
     // SAFETY: the table belongs to this process, and its copy is never freed.
     unsafe {
-        if pg_sys::wal_level < pg_sys::WalLevel::WAL_LEVEL_LOGICAL as c_int {
+        let can_decode = pg_sys::wal_level >= pg_sys::WalLevel::WAL_LEVEL_LOGICAL as c_int;
+        if !can_decode && !pg_sys::am_walsender {
             return;
         }
         let next = *NEXT.get_or_init(|| *PqCommMethods);
@@ -84,8 +88,10 @@ unsafe extern "C-unwind" fn on_stream(kind: u8, bytes: *const u8, length: usize)
         {
             wait(lsn);
         }
+        // The gate counts with the positions, and needs no third copy of the WAL.
+        let is_cut = kind == b'd' && length > HEADER_BYTES && confirmed::serves_gate();
         if let Some(next) = NEXT.get() {
-            (next.put_without_blocking)(kind, bytes, length);
+            (next.put_without_blocking)(kind, bytes, if is_cut { HEADER_BYTES } else { length });
         }
     }
 }

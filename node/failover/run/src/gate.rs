@@ -20,10 +20,12 @@ pub(crate) mod peers;
 pub(crate) mod protocol;
 pub(crate) mod segments;
 
+use std::future::ready;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::task::JoinSet;
@@ -39,7 +41,9 @@ pub(crate) const RECEIVER_PORT: u16 = 1;
 /// The number in the name of the socket for `pg_basebackup` and `pg_rewind`.
 pub(crate) const TOOL_PORT: u16 = 2;
 
-const PIECE_BYTES: usize = 128 << 10;
+const PIECE_BYTES: usize = 256 << 10;
+/// After a shorter read, nothing more has arrived.
+const LONG_READ_BYTES: usize = 8 << 10;
 /// The pause after a connection has failed.
 const RETRY: Duration = Duration::from_millis(50);
 
@@ -94,6 +98,8 @@ async fn carry(
     outward: impl FnMut(&[u8]) -> Passage,
     inward: impl FnMut(&[u8]) -> Passage,
 ) -> Result<()> {
+    // A WAL receiver syncs its file whenever it finds the socket empty.
+    SockRef::from(&local).set_send_buffer_size(16 * PIECE_BYTES)?;
     let ((from_local, to_local), (from_link, to_link)) = (local.split(), tokio::io::split(link.0));
     tokio::select! {
         biased;
@@ -109,7 +115,7 @@ async fn copy(
 ) -> Result<()> {
     let mut buffer = vec![0; PIECE_BYTES];
     loop {
-        let length = from.read(&mut buffer).await?;
+        let length = read_available(&mut from, &mut buffer).await?;
         match if length == 0 { Passage::End } else { decide(&buffer[..length]) } {
             Passage::Pass => to.write_all(&buffer[..length]).await?,
             Passage::Skip => continue,
@@ -117,4 +123,18 @@ async fn copy(
         }
         to.flush().await?;
     }
+}
+
+/// TLS returns one record at a time, and each write wakes the next process.
+async fn read_available(from: &mut (impl AsyncRead + Unpin), buffer: &mut [u8]) -> Result<usize> {
+    let mut length = from.read(buffer).await?;
+    while (LONG_READ_BYTES..buffer.len()).contains(&length) {
+        // The next read reports the end again.
+        tokio::select! {
+            biased;
+            Ok(more @ 1..) = from.read(&mut buffer[length..]) => length += more,
+            () = ready(()) => break,
+        }
+    }
+    Ok(length)
 }

@@ -38,6 +38,7 @@ use crate::{archive, directory, files, sql};
 /// The pause after failed runs grows up to this. A run that has lasted longer starts without one.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 const PROMOTION_POLL: Duration = Duration::from_millis(2);
+const OPENING_LIMIT: Duration = Duration::from_secs(1);
 const SLOTS_LIMIT: Duration = Duration::from_millis(200);
 /// How long other readers of the WAL may delay a shutdown, and the one for a release.
 const READERS_LIMIT: Duration = Duration::from_millis(500);
@@ -358,6 +359,11 @@ async fn promote(server: &Server, timeline: u32) -> Result<Wal> {
 }
 
 async fn checkpoint(server: &Server) {
+    // It occupies the disk, so the first commits go first, unless they need a rewound standby.
+    sql::keep_slots(server).await;
+    if server.within(OPENING_LIMIT, |_| server.fence.is_open()).await {
+        sleep(OPENING_LIMIT / 4).await;
+    }
     let attempt = async || {
         sql::keep_slots(server).await;
         sql::run(server, "CHECKPOINT").await

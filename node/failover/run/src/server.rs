@@ -359,6 +359,7 @@ impl Server {
                 Gate::Lead { .. } if state.is_stopping() => Duty::Stop,
                 Gate::Lead { .. } => Duty::Lead,
                 Gate::Follow { .. } => Duty::Store,
+                Gate::Closed if state.phase == Phase::Promoting => Duty::Promote,
                 Gate::Closed => Duty::Wait,
             };
             state.health.pass(tick.as_millis().try_into().unwrap_or(u32::MAX), duty);

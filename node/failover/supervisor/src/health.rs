@@ -8,6 +8,8 @@ pub const PROBE_MS: u32 = 500;
 const PART_MS: u32 = 10_000;
 /// How long a standby that is behind may store nothing.
 const STORING_MS: u32 = 5_000;
+/// How long the standbys wait for a promotion.
+const PROMOTION_MS: u32 = 60_000;
 
 /// A part of the primary that every commit needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +43,8 @@ pub struct Ailments {
 /// What a server is expected to do at the moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Duty {
+    /// End its recovery.
+    Promote,
     /// Take commits.
     Lead,
     /// Send its last WAL as the primary. No commit is released any more.
@@ -57,6 +61,7 @@ pub enum Duty {
 pub struct Health {
     silent_ms: [u32; 3],
     behind_ms: u32,
+    promoting_ms: u32,
 }
 
 impl Health {
@@ -68,8 +73,9 @@ impl Health {
             Duty::Lead => ([disk, postmaster, counter], 0),
             Duty::Stop => ([disk, postmaster, 0], 0),
             Duty::Store => ([0, postmaster, 0], add(self.behind_ms)),
-            Duty::Wait => ([0; 3], self.behind_ms),
+            Duty::Promote | Duty::Wait => ([0; 3], self.behind_ms),
         };
+        self.promoting_ms = if duty == Duty::Promote { add(self.promoting_ms) } else { 0 };
     }
 
     /// A probe has succeeded.
@@ -88,7 +94,10 @@ impl Health {
         let frozen_ms = failover_after_ms + PROBE_MS;
         if disk > PART_MS {
             Some(Probe::Disk)
-        } else if postmaster > PART_MS || postmaster.min(counter) > frozen_ms {
+        } else if postmaster > PART_MS
+            || postmaster.min(counter) > frozen_ms
+            || self.promoting_ms > PROMOTION_MS
+        {
             Some(Probe::Postmaster)
         } else {
             // The WAL sender may only wait for one of the others.
@@ -116,7 +125,7 @@ mod tests {
 
     fn first_failure(duty: Duty, answering: &[Probe]) -> Option<(u32, Probe)> {
         let mut health = Health::default();
-        (1..600).find_map(|tenths| {
+        (1..700).find_map(|tenths| {
             health.pass(100, duty);
             answering.iter().for_each(|probe| health.answered(*probe));
             Some((tenths, health.failure(2_000)?))
@@ -130,6 +139,7 @@ mod tests {
         assert_eq!(first_failure(Duty::Lead, &[Disk, Postmaster]), Some((101, Counter)));
         assert_eq!(first_failure(Duty::Lead, &[Postmaster]), Some((101, Disk)));
         assert_eq!(first_failure(Duty::Stop, &[Disk, Postmaster]), None);
+        assert_eq!(first_failure(Duty::Promote, &Probe::ALL), Some((601, Postmaster)));
         assert_eq!(first_failure(Duty::Store, &[]), Some((101, Postmaster)));
     }
 

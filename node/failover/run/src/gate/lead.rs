@@ -28,8 +28,6 @@ const FLUSH: &str = "SET pgraft.async_commits = allow; SET synchronous_commit = 
 /// No commit waits for the WAL sender of a standby, so it gets at most one report in this time. A
 /// standby repeats its last report every second.
 const REPORT_EVERY_NS: u64 = 20 * NS_PER_MS;
-/// The standbys wait this long for a promotion.
-const PROMOTION_NS_MAX: u64 = 60_000 * NS_PER_MS;
 /// The limit for connections that are open at the same time. Each needs two file descriptors.
 const CONNECTIONS_MAX: usize = 256;
 
@@ -209,7 +207,7 @@ async fn send_pulses(server: &Server, mut link: Link, to: ServerId, epoch: u64) 
     let pulse = || server.state().present.supervisor.as_ref()?.pulse().cloned();
     link.send(&Reply::Accepted).await?;
     while !server.within(PULSE_EVERY, |state| !is_promoting(state, epoch)).await {
-        if now_ns() - server.state().present.promoted_ns < PROMOTION_NS_MAX {
+        if !server.state().ailments().hangs {
             link.send(&FromPrimary::Promoting).await?;
         }
     }

@@ -187,7 +187,11 @@ pub(crate) async fn dial(server: &Server, to: ServerId, purpose: Purpose) -> Res
     tune(&stream, tls.is_some())?;
     let socket = SockRef::from(&stream).try_clone()?.into();
     let (mut link, certificate) = match &tls {
-        Some(tls) => tls.connect(stream).await.map(|(it, by)| (Link::over(it), Some(by)))?,
+        Some(tls) => {
+            // TLS would read 4 kB at a time.
+            let stream = BufReader::with_capacity(super::PIECE_BYTES, stream);
+            tls.connect(stream).await.map(|(it, by)| (Link::over(it), Some(by)))?
+        }
         None => (Link::over(stream), None),
     };
     let peer = Peer { id: to, certificate, is_inbound: false, socket };
