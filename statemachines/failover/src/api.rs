@@ -5,6 +5,8 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
+use crate::order::Order;
+
 /// Maximum number of servers that are registered, or make statements in one epoch.
 pub const SERVERS_MAX: usize = 64;
 /// Maximum number of voters.
@@ -105,7 +107,7 @@ pub struct Member {
     pub failover_after_ms: u32,
 }
 
-/// The whole state of the machine.
+/// The part of the state that decides who is the primary.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Cluster {
     /// PostgreSQL's system identifier.
@@ -214,6 +216,8 @@ pub enum Command {
     MakeCopy(ServerId),
     /// Appoints a voter that has left, although acknowledged commits can be lost.
     Force(ServerId),
+    /// Changes the settings, the jobs or the history, but not the [`Cluster`].
+    Order(Order),
 }
 
 /// Queries.
@@ -222,4 +226,10 @@ pub enum Command {
 pub enum Query {
     /// Returns the state, or nothing before `found`.
     Cluster,
+    /// Returns the same, and the [`Plan`](crate::Plan).
+    State,
+    /// Returns a [`Version`](crate::Version) of the settings, if it is still kept.
+    Version(u64),
+    /// Returns each kept [`Appointment`](crate::Appointment), oldest first.
+    History,
 }

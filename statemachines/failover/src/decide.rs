@@ -38,6 +38,7 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
             cluster.preferred.take_if(|preferred| *preferred == server);
         }
         Command::Switch { epoch, to } => switch(&mut cluster, epoch, to)?,
+        Command::Order(_) => {}
         Command::Pause(paused) => cluster.paused = paused,
         Command::Prefer(server) => cluster.preferred = server,
         Command::MakeVoter(server) => {

@@ -1,50 +1,92 @@
-//! The state machine that decides which PostgreSQL server is the primary. It has no clock and no
+//! The state machine that decides which PostgreSQL server is the primary. It has no timer and no
 //! effects. The crate `pgraft-supervisor` is the other half of the protocol, and explains it.
 //!
 //! | module | content |
 //! |---|---|
 //! | `api` | commands, and the state that a query returns |
 //! | `decide` | carries out the commands, and appoints primaries |
+//! | `order`, `plan` | the settings of the cluster, and restarts |
+//! | `history` | records versions and appointments |
 //! | `refusal` | reasons to refuse a command |
 
 #![warn(missing_docs)]
 
 mod api;
 mod decide;
+mod history;
+mod order;
+mod plan;
 mod refusal;
 
 pub use api::*;
 pub use decide::decide;
+pub use history::{APPOINTMENTS_MAX, Appointment, VERSIONS_MAX, Version};
+pub use order::{Order, SETTINGS_BYTES_MAX, Settings, Verdict};
 use pgraft_sdk::typed::{Caller, Context, Item, Machine};
+pub use pgraft_sdk::typed::{Encoding, MALFORMED};
+pub use plan::{Job, Plan};
 pub use refusal::Refusal;
+use serde::{Deserialize, Serialize};
 
 const CLUSTER: Item<Cluster> = Item::new(1);
+const PLAN: Item<Plan> = Item::new(2);
+
+/// The answer to the [`Query`] of the same name. It is encoded without this name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+#[expect(missing_docs, reason = "the queries describe them")]
+pub enum Answer {
+    Cluster(Option<Cluster>),
+    State(Option<Cluster>, Plan),
+    Version(Option<Version>),
+    History(Vec<Appointment>),
+}
 
 /// The state machine. The reply to a command is the epoch after it.
 pub struct Failover;
 
 impl Machine for Failover {
     const NAME: &'static str = "failover";
-    const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+    const VERSION: &'static str = "1.1.0";
     type Config = ();
     type Command = Command;
     type Reply = u64;
     type Query = Query;
-    type Answer = Option<Cluster>;
+    type Answer = Answer;
     type Error = Refusal;
 
-    fn apply(_ctx: &Context, from: &Caller, command: Command) -> Result<u64, Refusal> {
+    fn apply(ctx: &Context, from: &Caller, command: Command) -> Result<u64, Refusal> {
         // The module decides this, because it is the same on nodes of all versions.
         if from.principal.starts_with("sys:machine/") {
             return Err(Refusal::FromMachine);
         }
-        let cluster = decide(CLUSTER.get(), command)?;
+        let (before, mut plan) = (CLUSTER.get(), PLAN.get().unwrap_or_default());
+        let (cluster, was_trying) = (decide(before.clone(), command.clone())?, plan.is_trying());
+        if let Some(before) = before.filter(|before| before.epoch != cluster.epoch) {
+            history::note_appointment(ctx.time_ms, &before, &command, &cluster);
+            plan.on_appointment(before.primary, cluster.primary);
+        }
+        if let Command::Order(order) = command {
+            plan.apply(&order)?;
+            history::note_order(ctx.time_ms, order, &plan);
+        }
+        if was_trying && !plan.is_trying() {
+            history::note_end_of_trial(&plan);
+        }
         CLUSTER.put(&cluster);
+        PLAN.put(&plan);
         Ok(cluster.epoch)
     }
 
-    fn query(_ctx: &Context, Query::Cluster: Query) -> Result<Option<Cluster>, Refusal> {
-        Ok(CLUSTER.get())
+    fn query(_ctx: &Context, query: Query) -> Result<Answer, Refusal> {
+        Ok(match query {
+            Query::Cluster => Answer::Cluster(CLUSTER.get()),
+            Query::State => Answer::State(CLUSTER.get(), PLAN.get().unwrap_or_default()),
+            Query::Version(number) => Answer::Version(history::VERSIONS.get(number)),
+            Query::History => {
+                Answer::History(history::APPOINTMENTS.iter().map(|(_, row)| row).collect())
+            }
+        })
     }
 
     fn invariant(_ctx: &Context) -> Result<(), String> {

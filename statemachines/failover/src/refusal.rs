@@ -5,6 +5,7 @@ use std::fmt;
 use pgraft_sdk::typed::Rejection;
 
 use crate::api::{FAILOVER_AFTER_MS, SERVERS_MAX, ServerId, Ticket, VOTERS_MAX};
+use crate::order::SETTINGS_BYTES_MAX;
 
 /// Why a command was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +49,10 @@ pub enum Refusal {
     Successor(ServerId),
     /// The sender is another state machine.
     FromMachine,
+    /// Another job runs, or has run meanwhile.
+    Busy,
+    /// The settings have this number of bytes.
+    TooLarge(usize),
 }
 
 impl Rejection for Refusal {
@@ -66,6 +71,8 @@ impl Rejection for Refusal {
             Refusal::PrimaryChanged => 111,
             Refusal::Successor(_) => 112,
             Refusal::FromMachine => 113,
+            Refusal::Busy => 114,
+            Refusal::TooLarge(_) => 115,
         }
     }
 }
@@ -105,6 +112,12 @@ impl fmt::Display for Refusal {
             Refusal::PrimaryChanged => write!(f, "the primary has changed meanwhile; try again"),
             Refusal::Successor(id) => {
                 write!(f, "server {id} cannot take over: it must be a standby and a voter")
+            }
+            Refusal::Busy => {
+                write!(f, "another restart, failover or change came first; try again later")
+            }
+            Refusal::TooLarge(bytes) => {
+                write!(f, "the settings have {bytes} bytes; shorten them to {SETTINGS_BYTES_MAX}")
             }
             Refusal::FromMachine => {
                 write!(f, "other state machines cannot send commands to this one")

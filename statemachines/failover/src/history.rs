@@ -1,0 +1,96 @@
+//! The rows that record the versions of the settings, and the appointments.
+
+use pgraft_sdk::typed::Table;
+use serde::{Deserialize, Serialize};
+
+use crate::api::{Cluster, Command, Position, Statement};
+use crate::order::{Order, Settings};
+use crate::plan::Plan;
+
+/// The number of versions that are kept, besides the accepted one.
+pub const VERSIONS_MAX: u64 = 100;
+/// The number of appointments that are kept.
+pub const APPOINTMENTS_MAX: u64 = 200;
+
+pub(crate) const VERSIONS: Table<u64, Version> = Table::new(3);
+pub(crate) const APPOINTMENTS: Table<u64, Appointment> = Table::new(4);
+
+/// One version of the settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Version {
+    /// When it was proposed, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// Who has proposed it.
+    pub author: String,
+    /// All its settings.
+    pub settings: Settings,
+    /// Why it was taken back.
+    pub rejection: Option<String>,
+}
+
+/// One change of the primary.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Appointment {
+    /// The epoch that it began.
+    pub epoch: u64,
+    /// Its time, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The name of the primary before it.
+    pub former: String,
+    /// The name of the new primary.
+    pub primary: String,
+    /// `switchover`, `failover`, `restart` or `forced`.
+    pub reason: String,
+    /// The timeline that the new primary began.
+    pub timeline: u32,
+    /// The end of its WAL before that.
+    pub position: Position,
+    /// How long no server took commits, if the new primary has opened and knows it.
+    pub pause_ms: Option<u64>,
+}
+
+pub(crate) fn note_appointment(time_ms: u64, before: &Cluster, command: &Command, after: &Cluster) {
+    let Cluster { epoch, primary: id, timeline, .. } = *after;
+    let position = match command {
+        Command::State { from, statement: Statement::Leave(it), .. } if *from == id => it.position,
+        _ => before.left(id).map(|left| left.position).unwrap_or_default(),
+    };
+    let reason = match command {
+        Command::Force(_) => "forced",
+        _ if before.primary == id => "restart",
+        _ if before.successor == Some(id) => "switchover",
+        _ => "failover",
+    };
+    let [former, primary] = [before.primary, id].map(|id| {
+        before.members.get(&id).map_or_else(|| format!("server {id}"), |it| it.name.clone())
+    });
+    let (reason, pause_ms) = (reason.to_owned(), None);
+    let row = Appointment { epoch, time_ms, former, primary, reason, timeline, position, pause_ms };
+    APPOINTMENTS.put(epoch, &row);
+    APPOINTMENTS.delete(epoch.saturating_sub(APPOINTMENTS_MAX));
+}
+
+/// `plan` is that after the order.
+pub(crate) fn note_order(time_ms: u64, order: Order, plan: &Plan) {
+    match order {
+        Order::Propose { settings, author, .. } => {
+            VERSIONS.put(plan.newest, &Version { time_ms, author, settings, rejection: None });
+            let old = Vec::from_iter(VERSIONS.keys(..=plan.newest.saturating_sub(VERSIONS_MAX)));
+            for number in old.into_iter().filter(|number| *number != plan.accepted) {
+                VERSIONS.delete(number);
+            }
+        }
+        Order::Opened { epoch, pause_ms } => {
+            if let Some(row) = APPOINTMENTS.get(epoch).filter(|row| row.pause_ms.is_none()) {
+                APPOINTMENTS.put(epoch, &Appointment { pause_ms: Some(pause_ms), ..row });
+            }
+        }
+        Order::Restart { .. } | Order::Finish { .. } => {}
+    }
+}
+
+pub(crate) fn note_end_of_trial(plan: &Plan) {
+    if let Some(version) = plan.failure.as_ref().and_then(|_| VERSIONS.get(plan.newest)) {
+        VERSIONS.put(plan.newest, &Version { rejection: plan.failure.clone(), ..version });
+    }
+}
