@@ -34,6 +34,8 @@ impl World {
             }
             Task::Refuse | Task::RefuseWal => return,
             Task::Prepare => return self.step(scope, id, Input::Prepared),
+            Task::Drain => return self.step(scope, id, Input::Drained),
+            Task::HandOver(to) if to == id => {}
             Task::HandOver(_) => {
                 let Gate::Lead { epoch } = server.gate else { unreachable!("only a primary does") };
                 self.handed_over = Some(epoch);
@@ -163,7 +165,9 @@ impl World {
         let is_quick = server.read_early.is_none()
             && matches!(
                 task,
-                Some(Task::ReadWal | Task::Checkpoint | Task::Prepare | Task::Restart)
+                Some(
+                    Task::ReadWal | Task::Checkpoint | Task::Prepare | Task::Drain | Task::Restart
+                )
             );
         if let Some(confirmed) = confirmed {
             self.acknowledge(id, confirmed.lsn);

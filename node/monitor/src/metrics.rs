@@ -3,14 +3,17 @@
 
 mod traffic;
 
+mod servers;
+
 use std::fmt;
 
-use pgraft_run_types::control::{Overview, Role};
+use pgraft_run_types::control::Overview;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
+use self::servers::{of_failover, of_patroni};
 use crate::gathered::Gathered;
 use crate::histogram::Durations;
 use crate::report::{Machine, Member, Report};
@@ -47,7 +50,7 @@ pub(crate) fn encode(gathered: &Gathered) -> Result<String, fmt::Error> {
 
 /// Only the metrics of `pgraft run`, as text for Prometheus. `own` lists only this server.
 pub fn failover_metrics(own: &Overview) -> String {
-    as_text(of_failover(own)).unwrap_or_default()
+    as_text(of_failover(own).into_iter().chain(of_patroni(own)).collect()).unwrap_or_default()
 }
 
 fn as_text(metrics: Vec<Metric>) -> Result<String, fmt::Error> {
@@ -332,41 +335,6 @@ fn of_process(process: &Process) -> Vec<Metric> {
             .open_files_max
             .map(|max| gauge("process_max_fds", "Maximum number of open file descriptors", max)),
     );
-    all
-}
-
-/// `own` lists only this server.
-fn of_failover(own: &Overview) -> Vec<Metric> {
-    let Some(server) = own.servers.first() else { return Vec::new() };
-    // These two are always exported, so that an alert can compare their sum with 0.
-    let mut roles = vec![Role::Primary, Role::Standby];
-    roles.extend(Some(server.role).filter(|role| !matches!(role, Role::Primary | Role::Standby)));
-    let role = |role: Role| (vec![("role", role.name().to_owned())], number(role == server.role));
-    let mut all = vec![
-        Metric {
-            name: "pgraft_failover_role",
-            help: "1 for the present role of this PostgreSQL server",
-            samples: roles.into_iter().map(role).collect(),
-        },
-        gauge("pgraft_failover_open", "1 if this server serves clients", server.open),
-        gauge("pgraft_failover_voter", "1 if this server counts for commits", server.voter),
-        gauge("pgraft_failover_blank", "1 if this server may have lost commits", server.blank),
-        gauge("pgraft_failover_fit", "1 if this server can become the primary", server.fit),
-        gauge("pgraft_failover_paused", "1 while automatic failover is paused", own.paused),
-        gauge("pgraft_failover_epoch", "Number of appointments of a primary", own.epoch),
-        gauge(
-            "pgraft_failover_standbys_needed",
-            "Voters besides the primary that must have a commit",
-            own.standbys_needed as u64,
-        ),
-        gauge(
-            "pgraft_failover_archive_delay_seconds",
-            "Time for which the oldest file of WAL has waited for the archiver",
-            server.archive_delay_seconds,
-        ),
-    ];
-    let help = "WAL of the primary that this server has not replayed";
-    all.extend(server.lag_bytes.map(|lag| gauge("pgraft_failover_lag_bytes", help, lag)));
     all
 }
 

@@ -1,6 +1,8 @@
 //! `pgraft failover`: sends a request to the control socket of `pgraft run`, and prints the answer.
 
+mod history;
 mod removal;
+mod restart;
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -17,6 +19,8 @@ use super::{Connection, Error};
 const PROMOTION_TIME: Duration = Duration::from_secs(15 * 60);
 /// Least time to wait for another change. `pgraft run` explains a missing majority before it ends.
 const CHANGE_TIME: Duration = Duration::from_secs(30);
+/// The same for a restart or a trial of settings, which `pgraft run` ends before.
+pub(super) const JOB_TIME: Duration = Duration::from_mins(25);
 /// The usual limit of `status --wait`, the limit of each question, and the pause between two.
 const WAIT_TIME: Duration = Duration::from_secs(180);
 const QUESTION_TIME: Duration = Duration::from_secs(3);
@@ -36,6 +40,16 @@ pub(super) enum Command {
         /// Name of the new primary. Without it, a voter is selected.
         name: Option<String>,
     },
+    /// Restart PostgreSQL on all servers, one at a time, with a switchover.
+    ///
+    /// It stops at the first failure. If it is interrupted, run it again.
+    Restart {
+        /// Only the servers on which a restart would change a setting.
+        #[arg(long)]
+        pending: bool,
+    },
+    /// List the last 200 changes of the primary. This needs no majority.
+    History,
     /// Turn automatic failover off: standbys wait for a silent primary without a limit.
     Pause,
     /// Turn automatic failover on again.
@@ -107,6 +121,8 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
         Command::Status { wait: Some(until) } => return wait(connection, until),
         Command::Status { wait: None } => (Request::Servers, Duration::from_secs(1)),
         Command::Switch { name } => (Request::Switch { to: name, wait: true }, PROMOTION_TIME),
+        Command::Restart { pending } => return restart::run(connection, pending),
+        Command::History => return history::run(connection),
         Command::Pause => (Request::Pause, CHANGE_TIME),
         Command::Resume => (Request::Resume, CHANGE_TIME),
         Command::Role { name, role } => {
@@ -121,13 +137,46 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
         Command::Abandon => (Request::Abandon, PROMOTION_TIME),
         Command::Release => (Request::Release, PROMOTION_TIME),
     };
+    carry_out(connection, &request, time)
+}
+
+/// A refusal is an error.
+fn send(connection: &Connection, request: &Request, time: Duration) -> Result<Response, Error> {
     let time = time.max(Duration::from_millis(connection.timeout.into()));
-    match ask(&connection.socket, &request, time).map_err(Error::Other)? {
+    match ask(&connection.socket, request, time) {
+        Ok(Response::Refused(why)) if why.starts_with("unknown message") => Err(Error::Other(
+            "the running `pgraft run` is older than this command; restart its service".to_owned(),
+        )),
+        Ok(Response::Refused(why)) | Err(why) => Err(Error::Other(why)),
+        Ok(response) => Ok(response),
+    }
+}
+
+fn unexpected(response: &Response) -> Error {
+    Error::Other(format!("`pgraft run` answered {response:?}"))
+}
+
+pub(super) fn data<T: serde::de::DeserializeOwned>(
+    connection: &Connection,
+    request: &Request,
+) -> Result<T, Error> {
+    match &send(connection, request, CHANGE_TIME)? {
+        all @ Response::Data(data) => T::deserialize(data).map_err(|_| unexpected(all)),
+        other => Err(unexpected(other)),
+    }
+}
+
+pub(super) fn carry_out(
+    connection: &Connection,
+    request: &Request,
+    time: Duration,
+) -> Result<(), Error> {
+    match send(connection, request, time)? {
         Response::Servers(overview) => connection.print(&json!(overview), &text(&overview)),
         Response::Done { message, name } => {
             connection.print(&json!({ "message": message, "name": name }), &message);
         }
-        Response::Refused(why) => return Err(Error::Other(why)),
+        other => return Err(unexpected(&other)),
     }
     Ok(())
 }
@@ -149,6 +198,7 @@ fn wait(connection: &Connection, until: Until) -> Result<(), Error> {
                 }
             },
             Ok(Response::Done { message: why, .. } | Response::Refused(why)) | Err(why) => why,
+            Ok(other) => return Err(unexpected(&other)),
         };
         if began.elapsed() >= limit {
             return Err(Error::Other(format!("after waiting for {limit:?}: {why}")));
@@ -162,9 +212,9 @@ fn ask(socket: &Path, request: &Request, time: Duration) -> Result<Response, Str
     let data_dir = socket.parent().unwrap_or(socket);
     let path = control::socket_in(data_dir);
     let path = path.display();
-    let unknown = match request {
-        Request::Servers => "",
-        _ => ". The request may still take effect; see `pgraft failover status`",
+    let unknown = match request.changes() {
+        false => "",
+        true => ". The request may still take effect; see `pgraft failover status`",
     };
     control::ask(data_dir, request, time).map_err(|error| match error.kind() {
         ErrorKind::NotFound if socket.exists() => format!(
@@ -201,14 +251,23 @@ fn text(overview: &Overview) -> String {
     lines.extend(overview.problem.iter().map(|problem| format!("problem          {problem}")));
     lines.push(String::new());
     let titles = ["id", "name", "role", "open", "voter", "timeline", "position", "lag", "note"];
-    let mut rows = vec![titles.map(str::to_owned)];
-    rows.extend(overview.servers.iter().map(row));
-    let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
-    lines.extend(rows.iter().map(|row| {
-        let cells = row.iter().enumerate().map(|(at, cell)| format!("{cell:0$}  ", width(at)));
-        cells.collect::<String>().trim_end().to_owned()
-    }));
+    lines.push(table(titles, overview.servers.iter().map(row)));
     lines.join("\n")
+}
+
+pub(super) fn table<const N: usize>(
+    titles: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    let rows = Vec::from_iter([titles.map(str::to_owned)].into_iter().chain(rows));
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    // One long value must not widen every line.
+    let widths: [usize; N] = std::array::from_fn(|column| width(column).unwrap_or(0).min(64));
+    let lines = rows.iter().map(|row| {
+        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}  "));
+        cells.collect::<String>().trim_end().to_owned()
+    });
+    Vec::from_iter(lines).join("\n")
 }
 
 fn row(server: &Server) -> [String; 9] {
@@ -219,6 +278,8 @@ fn row(server: &Server) -> [String; 9] {
         (server.preferred, "preferred"),
         (server.blank && !server.note.contains("blank"), "blank"),
         (is_unfit && server.voter && server.running, "not fit"),
+        (!server.postgres.pending_restart.is_empty(), "restart pending"),
+        (server.settings_failed, "new settings have failed, see `pgraft config show --diff`"),
         (!server.note.is_empty(), &server.note),
     ];
     let notes: Vec<&str> = notes.iter().filter(|(is_so, _)| *is_so).map(|note| note.1).collect();

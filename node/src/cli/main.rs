@@ -7,6 +7,7 @@ macro_rules! println {
 
 mod bench;
 mod cert;
+mod config;
 mod etcd;
 mod failover;
 mod import;
@@ -76,6 +77,9 @@ enum Command {
     /// Show and control the servers of `pgraft run`.
     #[command(subcommand)]
     Failover(failover::Command),
+    /// Show and change the settings of PostgreSQL for all servers of `pgraft run`.
+    #[command(subcommand)]
+    Config(config::Command),
     /// Run a node with the command-line flags of etcd.
     Etcd {
         /// Flags as for the program etcd. Harmless ones are ignored; others that pgraft cannot
@@ -172,6 +176,7 @@ fn main() -> ExitCode {
     let result = match command {
         Command::Node(arguments) => serve::run(&arguments),
         Command::Run(arguments) => run::run(&connection, &arguments),
+        Command::Config(command) => config::run(&connection, command),
         Command::Failover(command) => failover::run(&connection, command),
         Command::Etcd { flags } => etcd::run(&flags),
         Command::Status => status(&connection),

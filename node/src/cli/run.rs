@@ -5,6 +5,7 @@
 mod check;
 mod health;
 mod http;
+mod patroni;
 mod settings;
 
 use std::net::TcpListener;

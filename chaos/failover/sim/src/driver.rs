@@ -1,11 +1,13 @@
 //! The model of `pgraft run`: gives the supervisor its inputs and carries out its effects.
 
+mod jobs;
 mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{Cluster, Command, Member, Position, ServerId};
 use pgraft_model_postgres::Record;
+use pgraft_supervisor::rollout::{Patience, Rollout};
 use pgraft_supervisor::{
     Answer, Config, Contents, Duty, Effects, Gate, HandedOver, Health, Input, Probe, RESEND_MS,
     STEP_MS_MAX, Start, Supervisor,
@@ -18,7 +20,7 @@ use crate::planted_bug::PlantedBug;
 use crate::world::World;
 
 const FOUNDER: ServerId = 0;
-const PULSE_MS: u64 = 100;
+const PULSE_MS: u32 = 100;
 /// The most records in one message, so that catching up takes time.
 const RECORDS_MAX: usize = 8;
 
@@ -41,6 +43,7 @@ pub(crate) struct Driver {
     /// After the stop for a switchover, with its time.
     handed_over: Option<(HandedOver, u64)>,
     health: Health,
+    patience: Patience,
     /// The end of the primary's WAL in its last pulse.
     primary_end: Position,
 }
@@ -65,8 +68,9 @@ impl Process for Driver {
         self.wait_for_successor(world);
         self.commit(world);
         if self.next_pulse_ms <= self.now_ms {
-            self.next_pulse_ms = self.now_ms + PULSE_MS;
+            self.next_pulse_ms = self.now_ms + u64::from(PULSE_MS);
             self.send_pulses(world);
+            self.follow_plan(world, PULSE_MS);
         }
         if self.next_request_ms <= self.now_ms {
             self.next_request_ms = self.now_ms + u64::from(RESEND_MS);
@@ -76,8 +80,13 @@ impl Process for Driver {
 }
 
 impl Driver {
-    /// Begins a new run.
+    /// Begins a new process.
     pub(crate) fn new(world: &mut World, id: ServerId) -> Driver {
+        world.server_mut(id).rollout = Rollout::new(world.server(id).rollout.stored);
+        Driver::next_run(world, id)
+    }
+
+    fn next_run(world: &mut World, id: ServerId) -> Driver {
         world.stop_postgres(id);
         world.server_mut(id).run += 1;
         Driver { id, run: world.server(id).run, now_ms: world.clock_ms(id), ..Driver::default() }
@@ -85,7 +94,7 @@ impl Driver {
 
     fn restart(&mut self, world: &mut World) {
         self.tell_standbys(world);
-        *self = Driver::new(world, self.id);
+        *self = Driver::next_run(world, self.id);
     }
 
     fn probe(&mut self, world: &mut World, elapsed_ms: u32) {
@@ -168,6 +177,7 @@ impl Driver {
             }
         }
         if run == Some(self.run) && self.is_starting() {
+            self.start_with_settings(world);
             let server = world.server(self.id);
             let (voters, failover_after_ms) = (BTreeSet::from([FOUNDER]), server.failover_after_ms);
             let config = Config { id: self.id, founder: FOUNDER, voters, failover_after_ms };

@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use pgraft_failover::{Command, ServerId};
+use pgraft_failover::{Command, Order, ServerId};
 use pgraft_model_postgres::{Data, examine};
 use pgraft_supervisor::directory::Worth;
 use turmoil::Sim;
@@ -14,7 +14,7 @@ use crate::log;
 use crate::network::LOG;
 use crate::outcome::Event;
 use crate::planted_bug::PlantedBug;
-use crate::world::World;
+use crate::world::{Version, World};
 
 /// The longest delay of a message on a healthy link. Most take a fifth of it.
 pub(crate) const LATENCY_MAX: Duration = Duration::from_millis(40);
@@ -93,6 +93,9 @@ impl Faults {
         self.next_ms = world.now_ms + world.draw(0..=longest_ms);
         let any = world.draw(0..=world.ids().end - 1);
         let id = world.pick(&[primary, any]);
+        if world.one_in(6) {
+            begin_job(world, primary, any);
+        }
         let fault = match world.draw(0..=19) {
             0..=7 => draw_links(world, id),
             8..=9 if world.one_in(3) => {
@@ -138,6 +141,19 @@ fn draw_restore(world: &mut World, id: ServerId) -> Fault {
 }
 
 /// The operator takes backups of all servers, and gives a command about one.
+/// A restart, or new settings. The next fault begins at the same time.
+fn begin_job(world: &mut World, primary: ServerId, server: ServerId) {
+    use Version::{Harmless, NeedsStart, ShutsOut, Unstartable};
+    let (after, number) = (world.state.plan.jobs, world.state.plan.newest + 1);
+    if server == primary || world.one_in(5) {
+        return log::apply(world, Command::Order(Order::Restart { after, server }));
+    }
+    let version = world.pick(&[Harmless, NeedsStart, ShutsOut, Unstartable]);
+    world.versions.insert(number, (version, server));
+    let (settings, testers, author) = ([].into(), vec![server], format!("{version:?}"));
+    log::apply(world, Command::Order(Order::Propose { after, settings, testers, author }));
+}
+
 fn operate(world: &mut World, epoch: u64, id: ServerId) {
     for server in &mut world.servers {
         server.backup = server.data.clone().map(|data| (server.run, data));

@@ -53,14 +53,29 @@ fn send_state(world: &mut World, to: ServerId, run: Option<u64>) {
 /// Lets a command take effect now.
 pub(crate) fn apply(world: &mut World, command: Command) {
     let before = world.state.cluster.clone();
+    let mut plan = world.state.plan.clone();
+    if let Command::Order(order) = &command {
+        let _refused = plan.apply(order);
+    }
     match decide_with_bug(world.bug, before.as_deref().cloned(), command.clone()) {
-        Ok(after) if before.as_deref() == Some(&after) => {}
+        Ok(after) if before.as_deref() == Some(&after) && plan == world.state.plan => {}
         Ok(after) => {
             world.note(format_args!("the log applies {command:?}"));
             if let Some(before) = before {
                 count_changes(world, &before, &after);
+                if before.epoch != after.epoch {
+                    plan.on_appointment(before.primary, after.primary);
+                }
             }
-            world.state = State { index: world.state.index + 1, cluster: Some(Rc::new(after)) };
+            if world.state.plan.is_trying() && !plan.is_trying() {
+                world.count(if plan.failure.is_some() {
+                    Event::TakenBack
+                } else {
+                    Event::Accepted
+                });
+            }
+            world.state =
+                State { plan, index: world.state.index + 1, cluster: Some(Rc::new(after)) };
         }
         Err(Refusal::Stale { .. }) => world.count(Event::StaleStatement),
         Err(refusal) => world.note(format_args!("the log refuses {command:?}: {refusal}")),

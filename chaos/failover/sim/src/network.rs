@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use pgraft_failover::{Cluster, Command, Position, ServerId};
+use pgraft_failover::{Cluster, Command, Plan, Position, ServerId};
 use pgraft_model_postgres::{Data, Record};
 use pgraft_supervisor::{Answer, Pulse};
 
@@ -15,6 +15,7 @@ pub(crate) const LOG: ServerId = 9;
 pub(crate) struct State {
     pub(crate) index: u64,
     pub(crate) cluster: Option<Rc<Cluster>>,
+    pub(crate) plan: Plan,
 }
 
 #[derive(Debug)]

@@ -14,6 +14,8 @@ pub enum Property {
     OneLease,
     /// A server that holds a lease has each acknowledged commit.
     NoStaleRead,
+    /// A bad version of the settings is never stored, and reaches only the server that tries it.
+    NoBadSettings,
     /// When the faults end, a primary takes commits and all servers follow it.
     Progress,
     /// No code panics.
@@ -27,6 +29,7 @@ impl fmt::Display for Property {
             Property::OneContent => "no timeline has two contents",
             Property::OneLease => "no two servers hold a lease at the same time",
             Property::NoStaleRead => "no read is stale",
+            Property::NoBadSettings => "bad settings reach only one server",
             Property::Progress => "the cluster recovers when the faults end",
             Property::NoPanic => "no code panics",
         })
@@ -54,13 +57,17 @@ pub enum Event {
     Rewind,
     /// A server was restored from an older copy, or lost its disk.
     Restore,
+    /// A version of the settings has passed its trial.
+    Accepted,
+    /// One has not.
+    TakenBack,
     /// So many disks were lost that the cluster rightly waits for an operator.
     OperatorNeeded,
 }
 
 impl Event {
     /// Each event, and its name in the plural.
-    pub const ALL: [(Event, &'static str); 10] = [
+    pub const ALL: [(Event, &'static str); 12] = [
         (Event::Acknowledgement, "acknowledgements"),
         (Event::Takeover, "takeovers"),
         (Event::Switchover, "switchovers"),
@@ -70,6 +77,8 @@ impl Event {
         (Event::Copy, "copies"),
         (Event::Rewind, "rewinds"),
         (Event::Restore, "restores"),
+        (Event::Accepted, "accepted settings"),
+        (Event::TakenBack, "rejected settings"),
         (Event::OperatorNeeded, "runs that lost too many disks to recover"),
     ];
 }

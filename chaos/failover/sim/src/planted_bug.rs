@@ -20,4 +20,6 @@ pub enum PlantedBug {
     NoMarginForClocks,
     /// In a switchover, the primary tells the standbys before it has stopped.
     HandOverEarly,
+    /// A standby tries new settings only with a reload.
+    NoTrialStart,
 }

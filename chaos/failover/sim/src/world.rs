@@ -2,12 +2,13 @@
 
 mod checker;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Arguments, Write as _};
 use std::ops::{Range, RangeInclusive};
 
 use pgraft_failover::{Cluster, ServerId};
 use pgraft_model_postgres::Data;
+use pgraft_supervisor::rollout::Rollout;
 use pgraft_supervisor::{Contents, Gate};
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -21,6 +22,15 @@ use crate::planted_bug::PlantedBug;
 /// fastest; the rest is for the rounding to milliseconds.
 const CLOCK_SPEEDS: [u64; 3] = [900, 1000, 1120];
 
+/// What a version of the settings does to a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Version {
+    Harmless,
+    NeedsStart,
+    ShutsOut,
+    Unstartable,
+}
+
 /// One computer with PostgreSQL.
 #[derive(Debug, Default)]
 pub(crate) struct Server {
@@ -30,6 +40,8 @@ pub(crate) struct Server {
     /// What is stored outside of the data directory.
     pub(crate) contents: Option<Contents>,
     pub(crate) run: u64,
+    /// Only its stored part survives a crash.
+    pub(crate) rollout: Rollout,
     /// Whether PostgreSQL ends by itself in the next tick, while `pgraft run` goes on.
     pub(crate) postgres_crashes: bool,
     /// Whether PostgreSQL neither commits nor stores WAL, while `pgraft run` goes on.
@@ -55,6 +67,8 @@ pub(crate) struct World {
     pub(crate) is_log_late: bool,
     /// Clients commit on each primary in one of so many ticks.
     pub(crate) ticks_per_commit: u64,
+    /// The versions of the settings, each with the server that tries it.
+    pub(crate) versions: BTreeMap<u64, (Version, ServerId)>,
     pub(crate) mail: Mail,
     checker: Checker,
     pub(crate) outcome: Outcome,
@@ -71,6 +85,7 @@ impl World {
             state: State::default(),
             is_log_late: false,
             ticks_per_commit: 0,
+            versions: [(0, (Version::Harmless, 0))].into(),
             mail: Mail::default(),
             checker: Checker::default(),
             outcome: Outcome::default(),

@@ -37,6 +37,7 @@ fn canary_planted_bugs_are_found() {
     assert_found(PlantedBug::NeverBlank, Property::NoLoss);
     assert_found(PlantedBug::OwnTimeline, Property::OneContent);
     assert_found(PlantedBug::NoCheckpoint, Property::Progress);
+    assert_found(PlantedBug::NoTrialStart, Property::NoBadSettings);
     assert_found(PlantedBug::LongLease, Property::OneLease);
     assert_found(PlantedBug::LongLease, Property::NoStaleRead);
 }

@@ -4,7 +4,7 @@
 //! The refusals are made before a command is written to the log. Nodes of earlier versions do not
 //! know this machine, and must apply every entry in the same way.
 
-use pgraft_failover::Cluster;
+use pgraft_failover::{Cluster, Encoding, Query};
 use pgraft_host::Change;
 use pgraft_host::limits::LimitName;
 use pgraft_membership::Member;
@@ -14,13 +14,26 @@ use crate::machines::FAILOVER;
 use crate::machines::staging::Module;
 
 /// The requests that upload the module and install the machine, in this order.
-///
-/// # Panics
-/// If the bundled file is no component.
 pub fn installation() -> Vec<Op> {
+    after_upload(&install())
+}
+
+/// The same for the upgrade from version 1.0. It converts no data, so the machine does not pause.
+pub fn upgrade() -> Vec<Op> {
+    after_upload(&Change::Upgrade {
+        machine: FAILOVER.to_owned(),
+        sha256: pgraft_bundle::failover().sha256,
+        expect: pgraft_bundle::first_failover().sha256,
+        any_version: false,
+        keep_copy: false,
+        limits: Vec::new(),
+    })
+}
+
+fn after_upload(change: &Change) -> Vec<Op> {
     let module = Module::new(pgraft_bundle::failover().component).expect("it is a component");
-    let install = Op::Change { change: install().encode(), dry_run: false, force: false };
-    module.stage().map(|(_, op)| op).chain([install]).collect()
+    let change = Op::Change { change: change.encode(), dry_run: false, force: false };
+    module.stage().map(|(_, op)| op).chain([change]).collect()
 }
 
 fn install() -> Change {
@@ -72,4 +85,10 @@ pub(crate) fn check_removal(cluster: &Cluster, member: &Member) -> Result<(), Fa
         )
     };
     Err(Failure::new(FailureKind::BadRequest, format!("member {id} cannot be removed: {why}")))
+}
+
+/// Whether the answer to this query has no secret.
+pub fn is_public(query: &[u8]) -> bool {
+    let query = Encoding::of(query).and_then(|encoding| encoding.decode(query));
+    !matches!(query, Ok(Query::State | Query::Version(_)))
 }

@@ -3,9 +3,11 @@
 //! * `status`: what the servers do, and why there is no primary
 //! * `operator`: the commands that change something
 //! * `release`: the command that gives the data directory back
+//! * `settings`: the commands for the settings of the cluster, and for restarts
 
 mod operator;
 mod release;
+mod settings;
 pub(crate) mod status;
 
 use std::rc::Rc;
@@ -46,6 +48,13 @@ async fn respond(server: &Rc<Server>, request: Request) -> Result<Response> {
         Request::Force { name, lose_commits } => operator::force(server, &name, lose_commits).await,
         Request::Reinit(name) => operator::reinit(server, &name).await,
         Request::Abandon => operator::abandon(server).await,
+        Request::Pending => settings::pending(server).await,
+        Request::Restart(name) => settings::restart(server, &name).await,
+        Request::Config(request) => settings::respond(server, request).await,
+        Request::History => {
+            let history = server.node.query(pgraft_failover::Query::History).await?;
+            Ok(Response::Data(history.unwrap_or_else(|| serde_json::json!([]))))
+        }
         Request::Release => release::release(server).await,
     }
 }

@@ -11,6 +11,7 @@ use rustix::process::Signal;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::config::{inspection, jobs};
 use crate::gate::segments;
 use crate::life::start;
 use crate::notes::{Condition, Notes};
@@ -37,6 +38,13 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>) {
         probes::postmaster,
     );
     repeat(tasks, server, SECOND, "note of the folders", probes::prove_readiness);
+    tasks.spawn_local(jobs::follow_plan(Rc::clone(server)));
+    let (mut patience, mut seen) = Default::default();
+    let oversee = async move |server: &Server| jobs::oversee(server, &mut patience).await;
+    repeat(tasks, server, SECOND, "the settings of the cluster", oversee);
+    repeat(tasks, server, SECOND, "the settings of the cluster", jobs::keep_included);
+    let refresh = async move |server: &Server| inspection::refresh(server, &mut seen).await;
+    repeat(tasks, server, SECOND, "search for pending restarts", refresh);
     tasks.spawn_local(hurry_replay(Rc::clone(server)));
     let (mut followed, mut epoch) = (None, 0);
     let follow = async move |server: &Server| slots::follow(server, &mut followed).await;

@@ -14,6 +14,8 @@
 //! | `probes`, `readiness` | whether the server works, and could be the primary |
 //! | `slots` | the replication slots of the operator's programs |
 //! | `announcement` | the operator's command for a change of the role |
+//! | `drain`, `pool` | let transactions end before a planned stop, and pause a pool |
+//! | `config` | the settings for the whole cluster, and restarts |
 //! | `archive` | keeps the WAL archive complete across failovers |
 //! | `control` | the status, and the commands of operators |
 //! | `postgres` | PostgreSQL's programs, files and protocol |
@@ -26,8 +28,10 @@
 
 mod announcement;
 mod archive;
+mod config;
 mod control;
 mod directory;
+mod drain;
 mod duties;
 mod files;
 mod gate;
@@ -37,6 +41,7 @@ mod machine;
 mod node;
 mod notes;
 mod options;
+mod pool;
 mod postgres;
 mod preparation;
 mod probes;
@@ -55,7 +60,9 @@ use pgraft_tls::{Files, Tls};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::{LocalSet, spawn_local};
 
+pub use control::status::seen;
 pub use options::Options;
+pub use pgraft_supervisor::restart;
 use server::Server;
 
 /// A running driver.
@@ -137,11 +144,12 @@ fn drive(
         tasks.spawn_local(machine::observe(Rc::clone(&server)));
         tasks.spawn_local(control::serve(Rc::clone(&server), listeners.control));
         tasks.spawn_local(announcement::announce(Rc::clone(&server)));
+        tasks.spawn_local(pool::serve(Rc::clone(&server)));
         gate::start(&mut tasks, &server, listeners.gate);
         duties::start(&mut tasks, &server);
         let life = async {
             let result = life::live(&server).await;
-            announcement::finish(&server).await;
+            tokio::join!(announcement::finish(&server), pool::finish(&server));
             result
         };
         tokio::select! {
@@ -163,7 +171,11 @@ async fn obey_signals(server: Rc<Server>, mut reloads: UnboundedReceiver<Option<
         }
         if let Some(process) = server.process() {
             process.signal(rustix::process::Signal::HUP);
-            server.change(|state| state.readiness.doubt());
+            server.change(|state| {
+                state.readiness.doubt();
+                state.config.rollout.retry();
+                state.config.inspected = None;
+            });
         }
     }
     life::switchover::before_the_end(&server).await;

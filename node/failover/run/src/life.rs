@@ -33,7 +33,7 @@ use crate::postgres::programs::major_of;
 use crate::postgres::timelines::Timelines;
 use crate::server::{Server, State};
 use crate::trouble::{Result, Trouble, passing, refuse};
-use crate::{archive, directory, files, sql};
+use crate::{archive, directory, drain, files, sql};
 
 /// The pause after failed runs grows up to this. A run that has lasted longer starts without one.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -59,7 +59,16 @@ pub(crate) async fn live(server: &Server) -> Result<()> {
             trouble = server.until(|state| state.present.trouble.clone()) => Err(trouble),
             ended = one_run(server) => ended,
         };
+        let process = server.process();
         stop(server, Stop::Fast).await;
+        if let Err(trouble) = &ended {
+            let complaint = process.and_then(|it| it.complaint.get().cloned());
+            let why = complaint.unwrap_or_else(|| trouble.to_string());
+            server.change(|state| {
+                state.config.rollout.on_failed_run(&format!("PostgreSQL does not start: {why}"));
+                state.returns_in = None;
+            });
+        }
         match ended {
             Err(Trouble::Final(why)) => return Err(Trouble::Final(why)),
             Err(Trouble::Passing(why)) => {
@@ -161,6 +170,10 @@ async fn one_run(server: &Server) -> Result<()> {
         return refill::copy(server, source).await;
     }
     let control = start::as_standby(server, id).await?;
+    if control.is_some() && server.change(|it| it.config.rollout.is_outdated(&it.config.plan)) {
+        tracing::info!("starting again, because the settings of the cluster have changed");
+        return Ok(());
+    }
     let founder = if start::is_founder(server) { id } else { ServerId::default() };
     let (voters, failover_after_ms) = (BTreeSet::from([id]), server.options.failover_after_ms);
     let is_missing = server.state().present.is_missing;
@@ -202,6 +215,7 @@ async fn idle(server: &Server) -> Result<bool> {
     let is_missing = server.state().present.is_missing;
     tokio::select! {
         () = start::until_disk_appears(server), if is_missing => Ok(false),
+        () = server.when(|state| state.present.must_restart) => Ok(false),
         from = server.until(ordered_source) => refill::copy(server, from).await.map(|()| false),
         primary = server.until(lacks_wal) => {
             tracing::warn!("the primary has removed WAL that this server still needs");
@@ -226,6 +240,11 @@ async fn perform(server: &Server, id: ServerId, task: Task) -> Result<bool> {
             switchover::prepare(server).await;
             Input::Prepared
         }
+        Task::Drain => {
+            drain::drain(server).await;
+            Input::Drained
+        }
+        Task::HandOver(to) if to == id => return switchover::renew(server).await.map(|()| false),
         Task::HandOver(to) => {
             switchover::hand_over(server, to).await;
             return Ok(false);
@@ -291,6 +310,7 @@ async fn read_wal(server: &Server, id: ServerId) -> Result<Wal> {
             let end = Position { timeline: report.timeline, lsn: report.replayed };
             let wal = timelines.wal(end);
             server.change(|state| {
+                state.config.rollout.on_replayed(&state.config.plan);
                 state.present.flushed = state.present.flushed.max(end);
                 (state.present.wal, state.present.replayed) = (wal.clone(), end.lsn);
             });

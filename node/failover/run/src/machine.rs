@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use pgraft_client::rpc::Op;
 use pgraft_client::status::State;
-use pgraft_failover::Cluster;
 use pgraft_supervisor::Input;
 use tokio::time::sleep;
 
-use crate::node::REQUEST_LIMIT;
+use crate::node::{REQUEST_LIMIT, Reading};
 use crate::server::Server;
 use crate::trouble::{Result, Trouble};
 
@@ -20,8 +19,7 @@ const QUERY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Brings the server's view of the machine up to date, with the help of a majority.
 pub(crate) async fn read_linearizably(server: &Server, limit: Duration) -> Result<()> {
-    let (index, cluster) = server.node.connect().await?.read(false, limit).await?;
-    show(server, index, cluster);
+    show(server, server.node.connect().await?.read(false, limit).await?);
     Ok(())
 }
 
@@ -53,8 +51,8 @@ async fn follow(server: &Server) -> Result<()> {
         server.interrupt(Trouble::Passing("the node has joined again, with a new id".to_owned()));
     }
     loop {
-        let (index, cluster) = connection.read(true, REQUEST_LIMIT).await?;
-        if !show(server, index, cluster) {
+        let reading @ Reading { index, .. } = connection.read(true, REQUEST_LIMIT).await?;
+        if !show(server, reading) {
             sleep(QUERY_PAUSE).await;
         }
         connection.ask(Op::Wait { above: index }, REQUEST_LIMIT).await?;
@@ -62,9 +60,13 @@ async fn follow(server: &Server) -> Result<()> {
 }
 
 /// Gives a state to the supervisor if it is new. A node that has started again can be behind.
-fn show(server: &Server, index: u64, cluster: Option<Cluster>) -> bool {
+fn show(server: &Server, Reading { index, cluster, plan }: Reading) -> bool {
     let is_new = server.change_quietly(|state| {
         state.index = state.index.max(index);
+        if state.index == index {
+            state.config.is_old_machine = plan.is_none();
+            state.config.plan = plan.unwrap_or_default();
+        }
         state.index == index && state.cluster != cluster
     });
     let Some(cluster) = cluster.filter(|_| is_new) else {

@@ -7,7 +7,8 @@ use pgraft_client::report::Report;
 use pgraft_client::rpc::{self, Answer, Op, Request};
 use pgraft_client::system::FAILOVER;
 use pgraft_client::{ClientError, HostCode, exchange, socket};
-use pgraft_failover::{Cluster, Command, Query};
+use pgraft_failover::{Cluster, Command, MALFORMED, Plan, Query};
+use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -22,6 +23,13 @@ const INSTALLATION_LIMIT: Duration = Duration::from_secs(60);
 pub(crate) struct Node(PathBuf);
 
 pub(crate) struct Connection(UnixStream);
+
+pub(crate) struct Reading {
+    pub(crate) index: u64,
+    pub(crate) cluster: Option<Cluster>,
+    /// Version 1.0 of the machine has none.
+    pub(crate) plan: Option<Plan>,
+}
 
 impl From<ClientError> for Trouble {
     fn from(error: ClientError) -> Trouble {
@@ -40,25 +48,39 @@ impl Connection {
         }
     }
 
-    /// The state of the machine, and the index at which it was read.
-    pub(crate) async fn read(
+    /// The index at which it was read, and the answer. That is `None` if the machine does not exist
+    /// or does not know the query.
+    pub(crate) async fn query<T: DeserializeOwned>(
         &mut self,
+        query: Query,
         stale: bool,
         limit: Duration,
-    ) -> Result<(u64, Option<Cluster>)> {
-        let payload = serde_json::to_vec(&Query::Cluster).expect("it is a word");
+    ) -> Result<(u64, Option<T>)> {
+        let payload = serde_json::to_vec(&query).expect("JSON has all its types");
         let op = Op::Query { machine: FAILOVER.to_owned(), payload, stale };
         match self.ask(op, limit).await? {
             Answer::Outcome { index, outcome: Ok(json) } => match serde_json::from_slice(&json) {
-                Ok(cluster) => Ok((index, cluster)),
+                Ok(answer) => Ok((index, answer)),
                 Err(error) => passing(format!("the machine {FAILOVER} is not ours: {error}")),
             },
             Answer::Outcome { index, outcome: Err(rejection) } => match rejection.host_code() {
                 Some(HostCode::UnknownMachine) => Ok((index, None)),
+                None if rejection.code == MALFORMED && !matches!(query, Query::Cluster) => {
+                    Ok((index, None))
+                }
                 _ => passing(rejection.message),
             },
             other => passing(format!("the node answered {other:?}")),
         }
+    }
+
+    /// The state of the machine.
+    pub(crate) async fn read(&mut self, stale: bool, limit: Duration) -> Result<Reading> {
+        if let (index, Some((cluster, plan))) = self.query(Query::State, stale, limit).await? {
+            return Ok(Reading { index, cluster, plan });
+        }
+        let (index, cluster) = self.query(Query::Cluster, stale, limit).await?;
+        Ok(Reading { index, cluster, plan: None })
     }
 
     pub(crate) async fn report(&mut self, op: Op) -> Result<Report> {
@@ -90,12 +112,17 @@ impl Node {
         }
     }
 
+    /// Asks the copy of the machine on this node.
+    pub(crate) async fn query<T: DeserializeOwned>(&self, query: Query) -> Result<Option<T>> {
+        Ok(self.connect().await?.query(query, true, REQUEST_LIMIT).await?.1)
+    }
+
     /// `op` is `Status` or `LeaderStatus`.
     pub(crate) async fn report(&self, op: Op) -> Result<Report> {
         self.connect().await?.report(op).await
     }
 
-    /// Installs the machine, unless it exists.
+    /// Installs or upgrades the machine, unless that is done.
     pub(crate) async fn install(&self, requests: &[Op]) -> Result<()> {
         let mut connection = self.connect().await?;
         for op in requests {

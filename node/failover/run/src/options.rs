@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use pgraft_client::rpc::Op;
 use pgraft_tls::Files;
@@ -40,4 +41,12 @@ pub struct Options {
     pub on_role_change: Option<String>,
     /// The requests to the node that install the machine, in this order.
     pub installation: Vec<Op>,
+    /// Those that upgrade it from version 1.0.
+    pub upgrade: Vec<Op>,
+    /// A shell command that pauses a pool of connections, and points it to the primary.
+    pub switchover_command: Option<String>,
+    /// How long a planned stop waits for transactions, and for that command.
+    pub switchover_wait: Duration,
+    /// The port of the health checks.
+    pub http_port: Option<u16>,
 }

@@ -13,6 +13,7 @@ use pgraft_tls::Tls;
 use rustix::fs::MemfdFlags;
 use tokio::net::{TcpListener, UnixListener, lookup_host};
 
+use crate::config::kept::Kept;
 use crate::gate::{self, Entrances};
 use crate::notes::{Condition, Notebook};
 use crate::options::Options;
@@ -57,7 +58,7 @@ pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Program
 
 pub(crate) async fn prepare(mut options: Options) -> Result<(Rc<Server>, Listeners)> {
     let (tls, programs, notebook) = check(&mut options).await?;
-    let folder = options.data_dir.join(FOLDER);
+    let (folder, config) = (options.data_dir.join(FOLDER), Kept::read(&options)?);
     directory::wait_until_unused(&options.pgdata).await?;
     let address = &options.gate_address;
     let network = TcpListener::bind(address).await.or_else(|error| {
@@ -75,7 +76,7 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(Rc<Server>, Listene
     memory.set_len(size_of::<Fence>() as u64)?;
     let (fence, memory) = (Fence::map(memory.as_fd())?, memory.into());
     let server = Server::new(Surroundings { options, programs, sockets, fence, memory }, notebook);
-    server.change(|state| state.tls = tls);
+    server.change(|state| (state.tls, state.config) = (tls, config));
     Ok((Rc::new(server), Listeners { gate: Entrances { network, receiver, tools }, control }))
 }
 

@@ -1,40 +1,33 @@
 //! The state that all tasks share. It gives the inputs to the supervisor, and applies the effects
 //! before anything else can happen.
 
+mod state;
+
 use std::cell::{Cell, Ref, RefCell};
-use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use pgraft_failover::{Cluster, Command, Position, ServerId};
-use pgraft_run_types::control::Role;
+use pgraft_failover::{Command, Order, Position, ServerId};
 use pgraft_run_types::fence::{Fence, now_ns};
-use pgraft_supervisor::directory::Attempts;
+use pgraft_supervisor::pool::Moment;
 use pgraft_supervisor::{
-    Ailments, Answer, Config, Duty, Effects, Gate, Health, Input, Phase, Probe, STEP_MS_MAX, Start,
-    Supervisor, Task, Wal,
+    Answer, Config, Duty, Effects, Gate, Input, Phase, STEP_MS_MAX, Start, Supervisor,
 };
-use pgraft_tls::Tls;
 use tokio::sync::watch;
 
-use crate::archive::backlog::Backlog;
 use crate::gate::peers::Peers;
 use crate::node::Node;
 use crate::notes::{Condition, Notebook, Notes};
 use crate::options::Options;
 use crate::postgres::process::Process;
 use crate::postgres::programs::Programs;
-use crate::postgres::settings::Configured;
-use crate::readiness::Readiness;
 use crate::trouble::{Result, Trouble};
+pub(crate) use state::{Former, Present, Served, Slots, State};
 
 pub(crate) const NS_PER_MS: u64 = 1_000_000;
-
-/// The name of each slot, and the position from which it keeps the WAL, or 0.
-pub(crate) type Slots = BTreeMap<String, u64>;
 
 /// What does not change.
 pub(crate) struct Surroundings {
@@ -57,6 +50,8 @@ pub(crate) struct Server {
     pub(crate) slots: tokio::sync::Mutex<()>,
     /// Held while a standby sends files for the archive.
     pub(crate) incoming: tokio::sync::Mutex<()>,
+    /// Held while the configuration files are written.
+    pub(crate) configuring: tokio::sync::Mutex<()>,
     /// Remembers the addresses of the other gates.
     pub(crate) resolver: pgraft_transport::Tcp,
     /// The open connections with other gates.
@@ -76,149 +71,6 @@ impl std::ops::Deref for Server {
     }
 }
 
-/// What the server was when its release was asked for.
-#[derive(Clone, Copy)]
-pub(crate) enum Former {
-    Primary {
-        epoch: u64,
-    },
-    /// Its WAL ends here, after the last record of the released primary.
-    Standby(Position),
-}
-
-#[derive(Default)]
-pub(crate) struct State {
-    /// The id of the node, once it is known.
-    pub(crate) id: Option<ServerId>,
-    /// Whether the node must join anew before it takes part.
-    pub(crate) is_excluded: bool,
-    /// The state of the machine, and the index of the log at which it was read.
-    pub(crate) cluster: Option<Cluster>,
-    pub(crate) index: u64,
-    pub(crate) tls: Option<Tls>,
-    pub(crate) process: Option<Rc<Process>>,
-    /// The operator's settings at its last start in the cluster, and the size of its WAL segments.
-    pub(crate) configured: Option<Configured>,
-    pub(crate) segment_bytes: u64,
-    /// The archive has the history files up to this timeline, and the WAL before this place.
-    pub(crate) archived: Option<Position>,
-    /// The role and the database with which logging in has worked.
-    pub(crate) login: Option<(String, String)>,
-    pub(crate) health: Health,
-    pub(crate) readiness: Readiness,
-    /// Whether the operator has asked for a new copy.
-    pub(crate) is_copy_wanted: bool,
-    /// Whether a WAL receiver is connected to the gate.
-    pub(crate) has_receiver: bool,
-    /// The PostgreSQL server whose WAL receiver waits at the gate.
-    pub(crate) receiver_of: Option<u32>,
-    pub(crate) phase: Phase,
-    /// For the status: what this server waits for, or what has failed.
-    pub(crate) note: String,
-    /// The bytes that tools have fetched through the gate.
-    pub(crate) fetched: u64,
-    /// The end of the primary's WAL in its last pulse, and the time of that pulse.
-    pub(crate) last_pulse: Option<(Position, u64)>,
-    /// How long the oldest file of WAL has waited for the archiver.
-    pub(crate) archive_delay: Duration,
-    /// Whether this process has created the data directory.
-    pub(crate) has_created: bool,
-    /// The role for which `--on-role-change` has last been started, and whether it still runs.
-    pub(crate) announced: Option<Role>,
-    pub(crate) is_announcing: bool,
-    pub(crate) attempts: Attempts,
-    pub(crate) release: Option<(Former, tokio::sync::oneshot::Sender<Result<()>>)>,
-    pub(crate) is_ending: bool,
-    pub(crate) present: Present,
-}
-
-/// What is forgotten when a run of PostgreSQL ends.
-#[derive(Default)]
-pub(crate) struct Present {
-    pub(crate) supervisor: Option<Supervisor>,
-    /// The time up to which the supervisor knows that it has passed.
-    time_ns: u64,
-    pub(crate) gate: Gate,
-    pub(crate) task: Option<Task>,
-    /// Ends the run.
-    pub(crate) trouble: Option<Trouble>,
-    /// Whether this standby's last answer said that it has caught up.
-    pub(crate) caught_up: bool,
-    /// The WAL when it was last read with a closed gate.
-    pub(crate) wal: Wal,
-    /// Whether the data directory or its WAL was missing at the start.
-    pub(crate) is_missing: bool,
-    /// The end of the flushed WAL. No confirmation in this run was for a later position.
-    pub(crate) flushed: Position,
-    pub(crate) replayed: u64,
-    /// How often in a row the primary did not have the WAL that this standby needs.
-    pub(crate) wal_was_missing: u32,
-    /// When the promotion began.
-    pub(crate) promoted_ns: u64,
-    /// The primary's physical slots for the operator's programs.
-    pub(crate) slots: Option<Slots>,
-    pub(crate) followers: BTreeMap<ServerId, Follower>,
-    pub(crate) backlog: Backlog,
-    /// On a standby: whether the primary lacks files for the archive, which it may have.
-    pub(crate) is_asked_for_wal: bool,
-}
-
-/// What the primary knows about a standby.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Follower {
-    /// Identifies the connection of its WAL receiver.
-    pub(crate) stream: Option<u64>,
-    /// The process of its WAL sender.
-    pub(crate) sender: i32,
-    pub(crate) flushed: u64,
-    pub(crate) applied: u64,
-}
-
-impl State {
-    pub(crate) fn leads(&self) -> bool {
-        matches!(self.present.gate, Gate::Lead { .. })
-    }
-
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.phase == Phase::Stopping
-    }
-
-    pub(crate) fn epoch(&self) -> u64 {
-        self.cluster.as_ref().map_or(0, |cluster| cluster.epoch)
-    }
-
-    pub(crate) fn failover_after(&self) -> Duration {
-        Duration::from_millis(self.failover_after_ms().into())
-    }
-
-    fn failover_after_ms(&self) -> u32 {
-        self.cluster.as_ref().map_or(2_000, |cluster| cluster.failover_after_ms)
-    }
-
-    /// On the primary: whether a standby answers, and has nearly all WAL.
-    pub(crate) fn is_near(&self, id: ServerId) -> bool {
-        self.present.supervisor.as_ref().is_some_and(|supervisor| supervisor.is_near(id))
-    }
-
-    pub(crate) fn ailments(&self) -> Ailments {
-        self.health.ailments(self.failover_after_ms(), self.readiness.obstacle().is_some())
-    }
-
-    pub(crate) fn name_of(&self, id: ServerId) -> String {
-        let member = self.cluster.as_ref().and_then(|cluster| cluster.members.get(&id));
-        member.map_or_else(|| format!("server {id}"), |member| member.name.clone())
-    }
-
-    /// What keeps this primary from working, if anything.
-    pub(crate) fn sickness(&self) -> Option<&'static str> {
-        self.health.failure(self.failover_after_ms()).map(|probe| match probe {
-            Probe::Disk => "the disk of the WAL does not answer",
-            Probe::Postmaster => "PostgreSQL does not answer",
-            Probe::Counter => "the WAL sender that releases the commits does not answer",
-        })
-    }
-}
-
 impl Server {
     pub(crate) fn new(surroundings: Surroundings, notebook: Notebook) -> Server {
         Server {
@@ -228,6 +80,7 @@ impl Server {
             confirmed: watch::Sender::default(),
             slots: tokio::sync::Mutex::default(),
             incoming: tokio::sync::Mutex::default(),
+            configuring: tokio::sync::Mutex::default(),
             resolver: pgraft_transport::Tcp::default(),
             peers: Peers::default(),
             notes: Cell::new(notebook.notes()),
@@ -359,16 +212,46 @@ impl Server {
                 Gate::Lead { .. } if state.is_stopping() => Duty::Stop,
                 Gate::Lead { .. } => Duty::Lead,
                 Gate::Follow { .. } => Duty::Store,
-                Gate::Closed if state.phase == Phase::Promoting => Duty::Promote,
+                Gate::Closed if state.phase == Phase::Promoting || state.returns() => Duty::Promote,
                 Gate::Closed => Duty::Wait,
             };
-            state.health.pass(tick.as_millis().try_into().unwrap_or(u32::MAX), duty);
+            let ms = tick.as_millis().try_into().unwrap_or(u32::MAX);
+            state.health.pass(ms, duty);
+            state.pool.pass(ms);
             if state.last_pulse.is_some_and(|(end, _)| state.present.flushed >= end) {
                 state.health.stored();
             }
             state.ailments()
         });
         self.step(Input::Ailing(ailments));
+    }
+
+    /// The port of this server, if it takes new transactions as the primary.
+    pub(crate) fn serves_at(&self) -> Option<u16> {
+        let state = self.state();
+        (state.leads() && !state.is_draining() && self.fence.is_open()).then(|| state.port())
+    }
+
+    /// A primary takes new transactions. If it is this server, the history gets the pause.
+    pub(crate) fn note_served(&self, primary: ServerId, at @ (epoch, _): Moment, port: u16) {
+        let at_ns = now_ns();
+        let before = self.change_quietly(|state| {
+            state.pool.on_served(at);
+            state.served.replace(Served { primary, port, epoch, at_ns })
+        });
+        if let Some(before) = before.filter(|before| before.epoch != epoch)
+            && self.change(|state| state.leads() && !state.config.is_old_machine)
+        {
+            let pause_ms = (at_ns - before.at_ns) / NS_PER_MS;
+            self.submit(Command::Order(Order::Opened { epoch, pause_ms }));
+        }
+    }
+
+    /// The outcome shows in the state of the machine.
+    fn submit(&self, command: Command) {
+        tracing::debug!(?command, "statement");
+        let node = self.node.clone();
+        tokio::task::spawn_local(async move { node.command(&command).await });
     }
 
     pub(crate) fn enter(&self, phase: Phase) {
@@ -398,6 +281,13 @@ impl Server {
             (false, false, 1..) => self.state().present.time_ns + u64::from(lease_ms) * NS_PER_MS,
             _ => 0,
         });
+        if !self.state().is_draining() {
+            self.fence.hold_since(0);
+        }
+        let own = self.state().id.zip(self.serves_at());
+        if let (Some((id, port)), Gate::Lead { epoch }) = (own, gate) {
+            self.note_served(id, (epoch, now_ns()), port);
+        }
         if let Some(Position { lsn, .. }) = confirmed {
             self.confirmed.send_if_modified(|(flushed, _)| std::mem::replace(flushed, lsn) != lsn);
         }
@@ -416,10 +306,7 @@ impl Server {
             if let Command::Switch { to: None, .. } = command {
                 tracing::warn!("no switchover, because the successor is silent or too far behind");
             }
-            tracing::debug!(?command, "statement");
-            let node = self.node.clone();
-            // The supervisor sees the outcome in the state of the machine.
-            tokio::task::spawn_local(async move { node.command(&command).await });
+            self.submit(command);
         }
         answer
     }

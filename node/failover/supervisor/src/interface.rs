@@ -87,6 +87,10 @@ pub enum Input {
     Checkpointed,
     /// [`Task::Prepare`] is done, or has failed.
     Prepared,
+    /// [`Task::Drain`] is done, or its time is over.
+    Drained,
+    /// The operator wants this primary to restart, and to stay the primary.
+    Renew,
     /// A server has flushed its WAL up to a position: this one, or a standby at its gate.
     Flushed(ServerId, Position),
     /// A primary has sent a pulse.
@@ -141,7 +145,10 @@ pub enum Task {
     Checkpoint,
     /// Make the coming shutdown short.
     Prepare,
+    /// Pause the pools, hold new transactions back, and let the others end.
+    Drain,
     /// Shut down, and wait as [`HandedOver`](crate::HandedOver) says. Inputs go on until the stop.
+    /// A primary that hands over to itself does not resign, and starts again at once.
     HandOver(ServerId),
     /// Stop PostgreSQL.
     Restart,
@@ -186,7 +193,7 @@ impl Effects {
         assert!(self.lease_ms == 0 || self.confirmed.is_some(), "an early lease: {self:?}");
         assert!(!(leads && self.is_readable), "a primary needs a lease: {self:?}");
         let fits_gate = match self.task {
-            Some(Task::Checkpoint | Task::Prepare | Task::HandOver(_)) => leads,
+            Some(Task::Checkpoint | Task::Prepare | Task::Drain | Task::HandOver(_)) => leads,
             Some(_) => self.gate == Gate::Closed,
             None => true,
         };

@@ -14,6 +14,8 @@ const LAG_BYTES_MAX: u64 = 64 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Primary {
     pub(crate) pulse: Pulse,
+    /// Whether it is to hand over to itself.
+    pub(crate) renews: bool,
     /// The end of the first record of its timeline.
     start: Position,
     /// The highest position on its timeline that has satisfied the rules.
@@ -47,7 +49,14 @@ impl Primary {
         let start = wal.end();
         assert_eq!(start.timeline, cluster.timeline, "the driver checks the timeline");
         let pulse = Pulse { epoch: cluster.epoch, wal, checkpointed: false, is_established: false };
-        Primary { pulse, start, confirmed: None, standbys: BTreeMap::new(), change: None }
+        Primary {
+            pulse,
+            renews: false,
+            start,
+            confirmed: None,
+            standbys: BTreeMap::new(),
+            change: None,
+        }
     }
 
     pub(crate) fn on_elapsed(&mut self, ms: u32) {

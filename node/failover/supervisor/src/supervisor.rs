@@ -104,6 +104,8 @@ impl Supervisor {
                 assert_eq!(self.switchover, Switchover::Preparing, "nothing was to be prepared");
                 self.switchover = Switchover::Sending(primary.pulse.wal.end(), 0);
             }
+            (Input::Drained, Role::Primary(_), _) => self.switchover = Switchover::Drained,
+            (Input::Renew, Role::Primary(primary), _) => primary.renews = true,
             (Input::Flushed(server, position), Role::Primary(primary), Some(cluster)) => {
                 primary.on_flushed(cluster, server, position);
             }
@@ -156,6 +158,11 @@ impl Supervisor {
     pub fn can_succeed(&self, id: ServerId) -> bool {
         let Role::Primary(primary) = &self.role else { return false };
         self.cluster.as_ref().is_some_and(|cluster| primary.can_succeed(cluster, id))
+    }
+
+    /// Whether this primary holds new transactions back, because it is about to stop.
+    pub fn is_draining(&self) -> bool {
+        matches!(self.switchover, Switchover::Draining | Switchover::Stopping)
     }
 
     fn epoch(&self) -> Option<u64> {

@@ -21,6 +21,8 @@ pub(crate) enum Switchover {
     Asked(u32),
     Preparing,
     Sending(Position, u32),
+    Draining,
+    Drained,
     Stopping,
 }
 
@@ -32,10 +34,11 @@ impl Switchover {
     }
 
     pub(crate) fn advance(&mut self, primary: &Primary, cluster: &Cluster) -> Option<Task> {
-        use Switchover::{Asked, Preparing, Sending, Stopping, Unasked};
+        use Switchover::{Asked, Drained, Draining, Preparing, Sending, Stopping, Unasked};
         let ready = cluster.successor.filter(|id| primary.can_succeed(cluster, *id));
+        let own = Some(cluster.primary).filter(|_| primary.renews && cluster.successor.is_none());
         let task;
-        (*self, task) = match (*self, cluster.successor, ready) {
+        (*self, task) = match (*self, cluster.successor.or(own), ready.or(own)) {
             // The preparation may have replaced the checkpoint after the promotion.
             (Sending(..), None, _) if !primary.pulse.checkpointed => {
                 (Unasked, Some(Task::Checkpoint))
@@ -43,9 +46,12 @@ impl Switchover {
             (Asked(_) | Sending(..), None, _) => (Unasked, None),
             (Unasked | Asked(_), _, Some(_)) => (Preparing, Some(Task::Prepare)),
             (Unasked, Some(_), None) => (Asked(0), None),
-            (Sending(end, ms), _, Some(to)) if ms >= LAST_WAL_MS || primary.all_have(end) => {
-                (Stopping, Some(Task::HandOver(to)))
+            (Sending(end, ms), _, Some(_)) if ms >= LAST_WAL_MS || primary.all_have(end) => {
+                (Draining, Some(Task::Drain))
             }
+            (Drained, _, Some(to)) => (Stopping, Some(Task::HandOver(to))),
+            // The clients have waited already, so the request is withdrawn at once.
+            (Drained, ..) => (Sending(Position::default(), u32::MAX), None),
             (same, ..) => (same, None),
         };
         task

@@ -69,6 +69,26 @@ pub enum Request {
     Abandon,
     /// Stops PostgreSQL for good, and leaves an ordinary data directory with all commits.
     Release,
+    /// Like `Servers`, but each server first looks for pending restarts.
+    Pending,
+    /// Restarts PostgreSQL on this server, and answers when it is back. It keeps its role.
+    Restart(String),
+    /// The changes of the primary, oldest first.
+    History,
+    /// Shows or changes the settings of the cluster. The answer can contain secrets.
+    Config(crate::config::Request),
+}
+
+impl Request {
+    /// Whether it can change something.
+    pub fn changes(&self) -> bool {
+        use crate::config::Request::{Change, Rollback};
+        match self {
+            Request::Config(request) => matches!(request, Change { .. } | Rollback { .. }),
+            Request::Servers | Request::Own | Request::Pending | Request::History => false,
+            _ => true,
+        }
+    }
 }
 
 /// The answer to a [`Request`].
@@ -86,6 +106,8 @@ pub enum Response {
     },
     /// The request was refused, or its outcome is unknown. The text names the remedy.
     Refused(String),
+    /// For `History`, and for those of `Config` that change nothing.
+    Data(serde_json::Value),
 }
 
 /// The cluster, as one server sees it.
@@ -94,6 +116,8 @@ pub enum Response {
 pub struct Overview {
     /// The number of appointments; 0 before the cluster is founded.
     pub epoch: u64,
+    /// PostgreSQL's system identifier. Empty before the cluster is founded.
+    pub system: String,
     /// The server that was appointed last.
     pub primary: Option<String>,
     /// How many voters besides the primary must have a commit.
@@ -140,6 +164,45 @@ pub struct Server {
     pub archive_delay_seconds: u64,
     /// Why it is not fit or not open, or the progress of a copy. May be empty.
     pub note: String,
+    /// The host of its gate.
+    pub host: String,
+    /// The port of its health checks.
+    pub http_port: Option<u16>,
+    /// On a standby: the end of its replayed WAL.
+    pub replayed: Option<u64>,
+    /// The version of the cluster's settings in its files. `None` for release 486c60c.
+    pub settings_version: Option<u64>,
+    /// Whether the accepted version has failed on it. The reason can contain secrets.
+    pub settings_failed: bool,
+    /// Whether its `switchover_command` has yet to resume the pool.
+    pub pool_waits: bool,
+    /// What its PostgreSQL has said when it was last asked.
+    pub postgres: Postgres,
+}
+
+/// Facts about a running PostgreSQL server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Postgres {
+    /// `server_version_num`; 0 if it has not answered since its start.
+    pub version: u32,
+    /// The setting `port`.
+    pub port: u16,
+    /// The setting `cluster_name`.
+    pub cluster_name: String,
+    /// The time of its start, in milliseconds since 1970.
+    pub started_ms: u64,
+    /// The settings that a restart would change.
+    pub pending_restart: Vec<String>,
+    /// Whether it would lower a limit that the standbys must have, too.
+    pub lowers: bool,
+}
+
+impl Postgres {
+    /// The name of the cluster for programs that are made for Patroni.
+    pub fn scope(&self) -> &str {
+        if self.cluster_name.is_empty() { "pgraft" } else { &self.cluster_name }
+    }
 }
 
 /// What a server does.
@@ -191,4 +254,11 @@ impl Role {
 /// A position in the WAL as PostgreSQL writes it, for example `0/16B3748`.
 pub fn lsn_text(lsn: u64) -> String {
     format!("{:X}/{:X}", lsn >> 32, lsn & 0xffff_ffff)
+}
+
+/// Milliseconds since 1970 as in RFC 3339, for example `2026-01-31T09:30:00+00:00`.
+pub fn time_text(ms: u64) -> String {
+    let at = time::OffsetDateTime::from_unix_timestamp((ms / 1000).cast_signed());
+    let at = at.unwrap_or(time::OffsetDateTime::UNIX_EPOCH);
+    format!("{}T{:02}:{:02}:{:02}+00:00", at.date(), at.hour(), at.minute(), at.second())
 }

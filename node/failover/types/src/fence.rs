@@ -32,6 +32,8 @@ pub struct Inherited {
 #[derive(Debug)]
 pub struct Fence {
     open_until_ns: AtomicU64,
+    // Release 486c60c has only the first field. The rest of its page is zero.
+    held_since_us: AtomicU64,
 }
 
 impl Fence {
@@ -67,6 +69,17 @@ impl Fence {
     /// Opens the server until this value of [`now_ns`]. 0 closes it.
     pub fn open_until(&self, ns: u64) {
         self.open_until_ns.store(ns, Ordering::Release);
+    }
+
+    /// Makes the transactions wait that begin after this time, in microseconds since 1970. 0 lets
+    /// them go on.
+    pub fn hold_since(&self, us: u64) {
+        self.held_since_us.store(us, Ordering::Release);
+    }
+
+    /// The last value of [`Fence::hold_since`].
+    pub fn held_since_us(&self) -> u64 {
+        self.held_since_us.load(Ordering::Acquire)
     }
 }
 

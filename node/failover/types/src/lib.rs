@@ -1,8 +1,10 @@
 //! What `pgraft run` shares with other programs.
 //!
+//! * [`config`]: the settings for the whole cluster
 //! * [`control`]: the socket on which it answers operators and monitoring
 //! * [`fence`]: what its PostgreSQL server inherits from it
 #![warn(missing_docs)]
 
+pub mod config;
 pub mod control;
 pub mod fence;

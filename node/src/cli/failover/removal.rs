@@ -57,6 +57,7 @@ fn release(connection: &Connection, Member { id, name, .. }: &Member) -> Result<
             false => ask(Request::Role { name: name.clone(), is_voter: false }, CHANGE_TIME)?,
         };
         match response {
+            other @ Response::Data(_) => return Err(super::unexpected(&other).to_string()),
             Response::Done { .. } if is_primary => deadline = Instant::now() + limit,
             Response::Done { .. } if !is_asked || Instant::now() < deadline => is_asked = true,
             Response::Refused(why) if Instant::now() >= deadline => {

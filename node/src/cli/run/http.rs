@@ -1,5 +1,5 @@
 //! Serves `--http-address` on a thread of its own. Each answer comes from the control socket, so
-//! none needs the node.
+//! no health check needs the node.
 
 use std::convert::Infallible;
 use std::io;
@@ -13,15 +13,18 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use pgraft_monitor::{METRICS_CONTENT_TYPE, failover, failover_metrics};
-use pgraft_run_types::control;
-use serde_json::json;
+use pgraft_run_types::{config, control};
+use serde_json::{Value, from_value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use super::health::Check;
+use super::patroni;
 
+const UNAVAILABLE: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
+const SILENT: &str = "pgraft run is starting, or does not answer";
 /// Connections at the same time. Clients must not use up the file descriptors that the gate needs.
 const CONNECTIONS_MAX: usize = 256;
 /// A connection carries one request, and is closed after this time.
@@ -93,11 +96,17 @@ async fn answer(method: &Method, uri: &Uri, data_dir: &Path) -> Response<String>
 }
 
 async fn get(uri: &Uri, data_dir: &Path) -> Response<String> {
-    const UNAVAILABLE: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
-    let check = match Check::parse(uri.path(), uri.query().unwrap_or_default()) {
-        Ok(None) if uri.path() != "/metrics" => {
+    let path = uri.path().trim_end_matches('/');
+    let check = match Check::parse(path, uri.query().unwrap_or_default()) {
+        Ok(None) if ["/cluster", "/config", "/history"].contains(&path) => {
+            let body = about_cluster(path, data_dir).await;
+            return body
+                .map_or_else(|| error(UNAVAILABLE, SILENT), |it| as_json(StatusCode::OK, &it));
+        }
+        Ok(None) if !["/metrics", "/patroni"].contains(&path) => {
             let paths = "the paths are /primary, /replica, /sync, /async, /read-only, \
-                         /read-only-sync, /health, /liveness, /readiness and /metrics";
+                         /read-only-sync, /health, /liveness, /readiness, /metrics, /patroni, \
+                         /cluster, /config and /history";
             return error(StatusCode::NOT_FOUND, paths);
         }
         Ok(check) => check,
@@ -106,19 +115,42 @@ async fn get(uri: &Uri, data_dir: &Path) -> Response<String> {
     let overview = failover::ask(data_dir, control::Request::Own).await;
     let Some((overview, own)) = overview.as_ref().and_then(|it| Some((it, it.servers.first()?)))
     else {
-        return error(UNAVAILABLE, "pgraft run is starting, or does not answer");
+        return error(UNAVAILABLE, SILENT);
     };
     match check {
         Some(check) => {
             let status = if check.passes(own) { StatusCode::OK } else { UNAVAILABLE };
-            response(status, "application/json", format!("{}\n", json!(own)))
+            as_json(status, &patroni::health(overview, own))
         }
+        None if path == "/patroni" => as_json(StatusCode::OK, &patroni::server(overview, own)),
         None => response(StatusCode::OK, METRICS_CONTENT_TYPE, failover_metrics(overview)),
     }
 }
 
+async fn about_cluster(path: &str, data_dir: &Path) -> Option<Value> {
+    // These ask the node or the other servers, and must leave threads for the health checks.
+    static TURNS: Semaphore = Semaphore::const_new(THREADS_MAX / 2);
+    let request = match path {
+        "/cluster" => control::Request::Servers,
+        "/config" => control::Request::Config(config::Request::Show),
+        _ => control::Request::History,
+    };
+    let (turn, data_dir) = (TURNS.acquire().await, data_dir.to_owned());
+    let ask = move || (control::ask(&data_dir, &request, CONNECTION_TIME / 2), turn).0;
+    Some(match tokio::task::spawn_blocking(ask).await.ok()?.ok()? {
+        control::Response::Servers(overview) => patroni::cluster(&overview),
+        control::Response::Data(it) if path == "/config" => patroni::config(&from_value(it).ok()?),
+        control::Response::Data(it) => patroni::history(&from_value::<Vec<_>>(it).ok()?),
+        _ => return None,
+    })
+}
+
 fn error(status: StatusCode, why: &str) -> Response<String> {
-    response(status, "application/json", format!("{}\n", json!({ "error": why })))
+    as_json(status, &json!({ "error": why }))
+}
+
+fn as_json(status: StatusCode, body: &Value) -> Response<String> {
+    response(status, "application/json", format!("{body}\n"))
 }
 
 fn response(status: StatusCode, kind: &'static str, body: String) -> Response<String> {
@@ -187,7 +219,10 @@ mod tests {
             ("/replica?lag=1kB", 503, r#""lag_bytes":2048"#),
             ("/replica?lag=much", 503, "is not a size"),
             ("/", 503, r#""name":"b""#),
-            ("/cluster", 404, "/primary, /replica"),
+            ("/patroni", 200, r#""role":"replica""#),
+            ("/replica", 200, r#""replication_state":"streaming""#),
+            ("/metrics", 200, "\npatroni_replica{scope=\"pgraft\",name=\"b\"} 1\n"),
+            ("/restart", 404, "/primary, /replica"),
             ("/metrics", 200, "\npgraft_failover_epoch 3\n"),
         ] {
             let (found, body) = send(address, &format!("GET {path} HTTP/1.1\r\nHost: b"));

@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
@@ -79,6 +80,15 @@ struct ServerSettings {
     /// primary or standby. Nothing waits for the command, and it is killed after 30 seconds.
     #[arg(long, env = "PGRAFT_ON_ROLE_CHANGE")]
     on_role_change: Option<String>,
+    /// Shell command for a pool of connections, such as pgraft-pgbouncer. `$PGRAFT_STEP` is pause
+    /// before a switchover, and resume whenever a primary begins to take commits.
+    #[arg(long, env = "PGRAFT_SWITCHOVER_COMMAND")]
+    switchover_command: Option<String>,
+    /// Time for which a switchover or a restart waits for running transactions, and again for the
+    /// pause of the pools, up to 2min. The default is 5s.
+    #[arg(long, env = "PGRAFT_SWITCHOVER_WAIT", value_parser = units::milliseconds)]
+    #[serde(default, deserialize_with = "file::milliseconds")]
+    switchover_wait: Option<u64>,
     /// Only the file has this field.
     #[arg(skip)]
     #[serde(default)]
@@ -118,6 +128,7 @@ impl Arguments {
         let (gate, advertised) = gate(&node, address("gate_address", |it| &it.gate_address)?)?;
         let members = node.members().map_err(invalid)?.into_iter();
         let no_pgdata = "setting pgdata is empty; give PostgreSQL's data directory with --pgdata";
+        let http_address = address("http_address", |it| &it.http_address)?;
         let options = Options {
             name: node.name.clone(),
             data_dir: absolute(&node.data_dir)?,
@@ -134,6 +145,10 @@ impl Arguments {
             copy_command: text(|it| &it.copy_command),
             on_role_change: text(|it| &it.on_role_change),
             installation: pgraft_node::failover::installation(),
+            upgrade: pgraft_node::failover::upgrade(),
+            switchover_command: text(|it| &it.switchover_command),
+            switchover_wait: switchover_wait(given.switchover_wait.or(file.switchover_wait))?,
+            http_port: http_address.as_ref().map(Address::port),
         };
         if options.joins_as_copy && options.first_members.first() == Some(&options.name) {
             return Err(Error::Other(format!(
@@ -141,7 +156,6 @@ impl Arguments {
                 options.name
             )));
         }
-        let http_address = address("http_address", |it| &it.http_address)?;
         Ok(All { node, options, http_address, overridden: self.overridden(&file) })
     }
 
@@ -189,6 +203,12 @@ fn failover_after_ms(given: Option<u64>) -> Result<u32, Error> {
     let (min, max) = (u64::from(*FAILOVER_AFTER_MS.start()), u64::from(*FAILOVER_AFTER_MS.end()));
     let allowed = u32::try_from(value).ok().filter(|ms| FAILOVER_AFTER_MS.contains(ms));
     allowed.ok_or_else(|| invalid(SettingsError::Range { name: "failover_after", value, min, max }))
+}
+
+fn switchover_wait(given: Option<u64>) -> Result<Duration, Error> {
+    let (name, value, max) = ("switchover_wait", given.unwrap_or(5_000), 120_000);
+    let allowed = (value <= max).then(|| Duration::from_millis(value));
+    allowed.ok_or_else(|| invalid(SettingsError::Range { name, value, min: 0, max }))
 }
 
 fn listening(node: &Settings, name: &'static str, text: &str) -> Result<Address, Error> {

@@ -78,6 +78,13 @@ impl Driver {
                 self.step(world, Input::Checkpointed);
             }
             Task::Prepare => _ = self.step(world, Input::Prepared),
+            Task::Drain => _ = self.step(world, Input::Drained),
+            Task::HandOver(to) if to == self.id => {
+                // The lower limits are written without the standbys.
+                let content = world.draw(0..=u64::MAX);
+                world.append(self.id, world.data(self.id).end().timeline, content);
+                *self = Driver::next_run(world, self.id);
+            }
             Task::HandOver(to) => {
                 let stopped = HandedOver::new(self.cluster().expect("it leads").epoch, to);
                 self.tell_standbys(world);

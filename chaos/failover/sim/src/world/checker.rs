@@ -7,7 +7,7 @@ use pgraft_failover::{Position, Rule, ServerId};
 use pgraft_model_postgres::{Data, Prefix};
 use pgraft_supervisor::{Contents, Gate};
 
-use super::World;
+use super::{Version, World};
 use crate::outcome::{Event, Property};
 
 #[derive(Debug, Default)]
@@ -58,6 +58,16 @@ impl World {
         }
     }
 
+    pub(crate) fn check_settings(&mut self, id: ServerId) {
+        let rollout = &self.server(id).rollout;
+        let is_bad = |it| matches!(self.versions[&it].0, Version::ShutsOut | Version::Unstartable);
+        let (written, stored) = (rollout.written, rollout.stored);
+        if is_bad(stored.good) || (is_bad(written) && self.versions[&written].1 != id) {
+            let how = format!("server {id} has version {written}, and {stored:?}");
+            self.violate(Property::NoBadSettings, &how);
+        }
+    }
+
     /// Checks a lease that begins now.
     pub(crate) fn check_lease(&mut self, id: ServerId) {
         if let Some(other) = self.ids().find(|other| *other != id && self.has_lease(*other)) {
@@ -97,6 +107,8 @@ impl World {
             let follows = Gate::Follow { primary, epoch };
             server.gate == if id == primary { Gate::Lead { epoch } } else { follows }
                 && self.is_usable(id)
+                && [server.rollout.written, server.rollout.stored.good]
+                    == [self.state.plan.accepted; 2]
                 && self.data(id).all() == acknowledged
                 && cluster.members.contains_key(&id)
         };
@@ -104,6 +116,7 @@ impl World {
         self.has_lease(primary)
             && self.ids().all(takes_part)
             && cluster.rule == Rule::majority(voters.collect())
+            && self.state.plan.job.is_none()
             && cluster.successor.is_none()
     }
 

@@ -33,7 +33,7 @@ pub(super) async fn current(server: &Server) -> Result<Cluster> {
     cluster.map_or_else(|| passing("the cluster is not founded yet; start its first server"), Ok)
 }
 
-fn id_of(cluster: &Cluster, name: &str) -> Result<ServerId> {
+pub(super) fn id_of(cluster: &Cluster, name: &str) -> Result<ServerId> {
     // A server that has joined again has a higher id.
     let found = cluster.members.iter().rev().find(|(_, member)| member.name == name);
     let names: Vec<&str> = cluster.members.values().map(|member| member.name.as_str()).collect();
@@ -98,7 +98,28 @@ pub(super) async fn switch(server: &Rc<Server>, to: Option<&str>, wait: bool) ->
         ));
     }
     until_it_serves(server, *id, RESULT_LIMIT).await?;
-    done(format!("{name} is the primary"), Some(name))
+    done(
+        format!(
+            "{name} is the primary{}",
+            until_pools_resume(server, overview.servers.iter()).await
+        ),
+        Some(name),
+    )
+}
+
+/// Returns a warning if one does not.
+async fn until_pools_resume(server: &Server, servers: impl Iterator<Item = &Status>) -> String {
+    for Status { id, name, .. } in servers.filter(|it| it.role != Role::Unknown) {
+        let wait = async {
+            while status::of(server, *id).await.pool_waits {
+                sleep(POLL * 5).await;
+            }
+        };
+        if timeout(RESULT_LIMIT / 2, wait).await.is_err() {
+            return format!(", but switchover_command has not succeeded on {name}; see its log");
+        }
+    }
+    String::new()
 }
 
 pub(super) async fn pause(server: &Server, paused: bool) -> Result<Response> {

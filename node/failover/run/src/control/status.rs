@@ -5,19 +5,21 @@ use std::time::Duration;
 
 use pgraft_client::rpc::Op;
 use pgraft_failover::{Cluster, Fitness, Position, ServerId};
-use pgraft_run_types::control::{Overview, Role, Server as Status};
+use pgraft_run_types::control::{Overview, Postgres, Role, Server as Status};
 use pgraft_run_types::fence::now_ns;
+use pgraft_supervisor::restart::Seen;
 use pgraft_supervisor::{Contents, Phase};
 use tokio::task::JoinSet;
 
 use crate::gate::protocol::{Purpose, Reply, dial, in_time};
 use crate::notes::Condition;
+use crate::pool;
 use crate::postgres::family::is_ready;
 use crate::server::{Server, State};
 
 pub(super) const ANSWER_LIMIT: Duration = Duration::from_millis(500);
 /// A command that acts on the answers must not take a busy server for one that is gone.
-pub(super) const COMMAND_LIMIT: Duration = Duration::from_secs(2);
+pub(crate) const COMMAND_LIMIT: Duration = Duration::from_secs(2);
 const TOO_FEW: &str = "too few standbys answer";
 const NO_MAJORITY: &str = "\
     no primary serves, and this node reaches no majority of the nodes; start the others, or see \
@@ -88,8 +90,38 @@ pub(crate) fn own(server: &Server) -> Status {
             && !matches!(role, Role::Abandoned | Role::Released),
         archive_delay_seconds: state.archive_delay.as_secs(),
         note: why.to_owned(),
+        ..details(server, &state)
+    }
+}
+
+fn details(server: &Server, state: &State) -> Status {
+    let (options, kept) = (&server.options, &state.config);
+    let inspected = kept.inspected.clone().filter(|_| state.process.is_some());
+    let postgres = inspected.map(|(_, facts)| facts).unwrap_or_default();
+    let cluster_name = state.configured.as_ref().map_or("", |it| it.get("cluster_name")).to_owned();
+    Status {
+        host: pool::host_of(&options.advertised_gate_address).to_owned(),
+        http_port: options.http_port,
+        replayed: Some(state.present.replayed).filter(|lsn| *lsn > 0 && !state.leads()),
+        settings_version: Some(kept.rollout.stored.good.min(kept.rollout.written)),
+        settings_failed: kept.rollout.failure(kept.plan.accepted).is_some(),
+        pool_waits: pool::is_waiting(server, state),
+        postgres: Postgres { port: state.port(), cluster_name, ..postgres },
         ..Status::default()
     }
+}
+
+/// The servers, as the rules for restarts see them.
+pub fn seen(overview: &Overview) -> Vec<Seen> {
+    let seen = |it: &Status| Seen {
+        id: it.id,
+        is_primary: it.role == Role::Primary,
+        is_voter: it.voter,
+        works: it.open && it.fit && matches!(it.role, Role::Primary | Role::Standby),
+        is_pending: !it.postgres.pending_restart.is_empty(),
+        lowers: it.postgres.lowers,
+    };
+    overview.servers.iter().map(seen).collect()
 }
 
 fn is_promoted(server: &Server) -> bool {
@@ -97,7 +129,7 @@ fn is_promoted(server: &Server) -> bool {
 }
 
 /// Asks a server for its status, for a command.
-pub(super) async fn of(server: &Server, id: ServerId) -> Status {
+pub(crate) async fn of(server: &Server, id: ServerId) -> Status {
     ask(server, id, COMMAND_LIMIT).await
 }
 
@@ -106,14 +138,17 @@ async fn ask(server: &Server, id: ServerId, limit: Duration) -> Status {
         return own(server);
     }
     let note = match in_time(limit, dial(server, id, Purpose::Status)).await {
-        Ok((_, Reply::Status(status))) => return status,
+        Ok((_, Reply::Status(status))) => return *status,
         Ok((_, other)) => format!("it has answered {other:?}"),
         Err(trouble) => format!("it cannot be reached: {trouble}"),
     };
-    Status { id, name: server.state().name_of(id), note, ..Status::default() }
+    let gate =
+        server.state().cluster.as_ref().and_then(|it| Some(it.members.get(&id)?.gate.clone()));
+    let host = pool::host_of(&gate.unwrap_or_default()).to_owned();
+    Status { id, name: server.state().name_of(id), note, host, ..Status::default() }
 }
 
-pub(super) async fn all(server: &Rc<Server>, limit: Duration) -> Overview {
+pub(crate) async fn all(server: &Rc<Server>, limit: Duration) -> Overview {
     let (mut asked, own_id) = (JoinSet::new(), server.state().id);
     let cluster = server.state().cluster.clone();
     for id in cluster.iter().flat_map(|it| it.members.keys()).filter(|id| Some(**id) != own_id) {
@@ -160,6 +195,7 @@ pub(super) fn overview(server: &Server, mut servers: Vec<Status>) -> Overview {
     }
     Overview {
         epoch: cluster.epoch,
+        system: cluster.system.to_string(),
         primary: Some(state.name_of(cluster.primary)),
         standbys_needed: cluster.rule.standbys,
         paused: cluster.paused,
@@ -184,6 +220,9 @@ fn problem(state: &State, servers: &[Status]) -> Option<String> {
         Some(Role::Promoting) => format!("{name} is being promoted"),
         Some(Role::Primary) if note != TOO_FEW => format!("{name} is closed: {note}"),
         Some(Role::Primary) => format!("{name} is closed until {needed} of its standbys answer"),
+        Some(Role::Unknown) if primary_end(state).is_some() => {
+            format!("{name} has not answered in time, but was alive a moment ago; try again")
+        }
         _ if cluster.paused && cluster.left(cluster.primary).is_none() => {
             format!("{name} does not serve, and failover is paused; run `pgraft failover resume`")
         }

@@ -67,7 +67,11 @@ async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeat
                 archived,
                 lacks_wal,
                 slots,
+                serves_at,
             } => {
+                if let Some(port) = serves_at {
+                    server.note_served(from, (epoch, sent_ns), port);
+                }
                 *failures = Repeated::default();
                 let wal = Wal(history.iter().copied().chain([end]).collect());
                 server.change_quietly(|state| {
@@ -81,9 +85,10 @@ async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeat
                     if caught_up {
                         server.change_quietly(|state| state.attempts = Attempts::default());
                     }
+                    let has_pool = server.options.switchover_command.is_some();
                     // A primary that has closed the connection may have resigned before.
                     let _next_receive_fails =
-                        in_time(limit, link.send(&Answered { sent_ns, caught_up })).await;
+                        in_time(limit, link.send(&Answered { sent_ns, caught_up, has_pool })).await;
                 }
             }
             FromPrimary::Promoting => _ = server.step(Input::Promoting(epoch)),

@@ -11,15 +11,16 @@ use pgraft_supervisor::{Answer, Gate, Input, Phase};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::protocol::{Answered, FromPrimary, Link, Purpose, Reply, Size, greet};
 use super::{Passage, RETRY, carry, counter, segments};
+use crate::config::inspection;
 use crate::layout::{self, Layout};
 use crate::postgres::wire::{self, Parameters, Progress, Receiver};
 use crate::server::{NS_PER_MS, Server, State};
 use crate::trouble::Result;
-use crate::{control, directory, files, sql};
+use crate::{control, directory, files, pool, sql};
 
 const PULSE_EVERY: Duration = Duration::from_millis(100);
 /// A commit that changes nothing, and does not wait for the standby that asks for it.
@@ -67,7 +68,14 @@ async fn answer(server: &Server, stream: TcpStream) -> Result<()> {
                 Ok(()) => Reply::Accepted,
                 Err(why) => Reply::Refused(why.to_string()),
             },
-            _ => Reply::Status(control::status::own(server)),
+            Purpose::Values => Reply::Values(inspection::everything(server).await),
+            Purpose::Pause(at) => {
+                pool::ask(server, at);
+                link.send(&Reply::Accepted).await?;
+                pool::until_done(server).await;
+                return Ok(());
+            }
+            _ => Reply::Status(control::status::own(server).into()),
         };
         return link.send(&reply).await;
     };
@@ -204,7 +212,6 @@ fn note_progress(
 }
 
 async fn send_pulses(server: &Server, mut link: Link, to: ServerId, epoch: u64) -> Result<()> {
-    let pulse = || server.state().present.supervisor.as_ref()?.pulse().cloned();
     link.send(&Reply::Accepted).await?;
     while !server.within(PULSE_EVERY, |state| !is_promoting(state, epoch)).await {
         if !server.state().ailments().hangs {
@@ -214,34 +221,56 @@ async fn send_pulses(server: &Server, mut link: Link, to: ServerId, epoch: u64) 
     // The WAL that was read before the promotion ends where the new timeline begins.
     let history = server.state().present.wal.0.clone();
     link.send(&FromPrimary::History(history)).await?;
-    let mut times = interval(PULSE_EVERY);
-    times.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (began, mut due, mut served_at) = (Instant::now(), Instant::now(), None);
     loop {
         tokio::select! {
             biased;
             () = server.when(|state| state.present.gate != Gate::Lead { epoch }) => {
-                return link.send(&FromPrimary::Resigned).await;
+                return resign(server, link, epoch).await;
             }
-            () = link.readable() => note_answer(server, to, epoch, &link.receive().await?),
-            _ = times.tick() => {
-                if let Some(pulse) = pulse() {
-                    let (end, checkpointed) = (pulse.wal.end(), pulse.checkpointed);
-                    let (sent_ns, archived) = (now_ns(), server.state().archived);
-                    let lacks_wal = server.state().present.backlog.lacking(to).next().is_some();
-                    let is_established = pulse.is_established;
-                    let slots = server.state().present.slots.clone();
-                    let pulse = FromPrimary::Pulse {
-                        sent_ns, end, checkpointed, is_established, archived, lacks_wal, slots
-                    };
-                    link.send(&pulse).await?;
-                }
+            () = link.readable() => {
+                note_answer(server, to, epoch, &link.receive().await?);
+                continue;
             }
+            () = server.when(|_| server.serves_at() != served_at) => {}
+            () = sleep_until(due) => {}
+        }
+        served_at = server.serves_at();
+        // The writers wait for the first answer, which the standby gives only when it follows.
+        let is_urgent = served_at.is_none() && began.elapsed() < PULSE_EVERY * 5;
+        due = Instant::now() + if is_urgent { PULSE_EVERY / 10 } else { PULSE_EVERY };
+        if let Some(pulse) = pulse(server, to) {
+            link.send(&pulse).await?;
         }
     }
 }
 
+fn pulse(server: &Server, to: ServerId) -> Option<FromPrimary> {
+    let State { present, archived, .. } = &*server.state();
+    let pulse = present.supervisor.as_ref()?.pulse()?;
+    Some(FromPrimary::Pulse {
+        sent_ns: now_ns(),
+        end: pulse.wal.end(),
+        checkpointed: pulse.checkpointed,
+        is_established: pulse.is_established,
+        archived: *archived,
+        lacks_wal: present.backlog.lacking(to).next().is_some(),
+        slots: present.slots.clone(),
+        serves_at: server.serves_at(),
+    })
+}
+
+async fn resign(server: &Server, mut link: Link, epoch: u64) -> Result<()> {
+    let is_over = |it: &State| it.epoch() != epoch || !it.returns() || it.ailments().hangs;
+    while !server.within(PULSE_EVERY, is_over).await {
+        link.send(&FromPrimary::Promoting).await?;
+    }
+    link.send(&FromPrimary::Resigned).await
+}
+
 fn note_answer(server: &Server, from: ServerId, epoch: u64, answered: &Answered) {
-    let Answered { sent_ns, caught_up } = *answered;
+    let Answered { sent_ns, caught_up, has_pool } = *answered;
+    server.change_quietly(|it| it.present.followers.entry(from).or_default().has_pool = has_pool);
     // In the other order, a pause of this process would make the lease longer.
     server.pass_time();
     let age_ms = now_ns().saturating_sub(sent_ns).div_ceil(NS_PER_MS);

@@ -60,6 +60,10 @@ pub(crate) enum Purpose {
     Archive,
     /// Asks a standby to replace its data directory by a copy.
     Reinit,
+    /// Asks for [`Reply::Values`].
+    Values,
+    /// Asks a server to pause its pool. It closes the connection when that is done.
+    Pause(pgraft_supervisor::pool::Moment),
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -70,15 +74,17 @@ pub(crate) enum Reply {
     /// The sender of the reply has this major version.
     OtherMajor(u32),
     Size(Size),
-    Status(control::Server),
+    Status(Box<control::Server>),
     /// The files that the primary must archive, and does not have.
     Lacking(Vec<Name>),
+    /// All settings of the server.
+    Values(Vec<pgraft_run_types::config::Difference>),
 }
 
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum FromPrimary {
-    /// Repeated while the promotion runs.
+    /// Repeated while the promotion runs, or a restart after which it stays the primary.
     Promoting,
     /// Before the first pulse: where each earlier timeline ends.
     History(Vec<Position>),
@@ -95,6 +101,9 @@ pub(crate) enum FromPrimary {
         lacks_wal: bool,
         #[serde(default)]
         slots: Option<Slots>,
+        /// The port of PostgreSQL, while it takes new transactions.
+        #[serde(default)]
+        serves_at: Option<u16>,
     },
     /// The last message: the fence is closed, and stays so in this epoch.
     Resigned,
@@ -117,6 +126,9 @@ pub(crate) struct Answered {
     /// That of the pulse.
     pub(crate) sent_ns: u64,
     pub(crate) caught_up: bool,
+    /// Whether it wants [`Purpose::Pause`].
+    #[serde(default)]
+    pub(crate) has_pool: bool,
 }
 
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin {}

@@ -21,12 +21,12 @@ use crate::node::REQUEST_LIMIT;
 use crate::notes::{Condition, found_in};
 use crate::postgres::process::{Process, Stop};
 use crate::postgres::programs::{ControlData, major_of};
-use crate::postgres::settings::Configured;
+use crate::postgres::settings::{Configured, PRELOAD};
 use crate::postgres::timelines::Timelines;
 use crate::postgres::{logical, own_files, preload, two_phase};
 use crate::server::Server;
 use crate::trouble::{Result, Trouble, passing};
-use crate::{files, gate, machine, sql};
+use crate::{config, files, gate, machine, sql};
 
 const RETRY: Duration = Duration::from_millis(100);
 pub(super) fn is_founder(server: &Server) -> bool {
@@ -202,7 +202,9 @@ pub(super) async fn postgres(server: &Server, id: ServerId, restores: bool) -> R
     let _repeated_by_a_duty = layout.store(options);
     // The data directory is whole, so its own files are the newest.
     files::discard(&own_files::saved(options))?;
-    if let Err(trouble) = preload::refresh(&server.programs, pgdata).await {
+    config::before_start(server, id).await?;
+    let has_own_list = server.state().config.value(PRELOAD).is_none();
+    if has_own_list && let Err(trouble) = preload::refresh(&server.programs, pgdata).await {
         tracing::warn!("a change of shared_preload_libraries may have no effect: {trouble}");
     }
     let configured = Configured::read(&server.programs, options).await?;
@@ -278,6 +280,10 @@ pub(super) fn spawn(
         }
     }
     files::remove(&pgdata.join("postmaster.pid"))?;
+    // If new settings fail, the operator who has made them gets the reason.
+    if server.state().config.rollout.written != server.state().config.rollout.stored.started {
+        command.stderr(std::process::Stdio::piped());
+    }
     let memory = raised.as_ref().map(|_| &server.memory);
     let process = Process::start(command, memory, socket, raised.unwrap_or_default())?;
     server.change(|state| state.process = Some(Rc::new(process)));

@@ -9,8 +9,11 @@ use tokio::time::{Instant, sleep};
 use super::stop;
 use crate::gate::protocol::in_time;
 use crate::postgres::process::Stop;
+use crate::postgres::programs::run_tool;
+use crate::postgres::settings::{Configured, PRELOAD, without_pgraft};
 use crate::server::{Server, State};
-use crate::sql;
+use crate::trouble::Result;
+use crate::{drain, sql};
 
 /// A checkpoint can take minutes.
 pub(crate) const HAND_OVER_MAX: Duration = Duration::from_secs(600);
@@ -27,6 +30,38 @@ pub(super) async fn prepare(server: &Server) {
     if let Err(trouble) = in_time(HAND_OVER_MAX / 2, checkpoint).await {
         tracing::warn!("the checkpoint before the switchover has failed: {trouble}");
     }
+    drain::await_running(server).await;
+}
+
+/// Stops a primary that stays the primary. The standbys wait for it as for a promotion.
+///
+/// It starts again as a standby, which needs the limits in `pg_control`. Only a primary can lower
+/// these. So PostgreSQL first runs for a moment without clients, and writes them into its WAL.
+pub(super) async fn renew(server: &Server) -> Result<()> {
+    let (options, programs) = (&server.options, &server.programs);
+    tracing::info!("restarting PostgreSQL; this server stays the primary");
+    let configured = Configured::read(programs, options).await?;
+    server.change(|state| state.returns_in = Some(state.epoch()));
+    stop(server, Stop::Fast).await;
+    let (control, limits) =
+        (programs.control_data(&options.pgdata).await?, configured.limits(None));
+    if control.text("Database cluster state") != "shut down"
+        || limits == configured.limits(Some(&control))
+    {
+        return Ok(());
+    }
+    let mut settings = configured.for_cluster(options, control.sizes().0)?;
+    settings.extend(limits.map(|(name, value)| (name, value.to_string())));
+    // The extension refuses a start without the fence.
+    settings.push((PRELOAD, without_pgraft(configured.get(PRELOAD))));
+    settings.push(("synchronous_standby_names", String::new()));
+    let mut command = programs.command("postgres");
+    command.args(["--single", "-D"]).arg(&options.pgdata).args(&options.postgres_options);
+    command.args(settings.iter().map(|(name, value)| format!("--{name}={value}")));
+    if let Err(trouble) = run_tool("postgres --single", command.arg("template1")).await {
+        tracing::warn!("the limits may not have been lowered: {trouble}");
+    }
+    Ok(())
 }
 
 pub(super) async fn hand_over(server: &Server, to: ServerId) {

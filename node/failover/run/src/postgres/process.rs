@@ -1,8 +1,11 @@
 //! A running PostgreSQL server: its process, and the worker that reports on its WAL.
 
 use std::cell::{Cell, RefCell};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pgraft_run_types::fence::{self, Inherited, Question, Report};
@@ -35,6 +38,8 @@ pub(crate) struct Process {
     pub(crate) socket: PathBuf,
     /// The settings that were raised for its start.
     pub(crate) raised: Vec<(&'static str, String)>,
+    /// Its first fatal message, if its messages are piped.
+    pub(crate) complaint: Arc<OnceLock<String>>,
     child: RefCell<Child>,
     is_stopping: Cell<bool>,
     worker: Mutex<UnixDatagram>,
@@ -63,10 +68,14 @@ impl Process {
                 });
             }
         }
-        let child = spawn(&mut command, libc::SIGQUIT)?;
+        let (mut child, complaint) = (spawn(&mut command, libc::SIGQUIT)?, Arc::default());
+        if let Some(pipe) = child.stderr.take() {
+            let (pipe, complaint) = (pipe.into_owned_fd()?.into(), Arc::clone(&complaint));
+            std::thread::Builder::new().spawn(move || pass_on(pipe, &complaint))?;
+        }
         let pid = child.id().expect("nobody has waited for it");
         let (child, worker) = (RefCell::new(child), Mutex::new(ours));
-        Ok(Process { pid, socket, raised, child, is_stopping: Cell::new(false), worker })
+        Ok(Process { pid, socket, raised, complaint, child, is_stopping: Cell::new(false), worker })
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -122,5 +131,17 @@ impl Process {
                 }
             }
         }
+    }
+}
+
+fn pass_on(pipe: File, complaint: &OnceLock<String>) {
+    for line in BufReader::new(pipe).split(b'\n').map_while(std::io::Result::ok) {
+        let text = String::from_utf8_lossy(&line);
+        let fatal = text.split_once("FATAL:  ").map(|(_, why)| why);
+        let why = fatal.or(text.strip_prefix("postgres: "));
+        if let Some(why) = why.filter(|why| !why.starts_with("the database system")) {
+            complaint.get_or_init(|| why.to_owned());
+        }
+        let _nobody_reads = std::io::stderr().write_all(&[&line[..], b"\n"].concat());
     }
 }

@@ -11,9 +11,9 @@ use crate::files;
 use crate::options::Options;
 use crate::trouble::{Result, refuse};
 
-pub(super) const PRELOAD: &str = "shared_preload_libraries";
+pub(crate) const PRELOAD: &str = "shared_preload_libraries";
 
-const FIXED: [(&str, &str); 14] = [
+pub(crate) const FIXED: [(&str, &str); 14] = [
     // Every start must be a start as a standby.
     ("restart_after_crash", "off"),
     ("fsync", "on"),
@@ -46,7 +46,8 @@ const AT_LEAST: [(&str, &str, u64); 6] = [
 
 const DELAYS: [&str; 2] = ["max_standby_streaming_delay", "max_standby_archive_delay"];
 
-const OTHERS: [&str; 10] = [
+const OTHERS: [&str; 11] = [
+    "cluster_name",
     "fsync",
     "port",
     "hot_standby",
@@ -94,15 +95,20 @@ impl Configured {
         self.get("wal_level") == "logical" && self.major >= logical::FIRST_MAJOR
     }
 
+    /// The limits for a start: as a standby with this data directory, or as the primary.
+    pub(crate) fn limits(&self, control: Option<&ControlData>) -> [(&'static str, u64); 6] {
+        // Without queries, a standby can have lower values.
+        let control = control.filter(|_| self.get("hot_standby") != "off");
+        AT_LEAST.map(|(name, label, least)| {
+            let needed = control.map_or(0, |control| control.number(label)).max(least);
+            (name, self.get(name).parse().unwrap_or(0).max(needed))
+        })
+    }
+
     /// The settings that must be higher than configured for this data directory.
     pub(crate) fn raised(&self, control: &ControlData) -> Vec<(&'static str, String)> {
-        // Without queries, a standby can have lower values. This is the only way to lower them.
-        let of_primary = |label| {
-            if self.get("hot_standby") == "off" { 0 } else { control.number(label) }
-        };
-        let needed = AT_LEAST.map(|(name, label, least)| (name, of_primary(label).max(least)));
-        let is_higher = |(name, value): &(&str, u64)| self.get(name).parse().ok() < Some(*value);
-        needed.into_iter().filter(is_higher).map(|(name, it)| (name, it.to_string())).collect()
+        let limits = self.limits(Some(control)).map(|(name, value)| (name, value.to_string()));
+        limits.into_iter().filter(|(name, value)| self.get(name) != value).collect()
     }
 
     /// Whether the WAL is archived by the primary alone.
@@ -150,7 +156,7 @@ impl Configured {
     }
 }
 
-pub(super) fn show(
+pub(crate) fn show(
     programs: &Programs,
     pgdata: &Path,
     options: &[OsString],
@@ -166,9 +172,15 @@ pub(super) fn show(
     command
 }
 
-pub(super) fn with_pgraft(libraries: &str) -> String {
-    let is_ours =
-        |one: &str| Path::new(one.trim().trim_matches('"')).file_stem() == Some("pgraft".as_ref());
+fn is_ours(library: &str) -> bool {
+    Path::new(library.trim().trim_matches('"')).file_stem() == Some("pgraft".as_ref())
+}
+
+pub(crate) fn without_pgraft(libraries: &str) -> String {
+    Vec::from_iter(libraries.split(',').filter(|it| !is_ours(it))).join(",")
+}
+
+pub(crate) fn with_pgraft(libraries: &str) -> String {
     match libraries.trim() {
         "" => "pgraft".to_owned(),
         all if all.split(',').any(is_ours) => all.to_owned(),

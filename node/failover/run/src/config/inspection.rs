@@ -1,0 +1,169 @@
+//! Asks PostgreSQL which values are in effect, where they are set, and what a restart would change.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use pgraft_run_types::config::{Difference, RULES};
+use pgraft_run_types::control::Postgres;
+use tokio::time::Instant;
+
+use super::writing::{self, FILE, OWN};
+use crate::gate::protocol::in_time;
+use crate::postgres::family::is_ready;
+use crate::postgres::programs::output;
+use crate::postgres::settings::{Configured, show};
+use crate::readiness::VALID;
+use crate::server::Server;
+use crate::sql;
+use crate::trouble::{Result, passing};
+
+pub(crate) const LIMIT: Duration = Duration::from_secs(10);
+/// The source of the cluster's values, and those that outrank it.
+pub(crate) const CLUSTER: &str = "cluster";
+pub(super) const OVERRULING: [&str; 2] = ["ALTER SYSTEM", "postgres_options"];
+
+/// PostgreSQL keeps `pending_restart` after the line has gone, and sets it for a line that loses.
+const VALUES: &str = "
+    SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint,
+           json_agg(json_build_object('name', name,
+               'value', coalesce(current_setting(name, true), ''),
+               'source', CASE WHEN source = 'command line' THEN source
+                              ELSE coalesce(f.sourcefile, s.sourcefile, 'default') END,
+               'pending_restart', (pending_restart AND source <> 'command line'
+                   AND coalesce(f.sourcefile, s.sourcefile) IS NOT NULL) IS TRUE)),
+           string_agg(name, ' ') FILTER (WHERE source ~ 'client|database|user|global')
+      FROM (SELECT lower(name) AS name, source, sourcefile, pending_restart FROM pg_settings) s
+      FULL JOIN (SELECT DISTINCT ON (1) lower(name) AS name, sourcefile FROM pg_file_settings
+                  WHERE name IS NOT NULL ORDER BY 1, seqno DESC) f USING (name)
+     WHERE name !~ '^(in_hot_standby|transaction_(read_only|iso|def)|shared_memory_size|num_os_)'";
+
+pub(crate) type Values = BTreeMap<String, Difference>;
+
+/// Also returns the settings of which our session has its own values, and updates the status.
+pub(crate) async fn inspect(server: &Server) -> Result<(Values, String)> {
+    let pid = server.process().map(|process| process.pid);
+    let row = in_time(LIMIT, sql::row(server, VALUES)).await?;
+    let [started, json, hidden] = <[String; 3]>::try_from(row).unwrap_or_default();
+    let rows: Vec<Difference> = serde_json::from_str(&json).map_err(std::io::Error::from)?;
+    let mut values = Values::from_iter(rows.into_iter().map(|it| (it.name.clone(), it)));
+    values.retain(|name, _| !OWN.contains(&name.as_str()));
+    let lowers = compare_with_next_start(server, &mut values).await?;
+    let value = |name| values.get(name).map_or("", |it: &Difference| &it.value);
+    let pending = values.values().filter(|it| it.pending_restart);
+    let facts = Postgres {
+        version: value("server_version_num").parse().unwrap_or(0),
+        started_ms: started.parse().unwrap_or(0),
+        pending_restart: pending.map(|it| it.name.clone()).collect(),
+        lowers,
+        ..Postgres::default()
+    };
+    if server.process().map(|process| process.pid) != pid {
+        return passing("PostgreSQL has stopped");
+    }
+    server.change(|state| state.config.inspected = Some((Instant::now(), facts)));
+    Ok((values, hidden))
+}
+
+/// PostgreSQL does not know its next command line. Returns whether that lowers a limit.
+async fn compare_with_next_start(server: &Server, values: &mut Values) -> Result<bool> {
+    let (options, programs) = (&server.options, &server.programs);
+    let new = Configured::read(programs, options).await?;
+    let control = programs.control_data(&options.pgdata).await?;
+    let state = server.state();
+    let (Some(old), Some(process)) = (&state.configured, &state.process) else { return Ok(false) };
+    let [before, after] = [old, &new].map(|it| {
+        let mut all = BTreeMap::from_iter(it.for_cluster(options, state.segment_bytes)?);
+        all.extend(["unix_socket_directories"].map(|name| (name, it.get(name).to_owned())));
+        Result::Ok(all)
+    });
+    let (before, after, mut lowers) = (before?, after?, false);
+    let limits = BTreeMap::from(new.limits(Some(&control).filter(|_| !state.leads())));
+    for Difference { name, value, source, pending_restart, .. } in values.values_mut() {
+        let name = name.as_str();
+        let is_ours = before.contains_key(name)
+            || name == "restore_command"
+            || process.raised.iter().any(|(raised, _)| *raised == name);
+        *source = match source.rsplit('/').next().unwrap_or_default() {
+            FILE => CLUSTER,
+            "postgresql.auto.conf" => OVERRULING[0],
+            "command line" if is_ours => "pgraft run",
+            "command line" => OVERRULING[1],
+            _ => source,
+        }
+        .to_owned();
+        if let (Some(next), Ok(running)) = (limits.get(name), value.parse::<u64>()) {
+            *pending_restart = *next != running;
+            lowers |= *next < running && name != "max_replication_slots";
+        } else if name == "max_slot_wal_keep_size" {
+            // Our value depends on the size of the file system, which can vary.
+            *pending_restart = before.contains_key(name) != after.contains_key(name);
+        } else {
+            *pending_restart |= before.get(name) != after.get(name);
+        }
+        if ["unix_socket_directories", "restore_command"].contains(&name) {
+            *value = if name == "restore_command" { &new } else { old }.get(name).to_owned();
+        }
+    }
+    Ok(lowers)
+}
+
+/// All that can differ between the servers: the settings, the rules, and the version.
+pub(crate) async fn everything(server: &Server) -> Vec<Difference> {
+    let (rows, trouble) = match values_and_rules(server).await {
+        Ok(rows) => (rows, None),
+        Err(trouble) => (Vec::new(), Some(trouble.to_string())),
+    };
+    let kept = &server.state().config;
+    let failure = kept.rollout.failure(kept.plan.accepted);
+    let failure = failure.map(|why| format!("version {} has failed: {why}", kept.plan.accepted));
+    let source = failure.or(trouble).unwrap_or_default();
+    [rows, vec![row("version", kept.rollout.written.to_string(), source)]].concat()
+}
+
+pub(crate) fn row(name: &str, value: String, source: String) -> Difference {
+    Difference { name: name.to_owned(), value, source, ..Difference::default() }
+}
+
+async fn values_and_rules(server: &Server) -> Result<Vec<Difference>> {
+    let ((mut values, hidden), options) = (inspect(server).await?, &server.options);
+    for it in values.values_mut().filter(|it| hidden.split(' ').any(|name| name == it.name)) {
+        let mut command =
+            show(&server.programs, &options.pgdata, &options.postgres_options, &it.name);
+        it.value = output(&mut command).await.unwrap_or_default();
+    }
+    let [_, rules @ ..] = writing::places(&server.programs, options).await?;
+    let rules = rules.iter().zip(RULES).map(|(path, name)| {
+        let text = String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
+        let shared = server.state().config.value(name).map(without_comments);
+        let rules = without_comments(&text);
+        let is_shared = shared.as_ref() == Some(&rules);
+        row(name, rules, if is_shared { CLUSTER.to_owned() } else { path.display().to_string() })
+    });
+    Ok(values.into_values().chain(rules).collect())
+}
+
+fn without_comments(rules: &str) -> String {
+    let words = |line: &str| {
+        Vec::from_iter(line.split_whitespace().take_while(|it| !it.starts_with('#'))).join(" ")
+    };
+    Vec::from_iter(rules.lines().map(words).filter(|line| !line.is_empty())).join("\n")
+}
+
+/// Keeps the status up to date. `seen` is what has shown the last reload or promotion.
+pub(crate) async fn refresh(server: &Server, seen: &mut Vec<String>) -> Result<()> {
+    const SIGNS: &str = "SELECT pg_conf_load_time(), pg_is_in_recovery()";
+    let age = server.state().config.inspected.as_ref().map(|(at, _)| at.elapsed());
+    let is_open = server.fence.is_open() && is_ready(&server.options.pgdata);
+    if !is_open || age.is_some_and(|age| age < VALID) {
+        return Ok(());
+    }
+    // The probe for readiness reports a failed login.
+    let Ok(mut signs) = in_time(LIMIT, sql::row(server, SIGNS)).await else { return Ok(()) };
+    signs.push(server.state().epoch().to_string());
+    if age.is_none() || signs != *seen {
+        inspect(server).await?;
+        *seen = signs;
+    }
+    server.change_quietly(|it| it.config.inspected.as_mut().map(|(at, _)| *at = Instant::now()));
+    Ok(())
+}

@@ -1,0 +1,70 @@
+//! What this server knows about the settings of the cluster, and its file for them.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use pgraft_failover::{Plan, Settings};
+use pgraft_run_types::control::{FOLDER, Postgres};
+use pgraft_supervisor::rollout::{Rollout, Stored};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::options::Options;
+use crate::trouble::{At, Result, refuse};
+
+#[derive(Deserialize, Serialize)]
+struct File {
+    good: (u64, Settings),
+    started: (u64, Settings),
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Kept {
+    pub(crate) plan: Plan,
+    /// Whether the machine has version 1.0, which has no plan.
+    pub(crate) is_old_machine: bool,
+    pub(crate) rollout: Rollout,
+    /// The stored versions, the written one, and the one that was read last.
+    pub(super) versions: BTreeMap<u64, Settings>,
+    /// Whether the file exists. Until then, none of PostgreSQL's files is touched.
+    pub(super) is_used: bool,
+    /// The configuration file that includes ours.
+    pub(super) main_file: Option<PathBuf>,
+    pub(crate) inspected: Option<(Instant, Postgres)>,
+}
+
+pub(super) fn path(options: &Options) -> PathBuf {
+    options.data_dir.join(FOLDER).join("settings")
+}
+
+impl Kept {
+    pub(crate) fn read(options: &Options) -> Result<Kept> {
+        let path = path(options);
+        if !path.exists() {
+            return Ok(Kept { versions: BTreeMap::from([Default::default()]), ..Kept::default() });
+        }
+        let Ok(File { good, started }) = serde_json::from_slice(&std::fs::read(&path).at(&path)?)
+        else {
+            let path = path.display();
+            return refuse(format!("{path} is damaged; remove it to get the settings again"));
+        };
+        let rollout = Rollout::new(Stored { good: good.0, started: started.0 });
+        Ok(Kept { rollout, versions: [good, started].into(), is_used: true, ..Kept::default() })
+    }
+
+    pub(super) fn text(&self, Stored { good, started }: Stored) -> String {
+        let [good, started] = [good, started].map(|it| (it, self.versions[&it].clone()));
+        serde_json::to_string(&File { good, started }).expect("JSON has all its types")
+    }
+
+    pub(super) fn learn(&mut self, number: u64, settings: Settings) {
+        let Rollout { stored: Stored { good, started }, written, .. } = self.rollout;
+        self.versions.retain(|known, _| [good, started, written].contains(known));
+        self.versions.insert(number, settings);
+    }
+
+    /// The cluster's value in PostgreSQL's files.
+    pub(crate) fn value(&self, name: &str) -> Option<&str> {
+        self.versions.get(&self.rollout.written)?.get(name).map(String::as_str)
+    }
+}

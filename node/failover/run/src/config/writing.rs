@@ -1,0 +1,207 @@
+//! Checks a version of the settings, and writes it into PostgreSQL's files.
+//!
+//! The values are in a file in the data directory, so a backup has them. The last line of the main
+//! configuration file includes it, so only `ALTER SYSTEM` and the command line outrank them.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use pgraft_client::socket::resolved;
+use pgraft_run_types::config::{self, RULES, Settings};
+use pgraft_run_types::control::FOLDER;
+
+use crate::files;
+use crate::options::Options;
+use crate::postgres::programs::{Programs, output};
+use crate::postgres::settings::{FIXED, PRELOAD, show, with_pgraft};
+use crate::trouble::{At, Result, passing};
+
+pub(super) const FILE: &str = "pgraft.cluster.conf";
+const HEAD: &str = "# pgraft run writes this file. Change it with `pgraft config`.\n";
+/// The settings that `pgraft run` gives each server, besides [`FIXED`].
+pub(super) const OWN: [&str; 8] = [
+    "config_file",
+    "hba_file",
+    "ident_file",
+    "data_directory",
+    "primary_conninfo",
+    "primary_slot_name",
+    "synchronous_standby_names",
+    "pgraft.node_socket",
+];
+
+/// Why the cluster cannot have this setting.
+pub(crate) fn objection(name: &str, value: &str) -> Option<String> {
+    let is_word = |part: &str| {
+        part.starts_with(|c: char| c.is_alphabetic() || c == '_')
+            && part.chars().all(|c| c.is_alphanumeric() || c == '_')
+    };
+    let is_off = ["off", "false", "no", "0", "minimal"].contains(&value.to_lowercase().as_str());
+    Some(match name {
+        _ if !name.splitn(2, '.').all(is_word) => format!("{name:?} is not the name of a setting"),
+        _ if value.contains('\0') => format!("the value of {name} has a zero byte; remove it"),
+        "include" | "include_dir" | "include_if_exists" => {
+            format!("{name} is not a setting; give the settings in that file instead")
+        }
+        "hot_standby" | "wal_level" if is_off => format!("standbys cannot have {name} = {value}"),
+        _ if OWN.contains(&name) => format!("each server has its own {name}; leave it out"),
+        _ => {
+            let (_, fixed) = FIXED.iter().find(|(known, _)| *known == name)?;
+            format!("pgraft run always sets {name} = '{fixed}'; leave it out")
+        }
+    })
+}
+
+fn text(settings: &Settings) -> String {
+    let mut values = settings.clone();
+    values.entry(PRELOAD.to_owned()).and_modify(|list| *list = with_pgraft(list));
+    HEAD.to_owned() + &config::text(&values)
+}
+
+/// Lets PostgreSQL read the names and values, without a server.
+pub(crate) async fn check(programs: &Programs, options: &Options, all: &Settings) -> Result<()> {
+    let path = options.data_dir.join(FOLDER).join(format!("check-{:x}", crate::random()));
+    fs::write(&path, text(all)).at(&path)?;
+    let mut command = programs.tool("postgres");
+    command.args(["-C", "max_connections", "-D", "/", "--log_line_prefix="]);
+    command.args(["--log_min_messages=warning", "--lc_messages=C", "--log_destination=stderr"]);
+    let said = command.arg(format!("--config_file={}", path.display())).output().await;
+    fs::remove_file(&path).at(&path)?;
+    let said = said?;
+    if !said.status.success() {
+        let errors = String::from_utf8_lossy(&said.stderr);
+        let lines = errors.lines().filter(|line| !line.ends_with("contains errors"));
+        let lines = lines.map(|line| line.split_once(":  ").map_or(line, |(_, text)| text));
+        let lines = lines.filter_map(|line| line.split(" in file \"").next());
+        return passing(Vec::from_iter(lines).join("; "));
+    }
+    // A standby runs with the primary's limit, so its trial cannot show this.
+    let number = |name| all.get(name).and_then(|it: &String| it.trim().parse::<u64>().ok());
+    let reserved = number("superuser_reserved_connections").unwrap_or(3)
+        + number("reserved_connections").unwrap_or(0);
+    match number("max_connections").filter(|limit| *limit <= reserved) {
+        Some(limit) => passing(format!(
+            "max_connections is {limit}, but must be more than the {reserved} reserved connections"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// The main configuration file, and those of the [`RULES`].
+pub(super) async fn places(programs: &Programs, options: &Options) -> Result<[PathBuf; 3]> {
+    let place = async |name| {
+        let mut command = show(programs, &options.pgdata, &options.postgres_options, name);
+        output(&mut command).await.map(PathBuf::from)
+    };
+    Ok(tokio::try_join!(place(OWN[0]), place(OWN[1]), place(OWN[2]))?.into())
+}
+
+/// Returns the main configuration file.
+pub(super) async fn write(
+    programs: &Programs,
+    options: &Options,
+    all: Settings,
+) -> Result<PathBuf> {
+    let (pgdata, ours, text) = (options.pgdata.clone(), options.pgdata.join(FILE), text(&all));
+    files::aside(move || update(&ours, text.as_bytes())).await?;
+    let [main, rules @ ..] = places(programs, options).await?;
+    files::aside(move || {
+        rules.iter().zip(RULES).try_for_each(|(path, name)| share(path, all.get(name)))?;
+        if !all.is_empty() {
+            include(&main, &pgdata)?;
+        }
+        Ok(main)
+    })
+    .await
+}
+
+fn update(path: &Path, content: &[u8]) -> Result<()> {
+    if fs::read(path).is_ok_and(|old| old == content) {
+        Ok(())
+    } else {
+        files::write(path, content)
+    }
+}
+
+/// Makes the line that includes our file the last one. Returns whether it was not.
+pub(super) fn include(main: &Path, pgdata: &Path) -> Result<bool> {
+    let is_inside = main.parent().is_some_and(|folder| resolved(folder) == pgdata);
+    let ours = if is_inside { FILE.into() } else { pgdata.join(FILE) };
+    let (wanted, text) =
+        (config::line("include_if_exists", &ours.to_string_lossy()), fs::read(main));
+    let text = text.at(main)?;
+    let lines = || text.split_inclusive(|byte| *byte == b'\n');
+    let is_ours = |line: &[u8]| line.trim_ascii().starts_with(wanted.as_bytes());
+    if lines().rfind(|line| !matches!(line.trim_ascii(), [] | [b'#', ..])).is_some_and(is_ours) {
+        return Ok(false);
+    }
+    let rest = Vec::from_iter(lines().filter(|line| !is_ours(line))).concat();
+    let new = [rest.trim_ascii_end(), format!("\n{wanted}\n").as_bytes()].concat();
+    let writable = fs::File::options().append(true).open(main).at(main);
+    match writable.and_then(|_| files::write(main, new)) {
+        Ok(()) => Ok(true),
+        Err(why) => passing(format!("{why}; make this its last line: {wanted}")),
+    }
+}
+
+/// The server's own rules wait beside the shared ones, and return when these are reset.
+fn share(path: &Path, rules: Option<&String>) -> Result<()> {
+    let (own, old) = (path.with_extension("own.conf"), fs::read(path).unwrap_or_default());
+    match (rules, old.starts_with(HEAD.as_bytes())) {
+        (Some(rules), is_shared) => {
+            if !is_shared && path.exists() {
+                files::replace(&own, |fresh| files::copy_tree(&resolved(path), fresh))?;
+            }
+            update(path, format!("{HEAD}{rules}").as_bytes())
+        }
+        (None, true) if own.exists() => {
+            files::write(path, fs::read(&own).at(&own)?)?;
+            files::remove(&own)
+        }
+        (None, true) => files::write(path, &old[HEAD.len()..]),
+        (None, false) => Ok(()),
+    }
+}
+
+/// The settings that the data directory had in an earlier cluster.
+pub(super) async fn inherited(programs: &Programs, options: &Options) -> Result<Settings> {
+    let Ok(text) = fs::read_to_string(options.pgdata.join(FILE)) else {
+        return Ok(Settings::new());
+    };
+    let mut all = config::parse(&text).or_else(passing)?;
+    let [_, rules @ ..] = places(programs, options).await?;
+    for (path, name) in rules.iter().zip(RULES) {
+        let text = fs::read_to_string(path).unwrap_or_default();
+        all.extend(text.strip_prefix(HEAD).map(|rules| (name.to_owned(), rules.to_owned())));
+    }
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn our_line_becomes_the_last_and_nothing_else_changes() {
+        let folder = tempfile::tempdir().unwrap();
+        let (pgdata, ours) = (resolved(folder.path()), "include_if_exists = 'pgraft.cluster.conf'");
+        let main = pgdata.join("postgresql.conf");
+        fs::write(&main, [b"# gr\xf6\xdfer\r\n", ours.as_bytes(), b"\r\njit = on"].concat())
+            .unwrap();
+        assert_eq!([(); 2].map(|()| include(&main, &pgdata)), [Ok(true), Ok(false)]);
+        let expected = [b"# gr\xf6\xdfer\r\njit = on\n", ours.as_bytes(), b"\n"].concat();
+        assert_eq!(fs::read(&main).unwrap(), expected);
+    }
+
+    #[test]
+    fn the_own_rules_return() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("pg_hba.conf");
+        fs::write(&path, "own").unwrap();
+        for rules in [None, Some("first"), Some("second"), None, None] {
+            share(&path, rules.map(str::to_owned).as_ref()).unwrap();
+            let expected = rules.map_or("own".to_owned(), |rules| format!("{HEAD}{rules}"));
+            assert_eq!(fs::read_to_string(&path).unwrap(), expected);
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! When a server runs the operator's command for a pool of connections. The primary asks for the
+//! pause, but each server ends it by itself. So no failure elsewhere leaves a pool paused.
+
+/// After this time without a primary, the clients get their errors.
+pub const PAUSE_MS_MAX: u32 = 30_000;
+/// The time until a failed `resume` is repeated.
+const RETRY_MS: u32 = 1_000;
+
+/// An epoch, and a time on the clock of its primary.
+pub type Moment = (u64, u64);
+
+/// A run of the command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Call {
+    /// Hold new transactions back. It is ended as soon as another call is due.
+    Pause(Moment),
+    /// Point to the primary of this epoch, if one serves, and go on.
+    Resume(Option<u64>),
+}
+
+/// The state of one pool. At the start, an earlier process may have left it paused.
+#[derive(Clone, Debug, Default)]
+pub struct Pool {
+    /// The last request for a pause, and its age.
+    asked: Moment,
+    age_ms: u32,
+    /// When a primary last took new transactions.
+    served: Moment,
+    done: Option<Call>,
+    retry_ms: u32,
+}
+
+impl Pool {
+    /// Time has passed.
+    pub fn pass(&mut self, ms: u32) {
+        self.age_ms = self.age_ms.saturating_add(ms);
+        self.retry_ms = self.retry_ms.saturating_sub(ms);
+    }
+
+    /// The primary asks for a pause.
+    pub fn ask(&mut self, at: Moment) {
+        (self.asked, self.age_ms, self.retry_ms) = (self.asked.max(at), 0, 0);
+    }
+
+    /// A primary takes new transactions.
+    pub fn on_served(&mut self, at: Moment) {
+        self.served = self.served.max(at);
+    }
+
+    /// The call that is due.
+    pub fn next(&self) -> Option<Call> {
+        let wanted = match self.asked {
+            asked if self.served > asked => Call::Resume(Some(self.served.0)),
+            _ if self.age_ms >= PAUSE_MS_MAX => Call::Resume(None),
+            (0, _) => return None,
+            asked => Call::Pause(asked),
+        };
+        Some(wanted).filter(|wanted| Some(*wanted) != self.done && self.retry_ms == 0)
+    }
+
+    /// A call begins. From now on, it may have had any effect.
+    pub fn begin(&mut self) {
+        self.done = None;
+    }
+
+    /// A call has ended. A pause is not repeated, because the switchover goes on without it.
+    pub fn end(&mut self, call: Call, has_succeeded: bool) {
+        match call {
+            Call::Resume(_) if !has_succeeded => self.retry_ms = RETRY_MS,
+            _ => self.done = Some(call),
+        }
+    }
+
+    /// Whether the pool may be paused, or point to a former primary.
+    pub fn is_waiting(&self) -> bool {
+        !matches!(self.done, Some(Call::Resume(_))) || self.next().is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Every order of six events, and then only time.
+    #[test]
+    fn no_pool_stays_paused() {
+        for mut events in 0..6_u32.pow(6) {
+            let (mut pool, mut is_paused) = (Pool::default(), true);
+            for now in 1..=8 {
+                let event = if now > 6 { now - 3 } else { u64::from(events % 6) };
+                match (event, pool.next()) {
+                    (0, _) => pool.ask((1, now)),
+                    (1, _) => pool.on_served((1, now)),
+                    (2, _) => pool.on_served((2, now)),
+                    (3 | 5, Some(call)) => {
+                        pool.begin();
+                        is_paused = matches!(call, Call::Pause(_)) || (is_paused && event == 3);
+                        pool.end(call, event == 5);
+                    }
+                    (4, _) => pool.pass(PAUSE_MS_MAX),
+                    _ => {}
+                }
+                events /= 6;
+            }
+            assert!(!is_paused && !pool.is_waiting(), "{pool:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_later_pulse_ends_the_pause() {
+        let mut pool = Pool::default();
+        pool.ask((3, 50));
+        pool.on_served((3, 49));
+        assert_eq!(pool.next(), Some(Call::Pause((3, 50))));
+        pool.on_served((4, 1));
+        assert_eq!(pool.next(), Some(Call::Resume(Some(4))));
+    }
+}

@@ -1,0 +1,129 @@
+//! The order in which all servers restart.
+//!
+//! A standby needs at least the primary's `max_connections`, and four similar limits. So the
+//! standbys go first, and the primary hands over. A lower limit must begin at the primary, which
+//! restarts in its place; only then does a restart change something on a standby.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pgraft_failover::ServerId;
+
+/// Enough for a higher limit, a switchover and a lower limit.
+const RESTARTS_MAX: u32 = 3;
+
+/// What a server reports.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Seen {
+    /// The server.
+    pub id: ServerId,
+    /// Whether it is the primary.
+    pub is_primary: bool,
+    /// Whether it counts for commits.
+    pub is_voter: bool,
+    /// Whether it serves clients, and has caught up.
+    pub works: bool,
+    /// Whether a restart would change a setting.
+    pub is_pending: bool,
+    /// Whether it would lower one of the limits.
+    pub lowers: bool,
+}
+
+/// Whether the cluster takes commits while this standby restarts. The primary of two voters
+/// continues alone.
+pub fn can_spare(servers: &[Seen], id: ServerId, standbys_needed: usize) -> bool {
+    let voters = servers.iter().filter(|it| it.is_voter);
+    let working = voters.clone().filter(|it| it.works && it.id != id).count();
+    servers.iter().any(|it| it.is_primary && it.works)
+        && (working > standbys_needed || voters.count() == 2)
+}
+
+/// What to do with a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// It restarts, and keeps its role.
+    Restart,
+    /// This primary hands over, and so restarts.
+    Switch,
+    /// Restarts do not help it.
+    GiveUp,
+}
+
+/// One command. It stores nothing, because the servers know what is pending.
+#[derive(Clone, Debug)]
+pub struct Round {
+    due: BTreeSet<ServerId>,
+    counts: BTreeMap<ServerId, u32>,
+}
+
+impl Round {
+    /// These servers restart even if nothing is pending.
+    pub fn new(due: BTreeSet<ServerId>) -> Round {
+        Round { due, counts: BTreeMap::new() }
+    }
+
+    /// All servers must work. The caller carries the step out, or ends the round.
+    pub fn next(&mut self, servers: &[Seen]) -> Option<(ServerId, Step)> {
+        let due = servers.iter().filter(|it| it.is_pending || self.due.contains(&it.id));
+        let next = due.min_by_key(|it| (it.is_primary, it.is_voter))?;
+        self.due.remove(&next.id);
+        let count = self.counts.entry(next.id).or_default();
+        *count += 1;
+        let has_successor = servers.iter().any(|it| it.is_voter && !it.is_primary);
+        let step = match next.is_primary && has_successor && !next.lowers {
+            _ if *count > RESTARTS_MAX => Step::GiveUp,
+            true => Step::Switch,
+            false => Step::Restart,
+        };
+        Some((next.id, step))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Step::{Restart, Switch};
+    use super::*;
+
+    /// Three servers run with two limits of 5, and get these values.
+    fn steps(wanted: [u32; 2], due: &[ServerId]) -> Vec<(ServerId, Step)> {
+        let (mut running, mut primary) = (BTreeMap::from([0, 1, 2].map(|id| (id, [5, 5]))), 0);
+        let (mut round, mut steps) = (Round::new(due.iter().copied().collect()), Vec::new());
+        loop {
+            let as_standby = [0, 1].map(|at| wanted[at].max(running[&primary][at]));
+            let next = |id| if id == primary { wanted } else { as_standby };
+            let seen = [0, 1, 2].map(|id| Seen {
+                id,
+                is_primary: id == primary,
+                is_voter: true,
+                works: true,
+                is_pending: next(id) != running[&id],
+                lowers: (0..2).any(|at| next(id)[at] < running[&id][at]),
+            });
+            let Some((id, step)) = round.next(&seen) else {
+                assert!(running.values().all(|it| *it == wanted));
+                return steps;
+            };
+            running.insert(id, if step == Switch { as_standby } else { next(id) });
+            primary += u64::from(step == Switch);
+            assert!(running.values().all(|it| (0..2).all(|at| it[at] >= running[&primary][at])));
+            steps.push((id, step));
+        }
+    }
+
+    #[test]
+    fn no_standby_ever_has_a_lower_limit_than_the_primary() {
+        assert_eq!(steps([5, 5], &[]), []);
+        assert_eq!(steps([5, 5], &[0, 1, 2]), [(1, Restart), (2, Restart), (0, Switch)]);
+        assert_eq!(steps([6, 5], &[]), [(1, Restart), (2, Restart), (0, Switch)]);
+        assert_eq!(steps([4, 5], &[]), [0, 1, 2].map(|id| (id, Restart)));
+        assert_eq!(steps([4, 6], &[]), [1, 2, 0, 1, 2].map(|id| (id, Restart)));
+    }
+
+    #[test]
+    fn the_last_working_standby_of_three_is_not_spared() {
+        let seen =
+            |id| Seen { id, is_primary: id == 0, is_voter: true, works: id < 2, ..Seen::default() };
+        let servers = [0, 1, 2].map(seen);
+        assert_eq!([1, 2].map(|id| can_spare(&servers, id, 1)), [false, true]);
+        assert!(can_spare(&servers[..2], 1, 1));
+    }
+}

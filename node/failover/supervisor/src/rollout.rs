@@ -1,0 +1,203 @@
+//! Which version of the cluster's settings one server uses, and its part in a job.
+//!
+//! A version that has passed its trial can still fail here, for example without a library. So each
+//! server proves each version, and keeps two to return to. A version on trial is never stored.
+
+use pgraft_failover::{Order, Plan, ServerId, Verdict};
+
+/// One failed start can have another cause.
+const STARTS_MAX: u32 = 2;
+/// How long the server of a job may be silent, and how long the job may take.
+const SILENCE_MS_MAX: u32 = 5_000;
+const JOB_MS_MAX: u32 = 15 * 60_000;
+
+/// The accepted versions that the driver keeps on disk, with their settings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stored {
+    /// The last one that has worked here.
+    pub good: u64,
+    /// The last good one with which PostgreSQL has started.
+    pub started: u64,
+}
+
+/// What the driver does while PostgreSQL takes connections.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Write this version, reload, check the server, and call [`Rollout::on_proof`].
+    Prove(u64),
+    /// Write this version, and reload.
+    Return(u64),
+    /// Restart PostgreSQL if the cluster can spare it. Otherwise call [`Rollout::on_needed`].
+    Restart,
+    /// Store this, and set [`Rollout::stored`].
+    Store(Stored),
+    /// Send this order.
+    Report(Order),
+}
+
+/// The state of one process `pgraft run`.
+#[derive(Clone, Debug, Default)]
+pub struct Rollout {
+    /// What is on disk.
+    pub stored: Stored,
+    /// The version in PostgreSQL's files.
+    pub written: u64,
+    /// The version with which PostgreSQL has started, and the number of jobs at that time.
+    running: Option<(u64, u64)>,
+    is_starting: bool,
+    /// The last proof: its version, its result, and whether only a start can complete it.
+    proof: Option<(u64, Verdict, bool)>,
+    failed_starts: u32,
+    /// The version with which it has not started, and why.
+    unstartable: Option<(u64, String)>,
+    /// The job for which it could not be spared.
+    needed_in: u64,
+}
+
+impl Rollout {
+    /// At the start of the process.
+    pub fn new(stored: Stored) -> Rollout {
+        Rollout { stored, written: stored.good, ..Rollout::default() }
+    }
+
+    /// Why this version has failed here.
+    pub fn failure(&self, version: u64) -> Option<&str> {
+        let unstartable = self.unstartable.as_ref().filter(|(of, _)| *of == version);
+        self.disproof(version).or(unstartable.map(|(_, why)| why.as_str()))
+    }
+
+    fn disproof(&self, version: u64) -> Option<&str> {
+        match &self.proof {
+            Some((of, Verdict::Bad(why), _)) if *of == version => Some(why),
+            _ => None,
+        }
+    }
+
+    /// What a reload can do of an accepted version is done even if a start has failed.
+    fn wanted(&self, plan: &Plan, id: ServerId) -> u64 {
+        let on_trial = Some(plan.version_for(id)).filter(|it| *it != plan.accepted);
+        let version = on_trial.unwrap_or(plan.accepted);
+        let has_failed = self.disproof(version).or(on_trial.and_then(|it| self.failure(it)));
+        // The node can be behind after its start.
+        if has_failed.is_some() { self.stored.good } else { version.max(self.stored.good) }
+    }
+
+    /// The version for the next start. If the older one fails, too, the newer one is tried again.
+    pub fn for_start(&self, plan: &Plan, id: ServerId) -> u64 {
+        if self.falls_back() { self.stored.started } else { self.wanted(plan, id) }
+    }
+
+    fn falls_back(&self) -> bool {
+        self.failed_starts % (STARTS_MAX + 1) == STARTS_MAX
+    }
+
+    /// A start with this version begins.
+    pub fn on_starting(&mut self, version: u64) {
+        (self.written, self.running, self.is_starting) = (version, None, true);
+    }
+
+    /// PostgreSQL has replayed its WAL.
+    pub fn on_replayed(&mut self, plan: &Plan) {
+        if !self.is_starting {
+            return;
+        }
+        let written = self.written;
+        self.unstartable.take_if(|(of, _)| *of == written);
+        self.proof.take_if(|(of, ..)| *of == written);
+        (self.running, self.is_starting) = (Some((written, plan.jobs)), false);
+        self.failed_starts = 0;
+    }
+
+    /// A run has ended with this failure.
+    pub fn on_failed_run(&mut self, why: &str) {
+        if std::mem::take(&mut self.is_starting) {
+            self.failed_starts += 1;
+            if self.falls_back() && self.written != self.stored.started {
+                self.unstartable = Some((self.written, why.to_owned()));
+            }
+        }
+    }
+
+    /// Whether a server that has just started should start again, for a version that it has missed.
+    pub fn is_outdated(&self, plan: &Plan) -> bool {
+        plan.accepted > self.written && self.failure(plan.accepted).is_none()
+    }
+
+    /// [`Step::Prove`] is done.
+    pub fn on_proof(&mut self, version: u64, verdict: Verdict, needs_start: bool) {
+        self.proof = Some((version, verdict, needs_start));
+    }
+
+    /// The cluster cannot spare this server.
+    pub fn on_needed(&mut self, plan: &Plan) {
+        self.needed_in = plan.jobs;
+    }
+
+    /// The operator may have removed the cause of a failed proof.
+    pub fn retry(&mut self) {
+        self.proof = None;
+    }
+
+    /// What is to be done now.
+    pub fn next(&self, plan: &Plan, id: ServerId, is_primary: bool) -> Option<Step> {
+        let ((running, jobs_at_start), wanted) = (self.running?, self.wanted(plan, id));
+        let proof = self.proof.as_ref().filter(|(of, ..)| *of == wanted);
+        if wanted != self.stored.good && (proof.is_none() || self.written != wanted) {
+            return Some(Step::Prove(wanted));
+        } else if self.written != wanted {
+            return Some(Step::Return(wanted));
+        }
+        let good = if wanted == plan.accepted { wanted } else { self.stored.good };
+        let started = if running == good { good } else { self.stored.started };
+        if self.stored != (Stored { good, started }) {
+            return Some(Step::Store(Stored { good, started }));
+        }
+        plan.job.as_ref().filter(|job| job.server == id)?;
+        let (verdict, restarts) = match (self.failure(plan.version_for(id)), proof) {
+            (why, _) if !plan.is_trying() => {
+                (why.map_or(Verdict::Good, bad), jobs_at_start < plan.jobs)
+            }
+            (Some(why), _) => (bad(why), running == plan.newest && !is_primary),
+            (None, Some((_, verdict, needs_start))) => {
+                (verdict.clone(), *needs_start && running != wanted && !is_primary)
+            }
+            (None, None) => return None,
+        };
+        let verdict = match verdict {
+            _ if restarts && self.needed_in != plan.jobs => return Some(Step::Restart),
+            Verdict::Good | Verdict::Overruled if restarts => {
+                bad("its restart would stop the commits; first start the servers that are down")
+            }
+            verdict => verdict,
+        };
+        Some(Step::Report(Order::Finish { job: plan.jobs, server: id, verdict }))
+    }
+}
+
+fn bad(why: &str) -> Verdict {
+    Verdict::Bad(why.to_owned())
+}
+
+/// On the primary: ends a job whose server cannot end it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Patience {
+    turn: (u64, ServerId),
+    silent_ms: u32,
+    age_ms: u32,
+}
+
+impl Patience {
+    /// Time has passed, in which the server of the job has answered or not.
+    pub fn pass(&mut self, plan: &Plan, ms: u32, answers: bool) -> Option<Order> {
+        let turn @ (job, server) = (plan.jobs, plan.job.as_ref()?.server);
+        let before = if self.turn == turn { *self } else { Patience::default() };
+        let silent_ms = if answers { 0 } else { before.silent_ms.saturating_add(ms) };
+        *self = Patience { turn, silent_ms, age_ms: before.age_ms.saturating_add(ms) };
+        let verdict = bad(match silent_ms > SILENCE_MS_MAX {
+            true => "the server does not answer; start it, and try again",
+            false if self.age_ms > JOB_MS_MAX => "the server has not come back; see its log",
+            false => return None,
+        });
+        Some(Order::Finish { job, server, verdict })
+    }
+}

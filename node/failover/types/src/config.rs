@@ -1,0 +1,181 @@
+//! The settings for the whole cluster: the requests, their answers, and the syntax of PostgreSQL's
+//! configuration files.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The values with these names are the whole text of `pg_hba.conf` and of `pg_ident.conf`.
+pub const RULES: [&str; 2] = ["pg_hba", "pg_ident"];
+
+/// The values by their names, which are in lower case.
+pub type Settings = BTreeMap<String, String>;
+/// New values. `None` removes one.
+pub type Changes = BTreeMap<String, Option<String>>;
+
+/// What an operator can ask.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Request {
+    /// Answers with [`Accepted`]. Needs no majority.
+    Show,
+    /// Answers with each [`Difference`]. Needs no majority.
+    Differences,
+    /// Answers with each [`Entry`], oldest first. Needs no majority.
+    History,
+    /// Makes a new version, and answers when it is accepted or taken back.
+    Change {
+        /// What differs from the accepted version.
+        changes: Changes,
+        /// The request is refused if another version than this is the accepted one.
+        base: Option<u64>,
+        /// Leave out the settings that cannot be shared, instead of refusing them.
+        #[serde(default)]
+        is_import: bool,
+        /// For the history.
+        author: String,
+    },
+    /// The same, with the settings of an earlier version.
+    Rollback {
+        /// `None` is the last version before the accepted one that was not taken back.
+        to: Option<u64>,
+        /// For the history.
+        author: String,
+    },
+}
+
+/// The version for all servers.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Accepted {
+    /// Its number.
+    pub version: u64,
+    /// Its settings.
+    pub settings: Settings,
+}
+
+/// The value on one server of a setting that needs attention.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Difference {
+    /// The setting, one of [`RULES`], or `version`.
+    pub name: String,
+    /// The name of the server.
+    pub server: String,
+    /// The value in effect.
+    pub value: String,
+    /// Where the value is set. For `version`, why it is not the accepted one.
+    pub source: String,
+    /// Whether a restart would change it.
+    pub pending_restart: bool,
+}
+
+/// One version in the history.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Entry {
+    /// Its number.
+    pub version: u64,
+    /// When it was proposed.
+    pub time: String,
+    /// Who has proposed it.
+    pub author: String,
+    /// `accepted`, `rejected` or `on trial`.
+    pub state: String,
+    /// What differs from the last accepted version before it.
+    pub changes: Changes,
+    /// Why it was rejected.
+    pub reason: Option<String>,
+}
+
+/// What makes `new` of `old`.
+pub fn changes(old: &Settings, new: &Settings) -> Changes {
+    let changed = old.keys().chain(new.keys()).filter(|name| old.get(*name) != new.get(*name));
+    changed.map(|name| (name.clone(), new.get(name).cloned())).collect()
+}
+
+/// A line of a configuration file, without its end.
+pub fn line(name: &str, value: &str) -> String {
+    let escaped = value.chars().map(|c| match c {
+        '\'' | '\\' => format!("{c}{c}"),
+        '\n' => "\\n".to_owned(),
+        c if c.is_ascii_control() => format!("\\{:03o}", u32::from(c)),
+        c => c.to_string(),
+    });
+    format!("{name} = '{}'", escaped.collect::<String>())
+}
+
+/// All settings but the [`RULES`], as a configuration file.
+pub fn text(settings: &Settings) -> String {
+    let values = settings.iter().filter(|(name, _)| !RULES.contains(&name.as_str()));
+    values.map(|(name, value)| line(name, value) + "\n").collect()
+}
+
+/// Reads a configuration file. The last line for a name counts.
+///
+/// # Errors
+/// The first line that is malformed.
+pub fn parse(text: &str) -> Result<Settings, String> {
+    let lines = (1..).zip(text.lines().map(str::trim));
+    let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+    let wrong = |number, line| format!("line {number} is {line:?}; write it as NAME = 'VALUE'");
+    lines.map(|(number, line)| parse_line(line).ok_or_else(|| wrong(number, line))).collect()
+}
+
+fn parse_line(line: &str) -> Option<(String, String)> {
+    let (name, rest) = line.split_at(line.find([' ', '\t', '=', '\''])?);
+    let rest = rest.trim_start().strip_prefix('=').unwrap_or(rest).trim_start();
+    let value = match rest.strip_prefix('\'') {
+        Some(quoted) => unquoted(quoted.as_bytes())?,
+        None => Some(rest.split('#').next()?.trim_end()).filter(|it| !it.is_empty())?.to_owned(),
+    };
+    Some((name.to_lowercase(), value))
+}
+
+fn unquoted(mut rest: &[u8]) -> Option<String> {
+    let mut value = Vec::new();
+    loop {
+        let (byte, length) = match rest {
+            [b'\'', b'\'', ..] => (b'\'', 2),
+            [b'\'', end @ ..] => {
+                let is_last = matches!(end.trim_ascii(), [] | [b'#', ..]);
+                return String::from_utf8(value).ok().filter(|_| is_last);
+            }
+            [b'\\', b'0'..=b'7', ..] => {
+                let digits = rest[1..].iter().take(3).take_while(|it| matches!(it, b'0'..=b'7'));
+                digits.fold((0_u8, 1), |(sum, length), it| (sum << 3 | (it - b'0'), length + 1))
+            }
+            [b'\\', letter, ..] => {
+                let known = b"bfnrt".iter().position(|it| it == letter);
+                (known.map_or(*letter, |at| b"\x08\x0c\n\r\t"[at]), 2)
+            }
+            _ => (*rest.first()?, 1),
+        };
+        value.push(byte);
+        rest = &rest[length..];
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_value_stays_text() {
+        for value in ["", " it's # ", "'\ninclude 'x'\r\n", "C:\\new\\", "\u{1}7\tgrößer"] {
+            let settings = Settings::from([("a.b".to_owned(), value.to_owned())]);
+            assert_eq!(text(&settings).lines().count(), 1);
+            assert_eq!(parse(&text(&settings)), Ok(settings));
+        }
+    }
+
+    #[test]
+    fn a_file_is_read_as_people_type_it() {
+        let typed = "# why\r\n\r\n Work_Mem\t4MB # more\r\njit=on\r\njit = 'off'#\r\nx.y'\\'\\t'";
+        assert_eq!(
+            text(&parse(typed).unwrap()),
+            "jit = 'off'\nwork_mem = '4MB'\nx.y = '''\\011'\n"
+        );
+        for wrong in ["jit", "jit =", "jit = 'on", "jit = 'o' n", "jit = 'on\\"] {
+            assert!(parse(&format!("\n{wrong}")).unwrap_err().starts_with("line 2 "), "{wrong}");
+        }
+    }
+}

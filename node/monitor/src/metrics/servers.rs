@@ -1,0 +1,95 @@
+//! The metrics of `pgraft run`.
+
+use pgraft_run_types::control::{Overview, Role};
+
+use super::{Metric, gauge, number};
+
+/// `own` lists only this server.
+pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
+    let Some(server) = own.servers.first() else { return Vec::new() };
+    // These two are always exported, so that an alert can compare their sum with 0.
+    let mut roles = vec![Role::Primary, Role::Standby];
+    roles.extend(Some(server.role).filter(|role| !matches!(role, Role::Primary | Role::Standby)));
+    let role = |role: Role| (vec![("role", role.name().to_owned())], number(role == server.role));
+    let mut all = vec![
+        Metric {
+            name: "pgraft_failover_role",
+            help: "1 for the present role of this PostgreSQL server",
+            samples: roles.into_iter().map(role).collect(),
+        },
+        gauge("pgraft_failover_open", "1 if this server serves clients", server.open),
+        gauge("pgraft_failover_voter", "1 if this server counts for commits", server.voter),
+        gauge("pgraft_failover_blank", "1 if this server may have lost commits", server.blank),
+        gauge("pgraft_failover_fit", "1 if this server can become the primary", server.fit),
+        gauge("pgraft_failover_paused", "1 while automatic failover is paused", own.paused),
+        gauge(
+            "pgraft_failover_pending_restart",
+            "1 if a restart would change a setting",
+            !server.postgres.pending_restart.is_empty(),
+        ),
+        gauge(
+            "pgraft_failover_settings_failed",
+            "1 if the settings of the cluster have failed on this server",
+            server.settings_failed,
+        ),
+        gauge("pgraft_failover_epoch", "Number of appointments of a primary", own.epoch),
+        gauge(
+            "pgraft_failover_standbys_needed",
+            "Voters besides the primary that must have a commit",
+            own.standbys_needed as u64,
+        ),
+        gauge(
+            "pgraft_failover_archive_delay_seconds",
+            "Time for which the oldest file of WAL has waited for the archiver",
+            server.archive_delay_seconds,
+        ),
+    ];
+    let help = "WAL of the primary that this server has not replayed";
+    all.extend(server.lag_bytes.map(|lag| gauge("pgraft_failover_lag_bytes", help, lag)));
+    all
+}
+
+/// The same facts under Patroni's names, for existing dashboards and alerts.
+pub(super) fn of_patroni(own: &Overview) -> Vec<Metric> {
+    let Some(server) = own.servers.first() else { return Vec::new() };
+    let (postgres, leads) =
+        (&server.postgres, matches!(server.role, Role::Primary | Role::Abandoned));
+    let (serves, follows) = (leads && server.open, !leads && server.running);
+    let position = |counts: bool| server.position.filter(|_| counts).unwrap_or(0);
+    let streams = server.role == Role::Standby && server.open;
+    let (timeline, is_pending) =
+        (u64::from(server.timeline.unwrap_or(0)), !postgres.pending_restart.is_empty());
+    let mut all = vec![
+        gauge("patroni_version", "The version whose metrics these are", 40_000),
+        gauge("patroni_postgres_running", "1 while PostgreSQL runs", server.running),
+        gauge(
+            "patroni_postmaster_start_time",
+            "Its start, in Unix time",
+            postgres.started_ms / 1000,
+        ),
+        gauge("patroni_postgres_server_version", "Its version", u64::from(postgres.version)),
+        gauge("patroni_primary", "1 on a primary that takes commits", serves),
+        gauge("patroni_master", "1 on a primary that takes commits", serves),
+        gauge("patroni_replica", "1 on a standby", follows),
+        gauge("patroni_quorum_standby", "1 on a standby that is a voter", follows && server.voter),
+        gauge("patroni_sync_standby", "Always 0", false),
+        gauge("patroni_standby_leader", "Always 0", false),
+        gauge("patroni_postgres_streaming", "1 while it follows a primary", streams),
+        gauge("patroni_postgres_timeline", "The timeline of its WAL", timeline),
+        gauge("patroni_xlog_location", "The end of the primary's WAL", position(leads)),
+        gauge("patroni_xlog_received_location", "The end of a standby's WAL", position(follows)),
+        gauge(
+            "patroni_xlog_replayed_location",
+            "How far it is replayed",
+            server.replayed.unwrap_or(0),
+        ),
+        gauge("patroni_cluster_unlocked", "1 without a primary", server.lag_bytes.is_none()),
+        gauge("patroni_pending_restart", "1 if a restart would change a setting", is_pending),
+        gauge("patroni_is_paused", "1 while automatic failover is paused", own.paused),
+    ];
+    let scope = postgres.scope().replace(['"', '\\'], "_");
+    for (labels, _) in all.iter_mut().flat_map(|metric| &mut metric.samples) {
+        *labels = vec![("scope", scope.clone()), ("name", server.name.clone())];
+    }
+    all
+}

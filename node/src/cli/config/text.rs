@@ -1,0 +1,55 @@
+//! The output of `pgraft config` for people.
+
+use std::collections::BTreeSet;
+
+use pgraft_run_types::config::{self, Accepted, Difference, Entry, RULES};
+
+use crate::failover::table;
+
+pub(super) fn accepted(Accepted { version, settings }: &Accepted) -> String {
+    let shared = RULES.iter().filter(|name| settings.contains_key(**name));
+    let shared = shared.map(|it| format!("# {it}.conf is shared; see `pgraft config show {it}`\n"));
+    format!("# version {version}\n{}{}", String::from_iter(shared), config::text(settings))
+}
+
+fn one_line(text: &str) -> String {
+    let shown = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.into() };
+    text.chars().map(shown).collect()
+}
+
+/// The rules that another server lacks. The order matters, too.
+fn own_rules(of: &Difference, all: &[Difference]) -> String {
+    let others = Vec::from_iter(all.iter().filter(|it| it.name == of.name));
+    let sets = Vec::from_iter(others.iter().map(|it| BTreeSet::from_iter(it.value.lines())));
+    let own = of.value.lines().filter(|line| sets.iter().any(|set| !set.contains(line)));
+    let is_reordered = sets.iter().all(|set| *set == sets[0]) && of.value != others[0].value;
+    let order = if is_reordered { " in another order" } else { "" };
+    let own = String::from_iter(own.map(|line| format!(", with \"{line}\"")));
+    format!("{} rules{order}{own}", of.value.lines().count())
+}
+
+pub(super) fn differences(all: &[Difference]) -> String {
+    if all.is_empty() {
+        return "all servers have the same settings, and no restart is pending".to_owned();
+    }
+    let rows = all.iter().map(|it| {
+        let value = if RULES.contains(&&*it.name) { &own_rules(it, all) } else { &it.value };
+        let restart = if it.pending_restart { "pending" } else { "" };
+        [&it.name, &it.server, value, restart, &it.source].map(one_line)
+    });
+    table(["setting", "server", "value", "restart", "source"], rows)
+}
+
+pub(super) fn history(all: &[Entry]) -> String {
+    let rows = all.iter().map(|it| {
+        let changes = it.changes.iter().map(|(name, value)| match value {
+            None => format!("reset {name}"),
+            Some(_) if RULES.contains(&name.as_str()) => format!("new {name}"),
+            Some(value) => config::line(name, value),
+        });
+        let reason = it.reason.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
+        let changes = Vec::from_iter(changes).join(", ") + &reason;
+        [&*it.version.to_string(), &it.time, &it.author, &it.state, &changes].map(one_line)
+    });
+    table(["version", "time", "author", "state", "changes"], rows)
+}

@@ -1,0 +1,31 @@
+//! `pgraft failover history`.
+
+use std::time::Duration;
+
+use pgraft_failover::Appointment;
+use pgraft_run_types::control::{Request, lsn_text, time_text};
+use serde_json::json;
+
+use super::{data, table};
+use crate::{Connection, Error};
+
+pub(super) fn run(connection: &Connection) -> Result<(), Error> {
+    let all: Vec<Appointment> = data(connection, &Request::History)?;
+    let rows = all.iter().cloned().map(|it| {
+        let pause =
+            it.pause_ms.map(|ms| format!("{:.1} s", Duration::from_millis(ms).as_secs_f32()));
+        [
+            it.epoch.to_string(),
+            time_text(it.time_ms),
+            it.former,
+            it.primary,
+            it.reason,
+            it.timeline.to_string(),
+            lsn_text(it.position.lsn),
+            pause.unwrap_or_else(|| "-".to_owned()),
+        ]
+    });
+    let titles = ["epoch", "time", "from", "to", "reason", "timeline", "position", "pause"];
+    connection.print(&json!(all), &table(titles, rows));
+    Ok(())
+}

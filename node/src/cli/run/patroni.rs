@@ -1,0 +1,114 @@
+//! The answers of Patroni's paths for reading. Everybody can read them, so they have no secret.
+
+use pgraft_failover::Appointment;
+use pgraft_run_types::config::{Accepted, RULES};
+use pgraft_run_types::control::{Overview, Role, Server, lsn_text, time_text};
+use serde_json::{Map, Value, json};
+
+/// Programs choose the fields that they expect by this version.
+const API_VERSION: &str = "4.0.0";
+
+fn is_primary(server: &Server) -> bool {
+    matches!(server.role, Role::Primary | Role::Abandoned)
+}
+
+fn state(server: &Server) -> &'static str {
+    match server.role {
+        _ if server.open => "running",
+        Role::Copying | Role::Rewinding => "creating replica",
+        Role::Stopping => "stopping",
+        _ if server.running => "starting",
+        _ => "stopped",
+    }
+}
+
+fn is_streaming(server: &Server) -> bool {
+    server.role == Role::Standby && server.open
+}
+
+/// Patroni leaves out what is false or unknown, and programs test for the presence.
+fn compact(mut object: Value) -> Value {
+    if let Some(fields) = object.as_object_mut() {
+        fields.retain(|_, value| !matches!(value, Value::Null | Value::Bool(false)));
+    }
+    object
+}
+
+/// For `/patroni`.
+pub(super) fn server(overview: &Overview, own: &Server) -> Value {
+    let (postgres, leads) = (&own.postgres, is_primary(own));
+    let xlog = match leads {
+        true => json!({ "location": own.position }),
+        false => json!({ "received_location": own.position, "replayed_location": own.replayed }),
+    };
+    let known = Some(postgres).filter(|it| it.version > 0);
+    compact(json!({
+        "state": state(own),
+        "role": if leads { "primary" } else { "replica" },
+        "postmaster_start_time": known.map(|it| time_text(it.started_ms).replace('T', " ")),
+        "server_version": known.map(|it| it.version),
+        "xlog": xlog,
+        "timeline": own.timeline,
+        "replication_state": is_streaming(own).then_some("streaming"),
+        "quorum_standby": own.voter && !leads,
+        "cluster_unlocked": own.lag_bytes.is_none(),
+        "pause": overview.paused,
+        "pending_restart": !postgres.pending_restart.is_empty(),
+        "database_system_identifier": overview.system,
+        "patroni": { "version": API_VERSION, "scope": postgres.scope(), "name": own.name },
+    }))
+}
+
+/// The body of a health check. Where both have a field, ours counts.
+pub(super) fn health(overview: &Overview, own: &Server) -> Value {
+    let both = [server(overview, own), json!(own)];
+    Value::Object(both.iter().filter_map(Value::as_object).flat_map(Map::clone).collect())
+}
+
+/// For `/cluster`.
+pub(super) fn cluster(overview: &Overview) -> Value {
+    let member = |it: &Server| {
+        let host = if it.host.contains(':') { format!("[{}]", it.host) } else { it.host.clone() };
+        let leads = is_primary(it) && (it.open || overview.primary.as_ref() == Some(&it.name));
+        let lag = it.lag_bytes.map_or(json!("unknown"), |bytes| json!(bytes));
+        let mut fields = compact(json!({
+            "name": it.name,
+            "role": if leads { "leader" } else if it.voter { "quorum_standby" } else { "replica" },
+            "state": if is_streaming(it) { "streaming" } else { state(it) },
+            "api_url": it.http_port.map(|port| format!("http://{host}:{port}/patroni")),
+            "host": it.host,
+            "port": Some(it.postgres.port).filter(|port| *port > 0),
+            "lag": (!leads).then_some(lag),
+            "lsn": it.position.map(lsn_text),
+            "pending_restart": !it.postgres.pending_restart.is_empty(),
+        }));
+        // check_patroni reads it also for a server that is down.
+        fields["timeline"] = json!(it.timeline);
+        fields
+    };
+    let named = overview.servers.iter().find(|it| it.running);
+    compact(json!({
+        "members": Vec::from_iter(overview.servers.iter().map(member)),
+        "scope": named.map(|it| it.postgres.scope()),
+        "pause": overview.paused,
+    }))
+}
+
+/// For `/config`. The version makes the text change with a hidden value, too.
+pub(super) fn config(Accepted { version, settings }: &Accepted) -> Value {
+    let values = settings.iter().filter(|(name, _)| !RULES.contains(&name.as_str()));
+    let values = values.map(|(name, value)| {
+        let is_secret = name.contains('.') || name.ends_with("command");
+        (name.clone(), json!(if is_secret { "(hidden)" } else { value }))
+    });
+    let parameters = json!({ "parameters": Map::from_iter(values) });
+    json!({ "version": version, "synchronous_mode": "quorum", "postgresql": parameters })
+}
+
+/// For `/history`: the timeline that has ended, where, why, when, and the new primary.
+pub(super) fn history(all: &[Appointment]) -> Value {
+    let row = |it: &Appointment| {
+        json!([it.position.timeline, it.position.lsn, it.reason, time_text(it.time_ms), it.primary])
+    };
+    all.iter().map(row).collect()
+}
