@@ -75,7 +75,83 @@ GRANT EXECUTE ON FUNCTION
     pgraft_machine_wake(text), pgraft_machine_rows(text, text)
 TO pgraft_admin;
 
--- 18. Databases that had version 1.0.
+-- 18. The settings of a failover cluster, and its history.
+
+CREATE OR REPLACE FUNCTION pgraft_get_config(part text) RETURNS jsonb
+STRICT VOLATILE PARALLEL RESTRICTED
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_get_config_wrapper';
+
+CREATE OR REPLACE FUNCTION pgraft_config_set(settings jsonb) RETURNS text
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_config_set_wrapper';
+
+CREATE OR REPLACE FUNCTION pgraft_config_set(name text, value text) RETURNS text
+VOLATILE PARALLEL UNSAFE
+LANGUAGE sql
+RETURN pgraft_config_set(pg_catalog.jsonb_build_object(name, value));
+
+CREATE OR REPLACE FUNCTION pgraft_config_reset(name text) RETURNS text
+VOLATILE PARALLEL UNSAFE
+LANGUAGE sql
+RETURN pgraft_config_set(name, NULL::text);
+
+CREATE OR REPLACE FUNCTION pgraft_config_rollback(version bigint DEFAULT NULL) RETURNS text
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_config_rollback_wrapper';
+
+CREATE OR REPLACE FUNCTION pgraft_get_failover_history() RETURNS jsonb
+STRICT VOLATILE PARALLEL RESTRICTED
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_get_failover_history_wrapper';
+
+CREATE VIEW pgraft.config AS
+SELECT key AS name, value FROM jsonb_each_text(pgraft_get_config('values'::text)->'settings'::text);
+
+CREATE VIEW pgraft.config_diff AS
+SELECT * FROM jsonb_to_recordset(pgraft_get_config('diff'::text))
+    AS d (name text, server text, value text, source text, pending_restart boolean);
+
+CREATE VIEW pgraft.config_history AS
+SELECT * FROM jsonb_to_recordset(pgraft_get_config('history'::text))
+    AS h (version bigint, time timestamptz, author text, state text, changes jsonb, reason text);
+
+CREATE VIEW pgraft.failover_history AS
+SELECT epoch, to_timestamp(time_ms / 1000::float8) AS time, former AS old_primary, "primary" AS new_primary, reason,
+    timeline, '0/0'::pg_lsn + (h.position->>'lsn'::text)::numeric AS position, pause_ms * interval '1 ms' AS pause
+FROM jsonb_to_recordset(pgraft_get_failover_history()) AS h (
+    epoch bigint, time_ms float8, former text, "primary" text, reason text, timeline bigint, position jsonb,
+    pause_ms float8
+);
+
+COMMENT ON FUNCTION pgraft_get_config IS
+    'the values, diff or history of the settings of the cluster, as JSON; NULL without pgraft run';
+COMMENT ON FUNCTION pgraft_config_set(jsonb) IS
+    'changes several settings on all servers, after a trial on a standby; a JSON null removes one';
+COMMENT ON FUNCTION pgraft_config_set(text, text) IS
+    'changes a setting on all servers, after a trial on a standby; pg_hba and pg_ident stand for these files';
+COMMENT ON FUNCTION pgraft_config_reset IS
+    'removes a setting of the cluster, so that each server uses its own value';
+COMMENT ON FUNCTION pgraft_config_rollback IS
+    'returns to the settings of this version, or with NULL to the last accepted one before the present one';
+COMMENT ON FUNCTION pgraft_get_failover_history IS
+    'the last 200 changes of the primary, as JSON; NULL without pgraft run';
+COMMENT ON VIEW pgraft.config IS 'the settings for all servers of the failover cluster';
+COMMENT ON VIEW pgraft.config_diff IS
+    'the settings that differ between the servers, overrule the cluster, or wait for a restart';
+COMMENT ON VIEW pgraft.config_history IS 'the last 100 versions of the settings of the cluster';
+COMMENT ON VIEW pgraft.failover_history IS 'the last 200 changes of the primary';
+
+REVOKE ALL ON FUNCTION
+    pgraft_get_config(text), pgraft_config_set(jsonb), pgraft_config_set(text, text), pgraft_config_reset(text),
+    pgraft_config_rollback(bigint), pgraft_get_failover_history()
+FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION pgraft_get_failover_history() TO pg_monitor, pgraft_admin;
+GRANT SELECT ON pgraft.config, pgraft.config_diff, pgraft.config_history, pgraft.failover_history TO PUBLIC;
+
+-- 19. Databases that had version 1.0.
 
 -- Other users can have created functions and operators with the same names in the schema.
 SET LOCAL search_path = pg_catalog, pg_temp;

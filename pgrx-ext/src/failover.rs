@@ -39,6 +39,10 @@ pub(crate) fn is_closed() -> bool {
     INHERITANCE.get().is_some_and(|inheritance| !inheritance.fence.is_open())
 }
 
+fn shared() -> Option<&'static Fence> {
+    INHERITANCE.get().map(|inheritance| inheritance.fence)
+}
+
 /// Whether the postmaster still runs. This asks the kernel: the signal of its end comes later than
 /// the moment at which waiting commits give up.
 pub(crate) fn has_postmaster() -> bool {

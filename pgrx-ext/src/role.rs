@@ -25,6 +25,11 @@ pub(crate) fn principal() -> String {
     }
 }
 
+pub(crate) fn is_superuser() -> bool {
+    // SAFETY: called on the backend's thread inside a statement.
+    unsafe { pg_sys::superuser() }
+}
+
 /// Whether the current role is a superuser, or a member of `pgraft_admin`.
 pub(crate) fn is_admin() -> bool {
     is_member(ADMIN)

@@ -7,6 +7,7 @@
 
 pub(crate) mod access;
 mod call;
+mod config;
 mod failover;
 pub(crate) mod kv;
 pub(crate) mod kv_rows;

@@ -1,6 +1,7 @@
 //! Sends a request to `pgraft run`. Unlike `pgraft_run_types::control::ask`, it can be canceled.
 
 use std::path::Path;
+use std::time::Duration;
 
 use pgrx::prelude::*;
 
@@ -11,7 +12,10 @@ use super::socket;
 use crate::sql_error::SqlError;
 use crate::{settings, socket_place};
 
-/// Waits at most `pgraft.request_timeout` for the response.
+/// A trial of settings can restart a standby. `pgraft run` ends it before this time.
+const TRIAL_TIME: Duration = Duration::from_mins(25);
+
+/// Waits at most `pgraft.request_timeout` for the response, unless it is about settings.
 ///
 /// # Errors
 /// If `pgraft run` does not answer.
@@ -23,7 +27,10 @@ pub(crate) fn ask(request: &Request) -> Result<Response, SqlError> {
             .hint("Nothing was changed. Try again, or see the server's log.")
     })?;
     let line = serde_json::to_string(request).map_err(SqlError::protocol)? + "\n";
-    let (writes, timeout) = (*request != Request::Servers, settings::request_timeout());
+    let (writes, timeout) = match request {
+        Request::Config(_) => (request.changes(), TRIAL_TIME),
+        _ => (request.changes(), settings::request_timeout()),
+    };
     let message = match exchange_line(stream, &line, writes, timeout) {
         Ok(line) => return serde_json::from_str(&line).map_err(SqlError::protocol),
         Err(ExchangeError::TimedOut) => {

@@ -5,12 +5,16 @@ use std::time::{Duration, Instant};
 
 use pgrx::prelude::*;
 
-use super::{has_postmaster, is_closed};
+use pgraft_run_types::fence::Fence;
+
+use super::{has_postmaster, is_closed, shared};
 use crate::client::pause;
 use crate::sql_error::SqlError;
 
 /// How long a statement waits for the server to open again.
 const WAIT_MAX: Duration = Duration::from_secs(2);
+/// The time from 1970 to 2000.
+const POSTGRES_EPOCH_US: u64 = 946_684_800_000_000;
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Whether this process serves a client that is not exempt.
@@ -18,6 +22,9 @@ pub(super) static IS_FENCED: AtomicBool = AtomicBool::new(false);
 
 /// Returns if the server is open for this session, or opens soon. Otherwise ends the session.
 pub(crate) fn check() {
+    if is_fenced() && held_since_us() > 0 {
+        wait_for_switchover();
+    }
     if must_wait() {
         wait_or_end();
     }
@@ -31,6 +38,20 @@ pub(crate) fn check() {
 pub(crate) fn check_commit() {
     if must_wait() {
         wait_or_end_if_written();
+    }
+}
+
+fn held_since_us() -> u64 {
+    shared().map_or(0, Fence::held_since_us)
+}
+
+/// Before a switchover, a new transaction waits. It then ends without having done anything.
+#[pg_guard]
+extern "C-unwind" fn wait_for_switchover() {
+    // SAFETY: only reads a variable of this process.
+    let began_us = unsafe { pg_sys::GetCurrentTransactionStartTimestamp() }.unsigned_abs();
+    while (1..began_us + POSTGRES_EPOCH_US).contains(&held_since_us()) && !is_closed() {
+        pause(PAUSE, pg_sys::PG_WAIT_EXTENSION);
     }
 }
 

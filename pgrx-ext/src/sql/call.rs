@@ -97,6 +97,9 @@ fn call(machine: &str, payload: Vec<u8>) -> Result<(u64, Vec<u8>), SqlError> {
 
 fn run_query(machine: &str, payload: Vec<u8>) -> Result<(u64, Vec<u8>), SqlError> {
     may_use(machine)?;
+    if machine == pgraft_host::system::FAILOVER && !pgraft_core::failover::is_public(&payload) {
+        crate::sql::config::require_superuser();
+    }
     let stale = settings::reads_stale();
     let answer = call_node(Op::Query { machine: machine.to_owned(), payload, stale })?;
     outcome(answer, |rejection| SqlError::machine_rejection(machine, rejection))

@@ -19,6 +19,19 @@ fn pgraft_failover_status() -> Option<Json> {
     failover::is_active().then(|| Json::of(&status().unwrap_or_else(|error| error.raise())))
 }
 
+/// The changes of the primary; NULL without `pgraft run`. The view `pgraft.failover_history` reads it.
+#[pg_extern(volatile, parallel_restricted)]
+fn pgraft_get_failover_history() -> Option<Json> {
+    data(&Request::History)
+}
+
+pub(super) fn data(request: &Request) -> Option<Json> {
+    failover::is_active().then(|| match accepted(request).unwrap_or_else(|error| error.raise()) {
+        Response::Data(value) => Json::of(&value),
+        _ => SqlError::protocol("the data are missing").raise(),
+    })
+}
+
 /// Asks the primary to hand over, and returns the name of its successor. It does not wait for the
 /// successor, because this session may end before.
 #[pg_extern(volatile, parallel_unsafe)]
@@ -67,7 +80,7 @@ fn carry_out(request: &Request) -> Option<String> {
     }
 }
 
-fn accepted(request: &Request) -> Result<Response, SqlError> {
+pub(super) fn accepted(request: &Request) -> Result<Response, SqlError> {
     if !failover::is_active() {
         return Err(SqlError::new(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,

@@ -5,6 +5,7 @@ use pgrx::prelude::*;
 use serde_json::{Value, json};
 
 use pgraft_core::rpc::{Answer, Op};
+use pgraft_host::system::FAILOVER;
 use pgraft_kv::Command;
 
 use crate::client::call_node;
@@ -84,6 +85,10 @@ fn show(command: &Value) -> Option<Json> {
     if command["machine"] != "kv" {
         let text = String::from_utf8(payload).ok()?;
         let value: Value = serde_json::from_str(&text).ok()?;
+        let has_secrets = command["machine"] == FAILOVER && value.get("order").is_some();
+        if has_secrets && !crate::role::is_superuser() {
+            return None;
+        }
         // The text keeps all digits of numbers.
         return Some(if text.contains(r"\u") { Json::of(&value) } else { Json::shown(&text) });
     }
