@@ -17,10 +17,12 @@ use pgraft_chaos::scenario::Scenario;
 use pgraft_chaos::seed::Seed;
 use pgraft_chaos::suite::failure_folder::{self, FailureFolder};
 use pgraft_chaos::suite::{RunOutputs, Smallest, Suite, Trial};
+use pgraft_judge::history::ReadError;
 use pgraft_judge::{History, Judgement, Rank};
 
 use crate::{
-    JudgeArguments, MachineArguments, RealArguments, ReplayArguments, RunArguments, ShrinkArguments,
+    JudgeArguments, MachineArguments, RealArguments, ReplayArguments, RunArguments,
+    ShrinkArguments, SqlArguments,
 };
 
 /// The suite with the state machine of the command line.
@@ -188,11 +190,32 @@ pub(crate) fn shrink(arguments: &ShrinkArguments) -> Result<bool, String> {
     Ok(false)
 }
 
+/// Tests the user's own servers with transactions.
+pub(crate) fn sql(arguments: &SqlArguments) -> Result<bool, String> {
+    let (seed, mut ticker) = (arguments.seed.unwrap_or_else(Seed::fresh).number(), Ticker::new());
+    let mut show = |line: Option<&str>| match line {
+        Some(line) => ticker.show(line),
+        None => ticker.end(),
+    };
+    pgraft_sql_chaos::trial::run(&arguments.options, seed, &arguments.keep, &mut show)
+}
+
 /// Judges a saved history.
 pub(crate) fn judge(arguments: &JudgeArguments) -> Result<bool, String> {
-    let shown = arguments.file.display();
-    let suite = suite(&arguments.machine)?;
-    let history = History::read(&arguments.file).map_err(|error| format!("{shown}: {error}"))?;
+    let JudgeArguments { file, jepsen, machine, report, json } = arguments;
+    pgraft_sql_chaos::file::check_size(file)?;
+    if *jepsen != Default::default() {
+        return pgraft_sql_chaos::file::judge(file, jepsen, report.as_deref(), *json);
+    }
+    let shown = file.display();
+    let history = History::read(file).map_err(|error| match error {
+        ReadError::Line { line: 1, .. } | ReadError::NoRun { .. } => format!(
+            "{shown}: {error}\nA history of Jepsen needs --model cas-register or list-append."
+        ),
+        _ => format!("{shown}: {error}"),
+    })?;
+    let files = machine.machine.as_deref().zip(machine.operations.as_deref());
+    let suite = Suite::for_history(&history, files)?;
     let judgement = suite.judge(&history).map_err(|why| format!("{shown}: {why}"))?;
     if history.cut_short {
         println!("{shown}: the last line was cut short; judged without it");

@@ -37,8 +37,22 @@ enum Command {
     Replay(ReplayArguments),
     /// Reduces a failing case to the fewest faults and operations that still fail.
     Shrink(ShrinkArguments),
-    /// Judges a saved history again.
+    /// Judges a saved history again, or with --model one of Jepsen.
     Judge(JudgeArguments),
+    /// Runs transactions on your own PostgreSQL servers, and judges their answers.
+    Sql(SqlArguments),
+}
+
+#[derive(clap::Args)]
+struct SqlArguments {
+    #[command(flatten)]
+    options: pgraft_sql_chaos::trial::Options,
+    /// Determines the faults, but not the order of the transactions [default: random].
+    #[arg(long)]
+    seed: Option<Seed>,
+    /// Saves the history and the report in a subfolder of this folder.
+    #[arg(long, default_value_os_t = failures_folder(), value_name = "FOLDER")]
+    keep: PathBuf,
 }
 
 /// A state machine that is not built into the program.
@@ -183,8 +197,10 @@ struct ShrinkArguments {
 
 #[derive(clap::Args)]
 struct JudgeArguments {
-    /// The history, with one JSON object per line.
+    /// The history.
     file: PathBuf,
+    #[command(flatten)]
+    jepsen: pgraft_sql_chaos::file::Options,
     #[command(flatten)]
     machine: MachineArguments,
     /// Writes an HTML report to this file.
@@ -209,6 +225,7 @@ fn carry_out(command: Command) -> Result<bool, String> {
         Command::Replay(arguments) => commands::replay(&arguments),
         Command::Shrink(arguments) => commands::shrink(&arguments),
         Command::Judge(arguments) => commands::judge(&arguments),
+        Command::Sql(arguments) => commands::sql(&arguments),
     }
 }
 

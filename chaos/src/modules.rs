@@ -26,6 +26,9 @@ pub(crate) const HOSTILE: [&str; 6] = [
     "overwrites-8-mb",
 ];
 
+/// Selects built-in modules by their names, because compiling one takes time.
+pub(crate) type IsNeeded<'a> = &'a dyn Fn(&str) -> bool;
+
 /// The available modules, by name of the state machine.
 #[derive(Clone)]
 pub struct Modules {
@@ -40,7 +43,11 @@ impl Modules {
     /// # Panics
     /// If the WASM engine cannot be created, for example because memory is exhausted.
     pub fn built_in() -> Modules {
-        Modules::of(&built_in()).expect("the engine can be made")
+        Modules::only(&|_| true)
+    }
+
+    pub(crate) fn only(is_needed: IsNeeded<'_>) -> Modules {
+        Modules::of(&needed(is_needed)).expect("the engine can be made")
     }
 
     fn of(code: &[Code<'_>]) -> Result<Modules, Fault> {
@@ -53,14 +60,19 @@ impl Modules {
     ///
     /// # Errors
     /// If the file cannot be read, is not a state machine, or has the name of a built-in one.
-    pub fn with_file(name: &str, file: &Path) -> Result<Modules, String> {
+    pub(crate) fn with_file(
+        name: &str,
+        file: &Path,
+        is_needed: IsNeeded<'_>,
+    ) -> Result<Modules, String> {
         let shown = file.display();
         let guest = std::fs::read(file).map_err(|why| format!("{shown}: {why}"))?;
         let component =
             pgraft_engine::component(&guest).map_err(|why| format!("{shown}: {why:#}"))?;
         let compiled =
             pgraft_engine::precompile(&component).map_err(|why| format!("{shown}: {why:#}"))?;
-        Modules::with(name, &component, &compiled).map_err(|why| format!("{shown}: {why}"))
+        Modules::beside(needed(is_needed), Code::of(name, &component, &compiled))
+            .map_err(|why| format!("{shown}: {why}"))
     }
 
     /// The built-in modules, and the state machine `name` from a component. `compiled` is the
@@ -69,11 +81,15 @@ impl Modules {
     /// # Errors
     /// If it is not a state machine, or has the name of a built-in one.
     pub fn with(name: &str, component: &[u8], compiled: &[u8]) -> Result<Modules, String> {
+        Modules::beside(built_in(), Code::of(name, component, compiled))
+    }
+
+    fn beside<'a>(mut code: Vec<Code<'a>>, own: Code<'a>) -> Result<Modules, String> {
+        let name = own.name;
         if is_built_in(name) {
             return Err(format!("the machine {name} is built in; give it another name"));
         }
-        let mut code = built_in();
-        code.push(Code::of(name, component, compiled));
+        code.push(own);
         Modules::of(&code).map_err(|why| why.to_string())
     }
 
@@ -143,7 +159,11 @@ impl Modules {
 
 /// The built-in modules with their code.
 pub(crate) fn built_in() -> Vec<Code<'static>> {
-    pgraft_bundle::modules().iter().map(bundled).collect()
+    needed(&|_| true)
+}
+
+fn needed(is_needed: IsNeeded<'_>) -> Vec<Code<'static>> {
+    pgraft_bundle::modules().iter().filter(|it| is_needed(it.name)).map(bundled).collect()
 }
 
 fn bundled(module: &'static pgraft_bundle::Module) -> Code<'static> {

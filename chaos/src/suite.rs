@@ -16,7 +16,7 @@ use pgraft_judge::history::{EventKind, History, HistoryEvent, Violation};
 use pgraft_judge::{Judgement, Rank};
 
 use crate::judging;
-use crate::modules::Modules;
+use crate::modules::{IsNeeded, Modules};
 use crate::origin;
 use crate::plan::budget::Budget;
 use crate::plan::{Plan, RunCase, draw};
@@ -83,8 +83,26 @@ pub struct Smallest {
 impl Suite {
     /// A suite with the built-in modules.
     pub fn new() -> Suite {
+        Suite::with_modules(Modules::built_in())
+    }
+
+    /// A suite that can only judge this history. Without a log, it compiles only the modules that
+    /// the history names. `files` are those of [`Suite::with_machine`].
+    ///
+    /// # Errors
+    /// If one of the files cannot be read or is invalid.
+    pub fn for_history(history: &History, files: Option<(&Path, &Path)>) -> Result<Suite, String> {
+        let (has_log, genesis) = (has_log(history), &history.run().genesis);
+        let is_needed = |name: &str| has_log || genesis.iter().any(|it| it.machine == name);
+        match files {
+            Some((machine, operations)) => Suite::of_files(machine, operations, &is_needed),
+            None => Ok(Suite::with_modules(Modules::only(&is_needed))),
+        }
+    }
+
+    fn with_modules(modules: Modules) -> Suite {
         Suite {
-            modules: Modules::built_in(),
+            modules,
             custom_machine: None,
             machine_options: String::new(),
             commit: origin::commit(),
@@ -97,10 +115,18 @@ impl Suite {
     /// # Errors
     /// If one of the files cannot be read or is invalid.
     pub fn with_machine(machine: &Path, operations: &Path) -> Result<Suite, String> {
+        Suite::of_files(machine, operations, &|_| true)
+    }
+
+    fn of_files(
+        machine: &Path,
+        operations: &Path,
+        is_needed: IsNeeded<'_>,
+    ) -> Result<Suite, String> {
         let shown = operations.display();
         let text = fs::read_to_string(operations).map_err(|why| format!("{shown}: {why}"))?;
         let templates = Custom::parse(&text).map_err(|why| format!("{shown}: {why}"))?;
-        let modules = Modules::with_file(templates.machine(), machine)?;
+        let modules = Modules::with_file(templates.machine(), machine, is_needed)?;
         let machine_options = format!(" --machine {} --operations {shown}", machine.display());
         Ok(Suite { machine_options, ..Suite::of(modules, templates) })
     }
@@ -194,6 +220,10 @@ impl Suite {
     /// If the history is invalid or was made with other modules.
     pub fn judge(&self, history: &History) -> Result<Judgement, String> {
         let scenario = Scenario::find(&history.run().scenario).ok();
+        if scenario.is_none() && !has_log(history) {
+            // Another program has made the history, and has seen only requests and answers.
+            return judging::judge_history(history, None, &self.modules).map(judging::without_log);
+        }
         if !real::is_real(history.run()) {
             return judging::judge_history(history, scenario.as_ref(), &self.modules);
         }
@@ -239,6 +269,10 @@ impl Suite {
             self.run(scenario, &case, RunOutputs { logs: true, ..RunOutputs::default() })?;
         Ok(Some(Smallest { case, trial, runs }))
     }
+}
+
+fn has_log(history: &History) -> bool {
+    history.events.iter().any(|event| matches!(event.kind, EventKind::Committed(_)))
 }
 
 impl Default for Suite {

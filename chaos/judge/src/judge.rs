@@ -156,6 +156,27 @@ fn with_commas(number: u64) -> String {
     out
 }
 
+/// Writes the lines of each verdict, the failures last.
+///
+/// # Errors
+/// Those of `f`.
+pub fn write_verdicts(
+    f: &mut fmt::Formatter<'_>,
+    verdicts: &[(impl fmt::Display, Verdict)],
+) -> fmt::Result {
+    let (passed, other): (Vec<_>, Vec<_>) =
+        verdicts.iter().partition(|(_, verdict)| verdict.rank == Rank::Pass);
+    for (name, verdict) in passed.into_iter().chain(other) {
+        let rank = verdict.rank.to_string().to_lowercase();
+        let says = &verdict.says;
+        writeln!(f, "  {}", format!("{name:<15}  {rank:<7}  {says}").trim_end())?;
+        for line in &verdict.window {
+            writeln!(f, "      {line}")?;
+        }
+    }
+    Ok(())
+}
+
 impl fmt::Display for Judgement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Run { scenario, seed, commit, .. } = &self.run;
@@ -164,16 +185,7 @@ impl fmt::Display for Judgement {
         let all = with_commas(ok + failed + unknown);
         let [ok, failed, unknown] = [ok, failed, unknown].map(with_commas);
         writeln!(f, "  history {all} operations: {ok} ok, {failed} failed, {unknown} unknown")?;
-        let (passed, other): (Vec<_>, Vec<_>) =
-            self.verdicts.iter().partition(|(_, verdict)| verdict.rank == Rank::Pass);
-        for (name, verdict) in passed.into_iter().chain(other) {
-            let rank = verdict.rank.to_string().to_lowercase();
-            let says = &verdict.says;
-            writeln!(f, "  {}", format!("{name:<15}  {rank:<7}  {says}").trim_end())?;
-            for line in &verdict.window {
-                writeln!(f, "      {line}")?;
-            }
-        }
+        write_verdicts(f, &self.verdicts)?;
         let seconds = self.lasted_us as f64 / 1e6;
         write!(f, "{} ({seconds:.1} s)", self.overall)
     }

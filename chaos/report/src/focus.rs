@@ -121,17 +121,18 @@ struct Lane {
     client: u64,
     /// End of the client's last operation.
     to_us: u64,
-    /// The last operation had an unknown result, so a new client may use the lane.
+    /// Whether a new client may use the lane.
     free: bool,
 }
 
 /// The lane of each client, from 0, in the order of the clients' numbers. `operations` must be in
 /// the order of their calls. After an unknown result, a client continues under a new number. The
 /// new number is drawn in the same lane, so there are only as many lanes as there are clients at
-/// the same time.
+/// the same time. If there are many clients, each one gives up its lane after its last operation.
 fn assigned_lanes(operations: &[Operation]) -> BTreeMap<u64, usize> {
     let mut lanes: Vec<Lane> = Vec::new();
     let mut of_client: BTreeMap<u64, usize> = BTreeMap::new();
+    let last = BTreeMap::from_iter(operations.iter().map(|it| (it.invoke.client, it.invoke.op)));
     for operation in operations {
         let client = operation.invoke.client;
         let number = *of_client.entry(client).or_insert_with(|| {
@@ -146,7 +147,8 @@ fn assigned_lanes(operations: &[Operation]) -> BTreeMap<u64, usize> {
         let lane = &mut lanes[number];
         if lane.client == client {
             lane.to_us = operation.to_us;
-            lane.free = operation.outcome == Outcome::Unknown;
+            lane.free = operation.outcome == Outcome::Unknown
+                || (last.len() > LANES_MAX && last[&client] == operation.invoke.op);
         }
     }
     let mut rank = BTreeMap::new();

@@ -12,14 +12,17 @@
 //! forbids everything else.
 
 mod data;
+mod explanation;
 mod focus;
 mod html;
 mod overview;
 mod run_events;
 mod tables;
 
+use pgraft_judge::Rank;
 use pgraft_judge::history::{EventKind, HistoryEvent};
 
+pub use explanation::{CycleMember, Explanation};
 pub use overview::{Overview, OverviewLine, overview};
 
 use crate::{focus::Focus, html::escaped, run_events::RunEvents};
@@ -61,6 +64,24 @@ pub enum Verdict {
     Fail,
 }
 
+impl From<Rank> for Verdict {
+    fn from(rank: Rank) -> Verdict {
+        match rank {
+            Rank::Pass => Verdict::Pass,
+            Rank::Unknown => Verdict::Unknown,
+            Rank::Fail => Verdict::Fail,
+        }
+    }
+}
+
+impl VerdictLine {
+    /// The line for a verdict of the judge.
+    pub fn of(checker: &str, verdict: &pgraft_judge::Verdict) -> VerdictLine {
+        let (checker, says) = (checker.to_owned(), verdict.says.clone());
+        VerdictLine { checker, verdict: verdict.rank.into(), says }
+    }
+}
+
 impl Page<'_> {
     /// The worst verdict. It is `Fail` if the history contains a violation, whatever the checkers
     /// say, and `Unknown` if there are no checkers.
@@ -76,6 +97,11 @@ impl Page<'_> {
 /// Returns the page as HTML. Its size is limited: of a long history, it contains the operations
 /// near the failure, and a note about what was left out.
 pub fn render(page: &Page) -> String {
+    render_with(page, &[])
+}
+
+/// Like [`render`], with more sections after the verdicts.
+pub fn render_with(page: &Page, explanations: &[Explanation]) -> String {
     let events = RunEvents::of(page.history);
     let focus = Focus::of(&events, &page.offending);
     let data = data::embedded(&events, &focus);
@@ -84,6 +110,7 @@ pub fn render(page: &Page) -> String {
         tables::banner(page, &events),
         tables::facts(&events),
         tables::verdicts(&page.verdicts),
+        explanations.iter().map(Explanation::html).collect(),
         tables::violations(&events),
         tables::offending(&events, &focus),
         timeline(&events, &focus),

@@ -129,7 +129,7 @@ impl<'a> RunEvents<'a> {
                     }
                 };
                 if let Some(operation) = self.answered(place, done.op, at_us, outcome, says) {
-                    operation.index = Some(done.index);
+                    operation.index = Some(done.index).filter(|index| *index > 0);
                 }
             }
             EventKind::Fail(ended) => self.ended(place, ended, at_us, Outcome::Fail),

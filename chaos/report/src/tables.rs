@@ -98,6 +98,11 @@ pub(crate) fn facts(events: &RunEvents) -> String {
         ("faults".to_owned(), events.faults.len().to_string()),
     ];
     let machines = events.run.map_or(&[][..], |run| &run.machines);
+    // A run without state machines has real time, and no log.
+    if machines.is_empty() && events.committed == 0 {
+        "duration".clone_into(&mut facts[0].0);
+        facts.retain(|(name, _)| name != "entries committed");
+    }
     facts.extend(
         machines.iter().map(|(name, sha256)| {
             (format!("module {}", shortened(name, 40)), shortened(sha256, 12))

@@ -152,9 +152,17 @@ impl Connection {
     /// # Errors
     /// The first error, or that the script has taken longer than `limit`.
     pub async fn script(&self, script: &str, limit: Duration) -> Result<Output, SqlFailure> {
+        self.messages(&statements(script), limit).await
+    }
+
+    pub(crate) async fn messages(
+        &self,
+        messages: &[&str],
+        limit: Duration,
+    ) -> Result<Output, SqlFailure> {
         let request = async {
             let (mut lines, mut rows) = (Vec::new(), 0);
-            for statement in statements(script) {
+            for statement in messages {
                 for message in self.client.simple_query(statement).await? {
                     match message {
                         SimpleQueryMessage::Row(row) => {

@@ -207,6 +207,26 @@ fn load(node: u64, rules: &str) -> Result<(), String> {
     }
 }
 
+/// Limits both directions of a node's link, or ends the limit. A packet waits up to half a second
+/// for its turn.
+///
+/// # Errors
+/// If `tc` fails, for example because the kernel lacks the queue `tbf`.
+pub fn limit_rate(node: u64, kbit_per_second: Option<u32>) -> Result<(), String> {
+    for (mut tc, link) in
+        [(Command::new("tc"), format!("port{node}")), (within(node, "tc"), "eth0".to_owned())]
+    {
+        let words = match kbit_per_second {
+            Some(rate) => {
+                format!("replace dev {link} root tbf rate {rate}kbit burst 4k latency 500ms")
+            }
+            None => format!("delete dev {link} root"),
+        };
+        run(tc.arg("qdisc").args(words.split(' ')))?;
+    }
+    Ok(())
+}
+
 /// The IP address of a node.
 pub fn host(node: u64) -> String {
     format!("10.0.0.{node}")

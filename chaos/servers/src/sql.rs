@@ -54,6 +54,29 @@ impl Sql {
         Ok(self.runtime.block_on(self.connection.script(script, limit))?.text)
     }
 
+    /// Like [`Sql::ask_within`], but with one message, which is cancelled if it takes longer than
+    /// `cancel_after`.
+    ///
+    /// # Errors
+    /// The first error, or that the limit was reached.
+    pub fn ask_at_once(
+        &mut self,
+        sql: &str,
+        limit: Duration,
+        cancel_after: Option<Duration>,
+    ) -> Result<String, SqlFailure> {
+        let cancel = cancel_after.map(|delay| {
+            let token = self.connection.client.cancel_token();
+            self.runtime.spawn(async move {
+                tokio::time::sleep(delay).await;
+                token.cancel_query(NoTls).await
+            })
+        });
+        let output = self.runtime.block_on(self.connection.messages(&[sql], limit));
+        cancel.inspect(|task| task.abort());
+        Ok(output?.text)
+    }
+
     /// Like [`Sql::ask_within`], for a script that should succeed.
     ///
     /// # Errors

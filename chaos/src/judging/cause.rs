@@ -59,6 +59,10 @@ pub(super) fn explain(
     checkers: &BTreeMap<String, Box<dyn MachineChecker>>,
     verdict: &mut Verdict,
 ) {
+    // Without a log, the search has already named the few requests that matter.
+    if history.log.entries.is_empty() {
+        return;
+    }
     let offending: Vec<&Operation<'_>> =
         verdict.operations.iter().filter_map(|op| history.operations.get(*op)).collect();
     let Some(until) = offending.iter().filter_map(|one| history.place(one)).max() else { return };

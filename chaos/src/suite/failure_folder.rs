@@ -6,9 +6,9 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use pgraft_judge::Judgement;
 use pgraft_judge::history::{EventKind, HistoryEvent};
-use pgraft_judge::{Judgement, Rank};
-use pgraft_report::{Page, Verdict, VerdictLine};
+use pgraft_report::{Page, VerdictLine};
 
 use super::{Smallest, Trial};
 use crate::judging;
@@ -102,15 +102,8 @@ pub fn page(
     reproduce: String,
     shrunk: Option<String>,
 ) -> String {
-    let verdicts = judgement.verdicts.iter().map(|(checker, verdict)| VerdictLine {
-        checker: checker.clone(),
-        verdict: match verdict.rank {
-            Rank::Pass => Verdict::Pass,
-            Rank::Unknown => Verdict::Unknown,
-            Rank::Fail => Verdict::Fail,
-        },
-        says: verdict.says.clone(),
-    });
+    let verdicts =
+        judgement.verdicts.iter().map(|(checker, verdict)| VerdictLine::of(checker, verdict));
     let offending = judging::offending_operations(judgement);
     pgraft_report::render(&Page {
         history: events,

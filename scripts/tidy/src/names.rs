@@ -26,6 +26,7 @@ const ALLOWED: [AllowedPaths; 16] = [
             "chaos/failover/",
             "chaos/mutants/",
             "chaos/servers/",
+            "chaos/sql/",
             "model/src/search.rs",
         ],
     },

@@ -1,0 +1,137 @@
+//! The verdicts about a history with what was measured: as text, as JSON and as a page.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt;
+
+use pgraft_judge::Rank;
+use pgraft_judge::history::{EventKind, FORMAT, HistoryEvent, Phase, Run};
+use pgraft_judge::judge::write_verdicts;
+use pgraft_report::Explanation;
+use pgraft_transactions::check::{Findings, Reads};
+use pgraft_transactions::history::{History, Outcome};
+use serde_json::json;
+
+use crate::timeline::{self, Words};
+use crate::workload::CANCELLED;
+
+/// Only the longest pause is reported if it is shorter than this.
+const PAUSE_MIN_US: u64 = 500_000;
+const PAUSES_SHOWN: usize = 5;
+const ERRORS_SHOWN: usize = 3;
+
+pub(crate) struct Judgement<'a> {
+    history: &'a History,
+    findings: Findings,
+    overall: Rank,
+}
+
+impl<'a> Judgement<'a> {
+    pub(crate) fn new(history: &'a History, findings: Findings) -> Judgement<'a> {
+        let overall = findings.verdicts.iter().map(|it| it.1.rank).max().unwrap_or(Rank::Unknown);
+        Judgement { history, findings, overall }
+    }
+
+    pub(crate) fn has_passed(&self) -> bool {
+        self.overall == Rank::Pass
+    }
+
+    fn counts(&self) -> [usize; 3] {
+        [Outcome::Committed, Outcome::Aborted, Outcome::Unknown].map(|outcome| {
+            self.history.transactions.iter().filter(|it| it.outcome == outcome).count()
+        })
+    }
+
+    /// The length and the begin of the times without a commit, the longest first. Cancelled
+    /// commits do not count, because they can succeed while all others wait.
+    fn pauses_us(&self) -> Vec<(u64, u64)> {
+        let own = self.history.transactions.iter().filter(|it| it.server > 0);
+        let commits = (own.clone()).filter(|it| {
+            it.is_committed() && it.writes() && it.remark.as_deref() != Some(CANCELLED)
+        });
+        let mut times = Vec::from_iter(commits.map(|it| it.ended.us));
+        times.extend(own.clone().map(|it| it.began.us).next());
+        // The time after the clients have stopped is no pause.
+        let last = own.filter(|it| !it.is_final).map(|it| it.began.us).next_back();
+        let end = last.map(|us| self.history.faults.last().map_or(us, |it| it.at.us.max(us)));
+        times.retain(|us| Some(*us) < end);
+        times.extend(end);
+        times.sort_unstable();
+        let mut pauses = Vec::from_iter(times.windows(2).map(|it| (it[1] - it[0], it[0])));
+        pauses.sort_unstable_by_key(|it| Reverse(*it));
+        pauses.truncate(pauses.partition_point(|it| it.0 >= PAUSE_MIN_US).max(1));
+        pauses
+    }
+
+    fn measurements(&self) -> Vec<String> {
+        let ([ok, failed, unknown], all) = (self.counts(), self.history.transactions.len());
+        let mut lines =
+            vec![format!("{all} operations: {ok} ok, {failed} failed, {unknown} unknown")];
+        let mut errors: BTreeMap<&str, usize> = BTreeMap::new();
+        let refused = self.history.transactions.iter().filter(|it| !it.is_committed());
+        refused.flat_map(|it| &it.remark).for_each(|it| *errors.entry(it).or_default() += 1);
+        let mut errors = Vec::from_iter(errors);
+        errors.sort_by_key(|it| Reverse(it.1));
+        lines.extend(errors.iter().take(ERRORS_SHOWN).map(|(error, count)| {
+            format!("  {count} x {:.100}", error.replace(char::is_control, " "))
+        }));
+        let pauses = self.pauses_us();
+        let shown = pauses.iter().take(PAUSES_SHOWN).map(|(length, at)| {
+            format!("{:.2} s (at {:.1} s)", *length as f64 / 1e6, *at as f64 / 1e6)
+        });
+        let shown = Vec::from_iter(shown).join(", ");
+        match pauses.len() {
+            0 => {}
+            1 => lines.push(format!("longest pause of the writers: {shown}")),
+            count => lines.push(format!("longest of {count} pauses of the writers: {shown}")),
+        }
+        let Findings { standbys, primaries, .. } = &self.findings;
+        lines.extend(
+            standbys.iter().map(|(server, it)| format!("server {server} as a standby: {it}")),
+        );
+        let former =
+            primaries.iter().filter(|(server, it)| **server > 0 && it.old() + it.vanished > 0);
+        lines.extend(former.map(|(server, it)| format!("server {server} as a primary: {it}")));
+        lines
+    }
+
+    pub(crate) fn json(&self) -> String {
+        let reads = |servers: &BTreeMap<u64, Reads>| {
+            Vec::from_iter(servers.iter().map(|(server, it)| {
+                json!({"server": server, "reads": it.all, "old": it.old(),
+                       "oldest_us": it.ages_us.last(), "vanished": it.vanished})
+            }))
+        };
+        let [ok, failed, unknown] = self.counts();
+        let all = json!({
+            "overall": self.overall,
+            "counts": {"ok": ok, "failed": failed, "unknown": unknown},
+            "verdicts": self.findings.verdicts,
+            "pauses_us": Vec::from_iter(self.pauses_us().iter().map(|it| it.0)),
+            "standbys": reads(&self.findings.standbys),
+            "primaries": reads(&self.findings.primaries),
+        });
+        format!("{all:#}")
+    }
+
+    pub(crate) fn page(&self, name: &str, seed: u64, again: String, words: Words<'_>) -> String {
+        let (commit, nodes, machines, genesis) = Default::default();
+        let scenario = name.to_owned();
+        let run = Run { format: FORMAT, scenario, seed, commit, nodes, machines, genesis };
+        let mut events = timeline::faults_and_roles(self.history);
+        let end_us = self.history.transactions.iter().map(|it| it.ended.us).max().unwrap_or(0);
+        let end = EventKind::Phase(Phase { name: "end".to_owned() });
+        events.push(HistoryEvent { at_us: 0, kind: EventKind::Run(run) });
+        events.push(HistoryEvent { at_us: end_us, kind: end });
+        let measured = Explanation::of_lines("Measurements", self.measurements());
+        timeline::page(self.history, &self.findings, &mut events, again, words, Some(measured))
+    }
+}
+
+impl fmt::Display for Judgement<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.measurements().iter().try_for_each(|line| writeln!(f, "{line}"))?;
+        write_verdicts(f, &self.findings.verdicts)?;
+        write!(f, "{}", self.overall)
+    }
+}

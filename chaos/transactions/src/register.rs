@@ -1,0 +1,189 @@
+//! Jepsen's model `cas-register`: one register, or independent ones whose operations have the value
+//! `[KEY VALUE]`. A failed operation has no effect and proves nothing.
+
+mod proof;
+
+use std::collections::BTreeMap;
+use std::io::Read;
+
+use pgraft_judge::lin::{self, Budget, Entry, Specification, judge_partition};
+use pgraft_judge::{Rank, Verdict};
+
+use crate::atoms::{Atom, Atoms};
+use crate::history::{History, Outcome};
+use crate::jepsen::operations;
+use crate::jepsen::value::Value;
+
+/// The search for one register makes this number of steps, and some more for each request.
+const STEPS_MIN: u64 = 30_000_000;
+const STEPS_PER_REQUEST: u64 = 100;
+
+/// A read has only the first value, a write only the second, and a compare-and-set both.
+#[derive(Clone, Copy, Default)]
+struct Request {
+    finds: Option<Atom>,
+    writes: Option<Atom>,
+}
+
+/// The reply says whether the request has found its value.
+type Call = Entry<Request, bool>;
+
+/// The specification, with the initial value.
+struct Register(Atom);
+
+impl Specification for Register {
+    type State = Atom;
+    type Operation = Request;
+    type Reply = bool;
+
+    fn initial(&self) -> Atom {
+        self.0
+    }
+
+    fn step(&self, state: &Atom, request: &Request) -> (Atom, bool) {
+        let has_found = request.finds.is_none_or(|it| it == *state);
+        (request.writes.filter(|_| has_found).unwrap_or(*state), has_found)
+    }
+
+    fn is_read(&self, request: &Request) -> bool {
+        request.writes.is_none()
+    }
+}
+
+/// A history of registers.
+pub struct Registers {
+    /// The times and outcomes of the requests, as transactions without steps.
+    pub history: History,
+    /// The key and the content of each.
+    requests: Vec<(Option<Atom>, Request)>,
+    initial: Atom,
+}
+
+impl Registers {
+    /// Reads a history in EDN or JSON. A register begins with `initial`, or else with nil.
+    ///
+    /// # Errors
+    /// The line and the reason, if the history is malformed or too large.
+    pub fn read(input: &mut dyn Read, initial: Option<i64>) -> Result<Registers, String> {
+        // Only the whole file shows whether the values have keys, so both meanings are kept.
+        let (mut plain, mut keyed, mut has_keys) = (Vec::new(), Vec::new(), true);
+        let mut history = operations::read(input, &mut |History { atoms, .. }, place, map| {
+            let (function, value) = (map.get("f").name(), map.get("value"));
+            let whole = request(function, value, atoms).ok_or_else(|| expected(map))?;
+            let pair = match value.items() {
+                Some([key, rest]) => request(function, rest, atoms).map(|it| (key.atom(atoms), it)),
+                _ => None,
+            };
+            if place == plain.len() {
+                has_keys &= pair.is_some();
+                plain.push((None, whole));
+                keyed.push((pair.map(|it| it.0), pair.unwrap_or_default().1));
+            } else if function == "read" {
+                (plain[place].1, keyed[place].1) = (whole, pair.map_or(whole, |it| it.1));
+            }
+            Ok(())
+        })?;
+        let initial = initial.map_or(Value::Nil, Value::Integer).atom(&mut history.atoms);
+        Ok(Registers { history, requests: if has_keys { keyed } else { plain }, initial })
+    }
+
+    /// The request at this place of the history, for people.
+    pub fn show(&self, place: usize) -> String {
+        let (key, Request { finds, writes }) = self.requests[place];
+        let show = |atom: Option<Atom>| atom.map(|it| self.history.atoms.show(it));
+        let request = match (show(finds), show(writes)) {
+            (Some(old), Some(new)) => format!("change {old} to {new}"),
+            (None, Some(new)) => format!("write {new}"),
+            (Some(it), _) if self.history.transactions[place].is_committed() => {
+                format!("read {it}")
+            }
+            _ => "read".to_owned(),
+        };
+        show(key).map_or(request.clone(), |key| format!("key {key}: {request}"))
+    }
+
+    /// Searches for a linearizable order of each register.
+    pub fn check(&self) -> Verdict {
+        let mut registers: BTreeMap<Option<Atom>, Vec<Call>> = BTreeMap::new();
+        for ((op, it), &(key, operation)) in
+            (0..).zip(&self.history.transactions).zip(&self.requests)
+        {
+            if it.is_committed() || (it.outcome == Outcome::Unknown && operation.writes.is_some()) {
+                let reply = it.is_committed().then_some(true);
+                let (called, returned) = (it.began.position, reply.map(|_| it.ended.position));
+                let call = Call { op, called, returned, place: None, operation, reply };
+                registers.entry(key).or_default().push(call);
+            }
+        }
+        let mut verdict = match registers.values().flatten().filter_map(|it| it.reply).count() {
+            0 => Verdict::unknown("no request has succeeded"),
+            count => Verdict::pass(format!("an order explains all {count} answers")),
+        };
+        for calls in registers.values() {
+            if verdict.rank != Rank::Fail {
+                verdict = verdict.and(self.check_one(calls));
+            }
+        }
+        verdict
+    }
+
+    fn check_one(&self, calls: &[Call]) -> Verdict {
+        let steps = STEPS_MIN + STEPS_PER_REQUEST * calls.len() as u64;
+        let register = Register(self.initial);
+        let stuck = match judge_partition(&register, calls, Budget { steps, computed: usize::MAX })
+        {
+            lin::Outcome::Linearizable => return Verdict::pass(""),
+            lin::Outcome::Not(stuck) => stuck,
+            lin::Outcome::Undecided => {
+                let open = calls.iter().filter(|it| it.returned.is_none()).count();
+                return Verdict::unknown(format!(
+                    "the search stopped at its limit of {steps} steps, for a register with {open} \
+                     unknown outcomes; record fewer concurrent requests for each key"
+                ));
+            }
+        };
+        let (mut shown, last_line) = match proof::find(&register, calls, stuck.at) {
+            Some(proof) => (proof, "no other request can have written the values that are needed"),
+            None => {
+                let near = stuck.concurrent.into_iter().chain(stuck.after).chain([stuck.at]);
+                (near.collect(), "these are near the violation; no short proof was found")
+            }
+        };
+        shown.sort_unstable();
+        let transaction = |at: &usize| &self.history.transactions[calls[*at].op as usize];
+        let mut lines = Vec::from_iter(shown.iter().map(|at| {
+            let (it, Call { op, called, returned, .. }) = (transaction(at), &calls[*at]);
+            let end = returned.map_or("an unknown end".to_owned(), |it| it.to_string());
+            let process = self.history.atoms.show(it.session.cast_signed());
+            let request = self.show(*op as usize);
+            format!("#{} (process {process}, from event {called} to {end}): {request}", it.number)
+        }));
+        lines.push(last_line.to_owned());
+        if shown.len() == 1 {
+            let initial = self.history.atoms.show(self.initial);
+            lines.push(format!("a register begins with {initial}; --initial changes this"));
+        }
+        let says = "not linearizable: no order explains these requests";
+        Verdict::fail(says, shown.iter().map(|at| transaction(at).number).collect())
+            .with_window(lines)
+    }
+}
+
+fn request(function: &str, value: &Value, atoms: &mut Atoms) -> Option<Request> {
+    let (finds, writes) = match (function, value.items()) {
+        ("read", _) => (Some(value), None),
+        ("write", _) => (None, Some(value)),
+        ("cas", Some([old, new])) => (Some(old), Some(new)),
+        _ => return None,
+    };
+    Some(Request { finds: finds.map(|it| it.atom(atoms)), writes: writes.map(|it| it.atom(atoms)) })
+}
+
+fn expected(map: &Value) -> String {
+    format!(
+        "expected :f :read, :write, or :cas with [OLD NEW], but found :f {} with {}; transactions \
+         need --model list-append",
+        map.get("f").quoted(),
+        map.get("value").quoted()
+    )
+}
