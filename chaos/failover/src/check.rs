@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_judge::{Rank, Verdict};
 use pgraft_servers::writer;
+pub(crate) use pgraft_transactions::check::DURABILITY;
 
 use crate::journal::{Answered, Kind};
 use crate::timelines::Histories;
@@ -11,13 +12,12 @@ use crate::timelines::Histories;
 /// The name and the verdict of each checker.
 pub(crate) type Verdicts = Vec<(&'static str, Verdict)>;
 
-pub(crate) const DURABILITY: &str = "durability";
 pub(crate) const FILES: &str = "files";
 /// A verdict names at most this number of operations.
 const NAMED_MAX: usize = 20;
 
 fn commits(history: &[Answered]) -> impl Iterator<Item = &Answered> {
-    history.iter().filter(|it| matches!(it.kind, Kind::Write | Kind::Prepare))
+    history.iter().filter(|it| matches!(it.kind, Kind::Row | Kind::Write | Kind::TwoPhases))
 }
 
 /// Fails if there are `wrong` operations, and is unknown if none was checked.
@@ -35,8 +35,9 @@ fn verdict(checked: usize, wrong: &[&Answered], problem: &str) -> Verdict {
 
 /// Each acknowledged row is among the `rows` of the last primary.
 pub(crate) fn durability(history: &[Answered], rows: &BTreeSet<u64>) -> Verdict {
-    let lost = writer::lost(commits(history), |it| rows.contains(&it.number));
-    verdict(commits(history).count(), &lost, "acknowledged rows are missing or damaged")
+    let inserts = history.iter().filter(|it| it.kind == Kind::Row);
+    let lost = writer::lost(inserts.clone(), |it| rows.contains(&it.number));
+    verdict(inserts.count(), &lost, "acknowledged rows are missing or damaged")
 }
 
 /// Each later timeline contains the place of each acknowledged commit.
@@ -74,23 +75,6 @@ pub(crate) fn one_primary(history: &[Answered]) -> Verdict {
     };
     let late: Vec<_> = history.iter().filter(is_late).collect();
     verdict(history.len(), &late, "operations were answered by a former or second primary")
-}
-
-/// Each read found the row that was acknowledged before it began.
-pub(crate) fn fresh_reads(history: &[Answered]) -> Verdict {
-    let reads = history.iter().filter(|it| matches!(it.kind, Kind::Read(_)));
-    let stale: Vec<_> = reads.clone().filter(|it| !it.found).collect();
-    verdict(reads.count(), &stale, "reads missed an acknowledged row")
-}
-
-/// No number of the sequence was given out twice, and no prepared transaction was committed twice.
-/// `None` if the clients have asked for neither.
-pub(crate) fn only_once(history: &[Answered]) -> Option<Verdict> {
-    let mut seen = BTreeSet::new();
-    let all = history.iter().filter(|it| matches!(it.kind, Kind::Number(_) | Kind::Finish(_)));
-    let twice: Vec<_> = all.clone().filter(|it| !seen.insert(it.kind)).collect();
-    let problem = "numbers and commits of prepared transactions were acknowledged twice";
-    (!seen.is_empty()).then(|| verdict(all.count(), &twice, problem))
 }
 
 /// All servers have the same digests of their tables.
@@ -132,15 +116,15 @@ mod tests {
     /// n1 is followed by n2. Its last commit is acknowledged late, which is allowed.
     fn history() -> Vec<Answered> {
         let operations = [
-            (1, Kind::Write, 1, 0, 10),
-            (2, Kind::Read(1), 1, 11, 12),
-            (4, Kind::Write, 2, 30, 40),
-            (3, Kind::Write, 1, 13, 50),
-            (5, Kind::Read(3), 2, 60, 70),
+            (1, Kind::Row, 1, 0, 10),
+            (2, Kind::Read, 1, 11, 12),
+            (4, Kind::Row, 2, 30, 40),
+            (3, Kind::Row, 1, 13, 50),
+            (5, Kind::Read, 2, 60, 70),
         ];
         let operations = operations.map(|(number, kind, server, began_us, ended_us)| {
             let (timeline, lsn) = (2 * server as u32, 100 * number);
-            Answered { number, kind, server, began_us, ended_us, timeline, lsn, found: true }
+            Answered { number, kind, server, began_us, ended_us, timeline, lsn }
         });
         operations.into()
     }
@@ -160,7 +144,6 @@ mod tests {
             assert_eq!(durability(&history, &[1, 3, 4, 9].into()).rank, rank);
             assert_eq!(succession(&history, &histories(350)).rank, rank);
             assert_eq!(one_primary(&history).rank, rank);
-            assert_eq!(fresh_reads(&history).rank, rank);
         }
     }
 
@@ -172,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn canary_a_second_primary_and_a_stale_read_are_found() {
+    fn canary_a_second_primary_is_found() {
         let changed = |place: usize, change: fn(&mut Answered)| {
             let mut history = history();
             change(&mut history[place]);
@@ -181,20 +164,6 @@ mod tests {
         assert_eq!(failed(one_primary(&changed(3, |it| it.began_us = 41))), [3]);
         assert_eq!(failed(one_primary(&changed(4, |it| (it.server, it.timeline) = (1, 2)))), [5]);
         assert_eq!(failed(one_primary(&changed(3, |it| it.timeline = 4))), [3]);
-        assert_eq!(failed(fresh_reads(&changed(4, |it| it.found = false))), [5]);
-    }
-
-    #[test]
-    fn canary_a_repeated_number_and_a_lost_prepared_row_are_found() {
-        let with = |kinds: [Kind; 3]| -> Vec<Answered> {
-            history().into_iter().zip(kinds).map(|(it, kind)| Answered { kind, ..it }).collect()
-        };
-        let right = with([Kind::Prepare, Kind::Finish(1), Kind::Number(1)]);
-        assert_eq!(only_once(&right).unwrap().rank, Rank::Pass);
-        assert_eq!(failed(durability(&right, &[].into())), [1]);
-        for kind in [Kind::Number(7), Kind::Finish(7)] {
-            assert_eq!(failed(only_once(&with([kind, Kind::Write, kind])).unwrap()), [4]);
-        }
     }
 
     #[test]

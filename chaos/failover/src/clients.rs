@@ -1,13 +1,13 @@
-//! The clients: three write numbered rows, and one reads the row that was acknowledged last. Each
-//! has a connection string with all servers, and keeps its session until an error. In a harsh
-//! scenario, one more commits its rows in two phases, and one fetches numbers of a sequence.
+//! The clients. Most run the transactions of `pgraft-chaos sql`. One inserts rows without `BEGIN`,
+//! some of them large. Each keeps its session until an error ends it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use pgraft_servers::{PATIENCE, Sql, network};
+use pgraft_servers::{PATIENCE, Sql, SqlFailure, network};
+use pgraft_sql_chaos::workload::{self, Job, Session};
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -15,47 +15,50 @@ use crate::journal::{Answered, Journal, Kind};
 use crate::login::Login;
 use crate::timelines::parse_lsn;
 
-/// The table of the clients. Large values are not compressed.
+/// The table of the rows. Large values are not compressed.
 pub(crate) const TABLE: &str = "CREATE TABLE entries (id bigint PRIMARY KEY, filler text); \
-                                ALTER TABLE entries ALTER filler SET STORAGE EXTERNAL; \
-                                CREATE SEQUENCE numbers";
-/// Commits the prepared transactions of the clients. Their names are the numbers of their rows.
-pub(crate) const FINISH_ALL: &str = "SELECT format('COMMIT PREPARED %L', gid) \
-    FROM pg_prepared_xacts WHERE gid ~ '^[0-9]+$'";
-/// Ten transactions stay prepared. A random one is committed, so some outlive several faults.
-const DUE: &str =
-    "SELECT gid FROM pg_prepared_xacts WHERE gid ~ '^[0-9]+$' ORDER BY random() OFFSET 10 LIMIT 1";
-/// Writes a record of the sequence that no commit waits for.
-const SKIP_NUMBERS: &str =
-    "BEGIN; SELECT FROM generate_series(1, 33) WHERE nextval('numbers') < 0; ROLLBACK";
+                                ALTER TABLE entries ALTER filler SET STORAGE EXTERNAL";
 /// Lists the rows that have the content that was written.
 pub(crate) const INTACT_ROWS: &str = "SELECT id FROM entries \
     WHERE filler = repeat(md5(id::text), greatest(length(filler) / 32, 1))";
 /// The timeline, as the first part of a file name, and the position.
 const PLACE: &str = "pg_walfile_name(pg_current_wal_insert_lsn()), pg_current_wal_insert_lsn()";
+const LIMIT: Duration = Duration::from_secs(3);
 /// What each client does, and how long it waits for an answer. The patient one would get a
 /// late acknowledgement from a former primary.
-const CLIENTS: [(Job, Duration); 4] = [
-    (Job::Write, Duration::from_secs(1)),
-    (Job::Write, Duration::from_secs(3)),
-    (Job::Write, PATIENCE),
-    (Job::Read, Duration::from_secs(5)),
+const CLIENTS: [(Task, Duration); 4] = [
+    (Task::OnPrimary(Job::Write), Duration::from_secs(1)),
+    (Task::Rows, LIMIT),
+    (Task::OnPrimary(Job::Write), PATIENCE),
+    (Task::OnPrimary(Job::Read), Duration::from_secs(5)),
 ];
-const HARSH_CLIENTS: [(Job, Duration); 2] =
-    [(Job::TwoPhases, Duration::from_secs(3)), (Job::Numbers, Duration::from_secs(3))];
+const HARSH_JOBS: [Job; 3] = [Job::TwoPhases(10), Job::OnlyNumber, Job::Cancel];
 const RECONNECT_PAUSE_MS: u64 = 50;
 /// The longest pause between two operations of a client, usually and when it is slowed down.
 const PAUSE_MS: u64 = 30;
 const SLOW_PAUSE_MS: u64 = 300;
-/// Usually, one of this number of rows is large.
+/// Usually, one of this number of writes is large.
 const LARGE_RARELY: u64 = 200;
 
 #[derive(Clone, Copy)]
-enum Job {
-    Write,
-    Read,
-    TwoPhases,
-    Numbers,
+enum Task {
+    /// These find the primary through a connection string with all servers.
+    Rows,
+    OnPrimary(Job),
+    /// Reads on one server in any role, with at most this pause while it is a standby.
+    ReadOn {
+        server: u64,
+        pause_ms: u64,
+    },
+}
+
+/// A session, and how long it waits for an answer.
+pub(crate) struct Limited(pub(crate) Sql, pub(crate) Duration);
+
+impl Session for Limited {
+    fn send(&mut self, sql: &str, cancel_after: Option<Duration>) -> Result<String, SqlFailure> {
+        self.0.ask_at_once(sql, self.1, cancel_after)
+    }
 }
 
 struct Shared {
@@ -69,6 +72,8 @@ struct Shared {
 /// The running clients. Dropping them waits for their last operations.
 pub(crate) struct Clients {
     shared: Arc<Shared>,
+    servers: Vec<u64>,
+    rng: ChaCha8Rng,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -87,23 +92,36 @@ impl Clients {
             large_every: AtomicU64::new(LARGE_RARELY),
             pause_ms: AtomicU64::new(PAUSE_MS),
         });
-        let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let all = CLIENTS.into_iter().chain(HARSH_CLIENTS.into_iter().filter(|_| is_harsh));
-        let threads = all.enumerate().map(|(place, (job, limit))| {
-            let mut servers = servers.to_vec();
-            let first = place % servers.len();
-            servers.rotate_left(first);
-            let (shared, rng) = (Arc::clone(&shared), ChaCha8Rng::from_rng(&mut rng));
-            thread::spawn(move || Client { shared, servers, job, limit, rng }.run())
-        });
-        Clients { threads: threads.collect(), shared }
+        let rng = ChaCha8Rng::seed_from_u64(seed);
+        let mut clients = Clients { shared, servers: servers.to_vec(), rng, threads: Vec::new() };
+        CLIENTS.into_iter().for_each(|(task, limit)| clients.add(task, limit));
+        if is_harsh {
+            HARSH_JOBS.into_iter().for_each(|job| clients.add(Task::OnPrimary(job), LIMIT));
+            clients.add_readers(SLOW_PAUSE_MS);
+        }
+        clients
+    }
+
+    fn add(&mut self, task: Task, limit: Duration) {
+        let (shared, servers) = (Arc::clone(&self.shared), self.servers.clone());
+        let rng = ChaCha8Rng::from_rng(&mut self.rng);
+        self.threads
+            .push(thread::spawn(move || Client { shared, servers, task, limit, rng }.run()));
+        self.servers.rotate_left(1);
+    }
+
+    /// Adds a reader on each server.
+    pub(crate) fn add_readers(&mut self, pause_ms: u64) {
+        for server in self.servers.clone() {
+            self.add(Task::ReadOn { server, pause_ms }, LIMIT);
+        }
     }
 
     pub(crate) fn slow_down(&self) {
         self.shared.pause_ms.store(SLOW_PAUSE_MS, Ordering::Relaxed);
     }
 
-    /// Makes most rows large, or few.
+    /// Makes most writes large, or few.
     pub(crate) fn write_large_rows(&self, often: bool) {
         self.shared.large_every.store(if often { 2 } else { LARGE_RARELY }, Ordering::Relaxed);
     }
@@ -119,7 +137,7 @@ impl Drop for Clients {
 struct Client {
     shared: Arc<Shared>,
     servers: Vec<u64>,
-    job: Job,
+    task: Task,
     limit: Duration,
     rng: ChaCha8Rng,
 }
@@ -129,83 +147,104 @@ impl Client {
         self.shared.must_stop.load(Ordering::Relaxed)
     }
 
-    fn pause_ms(&self) -> u64 {
-        self.shared.pause_ms.load(Ordering::Relaxed)
+    fn pause_ms(&self, is_on_standby: bool) -> u64 {
+        match self.task {
+            Task::ReadOn { pause_ms, .. } if is_on_standby => pause_ms,
+            Task::ReadOn { .. } | Task::OnPrimary(Job::Cancel) => SLOW_PAUSE_MS,
+            _ => self.shared.pause_ms.load(Ordering::Relaxed),
+        }
+    }
+
+    fn pause(&mut self, is_on_standby: bool) {
+        let longest_us = self.pause_ms(is_on_standby) * 1_000;
+        thread::sleep(Duration::from_micros(self.rng.random_range(0..=longest_us)));
     }
 
     fn run(mut self) {
-        static SESSIONS: AtomicU64 = AtomicU64::new(1);
         while !self.must_stop() {
-            if let Ok(mut session) = self.shared.login.primary_of(&self.servers) {
-                let number = SESSIONS.fetch_add(1, Ordering::Relaxed);
-                while !self.must_stop() && self.operate(number, &mut session) {
-                    let longest_ms = self.pause_ms();
-                    thread::sleep(Duration::from_millis(self.rng.random_range(0..longest_ms)));
-                }
-            }
-            thread::sleep(Duration::from_millis(RECONNECT_PAUSE_MS.max(self.pause_ms())));
+            let _is_in_the_history = self.run_session();
+            thread::sleep(Duration::from_millis(RECONNECT_PAUSE_MS.max(self.pause_ms(false))));
         }
     }
 
-    /// Returns whether the session can be used again.
-    fn operate(&mut self, client: u64, session: &mut Sql) -> bool {
-        let journal = Arc::clone(&self.shared.journal);
-        let kind = match (self.job, journal.last_commit()) {
-            (Job::Write, _) => Kind::Write,
-            (Job::Read, Some(last)) => Kind::Read(last.number),
-            (Job::Read, None) => return true,
-            (Job::Numbers, _) => Kind::Number(0),
-            (Job::TwoPhases, _) => {
-                let Ok(row) = session.ask_within(DUE, self.limit) else { return false };
-                row.parse().map_or(Kind::Prepare, Kind::Finish)
+    fn run_session(&mut self) -> Result<(), String> {
+        let session = match self.task {
+            Task::ReadOn { server, .. } => {
+                let host = network::host(server);
+                self.shared.login.connect(&format!("host={host} connect_timeout=1"))?
             }
+            _ => self.shared.login.primary_of(&self.servers)?,
         };
         let server = self.servers.iter().find(|it| network::host(**it) == session.host());
-        let begun = journal.begin(client, *server.expect("it is one of the hosts"), kind);
-        let script = match kind {
-            Kind::Write => self.insert(begun.number),
-            Kind::Prepare => {
-                format!(
-                    "BEGIN; {}; PREPARE TRANSACTION '{}'",
-                    self.insert(begun.number),
-                    begun.number
-                )
-            }
-            Kind::Finish(row) => format!("SELECT {PLACE}, true; COMMIT PREPARED '{row}'"),
-            Kind::Number(_) => {
-                let skip = if self.rng.random_ratio(1, 20) { SKIP_NUMBERS } else { "" };
-                format!("{skip}; SELECT {PLACE}, true, nextval('numbers')")
-            }
-            Kind::Read(row) => {
-                format!("SELECT {PLACE}, EXISTS (SELECT FROM entries WHERE id = {row})")
-            }
-        };
-        let result = session.ask_within(&script, self.limit).map_err(String::from);
-        let result = result.and_then(|row| completed(begun, &row).ok_or(row));
-        result.map(|it| journal.end(it)).map_err(|why| journal.give_up(begun.number, why)).is_ok()
+        let (server, session) = (*server.expect("it is a host"), Limited(session, self.limit));
+        match self.task {
+            Task::Rows => self.insert_rows(session, server),
+            Task::OnPrimary(job) => self.run_transactions(session, server, job),
+            Task::ReadOn { .. } => self.run_transactions(session, server, Job::Read),
+        }
     }
 
-    fn insert(&mut self, id: u64) -> String {
-        let (mut repeats, mut more) = (self.rng.random_range(1..20), String::new());
-        if self.rng.random_range(0..self.shared.large_every.load(Ordering::Relaxed)) == 0 {
-            // A large value is stored in small parts. A message is one record, across segments.
-            let bytes = self.rng.random_range(100_000..1_200_000);
-            more = format!(", pg_logical_emit_message(true, 'chaos', repeat('x', {bytes}))");
-            repeats = 2_000;
+    fn run_transactions(&mut self, session: Limited, server: u64, job: Job) -> Result<(), String> {
+        let journal = Arc::clone(&self.shared.journal);
+        let mut client =
+            workload::Client::new(&journal.workload, session, server, self.rng.random())?;
+        let kind = match job {
+            Job::Write | Job::Cancel | Job::Number => Kind::Write,
+            Job::TwoPhases(_) => Kind::TwoPhases,
+            Job::Read => Kind::Read,
+            Job::OnlyNumber => Kind::Number,
+        };
+        while !self.must_stop() {
+            let large =
+                self.large_record().filter(|_| matches!(kind, Kind::Write | Kind::TwoPhases));
+            let begun = Answered::begun(0, kind, server, journal.now_us());
+            match client.run(job, &[&format!("{PLACE}{}", large.unwrap_or_default())]) {
+                Ok(_) if client.is_standby() => {}
+                Ok(done) => {
+                    let row = done.columns.join("|");
+                    journal.end(
+                        completed(Answered { number: done.number, ..begun }, &row).ok_or(row)?,
+                    );
+                }
+                Err(failure) if !failure.keeps_session => return Err(failure.into()),
+                // A conflict with another transaction.
+                Err(failure) if ["40001", "55P03", "57014"].contains(&&*failure.code) => {}
+                Err(_) if matches!(self.task, Task::ReadOn { .. }) => {}
+                Err(failure) => return Err(failure.into()),
+            }
+            self.pause(client.is_standby());
         }
-        let values = format!("{id}, repeat(md5('{id}'), {repeats})");
-        format!("INSERT INTO entries VALUES ({values}) RETURNING {PLACE}, true{more}")
+        Ok(())
+    }
+
+    fn insert_rows(&mut self, mut session: Limited, server: u64) -> Result<(), String> {
+        let journal = Arc::clone(&self.shared.journal);
+        let client = journal.workload.new_session();
+        while !self.must_stop() {
+            let (begun, large) = (journal.begin_row(client, server), self.large_record());
+            let repeats = if large.is_some() { 2_000 } else { self.rng.random_range(1..20) };
+            let (id, more) = (begun.number, large.unwrap_or_default());
+            let values = format!("{id}, repeat(md5('{id}'), {repeats})");
+            let insert = format!("INSERT INTO entries VALUES ({values}) RETURNING {PLACE}{more}");
+            let result = session.send(&insert, None).map_err(String::from);
+            let result = result.and_then(|row| completed(begun, &row).ok_or(row));
+            journal.end(result.inspect_err(|why| journal.give_up(id, why.clone()))?);
+            self.pause(false);
+        }
+        Ok(())
+    }
+
+    /// Sometimes one more column, which writes one record across segments of the WAL. A large value
+    /// would be stored in small parts.
+    fn large_record(&mut self) -> Option<String> {
+        let bytes = self.rng.random_range(100_000..1_200_000);
+        (self.rng.random_range(0..self.shared.large_every.load(Ordering::Relaxed)) == 0)
+            .then(|| format!(", pg_logical_emit_message(true, 'chaos', repeat('x', {bytes}))"))
     }
 }
 
 fn completed(begun: Answered, row: &str) -> Option<Answered> {
     let mut columns = row.split('|');
     let timeline = u32::from_str_radix(columns.next()?.get(..8)?, 16).ok()?;
-    let lsn = parse_lsn(columns.next()?)?;
-    let found = columns.next()? == "t";
-    let kind = match begun.kind {
-        Kind::Number(_) => Kind::Number(columns.next()?.parse().ok()?),
-        other => other,
-    };
-    Some(Answered { kind, timeline, lsn, found, ..begun })
+    Some(Answered { timeline, lsn: parse_lsn(columns.next()?)?, ..begun })
 }

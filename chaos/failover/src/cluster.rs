@@ -1,10 +1,12 @@
 //! The servers of one scenario: their files and processes. Server N has the name `nN` and runs in
 //! the network namespace N. Server 1 is the founder.
 
+mod clock;
 mod faults;
 mod power;
 mod programs;
 mod roles;
+mod transactions;
 mod usage;
 mod waits;
 
@@ -17,6 +19,7 @@ use std::sync::Arc;
 use pgraft_judge::history::{EventKind, Phase};
 use pgraft_servers::disks::Disk;
 use pgraft_servers::{Identity, Process, network, run};
+use pgraft_transactions::check::Cycle;
 use rand::SeedableRng as _;
 use rand::rngs::ChaCha8Rng;
 
@@ -53,7 +56,7 @@ const SETTINGS: [&str; 5] = [
 pub(crate) struct Shape {
     pub(crate) servers: u64,
     pub(crate) witnesses: u64,
-    /// Whether a kill is a real power cut, and clients also use two phases and a sequence.
+    /// Whether a kill is a real power cut, and there are more kinds of clients.
     pub(crate) is_harsh: bool,
 }
 
@@ -62,6 +65,8 @@ pub(crate) struct Shape {
 pub(crate) struct Member {
     is_witness: bool,
     joins: bool,
+    /// The library that changes the speed of its clock.
+    clock: Option<PathBuf>,
     /// Whether the scenario expects it to be a copy.
     pub(crate) is_copy: bool,
     /// Its folder, which has the socket of PostgreSQL.
@@ -75,7 +80,7 @@ pub(crate) struct Member {
     pub(crate) certificates: Option<PathBuf>,
     /// More flags of `pgraft run`.
     pub(crate) flags: Vec<String>,
-    /// More settings of PostgreSQL.
+    /// More settings of PostgreSQL. A name without a value leaves that setting to the files.
     pub(crate) settings: Vec<&'static str>,
 }
 
@@ -93,6 +98,12 @@ pub(crate) struct Cluster<'a> {
     pub(crate) is_skipped: bool,
     /// Those of checkers that only this scenario has.
     pub(crate) verdicts: Verdicts,
+    /// What the checker for transactions has found at the end.
+    pub(crate) cycles: Vec<Cycle>,
+    /// The standbys whose reads must be fresh, from each of these times on.
+    fresh: Vec<(u64, Vec<u64>)>,
+    /// The members with a slow link.
+    slow: Vec<u64>,
     shape: Shape,
     power: Power,
     logs: PathBuf,
@@ -120,6 +131,9 @@ impl<'a> Cluster<'a> {
             disks: Vec::new(),
             is_skipped: false,
             verdicts: Vec::new(),
+            cycles: Vec::new(),
+            fresh: Vec::new(),
+            slow: Vec::new(),
             shape,
             power: Power { is_real: shape.is_harsh, ..Power::default() },
             logs: logs.to_owned(),
@@ -144,6 +158,7 @@ impl<'a> Cluster<'a> {
         let member = Member {
             is_witness: node > self.shape.servers && !joins,
             joins,
+            clock: None,
             is_copy: false,
             data_dir: self.create_disk(node, &home, "node"),
             pgdata: self.create_disk(node, &home, "pgdata"),
@@ -203,6 +218,7 @@ impl<'a> Cluster<'a> {
         let identity = Identity::in_network(node, &Vec::from_iter(known).join(","), member.joins);
         let subcommand = if member.is_witness { "node" } else { "run" };
         let mut command = identity.command(pgraft, subcommand, &member.data_dir);
+        command.envs(member.clock.iter().map(|library| ("LD_PRELOAD", library)));
         if let Some(folder) = &member.certificates {
             command.arg("--cert-file").arg(folder.join(format!("n{node}.crt")));
             command.arg("--key-file").arg(folder.join(format!("n{node}.key")));
@@ -213,8 +229,11 @@ impl<'a> Cluster<'a> {
             command.arg(format!("--http-address={}:{HTTP_PORT}", network::host(node)));
             command.args(self.failover_after.map(|time| format!("--failover-after={time}s")));
             command.args(&member.flags).args(["--", "-k"]).arg(&member.home);
-            command.args(["-c", &format!("hba_file={}", self.site.hba_file().display())]);
-            command.args(SETTINGS.iter().chain(&member.settings).flat_map(|it| ["-c", it]));
+            let hba = format!("hba_file={}", self.site.hba_file().display());
+            let all = [&*hba].into_iter().chain(SETTINGS).chain(member.settings.iter().copied());
+            let is_given = |(name, _)| !member.settings.contains(&name);
+            let given = all.filter(|it| it.split_once('=').is_some_and(is_given));
+            command.args(given.flat_map(|it| ["-c", it]));
         }
         command
     }
@@ -247,7 +266,8 @@ impl<'a> Cluster<'a> {
         self.start_all()?;
         let primary = self.settle()?;
         self.site.keep_code(&self.members[&primary].data_dir);
-        self.sql(primary, &format!("CREATE EXTENSION amcheck; {}", clients::TABLE))?;
+        let lists = self.journal.workload.tables();
+        self.sql(primary, &format!("CREATE EXTENSION amcheck; {}; {lists}", clients::TABLE))?;
         self.start_clients(&self.servers());
         self.phase("safety");
         self.commit(20)?;

@@ -5,7 +5,7 @@ use pgraft_judge::Verdict;
 use pgraft_servers::{network, run};
 
 use crate::check::{self, DURABILITY, Verdicts};
-use crate::clients::{FINISH_ALL, INTACT_ROWS};
+use crate::clients::INTACT_ROWS;
 use crate::cluster::Cluster;
 use crate::timelines::{self, parse_lsn};
 
@@ -23,7 +23,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     let busy = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' \
                 AND state = 'active' AND query ~ '^(INSERT|PREPARE|COMMIT)'";
     cluster.wait_for_sql(primary, busy, "0")?;
-    cluster.generated_sql(primary, FINISH_ALL)?;
+    cluster.read_all_lists(primary)?;
     let end = cluster.sql(primary, "SELECT pg_current_wal_flush_lsn()")?;
     let mut servers = cluster.servers();
     servers.sort_by_key(|server| *server != primary);
@@ -49,21 +49,33 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     }
     let rows = cluster.sql(primary, INTACT_ROWS)?.lines().flat_map(str::parse).collect();
     let history = cluster.journal.answered_since(0);
-    let durability = check::durability(&history, &rows);
-    cluster.note(durability.says.split(';').next().unwrap_or("").replace(" or damaged", ""));
-    let mut verdicts = vec![
-        (DURABILITY, durability),
+    let mut verdicts = check_transactions(cluster, check::durability(&history, &rows))?;
+    verdicts.extend([
         ("succession", check::succession(&history, &timelines::histories(&folders[0].1)?)),
         ("one primary", check::one_primary(&history)),
-        ("fresh reads", check::fresh_reads(&history)),
         ("tables", check::equal_tables(&digests)),
         ("timelines", timelines),
         ("pg_amcheck", amcheck(cluster, &servers)),
         ("crashes", check::no_crashes(&cluster.logs())),
-    ];
-    verdicts.extend(check::only_once(&history).map(|verdict| ("only once", verdict)));
+    ]);
     verdicts.append(&mut cluster.verdicts);
     Ok(verdicts)
+}
+
+/// The verdict about durability also includes that about the rows.
+fn check_transactions(cluster: &mut Cluster<'_>, rows: Verdict) -> Result<Verdicts, String> {
+    let mut findings = cluster.judge_transactions()?;
+    let lists = findings.verdicts.iter_mut().find(|(name, _)| *name == DURABILITY);
+    let (_, durability) = lists.ok_or("the clients have made no transaction")?;
+    *durability = durability.clone().and(rows);
+    cluster.note(durability.says.clone());
+    let standbys =
+        findings.standbys.iter().map(|(n, it)| format!("n{n} {} of {}", it.old(), it.all));
+    if standbys.len() > 0 {
+        cluster.note(format!("old reads on standbys: {}", Vec::from_iter(standbys).join(", ")));
+    }
+    cluster.cycles = findings.cycles;
+    Ok(findings.verdicts)
 }
 
 fn amcheck(cluster: &Cluster<'_>, servers: &[u64]) -> Verdict {

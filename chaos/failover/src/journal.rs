@@ -1,26 +1,27 @@
 //! Records what happens in a scenario: the clients' operations, the faults and the roles.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
 
 use pgraft_judge::history::{Call, Done, Ended, EventKind, HistoryEvent, Invoke, Reply};
+use pgraft_sql_chaos::workload::Workload;
+use pgraft_transactions::check::Level;
 
 /// What a client asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     /// Insert the row that has the number of the operation.
+    Row,
+    /// Append to lists.
     Write,
-    /// Look for this row, which was acknowledged before.
-    Read(u64),
-    /// Like `Write`, in a transaction that is only prepared.
-    Prepare,
-    /// Commit the prepared transaction of this row.
-    Finish(u64),
-    /// Fetch a number of the sequence, in a transaction that stores nothing. The answer has it.
-    Number(u64),
+    /// Only read lists.
+    Read,
+    /// Prepare a transaction, or commit a prepared one.
+    TwoPhases,
+    /// Fetch a number of the sequence, in a transaction that stores nothing.
+    Number,
 }
 
-/// An operation that a server has answered. Times are microseconds since the scenario began.
+/// An operation that a primary has answered. Times are microseconds since the scenario began.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Answered {
     pub(crate) number: u64,
@@ -32,8 +33,16 @@ pub(crate) struct Answered {
     pub(crate) timeline: u32,
     /// A position in its WAL that is not after the commit.
     pub(crate) lsn: u64,
-    /// Whether the row exists.
-    pub(crate) found: bool,
+}
+
+impl Answered {
+    pub(crate) fn begun(number: u64, kind: Kind, server: u64, began_us: u64) -> Answered {
+        Answered { number, kind, server, began_us, ended_us: began_us, timeline: 0, lsn: 0 }
+    }
+
+    fn is_write(&self) -> bool {
+        matches!(self.kind, Kind::Row | Kind::Write)
+    }
 }
 
 #[derive(Default)]
@@ -41,21 +50,24 @@ struct Records {
     events: Vec<HistoryEvent>,
     /// In the order of the answers.
     answered: Vec<Answered>,
-    operations: u64,
 }
 
 pub(crate) struct Journal {
-    start: Instant,
+    /// Has the history of the transactions.
+    pub(crate) workload: Workload,
     records: Mutex<Records>,
 }
 
 impl Journal {
     pub(crate) fn new() -> Journal {
-        Journal { start: Instant::now(), records: Mutex::default() }
+        Journal {
+            workload: Workload::new("public", Level::Serializable),
+            records: Mutex::default(),
+        }
     }
 
     pub(crate) fn now_us(&self) -> u64 {
-        u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
+        self.workload.recorder.now_us()
     }
 
     fn records(&self) -> MutexGuard<'_, Records> {
@@ -67,18 +79,11 @@ impl Journal {
         records.events.push(HistoryEvent { at_us: self.now_us(), kind });
     }
 
-    /// Records an operation before it is sent. The caller completes the result for `end`.
-    pub(crate) fn begin(&self, client: u64, server: u64, kind: Kind) -> Answered {
+    /// Records an insert before it is sent. The caller completes the result for `end`.
+    pub(crate) fn begin_row(&self, client: u64, server: u64) -> Answered {
         let mut records = self.records();
-        records.operations += 1;
-        let (number, at_us) = (records.operations, self.now_us());
-        let (call, says) = match kind {
-            Kind::Write => (Call::Command, format!("insert row {number}")),
-            Kind::Read(row) => (Call::Query, format!("look for row {row}")),
-            Kind::Prepare => (Call::Command, format!("prepare row {number}")),
-            Kind::Finish(row) => (Call::Command, format!("commit the prepared row {row}")),
-            Kind::Number(_) => (Call::Command, "fetch a number".to_owned()),
-        };
+        let (number, at_us) = (self.workload.recorder.new_number(), self.now_us());
+        let (call, says) = (Call::Command, format!("insert row {number}"));
         let invoke = Invoke {
             op: number,
             client,
@@ -92,18 +97,19 @@ impl Journal {
             facts: Vec::new(),
         };
         records.events.push(HistoryEvent { at_us, kind: EventKind::Invoke(invoke) });
-        let (began_us, ended_us) = (at_us, at_us);
-        Answered { number, kind, server, began_us, ended_us, timeline: 0, lsn: 0, found: false }
+        Answered::begun(number, Kind::Row, server, at_us)
     }
 
     /// Records an answer.
     pub(crate) fn end(&self, answered: Answered) {
-        let Answered { number: op, timeline, lsn: index, found, .. } = answered;
-        let says = format!("{} on timeline {timeline}", if found { "exists" } else { "missing" });
-        let done = Done { op, index, reply: Reply::Accepted(Vec::new()), says, facts: Vec::new() };
+        let Answered { number: op, timeline, lsn: index, .. } = answered;
         let mut records = self.records();
         let at_us = self.now_us();
-        records.events.push(HistoryEvent { at_us, kind: EventKind::Ok(done) });
+        if answered.kind == Kind::Row {
+            let (says, reply) = (format!("on timeline {timeline}"), Reply::Accepted(Vec::new()));
+            let done = Done { op, index, reply, says, facts: Vec::new() };
+            records.events.push(HistoryEvent { at_us, kind: EventKind::Ok(done) });
+        }
         records.answered.push(Answered { ended_us: at_us, ..answered });
     }
 
@@ -121,18 +127,18 @@ impl Journal {
     /// The writes that began at this time or later, and were acknowledged.
     pub(crate) fn commits_since(&self, us: u64) -> Vec<Answered> {
         let mut answered = self.answered_since(us);
-        answered.retain(|it| it.kind == Kind::Write && it.began_us >= us);
+        answered.retain(|it| it.is_write() && it.began_us >= us);
         answered
     }
 
     /// The write that was acknowledged last.
     pub(crate) fn last_commit(&self) -> Option<Answered> {
-        self.records().answered.iter().rev().find(|it| it.kind == Kind::Write).copied()
+        self.records().answered.iter().rev().find(|it| it.is_write()).copied()
     }
 
     /// The longest time between two moments in which no write was acknowledged.
     pub(crate) fn longest_pause_us(&self, from_us: u64, to_us: u64) -> u64 {
-        let writes = self.answered_since(from_us).into_iter().filter(|it| it.kind == Kind::Write);
+        let writes = self.answered_since(from_us).into_iter().filter(|it| it.is_write());
         let ends = writes.map(|it| it.ended_us).filter(|us| *us < to_us);
         let times: Vec<u64> = [from_us].into_iter().chain(ends).chain([to_us]).collect();
         times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0)

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! scenarios ──▶ cluster: `pgraft run` in namespaces ◀── clients: SQL over TCP
-//!                   │ tables and WAL at the end              │ rows and their outcomes
+//!                   │ tables and WAL at the end              │ transactions and rows
 //!                   ▼                                        ▼
 //!               evidence ───────────▶ check ◀──────────── journal
 //!                                       │
@@ -90,6 +90,7 @@ fn run_one(
         verdicts = check::expect_failure(verdicts, checker);
     }
     let has_failed = verdicts.iter().any(|(_, verdict)| verdict.rank != Rank::Pass);
+    let cycles = std::mem::take(&mut cluster.cycles);
     let (notes, journal) = (cluster.notes(), cluster.end(has_failed)?);
     let outcome = Outcome {
         number: scenario.number,
@@ -99,6 +100,6 @@ fn run_one(
         notes,
         folder: folder.to_owned(),
     };
-    report::save(input, &outcome, journal.events())?;
+    report::save(input, &outcome, &journal, cycles)?;
     Ok(outcome)
 }

@@ -1,14 +1,18 @@
 //! The results of scenarios, as lines and as files.
 
 use std::fmt;
-use std::fs;
+use std::fs::{self, File};
 use std::path::PathBuf;
 
 use pgraft_judge::history::{EventKind, FORMAT, HistoryEvent, Run};
 use pgraft_judge::{History, Rank};
-use pgraft_report::{Overview, OverviewLine, Page, Verdict, VerdictLine};
+use pgraft_report::{Overview, OverviewLine, Verdict};
+use pgraft_sql_chaos::timeline;
+use pgraft_transactions::check::{Cycle, Findings};
+use pgraft_transactions::jepsen;
 
 use crate::check::Verdicts;
+use crate::journal::Journal;
 use crate::options::Input;
 use crate::site::at;
 
@@ -35,7 +39,11 @@ impl Outcome {
 
     fn failures(&self) -> Vec<String> {
         let failed = self.verdicts.iter().filter(|(_, verdict)| verdict.rank != Rank::Pass);
-        failed.map(|(checker, verdict)| format!("{checker}: {}", verdict.says)).collect()
+        let lines = failed.flat_map(|(checker, verdict)| {
+            let details = verdict.window.iter().map(|line| format!("  {line}"));
+            [format!("{checker}: {}", verdict.says)].into_iter().chain(details)
+        });
+        lines.collect()
     }
 }
 
@@ -55,19 +63,12 @@ impl fmt::Display for Outcome {
     }
 }
 
-fn shown(rank: Rank) -> Verdict {
-    match rank {
-        Rank::Pass => Verdict::Pass,
-        Rank::Unknown => Verdict::Unknown,
-        Rank::Fail => Verdict::Fail,
-    }
-}
-
 /// Writes the history and the page of a scenario.
 pub(crate) fn save(
     input: &Input<'_>,
     outcome: &Outcome,
-    mut events: Vec<HistoryEvent>,
+    journal: &Journal,
+    cycles: Vec<Cycle>,
 ) -> Result<(), String> {
     let run = Run {
         format: FORMAT,
@@ -78,19 +79,16 @@ pub(crate) fn save(
         machines: Vec::new(),
         genesis: Vec::new(),
     };
+    let mut events = journal.events();
     events.insert(0, HistoryEvent { at_us: 0, kind: EventKind::Run(run) });
-    let lines = outcome.verdicts.iter().map(|(checker, verdict)| VerdictLine {
-        checker: (*checker).to_owned(),
-        verdict: shown(verdict.rank),
-        says: verdict.says.clone(),
-    });
-    let page = pgraft_report::render(&Page {
-        history: &events,
-        verdicts: lines.collect(),
-        offending: outcome.verdicts.iter().flat_map(|(_, it)| it.operations.clone()).collect(),
-        reproduce: input.repeats(Some(outcome.name)),
-        shrunk: None,
-    });
+    let transactions = journal.workload.recorder.history();
+    let file = outcome.folder.join("history.edn");
+    File::create(&file)
+        .and_then(|mut it| jepsen::write(&transactions, &mut it))
+        .map_err(at(&file))?;
+    let findings = Findings { verdicts: outcome.verdicts.clone(), cycles, ..Findings::default() };
+    let again = input.repeats(Some(outcome.name));
+    let page = timeline::page(&transactions, &findings, &mut events, again, None, None);
     let history = History { events, cut_short: false }.to_text();
     for (name, text) in [("history.jsonl", history), ("report.html", page)] {
         let file = outcome.folder.join(name);
@@ -103,7 +101,7 @@ pub(crate) fn save(
 pub(crate) fn overview(outcomes: &[Outcome], version: &str, reproduce: &str) -> String {
     let lines = outcomes.iter().map(|outcome| OverviewLine {
         part: outcome.name.to_owned(),
-        verdict: outcome.rank().map_or(Verdict::Unknown, shown),
+        verdict: outcome.rank().map_or(Verdict::Unknown, Verdict::from),
         says: outcome.notes.join("; "),
         detail: outcome.failures(),
         page: Some(format!("{}/report.html", outcome.name)),

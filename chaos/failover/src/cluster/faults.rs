@@ -6,7 +6,7 @@ use std::process::ExitStatus;
 
 use pgraft_judge::history::{EventKind, Fault};
 use pgraft_servers::Process;
-use pgraft_servers::network::{PORT, Packets};
+use pgraft_servers::network::{self, PORT, Packets};
 
 use super::{Cluster, seconds};
 
@@ -131,7 +131,24 @@ impl Cluster<'_> {
         self.site.network.borrow_mut().set_packet_loss(permille)
     }
 
+    /// Makes the link of a member slow, also for the clients.
+    pub(crate) fn slow_link(&mut self, node: u64, kbit_per_second: u32) -> Result<(), String> {
+        network::limit_rate(node, Some(kbit_per_second))?;
+        self.event(&format!("limit the link of n{node} to {kbit_per_second} kbit/s"));
+        self.slow.retain(|other| *other != node);
+        self.slow.push(node);
+        Ok(())
+    }
+
+    pub(crate) fn end_slow_links(&mut self) -> Result<(), String> {
+        std::mem::take(&mut self.slow).into_iter().try_for_each(|node| {
+            self.event(&format!("end the limit of n{node}"));
+            network::limit_rate(node, None)
+        })
+    }
+
     pub(crate) fn heal_all(&mut self) -> Result<(), String> {
+        self.end_slow_links()?;
         self.site.network.borrow_mut().set_packet_loss(0)?;
         self.cuts.clone().into_iter().try_for_each(|cut| self.heal(cut))
     }

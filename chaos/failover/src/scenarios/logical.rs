@@ -6,6 +6,7 @@ use super::ordinary::{self, DIGEST};
 use super::{begin_three, require, require_words, roles};
 use crate::clients::TABLE;
 use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, GATE, REWIND, pairs};
+use crate::journal::Kind;
 
 const FIRST_MAJOR: u32 = 17;
 /// The query of the manual: whether a standby could continue the subscription.
@@ -63,9 +64,10 @@ fn subscribe(cluster: &mut Cluster<'_>, primary: u64) -> Result<Server, String> 
     let hosts = format!("host={} target_session_attrs=read-write", hosts.join(","));
     let from = format!("CONNECTION '{hosts} user=postgres dbname=postgres' PUBLICATION everything");
     let subscription = format!("CREATE SUBSCRIPTION follows {from} WITH (failover = true)");
-    subscriber.connect().ask(&format!("{TABLE}; {table}; {subscription}"))?;
+    let lists = cluster.journal.workload.tables();
+    subscriber.connect().ask(&format!("{TABLE}; {lists}; {table}; {subscription}"))?;
     let is_copied = "SELECT count(*) FROM pg_subscription_rel WHERE srsubstate = 'r'";
-    ordinary::wait_for(cluster, &subscriber, is_copied, "2")?;
+    ordinary::wait_for(cluster, &subscriber, is_copied, "3")?;
     Ok(subscriber)
 }
 
@@ -81,8 +83,10 @@ fn wait_for_slots(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String>
 
 /// Waits until the subscriber has a new commit.
 fn catches_up(cluster: &mut Cluster<'_>, subscriber: &Server) -> Result<(), String> {
-    cluster.commit(3)?;
-    let last = cluster.journal.last_commit().map_or(0, |commit| commit.number);
+    let since_us = cluster.journal.now_us();
+    let last = cluster.wait("a row is inserted", |it| {
+        Some(it.journal.commits_since(since_us).iter().find(|it| it.kind == Kind::Row)?.number)
+    })?;
     ordinary::wait_for(
         cluster,
         subscriber,

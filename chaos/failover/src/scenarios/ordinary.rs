@@ -8,7 +8,8 @@ use crate::cluster::Cluster;
 use crate::site::isolated;
 
 /// Lets two servers compare their rows of the clients.
-pub(super) const DIGEST: &str = "SELECT count(*), sum(id), sum(hashtext(filler)) FROM entries";
+pub(super) const DIGEST: &str = "SELECT count(*), sum(id), sum(hashtext(filler)), \
+    (SELECT sum(hashtext(lists::text)) FROM lists) FROM entries";
 
 /// Starts a server that listens only on its socket, and waits until it has left recovery.
 pub(super) fn start(

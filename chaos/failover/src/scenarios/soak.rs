@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use pgraft_judge::Rank;
 use rand::RngExt as _;
+use rand::seq::SliceRandom as _;
 
 use crate::cluster::{COPY, Cluster, REWIND, seconds};
 use crate::growth;
@@ -18,13 +19,27 @@ use round::Round;
 const DEFAULT_SECONDS: u64 = 90;
 /// With these, `pg_wal` reaches its full size within minutes.
 const SETTINGS: [&str; 3] = ["min_wal_size=4MB", "max_wal_size=8MB", "wal_keep_size=16MB"];
+/// In thousandths. The lease allows the slowest to be four fifths of the fastest.
+const CLOCK_SPEEDS: [u32; 3] = [920, 1000, 1080];
+const READ_PAUSE_MS: u64 = 20;
 /// The time without faults before each measurement.
 const REST: Duration = Duration::from_secs(1);
 
 pub(super) fn soak(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    with_reads(cluster, READ_PAUSE_MS)
+}
+
+/// A session on each standby pauses for at most this time between its reads.
+pub(super) fn with_reads(cluster: &mut Cluster<'_>, pause_ms: u64) -> Result<(), String> {
     let length = cluster.site.seconds.unwrap_or(DEFAULT_SECONDS);
     cluster.members.values_mut().for_each(|member| member.settings.extend(SETTINGS));
+    let mut speeds = CLOCK_SPEEDS;
+    speeds.shuffle(&mut cluster.rng);
+    if let Err(why) = (1..).zip(speeds).try_for_each(|(n, it)| cluster.set_clock_speed(n, it)) {
+        cluster.note(format!("the clocks have the same speed: {why}"));
+    }
     cluster.begin()?;
+    cluster.read_on_standbys(1, pause_ms);
     cluster.slow_clients_down();
     let (began_us, watched) = (cluster.journal.now_us(), cluster.rng.random_range(1..=3));
     let second = |cluster: &Cluster<'_>| (cluster.journal.now_us() - began_us) / 1_000_000;

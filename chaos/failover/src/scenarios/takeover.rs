@@ -159,7 +159,7 @@ pub(super) fn cut_off(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_sql(new, "SELECT count(*) FROM published", "11")?;
     cluster.sql(new, "DROP SUBSCRIPTION sink; COMMIT PREPARED 'early'; COMMIT PREPARED 'late'")?;
     let answered = cluster.journal.answered_since(since_us);
-    let last = answered.iter().rfind(|it| it.server == a && matches!(it.kind, Kind::Read(_)));
+    let last = answered.iter().rfind(|it| it.server == a && it.kind == Kind::Read);
     let last_us = last.map_or(0, |read| read.began_us.saturating_sub(since_us));
     cluster.note(format!("last read {} after the cut; {cancels} cancels", seconds(last_us)));
     Ok(())

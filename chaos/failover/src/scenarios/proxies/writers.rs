@@ -8,7 +8,7 @@ use pgraft_servers::network::host;
 use pgraft_servers::writer::Writer;
 
 use crate::cluster::{Cluster, seconds};
-use crate::journal::{Answered, Journal, Kind};
+use crate::journal::{Answered, Journal};
 use crate::login::Login;
 use crate::timelines::parse_lsn;
 
@@ -38,7 +38,7 @@ pub(super) fn connect(login: &Login, (_, node, port): Route) -> Result<(Sql, u64
 }
 
 fn insert(client: u64, (session, server): &mut (Sql, u64), journal: &Journal) -> Option<Answered> {
-    let begun = journal.begin(client, *server, Kind::Write);
+    let begun = journal.begin_row(client, *server);
     let (id, lsn) = (begun.number, "pg_current_wal_insert_lsn()");
     let insert = format!(
         "INSERT INTO entries VALUES ({id}, md5('{id}')) \
@@ -49,7 +49,7 @@ fn insert(client: u64, (session, server): &mut (Sql, u64), journal: &Journal) ->
         let mut columns = row.split('|');
         let timeline = u32::from_str_radix(columns.next()?, 16).ok()?;
         let (lsn, server) = (parse_lsn(columns.next()?)?, columns.next()?.parse().ok()?);
-        Some(Answered { timeline, lsn, server, found: true, ended_us: journal.now_us(), ..begun })
+        Some(Answered { timeline, lsn, server, ended_us: journal.now_us(), ..begun })
     };
     let result = session.ask_within(&insert, ANSWER_LIMIT).map_err(String::from);
     let result = result.and_then(|row| parse(&row).ok_or(row));

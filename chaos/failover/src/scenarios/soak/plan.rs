@@ -25,6 +25,7 @@ pub(super) enum Kind {
     CutRaft,
     CutOneWay,
     LosePackets,
+    SlowLink,
     Switch,
     Pause,
     MakeCopy,
@@ -32,7 +33,7 @@ pub(super) enum Kind {
     Wipe,
 }
 
-const KINDS: [Kind; 20] = [
+const KINDS: [Kind; 21] = [
     Kind::Kill(1),
     Kind::Kill(1),
     Kind::Kill(2),
@@ -49,6 +50,7 @@ const KINDS: [Kind; 20] = [
     Kind::CutRaft,
     Kind::CutOneWay,
     Kind::LosePackets,
+    Kind::SlowLink,
     Kind::Switch,
     Kind::Pause,
     Kind::MakeCopy,

@@ -23,6 +23,7 @@ enum End {
     Thaw(u64),
     Heal(usize),
     KeepPackets,
+    FastLinks,
 }
 
 pub(super) struct Round<'a, 'b> {
@@ -79,6 +80,12 @@ impl<'a, 'b> Round<'a, 'b> {
             Kind::CutRaft => (all, RAFT),
             Kind::CutOneWay => {
                 (all.into_iter().skip(variant % 2).step_by(2).collect(), Packets::All)
+            }
+            Kind::SlowLink => {
+                if let Err(why) = self.cluster.slow_link(node, 32 << (fault.variant % 6)) {
+                    self.cluster.note(format!("no slow link: {why}"));
+                }
+                return Ok(End::FastLinks);
             }
             Kind::LosePackets => {
                 self.cluster.lose_packets(20 + fault.variant % 280)?;
@@ -187,6 +194,7 @@ impl<'a, 'b> Round<'a, 'b> {
                 Ok(())
             }
             End::Heal(cut) => self.cluster.heal(cut),
+            End::FastLinks => self.cluster.end_slow_links(),
             End::KeepPackets => self.cluster.lose_packets(0),
         }
     }
