@@ -101,7 +101,7 @@ pub(crate) fn facts(events: &RunEvents) -> String {
     // A run without state machines has real time, and no log.
     if machines.is_empty() && events.committed == 0 {
         "duration".clone_into(&mut facts[0].0);
-        facts.retain(|(name, _)| name != "entries committed");
+        facts.retain(|(name, value)| name == "faults" || value != "0");
     }
     facts.extend(
         machines.iter().map(|(name, sha256)| {

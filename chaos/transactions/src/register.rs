@@ -14,9 +14,8 @@ use crate::history::{History, Outcome};
 use crate::jepsen::operations;
 use crate::jepsen::value::Value;
 
-/// The search for one register makes this number of steps, and some more for each request.
-const STEPS_MIN: u64 = 30_000_000;
-const STEPS_PER_REQUEST: u64 = 100;
+/// The steps of the short and of the long search for one register, and more for each request.
+const STEPS: [(u64, u64); 2] = [(200_000, 20), (30_000_000, 100)];
 
 /// A read has only the first value, a write only the second, and a compare-and-set both.
 #[derive(Clone, Copy, Default)]
@@ -128,27 +127,39 @@ impl Registers {
     }
 
     fn check_one(&self, calls: &[Call]) -> Verdict {
-        let steps = STEPS_MIN + STEPS_PER_REQUEST * calls.len() as u64;
         let register = Register(self.initial);
-        let stuck = match judge_partition(&register, calls, Budget { steps, computed: usize::MAX })
-        {
-            lin::Outcome::Linearizable => return Verdict::pass(""),
-            lin::Outcome::Not(stuck) => stuck,
-            lin::Outcome::Undecided => {
-                let open = calls.iter().filter(|it| it.returned.is_none()).count();
-                return Verdict::unknown(format!(
-                    "the search stopped at its limit of {steps} steps, for a register with {open} \
-                     unknown outcomes; record fewer concurrent requests for each key"
-                ));
-            }
+        let [short, long] = STEPS.map(|(least, more)| Budget {
+            steps: least + more * calls.len() as u64,
+            computed: usize::MAX,
+        });
+        let prove = |at| {
+            let reason = "no other request can have written the values that are needed";
+            Some(self.failure(calls, proof::find(&register, calls, at)?, reason))
         };
-        let (mut shown, last_line) = match proof::find(&register, calls, stuck.at) {
-            Some(proof) => (proof, "no other request can have written the values that are needed"),
-            None => {
+        let mut outcome = judge_partition(&register, calls, short);
+        if outcome == lin::Outcome::Undecided {
+            if let Some(verdict) = proof::suspect(&register, calls, short).and_then(prove) {
+                return verdict;
+            }
+            outcome = judge_partition(&register, calls, long);
+        }
+        match outcome {
+            lin::Outcome::Linearizable => Verdict::pass(""),
+            lin::Outcome::Not(stuck) => prove(stuck.at).unwrap_or_else(|| {
                 let near = stuck.concurrent.into_iter().chain(stuck.after).chain([stuck.at]);
-                (near.collect(), "these are near the violation; no short proof was found")
-            }
-        };
+                let reason = "these are near the violation; no short proof was found";
+                self.failure(calls, near.collect(), reason)
+            }),
+            lin::Outcome::Undecided => Verdict::unknown(format!(
+                "the search stopped at its limit of {} steps, for a register with {} unknown \
+                 outcomes; record fewer requests for each key",
+                long.steps,
+                calls.iter().filter(|it| it.returned.is_none()).count()
+            )),
+        }
+    }
+
+    fn failure(&self, calls: &[Call], mut shown: Vec<usize>, last_line: &str) -> Verdict {
         shown.sort_unstable();
         let transaction = |at: &usize| &self.history.transactions[calls[*at].op as usize];
         let mut lines = Vec::from_iter(shown.iter().map(|at| {

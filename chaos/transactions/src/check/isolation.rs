@@ -9,6 +9,8 @@ use super::{Demands, Level, Order, failure};
 
 /// Of a longer cycle, the verdict explains only this number of links.
 const EXPLAINED_MAX: usize = 50;
+/// With more edges on cycles, only the shortest cycle is reported, and no other kinds.
+const NARROWED_EDGES_MAX: usize = 1_000_000;
 
 /// Transactions of which each comes before the next, and the last before the first.
 #[derive(Clone, Debug)]
@@ -107,8 +109,12 @@ pub(super) fn check(versions: &Versions<'_>, demands: &Demands<'_>) -> (Verdict,
 
 /// Narrows the graph class by class and order by order, and takes the shortest cycle of each.
 fn find(versions: &Versions<'_>, all: &Dependencies<'_>, widest: Class) -> Vec<Cycle> {
-    let mut on_cycles = Graph::new(all, &all.edges, widest == Class::Snapshots).edges_on_cycles();
-    let mut cycles = Vec::new();
+    let whole = Graph::new(all, &all.edges, widest == Class::Snapshots);
+    let (mut on_cycles, mut cycles) = (whole.edges_on_cycles(), Vec::new());
+    if on_cycles.len() > NARROWED_EDGES_MAX {
+        return Vec::from_iter(whole.shortest_cycle().map(|it| describe(versions, it.0, it.1)));
+    }
+    drop(whole);
     for order in [Some(Order::RealTime), Some(Order::Sessions), None] {
         on_cycles.retain(|edge| needs(edge).1 <= order);
         if on_cycles.iter().all(|edge| needs(edge).1 != order) {

@@ -41,7 +41,11 @@ fn expected(found: &Value) -> String {
 }
 
 fn step(history: &mut History, step: &Value, is_answer: bool) -> Option<Step> {
-    let [function, key, value] = step.items()? else { return None };
+    let (function, key, value) = match step.items()? {
+        [function, key, value] => (function, key, value),
+        [function, key] if !is_answer && function.name() == "r" => (function, key, &Value::Nil),
+        _ => return None,
+    };
     let History { atoms, lists, .. } = history;
     let key = key.atom(atoms);
     match function.name() {

@@ -52,9 +52,8 @@ impl Pairing {
             return Ok(());
         }
         let outcome = outcome(map)?;
-        if *process == Value::Nil {
-            return Err(format!(":process is missing in {}", map.quoted()));
-        }
+        // A history without processes has only one.
+        let process = if *process == Value::Nil { &Value::Integer(0) } else { process };
         let session = process.atom(&mut self.history.atoms);
         let has_invocations = *self.has_invocations.get_or_insert(outcome.is_none());
         let wrong = |what: &str| Err(format!("process {} {what}", process.quoted()));

@@ -15,14 +15,31 @@ use super::{Call, Register};
 const WIDTHS: [usize; 5] = [1, 4, 16, 64, 256];
 const BUDGET: Budget = Budget { steps: 200_000, computed: usize::MAX };
 
-/// The places of the requests. `stuck` is the first one whose answer no order explains.
-pub(super) fn find(register: &Register, calls: &[Call], stuck: usize) -> Option<Vec<usize>> {
-    let end = calls[stuck].returned?;
-    // The history as it was at that answer: requests that had not ended are open.
+/// The history as it was at this time: requests that had not ended are open.
+fn until(calls: &[Call], end: u64) -> Vec<Call> {
     let mut calls = calls[..calls.partition_point(|it| it.called <= end)].to_vec();
     for call in calls.iter_mut().filter(|it| it.returned > Some(end)) {
         (call.returned, call.reply) = (None, None);
     }
+    calls
+}
+
+/// The first answer for which a short search finds no order. With many unknown outcomes, the search
+/// cannot try all orders, but a proof for this answer often exists.
+pub(super) fn suspect(register: &Register, calls: &[Call], budget: Budget) -> Option<usize> {
+    let mut ends =
+        Vec::from_iter((0..calls.len()).filter_map(|at| Some((calls[at].returned?, at))));
+    ends.sort_unstable();
+    let explained = ends.partition_point(|(end, _)| {
+        judge_partition(register, &until(calls, *end), budget) == Outcome::Linearizable
+    });
+    ends.get(explained).map(|it| it.1)
+}
+
+/// The places of the requests. `stuck` is the first one whose answer no order explains.
+pub(super) fn find(register: &Register, calls: &[Call], stuck: usize) -> Option<Vec<usize>> {
+    let end = calls[stuck].returned?;
+    let calls = until(calls, end);
     let (calls, mut latest) = (&calls[..], Vec::from_iter(0..calls.len()));
     latest.sort_by_key(|at| (*at != stuck, Reverse(calls[*at].returned.unwrap_or(end))));
     let part = |chosen: &[(usize, Vec<usize>)]| -> BTreeSet<usize> {

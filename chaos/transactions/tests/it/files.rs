@@ -32,6 +32,7 @@ fn all_forms_give_the_same_transactions() {
         format!("{EDN}{NEMESIS}"),
         EDN.replace('{', "#jepsen.history.Op{:index -1 :time -1 ").replace("[2]", "(2N)"),
         EDN.replace(", ", "\n\t"),
+        EDN.replace(":process 0,", "").replace("[:r 1 nil]", "[:r 1]"),
         JSON.to_owned(),
         format!("[\n{}\n]", JSON.trim().replace('\n', ",")),
     ] {
@@ -61,7 +62,7 @@ fn a_malformed_file_gets_its_line() {
         ("{:type \"ok\n\n", "line 3: a text is not closed"),
         ("\n{:type}", "line 4: a key has no value"),
         ("{:type :done}", "line 3: :type must be"),
-        ("{:type :invoke}", "line 3: :process is missing"),
+        ("{:type :invoke}", "line 3: expected steps"),
         ("INFO jepsen.util", "line 3: expected a map"),
         ("]", "line 3: unexpected ]"),
         (ok, "line 3: process 0 completes"),

@@ -53,3 +53,10 @@ fn canary_a_violation_in_a_long_history_is_proved_with_few_requests() {
         assert_eq!((verdict.rank, verdict.operations), (Rank::Fail, proof));
     }
 }
+
+#[test]
+fn canary_many_unknown_outcomes_do_not_hide_a_violation() {
+    let open = String::from_iter((10..70).map(|it| format!("{it} invoke write {it};")));
+    let script = format!("{open} 0 invoke write 1; 0 ok write 1; 0 invoke read nil; 0 ok read 2");
+    assert_eq!(judge(&script, None).operations, [60, 62]);
+}
