@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use pgraft_host::MACHINES;
-use pgraft_judge::checkers::exactly_once::NO_LOG;
 use pgraft_judge::checkers::linearizability::MachineEntry;
 use pgraft_judge::history::{Committed, EventKind, History, HistoryEvent};
 use pgraft_judge::judge::{Judgement, Options, judge};
@@ -83,14 +82,6 @@ pub fn judge_history(
         cause::explain(&prepared, &options.specifications, verdict);
     }
     Ok(judgement)
-}
-
-/// Leaves out the checkers that are undecided because the history has no log.
-pub(crate) fn without_log(mut judgement: Judgement) -> Judgement {
-    judgement.verdicts.retain(|(_, it)| it.rank != Rank::Unknown || it.says != NO_LOG);
-    judgement.overall =
-        judgement.verdicts.iter().map(|it| it.1.rank).max().unwrap_or(Rank::Unknown);
-    judgement
 }
 
 /// Runs the committed log again. `None`: the history does not contain it.

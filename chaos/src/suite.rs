@@ -222,7 +222,7 @@ impl Suite {
         let scenario = Scenario::find(&history.run().scenario).ok();
         if scenario.is_none() && !has_log(history) {
             // Another program has made the history, and has seen only requests and answers.
-            return judging::judge_history(history, None, &self.modules).map(judging::without_log);
+            return judging::judge_history(history, None, &self.modules).map(real::without_log);
         }
         if !real::is_real(history.run()) {
             return judging::judge_history(history, scenario.as_ref(), &self.modules);

@@ -5,17 +5,18 @@ use std::path::Path;
 use std::process::Command;
 
 use pgraft_judge::History;
-use pgraft_judge::history::EventKind;
+use pgraft_judge::history::{EventKind, Reply};
 
 const WRITE_SKEW: &str = r#"{:process 0 :type :ok :value [[:r "<i>x" []] [:append :y 1]]}
     {:process :nemesis :type :info :f :start :value "<i>cut"}
     {:process 1 :type :ok :value [[:r :y []] [:append "<i>x" 1]]}"#;
 
-fn expect(folder: &Path, words: &str, code: i32, expected: &str) {
+fn expect(folder: &Path, words: &str, code: i32, expected: &str) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_pgraft-chaos"));
     let output = command.args(words.split(' ')).current_dir(folder).output().expect("it runs");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.code() == Some(code) && text.contains(expected), "{words}: {text}");
+    text
 }
 
 #[test]
@@ -46,7 +47,7 @@ fn a_file_gets_its_verdict_and_a_cycle_is_drawn() {
 }
 
 #[test]
-fn a_good_history_of_another_program_needs_no_log() {
+fn a_history_of_another_program_needs_no_log() {
     let folder = tempfile::tempdir().unwrap();
     let (folder, file) = (folder.path(), folder.path().join("history"));
     expect(folder, "run register-hot-key --seed 7 --history history", 0, "PASSED");
@@ -60,4 +61,12 @@ fn a_good_history_of_another_program_needs_no_log() {
     expect(folder, "judge history", 1, "does not contain the committed log");
     fs::write(&file, history.to_text().replace("register-hot-key", "converted")).unwrap();
     expect(folder, "judge history", 0, "PASSED");
+    for event in &mut history.events[50..] {
+        if let EventKind::Ok(done) = &mut event.kind {
+            done.reply = Reply::Accepted(Vec::new());
+        }
+    }
+    fs::write(&file, history.to_text().replace("register-hot-key", "converted")).unwrap();
+    let text = expect(folder, "judge history", 1, "not linearizable");
+    assert!((1..=12).contains(&text.matches("\n      #").count()), "{text}");
 }

@@ -13,7 +13,7 @@ use crate::prepared::log_matches::LogMatch;
 use crate::verdict::Verdict;
 
 /// Verdict of both checkers on a history without a log.
-pub const NO_LOG: &str = "the history does not contain the committed log";
+const NO_LOG: &str = "the history does not contain the committed log";
 
 /// Looks for acknowledged commands that are missing from the log, or have another outcome there.
 pub fn check_durability(history: &PreparedHistory<'_>) -> Verdict {
