@@ -77,10 +77,10 @@ TO pgraft_admin;
 
 -- 18. The settings of a failover cluster, and its history.
 
-CREATE OR REPLACE FUNCTION pgraft_get_config(part text) RETURNS jsonb
+CREATE OR REPLACE FUNCTION pgraft_config_get(part text) RETURNS jsonb
 STRICT VOLATILE PARALLEL RESTRICTED
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'pgraft_get_config_wrapper';
+AS 'MODULE_PATHNAME', 'pgraft_config_get_wrapper';
 
 CREATE OR REPLACE FUNCTION pgraft_config_set(settings jsonb) RETURNS text
 VOLATILE PARALLEL UNSAFE
@@ -107,15 +107,26 @@ STRICT VOLATILE PARALLEL RESTRICTED
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'pgraft_get_failover_history_wrapper';
 
+CREATE OR REPLACE VIEW pgraft.servers AS
+SELECT id, name, role, voter, preferred, running, open, timeline,
+    '0/0'::pg_lsn + s.position AS position, lag_bytes AS lag, blank, fit, nullif(note, '') AS note,
+    fresh, fresh_delay_us * interval '1 us' AS fresh_delay,
+    ARRAY(SELECT jsonb_array_elements_text(postgres->'pending_restart'::text)) AS pending_restart
+FROM jsonb_to_recordset(pgraft_failover_status()->'servers'::text) AS s (
+    id bigint, name text, role text, voter boolean, preferred boolean, running boolean, open boolean,
+    timeline bigint, position numeric, lag_bytes bigint, blank boolean, fit boolean, note text,
+    fresh boolean, fresh_delay_us float8, postgres jsonb
+);
+
 CREATE VIEW pgraft.config AS
-SELECT key AS name, value FROM jsonb_each_text(pgraft_get_config('values'::text)->'settings'::text);
+SELECT key AS name, value FROM jsonb_each_text(pgraft_config_get('values'::text)->'settings'::text);
 
 CREATE VIEW pgraft.config_diff AS
-SELECT * FROM jsonb_to_recordset(pgraft_get_config('diff'::text))
+SELECT * FROM jsonb_to_recordset(pgraft_config_get('diff'::text))
     AS d (name text, server text, value text, source text, pending_restart boolean);
 
 CREATE VIEW pgraft.config_history AS
-SELECT * FROM jsonb_to_recordset(pgraft_get_config('history'::text))
+SELECT * FROM jsonb_to_recordset(pgraft_config_get('history'::text))
     AS h (version bigint, time timestamptz, author text, state text, changes jsonb, reason text);
 
 CREATE VIEW pgraft.failover_history AS
@@ -126,7 +137,7 @@ FROM jsonb_to_recordset(pgraft_get_failover_history()) AS h (
     pause_ms float8
 );
 
-COMMENT ON FUNCTION pgraft_get_config IS
+COMMENT ON FUNCTION pgraft_config_get IS
     'the values, diff or history of the settings of the cluster, as JSON; NULL without pgraft run';
 COMMENT ON FUNCTION pgraft_config_set(jsonb) IS
     'changes several settings on all servers, after a trial on a standby; a JSON null removes one';
@@ -145,7 +156,7 @@ COMMENT ON VIEW pgraft.config_history IS 'the last 100 versions of the settings 
 COMMENT ON VIEW pgraft.failover_history IS 'the last 200 changes of the primary';
 
 REVOKE ALL ON FUNCTION
-    pgraft_get_config(text), pgraft_config_set(jsonb), pgraft_config_set(text, text), pgraft_config_reset(text),
+    pgraft_config_get(text), pgraft_config_set(jsonb), pgraft_config_set(text, text), pgraft_config_reset(text),
     pgraft_config_rollback(bigint), pgraft_get_failover_history()
 FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION pgraft_get_failover_history() TO pg_monitor, pgraft_admin;

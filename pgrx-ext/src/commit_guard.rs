@@ -113,6 +113,7 @@ unsafe extern "C-unwind" fn on_transaction_event(event: XactEvent::Type, _argume
             // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
             let statement_ends = unsafe { pg_sys::ActivePortal }.is_null() && !is_worker();
             end_commit(statement_ends);
+            failover::fresh::end_transaction();
         }
         _ => {}
     }
@@ -183,6 +184,24 @@ pub(crate) extern "C-unwind" fn begin_commit(is_two_phase: bool) {
     }
     if failover::is_active() && asks_to_wait() {
         answer::prepare(is_two_phase);
+        ask_for_replay(failover::has_readers());
+    }
+}
+
+/// Standbys report the replay of a commit at once only if it was made with `remote_apply`. Only the
+/// variable is changed, and not the setting, so the commit still waits just for the gate.
+fn ask_for_replay(asks: bool) {
+    static IS_RAISED: AtomicBool = AtomicBool::new(false);
+    let usual = SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_FLUSH as i32;
+    // SAFETY: a plain variable of PostgreSQL. It is put back before the settings of a transaction
+    // end.
+    unsafe {
+        if asks && pg_sys::synchronous_commit == usual {
+            pg_sys::synchronous_commit = SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_APPLY as i32;
+            IS_RAISED.store(true, Ordering::Relaxed);
+        } else if !asks && IS_RAISED.swap(false, Ordering::Relaxed) {
+            pg_sys::synchronous_commit = usual;
+        }
     }
 }
 
@@ -264,6 +283,7 @@ fn end_commit(statement_ends: bool) {
         return;
     }
     HOLDS_CANCEL.store(false, Ordering::Relaxed);
+    ask_for_replay(false);
     cancel::unblock();
     if statement_ends {
         // SAFETY: a plain variable of PostgreSQL, which only this thread changes.

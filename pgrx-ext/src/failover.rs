@@ -2,6 +2,7 @@
 //! the server and passes on two file descriptors (`pgraft_run_types::fence`).
 //!
 //! * `fence` keeps clients away while the server is closed.
+//! * `fresh` and `messages` keep old data from the clients of a standby.
 //! * `reporter` tells `pgraft run` the positions in the WAL.
 //! * `marker` refuses to start a data directory of a failover cluster without `pgraft run`.
 
@@ -9,6 +10,7 @@ use std::io;
 use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::os::unix::net::UnixDatagram;
 use std::sync::OnceLock;
+use std::sync::atomic::Ordering;
 
 use pgrx::prelude::*;
 
@@ -18,7 +20,9 @@ use crate::sql_error::SqlError;
 
 pub(crate) mod closed;
 mod fence;
+pub(crate) mod fresh;
 mod marker;
+pub(crate) mod messages;
 mod reporter;
 
 /// What this server has inherited from `pgraft run`.
@@ -37,6 +41,11 @@ pub(crate) fn is_active() -> bool {
 /// Whether `pgraft run` forbids this server to serve clients now.
 pub(crate) fn is_closed() -> bool {
     INHERITANCE.get().is_some_and(|inheritance| !inheritance.fence.is_open())
+}
+
+/// Whether commits on this primary wait for the replay of standbys.
+pub(crate) fn has_readers() -> bool {
+    shared().is_some_and(|fence| fence.has_readers.load(Ordering::Relaxed))
 }
 
 fn shared() -> Option<&'static Fence> {
@@ -61,6 +70,7 @@ pub(crate) fn install() {
     unsafe { std::env::remove_var(VARIABLE) };
     match inherit(&value.to_string_lossy()) {
         Ok(inheritance) => {
+            inheritance.fence.knows_fresh_reads.store(true, Ordering::Release);
             INHERITANCE.get_or_init(|| inheritance);
             fence::install();
             reporter::register();

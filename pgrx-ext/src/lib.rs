@@ -71,6 +71,7 @@ pub extern "C-unwind" fn _PG_init() {
     }
     // First, because `settings::define` reserves the prefix of the settings.
     commit_guard::define();
+    failover::fresh::define();
     settings::define();
     socket_place::path();
     shared_status::request();

@@ -50,10 +50,11 @@ unsafe extern "C-unwind" fn on_utility_statement(
     receiver: *mut pg_sys::DestReceiver,
     completion: *mut pg_sys::QueryCompletion,
 ) {
-    failover::closed::check();
     // SAFETY: PostgreSQL passes a valid statement. The arguments are passed on unchanged.
     unsafe {
         let node = (*statement).utilityStmt;
+        failover::fresh::check_utility(node);
+        failover::closed::check();
         let (is_guarded, discards_all) = (commit_guard::guards(node), discards_all(node));
         if is_guarded {
             commit_guard::begin_commit(true);

@@ -119,7 +119,9 @@ impl World {
         let (data, unmounted) = (server.data.take(), server.unmounted.take());
         let voters = (0..scope.voters).collect();
         let config = Config { id, founder: 0, voters, failover_after_ms: FAILOVER_AFTER_MS };
+        let lent_ms = if scope.bug == Some(PlantedBug::LoanForgotten) { 0 } else { server.lent_ms };
         let start = Start {
+            lent_ms,
             run,
             system,
             contents: contents.filter(|_| unmounted.is_none()).unwrap_or(Contents::Blank),
@@ -129,11 +131,29 @@ impl World {
         };
         let (supervisor, effects) = Supervisor::start(config, start);
         let supervisor = Some(supervisor);
-        *server = Server { data, unmounted, contents, run, supervisor, ..Server::default() };
+        *server =
+            Server { data, unmounted, contents, run, supervisor, lent_ms, ..Server::default() };
         self.carry_out(scope, id, effects);
         if scope.bug == Some(PlantedBug::OpenAtStart) {
             self.server_mut(id).lease_ms = 1;
         }
+    }
+
+    /// A standby asks for a read lease, and gets the offer.
+    pub(super) fn borrow(&mut self, scope: &Scope, id: ServerId) {
+        let server = self.server(id);
+        let (Gate::Follow { primary, epoch }, run) = (server.gate, server.run) else { return };
+        let is_assumed = scope.bug == Some(PlantedBug::ReplayAssumed);
+        let replayed = if is_assumed { server.records().len() } else { server.replayed };
+        if self.server(primary).gate != (Gate::Lead { epoch }) {
+            return;
+        }
+        self.step(scope, id, Input::Replayed(id, replayed as u64));
+        let ask = self.server(id).supervisor.as_ref().map(Supervisor::ask).unwrap_or_default();
+        let effects = self.effects(primary, Input::Asked((id, run), ask));
+        let offer = effects.offer.expect("a primary answers");
+        self.carry_out(scope, primary, effects);
+        self.step(scope, id, Input::Offered(offer, 0));
     }
 
     pub(super) fn effects(&mut self, id: ServerId, input: Input) -> Effects {
@@ -146,7 +166,7 @@ impl World {
     }
 
     pub(super) fn carry_out(&mut self, scope: &Scope, id: ServerId, effects: Effects) {
-        let Effects { gate, lease_ms, is_readable, confirmed, contents, answer: _, task, command } =
+        let Effects { gate, lease_ms, is_readable, confirmed, contents, task, command, .. } =
             effects;
         let server = self.server_mut(id);
         if scope.bug == Some(PlantedBug::ReadBeforeClosing) && task == Some(Task::ReadWal) {
@@ -160,6 +180,8 @@ impl World {
             _ => lease_ms,
         };
         server.is_readable = is_readable || scope.bug == Some(PlantedBug::OpenWhenFollowing);
+        (server.fresh_ms, server.lent_ms) =
+            (effects.fresh_ms, effects.lent_ms.unwrap_or(server.lent_ms));
         server.contents = contents.or(server.contents);
         server.task = task.or(server.task);
         let is_quick = server.read_early.is_none()

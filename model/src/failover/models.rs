@@ -6,7 +6,9 @@ use pgraft_failover::Member;
 
 use super::planted_bug::PlantedBug::{self, *};
 use super::properties::Event::{self, *};
-use super::properties::{Failover, NO_LOSS, NO_STALE_READ, NO_VANISHING, ONE_CONTENT, PROGRESS};
+use super::properties::{
+    FRESH, Failover, NO_LOSS, NO_STALE_READ, NO_VANISHING, ONE_CONTENT, PROGRESS,
+};
 use super::world::{Budget, FAILOVER_AFTER_MS, Scope};
 use crate::bounds::Bounds;
 use crate::report::Expected;
@@ -67,6 +69,16 @@ pub fn models() -> Vec<ListedModel> {
             Bounds::to_depth(3, 11), founding, [Founded];
         "fork", "a silence after two takeovers that no standby has confirmed",
             Bounds::everything(3), forked, [Takeover, Rewind];
+        "fresh", "a standby with fresh reads, a commit, and a silence",
+            Bounds::to_depth(3, 10), fresh_silence, [];
+        "fresh-restart", "the same with a restart",
+            Bounds::everything(3), fresh_restart, [];
+        "fresh-switch", "the same with a switchover",
+            Bounds::to_depth(3, 16), fresh_switch, [Takeover];
+        "fresh-copy", "a copy with fresh reads beside two voters, a commit, and a silence",
+            Bounds::to_depth(3, 12), fresh_copy, [Takeover];
+        "fresh-walks", "fresh reads on five servers, with all faults and changes of the roles",
+            Bounds::walks(5, 200, 20_000, 1), all_fresh, [Takeover];
         "walks", "all faults again and again: random walks",
             Bounds::walks(3, 500, 100_000, 1), everything, [Takeover, Rewind];
         "walks-two", "the same with two voters",
@@ -95,6 +107,10 @@ pub fn models() -> Vec<ListedModel> {
         "lease", "the lease is longer than the silence", LongLease, NO_STALE_READ, silence;
         "open", "a server admits clients at its start", OpenAtStart, NO_STALE_READ, restart;
         "follow", "a standby opens as soon as it follows", OpenWhenFollowing, NO_VANISHING, forked;
+        "replay", "flushed WAL counts as replayed", ReplayAssumed, FRESH, fresh_restart;
+        "loan", "a restart forgets the read leases", LoanForgotten, FRESH, fresh_restart;
+        "resign", "a primary resigns during a read lease", ResignedWithLoan, FRESH, fresh_switch;
+        "copy", "a fresh copy gets WAL before the quorum", CopyAhead, NO_VANISHING, fresh_copy;
     };
     [holding, canaries].concat()
 }
@@ -109,6 +125,7 @@ fn scope(servers: u64, commits: u8, silences: u8, restarts: u8, restores: u8) ->
         orders: Vec::new(),
         is_walk: false,
         releases: false,
+        readers: Vec::new(),
         checks_progress: false,
         bug: None,
     }
@@ -165,6 +182,32 @@ fn switch(servers: u64) -> Scope {
 
 fn release(servers: u64) -> Scope {
     Scope { releases: true, ..scope(servers, 1, 0, 0, 0) }
+}
+
+fn fresh(scope: Scope) -> Scope {
+    Scope { readers: vec![scope.servers - 1], ..scope }
+}
+
+fn fresh_silence(servers: u64) -> Scope {
+    fresh(silence(servers))
+}
+
+fn fresh_restart(servers: u64) -> Scope {
+    fresh(scope(servers, 1, 0, 1, 0))
+}
+
+/// The reader is a copy, so the others can appoint without it.
+fn fresh_switch(servers: u64) -> Scope {
+    let orders = vec![Switch { epoch: 1, to: Some(1) }];
+    Scope { voters: servers - 1, orders, ..fresh(scope(servers, 1, 0, 0, 0)) }
+}
+
+fn fresh_copy(servers: u64) -> Scope {
+    Scope { voters: servers - 1, ..fresh(silence(servers)) }
+}
+
+fn all_fresh(servers: u64) -> Scope {
+    Scope { readers: (0..servers).collect(), ..changing(servers) }
 }
 
 fn founding(servers: u64) -> Scope {

@@ -32,4 +32,12 @@ pub(super) enum PlantedBug {
     OpenAtStart,
     /// A standby serves clients as soon as it follows a primary.
     OpenWhenFollowing,
+    /// A standby reports WAL as replayed when it is flushed.
+    ReplayAssumed,
+    /// A primary that starts again forgets that it has given read leases.
+    LoanForgotten,
+    /// A primary resigns while a standby has a read lease.
+    ResignedWithLoan,
+    /// A copy with fresh reads gets WAL before the quorum.
+    CopyAhead,
 }

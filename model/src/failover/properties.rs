@@ -12,6 +12,7 @@ pub(super) const NO_LOSS: &str = "every later primary has each acknowledged comm
 pub(super) const ONE_CONTENT: &str = "no timeline has two contents";
 pub(super) const NO_STALE_READ: &str = "a server that admits clients has each acknowledged commit";
 pub(super) const NO_VANISHING: &str = "every later primary has what one of three voters has shown";
+pub(super) const FRESH: &str = "a standby with a read lease has replayed each acknowledged commit";
 const LAST_PRIMARY: &str = "no server is appointed after a released one";
 pub(super) const PROGRESS: &str = "when the faults end, a primary opens and all servers follow it";
 
@@ -51,6 +52,12 @@ impl Model for Failover {
         if self.scope.begins_forked {
             fork(&self.scope, &mut world);
         }
+        for id in self.scope.readers.iter().copied().filter(|id| *id > 0) {
+            for action in [Action::Replay(id), Action::Borrow(id), Action::Borrow(id)] {
+                world.act(&self.scope, action);
+            }
+            assert!(world.server(id).fresh_ms > 0, "server {id} has no read lease");
+        }
         vec![world]
     }
 
@@ -77,6 +84,12 @@ impl Model for Failover {
                 open.all(|server| has_acknowledged(world, server.records(), u64::MAX))
             }),
         ];
+        if !self.scope.readers.is_empty() {
+            properties.push(Property::always(FRESH, |_, world: &World| {
+                let mut fresh = world.servers.iter().filter(|server| server.fresh_ms > 0);
+                fresh.all(|it| has_acknowledged(world, &it.records()[..it.replayed], u64::MAX))
+            }));
+        }
         if self.scope.releases {
             properties.push(Property::always(LAST_PRIMARY, |_, world: &World| {
                 let Some((epoch, true)) = world.servers[0].release else { return true };

@@ -18,6 +18,10 @@ pub(super) struct Server {
     pub(super) lease_ms: u32,
     /// Whether the fence admits clients to a standby.
     pub(super) is_readable: bool,
+    /// With fresh reads: the number of replayed records, the read lease, and the longest loan.
+    pub(super) replayed: usize,
+    pub(super) fresh_ms: u32,
+    pub(super) lent_ms: u32,
     pub(super) is_checkpointed: bool,
     pub(super) task: Option<Task>,
     /// The WAL as it was read too early, with a planted bug.

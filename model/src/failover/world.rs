@@ -31,6 +31,8 @@ pub(super) struct Scope {
     pub(super) is_walk: bool,
     /// Whether the operator releases the founder.
     pub(super) releases: bool,
+    /// The servers with fresh reads.
+    pub(super) readers: Vec<ServerId>,
     pub(super) checks_progress: bool,
     pub(super) bug: Option<PlantedBug>,
 }
@@ -52,6 +54,9 @@ pub(super) enum Action {
     Cancel(ServerId),
     /// A standby gets one record, and confirms it.
     Stream(ServerId),
+    /// A standby with fresh reads replays its WAL, or asks for a lease.
+    Replay(ServerId),
+    Borrow(ServerId),
     /// A pulse goes from the first server to the second.
     Pulse(ServerId, ServerId),
     /// The time `failover_after_ms` passes.
@@ -88,7 +93,8 @@ pub(super) enum Action {
 pub(super) struct Epoch {
     pub(super) began_with: Vec<Record>,
     pub(super) acknowledged: Vec<Record>,
-    /// What a standby has shown beyond that, if there are at most three voters.
+    /// What a standby has shown beyond that, if there are at most three voters or it is a fresh
+    /// copy.
     pub(super) shown: Vec<Record>,
 }
 
@@ -173,8 +179,16 @@ impl World {
         for (id, server) in (0..).zip(&self.servers) {
             match server.gate {
                 Gate::Lead { epoch } => add(scope.releases && epoch == 1, 1, Action::Release(id)),
-                Gate::Follow { epoch, .. } => {
-                    add(self.handed_over == Some(epoch), 4, Action::Told(id, epoch));
+                Gate::Follow { primary, epoch } => {
+                    let may_resign = self.server(primary).lent_ms == 0
+                        || scope.bug == Some(PlantedBug::ResignedWithLoan);
+                    add(self.handed_over == Some(epoch) && may_resign, 4, Action::Told(id, epoch));
+                    add(scope.readers.contains(&id), 40, Action::Replay(id));
+                    add(
+                        scope.readers.contains(&id) && self.isolated != Some(id),
+                        60,
+                        Action::Borrow(id),
+                    );
                 }
                 Gate::Closed => {
                     add(matches!(server.release, Some((_, false))), 1, Action::Release(id))
@@ -204,6 +218,8 @@ impl World {
             Action::Commit(id) => self.commit(scope, id),
             Action::Cancel(id) => self.acknowledge(id, self.server(id).wal().end().lsn),
             Action::Stream(id) => self.stream(scope, id),
+            Action::Replay(id) => self.server_mut(id).replayed = self.server(id).records().len(),
+            Action::Borrow(id) => self.borrow(scope, id),
             Action::Pulse(from, to) => self.pulse(scope, from, to),
             Action::Silence => {
                 self.budget.silences -= 1;
@@ -239,6 +255,7 @@ impl World {
         for id in 0..scope.servers {
             let server = self.server_mut(id);
             server.lease_ms = server.lease_ms.saturating_sub(ms);
+            server.lent_ms = server.lent_ms.saturating_sub(ms);
             self.step(scope, id, Input::Elapsed(ms));
         }
     }
@@ -268,8 +285,8 @@ impl World {
         let is_voter = self.cluster.iter().any(|it| it.rule.voters.contains(&id));
         let is_new =
             |it: &Epoch| server.records().len() > it.acknowledged.len().max(it.shown.len());
-        if scope.servers <= 3
-            && is_voter
+        let is_fresh_copy = server.fresh_ms > 0 && !is_voter && scope.orders.is_empty();
+        if (is_fresh_copy || (scope.servers <= 3 && is_voter))
             && server.is_readable
             && self.epochs.get(&epoch).is_some_and(is_new)
         {
@@ -284,6 +301,9 @@ impl World {
         }
         let (source, end) = (self.server(primary).data.as_ref(), self.server(id).wal().end());
         let next = source.and_then(|data| data.after(end).first().copied());
+        let may_send =
+            self.server(primary).supervisor.iter().all(|it| it.may_send(id, end.lsn + 1));
+        let next = next.filter(|_| may_send || scope.bug == Some(PlantedBug::CopyAhead));
         if let Some(record) = next {
             self.server_mut(id).append(record.timeline, record.content);
         }

@@ -62,7 +62,8 @@ pub(super) enum Command {
     },
     /// Take over the parameters in Patroni's dynamic configuration.
     Import {
-        /// patroni.dynamic.json, or the output of `patronictl show-config`; - is the standard input.
+        /// patroni.dynamic.json, or the output of `patronictl show-config`; - is the standard
+        /// input.
         file: PathBuf,
         /// Also take over `pg_hba` and `pg_ident`.
         #[arg(long)]

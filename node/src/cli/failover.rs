@@ -274,7 +274,13 @@ fn row(server: &Server) -> [String; 9] {
     let yes = |is_so: bool| if is_so { "yes" } else { "no" }.to_owned();
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let is_unfit = !server.fit && !server.blank && server.note.is_empty();
+    let delay = server
+        .fresh_delay_us
+        .map(|us| format!("fresh reads add {:.1} ms to a commit", us as f64 / 1e3));
     let notes = [
+        (server.fresh == Some(true), "fresh"),
+        (server.fresh == Some(false), "not fresh"),
+        (delay.is_some(), delay.as_deref().unwrap_or_default()),
         (server.preferred, "preferred"),
         (server.blank && !server.note.contains("blank"), "blank"),
         (is_unfit && server.voter && server.running, "not fit"),

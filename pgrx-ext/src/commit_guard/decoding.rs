@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use pgrx::prelude::*;
 
 use super::confirmed;
-use crate::failover::{self, closed};
+use crate::failover::{self, closed, messages};
 
 /// PostgreSQL's `PQcommMethods`, which pgrx lacks.
 #[repr(C)]
@@ -40,10 +40,6 @@ static HAS_DECODED: AtomicBool = AtomicBool::new(false);
 pub(crate) fn install() {
     // SAFETY: the table belongs to this process, and its copy is never freed.
     unsafe {
-        let can_decode = pg_sys::wal_level >= pg_sys::WalLevel::WAL_LEVEL_LOGICAL as c_int;
-        if !can_decode && !pg_sys::am_walsender {
-            return;
-        }
         let next = *NEXT.get_or_init(|| *PqCommMethods);
         let methods = Methods { put: on_message, put_without_blocking: on_stream, ..next };
         PqCommMethods = Box::into_raw(Box::new(methods));
@@ -72,8 +68,15 @@ unsafe extern "C-unwind" fn on_message(kind: u8, bytes: *const u8, length: usize
         wait(u64::MAX);
         HAS_DECODED.store(false, Ordering::Relaxed);
     }
-    // SAFETY: the arguments are passed on unchanged.
-    NEXT.get().map_or(-1, |next| unsafe { (next.put)(kind, bytes, length) })
+    let Some(next) = NEXT.get() else { return -1 };
+    // SAFETY: a message of these kinds has `length` bytes. Others are passed on unchanged.
+    unsafe {
+        let put = |kind, body: &[u8]| (next.put)(kind, body.as_ptr(), body.len());
+        match messages::matters(kind) {
+            true => messages::send(kind, std::slice::from_raw_parts(bytes, length), put),
+            false => (next.put)(kind, bytes, length),
+        }
+    }
 }
 
 unsafe extern "C-unwind" fn on_stream(kind: u8, bytes: *const u8, length: usize) {

@@ -12,10 +12,10 @@ use crate::client::pause;
 use crate::sql_error::SqlError;
 
 /// How long a statement waits for the server to open again.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(2);
 /// The time from 1970 to 2000.
 const POSTGRES_EPOCH_US: u64 = 946_684_800_000_000;
-const PAUSE: Duration = Duration::from_millis(10);
+pub(super) const PAUSE: Duration = Duration::from_millis(10);
 
 /// Whether this process serves a client that is not exempt.
 pub(super) static IS_FENCED: AtomicBool = AtomicBool::new(false);
@@ -55,7 +55,7 @@ extern "C-unwind" fn wait_for_switchover() {
     }
 }
 
-fn is_fenced() -> bool {
+pub(super) fn is_fenced() -> bool {
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
     IS_FENCED.load(Ordering::Relaxed) && !unsafe { pg_sys::proc_exit_inprogress }
 }

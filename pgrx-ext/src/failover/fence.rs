@@ -17,6 +17,7 @@ use pgrx::pg_sys::{ObjectAccessType, Oid, QueryDesc, ScanDirection, libpq};
 use pgrx::prelude::*;
 
 use super::closed::{IS_FENCED, check, end, must_wait, wait_or_end};
+use super::{fresh, messages};
 use crate::commit_guard::{answer, confirmed, decoding};
 use crate::sql_error::SqlError;
 
@@ -109,6 +110,8 @@ unsafe extern "C-unwind" fn admit(port: *const Port) {
         ));
     }
     decoding::install();
+    fresh::install();
+    messages::hold_login();
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
     if !is_exempt && unsafe { pg_sys::am_walsender } {
         confirmed::hide_standby_names();
@@ -116,6 +119,8 @@ unsafe extern "C-unwind" fn admit(port: *const Port) {
 }
 
 unsafe extern "C-unwind" fn on_start(query: *mut QueryDesc, flags: c_int) {
+    // In this order, because a new snapshot needs an open server, too.
+    fresh::check(query);
     check();
     let next = NEXT.get().and_then(|next| next.start).unwrap_or(standard_ExecutorStart);
     // SAFETY: the arguments are passed on unchanged.
@@ -156,6 +161,7 @@ unsafe extern "C-unwind" fn on_access(
         if access == ObjectAccessType::OAT_FUNCTION_EXECUTE {
             answer::note_function(object);
             if pg_sys::debug_query_string.is_null() {
+                fresh::check(std::ptr::null_mut());
                 check();
             }
         }

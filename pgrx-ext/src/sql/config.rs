@@ -21,7 +21,7 @@ pub(super) fn require_superuser() {
 
 /// The source of the views `pgraft.config`, `pgraft.config_diff` and `pgraft.config_history`.
 #[pg_extern(volatile, parallel_restricted)]
-fn pgraft_get_config(part: Text) -> Option<Json> {
+fn pgraft_config_get(part: Text) -> Option<Json> {
     require_superuser();
     let Text(part) = part;
     data(&control::Request::Config(match part.as_str() {

@@ -19,7 +19,8 @@ fn pgraft_failover_status() -> Option<Json> {
     failover::is_active().then(|| Json::of(&status().unwrap_or_else(|error| error.raise())))
 }
 
-/// The changes of the primary; NULL without `pgraft run`. The view `pgraft.failover_history` reads it.
+/// The changes of the primary; NULL without `pgraft run`. The view `pgraft.failover_history` reads
+/// it.
 #[pg_extern(volatile, parallel_restricted)]
 fn pgraft_get_failover_history() -> Option<Json> {
     data(&Request::History)

@@ -11,14 +11,14 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from failover import measure, processes
+from failover import fresh, measure, processes
 from failover.client import Failure
 from failover.measure import Cells, progress
 from failover.products import Patroni, Pgraft, Product, Programs
 
 ROOT = Path(__file__).resolve().parents[3]
 PRODUCTS = ["pgraft", "pgraft-1s", "patroni", "patroni-fastest"]
-PARTS = [*measure.FAULTS, "pgbench", "bulk", "dirty", "load", "memory"]
+PARTS = [*measure.FAULTS, "pgbench", "bulk", "dirty", "fresh", "load", "memory"]
 # Patroni raises lower values to these.
 FASTEST = {"ttl": 20, "loop_wait": 1, "retry_timeout": 3}
 
@@ -58,7 +58,7 @@ def parse_flags() -> argparse.Namespace:
     flag("--patroni-runs", positive, 10, "N", "how often Patroni gets each fault")
     flag("--scale", positive, 60, "N", "the scale of pgbench")
     flag("--seconds", positive, 5, "N", "the length of one run in the part pgbench")
-    flag("--rounds", positive, 5, "N", "the number of runs in the parts pgbench, bulk and dirty")
+    flag("--rounds", positive, 5, "N", "the number of runs in the parts pgbench, bulk, dirty and fresh")
     flag("--bulk-mb", positive, 400, "N", "the size of the table in the part bulk")
     flag("--load-seconds", positive, 1200, "N", "the length of the part load")
     flag("--copy-mb", positive, 5000, "N", "the size of the database in the part memory")
@@ -128,6 +128,8 @@ def measure_column(name: str, flags: argparse.Namespace, programs: Programs, cel
         cells |= measure.bulk(product(), flags.bulk_mb, flags.rounds)
     if "dirty" in flags.parts and is_pgraft and is_first:
         cells |= measure.dirty(pgraft(), flags.scale, flags.rounds)
+    if "fresh" in flags.parts and is_pgraft and is_first:
+        cells |= fresh.measure(pgraft(), flags.scale, flags.seconds, flags.rounds)
     if "load" in flags.parts and is_pgraft:
         cells |= measure.takeovers(pgraft(), flags.scale, flags.load_seconds)
     if "memory" in flags.parts and is_pgraft and is_first:

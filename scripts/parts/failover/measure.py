@@ -134,13 +134,13 @@ def fill(product: Product, scale: int) -> None:
     product.libpq.query(product.connection(product.primary()), "CHECKPOINT")
 
 
-def load(product: Product, clients: int, seconds: int) -> tuple[bool, str]:
+def load(product: Product, clients: int, seconds: int, *flags: str) -> tuple[bool, str]:
     jobs = min(clients, len(os.sched_getaffinity(0)))
-    return pgbench(product, "--no-vacuum", "--protocol=prepared", f"-c{clients}", f"-j{jobs}", f"-T{seconds}")
+    return pgbench(product, "--no-vacuum", "--protocol=prepared", f"-c{clients}", f"-j{jobs}", f"-T{seconds}", *flags)
 
 
-def rate(product: Product, clients: int, seconds: int) -> float:
-    succeeded, output = load(product, clients, seconds)
+def rate(product: Product, clients: int, seconds: int, *flags: str) -> float:
+    succeeded, output = load(product, clients, seconds, *flags)
     found = re.search(r"^tps = ([0-9.]+)", output, re.MULTILINE)
     if not succeeded or not found:
         raise Failure(output)

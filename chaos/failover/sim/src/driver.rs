@@ -1,12 +1,14 @@
 //! The model of `pgraft run`: gives the supervisor its inputs and carries out its effects.
 
 mod jobs;
+mod reads;
 mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{Cluster, Command, Member, Position, ServerId};
 use pgraft_model_postgres::Record;
+use pgraft_supervisor::reads::LOAN_MS;
 use pgraft_supervisor::rollout::{Patience, Rollout};
 use pgraft_supervisor::{
     Answer, Config, Contents, Duty, Effects, Gate, HandedOver, Health, Input, Probe, RESEND_MS,
@@ -44,6 +46,7 @@ pub(crate) struct Driver {
     handed_over: Option<(HandedOver, u64)>,
     health: Health,
     patience: Patience,
+    borrowing: reads::Borrowing,
     /// The end of the primary's WAL in its last pulse.
     primary_end: Position,
 }
@@ -53,6 +56,9 @@ impl Process for Driver {
         let mut elapsed_ms = self.age_ms(world, self.now_ms);
         self.now_ms = world.clock_ms(self.id);
         if !matches!(world.server(self.id).gate, Gate::Lead { .. }) {
+            if elapsed_ms > STEP_MS_MAX && world.bug != Some(PlantedBug::SleepUnnoticed) {
+                self.step(world, Input::Overslept);
+            }
             elapsed_ms = elapsed_ms.min(STEP_MS_MAX);
         }
         self.step(world, Input::Elapsed(elapsed_ms));
@@ -66,7 +72,9 @@ impl Process for Driver {
         }
         self.advance_work(world);
         self.wait_for_successor(world);
+        self.resign(world);
         self.commit(world);
+        self.borrow(world);
         if self.next_pulse_ms <= self.now_ms {
             self.next_pulse_ms = self.now_ms + u64::from(PULSE_MS);
             self.send_pulses(world);
@@ -83,6 +91,8 @@ impl Driver {
     /// Begins a new process.
     pub(crate) fn new(world: &mut World, id: ServerId) -> Driver {
         world.server_mut(id).rollout = Rollout::new(world.server(id).rollout.stored);
+        world.server_mut(id).lent_until_ms = world.clock_ms(id) + u64::from(LOAN_MS);
+        world.server_mut(id).resigns = None;
         Driver::next_run(world, id)
     }
 
@@ -155,7 +165,22 @@ impl Driver {
                 self.standbys.insert(from, position);
                 self.send_wal(world, epoch, from, position);
                 self.step(world, Input::Flushed(from, position));
+                // A fresh copy may have waited for this.
+                for (to, position) in &self.standbys {
+                    if *to != from
+                        && world.server(*to).replayed.is_some()
+                        && self.cluster().is_some_and(|it| {
+                            it.rule.voters.contains(&from) && !it.rule.voters.contains(to)
+                        })
+                    {
+                        self.send_wal(world, epoch, *to, *position);
+                    }
+                }
             }
+            Message::Ask { epoch, loan, ask } if gate == (Gate::Lead { epoch }) => {
+                self.on_ask(world, from, loan, ask);
+            }
+            Message::Offer { loan, offer } => self.on_offer(world, loan, offer),
             Message::Stopped { epoch } => _ = self.step(world, Input::Resigned(epoch)),
             Message::Fetch { run } if matches!(gate, Gate::Lead { .. }) => {
                 let (data, is_checkpointed) = (world.data(self.id).clone(), self.is_checkpointed);
@@ -186,6 +211,11 @@ impl Driver {
                 system: server.data.as_ref().map(|data| data.system),
                 contents: server.contents.unwrap_or(Contents::Blank),
                 is_created: true,
+                lent_ms: server
+                    .lent_until_ms
+                    .saturating_sub(self.now_ms)
+                    .try_into()
+                    .unwrap_or(LOAN_MS),
                 consistent_at: Position::default(),
                 cluster: self.observed(world),
             };
@@ -215,9 +245,9 @@ impl Driver {
     }
 
     fn carry_out(&mut self, world: &mut World, effects: Effects) -> Option<Answer> {
-        // The clients of the simulation read only on a primary. The models also check standbys.
-        let Effects { gate, lease_ms, is_readable: _, confirmed, contents, answer, task, command } =
-            effects;
+        // The clients of the simulation read only with a lease. The models check all standbys.
+        self.apply_leases(world, &effects);
+        let Effects { gate, lease_ms, confirmed, contents, answer, task, command, .. } = effects;
         let (id, had_lease, bug) = (self.id, world.has_lease(self.id), world.bug);
         if world.server(id).gate != gate {
             world.note(format_args!("the gate of server {id} is {gate:?}"));
@@ -266,7 +296,9 @@ impl Driver {
     }
 
     fn send_wal(&self, world: &mut World, epoch: u64, to: ServerId, after: Position) {
-        let records = world.data(self.id).after(after).iter().take(RECORDS_MAX);
+        let may_send = |lsn: &u64| self.supervisor.iter().all(|it| it.may_send(to, *lsn));
+        let allowed = (after.lsn + 1..).take(RECORDS_MAX).take_while(may_send).count();
+        let records = world.data(self.id).after(after).iter().take(allowed);
         let records: Vec<Record> = records.copied().collect();
         if !records.is_empty() {
             world.mail.send(self.id, to, Message::Wal { epoch, after, records });

@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use pgraft_failover::{Cluster, Command, Plan, Position, ServerId};
 use pgraft_model_postgres::{Data, Record};
+use pgraft_supervisor::reads::{Ask, Offer};
 use pgraft_supervisor::{Answer, Pulse};
 
 /// The host of the log. The other hosts have the ids of their servers.
@@ -47,6 +48,16 @@ pub(crate) enum Message {
     Flushed {
         epoch: u64,
         position: Position,
+    },
+    /// `loan` stands for the connection.
+    Ask {
+        epoch: u64,
+        loan: u64,
+        ask: Ask,
+    },
+    Offer {
+        loan: u64,
+        offer: Offer,
     },
     /// The PostgreSQL of the primary has ended.
     Stopped {

@@ -12,7 +12,7 @@ pub enum Property {
     OneContent,
     /// No two servers hold a lease at the same true time.
     OneLease,
-    /// A server that holds a lease has each acknowledged commit.
+    /// A server that holds a lease or a read lease shows each acknowledged commit.
     NoStaleRead,
     /// A bad version of the settings is never stored, and reaches only the server that tries it.
     NoBadSettings,
@@ -61,13 +61,15 @@ pub enum Event {
     Accepted,
     /// One has not.
     TakenBack,
+    /// A standby has got a read lease after a time without one.
+    Fresh,
     /// So many disks were lost that the cluster rightly waits for an operator.
     OperatorNeeded,
 }
 
 impl Event {
     /// Each event, and its name in the plural.
-    pub const ALL: [(Event, &'static str); 12] = [
+    pub const ALL: [(Event, &'static str); 13] = [
         (Event::Acknowledgement, "acknowledgements"),
         (Event::Takeover, "takeovers"),
         (Event::Switchover, "switchovers"),
@@ -79,6 +81,7 @@ impl Event {
         (Event::Restore, "restores"),
         (Event::Accepted, "accepted settings"),
         (Event::TakenBack, "rejected settings"),
+        (Event::Fresh, "read leases"),
         (Event::OperatorNeeded, "runs that lost too many disks to recover"),
     ];
 }

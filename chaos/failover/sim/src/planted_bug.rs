@@ -22,4 +22,6 @@ pub enum PlantedBug {
     HandOverEarly,
     /// A standby tries new settings only with a reload.
     NoTrialStart,
+    /// A standby that was suspended takes the rest of its read lease for valid.
+    SleepUnnoticed,
 }

@@ -49,6 +49,12 @@ pub(crate) struct Server {
     pub(crate) gate: Gate,
     /// The end of the lease, on its own clock.
     pub(crate) open_until_ms: u64,
+    /// With fresh reads: how far it has replayed, and the end of its read lease.
+    pub(crate) replayed: Option<u64>,
+    pub(crate) fresh_until_ms: u64,
+    /// The end of its last loan, and the epoch from which it then resigns. A crash loses both.
+    pub(crate) lent_until_ms: u64,
+    pub(crate) resigns: Option<u64>,
     pub(crate) failover_after_ms: u32,
     clock_speed: u64,
 }
@@ -95,7 +101,13 @@ impl World {
         for id in 0..world.pick(&[2, 3, 3, 5]) {
             let clock_speed = world.pick(&CLOCK_SPEEDS);
             let failover_after_ms = world.pick(&[1_000, 1_000, 2_000]);
-            world.servers.push(Server { clock_speed, failover_after_ms, ..Server::default() });
+            let replayed = world.one_in(4).then_some(0);
+            world.servers.push(Server {
+                replayed,
+                clock_speed,
+                failover_after_ms,
+                ..Server::default()
+            });
             world.note(format_args!(
                 "server {id} has failover_after {failover_after_ms} ms, and its clock counts \
                  {clock_speed} ms in a second"
@@ -133,9 +145,14 @@ impl World {
         self.server(id).open_until_ms > self.clock_ms(id)
     }
 
+    pub(crate) fn is_fresh(&self, id: ServerId) -> bool {
+        self.server(id).fresh_until_ms > self.clock_ms(id)
+    }
+
     pub(crate) fn stop_postgres(&mut self, id: ServerId) {
         let server = self.server_mut(id);
-        (server.gate, server.open_until_ms) = (Gate::Closed, 0);
+        (server.gate, server.open_until_ms, server.fresh_until_ms) = (Gate::Closed, 0, 0);
+        server.replayed = server.replayed.map(|_| 0);
     }
 
     pub(crate) fn append(&mut self, id: ServerId, timeline: u32, content: u64) {

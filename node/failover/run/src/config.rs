@@ -14,6 +14,7 @@ pub(crate) mod writing;
 use pgraft_failover::{Query, ServerId, Settings, Version};
 use pgraft_run_types::config::RULES;
 
+use self::kept::Kept;
 use crate::files;
 use crate::server::Server;
 use crate::trouble::{Result, passing};
@@ -76,4 +77,17 @@ pub(crate) async fn before_start(server: &Server, id: ServerId) -> Result<()> {
         number
     });
     write(server, number).await
+}
+
+/// After a linearizable read: whether PostgreSQL must start again, with the present version.
+pub(crate) fn is_outdated(server: &Server) -> Result<bool> {
+    let Kept { plan, rollout, .. } = server.state().config.clone();
+    if plan.accepted >= rollout.stored.good {
+        return Ok(rollout.is_outdated(&plan));
+    }
+    // The cluster was founded anew, so the stored numbers mean nothing.
+    files::remove(&kept::path(&server.options))?;
+    let empty = Kept::read(&server.options)?;
+    server.change(|state| state.config = Kept { plan, ..empty });
+    Ok(true)
 }

@@ -38,7 +38,9 @@ async fn await_transactions(server: &Server, from: Duration, to: Duration) -> Re
 /// Waits for the transactions that run now. Others go on, so a long one causes no pause.
 pub(crate) async fn await_running(server: &Server) {
     let limit = server.options.switchover_wait;
-    if timeout(limit, await_transactions(server, Duration::ZERO, now())).await.is_err() {
+    if !limit.is_zero()
+        && timeout(limit, await_transactions(server, Duration::ZERO, now())).await.is_err()
+    {
         tracing::warn!(
             "transactions still run after {limit:?} (switchover_wait), and will be ended"
         );
@@ -54,7 +56,7 @@ pub(crate) async fn drain(server: &Server) {
         server.fence.hold_since(since.as_micros().try_into().unwrap_or(0));
         await_transactions(server, began.saturating_sub(limit), since).await
     };
-    if timeout(limit, work).await.is_err() {
+    if !limit.is_zero() && timeout(limit, work).await.is_err() {
         tracing::warn!(
             "the pools or transactions are still busy after {limit:?} (switchover_wait)"
         );

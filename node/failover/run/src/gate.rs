@@ -11,6 +11,7 @@
 //! * `follow`: the side of a standby, which opens the connections
 //! * `lead`: the side of the primary
 //! * `counter`: tells PostgreSQL which commits it may acknowledge
+//! * `reads`: the read leases of standbys
 //! * `segments`: brings the primary the WAL that it must archive
 
 mod counter;
@@ -18,6 +19,7 @@ mod follow;
 mod lead;
 pub(crate) mod peers;
 pub(crate) mod protocol;
+mod reads;
 pub(crate) mod segments;
 
 use std::future::ready;
@@ -56,6 +58,7 @@ pub(crate) struct Entrances {
 pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>, entrances: Entrances) {
     tasks.spawn_local(lead::serve(Rc::clone(server), entrances.network));
     tasks.spawn_local(counter::count(Rc::clone(server)));
+    tasks.spawn_local(reads::borrow(Rc::clone(server)));
     tasks.spawn_local(follow::hear_pulses(Rc::clone(server)));
     tasks.spawn_local(follow::serve_receiver(Rc::clone(server), entrances.receiver));
     tasks.spawn_local(follow::serve_tools(Rc::clone(server), entrances.tools));
@@ -95,8 +98,8 @@ enum Passage {
 async fn carry(
     mut local: UnixStream,
     link: protocol::Link,
-    outward: impl FnMut(&[u8]) -> Passage,
-    inward: impl FnMut(&[u8]) -> Passage,
+    outward: impl AsyncFnMut(&[u8]) -> Passage,
+    inward: impl AsyncFnMut(&[u8]) -> Passage,
 ) -> Result<()> {
     // A WAL receiver syncs its file whenever it finds the socket empty.
     SockRef::from(&local).set_send_buffer_size(16 * PIECE_BYTES)?;
@@ -111,12 +114,12 @@ async fn carry(
 async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    mut decide: impl FnMut(&[u8]) -> Passage,
+    mut decide: impl AsyncFnMut(&[u8]) -> Passage,
 ) -> Result<()> {
     let mut buffer = vec![0; PIECE_BYTES];
     loop {
         let length = read_available(&mut from, &mut buffer).await?;
-        match if length == 0 { Passage::End } else { decide(&buffer[..length]) } {
+        match if length == 0 { Passage::End } else { decide(&buffer[..length]).await } {
             Passage::Pass => to.write_all(&buffer[..length]).await?,
             Passage::Skip => continue,
             Passage::End => return Ok(()),

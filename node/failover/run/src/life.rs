@@ -33,7 +33,7 @@ use crate::postgres::programs::major_of;
 use crate::postgres::timelines::Timelines;
 use crate::server::{Server, State};
 use crate::trouble::{Result, Trouble, passing, refuse};
-use crate::{archive, directory, drain, files, sql};
+use crate::{archive, config, directory, drain, files, sql};
 
 /// The pause after failed runs grows up to this. A run that has lasted longer starts without one.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -60,6 +60,7 @@ pub(crate) async fn live(server: &Server) -> Result<()> {
             ended = one_run(server) => ended,
         };
         let process = server.process();
+        pause = if server.state().present.must_restart { Duration::ZERO } else { pause };
         stop(server, Stop::Fast).await;
         if let Err(trouble) = &ended {
             let complaint = process.and_then(|it| it.complaint.get().cloned());
@@ -105,6 +106,7 @@ async fn stop(server: &Server, how: Stop) {
             {
                 server.when(has_sent_all).await;
             }
+            await_loans(server).await;
             server.end_run();
             std::future::pending().await
         };
@@ -113,6 +115,7 @@ async fn stop(server: &Server, how: Stop) {
             () = resign => {}
             () = end_readers(server, process.pid) => {}
         }
+        await_loans(server).await;
         if major_of(&server.options.pgdata).is_some() {
             let layout = Layout::of(&server.options.pgdata, server.programs.major);
             let _stored_at_the_start_too = layout.store(&server.options);
@@ -121,6 +124,12 @@ async fn stop(server: &Server, how: Stop) {
     server.end_run();
     server.change(|state| state.process = None);
     server.enter(Phase::Waiting);
+}
+
+/// Only a primary can take read leases back. Afterwards, it must wait for their end.
+async fn await_loans(server: &Server) {
+    let limit = server.state().lent();
+    server.within(limit, |state| !state.is_draining() || state.lent().is_zero()).await;
 }
 
 /// A shutdown waits until every reader has confirmed all WAL. Those that are not our standbys can
@@ -170,7 +179,7 @@ async fn one_run(server: &Server) -> Result<()> {
         return refill::copy(server, source).await;
     }
     let control = start::as_standby(server, id).await?;
-    if control.is_some() && server.change(|it| it.config.rollout.is_outdated(&it.config.plan)) {
+    if control.is_some() && config::is_outdated(server)? {
         tracing::info!("starting again, because the settings of the cluster have changed");
         return Ok(());
     }
@@ -178,6 +187,7 @@ async fn one_run(server: &Server) -> Result<()> {
     let (voters, failover_after_ms) = (BTreeSet::from([id]), server.options.failover_after_ms);
     let is_missing = server.state().present.is_missing;
     let start = Start {
+        lent_ms: server.state().lent().as_micros().div_ceil(1000).try_into().unwrap_or(u32::MAX),
         run: crate::random(),
         system: control.as_ref().map(|control| control.system()),
         contents: if is_missing { Contents::Blank } else { server.notes().contents },

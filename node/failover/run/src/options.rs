@@ -47,6 +47,8 @@ pub struct Options {
     pub switchover_command: Option<String>,
     /// How long a planned stop waits for transactions, and for that command.
     pub switchover_wait: Duration,
+    /// Whether it shows every acknowledged commit as a standby. `None` takes the cluster's value.
+    pub fresh_reads: Option<bool>,
     /// The port of the health checks.
     pub http_port: Option<u16>,
 }

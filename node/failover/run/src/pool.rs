@@ -1,5 +1,5 @@
-//! Runs `--switchover-command` when the [`Pool`](pgraft_supervisor::pool::Pool) says so. No failover
-//! waits for it.
+//! Runs `--switchover-command` when the [`Pool`](pgraft_supervisor::pool::Pool) says so. No
+//! failover waits for it.
 
 use std::rc::Rc;
 use std::time::Duration;

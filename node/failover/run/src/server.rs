@@ -1,6 +1,7 @@
 //! The state that all tasks share. It gives the inputs to the supervisor, and applies the effects
 //! before anything else can happen.
 
+mod leases;
 mod state;
 
 use std::cell::{Cell, Ref, RefCell};
@@ -13,6 +14,7 @@ use std::time::Duration;
 use pgraft_failover::{Command, Order, Position, ServerId};
 use pgraft_run_types::fence::{Fence, now_ns};
 use pgraft_supervisor::pool::Moment;
+use pgraft_supervisor::reads::{LOAN_MS, Offer};
 use pgraft_supervisor::{
     Answer, Config, Duty, Effects, Gate, Input, Phase, STEP_MS_MAX, Start, Supervisor,
 };
@@ -46,6 +48,8 @@ pub(crate) struct Server {
     pub(crate) counter_name: String,
     /// The positions that this connection reports as flushed and as applied.
     pub(crate) confirmed: watch::Sender<(u64, u64)>,
+    /// How far the WAL is flushed: on the primary by the quorum, and otherwise by this server.
+    pub(crate) durable: watch::Sender<u64>,
     /// Held while slots are created or dropped.
     pub(crate) slots: tokio::sync::Mutex<()>,
     /// Held while a standby sends files for the archive.
@@ -78,13 +82,19 @@ impl Server {
             surroundings,
             counter_name: format!("pgraft_{:016x}", crate::random()),
             confirmed: watch::Sender::default(),
+            durable: watch::Sender::default(),
             slots: tokio::sync::Mutex::default(),
             incoming: tokio::sync::Mutex::default(),
             configuring: tokio::sync::Mutex::default(),
             resolver: pgraft_transport::Tcp::default(),
             peers: Peers::default(),
             notes: Cell::new(notebook.notes()),
-            state: RefCell::new(State { archived: notebook.notes().archived, ..State::default() }),
+            state: RefCell::new(State {
+                archived: notebook.notes().archived,
+                // The last process may have been the primary.
+                lent_until_ns: now_ns() + u64::from(LOAN_MS) * NS_PER_MS,
+                ..State::default()
+            }),
             notebook: Arc::new(Mutex::new(notebook)),
             changed: watch::Sender::default(),
         }
@@ -185,6 +195,7 @@ impl Server {
     /// Closes fence and gate, and forgets the supervisor.
     pub(crate) fn end_run(&self) {
         self.fence.open_until(0);
+        self.fence.fresh_until(self.has_fresh_reads().then_some(0));
         self.confirmed.send_replace((0, 0));
         self.change(|state| {
             state.present = Present::default();
@@ -200,6 +211,9 @@ impl Server {
             state.present.time_ns += ms * NS_PER_MS;
             (ms, if state.leads() { u32::MAX } else { STEP_MS_MAX })
         });
+        if ms > limit.into() {
+            self.step_now(Input::Overslept);
+        }
         if ms > 0 {
             self.step_now(Input::Elapsed(u32::try_from(ms).unwrap_or(limit).min(limit)));
         }
@@ -270,26 +284,28 @@ impl Server {
         self.apply(self.change_quietly(step)?)
     }
 
+    /// Like [`Server::step`], for a question of a standby.
+    pub(crate) fn offer(&self, asked: Input) -> Option<Offer> {
+        self.pass_time();
+        let effects =
+            self.change_quietly(|it| Some(it.present.supervisor.as_mut()?.step(asked)))?;
+        let offer = effects.offer;
+        self.apply(effects);
+        offer
+    }
+
     fn apply(&self, effects: Effects) -> Option<Answer> {
-        let Effects { gate, lease_ms, is_readable, confirmed, contents, answer, task, command } =
-            effects;
-        if gate != self.state().present.gate {
-            self.change(|state| set_gate(state, gate));
+        if effects.gate != self.state().present.gate {
+            self.change(|state| set_gate(state, effects.gate));
         }
-        self.fence.open_until(match (self.state().is_stopping(), is_readable, lease_ms) {
-            (false, true, _) => u64::MAX,
-            (false, false, 1..) => self.state().present.time_ns + u64::from(lease_ms) * NS_PER_MS,
-            _ => 0,
-        });
-        if !self.state().is_draining() {
-            self.fence.hold_since(0);
-        }
+        self.set_fence(&effects);
+        let Effects { gate, confirmed, contents, answer, task, command, .. } = effects;
         let own = self.state().id.zip(self.serves_at());
         if let (Some((id, port)), Gate::Lead { epoch }) = (own, gate) {
             self.note_served(id, (epoch, now_ns()), port);
         }
         if let Some(Position { lsn, .. }) = confirmed {
-            self.confirmed.send_if_modified(|(flushed, _)| std::mem::replace(flushed, lsn) != lsn);
+            self.release(lsn);
         }
         if let Some(Err(trouble)) = contents.map(|new| self.change_notes(|it| it.contents = new)) {
             self.change(|state| {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use pgraft_failover::{Cluster, Command, Position, ServerId};
 
 use crate::health::Ailments;
+use crate::reads::{Ask, Borrower, Offer};
 use crate::wal::Wal;
 
 /// The settings of one server. All but the first matter only until the cluster is founded.
@@ -44,6 +45,8 @@ pub struct Start {
     pub is_created: bool,
     /// The position at which a rewound or copied data directory becomes consistent.
     pub consistent_at: Position,
+    /// What is left of the last [`Effects::lent_ms`]. A new process assumes the longest loan.
+    pub lent_ms: u32,
     /// The state of the machine, from a linearizable read after the end of the previous run.
     pub cluster: Option<Cluster>,
 }
@@ -77,6 +80,8 @@ pub struct Answer {
 pub enum Input {
     /// This number of milliseconds has passed. The driver reports it before any other input.
     Elapsed(u32),
+    /// More time has passed than the next `Elapsed` says, because the driver was suspended.
+    Overslept,
     /// The state of the machine. It is never older than the previous one.
     Observed(Cluster),
     /// [`Task::ReadWal`] is done.
@@ -93,6 +98,14 @@ pub enum Input {
     Renew,
     /// A server has flushed its WAL up to a position: this one, or a standby at its gate.
     Flushed(ServerId, Position),
+    /// A standby with fresh reads has replayed this far: this one, or one at its gate.
+    Replayed(ServerId, u64),
+    /// A standby asks for a read lease.
+    Asked(Borrower, Ask),
+    /// The primary has answered the question that was sent this many milliseconds ago.
+    Offered(Offer, u32),
+    /// This standby has no fresh reads any more.
+    Returned,
     /// A primary has sent a pulse.
     Pulse(Pulse),
     /// The primary of this epoch is being promoted. If that were silence, a slow promotion would be
@@ -174,12 +187,19 @@ pub struct Effects {
     pub lease_ms: u32,
     /// Whether clients may read on this server as a standby. It applies before more WAL passes.
     pub is_readable: bool,
+    /// How long after the time of the input this standby has replayed all acknowledged commits.
+    pub fresh_ms: u32,
+    /// On the primary: how long a standby may rely on a read lease. The driver sends no
+    /// [`Input::Resigned`] before, even if the run ends.
+    pub lent_ms: Option<u32>,
     /// On the primary: commits up to this position may be acknowledged.
     pub confirmed: Option<Position>,
     /// Must be on disk before the following fields are carried out.
     pub contents: Option<Contents>,
     /// For the sender of the pulse.
     pub answer: Option<Answer>,
+    /// For the standby that has asked.
+    pub offer: Option<Offer>,
     /// Work on PostgreSQL.
     pub task: Option<Task>,
     /// For the state machine. It may be lost, repeated or delayed.
@@ -192,6 +212,8 @@ impl Effects {
         assert!(leads || self.confirmed.is_none(), "only a primary confirms: {self:?}");
         assert!(self.lease_ms == 0 || self.confirmed.is_some(), "an early lease: {self:?}");
         assert!(!(leads && self.is_readable), "a primary needs a lease: {self:?}");
+        let follows = matches!(self.gate, Gate::Follow { .. });
+        assert!(follows || self.fresh_ms == 0, "a read lease needs a primary: {self:?}");
         let fits_gate = match self.task {
             Some(Task::Checkpoint | Task::Prepare | Task::Drain | Task::HandOver(_)) => leads,
             Some(_) => self.gate == Gate::Closed,

@@ -51,6 +51,7 @@ mod interface;
 mod phase;
 pub mod pool;
 mod primary;
+pub mod reads;
 pub mod release;
 pub mod restart;
 pub mod rollout;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use pgraft_failover::{Cluster, Position, Rule, ServerId};
 
 use crate::interface::Pulse;
+use crate::reads::{Ask, Borrower, Loans, Offer};
 use crate::wal::Wal;
 
 /// A successor that lacks more WAL than this would make the writers wait.
@@ -22,6 +23,7 @@ pub(crate) struct Primary {
     confirmed: Option<Position>,
     standbys: BTreeMap<ServerId, Standby>,
     change: Option<Change>,
+    pub(crate) loans: Loans,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -29,6 +31,8 @@ struct Standby {
     flushed: Position,
     lease_ms: u32,
     caught_up: bool,
+    /// If it has asked for a read lease: the end of the WAL that it may have before the quorum.
+    early: Option<Position>,
 }
 
 /// A rule that the primary obeys besides that of the machine.
@@ -44,6 +48,10 @@ fn full_lease_ms(cluster: &Cluster) -> u32 {
     cluster.failover_after_ms / 5 * 4
 }
 
+fn is_copy(cluster: &Cluster, id: ServerId) -> bool {
+    !cluster.rule.voters.contains(&id) && !cluster.wanted_voters.contains(&id)
+}
+
 impl Primary {
     pub(crate) fn new(cluster: &Cluster, wal: Wal) -> Primary {
         let start = wal.end();
@@ -56,10 +64,12 @@ impl Primary {
             confirmed: None,
             standbys: BTreeMap::new(),
             change: None,
+            loans: Loans::default(),
         }
     }
 
     pub(crate) fn on_elapsed(&mut self, ms: u32) {
+        self.loans.on_elapsed(ms);
         for standby in self.standbys.values_mut() {
             standby.lease_ms = standby.lease_ms.saturating_sub(ms);
         }
@@ -83,6 +93,27 @@ impl Primary {
         standby.caught_up = near;
     }
 
+    pub(crate) fn on_ask(
+        &mut self,
+        cluster: &Cluster,
+        by: Borrower,
+        ask: Ask,
+        lends: bool,
+    ) -> Offer {
+        let (is_copy, standby) = (is_copy(cluster, by.0), self.standbys.entry(by.0).or_default());
+        standby.early = standby.early.filter(|_| is_copy).or(Some(self.pulse.wal.end()));
+        let may_have = lends && !(is_copy && standby.early > self.confirmed);
+        let ms = self.loans.lend(by, ask, if may_have { self.lease_ms(cluster) } else { 0 });
+        let waiting = self.confirmed.filter(|_| lends).map(|it| it.lsn);
+        Offer { epoch: cluster.epoch, ms, released: self.loans.released, waiting }
+    }
+
+    /// A copy with fresh reads must show no commit that can vanish.
+    pub(crate) fn may_send(&self, cluster: &Cluster, to: ServerId, lsn: u64) -> bool {
+        let reads = self.standbys.get(&to).is_some_and(|it| it.early.is_some());
+        !(reads && is_copy(cluster, to)) || self.confirmed.is_some_and(|it| it.lsn >= lsn)
+    }
+
     /// Updates the rules and the confirmed position. Returns a rule that it wants to state.
     pub(crate) fn advance(&mut self, cluster: &Cluster) -> Option<Rule> {
         let is_on_its_way = |change: &Change| change.is_stated && change.rule != cluster.rule;
@@ -93,9 +124,12 @@ impl Primary {
         let flushed = self.rules(cluster).map(|rule| self.flushed(cluster, rule)).min();
         self.confirmed = self.confirmed.max(flushed.filter(|flushed| *flushed >= self.start));
         self.pulse.is_established = self.confirmed.is_some();
+        self.loans.release(self.confirmed.unwrap_or_default().lsn);
         // Commits of earlier epochs lie before `start`.
         let acknowledged = self.confirmed.unwrap_or(self.start);
-        let is_safe = self.flushed(cluster, &self.change.as_ref()?.rule) >= acknowledged;
+        let rule = &self.change.as_ref()?.rule;
+        let is_safe = self.flushed(cluster, rule) >= acknowledged
+            && self.lease_ms_under(cluster, rule) >= self.loans.longest_ms();
         let change = self.change.as_mut()?;
         change.is_stated |= is_safe;
         change.is_stated.then(|| change.rule.clone())

@@ -5,6 +5,7 @@ use pgraft_failover::{Cluster, Command, Fitness, Left, Position, ServerId, State
 use crate::health::Ailments;
 use crate::interface::{Answer, Config, Contents, Effects, Gate, Input, Pulse, Start, Task};
 use crate::primary::Primary;
+use crate::reads::{Ask, Reader};
 use crate::switchover::Switchover;
 use crate::wal::Wal;
 
@@ -45,6 +46,10 @@ pub struct Supervisor {
     is_told: bool,
     /// Whether this standby may show all WAL that it has, and all that its gate lets in.
     is_readable: bool,
+    /// On a standby with fresh reads, while its gate is open.
+    reader: Option<Reader>,
+    /// How long the loans of an earlier run can last.
+    lent_ms: u32,
     /// The time since the last sign of life of the primary, up to `failover_after_ms`.
     silence_ms: u32,
     /// The last pulse in this epoch, while the gate is closed and the primary is not silent.
@@ -58,7 +63,7 @@ pub struct Supervisor {
 impl Supervisor {
     /// Begins a run. The silence begins now, because the previous run may have answered a pulse.
     pub fn start(config: Config, start: Start) -> (Supervisor, Effects) {
-        let Start { run, system, contents, is_created, consistent_at, cluster } = start;
+        let Start { run, system, contents, is_created, consistent_at, lent_ms, cluster } = start;
         let is_lost = system.is_none() && contents == Contents::Complete;
         let contents = if is_lost { Contents::Blank } else { contents };
         let last_ticket = cluster.as_ref().map(|it| it.ticket(config.id)).unwrap_or_default();
@@ -78,6 +83,8 @@ impl Supervisor {
             switchover: Switchover::Unasked,
             is_told: false,
             is_readable: false,
+            reader: None,
+            lent_ms,
             silence_ms,
             pulse,
             last_ticket,
@@ -124,8 +131,7 @@ impl Supervisor {
             (Input::Promoting(epoch), _, Some(it)) if epoch == it.epoch => self.silence_ms = 0,
             (Input::Resigned(epoch), _, Some(it)) if epoch == it.epoch => self.is_told = true,
             (Input::Ailing(ailments), ..) => self.ailments = ailments,
-            // The input belongs to an earlier role or to another epoch.
-            _ => {}
+            (input, ..) => self.on_reads(&input, &mut effects),
         }
         let mut effects = self.advance(effects);
         if let (Role::Following(missing), Some(cluster)) = (&self.role, &self.cluster) {
@@ -137,6 +143,44 @@ impl Supervisor {
             self.pulse = None;
         }
         effects
+    }
+
+    fn on_reads(&mut self, input: &Input, effects: &mut Effects) {
+        let Some(cluster) = &self.cluster else { return };
+        match (input, &mut self.role) {
+            (Input::Replayed(id, lsn), Role::Primary(it)) => it.loans.on_replayed(*id, *lsn),
+            (Input::Asked(by, ask), Role::Primary(primary)) => {
+                let lends = self.switchover != Switchover::Stopping;
+                effects.offer = Some(primary.on_ask(cluster, *by, *ask, lends));
+            }
+            (Input::Replayed(_, lsn), Role::Following(None)) => {
+                self.reader.get_or_insert_default().on_replayed(*lsn);
+            }
+            (Input::Offered(offer, age_ms), _) if offer.epoch == cluster.epoch => {
+                self.reader.iter_mut().for_each(|reader| reader.on_offer(*offer, *age_ms));
+            }
+            (Input::Overslept, _) => self.reader.iter_mut().for_each(Reader::fall_behind),
+            (Input::Returned, _) => self.reader = None,
+            // The input belongs to an earlier role or to another epoch.
+            _ => {}
+        }
+    }
+
+    /// On a standby with fresh reads: its next question.
+    pub fn ask(&self) -> Ask {
+        self.reader.as_ref().map(Reader::ask).unwrap_or_default()
+    }
+
+    /// On the primary: whether a standby may get the WAL up to this position now.
+    pub fn may_send(&self, to: ServerId, lsn: u64) -> bool {
+        let Role::Primary(primary) = &self.role else { return false };
+        self.cluster.as_ref().is_some_and(|cluster| primary.may_send(cluster, to, lsn))
+    }
+
+    /// On the primary: how far enough voters have flushed its WAL.
+    pub fn durable(&self) -> u64 {
+        let Role::Primary(primary) = &self.role else { return 0 };
+        primary.confirmed().unwrap_or_default().lsn
     }
 
     /// The pulse that the driver sends, if this server is the primary. One that hangs sends none,
@@ -171,6 +215,8 @@ impl Supervisor {
 
     fn on_elapsed(&mut self, ms: u32) {
         self.switchover.on_elapsed(ms);
+        self.lent_ms = self.lent_ms.saturating_sub(ms);
+        self.reader.iter_mut().for_each(|reader| reader.on_elapsed(ms));
         let sent = self.sent.take().filter(|(_, wait_ms)| *wait_ms > ms);
         self.sent = sent.map(|(command, wait_ms)| (command, wait_ms - ms));
         match (&mut self.role, &self.cluster) {
@@ -227,7 +273,9 @@ impl Supervisor {
                 let rule = primary.advance(&cluster).filter(|_| !hangs);
                 effects.gate = Gate::Lead { epoch: cluster.epoch };
                 effects.lease_ms = primary.lease_ms(&cluster);
-                effects.confirmed = primary.confirmed();
+                effects.lent_ms = Some(primary.loans.longest_ms());
+                let lsn = primary.loans.released;
+                effects.confirmed = primary.confirmed().map(|it| Position { lsn, ..it });
                 effects.task = self.switchover.advance(primary, &cluster).or(effects.task);
                 if let Some(rule) = rule {
                     self.state(&cluster, Statement::Quorum(rule), &mut effects);
@@ -246,6 +294,7 @@ impl Supervisor {
         }
         self.is_readable &= !matches!(self.role, Role::Promoting | Role::Ending);
         effects.is_readable = self.is_readable;
+        effects.fresh_ms = self.reader.as_ref().map_or(0, Reader::fresh_ms);
         effects.assert_consistent();
         self.cluster = Some(cluster);
         effects
@@ -274,7 +323,7 @@ impl Supervisor {
                 Contents::Blank => (wal.end(), Fitness::Blank),
             };
             let left = Left { position, fitness, run: self.run };
-            if cluster.left(id) != Some(left) {
+            if cluster.left(id) != Some(left) && (cluster.primary != id || self.lent_ms == 0) {
                 self.state(cluster, Statement::Leave(left), effects);
             }
             return;
@@ -334,11 +383,11 @@ impl Supervisor {
     }
 
     fn close(&mut self, effects: &mut Effects) {
-        (self.role, effects.task) = (Role::Reading, Some(Task::ReadWal));
+        (self.role, self.reader, effects.task) = (Role::Reading, None, Some(Task::ReadWal));
     }
 
     fn end(&mut self, task: Task, effects: &mut Effects) {
-        (self.role, effects.task) = (Role::Ending, Some(task));
+        (self.role, self.reader, effects.task) = (Role::Ending, None, Some(task));
     }
 
     fn store(&mut self, contents: Contents, effects: &mut Effects) {

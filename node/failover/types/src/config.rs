@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 
 /// The values with these names are the whole text of `pg_hba.conf` and of `pg_ident.conf`.
 pub const RULES: [&str; 2] = ["pg_hba", "pg_ident"];
+/// The only setting that is for `pgraft run`, and not for PostgreSQL.
+pub const FRESH_READS: &str = "fresh_reads";
 
 /// The values by their names, which are in lower case.
 pub type Settings = BTreeMap<String, String>;
@@ -90,6 +92,12 @@ pub struct Entry {
 pub fn changes(old: &Settings, new: &Settings) -> Changes {
     let changed = old.keys().chain(new.keys()).filter(|name| old.get(*name) != new.get(*name));
     changed.map(|name| (name.clone(), new.get(name).cloned())).collect()
+}
+
+/// A value that is on or off.
+pub fn switch(value: &str) -> Option<bool> {
+    let words = ["off", "on", "false", "true", "no", "yes", "0", "1"];
+    words.iter().position(|word| value.trim().eq_ignore_ascii_case(word)).map(|at| at % 2 == 1)
 }
 
 /// A line of a configuration file, without its end.

@@ -176,6 +176,11 @@ pub struct Server {
     pub settings_failed: bool,
     /// Whether its `switchover_command` has yet to resume the pool.
     pub pool_waits: bool,
+    /// Whether it shows every acknowledged commit now. `None` unless it is a standby with
+    /// `fresh_reads`.
+    pub fresh: Option<bool>,
+    /// On a primary with fresh standbys: how long recent commits have waited for their replay.
+    pub fresh_delay_us: Option<u64>,
     /// What its PostgreSQL has said when it was last asked.
     pub postgres: Postgres,
 }

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
@@ -27,13 +27,21 @@ pub struct Inherited {
     pub socket: RawFd,
 }
 
-/// Says whether the server may serve clients. Only `pgraft run` changes it.
+/// Says whether the server may serve clients. `pgraft run` changes it.
 #[repr(C)]
 #[derive(Debug)]
 pub struct Fence {
     open_until_ns: AtomicU64,
     // Release 486c60c has only the first field. The rest of its page is zero.
     held_since_us: AtomicU64,
+    /// The time without a gap in which the server has all acknowledged commits. It begins at 0 if
+    /// reads need not be fresh.
+    fresh_since_ns: AtomicU64,
+    fresh_until_ns: AtomicU64,
+    /// On the primary: whether commits wait for the replay of standbys.
+    pub has_readers: AtomicBool,
+    /// Set by an extension that obeys [`Fence::is_fresh_since`].
+    pub knows_fresh_reads: AtomicBool,
 }
 
 impl Fence {
@@ -44,7 +52,7 @@ impl Fence {
     #[expect(unsafe_code, reason = "std has no shared memory")]
     pub fn map(file: BorrowedFd<'_>) -> io::Result<&'static Fence> {
         let (size, access) = (size_of::<Fence>(), libc::PROT_READ | libc::PROT_WRITE);
-        // SAFETY: the mapping is new, aligned to a page and never removed. All bytes are valid.
+        // SAFETY: the mapping is new, aligned to a page and never removed. Zeros are valid.
         unsafe {
             match libc::mmap(
                 std::ptr::null_mut(),
@@ -69,6 +77,28 @@ impl Fence {
     /// Opens the server until this value of [`now_ns`]. 0 closes it.
     pub fn open_until(&self, ns: u64) {
         self.open_until_ns.store(ns, Ordering::Release);
+    }
+
+    /// Whether reads must be fresh.
+    pub fn demands_fresh_reads(&self) -> bool {
+        self.fresh_since_ns.load(Ordering::Acquire) > 0
+    }
+
+    /// Whether a snapshot from this time or later may be used.
+    pub fn is_fresh_since(&self, ns: u64) -> bool {
+        // The beginning is written first and read last, so it is never that of an earlier lease.
+        let is_fresh = self.fresh_until_ns.load(Ordering::Acquire) > now_ns();
+        let since_ns = self.fresh_since_ns.load(Ordering::Acquire);
+        since_ns == 0 || (is_fresh && since_ns <= ns)
+    }
+
+    /// The server has all acknowledged commits from now until this time. `None` demands nothing.
+    pub fn fresh_until(&self, ns: Option<u64>) {
+        let now = now_ns();
+        if ns.is_none() || self.fresh_until_ns.load(Ordering::Acquire) <= now {
+            self.fresh_since_ns.store(ns.map_or(0, |_| now), Ordering::Release);
+        }
+        self.fresh_until_ns.store(ns.unwrap_or(0), Ordering::Release);
     }
 
     /// Makes the transactions wait that begin after this time, in microseconds since 1970. 0 lets

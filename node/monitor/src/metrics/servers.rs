@@ -2,7 +2,7 @@
 
 use pgraft_run_types::control::{Overview, Role};
 
-use super::{Metric, gauge, number};
+use super::{Metric, Number, gauge, number};
 
 /// `own` lists only this server.
 pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
@@ -46,6 +46,11 @@ pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
     ];
     let help = "WAL of the primary that this server has not replayed";
     all.extend(server.lag_bytes.map(|lag| gauge("pgraft_failover_lag_bytes", help, lag)));
+    let help = "1 while this standby with fresh_reads shows every acknowledged commit";
+    all.extend(server.fresh.map(|fresh| gauge("pgraft_failover_fresh", help, fresh)));
+    let help = "Time for which recent commits have waited for the replay on fresh standbys";
+    let delay = server.fresh_delay_us.map(|us| Number(us as f64 / 1e6));
+    all.extend(delay.map(|it| gauge("pgraft_failover_fresh_delay_seconds", help, it)));
     all
 }
 

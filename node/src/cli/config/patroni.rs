@@ -61,8 +61,8 @@ mod tests {
 
     #[test]
     fn yaml_and_json_give_the_same() {
-        let yaml = "postgresql:\r\n  parameters:\r\n    jit: false\r\n    port: 1\r\n    a.b: 1.5\r\n  \
-                    pg_hba:\r\n  - local all all peer\r\nttl: 30\r\n";
+        let yaml = "postgresql:\r\n  parameters:\r\n    jit: false\r\n    port: 1\r\n    \
+                    a.b: 1.5\r\n  pg_hba:\r\n  - local all all peer\r\nttl: 30\r\n";
         let parameters = json!({ "jit": false, "port": 1, "a.b": 1.5 });
         let section = json!({ "parameters": parameters, "pg_hba": ["local all all peer"] });
         let tabbed =

@@ -37,12 +37,15 @@ fn settled(connection: &Connection, limit: Duration) -> Result<Overview, Error> 
     loop {
         let overview = look(connection, &request)?;
         let mut servers = overview.servers.iter().zip(pgraft_run::seen(&overview));
-        let is_fresh = request == Request::Pending;
-        let absent =
-            servers.find(|(it, seen)| !seen.works || (is_fresh && it.postgres.version == 0));
+        // Readers should find one standby. But one that cannot keep up must not stop the command.
+        let is_closed = |it: &Server| it.fresh == Some(false) && began.elapsed() < SILENCE_TIME;
+        let has_asked = request == Request::Pending;
+        let absent = servers.find(|(it, seen)| {
+            !seen.works || is_closed(it) || (has_asked && it.postgres.version == 0)
+        });
         request = if absent.is_some() { Request::Servers } else { Request::Pending };
         let Some((Server { name, role, note, .. }, _)) = absent else {
-            if is_fresh {
+            if has_asked {
                 return Ok(overview);
             }
             continue;

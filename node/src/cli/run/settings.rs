@@ -89,6 +89,12 @@ struct ServerSettings {
     #[arg(long, env = "PGRAFT_SWITCHOVER_WAIT", value_parser = units::milliseconds)]
     #[serde(default, deserialize_with = "file::milliseconds")]
     switchover_wait: Option<u64>,
+    /// Whether this server, as a standby, shows every acknowledged commit or refuses the read. The
+    /// default is the cluster's value in `pgraft config`, or else off.
+    #[arg(long, env = "PGRAFT_FRESH_READS", value_name = "on|off", value_parser = units::switch)]
+    #[arg(num_args = 0..=1, default_missing_value = "on")]
+    #[serde(default, deserialize_with = "file::switch")]
+    fresh_reads: Option<bool>,
     /// Only the file has this field.
     #[arg(skip)]
     #[serde(default)]
@@ -148,6 +154,7 @@ impl Arguments {
             upgrade: pgraft_node::failover::upgrade(),
             switchover_command: text(|it| &it.switchover_command),
             switchover_wait: switchover_wait(given.switchover_wait.or(file.switchover_wait))?,
+            fresh_reads: given.fresh_reads.or(file.fresh_reads),
             http_port: http_address.as_ref().map(Address::port),
         };
         if options.joins_as_copy && options.first_members.first() == Some(&options.name) {

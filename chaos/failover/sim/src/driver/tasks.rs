@@ -47,6 +47,15 @@ impl Driver {
 
     pub(super) fn tell_standbys(&self, world: &mut World) {
         let Gate::Lead { epoch } = world.server(self.id).gate else { return };
+        world.server_mut(self.id).resigns = Some(epoch);
+        self.resign(world);
+    }
+
+    pub(super) fn resign(&self, world: &mut World) {
+        let server = world.server_mut(self.id);
+        let Some(epoch) = server.resigns.take_if(|_| server.lent_until_ms <= self.now_ms) else {
+            return;
+        };
         for to in world.ids().filter(|to| *to != self.id) {
             world.mail.send(self.id, to, Message::Stopped { epoch });
         }

@@ -86,10 +86,14 @@ impl World {
         }
     }
 
-    fn check_read(&mut self, id: ServerId) {
+    pub(crate) fn check_read(&mut self, id: ServerId) {
         let mut acknowledged = self.checker.acknowledged.values();
-        if self.has_lease(id)
-            && let Some(missing) = acknowledged.find(|prefix| !self.data(id).contains(**prefix))
+        let replayed = self.server(id).replayed.filter(|_| self.is_fresh(id));
+        let lacks = |it: &&Prefix| {
+            !self.data(id).contains(**it) || replayed.is_some_and(|lsn| lsn < it.end.lsn)
+        };
+        if (self.has_lease(id) || self.is_fresh(id))
+            && let Some(missing) = acknowledged.find(lacks)
         {
             let how = format!("server {id} answers reads without {:?}", missing.end);
             self.violate(Property::NoStaleRead, &how);
@@ -107,6 +111,7 @@ impl World {
             let follows = Gate::Follow { primary, epoch };
             server.gate == if id == primary { Gate::Lead { epoch } } else { follows }
                 && self.is_usable(id)
+                && (id == primary || server.replayed.is_none() || self.is_fresh(id))
                 && [server.rollout.written, server.rollout.stored.good]
                     == [self.state.plan.accepted; 2]
                 && self.data(id).all() == acknowledged

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pgraft_run_types::config::{Difference, RULES};
+use pgraft_run_types::config::{Difference, FRESH_READS, RULES};
 use pgraft_run_types::control::Postgres;
 use tokio::time::Instant;
 
@@ -25,6 +25,7 @@ pub(super) const OVERRULING: [&str; 2] = ["ALTER SYSTEM", "postgres_options"];
 /// PostgreSQL keeps `pending_restart` after the line has gone, and sets it for a line that loses.
 const VALUES: &str = "
     SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint,
+           pg_conf_load_time() > pg_postmaster_start_time(),
            json_agg(json_build_object('name', name,
                'value', coalesce(current_setting(name, true), ''),
                'source', CASE WHEN source = 'command line' THEN source
@@ -43,11 +44,16 @@ pub(crate) type Values = BTreeMap<String, Difference>;
 pub(crate) async fn inspect(server: &Server) -> Result<(Values, String)> {
     let pid = server.process().map(|process| process.pid);
     let row = in_time(LIMIT, sql::row(server, VALUES)).await?;
-    let [started, json, hidden] = <[String; 3]>::try_from(row).unwrap_or_default();
+    let [started, reloaded, json, hidden] = <[String; 4]>::try_from(row).unwrap_or_default();
     let rows: Vec<Difference> = serde_json::from_str(&json).map_err(std::io::Error::from)?;
     let mut values = Values::from_iter(rows.into_iter().map(|it| (it.name.clone(), it)));
     values.retain(|name, _| !OWN.contains(&name.as_str()));
-    let lowers = compare_with_next_start(server, &mut values).await?;
+    let unchanged = server.state().configured.clone().filter(|_| reloaded == "f");
+    let new = match unchanged {
+        Some(configured) => configured,
+        None => Configured::read(&server.programs, &server.options).await?,
+    };
+    let lowers = compare_with_next_start(server, &new, &mut values).await?;
     let value = |name| values.get(name).map_or("", |it: &Difference| &it.value);
     let pending = values.values().filter(|it| it.pending_restart);
     let facts = Postgres {
@@ -65,13 +71,16 @@ pub(crate) async fn inspect(server: &Server) -> Result<(Values, String)> {
 }
 
 /// PostgreSQL does not know its next command line. Returns whether that lowers a limit.
-async fn compare_with_next_start(server: &Server, values: &mut Values) -> Result<bool> {
+async fn compare_with_next_start(
+    server: &Server,
+    new: &Configured,
+    values: &mut Values,
+) -> Result<bool> {
     let (options, programs) = (&server.options, &server.programs);
-    let new = Configured::read(programs, options).await?;
     let control = programs.control_data(&options.pgdata).await?;
     let state = server.state();
     let (Some(old), Some(process)) = (&state.configured, &state.process) else { return Ok(false) };
-    let [before, after] = [old, &new].map(|it| {
+    let [before, after] = [old, new].map(|it| {
         let mut all = BTreeMap::from_iter(it.for_cluster(options, state.segment_bytes)?);
         all.extend(["unix_socket_directories"].map(|name| (name, it.get(name).to_owned())));
         Result::Ok(all)
@@ -101,7 +110,7 @@ async fn compare_with_next_start(server: &Server, values: &mut Values) -> Result
             *pending_restart |= before.get(name) != after.get(name);
         }
         if ["unix_socket_directories", "restore_command"].contains(&name) {
-            *value = if name == "restore_command" { &new } else { old }.get(name).to_owned();
+            *value = if name == "restore_command" { new } else { old }.get(name).to_owned();
         }
     }
     Ok(lowers)
@@ -139,7 +148,15 @@ async fn values_and_rules(server: &Server) -> Result<Vec<Difference>> {
         let is_shared = shared.as_ref() == Some(&rules);
         row(name, rules, if is_shared { CLUSTER.to_owned() } else { path.display().to_string() })
     });
-    Ok(values.into_values().chain(rules).collect())
+    let shared = server.state().config.fresh_reads().map(|_| CLUSTER);
+    let source =
+        options.fresh_reads.map(|_| "settings of pgraft run").or(shared).unwrap_or("default");
+    let value = if server.has_fresh_reads() { "on" } else { "off" };
+    Ok(values
+        .into_values()
+        .chain(rules)
+        .chain([row(FRESH_READS, value.into(), source.into())])
+        .collect())
 }
 
 fn without_comments(rules: &str) -> String {

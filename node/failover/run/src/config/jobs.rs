@@ -70,6 +70,8 @@ async fn reload(server: &Server, number: u64) -> Result<()> {
             state.config.rollout.written = before;
         }
     });
+    // This brings `fresh_reads` into the fence.
+    server.judge_health(Duration::ZERO);
     written.map(|()| process.signal(Signal::HUP))
 }
 
@@ -225,7 +227,12 @@ pub(crate) async fn oversee(server: &Server, patience: &mut Patience) -> Result<
                 return Ok(());
             }
         }
-        return server.node.install(&server.options.upgrade).await;
+        if let Err(trouble) = server.node.install(&server.options.upgrade).await {
+            tracing::warn!("the machine of the failover cannot be upgraded yet: {trouble}");
+            // Each attempt writes the module into the log.
+            server.within(LIMIT * 6, |state| !state.config.is_old_machine).await;
+        }
+        None
     } else if let Some(job) = &plan.job {
         patience.pass(&plan, 1_000, status::of(server, job.server).await.role != Role::Unknown)
     } else if plan.newest == 0 {

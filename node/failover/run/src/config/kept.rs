@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use pgraft_failover::{Plan, Settings};
+use pgraft_run_types::config;
 use pgraft_run_types::control::{FOLDER, Postgres};
 use pgraft_supervisor::rollout::{Rollout, Stored};
 use serde::{Deserialize, Serialize};
@@ -61,6 +62,13 @@ impl Kept {
         let Rollout { stored: Stored { good, started }, written, .. } = self.rollout;
         self.versions.retain(|known, _| [good, started, written].contains(known));
         self.versions.insert(number, settings);
+    }
+
+    /// The cluster's `fresh_reads`. A start with older settings does not change it.
+    pub(crate) fn fresh_reads(&self) -> Option<bool> {
+        let Rollout { stored: Stored { good, .. }, written, .. } = self.rollout;
+        let settings = self.versions.get(&written.max(good)).or(self.versions.get(&good))?;
+        config::switch(settings.get(config::FRESH_READS)?)
     }
 
     /// The cluster's value in PostgreSQL's files.

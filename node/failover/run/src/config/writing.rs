@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use pgraft_client::socket::resolved;
-use pgraft_run_types::config::{self, RULES, Settings};
+use pgraft_run_types::config::{self, FRESH_READS, RULES, Settings};
 use pgraft_run_types::control::FOLDER;
 
 use crate::files;
@@ -18,6 +18,8 @@ use crate::trouble::{At, Result, passing};
 
 pub(super) const FILE: &str = "pgraft.cluster.conf";
 const HEAD: &str = "# pgraft run writes this file. Change it with `pgraft config`.\n";
+/// Begins the line of a setting that PostgreSQL must not read.
+const NOTE: &str = "\n# for pgraft run: ";
 /// The settings that `pgraft run` gives each server, besides [`FIXED`].
 pub(super) const OWN: [&str; 8] = [
     "config_file",
@@ -36,12 +38,15 @@ pub(crate) fn objection(name: &str, value: &str) -> Option<String> {
         part.starts_with(|c: char| c.is_alphabetic() || c == '_')
             && part.chars().all(|c| c.is_alphanumeric() || c == '_')
     };
-    let is_off = ["off", "false", "no", "0", "minimal"].contains(&value.to_lowercase().as_str());
+    let is_off = config::switch(value) == Some(false) || value.eq_ignore_ascii_case("minimal");
     Some(match name {
         _ if !name.splitn(2, '.').all(is_word) => format!("{name:?} is not the name of a setting"),
         _ if value.contains('\0') => format!("the value of {name} has a zero byte; remove it"),
         "include" | "include_dir" | "include_if_exists" => {
             format!("{name} is not a setting; give the settings in that file instead")
+        }
+        FRESH_READS if config::switch(value).is_none() => {
+            format!("{name} is {value:?}; use on or off")
         }
         "hot_standby" | "wal_level" if is_off => format!("standbys cannot have {name} = {value}"),
         _ if OWN.contains(&name) => format!("each server has its own {name}; leave it out"),
@@ -55,7 +60,9 @@ pub(crate) fn objection(name: &str, value: &str) -> Option<String> {
 fn text(settings: &Settings) -> String {
     let mut values = settings.clone();
     values.entry(PRELOAD.to_owned()).and_modify(|list| *list = with_pgraft(list));
-    HEAD.to_owned() + &config::text(&values)
+    let ours =
+        values.remove(FRESH_READS).map(|it| format!("{NOTE}{}\n", config::line(FRESH_READS, &it)));
+    HEAD.to_owned() + &config::text(&values) + &ours.unwrap_or_default()
 }
 
 /// Lets PostgreSQL read the names and values, without a server.
@@ -71,6 +78,7 @@ pub(crate) async fn check(programs: &Programs, options: &Options, all: &Settings
     if !said.status.success() {
         let errors = String::from_utf8_lossy(&said.stderr);
         let lines = errors.lines().filter(|line| !line.ends_with("contains errors"));
+        let lines = lines.filter(|line| !line.ends_with("\"/postgresql.auto.conf\""));
         let lines = lines.map(|line| line.split_once(":  ").map_or(line, |(_, text)| text));
         let lines = lines.filter_map(|line| line.split(" in file \"").next());
         return passing(Vec::from_iter(lines).join("; "));
@@ -168,8 +176,12 @@ pub(super) async fn inherited(programs: &Programs, options: &Options) -> Result<
     let Ok(text) = fs::read_to_string(options.pgdata.join(FILE)) else {
         return Ok(Settings::new());
     };
-    let mut all = config::parse(&text).or_else(passing)?;
-    let [_, rules @ ..] = places(programs, options).await?;
+    let mut all = config::parse(&text.replace(NOTE, "\n")).or_else(passing)?;
+    let [main, rules @ ..] = places(programs, options).await?;
+    // Patroni, for example, writes the main file anew.
+    if !String::from_utf8_lossy(&fs::read(&main).at(&main)?).contains(FILE) {
+        return files::remove(&options.pgdata.join(FILE)).map(|()| Settings::new());
+    }
     for (path, name) in rules.iter().zip(RULES) {
         let text = fs::read_to_string(path).unwrap_or_default();
         all.extend(text.strip_prefix(HEAD).map(|rules| (name.to_owned(), rules.to_owned())));

@@ -23,8 +23,8 @@ use crate::trouble::{Result, passing};
 const JOB_LIMIT: Duration = Duration::from_mins(20);
 const SPREAD_LIMIT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(100);
-pub(super) const OLD_MACHINE: &str = "this needs the present release of pgraft on all servers; upgrade and start them, and wait \
-     some seconds";
+const OLD_MACHINE: &str =
+    "this needs the present release on all servers; upgrade and start them, and wait a minute";
 
 pub(super) async fn respond(server: &Rc<Server>, request: Request) -> Result<Response> {
     let version =

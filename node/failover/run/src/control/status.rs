@@ -61,6 +61,9 @@ pub(crate) fn own(server: &Server) -> Status {
         _ if let Some(why) = state.readiness.obstacle().filter(|_| running) => why,
         _ if !state.note.is_empty() => &state.note,
         _ if let Some(why) = state.sickness() => why,
+        _ if role == Role::Standby && server.ignores_fresh_reads() => {
+            "its extension is too old for fresh_reads; install this release"
+        }
         _ if is_stuck => "it stores no WAL; see its log, and check its disk",
         _ if state.present.is_missing && notes.starts > 0 => {
             "its data directory or its WAL is missing; mount the disk, or wait for a copy"
@@ -96,6 +99,7 @@ pub(crate) fn own(server: &Server) -> Status {
 
 fn details(server: &Server, state: &State) -> Status {
     let (options, kept) = (&server.options, &state.config);
+    let is_reader = server.has_fresh_reads() && !state.leads() && state.phase != Phase::Abandoned;
     let inspected = kept.inspected.clone().filter(|_| state.process.is_some());
     let postgres = inspected.map(|(_, facts)| facts).unwrap_or_default();
     let cluster_name = state.configured.as_ref().map_or("", |it| it.get("cluster_name")).to_owned();
@@ -105,6 +109,13 @@ fn details(server: &Server, state: &State) -> Status {
         replayed: Some(state.present.replayed).filter(|lsn| *lsn > 0 && !state.leads()),
         settings_version: Some(kept.rollout.stored.good.min(kept.rollout.written)),
         settings_failed: kept.rollout.failure(kept.plan.accepted).is_some(),
+        fresh: is_reader.then(|| {
+            server.fence.is_open()
+                && server.fence.demands_fresh_reads()
+                && server.fence.is_fresh_since(u64::MAX)
+        }),
+        fresh_delay_us: (state.leads() && !state.lent().is_zero())
+            .then_some(state.present.delay_ns / 1000),
         pool_waits: pool::is_waiting(server, state),
         postgres: Postgres { port: state.port(), cluster_name, ..postgres },
         ..Status::default()

@@ -189,13 +189,13 @@ async fn receive_wal(server: &Server, mut local: UnixStream, link: Link, gate: G
     let (mut receiver, mut sender) = (Receiver::default(), Scanner::default());
     let if_open =
         |passage| if server.state().present.gate == gate { passage } else { Passage::End };
-    let outward = |piece: &[u8]| {
+    let outward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else { return if_open(Passage::Pass) };
         // A receiver reports each piece of WAL twice: when it is written, and when it is flushed.
         let is_early = !note_progress(server, progress) && progress.has_more && progress.is_alone;
         if_open(if is_early { Passage::Skip } else { Passage::Pass })
     };
-    let inward = |piece: &[u8]| {
+    let inward = async |piece: &[u8]| {
         sender.scan(piece, |kind, body| {
             if kind == b'E' && wire::field(body, b'C') == UNDEFINED_FILE {
                 server.change(|state| state.present.wal_was_missing += 1);
@@ -211,9 +211,15 @@ async fn receive_wal(server: &Server, mut local: UnixStream, link: Link, gate: G
     carry(local, link, outward, inward).await
 }
 
-/// Returns whether more has been flushed.
+/// Returns whether commits may wait for this report.
 fn note_progress(server: &Server, Progress { timeline, flushed, applied, .. }: Progress) -> bool {
     let position = Position { timeline, lsn: flushed };
+    let is_awaited =
+        applied > server.state().present.replayed && server.fence.demands_fresh_reads();
+    if is_awaited {
+        let id = server.state().id.unwrap_or_default();
+        server.step(Input::Replayed(id, applied));
+    }
     // A receiver also repeats its report, which is no sign of life of the primary.
     let id = server.change_quietly(|State { id, present, health, .. }| {
         present.replayed = applied;
@@ -224,8 +230,9 @@ fn note_progress(server: &Server, Progress { timeline, flushed, applied, .. }: P
     });
     if let Some(id) = id {
         server.step(Input::Flushed(id, position));
+        server.durable.send_replace(flushed);
     }
-    id.is_some()
+    id.is_some() || is_awaited
 }
 
 /// Tools need no open gate, because their reports do not count.
@@ -253,12 +260,12 @@ async fn lead_tool(server: &Server, mut tool: UnixStream, parameters: Parameters
     let dialed = dial(server, primary, Purpose::Tool { epoch, parameters });
     let (link, _) = in_time(TOOL_WAITS, dialed).await?;
     tool.write_all(LOGGED_IN).await?;
-    let count = |piece: &[u8]| {
+    let count = async |piece: &[u8]| {
         server.change_quietly(|state| state.fetched += piece.len() as u64);
         Passage::Pass
     };
     tokio::select! {
         () = server.when(|state| state.epoch() != epoch) => passing("another one is appointed"),
-        _logged_by_the_tool = carry(tool, link, |_| Passage::Pass, count) => Ok(()),
+        _logged_by_the_tool = carry(tool, link, async |_| Passage::Pass, count) => Ok(()),
     }
 }

@@ -14,10 +14,10 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::protocol::{Answered, FromPrimary, Link, Purpose, Reply, Size, greet};
-use super::{Passage, RETRY, carry, counter, segments};
+use super::{Passage, RETRY, carry, counter, reads, segments};
 use crate::config::inspection;
 use crate::layout::{self, Layout};
-use crate::postgres::wire::{self, Parameters, Progress, Receiver};
+use crate::postgres::wire::{self, Parameters, Progress, Receiver, Scanner};
 use crate::server::{NS_PER_MS, Server, State};
 use crate::trouble::Result;
 use crate::{control, directory, files, pool, sql};
@@ -54,8 +54,10 @@ pub(super) async fn serve(server: Rc<Server>, listener: TcpListener) {
 
 async fn answer(server: &Server, stream: TcpStream) -> Result<()> {
     let (mut link, from, purpose) = greet(server, stream).await?;
-    let (Purpose::Pulses { epoch } | Purpose::Wal { epoch } | Purpose::Tool { epoch, .. }) =
-        purpose
+    let (Purpose::Pulses { epoch }
+    | Purpose::Wal { epoch }
+    | Purpose::Reads { epoch }
+    | Purpose::Tool { epoch, .. }) = purpose
     else {
         let reply = match purpose {
             Purpose::Size => size(server).await,
@@ -89,14 +91,16 @@ async fn answer(server: &Server, stream: TcpStream) -> Result<()> {
     }
     match purpose {
         Purpose::Wal { .. } => send_wal(server, link, from, gate).await,
+        Purpose::Reads { .. } => reads::lend(server, link, from, gate).await,
         Purpose::Tool { mut parameters, .. } => {
             // Otherwise a running statement would outlive its connection.
             parameters.extend(wire::parameters(&[("client_connection_check_interval", "1s")]));
+            let all = async |_: &[u8]| Passage::Pass;
             let must_end = server.when(|state| state.present.gate != gate || state.is_stopping());
             tokio::select! {
                 biased;
                 () = must_end => Ok(()),
-                ended = pass(server, link, from, parameters, |_| Passage::Pass) => ended,
+                ended = pass(server, link, from, parameters, all, all) => ended,
             }
         }
         _ => send_pulses(server, link, from, epoch).await,
@@ -136,7 +140,8 @@ async fn pass(
     mut link: Link,
     from: ServerId,
     parameters: Parameters,
-    inward: impl FnMut(&[u8]) -> Passage,
+    outward: impl AsyncFnMut(&[u8]) -> Passage,
+    inward: impl AsyncFnMut(&[u8]) -> Passage,
 ) -> Result<()> {
     sql::prepare_slot(server, from).await;
     let is_receiver = parameters.get("application_name") == Some(&server.state().name_of(from));
@@ -151,7 +156,7 @@ async fn pass(
         server
             .change_quietly(|it| it.present.followers.entry(from).or_default().sender = local.pid);
     }
-    carry(local.stream, link, |_| Passage::Pass, inward).await
+    carry(local.stream, link, outward, inward).await
 }
 
 async fn send_wal(server: &Server, link: Link, from: ServerId, gate: Gate) -> Result<()> {
@@ -167,7 +172,20 @@ async fn send_wal(server: &Server, link: Link, from: ServerId, gate: Gate) -> Re
     let name = server.state().name_of(from);
     let parameters = wire::parameters(&[("replication", "true"), ("application_name", &name)]);
     let (mut receiver, mut passed_ns) = (Receiver::default(), 0);
-    let inward = |piece: &[u8]| {
+    let mut sender = Scanner::default();
+    // A receiver uses only whole messages, and each has the end of the primary's flushed WAL.
+    let outward = async |piece: &[u8]| {
+        let mut end = None;
+        sender.scan(piece, |kind, body| {
+            end = end.max(wire::number_at(body, 9).filter(|_| kind == b'd' && body[0] == b'w'));
+        });
+        if let Some(end) = end {
+            counter::note_own(server, end);
+            reads::until_sendable(server, from, end).await;
+        }
+        Passage::Pass
+    };
+    let inward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else { return Passage::Pass };
         note_progress(server, from, progress);
         if progress.is_alone
@@ -182,7 +200,7 @@ async fn send_wal(server: &Server, link: Link, from: ServerId, gate: Gate) -> Re
     let ended = tokio::select! {
         biased;
         () = must_end => Ok(()),
-        ended = pass(server, link, from, parameters, inward) => ended,
+        ended = pass(server, link, from, parameters, outward, inward) => ended,
     };
     if is_current(&server.state()) {
         server.change(|state| state.present.followers.entry(from).or_default().stream = None);
@@ -207,6 +225,9 @@ fn note_progress(
         // PostgreSQL sends only what it has flushed.
         counter::note_own(server, flushed);
         server.step(Input::Flushed(from, Position { timeline, lsn: flushed }));
+    }
+    if server.state().lent_until_ns > 0 {
+        server.step(Input::Replayed(from, applied));
     }
     counter::note_applied(server);
 }
@@ -265,6 +286,7 @@ async fn resign(server: &Server, mut link: Link, epoch: u64) -> Result<()> {
     while !server.within(PULSE_EVERY, is_over).await {
         link.send(&FromPrimary::Promoting).await?;
     }
+    server.when(|state| state.lent().is_zero() || state.epoch() != epoch).await;
     link.send(&FromPrimary::Resigned).await
 }
 

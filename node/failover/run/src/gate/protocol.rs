@@ -50,6 +50,8 @@ pub(crate) enum Purpose {
     Wal { epoch: u64 },
     /// PostgreSQL's protocol after the login, for a tool.
     Tool { epoch: u64, parameters: Parameters },
+    /// The standby sends `[wants, replayed]`, and the primary answers `[ms, released, waiting]`.
+    Reads { epoch: u64 },
     /// Asks for [`Reply::Size`].
     Size,
     /// Asks the primary to flush its WAL.

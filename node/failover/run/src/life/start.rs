@@ -210,7 +210,7 @@ pub(super) async fn postgres(server: &Server, id: ServerId, restores: bool) -> R
     let configured = Configured::read(&server.programs, options).await?;
     let control = server.programs.control_data(pgdata).await?;
     control.check_wal_level()?;
-    let (segment_bytes, _) = control.sizes();
+    let (segment_bytes, page_bytes) = control.sizes();
     if configured.moves_slots() {
         logical::mark_as_copies(pgdata)?;
     } else if configured.get("wal_level") == "logical" && server.state().configured.is_none() {
@@ -251,8 +251,11 @@ pub(super) async fn postgres(server: &Server, id: ServerId, restores: bool) -> R
         settings.push(("restore_command", String::new()));
     }
     spawn(server, &configured, &settings, Some(raised))?;
-    server.change(|state| state.readiness.doubt());
-    server.change(|it| (it.configured, it.segment_bytes) = (Some(configured), segment_bytes));
+    server.change(|state| {
+        state.readiness.doubt();
+        state.configured = Some(configured);
+        (state.segment_bytes, state.page_bytes) = (segment_bytes, page_bytes);
+    });
     Ok(())
 }
 
@@ -284,6 +287,7 @@ pub(super) fn spawn(
     if server.state().config.rollout.written != server.state().config.rollout.stored.started {
         command.stderr(std::process::Stdio::piped());
     }
+    server.fence.knows_fresh_reads.store(false, std::sync::atomic::Ordering::Release);
     let memory = raised.as_ref().map(|_| &server.memory);
     let process = Process::start(command, memory, socket, raised.unwrap_or_default())?;
     server.change(|state| state.process = Some(Rc::new(process)));

@@ -30,7 +30,7 @@ pub(super) struct Record {
     pub(super) next: u64,
 }
 
-pub(super) struct Reader {
+pub(crate) struct Reader {
     folder: PathBuf,
     wal: Wal,
     segment_bytes: u64,
@@ -44,7 +44,7 @@ fn number_at(bytes: &[u8], at: usize) -> Option<u32> {
 }
 
 impl Reader {
-    pub(super) fn new(
+    pub(crate) fn new(
         folder: PathBuf,
         wal: Wal,
         (segment_bytes, page_bytes): (u64, u64),
@@ -67,6 +67,16 @@ impl Reader {
         let kind = (header[MANAGER], header[INFO] & 0xf0);
         let next = end.next_multiple_of(if kind == SWITCH { self.segment_bytes } else { 8 });
         Some(Record { kind, transaction: number_at(&header, TRANSACTION)?, data, next })
+    }
+
+    /// Whether the record that begins here continues after `end`, which is the end of a page.
+    pub(crate) fn is_cut(&mut self, lsn: u64, end: u64) -> bool {
+        let mut length = None;
+        self.read(lsn, 4, |piece| length = number_at(piece, 0));
+        let starts = |bytes: u64| end.div_ceil(bytes) - lsn.div_ceil(bytes);
+        let headers = starts(self.page_bytes) * PAGE_HEADERS.1
+            + starts(self.segment_bytes) * (PAGE_HEADERS.0 - PAGE_HEADERS.1);
+        length.is_some_and(|length| lsn + headers + u64::from(length) > end)
     }
 
     /// Passes bytes of the WAL to `each`, without the headers of the pages. Returns their end.
@@ -103,5 +113,27 @@ impl Reader {
         file.read_exact_at(&mut page, start % self.segment_bytes).ok()?;
         // A file that is used again still has the pages of its earlier place.
         (page.get(8..16)? == start.to_ne_bytes()).then_some(page)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pgraft_failover::Position;
+
+    use super::*;
+
+    #[test]
+    fn a_record_that_ends_with_its_page_is_not_cut() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = File::create(folder.path().join("000000010000000000000000")).unwrap();
+        file.set_len(4096).unwrap();
+        for (lsn, end, fits) in [(0, 1024, 984_u32), (1016, 2048, 1008), (1000, 5120, 4008)] {
+            for length in [fits, fits + 1] {
+                file.write_all_at(&length.to_ne_bytes(), lsn.max(PAGE_HEADERS.0)).unwrap();
+                let wal = Wal(vec![Position { timeline: 1, lsn: end }]);
+                let mut reader = Reader::new(folder.path().to_owned(), wal, (4096, 1024));
+                assert_eq!(reader.is_cut(lsn, end), length > fits, "{length} bytes at {lsn}");
+            }
+        }
     }
 }

@@ -61,6 +61,7 @@ const OTHERS: [&str; 11] = [
 ];
 
 /// The values that the operator has chosen, or PostgreSQL's defaults.
+#[derive(Clone)]
 pub(crate) struct Configured {
     values: BTreeMap<&'static str, String>,
     major: u32,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pgraft_failover::{Cluster, Position, ServerId};
 use pgraft_run_types::control::Role;
+use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::directory::Attempts;
 use pgraft_supervisor::pool::Pool;
 use pgraft_supervisor::{Ailments, Gate, Health, Phase, Probe, Supervisor, Task, Wal};
@@ -42,9 +43,10 @@ pub(crate) struct State {
     pub(crate) index: u64,
     pub(crate) tls: Option<Tls>,
     pub(crate) process: Option<Rc<Process>>,
-    /// The operator's settings at its last start in the cluster, and the size of its WAL segments.
+    /// The operator's settings at its last start in the cluster, and the sizes in its WAL.
     pub(crate) configured: Option<Configured>,
     pub(crate) segment_bytes: u64,
+    pub(crate) page_bytes: u64,
     /// The archive has the history files up to this timeline, and the WAL before this place.
     pub(crate) archived: Option<Position>,
     /// The role and the database with which logging in has worked.
@@ -79,6 +81,8 @@ pub(crate) struct State {
     pub(crate) served: Option<Served>,
     /// The epoch in which this primary has stopped in order to be appointed again.
     pub(crate) returns_in: Option<u64>,
+    /// Until then, a standby may rely on a read lease of this server.
+    pub(crate) lent_until_ns: u64,
     pub(crate) present: Present,
 }
 
@@ -120,6 +124,9 @@ pub(crate) struct Present {
     /// The primary's physical slots for the operator's programs.
     pub(crate) slots: Option<Slots>,
     pub(crate) followers: BTreeMap<ServerId, Follower>,
+    /// A position that waits only for fresh standbys, and since when; the mean of such waits.
+    pub(super) delayed: Option<(u64, u64)>,
+    pub(crate) delay_ns: u64,
     pub(crate) backlog: Backlog,
     /// On a standby: whether the primary lacks files for the archive, which it may have.
     pub(crate) is_asked_for_wal: bool,
@@ -148,6 +155,10 @@ impl State {
 
     pub(crate) fn returns(&self) -> bool {
         self.returns_in == Some(self.epoch()) && !self.is_ending
+    }
+
+    pub(crate) fn lent(&self) -> Duration {
+        Duration::from_nanos(self.lent_until_ns.saturating_sub(now_ns()))
     }
 
     pub(crate) fn is_draining(&self) -> bool {

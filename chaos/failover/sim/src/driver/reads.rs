@@ -1,0 +1,70 @@
+//! Read leases.
+
+use pgraft_failover::ServerId;
+use pgraft_supervisor::reads::{ASK_MS, Ask, LOAN_MS, Offer};
+use pgraft_supervisor::{Effects, Gate, Input};
+
+use super::Driver;
+use crate::network::Message;
+use crate::outcome::Event;
+use crate::world::World;
+
+/// The connection of a standby.
+#[derive(Default)]
+pub(super) struct Borrowing {
+    loan: u64,
+    /// When the unanswered question was sent.
+    asked_ms: Option<u64>,
+    due_ms: u64,
+}
+
+impl Driver {
+    pub(super) fn borrow(&mut self, world: &mut World) {
+        let server = world.server(self.id);
+        let (Gate::Follow { primary, epoch }, Some(mut lsn)) = (server.gate, server.replayed)
+        else {
+            return;
+        };
+        if !server.postgres_hangs && !world.one_in(3) {
+            lsn = world.data(self.id).end().lsn;
+            world.server_mut(self.id).replayed = Some(lsn);
+        }
+        if self.now_ms < self.borrowing.due_ms {
+            return;
+        }
+        if self.borrowing.asked_ms.replace(self.now_ms).is_some() || self.borrowing.loan == 0 {
+            self.borrowing.loan = world.draw(1..=u64::MAX);
+        }
+        self.borrowing.due_ms = self.now_ms + u64::from(LOAN_MS);
+        self.step(world, Input::Replayed(self.id, lsn));
+        let ask = self.supervisor.as_ref().expect("it follows").ask();
+        world.mail.send(self.id, primary, Message::Ask { epoch, loan: self.borrowing.loan, ask });
+    }
+
+    pub(super) fn on_ask(&mut self, world: &mut World, from: ServerId, loan: u64, ask: Ask) {
+        let effects =
+            self.supervisor.as_mut().expect("it leads").step(Input::Asked((from, loan), ask));
+        let offer = effects.offer.expect("a primary answers");
+        self.carry_out(world, effects);
+        world.mail.send(self.id, from, Message::Offer { loan, offer });
+    }
+
+    pub(super) fn on_offer(&mut self, world: &mut World, loan: u64, offer: Offer) {
+        if let Some(asked_ms) = self.borrowing.asked_ms.take_if(|_| self.borrowing.loan == loan) {
+            self.borrowing.due_ms = self.now_ms + u64::from(ASK_MS);
+            self.step(world, Input::Offered(offer, self.age_ms(world, asked_ms)));
+        }
+    }
+
+    pub(super) fn apply_leases(&self, world: &mut World, effects: &Effects) {
+        let (was_fresh, server) = (world.is_fresh(self.id), world.server_mut(self.id));
+        server.fresh_until_ms = self.now_ms + u64::from(effects.fresh_ms);
+        if let Some(ms) = effects.lent_ms {
+            server.lent_until_ms = self.now_ms + u64::from(ms);
+        }
+        if effects.fresh_ms > 0 && !was_fresh {
+            world.count(Event::Fresh);
+            world.check_read(self.id);
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! Fresh reads: a standby with a *read lease* has replayed every acknowledged commit.
+//!
+//! The standby [asks](Ask), and waits for the [offer](Offer) before it asks again. It counts the
+//! lease from its question, and the primary counts a longer *loan* from its answer. During a loan,
+//! the primary releases no commit that the standby has not replayed.
+//!
+//! No other primary can acknowledge a commit meanwhile, because a loan ends within the lease of the
+//! primary. Three things could end that lease early, so each waits for the loans: a new rule, the
+//! resignation, and the primary's own `leave`.
+//!
+//! All positions are in the WAL of one primary, so they need no timeline.
+
+use std::collections::BTreeMap;
+
+use pgraft_failover::ServerId;
+
+/// The longest loan, and so the longest pause of the commits for a standby that is gone.
+pub const LOAN_MS: u32 = 750;
+/// The longest time from an offer to the next question.
+pub const ASK_MS: u32 = 25;
+/// A standby gives its lease back if commits wait longer for it.
+const LAG_MS_MAX: u32 = 90;
+/// It must then keep up for this time. That doubles if it happens again before the longest is over.
+const PROBATION_MS: (u32, u32) = (500, 16_000);
+
+/// From a standby.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Ask {
+    /// Whether it wants a lease. Otherwise it has none, and gives the loan back.
+    pub wants: bool,
+    /// It has replayed each record that ends here or earlier.
+    pub replayed: u64,
+}
+
+/// From the primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Offer {
+    /// Its epoch.
+    pub epoch: u64,
+    /// The length of the lease, or 0.
+    pub ms: u32,
+    /// What it has released. The lease begins when this is replayed.
+    pub released: u64,
+    /// What it would release without loans. `None` if it lends nothing, and wants the loan back.
+    pub waiting: Option<u64>,
+}
+
+/// A standby, and a number for one sequence of its questions. A late message of an earlier
+/// connection must not end the loan of a later one.
+pub type Borrower = (ServerId, u64);
+
+/// The primary's part.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Loans {
+    /// The remaining time, and the replayed position.
+    all: BTreeMap<Borrower, (u32, u64)>,
+    pub(crate) released: u64,
+}
+
+impl Loans {
+    pub(crate) fn on_elapsed(&mut self, ms: u32) {
+        self.all.retain(|_, (left_ms, _)| {
+            *left_ms = left_ms.saturating_sub(ms);
+            *left_ms > 0
+        });
+    }
+
+    pub(crate) fn on_replayed(&mut self, id: ServerId, lsn: u64) {
+        for (_, (_, replayed)) in self.all.range_mut((id, 0)..=(id, u64::MAX)) {
+            *replayed = lsn.max(*replayed);
+        }
+    }
+
+    /// Lends for at most `own_ms`, and returns the length of the lease.
+    pub(crate) fn lend(&mut self, to: Borrower, ask: Ask, own_ms: u32) -> u32 {
+        let (left_ms, replayed) = self.all.remove(&to).unwrap_or_default();
+        let ms = if ask.wants { own_ms.min(LOAN_MS) } else { return 0 };
+        if left_ms.max(ms) > 0 {
+            self.all.insert(to, (left_ms.max(ms), replayed.max(ask.replayed)));
+        }
+        // For clocks of different speeds, and for the rounding to milliseconds.
+        (ms / 5 * 4).saturating_sub(2)
+    }
+
+    pub(crate) fn release(&mut self, flushed: u64) {
+        let replayed = self.all.values().map(|(_, replayed)| *replayed);
+        self.released = self.released.max(replayed.fold(flushed, u64::min));
+    }
+
+    pub(crate) fn longest_ms(&self) -> u32 {
+        self.all.values().map(|(ms, _)| *ms).max().unwrap_or(0)
+    }
+}
+
+/// The standby's part, while it follows one primary.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Reader {
+    lease_ms: u32,
+    /// The lease begins when this is replayed.
+    released: u64,
+    replayed: u64,
+    /// The positions for which commits would wait, with their ages.
+    waiting: BTreeMap<u64, u32>,
+    /// Whether it has reached the last of these in time.
+    keeps_up: bool,
+    silence_ms: u32,
+    /// How long it has kept up, and how long it must.
+    steady_ms: u32,
+    probation_ms: u32,
+}
+
+impl Reader {
+    pub(crate) fn on_elapsed(&mut self, ms: u32) {
+        self.lease_ms = self.lease_ms.saturating_sub(ms);
+        self.silence_ms = self.silence_ms.saturating_add(ms).min(LOAN_MS);
+        self.waiting.values_mut().for_each(|age_ms| *age_ms = age_ms.saturating_add(ms));
+        if self.silence_ms == LOAN_MS || self.waiting.values().any(|age_ms| *age_ms > LAG_MS_MAX) {
+            self.fall_behind();
+        } else if self.keeps_up && self.probation_ms > 0 {
+            self.steady_ms = self.steady_ms.saturating_add(ms);
+            if self.steady_ms > self.probation_ms + PROBATION_MS.1 {
+                (self.steady_ms, self.probation_ms) = (0, 0);
+            }
+        }
+    }
+
+    pub(crate) fn fall_behind(&mut self) {
+        if self.ask().wants {
+            self.probation_ms = (2 * self.probation_ms).clamp(PROBATION_MS.0, PROBATION_MS.1);
+        }
+        (self.lease_ms, self.keeps_up, self.steady_ms) = (0, false, 0);
+        self.waiting.clear();
+    }
+
+    pub(crate) fn on_replayed(&mut self, lsn: u64) {
+        self.replayed = self.replayed.max(lsn);
+        self.keeps_up |= self.waiting.extract_if(..=self.replayed, |_, _| true).count() > 0;
+    }
+
+    pub(crate) fn on_offer(&mut self, offer: Offer, age_ms: u32) {
+        let Some(waiting) = offer.waiting else {
+            *self = Reader { replayed: self.replayed, ..Reader::default() };
+            return;
+        };
+        if self.ask().wants && offer.ms > age_ms {
+            (self.lease_ms, self.released) = (offer.ms - age_ms, offer.released);
+        }
+        self.silence_ms = 0;
+        self.waiting.entry(waiting).or_default();
+        self.on_replayed(self.replayed);
+    }
+
+    pub(crate) fn ask(&self) -> Ask {
+        Ask { wants: self.keeps_up && self.steady_ms >= self.probation_ms, replayed: self.replayed }
+    }
+
+    pub(crate) fn fresh_ms(&self) -> u32 {
+        assert!(self.lease_ms == 0 || self.ask().wants, "it would give back a lease that it uses");
+        if self.replayed >= self.released { self.lease_ms } else { 0 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A commit in each millisecond of a minute. Returns the longest wait, and how often the
+    /// standby has opened.
+    fn run(replays: impl Fn(u64) -> bool, is_reached: impl Fn(u64) -> bool) -> (u64, u32) {
+        let (mut loans, mut reader) = (Loans::default(), Reader::default());
+        let (mut longest, mut openings) = (0, 0);
+        for now in 1..60_000 {
+            let was_fresh = reader.fresh_ms() > 0;
+            loans.on_elapsed(1);
+            reader.on_elapsed(1);
+            reader.on_replayed(if replays(now) { now } else { 0 });
+            if now % u64::from(ASK_MS) == 0 && is_reached(now) {
+                let (ms, released) = (loans.lend((1, 0), reader.ask(), 1_600), loans.released);
+                reader.on_offer(Offer { epoch: 1, ms, released, waiting: Some(now) }, 0);
+            }
+            loans.release(now);
+            assert!(reader.fresh_ms() == 0 || reader.replayed >= loans.released);
+            longest = longest.max(now - loans.released);
+            openings += u32::from(!was_fresh && reader.fresh_ms() > 0);
+        }
+        (longest, openings)
+    }
+
+    #[test]
+    fn a_standby_delays_the_commits_briefly_and_does_not_flap() {
+        assert_eq!(run(|_| true, |_| true), (24, 1));
+        assert!(matches!(run(|now| now / 10_000 != 1, |_| true), (..=150, 2)));
+        assert!(matches!(run(|_| true, |now| now / 10_000 != 1), (..=750, 2)));
+        assert!(matches!(run(|now| now % 3_000 < 2_500, |_| true), (..=150, 4)));
+        assert!(matches!(run(|_| true, |now| now % 3_000 < 2_000), (..=750, 3)));
+    }
+}
