@@ -4,22 +4,27 @@
 //! cuts end, all members are started, and the checkers run.
 
 mod backups;
+mod config;
 mod disks;
 mod doors;
 mod founding;
+mod fresh;
 mod health;
 mod logical;
 mod members;
 mod monitoring;
 mod operators;
 mod ordinary;
+mod patroni;
 mod planned;
+mod pools;
 mod power;
 mod prepared;
 mod promotion;
 mod proxies;
 mod refusals;
 mod resources;
+mod restarts;
 mod restore;
 mod rewind;
 mod settings;
@@ -47,6 +52,7 @@ pub(crate) struct Scenario {
 const ONE: Shape = Shape { servers: 1, witnesses: 0, is_harsh: false };
 const TWO: Shape = Shape { servers: 2, witnesses: 1, is_harsh: false };
 const THREE: Shape = Shape { servers: 3, witnesses: 0, is_harsh: false };
+const FOUR: Shape = Shape { servers: 4, witnesses: 0, is_harsh: false };
 const FIVE: Shape = Shape { servers: 5, witnesses: 0, is_harsh: false };
 
 const fn harsh(shape: Shape) -> Shape {
@@ -100,6 +106,7 @@ static ALL: &[Scenario] = &[
     scenario(26, "power-founding", harsh(THREE), power::founding),
     scenario(26, "power-refill", harsh(THREE), power::refill),
     scenario(26, "power-release", harsh(THREE), power::release),
+    scenario(26, "power-two-disks", harsh(THREE), power::two_disks),
     scenario(27, "prepared", THREE, prepared::early_files),
     scenario(28, "doors", THREE, doors::certificates),
     scenario(29, "stuck-standby", TWO, health::stuck_standby),
@@ -109,9 +116,25 @@ static ALL: &[Scenario] = &[
     scenario(30, "layouts", THREE, disks::layouts),
     scenario(30, "late-disks", THREE, disks::late_disks),
     scenario(30, "own-files", THREE, disks::own_files),
+    scenario(30, "slow-stop", THREE, disks::slow_stop),
+    scenario(30, "large-segments", THREE, disks::large_segments),
     scenario(31, "settings", THREE, settings::hostile),
     scenario(32, "physical-slots", THREE, slots::physical),
     scenario(32, "logical-slots", THREE, slots::logical_ahead),
+    scenario(33, "shared-settings", THREE, config::shared),
+    scenario(33, "bad-values", THREE, config::bad_values),
+    scenario(34, "restarts", THREE, restarts::limits),
+    scenario(34, "restarts-of-two", TWO, restarts::alone),
+    scenario(34, "restarts-of-one", ONE, restarts::alone),
+    scenario(34, "restarts-killed", harsh(THREE), restarts::killed),
+    scenario(35, "pgbouncer", THREE, pools::unnoticed),
+    scenario(35, "pool-failures", THREE, pools::failures),
+    scenario(36, "patroni-paths", THREE, patroni::paths),
+    scenario(37, "fresh-faults", THREE, fresh::faults),
+    scenario(37, "fresh-copy", FOUR, fresh::copy),
+    scenario(38, "fresh-pools", THREE, fresh::two_pools),
+    scenario(38, "fresh-soak", harsh(THREE), fresh::soak),
+    Scenario { planted: Some("fresh reads"), ..scenario(38, "canary-old", THREE, fresh::missing) },
     scenario(0, "upgrade", THREE, planned::upgrade),
     scenario(0, "accidents", THREE, operators::accidents),
     scenario(0, "founded-again", THREE, operators::founded_again),

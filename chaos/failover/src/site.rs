@@ -19,6 +19,7 @@ const NODES_MAX: u64 = 6;
 /// The clients are in the private network of the run, so they need no passwords.
 const ACCESS: &str = "local all all trust\nlocal replication all trust\n\
                       host all all samenet trust\nhost replication all samenet trust\n";
+const PASSED_ON: [&str; 2] = ["PGRAFT_TEST_CODE", "PGRAFT_MUTANT"];
 
 pub(crate) struct Site {
     pub(crate) installation: Installation,
@@ -34,7 +35,7 @@ pub(crate) struct Site {
 /// Keeps the settings of the caller's own PostgreSQL and pgraft away from a command.
 pub(crate) fn isolated(mut command: Command) -> Command {
     let names = env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    for name in names.filter(|name| name.starts_with("PG") && name != "PGRAFT_TEST_CODE") {
+    for name in names.filter(|name| name.starts_with("PG") && !PASSED_ON.contains(&name.as_str())) {
         command.env_remove(name);
     }
     command

@@ -129,7 +129,7 @@ impl Bug {
 
     /// Whether its command starts PostgreSQL servers.
     pub fn needs_postgres(&self) -> bool {
-        self.finder.iter().any(|argument| argument == "--postgres")
+        self.finder.iter().any(|argument| argument == "--postgres" || argument == "--failover")
     }
 
     /// The command that must find the bug, as text.

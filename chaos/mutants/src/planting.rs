@@ -22,7 +22,7 @@ const RELEASED_KV: &str = "statemachines/released/kv-1.2.0.wasm";
 const PROGRAMS: [&str; 2] = ["pgraft-chaos", "pgraft-model"];
 
 /// The packages that a PostgreSQL server needs.
-const EXTENSION: [&str; 2] = ["pgraft", "pgraft-compile"];
+const EXTENSION: [&str; 3] = ["pgraft", "pgraft-node", "pgraft-compile"];
 
 /// The library of the extension. The name of such a file contains no hash, so with its usual name
 /// it would replace the library without bugs in the shared target folder.

@@ -43,7 +43,9 @@ impl Postgres {
         let copy = Postgres { folder, original: original.to_owned() };
         run(Command::new("cp").args(["--archive", "--link"]).arg(original).arg(&copy.folder))?;
         copy.install(&programs.join(LIBRARY), "--pkglibdir", "pgraft.so")?;
-        copy.install(&programs.join("pgraft-compile"), "--bindir", "pgraft-compile")?;
+        for name in ["pgraft", "pgraft-compile"] {
+            copy.install(&programs.join(name), "--bindir", name)?;
+        }
         let scripts = tree.join("pgrx-ext/sql");
         let found =
             fs::read_dir(&scripts).map_err(|why| format!("{}: {why}", scripts.display()))?;

@@ -143,7 +143,7 @@ impl Runner {
         let (program, arguments) = finder.split_first().expect("checked when it was read");
         let has = |word| arguments.iter().any(|argument| argument == word);
         let file = self.programs.join(format!("pgraft-{program}"));
-        let postgres = self.postgres.as_ref().filter(|_| has("--postgres"));
+        let postgres = self.postgres.as_ref().filter(|_| has("--postgres") || has("--failover"));
         let mut command = postgres.map_or_else(|| Command::new(&file), |it| it.command(&file));
         command.args(arguments).current_dir(&self.scratch);
         if program == "chaos" {

@@ -98,13 +98,16 @@ def all_steps(packages: Iterable[str]) -> list[Step]:
                      more="docs/"),
             failover("failover-accidents", "power cuts, mistakes of operators, and the soak",
                      "25-28,accidents,founded-again,commands,soak"),
-            failover("failover-servers", "stuck processes, disks, settings and slots", "29-99"),
+            failover("failover-servers", "stuck processes, disks, settings and slots", "29-32"),
+            failover("failover-operation", "shared settings, restarts, pools and Patroni's paths", "33-36",
+                     needs="tools", more="docs/CLUSTER.md scripts/package-files/"),
+            failover("failover-reads", "fresh reads", "37-99", needs="tools", more="docs/FRESH_READS.md"),
             *(
                 for_release(failover(f"failover-{major}", f"scenarios with PostgreSQL {major}", some, str(major),
                                      "tools extensions"))
                 # Debian's pgBackRest knows no version after 15.
-                for major, some in [(14, "1-3,10-15,23,27,29-32"), (15, "14,22,27,31"), (16, "14,27,31"),
-                                    (18, "1-3,10-15,23,27,29-32")]
+                for major, some in [(14, "1-3,10-15,23,27,29-33,restarts,37"), (15, "14,22,27,31"), (16, "14,27,31"),
+                                    (18, "1-3,10-15,23,27,29-33,restarts,37")]
             ),
         ),
         *in_lane(

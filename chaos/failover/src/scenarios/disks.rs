@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use pgraft_run_types::control::Role;
 use pgraft_servers::disks::Disk;
 
 use super::rewind::{diverge, rewinding};
@@ -135,4 +136,33 @@ pub(super) fn own_files(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require(cluster.shell(a, &look)? == before, "the rewind has changed the server's files")?;
     reinit(cluster, a)?;
     require(cluster.shell(a, &look)? == before, "the copy has changed the server's files")
+}
+
+/// The stop before a rewind takes more than a minute.
+pub(super) fn slow_stop(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let a = cluster.begin()?;
+    rewinding(cluster, a, |cluster| {
+        diverge(cluster, a)?;
+        cluster.stop_clients();
+        cluster.kill(&[a]);
+        cluster.start(a)?;
+        cluster.until("it has replayed its WAL", |it| it.own(a).note.contains("majority"))?;
+        cluster.process(a).signal_titled("checkpointer", libc::SIGSTOP);
+        cluster.heal_all()?;
+        cluster.wait_for_role(a, Role::Stopping)?;
+        cluster.during(65, "it waits", |it| it.own(a).role == Role::Stopping)?;
+        cluster.process(a).signal_titled("checkpointer", libc::SIGCONT);
+        Ok(())
+    })
+}
+
+/// Segments of 1 GB need `--full`, and 15 GB of disk.
+pub(super) fn large_segments(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let megabytes = if cluster.site.options.full { 1024 } else { 64 };
+    let initdb = format!("--init-command=initdb --username=postgres --wal-segsize={megabytes}");
+    cluster.member(1).flags.push(initdb);
+    let a = cluster.found()?;
+    cluster.slow_clients_down();
+    rewinding(cluster, a, |cluster| diverge(cluster, a).map(drop))?;
+    cluster.lead(a)
 }

@@ -116,7 +116,9 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
             cluster.takeover(since_us, node)?;
             cluster.recover()?;
         }
-        Ok(())
+        cluster.pgraft(a, "config set max_connections=90")?;
+        cluster.pgraft(a, "failover restart --pending")?;
+        super::config::all_show(cluster, "max_connections", "90")
     })
 }
 

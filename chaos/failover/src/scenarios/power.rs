@@ -156,3 +156,32 @@ pub(super) fn missing_sync(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.kill(&[1]);
     fs::write(&program, sound).and_then(|()| fs::write(&file, settings)).map_err(at(&file))
 }
+
+/// The WAL is on another disk, and the power fails while the old files are moved aside.
+pub(super) fn two_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    if !cluster.require_real_power() {
+        return Ok(());
+    }
+    let wal = cluster.members[&3].data_dir.with_file_name("wal");
+    let pgdata = cluster.members[&3].pgdata.clone();
+    [&wal, &pgdata].iter().for_each(|folder| cluster.site.installation.folder(folder));
+    operate(cluster, &pgdata, &format!("ln -s {0} pg_wal; sync -f {0}", wal.display()))?;
+    cluster.begin()?;
+    cluster.slow_clients_down();
+    for _ in 0..cluster.site.options.repetitions() {
+        cluster.lead(1)?;
+        cluster.pgraft(1, "failover reinit n3")?;
+        let began = std::time::Instant::now();
+        while cluster.own(3).role.name() != "copying" && began.elapsed() < pgraft_servers::PATIENCE
+        {
+        }
+        cut_soon(cluster, &[3], 150);
+        cluster.recover()?;
+        let old = "cd ../pgdata.pgraft-old; test -e global/pg_control; ls pg_wal/0*";
+        cluster.shell(
+            3,
+            &format!("test pg_wal -ef {0}; {old}; ! test pg_wal -ef {0}", wal.display()),
+        )?;
+    }
+    Ok(())
+}

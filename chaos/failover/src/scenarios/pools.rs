@@ -1,0 +1,153 @@
+//! Switchovers that no client of PgBouncer notices, and commands for pools that fail.
+
+use std::fs;
+
+use pgraft_servers::network::host;
+use pgraft_servers::{PATIENCE, Process, Sql, page, run};
+
+use super::config::{self, all_show, set};
+use super::{require, require_words, tools};
+use crate::cluster::{Cluster, seconds};
+use crate::site::at;
+
+/// Starts a PgBouncer on each server. The file `trouble` has shell commands for each call.
+fn begin(cluster: &mut Cluster<'_>) -> Result<Option<Vec<Process>>, String> {
+    let Some([program]) = tools::find(cluster, ["pgbouncer"]) else { return Ok(None) };
+    let shipped = tools::document("scripts/package-files/pgraft-pgbouncer")?;
+    let script = tools::write(cluster, "pgraft-pgbouncer", &shipped)?;
+    let (manual, trouble) =
+        (tools::document("docs/CLUSTER.md")?, tools::write(cluster, "trouble", "")?);
+    let users = tools::write(cluster, "users", "\"postgres\" \"\"\n")?;
+    let mut pools = Vec::new();
+    for node in cluster.servers() {
+        let home = cluster.members[&node].home.display().to_string();
+        let file = tools::write(
+            cluster,
+            &format!("n{node}/primary.ini"),
+            &page::example(&manual, "* = host")?,
+        )?;
+        let text = page::example(&manual, "[pgbouncer]")?
+            .replace("/etc/pgbouncer/userlist.txt", &users)
+            .replace("/etc/pgbouncer", &home)
+            .replace("/var/run/postgresql", &home)
+            .replace("scram-sha-256", "trust");
+        let main = tools::write(cluster, &format!("n{node}/pgbouncer.ini"), &text)?;
+        pools.push(tools::start(cluster, node, &program, &[&main])?);
+        let flag = format!("--switchover-command={script} {file} host={home} && . {trouble}");
+        cluster.member(node).flags.push(flag);
+    }
+    config::begin(cluster)?;
+    Ok(Some(pools))
+}
+
+fn pooled(cluster: &Cluster<'_>, node: u64) -> Result<Sql, String> {
+    cluster.login.connect(&format!("host={} port=6432", host(node)))
+}
+
+fn lead_to(cluster: &mut Cluster<'_>, pools: &[u64], primary: u64) -> Result<(), String> {
+    let target = |it: &Cluster<'_>, node| pooled(it, node)?.ask("SELECT host(inet_server_addr())");
+    cluster.until("the pools lead to the primary", |it| {
+        pools.iter().all(|node| target(it, *node) == Ok(host(primary)))
+    })
+}
+
+pub(super) fn unnoticed(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let Some(_pools) = begin(cluster)? else { return Ok(()) };
+    lead_to(cluster, &[1, 2, 3], 1)?;
+    let pgbench = |words: &str| {
+        let mut command = cluster.site.command("pgbench");
+        command.args(["--host", &host(1), "--port=6432", "--username=postgres"]);
+        command.args(words.split(' ')).current_dir(&cluster.folder);
+        command
+    };
+    run(&mut pgbench("--initialize --scale=2"))?;
+    let log = cluster.folder.join("pgbench.log");
+    let mut command = pgbench("--client=16 --time=9999 --no-vacuum --log --log-prefix=times");
+    let clients = Process::start(&mut command, &log).map_err(at(&log))?;
+    let (rounds, said) =
+        (cluster.site.options.repetitions(), || fs::read_to_string(&log).unwrap_or_default());
+    let (now, mut starts) = (|| std::time::UNIX_EPOCH.elapsed().unwrap_or_default(), Vec::new());
+    cluster.wait_for_sql(1, "SELECT count(*) > 50 FROM pgbench_history", "t")?;
+    for _ in 0..rounds {
+        starts.push(now());
+        cluster.pgraft(2, "failover switch")?;
+        cluster.recover()?;
+    }
+    starts.push(now());
+    for (name, value) in [("shared_buffers", "24MB"), ("max_connections", "90")] {
+        set(cluster, 1, &format!("{name}={value}"))?;
+        cluster.pgraft(1, "failover restart --pending")?;
+        all_show(cluster, name, value)?;
+    }
+    // This is the end of its time.
+    clients.signal(libc::SIGALRM);
+    cluster.until("pgbench ends", |_| said().contains("tps = "))?;
+    require(!said().contains("error") && !said().contains("aborted"), &said())?;
+    let times = cluster.site.shell("cut -d ' ' -f 5,6 \"$PGDATA\"/times.*", &cluster.folder)?;
+    let ends = Vec::from_iter(times.lines().filter_map(|line| {
+        let (whole, us) = line.split_once(' ')?;
+        Some(whole.parse::<u64>().ok()? * 1_000_000 + us.parse::<u64>().ok()?)
+    }));
+    let mut pauses = Vec::from_iter(starts.windows(2).map(|round| {
+        let within =
+            |it: &&[u64]| (round[0].as_micros()..round[1].as_micros()).contains(&it[0].into());
+        ends.windows(2).filter(within).map(|it| it[1].saturating_sub(it[0])).max().unwrap_or(0)
+    }));
+    pauses.sort_unstable();
+    let [p50, p99] = [50, 99].map(|it| seconds(pauses[(pauses.len() * it).div_ceil(100) - 1]));
+    let count = ends.len();
+    cluster.note(format!(
+        "pgbench: {count} transactions, no error; {rounds} pauses, p50 {p50}, p99 {p99}"
+    ));
+    Ok(())
+}
+
+pub(super) fn failures(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let Some(_pools) = begin(cluster)? else { return Ok(()) };
+    let all = [1, 2, 3];
+    lead_to(cluster, &all, 1)?;
+    // One transaction ends in time, and one never does.
+    let (mut short, mut endless) = (cluster.login.server(1)?, pooled(cluster, 2)?);
+    short.ask("BEGIN; CREATE TABLE finished ()")?;
+    endless.ask("BEGIN; SELECT 1")?;
+    short.send("SELECT pg_sleep(3); COMMIT");
+    cluster.pgraft(1, "failover switch n2")?;
+    short.receive(PATIENCE).map_err(|why| format!("a running transaction was ended: {why}"))?;
+    cluster.sql(2, "TABLE finished")?;
+    lead_to(cluster, &all, 2)?;
+    let hang = "[ $PGRAFT_STEP = resume ] || { echo pool is paused; sleep 999; }";
+    for trouble in ["false", hang] {
+        cluster.recover()?;
+        tools::write(cluster, "trouble", trouble)?;
+        let said = cluster.pgraft(1, "failover switch")?;
+        require_words(&said, &[if trouble == hang { "primary\n" } else { "has not succeeded" }])?;
+        let primary = cluster.recover()?;
+        lead_to(cluster, &all, primary)?;
+    }
+    // While all pools are paused, the successor dies, and then the primary.
+    for kills_primary in [false, true] {
+        let pauses = |it: &Cluster<'_>| it.logs().matches("pool is paused").count();
+        let (old, before) = (cluster.recover()?, pauses(cluster));
+        let successor = cluster.others(old)[0];
+        let _command = cluster.begin_pgraft(old, &format!("failover switch n{successor}"))?;
+        cluster.until("all pools are paused", |it| pauses(it) >= before + 3)?;
+        let victim = if kills_primary { old } else { successor };
+        let since_us = cluster.event(&format!("kill only pgraft run on n{victim}"));
+        let process = cluster.release(victim);
+        process.signal(libc::SIGKILL);
+        cluster.until("it has ended", |it| !it.own(victim).running)?;
+        drop(process);
+        match kills_primary {
+            true => {
+                let new = cluster.takeover(since_us, old)?;
+                lead_to(cluster, &cluster.others(old), new)?;
+            }
+            false => lead_to(cluster, &all, old)?,
+        }
+    }
+    let primary = cluster.recover()?;
+    tools::write(cluster, "trouble", "")?;
+    cluster.stop(primary)?;
+    let new = cluster.appointed(cluster.others(primary)[0]).unwrap_or(primary);
+    lead_to(cluster, &all, new)
+}
