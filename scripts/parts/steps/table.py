@@ -26,6 +26,7 @@ FAILOVER = f"{SERVER} pgraft-failover-chaos"
 HARNESS = "pgraft-servers chaos/deployments/"
 PACKAGES = f"{SERVER} {HARNESS} scripts/package scripts/parts/copyright scripts/kubernetes/"
 TESTS = "extension tests"
+TRANSACTIONS = "pgraft-chaos chaos/deployments/test-transactions docs/TRANSACTIONS.md"
 
 # The packages with steps of their own: name, subject, lane, and what their tests use besides their dependencies.
 GROUPS = {
@@ -85,6 +86,8 @@ def all_steps(packages: Iterable[str]) -> list[Step]:
         *cargo_tests(packages),
         Step("faults", "real nodes and servers under real faults", faults, f"{SERVER} {CHAOS}", TESTS,
              is_quick=True, stage=1, lane="nodes"),
+        Step("isolation", "pgraft-chaos sql on one server", "chaos/deployments/test-transactions --quick",
+             TRANSACTIONS, TESTS, is_quick=True, stage=1, lane="nodes"),
         *in_lane(
             2, "",
             Step("demo", "the demonstrations", "demo", f"{SERVER} {DEMO} pgraft-servers", "extension", is_quick=True),
@@ -119,6 +122,9 @@ def all_steps(packages: Iterable[str]) -> list[Step]:
             deployment("migration", "from Patroni and back, and a major upgrade",
                        f"{SERVER} {HARNESS} scripts/package-files/ docs/MIGRATION.md", "extensions"),
             deployment("patroni", "pgraft as the store of Patroni", f"{SERVER} {HARNESS} docs/HIGH_AVAILABILITY.md"),
+            deployment("transactions", "pgraft-chaos sql finds the anomalies of PostgreSQL", TRANSACTIONS, TESTS),
+            deployment("patroni-loss", "pgraft-chaos sql finds the commits that Patroni loses",
+                       f"{NODE} {HARNESS} pgraft-chaos docs/HIGH_AVAILABILITY.md", TESTS),
             deployment("clients", "other programs for etcd", f"{NODE} {HARNESS} docs/monitoring/"),
             deployment("etcd", "deployments of etcd", f"{NODE} {HARNESS} docs/ETCD.md"),
             for_release(deployment("kubernetes", "the official image and Kubernetes",
