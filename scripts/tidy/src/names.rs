@@ -16,7 +16,15 @@ const ALLOWED: [AllowedPaths; 16] = [
     AllowedPaths { name: "rusqlite::", allowed: &["node/store/"] },
     AllowedPaths { name: "libsqlite3_sys", allowed: &["node/store/"] },
     AllowedPaths { name: "wasmtime::", allowed: &["node/engine/", "node/host/"] },
-    AllowedPaths { name: "SystemTime::now", allowed: &["node/core/src/environment/clock.rs"] },
+    AllowedPaths {
+        name: "SystemTime::now",
+        allowed: &[
+            "node/core/src/environment/clock.rs",
+            // These compare with times of PostgreSQL's programs, and are in no simulation.
+            "node/failover/run/src/drain.rs",
+            "chaos/failover/src/scenarios/pools.rs",
+        ],
+    },
     AllowedPaths {
         name: "std::time::Instant",
         allowed: &[

@@ -151,7 +151,7 @@ fn only_a_registered_server_that_is_no_copy_enlists() {
 fn other_machines_cannot_send_commands() {
     let mut host = pgraft_sdk::native::Host::<Failover>::new();
     host.init(b"").unwrap();
-    let found = pgraft_sdk::typed::Encoding::Compact.encode(&founding(1, 2_000));
+    let found = Encoding::Compact.encode(&founding(1, 2_000));
     host.set_principal("sys:machine/mine");
     assert_eq!(host.apply(1, &found).unwrap_err().code, 113);
     host.set_principal("pgraft run");

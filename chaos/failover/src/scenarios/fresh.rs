@@ -12,6 +12,7 @@ use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, pairs, seconds};
 use crate::site::at;
 
 const ALL: [u64; 3] = [1, 2, 3];
+const LOOP: &str = "chaos/failover/tests/write_and_read.py";
 
 fn until_fresh(cluster: &mut Cluster<'_>) -> Result<u64, String> {
     let primary = cluster.recover()?;
@@ -134,7 +135,7 @@ pub(super) fn copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     end(cluster)
 }
 
-/// The recipe of the manual, with the loop in `fresh/write_and_read.py`.
+/// The recipe of the manual, with the program [`LOOP`].
 pub(super) fn two_pools(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let Some([python]) = tools::find(cluster, ["../python/bin/python"]) else { return Ok(()) };
     let [a, ..] = begin(cluster)?;
@@ -144,7 +145,7 @@ pub(super) fn two_pools(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let recipe = recipe.replace("10.0.1.11,10.0.1.12,10.0.1.13", &ALL.map(host).join(","));
     tools::write(cluster, "recipe.py", &recipe)?;
     let (mut command, log) = (Command::new(python), cluster.folder.join("python.log"));
-    command.arg(tools::write(cluster, "loop.py", include_str!("fresh/write_and_read.py"))?);
+    command.arg(tools::write(cluster, "loop.py", &tools::document(LOOP)?)?);
     let _program =
         Process::start(command.env_clear().env("PGUSER", "postgres"), &log).map_err(at(&log))?;
     let said = || std::fs::read_to_string(&log).unwrap_or_default();

@@ -1,6 +1,7 @@
 //! Switchovers that no client of PgBouncer notices, and commands for pools that fail.
 
 use std::fs;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use pgraft_servers::network::host;
 use pgraft_servers::{PATIENCE, Process, Sql, page, run};
@@ -66,7 +67,8 @@ pub(super) fn unnoticed(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let clients = Process::start(&mut command, &log).map_err(at(&log))?;
     let (rounds, said) =
         (cluster.site.options.repetitions(), || fs::read_to_string(&log).unwrap_or_default());
-    let (now, mut starts) = (|| std::time::UNIX_EPOCH.elapsed().unwrap_or_default(), Vec::new());
+    let (now, mut starts) =
+        (|| SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(), Vec::new());
     cluster.wait_for_sql(1, "SELECT count(*) > 50 FROM pgbench_history", "t")?;
     for _ in 0..rounds {
         starts.push(now());

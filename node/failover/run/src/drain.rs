@@ -14,8 +14,9 @@ use crate::{pool, sql};
 
 const POLL: Duration = Duration::from_millis(5);
 
+/// PostgreSQL notes the beginning of a transaction by the time of day.
 fn now() -> Duration {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
 
 /// Waits for the transactions of clients that began between these times.

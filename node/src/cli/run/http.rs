@@ -221,7 +221,7 @@ mod tests {
             ("/", 503, r#""name":"b""#),
             ("/patroni", 200, r#""role":"replica""#),
             ("/replica", 200, r#""replication_state":"streaming""#),
-            ("/metrics", 200, "\npatroni_replica{scope=\"pgraft\",name=\"b\"} 1\n"),
+            ("/metrics", 200, "\npatroni_postgres_streaming{scope=\"pgraft\",name=\"b\"} 1\n"),
             ("/restart", 404, "/primary, /replica"),
             ("/metrics", 200, "\npgraft_failover_epoch 3\n"),
         ] {

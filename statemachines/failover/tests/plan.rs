@@ -1,0 +1,85 @@
+//! Tests the jobs, and the limits of the histories.
+#![allow(clippy::unwrap_used, reason = "a refused command fails the test")]
+
+use pgraft_failover::*;
+use pgraft_sdk::native::Host;
+
+struct Machine(Host<Failover>);
+
+impl Machine {
+    fn founded() -> Machine {
+        let (mut machine, wanted_voters) = (Machine(Host::new()), [1].into());
+        machine.0.init(b"").unwrap();
+        let (founder, run, system, timeline, failover_after_ms) = (1, 1, 7, 1, 2_000);
+        let found =
+            Command::Found { founder, run, system, timeline, wanted_voters, failover_after_ms };
+        machine.send(&found).unwrap();
+        machine
+    }
+
+    fn send(&mut self, command: &Command) -> Result<(), u32> {
+        self.0.apply(1, &Encoding::Json.encode(command)).map(drop).map_err(|error| error.code)
+    }
+
+    fn ask<T: serde::de::DeserializeOwned>(&mut self, query: Query) -> T {
+        Encoding::Json.decode(&self.0.query(&Encoding::Json.encode(&query)).unwrap()).unwrap()
+    }
+
+    fn state(&mut self) -> (Cluster, Plan) {
+        self.ask(Query::State)
+    }
+
+    fn propose(&mut self, after: u64, value: &str) -> Result<(), u32> {
+        let (settings, testers) = ([("a".to_owned(), value.to_owned())].into(), vec![2, 3]);
+        self.send(&Command::Order(Order::Propose {
+            after,
+            settings,
+            testers,
+            author: String::new(),
+        }))
+    }
+
+    fn finish(&mut self, job: u64, server: u64, verdict: Verdict) -> [u64; 3] {
+        self.send(&Command::Order(Order::Finish { job, server, verdict })).unwrap();
+        [1, 2, 3].map(|id| self.state().1.version_for(id))
+    }
+
+    fn appoint(&mut self) {
+        let (cluster, _) = self.state();
+        let position = Position { timeline: cluster.timeline, lsn: 5 };
+        let statement = Statement::Leave(Left { position, fitness: Fitness::Fit, run: 1 });
+        self.send(&Command::State { from: 1, ticket: cluster.ticket(1), statement }).unwrap();
+    }
+}
+
+#[test]
+fn one_job_runs_at_a_time_and_only_its_server_ends_it() {
+    let mut machine = Machine::founded();
+    assert_eq!(machine.propose(0, &"x".repeat(SETTINGS_BYTES_MAX)), Err(115));
+    machine.propose(0, "first").unwrap();
+    assert_eq!(machine.send(&Command::Order(Order::Restart { after: 1, server: 3 })), Err(114));
+    assert_eq!(machine.finish(1, 3, Verdict::Good), [0, 1, 0]);
+    assert_eq!(machine.finish(1, 2, Verdict::Overruled), [0, 1, 1]);
+    assert_eq!(machine.finish(1, 3, Verdict::Good), [1, 1, 1]);
+    assert_eq!(machine.propose(0, "made without knowing the first"), Err(114));
+    machine.propose(1, "second").unwrap();
+    assert_eq!(machine.finish(1, 2, Verdict::Good), [1, 2, 1]);
+    machine.appoint();
+    assert_eq!(machine.finish(2, 2, Verdict::Good), [1, 1, 1]);
+    assert!(machine.ask::<Version>(Query::Version(2)).rejection.unwrap().contains("primary"));
+}
+
+#[test]
+fn the_histories_have_limits_but_keep_the_accepted_version() {
+    let mut machine = Machine::founded();
+    machine.propose(0, "good").unwrap();
+    machine.finish(1, 2, Verdict::Good);
+    for _ in 0..2 * APPOINTMENTS_MAX {
+        let after = machine.state().1.jobs;
+        machine.propose(after, "taken back").unwrap();
+        machine.appoint();
+    }
+    assert_eq!(machine.ask::<Version>(Query::Version(1)).settings["a"], "good");
+    assert_eq!(machine.ask::<Vec<Appointment>>(Query::History).len() as u64, APPOINTMENTS_MAX);
+    assert_eq!(machine.0.rows().len() as u64, 3 + VERSIONS_MAX + APPOINTMENTS_MAX);
+}
