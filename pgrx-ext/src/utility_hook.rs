@@ -54,10 +54,12 @@ unsafe extern "C-unwind" fn on_utility_statement(
     unsafe {
         let node = (*statement).utilityStmt;
         failover::fresh::check_utility(node);
-        failover::closed::check();
         let (is_guarded, discards_all) = (commit_guard::guards(node), discards_all(node));
         if is_guarded {
+            failover::closed::check_open();
             commit_guard::begin_commit(true);
+        } else {
+            failover::closed::check();
         }
         let next = NEXT.get().copied().flatten().unwrap_or(standard_ProcessUtility);
         next(statement, text, read_only, context, parameters, environment, receiver, completion);

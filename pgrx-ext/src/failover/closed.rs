@@ -25,6 +25,11 @@ pub(crate) fn check() {
     if is_fenced() && held_since_us() > 0 {
         wait_for_switchover();
     }
+    check_open();
+}
+
+/// The same for the end of a prepared transaction, for whose locks running ones may wait.
+pub(crate) fn check_open() {
     if must_wait() {
         wait_or_end();
     }

@@ -57,6 +57,7 @@ pub(super) fn shared(cluster: &mut Cluster<'_>) -> Result<(), String> {
         editing(cluster, a)?;
         privileges(cluster, a)
     })?;
+    unusable_files(cluster, all)?;
 
     // A server that was down or is copied gets the version. Alone, it starts with the last one.
     set(cluster, a, "shared_buffers=20MB")?;
@@ -77,6 +78,18 @@ pub(super) fn shared(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.recover()?;
     all_show(cluster, "shared_buffers", "20MB")?;
     all_agree(cluster)
+}
+
+/// The commands fail at once, and the standby goes on.
+fn unusable_files(cluster: &mut Cluster<'_>, [a, b, _]: [u64; 3]) -> Result<(), String> {
+    cluster.shell(b, "sed -i '1i one two three' postgresql.conf")?;
+    require_words(&refusal(set(cluster, a, "work_mem=3MB"))?, &["syntax error"])?;
+    let changed = "sed '1d; $a jit = on' postgresql.conf > new; chmod 400 new";
+    cluster.shell(b, &format!("{changed}; mv new postgresql.conf"))?;
+    require_words(&refusal(set(cluster, a, "work_mem=3MB"))?, &["make this its last line"])?;
+    cluster.stop(b)?;
+    cluster.recover()?;
+    cluster.shell(b, "chmod 600 postgresql.conf").map(drop)
 }
 
 /// The cluster outranks `postgresql.conf`, and `ALTER SYSTEM` outranks the cluster.
@@ -207,7 +220,9 @@ pub(super) fn bad_values(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let restart = |it: &mut Cluster<'_>| it.pgraft(a, "failover restart --pending");
     require_words(&cluster.without(&[POSTGRES], &[a], |it| refusal(restart(it)))?, &["own.so"])?;
     require(cluster.settle()? == a && cluster.view(a).epoch == epoch, "the primary has changed")?;
-    require_words(&cluster.pgraft(a, "failover status")?, &["settings have failed"])?;
+    cluster.until("the status shows the failure", |it| {
+        it.pgraft(a, "failover status").is_ok_and(|text| text.contains("settings have failed"))
+    })?;
     [a, c].iter().try_for_each(|node| cluster.shell(*node, library).map(drop))?;
     cluster.without(&[REWIND, COPY], &all, restart)?;
     cluster.note(format!("{} bad values", BAD.len() + 2));

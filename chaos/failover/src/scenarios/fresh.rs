@@ -33,6 +33,8 @@ fn begin(cluster: &mut Cluster<'_>) -> Result<[u64; 3], String> {
 /// The last checks can make a standby fall behind.
 fn end(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let primary = cluster.recover()?;
+    let standbys = cluster.judge_transactions()?.standbys;
+    require(standbys.values().any(|reads| reads.all > 0), "no standby has answered a read")?;
     cluster.demand_fresh_reads(&[]);
     cluster.sql(primary, "ALTER ROLE postgres SET pgraft.old_reads = allow")?;
     all_show(cluster, "pgraft.old_reads", "allow")

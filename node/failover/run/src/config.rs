@@ -55,9 +55,14 @@ async fn write(server: &Server, number: u64) -> Result<()> {
         settings.extend(good.into_iter().filter(|(name, _)| is_guard(name)));
     }
     writing::check(&server.programs, &server.options, &settings).await?;
+    let (is_empty, pgdata) = (settings.is_empty(), server.options.pgdata.clone());
     let main = writing::write(&server.programs, &server.options, settings).await?;
-    server.change(|state| state.config.main_file = Some(main));
-    Ok(())
+    server.change(|state| state.config.main_file = Some(main.clone()));
+    match files::aside(move || (!is_empty).then(|| writing::include(&main, &pgdata))).await {
+        Some(Err(trouble)) if number > kept.rollout.stored.good => Err(trouble),
+        // A read-only file must not keep the server from starting. A duty reports it.
+        _ => Ok(()),
+    }
 }
 
 async fn store(server: &Server, stored: pgraft_supervisor::rollout::Stored) -> Result<()> {

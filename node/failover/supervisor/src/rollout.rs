@@ -27,7 +27,7 @@ pub enum Step {
     Prove(u64),
     /// Write this version, and reload.
     Return(u64),
-    /// Restart PostgreSQL if the cluster can spare it. Otherwise call [`Rollout::on_needed`].
+    /// Restart PostgreSQL if the cluster can spare it.
     Restart,
     /// Store this, and set [`Rollout::stored`].
     Store(Stored),
@@ -50,8 +50,8 @@ pub struct Rollout {
     failed_starts: u32,
     /// The version with which it has not started, and why.
     unstartable: Option<(u64, String)>,
-    /// The job for which it could not be spared.
-    needed_in: u64,
+    /// The job that it cannot do, and why.
+    obstacle: Option<(u64, String)>,
 }
 
 impl Rollout {
@@ -128,9 +128,9 @@ impl Rollout {
         self.proof = Some((version, verdict, needs_start));
     }
 
-    /// The cluster cannot spare this server.
-    pub fn on_needed(&mut self, plan: &Plan) {
-        self.needed_in = plan.jobs;
+    /// A step has failed. The job ends, so that nobody waits for this server.
+    pub fn on_obstacle(&mut self, plan: &Plan, why: &str) {
+        self.obstacle = Some((plan.jobs, why.to_owned()));
     }
 
     /// The operator may have removed the cause of a failed proof.
@@ -142,7 +142,11 @@ impl Rollout {
     pub fn next(&self, plan: &Plan, id: ServerId, is_primary: bool) -> Option<Step> {
         let ((running, jobs_at_start), wanted) = (self.running?, self.wanted(plan, id));
         let proof = self.proof.as_ref().filter(|(of, ..)| *of == wanted);
-        if wanted != self.stored.good && (proof.is_none() || self.written != wanted) {
+        let is_turn = plan.job.as_ref().is_some_and(|job| job.server == id);
+        let report = |verdict| Step::Report(Order::Finish { job: plan.jobs, server: id, verdict });
+        if let Some((_, why)) = self.obstacle.as_ref().filter(|it| is_turn && it.0 == plan.jobs) {
+            return Some(report(bad(self.failure(plan.version_for(id)).unwrap_or(why))));
+        } else if wanted != self.stored.good && (proof.is_none() || self.written != wanted) {
             return Some(Step::Prove(wanted));
         } else if self.written != wanted {
             return Some(Step::Return(wanted));
@@ -152,8 +156,8 @@ impl Rollout {
         if self.stored != (Stored { good, started }) {
             return Some(Step::Store(Stored { good, started }));
         }
-        plan.job.as_ref().filter(|job| job.server == id)?;
         let (verdict, restarts) = match (self.failure(plan.version_for(id)), proof) {
+            _ if !is_turn => return None,
             (why, _) if !plan.is_trying() => {
                 (why.map_or(Verdict::Good, bad), jobs_at_start < plan.jobs)
             }
@@ -163,14 +167,7 @@ impl Rollout {
             }
             (None, None) => return None,
         };
-        let verdict = match verdict {
-            _ if restarts && self.needed_in != plan.jobs => return Some(Step::Restart),
-            Verdict::Good | Verdict::Overruled if restarts => {
-                bad("its restart would stop the commits; first start the servers that are down")
-            }
-            verdict => verdict,
-        };
-        Some(Step::Report(Order::Finish { job: plan.jobs, server: id, verdict }))
+        Some(if restarts { Step::Restart } else { report(verdict) })
     }
 }
 

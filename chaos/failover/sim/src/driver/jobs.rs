@@ -51,7 +51,9 @@ impl Driver {
             Some(Step::Return(number)) => world.server_mut(id).rollout.written = number,
             Some(Step::Store(stored)) => world.server_mut(id).rollout.stored = stored,
             Some(Step::Restart) if leads => _ = self.step(world, Input::Renew),
-            Some(Step::Restart) if world.one_in(8) => world.server_mut(id).rollout.on_needed(plan),
+            Some(Step::Restart) if world.one_in(8) => {
+                world.server_mut(id).rollout.on_obstacle(plan, "the quorum needs it")
+            }
             Some(Step::Restart) => self.restart(world),
             Some(Step::Report(it)) => {
                 world.mail.send(id, LOG, Message::Command(Command::Order(it)))

@@ -17,6 +17,7 @@ use super::writing::{self, FILE};
 use crate::control::status;
 use crate::gate::protocol::in_time;
 use crate::postgres::family::is_ready;
+use crate::postgres::settings::Configured;
 use crate::server::{Server, State};
 use crate::trouble::{Repeated, Result, passing};
 use crate::{drain, files, sql};
@@ -42,6 +43,7 @@ pub(crate) async fn follow_plan(server: Rc<Server>) {
     let mut failures = Repeated::default();
     loop {
         let step = server.until(|it| next(it).filter(|_| is_ready(&server.options.pgdata))).await;
+        let plan = server.state().config.plan.clone();
         let done = match step.clone() {
             Step::Prove(number) => prove(&server, number).await,
             Step::Return(number) => reload(&server, number).await,
@@ -49,8 +51,12 @@ pub(crate) async fn follow_plan(server: Rc<Server>) {
             Step::Restart => restart(&server).await,
             Step::Report(order) => report(&server, order).await,
         };
+        if let (Err(why), Step::Return(_) | Step::Store(_) | Step::Restart) = (&done, &step) {
+            server.change(|state| state.config.rollout.on_obstacle(&plan, &why.to_string()));
+        }
+        let pause = if done.is_ok() { RETRY } else { RETRY * 10 };
         failures.warn("the settings of the cluster", done);
-        server.within(RETRY, |state| next(state).as_ref() != Some(&step)).await;
+        server.within(pause, |state| next(state).as_ref() != Some(&step)).await;
     }
 }
 
@@ -146,6 +152,8 @@ async fn examine(server: &Server, settings: &Settings) -> Result<inspection::Val
 async fn restart(server: &Rc<Server>) -> Result<()> {
     let is_due = |state: &State| next(state) == Some(Step::Restart);
     let is_trial = server.state().config.plan.is_trying();
+    // With an error in its own files, it would not come back.
+    Configured::read(&server.programs, &server.options).await?;
     if server.state().leads() {
         server.step(Input::Renew);
     } else {
@@ -153,7 +161,7 @@ async fn restart(server: &Rc<Server>) -> Result<()> {
         let _tried = in_time(LIMIT * 30, sql::run(server, "CHECKPOINT")).await;
         drain::await_running(server).await;
         if !is_spared(server).await {
-            server.change(|state| state.config.rollout.on_needed(&state.config.plan));
+            return passing("its restart would stop the commits; first start the other servers");
         }
         if !is_due(&server.state()) || server.state().phase != Phase::Standby {
             return Ok(());

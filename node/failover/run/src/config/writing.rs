@@ -110,14 +110,11 @@ pub(super) async fn write(
     options: &Options,
     all: Settings,
 ) -> Result<PathBuf> {
-    let (pgdata, ours, text) = (options.pgdata.clone(), options.pgdata.join(FILE), text(&all));
+    let (ours, text) = (options.pgdata.join(FILE), text(&all));
     files::aside(move || update(&ours, text.as_bytes())).await?;
     let [main, rules @ ..] = places(programs, options).await?;
     files::aside(move || {
         rules.iter().zip(RULES).try_for_each(|(path, name)| share(path, all.get(name)))?;
-        if !all.is_empty() {
-            include(&main, &pgdata)?;
-        }
         Ok(main)
     })
     .await
