@@ -118,6 +118,10 @@ fn all_views_and_old_functions_work() {
             "pgraft.watch_status",
             "pgraft.locks",
             "pgraft.servers",
+            "pgraft.failover_history",
+            "pgraft.config",
+            "pgraft.config_diff",
+            "pgraft.config_history",
             "pgraft.execute_grants",
         ];
         assert!(!rows.is_empty() || can_be_empty.contains(&&**view), "{view} is empty");
