@@ -104,6 +104,8 @@ pub(crate) fn sample_servers() -> Overview {
         running: true,
         open: true,
         fit: true,
+        fresh: Some(true),
+        fresh_delay_us: Some(500_000),
         lag_bytes: Some(if id == 1 { 52_000 } else { 0 }),
         ..control::Server::default()
     };
