@@ -57,7 +57,7 @@ fn check(major: u32) {
     let user =
         format!("host={} dbname=postgres user=application", server.socket_folder().display());
     let mut standby = Standby { admin, user, fenced };
-    standby.without_a_lease();
+    standby.without_a_lease(&server);
     standby.logins(&installation);
     standby.a_query_waits_and_sees_the_replay();
     standby.what_is_old_stays_refused();
@@ -67,10 +67,6 @@ fn check(major: u32) {
 /// The last value, or the SQLSTATE.
 fn answer(sql: &mut Sql) -> String {
     sql.receive(pgraft_servers::PATIENCE).unwrap_or_else(|failure| failure.code)
-}
-
-fn code(error: &postgres::Error) -> &str {
-    error.code().map_or("", |code| code.code())
 }
 
 impl Standby {
@@ -93,7 +89,7 @@ impl Standby {
         });
     }
 
-    fn without_a_lease(&self) {
+    fn without_a_lease(&self, server: &Server) {
         let ways = [
             ("", READ, REFUSED),
             ("BEGIN; SELECT 1", READ, REFUSED),
@@ -110,14 +106,21 @@ impl Standby {
         let mut sessions = ways.map(|(preparation, ..)| self.session(preparation));
         let [mut binding, mut parsing] =
             [(); 2].map(|()| Client::connect(&self.user, NoTls).unwrap());
+        let pids = [&mut binding, &mut parsing]
+            .map(|it| it.query_one("SELECT pg_backend_pid()", &[]).unwrap().get::<_, i32>(0));
         let prepared = binding.prepare(READ).unwrap();
         self.lease(false);
         sessions.iter_mut().zip(ways).for_each(|(sql, (_, read, _))| sql.send(read));
         scope(|threads| {
-            threads
-                .spawn(|| assert_eq!(code(&binding.query(&prepared, &[]).unwrap_err()), REFUSED));
-            assert_eq!(code(&parsing.prepare(READ).unwrap_err()), REFUSED);
+            threads.spawn(|| binding.query(&prepared, &[]).unwrap_err());
+            parsing.prepare(READ).unwrap_err();
         });
+        // This client can report the end of the connection instead of its last message.
+        for pid in pids {
+            let is_refusal =
+                |line: &str| line.contains(&format!("[{pid}]")) && line.contains("may lack");
+            assert!(server.log().lines().any(is_refusal), "{}", server.log());
+        }
         for (sql, way) in sessions.iter_mut().zip(ways) {
             assert_eq!(answer(sql), way.2, "{way:?}");
         }
