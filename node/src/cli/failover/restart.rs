@@ -1,6 +1,7 @@
 //! `pgraft failover restart`. The servers finish each step by themselves, so this command can end
 //! at any time.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pgraft_run::restart::{Round, Step};
@@ -34,8 +35,12 @@ fn tell(connection: &Connection, text: &str) {
 /// Waits until all servers work, and have said what is pending.
 fn settled(connection: &Connection, limit: Duration) -> Result<Overview, Error> {
     let (began, mut request, mut told) = (Instant::now(), Request::Servers, String::new());
+    let mut heard = BTreeMap::new();
     loop {
         let overview = look(connection, &request)?;
+        // A busy server can miss one question.
+        let answering = overview.servers.iter().filter(|it| it.role != Role::Unknown);
+        heard.extend(answering.map(|it| (it.id, Instant::now())));
         let mut servers = overview.servers.iter().zip(pgraft_run::seen(&overview));
         // Readers should find one standby. But one that cannot keep up must not stop the command.
         let is_closed = |it: &Server| it.fresh == Some(false) && began.elapsed() < SILENCE_TIME;
@@ -44,14 +49,14 @@ fn settled(connection: &Connection, limit: Duration) -> Result<Overview, Error> 
             !seen.works || is_closed(it) || (has_asked && it.postgres.version == 0)
         });
         request = if absent.is_some() { Request::Servers } else { Request::Pending };
-        let Some((Server { name, role, note, .. }, _)) = absent else {
+        let Some((Server { id, name, role, note, .. }, _)) = absent else {
             if has_asked {
                 return Ok(overview);
             }
             continue;
         };
         let state = if note.is_empty() { role.name() } else { note };
-        if began.elapsed() > if *role == Role::Unknown { SILENCE_TIME } else { limit } {
+        if began.elapsed() > limit || heard.get(id).unwrap_or(&began).elapsed() > SILENCE_TIME {
             return stopped(format!("{name} does not work ({state}); repair or remove it first"));
         } else if began.elapsed() > SILENCE_TIME && told != *name {
             tell(connection, &format!("waiting for {name} ({state})"));
