@@ -42,6 +42,11 @@ pub(crate) fn replace(path: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Re
     replaced.inspect_err(|_| drop(remove(&fresh)))
 }
 
+/// Like [`write()`], unless the file has this content.
+pub(crate) fn update(path: &Path, content: &[u8]) -> Result<()> {
+    if fs::read(path).is_ok_and(|old| old == content) { Ok(()) } else { write(path, content) }
+}
+
 /// Replaces the content of a file. It keeps its mode and its group, and a link to it stays a link.
 pub(crate) fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
@@ -96,6 +101,8 @@ pub(crate) fn move_tree(from: &Path, to: &Path) -> Result<()> {
         match fs::rename(from, to) {
             Err(it) if matches!(it.kind(), ErrorKind::CrossesDevices | ErrorKind::ResourceBusy) => {
             }
+            // The rights that count are those of the folder that a mount point hides.
+            Err(it) if it.kind() == ErrorKind::PermissionDenied && is_folder(from) => {}
             renamed => return renamed.at(from).and(sync_parent(to)).and(sync_parent(from)),
         }
     }

@@ -54,12 +54,7 @@ impl Layout {
     pub(crate) fn store(&self, options: &Options) -> Result<()> {
         // JSON has no paths that are not UTF-8.
         let Ok(json) = serde_json::to_vec(self) else { return Ok(()) };
-        let path = Layout::file(options);
-        if fs::read(&path).is_ok_and(|old| old == json) {
-            Ok(())
-        } else {
-            files::write(&path, json)
-        }
+        files::update(&Layout::file(options), &json)
     }
 
     /// What belongs to this server in the folder of a link. Major versions can share a tablespace.

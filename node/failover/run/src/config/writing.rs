@@ -111,21 +111,13 @@ pub(super) async fn write(
     all: Settings,
 ) -> Result<PathBuf> {
     let (ours, text) = (options.pgdata.join(FILE), text(&all));
-    files::aside(move || update(&ours, text.as_bytes())).await?;
+    files::aside(move || files::update(&ours, text.as_bytes())).await?;
     let [main, rules @ ..] = places(programs, options).await?;
     files::aside(move || {
         rules.iter().zip(RULES).try_for_each(|(path, name)| share(path, all.get(name)))?;
         Ok(main)
     })
     .await
-}
-
-fn update(path: &Path, content: &[u8]) -> Result<()> {
-    if fs::read(path).is_ok_and(|old| old == content) {
-        Ok(())
-    } else {
-        files::write(path, content)
-    }
 }
 
 /// Makes the line that includes our file the last one. Returns whether it was not.
@@ -157,7 +149,7 @@ fn share(path: &Path, rules: Option<&String>) -> Result<()> {
             if !is_shared && path.exists() {
                 files::replace(&own, |fresh| files::copy_tree(&resolved(path), fresh))?;
             }
-            update(path, format!("{HEAD}{rules}").as_bytes())
+            files::update(path, format!("{HEAD}{rules}").as_bytes())
         }
         (None, true) if own.exists() => {
             files::write(path, fs::read(&own).at(&own)?)?;
