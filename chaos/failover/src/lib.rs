@@ -47,8 +47,10 @@ use site::{Site, at};
 /// If the input is wrong, or this computer cannot run the scenarios.
 pub fn run(input: &Input<'_>) -> Result<bool, String> {
     let selected = scenarios::select(input.scenarios, input.options.quick)?;
-    if input.seconds.is_some_and(|it| it == 0 || !selected.iter().any(|it| it.name == "soak")) {
-        return Err("with --failover, --seconds needs the scenario soak, and at least 1".to_owned());
+    let has_soak = selected.iter().any(|it| it.name.ends_with("soak"));
+    if input.seconds.is_some_and(|it| it == 0 || !has_soak) {
+        let needed = "needs the scenario soak or fresh-soak, and at least 1";
+        return Err(format!("with --failover, --seconds {needed}"));
     }
     if !network::is_root() {
         return Err("--failover needs root, because the servers run as another user".to_owned());

@@ -104,7 +104,7 @@ def all_steps(packages: Iterable[str]) -> list[Step]:
             failover("failover-servers", "stuck processes, disks, settings and slots", "29-32"),
             failover("failover-operation", "shared settings, restarts, pools and Patroni's paths", "33-36",
                      needs="tools", more="docs/CLUSTER.md scripts/package-files/"),
-            failover("failover-reads", "fresh reads", "37-99", needs="tools", more="docs/FRESH_READS.md"),
+            failover("failover-reads", "fresh reads", "37-99 --seconds 90", needs="tools", more="docs/FRESH_READS.md"),
             *(
                 for_release(failover(f"failover-{major}", f"scenarios with PostgreSQL {major}", some, str(major),
                                      "tools extensions"))
