@@ -79,6 +79,7 @@ static ALL: &[Scenario] = &[
     scenario(9, "unreplayed-wal", harsh(THREE), promotion::unreplayed_wal),
     scenario(10, "killed-successor", harsh(THREE), promotion::killed_successor),
     scenario(11, "first-segment", harsh(THREE), promotion::first_segment),
+    scenario(11, "cut-record", harsh(THREE), promotion::cut_record),
     scenario(12, "two-successors", harsh(FIVE), promotion::two_successors),
     scenario(13, "rewind-standby", harsh(FIVE), rewind::standby_ahead),
     scenario(13, "rewind-primary", harsh(THREE), rewind::primary_without_third),

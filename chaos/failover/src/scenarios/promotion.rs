@@ -140,3 +140,54 @@ pub(super) fn two_successors(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let is_complete = (timeline..=timeline + 1).all(|it| known.contains_key(&it));
     require(is_complete, &format!("the history files of n{third} are {known:?}"))
 }
+
+/// Kills the primary when the WAL of its standbys ends with a segment, and inside of a record.
+/// Returns the new primary and its standby.
+fn kill_inside_a_record(cluster: &mut Cluster<'_>, primary: u64) -> Result<[u64; 2], String> {
+    let [a, b, c] = roles(cluster, primary);
+    cluster.stop_clients();
+    cluster.sql(a, "CHECKPOINT")?;
+    cluster.process(a).signal_titled("walwriter", libc::SIGSTOP);
+    // What does not fit into the buffers is written, and each full segment is flushed.
+    let text = "repeat('x', pg_size_bytes(current_setting('wal_buffers'))::int + 4000000)";
+    let is_cut = "SELECT (pg_last_wal_receive_lsn() - '0/0') % (1 << 20) = 0
+        AND pg_last_wal_receive_lsn() > pg_last_wal_replay_lsn() AND pg_last_wal_receive_lsn() =";
+    let mut open = cluster.login.server(a)?;
+    open.ask(&format!("BEGIN; SELECT pg_logical_emit_message(true, '', {text})"))?;
+    let end = open.ask("SELECT pg_current_wal_flush_lsn()")?;
+    require(end.ends_with("00000"), &format!("the WAL was flushed up to {end}"))?;
+    for standby in [b, c] {
+        cluster.wait_for_sql(standby, &format!("{is_cut} '{end}'"), "t")?;
+    }
+    let since_us = cluster.kill(&[a]);
+    cluster.start_clients(&[a, b, c]);
+    cluster.slow_clients_down();
+    Ok(if cluster.takeover(since_us, a)? == b { [b, c] } else { [c, b] })
+}
+
+pub(super) fn cut_record(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let replays = |cluster: &mut Cluster<'_>, primary, standby| {
+        cluster.stop_clients();
+        let end = cluster.sql(primary, "SELECT pg_current_wal_flush_lsn()")?;
+        cluster.wait_for_sql(standby, &format!("SELECT pg_last_wal_replay_lsn() >= '{end}'"), "t")
+    };
+    cluster.members.values_mut().for_each(|member| member.settings.push("autovacuum=off"));
+    let first = cluster.begin()?;
+    let before = cluster.sql(first, "SELECT now()")?;
+    let [a, standby] = kill_inside_a_record(cluster, first)?;
+    replays(cluster, a, standby)?;
+    let stayed =
+        cluster.sql(standby, &format!("SELECT pg_postmaster_start_time() < '{before}'"))?;
+    require(stayed == "t", "the standby was restarted")?;
+    cluster.recover()?;
+
+    // Now the replay keeps waiting, while the standby stores commits that only it will have.
+    cluster.sql(a, "ALTER FUNCTION pg_switch_wal RENAME TO hidden")?;
+    let [b, c] = kill_inside_a_record(cluster, a)?;
+    cluster.commit(5)?;
+    let since_us = cluster.kill(&[b]);
+    cluster.start(a)?;
+    require(cluster.takeover(since_us, b)? == c, "the furthest server was not appointed")?;
+    cluster.sql(c, "ALTER FUNCTION hidden RENAME TO pg_switch_wal")?;
+    replays(cluster, c, a)
+}

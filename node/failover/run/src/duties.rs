@@ -19,7 +19,7 @@ use crate::postgres::family;
 use crate::postgres::records::PAGE_HEADERS;
 use crate::server::{Server, State};
 use crate::trouble::{Repeated, Result, Trouble};
-use crate::{archive, files, probes, slots, sql};
+use crate::{archive, files, fork, probes, slots, sql};
 
 const TICK: Duration = Duration::from_millis(50);
 const SECOND: Duration = Duration::from_secs(1);
@@ -46,6 +46,9 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>) {
     let refresh = async move |server: &Server| inspection::refresh(server, &mut seen).await;
     repeat(tasks, server, SECOND, "search for pending restarts", refresh);
     tasks.spawn_local(hurry_replay(Rc::clone(server)));
+    let mut sightings = 0;
+    let watch = async move |server: &Server| fork::watch(server, &mut sightings).await;
+    repeat(tasks, server, SECOND, "check of the replay", watch);
     let (mut followed, mut epoch) = (None, 0);
     let follow = async move |server: &Server| slots::follow(server, &mut followed).await;
     repeat(tasks, server, SECOND, "copies of physical slots", follow);

@@ -86,9 +86,9 @@ pub(crate) fn connection_string(server: &Server, port: u16) -> String {
 }
 
 /// What happens to a piece of a stream.
-#[derive(Clone, Copy)]
 enum Passage {
     Pass,
+    Replace(Vec<u8>),
     /// It consists of whole messages that the other side does not need.
     Skip,
     End,
@@ -121,6 +121,7 @@ async fn copy(
         let length = read_available(&mut from, &mut buffer).await?;
         match if length == 0 { Passage::End } else { decide(&buffer[..length]).await } {
             Passage::Pass => to.write_all(&buffer[..length]).await?,
+            Passage::Replace(other) => to.write_all(&other).await?,
             Passage::Skip => continue,
             Passage::End => return Ok(()),
         }

@@ -11,6 +11,7 @@
 //! | `gate` | WAL, pulses and copies between the servers |
 //! | `machine`, `node` | read and change the state machine `failover`, through the node's socket |
 //! | `duties` | what is done again and again: time, notes, registration |
+//! | `fork` | gets a standby from a record that was cut off to the next timeline |
 //! | `probes`, `readiness` | whether the server works, and could be the primary |
 //! | `slots` | the replication slots of the operator's programs |
 //! | `announcement` | the operator's command for a change of the role |
@@ -34,6 +35,7 @@ mod directory;
 mod drain;
 mod duties;
 mod files;
+mod fork;
 mod gate;
 mod layout;
 mod life;

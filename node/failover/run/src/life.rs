@@ -33,7 +33,7 @@ use crate::postgres::programs::major_of;
 use crate::postgres::timelines::Timelines;
 use crate::server::{Server, State};
 use crate::trouble::{Result, Trouble, passing, refuse};
-use crate::{archive, config, directory, drain, files, sql};
+use crate::{archive, config, directory, drain, files, fork, sql};
 
 /// The pause after failed runs grows up to this. A run that has lasted longer starts without one.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -306,6 +306,7 @@ async fn read_wal(server: &Server, id: ServerId) -> Result<Wal> {
         let needs_restart = match is_at_end {
             false if report.paused => start::needs_higher_settings(server, &process).await?,
             false => false,
+            true if fork::holds_up(server, &report)? => true,
             // The server would stay bound to a timeline of which it has only the history.
             true if timelines.newest()? > report.timeline => {
                 timelines.unused(&server.programs.control_data(pgdata).await?)?.is_some()

@@ -16,8 +16,11 @@ use tokio::time::sleep;
 
 use super::protocol::{Answered, FromPrimary, Link, Purpose, dial, in_time};
 use super::{Passage, RETRY, carry};
+use crate::fork;
 use crate::postgres::family::parent_of;
-use crate::postgres::wire::{self, LOGGED_IN, Parameters, Progress, Receiver, Scanner};
+use crate::postgres::wire::{
+    self, LOGGED_IN, Parameters, Progress, Receiver, Scanner, StreamRequest,
+};
 use crate::server::{Server, State};
 use crate::trouble::{Repeated, Result, Trouble, passing};
 
@@ -190,7 +193,9 @@ async fn receive_wal(server: &Server, mut local: UnixStream, link: Link, gate: G
     let if_open =
         |passage| if server.state().present.gate == gate { passage } else { Passage::End };
     let outward = async |piece: &[u8]| {
-        let Some(progress) = receiver.scan(piece) else { return if_open(Passage::Pass) };
+        let Some(progress) = receiver.scan(piece) else {
+            return if_open(check_request(server, gate, piece).await);
+        };
         // A receiver reports each piece of WAL twice: when it is written, and when it is flushed.
         let is_early = !note_progress(server, progress) && progress.has_more && progress.is_alone;
         if_open(if is_early { Passage::Skip } else { Passage::Pass })
@@ -209,6 +214,15 @@ async fn receive_wal(server: &Server, mut local: UnixStream, link: Link, gate: G
         if_open(Passage::Pass)
     };
     carry(local, link, outward, inward).await
+}
+
+async fn check_request(server: &Server, gate: Gate, piece: &[u8]) -> Passage {
+    let (Gate::Follow { primary, .. }, Some(request)) = (gate, StreamRequest::in_piece(piece))
+    else {
+        return Passage::Pass;
+    };
+    let corrected = fork::corrected(server, primary, &request).await;
+    corrected.map_or(Passage::End, |other| other.map_or(Passage::Pass, Passage::Replace))
 }
 
 /// Returns whether commits may wait for this report.

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
+use pgraft_run_types::control::lsn_text;
 use pgraft_run_types::fence::now_ns;
 use pgraft_supervisor::{Answer, Gate, Input, Phase};
 use tokio::io::AsyncWriteExt;
@@ -62,14 +63,13 @@ async fn answer(server: &Server, stream: TcpStream) -> Result<()> {
         let reply = match purpose {
             Purpose::Size => size(server).await,
             Purpose::Archive => return segments::fetch(server, link, from).await,
-            Purpose::Flush => {
-                let flushed = sql::run(server, FLUSH).await;
-                flushed.map_or_else(|why| Reply::Refused(why.to_string()), |()| Reply::Accepted)
+            Purpose::Flush => reply_to(sql::run(server, FLUSH).await),
+            Purpose::Approach(lsn) => {
+                let is_before = format!("pg_current_wal_insert_lsn() < '{}'", lsn_text(lsn));
+                let switch = format!("SELECT pg_switch_wal() WHERE {is_before}; {FLUSH}");
+                reply_to(sql::run(server, &switch).await)
             }
-            Purpose::Reinit => match crate::life::order_copy(server) {
-                Ok(()) => Reply::Accepted,
-                Err(why) => Reply::Refused(why.to_string()),
-            },
+            Purpose::Reinit => reply_to(crate::life::order_copy(server)),
             Purpose::Values => Reply::Values(inspection::everything(server).await),
             Purpose::Pause(at) => {
                 pool::ask(server, at);
@@ -105,6 +105,10 @@ async fn answer(server: &Server, stream: TcpStream) -> Result<()> {
         }
         _ => send_pulses(server, link, from, epoch).await,
     }
+}
+
+fn reply_to(done: Result<()>) -> Reply {
+    done.map_or_else(|why| Reply::Refused(why.to_string()), |()| Reply::Accepted)
 }
 
 fn is_promoting(state: &State, epoch: u64) -> bool {

@@ -56,6 +56,8 @@ pub(crate) enum Purpose {
     Size,
     /// Asks the primary to flush its WAL.
     Flush,
+    /// The same, after a switch to the next segment if the WAL ends before this position.
+    Approach(u64),
     /// Asks for [`Reply::Status`].
     Status,
     /// Asks for [`Reply::Lacking`], and sends these files.

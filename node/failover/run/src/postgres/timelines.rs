@@ -38,6 +38,18 @@ impl Timelines {
             .collect()
     }
 
+    /// Where the parent of a timeline ends.
+    pub(crate) fn fork(&self, timeline: u32) -> Option<Position> {
+        self.history(timeline).pop()
+    }
+
+    /// Whether an ancestor of the newest timeline ends here, and the next record is complete.
+    pub(crate) fn continues_at(&self, fork: Position, sizes: (u64, u64)) -> Result<bool> {
+        let newest = self.newest()?;
+        Ok(self.history(newest).contains(&fork)
+            && self.reader(newest, sizes).record_at(fork.lsn).is_some())
+    }
+
     /// The WAL that ends at this position.
     pub(crate) fn wal(&self, end: Position) -> Wal {
         Wal(self.history(end.timeline).into_iter().chain([end]).collect())
@@ -80,7 +92,7 @@ impl Timelines {
 
     /// Whether the first record of a timeline is complete. `sizes` are those of segment and page.
     fn has_record(&self, timeline: u32, sizes: (u64, u64)) -> bool {
-        let start = self.history(timeline).last().map(|fork| fork.lsn);
+        let start = self.fork(timeline).map(|fork| fork.lsn);
         start.is_some_and(|start| self.reader(timeline, sizes).record_at(start).is_some())
     }
 

@@ -4,9 +4,12 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use pgraft_failover::Position;
+use pgraft_run_types::control::lsn_text;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
+use super::programs::parse_lsn;
 use crate::trouble::{At, Result, passing, refuse};
 
 const PROTOCOL: u32 = 3 << 16;
@@ -192,6 +195,32 @@ impl Scanner {
     }
 }
 
+/// The command `START_REPLICATION` of a WAL receiver.
+pub(crate) struct StreamRequest<'a> {
+    command: &'a str,
+    pub(crate) start: Position,
+}
+
+impl<'a> StreamRequest<'a> {
+    /// A receiver writes the message at once, and only after the previous answer.
+    pub(crate) fn in_piece(piece: &'a [u8]) -> Option<StreamRequest<'a>> {
+        StreamRequest::parse(piece.strip_prefix(b"Q")?.get(4..)?)
+    }
+
+    fn parse(body: &'a [u8]) -> Option<StreamRequest<'a>> {
+        let text = str::from_utf8(body.strip_suffix(b"\0")?).ok()?;
+        let (rest, timeline) = text.rsplit_once(" TIMELINE ")?;
+        let (command, lsn) = rest.rsplit_once(' ')?;
+        let start = Position { timeline: timeline.parse().ok()?, lsn: parse_lsn(lsn)? };
+        Some(StreamRequest { command, start })
+    }
+
+    pub(crate) fn starting_at(&self, lsn: u64) -> Vec<u8> {
+        let text = format!("{} {} TIMELINE {}\0", self.command, lsn_text(lsn), self.start.timeline);
+        message(b'Q', text.as_bytes())
+    }
+}
+
 /// What a standby reports about the timeline that it has asked for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
@@ -220,9 +249,7 @@ impl Receiver {
         let mut last = None;
         self.scanner.scan(piece, |kind, body| match (kind, body) {
             (b'Q', text) => {
-                let text = String::from_utf8_lossy(text);
-                let number = text.trim_end_matches('\0').rsplit_once(" TIMELINE ");
-                self.timeline = number.and_then(|(_, number)| number.parse().ok()).unwrap_or(0);
+                self.timeline = StreamRequest::parse(text).map_or(0, |it| it.start.timeline);
             }
             (b'd', [b'r', ..]) => {
                 if let (Some(flushed), Some(applied)) = (number_at(body, 9), number_at(body, 17)) {
