@@ -170,7 +170,10 @@ impl<'a, S: Session> Client<'a, S> {
         let draws = matches!(job, Job::Number | Job::OnlyNumber);
         let own = Vec::from_iter(own.iter().copied().chain(draws.then_some(&*nextval)));
         let place = workload.recorder.begin(self.transaction(&steps));
-        let mut columns = self.send_steps(place, workload.isolation, &steps, &own)?;
+        // The predicate locks of waiting commits cover other keys, too, and would abort each try.
+        // Nobody reads this key before the commit, so the lower level allows no anomaly.
+        let level = if job == Job::Cancel { Level::ReadCommitted } else { workload.isolation };
+        let mut columns = self.send_steps(place, level, &steps, &own)?;
         if draws {
             let drawn = columns.pop().and_then(|it| it.parse().ok());
             workload.recorder.history().transactions[place].drawn = drawn;
