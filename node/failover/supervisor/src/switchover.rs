@@ -59,7 +59,8 @@ impl Switchover {
 
     /// Whether the request must be withdrawn, because the successor is not ready.
     pub(crate) fn has_failed(self, primary: &Primary, cluster: &Cluster) -> bool {
-        let answers = || cluster.successor.is_some_and(|id| primary.answers(cluster, id));
+        let voter = cluster.successor.filter(|id| cluster.rule.voters.contains(id));
+        let answers = || voter.is_some_and(|id| primary.answers(cluster, id));
         match self {
             Switchover::Sending(_, ms) if answers() => ms > SUCCESSOR_MS,
             Switchover::Asked(ms) | Switchover::Sending(_, ms) => ms > cluster.failover_after_ms,
@@ -88,5 +89,33 @@ impl HandedOver {
         self.left_ms = self.left_ms.or(cluster.left(self.to).map(|_| age_ms));
         let limit_ms = self.left_ms.unwrap_or(cluster.failover_after_ms) + ELECTION_MS;
         cluster.epoch != self.epoch || age_ms >= limit_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pgraft_failover::{Command, Rule, decide};
+
+    use super::*;
+    use crate::Wal;
+
+    #[test]
+    fn a_successor_that_is_no_voter_any_more_is_not_awaited() {
+        let found = Command::Found {
+            founder: 0,
+            run: 1,
+            system: 1,
+            timeline: 1,
+            wanted_voters: [0].into(),
+            failover_after_ms: 1_000,
+        };
+        let mut cluster = Cluster { successor: Some(1), ..decide(None, found).unwrap() };
+        let end = Position { timeline: cluster.timeline, lsn: 1 };
+        let mut primary = Primary::new(&cluster, Wal(vec![end]));
+        primary.on_answer(&cluster, 1, 0, true);
+        let waiting = Switchover::Sending(end, 1_001);
+        assert!(waiting.has_failed(&primary, &cluster));
+        cluster.rule = Rule::majority([0, 1].into());
+        assert!(!waiting.has_failed(&primary, &cluster));
     }
 }
