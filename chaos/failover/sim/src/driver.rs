@@ -1,13 +1,17 @@
 //! The model of `pgraft run`: gives the supervisor its inputs and carries out its effects.
 
 mod jobs;
+mod pool;
 mod reads;
+mod refill;
 mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{Cluster, Command, Member, Position, ServerId};
 use pgraft_model_postgres::Record;
+use pgraft_supervisor::directory::Attempts;
+use pgraft_supervisor::pool::Pool;
 use pgraft_supervisor::reads::LOAN_MS;
 use pgraft_supervisor::rollout::{Patience, Rollout};
 use pgraft_supervisor::{
@@ -75,9 +79,11 @@ impl Process for Driver {
         self.resign(world);
         self.commit(world);
         self.borrow(world);
+        self.tend_pool(world, elapsed_ms);
         if self.next_pulse_ms <= self.now_ms {
             self.next_pulse_ms = self.now_ms + u64::from(PULSE_MS);
             self.send_pulses(world);
+            self.ask_for_patience(world);
             self.follow_plan(world, PULSE_MS);
         }
         if self.next_request_ms <= self.now_ms {
@@ -90,9 +96,11 @@ impl Process for Driver {
 impl Driver {
     /// Begins a new process.
     pub(crate) fn new(world: &mut World, id: ServerId) -> Driver {
-        world.server_mut(id).rollout = Rollout::new(world.server(id).rollout.stored);
-        world.server_mut(id).lent_until_ms = world.clock_ms(id) + u64::from(LOAN_MS);
-        world.server_mut(id).resigns = None;
+        let (now_ms, server) = (world.clock_ms(id), world.server_mut(id));
+        server.rollout = Rollout::new(server.rollout.stored);
+        server.lent_until_ms = now_ms + u64::from(LOAN_MS);
+        (server.resigns, server.returns_in, server.call) = (None, None, None);
+        (server.pool, server.attempts) = (Pool::default(), Attempts::default());
         Driver::next_run(world, id)
     }
 
@@ -112,6 +120,7 @@ impl Driver {
         let duty = match server.gate {
             Gate::Lead { .. } => Duty::Lead,
             Gate::Follow { .. } => Duty::Store,
+            Gate::Closed if self.awaited_in(world).is_some() => Duty::Promote,
             Gate::Closed => Duty::Wait,
         };
         self.health.pass(elapsed_ms, duty);
@@ -136,7 +145,14 @@ impl Driver {
         let gate = world.server(self.id).gate;
         match message {
             Message::State { state, run } => self.on_state(world, state, run),
-            Message::Pulse { pulse, sent_ms } => {
+            Message::Pause(at) => world.server_mut(self.id).pool.ask(at),
+            Message::Pulse { pulse, sent_ms, serves, limits } => {
+                if serves {
+                    world.server_mut(self.id).pool.on_served((pulse.epoch, sent_ms));
+                }
+                if gate == (Gate::Follow { primary: from, epoch: pulse.epoch }) {
+                    self.replay_limits(world, limits);
+                }
                 self.primary_end = pulse.wal.end();
                 if let Some(answer) = self.step(world, Input::Pulse(pulse)) {
                     world.mail.send(self.id, from, Message::Answer { answer, sent_ms });
@@ -181,6 +197,7 @@ impl Driver {
                 self.on_ask(world, from, loan, ask);
             }
             Message::Offer { loan, offer } => self.on_offer(world, loan, offer),
+            Message::Promoting(epoch) => _ = self.step(world, Input::Promoting(epoch)),
             Message::Stopped { epoch } => _ = self.step(world, Input::Resigned(epoch)),
             Message::Fetch { run } if matches!(gate, Gate::Lead { .. }) => {
                 let (data, is_checkpointed) = (world.data(self.id).clone(), self.is_checkpointed);
@@ -265,6 +282,9 @@ impl Driver {
             _ => open_until_ms,
         };
         (server.gate, server.contents) = (gate, contents.or(server.contents));
+        if answer.is_some_and(|it| it.caught_up) {
+            (server.attempts, server.was_rewound) = (Attempts::default(), false);
+        }
         if lease_ms > 0 && !had_lease {
             world.note(format_args!("server {id} opens"));
             world.check_lease(id);
@@ -319,8 +339,10 @@ impl Driver {
 
     fn send_pulses(&self, world: &mut World) {
         let Some(pulse) = self.supervisor.as_ref().and_then(Supervisor::pulse) else { return };
+        let (serves, limits) = (self.serves(world), world.server(self.id).limits);
         for to in world.ids().filter(|to| *to != self.id) {
-            let pulse = Message::Pulse { pulse: pulse.clone(), sent_ms: self.now_ms };
+            let pulse =
+                Message::Pulse { pulse: pulse.clone(), sent_ms: self.now_ms, serves, limits };
             world.mail.send(self.id, to, pulse);
         }
     }

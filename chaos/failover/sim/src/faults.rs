@@ -14,6 +14,7 @@ use crate::log;
 use crate::network::LOG;
 use crate::outcome::Event;
 use crate::planted_bug::PlantedBug;
+use crate::restart::{Limits, Restart};
 use crate::world::{Version, World};
 
 /// The longest delay of a message on a healthy link. Most take a fifth of it.
@@ -58,6 +59,8 @@ pub(crate) struct Faults {
     active: Vec<(u64, Fault)>,
     next_ms: u64,
     epoch: u64,
+    restart: Option<Restart>,
+    pub(crate) has_changed_limits: bool,
 }
 
 impl Faults {
@@ -65,6 +68,7 @@ impl Faults {
     pub(crate) fn advance(&mut self, sim: &mut Sim<'_>, shared: &RefCell<World>) {
         let now_ms = shared.borrow().now_ms;
         self.end_until(sim, shared, now_ms);
+        self.restart.take_if(|it| it.advance(&mut shared.borrow_mut()).is_some());
         let Some((end_ms, fault)) = self.draw(&mut shared.borrow_mut()) else { return };
         begin(sim, shared, &fault);
         self.active.push((end_ms, fault));
@@ -95,6 +99,9 @@ impl Faults {
         let id = world.pick(&[primary, any]);
         if world.one_in(6) {
             begin_job(world, primary, any);
+        } else if world.one_in(30) {
+            world.limits = Limits([world.draw(0..=2), world.draw(0..=2)]);
+            (self.restart, self.has_changed_limits) = (Some(Restart::begin(world)), true);
         }
         let fault = match world.draw(0..=19) {
             0..=7 => draw_links(world, id),
@@ -140,7 +147,6 @@ fn draw_restore(world: &mut World, id: ServerId) -> Fault {
     }
 }
 
-/// The operator takes backups of all servers, and gives a command about one.
 /// A restart, or new settings. The next fault begins at the same time.
 fn begin_job(world: &mut World, primary: ServerId, server: ServerId) {
     use Version::{Harmless, NeedsStart, ShutsOut, Unstartable};
@@ -154,6 +160,7 @@ fn begin_job(world: &mut World, primary: ServerId, server: ServerId) {
     log::apply(world, Command::Order(Order::Propose { after, settings, testers, author }));
 }
 
+/// The operator takes backups of all servers, and gives a command about one.
 fn operate(world: &mut World, epoch: u64, id: ServerId) {
     for server in &mut world.servers {
         server.backup = server.data.clone().map(|data| (server.run, data));

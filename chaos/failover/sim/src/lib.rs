@@ -3,6 +3,7 @@
 //!
 //! A run begins with empty disks. Then faults overlap each other while clients commit and an
 //! operator changes roles and switches over. At last all faults end, and the cluster must recover.
+//! If a rolling restart has begun during the faults, it is then repeated, and must succeed.
 //! Unlike the models `failover-*`, the simulation has real durations, clocks that run at different
 //! speeds, and the parts that `pgraft run` adds to the supervisor: enlisting and switchovers.
 //!
@@ -25,6 +26,7 @@ mod log;
 mod network;
 mod outcome;
 mod planted_bug;
+mod restart;
 mod simulation;
 mod world;
 

@@ -5,8 +5,11 @@ use std::rc::Rc;
 
 use pgraft_failover::{Cluster, Command, Plan, Position, ServerId};
 use pgraft_model_postgres::{Data, Record};
+use pgraft_supervisor::pool::Moment;
 use pgraft_supervisor::reads::{Ask, Offer};
 use pgraft_supervisor::{Answer, Pulse};
+
+use crate::restart::Limits;
 
 /// The host of the log. The other hosts have the ids of their servers.
 pub(crate) const LOG: ServerId = 9;
@@ -35,7 +38,13 @@ pub(crate) enum Message {
     Pulse {
         pulse: Pulse,
         sent_ms: u64,
+        serves: bool,
+        limits: Limits,
     },
+    /// The primary of this epoch is being promoted, or restarts in its place.
+    Promoting(u64),
+    /// Asks a server to pause its pool.
+    Pause(Moment),
     Answer {
         answer: Answer,
         sent_ms: u64,

@@ -16,8 +16,13 @@ pub enum Property {
     NoStaleRead,
     /// A bad version of the settings is never stored, and reaches only the server that tries it.
     NoBadSettings,
-    /// When the faults end, a primary takes commits and all servers follow it.
+    /// A data directory is not copied if a rewind would work, and none has been made.
+    NoNeedlessCopy,
+    /// When the faults end, a primary takes commits and all servers and pools follow it.
     Progress,
+    /// Without faults, a rolling restart gives all servers the new limits, and no standby ever has
+    /// lower ones than its primary.
+    RollingRestart,
     /// No code panics.
     NoPanic,
 }
@@ -30,7 +35,9 @@ impl fmt::Display for Property {
             Property::OneLease => "no two servers hold a lease at the same time",
             Property::NoStaleRead => "no read is stale",
             Property::NoBadSettings => "bad settings reach only one server",
+            Property::NoNeedlessCopy => "no copy replaces a rewind that would work",
             Property::Progress => "the cluster recovers when the faults end",
+            Property::RollingRestart => "a rolling restart changes the limits in the right order",
             Property::NoPanic => "no code panics",
         })
     }
@@ -63,13 +70,17 @@ pub enum Event {
     TakenBack,
     /// A standby has got a read lease after a time without one.
     Fresh,
+    /// A server has paused its pool.
+    PoolPause,
+    /// A rolling restart was repeated after the faults, and has succeeded.
+    RollingRestart,
     /// So many disks were lost that the cluster rightly waits for an operator.
     OperatorNeeded,
 }
 
 impl Event {
     /// Each event, and its name in the plural.
-    pub const ALL: [(Event, &'static str); 13] = [
+    pub const ALL: [(Event, &'static str); 15] = [
         (Event::Acknowledgement, "acknowledgements"),
         (Event::Takeover, "takeovers"),
         (Event::Switchover, "switchovers"),
@@ -82,6 +93,8 @@ impl Event {
         (Event::Accepted, "accepted settings"),
         (Event::TakenBack, "rejected settings"),
         (Event::Fresh, "read leases"),
+        (Event::PoolPause, "paused pools"),
+        (Event::RollingRestart, "rolling restarts"),
         (Event::OperatorNeeded, "runs that lost too many disks to recover"),
     ];
 }

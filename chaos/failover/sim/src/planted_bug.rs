@@ -24,4 +24,14 @@ pub enum PlantedBug {
     NoTrialStart,
     /// A standby that was suspended takes the rest of its read lease for valid.
     SleepUnnoticed,
+    /// The exit code of the command that resumes a pool is ignored.
+    FailedResumeUnnoticed,
+    /// A rolling restart switches over even for a lower limit.
+    AlwaysSwitch,
+    /// The standbys hear nothing during a slow promotion.
+    SilentPromotion,
+    /// A standby gives its read lease back, and goes on using it.
+    ReturnedLeaseKept,
+    /// A rewind that fails without a change is repeated for ever.
+    EndlessRewinds,
 }

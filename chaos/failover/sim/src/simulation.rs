@@ -14,10 +14,12 @@ use crate::log::Log;
 use crate::network::LOG;
 use crate::outcome::{Event, Outcome, Property};
 use crate::planted_bug::PlantedBug;
+use crate::restart::{Restart, seen};
 use crate::world::World;
 
 const FAULTS_MS: u64 = 40_000;
 const RECOVERY_MS_MAX: u64 = 30_000;
+const RESTART_MS_MAX: u64 = 60_000;
 /// A run continues for this time after a violation, which may lead to worse ones.
 const AFTERMATH_MS: u64 = 1_000;
 
@@ -48,7 +50,7 @@ fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
         step(&mut sim, shared)?;
         if shared.borrow().is_healthy() {
             shared.borrow_mut().note(format_args!("the cluster has recovered"));
-            return Ok(());
+            return if faults.has_changed_limits { restart(&mut sim, shared) } else { Ok(()) };
         }
     }
     let mut world = shared.borrow_mut();
@@ -58,6 +60,26 @@ fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
         let how = format!("the machine has {:?}", world.cluster());
         world.violate(Property::Progress, &how);
     }
+    Ok(())
+}
+
+/// Repeats the rolling restart, wherever the faults have left it.
+fn restart(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
+    let mut restart = Restart::begin(&mut shared.borrow_mut());
+    let mut has_succeeded = None;
+    for _ in 0..RESTART_MS_MAX / TICK_MS {
+        step(sim, shared)?;
+        let world = &mut *shared.borrow_mut();
+        world.check_limits();
+        has_succeeded = has_succeeded.or_else(|| restart.advance(world));
+        let is_changed = world.servers.iter().all(|it| it.limits == world.limits);
+        if has_succeeded == Some(true) && is_changed && world.is_healthy() {
+            world.count(Event::RollingRestart);
+            return Ok(());
+        }
+    }
+    let how = format!("the result is {has_succeeded:?}, with {:?}", seen(&shared.borrow()));
+    shared.borrow_mut().violate(Property::RollingRestart, &how);
     Ok(())
 }
 

@@ -8,6 +8,8 @@ use std::ops::{Range, RangeInclusive};
 
 use pgraft_failover::{Cluster, ServerId};
 use pgraft_model_postgres::Data;
+use pgraft_supervisor::directory::Attempts;
+use pgraft_supervisor::pool::{Call, Pool};
 use pgraft_supervisor::rollout::Rollout;
 use pgraft_supervisor::{Contents, Gate};
 use rand::rngs::ChaCha8Rng;
@@ -17,6 +19,7 @@ use self::checker::Checker;
 use crate::network::{Mail, State};
 use crate::outcome::{Event, Outcome};
 use crate::planted_bug::PlantedBug;
+use crate::restart::Limits;
 
 /// The speeds of clocks, in thousandths. The lease allows the slowest to be four fifths of the
 /// fastest; the rest is for the rounding to milliseconds.
@@ -55,6 +58,21 @@ pub(crate) struct Server {
     /// The end of its last loan, and the epoch from which it then resigns. A crash loses both.
     pub(crate) lent_until_ms: u64,
     pub(crate) resigns: Option<u64>,
+    /// The epoch in which it has stopped in order to be appointed again. A crash loses it.
+    pub(crate) returns_in: Option<u64>,
+    /// What it has tried since it last caught up. A crash loses it.
+    pub(crate) attempts: Attempts,
+    /// Whether each rewind fails before its first change, and whether one has changed something.
+    pub(crate) lacks_old_wal: bool,
+    pub(crate) was_rewound: bool,
+    /// What it knows of its pool, and the running command with its end. A crash loses both.
+    pub(crate) pool: Pool,
+    pub(crate) call: Option<(Call, u64)>,
+    /// The epoch to whose primary the pool sends its clients.
+    pub(crate) pool_leads_to: Option<u64>,
+    /// The limits with which PostgreSQL runs, and those in its control file.
+    pub(crate) limits: Limits,
+    pub(crate) needs: Limits,
     pub(crate) failover_after_ms: u32,
     clock_speed: u64,
 }
@@ -75,6 +93,8 @@ pub(crate) struct World {
     pub(crate) ticks_per_commit: u64,
     /// The versions of the settings, each with the server that tries it.
     pub(crate) versions: BTreeMap<u64, (Version, ServerId)>,
+    /// The limits in the configuration of all servers.
+    pub(crate) limits: Limits,
     pub(crate) mail: Mail,
     checker: Checker,
     pub(crate) outcome: Outcome,
@@ -92,6 +112,7 @@ impl World {
             is_log_late: false,
             ticks_per_commit: 0,
             versions: [(0, (Version::Harmless, 0))].into(),
+            limits: Limits([1, 1]),
             mail: Mail::default(),
             checker: Checker::default(),
             outcome: Outcome::default(),

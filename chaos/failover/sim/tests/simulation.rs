@@ -36,17 +36,22 @@ fn canary_planted_bugs_are_found() {
     assert_found(PlantedBug::TooFewLeft, Property::NoLoss);
     assert_found(PlantedBug::NeverBlank, Property::NoLoss);
     assert_found(PlantedBug::OwnTimeline, Property::OneContent);
-    assert_found(PlantedBug::NoCheckpoint, Property::Progress);
+    assert_found(PlantedBug::NoCheckpoint, Property::NoNeedlessCopy);
+    assert_found(PlantedBug::EndlessRewinds, Property::Progress);
+    assert_found(PlantedBug::ReturnedLeaseKept, Property::NoStaleRead);
     assert_found(PlantedBug::NoTrialStart, Property::NoBadSettings);
+    assert_found(PlantedBug::FailedResumeUnnoticed, Property::Progress);
+    assert_found(PlantedBug::AlwaysSwitch, Property::RollingRestart);
     assert_found(PlantedBug::LongLease, Property::OneLease);
     assert_found(PlantedBug::LongLease, Property::NoStaleRead);
 }
 
 #[test]
-#[ignore = "each bug needs about a hundred runs; scripts/test --all runs it"]
+#[ignore = "a bug can need hundreds of runs; scripts/test --all runs it"]
 fn canary_planted_bugs_that_rarely_do_harm_are_found() {
     assert_found(PlantedBug::TicketIgnored, Property::NoLoss);
     assert_found(PlantedBug::NoMarginForClocks, Property::NoStaleRead);
     assert_found(PlantedBug::SleepUnnoticed, Property::NoStaleRead);
+    assert_found(PlantedBug::SilentPromotion, Property::RollingRestart);
     assert_found(PlantedBug::HandOverEarly, Property::NoStaleRead);
 }

@@ -1,17 +1,20 @@
 //! The settings of the cluster, and restarts.
 
 use pgraft_failover::{Command, Verdict};
+use pgraft_supervisor::restart::can_spare;
 use pgraft_supervisor::rollout::Step;
 use pgraft_supervisor::{Gate, Input};
 
 use super::Driver;
 use crate::network::{LOG, Message};
 use crate::planted_bug::PlantedBug;
+use crate::restart::{Limits, seen};
 use crate::world::{Version, World};
 
 impl Driver {
     /// Starts PostgreSQL until it works.
     pub(super) fn start_with_settings(&self, world: &mut World) {
+        world.server_mut(self.id).limits = world.limits.at_least(world.server(self.id).needs);
         let plan = &self.state.plan;
         loop {
             let number = world.server(self.id).rollout.for_start(plan, self.id);
@@ -22,6 +25,14 @@ impl Driver {
                 Version::Unstartable => rollout.on_failed_run("it does not start"),
                 _ => return rollout.on_replayed(plan),
             }
+        }
+    }
+
+    /// A standby starts again if its primary has higher limits.
+    pub(super) fn replay_limits(&mut self, world: &mut World, limits: Limits) {
+        world.server_mut(self.id).needs = limits;
+        if !world.server(self.id).limits.covers(limits) {
+            self.restart(world);
         }
     }
 
@@ -36,6 +47,7 @@ impl Driver {
             world.mail.send(id, LOG, Message::Command(Command::Order(order)));
         }
         let step = world.server(id).rollout.next(plan, id, leads);
+        let needed = self.cluster().map_or(0, |it| it.rule.standbys);
         match step.filter(|_| self.supervisor.is_some() && self.work.is_none()) {
             Some(Step::Prove(number)) => {
                 let (version, _) = world.versions[&number];
@@ -51,7 +63,7 @@ impl Driver {
             Some(Step::Return(number)) => world.server_mut(id).rollout.written = number,
             Some(Step::Store(stored)) => world.server_mut(id).rollout.stored = stored,
             Some(Step::Restart) if leads => _ = self.step(world, Input::Renew),
-            Some(Step::Restart) if world.one_in(8) => {
+            Some(Step::Restart) if !can_spare(&seen(world), id, needed) => {
                 world.server_mut(id).rollout.on_obstacle(plan, "the quorum needs it")
             }
             Some(Step::Restart) => self.restart(world),

@@ -7,6 +7,7 @@ use pgraft_supervisor::{Effects, Gate, Input};
 use super::Driver;
 use crate::network::Message;
 use crate::outcome::Event;
+use crate::planted_bug::PlantedBug;
 use crate::world::World;
 
 /// The connection of a standby.
@@ -29,6 +30,9 @@ impl Driver {
             lsn = world.data(self.id).end().lsn;
             world.server_mut(self.id).replayed = Some(lsn);
         }
+        if world.one_in(1_000) {
+            self.give_back(world, primary, epoch);
+        }
         if self.now_ms < self.borrowing.due_ms {
             return;
         }
@@ -39,6 +43,16 @@ impl Driver {
         self.step(world, Input::Replayed(self.id, lsn));
         let ask = self.supervisor.as_ref().expect("it follows").ask();
         world.mail.send(self.id, primary, Message::Ask { epoch, loan: self.borrowing.loan, ask });
+    }
+
+    /// The operator turns fresh reads off for a moment.
+    fn give_back(&mut self, world: &mut World, primary: ServerId, epoch: u64) {
+        if world.bug != Some(PlantedBug::ReturnedLeaseKept) {
+            self.step(world, Input::Returned);
+        }
+        let loan = std::mem::take(&mut self.borrowing).loan;
+        self.borrowing.due_ms = self.now_ms + world.draw(0..=u64::from(LOAN_MS));
+        world.mail.send(self.id, primary, Message::Ask { epoch, loan, ask: Ask::default() });
     }
 
     pub(super) fn on_ask(&mut self, world: &mut World, from: ServerId, loan: u64, ask: Ask) {

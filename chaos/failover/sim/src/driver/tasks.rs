@@ -5,7 +5,6 @@ use pgraft_supervisor::{Gate, HandedOver, Input, Task};
 
 use super::Driver;
 use crate::network::Message;
-use crate::outcome::Event;
 use crate::planted_bug::PlantedBug;
 use crate::world::World;
 
@@ -16,7 +15,7 @@ pub(super) struct Work {
     task: Task,
     due_ms: u64,
     /// The data directory during a rewind. It is ruined unless the rewind succeeds.
-    rewound: Option<Data>,
+    pub(super) rewound: Option<Data>,
 }
 
 impl Driver {
@@ -31,10 +30,13 @@ impl Driver {
             Work { task, due_ms: self.now_ms + world.draw(0..=longest_ms), rewound: None };
         if let Task::Copy(source) | Task::Rewind(source) = task {
             work.due_ms = self.now_ms + FETCH_MS;
-            work.rewound = world.server_mut(self.id).data.take();
+            work.rewound = self.take_data(world);
             world.mail.send(self.id, source, Message::Fetch { run: self.run });
         }
         self.work = Some(work);
+        if task == Task::Drain {
+            self.pause_pools(world);
+        }
         if self.is_stopping() && world.bug == Some(PlantedBug::HandOverEarly) {
             self.tell_standbys(world);
         }
@@ -43,6 +45,29 @@ impl Driver {
     /// Whether PostgreSQL takes no more commits, but still sends its WAL.
     pub(super) fn is_stopping(&self) -> bool {
         self.work.as_ref().is_some_and(|work| matches!(work.task, Task::HandOver(_)))
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.is_stopping() || self.work.as_ref().is_some_and(|work| work.task == Task::Drain)
+    }
+
+    /// The epoch in which the standbys should wait for its promotion, or for its return.
+    pub(super) fn awaited_in(&self, world: &World) -> Option<u64> {
+        let (epoch, returns_in) =
+            (self.cluster().map(|it| it.epoch), world.server(self.id).returns_in);
+        match self.work {
+            Some(Work { task: Task::Promote(_), .. }) => epoch,
+            _ => returns_in.filter(|_| epoch <= returns_in),
+        }
+    }
+
+    pub(super) fn ask_for_patience(&self, world: &mut World) {
+        let hangs = self.health.ailments(world.server(self.id).failover_after_ms, false).hangs;
+        let is_silent = hangs || world.bug == Some(PlantedBug::SilentPromotion);
+        let Some(epoch) = self.awaited_in(world).filter(|_| !is_silent) else { return };
+        for to in world.ids().filter(|to| *to != self.id) {
+            world.mail.send(self.id, to, Message::Promoting(epoch));
+        }
     }
 
     pub(super) fn tell_standbys(&self, world: &mut World) {
@@ -79,6 +104,7 @@ impl Driver {
             Task::Promote(timeline) => {
                 let content = world.draw(0..=u64::MAX);
                 world.append(self.id, timeline, content);
+                world.server_mut(self.id).needs = world.server(self.id).limits;
                 world.check_promotion(self.id, self.cluster().expect("it was appointed").epoch);
                 self.step(world, Input::Promoted(world.data(self.id).wal()));
             }
@@ -90,6 +116,8 @@ impl Driver {
             Task::Drain => _ = self.step(world, Input::Drained),
             Task::HandOver(to) if to == self.id => {
                 // The lower limits are written without the standbys.
+                world.server_mut(self.id).needs = world.limits;
+                world.server_mut(self.id).returns_in = self.cluster().map(|it| it.epoch);
                 let content = world.draw(0..=u64::MAX);
                 world.append(self.id, world.data(self.id).end().timeline, content);
                 *self = Driver::next_run(world, self.id);
@@ -104,22 +132,9 @@ impl Driver {
                 world.server_mut(self.id).data = Some(Data::create(world.draw(0..=u64::MAX)));
                 self.restart(world);
             }
-            Task::Restart | Task::Copy(_) | Task::Rewind(_) => self.restart(world),
+            Task::Restart => self.restart(world),
+            Task::Copy(_) | Task::Rewind(_) => self.on_unanswered(world, work.rewound),
             Task::Refuse | Task::RefuseWal => {}
         }
-    }
-
-    pub(super) fn on_fetched(&mut self, world: &mut World, source: Data, is_checkpointed: bool) {
-        let work = self.work.take().expect("the run ends with its copy or rewind");
-        world.count(if work.rewound.is_some() { Event::Rewind } else { Event::Copy });
-        world.server_mut(self.id).data = Some(match work.rewound {
-            Some(mut data) if is_checkpointed => {
-                data.rewind_to(&source);
-                data
-            }
-            Some(unchanged) => unchanged,
-            None => source,
-        });
-        self.restart(world);
     }
 }

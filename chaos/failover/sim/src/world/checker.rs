@@ -7,7 +7,7 @@ use pgraft_failover::{Position, Rule, ServerId};
 use pgraft_model_postgres::{Data, Prefix};
 use pgraft_supervisor::{Contents, Gate};
 
-use super::{Version, World};
+use super::{Server, Version, World};
 use crate::outcome::{Event, Property};
 
 #[derive(Debug, Default)]
@@ -68,6 +68,15 @@ impl World {
         }
     }
 
+    pub(crate) fn check_limits(&mut self) {
+        let Some(primary) = self.ids().find(|id| self.has_lease(*id)) else { return };
+        let needed = self.server(primary).limits;
+        let lacks = |it: &Server| it.gate != Gate::Closed && !it.limits.covers(needed);
+        if let Some(id) = self.servers.iter().position(lacks) {
+            self.violate(Property::RollingRestart, &format!("server {id} lacks {needed:?}"));
+        }
+    }
+
     /// Checks a lease that begins now.
     pub(crate) fn check_lease(&mut self, id: ServerId) {
         if let Some(other) = self.ids().find(|other| *other != id && self.has_lease(*other)) {
@@ -111,6 +120,8 @@ impl World {
             let follows = Gate::Follow { primary, epoch };
             server.gate == if id == primary { Gate::Lead { epoch } } else { follows }
                 && self.is_usable(id)
+                && server.pool_leads_to == Some(epoch)
+                && server.limits.covers(self.server(primary).limits)
                 && (id == primary || server.replayed.is_none() || self.is_fresh(id))
                 && [server.rollout.written, server.rollout.stored.good]
                     == [self.state.plan.accepted; 2]
@@ -135,7 +146,7 @@ impl World {
         }
     }
 
-    fn is_usable(&self, id: ServerId) -> bool {
+    pub(crate) fn is_usable(&self, id: ServerId) -> bool {
         let server = self.server(id);
         server.contents == Some(Contents::Complete)
             && server.data.as_ref().map(|data| data.system) == self.cluster().map(|it| it.system)

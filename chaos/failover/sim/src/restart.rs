@@ -1,0 +1,76 @@
+//! The model of `pgraft failover restart`, after a change of two limits like `max_connections`.
+
+use pgraft_failover::{Command, Order, ServerId};
+use pgraft_supervisor::Gate;
+use pgraft_supervisor::restart::{Round, Seen, Step};
+
+use crate::log;
+use crate::planted_bug::PlantedBug;
+use crate::world::World;
+
+/// A standby needs at least the values of its primary.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Limits(pub(crate) [u64; 2]);
+
+impl Limits {
+    pub(crate) fn at_least(self, other: Limits) -> Limits {
+        Limits([0, 1].map(|at| self.0[at].max(other.0[at])))
+    }
+
+    pub(crate) fn covers(self, other: Limits) -> bool {
+        self.at_least(other) == self
+    }
+}
+
+/// What the servers report.
+pub(crate) fn seen(world: &World) -> Vec<Seen> {
+    let Some(cluster) = world.cluster() else { return Vec::new() };
+    let (primary, epoch) = (cluster.primary, cluster.epoch);
+    let seen = |id: ServerId| {
+        let (server, is_primary) = (world.server(id), id == primary);
+        let next = if is_primary { world.limits } else { world.limits.at_least(server.needs) };
+        let follows = server.gate == Gate::Follow { primary, epoch }
+            && server.needs == world.server(primary).limits;
+        Seen {
+            id,
+            is_primary,
+            is_voter: cluster.rule.voters.contains(&id),
+            works: world.is_usable(id) && if is_primary { world.has_lease(id) } else { follows },
+            is_pending: next != server.limits,
+            lowers: !next.covers(server.limits) && world.bug != Some(PlantedBug::AlwaysSwitch),
+        }
+    };
+    world.ids().map(seen).collect()
+}
+
+/// One run of the command.
+pub(crate) struct Restart(Round);
+
+impl Restart {
+    pub(crate) fn begin(world: &mut World) -> Restart {
+        let (limits, only_pending) = (world.limits, world.one_in(2));
+        world.note(format_args!("a rolling restart begins, for {limits:?}"));
+        Restart(Round::new(world.ids().filter(|_| !only_pending).collect()))
+    }
+
+    /// Takes the next step if all servers work. At the end, returns whether nothing is pending.
+    pub(crate) fn advance(&mut self, world: &mut World) -> Option<bool> {
+        let (cluster, plan, servers) = (world.cluster()?, &world.state.plan, seen(world));
+        if cluster.successor.is_some() || plan.job.is_some() || servers.iter().any(|it| !it.works) {
+            return None;
+        }
+        let command = match self.0.next(&servers) {
+            None => return Some(true),
+            Some((_, Step::GiveUp)) => return Some(false),
+            Some((server, Step::Restart)) => {
+                Command::Order(Order::Restart { after: plan.jobs, server })
+            }
+            Some((server, Step::Switch)) => {
+                let to = cluster.rule.voters.iter().copied().find(|id| *id != server);
+                Command::Switch { epoch: cluster.epoch, to }
+            }
+        };
+        log::apply(world, command);
+        None
+    }
+}
