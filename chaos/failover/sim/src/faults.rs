@@ -10,11 +10,12 @@ use pgraft_supervisor::directory::Worth;
 use turmoil::Sim;
 
 use crate::host::address;
+use crate::limits::Limits;
 use crate::log;
 use crate::network::LOG;
 use crate::outcome::Event;
 use crate::planted_bug::PlantedBug;
-use crate::restart::{Limits, Restart};
+use crate::restart::Restart;
 use crate::world::{Version, World};
 
 /// The longest delay of a message on a healthy link. Most take a fifth of it.

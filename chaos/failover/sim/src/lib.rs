@@ -22,6 +22,7 @@
 mod driver;
 mod faults;
 mod host;
+mod limits;
 mod log;
 mod network;
 mod outcome;

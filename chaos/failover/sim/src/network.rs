@@ -9,7 +9,7 @@ use pgraft_supervisor::pool::Moment;
 use pgraft_supervisor::reads::{Ask, Offer};
 use pgraft_supervisor::{Answer, Pulse};
 
-use crate::restart::Limits;
+use crate::limits::Limits;
 
 /// The host of the log. The other hosts have the ids of their servers.
 pub(crate) const LOG: ServerId = 9;

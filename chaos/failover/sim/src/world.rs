@@ -16,10 +16,10 @@ use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use self::checker::Checker;
+use crate::limits::Limits;
 use crate::network::{Mail, State};
 use crate::outcome::{Event, Outcome};
 use crate::planted_bug::PlantedBug;
-use crate::restart::Limits;
 
 /// The speeds of clocks, in thousandths. The lease allows the slowest to be four fifths of the
 /// fastest; the rest is for the rounding to milliseconds.

@@ -6,9 +6,10 @@ use pgraft_supervisor::rollout::Step;
 use pgraft_supervisor::{Gate, Input};
 
 use super::Driver;
+use crate::limits::Limits;
 use crate::network::{LOG, Message};
 use crate::planted_bug::PlantedBug;
-use crate::restart::{Limits, seen};
+use crate::restart::seen;
 use crate::world::{Version, World};
 
 impl Driver {
