@@ -32,6 +32,8 @@ pub enum PlantedBug {
     SilentPromotion,
     /// A standby gives its read lease back, and goes on using it.
     ReturnedLeaseKept,
+    /// A primary gives a read index although its own lease has ended.
+    IndexWithoutLease,
     /// A rewind that fails without a change is repeated for ever.
     EndlessRewinds,
 }

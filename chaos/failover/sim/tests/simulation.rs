@@ -51,6 +51,7 @@ fn canary_planted_bugs_are_found() {
 fn canary_planted_bugs_that_rarely_do_harm_are_found() {
     assert_found(PlantedBug::TicketIgnored, Property::NoLoss);
     assert_found(PlantedBug::NoMarginForClocks, Property::NoStaleRead);
+    assert_found(PlantedBug::IndexWithoutLease, Property::NoStaleRead);
     assert_found(PlantedBug::SleepUnnoticed, Property::NoStaleRead);
     assert_found(PlantedBug::SilentPromotion, Property::RollingRestart);
     assert_found(PlantedBug::HandOverEarly, Property::NoStaleRead);

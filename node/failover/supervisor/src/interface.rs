@@ -100,6 +100,13 @@ pub enum Input {
     Flushed(ServerId, Position),
     /// A standby with fresh reads has replayed this far: this one, or one at its gate.
     Replayed(ServerId, u64),
+    /// This standby is about to ask the primary. The next `Offered` answers this question.
+    Asking {
+        /// The time on any clock of the driver, for [`Effects::covered`].
+        at: u64,
+        /// Whether it wants only read indexes, so that no commit waits for it.
+        declines_lease: bool,
+    },
     /// A standby asks for a read lease.
     Asked(Borrower, Ask),
     /// The primary has answered the question that was sent this many milliseconds ago.
@@ -189,6 +196,9 @@ pub struct Effects {
     pub is_readable: bool,
     /// How long after the time of the input this standby has replayed all acknowledged commits.
     pub fresh_ms: u32,
+    /// This standby has replayed all commits that were acknowledged before this time, which is 0 or
+    /// from an [`Input::Asking`].
+    pub covered: u64,
     /// On the primary: how long a standby may rely on a read lease. The driver sends no
     /// [`Input::Resigned`] before, even if the run ends.
     pub lent_ms: Option<u32>,

@@ -8,6 +8,11 @@
 //! primary. Three things could end that lease early, so each waits for the loans: a new rule, the
 //! resignation, and the primary's own `leave`.
 //!
+//! Without a lease, a standby reads as a follower does with Raft's *read index*. If the primary
+//! holds its own lease when it answers, its offer includes each commit that was acknowledged before
+//! the question. When the standby has replayed that position, it *covers* the time of the question.
+//! No commit waits for this.
+//!
 //! All positions are in the WAL of one primary, so they need no timeline.
 
 use std::collections::BTreeMap;
@@ -22,6 +27,11 @@ pub const ASK_MS: u32 = 25;
 const LAG_MS_MAX: u32 = 90;
 /// It must then keep up for this time. That doubles if it happens again before the longest is over.
 const PROBATION_MS: (u32, u32) = (500, 16_000);
+/// An offer of this length is only a read index. It is over before it arrives, so standbys of
+/// release 3509273 ignore it.
+pub const INDEX_MS: u32 = 1;
+/// A standby that replays nothing forgets the oldest read indexes. A later one covers their times.
+const INDEXES_MAX: usize = 4096;
 
 /// From a standby.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,7 +47,7 @@ pub struct Ask {
 pub struct Offer {
     /// Its epoch.
     pub epoch: u64,
-    /// The length of the lease, or 0.
+    /// The length of the lease, or [`INDEX_MS`]. With 0, the offer promises nothing.
     pub ms: u32,
     /// What it has released. The lease begins when this is replayed.
     pub released: u64,
@@ -74,7 +84,7 @@ impl Loans {
     /// Lends for at most `own_ms`, and returns the length of the lease.
     pub(crate) fn lend(&mut self, to: Borrower, ask: Ask, own_ms: u32) -> u32 {
         let (left_ms, replayed) = self.all.remove(&to).unwrap_or_default();
-        let ms = if ask.wants { own_ms.min(LOAN_MS) } else { return 0 };
+        let ms = if ask.wants { own_ms.min(LOAN_MS) } else { return own_ms.min(INDEX_MS) };
         if left_ms.max(ms) > 0 {
             self.all.insert(to, (left_ms.max(ms), replayed.max(ask.replayed)));
         }
@@ -107,9 +117,22 @@ pub(crate) struct Reader {
     /// How long it has kept up, and how long it must.
     steady_ms: u32,
     probation_ms: u32,
+    declines_lease: bool,
+    /// The driver's time of the unanswered question.
+    asked_at: Option<u64>,
+    /// The read indexes that are not replayed yet, with the times of their questions.
+    indexes: BTreeMap<u64, u64>,
+    pub(crate) covered: u64,
 }
 
 impl Reader {
+    pub(crate) fn on_asking(&mut self, at: u64, declines_lease: bool) {
+        (self.asked_at, self.declines_lease) = (Some(at), declines_lease);
+        if declines_lease {
+            self.lease_ms = 0;
+        }
+    }
+
     pub(crate) fn on_elapsed(&mut self, ms: u32) {
         self.lease_ms = self.lease_ms.saturating_sub(ms);
         self.silence_ms = self.silence_ms.saturating_add(ms).min(LOAN_MS);
@@ -135,6 +158,8 @@ impl Reader {
     pub(crate) fn on_replayed(&mut self, lsn: u64) {
         self.replayed = self.replayed.max(lsn);
         self.keeps_up |= self.waiting.extract_if(..=self.replayed, |_, _| true).count() > 0;
+        let reached = self.indexes.extract_if(..=self.replayed, |_, _| true);
+        self.covered = reached.map(|(_, at)| at).fold(self.covered, u64::max);
     }
 
     pub(crate) fn on_offer(&mut self, offer: Offer, age_ms: u32) {
@@ -142,7 +167,13 @@ impl Reader {
             *self = Reader { replayed: self.replayed, ..Reader::default() };
             return;
         };
-        if self.ask().wants && offer.ms > age_ms {
+        if let Some(at) = self.asked_at.take().filter(|_| offer.ms >= INDEX_MS) {
+            self.indexes.insert(offer.released, at);
+            if self.indexes.len() > INDEXES_MAX {
+                self.indexes.pop_first();
+            }
+        }
+        if self.ask().wants && offer.ms > age_ms.max(INDEX_MS) {
             (self.lease_ms, self.released) = (offer.ms - age_ms, offer.released);
         }
         self.silence_ms = 0;
@@ -151,7 +182,8 @@ impl Reader {
     }
 
     pub(crate) fn ask(&self) -> Ask {
-        Ask { wants: self.keeps_up && self.steady_ms >= self.probation_ms, replayed: self.replayed }
+        let is_steady = self.keeps_up && self.steady_ms >= self.probation_ms;
+        Ask { wants: is_steady && !self.declines_lease, replayed: self.replayed }
     }
 
     pub(crate) fn fresh_ms(&self) -> u32 {
@@ -184,6 +216,23 @@ mod tests {
             openings += u32::from(!was_fresh && reader.fresh_ms() > 0);
         }
         (longest, openings)
+    }
+
+    #[test]
+    fn a_distant_standby_answers_late_and_delays_no_commit() {
+        let (mut loans, mut reader) = (Loans::default(), Reader::default());
+        for now in 301..2_000 {
+            loans.release(now);
+            reader.on_elapsed(1);
+            reader.on_replayed(now - 300);
+            reader.on_asking(now, false);
+            // Then the primary loses its own lease.
+            let ms = loans.lend((1, 0), reader.ask(), if now <= 1_000 { 1_600 } else { 0 });
+            let released = loans.released;
+            reader.on_offer(Offer { epoch: 1, ms, released, waiting: Some(now) }, 0);
+            assert_eq!((released, reader.fresh_ms()), (now, 0));
+            assert_eq!(reader.covered, if now > 600 { (now - 300).min(1_000) } else { 0 });
+        }
     }
 
     #[test]

@@ -156,6 +156,9 @@ impl Supervisor {
             (Input::Replayed(_, lsn), Role::Following(None)) => {
                 self.reader.get_or_insert_default().on_replayed(*lsn);
             }
+            (Input::Asking { at, declines_lease }, _) => {
+                self.reader.iter_mut().for_each(|reader| reader.on_asking(*at, *declines_lease));
+            }
             (Input::Offered(offer, age_ms), _) if offer.epoch == cluster.epoch => {
                 self.reader.iter_mut().for_each(|reader| reader.on_offer(*offer, *age_ms));
             }
@@ -295,6 +298,7 @@ impl Supervisor {
         self.is_readable &= !matches!(self.role, Role::Promoting | Role::Ending);
         effects.is_readable = self.is_readable;
         effects.fresh_ms = self.reader.as_ref().map_or(0, Reader::fresh_ms);
+        effects.covered = self.reader.as_ref().map_or(0, |reader| reader.covered);
         effects.assert_consistent();
         self.cluster = Some(cluster);
         effects

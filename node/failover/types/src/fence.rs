@@ -3,7 +3,8 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +16,8 @@ pub const VERSION: u32 = 1;
 pub const MARKER: &str = "pgraft.failover";
 /// No datagram is longer.
 pub const DATAGRAM_BYTES_MAX: usize = 1024;
+/// A standby that lacks commits of this age is not just late. New clients should go elsewhere.
+const LATE_NS_MAX: u64 = 5_000_000_000;
 
 /// The file descriptors that the server inherits.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -42,6 +45,54 @@ pub struct Fence {
     pub has_readers: AtomicBool,
     /// Set by an extension that obeys [`Fence::is_fresh_since`].
     pub knows_fresh_reads: AtomicBool,
+    // Release 3509273 ends here.
+    /// Set by the extension if `pgraft.read_lease` is off.
+    pub declines_lease: AtomicBool,
+    /// Set by an extension that uses the next two fields.
+    pub knows_read_index: AtomicBool,
+    /// The server has replayed every commit that was acknowledged before this time.
+    pub covered: SharedTime,
+    /// The latest value of `covered` for which a session has waited.
+    pub wanted: SharedTime,
+}
+
+/// A value of [`now_ns`] for which other processes can wait.
+#[repr(C)]
+#[derive(Debug)]
+pub struct SharedTime {
+    ns: AtomicU64,
+    changes: AtomicU32,
+}
+
+impl SharedTime {
+    /// The time, or 0 at first.
+    pub fn get(&self) -> u64 {
+        self.ns.load(Ordering::SeqCst)
+    }
+
+    /// Sets the time if it is later, and wakes the waiting processes.
+    pub fn advance(&self, ns: u64) {
+        if self.ns.fetch_max(ns, Ordering::SeqCst) < ns {
+            self.changes.fetch_add(1, Ordering::SeqCst);
+            self.futex(libc::FUTEX_WAKE, i32::MAX.unsigned_abs(), Duration::ZERO);
+        }
+    }
+
+    /// Unless the time is later than `ns`, waits for a change, a signal, or a limit below 1 s.
+    pub fn wait_beyond(&self, ns: u64, limit: Duration) {
+        let changes = self.changes.load(Ordering::SeqCst);
+        if self.get() <= ns {
+            self.futex(libc::FUTEX_WAIT, changes, limit);
+        }
+    }
+
+    #[expect(unsafe_code, reason = "std cannot wait for another process")]
+    fn futex(&self, operation: i32, value: u32, limit: Duration) {
+        let limit = libc::timespec { tv_sec: 0, tv_nsec: limit.subsec_nanos().into() };
+        let word = self.changes.as_ptr();
+        // SAFETY: both pointers are valid during the call, which writes through neither.
+        unsafe { libc::syscall(libc::SYS_futex, word, operation, value, &raw const limit) };
+    }
 }
 
 impl Fence {
@@ -92,6 +143,17 @@ impl Fence {
         since_ns == 0 || (is_fresh && since_ns <= ns)
     }
 
+    /// Whether the server has every commit that was acknowledged before this time, or need not.
+    pub fn covers(&self, ns: u64) -> bool {
+        self.is_fresh_since(u64::MAX) || self.covered.get() > ns
+    }
+
+    /// Whether a fresh read gets its answer at once, or probably after a short wait.
+    pub fn keeps_up(&self) -> bool {
+        let can_wait = self.knows_read_index.load(Ordering::Acquire);
+        self.covers(if can_wait { now_ns().saturating_sub(LATE_NS_MAX) } else { u64::MAX })
+    }
+
     /// The server has all acknowledged commits from now until this time. `None` demands nothing.
     pub fn fresh_until(&self, ns: Option<u64>) {
         let now = now_ns();
@@ -99,6 +161,9 @@ impl Fence {
             self.fresh_since_ns.store(ns.map_or(0, |_| now), Ordering::Release);
         }
         self.fresh_until_ns.store(ns.unwrap_or(0), Ordering::Release);
+        if ns.is_none() {
+            self.covered.ns.store(0, Ordering::SeqCst);
+        }
     }
 
     /// Makes the transactions wait that begin after this time, in microseconds since 1970. 0 lets

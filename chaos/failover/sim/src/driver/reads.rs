@@ -1,7 +1,7 @@
-//! Read leases.
+//! Read leases and read indexes.
 
 use pgraft_failover::ServerId;
-use pgraft_supervisor::reads::{ASK_MS, Ask, LOAN_MS, Offer};
+use pgraft_supervisor::reads::{ASK_MS, Ask, INDEX_MS, LOAN_MS, Offer};
 use pgraft_supervisor::{Effects, Gate, Input};
 
 use super::Driver;
@@ -17,6 +17,8 @@ pub(super) struct Borrowing {
     /// When the unanswered question was sent.
     asked_ms: Option<u64>,
     due_ms: u64,
+    /// Until then, the operator has turned the lease off.
+    declines_until_ms: u64,
 }
 
 impl Driver {
@@ -38,9 +40,12 @@ impl Driver {
         }
         if self.borrowing.asked_ms.replace(self.now_ms).is_some() || self.borrowing.loan == 0 {
             self.borrowing.loan = world.draw(1..=u64::MAX);
+            self.borrowing.declines_until_ms = self.now_ms + self.borrowing.loan % 2 * 1_000;
         }
         self.borrowing.due_ms = self.now_ms + u64::from(LOAN_MS);
         self.step(world, Input::Replayed(self.id, lsn));
+        let declines_lease = self.now_ms < self.borrowing.declines_until_ms;
+        self.step(world, Input::Asking { at: world.acknowledgements(), declines_lease });
         let ask = self.supervisor.as_ref().expect("it follows").ask();
         world.mail.send(self.id, primary, Message::Ask { epoch, loan: self.borrowing.loan, ask });
     }
@@ -58,7 +63,10 @@ impl Driver {
     pub(super) fn on_ask(&mut self, world: &mut World, from: ServerId, loan: u64, ask: Ask) {
         let effects =
             self.supervisor.as_mut().expect("it leads").step(Input::Asked((from, loan), ask));
-        let offer = effects.offer.expect("a primary answers");
+        let mut offer = effects.offer.expect("a primary answers");
+        if world.bug == Some(PlantedBug::IndexWithoutLease) {
+            offer.ms = offer.ms.max(INDEX_MS);
+        }
         self.carry_out(world, effects);
         world.mail.send(self.id, from, Message::Offer { loan, offer });
     }
@@ -76,6 +84,7 @@ impl Driver {
         if let Some(ms) = effects.lent_ms {
             server.lent_until_ms = self.now_ms + u64::from(ms);
         }
+        world.check_covered(self.id, effects.covered);
         if effects.fresh_ms > 0 && !was_fresh {
             world.count(Event::Fresh);
             world.check_read(self.id);

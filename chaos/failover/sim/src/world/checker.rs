@@ -16,6 +16,8 @@ pub(super) struct Checker {
     began_with: BTreeMap<u64, Data>,
     /// By epoch: all that its primary has acknowledged.
     acknowledged: BTreeMap<u64, Prefix>,
+    /// After each acknowledgement: all that the latest primary has acknowledged.
+    history: Vec<Prefix>,
     /// By system identifier and position: the WAL of the first server that reached it.
     written: BTreeMap<(u64, Position), Prefix>,
 }
@@ -50,6 +52,7 @@ impl World {
             return;
         }
         self.count(Event::Acknowledgement);
+        self.checker.history.extend(self.checker.acknowledged.values().next_back());
         for later in epoch + 1..=self.cluster().map_or(0, |cluster| cluster.epoch) {
             self.check_succession(epoch, later);
         }
@@ -105,6 +108,21 @@ impl World {
             && let Some(missing) = acknowledged.find(lacks)
         {
             let how = format!("server {id} answers reads without {:?}", missing.end);
+            self.violate(Property::NoStaleRead, &how);
+        }
+    }
+
+    /// The clock for read indexes.
+    pub(crate) fn acknowledgements(&self) -> u64 {
+        self.checker.history.len() as u64
+    }
+
+    /// A standby answers the reads that began after this number of acknowledgements.
+    pub(crate) fn check_covered(&mut self, id: ServerId, covered: u64) {
+        let count = usize::try_from(covered).expect("it was a length");
+        let Some(&needed) = self.checker.history[..count].last() else { return };
+        if !self.data(id).contains(needed) || self.server(id).replayed < Some(needed.end.lsn) {
+            let how = format!("the read index of server {id} lacks {:?}", needed.end);
             self.violate(Property::NoStaleRead, &how);
         }
     }

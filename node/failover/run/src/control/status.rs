@@ -112,7 +112,7 @@ fn details(server: &Server, state: &State) -> Status {
         fresh: is_reader.then(|| {
             server.fence.is_open()
                 && server.fence.demands_fresh_reads()
-                && server.fence.is_fresh_since(u64::MAX)
+                && server.fence.keeps_up()
         }),
         fresh_delay_us: (state.leads() && !state.lent().is_zero())
             .then_some(state.present.delay_ns / 1000),

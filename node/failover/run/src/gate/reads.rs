@@ -1,6 +1,7 @@
-//! The connection on which a standby gets its [read leases](pgraft_supervisor::reads).
+//! The connection on which a standby gets its [read leases and indexes](pgraft_supervisor::reads).
 
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pgraft_failover::ServerId;
@@ -20,6 +21,8 @@ const LIMIT: Duration = Duration::from_millis(LOAN_MS as u64);
 const ASK_EVERY: Duration = Duration::from_millis(ASK_MS as u64);
 /// The WAL receiver reports the replay of a commit at once, but not that of other records.
 const REPORT_WAIT: Duration = Duration::from_millis(3);
+/// How often the position of the replay is read while a session waits for it.
+const REPLAY_POLL: Duration = Duration::from_millis(1);
 
 /// On the primary.
 pub(super) async fn lend(server: &Server, mut link: Link, to: ServerId, gate: Gate) -> Result<()> {
@@ -77,14 +80,13 @@ pub(super) async fn borrow(server: Rc<Server>) {
 }
 
 async fn ask(server: &Server, link: &mut Link, epoch: u64) -> Result<()> {
-    let (id, mut wanted) = (server.state().id.unwrap_or_default(), false);
-    let mut flushed = server.durable.subscribe();
+    let (mut wanted, mut flushed) = (false, server.durable.subscribe());
     loop {
-        let found = timeout(ASK_EVERY, replayed(server)).await.ok().flatten();
-        let lsn = server.state().present.replayed.max(found.unwrap_or(0));
-        server.step(Input::Replayed(id, lsn));
-        let Ask { wants, replayed } = next_question(&server.state());
+        note_replay(server).await;
         let sent_ns = now_ns();
+        let declines_lease = server.fence.declines_lease.load(Ordering::Relaxed);
+        server.step(Input::Asking { at: sent_ns, declines_lease });
+        let Ask { wants, replayed } = next_question(&server.state());
         let exchange = async {
             link.send(&(wants, replayed)).await?;
             link.receive().await
@@ -95,8 +97,8 @@ async fn ask(server: &Server, link: &mut Link, epoch: u64) -> Result<()> {
         let age_ms = (now_ns() - sent_ns).div_ceil(NS_PER_MS).try_into().unwrap_or(u32::MAX);
         server.step_now(Input::Offered(Offer { epoch, ms, released, waiting }, age_ms));
         match (std::mem::replace(&mut wanted, wants), wants) {
-            (false, true) => tracing::info!("reads on this standby are fresh"),
-            (true, false) => tracing::info!("this standby refuses fresh reads until it keeps up"),
+            (false, true) => tracing::info!("this standby takes a read lease"),
+            (true, false) => tracing::info!("no read lease; fresh reads now ask the primary"),
             _ => {}
         }
         let unreported = async {
@@ -108,8 +110,35 @@ async fn ask(server: &Server, link: &mut Link, epoch: u64) -> Result<()> {
                 }
             }
         };
-        let _due = timeout(ASK_EVERY, unreported).await;
+        tokio::select! {
+            _due = timeout(ASK_EVERY, unreported) => {}
+            () = until_wanted(server, sent_ns), if !server.fence.is_fresh_since(u64::MAX) => {}
+        }
     }
+}
+
+/// Returns when a session needs a later question than that of `sent_ns`.
+async fn until_wanted(server: &Server, sent_ns: u64) {
+    let fence = server.fence;
+    while fence.wanted.get() < sent_ns {
+        // A session that has given up must not keep this loop busy.
+        let is_recent = Duration::from_nanos(sent_ns.saturating_sub(fence.wanted.get())) < LIMIT;
+        if is_recent && !fence.covers(fence.wanted.get()) {
+            note_replay(server).await;
+            if !fence.covers(fence.wanted.get()) {
+                sleep(REPLAY_POLL).await;
+            }
+        } else {
+            files::aside(move || fence.wanted.wait_beyond(sent_ns - 1, ASK_EVERY)).await;
+        }
+    }
+}
+
+async fn note_replay(server: &Server) {
+    let found = timeout(ASK_EVERY, replayed(server)).await.ok().flatten();
+    let lsn = server.state().present.replayed.max(found.unwrap_or(0));
+    let id = server.state().id.unwrap_or_default();
+    server.step(Input::Replayed(id, lsn));
 }
 
 fn next_question(state: &State) -> Ask {

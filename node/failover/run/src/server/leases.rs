@@ -20,6 +20,7 @@ impl Server {
     pub(super) fn set_fence(&self, effects: &Effects) {
         let (time_ns, leads) = (self.state().present.time_ns, self.state().leads());
         let after = |ms: u32| if ms == 0 { 0 } else { time_ns + u64::from(ms) * NS_PER_MS };
+        self.fence.covered.advance(effects.covered);
         self.fence.fresh_until(match leads {
             _ if !self.has_fresh_reads() => None,
             // A snapshot from before the promotion can be old.
