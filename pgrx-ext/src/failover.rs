@@ -1,7 +1,7 @@
 //! The part of automatic failover that runs inside PostgreSQL. It needs `pgraft run`, which starts
 //! the server and passes on two file descriptors (`pgraft_run_types::fence`).
 //!
-//! * `fence` keeps clients away while the server is closed.
+//! * `closed` has the checks with which the hooks in `crate::fence` keep clients away.
 //! * `fresh` and `messages` keep old data from the clients of a standby.
 //! * `reporter` tells `pgraft run` the positions in the WAL.
 //! * `marker` refuses to start a data directory of a failover cluster without `pgraft run`.
@@ -19,7 +19,6 @@ use pgraft_run_types::fence::{Fence, Inherited, VARIABLE, VERSION};
 use crate::sql_error::SqlError;
 
 pub(crate) mod closed;
-mod fence;
 pub(crate) mod fresh;
 mod marker;
 pub(crate) mod messages;
@@ -62,6 +61,17 @@ pub(crate) fn has_postmaster() -> bool {
     unsafe { PostmasterIsAliveInternal() }
 }
 
+/// The end of the WAL that this primary has flushed.
+pub(crate) fn flushed_here() -> u64 {
+    // SAFETY: only reads shared memory.
+    unsafe {
+        #[cfg(feature = "pg14")]
+        return pg_sys::GetFlushRecPtr();
+        #[cfg(not(feature = "pg14"))]
+        return pg_sys::GetFlushRecPtr(std::ptr::null_mut());
+    }
+}
+
 /// Called by the postmaster, before other workers are registered: `max_worker_processes` may not be
 /// enough for all.
 pub(crate) fn install() {
@@ -72,7 +82,6 @@ pub(crate) fn install() {
         Ok(inheritance) => {
             inheritance.fence.knows_fresh_reads.store(true, Ordering::Release);
             INHERITANCE.get_or_init(|| inheritance);
-            fence::install();
             reporter::register();
         }
         Err(error) => error.log(PgLogLevel::FATAL),

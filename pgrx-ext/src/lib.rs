@@ -34,6 +34,7 @@ mod client;
 mod commit_guard;
 mod encoding;
 mod failover;
+mod fence;
 mod foreign_table;
 mod held_leases;
 mod kv_client;
@@ -83,6 +84,9 @@ pub extern "C-unwind" fn _PG_init() {
     // cluster.
     if !unsafe { pg_sys::IsBinaryUpgrade } {
         failover::install();
+        if failover::is_active() {
+            fence::install();
+        }
         worker::register();
         commit_guard::install();
         utility_hook::install();

@@ -13,6 +13,7 @@ use pgrx::pg_sys::XactEvent;
 use pgrx::prelude::*;
 
 use super::confirmed;
+use crate::failover;
 
 /// The two functions `pg_logical_emit_message`, whose names in `pg_sys` depend on the version.
 const EMIT_MESSAGE: [u32; 2] = [3577, 3578];
@@ -79,7 +80,7 @@ unsafe extern "C-unwind" fn on_transaction_event(event: XactEvent::Type, _argume
         // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
         XactEvent::XACT_EVENT_COMMIT => check(unsafe { pg_sys::XactLastCommitEnd }),
         // PostgreSQL does not keep the end of this record.
-        XactEvent::XACT_EVENT_PREPARE => check(confirmed::flushed_here()),
+        XactEvent::XACT_EVENT_PREPARE => check(failover::flushed_here()),
         XactEvent::XACT_EVENT_ABORT => NEEDED.store(0, Ordering::Relaxed),
         _ => return,
     }

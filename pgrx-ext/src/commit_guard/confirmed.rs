@@ -87,17 +87,6 @@ pub(super) fn wait(lsn: u64, gives_up: impl Fn() -> bool) -> bool {
     true
 }
 
-/// The end of the WAL that this primary has flushed.
-pub(crate) fn flushed_here() -> u64 {
-    // SAFETY: only reads shared memory.
-    unsafe {
-        #[cfg(feature = "pg14")]
-        return pg_sys::GetFlushRecPtr();
-        #[cfg(not(feature = "pg14"))]
-        return pg_sys::GetFlushRecPtr(std::ptr::null_mut());
-    }
-}
-
 /// Flushes the WAL of all sessions, and returns its end.
 pub(super) fn flush_all() -> u64 {
     // SAFETY: called on a primary, outside of a critical section.

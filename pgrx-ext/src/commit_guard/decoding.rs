@@ -111,7 +111,7 @@ extern "C-unwind" fn wait(lsn: u64) {
         pgrx::check_for_interrupts!();
         failover::is_closed()
     };
-    if super::is_synchronous() && !confirmed::wait(lsn.min(confirmed::flushed_here()), gives_up) {
+    if super::is_synchronous() && !confirmed::wait(lsn.min(failover::flushed_here()), gives_up) {
         closed::end_session();
     }
 }

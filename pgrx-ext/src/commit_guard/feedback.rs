@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 use pgrx::prelude::*;
 
 use super::confirmed;
+use crate::failover;
 
 static NEXT: OnceLock<pg_sys::walrcv_send_fn> = OnceLock::new();
 
@@ -56,7 +57,7 @@ extern "C-unwind" fn wait() {
         }
         false
     };
-    if !confirmed::wait(confirmed::flushed_here(), handle_signals) {
+    if !confirmed::wait(failover::flushed_here(), handle_signals) {
         // SAFETY: the postmaster has ended, after which every worker ends in this way.
         unsafe { pg_sys::proc_exit(1) };
     }

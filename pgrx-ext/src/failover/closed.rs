@@ -18,7 +18,7 @@ const POSTGRES_EPOCH_US: u64 = 946_684_800_000_000;
 pub(super) const PAUSE: Duration = Duration::from_millis(10);
 
 /// Whether this process serves a client that is not exempt.
-pub(super) static IS_FENCED: AtomicBool = AtomicBool::new(false);
+pub(crate) static IS_FENCED: AtomicBool = AtomicBool::new(false);
 
 /// Returns if the server is open for this session, or opens soon. Otherwise ends the session.
 pub(crate) fn check() {
@@ -65,7 +65,7 @@ pub(super) fn is_fenced() -> bool {
     IS_FENCED.load(Ordering::Relaxed) && !unsafe { pg_sys::proc_exit_inprogress }
 }
 
-pub(super) fn must_wait() -> bool {
+pub(crate) fn must_wait() -> bool {
     is_fenced() && is_closed()
 }
 
@@ -78,7 +78,7 @@ extern "C-unwind" fn wait_or_end_if_written() {
 }
 
 #[pg_guard]
-pub(super) extern "C-unwind" fn wait_or_end() {
+pub(crate) extern "C-unwind" fn wait_or_end() {
     let started = Instant::now();
     while is_closed() {
         if started.elapsed() >= WAIT_MAX {
@@ -97,7 +97,7 @@ pub(crate) extern "C-unwind" fn end_session() {
 }
 
 /// With SQLSTATE 57P03, libpq tries the next host of its list.
-pub(super) fn end(error: SqlError) {
+pub(crate) fn end(error: SqlError) {
     error
         .detail("The server is not in contact with enough other servers of its failover cluster.")
         .hint("Connect to another server. \"pgraft failover status\" shows all servers.")

@@ -51,7 +51,7 @@ pub(crate) fn define() {
 }
 
 /// Called by each session after its authentication.
-pub(super) fn install() {
+pub(crate) fn install() {
     use SysCacheIdentifier::{
         AUTHMEMROLEMEM, AUTHOID, ENUMOID, NAMESPACEOID, OPEROID, PROCOID, TYPEOID,
     };
@@ -118,7 +118,7 @@ fn has_one_snapshot() -> bool {
 
 /// Returns if the answer will be fresh, and otherwise ends the session. `query` is about to start,
 /// or is null.
-pub(super) fn check(query: *mut QueryDesc) {
+pub(crate) fn check(query: *mut QueryDesc) {
     let Some(fence) = demand() else { return };
     while !is_current(fence) {
         renew(fence, query);

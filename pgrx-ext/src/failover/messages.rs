@@ -24,7 +24,7 @@ fn is_stale() -> bool {
 
 /// libpq tries the next host only before it has heard of a successful login. But the settings of
 /// the role and of the connection, which can allow old data, are read later. So that message waits.
-pub(super) fn hold_login() {
+pub(crate) fn hold_login() {
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
     *held() = (is_stale() && !unsafe { pg_sys::am_walsender }).then(Vec::new);
 }

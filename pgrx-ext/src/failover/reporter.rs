@@ -66,7 +66,7 @@ fn report(question: Question) -> Report {
             report.paused =
                 pg_sys::GetRecoveryPauseState() != pg_sys::RecoveryPauseState::RECOVERY_NOT_PAUSED;
         } else {
-            let flushed = crate::commit_guard::confirmed::flushed_here();
+            let flushed = super::flushed_here();
             // Read second, so that it is never behind.
             (report.flushed, report.inserted) = (flushed, pg_sys::GetXLogInsertRecPtr());
         }

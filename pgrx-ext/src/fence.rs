@@ -16,9 +16,9 @@ use std::sync::atomic::Ordering;
 use pgrx::pg_sys::{ObjectAccessType, Oid, QueryDesc, ScanDirection, libpq};
 use pgrx::prelude::*;
 
-use super::closed::{IS_FENCED, check, end, must_wait, wait_or_end};
-use super::{fresh, messages};
 use crate::commit_guard::{answer, confirmed, decoding};
+use crate::failover::closed::{IS_FENCED, check, end, must_wait, wait_or_end};
+use crate::failover::{fresh, messages};
 use crate::sql_error::SqlError;
 
 static NEXT: OnceLock<Hooks> = OnceLock::new();
@@ -64,7 +64,7 @@ unsafe extern "C-unwind" {
 }
 
 /// Registers the hooks in the postmaster. `utility_hook` and `commit_guard` call the other checks.
-pub(super) fn install() {
+pub(crate) fn install() {
     // SAFETY: called by the postmaster while it loads libraries. The library is never unloaded.
     unsafe {
         NEXT.get_or_init(|| Hooks {
