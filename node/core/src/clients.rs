@@ -19,7 +19,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use pgraft_client::rpc;
+use pgraft_client::rpc;
 use pgraft_transport::{AnyListener, AnyNet, Net};
 use pgraft_watch as watch;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};

@@ -9,9 +9,9 @@ use pgraft_watch as watch;
 use tokio::time::{Instant, sleep};
 
 use crate::clients::gateway::Gateway;
-use crate::clients::rpc::{Answer, Op, Request};
 use crate::machines::KV;
 use crate::node::settings::Retention;
+use crate::rpc::{Answer, Op, Request};
 
 /// Time between two reads of the revision.
 const INTERVAL: Duration = Duration::from_secs(5);

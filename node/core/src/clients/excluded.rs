@@ -5,13 +5,13 @@
 use std::sync::Arc;
 
 use pgraft_client::report::Report;
+use pgraft_client::status::{State, Status};
 use pgraft_store::{Disk, SnapshotSource};
 
 use crate::clients::rejoin_requests::Requests;
-use crate::clients::rpc::{Answer, Failure, FailureKind, Op, Request};
-use crate::consensus::driver::status::{State, Status};
 use crate::environment::Environment;
 use crate::node::finding::Finding;
+use crate::rpc::{Answer, Failure, FailureKind, Op, Request};
 use crate::state::snapshots::{self, Chunks};
 
 /// A node with a finding, as its clients see it.
@@ -45,7 +45,8 @@ impl Excluded {
         )
         .hint(
             "Its files are kept. To make it a new member under its old name, run `pgraft \
-                 member rejoin` or SELECT pgraft_rejoin().",
+                 member rejoin` or SELECT pgraft_rejoin(). That needs a majority of members that \
+                 are not excluded.",
         )
     }
 

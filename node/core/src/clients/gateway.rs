@@ -33,12 +33,12 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::clients::failures::{no_quorum, stopping, too_many_unanswered, unknown};
-use crate::clients::rpc::{Failure, FailureKind};
 use crate::clients::session::{Begin, RequestId, Session};
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
 use crate::consensus::{DriverEvent, DriverRequest};
 use crate::machines::module_loader::ModuleLoader;
 use crate::node::settings::Settings;
+use crate::rpc::{Failure, FailureKind};
 use crate::state::Space;
 use crate::state::key_events::KeyEvents;
 use crate::state::key_waiters::KeyWaiters;

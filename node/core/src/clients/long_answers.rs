@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use crate::clients::gateway::Gateway;
 use crate::clients::gateway::changes::Progress;
-use crate::clients::rpc::{Answer, Failure, FailureKind, Request, Response};
+use crate::rpc::{Answer, Failure, FailureKind, Request, Response};
 use crate::state::snapshots::Chunks;
 
 /// How long a client may take to read a chunk of a snapshot. While a snapshot is open, SQLite

@@ -4,7 +4,7 @@ use pgraft_client::report::Report;
 use pgraft_monitor::Question;
 
 use crate::clients::gateway::other_runtime::RemoteGateway;
-use crate::clients::rpc::{Answer, Op};
+use crate::rpc::{Answer, Op};
 
 /// Name that the requests of the pages contain.
 const PRINCIPAL: &str = "monitoring";

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use pgraft_host::{Command, Outcome, Rejection};
 use pgraft_replica::{Index, NodeId, Refusal};
 
-use crate::clients::rpc::{FrameError, Reader, Writer};
+use crate::rpc::{FrameError, Reader, Writer};
 
 /// A request to another node, in most cases to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,9 +9,9 @@ use pgraft_host::Change;
 use pgraft_host::limits::LimitName;
 use pgraft_membership::Member;
 
-use crate::clients::rpc::{Failure, FailureKind, Op};
 use crate::machines::FAILOVER;
 use crate::machines::staging::Module;
+use crate::rpc::{Failure, FailureKind, Op};
 
 /// The requests that upload the module and install the machine, in this order.
 pub fn installation() -> Vec<Op> {

@@ -4,7 +4,7 @@ use pgraft_host::limits::{Limits, MODULE_BYTES_MAX, STAGE_BYTES_MAX};
 use pgraft_host::{Change, NewLimits, Sha256Bytes};
 use sha2::{Digest, Sha256};
 
-use crate::clients::rpc::Op;
+use crate::rpc::Op;
 
 /// The first bytes of a WebAssembly component. A core module has another version number.
 const COMPONENT: [u8; 8] = [0, b'a', b's', b'm', 0x0d, 0, 1, 0];

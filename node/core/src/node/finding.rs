@@ -55,8 +55,8 @@ impl Finding {
         let (path, made) = (path.display(), made.splitn(3, ' ').last().unwrap_or(made));
         let text = format!(
             "data directory {path} is a copy of one that was created as {made}. A copied node \
-             would vote twice. If you moved it and the original is gone for good, create the empty \
-             file {path}/moved and start again"
+             would vote twice. If you moved it, or restored the whole cluster, and the original \
+             is gone for good, create the empty file {path}/moved and start again"
         );
         Finding { cause: Cause::Copied, text }
     }

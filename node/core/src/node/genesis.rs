@@ -10,9 +10,9 @@ use pgraft_membership::{Member, Role};
 use pgraft_replica::{ConfState, NodeId};
 use sha2::{Digest, Sha256};
 
-use crate::clients::rpc::{FrameError, Reader, Writer};
 use crate::machines::MEMBERSHIP;
 use crate::node::settings::InitialMember;
+use crate::rpc::{FrameError, Reader, Writer};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Genesis {

@@ -11,7 +11,7 @@ use pgraft_membership::{Member, Role};
 use pgraft_replica::NodeId;
 use pgraft_transport::Peer;
 
-use crate::clients::rpc::{FrameError, Reader, Writer};
+use crate::rpc::{FrameError, Reader, Writer};
 
 /// Request of a node that wants to join.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -18,7 +18,6 @@ use tokio::time::timeout;
 
 use crate::clients::Service;
 use crate::clients::rejoin_requests::{Request, Requests};
-use crate::clients::rpc::{Answer, Failure, FailureKind};
 use crate::environment::Environment;
 use crate::node::data_dir::{self, DataDir};
 use crate::node::finding::Finding;
@@ -27,6 +26,7 @@ use crate::node::join_protocol::Welcome;
 use crate::node::joining::{Refusals, ask_members};
 use crate::node::new_log::{create, new_incarnation};
 use crate::node::settings::Settings;
+use crate::rpc::{Answer, Failure, FailureKind};
 
 /// If this file exists at the start, the node joins anew.
 const REQUEST_FILE: &str = "rejoin";

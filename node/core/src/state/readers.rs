@@ -28,10 +28,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::chain;
 use crate::clients::failures::stopping;
-use crate::clients::rpc::{Failure, FailureKind};
 use crate::consensus::DriverEvent;
 use crate::environment::Environment;
 use crate::environment::worker::{self, WorkerEnded};
+use crate::rpc::{Failure, FailureKind};
 use crate::state::commits::CommitWaiter;
 use crate::state::query_cache::QueryCache;
 use crate::state::snapshots::{self, Chunks};

@@ -18,12 +18,12 @@ use tokio::time::{Instant, timeout};
 use crate::clients::gateway::Leadership;
 use crate::clients::gateway::other_runtime::RemoteGateway;
 use crate::clients::long_answers::CHUNK_TIMEOUT;
-use crate::clients::rpc::{self, Answer, Op};
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
 use crate::environment::Environment;
 use crate::machines::MEMBERSHIP;
 use crate::machines::staging::Module;
 use crate::node::settings::Settings;
+use crate::rpc::{self, Answer, Op};
 use crate::state::snapshots;
 
 /// How long to wait for the other nodes' answers with their URLs for clients.

@@ -13,8 +13,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::{Gateway, in_time, stopping};
-use crate::clients::rpc::{Answer, Failure, FailureKind};
 use crate::machines::{MEMBERSHIP, failover, probes};
+use crate::rpc::{Answer, Failure, FailureKind};
 
 /// Pause before the machine is looked at again.
 const PAUSE: Duration = Duration::from_millis(100);

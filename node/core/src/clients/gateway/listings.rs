@@ -4,7 +4,7 @@ use pgraft_host::{HostCode, Listed, Rejection, check_listed, hex};
 use tokio::time::Instant;
 
 use super::{Gateway, in_time};
-use crate::clients::rpc::{Answer, Failure, FailureKind};
+use crate::rpc::{Answer, Failure, FailureKind};
 use crate::state::snapshots::Chunks;
 use crate::state::timer_failures::TimerFailure;
 

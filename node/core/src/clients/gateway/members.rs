@@ -11,9 +11,9 @@ use pgraft_replica::{Index, NodeId};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Gateway, RETRY_MS, in_time, stopping};
-use crate::clients::rpc::{Failure, FailureKind};
 use crate::consensus::DriverRequest;
 use crate::machines::{FAILOVER, MEMBERSHIP, NODE, failover};
+use crate::rpc::{Failure, FailureKind};
 
 /// Rejection by the membership machine: another change is in progress.
 const BUSY: u32 = Rejection::Busy(0, Role::Joining).code();

@@ -8,7 +8,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Gateway;
-use crate::clients::rpc::{Answer, Op, Request};
+use crate::rpc::{Answer, Op, Request};
 
 /// The gateway, for callers on another runtime. All clones must be used on the same one.
 #[derive(Clone)]

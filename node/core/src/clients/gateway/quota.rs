@@ -17,9 +17,9 @@ use tokio::time::timeout_at;
 
 use super::changes::ChangeOptions;
 use super::{Gateway, in_time, stopping};
-use crate::clients::rpc::{Answer, Failure, FailureKind};
 use crate::consensus::DriverRequest;
 use crate::machines::{KV, NO_SPACE};
+use crate::rpc::{Answer, Failure, FailureKind};
 use crate::state::Space;
 
 /// etcd's message for a refused change.

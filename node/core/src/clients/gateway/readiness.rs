@@ -9,10 +9,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Gateway, stopping};
-use crate::clients::rpc::{Failure, FailureKind};
 use crate::consensus::DriverRequest;
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
 use crate::machines::module_loader::{Readiness, short};
+use crate::rpc::{Failure, FailureKind};
 
 /// Pause before a voter that is not ready is asked again.
 const RETRY: Duration = Duration::from_millis(100);

@@ -14,9 +14,9 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::{Gateway, RETRY_MS, no_quorum, stopping};
-use crate::clients::rpc::{Failure, FailureKind};
 use crate::consensus::DriverRequest;
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
+use crate::rpc::{Failure, FailureKind};
 
 /// How long a node that was started again waits for a leader before it shows its old state to
 /// clients of etcd.

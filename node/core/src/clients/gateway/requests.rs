@@ -12,10 +12,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::changes::{ChangeOptions, Progress};
 use super::{Gateway, in_time, log_report, stopping, unknown};
-use crate::clients::rpc::{Answer, Failure, FailureKind, Op, Request};
 use crate::consensus::DriverRequest;
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest, refusal_text};
 use crate::machines::{FAILOVER, MEMBERSHIP};
+use crate::rpc::{Answer, Failure, FailureKind, Op, Request};
 use crate::state::key_waiters::is_lock;
 use crate::state::snapshots::Chunks;
 
