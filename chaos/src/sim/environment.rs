@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use pgraft_core::{BuiltInModules, CompileError, Compiling, Environment, Observer, Work};
+use pgraft_core::{BuiltInModules, CompileError, Compiling, Environment, Observer, Priority, Work};
 use pgraft_replica::limits::TICK_MS;
 use pgraft_store::Disk;
 use pgraft_transport::AnyNet;
@@ -91,7 +91,7 @@ impl Environment for SimEnvironment {
     /// The task that waits for the compiled code also loads the module. On a real node, the driver
     /// must not do this: it takes time, and the module's start function may need a large stack.
     /// Before the driver runs, its thread may load modules.
-    fn compile(&self, component: Arc<[u8]>) -> Compiling {
+    fn compile(&self, component: Arc<[u8]>, _priority: Priority) -> Compiling {
         let (process, journal) = (Arc::clone(&self.process), self.journal.clone());
         Box::pin(async move {
             if process.has_driver() && !IN_WORKER.get() {
@@ -194,7 +194,7 @@ mod tests {
             observer: Arc::new(NoObserver),
             modules: Arc::clone(crate::modules::Modules::built_in().embedded()),
         };
-        let compiling = environment.compile(Arc::new([]));
+        let compiling = environment.compile(Arc::new([]), Priority::Urgent);
         let (done, ended) = tokio::sync::oneshot::channel();
         let work = async move {
             let _not_finished = timeout(Duration::ZERO, compiling).await;

@@ -9,14 +9,14 @@ use std::io::{self, Read, Write};
 use std::process::ExitCode;
 
 use pgraft_engine::compiler_protocol::{
-    COMPILED, CPU_SECONDS_MAX, FAILED, MEMORY_BYTES_MAX, REFUSED, STACK_BYTES,
+    COMPILED, CPU_SECONDS_MAX, FAILED, MEMORY_BYTES_MAX, REFUSED, STACK_BYTES, URGENT_VARIABLE,
 };
 use pgraft_engine::limits::COMPONENT_BYTES_MAX;
 use rustix::process::{Resource, Rlimit};
 
 /// Seconds between SIGXCPU, when the CPU time is used up, and SIGKILL.
 const GRACE_SECONDS: u64 = 5;
-/// The priority is lower than that of the node, which continues to serve requests.
+/// The priority is lower than that of a node that continues to serve requests.
 const NICE: i32 = 10;
 
 fn main() -> ExitCode {
@@ -82,7 +82,9 @@ fn limit() -> rustix::io::Result<()> {
     set(Resource::As, MEMORY_BYTES_MAX, MEMORY_BYTES_MAX)?;
     set(Resource::Cpu, CPU_SECONDS_MAX, CPU_SECONDS_MAX + GRACE_SECONDS)?;
     set(Resource::Core, 0, 0)?;
-    rustix::process::nice(NICE)?;
+    if std::env::var_os(URGENT_VARIABLE).is_none() {
+        rustix::process::nice(NICE)?;
+    }
     // End this process together with the node, because nobody else reads the answer.
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;

@@ -4,7 +4,7 @@
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
-use pgraft_engine::compiler_protocol::{COMPILED, REFUSED};
+use pgraft_engine::compiler_protocol::{COMPILED, REFUSED, URGENT_VARIABLE};
 
 fn run(component: &[u8]) -> Output {
     let mut child = Command::new(env!("CARGO_BIN_EXE_pgraft-compile"))
@@ -80,4 +80,20 @@ fn an_unknown_argument_prints_the_usage() {
     let output = Command::new(env!("CARGO_BIN_EXE_pgraft-compile")).arg("--help").output().unwrap();
     assert!(!output.status.success());
     assert!(String::from_utf8_lossy(&output.stderr).contains("standard input"));
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn the_priority_is_lowered_unless_the_node_waits() {
+    use rustix::process::{Pid, getpriority_process};
+    let own = getpriority_process(None).unwrap();
+    for (variable, expected) in [(None, 19.min(own + 10)), (Some((URGENT_VARIABLE, "1")), own)] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_pgraft-compile"));
+        command.envs(variable).stdin(Stdio::piped()).stdout(Stdio::null());
+        let mut child = command.spawn().unwrap();
+        child.stdin.as_mut().unwrap().write_all(&vec![0; 1 << 20]).unwrap();
+        let found = getpriority_process(Some(Pid::from_child(&child))).unwrap();
+        child.wait().unwrap();
+        assert_eq!(found, expected);
+    }
 }

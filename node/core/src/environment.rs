@@ -19,7 +19,7 @@ use pgraft_store::Disk;
 use pgraft_transport::{AnyNet, EncryptionSetting};
 
 use crate::machines::BuiltInModules;
-use crate::machines::compiler::CompileError;
+use crate::machines::compiler::{CompileError, Priority};
 
 /// The work of a worker, from start to end.
 pub type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -100,7 +100,7 @@ pub trait Environment: Send + Sync + 'static {
     }
 
     /// Compiles a module in the background, with limits on memory and time.
-    fn compile(&self, component: Arc<[u8]>) -> Compiling;
+    fn compile(&self, component: Arc<[u8]>, priority: Priority) -> Compiling;
 
     /// The cache for compiled code in this data directory; `None` for no cache.
     fn code_cache(&self, _dir: &Path) -> Option<CodeCache> {

@@ -41,7 +41,7 @@ mod state;
 
 pub use consensus::driver::status;
 pub use environment::{Compiling, Environment, Observer, Work, clock, recording};
-pub use machines::compiler::CompileError;
+pub use machines::compiler::{CompileError, Priority};
 pub use machines::saved_rows::saved_rows;
 pub use machines::{BuiltInModules, failover, staging};
 pub use node::data_dir::DataDirError;

@@ -22,3 +22,7 @@ pub const STACK_BYTES: usize = 64 << 20;
 pub const CODE_BYTES_MAX: u64 = 256 << 20;
 /// Maximum size of an error message.
 pub const ERROR_BYTES_MAX: usize = 4 << 10;
+
+/// If this environment variable is set, the program keeps the priority of the node. It is not an
+/// argument, because the program of an earlier release refuses arguments.
+pub const URGENT_VARIABLE: &str = "PGRAFT_COMPILE_URGENT";

@@ -1,7 +1,8 @@
 //! Lets the processes of the tests share compiled code: hundreds of them need the same modules.
 //!
-//! Only development builds contain this file. They use it if the environment variable
-//! `PGRAFT_TEST_CODE` names a folder. A process that cannot use the folder compiles the module.
+//! Only development builds contain this file. They read and fill the folder that the environment
+//! variable `PGRAFT_TEST_CODE` names. They also read the folder `pgraft-code` beside the program,
+//! which `scripts/install --dev` fills. A process that cannot use either compiles the module.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -18,12 +19,23 @@ pub(crate) fn get(
     component: &[u8],
     compile: impl FnOnce() -> Result<Vec<u8>>,
 ) -> Result<Vec<u8>> {
+    let input = (engine.precompile_compatibility_hash(), component);
+    let compile = || {
+        let folder = std::env::current_exe().map(|it| it.with_file_name("pgraft-code"));
+        folder.and_then(|it| fs::read(path_in(&it, &input))).or_else(|_| compile())
+    };
     match std::env::var_os("PGRAFT_TEST_CODE").map(PathBuf::from) {
         Some(folder) if folder.is_absolute() && component.len() >= COMPONENT_BYTES_MIN => {
-            get_in(&folder, (engine.precompile_compatibility_hash(), component), compile)
+            get_in(&folder, &input, compile)
         }
         _ => compile(),
     }
+}
+
+fn path_in(folder: &Path, input: impl Hash) -> PathBuf {
+    let mut hasher = DefaultHasher::new();
+    input.hash(&mut hasher);
+    folder.join(format!("{:016x}", hasher.finish()))
 }
 
 fn get_in(
@@ -31,9 +43,7 @@ fn get_in(
     input: impl Hash,
     compile: impl FnOnce() -> Result<Vec<u8>>,
 ) -> Result<Vec<u8>> {
-    let mut hasher = DefaultHasher::new();
-    input.hash(&mut hasher);
-    let path = folder.join(format!("{:016x}", hasher.finish()));
+    let path = path_in(folder, input);
     if let Ok(code) = fs::read(&path) {
         return Ok(code);
     }

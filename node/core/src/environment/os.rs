@@ -18,7 +18,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::oneshot;
 
 use crate::environment::{Compiling, Environment, Observer, Work, clock};
-use crate::machines::compiler::{self, CompileError};
+use crate::machines::compiler::{self, CompileError, Priority};
 use crate::node::certificates::CertificatesInUse;
 use shared_socket::SharedSocket;
 
@@ -109,12 +109,12 @@ impl Environment for OperatingSystem {
         Ok(())
     }
 
-    fn compile(&self, component: Arc<[u8]>) -> Compiling {
+    fn compile(&self, component: Arc<[u8]>, priority: Priority) -> Compiling {
         let program = self.compiler.clone().unwrap_or_else(compiler::helper_program);
         let (reply, compiled) = oneshot::channel();
         // This blocks until the child process ends, so it has its own thread.
         let work = move || {
-            let _gone = reply.send(compiler::compile(&program, &component));
+            let _gone = reply.send(compiler::compile(&program, &component, priority));
         };
         let started = std::thread::Builder::new().name("pgraft-compile".to_owned()).spawn(work);
         Box::pin(async move {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use pgraft_engine::compiler_protocol::{
     CODE_BYTES_MAX, COMPILED, CPU_SECONDS_MAX, ERROR_BYTES_MAX, MEMORY_BYTES_MAX, REFUSED,
-    WALL_SECONDS_MAX,
+    URGENT_VARIABLE, WALL_SECONDS_MAX,
 };
 
 use crate::environment::clock::Deadline;
@@ -27,6 +27,15 @@ const POLL: Duration = Duration::from_millis(5);
 const SIGXCPU: i32 = libc::SIGXCPU;
 const SIGABRT: i32 = libc::SIGABRT;
 const SIGSEGV: i32 = libc::SIGSEGV;
+
+/// The share of the CPU that the compiler gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Priority {
+    /// Less than the node, which serves clients meanwhile.
+    Background,
+    /// The same as the node, which cannot serve without the module.
+    Urgent,
+}
 
 /// Reason why a module was not compiled.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,13 +65,18 @@ pub(crate) fn helper_program() -> PathBuf {
 ///
 /// # Errors
 /// [`CompileError`]. The child process has ended in any case.
-pub(crate) fn compile(program: &Path, component: &[u8]) -> Result<Vec<u8>, CompileError> {
-    compile_with_timeout(program, component, Duration::from_secs(WALL_SECONDS_MAX))
+pub(crate) fn compile(
+    program: &Path,
+    component: &[u8],
+    priority: Priority,
+) -> Result<Vec<u8>, CompileError> {
+    compile_with_timeout(program, component, priority, Duration::from_secs(WALL_SECONDS_MAX))
 }
 
 fn compile_with_timeout(
     program: &Path,
     component: &[u8],
+    priority: Priority,
     limit: Duration,
 ) -> Result<Vec<u8>, CompileError> {
     let deadline = Deadline::after(limit);
@@ -70,6 +84,7 @@ fn compile_with_timeout(
         CompileError::Failed(format!("{doing} {}: {error}", program.display()))
     };
     let mut child = Command::new(program)
+        .envs((priority == Priority::Urgent).then_some((URGENT_VARIABLE, "1")))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())

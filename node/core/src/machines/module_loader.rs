@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use crate::chain;
 use crate::environment::Environment;
 use crate::machines::BuiltInModules;
-use crate::machines::compiler::CompileError;
+use crate::machines::compiler::{CompileError, Priority};
 
 /// Loads the modules that are built into the program. The first start in a data directory compiles
 /// them, later ones find the code there.
@@ -47,7 +47,7 @@ async fn load_bundled(
     if load_cached(cache, sha256, load) {
         return Ok(());
     }
-    let code = env.compile((*component).into()).await;
+    let code = env.compile((*component).into(), Priority::Urgent).await;
     let code = code.map_err(|why| format!("compile {name}: {why}"))?;
     machines.load_built_in(&Code::of(name, component, &code)).map_err(|fault| chain(&fault))?;
     store(cache, sha256, &code);
@@ -61,8 +61,11 @@ pub(crate) struct ModuleLoader {
     disk: Disk,
     cache: Option<CodeCache>,
     /// Held while a module is compiled: a module is compiled only once, and only one at a time,
-    /// because the server has other work to do.
-    compiling: tokio::sync::Mutex<()>,
+    /// because the server has other work to do. Each [`Priority`] has its own lock, so that the
+    /// applier does not wait for a compiler in the background.
+    compiling: [tokio::sync::Mutex<()>; 2],
+    /// Held while the cache is written.
+    storing: Mutex<()>,
     /// Modules that cannot run on this node, with the reason, so that they are not compiled again
     /// for each request. Kept on this node only: another node may be able to run the module.
     refused: Mutex<BTreeMap<Sha256Bytes, String>>,
@@ -93,7 +96,8 @@ impl ModuleLoader {
             machines: Arc::clone(machines),
             disk: disk.clone(),
             cache: env.code_cache(dir),
-            compiling: tokio::sync::Mutex::new(()),
+            compiling: Default::default(),
+            storing: Mutex::default(),
             refused: Mutex::default(),
         }
     }
@@ -119,10 +123,13 @@ impl ModuleLoader {
         if self.machines.has(&sha256) {
             return Readiness::Ready;
         }
+        // A new cluster under `pgraft run` has no primary until this module runs.
+        let is_needed = sha256 == pgraft_bundle::failover().sha256;
+        let priority = if is_needed { Priority::Urgent } else { Priority::Background };
         let (reply, readiness) = oneshot::channel();
         let loader = Arc::clone(self);
         let work = async move {
-            let _gone = reply.send(loader.prepare(&sha256, generation).await);
+            let _gone = reply.send(loader.prepare(&sha256, generation, priority).await);
         };
         match self.env.start("prepare", Box::pin(work)) {
             Ok(()) => readiness.await.unwrap_or_else(|_died| {
@@ -133,7 +140,12 @@ impl ModuleLoader {
     }
 
     /// Makes a module ready to run. Its bytes are read from the committed state of `generation`.
-    pub(crate) async fn prepare(&self, sha256: &Sha256Bytes, generation: u64) -> Readiness {
+    pub(crate) async fn prepare(
+        &self,
+        sha256: &Sha256Bytes,
+        generation: u64,
+        priority: Priority,
+    ) -> Readiness {
         if self.machines.has(sha256) {
             return Readiness::Ready;
         }
@@ -142,7 +154,7 @@ impl ModuleLoader {
             Ok(None) => return Readiness::NotHere,
             Err(fault) => return Readiness::Failed(chain(&fault)),
         };
-        match self.provide(sha256, component).await {
+        match self.provide(sha256, component, priority).await {
             Ok(()) => Readiness::Ready,
             Err(CompileError::Refused(why)) => Readiness::Refused(why),
             Err(CompileError::Failed(why)) => Readiness::Failed(why),
@@ -163,8 +175,9 @@ impl ModuleLoader {
         &self,
         sha256: &Sha256Bytes,
         component: Vec<u8>,
+        priority: Priority,
     ) -> Result<(), CompileError> {
-        let _one_at_a_time = self.compiling.lock().await;
+        let _one_at_a_time = self.compiling[priority as usize].lock().await;
         if self.machines.has(sha256) {
             return Ok(());
         }
@@ -177,8 +190,9 @@ impl ModuleLoader {
             return Err(CompileError::Refused(why.clone()));
         }
         let component: Arc<[u8]> = component.into();
-        let compiled = self.env.compile(Arc::clone(&component)).await;
+        let compiled = self.env.compile(Arc::clone(&component), priority).await;
         let loaded = compiled.and_then(|compiled| {
+            let _one_writer = self.storing.lock().unwrap_or_else(PoisonError::into_inner);
             store(self.cache.as_ref(), sha256, &compiled);
             let code = Code::of(&name, &component, &compiled);
             self.machines.load(&code).map_err(|fault| match fault {

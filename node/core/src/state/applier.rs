@@ -24,6 +24,7 @@ use crate::chain;
 use crate::consensus::DriverEvent;
 use crate::environment::Environment;
 use crate::environment::worker::{self, WorkerEnded};
+use crate::machines::compiler::Priority;
 use crate::machines::module_loader::{ModuleLoader, Readiness, short};
 use crate::node::finding::Finding;
 use crate::state::commits::{self, CommitNotifier};
@@ -243,9 +244,8 @@ impl Worker {
         // All voters had loaded the module before the command was proposed. So this is a problem of
         // this node, and it must stop: rejecting the command would make its state differ from other
         // replicas.
-        self.loader.provide(sha256, component).await.map_err(|error| Fault::Module {
-            name: short(sha256),
-            why: format!("cannot be run here: {error}"),
+        self.loader.provide(sha256, component, Priority::Urgent).await.map_err(|error| {
+            Fault::Module { name: short(sha256), why: format!("cannot be run here: {error}") }
         })
     }
 
@@ -340,7 +340,7 @@ pub(crate) async fn open(
         match Applier::open(Arc::clone(loader.machines()), state) {
             Err(missing @ Fault::MissingModule { .. }) => {
                 let Fault::MissingModule { sha256, .. } = &missing else { unreachable!("matched") };
-                match loader.prepare(sha256, generation).await {
+                match loader.prepare(sha256, generation, Priority::Urgent).await {
                     Readiness::Ready => {
                         state = StateStore::open(disk, generation).map_err(Fault::Open)?;
                     }

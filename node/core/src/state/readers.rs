@@ -596,8 +596,8 @@ mod tests {
             }
         }
 
-        fn compile(&self, component: Arc<[u8]>) -> Compiling {
-            self.system.compile(component)
+        fn compile(&self, component: Arc<[u8]>, priority: crate::Priority) -> Compiling {
+            self.system.compile(component, priority)
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::{CompileError, compile_with_timeout};
+use super::{CompileError, Priority, URGENT_VARIABLE, compile_with_timeout};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -20,7 +20,7 @@ fn run(script: &str, component: &[u8], limit: Duration) -> Result<Vec<u8>, Compi
     // A child process of another test can have the file open for writing for a short time after its
     // fork. Then the start fails with "Text file busy".
     loop {
-        match compile_with_timeout(&program, component, limit) {
+        match compile_with_timeout(&program, component, Priority::Urgent, limit) {
             Err(CompileError::Failed(why)) if why.contains("Text file busy") => {}
             ended => return ended,
         }
@@ -47,6 +47,12 @@ fn code_comes_back() {
 }
 
 #[test]
+fn the_program_is_told_that_the_node_waits() {
+    let script = format!(r"printf '\000%s' ${URGENT_VARIABLE}");
+    assert_eq!(run(&script, b"", LONG).unwrap(), b"1");
+}
+
+#[test]
 fn neither_side_waits_for_the_other_with_full_pipes() {
     let component = vec![7; 4 << 20];
     let script = r"printf '\000'; head -c 3000000 /dev/zero; cat";
@@ -67,7 +73,12 @@ fn the_machines_fault_is_not_the_modules() {
     {
         failed(run(script, b"component", LONG));
     }
-    let why = failed(compile_with_timeout("/nonexistent/pgraft-compile".as_ref(), b"", LONG));
+    let why = failed(compile_with_timeout(
+        "/nonexistent/pgraft-compile".as_ref(),
+        b"",
+        Priority::Urgent,
+        LONG,
+    ));
     assert!(why.contains("/nonexistent/pgraft-compile"), "{why}");
 }
 

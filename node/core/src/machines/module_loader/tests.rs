@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use super::{ModuleLoader, load_built_in};
 use crate::environment::{Compiling, Environment, Work};
-use crate::machines::compiler::CompileError;
+use crate::machines::compiler::{CompileError, Priority};
 
 /// An [`Environment`] whose compiler always returns the same result.
 struct Answers {
@@ -48,7 +48,8 @@ impl Environment for Answers {
         unreachable!("no worker is needed")
     }
 
-    fn compile(&self, component: Arc<[u8]>) -> Compiling {
+    fn compile(&self, component: Arc<[u8]>, priority: Priority) -> Compiling {
+        assert_eq!(priority, Priority::Urgent, "the node waits for these modules");
         self.calls.fetch_add(1, Ordering::Relaxed);
         let compiled = self.compiled.clone().unwrap_or_else(|| {
             let compiled = pgraft_test_modules::compiled(&component).map(<[u8]>::to_vec);
@@ -69,9 +70,11 @@ async fn twice(compiled: Result<Vec<u8>, CompileError>) -> ([Result<(), CompileE
     let env: Arc<dyn Environment> = answers.clone();
     let machines = Arc::new(LoadedModules::new(Place::Simulation, &[]).unwrap());
     let loader = ModuleLoader::new(&env, &machines, &Disk::new(folder.path()), folder.path());
+    // A module in the background must not delay one that the node waits for.
+    let _busy = loader.compiling[Priority::Background as usize].lock().await;
     let mut results = Vec::new();
     for _ in 0..2 {
-        results.push(loader.provide(&[7; 32], b"a component".to_vec()).await);
+        results.push(loader.provide(&[7; 32], b"a component".to_vec(), Priority::Urgent).await);
     }
     assert!(!machines.has(&[7; 32]));
     (results.try_into().unwrap(), answers.calls.load(Ordering::Relaxed))
