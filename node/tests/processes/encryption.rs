@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 use pgraft_servers::page::{self, Section};
-use pgraft_tls::{Files, Tls};
+use pgraft_tls::{Certificate, Files, Tls};
 use pgraft_transport::{Encryption, Tcp, join};
 
 use crate::cluster::{Cluster, Node, WAIT_TIMEOUT, wait_until};
@@ -130,48 +130,73 @@ fn canary_without_certificates_the_recorder_finds_the_value() {
     assert!(is_value_on_the_wire(&[]));
 }
 
-/// A node gets the certificate of another authority, then an expired one, then a good one, without
-/// a restart.
+/// A running node keeps its certificate. After a restart, it has only the wrong one.
 #[test]
 fn wrong_certificates_are_refused_until_the_files_are_replaced() {
-    let cluster = encrypted(3);
+    let mut cluster = encrypted(3);
     wait_connected(&cluster, true);
-    let leader = cluster.leader();
-    let (victim, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let victim = &cluster.nodes[victim];
-    let name = victim.name.as_str();
-    let place = |from: &Path| {
-        for end in ["key", "crt"] {
-            fs::copy(from.join(format!("{name}.{end}")), victim.dir.with_extension(end)).unwrap();
-        }
-    };
-    let log = || cluster.nodes[leader].log() + &cluster.nodes[other].log();
-
-    let foreign = tempfile::tempdir().unwrap();
-    issue(foreign.path(), &[name]);
-    place(foreign.path());
-    wait_until("the other authority is refused", || log().contains("not in our trusted_ca_file"));
-    assert!(!is_connected(victim, true));
-
-    let renewed = tempfile::tempdir().unwrap();
+    let (foreign, expired) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    issue(foreign.path(), &["node3"]);
     for file in ["ca.crt", "ca.key"] {
-        fs::copy(folder(&cluster).join(file), renewed.path().join(file)).unwrap();
+        fs::copy(folder(&cluster).join(file), expired.path().join(file)).unwrap();
     }
-    assert_eq!(cert(&["issue", "--name", name, "--days", "0"], renewed.path()), "");
-    place(renewed.path());
-    wait_until("the expired certificate is refused", || log().contains("has expired"));
+    assert_eq!(cert(&["issue", "--name", "node3", "--days", "0"], expired.path()), "");
+    for restarts in [false, true] {
+        for (from, why) in [(&foreign, "not in our trusted_ca_file"), (&expired, "has expired")] {
+            for file in ["node3.key", "node3.crt"] {
+                fs::copy(from.path().join(file), folder(&cluster).join(file)).unwrap();
+            }
+            if restarts {
+                assert!(cluster.nodes[2].stop());
+                cluster.boot(2);
+                wait_until("the others refuse it", || cluster.nodes[0].log().contains(why));
+                assert!(!is_connected(&cluster.nodes[2], true));
+            } else {
+                let is_kept = |line: &str| line.contains("stay in use") && line.contains(why);
+                wait_until("the node refuses it", || cluster.nodes[2].log().lines().any(is_kept));
+                wait_connected(&cluster, true);
+            }
+        }
+    }
+    let victim = &cluster.nodes[2];
     wait_until("the node itself says so", || victim.log().contains("has expired; other nodes"));
-    cluster.nodes[leader].put("meanwhile", "value").unwrap();
+    wait_until("the others work", || cluster.nodes[0].put("meanwhile", "value").is_ok());
 
-    for end in ["key", "crt"] {
-        fs::remove_file(renewed.path().join(format!("{name}.{end}"))).unwrap();
-    }
-    assert_eq!(cert(&["issue", "--name", name], renewed.path()), "");
-    place(renewed.path());
+    assert_eq!(cert(&["renew"], folder(&cluster)), "");
     wait_connected(&cluster, true);
     wait_until("the node catches up", || {
         victim.get_stale("meanwhile").is_ok_and(|value| value.as_deref() == Some("value"))
     });
+}
+
+#[test]
+fn a_folder_is_renewed_completely_or_not_at_all() {
+    let (own, foreign) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = own.path();
+    let read = |name: &str| fs::read_to_string(dir.join(format!("{name}.crt"))).unwrap();
+    let days = || {
+        let all = ["a", "b", "c"].map(|name| Certificate::from_pem(&read(name)).unwrap());
+        all.map(|it| (it.expires - it.valid_from) / (24 * 60 * 60))
+    };
+    issue(dir, &["a"]);
+    assert_eq!(cert(&["issue", "--name=b", "--days=1"], dir), "");
+    assert_eq!(cert(&["issue", "--name=c", "--days=1", "--client"], dir), "");
+    fs::write(dir.join("b.crt"), read("b") + &read("ca")).unwrap();
+    issue(foreign.path(), &["d"]);
+    fs::copy(foreign.path().join("d.crt"), dir.join("d.crt")).unwrap();
+    assert!(cert(&["renew"], dir).contains("another authority; nothing was renewed"));
+    assert_eq!(days(), [1826, 1, 1]);
+
+    fs::remove_file(dir.join("d.crt")).unwrap();
+    assert_eq!(cert(&["renew", "--days=9"], dir), "");
+    assert_eq!(days(), [1826, 9, 9]);
+    assert_eq!(cert(&["renew"], dir), "");
+    assert_eq!(days(), [1826, 1826, 365]);
+    assert!(read("b").ends_with(&read("ca")));
+    assert!(cert(&["renew", "--days=9999"], dir).contains("ends with that of the authority"));
+    assert_eq!(days(), [3650; 3]);
+    fs::copy(foreign.path().join("ca.key"), dir.join("ca.key")).unwrap();
+    assert!(cert(&["renew"], dir).contains("does not belong"));
 }
 
 #[test]

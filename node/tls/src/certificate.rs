@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
@@ -21,12 +22,14 @@ pub struct Certificate {
     /// Whether the certificate may be used by servers. Certificates of nodes may, certificates of
     /// clients may not.
     pub for_servers: bool,
+    /// Whether it may sign other certificates.
+    pub is_authority: bool,
     /// The DNS names and IP addresses among its alternative names.
     pub(crate) hosts: Vec<String>,
     pub(crate) public_key: Vec<u8>,
     pub(crate) is_version_1: bool,
     pub(crate) proof: Proof,
-    /// This certificate, and those of its issuers that another node has sent with it.
+    /// This certificate, and those of its issuers that are sent with it.
     pub(crate) chain: Vec<CertificateDer<'static>>,
 }
 
@@ -73,12 +76,22 @@ impl Certificate {
             valid_from: parsed.validity().not_before.timestamp(),
             expires: parsed.validity().not_after.timestamp(),
             for_servers: usage.is_none_or(|usage| usage.value.any || usage.value.server_auth),
+            is_authority: parsed.is_ca(),
             hosts,
             public_key: parsed.public_key().raw.to_vec(),
             is_version_1: parsed.version() == X509Version::V1,
             proof: Proof::Name,
             chain: vec![der.clone().into_owned()],
         })
+    }
+
+    /// Reads the first certificate of a text in PEM format.
+    ///
+    /// # Errors
+    /// A message, when there is none.
+    pub fn from_pem(pem: &str) -> Result<Certificate, String> {
+        let der = CertificateDer::from_pem_slice(pem.as_bytes());
+        Certificate::parse(&der.map_err(|error| format!("no certificate: {error}"))?)
     }
 
     /// Whether the certificate contains this name, exactly as written.

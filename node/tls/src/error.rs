@@ -45,6 +45,14 @@ pub enum Error {
         /// The file with the private key.
         key_file: PathBuf,
     },
+    /// The other side would refuse a certificate.
+    #[error("the certificate in {file} {reason}")]
+    Refused {
+        /// The file with the certificate.
+        file: PathBuf,
+        /// The reason, and what to do.
+        reason: String,
+    },
     /// A certificate cannot be issued.
     #[error("issue a certificate: {0}")]
     Issue(String),

@@ -63,7 +63,7 @@ fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Error> 
 }
 
 /// Whether the key in `signer` has signed the message, with one of the algorithms.
-fn has_signed(
+pub(crate) fn has_signed(
     signer: &X509Certificate<'_>,
     algorithms: &[&dyn SignatureVerificationAlgorithm],
     message: &[u8],

@@ -31,7 +31,7 @@ pub fn explain(error: &io::Error) -> Option<String> {
     Some(text)
 }
 
-fn of_certificate(why: &CertificateError) -> String {
+pub(crate) fn of_certificate(why: &CertificateError) -> String {
     match why {
         // The signature is wrong if another authority has the same name as ours.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {

@@ -122,6 +122,7 @@ impl Pair {
                 key_file: key_file.clone(),
             });
         }
+        let own = Certificate { chain: chain.clone(), ..own };
         Ok((Arc::new(CertifiedKey::new(chain, key).into()), own))
     }
 }

@@ -17,6 +17,7 @@ mod explain;
 mod files;
 mod pem;
 mod tls;
+mod validity;
 mod verifier;
 
 pub use authority::{Authority, Issued, Request, Usage};
@@ -28,3 +29,4 @@ pub use explain::{explain, explain_certificate};
 pub use files::Files;
 pub use pem::standard_pem;
 pub use tls::{Tls, TlsStream};
+pub use validity::{Audience, date};

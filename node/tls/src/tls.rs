@@ -3,6 +3,7 @@
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::rustls::client::Resumption;
@@ -13,12 +14,15 @@ use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
+use tokio_rustls::rustls::{
+    self, CertificateError, ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion,
+};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::certificate::Proof;
-use crate::explain::VERSION_1;
+use crate::explain::{VERSION_1, of_certificate};
 use crate::files::{Contents, OWN, malformed, provider};
+use crate::validity::{self, Audience, date};
 use crate::verifier::AnyAddress;
 use crate::{Certificate, Error, Files, etcd_configs};
 
@@ -35,6 +39,10 @@ pub struct Tls {
 struct Loaded {
     contents: Contents,
     own: Certificate,
+    /// The certificate for connections to other nodes. Usually it equals `own`.
+    outgoing: Certificate,
+    expiry_for_nodes: i64,
+    expiry_for_clients: i64,
     /// For connections from other nodes.
     nodes: Arc<ServerConfig>,
     /// For connections from clients of other programs.
@@ -50,7 +58,7 @@ impl std::fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Reads the files. An expired certificate is no error here: see [`Tls::certificate`].
+    /// Reads the files. An expired certificate is no error here: see [`Tls::check_dates`].
     ///
     /// # Errors
     /// [`Error`], when a file cannot be read, or is not what it should be.
@@ -63,15 +71,53 @@ impl Tls {
     /// with the previous certificates.
     ///
     /// # Errors
-    /// Like [`Tls::load`]. The previous certificates are then still in use.
+    /// Like [`Tls::load`] and [`Tls::check_dates`]. The previous certificates then stay in use.
     pub fn reload(&self) -> Result<bool, Error> {
         let contents = self.files.read()?;
         if self.with(|loaded| loaded.contents == contents) {
             return Ok(false);
         }
         let loaded = Loaded::of(&self.files, contents)?;
+        loaded.check_dates(&self.files)?;
         *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = loaded;
         Ok(true)
+    }
+
+    /// Checks that our certificates and their intermediate authorities are valid now.
+    ///
+    /// # Errors
+    /// [`Error::Refused`].
+    pub fn check_dates(&self) -> Result<(), Error> {
+        self.with(|loaded| loaded.check_dates(&self.files))
+    }
+
+    /// Checks that these certificates may replace those `in_use` between nodes. `name` is that of
+    /// this node.
+    ///
+    /// # Errors
+    /// [`Error::Refused`], when a node with our authorities would refuse them. If it would also
+    /// refuse those in use, the other nodes may trust more, so only the name and the dates count.
+    pub fn check_replaces(&self, in_use: &Tls, name: &str) -> Result<(), Error> {
+        self.check_dates()?;
+        let refused = |reason| Err(Error::Refused { file: self.files.cert_file.clone(), reason });
+        if self.files.etcd_rules.is_none() && !self.certificate().has_name(name) {
+            return refused(format!("is not for {name}; copy the files of this node"));
+        }
+        match self.with(Loaded::verify_own) {
+            Ok(()) => Ok(()),
+            Err(_) if in_use.with(Loaded::verify_own).is_err() => Ok(()),
+            Err(rustls::Error::InvalidCertificate(why)) => refused(of_certificate(&why)),
+            Err(other) => refused(format!("is not valid: {other}")),
+        }
+    }
+
+    /// The time after which the other side refuses new connections, in seconds since 1970: the
+    /// earliest expiry in our chains.
+    pub fn expires(&self, audience: Audience) -> i64 {
+        self.with(|loaded| match audience {
+            Audience::Nodes => loaded.expiry_for_nodes,
+            Audience::Clients => loaded.expiry_for_clients,
+        })
     }
 
     /// Whether the files have changed since they were loaded.
@@ -142,16 +188,10 @@ impl Tls {
         with_certificate(stream, self.proof(false))
     }
 
-    /// Whether a new connection with this certificate would be accepted now. It comes from
-    /// [`Tls::accept`] if it `is_inbound`, and otherwise from [`Tls::connect`].
+    /// Whether an open connection with this certificate may continue. Its expiry does not matter.
+    /// It comes from [`Tls::accept`] if it `is_inbound`, and otherwise from [`Tls::connect`].
     pub fn still_trusts(&self, certificate: &Certificate, is_inbound: bool) -> bool {
-        let Some((first, rest)) = certificate.chain.split_first() else { return false };
-        let ((of_servers, of_clients), now) =
-            (self.with(|it| it.verifiers.clone()), UnixTime::now());
-        match is_inbound {
-            true => of_clients.verify_client_cert(first, rest, now).is_ok(),
-            false => of_servers.verify_server_cert(first, rest, &unused_name(), &[], now).is_ok(),
-        }
+        self.with(|loaded| loaded.verify(certificate, is_inbound)).is_ok()
     }
 
     /// The certificate of the other side, if it has sent one.
@@ -175,6 +215,10 @@ impl Tls {
     }
 }
 
+fn now() -> i64 {
+    i64::try_from(UnixTime::now().as_secs()).unwrap_or(i64::MAX)
+}
+
 /// TLS does not send a name that is an IP address, and `AnyAddress` ignores the name.
 fn unused_name() -> ServerName<'static> {
     ServerName::from(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED))
@@ -192,6 +236,40 @@ fn with_certificate<S>(
 }
 
 impl Loaded {
+    fn check_dates(&self, files: &Files) -> Result<(), Error> {
+        let (from, to) = (self.own.valid_from.max(self.outgoing.valid_from), self.expiry_for_nodes);
+        let reason = match now() {
+            now if now < from => of_certificate(&CertificateError::NotValidYet),
+            now if now >= to => format!("has expired on {}; run `pgraft cert renew`", date(to)),
+            _ => return Ok(()),
+        };
+        Err(Error::Refused { file: files.cert_file.clone(), reason })
+    }
+
+    fn verify_own(&self) -> Result<(), rustls::Error> {
+        self.verify(&self.own, false).and_then(|()| self.verify(&self.outgoing, true))
+    }
+
+    /// Succeeds if our authorities accept the chain now, or would have until a part of it expired.
+    fn verify(&self, certificate: &Certificate, is_inbound: bool) -> Result<(), rustls::Error> {
+        let ((of_servers, of_clients), chain) = (&self.verifiers, &certificate.chain);
+        let (first, rest) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+        let verify_at = |seconds: i64| {
+            let at = UnixTime::since_unix_epoch(Duration::from_secs(seconds.max(0).unsigned_abs()));
+            match is_inbound {
+                true => of_clients.verify_client_cert(first, rest, at).map(drop),
+                false => {
+                    of_servers.verify_server_cert(first, rest, &unused_name(), &[], at).map(drop)
+                }
+            }
+        };
+        verify_at(now()).or_else(|error| {
+            let parts = validity::parsed(chain);
+            let mut past = parts.iter().map(validity::end_of).filter(|end| *end < now());
+            if past.any(|end| verify_at(end).is_ok()) { Ok(()) } else { Err(error) }
+        })
+    }
+
     fn of(files: &Files, contents: Contents) -> Result<Loaded, Error> {
         let provider = Arc::new(provider());
         let (of_servers, of_clients) = verifiers(files, &contents, &provider)?;
@@ -201,14 +279,19 @@ impl Loaded {
             return Err(unusable(format!("the certificate {VERSION_1}")));
         }
         let outgoing = contents.outgoing.as_ref().map(|it| it.load(&provider)).transpose()?;
-        let outgoing = outgoing.map_or_else(|| Arc::clone(&key), |(key, _)| key);
+        let (outgoing_key, outgoing) = outgoing.unwrap_or_else(|| (Arc::clone(&key), own.clone()));
+        let trusted = files.trusted(&contents)?;
+        let expiry = |of: &Certificate, audience| validity::expiry(&of.chain, &trusted, audience);
+        let expiry_for_nodes =
+            expiry(&own, Audience::Nodes).min(expiry(&outgoing, Audience::Nodes));
+        let expiry_for_clients = expiry(&own, Audience::Clients);
 
         let connect = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
             .map_err(|error| unusable(error.to_string()))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::clone(&of_servers));
-        let mut connect = connect.with_client_cert_resolver(outgoing);
+        let mut connect = connect.with_client_cert_resolver(outgoing_key);
         connect.resumption = Resumption::disabled();
 
         let nodes = server(&provider, &[&TLS13], Some(&of_clients), &key).map_err(unusable)?;
@@ -219,7 +302,17 @@ impl Loaded {
         let clients = server(&Arc::new(provider), &versions, needed, &key).map_err(unusable)?;
         let (nodes, clients) = (Arc::new(nodes), Arc::new(clients));
         let (connect, verifiers) = (Arc::new(connect), (of_servers, of_clients));
-        Ok(Loaded { contents, own, nodes, clients, connect, verifiers })
+        Ok(Loaded {
+            contents,
+            own,
+            outgoing,
+            expiry_for_nodes,
+            expiry_for_clients,
+            nodes,
+            clients,
+            connect,
+            verifiers,
+        })
     }
 }
 

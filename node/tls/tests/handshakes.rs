@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use pgraft_tls::{Authority, Certificate, Files, Issued, Request, Tls, Usage, explain};
+use pgraft_tls::{Audience, Authority, Certificate, Files, Issued, Request, Tls, Usage, explain};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
@@ -259,5 +259,95 @@ async fn files_are_read_as_editors_and_cat_leave_them() {
     ] {
         let error = load(&rest).err().unwrap().to_string();
         assert!(error.contains(why), "{error}");
+    }
+}
+
+/// A certificate for "a" that lasts five days, followed by an intermediate authority of `root`.
+fn with_intermediate(root: &Issued, until: i64) -> Issued {
+    let root_key = rcgen::KeyPair::from_pem(&root.key).unwrap();
+    let root = rcgen::Issuer::from_ca_cert_pem(&root.certificate, root_key).unwrap();
+    let middle = Authority::create("middle", 10, now()).unwrap();
+    let mut params = rcgen::CertificateParams::default();
+    params.distinguished_name.push(rcgen::DnType::CommonName, "middle");
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    params.not_after = time::OffsetDateTime::from_unix_timestamp(until).unwrap();
+    let signed = params.signed_by(&rcgen::KeyPair::from_pem(&middle.key).unwrap(), &root).unwrap();
+    let request = Request { days: 5, ..node("a") };
+    let own = Authority::open(&middle).unwrap().issue(&request, now()).unwrap();
+    Issued { certificate: own.certificate + &signed.pem(), key: own.key }
+}
+
+#[tokio::test]
+async fn the_expiry_is_the_earliest_that_is_enforced() {
+    let (dir, now) = (TempDir::new().unwrap(), now());
+    let root = Authority::create("ca", 1, now - 2 * DAY).unwrap();
+    std::fs::write(dir.path().join("ca.crt"), &root.certificate).unwrap();
+    for (until, works) in [(now + DAY, true), (now - 60, false)] {
+        let mut issued = with_intermediate(&root, until);
+        issued.certificate += &Authority::create("unused", 1, now - 9 * DAY).unwrap().certificate;
+        let tls = Tls::load(install(dir.path(), "a", &issued, &["ca"])).unwrap();
+        assert_eq!(tls.expires(Audience::Nodes), until);
+        assert_eq!(tls.expires(Audience::Clients), now - DAY);
+        assert_eq!(handshake(&tls, &tls).await.0.is_ok(), works);
+        assert_eq!(tls.check_dates().is_ok(), works);
+        assert!(tls.still_trusts(&tls.certificate(), true));
+    }
+}
+
+#[test]
+fn a_new_authority_ends_an_open_connection_and_expiry_does_not() {
+    let dir = TempDir::new().unwrap();
+    let (ca, _) = (authority(dir.path(), "ca"), authority(dir.path(), "other"));
+    let expired = ca.issue(&node("a"), now() - 2 * DAY).unwrap();
+    for (trusted, is_inbound) in [("ca", true), ("ca", false), ("other", true), ("other", false)] {
+        let tls = Tls::load(install(dir.path(), "a", &expired, &[trusted])).unwrap();
+        assert_eq!(tls.still_trusts(&tls.certificate(), is_inbound), trusted == "ca");
+    }
+}
+
+#[test]
+fn files_that_cannot_work_replace_neither_valid_nor_expired_ones() {
+    let dir = TempDir::new().unwrap();
+    let (ca, other) = (authority(dir.path(), "ca"), authority(dir.path(), "other"));
+    let load = |by: &Authority, request, days: i64, trusted| {
+        let issued = by.issue(&request, now() + days * DAY).unwrap();
+        Tls::load(install(dir.path(), "a", &issued, &[trusted])).unwrap()
+    };
+    for in_use in [load(&ca, node("a"), 0, "ca"), load(&ca, node("a"), -2, "ca")] {
+        load(&other, node("a"), 0, "other").check_replaces(&in_use, "a").unwrap();
+        for (new, words) in [
+            (load(&ca, node("b"), 0, "ca"), "is not for a;"),
+            (load(&ca, Request { usage: Usage::Client, ..node("a") }, 0, "ca"), "not for a node"),
+            (load(&other, node("a"), 0, "ca"), "not in our trusted_ca_file"),
+            (load(&ca, node("a"), 0, "other"), "not in our trusted_ca_file"),
+            (load(&ca, node("a"), 2, "ca"), "not valid yet"),
+            (load(&ca, node("a"), -2, "ca"), "has expired on"),
+        ] {
+            let error = new.check_replaces(&in_use, "a").unwrap_err().to_string();
+            assert!(error.contains(words), "{error}");
+        }
+        in_use.reload().unwrap_err();
+    }
+    let trusts_only_others = || load(&ca, node("a"), 0, "other");
+    trusts_only_others().check_replaces(&trusts_only_others(), "a").unwrap();
+}
+
+#[tokio::test]
+async fn a_renewal_keeps_key_names_and_usage_and_ends_with_the_authority() {
+    let dir = TempDir::new().unwrap();
+    let (ca, other) = (authority(dir.path(), "ca"), authority(dir.path(), "other"));
+    let hosts = ["db.example.com".to_owned(), "10.0.0.1".to_owned()];
+    for usage in [Usage::Node, Usage::Client] {
+        let request = Request { hosts: &hosts, usage, ..node("a") };
+        let Issued { certificate, key } = ca.issue(&request, now() - 2 * DAY).unwrap();
+        let old = Certificate::from_pem(&certificate).unwrap();
+        let new = Issued { certificate: ca.renew(&old, 100, now()).unwrap(), key };
+        let tls = Tls::load(install(dir.path(), "a", &new, &["ca"])).unwrap();
+        assert_eq!(tls.certificate().names, old.names);
+        assert_eq!(tls.certificate().expires, ca.expires());
+        assert_eq!(handshake(&tls, &tls).await.0.is_ok(), usage == Usage::Node);
+        let error = |by: &Authority, at| by.renew(&old, 1, at).unwrap_err().to_string();
+        assert!(error(&other, now()).contains("another authority"));
+        assert!(error(&ca, now() + 11 * DAY).contains("the authority has expired"));
     }
 }

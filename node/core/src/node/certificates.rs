@@ -1,10 +1,10 @@
 //! The certificates of a running node: a thread reads them again when the files or the settings
-//! change. It also warns before the certificate for connections between nodes expires.
+//! change. It also warns before a certificate or its authority expires.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use pgraft_tls::{Certificate, Tls};
+use pgraft_tls::{Audience, Tls};
 use pgraft_transport::{Encryption, EncryptionSetting};
 
 use crate::environment::clock;
@@ -133,16 +133,24 @@ impl Watcher {
     }
 
     /// Uses this encryption for connections between nodes. The transport opens all of them again.
-    fn replace(&mut self, encryption: Encryption) {
+    fn replace(&mut self, encryption: Encryption) -> Result<(), CertificateError> {
+        match (encryption.tls(), self.in_use.nodes.get().tls()) {
+            (Some(new), Some(old)) if !new.has_same_files(old) => {
+                new.check_replaces(old, &self.name)?
+            }
+            (Some(new), _) => new.check_dates()?,
+            (None, _) => {}
+        }
         log(&encryption);
         self.in_use.nodes.set(encryption);
         self.warned_day = 0;
+        Ok(())
     }
 
     fn change(&mut self, settings: &CertificateSettings) -> Result<(), CertificateError> {
         let (before, after) = (self.in_use.nodes.get(), load(&self.name, settings)?);
         if !is_same(&before, &after) {
-            self.replace(after);
+            self.replace(after)?;
         }
         Ok(())
     }
@@ -156,6 +164,9 @@ impl Watcher {
             Some(files) => Encryption::Required(Tls::load(files)?),
             None => Encryption::Off,
         };
+        if let (Some(new), Some(_)) = (encryption.tls(), self.in_use.clients.get().tls()) {
+            new.check_dates()?;
+        }
         tracing::info!(encryption = encryption.name(), "encryption for clients of etcd");
         self.in_use.clients.set(encryption);
         Ok(())
@@ -181,8 +192,7 @@ impl Watcher {
         self.replace(match before {
             Encryption::Required(_) => Encryption::Required(tls),
             _ => Encryption::Optional(tls),
-        });
-        Ok(())
+        })
     }
 
     fn warn_before_expiry(&mut self) {
@@ -191,17 +201,22 @@ impl Watcher {
             return;
         }
         let (nodes, clients) = (self.in_use.nodes.get(), self.in_use.clients.get());
-        for (encryption, refuse) in [(nodes, "other nodes refuse"), (clients, "clients refuse")] {
+        for (encryption, audience, refuse) in [
+            (nodes, Audience::Nodes, "other nodes refuse"),
+            (clients, Audience::Clients, "clients refuse"),
+        ] {
             let Some(tls) = encryption.tls() else { continue };
-            let (file, days) = (tls.files().cert_file.display(), days_left(&tls.certificate()));
+            let (file, days) = (tls.files().cert_file.display(), days_left(tls, audience));
             if days >= WARN_DAYS {
                 continue;
             }
             self.warned_day = today;
-            if tls.certificate().expires <= now() {
-                tracing::error!("the certificate {file} has expired; {refuse} this node");
+            let is_own = tls.expires(audience) == tls.certificate().expires;
+            let what = if is_own { "the certificate" } else { "a certificate in the chain of" };
+            if tls.expires(audience) <= now() {
+                tracing::error!("{what} {file} has expired; {refuse} this node");
             } else {
-                tracing::warn!("the certificate {file} expires in {days} days; replace the file");
+                tracing::warn!("{what} {file} expires in {days} days; replace the file");
             }
         }
     }
@@ -213,8 +228,8 @@ fn now() -> i64 {
     i64::try_from(clock::wall_ms() / 1000).unwrap_or(i64::MAX)
 }
 
-fn days_left(certificate: &Certificate) -> i64 {
-    (certificate.expires - now()).div_euclid(DAY)
+fn days_left(tls: &Tls, audience: Audience) -> i64 {
+    (tls.expires(audience) - now()).div_euclid(DAY)
 }
 
 /// Reads the certificates without using them.
@@ -260,7 +275,7 @@ fn is_same(one: &Encryption, other: &Encryption) -> bool {
 }
 
 fn log(encryption: &Encryption) {
-    let expires = encryption.tls().map_or(0, |tls| days_left(&tls.certificate()));
+    let expires = encryption.tls().map_or(0, |tls| days_left(tls, Audience::Nodes));
     match encryption {
         Encryption::Off => tracing::warn!(
             "connections between nodes are not encrypted; set cert_file, key_file and \

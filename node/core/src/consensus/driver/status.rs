@@ -8,6 +8,7 @@ use pgraft_client::report::{self, Report};
 pub use pgraft_client::status::{State, Status};
 use pgraft_membership::Member;
 use pgraft_replica::{NodeId, Role, RoleChange, View};
+use pgraft_tls::Audience;
 use pgraft_transport::PeerStatus;
 
 use super::Driver;
@@ -125,6 +126,14 @@ impl Driver {
         }
     }
 
+    /// The earliest expiry in the chains for nodes and for clients.
+    fn certificate_expires(&self) -> Option<i64> {
+        let env = &self.parts.env;
+        let both =
+            [(env.encryption(), Audience::Nodes), (env.client_encryption(), Audience::Clients)];
+        both.iter().filter_map(|(it, audience)| Some(it.get().tls()?.expires(*audience))).min()
+    }
+
     /// The report about this node, the members and the connections to them.
     pub(super) fn report(&self) -> Report {
         let (status, view) = (self.status(), self.parts.replica.view());
@@ -159,7 +168,7 @@ impl Driver {
             log_writes: status.log_writes,
             pid: status.pid,
             encryption: encryption.name().to_owned(),
-            certificate_expires: encryption.tls().map_or(0, |tls| tls.certificate().expires),
+            certificate_expires: self.certificate_expires().unwrap_or(0),
             leader_changes: self.counts.leader_changes,
             snapshots_sent: self.counts.snapshots_sent,
             snapshots_failed: self.counts.snapshots_failed,
