@@ -4,7 +4,8 @@
 //! [`Node`] is `pgraft node` or `pgraft run`, and [`Identity`] makes any of them a member of a
 //! cluster. [`Process`] is a running program with its children. [`network`] creates namespaces and
 //! cuts the links between them, and [`disks`] can be filled or lose power. [`Sql`] is a session.
-//! [`writer`] finds lost writes, and [`page`] runs the code blocks of the manual.
+//! [`writer`] finds lost writes, and [`page`] runs the code blocks of the manual. [`wire`] sends
+//! single messages of the protocol.
 //!
 //! Servers end with the thread that started them, so they never outlive a test.
 
@@ -19,6 +20,7 @@ mod poll;
 mod process;
 mod server;
 mod sql;
+pub mod wire;
 pub mod writer;
 
 pub use connection::{Connection, Output, SqlFailure};

@@ -3,7 +3,8 @@
 use std::process::Command;
 
 use pgraft_servers::network::{Packets, host};
-use pgraft_servers::{PATIENCE, Process, page};
+use pgraft_servers::wire::{Wire, dial};
+use pgraft_servers::{PATIENCE, Process, page, poll};
 
 use super::config::all_show;
 use super::patroni::get;
@@ -14,10 +15,37 @@ use crate::site::at;
 const ALL: [u64; 3] = [1, 2, 3];
 const LOOP: &str = "chaos/failover/tests/write_and_read.py";
 
+/// The status does not say in which way a standby is fresh.
+pub(super) fn has_lease(cluster: &Cluster<'_>, standby: u64) -> bool {
+    let log = cluster.log(standby, 0);
+    cluster.own(standby).fresh == Some(true)
+        && log.rfind("takes a read lease") >= log.rfind("fresh reads now ask the primary")
+}
+
+/// Opens a session. A standby that is late can refuse the first attempts.
+pub(super) fn connect(cluster: &Cluster<'_>, standby: u64) -> Result<Wire, String> {
+    let attempt = || {
+        let mut wire = Wire::start(dial(&host(standby), 5432).ok()?, &cluster.login.user);
+        wire.answer().is_empty().then_some(wire)
+    };
+    poll(PATIENCE, attempt).ok_or_else(|| format!("n{standby} refuses each login"))
+}
+
+/// Three servers with the settings that the manual advises, and without the usual clients.
+pub(super) fn begin_quietly(cluster: &mut Cluster<'_>) -> Result<[u64; 3], String> {
+    cluster.failover_after = Some(CALM_FAILOVER_AFTER);
+    for member in cluster.members.values_mut() {
+        member.flags.push("--fresh-reads".to_owned());
+        member.settings.extend(["hot_standby_feedback=on", "max_connections=100"]);
+    }
+    let all = begin_three(cluster)?;
+    cluster.stop_clients();
+    Ok(all)
+}
+
 fn until_fresh(cluster: &mut Cluster<'_>) -> Result<u64, String> {
     let primary = cluster.recover()?;
-    let are_fresh =
-        |it: &Cluster<'_>| it.others(primary).iter().all(|n| it.own(*n).fresh == Some(true));
+    let are_fresh = |it: &Cluster<'_>| it.others(primary).iter().all(|n| has_lease(it, *n));
     cluster.until("the standbys are fresh", are_fresh).map(|()| primary)
 }
 
@@ -71,7 +99,7 @@ pub(super) fn faults(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.thaw(c);
     until_fresh(cluster)?;
     measure(cluster, "cut", |it| it.isolate(b).map(drop))?;
-    require_words(&get(b, "/replica")?, &["\n503"])?;
+    cluster.until("/replica fails", |_| get(b, "/replica").is_ok_and(|it| it.ends_with("503")))?;
     require_words(&get(b, "/metrics")?, &["pgraft_failover_fresh 0"])?;
     let hosts =
         format!("host={},{} user=postgres target_session_attrs=prefer-standby", host(b), host(a));
@@ -99,7 +127,7 @@ pub(super) fn faults(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait("the standbys are fresh inside of a record", |it| {
         let _repeated = open.ask("BEGIN; INSERT INTO bulk SELECT generate_series(1, 500)");
         std::thread::sleep(std::time::Duration::from_secs(1));
-        (it.own(b).fresh? && it.sql(a, is_cut).ok()? == "t").then_some(())
+        (has_lease(it, b) && it.sql(a, is_cut).ok()? == "t").then_some(())
     })?;
     drop(open);
     cluster.start_clients(&ALL);
