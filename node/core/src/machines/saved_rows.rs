@@ -63,7 +63,8 @@ fn each_row(file: &Path, mut each: impl FnMut(u32, &[u8], &[u8])) -> Result<(), 
 }
 
 fn layout(name: &str, component: &[u8]) -> Result<Option<Arc<Layout>>, String> {
-    let code = compiler::compile(&compiler::helper_program(), component);
+    let code =
+        compiler::compile(&compiler::helper_program(), component, compiler::Priority::Urgent);
     let code = code.map_err(|why| format!("compile the module of {name}: {why}"))?;
     let modules = LoadedModules::new(Place::PostgreSql, &[Code::of(name, component, &code)]);
     Ok(modules.map_err(|fault| chain(&fault))?.layout(&Sha256::digest(component).into()))
