@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
-use pgraft_run_types::control::{self, Overview, Request, Response, Server, lsn_text};
+use pgraft_run_types::control::{self, Overview, Postgres, Request, Response, Server, lsn_text};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -277,6 +277,9 @@ fn row(server: &Server) -> [String; 9] {
     let delay = server
         .fresh_delay_us
         .map(|us| format!("fresh reads add {:.1} ms to a commit", us as f64 / 1e3));
+    let Postgres { pending_restart, not_in_force, .. } = &server.postgres;
+    let pending = format!("restart pending for {}", pending_restart.join(", "));
+    let overruled = format!("not in force: {}", not_in_force.join(", "));
     let notes = [
         (server.fresh == Some(true), "fresh"),
         (server.fresh == Some(false), "not fresh"),
@@ -284,7 +287,9 @@ fn row(server: &Server) -> [String; 9] {
         (server.preferred, "preferred"),
         (server.blank && !server.note.contains("blank"), "blank"),
         (is_unfit && server.voter && server.running, "not fit"),
-        (!server.postgres.pending_restart.is_empty(), "restart pending"),
+        (!pending_restart.is_empty(), &pending),
+        (!not_in_force.is_empty(), &overruled),
+        (server.pool_failure.as_deref() == Some("resume"), "switchover_command fails, see the log"),
         (server.settings_failed, "new settings have failed, see `pgraft config show --diff`"),
         (!server.note.is_empty(), &server.note),
     ];

@@ -3,12 +3,17 @@
 //!
 //! * `kept`: the versions that this server knows and stores
 //! * `writing`: checks a version, and writes it into PostgreSQL's files
+//! * `rules`: writes the shared rules for clients
+//! * `checks`, `rehearsal`: ask PostgreSQL whether a reload has worked, and a start would
 //! * `inspection`: asks PostgreSQL what is in effect
 //! * `jobs`: proves versions, and restarts
 
+mod checks;
 pub(crate) mod inspection;
 pub(crate) mod jobs;
 pub(crate) mod kept;
+mod rehearsal;
+mod rules;
 pub(crate) mod writing;
 
 use pgraft_failover::{Query, ServerId, Settings, Version};
@@ -56,8 +61,9 @@ async fn write(server: &Server, number: u64) -> Result<()> {
     }
     writing::check(&server.programs, &server.options, &settings).await?;
     let (is_empty, pgdata) = (settings.is_empty(), server.options.pgdata.clone());
-    let main = writing::write(&server.programs, &server.options, settings).await?;
-    server.change(|state| state.config.main_file = Some(main.clone()));
+    let sharing = RULES.map(|name| kept.sharing(name, settings.get(name)));
+    let main = writing::write(&server.programs, &server.options, &settings, sharing).await?;
+    server.change(|it| (it.config.main_file, it.config.in_files) = (Some(main.clone()), settings));
     match files::aside(move || (!is_empty).then(|| writing::include(&main, &pgdata))).await {
         Some(Err(trouble)) if number > kept.rollout.stored.good => Err(trouble),
         // A read-only file must not keep the server from starting. A duty reports it.

@@ -51,4 +51,6 @@ pub struct Options {
     pub fresh_reads: Option<bool>,
     /// The port of the health checks.
     pub http_port: Option<u16>,
+    /// Whether the node serves etcd's API.
+    pub serves_etcd: bool,
 }

@@ -2,6 +2,7 @@
 //!
 //! * `programs`: finds the programs, and runs the tools
 //! * `settings`: the command line of the server
+//! * `defaults`: tells a default from the same value of the operator
 //! * `process`: the running server
 //! * `family`: its processes
 //! * `preload`: our line in its configuration
@@ -12,6 +13,7 @@
 //! * `logical`: logical replication slots that follow the primary
 //! * `wire`: the messages of connections
 
+mod defaults;
 pub(crate) mod family;
 pub(crate) mod logical;
 pub(crate) mod own_files;

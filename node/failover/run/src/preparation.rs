@@ -14,11 +14,11 @@ use rustix::fs::MemfdFlags;
 use tokio::net::{TcpListener, UnixListener, lookup_host};
 
 use crate::config::kept::Kept;
+use crate::config::writing;
 use crate::gate::{self, Entrances};
 use crate::notes::{Condition, Notebook};
 use crate::options::Options;
 use crate::postgres::programs::Programs;
-use crate::postgres::settings::Configured;
 use crate::server::{Server, Surroundings};
 use crate::trouble::{At, Result, Trouble, refuse};
 use crate::{directory, files};
@@ -45,7 +45,7 @@ pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Program
     let notebook = Notebook::read(&options.data_dir.join(FOLDER))?;
     if notebook.notes().condition != Condition::Ruined {
         directory::check_contents(&options.pgdata)?;
-        Configured::read(&programs, options).await?;
+        writing::check_own_files(&programs, options).await?;
     }
     if notebook.notes().starts == 0
         && options.first_members.first() == Some(&options.name)

@@ -3,6 +3,10 @@
 
 /// After this time without a primary, the clients get their errors.
 pub const PAUSE_MS_MAX: u32 = 30_000;
+/// The same without a pause. The clients should then try the pool of another server.
+const SILENCE_MS_MAX: u32 = 5_000;
+/// After this time without a pulse, the driver asks the primary.
+const PULSE_MS_MAX: u32 = 500;
 /// The time until a failed `resume` is repeated.
 const RETRY_MS: u32 = 1_000;
 
@@ -14,7 +18,7 @@ pub type Moment = (u64, u64);
 pub enum Call {
     /// Hold new transactions back. It is ended as soon as another call is due.
     Pause(Moment),
-    /// Point to the primary of this epoch, if one serves, and go on.
+    /// Point to the primary of this epoch, and go on. `None`: this server cannot name a primary.
     Resume(Option<u64>),
 }
 
@@ -26,6 +30,10 @@ pub struct Pool {
     age_ms: u32,
     /// When a primary last took new transactions.
     served: Moment,
+    silent_ms: u32,
+    is_ending: bool,
+    lacks_pause: bool,
+    lacks_resume: bool,
     done: Option<Call>,
     retry_ms: u32,
 }
@@ -34,26 +42,48 @@ impl Pool {
     /// Time has passed.
     pub fn pass(&mut self, ms: u32) {
         self.age_ms = self.age_ms.saturating_add(ms);
+        self.silent_ms = self.silent_ms.saturating_add(ms);
         self.retry_ms = self.retry_ms.saturating_sub(ms);
     }
 
     /// The primary asks for a pause.
     pub fn ask(&mut self, at: Moment) {
         (self.asked, self.age_ms, self.retry_ms) = (self.asked.max(at), 0, 0);
+        self.lacks_pause = self.done != Some(Call::Pause(self.asked));
     }
 
     /// A primary takes new transactions.
     pub fn on_served(&mut self, at: Moment) {
         self.served = self.served.max(at);
+        if at.0 == self.served.0 {
+            self.silent_ms = 0;
+        }
+    }
+
+    /// `pgraft run` ends, so nothing will tell the pool of the next primary.
+    pub fn on_ending(&mut self) {
+        (self.is_ending, self.retry_ms) = (true, 0);
+    }
+
+    /// Whether the driver should ask the appointed primary whether it serves.
+    pub fn needs_news(&self) -> bool {
+        self.silent_ms >= PULSE_MS_MAX
+    }
+
+    /// The step whose last call has not succeeded.
+    pub fn failure(&self) -> Option<&'static str> {
+        self.lacks_resume.then_some("resume").or(self.lacks_pause.then_some("pause"))
     }
 
     /// The call that is due.
     pub fn next(&self) -> Option<Call> {
-        let wanted = match self.asked {
-            asked if self.served > asked => Call::Resume(Some(self.served.0)),
-            _ if self.age_ms >= PAUSE_MS_MAX => Call::Resume(None),
+        let is_asked = self.asked.0 > 0 && self.asked >= self.served;
+        let wanted = match self.served {
+            _ if self.is_ending => Call::Resume(None),
+            _ if is_asked && self.age_ms < PAUSE_MS_MAX => Call::Pause(self.asked),
+            _ if self.silent_ms >= SILENCE_MS_MAX => Call::Resume(None),
             (0, _) => return None,
-            asked => Call::Pause(asked),
+            (epoch, _) => Call::Resume(Some(epoch)),
         };
         Some(wanted).filter(|wanted| Some(*wanted) != self.done && self.retry_ms == 0)
     }
@@ -65,6 +95,10 @@ impl Pool {
 
     /// A call has ended. A pause is not repeated, because the switchover goes on without it.
     pub fn end(&mut self, call: Call, has_succeeded: bool) {
+        match call {
+            Call::Pause(_) => self.lacks_pause = !has_succeeded,
+            Call::Resume(_) => self.lacks_resume = !has_succeeded,
+        }
         match call {
             Call::Resume(_) if !has_succeeded => self.retry_ms = RETRY_MS,
             _ => self.done = Some(call),
@@ -104,6 +138,30 @@ mod tests {
             }
             assert!(!is_paused && !pool.is_waiting(), "{pool:?}");
         }
+    }
+
+    #[test]
+    fn a_pool_has_a_primary_only_while_its_server_hears_of_one() {
+        let mut pool = Pool::default();
+        pool.on_served((3, 50));
+        pool.pass(SILENCE_MS_MAX);
+        pool.on_served((2, 60));
+        assert_eq!(pool.next(), Some(Call::Resume(None)));
+        pool.on_served((3, 0));
+        assert_eq!(pool.next(), Some(Call::Resume(Some(3))));
+        pool.on_ending();
+        assert_eq!(pool.next(), Some(Call::Resume(None)));
+    }
+
+    #[test]
+    fn a_pause_that_is_killed_has_failed() {
+        let mut pool = Pool::default();
+        pool.ask((3, 50));
+        pool.end(Call::Resume(Some(4)), true);
+        assert_eq!(pool.failure(), Some("pause"));
+        pool.ask((4, 50));
+        pool.end(Call::Pause((4, 50)), true);
+        assert_eq!(pool.failure(), None);
     }
 
     #[test]

@@ -4,15 +4,12 @@
 //! standbys go first, and the primary hands over. A lower limit must begin at the primary, which
 //! restarts in its place; only then does a restart change something on a standby.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use pgraft_failover::ServerId;
 
-/// Enough for a higher limit, a switchover and a lower limit.
-const RESTARTS_MAX: u32 = 3;
-
 /// What a server reports.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Seen {
     /// The server.
     pub id: ServerId,
@@ -37,6 +34,11 @@ pub fn can_spare(servers: &[Seen], id: ServerId, standbys_needed: usize) -> bool
         && (working > standbys_needed || voters.count() == 2)
 }
 
+/// Whether there is a primary, and every server works.
+pub fn all_work(servers: &[Seen]) -> bool {
+    servers.iter().any(|it| it.is_primary) && servers.iter().all(|it| it.works)
+}
+
 /// What to do with a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
@@ -44,7 +46,7 @@ pub enum Step {
     Restart,
     /// This primary hands over, and so restarts.
     Switch,
-    /// Restarts do not help it.
+    /// Its last restart has changed nothing.
     GiveUp,
 }
 
@@ -52,13 +54,14 @@ pub enum Step {
 #[derive(Clone, Debug)]
 pub struct Round {
     due: BTreeSet<ServerId>,
-    counts: BTreeMap<ServerId, u32>,
+    /// Each restart so far, with what the servers reported before it.
+    tried: BTreeSet<(ServerId, Vec<Seen>)>,
 }
 
 impl Round {
     /// These servers restart even if nothing is pending.
     pub fn new(due: BTreeSet<ServerId>) -> Round {
-        Round { due, counts: BTreeMap::new() }
+        Round { due, tried: BTreeSet::new() }
     }
 
     /// All servers must work. The caller carries the step out, or ends the round.
@@ -66,11 +69,10 @@ impl Round {
         let due = servers.iter().filter(|it| it.is_pending || self.due.contains(&it.id));
         let next = due.min_by_key(|it| (it.is_primary, it.is_voter))?;
         self.due.remove(&next.id);
-        let count = self.counts.entry(next.id).or_default();
-        *count += 1;
+        let is_new = self.tried.insert((next.id, servers.to_vec()));
         let has_successor = servers.iter().any(|it| it.is_voter && !it.is_primary);
         let step = match next.is_primary && has_successor && !next.lowers {
-            _ if *count > RESTARTS_MAX => Step::GiveUp,
+            _ if !is_new => Step::GiveUp,
             true => Step::Switch,
             false => Step::Restart,
         };
@@ -80,7 +82,9 @@ impl Round {
 
 #[cfg(test)]
 mod tests {
-    use super::Step::{Restart, Switch};
+    use std::collections::BTreeMap;
+
+    use super::Step::{GiveUp, Restart, Switch};
     use super::*;
 
     /// Three servers run with two limits of 5, and get these values.
@@ -116,6 +120,13 @@ mod tests {
         assert_eq!(steps([6, 5], &[]), [(1, Restart), (2, Restart), (0, Switch)]);
         assert_eq!(steps([4, 5], &[]), [0, 1, 2].map(|id| (id, Restart)));
         assert_eq!(steps([4, 6], &[]), [1, 2, 0, 1, 2].map(|id| (id, Restart)));
+    }
+
+    #[test]
+    fn a_restart_that_has_changed_nothing_is_not_repeated() {
+        let servers = [Seen { is_primary: true, is_pending: true, ..Seen::default() }];
+        let mut round = Round::new(BTreeSet::new());
+        assert_eq!([(); 2].map(|()| round.next(&servers)), [Some((0, Restart)), Some((0, GiveUp))]);
     }
 
     #[test]

@@ -20,7 +20,7 @@ pub struct Stored {
     pub started: u64,
 }
 
-/// What the driver does while PostgreSQL takes connections.
+/// What the driver does while PostgreSQL runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Write this version, reload, check the server, and call [`Rollout::on_proof`].
@@ -85,6 +85,11 @@ impl Rollout {
     /// The version for the next start. If the older one fails, too, the newer one is tried again.
     pub fn for_start(&self, plan: &Plan, id: ServerId) -> u64 {
         if self.falls_back() { self.stored.started } else { self.wanted(plan, id) }
+    }
+
+    /// Whether the last start has failed.
+    pub fn has_failed_start(&self) -> bool {
+        self.failed_starts > 0
     }
 
     fn falls_back(&self) -> bool {

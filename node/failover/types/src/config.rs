@@ -3,12 +3,15 @@
 
 use std::collections::BTreeMap;
 
+use pgraft_client::rpc::{Answer, Op};
 use serde::{Deserialize, Serialize};
 
 /// The values with these names are the whole text of `pg_hba.conf` and of `pg_ident.conf`.
 pub const RULES: [&str; 2] = ["pg_hba", "pg_ident"];
 /// The only setting that is for `pgraft run`, and not for PostgreSQL.
 pub const FRESH_READS: &str = "fresh_reads";
+/// The name of a [`Difference`] whose source says why the server would not start again.
+pub const RESTART: &str = "restart";
 
 /// The values by their names, which are in lower case.
 pub type Settings = BTreeMap<String, String>;
@@ -59,7 +62,7 @@ pub struct Accepted {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Difference {
-    /// The setting, one of [`RULES`], or `version`.
+    /// The setting, one of [`RULES`], `version`, or [`RESTART`].
     pub name: String,
     /// The name of the server.
     pub server: String,
@@ -86,6 +89,29 @@ pub struct Entry {
     pub changes: Changes,
     /// Why it was rejected.
     pub reason: Option<String>,
+}
+
+/// Asks a node whether etcd's API requires a login. [`snapshot_warning`] reads the answer.
+pub fn login_query() -> Op {
+    let machine = pgraft_client::system::AUTH.to_owned();
+    Op::Query { machine, payload: br#""status""#.to_vec(), stale: true }
+}
+
+/// The warning for these servers with etcd's API, unless the API is known to require a login.
+pub fn snapshot_warning(servers: &[&str], answer: Option<Answer>) -> Option<String> {
+    let status: serde_json::Value = match answer {
+        Some(Answer::Outcome { outcome: Ok(json), .. }) => serde_json::from_slice(&json).ok(),
+        _ => None,
+    }
+    .unwrap_or_default();
+    (!servers.is_empty() && status["status"]["enabled"] != true).then(|| {
+        format!(
+            "warning: without a login, each client of etcd's API on {} can save a snapshot, which \
+             has the cluster's settings with their secrets; run `etcdctl auth enable`, or empty \
+             client_address",
+            servers.join(", ")
+        )
+    })
 }
 
 /// What makes `new` of `old`.

@@ -176,6 +176,10 @@ pub struct Server {
     pub settings_failed: bool,
     /// Whether its `switchover_command` has yet to resume the pool.
     pub pool_waits: bool,
+    /// `resume` or `pause`, if the last such step of that command has not succeeded.
+    pub pool_failure: Option<String>,
+    /// Whether its node serves etcd's API.
+    pub serves_etcd: bool,
     /// Whether it shows every acknowledged commit now. `None` unless it is a standby with
     /// `fresh_reads`.
     pub fresh: Option<bool>,
@@ -201,6 +205,8 @@ pub struct Postgres {
     pub pending_restart: Vec<String>,
     /// Whether it would lower a limit that the standbys must have, too.
     pub lowers: bool,
+    /// The cluster's settings that are overruled or have failed on this server.
+    pub not_in_force: Vec<String>,
 }
 
 impl Postgres {

@@ -77,7 +77,9 @@ pub(super) fn run(connection: &Connection, only_pending: bool) -> Result<(), Err
             Step::Restart => (Request::Restart(name.clone()), ""),
             Step::Switch => (Request::Switch { to: None, wait: true }, " with a switchover"),
             Step::GiveUp => {
-                return stopped(format!("restarts of {name} do not change {pending}; see its log"));
+                return stopped(format!(
+                    "a restart of {name} has not changed {pending}; see its log"
+                ));
             }
         };
         let why = if pending.is_empty() { pending } else { format!(", for {pending}") };

@@ -1,9 +1,12 @@
 //! `pgraft run --check`: makes the checks of a start, and prints the settings for other programs.
 
 use std::net::TcpListener;
+use std::time::Duration;
 
+use pgraft_client::Client;
 use pgraft_node::{DataDirError, Node, StartError};
 use pgraft_run::Run;
+use pgraft_run_types::config::{login_query, snapshot_warning};
 use serde_json::json;
 
 use super::settings::All;
@@ -39,6 +42,11 @@ pub(super) fn run(connection: &Connection, all: All) -> Result<(), Error> {
         values[setting] = json!(address);
     }
     Run::check(&mut options).map_err(Error::Other)?;
+    if options.serves_etcd {
+        let client = Client::connect(&node.socket, Duration::from_secs(1));
+        let answer = client.and_then(|mut it| it.ask(login_query())).ok();
+        snapshot_warning(&[&options.name], answer).inspect(|text| eprintln!("{text}"));
+    }
     let pairs = values.as_object().into_iter().flatten();
     let lines = pairs.filter_map(|(name, value)| Some(format!("{name:17}{}\n", value.as_str()?)));
     connection.print(&values, &(lines.collect::<String>() + "the settings are valid"));

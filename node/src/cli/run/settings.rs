@@ -156,6 +156,7 @@ impl Arguments {
             switchover_wait: switchover_wait(given.switchover_wait.or(file.switchover_wait))?,
             fresh_reads: given.fresh_reads.or(file.fresh_reads),
             http_port: http_address.as_ref().map(Address::port),
+            serves_etcd: !node.client_address.is_empty(),
         };
         if options.joins_as_copy && options.first_members.first() == Some(&options.name) {
             return Err(Error::Other(format!(

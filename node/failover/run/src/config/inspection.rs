@@ -1,17 +1,17 @@
 //! Asks PostgreSQL which values are in effect, where they are set, and what a restart would change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pgraft_run_types::config::{Difference, FRESH_READS, RULES};
+use pgraft_run_types::config::{Difference, FRESH_READS, RESTART, RULES, changes};
 use pgraft_run_types::control::Postgres;
 use tokio::time::Instant;
 
+use super::checks;
 use super::writing::{self, FILE, OWN};
 use crate::gate::protocol::in_time;
 use crate::postgres::family::is_ready;
-use crate::postgres::programs::output;
-use crate::postgres::settings::{Configured, show};
+use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
 use crate::readiness::VALID;
 use crate::server::Server;
 use crate::sql;
@@ -21,6 +21,7 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(10);
 /// The source of the cluster's values, and those that outrank it.
 pub(crate) const CLUSTER: &str = "cluster";
 pub(super) const OVERRULING: [&str; 2] = ["ALTER SYSTEM", "postgres_options"];
+const OURS: &str = "pgraft run";
 
 /// PostgreSQL keeps `pending_restart` after the line has gone, and sets it for a line that loses.
 const VALUES: &str = "
@@ -54,6 +55,8 @@ pub(crate) async fn inspect(server: &Server) -> Result<(Values, String)> {
         None => Configured::read(&server.programs, &server.options).await?,
     };
     let lowers = compare_with_next_start(server, &new, &mut values).await?;
+    credit_cluster(server, &mut values).await?;
+    let not_in_force = not_in_force(server, &values).await?;
     let value = |name| values.get(name).map_or("", |it: &Difference| &it.value);
     let pending = values.values().filter(|it| it.pending_restart);
     let facts = Postgres {
@@ -61,6 +64,7 @@ pub(crate) async fn inspect(server: &Server) -> Result<(Values, String)> {
         started_ms: started.parse().unwrap_or(0),
         pending_restart: pending.map(|it| it.name.clone()).collect(),
         lowers,
+        not_in_force,
         ..Postgres::default()
     };
     if server.process().map(|process| process.pid) != pid {
@@ -95,7 +99,7 @@ async fn compare_with_next_start(
         *source = match source.rsplit('/').next().unwrap_or_default() {
             FILE => CLUSTER,
             "postgresql.auto.conf" => OVERRULING[0],
-            "command line" if is_ours => "pgraft run",
+            "command line" if is_ours => OURS,
             "command line" => OVERRULING[1],
             _ => source,
         }
@@ -114,6 +118,42 @@ async fn compare_with_next_start(
         }
     }
     Ok(lowers)
+}
+
+/// The command line of `pgraft run` can repeat a value of the cluster, which is then in force.
+async fn credit_cluster(server: &Server, values: &mut Values) -> Result<()> {
+    for it in values.values_mut().filter(|it| it.source == OURS) {
+        let Some(shared) = server.state().config.value(&it.name).map(str::to_owned) else {
+            continue;
+        };
+        let shared = match it.name.as_str() {
+            PRELOAD => with_pgraft(&shared),
+            "unix_socket_directories" | "restore_command" => shared,
+            name => writing::configured(&server.programs, &server.options, name).await?,
+        };
+        if shared.trim() == it.value.trim() {
+            CLUSTER.clone_into(&mut it.source);
+        }
+    }
+    Ok(())
+}
+
+/// The names that are overruled or have failed here. Those that wait for a restart are not listed.
+async fn not_in_force(server: &Server, values: &Values) -> Result<Vec<String>> {
+    let kept = server.state().config.clone();
+    let shares_rules = RULES.iter().any(|name| kept.in_files.contains_key(*name));
+    let mut others = if shares_rules { rules(server).await? } else { Vec::new() };
+    others.push(fresh_reads(server));
+    let counts = |name: &String| {
+        let row = values.get(name).or(others.iter().find(|it| it.name == *name));
+        row.is_some_and(|it| it.source == CLUSTER || it.pending_restart)
+    };
+    let mut names = BTreeSet::from_iter(kept.in_files.keys().filter(|it| !counts(it)).cloned());
+    let accepted = kept.plan.accepted;
+    if let Some(failed) = kept.rollout.failure(accepted).and(kept.versions.get(&accepted)) {
+        names.extend(changes(&kept.in_files, failed).into_keys());
+    }
+    Ok(names.into_iter().collect())
 }
 
 /// All that can differ between the servers: the settings, the rules, and the version.
@@ -136,27 +176,37 @@ pub(crate) fn row(name: &str, value: String, source: String) -> Difference {
 async fn values_and_rules(server: &Server) -> Result<Vec<Difference>> {
     let ((mut values, hidden), options) = (inspect(server).await?, &server.options);
     for it in values.values_mut().filter(|it| hidden.split(' ').any(|name| name == it.name)) {
-        let mut command =
-            show(&server.programs, &options.pgdata, &options.postgres_options, &it.name);
-        it.value = output(&mut command).await.unwrap_or_default();
+        it.value =
+            writing::configured(&server.programs, options, &it.name).await.unwrap_or_default();
     }
-    let [_, rules @ ..] = writing::places(&server.programs, options).await?;
+    let obstacle = checks::before_restart(server).await;
+    let obstacle = obstacle.map(|why| row(RESTART, "would fail".to_owned(), why));
+    let others = rules(server).await?.into_iter().chain([fresh_reads(server)]).chain(obstacle);
+    Ok(values.into_values().chain(others).collect())
+}
+
+async fn rules(server: &Server) -> Result<Vec<Difference>> {
+    let [_, rules @ ..] = writing::places(&server.programs, &server.options).await?;
     let rules = rules.iter().zip(RULES).map(|(path, name)| {
         let text = String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
-        let shared = server.state().config.value(name).map(without_comments);
+        let shared = server.state().config.in_files.get(name).map(|it| without_comments(it));
         let rules = without_comments(&text);
         let is_shared = shared.as_ref() == Some(&rules);
         row(name, rules, if is_shared { CLUSTER.to_owned() } else { path.display().to_string() })
     });
+    Ok(rules.collect())
+}
+
+fn fresh_reads(server: &Server) -> Difference {
     let shared = server.state().config.fresh_reads().map(|_| CLUSTER);
-    let source =
-        options.fresh_reads.map(|_| "settings of pgraft run").or(shared).unwrap_or("default");
+    let source = server
+        .options
+        .fresh_reads
+        .map(|_| "settings of pgraft run")
+        .or(shared)
+        .unwrap_or("default");
     let value = if server.has_fresh_reads() { "on" } else { "off" };
-    Ok(values
-        .into_values()
-        .chain(rules)
-        .chain([row(FRESH_READS, value.into(), source.into())])
-        .collect())
+    row(FRESH_READS, value.into(), source.into())
 }
 
 fn without_comments(rules: &str) -> String {

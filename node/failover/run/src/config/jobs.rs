@@ -3,21 +3,21 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_failover::{Command, Order, Settings, Verdict};
+use pgraft_failover::{Command, Order, Verdict};
 use pgraft_run_types::config::changes;
 use pgraft_run_types::control::Role;
 use pgraft_supervisor::restart::can_spare;
 use pgraft_supervisor::rollout::{Patience, Step};
 use pgraft_supervisor::{Input, Phase};
 use rustix::process::Signal;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use super::checks;
 use super::inspection::{self, LIMIT, OVERRULING};
 use super::writing::{self, FILE};
 use crate::control::status;
 use crate::gate::protocol::in_time;
 use crate::postgres::family::is_ready;
-use crate::postgres::settings::Configured;
 use crate::server::{Server, State};
 use crate::trouble::{Repeated, Result, passing};
 use crate::{drain, files, sql};
@@ -27,22 +27,23 @@ const RETRY: Duration = Duration::from_millis(200);
 const ATTEMPTS: usize = 3;
 /// A reload accepts values of these settings with which the next start fails.
 const CHECKED_AT_START: [&str; 4] = ["ssl", "dynamic_library_path", "log_directory", "log_file"];
-/// The settings with libraries that our own sessions do not load, and the folder of these.
-const LIBRARIES: [(&str, &str); 3] = [
-    ("session_preload_libraries", ""),
-    ("archive_library", ""),
-    ("local_preload_libraries", "$libdir/plugins/"),
-];
 
 fn next(state: &State) -> Option<Step> {
     let works = state.phase.is_steady() && state.present.supervisor.is_some();
     state.config.rollout.next(&state.config.plan, state.id.filter(|_| works)?, state.leads())
 }
 
+/// Only a proof needs a connection. A trial fails on a server that will never take one.
+fn is_possible(server: &Server, state: &State, step: &Step) -> bool {
+    let Step::Prove(number) = step else { return state.process.is_some() };
+    let stays_closed = state.configured.as_ref().is_some_and(|it| it.get("hot_standby") == "off");
+    is_ready(&server.options.pgdata) || (stays_closed && *number > state.config.plan.accepted)
+}
+
 pub(crate) async fn follow_plan(server: Rc<Server>) {
     let mut failures = Repeated::default();
     loop {
-        let step = server.until(|it| next(it).filter(|_| is_ready(&server.options.pgdata))).await;
+        let step = server.until(|it| next(it).filter(|step| is_possible(&server, it, step))).await;
         let plan = server.state().config.plan.clone();
         let done = match step.clone() {
             Step::Prove(number) => prove(&server, number).await,
@@ -86,15 +87,20 @@ async fn prove(server: &Server, number: u64) -> Result<()> {
         || server.process().filter(|it| !it.is_stopping() && it.end().is_none()).map(|it| it.pid);
     let (good, before) = (server.state().config.rollout.stored.good, pid());
     let (old, new) = (super::settings(server, good).await?, super::settings(server, number).await?);
+    let changed = changes(&old, &new);
+    let examine = async || {
+        in_time(LIMIT * 2, checks::after_reload(server, &new, &changed)).await?;
+        Result::Ok(inspection::inspect(server).await?.0)
+    };
     let proof = async {
         reload(server, number).await?;
         for _ in 1..ATTEMPTS {
-            match examine(server, &new).await {
+            match examine().await {
                 Err(_) if server.state().readiness.obstacle().is_none() => sleep(RETRY).await,
                 examined => return examined,
             }
         }
-        examine(server, &new).await
+        examine().await
     };
     let (verdict, needs_start) = match proof.await {
         _ if pid() != before || !server.state().phase.is_steady() => return Ok(()),
@@ -103,7 +109,6 @@ async fn prove(server: &Server, number: u64) -> Result<()> {
             (Verdict::Bad(why.to_string()), false)
         }
         Ok(mut values) => {
-            let changed = changes(&old, &new);
             values.retain(|name, _| changed.contains_key(name));
             let is_overruled = values.values().any(|it| OVERRULING.contains(&it.source.as_str()));
             let is_risky = |name: &String| CHECKED_AT_START.iter().any(|it| name.starts_with(it));
@@ -115,45 +120,12 @@ async fn prove(server: &Server, number: u64) -> Result<()> {
     Ok(())
 }
 
-/// A reload only logs what it cannot apply.
-async fn examine(server: &Server, settings: &Settings) -> Result<inspection::Values> {
-    let mut statements = String::new();
-    for (name, folder) in LIBRARIES {
-        let list = settings.get(name).into_iter().flat_map(|list| list.split(','));
-        for library in list.map(|it| it.trim().trim_matches('"')).filter(|it| !it.is_empty()) {
-            let folder = if library.contains('/') { "" } else { folder };
-            let library = library.replace('\\', "\\\\").replace('\'', "''");
-            statements += &format!("LOAD E'{folder}{library}';");
-        }
-    }
-    statements += &format!(
-        "SELECT format('invalid value %L for %s', f.setting, f.name) FROM pg_file_settings f
-           LEFT JOIN pg_settings s ON lower(s.name) = f.name
-          WHERE f.sourcefile LIKE '%/{FILE}' AND error IS NOT NULL AND pending_restart IS NOT TRUE"
-    );
-    let views = [("pg_hba", "pg_hba_file_rules", 0), ("pg_ident", "pg_ident_file_mappings", 15)];
-    for (name, view, first) in views {
-        if settings.contains_key(name) && server.programs.major >= first {
-            statements += &format!(
-                " UNION ALL SELECT format('line %s of {name}: %s', line_number - 1, error)
-                    FROM {view} WHERE error IS NOT NULL"
-            );
-        }
-    }
-    statements +=
-        " UNION ALL SELECT 'pg_hba has no rules' FROM pg_hba_file_rules HAVING count(*) = 0";
-    in_time(LIMIT, sql::run_as(server, "true", "IDENTIFY_SYSTEM")).await?;
-    match in_time(LIMIT, sql::row(server, &statements)).await?.pop() {
-        Some(error) => passing(error),
-        None => Ok(inspection::inspect(server).await?.0),
-    }
-}
-
 async fn restart(server: &Rc<Server>) -> Result<()> {
     let is_due = |state: &State| next(state) == Some(Step::Restart);
     let is_trial = server.state().config.plan.is_trying();
-    // With an error in its own files, it would not come back.
-    Configured::read(&server.programs, &server.options).await?;
+    if let Ok(Some(why)) = timeout(LIMIT, checks::before_restart(server)).await {
+        return passing(why);
+    }
     if server.state().leads() {
         server.step(Input::Renew);
     } else {

@@ -10,6 +10,7 @@ use pgraft_supervisor::rollout::{Rollout, Stored};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::rules::Sharing;
 use crate::options::Options;
 use crate::trouble::{At, Result, refuse};
 
@@ -25,12 +26,14 @@ pub(crate) struct Kept {
     /// Whether the machine has version 1.0, which has no plan.
     pub(crate) is_old_machine: bool,
     pub(crate) rollout: Rollout,
-    /// The stored versions, the written one, and the one that was read last.
+    /// The stored versions, the written and the accepted one, and the one that was read last.
     pub(super) versions: BTreeMap<u64, Settings>,
     /// Whether the file exists. Until then, none of PostgreSQL's files is touched.
     pub(super) is_used: bool,
     /// The configuration file that includes ours.
     pub(super) main_file: Option<PathBuf>,
+    /// What this process has written last.
+    pub(super) in_files: Settings,
     pub(crate) inspected: Option<(Instant, Postgres)>,
 }
 
@@ -60,8 +63,23 @@ impl Kept {
 
     pub(super) fn learn(&mut self, number: u64, settings: Settings) {
         let Rollout { stored: Stored { good, started }, written, .. } = self.rollout;
-        self.versions.retain(|known, _| [good, started, written].contains(known));
+        self.versions
+            .retain(|known, _| [good, started, written, self.plan.accepted].contains(known));
         self.versions.insert(number, settings);
+    }
+
+    /// How to write these rules. `None` keeps a repair by hand on a server that does not start.
+    pub(super) fn sharing(&self, name: &str, wanted: Option<&String>) -> Option<Sharing> {
+        if self.rollout.has_failed_start() && wanted.is_some() && wanted == self.in_files.get(name)
+        {
+            return None;
+        }
+        let known = self.versions.values().chain([&self.in_files]);
+        Some(Sharing {
+            wanted: wanted.cloned(),
+            was_shared: self.versions[&self.rollout.stored.good].contains_key(name),
+            known: known.filter_map(|it| it.get(name).cloned()).collect(),
+        })
     }
 
     /// The cluster's `fresh_reads`. A start with older settings does not change it.

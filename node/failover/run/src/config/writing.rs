@@ -10,14 +10,14 @@ use pgraft_client::socket::resolved;
 use pgraft_run_types::config::{self, FRESH_READS, RULES, Settings};
 use pgraft_run_types::control::FOLDER;
 
+use super::rules::{HEAD, Sharing, without_head};
 use crate::files;
 use crate::options::Options;
 use crate::postgres::programs::{Programs, output};
-use crate::postgres::settings::{FIXED, PRELOAD, show, with_pgraft};
+use crate::postgres::settings::{Configured, FIXED, PRELOAD, show, with_pgraft};
 use crate::trouble::{At, Result, passing};
 
 pub(super) const FILE: &str = "pgraft.cluster.conf";
-const HEAD: &str = "# pgraft run writes this file. Change it with `pgraft config`.\n";
 /// Begins the line of a setting that PostgreSQL must not read.
 const NOTE: &str = "\n# for pgraft run: ";
 /// The settings that `pgraft run` gives each server, besides [`FIXED`].
@@ -38,7 +38,6 @@ pub(crate) fn objection(name: &str, value: &str) -> Option<String> {
         part.starts_with(|c: char| c.is_alphabetic() || c == '_')
             && part.chars().all(|c| c.is_alphanumeric() || c == '_')
     };
-    let is_off = config::switch(value) == Some(false) || value.eq_ignore_ascii_case("minimal");
     Some(match name {
         _ if !name.splitn(2, '.').all(is_word) => format!("{name:?} is not the name of a setting"),
         _ if value.contains('\0') => format!("the value of {name} has a zero byte; remove it"),
@@ -48,7 +47,6 @@ pub(crate) fn objection(name: &str, value: &str) -> Option<String> {
         FRESH_READS if config::switch(value).is_none() => {
             format!("{name} is {value:?}; use on or off")
         }
-        "hot_standby" | "wal_level" if is_off => format!("standbys cannot have {name} = {value}"),
         _ if OWN.contains(&name) => format!("each server has its own {name}; leave it out"),
         _ => {
             let (_, fixed) = FIXED.iter().find(|(known, _)| *known == name)?;
@@ -67,10 +65,42 @@ fn text(settings: &Settings) -> String {
 
 /// Lets PostgreSQL read the names and values, without a server.
 pub(crate) async fn check(programs: &Programs, options: &Options, all: &Settings) -> Result<()> {
+    normalized(programs, options, all, "port").await.map(drop)
+}
+
+/// Like [`check`], for a new version.
+pub(crate) async fn check_new(
+    programs: &Programs,
+    options: &Options,
+    all: &Settings,
+) -> Result<()> {
+    for (name, unwanted) in [("hot_standby", "off"), ("wal_level", "minimal")] {
+        if normalized(programs, options, all, name).await? == unwanted {
+            return passing(format!("standbys cannot have {name} = {unwanted}"));
+        }
+    }
+    Ok(())
+}
+
+/// An error in our file must not prevent the start of the node, which a rollback needs.
+pub(crate) async fn check_own_files(programs: &Programs, options: &Options) -> Result<()> {
+    match Configured::read(programs, options).await {
+        Err(why) if !why.to_string().contains(FILE) => Err(why),
+        _ => Ok(()),
+    }
+}
+
+/// One of these settings, as PostgreSQL spells it.
+async fn normalized(
+    programs: &Programs,
+    options: &Options,
+    all: &Settings,
+    name: &str,
+) -> Result<String> {
     let path = options.data_dir.join(FOLDER).join(format!("check-{:x}", crate::random()));
     fs::write(&path, text(all)).at(&path)?;
     let mut command = programs.tool("postgres");
-    command.args(["-C", "max_connections", "-D", "/", "--log_line_prefix="]);
+    command.args(["-C", name, "-D", "/", "--log_line_prefix="]);
     command.args(["--log_min_messages=warning", "--lc_messages=C", "--log_destination=stderr"]);
     let said = command.arg(format!("--config_file={}", path.display())).output().await;
     fs::remove_file(&path).at(&path)?;
@@ -83,24 +113,21 @@ pub(crate) async fn check(programs: &Programs, options: &Options, all: &Settings
         let lines = lines.filter_map(|line| line.split(" in file \"").next());
         return passing(Vec::from_iter(lines).join("; "));
     }
-    // A standby runs with the primary's limit, so its trial cannot show this.
-    let number = |name| all.get(name).and_then(|it: &String| it.trim().parse::<u64>().ok());
-    let reserved = number("superuser_reserved_connections").unwrap_or(3)
-        + number("reserved_connections").unwrap_or(0);
-    match number("max_connections").filter(|limit| *limit <= reserved) {
-        Some(limit) => passing(format!(
-            "max_connections is {limit}, but must be more than the {reserved} reserved connections"
-        )),
-        None => Ok(()),
-    }
+    Ok(String::from_utf8_lossy(&said.stdout).trim_end().to_owned())
+}
+
+/// The value that the server's files and `postgres_options` give a setting.
+pub(super) async fn configured(
+    programs: &Programs,
+    options: &Options,
+    name: &str,
+) -> Result<String> {
+    output(&mut show(programs, &options.pgdata, &options.postgres_options, name)).await
 }
 
 /// The main configuration file, and those of the [`RULES`].
 pub(super) async fn places(programs: &Programs, options: &Options) -> Result<[PathBuf; 3]> {
-    let place = async |name| {
-        let mut command = show(programs, &options.pgdata, &options.postgres_options, name);
-        output(&mut command).await.map(PathBuf::from)
-    };
+    let place = async |name| configured(programs, options, name).await.map(PathBuf::from);
     Ok(tokio::try_join!(place(OWN[0]), place(OWN[1]), place(OWN[2]))?.into())
 }
 
@@ -108,13 +135,17 @@ pub(super) async fn places(programs: &Programs, options: &Options) -> Result<[Pa
 pub(super) async fn write(
     programs: &Programs,
     options: &Options,
-    all: Settings,
+    all: &Settings,
+    sharing: [Option<Sharing>; 2],
 ) -> Result<PathBuf> {
-    let (ours, text) = (options.pgdata.join(FILE), text(&all));
+    let (ours, text) = (options.pgdata.join(FILE), text(all));
     files::aside(move || files::update(&ours, text.as_bytes())).await?;
     let [main, rules @ ..] = places(programs, options).await?;
     files::aside(move || {
-        rules.iter().zip(RULES).try_for_each(|(path, name)| share(path, all.get(name)))?;
+        rules
+            .iter()
+            .zip(sharing)
+            .try_for_each(|(path, it)| it.map_or(Ok(()), |it| it.write(path)))?;
         Ok(main)
     })
     .await
@@ -141,25 +172,6 @@ pub(super) fn include(main: &Path, pgdata: &Path) -> Result<bool> {
     }
 }
 
-/// The server's own rules wait beside the shared ones, and return when these are reset.
-fn share(path: &Path, rules: Option<&String>) -> Result<()> {
-    let (own, old) = (path.with_extension("own.conf"), fs::read(path).unwrap_or_default());
-    match (rules, old.starts_with(HEAD.as_bytes())) {
-        (Some(rules), is_shared) => {
-            if !is_shared && path.exists() {
-                files::replace(&own, |fresh| files::copy_tree(&resolved(path), fresh))?;
-            }
-            files::update(path, format!("{HEAD}{rules}").as_bytes())
-        }
-        (None, true) if own.exists() => {
-            files::write(path, fs::read(&own).at(&own)?)?;
-            files::remove(&own)
-        }
-        (None, true) => files::write(path, &old[HEAD.len()..]),
-        (None, false) => Ok(()),
-    }
-}
-
 /// The settings that the data directory had in an earlier cluster.
 pub(super) async fn inherited(programs: &Programs, options: &Options) -> Result<Settings> {
     let Ok(text) = fs::read_to_string(options.pgdata.join(FILE)) else {
@@ -172,8 +184,8 @@ pub(super) async fn inherited(programs: &Programs, options: &Options) -> Result<
         return files::remove(&options.pgdata.join(FILE)).map(|()| Settings::new());
     }
     for (path, name) in rules.iter().zip(RULES) {
-        let text = fs::read_to_string(path).unwrap_or_default();
-        all.extend(text.strip_prefix(HEAD).map(|rules| (name.to_owned(), rules.to_owned())));
+        let text = without_head(&fs::read(path).unwrap_or_default());
+        all.extend(text.and_then(|it| Some((name.to_owned(), String::from_utf8(it).ok()?))));
     }
     Ok(all)
 }
@@ -192,17 +204,5 @@ mod tests {
         assert_eq!([(); 2].map(|()| include(&main, &pgdata)), [Ok(true), Ok(false)]);
         let expected = [b"# gr\xf6\xdfer\r\njit = on\n", ours.as_bytes(), b"\n"].concat();
         assert_eq!(fs::read(&main).unwrap(), expected);
-    }
-
-    #[test]
-    fn the_own_rules_return() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("pg_hba.conf");
-        fs::write(&path, "own").unwrap();
-        for rules in [None, Some("first"), Some("second"), None, None] {
-            share(&path, rules.map(str::to_owned).as_ref()).unwrap();
-            let expected = rules.map_or("own".to_owned(), |rules| format!("{HEAD}{rules}"));
-            assert_eq!(fs::read_to_string(&path).unwrap(), expected);
-        }
     }
 }

@@ -109,17 +109,24 @@ pub(super) async fn switch(server: &Rc<Server>, to: Option<&str>, wait: bool) ->
 
 /// Returns a warning if one does not.
 async fn until_pools_resume(server: &Server, servers: impl Iterator<Item = &Status>) -> String {
+    let mut warning = String::new();
     for Status { id, name, .. } in servers.filter(|it| it.role != Role::Unknown) {
         let wait = async {
-            while status::of(server, *id).await.pool_waits {
-                sleep(POLL * 5).await;
+            loop {
+                match status::of(server, *id).await {
+                    Status { pool_waits: true, .. } => sleep(POLL * 5).await,
+                    Status { pool_failure, .. } => break pool_failure,
+                }
             }
         };
-        if timeout(RESULT_LIMIT / 2, wait).await.is_err() {
-            return format!(", but switchover_command has not succeeded on {name}; see its log");
+        let text = |what| format!(", but switchover_command has not {what} on {name}; see its log");
+        match timeout(RESULT_LIMIT / 2, wait).await {
+            Err(_) => return text("succeeded"),
+            Ok(Some(_)) => warning = text("paused the pool"),
+            Ok(None) => {}
         }
     }
-    String::new()
+    warning
 }
 
 pub(super) async fn pause(server: &Server, paused: bool) -> Result<Response> {

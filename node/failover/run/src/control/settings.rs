@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_failover::{Command, Order, Plan, Settings, VERSIONS_MAX};
-use pgraft_run_types::config::{Accepted, Changes, Difference, Entry, Request, changes};
+use pgraft_failover::{Command, Order, Plan, Settings, VERSIONS_MAX, Verdict};
+use pgraft_run_types::config::{
+    Accepted, Changes, Difference, Entry, RESTART, Request, changes, login_query, snapshot_warning,
+};
 use pgraft_run_types::control::{Overview, Response, Role, Server as Status, time_text};
+use pgraft_supervisor::restart::all_work;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -16,6 +19,7 @@ use super::status;
 use crate::config::inspection::{self, CLUSTER};
 use crate::config::{self, writing};
 use crate::gate::protocol::{Purpose, Reply, dial, in_time};
+use crate::node::REQUEST_LIMIT;
 use crate::server::Server;
 use crate::trouble::{Result, passing};
 
@@ -44,20 +48,35 @@ pub(super) async fn respond(server: &Rc<Server>, request: Request) -> Result<Res
             }
             let mut settings = config::settings(server, plan.accepted).await?;
             let skipped = change(server, &mut settings, changes, is_import).await?;
-            return done(skipped + &propose(server, &plan, settings, author).await?, None);
-        }
-        Request::Rollback { to, author } => {
-            let (plan, entries) = (plan(server).await?, history(server).await?);
-            let earlier =
-                entries.iter().rfind(|it| it.version < plan.accepted && it.reason.is_none());
-            let first = (plan.newest <= VERSIONS_MAX).then_some(0);
-            let Some(to) = to.or(earlier.map(|it| it.version)).or(first) else {
-                return passing("no earlier version is kept; see `pgraft config history`");
+            return match propose(server, &plan, settings, author, false).await {
+                Ok(text) => done(skipped + &text, None),
+                Err(why) => passing(format!("{skipped}{why}")),
             };
-            let settings = config::settings(server, to).await?;
-            return done(propose(server, &plan, settings, author).await?, None);
         }
+        Request::Rollback { to, author } => return done(rollback(server, to, author).await?, None),
     }))
+}
+
+/// Needs only a majority of the nodes, because the present version may keep all servers down.
+async fn rollback(server: &Rc<Server>, to: Option<u64>, author: String) -> Result<String> {
+    current(server).await?;
+    let Plan { jobs, job, .. } = server.state().config.plan.clone();
+    // Otherwise only a primary ends the job of a server that is down.
+    if let Some(job) = job
+        && status::all(server, status::COMMAND_LIMIT).await.problem.is_some()
+    {
+        let verdict = Verdict::Bad("a rollback has ended it".to_owned());
+        let order = Order::Finish { job: jobs, server: job.server, verdict };
+        send(server, &Command::Order(order)).await?;
+    }
+    let (plan, mut entries) = (plan(server).await?, history(server).await?);
+    entries.retain(|it| it.version < plan.accepted && it.reason.is_none());
+    let first = (plan.newest <= VERSIONS_MAX).then_some(0);
+    let Some(to) = to.or(entries.last().map(|it| it.version)).or(first) else {
+        return passing("no earlier version is kept; see `pgraft config history`");
+    };
+    let was_accepted = to == 0 || entries.iter().any(|it| it.version == to);
+    propose(server, &plan, config::settings(server, to).await?, author, was_accepted).await
 }
 
 /// The plan when no job runs. A command that was interrupted may have left one.
@@ -84,7 +103,7 @@ async fn change(server: &Server, all: &mut Settings, new: Changes, skips: bool) 
         let (mut objection, one) = (writing::objection(&name, &value), [(name, value)].into());
         // Patroni ignores what this version of PostgreSQL does not know.
         if skips && objection.is_none() {
-            let checked = writing::check(&server.programs, &server.options, &one).await;
+            let checked = writing::check_new(&server.programs, &server.options, &one).await;
             objection = checked.err().map(|why| why.to_string());
         }
         match objection {
@@ -107,20 +126,45 @@ async fn run_job(server: &Server, plan: &Plan, order: Order) -> Result<Plan> {
     tokio::time::timeout(JOB_LIMIT, ended).await.or_else(|_| passing(unknown))
 }
 
+/// Settings that were accepted before get a trial only if all servers work.
 async fn propose(
     server: &Rc<Server>,
     plan: &Plan,
     settings: Settings,
     by: String,
+    was_accepted: bool,
 ) -> Result<String> {
     if config::settings(server, plan.accepted).await? == settings {
         return Ok(format!("nothing has changed; the version is {}", plan.accepted));
     }
-    let checked = writing::check(&server.programs, &server.options, &settings).await;
+    let checked = writing::check_new(&server.programs, &server.options, &settings).await;
     checked.or_else(|why| passing(format!("nothing was changed: {why}")))?;
-    let Overview { mut servers, problem, .. } = status::all(server, status::COMMAND_LIMIT).await;
+    let overview = status::all(server, status::COMMAND_LIMIT).await;
+    let warning = warning(server, &overview).await.filter(|_| !settings.is_empty());
+    let is_tried = !was_accepted || all_work(&status::seen(&overview));
+    let testers = if is_tried { testers(server, overview)? } else { Vec::new() };
+    let (author, number) = (format!("{by} on {}", server.options.name), plan.newest + 1);
+    run_job(server, plan, Order::Propose { after: plan.jobs, settings, testers, author }).await?;
+    let outcome = match config::version(server, number).await?.and_then(|it| it.rejection) {
+        Some(why) => passing(format!("version {number} was taken back: {why}")),
+        None => await_spread(server, number, is_tried).await,
+    };
+    // The history also has the versions that were taken back.
+    let warning = warning.map(|text| format!("\n{text}")).unwrap_or_default();
+    outcome.map(|text| text + &warning).or_else(|why| passing(format!("{why}{warning}")))
+}
+
+async fn warning(server: &Server, overview: &Overview) -> Option<String> {
+    let names = overview.servers.iter().filter(|it| it.serves_etcd).map(|it| it.name.as_str());
+    let answer = async { server.node.connect().await?.ask(login_query(), REQUEST_LIMIT).await };
+    snapshot_warning(&Vec::from_iter(names), answer.await.ok())
+}
+
+fn testers(server: &Server, Overview { mut servers, problem, .. }: Overview) -> Result<Vec<u64>> {
     if let Some(problem) = problem {
-        return passing(format!("a change of the settings needs a primary, but {problem}"));
+        return passing(format!(
+            "without a primary, only a rollback to an accepted version works; {problem}"
+        ));
     } else if servers.iter().any(|it| it.role != Role::Unknown && it.settings_version.is_none()) {
         return passing(OLD_MACHINE);
     } else if servers.len() > 1 {
@@ -128,42 +172,60 @@ async fn propose(
     }
     // The session that asks should not be ended by the trial.
     servers.sort_by_key(|it| (Some(it.id) == server.state().id, it.voter, it.preferred));
-    let (testers, number) = (Vec::from_iter(servers.iter().map(|it| it.id)), plan.newest + 1);
-    if testers.is_empty() {
+    if servers.is_empty() {
         return passing("no standby can try the settings; see `pgraft failover status`");
     }
-    let author = format!("{by} on {}", server.options.name);
-    run_job(server, plan, Order::Propose { after: plan.jobs, settings, testers, author }).await?;
-    match config::version(server, number).await?.and_then(|it| it.rejection) {
-        Some(why) => passing(format!("version {number} was taken back: {why}")),
-        None => await_spread(server, number).await,
-    }
+    Ok(servers.iter().map(|it| it.id).collect())
 }
 
-async fn await_spread(server: &Rc<Server>, number: u64) -> Result<String> {
+/// Without a trial, this also waits for the servers that the version should bring back.
+async fn await_spread(server: &Rc<Server>, number: u64, is_tried: bool) -> Result<String> {
     let has_it = |it: &Status| it.settings_version >= Some(number) && it.postgres.version > 0;
-    let began = Instant::now();
+    let is_absent = |it: &Status| if is_tried { !it.open } else { it.role == Role::Unknown };
+    let (began, limit) = (Instant::now(), SPREAD_LIMIT * if is_tried { 1 } else { 3 });
     let servers = loop {
+        // Until a server has heard of this version, it reports the failure of the one before.
+        sleep(POLL).await;
         let servers = status::all(server, status::COMMAND_LIMIT).await.servers;
-        let are_done = servers.iter().all(|it| has_it(it) || it.settings_failed || !it.open);
-        if are_done || began.elapsed() > SPREAD_LIMIT {
+        let are_done = servers.iter().all(|it| has_it(it) || it.settings_failed || is_absent(it));
+        if are_done || began.elapsed() > limit {
             break servers;
         }
-        sleep(POLL).await;
     };
-    let line = |before: &str, holds: &dyn Fn(&Status) -> bool, after: &str| {
-        let names = Vec::from_iter(servers.iter().filter(|it| holds(it)).map(|it| &*it.name));
-        (!names.is_empty()).then(|| format!("\n{before} {}{after}", names.join(", ")))
-    };
-    let failed =
-        line("it has failed on", &|it| it.settings_failed, "; see `pgraft config show --diff`");
-    let late = line("it has not yet reached", &|it| !has_it(it) && !it.settings_failed, "");
-    let is_pending = |it: &Status| !it.postgres.pending_restart.is_empty();
-    let pending =
-        line("a restart is pending on", &is_pending, "; run `pgraft failover restart --pending`");
-    let lines = String::from_iter([failed.clone(), late, pending].into_iter().flatten());
-    let text = format!("version {number} is accepted{lines}");
-    if failed.is_some() { passing(text) } else { Ok(text) }
+    let mut text = format!("version {number} is accepted");
+    text += if is_tried { "" } else { " without a trial, because not all servers worked" };
+    let mut has_failed = false;
+    if servers.iter().any(|it| it.settings_failed) {
+        let start = format!("version {number} has failed: ");
+        for (name, rows) in ask_all(server).await {
+            if let Some(why) = rows.last().and_then(|it| it.source.strip_prefix(&start)) {
+                text += &format!("\nit has failed on {name}: {why}");
+                has_failed = true;
+            }
+        }
+    }
+    let late = servers.iter().filter(|it| !has_it(it) && !(it.settings_failed && has_failed));
+    let late = Vec::from_iter(late.map(|it| &*it.name)).join(", ");
+    if !late.is_empty() {
+        text += &format!("\nit has not yet reached {late}");
+    }
+    for (names, on) in grouped(&servers, |it| &it.postgres.not_in_force) {
+        text += &format!("\nnot in force on {on}: {names}; see `pgraft config show --diff`");
+    }
+    for (names, on) in grouped(&servers, |it| &it.postgres.pending_restart) {
+        let remedy = "run `pgraft failover restart --pending`";
+        text += &format!("\na restart is pending on {on} for {names}; {remedy}");
+    }
+    if has_failed { passing(text) } else { Ok(text) }
+}
+
+/// Each list of settings, with the servers that report it.
+fn grouped(servers: &[Status], list: fn(&Status) -> &Vec<String>) -> BTreeMap<String, String> {
+    let mut groups = BTreeMap::<_, Vec<&str>>::new();
+    for it in servers.iter().filter(|it| !list(it).is_empty()) {
+        groups.entry(list(it).join(", ")).or_default().push(&it.name);
+    }
+    groups.into_iter().map(|(list, names)| (list, names.join(", "))).collect()
 }
 
 pub(super) async fn restart(server: &Server, name: &str) -> Result<Response> {
@@ -174,10 +236,14 @@ pub(super) async fn restart(server: &Server, name: &str) -> Result<Response> {
     }
 }
 
-/// The status, in which no pending restart is missing.
+/// The status, in which no pending restart is missing. It is refused if a restart would fail.
 pub(super) async fn pending(server: &Rc<Server>) -> Result<Response> {
     plan(server).await?;
-    ask_all(server).await;
+    for (name, rows) in ask_all(server).await {
+        if let Some(it) = rows.iter().find(|it| it.name == RESTART) {
+            return passing(format!("a restart of {name} would fail: {}", it.source));
+        }
+    }
     Ok(Response::Servers(status::all(server, status::COMMAND_LIMIT).await))
 }
 
@@ -233,8 +299,8 @@ fn differences(servers: BTreeMap<String, Vec<Difference>>, shared: &Settings) ->
         }
     }
     let is_odd = |it: &Difference| match it.source.as_str() {
-        source if it.name == "version" => !source.is_empty(),
-        CLUSTER | "pgraft run" => it.pending_restart,
+        source if ["version", RESTART].contains(&&*it.name) => !source.is_empty(),
+        CLUSTER => it.pending_restart,
         _ => it.pending_restart || shared.contains_key(&it.name),
     };
     let matters = |rows: &Vec<Difference>| {

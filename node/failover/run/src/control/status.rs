@@ -116,6 +116,8 @@ fn details(server: &Server, state: &State) -> Status {
         }),
         fresh_delay_us: (state.leads() && !state.lent().is_zero())
             .then_some(state.present.delay_ns / 1000),
+        serves_etcd: options.serves_etcd,
+        pool_failure: pool::failure(server, state),
         pool_waits: pool::is_waiting(server, state),
         postgres: Postgres { port: state.port(), cluster_name, ..postgres },
         ..Status::default()

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
-use super::logical;
 use super::programs::{ControlData, Programs, major_of, output};
+use super::{defaults, logical};
 use crate::files;
 use crate::options::Options;
 use crate::trouble::{Result, refuse};
@@ -46,8 +46,9 @@ const AT_LEAST: [(&str, &str, u64); 6] = [
 
 const DELAYS: [&str; 2] = ["max_standby_streaming_delay", "max_standby_archive_delay"];
 
-const OTHERS: [&str; 11] = [
+const OTHERS: [&str; 12] = [
     "cluster_name",
+    "config_file",
     "fsync",
     "port",
     "hot_standby",
@@ -64,6 +65,8 @@ const OTHERS: [&str; 11] = [
 #[derive(Clone)]
 pub(crate) struct Configured {
     values: BTreeMap<&'static str, String>,
+    /// The settings to which the operator has given their default.
+    chosen: Vec<&'static str>,
     major: u32,
 }
 
@@ -77,7 +80,15 @@ impl Configured {
             asked.spawn(async move { output(&mut command).await.map(|value| (name, value)) });
         }
         let values: Result<_> = asked.join_all().await.into_iter().collect();
-        let configured = Configured { values: values?, major: programs.major };
+        let mut configured = Configured { values: values?, chosen: vec![], major: programs.major };
+        for (name, default) in defaults::REPLACED {
+            let command = show(programs, &options.pgdata, &options.postgres_options, name);
+            if configured.get(name) == default
+                && defaults::is_chosen(name, command, configured.get("config_file")).await?
+            {
+                configured.chosen.push(name);
+            }
+        }
         if configured.get("fsync") == "off" {
             return refuse(
                 "PostgreSQL has fsync = off, so a power failure could lose acknowledged commits; \
@@ -140,7 +151,8 @@ impl Configured {
         all.extend(for_slots.map(|(name, value)| (name, value.to_owned())));
         let (_, disk_bytes) = files::space(&options.pgdata.join("pg_wal"))?;
         let mut instead_of = |name: &'static str, unwanted: &[&str], value: String| {
-            all.extend(unwanted.contains(&self.get(name)).then_some((name, value)));
+            let replaces = unwanted.contains(&self.get(name)) && !self.chosen.contains(&name);
+            all.extend(replaces.then_some((name, value)));
         };
         instead_of("wal_level", &["minimal"], "replica".to_owned());
         // A rewind reads the WAL since the last checkpoint that both servers have.

@@ -1,0 +1,105 @@
+//! Asks PostgreSQL whether a reload has worked, and whether a restart would.
+
+use pgraft_run_types::config::{Changes, Settings};
+
+use super::rehearsal;
+use super::writing::{FILE, configured};
+use crate::postgres::settings::Configured;
+use crate::server::Server;
+use crate::sql;
+use crate::trouble::{Result, passing};
+
+/// The settings with libraries that our own sessions do not load, and the folder of these.
+const LIBRARIES: [(&str, &str); 3] = [
+    ("session_preload_libraries", ""),
+    ("archive_library", ""),
+    ("local_preload_libraries", "$libdir/plugins/"),
+];
+/// The rules, their view, the column that is null for a bad line, and the view's first version.
+const VIEWS: [(&str, &str, &str, u32); 2] = [
+    ("pg_hba", "pg_hba_file_rules", "type", 0),
+    ("pg_ident", "pg_ident_file_mappings", "map_name", 15),
+];
+const NO_RULES: &str = "SELECT 'pg_hba has no rules' FROM pg_hba_file_rules HAVING count(*) = 0";
+const OLD_LOG: &str = "SELECT format('PostgreSQL cannot write its log into %s', folder)
+      FROM current_setting('log_directory') folder
+     WHERE NOT starts_with(pg_current_logfile(), folder || '/')";
+
+/// For some bad lines, PostgreSQL has the reason only in its log. Shared rules begin in line 2, and
+/// must not have a line that can never match.
+fn bad_lines((name, view, column, _): (&str, &str, &str, u32), is_shared: bool) -> String {
+    format!(
+        "SELECT format('line %s of {name}: %s', line_number - {is_shared}::int,
+                coalesce(error, 'PostgreSQL rejects it; check its options, and see the log'))
+           FROM {view} WHERE {column} IS NULL OR ({is_shared} AND error IS NOT NULL)"
+    )
+}
+
+/// A reload only logs what it cannot apply.
+pub(super) async fn after_reload(server: &Server, all: &Settings, changed: &Changes) -> Result<()> {
+    let (programs, options) = (&server.programs, &server.options);
+    let mut statements = String::new();
+    for (name, folder) in LIBRARIES {
+        let list = all.get(name).into_iter().flat_map(|list| list.split(','));
+        for library in list.map(|it| it.trim().trim_matches('"')).filter(|it| !it.is_empty()) {
+            let folder = if library.contains('/') { "" } else { folder };
+            let library = library.replace('\\', "\\\\").replace('\'', "''");
+            statements += &format!("LOAD E'{folder}{library}';");
+        }
+    }
+    let mut queries = vec![format!(
+        "SELECT format('invalid value %L for %s', f.setting, f.name) FROM pg_file_settings f
+           LEFT JOIN pg_settings s ON lower(s.name) = f.name
+          WHERE f.sourcefile LIKE '%/{FILE}' AND error IS NOT NULL AND pending_restart IS NOT TRUE"
+    )];
+    for view @ (name, .., first) in VIEWS {
+        if (all.contains_key(name) || changed.contains_key(name)) && programs.major >= first {
+            queries.push(bad_lines(view, all.contains_key(name)));
+        }
+    }
+    queries.push(NO_RULES.to_owned());
+    queries.extend(changed.contains_key("log_directory").then(|| OLD_LOG.to_owned()));
+    sql::run_as(server, "true", "IDENTIFY_SYSTEM").await?;
+    if let Some(why) = sql::row(server, &(statements + &queries.join(" UNION ALL "))).await?.pop() {
+        return passing(why);
+    } else if changed.contains_key("hot_standby")
+        && configured(programs, options, "hot_standby").await? == "off"
+    {
+        return passing("its own files have hot_standby = off; remove that line first");
+    }
+    let with_tls = changed.keys().any(|name| name.starts_with("ssl"));
+    rehearsal::objection(programs, options, with_tls).await?.map_or(Ok(()), passing)
+}
+
+/// Why PostgreSQL would not come back from a restart with its present files.
+pub(super) async fn before_restart(server: &Server) -> Option<String> {
+    let (programs, options) = (&server.programs, &server.options);
+    let next = match Configured::read(programs, options).await {
+        Ok(next) => next,
+        Err(why) => return Some(why.to_string()),
+    };
+    let control = programs.control_data(&options.pgdata).await.ok()?;
+    let mut queries = vec![bad_lines(VIEWS[0], false), NO_RULES.to_owned()];
+    for (name, limit) in next.limits(Some(&control).filter(|_| !server.state().leads())) {
+        let (view, remedy) = match name {
+            "max_prepared_transactions" => ("pg_prepared_xacts", "commit or roll back"),
+            "max_replication_slots" => ("pg_replication_slots", "drop"),
+            _ => continue,
+        };
+        queries.push(format!(
+            "SELECT format('{name} is {limit}, but {view} lists %s; {remedy} these first', count(*))
+               FROM {view} HAVING count(*) > {limit}"
+        ));
+    }
+    if next.get("wal_level") != "logical" {
+        let query =
+            "SELECT format('the slot %s needs wal_level = logical; drop it first', slot_name)
+              FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary";
+        queries.push(query.to_owned());
+    }
+    // A restart may be the remedy for a server that does not answer.
+    match sql::row(server, &queries.join(" UNION ALL ")).await.unwrap_or_default().pop() {
+        Some(why) => Some(why),
+        None => rehearsal::objection(programs, options, true).await.ok()?,
+    }
+}

@@ -1,0 +1,104 @@
+//! Lets PostgreSQL make the checks of a start while the server runs. A second postmaster reads the
+//! server's configuration files. It has a folder without data and no socket, so it ends by itself.
+
+use std::fs;
+use std::path::Path;
+
+use pgraft_run_types::control::FOLDER;
+use tokio::process::Command;
+
+use super::writing::configured;
+use crate::files;
+use crate::options::Options;
+use crate::postgres::programs::Programs;
+use crate::trouble::{At, Result, passing};
+
+const COPIED: [&str; 3] = ["PG_VERSION", "global/pg_control", "postgresql.auto.conf"];
+/// These paths are relative to the data directory.
+const TLS_FILES: [&str; 6] = [
+    "ssl_key_file",
+    "ssl_cert_file",
+    "ssl_ca_file",
+    "ssl_crl_file",
+    "ssl_crl_dir",
+    "ssl_dh_params_file",
+];
+/// With these, it takes nothing that the server needs, and runs no library.
+const HARMLESS: [&str; 15] = [
+    "--listen_addresses=",
+    "--unix_socket_directories=",
+    "--shared_preload_libraries=",
+    "--shared_buffers=1MB",
+    "--huge_pages=off",
+    "--min_dynamic_shared_memory=0",
+    "--dynamic_shared_memory_type=mmap",
+    "--wal_level=logical",
+    "--logging_collector=off",
+    "--log_destination=stderr",
+    "--log_min_messages=fatal",
+    "--log_error_verbosity=default",
+    "--log_line_prefix=",
+    "--lc_messages=C",
+    "--bonjour=off",
+];
+/// The message of a postmaster that has passed all checks.
+const PASSED: &str = "no socket created for listening";
+
+/// PostgreSQL's reason why it would not start. An error means that there is no answer.
+pub(super) async fn objection(
+    programs: &Programs,
+    options: &Options,
+    with_tls: bool,
+) -> Result<Option<String>> {
+    let mut command = programs.tool("postgres");
+    let main = configured(programs, options, "config_file").await?;
+    command.args(&options.postgres_options).args(HARMLESS).arg(format!("--config_file={main}"));
+    if with_tls && configured(programs, options, "ssl").await? == "on" {
+        for name in TLS_FILES {
+            let value = configured(programs, options, name).await?;
+            let path = options.pgdata.join(&value);
+            command.args((!value.is_empty()).then(|| format!("--{name}={}", path.display())));
+            // A person may have to type the passphrase.
+            if fs::read_to_string(path).is_ok_and(|text| text.contains("ENCRYPTED")) {
+                command.arg("--ssl=off");
+            }
+        }
+    } else {
+        command.arg("--ssl=off");
+    }
+    let folder = options.data_dir.join(FOLDER).join(format!("check-{:x}", crate::random()));
+    run(command, &options.pgdata, Scratch(&folder)).await
+}
+
+/// A folder that is removed also if the rehearsal is cancelled.
+struct Scratch<'a>(&'a Path);
+
+impl Drop for Scratch<'_> {
+    fn drop(&mut self) {
+        let _is_small = fs::remove_dir_all(self.0);
+    }
+}
+
+async fn run(mut command: Command, pgdata: &Path, scratch: Scratch<'_>) -> Result<Option<String>> {
+    let (pgdata, folder) = (pgdata.to_owned(), scratch.0.to_owned());
+    command.arg("-D").arg(&folder).arg(format!("--data_directory={}", folder.display()));
+    let fill = move || {
+        files::private_folder(&folder)?;
+        for name in ["global", "pg_dynshmem", "pg_notify"] {
+            fs::create_dir(folder.join(name)).at(&folder)?;
+        }
+        let mut names = COPIED.iter().filter(|name| pgdata.join(name).exists());
+        names.try_for_each(|it| fs::copy(pgdata.join(it), folder.join(it)).map(drop).at(&folder))
+    };
+    files::aside(fill).await?;
+    let said = command.kill_on_drop(true).output().await?;
+    let text = String::from_utf8_lossy(&said.stderr);
+    let why =
+        text.lines().find_map(|it| it.strip_prefix("FATAL:  ").or(it.strip_prefix("postgres: ")));
+    match why {
+        Some(PASSED) => Ok(None),
+        // The server may have written `pg_control` during the copy.
+        Some(why) if !why.contains("control file") => Ok(Some(why.to_owned())),
+        _ => passing(format!("a check with PostgreSQL has failed ({}): {text}", said.status)),
+    }
+}
