@@ -9,10 +9,11 @@ use std::path::Path;
 use pgraft_cluster_tests::{Cluster, Sql};
 use pgraft_tidy::{Tree, with_placeholders};
 
-const SCRIPTS: [&str; 3] = [
+const SCRIPTS: [&str; 4] = [
     include_str!("../../sql/pgraft--none--1.1.sql"),
     include_str!("../../sql/pgraft--1.1--1.2.sql"),
     include_str!("../../sql/pgraft--1.2--1.3.sql"),
+    include_str!("../../sql/pgraft--1.3--1.4.sql"),
 ];
 const UPDATE: &str = "UPDATE_GOLDENFILES=1 cargo test -p pgraft-cluster-tests --test reference";
 
