@@ -3,11 +3,15 @@
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
 use std::fs::{self, File};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use pgraft_cluster_tests::{Cluster, Installation, Module, Server, Sql, Writer, free_ports, until};
+use pgraft_servers::{Process, run};
 
 const INTERFACE: &str = include_str!("../../../releases/interface.sql");
+const DIFFERENCES: &str = "SELECT format('%s: %s', statement, now) FROM expected,
+    attempt(role, statement) AS attempt (now) WHERE now IS DISTINCT FROM result";
 
 fn releases() -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../releases");
@@ -37,16 +41,18 @@ fn canary_a_lost_or_changed_object_is_found() {
     assert_eq!(lost(recorded, &present), ["relation b of x text", "role c"]);
 }
 
+fn unpack(installation: &Installation, archive: &Path, home: &Path) {
+    let mut tar = installation.command("/bin/tar");
+    tar.env_remove("LD_LIBRARY_PATH").args(["--extract", "--xz"]).current_dir(home);
+    assert!(tar.stdin(File::open(archive).unwrap()).status().unwrap().success());
+}
+
 /// Starts the recorded server of a release with this build.
 fn start_recorded(installation: &Installation, release: &Path) -> (Server, Sql) {
     let mut server = Server::create(installation, &release.display().to_string(), &[]);
     let home = server.data().parent().unwrap().to_owned();
     fs::rename(server.data(), home.join("template")).unwrap();
-    let mut tar = installation.command("/bin/tar");
-    tar.env_remove("LD_LIBRARY_PATH").args(["--extract", "--xz"]).current_dir(&home);
-    assert!(
-        tar.stdin(File::open(release.join("server.tar.xz")).unwrap()).status().unwrap().success()
-    );
+    unpack(installation, &release.join("server.tar.xz"), &home);
     if !server.data().join("pgraft").exists() {
         installation.folder(&server.data().join("pgraft"));
     }
@@ -64,9 +70,7 @@ fn start_recorded(installation: &Installation, release: &Path) -> (Server, Sql) 
 }
 
 fn assert_works(sql: &mut Sql) {
-    let differences = "SELECT format('%s: %s', statement, now) FROM expected,
-        attempt(role, statement) AS attempt (now) WHERE now IS DISTINCT FROM result";
-    assert_eq!(column(sql, differences), [""; 0]);
+    assert_eq!(column(sql, DIFFERENCES), [""; 0]);
     assert!(sql.one::<bool>("SELECT count(*) > 0 FROM expected").unwrap());
     // This fails if the library lacks one of the functions.
     sql.run("SELECT fmgr_c_validator(oid) FROM pg_proc WHERE probin = '$libdir/pgraft'").unwrap();
@@ -95,6 +99,66 @@ fn postgresql_17_the_database_of_each_release_works_before_and_after_the_update(
         assert_eq!(lost(&recorded, &updated), [""; 0]);
         server.assert_never_crashed();
     }
+}
+
+#[test]
+fn postgresql_17_the_failover_cluster_of_each_release_keeps_its_settings_and_history() {
+    let installation = Installation::of(17);
+    let archives = releases().into_iter().map(|release| release.join("failover.tar.xz"));
+    let archives: Vec<PathBuf> = archives.filter(|it| it.exists()).collect();
+    assert!(!archives.is_empty());
+    for archive in archives {
+        let home = installation.new_folder();
+        println!("{} in {}", archive.display(), home.display());
+        unpack(&installation, &archive, &home);
+        // The addresses are part of the stored data.
+        for port in (27121..=27123).chain(27131..=27133) {
+            until(&format!("port {port} is free"), || TcpListener::bind(("127.0.0.1", port)).ok());
+        }
+        assert_failover_works(&installation, &home);
+        fs::remove_dir_all(home).unwrap();
+    }
+}
+
+fn assert_failover_works(installation: &Installation, home: &Path) {
+    let names = ["node1", "node2", "node3"];
+    let pgraft = |words: &str| {
+        let mut command = installation.command("pgraft");
+        command.args(words.split(' ')).current_dir(home).env("PGUSER", "postgres");
+        command
+    };
+    let _servers = names.map(|name| {
+        let mut command = pgraft(&format!("run --config={name}.toml --bindir"));
+        let log = home.join(format!("{name}.log"));
+        Process::start(command.arg(installation.programs()), &log).unwrap()
+    });
+    let sql = |name: &str, statement: &str| {
+        let lock = fs::read_to_string(home.join(name).join("data/postmaster.pid"));
+        let lock = lock.unwrap_or_default();
+        let folder = lock.lines().nth(4).filter(|it| !it.is_empty()).ok_or("it has no socket")?;
+        let words = ["-XqAt", "--username=postgres", "--host", folder, "--command", statement];
+        run(installation.command("psql").args(words)).map(|it| it.trim().to_owned())
+    };
+    let all_answer = |statement: &str, result: &str| {
+        for name in names {
+            until(statement, || sql(name, statement).ok().filter(|it| it == result));
+        }
+    };
+    let working = "SELECT count(*) FROM pgraft.servers
+        WHERE open AND fit AND role IN ('primary', 'standby')";
+    all_answer(working, "3");
+    let primary = sql("node1", "SELECT name FROM pgraft.servers WHERE role = 'primary'").unwrap();
+    for step in ["SELECT 1 / count(*) FROM expected", "ALTER EXTENSION pgraft UPDATE"] {
+        sql(&primary, step).unwrap();
+        assert_eq!(names.map(|name| sql(name, DIFFERENCES).unwrap()), [""; 3]);
+    }
+    for words in ["config rollback", "failover switch"] {
+        let words = format!("--socket=node1/pgraft/pgraft.sock --timeout=120000 {words}");
+        run(&mut pgraft(&words)).unwrap();
+        all_answer(working, "3");
+        all_answer("SHOW work_mem", "5MB");
+    }
+    assert!(names.iter().all(|name| !home.join(name).join("data.pgraft-old").exists()), "a copy");
 }
 
 /// What an administrator of 92ad055 could do.
@@ -173,7 +237,7 @@ fn postgresql_17_grants_and_views_of_the_first_release_survive_the_update() {
     let mut shell = installation.command("/bin/sh");
     shell.env("PGHOST", server.socket_folder()).env("PGUSER", "postgres");
     shell.args(["-c", "./pg_dump postgres | ./psql -X --set=ON_ERROR_STOP=1 restored"]);
-    pgraft_servers::run(shell.current_dir(installation.programs())).unwrap();
+    run(shell.current_dir(installation.programs())).unwrap();
     assert_rights(&mut server.try_connect("restored").unwrap(), &rights[..5]);
 }
 
