@@ -95,7 +95,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The certificate of the pgraft node {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
-          description: Issue a new certificate for this node and replace the files.
+          description: Run "pgraft cert renew", and copy the certificate to this node. The date can also be that of its authority.
 
   # For pgraft run. Each cluster needs its own job.
   - name: pgraft-failover

@@ -50,7 +50,8 @@ pub(crate) fn encode(gathered: &Gathered) -> Result<String, fmt::Error> {
 
 /// Only the metrics of `pgraft run`, as text for Prometheus. `own` lists only this server.
 pub fn failover_metrics(own: &Overview) -> String {
-    as_text(of_failover(own).into_iter().chain(of_patroni(own)).collect()).unwrap_or_default()
+    let all = of_failover(own).into_iter().chain(of_certificate(None, Some(own)));
+    as_text(all.chain(of_patroni(own)).collect()).unwrap_or_default()
 }
 
 fn as_text(metrics: Vec<Metric>) -> Result<String, fmt::Error> {
@@ -65,7 +66,7 @@ fn metrics(gathered: &Gathered) -> Vec<Metric> {
     let mut all = vec![info(gathered)];
     all.extend(gathered.report.iter().flat_map(of_raft));
     all.extend(gathered.report.iter().flat_map(of_space));
-    all.extend(gathered.report.as_ref().and_then(of_certificate));
+    all.extend(of_certificate(gathered.report.as_ref(), gathered.failover.as_ref()));
     all.extend(gathered.report.iter().flat_map(of_peers));
     all.extend(traffic::with_peers(gathered));
     all.extend(traffic::with_clients(&gathered.calls));
@@ -156,11 +157,14 @@ fn of_space(report: &Report) -> Vec<Metric> {
     all
 }
 
-fn of_certificate(report: &Report) -> Option<Metric> {
+fn of_certificate(report: Option<&Report>, own: Option<&Overview>) -> Option<Metric> {
+    let of_server = own.and_then(|it| it.servers.first()?.certificate_expires);
+    let expires =
+        report.and_then(Report::certificate_expires).into_iter().chain(of_server).min()?;
     Some(Metric {
         name: "pgraft_certificate_expiry_timestamp_seconds",
-        help: "When the certificate of this node expires, as Unix time",
-        samples: vec![(Vec::new(), Value::Gauge(report.certificate_expires()? as f64))],
+        help: "The earliest expiry in the certificate chains of this node, as Unix time",
+        samples: vec![(Vec::new(), Value::Gauge(expires as f64))],
     })
 }
 

@@ -146,7 +146,7 @@ fn disk_slow(Evidence { samples, .. }: Evidence<'_>) -> Option<Problem> {
 fn certificate(Evidence { own, .. }: Evidence<'_>) -> Option<Problem> {
     let now = i64::try_from(own.now_ms / 1000).ok()?;
     let days = (own.certificate_expires()? - now).div_euclid(DAY_SECONDS);
-    let action = "Issue a new certificate for this node and replace the files.";
+    let action = "Run `pgraft cert renew`, and copy the certificate to this node.";
     if days < 0 {
         warning("The certificate of this node has expired.".to_owned(), action)
     } else if days < CERTIFICATE_DAYS_MIN {

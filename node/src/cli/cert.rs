@@ -14,6 +14,8 @@ use super::Error;
 
 /// File name of the authority, without its ending.
 const AUTHORITY: &str = "ca";
+const DAY: i64 = 24 * 60 * 60;
+const WARN_DAYS: i64 = 30;
 const NODE_DAYS: u32 = 5 * 365 + 1;
 const CLIENT_DAYS: u32 = 365;
 const PEM_END: &str = "-----END CERTIFICATE-----\n";
@@ -62,7 +64,7 @@ pub(super) enum Command {
 }
 
 pub(super) fn run(json: bool, command: Command) -> Result<(), Error> {
-    let now = i64::try_from(clock::wall_ms() / 1000).unwrap_or(i64::MAX);
+    let now = now();
     let other = |error: pgraft_tls::Error| Error::Other(error.to_string());
     let (dir, name) = match command {
         Command::Init { dir, days } => {
@@ -96,6 +98,17 @@ pub(super) fn run(json: bool, command: Command) -> Result<(), Error> {
     Ok(())
 }
 
+fn now() -> i64 {
+    i64::try_from(clock::wall_ms() / 1000).unwrap_or(i64::MAX)
+}
+
+/// A warning, if this time of expiry is near or past.
+pub(super) fn warning(expires: i64) -> Option<String> {
+    let verb = if expires < now() { "has expired" } else { "expires" };
+    (expires < now() + WARN_DAYS * DAY)
+        .then(|| format!("a certificate {verb} on {}, see `pgraft cert renew`", date(expires)))
+}
+
 fn default_days(is_node: bool) -> u32 {
     if is_node { NODE_DAYS } else { CLIENT_DAYS }
 }
@@ -111,7 +124,7 @@ fn open(dir: &Path) -> Result<Authority, Error> {
 }
 
 fn warn_if_shortened(authority: &Authority, days: u32, now: i64) {
-    if (authority.expires() - now) / (24 * 60 * 60) + 1 < i64::from(days) {
+    if (authority.expires() - now) / DAY + 1 < i64::from(days) {
         eprintln!(
             "warning: the validity ends with that of the authority, on {}; replace the authority \
              before that day",

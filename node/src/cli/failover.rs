@@ -248,6 +248,8 @@ fn text(overview: &Overview) -> String {
         format!("standbys needed  {}", overview.standbys_needed),
         format!("failover         {failover}"),
     ];
+    let expires = overview.servers.iter().filter_map(|it| it.certificate_expires).min();
+    lines.extend(expires.map(|it| format!("certificates     until {}", pgraft_tls::date(it))));
     lines.extend(overview.problem.iter().map(|problem| format!("problem          {problem}")));
     lines.push(String::new());
     let titles = ["id", "name", "role", "open", "voter", "timeline", "position", "lag", "note"];
@@ -280,6 +282,7 @@ fn row(server: &Server) -> [String; 9] {
     let Postgres { pending_restart, not_in_force, .. } = &server.postgres;
     let pending = format!("restart pending for {}", pending_restart.join(", "));
     let overruled = format!("not in force: {}", not_in_force.join(", "));
+    let expiry = server.certificate_expires.and_then(crate::cert::warning);
     let notes = [
         (server.fresh == Some(true), "fresh"),
         (server.fresh == Some(false), "not fresh"),
@@ -291,6 +294,7 @@ fn row(server: &Server) -> [String; 9] {
         (!not_in_force.is_empty(), &overruled),
         (server.pool_failure.as_deref() == Some("resume"), "switchover_command fails, see the log"),
         (server.settings_failed, "new settings have failed, see `pgraft config show --diff`"),
+        (expiry.is_some(), expiry.as_deref().unwrap_or_default()),
         (!server.note.is_empty(), &server.note),
     ];
     let notes: Vec<&str> = notes.iter().filter(|(is_so, _)| *is_so).map(|note| note.1).collect();

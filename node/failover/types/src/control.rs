@@ -185,6 +185,9 @@ pub struct Server {
     pub fresh: Option<bool>,
     /// On a primary with fresh standbys: how long recent commits have waited for their replay.
     pub fresh_delay_us: Option<u64>,
+    /// The earliest expiry in its chains of certificates, in seconds since 1970. `None` without
+    /// certificates, and up to release 3509273.
+    pub certificate_expires: Option<i64>,
     /// What its PostgreSQL has said when it was last asked.
     pub postgres: Postgres,
 }

@@ -83,3 +83,13 @@ fn the_page_lists_the_servers() {
         assert!(page.contains(text), "{text} is not in\n{page}");
     }
 }
+
+#[test]
+fn both_ports_have_the_earliest_expiry_once() {
+    let mut overview = sample_servers();
+    overview.servers[0].certificate_expires = Some(1_700_000_000);
+    for text in [pgraft_monitor::failover_metrics(&overview), serving(overview).get("/metrics").1] {
+        let lines = Vec::from_iter(text.lines().filter(|it| it.starts_with("pgraft_certificate")));
+        assert_eq!(lines, ["pgraft_certificate_expiry_timestamp_seconds 1700000000"]);
+    }
+}

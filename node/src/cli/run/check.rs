@@ -7,6 +7,7 @@ use pgraft_client::Client;
 use pgraft_node::{DataDirError, Node, StartError};
 use pgraft_run::Run;
 use pgraft_run_types::config::{login_query, snapshot_warning};
+use pgraft_tls::{Audience, Tls};
 use serde_json::json;
 
 use super::settings::All;
@@ -46,6 +47,12 @@ pub(super) fn run(connection: &Connection, all: All) -> Result<(), Error> {
         let client = Client::connect(&node.socket, Duration::from_secs(1));
         let answer = client.and_then(|mut it| it.ask(login_query())).ok();
         snapshot_warning(&[&options.name], answer).inspect(|text| eprintln!("{text}"));
+    }
+    if let Some(files) = options.certificates.clone() {
+        let tls = Tls::load(files).map_err(|error| other(&error))?;
+        if let Some(warning) = crate::cert::warning(tls.expires(Audience::Nodes)) {
+            eprintln!("warning: {warning}");
+        }
     }
     let pairs = values.as_object().into_iter().flatten();
     let lines = pairs.filter_map(|(name, value)| Some(format!("{name:17}{}\n", value.as_str()?)));
