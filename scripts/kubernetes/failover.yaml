@@ -33,6 +33,8 @@ spec:
   serviceName: database
   replicas: 3
   podManagementPolicy: Parallel # the first server is ready only when the others run
+  updateStrategy:
+    type: OnDelete # a rolling update ignores the disruption budget, and can take a second server while one is down
   selector:
     matchLabels:
       app: database
@@ -48,6 +50,12 @@ spec:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels:
+              app: database
+        - maxSkew: 1 # only a preference, because computers need not have a zone
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels:
               app: database
@@ -77,7 +85,7 @@ spec:
             - name: PGRAFT_CERT_FILE
               value: /etc/pgraft/$(PGRAFT_NAME).crt
             - name: PGRAFT_KEY_FILE
-              value: /etc/pgraft/$(PGRAFT_NAME).key
+              value: /etc/pgraft.key
             - name: PGRAFT_TRUSTED_CA_FILE
               value: /etc/pgraft/ca.crt
             - name: POSTGRES_PASSWORD
@@ -94,7 +102,7 @@ spec:
               containerPort: 7002
             - name: health
               containerPort: 8008
-          # The primary is ready, and so is a standby that has caught up. Updates and evictions wait for that.
+          # The primary is ready, and so is a standby that has caught up. Evictions wait for that.
           readinessProbe:
             httpGet:
               path: /readiness?lag=16MB
@@ -110,6 +118,7 @@ spec:
             timeoutSeconds: 5
           securityContext:
             allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
           resources:
@@ -122,13 +131,28 @@ spec:
             - name: certificates
               mountPath: /etc/pgraft
               readOnly: true
+            - name: keys # the container gets only its own key
+              subPathExpr: $(PGRAFT_NAME).key
+              mountPath: /etc/pgraft.key
+              readOnly: true
+            - name: sockets
+              mountPath: /var/run/postgresql
+            - name: temporary
+              mountPath: /tmp
             - name: shared-memory # parallel queries need more than the default of 64 MB
               mountPath: /dev/shm
       volumes:
         - name: certificates
           secret:
             secretName: database-certificates
+        - name: keys
+          secret:
+            secretName: database-keys
             defaultMode: 288 # 0440
+        - name: sockets
+          emptyDir: {}
+        - name: temporary
+          emptyDir: {}
         - name: shared-memory
           emptyDir:
             medium: Memory
@@ -225,6 +249,12 @@ spec:
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: database-proxy
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels:

@@ -6,6 +6,10 @@ Release: 1
 Summary: %{about}
 License: MIT
 Requires: %{needs}
+%if "%{package}" == "pgraft"
+# Only `pgraft-chaos sql` loads it. The name of its package differs between the distributions.
+Recommends: libpq.so.5()(64bit)
+%endif
 # The files are complete, so rpmbuild must not change them.
 %global __os_install_post %{nil}
 %global debug_package %{nil}
