@@ -8,6 +8,7 @@ mod circles;
 mod code;
 mod dependencies;
 mod documents;
+mod driver;
 mod names;
 mod release;
 mod source;
@@ -19,6 +20,7 @@ pub use documents::{
     bad_titles, broken_links, missing_files, missing_messages, missing_paths,
     undocumented_absences, with_placeholders,
 };
+pub use driver::driver_violations;
 pub use names::{absent_names, bad_file_names};
 pub use release::wrong_metadata;
 pub use source::{

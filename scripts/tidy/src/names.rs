@@ -21,7 +21,7 @@ const ALLOWED: [AllowedPaths; 16] = [
         allowed: &[
             "node/core/src/environment/clock.rs",
             // These compare with times of PostgreSQL's programs, and are in no simulation.
-            "node/failover/run/src/drain.rs",
+            "node/failover/run/src/transactions.rs",
             "chaos/failover/src/scenarios/pools.rs",
         ],
     },

@@ -5,16 +5,14 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use pgraft_failover::{Command, Order, ServerId};
-use pgraft_model_postgres::{Data, examine};
-use pgraft_supervisor::directory::Worth;
+use pgraft_supervisor::Gate;
 use turmoil::Sim;
 
 use crate::host::address;
+use crate::injection::Request;
 use crate::limits::Limits;
 use crate::log;
 use crate::network::LOG;
-use crate::outcome::Event;
-use crate::planted_bug::PlantedBug;
 use crate::restart::Restart;
 use crate::world::{Version, World};
 
@@ -106,8 +104,8 @@ impl Faults {
         }
         let fault = match world.draw(0..=19) {
             0..=7 => draw_links(world, id),
-            8..=9 if world.one_in(3) => {
-                world.server_mut(id).postgres_crashes = true;
+            8..=9 if world.one_in(2) => {
+                disturb(world, id);
                 return None;
             }
             8..=9 => Fault::Crash(id),
@@ -132,6 +130,17 @@ impl Faults {
     }
 }
 
+fn disturb(world: &mut World, id: ServerId) {
+    let request = world.pick(&[Request::CrashOfPostgres, Request::Reinit, Request::End]);
+    let (loses_wal, server) = (world.one_in(2), world.server_mut(id));
+    match server.gate {
+        Gate::Follow { .. } if loses_wal => {
+            (server.files.lacks_new_wal, server.files.may_be_copied) = (true, true)
+        }
+        _ => server.request = Some(request),
+    }
+}
+
 fn draw_links(world: &mut World, id: ServerId) -> Fault {
     use Link::{Cut, CutInward, CutOutward, Held, Slow};
     let link = world.pick(&[Cut, Cut, CutOutward, CutInward, Held, Slow]);
@@ -142,7 +151,9 @@ fn draw_links(world: &mut World, id: ServerId) -> Fault {
 
 /// Few runs may lose too many disks, because nothing happens in them afterwards.
 fn draw_restore(world: &mut World, id: ServerId) -> Fault {
-    match world.needs_an_operator(Some(id)) && !world.one_in(8) {
+    let files = world.server(id).files;
+    let has_left = files.is_abandoned || files.released.is_some();
+    match has_left || (world.needs_an_operator(Some(id)) && !world.one_in(8)) {
         true => Fault::Crash(id),
         false => Fault::Restore { id, is_empty: world.one_in(4) },
     }
@@ -164,7 +175,11 @@ fn begin_job(world: &mut World, primary: ServerId, server: ServerId) {
 /// The operator takes backups of all servers, and gives a command about one.
 fn operate(world: &mut World, epoch: u64, id: ServerId) {
     for server in &mut world.servers {
-        server.backup = server.data.clone().map(|data| (server.run, data));
+        server.backup = server
+            .data
+            .clone()
+            .filter(|_| server.gate != Gate::Closed)
+            .map(|data| (server.files, data));
     }
     let copy = world.cluster().and_then(|cluster| cluster.copies.first().copied());
     let command = match (world.draw(0..=7), copy) {
@@ -194,17 +209,7 @@ fn begin(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
         Fault::Crash(id) => crash(sim, world, id),
         Fault::Restore { id, is_empty } => {
             crash(sim, world, id);
-            world.count(Event::Restore);
-            let notices = world.bug != Some(PlantedBug::NeverBlank);
-            let server = world.server_mut(id);
-            // A backup of the present run is older than the last note of the position. A rewind
-            // or a copy, during which there are no data, counts as a start.
-            let reached = server.data.as_ref().map(Data::end);
-            let noted = (server.run + u64::from(reached.is_none()), reached.unwrap_or_default());
-            let found = server.backup.as_ref().filter(|_| !is_empty).map(|(run, it)| (*run, it));
-            let is_other = examine(noted, found) != Worth::Same;
-            server.data = found.map(|(_, data)| data.clone());
-            server.contents.take_if(|_| is_other && (notices || server.data.is_none()));
+            world.restore(id, is_empty);
         }
         Fault::Freeze(id) => world.frozen.extend([id]),
         Fault::Hang(id) => world.server_mut(id).postgres_hangs = true,
@@ -231,7 +236,6 @@ fn end(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
             }
         }
         Fault::Crash(id) | Fault::Restore { id, .. } if !sim.is_host_running(address(id)) => {
-            world.mail.reset_connections(id);
             // The new process borrows it.
             drop(world);
             sim.bounce(address(id));

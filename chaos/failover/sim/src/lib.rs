@@ -1,15 +1,16 @@
-//! Simulates the failover of PostgreSQL: the shipped supervisor on two, three or five hosts of
+//! Simulates the failover of PostgreSQL: the shipped keeper on two, three or five hosts of
 //! turmoil, and the decisions of the shipped state machine on one more. A seed determines a run.
 //!
 //! A run begins with empty disks. Then faults overlap each other while clients commit and an
 //! operator changes roles and switches over. At last all faults end, and the cluster must recover.
 //! If a rolling restart has begun during the faults, it is then repeated, and must succeed.
+//! Other runs end with a release, with `abandon`, or with a lasting fault of one server.
 //! Unlike the models `failover-*`, the simulation has real durations, clocks that run at different
-//! speeds, and the parts that `pgraft run` adds to the supervisor: enlisting and switchovers.
+//! speeds, and the whole life of each server.
 //!
 //! Simplifications, and the errors that they can hide:
 //!
-//! - The driver is a model of `pgraft run`. Only the tests on real servers run the shipped one.
+//! - The jobs and the gate are models. Only the tests on real servers run the shipped ones.
 //! - One host stands for the Raft log of all nodes, including the witness of two servers. It can
 //!   be unavailable, late or cut off from a server at any time.
 //! - Messages are datagrams, which can overtake each other. Like data on a connection, they reach
@@ -22,6 +23,7 @@
 mod driver;
 mod faults;
 mod host;
+mod injection;
 mod limits;
 mod log;
 mod network;
@@ -31,6 +33,7 @@ mod restart;
 mod simulation;
 mod world;
 
+pub use injection::{Injection, Request};
 pub use outcome::{Event, Outcome, Property};
 pub use planted_bug::PlantedBug;
-pub use simulation::run;
+pub use simulation::{run, run_aimed};

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use pgraft_failover::{Cluster, Command, Refusal, ServerId, Statement, decide};
+use pgraft_supervisor::keeper::JobId;
 
 use crate::host::Process;
 use crate::network::{LOG, Message, State};
@@ -32,7 +33,7 @@ impl Process for Log {
                     let delay_ms = if world.is_log_late { world.draw(0..=DELAY_MS_MAX) } else { 0 };
                     self.pending.push((now_ms + delay_ms, command));
                 }
-                Message::Read { run } => send_state(world, from, Some(run)),
+                Message::Read(job) => send_state(world, from, Some(job)),
                 other => unreachable!("{other:?} is for a server"),
             }
         }
@@ -46,8 +47,8 @@ impl Process for Log {
     }
 }
 
-fn send_state(world: &mut World, to: ServerId, run: Option<u64>) {
-    world.mail.send(LOG, to, Message::State { state: world.state.clone(), run });
+fn send_state(world: &mut World, to: ServerId, job: Option<JobId>) {
+    world.mail.send(LOG, to, Message::State { state: world.state.clone(), job });
 }
 
 /// Lets a command take effect now.

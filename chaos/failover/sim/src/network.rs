@@ -5,9 +5,10 @@ use std::rc::Rc;
 
 use pgraft_failover::{Cluster, Command, Plan, Position, ServerId};
 use pgraft_model_postgres::{Data, Record};
+use pgraft_supervisor::keeper::JobId;
 use pgraft_supervisor::pool::Moment;
 use pgraft_supervisor::reads::{Ask, Offer};
-use pgraft_supervisor::{Answer, Pulse};
+use pgraft_supervisor::{Answer, Input, Pulse};
 
 use crate::limits::Limits;
 
@@ -25,14 +26,12 @@ pub(crate) struct State {
 #[derive(Debug)]
 pub(crate) enum Message {
     Command(Command),
-    /// A linearizable read, for the start of this run.
-    Read {
-        run: u64,
-    },
-    /// From the log. It names the run if it answers a read.
+    /// A linearizable read, for this job.
+    Read(JobId),
+    /// From the log. It names the job if it answers a read.
     State {
         state: State,
-        run: Option<u64>,
+        job: Option<JobId>,
     },
     /// `sent_ms` is the time on the primary's clock. The answer repeats it.
     Pulse {
@@ -41,8 +40,8 @@ pub(crate) enum Message {
         serves: bool,
         limits: Limits,
     },
-    /// The primary of this epoch is being promoted, or restarts in its place.
-    Promoting(u64),
+    /// What a primary says instead of pulses.
+    Sign(Input),
     /// Asks a server to pause its pool.
     Pause(Moment),
     Answer {
@@ -68,19 +67,10 @@ pub(crate) enum Message {
         loan: u64,
         offer: Offer,
     },
-    /// The PostgreSQL of the primary has ended.
-    Stopped {
-        epoch: u64,
-    },
-    /// Asks for the data directory, for a copy or a rewind by this run.
-    Fetch {
-        run: u64,
-    },
-    Fetched {
-        run: u64,
-        data: Data,
-        is_checkpointed: bool,
-    },
+    /// Asks the primary for its data directory, for this job.
+    Fetch(JobId),
+    /// The answer, and whether the primary has made its checkpoint.
+    Fetched(JobId, Data, bool),
 }
 
 #[derive(Debug)]

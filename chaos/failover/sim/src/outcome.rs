@@ -1,6 +1,6 @@
 //! The result of a run.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// What must hold in every run.
@@ -18,6 +18,11 @@ pub enum Property {
     NoBadSettings,
     /// A data directory is not copied if a rewind would work, and none has been made.
     NoNeedlessCopy,
+    /// No mixture of two servers is started, no job changes files that are in use, and neither data
+    /// that have worked nor a server's own files are deleted.
+    WholeFiles,
+    /// While one voter has a lasting fault, the others take commits.
+    OthersTakeOver,
     /// When the faults end, a primary takes commits and all servers and pools follow it.
     Progress,
     /// Without faults, a rolling restart gives all servers the new limits, and no standby ever has
@@ -36,6 +41,8 @@ impl fmt::Display for Property {
             Property::NoStaleRead => "no read is stale",
             Property::NoBadSettings => "bad settings reach only one server",
             Property::NoNeedlessCopy => "no copy replaces a rewind that would work",
+            Property::WholeFiles => "no file is lost or mixed",
+            Property::OthersTakeOver => "a lasting fault of one server stops no commits",
             Property::Progress => "the cluster recovers when the faults end",
             Property::RollingRestart => "a rolling restart changes the limits in the right order",
             Property::NoPanic => "no code panics",
@@ -74,13 +81,21 @@ pub enum Event {
     PoolPause,
     /// A rolling restart was repeated after the faults, and has succeeded.
     RollingRestart,
+    /// A program has ended after SIGTERM.
+    End,
+    /// The primary was released.
+    Release,
+    /// It has abandoned the cluster.
+    Abandon,
+    /// A voter has got a fault that stays.
+    LastingFault,
     /// So many disks were lost that the cluster rightly waits for an operator.
     OperatorNeeded,
 }
 
 impl Event {
     /// Each event, and its name in the plural.
-    pub const ALL: [(Event, &'static str); 15] = [
+    pub const ALL: [(Event, &'static str); 19] = [
         (Event::Acknowledgement, "acknowledgements"),
         (Event::Takeover, "takeovers"),
         (Event::Switchover, "switchovers"),
@@ -95,6 +110,10 @@ impl Event {
         (Event::Fresh, "read leases"),
         (Event::PoolPause, "paused pools"),
         (Event::RollingRestart, "rolling restarts"),
+        (Event::End, "planned ends"),
+        (Event::Release, "releases"),
+        (Event::Abandon, "abandoned clusters"),
+        (Event::LastingFault, "lasting faults"),
         (Event::OperatorNeeded, "runs that lost too many disks to recover"),
     ];
 }
@@ -106,6 +125,10 @@ pub struct Outcome {
     pub violations: BTreeMap<Property, String>,
     /// How often each event has happened.
     pub events: BTreeMap<Event, u64>,
-    /// The faults, commands and tasks with their times, one in each line.
+    /// The names of the jobs that have begun, in order.
+    pub jobs: Vec<String>,
+    /// The rows of the keeper's table that were used: a job, and the next one.
+    pub rows: BTreeSet<(String, String)>,
+    /// The faults, commands and jobs with their times, one in each line.
     pub trace: String,
 }

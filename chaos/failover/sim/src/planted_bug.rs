@@ -1,4 +1,4 @@
-//! Planted bugs in what surrounds the supervisor and the machine, which are always the shipped
+//! Planted bugs in what surrounds the keeper and the machine, which are always the shipped
 //! ones.
 
 /// A bug that the simulation must find.
@@ -36,4 +36,14 @@ pub enum PlantedBug {
     IndexWithoutLease,
     /// A rewind that fails without a change is repeated for ever.
     EndlessRewinds,
+    /// A canceled job is reported as done while its thread still runs.
+    CanceledJobGoesOn,
+    /// A rewind that fails makes a copy by itself.
+    JobCallsAnother,
+    /// A job begins before the notes are on disk.
+    JobBeforeNotes,
+    /// A fact about an earlier start of PostgreSQL counts for the present one.
+    OldFactsKept,
+    /// An accepted `reinit` is kept only in memory.
+    WishNotStored,
 }

@@ -5,12 +5,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::Duration;
 
+use pgraft_failover::Command;
 use turmoil::Sim;
 
 use crate::driver::Driver;
 use crate::faults::{Faults, LATENCY_MAX};
 use crate::host::{TICK_MS, address, serve};
-use crate::log::Log;
+use crate::injection::{Injection, Lasting, Request};
+use crate::log::{self, Log};
 use crate::network::LOG;
 use crate::outcome::{Event, Outcome, Property};
 use crate::planted_bug::PlantedBug;
@@ -20,12 +22,25 @@ use crate::world::World;
 const FAULTS_MS: u64 = 40_000;
 const RECOVERY_MS_MAX: u64 = 30_000;
 const RESTART_MS_MAX: u64 = 60_000;
+/// The longest time without commits, while one server has a lasting fault.
+const PAUSE_MS_MAX: u64 = 30_000;
 /// A run continues for this time after a violation, which may lead to worse ones.
 const AFTERMATH_MS: u64 = 1_000;
 
 /// Simulates a cluster. The same arguments give the same outcome.
 pub fn run(seed: u64, bug: Option<PlantedBug>) -> Outcome {
-    let shared = Rc::new(RefCell::new(World::new(seed, bug)));
+    run_in(World::new(seed, bug), seed)
+}
+
+/// Like [`run`], until the job with this place in [`Outcome::jobs`] begins.
+pub fn run_aimed(seed: u64, place: usize, injection: Injection) -> Outcome {
+    let mut world = World::new(seed, None);
+    world.aim = Some((place, injection));
+    run_in(world, seed)
+}
+
+fn run_in(world: World, seed: u64) -> Outcome {
+    let shared = Rc::new(RefCell::new(world));
     let result = catch_unwind(AssertUnwindSafe(|| simulate(seed, &shared)));
     let mut world = shared.borrow_mut();
     match result {
@@ -46,11 +61,21 @@ fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
         }
     }
     faults.end_until(&mut sim, shared, u64::MAX);
+    shared.borrow_mut().has_faults = false;
     for _ in 0..RECOVERY_MS_MAX / TICK_MS {
         step(&mut sim, shared)?;
         if shared.borrow().is_healthy() {
             shared.borrow_mut().note(format_args!("the cluster has recovered"));
-            return if faults.has_changed_limits { restart(&mut sim, shared) } else { Ok(()) };
+            let last = shared.borrow_mut().draw(0..=5);
+            return match last {
+                _ if faults.has_changed_limits => restart(&mut sim, shared),
+                0 => leave(&mut sim, shared, Request::Release),
+                1 => leave(&mut sim, shared, Request::Abandon),
+                2 | 3 => lasting_fault(&mut sim, shared),
+                _ => Ok(()),
+            };
+        } else if has_left(&shared.borrow()) {
+            return Ok(());
         }
     }
     let mut world = shared.borrow_mut();
@@ -70,6 +95,9 @@ fn restart(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
     for _ in 0..RESTART_MS_MAX / TICK_MS {
         step(sim, shared)?;
         let world = &mut *shared.borrow_mut();
+        if has_left(world) {
+            return Ok(());
+        }
         world.check_limits();
         has_succeeded = has_succeeded.or_else(|| restart.advance(world));
         let is_changed = world.servers.iter().all(|it| it.limits == world.limits);
@@ -80,6 +108,70 @@ fn restart(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
     }
     let how = format!("the result is {has_succeeded:?}, with {:?}", seen(&shared.borrow()));
     shared.borrow_mut().violate(Property::RollingRestart, &how);
+    Ok(())
+}
+
+fn has_left(world: &World) -> bool {
+    world.servers.iter().any(|server| server.has_left)
+}
+
+/// Repeats the request on the primary until it has left the cluster, and then on the others.
+fn leave(sim: &mut Sim<'_>, shared: &RefCell<World>, request: Request) -> turmoil::Result {
+    let mut rounds_after = 0..2;
+    for _ in 0..RECOVERY_MS_MAX / 1_000 {
+        {
+            let world = &mut *shared.borrow_mut();
+            let (primary, is_done) = (world.cluster().map_or(0, |it| it.primary), has_left(world));
+            if is_done && rounds_after.next().is_none() {
+                world.count(if request == Request::Release {
+                    Event::Release
+                } else {
+                    Event::Abandon
+                });
+                return Ok(());
+            }
+            for id in world.ids().filter(|id| is_done || *id == primary) {
+                world.server_mut(id).request.get_or_insert(request);
+            }
+        }
+        (0..1_000 / TICK_MS).try_for_each(|_| step(sim, shared))?;
+    }
+    shared.borrow_mut().violate(Property::Progress, &format!("{request:?} has no effect"));
+    Ok(())
+}
+
+/// One voter gets a fault that stays. It is then made the primary, or it restarts or hands over.
+fn lasting_fault(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
+    {
+        let world = &mut *shared.borrow_mut();
+        let Some(cluster) = world.cluster().cloned().filter(|it| it.rule.voters.len() > 2) else {
+            return Ok(());
+        };
+        let to = cluster.rule.voters.iter().copied().find(|id| *id != cluster.primary);
+        let name = world.pick(&["Stop", "LowerLimits", "Configure", "ReadWal", "Promote"]);
+        let lasting = world.pick(&[
+            Lasting::Barren,
+            Lasting::Fails(name.into()),
+            Lasting::Hangs(name.into()),
+        ]);
+        let id = world.pick(&[cluster.primary, to.unwrap_or_default()]);
+        world.note(format_args!("fault: server {id} stays {lasting:?}"));
+        world.count(Event::LastingFault);
+        world.server_mut(id).lasting = Some(lasting);
+        match id == cluster.primary && world.one_in(2) {
+            true => world.server_mut(id).request = Some(Request::Restart),
+            false => log::apply(world, Command::Switch { epoch: cluster.epoch, to }),
+        }
+    }
+    (0..AFTERMATH_MS * 5 / TICK_MS).try_for_each(|_| step(sim, shared))?;
+    let before = shared.borrow().acknowledgements();
+    for _ in 0..(PAUSE_MS_MAX - AFTERMATH_MS * 5) / TICK_MS {
+        step(sim, shared)?;
+        if shared.borrow().acknowledgements() > before || has_left(&shared.borrow()) {
+            return Ok(());
+        }
+    }
+    shared.borrow_mut().violate(Property::OthersTakeOver, "no commit was acknowledged");
     Ok(())
 }
 

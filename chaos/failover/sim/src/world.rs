@@ -1,21 +1,24 @@
 //! All that outlives the crash of a process, and all that the checker looks at.
 
 mod checker;
+mod files;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Arguments, Write as _};
 use std::ops::{Range, RangeInclusive};
 
-use pgraft_failover::{Cluster, ServerId};
+use pgraft_failover::{Cluster, Position, ServerId};
 use pgraft_model_postgres::Data;
-use pgraft_supervisor::directory::Attempts;
-use pgraft_supervisor::pool::{Call, Pool};
-use pgraft_supervisor::rollout::Rollout;
-use pgraft_supervisor::{Contents, Gate};
+use pgraft_supervisor::Gate;
+use pgraft_supervisor::directory::Marker;
+use pgraft_supervisor::keeper::{Job, Notes};
+use pgraft_supervisor::rollout::Stored;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use self::checker::Checker;
+pub(crate) use self::files::{Files, Stage};
+use crate::injection::{Injection, Lasting, Request};
 use crate::limits::Limits;
 use crate::network::{Mail, State};
 use crate::outcome::{Event, Outcome};
@@ -38,15 +41,23 @@ pub(crate) enum Version {
 #[derive(Debug, Default)]
 pub(crate) struct Server {
     pub(crate) data: Option<Data>,
-    /// With the run in which it was made.
-    pub(crate) backup: Option<(u64, Data)>,
+    pub(crate) files: Files,
+    pub(crate) backup: Option<(Files, Data)>,
     /// What is stored outside of the data directory.
-    pub(crate) contents: Option<Contents>,
-    pub(crate) run: u64,
-    /// Only its stored part survives a crash.
-    pub(crate) rollout: Rollout,
-    /// Whether PostgreSQL ends by itself in the next tick, while `pgraft run` goes on.
-    pub(crate) postgres_crashes: bool,
+    pub(crate) notes: Notes,
+    pub(crate) stored_settings: Stored,
+    pub(crate) written_settings: u64,
+    /// Whether it has `restore_command` and `copy_command`.
+    pub(crate) has_archive: bool,
+    /// What reaches it in the next tick.
+    pub(crate) request: Option<Request>,
+    pub(crate) lasting: Option<Lasting>,
+    /// For the checker: whether its notes do not know of a restore yet, whether it has accepted a
+    /// `reinit`, whether it is released or runs alone, and whose configuration it must have.
+    pub(crate) is_restored: bool,
+    pub(crate) owes_copy: bool,
+    pub(crate) has_left: bool,
+    pub(crate) expected_files: Option<ServerId>,
     /// Whether PostgreSQL neither commits nor stores WAL, while `pgraft run` goes on.
     pub(crate) postgres_hangs: bool,
     pub(crate) gate: Gate,
@@ -55,19 +66,6 @@ pub(crate) struct Server {
     /// With fresh reads: how far it has replayed, and the end of its read lease.
     pub(crate) replayed: Option<u64>,
     pub(crate) fresh_until_ms: u64,
-    /// The end of its last loan, and the epoch from which it then resigns. A crash loses both.
-    pub(crate) lent_until_ms: u64,
-    pub(crate) resigns: Option<u64>,
-    /// The epoch in which it has stopped in order to be appointed again. A crash loses it.
-    pub(crate) returns_in: Option<u64>,
-    /// What it has tried since it last caught up. A crash loses it.
-    pub(crate) attempts: Attempts,
-    /// Whether each rewind fails before its first change, and whether one has changed something.
-    pub(crate) lacks_old_wal: bool,
-    pub(crate) was_rewound: bool,
-    /// What it knows of its pool, and the running command with its end. A crash loses both.
-    pub(crate) pool: Pool,
-    pub(crate) call: Option<(Call, u64)>,
     /// The epoch to whose primary the pool sends its clients.
     pub(crate) pool_leads_to: Option<u64>,
     /// The limits with which PostgreSQL runs, and those in its control file.
@@ -82,6 +80,10 @@ pub(crate) struct World {
     /// The true time.
     pub(crate) now_ms: u64,
     pub(crate) bug: Option<PlantedBug>,
+    /// Whether jobs and writes fail at random.
+    pub(crate) has_faults: bool,
+    /// What happens to the job with this place in [`Outcome::jobs`].
+    pub(crate) aim: Option<(usize, Injection)>,
     pub(crate) servers: Vec<Server>,
     /// The hosts whose process is suspended. The PostgreSQL of such a server still answers reads.
     pub(crate) frozen: BTreeSet<ServerId>,
@@ -106,6 +108,8 @@ impl World {
         let mut world = World {
             now_ms: 0,
             bug,
+            has_faults: true,
+            aim: None,
             servers: Vec::new(),
             frozen: BTreeSet::new(),
             state: State::default(),
@@ -123,7 +127,10 @@ impl World {
             let clock_speed = world.pick(&CLOCK_SPEEDS);
             let failover_after_ms = world.pick(&[1_000, 1_000, 2_000]);
             let replayed = world.one_in(4).then_some(0);
+            let has_archive = world.one_in(3);
             world.servers.push(Server {
+                has_archive,
+                notes: Notes { marker: Marker { identity: id, starts: 0 }, ..Notes::default() },
                 replayed,
                 clock_speed,
                 failover_after_ms,
@@ -174,6 +181,33 @@ impl World {
         let server = self.server_mut(id);
         (server.gate, server.open_until_ms, server.fresh_until_ms) = (Gate::Closed, 0, 0);
         server.replayed = server.replayed.map(|_| 0);
+    }
+
+    /// A job begins.
+    pub(crate) fn injection_at(&mut self, job: Job) -> Option<Injection> {
+        let aimed = self.aim.take_if(|(place, _)| *place == self.outcome.jobs.len());
+        self.outcome.jobs.push(job.name());
+        let random = (self.has_faults && self.one_in(40)).then(|| self.pick(&Injection::ALL[..6]));
+        aimed.map(|(_, injection)| injection).or(random)
+    }
+
+    /// Replaces the data directory by a backup, or empties it.
+    pub(crate) fn restore(&mut self, id: ServerId, is_empty: bool) {
+        self.count(Event::Restore);
+        let (is_unnoticed, has_label) = (self.bug == Some(PlantedBug::NeverBlank), self.one_in(2));
+        let server = self.server_mut(id);
+        let (files, data) = server.backup.clone().filter(|_| !is_empty).unzip();
+        // A backup of the present run is older than the last note of the position.
+        server.notes.reached =
+            server.notes.reached.max(server.data.as_ref().map(Data::end).unwrap_or_default());
+        server.is_restored |= data != server.data;
+        let marker = files.and_then(|it| it.marker);
+        server.files = Files { marker, has_label, may_be_copied: true, ..server.files.outside() };
+        (server.data, server.expected_files) = (data, None);
+        if is_unnoticed {
+            (server.files.marker, server.files.has_label) = (Some(server.notes.marker), false);
+            server.notes.reached = Position::default();
+        }
     }
 
     pub(crate) fn append(&mut self, id: ServerId, timeline: u32, content: u64) {

@@ -1,13 +1,13 @@
 //! The protocol passes the simulation, and every planted bug fails it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_failover_sim::{Event, PlantedBug, Property, run};
+use pgraft_failover_sim::{Event, Injection, PlantedBug, Property, run, run_aimed};
 
 #[test]
 fn the_protocol_is_safe_and_recovers() {
     let mut happened = BTreeSet::new();
-    for seed in 0..20 {
+    for seed in 0..30 {
         let outcome = run(seed, None);
         let repeat = format!("pgraft-chaos failover-sim --seed {seed}");
         assert!(outcome.violations.is_empty(), "{}{repeat}", outcome.trace);
@@ -16,6 +16,74 @@ fn the_protocol_is_safe_and_recovers() {
     for (event, name) in Event::ALL {
         assert!(happened.contains(&event) || event == Event::OperatorNeeded, "no {name}");
     }
+}
+
+/// The manual's diagram of the keeper's table.
+fn table() -> BTreeSet<(String, String)> {
+    let manual = include_str!("../../../../docs/INTERNALS.md");
+    let lines = manual
+        .lines()
+        .skip_while(|it| !it.starts_with("Examine "))
+        .map_while(|it| it.split_once(" ─▶ "));
+    lines
+        .flat_map(|(from, all)| all.split(", ").map(|to| (from.trim().to_owned(), to.to_owned())))
+        .collect()
+}
+
+/// Aims each injection at each kind of job, in this number of runs. Returns the used rows.
+fn inject_everywhere(times: usize) -> BTreeSet<(String, String)> {
+    let names = table()
+        .into_iter()
+        .flat_map(|(from, to)| [from, to])
+        .chain(["Stop", "Prepare", "Drain"].map(String::from));
+    let (mut left, mut rows) = (BTreeMap::from_iter(names.map(|it| (it, times))), BTreeSet::new());
+    for seed in 0..1_000 {
+        let jobs = run(seed, None).jobs;
+        for (name, left) in left.iter_mut().filter(|(_, left)| **left > 0) {
+            let places = Vec::from_iter((0..jobs.len()).filter(|at| jobs[*at] == *name));
+            let Some(place) = places.get(places.len() / 2) else { continue };
+            *left -= 1;
+            for injection in Injection::ALL {
+                let mut outcome = run_aimed(seed, *place, injection);
+                assert_eq!(outcome.jobs[*place], *name);
+                // A second fault can end the operator's command, or take a second server away.
+                outcome.violations.retain(|it, _| {
+                    ![Property::RollingRestart, Property::OthersTakeOver].contains(it)
+                });
+                let case = format!("seed {seed}, {injection:?} at {name} ({place})");
+                assert!(outcome.violations.is_empty(), "{}{case}", outcome.trace);
+                rows.extend(outcome.rows);
+            }
+        }
+        if left.values().all(|left| *left == 0) {
+            return rows;
+        }
+    }
+    panic!("some jobs are too rare: {left:?}");
+}
+
+#[test]
+fn each_job_survives_each_goal_a_failure_and_a_crash() {
+    let (reached, mut listed) = (inject_everywhere(1), table());
+    // Each job can fail, which the diagram shows only if it has no other way.
+    listed.extend(reached.iter().filter(|(_, to)| to == "Examine").cloned());
+    let differences = Vec::from_iter(reached.symmetric_difference(&listed));
+    assert!(differences.is_empty(), "only reached or only in the manual: {differences:?}");
+}
+
+#[test]
+#[ignore = "it needs a thousand runs; scripts/test --all runs it"]
+fn each_job_survives_them_at_other_moments() {
+    assert!(inject_everywhere(5).is_superset(&table()));
+}
+
+#[test]
+fn canary_a_broken_rule_of_the_keeper_is_found() {
+    assert_found(PlantedBug::CanceledJobGoesOn, Property::WholeFiles);
+    assert_found(PlantedBug::JobCallsAnother, Property::WholeFiles);
+    assert_found(PlantedBug::JobBeforeNotes, Property::WholeFiles);
+    assert_found(PlantedBug::OldFactsKept, Property::NoNeedlessCopy);
+    assert_found(PlantedBug::WishNotStored, Property::Progress);
 }
 
 #[test]

@@ -6,99 +6,146 @@
 //! * `rules`: writes the shared rules for clients
 //! * `checks`, `rehearsal`: ask PostgreSQL whether a reload has worked, and a start would
 //! * `inspection`: asks PostgreSQL what is in effect
-//! * `jobs`: proves versions, and restarts
+//! * `rollout`: proves versions, and restarts
 
 mod checks;
 pub(crate) mod inspection;
-pub(crate) mod jobs;
 pub(crate) mod kept;
 mod rehearsal;
+pub(crate) mod rollout;
 mod rules;
 pub(crate) mod writing;
 
-use pgraft_failover::{Query, ServerId, Settings, Version};
+use std::cell::RefCell;
+
+use pgraft_failover::{Query, Settings, Version};
 use pgraft_run_types::config::RULES;
+use pgraft_run_types::control::Postgres;
+use pgraft_supervisor::keeper::{Event, News, SettingsNews};
+use pgraft_supervisor::rollout::Stored;
+use tokio::sync::{Mutex, watch};
 
 use self::kept::Kept;
 use crate::files;
-use crate::server::Server;
+use crate::hub::builds_on;
+use crate::link::Links;
+use crate::scope::aside;
 use crate::trouble::{Result, passing};
 
+pub(crate) struct Configuration {
+    links: Links,
+    kept: RefCell<Kept>,
+    /// Held while the files of a running PostgreSQL are written.
+    writing: Mutex<()>,
+    fresh_reads: watch::Sender<Option<bool>>,
+}
+
+builds_on!(Configuration, links: Links);
+
+impl Configuration {
+    pub(crate) fn new(
+        links: Links,
+        kept: Kept,
+        fresh_reads: watch::Sender<Option<bool>>,
+    ) -> Configuration {
+        fresh_reads.send_replace(kept.fresh_reads(links.keeper().rollout()));
+        Configuration { links, kept: RefCell::new(kept), writing: Mutex::default(), fresh_reads }
+    }
+
+    /// The cluster's value in PostgreSQL's files.
+    pub(crate) fn shared_value(&self, name: &str) -> Option<String> {
+        self.kept.borrow().versions.get(&self.keeper().rollout().written)?.get(name).cloned()
+    }
+
+    /// What PostgreSQL has said since its last start or reload.
+    pub(crate) fn inspected(&self) -> Option<Postgres> {
+        let (generation, facts) = self.kept.borrow().inspected.clone()?;
+        (self.instance()?.generation() == generation).then_some(facts)
+    }
+
+    fn note(&self, news: SettingsNews) {
+        self.learn(News::Settings(news));
+        self.update_fence();
+    }
+
+    fn update_fence(&self) {
+        self.fresh_reads.send_replace(self.kept.borrow().fresh_reads(self.keeper().rollout()));
+        self.notify(Event::Tick);
+    }
+}
+
 /// A version as the node of this server has it.
-pub(crate) async fn version(server: &Server, number: u64) -> Result<Option<Version>> {
+pub(crate) async fn version(server: &Configuration, number: u64) -> Result<Option<Version>> {
     match number {
         0 => Ok(Some(Version::default())),
         _ => server.node.query(Query::Version(number)).await,
     }
 }
 
-pub(crate) async fn settings(server: &Server, number: u64) -> Result<Settings> {
-    if let Some(known) = server.state().config.versions.get(&number) {
+pub(crate) async fn settings(server: &Configuration, number: u64) -> Result<Settings> {
+    if let Some(known) = server.kept.borrow().versions.get(&number) {
         return Ok(known.clone());
     }
     let Some(Version { settings, .. }) = version(server, number).await? else {
         return passing(format!("there is no version {number}; see `pgraft config history`"));
     };
-    server.change_quietly(|state| state.config.learn(number, settings.clone()));
+    server.kept.borrow_mut().learn(&server.keeper(), number, settings.clone());
     Ok(settings)
 }
 
 /// Puts a version into PostgreSQL's files, unless no version has ever reached this server.
-async fn write(server: &Server, number: u64) -> Result<()> {
+async fn write(server: &Configuration, number: u64) -> Result<()> {
     let mut settings = settings(server, number).await?;
-    let kept = server.state().config.clone();
+    server.update_fence();
+    let (kept, rollout) = (server.kept.borrow().clone(), server.keeper().rollout().clone());
     if !kept.is_used && number == 0 {
         return Ok(());
     } else if !kept.is_used {
-        store(server, kept.rollout.stored).await?;
+        store(server, rollout.stored).await?;
     }
     // A start with older values must not bring back older permissions.
-    if number < kept.rollout.stored.good {
-        let good = kept.versions[&kept.rollout.stored.good].clone();
+    if number < rollout.stored.good {
+        let good = kept.versions[&rollout.stored.good].clone();
         let is_guard = |name: &str| RULES.contains(&name);
         settings.retain(|name, _| !is_guard(name));
         settings.extend(good.into_iter().filter(|(name, _)| is_guard(name)));
     }
     writing::check(&server.programs, &server.options, &settings).await?;
     let (is_empty, pgdata) = (settings.is_empty(), server.options.pgdata.clone());
-    let sharing = RULES.map(|name| kept.sharing(name, settings.get(name)));
+    let sharing = RULES.map(|name| kept.sharing(&rollout, name, settings.get(name)));
     let main = writing::write(&server.programs, &server.options, &settings, sharing).await?;
-    server.change(|it| (it.config.main_file, it.config.in_files) = (Some(main.clone()), settings));
-    match files::aside(move || (!is_empty).then(|| writing::include(&main, &pgdata))).await {
-        Some(Err(trouble)) if number > kept.rollout.stored.good => Err(trouble),
+    server.kept.borrow_mut().main_file = Some(main.clone());
+    server.kept.borrow_mut().in_files = settings;
+    match aside(move || (!is_empty).then(|| writing::include(&main, &pgdata))).await {
+        Some(Err(trouble)) if number > rollout.stored.good => Err(trouble),
         // A read-only file must not keep the server from starting. A duty reports it.
         _ => Ok(()),
     }
 }
 
-async fn store(server: &Server, stored: pgraft_supervisor::rollout::Stored) -> Result<()> {
-    let (path, text) = (kept::path(&server.options), server.state().config.text(stored));
-    files::aside(move || files::write(&path, text)).await?;
-    server.change(|state| (state.config.rollout.stored, state.config.is_used) = (stored, true));
+async fn store(server: &Configuration, stored: Stored) -> Result<()> {
+    let (path, text) = (kept::path(&server.options), server.kept.borrow().text(stored));
+    aside(move || files::write(&path, text)).await?;
+    server.kept.borrow_mut().is_used = true;
+    server.note(SettingsNews::Stored(stored));
     Ok(())
 }
 
 /// Prepares the files for a start of PostgreSQL. This needs no majority.
-pub(crate) async fn before_start(server: &Server, id: ServerId) -> Result<()> {
-    let _turn = server.configuring.lock().await;
-    let number = server.change(|state| {
-        let number = state.config.rollout.for_start(&state.config.plan, id);
-        state.config.rollout.on_starting(number);
-        state.config.inspected = None;
-        number
-    });
+pub(crate) async fn before_start(server: &Configuration) -> Result<()> {
+    let number = server.keeper().rollout().written;
     write(server, number).await
 }
 
-/// After a linearizable read: whether PostgreSQL must start again, with the present version.
-pub(crate) fn is_outdated(server: &Server) -> Result<bool> {
-    let Kept { plan, rollout, .. } = server.state().config.clone();
-    if plan.accepted >= rollout.stored.good {
-        return Ok(rollout.is_outdated(&plan));
+/// After a linearizable read: deletes the stored versions if the cluster was founded anew, so that
+/// their numbers mean nothing. Returns whether it was.
+pub(crate) async fn forget_earlier_cluster(server: &Configuration) -> Result<bool> {
+    if server.keeper().plan().accepted >= server.keeper().rollout().stored.good {
+        return Ok(false);
     }
-    // The cluster was founded anew, so the stored numbers mean nothing.
-    files::remove(&kept::path(&server.options))?;
-    let empty = Kept::read(&server.options)?;
-    server.change(|state| state.config = Kept { plan, ..empty });
+    let path = kept::path(&server.options);
+    aside(move || files::remove(&path)).await?;
+    server.kept.replace(Kept::read(&server.options)?.0);
+    server.note(SettingsNews::Forgotten);
     Ok(true)
 }

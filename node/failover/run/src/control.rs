@@ -1,42 +1,43 @@
-//! Serves the control socket.
+//! Serves the control socket, and the requests of the other servers.
 //!
 //! * `status`: what the servers do, and why there is no primary
 //! * `operator`: the commands that change something
-//! * `release`: the command that gives the data directory back
+//! * `leaving`: the commands that take a server out of the cluster
+//! * `peers`: the port of the gate
 //! * `settings`: the commands for the settings of the cluster, and for restarts
 
+mod leaving;
 mod operator;
-mod release;
+pub(crate) mod peers;
 mod settings;
-pub(crate) mod status;
+mod status;
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_run_types::control::{Request, Response};
 use tokio::net::UnixListener;
 use tokio::task::spawn_local;
 
-use crate::gate::protocol::Link;
-use crate::server::Server;
+use crate::jobs::Jobs;
+use crate::link::protocol::Link;
 use crate::trouble::Result;
 
-pub(crate) async fn serve(server: Rc<Server>, listener: UnixListener) {
+pub(crate) async fn serve(server: &'static Jobs, listener: UnixListener) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let (server, mut link) = (Rc::clone(&server), Link::over(stream));
+        let mut link = Link::over(stream);
         spawn_local(async move {
-            let response = async { respond(&server, link.receive().await?).await }.await;
+            let response = async { respond(server, link.receive().await?).await }.await;
             let response = response.unwrap_or_else(|why| Response::Refused(why.to_string()));
             let _client_has_left = link.send(&response).await;
         });
     }
 }
 
-async fn respond(server: &Rc<Server>, request: Request) -> Result<Response> {
+async fn respond(server: &'static Jobs, request: Request) -> Result<Response> {
     match request {
         Request::Servers => Ok(Response::Servers(status::all(server, status::ANSWER_LIMIT).await)),
         Request::Own => Ok(Response::Servers(status::overview(server, vec![status::own(server)]))),
@@ -47,7 +48,7 @@ async fn respond(server: &Rc<Server>, request: Request) -> Result<Response> {
         Request::Prefer(name) => operator::prefer(server, name).await,
         Request::Force { name, lose_commits } => operator::force(server, &name, lose_commits).await,
         Request::Reinit(name) => operator::reinit(server, &name).await,
-        Request::Abandon => operator::abandon(server).await,
+        Request::Abandon => leaving::abandon(server).await,
         Request::Pending => settings::pending(server).await,
         Request::Restart(name) => settings::restart(server, &name).await,
         Request::Config(request) => settings::respond(server, request).await,
@@ -55,6 +56,6 @@ async fn respond(server: &Rc<Server>, request: Request) -> Result<Response> {
             let history = server.node.query(pgraft_failover::Query::History).await?;
             Ok(Response::Data(history.unwrap_or_else(|| serde_json::json!([]))))
         }
-        Request::Release => release::release(server).await,
+        Request::Release => leaving::release(server).await,
     }
 }

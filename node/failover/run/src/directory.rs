@@ -1,15 +1,10 @@
-//! What the data directory contains, and whether a server uses it.
+//! What the data directory contains.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::time::Duration;
-
-use tokio::time::sleep;
 
 use crate::files::{self, LOST};
-use crate::postgres::family::{end_orphans, running_in};
-use crate::postgres::programs::major_of;
 use crate::trouble::{At, Result, refuse};
 
 /// The folder that is being filled, and its name when it is complete.
@@ -20,8 +15,6 @@ pub(crate) const OLD: &str = "pgraft.old";
 pub(crate) const WAL: &str = "pg_wal";
 /// The file of a server that has left its cluster for good.
 pub(crate) const ABANDONED: &str = "pgraft.abandoned";
-/// How long the server of a killed `pgraft run` may take to end.
-const END_OF_EARLIER: Duration = Duration::from_secs(3);
 
 /// The names in a data directory, without ours and that of the file system. An empty `pg_wal` only
 /// says where the WAL shall be.
@@ -47,7 +40,7 @@ pub(crate) fn finish(pgdata: &Path) -> Result<()> {
     if ready.exists() {
         // The tools give the access of the group only to folders that they create.
         let mode = fs::metadata(pgdata.join("global")).at(pgdata)?.permissions().mode();
-        fs::set_permissions(pgdata, fs::Permissions::from_mode(mode & 0o750)).at(pgdata)?;
+        files::set_mode(pgdata, mode & 0o750)?;
         files::remove(&ready)?;
     }
     Ok(())
@@ -65,21 +58,6 @@ pub(crate) fn check_contents(pgdata: &Path) -> Result<()> {
     }
 }
 
-pub(crate) async fn wait_until_unused(pgdata: &Path) -> Result<()> {
-    let began = tokio::time::Instant::now();
-    while let Some(pid) = running_in(pgdata) {
-        if began.elapsed() > END_OF_EARLIER {
-            let pgdata = pgdata.display();
-            return refuse(format!("PostgreSQL runs in {pgdata} as process {pid}; stop it first"));
-        }
-        sleep(END_OF_EARLIER / 60).await;
-    }
-    while end_orphans(pgdata) && began.elapsed() < END_OF_EARLIER * 2 {
-        sleep(END_OF_EARLIER / 60).await;
-    }
-    Ok(())
-}
-
 pub(crate) fn forget_abandoning(pgdata: &Path) -> Result<()> {
     files::remove(&pgdata.join(ABANDONED))
 }
@@ -93,4 +71,13 @@ pub(crate) fn check_not_abandoned(pgdata: &Path) -> Result<()> {
          it, or name an empty folder to have it copied",
         pgdata.display()
     ))
+}
+
+/// The major version that has written a data directory; `None` if there is none.
+pub(crate) fn major_of(pgdata: &Path) -> Option<u32> {
+    first_number(&fs::read_to_string(pgdata.join("PG_VERSION")).ok()?)
+}
+
+pub(crate) fn first_number(text: &str) -> Option<u32> {
+    text.split(|c: char| !c.is_ascii_digit()).find_map(|digits| digits.parse().ok())
 }

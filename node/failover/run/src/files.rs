@@ -1,14 +1,16 @@
 //! Small operations on files, with errors that name the path.
 //!
 //! Each change is on disk when its function returns. New content gets its name only through
-//! [`install`], so after a power cut a file is whole or unchanged.
+//! [`install`], so after a power cut a file is whole or unchanged. Each change is a
+//! [step](crate::steps), and must not run on the driver's own thread.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use crate::trouble::{At, Result};
+use crate::{scope, steps};
 
 /// The folder that a file system has at its top.
 pub(crate) const LOST: &str = "lost+found";
@@ -23,31 +25,39 @@ pub(crate) fn names(folder: &Path) -> Result<Vec<String>> {
 }
 
 /// Gives a finished file, link or folder its name. Its content reaches the disk first.
+#[track_caller]
 pub(crate) fn install(fresh: &Path, path: &Path) -> Result<()> {
-    sync_tree(fresh)?;
-    rename(fresh, path)
+    steps::file("move", fresh, || {
+        sync_tree(fresh)?;
+        rename(fresh, path)
+    })
 }
 
 /// Replaces a file or link by what `fill` creates at the path that it gets. A folder is replaced,
 /// too, but after a power cut it can be missing.
+#[track_caller]
 pub(crate) fn replace(path: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
-    let fresh = with_suffix(path, ".tmp");
-    remove(&fresh)?;
-    let replaced = fill(&fresh).and_then(|()| {
-        if is_folder(path) || is_folder(&fresh) {
-            discard(path)?;
-        }
-        install(&fresh, path)
-    });
-    replaced.inspect_err(|_| drop(remove(&fresh)))
+    steps::file("write", path, || {
+        let fresh = with_suffix(path, ".tmp");
+        remove(&fresh)?;
+        let replaced = fill(&fresh).and_then(|()| {
+            if is_folder(path) || is_folder(&fresh) {
+                discard(path)?;
+            }
+            install(&fresh, path)
+        });
+        replaced.inspect_err(|_| drop(remove(&fresh)))
+    })
 }
 
 /// Like [`write()`], unless the file has this content.
+#[track_caller]
 pub(crate) fn update(path: &Path, content: &[u8]) -> Result<()> {
     if fs::read(path).is_ok_and(|old| old == content) { Ok(()) } else { write(path, content) }
 }
 
 /// Replaces the content of a file. It keeps its mode and its group, and a link to it stays a link.
+#[track_caller]
 pub(crate) fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     replace(&path, |fresh| {
@@ -62,24 +72,58 @@ pub(crate) fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
     })
 }
 
+/// Writes at the beginning of a file, which needs no free space if the file exists.
+#[track_caller]
+pub(crate) fn overwrite(path: &Path, content: &[u8]) -> Result<()> {
+    steps::file("write", path, || match File::options().write(true).open(path) {
+        Ok(file) => file.write_all_at(content, 0).and_then(|()| file.sync_data()).at(path),
+        Err(_) => write(path, content),
+    })
+}
+
+/// Adds to a file that a power cut may lose. It is created if necessary.
+#[track_caller]
+pub(crate) fn append(path: &Path, content: &[u8]) -> Result<()> {
+    steps::file("write", path, || {
+        let file = File::options().create(true).append(true).open(path);
+        file.and_then(|mut file| file.write_all(content)).at(path)
+    })
+}
+
+/// Renames an empty file, or creates it. A power cut may undo this.
+#[track_caller]
+pub(crate) fn move_mark(from: &Path, to: &Path) -> Result<()> {
+    steps::file("write", to, || fs::rename(from, to).or_else(|_| File::create(to).map(drop)).at(to))
+}
+
+#[track_caller]
+pub(crate) fn set_mode(path: &Path, mode: u32) -> Result<()> {
+    steps::file("change", path, || {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).at(path)
+    })
+}
+
 /// For [`replace`]: copies a file, a link, or a folder with its content.
+#[track_caller]
 pub(crate) fn copy_tree(from: &Path, to: &Path) -> Result<()> {
-    let found = fs::symlink_metadata(from).at(from)?;
-    if found.is_symlink() {
-        return symlink(fs::read_link(from).at(from)?, to).at(to);
-    } else if found.is_dir() {
-        fs::create_dir(to).at(to)?;
-        for entry in fs::read_dir(from).at(from)? {
-            let name = entry.at(from)?.file_name();
-            copy_tree(&from.join(&name), &to.join(name))?;
+    steps::file("copy", from, || {
+        let found = fs::symlink_metadata(from).at(from)?;
+        if found.is_symlink() {
+            return symlink(fs::read_link(from).at(from)?, to).at(to);
+        } else if found.is_dir() {
+            fs::create_dir(to).at(to)?;
+            for entry in fs::read_dir(from).at(from)? {
+                let name = entry.at(from)?.file_name();
+                copy_tree(&from.join(&name), &to.join(name))?;
+            }
+        } else if !found.is_file() {
+            return Ok(());
+        } else {
+            fs::copy(from, to).at(from)?;
+            File::open(to).and_then(|file| file.set_modified(found.modified()?)).at(to)?;
         }
-    } else if !found.is_file() {
-        return Ok(());
-    } else {
-        fs::copy(from, to).at(from)?;
-        File::open(to).and_then(|file| file.set_modified(found.modified()?)).at(to)?;
-    }
-    give_access(to, &found)
+        give_access(to, &found)
+    })
 }
 
 fn give_access(path: &Path, like: &fs::Metadata) -> Result<()> {
@@ -88,46 +132,69 @@ fn give_access(path: &Path, like: &fs::Metadata) -> Result<()> {
 }
 
 /// Renames something whose content is on disk.
+#[track_caller]
 pub(crate) fn rename(from: &Path, to: &Path) -> Result<()> {
-    fs::rename(from, to).at(from)?;
-    sync_parent(to)?;
-    if from.parent() == to.parent() { Ok(()) } else { sync_parent(from) }
+    steps::file("move", from, || {
+        fs::rename(from, to).at(from)?;
+        sync_parent(to)?;
+        if from.parent() == to.parent() { Ok(()) } else { sync_parent(from) }
+    })
 }
 
 /// Like [`rename`], also between disks. A folder is merged into one that exists, and a mount point
 /// is only emptied.
+#[track_caller]
 pub(crate) fn move_tree(from: &Path, to: &Path) -> Result<()> {
-    if !(is_folder(from) && to.is_dir()) {
-        match fs::rename(from, to) {
-            Err(it) if matches!(it.kind(), ErrorKind::CrossesDevices | ErrorKind::ResourceBusy) => {
+    steps::file("move", from, || {
+        if !(is_folder(from) && to.is_dir()) {
+            match fs::rename(from, to) {
+                Err(it)
+                    if matches!(it.kind(), ErrorKind::CrossesDevices | ErrorKind::ResourceBusy) => {
+                }
+                // The rights that count are those of the folder that a mount point hides.
+                Err(it) if it.kind() == ErrorKind::PermissionDenied && is_folder(from) => {}
+                renamed => return renamed.at(from).and(sync_parent(to)).and(sync_parent(from)),
             }
-            // The rights that count are those of the folder that a mount point hides.
-            Err(it) if it.kind() == ErrorKind::PermissionDenied && is_folder(from) => {}
-            renamed => return renamed.at(from).and(sync_parent(to)).and(sync_parent(from)),
         }
-    }
-    if is_folder(from) {
-        private_folder(to)?;
-        let names = names(from)?.into_iter().filter(|name| name != LOST);
-        names.into_iter().try_for_each(|name| move_tree(&from.join(&name), &to.join(name)))?;
-    } else {
-        replace(to, |fresh| copy_tree(from, fresh))?;
-    }
-    clear(from)
+        if is_folder(from) {
+            private_folder(to)?;
+            let names = names(from)?.into_iter().filter(|name| name != LOST);
+            names.into_iter().try_for_each(|name| move_tree(&from.join(&name), &to.join(name)))?;
+        } else {
+            replace(to, |fresh| copy_tree(from, fresh))?;
+        }
+        clear(from)
+    })
 }
 
 /// Like [`remove`], but a mount point is only emptied.
+#[track_caller]
 pub(crate) fn clear(path: &Path) -> Result<()> {
-    if fs::remove_dir(path).is_err_and(|error| error.kind() == ErrorKind::ResourceBusy) {
-        let mut names = names(path)?.into_iter().filter(|name| name != LOST);
-        return names.try_for_each(|name| remove(&path.join(name)));
-    }
-    remove(path).and(sync_parent(path))
+    steps::file("remove", path, || {
+        if fs::remove_dir(path).is_err_and(|error| error.kind() == ErrorKind::ResourceBusy) {
+            let mut names = names(path)?.into_iter().filter(|name| name != LOST);
+            return names.try_for_each(|name| remove(&path.join(name)));
+        }
+        remove(path).and(sync_parent(path))
+    })
 }
 
 /// Creates or changes a link.
+#[track_caller]
 pub(crate) fn link(path: &Path, target: &Path) -> Result<()> {
     replace(path, |fresh| symlink(target, fresh).at(fresh))
+}
+
+#[track_caller]
+pub(crate) fn remove_empty(folder: &Path) -> Result<()> {
+    steps::file("remove", folder, || fs::remove_dir(folder).at(folder))
+}
+
+/// Linux compares the mounts before it looks for the file, so this changes nothing.
+pub(crate) fn are_on_two_mounts(one: &Path, other: &Path) -> bool {
+    let absent = format!("pgraft.{}", random());
+    fs::rename(one.join(&absent), other.join(&absent))
+        .is_err_and(|it| it.kind() == ErrorKind::CrossesDevices)
 }
 
 pub(crate) fn is_folder(path: &Path) -> bool {
@@ -146,36 +213,45 @@ fn sync_parent(path: &Path) -> Result<()> {
     sync(path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new(".")))
 }
 
+#[track_caller]
 pub(crate) fn sync(path: &Path) -> Result<()> {
-    File::open(path).and_then(|file| file.sync_all()).at(path)
+    steps::file("sync", path, || File::open(path).and_then(|file| file.sync_all()).at(path))
 }
 
 /// Removes a file, or a folder with its content, if it exists.
+#[track_caller]
 pub(crate) fn remove(path: &Path) -> Result<()> {
-    match fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path).at(path)?,
-        Ok(_) => fs::remove_file(path).at(path)?,
-        Err(_) => return Ok(()),
-    }
-    sync_parent(path)
+    let Ok(found) = fs::symlink_metadata(path) else { return Ok(()) };
+    steps::file("remove", path, || {
+        if found.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }.at(path)?;
+        sync_parent(path)
+    })
 }
 
 /// Like [`remove`], but a power cut leaves no part of a folder under its name.
+#[track_caller]
 pub(crate) fn discard(path: &Path) -> Result<()> {
     let remains = with_suffix(path, ".removed");
     remove(&remains)?;
     if is_folder(path) {
         rename(path, &remains)?;
     }
-    remove(path).and_then(|()| remove(&remains))
+    remove(path)?;
+    remove(&remains)
 }
 
 /// Creates a folder that only this user can enter, if it does not exist.
+#[track_caller]
 pub(crate) fn private_folder(path: &Path) -> Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     let missing: Vec<&Path> = path.ancestors().take_while(|folder| !folder.exists()).collect();
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).at(path)?;
-    missing.into_iter().try_for_each(sync_parent)
+    if path.is_dir() {
+        return Ok(());
+    }
+    steps::file("create", path, || {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(path).at(path)?;
+        missing.into_iter().try_for_each(sync_parent)
+    })
 }
 
 pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
@@ -201,9 +277,27 @@ pub(crate) fn space(path: &Path) -> Result<(u64, u64)> {
     Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
 }
 
-/// Does slow work on another thread, so that pulses go on.
-pub(crate) async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.expect("the work does not panic")
+/// A file or a folder that is removed when this is dropped, also if its work is canceled.
+pub(crate) struct Scratch(PathBuf, scope::Part);
+
+impl Scratch {
+    pub(crate) fn at(path: &Path) -> Scratch {
+        Scratch(path.to_owned(), scope::current())
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let path = std::mem::take(&mut self.0);
+        scope::clean_up(self.1.clone(), move || {
+            remove(&path).unwrap_or_else(|why| tracing::warn!("a temporary file stays: {why}"));
+        });
+    }
+}
+
+/// A random number, for names and identities.
+pub(crate) fn random() -> u64 {
+    getrandom::u64().expect("Linux has random numbers")
 }
 
 /// A size for people.

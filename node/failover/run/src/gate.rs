@@ -6,83 +6,102 @@
 //!                                                 └─ counter ─ Unix socket ─ WAL sender
 //! ```
 //!
-//! * `protocol`: the connections between two gates
-//! * `peers`: who may have such a connection
 //! * `follow`: the side of a standby, which opens the connections
 //! * `lead`: the side of the primary
 //! * `counter`: tells PostgreSQL which commits it may acknowledge
 //! * `reads`: the read leases of standbys
-//! * `segments`: brings the primary the WAL that it must archive
+//! * `fork`: gets a standby from a record that was cut off to the next timeline
 
 mod counter;
 mod follow;
-mod lead;
-pub(crate) mod peers;
-pub(crate) mod protocol;
+mod fork;
+pub(crate) mod lead;
 mod reads;
-pub(crate) mod segments;
 
+use std::cell::{Cell, Ref, RefCell};
+use std::collections::BTreeMap;
 use std::future::ready;
-use std::path::PathBuf;
-use std::rc::Rc;
 use std::time::Duration;
 
+use pgraft_failover::ServerId;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::server::Server;
-use crate::sql;
+use crate::duties::Duties;
+use crate::hub::builds_on;
+use crate::link::protocol::{self, PIECE_BYTES};
 use crate::trouble::Result;
 
-/// The folder of the Unix sockets at which PostgreSQL's programs reach the primary.
-pub(crate) const FOLDER: &str = "gate";
-/// The number in the name of the socket for the WAL receiver.
-pub(crate) const RECEIVER_PORT: u16 = 1;
-/// The number in the name of the socket for `pg_basebackup` and `pg_rewind`.
-pub(crate) const TOOL_PORT: u16 = 2;
-
-const PIECE_BYTES: usize = 256 << 10;
 /// After a shorter read, nothing more has arrived.
 const LONG_READ_BYTES: usize = 8 << 10;
 /// The pause after a connection has failed.
 const RETRY: Duration = Duration::from_millis(50);
 
+pub(crate) struct Gateway {
+    duties: Duties,
+    followers: RefCell<BTreeMap<ServerId, Follower>>,
+    /// On the primary: the position that enough voters have replayed.
+    applied: watch::Sender<u64>,
+    /// Whether a WAL receiver is connected.
+    has_receiver: Cell<bool>,
+    /// The PostgreSQL server whose WAL receiver waits for the gate to open.
+    receiver_of: Cell<Option<u32>>,
+    /// The bytes that tools have fetched.
+    fetched: Cell<u64>,
+}
+
+builds_on!(Gateway, duties: Duties);
+
+/// What the primary knows about a standby.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Follower {
+    /// Identifies the connection of its WAL receiver.
+    pub(crate) stream: Option<u64>,
+    /// The process of its WAL sender.
+    pub(crate) sender: i32,
+    flushed: u64,
+    pub(crate) applied: u64,
+    pub(crate) has_pool: bool,
+}
+
+impl Gateway {
+    pub(crate) fn new(duties: Duties) -> Gateway {
+        let (followers, applied, has_receiver, receiver_of, fetched) = Default::default();
+        Gateway { duties, followers, applied, has_receiver, receiver_of, fetched }
+    }
+
+    pub(crate) fn followers(&self) -> Ref<'_, BTreeMap<ServerId, Follower>> {
+        self.followers.borrow()
+    }
+
+    pub(crate) fn receiver_of(&self) -> Option<u32> {
+        self.receiver_of.get()
+    }
+
+    pub(crate) fn fetched(&self) -> u64 {
+        self.fetched.get()
+    }
+
+    fn follower<T>(&self, id: ServerId, change: impl FnOnce(&mut Follower) -> T) -> T {
+        change(self.followers.borrow_mut().entry(id).or_default())
+    }
+}
+
 pub(crate) struct Entrances {
-    pub(crate) network: TcpListener,
     pub(crate) receiver: UnixListener,
     pub(crate) tools: UnixListener,
 }
 
-pub(crate) fn start(tasks: &mut JoinSet<()>, server: &Rc<Server>, entrances: Entrances) {
-    tasks.spawn_local(lead::serve(Rc::clone(server), entrances.network));
-    tasks.spawn_local(counter::count(Rc::clone(server)));
-    tasks.spawn_local(reads::borrow(Rc::clone(server)));
-    tasks.spawn_local(follow::hear_pulses(Rc::clone(server)));
-    tasks.spawn_local(follow::serve_receiver(Rc::clone(server), entrances.receiver));
-    tasks.spawn_local(follow::serve_tools(Rc::clone(server), entrances.tools));
-}
-
-pub(crate) fn socket(server: &Server, port: u16) -> PathBuf {
-    server.sockets.join(FOLDER).join(format!(".s.PGSQL.{port}"))
-}
-
-/// The connection string with which a program of this server reaches the primary.
-pub(crate) fn connection_string(server: &Server, port: u16) -> String {
-    let folder = server.sockets.join(FOLDER);
-    // The primary's gate chooses the role. The options replace those of the environment.
-    let fixed = [
-        ("user=pgraft sslmode=disable gssencmode=disable target_session_attrs=any", 0),
-        ("hostaddr='' options='' requirepeer='' sslrootcert='' channel_binding=disable", 0),
-        ("require_auth='' sslcertmode=disable", 16),
-        ("sslnegotiation=postgres", 17),
-        ("min_protocol_version=3.0 max_protocol_version=3.0", 18),
-    ];
-    let fixed = fixed.iter().filter(|(_, first)| server.programs.major >= *first);
-    let fixed = Vec::from_iter(fixed.map(|(options, _)| *options)).join(" ");
-    let database = sql::database().replace('\\', "\\\\").replace('\'', "\\'");
-    format!("host={} port={port} dbname='{database}' {fixed}", folder.display())
+pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Gateway, entrances: Entrances) {
+    tasks.spawn_local(follow::hurry_replay(server));
+    tasks.spawn_local(counter::count(server));
+    tasks.spawn_local(reads::borrow(server));
+    tasks.spawn_local(follow::hear_pulses(server));
+    tasks.spawn_local(follow::serve_receiver(server, entrances.receiver));
+    tasks.spawn_local(follow::serve_tools(server, entrances.tools));
 }
 
 /// What happens to a piece of a stream.

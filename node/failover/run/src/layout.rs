@@ -24,6 +24,9 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
+    /// The name of [`Layout::store`] in the status.
+    pub(crate) const NOTE: &str = "the note of the folders";
+
     /// The links that exist now.
     pub(crate) fn of(pgdata: &Path, major: u32) -> Layout {
         let spaces = files::names(&pgdata.join("pg_tblspc")).unwrap_or_default().into_iter();
@@ -85,7 +88,7 @@ impl Layout {
         for lost in self.links.values().chain([&self.pgdata, &self.pgdata.join(WAL)]) {
             let lost = lost.join(LOST);
             if fs::read_dir(&lost).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
-                match (fs::remove_dir(&lost), lost.display()) {
+                match (files::remove_empty(&lost), lost.display()) {
                     (Ok(()), lost) => tracing::info!("removed the empty folder {lost}"),
                     (Err(_), lost) => tracing::warn!("copies and rewinds fail at {lost}; move it"),
                 }
@@ -165,10 +168,7 @@ impl Layout {
 pub(crate) fn old_folder(folder: &Path) -> PathBuf {
     let (beside, parent) = (files::with_suffix(folder, ".pgraft-old"), folder.join(".."));
     let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
-    // Linux compares the mounts before it looks for the file.
-    let absent = format!("pgraft.{}", crate::random());
-    let tried = fs::rename(folder.join(&absent), parent.join(&absent));
-    let is_fixed = tried.is_err_and(|error| error.kind() == ErrorKind::CrossesDevices)
+    let is_fixed = files::are_on_two_mounts(folder, &parent)
         || device(folder) != device(&parent)
         || rustix::fs::access(&parent, rustix::fs::Access::WRITE_OK).is_err();
     if is_fixed && folder.exists() { folder.join(OLD).join("pgsql_tmp") } else { beside }

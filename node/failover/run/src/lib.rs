@@ -1,71 +1,70 @@
 //! The driver of `pgraft run`: starts PostgreSQL, carries all replication through the gate, and
-//! does what the supervisor (`node/failover/supervisor`) decides.
+//! does what the keeper (`node/failover/supervisor`) decides.
 //!
 //! Everything runs on one thread, which does not need the node: a primary continues when Raft has
-//! trouble. The tasks on this thread share one `Server`.
+//! trouble. Only the changes of files run on other threads.
 //!
-//! | module | content |
-//! |---|---|
-//! | `server` | the shared state; gives inputs to the supervisor, and applies its effects |
-//! | `life` | one run of PostgreSQL after the other, and the supervisor's tasks |
-//! | `gate` | WAL, pulses and copies between the servers |
-//! | `machine`, `node` | read and change the state machine `failover`, through the node's socket |
-//! | `duties` | what is done again and again: time, notes, registration |
-//! | `fork` | gets a standby from a record that was cut off to the next timeline |
-//! | `probes`, `readiness` | whether the server works, and could be the primary |
-//! | `slots` | the replication slots of the operator's programs |
-//! | `announcement` | the operator's command for a change of the role |
-//! | `drain`, `pool` | let transactions end before a planned stop, and pause a pool |
-//! | `config` | the settings for the whole cluster, and restarts |
-//! | `archive` | keeps the WAL archive complete across failovers |
-//! | `control` | the status, and the commands of operators |
-//! | `postgres` | PostgreSQL's programs, files and protocol |
-//! | `sql` | logging in to PostgreSQL, and its replication slots |
-//! | `directory` | what the data directory contains |
-//! | `layout` | the folders of its WAL and its tablespaces |
-//! | `notes` | what is remembered about the data directory |
-//! | `preparation` | the checks before anything is changed |
+//! A module imports only those below it in this table, which `scripts/tidy` reads. Those with a
+//! type own some state, which no other module can write. Each of these types contains the next one.
+//!
+//! | module | type | content |
+//! |---|---|---|
+//! | `preparation` | | the checks before anything is changed |
+//! | `control` | | the status, and the requests of operators and of the other servers |
+//! | `jobs` | `Jobs` | starts, promotes, stops, rewinds and copies PostgreSQL |
+//! | `gate` | `Gateway` | WAL and pulses |
+//! | `duties` | `Duties` | what is done again and again: probes, slots, the archive |
+//! | `config` | `Configuration` | the settings for the whole cluster, and restarts |
+//! | `hooks` | | the operator's commands for roles and pools |
+//! | `link` | `Links` | the connections between the servers |
+//! | `machine`, `transactions`, `sql` | | read the state machine, and ask PostgreSQL |
+//! | `hub` | `Hub` | gives the events to the keeper, and applies its orders |
+//! | `instance`, `node`, `notes` | | a running PostgreSQL, the node's socket, the keeper's file |
+//! | `postgres` | | PostgreSQL's programs, files and protocol |
+//! | `layout`, `directory` | | the folders of a server, and what they contain |
+//! | `files`, `steps`, `scope` | | changes of files, and what each work is doing |
+//! | `options`, `trouble` | | settings and errors |
 #![warn(missing_docs)]
 
-mod announcement;
-mod archive;
 mod config;
 mod control;
 mod directory;
-mod drain;
 mod duties;
 mod files;
-mod fork;
 mod gate;
+mod hooks;
+mod hub;
+mod instance;
+mod jobs;
 mod layout;
-mod life;
+mod link;
 mod machine;
 mod node;
 mod notes;
 mod options;
-mod pool;
 mod postgres;
 mod preparation;
-mod probes;
-mod readiness;
-mod server;
-mod slots;
+mod scope;
 mod sql;
+mod steps;
+mod transactions;
 mod trouble;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::rc::Rc;
 use std::sync::{Arc, OnceLock, mpsc};
 use std::thread::JoinHandle;
 
+use pgraft_supervisor::keeper::{Goal, Keeper, News, SettingsNews};
 use pgraft_tls::{Files, Tls};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::{LocalSet, spawn_local};
 
-pub use control::status::seen;
+use hooks::{announcement, pool};
+use jobs::Jobs;
+pub use link::status::seen;
 pub use options::Options;
 pub use pgraft_supervisor::restart;
-use server::Server;
+use steps::PREPARATION;
 
 /// A running driver.
 pub struct Run {
@@ -138,22 +137,25 @@ fn drive(
 ) -> Result<(), String> {
     let runtime = runtime()?;
     let result = LocalSet::new().block_on(&runtime, async {
-        let (server, listeners) = preparation::prepare(options).await?;
+        let (server, listeners) = scope::named(PREPARATION, preparation::prepare(options)).await?;
         let _waits = started.send(());
-        spawn_local(obey_signals(Rc::clone(&server), reloads));
+        spawn_local(obey_signals(server, reloads));
         // A panic in one of these must end all. PostgreSQL ends with this thread.
         let mut tasks = tokio::task::JoinSet::new();
-        tasks.spawn_local(machine::observe(Rc::clone(&server)));
-        tasks.spawn_local(control::serve(Rc::clone(&server), listeners.control));
-        tasks.spawn_local(announcement::announce(Rc::clone(&server)));
-        tasks.spawn_local(pool::serve(Rc::clone(&server)));
-        gate::start(&mut tasks, &server, listeners.gate);
-        duties::start(&mut tasks, &server);
-        let life = async {
-            let result = life::live(&server).await;
-            tokio::join!(announcement::finish(&server), pool::finish(&server));
-            result
+        tasks.spawn_local(server.run_errands(listeners.errands));
+        tasks.spawn_local(jobs::serve(server));
+        tasks.spawn_local(machine::observe(server));
+        tasks.spawn_local(control::serve(server, listeners.control));
+        tasks.spawn_local(control::peers::serve(server, listeners.network));
+        tasks.spawn_local(scope::named("the command for the pool", pool::serve(server)));
+        gate::start(&mut tasks, server, listeners.gate);
+        duties::start(&mut tasks, server);
+        let end = async {
+            let result = server.until(Keeper::result).await;
+            pool::finish(server).await;
+            result.or_else(trouble::refuse)
         };
+        let life = async { tokio::join!(end, announcement::announce(server)).0 };
         tokio::select! {
             result = life => result,
             _ = tasks.join_next() => trouble::refuse("a task of the driver has panicked"),
@@ -164,26 +166,19 @@ fn drive(
     result.map_err(|trouble| trouble.to_string())
 }
 
-async fn obey_signals(server: Rc<Server>, mut reloads: UnboundedReceiver<Option<Files>>) {
+async fn obey_signals(server: &Jobs, mut reloads: UnboundedReceiver<Option<Files>>) {
     while let Some(certificates) = reloads.recv().await {
         match certificates.map(Tls::load) {
-            Some(Ok(tls)) => server.change(|state| state.tls = Some(tls)),
+            Some(Ok(tls)) => server.use_certificates(tls),
             Some(Err(error)) => tracing::error!("the gate keeps its certificates: {error}"),
             None => {}
         }
-        if let Some(process) = server.process() {
-            process.signal(rustix::process::Signal::HUP);
-            server.change(|state| {
-                state.readiness.doubt();
-                state.config.rollout.retry();
-                state.config.inspected = None;
-            });
+        if let Some(instance) = server.instance() {
+            instance.reload();
+            server.learn(News::Settings(SettingsNews::Reloaded));
         }
     }
-    life::switchover::before_the_end(&server).await;
-    server.change(|state| state.is_ending = true);
-}
-
-fn random() -> u64 {
-    getrandom::u64().expect("Linux has random numbers")
+    let mut standbys = Vec::from_iter(server.followers().keys().copied());
+    standbys.sort_by_key(|id| std::cmp::Reverse(server.followers()[id].applied));
+    let _never_refused = server.ask(Goal::End(standbys));
 }

@@ -1,43 +1,49 @@
-//! What a server remembers about its data directory, outside of it, and its marker inside.
+//! The file of the keeper's [`Notes`], and the marker inside of the data directory.
 //!
 //! The file has the size of one sector and is overwritten in place. So a write is atomic, and works
 //! on a full disk.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::ErrorKind;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use pgraft_failover::Position;
 use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::Contents;
-use pgraft_supervisor::directory::{Found, Marker, Remembered};
+use pgraft_supervisor::directory::{Found, Marker};
+use pgraft_supervisor::keeper::{Condition, Notes, Wish};
 use serde::{Deserialize, Serialize};
 
 use crate::files;
 use crate::trouble::{At, Result, refuse};
 
+const NAME: &str = "notes";
 const FILE_BYTES: usize = 512;
 const VERSION: u32 = 1;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(crate) struct Notes {
+#[derive(Deserialize, Serialize)]
+struct File {
     version: u32,
-    /// A random number. The marker in the data directory repeats it.
-    pub(crate) identity: u64,
-    /// The number of starts of PostgreSQL. The marker repeats it, too.
-    pub(crate) starts: u64,
-    /// The system identifier at the last start.
-    pub(crate) system: u64,
+    identity: u64,
+    starts: u64,
+    system: u64,
     #[serde(with = "StoredContents")]
-    pub(crate) contents: Contents,
-    /// A replay of the data directory reaches at least this position.
-    pub(crate) reached: Position,
-    pub(crate) condition: Condition,
-    /// How far the WAL archive is complete.
+    contents: Contents,
+    reached: Position,
+    #[serde(with = "StoredCondition")]
+    condition: Condition,
     #[serde(default)]
-    pub(crate) archived: Option<Position>,
+    archived: Option<Position>,
+    // Release 3509273 ends here.
+    #[serde(default)]
+    is_new_copy: bool,
+    #[serde(default)]
+    wish: Option<String>,
+    #[serde(default)]
+    failed_turns: u8,
 }
+
+const WISHES: [(Wish, &str); 2] = [(Wish::Reinit, "reinit"), (Wish::Release, "release")];
 
 #[derive(Deserialize, Serialize)]
 #[serde(remote = "Contents", rename_all = "snake_case")]
@@ -47,89 +53,68 @@ enum StoredContents {
     Blank,
 }
 
-/// Whether the data directory can be started in the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Condition {
+#[derive(Deserialize, Serialize)]
+#[serde(remote = "Condition", rename_all = "snake_case")]
+enum StoredCondition {
     Usable,
-    /// A rewind or a copy has begun and not ended.
     Ruined,
-    /// It was promoted without an appointment, so its timeline is not its own.
     Promoted,
 }
 
-/// The notes, and their file.
-pub(crate) struct Notebook {
-    path: PathBuf,
-    notes: Notes,
+pub(crate) fn read(folder: &Path) -> Result<Notes> {
+    let path = folder.join(NAME);
+    let bytes = match fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            let marker = Marker { identity: files::random(), starts: 0 };
+            return Ok(Notes { marker, ..Notes::default() });
+        }
+        bytes => bytes.at(&path)?,
+    };
+    let Ok(it @ File { version: VERSION, .. }) = serde_json::from_slice(&bytes) else {
+        return refuse(format!(
+            "{} is damaged, or was written by a later version of pgraft; use that version, or \
+             remove the file, after which this server is blank",
+            path.display()
+        ));
+    };
+    let File { system, contents, reached, condition, archived, is_new_copy, failed_turns, .. } = it;
+    let marker = Marker { identity: it.identity, starts: it.starts };
+    let wish = WISHES.iter().find(|(_, name)| it.wish.as_deref() == Some(name)).map(|it| it.0);
+    Ok(Notes {
+        marker,
+        system,
+        contents,
+        reached,
+        condition,
+        is_new_copy,
+        archived,
+        wish,
+        failed_turns,
+    })
 }
 
-impl Notebook {
-    pub(crate) fn read(folder: &Path) -> Result<Notebook> {
-        let path = folder.join("notes");
-        let notes = match fs::read(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Notes {
-                version: VERSION,
-                identity: crate::random(),
-                starts: 0,
-                system: 0,
-                contents: Contents::Blank,
-                reached: Position::default(),
-                condition: Condition::Usable,
-                archived: None,
-            },
-            bytes => match serde_json::from_slice::<Notes>(&bytes.at(&path)?) {
-                Ok(notes) if notes.version == VERSION => notes,
-                _ => {
-                    return refuse(format!(
-                        "{} is damaged, or was written by a later version of pgraft; use that \
-                         version, or remove the file, after which this server is blank",
-                        path.display()
-                    ));
-                }
-            },
-        };
-        Ok(Notebook { path, notes })
-    }
-
-    pub(crate) fn notes(&self) -> Notes {
-        self.notes
-    }
-
-    /// The change is on disk when this returns.
-    pub(crate) fn change(&mut self, change: impl FnOnce(&mut Notes)) -> Result<()> {
-        let mut notes = self.notes;
-        change(&mut notes);
-        if notes == self.notes {
-            return Ok(());
-        }
-        let json = serde_json::to_string(&notes).expect("all keys are strings");
-        let text = format!("{json:0$}\n", FILE_BYTES - 1);
-        match File::options().write(true).open(&self.path) {
-            Ok(file) => {
-                let written = file.write_all_at(text.as_bytes(), 0);
-                written.and_then(|()| file.sync_data()).at(&self.path)?;
-            }
-            Err(_) => files::write(&self.path, &text)?,
-        }
-        self.notes = notes;
-        Ok(())
-    }
-
-    /// Marks the data directory as the newest one of this server.
-    pub(crate) fn mark(&mut self, pgdata: &Path, system: u64) -> Result<()> {
-        let Notes { identity, starts, .. } = self.notes;
-        let text = format!("{identity} {}\nStart this server with pgraft run.\n", starts + 1);
-        files::write(&pgdata.join(MARKER), &text)?;
-        self.change(|notes| (notes.starts, notes.system) = (starts + 1, system))
-    }
+pub(crate) fn write(folder: &Path, notes: Notes) -> Result<()> {
+    let file = File {
+        version: VERSION,
+        identity: notes.marker.identity,
+        starts: notes.marker.starts,
+        system: notes.system,
+        contents: notes.contents,
+        reached: notes.reached,
+        condition: notes.condition,
+        archived: notes.archived,
+        is_new_copy: notes.is_new_copy,
+        wish: WISHES.iter().find(|it| Some(it.0) == notes.wish).map(|it| it.1.to_owned()),
+        failed_turns: notes.failed_turns,
+    };
+    let json = serde_json::to_string(&file).expect("all keys are strings");
+    files::overwrite(&folder.join(NAME), format!("{json:0$}\n", FILE_BYTES - 1).as_bytes())
 }
 
-impl Notes {
-    pub(crate) fn remembered(&self) -> Remembered {
-        let Notes { identity, starts, system, contents, reached, .. } = *self;
-        Remembered { marker: Marker { identity, starts }, system, contents, reached }
-    }
+/// Marks the data directory as the newest one of this server.
+pub(crate) fn mark(pgdata: &Path, Marker { identity, starts }: Marker) -> Result<()> {
+    let text = format!("{identity} {starts}\nStart this server with pgraft run.\n");
+    files::write(&pgdata.join(MARKER), text)
 }
 
 /// What the files of a data directory show.
@@ -149,28 +134,30 @@ mod tests {
     #[test]
     fn the_marker_repeats_the_notes() {
         let folder = tempfile::tempdir().unwrap();
-        let path = folder.path();
-        for starts in 1..3 {
-            Notebook::read(path).unwrap().mark(path, 7).unwrap();
-            let noted = Notebook::read(path).unwrap().notes().remembered().marker;
-            assert_eq!((found_in(path, 7).marker, noted.starts), (Some(noted), starts));
-        }
+        let marker = read(folder.path()).unwrap().next_marker();
+        mark(folder.path(), marker).unwrap();
+        assert_eq!((found_in(folder.path(), 7).marker, marker.starts), (Some(marker), 1));
     }
 
     #[test]
     fn the_largest_notes_fit_and_damaged_ones_are_refused() {
         let folder = tempfile::tempdir().unwrap();
-        let mut book = Notebook::read(folder.path()).unwrap();
         let reached = Position { timeline: u32::MAX, lsn: u64::MAX };
-        let (identity, starts, system) = (u64::MAX, u64::MAX, u64::MAX);
-        let (contents, condition) = (Contents::Rewound(reached), Condition::Promoted);
-        let (version, archived) = (1, Some(reached));
-        let largest =
-            Notes { version, identity, starts, system, contents, reached, condition, archived };
-        book.change(|notes| *notes = largest).unwrap();
-        assert_eq!(fs::read(&book.path).unwrap().len(), FILE_BYTES);
-        assert_eq!(Notebook::read(folder.path()).unwrap().notes(), largest);
-        fs::write(&book.path, [0; FILE_BYTES]).unwrap();
-        assert!(Notebook::read(folder.path()).is_err());
+        let largest = Notes {
+            marker: Marker { identity: u64::MAX, starts: u64::MAX },
+            system: u64::MAX,
+            contents: Contents::Rewound(reached),
+            reached,
+            condition: Condition::Promoted,
+            is_new_copy: false,
+            archived: Some(reached),
+            wish: Some(Wish::Release),
+            failed_turns: u8::MAX,
+        };
+        write(folder.path(), largest).unwrap();
+        assert_eq!(fs::read(folder.path().join(NAME)).unwrap().len(), FILE_BYTES);
+        assert_eq!(read(folder.path()), Ok(largest));
+        fs::write(folder.path().join(NAME), [0; FILE_BYTES]).unwrap();
+        assert!(read(folder.path()).is_err());
     }
 }

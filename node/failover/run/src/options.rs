@@ -54,3 +54,9 @@ pub struct Options {
     /// Whether the node serves etcd's API.
     pub serves_etcd: bool,
 }
+
+impl Options {
+    pub(crate) fn is_founder(&self) -> bool {
+        self.first_members.first() == Some(&self.name)
+    }
+}

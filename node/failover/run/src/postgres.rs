@@ -1,21 +1,27 @@
 //! Everything that knows PostgreSQL's programs, files and protocol.
 //!
-//! * `programs`: finds the programs, and runs the tools
+//! * `programs`: finds the programs
+//! * `children`: runs them
 //! * `settings`: the command line of the server
 //! * `defaults`: tells a default from the same value of the operator
 //! * `process`: the running server
+//! * `complaint`: the message with which it has ended
 //! * `family`: its processes
 //! * `preload`: our line in its configuration
 //! * `own_files`: the files that belong to one server
 //! * `timelines`: history files, and the files of unused timelines
+//! * `marks`: the marks for the archiver
 //! * `records`: reads the records of the WAL
 //! * `two_phase`: the files of prepared transactions
 //! * `logical`: logical replication slots that follow the primary
 //! * `wire`: the messages of connections
 
+pub(crate) mod children;
+mod complaint;
 mod defaults;
 pub(crate) mod family;
 pub(crate) mod logical;
+pub(crate) mod marks;
 pub(crate) mod own_files;
 pub(crate) mod preload;
 pub(crate) mod process;

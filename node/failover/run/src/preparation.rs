@@ -4,35 +4,40 @@ use std::fs::{self, File};
 use std::os::fd::{AsFd, IntoRawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 
 use pgraft_client::socket::resolved;
 use pgraft_run_types::control::{self, FOLDER};
-use pgraft_run_types::fence::Fence;
+use pgraft_run_types::fence::{Fence, now_ns};
+use pgraft_supervisor::keeper::{Condition, Keeper, Notes, Setup};
 use pgraft_tls::Tls;
 use rustix::fs::MemfdFlags;
 use tokio::net::{TcpListener, UnixListener, lookup_host};
 
 use crate::config::kept::Kept;
-use crate::config::writing;
-use crate::gate::{self, Entrances};
-use crate::notes::{Condition, Notebook};
+use crate::config::{Configuration, writing};
+use crate::duties::Duties;
+use crate::gate::{Entrances, Gateway};
+use crate::hub::{Errands, Hub, NS_PER_MS, Surroundings};
+use crate::jobs::Jobs;
+use crate::link::{Links, local};
 use crate::options::Options;
+use crate::postgres::family;
 use crate::postgres::programs::Programs;
-use crate::server::{Server, Surroundings};
 use crate::trouble::{At, Result, Trouble, refuse};
-use crate::{directory, files};
+use crate::{directory, files, notes};
 
 /// The longest path of a folder whose sockets fit into an address.
 const FOLDER_BYTES_MAX: usize = 80;
 
 pub(crate) struct Listeners {
+    pub(crate) errands: Errands,
+    pub(crate) network: TcpListener,
     pub(crate) gate: Entrances,
     pub(crate) control: UnixListener,
 }
 
 /// The checks that also pass while the servers run.
-pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Programs, Notebook)> {
+pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Programs, Notes)> {
     options.pgdata = resolved(&options.pgdata);
     check_folders(options)?;
     let tls = options.certificates.clone().map(Tls::load).transpose();
@@ -42,42 +47,60 @@ pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Program
         check_loopback(&options.advertised_gate_address).await?;
     }
     let programs = Programs::find(options.bindir.as_deref(), &options.pgdata).await?;
-    let notebook = Notebook::read(&options.data_dir.join(FOLDER))?;
-    if notebook.notes().condition != Condition::Ruined {
+    let notes = notes::read(&options.data_dir.join(FOLDER))?;
+    if notes.condition != Condition::Ruined {
         directory::check_contents(&options.pgdata)?;
         writing::check_own_files(&programs, options).await?;
     }
-    if notebook.notes().starts == 0
-        && options.first_members.first() == Some(&options.name)
+    if notes.marker.starts == 0
+        && options.is_founder()
         && let Ok(control) = programs.control_data(&options.pgdata).await
     {
         control.check_wal_level()?;
     }
-    Ok((tls, programs, notebook))
+    Ok((tls, programs, notes))
 }
 
-pub(crate) async fn prepare(mut options: Options) -> Result<(Rc<Server>, Listeners)> {
-    let (tls, programs, notebook) = check(&mut options).await?;
-    let (folder, config) = (options.data_dir.join(FOLDER), Kept::read(&options)?);
-    directory::wait_until_unused(&options.pgdata).await?;
+pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Jobs, Listeners)> {
+    let (tls, programs, notes) = check(&mut options).await?;
+    let (folder, (kept, stored)) = (options.data_dir.join(FOLDER), Kept::read(&options)?);
+    family::wait_until_unused(&options.pgdata).await?;
     let address = &options.gate_address;
     let network = TcpListener::bind(address).await.or_else(|error| {
         refuse(format!("the gate cannot listen at {address}: {error}; set --gate-address"))
     })?;
 
-    files::private_folder(&folder.join(gate::FOLDER))?;
+    files::private_folder(&folder.join(local::FOLDER))?;
     let sockets = plain_path(&folder)?;
     let control = control::socket_in(&options.data_dir);
     let control = listen(&sockets.join(control.file_name().unwrap_or_default()))?;
-    let local = |port| listen(&sockets.join(gate::FOLDER).join(format!(".s.PGSQL.{port}")));
-    let (receiver, tools) = (local(gate::RECEIVER_PORT)?, local(gate::TOOL_PORT)?);
+    let local = |port| listen(&sockets.join(local::FOLDER).join(format!(".s.PGSQL.{port}")));
+    let (receiver, tools) = (local(local::RECEIVER_PORT)?, local(local::TOOL_PORT)?);
     let memory = rustix::fs::memfd_create("pgraft-fence", MemfdFlags::CLOEXEC);
     let memory = File::from(memory.map_err(std::io::Error::from)?);
     memory.set_len(size_of::<Fence>() as u64)?;
     let (fence, memory) = (Fence::map(memory.as_fd())?, memory.into());
-    let server = Server::new(Surroundings { options, programs, sockets, fence, memory }, notebook);
-    server.change(|state| (state.tls, state.config) = (tls, config));
-    Ok((Rc::new(server), Listeners { gate: Entrances { network, receiver, tools }, control }))
+    let keeper = Keeper::new(setup(&options), notes, stored, now_ns() / NS_PER_MS);
+    let (hub, inputs, errands) =
+        Hub::new(Surroundings { options, programs, sockets, fence, memory }, keeper);
+    let configuration = Configuration::new(Links::new(hub, tls), kept, inputs.fresh_reads);
+    let server = Jobs::new(Gateway::new(Duties::new(configuration)), inputs.instance);
+    let gate = Entrances { receiver, tools };
+    // It is needed until the process ends.
+    Ok((Box::leak(Box::new(server)), Listeners { errands, network, gate, control }))
+}
+
+fn setup(options: &Options) -> Setup {
+    Setup {
+        name: options.name.clone(),
+        gate: options.advertised_gate_address.clone(),
+        pgdata: options.pgdata.display().to_string(),
+        failover_after_ms: options.failover_after_ms,
+        is_founder: options.is_founder(),
+        joins_as_copy: options.joins_as_copy,
+        has_copy_command: options.copy_command.is_some(),
+        first_run: files::random(),
+    }
 }
 
 fn check_folders(Options { data_dir, pgdata, .. }: &Options) -> Result<()> {

@@ -1,16 +1,18 @@
 //! Connections of `pgraft run` to its own PostgreSQL server, and what it does in SQL.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use pgraft_failover::ServerId;
 use pgraft_run_types::control::lsn_text;
-use pgraft_run_types::fence::now_ns;
+use pgraft_supervisor::keeper::Fact;
 use tokio::time::timeout;
 
 use crate::files;
+use crate::hub::Hub;
 use crate::postgres::wire::{self, Parameters, Session};
-use crate::server::Server;
+use crate::scope::{self, in_time};
 use crate::trouble::{Result, Trouble, passing};
 
 const SLOT_PREFIX: &str = "pgraft_";
@@ -60,10 +62,8 @@ pub(crate) fn database() -> String {
 }
 
 /// Logs in as the superuser. A failure that will not pass by itself makes the server unfit.
-pub(crate) async fn log_in(server: &Server, mut parameters: Parameters) -> Result<Session> {
-    let Some(process) = server.process() else {
-        return passing("PostgreSQL does not run");
-    };
+pub(crate) async fn log_in(server: &Hub, mut parameters: Parameters) -> Result<Session> {
+    let process = server.running()?;
     let neutral = NEUTRAL.iter().filter(|(.., first)| server.programs.major >= *first);
     parameters.extend(neutral.map(|(name, it, _)| ((*name).to_owned(), (*it).to_owned())));
     let users = std::env::var("PGUSER").map_or_else(|_| usual_users(), |user| vec![user]);
@@ -71,7 +71,8 @@ pub(crate) async fn log_in(server: &Server, mut parameters: Parameters) -> Resul
     let mut logins: Vec<_> =
         databases.flat_map(|it| users.iter().map(move |user| (user.clone(), it.clone()))).collect();
     // A tool can stay for long, and a session in template1 prevents CREATE DATABASE.
-    let (known, is_tool) = (server.state().login.clone(), !parameters.contains_key("replication"));
+    let (known, is_tool) =
+        (process.login.borrow().clone(), !parameters.contains_key("replication"));
     logins.sort_by_key(|it| known.as_ref().map(|to| (to.0 != it.0, !is_tool && to.1 != it.1)));
     let mut failures = BTreeMap::new();
     for (user, database) in logins {
@@ -79,7 +80,7 @@ pub(crate) async fn log_in(server: &Server, mut parameters: Parameters) -> Resul
         let login = timeout(LOGIN_LIMIT, wire::log_in(&process.socket, &parameters)).await;
         match login.unwrap_or_else(|_| passing("PostgreSQL does not answer")) {
             Ok(session) => {
-                server.change_quietly(|state| state.login = Some((user, database)));
+                process.login.replace(Some((user, database)));
                 return Ok(session);
             }
             Err(Trouble::Final(why)) => _ = failures.entry(user).or_insert(why),
@@ -93,22 +94,22 @@ pub(crate) async fn log_in(server: &Server, mut parameters: Parameters) -> Resul
          role and database",
         failures.join("; ")
     );
-    server.change_quietly(|state| state.readiness.fail(&why));
+    server.see(&process, Fact::Obstacle(Some(why.clone())));
     passing(why)
 }
 
 /// Runs statements on a replication connection, which `max_connections` does not limit.
-pub(crate) async fn run(server: &Server, statements: &str) -> Result<()> {
+pub(crate) async fn run(server: &Hub, statements: &str) -> Result<()> {
     row(server, statements).await.map(drop)
 }
 
 /// Like [`run`]. Returns the last row.
-pub(crate) async fn row(server: &Server, statements: &str) -> Result<Vec<String>> {
+pub(crate) async fn row(server: &Hub, statements: &str) -> Result<Vec<String>> {
     run_as(server, "database", statements).await
 }
 
 pub(crate) async fn run_as(
-    server: &Server,
+    server: &Hub,
     replication: &str,
     statements: &str,
 ) -> Result<Vec<String>> {
@@ -120,38 +121,47 @@ pub(crate) async fn run_as(
 }
 
 /// The names of our slots in this server.
-pub(crate) fn slots(server: &Server) -> Result<Vec<String>> {
-    let mut names = files::names(&server.options.pgdata.join("pg_replslot"))?;
+fn slots(pgdata: &Path) -> Result<Vec<String>> {
+    let mut names = files::names(&pgdata.join("pg_replslot"))?;
     let is_id = |text: &str| text.parse::<u64>().is_ok();
     names.retain(|it| it == ARCHIVE_SLOT || it.strip_prefix(SLOT_PREFIX).is_some_and(is_id));
     Ok(names)
 }
 
-/// Makes sure that exactly the other registered servers have slots. A failure is only logged, so
-/// that it stops no standby that has its slot. This needs no database, and waits for no lock.
-pub(crate) async fn keep_slots(server: &Server) {
-    let _turn = server.slots.lock().await;
+/// The slots of a former primary would hold its WAL for ever. PostgreSQL must not run.
+pub(crate) fn remove_slots(pgdata: &Path, keeps_archive: bool) -> Result<()> {
+    let mut names = slots(pgdata)?.into_iter().filter(|it| !(keeps_archive && it == ARCHIVE_SLOT));
+    names.try_for_each(|name| files::remove(&pgdata.join("pg_replslot").join(name)))
+}
+
+/// Makes sure that exactly the other registered servers have slots. A failure is only reported,
+/// so it stops no standby that has its slot. This needs no database, and waits for no lock.
+pub(crate) async fn keep_slots(server: &Hub) {
+    const WORK: &str = "the creation of the standbys' slots";
+    let Some(instance) = server.instance() else { return };
+    let _turn = instance.slots.lock().await;
     let wanted: Vec<String> = {
-        let state = server.state();
-        let members = state.cluster.iter().flat_map(|cluster| cluster.members.keys());
-        members.filter(|id| Some(**id) != state.id).map(|id| slot(*id)).collect()
+        let keeper = server.keeper();
+        let members = keeper.cluster().into_iter().flat_map(|cluster| cluster.members.keys());
+        members.filter(|id| Some(**id) != keeper.id()).map(|id| slot(*id)).collect()
     };
-    let present = slots(server).unwrap_or_default();
+    let present = slots(&server.options.pgdata).unwrap_or_default();
     let drops = present.iter().filter(|name| *name != ARCHIVE_SLOT && !wanted.contains(name));
     let drops = drops.map(|name| format!("DROP_REPLICATION_SLOT {name}"));
     let creations = wanted.iter().filter(|name| !present.contains(name));
     let creations =
         creations.map(|it| format!("CREATE_REPLICATION_SLOT {it} PHYSICAL RESERVE_WAL"));
+    let mut result = Ok(());
     for command in drops.chain(creations) {
-        if let Err(trouble) = run_as(server, "true", &command).await {
-            tracing::debug!("{command}: {trouble}");
-        }
+        let done = in_time(LOGIN_LIMIT, scope::named(WORK, run_as(server, "true", &command))).await;
+        result = result.and(done.map(drop));
     }
+    server.tried(WORK, result);
 }
 
 /// Prepares the slot of a server that connects. One that has passed its limit is renewed only now,
 /// so that an absent server does not hold WAL again.
-pub(crate) async fn prepare_slot(server: &Server, id: ServerId) {
+pub(crate) async fn prepare_slot(server: &Hub, id: ServerId) {
     let statement = format!(
         "SET lock_timeout = 200;
          SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
@@ -159,8 +169,10 @@ pub(crate) async fn prepare_slot(server: &Server, id: ServerId) {
         slot(id)
     );
     // At a takeover, the slots are new, and the writers wait for this standby.
-    if Duration::from_nanos(now_ns() - server.state().present.promoted_ns) > SLOTS_ARE_NEW {
-        let _tried = timeout(RENEWAL_LIMIT, run(server, &statement)).await;
+    if Duration::from_millis(server.keeper().turn_ms()) > SLOTS_ARE_NEW {
+        const WORK: &str = "the renewal of a standby's slot";
+        let renewal = scope::named(WORK, run(server, &statement));
+        server.tried(WORK, timeout(RENEWAL_LIMIT, renewal).await.unwrap_or(Ok(())));
     }
     keep_slots(server).await;
 }

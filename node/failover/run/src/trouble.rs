@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
-/// A reason to end the present run of PostgreSQL. Its text names the remedy, if there is one.
+/// A failure. Its text names the remedy, if there is one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Trouble {
     /// Another attempt can succeed.

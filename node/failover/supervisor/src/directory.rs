@@ -126,7 +126,6 @@ enum Archive {
 pub struct Attempts {
     rewinds: u32,
     has_used_command: bool,
-    has_copied: bool,
     archive: Archive,
 }
 
@@ -165,12 +164,7 @@ impl Attempts {
 
     /// A copy is complete.
     pub fn after_copy(&mut self) {
-        (self.has_copied, self.rewinds, self.archive) = (true, 0, Archive::Untried);
-    }
-
-    /// Whether the data directory is a copy that never caught up. It must not replace the old one.
-    pub fn is_useless_copy(&self) -> bool {
-        self.has_copied
+        (self.rewinds, self.archive) = (0, Archive::Untried);
     }
 }
 

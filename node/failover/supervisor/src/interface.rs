@@ -22,13 +22,14 @@ pub struct Config {
 }
 
 /// What a data directory is known to contain. The driver stores this outside of it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Contents {
     /// Every commit that this server has confirmed.
     Complete,
     /// A rewind began, which keeps the WAL up to this position. The server cannot be promoted.
     Rewound(Position),
     /// It is new, or was restored from an older copy.
+    #[default]
     Blank,
 }
 

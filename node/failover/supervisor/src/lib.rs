@@ -1,7 +1,7 @@
 //! Decides what one PostgreSQL server does, so that the primary can fail without the loss of an
-//! acknowledged commit. It does no I/O: a *driver* gives it each [`Input`], and carries out the
-//! [`Effects`]. The real driver is the crate `pgraft-run`; the models `failover-*` and the
-//! simulation have their own.
+//! acknowledged commit. It does no I/O: a *driver* gives each event to the [`keeper`], and carries
+//! out its orders. The real driver is the crate `pgraft-run`, and the simulation has another one.
+//! For each run of PostgreSQL, the keeper has a [`Supervisor`], which the models check.
 //!
 //! # The protocol
 //!
@@ -48,6 +48,7 @@
 pub mod directory;
 mod health;
 mod interface;
+pub mod keeper;
 mod phase;
 pub mod pool;
 mod primary;

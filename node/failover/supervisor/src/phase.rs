@@ -1,8 +1,4 @@
-//! The phases of a server, and the moves between them.
-
-use Phase::{
-    Abandoned, Copying, Primary, Promoting, Released, Rewinding, Standby, Stopping, Waiting,
-};
+//! The phases of a server.
 
 /// What a server does. The status calls it the role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,43 +24,9 @@ pub enum Phase {
     Released,
 }
 
-const MOVES: [(Phase, &[Phase]); 9] = [
-    (Waiting, &[Standby, Promoting, Stopping, Rewinding, Copying, Abandoned, Released]),
-    (Standby, &[Waiting]),
-    (Promoting, &[Primary, Stopping]),
-    (Primary, &[Stopping, Waiting]),
-    (Stopping, &[Waiting]),
-    (Rewinding, &[Waiting]),
-    (Copying, &[Waiting]),
-    (Abandoned, &[Stopping]),
-    (Released, &[Waiting]),
-];
-
 impl Phase {
-    /// Moves on.
-    ///
-    /// # Panics
-    /// If there is no such move.
-    pub fn enter(&mut self, next: Phase) {
-        let is_listed = MOVES.iter().any(|(from, to)| from == self && to.contains(&next));
-        assert!(is_listed || *self == next, "a server cannot go from {self:?} to {next:?}");
-        *self = next;
-    }
-
     /// Whether PostgreSQL, if it runs, is a standby or the primary of the cluster, and stays so.
     pub fn is_steady(self) -> bool {
-        matches!(self, Waiting | Standby | Primary)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_manual_has_the_diagram_of_the_moves() {
-        let line = |(from, to)| format!("{:9} ─▶ {to:?}\n", format!("{from:?}"));
-        let diagram = MOVES.map(line).concat().replace(['[', ']'], "").to_lowercase();
-        assert!(include_str!("../../../../docs/INTERNALS.md").contains(&diagram), "{diagram}");
+        matches!(self, Phase::Waiting | Phase::Standby | Phase::Primary)
     }
 }

@@ -48,7 +48,11 @@ pub struct Rollout {
     /// The last proof: its version, its result, and whether only a start can complete it.
     proof: Option<(u64, Verdict, bool)>,
     failed_starts: u32,
-    /// The version with which it has not started, and why.
+    /// The version of the last failed starts and their message, until an older version is tried.
+    suspect: Option<(u64, String)>,
+    /// The message of the last failed start with that older version.
+    other_cause: Option<String>,
+    /// The version with which it has not started although an older one has, and why.
     unstartable: Option<(u64, String)>,
     /// The job that it cannot do, and why.
     obstacle: Option<(u64, String)>,
@@ -107,7 +111,9 @@ impl Rollout {
             return;
         }
         let written = self.written;
-        self.unstartable.take_if(|(of, _)| *of == written);
+        let other_cause = self.other_cause.take();
+        let guilty = self.suspect.take().filter(|(_, why)| Some(why) != other_cause.as_ref());
+        self.unstartable = guilty.or(self.unstartable.take()).filter(|(of, _)| *of != written);
         self.proof.take_if(|(of, ..)| *of == written);
         (self.running, self.is_starting) = (Some((written, plan.jobs)), false);
         self.failed_starts = 0;
@@ -117,8 +123,10 @@ impl Rollout {
     pub fn on_failed_run(&mut self, why: &str) {
         if std::mem::take(&mut self.is_starting) {
             self.failed_starts += 1;
-            if self.falls_back() && self.written != self.stored.started {
-                self.unstartable = Some((self.written, why.to_owned()));
+            if self.written == self.stored.started {
+                (self.suspect, self.other_cause) = (None, Some(why.to_owned()));
+            } else if self.falls_back() {
+                self.suspect = Some((self.written, why.to_owned()));
             }
         }
     }
@@ -201,5 +209,26 @@ impl Patience {
             false => return None,
         });
         Some(Order::Finish { job, server, verdict })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_version_is_blamed_only_if_an_older_one_starts_where_it_does_not() {
+        let plan = Plan { accepted: 1, newest: 1, ..Plan::default() };
+        for failures in 0..10 {
+            let mut rollout = Rollout::new(Stored { good: 1, started: 0 });
+            for _ in 0..failures {
+                rollout.on_starting(rollout.for_start(&plan, 1));
+                rollout.on_failed_run("wrong permissions");
+                assert_eq!(rollout.failure(1), None);
+            }
+            rollout.on_starting(rollout.for_start(&plan, 1));
+            rollout.on_replayed(&plan);
+            assert_eq!(rollout.failure(1).is_some(), failures == STARTS_MAX);
+        }
     }
 }

@@ -164,6 +164,10 @@ pub struct Server {
     pub archive_delay_seconds: u64,
     /// Why it is not fit or not open, or the progress of a copy. May be empty.
     pub note: String,
+    /// How many of its steps have failed since `pgraft run` started.
+    pub failures: u64,
+    /// The last of these, with its message. It stays when the server works again.
+    pub last_failure: String,
     /// The host of its gate.
     pub host: String,
     /// The port of its health checks.

@@ -1,78 +1,253 @@
-//! The settings of the cluster, and restarts.
+//! The jobs. Each takes time, and can fail, hang, be canceled, or be cut short by a crash.
 
-use pgraft_failover::{Command, Verdict};
-use pgraft_supervisor::restart::can_spare;
-use pgraft_supervisor::rollout::Step;
-use pgraft_supervisor::{Gate, Input};
+use pgraft_failover::Position;
+use pgraft_model_postgres::Data;
+use pgraft_supervisor::directory::Found;
+use pgraft_supervisor::keeper::{Directory, Event, Fact, Job, JobId, Mode, News, Outcome, Stop};
+use pgraft_supervisor::{RESEND_MS, Wal, release};
 
-use super::Driver;
-use crate::limits::Limits;
+use super::{Driver, FOUNDER};
+use crate::injection::{Injection, Lasting, Request};
+use crate::log;
 use crate::network::{LOG, Message};
+use crate::outcome::{self, Property};
 use crate::planted_bug::PlantedBug;
-use crate::restart::seen;
-use crate::world::{Version, World};
+use crate::world::{Files, Version, World};
+
+/// A job fails if the primary does not answer in this time.
+const FETCH_MS: u64 = 1_500;
+/// The driver reports a step that hangs after this time.
+const STUCK_MS: u64 = 10_000;
+
+pub(super) struct Work {
+    id: JobId,
+    job: Job,
+    since_ms: u64,
+    due_ms: u64,
+    /// Whether it needs the answer of another host.
+    waits: bool,
+    /// The data of the primary, and whether it has made its checkpoint.
+    source: Option<(Data, bool)>,
+    fails: bool,
+    /// Whether a planted bug has reported its end already.
+    is_forgotten: bool,
+}
 
 impl Driver {
-    /// Starts PostgreSQL until it works.
-    pub(super) fn start_with_settings(&self, world: &mut World) {
-        world.server_mut(self.id).limits = world.limits.at_least(world.server(self.id).needs);
-        let plan = &self.state.plan;
-        loop {
-            let number = world.server(self.id).rollout.for_start(plan, self.id);
-            let (version, _) = world.versions[&number];
-            let rollout = &mut world.server_mut(self.id).rollout;
-            rollout.on_starting(number);
-            match version {
-                Version::Unstartable => rollout.on_failed_run("it does not start"),
-                _ => return rollout.on_replayed(plan),
-            }
-        }
-    }
-
-    /// A standby starts again if its primary has higher limits.
-    pub(super) fn replay_limits(&mut self, world: &mut World, limits: Limits) {
-        world.server_mut(self.id).needs = limits;
-        if !world.server(self.id).limits.covers(limits) {
-            self.restart(world);
-        }
-    }
-
-    /// `ms` is the time since the last call.
-    pub(super) fn follow_plan(&mut self, world: &mut World, ms: u32) {
-        let (id, plan) = (self.id, &self.state.plan);
-        let leads = matches!(world.server(id).gate, Gate::Lead { .. });
-        if let Some(job) = plan.job.as_ref().filter(|_| leads)
-            && let Some(order) =
-                self.patience.pass(plan, ms, world.server(job.server).gate != Gate::Closed)
-        {
-            world.mail.send(id, LOG, Message::Command(Command::Order(order)));
-        }
-        let step = world.server(id).rollout.next(plan, id, leads);
-        let needed = self.cluster().map_or(0, |it| it.rule.standbys);
-        match step.filter(|_| self.supervisor.is_some() && self.work.is_none()) {
-            Some(Step::Prove(number)) => {
-                let (version, _) = world.versions[&number];
-                let verdict = match version {
-                    Version::ShutsOut => Verdict::Bad("it shuts the driver out".to_owned()),
-                    _ => Verdict::Good,
-                };
-                let starts =
-                    version != Version::Harmless && world.bug != Some(PlantedBug::NoTrialStart);
-                world.server_mut(id).rollout.written = number;
-                world.server_mut(id).rollout.on_proof(number, verdict, starts);
-            }
-            Some(Step::Return(number)) => world.server_mut(id).rollout.written = number,
-            Some(Step::Store(stored)) => world.server_mut(id).rollout.stored = stored,
-            Some(Step::Restart) if leads => _ = self.step(world, Input::Renew),
-            Some(Step::Restart) if !can_spare(&seen(world), id, needed) => {
-                world.server_mut(id).rollout.on_obstacle(plan, "the quorum needs it")
-            }
-            Some(Step::Restart) => self.restart(world),
-            Some(Step::Report(it)) => {
-                world.mail.send(id, LOG, Message::Command(Command::Order(it)))
+    pub(super) fn begin_work(&mut self, world: &mut World, id: JobId, job: Job) {
+        world.note(format_args!("server {} begins {job:?}", self.id));
+        let slow_one_in = match job {
+            Job::Stop(_) if self.keeper.leads() => 2,
+            Job::Promote(_) | Job::Checkpoint | Job::Prepare | Job::Drain | Job::Rewind(_) => 8,
+            _ => 30,
+        };
+        let longest_ms = if world.one_in(slow_one_in) { 1_500 } else { 15 };
+        let (since_ms, mut due_ms) = (self.now_ms, self.now_ms + world.draw(0..=longest_ms));
+        let mut fails = world.server(self.id).lasting == Some(Lasting::Fails(job.name()));
+        match world.injection_at(job) {
+            Some(Injection::Failure) => fails = true,
+            Some(Injection::Request(request)) => {
+                world.server_mut(self.id).request = Some(request);
+                due_ms = due_ms.max(since_ms + 50);
             }
             None => {}
         }
-        world.check_settings(id);
+        let source = match job {
+            Job::Measure(it) | Job::Survey(it) | Job::Rewind(it) | Job::Copy(it) => Some(it),
+            Job::Restore => self.keeper.cluster().map(|cluster| cluster.primary),
+            _ => None,
+        };
+        source.into_iter().for_each(|to| world.mail.send(self.id, to, Message::Fetch(id)));
+        let waits = source.is_some() || job == Job::Admit;
+        self.work.push(Work {
+            id,
+            job,
+            since_ms,
+            due_ms,
+            waits,
+            source: None,
+            fails,
+            is_forgotten: false,
+        });
+        self.begin_refilling(world, job);
+        if job == Job::Drain {
+            self.pause_pools(world);
+        }
+    }
+
+    /// A thread cannot be stopped, so the job may still have its effect.
+    pub(super) fn cancel_work(&mut self, world: &mut World, id: JobId) {
+        let work = self.work.iter_mut().find(|it| it.id == id).expect("it runs");
+        work.fails |=
+            std::mem::take(&mut work.waits) || matches!(work.job, Job::Stop(_)) || world.one_in(2);
+        work.is_forgotten = world.bug == Some(PlantedBug::CanceledJobGoesOn);
+        work.due_ms = self.now_ms + world.draw(0..=200);
+        if work.is_forgotten {
+            self.tell(world, Event::Done(id, Outcome::Done));
+        }
+    }
+
+    pub(super) fn on_answer(&mut self, id: JobId, source: Option<(Data, bool)>) {
+        let is_enough = self.keeper.cluster().is_some() || self.id == FOUNDER;
+        if let Some(work) = self.work.iter_mut().find(|it| it.id == id && it.waits && is_enough) {
+            (work.waits, work.source) = (false, source);
+            if work.job == Job::Admit {
+                work.due_ms = 0;
+            }
+        }
+    }
+
+    pub(super) fn advance_work(&mut self, world: &mut World) {
+        let Some(place) = self.work.iter().position(|it| it.due_ms <= self.now_ms) else { return };
+        let (work, server) = (&mut self.work[place], world.server(self.id));
+        let age_ms = self.now_ms - work.since_ms;
+        let hangs =
+            server.lasting.as_ref().is_some_and(|it| *it == Lasting::Hangs(work.job.name()));
+        match work.job {
+            Job::Stop(how) if how == Stop::Immediate || self.keeper.job().is_none() => {}
+            Job::Stop(_) if hangs || server.postgres_hangs => return,
+            _ if hangs && age_ms < STUCK_MS => return,
+            _ if hangs => {
+                work.due_ms = self.now_ms + 1_000;
+                return self.tell(world, Event::Learned(News::Stuck("it hangs".to_owned())));
+            }
+            Job::Admit if work.waits => {
+                work.due_ms = self.now_ms + u64::from(RESEND_MS);
+                return world.mail.send(self.id, LOG, Message::Read(work.id));
+            }
+            _ if work.waits && age_ms < FETCH_MS => return,
+            _ => {}
+        }
+        let Work { id, job, source, waits, fails, is_forgotten, .. } = self.work.remove(place);
+        let outcome = match job {
+            Job::Stop(_) if self.keeper.job().is_none() => Outcome::Done,
+            Job::Stop(how) => self.stop(world, how),
+            Job::Rewind(_) => self.rewind(world, source.filter(|_| !fails)),
+            _ if fails || waits => Outcome::Failed("I/O error".to_owned()),
+            _ => self.perform(world, id, job, source.map(|(data, _)| data)),
+        };
+        // The effect can be on disk although the keeper never hears of it.
+        if world.has_faults && world.one_in(300) {
+            self.on_request(world, Request::Crash);
+        } else if !is_forgotten {
+            self.tell(world, Event::Done(id, outcome));
+        }
+    }
+
+    fn perform(&mut self, world: &mut World, id: JobId, job: Job, source: Option<Data>) -> Outcome {
+        let is_rare = world.has_faults && world.one_in(20);
+        let server = world.server_mut(self.id);
+        match job {
+            Job::Examine => return Outcome::Examined(examine(server.data.as_ref(), &server.files)),
+            Job::Admit | Job::ReadWal if is_rare => return Outcome::NeedsStart,
+            Job::Configure(Mode::Alone) => {}
+            Job::Configure(_) => {
+                (server.files.saved, server.files.clearing) = (None, None);
+                return self.mark(world);
+            }
+            Job::Start(mode) => return self.start(world, id, mode),
+            Job::ReadWal | Job::Promote(_) if self.postgres.is_none() => {
+                return Outcome::Failed("PostgreSQL does not run".to_owned());
+            }
+            Job::ReadWal if server.files.lacks_checkpoint => return Outcome::Wal(Wal::default()),
+            Job::ReadWal => return Outcome::Wal(world.data(self.id).wal()),
+            Job::FindArchive => return Outcome::HasArchive(server.has_archive),
+            Job::Promote(timeline) => return self.promote(world, timeline, is_rare),
+            Job::Checkpoint => self.is_checkpointed = world.bug != Some(PlantedBug::NoCheckpoint),
+            Job::LowerLimits if server.files.is_shut_down => {
+                // The lower limits are written without the standbys.
+                world.server_mut(self.id).needs = world.limits;
+                let content = world.draw(0..=u64::MAX);
+                world.append(self.id, world.data(self.id).end().timeline, content);
+            }
+            Job::Seal(epoch) => return self.seal(world, epoch),
+            Job::Release(position) => {
+                server.files.released = Some(position);
+                world.check_read(self.id);
+            }
+            Job::Unmark => (server.files.marker, server.has_left) = (None, true),
+            Job::Abandon if server.data.is_none() => {
+                return Outcome::Failed("it is empty".to_owned());
+            }
+            Job::Abandon => server.files.is_abandoned = true,
+            Job::Admit | Job::Sync | Job::Prepare | Job::Drain | Job::LowerLimits => {}
+            _ => return self.refill(world, job, source),
+        }
+        Outcome::Done
+    }
+
+    fn start(&mut self, world: &mut World, id: JobId, mode: Mode) -> Outcome {
+        self.claim_directory(world);
+        let (version, _) = world.versions[&self.keeper.rollout().written];
+        let (limits, is_cured) = (world.limits, mode == Mode::Archive && world.one_in(2));
+        let Files { is_mixed, own_files_of, .. } = world.server(self.id).files;
+        if is_mixed || own_files_of != world.server(self.id).expected_files.or(own_files_of) {
+            let how = format!("server {} starts with {:?}", self.id, world.server(self.id).files);
+            world.violate(Property::WholeFiles, &how);
+        }
+        if version == Version::Unstartable && mode != Mode::Alone {
+            return Outcome::Failed("a setting is wrong".to_owned());
+        }
+        let server = world.server_mut(self.id);
+        (server.files.own_files_of, server.expected_files) = (Some(self.id), Some(self.id));
+        (server.limits, server.has_left) = (limits.at_least(server.needs), mode == Mode::Alone);
+        (server.files.has_label, server.files.is_shut_down) = (false, false);
+        server.files.lacks_checkpoint &= !is_cured;
+        server.files.lacks_new_wal &= !is_cured;
+        self.postgres = Some(id);
+        Outcome::Started(0)
+    }
+
+    fn promote(&mut self, world: &mut World, timeline: u32, is_rare: bool) -> Outcome {
+        if is_rare && self.keeper.job().is_some() && !world.needs_an_operator(Some(self.id)) {
+            world.count(outcome::Event::Restore);
+            world.server_mut(self.id).files.may_be_copied = true;
+            return Outcome::Strayed;
+        }
+        let content = world.draw(0..=u64::MAX);
+        world.append(self.id, timeline, content);
+        let server = world.server_mut(self.id);
+        (server.needs, server.files.lacks_new_wal) = (server.limits, false);
+        if self.keeper.job().is_some() {
+            world.check_promotion(self.id, self.keeper.epoch());
+        }
+        Outcome::Wal(world.data(self.id).wal())
+    }
+
+    fn stop(&mut self, world: &mut World, how: Stop) -> Outcome {
+        let is_clean = how != Stop::Immediate && self.postgres.is_some();
+        world.server_mut(self.id).files.is_shut_down = is_clean;
+        self.see(world, Fact::SentAll);
+        self.end_postgres(world);
+        Outcome::Done
+    }
+
+    pub(super) fn end_postgres(&mut self, world: &mut World) {
+        (self.postgres, self.is_checkpointed, self.standbys, self.borrowing) = Default::default();
+        let server = world.server_mut(self.id);
+        (server.replayed, server.open_until_ms) = (server.replayed.and(Some(0)), 0);
+    }
+
+    fn seal(&self, world: &mut World, epoch: u64) -> Outcome {
+        let command = world.cluster().and_then(|cluster| release::last_command(cluster, epoch));
+        let Some(command) = command.filter(|_| world.server(self.id).files.is_shut_down) else {
+            return Outcome::Failed("it is too late".to_owned());
+        };
+        log::apply(world, command);
+        let end = world.data(self.id).end();
+        Outcome::Sealed(Position { lsn: end.lsn - 1, ..end })
+    }
+}
+
+fn examine(data: Option<&Data>, files: &Files) -> Directory {
+    let Files { marker, has_label, .. } = *files;
+    match (files.released, data) {
+        (Some(position), _) => Directory::Released(position),
+        (None, None) => Directory::Empty,
+        _ if files.is_abandoned => Directory::Abandoned,
+        (None, Some(data)) => Directory::Found(
+            Found { marker, system: data.system, has_label, is_standby: false },
+            Position::default(),
+        ),
     }
 }

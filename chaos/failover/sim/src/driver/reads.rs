@@ -1,6 +1,7 @@
 //! Read leases and read indexes.
 
 use pgraft_failover::ServerId;
+use pgraft_supervisor::keeper::Event::Protocol;
 use pgraft_supervisor::reads::{ASK_MS, Ask, INDEX_MS, LOAN_MS, Offer};
 use pgraft_supervisor::{Effects, Gate, Input};
 
@@ -46,7 +47,7 @@ impl Driver {
         self.step(world, Input::Replayed(self.id, lsn));
         let declines_lease = self.now_ms < self.borrowing.declines_until_ms;
         self.step(world, Input::Asking { at: world.acknowledgements(), declines_lease });
-        let ask = self.supervisor.as_ref().expect("it follows").ask();
+        let ask = self.keeper.supervisor().expect("it follows").ask();
         world.mail.send(self.id, primary, Message::Ask { epoch, loan: self.borrowing.loan, ask });
     }
 
@@ -61,13 +62,11 @@ impl Driver {
     }
 
     pub(super) fn on_ask(&mut self, world: &mut World, from: ServerId, loan: u64, ask: Ask) {
-        let effects =
-            self.supervisor.as_mut().expect("it leads").step(Input::Asked((from, loan), ask));
-        let mut offer = effects.offer.expect("a primary answers");
+        let effects = self.answer(world, Protocol(Input::Asked((from, loan), ask)));
+        let Some(mut offer) = effects.offer else { return };
         if world.bug == Some(PlantedBug::IndexWithoutLease) {
             offer.ms = offer.ms.max(INDEX_MS);
         }
-        self.carry_out(world, effects);
         world.mail.send(self.id, from, Message::Offer { loan, offer });
     }
 
@@ -81,9 +80,7 @@ impl Driver {
     pub(super) fn apply_leases(&self, world: &mut World, effects: &Effects) {
         let (was_fresh, server) = (world.is_fresh(self.id), world.server_mut(self.id));
         server.fresh_until_ms = self.now_ms + u64::from(effects.fresh_ms);
-        if let Some(ms) = effects.lent_ms {
-            server.lent_until_ms = self.now_ms + u64::from(ms);
-        }
+
         world.check_covered(self.id, effects.covered);
         if effects.fresh_ms > 0 && !was_fresh {
             world.count(Event::Fresh);

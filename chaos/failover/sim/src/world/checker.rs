@@ -62,13 +62,20 @@ impl World {
     }
 
     pub(crate) fn check_settings(&mut self, id: ServerId) {
-        let rollout = &self.server(id).rollout;
         let is_bad = |it| matches!(self.versions[&it].0, Version::ShutsOut | Version::Unstartable);
-        let (written, stored) = (rollout.written, rollout.stored);
+        let (written, stored) = (self.server(id).written_settings, self.server(id).stored_settings);
         if is_bad(stored.good) || (is_bad(written) && self.versions[&written].1 != id) {
             let how = format!("server {id} has version {written}, and {stored:?}");
             self.violate(Property::NoBadSettings, &how);
         }
+    }
+
+    /// The program ends. After a refusal, the operator empties the data directory.
+    pub(crate) fn check_end(&mut self, id: ServerId, is_planned: bool, has_postgres: bool) {
+        if has_postgres || !(is_planned || self.outcome.events.contains_key(&Event::Restore)) {
+            self.violate(Property::Progress, &format!("server {id} has ended"));
+        }
+        if is_planned { self.count(Event::End) } else { self.restore(id, true) }
     }
 
     pub(crate) fn check_limits(&mut self) {
@@ -104,7 +111,7 @@ impl World {
         let lacks = |it: &&Prefix| {
             !self.data(id).contains(**it) || replayed.is_some_and(|lsn| lsn < it.end.lsn)
         };
-        if (self.has_lease(id) || self.is_fresh(id))
+        if (self.has_lease(id) || self.is_fresh(id) || self.server(id).files.released.is_some())
             && let Some(missing) = acknowledged.find(lacks)
         {
             let how = format!("server {id} answers reads without {:?}", missing.end);
@@ -141,7 +148,7 @@ impl World {
                 && server.pool_leads_to == Some(epoch)
                 && server.limits.covers(self.server(primary).limits)
                 && (id == primary || server.replayed.is_none() || self.is_fresh(id))
-                && [server.rollout.written, server.rollout.stored.good]
+                && [server.written_settings, server.stored_settings.good]
                     == [self.state.plan.accepted; 2]
                 && self.data(id).all() == acknowledged
                 && cluster.members.contains_key(&id)
@@ -150,6 +157,7 @@ impl World {
         self.has_lease(primary)
             && self.ids().all(takes_part)
             && cluster.rule == Rule::majority(voters.collect())
+            && !cluster.paused
             && self.state.plan.job.is_none()
             && cluster.successor.is_none()
     }
@@ -166,7 +174,10 @@ impl World {
 
     pub(crate) fn is_usable(&self, id: ServerId) -> bool {
         let server = self.server(id);
-        server.contents == Some(Contents::Complete)
+        server.notes.contents == Contents::Complete
+            && !server.owes_copy
+            && server.notes.wish.is_none()
+            && (!server.is_restored || server.gate != Gate::Closed)
             && server.data.as_ref().map(|data| data.system) == self.cluster().map(|it| it.system)
     }
 }

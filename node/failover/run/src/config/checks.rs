@@ -4,8 +4,8 @@ use pgraft_run_types::config::{Changes, Settings};
 
 use super::rehearsal;
 use super::writing::{FILE, configured};
+use crate::config::Configuration;
 use crate::postgres::settings::Configured;
-use crate::server::Server;
 use crate::sql;
 use crate::trouble::{Result, passing};
 
@@ -36,7 +36,11 @@ fn bad_lines((name, view, column, _): (&str, &str, &str, u32), is_shared: bool) 
 }
 
 /// A reload only logs what it cannot apply.
-pub(super) async fn after_reload(server: &Server, all: &Settings, changed: &Changes) -> Result<()> {
+pub(super) async fn after_reload(
+    server: &Configuration,
+    all: &Settings,
+    changed: &Changes,
+) -> Result<()> {
     let (programs, options) = (&server.programs, &server.options);
     let mut statements = String::new();
     for (name, folder) in LIBRARIES {
@@ -72,7 +76,7 @@ pub(super) async fn after_reload(server: &Server, all: &Settings, changed: &Chan
 }
 
 /// Why PostgreSQL would not come back from a restart with its present files.
-pub(super) async fn before_restart(server: &Server) -> Option<String> {
+pub(super) async fn before_restart(server: &Configuration) -> Option<String> {
     let (programs, options) = (&server.programs, &server.options);
     let next = match Configured::read(programs, options).await {
         Ok(next) => next,
@@ -80,7 +84,7 @@ pub(super) async fn before_restart(server: &Server) -> Option<String> {
     };
     let control = programs.control_data(&options.pgdata).await.ok()?;
     let mut queries = vec![bad_lines(VIEWS[0], false), NO_RULES.to_owned()];
-    for (name, limit) in next.limits(Some(&control).filter(|_| !server.state().leads())) {
+    for (name, limit) in next.limits(Some(&control).filter(|_| !server.keeper().leads())) {
         let (view, remedy) = match name {
             "max_prepared_transactions" => ("pg_prepared_xacts", "commit or roll back"),
             "max_replication_slots" => ("pg_replication_slots", "drop"),

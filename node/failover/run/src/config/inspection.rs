@@ -9,14 +9,15 @@ use tokio::time::Instant;
 
 use super::checks;
 use super::writing::{self, FILE, OWN};
-use crate::gate::protocol::in_time;
+use crate::config::Configuration;
 use crate::postgres::family::is_ready;
 use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
-use crate::readiness::VALID;
-use crate::server::Server;
+use crate::scope::in_time;
 use crate::sql;
 use crate::trouble::{Result, passing};
 
+/// How often a reload by another program is looked for.
+const VALID: Duration = Duration::from_secs(15);
 pub(crate) const LIMIT: Duration = Duration::from_secs(10);
 /// The source of the cluster's values, and those that outrank it.
 pub(crate) const CLUSTER: &str = "cluster";
@@ -42,14 +43,15 @@ const VALUES: &str = "
 pub(crate) type Values = BTreeMap<String, Difference>;
 
 /// Also returns the settings of which our session has its own values, and updates the status.
-pub(crate) async fn inspect(server: &Server) -> Result<(Values, String)> {
-    let pid = server.process().map(|process| process.pid);
+pub(crate) async fn inspect(server: &Configuration) -> Result<(Values, String)> {
+    let instance = server.running()?;
+    let generation = instance.generation();
     let row = in_time(LIMIT, sql::row(server, VALUES)).await?;
     let [started, reloaded, json, hidden] = <[String; 4]>::try_from(row).unwrap_or_default();
     let rows: Vec<Difference> = serde_json::from_str(&json).map_err(std::io::Error::from)?;
     let mut values = Values::from_iter(rows.into_iter().map(|it| (it.name.clone(), it)));
     values.retain(|name, _| !OWN.contains(&name.as_str()));
-    let unchanged = server.state().configured.clone().filter(|_| reloaded == "f");
+    let unchanged = Some(instance.configured.clone()).filter(|_| reloaded == "f");
     let new = match unchanged {
         Some(configured) => configured,
         None => Configured::read(&server.programs, &server.options).await?,
@@ -67,30 +69,31 @@ pub(crate) async fn inspect(server: &Server) -> Result<(Values, String)> {
         not_in_force,
         ..Postgres::default()
     };
-    if server.process().map(|process| process.pid) != pid {
+    if instance.is_over() {
         return passing("PostgreSQL has stopped");
     }
-    server.change(|state| state.config.inspected = Some((Instant::now(), facts)));
+    server.kept.borrow_mut().inspected = Some((generation, facts));
     Ok((values, hidden))
 }
 
 /// PostgreSQL does not know its next command line. Returns whether that lowers a limit.
 async fn compare_with_next_start(
-    server: &Server,
+    server: &Configuration,
     new: &Configured,
     values: &mut Values,
 ) -> Result<bool> {
     let (options, programs) = (&server.options, &server.programs);
     let control = programs.control_data(&options.pgdata).await?;
-    let state = server.state();
-    let (Some(old), Some(process)) = (&state.configured, &state.process) else { return Ok(false) };
+    let keeper = server.keeper();
+    let process = server.running()?;
+    let old = &process.configured;
     let [before, after] = [old, new].map(|it| {
-        let mut all = BTreeMap::from_iter(it.for_cluster(options, state.segment_bytes)?);
+        let mut all = BTreeMap::from_iter(it.for_cluster(options, process.segment_bytes)?);
         all.extend(["unix_socket_directories"].map(|name| (name, it.get(name).to_owned())));
         Result::Ok(all)
     });
     let (before, after, mut lowers) = (before?, after?, false);
-    let limits = BTreeMap::from(new.limits(Some(&control).filter(|_| !state.leads())));
+    let limits = BTreeMap::from(new.limits(Some(&control).filter(|_| !keeper.leads())));
     for Difference { name, value, source, pending_restart, .. } in values.values_mut() {
         let name = name.as_str();
         let is_ours = before.contains_key(name)
@@ -121,9 +124,9 @@ async fn compare_with_next_start(
 }
 
 /// The command line of `pgraft run` can repeat a value of the cluster, which is then in force.
-async fn credit_cluster(server: &Server, values: &mut Values) -> Result<()> {
+async fn credit_cluster(server: &Configuration, values: &mut Values) -> Result<()> {
     for it in values.values_mut().filter(|it| it.source == OURS) {
-        let Some(shared) = server.state().config.value(&it.name).map(str::to_owned) else {
+        let Some(shared) = server.shared_value(&it.name) else {
             continue;
         };
         let shared = match it.name.as_str() {
@@ -139,8 +142,8 @@ async fn credit_cluster(server: &Server, values: &mut Values) -> Result<()> {
 }
 
 /// The names that are overruled or have failed here. Those that wait for a restart are not listed.
-async fn not_in_force(server: &Server, values: &Values) -> Result<Vec<String>> {
-    let kept = server.state().config.clone();
+async fn not_in_force(server: &Configuration, values: &Values) -> Result<Vec<String>> {
+    let kept = server.kept.borrow().clone();
     let shares_rules = RULES.iter().any(|name| kept.in_files.contains_key(*name));
     let mut others = if shares_rules { rules(server).await? } else { Vec::new() };
     others.push(fresh_reads(server));
@@ -149,31 +152,33 @@ async fn not_in_force(server: &Server, values: &Values) -> Result<Vec<String>> {
         row.is_some_and(|it| it.source == CLUSTER || it.pending_restart)
     };
     let mut names = BTreeSet::from_iter(kept.in_files.keys().filter(|it| !counts(it)).cloned());
-    let accepted = kept.plan.accepted;
-    if let Some(failed) = kept.rollout.failure(accepted).and(kept.versions.get(&accepted)) {
+    let keeper = server.keeper();
+    let accepted = keeper.plan().accepted;
+    if let Some(failed) = keeper.rollout().failure(accepted).and(kept.versions.get(&accepted)) {
         names.extend(changes(&kept.in_files, failed).into_keys());
     }
     Ok(names.into_iter().collect())
 }
 
 /// All that can differ between the servers: the settings, the rules, and the version.
-pub(crate) async fn everything(server: &Server) -> Vec<Difference> {
+pub(crate) async fn everything(server: &Configuration) -> Vec<Difference> {
     let (rows, trouble) = match values_and_rules(server).await {
         Ok(rows) => (rows, None),
         Err(trouble) => (Vec::new(), Some(trouble.to_string())),
     };
-    let kept = &server.state().config;
-    let failure = kept.rollout.failure(kept.plan.accepted);
-    let failure = failure.map(|why| format!("version {} has failed: {why}", kept.plan.accepted));
+    let keeper = server.keeper();
+    let failure = keeper.rollout().failure(keeper.plan().accepted);
+    let failure =
+        failure.map(|why| format!("version {} has failed: {why}", keeper.plan().accepted));
     let source = failure.or(trouble).unwrap_or_default();
-    [rows, vec![row("version", kept.rollout.written.to_string(), source)]].concat()
+    [rows, vec![row("version", keeper.rollout().written.to_string(), source)]].concat()
 }
 
 pub(crate) fn row(name: &str, value: String, source: String) -> Difference {
     Difference { name: name.to_owned(), value, source, ..Difference::default() }
 }
 
-async fn values_and_rules(server: &Server) -> Result<Vec<Difference>> {
+async fn values_and_rules(server: &Configuration) -> Result<Vec<Difference>> {
     let ((mut values, hidden), options) = (inspect(server).await?, &server.options);
     for it in values.values_mut().filter(|it| hidden.split(' ').any(|name| name == it.name)) {
         it.value =
@@ -185,11 +190,11 @@ async fn values_and_rules(server: &Server) -> Result<Vec<Difference>> {
     Ok(values.into_values().chain(others).collect())
 }
 
-async fn rules(server: &Server) -> Result<Vec<Difference>> {
+async fn rules(server: &Configuration) -> Result<Vec<Difference>> {
     let [_, rules @ ..] = writing::places(&server.programs, &server.options).await?;
     let rules = rules.iter().zip(RULES).map(|(path, name)| {
         let text = String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
-        let shared = server.state().config.in_files.get(name).map(|it| without_comments(it));
+        let shared = server.kept.borrow().in_files.get(name).map(|it| without_comments(it));
         let rules = without_comments(&text);
         let is_shared = shared.as_ref() == Some(&rules);
         row(name, rules, if is_shared { CLUSTER.to_owned() } else { path.display().to_string() })
@@ -197,8 +202,8 @@ async fn rules(server: &Server) -> Result<Vec<Difference>> {
     Ok(rules.collect())
 }
 
-fn fresh_reads(server: &Server) -> Difference {
-    let shared = server.state().config.fresh_reads().map(|_| CLUSTER);
+fn fresh_reads(server: &Configuration) -> Difference {
+    let shared = server.fresh_reads.borrow().map(|_| CLUSTER);
     let source = server
         .options
         .fresh_reads
@@ -216,21 +221,23 @@ fn without_comments(rules: &str) -> String {
     Vec::from_iter(rules.lines().map(words).filter(|line| !line.is_empty())).join("\n")
 }
 
-/// Keeps the status up to date. `seen` is what has shown the last reload or promotion.
-pub(crate) async fn refresh(server: &Server, seen: &mut Vec<String>) -> Result<()> {
+/// Keeps the status up to date. `seen` is what has shown the last reload or promotion, and when.
+pub(crate) async fn refresh(
+    server: &Configuration,
+    seen: &mut (Vec<String>, Instant),
+) -> Result<()> {
     const SIGNS: &str = "SELECT pg_conf_load_time(), pg_is_in_recovery()";
-    let age = server.state().config.inspected.as_ref().map(|(at, _)| at.elapsed());
+    let age = server.inspected().map(|_| seen.1.elapsed());
     let is_open = server.fence.is_open() && is_ready(&server.options.pgdata);
-    if !is_open || age.is_some_and(|age| age < VALID) {
+    // The probe for readiness reports a failed login.
+    if !is_open || server.keeper().obstacle().is_some() || age.is_some_and(|age| age < VALID) {
         return Ok(());
     }
-    // The probe for readiness reports a failed login.
-    let Ok(mut signs) = in_time(LIMIT, sql::row(server, SIGNS)).await else { return Ok(()) };
-    signs.push(server.state().epoch().to_string());
-    if age.is_none() || signs != *seen {
+    let mut signs = in_time(LIMIT, sql::row(server, SIGNS)).await?;
+    signs.push(server.keeper().epoch().to_string());
+    if age.is_none() || signs != seen.0 {
         inspect(server).await?;
-        *seen = signs;
     }
-    server.change_quietly(|it| it.config.inspected.as_mut().map(|(at, _)| *at = Instant::now()));
+    *seen = (signs, Instant::now());
     Ok(())
 }

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use pgraft_failover::{Plan, Settings};
+use pgraft_failover::Settings;
 use pgraft_run_types::config;
 use pgraft_run_types::control::{FOLDER, Postgres};
+use pgraft_supervisor::keeper::{JobId, Keeper};
 use pgraft_supervisor::rollout::{Rollout, Stored};
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
 use super::rules::Sharing;
 use crate::options::Options;
@@ -22,10 +22,6 @@ struct File {
 
 #[derive(Clone, Default)]
 pub(crate) struct Kept {
-    pub(crate) plan: Plan,
-    /// Whether the machine has version 1.0, which has no plan.
-    pub(crate) is_old_machine: bool,
-    pub(crate) rollout: Rollout,
     /// The stored versions, the written and the accepted one, and the one that was read last.
     pub(super) versions: BTreeMap<u64, Settings>,
     /// Whether the file exists. Until then, none of PostgreSQL's files is touched.
@@ -34,7 +30,8 @@ pub(crate) struct Kept {
     pub(super) main_file: Option<PathBuf>,
     /// What this process has written last.
     pub(super) in_files: Settings,
-    pub(crate) inspected: Option<(Instant, Postgres)>,
+    /// With the start and the reload after which it was read.
+    pub(super) inspected: Option<((JobId, u64), Postgres)>,
 }
 
 pub(super) fn path(options: &Options) -> PathBuf {
@@ -42,18 +39,19 @@ pub(super) fn path(options: &Options) -> PathBuf {
 }
 
 impl Kept {
-    pub(crate) fn read(options: &Options) -> Result<Kept> {
+    pub(crate) fn read(options: &Options) -> Result<(Kept, Stored)> {
         let path = path(options);
         if !path.exists() {
-            return Ok(Kept { versions: BTreeMap::from([Default::default()]), ..Kept::default() });
+            let versions = BTreeMap::from([Default::default()]);
+            return Ok((Kept { versions, ..Kept::default() }, Stored::default()));
         }
         let Ok(File { good, started }) = serde_json::from_slice(&std::fs::read(&path).at(&path)?)
         else {
             let path = path.display();
             return refuse(format!("{path} is damaged; remove it to get the settings again"));
         };
-        let rollout = Rollout::new(Stored { good: good.0, started: started.0 });
-        Ok(Kept { rollout, versions: [good, started].into(), is_used: true, ..Kept::default() })
+        let stored = Stored { good: good.0, started: started.0 };
+        Ok((Kept { versions: [good, started].into(), is_used: true, ..Kept::default() }, stored))
     }
 
     pub(super) fn text(&self, Stored { good, started }: Stored) -> String {
@@ -61,36 +59,35 @@ impl Kept {
         serde_json::to_string(&File { good, started }).expect("JSON has all its types")
     }
 
-    pub(super) fn learn(&mut self, number: u64, settings: Settings) {
-        let Rollout { stored: Stored { good, started }, written, .. } = self.rollout;
+    pub(super) fn learn(&mut self, keeper: &Keeper, number: u64, settings: Settings) {
+        let Rollout { stored: Stored { good, started }, written, .. } = *keeper.rollout();
         self.versions
-            .retain(|known, _| [good, started, written, self.plan.accepted].contains(known));
+            .retain(|known, _| [good, started, written, keeper.plan().accepted].contains(known));
         self.versions.insert(number, settings);
     }
 
     /// How to write these rules. `None` keeps a repair by hand on a server that does not start.
-    pub(super) fn sharing(&self, name: &str, wanted: Option<&String>) -> Option<Sharing> {
-        if self.rollout.has_failed_start() && wanted.is_some() && wanted == self.in_files.get(name)
-        {
+    pub(super) fn sharing(
+        &self,
+        rollout: &Rollout,
+        name: &str,
+        wanted: Option<&String>,
+    ) -> Option<Sharing> {
+        if rollout.has_failed_start() && wanted.is_some() && wanted == self.in_files.get(name) {
             return None;
         }
         let known = self.versions.values().chain([&self.in_files]);
         Some(Sharing {
             wanted: wanted.cloned(),
-            was_shared: self.versions[&self.rollout.stored.good].contains_key(name),
+            was_shared: self.versions[&rollout.stored.good].contains_key(name),
             known: known.filter_map(|it| it.get(name).cloned()).collect(),
         })
     }
 
     /// The cluster's `fresh_reads`. A start with older settings does not change it.
-    pub(crate) fn fresh_reads(&self) -> Option<bool> {
-        let Rollout { stored: Stored { good, .. }, written, .. } = self.rollout;
+    pub(super) fn fresh_reads(&self, rollout: &Rollout) -> Option<bool> {
+        let Rollout { stored: Stored { good, .. }, written, .. } = *rollout;
         let settings = self.versions.get(&written.max(good)).or(self.versions.get(&good))?;
         config::switch(settings.get(config::FRESH_READS)?)
-    }
-
-    /// The cluster's value in PostgreSQL's files.
-    pub(crate) fn value(&self, name: &str) -> Option<&str> {
-        self.versions.get(&self.rollout.written)?.get(name).map(String::as_str)
     }
 }

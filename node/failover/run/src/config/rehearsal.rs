@@ -8,9 +8,11 @@ use pgraft_run_types::control::FOLDER;
 use tokio::process::Command;
 
 use super::writing::configured;
-use crate::files;
+use crate::files::{self, Scratch};
 use crate::options::Options;
+use crate::postgres::children::ask;
 use crate::postgres::programs::Programs;
+use crate::scope::aside;
 use crate::trouble::{At, Result, passing};
 
 const COPIED: [&str; 3] = ["PG_VERSION", "global/pg_control", "postgresql.auto.conf"];
@@ -66,32 +68,25 @@ pub(super) async fn objection(
     } else {
         command.arg("--ssl=off");
     }
-    let folder = options.data_dir.join(FOLDER).join(format!("check-{:x}", crate::random()));
-    run(command, &options.pgdata, Scratch(&folder)).await
+    let folder = options.data_dir.join(FOLDER).join(format!("check-{:x}", files::random()));
+    let _removed = Scratch::at(&folder);
+    run(command, &options.pgdata, &folder).await
 }
 
-/// A folder that is removed also if the rehearsal is cancelled.
-struct Scratch<'a>(&'a Path);
-
-impl Drop for Scratch<'_> {
-    fn drop(&mut self) {
-        let _is_small = fs::remove_dir_all(self.0);
-    }
-}
-
-async fn run(mut command: Command, pgdata: &Path, scratch: Scratch<'_>) -> Result<Option<String>> {
-    let (pgdata, folder) = (pgdata.to_owned(), scratch.0.to_owned());
+async fn run(mut command: Command, pgdata: &Path, folder: &Path) -> Result<Option<String>> {
+    let (pgdata, folder) = (pgdata.to_owned(), folder.to_owned());
     command.arg("-D").arg(&folder).arg(format!("--data_directory={}", folder.display()));
     let fill = move || {
-        files::private_folder(&folder)?;
         for name in ["global", "pg_dynshmem", "pg_notify"] {
-            fs::create_dir(folder.join(name)).at(&folder)?;
+            files::private_folder(&folder.join(name))?;
         }
         let mut names = COPIED.iter().filter(|name| pgdata.join(name).exists());
-        names.try_for_each(|it| fs::copy(pgdata.join(it), folder.join(it)).map(drop).at(&folder))
+        names.try_for_each(|it| {
+            files::append(&folder.join(it), &fs::read(pgdata.join(it)).at(&pgdata)?)
+        })
     };
-    files::aside(fill).await?;
-    let said = command.kill_on_drop(true).output().await?;
+    aside(fill).await?;
+    let said = ask(&mut command).await?;
     let text = String::from_utf8_lossy(&said.stderr);
     let why =
         text.lines().find_map(|it| it.strip_prefix("FATAL:  ").or(it.strip_prefix("postgres: ")));

@@ -11,10 +11,12 @@ use pgraft_run_types::config::{self, FRESH_READS, RULES, Settings};
 use pgraft_run_types::control::FOLDER;
 
 use super::rules::{HEAD, Sharing, without_head};
-use crate::files;
+use crate::files::{self, Scratch};
 use crate::options::Options;
-use crate::postgres::programs::{Programs, output};
+use crate::postgres::children::{ask, output};
+use crate::postgres::programs::Programs;
 use crate::postgres::settings::{Configured, FIXED, PRELOAD, show, with_pgraft};
+use crate::scope::aside;
 use crate::trouble::{At, Result, passing};
 
 pub(super) const FILE: &str = "pgraft.cluster.conf";
@@ -97,14 +99,13 @@ async fn normalized(
     all: &Settings,
     name: &str,
 ) -> Result<String> {
-    let path = options.data_dir.join(FOLDER).join(format!("check-{:x}", crate::random()));
-    fs::write(&path, text(all)).at(&path)?;
+    let path = options.data_dir.join(FOLDER).join(format!("check-{:x}", files::random()));
+    let (file, text, _removed) = (path.clone(), text(all), Scratch::at(&path));
+    aside(move || files::append(&file, text.as_bytes())).await?;
     let mut command = programs.tool("postgres");
     command.args(["-C", name, "-D", "/", "--log_line_prefix="]);
     command.args(["--log_min_messages=warning", "--lc_messages=C", "--log_destination=stderr"]);
-    let said = command.arg(format!("--config_file={}", path.display())).output().await;
-    fs::remove_file(&path).at(&path)?;
-    let said = said?;
+    let said = ask(command.arg(format!("--config_file={}", path.display()))).await?;
     if !said.status.success() {
         let errors = String::from_utf8_lossy(&said.stderr);
         let lines = errors.lines().filter(|line| !line.ends_with("contains errors"));
@@ -139,9 +140,9 @@ pub(super) async fn write(
     sharing: [Option<Sharing>; 2],
 ) -> Result<PathBuf> {
     let (ours, text) = (options.pgdata.join(FILE), text(all));
-    files::aside(move || files::update(&ours, text.as_bytes())).await?;
+    aside(move || files::update(&ours, text.as_bytes())).await?;
     let [main, rules @ ..] = places(programs, options).await?;
-    files::aside(move || {
+    aside(move || {
         rules
             .iter()
             .zip(sharing)
@@ -181,7 +182,8 @@ pub(super) async fn inherited(programs: &Programs, options: &Options) -> Result<
     let [main, rules @ ..] = places(programs, options).await?;
     // Patroni, for example, writes the main file anew.
     if !String::from_utf8_lossy(&fs::read(&main).at(&main)?).contains(FILE) {
-        return files::remove(&options.pgdata.join(FILE)).map(|()| Settings::new());
+        let path = options.pgdata.join(FILE);
+        return aside(move || files::remove(&path)).await.map(|()| Settings::new());
     }
     for (path, name) in rules.iter().zip(RULES) {
         let text = without_head(&fs::read(path).unwrap_or_default());

@@ -1,7 +1,6 @@
 //! The commands of `pgraft config`, and the restart of one server.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_failover::{Command, Order, Plan, Settings, VERSIONS_MAX, Verdict};
@@ -18,9 +17,10 @@ use super::operator::{current, done, id_of, send};
 use super::status;
 use crate::config::inspection::{self, CLUSTER};
 use crate::config::{self, writing};
-use crate::gate::protocol::{Purpose, Reply, dial, in_time};
+use crate::jobs::Jobs;
+use crate::link::protocol::{Purpose, Reply, dial};
 use crate::node::REQUEST_LIMIT;
-use crate::server::Server;
+use crate::scope::in_time;
 use crate::trouble::{Result, passing};
 
 /// The primary ends a job before this time.
@@ -30,9 +30,8 @@ const POLL: Duration = Duration::from_millis(100);
 const OLD_MACHINE: &str =
     "this needs the present release on all servers; upgrade and start them, and wait a minute";
 
-pub(super) async fn respond(server: &Rc<Server>, request: Request) -> Result<Response> {
-    let version =
-        server.state().config.plan.accepted.max(server.state().config.rollout.stored.good);
+pub(super) async fn respond(server: &'static Jobs, request: Request) -> Result<Response> {
+    let version = server.keeper().plan().accepted.max(server.keeper().rollout().stored.good);
     Ok(Response::Data(match request {
         Request::Show => {
             json!(Accepted { version, settings: config::settings(server, version).await? })
@@ -58,9 +57,9 @@ pub(super) async fn respond(server: &Rc<Server>, request: Request) -> Result<Res
 }
 
 /// Needs only a majority of the nodes, because the present version may keep all servers down.
-async fn rollback(server: &Rc<Server>, to: Option<u64>, author: String) -> Result<String> {
+async fn rollback(server: &'static Jobs, to: Option<u64>, author: String) -> Result<String> {
     current(server).await?;
-    let Plan { jobs, job, .. } = server.state().config.plan.clone();
+    let Plan { jobs, job, .. } = server.keeper().plan().clone();
     // Otherwise only a primary ends the job of a server that is down.
     if let Some(job) = job
         && status::all(server, status::COMMAND_LIMIT).await.problem.is_some()
@@ -80,17 +79,17 @@ async fn rollback(server: &Rc<Server>, to: Option<u64>, author: String) -> Resul
 }
 
 /// The plan when no job runs. A command that was interrupted may have left one.
-async fn plan(server: &Server) -> Result<Plan> {
+async fn plan(server: &Jobs) -> Result<Plan> {
     current(server).await?;
-    if !server.within(SPREAD_LIMIT, |state| !state.config.is_old_machine).await {
+    if !server.within(SPREAD_LIMIT, |keeper| !keeper.is_old_machine()).await {
         return passing(OLD_MACHINE);
     }
-    server.within(SPREAD_LIMIT * 6, |state| state.config.plan.job.is_none()).await;
-    Ok(server.state().config.plan.clone())
+    server.within(SPREAD_LIMIT * 6, |keeper| keeper.plan().job.is_none()).await;
+    Ok(server.keeper().plan().clone())
 }
 
 /// Returns a line for each setting that an import leaves out.
-async fn change(server: &Server, all: &mut Settings, new: Changes, skips: bool) -> Result<String> {
+async fn change(server: &Jobs, all: &mut Settings, new: Changes, skips: bool) -> Result<String> {
     let mut skipped = String::new();
     for (name, value) in new {
         let name = name.trim().to_lowercase();
@@ -115,12 +114,12 @@ async fn change(server: &Server, all: &mut Settings, new: Changes, skips: bool) 
     Ok(skipped)
 }
 
-async fn run_job(server: &Server, plan: &Plan, order: Order) -> Result<Plan> {
+async fn run_job(server: &Jobs, plan: &Plan, order: Order) -> Result<Plan> {
     let unknown =
         "the outcome is not known yet; see `pgraft failover status` and `pgraft config history`";
     send(server, &Command::Order(order)).await?;
-    let ended = server.until(|state| {
-        let now = &state.config.plan;
+    let ended = server.until(|keeper| {
+        let now = keeper.plan();
         (now.jobs > plan.jobs + u64::from(now.job.is_some())).then(|| now.clone())
     });
     tokio::time::timeout(JOB_LIMIT, ended).await.or_else(|_| passing(unknown))
@@ -128,7 +127,7 @@ async fn run_job(server: &Server, plan: &Plan, order: Order) -> Result<Plan> {
 
 /// Settings that were accepted before get a trial only if all servers work.
 async fn propose(
-    server: &Rc<Server>,
+    server: &'static Jobs,
     plan: &Plan,
     settings: Settings,
     by: String,
@@ -154,13 +153,13 @@ async fn propose(
     outcome.map(|text| text + &warning).or_else(|why| passing(format!("{why}{warning}")))
 }
 
-async fn warning(server: &Server, overview: &Overview) -> Option<String> {
+async fn warning(server: &Jobs, overview: &Overview) -> Option<String> {
     let names = overview.servers.iter().filter(|it| it.serves_etcd).map(|it| it.name.as_str());
     let answer = async { server.node.connect().await?.ask(login_query(), REQUEST_LIMIT).await };
     snapshot_warning(&Vec::from_iter(names), answer.await.ok())
 }
 
-fn testers(server: &Server, Overview { mut servers, problem, .. }: Overview) -> Result<Vec<u64>> {
+fn testers(server: &Jobs, Overview { mut servers, problem, .. }: Overview) -> Result<Vec<u64>> {
     if let Some(problem) = problem {
         return passing(format!(
             "without a primary, only a rollback to an accepted version works; {problem}"
@@ -171,7 +170,7 @@ fn testers(server: &Server, Overview { mut servers, problem, .. }: Overview) -> 
         servers.retain(|it| it.role == Role::Standby && it.open && it.fit);
     }
     // The session that asks should not be ended by the trial.
-    servers.sort_by_key(|it| (Some(it.id) == server.state().id, it.voter, it.preferred));
+    servers.sort_by_key(|it| (Some(it.id) == server.keeper().id(), it.voter, it.preferred));
     if servers.is_empty() {
         return passing("no standby can try the settings; see `pgraft failover status`");
     }
@@ -179,7 +178,7 @@ fn testers(server: &Server, Overview { mut servers, problem, .. }: Overview) -> 
 }
 
 /// Without a trial, this also waits for the servers that the version should bring back.
-async fn await_spread(server: &Rc<Server>, number: u64, is_tried: bool) -> Result<String> {
+async fn await_spread(server: &'static Jobs, number: u64, is_tried: bool) -> Result<String> {
     let has_it = |it: &Status| it.settings_version >= Some(number) && it.postgres.version > 0;
     let is_absent = |it: &Status| if is_tried { !it.open } else { it.role == Role::Unknown };
     let (began, limit) = (Instant::now(), SPREAD_LIMIT * if is_tried { 1 } else { 3 });
@@ -204,7 +203,7 @@ async fn await_spread(server: &Rc<Server>, number: u64, is_tried: bool) -> Resul
             }
         }
     }
-    let late = servers.iter().filter(|it| !has_it(it) && !(it.settings_failed && has_failed));
+    let late = servers.iter().filter(|it| !(has_it(it) || (it.settings_failed && has_failed)));
     let late = Vec::from_iter(late.map(|it| &*it.name)).join(", ");
     if !late.is_empty() {
         text += &format!("\nit has not yet reached {late}");
@@ -228,16 +227,23 @@ fn grouped(servers: &[Status], list: fn(&Status) -> &Vec<String>) -> BTreeMap<St
     groups.into_iter().map(|(list, names)| (list, names.join(", "))).collect()
 }
 
-pub(super) async fn restart(server: &Server, name: &str) -> Result<Response> {
+pub(super) async fn restart(server: &Jobs, name: &str) -> Result<Response> {
     let (id, plan) = (id_of(&current(server).await?, name)?, plan(server).await?);
+    let before = status::of(server, id).await.failures;
     match run_job(server, &plan, Order::Restart { after: plan.jobs, server: id }).await?.failure {
-        Some(why) => passing(format!("the restart of {name} has failed: {why}")),
+        Some(mut why) => {
+            // An appointment ends the job without knowing the cause.
+            if !why.starts_with(&format!("on {name},")) {
+                why += &format!("; {}", status::reason(&status::of(server, id).await, before));
+            }
+            passing(format!("the restart of {name} has failed: {why}"))
+        }
         None => done(format!("{name} has restarted"), Some(name)),
     }
 }
 
 /// The status, in which no pending restart is missing. It is refused if a restart would fail.
-pub(super) async fn pending(server: &Rc<Server>) -> Result<Response> {
+pub(super) async fn pending(server: &'static Jobs) -> Result<Response> {
     plan(server).await?;
     for (name, rows) in ask_all(server).await {
         if let Some(it) = rows.iter().find(|it| it.name == RESTART) {
@@ -247,8 +253,8 @@ pub(super) async fn pending(server: &Rc<Server>) -> Result<Response> {
     Ok(Response::Servers(status::all(server, status::COMMAND_LIMIT).await))
 }
 
-async fn history(server: &Server) -> Result<Vec<Entry>> {
-    let (plan, mut entries) = (server.state().config.plan.clone(), Vec::new());
+async fn history(server: &Jobs) -> Result<Vec<Entry>> {
+    let (plan, mut entries) = (server.keeper().plan().clone(), Vec::new());
     let (first, mut base) = (plan.newest.saturating_sub(VERSIONS_MAX) + 1, Settings::new());
     let older = Some(plan.accepted).filter(|accepted| (1..first).contains(accepted));
     for version in older.into_iter().chain(first..=plan.newest) {
@@ -269,15 +275,14 @@ async fn history(server: &Server) -> Result<Vec<Entry>> {
 }
 
 /// All values of each server, by its name.
-async fn ask_all(server: &Rc<Server>) -> BTreeMap<String, Vec<Difference>> {
-    let (mut asked, cluster) = (JoinSet::new(), server.state().cluster.clone());
+async fn ask_all(server: &'static Jobs) -> BTreeMap<String, Vec<Difference>> {
+    let (mut asked, cluster) = (JoinSet::new(), server.keeper().cluster().cloned());
     for (id, member) in cluster.into_iter().flat_map(|it| it.members) {
-        let server = Rc::clone(server);
         asked.spawn_local(async move {
-            if server.state().id == Some(id) {
-                return (member.name, inspection::everything(&server).await);
+            if server.keeper().id() == Some(id) {
+                return (member.name, inspection::everything(server).await);
             }
-            let why = match in_time(inspection::LIMIT, dial(&server, id, Purpose::Values)).await {
+            let why = match in_time(inspection::LIMIT, dial(server, id, Purpose::Values)).await {
                 Ok((_, Reply::Values(rows))) => return (member.name, rows),
                 Ok((_, other)) => format!("it has answered {other:?}"),
                 Err(trouble) => format!("it cannot be reached: {trouble}"),

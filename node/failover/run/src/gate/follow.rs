@@ -5,58 +5,60 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
-use pgraft_run_types::fence::now_ns;
-use pgraft_supervisor::directory::Attempts;
-use pgraft_supervisor::{Gate, Input, Pulse, Wal};
+use pgraft_supervisor::keeper::{Fact, Keeper, News, Served};
+use pgraft_supervisor::{Answer, Gate, Input, Phase, Pulse, Wal};
+use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
-use super::protocol::{Answered, FromPrimary, Link, Purpose, dial, in_time};
-use super::{Passage, RETRY, carry};
-use crate::fork;
-use crate::postgres::family::parent_of;
+use super::{Passage, RETRY, carry, fork};
+use crate::gate::Gateway;
+use crate::instance::Instance;
+use crate::link::protocol::{Answered, FromPrimary, Link, Purpose, dial};
+use crate::postgres::family::{self, parent_of};
 use crate::postgres::wire::{
     self, LOGGED_IN, Parameters, Progress, Receiver, Scanner, StreamRequest,
 };
-use crate::server::{Server, State};
+use crate::scope::in_time;
 use crate::trouble::{Repeated, Result, Trouble, passing};
 
 /// The SQLSTATE with which a WAL sender says that a segment has been removed.
 const UNDEFINED_FILE: &str = "58P01";
+const WORK: &str = "the stream of WAL from the primary";
 const TOOL_WAITS: Duration = Duration::from_secs(30);
 const SLOT_WORKER_WAITS: Duration = Duration::from_secs(60);
 
 /// The primary and its epoch, if it is another server and both have registered.
-fn other_primary(state: &State) -> Option<(ServerId, u64)> {
-    let (cluster, id) = (state.cluster.as_ref()?, state.id?);
+fn other_primary(keeper: &Keeper) -> Option<(ServerId, u64)> {
+    let (cluster, id) = (keeper.cluster()?, keeper.id()?);
     let are_registered = [id, cluster.primary].iter().all(|it| cluster.members.contains_key(it));
     (cluster.primary != id && are_registered).then_some((cluster.primary, cluster.epoch))
 }
 
-pub(super) async fn hear_pulses(server: Rc<Server>) {
+pub(super) async fn hear_pulses(server: &'static Gateway) {
     let mut failures = Repeated::default();
     loop {
         let (primary, epoch) = server.until(other_primary).await;
         let ended = tokio::select! {
             biased;
-            () = server.when(|state| state.epoch() != epoch) => continue,
-            ended = hear(&server, primary, epoch, &mut failures) => ended,
+            () = server.when(|keeper| keeper.epoch() != epoch) => continue,
+            ended = hear(server, primary, epoch, &mut failures) => ended,
         };
-        if let Err(trouble @ Trouble::Final(_)) = &ended {
-            server.interrupt(trouble.clone());
+        if let Err(Trouble::Final(why)) = &ended {
+            server.learn(News::Refused(why.clone()));
         }
-        let doing = format!("no pulses from {}", server.state().name_of(primary));
+        let doing = format!("no pulses from {}", server.keeper().name_of(primary));
         failures.warn(&doing, ended);
-        server.within(RETRY, |state| state.epoch() != epoch).await;
+        server.within(RETRY, |keeper| keeper.epoch() != epoch).await;
     }
 }
 
-async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeated) -> Result<()> {
+async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repeated) -> Result<()> {
     // After a loss of packets, a new connection works sooner than the old one.
-    let limit = server.state().failover_after() / 2;
+    let limit = server.failover_after() / 2;
     let (mut link, _) = in_time(limit, dial(server, from, Purpose::Pulses { epoch })).await?;
     let mut history = Vec::new();
     loop {
@@ -73,31 +75,28 @@ async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeat
                 serves_at,
             } => {
                 if let Some(port) = serves_at {
-                    server.note_served(from, (epoch, sent_ns), port);
+                    server.learn(News::Served(Served {
+                        primary: from,
+                        at: (epoch, sent_ns),
+                        port,
+                    }));
                 }
                 *failures = Repeated::default();
                 let wal = Wal(history.iter().copied().chain([end]).collect());
-                server.change_quietly(|state| {
-                    (state.last_pulse, state.archived) = (Some((end, now_ns())), archived);
-                    (state.present.is_asked_for_wal, state.present.slots) = (lacks_wal, slots);
-                });
+                server.learn(News::Archived(archived));
+                server.on_pulse(epoch, lacks_wal, slots);
                 let pulse = Pulse { epoch, wal, checkpointed, is_established };
-                if let Some(answer) = server.step(Input::Pulse(pulse)) {
-                    let caught_up = answer.caught_up;
-                    server.change_quietly(|state| state.present.caught_up = caught_up);
-                    if caught_up {
-                        server.change_quietly(|state| state.attempts = Attempts::default());
-                    }
+                if let Some(Answer { caught_up, .. }) = server.answer(Input::Pulse(pulse)).answer {
                     let has_pool = server.options.switchover_command.is_some();
                     // A primary that has closed the connection may have resigned before.
                     let _next_receive_fails =
                         in_time(limit, link.send(&Answered { sent_ns, caught_up, has_pool })).await;
                 }
             }
-            FromPrimary::Promoting => _ = server.step(Input::Promoting(epoch)),
+            FromPrimary::Promoting => server.step(Input::Promoting(epoch)),
             FromPrimary::Resigned => {
                 server.step(Input::Resigned(epoch));
-                server.within(limit, |state| state.epoch() != epoch).await;
+                server.within(limit, |keeper| keeper.epoch() != epoch).await;
                 return Ok(());
             }
         }
@@ -105,118 +104,120 @@ async fn hear(server: &Server, from: ServerId, epoch: u64, failures: &mut Repeat
 }
 
 /// The WAL receiver connects here, and so does the worker that copies logical slots.
-pub(super) async fn serve_receiver(server: Rc<Server>, listener: UnixListener) {
+pub(super) async fn serve_receiver(server: &'static Gateway, listener: UnixListener) {
     // PostgreSQL has one WAL receiver at a time.
-    let receiver = Rc::new(Mutex::new(Repeated::default()));
+    let receiver = Rc::new(Mutex::new(()));
     loop {
         let Ok((mut local, _)) = listener.accept().await else {
             sleep(RETRY).await;
             continue;
         };
-        let (server, receiver) = (Rc::clone(&server), Rc::clone(&receiver));
+        let receiver = Rc::clone(&receiver);
         spawn_local(async move {
             let parent = local.peer_cred().ok().and_then(|peer| parent_of(peer.pid()?));
             match wire::read_startup(&mut local).await {
                 Ok(parameters) if parameters.contains_key("replication") => {
-                    lead_receiver(&server, local, parent, &mut *receiver.lock().await).await;
+                    let _turn = receiver.lock().await;
+                    lead_receiver(server, local, parent).await;
                 }
-                Ok(parameters) => lead_slot_worker(&server, local, parameters).await,
+                Ok(parameters) => lead_slot_worker(server, local, parameters).await,
                 Err(_) => {}
             }
         });
     }
 }
 
-async fn lead_receiver(
-    server: &Server,
-    mut receiver: UnixStream,
-    parent: Option<u32>,
-    failures: &mut Repeated,
-) {
-    server.change(|state| (state.receiver_of, state.has_receiver) = (parent, true));
+async fn lead_receiver(server: &Gateway, mut receiver: UnixStream, parent: Option<u32>) {
+    server.receiver_of.set(parent);
+    note_receiver(server, true);
     let opened = tokio::select! {
         biased;
         _ended = receiver.read_u8() => None,
-        opened = open(server, failures) => Some(opened),
+        opened = open(server) => Some(opened),
     };
-    server.change(|state| state.receiver_of = None);
+    server.receiver_of.take();
     if let Some((link, gate)) = opened {
         tokio::select! {
             biased;
-            () = server.when(|state| state.present.gate != gate) => {}
+            () = server.when(|keeper| keeper.gate() != gate) => {}
             _logged_by_the_receiver = receive_wal(server, receiver, link, gate) => {}
         }
     }
-    server.change(|state| state.has_receiver = false);
+    note_receiver(server, false);
 }
 
 /// A promotion waits for this worker, so it must not wait for a primary that is gone. It logs a
 /// failure, and starts again after some seconds.
-async fn lead_slot_worker(server: &Server, worker: UnixStream, parameters: Parameters) {
-    let follows = |state: &State| matches!(state.present.gate, Gate::Follow { .. });
-    if server.within(SLOT_WORKER_WAITS, |it| follows(it) || !it.phase.is_steady()).await {
+async fn lead_slot_worker(server: &Gateway, worker: UnixStream, parameters: Parameters) {
+    let follows = |keeper: &Keeper| matches!(keeper.gate(), Gate::Follow { .. });
+    if server.within(SLOT_WORKER_WAITS, |it| follows(it) || !it.phase().is_steady()).await {
         tokio::select! {
             biased;
-            () = server.when(|state| !follows(state)) => {}
+            () = server.when(|keeper| !follows(keeper)) => {}
             _logged_by_the_worker = lead_tool(server, worker, parameters) => {}
         }
     }
 }
 
 /// Waits until the gate is open and the primary has accepted.
-async fn open(server: &Server, failures: &mut Repeated) -> (Link, Gate) {
+async fn open(server: &Gateway) -> (Link, Gate) {
     loop {
         let (gate, primary, epoch) = server
-            .until(|state| match state.present.gate {
+            .until(|keeper| match keeper.gate() {
                 gate @ Gate::Follow { primary, epoch } => Some((gate, primary, epoch)),
                 _ => None,
             })
             .await;
-        let limit = server.state().failover_after() * 2;
+        let limit = server.failover_after() * 2;
         let dialed = tokio::select! {
             biased;
-            () = server.when(|state| state.present.gate != gate) => continue,
+            () = server.when(|keeper| keeper.gate() != gate) => continue,
             dialed = in_time(limit, dial(server, primary, Purpose::Wal { epoch })) => dialed,
         };
-        let doing = format!("no WAL from {}", server.state().name_of(primary));
-        failures.warn(&doing, dialed.as_ref().map(drop).map_err(Trouble::clone));
         match dialed {
             Ok((link, _)) => return (link, gate),
-            Err(_) => sleep(RETRY).await,
+            Err(why) => server.tried(WORK, Err(why)),
         }
+        sleep(RETRY).await;
     }
 }
 
-async fn receive_wal(server: &Server, mut local: UnixStream, link: Link, gate: Gate) -> Result<()> {
+async fn receive_wal(
+    server: &Gateway,
+    mut local: UnixStream,
+    link: Link,
+    gate: Gate,
+) -> Result<()> {
+    let (instance, mut is_new) = (server.running()?, true);
     local.write_all(LOGGED_IN).await?;
     let (mut receiver, mut sender) = (Receiver::default(), Scanner::default());
-    let if_open =
-        |passage| if server.state().present.gate == gate { passage } else { Passage::End };
+    let if_open = |passage| if server.keeper().gate() == gate { passage } else { Passage::End };
     let outward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else {
             return if_open(check_request(server, gate, piece).await);
         };
         // A receiver reports each piece of WAL twice: when it is written, and when it is flushed.
-        let is_early = !note_progress(server, progress) && progress.has_more && progress.is_alone;
+        let is_early =
+            !note_progress(server, &instance, progress) && progress.has_more && progress.is_alone;
         if_open(if is_early { Passage::Skip } else { Passage::Pass })
     };
     let inward = async |piece: &[u8]| {
-        sender.scan(piece, |kind, body| {
-            if kind == b'E' && wire::field(body, b'C') == UNDEFINED_FILE {
-                server.change(|state| state.present.wal_was_missing += 1);
-            } else if kind == b'c' {
-                // At the end of a timeline, the receiver stays and waits for the replay.
-                server.change(|state| state.has_receiver = false);
-            } else if kind == b'W' {
-                server.change_quietly(|state| state.has_receiver = true);
+        sender.scan(piece, |kind, body| match kind {
+            b'd' if std::mem::take(&mut is_new) => server.tried(WORK, Ok(())),
+            b'E' if wire::field(body, b'C') == UNDEFINED_FILE => {
+                server.see(&instance, Fact::WalMissing)
             }
+            b'E' => server.tried(WORK, passing(wire::field(body, b'M'))),
+            // At the end of a timeline, the receiver stays and waits for the replay.
+            b'c' | b'W' => note_receiver(server, kind == b'W'),
+            _ => {}
         });
         if_open(Passage::Pass)
     };
     carry(local, link, outward, inward).await
 }
 
-async fn check_request(server: &Server, gate: Gate, piece: &[u8]) -> Passage {
+async fn check_request(server: &Gateway, gate: Gate, piece: &[u8]) -> Passage {
     let (Gate::Follow { primary, .. }, Some(request)) = (gate, StreamRequest::in_piece(piece))
     else {
         return Passage::Pass;
@@ -226,48 +227,65 @@ async fn check_request(server: &Server, gate: Gate, piece: &[u8]) -> Passage {
 }
 
 /// Returns whether commits may wait for this report.
-fn note_progress(server: &Server, Progress { timeline, flushed, applied, .. }: Progress) -> bool {
-    let position = Position { timeline, lsn: flushed };
-    let is_awaited =
-        applied > server.state().present.replayed && server.fence.demands_fresh_reads();
+fn note_progress(server: &Gateway, instance: &Instance, progress: Progress) -> bool {
+    let position = Position { timeline: progress.timeline, lsn: progress.flushed };
+    let has_replayed = progress.applied > server.keeper().replayed();
+    let is_awaited = has_replayed && server.fence.demands_fresh_reads();
+    if has_replayed {
+        server.see(instance, Fact::Replayed(progress.applied));
+    }
     if is_awaited {
-        let id = server.state().id.unwrap_or_default();
-        server.step(Input::Replayed(id, applied));
+        let id = server.keeper().id().unwrap_or_default();
+        server.step(Input::Replayed(id, progress.applied));
     }
     // A receiver also repeats its report, which is no sign of life of the primary.
-    let id = server.change_quietly(|State { id, present, health, .. }| {
-        present.replayed = applied;
-        let id = id.filter(|_| position > present.flushed)?;
-        (present.flushed, present.wal_was_missing) = (position, 0);
-        health.stored();
-        Some(id)
-    });
-    if let Some(id) = id {
-        server.step(Input::Flushed(id, position));
-        server.durable.send_replace(flushed);
+    let has_flushed = position > server.keeper().flushed();
+    if has_flushed {
+        server.see(instance, Fact::Flushed(position));
     }
-    id.is_some() || is_awaited
+    has_flushed || is_awaited
+}
+
+fn note_receiver(server: &Gateway, is_connected: bool) {
+    server.has_receiver.set(is_connected);
+    server.wake();
+}
+
+/// Without a WAL receiver, the replay sleeps for `wal_retrieve_retry_interval`, which would delay a
+/// takeover. That setting is also the pause of a failing subscription, so it must stay as it is.
+/// SIGUSR2 ends the sleep, and does nothing else without the file `promote`.
+pub(super) async fn hurry_replay(server: &'static Gateway) {
+    let mut replay = None;
+    loop {
+        let sleeps = |it: &Keeper| {
+            matches!(it.phase(), Phase::Waiting | Phase::Standby) && !server.has_receiver.get()
+        };
+        let pid = server.until(|it| Some(server.instance().filter(|_| sleeps(it))?.pid)).await;
+        replay = replay.filter(|known| parent_of(*known) == Some(pid));
+        replay = replay.or_else(|| family::children(pid, "startup").first().copied());
+        replay.into_iter().for_each(|pid| family::signal(pid, Signal::USR2));
+        sleep(RETRY / 2).await;
+    }
 }
 
 /// Tools need no open gate, because their reports do not count.
-pub(super) async fn serve_tools(server: Rc<Server>, listener: UnixListener) {
+pub(super) async fn serve_tools(server: &'static Gateway, listener: UnixListener) {
     loop {
         let Ok((mut tool, _)) = listener.accept().await else {
             sleep(RETRY).await;
             continue;
         };
-        let server = Rc::clone(&server);
         spawn_local(async move {
             let Ok(parameters) = wire::read_startup(&mut tool).await else { return };
-            if let Err(trouble) = lead_tool(&server, tool, parameters).await {
+            if let Err(trouble) = lead_tool(server, tool, parameters).await {
                 tracing::warn!("a tool cannot reach the primary: {trouble}");
             }
         });
     }
 }
 
-async fn lead_tool(server: &Server, mut tool: UnixStream, parameters: Parameters) -> Result<()> {
-    let primary = other_primary(&server.state());
+async fn lead_tool(server: &Gateway, mut tool: UnixStream, parameters: Parameters) -> Result<()> {
+    let primary = other_primary(&server.keeper());
     let Some((primary, epoch)) = primary else {
         return passing("there is none");
     };
@@ -275,11 +293,11 @@ async fn lead_tool(server: &Server, mut tool: UnixStream, parameters: Parameters
     let (link, _) = in_time(TOOL_WAITS, dialed).await?;
     tool.write_all(LOGGED_IN).await?;
     let count = async |piece: &[u8]| {
-        server.change_quietly(|state| state.fetched += piece.len() as u64);
+        server.fetched.update(|bytes| bytes + piece.len() as u64);
         Passage::Pass
     };
     tokio::select! {
-        () = server.when(|state| state.epoch() != epoch) => passing("another one is appointed"),
+        () = server.when(|keeper| keeper.epoch() != epoch) => passing("another one is appointed"),
         _logged_by_the_tool = carry(tool, link, async |_| Passage::Pass, count) => Ok(()),
     }
 }

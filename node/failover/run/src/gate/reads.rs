@@ -1,20 +1,21 @@
 //! The connection on which a standby gets its [read leases and indexes](pgraft_supervisor::reads).
 
-use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pgraft_failover::ServerId;
 use pgraft_run_types::fence::now_ns;
+use pgraft_supervisor::keeper::Keeper;
 use pgraft_supervisor::reads::{ASK_MS, Ask, LOAN_MS, Offer};
 use pgraft_supervisor::{Gate, Input, Supervisor, Wal};
 use tokio::time::{sleep, timeout};
 
 use super::RETRY;
-use super::protocol::{Link, Purpose, Reply, dial, in_time};
 use crate::files;
+use crate::gate::Gateway;
+use crate::link::protocol::{Link, Purpose, Reply, dial};
 use crate::postgres::records::Reader;
-use crate::server::{NS_PER_MS, Server, State};
+use crate::scope::{aside, in_time};
 use crate::trouble::{Repeated, Result};
 
 const LIMIT: Duration = Duration::from_millis(LOAN_MS as u64);
@@ -25,28 +26,28 @@ const REPORT_WAIT: Duration = Duration::from_millis(3);
 const REPLAY_POLL: Duration = Duration::from_millis(1);
 
 /// On the primary.
-pub(super) async fn lend(server: &Server, mut link: Link, to: ServerId, gate: Gate) -> Result<()> {
-    let borrower = (to, crate::random());
+pub(super) async fn lend(server: &Gateway, mut link: Link, to: ServerId, gate: Gate) -> Result<()> {
+    let borrower = (to, files::random());
     link.send(&Reply::Accepted).await?;
     loop {
         let (wants, replayed) = in_time(LIMIT * 4, link.receive()).await?;
-        let leads = server.state().present.gate == gate;
+        let leads = server.keeper().gate() == gate;
         let asked = leads.then_some(Input::Asked(borrower, Ask { wants, replayed }));
-        let Some(offer) = asked.and_then(|asked| server.offer(asked)) else { return Ok(()) };
+        let Some(offer) = asked.and_then(|asked| server.answer(asked).offer) else { return Ok(()) };
         link.send(&(offer.ms, offer.released, offer.waiting)).await?;
     }
 }
 
 /// On the primary: waits until a standby may get the WAL up to this position.
-pub(super) async fn until_sendable(server: &Server, to: ServerId, lsn: u64) {
-    let may_send = || server.state().present.supervisor.iter().any(|it| it.may_send(to, lsn));
+pub(super) async fn until_sendable(server: &Gateway, to: ServerId, lsn: u64) {
+    let may_send = || server.keeper().supervisor().iter().any(|it| it.may_send(to, lsn));
     while !may_send() {
-        let _checked_again = timeout(RETRY, server.durable.subscribe().changed()).await;
+        let _checked_again = timeout(RETRY, server.durable().changed()).await;
     }
 }
 
-pub(super) async fn borrow(server: Rc<Server>) {
-    let source = |state: &State| match state.present.gate {
+pub(super) async fn borrow(server: &'static Gateway) {
+    let source = |keeper: &Keeper| match keeper.gate() {
         Gate::Follow { primary, epoch } if server.has_fresh_reads() => Some((primary, epoch)),
         _ => None,
     };
@@ -54,17 +55,17 @@ pub(super) async fn borrow(server: Rc<Server>) {
     loop {
         let ((primary, epoch), mut link) = (server.until(source).await, None);
         let work = async {
-            let dialed = in_time(LIMIT * 4, dial(&server, primary, Purpose::Reads { epoch })).await;
-            ask(&server, link.insert(dialed?.0), epoch).await
+            let dialed = in_time(LIMIT * 4, dial(server, primary, Purpose::Reads { epoch })).await;
+            ask(server, link.insert(dialed?.0), epoch).await
         };
         let failed = tokio::select! {
             biased;
-            () = server.when(|state| source(state) != Some((primary, epoch))) => None,
+            () = server.when(|keeper| source(keeper) != Some((primary, epoch))) => None,
             ended = work => Some(ended),
         };
         if let Some(failure) = failed {
             failures
-                .warn(&format!("no read lease from {}", server.state().name_of(primary)), failure);
+                .warn(&format!("no read lease from {}", server.keeper().name_of(primary)), failure);
             sleep(RETRY).await;
             continue;
         }
@@ -79,33 +80,32 @@ pub(super) async fn borrow(server: Rc<Server>) {
     }
 }
 
-async fn ask(server: &Server, link: &mut Link, epoch: u64) -> Result<()> {
-    let (mut wanted, mut flushed) = (false, server.durable.subscribe());
+async fn ask(server: &Gateway, link: &mut Link, epoch: u64) -> Result<()> {
+    let (mut wanted, mut flushed) = (false, server.durable());
     loop {
         note_replay(server).await;
         let sent_ns = now_ns();
         let declines_lease = server.fence.declines_lease.load(Ordering::Relaxed);
         server.step(Input::Asking { at: sent_ns, declines_lease });
-        let Ask { wants, replayed } = next_question(&server.state());
+        let Ask { wants, replayed } = next_question(&server.keeper());
         let exchange = async {
             link.send(&(wants, replayed)).await?;
             link.receive().await
         };
         let (ms, released, waiting) = in_time(LIMIT, exchange).await?;
-        // In the other order, a pause of this process would make the lease longer.
-        server.pass_time();
-        let age_ms = (now_ns() - sent_ns).div_ceil(NS_PER_MS).try_into().unwrap_or(u32::MAX);
-        server.step_now(Input::Offered(Offer { epoch, ms, released, waiting }, age_ms));
+        let offer = Offer { epoch, ms, released, waiting };
+        server.step_aged(sent_ns, |age_ms| Input::Offered(offer, age_ms));
         match (std::mem::replace(&mut wanted, wants), wants) {
             (false, true) => tracing::info!("this standby takes a read lease"),
             (true, false) => tracing::info!("no read lease; fresh reads now ask the primary"),
             _ => {}
         }
         let unreported = async {
-            while next_question(&server.state()).wants == wants && flushed.changed().await.is_ok() {
+            while next_question(&server.keeper()).wants == wants && flushed.changed().await.is_ok()
+            {
                 let lsn = *flushed.borrow();
                 sleep(REPORT_WAIT).await;
-                if wants && server.state().present.replayed < lsn {
+                if wants && server.keeper().replayed() < lsn {
                     break;
                 }
             }
@@ -118,7 +118,7 @@ async fn ask(server: &Server, link: &mut Link, epoch: u64) -> Result<()> {
 }
 
 /// Returns when a session needs a later question than that of `sent_ns`.
-async fn until_wanted(server: &Server, sent_ns: u64) {
+async fn until_wanted(server: &Gateway, sent_ns: u64) {
     let fence = server.fence;
     while fence.wanted.get() < sent_ns {
         // A session that has given up must not keep this loop busy.
@@ -129,36 +129,32 @@ async fn until_wanted(server: &Server, sent_ns: u64) {
                 sleep(REPLAY_POLL).await;
             }
         } else {
-            files::aside(move || fence.wanted.wait_beyond(sent_ns - 1, ASK_EVERY)).await;
+            aside(move || fence.wanted.wait_beyond(sent_ns - 1, ASK_EVERY)).await;
         }
     }
 }
 
-async fn note_replay(server: &Server) {
+async fn note_replay(server: &Gateway) {
     let found = timeout(ASK_EVERY, replayed(server)).await.ok().flatten();
-    let lsn = server.state().present.replayed.max(found.unwrap_or(0));
-    let id = server.state().id.unwrap_or_default();
+    let lsn = server.keeper().replayed().max(found.unwrap_or(0));
+    let id = server.keeper().id().unwrap_or_default();
     server.step(Input::Replayed(id, lsn));
 }
 
-fn next_question(state: &State) -> Ask {
-    state.present.supervisor.as_ref().map(Supervisor::ask).unwrap_or_default()
+fn next_question(keeper: &Keeper) -> Ask {
+    keeper.supervisor().map(Supervisor::ask).unwrap_or_default()
 }
 
 /// A position up to which all whole records are replayed. The flushed WAL can end inside of a
 /// record, whose rest comes only with the next commit.
-async fn replayed(server: &Server) -> Option<u64> {
-    let (flushed, known) =
-        (server.state().present.flushed, next_question(&server.state()).replayed);
-    let sizes @ (_, page_bytes) = (server.state().segment_bytes, server.state().page_bytes);
-    let lsn = server.process().filter(|_| known < flushed.lsn)?.report(false).await.ok()?.replayed;
+async fn replayed(server: &Gateway) -> Option<u64> {
+    let (flushed, known) = (server.keeper().flushed(), next_question(&server.keeper()).replayed);
+    let instance = server.instance().filter(|_| known < flushed.lsn)?;
+    let sizes @ (_, page_bytes) = (instance.segment_bytes, instance.page_bytes);
+    let lsn = instance.report(false).await.ok()?.replayed;
     if lsn >= flushed.lsn || !flushed.lsn.is_multiple_of(page_bytes) {
         return Some(lsn);
     }
     let mut reader = Reader::new(server.options.pgdata.join("pg_wal"), Wal(vec![flushed]), sizes);
-    Some(if files::aside(move || reader.is_cut(lsn, flushed.lsn)).await {
-        flushed.lsn
-    } else {
-        lsn
-    })
+    Some(if aside(move || reader.is_cut(lsn, flushed.lsn)).await { flushed.lsn } else { lsn })
 }

@@ -7,7 +7,7 @@ use pgraft_run_types::config::line;
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::process::Command;
 
-use super::programs::output;
+use super::children::output;
 use crate::trouble::Result;
 
 /// The defaults that `pgraft run` replaces.

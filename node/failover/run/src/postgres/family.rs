@@ -3,8 +3,15 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::sleep;
+
+use crate::trouble::{Result, refuse};
+
+/// How long the server of a killed `pgraft run` may take to end.
+const END_OF_EARLIER: Duration = Duration::from_secs(3);
 
 /// A line of `postmaster.pid`, counted from 0.
 fn pid_file_line(pgdata: &Path, line: usize) -> Option<String> {
@@ -27,7 +34,7 @@ fn is_postgres(pid: i64) -> bool {
 }
 
 /// The id of a server that runs in this data directory.
-pub(crate) fn running_in(pgdata: &Path) -> Option<u32> {
+fn running_in(pgdata: &Path) -> Option<u32> {
     let pid: u32 = pid_file_line(pgdata, 0)?.trim_start_matches('-').parse().ok()?;
     // The id can belong to another process by now, and the file can be a copy.
     let its_folder = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
@@ -68,7 +75,7 @@ pub(crate) fn signal(pid: i32, signal: Signal) {
 
 /// Kills the processes that have outlived their postmaster, because a busy one does not notice its
 /// end, and prevents the next start. Returns whether there were any.
-pub(crate) fn end_orphans(pgdata: &Path) -> bool {
+fn end_orphans(pgdata: &Path) -> bool {
     let identity = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
     let Some(own) = identity(pgdata) else { return false };
     let is_here =
@@ -77,4 +84,19 @@ pub(crate) fn end_orphans(pgdata: &Path) -> bool {
         |pid: &i32| is_here((*pid).into()) && parent_of(*pid).is_some_and(|it| !is_here(it.into()));
     titled().map(|(pid, _)| pid).filter(is_orphan).inspect(|it| signal(*it, Signal::KILL)).count()
         > 0
+}
+
+pub(crate) async fn wait_until_unused(pgdata: &Path) -> Result<()> {
+    let began = tokio::time::Instant::now();
+    while let Some(pid) = running_in(pgdata) {
+        if began.elapsed() > END_OF_EARLIER {
+            let pgdata = pgdata.display();
+            return refuse(format!("PostgreSQL runs in {pgdata} as process {pid}; stop it first"));
+        }
+        sleep(END_OF_EARLIER / 60).await;
+    }
+    while end_orphans(pgdata) && began.elapsed() < END_OF_EARLIER * 2 {
+        sleep(END_OF_EARLIER / 60).await;
+    }
+    Ok(())
 }

@@ -13,7 +13,7 @@ pub(crate) const FIRST_MAJOR: u32 = 17;
 /// The temporary slot of the counting connection.
 pub(crate) const CONFIRMED_SLOT: &str = "pgraft_confirmed";
 
-pub(super) const SETTINGS: [(&str, &str); 3] = [
+pub(crate) const SETTINGS: [(&str, &str); 3] = [
     ("sync_replication_slots", "on"),
     ("hot_standby_feedback", "on"),
     ("synchronized_standby_slots", CONFIRMED_SLOT),

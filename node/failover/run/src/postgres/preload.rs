@@ -6,9 +6,11 @@
 use std::fs;
 use std::path::Path;
 
-use super::programs::{Programs, output};
+use super::children::{ask, output};
+use super::programs::Programs;
 use super::settings::{PRELOAD, show, with_pgraft};
 use crate::files;
+use crate::scope::aside;
 use crate::trouble::{At, Result};
 
 const END: &str = " # added by pgraft run";
@@ -26,14 +28,16 @@ fn split(text: &[u8]) -> (Vec<u8>, Option<String>) {
     (rest, ours)
 }
 
-fn write(path: &Path, libraries: &str, from: &str) -> Result<()> {
+async fn write(path: &Path, libraries: &str, from: &str) -> Result<()> {
     let wanted = with_pgraft(libraries).replace('\\', "\\\\").replace('\'', "''");
     let from = if from.is_empty() { String::new() } else { format!("{FROM}{from}") };
     // The file can be read-only, or a mount point in a container.
     let writable = fs::File::options().append(true).open(path);
     let (rest, _) = split(&writable.and_then(|_| fs::read(path)).at(path)?);
     let line = format!("\n{PRELOAD} = '{wanted}'{from}{END}\n");
-    files::write(path, [rest.strip_suffix(b"\n").unwrap_or(&rest), line.as_bytes()].concat())
+    let text = [rest.strip_suffix(b"\n").unwrap_or(&rest), line.as_bytes()].concat();
+    let path = path.to_owned();
+    aside(move || files::write(&path, text)).await
 }
 
 /// The operator's `new` list, and what is in `effective` but did not come from the `old` one.
@@ -47,27 +51,30 @@ fn merged(new: &str, old: &str, effective: &str) -> String {
 pub(crate) async fn refresh(programs: &Programs, pgdata: &Path) -> Result<()> {
     let (path, without) = (pgdata.join("postgresql.conf"), pgdata.join("pgraft.settings"));
     let (rest, Some(ours)) = split(&fs::read(&path).unwrap_or_default()) else { return Ok(()) };
-    fs::write(&without, rest).at(&without)?;
+    let file = without.clone();
+    aside(move || files::remove(&file).and_then(|()| files::append(&file, &rest))).await?;
     let option = [format!("--config_file={}", without.display()).into()];
     let new = output(&mut show(programs, pgdata, &option, PRELOAD)).await;
-    fs::remove_file(&without).at(&without)?;
+    aside(move || files::remove(&without)).await?;
     let (new, old) = (new?, ours.split_once(FROM).map_or("", |(_, old)| old));
     if new == old {
         return Ok(());
     }
     let effective = output(&mut show(programs, pgdata, &[], PRELOAD)).await?;
-    write(&path, &merged(&new, old, &effective), &new)
+    write(&path, &merged(&new, old, &effective), &new).await
 }
 
 /// Adds our line, unless the extension is loaded without it.
 pub(crate) async fn add(programs: &Programs, pgdata: &Path) -> Result<()> {
     let mut result = Ok(());
     for name in ["postgresql.conf", "postgresql.auto.conf"] {
-        // This fails if the files are in another folder. They then belong to the operator.
-        match output(&mut show(programs, pgdata, &[], PRELOAD)).await {
-            Ok(it) if with_pgraft(&it) != it.trim() => result = write(&pgdata.join(name), &it, &it),
-            _ => break,
+        let said = ask(&mut show(programs, pgdata, &[], PRELOAD)).await?;
+        let list = String::from_utf8_lossy(&said.stdout).trim_end().to_owned();
+        // It fails if the files are in another folder. They then belong to the operator.
+        if !said.status.success() || with_pgraft(&list) == list.trim() {
+            break;
         }
+        result = write(&pgdata.join(name), &list, &list).await;
     }
     result
 }

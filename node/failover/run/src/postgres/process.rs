@@ -1,59 +1,53 @@
 //! A running PostgreSQL server: its process, and the worker that reports on its WAL.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::process::Stdio;
 use std::time::Duration;
 
 use pgraft_run_types::fence::{self, Inherited, Question, Report};
+use pgraft_supervisor::keeper::Stop;
 use rustix::process::Signal;
 use tokio::net::UnixDatagram;
 use tokio::process::{Child, Command};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
-use super::programs::{pid_of, spawn};
+use super::children::{pid_of, spawn};
+use super::complaint::{self, TAIL_BYTES};
+use crate::scope::aside;
+use crate::steps::Step;
 use crate::trouble::{Result, passing};
 
 /// How often the end of the process is looked for, while it is expected.
 const END_POLL: Duration = Duration::from_millis(2);
-
-/// How a server is stopped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stop {
-    /// With a checkpoint. A primary first sends all its WAL to the standbys.
-    Fast,
-    /// The same for work that needs a clean shutdown, however slow the disk is.
-    Patient,
-    /// As in a crash.
-    Immediate,
-}
+/// The same while it is not expected.
+const WATCH_POLL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Process {
     pub(crate) pid: u32,
     /// The Unix socket on which only this user can connect.
     pub(crate) socket: PathBuf,
-    /// The settings that were raised for its start.
-    pub(crate) raised: Vec<(&'static str, String)>,
-    /// Its first fatal message, if its messages are piped.
-    pub(crate) complaint: Arc<OnceLock<String>>,
+    pgdata: PathBuf,
+    /// The end of its standard error. It is closed when nothing more can come.
+    messages: watch::Receiver<Vec<u8>>,
     child: RefCell<Child>,
-    is_stopping: Cell<bool>,
     worker: Mutex<UnixDatagram>,
 }
 
 impl Process {
     /// Starts the server. With `memory`, it has a fence.
     #[expect(unsafe_code, reason = "std cannot let a child inherit a file descriptor")]
-    pub(crate) fn start(
+    pub(crate) async fn start(
         mut command: Command,
         memory: Option<&OwnedFd>,
         socket: PathBuf,
-        raised: Vec<(&'static str, String)>,
+        pgdata: PathBuf,
     ) -> Result<Process> {
+        let _step = Step::begin("run postgres", true).await?;
         let (ours, theirs) = UnixDatagram::pair()?;
         if let Some(memory) = memory {
             let (memory, socket) = (memory.as_raw_fd(), theirs.as_raw_fd());
@@ -68,14 +62,13 @@ impl Process {
                 });
             }
         }
-        let (mut child, complaint) = (spawn(&mut command, libc::SIGQUIT)?, Arc::default());
-        if let Some(pipe) = child.stderr.take() {
-            let (pipe, complaint) = (pipe.into_owned_fd()?.into(), Arc::clone(&complaint));
-            std::thread::Builder::new().spawn(move || pass_on(pipe, &complaint))?;
-        }
+        let mut child = spawn(command.stderr(Stdio::piped()), libc::SIGQUIT)?;
+        let pipe = child.stderr.take().expect("it is piped").into_owned_fd()?.into();
+        let (sender, messages) = watch::channel(Vec::new());
+        std::thread::Builder::new().spawn(move || pass_on(pipe, &sender))?;
         let pid = child.id().expect("nobody has waited for it");
         let (child, worker) = (RefCell::new(child), Mutex::new(ours));
-        Ok(Process { pid, socket, raised, complaint, child, is_stopping: Cell::new(false), worker })
+        Ok(Process { pid, socket, pgdata, messages, child, worker })
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -92,13 +85,32 @@ impl Process {
         }
     }
 
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.is_stopping.get()
+    /// Waits for the end of the process, and returns its own words about the cause.
+    pub(crate) async fn complaint(&self) -> String {
+        let end = loop {
+            match self.end() {
+                Some(end) => break end,
+                None => sleep(WATCH_POLL).await,
+            }
+        };
+        let (mut messages, pgdata) = (self.messages.clone(), self.pgdata.clone());
+        let _a_child_has_the_pipe = timeout(WATCH_POLL, messages.wait_for(|_| false)).await.is_ok();
+        let mut log = String::from_utf8_lossy(&messages.borrow()).into_owned();
+        // The postmaster removes the list of the log files before it starts a collector.
+        if complaint::first_error(&log).is_none() {
+            sleep(WATCH_POLL).await;
+            let collected = timeout(WATCH_POLL * 20, aside(move || complaint::collected(&pgdata)));
+            log += &collected.await.ok().flatten().unwrap_or_default();
+        }
+        // In another language, the levels of the messages are not recognised.
+        let last =
+            || Vec::from_iter(log.lines().skip(log.lines().count().saturating_sub(3))).join("; ");
+        let why = complaint::first_error(&log).or_else(|| (!log.contains("LOG")).then(last));
+        format!("{} (PostgreSQL has ended, {end})", why.as_deref().unwrap_or("see the log"))
     }
 
     /// Stops the server. A way that takes too long is followed by a harder one.
     pub(crate) async fn stop(&self, how: Stop) {
-        self.is_stopping.set(true);
         let first = if how == Stop::Patient { 3_600 } else { 60 };
         let ways = [(Signal::INT, first), (Signal::QUIT, 10), (Signal::KILL, u64::from(u32::MAX))];
         for (signal, seconds) in ways.into_iter().skip(usize::from(how == Stop::Immediate)) {
@@ -117,8 +129,15 @@ impl Process {
 
     /// Asks the worker, and waits for its answer without a limit.
     pub(crate) async fn report(&self, resume: bool) -> Result<Report> {
+        match self.ask_worker(resume).await {
+            Err(why) => timeout(WATCH_POLL * 40, self.complaint()).await.map_or(Err(why), passing),
+            report => report,
+        }
+    }
+
+    async fn ask_worker(&self, resume: bool) -> Result<Report> {
         let worker = self.worker.lock().await;
-        let question = Question { number: crate::random(), resume };
+        let question = Question { number: crate::files::random(), resume };
         let mut bytes = [0; fence::DATAGRAM_BYTES_MAX];
         loop {
             worker.send(&serde_json::to_vec(&question).expect("only numbers")).await?;
@@ -134,14 +153,15 @@ impl Process {
     }
 }
 
-fn pass_on(pipe: File, complaint: &OnceLock<String>) {
-    for line in BufReader::new(pipe).split(b'\n').map_while(std::io::Result::ok) {
-        let text = String::from_utf8_lossy(&line);
-        let fatal = text.split_once("FATAL:  ").map(|(_, why)| why);
-        let why = fatal.or(text.strip_prefix("postgres: "));
-        if let Some(why) = why.filter(|why| !why.starts_with("the database system")) {
-            complaint.get_or_init(|| why.to_owned());
-        }
-        let _nobody_reads = std::io::stderr().write_all(&[&line[..], b"\n"].concat());
+fn pass_on(pipe: File, tail: &watch::Sender<Vec<u8>>) {
+    let (mut pipe, mut line) = (BufReader::new(pipe), Vec::new());
+    while pipe.read_until(b'\n', &mut line).is_ok_and(|length| length > 0) {
+        let _nobody_reads = std::io::stderr().write_all(&line);
+        tail.send_modify(|tail| {
+            tail.append(&mut line);
+            if tail.len() > 2 * TAIL_BYTES {
+                tail.drain(..tail.len() - TAIL_BYTES);
+            }
+        });
     }
 }

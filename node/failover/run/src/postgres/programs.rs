@@ -1,17 +1,14 @@
-//! Finds the programs of PostgreSQL, and runs its tools.
+//! Finds the programs of PostgreSQL, and reads `pg_control`.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
-use std::time::Duration;
+use std::process::Stdio;
 
 use pgraft_failover::Position;
-use rustix::process::{Pid, Signal};
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, Command};
-use tokio::time::timeout;
+use tokio::process::Command;
 
+use super::children::{ask, output, printed, run_tool};
+use crate::directory::{first_number, major_of};
 use crate::files;
 use crate::trouble::{At, Result, passing, refuse};
 
@@ -26,15 +23,6 @@ pub(crate) const SHELL: &str = "/bin/sh";
 pub(crate) struct Programs {
     bindir: PathBuf,
     pub(crate) major: u32,
-}
-
-/// The major version that has written a data directory; `None` if there is none.
-pub(crate) fn major_of(pgdata: &Path) -> Option<u32> {
-    first_number(&fs::read_to_string(pgdata.join("PG_VERSION")).ok()?)
-}
-
-fn first_number(text: &str) -> Option<u32> {
-    text.split(|c: char| !c.is_ascii_digit()).find_map(|digits| digits.parse().ok())
 }
 
 impl Programs {
@@ -95,19 +83,29 @@ impl Programs {
 
     /// Syncs a data directory that another program has written.
     pub(crate) async fn sync(&self, pgdata: &Path) -> Result<()> {
-        output(self.command("initdb").arg("--sync-only").arg(pgdata)).await.map(drop)
+        let mut command = self.command("initdb");
+        command.arg("--sync-only").arg(pgdata).stderr(Stdio::piped());
+        run_tool("initdb --sync-only", &mut command).await
     }
 
     pub(crate) async fn control_data(&self, pgdata: &Path) -> Result<ControlData> {
         let mut command = self.command("pg_controldata");
-        let text = output(command.env("LC_ALL", "C").arg("-D").arg(pgdata)).await?;
+        let said = ask(command.env("LC_ALL", "C").arg("-D").arg(pgdata)).await?;
+        let text = printed(&said, "pg_controldata".as_ref())?;
         let lines = text.lines().filter_map(|line| line.split_once(':'));
         // The id of a transaction follows its epoch and a colon.
         let value = |text: &str| text.rsplit(':').next().unwrap_or_default().trim().to_owned();
         let data = ControlData(lines.map(|(name, text)| (name.to_owned(), value(text))).collect());
-        match data.system() == 0 || text.contains("WARNING") {
-            true => passing(format!("{}/global/pg_control is damaged", pgdata.display())),
-            false => Ok(data),
+        // Before version 17, the warnings are in the standard output.
+        let all = String::from_utf8_lossy(&said.stderr) + &*text;
+        let is_warning =
+            |it: &&str| it.starts_with("WARNING") || it.contains("controldata: warning");
+        match all.lines().find(is_warning).or((data.system() == 0).then_some("no identifier")) {
+            Some(why) => passing(format!(
+                "{}/global/pg_control is damaged ({why}); run `pgraft failover reinit`",
+                pgdata.display()
+            )),
+            None => Ok(data),
         }
     }
 }
@@ -151,6 +149,11 @@ impl ControlData {
         }
     }
 
+    /// Whether a primary has stopped cleanly.
+    pub(crate) fn is_shut_down(&self) -> bool {
+        self.text("Database cluster state") == "shut down"
+    }
+
     pub(crate) fn system(&self) -> u64 {
         self.number("Database system identifier")
     }
@@ -177,90 +180,4 @@ pub(crate) fn parse_lsn(text: &str) -> Option<u64> {
     let (high, low) = text.split_once('/')?;
     let half = |text| u32::from_str_radix(text, 16).ok().map(u64::from);
     Some(half(high)? << 32 | half(low)?)
-}
-
-/// What a quick program prints.
-pub(crate) async fn output(command: &mut Command) -> Result<String> {
-    let program = PathBuf::from(command.as_std().get_program());
-    let output = command.kill_on_drop(true).output().await.at(&program)?;
-    if !output.status.success() {
-        let why = String::from_utf8_lossy(&output.stderr);
-        return passing(format!("{} failed: {}", program.display(), why.trim()));
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
-}
-
-/// Starts a program in a process group of its own, so that Ctrl-C reaches only `pgraft run`. The
-/// program gets the signal `at_our_end` when this thread ends.
-#[expect(unsafe_code, reason = "std has no signal masks, and no signal at the parent's end")]
-pub(crate) fn spawn(command: &mut Command, at_our_end: i32) -> Result<Child> {
-    let program = PathBuf::from(command.as_std().get_program());
-    let parent = std::process::id();
-    // SAFETY: only system calls are made between fork and exec.
-    unsafe {
-        command.pre_exec(move || {
-            let mut none = std::mem::zeroed();
-            libc::sigemptyset(&raw mut none);
-            libc::sigprocmask(libc::SIG_SETMASK, &raw const none, std::ptr::null_mut());
-            // A shell starts background jobs with SIGQUIT ignored.
-            libc::signal(libc::SIGQUIT, libc::SIG_DFL);
-            libc::prctl(libc::PR_SET_PDEATHSIG, at_our_end);
-            match std::os::unix::process::parent_id() == parent {
-                true => Ok(()),
-                false => Err(std::io::ErrorKind::BrokenPipe.into()),
-            }
-        });
-    }
-    command.process_group(0).spawn().at(&program)
-}
-
-/// Runs a slow program, whose messages go to our log. Dropping the future kills it and its
-/// children.
-pub(crate) async fn run_tool(name: &str, command: &mut Command) -> Result<()> {
-    run_reading(name, command, |_| {}).await
-}
-
-/// Like [`run_tool`]. If the messages of the command are piped, `each` sees their lines, and the
-/// first error is part of the failure.
-pub(crate) async fn run_reading(
-    name: &str,
-    command: &mut Command,
-    mut each: impl FnMut(&str),
-) -> Result<()> {
-    struct Group(Child);
-    impl Drop for Group {
-        fn drop(&mut self) {
-            if let Some(leader) = pid_of(&self.0) {
-                let _ended = rustix::process::kill_process_group(leader, Signal::KILL);
-            }
-        }
-    }
-    let mut group = Group(spawn(command.stdout(std::io::stderr()), libc::SIGKILL)?);
-    let mut lines = group.0.stderr.take().map(|pipe| BufReader::new(pipe).split(b'\n'));
-    let (mut error, leader) = (None, pid_of(&group.0));
-    while let Some(lines) = &mut lines {
-        let line = match timeout(Duration::from_secs(1), lines.next_segment()).await {
-            Ok(line) => line?,
-            // A child that has outlived the program keeps the pipe open.
-            Err(_) if group.0.try_wait()?.is_some() => {
-                let _ended = leader.map(|it| rustix::process::kill_process_group(it, Signal::KILL));
-                continue;
-            }
-            Err(_) => continue,
-        };
-        let Some(line) = line else { break };
-        let line = String::from_utf8_lossy(&line);
-        tracing::info!("{line}");
-        each(&line);
-        let found = line.split_once(": error").or_else(|| line.split_once(": fatal"));
-        error = error.or(found.map(|(_, text)| text.to_owned()));
-    }
-    let error = error.unwrap_or_default();
-    let status: ExitStatus = group.0.wait().await?;
-    if status.success() { Ok(()) } else { passing(format!("{name} failed ({status}){error}")) }
-}
-
-/// `None` after the child has been waited for, when the id can belong to another process.
-pub(crate) fn pid_of(child: &Child) -> Option<Pid> {
-    Pid::from_raw(child.id()?.try_into().ok()?)
 }

@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
-use super::programs::{ControlData, Programs, major_of, output};
+use super::children::output;
+use super::programs::{ControlData, Programs};
 use super::{defaults, logical};
-use crate::files;
+use crate::directory::major_of;
 use crate::options::Options;
 use crate::trouble::{Result, refuse};
+use crate::{files, scope};
 
 pub(crate) const PRELOAD: &str = "shared_preload_libraries";
 
@@ -77,7 +79,8 @@ impl Configured {
         let mut asked = tokio::task::JoinSet::new();
         for name in names {
             let mut command = show(programs, &options.pgdata, &options.postgres_options, name);
-            asked.spawn(async move { output(&mut command).await.map(|value| (name, value)) });
+            let value = async move { output(&mut command).await.map(|value| (name, value)) };
+            asked.spawn(scope::inherit(value));
         }
         let values: Result<_> = asked.join_all().await.into_iter().collect();
         let mut configured = Configured { values: values?, chosen: vec![], major: programs.major };
@@ -117,9 +120,9 @@ impl Configured {
         })
     }
 
-    /// The settings that must be higher than configured for this data directory.
-    pub(crate) fn raised(&self, control: &ControlData) -> Vec<(&'static str, String)> {
-        let limits = self.limits(Some(control)).map(|(name, value)| (name, value.to_string()));
+    /// Those of these limits that are higher than configured.
+    pub(crate) fn raised(&self, control: Option<&ControlData>) -> Vec<(&'static str, String)> {
+        let limits = self.limits(control).map(|(name, value)| (name, value.to_string()));
         limits.into_iter().filter(|(name, value)| self.get(name) != value).collect()
     }
 
@@ -128,8 +131,7 @@ impl Configured {
         self.get("archive_mode") == "on"
     }
 
-    /// What every start needs, also that of an abandoned server.
-    pub(crate) fn attached(&self, options: &Options) -> Vec<(&'static str, String)> {
+    fn attached(&self, options: &Options) -> Vec<(&'static str, String)> {
         let socket = options.data_dir.join(pgraft_client::socket::NAME);
         vec![
             (PRELOAD, with_pgraft(self.get(PRELOAD))),
@@ -139,7 +141,7 @@ impl Configured {
         ]
     }
 
-    /// What a start in the cluster needs, but for the names of the gate.
+    /// What a start needs, but for the names of the gate.
     pub(crate) fn for_cluster(
         &self,
         options: &Options,

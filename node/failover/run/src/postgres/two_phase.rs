@@ -31,9 +31,8 @@ struct Checkpoint {
 }
 
 /// PostgreSQL must not run. Returns false if there are files, and `pg_wal` lacks the checkpoint.
-pub(crate) async fn remove_early_files(pgdata: &Path, control: &ControlData) -> Result<bool> {
-    let (owned, control) = (pgdata.to_owned(), control.clone());
-    let Some(names) = files::aside(move || early_files(&owned, &control)).await? else {
+pub(crate) fn remove_early_files(pgdata: &Path, control: &ControlData) -> Result<bool> {
+    let Some(names) = early_files(pgdata, control)? else {
         return Ok(false);
     };
     for name in names {

@@ -10,6 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 use super::programs::parse_lsn;
+use crate::steps::Step;
 use crate::trouble::{At, Result, passing, refuse};
 
 const PROTOCOL: u32 = 3 << 16;
@@ -112,12 +113,16 @@ async fn read_result(stream: &mut UnixStream) -> Result<Vec<String>> {
     }
 }
 
-pub(crate) async fn send_query(stream: &mut UnixStream, text: &str) -> Result<()> {
-    Ok(stream.write_all(&message(b'Q', format!("{text}\0").as_bytes())).await?)
+/// The step lasts until the result is dropped. Its name has the first words of the statement.
+pub(crate) async fn send_query(stream: &mut UnixStream, text: &str) -> Result<Step> {
+    let words = Vec::from_iter(text.split_whitespace().take(4)).join(" ");
+    let step = Step::begin(format!("send {words}").trim_end(), false).await?;
+    stream.write_all(&message(b'Q', format!("{text}\0").as_bytes())).await?;
+    Ok(step)
 }
 
 pub(crate) async fn query(stream: &mut UnixStream, text: &str) -> Result<Vec<String>> {
-    send_query(stream, text).await?;
+    let _step = send_query(stream, text).await?;
     read_result(stream).await
 }
 

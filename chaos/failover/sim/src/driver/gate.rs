@@ -1,0 +1,170 @@
+//! Pulses, WAL, and the other messages between the hosts.
+
+use pgraft_failover::{Position, ServerId};
+use pgraft_model_postgres::Record;
+use pgraft_supervisor::keeper::{Event, Fact, News, Served};
+use pgraft_supervisor::{Gate, Input, Phase, Pulse, Supervisor};
+
+use super::{Driver, NS_PER_MS};
+use crate::injection::Lasting;
+use crate::network::{Message, State};
+use crate::planted_bug::PlantedBug;
+use crate::world::World;
+
+/// The most records in one message, so that catching up takes time.
+const RECORDS_MAX: usize = 8;
+
+impl Driver {
+    pub(super) fn on_message(&mut self, world: &mut World, from: ServerId, message: Message) {
+        let gate = world.server(self.id).gate;
+        match message {
+            Message::State { state, job } => {
+                self.on_state(world, state);
+                job.into_iter().for_each(|job| self.on_answer(job, None));
+            }
+            Message::Pause(at) => self.tell(world, Event::Learned(News::PauseAsked(at))),
+            Message::Pulse { pulse, sent_ms, serves, limits } => {
+                if serves {
+                    let served =
+                        Served { primary: from, at: (pulse.epoch, sent_ms * NS_PER_MS), port: 0 };
+                    self.tell(world, Event::Learned(News::Served(served)));
+                }
+                if gate == (Gate::Follow { primary: from, epoch: pulse.epoch }) {
+                    self.replay_limits(world, limits);
+                }
+                self.on_pulse(world, from, pulse, sent_ms);
+            }
+            Message::Answer { answer, sent_ms } => {
+                let age_ms = self.age_ms(world, sent_ms);
+                self.step(world, Input::Answered { from, age_ms, answer });
+            }
+            Message::Wal { .. } if world.server(self.id).files.lacks_new_wal => {
+                self.see(world, Fact::WalMissing)
+            }
+            Message::Wal { epoch, after, records }
+                if gate == (Gate::Follow { primary: from, epoch })
+                    && !world.server(self.id).postgres_hangs
+                    && self.receive_wal(world, after, &records) =>
+            {
+                let position = world.data(self.id).end();
+                world.mail.send(self.id, from, Message::Flushed { epoch, position });
+                self.see(world, Fact::Flushed(position));
+            }
+            Message::Flushed { epoch, position } if gate == (Gate::Lead { epoch }) => {
+                self.standbys.insert(from, position);
+                self.send_wal(world, epoch, from, position);
+                self.step(world, Input::Flushed(from, position));
+                // A fresh copy may have waited for this.
+                for (to, position) in &self.standbys {
+                    if *to != from
+                        && world.server(*to).replayed.is_some()
+                        && (self.keeper.is_voter(from) && !self.keeper.is_voter(*to))
+                    {
+                        self.send_wal(world, epoch, *to, *position);
+                    }
+                }
+            }
+            Message::Ask { epoch, loan, ask } if gate == (Gate::Lead { epoch }) => {
+                self.on_ask(world, from, loan, ask);
+            }
+            Message::Offer { loan, offer } => self.on_offer(world, loan, offer),
+            Message::Sign(sign) => self.step(world, sign),
+            Message::Fetch(job) if self.keeper.phase() == Phase::Primary => {
+                let data = world.data(self.id).clone();
+                world.mail.send(self.id, from, Message::Fetched(job, data, self.is_checkpointed));
+            }
+            Message::Fetched(job, data, is_checkpointed) => {
+                self.on_answer(job, Some((data, is_checkpointed)))
+            }
+            // The gate refuses it, or it is for an earlier run.
+            _ => {}
+        }
+    }
+
+    fn on_state(&mut self, world: &mut World, state: State) {
+        if self.keeper.id().is_none() {
+            self.tell(world, Event::Learned(News::Joined(self.id)));
+        }
+        if state.index > self.keeper.index() {
+            let cluster = state.cluster.as_deref().map(|it| self.observed(world, it.clone()));
+            self.tell(world, Event::Learned(News::Machine(state.index, cluster, Some(state.plan))));
+        }
+    }
+
+    fn on_pulse(&mut self, world: &mut World, from: ServerId, pulse: Pulse, sent_ms: u64) {
+        if let Some(answer) = self.answer(world, Event::Protocol(Input::Pulse(pulse))).answer {
+            world.mail.send(self.id, from, Message::Answer { answer, sent_ms });
+        }
+        // The WAL receiver has its own connection, and asks for WAL without an answer, too.
+        if let Gate::Follow { primary, epoch } = world.server(self.id).gate {
+            let position = world.data(self.id).end();
+            world.mail.send(self.id, primary, Message::Flushed { epoch, position });
+        }
+    }
+
+    /// Clients commit. They need no lease, because their transaction can have begun during one.
+    pub(super) fn commit(&mut self, world: &mut World) {
+        let Gate::Lead { epoch } = world.server(self.id).gate else { return };
+        let works = !self.keeper.is_stopping() && !world.server(self.id).postgres_hangs;
+        if works && world.one_in(world.ticks_per_commit) {
+            let content = world.draw(0..=u64::MAX);
+            world.append(self.id, world.data(self.id).end().timeline, content);
+            for (to, position) in &self.standbys {
+                self.send_wal(world, epoch, *to, *position);
+            }
+            self.see(world, Fact::Flushed(world.data(self.id).end()));
+        }
+    }
+
+    fn send_wal(&self, world: &mut World, epoch: u64, to: ServerId, after: Position) {
+        let may_send = |lsn: &u64| self.keeper.supervisor().iter().all(|it| it.may_send(to, *lsn));
+        let allowed = (after.lsn + 1..).take(RECORDS_MAX).take_while(may_send).count();
+        let records = world.data(self.id).after(after).iter().take(allowed);
+        let records: Vec<Record> = records.copied().collect();
+        let is_barren = world.server(self.id).lasting == Some(Lasting::Barren);
+        if !records.is_empty() && self.postgres.is_some() && !is_barren {
+            world.mail.send(self.id, to, Message::Wal { epoch, after, records });
+        }
+    }
+
+    /// Returns whether the WAL has grown.
+    fn receive_wal(&self, world: &mut World, mut after: Position, records: &[Record]) -> bool {
+        let before = world.data(self.id).end();
+        for record in records {
+            if world.data(self.id).end() == after {
+                world.append(self.id, record.timeline, record.content);
+            }
+            after = Position { timeline: record.timeline, lsn: after.lsn + 1 };
+        }
+        world.data(self.id).end() > before
+    }
+
+    pub(super) fn send_pulses(&self, world: &mut World) {
+        let Some(pulse) = self.keeper.supervisor().and_then(Supervisor::pulse) else { return };
+        let (serves, limits) = (self.keeper.serves_at().is_some(), world.server(self.id).limits);
+        for to in world.ids().filter(|to| *to != self.id) {
+            let pulse =
+                Message::Pulse { pulse: pulse.clone(), sent_ms: self.now_ms, serves, limits };
+            world.mail.send(self.id, to, pulse);
+        }
+    }
+
+    /// A resignation is the last message of a connection, so it is not repeated.
+    pub(super) fn send_sign(&mut self, world: &mut World, is_due: bool) {
+        let sign = match (world.bug, self.keeper.sign()) {
+            (Some(PlantedBug::HandOverEarly), _) if self.keeper.is_draining() => {
+                Some(Input::Resigned(self.keeper.epoch()))
+            }
+            (Some(PlantedBug::SilentPromotion), Some(Input::Promoting(_))) => None,
+            (_, sign) => sign,
+        };
+        let is_new = std::mem::replace(&mut self.sign, sign.clone()) != sign;
+        if let Some(sign) =
+            sign.filter(|it| is_new || (is_due && matches!(it, Input::Promoting(_))))
+        {
+            for to in world.ids().filter(|to| *to != self.id) {
+                world.mail.send(self.id, to, Message::Sign(sign.clone()));
+            }
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! What matters about the files of a server, besides its WAL.
+
+use pgraft_failover::{Position, ServerId};
+use pgraft_supervisor::directory::Marker;
+
+/// How far the old files have been moved aside.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    Moving,
+    Moved,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Files {
+    pub(crate) marker: Option<Marker>,
+    pub(crate) has_label: bool,
+    pub(crate) is_shut_down: bool,
+    pub(crate) is_abandoned: bool,
+    /// Whether a rewind or a move is half done.
+    pub(crate) is_mixed: bool,
+    /// The server whose configuration the data directory has.
+    pub(crate) own_files_of: Option<ServerId>,
+    /// Whether WAL is missing: for a rewind, for a start, or on the primary.
+    pub(crate) lacks_old_wal: bool,
+    pub(crate) lacks_checkpoint: bool,
+    pub(crate) lacks_new_wal: bool,
+    /// For the checker: whether it has caught up or taken commits, whether it is a copy that was
+    /// never complete, and whether something has happened that can need a copy.
+    pub(crate) has_worked: bool,
+    pub(crate) is_copy: bool,
+    pub(crate) may_be_copied: bool,
+
+    // The others are outside of the data directory.
+    pub(crate) saved: Option<ServerId>,
+    pub(crate) clearing: Option<Stage>,
+    /// Whether the files that were moved aside had worked.
+    pub(crate) old: Option<bool>,
+    pub(crate) released: Option<Position>,
+}
+
+impl Files {
+    /// What is left when the data directory is emptied.
+    pub(crate) fn outside(&self) -> Files {
+        let Files { saved, clearing, old, released, .. } = *self;
+        Files { saved, clearing, old, released, ..Files::default() }
+    }
+
+    pub(crate) fn is_new_copy(&self) -> bool {
+        self.is_copy && !self.has_worked
+    }
+}

@@ -1,0 +1,217 @@
+//! Proves new versions of the settings, and restarts PostgreSQL when it is this server's turn.
+
+use std::time::Duration;
+
+use pgraft_failover::{Command, Order, Verdict};
+use pgraft_run_types::config::changes;
+use pgraft_run_types::control::{Role, Server as Status};
+use pgraft_supervisor::Phase;
+use pgraft_supervisor::keeper::{Goal, Keeper, SettingsNews};
+use pgraft_supervisor::restart::can_spare;
+use pgraft_supervisor::rollout::{Patience, Step};
+use tokio::time::{sleep, timeout};
+
+use super::checks;
+use super::inspection::{self, LIMIT, OVERRULING};
+use super::writing::{self, FILE};
+use crate::config::Configuration;
+use crate::link::status::{self, COMMAND_LIMIT};
+use crate::postgres::family::is_ready;
+use crate::scope::{aside, in_time};
+use crate::trouble::{Result, passing};
+use crate::{scope, sql, transactions};
+
+const RETRY: Duration = Duration::from_millis(200);
+/// How often a proof is made, and how often the cluster is asked whether it can spare a server.
+const ATTEMPTS: usize = 3;
+/// A reload accepts values of these settings with which the next start fails.
+const CHECKED_AT_START: [&str; 4] = ["ssl", "dynamic_library_path", "log_directory", "log_file"];
+
+/// Only a proof needs a connection. A trial fails on a server that will never take one.
+fn is_possible(server: &Configuration, keeper: &Keeper, step: &Step) -> bool {
+    let Step::Prove(number) = step else { return true };
+    let stays_closed =
+        server.instance().is_some_and(|it| it.configured.get("hot_standby") == "off");
+    is_ready(&server.options.pgdata) || (stays_closed && *number > keeper.plan().accepted)
+}
+
+/// Runs while PostgreSQL does.
+pub(crate) async fn follow_plan(server: &'static Configuration) -> Result<()> {
+    loop {
+        let step = server
+            .until(|it| it.settings_step().filter(|step| is_possible(server, it, step)))
+            .await;
+        let plan = server.keeper().plan().clone();
+        let done = match step.clone() {
+            Step::Prove(number) => prove(server, number).await,
+            Step::Return(number) => reload(server, number).await,
+            Step::Store(stored) => super::store(server, stored).await,
+            Step::Restart => restart(server).await,
+            Step::Report(order) => report(server, order).await,
+        };
+        if let (Err(why), Step::Return(_) | Step::Store(_) | Step::Restart) = (&done, &step) {
+            server.note(SettingsNews::Obstacle(plan, why.to_string()));
+        }
+        let pause = if done.is_ok() { RETRY } else { RETRY * 10 };
+        server.tried(scope::current().work, done);
+        server.within(pause, |keeper| keeper.settings_step().as_ref() != Some(&step)).await;
+    }
+}
+
+async fn reload(server: &Configuration, number: u64) -> Result<()> {
+    let _turn = server.writing.lock().await;
+    let Some(instance) = server.instance().filter(|_| server.keeper().settings_step().is_some())
+    else {
+        return passing("PostgreSQL has stopped");
+    };
+    tracing::info!("loading version {number} of the cluster's settings");
+    let before = server.keeper().rollout().written;
+    server.note(SettingsNews::Written(number));
+    let written = super::write(server, number).await;
+    // The files may have parts of both. This is repaired by a return to the good version.
+    if written.is_err() && number == server.keeper().rollout().stored.good {
+        server.note(SettingsNews::Written(before));
+    }
+    written.map(|()| instance.reload())
+}
+
+async fn prove(server: &Configuration, number: u64) -> Result<()> {
+    let (good, instance) = (server.keeper().rollout().stored.good, server.running()?);
+    let (old, new) = (super::settings(server, good).await?, super::settings(server, number).await?);
+    let changed = changes(&old, &new);
+    let examine = async || {
+        in_time(LIMIT * 2, checks::after_reload(server, &new, &changed)).await?;
+        Result::Ok(inspection::inspect(server).await?.0)
+    };
+    let proof = async {
+        reload(server, number).await?;
+        for _ in 1..ATTEMPTS {
+            match examine().await {
+                Err(_) if server.keeper().obstacle().is_none() => sleep(RETRY).await,
+                examined => return examined,
+            }
+        }
+        examine().await
+    };
+    let (verdict, needs_start) = match proof.await {
+        _ if instance.end().is_some() || !server.keeper().phase().is_steady() => return Ok(()),
+        Err(why) => {
+            tracing::warn!("version {number} of the cluster's settings is taken back here: {why}");
+            (Verdict::Bad(why.to_string()), false)
+        }
+        Ok(mut values) => {
+            values.retain(|name, _| changed.contains_key(name));
+            let is_overruled = values.values().any(|it| OVERRULING.contains(&it.source.as_str()));
+            let is_risky = |name: &String| CHECKED_AT_START.iter().any(|it| name.starts_with(it));
+            let needs_start = values.values().any(|it| it.pending_restart || is_risky(&it.name));
+            (if is_overruled { Verdict::Overruled } else { Verdict::Good }, needs_start)
+        }
+    };
+    server.note(SettingsNews::Proved(number, verdict, needs_start));
+    Ok(())
+}
+
+async fn restart(server: &'static Configuration) -> Result<()> {
+    let is_due = |keeper: &Keeper| keeper.settings_step() == Some(Step::Restart);
+    if let Ok(Some(why)) = timeout(LIMIT, checks::before_restart(server)).await {
+        return passing(why);
+    }
+    if !server.keeper().leads() {
+        // The shutdown is then short.
+        let checkpoint = in_time(LIMIT * 30, sql::run(server, "CHECKPOINT")).await;
+        let drained = transactions::await_running(server).await;
+        server.tried("the checkpoint before the restart", checkpoint.and(drained));
+        if !is_spared(server).await {
+            return passing("its restart would stop the commits; first start the other servers");
+        }
+    }
+    if !is_due(&server.keeper()) || server.keeper().phase() == Phase::Waiting {
+        return Ok(());
+    }
+    server.ask(Goal::Restart)?;
+    server.when(|keeper| !is_due(keeper)).await;
+    Ok(())
+}
+
+async fn is_spared(server: &'static Configuration) -> bool {
+    for _ in 0..ATTEMPTS {
+        let id = server.keeper().id().unwrap_or_default();
+        let all = status::gather(server, COMMAND_LIMIT, || Status { id, ..Status::default() });
+        let overview = status::overview(server, all.await);
+        if can_spare(&status::seen(&overview), id, overview.standbys_needed) {
+            return true;
+        }
+        sleep(RETRY * 5).await;
+    }
+    false
+}
+
+/// The next job may take another server away, so this one must be back first.
+async fn report(server: &Configuration, mut order: Order) -> Result<()> {
+    let is_back = |it: &Keeper| (it.has_caught_up() || it.leads()) && !it.ailments().cannot_lead;
+    match &mut order {
+        Order::Finish { verdict: Verdict::Bad(why), .. } => {
+            server.within(LIMIT, is_back).await;
+            *why = format!("on {}, {why}", server.options.name);
+        }
+        _ if !server.within(RETRY, is_back).await => return Ok(()),
+        _ => {}
+    }
+    server.node.command(&Command::Order(order)).await.map(drop)
+}
+
+/// Ansible and similar programs write the main configuration file anew.
+pub(crate) async fn keep_included(server: &Configuration) -> Result<()> {
+    let _turn = server.writing.lock().await;
+    let (main, pgdata) = (server.kept.borrow().main_file.clone(), server.options.pgdata.clone());
+    let is_needed = server.keeper().phase().is_steady() && server.keeper().rollout().written > 0;
+    let (Some(main), Some(process), true) = (main, server.instance(), is_needed) else {
+        return Ok(());
+    };
+    // Another program may still be writing it.
+    let is_at_rest = |it: std::fs::Metadata| {
+        it.modified().is_ok_and(|at| !at.elapsed().is_ok_and(|age| age < RETRY))
+    };
+    let include = move || {
+        Result::Ok(main.metadata().is_ok_and(is_at_rest) && writing::include(&main, &pgdata)?)
+    };
+    if aside(include).await? && is_ready(&server.options.pgdata) {
+        tracing::info!("the main configuration file includes {FILE} in its last line again");
+        process.reload();
+    }
+    Ok(())
+}
+
+/// On the primary, once a second: upgrades the machine, and ends a job whose server is gone.
+pub(crate) async fn oversee(server: &Configuration, patience: &mut Patience) -> Result<()> {
+    let (cluster, plan) = (server.keeper().cluster().cloned(), server.keeper().plan().clone());
+    let Some(cluster) = cluster.filter(|_| server.keeper().leads()) else { return Ok(()) };
+    let order = if server.keeper().is_old_machine() {
+        // Until all have this release, each can still return to the last one.
+        for id in cluster.members.keys().filter(|id| **id != cluster.primary) {
+            if status::ask(server, *id, COMMAND_LIMIT).await.settings_version.is_none() {
+                return Ok(());
+            }
+        }
+        if let Err(trouble) = server.node.install(&server.options.upgrade).await {
+            tracing::warn!("the machine of the failover cannot be upgraded yet: {trouble}");
+            // Each attempt writes the module into the log.
+            server.within(LIMIT * 6, |keeper| !keeper.is_old_machine()).await;
+        }
+        None
+    } else if let Some(job) = &plan.job {
+        let answers = job.server == cluster.primary
+            || status::ask(server, job.server, COMMAND_LIMIT).await.role != Role::Unknown;
+        patience.pass(&plan, 1_000, answers)
+    } else if plan.newest == 0 {
+        let settings = writing::inherited(&server.programs, &server.options).await?;
+        let (after, testers, author) = (plan.jobs, Vec::new(), "an earlier cluster".to_owned());
+        (!settings.is_empty()).then_some(Order::Propose { after, settings, testers, author })
+    } else {
+        None
+    };
+    match order {
+        Some(order) => server.node.command(&Command::Order(order)).await.map(drop),
+        None => Ok(()),
+    }
+}

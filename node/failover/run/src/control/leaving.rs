@@ -1,0 +1,102 @@
+//! `pgraft failover release` and `abandon`. The first refuses unless the data directory has every
+//! commit, and no other server can take commits.
+
+use std::time::Duration;
+
+use pgraft_failover::{Cluster, Position};
+use pgraft_run_types::control::{Response, Role};
+use pgraft_supervisor::Phase;
+use pgraft_supervisor::keeper::{Goal, Keeper};
+use tokio::time::{Instant, sleep};
+
+use super::operator::{HAND_OVER_MAX, current, done, pursue};
+use super::status;
+use crate::duties::replay::serves_alone;
+use crate::jobs::Jobs;
+use crate::scope::{self, in_time};
+use crate::sql;
+use crate::trouble::{Result, passing};
+
+/// How long a standby asks a primary that does not answer. One question waits only for a moment.
+const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_millis(100);
+
+pub(super) async fn release(server: &'static Jobs) -> Result<Response> {
+    let (name, pgdata) = (&server.options.name, server.options.pgdata.display());
+    if server.keeper().fate() == Some(Phase::Abandoned) {
+        return passing(format!("{name} has abandoned its cluster; just stop `pgraft run`"));
+    }
+    if is_released(&server.keeper()) {
+        return done(format!("{name} is released already"), Some(name));
+    }
+    let cluster = current(server).await?;
+    let is_primary = server.keeper().id() == Some(cluster.primary);
+    let (role, result) = match is_primary {
+        true => ("primary", primary(server, &cluster).await),
+        false => ("standby", standby(server, &cluster).await),
+    };
+    result.or_else(|why| passing(format!("{name} is not released: {why}")))?;
+    done(format!("{name} is released: {pgdata} is a stopped {role} with all commits"), Some(name))
+}
+
+fn is_released(keeper: &Keeper) -> bool {
+    keeper.phase() == Phase::Released
+}
+
+async fn primary(server: &Jobs, cluster: &Cluster) -> Result<()> {
+    if server.keeper().phase() == Phase::Primary {
+        // The checkpoint of the shutdown is then short.
+        const WORK: &str = "the checkpoint before the release";
+        let result =
+            in_time(HAND_OVER_MAX, scope::named(WORK, sql::run(server, "CHECKPOINT"))).await;
+        server.tried(WORK, result.clone());
+        result.or_else(|why| passing(format!("{WORK} has failed: {why}")))?;
+    }
+    let streams = |id: &u64| server.followers().get(id).is_some_and(|it| it.stream.is_some());
+    let streaming = cluster.members.keys().copied().filter(streams).collect();
+    pursue(server, Goal::ReleasePrimary(streaming), HAND_OVER_MAX, is_released).await
+}
+
+async fn standby(server: &Jobs, cluster: &Cluster) -> Result<()> {
+    let (began, mut primary) = (Instant::now(), status::of(server, cluster.primary).await);
+    while primary.role == Role::Unknown && began.elapsed() < ANSWER_LIMIT {
+        sleep(RETRY).await;
+        primary = status::of(server, cluster.primary).await;
+    }
+    let name = &primary.name;
+    let (Role::Released, Some(timeline), Some(lsn)) =
+        (primary.role, primary.timeline, primary.position)
+    else {
+        return passing(format!(
+            "it would miss later commits; release the primary {name} first, and keep its `pgraft \
+             run` running"
+        ));
+    };
+    pursue(server, Goal::ReleaseStandby(Position { timeline, lsn }), HAND_OVER_MAX, is_released)
+        .await
+}
+
+pub(super) async fn abandon(server: &'static Jobs) -> Result<Response> {
+    let (name, fate) = (&server.options.name, server.keeper().fate());
+    if fate == Some(Phase::Released) {
+        return passing(format!("{name} is released; start its PostgreSQL yourself"));
+    } else if fate.is_none() {
+        let overview = status::all(server, status::COMMAND_LIMIT).await;
+        let is_alone = overview.servers.iter().all(|it| it.name == *name || !it.open);
+        if overview.problem.is_none() && !is_alone {
+            return passing("the cluster has a primary, so nothing needs to be abandoned");
+        }
+    }
+    let serves = |keeper: &Keeper| keeper.phase() == Phase::Abandoned && serves_alone(server);
+    match pursue(server, Goal::Abandon, HAND_OVER_MAX, serves).await {
+        Err(why) if server.keeper().fate().is_some() => {
+            return passing(format!("{name} has left its cluster, but does not serve: {why}"));
+        }
+        result => result?,
+    }
+    let message = format!(
+        "{name} is an ordinary server now, and may lack acknowledged commits. If the other servers \
+         return, they can continue on their own: keep them stopped, and keep clients away from them"
+    );
+    done(message, Some(name))
+}

@@ -1,0 +1,106 @@
+//! Answers the requests of the other servers.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use pgraft_run_types::control::lsn_text;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+
+use super::{operator, status};
+use crate::config::inspection;
+use crate::duties::segments;
+use crate::gate::lead;
+use crate::hooks::pool;
+use crate::jobs::Jobs;
+use crate::layout::{self, Layout};
+use crate::link::protocol::{Purpose, Reply, Size, greet};
+use crate::scope::aside;
+use crate::trouble::Result;
+use crate::{directory, files, sql};
+
+const RETRY: Duration = Duration::from_millis(50);
+/// A commit that changes nothing, and does not wait for the standby that asks for it.
+const FLUSH: &str = "SET pgraft.async_commits = allow; SET synchronous_commit = local; \
+                     SELECT pg_logical_emit_message(true, 'pgraft', '')";
+/// The limit for connections that are open at the same time. Each needs two file descriptors.
+const CONNECTIONS_MAX: usize = 256;
+
+pub(crate) async fn serve(server: &'static Jobs, listener: TcpListener) {
+    let connections = Rc::new(());
+    loop {
+        let Ok((stream, peer)) = listener.accept().await else {
+            sleep(RETRY).await;
+            continue;
+        };
+        let counted = Rc::clone(&connections);
+        if Rc::strong_count(&counted) <= CONNECTIONS_MAX {
+            spawn_local(async move {
+                // The other side logs it.
+                if let Err(trouble) = answer(server, stream).await {
+                    tracing::debug!(%peer, "a connection to the gate has ended: {trouble}");
+                }
+                drop(counted);
+            });
+        }
+    }
+}
+
+async fn answer(server: &Jobs, stream: TcpStream) -> Result<()> {
+    let (mut link, from, purpose) = greet(server, stream).await?;
+    let reply = match purpose {
+        Purpose::Pulses { epoch }
+        | Purpose::Wal { epoch }
+        | Purpose::Reads { epoch }
+        | Purpose::Tool { epoch, .. } => {
+            return lead::serve(server, link, from, epoch, purpose).await;
+        }
+        Purpose::Size => size(server).await,
+        Purpose::Archive => return segments::fetch(server, link, from).await,
+        Purpose::Flush => reply_to(sql::run(server, FLUSH).await),
+        Purpose::Approach(lsn) => {
+            let is_before = format!("pg_current_wal_insert_lsn() < '{}'", lsn_text(lsn));
+            let switch = format!("SELECT pg_switch_wal() WHERE {is_before}; {FLUSH}");
+            reply_to(sql::run(server, &switch).await)
+        }
+        Purpose::Reinit => reply_to(operator::order_copy(server).await),
+        Purpose::Values => Reply::Values(inspection::everything(server).await),
+        Purpose::Pause(at) => {
+            pool::ask(server, at);
+            link.send(&Reply::Accepted).await?;
+            pool::until_done(server).await;
+            return Ok(());
+        }
+        Purpose::Status => Reply::Status(status::own(server).into()),
+    };
+    link.send(&reply).await
+}
+
+fn reply_to(done: Result<()>) -> Reply {
+    done.map_or_else(|why| Reply::Refused(why.to_string()), |()| Reply::Accepted)
+}
+
+async fn size(server: &Jobs) -> Reply {
+    let pgdata = server.options.pgdata.clone();
+    let measure = move || {
+        let layout = Layout::of(&pgdata, 0);
+        layout.remove_lost_and_found();
+        let links = layout.links.into_iter().filter(|(link, _)| link != directory::WAL);
+        let links = links.filter_map(|(link, folder)| {
+            let text = std::fs::read_link(pgdata.join(&link)).ok()?;
+            Some((link, (text, layout::identity(&folder))))
+        });
+        let links: BTreeMap<_, _> = links.collect();
+        let names = directory::contents(&pgdata).unwrap_or_default().into_iter();
+        let sizes = names.filter(|it| it != directory::WAL).map(|it| files::size(&pgdata.join(it)));
+        let tablespaces = links.values().map(|(text, _)| text.clone()).collect();
+        Size { bytes: sizes.sum(), tablespaces, links }
+    };
+    let leads = server.keeper().leads();
+    match leads {
+        true => Reply::Size(aside(measure).await),
+        false => Reply::Refused("it is not the primary now".to_owned()),
+    }
+}

@@ -1,0 +1,117 @@
+//! Lets the replication slots of the operator's programs survive a change of the primary.
+//!
+//! The pulses list the physical slots, and each standby keeps copies of them. PostgreSQL copies
+//! logical slots itself (`postgres/logical.rs`).
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use pgraft_run_types::control::FOLDER;
+use pgraft_supervisor::Phase;
+
+use crate::duties::Duties;
+use crate::link::local;
+use crate::link::protocol::Slots;
+use crate::postgres::{family, wire};
+use crate::scope::{aside, in_time};
+use crate::trouble::Result;
+use crate::{files, sql};
+
+/// In the file `state` of a slot, in PostgreSQL 14 to 18: the place of database and persistency,
+/// which are zero for a permanent physical slot, and that of `restart_lsn`.
+const KIND: usize = 80;
+const RESTART: usize = 96;
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// PostgreSQL saves the positions at each checkpoint, before it removes WAL.
+fn physical(pgdata: &Path) -> Result<Slots> {
+    let folder = pgdata.join("pg_replslot");
+    let read = |name: String| {
+        let state = fs::read(folder.join(&name).join("state")).ok()?;
+        let number = |at: usize| Some(u64::from_ne_bytes(*state.get(at..)?.first_chunk()?));
+        (number(KIND)? == 0).then_some((name, number(RESTART)?))
+    };
+    Ok(files::names(&folder)?.into_iter().filter(|it| is_users(it)).filter_map(read).collect())
+}
+
+fn is_users(name: &str) -> bool {
+    !name.starts_with("pgraft_") && name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_')
+}
+
+fn takes_sql(server: &Duties) -> bool {
+    server.keeper().has_caught_up() && family::is_ready(&server.options.pgdata)
+}
+
+/// The file `slots` lists those that follow the primary. Others were created on this standby, and
+/// are left alone. `done` is the process and the slots of the last time.
+pub(crate) async fn follow(server: &Duties, done: &mut Option<(u32, Slots)>) -> Result<()> {
+    let (pgdata, leads) =
+        (server.options.pgdata.clone(), server.keeper().phase() == Phase::Primary);
+    let Some(process) = server.instance() else { return Ok(()) };
+    let epoch = server.keeper().epoch();
+    let own = aside(move || physical(&pgdata)).await?;
+    if leads {
+        server.slots.replace((epoch, Some(own.clone())));
+    }
+    let Some(mut wanted) = server.primary_slots() else { return Ok(()) };
+    // The slot of a standby cannot pass its replay.
+    wanted.values_mut().for_each(|lsn| *lsn = server.keeper().replayed().min(*lsn));
+    let now = Some((process.pid, wanted.clone()));
+    if *done == now || !(leads || takes_sql(server)) {
+        return Ok(());
+    }
+    let path = server.options.data_dir.join(FOLDER).join("slots");
+    let text = fs::read_to_string(&path).unwrap_or_default();
+    let known: BTreeSet<&str> = text.lines().filter(|name| own.contains_key(*name)).collect();
+    wanted
+        .retain(|it, _| is_users(it) && (leads || known.contains(&**it) || !own.contains_key(it)));
+    for name in known.iter().filter(|name| !wanted.contains_key(**name)) {
+        sql::run(server, &format!("SELECT pg_drop_replication_slot('{name}')")).await?;
+    }
+    let list = Vec::from_iter(wanted.keys().cloned()).join("\n");
+    if list != text {
+        aside(move || files::write(&path, list)).await?;
+    }
+    for (name, lsn) in wanted.iter().filter(|_| !leads) {
+        sql::run(server, &sql::moving_slot(name, *lsn)).await?;
+    }
+    *done = now;
+    Ok(())
+}
+
+/// PostgreSQL stops copying all logical slots while one copy is ahead of its original, which
+/// happens after a change of the primary. The reader has confirmed the position of the copy, so the
+/// original may advance to it. `done` is the last epoch in which no copy was ahead.
+pub(crate) async fn advance_originals(server: &Duties, done: &mut u64) -> Result<()> {
+    let epoch = server.keeper().epoch();
+    let moves = server.running()?.configured.moves_slots();
+    if *done == epoch || !moves || !takes_sql(server) {
+        return Ok(());
+    }
+    let copies =
+        "SELECT string_agg(format('(%L, %L::pg_lsn)', slot_name, confirmed_flush_lsn), ',')
+        FROM pg_replication_slots WHERE synced AND NOT temporary AND invalidation_reason IS NULL";
+    let copies = sql::row(server, copies).await?.concat();
+    let behind = format!(
+        "FROM pg_replication_slots JOIN (VALUES {copies}) copies (slot_name, lsn) USING (slot_name)
+         WHERE failover AND invalidation_reason IS NULL AND confirmed_flush_lsn < lsn"
+    );
+    let advance = async {
+        let socket = local::socket(server, local::TOOL_PORT);
+        let parameters = wire::parameters(&[("replication", "database")]);
+        let mut stream = wire::log_in(&socket, &parameters).await?.stream;
+        let text = format!(
+            "SELECT pg_replication_slot_advance(slot_name, lsn) {behind} AND NOT active;
+             SELECT count(*) {behind}"
+        );
+        let row = wire::query(&mut stream, &text).await;
+        wire::close(stream).await;
+        row
+    };
+    if copies.is_empty() || in_time(LIMIT, advance).await? == ["0"] {
+        *done = epoch;
+    }
+    Ok(())
+}

@@ -1,0 +1,47 @@
+//! Gets a standby past the place where a new timeline begins.
+//!
+//! The old timeline can end inside of a record. If its next part belongs to the next segment,
+//! PostgreSQL keeps waiting for that part, and asks for the new timeline from there. An idle
+//! primary refuses this. A busy one leaves a gap in the standby's WAL, whose reports still count.
+
+use std::time::Duration;
+
+use pgraft_failover::{Position, ServerId};
+
+use crate::duties::replay::replayed;
+use crate::gate::Gateway;
+use crate::link::protocol::{Purpose, dial};
+use crate::postgres::timelines::Timelines;
+use crate::postgres::wire::StreamRequest;
+use crate::scope::in_time;
+use crate::trouble::Result;
+
+const SWITCHING_LIMIT: Duration = Duration::from_secs(2);
+
+/// Replaces a request of the WAL receiver that would leave a gap.
+pub(crate) async fn corrected(
+    server: &Gateway,
+    primary: ServerId,
+    request: &StreamRequest<'_>,
+) -> Result<Option<Vec<u8>>> {
+    let Position { timeline, lsn } = request.start;
+    let fork = Timelines::of(&server.options.pgdata).fork(timeline);
+    let fork = fork.filter(|it| it.lsn < lsn && server.keeper().wal().end() <= *it);
+    let (Some(fork), Some(process)) = (fork, server.instance()) else { return Ok(None) };
+    if replayed(&process.report(false).await?) != fork {
+        return Ok(None);
+    }
+    tracing::info!("timeline {} ends inside of a record, which is left out", fork.timeline);
+    // The replay gives up the record when it sees the first page of that segment.
+    let segment_bytes = process.segment_bytes;
+    let switches = async {
+        for _ in fork.lsn / segment_bytes..lsn / segment_bytes {
+            dial(server, primary, Purpose::Approach(lsn)).await?;
+        }
+        Ok(())
+    };
+    if let Err(trouble) = in_time(SWITCHING_LIMIT, switches).await {
+        tracing::warn!("the primary has not begun a new segment: {trouble}");
+    }
+    Ok(Some(request.starting_at(fork.lsn - fork.lsn % segment_bytes)))
+}

@@ -1,0 +1,47 @@
+//! Runs `--on-role-change`, one at a time. Only the end of `pgraft run` waits for it.
+
+use std::time::Duration;
+
+use pgraft_run_types::control::Role;
+use pgraft_supervisor::Phase;
+use pgraft_supervisor::keeper::Keeper;
+use tokio::time::timeout;
+
+use crate::hub::Hub;
+use crate::postgres::children::run_tool;
+use crate::scope;
+use crate::trouble::passing;
+
+const LIMIT: Duration = Duration::from_secs(30);
+const WORK: &str = "the announcement of the role";
+
+/// A primary that has closed or ended is a standby. So is a server that starts: it may have been
+/// killed as the primary, and still have its address.
+fn role(server: &Hub, keeper: &Keeper) -> Role {
+    let is_alone = keeper.phase() == Phase::Abandoned && server.instance().is_some();
+    if is_alone || (keeper.leads() && server.fence.is_open()) {
+        Role::Primary
+    } else {
+        Role::Standby
+    }
+}
+
+/// Returns at the end of the program, when a primary has given up its virtual address, for example.
+pub(crate) async fn announce(server: &Hub) {
+    let (options, mut announced) = (&server.options, None);
+    let Some(line) = &options.on_role_change else { return };
+    loop {
+        let next = |it: &Keeper| Some(role(server, it)).filter(|it| Some(*it) != announced);
+        let role = tokio::select! {
+            biased;
+            new = server.until(next) => new,
+            _ = server.until(Keeper::result) => return,
+        };
+        announced = Some(role);
+        let mut command = server.programs.shell(line, &options.pgdata);
+        command.env("PGRAFT_ROLE", role.name()).env("PGRAFT_NAME", &options.name);
+        let result = timeout(LIMIT, scope::named(WORK, run_tool("--on-role-change", &mut command)));
+        let killed = |_| passing(format!("--on-role-change was killed after {LIMIT:?}"));
+        server.tried(WORK, result.await.unwrap_or_else(killed));
+    }
+}

@@ -1,0 +1,272 @@
+//! Holds the [`Keeper`]. Each event reaches it through [`Hub::tell`], which changes gate and fence
+//! before anything else can happen. All other code can only read the keeper.
+
+mod leases;
+
+use std::cell::{Cell, Ref, RefCell};
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+use pgraft_failover::Command;
+use pgraft_run_types::control::FOLDER;
+use pgraft_run_types::fence::{Fence, now_ns};
+use pgraft_supervisor::keeper::{Event, Fact, Goal, Job, JobId, Keeper, Line, News, Notes, Orders};
+use pgraft_supervisor::{Effects, Input};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::watch;
+use tokio::task::spawn_local;
+
+use self::leases::Delay;
+use crate::instance::Instance;
+use crate::node::Node;
+use crate::options::Options;
+use crate::postgres::programs::Programs;
+use crate::trouble::{Result, passing};
+use crate::{files, notes, scope};
+
+pub(crate) const NS_PER_MS: u64 = 1_000_000;
+
+/// Lets a layer of the driver use all that the layer below it offers.
+macro_rules! builds_on {
+    ($layer:ty, $field:ident: $lower:ty) => {
+        impl std::ops::Deref for $layer {
+            type Target = $lower;
+
+            fn deref(&self) -> &$lower {
+                &self.$field
+            }
+        }
+    };
+}
+pub(crate) use builds_on;
+
+/// What does not change.
+pub(crate) struct Surroundings {
+    pub(crate) options: Options,
+    pub(crate) programs: Programs,
+    /// The folder of the Unix sockets.
+    pub(crate) sockets: PathBuf,
+    pub(crate) fence: &'static Fence,
+    pub(crate) memory: OwnedFd,
+}
+
+/// The orders that take time, apart from jobs.
+enum Errand {
+    Store(Notes),
+    Submit(Command),
+}
+
+pub(crate) struct Errands(UnboundedReceiver<Errand>);
+
+/// The right to change the two values that the hub reads, and that higher layers own.
+pub(crate) struct Inputs {
+    pub(crate) instance: watch::Sender<Option<Rc<Instance>>>,
+    pub(crate) fresh_reads: watch::Sender<Option<bool>>,
+}
+
+pub(crate) struct Hub {
+    surroundings: &'static Surroundings,
+    pub(crate) node: Node,
+    /// The name of the connection that is PostgreSQL's only synchronous standby.
+    pub(crate) counter_name: String,
+    keeper: RefCell<Keeper>,
+    /// The time of its last step.
+    time_ms: Cell<u64>,
+    changed: watch::Sender<()>,
+    errands: UnboundedSender<Errand>,
+    /// The last job that it has ordered, and whether it has canceled that job.
+    job: Cell<Option<(JobId, Job, bool)>>,
+    /// The commits up to this position may be acknowledged.
+    released: watch::Sender<u64>,
+    /// How far the WAL is flushed: on the primary by the quorum, and otherwise by this server.
+    durable: watch::Sender<u64>,
+    delay: Cell<Delay>,
+    instance: watch::Receiver<Option<Rc<Instance>>>,
+    fresh_reads: watch::Receiver<Option<bool>>,
+}
+
+builds_on!(Hub, surroundings: Surroundings);
+
+impl Hub {
+    pub(crate) fn new(surroundings: Surroundings, keeper: Keeper) -> (Hub, Inputs, Errands) {
+        let (instance, fresh_reads) = (watch::Sender::default(), watch::Sender::default());
+        let (errands, receiver) = unbounded_channel();
+        let hub = Hub {
+            node: Node::in_folder(&surroundings.options.data_dir),
+            surroundings: Box::leak(Box::new(surroundings)),
+            counter_name: format!("pgraft_{:016x}", files::random()),
+            keeper: RefCell::new(keeper),
+            time_ms: Cell::new(now_ns() / NS_PER_MS),
+            changed: watch::Sender::default(),
+            errands,
+            job: Cell::default(),
+            released: watch::Sender::default(),
+            durable: watch::Sender::default(),
+            delay: Cell::default(),
+            instance: instance.subscribe(),
+            fresh_reads: fresh_reads.subscribe(),
+        };
+        (hub, Inputs { instance, fresh_reads }, Errands(receiver))
+    }
+
+    /// For work on another thread.
+    pub(crate) fn surroundings(&self) -> &'static Surroundings {
+        self.surroundings
+    }
+
+    /// The result must be dropped before the next `await` or event.
+    pub(crate) fn keeper(&self) -> Ref<'_, Keeper> {
+        self.keeper.borrow()
+    }
+
+    /// The last start of PostgreSQL, also if it has ended.
+    pub(crate) fn last_instance(&self) -> Option<Rc<Instance>> {
+        self.instance.borrow().clone()
+    }
+
+    pub(crate) fn instance(&self) -> Option<Rc<Instance>> {
+        self.last_instance().filter(|instance| !instance.is_over())
+    }
+
+    pub(crate) fn running(&self) -> Result<Rc<Instance>> {
+        self.instance().map_or_else(|| passing("PostgreSQL does not run"), Ok)
+    }
+
+    pub(crate) fn ordered_job(&self) -> Option<(JobId, Job, bool)> {
+        self.job.get()
+    }
+
+    pub(crate) fn failover_after(&self) -> Duration {
+        Duration::from_millis(self.keeper().failover_after_ms().into())
+    }
+
+    /// Makes all that wait in [`Hub::until`] check their conditions.
+    pub(crate) fn wake(&self) {
+        self.changed.send_replace(());
+    }
+
+    /// Waits for a result of `check`, which is called after each change and each tick.
+    pub(crate) async fn until<T>(&self, check: impl Fn(&Keeper) -> Option<T>) -> T {
+        let mut changed = self.changed.subscribe();
+        loop {
+            if let Some(result) = check(&self.keeper()) {
+                return result;
+            }
+            let _never_closed = changed.changed().await;
+        }
+    }
+
+    pub(crate) async fn when(&self, check: impl Fn(&Keeper) -> bool) {
+        self.until(|keeper| check(keeper).then_some(())).await;
+    }
+
+    /// Whether the condition came true within the limit.
+    pub(crate) async fn within(&self, limit: Duration, check: impl Fn(&Keeper) -> bool) -> bool {
+        tokio::time::timeout(limit, self.when(check)).await.is_ok()
+    }
+
+    pub(crate) fn step(&self, input: Input) {
+        self.notify(Event::Protocol(input));
+    }
+
+    /// For an input that gets an answer.
+    pub(crate) fn answer(&self, input: Input) -> Effects {
+        self.tell(Event::Protocol(input)).0
+    }
+
+    /// For the answer to a message that was sent at this time. `input` gets its age. The clock is
+    /// read only once, because otherwise a pause of this process could make a lease longer.
+    pub(crate) fn step_aged(&self, sent_ns: u64, input: impl FnOnce(u32) -> Input) {
+        let now_ns = now_ns();
+        let age_ms = now_ns.saturating_sub(sent_ns).div_ceil(NS_PER_MS);
+        let _applied =
+            self.tell_at(now_ns, Event::Protocol(input(age_ms.try_into().unwrap_or(u32::MAX))));
+    }
+
+    pub(crate) fn see(&self, instance: &Instance, fact: Fact) {
+        self.notify(Event::Seen(instance.id, fact));
+    }
+
+    pub(crate) fn learn(&self, news: News) {
+        self.notify(Event::Learned(news));
+    }
+
+    /// Shows a failure in the log and in the status, until the same work succeeds.
+    pub(crate) fn tried(&self, work: &'static str, result: Result<()>) {
+        self.learn(News::Tried(work, result.map_err(|trouble| trouble.to_string())));
+    }
+
+    pub(crate) fn ask(&self, goal: Goal) -> Result<()> {
+        self.tell(Event::Asked(goal)).1.map_or(Ok(()), passing)
+    }
+
+    pub(crate) fn notify(&self, event: Event) {
+        let _applied = self.tell(event);
+    }
+
+    /// Returns the effects, and why a goal is refused.
+    fn tell(&self, event: Event) -> (Effects, Option<String>) {
+        self.tell_at(now_ns(), event)
+    }
+
+    fn tell_at(&self, now_ns: u64, event: Event) -> (Effects, Option<String>) {
+        // The others notice these at the next tick, unless they change something important.
+        let is_quiet = event.is_frequent()
+            || matches!(
+                event,
+                Event::Learned(News::Tried(..) | News::Archived(_) | News::Served(_))
+            );
+        let important = |it: &Keeper| (it.gate(), it.serves_at(), it.pool().next(), self.job.get());
+        let before = important(&self.keeper());
+        self.time_ms.set(now_ns / NS_PER_MS);
+        let Orders { effects, store, cancel, begin, commands, log, refusal, row: _ } =
+            self.keeper.borrow_mut().step(self.time_ms.get(), event);
+        self.set_fence(&effects);
+        self.release(effects.confirmed.unwrap_or_default().lsn);
+        let last = self.job.get().map(|(id, job, was)| (id, job, was || cancel == Some(id)));
+        self.job.set(begin.map(|(id, job)| (id, job, false)).or(last));
+        for errand in
+            store.map(Errand::Store).into_iter().chain(commands.into_iter().map(Errand::Submit))
+        {
+            let _driver_has_ended = self.errands.send(errand);
+        }
+        for line in log {
+            match line {
+                Line::Info(text) => tracing::info!("{text}"),
+                Line::Warning(text) => tracing::warn!("{text}"),
+            }
+        }
+        if !is_quiet || important(&self.keeper()) != before {
+            self.wake();
+        }
+        (effects, refusal)
+    }
+
+    /// Writes the notes, and sends the commands.
+    pub(crate) async fn run_errands(&'static self, Errands(mut errands): Errands) {
+        while let Some(errand) = errands.recv().await {
+            match errand {
+                Errand::Store(notes) => spawn_local(self.store(notes)),
+                Errand::Submit(command) => spawn_local(self.submit(command)),
+            };
+        }
+    }
+
+    async fn store(&self, notes: Notes) {
+        let folder = self.options.data_dir.join(FOLDER);
+        let write = scope::aside(move || notes::write(&folder, notes));
+        let result = scope::named(Notes::DESCRIPTION, write).await;
+        self.notify(Event::Stored(result.map_err(|trouble| trouble.to_string())));
+    }
+
+    /// The outcome shows in the state of the machine. It is usual that a statement is refused.
+    async fn submit(&self, command: Command) {
+        tracing::debug!(?command, "statement");
+        let result = self.node.command(&command).await.map(drop);
+        if let Command::Register(..) | Command::Enlist(_) | Command::MakeCopy(_) = command {
+            self.tried("the registration", result);
+        }
+    }
+}

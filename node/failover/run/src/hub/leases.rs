@@ -1,0 +1,82 @@
+//! Puts the leases that the supervisor has decided into the fence.
+
+use std::sync::atomic::Ordering;
+
+use pgraft_run_types::fence::now_ns;
+use pgraft_supervisor::Effects;
+use tokio::sync::watch;
+
+use super::{Hub, NS_PER_MS};
+
+/// How long commits wait for the replay of fresh standbys.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Delay {
+    /// A position that waits only for that, and since when.
+    waiting: Option<(u64, u64)>,
+    mean_ns: u64,
+}
+
+impl Hub {
+    pub(crate) fn released(&self) -> watch::Receiver<u64> {
+        self.released.subscribe()
+    }
+
+    pub(crate) fn durable(&self) -> watch::Receiver<u64> {
+        self.durable.subscribe()
+    }
+
+    pub(crate) fn fresh_delay_ns(&self) -> u64 {
+        self.delay.get().mean_ns
+    }
+
+    pub(crate) fn has_fresh_reads(&self) -> bool {
+        self.options.fresh_reads.or_else(|| *self.fresh_reads.borrow()) == Some(true)
+    }
+
+    /// Whether an earlier release of the extension would answer with old data.
+    pub(crate) fn ignores_fresh_reads(&self) -> bool {
+        !self.fence.knows_fresh_reads.load(Ordering::Acquire) && self.has_fresh_reads()
+    }
+
+    pub(super) fn set_fence(&self, effects: &Effects) {
+        let (time_ns, leads) = (self.time_ms.get() * NS_PER_MS, self.keeper().leads());
+        let after = |ms: u32| if ms == 0 { 0 } else { time_ns + u64::from(ms) * NS_PER_MS };
+        self.fence.covered.advance(effects.covered);
+        self.fence.fresh_until(match leads {
+            _ if !self.has_fresh_reads() => None,
+            // A snapshot from before the promotion can be old.
+            true => self.fence.demands_fresh_reads().then_some(u64::MAX),
+            false => Some(after(effects.fresh_ms)),
+        });
+        self.fence.open_until(match effects.is_readable && !self.ignores_fresh_reads() {
+            true => u64::MAX,
+            false => after(effects.lease_ms),
+        });
+        if !self.keeper().is_draining() {
+            self.fence.hold_since(0);
+        }
+        if let Some(ms) = effects.lent_ms
+            && self.fence.has_readers.swap(ms > 0, Ordering::Relaxed)
+            && ms == 0
+        {
+            self.delay.take();
+        }
+    }
+
+    /// Lets the commits up to this position be acknowledged, and measures their wait for the
+    /// replay.
+    pub(super) fn release(&self, lsn: u64) {
+        self.released.send_if_modified(|flushed| std::mem::replace(flushed, lsn) != lsn);
+        let keeper = self.keeper();
+        let durable = if keeper.leads() { keeper.durable() } else { keeper.flushed().lsn };
+        let is_new = self.durable.send_if_modified(|it| std::mem::replace(it, durable) != durable);
+        let Delay { mut waiting, mut mean_ns } = self.delay.take();
+        if keeper.leads() {
+            waiting = waiting.or_else(|| is_new.then(|| (durable, now_ns())));
+            if let Some((_, since_ns)) = waiting.take_if(|(at, _)| *at <= lsn) {
+                mean_ns = (mean_ns * 15 + now_ns() - since_ns) / 16;
+            }
+            self.delay.set(Delay { waiting, mean_ns });
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Puts together the command line of every start of PostgreSQL on the data directory. All starts
+//! get the same settings, and then the few that their purpose needs.
+
+use tokio::process::Command;
+
+use crate::hub::Hub;
+use crate::link::local;
+use crate::postgres::logical;
+use crate::postgres::programs::ControlData;
+use crate::postgres::settings::{Configured, PRELOAD, without_pgraft};
+use crate::sql;
+use crate::trouble::Result;
+
+#[derive(Clone, Copy)]
+pub(super) enum Purpose {
+    /// A standby of the cluster. If it `restores`, it gets WAL without the gate.
+    Standby { restores: bool },
+    /// A former standby replays this timeline to its end, and becomes an ordinary server.
+    Leave(u32),
+    /// An ordinary server.
+    Alone,
+    /// A stopped primary runs without clients.
+    Single,
+}
+
+pub(super) struct Launch {
+    pub(super) purpose: Purpose,
+    pub(super) configured: Configured,
+    pub(super) control: ControlData,
+}
+
+impl Launch {
+    pub(super) fn command(&self, server: &Hub) -> Result<Command> {
+        let (options, is_single) = (&server.options, matches!(self.purpose, Purpose::Single));
+        let settings = self.settings(server)?;
+        let mut command = server.programs.command("postgres");
+        command.args(is_single.then_some("--single")).arg("-D").arg(&options.pgdata);
+        command.args(&options.postgres_options);
+        command.args(settings.iter().map(|(name, value)| format!("--{name}={value}")));
+        command.args(is_single.then_some("template1"));
+        Ok(command)
+    }
+
+    /// Of two values for one name, PostgreSQL takes the later one.
+    fn settings(&self, server: &Hub) -> Result<Vec<(&'static str, String)>> {
+        let Launch { purpose, configured, control } = self;
+        let mut all = configured.for_cluster(&server.options, control.sizes().0)?;
+        let recovers = matches!(purpose, Purpose::Standby { .. } | Purpose::Leave(_));
+        all.extend(configured.raised(recovers.then_some(control)));
+        let folders = configured.get("unix_socket_directories");
+        let folders = [folders.trim(), &server.sockets.to_string_lossy()].join(",");
+        all.push(("unix_socket_directories", folders.trim_start_matches(',').to_owned()));
+        if let Purpose::Standby { restores } = purpose {
+            all.extend([
+                ("synchronous_standby_names", server.counter_name.clone()),
+                ("primary_conninfo", local::connection_string(server, local::RECEIVER_PORT)),
+                ("primary_slot_name", sql::slot(server.keeper().id().unwrap_or_default())),
+            ]);
+            all.extend((!restores).then_some(("restore_command", String::new())));
+            return Ok(all);
+        }
+        // Nothing must wait for standbys.
+        all.retain(|(name, _)| logical::SETTINGS.iter().all(|(for_slots, _)| for_slots != name));
+        all.push(("synchronous_standby_names", String::new()));
+        match purpose {
+            Purpose::Leave(timeline) => all.extend([
+                ("recovery_target_timeline", timeline.to_string()),
+                ("restore_command", "false".to_owned()),
+                ("hot_standby", "off".to_owned()),
+            ]),
+            // The extension refuses a start without the fence.
+            Purpose::Single => all.push((PRELOAD, without_pgraft(configured.get(PRELOAD)))),
+            Purpose::Standby { .. } | Purpose::Alone => {}
+        }
+        Ok(all)
+    }
+}

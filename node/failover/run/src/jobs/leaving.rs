@@ -1,0 +1,111 @@
+//! The two ways out of a cluster. A file keeps `pgraft run` from ever rewinding or replacing the
+//! data directory afterwards.
+//!
+//! A *released* data directory is given back to the operator, after a clean shutdown and with all
+//! commits; only the node runs on. A server that has *abandoned* its cluster runs alone.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use pgraft_failover::Position;
+use pgraft_run_types::control::FOLDER;
+use pgraft_run_types::fence::MARKER;
+use pgraft_supervisor::release;
+use tokio::time::{Instant, sleep};
+
+use crate::directory::ABANDONED;
+use crate::hub::Hub;
+use crate::machine::read_linearizably;
+use crate::node::REQUEST_LIMIT;
+use crate::options::Options;
+use crate::postgres::timelines::Timelines;
+use crate::scope::aside;
+use crate::trouble::{At, Result, passing, refuse};
+use crate::{files, sql};
+
+/// How long the stopped primary waits for a majority of the nodes.
+const MAJORITY_LIMIT: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_millis(100);
+/// The timeline of an abandoned server is this far above the last one known, so that it differs
+/// from the next timelines of the other servers, should they continue.
+const TIMELINE_GAP: u32 = 100;
+
+fn release_file(options: &Options) -> PathBuf {
+    options.data_dir.join(FOLDER).join("released")
+}
+
+pub(super) fn released_at(options: &Options) -> Result<Option<Position>> {
+    let path = release_file(options);
+    match fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        bytes => serde_json::from_slice(&bytes.at(&path)?)
+            .map(Some)
+            .or_else(|error| refuse(format!("{} is damaged: {error}", path.display()))),
+    }
+}
+
+/// Returns the start of the last record of the stopped primary. All its commits lie before it.
+pub(super) async fn seal(server: &Hub, epoch: u64) -> Result<Position> {
+    let control = server.programs.control_data(&server.options.pgdata).await?;
+    if !control.is_shut_down() {
+        return passing("PostgreSQL has not shut down cleanly; see its log, and try again");
+    }
+    let (began, lsn) = (Instant::now(), control.number("Latest checkpoint location"));
+    loop {
+        let _the_command_fails_too = read_linearizably(server, REQUEST_LIMIT).await;
+        let command = server.keeper().cluster().and_then(|it| release::last_command(it, epoch));
+        let Some(command) = command else {
+            return passing("another server has taken over; try again on that one");
+        };
+        match server.node.command(&command).await {
+            Ok(_) => return Ok(Position { timeline: control.timeline(), lsn }),
+            Err(trouble) if began.elapsed() > MAJORITY_LIMIT => {
+                return passing(format!("this needs a majority of the nodes: {trouble}"));
+            }
+            Err(_) => sleep(RETRY).await,
+        }
+    }
+}
+
+pub(super) async fn record_release(server: &Hub, position: Position) -> Result<()> {
+    let (path, json) = (release_file(&server.options), serde_json::json!(position).to_string());
+    aside(move || files::write(&path, json)).await
+}
+
+pub(super) async fn unmark(server: &Hub) -> Result<()> {
+    let pgdata = &server.surroundings().options.pgdata;
+    // Without the marker, the data directory is no longer ours.
+    if pgdata.join(MARKER).exists() {
+        aside(|| {
+            sql::remove_slots(pgdata, false)?;
+            files::remove(&pgdata.join("pg_wal/pgraft.probe"))?;
+            files::remove(&pgdata.join(MARKER))
+        })
+        .await?;
+    }
+    tracing::info!("its data directory is released, and only its node runs");
+    Ok(())
+}
+
+/// The numbers in the file of an abandoned server: its identity, and the timeline to begin.
+pub(super) fn abandoned(pgdata: &Path) -> Option<(u64, u32)> {
+    let text = fs::read_to_string(pgdata.join(ABANDONED)).ok()?;
+    let mut words = text.split_whitespace();
+    Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?))
+}
+
+pub(super) async fn abandon(server: &Hub) -> Result<()> {
+    let pgdata = &server.surroundings().options.pgdata;
+    let known = server.keeper().cluster().map_or(0, |cluster| cluster.timeline);
+    let identity = server.keeper().notes().marker.identity;
+    // This cannot be undone, so a data directory that cannot start is refused first.
+    server.programs.control_data(pgdata).await?;
+    aside(move || {
+        let timeline = Timelines::of(pgdata).newest()?.max(known) + TIMELINE_GAP;
+        let text = format!("{identity} {timeline}\nIt has left its cluster.\n");
+        files::write(&pgdata.join(ABANDONED), text)
+    })
+    .await
+}

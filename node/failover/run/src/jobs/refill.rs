@@ -1,0 +1,277 @@
+//! Creates and copies the data directory.
+//!
+//! New content is written to a folder inside of it, and moved up when it is complete. Old content
+//! is moved aside, and only while a primary serves. The server's own configuration is kept.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::Duration;
+
+use pgraft_failover::ServerId;
+use pgraft_supervisor::Phase;
+use pgraft_supervisor::keeper::{Clearing, Folders};
+use tokio::process::Command;
+use tokio::time::sleep;
+
+use super::Jobs;
+use crate::directory::{NEW, READY, WAL, contents, finish, major_of};
+use crate::files::{self, megabytes};
+use crate::layout::{self, Layout, old_folder};
+use crate::link::local;
+use crate::link::protocol::{Purpose, Reply, Size, dial};
+use crate::postgres::children::run_tool;
+use crate::postgres::own_files;
+use crate::postgres::programs::SHELL;
+use crate::scope::{aside, in_time};
+use crate::trouble::{Result, Trouble, passing, refuse};
+use crate::{notes, sql};
+
+/// The files that exist while the old content is moved aside, and afterwards until a copy is whole.
+const MOVING: &str = "moving";
+const RESTORING: &str = "restoring";
+/// Room for the WAL that arrives during a copy.
+const SPARE_BYTES: u64 = 64 << 20;
+const SIZE_LIMIT: Duration = Duration::from_secs(60);
+
+/// Where a copy goes.
+#[derive(Clone, Default)]
+pub(super) struct Plan {
+    layout: Layout,
+    /// For `pg_basebackup`.
+    options: Vec<OsString>,
+    bytes: u64,
+}
+
+/// Fills the empty data directory with the program that `command` makes for a folder.
+async fn fill(
+    server: &Jobs,
+    layout: &Layout,
+    name: &str,
+    command: impl FnOnce(&Path) -> Command,
+) -> Result<()> {
+    let (pgdata, new) = (&server.options.pgdata, server.options.pgdata.join(NEW));
+    let unfinished = new.clone();
+    aside(move || files::remove(&unfinished)).await?;
+    fill_in_place(server, name, command(&new), &new).await?;
+    let (pgdata, layout) = (pgdata.clone(), layout.clone());
+    aside(move || {
+        layout.publish(&new)?;
+        files::rename(&new, &pgdata.join(READY))?;
+        finish(&pgdata)
+    })
+    .await
+}
+
+async fn fill_in_place(server: &Jobs, name: &str, mut command: Command, at: &Path) -> Result<()> {
+    let folder = at.to_owned();
+    aside(move || files::private_folder(&folder)).await?;
+    run_tool(name, server.as_writer(&mut command)).await?;
+    if major_of(at) != Some(server.programs.major) {
+        let major = server.programs.major;
+        return passing(format!("{name} has made no data directory of version {major} in $PGDATA"));
+    }
+    // The command of an operator need not sync.
+    if command.as_std().get_program() == SHELL {
+        server.programs.sync(at).await?;
+    }
+    Ok(())
+}
+
+/// Programs for backups have the path of the data directory in their own configuration, so this
+/// command fills the data directory itself. The notes keep its remains from being started.
+pub(super) async fn restore(server: &Jobs) -> Result<()> {
+    let (pgdata, layout) = (&server.options.pgdata, server.plan.borrow().layout.clone());
+    let line = server.options.copy_command.as_ref().expect("the keeper knows that there is one");
+    server.tell("copying with copy_command");
+    let command = server.programs.shell(line, pgdata);
+    let filled = fill_in_place(server, "--copy-command", command, pgdata).await;
+    aside(move || match filled {
+        Ok(()) => layout.link_wal(),
+        failed => failed.and(layout.remove_files()),
+    })
+    .await
+}
+
+pub(super) async fn create(server: &Jobs) -> Result<()> {
+    let pgdata = &server.options.pgdata;
+    if !contents(pgdata)?.is_empty() {
+        let pgdata = pgdata.display();
+        return refuse(format!("{pgdata} is unusable; found the cluster from another server"));
+    }
+    server.tell("creating the data directory");
+    let filled = match &server.options.init_command {
+        Some(line) => {
+            fill(server, &Layout::default(), "--init-command", |new| {
+                server.programs.shell(line, new)
+            })
+            .await
+        }
+        None => {
+            let initdb = |new: &Path| {
+                let mut command = server.programs.command("initdb");
+                command.args(["--auth-local=peer", "--auth-host=scram-sha-256"]);
+                command.args(["--data-checksums", "--no-instructions", "--pgdata"]).arg(new);
+                command
+            };
+            fill(server, &Layout::default(), "initdb", initdb).await
+        }
+    };
+    filled.map_err(|trouble| {
+        Trouble::Final(format!("the creation of the data directory has failed: {trouble}"))
+    })
+}
+
+/// This fails unless the server is the primary.
+async fn size_of(server: &Jobs, primary: ServerId) -> Result<Size> {
+    let epoch = server.keeper().epoch();
+    tokio::select! {
+        () = server.when(|keeper| keeper.epoch() != epoch) => passing("the primary has changed"),
+        dialed = in_time(SIZE_LIMIT, dial(server, primary, Purpose::Size)) => match dialed?.1 {
+            Reply::Size(size) => Ok(size),
+            other => passing(format!("the primary has answered {other:?}")),
+        },
+    }
+}
+
+pub(super) async fn measure(server: &Jobs, primary: ServerId) -> Result<()> {
+    let (options, major) = (&server.surroundings().options, server.programs.major);
+    let (size, pgdata) = (size_of(server, primary).await?, &options.pgdata);
+    aside(move || {
+        // These are removed first.
+        let replaced =
+            major_of(pgdata).map(|_| old_folder(pgdata)).into_iter().chain([pgdata.join(NEW)]);
+        let room = replaced.map(|it| files::size(&it)).sum::<u64>() + files::space(pgdata)?.0;
+        if room >= size.bytes + SPARE_BYTES {
+            return plan(Layout::recall(options, major), &size).map(drop);
+        }
+        let (needed, room) = (megabytes(size.bytes + SPARE_BYTES), megabytes(room));
+        let pgdata = pgdata.display();
+        passing(format!("too little room: it needs {needed}, but {pgdata} has {room}; make room"))
+    })
+    .await
+}
+
+pub(super) async fn survey(server: &Jobs, primary: ServerId) -> Result<Folders> {
+    let (options, major) = (&server.surroundings().options, server.programs.major);
+    let (pgdata, saved) = (&options.pgdata, own_files::saved(options));
+    let is_copy = server.keeper().phase() == Phase::Copying;
+    server.claim_directory().await?;
+    let size = size_of(server, primary).await?;
+    let (folders, plan) = aside(move || {
+        finish(pgdata)?;
+        let layout = Layout::recall(options, major);
+        let plan = if is_copy { plan(layout, &size)? } else { Plan { layout, ..Plan::default() } };
+        plan.layout.remove_lost_and_found();
+        let has_inner_link = plan.layout.links.values().any(|it| it.starts_with(pgdata));
+        let folders = Folders {
+            has_data: !contents(pgdata)?.is_empty() || has_inner_link,
+            has_files: plan.layout.has_files()?,
+            marker: notes::found_in(pgdata, 0).marker,
+            is_saved: saved.exists(),
+            is_moving: saved.join(MOVING).exists(),
+            is_moved: saved.join(RESTORING).exists() && old_folder(pgdata).exists(),
+        };
+        Result::Ok((folders, plan))
+    })
+    .await?;
+    server.plan.replace(plan);
+    Ok(folders)
+}
+
+/// Adds the primary's tablespaces to the folders of this server. The options lead
+/// `pg_basebackup` to their subfolders, because it accepts only empty ones.
+fn plan(mut layout: Layout, size: &Size) -> Result<Plan> {
+    let mut options = Vec::new();
+    for (link, (theirs, identity)) in &size.links {
+        let folder = layout.links.get(link).cloned();
+        let folder = folder.unwrap_or_else(|| pgraft_client::socket::resolved(theirs));
+        let is_ours = layout.links.values().any(|known| *known == folder);
+        let path = folder.display();
+        if identity.is_some() && *identity == layout::identity(&folder) {
+            return passing(format!("the primary uses {path}, too; each server needs its own"));
+        } else if !is_ours && !layout.own_names(link, &folder)?.is_empty() {
+            return passing(format!("a copy needs {path} for a tablespace; move its content away"));
+        }
+        files::private_folder(&folder)?;
+        let [from, to] =
+            [theirs, &folder.join(NEW)].map(|it| it.to_string_lossy().replace('=', "\\="));
+        options.push(format!("--tablespace-mapping={from}={to}").into());
+        // The folder may have been that of a tablespace that is dropped.
+        layout.links.retain(|other, known| *known != folder || other == WAL);
+        layout.links.insert(link.clone(), folder);
+    }
+    if let Some(folder) = layout.links.get(WAL) {
+        files::private_folder(folder)?;
+        options.extend(["--waldir".into(), folder.join(NEW).into()]);
+    }
+    Ok(Plan { layout, options, bytes: size.bytes })
+}
+
+pub(super) async fn clear(server: &Jobs, how: Clearing) -> Result<()> {
+    let (options, layout) = (&server.surroundings().options, server.plan.borrow().layout.clone());
+    aside(move || {
+        let saved = own_files::saved(options);
+        let (moving, restoring) = (saved.join(MOVING), saved.join(RESTORING));
+        layout.store(options)?;
+        files::private_folder(&saved)?;
+        for folder in layout.links.values().chain([&options.pgdata]) {
+            files::remove(&folder.join(NEW))?;
+        }
+        match how {
+            Clearing::Remove => {
+                return layout.remove_files().and_then(|()| files::write(&restoring, ""));
+            }
+            Clearing::MoveAside => {
+                layout.remove_old_files().and_then(|()| files::write(&moving, ""))?
+            }
+            Clearing::Resume => {}
+        }
+        layout.move_aside().and_then(|()| files::rename(&moving, &restoring))
+    })
+    .await
+}
+
+pub(super) async fn copy(server: &Jobs, primary: ServerId) -> Result<()> {
+    let Plan { layout, options, bytes } = server.plan.borrow().clone();
+    let (slot, name) =
+        (sql::slot(server.keeper().id().unwrap_or_default()), server.keeper().name_of(primary));
+    tracing::info!("copying {} from {name}", megabytes(bytes));
+    let command = |new: &Path| {
+        let mut command = server.programs.tool("pg_basebackup");
+        command.args(["--checkpoint=fast", "--no-manifest", "--no-password", "--slot", &slot]);
+        command.arg("--dbname").arg(local::connection_string(server, local::TOOL_PORT));
+        command.arg("--pgdata").arg(new).args(options);
+        command
+    };
+    tokio::select! {
+        copied = fill(server, &layout, "pg_basebackup", command) => copied,
+        () = show_progress(server, &name, bytes) => unreachable!("it counts for ever"),
+    }
+}
+
+async fn show_progress(server: &Jobs, name: &str, bytes: u64) {
+    let before = server.fetched();
+    for round in 1_u64.. {
+        let done = (server.fetched() - before).min(bytes);
+        let (done, all, percent) = (megabytes(done), megabytes(bytes), done * 100 / bytes.max(1));
+        let text = format!("copied {done} of {all} from {name} ({percent}%)");
+        if round % 50 == 0 {
+            tracing::info!("{text}");
+        }
+        server.progress.replace(text);
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+pub(super) async fn save(server: &Jobs) -> Result<()> {
+    let options = &server.surroundings().options;
+    aside(|| own_files::save(options, &own_files::saved(options))).await
+}
+
+/// Makes a rewound or copied data directory this server's own. Returns its system identifier.
+pub(super) async fn adopt(server: &Jobs) -> Result<u64> {
+    let (options, marker) = (&server.surroundings().options, server.keeper().notes().next_marker());
+    aside(|| own_files::put_back(&own_files::saved(options), &options.pgdata)).await?;
+    let system = server.programs.control_data(&options.pgdata).await?.system();
+    aside(move || notes::mark(&options.pgdata, marker)).await.map(|()| system)
+}

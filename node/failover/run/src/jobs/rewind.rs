@@ -1,0 +1,62 @@
+//! Runs `pg_rewind`, and finds out whether a failure has changed the data directory.
+
+use std::time::Duration;
+
+use pgraft_failover::ServerId;
+use pgraft_supervisor::directory::Rewind;
+use pgraft_supervisor::keeper::Outcome;
+use tokio::time::timeout;
+
+use super::Jobs;
+use crate::link::local;
+use crate::link::protocol::{Purpose, dial};
+use crate::postgres::children::run_reading;
+use crate::trouble::Result;
+
+const FLUSH_LIMIT: Duration = Duration::from_secs(1);
+
+/// What `pg_rewind --progress` has printed. In versions 14 to 18, it announces the amount before
+/// its first change.
+#[derive(Default)]
+struct Said {
+    is_connected: bool,
+    has_begun: bool,
+    has_failed: bool,
+    /// Whether the stop was cut short. The next one gets more time, so this attempt does not count.
+    is_unclean: bool,
+}
+
+impl Said {
+    fn read(&mut self, line: &str) {
+        let has = |start| line.strip_prefix("pg_rewind: ").is_some_and(|it| it.starts_with(start));
+        self.is_connected |= has("connected to server");
+        self.has_begun |= has("need to copy") || line.ends_with("copied");
+        self.is_unclean |= line.ends_with("must be shut down cleanly");
+        self.has_failed |= has("error:") || has("fatal:");
+    }
+
+    fn failure(&self) -> Rewind {
+        match self {
+            Said { has_begun: true, .. } | Said { has_failed: false, .. } => Rewind::Broken,
+            Said { is_connected: true, is_unclean: false, .. } => Rewind::Unchanged,
+            Said { .. } => Rewind::Unconnected,
+        }
+    }
+}
+
+pub(super) async fn rewind(server: &Jobs) -> Outcome {
+    let (mut command, mut said) = (server.programs.tool("pg_rewind"), Said::default());
+    command.args(["--no-ensure-shutdown", "--progress", "--source-server"]);
+    command.arg(local::connection_string(server, local::TOOL_PORT));
+    command.arg("--target-pgdata").arg(&server.options.pgdata);
+    match run_reading("pg_rewind", server.as_writer(&mut command), |line| said.read(line)).await {
+        Ok(()) => Outcome::Done,
+        Err(why) => Outcome::NotRewound(said.failure(), why.to_string()),
+    }
+}
+
+/// The server is consistent only with WAL that an idle primary does not flush for seconds.
+pub(super) async fn flush(server: &Jobs, primary: ServerId) -> Result<()> {
+    let asked = timeout(FLUSH_LIMIT, dial(server, primary, Purpose::Flush)).await;
+    asked.map_or(Ok(()), |answer| answer.map(drop))
+}

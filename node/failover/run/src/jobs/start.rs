@@ -1,0 +1,166 @@
+//! Prepares the files for a start of PostgreSQL, and starts it.
+
+use std::fs;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+
+use pgraft_run_types::fence::MARKER;
+use pgraft_supervisor::keeper::{JobId, Mode, Outcome};
+
+use super::launch::{Launch, Purpose};
+use super::{Jobs, leaving};
+use crate::instance::Instance;
+use crate::layout::Layout;
+use crate::postgres::children::run_tool;
+use crate::postgres::process::Process;
+use crate::postgres::programs::ControlData;
+use crate::postgres::settings::{Configured, PRELOAD};
+use crate::postgres::timelines::Timelines;
+use crate::postgres::{logical, own_files, preload, two_phase};
+use crate::scope::aside;
+use crate::trouble::{Result, passing};
+use crate::{config, files, notes, sql};
+
+async fn read(server: &Jobs, purpose: Purpose) -> Result<Launch> {
+    let configured = Configured::read(&server.programs, &server.options).await?;
+    let control = server.programs.control_data(&server.options.pgdata).await?;
+    Ok(Launch { purpose, configured, control })
+}
+
+pub(super) async fn has_archive(server: &Jobs) -> Result<bool> {
+    let configured = Configured::read(&server.programs, &server.options).await?;
+    Ok(!configured.get("restore_command").is_empty())
+}
+
+pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
+    let (options, programs) = (&server.surroundings().options, &server.surroundings().programs);
+    let pgdata = &options.pgdata;
+    server.claim_directory().await?;
+    let layout = aside(|| {
+        // The data directory is whole, so its own files are the newest.
+        files::discard(&own_files::saved(options))?;
+        let layout = Layout::of(pgdata, programs.major);
+        layout.check_complete().map(|()| layout)
+    })
+    .await;
+    if mode == Mode::Alone {
+        // The last server of a cluster must start even without one of its disks.
+        server.tried("the check of the folders", layout.map(drop));
+        server.launch.set(Some(read(server, Purpose::Alone).await?));
+        return Ok(Outcome::Done);
+    }
+    let layout = layout?;
+    server.tried(Layout::NOTE, aside(move || layout.store(options)).await);
+    config::before_start(server).await?;
+    if server.shared_value(PRELOAD).is_none() {
+        server.tried(
+            "the update of shared_preload_libraries",
+            preload::refresh(programs, pgdata).await,
+        );
+    }
+    let launch = read(server, Purpose::Standby { restores: mode == Mode::Archive }).await?;
+    launch.control.check_wal_level()?;
+    if launch.configured.moves_slots() {
+        aside(|| logical::mark_as_copies(pgdata)).await?;
+    } else if launch.configured.get("wal_level") == "logical" && server.last_instance().is_none() {
+        tracing::warn!(
+            "before PostgreSQL {}, logical replication slots do not follow the primary; create \
+             each subscription anew after a failover",
+            logical::FIRST_MAJOR
+        );
+    }
+    preload::add(programs, pgdata).await?;
+    let (marker, system) = (server.keeper().notes().next_marker(), launch.control.system());
+    aside(move || notes::mark(pgdata, marker)).await?;
+    server.launch.set(Some(launch));
+    Ok(Outcome::Marked(system))
+}
+
+/// Returns the port.
+pub(super) async fn start(server: &Jobs, id: JobId) -> Result<u16> {
+    let mut launch = server.launch.take().expect("`Configure` comes first");
+    let (around, pgdata) = (server.surroundings(), &server.surroundings().options.pgdata);
+    let launch = aside(move || {
+        match launch.purpose {
+            Purpose::Standby { restores } => become_standby(
+                pgdata,
+                &launch,
+                restores && around.programs.major >= two_phase::FIRST_FAULTY_MAJOR,
+            )?,
+            _ => launch.purpose = become_ordinary(pgdata, &launch.control)?,
+        }
+        remove_locks(pgdata, &around.sockets, &launch.configured).map(|()| launch)
+    })
+    .await?;
+    if let Purpose::Standby { restores: true } = launch.purpose {
+        tracing::info!("PostgreSQL replays WAL from the archive");
+    }
+    server.fence.knows_fresh_reads.store(false, Ordering::Release);
+    let fence = matches!(launch.purpose, Purpose::Standby { .. }).then_some(&server.memory);
+    let socket = server.sockets.join(socket_name(&launch.configured));
+    let process = Process::start(launch.command(server)?, fence, socket, pgdata.clone()).await?;
+    let last = server.last_instance();
+    let instance = Instance::new(id, process, (launch.configured, launch.control), last.as_deref());
+    let port = instance.port();
+    server.instance.send_replace(Some(Rc::new(instance)));
+    Ok(port)
+}
+
+fn become_standby(pgdata: &Path, launch: &Launch, must_check_prepared: bool) -> Result<()> {
+    Timelines::of(pgdata).clean(&launch.control)?;
+    if !two_phase::remove_early_files(pgdata, &launch.control)? && must_check_prepared {
+        return passing(
+            "a replay of the archive could lose a prepared transaction of this backup; the data \
+             directory will be copied from the primary",
+        );
+    }
+    sql::remove_slots(pgdata, launch.configured.archives())?;
+    files::update(&pgdata.join("standby.signal"), b"")?;
+    files::remove(&pgdata.join("recovery.signal"))
+}
+
+fn become_ordinary(pgdata: &Path, control: &ControlData) -> Result<Purpose> {
+    let (standby, recovery) = (pgdata.join("standby.signal"), pgdata.join("recovery.signal"));
+    if standby.exists() {
+        files::rename(&standby, &recovery)?;
+    }
+    sql::remove_slots(pgdata, false)?;
+    files::remove(&pgdata.join(MARKER))?;
+    if !recovery.exists() {
+        return Ok(Purpose::Alone);
+    }
+    let timelines = Timelines::of(pgdata);
+    timelines.clean(control)?;
+    two_phase::remove_early_files(pgdata, control)?;
+    let last = timelines.newest()?;
+    timelines.skip(last, leaving::abandoned(pgdata).map_or(0, |(_, timeline)| timeline))?;
+    Ok(Purpose::Leave(last))
+}
+
+fn socket_name(configured: &Configured) -> String {
+    format!(".s.PGSQL.{}", configured.get("port"))
+}
+
+/// The process ids in these files can belong to other processes by now.
+fn remove_locks(pgdata: &Path, own_sockets: &Path, configured: &Configured) -> Result<()> {
+    let name = socket_name(configured) + ".lock";
+    let folders = configured.get("unix_socket_directories").split(',');
+    let shared = folders.map(|it| Path::new(it.trim().trim_matches('"')).join(&name));
+    // Its second line is the data directory of its server. A power cut can leave it empty.
+    let is_ours = |text: String| text.lines().nth(1).is_none_or(|owner| Path::new(owner) == pgdata);
+    let shared = shared.filter(|lock| fs::read_to_string(lock).is_ok_and(is_ours));
+    shared
+        .chain([own_sockets.join(&name), pgdata.join("postmaster.pid")])
+        .try_for_each(|it| files::remove(&it))
+}
+
+/// A primary starts again as a standby, which needs the limits in `pg_control`. Only a primary can
+/// lower these. So PostgreSQL first runs briefly without clients, and writes them into its WAL.
+pub(super) async fn lower_limits(server: &Jobs) -> Result<()> {
+    let launch @ Launch { configured, control, .. } = &read(server, Purpose::Single).await?;
+    if !control.is_shut_down() || configured.limits(None) == configured.limits(Some(control)) {
+        return Ok(());
+    }
+    run_tool("postgres --single", server.as_writer(&mut launch.command(server)?)).await
+}

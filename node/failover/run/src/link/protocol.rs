@@ -1,0 +1,271 @@
+//! The connections between two gates. Messages are lines of JSON. A connection begins with a
+//! [`Hello`] and its [`Reply`]; what follows depends on the [`Purpose`].
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+use pgraft_failover::{Position, ServerId};
+use pgraft_run_types::control;
+use pgraft_supervisor::keeper::Keeper;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+
+use super::peers::Peer;
+use crate::link::Links;
+use crate::postgres::marks::Name;
+use crate::postgres::wire::Parameters;
+use crate::scope::in_time;
+use crate::trouble::{Result, passing, refuse};
+
+/// The name of each slot, and the position from which it keeps the WAL, or 0.
+pub(crate) type Slots = BTreeMap<String, u64>;
+
+/// How much of a stream is read at once.
+pub(crate) const PIECE_BYTES: usize = 256 << 10;
+const VERSION: u32 = 1;
+/// The longest message is the history, with about 40 bytes for each timeline.
+const LINE_BYTES_MAX: u64 = 4 << 20;
+const HELLO_LIMIT: Duration = Duration::from_secs(5);
+const REGISTRATION_LIMIT: Duration = Duration::from_millis(200);
+/// The system closes a connection whose other side has been gone for this time.
+const LOST_AFTER: Duration = Duration::from_secs(30);
+
+#[derive(Deserialize, Serialize)]
+struct Hello {
+    version: u32,
+    /// The system identifier of the sender's cluster.
+    system: u64,
+    /// The major version of its PostgreSQL.
+    major: u32,
+    from: ServerId,
+    to: ServerId,
+    purpose: Purpose,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Purpose {
+    /// The primary sends each [`FromPrimary`], and the standby each [`Answered`].
+    Pulses { epoch: u64 },
+    /// PostgreSQL's protocol after the login, for the WAL receiver. Its reports count.
+    Wal { epoch: u64 },
+    /// PostgreSQL's protocol after the login, for a tool.
+    Tool { epoch: u64, parameters: Parameters },
+    /// The standby sends `[wants, replayed]`, and the primary answers `[ms, released, waiting]`.
+    Reads { epoch: u64 },
+    /// Asks for [`Reply::Size`].
+    Size,
+    /// Asks the primary to flush its WAL.
+    Flush,
+    /// The same, after a switch to the next segment if the WAL ends before this position.
+    Approach(u64),
+    /// Asks for [`Reply::Status`].
+    Status,
+    /// Asks for [`Reply::Lacking`], and sends these files.
+    Archive,
+    /// Asks a standby to replace its data directory by a copy.
+    Reinit,
+    /// Asks for [`Reply::Values`].
+    Values,
+    /// Asks a server to pause its pool. It closes the connection when that is done.
+    Pause(pgraft_supervisor::pool::Moment),
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Reply {
+    Accepted,
+    Refused(String),
+    /// The sender of the reply has this major version.
+    OtherMajor(u32),
+    Size(Size),
+    Status(Box<control::Server>),
+    /// The files that the primary must archive, and does not have.
+    Lacking(Vec<Name>),
+    /// All settings of the server.
+    Values(Vec<pgraft_run_types::config::Difference>),
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum FromPrimary {
+    /// Repeated while the promotion runs, or a restart after which it stays the primary.
+    Promoting,
+    /// Before the first pulse: where each earlier timeline ends.
+    History(Vec<Position>),
+    Pulse {
+        sent_ns: u64,
+        end: Position,
+        checkpointed: bool,
+        /// A primary of release 486c60c does not send it.
+        #[serde(default)]
+        is_established: bool,
+        /// How far the WAL archive is complete, if there is one.
+        archived: Option<Position>,
+        /// Whether the standby should connect for [`Purpose::Archive`].
+        lacks_wal: bool,
+        #[serde(default)]
+        slots: Option<Slots>,
+        /// The port of PostgreSQL, while it takes new transactions.
+        #[serde(default)]
+        serves_at: Option<u16>,
+    },
+    /// The last message: the fence is closed, and stays so in this epoch.
+    Resigned,
+}
+
+/// What a copy of the data directory needs.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Size {
+    /// Without the WAL and the tablespaces.
+    pub(crate) bytes: u64,
+    /// The folders of the tablespaces.
+    pub(crate) tablespaces: Vec<PathBuf>,
+    /// For the link of each tablespace: its text, and the identity of its folder.
+    #[serde(default)]
+    pub(crate) links: BTreeMap<String, (PathBuf, Option<String>)>,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Answered {
+    /// That of the pulse.
+    pub(crate) sent_ns: u64,
+    pub(crate) caught_up: bool,
+    /// Whether it wants [`Purpose::Pause`].
+    #[serde(default)]
+    pub(crate) has_pool: bool,
+}
+
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
+
+/// A connection, and its other side if that is a gate.
+pub(crate) struct Link(pub(crate) BufReader<Box<dyn Stream>>, Option<Rc<Peer>>);
+
+impl Link {
+    pub(crate) fn over(stream: impl Stream + 'static) -> Link {
+        Link(BufReader::new(Box::new(stream)), None)
+    }
+
+    pub(crate) async fn send(&mut self, message: &impl Serialize) -> Result<()> {
+        let mut line = serde_json::to_vec(message).expect("JSON has all its types");
+        line.push(b'\n');
+        self.0.write_all(&line).await?;
+        Ok(self.0.flush().await?)
+    }
+
+    /// Waits until a message begins, or the connection ends. It can be canceled without a loss.
+    pub(crate) async fn readable(&mut self) {
+        let _seen_by_receive = self.0.fill_buf().await;
+    }
+
+    pub(crate) async fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
+        let mut line = Vec::new();
+        if (&mut self.0).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await? == 0 {
+            return passing("the other side has closed the connection");
+        }
+        serde_json::from_slice(&line).or_else(|error| passing(format!("unknown message: {error}")))
+    }
+}
+
+fn tune(stream: &TcpStream, is_encrypted: bool) -> Result<()> {
+    let peer = stream.peer_addr()?;
+    if !is_encrypted && !peer.ip().to_canonical().is_loopback() {
+        return passing(format!("{peer} is not loopback, and this server has no certificates"));
+    }
+    let socket = SockRef::from(stream);
+    socket.set_tcp_user_timeout(Some(LOST_AFTER))?;
+    let every = LOST_AFTER / 6;
+    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(every).with_interval(every))?;
+    Ok(stream.set_nodelay(true)?)
+}
+
+/// Connects to the gate of a registered server. The caller must set a time limit.
+pub(crate) async fn dial(server: &Links, to: ServerId, purpose: Purpose) -> Result<(Link, Reply)> {
+    let (known, tls) = {
+        let keeper = server.keeper();
+        let cluster = keeper.cluster();
+        let known =
+            cluster.and_then(|it| Some((it.system, it.members.get(&to)?.clone(), keeper.id()?)));
+        (known, server.tls())
+    };
+    let Some((system, member, from)) = known else {
+        return passing("it has not registered yet");
+    };
+    let stream = async { TcpStream::connect(&*server.resolver.resolve(&member.gate).await?).await };
+    let stream = stream.await.or_else(|error| passing(format!("{}: {error}", member.gate)))?;
+    tune(&stream, tls.is_some())?;
+    let socket = SockRef::from(&stream).try_clone()?.into();
+    let (mut link, certificate) = match &tls {
+        Some(tls) => {
+            // TLS would read 4 kB at a time.
+            let stream = BufReader::with_capacity(PIECE_BYTES, stream);
+            tls.connect(stream).await.map(|(it, by)| (Link::over(it), Some(by)))?
+        }
+        None => (Link::over(stream), None),
+    };
+    let peer = Peer { id: to, certificate, is_inbound: false, socket };
+    if let Some(why) = peer.refusal(server.keeper().cluster(), tls.as_ref()) {
+        return passing(format!("{}: {why}", member.gate));
+    }
+    link.1 = Some(server.peers.add(peer));
+    let major = server.programs.major;
+    link.send(&Hello { version: VERSION, system, major, from, to, purpose }).await?;
+    match link.receive().await? {
+        Reply::Refused(why) => passing(why),
+        Reply::OtherMajor(theirs) => refuse(format!(
+            "{} runs PostgreSQL {theirs}, but this server has version {major}; name the programs \
+             of version {theirs} with --bindir",
+            member.name
+        )),
+        reply => Ok((link, reply)),
+    }
+}
+
+/// Finds out which registered server has connected, and what it wants. The caller replies.
+pub(crate) async fn greet(server: &Links, stream: TcpStream) -> Result<(Link, ServerId, Purpose)> {
+    let tls = server.tls();
+    tune(&stream, tls.is_some())?;
+    let socket = SockRef::from(&stream).try_clone()?.into();
+    let greeting = async {
+        let (mut link, certificate) = match tls {
+            Some(tls) => tls.accept(stream).await.map(|(it, by)| (Link::over(it), Some(by)))?,
+            None => (Link::over(stream), None),
+        };
+        let hello: Hello = link.receive().await?;
+        // The sender can see its registration before this server does.
+        let knows =
+            |it: &Keeper| it.cluster().into_iter().any(|it| it.members.contains_key(&hello.from));
+        server.within(REGISTRATION_LIMIT, knows).await;
+        let peer = Peer { id: hello.from, certificate, is_inbound: true, socket };
+        let Some(refusal) = refusal(server, &hello, &peer) else {
+            link.1 = Some(server.peers.add(peer));
+            return Ok((link, hello.from, hello.purpose));
+        };
+        link.send(&refusal).await?;
+        passing(format!("{refusal:?}"))
+    };
+    in_time(HELLO_LIMIT, greeting).await
+}
+
+fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
+    let (keeper, own) = (server.keeper(), &server.options.name);
+    let cluster = keeper.cluster().filter(|cluster| cluster.system == hello.system);
+    let why = match cluster.and_then(|cluster| cluster.members.get(&hello.from)) {
+        _ if hello.version != VERSION => format!("{own} has version {VERSION} of the gate"),
+        None => format!("{own} does not know this server yet"),
+        Some(_) if let Some(why) = peer.refusal(cluster, server.tls().as_ref()) => why,
+        Some(_) if Some(hello.to) != keeper.id() => format!("the address belongs to {own}"),
+        Some(_) => {
+            let is_other = hello.major != server.programs.major;
+            let matters = !matches!(hello.purpose, Purpose::Status);
+            return (is_other && matters).then_some(Reply::OtherMajor(server.programs.major));
+        }
+    };
+    Some(Reply::Refused(why))
+}

@@ -1,0 +1,205 @@
+//! Runs programs. When one is canceled, its work has ended only after all its processes.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, geteuid, kill_process_group};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
+
+use super::family;
+use crate::scope::{self, Part};
+use crate::steps::Step;
+use crate::trouble::{At, Result, passing};
+
+/// The variable of the programs that write into a data directory. Its value identifies the server.
+/// So their children are found even in another session, and after the end of `pgraft run`.
+pub(crate) const WRITER: &str = "PGRAFT_WRITES_FOR";
+const QUICK_LIMIT: Duration = Duration::from_secs(60);
+/// How long a child that has outlived its program can keep the pipe open.
+const PIPE_POLL: Duration = Duration::from_millis(200);
+
+/// A process group that is killed when this is dropped.
+struct Group {
+    leader: Option<Pid>,
+    writer: Option<String>,
+    part: Part,
+}
+
+impl Group {
+    fn of(child: &Child, command: &Command) -> Group {
+        let writer = command.as_std().get_envs().find(|(name, _)| *name == WRITER);
+        let writer = writer.and_then(|(_, value)| Some(value?.to_str()?.to_owned()));
+        Group { leader: pid_of(child), writer, part: scope::current() }
+    }
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        let Some(leader) = self.leader else { return };
+        let (_ended, writer) = (kill_process_group(leader, Signal::KILL), self.writer.take());
+        scope::clean_up(self.part.clone(), move || end_all(Some(leader), writer.as_deref()));
+    }
+}
+
+/// Kills the processes of a group, and those with this value of [`WRITER`]. Waits for their end.
+pub(crate) fn end_all(group: Option<Pid>, writer: Option<&str>) {
+    let variable = writer.map(|value| format!("{WRITER}={value}").into_bytes());
+    let ours = |folder: PathBuf| {
+        let pid: i32 = folder.file_name()?.to_str()?.parse().ok()?;
+        fs::metadata(&folder).ok().filter(|it| it.uid() == geteuid().as_raw())?;
+        let stat = fs::read_to_string(folder.join("stat")).ok()?;
+        let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+        fields.next().filter(|state| *state != "Z")?;
+        let has = |variable: &Vec<u8>| {
+            let all = fs::read(folder.join("environ")).unwrap_or_default();
+            all.split(|byte| *byte == 0).any(|it| it == variable)
+        };
+        let its_group = Pid::from_raw(fields.nth(1)?.parse().ok().filter(|id| *id > 0)?);
+        (its_group == group || variable.iter().any(has)).then_some(pid)
+    };
+    loop {
+        let all = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let found = all.filter_map(|entry| ours(entry.path()));
+        if found.inspect(|pid| family::signal(*pid, Signal::KILL)).count() == 0 {
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Runs a program that only answers a question.
+pub(crate) async fn ask(command: &mut Command) -> Result<Output> {
+    let program = PathBuf::from(command.as_std().get_program());
+    let name = program.file_name().unwrap_or_default().display();
+    let run = async {
+        let _step = Step::begin(&format!("ask {name}"), true).await?;
+        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0).spawn();
+        let child = child.at(&program)?;
+        let mut group = Group::of(&child, command);
+        let output = child.wait_with_output().await.at(&program)?;
+        group.leader.take();
+        Ok(output)
+    };
+    let late = |_| passing(format!("{name} has not ended within {QUICK_LIMIT:?}"));
+    timeout(QUICK_LIMIT, run).await.unwrap_or_else(late)
+}
+
+/// What such a program prints.
+pub(crate) async fn output(command: &mut Command) -> Result<String> {
+    printed(&ask(command).await?, command.as_std().get_program().as_ref())
+}
+
+pub(super) fn printed(output: &Output, program: &Path) -> Result<String> {
+    if !output.status.success() {
+        let why = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
+        return passing(format!("{} failed: {why}", program.display()));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
+}
+
+/// Starts a program in a process group of its own, so that Ctrl-C reaches only `pgraft run`. The
+/// program gets the signal `at_our_end` when this thread ends.
+#[expect(unsafe_code, reason = "std has no signal masks, and no signal at the parent's end")]
+pub(crate) fn spawn(command: &mut Command, at_our_end: i32) -> Result<Child> {
+    let program = PathBuf::from(command.as_std().get_program());
+    let parent = std::process::id();
+    // SAFETY: only system calls are made between fork and exec.
+    unsafe {
+        command.pre_exec(move || {
+            let mut none = std::mem::zeroed();
+            libc::sigemptyset(&raw mut none);
+            libc::sigprocmask(libc::SIG_SETMASK, &raw const none, std::ptr::null_mut());
+            // A shell starts background jobs with SIGQUIT ignored.
+            libc::signal(libc::SIGQUIT, libc::SIG_DFL);
+            libc::prctl(libc::PR_SET_PDEATHSIG, at_our_end);
+            match std::os::unix::process::parent_id() == parent {
+                true => Ok(()),
+                false => Err(std::io::ErrorKind::BrokenPipe.into()),
+            }
+        });
+    }
+    command.process_group(0).spawn().at(&program)
+}
+
+/// Runs a slow program, whose messages go to our log. Dropping the future kills it and its
+/// children. Those of a [`WRITER`] never outlive it, and its first error is part of its failure.
+pub(crate) async fn run_tool(name: &str, command: &mut Command) -> Result<()> {
+    run_reading(name, command, |_| {}).await
+}
+
+/// Like [`run_tool`]. `each` sees the messages, if they are piped.
+pub(crate) async fn run_reading(
+    name: &str,
+    command: &mut Command,
+    mut each: impl FnMut(&str),
+) -> Result<()> {
+    let _step = Step::begin(&format!("run {name}"), false).await?;
+    let mut child = spawn(command.stdout(std::io::stderr()), libc::SIGKILL)?;
+    let mut group = Group::of(&child, command);
+    let mut lines = child.stderr.take().map(|pipe| BufReader::new(pipe).split(b'\n'));
+    let (mut error, mut last, mut late_lines) = (None, None, 0..1_000);
+    while let Some(lines) = &mut lines {
+        let has_ended = child.try_wait()?.is_some();
+        let line = match timeout(PIPE_POLL, lines.next_segment()).await {
+            Ok(line) => line?.filter(|_| !has_ended || late_lines.next().is_some()),
+            Err(_) if has_ended => None,
+            Err(_) => continue,
+        };
+        let Some(line) = line else { break };
+        let line = String::from_utf8_lossy(&line);
+        tracing::info!("{line}");
+        each(&line);
+        let is_error =
+            ["error", "fatal", "panic"].iter().any(|it| line.to_lowercase().contains(it));
+        let text = Some(line.trim().to_owned()).filter(|text| !text.is_empty());
+        (error, last) = (error.or(text.clone().filter(|_| is_error)), text.or(last));
+    }
+    let status = child.wait().await?;
+    if let (leader, Some(writer)) = (group.leader.take(), group.writer.take()) {
+        scope::aside(move || end_all(leader, Some(&writer))).await;
+    }
+    let error = error.or(last).map(|text| format!(": {text}")).unwrap_or_default();
+    if status.success() { Ok(()) } else { passing(format!("{name} failed ({status}){error}")) }
+}
+
+/// `None` after the child has been waited for, when the id can belong to another process.
+pub(crate) fn pid_of(child: &Child) -> Option<Pid> {
+    Pid::from_raw(child.id()?.try_into().ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scope::Scope;
+
+    #[tokio::test]
+    async fn no_child_of_a_writer_outlives_its_work() {
+        for end in ["echo 'ERROR: first' >&2; echo 'error: second' >&2; exit 3", "sleep 600"] {
+            let (folder, scope) = (tempfile::tempdir().unwrap(), Scope::default());
+            let daemon = "setsid sh -c 'echo $$ > new; mv new pid; exec sleep 600' &";
+            let mut command = Command::new("sh");
+            command.args(["-c", &format!("{daemon} until [ -f pid ]; do sleep .01; done; {end}")]);
+            command.current_dir(&folder).env(WRITER, folder.path()).stderr(Stdio::piped());
+            let file = folder.path().join("pid");
+            let has_begun = async {
+                while !file.exists() {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+            };
+            tokio::select! {
+                result = scope.run("work", run_tool("it", &mut command)) => {
+                    assert_eq!(result, passing("it failed (exit status: 3): ERROR: first"));
+                }
+                () = has_begun, if end.starts_with("sleep") => {}
+            }
+            scope.ended().await;
+            let title = format!("/proc/{}/cmdline", fs::read_to_string(file).unwrap().trim());
+            assert_eq!(fs::read(title).unwrap_or_default(), b"", "{end}");
+        }
+    }
+}

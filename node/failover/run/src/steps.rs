@@ -1,0 +1,111 @@
+//! Each change of a file, each program and each statement of the driver is a *step*. So the status
+//! can name one that hangs, and the tests can make each one fail. `scripts/tidy` checks that no
+//! code goes around this module.
+
+#[cfg(debug_assertions)]
+mod faults;
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::panic::Location;
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::scope;
+use crate::trouble::Result;
+
+/// The status names a step that has lasted for this time.
+const SLOW: Duration = Duration::from_secs(3);
+/// A step that should be quick counts as stuck after this time.
+const STUCK: Duration = Duration::from_secs(10);
+/// The name of the work before the first change, whose failure ends the program.
+pub(crate) const PREPARATION: &str = "the check of the settings";
+
+struct Running {
+    work: &'static str,
+    what: String,
+    is_quick: bool,
+    since: Instant,
+}
+
+/// The oldest step is the first.
+fn running() -> MutexGuard<'static, BTreeMap<u64, Running>> {
+    static RUNNING: Mutex<BTreeMap<u64, Running>> = Mutex::new(BTreeMap::new());
+    RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A step lasts until this is dropped.
+pub(crate) struct Step(u64);
+
+impl Step {
+    fn new(what: &str, is_quick: bool) -> Step {
+        let (mut all, work) = (running(), scope::current().work);
+        let number = all.last_key_value().map_or(0, |(last, _)| last + 1);
+        all.insert(
+            number,
+            Running { work, what: what.to_owned(), is_quick, since: Instant::now() },
+        );
+        Step(number)
+    }
+
+    /// Begins to run a program, or to send a statement.
+    pub(crate) async fn begin(what: &str, is_quick: bool) -> Result<Step> {
+        let step = Step::new(what, is_quick);
+        #[cfg(debug_assertions)]
+        if let Some(hang) = faults::strike(&faults::without_numbers(what))? {
+            while hang.lasts() {
+                tokio::time::sleep(faults::POLL).await;
+            }
+        }
+        Ok(step)
+    }
+}
+
+impl Drop for Step {
+    fn drop(&mut self) {
+        running().remove(&self.0);
+    }
+}
+
+/// Changes a file or a folder. The changes within `work` belong to the same step.
+#[track_caller]
+pub(crate) fn file<T>(verb: &str, path: &Path, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    thread_local!(static IS_INSIDE: Cell<bool> = const { Cell::new(false) });
+    if IS_INSIDE.get() {
+        return work();
+    }
+    let (_step, _place) =
+        (Step::new(&format!("{verb} {}", path.display()), true), Location::caller());
+    #[cfg(debug_assertions)]
+    if let Some(hang) = faults::strike(&faults::at(verb, _place))? {
+        while hang.lasts() {
+            std::thread::sleep(faults::POLL);
+        }
+    }
+    IS_INSIDE.set(true);
+    let result = work();
+    IS_INSIDE.set(false);
+    result
+}
+
+impl Running {
+    fn text(&self) -> String {
+        let Running { work, what, since, .. } = self;
+        format!("{work} has spent {} s on the step `{what}`", since.elapsed().as_secs())
+    }
+}
+
+/// For the status: the slowest step of each work.
+pub(crate) fn slow() -> impl Iterator<Item = String> {
+    let all = running();
+    let slow = all.values().rev().filter(|it| it.since.elapsed() > SLOW);
+    BTreeMap::from_iter(slow.map(|it| (it.work, it.text()))).into_values()
+}
+
+/// The oldest step that should have ended long ago.
+pub(crate) fn stuck() -> Option<String> {
+    running().values().find(|it| it.is_quick && it.since.elapsed() > STUCK).map(Running::text)
+}

@@ -1,0 +1,48 @@
+//! Waits for the transactions of clients, before a planned stop of PostgreSQL.
+
+use std::time::{Duration, SystemTime};
+
+use tokio::time::{sleep, timeout};
+
+use crate::hub::Hub;
+use crate::postgres::wire;
+use crate::sql;
+use crate::trouble::Result;
+
+const POLL: Duration = Duration::from_millis(5);
+
+/// PostgreSQL notes the beginning of a transaction by the time of day.
+pub(crate) fn now() -> Duration {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+}
+
+/// Waits for the transactions of clients that began between these times.
+pub(crate) async fn await_between(server: &Hub, from: Duration, to: Duration) -> Result<()> {
+    let query = format!(
+        "SELECT true FROM pg_stat_activity WHERE backend_type = 'client backend' AND state <> 'idle'
+            AND extract(epoch FROM coalesce(xact_start, query_start)) BETWEEN {} AND {} LIMIT 1",
+        from.as_secs_f64(),
+        to.as_secs_f64()
+    );
+    let pairs = [("replication", "database"), ("application_name", "pgraft")];
+    let mut stream = sql::log_in(server, wire::parameters(&pairs)).await?.stream;
+    while !wire::query(&mut stream, &query).await?.is_empty() {
+        sleep((now().saturating_sub(to) / 10).max(POLL)).await;
+    }
+    wire::close(stream).await;
+    Ok(())
+}
+
+/// Waits for the transactions that run now. Others go on, so a long one causes no pause.
+pub(crate) async fn await_running(server: &Hub) -> Result<()> {
+    let limit = server.options.switchover_wait;
+    if limit.is_zero() {
+        return Ok(());
+    }
+    timeout(limit, await_between(server, Duration::ZERO, now())).await.unwrap_or_else(|_| {
+        tracing::warn!(
+            "transactions still run after {limit:?} (switchover_wait), and will be ended"
+        );
+        Ok(())
+    })
+}

@@ -1,0 +1,194 @@
+//! What a keeper is told, and what it tells its driver to do.
+
+use pgraft_failover::{Cluster, Command, Plan, Position, ServerId, Verdict};
+
+use super::job::{Job, JobId, Outcome};
+use super::notes::Notes;
+use crate::health::Probe;
+use crate::interface::{Effects, Input};
+use crate::pool::{Call, Moment};
+use crate::rollout::Stored;
+
+/// The settings of one process.
+#[derive(Clone, Debug, Default)]
+pub struct Setup {
+    /// The name of the node.
+    pub name: String,
+    /// Where the other servers reach the gate.
+    pub gate: String,
+    /// The path of the data directory, for messages.
+    pub pgdata: String,
+    /// How long a standby waits for a silent primary.
+    pub failover_after_ms: u32,
+    /// Whether this is the first server of a new cluster.
+    pub is_founder: bool,
+    /// Whether it becomes a copy if it has no role yet.
+    pub joins_as_copy: bool,
+    /// Whether it can do a [`Job::Restore`].
+    pub has_copy_command: bool,
+    /// A random number, from which the runs are counted.
+    pub first_run: u64,
+}
+
+/// Everything that can happen to a keeper.
+#[derive(Clone, Debug)]
+pub enum Event {
+    /// Sent at least ten times in a second.
+    Tick,
+    /// A message of another server.
+    Protocol(Input),
+    /// Something about the process of this [`Job::Start`].
+    Seen(JobId, Fact),
+    /// Something that outlasts that process.
+    Learned(News),
+    /// A request. [`Orders::refusal`] has the answer.
+    Asked(Goal),
+    /// [`Orders::store`] is done, or has failed.
+    Stored(Result<(), String>),
+    /// A job has ended, and so have its threads and processes.
+    Done(JobId, Outcome),
+}
+
+impl Event {
+    /// Whether it can come with each commit. Work that is not urgent waits for another event.
+    pub fn is_frequent(&self) -> bool {
+        use Fact::{Answered, Flushed, Replayed};
+        matches!(self, Event::Protocol(_) | Event::Seen(_, Answered(_) | Flushed(_) | Replayed(_)))
+    }
+}
+
+/// What the driver observes while PostgreSQL runs.
+#[derive(Clone, Debug)]
+pub enum Fact {
+    /// A probe has succeeded.
+    Answered(Probe),
+    /// It has flushed its WAL up to here.
+    Flushed(Position),
+    /// It has replayed its WAL up to here.
+    Replayed(u64),
+    /// Every later replay of its data directory reaches this position.
+    Reached(Position),
+    /// The primary does not have the WAL for which it has asked.
+    WalMissing,
+    /// Why it could not work as the primary, or `None` if it could.
+    Obstacle(Option<String>),
+    /// It is not in recovery.
+    Promoted,
+    /// In a shutdown: the standbys have all its WAL.
+    SentAll,
+    /// It must start again, for this reason.
+    NeedsStart(&'static str),
+    /// It has ended without an order, with this message.
+    Ended(String),
+}
+
+/// A primary that takes new transactions.
+#[derive(Clone, Copy, Debug)]
+pub struct Served {
+    /// The server.
+    pub primary: ServerId,
+    /// Its epoch, and its time in nanoseconds.
+    pub at: Moment,
+    /// The port of its PostgreSQL.
+    pub port: u16,
+}
+
+/// What the driver observes at any time.
+#[derive(Clone, Debug)]
+pub enum News {
+    /// The node takes part with this id.
+    Joined(ServerId),
+    /// Whether the node must join anew before it takes part.
+    Excluded(bool),
+    /// The state of the machine at this index of the log. Version 1.0 has no plan.
+    Machine(u64, Option<Cluster>, Option<Plan>),
+    /// From a pulse.
+    Served(Served),
+    /// How far the WAL archive is complete.
+    Archived(Option<Position>),
+    /// A disk was mounted at the data directory, or at its WAL.
+    DiskAppeared,
+    /// The primary asks for a pause of the pool.
+    PauseAsked(Moment),
+    /// The command for the pool begins.
+    PoolCalled,
+    /// The command for the pool has ended, with success or not.
+    PoolAnswered(Call, bool),
+    /// Without a pulse: the primary of this epoch says that it serves.
+    PrimaryFound(u64),
+    /// The program ends, so nothing will tell the pool of the next primary.
+    PoolUnattended,
+    /// Progress with the settings of the cluster.
+    Settings(SettingsNews),
+    /// The last result of the named work, which is no job.
+    Tried(&'static str, Result<(), String>),
+    /// A write or a program that should be quick has not ended for a long time. It is repeated.
+    Stuck(String),
+    /// Only an operator can help, so `pgraft run` ends.
+    Refused(String),
+}
+
+/// The results of the steps of a [`Rollout`](crate::rollout::Rollout).
+#[derive(Clone, Debug)]
+pub enum SettingsNews {
+    /// PostgreSQL's files get this version.
+    Written(u64),
+    /// A version, the result of its proof, and whether only a start can complete the proof.
+    Proved(u64, Verdict, bool),
+    /// These versions are on disk.
+    Stored(Stored),
+    /// A step for this plan has failed.
+    Obstacle(Plan, String),
+    /// The operator may have removed the cause of a failed proof.
+    Reloaded,
+    /// The stored versions were those of an earlier cluster, and are deleted.
+    Forgotten,
+}
+
+/// What an operator can ask for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Goal {
+    /// Restart PostgreSQL in its present role.
+    Restart,
+    /// Replace the data directory by a copy.
+    Reinit,
+    /// Give the data directory of this primary back. These standbys get its WAL.
+    ReleasePrimary(Vec<ServerId>),
+    /// The same for a standby. The last record of the released primary begins here.
+    ReleaseStandby(Position),
+    /// Run as an ordinary server.
+    Abandon,
+    /// End the program. A primary first hands over to one of these standbys, the best first.
+    End(Vec<ServerId>),
+}
+
+/// A message for the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Line {
+    /// Something usual.
+    Info(String),
+    /// A failure.
+    Warning(String),
+}
+
+/// What the driver must do after an event, in the order of the fields.
+#[must_use]
+#[derive(Debug, Default)]
+pub struct Orders {
+    /// The state of gate and fence, and the answers. It has no contents, task or command.
+    pub effects: Effects,
+    /// Write these notes, and send [`Event::Stored`].
+    pub store: Option<Notes>,
+    /// End the running job, and send [`Event::Done`].
+    pub cancel: Option<JobId>,
+    /// Begin this job.
+    pub begin: Option<(JobId, Job)>,
+    /// For the state machine. They may be lost, repeated or delayed.
+    pub commands: Vec<Command>,
+    /// For the log.
+    pub log: Vec<Line>,
+    /// Why the goal of this event is not accepted.
+    pub refusal: Option<String>,
+    /// For the tests: the job that has ended, and the one that the table has chosen.
+    pub row: Option<(Job, Job)>,
+}

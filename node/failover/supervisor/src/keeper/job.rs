@@ -1,0 +1,210 @@
+//! The work that a keeper orders, and how it can end.
+
+use pgraft_failover::{Position, ServerId};
+
+use crate::directory::{Found, Marker, Rewind};
+use crate::wal::Wal;
+
+/// Identifies a job. That of a [`Job::Start`] also identifies the process that it has started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct JobId(pub(super) u64);
+
+/// How PostgreSQL runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// As a standby that gets WAL only through the gate.
+    Standby,
+    /// As a standby with `restore_command`. No run begins in this mode.
+    Archive,
+    /// As an ordinary server, without gate and fence.
+    Alone,
+}
+
+/// How PostgreSQL is stopped, from the gentlest way to the hardest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stop {
+    /// Like `Fast`, for work that needs a clean shutdown, however slow the disk is.
+    Patient,
+    /// Like `Fast`, for a release: other readers of the WAL get time to fetch all of it.
+    Last,
+    /// With a checkpoint. A primary first sends all its WAL to the standbys.
+    Fast,
+    /// As in a crash.
+    Immediate,
+}
+
+/// How the folders of a server are emptied for a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Clearing {
+    /// The files replace those that an earlier copy has moved aside.
+    MoveAside,
+    /// An interrupted `MoveAside` is completed.
+    Resume,
+    /// The files are the remains of a copy, and are deleted.
+    Remove,
+}
+
+/// Work on PostgreSQL or its files. Each job can be canceled, and can be cut short by a crash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Job {
+    /// Look at the data directory.
+    Examine,
+    /// Wait until a linearizable read shows a cluster, or that this server may found one.
+    Admit,
+    /// Sync a data directory that another program has written.
+    Sync,
+    /// Write the settings for a start, and the next marker.
+    Configure(Mode),
+    /// Start the process.
+    Start(Mode),
+    /// Wait until all WAL is replayed.
+    ReadWal,
+    /// Find out whether the server has a `restore_command`.
+    FindArchive,
+    /// Promote the server to this timeline.
+    Promote(u32),
+    /// Create the slots of the standbys, and make a checkpoint.
+    Checkpoint,
+    /// Make the coming shutdown short.
+    Prepare,
+    /// Pause the pools, hold new transactions back, and let the others end.
+    Drain,
+    /// End the process, and all other work on it. This job does not fail.
+    Stop(Stop),
+    /// Write lower limits into the WAL of a stopped primary.
+    LowerLimits,
+    /// Create a data directory.
+    Create,
+    /// Check that a copy of this server fits.
+    Measure(ServerId),
+    /// Send this server the WAL that its archive lacks.
+    Offer(ServerId),
+    /// Check that this server is still the primary, and look at the own folders.
+    Survey(ServerId),
+    /// Save the server's own files outside of the data directory.
+    Save,
+    /// Run `pg_rewind` from this server.
+    Rewind(ServerId),
+    /// Empty the folders.
+    Clear(Clearing),
+    /// Copy this server with `pg_basebackup`.
+    Copy(ServerId),
+    /// Run the operator's `copy_command`.
+    Restore,
+    /// Put the saved files back, and write the next marker.
+    Adopt,
+    /// Ask this server to flush the WAL that a rewound server needs to become consistent.
+    Flush(ServerId),
+    /// Check the shutdown of the primary of this epoch, and make it the only voter.
+    Seal(u64),
+    /// Record the release, at this position.
+    Release(Position),
+    /// Remove our files from a released data directory.
+    Unmark,
+    /// Record that the server has left its cluster.
+    Abandon,
+}
+
+impl Job {
+    /// The name in the manual's table.
+    pub fn name(self) -> String {
+        format!("{self:?}").chars().take_while(char::is_ascii_alphabetic).collect()
+    }
+
+    /// The name in the status.
+    pub fn description(self) -> &'static str {
+        match self {
+            Job::Examine => "the check of the data directory",
+            Job::Admit => "the admission to the cluster",
+            Job::Sync => "the sync of the data directory",
+            Job::Configure(_) => "the preparation of the start",
+            Job::Start(_) => "the start of PostgreSQL",
+            Job::ReadWal => "the replay of the WAL",
+            Job::FindArchive => "the search for restore_command",
+            Job::Promote(_) => "the promotion",
+            Job::Checkpoint => "the checkpoint after the promotion",
+            Job::Prepare => "the checkpoint before the switchover",
+            Job::Drain => "the wait for transactions",
+            Job::Stop(_) => "the stop of PostgreSQL",
+            Job::LowerLimits => "the lowering of the limits",
+            Job::Create => "the creation of the data directory",
+            Job::Measure(_) => "the preparation of the copy",
+            Job::Offer(_) => "the transfer of WAL for the primary's archive",
+            Job::Survey(_) => "the check before the rewind or copy",
+            Job::Save => "the saving of the server's own files",
+            Job::Rewind(_) => "the rewind",
+            Job::Clear(_) => "the move of the old files",
+            Job::Copy(_) | Job::Restore => "the copy",
+            Job::Adopt => "the return of the server's own files",
+            Job::Flush(_) => "the flush on the primary",
+            Job::Seal(_) | Job::Release(_) | Job::Unmark => "the release",
+            Job::Abandon => "the departure from the cluster",
+        }
+    }
+
+    /// Whether it only makes other work shorter or safer, which goes on after its failure.
+    pub(super) fn is_optional(self) -> bool {
+        matches!(self, Job::Prepare | Job::Drain | Job::LowerLimits | Job::Offer(_) | Job::Flush(_))
+    }
+}
+
+/// What [`Job::Examine`] finds.
+#[derive(Clone, Copy, Debug)]
+pub enum Directory {
+    /// No data directory.
+    Empty,
+    /// A data directory that becomes consistent at this position.
+    Found(Found, Position),
+    /// The record of [`Job::Abandon`].
+    Abandoned,
+    /// The record of [`Job::Release`].
+    Released(Position),
+}
+
+/// What [`Job::Survey`] finds.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Folders {
+    /// Whether the data directory has content.
+    pub has_data: bool,
+    /// Whether it, the folder of the WAL or that of a tablespace has content.
+    pub has_files: bool,
+    /// The marker in the data directory.
+    pub marker: Option<Marker>,
+    /// Whether a [`Job::Save`] has left files.
+    pub is_saved: bool,
+    /// Whether a [`Clearing::MoveAside`] has begun since then, and has not ended.
+    pub is_moving: bool,
+    /// Whether a [`Job::Clear`] has ended since then, and old files lie aside.
+    pub is_moved: bool,
+}
+
+/// The end of a job.
+#[derive(Clone, Debug)]
+pub enum Outcome {
+    /// It has succeeded. A canceled job can have any outcome.
+    Done,
+    /// It has failed, and another attempt can succeed.
+    Failed(String),
+    /// Only an operator can help, so `pgraft run` ends.
+    Refused(String),
+    /// For `Admit` and `ReadWal`: PostgreSQL must start again first.
+    NeedsStart,
+    /// For `Examine`.
+    Examined(Directory),
+    /// For `Configure` and `Adopt`: the system identifier of the marked data directory.
+    Marked(u64),
+    /// For `Start`: the port.
+    Started(u16),
+    /// For `ReadWal` and `Promote`.
+    Wal(Wal),
+    /// For `FindArchive`.
+    HasArchive(bool),
+    /// For `Promote`: PostgreSQL has begun another timeline, or at another position.
+    Strayed,
+    /// For `Survey`.
+    Surveyed(Folders),
+    /// For `Rewind`: how far it came before this failure.
+    NotRewound(Rewind, String),
+    /// For `Seal`: the start of the last record.
+    Sealed(Position),
+}

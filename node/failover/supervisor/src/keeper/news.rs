@@ -1,0 +1,134 @@
+//! What a server learns about the cluster, and what it tells the cluster about itself.
+
+use pgraft_failover::{Cluster, Command, Member, Order, Plan, VOTERS_MAX};
+
+use super::Keeper;
+use super::events::{News, Served, SettingsNews};
+use super::job::Stop;
+use crate::interface::Input;
+use crate::rollout::Rollout;
+use crate::supervisor::RESEND_MS;
+
+const NS_PER_MS: u64 = 1_000_000;
+
+impl Keeper {
+    /// The advice for a server whose node is excluded.
+    pub const EXCLUDED: &str = "the node is excluded; run `pgraft member rejoin` on this server";
+
+    pub(super) fn on_news(&mut self, news: News) {
+        match news {
+            News::Joined(id) => {
+                if self.id.replace(id).is_some_and(|old| old != id) && !self.is_leaving() {
+                    self.warn("the node has joined again, with a new id");
+                    self.start_again(Stop::Fast);
+                }
+            }
+            News::Excluded(is_excluded) => {
+                if !std::mem::replace(&mut self.is_excluded, is_excluded) && is_excluded {
+                    self.inform(Keeper::EXCLUDED);
+                }
+            }
+            // A node that has started again can be behind.
+            News::Machine(index, ..) if index < self.index => {}
+            News::Machine(index, cluster, plan) => self.on_machine(index, cluster, plan),
+            News::Served(served) => {
+                if served.at.0 == self.epoch() {
+                    self.notes.wanted.failed_turns = 0;
+                }
+                self.note_served(served);
+            }
+            News::Archived(position) => self.notes.wanted.archived = position,
+            News::DiskAppeared if self.is_missing() => {
+                self.inform("the files in the data directory have changed");
+                self.start_again(Stop::Fast);
+            }
+            News::DiskAppeared => {}
+            News::PauseAsked(at) => self.pool.ask(at),
+            News::PoolCalled => self.pool.begin(),
+            News::PoolAnswered(call, has_succeeded) => self.pool.end(call, has_succeeded),
+            News::PrimaryFound(epoch) => self.pool.on_served((epoch, 0)),
+            News::PoolUnattended => self.pool.on_ending(),
+            News::Settings(news) => self.on_settings(news),
+            News::Tried(work, result) => self.on_tried(work, result),
+            News::Stuck(what) => self.on_stuck(what),
+            News::Refused(why) => self.end(Err(why)),
+        }
+    }
+
+    fn on_settings(&mut self, news: SettingsNews) {
+        let rollout = &mut self.rollout;
+        match news {
+            SettingsNews::Written(version) => rollout.written = version,
+            SettingsNews::Proved(version, verdict, needs_start) => {
+                rollout.on_proof(version, verdict, needs_start);
+            }
+            SettingsNews::Stored(stored) => rollout.stored = stored,
+            SettingsNews::Obstacle(plan, why) => rollout.on_obstacle(&plan, &why),
+            SettingsNews::Reloaded => rollout.retry(),
+            SettingsNews::Forgotten => *rollout = Rollout::default(),
+        }
+    }
+
+    fn on_machine(&mut self, index: u64, cluster: Option<Cluster>, plan: Option<Plan>) {
+        (self.index, self.is_old_machine) = (index, plan.is_none());
+        self.plan = plan.unwrap_or_default();
+        let Some(cluster) = cluster.filter(|new| Some(new) != self.cluster.as_ref()) else {
+            return;
+        };
+        let Cluster { epoch, timeline, primary, .. } = cluster;
+        if epoch != self.epoch() {
+            let name = cluster.members.get(&primary).map_or("the founder", |it| &it.name);
+            let numbers = format!("epoch={epoch} timeline={timeline}");
+            self.inform(format!("{name} is appointed as the primary {numbers}"));
+            self.turn.returns = false;
+        }
+        self.cluster = Some(cluster.clone());
+        self.feed(Input::Observed(cluster));
+    }
+
+    pub(super) fn note_own_service(&mut self) {
+        if let (Some(primary), Some(port)) = (self.id, self.serves_at()) {
+            self.note_served(Served { primary, at: (self.epoch(), self.now_ms * NS_PER_MS), port });
+        }
+    }
+
+    /// If this server is the new primary, the history gets the pause.
+    fn note_served(&mut self, served: Served) {
+        let (epoch, _) = served.at;
+        self.pool.on_served(served.at);
+        if let Some((before, at_ms)) = self.served.replace((served, self.now_ms))
+            && (before.at.0 != epoch && Some(served.primary) == self.id && !self.is_old_machine)
+        {
+            let pause_ms = self.now_ms - at_ms;
+            self.orders.commands.push(Command::Order(Order::Opened { epoch, pause_ms }));
+        }
+    }
+
+    pub(super) fn register(&mut self) {
+        let Some(command) = self.registration() else { return };
+        let is_on_its_way = |(sent, at_ms): &(Command, u64)| {
+            *sent == command && self.now_ms < at_ms + u64::from(RESEND_MS)
+        };
+        if !self.registered.as_ref().is_some_and(is_on_its_way) {
+            self.registered = Some((command.clone(), self.now_ms));
+            self.orders.commands.push(command);
+        }
+    }
+
+    /// The command that the machine needs from this server about itself, if any.
+    fn registration(&self) -> Option<Command> {
+        let (id, cluster, setup) = (self.id?, self.cluster.as_ref()?, &self.setup);
+        let (name, gate) = (setup.name.clone(), setup.gate.clone());
+        let own = Member { name, gate, failover_after_ms: setup.failover_after_ms };
+        if cluster.members.get(&id) != Some(&own) {
+            // A server whose data directory is refused must not appear.
+            return self.run.supervisor.is_some().then_some(Command::Register(id, own));
+        }
+        let is_placed = cluster.wanted_voters.contains(&id) || cluster.copies.contains(&id);
+        if setup.joins_as_copy && !is_placed {
+            return Some(Command::MakeCopy(id));
+        }
+        let has_room = cluster.wanted_voters.len() < VOTERS_MAX;
+        (self.has_caught_up() && has_room && !is_placed).then_some(Command::Enlist(id))
+    }
+}

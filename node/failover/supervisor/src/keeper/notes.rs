@@ -1,0 +1,157 @@
+//! What a server stores outside of its data directory, and how much of it is on disk.
+
+use pgraft_failover::Position;
+
+use crate::directory::{Marker, Remembered};
+use crate::interface::Contents;
+
+/// The time until a failed write is repeated.
+const RETRY_MS: u64 = 500;
+
+/// Whether the data directory can be started in the cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Condition {
+    /// It can.
+    #[default]
+    Usable,
+    /// A rewind or a copy has begun and not ended.
+    Ruined,
+    /// It was promoted without an appointment, so its timeline is not its own.
+    Promoted,
+}
+
+/// An accepted command that is not yet carried out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wish {
+    /// `pgraft failover reinit`.
+    Reinit,
+    /// `pgraft failover release`.
+    Release,
+}
+
+/// What survives the end of `pgraft run`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Notes {
+    /// The marker of the last start.
+    pub marker: Marker,
+    /// The system identifier at the last start.
+    pub system: u64,
+    /// What the data directory is known to contain.
+    pub contents: Contents,
+    /// A replay of the data directory reaches at least this position.
+    pub reached: Position,
+    /// Whether it can be started.
+    pub condition: Condition,
+    /// Whether it is a copy that has neither caught up nor been promoted.
+    pub is_new_copy: bool,
+    /// How far the WAL archive is complete.
+    pub archived: Option<Position>,
+    /// What the operator has asked for.
+    pub wish: Option<Wish>,
+    /// How often this server was appointed since it last knew of a primary that took commits.
+    pub failed_turns: u8,
+}
+
+impl Notes {
+    /// The name of their writing in the status.
+    pub const DESCRIPTION: &str = "the note about the data directory";
+
+    /// The marker that `Configure` and `Adopt` write.
+    pub fn next_marker(&self) -> Marker {
+        Marker { starts: self.marker.starts + 1, ..self.marker }
+    }
+
+    pub(super) fn remembered(&self) -> Remembered {
+        let Notes { marker, system, contents, reached, .. } = *self;
+        Remembered { marker, system, contents, reached }
+    }
+
+    /// Whether a crash that leaves these notes instead of the `wanted` ones does no harm.
+    fn can_stand_for(&self, wanted: &Notes) -> bool {
+        let Notes { reached, archived, wish, failed_turns, .. } = *wanted;
+        self.reached <= reached
+            && *wanted == Notes { reached, archived, wish, failed_turns, ..*self }
+    }
+}
+
+/// One write runs at a time, and has the newest notes. So an older note never replaces a newer one.
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    pub(super) wanted: Notes,
+    pub(super) stored: Notes,
+    /// Those of a write that runs or has failed. They may be on disk instead.
+    uncertain: Option<Notes>,
+    is_writing: bool,
+    retry_ms: u64,
+}
+
+impl Ledger {
+    pub(super) fn new(stored: Notes) -> Ledger {
+        Ledger { wanted: stored, stored, ..Ledger::default() }
+    }
+
+    pub(super) fn begin_write(&mut self, now_ms: u64) -> Option<Notes> {
+        if self.is_writing || now_ms < self.retry_ms || self.is_on_disk(|it| *it == self.wanted) {
+            return None;
+        }
+        (self.is_writing, self.uncertain) = (true, Some(self.wanted));
+        self.uncertain
+    }
+
+    pub(super) fn end_write(&mut self, now_ms: u64, has_succeeded: bool) {
+        assert!(std::mem::take(&mut self.is_writing), "nothing was to be stored");
+        match self.uncertain.take_if(|_| has_succeeded) {
+            Some(written) => self.stored = written,
+            None => self.retry_ms = now_ms + RETRY_MS,
+        }
+    }
+
+    pub(super) fn is_writing(&self) -> bool {
+        self.is_writing
+    }
+
+    /// Whether a condition holds for all notes that a crash could leave.
+    pub(super) fn is_on_disk(&self, holds: impl Fn(&Notes) -> bool) -> bool {
+        holds(&self.stored) && self.uncertain.iter().all(holds)
+    }
+
+    /// Whether a job may rely on the notes.
+    pub(super) fn is_settled(&self) -> bool {
+        self.is_on_disk(|it| it.can_stand_for(&self.wanted))
+    }
+
+    /// Whether other servers may rely on them.
+    pub(super) fn has_stored_contents(&self) -> bool {
+        self.is_on_disk(|it| it.contents == self.wanted.contents)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_write_cannot_replace_a_later_note() {
+        let (mut ledger, at) = (Ledger::default(), |lsn| Some(Position { timeline: 1, lsn }));
+        ledger.wanted.archived = at(9);
+        assert!(ledger.begin_write(0).is_some());
+        ledger.wanted.archived = at(5);
+        assert_eq!(ledger.begin_write(0), None);
+        ledger.end_write(0, true);
+        assert_eq!(ledger.begin_write(0).unwrap().archived, at(5));
+        assert!(!ledger.is_on_disk(|it| it.archived == at(5)));
+        ledger.end_write(0, true);
+        assert!(ledger.is_on_disk(|it| it.archived == at(5)));
+    }
+
+    #[test]
+    fn a_failed_write_may_have_reached_the_disk() {
+        let mut ledger = Ledger::default();
+        ledger.wanted.contents = Contents::Complete;
+        assert!(ledger.begin_write(0).is_some());
+        ledger.end_write(0, false);
+        ledger.wanted.contents = Contents::Blank;
+        assert!(!ledger.is_settled() && ledger.begin_write(1).is_none());
+        assert_eq!(ledger.begin_write(RETRY_MS), Some(Notes::default()));
+    }
+}

@@ -1,0 +1,298 @@
+//! One run of PostgreSQL: gives its supervisor the inputs, and turns its tasks into jobs.
+
+use pgraft_failover::{Command, Position, ServerId};
+
+use super::events::Fact;
+use super::failures::START;
+use super::job::{Job, Stop};
+use super::notes::Condition;
+use super::{Keeper, short};
+use crate::directory::{Attempts, Worth};
+use crate::health::{Ailments, Duty, Probe, STEP_MS_MAX};
+use crate::interface::{Config, Contents, Effects, Gate, Input, Start, Task};
+use crate::phase::Phase;
+use crate::supervisor::Supervisor;
+use crate::switchover::HandedOver;
+use crate::wal::Wal;
+
+/// How long the standbys wait for a shutdown. If they go on without its last WAL, it is rewound.
+const CLOSING_MS: u64 = 10_000;
+
+/// What is forgotten when a run ends.
+#[derive(Debug, Default)]
+pub(super) struct Run {
+    /// What the files have shown. The worth is `None` if the notes call them unusable.
+    pub(super) worth: Option<Worth>,
+    pub(super) system: Option<u64>,
+    pub(super) consistent_at: Position,
+    /// Whether PostgreSQL gets WAL from the archive.
+    pub(super) restores: bool,
+    pub(super) port: u16,
+    pub(super) supervisor: Option<Supervisor>,
+    /// Its last effects, and its command while that waits for the notes.
+    pub(super) effects: Effects,
+    pub(super) command: Option<Command>,
+    ailments: Ailments,
+    /// Whether it has been appointed, and whether PostgreSQL takes the gate's confirmations.
+    pub(super) is_appointed: bool,
+    pub(super) is_counting: bool,
+    /// On a primary that stops: the time at which its gate closes.
+    pub(super) closing: Option<u64>,
+    /// The WAL when it was last read with a closed gate.
+    pub(super) wal: Wal,
+    /// The end of the flushed WAL. No confirmation in this run was for a later position.
+    pub(super) flushed: Position,
+    pub(super) replayed: u64,
+    /// Whether this standby's last answer said that it has caught up.
+    pub(super) caught_up: bool,
+    /// How often in a row the primary did not have the WAL that this standby needs.
+    pub(super) lacks_of_wal: u32,
+}
+
+impl Keeper {
+    pub(super) fn begin_run(&mut self) {
+        let id = self.id.expect("only a member is admitted");
+        let founder = if self.setup.is_founder { id } else { ServerId::MAX };
+        let (voters, failover_after_ms) = ([id].into(), self.setup.failover_after_ms);
+        let runs = self.agenda.postgres.is_some();
+        let start = Start {
+            run: self.setup.first_run.wrapping_add(self.agenda.last.0),
+            system: self.run.system.filter(|_| runs),
+            contents: self.contents(),
+            is_created: self.has_created,
+            consistent_at: if runs { self.run.consistent_at } else { Position::default() },
+            lent_ms: self.lent_ms(),
+            cluster: self.cluster.clone(),
+        };
+        let config = Config { id, founder, voters, failover_after_ms };
+        let (supervisor, effects) = Supervisor::start(config, start);
+        self.run.supervisor = Some(supervisor);
+        self.apply(effects);
+    }
+
+    /// Ends the run and the present job, and stops PostgreSQL. A primary keeps its gate open for a
+    /// while, so that the standbys get its last WAL.
+    pub(super) fn halt(&mut self, how: Stop) {
+        self.agenda.replace(None);
+        self.agenda.stop(how);
+        if how == Stop::Immediate || !self.leads() {
+            return self.end_run();
+        }
+        let at_ms = if how == Stop::Last { u64::MAX } else { self.now_ms + CLOSING_MS };
+        self.run.closing = Some(self.run.closing.map_or(at_ms, |earlier| earlier.min(at_ms)));
+    }
+
+    pub(super) fn start_again(&mut self, how: Stop) -> Job {
+        self.halt(how);
+        (self.refill.kind, self.agenda.next) = (None, Some(Job::Examine));
+        Job::Examine
+    }
+
+    fn end_run(&mut self) {
+        let run = std::mem::take(&mut self.run);
+        if run.supervisor.is_some() {
+            self.refill.confirmed = run.flushed;
+        }
+    }
+
+    /// Only a primary can take read leases back. Afterwards, it must wait for their end.
+    pub(super) fn close_if_sent(&mut self) {
+        let is_due = |at_ms| at_ms <= self.now_ms || self.agenda.postgres.is_none();
+        if self.run.closing.is_some_and(is_due) && !(self.is_draining() && self.lent_ms() > 0) {
+            self.end_run();
+        }
+    }
+
+    /// A pause of this process is little silence, so a standby that wakes up reads its pulses
+    /// before it leaves.
+    pub(super) fn pass_time(&mut self, now_ms: u64) {
+        assert!(self.now_ms <= now_ms, "the time went back from {} to {now_ms}", self.now_ms);
+        let ms = short(now_ms - std::mem::replace(&mut self.now_ms, now_ms));
+        let limit = if self.leads() { u32::MAX } else { STEP_MS_MAX };
+        if ms > limit {
+            self.feed(Input::Overslept);
+        }
+        if ms > 0 {
+            self.feed(Input::Elapsed(ms.min(limit)));
+        }
+    }
+
+    pub(super) fn on_tick(&mut self) {
+        let before_ms = std::mem::replace(&mut self.ticked_ms, self.now_ms);
+        let ms = short(self.now_ms - before_ms).min(STEP_MS_MAX);
+        let duty = match self.gate() {
+            Gate::Lead { .. } if self.is_stopping() => Duty::Stop,
+            Gate::Lead { .. } => Duty::Lead,
+            Gate::Follow { .. } => Duty::Store,
+            Gate::Closed if self.is_awaited() && self.fate.is_none() => Duty::Promote,
+            Gate::Closed => Duty::Wait,
+        };
+        self.health.pass(ms, duty);
+        self.pool.pass(ms);
+        if self.last_pulse.is_some_and(|(end, _)| self.run.flushed >= end) {
+            self.health.stored();
+        }
+        self.judge_turn(ms);
+        self.give_up_silent_source();
+    }
+
+    pub(super) fn judge_health(&mut self) {
+        let mut ailments = self.ailments();
+        ailments.cannot_lead |= self.yields();
+        if self.run.supervisor.is_some() && self.run.ailments != ailments {
+            self.run.ailments = ailments;
+            self.feed(Input::Ailing(ailments));
+        }
+    }
+
+    pub(super) fn on_protocol(&mut self, input: Input) {
+        match &input {
+            Input::Pulse(pulse) if pulse.epoch == self.epoch() => {
+                self.last_pulse = Some((pulse.wal.end(), self.now_ms));
+            }
+            Input::Answered { from, .. } => self.turn.on_answer(*from, self.now_ms),
+            Input::Flushed(from, position) if self.is_voter(*from) => {
+                self.turn.on_flushed(*from, *position);
+            }
+            _ => {}
+        }
+        self.feed(input);
+    }
+
+    pub(super) fn on_fact(&mut self, fact: Fact) {
+        match fact {
+            Fact::Answered(probe) => {
+                self.health.answered(probe);
+                self.run.is_counting |= probe == Probe::Counter && self.leads();
+            }
+            Fact::Flushed(end) if end > self.run.flushed && self.run.supervisor.is_some() => {
+                (self.run.flushed, self.run.lacks_of_wal) = (end, 0);
+                self.health.stored();
+                self.feed(Input::Flushed(self.id.unwrap_or_default(), end));
+            }
+            Fact::SentAll => self.run.closing = self.run.closing.and(Some(0)),
+            _ if self.is_stopping() => {}
+            Fact::Replayed(lsn) => self.run.replayed = lsn,
+            Fact::Reached(position) if self.run.supervisor.is_some() => {
+                self.notes.wanted.reached = self.notes.wanted.reached.max(position);
+            }
+            Fact::WalMissing => self.run.lacks_of_wal += 1,
+            Fact::Obstacle(why) => {
+                if let (None, Some(why)) = (self.obstacle(), &why) {
+                    self.warn(format!("this server is not fit to be the primary: {why}"));
+                }
+                self.obstacle = why.map(|why| (why, self.now_ms));
+            }
+            Fact::Promoted if self.fate == Some(Phase::Abandoned) => self.failures.overcome_all(),
+            Fact::Promoted if !self.run.is_appointed => {
+                self.note_unusable(Condition::Promoted, self.run.flushed);
+                self.warn(
+                    "PostgreSQL was promoted without an appointment; this server will be copied \
+                     from the primary, unless you run `pgraft failover abandon`",
+                );
+                self.start_later();
+            }
+            Fact::NeedsStart(why) => {
+                self.warn(format!("PostgreSQL must start again, because {why}"));
+                self.start_later();
+            }
+            Fact::Ended(why) => {
+                let has_run = self.run.supervisor.is_some();
+                self.fail(if has_run { "the server" } else { START }, &why);
+            }
+            Fact::Flushed(_) | Fact::Reached(_) | Fact::Promoted => {}
+        }
+    }
+
+    pub(super) fn feed(&mut self, input: Input) {
+        if let Some(effects) = self.run.supervisor.as_mut().map(|it| it.step(input)) {
+            self.apply(effects);
+        }
+    }
+
+    fn apply(&mut self, mut effects: Effects) {
+        if effects.gate != self.gate() {
+            self.run.caught_up = false;
+            if let Gate::Follow { primary, .. } = effects.gate {
+                self.inform(format!("following {}", self.name_of(primary)));
+            } else if self.followed().is_some() {
+                self.inform("no longer following: the primary is silent or has ended");
+            }
+        }
+        if let Some(ms) = effects.lent_ms {
+            self.lent_until_ms = self.now_ms + u64::from(ms);
+        }
+        if let Some(contents) = effects.contents.take() {
+            self.notes.wanted.contents = contents;
+            self.notes.wanted.is_new_copy &= contents != Contents::Complete;
+        }
+        if let Some(answer) = effects.answer
+            && !std::mem::replace(&mut self.run.caught_up, answer.caught_up)
+            && answer.caught_up
+        {
+            self.on_working();
+        }
+        if let Some(Command::Switch { to: None, .. }) = effects.command {
+            self.warn("no switchover, because the successor is silent or too far behind");
+        }
+        self.run.command = effects.command.take().or(self.run.command.take());
+        let task = effects.task.take();
+        self.run.effects = effects;
+        match task {
+            Some(_) if self.run.closing.is_some() && self.leads() => {}
+            Some(_) if self.run.closing.is_some() => self.end_run(),
+            Some(task) => self.on_task(task),
+            None => {}
+        }
+    }
+
+    /// The server has caught up, or takes commits.
+    pub(super) fn on_working(&mut self) {
+        (self.attempts, self.turn.hurried_stops) = (Attempts::default(), 0);
+        self.failures.overcome_all();
+    }
+
+    fn on_task(&mut self, task: Task) {
+        self.refill.kind = None;
+        let job = match task {
+            Task::ReadWal => Job::ReadWal,
+            Task::Promote(timeline) => {
+                self.begin_turn();
+                Job::Promote(timeline)
+            }
+            Task::Checkpoint => Job::Checkpoint,
+            Task::Prepare => Job::Prepare,
+            Task::Drain => Job::Drain,
+            Task::HandOver(to) if Some(to) == self.id => {
+                self.inform("restarting PostgreSQL; this server stays the primary");
+                self.stop_and_be_awaited(Stop::Fast);
+                self.rollout.retry();
+                Job::LowerLimits
+            }
+            Task::HandOver(to) => {
+                self.inform(format!("handing over to {}", self.name_of(to)));
+                self.handed_over = Some((HandedOver::new(self.epoch(), to), self.now_ms));
+                self.notes.wanted.failed_turns = 0;
+                self.start_again(Stop::Fast)
+            }
+            Task::Restart => return self.end_turn(),
+            Task::Create => {
+                self.halt(Stop::Fast);
+                self.make_blank("it is empty");
+                Job::Create
+            }
+            Task::Copy(source) => self.begin_copy(source, false),
+            Task::Rewind(source) => self.begin_rewind(source),
+            Task::Refuse => return assert!(self.refuses_foreign(self.notes.wanted.system)),
+            Task::RefuseWal => {
+                return self.end(Err(format!(
+                    "{} has WAL that was not written in this cluster, and that the primary lacks; \
+                     if you do not need it, empty the folder to have it copied, and otherwise \
+                     found the cluster from this server",
+                    self.setup.pgdata
+                )));
+            }
+        };
+        self.agenda.replace(Some(job));
+    }
+}

@@ -1,0 +1,194 @@
+//! A server's time as the primary. These rules look only at results, so they hold for any cause:
+//!
+//! - A primary that gets no commit acknowledged steps back, if the others can appoint one of them.
+//! - A server whose last appointment has led to no commits lets the others try first.
+//! - A slow stop is cut short while no server takes commits.
+
+use std::collections::BTreeMap;
+
+use pgraft_failover::{Position, ServerId};
+
+use super::Keeper;
+use super::job::{Job, Stop};
+use crate::interface::Input;
+use crate::phase::Phase;
+
+/// How long commits may wait while no voter stores more WAL, unless `failover_after` is longer.
+const STALL_MS: u32 = 10_000;
+/// An appointment has succeeded when the primary has taken commits for this time.
+const PROOF_MS: u32 = 2_000;
+/// How long the others get for their appointment. It doubles with each failed turn, four times.
+const YIELD_MS: u32 = 3_000;
+/// How long a stop may take while no server takes commits. The standbys have then had the time to
+/// take over. It doubles each time, because a rewind needs one clean shutdown.
+const STOP_MS: u64 = 13_000;
+/// How long a report of a stuck step is valid, and how long it is ignored after an appointment.
+const STUCK_MS: u64 = 3_000;
+const STEP: &str = "the work as the primary";
+
+#[derive(Debug, Default)]
+pub(super) struct Turn {
+    /// The last epoch in which this process was appointed, and the time.
+    epoch: u64,
+    pub(super) since_ms: u64,
+    /// Whether the standbys are to wait although PostgreSQL stops.
+    pub(super) returns: bool,
+    /// For each standby: the end of its WAL, and the time of its last answer.
+    standbys: BTreeMap<ServerId, (Position, u64)>,
+    stalled_ms: u32,
+    served_ms: u32,
+    was_open: bool,
+    stuck: Option<(String, u64)>,
+    /// An epoch, and how long this server has let the others try in it.
+    yielded: (u64, u32),
+    pub(super) hurried_stops: u32,
+}
+
+impl Turn {
+    pub(super) fn on_answer(&mut self, from: ServerId, now_ms: u64) {
+        self.standbys.entry(from).or_default().1 = now_ms;
+    }
+
+    pub(super) fn on_flushed(&mut self, from: ServerId, position: Position) {
+        let (known, _) = self.standbys.entry(from).or_default();
+        if *known < position {
+            (*known, self.stalled_ms) = (position, 0);
+        }
+    }
+}
+
+impl Keeper {
+    /// What a server that sends no pulses tells the standbys of its last epoch as the primary:
+    /// [`Input::Promoting`], [`Input::Resigned`] or nothing.
+    pub fn sign(&self) -> Option<Input> {
+        let epoch = self.turn.epoch;
+        if epoch == 0 || self.leads() {
+            None
+        } else if self.is_awaited() {
+            (!self.ailments().hangs && self.stuck().is_none()).then_some(Input::Promoting(epoch))
+        } else {
+            (self.lent_ms() == 0 || epoch != self.epoch()).then_some(Input::Resigned(epoch))
+        }
+    }
+
+    pub(super) fn is_awaited(&self) -> bool {
+        self.turn.epoch == self.epoch() && (self.run.is_appointed || self.turn.returns)
+    }
+
+    fn stuck(&self) -> Option<&str> {
+        let (what, at_ms) = self.turn.stuck.as_ref()?;
+        (self.turn.since_ms + STUCK_MS..at_ms + STUCK_MS).contains(&self.now_ms).then_some(what)
+    }
+
+    pub(super) fn on_stuck(&mut self, what: String) {
+        use Job::{Configure, Examine, LowerLimits, ReadWal, Start};
+        if let Some(Examine | Configure(_) | Start(_) | ReadWal | LowerLimits) =
+            self.agenda.current()
+        {
+            self.give_up_restart(&what);
+        }
+        self.turn.stuck = Some((what, self.now_ms));
+    }
+
+    pub(super) fn begin_turn(&mut self) {
+        self.turn = Turn { epoch: self.epoch(), since_ms: self.now_ms, ..Turn::default() };
+        self.run.is_appointed = true;
+        // It is counted in advance, because the turn can end with a crash.
+        self.notes.wanted.failed_turns = self.notes.wanted.failed_turns.saturating_add(1);
+    }
+
+    /// Stops a primary that no standby is to replace. A crash or a failure ends their wait.
+    pub(super) fn stop_and_be_awaited(&mut self, how: Stop) {
+        self.halt(how);
+        (self.turn.returns, self.notes.wanted.failed_turns) = (true, 0);
+    }
+
+    /// The supervisor has ended the role.
+    pub(super) fn end_turn(&mut self) {
+        match self.obstacle().or(self.sickness()).or(self.stuck()).map(str::to_owned) {
+            Some(why) => self.step_back(&why),
+            None => {
+                self.warn("another appointment has ended this server's time as the primary");
+                self.start_again(Stop::Immediate);
+            }
+        }
+    }
+
+    fn step_back(&mut self, why: &str) {
+        self.failures.overcome(STEP);
+        let causes = Vec::from_iter([why].into_iter().chain(self.failures()));
+        self.record_failure(STEP, &format!("it resigns, because {}", causes.join("; ")));
+        self.notes.wanted.failed_turns = self.notes.wanted.failed_turns.max(1);
+        // A checkpoint could remove WAL that the rewind needs.
+        self.start_again(Stop::Immediate);
+    }
+
+    /// Whether it states its position as unfit, so that another server is appointed if one can be.
+    pub fn yields(&self) -> bool {
+        let (Some(cluster), turns @ 1..) = (&self.cluster, self.notes.wanted.failed_turns) else {
+            return false;
+        };
+        let limit_ms = YIELD_MS << (turns - 1).min(4);
+        let has_choice = cluster.rule.standbys > 0 && !cluster.paused;
+        has_choice && !self.run.is_appointed && self.turn.yielded < (cluster.epoch, limit_ms)
+    }
+
+    pub(super) fn judge_turn(&mut self, ms: u32) {
+        self.judge_service(ms);
+        self.hurry_stop();
+        let (Some(cluster), Some(id)) = (&self.cluster, self.id) else { return };
+        if cluster.left(id).is_some() {
+            let (epoch, so_far_ms) = self.turn.yielded.max((cluster.epoch, 0));
+            let all_have_left = cluster.rule.voters.iter().all(|id| cluster.left(*id).is_some());
+            let ms = if all_have_left { u32::MAX } else { ms };
+            self.turn.yielded = (epoch, so_far_ms.saturating_add(ms));
+        }
+        let is_recent = |at_ms: u64| self.now_ms < at_ms + u64::from(cluster.failover_after_ms);
+        let standbys = cluster.rule.voters.iter().filter_map(|id| self.turn.standbys.get(id));
+        let answering = standbys.filter(|(_, at_ms)| is_recent(*at_ms)).count();
+        if self.phase() != Phase::Primary || self.durable() >= self.run.flushed.lsn {
+            self.turn.stalled_ms = 0;
+        } else if answering + cluster.rule.standbys >= cluster.rule.voters.len() && !cluster.paused
+        {
+            self.turn.stalled_ms += ms;
+        }
+        if self.turn.stalled_ms > STALL_MS.max(cluster.failover_after_ms) {
+            self.step_back("it gets no commit acknowledged although its standbys answer");
+        }
+    }
+
+    fn judge_service(&mut self, ms: u32) {
+        let is_open = self.takes_commits();
+        match (std::mem::replace(&mut self.turn.was_open, is_open), is_open) {
+            (false, true) => {
+                self.inform("this server is the primary, and takes commits");
+                self.on_working();
+            }
+            (true, true) => self.turn.served_ms = self.turn.served_ms.saturating_add(ms),
+            (true, false) if self.phase() == Phase::Primary => {
+                let why = self.sickness().unwrap_or("too few standbys answer");
+                self.warn(format!("the primary is closed, because {why}"));
+            }
+            (_, false) => {}
+        }
+        if is_open && self.turn.served_ms >= PROOF_MS {
+            self.notes.wanted.failed_turns = 0;
+        }
+    }
+
+    fn hurry_stop(&mut self) {
+        let Some((Job::Stop(Stop::Fast | Stop::Patient), since_ms)) = self.agenda.running() else {
+            return;
+        };
+        let served_ms = self.served.map_or(0, |(_, at_ms)| at_ms);
+        let is_needed = self.id.is_some_and(|id| self.is_voter(id))
+            && self.agenda.next.is_some_and(|it| !matches!(it, Job::Release(_)))
+            && self.fate.is_none();
+        let limit_ms = STOP_MS << self.turn.hurried_stops.min(8);
+        if is_needed && self.now_ms > since_ms.max(served_ms) + limit_ms {
+            self.warn("PostgreSQL is slow to stop, and no server takes commits; ending it at once");
+            self.turn.hurried_stops += 1;
+            self.agenda.stop(Stop::Immediate);
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! What the driver can read. All answers are for the time of the last step.
+
+use pgraft_failover::{Cluster, Plan, Position, ServerId};
+
+use super::events::Served;
+use super::job::Job;
+use super::notes::{Notes, Wish};
+use super::{Keeper, short};
+use crate::directory::Worth;
+use crate::health::{Ailments, Probe};
+use crate::interface::{Contents, Gate};
+use crate::phase::Phase;
+use crate::pool::Pool;
+use crate::rollout::{Rollout, Step};
+use crate::supervisor::Supervisor;
+use crate::wal::Wal;
+
+/// How long an obstacle is valid. A standby may stop taking the connections that would refute it.
+const OBSTACLE_MS: u64 = 15_000;
+
+impl Keeper {
+    /// The id of the node, once it is known.
+    pub fn id(&self) -> Option<ServerId> {
+        self.id
+    }
+
+    /// Whether the node must join anew before it takes part.
+    pub fn is_excluded(&self) -> bool {
+        self.is_excluded
+    }
+
+    /// The index of the log at which the machine was read.
+    pub fn index(&self) -> u64 {
+        self.index
+    }
+
+    /// The state of the machine.
+    pub fn cluster(&self) -> Option<&Cluster> {
+        self.cluster.as_ref()
+    }
+
+    /// The settings and jobs in the machine.
+    pub fn plan(&self) -> &Plan {
+        &self.plan
+    }
+
+    /// Whether the machine has version 1.0, which has no plan.
+    pub fn is_old_machine(&self) -> bool {
+        self.is_old_machine
+    }
+
+    /// The present epoch; 0 before the cluster is founded.
+    pub fn epoch(&self) -> u64 {
+        self.cluster.as_ref().map_or(0, |cluster| cluster.epoch)
+    }
+
+    /// How long a standby waits for a silent primary.
+    pub fn failover_after_ms(&self) -> u32 {
+        self.cluster.as_ref().map_or(self.setup.failover_after_ms, |it| it.failover_after_ms)
+    }
+
+    /// The name of a server, for messages.
+    pub fn name_of(&self, id: ServerId) -> String {
+        let member = self.cluster.as_ref().and_then(|cluster| cluster.members.get(&id));
+        member.map_or_else(|| format!("server {id}"), |member| member.name.clone())
+    }
+
+    /// Whether a server counts for commits.
+    pub fn is_voter(&self, id: ServerId) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.rule.voters.contains(&id))
+    }
+
+    /// What the server does.
+    pub fn phase(&self) -> Phase {
+        match (self.fate, self.refill.kind, self.gate()) {
+            _ if self.is_stopping() => Phase::Stopping,
+            // Our files are still in the data directory.
+            (Some(Phase::Released), ..) if self.agenda.current().is_some() => Phase::Stopping,
+            (Some(fate), ..) => fate,
+            (.., Gate::Lead { .. }) => Phase::Primary,
+            (.., Gate::Follow { .. }) => Phase::Standby,
+            (_, Some(kind), _) if self.run.supervisor.is_none() => kind,
+            _ if self.run.is_appointed => Phase::Promoting,
+            _ => Phase::Waiting,
+        }
+    }
+
+    /// `Abandoned` or `Released`, if the server has left the cluster.
+    pub fn fate(&self) -> Option<Phase> {
+        self.fate
+    }
+
+    /// The job that runs, unless it is canceled.
+    pub fn job(&self) -> Option<Job> {
+        self.agenda.running().map(|(job, _)| job)
+    }
+
+    /// Whether PostgreSQL is being stopped.
+    pub fn is_stopping(&self) -> bool {
+        self.agenda.stop.is_some() || self.run.closing.is_some()
+    }
+
+    /// The newest notes. They may not be on disk yet.
+    pub fn notes(&self) -> Notes {
+        self.notes.wanted
+    }
+
+    /// Whether a condition holds for all notes that a crash could leave.
+    pub fn has_stored(&self, holds: impl Fn(&Notes) -> bool) -> bool {
+        self.notes.is_on_disk(holds)
+    }
+
+    /// Whether the data directory or its WAL was missing at the start of this run.
+    pub fn is_missing(&self) -> bool {
+        self.run.worth == Some(Worth::Missing)
+    }
+
+    /// What the data directory contains in this run.
+    pub fn contents(&self) -> Contents {
+        if self.is_missing() { Contents::Blank } else { self.notes.wanted.contents }
+    }
+
+    /// The supervisor, during a run.
+    pub fn supervisor(&self) -> Option<&Supervisor> {
+        self.run.supervisor.as_ref()
+    }
+
+    /// Which replication may pass.
+    pub fn gate(&self) -> Gate {
+        self.run.effects.gate
+    }
+
+    /// Whether the gate is that of a primary.
+    pub fn leads(&self) -> bool {
+        matches!(self.gate(), Gate::Lead { .. })
+    }
+
+    /// The primary from which the gate lets WAL in.
+    pub fn followed(&self) -> Option<ServerId> {
+        if let Gate::Follow { primary, .. } = self.gate() { Some(primary) } else { None }
+    }
+
+    /// Whether this primary has a lease, and PostgreSQL gets the confirmations.
+    pub fn takes_commits(&self) -> bool {
+        self.run.effects.lease_ms > 0 && self.run.is_counting && !self.is_stopping()
+    }
+
+    /// The port of this server, if it takes new transactions as the primary.
+    pub fn serves_at(&self) -> Option<u16> {
+        (self.takes_commits() && !self.is_draining()).then_some(self.run.port)
+    }
+
+    /// The last primary that took new transactions.
+    pub fn served(&self) -> Option<Served> {
+        self.served.map(|(served, _)| served)
+    }
+
+    /// The time since this server was last appointed.
+    pub fn turn_ms(&self) -> u64 {
+        self.now_ms - self.turn.since_ms
+    }
+
+    /// Whether this primary holds new transactions back, because it is about to stop.
+    pub fn is_draining(&self) -> bool {
+        self.supervisor().is_some_and(Supervisor::is_draining)
+    }
+
+    /// On the primary: whether a standby answers, and has nearly all WAL.
+    pub fn is_near(&self, id: ServerId) -> bool {
+        self.supervisor().is_some_and(|supervisor| supervisor.is_near(id))
+    }
+
+    /// On the primary: how far enough voters have flushed its WAL.
+    pub fn durable(&self) -> u64 {
+        self.supervisor().map_or(0, Supervisor::durable)
+    }
+
+    /// How long a standby may still rely on a read lease of this server.
+    pub fn lent_ms(&self) -> u32 {
+        short(self.lent_until_ms.saturating_sub(self.now_ms))
+    }
+
+    /// The WAL when it was last read with a closed gate.
+    pub fn wal(&self) -> &Wal {
+        &self.run.wal
+    }
+
+    /// The end of the flushed WAL, or the default if it is not known.
+    pub fn flushed(&self) -> Position {
+        self.run.flushed
+    }
+
+    /// On a standby: the end of the replayed WAL.
+    pub fn replayed(&self) -> u64 {
+        self.run.replayed
+    }
+
+    /// Whether this standby has told the primary that it has caught up.
+    pub fn has_caught_up(&self) -> bool {
+        self.run.caught_up && self.notes.has_stored_contents()
+    }
+
+    /// The end of the primary's WAL in its last pulse.
+    pub fn last_pulse(&self) -> Option<Position> {
+        self.last_pulse.map(|(end, _)| end)
+    }
+
+    /// The same, if the primary has not been silent since then.
+    pub fn primary_end(&self) -> Option<Position> {
+        let (end, at_ms) = self.last_pulse?;
+        (self.now_ms < at_ms + u64::from(self.failover_after_ms())).then_some(end)
+    }
+
+    /// What keeps this server from working.
+    pub fn ailments(&self) -> Ailments {
+        let is_damaged = self.notes.wanted.wish == Some(Wish::Reinit);
+        self.health.ailments(self.failover_after_ms(), self.obstacle().is_some() || is_damaged)
+    }
+
+    /// Why this server could not work as the primary.
+    pub fn obstacle(&self) -> Option<&str> {
+        let (why, at_ms) = self.obstacle.as_ref()?;
+        (self.now_ms < at_ms + OBSTACLE_MS).then_some(why)
+    }
+
+    /// The part of this server that does not answer.
+    pub fn sickness(&self) -> Option<&'static str> {
+        self.health.failure(self.failover_after_ms()).map(|probe| match probe {
+            Probe::Disk => "the disk of the WAL does not answer",
+            Probe::Postmaster => "PostgreSQL does not answer",
+            Probe::Counter => "the WAL sender that releases the commits does not answer",
+        })
+    }
+
+    /// The failures that are not overcome, each with its step and its message.
+    pub fn failures(&self) -> impl Iterator<Item = &str> {
+        self.failures.texts(self.now_ms)
+    }
+
+    /// How many jobs and runs have failed in this process, and the last failure.
+    pub fn last_failure(&self) -> (u64, &str) {
+        (self.failures.count, &self.failures.last)
+    }
+
+    /// The state of the pool of connections.
+    pub fn pool(&self) -> &Pool {
+        &self.pool
+    }
+
+    /// The state of the cluster's settings on this server.
+    pub fn rollout(&self) -> &Rollout {
+        &self.rollout
+    }
+
+    /// What is to be done for these settings now.
+    pub fn settings_step(&self) -> Option<Step> {
+        let works = self.phase().is_steady() && self.run.supervisor.is_some();
+        self.rollout.next(&self.plan, self.id.filter(|_| works)?, self.leads())
+    }
+}
