@@ -93,8 +93,13 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
             for (name, file) in RULES.into_iter().zip([hba, ident]) {
                 values.extend(file.map(|it| read(&it)).transpose()?.map(|it| (name.into(), it)));
             }
-            let changes = values.into_iter().map(|(name, value)| (name, Some(value)));
-            change(connection, changes.collect(), None, false)?;
+            let mut changes = Changes::new();
+            for (name, value) in values {
+                if changes.insert(name.clone(), Some(value)).is_some() {
+                    eprintln!("{name} is given twice; the last value counts");
+                }
+            }
+            change(connection, changes, None, false)?;
         }
         Command::Reset { names } => {
             change(connection, names.into_iter().map(|name| (name, None)).collect(), None, false)?;
@@ -187,6 +192,10 @@ fn edit(connection: &Connection, rules: Option<String>) -> Result<(), Error> {
         _ if after == before => Ok(Changes::new()),
         Some(name) => Ok([(name, Some(after))].into()),
         None => {
+            let comments = after.lines().filter(|line| line.trim_start().starts_with('#'));
+            for line in comments.filter(|line| !before.contains(line)) {
+                eprintln!("a version has no comments, so this line is left out: {line}");
+            }
             let [old, new] = [before, after].map(|it| config::parse(&it).map_err(Error::Other));
             Ok(config::changes(&old?, &new?))
         }
