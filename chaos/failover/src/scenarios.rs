@@ -7,8 +7,11 @@ mod backups;
 mod config;
 mod disks;
 mod doors;
+mod effects;
 mod founding;
 mod fresh;
+mod fresh_day;
+mod fresh_messages;
 mod health;
 mod logical;
 mod members;
@@ -124,15 +127,20 @@ static ALL: &[Scenario] = &[
     scenario(32, "logical-slots", THREE, slots::logical_ahead),
     scenario(33, "shared-settings", THREE, config::shared),
     scenario(33, "bad-values", THREE, config::bad_values),
+    scenario(33, "settings-in-force", THREE, effects::in_force),
+    scenario(33, "settings-rollback", THREE, effects::rollback),
     scenario(34, "restarts", THREE, restarts::limits),
     scenario(34, "restarts-of-two", TWO, restarts::alone),
     scenario(34, "restarts-of-one", ONE, restarts::alone),
     scenario(34, "restarts-killed", harsh(THREE), restarts::killed),
     scenario(35, "pgbouncer", THREE, pools::unnoticed),
     scenario(35, "pool-failures", THREE, pools::failures),
+    scenario(35, "pool-clients", THREE, pools::clients),
     scenario(36, "patroni-paths", THREE, patroni::paths),
     scenario(37, "fresh-faults", THREE, fresh::faults),
     scenario(37, "fresh-copy", FOUR, fresh::copy),
+    scenario(37, "fresh-messages", THREE, fresh_messages::run),
+    scenario(37, "fresh-day", THREE, fresh_day::run),
     scenario(38, "fresh-pools", THREE, fresh::two_pools),
     scenario(38, "fresh-soak", harsh(THREE), fresh::soak),
     Scenario { planted: Some("fresh reads"), ..scenario(38, "canary-old", THREE, fresh::missing) },

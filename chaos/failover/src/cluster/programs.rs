@@ -12,8 +12,8 @@ use crate::timelines::names;
 pub(crate) const POSTGRES: &str = "postgres";
 pub(crate) const REWIND: &str = "pg_rewind";
 pub(crate) const COPY: &str = "pg_basebackup";
-/// With these options, a program only prints something.
-const QUESTIONS: [&str; 4] = ["--version", "-V", "-C", "--describe-config"];
+/// With these options, a program only prints or checks something.
+const QUESTIONS: [&str; 5] = ["--version", "-V", "-C", "--describe-config", "--listen_addresses="];
 
 impl Cluster<'_> {
     fn starts_file(&self, node: u64) -> PathBuf {

@@ -6,8 +6,8 @@ use super::{begin_three, refusal, require, require_words, tools};
 use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster, POSTGRES, REWIND};
 
 const SAME: &str = "all servers have the same settings";
-const NETWORK: &str = "host all all samenet trust\n";
-const LOCAL: &str = "local all all trust\nlocal replication all trust\n";
+pub(super) const NETWORK: &str = "host all all samenet trust\n";
+pub(super) const LOCAL: &str = "local all all trust\nlocal replication all trust\n";
 
 /// Lets the files decide about `shared_buffers` and the rules.
 pub(super) fn begin(cluster: &mut Cluster<'_>) -> Result<[u64; 3], String> {
@@ -163,7 +163,7 @@ fn privileges(cluster: &mut Cluster<'_>, a: u64) -> Result<(), String> {
 }
 
 /// Each with words of its refusal.
-const BAD: [(&str, &str); 28] = [
+const BAD: [(&str, &str); 30] = [
     ("work_mme=8MB", "unrecognized configuration parameter \"work_mme\""),
     ("work_mem=8mb", "Valid units"),
     ("statement_timeout=5GB", "Valid units"),
@@ -175,10 +175,12 @@ const BAD: [(&str, &str); 28] = [
     ("block_size=4096", "cannot be changed"),
     ("fsync=off", "always sets fsync"),
     ("hot_standby=off", "standbys cannot"),
+    ("hot_standby=f", "standbys cannot"),
     ("data_directory=/tmp", "its own"),
     ("include=more.conf", "not a setting"),
     ("jit\nfsync=off", "not the name"),
-    ("max_connections=2", "reserved connections"),
+    ("max_connections=2", "reserved_connections"),
+    ("max_connections=0x3", "reserved_connections"),
     ("pgraft.request_timeout=soon", "soon"),
     ("session_preload_libraries=absent", "absent"),
     ("pg_hba=local all all reject\nhost all all all reject", "cannot log in"),

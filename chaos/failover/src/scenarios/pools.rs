@@ -7,9 +7,12 @@ use pgraft_servers::network::host;
 use pgraft_servers::{PATIENCE, Process, Sql, page, run};
 
 use super::config::{self, all_show, set};
-use super::{require, require_words, tools};
+use super::{refusal, require, require_words, tools};
 use crate::cluster::{Cluster, seconds};
 use crate::site::at;
+
+/// A database of the cluster without an address, and with words that look like one.
+const NAMED: &str = "\nnamed = dbname=postgres application_name='it''s host=x port=1'\n";
 
 /// Starts a PgBouncer on each server. The file `trouble` has shell commands for each call.
 fn begin(cluster: &mut Cluster<'_>) -> Result<Option<Vec<Process>>, String> {
@@ -25,12 +28,13 @@ fn begin(cluster: &mut Cluster<'_>) -> Result<Option<Vec<Process>>, String> {
         let file = tools::write(
             cluster,
             &format!("n{node}/primary.ini"),
-            &page::example(&manual, "* = host")?,
+            &(page::example(&manual, "* = host")? + NAMED),
         )?;
         let text = page::example(&manual, "[pgbouncer]")?
             .replace("/etc/pgbouncer/userlist.txt", &users)
             .replace("/etc/pgbouncer", &home)
             .replace("/var/run/postgresql", &home)
+            .replace("[databases]", &format!("[databases]\nother = host={home} dbname=postgres"))
             .replace("scram-sha-256", "trust");
         let main = tools::write(cluster, &format!("n{node}/pgbouncer.ini"), &text)?;
         pools.push(tools::start(cluster, node, &program, &[&main])?);
@@ -122,7 +126,10 @@ pub(super) fn failures(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.recover()?;
         tools::write(cluster, "trouble", trouble)?;
         let said = cluster.pgraft(1, "failover switch")?;
-        require_words(&said, &[if trouble == hang { "primary\n" } else { "has not succeeded" }])?;
+        require_words(
+            &said,
+            &[if trouble == hang { "has not paused" } else { "has not succeeded" }],
+        )?;
         let primary = cluster.recover()?;
         lead_to(cluster, &all, primary)?;
     }
@@ -133,6 +140,8 @@ pub(super) fn failures(cluster: &mut Cluster<'_>) -> Result<(), String> {
         let successor = cluster.others(old)[0];
         let _command = cluster.begin_pgraft(old, &format!("failover switch n{successor}"))?;
         cluster.until("all pools are paused", |it| pauses(it) >= before + 3)?;
+        let other = format!("host={} port=6432 dbname=other", host(cluster.others(old)[1]));
+        cluster.login.connect(&other)?.ask("SELECT 1")?;
         let victim = if kills_primary { old } else { successor };
         let since_us = cluster.event(&format!("kill only pgraft run on n{victim}"));
         let process = cluster.release(victim);
@@ -144,12 +153,73 @@ pub(super) fn failures(cluster: &mut Cluster<'_>) -> Result<(), String> {
                 let new = cluster.takeover(since_us, old)?;
                 lead_to(cluster, &cluster.others(old), new)?;
             }
-            false => lead_to(cluster, &all, old)?,
+            false => lead_to(cluster, &cluster.others(victim), old)?,
         }
+        refuses(cluster, victim)?;
     }
     let primary = cluster.recover()?;
     tools::write(cluster, "trouble", "")?;
     cluster.stop(primary)?;
     let new = cluster.appointed(cluster.others(primary)[0]).unwrap_or(primary);
-    lead_to(cluster, &all, new)
+    lead_to(cluster, &cluster.others(primary), new)?;
+    refuses(cluster, primary)
+}
+
+/// libpq tries the next host only if the login gets no answer.
+fn refuses(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
+    let login =
+        format!("psql -X -U postgres -c '' 'host={} port=6432 connect_timeout=2'", host(node));
+    let folder = cluster.folder.clone();
+    cluster.until("its pool admits no clients", |it| {
+        it.site.shell(&login, &folder).is_err_and(|why| why.contains("timeout expired"))
+    })?;
+    let hosts = Vec::from_iter([node].into_iter().chain(cluster.others(node)).map(host)).join(",");
+    let all = format!("host={hosts} port=6432 target_session_attrs=read-write connect_timeout=2");
+    let write = format!("psql -X -U postgres -c 'SELECT txid_current()' '{all}'");
+    cluster
+        .until("a client writes through another pool", |it| it.site.shell(&write, &folder).is_ok())
+}
+
+/// No pool keeps its clients from the primary.
+pub(super) fn clients(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let Some(_pools) = begin(cluster)? else { return Ok(()) };
+    let all = [1, 2, 3];
+    let session = |it: &Cluster<'_>, name: &str| {
+        it.login.connect(&format!("host={} port=6432 dbname={name}", host(3)))
+    };
+    lead_to(cluster, &all, 1)?;
+    require_words(&session(cluster, "named")?.ask("SELECT inet_server_addr()")?, &[&host(1)])?;
+    cluster.shell(3, "grep \"it''s host=x port=1'\" ../primary.ini")?;
+
+    // The primary hangs with a statement. Its own pool still reaches it after the thaw.
+    let (mut waiting, mut other) = (pooled(cluster, 3)?, session(cluster, "other")?);
+    waiting.ask("BEGIN")?;
+    cluster.isolate(1)?;
+    let since_us = cluster.freeze(1);
+    waiting.send("SELECT 1");
+    let new = cluster.takeover(since_us, 1)?;
+    require_words(&refusal(waiting.receive(PATIENCE).map_err(String::from))?, &["database"])?;
+    lead_to(cluster, &[2, 3], new)?;
+    other.ask("SELECT 1")?;
+    cluster.thaw(1);
+    refuses(cluster, 1)?;
+    cluster.recover()?;
+    lead_to(cluster, &all, new)?;
+
+    let mut idle = pooled(cluster, 1)?;
+    cluster.stop(1)?;
+    refusal(idle.ask("SELECT 1"))?;
+    refuses(cluster, 1)?;
+    // Its pool follows a switchover although its PostgreSQL does not start.
+    cluster.shell(1, "echo x >> pg_hba.conf")?;
+    cluster.start(1)?;
+    lead_to(cluster, &all, new)?;
+    let next = cluster.others(new)[1];
+    cluster.pgraft(new, &format!("failover switch n{next}"))?;
+    lead_to(cluster, &all, next)?;
+    cluster.shell(1, "sed -i '/^x/d' pg_hba.conf")?;
+
+    let home = cluster.members[&2].home.display().to_string();
+    let call = format!("PGRAFT_STEP=pause {home}/../pgraft-pgbouncer PG_VERSION host={home}");
+    require_words(&refusal(cluster.shell(2, &call))?, &["PgBouncer does not read"])
 }

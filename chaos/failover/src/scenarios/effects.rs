@@ -1,0 +1,107 @@
+//! Settings of the cluster that are accepted, but do not work on some or all servers.
+
+use super::config::{LOCAL, NETWORK, all_agree, all_show, begin, set};
+use super::{refusal, require, require_words};
+use crate::cluster::{Cluster, POSTGRES};
+
+const PENDING: &str = "failover restart --pending";
+
+fn status_has(cluster: &mut Cluster<'_>, words: &str) -> Result<(), String> {
+    cluster.until(&format!("the status has {words:?}"), |it| {
+        it.pgraft(1, "failover status").is_ok_and(|text| text.contains(words))
+    })
+}
+
+pub(super) fn in_force(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    cluster.member(3).flags.push("--client-address=127.0.0.1:2379".to_owned());
+    cluster.members.values_mut().for_each(|it| it.settings.push("max_prepared_transactions"));
+    let all @ [a, b, _] = begin(cluster)?;
+    let said = set(cluster, a, "max_standby_streaming_delay=30s|max_standby_archive_delay=-1")?;
+    require_words(&said, &["not in force on n1, n2, n3: max_standby_archive_delay;"])?;
+    require_words(&said, &["etcd's API on n3 can save a snapshot"])?;
+    cluster.wait_for_sql(b, "SHOW max_standby_streaming_delay", "30s")?;
+    status_has(cluster, "not in force: max_standby_archive_delay")?;
+    let diff = cluster.pgraft(a, "config show --diff max_standby_archive_delay")?;
+    require_words(&diff, &["pgraft run"])?;
+    cluster.pgraft(a, "config reset max_standby_archive_delay")?;
+    cluster.without(&[POSTGRES], &[a], |it| files_of_the_primary(it, all))?;
+    set(cluster, a, "max_prepared_transactions=25|logging_collector=on")?;
+    cluster.pgraft(a, PENDING)?;
+    all_show(cluster, "max_standby_streaming_delay", "30s")?;
+    let primary = cluster.settle()?;
+    cluster.shell(primary, "touch ../logs")?;
+    require_words(&refusal(set(cluster, a, "log_directory=../logs"))?, &["cannot write its log"])?;
+    cluster.pgraft(a, "config rollback")?;
+    hopeless_restarts(cluster, primary)?;
+    all_agree(cluster)
+}
+
+/// The trial passes, because only the primary lacks the certificate, or has bad rules of its own.
+fn files_of_the_primary(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(), String> {
+    let issued = cluster.folder.join("ca/n1").display().to_string();
+    for (name, pair) in [("server", "ssl=on"), ("next", "ssl_cert_file=next.crt")] {
+        let copy = format!("cp {issued}.crt {name}.crt; install -m 600 {issued}.key server.key");
+        [b, c].iter().try_for_each(|node| cluster.shell(*node, &copy).map(drop))?;
+        let why = refusal(set(cluster, a, pair))?;
+        require_words(&why, &[&format!("failed on n{a}: could not load server certificate")])?;
+        status_has(cluster, "not in force: ssl")?;
+        cluster.shell(a, &copy)?;
+        let said = set(cluster, a, &format!("app.certificate={name}"))?;
+        require(!said.contains("not in force"), &said)?;
+    }
+    let option = format!("pg_hba={LOCAL}hostssl all app all md5 clientcert=1\n{NETWORK}");
+    require_words(&refusal(set(cluster, a, &option))?, &["line 3 of pg_hba"])?;
+    set(cluster, a, &format!("pg_hba={NETWORK}{LOCAL}"))?;
+    cluster
+        .shell(a, "sed -i '1i local all guest reject' pg_hba.conf; echo x >> pg_hba.own.conf")?;
+    let why = refusal(cluster.pgraft(a, "config reset pg_hba"))?;
+    require_words(&why, &[&format!("failed on n{a}: line")])?;
+    status_has(cluster, "not in force: pg_hba")?;
+    cluster.shell(a, "grep guest pg_hba.edited-1.conf && sed -i '/^x/d' pg_hba.own.conf")?;
+    cluster.pgraft(a, "config reset app.certificate").map(drop)
+}
+
+fn hopeless_restarts(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
+    let refused = |cluster: &mut Cluster<'_>, words| {
+        let why = cluster.without(&[POSTGRES], &[1, 2, 3], |it| refusal(it.pgraft(1, PENDING)))?;
+        require_words(&why, &[words])
+    };
+    cluster.sql(primary, "BEGIN; PREPARE TRANSACTION 'x'")?;
+    set(cluster, primary, "max_prepared_transactions=0")?;
+    refused(cluster, "pg_prepared_xacts lists 1")?;
+    cluster.sql(primary, "ROLLBACK PREPARED 'x'")?;
+    cluster.shell(primary, "mv next.crt away")?;
+    refused(cluster, "next.crt")?;
+    cluster.shell(primary, "mv away next.crt")?;
+    cluster.pgraft(1, PENDING)?;
+    all_show(cluster, "max_prepared_transactions", "0")
+}
+
+/// The rules name a file, which is gone at the next start.
+pub(super) fn rollback(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let all @ [a, b, c] = begin(cluster)?;
+    let on_all = |it: &mut Cluster<'_>, line| {
+        all.iter().try_for_each(|node| it.shell(*node, line).map(drop))
+    };
+    set(cluster, a, "work_mem=5MB")?;
+    refusal(set(cluster, a, "session_preload_libraries=absent"))?;
+    on_all(cluster, "echo guest > guests")?;
+    set(cluster, a, &format!("pg_hba=local all @guests reject\n{LOCAL}{NETWORK}"))?;
+    let since_us = cluster.kill(&all);
+    on_all(cluster, "rm guests")?;
+    // Like a locale that an upgrade of the system has removed.
+    cluster.shell(b, "echo lc_time = xx_YY >> pgraft.cluster.conf")?;
+    for node in [a, b] {
+        cluster.start(node)?;
+        cluster.until("its start fails", |it| it.log(node, 0).contains("could not load"))?;
+    }
+    cluster.shell(a, "sed -i /guests/d pg_hba.conf")?;
+    let local = format!("host={}", cluster.members[&a].home.display());
+    cluster.until("a repair by hand works", |it| it.login.connect(&local).is_ok())?;
+    require_words(&refusal(cluster.pgraft(b, "config rollback 2"))?, &["without a primary"])?;
+    require_words(&cluster.pgraft(b, "config rollback")?, &["without a trial"])?;
+    cluster.takeover(since_us, c)?;
+    cluster.recover()?;
+    all_show(cluster, "work_mem", "5MB")?;
+    all_agree(cluster)
+}
