@@ -30,11 +30,14 @@ fn begin(cluster: &mut Cluster<'_>) -> Result<Option<Vec<Process>>, String> {
             &format!("n{node}/primary.ini"),
             &(page::example(&manual, "* = host")? + NAMED),
         )?;
+        // The first pool serves only this cluster.
+        let other =
+            if node == 1 { String::new() } else { format!("other = host={home} dbname=postgres") };
         let text = page::example(&manual, "[pgbouncer]")?
             .replace("/etc/pgbouncer/userlist.txt", &users)
             .replace("/etc/pgbouncer", &home)
             .replace("/var/run/postgresql", &home)
-            .replace("[databases]", &format!("[databases]\nother = host={home} dbname=postgres"))
+            .replace("[databases]", &format!("[databases]\n{other}"))
             .replace("scram-sha-256", "trust");
         let main = tools::write(cluster, &format!("n{node}/pgbouncer.ini"), &text)?;
         pools.push(tools::start(cluster, node, &program, &[&main])?);
