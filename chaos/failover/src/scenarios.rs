@@ -4,10 +4,12 @@
 //! cuts end, all members are started, and the checkers run.
 
 mod backups;
+mod barman;
 mod config;
 mod disks;
 mod doors;
 mod effects;
+mod expiry;
 mod founding;
 mod fresh;
 mod fresh_day;
@@ -25,6 +27,7 @@ mod power;
 mod prepared;
 mod promotion;
 mod proxies;
+mod recovery;
 mod refusals;
 mod resources;
 mod restarts;
@@ -102,10 +105,15 @@ static ALL: &[Scenario] = &[
     scenario(21, "absent-standby", THREE, resources::absent_standby),
     scenario(22, "archive", THREE, backups::plain),
     scenario(22, "pgbackrest", THREE, backups::pgbackrest),
+    scenario(22, "barman", THREE, barman::streaming),
     scenario(23, "subscriber", THREE, logical::subscriber),
     scenario(24, "proxies", THREE, proxies::proxies),
     scenario(24, "virtual-address", THREE, proxies::virtual_address),
     scenario(25, "abandon", THREE, restore::abandon),
+    scenario(25, "lost-disks", THREE, recovery::lost_disks),
+    scenario(25, "forced", THREE, recovery::forced),
+    scenario(25, "lost-majority", THREE, recovery::lost_majority),
+    scenario(25, "restored-volumes", THREE, recovery::restored_volumes),
     scenario(26, "power-cuts", harsh(THREE), power::under_load),
     scenario(26, "power-founding", harsh(THREE), power::founding),
     scenario(26, "power-refill", harsh(THREE), power::refill),
@@ -113,6 +121,7 @@ static ALL: &[Scenario] = &[
     scenario(26, "power-two-disks", harsh(THREE), power::two_disks),
     scenario(27, "prepared", THREE, prepared::early_files),
     scenario(28, "doors", THREE, doors::certificates),
+    scenario(28, "expiry", THREE, expiry::certificates),
     scenario(29, "stuck-standby", TWO, health::stuck_standby),
     scenario(29, "stuck-primary", THREE, health::stuck_primary),
     scenario(29, "unfit-standby", THREE, health::unfit_standby),
@@ -226,7 +235,7 @@ mod tests {
     #[test]
     fn scenarios_are_selected_by_name_number_and_range() {
         let expected = ["found-empty", "found-existing", "kills", "cut-off", "abandon", "canary"];
-        assert_eq!(names(Some("canary,25,2-3,1,cut-off"), true), expected);
+        assert_eq!(names(Some("canary,abandon,2-3,1,cut-off"), true), expected);
         assert_eq!(names(None, false).len(), ALL.len());
         assert_eq!(names(None, true).len(), QUICK.split(',').count());
         for word in ["", "0", "99", "3-2", "kill"] {

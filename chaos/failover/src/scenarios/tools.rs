@@ -24,8 +24,13 @@ pub(super) fn find<const N: usize>(
     names: [&str; N],
 ) -> Option<[PathBuf; N]> {
     let tools = env::var_os("PGRAFT_TOOLS").map_or("/var/tmp/pgraft-tools".into(), PathBuf::from);
-    let folders =
-        [tools.join("proxies"), tools.join("clients"), "/usr/bin".into(), "/usr/sbin".into()];
+    let folders = [
+        tools.join("proxies"),
+        tools.join("clients"),
+        tools.join("barman/bin"),
+        "/usr/bin".into(),
+        "/usr/sbin".into(),
+    ];
     let found = names.map(|name| folders.iter().map(|it| it.join(name)).find(|it| it.exists()));
     let missing = names.iter().zip(&found).find(|(_, path)| path.is_none());
     let why = match missing {

@@ -1,0 +1,73 @@
+//! Barman streams the WAL across changes of the primary, with the settings in docs/BACKUPS.md.
+
+use pgraft_servers::network::host;
+use pgraft_servers::page;
+
+use super::ordinary::{self, DIGEST};
+use super::{begin_three, require, tools, wal_record};
+use crate::cluster::{CALM_FAILOVER_AFTER, Cluster};
+
+/// Writes the settings, and returns the command for a shell.
+fn configure(cluster: &Cluster<'_>, program: &str) -> Result<String, String> {
+    let server = page::example(&tools::document("docs/BACKUPS.md")?, "streaming_archiver")?;
+    let server = (1..=3).fold(server, |text, n| text.replace(&format!("10.0.1.1{n}"), &host(n)));
+    let (home, programs) = (cluster.folder.display(), cluster.site.installation.programs());
+    let text = format!(
+        "[barman]\nbarman_user = {}\nbarman_home = {home}\nlog_file = {home}/barman.log\n\
+         path_prefix = {}\nimmediate_checkpoint = true\n{server}",
+        cluster.site.shell("id -un", &cluster.folder)?.trim(),
+        programs.display()
+    );
+    let file = tools::write(cluster, "barman.conf", &text)?;
+    Ok(format!("env -u LD_LIBRARY_PATH {program} --config {file}"))
+}
+
+/// Ends the present segment, and waits until Barman has stored it.
+fn archive(cluster: &mut Cluster<'_>, barman: &str, primary: u64) -> Result<(), String> {
+    let streams = "SELECT active FROM pg_replication_slots WHERE slot_name = 'barman'";
+    cluster.wait_for_sql(primary, streams, "t")?;
+    cluster.sql(primary, &wal_record(1))?;
+    let file = cluster.sql(primary, "SELECT pg_walfile_name(pg_switch_wal())")?;
+    let line = format!("sleep 1; {barman} archive-wal main; ls $PGDATA/main/wals/*/{file}");
+    cluster.until("Barman has the WAL", |it| it.site.shell(&line, &it.folder).is_ok())
+}
+
+pub(super) fn streaming(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let Some([program]) = tools::find(cluster, ["barman"]) else { return Ok(()) };
+    let barman = configure(cluster, &program.display().to_string())?;
+    cluster.failover_after = Some(CALM_FAILOVER_AFTER);
+    let [a, ..] = begin_three(cluster)?;
+    cluster.slow_clients_down();
+    cluster.sql(a, "CREATE ROLE barman SUPERUSER REPLICATION LOGIN")?;
+    // In place of `barman cron`, whose processes would outlive the scenario.
+    let receive =
+        format!("export PATH=/usr/bin; while sleep 2; do {barman} receive-wal main; done");
+    let _receiver = tools::start(cluster, tools::OUTPOST, "/bin/sh".as_ref(), &["-c", &receive])?;
+    archive(cluster, &barman, a)?;
+    cluster.shell(a, &format!("{barman} backup main"))?;
+    for standby in cluster.others(a) {
+        let copies = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'barman'";
+        cluster.wait_for_sql(standby, copies, "1")?;
+    }
+
+    let since_us = cluster.kill(&[a]);
+    let next = cluster.takeover(since_us, a)?;
+    archive(cluster, &barman, next)?;
+    cluster.recover()?;
+    cluster.lead(a)?;
+    archive(cluster, &barman, a)?;
+    super::promotion::kill_the_successor(cluster, a, false)?;
+    let primary = cluster.recover()?;
+    cluster.stop_clients();
+    archive(cluster, &barman, primary)?;
+
+    let pgdata = cluster.folder.join("restored");
+    let restore = page::example(&tools::document("docs/BACKUPS.md")?, "barman recover")?;
+    let line =
+        format!("barman() {{ {barman} \"$@\"; }}; barman check-backup main latest; {restore}");
+    cluster.site.shell(&line, &pgdata)?;
+    let restored = ordinary::start(cluster, &pgdata, &["hot_standby=off"])?;
+    let (expected, found) =
+        (cluster.sql(primary, DIGEST)?, restored.try_connect("postgres")?.ask(DIGEST)?);
+    require(found == expected, &format!("the restore has {found} instead of {expected}"))
+}
