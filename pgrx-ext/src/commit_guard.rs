@@ -113,7 +113,6 @@ unsafe extern "C-unwind" fn on_transaction_event(event: XactEvent::Type, _argume
             // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
             let statement_ends = unsafe { pg_sys::ActivePortal }.is_null() && !is_worker();
             end_commit(statement_ends);
-            failover::fresh::end_transaction();
         }
         _ => {}
     }
@@ -131,8 +130,10 @@ pub(crate) unsafe fn guards(statement: *mut pg_sys::Node) -> bool {
             return false;
         }
         let kind = (*statement.cast::<pg_sys::TransactionStmt>()).kind;
-        kind == TransactionStmtKind::TRANS_STMT_COMMIT_PREPARED
-            || kind == TransactionStmtKind::TRANS_STMT_ROLLBACK_PREPARED
+        let is_two_phase = kind == TransactionStmtKind::TRANS_STMT_COMMIT_PREPARED
+            || kind == TransactionStmtKind::TRANS_STMT_ROLLBACK_PREPARED;
+        // After a savepoint both fail, and the rollback to it would not end the guard.
+        is_two_phase && !pg_sys::IsSubTransaction()
     }
 }
 

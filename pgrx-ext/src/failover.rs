@@ -2,7 +2,7 @@
 //! the server and passes on two file descriptors (`pgraft_run_types::fence`).
 //!
 //! * `closed` has the checks with which the hooks in `crate::fence` keep clients away.
-//! * `fresh` and `messages` keep old data from the clients of a standby.
+//! * `fresh`, `messages` and `port` keep old data from the clients of a standby.
 //! * `reporter` tells `pgraft run` the positions in the WAL.
 //! * `marker` refuses to start a data directory of a failover cluster without `pgraft run`.
 
@@ -22,6 +22,7 @@ pub(crate) mod closed;
 pub(crate) mod fresh;
 mod marker;
 pub(crate) mod messages;
+pub(crate) mod port;
 mod reporter;
 
 /// What this server has inherited from `pgraft run`.
@@ -81,6 +82,7 @@ pub(crate) fn install() {
     match inherit(&value.to_string_lossy()) {
         Ok(inheritance) => {
             inheritance.fence.knows_fresh_reads.store(true, Ordering::Release);
+            inheritance.fence.knows_read_index.store(true, Ordering::Release);
             INHERITANCE.get_or_init(|| inheritance);
             reporter::register();
         }

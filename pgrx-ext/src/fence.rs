@@ -9,7 +9,7 @@
 //! The hooks must be fast, so they have no `#[pg_guard]`. A PostgreSQL error therefore exits them
 //! with `longjmp`. This is sound, because they have no destructors and cannot panic.
 
-use std::ffi::{c_char, c_int, c_void};
+use std::ffi::{c_int, c_void};
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 
@@ -18,7 +18,8 @@ use pgrx::prelude::*;
 
 use crate::commit_guard::{answer, confirmed, decoding};
 use crate::failover::closed::{IS_FENCED, check, end, must_wait, wait_or_end};
-use crate::failover::{fresh, messages};
+use crate::failover::fresh;
+use crate::failover::port::Port;
 use crate::sql_error::SqlError;
 
 static NEXT: OnceLock<Hooks> = OnceLock::new();
@@ -29,27 +30,6 @@ struct Hooks {
     start: pg_sys::ExecutorStart_hook_type,
     run: pg_sys::ExecutorRun_hook_type,
     access: pg_sys::object_access_hook_type,
-}
-
-/// The beginning of PostgreSQL's `Port`. The definition in pgrx is wrong for PostgreSQL 17.
-#[repr(C)]
-struct Port {
-    sock: pg_sys::pgsocket,
-    noblock: bool,
-    proto: u32,
-    laddr: pg_sys::SockAddr,
-    raddr: pg_sys::SockAddr,
-    remote_host: *const c_char,
-    remote_hostname: *const c_char,
-    remote_hostname_resolv: c_int,
-    remote_hostname_errcode: c_int,
-    remote_port: *const c_char,
-    #[cfg(any(feature = "pg14", feature = "pg15", feature = "pg16"))]
-    can_accept_connections: c_int,
-    #[cfg(feature = "pg18")]
-    local_host: [c_char; 64],
-    database_name: *const c_char,
-    user_name: *const c_char,
 }
 
 unsafe extern "C-unwind" {
@@ -78,6 +58,7 @@ pub(crate) fn install() {
         pg_sys::ExecutorRun_hook = Some(on_run);
         pg_sys::object_access_hook = Some(on_access);
     }
+    fresh::login::install();
 }
 
 unsafe extern "C-unwind" fn on_authentication(port: *mut libpq::be::Port, status: c_int) {
@@ -86,11 +67,20 @@ unsafe extern "C-unwind" fn on_authentication(port: *mut libpq::be::Port, status
         if let Some(next) = NEXT.get().and_then(|next| next.authentication) {
             next(port, status);
         }
-        // PostgreSQL itself refuses a client that has failed to authenticate.
-        if status == 0 {
-            admit(port.cast());
+        match status {
+            0 => admit(port.cast()),
+            pg_sys::STATUS_ERROR => doubt_refusal(),
+            _client_has_left => {}
         }
     }
+}
+
+/// PostgreSQL refuses a client that has failed to authenticate. But its password may be too new.
+#[pg_guard]
+extern "C-unwind" fn doubt_refusal() {
+    IS_FENCED.store(true, Ordering::Relaxed);
+    decoding::install();
+    fresh::login::prove();
 }
 
 /// # Safety
@@ -110,8 +100,7 @@ unsafe extern "C-unwind" fn admit(port: *const Port) {
         ));
     }
     decoding::install();
-    fresh::install();
-    messages::hold_login();
+    fresh::login::prove();
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
     if !is_exempt && unsafe { pg_sys::am_walsender } {
         confirmed::hide_standby_names();
@@ -119,8 +108,12 @@ unsafe extern "C-unwind" fn admit(port: *const Port) {
 }
 
 unsafe extern "C-unwind" fn on_start(query: *mut QueryDesc, flags: c_int) {
+    // SAFETY: PostgreSQL passes a planned query.
+    unsafe {
+        fresh::arrival::note_statement((*query).plannedstmt, (*query).sourceText);
+        fresh::check::query(query);
+    }
     // In this order, because a new snapshot needs an open server, too.
-    fresh::check(query);
     check();
     let next = NEXT.get().and_then(|next| next.start).unwrap_or(standard_ExecutorStart);
     // SAFETY: the arguments are passed on unchanged.
@@ -134,6 +127,7 @@ unsafe extern "C-unwind" fn on_run(
     count: u64,
     #[cfg(not(feature = "pg18"))] once: bool,
 ) {
+    fresh::check::run();
     // The snapshot is from before the last `check`, so the end of the postmaster does not matter.
     if must_wait() {
         wait_or_end();
@@ -161,7 +155,7 @@ unsafe extern "C-unwind" fn on_access(
         if access == ObjectAccessType::OAT_FUNCTION_EXECUTE {
             answer::note_function(object);
             if pg_sys::debug_query_string.is_null() {
-                fresh::check(std::ptr::null_mut());
+                fresh::check::call();
                 check();
             }
         }

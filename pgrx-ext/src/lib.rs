@@ -72,7 +72,7 @@ pub extern "C-unwind" fn _PG_init() {
     }
     // First, because `settings::define` reserves the prefix of the settings.
     commit_guard::define();
-    failover::fresh::define();
+    failover::fresh::settings::define();
     settings::define();
     socket_place::path();
     shared_status::request();

@@ -53,7 +53,8 @@ unsafe extern "C-unwind" fn on_utility_statement(
     // SAFETY: PostgreSQL passes a valid statement. The arguments are passed on unchanged.
     unsafe {
         let node = (*statement).utilityStmt;
-        failover::fresh::check_utility(node);
+        failover::fresh::arrival::note_statement(statement, text);
+        failover::fresh::check::utility(node);
         let (is_guarded, discards_all) = (commit_guard::guards(node), discards_all(node));
         if is_guarded {
             failover::closed::check_open();

@@ -1,11 +1,18 @@
-//! Tests the fence for fresh reads with every supported PostgreSQL major version. The test takes
-//! the place of `pgraft run`, and the changes of a superuser take the place of the replay.
+//! Tests the sessions of a standby with fresh reads, over TLS, with every supported PostgreSQL major
+//! version. The test takes the place of `pgraft run`.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
-use std::thread::scope;
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::Arc;
 
-use pgraft_cluster_tests::{Fenced, Installation, Server, Sql, until};
-use postgres::{Client, NoTls};
+use pgraft_cluster_tests::{Fenced, Installation, Server, Sql, free_ports, until};
+use pgraft_run_types::fence::now_ns;
+use pgraft_servers::wire::Message::{self, Bind, Describe, Execute, Flush, Parse, Query, Sync};
+use pgraft_servers::wire::{Wire, dial};
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 #[test]
 fn postgresql_14() {
@@ -33,40 +40,74 @@ fn postgresql_18() {
 }
 
 const READ: &str = "SELECT n FROM t";
-const REFUSED: &str = "57P03";
+const ENDED: &str = "FATAL 57P03";
 const REPEATABLE: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ";
+const OBJECTS: &str = "CREATE ROLE payroll;
+    CREATE ROLE application LOGIN IN ROLE pg_read_all_data, payroll;
+    CREATE ROLE reports LOGIN; ALTER ROLE reports SET pgraft.old_reads = allow;
+    CREATE TABLE t AS SELECT 1 AS n; CREATE TABLE other (); CREATE FUNCTION f() RETURNS int RETURN 1;
+    CREATE FUNCTION same_snapshot() RETURNS int STABLE LANGUAGE sql AS 'SELECT n FROM t';
+    CREATE FUNCTION new_snapshot() RETURNS int LANGUAGE sql AS 'SELECT n FROM t';
+    CREATE PROCEDURE next_transaction(OUT m int) LANGUAGE plpgsql
+        AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); COMMIT; m := (SELECT n FROM t); END'";
 
 struct Standby {
+    primary: Sql,
     admin: Sql,
-    user: String,
     fenced: Fenced,
+    port: u16,
+    tls: Arc<ClientConfig>,
 }
 
 fn check(major: u32) {
     let installation = Installation::of(major);
-    let server =
-        Server::create(&installation, "standby", &[("shared_preload_libraries", "pgraft")]);
+    let mut first = Server::create(&installation, "primary", &[("max_connections", "100")]);
+    let (server, port) = (Server::copy_of(&installation, &first, "standby"), free_ports(1)[0]);
+    first.start(&installation);
+    let primary = first.connect();
+    server.configure(&[
+        ("shared_preload_libraries", "pgraft"),
+        ("primary_conninfo", &format!("host={} user=postgres", first.socket_folder().display())),
+        ("listen_addresses", "127.0.0.1"),
+        ("port", &port.to_string()),
+        ("ssl", "on"),
+        ("max_standby_streaming_delay", "-1"),
+        ("pgraft.fresh_timeout", "1h"),
+    ]);
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let (certificate, key) = (made.cert.pem(), made.signing_key.serialize_pem());
+    for (name, text) in [("standby.signal", ""), ("server.crt", &certificate), ("server.key", &key)]
+    {
+        let path = server.data().join(name);
+        fs::write(&path, text).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+        installation.own(&path);
+    }
+    let mut roots = RootCertStore::empty();
+    roots.add(made.cert.der().clone()).unwrap();
+    #[expect(deprecated, reason = "the workspace builds no other provider")]
+    let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let tls = tls.with_safe_default_protocol_versions().unwrap();
+    let tls = Arc::new(tls.with_root_certificates(roots).with_no_client_auth());
     let fenced = Fenced::start(&installation, &server, true);
     fenced.open();
-    let mut admin =
-        until("the server is ready", || Sql::connect(server.socket_folder(), "postgres").ok());
-    let objects = "CREATE ROLE application LOGIN IN ROLE pg_read_all_data;
-        CREATE ROLE reports LOGIN; ALTER ROLE reports SET pgraft.old_reads = allow;
-        CREATE TABLE t AS SELECT 1 AS n; CREATE FUNCTION f() RETURNS int RETURN 1";
-    admin.run(objects).unwrap();
-    let user =
-        format!("host={} dbname=postgres user=application", server.socket_folder().display());
-    let mut standby = Standby { admin, user, fenced };
-    standby.without_a_lease(&server);
+    let socket = format!("host={} port={port} dbname=postgres", server.socket_folder().display());
+    let admin = until("the standby is ready", || Sql::connect_to(&socket).ok());
+    let mut standby = Standby { primary, admin, fenced, port, tls };
+    standby.replay(OBJECTS);
+    standby.some_requests_go_on();
+    standby.a_session_ends_if_the_standby_stays_behind();
+    standby.requests_wait_without_locks_and_snapshots();
+    standby.a_new_snapshot_needs_a_new_proof();
+    standby.a_proof_covers_only_bytes_that_have_arrived();
+    standby.interrupts();
+    standby.conflicts();
     standby.logins(&installation);
-    standby.a_query_waits_and_sees_the_replay();
-    standby.what_is_old_stays_refused();
     server.assert_never_crashed();
 }
 
-/// The last value, or the SQLSTATE.
-fn answer(sql: &mut Sql) -> String {
-    sql.receive(pgraft_servers::PATIENCE).unwrap_or_else(|failure| failure.code)
+fn extended(text: &str) -> Vec<Message<'_>> {
+    vec![Parse(text), Describe(""), Bind(""), Execute(0), Sync]
 }
 
 impl Standby {
@@ -74,106 +115,254 @@ impl Standby {
         self.fenced.fence.fresh_until(Some(if is_held { u64::MAX } else { 0 }));
     }
 
-    fn session(&self, preparation: &str) -> Sql {
-        self.lease(true);
-        let mut sql = Sql::connect_to(&self.user).unwrap();
-        sql.ask(preparation).unwrap();
-        sql
+    /// Gives a read index to the sessions that wait now.
+    fn cover(&self) {
+        self.fenced.fence.covered.advance(now_ns());
     }
 
-    fn until_waiting(&mut self, count: i64) {
-        let waiting = "SELECT count(*) FROM pg_stat_activity
-            WHERE usename = 'application' AND wait_event_type = 'Extension'";
-        until("the sessions wait", || {
-            (self.admin.one::<i64>(waiting).unwrap() == count).then_some(())
-        });
+    fn login(&self, user: &str) -> Wire {
+        let mut stream = dial("127.0.0.1", self.port).unwrap();
+        let request_for_tls = [8, 1234 << 16 | 5679].map(u32::to_be_bytes).concat();
+        stream.write_all(&request_for_tls).and_then(|()| stream.read_exact(&mut [0])).unwrap();
+        let tls = ClientConnection::new(Arc::clone(&self.tls), "localhost".try_into().unwrap());
+        Wire::start(StreamOwned::new(tls.unwrap(), stream), user)
     }
 
-    fn without_a_lease(&self, server: &Server) {
-        let ways = [
-            ("", READ, REFUSED),
-            ("BEGIN; SELECT 1", READ, REFUSED),
-            (REPEATABLE, READ, REFUSED),
-            ("", "SELECT n FROM not_yet_replayed", REFUSED),
-            ("", "COPY t TO STDOUT", REFUSED),
-            ("PREPARE p AS TABLE t", "EXECUTE p", REFUSED),
-            ("", "SET pgraft.old_reads = allow; TABLE t", "1"),
-            ("", "SET pgraft.old_reads = allow; TABLE not_yet_replayed", "42P01"),
-            // These snapshots were fresh.
-            (&format!("{REPEATABLE}; SELECT 1"), READ, "1"),
-            ("BEGIN; DECLARE c CURSOR FOR TABLE t", "FETCH c", "1"),
-        ];
-        let mut sessions = ways.map(|(preparation, ..)| self.session(preparation));
-        let [mut binding, mut parsing] =
-            [(); 2].map(|()| Client::connect(&self.user, NoTls).unwrap());
-        let pids = [&mut binding, &mut parsing]
-            .map(|it| it.query_one("SELECT pg_backend_pid()", &[]).unwrap().get::<_, i32>(0));
-        let prepared = binding.prepare(READ).unwrap();
+    /// The session begins before fresh reads are turned on. Afterwards, there is no lease.
+    fn session(&self, preparation: &str) -> Wire {
+        self.fenced.fence.fresh_until(None);
+        let mut wire = self.login("application");
+        assert_eq!(wire.answer(), "");
+        assert!(!wire.ask(preparation).contains("ERROR"), "{preparation}");
         self.lease(false);
-        sessions.iter_mut().zip(ways).for_each(|(sql, (_, read, _))| sql.send(read));
-        scope(|threads| {
-            threads.spawn(|| binding.query(&prepared, &[]).unwrap_err());
-            parsing.prepare(READ).unwrap_err();
-        });
-        // This client can report the end of the connection instead of its last message.
-        for pid in pids {
-            let is_refusal =
-                |line: &str| line.contains(&format!("[{pid}]")) && line.contains("may lack");
-            assert!(server.log().lines().any(is_refusal), "{}", server.log());
+        wire
+    }
+
+    fn until(&mut self, query: &str) {
+        until(query, || self.admin.one::<bool>(query).unwrap().then_some(()));
+    }
+
+    fn until_waiting(&mut self, event: &str, count: usize) {
+        self.until(&format!(
+            "SELECT count(*) = {count} FROM pg_stat_activity
+             WHERE usename = 'application' AND wait_event = '{event}'"
+        ));
+    }
+
+    fn replay(&mut self, change: &str) {
+        self.primary.run(change).unwrap();
+        let lsn = self.primary.ask("SELECT pg_logical_emit_message(true, '', '')").unwrap();
+        self.until(&format!("SELECT pg_last_wal_replay_lsn() >= '{lsn}'"));
+    }
+
+    fn some_requests_go_on(&self) {
+        let cursor = "BEGIN; DECLARE c CURSOR FOR SELECT same_snapshot()";
+        for (preparation, text, expected) in [
+            ("", "BEGIN", ""),
+            ("BEGIN; TABLE t", "COMMIT", ""),
+            ("", "SHOW unknown", "ERROR 42704"),
+            ("SET pgraft.old_reads = allow", "TABLE not_yet_replayed", "ERROR 42P01"),
+            (&format!("{REPEATABLE}; SELECT 1"), "SELECT new_snapshot()", "1"),
+            (cursor, "FETCH c", "1"),
+        ] {
+            for request in [vec![Query(text)], extended(text)] {
+                let mut wire = self.session(preparation);
+                wire.send(&request);
+                assert_eq!(wire.answer(), expected, "{request:?}");
+            }
         }
-        for (sql, way) in sessions.iter_mut().zip(ways) {
-            assert_eq!(answer(sql), way.2, "{way:?}");
+        let mut wire = self.session(REPEATABLE);
+        assert_eq!(wire.ask("SET pgraft.old_reads = allow; TABLE t"), "1");
+        self.lease(true);
+        assert_eq!(wire.ask("RESET pgraft.old_reads; TABLE t"), "ERROR 40001");
+        wire.ask("ROLLBACK");
+        wire.send(&[Parse("SELECT same_snapshot() + generate_series(0, 1)"), Bind(""), Flush]);
+        wire.read_until(b"2");
+        self.lease(false);
+        wire.send(&[Execute(1), Execute(1), Sync]);
+        assert_eq!(wire.answer(), "2");
+    }
+
+    fn a_session_ends_if_the_standby_stays_behind(&self) {
+        for (preparation, request, expected) in [
+            ("", vec![Query(READ)], ENDED),
+            ("BEGIN; SELECT 1", extended(READ), ENDED),
+            (REPEATABLE, vec![Query(READ)], ENDED),
+            ("", vec![Query("BEGIN; TABLE not_yet_replayed")], "ERROR 57P03"),
+            ("", vec![Query("COPY t TO STDOUT")], ENDED),
+            (&format!("{REPEATABLE}; SELECT 1"), vec![Query("SET ROLE payroll")], ENDED),
+            ("PREPARE p AS TABLE t", vec![Query("EXECUTE p")], ENDED),
+            ("PREPARE p AS TABLE t", vec![Describe("p"), Sync], ENDED),
+            ("PREPARE p AS TABLE t", vec![Bind("p"), Execute(0), Sync], ENDED),
+        ] {
+            let mut wire = self.session(&format!("SET pgraft.fresh_timeout = 10; {preparation}"));
+            wire.send(&request);
+            assert_eq!(wire.answer(), expected, "{request:?}");
         }
     }
 
-    fn logins(&self, installation: &Installation) {
+    fn requests_wait_without_locks_and_snapshots(&mut self) {
+        let several = format!("{REPEATABLE}; {READ};");
+        let ways = [
+            ("", vec![Query(READ)], "2"),
+            ("", extended(READ), "2"),
+            ("", vec![Query(&several)], "2"),
+            ("", extended("TABLE later"), "2"),
+            ("", extended("TABLE never"), "ERROR 42P01"),
+            ("", extended("SELECT 1 / (same_snapshot() - 2)"), "ERROR 22012"),
+            ("", extended("COPY (SELECT n FROM t) TO STDOUT"), "2"),
+            ("", vec![Query("SET ROLE payroll")], "ERROR 42501"),
+            ("PREPARE p AS SELECT n FROM t", vec![Bind("p"), Execute(0), Sync], "2"),
+            ("BEGIN", extended("SELECT f()"), "2"),
+        ];
+        let mut sessions = ways.each_ref().map(|(preparation, ..)| self.session(preparation));
+        self.lease(true);
+        for wire in &mut sessions {
+            wire.send(&extended("SELECT f()"));
+            assert_eq!(wire.answer(), "1");
+        }
+        self.lease(false);
+        sessions.iter_mut().zip(&ways).for_each(|(wire, way)| wire.send(&way.1));
+        self.until_waiting("Extension", ways.len());
+        self.replay(
+            "UPDATE t SET n = 2; ALTER TABLE t ADD m int; CREATE TABLE later AS SELECT 2;
+             CREATE OR REPLACE FUNCTION f() RETURNS int RETURN 2; REVOKE payroll FROM application",
+        );
+        self.replay("VACUUM ANALYZE");
+        self.cover();
+        assert_eq!(sessions.each_mut().map(Wire::answer), ways.map(|way| way.2));
+    }
+
+    fn a_new_snapshot_needs_a_new_proof(&mut self) {
+        let (lock, call) = ("pg_advisory_xact_lock_shared(1)", "CALL next_transaction(NULL)");
+        let [first, same, new] =
+            ["0", "same_snapshot()", "new_snapshot()"].map(|it| format!("SELECT {it} FROM {lock}"));
+        let both = format!("{first}; {READ}");
+        let ways = [
+            ("", vec![Query(&same)]),
+            ("", vec![Query(&new)]),
+            ("", vec![Query(&both)]),
+            ("", [vec![Parse(&first), Bind(""), Execute(0)], extended(READ)].concat()),
+            ("", vec![Query(call)]),
+            ("SET default_transaction_isolation = 'repeatable read'", vec![Query(call)]),
+        ];
+        let mut sessions = ways.each_ref().map(|(preparation, _)| self.session(preparation));
+        self.admin.run("SELECT pg_advisory_lock(1)").unwrap();
+        self.lease(true);
+        sessions.iter_mut().zip(&ways).for_each(|(wire, way)| wire.send(&way.1));
+        self.until_waiting("advisory", ways.len());
+        self.lease(false);
+        self.admin.run("SELECT pg_advisory_unlock(1)").unwrap();
+        let [running, others @ ..] = &mut sessions;
+        assert_eq!(running.answer(), "2");
+        self.until_waiting("Extension", others.len());
+        self.replay("UPDATE t SET n = 3; ANALYZE other");
+        self.lease(true);
+        assert_eq!(others.each_mut().map(Wire::answer), ["3"; 5]);
+    }
+
+    fn a_proof_covers_only_bytes_that_have_arrived(&mut self) {
+        let mut wire = self.session("");
+        let bytes = Vec::from_iter(extended(READ).iter().flat_map(Message::bytes));
+        wire.write(&bytes[..9]);
+        self.until_waiting("Extension", 1);
+        self.cover();
+        self.until_waiting("Extension", 0);
+        wire.write(&bytes[9..]);
+        self.until_waiting("Extension", 1);
+        self.replay("UPDATE t SET n = 4");
+        self.cover();
+        assert_eq!(wire.answer(), "4");
+
+        // The first query fills PostgreSQL's buffer exactly, and the second stays in that of TLS.
+        wire.send(&[Query(&" ".repeat(8192 - 6)), Query(READ)]);
+        self.until_waiting("Extension", 1);
+        self.cover();
+        assert_eq!([wire.answer(), wire.answer()], ["", "4"]);
+    }
+
+    fn signal(&mut self, how: &str) {
+        let all = "FROM pg_stat_activity WHERE usename = 'application'";
+        self.admin.run(&format!("SELECT pg_{how}_backend(pid) {all}")).unwrap();
+    }
+
+    fn interrupts(&mut self) {
+        assert_eq!(self.session("SET idle_session_timeout = 10").answer(), "FATAL 57P05");
+        let in_transaction = "SET idle_in_transaction_session_timeout = 10; BEGIN";
+        assert_eq!(self.session(in_transaction).answer(), "FATAL 25P03");
+        let mut wire = self.session("");
+        self.signal("cancel");
+        // A session is not idle while its request waits.
+        let limit = Query("SET idle_session_timeout = 500");
+        wire.send(&[limit, Query(READ), Query("RESET ALL")]);
+        self.until_waiting("Extension", 1);
+        self.admin.run("SELECT pg_sleep(0.6)").unwrap();
+        self.lease(true);
+        assert_eq!([(); 3].map(|()| wire.answer()), ["", "4", ""]);
+        self.lease(false);
+        for request in [vec![Query(READ)], extended(READ), vec![Query("TABLE never")]] {
+            wire.send(&request);
+            self.until_waiting("Extension", 1);
+            self.signal("cancel");
+            assert_eq!(wire.answer(), "ERROR 57014", "{request:?}");
+        }
+        self.cover();
+        wire.ask("SET statement_timeout = 200");
+        assert_eq!(wire.ask(READ), "ERROR 57014");
+        let mut waiting = self.session("");
+        waiting.send(&[Query(READ)]);
+        self.until_waiting("Extension", 1);
+        self.signal("terminate");
+        assert_eq!([wire.answer(), waiting.answer()], ["FATAL 57P01"; 2]);
+    }
+
+    fn conflicts(&mut self) {
+        let mut wire = self.session("BEGIN; TABLE other");
+        self.primary.run("ALTER TABLE other ADD a int").unwrap();
+        assert_eq!([wire.ask(READ), wire.ask("ROLLBACK")], ["ERROR 40001", ""]);
+        self.replay("");
+
+        self.admin.ask("ALTER SYSTEM SET max_standby_streaming_delay = 0").unwrap();
+        self.admin.ask("SELECT pg_reload_conf()").unwrap();
+        let [mut idle, mut waiting] = [(); 2].map(|()| self.session("BEGIN; TABLE other"));
+        waiting.send(&[Query(READ)]);
+        self.until_waiting("Extension", 1);
+        self.replay("ALTER TABLE other ADD b int");
+        assert_eq!([idle.answer(), waiting.answer()], ["FATAL 40001", "ERROR 40001"]);
+    }
+
+    fn logins(&mut self, installation: &Installation) {
+        let fence = self.fenced.fence;
+        for (user, change, expected) in [
+            ("application", "", ""),
+            ("nobody", "", "FATAL 28000"),
+            ("application", "ALTER ROLE application PASSWORD 'new'", ENDED),
+        ] {
+            // A busy computer can miss the time limit of a login.
+            until(&format!("{user} gets {expected:?}"), || {
+                self.cover();
+                let (before, mut wire) = (fence.wanted.get(), self.login(user));
+                until("the login waits", || (fence.wanted.get() > before).then_some(()));
+                self.replay(change);
+                self.cover();
+                (wire.answer() == expected).then_some(())
+            });
+        }
+        // The standby has been behind for a long time.
+        fence.fresh_until(None);
+        self.lease(false);
+        fence.covered.advance(1);
         let psql = |more: &str| {
-            let (mut psql, connection) =
-                (installation.command("psql"), format!("{} {more}", self.user));
+            let hosts = format!("host=127.0.0.1,/the-next-host port={}", self.port);
+            let connection = format!("{hosts} dbname=postgres user=application {more}");
+            let mut psql = installation.command("psql");
             let output = psql.args(["-XAtc", "SELECT 7", &connection]).output().unwrap();
             String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
         };
         assert_eq!(psql("user=reports"), "7\n");
         assert_eq!(psql("options=-cpgraft.old_reads=allow"), "7\n");
-        let said = psql(&format!("{},/the-next-host", self.user.split(' ').next().unwrap()));
-        assert!(said.contains("may lack") && said.contains("/the-next-host"), "{said}");
-    }
-
-    fn a_query_waits_and_sees_the_replay(&mut self) {
-        let ways = [("", READ), ("BEGIN; SELECT 1", READ), ("", &format!("{REPEATABLE}; {READ}"))];
-        let (mut sessions, mut idle) =
-            (ways.map(|(before, _)| self.session(before)), self.session(""));
-        let mut client = Client::connect(&self.user, NoTls).unwrap();
-        let prepared = client.prepare(READ).unwrap();
-        self.lease(false);
-        sessions.iter_mut().zip(ways).for_each(|(sql, (_, read))| sql.send(read));
-        let bound =
-            std::thread::spawn(move || client.query_one(&prepared, &[]).unwrap().get::<_, i32>(0));
-        self.until_waiting(4);
-        self.admin.run("UPDATE t SET n = 2").unwrap();
-        self.lease(true);
-        assert_eq!(sessions.each_mut().map(answer), ["2"; 3]);
-        assert_eq!((bound.join().unwrap(), idle.ask(READ).unwrap()), (2, "2".to_owned()));
-    }
-
-    fn what_is_old_stays_refused(&mut self) {
-        let mut planned = self.session("");
-        self.lease(false);
-        planned.send("SELECT f()");
-        self.until_waiting(1);
-        self.admin.run("CREATE OR REPLACE FUNCTION f() RETURNS int RETURN 2").unwrap();
-        self.lease(true);
-        assert_eq!(answer(&mut planned), REFUSED);
-
-        // The snapshot is taken in the gap, and the first check comes after it.
-        let mut late = self.session(REPEATABLE);
-        self.lease(false);
-        self.admin.run("BEGIN; LOCK t; UPDATE t SET n = 3").unwrap();
-        late.send(READ);
-        let waits = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)";
-        until("it waits for the lock", || self.admin.one::<bool>(waits).unwrap().then_some(()));
-        self.lease(true);
-        self.admin.run("COMMIT").unwrap();
-        assert_eq!(answer(&mut late), REFUSED);
+        for said in ["", "user=not_yet_replayed", "dbname=not_yet_replayed"].map(psql) {
+            assert!(said.contains("may lack") && said.contains("/the-next-host"), "{said}");
+        }
     }
 }

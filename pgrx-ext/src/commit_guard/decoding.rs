@@ -14,13 +14,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use pgrx::prelude::*;
 
 use super::confirmed;
-use crate::failover::{self, closed, messages};
+use crate::failover::{self, closed, fresh, messages};
 
 /// PostgreSQL's `PQcommMethods`, which pgrx lacks.
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct Methods {
-    others: [usize; 4],
+    reset: usize,
+    flush: unsafe extern "C-unwind" fn() -> c_int,
+    others: [usize; 2],
     put: unsafe extern "C-unwind" fn(u8, *const u8, usize) -> c_int,
     put_without_blocking: unsafe extern "C-unwind" fn(u8, *const u8, usize),
 }
@@ -41,7 +43,8 @@ pub(crate) fn install() {
     // SAFETY: the table belongs to this process, and its copy is never freed.
     unsafe {
         let next = *NEXT.get_or_init(|| *PqCommMethods);
-        let methods = Methods { put: on_message, put_without_blocking: on_stream, ..next };
+        let methods =
+            Methods { flush: on_flush, put: on_message, put_without_blocking: on_stream, ..next };
         PqCommMethods = Box::into_raw(Box::new(methods));
         let any_cache = pg_sys::SysCacheIdentifier::AMOID as c_int;
         pg_sys::CacheRegisterSyscacheCallback(any_cache, Some(on_reset), pg_sys::Datum::null());
@@ -69,14 +72,20 @@ unsafe extern "C-unwind" fn on_message(kind: u8, bytes: *const u8, length: usize
         HAS_DECODED.store(false, Ordering::Relaxed);
     }
     let Some(next) = NEXT.get() else { return -1 };
-    // SAFETY: a message of these kinds has `length` bytes. Others are passed on unchanged.
+    // SAFETY: a message has `length` bytes. The pointer to an empty one can be null.
     unsafe {
         let put = |kind, body: &[u8]| (next.put)(kind, body.as_ptr(), body.len());
         match messages::matters(kind) {
+            true if length == 0 => messages::send(kind, &[], put),
             true => messages::send(kind, std::slice::from_raw_parts(bytes, length), put),
             false => (next.put)(kind, bytes, length),
         }
     }
+}
+
+unsafe extern "C-unwind" fn on_flush() -> c_int {
+    // SAFETY: it takes no arguments.
+    NEXT.get().map_or(-1, |next| fresh::arrival::flush(|| unsafe { (next.flush)() }))
 }
 
 unsafe extern "C-unwind" fn on_stream(kind: u8, bytes: *const u8, length: usize) {

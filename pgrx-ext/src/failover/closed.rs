@@ -12,7 +12,7 @@ use crate::client::pause;
 use crate::sql_error::SqlError;
 
 /// How long a statement waits for the server to open again.
-pub(super) const WAIT_MAX: Duration = Duration::from_secs(2);
+const WAIT_MAX: Duration = Duration::from_secs(2);
 /// The time from 1970 to 2000.
 const POSTGRES_EPOCH_US: u64 = 946_684_800_000_000;
 pub(super) const PAUSE: Duration = Duration::from_millis(10);

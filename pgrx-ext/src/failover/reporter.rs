@@ -1,8 +1,9 @@
 //! The background worker that tells `pgraft run` the positions in the WAL. It uses no database, so
-//! it also answers before recovery is consistent.
+//! it also answers before recovery is consistent. It passes `pgraft.read_lease` on, too.
 
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixDatagram;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pgrx::bgworkers::{
@@ -27,11 +28,17 @@ pub(super) fn register() {
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn pgraft_reporter_main(_argument: pg_sys::Datum) {
-    BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGTERM);
-    let socket = &super::INHERITANCE.get().expect("set before the worker is registered").socket;
+    BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGTERM | SignalWakeFlags::SIGHUP);
+    let super::Inheritance { fence, socket } =
+        super::INHERITANCE.get().expect("set before the worker is registered");
     let events = pg_sys::WL_LATCH_SET | pg_sys::WL_SOCKET_READABLE | pg_sys::WL_EXIT_ON_PM_DEATH;
     let events = i32::try_from(events).expect("a few low bits");
     while !BackgroundWorker::sigterm_received() {
+        if BackgroundWorker::sighup_received() {
+            // SAFETY: called on the only thread, outside of a transaction.
+            unsafe { pg_sys::ProcessConfigFile(pg_sys::GucContext::PGC_SIGHUP) };
+        }
+        fence.declines_lease.store(super::fresh::settings::declines_lease(), Ordering::Relaxed);
         // SAFETY: called on the only thread. The socket lives as long as the process.
         unsafe {
             let (latch, why) = (pg_sys::MyLatch, pg_sys::PG_WAIT_EXTENSION);

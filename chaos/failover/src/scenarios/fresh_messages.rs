@@ -17,8 +17,8 @@ const SESSIONS: usize = 40;
 /// Each pause doubles the time until the next lease.
 const PAUSES_WITH_LEASE: usize = 3;
 const PAUSES: usize = 30;
-const OBJECTS: &str = "CREATE TABLE numbers AS SELECT 0 AS n;
-    CREATE VIEW latest AS SELECT max(n) FROM numbers;
+const OBJECTS: &str = "CREATE TABLE versions AS SELECT 0 AS n;
+    CREATE VIEW latest AS SELECT max(n) FROM versions;
     CREATE FUNCTION same_snapshot() RETURNS int STABLE LANGUAGE sql AS 'TABLE latest';
     CREATE FUNCTION new_snapshot() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN (TABLE latest); END';
     CREATE PROCEDURE output(OUT n int) LANGUAGE plpgsql AS 'BEGIN n := same_snapshot(); END'";
@@ -162,7 +162,7 @@ struct Results {
 
 fn commit(writer: &mut Sql, n: u64) -> Result<(), String> {
     Ok(writer.run(&format!(
-        "INSERT INTO numbers VALUES ({n});
+        "INSERT INTO versions VALUES ({n});
          CREATE OR REPLACE FUNCTION in_catalog() RETURNS int IMMUTABLE RETURN {n}"
     ))?)
 }

@@ -1,0 +1,135 @@
+//! The check before each use of a snapshot. It returns only if the answer will be fresh.
+
+use std::ffi::CStr;
+
+use pgrx::pg_sys::{NodeTag, QueryDesc};
+use pgrx::prelude::*;
+
+use pgraft_fresh_session::{Mark, Refusal, Session, Verdict};
+use pgraft_run_types::fence::Fence;
+
+use super::snapshot::{self, Snapshot};
+use super::{interrupts, refusal, settings, state, wait};
+
+/// # Safety
+/// `query` must be about to start.
+pub(crate) unsafe fn query(query: *mut QueryDesc) {
+    let Some(fence) = state::fence() else { return };
+    // SAFETY: such a query has registered its snapshot.
+    check(fence, [Snapshot::of_transaction(), unsafe { Snapshot::at((*query).snapshot) }]);
+}
+
+/// Checks a utility statement, unless it reads nothing new.
+///
+/// # Safety
+/// `statement` must be a valid node.
+pub(crate) unsafe fn utility(statement: *mut pg_sys::Node) {
+    let Some(fence) = state::fence() else { return };
+    // SAFETY: the tag of a node says which type it has. A name is null or null-terminated.
+    unsafe {
+        match (*statement).type_ {
+            NodeTag::T_VariableSetStmt => {
+                let set = &*statement.cast::<pg_sys::VariableSetStmt>();
+                let is =
+                    |name: &[u8]| CStr::from_ptr(set.name).to_bytes().eq_ignore_ascii_case(name);
+                // The role outlasts the transaction, so the mark of a snapshot is not enough.
+                if !set.args.is_null() && (is(b"role") || is(b"session_authorization")) {
+                    check(fence, [Snapshot::NONE; 2]);
+                }
+            }
+            NodeTag::T_VariableShowStmt | NodeTag::T_DiscardStmt | NodeTag::T_DeallocateStmt => {}
+            NodeTag::T_FetchStmt | NodeTag::T_ClosePortalStmt | NodeTag::T_TransactionStmt => {}
+            NodeTag::T_DoStmt | NodeTag::T_CallStmt => call(),
+            _ => check(fence, [Snapshot::of_transaction(), Snapshot::active()]),
+        }
+    }
+}
+
+/// A procedure or a function is called without a query.
+pub(crate) fn call() {
+    let Some(fence) = state::fence() else { return };
+    check(fence, [Snapshot::of_transaction(), Snapshot::active()]);
+    use_proof();
+}
+
+/// The executor runs a query. Without an active portal, the client's statement is still being planned.
+pub(crate) fn run() {
+    // SAFETY: the pointer is null or valid.
+    if let Some(portal) = unsafe { pg_sys::ActivePortal.as_ref() }
+        && portal.status == pg_sys::PortalStatus::PORTAL_ACTIVE
+    {
+        use_proof();
+    }
+}
+
+fn use_proof() {
+    if let Err(why) = state::change(Session::on_run) {
+        refusal::raise(&why);
+    }
+}
+
+/// A statement has been prepared, or is about to be described.
+pub(crate) fn description() {
+    // SAFETY: a plain variable of PostgreSQL. It is false if nothing has been read.
+    let has_read = state::IsTransactionState() && unsafe { pg_sys::FirstSnapshotSet };
+    if let (Some(_), Some(fence)) = (doubt(), state::fence())
+        && (has_read || state::session().reads_on())
+    {
+        check(fence, [Snapshot::of_transaction(), Snapshot::NONE]);
+    }
+}
+
+/// Why an answer from the catalog must not be sent.
+pub(crate) fn doubt() -> Option<Refusal> {
+    let fence = state::fence()?;
+    let doubt = state::session().doubt(|| state::is_leased(fence))?;
+    let is_proven = Snapshot::of_transaction().mark() == Some(Mark::Fresh);
+    // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
+    (!is_proven && !settings::allows_old_reads() && !unsafe { pg_sys::am_walsender })
+        .then_some(doubt)
+}
+
+/// Before a proof ends: marks the snapshot that a transaction has taken without running a query.
+pub(super) fn mark_transaction(fence: &Fence) {
+    let snapshot = Snapshot::of_transaction();
+    if snapshot.exists() && snapshot.mark().is_none() {
+        let verdict = state::session().judge(None, || state::is_leased(fence));
+        // The snapshot of a new replication slot must match its stream.
+        // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
+        let is_fresh = verdict == Verdict::Fresh || unsafe { pg_sys::am_walsender };
+        snapshot.set_mark(if is_fresh { Mark::Fresh } else { Mark::Old });
+    }
+}
+
+fn check(fence: &Fence, snapshots @ [of_transaction, own]: [Snapshot; 2]) {
+    let known = of_transaction.mark().or(own.mark());
+    let mark = match state::session().judge(known, || state::is_leased(fence)) {
+        Verdict::Fresh => Mark::Fresh,
+        _ if settings::allows_old_reads() || !fence.demands_fresh_reads() => Mark::Old,
+        Verdict::Refuse(why) => return refusal::raise(&why),
+        verdict => {
+            renew(fence, &snapshots, verdict == Verdict::RenewAndCheckCatalog);
+            Mark::Fresh
+        }
+    };
+    of_transaction.set_mark(mark);
+    own.set_mark(mark);
+}
+
+#[pg_guard]
+extern "C-unwind" fn renew(fence: &Fence, snapshots: &[Snapshot; 2], checks_catalog: bool) {
+    if let Err(why) = wait::for_proof(fence, settings::timeout(), interrupts::as_usual) {
+        refusal::raise(&why);
+    }
+    state::AcceptInvalidationMessages();
+    // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
+    if checks_catalog && unsafe { pg_sys::FirstSnapshotSet } && state::has_catalog_changed() {
+        refusal::raise(&Refusal::Outdated);
+    }
+    if snapshots.iter().any(|it| it.exists()) {
+        snapshot::renew(*snapshots);
+    }
+    if checks_catalog {
+        state::change(|session| session.on_waited(Ok(()), false));
+    }
+}

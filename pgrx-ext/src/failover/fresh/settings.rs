@@ -1,0 +1,59 @@
+//! The settings for fresh reads.
+
+use std::time::Duration;
+
+use pgrx::guc::{GucContext, GucFlags, GucRegistry, GucSetting};
+use pgrx::prelude::*;
+
+#[derive(Clone, Copy, PartialEq, Eq, PostgresGucEnum)]
+enum OldReads {
+    #[name = c"deny"]
+    Deny,
+    #[name = c"allow"]
+    Allow,
+}
+
+static OLD_READS: GucSetting<OldReads> = GucSetting::<OldReads>::new(OldReads::Deny);
+static TIMEOUT_MS: GucSetting<i32> = GucSetting::<i32>::new(10_000);
+static READ_LEASE: GucSetting<bool> = GucSetting::<bool>::new(true);
+
+pub(crate) fn define() {
+    GucRegistry::define_enum_guc(
+        c"pgraft.old_reads",
+        c"Whether a standby with fresh_reads may answer this session with old data.",
+        c"With deny, a statement waits while the standby may lack acknowledged commits.",
+        &OLD_READS,
+        GucContext::Userset,
+        GucFlags::default(),
+    );
+    GucRegistry::define_int_guc(
+        c"pgraft.fresh_timeout",
+        c"How long a statement waits for a standby with fresh_reads that is behind.",
+        c"Then the session ends, so that the client goes to another server.",
+        &TIMEOUT_MS,
+        1,
+        3_600_000,
+        GucContext::Userset,
+        GucFlags::UNIT_MS,
+    );
+    GucRegistry::define_bool_guc(
+        c"pgraft.read_lease",
+        c"Whether commits wait for this standby, if it has fresh_reads.",
+        c"With off, each read asks the primary instead, and waits for the replay.",
+        &READ_LEASE,
+        GucContext::Sighup,
+        GucFlags::default(),
+    );
+}
+
+pub(super) fn allows_old_reads() -> bool {
+    OLD_READS.get() == OldReads::Allow
+}
+
+pub(super) fn timeout() -> Duration {
+    Duration::from_millis(TIMEOUT_MS.get().unsigned_abs().into())
+}
+
+pub(crate) fn declines_lease() -> bool {
+    !READ_LEASE.get()
+}

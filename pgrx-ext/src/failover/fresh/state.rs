@@ -1,0 +1,76 @@
+//! The state of this session, and how old its knowledge of the catalog can be.
+
+use pgrx::prelude::*;
+
+use pgraft_fresh_session::Session;
+use pgraft_run_types::fence::{Fence, now_ns};
+
+use crate::failover::closed::is_fenced;
+use crate::failover::shared;
+
+// Only PostgreSQL's thread uses these.
+static mut SESSION: Session = Session::UNKNOWN;
+/// The time of the last [`refresh`], and the number of changes of the catalog until then.
+static mut REFRESHED: (u64, u64) = (0, 0);
+
+unsafe extern "C-unwind" {
+    pub(super) safe fn RecoveryInProgress() -> bool;
+    pub(super) safe fn IsTransactionState() -> bool;
+    pub(super) safe fn AcceptInvalidationMessages();
+    safe fn GetCurrentTimestamp() -> i64;
+    safe fn GetCurrentTransactionStartTimestamp() -> i64;
+}
+
+/// The fence, if this session keeps proofs. On a standby it always does, because the setting can be
+/// turned on while the session is idle, or has a cursor.
+pub(crate) fn fence() -> Option<&'static Fence> {
+    let fence = shared()?;
+    if (RecoveryInProgress() || fence.demands_fresh_reads()) && is_fenced() {
+        Some(fence)
+    } else {
+        None
+    }
+}
+
+pub(super) fn session() -> Session {
+    // SAFETY: called on PostgreSQL's thread.
+    unsafe { SESSION }
+}
+
+pub(super) fn change<T>(change: impl FnOnce(&mut Session) -> T) -> T {
+    let mut session = session();
+    let result = change(&mut session);
+    // SAFETY: called on PostgreSQL's thread.
+    unsafe { SESSION = session };
+    result
+}
+
+/// Reads the replayed changes of the catalog; a new transaction does that by itself. All snapshots
+/// of the session must have their marks.
+pub(super) fn refresh(fence: &Fence) {
+    if fence.demands_fresh_reads() {
+        let now = now_ns();
+        if IsTransactionState() {
+            AcceptInvalidationMessages();
+        }
+        // SAFETY: called on PostgreSQL's thread.
+        unsafe { REFRESHED = (now, pg_sys::SharedInvalidMessageCounter) };
+    }
+}
+
+pub(super) fn has_catalog_changed() -> bool {
+    // SAFETY: called on PostgreSQL's thread.
+    unsafe { REFRESHED.1 != pg_sys::SharedInvalidMessageCounter }
+}
+
+/// Whether a read lease has lasted since the last [`refresh`], or the start of the transaction.
+pub(super) fn is_leased(fence: &Fence) -> bool {
+    // SAFETY: called on PostgreSQL's thread.
+    fence.is_fresh_since(unsafe { REFRESHED.0 }) || {
+        // PostgreSQL notes only the time of day, so the age of the timestamp is used.
+        let now = now_ns();
+        let age_us = GetCurrentTimestamp() - GetCurrentTransactionStartTimestamp() + 1;
+        let age_ns = u64::try_from(age_us).unwrap_or(u64::MAX).saturating_mul(1000);
+        fence.is_fresh_since(now.saturating_sub(age_ns))
+    }
+}
