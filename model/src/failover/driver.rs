@@ -3,6 +3,7 @@
 use pgraft_failover::{Position, ServerId};
 use pgraft_model_postgres::{Data, examine};
 use pgraft_supervisor::directory::Worth;
+use pgraft_supervisor::reads::INDEX_MS;
 use pgraft_supervisor::{Config, Contents, Effects, Gate, Input, Start, Supervisor, Task, release};
 
 use super::planted_bug::PlantedBug;
@@ -139,7 +140,7 @@ impl World {
         }
     }
 
-    /// A standby asks for a read lease, and gets the offer.
+    /// A standby asks for a read lease or a read index, and gets the offer.
     pub(super) fn borrow(&mut self, scope: &Scope, id: ServerId) {
         let server = self.server(id);
         let (Gate::Follow { primary, epoch }, run) = (server.gate, server.run) else { return };
@@ -149,9 +150,15 @@ impl World {
             return;
         }
         self.step(scope, id, Input::Replayed(id, replayed as u64));
+        // The number of acknowledged records serves as the clock.
+        let at = self.acknowledged().len() as u64;
+        self.step(scope, id, Input::Asking { at, declines_lease: scope.declines_lease });
         let ask = self.server(id).supervisor.as_ref().map(Supervisor::ask).unwrap_or_default();
         let effects = self.effects(primary, Input::Asked((id, run), ask));
-        let offer = effects.offer.expect("a primary answers");
+        let mut offer = effects.offer.expect("a primary answers");
+        if scope.bug == Some(PlantedBug::IndexWithoutLease) {
+            offer.ms = offer.ms.max(INDEX_MS);
+        }
         self.carry_out(scope, primary, effects);
         self.step(scope, id, Input::Offered(offer, 0));
     }
@@ -182,6 +189,7 @@ impl World {
         server.is_readable = is_readable || scope.bug == Some(PlantedBug::OpenWhenFollowing);
         (server.fresh_ms, server.lent_ms) =
             (effects.fresh_ms, effects.lent_ms.unwrap_or(server.lent_ms));
+        server.covered = usize::try_from(effects.covered).expect("it was a length");
         server.contents = contents.or(server.contents);
         server.task = task.or(server.task);
         let is_quick = server.read_early.is_none()

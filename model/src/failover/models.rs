@@ -7,7 +7,7 @@ use pgraft_failover::Member;
 use super::planted_bug::PlantedBug::{self, *};
 use super::properties::Event::{self, *};
 use super::properties::{
-    FRESH, Failover, NO_LOSS, NO_STALE_READ, NO_VANISHING, ONE_CONTENT, PROGRESS,
+    COVERED, FRESH, Failover, NO_LOSS, NO_STALE_READ, NO_VANISHING, ONE_CONTENT, PROGRESS,
 };
 use super::world::{Budget, FAILOVER_AFTER_MS, Scope};
 use crate::bounds::Bounds;
@@ -77,6 +77,8 @@ pub fn models() -> Vec<ListedModel> {
             Bounds::to_depth(3, 16), fresh_switch, [Takeover];
         "fresh-copy", "a copy with fresh reads beside two voters, a commit, and a silence",
             Bounds::to_depth(3, 12), fresh_copy, [Takeover];
+        "fresh-index", "a copy that reads without a lease, and a takeover that it does not notice",
+            Bounds::everything(3), index, [Takeover];
         "fresh-walks", "fresh reads on five servers, with all faults and changes of the roles",
             Bounds::walks(5, 200, 20_000, 1), all_fresh, [Takeover];
         "walks", "all faults again and again: random walks",
@@ -110,6 +112,7 @@ pub fn models() -> Vec<ListedModel> {
         "replay", "flushed WAL counts as replayed", ReplayAssumed, FRESH, fresh_restart;
         "loan", "a restart forgets the read leases", LoanForgotten, FRESH, fresh_restart;
         "resign", "a primary resigns during a read lease", ResignedWithLoan, FRESH, fresh_switch;
+        "index", "a deposed primary gives a read index", IndexWithoutLease, COVERED, index;
         "copy", "a fresh copy gets WAL before the quorum", CopyAhead, NO_VANISHING, fresh_copy;
     };
     [holding, canaries].concat()
@@ -126,6 +129,7 @@ fn scope(servers: u64, commits: u8, silences: u8, restarts: u8, restores: u8) ->
         is_walk: false,
         releases: false,
         readers: Vec::new(),
+        declines_lease: false,
         checks_progress: false,
         bug: None,
     }
@@ -204,6 +208,10 @@ fn fresh_switch(servers: u64) -> Scope {
 
 fn fresh_copy(servers: u64) -> Scope {
     Scope { voters: servers - 1, ..fresh(silence(servers)) }
+}
+
+fn index(servers: u64) -> Scope {
+    Scope { voters: servers - 1, declines_lease: true, ..fresh(scope(servers, 0, 1, 0, 0)) }
 }
 
 fn all_fresh(servers: u64) -> Scope {

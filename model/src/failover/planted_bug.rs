@@ -38,6 +38,8 @@ pub(super) enum PlantedBug {
     LoanForgotten,
     /// A primary resigns while a standby has a read lease.
     ResignedWithLoan,
+    /// A primary gives a read index although its own lease has ended.
+    IndexWithoutLease,
     /// A copy with fresh reads gets WAL before the quorum.
     CopyAhead,
 }

@@ -12,6 +12,7 @@ pub(super) const NO_LOSS: &str = "every later primary has each acknowledged comm
 pub(super) const ONE_CONTENT: &str = "no timeline has two contents";
 pub(super) const NO_STALE_READ: &str = "a server that admits clients has each acknowledged commit";
 pub(super) const NO_VANISHING: &str = "every later primary has what one of three voters has shown";
+pub(super) const COVERED: &str = "a read index has each commit from before its question";
 pub(super) const FRESH: &str = "a standby with a read lease has replayed each acknowledged commit";
 const LAST_PRIMARY: &str = "no server is appointed after a released one";
 pub(super) const PROGRESS: &str = "when the faults end, a primary opens and all servers follow it";
@@ -56,7 +57,8 @@ impl Model for Failover {
             for action in [Action::Replay(id), Action::Borrow(id), Action::Borrow(id)] {
                 world.act(&self.scope, action);
             }
-            assert!(world.server(id).fresh_ms > 0, "server {id} has no read lease");
+            assert_eq!(world.server(id).fresh_ms == 0, self.scope.declines_lease, "server {id}");
+            assert!(world.server(id).covered > 0, "server {id} has no read index");
         }
         vec![world]
     }
@@ -88,6 +90,12 @@ impl Model for Failover {
             properties.push(Property::always(FRESH, |_, world: &World| {
                 let mut fresh = world.servers.iter().filter(|server| server.fresh_ms > 0);
                 fresh.all(|it| has_acknowledged(world, &it.records()[..it.replayed], u64::MAX))
+            }));
+            properties.push(Property::always(COVERED, |_, world: &World| {
+                let mut readers = world.servers.iter().filter(|server| server.covered > 0);
+                let acknowledged = world.acknowledged();
+                readers
+                    .all(|it| it.records()[..it.replayed].starts_with(&acknowledged[..it.covered]))
             }));
         }
         if self.scope.releases {

@@ -22,6 +22,8 @@ pub(super) struct Server {
     pub(super) replayed: usize,
     pub(super) fresh_ms: u32,
     pub(super) lent_ms: u32,
+    /// It answers the reads that began when this number of records was acknowledged.
+    pub(super) covered: usize,
     pub(super) is_checkpointed: bool,
     pub(super) task: Option<Task>,
     /// The WAL as it was read too early, with a planted bug.

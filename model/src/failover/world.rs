@@ -33,6 +33,8 @@ pub(super) struct Scope {
     pub(super) releases: bool,
     /// The servers with fresh reads.
     pub(super) readers: Vec<ServerId>,
+    /// Whether they use only read indexes.
+    pub(super) declines_lease: bool,
     pub(super) checks_progress: bool,
     pub(super) bug: Option<PlantedBug>,
 }
@@ -278,6 +280,12 @@ impl World {
         }
     }
 
+    /// All records that any primary has acknowledged.
+    pub(super) fn acknowledged(&self) -> &[Record] {
+        let all = self.epochs.values().map(|epoch| epoch.acknowledged.as_slice());
+        all.max_by_key(|records| records.len()).unwrap_or_default()
+    }
+
     /// Clients read all that an open standby has.
     pub(super) fn note_shown(&mut self, scope: &Scope, id: ServerId) {
         let server = self.server(id);
@@ -285,7 +293,8 @@ impl World {
         let is_voter = self.cluster.iter().any(|it| it.rule.voters.contains(&id));
         let is_new =
             |it: &Epoch| server.records().len() > it.acknowledged.len().max(it.shown.len());
-        let is_fresh_copy = server.fresh_ms > 0 && !is_voter && scope.orders.is_empty();
+        let answers = server.fresh_ms > 0 || server.covered > 0;
+        let is_fresh_copy = answers && !is_voter && scope.orders.is_empty();
         if (is_fresh_copy || (scope.servers <= 3 && is_voter))
             && server.is_readable
             && self.epochs.get(&epoch).is_some_and(is_new)
