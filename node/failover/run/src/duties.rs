@@ -117,6 +117,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
     all.always(SECOND * 3, async move || server.look_up_gates().await);
     all.always(SECOND * 5, async move || {
         server.tried("the reload of the certificates", server.reload_certificates().await);
+        server.ask_node_for_expiry().await;
     });
     all.always(TICK, async move || probes::await_disk(server).await);
 

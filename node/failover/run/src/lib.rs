@@ -168,10 +168,8 @@ fn drive(
 
 async fn obey_signals(server: &Jobs, mut reloads: UnboundedReceiver<Option<Files>>) {
     while let Some(certificates) = reloads.recv().await {
-        match certificates.map(Tls::load) {
-            Some(Ok(tls)) => server.use_certificates(tls),
-            Some(Err(error)) => tracing::error!("the gate keeps its certificates: {error}"),
-            None => {}
+        if let Some(Err(error)) = certificates.map(|it| server.use_certificates(Tls::load(it)?)) {
+            tracing::error!("the gate keeps its certificates: {error}");
         }
         if let Some(instance) = server.instance() {
             instance.reload();

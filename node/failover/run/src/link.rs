@@ -10,9 +10,10 @@ mod peers;
 pub(crate) mod protocol;
 pub(crate) mod status;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
-use pgraft_tls::Tls;
+use pgraft_client::rpc::Op;
+use pgraft_tls::{Audience, Tls};
 
 use self::peers::Peers;
 use crate::hub::{Hub, builds_on};
@@ -22,6 +23,7 @@ use crate::trouble::{Result, Trouble};
 pub(crate) struct Links {
     hub: Hub,
     tls: RefCell<Option<Tls>>,
+    expiry_of_node: Cell<Option<i64>>,
     /// Remembers the addresses of the other gates.
     resolver: pgraft_transport::Tcp,
     /// The open connections with other gates.
@@ -32,24 +34,42 @@ builds_on!(Links, hub: Hub);
 
 impl Links {
     pub(crate) fn new(hub: Hub, tls: Option<Tls>) -> Links {
-        let (resolver, peers) = Default::default();
-        Links { hub, tls: RefCell::new(tls), resolver, peers }
+        let (expiry_of_node, resolver, peers) = Default::default();
+        Links { hub, tls: RefCell::new(tls), expiry_of_node, resolver, peers }
     }
 
     pub(crate) fn tls(&self) -> Option<Tls> {
         self.tls.borrow().clone()
     }
 
-    pub(crate) fn use_certificates(&self, tls: Tls) {
-        self.tls.replace(Some(tls));
+    /// Replaces the certificates, unless the other gates would refuse the new ones.
+    pub(crate) fn use_certificates(&self, new: Tls) -> std::result::Result<(), pgraft_tls::Error> {
+        self.tls().map_or(Ok(()), |old| new.check_replaces(&old, &self.options.name))?;
+        self.tls.replace(Some(new));
+        Ok(())
     }
 
     pub(crate) async fn reload_certificates(&self) -> Result<()> {
-        let Some(tls) = self.tls() else { return Ok(()) };
-        let reloaded = aside(move || tls.reload()).await;
-        reloaded
-            .map(drop)
-            .map_err(|why| Trouble::Passing(format!("{why}; the gate keeps its certificates")))
+        let Some(old) = self.tls() else { return Ok(()) };
+        let kept = |why| Trouble::Passing(format!("{why}; the gate keeps its certificates"));
+        let read = move || old.is_outdated()?.then(|| Tls::load(old.files().clone())).transpose();
+        // A reload of the settings can have chosen other files meanwhile.
+        let is_wanted = |new: &Tls| self.tls().is_some_and(|it| it.files() == new.files());
+        let new = aside(read).await.map_err(kept)?.filter(is_wanted);
+        new.map_or(Ok(()), |new| self.use_certificates(new)).map_err(kept)
+    }
+
+    /// Only the node knows the certificate for the clients of etcd.
+    pub(crate) async fn ask_node_for_expiry(&self) {
+        if let Ok(report) = self.node.report(Op::Status).await {
+            self.expiry_of_node.set(report.certificate_expires());
+        }
+    }
+
+    /// The earliest expiry in the chains of the gate and of the node, in seconds since 1970.
+    pub(crate) fn certificate_expires(&self) -> Option<i64> {
+        let own = self.tls().map(|it| it.expires(Audience::Nodes));
+        own.into_iter().chain(self.expiry_of_node.get()).min()
     }
 
     pub(crate) fn check_peers(&self) {

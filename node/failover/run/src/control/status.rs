@@ -139,6 +139,7 @@ fn details(server: &Jobs, keeper: &Keeper) -> Status {
         }),
         fresh_delay_us: (keeper.leads() && keeper.lent_ms() > 0)
             .then_some(server.fresh_delay_ns() / 1000),
+        certificate_expires: server.certificate_expires(),
         serves_etcd: options.serves_etcd,
         pool_failure: pool::failure(server, keeper),
         pool_waits: pool::is_waiting(server, keeper),
@@ -162,7 +163,9 @@ pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
     if problem.is_some() {
         let report = in_time(ANSWER_LIMIT, server.node.report(Op::Status)).await;
         if server.keeper().is_excluded() {
-            problem = Some("this node is excluded; run `pgraft member rejoin`".to_owned());
+            let finding = report.ok().and_then(|it| it.finding);
+            let finding = finding.as_deref().unwrap_or("see `pgraft status`");
+            problem = Some(format!("this node is excluded: {finding}"));
         } else if !report.is_ok_and(|report| report.leader_id != 0) {
             problem = Some(moved(server).unwrap_or_else(|| NO_MAJORITY.to_owned()));
         }

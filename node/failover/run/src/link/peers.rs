@@ -34,9 +34,9 @@ impl Peer {
                     it.names.join(", ")
                 ))
             }
-            Some(it) if !tls.still_trusts(it, self.is_inbound) => Some(format!(
-                "the certificate of {name} has expired, or its authority is not trusted"
-            )),
+            Some(it) if !tls.still_trusts(it, self.is_inbound) => {
+                Some(format!("the authority of the certificate of {name} is not trusted"))
+            }
             Some(_) => None,
         }
     }

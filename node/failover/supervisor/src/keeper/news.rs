@@ -13,7 +13,9 @@ const NS_PER_MS: u64 = 1_000_000;
 
 impl Keeper {
     /// The advice for a server whose node is excluded.
-    pub const EXCLUDED: &str = "the node is excluded; run `pgraft member rejoin` on this server";
+    pub const EXCLUDED: &str = "\
+        the node is excluded; if a majority of the nodes works without it, run `pgraft member \
+        rejoin` on this server";
 
     pub(super) fn on_news(&mut self, news: News) {
         match news {
