@@ -33,7 +33,7 @@ fn archive(cluster: &mut Cluster<'_>, barman: &str, primary: u64) -> Result<(), 
 }
 
 pub(super) fn streaming(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let Some([program]) = tools::find(cluster, ["barman"]) else { return Ok(()) };
+    let Some([program, _]) = tools::find(cluster, ["barman", "rsync"]) else { return Ok(()) };
     let barman = configure(cluster, &program.display().to_string())?;
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
     let [a, ..] = begin_three(cluster)?;
