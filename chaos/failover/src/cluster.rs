@@ -3,6 +3,7 @@
 
 mod clock;
 mod faults;
+mod points;
 mod power;
 mod programs;
 mod roles;
@@ -12,6 +13,7 @@ mod waits;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -69,6 +71,8 @@ pub(crate) struct Member {
     clock: Option<PathBuf>,
     /// Whether the scenario expects it to be a copy.
     pub(crate) is_copy: bool,
+    /// Whether single steps of it can be made to fail.
+    pub(crate) has_points: bool,
     /// Its folder, which has the socket of PostgreSQL.
     pub(crate) home: PathBuf,
     pub(crate) data_dir: PathBuf,
@@ -160,6 +164,7 @@ impl<'a> Cluster<'a> {
             joins,
             clock: None,
             is_copy: false,
+            has_points: false,
             data_dir: self.create_disk(node, &home, "node"),
             pgdata: self.create_disk(node, &home, "pgdata"),
             bindir: home.join("bin"),
@@ -219,6 +224,7 @@ impl<'a> Cluster<'a> {
         let subcommand = if member.is_witness { "node" } else { "run" };
         let mut command = identity.command(pgraft, subcommand, &member.data_dir);
         command.envs(member.clock.iter().map(|library| ("LD_PRELOAD", library)));
+        command.envs(member.has_points.then_some(("PGRAFT_TEST_FAULTS", &member.home)));
         if let Some(folder) = &member.certificates {
             command.arg("--cert-file").arg(folder.join(format!("n{node}.crt")));
             command.arg("--key-file").arg(folder.join(format!("n{node}.key")));
@@ -338,8 +344,14 @@ impl<'a> Cluster<'a> {
 
     /// The log of a member, from this byte on.
     pub(crate) fn log(&self, node: u64, from: usize) -> String {
-        let bytes = fs::read(self.log_file(node)).unwrap_or_default();
-        String::from_utf8_lossy(&bytes).get(from..).unwrap_or("").to_owned()
+        let mut bytes = vec![0; self.log_bytes(node).saturating_sub(from)];
+        let file = fs::File::open(self.log_file(node));
+        let _is_empty = file.and_then(|it| it.read_exact_at(&mut bytes, from as u64));
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+
+    pub(crate) fn log_bytes(&self, node: u64) -> usize {
+        fs::metadata(self.log_file(node)).map_or(0, |it| it.len() as usize)
     }
 
     pub(crate) fn logs(&self) -> String {

@@ -24,16 +24,9 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
                 AND state = 'active' AND query ~ '^(INSERT|PREPARE|COMMIT)'";
     cluster.wait_for_sql(primary, busy, "0")?;
     cluster.read_all_lists(primary)?;
-    let end = cluster.sql(primary, "SELECT pg_current_wal_flush_lsn()")?;
     let mut servers = cluster.servers();
     servers.sort_by_key(|server| *server != primary);
-    for standby in &servers[1..] {
-        cluster.wait_for_sql(
-            *standby,
-            &format!("SELECT pg_last_wal_replay_lsn() >= '{end}'"),
-            "t",
-        )?;
-    }
+    let end = await_replay(cluster, primary)?;
     // The WAL comes first. Reading the tables sets hint bits, whose WAL can displace that before
     // `end`.
     let folders: Vec<_> = servers.iter().map(|it| (*it, cluster.wal(*it))).collect();
@@ -48,6 +41,10 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
         digests.push((server, cluster.generated_sql(server, DIGESTS)?));
     }
     let rows = cluster.sql(primary, INTACT_ROWS)?.lines().flat_map(str::parse).collect();
+    // Until a checkpoint, a standby can take a transaction of a crashed primary for running.
+    // pg_amcheck would report the rows of this transaction.
+    cluster.sql(primary, "CHECKPOINT")?;
+    await_replay(cluster, primary)?;
     let history = cluster.journal.answered_since(0);
     let mut verdicts = check_transactions(cluster, check::durability(&history, &rows))?;
     verdicts.extend([
@@ -60,6 +57,14 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     ]);
     verdicts.append(&mut cluster.verdicts);
     Ok(verdicts)
+}
+
+/// Returns the position that all standbys have replayed.
+fn await_replay(cluster: &mut Cluster<'_>, primary: u64) -> Result<String, String> {
+    let end = cluster.sql(primary, "SELECT pg_current_wal_flush_lsn()")?;
+    let query = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
+    cluster.others(primary).into_iter().try_for_each(|it| cluster.wait_for_sql(it, &query, "t"))?;
+    Ok(end)
 }
 
 /// The verdict about durability also includes that about the rows.

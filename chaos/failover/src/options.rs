@@ -24,6 +24,10 @@ pub struct Options {
     /// for the scenario upgrade.
     #[arg(long, value_name = "FOLDER")]
     pub release: Option<PathBuf>,
+    /// With --failover: the points of the scenario all-steps, by words in their names, or as a part
+    /// such as 1/3 [default: all].
+    #[arg(long, value_name = "WORDS")]
+    pub points: Vec<String>,
 }
 
 impl Options {
@@ -40,6 +44,16 @@ impl Options {
         if self.full { 5 << 10 } else { 96 }
     }
 
+    pub(crate) fn selects(&self, point: &str) -> bool {
+        let sum = point.bytes().map(u32::from).sum::<u32>();
+        let is_in_part = |text: &str| {
+            let (part, of) = text.split_once('/')?;
+            Some(sum.checked_rem(of.parse().ok()?)? + 1 == part.parse::<u32>().ok()?)
+        };
+        let selects = |it: &String| is_in_part(it).unwrap_or_else(|| point.contains(it));
+        self.points.is_empty() || self.points.iter().any(selects)
+    }
+
     /// The flags, each after a space.
     pub(crate) fn words(&self) -> String {
         let words = [
@@ -49,7 +63,8 @@ impl Options {
             self.upgrade_from.as_ref().map(|from| format!(" --upgrade-from {}", from.display())),
             self.release.as_ref().map(|from| format!(" --release {}", from.display())),
         ];
-        words.into_iter().flatten().collect()
+        let points = self.points.iter().map(|words| format!(" --points {words:?}"));
+        words.into_iter().flatten().chain(points).collect()
     }
 }
 

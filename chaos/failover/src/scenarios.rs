@@ -15,6 +15,7 @@ mod fresh;
 mod fresh_day;
 mod fresh_messages;
 mod health;
+mod life;
 mod logical;
 mod members;
 mod monitoring;
@@ -36,6 +37,7 @@ mod rewind;
 mod settings;
 mod slots;
 mod soak;
+mod steps;
 mod takeover;
 mod tools;
 mod wishes;
@@ -126,6 +128,12 @@ static ALL: &[Scenario] = &[
     scenario(29, "stuck-primary", THREE, health::stuck_primary),
     scenario(29, "unfit-standby", THREE, health::unfit_standby),
     scenario(29, "third-parties", THREE, health::third_parties),
+    scenario(29, "needed-stop", THREE, life::needed_stop),
+    scenario(29, "killed-release", THREE, life::killed_release),
+    scenario(29, "failed-starts", THREE, life::failed_starts),
+    scenario(29, "waiting-reinit", THREE, life::waiting_reinit),
+    scenario(29, "orphaned-copy", THREE, life::orphaned_copy),
+    scenario(29, "overlapping-work", THREE, life::overlapping_work),
     scenario(30, "layouts", THREE, disks::layouts),
     scenario(30, "late-disks", THREE, disks::late_disks),
     scenario(30, "own-files", THREE, disks::own_files),
@@ -159,6 +167,8 @@ static ALL: &[Scenario] = &[
     scenario(0, "commands", THREE, operators::commands),
     scenario(0, "alerts", THREE, monitoring::alerts),
     scenario(0, "bad-input", THREE, refusals::bad_input),
+    scenario(0, "steps", THREE, steps::few),
+    scenario(0, ALL_STEPS, THREE, steps::all),
     scenario(0, "soak", harsh(THREE), soak::soak),
     Scenario { planted: Some(DURABILITY), ..scenario(0, "canary", TWO, witness::forced_loss) },
     Scenario {
@@ -167,13 +177,17 @@ static ALL: &[Scenario] = &[
     },
 ];
 
+/// It takes hours, so it runs only if it is named.
+const ALL_STEPS: &str = "all-steps";
 /// The scenarios of `--quick`.
 const QUICK: &str =
-    "kills,cut-off,switchovers,power-founding,prepared,doors,bad-input,canary,canary-sync";
+    "kills,cut-off,switchovers,power-founding,prepared,doors,bad-input,steps,canary,canary-sync";
 
 /// The scenarios for a list of names, numbers and ranges of numbers, in their usual order.
 pub(crate) fn select(list: Option<&str>, quick: bool) -> Result<Vec<&'static Scenario>, String> {
-    let Some(list) = list.or(quick.then_some(QUICK)) else { return Ok(ALL.iter().collect()) };
+    let Some(list) = list.or(quick.then_some(QUICK)) else {
+        return Ok(ALL.iter().filter(|it| it.name != ALL_STEPS).collect());
+    };
     let matches = |scenario: &Scenario, word: &str| {
         let (first, last) = word.split_once('-').unwrap_or((word, word));
         match (first.parse(), last.parse(), scenario.number) {
@@ -236,7 +250,7 @@ mod tests {
     fn scenarios_are_selected_by_name_number_and_range() {
         let expected = ["found-empty", "found-existing", "kills", "cut-off", "abandon", "canary"];
         assert_eq!(names(Some("canary,abandon,2-3,1,cut-off"), true), expected);
-        assert_eq!(names(None, false).len(), ALL.len());
+        assert_eq!(names(None, false).len(), ALL.len() - 1);
         assert_eq!(names(None, true).len(), QUICK.split(',').count());
         for word in ["", "0", "99", "3-2", "kill"] {
             let error = select(Some(&format!("2,{word}")), false).err().unwrap();

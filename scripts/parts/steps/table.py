@@ -102,6 +102,8 @@ def all_steps(packages: Iterable[str]) -> list[Step]:
             failover("failover-accidents", "power cuts, mistakes of operators, and the soak",
                      "25-28,accidents,founded-again,commands,soak"),
             failover("failover-servers", "stuck processes, disks, settings and slots", "29-32"),
+            for_release(Step("failover-steps", "each step of pgraft run fails, hangs and kills it", "failover_steps",
+                             FAILOVER, "extension scenarios")),
             failover("failover-operation", "shared settings, restarts, pools and Patroni's paths", "33-36",
                      needs="tools", more="docs/CLUSTER.md scripts/package-files/"),
             failover("failover-reads", "fresh reads", "37-99 --seconds 90", needs="tools", more="docs/FRESH_READS.md"),

@@ -55,7 +55,7 @@ impl Cluster<'_> {
     }
 
     /// The status of all servers, for messages.
-    pub(super) fn state(&self) -> String {
+    pub(crate) fn state(&self) -> String {
         let lines = self.servers().into_iter().map(|node| {
             let (view, own) = ask(&self.members[&node].data_dir);
             let flags = [("open", own.open), ("voter", own.voter), ("blank", own.blank)];

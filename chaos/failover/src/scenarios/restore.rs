@@ -76,6 +76,11 @@ pub(super) fn primary(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
 pub(super) fn abandon(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = begin_three(cluster)?;
+    // What a restore or another cluster manager leaves behind.
+    for old in ["recovery_target_time = '2020-01-01 00:00+00'", "synchronous_standby_names = gone"]
+    {
+        cluster.sql(c, &format!("ALTER SYSTEM SET {old}"))?;
+    }
     // Otherwise the survivor could lack commits that only the lost servers have.
     cluster.stop_clients();
     cluster.settle()?;

@@ -201,7 +201,8 @@ impl Patience {
     pub fn pass(&mut self, plan: &Plan, ms: u32, answers: bool) -> Option<Order> {
         let turn @ (job, server) = (plan.jobs, plan.job.as_ref()?.server);
         let before = if self.turn == turn { *self } else { Patience::default() };
-        let silent_ms = if answers { 0 } else { before.silent_ms.saturating_add(ms) };
+        // The times add up, because a program that is killed at each start answers in between.
+        let silent_ms = before.silent_ms.saturating_add(if answers { 0 } else { ms });
         *self = Patience { turn, silent_ms, age_ms: before.age_ms.saturating_add(ms) };
         let verdict = bad(match silent_ms > SILENCE_MS_MAX {
             true => "the server does not answer; start it, and try again",

@@ -82,7 +82,7 @@ pub(super) async fn before_restart(server: &Configuration) -> Option<String> {
         Ok(next) => next,
         Err(why) => return Some(why.to_string()),
     };
-    let control = programs.control_data(&options.pgdata).await.ok()?;
+    let control = or_report(server, programs.control_data(&options.pgdata).await)?;
     let mut queries = vec![bad_lines(VIEWS[0], false), NO_RULES.to_owned()];
     for (name, limit) in next.limits(Some(&control).filter(|_| !server.keeper().leads())) {
         let (view, remedy) = match name {
@@ -102,8 +102,14 @@ pub(super) async fn before_restart(server: &Configuration) -> Option<String> {
         queries.push(query.to_owned());
     }
     // A restart may be the remedy for a server that does not answer.
-    match sql::row(server, &queries.join(" UNION ALL ")).await.unwrap_or_default().pop() {
+    let row = or_report(server, sql::row(server, &queries.join(" UNION ALL ")).await);
+    match row.unwrap_or_default().pop() {
         Some(why) => Some(why),
-        None => rehearsal::objection(programs, options, true).await.ok()?,
+        None => or_report(server, rehearsal::objection(programs, options, true).await)?,
     }
+}
+
+/// A check that cannot be made is no reason against a restart.
+fn or_report<T>(server: &Configuration, result: Result<T>) -> Option<T> {
+    result.map_err(|why| server.tried("a check before the restart", Err(why))).ok()
 }

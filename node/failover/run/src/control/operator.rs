@@ -91,7 +91,7 @@ async fn until_it_serves(server: &Jobs, before: &Status) -> Result<()> {
         } else if has_failed || began.elapsed() > RESULT_LIMIT {
             return passing(format!("{name} is chosen, but takes no commits yet; {why}"));
         }
-        sleep(POLL).await;
+        sleep(POLL.max(began.elapsed() / 10)).await;
     }
 }
 

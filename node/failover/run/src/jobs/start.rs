@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::keeper::{JobId, Mode, Outcome};
@@ -18,9 +19,12 @@ use crate::postgres::programs::ControlData;
 use crate::postgres::settings::{Configured, PRELOAD};
 use crate::postgres::timelines::Timelines;
 use crate::postgres::{logical, own_files, preload, two_phase};
-use crate::scope::aside;
+use crate::scope::{aside, in_time};
 use crate::trouble::{Result, passing};
 use crate::{config, files, notes, sql};
+
+/// No server takes commits while the limits are lowered.
+const SINGLE_LIMIT: Duration = Duration::from_secs(15);
 
 async fn read(server: &Jobs, purpose: Purpose) -> Result<Launch> {
     let configured = Configured::read(&server.programs, &server.options).await?;
@@ -162,5 +166,6 @@ pub(super) async fn lower_limits(server: &Jobs) -> Result<()> {
     if !control.is_shut_down() || configured.limits(None) == configured.limits(Some(control)) {
         return Ok(());
     }
-    run_tool("postgres --single", server.as_writer(&mut launch.command(server)?)).await
+    let mut command = launch.command(server)?;
+    in_time(SINGLE_LIMIT, run_tool("postgres --single", server.as_writer(&mut command))).await
 }

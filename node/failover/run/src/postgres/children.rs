@@ -72,15 +72,19 @@ pub(crate) fn end_all(group: Option<Pid>, writer: Option<&str>) {
     }
 }
 
-/// Runs a program that only answers a question.
+/// Runs a program that only answers a question. This uses the arguments of `command` up.
 pub(crate) async fn ask(command: &mut Command) -> Result<Output> {
     let program = PathBuf::from(command.as_std().get_program());
     let name = program.file_name().unwrap_or_default().display();
     let run = async {
         let _step = Step::begin(&format!("ask {name}"), true).await?;
-        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0).spawn();
-        let child = child.at(&program)?;
-        let mut group = Group::of(&child, command);
+        let mut command = std::mem::replace(command, Command::new(&program));
+        // To start many programs on this thread would hold the pulses up on a busy computer.
+        let start = move || {
+            command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+            command.spawn().map(|child| (Group::of(&child, &command), child))
+        };
+        let (mut group, child) = scope::aside(start).await.at(&program)?;
         let output = child.wait_with_output().await.at(&program)?;
         group.leader.take();
         Ok(output)

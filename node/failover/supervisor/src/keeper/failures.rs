@@ -46,9 +46,10 @@ impl Failures {
     /// The server works in its role.
     pub(super) fn overcome_all(&mut self) {
         self.present.clear();
+        self.forget_other_work();
     }
 
-    /// Work beside a PostgreSQL that ends fails for that reason alone.
+    /// Its failures belong to a role or a process that has ended. Those that last come again.
     pub(super) fn forget_other_work(&mut self) {
         self.beside.clear();
     }

@@ -93,6 +93,7 @@ impl Keeper {
     pub(super) fn begin_turn(&mut self) {
         self.turn = Turn { epoch: self.epoch(), since_ms: self.now_ms, ..Turn::default() };
         self.run.is_appointed = true;
+        self.failures.forget_other_work();
         // It is counted in advance, because the turn can end with a crash.
         self.notes.wanted.failed_turns = self.notes.wanted.failed_turns.saturating_add(1);
     }

@@ -1,0 +1,154 @@
+//! Lets each step of `pgraft run` fail, hang, or kill the process: once, and lastingly.
+//!
+//! Each operation first runs without a fault, and the servers list the *points* that they pass. So
+//! nobody keeps the list up to date. Then each point gets its six faults, and `rules` judges the
+//! result without knowing the point.
+
+mod operations;
+mod rules;
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use rand::RngExt as _;
+
+use self::operations::{OPERATIONS, Operation, Victim};
+use self::rules::{Case, Kind};
+use super::require;
+use crate::cluster::{Cluster, seconds};
+
+/// An operation, the server that passes a point in it, and how often.
+type Way = (Operation, Victim, usize);
+
+/// The points of `steps`, by words in their names.
+const FEW: [(&str, Kind, bool); 3] = [
+    ("CREATE_REPLICATION_SLOT PHYSICAL", Kind::Fail, true),
+    ("the promotion: write in promotion.rs", Kind::Kill, false),
+    ("the start of PostgreSQL: run postgres", Kind::Hang, false),
+];
+
+pub(super) fn few(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let Some(points) = discover(cluster, &[Operation::Switchover])? else { return Ok(()) };
+    let mut tally = Tally::default();
+    for (words, kind, lasts) in FEW {
+        let found = points.iter().find(|(point, _)| point.contains(words));
+        let (point, ways) = found.ok_or(format!("no point has the words {words:?}"))?;
+        let (operation, victim, _) = ways[0];
+        let case = Case { point: point.clone(), operation, victim, pass: 1, kind, lasts };
+        tally.run(cluster, &case, &[ways[0]; 2])?;
+    }
+    tally.judge(cluster)
+}
+
+/// The seed chooses one of the operations that pass a point, and one of its passes. `--full` takes
+/// each of these operations.
+pub(super) fn all(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let Some(points) = discover(cluster, &OPERATIONS)? else { return Ok(()) };
+    let (options, known, mut tally) = (&cluster.site.options, points.len(), Tally::default());
+    let mut points = Vec::from_iter(points.into_iter().filter(|it| options.selects(&it.0)));
+    require(!points.is_empty(), "no point has the words of --points")?;
+    cluster.note(format!("{} of {known} points", points.len()));
+    // The quick operations come first.
+    points.sort_by_key(|(_, ways)| ways[0].0.cost());
+    points.iter().for_each(|(point, _)| println!("   point: {point}"));
+    for (point, ways) in points {
+        let quickest = ways.iter().filter(|way| way.0.cost() == ways[0].0.cost()).count();
+        for kind in [Kind::Fail, Kind::Hang, Kind::Kill] {
+            let one = cluster.rng.random_range(0..quickest);
+            for &(operation, victim, passes) in if options.full { &ways } else { &ways[one..=one] }
+            {
+                let pass = cluster.rng.random_range(1..=passes.div_ceil(2));
+                let case =
+                    Case { point: point.clone(), operation, victim, pass, kind, lasts: true };
+                let spare = [(operation, victim, 1), ways[ways.len() / 2]];
+                // A lasting fault that has struck once was also a single one.
+                if let Some((case, 2..)) =
+                    tally.run(cluster, &case, &spare[usize::from(pass == 1)..])?
+                {
+                    tally.run(cluster, &Case { lasts: false, ..case }, &spare[..1])?;
+                }
+            }
+        }
+    }
+    tally.judge(cluster)
+}
+
+fn discover(
+    cluster: &mut Cluster<'_>,
+    all: &[Operation],
+) -> Result<Option<BTreeMap<String, Vec<Way>>>, String> {
+    operations::set_up(cluster)?;
+    if !cluster.require_points() {
+        return Ok(None);
+    }
+    let mut points = BTreeMap::<String, Vec<Way>>::new();
+    for operation in all.iter().copied() {
+        let mut going = operation.prepare(cluster)?;
+        let list = |victim| cluster.points_file(going.server(victim), "passed");
+        let lists = Vec::from_iter(operation.victims().iter().map(|it| (*it, list(*it))));
+        lists.iter().for_each(|(_, file)| drop(fs::remove_file(file)));
+        going.begin(cluster)?;
+        going.finish(cluster)?;
+        going.answer().transpose()?;
+        // Some duties follow a second later.
+        cluster.during(2, "time passes", |_| true)?;
+        for (victim, file) in lists {
+            let (text, mut counts) =
+                (fs::read_to_string(file).unwrap_or_default(), BTreeMap::new());
+            text.lines().for_each(|point| *counts.entry(point).or_default() += 1);
+            for (point, count) in counts {
+                points.entry(point.to_owned()).or_default().push((operation, victim, count));
+            }
+        }
+        going.clean_up(cluster)?;
+    }
+    Ok(Some(points))
+}
+
+#[derive(Default)]
+struct Tally {
+    struck: usize,
+    missed: usize,
+    longest_us: u64,
+    broken: Vec<String>,
+}
+
+impl Tally {
+    /// A point can depend on the timing, or on what an earlier fault has left. So the `spare` ways
+    /// are tried, too. Returns the case in which the fault has struck, and how often.
+    fn run(
+        &mut self,
+        cluster: &mut Cluster<'_>,
+        first: &Case,
+        spare: &[Way],
+    ) -> Result<Option<(Case, usize)>, String> {
+        let other =
+            |&(operation, victim, _): &Way| Case { operation, victim, pass: 1, ..first.clone() };
+        for case in [first.clone()].into_iter().chain(spare.iter().map(other)) {
+            let finding = rules::run(cluster, &case).map_err(|why| format!("{case}: {why}"))?;
+            let Some((result, strikes)) = finding else { continue };
+            self.struck += 1;
+            match result {
+                Ok(pause_us) => {
+                    println!("   {case}: pause {}", seconds(pause_us));
+                    self.longest_us = self.longest_us.max(pause_us);
+                }
+                Err(why) => {
+                    println!("   {case}: FAILED: {why}");
+                    self.broken.push(case.to_string());
+                }
+            }
+            return Ok(Some((case, strikes)));
+        }
+        println!("   {first}: NOT REACHED");
+        self.missed += 1;
+        Ok(None)
+    }
+
+    fn judge(self, cluster: &mut Cluster<'_>) -> Result<(), String> {
+        let (Tally { struck, missed, broken, .. }, longest) = (&self, seconds(self.longest_us));
+        cluster.note(format!("{struck} faults, {missed} not reached; longest pause {longest}"));
+        require(broken.is_empty(), &broken.join("\n"))?;
+        require(missed * 10 < *struck, "too many points were not reached")
+    }
+}
