@@ -1,5 +1,5 @@
-//! Tests the sessions of a standby with fresh reads, over TLS, with every supported PostgreSQL major
-//! version. The test takes the place of `pgraft run`.
+//! Tests the sessions of a standby with fresh reads, over TLS, with every supported PostgreSQL
+//! major version. The test takes the place of `pgraft run`.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
 use std::fs;
@@ -42,10 +42,14 @@ fn postgresql_18() {
 const READ: &str = "SELECT n FROM t";
 const ENDED: &str = "FATAL 57P03";
 const REPEATABLE: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ";
+const RULES: &str = "local all all trust
+    host all payroll 127.0.0.1/32 scram-sha-256
+    host all all 127.0.0.1/32 trust";
 const OBJECTS: &str = "CREATE ROLE payroll;
-    CREATE ROLE application LOGIN IN ROLE pg_read_all_data, payroll;
+    CREATE ROLE application LOGIN REPLICATION IN ROLE pg_read_all_data, payroll;
     CREATE ROLE reports LOGIN; ALTER ROLE reports SET pgraft.old_reads = allow;
-    CREATE TABLE t AS SELECT 1 AS n; CREATE TABLE other (); CREATE FUNCTION f() RETURNS int RETURN 1;
+    CREATE TABLE t AS SELECT 1 AS n; CREATE TABLE other (n int);
+    CREATE FUNCTION f() RETURNS int RETURN 1;
     CREATE FUNCTION same_snapshot() RETURNS int STABLE LANGUAGE sql AS 'SELECT n FROM t';
     CREATE FUNCTION new_snapshot() RETURNS int LANGUAGE sql AS 'SELECT n FROM t';
     CREATE PROCEDURE next_transaction(OUT m int) LANGUAGE plpgsql
@@ -76,8 +80,12 @@ fn check(major: u32) {
     ]);
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let (certificate, key) = (made.cert.pem(), made.signing_key.serialize_pem());
-    for (name, text) in [("standby.signal", ""), ("server.crt", &certificate), ("server.key", &key)]
-    {
+    for (name, text) in [
+        ("standby.signal", ""),
+        ("server.crt", &certificate),
+        ("server.key", &key),
+        ("pg_hba.conf", RULES),
+    ] {
         let path = server.data().join(name);
         fs::write(&path, text).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
@@ -100,6 +108,7 @@ fn check(major: u32) {
     standby.requests_wait_without_locks_and_snapshots();
     standby.a_new_snapshot_needs_a_new_proof();
     standby.a_proof_covers_only_bytes_that_have_arrived();
+    standby.a_request_whose_arrival_was_not_seen_waits_later();
     standby.interrupts();
     standby.conflicts();
     standby.logins(&installation);
@@ -281,6 +290,22 @@ impl Standby {
         assert_eq!([wire.answer(), wire.answer()], ["", "4"]);
     }
 
+    /// The extension does not watch the input of a replication connection.
+    fn a_request_whose_arrival_was_not_seen_waits_later(&mut self) {
+        let mut wire = self.login("application\0replication\0database");
+        assert_eq!(wire.answer(), "");
+        for (change, expected) in [
+            ("INSERT INTO other DEFAULT VALUES", "3"),
+            ("CREATE OR REPLACE FUNCTION f() RETURNS int RETURN 3", "ERROR 40001"),
+        ] {
+            wire.send(&[Query("SELECT f() + count(*) FROM other")]);
+            self.until_waiting("Extension", 1);
+            self.replay(change);
+            self.cover();
+            assert_eq!(wire.answer(), expected);
+        }
+    }
+
     fn signal(&mut self, how: &str) {
         let all = "FROM pg_stat_activity WHERE usename = 'application'";
         self.admin.run(&format!("SELECT pg_{how}_backend(pid) {all}")).unwrap();
@@ -361,8 +386,11 @@ impl Standby {
         };
         assert_eq!(psql("user=reports"), "7\n");
         assert_eq!(psql("options=-cpgraft.old_reads=allow"), "7\n");
-        for said in ["", "user=not_yet_replayed", "dbname=not_yet_replayed"].map(psql) {
+        let guess = "user=payroll password=guess";
+        for said in ["", guess, "user=not_yet_replayed", "dbname=not_yet_replayed"].map(psql) {
             assert!(said.contains("may lack") && said.contains("/the-next-host"), "{said}");
         }
+        self.lease(true);
+        assert!(psql(guess).contains("password authentication failed"));
     }
 }

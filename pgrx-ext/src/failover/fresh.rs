@@ -1,8 +1,8 @@
-//! Keeps old data from the clients of a standby with `fresh_reads`. [`pgraft_fresh_session`] has the
-//! rules.
+//! Keeps old data from the clients of a standby with `fresh_reads`. [`pgraft_fresh_session`] has
+//! the rules.
 //!
 //! * `login` and `arrival` get a proof before a request holds anything.
-//! * `check` runs before each use of a snapshot. It also finds those that `arrival` has not covered.
+//! * `check` runs before each use of a snapshot. It also covers what `arrival` has missed.
 //! * `wait` waits for a proof, and `snapshot` stores it.
 //!
 //! These modules run for each statement, so most functions have no `#[pg_guard]`, and declare

@@ -20,7 +20,8 @@ const PAUSES: usize = 30;
 const OBJECTS: &str = "CREATE TABLE versions AS SELECT 0 AS n;
     CREATE VIEW latest AS SELECT max(n) FROM versions;
     CREATE FUNCTION same_snapshot() RETURNS int STABLE LANGUAGE sql AS 'TABLE latest';
-    CREATE FUNCTION new_snapshot() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN (TABLE latest); END';
+    CREATE FUNCTION new_snapshot() RETURNS int LANGUAGE plpgsql
+        AS 'BEGIN RETURN (TABLE latest); END';
     CREATE PROCEDURE output(OUT n int) LANGUAGE plpgsql AS 'BEGIN n := same_snapshot(); END'";
 const READS: [&str; 7] = [
     "TABLE latest",

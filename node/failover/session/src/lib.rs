@@ -137,7 +137,8 @@ impl Session {
         matches!(self.message, Some(b'P' | b'B' | b'D' | b'E' | b'C' | b'H'))
     }
 
-    /// Judges a snapshot. `is_leased` says whether a read lease has lasted since before it was taken.
+    /// Judges a snapshot. `is_leased` says whether a read lease has lasted since before it was
+    /// taken.
     pub fn judge(&self, mark: Option<Mark>, is_leased: impl FnOnce() -> bool) -> Verdict {
         match (mark, self.proof) {
             (Some(Mark::Fresh), _) | (None, Proof::Held) => Verdict::Fresh,

@@ -1,5 +1,5 @@
-//! Gets the proof for a request before PostgreSQL reads it. PostgreSQL has no hook for that, so this
-//! module waits for the input itself, at the last moments before PostgreSQL would:
+//! Gets the proof for a request before PostgreSQL reads it. PostgreSQL has no hook for that, so
+//! this module waits for the input itself, at the last moments before PostgreSQL would:
 //!
 //! * after it has flushed ReadyForQuery;
 //! * between two messages of the extended protocol, when it frees the memory of the first one.
@@ -94,7 +94,8 @@ fn register() {
         arg: std::ptr::null_mut(),
         next: std::ptr::null_mut(),
     };
-    // SAFETY: the callback is static, and in the list at most once. A login has no such context yet.
+    // SAFETY: the callback is static, and in the list at most once. A login has no such context
+    // yet.
     unsafe {
         let context = pg_sys::MessageContext;
         if !state::session().is_simple_query()

@@ -52,7 +52,8 @@ pub(crate) fn call() {
     use_proof();
 }
 
-/// The executor runs a query. Without an active portal, the client's statement is still being planned.
+/// The executor runs a query. Without an active portal, the client's statement is still being
+/// planned.
 pub(crate) fn run() {
     // SAFETY: the pointer is null or valid.
     if let Some(portal) = unsafe { pg_sys::ActivePortal.as_ref() }

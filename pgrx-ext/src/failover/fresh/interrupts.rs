@@ -28,7 +28,8 @@ fn are_pending() -> bool {
     }
 }
 
-/// Does what PostgreSQL does for an idle session. Returns false if a conflict with the replay is left.
+/// Does what PostgreSQL does for an idle session. Returns false if a conflict with the replay is
+/// left.
 pub(super) fn while_idle() -> bool {
     !are_pending() || serve()
 }

@@ -1,8 +1,8 @@
 //! A login must not succeed or fail because of an old catalog.
 //!
-//! libpq tries the next host only before it has heard of a successful login. But the settings of the
-//! role and of the connection, which can allow old data, are read later. So without a proof, that
-//! message is held back.
+//! libpq tries the next host only before it has heard of a successful login. But the settings of
+//! the role and of the connection, which can allow old data, are read later. So without a proof,
+//! that message is held back.
 
 use std::ffi::c_int;
 use std::sync::atomic::AtomicBool;

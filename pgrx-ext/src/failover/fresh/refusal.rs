@@ -7,34 +7,35 @@ use pgraft_fresh_session::Refusal;
 use crate::sql_error::SqlError;
 
 fn describe(refusal: Refusal) -> (PgSqlErrorCode, &'static str, &'static str) {
-    use PgSqlErrorCode::{
-        ERRCODE_CANNOT_CONNECT_NOW, ERRCODE_QUERY_CANCELED, ERRCODE_T_R_SERIALIZATION_FAILURE,
-    };
     let repeat = "Repeat the transaction. To accept old data, set pgraft.old_reads to allow.";
     let waited = "The statement was waiting for this standby to replay acknowledged commits.";
     match refusal {
         // With this SQLSTATE, libpq tries the next host of its list.
         Refusal::Behind => (
-            ERRCODE_CANNOT_CONNECT_NOW,
+            PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
             "this standby may lack acknowledged commits",
             "Try again, or use another server. To accept old data, set pgraft.old_reads to allow.",
         ),
         Refusal::BlocksReplay => (
-            ERRCODE_T_R_SERIALIZATION_FAILURE,
+            PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
             "this transaction blocks the replay of commits that it must see",
             repeat,
         ),
         Refusal::Outdated => (
-            ERRCODE_T_R_SERIALIZATION_FAILURE,
+            PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
             "this transaction may lack acknowledged commits",
             repeat,
         ),
-        Refusal::Canceled => {
-            (ERRCODE_QUERY_CANCELED, "canceling statement due to user request", waited)
-        }
-        Refusal::Timeout => {
-            (ERRCODE_QUERY_CANCELED, "canceling statement due to statement timeout", waited)
-        }
+        Refusal::Canceled => (
+            PgSqlErrorCode::ERRCODE_QUERY_CANCELED,
+            "canceling statement due to user request",
+            waited,
+        ),
+        Refusal::Timeout => (
+            PgSqlErrorCode::ERRCODE_QUERY_CANCELED,
+            "canceling statement due to statement timeout",
+            waited,
+        ),
     }
 }
 

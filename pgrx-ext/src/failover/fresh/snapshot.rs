@@ -84,8 +84,9 @@ impl Snapshot {
     }
 }
 
-/// Lets snapshots that no query has used see all that is replayed now. They change in place, because
-/// callers have pointers to them. `xmin` stays: it is only a lower bound, and the key of a heap.
+/// Lets snapshots that no query has used see all that is replayed now. They change in place,
+/// because callers have pointers to them. `xmin` stays: it is only a lower bound, and the key of a
+/// heap.
 pub(super) fn renew(snapshots: [Snapshot; 2]) {
     // SAFETY: called in a transaction, whose memory outlives its snapshots. `new` is static, so it
     // is none of the copies.

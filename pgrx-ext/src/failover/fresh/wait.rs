@@ -11,8 +11,8 @@ use pgraft_run_types::fence::{Fence, now_ns};
 use crate::failover::closed::PAUSE;
 use crate::failover::has_postmaster;
 
-/// How long a waiting session may block the replay. The answer of the primary can be on its way, and
-/// name a position before the conflict.
+/// How long a waiting session may block the replay. The answer of the primary can be on its way,
+/// and name a position before the conflict.
 const BLOCKING_MAX: Duration = Duration::from_millis(250);
 
 /// Waits for a read lease or a read index. The caller needs `#[pg_guard]`.
@@ -48,7 +48,8 @@ fn show(wait_event: u32) {
     unsafe { pg_sys::my_wait_event_info.write_volatile(wait_event) };
 }
 
-/// Whether the replay waits for a lock of this session, or for snapshots while this session has one.
+/// Whether the replay waits for a lock of this session, or for snapshots while this session has
+/// one.
 fn blocks_replay() -> bool {
     // SAFETY: the auxiliary processes follow the backends in this array. Of them, only the replay
     // waits for locks. The memory of a lock is never unmapped, and a torn value is read again.
