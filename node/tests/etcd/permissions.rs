@@ -1,5 +1,6 @@
 //! Users and permissions with three nodes. Tokens and changes of permissions apply to all nodes.
 
+use pgraft_client::Client;
 use pgraft_etcd::proto::authpb;
 use pgraft_etcd::proto::etcdserverpb::auth_client::AuthClient;
 use pgraft_etcd::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -11,9 +12,11 @@ use pgraft_etcd::proto::etcdserverpb::{
     AuthUserRevokeRoleRequest, AuthenticateRequest, StatusRequest, WatchCreateRequest,
     WatchRequest,
 };
+use pgraft_run_types::config::{login_query, snapshot_warning};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
+use crate::cluster::wait_until;
 use crate::service::{Service, get, put, run};
 
 /// How often the permission is revoked and granted again.
@@ -112,4 +115,16 @@ fn status_and_alarms_need_a_login() {
         node.status(with(&ann, StatusRequest {})).await.unwrap();
         node.alarm(with(&ann, AlarmRequest::default())).await.unwrap();
     });
+}
+
+#[test]
+fn the_warning_about_snapshots_ends_with_logins() {
+    let service = Service::start();
+    let warns = || {
+        let client = Client::connect(&service.cluster.nodes[0].socket(), pgraft_servers::PATIENCE);
+        snapshot_warning(&["a"], Some(client.unwrap().ask(login_query()).unwrap())).is_some()
+    };
+    assert!(warns());
+    run(async { add_users(&mut AuthClient::new(service.channel(0).await)).await });
+    wait_until("the warning ends", || !warns());
 }
