@@ -81,6 +81,9 @@ def all_steps(packages: Iterable[str]) -> list[Step]:
     seeds = ("gently chaos sweep --seeds 1; chaos failover-sim --seconds 60;"
              "chaos sweep everything slow-answers pauses accidents live-upgrade --seeds 3;"
              "PGRAFT_MODULES=100 tests --package pgraft-hostile --test random")
+    upgrade = deployment("upgrade", "a rolling upgrade from the last release",
+                         f"{FAILOVER} pgraft-node+ pgraft-cluster-tests+")
+    older = replace(upgrade, name="upgrade-older", about="a rolling upgrade from 486c60c")
     return [
         Step("tidy", "formatting, rules for sources, links of the manual", tidy, "./", is_quick=True),
         *cargo_tests(packages),
@@ -154,6 +157,5 @@ def all_steps(packages: Iterable[str]) -> list[Step]:
                                    words="trixie install"), "committed gently"),
         ),
         # It installs the last release for a moment, so nothing else may run.
-        *in_lane(4, "", deployment("upgrade", "a rolling upgrade from the last release",
-                                   f"{FAILOVER} pgraft-node+ pgraft-cluster-tests+")),
+        *in_lane(4, "", upgrade, for_release(older, "PGRAFT_UPGRADE_FROM=486c60c")),
     ]
