@@ -1,7 +1,6 @@
 //! The certificates of all servers expire, and are renewed afterwards.
 
 use std::fs;
-use std::time::UNIX_EPOCH;
 
 use pgraft_servers::run;
 use pgraft_tls::{Authority, Certificate, Issued, date};
@@ -12,10 +11,6 @@ use crate::site::at;
 
 /// Enough for a start of all servers on a busy computer.
 const LIFETIME_SECONDS: i64 = 60;
-
-fn now() -> i64 {
-    UNIX_EPOCH.elapsed().map_or(0, |it| it.as_secs().cast_signed())
-}
 
 fn let_expire(cluster: &Cluster<'_>, end: i64) -> Result<(), String> {
     let folder = cluster.folder.join("ca");
@@ -49,8 +44,9 @@ pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(all[0], "CREATE EXTENSION pgraft")?;
     mix_up(cluster, all)?;
 
+    let now = cluster.sql(all[1], "SELECT extract(epoch FROM now())::bigint")?;
+    let end = now.parse::<i64>().map_err(|it| it.to_string())? + LIFETIME_SECONDS;
     cluster.kill(&all);
-    let end = now() + LIFETIME_SECONDS;
     let_expire(cluster, end)?;
     let a = cluster.recover()?;
     let count = "SELECT count(*) FROM pgraft.servers WHERE certificate_expires";
@@ -60,7 +56,7 @@ pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require_words(&patroni::get(a, "/metrics")?, &[&metric])?;
 
     let epoch = cluster.view(a).epoch;
-    cluster.until("the certificates expire", |_| now() > end)?;
+    cluster.wait_for_sql(a, &format!("SELECT now() > to_timestamp({end})"), "t")?;
     cluster.during(20, "no server takes over", |it| it.view(a).epoch == epoch)?;
     cluster.commit(10)?;
     cluster.pgraft(a, "kv put after expiry")?;
