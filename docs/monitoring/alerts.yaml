@@ -149,7 +149,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: The PostgreSQL server {{ $labels.instance }} is blank or rewound, and cannot become the primary until it has caught up.
+          summary: The PostgreSQL server {{ $labels.instance }} is not fit to be the primary. It has not caught up, or lacks something that the primary has.
           description: Run "pgraft failover status", and see the note of this server and its log. Replace no other disk meanwhile.
 
       - alert: PgraftArchiveBehind

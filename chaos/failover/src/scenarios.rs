@@ -8,6 +8,7 @@ mod barman;
 mod config;
 mod disks;
 mod doors;
+mod drift;
 mod effects;
 mod expiry;
 mod founding;
@@ -30,6 +31,7 @@ mod promotion;
 mod proxies;
 mod recovery;
 mod refusals;
+mod reserves;
 mod resources;
 mod restarts;
 mod restore;
@@ -75,6 +77,7 @@ const fn scenario(number: u32, name: &'static str, shape: Shape, script: Script)
 static ALL: &[Scenario] = &[
     scenario(1, "found-empty", THREE, founding::from_empty_folders),
     scenario(1, "found-existing", THREE, founding::from_a_server),
+    scenario(1, "found-restored", THREE, founding::from_a_backup),
     scenario(2, "kills", harsh(THREE), takeover::kills),
     scenario(3, "cut-off", harsh(THREE), takeover::cut_off),
     scenario(4, "freezes", harsh(THREE), takeover::freezes),
@@ -105,6 +108,8 @@ static ALL: &[Scenario] = &[
     scenario(19, "full-raft-disks", THREE, resources::full_raft_disks),
     scenario(20, "max-connections", THREE, resources::max_connections),
     scenario(21, "absent-standby", THREE, resources::absent_standby),
+    scenario(21, "tight-disks", THREE, reserves::disk),
+    scenario(21, "old-rows", THREE, reserves::old_rows),
     scenario(22, "archive", THREE, backups::plain),
     scenario(22, "pgbackrest", THREE, backups::pgbackrest),
     scenario(22, "barman", THREE, barman::streaming),
@@ -134,14 +139,19 @@ static ALL: &[Scenario] = &[
     scenario(29, "waiting-reinit", THREE, life::waiting_reinit),
     scenario(29, "orphaned-copy", THREE, life::orphaned_copy),
     scenario(29, "overlapping-work", THREE, life::overlapping_work),
+    scenario(29, "one-differs", THREE, drift::one_differs),
+    scenario(29, "all-differ", THREE, drift::all_differ),
+    scenario(29, "advice", THREE, drift::advice),
     scenario(30, "layouts", THREE, disks::layouts),
     scenario(30, "late-disks", THREE, disks::late_disks),
     scenario(30, "own-files", THREE, disks::own_files),
+    scenario(30, "files-of-root", THREE, disks::files_of_root),
     scenario(30, "slow-stop", THREE, disks::slow_stop),
     scenario(30, "large-segments", THREE, disks::large_segments),
     scenario(31, "settings", THREE, settings::hostile),
     scenario(32, "physical-slots", THREE, slots::physical),
     scenario(32, "logical-slots", THREE, slots::logical_ahead),
+    scenario(32, "used-up-slots", THREE, reserves::slots),
     scenario(33, "shared-settings", THREE, config::shared),
     scenario(33, "bad-values", THREE, config::bad_values),
     scenario(33, "settings-in-force", THREE, effects::in_force),
@@ -248,7 +258,15 @@ mod tests {
 
     #[test]
     fn scenarios_are_selected_by_name_number_and_range() {
-        let expected = ["found-empty", "found-existing", "kills", "cut-off", "abandon", "canary"];
+        let expected = [
+            "found-empty",
+            "found-existing",
+            "found-restored",
+            "kills",
+            "cut-off",
+            "abandon",
+            "canary",
+        ];
         assert_eq!(names(Some("canary,abandon,2-3,1,cut-off"), true), expected);
         assert_eq!(names(None, false).len(), ALL.len() - 1);
         assert_eq!(names(None, true).len(), QUICK.split(',').count());

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use pgraft_failover::{Cluster, Position, ServerId};
 use pgraft_supervisor::keeper::{
-    Condition, Event, Fact, Goal, JobId, Keeper, Line, Notes, Orders, Setup, Wish,
+    Condition, DriftNews, Event, Fact, Goal, JobId, Keeper, Line, Notes, Orders, Setup, Wish,
 };
 use pgraft_supervisor::pool::Call;
 use pgraft_supervisor::rollout::Patience;
@@ -135,6 +135,10 @@ impl Driver {
     }
 
     fn probe(&mut self, world: &mut World) {
+        self.compare(
+            world,
+            DriftNews::Own(world.server(self.id).defect.into_iter().collect(), true),
+        );
         let probes =
             if world.server(self.id).postgres_hangs { &[Probe::Disk][..] } else { &Probe::ALL };
         probes.iter().for_each(|probe| self.see(world, Fact::Answered(*probe)));

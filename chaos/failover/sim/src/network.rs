@@ -1,6 +1,6 @@
 //! The messages between the hosts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use pgraft_failover::{Cluster, Command, Plan, Position, ServerId};
@@ -36,6 +36,7 @@ pub(crate) enum Message {
     /// `sent_ms` is the time on the primary's clock. The answer repeats it.
     Pulse {
         pulse: Pulse,
+        defects: Option<BTreeSet<u32>>,
         sent_ms: u64,
         serves: bool,
         limits: Limits,
@@ -46,6 +47,7 @@ pub(crate) enum Message {
     Pause(Moment),
     Answer {
         answer: Answer,
+        is_intact: bool,
         sent_ms: u64,
     },
     Wal {

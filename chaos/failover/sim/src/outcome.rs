@@ -23,6 +23,8 @@ pub enum Property {
     WholeFiles,
     /// While one voter has a lasting fault, the others take commits.
     OthersTakeOver,
+    /// After the loss of the primary, a server with a defect opens only if no voter is intact.
+    IntactFirst,
     /// When the faults end, a primary takes commits and all servers and pools follow it.
     Progress,
     /// Without faults, a rolling restart gives all servers the new limits, and no standby ever has
@@ -43,6 +45,7 @@ impl fmt::Display for Property {
             Property::NoNeedlessCopy => "no copy replaces a rewind that would work",
             Property::WholeFiles => "no file is lost or mixed",
             Property::OthersTakeOver => "a lasting fault of one server stops no commits",
+            Property::IntactFirst => "an intact server is preferred",
             Property::Progress => "the cluster recovers when the faults end",
             Property::RollingRestart => "a rolling restart changes the limits in the right order",
             Property::NoPanic => "no code panics",

@@ -46,4 +46,6 @@ pub enum PlantedBug {
     OldFactsKept,
     /// An accepted `reinit` is kept only in memory.
     WishNotStored,
+    /// No standby tells a primary with a defect that it could take over.
+    NeverIntact,
 }

@@ -21,6 +21,7 @@ pub(crate) fn seen(world: &World) -> Vec<Seen> {
             id,
             is_primary,
             is_voter: cluster.rule.voters.contains(&id),
+            has_drifted: false,
             works: world.is_usable(id) && if is_primary { world.has_lease(id) } else { follows },
             is_pending: next != server.limits,
             lowers: !next.covers(server.limits) && world.bug != Some(PlantedBug::AlwaysSwitch),

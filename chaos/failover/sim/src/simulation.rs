@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_failover::Command;
+use pgraft_failover::{Cluster, Command};
 use turmoil::Sim;
 
 use crate::driver::Driver;
@@ -72,7 +72,7 @@ fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
                 0 => leave(&mut sim, shared, Request::Release),
                 1 => leave(&mut sim, shared, Request::Abandon),
                 2 | 3 => lasting_fault(&mut sim, shared),
-                _ => Ok(()),
+                _ => drift(&mut sim, shared),
             };
         } else if has_left(&shared.borrow()) {
             return Ok(());
@@ -172,6 +172,47 @@ fn lasting_fault(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result 
         }
     }
     shared.borrow_mut().violate(Property::OthersTakeOver, "no commit was acknowledged");
+    Ok(())
+}
+
+/// Some standbys get a defect, and one of them may get more WAL. Then the primary is lost.
+fn drift(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
+    let cluster = shared.borrow().cluster().cloned();
+    let Some(cluster) = cluster.filter(|it| it.rule.voters.len() > 2) else { return Ok(()) };
+    let standbys =
+        Vec::from_iter(cluster.rule.voters.iter().copied().filter(|id| *id != cluster.primary));
+    let count = shared.borrow_mut().pick(&[1, standbys.len() - 1, standbys.len()]);
+    let (drifted, intact) = standbys.split_at(count);
+    for (id, server) in (0..).zip(&mut shared.borrow_mut().servers) {
+        server.defect = drifted.contains(&id).then_some(2);
+    }
+    shared.borrow_mut().note(format_args!("fault: the servers {drifted:?} have a defect"));
+    (0..AFTERMATH_MS * 3 / TICK_MS).try_for_each(|_| step(sim, shared))?;
+    if shared.borrow_mut().one_in(2) {
+        intact.iter().for_each(|id| sim.partition(address(cluster.primary), address(*id)));
+        (0..AFTERMATH_MS / 2 / TICK_MS).try_for_each(|_| step(sim, shared))?;
+    }
+    // A command or a fault from the first part of the run can take effect late.
+    let is_same =
+        |it: &Cluster| (it.epoch, &it.rule, it.successor) == (cluster.epoch, &cluster.rule, None);
+    if !shared.borrow().cluster().is_some_and(is_same)
+        || !standbys.iter().all(|id| shared.borrow().is_usable(*id))
+    {
+        return Ok(());
+    }
+    sim.crash(address(cluster.primary));
+    shared.borrow_mut().stop_postgres(cluster.primary);
+    for _ in 0..PAUSE_MS_MAX / TICK_MS {
+        step(sim, shared)?;
+        let world = &mut *shared.borrow_mut();
+        if let Some(id) = standbys.iter().find(|id| world.has_lease(**id)) {
+            if drifted.contains(id) && !intact.is_empty() {
+                world.violate(Property::IntactFirst, &format!("server {id} has opened"));
+            }
+            return Ok(());
+        }
+    }
+    shared.borrow_mut().violate(Property::OthersTakeOver, "no server has opened");
     Ok(())
 }
 

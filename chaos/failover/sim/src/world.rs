@@ -52,6 +52,8 @@ pub(crate) struct Server {
     /// What reaches it in the next tick.
     pub(crate) request: Option<Request>,
     pub(crate) lasting: Option<Lasting>,
+    /// What it lacks to serve all databases.
+    pub(crate) defect: Option<u32>,
     /// For the checker: whether its notes do not know of a restore yet, whether it has accepted a
     /// `reinit`, whether it is released or runs alone, and whose configuration it must have.
     pub(crate) is_restored: bool,
@@ -128,8 +130,10 @@ impl World {
             let failover_after_ms = world.pick(&[1_000, 1_000, 2_000]);
             let replayed = world.one_in(4).then_some(0);
             let has_archive = world.one_in(3);
+            let defect = (seed % 4 == 3 && world.one_in(2)).then_some(1);
             world.servers.push(Server {
                 has_archive,
+                defect,
                 notes: Notes { marker: Marker { identity: id, starts: 0 }, ..Notes::default() },
                 replayed,
                 clock_speed,

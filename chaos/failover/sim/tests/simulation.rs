@@ -48,7 +48,8 @@ fn inject_everywhere(times: usize) -> BTreeSet<(String, String)> {
                 assert_eq!(outcome.jobs[*place], *name);
                 // A second fault can end the operator's command, or take a second server away.
                 outcome.violations.retain(|it, _| {
-                    ![Property::RollingRestart, Property::OthersTakeOver].contains(it)
+                    ![Property::RollingRestart, Property::OthersTakeOver, Property::IntactFirst]
+                        .contains(it)
                 });
                 let case = format!("seed {seed}, {injection:?} at {name} ({place})");
                 assert!(outcome.violations.is_empty(), "{}{case}", outcome.trace);
@@ -84,6 +85,7 @@ fn canary_a_broken_rule_of_the_keeper_is_found() {
     assert_found(PlantedBug::JobBeforeNotes, Property::WholeFiles);
     assert_found(PlantedBug::OldFactsKept, Property::NoNeedlessCopy);
     assert_found(PlantedBug::WishNotStored, Property::Progress);
+    assert_found(PlantedBug::NeverIntact, Property::IntactFirst);
 }
 
 #[test]

@@ -46,6 +46,14 @@ impl Cluster<'_> {
         Ok(())
     }
 
+    /// The warnings of `pgraft run --check` with the settings of a server.
+    pub(crate) fn check(&mut self, node: u64) -> Result<String, String> {
+        self.member(node).flags.push("--check".to_owned());
+        let output = self.command(node).output().map_err(|it| it.to_string());
+        self.member(node).flags.pop();
+        Ok(String::from_utf8_lossy(&output?.stderr).into_owned())
+    }
+
     /// The programs that a server has started, in order.
     pub(crate) fn starts(&self, node: u64) -> Vec<String> {
         let text = fs::read_to_string(self.starts_file(node)).unwrap_or_default();

@@ -138,6 +138,44 @@ pub(super) fn own_files(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require(cluster.shell(a, &look)? == before, "the copy has changed the server's files")
 }
 
+/// Root owns a key, an unreadable file, and later a folder in the data directory.
+pub(super) fn files_of_root(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let as_root = |cluster: &Cluster<'_>, node: u64, line: &str| {
+        let mut shell = std::process::Command::new("sh");
+        pgraft_servers::run(shell.args(["-ec", line]).current_dir(&cluster.members[&node].pgdata))
+    };
+    let all @ [a, ..] = begin_three(cluster)?;
+    cluster.slow_clients_down();
+    for node in all {
+        cluster.shell(
+            node,
+            &format!(
+                "mkdir tls; cp ../../ca/n{node}.key server.key; cp ../../ca/n{node}.crt tls/own
+             printf \"ssl = on\\nssl_cert_file = 'tls/own'\\n\" >> postgresql.conf"
+            ),
+        )?;
+        as_root(cluster, node, "chown root server.key; chmod 640 server.key")?;
+    }
+    // PostgreSQL does not start with a key that it refuses.
+    let check = |cluster: &mut Cluster<'_>, node| {
+        cluster.wait_for_sql(node, "SHOW ssl", "on")?;
+        let same =
+            format!("cmp ../../ca/n{node}.key server.key && cmp ../../ca/n{node}.crt tls/own");
+        cluster.shell(node, &same).map(drop)
+    };
+    as_root(cluster, a, "umask 77; echo secret > old.conf")?;
+    rewinding(cluster, a, |cluster| diverge(cluster, a).map(drop))?;
+    check(cluster, a)?;
+    require_words(&as_root(cluster, a, "cat ../node/run/unreadable/old.conf.*")?, &["secret"])?;
+
+    let b = cluster.settle()?;
+    as_root(cluster, b, "chown root tls; chmod 750 tls")?;
+    rewinding(cluster, b, |cluster| diverge(cluster, b).map(drop))?;
+    check(cluster, b)?;
+    reinit(cluster, b)?;
+    check(cluster, b)
+}
+
 /// The stop before a rewind takes more than a minute.
 pub(super) fn slow_stop(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let a = cluster.begin()?;

@@ -4,8 +4,8 @@ use std::fs;
 
 use pgraft_servers::{Server, run};
 
-use super::refusals::{OTHER_CLUSTER, create_foreign, fingerprint};
-use super::{require, require_words};
+use super::refusals::{OTHER_CLUSTER, create_foreign, fingerprint, refuse};
+use super::{ordinary, require, require_words};
 use crate::cluster::{COPY, Cluster};
 use crate::site::at;
 
@@ -47,6 +47,36 @@ pub(super) fn from_a_server(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let mut servers = cluster.servers().into_iter();
     servers.try_for_each(|it| cluster.wait_for_sql(it, "SELECT sum(n) FROM earlier", "500500"))?;
     require(cluster.count(&[1], COPY) == 0, "the founder has made a copy")
+}
+
+/// The founder is a backup that is to be recovered up to the moment before a wrong `DELETE`.
+pub(super) fn from_a_backup(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let (earlier, pgdata) = (cluster.folder.join("earlier"), cluster.members[&1].pgdata.clone());
+    cluster.site.installation.copy_template(&earlier);
+    ordinary::start(cluster, &earlier, &[])?.stop();
+    cluster.site.installation.copy(&earlier, &pgdata);
+    let mut server = ordinary::start(cluster, &earlier, &["wal_keep_size=64MB"])?;
+    let mut session = server.try_connect("postgres")?;
+    session.ask("CREATE TABLE orders AS SELECT generate_series(1, 100)")?;
+    session.ask("SELECT pg_create_restore_point('before'); DELETE FROM orders")?;
+    server.stop();
+    let settings =
+        "restore_command = 'cp ../../earlier/pg_wal/%f %p'\nrecovery_target_name = before";
+    cluster
+        .shell(1, &format!("echo \"{settings}\" >> postgresql.auto.conf; touch standby.signal"))?;
+    refuse(cluster, 1, &["recovery_target_name"], |_| ())?;
+    cluster.shell(1, "mv standby.signal recovery.signal && mv $PGDATA ../backup")?;
+
+    cluster
+        .member(1)
+        .flags
+        .push(format!("--init-command=cp -a {}/../backup/. $PGDATA", pgdata.display()));
+    cluster.start_all()?;
+    require(!cluster.wait_for_end(1)?.success(), "n1 has ended without an error")?;
+    refuse(cluster, 1, &["recovery.signal"], |_| ())?;
+    ordinary::start(cluster, &pgdata, &["recovery_target_action=promote"])?.stop();
+    let primary = cluster.found()?;
+    cluster.wait_for_sql(primary, "SELECT count(*) FROM orders", "100")
 }
 
 pub(super) fn wiped_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {

@@ -44,7 +44,7 @@ fn unchanged(folder: &Path, work: impl FnOnce() -> Result<(), String>) -> Result
 
 /// Starts a stopped server with changed settings. It must end with an error that has one of the
 /// words.
-fn refuse(
+pub(super) fn refuse(
     cluster: &mut Cluster<'_>,
     node: u64,
     words: &[&str],

@@ -6,6 +6,7 @@
 //! * `peers`: the port of the gate
 //! * `settings`: the commands for the settings of the cluster, and for restarts
 
+mod advice;
 mod leaving;
 mod operator;
 pub(crate) mod peers;

@@ -22,7 +22,22 @@ pub(crate) fn contents(pgdata: &Path) -> Result<Vec<String>> {
     let mut names = files::names(pgdata)?;
     let lacks_wal = || contents(&pgdata.join(WAL)).is_ok_and(|names| names.is_empty());
     names.retain(|it| !([NEW, READY, OLD, LOST].contains(&&**it) || (it == WAL && lacks_wal())));
+    names.retain(|name| !is_fixed(pgdata, name));
     Ok(names)
+}
+
+/// Whether this is a folder of another user, for example with keys, that can be neither moved nor
+/// emptied. It stays in its place during a copy.
+pub(crate) fn is_fixed(pgdata: &Path, name: &str) -> bool {
+    fn is_closed(folder: &Path) -> bool {
+        let inner =
+            || files::names(folder).unwrap_or_default().into_iter().map(|it| folder.join(it));
+        folder.symlink_metadata().is_ok_and(|it| it.is_dir() && !files::is_ours(&it))
+            && rustix::fs::access(folder, rustix::fs::Access::WRITE_OK).is_err()
+            && inner().all(|it| !files::is_folder(&it) || is_closed(&it))
+    }
+    let is_data = ["base", "global"].contains(&name) || name.to_lowercase().starts_with("pg_");
+    !is_data && is_closed(&pgdata.join(name))
 }
 
 fn is_unfinished(pgdata: &Path) -> bool {
@@ -33,7 +48,7 @@ fn is_unfinished(pgdata: &Path) -> bool {
 pub(crate) fn finish(pgdata: &Path) -> Result<()> {
     let ready = pgdata.join(READY);
     for name in files::names(&ready)? {
-        if name != LOST {
+        if name != LOST && !is_fixed(pgdata, &name) {
             files::move_tree(&ready.join(&name), &pgdata.join(name))?;
         }
     }

@@ -2,13 +2,17 @@
 //! runs only [beside](crate::instance::Instance::beside) a running server.
 //!
 //! * `probes`: whether the server works, and could be the primary
+//! * `defects`: what it lacks to serve all databases
+//! * `retention`: how much its slots keep
 //! * `replay`: how far it has come
 //! * `slots`: the replication slots of the operator's programs
 //! * `archive`, `segments`: keep the WAL archive complete across failovers
 
 pub(crate) mod archive;
+mod defects;
 mod probes;
 pub(crate) mod replay;
+mod retention;
 pub(crate) mod segments;
 mod slots;
 
@@ -17,6 +21,7 @@ use std::time::Duration;
 
 use pgraft_client::rpc::Op;
 use pgraft_failover::{Command, Position, ServerId};
+use pgraft_run_types::control::Defect;
 use pgraft_supervisor::PROBE_MS;
 use pgraft_supervisor::keeper::{Event, News};
 use pgraft_supervisor::rollout::Patience;
@@ -46,6 +51,9 @@ pub(crate) struct Duties {
     is_asked_for_wal: Cell<bool>,
     /// An epoch, and the physical slots that its primary has for the operator's programs.
     slots: RefCell<(u64, Option<Slots>)>,
+    /// For the status: what this server lacks, and the slots that keep much.
+    defects: RefCell<Vec<Defect>>,
+    holders: RefCell<Vec<String>>,
 }
 
 builds_on!(Duties, configuration: Configuration);
@@ -54,7 +62,26 @@ impl Duties {
     pub(crate) fn new(configuration: Configuration) -> Duties {
         let (backlog, archive_delay, marking, incoming, is_asked_for_wal, slots) =
             Default::default();
-        Duties { configuration, backlog, archive_delay, marking, incoming, is_asked_for_wal, slots }
+        let (defects, holders) = Default::default();
+        Duties {
+            configuration,
+            backlog,
+            archive_delay,
+            marking,
+            incoming,
+            is_asked_for_wal,
+            slots,
+            defects,
+            holders,
+        }
+    }
+
+    pub(crate) fn defects(&self) -> Vec<Defect> {
+        self.defects.borrow().clone()
+    }
+
+    pub(crate) fn holders(&self) -> Vec<String> {
+        self.holders.borrow().clone()
     }
 
     pub(crate) fn archive_delay(&self) -> Duration {
@@ -139,6 +166,13 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
     });
     all.beside(SECOND * 2, "the removal of a server", forget_removed);
     start_settings(&mut all);
+    let (mut survey, mut asked) = (defects::Survey::default(), Instant::now());
+    all.beside(SECOND, "the check of the databases", async move |it| {
+        defects::check(it, &mut survey).await
+    });
+    all.beside(SECOND, "the check of the slots", async move |it| {
+        retention::limit(it, &mut asked).await
+    });
 
     let (mut followed, mut epoch, mut kept) = (None, 0, None);
     all.beside(SECOND, "the copying of physical slots", async move |it| {

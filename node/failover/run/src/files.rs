@@ -122,8 +122,29 @@ pub(crate) fn copy_tree(from: &Path, to: &Path) -> Result<()> {
             fs::copy(from, to).at(from)?;
             File::open(to).and_then(|file| file.set_modified(found.modified()?)).at(to)?;
         }
-        give_access(to, &found)
+        give_access(to, &found)?;
+        if is_ours(&found) { Ok(()) } else { set_mode(to, mode_as_owner(to, &found)) }
     })
+}
+
+pub(crate) fn is_ours(found: &fs::Metadata) -> bool {
+    found.uid() == rustix::process::geteuid().as_raw()
+}
+
+/// The mode for our copy of another user's file. PostgreSQL lets the group read a key only if root
+/// owns the key.
+fn mode_as_owner(copy: &Path, original: &fs::Metadata) -> u32 {
+    let has_key = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains("PRIVATE KEY-----");
+    let is_key = copy.extension().is_some_and(|it| it == "key")
+        || (original.len() < 1 << 20 && fs::read(copy).is_ok_and(has_key));
+    let mode = original.mode() & 0o777;
+    if is_key && original.is_file() { 0o600 } else { mode | 0o600 | ((mode << 3) & 0o100) }
+}
+
+/// Replaces the content of a file in a folder that cannot be changed. A power cut can leave a part.
+#[track_caller]
+pub(crate) fn rewrite(path: &Path, content: &[u8]) -> Result<()> {
+    steps::file("write", path, || fs::write(path, content).at(path).and_then(|()| sync(path)))
 }
 
 fn give_access(path: &Path, like: &fs::Metadata) -> Result<()> {

@@ -216,7 +216,9 @@ impl Hub {
         let is_quiet = event.is_frequent()
             || matches!(
                 event,
-                Event::Learned(News::Tried(..) | News::Archived(_) | News::Served(_))
+                Event::Learned(
+                    News::Tried(..) | News::Archived(_) | News::Served(_) | News::Drift(_)
+                )
             );
         let important = |it: &Keeper| (it.gate(), it.serves_at(), it.pool().next(), self.job.get());
         let before = important(&self.keeper());

@@ -8,6 +8,8 @@
 //! * `complaint`: the message with which it has ended
 //! * `family`: its processes
 //! * `preload`: our line in its configuration
+//! * `needs`: what the databases need from the computer
+//! * `recovery`: a recovery that the operator has not finished
 //! * `own_files`: the files that belong to one server
 //! * `timelines`: history files, and the files of unused timelines
 //! * `marks`: the marks for the archiver
@@ -22,11 +24,13 @@ mod defaults;
 pub(crate) mod family;
 pub(crate) mod logical;
 pub(crate) mod marks;
+pub(crate) mod needs;
 pub(crate) mod own_files;
 pub(crate) mod preload;
 pub(crate) mod process;
 pub(crate) mod programs;
 pub(crate) mod records;
+pub(crate) mod recovery;
 pub(crate) mod settings;
 pub(crate) mod timelines;
 pub(crate) mod two_phase;

@@ -21,8 +21,8 @@ use crate::hub::{Errands, Hub, NS_PER_MS, Surroundings};
 use crate::jobs::Jobs;
 use crate::link::{Links, local};
 use crate::options::Options;
-use crate::postgres::family;
 use crate::postgres::programs::Programs;
+use crate::postgres::{family, recovery};
 use crate::trouble::{At, Result, Trouble, refuse};
 use crate::{directory, files, notes};
 
@@ -57,6 +57,10 @@ pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Program
         && let Ok(control) = programs.control_data(&options.pgdata).await
     {
         control.check_wal_level()?;
+        // A copy that was interrupted is replaced anyway.
+        if notes.condition == Condition::Usable {
+            recovery::check_finished(&programs, options).await?;
+        }
     }
     Ok((tls, programs, notes))
 }

@@ -7,15 +7,18 @@ use std::time::Duration;
 use pgraft_failover::ServerId;
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::keeper::Fact;
+use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use crate::files;
 use crate::hub::Hub;
-use crate::postgres::wire::{self, Parameters, Session};
+use crate::postgres::logical::CONFIRMED_SLOT;
+use crate::postgres::settings::Configured;
+use crate::postgres::wire::{self, Parameters, Said, Session};
 use crate::scope::{self, in_time};
 use crate::trouble::{Result, Trouble, passing};
 
-const SLOT_PREFIX: &str = "pgraft_";
+pub(crate) const SLOT_PREFIX: &str = "pgraft_";
 /// The slot that keeps the WAL which the archive may lack.
 pub(crate) const ARCHIVE_SLOT: &str = "pgraft_archive";
 const SLOTS_ARE_NEW: Duration = Duration::from_secs(2);
@@ -61,11 +64,15 @@ pub(crate) fn database() -> String {
     std::env::var("PGDATABASE").unwrap_or_else(|_| "postgres".to_owned())
 }
 
+fn neutral(server: &Hub) -> Parameters {
+    let known = NEUTRAL.iter().filter(|(.., first)| server.programs.major >= *first);
+    known.map(|(name, it, _)| ((*name).to_owned(), (*it).to_owned())).collect()
+}
+
 /// Logs in as the superuser. A failure that will not pass by itself makes the server unfit.
 pub(crate) async fn log_in(server: &Hub, mut parameters: Parameters) -> Result<Session> {
     let process = server.running()?;
-    let neutral = NEUTRAL.iter().filter(|(.., first)| server.programs.major >= *first);
-    parameters.extend(neutral.map(|(name, it, _)| ((*name).to_owned(), (*it).to_owned())));
+    parameters.extend(neutral(server));
     let users = std::env::var("PGUSER").map_or_else(|_| usual_users(), |user| vec![user]);
     let databases = [database(), "template1".to_owned()].into_iter();
     let mut logins: Vec<_> =
@@ -118,6 +125,68 @@ pub(crate) async fn run_as(
     let row = wire::query(&mut stream, statements).await?;
     wire::close(stream).await;
     Ok(row)
+}
+
+/// Runs a query that returns JSON, in this database or in the usual one. The session is too short
+/// to make `DROP DATABASE` fail. The login has no time limit: a process that waits there for a lock
+/// does not notice that its client has left, so repeated attempts would use up the WAL senders.
+pub(crate) async fn glance<T: DeserializeOwned>(
+    server: &Hub,
+    database: Option<&str>,
+    query: &str,
+) -> Result<Said<T>> {
+    let instance = server.running()?;
+    if instance.login.borrow().is_none() {
+        run(server, "SELECT").await?;
+    }
+    let (user, usual) = instance.login.borrow().clone().unwrap_or_default();
+    let mut parameters = neutral(server);
+    parameters.extend(wire::parameters(&[
+        ("user", &user),
+        ("database", database.unwrap_or(&usual)),
+        ("replication", "database"),
+        ("application_name", "pgraft"),
+        ("statement_timeout", "2s"),
+        ("lock_timeout", "100ms"),
+        ("jit", "off"),
+    ]));
+    let login = wire::try_log_in(&instance.socket, &parameters).await;
+    if let (None, Err(Trouble::Final(_))) = (database, &login) {
+        instance.login.take();
+    }
+    let mut stream = match login? {
+        Ok(session) => session.stream,
+        Err(rejection) => return Ok(Err(rejection)),
+    };
+    let said = wire::try_query(&mut stream, query).await?;
+    wire::close(stream).await;
+    match said.map(|row| serde_json::from_str(&row.concat())) {
+        Ok(parsed) => parsed.map(Ok).or_else(|error| passing(format!("unknown result: {error}"))),
+        Err(rejection) => Ok(Err(rejection)),
+    }
+}
+
+/// The number of the other servers.
+pub(crate) fn standbys(server: &Hub) -> usize {
+    server.keeper().cluster().map_or(0, |it| it.members.len().saturating_sub(1))
+}
+
+/// The number of slots that pgraft needs on a primary.
+pub(crate) fn reserved_slots(server: &Hub, configured: &Configured) -> usize {
+    standbys(server) + usize::from(configured.archives()) + usize::from(configured.moves_slots())
+}
+
+/// Every start has at least this number of slots. A primary without enough could send no WAL, and
+/// no other server may have all commits.
+pub(crate) fn least_slots(server: &Hub, configured: &Configured) -> Result<u64> {
+    Ok((other_slots(&server.options.pgdata)?.len() + reserved_slots(server, configured)) as u64)
+}
+
+/// The names of all other slots in this server.
+pub(crate) fn other_slots(pgdata: &Path) -> Result<Vec<String>> {
+    let (mut names, ours) = (files::names(&pgdata.join("pg_replslot"))?, slots(pgdata)?);
+    names.retain(|it| !ours.contains(it) && it != CONFIRMED_SLOT && !it.ends_with(".tmp"));
+    Ok(names)
 }
 
 /// The names of our slots in this server.

@@ -20,9 +20,11 @@
 //! | `goals` | the commands of the operator, and the end of the program |
 //! | `run`, `news` | the inputs of the supervisor, and its tasks |
 //! | `turn` | when a primary steps back, and what its standbys are told |
+//! | `drift` | how a server with a defect gives way to an intact one |
 //! | `failures` | what the status reports |
 
 mod agenda;
+mod drift;
 mod events;
 mod failures;
 mod goals;
@@ -38,7 +40,10 @@ mod view;
 use pgraft_failover::{Cluster, Command, Plan, Position, ServerId};
 
 use self::agenda::Agenda;
-pub use self::events::{Event, Fact, Goal, Line, News, Orders, Served, SettingsNews, Setup};
+use self::drift::Drift;
+pub use self::events::{
+    DriftNews, Event, Fact, Goal, Line, News, Orders, Served, SettingsNews, Setup,
+};
 use self::failures::Failures;
 use self::goals::Ending;
 pub use self::job::{Clearing, Directory, Folders, Job, JobId, Mode, Outcome, Stop};
@@ -83,6 +88,7 @@ pub struct Keeper {
     run: Run,
     refill: Refill,
     turn: Turn,
+    drift: Drift,
     /// After the stop for a switchover, with the time at which PostgreSQL had ended.
     handed_over: Option<(HandedOver, u64)>,
     /// `Abandoned` or `Released`, if the server has left the cluster.
@@ -138,6 +144,7 @@ impl Keeper {
         }
         if !is_frequent {
             self.give_up_reinit_if_appointed();
+            self.note_choice();
             self.judge_health();
             self.pursue_goals();
             self.register();
@@ -162,7 +169,7 @@ impl Keeper {
             effects.answer = answer;
             self.orders.commands.extend(self.run.command.take());
         }
-        if self.is_stopping() {
+        if self.is_stopping() || self.passes_on() {
             (effects.lease_ms, effects.is_readable) = (0, false);
         }
         Orders { effects, ..std::mem::take(&mut self.orders) }

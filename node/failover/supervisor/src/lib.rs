@@ -55,6 +55,7 @@ mod primary;
 pub mod reads;
 pub mod release;
 pub mod restart;
+pub mod retention;
 pub mod rollout;
 mod supervisor;
 mod switchover;

@@ -19,6 +19,8 @@ pub struct Seen {
     pub is_voter: bool,
     /// Whether it serves clients, and has caught up.
     pub works: bool,
+    /// Whether a switchover to it is refused, although it works.
+    pub has_drifted: bool,
     /// Whether a restart would change a setting.
     pub is_pending: bool,
     /// Whether it would lower one of the limits.
@@ -70,7 +72,8 @@ impl Round {
         let next = due.min_by_key(|it| (it.is_primary, it.is_voter))?;
         self.due.remove(&next.id);
         let is_new = self.tried.insert((next.id, servers.to_vec()));
-        let has_successor = servers.iter().any(|it| it.is_voter && !it.is_primary);
+        let has_successor =
+            servers.iter().any(|it| it.is_voter && !it.is_primary && !it.has_drifted);
         let step = match next.is_primary && has_successor && !next.lowers {
             _ if !is_new => Step::GiveUp,
             true => Step::Switch,
@@ -99,6 +102,7 @@ mod tests {
                 is_primary: id == primary,
                 is_voter: true,
                 works: true,
+                has_drifted: false,
                 is_pending: next(id) != running[&id],
                 lowers: (0..2).any(|at| next(id)[at] < running[&id][at]),
             });
@@ -127,6 +131,14 @@ mod tests {
         let servers = [Seen { is_primary: true, is_pending: true, ..Seen::default() }];
         let mut round = Round::new(BTreeSet::new());
         assert_eq!([(); 2].map(|()| round.next(&servers)), [Some((0, Restart)), Some((0, GiveUp))]);
+    }
+
+    #[test]
+    fn a_primary_without_an_intact_standby_restarts_in_its_place() {
+        let voter = Seen { is_voter: true, ..Seen::default() };
+        let servers =
+            [Seen { is_primary: true, ..voter }, Seen { id: 1, has_drifted: true, ..voter }];
+        assert_eq!(Round::new([0].into()).next(&servers), Some((0, Restart)));
     }
 
     #[test]

@@ -160,6 +160,15 @@ pub struct Server {
     pub blank: bool,
     /// Whether it can be appointed.
     pub fit: bool,
+    /// Whether it is not fit only because it has a defect that the primary does not have. It is
+    /// still appointed if no other server can be.
+    pub drifted: bool,
+    /// What it lacks to serve all databases as the primary.
+    pub defects: Vec<Defect>,
+    /// Whether its data directory needs nothing from a primary.
+    pub complete: bool,
+    /// Whether its gate has accepted the connection, but has given no status.
+    pub listens: bool,
     /// How long its oldest file of WAL has waited for the archiver. 0 if none waits.
     pub archive_delay_seconds: u64,
     /// Why it is not fit or not open, or the progress of a copy. May be empty.
@@ -194,6 +203,28 @@ pub struct Server {
     pub certificate_expires: Option<i64>,
     /// What its PostgreSQL has said when it was last asked.
     pub postgres: Postgres,
+}
+
+impl Server {
+    /// Whether it serves clients, and has caught up.
+    pub fn works(&self) -> bool {
+        self.open && (self.fit || self.drifted)
+    }
+}
+
+/// Something that a server lacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Defect {
+    /// One of [`Defect::KINDS`].
+    pub kind: String,
+    /// What is missing, and the remedy.
+    pub text: String,
+}
+
+impl Defect {
+    /// The kinds that this version knows.
+    pub const KINDS: [&str; 5] = ["collation", "database", "extension", "senders", "slots"];
 }
 
 /// Facts about a running PostgreSQL server.

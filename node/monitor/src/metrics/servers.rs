@@ -1,6 +1,6 @@
 //! The metrics of `pgraft run`.
 
-use pgraft_run_types::control::{Overview, Role};
+use pgraft_run_types::control::{Defect, Overview, Role};
 
 use super::{Metric, Number, gauge, number};
 
@@ -44,6 +44,16 @@ pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
             server.archive_delay_seconds,
         ),
     ];
+    let defects = |kind: &str| {
+        let count = server.defects.iter().filter(|it| it.kind == kind).count();
+        (vec![("kind", kind.to_owned())], number(count as u64))
+    };
+    let help = "Things that this server lacks to serve all databases as the primary";
+    all.push(Metric {
+        name: "pgraft_failover_defects",
+        help,
+        samples: Defect::KINDS.map(defects).into(),
+    });
     let help = "WAL of the primary that this server has not replayed";
     all.extend(server.lag_bytes.map(|lag| gauge("pgraft_failover_lag_bytes", help, lag)));
     let help = "1 while this standby with fresh_reads shows every acknowledged commit";

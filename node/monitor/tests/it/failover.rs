@@ -1,6 +1,6 @@
 //! Tests the pages of a node that `pgraft run` has started.
 
-use pgraft_run_types::control::{Overview, Role};
+use pgraft_run_types::control::{Defect, Overview, Role};
 use serde_json::Value;
 
 use crate::page::shown_by;
@@ -17,7 +17,7 @@ fn status(overview: Overview) -> Value {
 fn failover_metrics(server: &Server) -> String {
     let (_, text) = server.get("/metrics");
     let lines = text.lines().filter_map(|line| line.strip_prefix("pgraft_failover_"));
-    lines.collect::<Vec<_>>().join(", ")
+    lines.filter(|line| !line.starts_with("defects")).collect::<Vec<_>>().join(", ")
 }
 
 #[test]
@@ -46,6 +46,16 @@ fn the_metrics_describe_this_server() {
          voter 1, blank 1, fit 0, paused 1, pending_restart 0, settings_failed 0, epoch 4, \
          standbys_needed 1, archive_delay_seconds 0, fresh 1, fresh_delay_seconds 0.5"
     );
+}
+
+#[test]
+fn defects_are_counted_by_their_kind() {
+    let mut overview = sample_servers();
+    overview.servers[0].defects = vec![Defect { kind: "slots".to_owned(), ..Defect::default() }];
+    let (_, text) = serving(overview).get("/metrics");
+    for end in ["slots\"} 1", "collation\"} 0"] {
+        assert!(text.contains(&format!("pgraft_failover_defects{{kind=\"{end}")), "{text}");
+    }
 }
 
 #[test]

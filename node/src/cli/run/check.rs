@@ -7,6 +7,7 @@ use pgraft_client::Client;
 use pgraft_node::{DataDirError, Node, StartError};
 use pgraft_run::Run;
 use pgraft_run_types::config::{login_query, snapshot_warning};
+use pgraft_run_types::control::{self, Request, Response};
 use pgraft_tls::{Audience, Tls};
 use serde_json::json;
 
@@ -43,6 +44,13 @@ pub(super) fn run(connection: &Connection, all: All) -> Result<(), Error> {
         values[setting] = json!(address);
     }
     Run::check(&mut options).map_err(Error::Other)?;
+    // Only a running PostgreSQL can say what its databases need.
+    if let Ok(Response::Servers(own)) =
+        control::ask(&options.data_dir, &Request::Own, Duration::from_secs(2))
+    {
+        let defects = own.servers.iter().flat_map(|it| &it.defects);
+        defects.for_each(|defect| eprintln!("warning: {}", defect.text));
+    }
     if options.serves_etcd {
         let client = Client::connect(&node.socket, Duration::from_secs(1));
         let answer = client.and_then(|mut it| it.ask(login_query())).ok();

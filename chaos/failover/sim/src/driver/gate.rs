@@ -2,7 +2,7 @@
 
 use pgraft_failover::{Position, ServerId};
 use pgraft_model_postgres::Record;
-use pgraft_supervisor::keeper::{Event, Fact, News, Served};
+use pgraft_supervisor::keeper::{DriftNews, Event, Fact, News, Served};
 use pgraft_supervisor::{Gate, Input, Phase, Pulse, Supervisor};
 
 use super::{Driver, NS_PER_MS};
@@ -23,7 +23,8 @@ impl Driver {
                 job.into_iter().for_each(|job| self.on_answer(job, None));
             }
             Message::Pause(at) => self.tell(world, Event::Learned(News::PauseAsked(at))),
-            Message::Pulse { pulse, sent_ms, serves, limits } => {
+            Message::Pulse { pulse, defects, sent_ms, serves, limits } => {
+                defects.into_iter().for_each(|it| self.compare(world, DriftNews::Primary(it)));
                 if serves {
                     let served =
                         Served { primary: from, at: (pulse.epoch, sent_ms * NS_PER_MS), port: 0 };
@@ -34,7 +35,8 @@ impl Driver {
                 }
                 self.on_pulse(world, from, pulse, sent_ms);
             }
-            Message::Answer { answer, sent_ms } => {
+            Message::Answer { answer, is_intact, sent_ms } => {
+                self.compare(world, DriftNews::Standby(from, is_intact));
                 let age_ms = self.age_ms(world, sent_ms);
                 self.step(world, Input::Answered { from, age_ms, answer });
             }
@@ -81,6 +83,10 @@ impl Driver {
         }
     }
 
+    pub(super) fn compare(&mut self, world: &mut World, news: DriftNews) {
+        self.tell(world, Event::Learned(News::Drift(news)));
+    }
+
     fn on_state(&mut self, world: &mut World, state: State) {
         if self.keeper.id().is_none() {
             self.tell(world, Event::Learned(News::Joined(self.id)));
@@ -93,7 +99,8 @@ impl Driver {
 
     fn on_pulse(&mut self, world: &mut World, from: ServerId, pulse: Pulse, sent_ms: u64) {
         if let Some(answer) = self.answer(world, Event::Protocol(Input::Pulse(pulse))).answer {
-            world.mail.send(self.id, from, Message::Answer { answer, sent_ms });
+            let is_intact = self.keeper.is_intact() && world.bug != Some(PlantedBug::NeverIntact);
+            world.mail.send(self.id, from, Message::Answer { answer, is_intact, sent_ms });
         }
         // The WAL receiver has its own connection, and asks for WAL without an answer, too.
         if let Gate::Follow { primary, epoch } = world.server(self.id).gate {
@@ -143,8 +150,13 @@ impl Driver {
         let Some(pulse) = self.keeper.supervisor().and_then(Supervisor::pulse) else { return };
         let (serves, limits) = (self.keeper.serves_at().is_some(), world.server(self.id).limits);
         for to in world.ids().filter(|to| *to != self.id) {
-            let pulse =
-                Message::Pulse { pulse: pulse.clone(), sent_ms: self.now_ms, serves, limits };
+            let pulse = Message::Pulse {
+                pulse: pulse.clone(),
+                defects: self.keeper.served_defects(),
+                sent_ms: self.now_ms,
+                serves,
+                limits,
+            };
             world.mail.send(self.id, to, pulse);
         }
     }

@@ -93,7 +93,9 @@ async fn compare_with_next_start(
         Result::Ok(all)
     });
     let (before, after, mut lowers) = (before?, after?, false);
-    let limits = BTreeMap::from(new.limits(Some(&control).filter(|_| !keeper.leads())));
+    let mut limits = BTreeMap::from(new.limits(Some(&control).filter(|_| !keeper.leads())));
+    let slots = sql::least_slots(server, new)?;
+    limits.entry("max_replication_slots").and_modify(|it| *it = slots.max(*it));
     for Difference { name, value, source, pending_restart, .. } in values.values_mut() {
         let name = name.as_str();
         let is_ours = before.contains_key(name)

@@ -116,9 +116,11 @@ pub(super) async fn switch(
         able.min_by_key(|it| (!it.preferred, it.lag_bytes))
     else {
         let who = to.map_or("no server can".to_owned(), |name| format!("{name} cannot"));
+        let mut asked = overview.servers.iter().filter(|it| wished.is_none_or(|id| id == it.id));
+        let why = asked.find(|it| it.drifted).map(|it| status::reason(it, it.failures));
+        let why = why.unwrap_or_else(|| "see `pgraft failover status`".to_owned());
         return passing(format!(
-            "{who} take over now: this needs a standby that is a voter and fit; see `pgraft \
-             failover status`"
+            "{who} take over now: this needs a standby that is a voter and fit; {why}"
         ));
     };
     let epoch = cluster.epoch;

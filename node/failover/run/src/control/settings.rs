@@ -167,7 +167,7 @@ fn testers(server: &Jobs, Overview { mut servers, problem, .. }: Overview) -> Re
     } else if servers.iter().any(|it| it.role != Role::Unknown && it.settings_version.is_none()) {
         return passing(OLD_MACHINE);
     } else if servers.len() > 1 {
-        servers.retain(|it| it.role == Role::Standby && it.open && it.fit);
+        servers.retain(|it| it.role == Role::Standby && it.works());
     }
     // The session that asks should not be ended by the trial.
     servers.sort_by_key(|it| (Some(it.id) == server.keeper().id(), it.voter, it.preferred));

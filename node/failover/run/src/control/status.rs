@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use pgraft_client::rpc::Op;
-use pgraft_failover::{Cluster, Fitness, Position, ServerId};
+use pgraft_failover::{Position, ServerId};
 use pgraft_run_types::control::{Overview, Postgres, Role, Server as Status};
 use pgraft_supervisor::keeper::{Condition, Keeper, Wish};
 use pgraft_supervisor::{Contents, Phase};
 
+use super::advice::{TOO_FEW, problem, without_majority};
 use crate::duties::replay::serves_alone;
 use crate::hooks::pool;
 use crate::jobs::Jobs;
@@ -18,10 +19,8 @@ use crate::scope::in_time;
 use crate::steps;
 
 pub(super) const ANSWER_LIMIT: Duration = Duration::from_millis(500);
-const TOO_FEW: &str = "too few standbys answer";
-const NO_MAJORITY: &str = "\
-    no primary serves, and this node reaches no majority of the nodes; start the others, or see \
-    `pgraft failover abandon` if they are gone for good";
+/// How many defects, and how many slots, a note names.
+const NAMED_MAX: usize = 3;
 
 fn role_of(phase: Phase) -> Role {
     match phase {
@@ -51,9 +50,16 @@ pub(crate) fn own(server: &Jobs) -> Status {
     };
     let mut parts = vec![condition(server, &keeper, is_stuck, open), server.progress()];
     parts.extend(keeper.failures().map(str::to_owned).chain(steps::slow()));
+    let defects = server.defects();
+    parts.extend(defects.iter().take(NAMED_MAX).map(|it| it.text.clone()));
+    parts.extend(server.holders().into_iter().take(NAMED_MAX));
     parts.retain(|part| !part.is_empty());
     let (failures, last_failure) = keeper.last_failure();
     let flushed = Some(keeper.flushed()).filter(|it| *it != Position::default());
+    let complete = contents == Contents::Complete
+        && keeper.notes().wish != Some(Wish::Reinit)
+        && !matches!(role, Role::Abandoned | Role::Released);
+    let is_able = complete && !ailments.cannot_lead && !is_stuck;
     let lag = |end: Position| end.lsn.saturating_sub(keeper.replayed());
     Status {
         id: keeper.id().unwrap_or_default(),
@@ -69,10 +75,10 @@ pub(crate) fn own(server: &Jobs) -> Status {
             flushed.and(keeper.primary_end()).map(lag)
         },
         blank: contents == Contents::Blank,
-        fit: contents == Contents::Complete
-            && !ailments.cannot_lead
-            && !is_stuck
-            && !matches!(role, Role::Abandoned | Role::Released),
+        fit: is_able && !keeper.has_drifted(),
+        drifted: is_able && keeper.has_drifted(),
+        defects,
+        complete,
         archive_delay_seconds: server.archive_delay().as_secs(),
         note: parts.join("; "),
         failures,
@@ -93,7 +99,8 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
         _ if keeper.is_excluded() && keeper.supervisor().is_none() => Keeper::EXCLUDED,
         _ if !server.progress().is_empty() => "",
         _ if notes.wish == Some(Wish::Reinit) => "it is to be replaced by a copy (reinit)",
-        _ if role == Role::Waiting && keeper.yields() => {
+        _ if keeper.passes_on() => "it has a defect, and is about to hand over to an intact server",
+        _ if role == Role::Waiting && keeper.yields() && notes.failed_turns > 0 => {
             "it took no commits after its last appointment, and lets the others try first"
         }
         _ if let Some(why) = keeper.sickness() => why,
@@ -109,6 +116,7 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
         (_, Contents::Blank) => "it is new or restored, and has not caught up with a primary",
         (_, Contents::Rewound(_)) => "it is rewound or copied, and has not caught up yet",
         _ if role == Role::Primary && !open && keeper.failures().next().is_none() => TOO_FEW,
+        _ if keeper.has_drifted() => "it takes over only if no intact server can",
         _ => "",
     };
     why.to_owned()
@@ -166,8 +174,11 @@ pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
             let finding = report.ok().and_then(|it| it.finding);
             let finding = finding.as_deref().unwrap_or("see `pgraft status`");
             problem = Some(format!("this node is excluded: {finding}"));
-        } else if !report.is_ok_and(|report| report.leader_id != 0) {
-            problem = Some(moved(server).unwrap_or_else(|| NO_MAJORITY.to_owned()));
+        } else if !report.as_ref().is_ok_and(|report| report.leader_id != 0) {
+            let members = report.iter().flat_map(|it| &it.members);
+            let nodes = members.filter(|it| it.role != "gone").count();
+            problem =
+                moved(server).or_else(|| Some(without_majority(&server.keeper(), &servers, nodes)));
         }
     }
     Overview { problem, ..overview(server, servers) }
@@ -184,73 +195,4 @@ fn moved(server: &Jobs) -> Option<String> {
              addresses, and move one at a time with `pgraft member update`"
         )
     })
-}
-
-fn problem(keeper: &Keeper, servers: &[Status]) -> Option<String> {
-    if servers.iter().any(|it| it.open && matches!(it.role, Role::Primary | Role::Abandoned)) {
-        return None;
-    }
-    let Some(cluster) = keeper.cluster() else {
-        let failed = keeper.failures().map(str::to_owned).chain(steps::slow());
-        return Some(
-            failed.fold("the cluster is not founded yet".to_owned(), |all, it| all + "; " + &it),
-        );
-    };
-    let (name, needed) = (keeper.name_of(cluster.primary), cluster.rule.standbys);
-    let primary = servers.iter().find(|it| it.id == cluster.primary);
-    let note = primary.map_or("", |it| &it.note);
-    Some(match primary.map(|it| it.role) {
-        Some(Role::Released) => format!("{name} is released; found a new cluster to continue"),
-        Some(Role::Promoting) if note.is_empty() => format!("{name} is being promoted"),
-        Some(Role::Promoting) => format!("{name} is being promoted: {note}"),
-        Some(Role::Primary) if note != TOO_FEW => format!("{name} is closed: {note}"),
-        Some(Role::Primary) => format!("{name} is closed until {needed} of its standbys answer"),
-        Some(Role::Unknown) if keeper.primary_end().is_some() => {
-            format!("{name} has not answered in time, but was alive a moment ago; try again")
-        }
-        _ if cluster.paused && cluster.left(cluster.primary).is_none() => {
-            format!("{name} does not serve, and failover is paused; run `pgraft failover resume`")
-        }
-        _ => format!("{name} does not serve, and {}", obstacle(keeper, cluster, servers)),
-    })
-}
-
-/// Why the machine has appointed nobody.
-fn obstacle(keeper: &Keeper, cluster: &Cluster, servers: &[Status]) -> String {
-    let reached = |id| servers.iter().find(|it| it.id == id && it.role != Role::Unknown);
-    let (voters, needed) = (&cluster.rule.voters, cluster.rule.standbys);
-    let describe = |id: &ServerId| {
-        let what = match cluster.left(*id).map(|left| left.fitness) {
-            None => "has not stated one",
-            Some(Fitness::Fit) => "has stated it",
-            Some(Fitness::Unfit) => "has stated it, but is not fit",
-            Some(Fitness::Blank) => "is blank",
-        };
-        let note =
-            reached(*id).filter(|it| !it.note.is_empty()).map(|it| format!(" ({})", it.note));
-        format!("{} {what}{}", keeper.name_of(*id), note.unwrap_or_default())
-    };
-    let whose = match needed {
-        0 => "its own position, because it has taken commits alone".to_owned(),
-        _ => {
-            format!("the positions of {} voters", voters.len() - needed)
-        }
-    };
-    let may_count = |id: &ServerId| reached(*id).is_some_and(|it| !it.blank);
-    let are_enough = match needed {
-        0 => may_count(&cluster.primary),
-        _ => voters.iter().filter(|id| may_count(id)).count() >= voters.len() - needed,
-    };
-    let is_pending = voters.iter().any(|id| may_count(id) && cluster.left(*id).is_none());
-    let advice = match are_enough && is_pending {
-        true => "enough servers run, so wait, or see their notes",
-        false => {
-            "start the missing servers, or see `pgraft failover force` and `abandon` if they are \
-             gone for good"
-        }
-    };
-    format!(
-        "an appointment needs {whose}: {}; {advice}",
-        voters.iter().map(describe).collect::<Vec<_>>().join(", ")
-    )
 }

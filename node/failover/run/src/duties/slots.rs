@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pgraft_run_types::control::FOLDER;
@@ -44,29 +44,48 @@ fn takes_sql(server: &Duties) -> bool {
     server.keeper().has_caught_up() && family::is_ready(&server.options.pgdata)
 }
 
-/// The file `slots` lists those that follow the primary. Others were created on this standby, and
-/// are left alone. `done` is the process and the slots of the last time.
-pub(crate) async fn follow(server: &Duties, done: &mut Option<(u32, Slots)>) -> Result<()> {
+/// The file that lists the slots which follow the primary. Others were created on this standby, and
+/// are left alone.
+pub(super) fn list_of_copies(server: &Duties) -> PathBuf {
+    server.options.data_dir.join(FOLDER).join("slots")
+}
+
+/// Keeps at most `room` copies, and prefers those that exist.
+fn limit_copies(wanted: &mut Slots, existing: &BTreeSet<&str>, room: usize) {
+    let mut all = Vec::from_iter(std::mem::take(wanted));
+    all.sort_by_key(|(name, _)| !existing.contains(&**name));
+    wanted.extend(all.into_iter().take(room));
+}
+
+/// `done` has the process, the number of slots in use or reserved, and the primary's slots of the
+/// last time.
+pub(crate) async fn follow(server: &Duties, done: &mut Option<(u32, usize, Slots)>) -> Result<()> {
     let (pgdata, leads) =
         (server.options.pgdata.clone(), server.keeper().phase() == Phase::Primary);
     let Some(process) = server.instance() else { return Ok(()) };
     let epoch = server.keeper().epoch();
-    let own = aside(move || physical(&pgdata)).await?;
+    let (own, all) = aside(move || (physical(&pgdata), sql::other_slots(&pgdata))).await;
+    let (own, taken) = (own?, all?.len() + sql::reserved_slots(server, &process.configured));
     if leads {
         server.slots.replace((epoch, Some(own.clone())));
     }
     let Some(mut wanted) = server.primary_slots() else { return Ok(()) };
     // The slot of a standby cannot pass its replay.
     wanted.values_mut().for_each(|lsn| *lsn = server.keeper().replayed().min(*lsn));
-    let now = Some((process.pid, wanted.clone()));
+    let now = Some((process.pid, taken, wanted.clone()));
     if *done == now || !(leads || takes_sql(server)) {
         return Ok(());
     }
-    let path = server.options.data_dir.join(FOLDER).join("slots");
+    let path = list_of_copies(server);
     let text = fs::read_to_string(&path).unwrap_or_default();
     let known: BTreeSet<&str> = text.lines().filter(|name| own.contains_key(*name)).collect();
     wanted
         .retain(|it, _| is_users(it) && (leads || known.contains(&**it) || !own.contains_key(it)));
+    if !leads && !wanted.is_empty() {
+        let limit = sql::row(server, "SHOW max_replication_slots").await?.concat();
+        let limit = limit.parse().unwrap_or(usize::MAX);
+        limit_copies(&mut wanted, &known, limit.saturating_sub(taken.saturating_sub(known.len())));
+    }
     for name in known.iter().filter(|name| !wanted.contains_key(**name)) {
         sql::run(server, &format!("SELECT pg_drop_replication_slot('{name}')")).await?;
     }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
-use pgraft_supervisor::keeper::{Fact, Keeper, News, Served};
+use pgraft_supervisor::keeper::{DriftNews, Fact, Keeper, News, Served};
 use pgraft_supervisor::{Answer, Gate, Input, Phase, Pulse, Wal};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -73,7 +73,11 @@ async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repea
                 lacks_wal,
                 slots,
                 serves_at,
+                defects,
             } => {
+                if let Some(defects) = defects {
+                    server.learn(News::Drift(DriftNews::Primary(defects)));
+                }
                 if let Some(port) = serves_at {
                     server.learn(News::Served(Served {
                         primary: from,
@@ -88,9 +92,10 @@ async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repea
                 let pulse = Pulse { epoch, wal, checkpointed, is_established };
                 if let Some(Answer { caught_up, .. }) = server.answer(Input::Pulse(pulse)).answer {
                     let has_pool = server.options.switchover_command.is_some();
+                    let is_intact = Some(server.keeper().is_intact());
+                    let answered = Answered { sent_ns, caught_up, has_pool, is_intact };
                     // A primary that has closed the connection may have resigned before.
-                    let _next_receive_fails =
-                        in_time(limit, link.send(&Answered { sent_ns, caught_up, has_pool })).await;
+                    let _next_receive_fails = in_time(limit, link.send(&answered)).await;
                 }
             }
             FromPrimary::Promoting => server.step(Input::Promoting(epoch)),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
 use pgraft_run_types::fence::now_ns;
-use pgraft_supervisor::keeper::Keeper;
+use pgraft_supervisor::keeper::{DriftNews, Keeper, News};
 use pgraft_supervisor::{Answer, Gate, Input};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep_until};
@@ -211,11 +211,15 @@ fn pulse(server: &Gateway, to: ServerId) -> Option<FromPrimary> {
         lacks_wal: server.lacks_wal_of(to),
         slots: server.primary_slots(),
         serves_at: keeper.serves_at(),
+        defects: keeper.served_defects(),
     })
 }
 
 fn note_answer(server: &Gateway, from: ServerId, epoch: u64, answered: &Answered) {
-    let Answered { sent_ns, caught_up, has_pool } = *answered;
+    let Answered { sent_ns, caught_up, has_pool, is_intact } = *answered;
+    if let Some(is_intact) = is_intact {
+        server.learn(News::Drift(DriftNews::Standby(from, is_intact)));
+    }
     server.follower(from, |it| it.has_pool = has_pool);
     let answer = Answer { epoch, caught_up };
     server.step_aged(sent_ns, |age_ms| Input::Answered { from, age_ms, answer });

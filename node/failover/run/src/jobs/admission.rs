@@ -11,6 +11,7 @@ use super::{Jobs, leaving};
 use crate::directory::major_of;
 use crate::node::REQUEST_LIMIT;
 use crate::notes::found_in;
+use crate::postgres::recovery;
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
 use crate::{config, directory, machine};
@@ -61,7 +62,13 @@ pub(super) async fn admit(server: &Jobs) -> Result<Outcome> {
             Err(_) => "a majority of the nodes".to_owned(),
             Ok(()) if is_founded => break directory::check_not_abandoned(&options.pgdata)?,
             Ok(()) if options.is_founder() => match prepare_founding(server).await {
-                Ok(()) => break aside(|| directory::forget_abandoning(&options.pgdata)).await?,
+                Ok(()) => {
+                    // `init_command` can have restored a backup.
+                    if server.instance().is_none() {
+                        recovery::check_finished(&server.programs, options).await?;
+                    }
+                    break aside(|| directory::forget_abandoning(&options.pgdata)).await?;
+                }
                 Err(trouble) => trouble.to_string(),
             },
             Ok(()) => "the first server of initial_cluster to found the cluster".to_owned(),

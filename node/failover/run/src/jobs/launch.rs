@@ -47,6 +47,9 @@ impl Launch {
         let mut all = configured.for_cluster(&server.options, control.sizes().0)?;
         let recovers = matches!(purpose, Purpose::Standby { .. } | Purpose::Leave(_));
         all.extend(configured.raised(recovers.then_some(control)));
+        let [.., (name, limit)] = configured.limits(None);
+        let slots = sql::least_slots(server, configured)?;
+        all.extend((slots > limit).then(|| (name, slots.to_string())));
         let folders = configured.get("unix_socket_directories");
         let folders = [folders.trim(), &server.sockets.to_string_lossy()].join(",");
         all.push(("unix_socket_directories", folders.trim_start_matches(',').to_owned()));

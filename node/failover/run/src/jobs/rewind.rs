@@ -11,6 +11,8 @@ use super::Jobs;
 use crate::link::local;
 use crate::link::protocol::{Purpose, dial};
 use crate::postgres::children::run_reading;
+use crate::postgres::own_files;
+use crate::scope::aside;
 use crate::trouble::Result;
 
 const FLUSH_LIMIT: Duration = Duration::from_secs(1);
@@ -45,6 +47,11 @@ impl Said {
 }
 
 pub(super) async fn rewind(server: &Jobs) -> Outcome {
+    let options = &server.surroundings().options;
+    server.tried(
+        "the replacement of read-only files",
+        aside(|| own_files::make_writable(options)).await,
+    );
     let (mut command, mut said) = (server.programs.tool("pg_rewind"), Said::default());
     command.args(["--no-ensure-shutdown", "--progress", "--source-server"]);
     command.arg(local::connection_string(server, local::TOOL_PORT));

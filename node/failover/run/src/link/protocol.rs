@@ -1,7 +1,7 @@
 //! The connections between two gates. Messages are lines of JSON. A connection begins with a
 //! [`Hello`] and its [`Reply`]; what follows depends on the [`Purpose`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
@@ -114,6 +114,9 @@ pub(crate) enum FromPrimary {
         /// The port of PostgreSQL, while it takes new transactions.
         #[serde(default)]
         serves_at: Option<u16>,
+        /// The numbers of its defects, if it serves and knows them.
+        #[serde(default)]
+        defects: Option<BTreeSet<u32>>,
     },
     /// The last message: the fence is closed, and stays so in this epoch.
     Resigned,
@@ -139,6 +142,9 @@ pub(crate) struct Answered {
     /// Whether it wants [`Purpose::Pause`].
     #[serde(default)]
     pub(crate) has_pool: bool,
+    /// Whether nothing speaks against it as the primary. Releases up to 3509273 do not send it.
+    #[serde(default)]
+    pub(crate) is_intact: Option<bool>,
 }
 
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin {}
@@ -187,6 +193,16 @@ fn tune(stream: &TcpStream, is_encrypted: bool) -> Result<()> {
 
 /// Connects to the gate of a registered server. The caller must set a time limit.
 pub(crate) async fn dial(server: &Links, to: ServerId, purpose: Purpose) -> Result<(Link, Reply)> {
+    dial_noting(server, to, purpose, &mut false).await
+}
+
+/// Like [`dial`]. `listens` tells a server that refuses or is slow from one that may be gone.
+pub(super) async fn dial_noting(
+    server: &Links,
+    to: ServerId,
+    purpose: Purpose,
+    listens: &mut bool,
+) -> Result<(Link, Reply)> {
     let (known, tls) = {
         let keeper = server.keeper();
         let cluster = keeper.cluster();
@@ -199,6 +215,7 @@ pub(crate) async fn dial(server: &Links, to: ServerId, purpose: Purpose) -> Resu
     };
     let stream = async { TcpStream::connect(&*server.resolver.resolve(&member.gate).await?).await };
     let stream = stream.await.or_else(|error| passing(format!("{}: {error}", member.gate)))?;
+    *listens = true;
     tune(&stream, tls.is_some())?;
     let socket = SockRef::from(&stream).try_clone()?.into();
     let (mut link, certificate) = match &tls {

@@ -8,7 +8,7 @@ use pgraft_supervisor::restart::Seen;
 use tokio::task::JoinSet;
 
 use super::Links;
-use super::protocol::{Purpose, Reply, dial};
+use super::protocol::{Purpose, Reply, dial_noting};
 use crate::scope::in_time;
 
 /// A command that acts on the answers must not take a busy server for one that is gone.
@@ -20,14 +20,15 @@ pub(crate) fn host_of(address: &str) -> &str {
 }
 
 pub(crate) async fn ask(server: &Links, id: ServerId, limit: Duration) -> Status {
-    let note = match in_time(limit, dial(server, id, Purpose::Status)).await {
+    let mut listens = false;
+    let note = match in_time(limit, dial_noting(server, id, Purpose::Status, &mut listens)).await {
         Ok((_, Reply::Status(status))) => return *status,
         Ok((_, other)) => format!("it has answered {other:?}"),
         Err(trouble) => format!("it cannot be reached: {trouble}"),
     };
     let gate = server.keeper().cluster().and_then(|it| Some(it.members.get(&id)?.gate.clone()));
     let host = host_of(&gate.unwrap_or_default()).to_owned();
-    Status { id, name: server.keeper().name_of(id), note, host, ..Status::default() }
+    Status { id, name: server.keeper().name_of(id), note, host, listens, ..Status::default() }
 }
 
 /// The status of all servers, ordered by id.
@@ -75,7 +76,8 @@ pub fn seen(overview: &Overview) -> Vec<Seen> {
         id: it.id,
         is_primary: it.role == Role::Primary,
         is_voter: it.voter,
-        works: it.open && it.fit && matches!(it.role, Role::Primary | Role::Standby),
+        has_drifted: it.drifted,
+        works: it.works() && matches!(it.role, Role::Primary | Role::Standby),
         is_pending: !it.postgres.pending_restart.is_empty(),
         lowers: it.postgres.lowers,
     };

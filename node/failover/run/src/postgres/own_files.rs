@@ -4,15 +4,18 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use pgraft_client::socket::resolved;
 use pgraft_run_types::control::FOLDER;
+use rustix::fs::{Access, access};
 
+use crate::directory::is_fixed;
 use crate::files;
 use crate::layout::Layout;
 use crate::options::Options;
-use crate::trouble::Result;
+use crate::trouble::{At, Result, passing};
 
 /// The ends of the names that are kept although no setting has them.
 const ENDS: [&str; 6] = [".conf", "conf.d", ".key", ".crt", ".pem", ".crl"];
@@ -110,6 +113,9 @@ fn named(pgdata: &Path, options: &[std::ffi::OsString]) -> Vec<PathBuf> {
 
 fn copy_usual(from: &Path, to: &Path) -> Result<()> {
     files::names(from)?.iter().filter(|name| is_usual(name)).try_for_each(|name| {
+        if is_fixed(to, name) {
+            return put_in_place(&from.join(name), &to.join(name));
+        }
         files::replace(&to.join(name), |fresh| files::copy_tree(&from.join(name), fresh))
     })
 }
@@ -119,7 +125,73 @@ pub(crate) fn saved(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("saved")
 }
 
-pub(crate) fn save(Options { pgdata, postgres_options, .. }: &Options, to: &Path) -> Result<()> {
+/// Calls `visit` for each own file whose folder can be changed.
+fn each_file(options: &Options, visit: impl Fn(&Path) -> Result<()>) -> Result<()> {
+    let pgdata = &options.pgdata;
+    let usual = files::names(pgdata)?.into_iter().filter(|it| is_usual(it)).map(PathBuf::from);
+    let mut paths = Vec::from_iter(
+        usual.chain(named(pgdata, &options.postgres_options)).map(|it| pgdata.join(it)),
+    );
+    while let Some(path) = paths.pop() {
+        let can_change = access(path.parent().unwrap_or(pgdata), Access::WRITE_OK).is_ok();
+        if files::is_folder(&path) {
+            paths.extend(files::names(&path).unwrap_or_default().iter().map(|it| path.join(it)));
+        } else if can_change && path.is_file() && !path.is_symlink() {
+            visit(&path)?;
+        }
+    }
+    Ok(())
+}
+
+/// `pg_rewind` fails halfway at a file that it cannot write, so such files are replaced by copies.
+pub(crate) fn make_writable(options: &Options) -> Result<()> {
+    each_file(options, |path| match access(path, Access::WRITE_OK) {
+        Ok(()) => Ok(()),
+        Err(_) => files::replace(path, |fresh| {
+            files::copy_tree(path, fresh)?;
+            files::set_mode(fresh, fresh.metadata().at(fresh)?.mode() | 0o200)
+        }),
+    })
+}
+
+/// PostgreSQL cannot use a file that we cannot read, but a rewind would delete it.
+fn rescue_unreadable(options: &Options, path: &Path) -> Result<()> {
+    if access(path, Access::READ_OK).is_ok() {
+        return Ok(());
+    }
+    let folder = options.data_dir.join(FOLDER).join("unreadable");
+    let name = path.file_name().unwrap_or_default();
+    let to = files::with_suffix(&folder.join(name), &format!(".{:x}", files::random()));
+    match files::private_folder(&folder).and_then(|()| files::rename(path, &to)) {
+        Ok(()) => tracing::warn!("{} is unreadable, and is now {}", path.display(), to.display()),
+        Err(why) if is_usual(&name.to_string_lossy()) => {
+            return passing(format!("{why}; make this file readable, or move it away"));
+        }
+        Err(why) => tracing::warn!("an unreadable file cannot be moved: {why}"),
+    }
+    Ok(())
+}
+
+/// In a fixed folder, a rewind can only have changed the content of files.
+fn put_in_place(copy: &Path, path: &Path) -> Result<()> {
+    if files::is_folder(copy) {
+        return files::names(copy)?
+            .iter()
+            .try_for_each(|it| put_in_place(&copy.join(it), &path.join(it)));
+    } else if copy.is_symlink() || !copy.is_file() || access(path, Access::WRITE_OK).is_err() {
+        return Ok(());
+    }
+    let content = fs::read(copy).at(copy)?;
+    if fs::read(path).is_ok_and(|it| it == content) {
+        Ok(())
+    } else {
+        files::rewrite(path, &content)
+    }
+}
+
+pub(crate) fn save(options: &Options, to: &Path) -> Result<()> {
+    let Options { pgdata, postgres_options, .. } = options;
+    each_file(options, |path| rescue_unreadable(options, path))?;
     files::replace(to, |fresh| {
         files::private_folder(fresh)?;
         copy_usual(pgdata, fresh)?;
@@ -136,7 +208,10 @@ pub(crate) fn save(Options { pgdata, postgres_options, .. }: &Options, to: &Path
 /// Years of logs must not fill the disk of the node, and a file of root must not stop a rewind.
 fn copy_newest(from: &Path, to: &Path) -> Result<()> {
     let mut room = files::space(to)?.0 / 2;
-    if !files::is_folder(from) {
+    if !from.is_symlink() && access(from, Access::READ_OK).is_err() {
+        tracing::warn!("{} is unreadable, and is not saved", from.display());
+        return Ok(());
+    } else if !files::is_folder(from) {
         return files::copy_tree(from, to);
     } else if files::size(from) <= room && files::copy_tree(from, to).is_ok() {
         return Ok(());
@@ -161,7 +236,11 @@ fn copy_newest(from: &Path, to: &Path) -> Result<()> {
 pub(crate) fn put_back(saved: &Path, pgdata: &Path) -> Result<()> {
     let list = fs::read(saved.join(LIST)).unwrap_or_default();
     for name in serde_json::from_slice::<Vec<PathBuf>>(&list).unwrap_or_default() {
-        let (copy, path) = (saved.join(NAMED).join(&name), pgdata.join(name));
+        let (copy, path) = (saved.join(NAMED).join(&name), pgdata.join(&name));
+        if name.iter().take(1).any(|top| is_fixed(pgdata, &top.to_string_lossy())) {
+            put_in_place(&copy, &path)?;
+            continue;
+        }
         if path.symlink_metadata().is_ok() {
             files::clear(&path)?;
         }

@@ -64,9 +64,34 @@ pub(crate) struct Session {
     pub(crate) pid: i32,
 }
 
+/// An error that PostgreSQL has reported.
+pub(crate) struct Rejection {
+    code: String,
+    pub(crate) text: String,
+}
+
+impl Rejection {
+    fn of(error: &[u8]) -> Rejection {
+        Rejection { code: field(error, b'C'), text: field(error, b'M') }
+    }
+
+    /// Whether its SQLSTATE begins with one of these.
+    pub(crate) fn is_in(&self, classes: &[&str]) -> bool {
+        classes.iter().any(|class| self.code.starts_with(class))
+    }
+}
+
+/// A result of PostgreSQL, as opposed to a failure of the connection.
+pub(crate) type Said<T> = std::result::Result<T, Rejection>;
+
 /// Logs in as a superuser without a password. The failure is [final](crate::trouble::Trouble)
 /// unless the server is only busy, starting or stopping.
 pub(crate) async fn log_in(socket: &Path, parameters: &Parameters) -> Result<Session> {
+    try_log_in(socket, parameters).await?.or_else(|it| passing(it.text))
+}
+
+/// Like [`log_in`], with the details of an error that is not final.
+pub(crate) async fn try_log_in(socket: &Path, parameters: &Parameters) -> Result<Said<Session>> {
     let mut stream = UnixStream::connect(socket).await.at(socket)?;
     let texts: String = parameters.iter().map(|(name, it)| format!("{name}\0{it}\0")).collect();
     let body = [&PROTOCOL.to_be_bytes(), texts.as_bytes(), b"\0"].concat();
@@ -78,16 +103,16 @@ pub(crate) async fn log_in(socket: &Path, parameters: &Parameters) -> Result<Ses
             (b'R', [0, 0, 0, 0]) => continue,
             (b'R', _) => return refuse("PostgreSQL asks for a password"),
             (b'S', b"is_superuser\0off\0") => return refuse("this role is no superuser"),
-            (b'E', _) if LASTING.iter().any(|class| field(&body, b'C').starts_with(class)) => {
+            (b'E', _) if Rejection::of(&body).is_in(&LASTING) => {
                 return refuse(field(&body, b'M'));
             }
-            (b'E', _) => return passing(field(&body, b'M')),
+            (b'E', _) => return Ok(Err(Rejection::of(&body))),
             (b'K', key) => pid = key.first_chunk().map_or(0, |it| i32::from_be_bytes(*it)),
             _ => {}
         }
         greeting.extend(message(kind, &body));
         if kind == b'Z' {
-            return Ok(Session { stream, greeting, pid });
+            return Ok(Ok(Session { stream, greeting, pid }));
         }
     }
 }
@@ -101,12 +126,12 @@ pub(crate) async fn reacts(socket: &Path) -> Result<()> {
 }
 
 /// Reads until the server is ready for a query. Returns the texts of the last row.
-async fn read_result(stream: &mut UnixStream) -> Result<Vec<String>> {
+async fn read_result(stream: &mut UnixStream) -> Result<Said<Vec<String>>> {
     let mut row = Vec::new();
     loop {
         match (stream.read_u8().await?, read_body(stream).await?) {
-            (b'Z', _) => return Ok(row),
-            (b'E', error) => return passing(field(&error, b'M')),
+            (b'Z', _) => return Ok(Ok(row)),
+            (b'E', error) => return Ok(Err(Rejection::of(&error))),
             (b'D', body) => row = columns(body.get(2..).unwrap_or_default()),
             _ => {}
         }
@@ -122,6 +147,11 @@ pub(crate) async fn send_query(stream: &mut UnixStream, text: &str) -> Result<St
 }
 
 pub(crate) async fn query(stream: &mut UnixStream, text: &str) -> Result<Vec<String>> {
+    try_query(stream, text).await?.or_else(|it| passing(it.text))
+}
+
+/// After an error, the connection can only be closed.
+pub(crate) async fn try_query(stream: &mut UnixStream, text: &str) -> Result<Said<Vec<String>>> {
     let _step = send_query(stream, text).await?;
     read_result(stream).await
 }

@@ -1,5 +1,7 @@
 //! What a keeper is told, and what it tells its driver to do.
 
+use std::collections::BTreeSet;
+
 use pgraft_failover::{Cluster, Command, Plan, Position, ServerId, Verdict};
 
 use super::job::{Job, JobId, Outcome};
@@ -120,12 +122,25 @@ pub enum News {
     PoolUnattended,
     /// Progress with the settings of the cluster.
     Settings(SettingsNews),
+    /// What this server or another one lacks.
+    Drift(DriftNews),
     /// The last result of the named work, which is no job.
     Tried(&'static str, Result<(), String>),
     /// A write or a program that should be quick has not ended for a long time. It is repeated.
     Stuck(String),
     /// Only an operator can help, so `pgraft run` ends.
     Refused(String),
+}
+
+/// A defect is a number that is the same on all servers which lack the same thing.
+#[derive(Clone, Debug)]
+pub enum DriftNews {
+    /// The defects of this server, and whether each database has been checked.
+    Own(BTreeSet<u32>, bool),
+    /// From a pulse: those of a primary that serves.
+    Primary(BTreeSet<u32>),
+    /// From an answer: whether this standby is intact.
+    Standby(ServerId, bool),
 }
 
 /// The results of the steps of a [`Rollout`](crate::rollout::Rollout).

@@ -162,7 +162,8 @@ impl Keeper {
     fn hand_over_and_end(&mut self, standbys: &[ServerId]) {
         let wishes = self.cluster.iter().flat_map(|it| [it.successor, it.preferred]).flatten();
         let is_able = |id: &ServerId| self.run.supervisor.iter().any(|it| it.can_succeed(*id));
-        let to = wishes.chain(standbys.iter().copied()).find(is_able);
+        let able = wishes.chain(standbys.iter().copied()).filter(is_able);
+        let to = able.min_by_key(|id| self.says_intact(*id) == Some(false));
         if to.is_none() || self.is_leaving() {
             return self.end(Ok(()));
         }

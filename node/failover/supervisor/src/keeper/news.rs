@@ -51,6 +51,7 @@ impl Keeper {
             News::PrimaryFound(epoch) => self.pool.on_served((epoch, 0)),
             News::PoolUnattended => self.pool.on_ending(),
             News::Settings(news) => self.on_settings(news),
+            News::Drift(news) => self.on_drift(news),
             News::Tried(work, result) => self.on_tried(work, result),
             News::Stuck(what) => self.on_stuck(what),
             News::Refused(why) => self.end(Err(why)),
@@ -98,6 +99,7 @@ impl Keeper {
     fn note_served(&mut self, served: Served) {
         let (epoch, _) = served.at;
         self.pool.on_served(served.at);
+        self.drift.detours = 0;
         if let Some((before, at_ms)) = self.served.replace((served, self.now_ms))
             && (before.at.0 != epoch && Some(served.primary) == self.id && !self.is_old_machine)
         {

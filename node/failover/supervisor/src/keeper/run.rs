@@ -132,6 +132,7 @@ impl Keeper {
         if self.last_pulse.is_some_and(|(end, _)| self.run.flushed >= end) {
             self.health.stored();
         }
+        self.judge_drift(ms);
         self.judge_turn(ms);
         self.give_up_silent_source();
     }
@@ -258,6 +259,7 @@ impl Keeper {
             Task::ReadWal => Job::ReadWal,
             Task::Promote(timeline) => {
                 self.begin_turn();
+                self.consider_detour();
                 Job::Promote(timeline)
             }
             Task::Checkpoint => Job::Checkpoint,

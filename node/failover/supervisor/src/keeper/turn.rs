@@ -126,7 +126,8 @@ impl Keeper {
 
     /// Whether it states its position as unfit, so that another server is appointed if one can be.
     pub fn yields(&self) -> bool {
-        let (Some(cluster), turns @ 1..) = (&self.cluster, self.notes.wanted.failed_turns) else {
+        let turns = self.notes.wanted.failed_turns.max(self.stands_back().into());
+        let (Some(cluster), 1..) = (&self.cluster, turns) else {
             return false;
         };
         let limit_ms = YIELD_MS << (turns - 1).min(4);

@@ -142,7 +142,10 @@ impl Keeper {
 
     /// Whether this primary has a lease, and PostgreSQL gets the confirmations.
     pub fn takes_commits(&self) -> bool {
-        self.run.effects.lease_ms > 0 && self.run.is_counting && !self.is_stopping()
+        self.run.effects.lease_ms > 0
+            && self.run.is_counting
+            && !self.is_stopping()
+            && !self.passes_on()
     }
 
     /// The port of this server, if it takes new transactions as the primary.

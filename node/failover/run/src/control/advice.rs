@@ -1,0 +1,120 @@
+//! Says why no server takes commits, and what the operator can do. A command that can lose commits
+//! is named only if the servers that are alive cannot continue. One that refuses or is slow is
+//! alive.
+
+use pgraft_failover::{Cluster, Fitness, ServerId};
+use pgraft_run_types::control::{Role, Server as Status};
+use pgraft_supervisor::keeper::Keeper;
+
+use crate::steps;
+
+pub(super) const TOO_FEW: &str = "too few standbys answer";
+const NO_MAJORITY: &str = "\
+    no primary serves, and this node reaches no majority of the nodes; start the others, or see \
+    `pgraft failover abandon` if they are gone for good";
+
+/// What speaks for a primary that this server cannot ask.
+fn sign_of_life(keeper: &Keeper, servers: &[Status]) -> Option<String> {
+    let id = keeper.cluster()?.primary;
+    let Status { name, note, listens, .. } =
+        servers.iter().find(|it| it.id == id && it.role == Role::Unknown)?;
+    let hears = servers.iter().find(|it| it.role == Role::Standby && it.lag_bytes.is_some());
+    let sign = hears.map(|it| format!("{} heard from it a moment ago", it.name));
+    let sign = sign.or_else(|| listens.then(|| "its gate listens".to_owned()))?;
+    Some(format!(
+        "{name} may be serving, because {sign}, but from here {note}; try again, or ask for the \
+         status on {name}"
+    ))
+}
+
+/// For a node that knows no leader. `nodes` includes the witnesses.
+pub(super) fn without_majority(keeper: &Keeper, servers: &[Status], nodes: usize) -> String {
+    let answering = servers.iter().filter(|it| it.role != Role::Unknown).count();
+    let why = match servers.iter().find(|it| it.listens) {
+        _ if let Some(sign) = sign_of_life(keeper, servers) => sign,
+        Some(Status { name, note, .. }) => format!("{name} runs, but {note}"),
+        None if answering * 2 > nodes.max(servers.len()) => {
+            "enough servers run, so see `pgraft status` and their logs".to_owned()
+        }
+        None => return NO_MAJORITY.to_owned(),
+    };
+    format!("this node reaches no majority of the nodes; {why}")
+}
+
+pub(super) fn problem(keeper: &Keeper, servers: &[Status]) -> Option<String> {
+    if servers.iter().any(|it| it.open && matches!(it.role, Role::Primary | Role::Abandoned)) {
+        return None;
+    }
+    let Some(cluster) = keeper.cluster() else {
+        let failed = keeper.failures().map(str::to_owned).chain(steps::slow());
+        return Some(
+            failed.fold("the cluster is not founded yet".to_owned(), |all, it| all + "; " + &it),
+        );
+    };
+    let (name, needed) = (keeper.name_of(cluster.primary), cluster.rule.standbys);
+    let primary = servers.iter().find(|it| it.id == cluster.primary);
+    let note = primary.map_or("", |it| &it.note);
+    Some(match primary.map(|it| it.role) {
+        Some(Role::Released) => format!("{name} is released; found a new cluster to continue"),
+        Some(Role::Promoting) if note.is_empty() => format!("{name} is being promoted"),
+        Some(Role::Promoting) => format!("{name} is being promoted: {note}"),
+        Some(Role::Primary) if !note.starts_with(TOO_FEW) => format!("{name} is closed: {note}"),
+        Some(Role::Primary) => format!("{name} is closed until {needed} of its standbys answer"),
+        _ if let Some(sign) = sign_of_life(keeper, servers) => sign,
+        Some(Role::Unknown) if keeper.primary_end().is_some() => {
+            format!("{name} has not answered in time, but was alive a moment ago; try again")
+        }
+        _ if cluster.paused && cluster.left(cluster.primary).is_none() => {
+            format!("{name} does not serve, and failover is paused; run `pgraft failover resume`")
+        }
+        _ => format!("{name} does not serve, and {}", obstacle(keeper, cluster, servers)),
+    })
+}
+
+/// Why the machine has appointed nobody.
+fn obstacle(keeper: &Keeper, cluster: &Cluster, servers: &[Status]) -> String {
+    let reached =
+        |id| servers.iter().find(|it| it.id == id && (it.role != Role::Unknown || it.listens));
+    let (voters, needed) = (&cluster.rule.voters, cluster.rule.standbys);
+    let describe = |id: &ServerId| {
+        let what = match cluster.left(*id).map(|left| left.fitness) {
+            None => "has not stated one",
+            Some(Fitness::Fit) => "has stated it",
+            Some(Fitness::Unfit) => "has stated it, but is not fit",
+            Some(Fitness::Blank) => "is blank",
+        };
+        let note =
+            reached(*id).filter(|it| !it.note.is_empty()).map(|it| format!(" ({})", it.note));
+        format!("{} {what}{}", keeper.name_of(*id), note.unwrap_or_default())
+    };
+    let whose = match needed {
+        0 => "its own position, because it has taken commits alone".to_owned(),
+        _ => {
+            format!("the positions of {} voters", voters.len() - needed)
+        }
+    };
+    let may_count = |id: &ServerId| reached(*id).is_some_and(|it| !it.blank);
+    let are_enough = match needed {
+        0 => may_count(&cluster.primary),
+        _ => voters.iter().filter(|id| may_count(id)).count() >= voters.len() - needed,
+    };
+    // A server with complete data is unfit only for a time, or until it is repaired.
+    let can_change = |id: ServerId| match cluster.left(id) {
+        None => true,
+        Some(left) => {
+            left.fitness != Fitness::Fit && reached(id).is_some_and(|it| it.complete || it.listens)
+        }
+    };
+    let is_pending = voters.iter().any(|id| may_count(id) && can_change(*id));
+    let advice = match are_enough && is_pending {
+        true => "enough servers run, so wait, or see their notes",
+        false => {
+            "start the missing servers, or see `pgraft failover force` and `abandon` if they are \
+             gone for good"
+        }
+    };
+    format!(
+        "an appointment needs {whose}: {}; {advice}",
+        voters.iter().map(describe).collect::<Vec<_>>().join(", ")
+    )
+}

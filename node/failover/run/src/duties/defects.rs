@@ -1,0 +1,214 @@
+//! Finds out what this server lacks to serve all databases as the primary. The keeper compares the
+//! result with that of the primary.
+//!
+//! Each call opens few sessions, however many databases there are.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use pgraft_run_types::control::Defect;
+use pgraft_supervisor::keeper::{DriftNews, JobId, News};
+use tokio::time::Instant;
+
+use super::Duties;
+use crate::postgres::family;
+use crate::postgres::needs::{Needs, Shared, is_older, library_files};
+use crate::scope::aside;
+use crate::sql;
+use crate::trouble::{Result, Trouble, passing};
+
+const EVERY: Duration = Duration::from_secs(15);
+/// PostgreSQL logs each refused login.
+const AFTER_REFUSAL: Duration = Duration::from_secs(3600);
+/// The databases that one call visits after a start or a reload. Later calls visit one.
+const FIRST_VISITS: usize = 10;
+/// The SQLSTATEs of a server that is busy or stops, and of a conflict with other work.
+const BUSY: [&str; 5] = ["08", "40", "53", "55", "57"];
+const TOO_MANY_CONNECTIONS: [&str; 1] = ["53300"];
+/// Besides those of its standbys, a primary needs WAL senders for the commits and for statements.
+const OWN_SENDERS: usize = 2;
+
+#[derive(Default)]
+struct Database {
+    needs: Needs,
+    /// The error with which PostgreSQL has ended the last visit.
+    error: Option<String>,
+    is_visited: bool,
+    due: Option<Instant>,
+}
+
+/// The results so far. They outlast a start of PostgreSQL, until they are replaced.
+#[derive(Default)]
+pub(super) struct Survey {
+    generation: Option<(JobId, u64)>,
+    due: Option<Instant>,
+    shared: Option<Shared>,
+    databases: BTreeMap<String, Database>,
+}
+
+/// By their numbers. Each cause is listed once, with the first database that it affects.
+#[derive(Default)]
+struct Defects(BTreeMap<u32, Defect>);
+
+impl Defects {
+    fn add(&mut self, kind: &str, cause: &str, text: String) {
+        let number = crc32c::crc32c(format!("{kind} {cause}").as_bytes());
+        self.0.entry(number).or_insert(Defect { kind: kind.to_owned(), text });
+    }
+
+    fn add_collation(&mut self, database: &str, name: &str, recorded: &str, actual: &str) {
+        let text = format!(
+            "the database {database} needs version {recorded} of the collation {name}, but this \
+             server has {actual} (install that version, or reindex and refresh the version)"
+        );
+        self.add("collation", &format!("{recorded} {actual}"), text);
+    }
+
+    fn add_database(&mut self, name: &str, Database { needs, error, .. }: &Database) {
+        if let Some(why) = error {
+            self.add("database", name, format!("the database {name} does not work here: {why}"));
+        }
+        for (collation, recorded, actual) in &needs.collations {
+            self.add_collation(name, collation, recorded, actual);
+        }
+        for (extension, used, here) in needs.extensions.iter().filter(|it| is_older(&it.2, &it.1)) {
+            let text = format!(
+                "the database {name} needs version {used} of the extension {extension}, but this \
+                 server has {here} (upgrade its package)"
+            );
+            self.add("extension", &format!("{extension} {here}"), text);
+        }
+    }
+}
+
+pub(super) async fn check(server: &Duties, survey: &mut Survey) -> Result<()> {
+    let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
+    // After a start of all servers, the first appointment needs the result.
+    let is_ready = aside(|| family::is_ready(pgdata)).await;
+    if !is_ready || server.keeper().is_stopping() || server.keeper().obstacle().is_some() {
+        return Ok(());
+    }
+    if survey.generation.replace(instance.generation()) != Some(instance.generation()) {
+        survey.due = None;
+        survey.databases.values_mut().for_each(|it| it.due = None);
+    }
+    if survey.due <= Some(Instant::now()) {
+        survey.read_shared(server).await?;
+        survey.report(server).await?;
+    }
+    let mut due = Vec::from_iter(survey.databases.iter_mut());
+    due.retain(|(_, it)| it.due <= Some(Instant::now()));
+    due.sort_by_key(|(_, it)| it.due);
+    due.truncate(due.partition_point(|(_, it)| it.due.is_none()).clamp(1, FIRST_VISITS));
+    for (name, database) in due {
+        database.visit(server, name).await?;
+    }
+    survey.report(server).await
+}
+
+impl Database {
+    async fn visit(&mut self, server: &Duties, name: &str) -> Result<()> {
+        (self.due, self.is_visited) = (Some(Instant::now() + EVERY), true);
+        match sql::glance(server, Some(name), &Needs::query(server.programs.major)).await {
+            Ok(Ok(needs)) => (self.needs, self.error) = (needs, None),
+            Ok(Err(why)) if why.is_in(&BUSY) => {}
+            Ok(Err(why)) => self.error = Some(why.text),
+            Err(Trouble::Final(why)) => {
+                // A database that was dropped can soon be created again.
+                let query = Shared::query(server.programs.major);
+                let all = sql::glance::<Shared>(server, None, &query);
+                if all.await?.is_ok_and(|all| all.databases.iter().any(|it| it == name)) {
+                    tracing::warn!("the needs of the database {name} cannot be checked: {why}");
+                    self.due = Some(Instant::now() + AFTER_REFUSAL);
+                }
+                (self.needs, self.error) = Default::default();
+            }
+            Err(trouble) => return Err(trouble),
+        }
+        Ok(())
+    }
+}
+
+impl Survey {
+    async fn read_shared(&mut self, server: &Duties) -> Result<()> {
+        match sql::glance::<Shared>(server, None, &Shared::query(server.programs.major)).await? {
+            Ok(shared) => {
+                let mut known = std::mem::take(&mut self.databases);
+                let keep = |name: &String| (name.clone(), known.remove(name).unwrap_or_default());
+                self.databases = shared.databases.iter().map(keep).collect();
+                self.shared = Some(shared);
+            }
+            Err(why) if why.is_in(&TOO_MANY_CONNECTIONS) => {
+                self.shared.iter_mut().for_each(|it| it.senders = 0)
+            }
+            Err(why) if why.is_in(&BUSY) => return Ok(()),
+            Err(why) => return passing(why.text),
+        }
+        self.due = Some(Instant::now() + EVERY);
+        Ok(())
+    }
+
+    async fn report(&self, server: &Duties) -> Result<()> {
+        let (Some(shared), mut defects) = (&self.shared, Defects::default()) else { return Ok(()) };
+        for (database, recorded, actual) in &shared.collations {
+            defects.add_collation(database, "default", recorded, actual);
+        }
+        self.databases.iter().for_each(|(name, it)| defects.add_database(name, it));
+        self.find_libraries(server, shared, &mut defects).await;
+        find_shortages(server, shared, &mut defects).await?;
+        let before = server.defects.replace(defects.0.values().cloned().collect());
+        for new in defects.0.values().filter(|it| !before.contains(it)) {
+            tracing::warn!("{}", new.text);
+        }
+        let is_whole = self.databases.values().all(|it| it.is_visited);
+        server.learn(News::Drift(DriftNews::Own(defects.0.into_keys().collect(), is_whole)));
+        Ok(())
+    }
+
+    async fn find_libraries(&self, server: &Duties, shared: &Shared, defects: &mut Defects) {
+        let (pgdata, major) = (&server.surroundings().options.pgdata, server.programs.major);
+        let (mut seen, mut all) = (BTreeSet::new(), Vec::new());
+        for (database, Database { needs, .. }) in &self.databases {
+            for name in needs.libraries.iter().filter(|it| seen.insert((*it, &needs.library_path)))
+            {
+                let files = library_files(name, &needs.library_path, &shared.libdir, major);
+                all.push((database.clone(), name.clone(), files));
+            }
+        }
+        let missing =
+            all.into_iter().filter(|(.., files)| !files.iter().any(|it| pgdata.join(it).is_file()));
+        for (database, name, _) in aside(|| Vec::from_iter(missing)).await {
+            let text = format!("the database {database} needs the library {name} (install it)");
+            defects.add("extension", &name, text);
+        }
+    }
+}
+
+/// A primary has its slots and WAL senders already.
+async fn find_shortages(server: &Duties, shared: &Shared, defects: &mut Defects) -> Result<()> {
+    let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
+    let mut slots = BTreeSet::from_iter(aside(|| sql::other_slots(pgdata)).await?);
+    if server.keeper().leads() || server.keeper().fate().is_some() {
+        return Ok(());
+    }
+    slots.extend(server.primary_slots().unwrap_or_default().into_keys());
+    let needed = slots.len() + sql::reserved_slots(server, &instance.configured);
+    if needed > shared.slots {
+        let text = format!(
+            "as the primary it needs {needed} replication slots, but it has {} (raise \
+             max_replication_slots, or drop slots)",
+            shared.slots
+        );
+        defects.add("slots", "", text);
+    }
+    let needed = sql::standbys(server) + OWN_SENDERS;
+    if needed > shared.senders {
+        let text = format!(
+            "as the primary it needs {needed} WAL senders, but {} are free (raise max_wal_senders, \
+             or end replication connections)",
+            shared.senders
+        );
+        defects.add("senders", "", text);
+    }
+    Ok(())
+}

@@ -1,0 +1,116 @@
+//! Measures what the replication slots keep, and empties those of ours that keep too much.
+//! [`Room`] decides.
+
+use std::fs;
+use std::time::Duration;
+
+use pgraft_failover::ServerId;
+use pgraft_supervisor::retention::{Held, Room, Verdict};
+use serde::Deserialize;
+use tokio::time::Instant;
+
+use super::{Duties, slots};
+use crate::directory::WAL;
+use crate::files::{self, megabytes};
+use crate::postgres::family;
+use crate::scope::{aside, in_time};
+use crate::sql;
+use crate::trouble::{Result, passing};
+
+/// How often PostgreSQL is asked while the disk has much room.
+const EVERY: Duration = Duration::from_secs(15);
+const DROP_LIMIT: Duration = Duration::from_secs(5);
+const QUERY: &str = "SELECT json_build_array(pg_size_bytes(current_setting('wal_keep_size')),
+        current_setting('autovacuum_freeze_max_age')::int, coalesce(json_agg(slots), '[]'))
+    FROM (SELECT slot_name AS name, restart_lsn - '0/0' AS start, active,
+                 greatest(age(xmin), age(catalog_xmin), 0) AS age
+            FROM pg_replication_slots
+           WHERE wal_status IS DISTINCT FROM 'lost' OR slot_type = 'physical') slots";
+
+#[derive(Deserialize)]
+struct Slot {
+    name: String,
+    start: Option<u64>,
+    active: bool,
+    age: u64,
+}
+
+impl Slot {
+    fn standby(&self) -> Option<ServerId> {
+        self.name.strip_prefix(sql::SLOT_PREFIX)?.parse().ok()
+    }
+
+    fn describe(&self, server: &Duties, held: Held, room: Room) -> String {
+        let owner = self.standby().map(|id| format!(" of {}", server.keeper().name_of(id)));
+        let rows =
+            (held.age > 0).then(|| format!(" and the old rows of {} transactions", held.age));
+        let [owner, rows] = [owner, rows].map(Option::unwrap_or_default);
+        let [wal, free] = [held.bytes.unwrap_or(0), room.free_bytes].map(megabytes);
+        format!("the slot {}{owner} keeps {wal} of WAL{rows}, and {free} are free", self.name)
+    }
+}
+
+/// `asked` is the time of the last query.
+pub(super) async fn limit(server: &Duties, asked: &mut Instant) -> Result<()> {
+    let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
+    let (wal, list) = (pgdata.join(WAL), slots::list_of_copies(server));
+    let look = move || {
+        let copies = fs::read_to_string(list).unwrap_or_default();
+        Result::Ok((
+            files::space(&wal)?,
+            files::names(&wal)?.len(),
+            copies,
+            family::is_ready(pgdata),
+        ))
+    };
+    let ((free_bytes, disk_bytes), segments, copies, is_ready) = aside(look).await?;
+    // Some file systems report no sizes.
+    let free_bytes = if disk_bytes == 0 { u64::MAX } else { free_bytes };
+    let (phase, is_tight) =
+        (server.keeper().phase(), segments as u64 * instance.segment_bytes > free_bytes / 2);
+    if !is_ready || !phase.is_steady() {
+        server.holders.take();
+        return Ok(());
+    } else if !is_tight && asked.elapsed() < EVERY {
+        return Ok(());
+    }
+    *asked = Instant::now();
+    let (kept_bytes, freeze_age, all): (u64, u64, Vec<Slot>) =
+        sql::glance(server, None, QUERY).await?.or_else(|it| passing(it.text))?;
+    let room = Room { free_bytes, kept_bytes: kept_bytes + 2 * instance.segment_bytes, freeze_age };
+    let (mut holders, mut has_emptied) = (Vec::new(), false);
+    for slot in all.iter().take_while(|_| server.keeper().phase() == phase) {
+        let is_copy = copies.lines().any(|it| it == slot.name) && !slot.active;
+        // A primary keeps the WAL for its archiver with or without the slot.
+        let (end, is_ours) = match server.keeper() {
+            keeper if keeper.leads() => (keeper.durable(), slot.standby().is_some()),
+            keeper => (keeper.replayed(), is_copy || slot.name == sql::ARCHIVE_SLOT),
+        };
+        let bytes = slot.start.map(|start| end.saturating_sub(start));
+        let held = Held { bytes, age: slot.age, is_active: slot.active, is_ours };
+        match room.judge(held) {
+            Verdict::Keep => {}
+            Verdict::Report => holders.push(slot.describe(server, held, room)),
+            Verdict::Empty => {
+                // The lock also keeps the standby from connecting again.
+                let _turn = instance.slots.lock().await;
+                in_time(DROP_LIMIT, empty(server, &slot.name)).await?;
+                tracing::warn!("emptied a slot, because {}", slot.describe(server, held, room));
+                has_emptied = true;
+            }
+        }
+    }
+    server.holders.replace(holders);
+    if has_emptied { sql::run(server, "CHECKPOINT").await } else { Ok(()) }
+}
+
+/// The slot then keeps nothing until it is renewed, like one that PostgreSQL has invalidated.
+async fn empty(server: &Duties, name: &str) -> Result<()> {
+    let statements = format!(
+        "SELECT pg_terminate_backend(active_pid, 2000) FROM pg_replication_slots
+          WHERE slot_name = '{name}';
+         SELECT pg_drop_replication_slot('{name}');
+         SELECT pg_create_physical_replication_slot('{name}')"
+    );
+    sql::run(server, &statements).await
+}

@@ -1,0 +1,148 @@
+//! What the databases need from the computer: libraries, extensions and collations.
+//!
+//! No library is loaded for a check, because that would run its code.
+
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+/// The first version that records the version of a database's own collation.
+const RECORDING_MAJOR: u32 = 15;
+/// The first version that searches `dynamic_library_path` for names that begin with `$libdir`.
+const SEARCHING_MAJOR: u32 = 18;
+
+/// A name, the version that the database has recorded, and the version on this computer.
+pub(crate) type Mismatch = (String, String, String);
+
+/// What one session can see of the whole server.
+#[derive(Default, Deserialize)]
+pub(crate) struct Shared {
+    pub(crate) databases: Vec<String>,
+    /// The databases whose collation of the C library has another version.
+    pub(crate) collations: Vec<Mismatch>,
+    pub(crate) libdir: String,
+    pub(crate) slots: usize,
+    /// The WAL senders that other programs do not use.
+    pub(crate) senders: usize,
+}
+
+/// What a session can see of its own database.
+#[derive(Default, Deserialize)]
+pub(crate) struct Needs {
+    pub(crate) libraries: Vec<String>,
+    pub(crate) library_path: String,
+    pub(crate) extensions: Vec<Mismatch>,
+    pub(crate) collations: Vec<Mismatch>,
+}
+
+/// A session in a template would delay `CREATE DATABASE`. The limit -2 marks a half dropped one.
+const IN_USE: &str = "datallowconn AND NOT datistemplate AND datconnlimit <> -2";
+
+/// `rows` has a name and the two versions. `OFFSET` keeps the functions from running for others.
+fn mismatches(rows: &str) -> String {
+    format!(
+        "array(SELECT json_build_array(name, recorded, coalesce(actual, 'none'))
+                 FROM ({rows} OFFSET 0) found (name, recorded, actual)
+                WHERE recorded <> coalesce(actual, '') ORDER BY name)"
+    )
+}
+
+fn database_collations(major: u32, name: &str, condition: &str) -> String {
+    if major >= RECORDING_MAJOR {
+        return format!(
+            "SELECT {name}, datcollversion, pg_database_collation_actual_version(oid)
+               FROM pg_database WHERE {IN_USE} AND {condition}"
+        );
+    }
+    // initdb has recorded the version for the collation with the same locale.
+    format!(
+        "SELECT {name}, collversion, pg_collation_actual_version(c.oid)
+           FROM pg_database JOIN pg_collation c ON collprovider = 'c'
+            AND lower(replace(collname, '-', '')) = lower(replace(datcollate, '-', ''))
+          WHERE {IN_USE}"
+    )
+}
+
+impl Shared {
+    pub(crate) fn query(major: u32) -> String {
+        // ICU can be missing, and its error would hide all other results.
+        let collations = mismatches(&database_collations(major, "datname", "datlocprovider = 'c'"));
+        format!(
+            "SELECT to_json(server) FROM (SELECT {collations} AS collations,
+                array(SELECT datname FROM pg_database WHERE {IN_USE}) AS databases,
+                (SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR') AS libdir,
+                current_setting('max_replication_slots')::int AS slots,
+                (SELECT current_setting('max_wal_senders')::int - count(*) FROM pg_stat_replication
+                  WHERE application_name <> 'pgraft') AS senders) server"
+        )
+    }
+}
+
+impl Needs {
+    pub(crate) fn query(major: u32) -> String {
+        let mut collations = "SELECT collname, collversion, pg_collation_actual_version(oid)
+              FROM pg_collation WHERE collversion IS NOT NULL AND oid IN (
+                SELECT unnest(indcollation) FROM pg_index
+                 UNION SELECT unnest(partcollation) FROM pg_partitioned_table)"
+            .to_owned();
+        if major >= RECORDING_MAJOR {
+            let own = database_collations(major, "'default'", "datname = current_database()");
+            collations += &format!(" UNION ALL {own}");
+        }
+        let collations = mismatches(&collations);
+        // Objects with lower ids are part of PostgreSQL.
+        let extensions = mismatches(
+            "SELECT extname, extversion, default_version FROM pg_extension
+               JOIN pg_available_extensions() ON name = extname WHERE oid >= 16384",
+        );
+        format!(
+            "SELECT to_json(needs) FROM (SELECT {collations} AS collations,
+                {extensions} AS extensions, current_setting('dynamic_library_path') AS library_path,
+                array(SELECT DISTINCT probin FROM pg_proc WHERE oid >= 16384 AND prolang = (
+                    SELECT oid FROM pg_language WHERE lanname = 'c')) AS libraries) needs"
+        )
+    }
+}
+
+/// Whether a version is certainly older than another one.
+pub(crate) fn is_older(version: &str, than: &str) -> bool {
+    let numbers =
+        |text: &str| text.split(['.', '-']).map(|it| it.parse().ok()).collect::<Option<Vec<u64>>>();
+    numbers(version).zip(numbers(than)).is_some_and(|(version, than)| version < than)
+}
+
+/// The files that PostgreSQL tries for a library. They can be relative to the data directory.
+pub(crate) fn library_files(name: &str, path: &str, libdir: &str, major: u32) -> Vec<PathBuf> {
+    let expand = |text: &str| {
+        text.strip_prefix("$libdir")
+            .map_or_else(|| text.to_owned(), |rest| format!("{libdir}{rest}"))
+    };
+    let bare = name.strip_prefix("$libdir/").filter(|_| major >= SEARCHING_MAJOR).unwrap_or(name);
+    let searched = path.split(':').filter(|_| !bare.contains('/'));
+    let files = searched.map(|folder| Path::new(&expand(folder)).join(bare));
+    let files = files.chain([expand(name).into()]);
+    files.flat_map(|file| [crate::files::with_suffix(&file, ".so"), file]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_library_is_searched_where_postgres_searches() {
+        let finds = |name, major, file: &str| {
+            library_files(name, "$libdir:/opt", "/lib", major).contains(&file.into())
+        };
+        assert!(finds("a", 17, "/lib/a.so") && finds("a.so", 17, "/opt/a.so"));
+        assert!(finds("$libdir/a-1.2", 17, "/lib/a-1.2.so") && finds("/x/a", 17, "/x/a.so"));
+        assert_eq!([17, 18].map(|major| finds("$libdir/a", major, "/opt/a.so")), [false, true]);
+    }
+
+    #[test]
+    fn versions_are_compared_as_numbers() {
+        assert_eq!(
+            ["1.9", "1.10", "2", "none"].map(|it| is_older(it, "1.10")),
+            [true, false, false, false]
+        );
+    }
+}

@@ -1,0 +1,134 @@
+//! Prefers the servers that can serve all that the last primary has served.
+//!
+//! A *defect* is something that a server lacks, for example a library. A server has *drifted* if it
+//! has a defect that the last serving primary did not have. It then lets the others try first. If
+//! it is appointed nevertheless, it stays closed, and hands over to a voter that has not drifted.
+//! Each wait has a limit, and no rule of the protocol depends on any of this.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pgraft_failover::{Command, ServerId};
+
+use super::Keeper;
+use super::events::DriftNews;
+use super::job::Job;
+use crate::supervisor::RESEND_MS;
+
+/// How long a primary that could take commits waits for an intact voter to fetch its WAL.
+const DETOUR_MS: u32 = 20_000;
+/// How many appointments in a row a server tries to pass on.
+const DETOURS_MAX: u32 = 2;
+
+#[derive(Debug, Default)]
+pub(super) struct Drift {
+    own: BTreeSet<u32>,
+    has_checked_all: bool,
+    /// The defects of the last primary that has served.
+    usual: Option<BTreeSet<u32>>,
+    /// For each standby: whether it is intact, and when it has said so.
+    standbys: BTreeMap<ServerId, (bool, u64)>,
+    /// The epoch that a switchover to this server, or its planned restart, is about to end.
+    chosen_in: Option<u64>,
+    /// While it passes its appointment on: how long it has waited.
+    detour_ms: Option<u32>,
+    /// The number of such appointments since a server has taken commits.
+    pub(super) detours: u32,
+    next_request_ms: u64,
+}
+
+impl Drift {
+    fn exists(&self) -> bool {
+        self.usual.as_ref().map_or(!self.own.is_empty(), |usual| !self.own.is_subset(usual))
+    }
+}
+
+impl Keeper {
+    /// Whether this server is known to have a defect that the last primary did not have.
+    pub fn has_drifted(&self) -> bool {
+        self.drift.usual.is_some() && self.drift.exists() && !self.takes_commits()
+    }
+
+    /// For the answers of a standby: whether nothing speaks against it as the primary.
+    pub fn is_intact(&self) -> bool {
+        !self.drift.exists() && !self.ailments().cannot_lead && self.notes.wanted.failed_turns == 0
+    }
+
+    /// For the pulses: the defects of this primary, if it serves and knows all of them.
+    pub fn served_defects(&self) -> Option<BTreeSet<u32>> {
+        (self.takes_commits() && self.drift.has_checked_all).then(|| self.drift.own.clone())
+    }
+
+    /// Whether this server is appointed, but stays closed to hand over to an intact one.
+    pub fn passes_on(&self) -> bool {
+        self.run.is_appointed && self.drift.detour_ms.is_some()
+    }
+
+    pub(super) fn on_drift(&mut self, news: DriftNews) {
+        let drift = &mut self.drift;
+        match news {
+            DriftNews::Own(defects, all) => (drift.own, drift.has_checked_all) = (defects, all),
+            DriftNews::Primary(defects) => drift.usual = Some(defects),
+            DriftNews::Standby(id, is_intact) => {
+                drift.standbys.insert(id, (is_intact, self.now_ms));
+            }
+        }
+    }
+
+    /// Whether its defects are a reason to let the others try first.
+    pub(super) fn stands_back(&self) -> bool {
+        self.drift.exists() && self.drift.chosen_in != Some(self.epoch())
+    }
+
+    pub(super) fn note_choice(&mut self) {
+        let Some(cluster) = &self.cluster else { return };
+        let is_chosen = cluster.successor == self.id || self.turn.returns;
+        self.drift.chosen_in = is_chosen.then_some(cluster.epoch);
+    }
+
+    /// On the primary: what a standby has recently said about itself.
+    pub(super) fn says_intact(&self, id: ServerId) -> Option<bool> {
+        let (is_intact, at_ms) = *self.drift.standbys.get(&id)?;
+        (self.now_ms < at_ms + u64::from(self.failover_after_ms())).then_some(is_intact)
+    }
+
+    /// This server has just been appointed.
+    pub(super) fn consider_detour(&mut self) {
+        let has_choice = self.cluster.iter().any(|it| it.rule.standbys > 0 && !it.paused);
+        let drift = &mut self.drift;
+        let begins = has_choice
+            && drift.exists()
+            && drift.chosen_in.is_none()
+            && drift.detours < DETOURS_MAX;
+        drift.detour_ms = begins.then_some(0);
+        drift.detours += u32::from(begins);
+        drift.standbys.clear();
+    }
+
+    pub(super) fn judge_drift(&mut self, ms: u32) {
+        if let Some(defects) = self.served_defects() {
+            self.drift.usual = Some(defects);
+        }
+        let (Some(waited_ms), Some(cluster)) = (self.drift.detour_ms, &self.cluster) else {
+            return;
+        };
+        // Without a lease it is closed anyway, and the steps of a switchover have their own limits.
+        if self.run.effects.lease_ms == 0 || self.job() == Some(Job::Prepare) || self.is_draining()
+        {
+            return;
+        }
+        let others = || cluster.rule.voters.iter().copied().filter(|id| Some(*id) != self.id);
+        let has_hope = |id| self.says_intact(id).unwrap_or(waited_ms < cluster.failover_after_ms);
+        if waited_ms > DETOUR_MS || !others().any(has_hope) {
+            self.drift.detour_ms = None;
+            return self.warn("this server opens with its defects, because no intact one is ready");
+        }
+        let ready = others().filter(|id| self.says_intact(*id) == Some(true) && self.is_near(*id));
+        let to = ready.min_by_key(|id| Some(*id) != cluster.preferred);
+        self.drift.detour_ms = Some(waited_ms + ms);
+        if to.is_some() && cluster.successor.is_none() && self.drift.next_request_ms <= self.now_ms
+        {
+            self.drift.next_request_ms = self.now_ms + u64::from(RESEND_MS);
+            self.orders.commands.push(Command::Switch { epoch: cluster.epoch, to });
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! How much a replication slot may keep. `max_slot_wal_keep_size` is a fixed size, but the free
+//! space of a disk changes, and that setting does not limit old rows.
+
+/// The status names an unused slot that keeps more WAL than this, however large the disk is.
+const NOTABLE_BYTES: u64 = 1 << 30;
+
+/// What a slot keeps.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Held {
+    /// The WAL. On a primary, only the part that the quorum has counts, so a standby that the
+    /// commits need keeps its slot. `None` if the slot is unused or invalid.
+    pub bytes: Option<u64>,
+    /// The age of the oldest transaction whose rows it keeps.
+    pub age: u64,
+    /// Whether a reader is connected.
+    pub is_active: bool,
+    /// Whether pgraft has created it.
+    pub is_ours: bool,
+}
+
+/// What a server can afford.
+#[derive(Clone, Copy, Debug)]
+pub struct Room {
+    /// The free space on the disk of the WAL.
+    pub free_bytes: u64,
+    /// The WAL that PostgreSQL keeps without any slot.
+    pub kept_bytes: u64,
+    /// `autovacuum_freeze_max_age`.
+    pub freeze_age: u64,
+}
+
+/// What to do with a slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Nothing.
+    Keep,
+    /// The status names it.
+    Report,
+    /// It must let go of all that it keeps.
+    Empty,
+}
+
+impl Room {
+    /// A slot of ours may keep as much WAL as the disk still has free space.
+    pub fn judge(self, slot: Held) -> Verdict {
+        let bytes = slot.bytes.filter(|bytes| *bytes > self.kept_bytes).unwrap_or(0);
+        // A standby that only restarts is not far behind.
+        let is_absent = !slot.is_active && (bytes > 0 || slot.bytes.is_none());
+        let is_old = slot.age > self.freeze_age / 2;
+        let is_notable = bytes > NOTABLE_BYTES || slot.age > self.freeze_age / 200;
+        if slot.is_ours && (bytes > self.free_bytes || (is_absent && is_old)) {
+            Verdict::Empty
+        } else if bytes > self.free_bytes / 2 || is_old || (is_notable && !slot.is_active) {
+            Verdict::Report
+        } else {
+            Verdict::Keep
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Verdict::{Empty, Keep, Report};
+    use super::*;
+
+    const ROOM: Room = Room { free_bytes: 100, kept_bytes: 10, freeze_age: 2_000 };
+
+    fn ours(bytes: u64) -> Held {
+        Held { bytes: Some(bytes), is_ours: true, ..Held::default() }
+    }
+
+    #[test]
+    fn the_limit_follows_the_free_space_and_spares_the_slots_of_users() {
+        assert_eq!([50, 100, 101].map(|it| ROOM.judge(ours(it))), [Keep, Report, Empty]);
+        assert_eq!(ROOM.judge(Held { is_active: true, ..ours(101) }), Empty);
+        assert_eq!(ROOM.judge(Held { is_ours: false, age: 9_999, ..ours(999) }), Report);
+        let full = Room { free_bytes: 0, ..ROOM };
+        assert_eq!([10, 11].map(|it| full.judge(ours(it))), [Keep, Empty]);
+    }
+
+    #[test]
+    fn only_an_absent_standby_loses_its_old_rows() {
+        let aged = |age| Held { age, ..ours(11) };
+        assert_eq!([10, 1_000, 1_001].map(|it| ROOM.judge(aged(it))), [Keep, Report, Empty]);
+        assert_eq!(ROOM.judge(Held { bytes: None, ..aged(1_001) }), Empty);
+        assert_eq!(ROOM.judge(Held { bytes: Some(1), ..aged(1_001) }), Report);
+        assert_eq!(ROOM.judge(Held { is_active: true, ..aged(1_001) }), Report);
+    }
+}
