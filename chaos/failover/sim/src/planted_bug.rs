@@ -32,8 +32,8 @@ pub enum PlantedBug {
     SilentPromotion,
     /// A standby gives its read lease back, and goes on using it.
     ReturnedLeaseKept,
-    /// A primary gives a read index although its own lease has ended.
-    IndexWithoutLease,
+    /// A read index counts for the reads that began after its question.
+    IndexTimedAtAnswer,
     /// A rewind that fails without a change is repeated for ever.
     EndlessRewinds,
     /// A canceled job is reported as done while its thread still runs.

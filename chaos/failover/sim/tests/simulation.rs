@@ -108,6 +108,7 @@ fn canary_planted_bugs_are_found() {
     assert_found(PlantedBug::OwnTimeline, Property::OneContent);
     assert_found(PlantedBug::NoCheckpoint, Property::NoNeedlessCopy);
     assert_found(PlantedBug::EndlessRewinds, Property::Progress);
+    assert_found(PlantedBug::IndexTimedAtAnswer, Property::NoStaleRead);
     assert_found(PlantedBug::ReturnedLeaseKept, Property::NoStaleRead);
     assert_found(PlantedBug::NoTrialStart, Property::NoBadSettings);
     assert_found(PlantedBug::FailedResumeUnnoticed, Property::Progress);
@@ -121,7 +122,6 @@ fn canary_planted_bugs_are_found() {
 fn canary_planted_bugs_that_rarely_do_harm_are_found() {
     assert_found(PlantedBug::TicketIgnored, Property::NoLoss);
     assert_found(PlantedBug::NoMarginForClocks, Property::NoStaleRead);
-    assert_found(PlantedBug::IndexWithoutLease, Property::NoStaleRead);
     assert_found(PlantedBug::SleepUnnoticed, Property::NoStaleRead);
     assert_found(PlantedBug::SilentPromotion, Property::RollingRestart);
     assert_found(PlantedBug::HandOverEarly, Property::NoStaleRead);

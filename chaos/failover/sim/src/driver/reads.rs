@@ -2,7 +2,7 @@
 
 use pgraft_failover::ServerId;
 use pgraft_supervisor::keeper::Event::Protocol;
-use pgraft_supervisor::reads::{ASK_MS, Ask, INDEX_MS, LOAN_MS, Offer};
+use pgraft_supervisor::reads::{ASK_MS, Ask, LOAN_MS, Offer};
 use pgraft_supervisor::{Effects, Gate, Input};
 
 use super::Driver;
@@ -63,16 +63,17 @@ impl Driver {
 
     pub(super) fn on_ask(&mut self, world: &mut World, from: ServerId, loan: u64, ask: Ask) {
         let effects = self.answer(world, Protocol(Input::Asked((from, loan), ask)));
-        let Some(mut offer) = effects.offer else { return };
-        if world.bug == Some(PlantedBug::IndexWithoutLease) {
-            offer.ms = offer.ms.max(INDEX_MS);
-        }
+        let Some(offer) = effects.offer else { return };
         world.mail.send(self.id, from, Message::Offer { loan, offer });
     }
 
     pub(super) fn on_offer(&mut self, world: &mut World, loan: u64, offer: Offer) {
         if let Some(asked_ms) = self.borrowing.asked_ms.take_if(|_| self.borrowing.loan == loan) {
             self.borrowing.due_ms = self.now_ms + u64::from(ASK_MS);
+            if world.bug == Some(PlantedBug::IndexTimedAtAnswer) {
+                let at = world.acknowledgements();
+                self.step(world, Input::Asking { at, declines_lease: true });
+            }
             self.step(world, Input::Offered(offer, self.age_ms(world, asked_ms)));
         }
     }
