@@ -1,11 +1,12 @@
 //! Slots, WAL senders and disk space run out.
 
 use pgraft_servers::disks::Disk;
-use pgraft_servers::network;
+use pgraft_servers::{Process, network};
 
 use super::drift::expect;
 use super::{begin_three, refusal, require, require_words, wal_record};
 use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster, GATE, pairs};
+use crate::site::at;
 
 const COUNT: &str = "SELECT count(*) FROM pg_replication_slots";
 
@@ -21,13 +22,17 @@ pub(super) fn slots(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.begin()?;
     cluster.lead(1)?;
     cluster.slow_clients_down();
-    let (reader, mut readers) = (format!("host={} replication=true", network::host(2)), Vec::new());
-    cluster.wait("all WAL senders are in use", |it| {
-        readers.extend(it.login.connect(&reader));
-        (readers.len() == 20).then_some(())
-    })?;
+    let keywords = format!("host={} user=postgres replication=database", network::host(2));
+    let log = cluster.folder.join("readers.log");
+    let readers = (0..20).map(|_| {
+        let mut psql = cluster.site.command("psql");
+        Process::start(psql.args([&keywords, "-Xc", "SELECT pg_sleep(600)"]), &log)
+    });
+    let _readers: Vec<_> = readers.collect::<Result<_, _>>().map_err(at(&log))?;
+    let senders = "FROM pg_stat_replication WHERE application_name = 'psql'";
+    cluster.wait_for_sql(2, &format!("SELECT count(*) > 16 {senders}"), "t")?;
     expect(cluster, 2, &["senders"], false)?;
-    drop(readers);
+    cluster.sql(2, &format!("SELECT pg_terminate_backend(pid) {senders}"))?;
 
     cluster.sql(2, &create(20))?;
     expect(cluster, 2, &["slots"], false)?;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pgraft_run_types::control::Defect;
-use pgraft_supervisor::keeper::{DriftNews, JobId, News};
+use pgraft_supervisor::keeper::{DriftNews, Fact, JobId, News};
 use tokio::time::Instant;
 
 use super::Duties;
@@ -184,10 +184,13 @@ impl Survey {
     }
 }
 
-/// A primary has its slots and WAL senders already.
+/// Only a standby has these defects.
 async fn find_shortages(server: &Duties, shared: &Shared, defects: &mut Defects) -> Result<()> {
     let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
     let mut slots = BTreeSet::from_iter(aside(|| sql::other_slots(pgdata)).await?);
+    if slots.len() + sql::reserved_slots(server, &instance.configured) > shared.slots {
+        server.see(&instance, Fact::LacksSlots);
+    }
     if server.keeper().leads() || server.keeper().fate().is_some() {
         return Ok(());
     }

@@ -3,6 +3,7 @@
 //! A *defect* is something that a server lacks, for example a library. A server has *drifted* if it
 //! has a defect that the last serving primary did not have. It then lets the others try first. If
 //! it is appointed nevertheless, it stays closed, and hands over to a voter that has not drifted.
+//! A server that waits for the copy of a `reinit` does the same.
 //! Each wait has a limit, and no rule of the protocol depends on any of this.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +12,8 @@ use pgraft_failover::{Command, ServerId};
 
 use super::Keeper;
 use super::events::DriftNews;
-use super::job::Job;
+use super::job::{Job, Stop};
+use super::notes::Wish;
 use crate::supervisor::RESEND_MS;
 
 /// How long a primary that could take commits waits for an intact voter to fetch its WAL.
@@ -50,7 +52,10 @@ impl Keeper {
 
     /// For the answers of a standby: whether nothing speaks against it as the primary.
     pub fn is_intact(&self) -> bool {
-        !self.drift.exists() && !self.ailments().cannot_lead && self.notes.wanted.failed_turns == 0
+        !self.drift.exists()
+            && !self.awaits_reinit()
+            && !self.ailments().cannot_lead
+            && self.notes.wanted.failed_turns == 0
     }
 
     /// For the pulses: the defects of this primary, if it serves and knows all of them.
@@ -76,7 +81,12 @@ impl Keeper {
 
     /// Whether its defects are a reason to let the others try first.
     pub(super) fn stands_back(&self) -> bool {
-        self.drift.exists() && self.drift.chosen_in != Some(self.epoch())
+        self.awaits_reinit() || (self.drift.exists() && self.drift.chosen_in != Some(self.epoch()))
+    }
+
+    /// Whether the operator has called its data directory damaged.
+    pub fn awaits_reinit(&self) -> bool {
+        self.notes.wanted.wish == Some(Wish::Reinit)
     }
 
     pub(super) fn note_choice(&mut self) {
@@ -91,13 +101,20 @@ impl Keeper {
         (self.now_ms < at_ms + u64::from(self.failover_after_ms())).then_some(is_intact)
     }
 
+    /// A new primary that can send no WAL starts again, also if no other server could replace it.
+    pub(super) fn on_lack_of_slots(&mut self) {
+        if self.leads() && self.durable() == 0 && self.turn_ms() > self.failover_after_ms().into() {
+            self.warn("PostgreSQL must start again, with more replication slots");
+            self.start_again(Stop::Immediate);
+        }
+    }
+
     /// This server has just been appointed.
     pub(super) fn consider_detour(&mut self) {
         let has_choice = self.cluster.iter().any(|it| it.rule.standbys > 0 && !it.paused);
-        let drift = &mut self.drift;
+        let (awaits_reinit, drift) = (self.awaits_reinit(), &mut self.drift);
         let begins = has_choice
-            && drift.exists()
-            && drift.chosen_in.is_none()
+            && (awaits_reinit || (drift.exists() && drift.chosen_in.is_none()))
             && drift.detours < DETOURS_MAX;
         drift.detour_ms = begins.then_some(0);
         drift.detours += u32::from(begins);

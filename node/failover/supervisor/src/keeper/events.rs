@@ -74,6 +74,8 @@ pub enum Fact {
     WalMissing,
     /// Why it could not work as the primary, or `None` if it could.
     Obstacle(Option<String>),
+    /// It has too few replication slots for a primary. Its next start has enough.
+    LacksSlots,
     /// It is not in recovery.
     Promoted,
     /// In a shutdown: the standbys have all its WAL.

@@ -177,6 +177,7 @@ impl Keeper {
             Fact::Reached(position) if self.run.supervisor.is_some() => {
                 self.notes.wanted.reached = self.notes.wanted.reached.max(position);
             }
+            Fact::LacksSlots => self.on_lack_of_slots(),
             Fact::WalMissing => self.run.lacks_of_wal += 1,
             Fact::Obstacle(why) => {
                 if let (None, Some(why)) = (self.obstacle(), &why) {
