@@ -8,7 +8,7 @@ use pgraft_servers::disks::Disk;
 
 use super::rewind::diverge;
 use super::{begin_three, require, require_words};
-use crate::cluster::{COPY, Cluster, POSTMASTER};
+use crate::cluster::{COPY, Cluster, GATE, POSTMASTER, pairs};
 
 /// A shutdown of this server then waits for ever.
 fn freeze_worker(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
@@ -92,6 +92,12 @@ pub(super) fn waiting_reinit(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.until("n3 waits for room", |it| it.own(3).note.contains("too little room"))?;
     cluster.lead(2)?;
     require(!cluster.own(3).fit, "the damaged standby can be appointed")?;
+    // It has the most WAL when the primary fails, so it must take part.
+    cluster.cut(pairs(&[2], &[1]), GATE)?;
+    cluster.commit(5)?;
+    let since_us = cluster.kill(&[2]);
+    require(cluster.takeover(since_us, 2)? == 1, "the damaged standby has taken commits")?;
+    cluster.recover()?;
     cluster.kill(&[3]);
     cluster.shell(3, "rm ../ballast")?;
     cluster.start(3)?;
@@ -104,11 +110,14 @@ pub(super) fn orphaned_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.lead(1)?;
     cluster.stop(3)?;
     let writer = "for n in $(seq 900); do date > $PGDATA/stray; sleep .1; done";
-    cluster.member(3).flags = vec![format!("--copy-command=setsid -f sh -c '{writer}'; sleep 90")];
+    cluster.member(3).flags = vec![format!("--copy-command=setsid -f sh -c '{writer}'; sleep 200")];
     cluster.recover()?;
     cluster.pgraft(1, "failover reinit n3")?;
     let stray = cluster.members[&3].pgdata.join("stray");
     cluster.until("the command writes", |_| stray.exists())?;
+    cluster.commit(5)?;
+    cluster.kill(&[1]);
+    cluster.until("n2 is appointed during the copy", |it| it.appointed(2) == Some(2))?;
     cluster.process(3).signal(libc::SIGKILL);
     cluster.wait_for_end(3)?;
     cluster.member(3).flags.clear();

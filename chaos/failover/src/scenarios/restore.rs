@@ -105,6 +105,8 @@ pub(super) fn abandon(cluster: &mut Cluster<'_>) -> Result<(), String> {
         }
         Ok(())
     })?;
+    let source = "SELECT source FROM pg_settings WHERE name = 'synchronous_standby_names'";
+    cluster.wait_for_sql(c, source, "configuration file")?;
     cluster.discard(a);
     cluster.discard(b);
     cluster.wait_for_sql(c, "SELECT to_regclass('elsewhere') IS NULL", "t")

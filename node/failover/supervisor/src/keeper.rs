@@ -77,7 +77,7 @@ pub struct Keeper {
     cluster: Option<Cluster>,
     plan: Plan,
     is_old_machine: bool,
-    /// The last command about this server's membership, and its time.
+    /// The last command that no supervisor has sent, and its time.
     registered: Option<(Command, u64)>,
     /// The end of the primary's WAL in its last pulse, and the time of that pulse.
     last_pulse: Option<(Position, u64)>,

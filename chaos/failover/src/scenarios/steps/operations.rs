@@ -285,6 +285,9 @@ impl Going {
             cluster.start_clients(&ALL);
             cluster.slow_clients_down();
         }
+        if self.operation == Takeover {
+            cluster.until("nobody is preferred", |it| it.pgraft(1, "failover prefer").is_ok())?;
+        }
         cluster.commit(1)
     }
 }

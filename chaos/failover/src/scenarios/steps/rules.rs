@@ -116,6 +116,7 @@ fn is_reported(
                 false
             }
             Kind::Fail if !case.lasts || it.own(node).role == Role::Unknown => true,
+            Kind::Fail if it.strikes(node) == 1 => is_past(SHOWN_US / 2),
             Kind::Fail => {
                 logged.iter().any(|(node, _)| names_it(&it.own(*node).note)) || is_past(SHOWN_US)
             }

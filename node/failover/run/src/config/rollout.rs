@@ -87,7 +87,10 @@ async fn prove(server: &Configuration, number: u64) -> Result<()> {
         reload(server, number).await?;
         for _ in 1..ATTEMPTS {
             match examine().await {
-                Err(_) if server.keeper().obstacle().is_none() => sleep(RETRY).await,
+                Err(why) if server.keeper().obstacle().is_none() => {
+                    tracing::info!("the check of version {number} is repeated: {why}");
+                    sleep(RETRY).await;
+                }
                 examined => return examined,
             }
         }

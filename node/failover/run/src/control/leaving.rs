@@ -54,7 +54,9 @@ async fn primary(server: &Jobs, cluster: &Cluster) -> Result<()> {
     }
     let streams = |id: &u64| server.followers().get(id).is_some_and(|it| it.stream.is_some());
     let streaming = cluster.members.keys().copied().filter(streams).collect();
-    pursue(server, Goal::ReleasePrimary(streaming), HAND_OVER_MAX, is_released).await
+    pursue(server, Goal::ReleasePrimary(streaming), HAND_OVER_MAX, is_released).await?;
+    server.within(ANSWER_LIMIT, |keeper| keeper.cluster().is_some_and(|it| it.paused)).await;
+    Ok(())
 }
 
 async fn standby(server: &Jobs, cluster: &Cluster) -> Result<()> {

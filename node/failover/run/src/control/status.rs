@@ -56,10 +56,9 @@ pub(crate) fn own(server: &Jobs) -> Status {
     parts.retain(|part| !part.is_empty());
     let (failures, last_failure) = keeper.last_failure();
     let flushed = Some(keeper.flushed()).filter(|it| *it != Position::default());
-    let complete = contents == Contents::Complete
-        && keeper.notes().wish != Some(Wish::Reinit)
-        && !matches!(role, Role::Abandoned | Role::Released);
-    let is_able = complete && !ailments.cannot_lead && !is_stuck;
+    let complete =
+        contents == Contents::Complete && !matches!(role, Role::Abandoned | Role::Released);
+    let is_able = complete && !ailments.cannot_lead && !is_stuck && !keeper.awaits_reinit();
     let lag = |end: Position| end.lsn.saturating_sub(keeper.replayed());
     Status {
         id: keeper.id().unwrap_or_default(),

@@ -42,16 +42,15 @@ pub(super) async fn prove_readiness(
         return Ok(());
     }
     let generation = instance.generation();
-    let query = match proven.filter(|it| it.0 == generation && server.keeper().obstacle().is_none())
-    {
-        _ if !takes_connections || !server.keeper().phase().is_steady() => return Ok(()),
-        Some((_, at)) if at.elapsed() < VALID => return Ok(()),
-        Some(_) => "SELECT",
-        None => OVERRULED,
-    };
+    let is_new =
+        match proven.filter(|it| it.0 == generation && server.keeper().obstacle().is_none()) {
+            _ if !takes_connections || !server.keeper().phase().is_steady() => return Ok(()),
+            Some((_, at)) if at.elapsed() < VALID => return Ok(()),
+            earlier => earlier.is_none(),
+        };
     let answer = async {
         sql::run_as(server, "true", "IDENTIFY_SYSTEM").await?;
-        sql::row(server, query).await
+        sql::row(server, OVERRULED).await
     };
     let row = match in_time(ANSWER_LIMIT * 2, answer).await {
         Err(_) if server.keeper().obstacle().is_some() => return Ok(()),
@@ -59,7 +58,7 @@ pub(super) async fn prove_readiness(
     };
     server.see(&instance, Fact::Obstacle(None));
     *proven = Some((generation, Instant::now()));
-    if let Some(names) = row.first().filter(|names| !names.is_empty()) {
+    if let Some(names) = row.first().filter(|names| is_new && !names.is_empty()) {
         tracing::warn!("pgraft run or postgres_options overrule the files' value of {names}");
     }
     aside(move || layout.store(options)).await

@@ -1,15 +1,16 @@
-//! Puts together the command line of every start of PostgreSQL on the data directory. All starts
-//! get the same settings, and then the few that their purpose needs.
+//! Puts together the command line of every start of PostgreSQL on the data directory.
 
 use tokio::process::Command;
 
 use crate::hub::Hub;
 use crate::link::local;
-use crate::postgres::logical;
 use crate::postgres::programs::ControlData;
 use crate::postgres::settings::{Configured, PRELOAD, without_pgraft};
 use crate::sql;
 use crate::trouble::Result;
+
+/// An ordinary server gets only what it needs to start, and to replay all its WAL.
+const FOR_ORDINARY: [&str; 5] = [PRELOAD, "data_directory", "pgraft.", "recovery_", "wal_level"];
 
 #[derive(Clone, Copy)]
 pub(super) enum Purpose {
@@ -45,6 +46,9 @@ impl Launch {
     fn settings(&self, server: &Hub) -> Result<Vec<(&'static str, String)>> {
         let Launch { purpose, configured, control } = self;
         let mut all = configured.for_cluster(&server.options, control.sizes().0)?;
+        if let Purpose::Leave(_) | Purpose::Alone = purpose {
+            all.retain(|(name, _)| FOR_ORDINARY.iter().any(|start| name.starts_with(start)));
+        }
         let recovers = matches!(purpose, Purpose::Standby { .. } | Purpose::Leave(_));
         all.extend(configured.raised(recovers.then_some(control)));
         let [.., (name, limit)] = configured.limits(None);
@@ -62,9 +66,6 @@ impl Launch {
             all.extend((!restores).then_some(("restore_command", String::new())));
             return Ok(all);
         }
-        // Nothing must wait for standbys.
-        all.retain(|(name, _)| logical::SETTINGS.iter().all(|(for_slots, _)| for_slots != name));
-        all.push(("synchronous_standby_names", String::new()));
         match purpose {
             Purpose::Leave(timeline) => all.extend([
                 ("recovery_target_timeline", timeline.to_string()),
@@ -72,7 +73,10 @@ impl Launch {
                 ("hot_standby", "off".to_owned()),
             ]),
             // The extension refuses a start without the fence.
-            Purpose::Single => all.push((PRELOAD, without_pgraft(configured.get(PRELOAD)))),
+            Purpose::Single => all.extend([
+                (PRELOAD, without_pgraft(configured.get(PRELOAD))),
+                ("synchronous_standby_names", String::new()),
+            ]),
             Purpose::Standby { .. } | Purpose::Alone => {}
         }
         Ok(all)

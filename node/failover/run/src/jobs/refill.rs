@@ -146,7 +146,9 @@ pub(super) async fn measure(server: &Jobs, primary: ServerId) -> Result<()> {
         }
         let (needed, room) = (megabytes(size.bytes + SPARE_BYTES), megabytes(room));
         let pgdata = pgdata.display();
-        passing(format!("too little room: it needs {needed}, but {pgdata} has {room}; make room"))
+        passing(format!(
+            "too little room for a copy: it needs {needed}, but {pgdata} has {room}; make room"
+        ))
     })
     .await
 }

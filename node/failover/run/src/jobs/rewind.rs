@@ -24,8 +24,6 @@ struct Said {
     is_connected: bool,
     has_begun: bool,
     has_failed: bool,
-    /// Whether the stop was cut short. The next one gets more time, so this attempt does not count.
-    is_unclean: bool,
 }
 
 impl Said {
@@ -33,14 +31,13 @@ impl Said {
         let has = |start| line.strip_prefix("pg_rewind: ").is_some_and(|it| it.starts_with(start));
         self.is_connected |= has("connected to server");
         self.has_begun |= has("need to copy") || line.ends_with("copied");
-        self.is_unclean |= line.ends_with("must be shut down cleanly");
         self.has_failed |= has("error:") || has("fatal:");
     }
 
     fn failure(&self) -> Rewind {
         match self {
             Said { has_begun: true, .. } | Said { has_failed: false, .. } => Rewind::Broken,
-            Said { is_connected: true, is_unclean: false, .. } => Rewind::Unchanged,
+            Said { is_connected: true, .. } => Rewind::Unchanged,
             Said { .. } => Rewind::Unconnected,
         }
     }

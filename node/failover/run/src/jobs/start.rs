@@ -13,14 +13,14 @@ use super::launch::{Launch, Purpose};
 use super::{Jobs, leaving};
 use crate::instance::Instance;
 use crate::layout::Layout;
-use crate::postgres::children::run_tool;
+use crate::postgres::children::{output, run_tool};
 use crate::postgres::process::Process;
 use crate::postgres::programs::ControlData;
-use crate::postgres::settings::{Configured, PRELOAD};
+use crate::postgres::settings::{Configured, PRELOAD, show};
 use crate::postgres::timelines::Timelines;
 use crate::postgres::{logical, own_files, preload, two_phase};
 use crate::scope::{aside, in_time};
-use crate::trouble::{Result, passing};
+use crate::trouble::{At, Result, passing};
 use crate::{config, files, notes, sql};
 
 /// No server takes commits while the limits are lowered.
@@ -51,6 +51,7 @@ pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
     if mode == Mode::Alone {
         // The last server of a cluster must start even without one of its disks.
         server.tried("the check of the folders", layout.map(drop));
+        forget_standbys(server).await?;
         server.launch.set(Some(read(server, Purpose::Alone).await?));
         return Ok(Outcome::Done);
     }
@@ -79,6 +80,23 @@ pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
     aside(move || notes::mark(pgdata, marker)).await?;
     server.launch.set(Some(launch));
     Ok(Outcome::Marked(system))
+}
+
+/// The cluster has overruled this setting. A value from the time before would stop all commits.
+async fn forget_standbys(server: &Jobs) -> Result<()> {
+    const NAME: &str = "synchronous_standby_names";
+    let (options, file) = (&server.options, server.options.pgdata.join("postgresql.auto.conf"));
+    let old = output(&mut show(&server.programs, &options.pgdata, &options.postgres_options, NAME))
+        .await?;
+    if old.is_empty() || !options.pgdata.join(MARKER).exists() {
+        return Ok(());
+    }
+    tracing::warn!("{NAME} was {old:?}, and is emptied in postgresql.auto.conf");
+    aside(move || {
+        let text = if file.exists() { fs::read(&file).at(&file)? } else { Vec::new() };
+        files::write(&file, [text.trim_ascii_end(), format!("\n{NAME} = ''\n").as_bytes()].concat())
+    })
+    .await
 }
 
 /// Returns the port.

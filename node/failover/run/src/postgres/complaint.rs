@@ -56,8 +56,11 @@ pub(super) fn first_error(log: &str) -> Option<String> {
     let all = &all[start.unwrap_or(0)..];
     let has = |at: usize, words: &[&str]| words.iter().any(|it| all[at].1.contains(it));
     let is_harmless = |at: usize| all[at].1.ends_with("code 1") && has(at, &["worker \""]);
-    let child = (0..all.len()).find(|at| has(*at, &OF_CHILDREN) && !is_harmless(*at));
-    let request = (0..all.len()).find(|at| has(*at, &["shutdown request"]));
+    let logged = || {
+        (0..all.len()).filter(|at| all[*at].0 == "LOG" && !has(*at, &["statement: ", "execute "]))
+    };
+    let child = logged().find(|at| has(*at, &OF_CHILDREN) && !is_harmless(*at));
+    let request = logged().find(|at| has(*at, &["shutdown request"]));
     let is_fatal = |at: &usize| all[*at].0 == "FATAL" && !has(*at, &OF_SESSIONS);
     let fatal = (0..child.unwrap_or(all.len())).rfind(is_fatal);
     let panic = all.iter().position(|(level, _)| *level == "PANIC");
@@ -97,7 +100,7 @@ mod tests {
             ("LOG:  bad line\nFATAL:  could not load rules", "bad line; could not load rules"),
             ("2026,,,3,,0,FATAL,XX000,\"no \"\"a\"\", sorry\",,,\"\"", "no \"a\", sorry"),
             (r#"{"error_severity":"FATAL","message":"no \"a\""}"#, "no \"a\""),
-            ("STATEMENT:  SELECT 'PANIC:  no'\npostgres: no file", "no file"),
+            ("STATEMENT:  'PANIC:  shutdown request'\npostgres: no file", "no file"),
         ] {
             assert_eq!(first_error(&format!("{old}{log}")).as_deref(), Some(expected));
         }

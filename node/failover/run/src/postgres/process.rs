@@ -93,6 +93,10 @@ impl Process {
                 None => sleep(WATCH_POLL).await,
             }
         };
+        // It has had no time for a message, so the last error in its log is that of a session.
+        if end.contains("SIGKILL") {
+            return format!("PostgreSQL has been killed ({end})");
+        }
         let (mut messages, pgdata) = (self.messages.clone(), self.pgdata.clone());
         let _a_child_has_the_pipe = timeout(WATCH_POLL, messages.wait_for(|_| false)).await.is_ok();
         let mut log = String::from_utf8_lossy(&messages.borrow()).into_owned();

@@ -6,6 +6,7 @@ use super::Keeper;
 use super::events::{News, Served, SettingsNews};
 use super::job::Stop;
 use crate::interface::Input;
+use crate::phase::Phase;
 use crate::rollout::Rollout;
 use crate::supervisor::RESEND_MS;
 
@@ -109,7 +110,9 @@ impl Keeper {
     }
 
     pub(super) fn register(&mut self) {
-        let Some(command) = self.registration() else { return };
+        let Some(command) = self.leave_while_refilling().or_else(|| self.registration()) else {
+            return;
+        };
         let is_on_its_way = |(sent, at_ms): &(Command, u64)| {
             *sent == command && self.now_ms < at_ms + u64::from(RESEND_MS)
         };
@@ -122,6 +125,10 @@ impl Keeper {
     /// The command that the machine needs from this server about itself, if any.
     fn registration(&self) -> Option<Command> {
         let (id, cluster, setup) = (self.id?, self.cluster.as_ref()?, &self.setup);
+        if self.fate == Some(Phase::Released) {
+            // The standbys then stay as they are. No other server could be appointed anyway.
+            return (cluster.primary == id && !cluster.paused).then_some(Command::Pause(true));
+        }
         let (name, gate) = (setup.name.clone(), setup.gate.clone());
         let own = Member { name, gate, failover_after_ms: setup.failover_after_ms };
         if cluster.members.get(&id) != Some(&own) {

@@ -1,20 +1,19 @@
 //! The rows of the table for rewinds and copies. Nothing is changed before PostgreSQL has stopped,
 //! the primary has answered after that, and the server's own files are saved.
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Command, Fitness, Left, Position, ServerId, Statement};
 
 use super::Keeper;
 use super::job::{Clearing, Folders, Job, Outcome, Stop};
 use super::notes::{Condition, Wish};
 use crate::directory::Rewind;
+use crate::interface::Contents;
 use crate::phase::Phase;
 
 /// The time until a running standby tries again to begin a copy.
 const RETRY_MS: u64 = 2_000;
 /// A standby is copied when the primary has lacked its next segment this often in a row.
 const MISSING_WAL_MAX: u32 = 3;
-/// How long a rewind or a copy waits for a silent primary, while an appointment is due.
-const TRANSFER_SILENCE_MS: u64 = 30_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Refill {
@@ -24,6 +23,8 @@ pub(super) struct Refill {
     /// Whether the supervisor still does its work, and continues if the copy cannot begin.
     pub(super) run_can_go_on: bool,
     was_missing: bool,
+    /// Whether the stop was cut short. The next one gets more time, so this rewind does not count.
+    pub(super) was_hurried: bool,
     folders: Folders,
     /// The last run has confirmed no later WAL. It is the default if that is not known.
     pub(super) confirmed: Position,
@@ -43,12 +44,13 @@ impl Keeper {
     }
 
     pub(super) fn begin_rewind(&mut self, source: ServerId) -> Job {
-        if !self.attempts.may_rewind() || self.wishes(Wish::Reinit) {
+        if !self.attempts.may_rewind() {
             return self.begin_copy(source, false);
         }
         let name = self.name_of(source);
         self.inform(format!("rewinding, because this server has WAL that {name} does not have"));
         (self.refill.kind, self.refill.source) = (Some(Phase::Rewinding), source);
+        self.refill.was_hurried = false;
         Job::Offer(source)
     }
 
@@ -57,11 +59,9 @@ impl Keeper {
         (self.refill.kind, self.refill.due_ms) = (None, self.now_ms + RETRY_MS);
     }
 
-    /// No server could be copied, and the next appointment may need this one.
+    /// No other server could take over, so this one has the only data that could be copied.
     pub(super) fn give_up_reinit_if_appointed(&mut self) {
-        let is_primary = self.cluster.as_ref().is_some_and(|it| Some(it.primary) == self.id);
-        if is_primary
-            && self.run.supervisor.is_some()
+        if self.takes_commits()
             && self.notes.wanted.wish.take_if(|it| *it == Wish::Reinit).is_some()
         {
             self.record_failure("reinit", "this server has been appointed as the primary");
@@ -89,23 +89,43 @@ impl Keeper {
         }
     }
 
-    /// An appointment may need this server's position, which it states only in a run.
-    pub(super) fn give_up_silent_source(&mut self) {
-        let (Some((job, _)), Some(cluster)) = (self.agenda.running(), &self.cluster) else {
-            return;
+    /// Whether the primary is silent, and another voter waits for an appointment.
+    fn is_appointment_due(&self) -> bool {
+        let Some(cluster) = self.cluster.as_ref().filter(|it| Some(it.primary) != self.id) else {
+            return false;
         };
-        let limit_ms = match job {
-            Job::Measure(_) | Job::Offer(_) | Job::Survey(_) => 0,
-            Job::Rewind(_) | Job::Copy(_) => TRANSFER_SILENCE_MS,
-            _ => return,
-        };
-        let silence_ms = self.now_ms - self.last_pulse.map_or(0, |(_, at_ms)| at_ms);
         let mut others = cluster.rule.voters.iter().filter(|id| Some(**id) != self.id);
-        if silence_ms > limit_ms.max(cluster.failover_after_ms.into())
+        self.primary_end().is_none()
+            && (!cluster.paused || cluster.left(cluster.primary).is_some())
             && others.any(|id| cluster.left(*id).is_some())
+    }
+
+    /// A server whose files are untouched takes part in that appointment with a new run.
+    pub(super) fn give_up_silent_source(&mut self) {
+        if let Some(job @ (Job::Measure(_) | Job::Offer(_) | Job::Survey(_))) = self.job()
+            && self.is_appointment_due()
         {
             self.fail(job.description(), "the primary is silent");
         }
+    }
+
+    /// A rewind or a copy can take hours. So the server states at once what the supervisor would
+    /// state after a crash at this moment. The next run takes it back, as that of any earlier run.
+    pub(super) fn leave_while_refilling(&self) -> Option<Command> {
+        let (from, cluster) = (self.id?, self.cluster.as_ref()?);
+        let Contents::Rewound(position) = self.notes.wanted.contents else { return None };
+        let is_due = matches!(self.phase(), Phase::Rewinding | Phase::Copying)
+            && self.notes.is_settled()
+            && cluster.left(from).is_none()
+            && self.is_appointment_due();
+        // No run has this number.
+        let left = Left { position, fitness: Fitness::Unfit, run: self.setup.first_run };
+        let (ticket, statement) = (cluster.ticket(from), Statement::Leave(left));
+        (is_due && self.notes.wanted.condition == Condition::Ruined).then_some(Command::State {
+            from,
+            ticket,
+            statement,
+        })
     }
 
     pub(super) fn after_refilling(&mut self, job: Job, outcome: Outcome) -> Option<Job> {
@@ -137,7 +157,8 @@ impl Keeper {
             }
             (Job::Rewind(_), Outcome::NotRewound(how_far, why)) => {
                 let mut result = "the data directory will be copied";
-                if self.attempts.after_rewind(how_far) {
+                let is_excused = self.refill.was_hurried && how_far == Rewind::Unchanged;
+                if is_excused || self.attempts.after_rewind(how_far) {
                     self.notes.wanted.condition = Condition::Usable;
                     result = "nothing was changed";
                 }

@@ -1,7 +1,7 @@
 //! The job that follows each job and outcome. docs/INTERNALS.md has a diagram of this table, and a
 //! test compares the diagram with the rows that the simulation has reached.
 
-use pgraft_failover::{Command, Position};
+use pgraft_failover::Position;
 
 use super::Keeper;
 use super::failures::START;
@@ -104,8 +104,6 @@ impl Keeper {
             Directory::Abandoned => (Phase::Abandoned, Job::Configure(Mode::Alone)),
             Directory::Released(position) => {
                 self.run.flushed = position;
-                // The standbys then stay as they are. No other server could be appointed anyway.
-                self.orders.commands.extend(self.turn.returns.then_some(Command::Pause(true)));
                 (Phase::Released, Job::Unmark)
             }
         };
@@ -213,8 +211,9 @@ impl Keeper {
 
     pub(super) fn make_blank(&mut self, why: &str) {
         if self.notes.wanted.contents != Contents::Blank {
-            let text = "the data directory may lack commits";
-            self.warn(format!("{text}, because {why}; this server is blank"));
+            self.warn(format!(
+                "the data directory may lack commits, because {why}; this server is blank"
+            ));
         }
         let notes = &mut self.notes.wanted;
         (notes.contents, notes.reached) = (Contents::Blank, Position::default());

@@ -22,6 +22,7 @@ const YIELD_MS: u32 = 3_000;
 /// How long a stop may take while no server takes commits. The standbys have then had the time to
 /// take over. It doubles each time, because a rewind needs one clean shutdown.
 const STOP_MS: u64 = 13_000;
+const DOUBLINGS_MAX: u32 = 8;
 /// How long a report of a stuck step is valid, and how long it is ignored after an appointment.
 const STUCK_MS: u64 = 3_000;
 const STEP: &str = "the work as the primary";
@@ -186,10 +187,11 @@ impl Keeper {
         let is_needed = self.id.is_some_and(|id| self.is_voter(id))
             && self.agenda.next.is_some_and(|it| !matches!(it, Job::Release(_)))
             && self.fate.is_none();
-        let limit_ms = STOP_MS << self.turn.hurried_stops.min(8);
+        let limit_ms = STOP_MS << self.turn.hurried_stops.min(DOUBLINGS_MAX);
         if is_needed && self.now_ms > since_ms.max(served_ms) + limit_ms {
             self.warn("PostgreSQL is slow to stop, and no server takes commits; ending it at once");
             self.turn.hurried_stops += 1;
+            self.refill.was_hurried = self.turn.hurried_stops <= DOUBLINGS_MAX;
             self.agenda.stop(Stop::Immediate);
         }
     }

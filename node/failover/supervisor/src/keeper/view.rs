@@ -4,7 +4,7 @@ use pgraft_failover::{Cluster, Plan, Position, ServerId};
 
 use super::events::Served;
 use super::job::Job;
-use super::notes::{Notes, Wish};
+use super::notes::Notes;
 use super::{Keeper, short};
 use crate::directory::Worth;
 use crate::health::{Ailments, Probe};
@@ -216,8 +216,7 @@ impl Keeper {
 
     /// What keeps this server from working.
     pub fn ailments(&self) -> Ailments {
-        let is_damaged = self.notes.wanted.wish == Some(Wish::Reinit);
-        self.health.ailments(self.failover_after_ms(), self.obstacle().is_some() || is_damaged)
+        self.health.ailments(self.failover_after_ms(), self.obstacle().is_some())
     }
 
     /// Why this server could not work as the primary.
