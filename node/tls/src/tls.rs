@@ -78,7 +78,9 @@ impl Tls {
             return Ok(false);
         }
         let loaded = Loaded::of(&self.files, contents)?;
-        loaded.check_dates(&self.files)?;
+        if !self.with(|old| old.shows_same(&loaded)) {
+            loaded.check_dates(&self.files)?;
+        }
         *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = loaded;
         Ok(true)
     }
@@ -98,7 +100,9 @@ impl Tls {
     /// [`Error::Refused`], when a node with our authorities would refuse them. If it would also
     /// refuse those in use, the other nodes may trust more, so only the name and the dates count.
     pub fn check_replaces(&self, in_use: &Tls, name: &str) -> Result<(), Error> {
-        self.check_dates()?;
+        if !self.with(|new| in_use.with(|old| old.shows_same(new))) {
+            self.check_dates()?;
+        }
         let refused = |reason| Err(Error::Refused { file: self.files.cert_file.clone(), reason });
         if self.files.etcd_rules.is_none() && !self.certificate().has_name(name) {
             return refused(format!("is not for {name}; copy the files of this node"));
@@ -236,6 +240,11 @@ fn with_certificate<S>(
 }
 
 impl Loaded {
+    /// An expired certificate that stays must not prevent the removal of an authority.
+    fn shows_same(&self, other: &Loaded) -> bool {
+        self.contents.own == other.contents.own && self.contents.outgoing == other.contents.outgoing
+    }
+
     fn check_dates(&self, files: &Files) -> Result<(), Error> {
         let (from, to) = (self.own.valid_from.max(self.outgoing.valid_from), self.expiry_for_nodes);
         let reason = match now() {

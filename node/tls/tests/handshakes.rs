@@ -303,6 +303,10 @@ fn a_new_authority_ends_an_open_connection_and_expiry_does_not() {
         let tls = Tls::load(install(dir.path(), "a", &expired, &[trusted])).unwrap();
         assert_eq!(tls.still_trusts(&tls.certificate(), is_inbound), trusted == "ca");
     }
+    let load = |trusted| Tls::load(install(dir.path(), "a", &expired, &[trusted])).unwrap();
+    let in_use = load("ca");
+    load("other").check_replaces(&in_use, "a").unwrap();
+    assert!(in_use.reload().unwrap() && !in_use.still_trusts(&in_use.certificate(), true));
 }
 
 #[test]
