@@ -3,6 +3,8 @@
 //! A version that has passed its trial can still fail here, for example without a library. So each
 //! server proves each version, and keeps two to return to. A version on trial is never stored.
 
+use std::collections::BTreeSet;
+
 use pgraft_failover::{Order, Plan, ServerId, Verdict};
 
 /// One failed start can have another cause.
@@ -56,6 +58,10 @@ pub struct Rollout {
     unstartable: Option<(u64, String)>,
     /// The job that it cannot do, and why.
     obstacle: Option<(u64, String)>,
+    /// The versions whose rules for clients differ from those of the good one.
+    with_new_rules: BTreeSet<u64>,
+    /// The last accepted version that has failed here, if it is one of these.
+    missed_rules: Option<u64>,
 }
 
 impl Rollout {
@@ -68,6 +74,23 @@ impl Rollout {
     pub fn failure(&self, version: u64) -> Option<&str> {
         let unstartable = self.unstartable.as_ref().filter(|(of, _)| *of == version);
         self.disproof(version).or(unstartable.map(|(_, why)| why.as_str()))
+    }
+
+    /// Whether the rules for clients are outdated by a failure. A new attempt does not end this.
+    pub fn lacks_rules(&self) -> bool {
+        self.missed_rules > Some(self.stored.good)
+    }
+
+    pub(crate) fn on_new_rules(&mut self, version: u64) {
+        self.with_new_rules.retain(|it| *it > self.stored.good);
+        self.with_new_rules.insert(version);
+    }
+
+    /// After a proof or a start.
+    pub(crate) fn judge_rules(&mut self, plan: &Plan) {
+        if self.failure(plan.accepted).is_some() {
+            self.missed_rules = self.with_new_rules.get(&plan.accepted).copied();
+        }
     }
 
     fn disproof(&self, version: u64) -> Option<&str> {
@@ -117,6 +140,7 @@ impl Rollout {
         self.proof.take_if(|(of, ..)| *of == written);
         (self.running, self.is_starting) = (Some((written, plan.jobs)), false);
         self.failed_starts = 0;
+        self.judge_rules(plan);
     }
 
     /// A run has ended with this failure.
@@ -216,6 +240,21 @@ impl Patience {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn accepted_rules_are_missing_from_their_failure_until_a_version_works() {
+        for (accepted, with_rules, lacks) in [(2, 2, true), (1, 2, false), (2, 1, false)] {
+            let mut rollout = Rollout::default();
+            rollout.on_new_rules(with_rules);
+            rollout.on_proof(2, bad("a file is missing"), false);
+            rollout.judge_rules(&Plan { accepted, newest: 2, ..Plan::default() });
+            rollout.retry();
+            rollout.judge_rules(&Plan { accepted: 3, newest: 3, ..Plan::default() });
+            assert_eq!(rollout.lacks_rules(), lacks);
+            rollout.stored.good = 3;
+            assert!(!rollout.lacks_rules());
+        }
+    }
 
     #[test]
     fn a_version_is_blamed_only_if_an_older_one_starts_where_it_does_not() {

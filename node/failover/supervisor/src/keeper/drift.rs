@@ -3,7 +3,7 @@
 //! A *defect* is something that a server lacks, for example a library. A server has *drifted* if it
 //! has a defect that the last serving primary did not have. It then lets the others try first. If
 //! it is appointed nevertheless, it stays closed, and hands over to a voter that has not drifted.
-//! A server that waits for the copy of a `reinit` does the same.
+//! A server that waits for the copy of a `reinit`, or lacks the accepted rules, does the same.
 //! Each wait has a limit, and no rule of the protocol depends on any of this.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,12 +47,22 @@ impl Drift {
 impl Keeper {
     /// Whether this server is known to have a defect that the last primary did not have.
     pub fn has_drifted(&self) -> bool {
-        self.drift.usual.is_some() && self.drift.exists() && !self.takes_commits()
+        let is_known = self.drift.usual.is_some() || self.rollout.lacks_rules();
+        is_known && self.is_impaired() && !self.takes_commits()
+    }
+
+    fn is_impaired(&self) -> bool {
+        self.drift.exists() || self.rollout.lacks_rules()
+    }
+
+    /// Whether it stays closed because of outdated rules. A primary does not: all could have them.
+    pub fn shuts_clients_out(&self) -> bool {
+        self.rollout.lacks_rules() && !self.leads() && self.fate.is_none()
     }
 
     /// For the answers of a standby: whether nothing speaks against it as the primary.
     pub fn is_intact(&self) -> bool {
-        !self.drift.exists()
+        !self.is_impaired()
             && !self.awaits_reinit()
             && !self.ailments().cannot_lead
             && self.notes.wanted.failed_turns == 0
@@ -81,7 +91,7 @@ impl Keeper {
 
     /// Whether its defects are a reason to let the others try first.
     pub(super) fn stands_back(&self) -> bool {
-        self.awaits_reinit() || (self.drift.exists() && self.drift.chosen_in != Some(self.epoch()))
+        self.awaits_reinit() || (self.is_impaired() && self.drift.chosen_in != Some(self.epoch()))
     }
 
     /// Whether the operator has called its data directory damaged.
@@ -112,9 +122,10 @@ impl Keeper {
     /// This server has just been appointed.
     pub(super) fn consider_detour(&mut self) {
         let has_choice = self.cluster.iter().any(|it| it.rule.standbys > 0 && !it.paused);
+        let is_impaired = self.is_impaired();
         let (awaits_reinit, drift) = (self.awaits_reinit(), &mut self.drift);
         let begins = has_choice
-            && (awaits_reinit || (drift.exists() && drift.chosen_in.is_none()))
+            && (awaits_reinit || (is_impaired && drift.chosen_in.is_none()))
             && drift.detours < DETOURS_MAX;
         drift.detour_ms = begins.then_some(0);
         drift.detours += u32::from(begins);

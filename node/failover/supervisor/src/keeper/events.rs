@@ -148,6 +148,8 @@ pub enum DriftNews {
 /// The results of the steps of a [`Rollout`](crate::rollout::Rollout).
 #[derive(Clone, Debug)]
 pub enum SettingsNews {
+    /// This version has other rules for clients than the last good one.
+    NewRules(u64),
     /// PostgreSQL's files get this version.
     Written(u64),
     /// A version, the result of its proof, and whether only a start can complete the proof.

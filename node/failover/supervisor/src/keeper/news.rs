@@ -65,7 +65,9 @@ impl Keeper {
             SettingsNews::Written(version) => rollout.written = version,
             SettingsNews::Proved(version, verdict, needs_start) => {
                 rollout.on_proof(version, verdict, needs_start);
+                rollout.judge_rules(&self.plan);
             }
+            SettingsNews::NewRules(version) => rollout.on_new_rules(version),
             SettingsNews::Stored(stored) => rollout.stored = stored,
             SettingsNews::Obstacle(plan, why) => rollout.on_obstacle(&plan, &why),
             SettingsNews::Reloaded => rollout.retry(),
