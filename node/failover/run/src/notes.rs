@@ -41,6 +41,8 @@ struct File {
     wish: Option<String>,
     #[serde(default)]
     failed_turns: u8,
+    #[serde(default)]
+    usual_defects: u64,
 }
 
 const WISHES: [(Wish, &str); 2] = [(Wish::Reinit, "reinit"), (Wish::Release, "release")];
@@ -90,6 +92,7 @@ pub(crate) fn read(folder: &Path) -> Result<Notes> {
         archived,
         wish,
         failed_turns,
+        usual_defects: it.usual_defects,
     })
 }
 
@@ -106,6 +109,7 @@ pub(crate) fn write(folder: &Path, notes: Notes) -> Result<()> {
         is_new_copy: notes.is_new_copy,
         wish: WISHES.iter().find(|it| Some(it.0) == notes.wish).map(|it| it.1.to_owned()),
         failed_turns: notes.failed_turns,
+        usual_defects: notes.usual_defects,
     };
     let json = serde_json::to_string(&file).expect("all keys are strings");
     files::overwrite(&folder.join(NAME), format!("{json:0$}\n", FILE_BYTES - 1).as_bytes())
@@ -153,6 +157,7 @@ mod tests {
             archived: Some(reached),
             wish: Some(Wish::Release),
             failed_turns: u8::MAX,
+            usual_defects: u64::MAX,
         };
         write(folder.path(), largest).unwrap();
         assert_eq!(fs::read(folder.path().join(NAME)).unwrap().len(), FILE_BYTES);

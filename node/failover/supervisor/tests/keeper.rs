@@ -1,9 +1,9 @@
-//! What the simulation leaves out, because it needs `force`.
+//! What the simulation leaves out: `force`, and a slow first check for defects.
 
 use pgraft_failover::{Cluster, Command, Position, Rule, decide};
 use pgraft_supervisor::directory::Found;
 use pgraft_supervisor::keeper::{
-    Clearing, Directory, Event, Folders, Goal, Job, Keeper, News, Notes, Outcome, Setup,
+    Clearing, Directory, DriftNews, Event, Folders, Goal, Job, Keeper, News, Notes, Outcome, Setup,
 };
 use pgraft_supervisor::{Input, Pulse, Wal};
 
@@ -39,29 +39,55 @@ fn tell(keeper: &mut Keeper, event: Event) -> Option<Clearing> {
     None
 }
 
+fn first() -> Cluster {
+    let found = Command::Found {
+        founder: 0,
+        run: 0,
+        system: 0,
+        timeline: 1,
+        wanted_voters: [0, 1].into(),
+        failover_after_ms: 1_000,
+    };
+    Cluster { rule: Rule::majority([0, 1].into()), ..decide(None, found).unwrap() }
+}
+
+fn machine(cluster: Cluster) -> Event {
+    Event::Learned(News::Machine(cluster.epoch, Some(cluster), None))
+}
+
+fn start(notes: Notes, is_appointed: bool) -> Keeper {
+    let mut keeper = Keeper::new(Setup::default(), notes, Default::default(), 0);
+    tell(&mut keeper, machine(first()));
+    tell(&mut keeper, Event::Learned(News::Joined(1)));
+    // A run has the number of the job after which it began.
+    for run in (0..10).filter(|_| is_appointed) {
+        tell(&mut keeper, machine(Cluster { epoch: 2, primary: 1, run, ..first() }));
+    }
+    assert_eq!(keeper.leads(), is_appointed);
+    keeper
+}
+
+#[test]
+fn a_new_process_opens_only_when_it_knows_that_it_has_no_new_defect() {
+    for (defects, stays_closed) in [(vec![], false), (vec![3], false), (vec![3, 4], true)] {
+        let keeper = &mut start(Notes { usual_defects: 1 << 3, ..Notes::default() }, true);
+        tell(keeper, Event::Tick);
+        assert!(keeper.passes_on() && keeper.is_intact().is_none());
+        tell(
+            keeper,
+            Event::Learned(News::Drift(DriftNews::Own(defects.into_iter().collect(), true))),
+        );
+        tell(keeper, Event::Tick);
+        assert_eq!(keeper.passes_on(), stays_closed);
+    }
+}
+
 #[test]
 fn a_new_copy_is_deleted_only_if_it_was_never_the_primary() {
     for (is_forced, expected) in [(false, Clearing::Remove), (true, Clearing::MoveAside)] {
-        let found = Command::Found {
-            founder: 0,
-            run: 0,
-            system: 0,
-            timeline: 1,
-            wanted_voters: [0, 1].into(),
-            failover_after_ms: 1_000,
-        };
-        let first = Cluster { rule: Rule::majority([0, 1].into()), ..decide(None, found).unwrap() };
-        let machine = |it: Cluster| Event::Learned(News::Machine(it.epoch, Some(it), None));
         let notes = Notes { is_new_copy: true, ..Notes::default() };
-        let keeper = &mut Keeper::new(Setup::default(), notes, Default::default(), 0);
-        tell(keeper, machine(first.clone()));
-        tell(keeper, Event::Learned(News::Joined(1)));
-        // A run has the number of the job after which it began.
-        for run in (0..10).filter(|_| is_forced) {
-            tell(keeper, machine(Cluster { epoch: 2, primary: 1, run, ..first.clone() }));
-        }
-        assert_eq!(keeper.leads(), is_forced);
-        tell(keeper, machine(Cluster { epoch: 3, ..first }));
+        let keeper = &mut start(notes, is_forced);
+        tell(keeper, machine(Cluster { epoch: 3, ..first() }));
         let pulse =
             Pulse { epoch: 3, wal: Wal(vec![START]), checkpointed: true, is_established: true };
         tell(keeper, Event::Protocol(Input::Pulse(pulse)));

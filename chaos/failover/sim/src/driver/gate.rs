@@ -99,7 +99,8 @@ impl Driver {
 
     fn on_pulse(&mut self, world: &mut World, from: ServerId, pulse: Pulse, sent_ms: u64) {
         if let Some(answer) = self.answer(world, Event::Protocol(Input::Pulse(pulse))).answer {
-            let is_intact = self.keeper.is_intact() && world.bug != Some(PlantedBug::NeverIntact);
+            let is_intact =
+                self.keeper.is_intact() == Some(true) && world.bug != Some(PlantedBug::NeverIntact);
             world.mail.send(self.id, from, Message::Answer { answer, is_intact, sent_ms });
         }
         // The WAL receiver has its own connection, and asks for WAL without an answer, too.

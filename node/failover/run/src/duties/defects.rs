@@ -84,6 +84,9 @@ impl Defects {
 pub(super) async fn check(server: &Duties, survey: &mut Survey) -> Result<()> {
     let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
     // After a start of all servers, the first appointment needs the result.
+    if survey.shared.is_none() {
+        server.when(|keeper| keeper.supervisor().is_some() || keeper.fate().is_some()).await;
+    }
     let is_ready = aside(|| family::is_ready(pgdata)).await;
     if !is_ready || server.keeper().is_stopping() || server.keeper().obstacle().is_some() {
         return Ok(());
@@ -108,9 +111,12 @@ pub(super) async fn check(server: &Duties, survey: &mut Survey) -> Result<()> {
 
 impl Database {
     async fn visit(&mut self, server: &Duties, name: &str) -> Result<()> {
-        (self.due, self.is_visited) = (Some(Instant::now() + EVERY), true);
+        self.due = Some(Instant::now() + if self.is_visited { EVERY } else { EVERY / 15 });
         match sql::glance(server, Some(name), &Needs::query(server.programs.major)).await {
             Ok(Ok(needs)) => (self.needs, self.error) = (needs, None),
+            Ok(Err(why)) if why.is_in(&BUSY) && !self.is_visited => {
+                return passing(format!("in the database {name}: {}", why.text));
+            }
             Ok(Err(why)) if why.is_in(&BUSY) => {}
             Ok(Err(why)) => self.error = Some(why.text),
             Err(Trouble::Final(why)) => {
@@ -125,6 +131,8 @@ impl Database {
             }
             Err(trouble) => return Err(trouble),
         }
+        self.is_visited = true;
+        self.due = self.due.max(Some(Instant::now() + EVERY));
         Ok(())
     }
 }

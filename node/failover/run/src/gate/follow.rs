@@ -92,7 +92,7 @@ async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repea
                 let pulse = Pulse { epoch, wal, checkpointed, is_established };
                 if let Some(Answer { caught_up, .. }) = server.answer(Input::Pulse(pulse)).answer {
                     let has_pool = server.options.switchover_command.is_some();
-                    let is_intact = Some(server.keeper().is_intact());
+                    let is_intact = server.keeper().is_intact();
                     let answered = Answered { sent_ns, caught_up, has_pool, is_intact };
                     // A primary that has closed the connection may have resigned before.
                     let _next_receive_fails = in_time(limit, link.send(&answered)).await;

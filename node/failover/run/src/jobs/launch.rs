@@ -48,6 +48,11 @@ impl Launch {
         let mut all = configured.for_cluster(&server.options, control.sizes().0)?;
         if let Purpose::Leave(_) | Purpose::Alone = purpose {
             all.retain(|(name, _)| FOR_ORDINARY.iter().any(|start| name.starts_with(start)));
+            // An old value in a file is emptied once, but no file outranks the command line.
+            let mut options = server.options.postgres_options.iter().map(|it| it.to_string_lossy());
+            if options.any(|it| it.replace('-', "_").contains("synchronous_standby_names=")) {
+                all.push(("synchronous_standby_names", String::new()));
+            }
         }
         let recovers = matches!(purpose, Purpose::Standby { .. } | Purpose::Leave(_));
         all.extend(configured.raised(recovers.then_some(control)));

@@ -25,6 +25,8 @@ const DETOURS_MAX: u32 = 2;
 pub(super) struct Drift {
     own: BTreeSet<u32>,
     has_checked_all: bool,
+    /// Whether that was ever so in this process. Until then, the server may have any defect.
+    is_known: bool,
     /// The defects of the last primary that has served.
     usual: Option<BTreeSet<u32>>,
     /// For each standby: whether it is intact, and when it has said so.
@@ -38,10 +40,9 @@ pub(super) struct Drift {
     next_request_ms: u64,
 }
 
-impl Drift {
-    fn exists(&self) -> bool {
-        self.usual.as_ref().map_or(!self.own.is_empty(), |usual| !self.own.is_subset(usual))
-    }
+/// A summary of defects that fits into the notes. Rarely, two defects share a bit.
+fn summary(defects: &BTreeSet<u32>) -> u64 {
+    defects.iter().fold(0, |bits, defect| bits | 1 << (defect % u64::BITS))
 }
 
 impl Keeper {
@@ -52,7 +53,11 @@ impl Keeper {
     }
 
     fn is_impaired(&self) -> bool {
-        self.drift.exists() || self.rollout.lacks_rules()
+        let has_more = match &self.drift.usual {
+            Some(usual) => !self.drift.own.is_subset(usual),
+            None => summary(&self.drift.own) & !self.notes.wanted.usual_defects != 0,
+        };
+        has_more || self.rollout.lacks_rules()
     }
 
     /// Whether it stays closed because of outdated rules. A primary does not: all could have them.
@@ -60,12 +65,11 @@ impl Keeper {
         self.rollout.lacks_rules() && !self.leads() && self.fate.is_none()
     }
 
-    /// For the answers of a standby: whether nothing speaks against it as the primary.
-    pub fn is_intact(&self) -> bool {
-        !self.is_impaired()
-            && !self.awaits_reinit()
-            && !self.ailments().cannot_lead
-            && self.notes.wanted.failed_turns == 0
+    /// For the answers of a standby: whether nothing speaks against it as the primary, if it knows.
+    pub fn is_intact(&self) -> Option<bool> {
+        let is_intact =
+            !self.is_impaired() && !self.awaits_reinit() && !self.ailments().cannot_lead;
+        (self.drift.is_known || !is_intact).then_some(is_intact)
     }
 
     /// For the pulses: the defects of this primary, if it serves and knows all of them.
@@ -81,7 +85,10 @@ impl Keeper {
     pub(super) fn on_drift(&mut self, news: DriftNews) {
         let drift = &mut self.drift;
         match news {
-            DriftNews::Own(defects, all) => (drift.own, drift.has_checked_all) = (defects, all),
+            DriftNews::Own(defects, all) => {
+                (drift.own, drift.has_checked_all) = (defects, all);
+                drift.is_known |= all;
+            }
             DriftNews::Primary(defects) => drift.usual = Some(defects),
             DriftNews::Standby(id, is_intact) => {
                 drift.standbys.insert(id, (is_intact, self.now_ms));
@@ -119,10 +126,16 @@ impl Keeper {
         }
     }
 
+    /// Whether this standby has a defect, and another voter had none when it last answered.
+    pub(super) fn is_second_best(&self, id: ServerId) -> bool {
+        let mut voters = self.drift.standbys.iter().filter(|(id, _)| self.is_voter(**id));
+        self.says_intact(id) == Some(false) && voters.any(|(_, (is_intact, _))| *is_intact)
+    }
+
     /// This server has just been appointed.
     pub(super) fn consider_detour(&mut self) {
         let has_choice = self.cluster.iter().any(|it| it.rule.standbys > 0 && !it.paused);
-        let is_impaired = self.is_impaired();
+        let is_impaired = self.is_impaired() || !self.drift.is_known;
         let (awaits_reinit, drift) = (self.awaits_reinit(), &mut self.drift);
         let begins = has_choice
             && (awaits_reinit || (is_impaired && drift.chosen_in.is_none()))
@@ -136,6 +149,11 @@ impl Keeper {
         if let Some(defects) = self.served_defects() {
             self.drift.usual = Some(defects);
         }
+        if let Some(usual) = &self.drift.usual {
+            self.notes.wanted.usual_defects = summary(usual);
+        }
+        let has_reason = self.is_impaired() || self.awaits_reinit();
+        self.drift.detour_ms.take_if(|_| self.drift.is_known && !has_reason);
         let (Some(waited_ms), Some(cluster)) = (self.drift.detour_ms, &self.cluster) else {
             return;
         };
@@ -148,12 +166,17 @@ impl Keeper {
         let has_hope = |id| self.says_intact(id).unwrap_or(waited_ms < cluster.failover_after_ms);
         if waited_ms > DETOUR_MS || !others().any(has_hope) {
             self.drift.detour_ms = None;
-            return self.warn("this server opens with its defects, because no intact one is ready");
+            return self.warn(
+                "this server opens although it may have defects, because no intact one is ready",
+            );
         }
         let ready = others().filter(|id| self.says_intact(*id) == Some(true) && self.is_near(*id));
         let to = ready.min_by_key(|id| Some(*id) != cluster.preferred);
         self.drift.detour_ms = Some(waited_ms + ms);
-        if to.is_some() && cluster.successor.is_none() && self.drift.next_request_ms <= self.now_ms
+        if has_reason
+            && to.is_some()
+            && cluster.successor.is_none()
+            && self.drift.next_request_ms <= self.now_ms
         {
             self.drift.next_request_ms = self.now_ms + u64::from(RESEND_MS);
             self.orders.commands.push(Command::Switch { epoch: cluster.epoch, to });

@@ -164,6 +164,8 @@ impl Keeper {
         let is_able = |id: &ServerId| self.run.supervisor.iter().any(|it| it.can_succeed(*id));
         let able = wishes.chain(standbys.iter().copied()).filter(is_able);
         let to = able.min_by_key(|id| self.says_intact(*id) == Some(false));
+        // A successor opens at once. After a plain stop, it would wait for the intact voter.
+        let to = to.filter(|id| !self.is_second_best(*id));
         if to.is_none() || self.is_leaving() {
             return self.end(Ok(()));
         }

@@ -50,6 +50,8 @@ pub struct Notes {
     pub wish: Option<Wish>,
     /// How often this server was appointed since it last knew of a primary that took commits.
     pub failed_turns: u8,
+    /// One bit for each defect of the last primary that has served.
+    pub usual_defects: u64,
 }
 
 impl Notes {
@@ -68,9 +70,9 @@ impl Notes {
 
     /// Whether a crash that leaves these notes instead of the `wanted` ones does no harm.
     fn can_stand_for(&self, wanted: &Notes) -> bool {
-        let Notes { reached, archived, wish, failed_turns, .. } = *wanted;
+        let Notes { reached, archived, wish, failed_turns, usual_defects, .. } = *wanted;
         self.reached <= reached
-            && *wanted == Notes { reached, archived, wish, failed_turns, ..*self }
+            && *wanted == Notes { reached, archived, wish, failed_turns, usual_defects, ..*self }
     }
 }
 

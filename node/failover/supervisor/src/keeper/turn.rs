@@ -155,7 +155,9 @@ impl Keeper {
         {
             self.turn.stalled_ms += ms;
         }
-        if self.turn.stalled_ms > STALL_MS.max(cluster.failover_after_ms) {
+        // The primary of two voters must first get the time to continue alone.
+        let factor = if cluster.rule.voters.len() == 2 { 3 } else { 1 };
+        if self.turn.stalled_ms > STALL_MS.max(factor * cluster.failover_after_ms) {
             self.step_back("it gets no commit acknowledged although its standbys answer");
         }
     }
