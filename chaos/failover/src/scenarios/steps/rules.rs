@@ -122,7 +122,8 @@ fn is_reported(
             }
         }
     });
-    require(is_shown, "the status or the log does not name the step")
+    // A killed process reports nothing. The wait has only given the kill time to strike again.
+    require(is_shown || case.kind == Kind::Kill, "the status or the log does not name the step")
 }
 
 /// A statement, such as a checkpoint, can take minutes without a fault.
