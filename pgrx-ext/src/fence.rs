@@ -154,6 +154,7 @@ unsafe extern "C-unwind" fn on_access(
     unsafe {
         if access == ObjectAccessType::OAT_FUNCTION_EXECUTE {
             answer::note_function(object);
+            fresh::large_objects::note_function(object);
             if pg_sys::debug_query_string.is_null() {
                 fresh::check::call();
                 check();

@@ -54,6 +54,18 @@ const OBJECTS: &str = "CREATE ROLE payroll;
     CREATE FUNCTION new_snapshot() RETURNS int LANGUAGE sql AS 'SELECT n FROM t';
     CREATE PROCEDURE next_transaction(OUT m int) LANGUAGE plpgsql
         AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); COMMIT; m := (SELECT n FROM t); END'";
+const FUNCTIONS: &str = "CREATE TABLE indexed (n int); CREATE INDEX retired ON indexed (n);
+    CREATE TABLE parted (n int) PARTITION BY LIST (n); CREATE TABLE part AS SELECT 1 AS n;
+    CREATE TABLE parent (n int); CREATE TABLE child AS SELECT 1 AS n;
+    CREATE VIEW three AS TABLE indexed UNION ALL TABLE parted UNION ALL TABLE parent;
+    CREATE FUNCTION ones() RETURNS int LANGUAGE plpgsql SET enable_seqscan = off AS 'BEGIN
+        PERFORM pg_advisory_xact_lock_shared(1); RETURN (SELECT count(*) FROM three WHERE n = 1);
+        END';
+    SELECT lo_from_bytea(7, 'a'); GRANT SELECT ON LARGE OBJECT 7 TO application;
+    CREATE FUNCTION large(rounds int) RETURNS text LANGUAGE plpgsql AS $$ DECLARE v bytea; BEGIN
+        FOR i IN 1..rounds LOOP
+            PERFORM pg_advisory_xact_lock_shared(1) WHERE i = rounds; v := lo_get(7);
+        END LOOP; RETURN encode(v, 'escape'); END $$";
 
 struct Standby {
     primary: Sql,
@@ -109,6 +121,8 @@ fn check(major: u32) {
     standby.a_new_snapshot_needs_a_new_proof();
     standby.a_proof_covers_only_bytes_that_have_arrived();
     standby.a_request_whose_arrival_was_not_seen_waits_later();
+    standby.a_running_function_misses_no_rows();
+    standby.a_lost_lease_causes_no_false_errors();
     standby.interrupts();
     standby.conflicts();
     standby.logins(&installation);
@@ -303,6 +317,54 @@ impl Standby {
             self.replay(change);
             self.cover();
             assert_eq!(wire.answer(), expected);
+        }
+    }
+
+    /// Takes the lease away while `query` waits for the advisory lock.
+    fn lose_lease_during(&mut self, preparation: &str, query: &str) -> Wire {
+        let mut wire = self.session(preparation);
+        self.admin.run("SELECT pg_advisory_lock(1)").unwrap();
+        self.lease(true);
+        wire.send(&[Query(query)]);
+        self.until_waiting("advisory", 1);
+        self.lease(false);
+        self.admin.run("SELECT pg_advisory_unlock(1)").unwrap();
+        wire
+    }
+
+    fn a_running_function_misses_no_rows(&mut self) {
+        self.replay(FUNCTIONS);
+        let (ones, failed) = ("SELECT ones()", "ERROR 40001");
+        for (query, change, expected) in [
+            (ones, "INSERT INTO indexed VALUES (1); ANALYZE indexed", "1"),
+            (ones, "DROP INDEX CONCURRENTLY retired", failed),
+            (ones, "ALTER TABLE parted ATTACH PARTITION part DEFAULT", failed),
+            (ones, "ALTER TABLE child INHERIT parent", failed),
+            (ones, "INSERT INTO part VALUES (1); ANALYZE part", "4"),
+            ("SELECT large(1)", "SELECT lo_put(7, 0, 'b')", "b"),
+            ("SELECT large(2)", "SELECT lo_put(7, 0, 'c')", "c"),
+        ] {
+            let mut wire = self.lose_lease_during(ones, query);
+            self.until_waiting("Extension", 1);
+            self.replay(change);
+            self.lease(true);
+            assert_eq!(wire.answer(), expected, "{change}");
+        }
+    }
+
+    fn a_lost_lease_causes_no_false_errors(&mut self) {
+        let division = "SELECT 1 / length(pg_advisory_xact_lock_shared(1)::text)";
+        assert_eq!(self.lose_lease_during("", division).answer(), "ERROR 22012");
+        for (change, expected) in [
+            ("GRANT payroll TO application; CREATE TABLE unrelated ()", ""),
+            ("REVOKE payroll FROM application", "ERROR 42501"),
+        ] {
+            let mut wire = self.session(&format!("{REPEATABLE}; SELECT 1"));
+            wire.send(&[Query("SET LOCAL ROLE payroll")]);
+            self.until_waiting("Extension", 1);
+            self.replay(change);
+            self.cover();
+            assert_eq!(wire.answer(), expected, "{change}");
         }
     }
 

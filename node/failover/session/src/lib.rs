@@ -66,8 +66,6 @@ enum Proof {
 #[derive(Clone, Copy, Debug)]
 pub struct Session {
     proof: Proof,
-    /// Whether the present statement began during a read lease.
-    had_lease: bool,
     /// The type of the message that PostgreSQL handles, if its arrival was seen.
     message: Option<u8>,
     preview: Preview,
@@ -77,7 +75,7 @@ impl Session {
     /// A session that knows nothing about its messages. After an error, every session is like this,
     /// because PostgreSQL then skips messages.
     pub const UNKNOWN: Session =
-        Session { proof: Proof::Missing, had_lease: false, message: None, preview: Preview::NONE };
+        Session { proof: Proof::Missing, message: None, preview: Preview::NONE };
 
     /// These bytes, which begin with a message, are the next that PostgreSQL will read.
     pub fn on_preview(&mut self, bytes: &[u8], objects: &impl Objects) {
@@ -95,7 +93,6 @@ impl Session {
             *self = Session::UNKNOWN;
         } else if is_new || !matches!(self.proof, Proof::Held | Proof::Failed(_)) {
             self.proof = if reads { Proof::Missing } else { Proof::Needless };
-            self.had_lease = false;
         }
         reads && self.proof == Proof::Missing
     }
@@ -106,9 +103,8 @@ impl Session {
     }
 
     /// The wait for a proof is over.
-    pub fn on_waited(&mut self, result: Result<(), Refusal>, has_lease: bool) {
+    pub fn on_waited(&mut self, result: Result<(), Refusal>) {
         self.proof = result.map_or_else(Proof::Failed, |()| Proof::Held);
-        self.had_lease = has_lease;
     }
 
     /// A statement whose snapshot was checked begins to run, or goes on.
@@ -124,7 +120,7 @@ impl Session {
 
     /// A statement is complete or suspended, or the session is ready for the next request.
     pub fn on_end(&mut self) {
-        (self.proof, self.had_lease) = (Proof::Missing, false);
+        self.proof = Proof::Missing;
     }
 
     /// Whether the message is a simple query, which can have several statements.
@@ -153,10 +149,8 @@ impl Session {
     /// Why an answer from the catalog, such as "no such table", must not be sent.
     pub fn doubt(&self, is_leased: impl FnOnce() -> bool) -> Option<Refusal> {
         match self.proof {
-            Proof::Held | Proof::Needless => None,
-            // Otherwise a standby without a lease could never report the error of a procedure.
-            Proof::Used if !self.had_lease => None,
-            Proof::Used | Proof::Missing => (!is_leased()).then_some(Refusal::Behind),
+            Proof::Held | Proof::Needless | Proof::Used => None,
+            Proof::Missing => (!is_leased()).then_some(Refusal::Behind),
             Proof::Failed(refusal) => Some(refusal),
         }
     }
@@ -172,7 +166,7 @@ mod tests {
         for (at, kind) in messages.split(' ').flat_map(|packet| packet.bytes().enumerate()) {
             if session.on_message(kind, at == 0) {
                 assert_eq!(session.judge(None, || false), Verdict::RenewAndCheckCatalog);
-                session.on_waited(Ok(()), false);
+                session.on_waited(Ok(()));
                 waited.push(kind.into());
             }
             if b"QES".contains(&kind) {
@@ -194,12 +188,15 @@ mod tests {
     #[test]
     fn a_running_statement_keeps_only_its_marked_snapshot() {
         let mut session = Session::UNKNOWN;
-        session.on_waited(Ok(()), true);
+        session.on_waited(Ok(()));
         assert_eq!(session.judge(None, || false), Verdict::Fresh);
         assert_eq!(session.judge(Some(Mark::Old), || true), Verdict::Refuse(Refusal::Outdated));
         session.on_run().unwrap();
         assert_eq!(session.judge(Some(Mark::Fresh), || false), Verdict::Fresh);
         assert_eq!(session.judge(None, || false), Verdict::Renew);
         assert_eq!(session.judge(None, || true), Verdict::Fresh);
+        assert_eq!(session.doubt(|| false), None);
+        session.on_end();
+        assert_eq!(session.doubt(|| false), Some(Refusal::Behind));
     }
 }

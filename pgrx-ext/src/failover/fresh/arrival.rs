@@ -185,7 +185,7 @@ fn before_statement(fence: &Fence, start: usize) {
 
 fn prove(fence: &Fence, begins_statement: bool) {
     if fence.is_fresh_since(u64::MAX) {
-        state::change(|session| session.on_waited(Ok(()), true));
+        state::change(|session| session.on_waited(Ok(())));
     } else if IsAbortedTransactionBlockState() || Snapshot::of_transaction().exists() {
         state::change(Session::on_needless);
     } else if !settings::allows_old_reads() {
@@ -208,7 +208,7 @@ extern "C-unwind" fn wait_for_proof(fence: &Fence, begins_statement: bool) {
         Err(Refusal::Behind) if is_shorter && fence.keeps_up() => Err(Refusal::Timeout),
         result => result,
     };
-    state::change(|session| session.on_waited(result, false));
+    state::change(|session| session.on_waited(result));
 }
 
 /// The unnamed portal keeps the snapshot of the previous query until the next one replaces it.

@@ -9,14 +9,23 @@ use pgraft_fresh_session::{Mark, Refusal, Session, Verdict};
 use pgraft_run_types::fence::Fence;
 
 use super::snapshot::{self, Snapshot};
-use super::{interrupts, refusal, settings, state, wait};
+use super::{interrupts, plan, refusal, settings, state, wait};
+use crate::failover::closed;
+
+/// What a statement has taken from the catalog before its check. A wait can make that obsolete.
+enum Basis<'a> {
+    Nothing,
+    Catalog,
+    Plan(&'a pg_sys::PlannedStmt),
+}
 
 /// # Safety
 /// `query` must be about to start.
 pub(crate) unsafe fn query(query: *mut QueryDesc) {
     let Some(fence) = state::fence() else { return };
-    // SAFETY: such a query has registered its snapshot.
-    check(fence, [Snapshot::of_transaction(), unsafe { Snapshot::at((*query).snapshot) }]);
+    // SAFETY: such a query has a plan, and has registered its snapshot.
+    let (own, plan) = unsafe { (Snapshot::at((*query).snapshot), &*(*query).plannedstmt) };
+    check(fence, [Snapshot::of_transaction(), own], &Basis::Plan(plan));
 }
 
 /// Checks a utility statement, unless it reads nothing new.
@@ -34,13 +43,13 @@ pub(crate) unsafe fn utility(statement: *mut pg_sys::Node) {
                     |name: &[u8]| CStr::from_ptr(set.name).to_bytes().eq_ignore_ascii_case(name);
                 // The role outlasts the transaction, so the mark of a snapshot is not enough.
                 if !set.args.is_null() && (is(b"role") || is(b"session_authorization")) {
-                    check(fence, [Snapshot::NONE; 2]);
+                    check(fence, [Snapshot::NONE; 2], &Basis::Nothing);
                 }
             }
             NodeTag::T_VariableShowStmt | NodeTag::T_DiscardStmt | NodeTag::T_DeallocateStmt => {}
             NodeTag::T_FetchStmt | NodeTag::T_ClosePortalStmt | NodeTag::T_TransactionStmt => {}
             NodeTag::T_DoStmt | NodeTag::T_CallStmt => call(),
-            _ => check(fence, [Snapshot::of_transaction(), Snapshot::active()]),
+            _ => check(fence, [Snapshot::of_transaction(), Snapshot::active()], &Basis::Catalog),
         }
     }
 }
@@ -48,8 +57,18 @@ pub(crate) unsafe fn utility(statement: *mut pg_sys::Node) {
 /// A procedure or a function is called without a query.
 pub(crate) fn call() {
     let Some(fence) = state::fence() else { return };
-    check(fence, [Snapshot::of_transaction(), Snapshot::active()]);
+    check(fence, [Snapshot::of_transaction(), Snapshot::active()], &Basis::Catalog);
     use_proof();
+}
+
+/// A running function is about to take a snapshot that no query will use.
+pub(super) fn expression() {
+    let Some(fence) = state::fence() else { return };
+    let snapshot = Snapshot::of_transaction();
+    if state::session().judge(snapshot.mark(), || state::is_leased(fence)) == Verdict::Renew {
+        check(fence, [snapshot, Snapshot::NONE], &Basis::Nothing);
+        closed::check();
+    }
 }
 
 /// The executor runs a query. Without an active portal, the client's statement is still being
@@ -76,7 +95,7 @@ pub(crate) fn description() {
     if let (Some(_), Some(fence)) = (doubt(), state::fence())
         && (has_read || state::session().reads_on())
     {
-        check(fence, [Snapshot::of_transaction(), Snapshot::NONE]);
+        check(fence, [Snapshot::of_transaction(), Snapshot::NONE], &Basis::Catalog);
     }
 }
 
@@ -102,14 +121,14 @@ pub(super) fn mark_transaction(fence: &Fence) {
     }
 }
 
-fn check(fence: &Fence, snapshots @ [of_transaction, own]: [Snapshot; 2]) {
+fn check(fence: &Fence, snapshots @ [of_transaction, own]: [Snapshot; 2], basis: &Basis<'_>) {
     let known = of_transaction.mark().or(own.mark());
     let mark = match state::session().judge(known, || state::is_leased(fence)) {
         Verdict::Fresh => Mark::Fresh,
         _ if settings::allows_old_reads() || !fence.demands_fresh_reads() => Mark::Old,
         Verdict::Refuse(why) => return refusal::raise(&why),
         verdict => {
-            renew(fence, &snapshots, verdict == Verdict::RenewAndCheckCatalog);
+            renew(fence, &snapshots, basis, verdict == Verdict::RenewAndCheckCatalog);
             Mark::Fresh
         }
     };
@@ -118,19 +137,31 @@ fn check(fence: &Fence, snapshots @ [of_transaction, own]: [Snapshot; 2]) {
 }
 
 #[pg_guard]
-extern "C-unwind" fn renew(fence: &Fence, snapshots: &[Snapshot; 2], checks_catalog: bool) {
+extern "C-unwind" fn renew(
+    fence: &Fence,
+    snapshots: &[Snapshot; 2],
+    basis: &Basis<'_>,
+    checks_catalog: bool,
+) {
+    if let Basis::Plan(plan) = basis {
+        plan::watch(plan);
+    }
     if let Err(why) = wait::for_proof(fence, settings::timeout(), interrupts::as_usual) {
         refusal::raise(&why);
     }
     state::AcceptInvalidationMessages();
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
-    if checks_catalog && unsafe { pg_sys::FirstSnapshotSet } && state::has_catalog_changed() {
+    let has_read = !matches!(basis, Basis::Nothing) && unsafe { pg_sys::FirstSnapshotSet };
+    if checks_catalog && has_read && state::has_catalog_changed() {
         refusal::raise(&Refusal::Outdated);
     }
     if snapshots.iter().any(|it| it.exists()) {
         snapshot::renew(*snapshots);
     }
+    if matches!(basis, Basis::Plan(plan) if plan::can_miss_rows(plan)) {
+        refusal::raise(&Refusal::Outdated);
+    }
     if checks_catalog {
-        state::change(|session| session.on_waited(Ok(()), false));
+        state::change(|session| session.on_waited(Ok(())));
     }
 }

@@ -50,7 +50,7 @@ pub(crate) fn prove() {
     state::refresh(fence);
     IS_HELD.store(result.is_err() || HAVE_ROLES_CHANGED.load(Relaxed), Relaxed);
     // For triggers on the login.
-    state::change(|session| session.on_waited(result, false));
+    state::change(|session| session.on_waited(result));
 }
 
 pub(crate) fn is_held() -> bool {

@@ -18,7 +18,7 @@ unsafe extern "C-unwind" {
     pub(super) safe fn IsTransactionState() -> bool;
     pub(super) safe fn AcceptInvalidationMessages();
     safe fn GetCurrentTimestamp() -> i64;
-    safe fn GetCurrentTransactionStartTimestamp() -> i64;
+    pub(super) safe fn GetCurrentTransactionStartTimestamp() -> i64;
 }
 
 /// The fence, if this session keeps proofs. On a standby it always does, because the setting can be
