@@ -38,10 +38,11 @@ fn begin(cluster: &mut Cluster<'_>) -> Result<Option<Vec<Process>>, String> {
             .replace("/etc/pgbouncer", &home)
             .replace("/var/run/postgresql", &home)
             .replace("[databases]", &format!("[databases]\n{other}"))
-            .replace("scram-sha-256", "trust");
+            .replace("scram-sha-256", "trust\nauth_user = postgres");
         let main = tools::write(cluster, &format!("n{node}/pgbouncer.ini"), &text)?;
         pools.push(tools::start(cluster, node, &program, &[&main])?);
-        let flag = format!("--switchover-command={script} {file} host={home} && . {trouble}");
+        let flag =
+            format!("--switchover-command={script} --close {file} host={home} && . {trouble}");
         cluster.member(node).flags.push(flag);
     }
     config::begin(cluster)?;
@@ -183,6 +184,30 @@ fn refuses(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
         .until("a client writes through another pool", |it| it.site.shell(&write, &folder).is_ok())
 }
 
+/// The first pool is closed, and its `pgraft run` is stopped.
+fn calls_by_hand(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
+    // The pool must ask a server about this user.
+    let login = format!(
+        "psql -X -c '' 'host={} port=6432 user=guest dbname=postgres connect_timeout=2'",
+        host(1)
+    );
+    for _ in 0..2 {
+        require_words(
+            &refusal(cluster.site.shell(&login, &cluster.folder))?,
+            &["timeout expired"],
+        )?;
+    }
+    let home = cluster.members[&1].home.display().to_string();
+    let call =
+        format!("PGRAFT_STEP=resume {home}/../pgraft-pgbouncer {home}/primary.ini host={home}");
+    // The KILL of an earlier call is undone. Without --close, the pool then stays open.
+    cluster.shell(1, &format!("PGRAFT_PRIMARY_HOST={} {call}", host(primary)))?;
+    lead_to(cluster, &[1], primary)?;
+    let mut idle = pooled(cluster, 1)?;
+    cluster.shell(1, &call)?;
+    idle.ask("SELECT 1").map(drop)
+}
+
 /// No pool keeps its clients from the primary.
 pub(super) fn clients(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let Some(_pools) = begin(cluster)? else { return Ok(()) };
@@ -213,6 +238,7 @@ pub(super) fn clients(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.stop(1)?;
     refusal(idle.ask("SELECT 1"))?;
     refuses(cluster, 1)?;
+    calls_by_hand(cluster, new)?;
     // Its pool follows a switchover although its PostgreSQL does not start.
     cluster.shell(1, "echo x >> pg_hba.conf")?;
     cluster.start(1)?;
