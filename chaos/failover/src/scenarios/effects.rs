@@ -1,5 +1,7 @@
 //! Settings of the cluster that are accepted, but do not work on some or all servers.
 
+use pgraft_servers::network::host;
+
 use super::config::{LOCAL, NETWORK, all_agree, all_show, begin, set};
 use super::{refusal, require, require_words};
 use crate::cluster::{Cluster, POSTGRES};
@@ -44,6 +46,7 @@ fn files_of_the_primary(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Resul
         [b, c].iter().try_for_each(|node| cluster.shell(*node, &copy).map(drop))?;
         let why = refusal(set(cluster, a, pair))?;
         require_words(&why, &[&format!("failed on n{a}: could not load server certificate")])?;
+        require_words(&why, &[&format!("not in force on n{a}: ssl")])?;
         status_has(cluster, "not in force: ssl")?;
         cluster.shell(a, &copy)?;
         let said = set(cluster, a, &format!("app.certificate={name}"))?;
@@ -73,6 +76,9 @@ fn hopeless_restarts(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), Stri
     cluster.shell(primary, "mv next.crt away")?;
     refused(cluster, "next.crt")?;
     cluster.shell(primary, "mv away next.crt")?;
+    cluster.sql(primary, "ALTER SYSTEM SET shared_preload_libraries = pgraft, absent")?;
+    refused(cluster, "the library absent is missing")?;
+    cluster.sql(primary, "ALTER SYSTEM RESET shared_preload_libraries")?;
     cluster.pgraft(1, PENDING)?;
     all_show(cluster, "max_prepared_transactions", "0")
 }
@@ -99,9 +105,59 @@ pub(super) fn rollback(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let local = format!("host={}", cluster.members[&a].home.display());
     cluster.until("a repair by hand works", |it| it.login.connect(&local).is_ok())?;
     require_words(&refusal(cluster.pgraft(b, "config rollback 2"))?, &["without a primary"])?;
-    require_words(&cluster.pgraft(b, "config rollback")?, &["without a trial"])?;
+    require_words(
+        &cluster.pgraft(b, "config rollback")?,
+        &["without a trial", "version 1 has changed pg_hba"],
+    )?;
+    require_words(&refusal(cluster.pgraft(b, "config rollback"))?, &["a rollback already"])?;
     cluster.takeover(since_us, c)?;
     cluster.recover()?;
+    outdated_rules(cluster)?;
+    rollback_during_trial(cluster)?;
     all_show(cluster, "work_mem", "5MB")?;
     all_agree(cluster)
+}
+
+/// First the primary lacks a library, and then a standby lacks a file that the rules name.
+fn outdated_rules(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let a = cluster.settle()?;
+    let [b, c] = [0, 1].map(|it| cluster.others(a)[it]);
+    let visit = |it: &Cluster<'_>, node| {
+        it.login.connect(&format!("host={} dbname=template1", host(node)))?.ask("SELECT 1")
+    };
+    let libdir = cluster.sql(a, "SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'")?;
+    for node in [b, c] {
+        cluster.shell(node, &format!("cp {libdir}/auto_explain.so own.so"))?;
+    }
+    let rules = |name| format!("pg_hba=host {name} all all reject\n{LOCAL}{NETWORK}");
+    let both = format!("session_preload_libraries=./own|{}", rules("template1"));
+    let why = refusal(set(cluster, a, &both))?;
+    require_words(&why, &[&format!("not in force on n{a}: session_preload_libraries;")])?;
+    require_words(&refusal(visit(cluster, a))?, &["rejects"])?;
+    cluster.pgraft(a, "config rollback")?;
+
+    let supply = "echo template1 > closed";
+    cluster.stop(c)?;
+    [a, b].iter().try_for_each(|node| cluster.shell(*node, supply).map(drop))?;
+    set(cluster, a, &rules("@closed"))?;
+    cluster.start(c)?;
+    status_has(cluster, "lacks the accepted rules")?;
+    status_has(cluster, "not in force: pg_hba")?;
+    refusal(cluster.pgraft(a, &format!("failover switch n{c}")))?;
+    refusal(visit(cluster, c))?;
+    set(cluster, a, &rules("template1"))?;
+    cluster.recover()?;
+    require_words(&refusal(visit(cluster, c))?, &["rejects"])
+}
+
+/// The trial fails, so the rollback has nothing more to undo.
+fn rollback_during_trial(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let before = cluster.pgraft(1, "config show")?;
+    let _command = cluster.begin_pgraft(1, "config set shared_preload_libraries=absent")?;
+    cluster.until("the trial runs", |it| {
+        it.pgraft(1, "config history").is_ok_and(|text| text.contains("on trial"))
+    })?;
+    require_words(&cluster.pgraft(1, "config rollback")?, &["was on trial"])?;
+    require(cluster.pgraft(1, "config show")? == before, "the accepted version has changed")?;
+    cluster.recover().map(drop)
 }

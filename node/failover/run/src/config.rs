@@ -63,6 +63,16 @@ impl Configuration {
         (self.instance()?.generation() == generation).then_some(facts)
     }
 
+    /// For the status. The settings that have failed are known without an inspection.
+    pub(crate) fn facts(&self) -> Postgres {
+        let mut facts = self.inspected().unwrap_or_default();
+        let failed = self.kept.borrow().failed(&self.keeper()).unwrap_or_default();
+        facts.not_in_force.extend(failed.into_keys());
+        facts.not_in_force.sort();
+        facts.not_in_force.dedup();
+        facts
+    }
+
     fn note(&self, news: SettingsNews) {
         self.learn(News::Settings(news));
         self.update_fence();
@@ -98,6 +108,10 @@ async fn write(server: &Configuration, number: u64) -> Result<()> {
     let mut settings = settings(server, number).await?;
     server.update_fence();
     let (kept, rollout) = (server.kept.borrow().clone(), server.keeper().rollout().clone());
+    let good = kept.versions[&rollout.stored.good].clone();
+    if RULES.iter().any(|name| settings.get(*name) != good.get(*name)) {
+        server.note(SettingsNews::NewRules(number));
+    }
     if !kept.is_used && number == 0 {
         return Ok(());
     } else if !kept.is_used {
@@ -105,11 +119,11 @@ async fn write(server: &Configuration, number: u64) -> Result<()> {
     }
     // A start with older values must not bring back older permissions.
     if number < rollout.stored.good {
-        let good = kept.versions[&rollout.stored.good].clone();
         let is_guard = |name: &str| RULES.contains(&name);
         settings.retain(|name, _| !is_guard(name));
         settings.extend(good.into_iter().filter(|(name, _)| is_guard(name)));
     }
+    let settings = kept.with_rescued(number, settings);
     writing::check(&server.programs, &server.options, &settings).await?;
     let (is_empty, pgdata) = (settings.is_empty(), server.options.pgdata.clone());
     let sharing = RULES.map(|name| kept.sharing(&rollout, name, settings.get(name)));
@@ -134,6 +148,7 @@ async fn store(server: &Configuration, stored: Stored) -> Result<()> {
 /// Prepares the files for a start of PostgreSQL. This needs no majority.
 pub(crate) async fn before_start(server: &Configuration) -> Result<()> {
     let number = server.keeper().rollout().written;
+    server.kept.borrow_mut().rescued = None;
     write(server, number).await
 }
 

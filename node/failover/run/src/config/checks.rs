@@ -5,7 +5,9 @@ use pgraft_run_types::config::{Changes, Settings};
 use super::rehearsal;
 use super::writing::{FILE, configured};
 use crate::config::Configuration;
-use crate::postgres::settings::Configured;
+use crate::postgres::needs::library_files;
+use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
+use crate::scope::aside;
 use crate::sql;
 use crate::trouble::{Result, passing};
 
@@ -44,8 +46,7 @@ pub(super) async fn after_reload(
     let (programs, options) = (&server.programs, &server.options);
     let mut statements = String::new();
     for (name, folder) in LIBRARIES {
-        let list = all.get(name).into_iter().flat_map(|list| list.split(','));
-        for library in list.map(|it| it.trim().trim_matches('"')).filter(|it| !it.is_empty()) {
+        for library in all.get(name).into_iter().flat_map(|list| libraries(list)) {
             let folder = if library.contains('/') { "" } else { folder };
             let library = library.replace('\\', "\\\\").replace('\'', "''");
             statements += &format!("LOAD E'{folder}{library}';");
@@ -82,6 +83,9 @@ pub(super) async fn before_restart(server: &Configuration) -> Option<String> {
         Ok(next) => next,
         Err(why) => return Some(why.to_string()),
     };
+    if let Some(name) = or_report(server, missing_library(server, &next).await).flatten() {
+        return Some(format!("the library {name} is missing; install it, or correct {PRELOAD}"));
+    }
     let control = or_report(server, programs.control_data(&options.pgdata).await)?;
     let mut queries = vec![bad_lines(VIEWS[0], false), NO_RULES.to_owned()];
     for (name, limit) in next.limits(Some(&control).filter(|_| !server.keeper().leads())) {
@@ -107,6 +111,26 @@ pub(super) async fn before_restart(server: &Configuration) -> Option<String> {
         Some(why) => Some(why),
         None => or_report(server, rehearsal::objection(programs, options, true).await)?,
     }
+}
+
+/// The rehearsal loads no library, because a library could disturb the running server.
+async fn missing_library(server: &Configuration, next: &Configured) -> Result<Option<String>> {
+    const LIBDIR: &str = "SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'";
+    let libdir = sql::row(server, LIBDIR).await?.concat();
+    let path = configured(&server.programs, &server.options, "dynamic_library_path").await?;
+    let (pgdata, major) = (server.options.pgdata.clone(), server.programs.major);
+    let list = with_pgraft(next.get(PRELOAD));
+    let search = move || {
+        let exists = |name| {
+            library_files(name, &path, &libdir, major).iter().any(|it| pgdata.join(it).is_file())
+        };
+        libraries(&list).find(|name| !exists(name)).map(str::to_owned)
+    };
+    Ok(aside(search).await)
+}
+
+fn libraries(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(|it| it.trim().trim_matches('"')).filter(|it| !it.is_empty())
 }
 
 /// A check that cannot be made is no reason against a restart.

@@ -1,9 +1,9 @@
 //! Asks PostgreSQL which values are in effect, where they are set, and what a restart would change.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pgraft_run_types::config::{Difference, FRESH_READS, RESTART, RULES, changes};
+use pgraft_run_types::config::{Difference, FRESH_READS, RESTART, RULES};
 use pgraft_run_types::control::Postgres;
 use tokio::time::Instant;
 
@@ -143,7 +143,7 @@ async fn credit_cluster(server: &Configuration, values: &mut Values) -> Result<(
     Ok(())
 }
 
-/// The names that are overruled or have failed here. Those that wait for a restart are not listed.
+/// The names that are overruled here. Those that wait for a restart are not listed.
 async fn not_in_force(server: &Configuration, values: &Values) -> Result<Vec<String>> {
     let kept = server.kept.borrow().clone();
     let shares_rules = RULES.iter().any(|name| kept.in_files.contains_key(*name));
@@ -153,13 +153,7 @@ async fn not_in_force(server: &Configuration, values: &Values) -> Result<Vec<Str
         let row = values.get(name).or(others.iter().find(|it| it.name == *name));
         row.is_some_and(|it| it.source == CLUSTER || it.pending_restart)
     };
-    let mut names = BTreeSet::from_iter(kept.in_files.keys().filter(|it| !counts(it)).cloned());
-    let keeper = server.keeper();
-    let accepted = keeper.plan().accepted;
-    if let Some(failed) = keeper.rollout().failure(accepted).and(kept.versions.get(&accepted)) {
-        names.extend(changes(&kept.in_files, failed).into_keys());
-    }
-    Ok(names.into_iter().collect())
+    Ok(kept.in_files.keys().filter(|it| !counts(it)).cloned().collect())
 }
 
 /// All that can differ between the servers: the settings, the rules, and the version.

@@ -14,6 +14,8 @@ use super::rules::Sharing;
 use crate::options::Options;
 use crate::trouble::{At, Result, refuse};
 
+pub(super) const HBA: &str = config::RULES[0];
+
 #[derive(Deserialize, Serialize)]
 struct File {
     good: (u64, Settings),
@@ -30,6 +32,8 @@ pub(crate) struct Kept {
     pub(super) main_file: Option<PathBuf>,
     /// What this process has written last.
     pub(super) in_files: Settings,
+    /// A version that has failed, and its `pg_hba`, which is used until PostgreSQL stops.
+    pub(super) rescued: Option<(u64, String)>,
     /// With the start and the reload after which it was read.
     pub(super) inspected: Option<((JobId, u64), Postgres)>,
 }
@@ -64,6 +68,21 @@ impl Kept {
         self.versions
             .retain(|known, _| [good, started, written, keeper.plan().accepted].contains(known));
         self.versions.insert(number, settings);
+    }
+
+    /// The settings of a version, with the rescued `pg_hba` if that is newer.
+    pub(super) fn with_rescued(&self, number: u64, mut settings: Settings) -> Settings {
+        let newer = self.rescued.clone().filter(|(of, _)| *of > number);
+        settings.extend(newer.map(|(_, rules)| (HBA.to_owned(), rules)));
+        settings
+    }
+
+    /// What the accepted version would change, if it has failed here.
+    pub(super) fn failed(&self, keeper: &Keeper) -> Option<config::Changes> {
+        let (rollout, accepted) = (keeper.rollout(), keeper.plan().accepted);
+        let wanted = rollout.failure(accepted).and(self.versions.get(&accepted))?;
+        let used = rollout.stored.good.min(rollout.written);
+        Some(config::changes(&self.with_rescued(used, self.versions.get(&used)?.clone()), wanted))
     }
 
     /// How to write these rules. `None` keeps a repair by hand on a server that does not start.

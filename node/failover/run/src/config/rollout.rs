@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pgraft_failover::{Command, Order, Verdict};
-use pgraft_run_types::config::changes;
+use pgraft_run_types::config::{Changes, Settings, changes};
 use pgraft_run_types::control::{Role, Server as Status};
 use pgraft_supervisor::Phase;
 use pgraft_supervisor::keeper::{Goal, Keeper, SettingsNews};
@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::checks;
 use super::inspection::{self, LIMIT, OVERRULING};
+use super::kept::HBA;
 use super::writing::{self, FILE};
 use crate::config::Configuration;
 use crate::link::status::{self, COMMAND_LIMIT};
@@ -110,8 +111,35 @@ async fn prove(server: &Configuration, number: u64) -> Result<()> {
             (if is_overruled { Verdict::Overruled } else { Verdict::Good }, needs_start)
         }
     };
+    // New rules can rely on new settings for TLS, and would then admit nobody.
+    let is_separable = changed.keys().any(|name| name != HBA)
+        && !changed.keys().any(|name| name.starts_with("ssl"));
+    if matches!(verdict, Verdict::Bad(_)) && number == server.keeper().plan().accepted {
+        match new.get(HBA) {
+            _ if !changed.contains_key(HBA) => server.kept.borrow_mut().rescued = None,
+            Some(rules) if is_separable => rescue_rules(server, number, rules).await,
+            _ => {}
+        }
+    }
     server.note(SettingsNews::Proved(number, verdict, needs_start));
     Ok(())
+}
+
+/// Tries the `pg_hba` of a failed version with the last good values, because a primary stays open.
+async fn rescue_rules(server: &Configuration, number: u64, rules: &str) {
+    let good = server.keeper().rollout().stored.good;
+    let before = server.kept.borrow_mut().rescued.replace((number, rules.to_owned()));
+    let only = Settings::from([(HBA.to_owned(), rules.to_owned())]);
+    let proof = async {
+        reload(server, good).await?;
+        in_time(LIMIT * 2, checks::after_reload(server, &only, &Changes::new())).await
+    };
+    if let Err(why) = proof.await {
+        tracing::warn!("{HBA} of version {number} does not work by itself either: {why}");
+        server.kept.borrow_mut().rescued = before;
+        // The files still have this part of the version, so a return is due.
+        server.note(SettingsNews::Written(number));
+    }
 }
 
 async fn restart(server: &'static Configuration) -> Result<()> {

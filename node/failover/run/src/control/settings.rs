@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use pgraft_failover::{Command, Order, Plan, Settings, VERSIONS_MAX, Verdict};
 use pgraft_run_types::config::{
-    Accepted, Changes, Difference, Entry, RESTART, Request, changes, login_query, snapshot_warning,
+    Accepted, Changes, Difference, Entry, RESTART, RULES, Request, changes, login_query,
+    snapshot_warning,
 };
 use pgraft_run_types::control::{Overview, Response, Role, Server as Status, time_text};
 use pgraft_supervisor::restart::all_work;
@@ -27,6 +28,8 @@ use crate::trouble::{Result, passing};
 const JOB_LIMIT: Duration = Duration::from_mins(20);
 const SPREAD_LIMIT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(100);
+/// Ends the author of a version that a rollback has made.
+const BY_ROLLBACK: &str = " (rollback)";
 const OLD_MACHINE: &str =
     "this needs the present release on all servers; upgrade and start them, and wait a minute";
 
@@ -47,6 +50,7 @@ pub(super) async fn respond(server: &'static Jobs, request: Request) -> Result<R
             }
             let mut settings = config::settings(server, plan.accepted).await?;
             let skipped = change(server, &mut settings, changes, is_import).await?;
+            let author = format!("{author} on {}", server.options.name);
             return match propose(server, &plan, settings, author, false).await {
                 Ok(text) => done(skipped + &text, None),
                 Err(why) => passing(format!("{skipped}{why}")),
@@ -59,23 +63,48 @@ pub(super) async fn respond(server: &'static Jobs, request: Request) -> Result<R
 /// Needs only a majority of the nodes, because the present version may keep all servers down.
 async fn rollback(server: &'static Jobs, to: Option<u64>, author: String) -> Result<String> {
     current(server).await?;
-    let Plan { jobs, job, .. } = server.keeper().plan().clone();
+    let before = server.keeper().plan().clone();
     // Otherwise only a primary ends the job of a server that is down.
-    if let Some(job) = job
+    if let Some(job) = &before.job
         && status::all(server, status::COMMAND_LIMIT).await.problem.is_some()
     {
         let verdict = Verdict::Bad("a rollback has ended it".to_owned());
-        let order = Order::Finish { job: jobs, server: job.server, verdict };
+        let order = Order::Finish { job: before.jobs, server: job.server, verdict };
         send(server, &Command::Order(order)).await?;
     }
     let (plan, mut entries) = (plan(server).await?, history(server).await?);
+    let (is_guess, accepted) = (to.is_none(), plan.accepted);
+    if is_guess && before.is_trying() && plan.job.is_none() && accepted == before.accepted {
+        return Ok(format!(
+            "version {} was on trial, and is taken back; the version is still {accepted}",
+            before.newest
+        ));
+    }
+    let is_repeated =
+        entries.iter().any(|it| it.version == accepted && it.author.ends_with(BY_ROLLBACK));
     entries.retain(|it| it.version < plan.accepted && it.reason.is_none());
     let first = (plan.newest <= VERSIONS_MAX).then_some(0);
     let Some(to) = to.or(entries.last().map(|it| it.version)).or(first) else {
         return passing("no earlier version is kept; see `pgraft config history`");
     };
     let was_accepted = to == 0 || entries.iter().any(|it| it.version == to);
-    propose(server, &plan, config::settings(server, to).await?, author, was_accepted).await
+    let settings = config::settings(server, to).await?;
+    let changed = changes(&config::settings(server, accepted).await?, &settings);
+    let names = Vec::from_iter(changed.keys().cloned()).join(", ");
+    // This may be a retry. It must not bring back wrong rules, or anything without a trial.
+    let may_be_retry = is_guess && is_repeated;
+    if may_be_retry && RULES.iter().any(|name| changed.contains_key(*name)) {
+        return passing(format!(
+            "version {accepted} is a rollback already; to undo it and change {names} again, run \
+             `pgraft config rollback {to}`"
+        ));
+    }
+    let author = format!("{author} on {}{BY_ROLLBACK}", server.options.name);
+    let text = propose(server, &plan, settings, author, was_accepted && !may_be_retry).await?;
+    Ok(match changed.is_empty() {
+        true => text,
+        false => format!("{text}\nthe rollback to version {to} has changed {names}"),
+    })
 }
 
 /// The plan when no job runs. A command that was interrupted may have left one.
@@ -130,7 +159,7 @@ async fn propose(
     server: &'static Jobs,
     plan: &Plan,
     settings: Settings,
-    by: String,
+    author: String,
     was_accepted: bool,
 ) -> Result<String> {
     if config::settings(server, plan.accepted).await? == settings {
@@ -142,7 +171,7 @@ async fn propose(
     let warning = warning(server, &overview).await.filter(|_| !settings.is_empty());
     let is_tried = !was_accepted || all_work(&status::seen(&overview));
     let testers = if is_tried { testers(server, overview)? } else { Vec::new() };
-    let (author, number) = (format!("{by} on {}", server.options.name), plan.newest + 1);
+    let number = plan.newest + 1;
     run_job(server, plan, Order::Propose { after: plan.jobs, settings, testers, author }).await?;
     let outcome = match config::version(server, number).await?.and_then(|it| it.rejection) {
         Some(why) => passing(format!("version {number} was taken back: {why}")),
@@ -167,10 +196,13 @@ fn testers(server: &Jobs, Overview { mut servers, problem, .. }: Overview) -> Re
     } else if servers.iter().any(|it| it.role != Role::Unknown && it.settings_version.is_none()) {
         return passing(OLD_MACHINE);
     } else if servers.len() > 1 {
-        servers.retain(|it| it.role == Role::Standby && it.works());
+        // The new version may be the remedy for a standby that is closed for lack of the rules.
+        let can_try = |it: &Status| it.works() || (it.settings_failed && it.drifted);
+        servers.retain(|it| it.role == Role::Standby && can_try(it));
     }
     // The session that asks should not be ended by the trial.
-    servers.sort_by_key(|it| (Some(it.id) == server.keeper().id(), it.voter, it.preferred));
+    servers
+        .sort_by_key(|it| (!it.open, Some(it.id) == server.keeper().id(), it.voter, it.preferred));
     if servers.is_empty() {
         return passing("no standby can try the settings; see `pgraft failover status`");
     }

@@ -115,6 +115,9 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
         (_, Contents::Blank) => "it is new or restored, and has not caught up with a primary",
         (_, Contents::Rewound(_)) => "it is rewound or copied, and has not caught up yet",
         _ if role == Role::Primary && !open && keeper.failures().next().is_none() => TOO_FEW,
+        _ if keeper.shuts_clients_out() => {
+            "it lacks the accepted rules for clients; remove the cause, and restart its pgraft run"
+        }
         _ if keeper.has_drifted() => "it takes over only if no intact server can",
         _ => "",
     };
@@ -133,7 +136,7 @@ fn details(server: &Jobs, keeper: &Keeper) -> Status {
     let (options, rollout, last) = (&server.options, keeper.rollout(), server.last_instance());
     let is_reader =
         server.has_fresh_reads() && !keeper.leads() && keeper.phase() != Phase::Abandoned;
-    let postgres = server.inspected().unwrap_or_default();
+    let postgres = server.facts();
     let cluster_name = last.as_ref().map_or("", |it| it.configured.get("cluster_name")).to_owned();
     Status {
         host: host_of(&options.advertised_gate_address).to_owned(),

@@ -48,7 +48,8 @@ impl Hub {
             true => self.fence.demands_fresh_reads().then_some(u64::MAX),
             false => Some(after(effects.fresh_ms)),
         });
-        self.fence.open_until(match effects.is_readable && !self.ignores_fresh_reads() {
+        let is_barred = self.ignores_fresh_reads() || self.keeper().shuts_clients_out();
+        self.fence.open_until(match effects.is_readable && !is_barred {
             true => u64::MAX,
             false => after(effects.lease_ms),
         });
