@@ -65,7 +65,13 @@ const FUNCTIONS: &str = "CREATE TABLE indexed (n int); CREATE INDEX retired ON i
     CREATE FUNCTION large(rounds int) RETURNS text LANGUAGE plpgsql AS $$ DECLARE v bytea; BEGIN
         FOR i IN 1..rounds LOOP
             PERFORM pg_advisory_xact_lock_shared(1) WHERE i = rounds; v := lo_get(7);
-        END LOOP; RETURN encode(v, 'escape'); END $$";
+        END LOOP; RETURN encode(v, 'escape'); END $$;
+    CREATE FUNCTION object() RETURNS text STABLE LANGUAGE plpgsql
+        AS $$ BEGIN RETURN encode(lo_get(7), 'escape'); END $$;
+    CREATE FUNCTION wrapped() RETURNS text LANGUAGE plpgsql
+        AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN object(); END';
+    CREATE FUNCTION argument() RETURNS int LANGUAGE plpgsql AS 'DECLARE v text; BEGIN
+        v := pg_advisory_xact_lock_shared(1); RETURN (SELECT count(*) FROM indexed); END'";
 
 struct Standby {
     primary: Sql,
@@ -343,8 +349,11 @@ impl Standby {
             (ones, "INSERT INTO part VALUES (1); ANALYZE part", "4"),
             ("SELECT large(1)", "SELECT lo_put(7, 0, 'b')", "b"),
             ("SELECT large(2)", "SELECT lo_put(7, 0, 'c')", "c"),
+            ("SELECT wrapped()", "SELECT lo_put(7, 0, 'd')", "d"),
+            ("EXECUTE echo(argument())", "INSERT INTO indexed VALUES (2)", "2"),
         ] {
-            let mut wire = self.lose_lease_during(ones, query);
+            let preparation = format!("PREPARE echo(int) AS SELECT $1; {ones}");
+            let mut wire = self.lose_lease_during(&preparation, query);
             self.until_waiting("Extension", 1);
             self.replay(change);
             self.lease(true);

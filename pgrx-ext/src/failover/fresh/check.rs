@@ -49,6 +49,8 @@ pub(crate) unsafe fn utility(statement: *mut pg_sys::Node) {
             NodeTag::T_VariableShowStmt | NodeTag::T_DiscardStmt | NodeTag::T_DeallocateStmt => {}
             NodeTag::T_FetchStmt | NodeTag::T_ClosePortalStmt | NodeTag::T_TransactionStmt => {}
             NodeTag::T_DoStmt | NodeTag::T_CallStmt => call(),
+            // The arguments of EXECUTE can call functions before the executor runs.
+            NodeTag::T_ExecuteStmt | NodeTag::T_ExplainStmt => call(),
             _ => check(fence, [Snapshot::of_transaction(), Snapshot::active()], &Basis::Catalog),
         }
     }
@@ -61,12 +63,14 @@ pub(crate) fn call() {
     use_proof();
 }
 
-/// A running function is about to take a snapshot that no query will use.
-pub(super) fn expression() {
+/// A running function is about to take a snapshot that no query will use. A `STABLE` one uses the
+/// snapshot that its caller has `taken`.
+pub(super) fn expression(taken: Snapshot) {
     let Some(fence) = state::fence() else { return };
     let snapshot = Snapshot::of_transaction();
     if state::session().judge(snapshot.mark(), || state::is_leased(fence)) == Verdict::Renew {
-        check(fence, [snapshot, Snapshot::NONE], &Basis::Nothing);
+        let unused = if taken.mark().is_none() { taken } else { Snapshot::NONE };
+        check(fence, [snapshot, unused], &Basis::Nothing);
         closed::check();
     }
 }

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use pgrx::pg_sys::{Oid, PLpgSQL_execstate, PLpgSQL_plugin, PLpgSQL_stmt};
 use pgrx::prelude::*;
 
+use super::snapshot::Snapshot;
 use super::{check, state};
 
 /// The fixed OIDs of `lo_export`, `lo_open` and both forms of `lo_get`.
@@ -23,7 +24,7 @@ pub(crate) fn note_function(function: Oid) {
     if READERS.contains(&u32::from(function)) && state::fence().is_some() {
         TRANSACTION.store(state::GetCurrentTransactionStartTimestamp(), Relaxed);
         install_plugin();
-        check::expression();
+        check::expression(Snapshot::active());
     }
 }
 
@@ -45,6 +46,6 @@ unsafe extern "C-unwind" fn on_statement(function: *mut PLpgSQL_execstate, _: *m
     let takes_snapshots = !unsafe { (*function).readonly_func };
     if takes_snapshots && TRANSACTION.load(Relaxed) == state::GetCurrentTransactionStartTimestamp()
     {
-        check::expression();
+        check::expression(Snapshot::NONE);
     }
 }
