@@ -78,6 +78,8 @@ fn hopeless_restarts(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), Stri
     cluster.shell(primary, "mv away next.crt")?;
     cluster.sql(primary, "ALTER SYSTEM SET shared_preload_libraries = pgraft, absent")?;
     refused(cluster, "the library absent is missing")?;
+    cluster.sql(primary, "ALTER SYSTEM SET shared_preload_libraries = 'pgraft,plpgsql'")?;
+    refused(cluster, "the library pgraft,plpgsql is missing")?;
     cluster.sql(primary, "ALTER SYSTEM RESET shared_preload_libraries")?;
     cluster.pgraft(1, PENDING)?;
     all_show(cluster, "max_prepared_transactions", "0")
@@ -109,7 +111,7 @@ pub(super) fn rollback(cluster: &mut Cluster<'_>) -> Result<(), String> {
         &cluster.pgraft(b, "config rollback")?,
         &["without a trial", "version 1 has changed pg_hba"],
     )?;
-    require_words(&refusal(cluster.pgraft(b, "config rollback"))?, &["a rollback already"])?;
+    refusal(cluster.pgraft(b, "config rollback"))?;
     cluster.takeover(since_us, c)?;
     cluster.recover()?;
     outdated_rules(cluster)?;
@@ -127,14 +129,19 @@ fn outdated_rules(cluster: &mut Cluster<'_>) -> Result<(), String> {
     };
     let libdir = cluster.sql(a, "SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'")?;
     for node in [b, c] {
-        cluster.shell(node, &format!("cp {libdir}/auto_explain.so own.so"))?;
+        cluster.shell(node, &format!("install -D {libdir}/auto_explain.so lib/own.so"))?;
     }
     let rules = |name| format!("pg_hba=host {name} all all reject\n{LOCAL}{NETWORK}");
-    let both = format!("session_preload_libraries=./own|{}", rules("template1"));
+    let both = format!("session_preload_libraries=lib/own|{}", rules("template1"));
     let why = refusal(set(cluster, a, &both))?;
     require_words(&why, &[&format!("not in force on n{a}: session_preload_libraries;")])?;
     require_words(&refusal(visit(cluster, a))?, &["rejects"])?;
+    refusal(set(cluster, a, &both))?;
     cluster.pgraft(a, "config rollback")?;
+    for (value, words) in [("$libdir/plpgsql", "logins fail"), ("$libdir/plpgsql,", "empty item")] {
+        let change = format!("local_preload_libraries={value}");
+        require_words(&refusal(set(cluster, a, &change))?, &[words])?;
+    }
 
     let supply = "echo template1 > closed";
     cluster.stop(c)?;

@@ -166,6 +166,28 @@ pub(crate) async fn glance<T: DeserializeOwned>(
     }
 }
 
+/// Fails if an ordinary login is rejected with this setting, but admitted without it.
+pub(crate) async fn try_login_with(server: &Hub, name: &str, value: &str) -> Result<()> {
+    let instance = server.running()?;
+    let (user, database) = instance.login.borrow().clone().unwrap_or_default();
+    let mut without = neutral(server);
+    without.extend(wire::parameters(&[("user", &user), ("database", &database)]));
+    let mut with = without.clone();
+    with.extend(wire::parameters(&[(name, value)]));
+    let mut objection = Ok(());
+    for parameters in [with, without] {
+        let why = match wire::log_in(&instance.socket, &parameters).await {
+            Ok(session) => {
+                wire::close(session.stream).await;
+                return objection;
+            }
+            Err(why) => why,
+        };
+        objection = passing(format!("with this value of {name}, logins fail: {why}"));
+    }
+    Ok(())
+}
+
 /// The number of the other servers.
 pub(crate) fn standbys(server: &Hub) -> usize {
     server.keeper().cluster().map_or(0, |it| it.members.len().saturating_sub(1))

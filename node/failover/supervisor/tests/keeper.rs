@@ -48,7 +48,7 @@ fn first() -> Cluster {
         wanted_voters: [0, 1].into(),
         failover_after_ms: 1_000,
     };
-    Cluster { rule: Rule::majority([0, 1].into()), ..decide(None, found).unwrap() }
+    Cluster { rule: Rule::majority([0, 1].into()), ..decide(None, found).expect("a new cluster") }
 }
 
 fn machine(cluster: Cluster) -> Event {

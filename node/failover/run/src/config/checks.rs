@@ -6,7 +6,7 @@ use super::rehearsal;
 use super::writing::{FILE, configured};
 use crate::config::Configuration;
 use crate::postgres::needs::library_files;
-use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
+use crate::postgres::settings::{Configured, PRELOAD, list_items, with_pgraft};
 use crate::scope::aside;
 use crate::sql;
 use crate::trouble::{Result, passing};
@@ -47,6 +47,11 @@ pub(super) async fn after_reload(
     let mut statements = String::new();
     for (name, folder) in LIBRARIES {
         for library in all.get(name).into_iter().flat_map(|list| libraries(list)) {
+            if library.is_empty() && changed.contains_key(name) {
+                return passing(format!("{name} has an empty item; remove the surplus comma"));
+            } else if library.is_empty() {
+                continue;
+            }
             let folder = if library.contains('/') { "" } else { folder };
             let library = library.replace('\\', "\\\\").replace('\'', "''");
             statements += &format!("LOAD E'{folder}{library}';");
@@ -71,6 +76,12 @@ pub(super) async fn after_reload(
         && configured(programs, options, "hot_standby").await? == "off"
     {
         return passing("its own files have hot_standby = off; remove that line first");
+    }
+    // A login finds its libraries by other rules than LOAD.
+    for name in ["session_preload_libraries", "local_preload_libraries"] {
+        if let Some(list) = all.get(name) {
+            sql::try_login_with(server, name, list).await?;
+        }
     }
     let with_tls = changed.keys().any(|name| name.starts_with("ssl"));
     rehearsal::objection(programs, options, with_tls).await?.map_or(Ok(()), passing)
@@ -124,13 +135,14 @@ async fn missing_library(server: &Configuration, next: &Configured) -> Result<Op
         let exists = |name| {
             library_files(name, &path, &libdir, major).iter().any(|it| pgdata.join(it).is_file())
         };
-        libraries(&list).find(|name| !exists(name)).map(str::to_owned)
+        libraries(&list).find(|name| !name.is_empty() && !exists(name)).map(str::to_owned)
     };
     Ok(aside(search).await)
 }
 
 fn libraries(list: &str) -> impl Iterator<Item = &str> {
-    list.split(',').map(|it| it.trim().trim_matches('"')).filter(|it| !it.is_empty())
+    let has_items = !list.trim().trim_matches('"').is_empty();
+    list_items(list).map(|it| it.trim().trim_matches('"')).filter(move |_| has_items)
 }
 
 /// A check that cannot be made is no reason against a restart.

@@ -111,9 +111,9 @@ async fn prove(server: &Configuration, number: u64) -> Result<()> {
             (if is_overruled { Verdict::Overruled } else { Verdict::Good }, needs_start)
         }
     };
-    // New rules can rely on new settings for TLS, and would then admit nobody.
+    // New rules can rely on new settings for TLS or on a new map, and would then admit nobody.
     let is_separable = changed.keys().any(|name| name != HBA)
-        && !changed.keys().any(|name| name.starts_with("ssl"));
+        && !changed.keys().any(|name| name.starts_with("ssl") || name == "pg_ident");
     if matches!(verdict, Verdict::Bad(_)) && number == server.keeper().plan().accepted {
         match new.get(HBA) {
             _ if !changed.contains_key(HBA) => server.kept.borrow_mut().rescued = None,

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use pgraft_failover::{Command, Order, Plan, Settings, VERSIONS_MAX, Verdict};
 use pgraft_run_types::config::{
-    Accepted, Changes, Difference, Entry, RESTART, RULES, Request, changes, login_query,
-    snapshot_warning,
+    Accepted, Changes, Difference, Entry, RESTART, Request, changes, login_query, snapshot_warning,
 };
 use pgraft_run_types::control::{Overview, Response, Role, Server as Status, time_text};
 use pgraft_supervisor::restart::all_work;
@@ -91,14 +90,8 @@ async fn rollback(server: &'static Jobs, to: Option<u64>, author: String) -> Res
     let settings = config::settings(server, to).await?;
     let changed = changes(&config::settings(server, accepted).await?, &settings);
     let names = Vec::from_iter(changed.keys().cloned()).join(", ");
-    // This may be a retry. It must not bring back wrong rules, or anything without a trial.
+    // This may be a retry. It must not bring back the wrong version without a trial.
     let may_be_retry = is_guess && is_repeated;
-    if may_be_retry && RULES.iter().any(|name| changed.contains_key(*name)) {
-        return passing(format!(
-            "version {accepted} is a rollback already; to undo it and change {names} again, run \
-             `pgraft config rollback {to}`"
-        ));
-    }
     let author = format!("{author} on {}{BY_ROLLBACK}", server.options.name);
     let text = propose(server, &plan, settings, author, was_accepted && !may_be_retry).await?;
     Ok(match changed.is_empty() {
@@ -163,6 +156,15 @@ async fn propose(
     was_accepted: bool,
 ) -> Result<String> {
     if config::settings(server, plan.accepted).await? == settings {
+        // A retry must not turn the failure of this version into a success.
+        if status::all(server, status::COMMAND_LIMIT)
+            .await
+            .servers
+            .iter()
+            .any(|it| it.settings_failed)
+        {
+            await_spread(server, plan.accepted, true).await?;
+        }
         return Ok(format!("nothing has changed; the version is {}", plan.accepted));
     }
     let checked = writing::check_new(&server.programs, &server.options, &settings).await;
@@ -191,7 +193,8 @@ async fn warning(server: &Jobs, overview: &Overview) -> Option<String> {
 fn testers(server: &Jobs, Overview { mut servers, problem, .. }: Overview) -> Result<Vec<u64>> {
     if let Some(problem) = problem {
         return passing(format!(
-            "without a primary, only a rollback to an accepted version works; {problem}"
+            "without a primary, only `pgraft config rollback VERSION` with an accepted version \
+             works; {problem}"
         ));
     } else if servers.iter().any(|it| it.role != Role::Unknown && it.settings_version.is_none()) {
         return passing(OLD_MACHINE);
@@ -234,6 +237,9 @@ async fn await_spread(server: &'static Jobs, number: u64, is_tried: bool) -> Res
                 has_failed = true;
             }
         }
+    }
+    for it in servers.iter().filter(|it| has_failed && it.settings_failed && !it.open) {
+        text += &format!("\n{} admits no clients", it.name);
     }
     let late = servers.iter().filter(|it| !(has_it(it) || (it.settings_failed && has_failed)));
     let late = Vec::from_iter(late.map(|it| &*it.name)).join(", ");

@@ -191,14 +191,23 @@ fn is_ours(library: &str) -> bool {
     Path::new(library.trim().trim_matches('"')).file_stem() == Some("pgraft".as_ref())
 }
 
+/// Splits a list of libraries at the commas outside of quotes.
+pub(crate) fn list_items(list: &str) -> impl Iterator<Item = &str> {
+    let mut is_quoted = false;
+    list.split(move |it| {
+        is_quoted ^= it == '"';
+        it == ',' && !is_quoted
+    })
+}
+
 pub(crate) fn without_pgraft(libraries: &str) -> String {
-    Vec::from_iter(libraries.split(',').filter(|it| !is_ours(it))).join(",")
+    Vec::from_iter(list_items(libraries).filter(|it| !is_ours(it))).join(",")
 }
 
 pub(crate) fn with_pgraft(libraries: &str) -> String {
     match libraries.trim() {
         "" => "pgraft".to_owned(),
-        all if all.split(',').any(is_ours) => all.to_owned(),
+        all if list_items(all).any(is_ours) => all.to_owned(),
         all => format!("{all}, pgraft"),
     }
 }
