@@ -100,7 +100,7 @@ fn a_learner_joins_with_encryption_takes_its_name_and_waits_for_its_promotion() 
         setup.etcdctl(&format!("--endpoints PORT put k {round}"));
         assert_eq!(setup.etcdctl(&format!("--endpoints {client} get k")), format!("k\n{round}\n"));
     }
-    assert!(list().contains(&format!("{row}, true")));
+    wait_until("the learner has told its URL", || list().contains(&format!("{row}, true")));
     wait_until("the promotion", || promote().get("code").is_none());
     assert!(list().contains(&format!("{row}, false")));
 }

@@ -297,16 +297,19 @@ async fn the_expiry_is_the_earliest_that_is_enforced() {
 #[test]
 fn a_new_authority_ends_an_open_connection_and_expiry_does_not() {
     let dir = TempDir::new().unwrap();
-    let (ca, _) = (authority(dir.path(), "ca"), authority(dir.path(), "other"));
+    let (ca, other) = (authority(dir.path(), "ca"), authority(dir.path(), "other"));
     let expired = ca.issue(&node("a"), now() - 2 * DAY).unwrap();
     for (trusted, is_inbound) in [("ca", true), ("ca", false), ("other", true), ("other", false)] {
         let tls = Tls::load(install(dir.path(), "a", &expired, &[trusted])).unwrap();
         assert_eq!(tls.still_trusts(&tls.certificate(), is_inbound), trusted == "ca");
     }
-    let load = |trusted| Tls::load(install(dir.path(), "a", &expired, &[trusted])).unwrap();
-    let in_use = load("ca");
-    load("other").check_replaces(&in_use, "a").unwrap();
-    assert!(in_use.reload().unwrap() && !in_use.still_trusts(&in_use.certificate(), true));
+    let peer = other.issue(&node("b"), now()).unwrap();
+    let peer = Tls::load(install(dir.path(), "b", &peer, &["other"])).unwrap().certificate();
+    let load = |trusted: &[&str]| Tls::load(install(dir.path(), "a", &expired, trusted)).unwrap();
+    let in_use = load(&["ca", "other"]);
+    assert!(in_use.still_trusts(&peer, true));
+    load(&["ca"]).check_replaces(&in_use, "a").unwrap();
+    assert!(in_use.reload().unwrap() && !in_use.still_trusts(&peer, true));
 }
 
 #[test]

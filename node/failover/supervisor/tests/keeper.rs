@@ -88,8 +88,9 @@ fn a_new_copy_is_deleted_only_if_it_was_never_the_primary() {
         let notes = Notes { is_new_copy: true, ..Notes::default() };
         let keeper = &mut start(notes, is_forced);
         tell(keeper, machine(Cluster { epoch: 3, ..first() }));
-        let pulse =
-            Pulse { epoch: 3, wal: Wal(vec![START]), checkpointed: true, is_established: true };
+        // The primary is ahead, because a copy that has caught up is no longer new.
+        let wal = Wal(vec![Position { lsn: 9, ..START }]);
+        let pulse = Pulse { epoch: 3, wal, checkpointed: true, is_established: true };
         tell(keeper, Event::Protocol(Input::Pulse(pulse)));
         assert_eq!(tell(keeper, Event::Asked(Goal::Reinit)), Some(expected));
     }
