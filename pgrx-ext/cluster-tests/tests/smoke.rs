@@ -241,7 +241,7 @@ fn privileges(sql: &mut Sql) {
 
 fn settings(sql: &mut Sql, major: u32) {
     let count = "SELECT count(*) FROM pg_settings WHERE name LIKE 'pgraft.%'";
-    assert_eq!(sql.one::<i64>(count).unwrap(), 54);
+    assert_eq!(sql.one::<i64>(count).unwrap(), 56);
     assert_eq!(sql.one::<String>("SHOW pgraft.election_timeout").unwrap(), "1s");
     assert_eq!(sql.refused("SET pgraft.read_consistency = 'wrong'").code, "22023");
     assert_eq!(sql.refused("SET pgraft.name = 'other'").code, "55P02");
