@@ -24,6 +24,7 @@
 pub(crate) mod answer;
 mod cancel;
 pub(crate) mod confirmed;
+mod counter;
 pub(crate) mod decoding;
 mod feedback;
 

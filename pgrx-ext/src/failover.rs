@@ -48,6 +48,11 @@ pub(crate) fn has_readers() -> bool {
     shared().is_some_and(|fence| fence.has_readers.load(Ordering::Relaxed))
 }
 
+/// Whether the gate needs no position from the sender of WAL that releases the commits.
+pub(crate) fn counts_quietly() -> bool {
+    shared().is_some_and(|fence| fence.counts_quietly.load(Ordering::Relaxed))
+}
+
 fn shared() -> Option<&'static Fence> {
     INHERITANCE.get().map(|inheritance| inheritance.fence)
 }

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use pgrx::prelude::*;
 
-use super::confirmed;
+use super::{confirmed, counter};
 use crate::failover::{self, closed, fresh, messages};
 
 /// PostgreSQL's `PQcommMethods`, which pgrx lacks.
@@ -22,7 +22,8 @@ use crate::failover::{self, closed, fresh, messages};
 struct Methods {
     reset: usize,
     flush: unsafe extern "C-unwind" fn() -> c_int,
-    others: [usize; 2],
+    flush_if_writable: unsafe extern "C-unwind" fn() -> c_int,
+    is_send_pending: unsafe extern "C-unwind" fn() -> bool,
     put: unsafe extern "C-unwind" fn(u8, *const u8, usize) -> c_int,
     put_without_blocking: unsafe extern "C-unwind" fn(u8, *const u8, usize),
 }
@@ -30,9 +31,6 @@ struct Methods {
 unsafe extern "C" {
     static mut PqCommMethods: *const Methods;
 }
-
-/// The type, two positions and the time of a message with WAL.
-const HEADER_BYTES: usize = 25;
 
 static NEXT: OnceLock<Methods> = OnceLock::new();
 /// Whether this session has decoded WAL since its last wait.
@@ -43,8 +41,13 @@ pub(crate) fn install() {
     // SAFETY: the table belongs to this process, and its copy is never freed.
     unsafe {
         let next = *NEXT.get_or_init(|| *PqCommMethods);
-        let methods =
-            Methods { flush: on_flush, put: on_message, put_without_blocking: on_stream, ..next };
+        let methods = Methods {
+            flush: on_flush,
+            flush_if_writable: on_stream_flush,
+            put: on_message,
+            put_without_blocking: on_stream,
+            ..next
+        };
         PqCommMethods = Box::into_raw(Box::new(methods));
         let any_cache = pg_sys::SysCacheIdentifier::AMOID as c_int;
         pg_sys::CacheRegisterSyscacheCallback(any_cache, Some(on_reset), pg_sys::Datum::null());
@@ -88,6 +91,16 @@ unsafe extern "C-unwind" fn on_flush() -> c_int {
     NEXT.get().map_or(-1, |next| fresh::arrival::flush(|| unsafe { (next.flush)() }))
 }
 
+unsafe extern "C-unwind" fn on_stream_flush() -> c_int {
+    let Some(next) = NEXT.get() else { return -1 };
+    // SAFETY: they take no arguments.
+    let (result, has_output) = unsafe { ((next.flush_if_writable)(), (next.is_send_pending)()) };
+    if result == 0 && !has_output {
+        counter::await_report();
+    }
+    result
+}
+
 unsafe extern "C-unwind" fn on_stream(kind: u8, bytes: *const u8, length: usize) {
     // SAFETY: a message of this kind has `length` bytes. The arguments are passed on unchanged.
     unsafe {
@@ -100,10 +113,8 @@ unsafe extern "C-unwind" fn on_stream(kind: u8, bytes: *const u8, length: usize)
         {
             wait(lsn);
         }
-        // The gate counts with the positions, and needs no third copy of the WAL.
-        let is_cut = kind == b'd' && length > HEADER_BYTES && confirmed::serves_gate();
-        if let Some(next) = NEXT.get() {
-            (next.put_without_blocking)(kind, bytes, if is_cut { HEADER_BYTES } else { length });
+        if let (Some(next), Some(length)) = (NEXT.get(), counter::sent_bytes(kind, length)) {
+            (next.put_without_blocking)(kind, bytes, length);
         }
     }
 }

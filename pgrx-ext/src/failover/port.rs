@@ -93,6 +93,11 @@ unsafe fn function<F>(name: &CStr) -> Option<F> {
     }
 }
 
+pub(crate) fn socket() -> pg_sys::pgsocket {
+    // SAFETY: a session has a port.
+    unsafe { (*MyProcPort).sock }
+}
+
 /// Whether the input can be watched. The buffer of GSSAPI encryption is private.
 pub(super) fn is_visible() -> bool {
     // SAFETY: a session has a port, and the type is that of PostgreSQL's header.

@@ -54,6 +54,8 @@ pub struct Fence {
     pub covered: SharedTime,
     /// The latest value of `covered` for which a session has waited.
     pub wanted: SharedTime,
+    /// On the primary: whether the counting connection need not announce each flush.
+    pub counts_quietly: AtomicBool,
 }
 
 /// A value of [`now_ns`] for which other processes can wait.

@@ -2,6 +2,7 @@
 //! flushed what the supervisor has confirmed, and PostgreSQL then acknowledges these commits. So
 //! the voters can change without a change of PostgreSQL's settings.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pgraft_failover::Position;
@@ -88,6 +89,9 @@ async fn report(server: &Gateway, instance: &Instance) -> Result<()> {
                 }
             }
         }
+        // WAL that a standby must confirm passes `lead` first, which notes its position.
+        let needs_standby = server.keeper().cluster().is_some_and(|it| it.rule.standbys > 0);
+        server.fence.counts_quietly.store(needs_standby, Ordering::Relaxed);
         let (flushed, applied) = (*confirmed.borrow_and_update(), *applied.borrow_and_update());
         stream.write_all(&message(flushed, applied.min(flushed))).await?;
     }
@@ -106,7 +110,10 @@ fn scan(
     let (mut flushed, mut result) = (None, Ok(false));
     scanner.scan(piece, |kind, body| match (kind, body) {
         (b'd', [b'w', ..]) => flushed = wire::number_at(body, 9),
-        (b'd', [b'k', .., 1]) => result = Ok(true),
+        (b'd', [b'k', .., asks]) => {
+            flushed = flushed.max(wire::number_at(body, 1));
+            result.iter_mut().for_each(|it| *it |= *asks == 1);
+        }
         (b'E', _) => result = passing(wire::field(body, b'M')),
         _ => {}
     });
