@@ -16,7 +16,7 @@ use crate::layout::Layout;
 use crate::postgres::children::{output, run_tool};
 use crate::postgres::process::Process;
 use crate::postgres::programs::ControlData;
-use crate::postgres::settings::{Configured, PRELOAD, show};
+use crate::postgres::settings::{Configured, PRELOAD, list_items, show};
 use crate::postgres::timelines::Timelines;
 use crate::postgres::{logical, own_files, preload, two_phase};
 use crate::scope::{aside, in_time};
@@ -167,7 +167,7 @@ fn socket_name(configured: &Configured) -> String {
 /// The process ids in these files can belong to other processes by now.
 fn remove_locks(pgdata: &Path, own_sockets: &Path, configured: &Configured) -> Result<()> {
     let name = socket_name(configured) + ".lock";
-    let folders = configured.get("unix_socket_directories").split(',');
+    let folders = list_items(configured.get("unix_socket_directories"));
     let shared = folders.map(|it| Path::new(it.trim().trim_matches('"')).join(&name));
     // Its second line is the data directory of its server. A power cut can leave it empty.
     let is_ours = |text: String| text.lines().nth(1).is_none_or(|owner| Path::new(owner) == pgdata);

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::children::{ask, output};
 use super::programs::Programs;
-use super::settings::{PRELOAD, show, with_pgraft};
+use super::settings::{PRELOAD, list_items, show, with_pgraft};
 use crate::files;
 use crate::scope::aside;
 use crate::trouble::{At, Result};
@@ -42,8 +42,8 @@ async fn write(path: &Path, libraries: &str, from: &str) -> Result<()> {
 
 /// The operator's `new` list, and what is in `effective` but did not come from the `old` one.
 fn merged(new: &str, old: &str, effective: &str) -> String {
-    let has = |list: &str, name: &str| list.split(',').any(|it| it.trim() == name);
-    let added = effective.split(',').map(str::trim).filter(|it| !has(old, it) && !has(new, it));
+    let has = |list: &str, name: &str| list_items(list).any(|it| it.trim() == name);
+    let added = list_items(effective).map(str::trim).filter(|it| !has(old, it) && !has(new, it));
     Vec::from_iter([new].into_iter().chain(added).filter(|it| !it.is_empty())).join(", ")
 }
 
@@ -88,6 +88,7 @@ mod tests {
         assert_eq!(merged("a", "", "pgraft"), "a, pgraft");
         assert_eq!(merged("", "a", "a, pgraft,b"), "pgraft, b");
         assert_eq!(merged("a,c", "", "a, pgraft"), "a,c, pgraft");
+        assert_eq!(merged("b", "", "\"a,b,c\""), "b, \"a,b,c\"");
     }
 
     #[test]

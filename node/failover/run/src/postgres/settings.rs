@@ -191,7 +191,7 @@ fn is_ours(library: &str) -> bool {
     Path::new(library.trim().trim_matches('"')).file_stem() == Some("pgraft".as_ref())
 }
 
-/// Splits a list of libraries at the commas outside of quotes.
+/// Splits a list of libraries or folders at the commas outside of quotes.
 pub(crate) fn list_items(list: &str) -> impl Iterator<Item = &str> {
     let mut is_quoted = false;
     list.split(move |it| {
