@@ -96,6 +96,7 @@ static ALL: &[Scenario] = &[
     scenario(13, "rewind-primary", harsh(THREE), rewind::primary_without_third),
     scenario(14, "interruptions", harsh(THREE), rewind::interruptions),
     scenario(15, "switchovers", harsh(THREE), planned::switchovers),
+    scenario(15, "leadership", THREE, planned::leadership),
     scenario(15, "slow-successor", THREE, planned::slow_successor),
     scenario(15, "minor-upgrade", THREE, planned::minor_upgrade),
     scenario(15, "certificates", THREE, planned::certificates),

@@ -28,6 +28,24 @@ pub(super) fn switchovers(cluster: &mut Cluster<'_>) -> Result<(), String> {
     })
 }
 
+/// The leadership of the nodes follows each new primary, and stays where an operator has put it.
+pub(super) fn leadership(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let [a, b, c] = begin_three(cluster)?;
+    let leads = |node| {
+        move |it: &Cluster<'_>| it.sql(node, "SELECT pgraft_is_leader()").as_deref() == Ok("t")
+    };
+    cluster.sql(a, "CREATE EXTENSION IF NOT EXISTS pgraft")?;
+    cluster.until("the founder is the leader", leads(a))?;
+    cluster.pgraft(a, &format!("leader transfer {c}"))?;
+    cluster.until("the transfer is complete", leads(c))?;
+    cluster.during(4, "the transfer stays", |it| !leads(a)(it))?;
+    cluster.lead(b)?;
+    cluster.until("the leadership follows a switchover", leads(b))?;
+    let since_us = cluster.kill(&[b]);
+    let new = cluster.takeover(since_us, b)?;
+    cluster.until("the leadership follows a takeover", leads(new))
+}
+
 /// A server that answers after most of a second is busy, not gone.
 pub(super) fn slow_successor(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let mut primary = cluster.begin()?;

@@ -24,6 +24,7 @@ use pgraft_failover::{Command, Position, ServerId};
 use pgraft_run_types::control::Defect;
 use pgraft_supervisor::PROBE_MS;
 use pgraft_supervisor::keeper::{Event, News};
+use pgraft_supervisor::leadership::Claim;
 use pgraft_supervisor::rollout::Patience;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -34,7 +35,7 @@ use crate::config::{Configuration, inspection, rollout};
 use crate::hub::builds_on;
 use crate::link::protocol::Slots;
 use crate::trouble::Result;
-use crate::{sql, steps};
+use crate::{machine, sql, steps};
 
 const TICK: Duration = Duration::from_millis(50);
 const SECOND: Duration = Duration::from_secs(1);
@@ -147,6 +148,10 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
         server.ask_node_for_expiry().await;
     });
     all.always(TICK, async move || probes::await_disk(server).await);
+    let mut claim = Claim::default();
+    all.always(SECOND, async move || {
+        let _is_repeated = machine::take_leadership(server, &mut claim).await;
+    });
 
     let probe = Duration::from_millis(PROBE_MS.into());
     all.beside(TICK, "the wait for the end of PostgreSQL", probes::await_end);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use pgraft_client::rpc::Op;
 use pgraft_client::status::State;
 use pgraft_supervisor::keeper::News;
+use pgraft_supervisor::leadership::Claim;
 use tokio::time::{Instant, sleep};
 
 use crate::hub::Hub;
@@ -22,6 +23,22 @@ const QUERY_PAUSE: Duration = Duration::from_millis(10);
 /// Brings the server's view of the machine up to date, with the help of a majority.
 pub(crate) async fn read_linearizably(server: &Hub, limit: Duration) -> Result<()> {
     show(server, server.node.connect().await?.read(false, limit).await?);
+    Ok(())
+}
+
+/// On a new primary: asks the leader to hand over to this node.
+pub(crate) async fn take_leadership(server: &Hub, claim: &mut Claim) -> Result<()> {
+    let (epoch, after_ms) = (server.keeper().epoch(), server.keeper().failover_after_ms());
+    let is_harmless = Claim::is_harmless(server.options.election_timeout_ms, after_ms);
+    if !(is_harmless && server.keeper().serves_at().is_some() && claim.is_open(epoch)) {
+        return Ok(());
+    }
+    let mut connection = server.node.connect().await?;
+    let report = connection.report(Op::Status).await?;
+    if report.leader_id != 0 && claim.look(epoch, report.term, report.state == State::Leader) {
+        connection.ask(Op::Transfer { to: report.node_id }, REQUEST_LIMIT).await?;
+        tracing::info!("the leadership of the nodes has followed the primary");
+    }
     Ok(())
 }
 

@@ -31,6 +31,8 @@ pub struct Options {
     pub certificates: Option<Files>,
     /// How long a standby waits for a silent primary.
     pub failover_after_ms: u32,
+    /// The setting of the node.
+    pub election_timeout_ms: u64,
     /// Whether a server that has no role yet becomes a copy instead of a voter.
     pub joins_as_copy: bool,
     /// A shell command that creates the founder's data directory instead of `initdb`.

@@ -49,6 +49,7 @@ pub mod directory;
 mod health;
 mod interface;
 pub mod keeper;
+pub mod leadership;
 mod phase;
 pub mod pool;
 mod primary;

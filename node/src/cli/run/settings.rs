@@ -146,6 +146,7 @@ impl Arguments {
             advertised_gate_address: advertised.to_string(),
             certificates: node.certificates.for_nodes().map_err(invalid)?,
             failover_after_ms: failover_after_ms(given.failover_after.or(file.failover_after))?,
+            election_timeout_ms: node.election_timeout_ms,
             joins_as_copy: given.initial_role.or(file.initial_role) == Some(Kind::Copy),
             init_command: text(|it| &it.init_command),
             copy_command: text(|it| &it.copy_command),

@@ -1,0 +1,59 @@
+//! When the primary takes the leadership of the nodes. Applications talk to the primary, so this
+//! saves each request for a key the way to another server.
+//!
+//! A primary does so only at the beginning of its epoch. So a later transfer stays, whether an
+//! operator or a slow disk has caused it.
+
+/// The primary first takes commits for this number of looks, which are a second apart.
+const LOOKS_MIN: u32 = 2;
+/// A transfer is refused while the node is behind, or does not vote.
+const LOOKS_MAX: u32 = 60;
+
+/// What a primary has seen of the leader in its epoch.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Claim {
+    epoch: u64,
+    /// The Raft term at the first look, and the number of looks.
+    term: u64,
+    looks: u32,
+}
+
+impl Claim {
+    /// Whether the nodes replace a failed leader before the standbys need one, also if the first
+    /// election has no winner.
+    pub fn is_harmless(election_timeout_ms: u64, failover_after_ms: u32) -> bool {
+        2 * election_timeout_ms <= u64::from(failover_after_ms)
+    }
+
+    /// Whether the primary of this epoch still looks at the leader.
+    pub fn is_open(&self, epoch: u64) -> bool {
+        self.epoch != epoch || self.looks < LOOKS_MAX
+    }
+
+    /// Notes a look at a term that has a leader. Returns whether to ask for a transfer.
+    pub fn look(&mut self, epoch: u64, term: u64, is_leader: bool) -> bool {
+        if self.epoch != epoch || self.looks < LOOKS_MIN {
+            let looks = if self.epoch == epoch { self.looks } else { 0 };
+            // A former primary that stops hands its leadership over in these first moments.
+            *self = Claim { epoch, term, looks };
+        }
+        // A transfer that has begun ends the term even if it fails, and is not repeated.
+        self.looks = if is_leader || term != self.term { LOOKS_MAX } else { self.looks + 1 };
+        (LOOKS_MIN..LOOKS_MAX).contains(&self.looks)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_primary_asks_until_the_leader_has_moved_once() {
+        let mut claim = Claim::default();
+        let asks = [4, 5, 5, 6, 6].map(|term| claim.look(1, term, false));
+        assert_eq!(asks, [false, true, true, false, false]);
+        assert!(!claim.is_open(1) && claim.is_open(2));
+        assert!(!claim.look(2, 6, true) && !claim.look(2, 7, false) && !claim.is_open(2));
+        assert!(Claim::is_harmless(1_000, 2_000) && !Claim::is_harmless(1_000, 1_999));
+    }
+}
