@@ -27,6 +27,9 @@ const DIGEST_EVERY_ENTRIES: u64 = 4096;
 enum Duty {
     /// Commands for the log.
     Propose(Vec<Command>),
+    /// Commands that machines have sent. Each gets a log entry, and so a random seed, of its own:
+    /// such a command has no session by which its receiver could tell it from an equal one.
+    Deliver(Vec<Command>),
     /// A configuration change that the membership machine has requested.
     Reconfigure(ConfChange),
 }
@@ -43,6 +46,8 @@ pub(super) struct Duties {
     pub(super) held: Option<Vec<u64>>,
     last_digest: Index,
     last_kind: usize,
+    /// The last check for duties was skipped, because one was in progress.
+    is_check_due: bool,
     /// The last term whose beginning `kv` does not have to be told any more.
     begun: Term,
 }
@@ -69,7 +74,7 @@ impl Duties {
             let duty = match kind {
                 0 => report.outbox.iter().find_map(|(_, effect)| conf_change(effect)),
                 1 => wake(report, now_ms),
-                2 => migration(report),
+                2 => migration(report).map(|step| Duty::Propose(vec![step])),
                 3 => deliver_commands(report, now_ms),
                 4 => promotion(view, members, self.held.as_deref().unwrap_or_default()),
                 _ => self.digest(report),
@@ -100,8 +105,8 @@ impl Duties {
 impl Driver {
     /// Proposes the next duty, if this node is the leader and no other duty is in progress.
     pub(super) fn do_duties(&mut self) {
-        if !self.leads() || self.duties.in_flight.is_some() || self.lifecycle != Lifecycle::Running
-        {
+        self.duties.is_check_due = self.duties.in_flight.is_some();
+        if !self.may_begin_duty() {
             return;
         }
         if self.duties.held.is_none() {
@@ -120,6 +125,16 @@ impl Driver {
                 // commands are done.
                 commands.iter().for_each(|command| self.propose_duty(command));
             }
+            Duty::Deliver(commands) => {
+                for command in commands {
+                    let ticket = self.begin_duty();
+                    self.step(Input::Propose(vec![Proposal { ticket, command: command.encode() }]));
+                    // No command may overtake one that was refused.
+                    if self.duties.in_flight.is_none() {
+                        break;
+                    }
+                }
+            }
             Duty::Reconfigure(change) => {
                 // A voter that never answers could leave the cluster without a majority.
                 if let Some(id) = unready_voter(&view, &change) {
@@ -129,6 +144,21 @@ impl Driver {
                 self.step(Input::ProposeConf { ticket, change });
             }
         }
+    }
+
+    /// Proposes the next step of a migration as soon as the last one is applied, because the
+    /// machine refuses requests until the end. The other duties keep their turns.
+    pub(super) fn continue_migration(&mut self) {
+        let Some(step) = migration(&self.parts.report) else { return };
+        if self.duties.is_check_due {
+            self.do_duties();
+        } else if self.may_begin_duty() {
+            self.propose_duty(&step);
+        }
+    }
+
+    fn may_begin_duty(&self) -> bool {
+        self.leads() && self.duties.in_flight.is_none() && self.lifecycle == Lifecycle::Running
     }
 
     fn begin_duty(&mut self) -> Ticket {
@@ -162,10 +192,10 @@ fn begin_term(term: Term) -> Duty {
     Duty::Propose(new_term::commands(term).map(|command| system_command(KV, command)).into())
 }
 
-fn migration(report: &ApplierReport) -> Option<Duty> {
+fn migration(report: &ApplierReport) -> Option<Command> {
     let (machine, step) = report.next_migration.clone()?;
     let change = Change::Migrate { machine, step };
-    Some(Duty::Propose(vec![system_command(MACHINES, change.encode())]))
+    Some(system_command(MACHINES, change.encode()))
 }
 
 /// Delivers the commands that machines send to other machines.
@@ -180,7 +210,7 @@ fn deliver_commands(report: &ApplierReport, now_ms: u64) -> Option<Duty> {
         }
     };
     let perform: Vec<Command> = commands.map(perform).collect();
-    (!perform.is_empty()).then_some(Duty::Propose(perform))
+    (!perform.is_empty()).then_some(Duty::Deliver(perform))
 }
 
 /// Wakes the machines whose requested time has come. `now_ms` is the timestamp of an entry created
