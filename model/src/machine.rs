@@ -44,7 +44,7 @@ mod tests;
 
 pub use hosts::PlantedBug;
 pub use module::Module;
-pub use orders::{AGREE, Action, BATCHES, INVARIANT, Orders, State};
+pub use orders::{ACCEPTED, AGREE, Action, BATCHES, INVARIANT, Orders, State};
 pub use subject::{Invariant, StateCheck, Subject};
 
 use std::net::SocketAddr;

@@ -494,6 +494,9 @@ impl Model for Cluster {
         for required_marks in self.scope.required_marks {
             properties.push(sometimes(*required_marks));
         }
+        if self.scope.crashes > 0 && !self.scope.required_marks.contains(&Marks::RESTARTED) {
+            properties.push(sometimes(Marks::RESTARTED));
+        }
         properties
     }
 }

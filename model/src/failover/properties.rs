@@ -6,7 +6,7 @@ use pgraft_supervisor::{Ailments, Contents, Gate, RESEND_MS, Task};
 use stateright::{Model, Property};
 
 use super::server::Server;
-use super::world::{Action, Scope, World};
+use super::world::{Action, Budget, COMMITS, Scope, World};
 
 pub(super) const NO_LOSS: &str = "every later primary has each acknowledged commit";
 pub(super) const ONE_CONTENT: &str = "no timeline has two contents";
@@ -111,8 +111,26 @@ impl Model for Failover {
             }));
         }
         properties.extend(self.events.iter().map(|event| event.property()));
+        properties.extend(uses_of(self.scope.budget));
         properties
     }
+}
+
+/// A search must reach a commit and each kind of fault, if its scope allows them.
+fn uses_of(budget: Budget) -> impl Iterator<Item = Property<Failover>> {
+    let Budget { commits, silences, restarts, restores } = budget;
+    let used = |count: u8, name, holds: fn(&Failover, &World) -> bool| {
+        (count > 0).then(|| Property::sometimes(name, holds))
+    };
+    let uses = [
+        used(commits, "a commit is acknowledged", |_, world| {
+            world.acknowledged().iter().any(|record| record.content >= COMMITS)
+        }),
+        used(silences, "a silence", |it, world| world.budget.silences < it.scope.budget.silences),
+        used(restarts, "a restart", |it, world| world.budget.restarts < it.scope.budget.restarts),
+        used(restores, "a restore", |it, world| world.budget.restores < it.scope.budget.restores),
+    ];
+    uses.into_iter().flatten()
 }
 
 impl Event {

@@ -11,7 +11,7 @@ use super::server::Server;
 
 pub(super) const FAILOVER_AFTER_MS: u32 = 2_000;
 /// The content of commits begins here. That of a promotion is the id of its server.
-const COMMITS: u64 = 100;
+pub(super) const COMMITS: u64 = 100;
 
 /// What may happen in a model. Server 0 is the founder.
 #[derive(Clone, Debug)]

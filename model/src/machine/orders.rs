@@ -17,6 +17,8 @@ pub const AGREE: &str = "hosts say what the module says";
 pub const INVARIANT: &str = "the invariant holds";
 /// The property that a batch has the same effect as its commands one after another.
 pub const BATCHES: &str = "a batch is as its commands one after another";
+/// The property that the machine sometimes accepts a command.
+pub const ACCEPTED: &str = "a command is accepted";
 
 /// Milliseconds between two entries.
 const STEP_MS: u64 = 10;
@@ -292,6 +294,9 @@ impl Model for Orders {
             }),
             Property::always(BATCHES, |_, state: &State| {
                 !matches!(state.violation, Some(Violation::Batch(_)))
+            }),
+            Property::sometimes(ACCEPTED, |_, state: &State| {
+                state.last.iter().flatten().any(Result::is_ok)
             }),
             Property::sometimes("every client is done", |orders: &Orders, state: &State| {
                 let lengths = orders.subject.clients.iter().map(Vec::len);

@@ -1,7 +1,7 @@
 //! Runs every model of the machines within its default bounds, and checks an example machine.
 
 use super::file::MachineFile;
-use super::{INVARIANT, Module, check, models};
+use super::{ACCEPTED, INVARIANT, Module, check, models};
 use crate::bounds::Bounds;
 use crate::report::{End, Expected, Report};
 
@@ -49,6 +49,12 @@ fn any_module_can_be_a_subject() {
 fn canary_a_query_that_does_not_stay_the_same_is_noticed() {
     let report = counter(&["b", "a"], "a");
     report.verdict(Expected::Refuted(INVARIANT)).unwrap();
+}
+
+#[test]
+fn canary_a_machine_that_accepts_no_command_does_not_pass() {
+    let why = counter(&["!half"], "a").verdict(Expected::Holds).unwrap_err();
+    assert!(why.contains(ACCEPTED), "{why}");
 }
 
 #[test]
