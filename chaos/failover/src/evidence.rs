@@ -55,6 +55,9 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
         ("pg_amcheck", amcheck(cluster, &servers)),
         ("crashes", check::no_crashes(&cluster.logs())),
     ]);
+    if cluster.site.network.borrow().has_cut_packets == Some(false) {
+        verdicts.push(("faults", Verdict::unknown("no cut of a link has dropped a packet")));
+    }
     verdicts.append(&mut cluster.verdicts);
     Ok(verdicts)
 }

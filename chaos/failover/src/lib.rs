@@ -68,9 +68,9 @@ pub fn run(input: &Input<'_>) -> Result<bool, String> {
     }
     let page = folder.join("report.html");
     fs::write(&page, report::overview(&outcomes, &site.version, &repeat)).map_err(at(&page))?;
-    let failed = outcomes.iter().filter(|outcome| outcome.has_failed()).count();
-    println!("{failed} of {} scenarios failed; open {}\n{repeat}", outcomes.len(), page.display());
-    Ok(failed == 0)
+    let (passed, summary) = report::summary(&Vec::from_iter(outcomes.iter().map(Outcome::rank)));
+    println!("{summary}; open {}\n{repeat}", page.display());
+    Ok(passed)
 }
 
 fn run_one(
@@ -81,6 +81,7 @@ fn run_one(
 ) -> Result<Outcome, String> {
     let _absent = fs::remove_dir_all(folder);
     fs::create_dir_all(folder).map_err(at(folder))?;
+    site.network.borrow_mut().has_cut_packets = None;
     let mut cluster = Cluster::new(site, scenario.shape, folder)?;
     let checked = catch_unwind(AssertUnwindSafe(|| {
         (scenario.script)(&mut cluster)?;

@@ -29,11 +29,11 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
-    pub(crate) fn has_failed(&self) -> bool {
+    fn has_failed(&self) -> bool {
         self.rank().is_some_and(|rank| rank != Rank::Pass)
     }
 
-    fn rank(&self) -> Option<Rank> {
+    pub(crate) fn rank(&self) -> Option<Rank> {
         self.verdicts.iter().map(|(_, verdict)| verdict.rank).max()
     }
 
@@ -61,6 +61,18 @@ impl fmt::Display for Outcome {
             false => Ok(()),
         }
     }
+}
+
+/// Whether a run has passed, and its last line. A skipped scenario has no rank.
+pub(crate) fn summary(ranks: &[Option<Rank>]) -> (bool, String) {
+    let ran = ranks.iter().flatten().count();
+    let failed = ranks.iter().flatten().filter(|rank| **rank != Rank::Pass).count();
+    let line = match ranks.len() - ran {
+        _ if ran == 0 => "UNKNOWN: all scenarios were skipped".to_owned(),
+        0 => format!("{failed} of {ran} scenarios failed"),
+        skipped => format!("{failed} of {ran} scenarios failed, {skipped} more skipped"),
+    };
+    (ran > 0 && failed == 0, line)
 }
 
 /// Writes the history and the page of a scenario.
@@ -114,4 +126,15 @@ pub(crate) fn overview(outcomes: &[Outcome], version: &str, reproduce: &str) -> 
         lines,
         reproduce: reproduce.to_owned(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn canary_skipped_scenarios_alone_do_not_pass() {
+        assert!(summary(&[None, Some(Rank::Pass)]).0);
+        assert!(!summary(&[None, None]).0 && !summary(&[Some(Rank::Unknown)]).0);
+    }
 }

@@ -101,6 +101,10 @@ pub struct Network {
     lost_permille: u32,
     /// The current nftables rules of each node.
     rules: BTreeMap<u64, String>,
+    /// Whether a cut has dropped a packet; `None` without a cut. Set when the rules change.
+    pub has_cut_packets: Option<bool>,
+    /// Whether [`Network::set_packet_loss`] has dropped one.
+    pub has_lost_packets: bool,
 }
 
 impl Network {
@@ -140,6 +144,7 @@ impl Network {
         pairs: Vec<(u64, u64)>,
         packets: Packets,
     ) -> Result<(), String> {
+        self.has_cut_packets.get_or_insert(false);
         self.cuts.insert(fault, pairs.into_iter().map(|(from, to)| (from, to, packets)).collect());
         self.apply()
     }
@@ -161,8 +166,27 @@ impl Network {
         for node in nodes {
             let wanted = self.wanted(node);
             if self.rules[&node] != wanted {
+                self.read_counters(node)?;
                 load(node, &wanted)?;
                 self.rules.insert(node, wanted);
+            }
+        }
+        Ok(())
+    }
+
+    fn read_counters(&mut self, node: u64) -> Result<(), String> {
+        let is_open = |rule: &&str| match rule.contains("numgen") {
+            true => !self.has_lost_packets,
+            false => rule.contains("counter") && self.has_cut_packets == Some(false),
+        };
+        if self.rules[&node].lines().any(|rule| is_open(&rule)) {
+            let rules = run(within(node, "nft").args(["list", "table", "ip", "chaos"]))?;
+            let used = rules.lines().filter(is_open).filter(|rule| !rule.contains("packets 0 "));
+            for rule in used.collect::<Vec<&str>>() {
+                match rule.contains("numgen") {
+                    true => self.has_lost_packets = true,
+                    false => self.has_cut_packets = Some(true),
+                }
             }
         }
         Ok(())
@@ -178,13 +202,13 @@ impl Network {
         );
         for (from, packets) in blocked {
             for condition in packets.conditions() {
-                writeln!(rules, "  ip saddr {} {condition} drop", host(from))
+                writeln!(rules, "  ip saddr {} {condition} counter drop", host(from))
                     .expect("writing to a String cannot fail");
             }
         }
         writeln!(rules, "  ip saddr {CLIENTS} accept").expect("writing to a String cannot fail");
         if self.lost_permille > 0 {
-            writeln!(rules, "  numgen random mod 1000 < {} drop", self.lost_permille)
+            writeln!(rules, "  numgen random mod 1000 < {} counter drop", self.lost_permille)
                 .expect("writing to a String cannot fail");
         }
         rules + " }\n}\n"
