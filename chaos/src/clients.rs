@@ -100,6 +100,7 @@ impl Client {
             };
             let missing = (!missing.is_empty()).then(|| *self.rng.pick(&missing));
             let operation = self.shared.next(number, missing, &mut self.rng);
+            let operation = operation.filter(|it| self.shared.roster.allows(it));
             let Some(operation) = operation else { continue };
             self.operations = self.operations.saturating_sub(1);
             node = node.filter(|at| !faults_ended || self.shared.roster.up().contains(at));

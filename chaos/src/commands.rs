@@ -13,7 +13,7 @@ use pgraft_chaos::judging::recordings::{self, Replayed};
 use pgraft_chaos::plan::{RunCase, draw};
 use pgraft_chaos::progress::{Stopwatch, Ticker};
 use pgraft_chaos::real::{self, Outcome, Program};
-use pgraft_chaos::scenario::Scenario;
+use pgraft_chaos::scenario::{Scenario, mark};
 use pgraft_chaos::seed::Seed;
 use pgraft_chaos::suite::failure_folder::{self, FailureFolder};
 use pgraft_chaos::suite::{RunOutputs, Smallest, Suite, Trial};
@@ -52,7 +52,7 @@ pub(crate) fn run(arguments: &RunArguments) -> Result<bool, String> {
     let (history, record) = (arguments.history.as_deref(), arguments.record.as_deref());
     let keep = RunOutputs { history, logs: arguments.log.is_some(), record };
     let trial = suite.run(&scenario, &case, keep)?;
-    println!("{}", trial.judgement);
+    println!("{}\n{}", mark::summary(&trial.marks), trial.judgement);
     let (simulated, ran, judged) =
         [trial.simulated, trial.ran, trial.judged].map(|time| time.as_secs_f64()).into();
     println!("simulated in {ran:.2} s ({:.0} s/s), judged in {judged:.2} s", simulated / ran);
@@ -101,6 +101,9 @@ pub(crate) fn real(arguments: &RealArguments) -> Result<bool, String> {
     let scenario = Scenario::find(arguments.scenario.as_deref().unwrap_or("outages"))
         .and_then(|found| found.resized(arguments.nodes, arguments.seconds))
         .map_err(|error| error.to_string())?;
+    if is_ours {
+        real::check_faults(&scenario)?;
+    }
     let scenario = real::adapt_to_real_nodes(scenario, is_ours);
     let program = match (is_ours && !arguments.check, arguments.postgres) {
         (true, false) => Some(Program::pgraft()?),

@@ -5,6 +5,7 @@
 mod cause;
 mod claims;
 mod etcd;
+mod faults;
 pub mod recordings;
 mod sql;
 
@@ -28,6 +29,7 @@ use crate::workload::{self, Name};
 pub use claims::{INVARIANT, KEYS};
 use etcd::changes::Changes;
 use etcd::{indexes, locks, watches};
+pub use faults::FAULTS;
 
 /// Name of the checker that replays the committed log.
 const REPLAYED: &str = "replayed log";
@@ -109,6 +111,9 @@ fn options(
     if let Some(scenario) = scenario {
         options.liveness_us = scenario.phases.liveness_ms * 1000;
         options.sometimes.clone_from(&scenario.sometimes.run);
+        let planned = scenario.clone();
+        let faults = move |history: &PreparedHistory<'_>| Some(faults::check(history, &planned));
+        options.extra_checkers.push((FAULTS.to_owned(), Box::new(faults)));
         let custom = history.run().genesis.iter().any(|one| !modules::is_built_in(&one.machine));
         match custom {
             // Clients use the templates and not the workloads of the scenario.

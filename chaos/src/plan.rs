@@ -131,6 +131,24 @@ pub enum Fault {
     /// which has a different built-in `kv` module than the cluster runs. The next such fault on
     /// this node switches back to the first build.
     OtherBuild { target: Target },
+    /// Like `BitFlip`, but the bit is in an entry of the log.
+    RotEntry { target: Target },
+    /// Disturbs the cluster whenever it passes this point.
+    At(NamedPoint),
+}
+
+/// Moments that are too short for a fault at a random time to hit them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NamedPoint {
+    /// The leader sends a read index. It arrives `ms` late, and the next entries twice as late.
+    LateReadIndex { ms: u64 },
+    /// A node forwards a command during a migration. A copy arrives `ms` later.
+    LateCopy { ms: u64 },
+    /// A node forwards a change of a state machine. It arrives between two requests for a session.
+    SessionsAroundChange,
+    /// A client would change a lease, which sets the timer of `kv` anew. The command is left out.
+    IdleTimer,
 }
 
 /// Accidents in which disks lose data, and a node can still notice that.
@@ -197,6 +215,7 @@ impl Fault {
             | Fault::ClockSkew { target, .. }
             | Fault::RemoveNode { target }
             | Fault::OtherBuild { target }
+            | Fault::RotEntry { target }
             | Fault::Hammer { target } => Some(*target),
             Fault::Transfer { to } => Some(Target::Node(*to)),
             Fault::Cut { .. }
@@ -206,6 +225,7 @@ impl Fault {
             | Fault::CrashAll { .. }
             | Fault::Upgrade { .. }
             | Fault::Accident { .. }
+            | Fault::At(_)
             | Fault::AddNode => None,
         }
     }

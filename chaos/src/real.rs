@@ -109,6 +109,20 @@ pub struct Outcome {
     pub replays: Vec<Replayed>,
 }
 
+/// Checks that real nodes can get the faults that a scenario is about.
+///
+/// # Errors
+/// If only the simulation has one of the required faults.
+pub fn check_faults(scenario: &Scenario) -> Result<(), String> {
+    let name = &scenario.name;
+    match scenario.required_faults().find(|kind| !SUPPORTED_FAULTS.contains(kind)) {
+        Some(kind) => {
+            Err(format!("the fault {kind} is only simulated; use `pgraft-chaos run {name}`"))
+        }
+        None => Ok(()),
+    }
+}
+
 /// Removes the faults, workloads and marks that only the simulation supports. If this program did
 /// not start the cluster (`is_ours` is false), there are no faults, and the workloads are
 /// `register` and `bank`.

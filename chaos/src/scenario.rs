@@ -156,8 +156,7 @@ pub enum TargetKind {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Sometimes {
-    /// Marks that must occur in every run. A fault that waits for the n-th disk call or message may
-    /// never happen on a node with little to do, so its mark belongs in `sweep`.
+    /// Marks that must occur in every run. The effects of its faults need not be listed.
     pub run: Vec<String>,
     /// Marks that must occur at least once in a sweep of `sweep_runs` or more runs.
     pub sweep: Vec<String>,
@@ -242,6 +241,11 @@ impl Scenario {
             Some((key, why)) => Err(ScenarioError::Value { name, key, why }),
             None => Ok(self),
         }
+    }
+
+    /// The kinds of faults that must strike in every run.
+    pub fn required_faults(&self) -> impl Iterator<Item = Kind> {
+        self.faults.iter().filter(|(_, it)| it.chance_permille == 1000).map(|(kind, _)| *kind)
     }
 
     /// All built-in scenarios.
@@ -329,7 +333,7 @@ macro_rules! files {
 }
 
 /// The names and texts of the built-in files.
-const FILES: [(&str, &str); 41] = files![
+const FILES: [(&str, &str); 45] = files![
     "quiet",
     "register-hot-key",
     "crowd",
@@ -370,6 +374,10 @@ const FILES: [(&str, &str); 41] = files![
     "far-behind",
     "outages",
     "flapping",
+    "late-reads",
+    "migration-races",
+    "idle-timer",
+    "rotten-entries",
     "everything",
 ];
 

@@ -30,6 +30,7 @@ mod foreign_node;
 mod links;
 mod nemesis;
 mod net;
+mod points;
 mod process;
 mod raft_checker;
 

@@ -28,6 +28,9 @@ use crate::sim::{self, CustomMachine};
 use crate::workload::Custom;
 use shrink::{Limits, shrink};
 
+/// Maximum number of further runs in place of one whose faults did not strike.
+const SPARE_RUNS: usize = 10;
+
 /// Settings that all runs of one program call share.
 pub struct Suite {
     modules: Modules,
@@ -208,10 +211,33 @@ impl Suite {
         if case.plan != draw::plan(scenario, seed) {
             // A reduced plan may lack the faults that cause the required marks.
             required.sometimes.run.clear();
+            required.faults.clear();
         }
         let judgement = judging::judge_history(&history, Some(&required), &self.modules)?;
         let judged = watch.elapsed().saturating_sub(ran);
         Ok(Trial { history, judgement, log, marks, simulated, ran, judged, operations })
+    }
+
+    /// Runs the case of a seed. If its faults did not strike, and all else has passed, a run with a
+    /// derived seed takes its place.
+    ///
+    /// # Errors
+    /// As [`Suite::run`].
+    pub fn run_until_struck(
+        &self,
+        scenario: &Scenario,
+        mut seed: Seed,
+    ) -> Result<(RunCase, Trial), String> {
+        let mut spare = 0..SPARE_RUNS;
+        loop {
+            let case = self.case(scenario, seed);
+            let trial = self.run(scenario, &case, RunOutputs::default())?;
+            let open = trial.judgement.verdicts.iter().filter(|(_, it)| it.rank != Rank::Pass);
+            if open.map(|(name, _)| name).ne([judging::FAULTS]) || spare.next().is_none() {
+                return Ok((case, trial));
+            }
+            seed = seed.derive("spare");
+        }
     }
 
     /// Judges a history of a simulation or of real nodes.

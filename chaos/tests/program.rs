@@ -262,7 +262,9 @@ fn a_sweep_prints_a_summary_of_its_runs() {
     assert!(output.status.success(), "{text}");
     assert!(text.contains("quiet                  1      0       0\n"), "{text}");
     assert!(text.contains("all  2/2 runs"), "{text}");
+    assert!(text.contains(" rare states: ") && text.contains("links_cut "), "{text}");
     assert_eq!(text.lines().next(), text.lines().last());
+    assert!(!program(&["sweep", "--seconds", "0"]).status.success(), "it has made no run");
 }
 
 #[test]
@@ -274,6 +276,7 @@ fn argument_errors_name_the_value_and_the_valid_choices() {
         (&["run", "calm", "--seed", "1"][..], ["there is no scenario \"calm\"", "quiet"]),
         (&["run", "quiet", "--seed", "one"], ["\"one\" is not a seed", "0x and hexadecimal"]),
         (&["sweep", "calm", "--seeds", "1"], ["there is no scenario \"calm\"", "quiet"]),
+        (&["real", "rot"], ["rot_state is only simulated", "pgraft-chaos run rot"]),
         (&["sweep"], ["--seconds", "required"]),
         (&["judge", &missing], [&missing, "No such file"]),
         (&["judge", &empty], [&empty, "expected an event of kind"]),

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use pgraft_chaos::plan::{Fault, Plan, Point, RunCase, Step, Target};
 use pgraft_chaos::scenario::Scenario;
 use pgraft_chaos::seed::Seed;
 use pgraft_chaos::suite::{RunOutputs, Suite};
@@ -59,8 +60,7 @@ fn seeds_that_once_failed_pass() {
     let mut failed = Vec::new();
     for Regression { scenario, seed, why } in parse(FILE).unwrap() {
         println!("run {} --seed {seed}  # {why}", scenario.name);
-        let case = suite.case(&scenario, seed);
-        let trial = suite.run(&scenario, &case, RunOutputs::default()).unwrap();
+        let (_, trial) = suite.run_until_struck(&scenario, seed).unwrap();
         if trial.judgement.overall != Rank::Pass {
             println!("{}", trial.judgement);
             failed.push(format!("{} --seed {seed}", scenario.name));
@@ -105,5 +105,37 @@ fn a_leader_without_a_working_disk_steps_down() {
             suite.run(&scenario, &case, RunOutputs::default()).unwrap().marks.contains_key(mark)
         };
         assert!((1..=20).any(has_mark), "{mark} never happened");
+    }
+}
+
+/// The checker `faults` requires the rare state of each point.
+#[test]
+fn the_named_points_reach_their_rare_states() {
+    let suite = Suite::new();
+    for name in ["late-reads", "migration-races", "idle-timer", "rotten-entries"] {
+        let scenario = Scenario::find(name).unwrap();
+        let (_, trial) = suite.run_until_struck(&scenario, Seed::new(1)).unwrap();
+        assert_eq!(trial.judgement.overall, Rank::Pass, "{}", trial.judgement);
+    }
+}
+
+#[test]
+fn canary_a_run_whose_faults_did_not_strike_does_not_pass() {
+    let (suite, target) = (Suite::new(), Target::Leader);
+    let crash = |after| Fault::CrashAt { target, point: Point::Disk, after, power: true };
+    let cut = |to| Fault::Cut { shape: "partition".to_owned(), pairs: vec![(1, to), (to, 1)] };
+    for (name, fault, operations, rank) in [
+        ("mid-commit-crash", crash(0), 20, Rank::Pass),
+        ("mid-commit-crash", crash(1 << 30), 20, Rank::Unknown),
+        ("partitions", cut(2), 20, Rank::Pass),
+        ("partitions", cut(99), 20, Rank::Unknown),
+        ("partitions", cut(2), 0, Rank::Unknown),
+    ] {
+        let steps = vec![Step { at_ms: 200, for_ms: 1500, fault }];
+        let plan = Plan { steps, operations, clients: 3, safety_ms: 3000 };
+        let case = RunCase { scenario: name.to_owned(), seed: 1, plan };
+        let trial = suite.run(&Scenario::find(name).unwrap(), &case, RunOutputs::default());
+        let judgement = suite.judge(&trial.unwrap().history).unwrap();
+        assert_eq!(judgement.overall, rank, "{}\n{judgement}", case.plan);
     }
 }

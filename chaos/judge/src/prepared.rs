@@ -8,7 +8,7 @@ pub mod operations;
 use self::log::{Log, LogCommand, LogError};
 use self::log_matches::{LogMatch, LogMatches};
 use self::operations::{Operations, PairError};
-use crate::history::{Call, Done, Fact, History, HistoryEvent, Reply};
+use crate::history::{Call, Done, EventKind, Fact, History, HistoryEvent, Reply};
 
 pub use self::operations::{CallResult, Operation};
 
@@ -46,6 +46,11 @@ impl<'a> PreparedHistory<'a> {
         let log = Log::of(history)?;
         let log_matches = LogMatches::of(history, &operations, &log);
         Ok(PreparedHistory { events: &history.events, operations, log, log_matches })
+    }
+
+    /// Whether a mark has occurred.
+    pub fn has_mark(&self, name: &str) -> bool {
+        self.events.iter().any(|it| matches!(&it.kind, EventKind::Mark(mark) if mark.name == name))
     }
 
     /// The command in the log that applied this operation, if it is known.

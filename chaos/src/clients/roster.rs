@@ -6,7 +6,10 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::rc::Rc;
 
+use pgraft_judge::history::Call;
+
 use crate::seed::Rng;
+use crate::workload::{Name, Operation};
 
 /// Returns the place of the leader, if it is known. A place is the number of a node in a plan
 /// ([`crate::plan`]).
@@ -29,6 +32,7 @@ pub(crate) struct Roster {
     up: RefCell<BTreeSet<u64>>,
     faults_ended: Cell<bool>,
     over: Cell<bool>,
+    leases_paused: Cell<bool>,
     pinned_to: Cell<Option<u64>>,
     /// Since the end of the faults: the nodes that carried out a write (`true`) or answered a
     /// linearizable read (`false`).
@@ -84,6 +88,15 @@ impl Roster {
     /// Makes all clients use this node only. `None` ends this.
     pub(crate) fn pin_clients(&self, node: Option<u64>) {
         self.pinned_to.set(node);
+    }
+
+    /// While leases are paused, clients only read them.
+    pub(crate) fn pause_leases(&self, paused: bool) {
+        self.leases_paused.set(paused);
+    }
+
+    pub(crate) fn allows(&self, it: &Operation) -> bool {
+        !(self.leases_paused.get() && it.workload == Name::Leases && it.call == Call::Command)
     }
 
     /// Chooses a node for a client.

@@ -27,6 +27,8 @@ pub(super) struct Upgrading {
 struct Goal {
     from: Variant,
     to: Variant,
+    /// Index of the last change before this one, which may have failed, too.
+    after: u64,
 }
 
 /// The entry for `kv` in the list of state machines.
@@ -76,7 +78,7 @@ impl Upgrading {
             // Another administrator has installed a different module.
             return true;
         }
-        if goal.to == Variant::FailingMigration && now.failed && now.changed_index > 0 {
+        if goal.to == Variant::FailingMigration && now.failed && now.changed_index > goal.after {
             journal.mark("migration_failed_back");
             return true;
         }
@@ -109,12 +111,12 @@ impl Upgrading {
                 UpgradeTo::Back => now.previous?,
             };
             let is_other = from != to && !(self.wanted == UpgradeTo::Next && from.is_next());
-            self.goal.set(is_other.then_some(Goal { from, to }));
+            self.goal.set(is_other.then_some(Goal { from, to, after: now.changed_index }));
         }
         self.goal.get()
     }
 
-    fn reached(&self, Goal { from, to }: Goal, journal: &Journal) {
+    fn reached(&self, Goal { from, to, .. }: Goal, journal: &Journal) {
         journal.mark(match self.wanted {
             UpgradeTo::Back => "module_rolled_back",
             _ => "module_upgraded",

@@ -70,8 +70,12 @@ pub(crate) fn run(arguments: &Arguments) -> Result<bool, String> {
         println!("{:9} {name}", events.get(&event).unwrap_or(&0));
     }
     println!("{} of {runs} runs passed in {:.1} s", runs - failed, watch.elapsed().as_secs_f64());
+    let has_worked = events.contains_key(&Event::Acknowledgement);
+    if !has_worked {
+        println!("UNKNOWN: no commit was acknowledged; try more seeds");
+    }
     println!("{}", repeats(format!("--seed {first} --seeds {runs}")));
-    Ok(failed == 0)
+    Ok(failed == 0 && has_worked)
 }
 
 fn report_failure(arguments: &Arguments, seed: u64, outcome: &Outcome) -> Result<(), String> {

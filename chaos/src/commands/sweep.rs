@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pgraft_chaos::progress::{Stopwatch, Ticker};
-use pgraft_chaos::scenario::Scenario;
+use pgraft_chaos::scenario::{Scenario, mark};
 use pgraft_chaos::seed::Seed;
-use pgraft_chaos::suite::{RunOutputs, Suite, Trial};
+use pgraft_chaos::suite::{Suite, Trial};
 use pgraft_judge::Rank;
 
 use super::{keep_failure, with_log};
@@ -27,6 +27,8 @@ struct Sweep<'a> {
     suite: Suite,
     scenarios: Vec<Scenario>,
     tallies: BTreeMap<String, Tally>,
+    /// How often each mark has occurred in all runs.
+    marks: BTreeMap<String, u64>,
     ticker: Ticker,
     watch: Stopwatch,
 }
@@ -52,6 +54,7 @@ pub(crate) fn sweep(arguments: &SweepArguments) -> Result<bool, String> {
         suite,
         scenarios,
         tallies: BTreeMap::new(),
+        marks: BTreeMap::new(),
         ticker: Ticker::new(),
         watch: Stopwatch::start(),
     };
@@ -101,9 +104,8 @@ impl Sweep<'_> {
         let scenario = self.scenarios[place].clone();
         let line = self.progress(&scenario.name);
         self.ticker.show(&line);
-        let case = self.suite.case(&scenario, seed);
-        let trial = self.suite.run(&scenario, &case, RunOutputs::default())?;
-        let rank = trial.judgement.overall;
+        let (case, trial) = self.suite.run_until_struck(&scenario, seed)?;
+        let (seed, rank) = (Seed::new(case.seed), trial.judgement.overall);
         self.count(&scenario.name, seed, &trial);
         if rank == Rank::Pass {
             return Ok(());
@@ -123,6 +125,9 @@ impl Sweep<'_> {
         let tally = self.tallies.entry(scenario.to_owned()).or_default();
         tally.runs += 1;
         tally.marks.extend(trial.marks.keys().cloned());
+        for (name, count) in &trial.marks {
+            *self.marks.entry(name.clone()).or_default() += count;
+        }
         match trial.judgement.overall {
             Rank::Pass => {}
             Rank::Unknown => tally.unknown.push(seed),
@@ -148,7 +153,7 @@ impl Sweep<'_> {
 
     /// Prints the results of each scenario. Returns whether everything passed.
     fn summary(&self) -> bool {
-        let mut passed = true;
+        let mut passed = !self.tallies.is_empty();
         println!("{:18} {:>5} {:>6} {:>7}", "scenario", "runs", "failed", "unknown");
         for scenario in &self.scenarios {
             let Some(tally) = self.tallies.get(&scenario.name) else { continue };
@@ -172,7 +177,7 @@ impl Sweep<'_> {
         if !missed.is_empty() {
             println!("not run before the sweep ended: {}", missed.join(", "));
         }
-        println!("{}", self.progress("all"));
+        println!("{}\n{}", mark::summary(&self.marks), self.progress("all"));
         passed
     }
 }

@@ -204,6 +204,7 @@ fn is_removal(fault: &Fault) -> bool {
 fn loses_acknowledged(fault: &Fault) -> bool {
     match fault {
         Fault::OldDisk { .. } | Fault::Accident { .. } | Fault::Misdirect { .. } => true,
+        Fault::RotEntry { .. } => true,
         Fault::BitFlip { state, .. } => !state,
         _ => false,
     }

@@ -71,8 +71,7 @@ pub fn plan(scenario: &Scenario, seed: Seed) -> Plan {
         let drawn = draw_all(scenario, draw, safety_ms);
         let (plan, kinds) = add_within_budget(scenario, empty.clone(), drawn);
         // Draws again if the budget had no room for a kind that must occur in every run.
-        let mut certain = scenario.faults.iter().filter(|(_, one)| one.chance_permille == 1000);
-        if tries == DRAWS_MAX || certain.all(|(kind, _)| kinds.contains(kind)) {
+        if tries == DRAWS_MAX || scenario.required_faults().all(|kind| kinds.contains(&kind)) {
             assert!(plan.check().is_ok() && Budget::of(scenario).check(&plan).is_ok(), "{plan}");
             return plan;
         }
@@ -179,6 +178,7 @@ fn has_special_budget(kind: Kind) -> bool {
             | Kind::LyingPowerLoss
             | Kind::Misdirect
             | Kind::RotLog
+            | Kind::RotEntry
             | Kind::RotState
             | Kind::AddNode
             | Kind::RemoveNode

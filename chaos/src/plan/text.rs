@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use super::{AccidentKind, Fault, Plan, Point, Step, Target, UpgradeTo};
+use super::{AccidentKind, Fault, NamedPoint, Plan, Point, Step, Target, UpgradeTo};
 
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -76,6 +76,12 @@ impl fmt::Display for Fault {
                 write!(f, "{to}{}", if *force { ", a majority is enough" } else { "" })
             }
             Fault::OtherBuild { target } => write!(f, "another build for {target}"),
+            Fault::At(point) => match point {
+                NamedPoint::LateReadIndex { ms } => write!(f, "delay read indexes by {ms} ms"),
+                NamedPoint::LateCopy { ms } => write!(f, "repeat refused commands after {ms} ms"),
+                NamedPoint::SessionsAroundChange => write!(f, "open sessions around changes"),
+                NamedPoint::IdleTimer => write!(f, "send no commands for leases"),
+            },
             disk => write_disk(f, disk),
         }
     }
@@ -110,6 +116,7 @@ fn write_disk(f: &mut fmt::Formatter<'_>, fault: &Fault) -> fmt::Result {
         Fault::DiskFull { target } => write!(f, "disk full on {target}"),
         Fault::SlowDisk { target, ms_max } => write!(f, "slow disk on {target}, up to {ms_max} ms"),
         Fault::Misdirect { target, after } => write!(f, "misdirect write {after} of {target}"),
+        Fault::RotEntry { target } => write!(f, "flip a bit in a log entry of {target}"),
         Fault::BitFlip { target, state, byte_permille, bit } => {
             let file = if *state { "state.db" } else { "raft.db" };
             let place = Percent(*byte_permille);

@@ -81,6 +81,7 @@ impl Nemesis {
         let node = place.map_or(String::new(), |place| format!(" (n{place})"));
         let (id, says) = (number as u64, format!("{fault}{node}"));
         cluster.journal.note(EventKind::Fault(FaultEvent { number: id, begins: true, says }));
+        cluster.journal.mark("fault_began");
         let lasts = Duration::from_millis(for_ms);
         self.active.insert(number, (at + lasts, place));
         match (&fault, place) {
@@ -123,6 +124,17 @@ impl Nemesis {
             (Fault::Pause { .. }, Some(place)) => cluster.resume(place),
             (Fault::Hammer { .. }, _) => cluster.roster.pin_clients(None),
             // A stopped process starts again when its down time is over.
+            _ => {}
+        }
+        let has_cut = cluster.network.has_cut_packets == Some(true);
+        match fault {
+            Fault::Cut { shape, .. } if has_cut && shape == "one-way" => {
+                cluster.journal.mark("links_cut_one_way");
+            }
+            Fault::Cut { .. } | Fault::Isolate { .. } if has_cut => {
+                cluster.journal.mark("links_cut")
+            }
+            _ if cluster.network.has_lost_packets => cluster.journal.mark("frames_spoilt"),
             _ => {}
         }
         let (id, says) = (number as u64, fault.to_string());

@@ -113,6 +113,7 @@ impl Cluster {
         let Some(place) = self.places.get_mut(&number) else { return };
         let Some(child) = place.child.take() else { return };
         child.kill();
+        self.journal.mark("node_killed");
         (place.down_for, place.starts) = (None, Some(back));
         self.note_down(number);
     }
@@ -137,7 +138,10 @@ impl Cluster {
     /// Pauses a node with SIGSTOP.
     pub(super) fn pause(&self, number: u64) {
         self.roster.note_pause(number);
-        self.process(number).into_iter().for_each(Process::suspend);
+        if let Some(process) = self.process(number) {
+            process.suspend();
+            self.journal.mark("node_paused");
+        }
     }
 
     /// Continues a node with SIGCONT.
@@ -187,7 +191,9 @@ impl Cluster {
             let (down_for, is_leaving) = (place.down_for.take(), place.is_leaving);
             place.starts = Some(now + down_for.unwrap_or(RESTART_DELAY));
             self.note_down(number);
-            if down_for.is_none() && !is_leaving {
+            if down_for.is_some() {
+                self.journal.mark("node_restarted");
+            } else if !is_leaving {
                 let log = self.places[&number].node.log();
                 let why = log.lines().last().unwrap_or("it wrote no line");
                 // A real disk can be slow at any time.

@@ -18,7 +18,8 @@ use crate::progress::Stopwatch;
 use crate::workload;
 
 /// Checkers that do not need the log.
-const CHECKERS_WITHOUT_LOG: [&str; 7] = [
+const CHECKERS_WITHOUT_LOG: [&str; 8] = [
+    "faults",
     "linearizability",
     "monotonic reads",
     "bank",

@@ -84,6 +84,16 @@ pub enum Kind {
     Hammer,
     /// A state machine is upgraded or rolled back.
     Upgrade,
+    /// One bit in an entry of the log flips.
+    RotEntry,
+    /// A follower gets a read index late, and the next entries even later.
+    LateReadIndex,
+    /// A command is forwarded during a migration, and arrives again after it.
+    LateCopy,
+    /// Sessions are opened just before and after a change of a state machine.
+    SessionsAroundChange,
+    /// A migration fails, and no command sets the timer of `kv` for a while.
+    IdleTimer,
     /// A node is restarted with another build of the program.
     OtherBuild,
 }
@@ -113,7 +123,9 @@ impl Kind {
             Kind::OtherBuild => (true, true, None),
             Kind::Pause | Kind::Wipe | Kind::OldDisk | Kind::LyingSync => (true, true, None),
             Kind::LyingPowerLoss | Kind::DiskFull | Kind::Hammer => (true, true, None),
-            Kind::RotLog | Kind::RotState => (true, true, None),
+            Kind::RotLog | Kind::RotState | Kind::RotEntry => (true, true, None),
+            Kind::LateReadIndex | Kind::LateCopy => (false, true, Some(SizeKey::Ms)),
+            Kind::SessionsAroundChange | Kind::IdleTimer => (false, true, None),
             Kind::Noise => (false, true, Some(SizeKey::Permille)),
             Kind::Delay | Kind::SlowLink | Kind::SlowAnswers => (false, true, Some(SizeKey::Ms)),
             Kind::SlowDisk => (true, true, Some(SizeKey::Ms)),
@@ -125,6 +137,42 @@ impl Kind {
             Kind::AddNode | Kind::Transfer | Kind::Upgrade | Kind::Accident => (false, false, None),
             Kind::RemoveNode => (true, false, None),
         }
+    }
+
+    /// The mark that shows that a fault of this kind has struck.
+    pub const fn effect(self) -> Option<&'static str> {
+        Some(match self {
+            Kind::Partition | Kind::Ring | Kind::Bridge | Kind::Isolate => "links_cut",
+            Kind::OneWay => "links_cut_one_way",
+            Kind::Noise => "frames_spoilt",
+            Kind::Delay | Kind::SlowLink | Kind::SlowAnswers => "frames_delayed",
+            Kind::Crash | Kind::CrashAt | Kind::CrashAll => "node_killed",
+            Kind::PowerLoss | Kind::PowerLossAt | Kind::PowerLossAll => "power_lost",
+            Kind::Restart => "node_restarted",
+            Kind::Pause => "node_paused",
+            Kind::Wipe => "node_rejoined",
+            Kind::OldDisk => "old_disk_returned",
+            Kind::Accident => "accident_happened",
+            Kind::LyingSync | Kind::LyingPowerLoss => "syncs_lied",
+            Kind::WriteError | Kind::SyncError => "disk_call_failed",
+            Kind::DiskFull => "disk_filled",
+            Kind::SlowDisk => "disk_slowed",
+            Kind::Misdirect => "write_misdirected",
+            Kind::RotLog | Kind::RotState => "bit_flipped",
+            Kind::RotEntry => "entry_damaged",
+            Kind::ClockJump => "clock_jumped",
+            Kind::ClockSkew => "clock_skewed",
+            Kind::AddNode => "member_added",
+            Kind::RemoveNode => "member_removed",
+            Kind::Transfer => "leadership_transferred",
+            Kind::Upgrade => "upgrade_committed",
+            Kind::OtherBuild => "other_build_started",
+            Kind::LateReadIndex => "read_index_overtaken",
+            Kind::LateCopy => "refused_command_returned",
+            Kind::SessionsAroundChange => "session_opened_after_change",
+            Kind::IdleTimer => "migration_failed_back",
+            Kind::Hammer => return None,
+        })
     }
 
     /// Minimum number of nodes for this kind of fault.

@@ -2,20 +2,25 @@
 //! the marks that must occur ("sometimes"). If one is missing, the run did not test what the
 //! scenario should test, so it fails. The clients, the simulation and `real` report the marks.
 
+use std::collections::BTreeMap;
+
 /// Every mark with its meaning, sorted by name.
-pub const MARKS: [(&str, &str); 65] = [
+pub const MARKS: [(&str, &str); 71] = [
+    ("accident_happened", "an accident replaced the disk of a node"),
     ("bit_flipped", "a bit of a stored file flipped"),
     ("clock_jumped", "the wall clock of a running node jumped"),
+    ("clock_skewed", "the clocks of a running node had a wrong speed"),
     ("crash_inside_commit", "a process died between the first and the last disk call of a commit"),
     ("crash_with_unsynced_writes", "the power failed while writes were not synced"),
     ("damaged_node_stopped", "a node stopped by itself because its disk had been damaged"),
     ("disk_call_failed", "a disk returned an error"),
-    ("disk_filled", "a disk had no space left"),
+    ("disk_filled", "a disk had no space for a write"),
     ("disk_full_seen", "a write was refused because the disk was full"),
     ("disk_slowed", "every job of a disk took longer"),
     ("emptied_nodes_left_alone", "the leader failed while two nodes ran with empty disks"),
+    ("entry_damaged", "a bit flipped in a stored entry of the log"),
     ("excluded_node_rejoined", "an excluded node became a voter again under its old name"),
-    ("fault_began", "a fault of any other kind began"),
+    ("fault_began", "a fault began"),
     ("follower_forwarded", "a follower forwarded a client's request to the leader"),
     ("frame_refused", "a node refused a damaged or foreign frame"),
     ("frames_delayed", "frames took longer"),
@@ -29,8 +34,8 @@ pub const MARKS: [(&str, &str); 65] = [
     ("leader_paused", "all clocks of a leader stood still, and it went on"),
     ("leadership_transferred", "leadership was handed over on purpose"),
     ("lease_expired", "a lease ended because its time was over"),
-    ("links_cut", "links between nodes were cut"),
-    ("links_cut_one_way", "links were cut in one direction"),
+    ("links_cut", "a cut link stopped a frame or a connection"),
+    ("links_cut_one_way", "the same, and the other direction was open"),
     (
         "log_loss_noticed",
         "a node was told of entries that it had acknowledged and lost, and stopped",
@@ -59,8 +64,11 @@ pub const MARKS: [(&str, &str); 65] = [
     ("other_build_started", "a node came back with a build that carries another module"),
     ("other_history_noticed", "a node stopped because the leader had other committed entries"),
     ("power_lost", "a machine lost power"),
+    ("read_index_overtaken", "an entry was applied while an older read index was on its way"),
     ("read_refused_without_quorum", "a linearizable read was refused because of no majority"),
+    ("refused_command_returned", "a command that a migration had refused came again after it"),
     ("rolled_back_node_met_follower", "a rolled-back node was alone with a node that was behind"),
+    ("session_opened_after_change", "one entry changed a machine and then opened a session"),
     ("session_reply_replayed", "a repeated command was answered with the reply of the first time"),
     ("slip_survived", "the rows of a machine were right after a wrong upgrade or rollback"),
     ("snapshot_installed", "a follower replaced its state by a snapshot"),
@@ -73,9 +81,17 @@ pub const MARKS: [(&str, &str); 65] = [
     ("time_jump_noticed", "a process noticed that it had not run for a while"),
     ("torn_write", "the power failed in the middle of a write, and part of it stayed"),
     ("unknown_operation", "a client never learned whether its command was carried out"),
-    ("upgrade_wanted", "an operator asked for another module"),
+    ("upgrade_committed", "an upgrade or a rollback was committed"),
     ("write_misdirected", "a write went to another place of its file"),
 ];
+
+/// How often each mark has occurred, in one line. The rarest come first.
+pub fn summary(counts: &BTreeMap<String, u64>) -> String {
+    let mut sorted: Vec<(&String, &u64)> = counts.iter().collect();
+    sorted.sort_by_key(|(_, count)| **count);
+    let each: Vec<String> = sorted.iter().map(|(name, count)| format!("{name} {count}")).collect();
+    format!("reached {} of {} rare states: {}", counts.len(), MARKS.len(), each.join(", "))
+}
 
 /// Whether `name` is one of [`MARKS`].
 pub fn is_known(name: &str) -> bool {

@@ -45,6 +45,7 @@ fn every_kind_and_every_workload_is_in_a_scenario() {
     let kinds: BTreeSet<Kind> = all.iter().flat_map(|one| one.faults.keys().copied()).collect();
     let last = Kind::OtherBuild as usize;
     assert_eq!(kinds.len(), last + 1, "{kinds:?}");
+    assert!(kinds.iter().filter_map(|kind| kind.effect()).all(mark::is_known));
     let workloads: BTreeSet<Name> =
         all.iter().flat_map(|one| one.workloads.keys().copied()).collect();
     assert_eq!(workloads.len(), Name::Custom as usize, "{workloads:?}");

@@ -181,4 +181,5 @@ fn put_disk(cluster: &mut Cluster, place: u64, image: &Image, is_damaged: bool) 
     let node = cluster.places.get_mut(&place).expect("the place exists");
     node.process.disk.restore(image);
     (node.causes.damaged, node.excluded) = (is_damaged, false);
+    cluster.journal.mark("accident_happened");
 }

@@ -123,9 +123,9 @@ impl Cluster {
         roster: Rc<Roster>,
         setup: SharedSetup,
     ) -> Cluster {
-        let links = Arc::new(Links::new(setup.seed));
+        let links = Arc::new(Links::new(setup.seed, journal.clone()));
         let machines = setup.modules.names().map(|(name, _)| name.to_owned()).collect();
-        let checker = RaftChecker::new(journal.clone(), machines);
+        let checker = RaftChecker::new(journal.clone(), machines, links.points.clone());
         Cluster { sim, places: BTreeMap::new(), links, checker, journal, roster, setup }
     }
 

@@ -189,7 +189,7 @@ mod tests {
         let journal = Journal::of_test();
         let environment = SimEnvironment {
             process,
-            links: Arc::new(Links::new(Seed::new(1))),
+            links: Arc::new(Links::new(Seed::new(1), journal.clone())),
             journal: journal.clone(),
             observer: Arc::new(NoObserver),
             modules: Arc::clone(crate::modules::Modules::built_in().embedded()),

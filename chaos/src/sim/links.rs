@@ -6,7 +6,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use pgraft_watch as watch;
 
+use crate::journal::Journal;
 use crate::seed::{Rng, Seed};
+use crate::sim::points::Points;
 
 /// Shares of frames with a certain fault, per mille.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,6 +43,8 @@ pub(super) struct Links {
     inner: Mutex<Inner>,
     /// Changes whenever links are cut or healed.
     changes: watch::Sender<u64>,
+    pub(super) points: Points,
+    journal: Journal,
 }
 
 struct Inner {
@@ -55,7 +59,7 @@ struct Inner {
 
 impl Links {
     /// A network without faults.
-    pub(super) fn new(seed: Seed) -> Links {
+    pub(super) fn new(seed: Seed, journal: Journal) -> Links {
         let inner = Inner {
             cuts: Vec::new(),
             noise: Noise::default(),
@@ -63,7 +67,12 @@ impl Links {
             slow: Vec::new(),
             rng: seed.stream("weather"),
         };
-        Links { inner: Mutex::new(inner), changes: watch::channel(0).0 }
+        Links {
+            inner: Mutex::new(inner),
+            changes: watch::channel(0).0,
+            points: Points::default(),
+            journal,
+        }
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -82,9 +91,14 @@ impl Links {
         self.changes.send_modify(|change| *change += 1);
     }
 
-    /// Whether the link from one node to the other is cut.
+    /// Whether the link from one node to the other is cut. Only a sender asks this.
     pub(super) fn is_cut(&self, from: u64, to: u64) -> bool {
-        self.inner().cuts.iter().any(|(_, links)| links.contains(&(from, to)))
+        let inner = self.inner();
+        let cut = inner.cuts.iter().find(|(_, links)| links.contains(&(from, to)));
+        let Some((_, links)) = cut else { return false };
+        let is_mutual = links.contains(&(to, from));
+        self.journal.mark(if is_mutual { "links_cut" } else { "links_cut_one_way" });
+        true
     }
 
     /// A channel that changes whenever links are cut or healed.
@@ -117,6 +131,9 @@ impl Links {
         let Noise { lose, duplicate, reorder, corrupt } = inner.noise;
         if lose + duplicate + reorder + corrupt > 0 {
             let draw = inner.rng.below(1000);
+            if draw < lose + duplicate + reorder + corrupt {
+                self.journal.mark("frames_spoilt");
+            }
             if draw < lose {
                 return Delivery::Lost;
             } else if draw < lose + duplicate {
@@ -133,6 +150,9 @@ impl Links {
         if inner.delay_ms_max > 0 {
             let max = inner.delay_ms_max;
             late_ms += inner.rng.below(max + 1);
+        }
+        if late_ms > 0 {
+            self.journal.mark("frames_delayed");
         }
         Delivery::Arrives { late_ms }
     }

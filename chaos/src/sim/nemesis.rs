@@ -9,10 +9,11 @@ use pgraft_judge::history::{EventKind, Fault as FaultEvent};
 use pgraft_sim_disk::Image;
 
 use crate::clients::admin::{Change, Changes};
-use crate::plan::{ARMED_MS, Fault, Plan, Step, Target, UpgradeTo};
+use crate::plan::{ARMED_MS, Fault, NamedPoint, Plan, Step, Target, UpgradeTo};
 use crate::sim::accident::Accident;
 use crate::sim::cluster::{Cluster, NextStart};
 use crate::sim::links::Noise;
+use crate::sim::points::damage_entry;
 use crate::sim::process::ProcessState;
 
 /// Time between two copies of a disk.
@@ -214,7 +215,12 @@ impl Nemesis {
         };
         let event = FaultEvent { number: number as u64, begins: true, says };
         cluster.journal.note(EventKind::Fault(event));
-        cluster.journal.mark(mark_of(&step.fault));
+        cluster.journal.mark("fault_began");
+        if let Some(mark) = mark_of(&step.fault)
+            && place.is_some_and(|place| cluster.is_up(place))
+        {
+            cluster.journal.mark(mark);
+        }
         let lasts = if step.fault.waits() { ARMED_MS } else { step.for_ms };
         self.active.insert(number, Active { ends: at + Duration::from_millis(lasts), place });
         self.begin_network(cluster, number, &step.fault, place);
@@ -255,6 +261,8 @@ impl Nemesis {
             }),
             Fault::Delay { ms_max } => links.set_delay(*ms_max),
             Fault::SlowLink { from, to, ms } => links.set_slow(*from, *to, *ms),
+            Fault::At(NamedPoint::IdleTimer) => cluster.roster.pause_leases(true),
+            Fault::At(point) => links.points.enable(number, *point),
             Fault::CrashAll { power } => {
                 let places: Vec<u64> = cluster.places.keys().copied().collect();
                 let step = &self.steps[number];
@@ -294,6 +302,7 @@ impl Nemesis {
         let leads = cluster.checker.leader() == Some(place);
         match fault {
             Fault::Crash { power, .. } => cluster.kill(place, *power, down_for),
+            Fault::RotEntry { .. } => cluster.kill(place, false, down_for),
             Fault::CrashAt { point, after, power, .. } => {
                 let node = cluster.places.get_mut(&place).expect("resolved to a place");
                 node.power |= *power;
@@ -366,6 +375,10 @@ impl Nemesis {
                 disk.set_lying(true);
                 node.causes.damaged = true;
             }
+            Fault::RotEntry { .. } if damage_entry(&node.process).is_some() => {
+                node.causes.damaged = true;
+                cluster.journal.mark("entry_damaged");
+            }
             Fault::DiskError { on_sync: true, after, .. } => disk.fail_sync_in(*after),
             Fault::DiskError { on_sync: false, after, .. } => {
                 disk.fail_write_in(*after, pgraft_sim_disk::Failure::Io);
@@ -381,10 +394,7 @@ impl Nemesis {
         let now = cluster.now();
         let process = &cluster.places[&place].process;
         match fault {
-            Fault::ClockJump { ms, .. } => {
-                process.jump(*ms);
-                cluster.journal.mark("clock_jumped");
-            }
+            Fault::ClockJump { ms, .. } => process.jump(*ms),
             Fault::ClockSkew { permille, .. } => {
                 process.set_speed(now, 1000_u64.saturating_add_signed(i64::from(*permille)));
             }
@@ -427,6 +437,8 @@ impl Nemesis {
             (Fault::Noise { .. }, _) => cluster.links.set_noise(Noise::default()),
             (Fault::Delay { .. }, _) => cluster.links.set_delay(0),
             (Fault::SlowLink { from, to, .. }, _) => cluster.links.set_slow(*from, *to, 0),
+            (Fault::At(NamedPoint::IdleTimer), _) => cluster.roster.pause_leases(false),
+            (Fault::At(_), _) => cluster.links.points.disable(number),
             (Fault::Hammer { .. }, _) => cluster.roster.pin_clients(None),
             (_, Some(place)) => self.end_on(cluster, &fault, place, now),
             _ => {}
@@ -448,14 +460,24 @@ impl Nemesis {
                 }
             }
             Fault::Pause { .. } => process.resume(now),
-            Fault::LyingSync { .. } => process.disk.set_lying(false),
+            Fault::LyingSync { .. } => {
+                if process.disk.counters().lies > 0 {
+                    cluster.journal.mark("syncs_lied");
+                }
+                process.disk.set_lying(false);
+            }
             Fault::DiskError { .. } => {
                 if process.disk.counters().failures > 0 {
                     cluster.journal.mark("disk_call_failed");
                 }
                 process.disk.cancel_planned_faults();
             }
-            Fault::DiskFull { .. } => process.disk.set_capacity(None),
+            Fault::DiskFull { .. } => {
+                if process.disk.counters().full > 0 {
+                    cluster.journal.mark("disk_filled");
+                }
+                process.disk.set_capacity(None);
+            }
             Fault::SlowDisk { .. } => process.set_job_ms_max(self.disk_ms_max),
             Fault::ClockSkew { .. } => process.set_speed(now, 1000),
             Fault::Misdirect { .. } => process.cancel_misdirection(),
@@ -477,18 +499,13 @@ impl Nemesis {
     }
 }
 
-/// The mark that a fault reports at its start.
-fn mark_of(fault: &Fault) -> &'static str {
+/// The mark of a fault that needs nothing but a running node to take effect.
+fn mark_of(fault: &Fault) -> Option<&'static str> {
     match fault {
-        Fault::Cut { shape, .. } if shape == "one-way" => "links_cut_one_way",
-        Fault::Cut { .. } | Fault::Isolate { .. } => "links_cut",
-        Fault::Noise { .. } => "frames_spoilt",
-        Fault::Delay { .. } | Fault::SlowLink { .. } => "frames_delayed",
-        Fault::Pause { .. } => "node_paused",
-        Fault::LyingSync { .. } => "syncs_lied",
-        Fault::SlowDisk { .. } => "disk_slowed",
-        Fault::DiskFull { .. } => "disk_filled",
-        Fault::Upgrade { .. } => "upgrade_wanted",
-        _ => "fault_began",
+        Fault::Pause { .. } => Some("node_paused"),
+        Fault::SlowDisk { .. } => Some("disk_slowed"),
+        Fault::ClockJump { .. } => Some("clock_jumped"),
+        Fault::ClockSkew { .. } => Some("clock_skewed"),
+        _ => None,
     }
 }

@@ -229,7 +229,11 @@ impl Direction {
                     sending.extend(held_back.take());
                 }
             }
-            for frame in sending {
+            let writes = sending.into_iter().flat_map(|it| self.links.points.on_frame(self.to, it));
+            for (pause, frame) in Vec::from_iter(writes) {
+                if !pause.is_zero() {
+                    sleep(pause).await;
+                }
                 if self.process.is_dead() || self.write.get().write_all(&frame).await.is_err() {
                     broken.send_replace(true);
                     return;

@@ -27,6 +27,7 @@ use pgraft_store::limits::STATE_WAL_RESTART_BYTES;
 
 use crate::journal::Journal;
 use crate::plan::Point;
+use crate::sim::points::Points;
 use crate::sim::process::{Process, now};
 
 /// Each node counts as a watcher of events in the history. The client numbers of these watchers
@@ -46,6 +47,7 @@ pub(super) struct RaftChecker {
     journal: Journal,
     /// Names of the state machines.
     machines: Vec<String>,
+    points: Points,
 }
 
 #[derive(Default)]
@@ -85,8 +87,8 @@ pub(super) struct NodeObserver {
 
 impl RaftChecker {
     /// Creates the checker. It writes its findings to `journal`.
-    pub(super) fn new(journal: Journal, machines: Vec<String>) -> Arc<RaftChecker> {
-        Arc::new(RaftChecker { inner: Mutex::new(Inner::default()), journal, machines })
+    pub(super) fn new(journal: Journal, machines: Vec<String>, points: Points) -> Arc<RaftChecker> {
+        Arc::new(RaftChecker { inner: Mutex::new(Inner::default()), journal, machines, points })
     }
 
     pub(super) fn observer(
@@ -333,6 +335,8 @@ impl NodeObserver {
         let body = Body::decode(entry.data.clone()).ok();
         if let Some(body) = &body {
             inner.time_ms = inner.time_ms.max(body.time_ms);
+            let outcomes = applied.map_or(&[][..], |applied| &applied.outcomes);
+            self.checker.points.on_applied(&body.commands, outcomes, &self.checker.journal);
             for command in &body.commands {
                 self.mark_command(inner, entry.index, command);
             }
@@ -502,7 +506,7 @@ mod tests {
     fn canary_unbounded_wal_growth_is_noticed() {
         let is_violation = |name: &str, bytes: usize| {
             let journal = Journal::of_test();
-            let checker = RaftChecker::new(journal.clone(), Vec::new());
+            let checker = RaftChecker::new(journal.clone(), Vec::new(), Points::default());
             let observer = checker.observer(&Arc::new(Process::new(1, Seed::new(1))), None);
             observer.judge_files(&[("/n1/raft.db".to_owned(), 1), (name.to_owned(), bytes)]);
             journal.is_violated()

@@ -40,6 +40,7 @@ mod node;
 mod state;
 
 pub use consensus::driver::status;
+pub use consensus::peer_rpc::{PeerReply, PeerRequest};
 pub use environment::{Compiling, Environment, Observer, Work, clock, recording};
 pub use machines::compiler::{CompileError, Priority};
 pub use machines::saved_rows::saved_rows;

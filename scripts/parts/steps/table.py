@@ -140,6 +140,8 @@ def all_steps(packages: Iterable[str]) -> list[Step]:
             3, "computing",
             Step("seeds", "every simulated scenario with a fresh seed, and random modules", seeds,
                  f"{CHAOS} pgraft-hostile+", TESTS),
+            Step("rare-states", "faults at the named points of the simulation, with fresh seeds",
+                 "gently chaos sweep late-reads migration-races idle-timer rotten-entries --seeds 10", CHAOS, TESTS),
             Step("website", "the manual as a website", "scripts/docs", f"{PAGES} CHANGELOG.md scripts/docs", "tools"),
             Step("lint", "clippy, rustdoc, shellcheck, ruff and mypy", "gently scripts/lint",
                  "Cargo. chaos/ clippy.toml model/ node/ pgrx-ext/ scripts/ statemachines/"),

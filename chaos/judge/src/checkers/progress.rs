@@ -1,12 +1,12 @@
 //! Checks that the run tested something. It fails if no operation succeeded. The verdict is
 //! `Unknown` if one kind of operation was tried often and never succeeded, because that kind was
-//! not tested.
+//! not tested, or if the machines rejected all commands.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::history::{Call, Invoke};
+use crate::history::{Call, Invoke, Reply};
 use crate::prepared::{CallResult, PreparedHistory};
 use crate::verdict::Verdict;
 
@@ -61,6 +61,13 @@ pub fn check(history: &PreparedHistory<'_>) -> Verdict {
     if kinds.values().all(|counts| counts.ok == 0) {
         let message = format!("none of {} operations succeeded", history.operations.len());
         return Verdict::fail(message, Vec::new());
+    }
+    let commands = history.operations.iter().filter(|operation| operation.is_command());
+    let mut replies = commands.filter_map(|command| Some(&command.done()?.reply));
+    if let Some(Reply::Rejected { message, .. }) = replies.next()
+        && replies.all(|reply| matches!(reply, Reply::Rejected { .. }))
+    {
+        return Verdict::unknown(format!("all commands were rejected, the first with: {message}"));
     }
     let tried = |counts: &Counts| counts.failed + counts.unknown >= TRIED_MIN;
     let never = kinds.iter().filter(|(_, counts)| counts.ok == 0 && tried(counts));

@@ -1,7 +1,5 @@
 //! Reports what the run itself recorded: violations of invariants, and marks.
 
-use std::collections::BTreeMap;
-
 use crate::history::EventKind;
 use crate::prepared::PreparedHistory;
 use crate::verdict::Verdict;
@@ -32,17 +30,10 @@ pub fn check_violations(history: &PreparedHistory<'_>) -> Verdict {
 /// Fails if a mark in `required` is missing from the history. A mark shows that a certain condition
 /// occurred. Without it, the run did not test what the scenario should test.
 pub fn check_marks(history: &PreparedHistory<'_>, required: &[String]) -> Verdict {
-    let mut marks: BTreeMap<&str, u64> = BTreeMap::new();
-    for event in history.events {
-        if let EventKind::Mark(mark) = &event.kind {
-            *marks.entry(&mark.name).or_default() += 1;
-        }
-    }
-    let missing = required.iter().filter(|name| !marks.contains_key(name.as_str()));
-    let missing: Vec<&str> = missing.map(String::as_str).collect();
+    let missing = required.iter().map(String::as_str).filter(|name| !history.has_mark(name));
+    let missing: Vec<&str> = missing.collect();
     if missing.is_empty() {
-        let counts = marks.iter().map(|(name, count)| format!("{name} {count}"));
-        return Verdict::pass(counts.collect::<Vec<String>>().join("   "));
+        return Verdict::pass(required.join("   "));
     }
     Verdict::fail(format!("never happened: {}", missing.join(", ")), Vec::new())
 }

@@ -2,7 +2,7 @@
 //! are the cut links.
 
 use crate::plan::budget::Budget;
-use crate::plan::{ARMED_MS, AccidentKind, Fault, Point, Step, Target, UpgradeTo};
+use crate::plan::{ARMED_MS, AccidentKind, Fault, NamedPoint, Point, Step, Target, UpgradeTo};
 use crate::scenario::{Allowed, Kind, Scenario, TargetKind};
 use crate::seed::{Range, Rng};
 
@@ -39,6 +39,9 @@ impl Draw<'_> {
             return self.accident(at_ms);
         }
         let fault = self.fault(kind);
+        if let Fault::At(point) = fault {
+            return self.at_point(point, at_ms, for_ms);
+        }
         let armed_ms = if fault.waits() { ARMED_MS } else { 0 };
         let left_ms = self.safety_ms.checked_sub(at_ms + armed_ms)?;
         let is_cut_short = for_ms > left_ms;
@@ -46,6 +49,26 @@ impl Draw<'_> {
             return None;
         }
         Some(vec![Step { at_ms, for_ms: for_ms.min(left_ms), fault }])
+    }
+
+    /// Enables a point, and makes the changes that lead the cluster to it.
+    fn at_point(&self, point: NamedPoint, at_ms: u64, for_ms: u64) -> Option<Vec<Step>> {
+        let at_ms = at_ms.min(self.safety_ms.checked_sub(for_ms)?);
+        let upgrade = |to| Fault::Upgrade { to, force: false };
+        let changes = match point {
+            NamedPoint::LateReadIndex { .. } => Vec::new(),
+            // Only this migration can be repeated at will.
+            NamedPoint::LateCopy { .. } | NamedPoint::IdleTimer => {
+                vec![upgrade(UpgradeTo::FailingMigration)]
+            }
+            // The administrator asks the first node, which must forward the change.
+            NamedPoint::SessionsAroundChange => {
+                vec![Fault::Transfer { to: self.scenario.nodes }, upgrade(UpgradeTo::Again)]
+            }
+        };
+        let mut steps = vec![Step { at_ms, for_ms, fault: Fault::At(point) }];
+        steps.extend(changes.into_iter().map(|fault| Step { at_ms, for_ms: 0, fault }));
+        Some(steps)
     }
 
     fn accident(&mut self, at_ms: u64) -> Option<Vec<Step>> {
@@ -127,6 +150,10 @@ impl Draw<'_> {
                 let to = *self.rng.pick(&wanted);
                 Fault::Upgrade { to, force: self.rng.permille(400) }
             }
+            Kind::LateReadIndex => Fault::At(NamedPoint::LateReadIndex { ms: self.ms() }),
+            Kind::LateCopy => Fault::At(NamedPoint::LateCopy { ms: self.ms() }),
+            Kind::SessionsAroundChange => Fault::At(NamedPoint::SessionsAroundChange),
+            Kind::IdleTimer => Fault::At(NamedPoint::IdleTimer),
             _ => self.disk_fault(kind),
         }
     }
@@ -161,6 +188,7 @@ impl Draw<'_> {
             Kind::DiskFull => Fault::DiskFull { target },
             Kind::SlowDisk => Fault::SlowDisk { target, ms_max: self.ms() },
             Kind::Misdirect => Fault::Misdirect { target, after: self.after() },
+            Kind::RotEntry => Fault::RotEntry { target },
             Kind::RotLog => flip(false, self.rng),
             Kind::RotState => flip(true, self.rng),
             other => unreachable!("{other} is not a disk fault"),
@@ -215,7 +243,10 @@ impl Draw<'_> {
 
 /// Whether the node comes back without data that it acknowledged.
 fn loses_acknowledged(kind: Kind) -> bool {
-    matches!(kind, Kind::OldDisk | Kind::LyingPowerLoss | Kind::Misdirect | Kind::RotLog)
+    matches!(
+        kind,
+        Kind::OldDisk | Kind::LyingPowerLoss | Kind::Misdirect | Kind::RotLog | Kind::RotEntry
+    )
 }
 
 fn needed(range: Option<Range>) -> Range {

@@ -9,7 +9,7 @@ use crate::rpc::{FrameError, Reader, Writer};
 
 /// A request to another node, in most cases to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum PeerRequest {
+pub enum PeerRequest {
     /// Write this encoded [`pgraft_host::Command`] to the log.
     Propose(Bytes),
     /// Get the index that must be applied before a linearizable read.
@@ -30,7 +30,7 @@ pub(crate) enum PeerRequest {
 
 /// The answer to a [`PeerRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum PeerReply {
+pub enum PeerReply {
     /// The command was applied at this index, with this outcome.
     Applied(Index, Outcome),
     /// A linearizable read is possible once this index is applied.
@@ -53,7 +53,8 @@ pub(crate) enum PeerReply {
 }
 
 impl PeerRequest {
-    pub(crate) fn encode(&self) -> Bytes {
+    /// The bytes of the request.
+    pub fn encode(&self) -> Bytes {
         let mut out = Writer::body();
         match self {
             PeerRequest::Propose(command) => {
@@ -77,7 +78,11 @@ impl PeerRequest {
         out.into_body().into()
     }
 
-    pub(crate) fn decode(bytes: &Bytes) -> Result<PeerRequest, FrameError> {
+    /// Reads a request.
+    ///
+    /// # Errors
+    /// If it is malformed or unknown.
+    pub fn decode(bytes: &Bytes) -> Result<PeerRequest, FrameError> {
         let mut body = Reader(bytes);
         let request = match body.u8()? {
             0 => PeerRequest::Propose(bytes.slice_ref(body.bytes()?)),
@@ -169,7 +174,11 @@ impl PeerReply {
         out.into_body().into()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<PeerReply, FrameError> {
+    /// Reads a reply.
+    ///
+    /// # Errors
+    /// If it is malformed or unknown.
+    pub fn decode(bytes: &[u8]) -> Result<PeerReply, FrameError> {
         let mut body = Reader(bytes);
         let reply = match body.u8()? {
             0 => PeerReply::Applied(Index(body.u64()?), Ok(body.bytes()?.to_vec())),
