@@ -12,6 +12,8 @@ use crate::verdicts::Part;
 
 /// Name of this part in the output.
 pub const NAME: &str = "outcomes";
+/// Why a part is not decided.
+pub(crate) const NONE_ACCEPTED: &str = "the machine accepted no command; correct operations.toml";
 
 /// Rejection codes of the host that indicate a bug in the module.
 const FAULTS: [HostCode; 7] = [
@@ -91,7 +93,7 @@ impl Outcomes {
             return Part { detail, ..Part::new(NAME, Rank::Fail, says) };
         }
         if !self.command_accepted {
-            let says = format!("{says}: the machine accepted no command; correct operations.toml");
+            let says = format!("{says}: {NONE_ACCEPTED}");
             return Part { detail, ..Part::new(NAME, Rank::Unknown, says) };
         }
         Part { detail, ..Part::pass(NAME, says) }

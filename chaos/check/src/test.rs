@@ -14,6 +14,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use pgraft_chaos::seed::Seed;
+use pgraft_judge::Rank;
 use semver::Version;
 
 use self::log::Log;
@@ -97,21 +98,23 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     }
     let is_project = project.folder.is_some();
     let older = || older_version(&candidate).filter(|_| is_project);
-    match arguments.from.clone().or_else(older) {
-        Some(from) => {
-            let old = Candidate::read(&from, operations.machine())?;
-            let repeat = format!("{repeat} --from {}", from.display());
-            let entries = arguments.entries;
-            let part = upgrade::check(&old, &candidate, &operations, seed, entries, &repeat)?;
-            printer.add(part).map_err(output_error)?;
+    let upgraded = arguments.from.clone().or_else(older).map(|from| {
+        let old = Candidate::read(&from, operations.machine())?;
+        let repeat = format!("{repeat} --from {}", from.display());
+        upgrade::check(&old, &candidate, &operations, seed, arguments.entries, &repeat)
+    });
+    let skipped = |why: &str| format!("upgrade            skipped: {why}");
+    let printed = match upgraded.transpose()? {
+        // The author may have replaced all commands since the last test.
+        Some(part) if part.rank == Rank::Unknown && arguments.from.is_none() => {
+            printer.print_line(&skipped(&part.says))
         }
+        Some(part) => printer.add(part),
         None => {
-            let skipped = "no older version is known; pass one with --from OLD.wasm";
-            printer
-                .print_line(&format!("upgrade            skipped: {skipped}"))
-                .map_err(output_error)?;
+            printer.print_line(&skipped("no older version is known; pass one with --from OLD.wasm"))
         }
-    }
+    };
+    printed.map_err(output_error)?;
     let passed = printer.end().map_err(output_error)?;
     if is_project && passed {
         keep_version(&candidate)?;

@@ -123,6 +123,19 @@ fn canary_a_module_that_traps_is_reported() {
     assert!(line.contains("the module trapped: as asked") && line.contains("!panic"), "{line}");
 }
 
+#[test]
+fn canary_no_part_passes_without_an_accepted_command() {
+    let fixture = Fixture::new("");
+    fs::write(fixture.path("operations.toml"), OPERATIONS.replacen("name{k}", "!half", 1)).unwrap();
+    let from = format!("--from={}", fixture.path("counter.wasm").display());
+    let output = fixture.check(&[&from, "--only=sequences", "--only=orders", "--only=quiet"]);
+    let text = printed(&output);
+    assert!(output.status.code() == Some(1) && !text.contains("PASSED\n"), "{text}");
+    for part in ["upgrade", "sequences", "orders", "quiet"] {
+        assert!(text.contains(&format!("{part:18} UNKNOWN")), "{part}: {text}");
+    }
+}
+
 fn refused(output: &Output, names: &[&str]) {
     let text = printed(output);
     assert_eq!(output.status.code(), Some(2), "{text}");

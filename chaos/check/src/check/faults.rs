@@ -13,7 +13,7 @@ use pgraft_chaos::progress::{Stopwatch, Ticker};
 use pgraft_chaos::scenario::Scenario;
 use pgraft_chaos::seed::Seed;
 use pgraft_chaos::suite::failure_folder;
-use pgraft_chaos::suite::{RunOutputs, Smallest, Suite, Trial};
+use pgraft_chaos::suite::{Smallest, Suite, Trial};
 use pgraft_host::{Command, EntryContext};
 use pgraft_judge::Rank;
 use pgraft_judge::prepared::log::{Log, LogCommand};
@@ -73,7 +73,7 @@ pub struct Clusters<'a> {
 struct Runs {
     runs: u64,
     operations: u64,
-    faults: usize,
+    faults: u64,
     page: Option<String>,
 }
 
@@ -147,12 +147,12 @@ impl<'a> Clusters<'a> {
                 offset + 1,
                 limits.seeds
             ));
-            let case = self.suite.case(scenario, seed);
-            let trial = self.suite.run(scenario, &case, RunOutputs::default())?;
+            let (case, trial) = self.suite.run_until_struck(scenario, seed)?;
+            let seed = Seed::new(case.seed);
             self.note(&trial);
             all.runs += 1;
             all.operations += trial.operations;
-            all.faults += case.plan.steps.len();
+            all.faults += trial.marks.get("fault_began").unwrap_or(&0);
             let reproduce =
                 format!("{} --only {} --seed {seed} --seeds 1", self.reproduce, scenario.name);
             if trial.judgement.overall != Rank::Pass {

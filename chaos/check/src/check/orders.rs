@@ -8,17 +8,20 @@ use pgraft_chaos::progress::{Stopwatch, Ticker};
 use pgraft_chaos::seed::Seed;
 use pgraft_judge::Rank;
 use pgraft_model::bounds::Bounds;
-use pgraft_model::machine::{self, INVARIANT, Subject};
+use pgraft_model::machine::{self, ACCEPTED, INVARIANT, Subject};
 use pgraft_model::report::{End, Example, Report};
 
 use super::shortest::Reducer;
 use crate::candidate::Candidate;
 use crate::facts::grouped;
 use crate::operations::Operations;
+use crate::outcomes::NONE_ACCEPTED;
 use crate::verdicts::Part;
 
 /// Name of this part in the output and for `--only`.
 pub const NAME: &str = "orders";
+/// Maximum number of draws in a round, while the machine refuses all drawn commands.
+const DRAWS_MAX: usize = 50;
 
 /// Limits of this part.
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +59,7 @@ pub fn check(
 ) -> Result<Part, String> {
     let watch = Stopwatch::start();
     let mut ticker = Ticker::new();
-    let (mut rounds, mut generated, mut cut) = (0, 0, 0);
+    let (mut rounds, mut generated, mut cut, mut accepted) = (0, 0, 0, false);
     for round in 0..limits.rounds {
         let left = limits.time.saturating_sub(watch.elapsed());
         if round > 0 && left.is_zero() {
@@ -64,7 +67,7 @@ pub fn check(
         }
         ticker.show(&format!("orders: round {} of {}", round + 1, limits.rounds));
         let shape = &SHAPES[round as usize % SHAPES.len()];
-        let drawn = draw(operations, seed, round, shape);
+        let drawn = draw(reducer, operations, seed, round, shape);
         let clients: Vec<Vec<Vec<u8>>> =
             drawn.iter().map(|own| own.iter().map(|one| one.0.clone()).collect()).collect();
         let subject = Subject::new(&candidate.module, operations.config(), clients);
@@ -86,8 +89,12 @@ pub fn check(
         rounds += 1;
         generated += report.generated;
         cut += usize::from(!is_complete(&report));
+        accepted |= report.reached.iter().any(|example| example.property == ACCEPTED);
     }
     ticker.end();
+    if !accepted {
+        return Ok(Part::new(NAME, Rank::Unknown, NONE_ACCEPTED));
+    }
     let incomplete = match cut {
         0 => String::new(),
         cut => format!(", {cut} of them stopped early by the time limit"),
@@ -109,15 +116,18 @@ fn is_complete(report: &Report) -> bool {
 
 /// Draws the commands of each client, with their text for people.
 fn draw(
+    reducer: &Reducer<'_>,
     operations: &Operations,
     seed: Seed,
     round: u64,
     shape: &Shape,
 ) -> Vec<Vec<(Vec<u8>, String)>> {
     let purpose = format!("orders {round}");
-    let drawn = operations.commands(seed, &purpose, shape.clients * shape.commands);
-    let drawn: Vec<(Vec<u8>, String)> =
-        drawn.into_iter().map(|one| (one.payload, one.says)).collect();
+    let count = shape.clients * shape.commands;
+    let all = operations.commands(seed, &purpose, DRAWS_MAX * count);
+    let first = all.iter().position(|one| reducer.accepts(&one.payload)).unwrap_or(0);
+    let drawn = all.into_iter().skip(first / count * count).take(count);
+    let drawn: Vec<(Vec<u8>, String)> = drawn.map(|one| (one.payload, one.says)).collect();
     drawn.chunks(shape.commands).map(<[_]>::to_vec).collect()
 }
 

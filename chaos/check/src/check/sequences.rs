@@ -4,11 +4,13 @@
 use pgraft_chaos::progress::Ticker;
 use pgraft_chaos::seed::Seed;
 use pgraft_host::{EntryContext, Fault};
+use pgraft_judge::Rank;
 use pgraft_replica::Index;
 
 use super::shortest::{Reducer, Step};
 use crate::facts::grouped;
 use crate::operations::Operations;
+use crate::outcomes::NONE_ACCEPTED;
 use crate::verdicts::Part;
 
 /// Name of this part in the output and for `--only`.
@@ -49,6 +51,9 @@ pub fn check(
         }
     }
     ticker.end();
+    if reducer.accepted.get() == 0 {
+        return Ok(Part::new(NAME, Rank::Unknown, NONE_ACCEPTED));
+    }
     let says = format!("the invariant held after each of {} random commands", grouped(sent));
     Ok(Part::pass(NAME, says))
 }

@@ -4,6 +4,7 @@
 //! First it removes commands. That can leave "put 2, put 3, take 5", although "put 3, take 3" is
 //! shorter. So it then tries all shorter sequences of the commands that it knows, breadth first.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -67,6 +68,8 @@ pub struct Reducer<'a> {
     start: Run,
     /// Random commands for the search. `None`: violations are not reduced.
     drawn: Option<Vec<Vec<u8>>>,
+    /// Number of commands that the machine has accepted, in all sequences.
+    pub(super) accepted: Cell<usize>,
 }
 
 impl<'a> Reducer<'a> {
@@ -87,7 +90,14 @@ impl<'a> Reducer<'a> {
         };
         let drawn = operations.commands(seed, "shortest", DRAWN).into_iter();
         let drawn = reduces.then(|| drawn.map(|command| command.payload).collect());
-        Ok(Reducer { function, start, drawn })
+        Ok(Reducer { function, start, drawn, accepted: Cell::new(0) })
+    }
+
+    /// Whether a new machine accepts this command.
+    pub(super) fn accepts(&self, payload: &[u8]) -> bool {
+        let entry = EntryContext { index: Index(1), term: 1, time_ms: 1, entropy: 1 };
+        let applied = self.function.apply(&self.start.state, &entry, Request::new(payload));
+        applied.is_ok_and(|applied| applied.outcomes.iter().all(Result::is_ok))
     }
 
     /// Runs the commands. If they violate the invariant, returns the shortest sequence that was
@@ -184,6 +194,7 @@ impl<'a> Reducer<'a> {
         }
         let request = Request { principal, ..Request::new(payload) };
         let applied = self.function.apply(&run.state, entry, request)?;
+        self.accepted.update(|count| count + applied.outcomes.iter().flatten().count());
         let reply: String = applied.outcomes.iter().map(reply).collect();
         let (number, command) = (run.steps.len() + 1, text(payload));
         run.lines.push(format!("{number}. {command} -> {reply}  ({principal} {at})"));

@@ -59,6 +59,10 @@ pub fn check(
         last.get_or_insert((state, turn));
     }
     let Some((state, turn)) = last else {
+        if before.entries.iter().flat_map(|entry| &entry.outcomes).all(Result::is_err) {
+            let says = format!("version {version} accepts no command of operations.toml");
+            return Ok(Part::new(NAME, Rank::Unknown, says));
+        }
         return Ok(Part::pass(NAME, format!("version {version} wrote no row")));
     };
     if let Some(Err(says)) = new.function.invariant(&state, &turn).map_err(engine_error)? {
@@ -74,7 +78,7 @@ pub fn check(
         "goes on with the rows of version {version}: {compared} answers as before; {}",
         outcomes.says
     );
-    Ok(Part::pass(NAME, says))
+    Ok(Part::new(NAME, if compared == 0 { outcomes.rank } else { Rank::Pass }, says))
 }
 
 /// Migrates the rows of the old module for the new one. The inner error says why this is
