@@ -64,6 +64,7 @@ impl Driver {
         if members_changed {
             self.read_member_list();
         }
+        self.continue_migration();
     }
 
     pub(super) fn on_switched(&mut self, task: &Persist, generation: u64, report: ApplierReport) {
