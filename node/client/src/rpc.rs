@@ -21,7 +21,7 @@ pub use crate::fields::{FRAME_BYTES_MAX, FrameError, Reader, Writer};
 use crate::report::{Rejoined, Report};
 
 /// Version of the protocol. A node that does not know [`Op::Hello`] has version 1.
-pub const VERSION: u32 = 4;
+pub const VERSION: u32 = 5;
 
 /// A request of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -166,6 +166,21 @@ pub enum Op {
         /// Name or number of a table; `None` for all.
         table: Option<String>,
     },
+    /// The number of the rows of a machine and the description of its tables, in the snapshot of
+    /// the connection. The first request that needs this linearizable snapshot opens it.
+    Tables {
+        /// Name of the machine.
+        machine: String,
+        /// Answer from this node's newest state instead.
+        stale: bool,
+    },
+    /// One page of the stored rows of a machine, in the snapshot of the connection.
+    Scan {
+        /// Name of the machine.
+        machine: String,
+        /// The first key of each range, and the first key after it; empty if there is none.
+        ranges: Vec<[Vec<u8>; 2]>,
+    },
 }
 
 /// The number of the keys of [`Op::WaitForKeys`] whose change ends the wait.
@@ -201,6 +216,7 @@ impl Op {
             Op::Hello { .. } | Op::Attach { .. } | Op::Rejoin => 2,
             Op::WaitForKeys { .. } => 3,
             Op::FollowChange { .. } | Op::Rows { .. } => 4,
+            Op::Tables { .. } | Op::Scan { .. } => 5,
         }
     }
 
@@ -221,6 +237,8 @@ impl Op {
             | Op::Hello { .. }
             | Op::Attach { .. }
             | Op::Rows { .. }
+            | Op::Tables { .. }
+            | Op::Scan { .. }
             | Op::WaitForKeys { .. } => false,
         }
     }

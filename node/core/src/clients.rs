@@ -14,6 +14,7 @@ mod main_server;
 pub(crate) mod monitoring;
 pub(crate) mod rejoin_requests;
 mod session;
+mod table_reads;
 
 use std::io;
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use gateway::Gateway;
 use long_answers::{follow_change, send_chunks};
 use main_server::{Claim, MainServer};
 use rpc::{Answer, FRAME_BYTES_MAX, Failure, FailureKind, Op, Request, Response};
+use table_reads::TableReads;
 
 /// Space for the fields around a reply, command or event, in bytes.
 const ENVELOPE_BYTES: usize = 1 << 10;
@@ -60,7 +62,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// clients.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 
-/// Lists of rows at the same time. Each needs a thread.
+/// Lists of rows and snapshots of tables at the same time. Each needs a thread.
 const LISTINGS_MAX: usize = 128;
 
 /// State of the node, as clients see it.
@@ -126,7 +128,7 @@ pub(crate) struct Rules {
     request_bytes: Semaphore,
     /// Snapshots that are being sent at the same time.
     snapshots: Semaphore,
-    listings: Semaphore,
+    listings: Arc<Semaphore>,
     main_server: MainServer,
 }
 
@@ -136,7 +138,7 @@ impl Rules {
             reads_stale: settings.read_consistency == "stale",
             request_bytes: Semaphore::new(REQUEST_BYTES_MAX),
             snapshots: Semaphore::new(1),
-            listings: Semaphore::new(LISTINGS_MAX),
+            listings: Arc::new(Semaphore::new(LISTINGS_MAX)),
             main_server: MainServer::new(settings.is_embedded),
         }
     }
@@ -149,6 +151,7 @@ struct Connection<'a> {
     reads_stale: bool,
     /// Present if the client is the main server.
     claim: Option<Claim<'a>>,
+    tables: TableReads,
 }
 
 async fn talk(
@@ -156,7 +159,8 @@ async fn talk(
     service: watch::Receiver<Service>,
     rules: &Rules,
 ) -> io::Result<()> {
-    let mut connection = Connection { rules, reads_stale: rules.reads_stale, claim: None };
+    let tables = TableReads::default();
+    let mut connection = Connection { rules, reads_stale: rules.reads_stale, claim: None, tables };
     // One system call reads the length and the body of a small request.
     let (mut stream, mut body) = (BufReader::with_capacity(1 << 10, stream), Vec::new());
     loop {
@@ -228,6 +232,10 @@ async fn respond(
             let open = gateway.rows(machine, table.as_deref(), request.deadline_ms);
             send_chunks(open, (&rules.listings, "too many rows are being listed"), id, stream)
                 .await?
+        }
+        (Service::Running(it), Op::Tables { .. } | Op::Scan { .. }) => {
+            let answer = Box::pin(connection.tables.answer(&it, &rules.listings, request));
+            answer.await.unwrap_or_else(Answer::Failed)
         }
         (Service::Running(it), Op::FollowChange { .. }) => {
             follow_change(&it, request, stream).await?

@@ -3,6 +3,7 @@
 
 pub(crate) mod listing;
 pub(crate) mod rehearsal;
+pub(crate) mod table_snapshot;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

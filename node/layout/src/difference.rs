@@ -54,7 +54,9 @@ pub(crate) fn between_values(old: &Format, new: &Format) -> Differences {
     for (place, Member { name, default, .. }) in b.iter().enumerate() {
         match a.get(place).map(|old| &old.default) {
             None if default.is_none() => {
-                return Err(format!("the new field {name:?} lacks #[serde(default)]"));
+                return Err(format!(
+                    "the new field {name:?} lacks #[serde(default)], in TypeScript .default(...)"
+                ));
             }
             Some(old @ Some(_)) if old != default => {
                 found.push(format!("the default of the field {name:?} has changed"));
@@ -96,7 +98,10 @@ fn of_members(old: &[Member], new: &[Member], path: &str, kind: &str) -> Differe
             Some(b) => {
                 let hint = match new.iter().any(|it| it.is(a)) || old.iter().any(|it| it.is(b)) {
                     true => format!("{kind}s are stored by position"),
-                    false => format!("if it is only renamed, add #[serde(alias = {name:?})]"),
+                    false => format!(
+                        "if it is only renamed, add #[serde(alias = {name:?})], in TypeScript \
+                         .alias({name:?})"
+                    ),
                 };
                 let other = &b.name;
                 return Err(format!(

@@ -24,6 +24,8 @@ pub(crate) enum Format {
     Raw,
     /// So many bytes.
     Array(usize),
+    /// Unix milliseconds.
+    Time(Integer),
     Option(Box<Format>),
     List(Box<Format>),
     Map(Box<[Format; 2]>),
@@ -107,6 +109,7 @@ impl fmt::Display for Format {
             Format::Array(size) => return write!(f, "{size} bytes"),
             Format::Tuple(parts) => return write!(f, "a tuple of {}", parts.len()),
             Format::Record { size, .. } => return write!(f, "a struct of {size} bytes"),
+            Format::Time(ms) => return write!(f, "a time in {}", Format::Integer(*ms)),
             Format::Unit => "nothing",
             Format::Bool => "bool",
             Format::F32 => "f32",

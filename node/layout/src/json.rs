@@ -1,6 +1,7 @@
 //! Converts stored bytes to JSON, in the form that serde_json gives the same value.
 
 use std::io::Write as _;
+use std::ops::Range;
 
 use serde::Serialize;
 
@@ -15,8 +16,18 @@ const BYTES: (usize, usize) = (1 << 20, 64 << 20);
 
 /// Appends the value. After an error, `out` has an incomplete one.
 pub(crate) fn write(format: &Format, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
+    write_parts(format, bytes, out, None)
+}
+
+/// Like [`write()`]. Adds to `parts` where each field or element of the value is in `out`.
+pub(crate) fn write_parts(
+    format: &Format,
+    bytes: &[u8],
+    out: &mut Vec<u8>,
+    parts: Option<&mut Vec<Range<usize>>>,
+) -> Result<(), String> {
     let end = out.len() + (bytes.len() * BYTES_PER_BYTE).clamp(BYTES.0, BYTES.1);
-    let mut decoder = Decoder { rest: bytes, out, end, depth: 0 };
+    let mut decoder = Decoder { rest: bytes, out, parts, end, depth: 0 };
     decoder.value(format, None)?;
     match decoder.rest.len() {
         0 => Ok(()),
@@ -44,6 +55,7 @@ struct Scope<'a> {
 struct Decoder<'a> {
     rest: &'a [u8],
     out: &'a mut Vec<u8>,
+    parts: Option<&'a mut Vec<Range<usize>>>,
     /// The length that `out` may reach.
     end: usize,
     depth: usize,
@@ -55,6 +67,7 @@ impl<'a> Decoder<'a> {
         if self.depth > DEPTH_MAX || self.out.len() > self.end {
             return Err("the value is too large or too deeply nested".to_owned());
         }
+        let start = self.out.len();
         let scope = Some(&Scope { format, outer });
         match format {
             Format::Option(inner) => match self.flag()? {
@@ -97,6 +110,9 @@ impl<'a> Decoder<'a> {
             plain => self.plain(plain)?,
         }
         self.depth -= 1;
+        if let (1, Some(parts)) = (self.depth, &mut self.parts) {
+            parts.push(start..self.out.len());
+        }
         Ok(())
     }
 
@@ -104,6 +120,12 @@ impl<'a> Decoder<'a> {
         match format {
             Format::Bool => write_plain(&self.flag()?, self.out),
             Format::Integer(integer) => self.integer(*integer)?,
+            Format::Time(integer) => {
+                let start = self.out.len();
+                self.integer(*integer)?;
+                let ms = text(&self.out.split_off(start))?.parse();
+                write_plain(&time(ms.map_err(|_| "a time has more than 64 bits")?), self.out);
+            }
             Format::F32 => write_float(f32::from_le_bytes(self.array()?), self.out),
             Format::F64 => write_float(f64::from_le_bytes(self.array()?), self.out),
             Format::Char | Format::String => write_plain(text(self.counted()?)?, self.out),
@@ -150,9 +172,9 @@ impl<'a> Decoder<'a> {
     ) -> Result<(), String> {
         write_plain(name, self.out);
         self.out.push(b':');
-        let (end, depth) = (self.end, self.depth);
+        let (end, depth, parts) = (self.end, self.depth, self.parts.as_deref_mut());
         let written = match bytes {
-            Some(rest) => Decoder { rest, out: self.out, end, depth }.value(format, scope),
+            Some(rest) => Decoder { rest, out: self.out, parts, end, depth }.value(format, scope),
             None => self.value(format, scope),
         };
         written.map_err(|why| if depth < 8 { format!("in {name:?}, {why}") } else { why })
@@ -245,6 +267,26 @@ impl<'a> Decoder<'a> {
 
 fn text(bytes: &[u8]) -> Result<&str, &'static str> {
     std::str::from_utf8(bytes).map_err(|_| "a text is not UTF-8")
+}
+
+/// Unix milliseconds as in ISO 8601. Years before 1 and after 9999 are written as in PostgreSQL.
+fn time(ms: i64) -> String {
+    const DAY_MS: i64 = 86_400_000;
+    // Days since 1 March of the year 0. In a year that begins then, a leap day is the last day.
+    let (mut day, mut year, ms) = (ms.div_euclid(DAY_MS) + 719_468, 0, ms.rem_euclid(DAY_MS));
+    for (years, days, most) in
+        [(400, 146_097, i64::MAX), (100, 36_524, 3), (4, 1461, 24), (1, 365, 3)]
+    {
+        let count = day.div_euclid(days).min(most);
+        (year, day) = (year + count * years, day - count * days);
+    }
+    // From March on, five months have 153 days.
+    let month = (5 * day + 2) / 153;
+    let (year, day, month) =
+        (year + month / 10, day - (153 * month + 2) / 5 + 1, (month + 2) % 12 + 1);
+    let (year, era) = if year > 0 { (year, "") } else { (1 - year, " BC") };
+    let (hour, minute, second, ms) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1000 % 60, ms % 1000);
+    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z{era}")
 }
 
 /// Numbers that JSON lacks become texts, as with PostgreSQL's `to_jsonb`.

@@ -5,6 +5,7 @@
 //! differently.
 #![warn(missing_docs)]
 
+mod columns;
 mod comparison;
 mod difference;
 mod format;
@@ -12,6 +13,7 @@ mod json;
 mod lines;
 mod tables;
 
+pub use columns::{Column, ColumnType};
 pub use comparison::Comparison;
 pub use lines::Lines;
 pub use tables::{Layout, Table};

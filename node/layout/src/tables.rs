@@ -21,6 +21,7 @@ pub struct Layout {
     pub(crate) old_tables: Vec<Table>,
     /// A command in the compact format.
     pub(crate) command: Option<Format>,
+    text: String,
 }
 
 /// The rows whose keys begin with the same bytes.
@@ -71,7 +72,12 @@ impl Layout {
                 }
             }
         }
-        Ok(Layout { tables, old_tables: parse(&old_tables)?, command })
+        Ok(Layout { tables, old_tables: parse(&old_tables)?, command, text: text.to_owned() })
+    }
+
+    /// The text that was parsed.
+    pub fn text(&self) -> &str {
+        &self.text
     }
 
     /// The tables, in the order of their rows.

@@ -75,6 +75,8 @@ impl Request {
                 machine: body.string()?,
                 table: if body.u8()? != 0 { Some(body.string()?) } else { None },
             },
+            18 => Op::Tables { machine: body.string()?, stale: body.u8()? != 0 },
+            19 => Op::Scan { machine: body.string()?, ranges: read_ranges(&mut body)? },
             _ => return Err(FrameError::Malformed("unknown operation")),
         };
         body.end()?;
@@ -100,11 +102,13 @@ fn write_op(out: &mut Writer, op: &Op) {
             out.u8(3);
             out.u64(*to);
         }
-        Op::Change { change, dry_run, force } => write_change(out, 4, change, &[dry_run, force]),
+        Op::Change { change, dry_run, force } => write_flagged(out, 4, change, &[dry_run, force]),
         Op::FollowChange { change, dry_run, force, anyway } => {
-            write_change(out, 16, change, &[dry_run, force, anyway]);
+            write_flagged(out, 16, change, &[dry_run, force, anyway]);
         }
         Op::Rows { machine, table } => write_rows(out, machine, table.as_deref()),
+        Op::Tables { machine, stale } => write_flagged(out, 18, machine.as_bytes(), &[stale]),
+        Op::Scan { machine, ranges } => write_scan(out, machine, ranges),
         Op::Machines { stale } => {
             out.u8(5);
             out.u8(u8::from(*stale));
@@ -143,9 +147,9 @@ fn write_op(out: &mut Writer, op: &Op) {
     }
 }
 
-fn write_change(out: &mut Writer, number: u8, change: &[u8], flags: &[&bool]) {
+fn write_flagged(out: &mut Writer, number: u8, bytes: &[u8], flags: &[&bool]) {
     out.u8(number);
-    out.bytes(change);
+    out.bytes(bytes);
     flags.iter().for_each(|flag| out.u8(u8::from(**flag)));
 }
 
@@ -154,6 +158,17 @@ fn write_rows(out: &mut Writer, machine: &str, table: Option<&str>) {
     out.bytes(machine.as_bytes());
     out.u8(u8::from(table.is_some()));
     table.iter().for_each(|table| out.bytes(table.as_bytes()));
+}
+
+fn write_scan(out: &mut Writer, machine: &str, ranges: &[[Vec<u8>; 2]]) {
+    out.u8(19);
+    out.bytes(machine.as_bytes());
+    out.u32(u32::try_from(ranges.len()).expect("they fit into a frame"));
+    ranges.iter().flatten().for_each(|key| out.bytes(key));
+}
+
+fn read_ranges(body: &mut Reader<'_>) -> Result<Vec<[Vec<u8>; 2]>, FrameError> {
+    (0..body.u32()?).map(|_| Ok([body.bytes()?.to_vec(), body.bytes()?.to_vec()])).collect()
 }
 
 fn write_wait(out: &mut Writer, keys: &[Vec<u8>], above: u64, revision: i64) {
@@ -297,6 +312,8 @@ mod tests {
             Op::FollowChange { change: vec![1], dry_run: false, force: false, anyway: true },
             Op::Rows { machine: "stock".to_owned(), table: Some("lent".to_owned()) },
             Op::Rows { machine: "stock".to_owned(), table: None },
+            Op::Tables { machine: "stock".to_owned(), stale: true },
+            Op::Scan { machine: "stock".to_owned(), ranges: vec![[vec![1], vec![]]] },
         ];
         ops.into_iter()
             .map(|op| Request { id: 7, deadline_ms: 5000, principal: "alice".to_owned(), op })

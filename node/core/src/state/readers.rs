@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pgraft_host::{
     Fault, KeptEvent, Listed, LoadedModules, Querier, QueryResult, Rejection, RowListing,
+    TableSnapshot,
 };
 use pgraft_replica::Index;
 use pgraft_store::{Disk, OpenError, SnapshotSource, StateReader};
@@ -329,6 +330,18 @@ impl Readers {
         snapshots::chunks_of(&**env, read).map(Ok).map_err(|error| unreadable(error.to_string()))
     }
 
+    /// Starts a thread for `work`, with a snapshot of the newest committed state of this node.
+    pub(crate) async fn with_table_snapshot<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        work: impl FnOnce(TableSnapshot, Arc<LoadedModules>) -> F,
+    ) -> Result<(), Failure> {
+        let Shared { disk, machines, env, .. } = &*self.shared;
+        let reader = StateReader::open(disk, self.generation().await?).map_err(Fault::from);
+        let snapshot = reader.and_then(TableSnapshot::open).map_err(|it| unreadable(chain(&it)))?;
+        let work = Box::pin(work(snapshot, Arc::clone(machines)));
+        env.start("tables", work).map_err(|error| unreadable(error.to_string()))
+    }
+
     /// Runs `work` on a worker. It sees all entries that were applied before this call. Dropping
     /// the returned future stops the work.
     pub(crate) async fn ask<T: Send + 'static>(
@@ -372,7 +385,7 @@ impl Readers {
     }
 }
 
-fn unreadable(why: String) -> Failure {
+pub(crate) fn unreadable(why: String) -> Failure {
     Failure::new(FailureKind::Internal, format!("the state cannot be read: {why}"))
 }
 

@@ -15,7 +15,7 @@ use crate::rejection::{HostCode, Rejection};
 use crate::tables::access::{Paged, Row, prefix_end};
 
 /// Rows and bytes that are read at once.
-const PAGE: (u32, u32) = (1024, 256 << 10);
+pub(super) const PAGE: (u32, u32) = (1024, 256 << 10);
 /// Size of the text in one part.
 const PART_BYTES: usize = 256 << 10;
 
@@ -32,6 +32,22 @@ pub fn check_listed(machine: &str) -> Result<(), String> {
              functions for keys, members and users"
         )),
     }
+}
+
+/// A machine whose rows can be read now.
+pub(super) fn running(
+    reader: &StateReader,
+    name: &str,
+) -> Result<Result<Registration, Rejection>, Fault> {
+    Ok(match row_of(reader, name)? {
+        None => Err(unknown(format!("there is no machine {name:?}"))),
+        Some(row) if row.migration.is_some() => Err(Rejection::host(HostCode::Migrating)),
+        Some(row) => Ok(row),
+    })
+}
+
+fn unknown(text: String) -> Rejection {
+    Rejection::with_message(HostCode::UnknownMachine, text)
 }
 
 /// The rows of a machine in one snapshot of state.db.
@@ -56,13 +72,10 @@ impl RowListing {
         table: Option<&str>,
     ) -> Result<Result<RowListing, Rejection>, Fault> {
         reader.begin()?;
-        let unknown = |text| Rejection::with_message(HostCode::UnknownMachine, text);
-        let Some(row) = row_of(&reader, name)? else {
-            return Ok(Err(unknown(format!("there is no machine {name:?}"))));
+        let row = match running(&reader, name)? {
+            Ok(row) => row,
+            Err(why) => return Ok(Err(why)),
         };
-        if row.migration.is_some() {
-            return Ok(Err(Rejection::host(HostCode::Migrating)));
-        }
         let layout = modules.for_machine(name, &row.sha256)?.layout().cloned();
         Ok(Lines::new(layout, table).map_err(unknown).map(|lines| {
             let pages = Paged::new(lines.prefix(), &prefix_end(lines.prefix()));

@@ -122,7 +122,11 @@ impl Gateway {
             Op::WaitForKeys { keys, above, revision } => {
                 self.wait_for_keys(&keys, (Index(above), revision), deadline).await
             }
-            Op::Snapshot { .. } | Op::Rows { .. } | Op::Hello { .. } => {
+            Op::Snapshot { .. }
+            | Op::Rows { .. }
+            | Op::Tables { .. }
+            | Op::Scan { .. }
+            | Op::Hello { .. } => {
                 unreachable!("clients.rs answers these")
             }
             Op::Rejoin => Err(Failure::new(FailureKind::BadRequest, "this node is not excluded")
@@ -233,7 +237,7 @@ impl Gateway {
         self.readers.snapshot().await
     }
 
-    pub(super) fn deadline(&self, asked_ms: u32) -> Instant {
+    pub(crate) fn deadline(&self, asked_ms: u32) -> Instant {
         let wait = match asked_ms {
             0 => self.shared.default_deadline,
             ms => Duration::from_millis(u64::from(ms.min(DEADLINE_MS_MAX))),
