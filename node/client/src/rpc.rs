@@ -55,6 +55,13 @@ pub enum Op {
         /// Answer from this node's state, which may be out of date.
         stale: bool,
     },
+    /// Like a linearizable [`Op::Query`], but a leader with a lease asks no other node.
+    LeaseQuery {
+        /// Name of the machine.
+        machine: String,
+        /// The query, encoded as the machine defines it.
+        payload: Vec<u8>,
+    },
     /// A command that changes nothing, for example a transaction that only reads. It is carried out
     /// like a query, without the log. If it would change something, it is rejected.
     Evaluate {
@@ -198,6 +205,14 @@ pub enum KeyChange {
 }
 
 impl Op {
+    /// Turns a linearizable query into an [`Op::LeaseQuery`]. Other operations stay as they are.
+    pub fn under_lease(self) -> Op {
+        match self {
+            Op::Query { machine, payload, stale: false } => Op::LeaseQuery { machine, payload },
+            other => other,
+        }
+    }
+
     /// The version of the protocol that added the operation.
     pub fn version(&self) -> u32 {
         match self {
@@ -216,7 +231,7 @@ impl Op {
             Op::Hello { .. } | Op::Attach { .. } | Op::Rejoin => 2,
             Op::WaitForKeys { .. } => 3,
             Op::FollowChange { .. } | Op::Rows { .. } => 4,
-            Op::Tables { .. } | Op::Scan { .. } => 5,
+            Op::Tables { .. } | Op::Scan { .. } | Op::LeaseQuery { .. } => 5,
         }
     }
 
@@ -226,6 +241,7 @@ impl Op {
             Op::Command { .. } | Op::Transfer { .. } | Op::Rejoin => true,
             Op::Change { dry_run, .. } | Op::FollowChange { dry_run, .. } => !dry_run,
             Op::Query { .. }
+            | Op::LeaseQuery { .. }
             | Op::Evaluate { .. }
             | Op::Status
             | Op::LeaderStatus

@@ -125,6 +125,8 @@ pub(crate) struct Rules {
     /// The setting `read_consistency` is `stale`. Always false in PostgreSQL, where each request
     /// contains the consistency that the SQL session has set.
     reads_stale: bool,
+    /// The same for `lease`.
+    reads_under_lease: bool,
     request_bytes: Semaphore,
     /// Snapshots that are being sent at the same time.
     snapshots: Semaphore,
@@ -136,6 +138,7 @@ impl Rules {
     pub(crate) fn new(settings: &Settings) -> Rules {
         Rules {
             reads_stale: settings.read_consistency == "stale",
+            reads_under_lease: settings.read_consistency == "lease",
             request_bytes: Semaphore::new(REQUEST_BYTES_MAX),
             snapshots: Semaphore::new(1),
             listings: Arc::new(Semaphore::new(LISTINGS_MAX)),
@@ -147,8 +150,8 @@ impl Rules {
 /// State of one connection.
 struct Connection<'a> {
     rules: &'a Rules,
-    /// Whether all reads may be out of date. [`Op::Hello`] can change it.
-    reads_stale: bool,
+    /// Whether the setting `read_consistency` applies. [`Op::Hello`] can change it.
+    follows_setting: bool,
     /// Present if the client is the main server.
     claim: Option<Claim<'a>>,
     tables: TableReads,
@@ -160,7 +163,7 @@ async fn talk(
     rules: &Rules,
 ) -> io::Result<()> {
     let tables = TableReads::default();
-    let mut connection = Connection { rules, reads_stale: rules.reads_stale, claim: None, tables };
+    let mut connection = Connection { rules, follows_setting: true, claim: None, tables };
     // One system call reads the length and the body of a small request.
     let (mut stream, mut body) = (BufReader::with_capacity(1 << 10, stream), Vec::new());
     loop {
@@ -205,10 +208,10 @@ async fn respond(
     };
     match &mut request.op {
         Op::Query { stale, .. } | Op::Evaluate { stale, .. } | Op::Machines { stale } => {
-            *stale |= connection.reads_stale;
+            *stale |= connection.follows_setting && rules.reads_stale;
         }
         Op::Hello { own_consistency, .. } => {
-            connection.reads_stale = rules.reads_stale && !*own_consistency;
+            connection.follows_setting = !*own_consistency;
             let answer = Answer::Hello { version: rpc::VERSION };
             return Ok(Response { id: request.id, answer });
         }
@@ -216,6 +219,9 @@ async fn respond(
             connection.claim = rules.main_server.claim(*server);
         }
         _ => {}
+    }
+    if connection.follows_setting && rules.reads_under_lease {
+        request.op = request.op.under_lease();
     }
     let (id, service) = (request.id, service.borrow().clone());
     let saving = (&rules.snapshots, "another snapshot is being saved");

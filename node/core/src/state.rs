@@ -7,6 +7,7 @@ pub(crate) mod checkpointer;
 pub(crate) mod commits;
 pub(crate) mod key_events;
 pub(crate) mod key_waiters;
+mod last_writes;
 mod query_cache;
 pub(crate) mod readers;
 pub(crate) mod recovery;

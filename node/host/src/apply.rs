@@ -10,6 +10,7 @@
 
 mod attempt;
 pub(crate) mod checks;
+pub(crate) mod key_writes;
 mod lifecycle;
 mod plan;
 mod renumber;
@@ -29,6 +30,7 @@ use crate::guest::interface::{EntryContext, GuestError, Trigger};
 use crate::host_rows::digest::Digests;
 use crate::host_rows::events::Event;
 use crate::host_rows::outbox::Effect;
+use crate::host_rows::registration::Registration;
 use crate::host_rows::registry::MEMBERSHIP;
 use crate::host_rows::{HostRows, blobs};
 use crate::limits::Limits;
@@ -79,6 +81,8 @@ pub struct Applier {
     /// The entries that were applied since the last commit.
     uncommitted: Vec<Committed>,
     wake_ups: WakeUps,
+    /// The registration of `kv` at the last call of [`Applier::take_key_writes`].
+    last_kv: Option<Registration>,
 }
 
 impl Applier {
@@ -88,8 +92,16 @@ impl Applier {
     /// When a needed module is not in `modules`, when a row is malformed, or when the disk fails.
     pub fn open(modules: Arc<LoadedModules>, state: StateStore) -> Result<Applier, Fault> {
         let rows = HostRows::load(&state, &modules)?;
-        let (uncommitted, wake_ups) = Default::default();
-        Ok(Applier { modules, state: Some(state), rows, stale: false, uncommitted, wake_ups })
+        let (uncommitted, wake_ups, last_kv) = Default::default();
+        Ok(Applier {
+            modules,
+            state: Some(state),
+            rows,
+            stale: false,
+            uncommitted,
+            wake_ups,
+            last_kv,
+        })
     }
 
     /// Creates the machines of a new cluster, before its first entry. If the state comes from a

@@ -51,6 +51,7 @@ mod specification;
 mod tables;
 
 pub use apply::checks::{has_effects, is_name};
+pub use apply::key_writes::KeyWrites;
 pub use apply::{Applied, Applier, Bootstrap, WakeUps};
 pub use command::change::{Change, MACHINES, NewLimits, Sha256Bytes};
 pub use command::fields::hex;

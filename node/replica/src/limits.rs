@@ -2,6 +2,9 @@
 
 /// Duration of a tick in milliseconds.
 pub const TICK_MS: u64 = 10;
+/// Longest time for which a follower promises not to vote. A node keeps this promise after each
+/// start, so no later release may lower it.
+pub const PROMISE_MS_MAX: u64 = 450;
 /// Size of the largest command that a client may propose.
 pub const COMMAND_BYTES_MAX: usize = 2 << 20;
 /// Commands packed into one entry.

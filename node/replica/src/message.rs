@@ -63,7 +63,8 @@ pub struct Message {
     pub request_snapshot: Index,
     /// The request is rejected.
     pub reject: bool,
-    /// An index at which the log of the rejecting follower may match the leader's log.
+    /// An index at which the log of the rejecting follower may match the leader's log. In the
+    /// response to a heartbeat: the milliseconds of the follower's promise ([`crate::Lease`]).
     pub reject_hint: Index,
     /// Read context of a heartbeat, or the mark of a vote request caused by a leadership transfer.
     pub context: Bytes,

@@ -365,6 +365,22 @@ impl Replica {
         }
     }
 
+    /// This node's id, the voters and the commit index, if this index is current as long as a
+    /// majority of these voters has not voted in a later term.
+    pub(crate) fn read_basis(&self) -> Option<(NodeId, &BTreeSet<NodeId>, Index)> {
+        let leads = self.stopped.is_none() && self.raft.is_leader();
+        (leads && self.raft.committed_in_term() && !self.conf.is_joint())
+            .then(|| (self.config.id, &self.conf.voters, self.raft.committed()))
+    }
+
+    /// The read index for a follower that was still in `term` after its read had begun. `None`
+    /// unless that follower and this leader are a majority, so that no round is needed.
+    pub fn read_index_for(&self, follower: NodeId, term: Term) -> Option<Index> {
+        let (own, voters, index) = self.read_basis().filter(|_| term == self.raft.term())?;
+        let confirming = voters.iter().filter(|id| [own, follower].contains(id)).count();
+        (confirming > voters.len() / 2).then_some(index)
+    }
+
     fn persisted(&mut self, number: u64, effects: &mut Effects) {
         while let Some(write) = self.writes.pop_up_to(number) {
             effects.send.extend(write.messages);

@@ -97,7 +97,7 @@ pub(super) struct PartialSettings {
     #[arg(long, env = "PGRAFT_REQUEST_TIMEOUT", value_parser = units::milliseconds)]
     #[serde(default, deserialize_with = "file::milliseconds")]
     request_timeout: Option<u64>,
-    /// Consistency of reads: linearizable or stale.
+    /// Consistency of reads: linearizable, lease or stale.
     #[arg(long, env = "PGRAFT_READ_CONSISTENCY")]
     read_consistency: Option<String>,
     /// Log level: error, warn, info, debug or trace.

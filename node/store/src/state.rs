@@ -34,6 +34,8 @@ use crate::{Disk, Fault, Meta, OpenError};
 const GET: &str = concat!("SELECT ", value!(), " FROM kv WHERE machine=?1 AND k=?2");
 /// Values up to this size are kept after they were read.
 const LAST_READ_BYTES_MAX: usize = 64 << 10;
+/// [`StateStore::take_written`] returns at most this many keys.
+const WRITTEN_KEYS_MAX: usize = 2048;
 
 /// The writer of state.db. It is `Send` but not `Sync`: the apply thread owns it.
 #[derive(Debug)]
@@ -49,6 +51,15 @@ pub struct StateStore {
     row: Vec<u8>,
     condition: Cell<Condition>,
     last_read: RefCell<Option<LastRead>>,
+    /// `None` if nobody has asked for the written keys, or if they are too many.
+    written: Option<Written>,
+}
+
+/// The keys with this first byte that were written in a machine.
+#[derive(Debug)]
+struct Written {
+    of: (u32, u8),
+    keys: Vec<Vec<u8>>,
 }
 
 /// The last row that was read. Machines usually read a row before they write it, and the writer
@@ -90,6 +101,7 @@ impl StateStore {
             row: Vec::new(),
             condition: Cell::new(Condition::Sound),
             last_read: RefCell::new(None),
+            written: None,
         })
     }
 
@@ -259,6 +271,7 @@ impl StateStore {
     pub fn put(&mut self, machine: u32, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         assert!(key.len() <= KEY_BYTES_MAX, "key of {} bytes", key.len());
         assert!(value.len() <= VALUE_BYTES_MAX, "value of {} bytes", value.len());
+        self.note_write(machine, key);
         let exists = self.is_last_read(machine, key) == Some(true);
         if !exists && !rows::is_large(key, value) && self.insert(machine, key, value)? {
             return Ok(());
@@ -288,6 +301,7 @@ impl StateStore {
     /// # Panics
     /// Outside a transaction.
     pub fn delete(&mut self, machine: u32, key: &[u8]) -> Result<bool, Fault> {
+        self.note_write(machine, key);
         let old = match self.old_row(machine, key, None)? {
             OldRow::Absent => return Ok(false),
             OldRow::Differs(old) => old,
@@ -311,6 +325,7 @@ impl StateStore {
     pub fn delete_range(&mut self, machine: u32, start: &[u8], end: &[u8]) -> Result<u64, Fault> {
         self.usable()?;
         assert!(!self.levels.is_empty(), "rows change inside a transaction");
+        self.written.take_if(|written| written.of.0 == machine);
         let operation = "delete a range of rows";
         let scan = Scan { bounded: !end.is_empty(), reverse: false, keys_only: false };
         let (mut gone, mut had_large) = (Totals::default(), false);
@@ -333,6 +348,23 @@ impl StateStore {
         assert_eq!(deleted as u64, gone.rows, "the range was read a moment ago");
         self.change(machine).remove_all(gone);
         Ok(deleted as u64)
+    }
+
+    /// The keys that begin with `first` and were written or deleted since the last call, without
+    /// that byte. Writes that were rolled back count, too. `None` if any key may have changed.
+    pub fn take_written(&mut self, machine: u32, first: u8) -> Option<Vec<Vec<u8>>> {
+        let of = (machine, first);
+        let written = self.written.replace(Written { of, keys: Vec::new() })?;
+        (written.of == of).then_some(written.keys)
+    }
+
+    fn note_write(&mut self, machine: u32, key: &[u8]) {
+        if let (Some(written), [first, rest @ ..]) = (&mut self.written, key)
+            && written.of == (machine, *first)
+        {
+            written.keys.push(rest.to_vec());
+            self.written.take_if(|written| written.keys.len() > WRITTEN_KEYS_MAX);
+        }
     }
 
     /// Begins a nested savepoint. It costs nothing until the next write.

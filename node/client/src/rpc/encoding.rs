@@ -77,6 +77,7 @@ impl Request {
             },
             18 => Op::Tables { machine: body.string()?, stale: body.u8()? != 0 },
             19 => Op::Scan { machine: body.string()?, ranges: read_ranges(&mut body)? },
+            20 => Op::LeaseQuery { machine: body.string()?, payload: body.bytes()?.to_vec() },
             _ => return Err(FrameError::Malformed("unknown operation")),
         };
         body.end()?;
@@ -86,8 +87,8 @@ impl Request {
 
 fn write_op(out: &mut Writer, op: &Op) {
     match op {
-        Op::Command { machine, payload } => {
-            out.u8(0);
+        Op::Command { machine, payload } | Op::LeaseQuery { machine, payload } => {
+            out.u8(if op.writes() { 0 } else { 20 });
             out.bytes(machine.as_bytes());
             out.bytes(payload);
         }
@@ -314,6 +315,7 @@ mod tests {
             Op::Rows { machine: "stock".to_owned(), table: None },
             Op::Tables { machine: "stock".to_owned(), stale: true },
             Op::Scan { machine: "stock".to_owned(), ranges: vec![[vec![1], vec![]]] },
+            Op::LeaseQuery { machine: "kv".to_owned(), payload: vec![1] },
         ];
         ops.into_iter()
             .map(|op| Request { id: 7, deadline_ms: 5000, principal: "alice".to_owned(), op })

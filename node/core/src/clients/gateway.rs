@@ -25,7 +25,7 @@ use bytes::Bytes;
 use pgraft_host::{Command, HostCode, Outcome};
 use pgraft_monitor::Requests;
 use pgraft_replica::limits::COMMAND_BYTES_MAX;
-use pgraft_replica::{Index, NodeId, Role};
+use pgraft_replica::{Index, NodeId, ReadLease, Role};
 use pgraft_transport::{AnyNet, EncryptionSetting, RpcError, Transport};
 use pgraft_watch as watch;
 use tokio::sync::mpsc::UnboundedSender;
@@ -36,6 +36,7 @@ use crate::clients::failures::{no_quorum, stopping, too_many_unanswered, unknown
 use crate::clients::session::{Begin, RequestId, Session};
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
 use crate::consensus::{DriverEvent, DriverRequest};
+use crate::environment::Environment;
 use crate::machines::module_loader::ModuleLoader;
 use crate::node::settings::Settings;
 use crate::rpc::{Failure, FailureKind};
@@ -86,8 +87,7 @@ pub(crate) struct Parts {
     pub(crate) applied: watch::Receiver<Index>,
     /// The space that the data of this node need.
     pub(crate) space: Arc<Space>,
-    /// Whether connections with clients of etcd are encrypted.
-    pub(crate) client_encryption: EncryptionSetting,
+    pub(crate) env: Arc<dyn Environment>,
 }
 
 /// Handle of the gateway. Clones share the same state.
@@ -101,11 +101,15 @@ pub(crate) struct Gateway {
 
 /// State shared by all handles.
 struct Shared {
+    env: Arc<dyn Environment>,
     inbox: UnboundedSender<DriverEvent>,
     leadership: watch::Receiver<Leadership>,
     applied: watch::Receiver<Index>,
     /// Term of the last applied entry.
     applied_term: AtomicU64,
+    lease: Mutex<Option<ReadLease>>,
+    /// A term whose leader does not know [`PeerRequest::ReadIndexIn`].
+    term_of_old_leader: AtomicU64,
     /// See [`Gateway::catch_up`].
     caught_up: watch::Sender<bool>,
     transport: Transport<AnyNet>,
@@ -144,6 +148,8 @@ impl Gateway {
             leadership: parts.leadership,
             applied: parts.applied,
             applied_term: AtomicU64::new(0),
+            lease: Mutex::default(),
+            term_of_old_leader: AtomicU64::new(0),
             // Without clients of etcd, nobody waits for this.
             caught_up: watch::Sender::new(settings.client_address.is_empty()),
             transport: parts.transport,
@@ -151,7 +157,8 @@ impl Gateway {
             key_events: KeyEvents::default(),
             key_waiters: KeyWaiters::default(),
             quota: Quota::new(settings.quota_backend_bytes, parts.space),
-            client_encryption: parts.client_encryption,
+            client_encryption: parts.env.client_encryption(),
+            env: parts.env,
             // An election takes less than one timeout. The second one is for a split vote.
             election_wait: Duration::from_millis(settings.election_timeout_ms) * 2,
             default_deadline: Duration::from_millis(settings.request_timeout_ms),

@@ -12,7 +12,6 @@ mod duties;
 mod effects;
 mod events;
 mod leader_watch;
-mod lease;
 mod lifecycle;
 mod log_clock;
 mod members;
@@ -27,7 +26,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pgraft_membership::Member;
-use pgraft_replica::{Index, Input, Proposal, Replica, Ticket};
+use pgraft_replica::{Index, Input, Lease, Proposal, ReadLease, Replica, Ticket};
 use pgraft_transport::{AnyNet, NetworkEvent, Transport};
 use pgraft_watch as watch;
 use tokio::sync::mpsc;
@@ -47,7 +46,6 @@ use batch::Batch;
 use commit_notices::CommitNotices;
 use duties::Duties;
 use leader_watch::LeaderWatch;
-use lease::Lease;
 pub(crate) use lifecycle::End;
 use lifecycle::Lifecycle;
 use log_clock::LogClock;
@@ -115,6 +113,8 @@ pub(crate) struct Driver {
     /// Members that another node reported. They may be missing in this node's log.
     reported_members: Vec<Member>,
     lease: Lease,
+    /// The lease that readers were last told of.
+    read_lease: Option<ReadLease>,
     log_clock: LogClock,
     ticker: Ticker,
     ticks: u64,
@@ -135,6 +135,8 @@ impl Driver {
         let mut log_clock = LogClock::default();
         log_clock.observe(parts.report.time_ms, now_ms);
         parts.gateway.set_applied_term(parts.report.term);
+        let timeout_ms = parts.election_timeout.as_millis() as u64;
+        let lease = Lease::new(timeout_ms, parts.replica.view().term, parts.env.boottime_ns());
         Driver {
             ticker: Ticker::new(parts.env.tick(), parts.heartbeat_ticks, Instant::now()),
             parts,
@@ -151,7 +153,8 @@ impl Driver {
             received_generation: None,
             members_at,
             reported_members: Vec::new(),
-            lease: Lease::default(),
+            lease,
+            read_lease: None,
             log_clock,
             ticks: 0,
             watchdog: Watchdog::new(now_ms),

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use pgraft_host::{Command, Outcome, Rejection};
-use pgraft_replica::{Index, NodeId, Refusal};
+use pgraft_replica::{Index, NodeId, Refusal, Term};
 
 use crate::rpc::{FrameError, Reader, Writer};
 
@@ -26,6 +26,8 @@ pub enum PeerRequest {
     ClientUrl,
     /// Ask whether the node can apply entries of version 2. An older node refuses the request.
     KnowsVersion2,
+    /// Like `ReadIndex`, and confirms that the sender is in this term. An older node refuses it.
+    ReadIndexIn(Term),
 }
 
 /// The answer to a [`PeerRequest`].
@@ -74,6 +76,10 @@ impl PeerRequest {
             PeerRequest::Status => out.u8(5),
             PeerRequest::ClientUrl => out.u8(6),
             PeerRequest::KnowsVersion2 => out.u8(7),
+            PeerRequest::ReadIndexIn(term) => {
+                out.u8(8);
+                out.u64(term.0);
+            }
         }
         out.into_body().into()
     }
@@ -95,6 +101,7 @@ impl PeerRequest {
             5 => PeerRequest::Status,
             6 => PeerRequest::ClientUrl,
             7 => PeerRequest::KnowsVersion2,
+            8 => PeerRequest::ReadIndexIn(Term(body.u64()?)),
             _ => return Err(FrameError::Malformed("unknown request of a node")),
         };
         body.end()?;
@@ -210,6 +217,7 @@ mod tests {
         let requests = [
             PeerRequest::Propose(Bytes::from_static(b"x")),
             PeerRequest::ReadIndex,
+            PeerRequest::ReadIndexIn(Term(3)),
             PeerRequest::Transfer(NodeId::new(2)),
             PeerRequest::State,
             PeerRequest::Prepare([7; 32]),

@@ -81,7 +81,13 @@ pub(crate) fn run_node(
         Ok(runtime) => runtime,
         Err(error) => return Some(Ended::Failed(format!("start the runtime: {error}"))),
     };
-    let ended = runtime.block_on(run_node_on_runtime(env, settings, &dir, status_sink, stopping));
+    let dir = Arc::new(dir);
+    let (env, settings, used) = (Arc::clone(env), settings.clone(), Arc::clone(&dir));
+    // Outside of a task, each wake-up of the driver would cost a system call.
+    let node =
+        async move { run_node_on_runtime(&env, &settings, &used, status_sink, stopping).await };
+    let ended = runtime.block_on(runtime.spawn(node));
+    let ended = ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
     runtime.shutdown_background();
     drop(dir);
     ended
@@ -382,7 +388,7 @@ fn assemble(
         leadership: leadership_seen,
         applied: applied_seen,
         space: Arc::clone(&applier.space),
-        client_encryption: env.client_encryption(),
+        env: Arc::clone(env),
     };
     let gateway = Gateway::new(settings, parts);
     let measurements = measured_by(&gateway, &log, &applier, &checkpointer);

@@ -226,7 +226,7 @@ impl Settings {
             return Err(SettingsError::Empty("data_dir"));
         }
         word("initial_cluster_state", &self.initial_cluster_state, "new, existing")?;
-        word("read_consistency", &self.read_consistency, "linearizable, stale")?;
+        word("read_consistency", &self.read_consistency, "linearizable, lease, stale")?;
         word("log_level", &self.log_level, "error, warn, info, debug, trace")?;
         self.check_times()?;
         self.certificates.for_nodes()?;

@@ -256,6 +256,8 @@ impl Worker {
         batch: &[Committed],
     ) -> Result<Vec<Applied>, Fault> {
         let applied = self.retry_if_full(applier, |applier| applier.apply(batch)).await?;
+        let writes = applier.take_key_writes(&pgraft_bundle::modules()[0].sha256)?;
+        self.commits.applied(applier.meta().applied, writes);
         timer_failures::record(&self.disk.dir, applier.take_wake_ups());
         // A new member may need a snapshot, which must contain the new configuration.
         let conf_changed = applied.iter().any(|one| one.conf.is_some());

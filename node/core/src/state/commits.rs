@@ -4,11 +4,14 @@
 //! and commits rarely: see `applier.rs`.
 
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use pgraft_host::KeyWrites;
 use pgraft_replica::Index;
 use pgraft_watch as watch;
 use tokio::sync::Notify;
+
+use crate::state::last_writes::LastWrites;
 
 /// The applier's side of the channel.
 pub(crate) struct CommitNotifier {
@@ -23,18 +26,20 @@ pub(crate) struct CommitWaiter {
     requests: Arc<Requests>,
 }
 
-#[derive(Default)]
 struct Requests {
     /// A query waits for a commit.
     commit: Notify,
     /// Somebody waits for the next entries, or for a commit.
     any: Notify,
+    /// Tells which commit a query needs.
+    writes: Mutex<LastWrites>,
 }
 
 /// Creates both sides. `committed` is the last committed entry.
 pub(crate) fn channel(committed: Index) -> (CommitNotifier, CommitWaiter) {
     let (sender, receiver) = watch::channel(committed);
-    let requests = Arc::<Requests>::default();
+    let writes = Mutex::new(LastWrites::new(committed));
+    let requests = Arc::new(Requests { commit: Notify::new(), any: Notify::new(), writes });
     (
         CommitNotifier { committed: sender, requests: Arc::clone(&requests) },
         CommitWaiter { committed: receiver, requests },
@@ -42,6 +47,11 @@ pub(crate) fn channel(committed: Index) -> (CommitNotifier, CommitWaiter) {
 }
 
 impl CommitNotifier {
+    /// Call this for each applied batch, before it is committed or reported.
+    pub(crate) fn applied(&self, index: Index, writes: Option<KeyWrites>) {
+        self.requests.writes.lock().unwrap_or_else(PoisonError::into_inner).record(index, writes);
+    }
+
     /// Tells the queries that all entries up to `index` are committed.
     pub(crate) fn reached(&self, index: Index) {
         self.committed.send_replace(index);
@@ -64,8 +74,12 @@ impl CommitNotifier {
 }
 
 impl CommitWaiter {
+    pub(crate) fn last_writes(&self) -> MutexGuard<'_, LastWrites> {
+        self.requests.writes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Asks the applier to commit the next entries at once, because a query will need them.
-    pub(crate) fn request_commit(&self) {
+    fn request_commit(&self) {
         self.requests.commit.notify_one();
         self.request_entries();
     }
@@ -78,7 +92,11 @@ impl CommitWaiter {
     /// Waits until queries can see the entry `index`, which must be applied. Returns false if the
     /// applier has ended.
     pub(crate) async fn contains(&self, index: Index) -> bool {
-        self.request_commit();
+        // A query that needs the last batch is probably followed by one that needs the next.
+        let needs_last = index >= self.last_writes().index;
+        if needs_last || *self.committed.borrow() < index {
+            self.request_commit();
+        }
         self.committed.clone().wait_for(|committed| *committed >= index).await.is_ok()
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps the results of queries until the next entry is applied.
+//! Keeps the results of queries until the next entry is applied. The results about keys of `kv`
+//! last until these keys are written (`last_writes.rs`).
 //!
 //! A result depends only on the query and on the state. Clients often repeat their queries, for
 //! example to poll a key, while the state rarely changes. A linearizable read still asks a majority
@@ -19,37 +20,46 @@ const OVERHEAD_BYTES: usize = 160;
 /// The name of a machine, and a request to it. The machine does not learn who sent a query.
 pub(crate) type Query = (String, Vec<u8>);
 
-/// The results of queries on one state.
 #[derive(Debug, Default)]
 pub(crate) struct QueryCache {
-    /// The last entry that this state contains.
+    /// The results that can outlast an entry, and the others.
+    lasting: Results,
+    others: Results,
+    /// The newest state among `others`.
     index: Index,
-    replies: HashMap<Query, Vec<u8>>,
+}
+
+#[derive(Debug, Default)]
+struct Results {
+    of: HashMap<Query, (Index, Vec<u8>)>,
     bytes: usize,
 }
 
 impl QueryCache {
-    /// The result of a query that must see the entry `index`, if it is known.
-    pub(crate) fn get(&self, query: &Query, index: Index) -> Option<QueryResult> {
-        if self.index < index {
-            return None;
-        }
-        let reply = self.replies.get(query)?.clone();
-        Some(QueryResult { index: self.index, outcome: Ok(reply) })
+    /// The result of a query that must see the entry `since`, if it is known.
+    pub(crate) fn get(&self, query: &Query, since: Index) -> Option<QueryResult> {
+        let (index, reply) = self.lasting.of.get(query).or_else(|| self.others.of.get(query))?;
+        (*index >= since).then(|| QueryResult { index: *index, outcome: Ok(reply.clone()) })
     }
 
     /// Keeps a result. Rejections are not kept: the query may have been stopped early.
-    pub(crate) fn add(&mut self, query: Query, result: &QueryResult) {
+    pub(crate) fn add(&mut self, query: Query, result: &QueryResult, can_last: bool) {
         let Ok(reply) = &result.outcome else { return };
-        let bytes = OVERHEAD_BYTES + query.1.len() + reply.len();
-        if result.index < self.index || bytes > RESULT_BYTES_MAX {
+        let query_bytes = OVERHEAD_BYTES + query.1.len();
+        let bytes = query_bytes + reply.len();
+        if bytes > RESULT_BYTES_MAX {
             return;
         }
-        if result.index > self.index || self.bytes + bytes > BYTES_MAX {
-            *self = QueryCache { index: result.index, ..QueryCache::default() };
+        if result.index > self.index {
+            (self.index, self.others) = (result.index, Results::default());
         }
-        if self.replies.insert(query, reply.clone()).is_none() {
-            self.bytes += bytes;
+        if self.lasting.bytes + self.others.bytes + bytes > BYTES_MAX {
+            *self = QueryCache { index: self.index, ..QueryCache::default() };
+        }
+        let results = if can_last { &mut self.lasting } else { &mut self.others };
+        results.bytes += bytes;
+        if let Some((_, old)) = results.of.insert(query, (result.index, reply.clone())) {
+            results.bytes -= query_bytes + old.len();
         }
     }
 }
@@ -69,14 +79,14 @@ mod tests {
     #[test]
     fn a_result_is_used_only_for_its_own_state_and_machine() {
         let mut cache = QueryCache::default();
-        cache.add(query(1), &result(5, 1));
+        cache.add(query(1), &result(5, 1), false);
         assert_eq!(cache.get(&query(1), Index(5)), Some(result(5, 1)));
         assert_eq!(cache.get(&query(1), Index(6)), None);
         assert_eq!(cache.get(&("other".to_owned(), query(1).1), Index(5)), None);
-        cache.add(query(2), &result(6, 1));
+        cache.add(query(2), &result(6, 1), false);
         assert_eq!(cache.get(&query(1), Index(6)), None);
         // A slow query on the older state ends only now.
-        cache.add(query(1), &result(5, 1));
+        cache.add(query(1), &result(5, 1), false);
         assert_eq!(cache.get(&query(1), Index(6)), None);
         assert_eq!(cache.get(&query(2), Index(6)), Some(result(6, 1)));
     }
@@ -84,10 +94,10 @@ mod tests {
     #[test]
     fn the_size_is_limited() {
         let mut cache = QueryCache::default();
-        cache.add(query(0), &result(1, RESULT_BYTES_MAX));
+        cache.add(query(0), &result(1, RESULT_BYTES_MAX), false);
         assert_eq!(cache.get(&query(0), Index(1)), None);
-        (0..1000).for_each(|number| cache.add(query(number), &result(1, 32 << 10)));
-        assert!(cache.replies.len() * (32 << 10) <= BYTES_MAX);
+        (0..1000).for_each(|number| cache.add(query(number), &result(1, 32 << 10), true));
+        assert!(cache.lasting.of.len() * (32 << 10) <= BYTES_MAX);
         assert!(cache.get(&query(999), Index(1)).is_some());
     }
 }

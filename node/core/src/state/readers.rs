@@ -34,6 +34,7 @@ use crate::environment::Environment;
 use crate::environment::worker::{self, WorkerEnded};
 use crate::rpc::{Failure, FailureKind};
 use crate::state::commits::CommitWaiter;
+use crate::state::last_writes::{Unchanged, slot_of};
 use crate::state::query_cache::QueryCache;
 use crate::state::snapshots::{self, Chunks};
 use crate::state::timer_failures::{self, TimerFailure};
@@ -198,13 +199,8 @@ impl Readers {
     /// Waits until state.db contains all entries that were applied before this call. Returns its
     /// generation.
     pub(crate) async fn generation(&self) -> Result<u64, Failure> {
-        self.see_applied().await?;
+        self.see(self.unchanged(None).since).await?;
         Ok(self.shared.generation.load(Ordering::Acquire))
-    }
-
-    /// Announces a query that waits for entries that are not applied yet.
-    pub(crate) fn announce_query(&self) {
-        self.shared.committed.request_commit();
     }
 
     /// Announces a request that waits for the next entries, but reads nothing.
@@ -226,14 +222,15 @@ impl Readers {
         }
     }
 
-    /// Waits until queries see all entries that were applied before this call. Returns the
-    /// index of the last of them.
-    async fn see_applied(&self) -> Result<Index, Failure> {
-        let index = *self.shared.applied.borrow();
-        match self.shared.committed.contains(index).await {
-            true => Ok(index),
-            false => Err(stopping()),
-        }
+    /// The states that give the same result as the last applied one; see [`slot_of`].
+    fn unchanged(&self, slot: Option<usize>) -> Unchanged {
+        let applied = *self.shared.applied.borrow();
+        self.shared.committed.last_writes().unchanged(slot, applied)
+    }
+
+    /// Waits until queries see the entry `index`.
+    async fn see(&self, index: Index) -> Result<(), Failure> {
+        self.shared.committed.contains(index).await.then_some(()).ok_or_else(stopping)
     }
 
     /// Runs a query of a machine on this node's state.
@@ -243,15 +240,17 @@ impl Readers {
         principal: String,
         request: Vec<u8>,
     ) -> Result<QueryResult, Failure> {
-        let (query, index) = ((machine, request), *self.shared.applied.borrow());
-        if let Some(result) = lock(&self.shared.cache).get(&query, index) {
-            return Ok(result);
+        let slot = slot_of(&machine, &request);
+        let (query, unchanged) = ((machine, request), self.unchanged(slot));
+        if let Some(result) = lock(&self.shared.cache).get(&query, unchanged.since) {
+            return Ok(unchanged.update(result));
         }
         let work = move |querier: &mut Querier| {
             querier.query(&query.0, &principal, &query.1).map(|result| (query, result))
         };
-        let (query, result) = self.ask(work).await?;
-        lock(&self.shared.cache).add(query, &result);
+        let (query, result) = self.ask_from(unchanged.since, work).await?;
+        let result = unchanged.update(result);
+        lock(&self.shared.cache).add(query, &result, slot.is_some());
         Ok(result)
     }
 
@@ -348,7 +347,16 @@ impl Readers {
         &self,
         work: impl FnOnce(&mut Querier) -> Result<T, Fault> + Send + 'static,
     ) -> Result<T, Failure> {
-        let index = self.see_applied().await?;
+        self.ask_from(self.unchanged(None).since, work).await
+    }
+
+    /// Like [`Readers::ask`], on any state that contains the entry `index`.
+    async fn ask_from<T: Send + 'static>(
+        &self,
+        index: Index,
+        work: impl FnOnce(&mut Querier) -> Result<T, Fault> + Send + 'static,
+    ) -> Result<T, Failure> {
+        self.see(index).await?;
         let (reply, answer) = oneshot::channel();
         let given_up = GivenUp::default();
         let is_given_up = Arc::clone(&given_up.0);

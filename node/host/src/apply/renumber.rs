@@ -64,16 +64,21 @@ impl Applier {
 /// Continues at the revision `first` or a later one. Everything before it counts as compacted, so a
 /// watcher learns that it must read again.
 fn raise_revision(state: &mut StateStore, kv: u32, first: u64) -> Result<(), Fault> {
-    let page = state.scan(kv, &[KV_CHANGE], &[KV_CHANGE + 1], 1, PAGE_BYTES_MAX, true, true)?;
-    let newest = rows_of(&page).map_err(|Malformed| Fault::Row("page"))?;
-    let last = newest.first().and_then(|(key, _)| key.get(1..)?.first_chunk().copied());
-    let revision = first.max(last.map_or(1, u64::from_be_bytes) + 1);
+    let revision = first.max(last_revision(state, kv)? + 1);
     state.put(
         kv,
         &[&[KV_CHANGE][..], &revision.to_be_bytes(), &[0; 4]].concat(),
         &KV_EMPTY_CHANGE,
     )?;
     Ok(state.put(kv, KV_COMPACTION, &[&leb128(revision)[..], &KV_COMPACT_ALL].concat())?)
+}
+
+/// The current revision of `kv`.
+pub(super) fn last_revision(state: &StateStore, kv: u32) -> Result<u64, Fault> {
+    let page = state.scan(kv, &[KV_CHANGE], &[KV_CHANGE + 1], 1, PAGE_BYTES_MAX, true, true)?;
+    let newest = rows_of(&page).map_err(|Malformed| Fault::Row("page"))?;
+    let last = newest.first().and_then(|(key, _)| key.get(1..)?.first_chunk().copied());
+    Ok(last.map_or(1, u64::from_be_bytes))
 }
 
 fn leb128(mut number: u64) -> Vec<u8> {

@@ -33,6 +33,25 @@ fn a_snapshot_is_reused_only_if_it_is_new_enough() {
 }
 
 #[test]
+fn written_keys_are_reported_also_without_events() {
+    use pgraft_kv::{Command, Import, KeyValue, Put};
+    let mut node = Node::new(&modules());
+    let mut writes = |payload, known| {
+        node.command(to("kv", payload)).unwrap();
+        node.applier.take_key_writes(known).unwrap().map(|it| (it.keys, it.revision))
+    };
+    let (kv, put) = (&pgraft_bundle::modules()[0].sha256, Command::Put(Put::new("b", "1")));
+    assert_eq!(writes(Import::Begin { revision: 7 }.encode(), kv), None);
+    let key = b"a".to_vec();
+    let pair = KeyValue { create_revision: 2, mod_revision: 2, version: 1, ..KeyValue::default() };
+    let pairs = vec![KeyValue { key: key.clone(), ..pair }];
+    let import = Import::Replace { key: key.clone(), range_end: Vec::new(), pairs };
+    assert_eq!(writes(import.encode(), kv), Some((vec![key], 8)));
+    assert_eq!(writes(put.encode(), kv), Some((vec![b"b".to_vec()], 9)));
+    assert_eq!(writes(put.encode(), &[0; 32]), None);
+}
+
+#[test]
 fn a_query_that_writes_is_ended() {
     let mut node = Node::new(&modules());
     let before = node.digests();

@@ -5,8 +5,8 @@
 //! attempt has a new context: if a context were reused, late responses to the first round could
 //! confirm the second one, and the read could return old data (etcd #20418).
 //!
-//! Followers ask the leader for a read index by a request of the node crate. Leader leases
-//! are not used.
+//! Followers ask the leader for a read index by a request of the node crate. Reads under the
+//! leader's lease need no round (`lease.rs`).
 
 use std::collections::VecDeque;
 

@@ -31,6 +31,23 @@ fn rows(page: &Page) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 #[test]
+fn the_written_keys_are_complete_or_unknown() {
+    let (_dir, _disk, mut store) = opened();
+    store.begin().unwrap();
+    assert_eq!(store.take_written(1, b'c'), None);
+    for (machine, key) in [(1, b"ca"), (1, b"rb"), (2, b"cb")] {
+        store.put(machine, key, b"").unwrap();
+    }
+    assert_eq!(store.take_written(1, b'c'), Some(vec![b"a".to_vec()]));
+    store.delete(1, b"ca").unwrap();
+    assert_eq!(store.take_written(1, b'c'), Some(vec![b"a".to_vec()]));
+    (0..3000).for_each(|_| store.put(1, b"ca", b"").unwrap());
+    assert_eq!(store.take_written(1, b'c'), None);
+    store.delete_range(1, b"", b"").unwrap();
+    assert_eq!(store.take_written(1, b'c'), None);
+}
+
+#[test]
 fn rows_and_meta_are_found_after_reopening() {
     let (_dir, disk, mut store) = opened();
     assert_eq!(store.meta().applied, Index(0));

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pgraft_replica::{Index, Term};
+use pgraft_replica::{Index, ReadLease, Term};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -66,7 +66,6 @@ impl Gateway {
                 () = sleep_until(deadline) => None,
             };
             if let Some(index) = index {
-                self.readers.announce_query();
                 let reached = self.readers.wait_until_applied(index);
                 match timeout_at(deadline, reached).await {
                     Ok(Some(_)) if self.has_applied_term(leader.term) => return Ok(()),
@@ -80,6 +79,20 @@ impl Gateway {
             }
             self.pause(leader, deadline).await;
         }
+    }
+
+    /// Like [`Gateway::wait_until_readable`], but a leader with a lease asks no other node.
+    pub(super) async fn wait_under_lease(&self, deadline: Instant) -> Result<(), Failure> {
+        let lease = *self.shared.lease.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(lease) = lease.filter(|it| self.shared.env.boottime_ns() < it.until_ns) else {
+            return self.wait_until_readable(deadline).await;
+        };
+        let applied = timeout_at(deadline, self.readers.wait_until_applied(lease.index)).await;
+        applied.map_err(|_elapsed| no_quorum())?.map(drop).ok_or_else(stopping)
+    }
+
+    pub(crate) fn set_lease(&self, lease: Option<ReadLease>) {
+        *self.shared.lease.lock().unwrap_or_else(PoisonError::into_inner) = lease;
     }
 
     /// Records the term of the last applied entry.
@@ -138,6 +151,15 @@ impl Gateway {
         let round = async {
             if leader.own {
                 return self.ask(|reply| DriverRequest::ReadIndex { reply }).await?.ok();
+            }
+            let (to, old_term) = (leader.leader?, &self.shared.term_of_old_leader);
+            if old_term.load(Ordering::Relaxed) != leader.term {
+                let request = PeerRequest::ReadIndexIn(Term(leader.term));
+                match self.call(to, &request, until).await.ok()? {
+                    PeerReply::ReadAt(index) => return Some(index),
+                    // After a refusal for another reason, the older request is only slower.
+                    _ => old_term.store(leader.term, Ordering::Relaxed),
+                }
             }
             match self.call(leader.leader?, &PeerRequest::ReadIndex, until).await {
                 Ok(PeerReply::ReadAt(index)) => Some(index),
@@ -211,7 +233,7 @@ mod tests {
             leadership: leadership_seen,
             applied,
             space: Arc::default(),
-            client_encryption: env.client_encryption(),
+            env,
         };
         let client_address = "127.0.0.1:2379".to_owned();
         let gateway = Gateway::new(&Settings { client_address, ..Settings::defaults() }, parts);

@@ -94,6 +94,11 @@ impl Gateway {
                 let answer = self.readers().query(machine, request.principal, payload);
                 self.read(stale, deadline, answer).await
             }
+            Op::LeaseQuery { machine, payload } => {
+                self.wait_under_lease(deadline).await?;
+                self.read(true, deadline, self.readers.query(machine, request.principal, payload))
+                    .await
+            }
             Op::Evaluate { machine, payload, stale } => {
                 let answer = self.readers().evaluate(machine, request.principal, payload);
                 self.read(stale, deadline, answer).await
@@ -318,7 +323,7 @@ impl Gateway {
             Ok(PeerRequest::Propose(_)) => {
                 PeerReply::Refused("not a command of a client".to_owned())
             }
-            Ok(PeerRequest::ReadIndex) => {
+            Ok(PeerRequest::ReadIndex | PeerRequest::ReadIndexIn(_)) => {
                 let answer = self.ask(|reply| DriverRequest::ReadIndex { reply }).await?;
                 answer.map_or_else(PeerReply::refused, PeerReply::ReadAt)
             }
@@ -367,6 +372,7 @@ fn measured_as(op: &Op) -> Option<RequestKind> {
         Op::Query { stale, .. } | Op::Evaluate { stale, .. } => {
             Some(if *stale { RequestKind::StaleRead } else { RequestKind::Read })
         }
+        Op::LeaseQuery { .. } => Some(RequestKind::Read),
         Op::Change { .. } | Op::FollowChange { .. } => Some(RequestKind::Machine),
         _ => None,
     }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use pgraft_replica::{Effects, Input, Message, MessageKind, NodeId, Persist, Role, RoleChange};
 use tokio::time::Instant;
 
-use super::lease::Lease;
 use super::{Driver, Waiter};
 use crate::clients::gateway::Leadership;
 use crate::consensus::log_writer::LogJob;
@@ -17,10 +16,21 @@ impl Driver {
         if let Some((observer, input)) = &watched {
             observer.stepping(input);
         }
-        let effects = self.parts.replica.step(input);
+        let mut effects = self.parts.replica.step(input);
         if let Some((observer, input)) = watched {
             observer.stepped(&input, &effects, &self.parts.replica);
         }
+        let now_ns = self.parts.env.boottime_ns();
+        if effects.role.is_some() {
+            self.lease.clear();
+        }
+        let is_regular = |it: &Message| it.kind == MessageKind::Heartbeat && it.context.is_empty();
+        if effects.send.iter().any(is_regular) {
+            self.ticker.on_heartbeat_sent();
+        }
+        effects.send.iter_mut().for_each(|message| self.lease.stamp(message, now_ns));
+        // This must come before the effects, which can reveal a commit or start an election.
+        self.publish_lease(self.lease.for_reads(&self.parts.replica, now_ns));
         self.carry_out(effects);
     }
 
@@ -59,7 +69,7 @@ impl Driver {
         prepare_snapshot.into_iter().for_each(|to| self.pin(to));
     }
 
-    fn send(&mut self, mut message: Message) {
+    fn send(&mut self, message: Message) {
         if message.kind == MessageKind::TimeoutNow {
             // The receiver can become the leader at once. This node must not appear as the leader.
             self.publish();
@@ -70,10 +80,6 @@ impl Driver {
             if message.kind == MessageKind::Append && !message.entries.is_empty() {
                 tracing::trace!(to = %message.to, "way of a write: ④ transport");
             }
-            if message.kind == MessageKind::Heartbeat && message.context.is_empty() {
-                self.ticker.on_heartbeat_sent();
-            }
-            Lease::stamp(&mut message, self.parts.env.boottime_ns());
             if let Some(message) = self.commit_notices.filter(message, Instant::now()) {
                 self.parts.transport.send(message);
             }
@@ -108,7 +114,6 @@ impl Driver {
         self.counts.leader_seen(leader);
         self.log_role(change);
         self.parts.leadership.send_replace(Leadership::of(role, term.0, leader));
-        self.lease.clear();
         if role != Role::Leader {
             // Another leader may carry out the duty, or a snapshot may contain its entry. In both
             // cases this node gets no answer.

@@ -1,6 +1,6 @@
 //! Passes the events of the network and of the node's other parts to the code that handles them.
 
-use pgraft_replica::{Input, Message, MessageKind, NodeId, Refusal};
+use pgraft_replica::{Input, Message, MessageKind, NodeId, Refusal, Term};
 use pgraft_transport::NetworkEvent;
 use tokio::time::Instant;
 
@@ -14,7 +14,11 @@ impl Driver {
     pub(super) fn on_network_event(&mut self, event: NetworkEvent) {
         match event {
             NetworkEvent::Received(mut message) => {
-                let is_own_term = message.term.0 == self.parts.leadership.borrow().term;
+                let term = Term(self.parts.leadership.borrow().term);
+                if !self.lease.admits(&message, term, self.parts.env.boottime_ns()) {
+                    return;
+                }
+                let is_own_term = message.term == term;
                 self.lease.answered(&mut message, is_own_term);
                 let kind = message.kind;
                 let is_for_read = !message.context.is_empty();

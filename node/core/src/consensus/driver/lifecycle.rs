@@ -123,6 +123,7 @@ impl Driver {
     }
 
     pub(super) async fn close(&mut self) {
+        self.publish_lease(None);
         let closed = Leadership { closed: true, ..Leadership::default() };
         self.parts.leadership.send_replace(closed);
         self.parts.status_sink.publish(&Status { pid: self.pid, ..Status::default() });

@@ -1,12 +1,12 @@
 //! The status of a node: as it is published, and as a report.
 //!
-//! `is_leader` is true only during the lease (`lease.rs`). It is information for people and for
-//! connection routers. Do not use it as a lock: a majority confirms the leader for each read and
-//! write separately.
+//! `is_leader` is true only during the lease ([`pgraft_replica::Lease`]). It is information for
+//! people and for connection routers. Do not use it as a lock.
 
 use pgraft_client::report::{self, Report};
 pub use pgraft_client::status::{State, Status};
 use pgraft_membership::Member;
+pub use pgraft_replica::ReadLease;
 use pgraft_replica::{NodeId, Role, RoleChange, View};
 use pgraft_tls::Audience;
 use pgraft_transport::PeerStatus;
@@ -19,6 +19,10 @@ use crate::node::genesis::Genesis;
 pub trait StatusSink: Send + Sync {
     /// Called on the node's thread several times per second. It must not block.
     fn publish(&self, status: &Status);
+
+    /// Called on the node's thread when the lease for reads changes, before the change can have an
+    /// effect anywhere else. It must not block.
+    fn publish_lease(&self, _lease: Option<ReadLease>) {}
 }
 
 /// Ignores the status.
@@ -81,6 +85,13 @@ impl Driver {
         self.parts.status_sink.publish(&self.status());
     }
 
+    pub(super) fn publish_lease(&mut self, lease: Option<ReadLease>) {
+        if std::mem::replace(&mut self.read_lease, lease) != lease {
+            self.parts.gateway.set_lease(lease);
+            self.parts.status_sink.publish_lease(lease);
+        }
+    }
+
     /// When this node stops being the leader if no more heartbeats are answered. 0 if it is not the
     /// leader, is handing over leadership, or is changing the configuration.
     fn leader_until_ns(&self, view: &View) -> u64 {
@@ -89,7 +100,7 @@ impl Driver {
             return 0;
         }
         let now_ns = self.parts.env.boottime_ns();
-        self.lease.until_ns(view.id, &view.voters, self.parts.election_timeout, now_ns)
+        self.lease.until_ns(view.id, &view.voters, now_ns)
     }
 
     fn status(&self) -> Status {

@@ -6,7 +6,7 @@ use pgraft_replica::{Index, NodeId, Proposal, Refusal, Ticket};
 use tokio::sync::oneshot;
 
 use super::Driver;
-use crate::consensus::peer_rpc::{PeerReply, forwarded_command};
+use crate::consensus::peer_rpc::{PeerReply, PeerRequest, forwarded_command};
 
 /// Receives the replica's answer to a request.
 pub(super) enum Waiter {
@@ -51,6 +51,14 @@ impl Driver {
             self.ticker.end_sleep();
             self.has_forwarded = true;
             return self.propose(command, Waiter::Forwarded(reply));
+        }
+        if let Ok(PeerRequest::ReadIndexIn(term)) = PeerRequest::decode(&body)
+            && let Some(index) = self.parts.replica.read_index_for(from, term)
+        {
+            // The follower can apply this index only when it knows that it is committed.
+            self.send_commit_notices();
+            let _gone = reply.send(PeerReply::ReadAt(index).encode());
+            return;
         }
         let gateway = self.parts.gateway.clone();
         tokio::spawn(async move {
