@@ -97,6 +97,9 @@ pub struct NodeSettings {
     /// Whether at least one query is always reading state.db, so that SQLite cannot empty its
     /// write-ahead log without waiting.
     pub queries_overlap: bool,
+    /// Whether reads rely on the leader's lease. A pause then never stops the clocks, and the nodes
+    /// have one, two and three times the election timeout.
+    pub lease_reads: bool,
 }
 
 impl Default for NodeSettings {
@@ -109,6 +112,7 @@ impl Default for NodeSettings {
             log_bytes_max: None,
             foreign_nodes: 0,
             queries_overlap: false,
+            lease_reads: false,
         }
     }
 }
@@ -333,7 +337,7 @@ macro_rules! files {
 }
 
 /// The names and texts of the built-in files.
-const FILES: [(&str, &str); 45] = files![
+const FILES: [(&str, &str); 46] = files![
     "quiet",
     "register-hot-key",
     "crowd",
@@ -369,6 +373,7 @@ const FILES: [(&str, &str); 45] = files![
     "constant-writes",
     "slips",
     "slow-answers",
+    "read-leases",
     "long-queries",
     "hanging-disk",
     "far-behind",

@@ -484,6 +484,7 @@ fn template(scenario: &Scenario) -> Settings {
         },
         socket: "/nowhere".into(),
         log_keep,
+        read_consistency: if node.lease_reads { "lease" } else { "linearizable" }.to_owned(),
         checkpoint_ms: node.checkpoint_ms.unwrap_or(shipped.checkpoint_ms),
         ..shipped
     }

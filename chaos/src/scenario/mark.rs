@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 /// Every mark with its meaning, sorted by name.
-pub const MARKS: [(&str, &str); 71] = [
+pub const MARKS: [(&str, &str); 72] = [
     ("accident_happened", "an accident replaced the disk of a node"),
     ("bit_flipped", "a bit of a stored file flipped"),
     ("clock_jumped", "the wall clock of a running node jumped"),
@@ -65,6 +65,7 @@ pub const MARKS: [(&str, &str); 71] = [
     ("other_history_noticed", "a node stopped because the leader had other committed entries"),
     ("power_lost", "a machine lost power"),
     ("read_index_overtaken", "an entry was applied while an older read index was on its way"),
+    ("read_lease_held", "a leader could answer reads without asking a majority"),
     ("read_refused_without_quorum", "a linearizable read was refused because of no majority"),
     ("refused_command_returned", "a command that a migration had refused came again after it"),
     ("rolled_back_node_met_follower", "a rolled-back node was alone with a node that was behind"),

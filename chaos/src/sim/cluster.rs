@@ -115,6 +115,12 @@ pub(super) struct SharedSetup {
     pub(super) record: Option<PathBuf>,
 }
 
+impl SharedSetup {
+    pub(super) fn has_lease_reads(&self) -> bool {
+        self.template.read_consistency == "lease"
+    }
+}
+
 impl Cluster {
     /// A cluster without nodes.
     pub(super) fn new(
@@ -126,6 +132,9 @@ impl Cluster {
         let links = Arc::new(Links::new(setup.seed, journal.clone()));
         let machines = setup.modules.names().map(|(name, _)| name.to_owned()).collect();
         let checker = RaftChecker::new(journal.clone(), machines, links.points.clone());
+        if setup.has_lease_reads() {
+            checker.check_leases();
+        }
         Cluster { sim, places: BTreeMap::new(), links, checker, journal, roster, setup }
     }
 
@@ -156,8 +165,10 @@ impl Cluster {
         if !members.contains(&own) {
             members.push(own);
         }
+        let factor = if self.setup.has_lease_reads() { 1 + place % 3 } else { 1 };
         Settings {
             name,
+            election_timeout_ms: self.setup.template.election_timeout_ms * factor,
             listen_address: format!("0.0.0.0:{PEER_PORT}"),
             initial_cluster: members.join(","),
             initial_cluster_state: if joins { "existing" } else { "new" }.to_owned(),

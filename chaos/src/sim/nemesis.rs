@@ -324,7 +324,8 @@ impl Nemesis {
                 cluster.roster.note_pause(place);
                 // If the fault has an even number, the clocks stop too. Otherwise they continue, as
                 // after SIGSTOP.
-                cluster.places[&place].process.pause(now, number.is_multiple_of(2));
+                let clocks = number.is_multiple_of(2) && !cluster.setup.has_lease_reads();
+                cluster.places[&place].process.pause(now, clocks);
             }
             Fault::Wipe { .. } => Nemesis::lose_disk(cluster, place),
             Fault::OldDisk { .. } => {

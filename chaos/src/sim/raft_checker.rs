@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use pgraft_core::Observer;
 use pgraft_core::recording::Recording;
-use pgraft_core::status::{Status, StatusSink};
+use pgraft_core::status::{ReadLease, Status, StatusSink};
 use pgraft_host::{Applied, Command, Outcome};
 use pgraft_judge::history::{
     Committed as CommittedEvent, Emitted, EventKind, Role as RoleEvent, Watch as WatchEvent,
@@ -76,6 +76,8 @@ struct Inner {
     leader_seen: Option<(Term, u64)>,
     /// For each node, the time until which it claims to be the leader, by its own boot time clock.
     claims: BTreeMap<u64, (Arc<Process>, u64)>,
+    /// The same for the leases for reads, if they are checked.
+    leases: Option<BTreeMap<u64, (Arc<Process>, u64)>>,
 }
 
 pub(super) struct NodeObserver {
@@ -102,6 +104,11 @@ impl RaftChecker {
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// From now on, no node may be elected during the lease of another one.
+    pub(super) fn check_leases(&self) {
+        self.inner().leases = Some(BTreeMap::new());
     }
 
     /// Notes that the process of a node has ended.
@@ -227,6 +234,15 @@ impl NodeObserver {
         let led = before.as_ref().is_some_and(|before| before.role == Role::Leader);
         if view.role == Role::Leader && !led {
             checker.require("Leader Completeness", inner.ledger.leader_completeness(view, &log));
+            for (node, (process, until_ns)) in inner.leases.iter().flatten() {
+                // Late votes can still elect the leader of an earlier term, which commits nothing.
+                let is_newest = inner.leader_seen.is_none_or(|(term, _)| term < view.term);
+                if is_newest && *node != self.process.node && process.boottime_ns(now()) < *until_ns
+                {
+                    let says = format!("n{} is elected during that of n{node}", self.process.node);
+                    checker.journal.violation("a lease excludes other leaders", says);
+                }
+            }
         }
         drop(inner);
         self.mark(before.as_ref(), view, effects);
@@ -402,6 +418,19 @@ fn emitted(event: &pgraft_host::Event) -> Emitted {
 }
 
 impl StatusSink for NodeObserver {
+    /// The lease of a killed node stays, as it does in the shared memory of PostgreSQL.
+    fn publish_lease(&self, lease: Option<ReadLease>) {
+        let mut inner = self.checker.inner();
+        let Some(leases) = inner.leases.as_mut().filter(|_| !self.process.is_dead()) else {
+            return;
+        };
+        let until_ns = lease.map_or(0, |lease| lease.until_ns);
+        leases.insert(self.process.node, (Arc::clone(&self.process), until_ns));
+        if lease.is_some() {
+            self.checker.journal.mark("read_lease_held");
+        }
+    }
+
     /// Checks that two nodes never claim to be the leader at the same time. The check is skipped
     /// while the clocks of a node are wrong and shortly after, and if a node has just restarted: it
     /// has forgotten its leader, so it may vote for another one at once.

@@ -12,6 +12,7 @@ use stateright::{Model, Property};
 
 use super::history::History;
 use super::node::Input;
+use super::planted_bug::PlantedBug;
 use super::properties::{Marks, Rule, Violation};
 use super::scope::Scope;
 use super::table::{InFlight, NodeEvent, NodeState, Table, Transition};
@@ -32,6 +33,7 @@ struct EventCounts {
     leader_ticks: u8,
     suspensions: u8,
     breaks: u8,
+    clock_steps: u8,
 }
 
 impl EventCounts {
@@ -258,6 +260,11 @@ impl Cluster {
         let mut table = self.table();
         let transition = table.transition(&state.nodes[*node], event);
         let mut next = state.clone();
+        if *event == NodeEvent::Input(Input::Clock) {
+            next.nodes.iter_mut().for_each(|node| *node = table.transition(node, event).to.clone());
+            next.used.clock_steps += 1;
+            return Some(next);
+        }
         if transition.out.impossible || transition.idle {
             let NodeEvent::Arrival(message) = event else { return None };
             next.in_flight.retain(|other| other.id != message.id);
@@ -333,6 +340,13 @@ impl Cluster {
         }
         if used.reads < scope.reads {
             add_input(Input::Read { ticket });
+            for other in state.nodes.iter().take(scope.nodes_with_leases.into()) {
+                let follows =
+                    other.view.as_ref().is_some_and(|it| it.term == view.term && it.id != view.id);
+                if follows || scope.bug == Some(PlantedBug::FollowerTermIgnored) {
+                    add_input(Input::FollowerRead { ticket, follower: other.number });
+                }
+            }
         }
         if usize::from(used.changes) < scope.changes.len() {
             add_input(Input::Change { ticket, change: used.changes });
@@ -403,7 +417,7 @@ fn count(used: &mut EventCounts, event: &NodeEvent, stays_in_flight: bool) {
     match input {
         Input::Propose { command, .. } if *command == used.proposals => used.proposals += 1,
         Input::Propose { .. } => used.repeats += 1,
-        Input::Read { .. } => used.reads += 1,
+        Input::Read { .. } | Input::FollowerRead { .. } => used.reads += 1,
         Input::Change { .. } => used.changes += 1,
         Input::Transfer { .. } => used.transfers += 1,
         Input::Crash { .. } => used.crashes += 1,
@@ -463,6 +477,13 @@ impl Model for Cluster {
                     self.actions_of_node(state, node, view, out);
                 }
             }
+        }
+        if state.used.clock_steps < self.scope.clock_steps {
+            out.push(Action {
+                node: 0,
+                event: NodeEvent::Input(Input::Clock),
+                stays_in_flight: false,
+            });
         }
         for message in &state.in_flight {
             let node = receiver(message);

@@ -35,7 +35,7 @@ fn size(bounds: &Bounds) -> u8 {
 
 /// All models of the driver.
 pub fn models() -> Vec<ListedModel> {
-    [small(), deep(), found(), canaries()].concat()
+    [small(), deep(), found(), canaries(), with_leases()].concat()
 }
 
 /// Models that are searched completely up to a depth.
@@ -117,6 +117,62 @@ fn deep() -> Vec<ListedModel> {
             everything
         ),
     ]
+}
+
+/// Reads without a round. The timers of the replicas still end at any moment, so these models cover
+/// all election timeouts. A node that takes no step while the clocks advance is frozen.
+fn with_leases() -> Vec<ListedModel> {
+    macro_rules! old_read {
+        ($name:literal $about:literal $bug:ident) => {
+            canary!($name, $about, Bounds::to_depth(3, 12), LinearizableReads, $bug, leases)
+        };
+    }
+    vec![
+        model!(
+            "driver-leases",
+            "reads without a round, with a transfer, a restart and a node of an older release",
+            Bounds::to_depth(3, 12),
+            Expected::Holds,
+            leases
+        ),
+        model!(
+            "driver-lease-walks",
+            "reads without a round, with all events, also changes of members: random walks",
+            Bounds::walks(4, 200, 30_000, 1),
+            Expected::Holds,
+            |size| Scope {
+                nodes_with_leases: size,
+                clock_steps: 12,
+                reads: 40,
+                required_marks: &[Marks::READ_SERVED, Marks::TRANSFERRED, Marks::CONF_CHANGED],
+                ..everything(size)
+            }
+        ),
+        old_read!("driver-canary-promise-forgotten" "a restarted node forgets its promise"
+            PromiseForgotten),
+        old_read!("driver-canary-promise-candidate" "a node votes for itself during its promise"
+            PromiseAllowsCandidacy),
+        old_read!("driver-canary-lease-transfer" "a leader keeps its lease during a transfer"
+            LeaseKeptInTransfer),
+        old_read!("driver-canary-lease-clock" "the clock of a frozen leader stands still"
+            LeaderClockStops),
+        old_read!("driver-canary-follower-term" "a follower of a later term confirms a leader"
+            FollowerTermIgnored),
+    ]
+}
+
+fn leases(size: u8) -> Scope {
+    Scope {
+        nodes_with_leases: size - 1,
+        clock_steps: 1,
+        in_flight_max: 3,
+        proposals: 0,
+        leader_ticks: 0,
+        transfers: 1,
+        crashes: 1,
+        required_marks: &[Marks::READ_SERVED, Marks::TRANSFERRED, Marks::RESTARTED],
+        ..reads(size)
+    }
 }
 
 /// Only the events of figure 8 in the Raft paper: an entry of an earlier term is committed together

@@ -4,9 +4,10 @@
 //! concern a single node.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use pgraft_replica::invariants::{self, LogShape};
-use pgraft_replica::{Committed, Entry, Fetch, Index, NodeId, Persist, Replica, Term, View};
+use pgraft_replica::{Committed, Entry, Fetch, Index, Lease, NodeId, Persist, Replica, Term, View};
 
 use super::disk::{Disk, Machine};
 use super::fingerprint::{Fingerprint, Key};
@@ -35,6 +36,10 @@ pub(super) enum Input {
     Propose { ticket: u8, command: u8 },
     /// A client requests a linearizable read.
     Read { ticket: u8 },
+    /// A follower that is in the leader's term asks for a read index.
+    FollowerRead { ticket: u8, follower: u8 },
+    /// The time of the longest promise passes. This happens to all nodes together.
+    Clock,
     /// A client proposes the configuration change number `change` of the scope.
     Change { ticket: u8, change: u8 },
     /// A client asks the leader to transfer leadership to node `to`.
@@ -57,6 +62,10 @@ pub(super) struct Node {
     pub(super) number: u8,
     pub(super) starts: u8,
     pub(super) disk: Disk,
+    /// The clock of the lease, which is independent of the replica's ticks.
+    pub(super) now_ns: u64,
+    /// `None` unless the scope has leases, and on a node of an older release.
+    pub(super) lease: Option<Lease>,
     pub(super) writes: VecDeque<Persist>,
     pub(super) applies: VecDeque<Committed>,
     pub(super) fetches: VecDeque<Fetch>,
@@ -76,6 +85,8 @@ impl Node {
         Node {
             number,
             starts: 0,
+            now_ns: 0,
+            lease: None,
             disk,
             writes: VecDeque::new(),
             applies: VecDeque::new(),
@@ -110,6 +121,10 @@ impl Node {
         hash.add(u64::from(self.number) << 8 | u64::from(self.starts));
         hash.field("node ends");
         hash.add(u64::from(self.broken) << 1 | u64::from(self.stopped));
+        hash.field("lease");
+        hash.add(
+            BuildHasherDefault::<DefaultHasher>::default().hash_one((self.now_ns, &self.lease)),
+        );
         self.disk.hash_into(hash);
         hash.field("queued writes");
         hash.add(self.writes.len() as u64);

@@ -47,4 +47,14 @@ pub(super) enum PlantedBug {
     AppliedAhead,
     /// A node votes for every candidate.
     VotesForAll,
+    /// A restarted node votes although it has promised not to.
+    PromiseForgotten,
+    /// A node that has given a promise votes for itself.
+    PromiseAllowsCandidacy,
+    /// A leader keeps its lease when it asks another node to take over.
+    LeaseKeptInTransfer,
+    /// A leader's clock stands still while the others' clocks run.
+    LeaderClockStops,
+    /// A follower confirms a leader although it is in a later term.
+    FollowerTermIgnored,
 }

@@ -43,6 +43,11 @@ pub(super) struct Scope {
     pub(super) proposals: u8,
     pub(super) repeats: u8,
     pub(super) reads: u8,
+    /// The first nodes give promises, and answer reads only if they need no round. The others are
+    /// of an older release.
+    pub(super) nodes_with_leases: u8,
+    /// How often all promises may end.
+    pub(super) clock_steps: u8,
     /// Configuration changes, proposed in this order.
     pub(super) changes: Vec<Changes>,
     pub(super) transfers: u8,
@@ -84,6 +89,8 @@ impl Scope {
             proposals: 0,
             repeats: 0,
             reads: 0,
+            nodes_with_leases: 0,
+            clock_steps: 0,
             changes: Vec::new(),
             transfers: 0,
             crashes: 0,

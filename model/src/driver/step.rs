@@ -4,9 +4,10 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
+use pgraft_replica::limits::PROMISE_MS_MAX;
 use pgraft_replica::{
-    ConfChange, Config, Effects, Message, MessageKind, Persist, Proposal, Refusal, Replica, Role,
-    Ticket,
+    ConfChange, Config, Effects, Lease, Message, MessageKind, Persist, Proposal, Refusal, Replica,
+    Role, Term, Ticket,
 };
 
 use super::disk;
@@ -98,7 +99,14 @@ impl Step<'_> {
                     command,
                 }]));
             }
+            Input::Read { ticket } if self.live.node.lease.is_some() => {
+                self.read_at_once(ticket, None)
+            }
             Input::Read { ticket } => self.read(ticket),
+            Input::FollowerRead { ticket, follower } => self.read_at_once(ticket, Some(follower)),
+            Input::Clock
+                if self.has_bug(PlantedBug::LeaderClockStops) && self.live.node.number == 1 => {}
+            Input::Clock => self.live.node.now_ns += PROMISE_MS_MAX * 1_000_000,
             Input::Change { ticket, change } => {
                 let context = Bytes::copy_from_slice(&[change]);
                 let change = ConfChange {
@@ -137,6 +145,10 @@ impl Step<'_> {
         if self.scope.bug == Some(PlantedBug::ConfBeforeCommit) {
             restored.conf = self.scope.conf_of_log(&node.disk);
         }
+        let forgets = self.scope.bug == Some(PlantedBug::PromiseForgotten);
+        let term = if forgets { Term(0) } else { restored.hard_state.term };
+        let has_lease = node.number <= self.scope.nodes_with_leases;
+        node.lease = has_lease.then(|| Lease::new(1_000, term, node.now_ns));
         match Replica::new(config, restored) {
             Ok(replica) => self.live.replica = Some(replica),
             Err(error) => {
@@ -167,7 +179,11 @@ impl Step<'_> {
             self.out.marks.set(Marks::STATE_LOST);
             node.disk.machine = node.disk.durable.clone();
         }
-        *node = Node { starts: node.starts, ..Node::new(node.number, node.disk.clone()) };
+        *node = Node {
+            starts: node.starts,
+            now_ns: node.now_ns,
+            ..Node::new(node.number, node.disk.clone())
+        };
         node.disk.damage(&before, bug);
     }
 
@@ -249,6 +265,20 @@ impl Step<'_> {
         }
     }
 
+    /// Answers a read without a round. The input is impossible if the read needs one.
+    fn read_at_once(&mut self, ticket: u8, follower: Option<u8>) {
+        let Node { lease, now_ns, .. } = self.live.node.clone();
+        let replica = self.replica();
+        let index = match follower {
+            Some(follower) => replica.read_index_for(id(follower), replica.view().term),
+            None => lease.and_then(|lease| Some(lease.for_reads(replica, now_ns)?.index)),
+        };
+        self.out.impossible = index.is_none();
+        self.out.reads_begun.push(ticket);
+        self.out.reads.extend(index.map(|index| (ticket, index)));
+        self.out.marks.set_if(follower.is_none(), Marks::READ_SERVED);
+    }
+
     // The network.
 
     fn arrive(&mut self, item: &Item) {
@@ -274,9 +304,17 @@ impl Step<'_> {
         }
     }
 
-    fn receive(&mut self, message: Message) {
+    fn receive(&mut self, mut message: Message) {
         let (kind, from, to, term) = (message.kind, message.from, message.to, message.term);
-        let before = self.replica().view().role;
+        let pgraft_replica::View { role: before, term: own_term, .. } = self.replica().view();
+        let passes = kind == MessageKind::PreVoteResponse
+            && self.has_bug(PlantedBug::PromiseAllowsCandidacy);
+        if let Node { lease: Some(lease), now_ns, .. } = &mut self.live.node {
+            if !lease.admits(&message, own_term, *now_ns) && !passes {
+                return;
+            }
+            lease.answered(&mut message, term == own_term);
+        }
         self.feed(pgraft_replica::Input::Received(message));
         if kind == MessageKind::Vote && self.has_bug(PlantedBug::VotesForAll) {
             let yes = Message::new(MessageKind::VoteResponse, to, from, term);
@@ -335,6 +373,9 @@ impl Step<'_> {
             truncate,
             stop,
         } = effects;
+        if let (Some(lease), Some(_)) = (&mut self.live.node.lease, role) {
+            lease.clear();
+        }
         send.into_iter().for_each(|message| self.send(message));
         let node = &mut self.live.node;
         node.fetches.extend(fetch);
@@ -364,7 +405,12 @@ impl Step<'_> {
         persist.into_iter().for_each(|persist| self.persist(persist));
     }
 
-    fn send(&mut self, message: Message) {
+    fn send(&mut self, mut message: Message) {
+        let is_unnoticed = message.kind == MessageKind::TimeoutNow
+            && self.has_bug(PlantedBug::LeaseKeptInTransfer);
+        if let Some(lease) = self.live.node.lease.as_mut().filter(|_| !is_unnoticed) {
+            lease.stamp(&mut message, self.live.node.now_ns);
+        }
         let machine = message.snapshot.as_ref().map(|meta| {
             let sending = self.live.node.sending.get(&message.to);
             let machine = sending.expect("a snapshot is pinned before it is sent");

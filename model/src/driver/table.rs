@@ -58,6 +58,8 @@ impl NodeEvent {
             Input::Checkpoint => (13, 0, 0),
             Input::Unreachable { peer } => (14, peer, 0),
             Input::SnapshotFailed { to } => (15, to, 0),
+            Input::FollowerRead { ticket, follower } => (16, ticket, follower),
+            Input::Clock => (17, 0, 0),
         };
         kind << 48 | u64::from(one) << 8 | u64::from(two)
     }

@@ -50,6 +50,13 @@ models! {
     joint "driver-joint";
     terms "driver-terms";
     walks "driver-walks";
+    leases "driver-leases";
+    lease_walks "driver-lease-walks";
+    canary_promise_forgotten "driver-canary-promise-forgotten";
+    canary_promise_candidate "driver-canary-promise-candidate";
+    canary_lease_transfer "driver-canary-lease-transfer";
+    canary_lease_clock "driver-canary-lease-clock";
+    canary_follower_term "driver-canary-follower-term";
     found_install "driver-found-install";
     found_conf "driver-found-conf";
     canary_vote_lost "driver-canary-vote-lost";
