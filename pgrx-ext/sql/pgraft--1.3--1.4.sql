@@ -17,3 +17,21 @@ FROM jsonb_to_recordset(pgraft_failover_status()->'servers'::text) AS s (
     timeline bigint, position numeric, lag_bytes bigint, blank boolean, fit boolean, note text,
     fresh boolean, fresh_delay_us float8, postgres jsonb, certificate_expires float8
 );
+
+-- 20. The tables of state machines.
+-- Each use checks the privilege for pgraft_machine_rows.
+
+CREATE OR REPLACE FUNCTION pgraft_machine_table_handler() RETURNS fdw_handler
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'pgraft_machine_table_handler';
+
+CREATE FOREIGN DATA WRAPPER pgraft_machines HANDLER pgraft_machine_table_handler;
+CREATE SERVER pgraft_machines FOREIGN DATA WRAPPER pgraft_machines;
+
+COMMENT ON FUNCTION pgraft_machine_table_handler IS
+    'implements the foreign tables of the server pgraft_machines';
+COMMENT ON FOREIGN DATA WRAPPER pgraft_machines IS 'reads the tables of state machines';
+COMMENT ON SERVER pgraft_machines IS 'the state machines of the cluster; each is a schema for IMPORT FOREIGN SCHEMA';
+
+REVOKE ALL ON FUNCTION pgraft_machine_table_handler FROM PUBLIC;
+GRANT USAGE ON FOREIGN SERVER pgraft_machines TO PUBLIC;

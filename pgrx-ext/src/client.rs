@@ -75,7 +75,10 @@ pub(crate) fn call_node(op: Op) -> Result<Answer, SqlError> {
 /// As for [`call_node`].
 pub(crate) fn call_node_within(op: Op, timeout: Duration) -> Result<Answer, SqlError> {
     let shared = shared_status()?;
-    let needs_data = matches!(op, Op::Command { .. } | Op::Query { .. } | Op::Machines { .. });
+    let needs_data = matches!(
+        op,
+        Op::Command { .. } | Op::Query { .. } | Op::Machines { .. } | Op::Tables { .. }
+    );
     let (mut exchange, mut has_waited) = (Exchange::new(op, timeout, USUAL), false);
     loop {
         let (error, is_starting) = match exchange.attempt() {
@@ -116,6 +119,26 @@ pub(crate) fn call_node_as(op: Op, timeout: Duration, how: Waiting) -> Result<An
     }
 }
 
+/// A connection of its own, for requests that share a snapshot.
+pub(crate) struct Session(Connection);
+
+impl Session {
+    /// # Errors
+    /// If the node is not running.
+    pub(crate) fn open() -> Result<Session, SqlError> {
+        // This request waits for a node that is starting.
+        call_node(Op::Machines { stale: true })?;
+        connect(settings::request_timeout(), USUAL).map(Session)
+    }
+
+    /// # Errors
+    /// If there is no answer. The session must not be used again then.
+    pub(crate) fn call(&mut self, op: Op) -> Result<Answer, SqlError> {
+        let mut exchange = Exchange::new(op, settings::request_timeout(), USUAL);
+        exchange.run(&mut self.0).map_err(|cause| exchange.error(cause))
+    }
+}
+
 /// The answers to a request that has several. It has a connection of its own, so a statement can
 /// send other requests in between.
 pub(crate) struct Answers {
@@ -130,9 +153,7 @@ impl Answers {
     /// # Errors
     /// If the node is not running.
     pub(crate) fn to(op: Op, timeout: Duration) -> Result<Answers, SqlError> {
-        // This request waits for a node that is starting.
-        call_node(Op::Machines { stale: true })?;
-        let connection = connect(timeout, USUAL)?;
+        let Session(connection) = Session::open()?;
         Ok(Answers { exchange: Exchange::new(op, timeout, USUAL), connection, is_sent: false })
     }
 

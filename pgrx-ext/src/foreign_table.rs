@@ -4,6 +4,8 @@
 //! PostgreSQL checks all conditions again, so reading too many keys is slow but not wrong. All its
 //! scans see one revision (`statement`). INSERT, UPDATE and DELETE are transactions of the store
 //! (`modify`, `batch`). They take effect at once, and a ROLLBACK does not undo them.
+//!
+//! The tables of other state machines (`machine`) share the conditions and the planning of joins.
 
 use pgrx::PgTupleDesc;
 use pgrx::prelude::*;
@@ -11,6 +13,7 @@ use pgrx::prelude::*;
 mod batch;
 mod collation;
 mod conditions;
+mod machine;
 mod modify;
 mod plan;
 mod rows;

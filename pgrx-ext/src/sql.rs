@@ -14,7 +14,7 @@ pub(crate) mod kv_rows;
 pub(crate) mod leases;
 mod locks;
 mod log;
-mod machine_data;
+pub(crate) mod machine_data;
 mod machines;
 mod membership;
 mod status;

@@ -10,7 +10,7 @@ use pgrx::PgList;
 use pgrx::prelude::*;
 
 use super::VALUE;
-use super::conditions::{ALL_KEYS, Condition, is_key};
+use super::conditions::{ALL_KEYS, Condition, Key};
 use crate::sql::access::{Access, Privilege};
 use crate::sql_error::SqlError;
 
@@ -20,27 +20,50 @@ const REQUEST_COST: f64 = 2.0;
 const KEY_COST: f64 = 2.0;
 /// Cost of reading all keys for a role that may not be allowed to.
 const FORBIDDEN_COST: f64 = 1e10;
+/// Joins of earlier columns of a key that are combined with each join of the next column.
+const COMBINED_MAX: usize = 8;
 
 #[pg_guard]
 pub(super) unsafe extern "C-unwind" fn estimate_size(
-    _root: *mut pg_sys::PlannerInfo,
+    root: *mut pg_sys::PlannerInfo,
     table: *mut pg_sys::RelOptInfo,
     _table_id: pg_sys::Oid,
 ) {
     // SAFETY: the planner passes the table that it plans.
     unsafe {
         (*table).tuples = ALL_KEYS;
-        (*table).rows = keys(table, ptr::null_mut()).unwrap_or(ALL_KEYS);
+        (*table).rows = keys(root, table, ptr::null_mut()).unwrap_or(ALL_KEYS);
     }
 }
 
-/// Estimated number of keys that the conditions of the table and `joins` allow; `None` for all.
-unsafe fn keys(table: *mut pg_sys::RelOptInfo, joins: *mut pg_sys::List) -> Option<f64> {
+/// Estimated number of keys that [`clauses`] allow; `None` for all.
+unsafe fn keys(
+    root: *mut pg_sys::PlannerInfo,
+    table: *mut pg_sys::RelOptInfo,
+    outer: pg_sys::Relids,
+) -> Option<f64> {
+    // SAFETY: the clauses belong to this table.
+    unsafe {
+        Some(Condition::of_all(clauses(root, table, outer), &Key::of_kv((*table).relid))?.keys())
+    }
+}
+
+/// The conditions of the table, and of its joins with the tables `outer`.
+pub(super) unsafe fn clauses(
+    root: *mut pg_sys::PlannerInfo,
+    table: *mut pg_sys::RelOptInfo,
+    outer: pg_sys::Relids,
+) -> *mut pg_sys::List {
     // SAFETY: both are lists of restrictions.
     unsafe {
-        let clauses = pg_sys::list_concat_copy((*table).baserestrictinfo, joins);
-        let clauses = pg_sys::extract_actual_clauses(clauses, false);
-        Condition::of_all(clauses, (*table).relid).map(|condition| condition.keys())
+        let parameters = outer
+            .as_mut()
+            .and_then(|it| pg_sys::get_baserel_parampathinfo(root, table, it).as_ref());
+        let joins = parameters.map_or(ptr::null_mut(), |it| it.ppi_clauses);
+        pg_sys::extract_actual_clauses(
+            pg_sys::list_concat_copy((*table).baserestrictinfo, joins),
+            false,
+        )
     }
 }
 
@@ -50,66 +73,87 @@ pub(super) unsafe extern "C-unwind" fn add_paths(
     table: *mut pg_sys::RelOptInfo,
     _table_id: pg_sys::Oid,
 ) {
-    // SAFETY: the planner passes the table that it plans. Its joins are restrictions.
+    // SAFETY: the planner passes the table that it plans.
     unsafe {
-        let lateral = (*table).lateral_relids;
-        let mut outers = vec![lateral];
-        let mut joins = (*table).joininfo;
-        if (*table).has_eclass_joins {
-            let (test, later) = (Some(is_key_member as _), (*table).lateral_referencers);
-            let none = ptr::null_mut();
-            let equal =
-                pg_sys::generate_implied_equalities_for_column(root, table, test, none, later);
-            joins = pg_sys::list_concat_copy(joins, equal);
-        }
-        for join in PgList::<pg_sys::RestrictInfo>::from_pg(joins).iter_ptr() {
-            if pg_sys::join_clause_is_movable_to(join, table)
-                && Condition::of((*join).clause.cast(), (*table).relid).is_some()
-            {
-                let tables = pg_sys::bms_union((*join).clause_relids, lateral);
-                let outer = pg_sys::bms_difference(tables, (*table).relids);
-                if !outers.iter().any(|known| pg_sys::bms_equal(*known, outer)) {
-                    outers.push(outer);
-                }
-            }
-        }
+        let outers = outers(root, table, &[Key::of_kv((*table).relid)]);
         let mut must_join = false;
         if outers.len() > 1 {
             (*(*root).glob).dependsOnRole = true;
             must_join = !Access::new(Privilege::Read).is_unlimited();
         }
-        outers.into_iter().for_each(|outer| add_path(root, table, outer, must_join));
+        for outer in outers {
+            let keys = keys(root, table, outer);
+            let startup = if must_join && keys.is_none() { FORBIDDEN_COST } else { REQUEST_COST };
+            let rows = keys.unwrap_or(ALL_KEYS);
+            add_path(root, table, outer, rows, [startup, rows * KEY_COST]);
+        }
+    }
+}
+
+/// The sets of tables whose rows can limit the keys. The first set is that of the plain scan.
+pub(super) unsafe fn outers(
+    root: *mut pg_sys::PlannerInfo,
+    table: *mut pg_sys::RelOptInfo,
+    keys: &[Key],
+) -> Vec<pg_sys::Relids> {
+    // SAFETY: the joins of a table are restrictions.
+    unsafe {
+        let mut outers = vec![(*table).lateral_relids];
+        for key in keys {
+            let mut joins = (*table).joininfo;
+            if (*table).has_eclass_joins {
+                let (test, later) = (Some(is_key_member as _), (*table).lateral_referencers);
+                let key = ptr::from_ref(key).cast_mut().cast();
+                let equal =
+                    pg_sys::generate_implied_equalities_for_column(root, table, test, key, later);
+                joins = pg_sys::list_concat_copy(joins, equal);
+            }
+            // Each column of a key can be joined with another table.
+            let earlier = outers.len().min(COMBINED_MAX);
+            for join in PgList::<pg_sys::RestrictInfo>::from_pg(joins).iter_ptr() {
+                if !pg_sys::join_clause_is_movable_to(join, table)
+                    || Condition::of((*join).clause.cast(), key).is_none()
+                {
+                    continue;
+                }
+                for place in 0..earlier {
+                    let tables = pg_sys::bms_union((*join).clause_relids, outers[place]);
+                    let outer = pg_sys::bms_difference(tables, (*table).relids);
+                    if !outers.iter().any(|known| pg_sys::bms_equal(*known, outer)) {
+                        outers.push(outer);
+                    }
+                }
+            }
+        }
+        outers
     }
 }
 
 #[pg_guard]
 unsafe extern "C-unwind" fn is_key_member(
     _root: *mut pg_sys::PlannerInfo,
-    table: *mut pg_sys::RelOptInfo,
+    _table: *mut pg_sys::RelOptInfo,
     _class: *mut pg_sys::EquivalenceClass,
     member: *mut pg_sys::EquivalenceMember,
-    _argument: *mut c_void,
+    key: *mut c_void,
 ) -> bool {
-    // SAFETY: the planner passes a member with an expression.
-    unsafe { is_key((*member).em_expr.cast(), (*table).relid) }
+    // SAFETY: the planner passes a member with an expression, and the argument from `outers`.
+    unsafe { (*key.cast::<Key>()).is((*member).em_expr.cast()) }
 }
 
 /// Adds a scan that is run for each row of the tables `outer`.
-unsafe fn add_path(
+pub(super) unsafe fn add_path(
     root: *mut pg_sys::PlannerInfo,
     table: *mut pg_sys::RelOptInfo,
     outer: pg_sys::Relids,
-    must_join: bool,
+    rows: f64,
+    [startup, reading]: [f64; 2],
 ) {
     // SAFETY: null pointers stand for empty lists and for the default target list.
     unsafe {
-        let parameters = pg_sys::get_baserel_parampathinfo(root, table, outer).as_mut();
-        let keys = keys(table, parameters.as_ref().map_or(ptr::null_mut(), |it| it.ppi_clauses));
-        let rows = keys.unwrap_or(ALL_KEYS);
-        if let Some(parameters) = parameters {
+        if let Some(parameters) = pg_sys::get_baserel_parampathinfo(root, table, outer).as_mut() {
             parameters.ppi_rows = rows;
         }
-        let startup = if must_join && keys.is_none() { FORBIDDEN_COST } else { REQUEST_COST };
         let path = pg_sys::create_foreignscan_path(
             root,
             table,
@@ -118,7 +162,7 @@ unsafe fn add_path(
             #[cfg(feature = "pg18")]
             0,
             startup,
-            startup + rows * KEY_COST,
+            startup + reading,
             ptr::null_mut(),
             outer,
             ptr::null_mut(),
@@ -140,14 +184,8 @@ pub(super) unsafe extern "C-unwind" fn make_plan(
     clauses: *mut pg_sys::List,
     outer: *mut pg_sys::Plan,
 ) -> *mut pg_sys::ForeignScan {
-    // SAFETY: the planner passes a list of these structures.
-    let is_locked = unsafe {
-        PgList::<pg_sys::PlanRowMark>::from_pg((*root).rowMarks).iter_ptr().any(|mark| {
-            (*mark).rti == (*table).relid
-                && (*mark).strength != pg_sys::LockClauseStrength::LCS_NONE
-        })
-    };
-    if is_locked {
+    // SAFETY: the planner passes the table that it plans.
+    if unsafe { is_locked(root, table) } {
         SqlError::new(
             PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
             "SELECT cannot lock rows of pgraft.kv",
@@ -160,23 +198,40 @@ pub(super) unsafe extern "C-unwind" fn make_plan(
     // scan finds them in the plan. Its private list is empty if it needs no values.
     unsafe {
         let clauses = pg_sys::extract_actual_clauses(clauses, false);
-        let private = if uses_value(table, clauses) { pg_sys::lappend_int(none, 1) } else { none };
+        let uses_value = used_columns(table, clauses).any(|column| column == VALUE as i32);
+        let private = if uses_value { pg_sys::lappend_int(none, 1) } else { none };
         pg_sys::make_foreignscan(targets, clauses, (*table).relid, none, private, none, none, outer)
     }
 }
 
-/// Whether the statement uses the column `value`, or the whole row. The targets of the plan do not
-/// tell: they often contain all columns.
-unsafe fn uses_value(table: *mut pg_sys::RelOptInfo, clauses: *mut pg_sys::List) -> bool {
+/// Whether the statement has FOR UPDATE or the like for this table.
+pub(super) unsafe fn is_locked(
+    root: *mut pg_sys::PlannerInfo,
+    table: *mut pg_sys::RelOptInfo,
+) -> bool {
+    // SAFETY: the planner has a list of these structures.
+    unsafe {
+        PgList::<pg_sys::PlanRowMark>::from_pg((*root).rowMarks).iter_ptr().any(|mark| {
+            (*mark).rti == (*table).relid
+                && (*mark).strength != pg_sys::LockClauseStrength::LCS_NONE
+        })
+    }
+}
+
+/// The columns that the statement uses. The targets of the plan often contain all columns.
+pub(super) unsafe fn used_columns(
+    table: *mut pg_sys::RelOptInfo,
+    clauses: *mut pg_sys::List,
+) -> impl Iterator<Item = i32> {
     // SAFETY: both are lists of expressions.
     unsafe {
         let mut columns = ptr::null_mut();
         for expressions in [(*(*table).reltarget).exprs, clauses] {
             pg_sys::pull_varattnos(expressions.cast(), (*table).relid, &raw mut columns);
         }
-        let is_used = |column: i32| {
+        let is_used = move |column: i32| {
             pg_sys::bms_is_member(column - pg_sys::FirstLowInvalidHeapAttributeNumber, columns)
         };
-        is_used(VALUE as i32) || is_used(0)
+        (1..=(*table).max_attr.into()).filter(move |column| is_used(*column) || is_used(0))
     }
 }

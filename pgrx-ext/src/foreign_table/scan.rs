@@ -9,7 +9,7 @@ use pgrx::prelude::*;
 
 use pgraft_kv::KeyValue;
 
-use super::conditions::Condition;
+use super::conditions::{Condition, Key};
 use super::statement::Statement;
 use super::{check_columns, clear, store};
 use crate::encoding;
@@ -23,6 +23,7 @@ const NO_CONDITION: &str = "No condition limits the keys. Use key = 'a', key ^@ 
 struct Scan {
     statement: Rc<Statement>,
     access: Access,
+    key: Key,
     /// `None` if the scan reads all keys.
     condition: Option<Condition>,
     /// Whether the statement uses the column `value`.
@@ -43,7 +44,8 @@ pub(super) unsafe extern "C-unwind" fn begin(node: *mut pg_sys::ForeignScanState
         check_columns((*node).ss.ss_currentRelation);
         let (plan, executor) =
             (&*(*node).ss.ps.plan.cast::<pg_sys::ForeignScan>(), (*node).ss.ps.state);
-        let mut condition = Condition::of_all(plan.scan.plan.qual, plan.scan.scanrelid);
+        let key = Key::of_kv(plan.scan.scanrelid);
+        let mut condition = Condition::of_all(plan.scan.plan.qual, &key);
         if let Some(condition) = &mut condition
             && flags as u32 & pg_sys::EXEC_FLAG_EXPLAIN_ONLY == 0
         {
@@ -52,6 +54,7 @@ pub(super) unsafe extern "C-unwind" fn begin(node: *mut pg_sys::ForeignScanState
         let scan = Scan {
             statement: Statement::of(executor),
             access: Access::new(Privilege::Read),
+            key,
             condition,
             with_value: !plan.fdw_private.is_null(),
             with_identity: plan.fsSystemCol,
@@ -114,7 +117,7 @@ pub(super) unsafe extern "C-unwind" fn explain(
             let text = CString::new(text).expect("it has no zero byte");
             pg_sys::ExplainPropertyText(name.as_ptr(), text.as_ptr(), output);
         };
-        show(c"Keys", &scan.condition.as_ref().map_or("all".to_owned(), Condition::shown));
+        show(c"Keys", &scan.condition.as_ref().map_or("all".to_owned(), |it| it.shown(&scan.key)));
         show(c"Values", if scan.with_value { "read" } else { "not read" });
         if !(*node).ss.ps.instrument.is_null() {
             let (name, no_unit) = (c"Keys Read".as_ptr(), std::ptr::null());
@@ -136,7 +139,7 @@ impl Scan {
             None => {
                 let spans = match &self.condition {
                     // SAFETY: the condition belongs to this plan, and so does the context.
-                    Some(condition) => unsafe { condition.spans(context) },
+                    Some(condition) => unsafe { condition.spans(&self.key, context) },
                     None => vec![with_prefix("")],
                 };
                 let allowed = spans.iter().try_for_each(|span| self.access.check(span));

@@ -9,11 +9,13 @@ use std::rc::{Rc, Weak};
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
+use super::machine::snapshot::Snapshot;
 use crate::pages::{Shows, View};
 use crate::settings;
 
 pub(super) struct Statement {
     pub(super) view: Rc<View>,
+    pub(super) machines: Snapshot,
     /// The keys that it has read and that no text stands for. The `ctid` of such a row contains the
     /// position in this list, so that UPDATE and DELETE find the key.
     other_keys: RefCell<Vec<Vec<u8>>>,
@@ -38,7 +40,8 @@ impl Statement {
             return known;
         }
         let view = View::new(Shows::First, settings::reads_stale());
-        let statement = Rc::new(Statement { view, other_keys: RefCell::default() });
+        let (machines, other_keys) = Default::default();
+        let statement = Rc::new(Statement { view, machines, other_keys });
         RUNNING.with_borrow_mut(|running| running.push((snapshot, Rc::downgrade(&statement))));
         // SAFETY: a portal keeps its query while it is active. That query may call this one again.
         unsafe {

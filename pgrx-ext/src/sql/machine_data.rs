@@ -12,11 +12,11 @@ use pgraft_core::rpc::{Answer, Op};
 
 use crate::client::{Answers, call_node, outcome};
 use crate::settings;
-use crate::sql::types::{Json, Text};
+use crate::sql::types::{Json, Text, parse};
 use crate::sql_error::SqlError;
 
 /// Milliseconds between the epoch of Unix (1970) and the epoch of PostgreSQL (2000).
-const EPOCH_MS: i64 = 946_684_800_000;
+pub(crate) const EPOCH_MS: i64 = 946_684_800_000;
 
 /// Lists all machines. The view `pgraft.machines` shows the same rows.
 #[pg_extern(volatile, parallel_restricted)]
@@ -157,18 +157,24 @@ impl Rows {
                 }
             }
         }
-        let Line { key, value, error } =
+        let Line { key, value, mut error } =
             serde_json::from_slice(&line).map_err(SqlError::protocol)?;
+        let [shown_key, shown_value] = [key, value].map(|raw| {
+            let json = Json::shown(raw.get());
+            let Err(why) = parse(pg_sys::jsonb_in, &json.0) else { return json };
+            error = Some(why);
+            Json(format!(r#"{{"hex":"{}"}}"#, pgraft_host::hex(raw.get().as_bytes())))
+        });
         if let Some(why) = error.filter(|_| !std::mem::replace(&mut self.has_warned, true)) {
             let message = "rows that do not fit their table are shown as bytes";
             let warning = SqlError::new(PgSqlErrorCode::ERRCODE_WARNING, message);
             warning.detail(format!("The first has the key {key}: {why}.")).log(PgLogLevel::WARNING);
         }
-        Ok(Some((Json::shown(key.get()), Json::shown(value.get()))))
+        Ok(Some((shown_key, shown_value)))
     }
 }
 
-fn denied(message: String) -> SqlError {
+pub(crate) fn denied(message: String) -> SqlError {
     SqlError::new(PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE, message)
 }
 

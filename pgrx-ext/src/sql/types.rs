@@ -11,6 +11,7 @@ use std::ffi::{CStr, CString, c_char, c_int};
 use pgrx::callconv::{Arg, ArgAbi, BoxRet, FcInfo};
 use pgrx::datum::Datum;
 use pgrx::fcinfo::direct_function_call_as_datum;
+use pgrx::pg_sys::panic::CaughtError;
 use pgrx::pgrx_sql_entity_graph::metadata::{
     ArgumentError, ReturnsError, ReturnsRef, SqlMappingRef, SqlTranslatable, TypeOrigin,
 };
@@ -109,12 +110,49 @@ impl Json {
         Json::shown(&value.to_string())
     }
 
-    /// Like [`Json::of`], for JSON whose strings have no `\u` except for control characters.
+    /// Like [`Json::of`], for valid JSON. A `jsonb` cannot contain a zero byte or half of a
+    /// surrogate pair, so the strings get escapes for these, too.
     pub(crate) fn shown(json: &str) -> Json {
-        // A jsonb cannot contain zero bytes.
-        let parts: Vec<_> = json.split(r"\\").map(|part| part.replace(r"\u0000", r"\\0")).collect();
-        Json(encoding::escaped(&parts.join(r"\\"), r"\\").into_owned())
+        let unit = |text: &str| u16::from_str_radix(text.strip_prefix(r"\u")?.get(..4)?, 16).ok();
+        let (mut rest, mut out) = (json, String::with_capacity(json.len()));
+        while let Some(at) = rest.find('\\') {
+            let plain = if unit(&rest[at..]).is_some() { at } else { at + 2 };
+            out += &rest[..plain];
+            rest = &rest[plain..];
+            let units = std::iter::from_fn(|| unit(rest).inspect(|_| rest = &rest[6..]));
+            out.extend(char::decode_utf16(units).map(|decoded| match decoded {
+                Ok('\0') => r"\\0".to_owned(),
+                Ok(ascii @ ..='\x7f') => format!(r"\u{:04x}", u32::from(ascii)),
+                Ok(other) => other.to_string(),
+                Err(half) => format!(r"\\u{:04x}", half.unpaired_surrogate()),
+            }));
+        }
+        Json(encoding::escaped(&(out + rest), r"\\").into_owned())
     }
+}
+
+/// Calls the input function of a built-in type. If it refuses the text, returns its message.
+pub(crate) fn parse(
+    input: unsafe fn(pg_sys::FunctionCallInfo) -> pg_sys::Datum,
+    text: &str,
+) -> Result<Option<pg_sys::Datum>, String> {
+    let class = |code: PgSqlErrorCode| code as isize & 0xfff;
+    let refusals =
+        [PgSqlErrorCode::ERRCODE_DATA_EXCEPTION, PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED];
+    let text = CString::new(encoding::to_server(text)).map_err(|why| why.to_string())?;
+    let arguments = [text.as_ptr().into(), 0.into(), (-1).into()].map(Some);
+    // SAFETY: these are the arguments of an input function. It holds nothing but memory, so its
+    // error needs no subtransaction.
+    PgTryBuilder::new(|| Ok(unsafe { direct_function_call_as_datum(input, &arguments) }))
+        .catch_others(|caught| match caught {
+            CaughtError::PostgresError(it)
+                if refusals.map(class).contains(&class(it.sql_error_code())) =>
+            {
+                Err(it.message().to_owned())
+            }
+            other => other.rethrow(),
+        })
+        .execute()
 }
 
 impl FromDatum for Json {
