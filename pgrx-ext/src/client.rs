@@ -25,6 +25,7 @@ use crate::sql_error::SqlError;
 
 pub(crate) mod control;
 mod exchange;
+pub(crate) mod lease_reads;
 mod socket;
 
 use exchange::{Exchange, ExchangeError};
@@ -77,7 +78,11 @@ pub(crate) fn call_node_within(op: Op, timeout: Duration) -> Result<Answer, SqlE
     let shared = shared_status()?;
     let needs_data = matches!(
         op,
-        Op::Command { .. } | Op::Query { .. } | Op::Machines { .. } | Op::Tables { .. }
+        Op::Command { .. }
+            | Op::Query { .. }
+            | Op::LeaseQuery { .. }
+            | Op::Machines { .. }
+            | Op::Tables { .. }
     );
     let (mut exchange, mut has_waited) = (Exchange::new(op, timeout, USUAL), false);
     loop {

@@ -10,7 +10,7 @@ use pgraft_kv::{
     PageRequest, Query, RangeReply, RangeRequest, Rejection as Refused, Reply, Txn, TxnReply,
 };
 
-use crate::client::call_node;
+use crate::client::{call_node, lease_reads};
 use crate::settings;
 use crate::sql_error::SqlError;
 
@@ -52,7 +52,7 @@ pub(crate) fn deleted(delete: &Command) -> Result<i64, SqlError> {
 /// # Errors
 /// As for [`range_at`].
 pub(crate) fn range(request: RangeRequest) -> Result<RangeReply, SqlError> {
-    Ok(range_at(request, settings::reads_stale())?.1)
+    Ok(range_in(ask_for_session(&Query::Range(request), settings::reads_stale())?)?.1)
 }
 
 /// Reads a range that fits into one reply. Also returns the index at which it was read.
@@ -60,7 +60,11 @@ pub(crate) fn range(request: RangeRequest) -> Result<RangeReply, SqlError> {
 /// # Errors
 /// If the request is refused, or if there is no reply.
 pub(crate) fn range_at(request: RangeRequest, stale: bool) -> Result<(u64, RangeReply), SqlError> {
-    match ask(&Query::Range(request), stale)? {
+    range_in(ask(&Query::Range(request), stale)?)
+}
+
+fn range_in(outcome: Outcome) -> Result<(u64, RangeReply), SqlError> {
+    match outcome {
         (index, Ok(Reply::Range(reply))) => Ok((index, reply)),
         (_, Ok(other)) => Err(unexpected(&other)),
         (_, Err(rejection)) => Err(refused(&rejection)),
@@ -105,6 +109,14 @@ pub(crate) fn history(request: HistoryRequest, stale: bool) -> Result<HistoryRep
 /// If there is no reply.
 pub(crate) fn ask(query: &Query, stale: bool) -> Result<Outcome, SqlError> {
     outcome(call_node(Op::Query { machine: MACHINE.to_owned(), payload: query.encode(), stale })?)
+}
+
+/// Like [`ask`], but uses the leader's lease if the session has chosen that.
+///
+/// # Errors
+/// If there is no reply.
+pub(crate) fn ask_for_session(query: &Query, stale: bool) -> Result<Outcome, SqlError> {
+    outcome(lease_reads::query(MACHINE, query.encode(), stale)?)
 }
 
 fn outcome(answer: Answer) -> Result<Outcome, SqlError> {

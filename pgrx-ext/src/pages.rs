@@ -32,6 +32,8 @@ pub(crate) enum Shows {
 pub(crate) struct View {
     pub(crate) shows: Cell<Shows>,
     stale: bool,
+    /// Whether the session's setting may choose the leader's lease.
+    may_use_lease: Cell<bool>,
     /// 0 before the first read.
     revision: Cell<i64>,
     /// This node has the revision, so a read need not ask the cluster.
@@ -42,7 +44,20 @@ impl View {
     /// With `stale`, the first read does not ask the cluster.
     pub(crate) fn new(shows: Shows, stale: bool) -> Rc<View> {
         let revision = Cell::new(if let Shows::Revision(it) = shows { it } else { 0 });
-        Rc::new(View { shows: Cell::new(shows), stale, revision, is_here: Cell::new(false) })
+        Rc::new(View {
+            shows: Cell::new(shows),
+            stale,
+            revision,
+            is_here: Cell::new(false),
+            may_use_lease: Cell::new(false),
+        })
+    }
+
+    /// A view with the consistency that the session has set.
+    pub(crate) fn of_session(shows: Shows) -> Rc<View> {
+        let view = View::new(shows, crate::settings::reads_stale());
+        view.may_use_lease.set(true);
+        view
     }
 
     /// Chooses the revision, unless a read has done that.
@@ -60,7 +75,10 @@ impl View {
                 true => error.hint(UPGRADE_KV),
                 false => error,
             };
-            let answer = kv_client::ask(&query, stale);
+            let answer = match self.may_use_lease.get() {
+                true => kv_client::ask_for_session(&query, stale),
+                false => kv_client::ask(&query, stale),
+            };
             let rejection = match answer.map_err(|e| if e.is_timeout() { hint(e) } else { e })? {
                 (_, Err(rejection)) => rejection,
                 (_, Ok(reply)) => {

@@ -36,6 +36,8 @@ enum ReadConsistency {
     Linearizable,
     #[name = c"stale"]
     Stale,
+    #[name = c"lease"]
+    Lease,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PostgresGucEnum)]
@@ -213,7 +215,8 @@ fn define_behaviour() {
     );
     GucRegistry::define_enum_guc(
         c"pgraft.read_consistency",
-        c"Whether reads ask the cluster (linearizable) or this node alone (stale).",
+        c"Whether reads ask the cluster (linearizable), rely on the leader's lease (lease), or ask \
+          this node alone (stale).",
         c"A stale read answers without a majority, from a state that may be old.",
         &READ_CONSISTENCY,
         GucContext::Userset,
@@ -261,6 +264,11 @@ pub(crate) fn leadership_age_max() -> Duration {
 /// Whether this session accepts reads from an old state.
 pub(crate) fn reads_stale() -> bool {
     READ_CONSISTENCY.get() == ReadConsistency::Stale
+}
+
+/// Whether the reads of this session may rely on the leader's lease.
+pub(crate) fn reads_under_lease() -> bool {
+    READ_CONSISTENCY.get() == ReadConsistency::Lease
 }
 
 /// The log level as text.

@@ -227,6 +227,8 @@ fn check_older_nodes(installation: &Installation, program: &Path, socket: fn(&No
     nodes.iter_mut().for_each(Node::start);
     let sockets: Vec<PathBuf> = nodes.iter().map(socket).collect();
     let (servers, mut sessions) = check_leadership(installation, &nodes, &sockets);
+    sessions[0].run("SET pgraft.read_consistency = 'lease'").unwrap();
+    assert_eq!(sessions[0].get("a").unwrap().as_deref(), Some("1"));
     let has_version_1 = sockets[0] != nodes[0].socket();
     if has_version_1 {
         assert_eq!(sessions[0].refused("SELECT pgraft_rejoin()").code, "0A000");

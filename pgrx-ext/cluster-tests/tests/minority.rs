@@ -52,6 +52,41 @@ fn a_minority_neither_leads_nor_writes_nor_reads_except_stale_on_request() {
     cluster.assert_never_crashed();
 }
 
+#[test]
+fn reads_under_a_lease_are_current_and_need_no_worker_until_it_ends() {
+    let cluster = Cluster::start(3);
+    let mut sessions = [0, 1, 2].map(|position| cluster.connect(position));
+    for round in 0..12 {
+        let value = round.to_string();
+        sessions[round % 3].put("a", &value).unwrap();
+        sessions[round % 3].put("other", &value).unwrap();
+        for sql in &mut sessions {
+            sql.run("SET pgraft.read_consistency = 'lease'").unwrap();
+            assert_eq!(sql.get("a").unwrap().as_ref(), Some(&value));
+            let is_current = "SELECT max(mod_revision) = pgraft_kv_revision() FROM pgraft.kv";
+            assert!(sql.one::<bool>(is_current).unwrap());
+        }
+    }
+    // On a busy computer, the lease can end before the second read.
+    let frozen = until("a backend answers while its worker is frozen", || {
+        let leader = cluster.leader();
+        sessions[leader].run("SET pgraft.request_timeout = '500ms'").unwrap();
+        sessions[leader].get("a").ok()?;
+        cluster.servers[leader].signal_worker(libc::SIGSTOP);
+        let answers = (0..3).all(|_| sessions[leader].get("a").is_ok());
+        if !answers {
+            cluster.servers[leader].signal_worker(libc::SIGCONT);
+        }
+        answers.then_some(leader)
+    });
+    let successor = cluster.leader_among(&[(frozen + 1) % 3, (frozen + 2) % 3]);
+    cluster.connect(successor).put("a", "new").unwrap();
+    assert_eq!(sessions[frozen].refused("SELECT pgraft_kv_get('a')").code, "57P03");
+    cluster.servers[frozen].signal_worker(libc::SIGCONT);
+    assert_eq!(until("it serves again", || sessions[frozen].get("a").ok()).unwrap(), "new");
+    cluster.assert_never_crashed();
+}
+
 /// A suspended leader must not return old data after the others have elected a new leader.
 #[test]
 fn a_resumed_leader_serves_no_stale_reads() {
@@ -61,6 +96,10 @@ fn a_resumed_leader_serves_no_stale_reads() {
         let others = [(asleep + 1) % 3, (asleep + 2) % 3];
         let mut sleeper = cluster.connect(asleep);
         sleeper.put("a", &format!("old {round}")).unwrap();
+        if round > 0 {
+            sleeper.run("SET pgraft.read_consistency = 'lease'").unwrap();
+        }
+        assert_eq!(sleeper.get("a").unwrap(), Some(format!("old {round}")));
         cluster.servers[asleep].suspend();
         let successor = cluster.leader_among(&others);
         let newest = format!("new {round}");

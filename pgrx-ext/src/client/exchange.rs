@@ -74,6 +74,13 @@ impl Exchange {
             match self.run(&mut connection) {
                 // If the node has ended before the request, no byte could be sent.
                 Err(ExchangeError::Closed) if !is_new && !self.wait.is_in_doubt() => {}
+                // An older node has no lease, and asks a majority instead.
+                Err(ExchangeError::Unsupported(_))
+                    if let Op::LeaseQuery { machine, payload } = self.request.op.clone() =>
+                {
+                    self.request.op = Op::Query { machine, payload, stale: false };
+                    cached = Some(connection);
+                }
                 answer => return answer.inspect(|_| put_back(connection)),
             }
         }

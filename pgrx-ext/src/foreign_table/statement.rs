@@ -11,7 +11,6 @@ use pgrx::prelude::*;
 
 use super::machine::snapshot::Snapshot;
 use crate::pages::{Shows, View};
-use crate::settings;
 
 pub(super) struct Statement {
     pub(super) view: Rc<View>,
@@ -39,7 +38,7 @@ impl Statement {
         if let Some(known) = known {
             return known;
         }
-        let view = View::new(Shows::First, settings::reads_stale());
+        let view = View::of_session(Shows::First);
         let (machines, other_keys) = Default::default();
         let statement = Rc::new(Statement { view, machines, other_keys });
         RUNNING.with_borrow_mut(|running| running.push((snapshot, Rc::downgrade(&statement))));

@@ -9,6 +9,7 @@ mod version_1_0;
 
 use std::cell::{Cell, OnceCell};
 use std::ffi::CStr;
+use std::rc::Rc;
 
 use pgrx::prelude::*;
 
@@ -19,7 +20,7 @@ use crate::kv_client;
 use crate::pages::{Pages, Shows, View, with_prefix};
 use crate::sql::types::Text;
 use crate::sql_error::SqlError;
-use crate::{monitoring, role, settings};
+use crate::{monitoring, role};
 
 const READER: &CStr = c"pgraft_reader";
 const WRITER: &CStr = c"pgraft_writer";
@@ -91,7 +92,10 @@ impl Access {
             return Ok(allowed);
         }
         // A revoked grant must not allow writes, even if `pgraft.read_consistency` is `stale`.
-        let grants = grants(self.privilege == Privilege::Read && settings::reads_stale())?;
+        let grants = match self.privilege {
+            Privilege::Read => grants_in(View::of_session(Shows::FirstOrNewer))?,
+            Privilege::Write => grants(false)?,
+        };
         let own =
             grants.iter().filter(|grant| grant.is_own()).inspect(|_| self.has_grant.set(true));
         let own = own.filter(|grant| grant.privilege >= self.privilege);
@@ -233,8 +237,11 @@ fn pgraft_get_grants() -> TableIterator<
 
 /// Reads all grants.
 fn grants(stale: bool) -> Result<Vec<Grant>, SqlError> {
-    let pages =
-        Pages::new(View::new(Shows::FirstOrNewer, stale), vec![Span::prefix(GRANTS)], false);
+    grants_in(View::new(Shows::FirstOrNewer, stale))
+}
+
+fn grants_in(view: Rc<View>) -> Result<Vec<Grant>, SqlError> {
+    let pages = Pages::new(view, vec![Span::prefix(GRANTS)], false);
     let mut grants = Vec::new();
     for pair in pages.all()? {
         let text = String::from_utf8_lossy(&pair.key[GRANTS.len()..]).into_owned();

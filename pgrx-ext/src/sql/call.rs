@@ -100,8 +100,7 @@ fn run_query(machine: &str, payload: Vec<u8>) -> Result<(u64, Vec<u8>), SqlError
     if machine == pgraft_host::system::FAILOVER && !pgraft_core::failover::is_public(&payload) {
         crate::sql::config::require_superuser();
     }
-    let stale = settings::reads_stale();
-    let answer = call_node(Op::Query { machine: machine.to_owned(), payload, stale })?;
+    let answer = crate::client::lease_reads::query(machine, payload, settings::reads_stale())?;
     outcome(answer, |rejection| SqlError::machine_rejection(machine, rejection))
 }
 

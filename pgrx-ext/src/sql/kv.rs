@@ -18,7 +18,7 @@ use crate::shared_status::{Call, shared_status};
 use crate::sql::access::{self, Privilege};
 use crate::sql::types::{Json, Text};
 use crate::sql_error::SqlError;
-use crate::{encoding, monitoring, settings};
+use crate::{encoding, monitoring};
 
 /// Number of keys that `pgraft_kv_reset` deletes with one command.
 const DELETED_KEYS_MAX: usize = 1000;
@@ -175,7 +175,7 @@ fn list_keys() -> Result<Text, SqlError> {
 }
 
 fn all_keys() -> Pages {
-    let view = View::new(Shows::FirstOrNewer, settings::reads_stale());
+    let view = View::of_session(Shows::FirstOrNewer);
     Pages::new(view, vec![with_prefix("")], true)
 }
 

@@ -92,7 +92,7 @@ fn range(
     let span = with_prefix(&prefix).intersection(&between);
     Access::new(Privilege::Read).check(span.as_ref().unwrap_or(&with_prefix(&prefix)))?;
     let shows = if revision == 0 { Shows::FirstOrNewer } else { Shows::Revision(revision) };
-    let view = View::new(shows, settings::reads_stale());
+    let view = View::of_session(shows);
     Ok(Pages::new(view, span.into_iter().collect(), false).rows().take(max).map(|pair| row(&pair)))
 }
 
