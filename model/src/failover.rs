@@ -18,6 +18,7 @@
 //! - A rewind or a copy is one step, which succeeds or ruins the data directory.
 
 mod driver;
+mod eras;
 mod models;
 mod planted_bug;
 mod properties;

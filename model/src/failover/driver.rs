@@ -55,7 +55,9 @@ impl World {
         if server.unmounted.take().is_some() {
             server.contents = None;
         }
-        let from = source.data.filter(|_| matches!(source.gate, Gate::Lead { .. }));
+        let from = source
+            .data
+            .filter(|_| source.era == server.era && matches!(source.gate, Gate::Lead { .. }));
         match (task, &mut server.data, from) {
             (Task::Rewind(_), Some(data), Some(from)) if source.is_checkpointed => {
                 data.rewind_to(&from)
@@ -116,6 +118,9 @@ impl World {
         if matches!(server.task, Some(Task::Rewind(_))) {
             server.data = None;
         }
+        self.exchange(scope, id);
+        let server = self.server_mut(id);
+        let (era, shelves) = (server.era, std::mem::take(&mut server.shelves));
         let (system, contents, run) = (server.system(), server.contents, server.run + 1);
         let (data, unmounted) = (server.data.take(), server.unmounted.take());
         let voters = (0..scope.voters).collect();
@@ -132,8 +137,17 @@ impl World {
         };
         let (supervisor, effects) = Supervisor::start(config, start);
         let supervisor = Some(supervisor);
-        *server =
-            Server { data, unmounted, contents, run, supervisor, lent_ms, ..Server::default() };
+        *server = Server {
+            era,
+            shelves,
+            data,
+            unmounted,
+            contents,
+            run,
+            supervisor,
+            lent_ms,
+            ..Server::default()
+        };
         self.carry_out(scope, id, effects);
         if scope.bug == Some(PlantedBug::OpenAtStart) {
             self.server_mut(id).lease_ms = 1;

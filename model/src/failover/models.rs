@@ -4,10 +4,11 @@
 use pgraft_failover::Command::{Enlist, MakeCopy, MakeVoter, Pause, Prefer, Register, Switch};
 use pgraft_failover::Member;
 
+use super::eras;
 use super::planted_bug::PlantedBug::{self, *};
 use super::properties::Event::{self, *};
 use super::properties::{
-    COVERED, FRESH, Failover, NO_LOSS, NO_STALE_READ, NO_VANISHING, ONE_CONTENT, PROGRESS,
+    COVERED, FRESH, Failover, NO_LOSS, NO_STALE_READ, NO_VANISHING, ONE_CONTENT, ONE_ERA, PROGRESS,
 };
 use super::world::{Budget, FAILOVER_AFTER_MS, Scope};
 use crate::bounds::Bounds;
@@ -115,7 +116,44 @@ pub fn models() -> Vec<ListedModel> {
         "index", "a deposed primary gives a read index", IndexWithoutLease, COVERED, index;
         "copy", "a fresh copy gets WAL before the quorum", CopyAhead, NO_VANISHING, fresh_copy;
     };
+    [holding, canaries, of_eras()].concat()
+}
+
+fn of_eras() -> Vec<ListedModel> {
+    let holding = holding! {
+        "upgrade", "a commit, and a major upgrade that races with a restart or is given up",
+            Bounds::to_depth(3, 11), upgrade, [];
+        "upgrade-walks", "a major upgrade with all faults but lost disks; also progress",
+            Bounds::walks(3, 200, 8_000, 1), upgrade_walks, [NewEra, Undone];
+        "upgrade-two", "the same with two voters",
+            Bounds::walks(2, 200, 8_000, 1), upgrade_walks, [NewEra, Undone];
+        "set-back", "a commit, a silence, and a restore of the cluster",
+            Bounds::to_depth(3, 8), set_back, [];
+        "set-back-walks", "a restore and its undoing, with many faults; also progress",
+            Bounds::walks(3, 300, 8_000, 1), set_back_walks, [NewEra, Undone];
+    };
+    let canaries = canaries! {
+        "seal", "the primary goes on after its seal", SealBeforeStop, ONE_ERA, upgrade;
+        "linked", "files that the new version has used count", LinkedFilesCount, NO_LOSS, upgrade;
+        "alone", "a new era opens without a standby", FounderOpensAlone, ONE_ERA, upgrade;
+    };
     [holding, canaries].concat()
+}
+
+fn upgrade(servers: u64) -> Scope {
+    Scope { operation: eras::upgrade(), ..scope(servers, 1, 0, 0, 0) }
+}
+
+fn upgrade_walks(servers: u64) -> Scope {
+    Scope { operation: eras::upgrade(), orders: Vec::new(), ..progress(servers) }
+}
+
+fn set_back(servers: u64) -> Scope {
+    Scope { operation: eras::restore(), ..silence(servers) }
+}
+
+fn set_back_walks(servers: u64) -> Scope {
+    Scope { operation: eras::restore(), orders: vec![eras::undo(); 3], ..progress(servers) }
 }
 
 fn scope(servers: u64, commits: u8, silences: u8, restarts: u8, restores: u8) -> Scope {
@@ -126,6 +164,7 @@ fn scope(servers: u64, commits: u8, silences: u8, restarts: u8, restores: u8) ->
         begins_forked: false,
         budget: Budget { commits, silences, restarts, restores },
         orders: Vec::new(),
+        operation: Vec::new(),
         is_walk: false,
         releases: false,
         readers: Vec::new(),

@@ -42,4 +42,10 @@ pub(super) enum PlantedBug {
     IndexWithoutLease,
     /// A copy with fresh reads gets WAL before the quorum.
     CopyAhead,
+    /// The primary goes on after its database has been upgraded.
+    SealBeforeStop,
+    /// After an undo, the files that the new version has used count as the old database.
+    LinkedFilesCount,
+    /// The founder of an era opens before a standby has its database.
+    FounderOpensAlone,
 }

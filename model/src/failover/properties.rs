@@ -1,10 +1,11 @@
 //! The model for stateright, and what must hold in it.
 
-use pgraft_failover::Rule;
+use pgraft_failover::{Rule, Stage};
 use pgraft_model_postgres::Record;
 use pgraft_supervisor::{Ailments, Contents, Gate, RESEND_MS, Task};
 use stateright::{Model, Property};
 
+use super::eras::{NEW, are_related};
 use super::server::Server;
 use super::world::{Action, Budget, COMMITS, Scope, World};
 
@@ -14,6 +15,8 @@ pub(super) const NO_STALE_READ: &str = "a server that admits clients has each ac
 pub(super) const NO_VANISHING: &str = "every later primary has what one of three voters has shown";
 pub(super) const COVERED: &str = "a read index has each commit from before its question";
 pub(super) const FRESH: &str = "a standby with a read lease has replayed each acknowledged commit";
+pub(super) const ONE_ERA: &str =
+    "only the present database is open, and of three voters none alone";
 const LAST_PRIMARY: &str = "no server is appointed after a released one";
 pub(super) const PROGRESS: &str = "when the faults end, a primary opens and all servers follow it";
 
@@ -39,6 +42,9 @@ pub(super) enum Event {
     RuleChanged,
     Founded,
     Released,
+    /// A server takes commits in a new era, or in the first one again.
+    NewEra,
+    Undone,
 }
 
 impl Model for Failover {
@@ -60,6 +66,7 @@ impl Model for Failover {
             assert_eq!(world.server(id).fresh_ms == 0, self.scope.declines_lease, "server {id}");
             assert!(world.server(id).covered > 0, "server {id} has no read index");
         }
+        self.scope.operation.iter().for_each(|it| world.apply(&self.scope, it.clone()));
         vec![world]
     }
 
@@ -102,6 +109,14 @@ impl Model for Failover {
             properties.push(Property::always(LAST_PRIMARY, |_, world: &World| {
                 let Some((epoch, true)) = world.servers[0].release else { return true };
                 world.cluster.as_ref().is_some_and(|cluster| cluster.epoch == epoch)
+            }));
+        }
+        if !self.scope.operation.is_empty() {
+            properties.push(Property::always(ONE_ERA, |model: &Failover, world: &World| {
+                let Some(it) = &world.cluster else { return false };
+                let has_quorum = it.rule.standbys > 0 || model.scope.voters < 3;
+                let mut open = world.servers.iter().filter(|server| server.lease_ms > 0);
+                open.all(|server| server.era == it.eras.current.number && has_quorum)
             }));
         }
         if self.scope.checks_progress {
@@ -158,6 +173,16 @@ impl Event {
                     matches!(world.servers[0].release, Some((_, true)))
                 })
             }
+            Event::NewEra => Property::sometimes("a new database opens", |_, world: &World| {
+                world.servers.iter().any(|it| it.lease_ms > 0 && it.era == NEW)
+            }),
+            Event::Undone => {
+                Property::sometimes("the old database opens again", |_, world: &World| {
+                    world.servers[1..]
+                        .iter()
+                        .any(|it| it.lease_ms > 0 && it.shelves.contains_key(&NEW))
+                })
+            }
             Event::Founded => Property::sometimes("the founder opens", |_, world: &World| {
                 world.servers[0].lease_ms > 0
             }),
@@ -167,7 +192,11 @@ impl Event {
 
 /// Whether `records` contain all that was acknowledged up to this epoch.
 fn has_acknowledged(world: &World, records: &[Record], epoch: u64) -> bool {
-    world.epochs.range(..=epoch).all(|(_, earlier)| records.starts_with(&earlier.acknowledged))
+    world.epochs.range(..=epoch).all(|(_, earlier)| continues(records, &earlier.acknowledged))
+}
+
+fn continues(later: &[Record], earlier: &[Record]) -> bool {
+    later.starts_with(earlier) || !are_related(later, earlier)
 }
 
 fn loses_nothing(world: &World) -> bool {
@@ -181,7 +210,7 @@ fn loses_nothing(world: &World) -> bool {
 
 fn keeps_what_was_shown(world: &World) -> bool {
     world.epochs.iter().all(|(number, later)| {
-        world.epochs.range(..number).all(|(_, it)| later.began_with.starts_with(&it.shown))
+        world.epochs.range(..number).all(|(_, it)| continues(&later.began_with, &it.shown))
     })
 }
 
@@ -194,8 +223,11 @@ fn timelines_have_one_content(world: &World) -> bool {
         })
     };
     let mut servers = world.servers.iter().enumerate();
-    servers
-        .all(|(at, a)| world.servers[..at].iter().all(|b| a.system() != b.system() || agree(a, b)))
+    servers.all(|(at, a)| {
+        world.servers[..at]
+            .iter()
+            .all(|b| (a.system(), a.era) != (b.system(), b.era) || agree(a, b))
+    })
 }
 
 /// The start of figure 8 in the paper about Raft. Only server 0 has its last commit. Server 1 is
@@ -251,6 +283,7 @@ fn is_healthy(world: &World) -> bool {
         && world.servers.iter().filter(|server| follows(server)).count() == world.servers.len() - 1
         && cluster.rule == Rule::majority(voters)
         && world.commands.is_empty()
+        && world.stage() != Some(Stage::Due)
 }
 
 /// After the loss of a disk, an acknowledged commit may exist on no usable server: if the primary

@@ -1,5 +1,7 @@
 //! One modelled server: PostgreSQL's WAL, the gate, and the real supervisor.
 
+use std::collections::BTreeMap;
+
 use pgraft_model_postgres::{Data, Record};
 use pgraft_supervisor::{Contents, Gate, Supervisor, Task, Wal};
 
@@ -12,6 +14,9 @@ pub(super) struct Server {
     pub(super) unmounted: Option<Data>,
     /// The epoch in which it has stopped for its release, and whether that is complete.
     pub(super) release: Option<(u64, bool)>,
+    /// The era of its data, and the data of other eras.
+    pub(super) era: u64,
+    pub(super) shelves: BTreeMap<u64, (Option<Data>, Option<Contents>)>,
     pub(super) run: u64,
     pub(super) gate: Gate,
     /// How long the fence still admits clients.

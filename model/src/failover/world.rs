@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Cluster, Command, Rule, ServerId, Statement, decide};
+use pgraft_failover::{Cluster, Command, Rule, ServerId, Stage, Statement, decide};
 use pgraft_model_postgres::Record;
 use pgraft_supervisor::{Ailments, Gate, Input, Supervisor};
 
@@ -26,6 +26,8 @@ pub(super) struct Scope {
     pub(super) budget: Budget,
     /// What the operator does, in this order.
     pub(super) orders: Vec<Command>,
+    /// What has made a restore or an upgrade due when the model begins.
+    pub(super) operation: Vec<Command>,
     /// For random walks: every task takes a step of its own, servers can see old states of the
     /// machine, and a server can be cut off for many steps.
     pub(super) is_walk: bool,
@@ -69,6 +71,10 @@ pub(super) enum Action {
     Order,
     /// The next step of the release of a primary.
     Release(ServerId),
+    /// The primary stops for a restore or an upgrade.
+    Seal(ServerId),
+    /// The founder of the new era gives up before it opens.
+    Object,
     /// A server starts before its disk is mounted.
     Unmount(ServerId),
     Mount(ServerId),
@@ -155,6 +161,7 @@ impl World {
                     actions.push(Action::Stream(id));
                 }
                 Gate::Lead { .. } => {
+                    actions.extend((self.stage() == Some(Stage::Due)).then_some(Action::Seal(id)));
                     let others = (0..self.servers.len() as u64).filter(|to| *to != id);
                     let others = others.filter(|to| is_connected(*to));
                     actions.extend(others.map(|to| Action::Pulse(id, to)));
@@ -174,6 +181,7 @@ impl World {
         };
         add(silences > 0, 12, Action::Silence);
         add(self.orders_done < scope.orders.len() && self.cluster.is_some(), 2, Action::Order);
+        add(self.stage() == Some(Stage::Closed), 4, Action::Object);
         add(self.isolated.is_some(), 2, Action::Isolate(None));
         // One lost disk is repaired before the next one is lost.
         let is_blank = |server: &Server| server.contents.is_none() || server.unmounted.is_some();
@@ -230,6 +238,8 @@ impl World {
             Action::Apply(command) => self.apply(scope, command),
             Action::Order => self.order(scope),
             Action::Release(id) => self.release(scope, id),
+            Action::Seal(id) => self.seal(scope, id),
+            Action::Object => self.object(scope),
             Action::Unmount(id) => {
                 self.budget.restores -= 1;
                 self.remount(scope, id);
@@ -361,6 +371,7 @@ impl World {
         self.commands.retain(|other| match other {
             Command::State { .. } if scope.bug == Some(PlantedBug::TicketIgnored) => true,
             Command::State { from, ticket, .. } => *ticket == after.ticket(*from),
+            Command::Era(..) => after.eras.stage() == Some(Stage::Due),
             _ => false,
         });
         self.cluster = Some(after);
@@ -383,6 +394,7 @@ impl World {
             let is_promoted = matches!(server.gate, Gate::Lead { .. });
             cluster.timeline = server.wal().end().timeline + u32::from(!is_promoted);
         }
+        cluster.eras.operation.take_if(|_| scope.bug == Some(PlantedBug::FounderOpensAlone));
         self.step(scope, id, Input::Observed(cluster));
     }
 }

@@ -1,5 +1,6 @@
 //! `pgraft failover`: sends a request to the control socket of `pgraft run`, and prints the answer.
 
+mod eras;
 mod history;
 mod removal;
 mod restart;
@@ -82,6 +83,15 @@ pub(super) enum Command {
         /// Name of the standby.
         name: String,
     },
+    /// Set the database back to an earlier time, or only look at it as it was then.
+    ///
+    /// Keys, state machines, roles and settings stay. The work goes on if the command is
+    /// interrupted.
+    Restore(eras::Restore),
+    /// Upgrade all servers to a new major version of PostgreSQL.
+    ///
+    /// After a failure, the old version serves. The work goes on if the command is interrupted.
+    Upgrade(eras::Upgrade),
     /// Appoint a server although acknowledged commits can be lost.
     ///
     /// Use it only if the servers that have these commits will never return.
@@ -98,7 +108,7 @@ pub(super) enum Command {
     Abandon,
     /// Stop this PostgreSQL server, and give its data directory back. This cannot be undone.
     ///
-    /// Use it on the primary first, to upgrade PostgreSQL or to run it with another program. No
+    /// Use it on the primary first, to run PostgreSQL with another program. No
     /// server takes over, and no commit is lost. The node continues to run.
     Release,
 }
@@ -123,6 +133,8 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
         Command::Switch { name } => (Request::Switch { to: name, wait: true }, PROMOTION_TIME),
         Command::Restart { pending } => return restart::run(connection, pending),
         Command::History => return history::run(connection),
+        Command::Restore(arguments) => return eras::restore(connection, arguments),
+        Command::Upgrade(arguments) => return eras::upgrade(connection, &arguments),
         Command::Pause => (Request::Pause, CHANGE_TIME),
         Command::Resume => (Request::Resume, CHANGE_TIME),
         Command::Role { name, role } => {
@@ -250,6 +262,7 @@ fn text(overview: &Overview) -> String {
     ];
     let expires = overview.servers.iter().filter_map(|it| it.certificate_expires).min();
     lines.extend(expires.map(|it| format!("certificates     until {}", pgraft_tls::date(it))));
+    lines.extend(overview.operation.iter().map(|text| format!("operation        {text}")));
     lines.extend(overview.problem.iter().map(|problem| format!("problem          {problem}")));
     lines.push(String::new());
     let titles = ["id", "name", "role", "open", "voter", "timeline", "position", "lag", "note"];

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
+use crate::eras::{Eras, Step};
 use crate::order::Order;
 
 /// Maximum number of servers that are registered, or make statements in one epoch.
@@ -138,9 +139,18 @@ pub struct Cluster {
     pub copies: BTreeSet<ServerId>,
     /// The servers that have made statements in this epoch.
     pub servers: BTreeMap<ServerId, Server>,
+    /// Version 1.1 lacks them, so they are stored and sent apart.
+    #[serde(skip)]
+    pub eras: Box<Eras>,
 }
 
 impl Cluster {
+    pub(crate) fn begin_epoch(&mut self, primary: ServerId, run: u64) {
+        (self.epoch, self.primary, self.run, self.successor) = (self.epoch + 1, primary, run, None);
+        self.timeline = self.timeline.checked_add(1).expect("2^31 appointments take too long");
+        self.servers.clear();
+    }
+
     /// The ticket for the next statement of a server.
     pub fn ticket(&self, id: ServerId) -> Ticket {
         let number = self.servers.get(&id).map_or(0, |server| server.statements);
@@ -218,6 +228,8 @@ pub enum Command {
     Force(ServerId),
     /// Changes the settings, the jobs or the history, but not the [`Cluster`].
     Order(Order),
+    /// A step of a restore or an upgrade, after the [`Eras::last`] that the sender knows.
+    Era(u64, Step),
 }
 
 /// Queries.
@@ -232,4 +244,6 @@ pub enum Query {
     Version(u64),
     /// Returns each kept [`Appointment`](crate::Appointment), oldest first.
     History,
+    /// Returns the same as `State`, and the [`Eras`].
+    All,
 }

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::api::*;
+use crate::refound;
 use crate::refusal::Refusal;
 
 /// The state after a command. It is `None` before the cluster is founded.
@@ -39,6 +40,7 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
         }
         Command::Switch { epoch, to } => switch(&mut cluster, epoch, to)?,
         Command::Order(_) => {}
+        Command::Era(known, step) => refound::step(&mut cluster, known, step)?,
         Command::Pause(paused) => cluster.paused = paused,
         Command::Prefer(server) => cluster.preferred = server,
         Command::MakeVoter(server) => {
@@ -57,6 +59,7 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
             appoint(&mut cluster, server, left.ok_or(Refusal::CannotBeForced(server))?);
         }
     }
+    refound::advance(&mut cluster);
     if let Some((server, left)) = successor(&cluster) {
         appoint(&mut cluster, server, left);
     }
@@ -90,6 +93,7 @@ fn found(command: Command) -> Result<Cluster, Refusal> {
         members: BTreeMap::new(),
         copies: BTreeSet::new(),
         servers: BTreeMap::new(),
+        eras: Box::default(),
     })
 }
 
@@ -164,12 +168,8 @@ fn successor(cluster: &Cluster) -> Option<(ServerId, Left)> {
 }
 
 fn appoint(cluster: &mut Cluster, server: ServerId, left: Left) {
-    cluster.epoch += 1;
-    cluster.primary = server;
-    cluster.run = left.run;
-    cluster.timeline = cluster.timeline.checked_add(1).expect("2^31 appointments take too long");
-    cluster.servers.clear();
-    cluster.successor = None;
+    cluster.begin_epoch(server, left.run);
+    refound::on_appointment(cluster);
     // No lease outlives its epoch, so this is the moment at which the value can change.
     if let Some(member) = cluster.members.get(&server) {
         cluster.failover_after_ms = member.failover_after_ms;

@@ -39,7 +39,8 @@ pub struct Appointment {
     pub former: String,
     /// The name of the new primary.
     pub primary: String,
-    /// `switchover`, `failover`, `restart` or `forced`.
+    /// `switchover`, `failover`, `restart` or `forced`;
+    /// for a new era `restore`, `upgrade` or `undo`.
     pub reason: String,
     /// The timeline that the new primary began.
     pub timeline: u32,
@@ -49,13 +50,24 @@ pub struct Appointment {
     pub pause_ms: Option<u64>,
 }
 
+impl Appointment {
+    /// Whether the cluster got another database. No server begins the timeline of such a row.
+    pub fn begins_era(&self) -> bool {
+        ["restore", "upgrade", "undo"].contains(&self.reason.as_str())
+    }
+}
+
 pub(crate) fn note_appointment(time_ms: u64, before: &Cluster, command: &Command, after: &Cluster) {
     let Cluster { epoch, primary: id, timeline, .. } = *after;
     let position = match command {
         Command::State { from, statement: Statement::Leave(it), .. } if *from == id => it.position,
         _ => before.left(id).map(|left| left.position).unwrap_or_default(),
     };
+    let (old, new) = (&before.eras.current, &after.eras.current);
     let reason = match command {
+        _ if new.number < old.number => "undo",
+        _ if new.number > old.number && new.major > old.major => "upgrade",
+        _ if new.number > old.number => "restore",
         Command::Force(_) => "forced",
         _ if before.primary == id => "restart",
         _ if before.successor == Some(id) => "switchover",
@@ -67,7 +79,11 @@ pub(crate) fn note_appointment(time_ms: u64, before: &Cluster, command: &Command
     let (reason, pause_ms) = (reason.to_owned(), None);
     let row = Appointment { epoch, time_ms, former, primary, reason, timeline, position, pause_ms };
     APPOINTMENTS.put(epoch, &row);
-    APPOINTMENTS.delete(epoch.saturating_sub(APPOINTMENTS_MAX));
+    // A restore needs these rows to find the timeline of a time.
+    let oldest = epoch.saturating_sub(APPOINTMENTS_MAX);
+    if APPOINTMENTS.get(oldest).is_some_and(|row| !row.begins_era()) {
+        APPOINTMENTS.delete(oldest);
+    }
 }
 
 /// `plan` is that after the order.

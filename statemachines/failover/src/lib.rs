@@ -6,6 +6,7 @@
 //! | `api` | commands, and the state that a query returns |
 //! | `decide` | carries out the commands, and appoints primaries |
 //! | `order`, `plan` | the settings of the cluster, and restarts |
+//! | `eras`, `refound` | restores and major upgrades |
 //! | `history` | records versions and appointments |
 //! | `refusal` | reasons to refuse a command |
 
@@ -13,13 +14,16 @@
 
 mod api;
 mod decide;
+mod eras;
 mod history;
 mod order;
 mod plan;
+mod refound;
 mod refusal;
 
 pub use api::*;
 pub use decide::decide;
+pub use eras::{Era, Eras, Former, Kind, Loss, Operation, Stage, Step, Target};
 pub use history::{APPOINTMENTS_MAX, Appointment, VERSIONS_MAX, Version};
 pub use order::{Order, SETTINGS_BYTES_MAX, Settings, Verdict};
 use pgraft_sdk::typed::{Caller, Context, Item, Machine};
@@ -30,6 +34,7 @@ use serde::{Deserialize, Serialize};
 
 const CLUSTER: Item<Cluster> = Item::new(1);
 const PLAN: Item<Plan> = Item::new(2);
+const ERAS: Item<Box<Eras>> = Item::new(5);
 
 /// The answer to the [`Query`] of the same name. It is encoded without this name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +45,7 @@ pub enum Answer {
     State(Option<Cluster>, Plan),
     Version(Option<Version>),
     History(Vec<Appointment>),
+    All(Option<Cluster>, Plan, Box<Eras>),
 }
 
 /// The state machine. The reply to a command is the epoch after it.
@@ -47,7 +53,7 @@ pub struct Failover;
 
 impl Machine for Failover {
     const NAME: &'static str = "failover";
-    const VERSION: &'static str = "1.1.0";
+    const VERSION: &'static str = "1.2.0";
     type Config = ();
     type Command = Command;
     type Reply = u64;
@@ -60,7 +66,8 @@ impl Machine for Failover {
         if from.principal.starts_with("sys:machine/") {
             return Err(Refusal::FromMachine);
         }
-        let (before, mut plan) = (CLUSTER.get(), PLAN.get().unwrap_or_default());
+        let before = CLUSTER.get().map(|it| Cluster { eras: ERAS.get().unwrap_or_default(), ..it });
+        let mut plan = PLAN.get().unwrap_or_default();
         let (cluster, was_trying) = (decide(before.clone(), command.clone())?, plan.is_trying());
         if let Some(before) = before.filter(|before| before.epoch != cluster.epoch) {
             history::note_appointment(ctx.time_ms, &before, &command, &cluster);
@@ -74,6 +81,7 @@ impl Machine for Failover {
             history::note_end_of_trial(&plan);
         }
         CLUSTER.put(&cluster);
+        ERAS.put(&cluster.eras);
         PLAN.put(&plan);
         Ok(cluster.epoch)
     }
@@ -82,6 +90,10 @@ impl Machine for Failover {
         Ok(match query {
             Query::Cluster => Answer::Cluster(CLUSTER.get()),
             Query::State => Answer::State(CLUSTER.get(), PLAN.get().unwrap_or_default()),
+            Query::All => {
+                let (plan, eras) = (PLAN.get().unwrap_or_default(), ERAS.get().unwrap_or_default());
+                Answer::All(CLUSTER.get(), plan, eras)
+            }
             Query::Version(number) => Answer::Version(history::VERSIONS.get(number)),
             Query::History => {
                 Answer::History(history::APPOINTMENTS.iter().map(|(_, row)| row).collect())

@@ -1,6 +1,7 @@
 //! The model of the I/O of `pgraft run`: gives the shipped keeper its events, and carries out its
 //! orders.
 
+mod eras;
 mod gate;
 mod jobs;
 mod pool;
@@ -80,6 +81,7 @@ impl Process for Driver {
         if is_due {
             self.next_pulse_ms = self.now_ms + u64::from(PULSE_MS);
             self.probe(world);
+            self.work_beside(world);
             self.send_pulses(world);
             self.follow_plan(world, PULSE_MS);
         }
@@ -221,7 +223,6 @@ impl Driver {
             server.is_restored &= notes.contents == Contents::Complete;
             server.files.may_be_copied |=
                 notes.wish.is_some() || (fails && notes.condition != Condition::Usable);
-            server.files.is_copy &= self.keeper.notes().contents != Contents::Complete;
         }
         if world.bug != Some(PlantedBug::JobBeforeNotes) {
             self.tell(world, Event::Stored(if fails { Err("I/O error".into()) } else { Ok(()) }));
@@ -250,6 +251,7 @@ impl Driver {
             _ => open_until_ms,
         };
         server.gate = gate;
+        server.files.is_copy &= self.keeper.notes().contents != Contents::Complete;
         if answer.is_some_and(|it| it.caught_up) || lease_ms > 0 {
             server.files.has_worked = true;
             server.files.may_be_copied &= server.notes.wish.is_some() || server.files.lacks_new_wal;

@@ -90,6 +90,10 @@ pub enum Event {
     Release,
     /// It has abandoned the cluster.
     Abandon,
+    /// The cluster was restored or upgraded.
+    NewEra,
+    /// It has returned to its former database.
+    Undo,
     /// A voter has got a fault that stays.
     LastingFault,
     /// So many disks were lost that the cluster rightly waits for an operator.
@@ -98,7 +102,7 @@ pub enum Event {
 
 impl Event {
     /// Each event, and its name in the plural.
-    pub const ALL: [(Event, &'static str); 19] = [
+    pub const ALL: [(Event, &'static str); 21] = [
         (Event::Acknowledgement, "acknowledgements"),
         (Event::Takeover, "takeovers"),
         (Event::Switchover, "switchovers"),
@@ -116,6 +120,8 @@ impl Event {
         (Event::End, "planned ends"),
         (Event::Release, "releases"),
         (Event::Abandon, "abandoned clusters"),
+        (Event::NewEra, "restored or upgraded clusters"),
+        (Event::Undo, "returns to a former database"),
         (Event::LastingFault, "lasting faults"),
         (Event::OperatorNeeded, "runs that lost too many disks to recover"),
     ];

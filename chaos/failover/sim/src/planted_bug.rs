@@ -48,4 +48,6 @@ pub enum PlantedBug {
     WishNotStored,
     /// No standby tells a primary with a defect that it could take over.
     NeverIntact,
+    /// After an undo, the files that the new version has used count as the old database.
+    LinkedFilesCount,
 }

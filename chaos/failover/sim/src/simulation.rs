@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_failover::{Cluster, Command};
+use pgraft_failover::{Cluster, Command, Era, Kind, Loss, Step, Target};
 use turmoil::Sim;
 
 use crate::driver::Driver;
@@ -66,13 +66,14 @@ fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
         step(&mut sim, shared)?;
         if shared.borrow().is_healthy() {
             shared.borrow_mut().note(format_args!("the cluster has recovered"));
-            let last = shared.borrow_mut().draw(0..=5);
+            let last = shared.borrow_mut().draw(0..=8);
             return match last {
                 _ if faults.has_changed_limits => restart(&mut sim, shared),
                 0 => leave(&mut sim, shared, Request::Release),
                 1 => leave(&mut sim, shared, Request::Abandon),
                 2 | 3 => lasting_fault(&mut sim, shared),
-                _ => drift(&mut sim, shared),
+                4 | 5 => drift(&mut sim, shared),
+                _ => change_era(&mut sim, shared),
             };
         } else if has_left(&shared.borrow()) {
             return Ok(());
@@ -109,6 +110,53 @@ fn restart(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
     let how = format!("the result is {has_succeeded:?}, with {:?}", seen(&shared.borrow()));
     shared.borrow_mut().violate(Property::RollingRestart, &how);
     Ok(())
+}
+
+/// A restore or an upgrade, and then its undoing, while jobs fail and servers crash.
+fn change_era(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
+    for number in [10, 20] {
+        let faults_ms = begin_operation(&mut shared.borrow_mut(), number);
+        // The first may be undone before its primary opens.
+        let is_hasty = number == 10 && shared.borrow_mut().one_in(3);
+        for ms in (0..).map(|tick| tick * TICK_MS).take_while(|ms| *ms < faults_ms || !is_hasty) {
+            step(sim, shared)?;
+            let world = &mut *shared.borrow_mut();
+            world.has_faults = ms < faults_ms;
+            if world.is_healthy() {
+                break;
+            } else if has_left(world) {
+                return Ok(());
+            } else if ms > 3 * RECOVERY_MS_MAX {
+                let how = format!("the machine has {:?}", world.cluster());
+                world.violate(Property::Progress, &how);
+                return Ok(());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns how long the faults last.
+fn begin_operation(world: &mut World, number: u64) -> u64 {
+    let Some(Cluster { eras, primary, .. }) = world.cluster().cloned() else { return 0 };
+    let (kind, server) = if eras.last > 0 {
+        (Kind::Undo(Loss::Commits), primary)
+    } else if world.one_in(2) {
+        (Kind::Upgrade { links: true, slots: Vec::new() }, primary)
+    } else {
+        let backup = world.restored.insert(world.data(primary).clone());
+        backup.records.truncate(backup.records.len().div_ceil(2));
+        (
+            Kind::Restore { target: Target::Lsn(backup.end().lsn), from: None },
+            world.draw(0..=world.ids().end - 1),
+        )
+    };
+    let (era, is_alone) = (Era { number, ..Era::default() }, world.one_in(3));
+    log::apply(
+        world,
+        Command::Era(eras.last, Step::Begin { era, kind, server, is_alone, present: eras.current }),
+    );
+    world.draw(0..=5_000)
 }
 
 fn has_left(world: &World) -> bool {

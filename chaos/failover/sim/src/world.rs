@@ -43,6 +43,8 @@ pub(crate) struct Server {
     pub(crate) data: Option<Data>,
     pub(crate) files: Files,
     pub(crate) backup: Option<(Files, Data)>,
+    /// The notes and the files of other eras.
+    pub(crate) shelves: BTreeMap<u64, (Notes, Option<(Files, Data)>)>,
     /// What is stored outside of the data directory.
     pub(crate) notes: Notes,
     pub(crate) stored_settings: Stored,
@@ -99,6 +101,8 @@ pub(crate) struct World {
     pub(crate) versions: BTreeMap<u64, (Version, ServerId)>,
     /// The limits in the configuration of all servers.
     pub(crate) limits: Limits,
+    /// What a restore of the cluster recovers.
+    pub(crate) restored: Option<Data>,
     pub(crate) mail: Mail,
     checker: Checker,
     pub(crate) outcome: Outcome,
@@ -119,6 +123,7 @@ impl World {
             ticks_per_commit: 0,
             versions: [(0, (Version::Harmless, 0))].into(),
             limits: Limits([1, 1]),
+            restored: None,
             mail: Mail::default(),
             checker: Checker::default(),
             outcome: Outcome::default(),

@@ -15,25 +15,26 @@ use crate::rpc::{Failure, FailureKind, Op};
 
 /// The requests that upload the module and install the machine, in this order.
 pub fn installation() -> Vec<Op> {
-    after_upload(&install())
+    after_upload(&[install()])
 }
 
-/// The same for the upgrade from version 1.0. It converts no data, so the machine does not pause.
+/// The same for the upgrade from an earlier version; the requests for the others are refused.
+/// It converts no data, so the machine does not pause.
 pub fn upgrade() -> Vec<Op> {
-    after_upload(&Change::Upgrade {
+    after_upload(&pgraft_bundle::earlier_failovers().map(|earlier| Change::Upgrade {
         machine: FAILOVER.to_owned(),
         sha256: pgraft_bundle::failover().sha256,
-        expect: pgraft_bundle::first_failover().sha256,
+        expect: earlier.sha256,
         any_version: false,
         keep_copy: false,
         limits: Vec::new(),
-    })
+    }))
 }
 
-fn after_upload(change: &Change) -> Vec<Op> {
+fn after_upload(changes: &[Change]) -> Vec<Op> {
     let module = Module::new(pgraft_bundle::failover().component).expect("it is a component");
-    let change = Op::Change { change: change.encode(), dry_run: false, force: false };
-    module.stage().map(|(_, op)| op).chain([change]).collect()
+    let change = |it: &Change| Op::Change { change: it.encode(), dry_run: false, force: false };
+    module.stage().map(|(_, op)| op).chain(changes.iter().map(change)).collect()
 }
 
 fn install() -> Change {
@@ -90,5 +91,5 @@ pub(crate) fn check_removal(cluster: &Cluster, member: &Member) -> Result<(), Fa
 /// Whether the answer to this query has no secret.
 pub fn is_public(query: &[u8]) -> bool {
     let query = Encoding::of(query).and_then(|encoding| encoding.decode(query));
-    !matches!(query, Ok(Query::State | Query::Version(_)))
+    !matches!(query, Ok(Query::State | Query::All | Query::Version(_)))
 }

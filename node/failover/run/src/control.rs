@@ -3,13 +3,16 @@
 //! * `status`: what the servers do, and why there is no primary
 //! * `operator`: the commands that change something
 //! * `leaving`: the commands that take a server out of the cluster
+//! * `eras`, `progress`: the commands for a restore and a major upgrade
 //! * `peers`: the port of the gate
 //! * `settings`: the commands for the settings of the cluster, and for restarts
 
 mod advice;
+mod eras;
 mod leaving;
 mod operator;
 pub(crate) mod peers;
+mod progress;
 mod settings;
 mod status;
 
@@ -53,6 +56,7 @@ async fn respond(server: &'static Jobs, request: Request) -> Result<Response> {
         Request::Pending => settings::pending(server).await,
         Request::Restart(name) => settings::restart(server, &name).await,
         Request::Config(request) => settings::respond(server, request).await,
+        Request::Era(request) => Box::pin(eras::respond(server, request)).await,
         Request::History => {
             let history = server.node.query(pgraft_failover::Query::History).await?;
             Ok(Response::Data(history.unwrap_or_else(|| serde_json::json!([]))))

@@ -81,6 +81,16 @@ pub(crate) fn overwrite(path: &Path, content: &[u8]) -> Result<()> {
     })
 }
 
+/// Replaces the end of a file by zeros. A power cut can leave it shorter.
+#[track_caller]
+pub(crate) fn zero_from(path: &Path, offset: u64) -> Result<()> {
+    steps::file("write", path, || {
+        let file = File::options().write(true).open(path).at(path)?;
+        let length = file.metadata().at(path)?.len();
+        file.set_len(offset).and_then(|()| file.set_len(length)).at(path)
+    })
+}
+
 /// Adds to a file that a power cut may lose. It is created if necessary.
 #[track_caller]
 pub(crate) fn append(path: &Path, content: &[u8]) -> Result<()> {

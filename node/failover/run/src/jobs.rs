@@ -5,9 +5,11 @@
 //! * `promotion`: reads the WAL to its end, and promotes
 //! * `stop`: prepares a shutdown, and stops PostgreSQL
 //! * `refill`, `rewind`: create, copy and rewind the data directory
+//! * `exchange`: replaces it by the database of another era
 //! * `leaving`: releases it, or abandons the cluster
 
 mod admission;
+mod exchange;
 mod launch;
 mod leaving;
 mod promotion;
@@ -24,8 +26,9 @@ use pgraft_supervisor::keeper::{Event, Job, JobId, Outcome};
 use tokio::process::Command;
 use tokio::sync::watch;
 
+use self::exchange::never_final;
 use crate::duties::segments;
-use crate::gate::Gateway;
+use crate::eras::Workshop;
 use crate::hub::builds_on;
 use crate::instance::Instance;
 use crate::layout;
@@ -35,7 +38,7 @@ use crate::scope::{Scope, aside};
 use crate::trouble::{Result, Trouble};
 
 pub(crate) struct Jobs {
-    gateway: Gateway,
+    workshop: Workshop,
     instance: watch::Sender<Option<Rc<Instance>>>,
     /// For the status: what the running job waits for, or how far it has come.
     progress: RefCell<String>,
@@ -44,12 +47,12 @@ pub(crate) struct Jobs {
     plan: RefCell<refill::Plan>,
 }
 
-builds_on!(Jobs, gateway: Gateway);
+builds_on!(Jobs, workshop: Workshop);
 
 impl Jobs {
-    pub(crate) fn new(gateway: Gateway, instance: watch::Sender<Option<Rc<Instance>>>) -> Jobs {
+    pub(crate) fn new(workshop: Workshop, instance: watch::Sender<Option<Rc<Instance>>>) -> Jobs {
         let (progress, launch, plan) = Default::default();
-        Jobs { gateway, instance, progress, launch, plan }
+        Jobs { workshop, instance, progress, launch, plan }
     }
 
     pub(crate) fn progress(&self) -> String {
@@ -118,7 +121,9 @@ async fn perform(server: &Jobs, id: JobId, job: Job) -> Result<Outcome> {
         Job::Promote(timeline) => promotion::promote(server, timeline).await,
         Job::Checkpoint => promotion::checkpoint(server).await.map(done),
         Job::Prepare => stop::prepare(server).await.map(done),
-        Job::Drain => stop::drain(server).await.map(done),
+        Job::Drain => {
+            stop::drain(server).await.and(exchange::await_subscribers(server).await).map(done)
+        }
         Job::Stop(how) => {
             stop::stop(server, how).await;
             Ok(Outcome::Done)
@@ -137,6 +142,14 @@ async fn perform(server: &Jobs, id: JobId, job: Job) -> Result<Outcome> {
         Job::Seal(epoch) => leaving::seal(server, epoch).await.map(Outcome::Sealed),
         Job::Release(position) => leaving::record_release(server, position).await.map(done),
         Job::Unmark => leaving::unmark(server).await.map(done),
+        Job::Convert(_) => never_final(exchange::convert(server).await).map(Outcome::Marked),
+        Job::Refound { number, epoch, system } => {
+            exchange::refound(server, number, epoch, system).await.map(done)
+        }
+        Job::Consult => exchange::consult(server).await.map(done),
+        Job::Pack(_) => never_final(exchange::pack(server).await).map(done),
+        Job::Shelve => exchange::shelve(server).await.map(done),
+        Job::Unshelve => exchange::unshelve(server).await.map(Outcome::Unshelved),
         Job::Abandon => leaving::abandon(server).await.map(done),
     }
 }

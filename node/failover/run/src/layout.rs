@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use pgraft_run_types::control::FOLDER;
 use serde::{Deserialize, Serialize};
 
-use crate::directory::{NEW, OLD, WAL, contents};
+use crate::directory::{NEW, OLD, WAL, contents, is_fixed};
 use crate::files::{self, LOST};
 use crate::options::Options;
 use crate::trouble::{Result, passing};
@@ -18,7 +18,7 @@ use crate::trouble::{Result, passing};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Layout {
     pgdata: PathBuf,
-    major: u32,
+    pub(crate) major: u32,
     /// Each link in the data directory, and the folder to which it leads.
     pub(crate) links: BTreeMap<String, PathBuf>,
 }
@@ -43,11 +43,25 @@ impl Layout {
         options.data_dir.join(FOLDER).join("layout")
     }
 
+    pub(crate) fn stored(options: &Options) -> Layout {
+        let json = fs::read(Layout::file(options)).unwrap_or_default();
+        serde_json::from_slice(&json).unwrap_or_default()
+    }
+
+    pub(crate) fn with_major(self, major: u32) -> Layout {
+        Layout { major, ..self }
+    }
+
+    /// Where the database of another era has the content of a linked folder.
+    pub(crate) fn place(&self, folder: &Path, era: u64) -> PathBuf {
+        let inside = folder.strip_prefix(&self.pgdata).map(|it| shelf(&self.pgdata, era).join(it));
+        inside.unwrap_or_else(|_| shelf(folder, era))
+    }
+
     /// Like [`Layout::of`], with the links that an emptied or half moved data directory had.
     pub(crate) fn recall(options: &Options, major: u32) -> Layout {
         let mut layout = Layout::of(&options.pgdata, major);
-        let stored = serde_json::from_slice(&fs::read(Layout::file(options)).unwrap_or_default());
-        let stored: Layout = stored.unwrap_or_default();
+        let stored = Layout::stored(options);
         if (&stored.pgdata, stored.major) == (&layout.pgdata, major) {
             layout.links = stored.links.into_iter().chain(layout.links).collect();
         }
@@ -120,7 +134,7 @@ impl Layout {
 
     /// Moves all files aside, where they form a complete data directory. It can be repeated after
     /// an interruption.
-    pub(crate) fn move_aside(&self) -> Result<()> {
+    pub(crate) fn move_to(&self, old_folder: impl Fn(&Path) -> PathBuf) -> Result<()> {
         for (folder, names) in self.parts()?.into_iter().filter(|(_, names)| !names.is_empty()) {
             let old = old_folder(folder);
             files::private_folder(&old)?;
@@ -172,6 +186,38 @@ pub(crate) fn old_folder(folder: &Path) -> PathBuf {
         || device(folder) != device(&parent)
         || rustix::fs::access(&parent, rustix::fs::Access::WRITE_OK).is_err();
     if is_fixed && folder.exists() { folder.join(OLD).join("pgsql_tmp") } else { beside }
+}
+
+/// Where the content of a folder lies while it belongs to another era.
+pub(crate) fn shelf(folder: &Path, era: u64) -> PathBuf {
+    match old_folder(folder) {
+        inside if inside.starts_with(folder) => files::with_suffix(&inside, &format!(".{era}")),
+        _ => files::with_suffix(folder, &format!(".pgraft-{era}")),
+    }
+}
+
+/// The folder whose [`shelf`] this is.
+pub(crate) fn home(shelf: &Path, era: u64) -> Option<PathBuf> {
+    let ends = [format!("/{OLD}/pgsql_tmp.{era}"), format!(".pgraft-{era}")];
+    ends.iter().find_map(|end| shelf.to_str()?.strip_suffix(end)).map(PathBuf::from)
+}
+
+/// Moves the database of an era into the empty folders of the server. It can be repeated.
+pub(crate) fn unshelve(pgdata: &Path, era: u64) -> Result<()> {
+    let bring =
+        |from: &Path, to: &Path| if from.exists() { files::move_tree(from, to) } else { Ok(()) };
+    let main = shelf(pgdata, era);
+    for (link, folder) in Layout::of(&main, 0).links {
+        if let Ok(inner) = folder.strip_prefix(&main) {
+            files::link(&main.join(link), &pgdata.join(inner))?;
+        } else if let Some(home) = home(&folder, era) {
+            bring(&folder, &home).and_then(|()| files::link(&main.join(link), &home))?;
+        }
+    }
+    for name in files::names(&main)?.iter().filter(|it| *it == OLD || is_fixed(pgdata, it)) {
+        files::remove(&main.join(name))?;
+    }
+    bring(&main, pgdata)
 }
 
 /// Tells a folder from one with the same path on another computer, or in another container.

@@ -12,6 +12,7 @@
 //! | `preparation` | | the checks before anything is changed |
 //! | `control` | | the status, and the requests of operators and of the other servers |
 //! | `jobs` | `Jobs` | starts, promotes, stops, rewinds and copies PostgreSQL |
+//! | `eras` | `Workshop` | makes the database of a restore or a major upgrade |
 //! | `gate` | `Gateway` | WAL and pulses |
 //! | `duties` | `Duties` | what is done again and again: probes, slots, the archive |
 //! | `config` | `Configuration` | the settings for the whole cluster, and restarts |
@@ -19,6 +20,7 @@
 //! | `link` | `Links` | the connections between the servers |
 //! | `machine`, `transactions`, `sql` | | read the state machine, and ask PostgreSQL |
 //! | `hub` | `Hub` | gives the events to the keeper, and applies its orders |
+//! | `shelves` | | the databases of other eras |
 //! | `instance`, `node`, `notes` | | a running PostgreSQL, the node's socket, the keeper's file |
 //! | `postgres` | | PostgreSQL's programs, files and protocol |
 //! | `layout`, `directory` | | the folders of a server, and what they contain |
@@ -30,6 +32,7 @@ mod config;
 mod control;
 mod directory;
 mod duties;
+mod eras;
 mod files;
 mod gate;
 mod hooks;
@@ -45,6 +48,7 @@ mod options;
 mod postgres;
 mod preparation;
 mod scope;
+mod shelves;
 mod sql;
 mod steps;
 mod transactions;
@@ -144,6 +148,7 @@ fn drive(
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn_local(server.run_errands(listeners.errands));
         tasks.spawn_local(jobs::serve(server));
+        tasks.spawn_local(eras::serve(server));
         tasks.spawn_local(machine::observe(server));
         tasks.spawn_local(control::serve(server, listeners.control));
         tasks.spawn_local(control::peers::serve(server, listeners.network));

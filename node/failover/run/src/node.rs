@@ -76,6 +76,21 @@ impl Connection {
 
     /// The state of the machine.
     pub(crate) async fn read(&mut self, stale: bool, limit: Duration) -> Result<Reading> {
+        let (index, all) = self.query(Query::All, stale, limit).await?;
+        if let Some((cluster, plan, eras)) = all {
+            let cluster = Option::map(cluster, |it| Cluster { eras, ..it });
+            return Ok(Reading { index, cluster, plan });
+        }
+        let older = self.read_older(stale, limit).await?;
+        // A machine that was upgraded between the queries could be in another era.
+        let all = match older.index == index {
+            true => None::<serde::de::IgnoredAny>,
+            false => self.query(Query::All, true, limit).await?.1,
+        };
+        if all.is_none() { Ok(older) } else { Box::pin(self.read(stale, limit)).await }
+    }
+
+    async fn read_older(&mut self, stale: bool, limit: Duration) -> Result<Reading> {
         if let (index, Some((cluster, plan))) = self.query(Query::State, stale, limit).await? {
             return Ok(Reading { index, cluster, plan });
         }

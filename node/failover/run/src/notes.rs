@@ -19,7 +19,8 @@ use crate::trouble::{At, Result, refuse};
 
 const NAME: &str = "notes";
 const FILE_BYTES: usize = 512;
-const VERSION: u32 = 1;
+/// The second is written after the first era, because older programs must not use such a server.
+const VERSIONS: [u32; 2] = [1, 2];
 
 #[derive(Deserialize, Serialize)]
 struct File {
@@ -43,6 +44,8 @@ struct File {
     failed_turns: u8,
     #[serde(default)]
     usual_defects: u64,
+    #[serde(default)]
+    era: (u64, Option<u64>),
 }
 
 const WISHES: [(Wish, &str); 2] = [(Wish::Reinit, "reinit"), (Wish::Release, "release")];
@@ -72,7 +75,8 @@ pub(crate) fn read(folder: &Path) -> Result<Notes> {
         }
         bytes => bytes.at(&path)?,
     };
-    let Ok(it @ File { version: VERSION, .. }) = serde_json::from_slice(&bytes) else {
+    let read = serde_json::from_slice::<File>(&bytes).ok();
+    let Some(it) = read.filter(|it| VERSIONS.contains(&it.version)) else {
         return refuse(format!(
             "{} is damaged, or was written by a later version of pgraft; use that version, or \
              remove the file, after which this server is blank",
@@ -93,12 +97,14 @@ pub(crate) fn read(folder: &Path) -> Result<Notes> {
         wish,
         failed_turns,
         usual_defects: it.usual_defects,
+        era: it.era.0,
+        next_era: it.era.1,
     })
 }
 
 pub(crate) fn write(folder: &Path, notes: Notes) -> Result<()> {
     let file = File {
-        version: VERSION,
+        version: VERSIONS[usize::from(notes.era > 0 || notes.next_era.is_some())],
         identity: notes.marker.identity,
         starts: notes.marker.starts,
         system: notes.system,
@@ -110,6 +116,7 @@ pub(crate) fn write(folder: &Path, notes: Notes) -> Result<()> {
         wish: WISHES.iter().find(|it| Some(it.0) == notes.wish).map(|it| it.1.to_owned()),
         failed_turns: notes.failed_turns,
         usual_defects: notes.usual_defects,
+        era: (notes.era, notes.next_era),
     };
     let json = serde_json::to_string(&file).expect("all keys are strings");
     files::overwrite(&folder.join(NAME), format!("{json:0$}\n", FILE_BYTES - 1).as_bytes())
@@ -158,6 +165,8 @@ mod tests {
             wish: Some(Wish::Release),
             failed_turns: u8::MAX,
             usual_defects: u64::MAX,
+            era: u64::MAX,
+            next_era: Some(u64::MAX),
         };
         write(folder.path(), largest).unwrap();
         assert_eq!(fs::read(folder.path().join(NAME)).unwrap().len(), FILE_BYTES);

@@ -43,7 +43,7 @@ pub struct Options {
     pub on_role_change: Option<String>,
     /// The requests to the node that install the machine, in this order.
     pub installation: Vec<Op>,
-    /// Those that upgrade it from version 1.0.
+    /// Those that upgrade it from an earlier version.
     pub upgrade: Vec<Op>,
     /// A shell command that pauses a pool of connections, and points it to the primary.
     pub switchover_command: Option<String>,

@@ -14,6 +14,7 @@
 //! * `timelines`: history files, and the files of unused timelines
 //! * `marks`: the marks for the archiver
 //! * `records`: reads the records of the WAL
+//! * `scan`: searches them for the target of a restore, and for changes
 //! * `two_phase`: the files of prepared transactions
 //! * `logical`: logical replication slots that follow the primary
 //! * `wire`: the messages of connections
@@ -31,6 +32,7 @@ pub(crate) mod process;
 pub(crate) mod programs;
 pub(crate) mod records;
 pub(crate) mod recovery;
+pub(crate) mod scan;
 pub(crate) mod settings;
 pub(crate) mod timelines;
 pub(crate) mod two_phase;

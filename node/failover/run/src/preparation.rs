@@ -16,15 +16,16 @@ use tokio::net::{TcpListener, UnixListener, lookup_host};
 use crate::config::kept::Kept;
 use crate::config::{Configuration, writing};
 use crate::duties::Duties;
+use crate::eras::Workshop;
 use crate::gate::{Entrances, Gateway};
 use crate::hub::{Errands, Hub, NS_PER_MS, Surroundings};
 use crate::jobs::Jobs;
 use crate::link::{Links, local};
 use crate::options::Options;
 use crate::postgres::programs::Programs;
-use crate::postgres::{family, recovery};
+use crate::postgres::{children, family, recovery};
 use crate::trouble::{At, Result, Trouble, refuse};
-use crate::{directory, files, notes};
+use crate::{directory, files, layout, notes, shelves};
 
 /// The longest path of a folder whose sockets fit into an address.
 const FOLDER_BYTES_MAX: usize = 80;
@@ -46,8 +47,9 @@ pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Program
         check_loopback(&options.gate_address).await?;
         check_loopback(&options.advertised_gate_address).await?;
     }
-    let programs = Programs::find(options.bindir.as_deref(), &options.pgdata).await?;
     let notes = notes::read(&options.data_dir.join(FOLDER))?;
+    let programs =
+        shelves::programs(options, shelves::installations(options)?.get(&notes.era)).await?;
     if notes.condition != Condition::Ruined {
         directory::check_contents(&options.pgdata)?;
         writing::check_own_files(&programs, options).await?;
@@ -68,9 +70,14 @@ pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Program
 pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Jobs, Listeners)> {
     let (tls, programs, notes) = check(&mut options).await?;
     let (folder, (kept, stored)) = (options.data_dir.join(FOLDER), Kept::read(&options)?);
-    family::wait_until_unused(&options.pgdata).await?;
     let address = &options.gate_address;
-    let network = TcpListener::bind(address).await.or_else(|error| {
+    let network = TcpListener::bind(address).await;
+    if network.is_ok() {
+        // The server that `pg_upgrade` has started can outlive `pgraft run`.
+        children::end_all(None, layout::identity(&options.data_dir).as_deref());
+    }
+    family::wait_until_unused(&options.pgdata).await?;
+    let network = network.or_else(|error| {
         refuse(format!("the gate cannot listen at {address}: {error}; set --gate-address"))
     })?;
 
@@ -88,7 +95,8 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Jobs, List
     let (hub, inputs, errands) =
         Hub::new(Surroundings { options, programs, sockets, fence, memory }, keeper);
     let configuration = Configuration::new(Links::new(hub, tls), kept, inputs.fresh_reads);
-    let server = Jobs::new(Gateway::new(Duties::new(configuration)), inputs.instance);
+    let server =
+        Jobs::new(Workshop::new(Gateway::new(Duties::new(configuration))), inputs.instance);
     let gate = Entrances { receiver, tools };
     // It is needed until the process ends.
     Ok((Box::leak(Box::new(server)), Listeners { errands, network, gate, control }))

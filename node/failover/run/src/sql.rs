@@ -21,6 +21,10 @@ use crate::trouble::{Result, Trouble, passing};
 pub(crate) const SLOT_PREFIX: &str = "pgraft_";
 /// The slot that keeps the WAL which the archive may lack.
 pub(crate) const ARCHIVE_SLOT: &str = "pgraft_archive";
+/// A commit that changes nothing, and does not wait for the standby that asks for it.
+pub(crate) const FLUSH: &str = "\
+    SET pgraft.async_commits = allow; SET synchronous_commit = local; \
+    SELECT pg_logical_emit_message(true, 'pgraft', '')";
 const SLOTS_ARE_NEW: Duration = Duration::from_secs(2);
 const RENEWAL_LIMIT: Duration = Duration::from_millis(500);
 const LOGIN_LIMIT: Duration = Duration::from_secs(10);
@@ -64,8 +68,15 @@ pub(crate) fn database() -> String {
     std::env::var("PGDATABASE").unwrap_or_else(|_| "postgres".to_owned())
 }
 
-fn neutral(server: &Hub) -> Parameters {
-    let known = NEUTRAL.iter().filter(|(.., first)| server.programs.major >= *first);
+/// The roles and databases with which a login is tried.
+pub(crate) fn logins() -> Vec<(String, String)> {
+    let users = std::env::var("PGUSER").map_or_else(|_| usual_users(), |user| vec![user]);
+    let databases = [database(), "template1".to_owned()].into_iter();
+    databases.flat_map(|it| users.iter().map(move |user| (user.clone(), it.clone()))).collect()
+}
+
+pub(crate) fn neutral(server: &Hub) -> Parameters {
+    let known = NEUTRAL.iter().filter(|(.., first)| server.programs.major() >= *first);
     known.map(|(name, it, _)| ((*name).to_owned(), (*it).to_owned())).collect()
 }
 
@@ -73,10 +84,7 @@ fn neutral(server: &Hub) -> Parameters {
 pub(crate) async fn log_in(server: &Hub, mut parameters: Parameters) -> Result<Session> {
     let process = server.running()?;
     parameters.extend(neutral(server));
-    let users = std::env::var("PGUSER").map_or_else(|_| usual_users(), |user| vec![user]);
-    let databases = [database(), "template1".to_owned()].into_iter();
-    let mut logins: Vec<_> =
-        databases.flat_map(|it| users.iter().map(move |user| (user.clone(), it.clone()))).collect();
+    let mut logins = logins();
     // A tool can stay for long, and a session in template1 prevents CREATE DATABASE.
     let (known, is_tool) =
         (process.login.borrow().clone(), !parameters.contains_key("replication"));

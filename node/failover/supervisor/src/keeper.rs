@@ -21,10 +21,12 @@
 //! | `run`, `news` | the inputs of the supervisor, and its tasks |
 //! | `turn` | when a primary steps back, and what its standbys are told |
 //! | `drift` | how a server with a defect gives way to an intact one |
+//! | `eras` | how a server changes its database in a restore or a major upgrade |
 //! | `failures` | what the status reports |
 
 mod agenda;
 mod drift;
+mod eras;
 mod events;
 mod failures;
 mod goals;
@@ -89,6 +91,7 @@ pub struct Keeper {
     refill: Refill,
     turn: Turn,
     drift: Drift,
+    gap: eras::Gap,
     /// After the stop for a switchover, with the time at which PostgreSQL had ended.
     handed_over: Option<(HandedOver, u64)>,
     /// `Abandoned` or `Released`, if the server has left the cluster.
@@ -146,6 +149,7 @@ impl Keeper {
             self.give_up_reinit_if_appointed();
             self.note_choice();
             self.judge_health();
+            self.stop_if_due();
             self.pursue_goals();
             self.register();
         }
@@ -155,6 +159,7 @@ impl Keeper {
     }
 
     fn give_orders(&mut self) -> Orders {
+        self.finish_move_first();
         let may_begin = self.agenda.next.is_some_and(|job| self.may_begin(job));
         self.orders.begin = self.agenda.begin(self.now_ms, may_begin);
         if let Some((_, Job::Configure(Mode::Standby | Mode::Archive))) = self.orders.begin {
@@ -186,6 +191,7 @@ impl Keeper {
         let needs_node = self.fate.is_none() && !matches!(job, Job::Examine | Job::Abandon);
         self.handed_over.is_none()
             && self.run.closing.is_none()
+            && (self.lent_ms() == 0 || !matches!(job, Job::Refound { .. }))
             && self.notes.is_settled()
             && (self.id.is_some() || !needs_node)
             && !self.is_ending()

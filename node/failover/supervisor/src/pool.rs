@@ -52,6 +52,13 @@ impl Pool {
         self.lacks_pause = self.done != Some(Call::Pause(self.asked));
     }
 
+    /// The primary is away for longer, as planned.
+    pub(crate) fn prolong(&mut self) {
+        if self.age_ms < PAUSE_MS_MAX {
+            self.age_ms = 0;
+        }
+    }
+
     /// A primary takes new transactions.
     pub fn on_served(&mut self, at: Moment) {
         self.served = self.served.max(at);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Cluster, Position, Rule, ServerId};
+use pgraft_failover::{Cluster, Position, Rule, ServerId, Stage};
 
 use crate::interface::Pulse;
 use crate::reads::{Ask, Borrower, Loans, Offer};
@@ -163,10 +163,16 @@ impl Primary {
         self.confirmed
     }
 
+    /// How far commits may be acknowledged. A restored or upgraded database first needs its quorum.
+    pub(crate) fn released(&self, cluster: &Cluster) -> Option<Position> {
+        let confirmed = self.confirmed.filter(|_| cluster.eras.stage() != Some(Stage::Closed));
+        confirmed.map(|it| Position { lsn: self.loans.released, ..it })
+    }
+
     /// Clients must wait for the first confirmation, or they could read commits that can be lost.
     pub(crate) fn lease_ms(&self, cluster: &Cluster) -> u32 {
         let leases = self.rules(cluster).map(|rule| self.lease_ms_under(cluster, rule));
-        self.confirmed.and(leases.min()).unwrap_or(0)
+        self.released(cluster).and(leases.min()).unwrap_or(0)
     }
 
     /// The majority of the wanted voters, if enough of them are near. Of two voters, the primary

@@ -236,7 +236,9 @@ impl Supervisor {
         assert!(self.epoch() <= Some(cluster.epoch), "the epoch went back to {}", cluster.epoch);
         if self.epoch() != Some(cluster.epoch) {
             (self.pulse, self.silence_ms, self.sent, self.is_told) = (None, 0, None, false);
+            let era = self.cluster.as_ref().map_or(0, |it| it.eras.current.number);
             match self.role {
+                _ if era != cluster.eras.current.number => self.end(Task::Restart, effects),
                 Role::Following(_) => self.close(effects),
                 Role::Promoting | Role::Primary(_) => self.end(Task::Restart, effects),
                 Role::Reading | Role::Closed(_) | Role::Ending => {}
@@ -277,8 +279,7 @@ impl Supervisor {
                 effects.gate = Gate::Lead { epoch: cluster.epoch };
                 effects.lease_ms = primary.lease_ms(&cluster);
                 effects.lent_ms = Some(primary.loans.longest_ms());
-                let lsn = primary.loans.released;
-                effects.confirmed = primary.confirmed().map(|it| Position { lsn, ..it });
+                effects.confirmed = primary.released(&cluster);
                 effects.task = self.switchover.advance(primary, &cluster).or(effects.task);
                 if let Some(rule) = rule {
                     self.state(&cluster, Statement::Quorum(rule), &mut effects);

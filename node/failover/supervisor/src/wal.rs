@@ -32,7 +32,7 @@ impl Wal {
     }
 
     /// Whether the WAL of a primary has this position, or will have it.
-    pub(crate) fn leads_to(&self, needed: Position) -> bool {
+    pub fn leads_to(&self, needed: Position) -> bool {
         self.end().timeline == needed.timeline
             || self.0.iter().any(|end| end.timeline == needed.timeline && *end >= needed)
     }

@@ -77,6 +77,8 @@ pub enum Request {
     History,
     /// Shows or changes the settings of the cluster. The answer can contain secrets.
     Config(crate::config::Request),
+    /// A restore to a time, or a major upgrade.
+    Era(crate::eras::Request),
 }
 
 impl Request {
@@ -85,6 +87,7 @@ impl Request {
         use crate::config::Request::{Change, Rollback};
         match self {
             Request::Config(request) => matches!(request, Change { .. } | Rollback { .. }),
+            Request::Era(request) => *request != crate::eras::Request::Progress,
             Request::Servers | Request::Own | Request::Pending | Request::History => false,
             _ => true,
         }
@@ -128,6 +131,8 @@ pub struct Overview {
     pub failover_after_ms: u32,
     /// Why no server takes commits. Only `Servers` reports it.
     pub problem: Option<String>,
+    /// The state of a restore or a major upgrade. Only `Servers` reports it.
+    pub operation: Option<String>,
     /// The servers, ordered by id.
     pub servers: Vec<Server>,
 }
@@ -201,6 +206,8 @@ pub struct Server {
     /// The earliest expiry in its chains of certificates, in seconds since 1970. `None` without
     /// certificates, and up to release 3509273.
     pub certificate_expires: Option<i64>,
+    /// The eras of which it has a record. `None` up to release 3509273.
+    pub shelves: Option<Vec<u64>>,
     /// What its PostgreSQL has said when it was last asked.
     pub postgres: Postgres,
 }

@@ -71,7 +71,10 @@ impl Driver {
             }
             Message::Offer { loan, offer } => self.on_offer(world, loan, offer),
             Message::Sign(sign) => self.step(world, sign),
-            Message::Fetch(job) if self.keeper.phase() == Phase::Primary => {
+            Message::Fetch(job)
+                if self.keeper.phase() == Phase::Primary
+                    && world.server(from).notes.era == self.keeper.notes().era =>
+            {
                 let data = world.data(self.id).clone();
                 world.mail.send(self.id, from, Message::Fetched(job, data, self.is_checkpointed));
             }

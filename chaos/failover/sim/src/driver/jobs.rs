@@ -58,7 +58,7 @@ impl Driver {
             _ => None,
         };
         source.into_iter().for_each(|to| world.mail.send(self.id, to, Message::Fetch(id)));
-        let waits = source.is_some() || job == Job::Admit;
+        let waits = source.is_some() || matches!(job, Job::Admit | Job::Consult);
         self.work.push(Work {
             id,
             job,
@@ -91,7 +91,7 @@ impl Driver {
         let is_enough = self.keeper.cluster().is_some() || self.id == FOUNDER;
         if let Some(work) = self.work.iter_mut().find(|it| it.id == id && it.waits && is_enough) {
             (work.waits, work.source) = (false, source);
-            if work.job == Job::Admit {
+            if let Job::Admit | Job::Consult = work.job {
                 work.due_ms = 0;
             }
         }
@@ -111,7 +111,7 @@ impl Driver {
                 work.due_ms = self.now_ms + 1_000;
                 return self.tell(world, Event::Learned(News::Stuck("it hangs".to_owned())));
             }
-            Job::Admit if work.waits => {
+            Job::Admit | Job::Consult if work.waits => {
                 work.due_ms = self.now_ms + u64::from(RESEND_MS);
                 return world.mail.send(self.id, LOG, Message::Read(work.id));
             }
@@ -170,7 +170,15 @@ impl Driver {
                 return Outcome::Failed("it is empty".to_owned());
             }
             Job::Abandon => server.files.is_abandoned = true,
-            Job::Admit | Job::Sync | Job::Prepare | Job::Drain | Job::LowerLimits => {}
+            Job::Convert(_) | Job::Refound { .. } | Job::Pack(_) | Job::Shelve | Job::Unshelve => {
+                return self.exchange(world, job);
+            }
+            Job::Admit
+            | Job::Consult
+            | Job::Sync
+            | Job::Prepare
+            | Job::Drain
+            | Job::LowerLimits => {}
             _ => return self.refill(world, job, source),
         }
         Outcome::Done

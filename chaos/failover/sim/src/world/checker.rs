@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Position, Rule, ServerId};
+use pgraft_failover::{Eras, Kind, Position, Rule, ServerId};
 use pgraft_model_postgres::{Data, Prefix};
 use pgraft_supervisor::{Contents, Gate};
 
@@ -16,6 +16,8 @@ pub(super) struct Checker {
     began_with: BTreeMap<u64, Data>,
     /// By epoch: all that its primary has acknowledged.
     acknowledged: BTreeMap<u64, Prefix>,
+    /// The same for the first era, while there is another one.
+    former: BTreeMap<u64, Prefix>,
     /// After each acknowledgement: all that the latest primary has acknowledged.
     history: Vec<Prefix>,
     /// By system identifier and position: the WAL of the first server that reached it.
@@ -36,6 +38,18 @@ impl World {
             let how = format!("server {id} has other records up to {:?}", all.end);
             self.violate(Property::OneContent, &how);
         }
+    }
+
+    /// Only a restore and an undo by the operator may give up commits.
+    pub(crate) fn change_era(&mut self, eras: &Eras) {
+        let Checker { acknowledged, former, history, began_with, .. } = &mut self.checker;
+        match eras.operation.as_ref().map(|it| &it.kind) {
+            Some(Kind::Upgrade { .. }) => return former.clone_from(acknowledged),
+            Some(Kind::Restore { .. } | Kind::Undo(_)) => std::mem::swap(former, acknowledged),
+            None => acknowledged.append(former),
+        }
+        let first = std::mem::take(began_with).into_values().find_map(|data| data.prefix(1));
+        first.into_iter().for_each(|first| history.fill(first));
     }
 
     pub(crate) fn check_promotion(&mut self, id: ServerId, epoch: u64) {
@@ -158,6 +172,7 @@ impl World {
             && self.ids().all(takes_part)
             && cluster.rule == Rule::majority(voters.collect())
             && !cluster.paused
+            && cluster.eras.operation.is_none()
             && self.state.plan.job.is_none()
             && cluster.successor.is_none()
     }

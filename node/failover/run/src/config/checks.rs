@@ -63,7 +63,7 @@ pub(super) async fn after_reload(
           WHERE f.sourcefile LIKE '%/{FILE}' AND error IS NOT NULL AND pending_restart IS NOT TRUE"
     )];
     for view @ (name, .., first) in VIEWS {
-        if (all.contains_key(name) || changed.contains_key(name)) && programs.major >= first {
+        if (all.contains_key(name) || changed.contains_key(name)) && programs.major() >= first {
             queries.push(bad_lines(view, all.contains_key(name)));
         }
     }
@@ -129,7 +129,7 @@ async fn missing_library(server: &Configuration, next: &Configured) -> Result<Op
     const LIBDIR: &str = "SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'";
     let libdir = sql::row(server, LIBDIR).await?.concat();
     let path = configured(&server.programs, &server.options, "dynamic_library_path").await?;
-    let (pgdata, major) = (server.options.pgdata.clone(), server.programs.major);
+    let (pgdata, major) = (server.options.pgdata.clone(), server.programs.major());
     let list = with_pgraft(next.get(PRELOAD));
     let search = move || {
         let exists = |name| {

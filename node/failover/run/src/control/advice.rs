@@ -2,7 +2,7 @@
 //! is named only if the servers that are alive cannot continue. One that refuses or is slow is
 //! alive.
 
-use pgraft_failover::{Cluster, Fitness, ServerId};
+use pgraft_failover::{Cluster, Fitness, ServerId, Stage};
 use pgraft_run_types::control::{Role, Server as Status};
 use pgraft_supervisor::keeper::Keeper;
 
@@ -55,6 +55,9 @@ pub(super) fn problem(keeper: &Keeper, servers: &[Status]) -> Option<String> {
     let primary = servers.iter().find(|it| it.id == cluster.primary);
     let note = primary.map_or("", |it| &it.note);
     Some(match primary.map(|it| it.role) {
+        _ if matches!(cluster.eras.stage(), Some(Stage::Due | Stage::Closed)) => {
+            "the cluster changes its database; wait, or see `--cancel` and `--undo`".to_owned()
+        }
         Some(Role::Released) => format!("{name} is released; found a new cluster to continue"),
         Some(Role::Promoting) if note.is_empty() => format!("{name} is being promoted"),
         Some(Role::Promoting) => format!("{name} is being promoted: {note}"),

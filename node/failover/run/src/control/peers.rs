@@ -12,19 +12,18 @@ use tokio::time::sleep;
 use super::{operator, status};
 use crate::config::inspection;
 use crate::duties::segments;
+use crate::eras::rehearsal;
 use crate::gate::lead;
 use crate::hooks::pool;
 use crate::jobs::Jobs;
 use crate::layout::{self, Layout};
 use crate::link::protocol::{Purpose, Reply, Size, greet};
 use crate::scope::aside;
+use crate::sql::FLUSH;
 use crate::trouble::Result;
 use crate::{directory, files, sql};
 
 const RETRY: Duration = Duration::from_millis(50);
-/// A commit that changes nothing, and does not wait for the standby that asks for it.
-const FLUSH: &str = "SET pgraft.async_commits = allow; SET synchronous_commit = local; \
-                     SELECT pg_logical_emit_message(true, 'pgraft', '')";
 /// The limit for connections that are open at the same time. Each needs two file descriptors.
 const CONNECTIONS_MAX: usize = 256;
 
@@ -66,6 +65,7 @@ async fn answer(server: &Jobs, stream: TcpStream) -> Result<()> {
             reply_to(sql::run(server, &switch).await)
         }
         Purpose::Reinit => reply_to(operator::order_copy(server).await),
+        Purpose::Era(inquiry) => Reply::Findings(rehearsal::answer(server, inquiry).await),
         Purpose::Values => Reply::Values(inspection::everything(server).await),
         Purpose::Pause(at) => {
             pool::ask(server, at);

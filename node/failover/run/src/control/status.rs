@@ -48,7 +48,8 @@ pub(crate) fn own(server: &Jobs) -> Status {
         Role::Abandoned => serves_alone(server),
         _ => server.fence.is_open() && !is_stuck && is_ready(&server.options.pgdata),
     };
-    let mut parts = vec![condition(server, &keeper, is_stuck, open), server.progress()];
+    let mut parts =
+        vec![condition(server, &keeper, is_stuck, open), server.progress(), server.doing()];
     parts.extend(keeper.failures().map(str::to_owned).chain(steps::slow()));
     let defects = server.defects();
     parts.extend(defects.iter().take(NAMED_MAX).map(|it| it.text.clone()));
@@ -56,8 +57,9 @@ pub(crate) fn own(server: &Jobs) -> Status {
     parts.retain(|part| !part.is_empty());
     let (failures, last_failure) = keeper.last_failure();
     let flushed = Some(keeper.flushed()).filter(|it| *it != Position::default());
-    let complete =
-        contents == Contents::Complete && !matches!(role, Role::Abandoned | Role::Released);
+    let complete = contents == Contents::Complete
+        && !keeper.is_outdated()
+        && !matches!(role, Role::Abandoned | Role::Released);
     let is_able = complete && !ailments.cannot_lead && !is_stuck && !keeper.awaits_reinit();
     let lag = |end: Position| end.lsn.saturating_sub(keeper.replayed());
     Status {
@@ -77,6 +79,7 @@ pub(crate) fn own(server: &Jobs) -> Status {
         fit: is_able && !keeper.has_drifted(),
         drifted: is_able && keeper.has_drifted(),
         defects,
+        shelves: Some(server.shelves()),
         complete,
         archive_delay_seconds: server.archive_delay().as_secs(),
         note: parts.join("; "),
@@ -97,6 +100,10 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
         _ if role == Role::Released => "its data directory is released, and only its node runs",
         _ if keeper.is_excluded() && keeper.supervisor().is_none() => Keeper::EXCLUDED,
         _ if !server.progress().is_empty() => "",
+        _ if keeper.is_outdated() => "it changes its database",
+        _ if keeper.is_missing() && notes.system == 0 && notes.marker.starts > 0 => {
+            "it needs a copy of the new database"
+        }
         _ if notes.wish == Some(Wish::Reinit) => "it is to be replaced by a copy (reinit)",
         _ if keeper.passes_on() => "it has a defect, and is about to hand over to an intact server",
         _ if role == Role::Waiting && keeper.yields() && notes.failed_turns > 0 => {
@@ -183,7 +190,11 @@ pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
                 moved(server).or_else(|| Some(without_majority(&server.keeper(), &servers, nodes)));
         }
     }
-    Overview { problem, ..overview(server, servers) }
+    Overview {
+        problem,
+        operation: super::progress::operation(&server.keeper()),
+        ..overview(server, servers)
+    }
 }
 
 /// Why the others do not find this server, if it has another address than they know.

@@ -112,7 +112,7 @@ pub(super) async fn check(server: &Duties, survey: &mut Survey) -> Result<()> {
 impl Database {
     async fn visit(&mut self, server: &Duties, name: &str) -> Result<()> {
         self.due = Some(Instant::now() + if self.is_visited { EVERY } else { EVERY / 15 });
-        match sql::glance(server, Some(name), &Needs::query(server.programs.major)).await {
+        match sql::glance(server, Some(name), &Needs::query(server.programs.major())).await {
             Ok(Ok(needs)) => (self.needs, self.error) = (needs, None),
             Ok(Err(why)) if why.is_in(&BUSY) && !self.is_visited => {
                 return passing(format!("in the database {name}: {}", why.text));
@@ -121,7 +121,7 @@ impl Database {
             Ok(Err(why)) => self.error = Some(why.text),
             Err(Trouble::Final(why)) => {
                 // A database that was dropped can soon be created again.
-                let query = Shared::query(server.programs.major);
+                let query = Shared::query(server.programs.major());
                 let all = sql::glance::<Shared>(server, None, &query);
                 if all.await?.is_ok_and(|all| all.databases.iter().any(|it| it == name)) {
                     tracing::warn!("the needs of the database {name} cannot be checked: {why}");
@@ -139,7 +139,7 @@ impl Database {
 
 impl Survey {
     async fn read_shared(&mut self, server: &Duties) -> Result<()> {
-        match sql::glance::<Shared>(server, None, &Shared::query(server.programs.major)).await? {
+        match sql::glance::<Shared>(server, None, &Shared::query(server.programs.major())).await? {
             Ok(shared) => {
                 let mut known = std::mem::take(&mut self.databases);
                 let keep = |name: &String| (name.clone(), known.remove(name).unwrap_or_default());
@@ -174,7 +174,7 @@ impl Survey {
     }
 
     async fn find_libraries(&self, server: &Duties, shared: &Shared, defects: &mut Defects) {
-        let (pgdata, major) = (&server.surroundings().options.pgdata, server.programs.major);
+        let (pgdata, major) = (&server.surroundings().options.pgdata, server.programs.major());
         let (mut seen, mut all) = (BTreeSet::new(), Vec::new());
         for (database, Database { needs, .. }) in &self.databases {
             for name in needs.libraries.iter().filter(|it| seen.insert((*it, &needs.library_path)))

@@ -31,7 +31,7 @@ pub(super) async fn prove_readiness(
     proven: &mut Option<((JobId, u64), Instant)>,
 ) -> Result<()> {
     let (instance, options, major) =
-        (server.running()?, &server.surroundings().options, server.programs.major);
+        (server.running()?, &server.surroundings().options, server.programs.major());
     let look = move || {
         let layout = Layout::of(&options.pgdata, major);
         (layout.check_complete(), family::is_ready(&options.pgdata), layout)

@@ -7,7 +7,7 @@ use pgraft_client::rpc::Op;
 use pgraft_supervisor::keeper::{Condition, Directory, Outcome};
 use tokio::time::sleep;
 
-use super::{Jobs, leaving};
+use super::{Jobs, exchange, leaving};
 use crate::directory::major_of;
 use crate::node::REQUEST_LIMIT;
 use crate::notes::found_in;
@@ -34,6 +34,7 @@ pub(super) async fn examine(server: &Jobs) -> Result<Directory> {
     }
     aside(|| directory::finish(pgdata)).await?;
     if is_usable {
+        aside(|| exchange::enable_again(options)).await?;
         directory::check_contents(pgdata)?;
     }
     if major_of(pgdata).is_none() {

@@ -66,8 +66,8 @@ async fn fill_in_place(server: &Jobs, name: &str, mut command: Command, at: &Pat
     let folder = at.to_owned();
     aside(move || files::private_folder(&folder)).await?;
     run_tool(name, server.as_writer(&mut command)).await?;
-    if major_of(at) != Some(server.programs.major) {
-        let major = server.programs.major;
+    if major_of(at) != Some(server.programs.major()) {
+        let major = server.programs.major();
         return passing(format!("{name} has made no data directory of version {major} in $PGDATA"));
     }
     // The command of an operator need not sync.
@@ -134,7 +134,7 @@ async fn size_of(server: &Jobs, primary: ServerId) -> Result<Size> {
 }
 
 pub(super) async fn measure(server: &Jobs, primary: ServerId) -> Result<()> {
-    let (options, major) = (&server.surroundings().options, server.programs.major);
+    let (options, major) = (&server.surroundings().options, server.programs.major());
     let (size, pgdata) = (size_of(server, primary).await?, &options.pgdata);
     aside(move || {
         // These are removed first.
@@ -154,7 +154,7 @@ pub(super) async fn measure(server: &Jobs, primary: ServerId) -> Result<()> {
 }
 
 pub(super) async fn survey(server: &Jobs, primary: ServerId) -> Result<Folders> {
-    let (options, major) = (&server.surroundings().options, server.programs.major);
+    let (options, major) = (&server.surroundings().options, server.programs.major());
     let (pgdata, saved) = (&options.pgdata, own_files::saved(options));
     let is_copy = server.keeper().phase() == Phase::Copying;
     server.claim_directory().await?;
@@ -228,7 +228,7 @@ pub(super) async fn clear(server: &Jobs, how: Clearing) -> Result<()> {
             }
             Clearing::Resume => {}
         }
-        layout.move_aside().and_then(|()| files::rename(&moving, &restoring))
+        layout.move_to(old_folder).and_then(|()| files::rename(&moving, &restoring))
     })
     .await
 }

@@ -44,7 +44,7 @@ pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
     let layout = aside(|| {
         // The data directory is whole, so its own files are the newest.
         files::discard(&own_files::saved(options))?;
-        let layout = Layout::of(pgdata, programs.major);
+        let layout = Layout::of(pgdata, programs.major());
         layout.check_complete().map(|()| layout)
     })
     .await;
@@ -108,7 +108,7 @@ pub(super) async fn start(server: &Jobs, id: JobId) -> Result<u16> {
             Purpose::Standby { restores } => become_standby(
                 pgdata,
                 &launch,
-                restores && around.programs.major >= two_phase::FIRST_FAULTY_MAJOR,
+                restores && around.programs.major() >= two_phase::FIRST_FAULTY_MAJOR,
             )?,
             _ => launch.purpose = become_ordinary(pgdata, &launch.control)?,
         }

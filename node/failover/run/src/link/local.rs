@@ -27,7 +27,7 @@ pub(crate) fn connection_string(server: &Hub, port: u16) -> String {
         ("sslnegotiation=postgres", 17),
         ("min_protocol_version=3.0 max_protocol_version=3.0", 18),
     ];
-    let fixed = fixed.iter().filter(|(_, first)| server.programs.major >= *first);
+    let fixed = fixed.iter().filter(|(_, first)| server.programs.major() >= *first);
     let fixed = Vec::from_iter(fixed.map(|(options, _)| *options)).join(" ");
     let database = sql::database().replace('\\', "\\\\").replace('\'', "\\'");
     format!("host={} port={port} dbname='{database}' {fixed}", folder.display())

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Era, Position, ServerId};
 use pgraft_run_types::control;
 use pgraft_supervisor::keeper::Keeper;
 use serde::de::DeserializeOwned;
@@ -74,6 +74,46 @@ pub(crate) enum Purpose {
     Values,
     /// Asks a server to pause its pool. It closes the connection when that is done.
     Pause(pgraft_supervisor::pool::Moment),
+    /// Asks for [`Reply::Findings`].
+    Era(Inquiry),
+}
+
+impl Purpose {
+    /// Whether it makes sense between servers with different databases.
+    fn spans_eras(&self) -> bool {
+        matches!(self, Purpose::Status | Purpose::Era(_))
+    }
+}
+
+/// What a server is asked before a restore, an upgrade or an undo.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Inquiry {
+    Slots,
+    /// Lets the primary end its segment.
+    Archive,
+    Restore,
+    Upgrade {
+        era: Era,
+        links: bool,
+        rehearses: bool,
+    },
+    Undo(Era),
+}
+
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Findings {
+    /// What would stop the operation.
+    pub(crate) problems: Vec<String>,
+    /// The operator's slots: the name, whether it is logical, and whether it is in use.
+    pub(crate) slots: Vec<(String, bool, bool)>,
+    pub(crate) subscriptions: Vec<String>,
+    /// If the WAL is archived: whether pgBackRest does it.
+    pub(crate) archiver: Option<bool>,
+    /// For an undo: whether the server has the former database, and the primary no new commit.
+    pub(crate) has_former: bool,
+    pub(crate) is_unchanged: bool,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -89,6 +129,7 @@ pub(crate) enum Reply {
     Lacking(Vec<Name>),
     /// All settings of the server.
     Values(Vec<pgraft_run_types::config::Difference>),
+    Findings(Findings),
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -231,10 +272,16 @@ pub(super) async fn dial_noting(
         return passing(format!("{}: {why}", member.gate));
     }
     link.1 = Some(server.peers.add(peer));
-    let major = server.programs.major;
+    if server.keeper().is_outdated() && !purpose.spans_eras() {
+        return passing("this server is changing its database");
+    }
+    let major = server.programs.major();
     link.send(&Hello { version: VERSION, system, major, from, to, purpose }).await?;
     match link.receive().await? {
         Reply::Refused(why) => passing(why),
+        Reply::OtherMajor(_) if server.keeper().cluster().is_some_and(|it| it.system != system) => {
+            passing("the cluster has another database now")
+        }
         Reply::OtherMajor(theirs) => refuse(format!(
             "{} runs PostgreSQL {theirs}, but this server has version {major}; name the programs \
              of version {theirs} with --bindir",
@@ -278,10 +325,11 @@ fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
         None => format!("{own} does not know this server yet"),
         Some(_) if let Some(why) = peer.refusal(cluster, server.tls().as_ref()) => why,
         Some(_) if Some(hello.to) != keeper.id() => format!("the address belongs to {own}"),
+        Some(_) if hello.purpose.spans_eras() => return None,
+        Some(_) if keeper.is_outdated() => format!("{own} is changing its database"),
         Some(_) => {
-            let is_other = hello.major != server.programs.major;
-            let matters = !matches!(hello.purpose, Purpose::Status);
-            return (is_other && matters).then_some(Reply::OtherMajor(server.programs.major));
+            let is_other = hello.major != server.programs.major();
+            return is_other.then_some(Reply::OtherMajor(server.programs.major()));
         }
     };
     Some(Reply::Refused(why))

@@ -66,6 +66,7 @@ pub(crate) fn overview(server: &Links, mut servers: Vec<Status>) -> Overview {
         paused: cluster.paused,
         failover_after_ms: cluster.failover_after_ms,
         problem: None,
+        operation: None,
         servers,
     }
 }

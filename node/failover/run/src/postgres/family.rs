@@ -34,7 +34,7 @@ fn is_postgres(pid: i64) -> bool {
 }
 
 /// The id of a server that runs in this data directory.
-fn running_in(pgdata: &Path) -> Option<u32> {
+pub(crate) fn running_in(pgdata: &Path) -> Option<u32> {
     let pid: u32 = pid_file_line(pgdata, 0)?.trim_start_matches('-').parse().ok()?;
     // The id can belong to another process by now, and the file can be a copy.
     let its_folder = fs::read_link(format!("/proc/{pid}/cwd")).ok()?;

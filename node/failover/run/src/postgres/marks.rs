@@ -60,7 +60,7 @@ impl Marks {
         }
     }
 
-    fn parse(&self, text: &str) -> Option<Name> {
+    pub(crate) fn parse(&self, text: &str) -> Option<Name> {
         let part = |at: usize| u32::from_str_radix(text.get(at..at + 8)?, 16).ok();
         let name = match text.ends_with(".history") {
             true => Name::History(part(0).filter(|timeline| *timeline > 1)?),

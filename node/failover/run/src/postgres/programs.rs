@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use pgraft_failover::Position;
 use tokio::process::Command;
@@ -18,42 +19,59 @@ const DEBIAN: &str = "/usr/lib/postgresql";
 /// The program that runs the commands of the operator.
 pub(crate) const SHELL: &str = "/bin/sh";
 
-/// One installation of PostgreSQL.
-#[derive(Clone, Debug)]
-pub(crate) struct Programs {
-    bindir: PathBuf,
-    pub(crate) major: u32,
-}
+/// One installation of PostgreSQL: its folder, and its major version. Only the job that exchanges
+/// the data directory changes that of the server.
+#[derive(Debug)]
+pub(crate) struct Programs(Mutex<(PathBuf, u32)>);
 
 impl Programs {
     pub(crate) async fn find(bindir: Option<&Path>, pgdata: &Path) -> Result<Programs> {
         let Some(bindir) = bindir.map(Path::to_owned).or_else(|| search(major_of(pgdata))) else {
             return refuse("the program postgres was not found; name its folder with --bindir");
         };
-        let bindir = std::path::absolute(&bindir).at(&bindir)?;
+        let programs = Programs::at(&bindir).await?;
+        match major_of(pgdata) {
+            Some(major) if major != programs.major() => refuse(format!(
+                "{} is a data directory of PostgreSQL {major}, but {} has version {}; name the \
+                 programs of version {major} with --bindir",
+                pgdata.display(),
+                programs.bindir().display(),
+                programs.major()
+            )),
+            _ => Ok(programs),
+        }
+    }
+
+    pub(crate) async fn at(bindir: &Path) -> Result<Programs> {
+        let bindir = std::path::absolute(bindir).at(bindir)?;
         for name in ["postgres", "pg_controldata", "pg_basebackup", "pg_rewind", "initdb"] {
             if !bindir.join(name).exists() {
                 let bindir = bindir.display();
                 return refuse(format!("{bindir} has no program {name}; correct --bindir"));
             }
         }
-        let mut programs = Programs { bindir, major: 0 };
-        let version = output(programs.command("postgres").arg("--version")).await?;
-        programs.major = first_number(&version).unwrap_or_default();
-        match major_of(pgdata) {
-            Some(major) if major != programs.major => refuse(format!(
-                "{} is a data directory of PostgreSQL {major}, but {} has version {}; name the \
-                 programs of version {major} with --bindir",
-                pgdata.display(),
-                programs.bindir.display(),
-                programs.major
-            )),
-            _ => Ok(programs),
-        }
+        let version = output(Command::new(bindir.join("postgres")).arg("--version")).await?;
+        Ok(Programs(Mutex::new((bindir, first_number(&version).unwrap_or_default()))))
+    }
+
+    fn locked(&self) -> MutexGuard<'_, (PathBuf, u32)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn bindir(&self) -> PathBuf {
+        self.locked().0.clone()
+    }
+
+    pub(crate) fn major(&self) -> u32 {
+        self.locked().1
+    }
+
+    pub(crate) fn change_to(&self, other: &Programs) {
+        self.locked().clone_from(&other.locked());
     }
 
     pub(crate) fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(self.bindir.join(program));
+        let mut command = Command::new(self.bindir().join(program));
         command.stdin(Stdio::null());
         command
     }
@@ -73,7 +91,7 @@ impl Programs {
 
     /// A command of the operator. It finds the programs, and has the variable `PGDATA`.
     pub(crate) fn shell(&self, line: &str, pgdata: &Path) -> Command {
-        let mut path = self.bindir.clone().into_os_string();
+        let mut path = self.bindir().into_os_string();
         path.push(":");
         path.push(std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into()));
         let mut command = Command::new(SHELL);

@@ -37,7 +37,7 @@ pub(crate) const FIXED: [(&str, &str); 14] = [
 
 /// A standby needs at least the primary's values: the setting, its label in `pg_controldata`, and
 /// our own minimum.
-const AT_LEAST: [(&str, &str, u64); 6] = [
+pub(crate) const AT_LEAST: [(&str, &str, u64); 6] = [
     ("max_connections", "max_connections setting", 0),
     ("max_worker_processes", "max_worker_processes setting", 4),
     ("max_wal_senders", "max_wal_senders setting", 20),
@@ -83,7 +83,8 @@ impl Configured {
             asked.spawn(scope::inherit(value));
         }
         let values: Result<_> = asked.join_all().await.into_iter().collect();
-        let mut configured = Configured { values: values?, chosen: vec![], major: programs.major };
+        let mut configured =
+            Configured { values: values?, chosen: vec![], major: programs.major() };
         for (name, default) in defaults::REPLACED {
             let command = show(programs, &options.pgdata, &options.postgres_options, name);
             if configured.get(name) == default

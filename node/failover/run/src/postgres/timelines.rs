@@ -97,7 +97,7 @@ impl Timelines {
     }
 
     /// Reads the WAL of a timeline and of its ancestors.
-    pub(super) fn reader(&self, timeline: u32, sizes: (u64, u64)) -> Reader {
+    pub(crate) fn reader(&self, timeline: u32, sizes: (u64, u64)) -> Reader {
         Reader::new(self.0.clone(), self.wal(Position { timeline, lsn: u64::MAX }), sizes)
     }
 }

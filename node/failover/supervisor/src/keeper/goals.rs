@@ -62,6 +62,14 @@ impl Keeper {
             _ if self.is_leaving() => {
                 return Err(format!("{name} has left its cluster, or is leaving it; {SEE_STATUS}"));
             }
+            Goal::ReleasePrimary(_) | Goal::ReleaseStandby(_)
+                if self.operation().is_some() || self.is_outdated() =>
+            {
+                return Err(format!("a restore or an upgrade has not ended; {SEE_STATUS}"));
+            }
+            Goal::Reinit if self.is_outdated() => {
+                return Err(format!("{name} is changing its database; {SEE_STATUS}"));
+            }
             Goal::Restart => self.restart(),
             Goal::Reinit if self.cluster.as_ref().map(|it| it.primary) == self.id => {
                 return Err(format!("{name} is no standby; {SEE_STATUS}"));
@@ -184,7 +192,7 @@ impl Keeper {
 
     pub(super) fn pursue_goals(&mut self) {
         let (epoch, until_ms) = match self.ending {
-            None if !self.is_leaving() => return self.pursue_copy(),
+            None if !self.is_leaving() && !self.is_outdated() => return self.pursue_copy(),
             Some(Ending::HandingOver { epoch, until_ms }) => (epoch, until_ms),
             _ => return,
         };

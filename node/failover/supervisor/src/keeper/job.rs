@@ -2,6 +2,7 @@
 
 use pgraft_failover::{Position, ServerId};
 
+use super::notes::Notes;
 use crate::directory::{Found, Marker, Rewind};
 use crate::wal::Wal;
 
@@ -103,6 +104,25 @@ pub enum Job {
     Unmark,
     /// Record that the server has left its cluster.
     Abandon,
+    /// Do what this operation needs from the stopped primary, for example run `pg_upgrade`.
+    Convert(u64),
+    /// Tell the machine that the primary has stopped, and read the result.
+    Refound {
+        /// The operation.
+        number: u64,
+        /// The epoch of the primary.
+        epoch: u64,
+        /// The system identifier of the new database.
+        system: u64,
+    },
+    /// Read the machine linearizably.
+    Consult,
+    /// Store the notes and the own files of the data directory, and find the programs for this era.
+    Pack(u64),
+    /// Move the data directory to the shelf of its era.
+    Shelve,
+    /// Fill it from the shelf of the era in the notes, if that exists.
+    Unshelve,
 }
 
 impl Job {
@@ -139,6 +159,10 @@ impl Job {
             Job::Flush(_) => "the flush on the primary",
             Job::Seal(_) | Job::Release(_) | Job::Unmark => "the release",
             Job::Abandon => "the departure from the cluster",
+            Job::Convert(_) => "the work on the stopped database",
+            Job::Refound { .. } | Job::Consult => "the change of the database",
+            Job::Pack(_) | Job::Shelve => "the move of the former database",
+            Job::Unshelve => "the move of the next database",
         }
     }
 
@@ -191,7 +215,7 @@ pub enum Outcome {
     NeedsStart,
     /// For `Examine`.
     Examined(Directory),
-    /// For `Configure` and `Adopt`: the system identifier of the marked data directory.
+    /// For `Configure`, `Adopt` and `Convert`: the system identifier of the marked data directory.
     Marked(u64),
     /// For `Start`: the port.
     Started(u16),
@@ -207,4 +231,6 @@ pub enum Outcome {
     NotRewound(Rewind, String),
     /// For `Seal`: the start of the last record.
     Sealed(Position),
+    /// For `Unshelve`: the notes of the shelf.
+    Unshelved(Option<Notes>),
 }

@@ -88,7 +88,9 @@ impl Keeper {
             self.inform(format!("{name} is appointed as the primary {numbers}"));
             self.turn.returns = false;
         }
+        let era = self.eras().map_or(self.notes.wanted.era, |eras| eras.current.number);
         self.cluster = Some(cluster.clone());
+        self.notice_eras(era != cluster.eras.current.number);
         self.feed(Input::Observed(cluster));
     }
 
@@ -112,7 +114,8 @@ impl Keeper {
     }
 
     pub(super) fn register(&mut self) {
-        let Some(command) = self.leave_while_refilling().or_else(|| self.registration()) else {
+        let urgent = self.verdict_on_era().or_else(|| self.leave_while_refilling());
+        let Some(command) = urgent.or_else(|| self.registration()) else {
             return;
         };
         let is_on_its_way = |(sent, at_ms): &(Command, u64)| {

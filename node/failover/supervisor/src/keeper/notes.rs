@@ -52,6 +52,10 @@ pub struct Notes {
     pub failed_turns: u8,
     /// One bit for each defect of the last primary that has served.
     pub usual_defects: u64,
+    /// The era of the data directory.
+    pub era: u64,
+    /// While its files are moved: the era that it gets. The old files are gone if that is `era`.
+    pub next_era: Option<u64>,
 }
 
 impl Notes {

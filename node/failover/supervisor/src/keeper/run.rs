@@ -124,10 +124,14 @@ impl Keeper {
             Gate::Lead { .. } if self.is_stopping() => Duty::Stop,
             Gate::Lead { .. } => Duty::Lead,
             Gate::Follow { .. } => Duty::Store,
+            Gate::Closed if matches!(self.job(), Some(Job::Convert(_))) => Duty::Wait,
             Gate::Closed if self.is_awaited() && self.fate.is_none() => Duty::Promote,
             Gate::Closed => Duty::Wait,
         };
         self.health.pass(ms, duty);
+        if self.pass_gap(ms) {
+            self.pool.prolong();
+        }
         self.pool.pass(ms);
         if self.last_pulse.is_some_and(|(end, _)| self.run.flushed >= end) {
             self.health.stored();
@@ -266,6 +270,11 @@ impl Keeper {
             Task::Checkpoint => Job::Checkpoint,
             Task::Prepare => Job::Prepare,
             Task::Drain => Job::Drain,
+            Task::HandOver(_) if let Some(number) = self.due_operation() => {
+                self.inform("PostgreSQL stops, because the cluster gets another database");
+                self.stop_and_be_awaited(Stop::Fast);
+                Job::Convert(number)
+            }
             Task::HandOver(to) if Some(to) == self.id => {
                 self.inform("restarting PostgreSQL; this server stays the primary");
                 self.stop_and_be_awaited(Stop::Fast);

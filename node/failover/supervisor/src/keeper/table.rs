@@ -1,7 +1,7 @@
 //! The job that follows each job and outcome. docs/INTERNALS.md has a diagram of this table, and a
 //! test compares the diagram with the rows that the simulation has reached.
 
-use pgraft_failover::Position;
+use pgraft_failover::{Command, Position, Step};
 
 use super::Keeper;
 use super::failures::START;
@@ -41,7 +41,7 @@ impl Keeper {
                 return Some(job);
             }
             (Job::Measure(_), Failed(why)) if self.refill.run_can_go_on => self.postpone(job, &why),
-            (_, Failed(why)) => return Some(self.fail(job.description(), &why)),
+            (_, Failed(why)) => return Some(self.on_failed(job, &why)),
 
             (Job::Examine, Outcome::Examined(found)) => return Some(self.on_examined(found)),
             (Job::Admit, Done) => return self.on_admitted(),
@@ -87,9 +87,19 @@ impl Keeper {
                 return Some(Job::Examine);
             }
             (Job::Unmark, Done) => self.failures.overcome_all(),
-            (_, outcome) => return self.after_refilling(job, outcome),
+            (_, outcome) => return self.after_era_job(job, outcome),
         }
         None
+    }
+
+    fn on_failed(&mut self, job: Job, why: &str) -> Job {
+        if let Job::Convert(number) = job {
+            let why = format!("on {}, {why}", self.setup.name);
+            self.orders.commands.push(Command::Era(number, Step::Cancel(why)));
+        }
+        let next = self.fail(job.description(), why);
+        // A restore may be the remedy for this very data directory.
+        if job == Job::Examine && self.is_outdated() { Job::Consult } else { next }
     }
 
     fn on_examined(&mut self, directory: Directory) -> Job {
@@ -118,7 +128,9 @@ impl Keeper {
             self.record_failure(Job::Unmark.description(), "it was interrupted; try again");
         }
         let notes = self.notes.wanted;
-        if notes.condition != Condition::Usable {
+        if self.is_outdated() {
+            return self.consult();
+        } else if notes.condition != Condition::Usable {
             self.note_unusable(notes.condition, Position::default());
             return Job::Admit;
         }
@@ -132,7 +144,12 @@ impl Keeper {
     }
 
     fn on_admitted(&mut self) -> Option<Job> {
-        if self.run.system.is_some_and(|system| self.refuses_foreign(system)) {
+        if self.cluster.is_none() {
+            self.notes.wanted.era = 0;
+        }
+        if self.is_outdated() {
+            return Some(self.consult());
+        } else if self.run.system.is_some_and(|system| self.refuses_foreign(system)) {
             return None;
         }
         match self.run.worth {

@@ -30,7 +30,7 @@ const STEP: &str = "the work as the primary";
 #[derive(Debug, Default)]
 pub(super) struct Turn {
     /// The last epoch in which this process was appointed, and the time.
-    epoch: u64,
+    pub(super) epoch: u64,
     pub(super) since_ms: u64,
     /// Whether the standbys are to wait although PostgreSQL stops.
     pub(super) returns: bool,

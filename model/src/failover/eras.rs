@@ -1,0 +1,93 @@
+//! Restores and major upgrades: the seal of the primary, and the exchange of the data directories.
+
+use pgraft_failover::{Command, Era, Kind, Loss, ServerId, Stage, Step, Target};
+use pgraft_model_postgres::{Data, Record};
+use pgraft_supervisor::{Contents, Gate, Task};
+
+use super::planted_bug::PlantedBug;
+use super::world::{Scope, World};
+
+/// The number of the new era. It is also the first record of a restored database, and the system
+/// identifier of an upgraded one, which has the same records as before.
+pub(super) const NEW: u64 = 99;
+
+fn begin(known: u64, kind: Kind, server: ServerId) -> Command {
+    let [present, era] = [known, known + NEW].map(|number| Era { number, ..Era::default() });
+    Command::Era(known, Step::Begin { era, kind, server, is_alone: false, present })
+}
+
+fn pass(stage: Stage) -> Command {
+    Command::Era(NEW, Step::Pass(stage, String::new()))
+}
+
+pub(super) fn upgrade() -> Vec<Command> {
+    vec![begin(0, Kind::Upgrade { links: true, slots: Vec::new() }, 0), pass(Stage::Preparing)]
+}
+
+pub(super) fn restore() -> Vec<Command> {
+    let first = begin(0, Kind::Restore { target: Target::Lsn(1), from: None }, 1);
+    vec![first, pass(Stage::Preparing), pass(Stage::Ready), pass(Stage::Accepted)]
+}
+
+pub(super) fn undo() -> Command {
+    begin(NEW, Kind::Undo(Loss::Commits), 0)
+}
+
+/// A restored database and the one before it owe each other no commits.
+pub(super) fn are_related(one: &[Record], other: &[Record]) -> bool {
+    let is_restored = |it: &[Record]| it.first().is_some_and(|first| first.content == NEW);
+    is_restored(one) == is_restored(other)
+}
+
+impl World {
+    pub(super) fn stage(&self) -> Option<Stage> {
+        self.cluster.as_ref()?.eras.stage()
+    }
+
+    /// The primary stops and sends its seal. It can start again before the seal arrives.
+    pub(super) fn seal(&mut self, scope: &Scope, id: ServerId) {
+        let operation = self.cluster.as_ref().and_then(|it| it.eras.operation.clone());
+        let server = self.server_mut(id);
+        let (Gate::Lead { epoch }, Some(it), Some(mut data)) =
+            (server.gate, operation, server.data.clone())
+        else {
+            return;
+        };
+        if let Kind::Upgrade { .. } = it.kind {
+            data.system = NEW;
+            server.shelves.insert(NEW, (Some(data.clone()), Some(Contents::Complete)));
+        }
+        if scope.bug != Some(PlantedBug::SealBeforeStop) {
+            (server.supervisor, server.gate, server.lease_ms) = Default::default();
+            server.task = Some(Task::Restart);
+        }
+        let command = Command::Era(it.era.number, Step::Seal { epoch, system: data.system });
+        if !self.commands.contains(&command) {
+            self.commands.push(command);
+        }
+    }
+
+    /// The founder gives the new database up.
+    pub(super) fn object(&mut self, scope: &Scope) {
+        let founder = self.cluster.as_ref().map_or(0, |it| it.primary);
+        self.apply(scope, Command::Era(NEW, Step::Object(founder, String::new())));
+    }
+
+    /// Before a start: takes the database of the cluster's era.
+    pub(super) fn exchange(&mut self, scope: &Scope, id: ServerId) {
+        let is_other =
+            |it: &&pgraft_failover::Cluster| it.eras.current.number != self.server(id).era;
+        let Some(cluster) = self.cluster.as_ref().filter(is_other).cloned() else { return };
+        let (era, server) = (cluster.eras.current.number, self.server_mut(id));
+        let mut own = (server.data.take(), server.contents);
+        if cluster.eras.former.iter().any(|it| it.is_linked && it.primary == id) {
+            // The new version changes the files.
+            own.0.iter_mut().for_each(|data| data.records.truncate(1));
+            own = if scope.bug == Some(PlantedBug::LinkedFilesCount) { own } else { (None, None) };
+        }
+        server.shelves.insert(std::mem::replace(&mut server.era, era), own);
+        let restored = (cluster.primary == id && era == NEW)
+            .then(|| (Data { system: cluster.system, ..Data::create(NEW) }, Contents::Complete));
+        (server.data, server.contents) = server.shelves.remove(&era).unwrap_or(restored.unzip());
+    }
+}

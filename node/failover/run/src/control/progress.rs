@@ -1,0 +1,55 @@
+//! Describes a restore or an upgrade, for the status and for the command that follows it.
+
+use pgraft_failover::{Kind, Stage};
+use pgraft_run_types::control::{Role, Server as Status};
+use pgraft_run_types::eras::Progress;
+use pgraft_supervisor::keeper::Keeper;
+
+pub(super) fn operation(keeper: &Keeper) -> Option<String> {
+    let eras = keeper.eras()?;
+    let Some(it) = &eras.operation else {
+        let undo = if eras.former.is_some() { "--undo returns to it, and " } else { "" };
+        let text = format!("each server keeps the previous database; {undo}--finish deletes it");
+        return (!eras.kept.is_empty()).then_some(text);
+    };
+    let what = match it.kind {
+        Kind::Restore { .. } => "the restored database".to_owned(),
+        Kind::Upgrade { .. } => format!("PostgreSQL {}", it.era.major),
+        Kind::Undo(_) => "the former database".to_owned(),
+    };
+    let name = keeper.name_of(it.server);
+    Some(match it.stage {
+        Stage::Preparing | Stage::Accepted => format!("{name} prepares {what}"),
+        Stage::Ready => {
+            format!("{}; run `pgraft failover restore --accept` or `--cancel`", it.report)
+        }
+        Stage::Due => format!("the primary stops, to make way for {what}"),
+        Stage::Closed if it.is_alone => format!("{name} starts {what}"),
+        Stage::Closed => {
+            format!("{name} starts {what}, and takes commits when enough standbys have a copy")
+        }
+        Stage::Open => format!("the cluster has changed to {what}"),
+    })
+}
+
+pub(super) fn of(keeper: &Keeper, servers: &[Status]) -> Progress {
+    let eras = keeper.eras().cloned().unwrap_or_default();
+    let note = |it: &Status| (!it.note.is_empty()).then(|| format!("  {}: {}", it.name, it.note));
+    // A server that is away, or fails again and again, must not keep the command from ending.
+    let is_busy = |it: &Status| {
+        let has_waste = it.shelves.iter().flatten().any(|era| eras.is_over(*era));
+        it.role != Role::Unknown
+            && !it.note.contains("has failed")
+            && (has_waste || it.blank || !it.complete || it.role == Role::Waiting)
+    };
+    let primary = servers.iter().find(|it| it.role == Role::Primary && it.open);
+    let is_running = eras
+        .stage()
+        .map_or(primary.is_some() && servers.iter().any(is_busy), |it| it != Stage::Ready);
+    let result = primary
+        .filter(|_| eras.stage().is_none())
+        .map(|it| format!("{} is the primary, with PostgreSQL {}", it.name, eras.current.major));
+    let state = operation(keeper).filter(|_| eras.stage().is_some() || !is_running);
+    let lines = result.into_iter().chain(state).chain(servers.iter().filter_map(note)).collect();
+    Progress { number: eras.last, lines, is_running, failure: eras.failure }
+}

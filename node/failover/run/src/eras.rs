@@ -1,0 +1,216 @@
+//! The work for a restore or a major upgrade that runs beside the jobs. It changes only shelves.
+//!
+//! * `restore`, `backups`, `archive`: recover a backup, and show it to the operator
+//! * `times`: reads and writes times in the zone of the server's log
+//! * `upgrade`, `rehearsal`: run `pg_upgrade`, and find out beforehand whether it would work
+
+mod archive;
+mod backups;
+pub(crate) mod rehearsal;
+mod restore;
+pub(crate) mod times;
+pub(crate) mod upgrade;
+
+use std::cell::RefCell;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use pgraft_failover::{Kind, Operation, Stage, Step};
+use pgraft_supervisor::keeper::Keeper;
+use rustix::process::Signal;
+use tokio::process::Command;
+use tokio::sync::Mutex;
+use tokio::time::sleep;
+
+use crate::gate::Gateway;
+use crate::hub::builds_on;
+use crate::machine::read_linearizably;
+use crate::node::REQUEST_LIMIT;
+use crate::postgres::children::{self, WRITER, output, run_tool};
+use crate::postgres::family;
+use crate::postgres::settings::show;
+use crate::scope::{self, Scope, aside};
+use crate::trouble::{Result, passing};
+use crate::{files, layout, shelves};
+
+const POLL: Duration = Duration::from_millis(100);
+const RETRY: Duration = Duration::from_secs(1);
+/// The port in the name of the socket of a second server.
+const PORT: u16 = 5432;
+const TIDYING: &str = "the removal of a former database";
+
+pub(crate) struct Workshop {
+    gateway: Gateway,
+    /// For the status.
+    doing: RefCell<String>,
+    shelves: RefCell<Vec<u64>>,
+    /// Held by the work that uses [`Workshop::side`].
+    turn: Mutex<()>,
+}
+
+builds_on!(Workshop, gateway: Gateway);
+
+impl Workshop {
+    pub(crate) fn new(gateway: Gateway) -> Workshop {
+        let (doing, shelves, turn) = Default::default();
+        Workshop { gateway, doing, shelves, turn }
+    }
+
+    pub(crate) fn shelves(&self) -> Vec<u64> {
+        self.shelves.borrow().clone()
+    }
+
+    pub(crate) fn doing(&self) -> String {
+        self.doing.borrow().clone()
+    }
+
+    /// The folder for the socket and the rules of a second server. Only this user can enter it.
+    fn side(&self) -> PathBuf {
+        self.sockets.join("side")
+    }
+
+    fn side_id(&self) -> String {
+        format!("{} beside", layout::identity(&self.options.data_dir).unwrap_or_default())
+    }
+
+    /// Prepares a program that writes into a shelf.
+    fn as_side<'a>(&self, command: &'a mut Command) -> &'a mut Command {
+        command.env(WRITER, self.side_id()).stderr(Stdio::piped())
+    }
+
+    /// Ends the programs of earlier work on a shelf, and returns its path.
+    async fn claim(&self, era: u64) -> Result<PathBuf> {
+        let (id, shelf) = (self.side_id(), layout::shelf(&self.options.pgdata, era));
+        aside(move || children::end_all(None, Some(&id))).await;
+        family::wait_until_unused(&shelf).await?;
+        let side = self.side();
+        aside(move || {
+            files::remove(&side).and_then(|()| files::private_folder(&side))?;
+            files::write(&side.join("hba"), "local all all trust\n")
+        })
+        .await?;
+        Ok(shelf)
+    }
+
+    async fn discard(&self, era: u64) -> Result<PathBuf> {
+        let (shelf, around) = (self.claim(era).await?, self.surroundings());
+        aside(move || shelves::discard(&around.options, era, around.programs.major())).await?;
+        Ok(shelf)
+    }
+
+    async fn new_shelf(&self, era: u64) -> Result<PathBuf> {
+        let folders = [shelves::record(&self.options, era), self.discard(era).await?];
+        let shelf = folders[1].clone();
+        aside(move || folders.iter().try_for_each(|it| files::private_folder(it))).await?;
+        Ok(shelf)
+    }
+
+    /// The settings with which a second server takes nothing that the first one needs.
+    fn apart(&self, pgdata: &Path) -> Vec<String> {
+        let side = self.side();
+        let side = side.display();
+        let fixed = "--listen_addresses= --ssl=off --logging_collector=off \
+                     --synchronous_standby_names= --huge_pages=off --shared_buffers=128MB \
+                     --wal_log_hints=on --lc_messages=C --log_destination=stderr";
+        let own = [
+            format!("--data_directory={}", pgdata.display()),
+            format!("--port={PORT}"),
+            format!("--unix_socket_directories={side}"),
+            format!("--hba_file={side}/hba"),
+            format!("--external_pid_file={side}/pid"),
+        ];
+        fixed.split(' ').map(str::to_owned).chain(own).collect()
+    }
+
+    /// Runs a second server during `work`, and then shuts it down.
+    async fn with_server<T>(
+        &self,
+        (mut command, shelf): (Command, &Path),
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let lock = shelf.join("postmaster.pid");
+        aside(move || files::remove(&lock)).await?;
+        command.args(["--log_line_prefix=[beside] ", "--dynamic_shared_memory_type=mmap", "-D"]);
+        let mut runs = Box::pin(run_tool("postgres", self.as_side(command.arg(shelf))));
+        let work = async {
+            while !family::is_ready(shelf) {
+                sleep(POLL).await;
+            }
+            work.await
+        };
+        let result = tokio::select! {
+            ended = &mut runs => return ended.and(passing("the second server has been stopped")),
+            result = work => result,
+        };
+        family::running_in(shelf).inspect(|pid| family::signal(pid.cast_signed(), Signal::INT));
+        runs.await.and(result)
+    }
+
+    /// A setting of this server, also if its data directory is empty.
+    async fn setting(&self, name: &str) -> Result<String> {
+        let options = &self.options;
+        let mut command = show(&self.programs, &options.pgdata, &options.postgres_options, name);
+        let own = Some(output(&mut command).await?).filter(|value| !value.is_empty());
+        Ok(own.or_else(|| self.shared_value(name)).unwrap_or_default())
+    }
+
+    /// Repeats a step until the operation has left this stage.
+    async fn leave(&self, it: &Operation, stage: Stage, step: Step) {
+        let command = pgraft_failover::Command::Era(it.era.number, step);
+        let is_same = |now: &Operation| now.era == it.era && now.stage == stage;
+        let has_left = |keeper: &Keeper| !keeper.operation().is_some_and(is_same);
+        while !has_left(&self.keeper()) {
+            let _is_repeated = self.node.command(&command).await;
+            self.within(RETRY, has_left).await;
+        }
+    }
+}
+
+pub(crate) async fn serve(server: &'static Workshop) {
+    loop {
+        server.within(RETRY, |keeper| keeper.side_work().is_some()).await;
+        let _turn = server.turn.lock().await;
+        let options = &server.surroundings().options;
+        let all = aside(|| shelves::all(options)).await;
+        server.shelves.replace(all.clone());
+        for era in all.into_iter().filter(|era| server.keeper().discards(*era)) {
+            server.tried(TIDYING, scope::named(TIDYING, server.discard(era)).await.map(drop));
+        }
+        // After a start, the own copy of the machine can show a stage that is over.
+        let has_work = server.keeper().side_work().is_some();
+        if has_work && read_linearizably(server, REQUEST_LIMIT).await.is_err() {
+            sleep(POLL).await;
+            continue;
+        }
+        let Some(it) = server.keeper().side_work().cloned() else { continue };
+        let is_same = |now: &Operation| {
+            now.era == it.era && now.stage.max(Stage::Due) == it.stage.max(Stage::Due)
+        };
+        let scope = Scope::default();
+        tokio::select! {
+            biased;
+            () = server.when(|keeper| !keeper.side_work().is_some_and(is_same)) => {}
+            () = scope.run("the work on the next database", Box::pin(work(server, &it))) => {}
+        }
+        scope.ended().await;
+        server.doing.take();
+    }
+}
+
+async fn work(server: &Workshop, it: &Operation) {
+    let result = match (&it.kind, it.stage) {
+        (Kind::Upgrade { slots, .. }, Stage::Open) => upgrade::complete(server, slots).await,
+        (Kind::Undo(_), _) | (_, Stage::Open) => Ok(()),
+        (Kind::Upgrade { .. }, _) => upgrade::create(server, &it.era).await.map(drop),
+        (Kind::Restore { target, from }, _) => {
+            restore::run(server, it, *target, from.as_deref()).await
+        }
+    };
+    let stage = server.keeper().operation().map_or(it.stage, |now| now.stage);
+    let step = match result.map_err(|why| format!("on {}, {why}", server.options.name)) {
+        Err(why) if stage < Stage::Closed => Step::Cancel(why),
+        result => Step::Pass(stage, result.err().unwrap_or_default()),
+    };
+    server.leave(it, stage, step).await;
+}

@@ -1,0 +1,178 @@
+//! Fetches the WAL for a restore into the shelf, and cuts it off at the target. PostgreSQL cannot
+//! replay what it lacks, so no setting and no restart lets the database pass the target.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use pgraft_failover::{Appointment, Position, Query, Target};
+use pgraft_run_types::control::lsn_text;
+use pgraft_supervisor::Wal;
+use pgraft_supervisor::keeper::Keeper;
+
+use super::backups::{self, Backup, LABEL};
+use super::{Workshop, times};
+use crate::directory::WAL;
+use crate::files;
+use crate::postgres::children::run_tool;
+use crate::postgres::marks::{Marks, Name};
+use crate::postgres::records::Reader;
+use crate::postgres::scan::{Cut, Finding, Search};
+use crate::postgres::timelines::Timelines;
+use crate::scope::aside;
+use crate::trouble::{At, Result, passing};
+
+/// How long a segment that the primary has written may take to reach the archive.
+const ARCHIVER_LIMIT: Duration = Duration::from_secs(30);
+const INCOMING: &str = "pg_wal/RECOVERYXLOG";
+
+pub(super) struct Archive<'a> {
+    pub(super) server: &'a Workshop,
+    pub(super) shelf: &'a Path,
+    /// `restore_command`.
+    pub(super) line: String,
+    pub(super) target: Target,
+}
+
+impl Archive<'_> {
+    async fn fetch(&self, marks: &Marks, name: Name) -> Result<()> {
+        let (text, file, incoming) =
+            (marks.text(name), marks.file(name), self.shelf.join(INCOMING));
+        let fill = |part: &str| {
+            part.replace("%f", &text).replace("%p", INCOMING).replace("%r", &"0".repeat(24))
+        };
+        let line = Vec::from_iter(self.line.split("%%").map(fill)).join("%");
+        let mut command = backups::shell(self.server, &line, self.shelf);
+        command.env("PGBACKREST_ARCHIVE_ASYNC", "n");
+        if !self.shelf.join("global").exists() {
+            // pgBackRest needs a control file to find the archive.
+            let absolute = line.replace(INCOMING, &incoming.to_string_lossy());
+            command = self.server.programs.shell(&absolute, self.shelf);
+        }
+        let fetched = run_tool("restore_command", self.server.as_side(&mut command)).await;
+        aside(move || match fetched {
+            Ok(()) => files::rename(&incoming, &file),
+            failed => files::remove(&incoming).and(failed),
+        })
+        .await
+    }
+
+    /// The timelines that lead to the target. After an earlier restore or undo, they need not lead
+    /// to the present.
+    pub(super) async fn path(&self) -> Result<Wal> {
+        let (server, folder) = (self.server, self.shelf.join(WAL));
+        aside(move || files::private_folder(&folder)).await?;
+        let history: Vec<Appointment> =
+            server.node.query(Query::History).await?.unwrap_or_default();
+        let is_later =
+            |it: &Appointment| matches!(self.target, Target::Time(us) if us < it.time_ms * 1_000);
+        let next_era = history.iter().find(|it| it.begins_era() && is_later(it));
+        let present = server.keeper().cluster().map_or(1, |cluster| cluster.timeline);
+        for timeline in (2..=next_era.map_or(present, |it| it.timeline - 1)).rev() {
+            let path = |pgdata| Timelines::of(pgdata).wal(Position { timeline, lsn: u64::MAX });
+            if path(&server.options.pgdata).0.len() > 1 {
+                return Ok(path(&server.options.pgdata));
+            }
+            let _may_be_unused =
+                self.fetch(&Marks::new(self.shelf, 0), Name::History(timeline)).await;
+            if path(self.shelf).0.len() > 1 {
+                return Ok(path(self.shelf));
+            }
+        }
+        passing("restore_command finds no history file of this cluster; see the log of this server")
+    }
+
+    /// Completes the WAL of the backup on the shelf. Returns `None` if the backup is too new.
+    pub(super) async fn fetch_all(
+        &self,
+        path: &Wal,
+        backup: &Backup,
+    ) -> Result<Option<(u32, Cut)>> {
+        let (server, start) = (self.server, backup.start.lsn);
+        let control = server.programs.control_data(self.shelf).await?;
+        let (label, marks) = (self.shelf.join(LABEL), Marks::new(self.shelf, control.sizes().0));
+        let is_of_standby = backups::field(&fs::read_to_string(&label).at(&label)?, "BACKUP FROM")
+            == Some("standby");
+        let reader = Reader::new(self.shelf.join(WAL), path.clone(), control.sizes());
+        let backup = (start, is_of_standby.then(|| control.consistent_at().lsn));
+        let mut search =
+            Search { reader, target: self.target, backup, at: start, cut: Cut::default() };
+        let mut why = String::new();
+        for name in marks.segments(path, start) {
+            server.doing.replace(format!("fetching {} for the restore", marks.text(name)));
+            if let Err(trouble) = self.fetch_patiently(&marks, name).await {
+                why = format!("the archive lacks {} ({trouble})", marks.text(name));
+                break;
+            }
+            let finding;
+            (finding, search) = aside(move || (search.advance(), search)).await;
+            match finding {
+                Finding::NeedsMore => continue,
+                Finding::TooNew => return Ok(None),
+                Finding::NewTablespace => {
+                    why = "a tablespace was created then, so a later target needs a later backup"
+                        .to_owned()
+                }
+                Finding::Reached => {
+                    let (path, shelf, cut) = (path.clone(), self.shelf.to_owned(), search.cut);
+                    return aside(move || {
+                        trim(&shelf, &marks, &path, cut.lsn).map(|it| Some((it, cut)))
+                    })
+                    .await;
+                }
+            }
+            break;
+        }
+        if !search.is_consistent() {
+            return passing(format!("the WAL does not reach the end of the backup: {why}"));
+        }
+        let mut end = lsn_text(search.cut.lsn);
+        if let Some(us) = search.cut.commit_us {
+            end += &format!(", after the commit of {}", times::text(server, us).await?);
+        }
+        passing(format!("the last target that can be reached is {end}: {why}"))
+    }
+
+    async fn fetch_patiently(&self, marks: &Marks, name: Name) -> Result<()> {
+        let is_on_its_way = |keeper: &Keeper| match (name, keeper.notes().archived) {
+            (Name::Segment(start), Some(archived)) => {
+                let end = keeper.primary_end().or(keeper.leads().then(|| keeper.flushed()));
+                archived.lsn <= start.lsn && end.is_some_and(|end| start.lsn < end.lsn)
+            }
+            _ => false,
+        };
+        self.server.within(ARCHIVER_LIMIT, |keeper| !is_on_its_way(keeper)).await;
+        // A backup can have its own WAL.
+        self.fetch(marks, name)
+            .await
+            .or_else(|why| marks.file(name).exists().then_some(()).ok_or(why))
+    }
+}
+
+/// Leaves exactly the WAL before a position, and returns its timeline.
+fn trim(shelf: &Path, marks: &Marks, path: &Wal, lsn: u64) -> Result<u32> {
+    let place = path.0.partition_point(|end| end.lsn < lsn);
+    let (timeline, start) =
+        (path.0[place].timeline, (lsn - 1) / marks.segment_bytes * marks.segment_bytes);
+    let last = Position { timeline, lsn: start };
+    let kept = marks.file(Name::Segment(last));
+    // The last segment of a timeline is archived only as the first one of the next.
+    marks.segments(path, start).take(1).try_for_each(|it| files::rename(&marks.file(it), &kept))?;
+    files::zero_from(&kept, lsn - start)?;
+    for name in files::names(&shelf.join(WAL))?.iter().filter_map(|it| marks.parse(it)) {
+        if !matches!(name, Name::Segment(it) if it == last || (it < last && it.lsn < start)) {
+            files::remove(&marks.file(name))?;
+        }
+    }
+    let mut history = String::new();
+    for pair in path.0[..=place].windows(2) {
+        history += &format!(
+            "{}\t{}\tno recovery target specified\n",
+            pair[0].timeline,
+            lsn_text(pair[0].lsn)
+        );
+        files::write(&marks.file(Name::History(pair[1].timeline)), &history)?;
+    }
+    Timelines::of(shelf).skip(1, timeline)?;
+    marks.set_all_done(last).map(|()| timeline)
+}

@@ -1,0 +1,232 @@
+//! Lists the base backups, and copies one to a shelf: from a folder, or with pgBackRest.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use pgraft_client::socket::resolved;
+use pgraft_failover::Position;
+use serde_json::Value;
+use tokio::process::Command;
+
+use super::{Workshop, times};
+use crate::directory::WAL;
+use crate::files;
+use crate::layout::{self, Layout};
+use crate::postgres::children::{output, run_tool};
+use crate::postgres::programs::parse_lsn;
+use crate::scope::aside;
+use crate::trouble::{Result, passing};
+
+pub(super) const LABEL: &str = "backup_label";
+const SPACES: &str = "pg_tblspc";
+/// With this file, PostgreSQL would use the tablespaces of the running server.
+const MAP: &str = "tablespace_map";
+
+pub(super) struct Backup {
+    /// The folder, or the label of pgBackRest.
+    pub(super) name: String,
+    pub(super) start: Position,
+    pub(super) start_us: u64,
+}
+
+pub(super) fn field<'a>(label: &'a str, name: &str) -> Option<&'a str> {
+    label.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+}
+
+/// A command of the operator. pgBackRest takes the shelf for the data directory.
+pub(super) fn shell(server: &Workshop, line: &str, shelf: &Path) -> Command {
+    let mut command = server.programs.shell(line, shelf);
+    command.env("PGBACKREST_PG1_PATH", shelf).current_dir(shelf);
+    command
+}
+
+/// pgBackRest, with the options in `restore_command` that say where its backups are.
+async fn pgbackrest(server: &Workshop, shelf: &Path) -> Result<Command> {
+    let line = server.setting("restore_command").await?;
+    if !line.contains("pgbackrest")
+        || !line.contains("archive-get")
+        || line.contains([';', '|', '&'])
+    {
+        return passing(
+            "restore_command is no plain call of pgbackrest, so name the folder of your base \
+             backups with --from",
+        );
+    }
+    let others =
+        ["archive-", "%f", "%p", "--pg1-path=", "--spool-path=", "--process-max=", "--log-"];
+    let is_kept = |word: &&str| {
+        let word = word.trim_start_matches(['"', '\'']);
+        !others.iter().any(|it| word.starts_with(it)) && !word.starts_with("--archive-")
+    };
+    let line = Vec::from_iter(line.split(' ').filter(is_kept)).join(" ");
+    let mut command = shell(server, &format!("{line} \"$@\""), shelf);
+    command.args(["sh", "--log-level-console=off", "--log-level-stderr=warn"]);
+    Ok(command)
+}
+
+async fn info(server: &Workshop, shelf: &Path, set: Option<&str>) -> Result<Vec<Value>> {
+    let mut command = pgbackrest(server, shelf).await?;
+    command.args(["info", "--output=json"]).args(set.map(|label| format!("--set={label}")));
+    let all: Value = serde_json::from_str(&output(&mut command).await?).unwrap_or_default();
+    match all[0]["backup"].as_array().filter(|backups| !backups.is_empty()) {
+        Some(backups) => Ok(backups.clone()),
+        None => passing(format!("pgbackrest lists no backup: {}", all[0]["status"]["message"])),
+    }
+}
+
+/// The archives of `pg_basebackup --format=tar`, by the part before `.tar`.
+fn archives(folder: &Path) -> BTreeMap<String, PathBuf> {
+    let names = files::names(folder).unwrap_or_default().into_iter();
+    names.filter_map(|it| Some((it.split_once(".tar")?.0.to_owned(), folder.join(&it)))).collect()
+}
+
+async fn read(folder: &Path, name: &str) -> String {
+    let Some(base) = archives(folder).remove("base") else {
+        return fs::read_to_string(folder.join(name)).unwrap_or_default();
+    };
+    let mut tar = Command::new("tar");
+    output(tar.args(["--occurrence", "-xOf"]).arg(base).arg(name)).await.unwrap_or_default()
+}
+
+/// `from` is a backup, or a folder of backups. The newest comes first.
+pub(super) async fn list(
+    server: &Workshop,
+    shelf: &Path,
+    from: Option<&str>,
+) -> Result<Vec<Backup>> {
+    let mut all = Vec::new();
+    if let Some(from) = from.map(Path::new) {
+        for folder in files::names(from)?.iter().map(|it| from.join(it)).chain([from.into()]) {
+            let (label, name) = (read(&folder, LABEL).await, folder.display().to_string());
+            let start = start_of(&label).filter(|_| !label.contains("\nINCREMENTAL FROM"));
+            if let (Some(start), Some(time)) = (start, field(&label, "START TIME")) {
+                all.push(Backup {
+                    name,
+                    start,
+                    start_us: times::parse(server, time).await.unwrap_or(0),
+                });
+            }
+        }
+    } else {
+        all.extend(info(server, shelf, None).await?.iter().filter_map(|it| {
+            let timeline =
+                u32::from_str_radix(it["archive"]["start"].as_str()?.get(..8)?, 16).ok()?;
+            let start = Position { timeline, lsn: parse_lsn(it["lsn"]["start"].as_str()?)? };
+            let start_us = it["timestamp"]["start"].as_u64()? * 1_000_000;
+            Some(Backup { name: it["label"].as_str()?.to_owned(), start, start_us })
+        }));
+    }
+    all.sort_by_key(|it| std::cmp::Reverse(it.start));
+    Ok(all)
+}
+
+fn start_of(label: &str) -> Option<Position> {
+    let lsn = parse_lsn(field(label, "START WAL LOCATION")?.split(' ').next()?)?;
+    Some(Position { timeline: field(label, "START TIMELINE")?.parse().ok()?, lsn })
+}
+
+/// Fills an empty shelf. Its WAL and its tablespaces lie beside those of the running server.
+pub(super) async fn fill(server: &Workshop, era: u64, backup: &str, is_folder: bool) -> Result<()> {
+    let (pgdata, own) =
+        (&server.options.pgdata, Layout::recall(&server.options, server.programs.major()));
+    let shelf = layout::shelf(pgdata, era);
+    let place = |oid: &str, former: Option<&str>| {
+        let home = own.links.get(&format!("{SPACES}/{oid}")).cloned().or(former.map(PathBuf::from));
+        own.place(
+            &home.unwrap_or_else(|| files::with_suffix(pgdata, &format!(".tablespace-{oid}"))),
+            era,
+        )
+    };
+    if is_folder {
+        copy(server, Path::new(backup), &shelf, &own, place).await?;
+    } else {
+        let mut command = pgbackrest(server, &shelf).await?;
+        command.args(["restore", "--type=standby", "--target-timeline=current", "--no-delta"]);
+        command.args(["--no-link-all", "--reset-link-map", &format!("--set={backup}")]);
+        command.arg(format!("--tablespace-map-all={}/pgraft.tablespaces", shelf.display()));
+        let described = info(server, &shelf, Some(backup)).await?;
+        for it in described.iter().filter_map(|it| it["tablespace"].as_array()).flatten() {
+            let place = place(&it["oid"].to_string(), it["destination"].as_str());
+            command.arg(format!("--tablespace-map={}={}", it["oid"], place.display()));
+        }
+        run_tool("pgbackrest restore", server.as_side(&mut command)).await?;
+    }
+    let wal = own.links.get(WAL).map(|folder| own.place(folder, era));
+    aside(move || {
+        let is_apart = |it: &Path| it.starts_with(&shelf) || layout::home(it, era).is_some();
+        if let Some((link, _)) = Layout::of(&shelf, 0).links.iter().find(|(_, it)| !is_apart(it)) {
+            return passing(format!("{link} of the backup leads to a folder that may be in use"));
+        }
+        [MAP, "recovery.signal", "pg_replslot"]
+            .iter()
+            .try_for_each(|it| files::remove(&shelf.join(it)))?;
+        ["pg_replslot", "pg_wal/archive_status"]
+            .iter()
+            .try_for_each(|it| files::private_folder(&shelf.join(it)))?;
+        let Some(wal) = wal else { return Ok(()) };
+        files::private_folder(&wal)?;
+        files::move_tree(&shelf.join(WAL), &wal)?;
+        files::link(&shelf.join(WAL), &wal)
+    })
+    .await
+}
+
+async fn copy(
+    server: &Workshop,
+    from: &Path,
+    shelf: &Path,
+    own: &Layout,
+    place: impl Fn(&str, Option<&str>) -> PathBuf,
+) -> Result<()> {
+    let (map, mut parts) = (read(from, MAP).await, archives(from));
+    if !parts.contains_key("base") {
+        let spaces = files::names(&from.join(SPACES))?.into_iter();
+        parts = spaces.map(|oid| (oid.clone(), from.join(SPACES).join(oid))).collect();
+        parts.extend([("base".to_owned(), from.to_owned()), (WAL.to_owned(), from.join(WAL))]);
+    }
+    for (part, source) in parts {
+        if own.links.values().chain([&server.options.pgdata]).any(|it| *it == resolved(&source)) {
+            return passing(format!(
+                "{} has the files of this server, not a backup",
+                source.display()
+            ));
+        }
+        let former = map.lines().find_map(|line| line.strip_prefix(&part)?.strip_prefix(' '));
+        let (to, link) = match &*part {
+            "base" => (shelf.to_owned(), None),
+            WAL => (shelf.join(WAL), None),
+            oid if oid.parse::<u32>().is_ok() => {
+                (place(oid, former), Some(shelf.join(SPACES).join(oid)))
+            }
+            _ => continue,
+        };
+        let (folder, spaces) = (to.clone(), shelf.join(SPACES));
+        aside(move || {
+            files::private_folder(&spaces)?;
+            link.iter().try_for_each(|link| files::link(link, &folder))?;
+            files::private_folder(&folder)
+        })
+        .await?;
+        let name = if source.is_file() { "tar" } else { "cp" };
+        let mut command = Command::new(name);
+        if source.is_file() {
+            command.arg("-xpf").arg(&source).arg("-C");
+        } else {
+            let mut names = files::names(&source)?;
+            names.retain(|it| ![WAL, SPACES, files::LOST].contains(&&**it));
+            if names.is_empty() {
+                continue;
+            }
+            command.args(["-RP", "--preserve=mode", "--"]).args(names).current_dir(&source);
+        }
+        run_tool(name, server.as_side(command.arg(to))).await?;
+    }
+    // A backup may be protected against changes.
+    let folders = Layout::of(shelf, 0).links.into_values();
+    run_tool(
+        "chmod",
+        server.as_side(Command::new("chmod").args(["-R", "u+w"]).arg(shelf).args(folders)),
+    )
+    .await
+}

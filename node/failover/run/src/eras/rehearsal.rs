@@ -1,0 +1,208 @@
+//! Finds out what would stop a restore, an upgrade or their undoing on this server. The database
+//! is only read.
+
+use pgraft_failover::Era;
+use pgraft_supervisor::Contents;
+use pgraft_supervisor::keeper::Condition;
+
+use super::{PORT, Workshop, upgrade};
+use crate::directory::{WAL, contents, major_of};
+use crate::files::{self, megabytes};
+use crate::layout::{self, Layout};
+use crate::link::protocol::{Findings, Inquiry};
+use crate::postgres::children::{run_reading, run_tool};
+use crate::postgres::programs::Programs;
+use crate::postgres::scan;
+use crate::postgres::settings::Configured;
+use crate::postgres::timelines::Timelines;
+use crate::scope::{self, aside};
+use crate::trouble::{Result, passing};
+use crate::{config, shelves, sql};
+
+/// The shelf of a rehearsal. No era has this number.
+const SCRATCH: u64 = 1;
+/// Room for the catalogs of the new version, and for WAL.
+const SPARE_BYTES: u64 = 128 << 20;
+const SLOTS: &str = "SELECT json_build_object(
+    'slots', array(SELECT json_build_array(slot_name, slot_type = 'logical', active)
+                     FROM pg_replication_slots
+                    WHERE NOT temporary AND slot_name !~ '^pgraft_' ORDER BY slot_name),
+    'subscriptions', array(SELECT subname FROM pg_subscription ORDER BY 1),
+    'archiver', CASE WHEN current_setting('archive_mode') <> 'off'
+                     THEN current_setting('archive_command') ~ 'pgbackrest' END)";
+
+pub(crate) async fn answer(server: &Workshop, inquiry: Inquiry) -> Findings {
+    let mut found = Findings::default();
+    let result =
+        scope::named("the check for another database", inquire(server, inquiry, &mut found));
+    let problem = Box::pin(result).await.err();
+    found.problems.extend(problem.map(|why| why.to_string()));
+    found
+}
+
+async fn inquire(server: &Workshop, inquiry: Inquiry, found: &mut Findings) -> Result<()> {
+    let (options, leads, own) = (&server.options, server.keeper().leads(), server.keeper().notes());
+    if let Inquiry::Slots | Inquiry::Upgrade { .. } = inquiry {
+        *found = sql::glance(server, None, SLOTS).await?.or_else(|it| passing(it.text))?;
+    }
+    match inquiry {
+        Inquiry::Slots => Ok(()),
+        // The commit shows that the archive has all earlier ones.
+        Inquiry::Archive => {
+            sql::run(server, &format!("BEGIN; {}; COMMIT; SELECT pg_switch_wal()", sql::FLUSH))
+                .await
+        }
+        Inquiry::Restore => check_shelf(server),
+        Inquiry::Undo(era) => {
+            let known = shelves::installations(options)?.remove(&era.number);
+            let old =
+                shelves::programs(options, Some(&known.unwrap_or((era.major, era.bindir.into()))))
+                    .await?;
+            let has_files = major_of(&layout::shelf(&options.pgdata, era.number)).is_some();
+            let notes = shelves::notes_of(options, era.number)?.filter(|_| has_files);
+            let notes = if own.era == era.number { Some(own) } else { notes };
+            found.has_former = notes.is_some_and(|it| {
+                (it.contents, it.condition) == (Contents::Complete, Condition::Usable)
+            });
+            found.is_unchanged =
+                leads && era.major < server.programs.major() && is_unchanged(server).await?;
+            let accepted = server.keeper().plan().accepted;
+            config::writing::check(&old, options, &config::settings(server, accepted).await?).await
+        }
+        Inquiry::Upgrade { era, links, rehearses } => {
+            let (era, _turn) = (Era { number: SCRATCH, ..era }, server.turn.lock().await);
+            let room = check_room(server, !(leads && links)).await;
+            found.problems.extend(
+                [check_shelf(server), room]
+                    .into_iter()
+                    .filter_map(|it| Some(it.err()?.to_string())),
+            );
+            let result = rehearse(server, &era, (links, rehearses), found).await;
+            server.discard(SCRATCH).await.and(result)
+        }
+    }
+}
+
+/// Whether no client has changed the database since its upgrade.
+pub(crate) async fn is_unchanged(server: &Workshop) -> Result<bool> {
+    let control = server.programs.control_data(&server.options.pgdata).await?;
+    let timelines = Timelines::of(&server.options.pgdata);
+    let end = pgraft_failover::Position {
+        timeline: timelines.newest()?,
+        lsn: control.number("Latest checkpoint location"),
+    };
+    let (reader, start) =
+        (timelines.reader(end.timeline, control.sizes()), timelines.wal(end).0[0].lsn);
+    Ok(aside(move || scan::is_unchanged(reader, start, end.lsn)).await)
+}
+
+/// Fails if the data directory would be mixed with other files on its shelf.
+pub(crate) fn check_shelf(server: &Workshop) -> Result<()> {
+    let (own, era) =
+        (Layout::recall(&server.options, server.programs.major()), server.keeper().notes().era);
+    for folder in
+        own.links.values().chain([&server.options.pgdata]).map(|it| layout::shelf(it, era))
+    {
+        if !files::names(&folder)?.is_empty() {
+            return passing(format!(
+                "{} is needed for the present database; move it away",
+                folder.display()
+            ));
+        }
+    }
+    Ok(())
+}
+
+async fn check_room(server: &Workshop, copies: bool) -> Result<()> {
+    let pgdata = &server.surroundings().options.pgdata;
+    aside(move || {
+        let (mut links, mut disks) =
+            (Layout::of(pgdata, 0).links, std::collections::BTreeMap::new());
+        links.remove(WAL);
+        if let Some(inner) = links.values().find(|it| it.starts_with(pgdata)) {
+            return passing(format!(
+                "the tablespace {} lies in the data directory; move it out",
+                inner.display()
+            ));
+        }
+        for folder in links.values().chain([pgdata]) {
+            let names = contents(folder)?.into_iter().filter(|name| copies && name != WAL);
+            let disk = folder.metadata().ok().map(|it| std::os::unix::fs::MetadataExt::dev(&it));
+            let (needed, free) =
+                (disks.entry(disk).or_insert(SPARE_BYTES), files::space(folder)?.0);
+            *needed += names.map(|name| files::size(&folder.join(name))).sum::<u64>();
+            if *needed > free {
+                let (needed, free) = (megabytes(*needed), megabytes(free));
+                return passing(format!(
+                    "the new version needs {needed}, but {} has {free}; make room",
+                    folder.display()
+                ));
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// `pg_upgrade --check` misses objects that the new version rejects, and asks no standby. So each
+/// server starts the new version with its own settings, and loads the schema into it.
+async fn rehearse(
+    server: &Workshop,
+    era: &Era,
+    (links, loads): (bool, bool),
+    found: &mut Findings,
+) -> Result<()> {
+    let (new, options) = (Programs::at(era.bindir.as_ref()).await?, &server.options);
+    if new.major() != era.major {
+        return passing(format!(
+            "{} has PostgreSQL {}, not {}",
+            era.bindir,
+            new.major(),
+            era.major
+        ));
+    }
+    let (configured, owner) =
+        (Configured::read(&new, options).await?, upgrade::create(server, era).await?);
+    let (shelf, schema) =
+        (layout::shelf(&options.pgdata, SCRATCH), server.side().join("schema.sql"));
+    if server.keeper().leads() {
+        let mut check =
+            upgrade::command(server, era, links, Some(server.running()?.port())).await?;
+        found.problems.extend(
+            upgrade::run(&mut check, shelf.clone(), |_| {}).await.err().map(|why| why.to_string()),
+        );
+    }
+    let mut psql = upgrade::client(server, &new, "psql");
+    psql.args("-Xq -o /dev/null -v VERBOSITY=terse -d postgres -h".split(' ')).arg(server.side());
+    psql.args(["-p", &PORT.to_string(), "-U", &owner, "-c", "LOAD 'pgraft'", "-c", "SELECT"]);
+    if loads {
+        let mut dump = upgrade::client(server, &new, "pg_dumpall");
+        dump.args([
+            "--schema-only",
+            "--no-tablespaces",
+            "--no-subscriptions",
+            "--no-role-passwords",
+        ]);
+        dump.args(["--quote-all-identifiers", "--no-sync", "--lock-wait-timeout=30s", "-f"])
+            .arg(&schema);
+        run_tool("pg_dumpall", upgrade::connect(server, &mut dump)?).await?;
+        psql.arg("-f").arg(schema);
+    }
+    let (mut postgres, mut errors) = (new.tool("postgres"), Vec::new());
+    postgres.args(upgrade::server_options(server, &configured, &shelf).await?).arg("--fsync=off");
+    let expected = format!("role \"{owner}\" already exists");
+    let note = |line: &str| {
+        errors.extend(
+            line.split_once("ERROR:  ").map(|it| it.1.to_owned()).filter(|it| *it != expected),
+        )
+    };
+    let loaded = server.with_server((postgres, &shelf), run_reading("psql", &mut psql, note)).await;
+    let text = |why| {
+        format!(
+            "PostgreSQL {} rejects a part of the database: {why}; the log has the statement",
+            era.major
+        )
+    };
+    found.problems.extend(errors.iter().take(5).map(text));
+    loaded
+}

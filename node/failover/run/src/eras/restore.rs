@@ -1,0 +1,210 @@
+//! Recovers a backup on a shelf, and runs it as a second server until the operator accepts it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use pgraft_failover::{Operation, Position, Stage, Step, Target};
+use pgraft_run_types::control::lsn_text;
+use tokio::time::sleep;
+
+use super::archive::Archive;
+use super::{POLL, PORT, Workshop, backups, times};
+use crate::directory::major_of;
+use crate::layout::Layout;
+use crate::postgres::scan::Cut;
+use crate::postgres::settings::{AT_LEAST, PRELOAD, without_pgraft};
+use crate::postgres::{two_phase, wire};
+use crate::scope::aside;
+use crate::trouble::{Result, passing};
+use crate::{files, shelves, sql};
+
+/// The restore ends before it takes this space, or a twentieth of a disk, from the running server.
+const RESERVE_BYTES: u64 = 1 << 30;
+/// The backup's own settings could lead its server to the archive or to a primary.
+const SETTINGS: [&str; 2] = ["postgresql.auto.conf", "pgraft.auto"];
+
+pub(super) async fn run(
+    server: &Workshop,
+    it: &Operation,
+    target: Target,
+    from: Option<&str>,
+) -> Result<()> {
+    let (options, era) = (&server.surroundings().options, it.era.number);
+    if shelves::notes_of(options, era)?.is_some() {
+        return Ok(());
+    }
+    let (shelf, file) = (server.claim(era).await?, shelves::record(options, era).join("cut"));
+    let work = async {
+        let (timeline, cut) = match serde_json::from_slice(&fs::read(&file).unwrap_or_default()) {
+            Ok(known) => known,
+            Err(_) => {
+                let found = build(server, era, target, from).await?;
+                aside(move || files::write(&file, serde_json::json!(found).to_string())).await?;
+                found
+            }
+        };
+        show(server, it, &shelf, cut).await.map(|()| Position { timeline, lsn: cut.lsn })
+    };
+    let end = tokio::select! {
+        end = work => end?,
+        full = watch_disks(server) => return full,
+    };
+    let system = server.programs.control_data(&shelf).await?.system();
+    let notes = server.keeper().notes_for_founder(era, system, end);
+    aside(move || {
+        let [used, hidden] = SETTINGS.map(|name| shelf.join(name));
+        if let Ok(text) = fs::read_to_string(&hidden) {
+            files::write(
+                &used,
+                text.split("# Recovery settings generated").next().unwrap_or_default(),
+            )?;
+        }
+        shelves::complete(options, notes).and_then(|()| files::remove(&hidden))
+    })
+    .await
+}
+
+async fn watch_disks(server: &Workshop) -> Result<()> {
+    let pgdata = &server.surroundings().options.pgdata;
+    let is_full =
+        |it: &PathBuf| files::space(it).is_ok_and(|(free, all)| free < RESERVE_BYTES.min(all / 20));
+    loop {
+        let folders = || Layout::of(pgdata, 0).links.into_values().chain([pgdata.clone()]);
+        if let Some(folder) = aside(move || folders().find(is_full)).await {
+            let folder = folder.display();
+            return passing(format!(
+                "the disk of {folder} is too full for a second database; make room"
+            ));
+        }
+        sleep(POLL).await;
+    }
+}
+
+/// Takes the newest backup that leads to the target.
+async fn build(
+    server: &Workshop,
+    era: u64,
+    target: Target,
+    from: Option<&str>,
+) -> Result<(u32, Cut)> {
+    let (shelf, line) = (&server.new_shelf(era).await?, server.setting("restore_command").await?);
+    if line.is_empty() {
+        return passing("restore_command is empty; set it with `pgraft config set`");
+    }
+    let archive = Archive { server, shelf, line, target };
+    let (mut all, path) = (backups::list(server, shelf, from).await?, archive.path().await?);
+    all.retain(|it| path.leads_to(it.start));
+    let Some(oldest) = all.last() else {
+        let place = from.unwrap_or("pgBackRest");
+        return passing(format!(
+            "{place} has no full base backup of the database that ran at the target"
+        ));
+    };
+    let (time, lsn) = (times::text(server, oldest.start_us).await?, lsn_text(oldest.start.lsn));
+    let range = format!(
+        "the first target is the end of the backup {}, which began {time} at {lsn}",
+        oldest.name
+    );
+    all.retain(|it| match target {
+        Target::Time(us) => it.start_us <= us,
+        Target::Lsn(lsn) => it.start.lsn < lsn,
+    });
+    for backup in &all {
+        server.new_shelf(era).await?;
+        server.doing.replace(format!("copying the backup {} for the restore", backup.name));
+        backups::fill(server, era, &backup.name, from.is_some()).await?;
+        let (name, major) = (&backup.name, server.programs.major());
+        if major_of(shelf) != Some(major) {
+            return passing(format!(
+                "{name} is no backup of PostgreSQL {major}; restore it by hand"
+            ));
+        }
+        let control = server.programs.control_data(shelf).await?;
+        if server.keeper().cluster().is_some_and(|it| it.system != control.system()) {
+            return passing(format!("{name} is a backup of another cluster; name another folder"));
+        }
+        let found = archive.fetch_all(&path, backup).await;
+        let Some(found) = found.or_else(|why| passing(format!("{why}; {range}")))? else {
+            continue;
+        };
+        let folder = shelf.clone();
+        aside(move || {
+            let [used, hidden] = SETTINGS.map(|name| folder.join(name));
+            files::append(&used, b"").and_then(|()| files::rename(&used, &hidden))?;
+            two_phase::remove_early_files(&folder, &control)?;
+            files::write(&folder.join("standby.signal"), "")
+        })
+        .await?;
+        return server.programs.sync(shelf).await.map(|()| found);
+    }
+    passing(format!("the target is too early: {range}"))
+}
+
+/// Returns when the restored database is accepted, and has stopped.
+async fn show(server: &Workshop, it: &Operation, shelf: &Path, cut: Cut) -> Result<()> {
+    let (control, mut command) =
+        (server.programs.control_data(shelf).await?, server.programs.tool("postgres"));
+    let used = shelf.join(SETTINGS[0]);
+    aside(move || files::remove(&used)).await?;
+    command.args(server.apart(shelf)).args(["--config_file=/dev/null", "--ident_file=/dev/null"]);
+    command.arg(format!("--{PRELOAD}={}", without_pgraft(&server.setting(PRELOAD).await?)));
+    for name in ["timezone", "max_replication_slots", "dynamic_library_path"] {
+        command.arg(format!("--{name}={}", server.setting(name).await?));
+    }
+    for ((name, label, _), limit) in AT_LEAST.iter().zip(cut.limits) {
+        command.arg(format!("--{name}={}", control.number(label).max(limit.into())));
+    }
+    command.arg("--wal_retrieve_retry_interval=1h");
+    let (end, side) = (lsn_text(cut.lsn), server.side());
+    server.doing.replace(format!("replaying the WAL of the restore, up to {end}"));
+    let work = async {
+        let (user, row) = loop {
+            match ask(server).await? {
+                (user, row) if row[0] == end => break (user, row),
+                (_, row) => server
+                    .doing
+                    .replace(format!("replaying the WAL of the restore: {} of {end}", row[0])),
+            };
+            sleep(POLL * 5).await;
+        };
+        let mut report = format!("the restored database ends at {end}");
+        if let Some(us) = cut.commit_us {
+            report += &format!(", after the commit of {}", times::text(server, us).await?);
+        }
+        if !row[1].is_empty() {
+            report += &format!("; {}, so you may need an earlier target", row[1]);
+        }
+        let login = format!("psql -h {} -p {PORT} -U {user}", side.display());
+        server.doing.replace(format!("to read the restored database, run: {login}"));
+        server.leave(it, Stage::Preparing, Step::Pass(Stage::Preparing, report)).await;
+        server.when(|keeper| keeper.operation().is_some_and(|now| now.stage > Stage::Ready)).await;
+        Ok(())
+    };
+    server.with_server((command, shelf), work).await?;
+    match shelf.join("standby.signal").exists() {
+        true => Ok(()),
+        false => passing("the restored database has been promoted by hand; restore it again"),
+    }
+}
+
+/// The role that can log in, the position of the replay, and what was half done there.
+async fn ask(server: &Workshop) -> Result<(String, Vec<String>)> {
+    const QUERY: &str = "SELECT pg_last_wal_replay_lsn(), coalesce(
+        (SELECT 'the database ' || min(datname::text) || ' was being dropped'
+           FROM pg_database WHERE datconnlimit = -2),
+        (SELECT 'a table was locked for a change, and cannot be read yet'
+           FROM pg_locks WHERE mode = 'AccessExclusiveLock' LIMIT 1), '')";
+    let (socket, mut result) = (server.side().join(format!(".s.PGSQL.{PORT}")), passing(""));
+    for (user, database) in sql::logins() {
+        let mut parameters = sql::neutral(server);
+        parameters.extend(wire::parameters(&[("user", &user), ("database", &database)]));
+        result = wire::log_in(&socket, &parameters).await.map(|session| (user, session.stream));
+        if result.is_ok() {
+            break;
+        }
+    }
+    let (user, mut stream) = result?;
+    let row = wire::query(&mut stream, QUERY).await?;
+    wire::close(stream).await;
+    Ok((user, row))
+}

@@ -1,0 +1,223 @@
+//! Creates the data directory of the new major version on a shelf, and runs `pg_upgrade`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use pgraft_failover::Era;
+use tokio::process::Command;
+use tokio::time::sleep;
+
+use super::{PORT, Workshop};
+use crate::directory::WAL;
+use crate::layout::{self, Layout};
+use crate::postgres::children::{run_reading, run_tool};
+use crate::postgres::programs::{Programs, SHELL};
+use crate::postgres::settings::{Configured, PRELOAD, without_pgraft};
+use crate::scope::aside;
+use crate::trouble::{At, Result, passing};
+use crate::{files, shelves, sql};
+
+/// The first version that has checksums by default, and that takes the statistics over.
+const MODERN_MAJOR: u32 = 18;
+/// `pg_upgrade` is ended if neither its logs nor the new files grow for this time.
+const IDLE_LIMIT: Duration = Duration::from_secs(600);
+const AUTO: &str = "postgresql.auto.conf";
+/// In the record of the shelf: the superuser that `initdb` has created.
+const OWNER: &str = "owner";
+
+/// A program whose sessions get no limits from the settings of servers, databases and roles.
+pub(super) fn client(server: &Workshop, programs: &Programs, name: &str) -> Command {
+    // The messages of some are in the standard output.
+    let mut command = programs.tool(SHELL);
+    command.args(["-c", "exec \"$0\" \"$@\" >&2"]).arg(programs.bindir().join(name));
+    let neutral = sql::neutral(server).into_iter().filter(|(name, _)| name != "search_path");
+    let options = neutral.map(|(name, value)| format!("--{name}={}", value.replace(' ', "\\ ")));
+    server.as_side(&mut command).env("PGOPTIONS", Vec::from_iter(options).join(" "));
+    command
+}
+
+/// Lets a client connect to the running server.
+pub(super) fn connect<'a>(server: &Workshop, command: &'a mut Command) -> Result<&'a mut Command> {
+    let instance = server.running()?;
+    let (user, _) = instance.login.borrow().clone().unwrap_or_default();
+    command.env("PGHOST", &server.sockets).env("PGPORT", instance.port().to_string());
+    Ok(command.env("PGUSER", user).arg("--no-password"))
+}
+
+/// Runs `initdb` with the options of the running database. Returns the superuser.
+pub(super) async fn create(server: &Workshop, era: &Era) -> Result<String> {
+    const FACTS: &str = "SELECT pg_get_userbyid(10), pg_encoding_to_char(encoding), datcollate,
+        datctype, pg_size_bytes(current_setting('wal_segment_size')) >> 20,
+        current_setting('data_checksums'), current_setting('data_directory_mode')
+        FROM pg_database WHERE datname = 'template0'";
+    let (new, facts) = (Programs::at(era.bindir.as_ref()).await?, sql::row(server, FACTS).await?);
+    let [owner, .., checksums, mode] = &facts[..] else { return passing("template0 is missing") };
+    let (shelf, pgdata) = (server.new_shelf(era.number).await?, &server.options.pgdata);
+    let mut initdb = client(server, &new, "initdb");
+    let names = ["username", "encoding", "lc-collate", "lc-ctype", "wal-segsize"];
+    initdb.args(names.iter().zip(&facts).map(|(name, value)| format!("--{name}={value}")));
+    initdb.args((checksums == "on").then_some("--data-checksums"));
+    initdb.args((checksums != "on" && era.major >= MODERN_MAJOR).then_some("--no-data-checksums"));
+    initdb.args((mode != "0700").then_some("--allow-group-access"));
+    if let Some(wal) = Layout::of(pgdata, 0).links.get(WAL).filter(|it| !it.starts_with(pgdata)) {
+        initdb.arg("--waldir").arg(layout::shelf(wal, era.number));
+    }
+    run_tool(
+        "initdb",
+        initdb.args(["--auth=reject", "--no-instructions", "--no-sync"]).arg(&shelf),
+    )
+    .await?;
+    let (own, file, text) = (
+        pgdata.join(AUTO),
+        shelves::record(&server.options, era.number).join(OWNER),
+        owner.clone(),
+    );
+    aside(move || {
+        files::write(&shelf.join(AUTO), fs::read(own).unwrap_or_default())?;
+        files::write(&file, text)
+    })
+    .await?;
+    Ok(owner.clone())
+}
+
+/// The options of `postgres` for the old or the new data directory.
+/// Both read the server's settings.
+pub(super) async fn server_options(
+    server: &Workshop,
+    configured: &Configured,
+    pgdata: &Path,
+) -> Result<Vec<String>> {
+    let own = server.options.postgres_options.iter().map(|it| it.to_string_lossy().into_owned());
+    let control = server.programs.control_data(&server.options.pgdata).await?;
+    let mut settings = configured.raised(Some(&control));
+    let [.., (name, limit)] = configured.limits(None);
+    settings.push((name, sql::least_slots(server, configured)?.max(limit).to_string()));
+    settings.extend(
+        (configured.get("wal_level") == "minimal").then(|| ("wal_level", "replica".into())),
+    );
+    // The slot for the archive keeps the old WAL, and the extension would want its fence.
+    settings.extend([
+        ("config_file", configured.get("config_file").to_owned()),
+        ("archive_mode", "off".to_owned()),
+        (PRELOAD, without_pgraft(configured.get(PRELOAD))),
+    ]);
+    let settings = settings.iter().map(|(name, value)| format!("--{name}={value}"));
+    Ok(own.chain(server.apart(pgdata)).chain(settings).collect())
+}
+
+/// `pg_upgrade` puts the options into double quotes for one shell, and `pg_ctl` calls a second one.
+fn quoted(options: &[String]) -> String {
+    let words = Vec::from_iter(options.iter().map(|it| format!("'{}'", it.replace('\'', r"'\''"))));
+    ['\\', '"', '$', '`']
+        .iter()
+        .fold(words.join(" "), |text, it| text.replace(*it, &format!("\\{it}")))
+}
+
+/// The command `pg_upgrade`. `live_port` is that of the old server if it runs.
+pub(crate) async fn command(
+    server: &Workshop,
+    era: &Era,
+    links: bool,
+    live_port: Option<u16>,
+) -> Result<Command> {
+    let (options, shelf) = (&server.options, layout::shelf(&server.options.pgdata, era.number));
+    let (owner, new) = (
+        shelves::record(options, era.number).join(OWNER),
+        Programs::at(era.bindir.as_ref()).await?,
+    );
+    let (configured, mut command) =
+        (Configured::read(&server.programs, options).await?, client(server, &new, "pg_upgrade"));
+    command.arg("-b").arg(server.programs.bindir()).arg("-B").arg(&era.bindir);
+    command.arg("-d").arg(&options.pgdata).arg("-D").arg(&shelf).arg("-s").arg(server.side());
+    command.args(["-U", &fs::read_to_string(&owner).at(&owner)?]).current_dir(server.side());
+    // A check refuses equal ports, although the sockets are in different folders.
+    let ports = [live_port.unwrap_or(PORT), PORT + u16::from(live_port == Some(PORT))];
+    for ((flags, pgdata), port) in
+        [(["-o", "-p"], &options.pgdata), (["-O", "-P"], &shelf)].into_iter().zip(ports)
+    {
+        let all = quoted(&server_options(server, &configured, pgdata).await?);
+        command.args([flags[0], &format!("{all} -p {port}"), flags[1], &port.to_string()]);
+    }
+    command.args(links.then_some("--link")).args(live_port.map(|_| "--check"));
+    command.arg(format!(
+        "--jobs={}",
+        std::thread::available_parallelism().map_or(1, |it| it.get().min(8))
+    ));
+    Ok(command)
+}
+
+/// Runs that command. `show` gets each line. A failure quotes the files that `pg_upgrade` names,
+/// because they are removed with the shelf.
+pub(crate) async fn run(command: &mut Command, shelf: PathBuf, show: impl Fn(&str)) -> Result<()> {
+    let mut last = Vec::new();
+    let note = |line: &str| {
+        let line = Vec::from_iter(line.split_whitespace()).join(" ");
+        if line.ends_with(" ok") {
+            show(&line);
+            last.clear();
+        } else if !line.starts_with("command: ") && line.contains(char::is_alphabetic) {
+            last.push(line);
+        }
+    };
+    let ended = tokio::select! {
+        ended = run_reading("pg_upgrade", command, note) => ended,
+        () = until_idle(shelf) => {
+            return passing(format!("pg_upgrade has done nothing for {IDLE_LIMIT:?}"));
+        }
+    };
+    let named = last
+        .iter()
+        .flat_map(|line| line.split('"'))
+        .filter(|it| it.contains("pg_upgrade_output.d"));
+    let details = Vec::from_iter(named.flat_map(|file| {
+        let text = fs::read_to_string(file).unwrap_or_default();
+        let matters = |line: &&str| {
+            file.ends_with(".txt")
+                || ["ERROR", "FATAL", "error:"].iter().any(|it| line.contains(it))
+        };
+        Vec::from_iter(text.lines().filter(matters).take(10).map(|it| it.trim().to_owned()))
+    }));
+    ended.or_else(|why| match last.is_empty() {
+        true => Err(why),
+        false => {
+            passing(format!("pg_upgrade has failed: {} [{}]", last.join(" "), details.join("; ")))
+        }
+    })
+}
+
+async fn until_idle(shelf: PathBuf) {
+    let mut before = None;
+    loop {
+        let shelf = shelf.clone();
+        let measure = move || {
+            Layout::of(&shelf, 0)
+                .links
+                .values()
+                .chain([&shelf])
+                .map(|it| files::size(it))
+                .sum::<u64>()
+        };
+        let now = Some(aside(measure).await);
+        if std::mem::replace(&mut before, now) == now {
+            return;
+        }
+        sleep(IDLE_LIMIT).await;
+    }
+}
+
+/// On the new primary: brings back what `pg_upgrade` leaves out.
+pub(super) async fn complete(server: &Workshop, slots: &[String]) -> Result<()> {
+    sql::run(server, "SELECT").await?;
+    for name in slots {
+        sql::run(server, &sql::moving_slot(name, 1)).await?;
+    }
+    server.doing.replace("collecting the statistics for the planner".to_owned());
+    let mut vacuumdb = client(server, &server.programs, "vacuumdb");
+    vacuumdb.args((server.programs.major() >= MODERN_MAJOR).then_some("--missing-stats-only"));
+    run_tool(
+        "vacuumdb --all --analyze-in-stages",
+        connect(server, vacuumdb.args(["--all", "--analyze-in-stages"]))?,
+    )
+    .await
+}

@@ -1,0 +1,168 @@
+//! The jobs that end an era, and exchange the data directory for that of the next one.
+
+use std::path::Path;
+use std::time::Duration;
+
+use pgraft_failover::{Command, Kind, Loss, Position, Step};
+use pgraft_run_types::fence::MARKER;
+use pgraft_supervisor::keeper::{Condition, Notes};
+use tokio::time::sleep;
+
+use super::{Jobs, leaving};
+use crate::directory::{self, NEW, major_of};
+use crate::eras::{rehearsal, upgrade};
+use crate::layout::{self, Layout};
+use crate::machine::read_linearizably;
+use crate::node::REQUEST_LIMIT;
+use crate::options::Options;
+use crate::postgres::own_files;
+use crate::postgres::programs::Programs;
+use crate::scope::{aside, in_time};
+use crate::trouble::{Result, Trouble, passing};
+use crate::{files, notes, shelves, sql};
+
+const RETRY: Duration = Duration::from_millis(50);
+const READERS_LIMIT: Duration = Duration::from_secs(10);
+
+/// `pg_upgrade` refuses a logical slot with unread changes.
+pub(super) async fn await_subscribers(server: &Jobs) -> Result<()> {
+    let is_upgrade =
+        server.keeper().operation().is_some_and(|it| matches!(it.kind, Kind::Upgrade { .. }));
+    if !is_upgrade {
+        return Ok(());
+    }
+    in_time(READERS_LIMIT, async {
+        let end = sql::row(server, "SELECT pg_current_wal_flush_lsn()").await?.concat();
+        let behind = format!(
+            "SELECT true FROM pg_replication_slots WHERE active AND confirmed_flush_lsn < '{end}'"
+        );
+        while !sql::row(server, &behind).await?.is_empty() {
+            sleep(RETRY).await;
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Returns the system identifier of the next database.
+pub(super) async fn convert(server: &Jobs) -> Result<u64> {
+    let (options, operation) =
+        (&server.surroundings().options, server.keeper().operation().cloned());
+    let Some(it) = operation else { return passing("the operation has ended") };
+    server.claim_directory().await?;
+    let links = match it.kind {
+        Kind::Upgrade { links, .. } => links,
+        Kind::Undo(Loss::None) if !rehearsal::is_unchanged(server).await? => {
+            return passing(
+                "the new version has taken commits; add --lose-commits to give them up",
+            );
+        }
+        _ => return Ok(server.keeper().notes().system),
+    };
+    if !server.programs.control_data(&options.pgdata).await?.is_shut_down() {
+        return passing("PostgreSQL has not shut down cleanly; see its log, and try again");
+    }
+    server.tell("running pg_upgrade");
+    let shelf = layout::shelf(&options.pgdata, it.era.number);
+    let mut command = upgrade::command(server, &it.era, links, None).await?;
+    let show = |line: &str| drop(server.progress.replace(format!("pg_upgrade: {line}")));
+    upgrade::run(server.as_writer(&mut command), shelf.clone(), show).await?;
+    let control = Programs::at(it.era.bindir.as_ref()).await?.control_data(&shelf).await?;
+    let end = Position {
+        timeline: control.timeline(),
+        lsn: control.number("Latest checkpoint location"),
+    };
+    let notes = server.keeper().notes_for_founder(it.era.number, control.system(), end);
+    aside(move || {
+        // The server gets its own settings, which may lie in another folder.
+        let of_initdb = ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"];
+        of_initdb.iter().try_for_each(|name| files::remove(&shelf.join(name)))?;
+        shelves::complete(options, notes)
+    })
+    .await?;
+    Ok(notes.system)
+}
+
+/// `pg_upgrade` renames this file when it links the tables. They stay valid until the new version
+/// runs in the data directory, and from then on, the notes call the old one ruined.
+pub(super) fn enable_again(options: &Options) -> Result<()> {
+    let control = options.pgdata.join("global/pg_control");
+    let hidden = files::with_suffix(&control, ".old");
+    let is_ours = || options.pgdata.join(MARKER).exists() && !shelves::all(options).is_empty();
+    if hidden.exists() && !control.exists() && is_ours() {
+        files::rename(&hidden, &control)
+    } else {
+        Ok(())
+    }
+}
+
+/// The state of the machine shows whether the seal has counted.
+pub(super) async fn refound(server: &Jobs, number: u64, epoch: u64, system: u64) -> Result<()> {
+    let sealed = server.node.command(&Command::Era(number, Step::Seal { epoch, system })).await;
+    read_linearizably(server, REQUEST_LIMIT).await.and(sealed.map(drop))
+}
+
+pub(super) async fn consult(server: &Jobs) -> Result<()> {
+    if leaving::released_at(&server.options)?.is_some() {
+        return passing("the data directory is released");
+    }
+    directory::check_not_abandoned(&server.options.pgdata)?;
+    read_linearizably(server, REQUEST_LIMIT).await
+}
+
+pub(super) async fn pack(server: &Jobs) -> Result<()> {
+    let (options, major) = (&server.surroundings().options, server.programs.major());
+    let (notes, is_ruined) =
+        (server.keeper().notes_for_shelf(), server.keeper().notes().condition == Condition::Ruined);
+    let next = server.keeper().eras().map(|eras| eras.current.clone()).unwrap_or_default();
+    let (mut all, own) = (shelves::installations(options)?, (major, server.programs.bindir()));
+    all.insert(notes.era, own.clone());
+    let named = if next.major == major { own } else { (next.major, next.bindir.into()) };
+    shelves::programs(options, Some(all.entry(next.number).or_insert(named))).await?;
+    rehearsal::check_shelf(server)?;
+    server.claim_directory().await?;
+    aside(move || {
+        let (pgdata, saved, record) =
+            (&options.pgdata, own_files::saved(options), shelves::record(options, notes.era));
+        directory::finish(pgdata).and_then(|()| files::remove(&pgdata.join(NEW)))?;
+        if major_of(pgdata).is_some() && !(is_ruined && saved.exists()) {
+            own_files::save(options, &saved)?;
+        }
+        Layout::recall(options, major).store(options)?;
+        shelves::store_installations(options, &all)?;
+        files::private_folder(&record).and_then(|()| notes::write(&record, notes))
+    })
+    .await
+}
+
+pub(super) async fn shelve(server: &Jobs) -> Result<()> {
+    let (options, major, era) =
+        (&server.surroundings().options, server.programs.major(), server.keeper().notes().era);
+    server.claim_directory().await?;
+    aside(move || Layout::recall(options, major).move_to(|it: &Path| layout::shelf(it, era))).await
+}
+
+pub(super) async fn unshelve(server: &Jobs) -> Result<Option<Notes>> {
+    let (options, era) = (&server.surroundings().options, server.keeper().notes().era);
+    let programs = shelves::programs(options, shelves::installations(options)?.get(&era)).await?;
+    server.programs.change_to(&programs);
+    aside(move || {
+        let (pgdata, saved, before) =
+            (&options.pgdata, own_files::saved(options), Layout::stored(options));
+        layout::unshelve(pgdata, era)?;
+        // An older version may not know the present settings, so it keeps those that it had.
+        match major_of(pgdata) {
+            Some(major) if major < before.major => files::discard(&saved)?,
+            Some(_) => own_files::put_back(&saved, pgdata)?,
+            None => {}
+        }
+        before.with_major(programs.major()).store(options)?;
+        shelves::notes_of(options, era)
+    })
+    .await
+}
+
+/// A server that cannot do its part must stay, because the operation may be undone.
+pub(super) fn never_final<T>(result: Result<T>) -> Result<T> {
+    result.map_err(|why| Trouble::Passing(why.to_string()))
+}

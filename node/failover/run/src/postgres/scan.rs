@@ -1,0 +1,129 @@
+//! Answers two questions from the records of the WAL: where a restore must end, and whether clients
+//! have changed anything.
+
+use pgraft_failover::Target;
+use serde::{Deserialize, Serialize};
+
+use super::records::{Reader, Record};
+
+/// The microseconds from 1970 to 2000, where PostgreSQL's times begin.
+const EPOCH_US: u64 = 946_684_800_000_000;
+/// Kinds of records, without the bit that only flags more data.
+const BACKUP_END: (u8, u8) = (0, 0x50);
+const NEW_LIMITS: (u8, u8) = (0, 0x60);
+const COMMITS: [(u8, u8); 2] = [(1, 0), (1, 0x30)];
+const NEW_TABLESPACE: (u8, u8) = (5, 0);
+const CHANGES_OF_ROWS: [(u8, u8); 5] = [(10, 0), (10, 0x10), (10, 0x20), (10, 0x40), (9, 0x50)];
+/// The files that `ANALYZE` writes: those of two catalogs, and of their TOAST tables.
+const STATISTICS: [u32; 4] = [2619, 2840, 3429, 3430];
+
+/// A place at which a restored database can end.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+pub(crate) struct Cut {
+    pub(crate) lsn: u64,
+    /// The time of the last commit before it, in microseconds since 1970.
+    pub(crate) commit_us: Option<u64>,
+    /// The highest `max_connections` and similar values in the WAL.
+    pub(crate) limits: [u32; 5],
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Finding {
+    Reached,
+    NeedsMore,
+    /// The backup has ended after the target.
+    TooNew,
+    /// The replay would write into the folder of the running server.
+    NewTablespace,
+}
+
+/// For a time, the cut follows the last commit until then. PostgreSQL itself goes on to the next
+/// commit, and so replays the first steps of a `DROP DATABASE`, and the lock of a `DROP TABLE`.
+pub(crate) struct Search {
+    pub(crate) reader: Reader,
+    pub(crate) target: Target,
+    /// Where the backup begins, and where it ends if that is known.
+    pub(crate) backup: (u64, Option<u64>),
+    pub(crate) at: u64,
+    pub(crate) cut: Cut,
+}
+
+fn kind(record: &Record) -> (u8, u8) {
+    (record.kind.0, record.kind.1 & if record.kind.0 == 0 { 0xf0 } else { 0x70 })
+}
+
+/// The data of a record that names no page.
+fn main_data(data: &[u8]) -> &[u8] {
+    match data {
+        [255, _, rest @ ..] | [254, _, _, _, _, rest @ ..] => rest,
+        [253, _, _, rest @ ..] | [252, _, _, _, _, rest @ ..] => main_data(rest),
+        _ => &[],
+    }
+}
+
+impl Search {
+    /// Reads as far as the files reach.
+    pub(crate) fn advance(&mut self) -> Finding {
+        while let Some(record) = self.reader.record_at(self.at) {
+            let (kind, data) = (kind(&record), main_data(&record.data));
+            let first = data.first_chunk().copied().map(u64::from_ne_bytes);
+            let commit_us = first.filter(|_| COMMITS.contains(&kind)).map(|us| us + EPOCH_US);
+            let (is_late, may_end) = match self.target {
+                Target::Time(us) => (commit_us > Some(us), commit_us.is_some()),
+                Target::Lsn(lsn) => (record.next > lsn, true),
+            };
+            if is_late {
+                return self.end();
+            }
+            match kind {
+                BACKUP_END if first == Some(self.backup.0) => {
+                    self.backup.1.get_or_insert(record.next);
+                }
+                NEW_TABLESPACE => return Finding::NewTablespace,
+                NEW_LIMITS => {
+                    let new = data.as_chunks().0.iter().copied().map(u32::from_ne_bytes);
+                    self.cut.limits.iter_mut().zip(new).for_each(|(it, new)| *it = new.max(*it));
+                }
+                _ => {}
+            }
+            if may_end || !self.is_consistent() {
+                self.cut.lsn = record.next;
+            }
+            (self.at, self.cut.commit_us) = (record.next, commit_us.or(self.cut.commit_us));
+            if self.target == Target::Lsn(self.at) {
+                return self.end();
+            }
+        }
+        Finding::NeedsMore
+    }
+
+    pub(crate) fn is_consistent(&self) -> bool {
+        self.backup.1.is_some_and(|end| end <= self.cut.lsn)
+    }
+
+    fn end(&self) -> Finding {
+        if self.is_consistent() { Finding::Reached } else { Finding::TooNew }
+    }
+}
+
+/// Whether all WAL between two positions is there, and changes no rows but those of the statistics.
+/// It must be of PostgreSQL 15 or later.
+pub(crate) fn is_unchanged(mut reader: Reader, mut at: u64, until: u64) -> bool {
+    let file_of = |data: &[u8]| {
+        let image_bytes = match data {
+            [_, flags, ..] if flags & 0x10 == 0 => 0,
+            // A compressed image with a hole has the length of the hole, too.
+            [_, _, _, _, _, _, _, _, info, ..] if info & 1 != 0 && info & 0x1c != 0 => 7,
+            _ => 5,
+        };
+        Some(u32::from_ne_bytes(*data.get(12 + image_bytes..)?.first_chunk()?))
+    };
+    while let Some(record) = reader.record_at(at) {
+        let is_statistics = || file_of(&record.data).is_some_and(|it| STATISTICS.contains(&it));
+        if CHANGES_OF_ROWS.contains(&kind(&record)) && !is_statistics() {
+            return false;
+        }
+        at = record.next;
+    }
+    at >= until
+}

@@ -1,0 +1,104 @@
+//! What a server remembers about the databases of its eras: their notes, and their programs. The
+//! files themselves lie beside the data directory ([`layout::shelf`]).
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+
+use pgraft_run_types::control::FOLDER;
+use pgraft_supervisor::keeper::Notes;
+
+use crate::directory::major_of;
+use crate::layout::{self, Layout};
+use crate::options::Options;
+use crate::postgres::programs::Programs;
+use crate::trouble::{At, Result, refuse};
+use crate::{files, notes};
+
+/// For each era: the major version, and the folder of its programs.
+pub(crate) type Installations = BTreeMap<u64, (u32, PathBuf)>;
+
+fn records(options: &Options) -> PathBuf {
+    options.data_dir.join(FOLDER).join("eras")
+}
+
+/// The folder for the facts about a shelf. It exists before the shelf, and is removed after it.
+pub(crate) fn record(options: &Options, era: u64) -> PathBuf {
+    records(options).join(era.to_string())
+}
+
+pub(crate) fn all(options: &Options) -> Vec<u64> {
+    let names = files::names(&records(options)).unwrap_or_default();
+    names.iter().filter_map(|name| name.parse().ok()).collect()
+}
+
+/// `None` until the database on the shelf is complete.
+pub(crate) fn notes_of(options: &Options, era: u64) -> Result<Option<Notes>> {
+    Ok(Some(notes::read(&record(options, era))?).filter(|it| it.marker.starts > 0))
+}
+
+/// Declares a database complete that this server has made.
+pub(crate) fn complete(options: &Options, notes: Notes) -> Result<()> {
+    notes::mark(&layout::shelf(&options.pgdata, notes.era), notes.marker)?;
+    notes::write(&record(options, notes.era), notes)
+}
+
+/// Deletes a shelf. `major` is the version of the data directory.
+pub(crate) fn discard(options: &Options, era: u64, major: u32) -> Result<()> {
+    let shelf = layout::shelf(&options.pgdata, era);
+    let its_major = major_of(&shelf).unwrap_or(major);
+    let its = Layout::of(&shelf, its_major);
+    for (link, folder) in &its.links {
+        if layout::home(folder, era).is_some() {
+            files::remove(folder)?;
+        } else if its_major > major && link.starts_with("pg_tblspc") {
+            // `pg_upgrade` writes into the folders of the running tablespaces.
+            its.own_names(link, folder)?
+                .iter()
+                .try_for_each(|it| files::remove(&folder.join(it)))?;
+        }
+    }
+    let folders = Layout::recall(options, major).links.into_values();
+    let rest = folders.map(|it| layout::shelf(&it, era)).chain([shelf, record(options, era)]);
+    rest.into_iter().try_for_each(|it| files::remove(&it))
+}
+
+fn installations_file(options: &Options) -> PathBuf {
+    options.data_dir.join(FOLDER).join("programs")
+}
+
+pub(crate) fn installations(options: &Options) -> Result<Installations> {
+    let path = installations_file(options);
+    if !path.exists() {
+        return Ok(Installations::new());
+    }
+    serde_json::from_slice(&fs::read(&path).at(&path)?).or_else(|error| {
+        refuse(format!("{} is damaged: {error}; remove it, and set bindir", path.display()))
+    })
+}
+
+pub(crate) fn store_installations(options: &Options, all: &Installations) -> Result<()> {
+    let json = serde_json::to_vec(all).map_err(std::io::Error::from)?;
+    files::write(&installations_file(options), json)
+}
+
+/// The configured programs, unless the database has been upgraded to another version.
+pub(crate) async fn programs(
+    options: &Options,
+    known: Option<&(u32, PathBuf)>,
+) -> Result<Programs> {
+    let bindir = options.bindir.as_deref();
+    let Some((major, noted)) = known else { return Programs::find(bindir, &options.pgdata).await };
+    let mut found = refuse("");
+    for folder in bindir.into_iter().chain([&**noted]) {
+        found = Programs::at(folder).await;
+        if found.as_ref().is_ok_and(|it| it.major() == *major) {
+            return found;
+        }
+    }
+    let why = found.map_or_else(|why| why.to_string(), |_| "set bindir".to_owned());
+    refuse(format!(
+        "the database needs PostgreSQL {major}, which was in {}: {why}",
+        noted.display()
+    ))
+}

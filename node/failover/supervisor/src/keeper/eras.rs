@@ -1,0 +1,209 @@
+//! A server's part in a restore or a major upgrade. One rule covers both, and their undoing: a
+//! server whose database is not that of the cluster's era puts it on a *shelf*, together with its
+//! notes. It then takes the database of that era from its shelf, or else copies the primary.
+
+use pgraft_failover::{Command, Eras, Operation, Position, Stage, Step};
+
+use super::Keeper;
+use super::job::{Job, Outcome, Stop};
+use super::notes::{Condition, Notes};
+use crate::directory::{Attempts, Marker};
+use crate::interface::{Contents, Input};
+use crate::phase::Phase;
+
+/// A server gives up a new database that has taken no commits after so many failures of its own, or
+/// when the new primary has not worked for this time.
+const FAILURES_MAX: u64 = 5;
+const SILENCE_MS_MAX: u32 = 60_000;
+/// How long the pools stay paused, besides their own limit.
+const PAUSE_MS_MAX: u32 = 600_000;
+
+/// The time from the stop of the primary until the new database takes commits.
+#[derive(Debug, Default)]
+pub(super) struct Gap {
+    age_ms: u32,
+    silent_ms: u32,
+    failures_before: u64,
+}
+
+impl Keeper {
+    /// The eras of the cluster.
+    pub fn eras(&self) -> Option<&Eras> {
+        self.cluster.as_ref().map(|cluster| &*cluster.eras)
+    }
+
+    /// The restore or upgrade that runs.
+    pub fn operation(&self) -> Option<&Operation> {
+        self.eras()?.operation.as_ref()
+    }
+
+    /// Whether the data directory may have the database of another era than the cluster.
+    pub fn is_outdated(&self) -> bool {
+        let Notes { era, next_era, .. } = self.notes.wanted;
+        next_era.is_some() || self.eras().is_some_and(|eras| eras.current.number != era)
+    }
+
+    /// The operation for which this server has work to do beside its jobs. The work of each stage
+    /// ends with [`Step::Pass`] or [`Step::Cancel`].
+    pub fn side_work(&self) -> Option<&Operation> {
+        let has_work = |it: &&Operation| match it.stage {
+            Stage::Preparing | Stage::Ready | Stage::Accepted => Some(it.server) == self.id,
+            Stage::Due | Stage::Closed => false,
+            Stage::Open => self.takes_commits(),
+        };
+        let can_work = !(self.is_outdated() || self.is_leaving() || self.is_ending());
+        self.operation().filter(has_work).filter(|_| can_work)
+    }
+
+    /// Whether the shelf of this era is to be deleted now.
+    pub fn discards(&self, era: u64) -> bool {
+        let is_served = self.served().is_some_and(|it| it.at.0 == self.epoch());
+        is_served && !self.is_outdated() && self.eras().is_some_and(|eras| eras.is_over(era))
+    }
+
+    /// The number of the operation for which the primary must stop.
+    pub(super) fn due_operation(&self) -> Option<u64> {
+        self.operation().filter(|it| it.stage == Stage::Due).map(|it| it.era.number)
+    }
+
+    /// Called before the supervisor sees a new state of the machine.
+    pub(super) fn notice_eras(&mut self, has_changed: bool) {
+        let due = self.due_operation();
+        let is_void = matches!(self.agenda.current(), Some(Job::Convert(it)) if Some(it) != due);
+        let is_moving = self.notes.wanted.next_era.is_some();
+        if (is_void || (has_changed && !is_moving)) && !self.is_leaving() {
+            self.turn.returns = false;
+            self.start_again(if self.leads() { Stop::Immediate } else { Stop::Fast });
+        }
+        if has_changed {
+            (self.handed_over, self.last_pulse) = (None, None);
+        }
+    }
+
+    pub(super) fn stop_if_due(&mut self) {
+        if self.due_operation().is_some() && self.phase() == Phase::Primary {
+            self.feed(Input::Renew);
+        }
+    }
+
+    /// Returns whether the pools are to stay paused.
+    pub(super) fn pass_gap(&mut self, ms: u32) -> bool {
+        let stage = self.eras().and_then(Eras::stage);
+        let works = self.run.is_counting || self.primary_end().is_some();
+        let (gap, is_closed) = (&mut self.gap, stage == Some(Stage::Closed));
+        gap.silent_ms = if is_closed && !works { gap.silent_ms.saturating_add(ms) } else { 0 };
+        if !is_closed {
+            gap.failures_before = self.failures.count;
+        }
+        gap.age_ms = if stage >= Some(Stage::Due) { gap.age_ms.saturating_add(ms) } else { 0 };
+        (1..PAUSE_MS_MAX).contains(&gap.age_ms) && stage != Some(Stage::Open)
+    }
+
+    /// What this server tells the machine while the new primary is closed.
+    pub(super) fn verdict_on_era(&self) -> Option<Command> {
+        let (id, cluster) = (self.id?, self.cluster.as_ref()?);
+        let it = self.operation().filter(|it| it.stage == Stage::Closed)?;
+        let is_alone = it.is_alone || cluster.wanted_voters.iter().all(|voter| *voter == id);
+        let step = if is_alone && self.run.is_counting {
+            Step::Pass(Stage::Closed, String::new())
+        } else if it.objectors.contains(&id) {
+            return None;
+        } else if self.failures.count >= self.gap.failures_before + FAILURES_MAX {
+            Step::Object(id, format!("on {}, {}", self.setup.name, self.failures.last))
+        } else if self.gap.silent_ms > SILENCE_MS_MAX {
+            let (name, seconds) = (self.name_of(it.server), SILENCE_MS_MAX / 1_000);
+            Step::Object(id, format!("{name} has not run the new database for {seconds} s"))
+        } else {
+            return None;
+        };
+        Some(Command::Era(it.era.number, step))
+    }
+
+    /// A data directory that is half moved must not be examined.
+    pub(super) fn finish_move_first(&mut self) {
+        let Notes { era, next_era, .. } = self.notes.wanted;
+        if let (Some(Job::Examine), Some(next)) = (self.agenda.next, next_era) {
+            self.agenda.next = Some(if next == era { Job::Unshelve } else { Job::Shelve });
+        }
+    }
+
+    /// The own copy of the machine can be behind, so no file is moved on its word alone.
+    pub(super) fn consult(&mut self) -> Job {
+        self.halt(Stop::Fast);
+        Job::Consult
+    }
+
+    pub(super) fn after_era_job(&mut self, job: Job, outcome: Outcome) -> Option<Job> {
+        Some(match (job, outcome) {
+            (Job::Convert(number), Outcome::Marked(system)) => {
+                Job::Refound { number, epoch: self.turn.epoch, system }
+            }
+            (Job::Refound { .. }, Outcome::Done) => Job::Examine,
+            (Job::Consult, Outcome::Done) => self.on_consulted(),
+            (Job::Pack(to), Outcome::Done) => {
+                let notes = &mut self.notes.wanted;
+                (notes.next_era, notes.condition) = (Some(to), Condition::Ruined);
+                Job::Shelve
+            }
+            (Job::Shelve, Outcome::Done) => {
+                self.notes.wanted.era = self.notes.wanted.next_era?;
+                Job::Unshelve
+            }
+            (Job::Unshelve, Outcome::Unshelved(found)) => {
+                self.on_unshelved(found);
+                Job::Examine
+            }
+            (_, outcome) => return self.after_refilling(job, outcome),
+        })
+    }
+
+    fn on_consulted(&mut self) -> Job {
+        let (notes, eras) = (self.notes.wanted, self.eras().cloned().unwrap_or_default());
+        // A server that is new in this cluster is blank, whatever its data directory has.
+        if notes.marker.starts == 0 || notes.era > eras.last || notes.era == eras.current.number {
+            self.notes.wanted.era = eras.current.number;
+            return Job::Examine;
+        }
+        self.inform("the cluster has another database now; keeping this one beside it");
+        Job::Pack(eras.current.number)
+    }
+
+    /// The notes that [`Job::Pack`] stores for the present data directory.
+    pub fn notes_for_shelf(&self) -> Notes {
+        let notes = self.notes.wanted;
+        let former = self.eras().and_then(|eras| eras.former.as_ref());
+        match former.filter(|it| (it.era.number, Some(it.primary)) == (notes.era, self.id)) {
+            Some(former) if former.is_linked => {
+                Notes { condition: Condition::Ruined, contents: Contents::Blank, ..notes }
+            }
+            _ => notes,
+        }
+    }
+
+    /// The notes for a database that this server has made. The archive needs none of its WAL.
+    pub fn notes_for_founder(&self, era: u64, system: u64, reached: Position) -> Notes {
+        let archived =
+            self.cluster.as_ref().map(|it| Position { timeline: it.timeline, ..reached });
+        Notes { system, reached, archived, contents: Contents::Complete, ..self.new_notes(era) }
+    }
+
+    /// With its own identity, a data directory of another era is never taken for this one.
+    fn new_notes(&self, era: u64) -> Notes {
+        let identity = self.setup.first_run ^ era;
+        Notes { marker: Marker { identity, starts: 1 }, era, ..Notes::default() }
+    }
+
+    fn on_unshelved(&mut self, found: Option<Notes>) {
+        let before = self.notes.wanted;
+        let mut notes = found.unwrap_or_else(|| self.new_notes(before.era));
+        // The history files of the other era must not be replaced by those for skipped timelines.
+        if let (Some(archived), Some(known)) = (&mut notes.archived, before.archived)
+            && notes.system == before.system
+        {
+            archived.timeline = archived.timeline.max(known.timeline);
+        }
+        self.notes.wanted = Notes { failed_turns: 0, ..notes };
+        (self.attempts, self.drift) = (Attempts::default(), Default::default());
+        self.failures.overcome_all();
+    }
+}

@@ -1,0 +1,32 @@
+//! The requests for a restore to a time, and for a major upgrade. Those that begin work return at
+//! once; [`Request::Progress`] follows it.
+
+use serde::{Deserialize, Serialize};
+
+/// What an operator can ask for. With `check`, the answer only says what would happen.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "the fields are the flags of the two commands")]
+pub enum Request {
+    Restore { to: String, on: Option<String>, from: Option<String> },
+    Accept { alone: bool, check: bool },
+    Upgrade { bindir: String, alone: bool, check: bool, rehearsal: bool },
+    Cancel,
+    Undo { of_upgrade: bool, lose_commits: bool, check: bool },
+    Finish,
+    Progress,
+}
+
+/// The answer to [`Request::Progress`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Progress {
+    /// The number of the last operation.
+    pub number: u64,
+    /// What the cluster and its servers do, or the result.
+    pub lines: Vec<String>,
+    /// Whether the work goes on without the operator.
+    pub is_running: bool,
+    /// Why it has failed.
+    pub failure: Option<String>,
+}

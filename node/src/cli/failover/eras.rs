@@ -1,0 +1,189 @@
+//! `pgraft failover restore` and `upgrade`. The cluster does the work, and the command follows it.
+
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+use pgraft_run_types::control::{self, Response};
+use pgraft_run_types::eras::{Progress, Request};
+use serde_json::json;
+
+use super::{Connection, Error, data, send, unexpected};
+
+/// The rehearsal of a large schema takes long.
+const CHECK_TIME: Duration = Duration::from_mins(65);
+const PAUSE: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("action").required(true)))]
+pub(crate) struct Restore {
+    /// Recover a backup up to this time or position, beside the running cluster. A time without a
+    /// zone has that of PostgreSQL's log.
+    #[arg(long, value_name = "TIME|LSN", group = "action")]
+    to: Option<String>,
+    /// The server that recovers it. The default is this one.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["accept", "cancel", "undo", "finish"])]
+    on: Option<String>,
+    /// On that server: a backup of `pg_basebackup`, or a folder of such backups. It is not needed
+    /// if `restore_command` calls pgBackRest.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["accept", "cancel", "undo", "finish"])]
+    from: Option<PathBuf>,
+    /// Replace the cluster's database by the recovered one.
+    #[arg(long, group = "action")]
+    accept: bool,
+    #[command(flatten)]
+    shared: Shared,
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("action").required(true)))]
+pub(crate) struct Upgrade {
+    /// The folder of the new version's programs. It must be the same on all servers.
+    #[arg(long, value_name = "DIR", group = "action")]
+    bindir: Option<PathBuf>,
+    /// Leave out the check that loads the schema into the new version.
+    #[arg(long, conflicts_with_all = ["cancel", "undo", "finish"])]
+    no_rehearsal: bool,
+    #[command(flatten)]
+    shared: Shared,
+}
+
+#[derive(Debug, Args)]
+struct Shared {
+    /// End the operation before it has replaced the database.
+    #[arg(long, group = "action")]
+    cancel: bool,
+    /// Return to the database from before the operation.
+    #[arg(long, group = "action")]
+    undo: bool,
+    /// Delete the databases that the servers have kept. Afterwards, nothing can be undone.
+    #[arg(long, group = "action")]
+    finish: bool,
+    /// Only say what would stop the command, and what it would lose.
+    #[arg(long, conflicts_with_all = ["cancel", "finish"])]
+    check: bool,
+    /// Take commits before a standby has copied the new database. A lost disk then loses them.
+    #[arg(long, conflicts_with_all = ["cancel", "undo", "finish"])]
+    alone: bool,
+    /// Accept the loss of commits without a question.
+    #[arg(long, conflicts_with_all = ["cancel", "finish"])]
+    lose_commits: bool,
+}
+
+fn absolute(path: &PathBuf) -> Result<String, Error> {
+    let text = std::path::absolute(path).ok().and_then(|it| it.into_os_string().into_string().ok());
+    text.ok_or_else(|| Error::Other(format!("{} is no path in UTF-8; rename it", path.display())))
+}
+
+pub(super) fn restore(connection: &Connection, arguments: Restore) -> Result<(), Error> {
+    let Restore { to, on, from, accept, shared } = arguments;
+    match to {
+        Some(_) if shared.alone || shared.check || shared.lose_commits => Err(Error::Other(
+            "--to loses nothing; give --alone, --check and --lose-commits with --accept".to_owned(),
+        )),
+        Some(to) => {
+            let from = from.as_ref().map(absolute).transpose()?;
+            tell(connection, Request::Restore { to, on, from }).and_then(|()| follow(connection))
+        }
+        None if accept => {
+            shared.confirm(connection, |check| Request::Accept { alone: shared.alone, check })
+        }
+        None => shared.run(connection, false),
+    }
+}
+
+pub(super) fn upgrade(connection: &Connection, arguments: &Upgrade) -> Result<(), Error> {
+    let Some(bindir) = &arguments.bindir else { return arguments.shared.run(connection, true) };
+    let (Shared { alone, check, .. }, bindir) = (&arguments.shared, absolute(bindir)?);
+    say(connection, "each server tries the new version; the cluster goes on serving");
+    tell(
+        connection,
+        Request::Upgrade {
+            bindir,
+            alone: *alone,
+            check: *check,
+            rehearsal: !arguments.no_rehearsal,
+        },
+    )?;
+    if *check { Ok(()) } else { follow(connection) }
+}
+
+impl Shared {
+    fn run(&self, connection: &Connection, of_upgrade: bool) -> Result<(), Error> {
+        if self.undo {
+            let lose_commits = self.lose_commits;
+            return self.confirm(connection, |check| Request::Undo {
+                of_upgrade,
+                lose_commits,
+                check,
+            });
+        }
+        tell(connection, if self.cancel { Request::Cancel } else { Request::Finish })?;
+        if self.finish { follow(connection) } else { Ok(()) }
+    }
+
+    /// First says what a request loses. A person at a terminal must then agree.
+    fn confirm(
+        &self,
+        connection: &Connection,
+        request: impl Fn(bool) -> Request,
+    ) -> Result<(), Error> {
+        tell(connection, request(true))?;
+        if self.check {
+            return Ok(());
+        } else if std::io::stdin().is_terminal() && !self.lose_commits {
+            eprint!("continue? [y/N] ");
+            let answer = std::io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
+            if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+                return Err(Error::Other("nothing was changed".to_owned()));
+            }
+        }
+        send(connection, &control::Request::Era(request(false)), CHECK_TIME)?;
+        follow(connection)
+    }
+}
+
+fn say(connection: &Connection, message: &str) {
+    connection.print(&json!({ "message": message.trim() }), message);
+}
+
+fn tell(connection: &Connection, request: Request) -> Result<(), Error> {
+    match send(connection, &control::Request::Era(request), CHECK_TIME)? {
+        Response::Done { message, .. } => say(connection, &message),
+        other => return Err(unexpected(&other)),
+    }
+    Ok(())
+}
+
+/// Prints each new line. One in which only numbers have changed is printed every few seconds.
+fn follow(connection: &Connection) -> Result<(), Error> {
+    let (mut shown, mut first) = (Vec::<String>::new(), None);
+    let words =
+        |line: &str| line.replace(|it: char| it.is_ascii_hexdigit() && !it.is_lowercase(), "");
+    let name = |line: &str| line.split(':').next().map(str::to_owned);
+    for round in 0_u64.. {
+        let lost =
+            |why| Error::Other(format!("{why}. The work goes on; see `pgraft failover status`"));
+        let now: Progress =
+            data(connection, &control::Request::Era(Request::Progress)).map_err(lost)?;
+        if *first.get_or_insert(now.number) != now.number {
+            return Err(Error::Other("another command has replaced this operation".to_owned()));
+        } else if let Some(why) = now.failure {
+            return Err(Error::Other(why));
+        }
+        for line in &now.lines {
+            let is_like =
+                |it: &String| round % 10 != 0 && name(it) == name(line) && words(it) == words(line);
+            if !shown.contains(line) && !shown.iter().any(is_like) {
+                say(connection, line);
+            }
+        }
+        if !now.is_running {
+            break;
+        }
+        shown = now.lines;
+        std::thread::sleep(PAUSE);
+    }
+    Ok(())
+}

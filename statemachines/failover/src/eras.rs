@@ -1,0 +1,181 @@
+//! The state of restores and major upgrades. Each gives the cluster another database, and so begins
+//! an *era*. A server has the database of one era in its data directory, and others beside it.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::{Rule, ServerId};
+
+/// One database of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Era {
+    /// That of the operation which has made it; 0 for the first database.
+    pub number: u64,
+    /// The major version of PostgreSQL.
+    pub major: u32,
+    /// Where its programs are, for a server that knows none of this version.
+    pub bindir: String,
+}
+
+/// The last moment that a restored database contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Target {
+    /// Microseconds since 1970.
+    Time(u64),
+    /// A position in the WAL.
+    Lsn(u64),
+}
+
+/// What an operation does.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Kind {
+    /// Recovers a backup.
+    Restore {
+        /// How far.
+        target: Target,
+        /// The folder of the backups, unless pgBackRest has them.
+        from: Option<String>,
+    },
+    /// Runs `pg_upgrade` on the primary.
+    Upgrade {
+        /// Whether both databases share their files, so that the old one is lost on this server.
+        links: bool,
+        /// The physical slots to create again.
+        slots: Vec<String>,
+    },
+    /// Returns to the former era.
+    Undo(Loss),
+}
+
+/// What an undo may lose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Loss {
+    /// Nothing. The stopped primary must find no change in its WAL.
+    None,
+    /// The commits of the present era.
+    Commits,
+    /// The same, and the operator vouches that the primary does not run.
+    Primary,
+}
+
+/// How far an operation has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    /// Its server makes the new database beside the running one.
+    Preparing,
+    /// The operator can look at the restored database.
+    Ready,
+    /// Its server stops the restored database.
+    Accepted,
+    /// The primary must stop.
+    Due,
+    /// The new era has begun, and its primary takes no commits yet.
+    Closed,
+    /// It may take commits, and does the last work.
+    Open,
+}
+
+/// A restore, an upgrade, or the undoing of one.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Operation {
+    /// The database that it makes. Its number identifies the operation.
+    pub era: Era,
+    /// What it does.
+    pub kind: Kind,
+    /// The server that makes the database, and is its first primary.
+    pub server: ServerId,
+    /// Whether this primary takes commits before a standby has its copy.
+    pub is_alone: bool,
+    /// How far it has come.
+    pub stage: Stage,
+    /// For the operator: what the restored database contains.
+    pub report: String,
+    /// The servers that have given up waiting for the closed primary.
+    pub objectors: BTreeSet<ServerId>,
+}
+
+/// The era before the present one, with what an appointment in it needs.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Former {
+    /// Its database.
+    pub era: Era,
+    /// Its system identifier.
+    pub system: u64,
+    /// Its last primary.
+    pub primary: ServerId,
+    /// The rule that all its commits satisfy.
+    pub rule: Rule,
+    /// Whether the files of that primary have become those of the new database.
+    pub is_linked: bool,
+}
+
+/// The eras of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Eras {
+    /// The era of the primary.
+    pub current: Era,
+    /// The era to which an undo leads.
+    pub former: Option<Former>,
+    /// The other eras that have taken commits. Their databases stay until [`Step::Finish`].
+    pub kept: BTreeSet<u64>,
+    /// The number of the last operation.
+    pub last: u64,
+    /// The operation that runs.
+    pub operation: Option<Operation>,
+    /// Why the last operation has failed.
+    pub failure: Option<String>,
+}
+
+impl Eras {
+    /// The stage of the operation that runs.
+    pub fn stage(&self) -> Option<Stage> {
+        self.operation.as_ref().map(|it| it.stage)
+    }
+
+    /// Whether the database of this era is never needed again. A later state gives the same answer.
+    pub fn is_over(&self, era: u64) -> bool {
+        let is_past = era < self.last || (era == self.last && self.operation.is_none());
+        is_past && era != self.current.number && !self.kept.contains(&era)
+    }
+}
+
+/// A change of the [`Eras`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Step {
+    /// Begins an operation.
+    Begin {
+        /// See [`Operation::era`]. Its number must be higher than [`Eras::last`].
+        era: Era,
+        /// See [`Operation::kind`].
+        kind: Kind,
+        /// See [`Operation::server`].
+        server: ServerId,
+        /// See [`Operation::is_alone`].
+        is_alone: bool,
+        /// The current era, with its programs.
+        present: Era,
+    },
+    /// The work of a stage is done. The text is for [`Operation::report`], or names a late failure.
+    Pass(Stage, String),
+    /// Sets [`Operation::is_alone`].
+    Alone,
+    /// From the primary: it has stopped for good in its epoch. The cluster is founded again.
+    Seal {
+        /// That epoch.
+        epoch: u64,
+        /// The system identifier of the new database.
+        system: u64,
+    },
+    /// Ends an operation that has changed nothing, for this reason.
+    Cancel(String),
+    /// A server gives up waiting for the closed primary, for this reason.
+    Object(ServerId, String),
+    /// Gives up all other databases.
+    Finish,
+}
