@@ -59,6 +59,7 @@ pub(crate) fn install() {
         pg_sys::object_access_hook = Some(on_access);
     }
     fresh::login::install();
+    fresh::plan::install();
 }
 
 unsafe extern "C-unwind" fn on_authentication(port: *mut libpq::be::Port, status: c_int) {
@@ -93,6 +94,9 @@ unsafe extern "C-unwind" fn admit(port: *const Port) {
             && pg_sys::superuser_arg(pg_sys::get_role_oid((*port).user_name, true))
     };
     IS_FENCED.store(!is_exempt, Ordering::Relaxed);
+    if !is_exempt {
+        fresh::settings::fence_workers();
+    }
     if must_wait() {
         end(SqlError::new(
             PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
@@ -111,7 +115,7 @@ unsafe extern "C-unwind" fn on_start(query: *mut QueryDesc, flags: c_int) {
     // SAFETY: PostgreSQL passes a planned query.
     unsafe {
         fresh::arrival::note_statement((*query).plannedstmt, (*query).sourceText);
-        fresh::check::query(query);
+        fresh::check::query(query, flags);
     }
     // In this order, because a new snapshot needs an open server, too.
     check();
@@ -154,7 +158,7 @@ unsafe extern "C-unwind" fn on_access(
     unsafe {
         if access == ObjectAccessType::OAT_FUNCTION_EXECUTE {
             answer::note_function(object);
-            fresh::large_objects::note_function(object);
+            fresh::plpgsql::note_function(object);
             if pg_sys::debug_query_string.is_null() {
                 fresh::check::call();
                 check();

@@ -57,6 +57,7 @@ const OBJECTS: &str = "CREATE ROLE payroll;
 const FUNCTIONS: &str = "CREATE TABLE indexed (n int); CREATE INDEX retired ON indexed (n);
     CREATE TABLE parted (n int) PARTITION BY LIST (n); CREATE TABLE part AS SELECT 1 AS n;
     CREATE TABLE parent (n int); CREATE TABLE child AS SELECT 1 AS n;
+    CREATE TABLE rest AS SELECT 2 AS n;
     CREATE VIEW three AS TABLE indexed UNION ALL TABLE parted UNION ALL TABLE parent;
     CREATE FUNCTION ones() RETURNS int LANGUAGE plpgsql SET enable_seqscan = off AS 'BEGIN
         PERFORM pg_advisory_xact_lock_shared(1); RETURN (SELECT count(*) FROM three WHERE n = 1);
@@ -71,7 +72,15 @@ const FUNCTIONS: &str = "CREATE TABLE indexed (n int); CREATE INDEX retired ON i
     CREATE FUNCTION wrapped() RETURNS text LANGUAGE plpgsql
         AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN object(); END';
     CREATE FUNCTION argument() RETURNS int LANGUAGE plpgsql AS 'DECLARE v text; BEGIN
-        v := pg_advisory_xact_lock_shared(1); RETURN (SELECT count(*) FROM indexed); END'";
+        v := pg_advisory_xact_lock_shared(1); RETURN (SELECT count(*) FROM indexed); END';
+    CREATE FUNCTION third() RETURNS int LANGUAGE sql
+        AS 'SELECT pg_advisory_xact_lock_shared(1); SELECT 1; SELECT count(*) FROM parted';
+    CREATE FUNCTION run(query text, OUT n int) PARALLEL SAFE LANGUAGE plpgsql
+        AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); EXECUTE query INTO n; END';
+    CREATE FUNCTION caught() RETURNS int LANGUAGE plpgsql AS $$ BEGIN RETURN run('TABLE hidden');
+        EXCEPTION WHEN undefined_table THEN RETURN 0; END $$; CREATE SCHEMA application";
+const PARALLEL: &str = "SELECT set_config(name, 'on', false) FROM pg_settings
+    WHERE name IN ('force_parallel_mode', 'debug_parallel_query')";
 
 struct Standby {
     primary: Sql,
@@ -218,6 +227,7 @@ impl Standby {
             ("BEGIN; SELECT 1", extended(READ), ENDED),
             (REPEATABLE, vec![Query(READ)], ENDED),
             ("", vec![Query("BEGIN; TABLE not_yet_replayed")], "ERROR 57P03"),
+            ("", extended("SET default_tablespace = not_yet_replayed"), "ERROR 57P03"),
             ("", vec![Query("COPY t TO STDOUT")], ENDED),
             (&format!("{REPEATABLE}; SELECT 1"), vec![Query("SET ROLE payroll")], ENDED),
             ("PREPARE p AS TABLE t", vec![Query("EXECUTE p")], ENDED),
@@ -343,14 +353,26 @@ impl Standby {
         let (ones, failed) = ("SELECT ones()", "ERROR 40001");
         for (query, change, expected) in [
             (ones, "INSERT INTO indexed VALUES (1); ANALYZE indexed", "1"),
-            (ones, "DROP INDEX CONCURRENTLY retired", failed),
-            (ones, "ALTER TABLE parted ATTACH PARTITION part DEFAULT", failed),
-            (ones, "ALTER TABLE child INHERIT parent", failed),
+            (ones, "DROP INDEX CONCURRENTLY retired", "1"),
+            (ones, "ALTER TABLE parted ATTACH PARTITION part FOR VALUES IN (1)", "2"),
+            (ones, "ALTER TABLE child INHERIT parent", "3"),
             (ones, "INSERT INTO part VALUES (1); ANALYZE part", "4"),
             ("SELECT large(1)", "SELECT lo_put(7, 0, 'b')", "b"),
             ("SELECT large(2)", "SELECT lo_put(7, 0, 'c')", "c"),
             ("SELECT wrapped()", "SELECT lo_put(7, 0, 'd')", "d"),
             ("EXECUTE echo(argument())", "INSERT INTO indexed VALUES (2)", "2"),
+            ("SELECT third() + third()", "ALTER TABLE parted ATTACH PARTITION rest DEFAULT", "6"),
+            ("SELECT third()", "ANALYZE parted; CREATE SCHEMA unrelated", "3"),
+            (
+                "SELECT run('SELECT f()')",
+                "CREATE OR REPLACE FUNCTION f() RETURNS int RETURN 4",
+                "4",
+            ),
+            ("SELECT run('TABLE child')", "CREATE TABLE application.child ()", failed),
+            ("SELECT run('TABLE missing')", "", "ERROR 42P01"),
+            ("SELECT run('TABLE missing')", "CREATE TABLE missing AS SELECT 1 AS n", failed),
+            ("SELECT caught()", "CREATE TABLE hidden AS SELECT 5", "5"),
+            (&format!("{PARALLEL}; SELECT run('TABLE missing')"), "UPDATE missing SET n = 2", "2"),
         ] {
             let preparation = format!("PREPARE echo(int) AS SELECT $1; {ones}");
             let mut wire = self.lose_lease_during(&preparation, query);
@@ -364,6 +386,13 @@ impl Standby {
     fn a_lost_lease_causes_no_false_errors(&mut self) {
         let division = "SELECT 1 / length(pg_advisory_xact_lock_shared(1)::text)";
         assert_eq!(self.lose_lease_during("", division).answer(), "ERROR 22012");
+        let query = "SELECT run('SELECT 1')";
+        assert_eq!(
+            self.lose_lease_during(&format!("{REPEATABLE}; {PARALLEL}"), query).answer(),
+            "1"
+        );
+        // The workers of an exempt session do not wait either.
+        self.admin.run(&format!("{PARALLEL}; {query}; RESET ALL")).unwrap();
         for (change, expected) in [
             ("GRANT payroll TO application; CREATE TABLE unrelated ()", ""),
             ("REVOKE payroll FROM application", "ERROR 42501"),

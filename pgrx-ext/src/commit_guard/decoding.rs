@@ -54,6 +54,12 @@ pub(crate) fn install() {
     }
 }
 
+/// Sends a message to the client at once. PostgreSQL notices a lost connection later.
+pub(crate) fn send(kind: u8, body: &[u8]) {
+    // SAFETY: the message has this length.
+    _ = unsafe { (on_message(kind, body.as_ptr(), body.len()), on_flush()) };
+}
+
 fn holds_logical_slot() -> bool {
     // SAFETY: a slot that this process holds does not change its database.
     unsafe {

@@ -4,7 +4,7 @@
 //! * `login` and `arrival` get a proof before a request holds anything.
 //! * `check` runs before each use of a snapshot. It also covers what `arrival` has missed.
 //! * `wait` waits for a proof, and `snapshot` stores it.
-//! * `plan` says whether a plan has survived a wait. `large_objects` covers reads without a plan.
+//! * `plan` renews a plan after a wait. `plpgsql` covers reads without a plan.
 //!
 //! These modules run for each statement, so most functions have no `#[pg_guard]`, and declare
 //! PostgreSQL's functions again without the wrappers of `pg_sys`. An error exits them with
@@ -13,9 +13,9 @@
 pub(crate) mod arrival;
 pub(crate) mod check;
 mod interrupts;
-pub(crate) mod large_objects;
 pub(crate) mod login;
-mod plan;
+pub(crate) mod plan;
+pub(crate) mod plpgsql;
 pub(super) mod refusal;
 pub(crate) mod settings;
 mod snapshot;

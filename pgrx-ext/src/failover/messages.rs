@@ -27,6 +27,9 @@ pub(crate) fn send(kind: u8, body: &[u8], put: impl Fn(u8, &[u8]) -> c_int) -> c
             login::finish().iter().for_each(|(kind, body)| _ = put(*kind, body));
         }
         b'1' | b't' => check::description(),
+        b'E' if has(b"VERROR") && !NEUTRAL.into_iter().any(has) && arrival::hold_error(body) => {
+            return 0;
+        }
         b'E' => {
             let is_fatal = !has(b"VERROR");
             let doubt = if is_fatal { login::doubt() } else { check::doubt() };

@@ -15,7 +15,8 @@ use super::{require, roles};
 use crate::cluster::Cluster;
 
 const TABLES: &str = "CREATE TABLE counter AS SELECT 0::bigint AS n;
-    CREATE TABLE orders (id int PRIMARY KEY, note text); INSERT INTO orders VALUES (0)";
+    CREATE TABLE orders (id int PRIMARY KEY, note text); INSERT INTO orders VALUES (0);
+    CREATE FUNCTION twice() RETURNS bigint LANGUAGE sql AS 'TABLE counter; TABLE counter'";
 const MAINTENANCE: [&str; 9] = [
     "INSERT INTO orders SELECT n, md5(n::text) FROM generate_series(1, 200000) n",
     "CREATE INDEX notes ON orders (note)",
@@ -31,7 +32,8 @@ const READ: &str = "SELECT n FROM counter, orders WHERE id = 0";
 const EXTENDED: &[Message<'_>] = &[Parse(READ), Describe(""), Bind(""), Execute(0), Sync];
 const COMMIT: &[Message<'_>] = &[Parse("COMMIT"), Bind(""), Execute(0), Sync];
 /// The requests that each reader repeats.
-const READERS: [&[&[Message<'_>]]; 4] = [
+const READERS: [&[&[Message<'_>]]; 5] = [
+    &[&[Query("SELECT twice()")]],
     &[&[Query(READ)]],
     &[EXTENDED],
     &[&[Query("BEGIN")], &[Query("TABLE counter")], EXTENDED, COMMIT],

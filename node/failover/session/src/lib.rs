@@ -146,6 +146,18 @@ impl Session {
         }
     }
 
+    /// Whether this ErrorResponse can come from a part of the catalog that no proof has covered.
+    pub fn doubts_error(&self, body: &[u8]) -> bool {
+        let has = |start: &[u8]| body.split(|byte| *byte == 0).any(|it| it.starts_with(start));
+        match self.proof {
+            // The error has a context, and is about a name, a privilege or the text of a query.
+            Proof::Used => has(b"W") && (has(b"C42") || has(b"C3F") || has(b"q")),
+            // SET has refused the user or the value.
+            Proof::Needless => has(b"C42501") || has(b"C22023"),
+            Proof::Missing | Proof::Held | Proof::Failed(_) => false,
+        }
+    }
+
     /// Why an answer from the catalog, such as "no such table", must not be sent.
     pub fn doubt(&self, is_leased: impl FnOnce() -> bool) -> Option<Refusal> {
         match self.proof {

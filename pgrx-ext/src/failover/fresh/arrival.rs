@@ -9,6 +9,7 @@
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use pgrx::pg_sys::{MemoryContext, MemoryContextCallback};
@@ -20,6 +21,7 @@ use pgraft_run_types::fence::Fence;
 
 use super::snapshot::{self, Snapshot};
 use super::{check, interrupts, settings, state, wait};
+use crate::commit_guard::decoding;
 use crate::failover::port;
 
 /// The size of PostgreSQL's buffer for input.
@@ -31,6 +33,8 @@ static IS_READY: AtomicBool = AtomicBool::new(false);
 static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
 /// Where the present statement ends in the text of a simple query, or 0 if nothing follows.
 static STATEMENT_END: AtomicUsize = AtomicUsize::new(0);
+/// An error that the client has yet to get, and the number of changes of the catalog before it.
+static HELD_ERROR: Mutex<Option<(Vec<u8>, u64)>> = Mutex::new(None);
 
 unsafe extern "C-unwind" {
     safe fn IsAbortedTransactionBlockState() -> bool;
@@ -72,6 +76,33 @@ pub(crate) fn on_error() {
     state::change(|session| *session = Session::UNKNOWN);
 }
 
+/// Returns whether this error waits for a proof. It does so after the rollback, without locks.
+pub(crate) fn hold_error(body: &[u8]) -> bool {
+    let is_late = state::fence().is_some_and(|fence| !state::is_leased(fence));
+    let waits = is_late && state::session().doubts_error(body) && check::needs_catalog();
+    if waits {
+        // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
+        let held = (body.to_vec(), unsafe { pg_sys::SharedInvalidMessageCounter });
+        *HELD_ERROR.lock().unwrap_or_else(PoisonError::into_inner) = Some(held);
+        on_error();
+        register();
+    }
+    waits
+}
+
+/// The error passes `messages` again, which replaces it if the proof has failed.
+fn send_error(body: &[u8], changes: u64) {
+    if let Some(fence) = state::fence() {
+        wait_for_proof(fence, false);
+    }
+    state::AcceptInvalidationMessages();
+    // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
+    if check::doubt().is_none() && changes != unsafe { pg_sys::SharedInvalidMessageCounter } {
+        state::change(|session| session.on_waited(Err(Refusal::Outdated)));
+    }
+    decoding::send(b'E', body);
+}
+
 /// Wraps PostgreSQL's function that sends the buffer.
 pub(crate) fn flush(send: impl FnOnce() -> c_int) -> c_int {
     let (is_ready, was_untouched) = (IS_READY.swap(false, Relaxed), port::is_untouched());
@@ -108,7 +139,10 @@ fn register() {
 }
 
 unsafe extern "C-unwind" fn on_message_end(_argument: *mut c_void) {
-    if state::session().reads_on() {
+    let held = HELD_ERROR.lock().unwrap_or_else(PoisonError::into_inner).take();
+    if let Some((body, changes)) = held {
+        interrupts::deferred(|| send_error(&body, changes));
+    } else if state::session().reads_on() {
         before_message(true);
     } else if let Some(fence) = state::fence() {
         check::mark_transaction(fence);

@@ -1,6 +1,7 @@
 //! The check before each use of a snapshot. It returns only if the answer will be fresh.
 
-use std::ffi::CStr;
+use std::ffi::{CStr, c_int};
+use std::sync::atomic::Ordering::Relaxed;
 
 use pgrx::pg_sys::{NodeTag, QueryDesc};
 use pgrx::prelude::*;
@@ -10,22 +11,41 @@ use pgraft_run_types::fence::Fence;
 
 use super::snapshot::{self, Snapshot};
 use super::{interrupts, plan, refusal, settings, state, wait};
-use crate::failover::closed;
+use crate::failover::{closed, shared};
 
 /// What a statement has taken from the catalog before its check. A wait can make that obsolete.
-enum Basis<'a> {
+enum Basis {
     Nothing,
     Catalog,
-    Plan(&'a pg_sys::PlannedStmt),
 }
 
 /// # Safety
 /// `query` must be about to start.
-pub(crate) unsafe fn query(query: *mut QueryDesc) {
-    let Some(fence) = state::fence() else { return };
+pub(crate) unsafe fn query(query: *mut QueryDesc, flags: c_int) {
     // SAFETY: such a query has a plan, and has registered its snapshot.
-    let (own, plan) = unsafe { (Snapshot::at((*query).snapshot), &*(*query).plannedstmt) };
-    check(fence, [Snapshot::of_transaction(), own], &Basis::Plan(plan));
+    unsafe {
+        if pg_sys::ParallelWorkerNumber >= 0 && !closed::is_fenced() {
+            follow_leader();
+        }
+        let Some(fence) = state::fence() else { return };
+        let snapshots = [Snapshot::of_transaction(), Snapshot::at((*query).snapshot)];
+        let verdict =
+            state::session().judge(snapshots[1].mark(), || fence.is_fresh_since(u64::MAX));
+        let check = || check(fence, snapshots, &Basis::Catalog);
+        plan::keep_current(query, flags, verdict == Verdict::Renew, check);
+    }
+}
+
+/// A parallel worker gets checked snapshots without their marks. Its functions can take new ones.
+fn follow_leader() {
+    let is_needed = |it: &&Fence| it.demands_fresh_reads() && state::RecoveryInProgress();
+    if let Some(fence) = shared().filter(is_needed).filter(|_| settings::FENCES_WORKERS.get()) {
+        closed::IS_FENCED.store(true, Relaxed);
+        Snapshot::of_transaction().set_mark(Mark::Fresh);
+        Snapshot::active().set_mark(Mark::Fresh);
+        state::refresh(fence);
+        use_proof();
+    }
 }
 
 /// Checks a utility statement, unless it reads nothing new.
@@ -106,11 +126,14 @@ pub(crate) fn description() {
 /// Why an answer from the catalog must not be sent.
 pub(crate) fn doubt() -> Option<Refusal> {
     let fence = state::fence()?;
-    let doubt = state::session().doubt(|| state::is_leased(fence))?;
+    state::session().doubt(|| state::is_leased(fence)).filter(|_| needs_catalog())
+}
+
+/// Whether the session must answer from the newest catalog.
+pub(super) fn needs_catalog() -> bool {
     let is_proven = Snapshot::of_transaction().mark() == Some(Mark::Fresh);
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
-    (!is_proven && !settings::allows_old_reads() && !unsafe { pg_sys::am_walsender })
-        .then_some(doubt)
+    !is_proven && !settings::allows_old_reads() && !unsafe { pg_sys::am_walsender }
 }
 
 /// Before a proof ends: marks the snapshot that a transaction has taken without running a query.
@@ -125,7 +148,7 @@ pub(super) fn mark_transaction(fence: &Fence) {
     }
 }
 
-fn check(fence: &Fence, snapshots @ [of_transaction, own]: [Snapshot; 2], basis: &Basis<'_>) {
+fn check(fence: &Fence, snapshots @ [of_transaction, own]: [Snapshot; 2], basis: &Basis) {
     let known = of_transaction.mark().or(own.mark());
     let mark = match state::session().judge(known, || state::is_leased(fence)) {
         Verdict::Fresh => Mark::Fresh,
@@ -144,26 +167,24 @@ fn check(fence: &Fence, snapshots @ [of_transaction, own]: [Snapshot; 2], basis:
 extern "C-unwind" fn renew(
     fence: &Fence,
     snapshots: &[Snapshot; 2],
-    basis: &Basis<'_>,
+    basis: &Basis,
     checks_catalog: bool,
 ) {
-    if let Basis::Plan(plan) = basis {
-        plan::watch(plan);
-    }
     if let Err(why) = wait::for_proof(fence, settings::timeout(), interrupts::as_usual) {
         refusal::raise(&why);
     }
+    if snapshots.iter().any(|it| it.exists()) {
+        snapshot::renew(*snapshots);
+    }
+    // In this order, so that the catalog is at least as new as the snapshot.
     state::AcceptInvalidationMessages();
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
     let has_read = !matches!(basis, Basis::Nothing) && unsafe { pg_sys::FirstSnapshotSet };
     if checks_catalog && has_read && state::has_catalog_changed() {
         refusal::raise(&Refusal::Outdated);
     }
-    if snapshots.iter().any(|it| it.exists()) {
-        snapshot::renew(*snapshots);
-    }
-    if matches!(basis, Basis::Plan(plan) if plan::can_miss_rows(plan)) {
-        refusal::raise(&Refusal::Outdated);
+    if state::has_catalog_changed() {
+        state::outdate_plans();
     }
     if checks_catalog {
         state::change(|session| session.on_waited(Ok(())));

@@ -5,8 +5,8 @@
 //! that message is held back.
 
 use std::ffi::c_int;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -20,14 +20,14 @@ use super::{interrupts, refusal, settings, state, wait};
 /// Less than the usual `connect_timeout` of 2 seconds.
 const WAIT_MAX: Duration = Duration::from_millis(1_500);
 
-static HAVE_ROLES_CHANGED: AtomicBool = AtomicBool::new(false);
+static ROLE_CHANGES: AtomicU64 = AtomicU64::new(0);
 static IS_HELD: AtomicBool = AtomicBool::new(false);
 static HELD: Mutex<Vec<(u8, Vec<u8>)>> = Mutex::new(Vec::new());
 
 /// Called by the postmaster, because a session has no hook before it checks the password.
 pub(crate) fn install() {
     unsafe extern "C-unwind" fn on_change(_: pg_sys::Datum, _: c_int, _: u32) {
-        HAVE_ROLES_CHANGED.store(true, Relaxed);
+        ROLE_CHANGES.fetch_add(1, Relaxed);
     }
     for cache in [AUTHOID, AUTHMEMROLEMEM].map(u32::cast_signed) {
         // SAFETY: the library is never unloaded.
@@ -48,9 +48,13 @@ pub(crate) fn prove() {
     let limit = if stays_behind { Duration::ZERO } else { WAIT_MAX.min(settings::timeout()) };
     let result = wait::for_proof(fence, limit, interrupts::as_usual);
     state::refresh(fence);
-    IS_HELD.store(result.is_err() || HAVE_ROLES_CHANGED.load(Relaxed), Relaxed);
+    IS_HELD.store(result.is_err() || role_changes() > 0, Relaxed);
     // For triggers on the login.
     state::change(|session| session.on_waited(result));
+}
+
+pub(super) fn role_changes() -> u64 {
+    ROLE_CHANGES.load(Relaxed)
 }
 
 pub(crate) fn is_held() -> bool {

@@ -1,81 +1,185 @@
-//! Whether a plan from before a wait finds all rows of a snapshot from after it.
+//! Makes a plan again if a wait has brought a newer catalog.
 //!
-//! The locks of a plan hold back only the changes that take an exclusive lock on the primary. The
-//! replay can still retire an index, or change the partitions and children of a table. Other
-//! changes, such as new statistics, leave the plan correct. The callers need `#[pg_guard]`.
+//! A statement in a function is planned before it can wait. Its locks do not hold back every
+//! change: the replay can retire an index, attach a partition or replace an inlined function.
 
-use std::collections::BTreeMap;
-use std::ffi::CStr;
-use std::sync::{Mutex, MutexGuard, Once, PoisonError};
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::ptr::null_mut;
+use std::sync::OnceLock;
 
-use pgrx::pg_sys::{Oid, PlannedStmt};
+use pgrx::pg_sys::{List, ParamListInfo, PlannedStmt, Query, QueryDesc};
 use pgrx::prelude::*;
 
-use super::state;
+use pgraft_fresh_session::Refusal;
 
-/// The tables of the last watched plan, and whether each one has changed since.
-fn tables() -> MutexGuard<'static, BTreeMap<u32, bool>> {
-    static TABLES: Mutex<BTreeMap<u32, bool>> = Mutex::new(BTreeMap::new());
-    TABLES.lock().unwrap_or_else(PoisonError::into_inner)
+use super::{login, refusal, state};
+
+type Plan = *mut PlannedStmt;
+
+static NEXT: OnceLock<pg_sys::planner_hook_type> = OnceLock::new();
+
+/// The cells of a list that is the last of a plan's `invalItems`, and so is copied and freed with
+/// the plan. PostgreSQL takes the list's length for the number of a cache that plans do not use.
+#[repr(C)]
+struct Origin {
+    query: *mut Query,
+    facts: *mut pg_sys::Const,
+    successor: Plan,
 }
 
-unsafe extern "C-unwind" fn on_change(_: pg_sys::Datum, table: Oid) {
-    if table == Oid::INVALID {
-        tables().values_mut().for_each(|has_changed| *has_changed = true);
-    } else {
-        tables().entry(table.into()).and_modify(|has_changed| *has_changed = true);
-    }
+struct Facts {
+    epoch: u64,
+    options: c_int,
+    has_parameters: bool,
+    /// The result of [`names`] for a catalog that can be old.
+    names: Option<u64>,
 }
 
-/// Called before the wait.
-pub(super) fn watch(plan: &PlannedStmt) {
-    static REGISTERED: Once = Once::new();
-    // SAFETY: the library is never unloaded.
-    REGISTERED.call_once(|| unsafe {
-        pg_sys::CacheRegisterRelcacheCallback(Some(on_change), pg_sys::Datum::null());
-    });
-    // SAFETY: the list is null, or has this number of OIDs.
+unsafe extern "C-unwind" {
+    fn standard_planner(_: *mut Query, _: *const c_char, _: c_int, _: ParamListInfo) -> Plan;
+    fn lappend(list: *mut List, node: *mut c_void) -> *mut List;
+}
+
+pub(crate) fn install() {
+    // SAFETY: called by the postmaster while it loads libraries. The library is never unloaded.
+    NEXT.get_or_init(|| unsafe { (&raw mut pg_sys::planner_hook).replace(Some(on_plan)) });
+}
+
+unsafe extern "C-unwind" fn on_plan(
+    query: *mut Query,
+    text: *const c_char,
+    options: c_int,
+    parameters: ParamListInfo,
+) -> Plan {
+    // SAFETY: the arguments are passed on unchanged.
     unsafe {
-        let cells = plan.relationOids.as_ref().map_or(&[][..], |list| {
-            std::slice::from_raw_parts(list.elements, list.length.unsigned_abs() as usize)
-        });
-        *tables() = cells.iter().map(|cell| (u32::from(cell.oid_value), false)).collect();
+        let next = NEXT.get().copied().flatten().unwrap_or(standard_planner);
+        let is_nested = text != pg_sys::debug_query_string;
+        let is_late = state::fence().is_some_and(|fence| !state::is_leased(fence));
+        if !(is_late || (is_nested && state::epoch() > 0 && state::RecoveryInProgress())) {
+            return next(query, text, options, parameters);
+        }
+        let (epoch, has_parameters) = (state::epoch(), !parameters.is_null());
+        let names = (is_late && is_nested).then(|| names(query));
+        let origin = pack(query, &Facts { epoch, options, has_parameters, names });
+        let plan = next(query, text, options, parameters);
+        (*plan).invalItems = lappend((*plan).invalItems, origin);
+        plan
     }
 }
 
-/// Called after the snapshot is renewed, so that the catalog is at least as new.
-pub(super) fn can_miss_rows(plan: &PlannedStmt) -> bool {
-    state::AcceptInvalidationMessages();
-    let tables = std::mem::take(&mut *tables());
-    tables.into_iter().any(|(table, has_changed)| has_changed && has_children(table.into()))
-        || (state::has_catalog_changed() && !indexes(plan).into_iter().all(is_valid))
-}
-
-fn has_children(table: Oid) -> bool {
-    unsafe extern "C-unwind" {
-        fn has_subclass(table: Oid) -> bool;
-    }
-    // SAFETY: called in a transaction. The closure has no destructors.
+#[pg_guard]
+unsafe extern "C-unwind" fn pack(query: *mut Query, facts: *const Facts) -> *mut c_void {
+    // SAFETY: the copy of a constant has its own bytes, with the largest alignment.
     unsafe {
-        pg_sys::get_rel_relkind(table) != 0
-            && pg_sys::ffi::pg_guard_ffi_boundary(|| has_subclass(table))
+        let (none, size) = (pg_sys::Oid::INVALID, size_of::<Facts>() as c_int);
+        let facts = pg_sys::makeConst(none, -1, none, size, facts.into(), false, false);
+        let cells = [query.cast(), facts.cast(), null_mut()];
+        let list = cells.into_iter().fold(null_mut(), |list, it| pg_sys::lappend(list, it));
+        pg_sys::copyObjectImpl(list.cast())
     }
 }
 
-fn is_valid(index: Oid) -> bool {
-    // SAFETY: called in a transaction.
-    unsafe { pg_sys::get_rel_relkind(index) != 0 && pg_sys::get_index_isvalid(index) }
+/// Gives `query` the last successor of its plan, and returns the origin of that plan.
+unsafe fn latest<'a>(query: *mut QueryDesc) -> Option<(&'a mut Origin, &'a mut Facts)> {
+    // SAFETY: a list is never empty, each node begins with its tag, and only `pack` adds a list.
+    unsafe {
+        loop {
+            let items = (*(*query).plannedstmt).invalItems.as_ref()?;
+            let last = (*items.elements.offset(items.length as isize - 1)).ptr_value;
+            let list = pgrx::is_a(last.cast(), pg_sys::NodeTag::T_List).then_some(last)?;
+            let origin = &mut *(*list.cast::<List>()).elements.cast::<Origin>();
+            if origin.successor.is_null() {
+                let facts = (*origin.facts).constvalue.cast_mut_ptr();
+                return Some((origin, &mut *facts));
+            }
+            (*query).plannedstmt = origin.successor;
+        }
+    }
 }
 
-/// PostgreSQL has no walker for a plan that has not started, but it can print every node.
-fn indexes(plan: &PlannedStmt) -> Vec<Oid> {
-    // SAFETY: a plan is a node. The text is null-terminated, and is copied before it is freed.
-    let text = unsafe {
-        let printed = pg_sys::nodeToString(std::ptr::from_ref(plan).cast());
-        let text = CStr::from_ptr(printed).to_string_lossy().into_owned();
-        pg_sys::pfree(printed.cast());
-        text
-    };
-    let number = |rest: &str| rest.split(' ').next()?.parse::<u32>().ok();
-    text.split(" :indexid ").skip(1).filter_map(number).map(Oid::from).collect()
+/// Runs `check`, which can wait, and then brings the plan up to date.
+///
+/// # Safety
+/// `query` must be about to start with these `flags`.
+pub(super) unsafe fn keep_current(
+    query: *mut QueryDesc,
+    flags: c_int,
+    waits: bool,
+    check: impl FnOnce(),
+) {
+    // SAFETY: such a query has a plan, its locks, and an active snapshot.
+    unsafe {
+        let (found, before) = (latest(query), state::epoch());
+        let Some((origin, facts)) = found else {
+            check();
+            return if state::epoch() != before {
+                refusal::raise(&Refusal::Outdated)
+            };
+        };
+        let known = facts.names.take().or_else(|| waits.then(|| names(origin.query)));
+        check();
+        if facts.epoch != state::epoch() {
+            if known.is_some_and(|it| it != names(origin.query)) {
+                refusal::raise(&Refusal::Outdated);
+            }
+            origin.successor = plan_again(&*query, flags, origin.query, facts);
+            (*query).plannedstmt = origin.successor;
+        }
+    }
+}
+
+/// The new plan lasts as long as the old one, which a cursor or a caller can still use.
+#[pg_guard]
+unsafe extern "C-unwind" fn plan_again(
+    old: &QueryDesc,
+    flags: c_int,
+    query: *mut Query,
+    facts: &Facts,
+) -> Plan {
+    let scrolls = flags.cast_unsigned() & pg_sys::EXEC_FLAG_BACKWARD != 0;
+    let options = facts.options | if scrolls { pg_sys::CURSOR_OPT_SCROLL as c_int } else { 0 };
+    let parameters = if facts.has_parameters { old.params } else { null_mut() };
+    // SAFETY: after an error, the temporary context ends with its parent.
+    unsafe {
+        let (parent, name) = (pg_sys::CurrentMemoryContext, c"pgraft plan".as_ptr());
+        let temporary = pg_sys::AllocSetContextCreateInternal(parent, name, 0, 8 << 10, 8 << 20);
+        pg_sys::CurrentMemoryContext = temporary;
+        let query = pg_sys::copyObjectImpl(query.cast()).cast();
+        let plan = pg_sys::planner(query, old.sourceText, options, parameters);
+        pg_sys::CurrentMemoryContext = pg_sys::GetMemoryChunkContext(old.plannedstmt.cast());
+        let plan = pg_sys::copyObjectImpl(plan.cast()).cast();
+        pg_sys::CurrentMemoryContext = parent;
+        pg_sys::MemoryContextDelete(temporary);
+        plan
+    }
+}
+
+/// A hash of what a new plan cannot repair: the names by which the session finds the objects of a
+/// query, and the roles that have selected its policies.
+#[pg_guard]
+unsafe extern "C-unwind" fn names(query: *mut Query) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    // SAFETY: the texts are null-terminated. The output functions accept the OID of no object.
+    unsafe {
+        let take = |text: *mut c_char| {
+            (CStr::from_ptr(text).to_string_lossy().into_owned(), pg_sys::pfree(text.cast())).0
+        };
+        let text = take(pg_sys::nodeToString(query.cast()));
+        for (field, value) in text.split(" :").filter_map(|it| it.split_once(' ')) {
+            let output = match field {
+                "relid" => pg_sys::F_REGCLASSOUT,
+                "funcid" | "aggfnoid" | "winfnoid" => pg_sys::F_REGPROCEDUREOUT,
+                "opno" => pg_sys::F_REGOPERATOROUT,
+                "consttype" | "resulttype" => pg_sys::F_REGTYPEOUT,
+                _ => continue,
+            };
+            if let Ok(oid @ pg_sys::FirstNormalObjectId..) = value.parse::<u32>() {
+                take(pg_sys::OidOutputFunctionCall(output.into(), oid.into())).hash(&mut hasher);
+            }
+        }
+        text.contains(":hasRowSecurity true").then(login::role_changes).hash(&mut hasher);
+    }
+    hasher.finish()
 }

@@ -16,8 +16,26 @@ enum OldReads {
 static OLD_READS: GucSetting<OldReads> = GucSetting::<OldReads>::new(OldReads::Deny);
 static TIMEOUT_MS: GucSetting<i32> = GucSetting::<i32>::new(10_000);
 static READ_LEASE: GucSetting<bool> = GucSetting::<bool>::new(true);
+/// It is a setting because parallel workers inherit those.
+pub(super) static FENCES_WORKERS: GucSetting<bool> = GucSetting::<bool>::new(false);
+
+/// Called at the login of a session that is not exempt. The caller needs `#[pg_guard]`.
+pub(crate) fn fence_workers() {
+    use pg_sys::{GucContext::PGC_SU_BACKEND, GucSource::PGC_S_OVERRIDE};
+    let (name, value) = (c"pgraft.fences_workers".as_ptr(), c"on".as_ptr());
+    // SAFETY: the texts are null-terminated.
+    unsafe { pg_sys::SetConfigOption(name, value, PGC_SU_BACKEND, PGC_S_OVERRIDE) };
+}
 
 pub(crate) fn define() {
+    GucRegistry::define_bool_guc(
+        c"pgraft.fences_workers",
+        c"Whether fresh_reads applies to the parallel workers of this session.",
+        c"pgraft sets this at the login.",
+        &FENCES_WORKERS,
+        GucContext::SuBackend,
+        GucFlags::NO_SHOW_ALL,
+    );
     GucRegistry::define_enum_guc(
         c"pgraft.old_reads",
         c"Whether a standby with fresh_reads may answer this session with old data.",

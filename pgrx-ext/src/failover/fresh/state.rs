@@ -10,13 +10,16 @@ use crate::failover::shared;
 
 // Only PostgreSQL's thread uses these.
 static mut SESSION: Session = Session::UNKNOWN;
-/// The time of the last [`refresh`], and the number of changes of the catalog until then.
+/// The time of the last [`refresh`], and the number of changes of the catalog at the last proof.
 static mut REFRESHED: (u64, u64) = (0, 0);
+static mut EPOCH: u64 = 0;
 
 unsafe extern "C-unwind" {
     pub(super) safe fn RecoveryInProgress() -> bool;
     pub(super) safe fn IsTransactionState() -> bool;
     pub(super) safe fn AcceptInvalidationMessages();
+    pub(super) safe fn IsSubTransaction() -> bool;
+    safe fn ResetPlanCache();
     safe fn GetCurrentTimestamp() -> i64;
     pub(super) safe fn GetCurrentTransactionStartTimestamp() -> i64;
 }
@@ -49,6 +52,10 @@ pub(super) fn change<T>(change: impl FnOnce(&mut Session) -> T) -> T {
 /// of the session must have their marks.
 pub(super) fn refresh(fence: &Fence) {
     if fence.demands_fresh_reads() {
+        if epoch() == 0 {
+            super::plpgsql::install_plugin();
+            outdate_plans();
+        }
         let now = now_ns();
         if IsTransactionState() {
             AcceptInvalidationMessages();
@@ -56,6 +63,18 @@ pub(super) fn refresh(fence: &Fence) {
         // SAFETY: called on PostgreSQL's thread.
         unsafe { REFRESHED = (now, pg_sys::SharedInvalidMessageCounter) };
     }
+}
+
+/// A plan from an earlier epoch must not start. It is 0 until the session needs fresh reads.
+pub(super) fn epoch() -> u64 {
+    // SAFETY: called on PostgreSQL's thread.
+    unsafe { EPOCH }
+}
+
+pub(super) fn outdate_plans() {
+    ResetPlanCache();
+    // SAFETY: called on PostgreSQL's thread.
+    unsafe { (EPOCH, REFRESHED.1) = (EPOCH + 1, pg_sys::SharedInvalidMessageCounter) };
 }
 
 pub(super) fn has_catalog_changed() -> bool {

@@ -3,6 +3,9 @@
 //!
 //! PostgreSQL reports the functions of an expression only before its first use in a transaction.
 //! From then on, each statement of PL/pgSQL gets a proof. Other transactions pay no round trips.
+//!
+//! An exception handler can hide an error from an old catalog. So a query in a subtransaction also
+//! gets a proof before it is parsed.
 
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,7 +33,7 @@ pub(crate) fn note_function(function: Oid) {
 
 /// PL/pgSQL has room for one plugin. A debugger or a profiler keeps its place.
 #[pg_guard]
-extern "C-unwind" fn install_plugin() {
+pub(super) extern "C-unwind" fn install_plugin() {
     // SAFETY: the variable and the plugin last as long as the process. PL/pgSQL skips null hooks.
     unsafe {
         let place = pg_sys::find_rendezvous_variable(c"PLpgSQL_plugin".as_ptr());
@@ -41,11 +44,32 @@ extern "C-unwind" fn install_plugin() {
     }
 }
 
-unsafe extern "C-unwind" fn on_statement(function: *mut PLpgSQL_execstate, _: *mut PLpgSQL_stmt) {
-    // SAFETY: PL/pgSQL passes the state of the running function.
-    let takes_snapshots = !unsafe { (*function).readonly_func };
-    if takes_snapshots && TRANSACTION.load(Relaxed) == state::GetCurrentTransactionStartTimestamp()
-    {
+unsafe extern "C-unwind" fn on_statement(
+    function: *mut PLpgSQL_execstate,
+    next: *mut PLpgSQL_stmt,
+) {
+    let has_opened = TRANSACTION.load(Relaxed) == state::GetCurrentTransactionStartTimestamp();
+    // SAFETY: PL/pgSQL passes the state of the running function, and its next statement.
+    if unsafe {
+        !(*function).readonly_func && (has_opened || (state::IsSubTransaction() && is_query(next)))
+    } {
         check::expression(Snapshot::NONE);
+    }
+}
+
+/// An expression counts as a query until PL/pgSQL has found it to be simple.
+unsafe fn is_query(statement: *mut PLpgSQL_stmt) -> bool {
+    use pg_sys::PLpgSQL_stmt_type::*;
+    // SAFETY: `cmd_type` says which type a statement has.
+    unsafe {
+        let expression = match (*statement).cmd_type {
+            PLPGSQL_STMT_ASSIGN => (*statement.cast::<pg_sys::PLpgSQL_stmt_assign>()).expr,
+            PLPGSQL_STMT_IF => (*statement.cast::<pg_sys::PLpgSQL_stmt_if>()).cond,
+            PLPGSQL_STMT_RETURN => (*statement.cast::<pg_sys::PLpgSQL_stmt_return>()).expr,
+            PLPGSQL_STMT_BLOCK | PLPGSQL_STMT_LOOP | PLPGSQL_STMT_GETDIAG => return false,
+            PLPGSQL_STMT_EXIT | PLPGSQL_STMT_RETURN_NEXT | PLPGSQL_STMT_RAISE => return false,
+            _ => return true,
+        };
+        expression.as_ref().is_some_and(|it| it.expr_simple_expr.is_null())
     }
 }
