@@ -435,7 +435,8 @@ impl StatusSink for NodeObserver {
     /// while the clocks of a node are wrong and shortly after, and if a node has just restarted: it
     /// has forgotten its leader, so it may vote for another one at once.
     fn publish(&self, status: &Status) {
-        if self.process.is_dead() {
+        // The claim needs equal election timeouts, which the runs with leases do not have.
+        if self.process.is_dead() || self.checker.inner().leases.is_some() {
             return;
         }
         let until_ns = if status.is_leader { status.leader_until_ns } else { 0 };
