@@ -97,8 +97,8 @@ pub struct NodeSettings {
     /// Whether at least one query is always reading state.db, so that SQLite cannot empty its
     /// write-ahead log without waiting.
     pub queries_overlap: bool,
-    /// Whether reads rely on the leader's lease. A pause then never stops the clocks, and the nodes
-    /// have one, two and three times the election timeout.
+    /// Whether reads rely on the leader's lease. A pause then never stops the clocks, and every
+    /// third node has three times the election timeout.
     pub lease_reads: bool,
 }
 

@@ -165,7 +165,7 @@ impl Cluster {
         if !members.contains(&own) {
             members.push(own);
         }
-        let factor = if self.setup.has_lease_reads() { 1 + place % 3 } else { 1 };
+        let factor = if self.setup.has_lease_reads() && place % 3 == 2 { 3 } else { 1 };
         Settings {
             name,
             election_timeout_ms: self.setup.template.election_timeout_ms * factor,

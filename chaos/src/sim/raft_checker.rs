@@ -234,12 +234,17 @@ impl NodeObserver {
         let led = before.as_ref().is_some_and(|before| before.role == Role::Leader);
         if view.role == Role::Leader && !led {
             checker.require("Leader Completeness", inner.ledger.leader_completeness(view, &log));
+        }
+        // No promise holds back the votes for a transfer.
+        let takes_over =
+            effects.send.iter().any(|it| it.kind == MessageKind::Vote && !it.context.is_empty());
+        if (view.role == Role::Leader && !led) || takes_over {
             for (node, (process, until_ns)) in inner.leases.iter().flatten() {
                 // Late votes can still elect the leader of an earlier term, which commits nothing.
                 let is_newest = inner.leader_seen.is_none_or(|(term, _)| term < view.term);
                 if is_newest && *node != self.process.node && process.boottime_ns(now()) < *until_ns
                 {
-                    let says = format!("n{} is elected during that of n{node}", self.process.node);
+                    let says = format!("n{} takes over during that of n{node}", self.process.node);
                     checker.journal.violation("a lease excludes other leaders", says);
                 }
             }
