@@ -137,8 +137,10 @@ pub(crate) fn parse(
     text: &str,
 ) -> Result<Option<pg_sys::Datum>, String> {
     let class = |code: PgSqlErrorCode| code as isize & 0xfff;
-    let refusals =
-        [PgSqlErrorCode::ERRCODE_DATA_EXCEPTION, PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED];
+    let refusals = [
+        PgSqlErrorCode::ERRCODE_INVALID_TEXT_REPRESENTATION,
+        PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+    ];
     let text = CString::new(encoding::to_server(text)).map_err(|why| why.to_string())?;
     let arguments = [text.as_ptr().into(), 0.into(), (-1).into()].map(Some);
     // SAFETY: these are the arguments of an input function. It holds nothing but memory, so its
