@@ -24,7 +24,7 @@ const LOG_MARKS: [(&str, &str); 8] = [
     ("state.db is rebuilt from the log", "state_rebuilt"),
     ("state fetched from a peer", "state_rebuilt"),
     ("disk full", "disk_full_seen"),
-    ("checksum", "frame_refused"),
+    ("frame checksum", "frame_refused"),
     ("this process was suspended", "time_jump_noticed"),
     ("committed entries are not applied", "stuck_applier_noticed"),
     ("still waits for the disk", "node_left_hanging_disk"),

@@ -25,10 +25,6 @@ pub struct Bug {
     pub finder: Vec<String>,
     /// Text that the output must contain. It names the checker that should find the bug.
     pub expected_output: String,
-    /// Set if no verifier finds the bug yet: the reason, as far as it is known. Such a bug is tried
-    /// only if the command line names it.
-    #[serde(default)]
-    pub missed: Option<String>,
     /// The changes of the sources.
     #[serde(rename = "patch")]
     pub patches: Vec<Patch>,
@@ -199,7 +195,6 @@ mod tests {
             area: "store".into(),
             finder: vec!["model".into()],
             expected_output: "s".into(),
-            missed: None,
             patches: vec![patch],
         }
     }

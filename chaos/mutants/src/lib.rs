@@ -10,7 +10,7 @@
 //! ```text
 //!   bugs/*.toml ── bug ──▶ planting ── source tree with all bugs ──▶ pgraft-chaos, pgraft-model
 //!                                                                              │
-//!   docs/TESTING.md, results.json ◀── record ◀── found or not ── trial ◀──┘
+//!                        results.json ◀── record ◀── found or not ── trial ◀──┘
 //! ```
 
 #![warn(missing_docs)]

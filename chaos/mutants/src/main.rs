@@ -37,7 +37,7 @@ enum Command {
         /// Number of commands that run at the same time; 0 means one per CPU core.
         #[arg(long, default_value_t = 0)]
         jobs: usize,
-        /// Saves the results in chaos/mutants/results.json and docs/TESTING.md.
+        /// Saves the results in chaos/mutants/results.json.
         #[arg(long)]
         record: bool,
     },
@@ -69,9 +69,6 @@ fn list() -> Result<bool, String> {
     for bug in bugs()? {
         println!("{:32} {:9} {}", bug.name, bug.area, bug.command());
         println!("{:42} {}", "", bug.about.trim());
-        if let Some(why) = &bug.missed {
-            println!("{:42} MISSED: {why}", "");
-        }
     }
     Ok(true)
 }
@@ -102,7 +99,7 @@ fn build(with_extension: bool) -> Result<Built, String> {
 fn run(names: &[String], all: bool, jobs: usize, record: bool) -> Result<bool, String> {
     let known = bugs()?;
     let mut chosen: Vec<Bug> = match all {
-        true => known.iter().filter(|bug| bug.missed.is_none()).cloned().collect(),
+        true => known.clone(),
         false => names.iter().map(|name| find(&known, name)).collect::<Result<_, _>>()?,
     };
     let needs_postgres = chosen.iter().any(Bug::needs_postgres);
@@ -123,9 +120,6 @@ fn run(names: &[String], all: bool, jobs: usize, record: bool) -> Result<bool, S
     let begun = Instant::now();
     let trials = runner.try_all(&chosen, jobs, print_trial)?;
     let missed: Vec<&Trial> = trials.iter().filter(|trial| trial.failure.is_some()).collect();
-    for bug in known.iter().filter(|bug| all && bug.missed.is_some()) {
-        println!("{:32} {:9} known to be missed", bug.name, bug.area);
-    }
     let (found, seconds) = (trials.len() - missed.len(), begun.elapsed().as_secs_f64());
     println!("{found} of {} bugs found in {seconds:.0} s", trials.len());
     for trial in &missed {
@@ -134,13 +128,10 @@ fn run(names: &[String], all: bool, jobs: usize, record: bool) -> Result<bool, S
     if record {
         let root = planting::root();
         let mut record = Record::read(&root)?;
-        if all {
-            // A skipped bug keeps its last result.
-            let is_tried = |name: &String| find(&known, name).is_ok_and(|bug| bug.missed.is_none());
-            record.found.retain(|name, _| is_tried(name));
-        }
+        // A skipped bug keeps its last result.
+        record.found.retain(|name, _| find(&known, name).is_ok());
         record.update(planting::commit(&root), &trials);
-        record.write(&root, &known)?;
+        record.write(&root)?;
     }
     Ok(missed.is_empty())
 }

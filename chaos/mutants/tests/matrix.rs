@@ -1,12 +1,12 @@
 //! Checks the planted bugs without building them: every patch fits, every area has bugs, and
-//! docs/TESTING.md matches results.json. `scripts/test` checks that the bugs are found.
+//! results.json has every bug. `scripts/test` checks that the bugs are found.
 
 use std::collections::BTreeSet;
 use std::fs;
 
 use pgraft_mutants::bug::{self, AREAS};
 use pgraft_mutants::planting;
-use pgraft_mutants::record::{PAGE, Record};
+use pgraft_mutants::record::Record;
 
 /// Minimum number of bugs.
 const BUGS_MIN: usize = 30;
@@ -21,20 +21,17 @@ fn every_patch_fits_the_shipped_sources_once() {
 #[test]
 fn enough_bugs_in_every_area() {
     let bugs = bug::all(&planting::root()).unwrap();
-    let found = bugs.iter().filter(|bug| bug.missed.is_none()).count();
+    let found = bugs.len();
     assert!(found >= BUGS_MIN, "{found} bugs");
     let areas: BTreeSet<&str> = bugs.iter().map(|bug| &bug.area[..]).collect();
     assert_eq!(areas, AREAS.into());
 }
 
 #[test]
-fn every_bug_has_a_recorded_result_and_the_page_names_the_missed_ones() {
+fn every_bug_was_found() {
     let root = planting::root();
     let bugs = bug::all(&root).unwrap();
     let record = Record::read(&root).unwrap();
-    let wanted = bugs.iter().filter(|bug| bug.missed.is_none());
-    let names: BTreeSet<&String> = wanted.map(|bug| &bug.name).collect();
+    let names: BTreeSet<&String> = bugs.iter().map(|bug| &bug.name).collect();
     assert_eq!(record.found.keys().collect::<BTreeSet<_>>(), names, "run --all --record");
-    let page = fs::read_to_string(root.join(PAGE)).unwrap();
-    assert_eq!(record.into_page(&page, &bugs).unwrap(), page, "run --all --record");
 }

@@ -33,6 +33,9 @@ pub(super) fn check(history: &PreparedHistory<'_>, scenario: &Scenario) -> Verdi
     let mut effects: Vec<&str> = scenario.faults.keys().filter_map(effect).collect();
     effects.sort_unstable();
     effects.dedup();
+    // These are faults outside of the plan.
+    let others = ["stranger_refused", "hostile_module_called", "slip_survived"];
+    effects.extend(others.into_iter().filter(|mark| history.has_mark(mark)));
     match scenario.required_faults().find(|kind| effect(kind).is_none()) {
         Some(kind) => Verdict::unknown(format!("no fault of the kind {kind} has struck; {REMEDY}")),
         None if effects.is_empty() => Verdict::unknown(format!("no fault has struck; {REMEDY}")),
