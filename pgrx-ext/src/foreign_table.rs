@@ -12,6 +12,7 @@ use pgrx::prelude::*;
 
 mod batch;
 mod collation;
+mod comparison;
 mod conditions;
 mod machine;
 mod modify;
@@ -152,4 +153,9 @@ unsafe fn column<T: FromDatum>(slot: *mut pg_sys::TupleTableSlot, number: usize)
         let is_null = *(*slot).tts_isnull.add(number - 1);
         T::from_datum(*(*slot).tts_values.add(number - 1), is_null)
     }
+}
+
+unsafe fn text(string: *const std::ffi::c_char) -> String {
+    // SAFETY: the caller passes a null-terminated string.
+    Text::from_server(unsafe { std::ffi::CStr::from_ptr(string) }.to_bytes()).0
 }

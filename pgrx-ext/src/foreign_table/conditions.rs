@@ -8,9 +8,8 @@ use pgrx::prelude::*;
 use pgraft_client::pages::Span;
 use pgraft_host::{Column, ColumnType};
 
-use super::machine::keys;
-use super::{KEY, collation};
-use crate::encoding;
+use super::KEY;
+use super::comparison::{self, Kind};
 use crate::pages::with_prefix;
 use crate::sql::types::Text;
 
@@ -71,7 +70,7 @@ impl Key {
     /// The meaning of an operator, or of `starts_with`, if it limits the keys.
     fn kind(&self, operator: Option<pg_sys::Oid>, collation: pg_sys::Oid) -> Option<Kind> {
         let kind = match self.other_than_text() {
-            Some(part) => keys::kind_of(operator?, part),
+            Some(part) => comparison::kind_of(operator?, part),
             None => operator.map_or(Some(Kind::Prefix), |id| Kind::of(id, collation)),
         };
         kind.filter(|kind| *kind == Kind::Equal || self.part.as_ref().is_none_or(Column::is_sorted))
@@ -95,92 +94,6 @@ pub(super) enum Condition {
         /// Null until [`Condition::prepare`].
         prepared: *mut pg_sys::ExprState,
     },
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Equal,
-    Prefix,
-    Like,
-    Below { or_equal: bool },
-    Above { or_equal: bool },
-}
-
-impl Kind {
-    /// The meaning of one of PostgreSQL's operators on `text`, by its id.
-    fn of(operator: pg_sys::Oid, collation: pg_sys::Oid) -> Option<Kind> {
-        // SAFETY: looks up a collation in the catalog.
-        let is_exact = || unsafe { pg_sys::get_collation_isdeterministic(collation) };
-        let operator = operator.to_u32();
-        if (664..=667).contains(&operator) && !collation::sorts_by_bytes(collation) {
-            return None;
-        }
-        match operator {
-            // With a nondeterministic collation, different texts can be equal. PostgreSQL 18 also
-            // uses it for LIKE.
-            98 if collation != pg_sys::InvalidOid && is_exact() => Some(Kind::Equal),
-            1209 if collation != pg_sys::InvalidOid && is_exact() => Some(Kind::Like),
-            3877 => Some(Kind::Prefix),
-            // The second of each pair is ~<~, ~<=~, ~>~ or ~>=~, which always compare bytes.
-            664 | 2314 => Some(Kind::Below { or_equal: false }),
-            665 | 2315 => Some(Kind::Below { or_equal: true }),
-            666 | 2318 => Some(Kind::Above { or_equal: false }),
-            667 | 2317 => Some(Kind::Above { or_equal: true }),
-            _ => None,
-        }
-    }
-
-    /// The same comparison with the key on the other side.
-    fn mirrored(self) -> Option<Kind> {
-        match self {
-            Kind::Equal => Some(self),
-            Kind::Below { or_equal } => Some(Kind::Above { or_equal }),
-            Kind::Above { or_equal } => Some(Kind::Below { or_equal }),
-            Kind::Prefix | Kind::Like => None,
-        }
-    }
-
-    /// The keys that can fulfil the comparison with this text.
-    fn span(self, text: &str) -> Span {
-        let after = |text: &str| [text.as_bytes(), b"\0"].concat();
-        let (text, is_prefix) = match self {
-            Kind::Like => literal_of(text),
-            _ => (text.to_owned(), self == Kind::Prefix),
-        };
-        let with_prefix = |text: &str| Span::prefix(text.as_bytes());
-        // Other encodings sort the characters that are not ASCII in another order.
-        let unsorted = text.find(|c: char| !c.is_ascii()).filter(|_| !encoding::is_utf8());
-        match (self, unsorted, text.find(encoding::substitute())) {
-            (Kind::Below { .. }, Some(at), _) => {
-                Span { start: Vec::new(), ..with_prefix(&text[..at]) }
-            }
-            (Kind::Above { .. }, Some(at), _) => Span { end: None, ..with_prefix(&text[..at]) },
-            (Kind::Below { or_equal }, ..) => Span {
-                start: Vec::new(),
-                end: Some(if or_equal { after(&text) } else { text.into() }),
-            },
-            (Kind::Above { or_equal }, ..) => {
-                Span { start: if or_equal { text.into() } else { after(&text) }, end: None }
-            }
-            // The stored key can have other bytes from here on.
-            (_, _, Some(at)) => with_prefix(&text[..at]),
-            _ if is_prefix => with_prefix(&text),
-            _ => Span::key(text.as_bytes()),
-        }
-    }
-}
-
-/// The beginning of all texts that match a pattern of LIKE, and whether they can be longer.
-fn literal_of(pattern: &str) -> (String, bool) {
-    let (mut literal, mut rest) = (String::new(), pattern.chars());
-    while let Some(next) = rest.next() {
-        match next {
-            '%' | '_' => return (literal, true),
-            '\\' => literal.extend(rest.next()),
-            other => literal.push(other),
-        }
-    }
-    (literal, false)
 }
 
 impl Condition {
@@ -371,7 +284,7 @@ impl Condition {
                         (_, false) => (type_id, vec![datum]),
                     };
                     let span = |datum| match key.other_than_text() {
-                        Some(part) => keys::span(kind, part, datum, type_id),
+                        Some(part) => comparison::span(kind, part, datum, type_id),
                         None => Some(kind.span(&Text::from_datum(datum, false)?.0)),
                     };
                     let all = key.all();

@@ -8,7 +8,7 @@ use pgrx::prelude::*;
 
 mod catalog;
 mod cells;
-pub(super) mod keys;
+mod keys;
 mod plan;
 mod scan;
 pub(super) mod snapshot;

@@ -1,6 +1,5 @@
 //! Creates the foreign tables of a machine, and matches their columns with its present fields.
 
-use std::ffi::{CStr, c_char};
 use std::ptr;
 
 use pgrx::fcinfo::direct_function_call;
@@ -12,8 +11,8 @@ use pgraft_host::{Column, ColumnType, Layout, Table};
 use super::snapshot::Snapshot;
 use crate::encoding;
 use crate::foreign_table::conditions::Key;
+use crate::foreign_table::text;
 use crate::sql::machine_data::denied;
-use crate::sql::types::Text;
 use crate::sql_error::SqlError;
 
 /// A foreign table, as the catalog has it.
@@ -202,7 +201,7 @@ unsafe fn check_access(server: pg_sys::Oid, role: pg_sys::Oid, machine: &str) {
     };
     if is_allowed != Some(true) {
         denied(format!("permission denied for the tables of state machine \"{machine}\""))
-            .hint("Grant EXECUTE on the function pgraft_machine_rows, or SELECT on a view of the table.")
+            .hint("Grant EXECUTE on pgraft_machine_rows, or SELECT on a view of the table.")
             .raise();
     }
     pgraft_host::check_listed(machine).unwrap_or_else(|why| denied(why).raise());
@@ -219,17 +218,14 @@ unsafe fn options<const N: usize>(
         for option in PgList::<pg_sys::DefElem>::from_pg(list).iter_ptr() {
             let name = text((*option).defname);
             let Some(place) = names.iter().position(|known| *known == name) else {
-                SqlError::invalid(format!("the server pgraft_machines has no option \"{name}\" here"))
-                    .hint("A table has the options \"machine\" and \"table\", and a column has \"field\".")
-                    .raise()
+                SqlError::invalid(format!(
+                    "the server pgraft_machines has no option \"{name}\" here"
+                ))
+                .hint("A table has \"machine\" and \"table\", and a column has \"field\".")
+                .raise()
             };
             values[place] = Some(text(pg_sys::defGetString(option)));
         }
     }
     values
-}
-
-pub(super) unsafe fn text(string: *const c_char) -> String {
-    // SAFETY: the caller passes a null-terminated string.
-    Text::from_server(unsafe { CStr::from_ptr(string) }.to_bytes()).0
 }

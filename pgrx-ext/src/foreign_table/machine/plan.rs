@@ -29,7 +29,9 @@ pub(super) unsafe extern "C-unwind" fn estimate_size(
     // SAFETY: the planner passes the table that it plans. Its memory context drops the keys.
     unsafe {
         let declared = Declared::of(table_id, (*table).userid);
-        let (rows, columns) = snapshot::estimate(&declared).unwrap_or_else(|error| error.raise());
+        let (rows, columns) =
+            snapshot::estimate(&declared.machine, |it| Ok(declared.table_in(it)?.columns()))
+                .unwrap_or_else(|error| error.raise());
         let keys = declared.keys(&columns, (*table).relid);
         if let Some(first) = keys.first() {
             declare_distinct(table, first.column);

@@ -8,7 +8,6 @@ use pgraft_client::rpc::Op;
 use pgraft_host::limits::Limits;
 use pgraft_host::{Column, Layout};
 
-use super::catalog::Declared;
 use crate::client::{Session, call_node, outcome};
 use crate::sql_error::SqlError;
 
@@ -68,15 +67,18 @@ impl Snapshot {
 }
 
 /// The number of the rows of the machine and the columns of the table, for the planner.
-pub(super) fn estimate(of: &Declared) -> Result<(u64, Vec<Column>), SqlError> {
-    let op = |stale| Op::Tables { machine: of.machine.clone(), stale };
+pub(super) fn estimate(
+    machine: &str,
+    columns: impl Fn(&Layout) -> Result<Vec<Column>, SqlError>,
+) -> Result<(u64, Vec<Column>), SqlError> {
+    let op = |stale| Op::Tables { machine: machine.to_owned(), stale };
     let found = |reply: Vec<u8>| {
         let (rows, layout) = description(&reply)?;
-        Ok((rows, of.table_in(&layout)?.columns()))
+        Ok((rows, columns(&layout)?))
     };
     let local = outcome(call_node(op(true))?, SqlError::rejection).and_then(|it| found(it.1));
     // This node may not have applied the last change of the machine yet.
-    local.or_else(|_| found(Snapshot::default().ask(&of.machine, op(false))?))
+    local.or_else(|_| found(Snapshot::default().ask(machine, op(false))?))
 }
 
 fn description(reply: &[u8]) -> Result<(u64, Layout), SqlError> {
