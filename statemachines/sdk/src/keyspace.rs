@@ -11,9 +11,14 @@ const FIRST_PAGE_ROWS: u32 = 8;
 const PAGE_GROWTH: u32 = 5;
 /// Maximum size of a page in bytes.
 const PAGE_BYTES_MAX: u32 = 64 << 10;
+/// Maximum size of a key, and of each end of a range.
+const KEY_BYTES_MAX: usize = 2 << 10;
 
 /// Returns the smallest key that is greater than `key`.
 pub fn successor(key: &[u8]) -> Vec<u8> {
+    if key.len() == KEY_BYTES_MAX && key.iter().any(|byte| *byte < u8::MAX) {
+        return prefix_end(key);
+    }
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
     next.push(0);
@@ -140,6 +145,16 @@ impl Scan {
         if !self.more {
             return false;
         }
+        if !self.reverse && !self.page.is_empty() {
+            // `start` is the last key that was returned. Its successor may be longer than the
+            // limit `key_bytes`, which the guest does not know.
+            let two = storage::scan(&self.start, &self.end, 2, u32::MAX, false, true);
+            let Some((next, _)) = Rows::new(&two.rows).find(|(key, _)| *key != self.start) else {
+                self.more = false;
+                return false;
+            };
+            self.start = next.to_vec();
+        }
         let page = storage::scan(
             &self.start,
             &self.end,
@@ -152,7 +167,7 @@ impl Scan {
             if self.reverse {
                 self.end = last.to_vec();
             } else {
-                self.start = successor(last);
+                self.start = last.to_vec();
             }
         }
         self.page_rows = (self.page_rows * PAGE_GROWTH).min(PAGE_ROWS_MAX);

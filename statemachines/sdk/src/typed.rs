@@ -123,9 +123,14 @@ pub struct Random {
 
 impl Random {
     /// Creates a generator from the seed of the log entry. All commands of one entry have the same
-    /// seed, so pass a different `salt` for each command, for example the id of a row.
+    /// seed, so pass a different `salt` for each command, or use [`Random::of_command`].
     pub fn new(ctx: &Context, salt: u64) -> Random {
         Random { state: ctx.seed ^ salt.wrapping_mul(0xd1b5_4a32_d192_ed03) }
+    }
+
+    /// Creates a generator whose numbers differ from those of every other command.
+    pub fn of_command(ctx: &Context, from: &Caller) -> Random {
+        Random::new(ctx, Random { state: from.session }.next_u64() ^ from.seq)
     }
 
     /// Returns the next random number.
