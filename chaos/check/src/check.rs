@@ -10,6 +10,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use pgraft_chaos::progress::Stopwatch;
 use pgraft_chaos::scenario::Scenario;
 use pgraft_chaos::seed::Seed;
 
@@ -40,9 +41,10 @@ pub struct Arguments {
     /// Number of seeds with which each scenario is run.
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub seeds: u64,
-    /// Time limit in seconds. Each part runs at least once, even if this takes longer.
-    #[arg(long, value_name = "S", default_value_t = 60)]
-    pub seconds: u64,
+    /// Time limit in seconds, after the module is compiled. Scenarios that do not fit are left
+    /// out, except the first one and those of --only [default: 60, but each scenario runs].
+    #[arg(long, value_name = "S")]
+    pub seconds: Option<u64>,
     /// The first seed; the others follow it [default: random].
     #[arg(long)]
     pub seed: Option<Seed>,
@@ -135,7 +137,7 @@ impl Subject<'_> {
         let Subject { candidate, operations, seed, reproduce } = *self;
         let Arguments { seeds, shrink, seconds, .. } = *arguments;
         let output_error = |why: std::io::Error| format!("standard output: {why}");
-        let time = Duration::from_secs(seconds);
+        let (watch, time) = (Stopwatch::start(), Duration::from_secs(seconds.unwrap_or(60)));
         let reducer = Reducer::new(&candidate.function, operations, seed, shrink > 0);
         let reducer = reducer.map_err(|why| why.to_string())?;
         if parts.sequences && candidate.has_invariant && !printer.has_failed() {
@@ -153,7 +155,10 @@ impl Subject<'_> {
         if !parts.scenarios.is_empty() && !printer.has_failed() {
             let mut clusters = Clusters::new(candidate, &reducer, operations, folder, reproduce)?;
             let scenarios: Vec<&str> = parts.scenarios.iter().map(String::as_str).collect();
-            clusters.check(&scenarios, faults::Limits { seed, seeds, time, shrink }, printer)?;
+            let time = time.saturating_sub(watch.elapsed());
+            let may_skip = seconds.is_some() && arguments.only.is_empty();
+            let limits = faults::Limits { seed, seeds, time, may_skip, shrink };
+            clusters.check(&scenarios, limits, printer)?;
             if !clusters.outcomes.is_empty() {
                 printer.add(clusters.outcomes.part()).map_err(output_error)?;
             }

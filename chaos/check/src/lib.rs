@@ -1,9 +1,10 @@
 //! Tools for authors of state machines: create a project, build its module, test it and check it.
-//! `pgraft machine new|build|test|check` runs this program.
+//! `pgraft machine new|build|dev|test|check` runs this program.
 //!
 //! ```text
 //! new      new_project ──▶ a project folder
 //! build    project ──▶ NAME.wasm
+//! dev      project ──▶ a node, again after each save
 //! test     candidate (the module) + operations (the calls) ──▶ a log of random commands
 //!            ├── test::hosts       the log on real hosts: other engine, snapshot, crash
 //!            ├── test::native      the log on the machine as a native program
@@ -22,6 +23,7 @@
 
 pub mod candidate;
 pub mod check;
+pub mod dev;
 pub mod facts;
 pub mod new_project;
 pub mod operations;

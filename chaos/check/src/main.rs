@@ -5,7 +5,7 @@ use std::io;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use pgraft_check::{check, new_project, project, test};
+use pgraft_check::{check, dev, new_project, project, test};
 use pgraft_model::stack::with_large_stacks;
 
 /// Create, build, test and check replicated state machines.
@@ -23,10 +23,12 @@ struct Arguments {
 enum Command {
     /// Create a project folder with a small working machine.
     New(new_project::Arguments),
-    /// Give a project in Rust the SDK of this version.
+    /// Give a project in Rust or TypeScript the SDK of this version.
     UpdateSdk(new_project::update::Arguments),
     /// Build the module of a project.
     Build(project::Arguments),
+    /// Start a node, and build and upgrade the machine whenever a source is saved.
+    Dev(dev::Arguments),
     /// Test a machine: its module must give the same results on other hosts and as a native
     /// program.
     Test(test::Arguments),
@@ -40,6 +42,7 @@ fn carry_out() -> Result<bool, String> {
         Command::New(arguments) => new_project::run(&arguments, &mut out),
         Command::UpdateSdk(arguments) => new_project::update::run(&arguments, &mut out),
         Command::Build(arguments) => project::run(&arguments, &mut out),
+        Command::Dev(arguments) => dev::run(&arguments, &mut out),
         Command::Test(arguments) => test::run(&arguments, &mut out),
         Command::Check(arguments) => check::run(&arguments, &mut out),
     }

@@ -23,6 +23,8 @@ pub enum Language {
     Zig,
     /// JavaScript, which runs on QuickJS.
     Js,
+    /// TypeScript, with packages from npm.
+    Ts,
 }
 
 impl fmt::Display for Language {
@@ -32,6 +34,7 @@ impl fmt::Display for Language {
             Language::C => "C",
             Language::Zig => "Zig",
             Language::Js => "JavaScript",
+            Language::Ts => "TypeScript",
         })
     }
 }
@@ -135,6 +138,7 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
                  {lang}; choose another folder with --within, or add it to exclude"
             ));
         }
+        (Language::Ts, _) => typescript(name),
         (other, _) => plain(*other, name),
     };
     write_files(&folder, &files)?;
@@ -145,7 +149,11 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
         writeln!(out, "to make it a part of the workspace above it, {how}")
             .map_err(output_error)?;
     }
-    writeln!(out, "next: pgraft machine test {shown}").map_err(output_error)?;
+    let next = match lang {
+        Language::Ts => format!("cd {shown} && npm install && pgraft machine test"),
+        _ => format!("pgraft machine test {shown}"),
+    };
+    writeln!(out, "next: {next}").map_err(output_error)?;
     Ok(true)
 }
 
@@ -251,6 +259,23 @@ fn rust(name: &str, given_sdk: Option<&Path>) -> Files {
     files
 }
 
+/// The same machine as in Rust.
+fn typescript(name: &str) -> Files {
+    let templates = [
+        ("machine.ts", include_str!("../templates/ts/machine.ts")),
+        ("package.json", include_str!("../templates/ts/package.json")),
+        ("tsconfig.json", include_str!("../templates/ts/tsconfig.json")),
+        ("operations.toml", include_str!("../templates/rust/operations.toml")),
+        ("pgraft.d.ts", pgraft_build::TYPESCRIPT_DECLARATIONS),
+    ];
+    let filled = templates.map(|(path, text)| (path.to_owned(), text.replace("{{name}}", name)));
+    let listed = "| `machine.ts` | the machine |\n\
+        | `package.json` | tools and packages: run `npm install` first |\n\
+        | `pgraft.d.ts` | the types of everything that pgraft provides |\n";
+    let call = r#"{"put":{"what":"apples","amount":3}}"#;
+    [filled.into(), common_files(Language::Ts, name, listed, call, r#"{"get":"apples"}"#)].concat()
+}
+
 /// A machine in a single file: the counter of statemachines/examples under another name.
 fn plain(language: Language, name: &str) -> Files {
     let (file, text) = match language {
@@ -260,7 +285,7 @@ fn plain(language: Language, name: &str) -> Files {
         Language::Zig => {
             ("machine.zig", include_str!("../../../statemachines/examples/counter-zig/machine.zig"))
         }
-        Language::Js | Language::Rust => {
+        Language::Js | Language::Rust | Language::Ts => {
             ("machine.js", include_str!("../../../statemachines/examples/counter-js/machine.js"))
         }
     };
@@ -298,7 +323,10 @@ fn common_files(language: Language, name: &str, listed: &str, call: &str, query:
         .replace("{{files}}", listed)
         .replace("{{call}}", call)
         .replace("{{query}}", query);
-    let ignored = include_str!("../templates/gitignore").to_owned();
+    let mut ignored = include_str!("../templates/gitignore").to_owned();
+    if matches!(language, Language::Js | Language::Ts) {
+        ignored += "node_modules/\n";
+    }
     vec![("README.md".to_owned(), readme), (".gitignore".to_owned(), ignored)]
 }
 
@@ -344,6 +372,7 @@ mod tests {
     fn every_placeholder_is_replaced() {
         let mut all = rust("my-lock", None);
         all.retain(|(path, _)| !path.starts_with("sdk/src"));
+        all.extend(typescript("my-lock"));
         all.extend(
             [Language::C, Language::Zig, Language::Js].map(|l| plain(l, "my-lock")).concat(),
         );

@@ -5,6 +5,8 @@ use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use pgraft_build::Language;
+
 use crate::candidate::Candidate;
 use crate::facts::grouped;
 use crate::operations::{FILE, Operations};
@@ -30,8 +32,11 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     let mut progress = |line: &str| drop(writeln!(out, "{line}"));
     let module = built(&arguments.project, arguments.out.as_deref(), &mut progress)?;
-    // Only a module that runs can describe its tables.
-    Candidate::read(&module, "machine")?;
+    // Only a module that runs can describe its tables. The build of JavaScript has run it.
+    let language = Language::of(&arguments.project);
+    if !matches!(language, Ok(Language::JavaScript | Language::TypeScript)) {
+        Candidate::read(&module, "machine")?;
+    }
     let bytes = fs::metadata(&module).map_err(|why| format!("{}: {why}", module.display()))?.len();
     let size = grouped(bytes);
     writeln!(out, "{}: {size} bytes", module.display())

@@ -67,7 +67,8 @@ impl<'a> VerdictPrinter<'a> {
 
     /// Adds a remark to the last line, for example that something was not checked.
     pub fn remark(&mut self, text: &str) {
-        self.remark = Some(text.to_owned());
+        self.remark =
+            Some(self.remark.take().map_or(text.into(), |it| format!("{it}, and {text}")));
     }
 
     /// Prints and stores the verdict of a part.

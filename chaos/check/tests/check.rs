@@ -81,6 +81,13 @@ fn a_correct_machine_passes_and_has_a_report() {
     assert!(fixture.path("out/crashes-3.html").is_file());
 }
 
+#[test]
+fn scenarios_that_do_not_fit_into_the_time_are_named() {
+    let text = printed(&Fixture::new("").check(&["--seconds", "0"]));
+    assert!(text.contains("\nquiet ") && !text.contains("\ncrashes "), "{text}");
+    assert!(text.contains("PASSED, but --seconds left no time for crashes, "), "{text}");
+}
+
 /// Runs a check that must fail. Returns the line of `part` and the whole output.
 fn found(more: &str, only: &str, part: &str) -> (String, String) {
     let output = Fixture::new(more).check(&["--only", only]);

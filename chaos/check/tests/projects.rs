@@ -60,7 +60,7 @@ fn a_new_zig_project_builds_and_passes() {
 }
 
 #[test]
-#[ignore = "needs zig and QuickJS: scripts/test --all"]
+#[ignore = "compiles QuickJS twice; scripts/test --all runs it"]
 fn a_new_javascript_project_builds_and_passes() {
     create_build_and_test("js", "1.0.0");
 }
@@ -81,7 +81,7 @@ fn a_new_project_names_the_checkout_only_with_the_option_sdk() {
         grep.args(["--recursive", "--files-with-matches", "--fixed-strings"]);
         printed(&grep.arg(checkout).arg(name).current_dir(&folder).output().unwrap())
     };
-    for language in ["rust", "c", "zig", "js"] {
+    for language in ["rust", "c", "zig", "js", "ts"] {
         assert_eq!(files_with_checkout(language, &["--lang", language]), "");
     }
     let sdk = checkout.join("statemachines/sdk");
@@ -102,7 +102,7 @@ fn the_error_for_a_missing_tool_has_a_command_that_needs_no_checkout() {
     for (language, variables, parts) in [
         ("rust", &[("RUSTC", rustc.to_str().unwrap())][..], ["rust/lib/", "rustup target add"]),
         ("c", &no_tools, ["zig is missing", "python3 -m pip install"]),
-        ("js", &no_tools, ["QuickJS is missing", "cargo info rquickjs-sys@"]),
+        ("ts", &no_tools, ["esbuild is missing", "npm install"]),
     ] {
         assert!(run(folder.path(), &["new", language, "--lang", language]).status.success());
         let mut program = Command::new(env!("CARGO_BIN_EXE_pgraft-check"));

@@ -2,62 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
-use std::fs;
-use std::path::Path;
-use std::process::Command;
+mod home;
 
-use pgraft_check::candidate::Candidate;
-use pgraft_host::{Comparison, EntryContext, Lines, Outcome, Request, State};
-use pgraft_replica::Index;
+use pgraft_host::{Comparison, Lines};
 
-const ENTRY: EntryContext = EntryContext { index: Index(1), term: 1, time_ms: 1, entropy: 0 };
-
-struct Home(tempfile::TempDir);
-
-impl Home {
-    fn new() -> Home {
-        let home = Home(tempfile::tempdir().unwrap());
-        // The SDK's macros take a minute to compile.
-        let guests = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("guests");
-        home.write(".cargo/config.toml", &format!("[build]\nbuild-dir = {guests:?}\n"));
-        home
-    }
-
-    fn write(&self, file: &str, text: &str) {
-        let file = self.0.path().join(file);
-        fs::create_dir_all(file.parent().unwrap()).unwrap();
-        fs::write(file, text).unwrap();
-    }
-
-    #[track_caller]
-    fn edit(&self, file: &str, old: &str, new: &str) {
-        let text = fs::read_to_string(self.0.path().join(file)).unwrap();
-        assert!(text.contains(old), "{old}");
-        self.write(file, &text.replace(old, new));
-    }
-
-    /// Runs a line of the shell, in which `$tool` is the program.
-    #[track_caller]
-    fn run(&self, line: &str, code: i32, says: &str) {
-        let mut shell = Command::new("sh");
-        shell.env("tool", env!("CARGO_BIN_EXE_pgraft-check")).current_dir(&self.0);
-        shell.env("root", Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."));
-        let output = shell.args(["-ec", &format!("exec 2>&1; {line}")]).output().unwrap();
-        let text = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.code() == Some(code) && text.contains(says), "{line}: {text}");
-    }
-
-    #[track_caller]
-    fn build(&self, project: &str) -> Candidate {
-        self.run(&format!("$tool build {project} --out built.wasm"), 0, "");
-        Candidate::read(&self.0.path().join("built.wasm"), "built").unwrap()
-    }
-}
-
-fn apply(module: &Candidate, command: impl AsRef<[u8]>) -> (State, Outcome) {
-    let done = module.function.apply(&State::default(), &ENTRY, Request::new(command.as_ref()));
-    done.map(|mut done| (done.state, done.outcomes.remove(0))).unwrap()
-}
+use self::home::{Home, apply};
 
 #[test]
 fn projects_join_a_workspace() {
@@ -163,34 +112,4 @@ fn structs_of_c_and_zig_are_described() {
     let second = "{ pgraft_table(\"more\", \"\\1\", PGRAFT_BYTES, PGRAFT_JSON); pgraft_table(";
     home.edit("c/machine.c", "{ pgraft_table(", second);
     home.run("$tool build c", 2, "share rows");
-}
-
-#[test]
-#[ignore = "needs zig and QuickJS: scripts/test --all"]
-fn javascript_changes_no_value_silently() {
-    let home = Home::new();
-    home.write(
-        "js/machine.js",
-        r#"import { setTimer, storage } from "pgraft";
-        export function apply(ctx, from, [value]) {
-          setTimer(0);
-          storage.put("key", value);
-          return { nan: [NaN], map: new Map([[1, 2]]) }[value] ?? value;
-        }"#,
-    );
-    let module = home.build("js");
-    for same in ["9007199254740991", "0.30000000000000004", "1e+21", r#""\"9007199254740993""#] {
-        let (state, reply) = apply(&module, format!("[{same}]"));
-        assert_eq!((state.wake_ms(), reply), (Some(1), Ok(same.into())));
-    }
-    for (value, says) in [
-        ("9007199254740993", "would round"),
-        ("1e999", "would round"),
-        ("{}", "are strings"),
-        ("\"nan\"", "NaN"),
-        ("\"map\"", "Map"),
-    ] {
-        let why = apply(&module, format!("[{value}]")).1.unwrap_err().message;
-        assert!(why.contains(says), "{value}: {why}");
-    }
 }

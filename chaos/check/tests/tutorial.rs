@@ -1,6 +1,6 @@
-//! Runs every command of the tutorial in docs/MACHINES.md in one shell. Differences from a user's
-//! shell: the programs and libraries that are already built, free ports instead of those on the
-//! page, and an empty home folder.
+//! Runs every command of the tutorial in docs/MACHINES.md, and of docs/TYPESCRIPT.md, in one
+//! shell. Differences from a user's shell: the programs and libraries that are already built, free
+//! ports instead of those on the page, and an empty home folder.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
@@ -86,6 +86,21 @@ fn every_command_of_the_page_works_with_a_shorter_check() {
 #[ignore = "simulates nine clusters; scripts/test --all runs it"]
 fn every_command_of_the_page_works_as_written() {
     run(&blocks());
+}
+
+#[test]
+#[ignore = "needs npm, and compiles QuickJS several times; scripts/test --all runs it"]
+fn every_command_of_the_page_for_typescript_works() {
+    let mut blocks = page::blocks(include_str!("../../../docs/TYPESCRIPT.md"));
+    blocks.retain(|block| block.language == "sh");
+    let (home, mut shell) = (tempfile::tempdir().unwrap(), Command::new("timeout"));
+    let path = format!("{}:{}", programs().display(), std::env::var("PATH").unwrap());
+    shell.args(["900", "bash"]).current_dir(&home).env("PATH", path);
+    let end = "while pgraft status; do sleep 0.2; done\n";
+    let [stdout, _] = page::run(&mut shell, &(script(&blocks) + end)).unwrap();
+    for says in ["\nPASSED\n", r#""changed" of value would be read"#, r#""amount":3,"seen":"2"#] {
+        assert!(stdout.contains(says), "{says}: {stdout}");
+    }
 }
 
 fn run(blocks: &[Block]) {

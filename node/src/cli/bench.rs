@@ -29,6 +29,16 @@ pub(super) enum Command {
     Get(Arguments),
     /// Measure the time from a put until a watch reports it. Needs --etcd.
     Watch(Arguments),
+    /// Measure a command of a state machine.
+    Call {
+        /// Name of the machine.
+        machine: String,
+        /// The command, which each client repeats.
+        #[arg(conflicts_with_all = ["etcd", "size", "keys"])]
+        payload: String,
+        #[command(flatten)]
+        arguments: Arguments,
+    },
 }
 
 /// What a client does repeatedly.
@@ -37,6 +47,7 @@ enum Operation {
     Put,
     Get,
     Watch,
+    Call,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -60,6 +71,9 @@ pub(super) struct Arguments {
     /// instead of the socket, so this also measures etcd.
     #[arg(long, value_delimiter = ',', conflicts_with = "others")]
     etcd: Vec<String>,
+    /// Machine and payload of `bench call`.
+    #[arg(skip)]
+    call: Option<(String, String)>,
 }
 
 /// Time before the measurement starts.
@@ -72,6 +86,10 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
         Command::Put(arguments) => (Operation::Put, arguments),
         Command::Get(arguments) => (Operation::Get, arguments),
         Command::Watch(arguments) => (Operation::Watch, arguments),
+        Command::Call { machine, payload, arguments } => {
+            let (size, call) = (payload.len(), Some((machine, payload)));
+            (Operation::Call, Arguments { size, call, ..arguments })
+        }
     };
     if operation == Operation::Watch && arguments.etcd.is_empty() {
         return Err(Error::Other("bench watch needs --etcd with the address of a node".to_owned()));
@@ -234,7 +252,9 @@ impl Load {
 
     fn request(&self, turn: u64, key: String) -> Request {
         let machine = "kv".to_owned();
-        let op = if self.operation == Operation::Put {
+        let op = if let Some((machine, payload)) = self.with.call.clone() {
+            Op::Command { machine, payload: payload.into() }
+        } else if self.operation == Operation::Put {
             let put = Put::new(key, vec![b'v'; self.with.size]);
             Op::Command { machine, payload: Change::Put(put).encode() }
         } else {

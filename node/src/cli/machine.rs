@@ -22,20 +22,22 @@ use serde_json::{Value, json};
 use self::change::{ChangeOptions, limit, submit};
 use super::{Connection, Error, outcome, show};
 
-/// The program that runs the subcommands new, build, test and check.
+/// The program that runs the subcommands new, build, dev, test and check.
 const CHECK_PROGRAM: &str = "pgraft-check";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Create a project: `new NAME [--lang rust|c|zig|js]`.
+    /// Create a project: `new NAME [--lang rust|c|zig|js|ts]`.
     New(ForwardedArguments),
     /// Build the module of a project.
     Build(ForwardedArguments),
+    /// Start a node, and build and upgrade the machine whenever a source is saved.
+    Dev(ForwardedArguments),
     /// Test that native code and WASM give the same results, also after restarts and snapshots.
     Test(ForwardedArguments),
     /// Check a module in all orders of events up to a limit, and in clusters with faults.
     Check(ForwardedArguments),
-    /// Give a project in Rust the SDK of this version.
+    /// Give a project in Rust or TypeScript the SDK of this version.
     UpdateSdk(ForwardedArguments),
     /// Install a module as a new machine.
     Install {
@@ -161,6 +163,7 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
     match command {
         Command::New(rest) => run_check_program("new", rest),
         Command::Build(rest) => run_check_program("build", rest),
+        Command::Dev(rest) => run_check_program("dev", rest),
         Command::Test(rest) => run_check_program("test", rest),
         Command::Check(rest) => run_check_program("check", rest),
         Command::UpdateSdk(rest) => run_check_program("update-sdk", rest),

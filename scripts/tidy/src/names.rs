@@ -15,7 +15,10 @@ const ALLOWED: [AllowedPaths; 16] = [
     AllowedPaths { name: "eraftpb", allowed: &["node/replica/src/raft_adapter"] },
     AllowedPaths { name: "rusqlite::", allowed: &["node/store/"] },
     AllowedPaths { name: "libsqlite3_sys", allowed: &["node/store/"] },
-    AllowedPaths { name: "wasmtime::", allowed: &["node/engine/", "node/host/"] },
+    AllowedPaths {
+        name: "wasmtime::",
+        allowed: &["node/engine/", "node/host/", "statemachines/build/src/javascript/start.rs"],
+    },
     AllowedPaths {
         name: "SystemTime::now",
         allowed: &[

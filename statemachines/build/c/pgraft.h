@@ -27,6 +27,16 @@ bool pgraft_reject(types_error_t *error, uint32_t code, const char *message);
 // Like storage_wake_at, but the time 0 means at once, and does not stop the timer.
 static inline void pgraft_set_timer(uint64_t time_ms) { storage_wake_at(time_ms ? time_ms : 1); }
 
+// Finds the first key after `last` and before `end`, at which the next page of a scan starts.
+// Returns false if there is none. Unlike `last` with a zero byte added, the key is never too long.
+bool pgraft_key_after(machine_list_u8_t *last, machine_list_u8_t *end, machine_list_u8_t *next);
+
+// Random numbers that differ for each command and are equal on all nodes. They are no secrets.
+//
+//   uint64_t state = pgraft_seed(ctx, &command->caller), id = pgraft_random(&state);
+uint64_t pgraft_seed(const types_context_t *ctx, const types_caller_t *from);
+uint64_t pgraft_random(uint64_t *state);
+
 // Optional: describes the tables, with one call of pgraft_table for each. Example:
 //
 //   pgraft_table("accounts", "a/", PGRAFT_TEXT,
@@ -43,9 +53,13 @@ void pgraft_table(const char *name, const char *prefix, const char *key, const c
 #define PGRAFT_NUMBER(type) PGRAFT_FORMAT_OF((type)0)
 #define PGRAFT_STRUCT(type, ...) pgraft_struct(sizeof(type), (const char *[]){__VA_ARGS__, NULL})
 #define PGRAFT_FIELD(type, name) \
-  pgraft_field(#name, __builtin_offsetof(type, name), PGRAFT_FORMAT_OF(((type *)0)->name))
+  ({ _Static_assert(!PGRAFT_IS_POINTER(((type *)0)->name), "a row cannot contain a pointer: " #name); \
+     pgraft_field(#name, __builtin_offsetof(type, name), PGRAFT_FORMAT_OF(((type *)0)->name)); })
 
-// Used by these macros.
+// Used by these macros. An array has the class of a pointer too, but the comma changes its type.
+#define PGRAFT_IS_POINTER(value) \
+  (__builtin_classify_type(value) == __builtin_classify_type((void *)0) && \
+   __builtin_types_compatible_p(__typeof__(value), __typeof__(((void)0, value))))
 #define PGRAFT_FORMAT_OF(value) \
   _Generic(value, bool: "\"bool\"", float: "\"f32\"", double: "\"f64\"", uint8_t: "\"u8\"", int8_t: "\"i8\"", \
            uint16_t: "\"u16le\"", uint32_t: "\"u32le\"", unsigned long: "\"u32le\"", uint64_t: "\"u64le\"", \

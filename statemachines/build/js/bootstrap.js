@@ -1,74 +1,119 @@
-// Connects quickjs.c with the state machine: `quickjs.c` calls the functions of `dispatch`, and
-// they call the state machine. Arguments and results are text. A rejection is thrown as an object
-// with a numeric `code`.
-import * as machine from "machine.js";
-import { toJson } from "pgraft";
+// Connects engine/glue.c with the state machine: it calls the functions of `dispatch`, which call
+// the state machine and check its results.
+import * as exported from "pgraft:machine";
+import { kindOf, refuse, rejection } from "./errors.js";
+import { parse, toJson, toMessage } from "./json.js";
+import { text } from "./storage.js";
+import { describe } from "./table.js";
 
-const MALFORMED = 100;
+const host = pgraftHost;
+const machine = { ...exported };
 
-const reject = (code, message) => {
-  throw { code, message };
-};
-
-function parse(payload) {
-  if (payload === null) reject(MALFORMED, "malformed: not UTF-8");
-  if (!['{', "[", '"'].includes(payload[0])) reject(MALFORMED, "malformed: not JSON");
-  let value;
+/** Runs `work` and all jobs that it starts. Returns its awaited result. @param {() => any} work */
+function settled(work) {
+  /** @type {unknown[]} */
+  const failures = [];
+  /** @type {any} */
+  let result;
   try {
-    value = JSON.parse(payload);
-  } catch (error) {
-    reject(MALFORMED, `malformed: ${error.message}`);
-  }
-  if (/\d{16}|\de/i.test(payload)) refuseRounded(payload);
-  return value;
-}
-
-/// Rejects a number that would come back as another one.
-function refuseRounded(json) {
-  for (const [token] of json.replace(/\\./g, "").matchAll(/"[^"]*"|\d[\d.e+-]*/gi)) {
-    if (token[0] === '"') continue;
-    const number = Number(token);
-    // Large numbers are printed with an exponent, which PostgreSQL turns into zeros.
-    const digits = (text) => text.replace(/\.|e.*/g, "").replace(/0+$/, "");
-    if (!Number.isFinite(number) || (/^\d+$/.test(token) && digits(`${number}`) !== digits(token))) {
-      reject(MALFORMED, `malformed: JavaScript would round ${token}; send it as a string`);
+    result = work();
+    if (typeof result?.then === "function") {
+      Promise.resolve(result).then((value) => (result = value), (error) => failures.push(error));
     }
+  } catch (error) {
+    failures.push(error);
   }
+  try {
+    host.finishJobs();
+  } catch (error) {
+    failures.push(error);
+  }
+  if (failures.length > 0) throw failures[0];
+  return result;
 }
 
-/// Converts a reply to JSON. `undefined` becomes null.
-const json = (value) => toJson(value === undefined ? null : value);
+/** Calls an exported function, if it exists. @param {string} name @param {unknown[]} given */
+function call(name, ...given) {
+  if (machine[name] === undefined) return undefined;
+  const result = settled(() => machine[name](...given));
+  if (Object(result) !== result) return result;
+  if (result instanceof Error) refuse(`the result of ${name}`, "data (throw an error, or call reject)", result);
+  // The code of a generator has not run.
+  if (/Generator|Function/.test(kindOf(result))) refuse(`the result of ${name}`, "data", result);
+  return result;
+}
 
-const key = (of, payload) => {
-  if (!of) return null;
+/** @param {string} name @param {unknown[]} given */
+function reply(name, ...given) {
+  if (machine[name] === undefined) refuse(`the export ${name}`, "a function", undefined);
+  const result = call(name, ...given);
+  // A getter or `toJSON` can start jobs, too.
+  return settled(() => toMessage(result));
+}
+
+/** @param {string} name @param {Data} payload */
+function key(name, payload) {
   try {
-    return of(parse(payload)) ?? null;
+    const found = call(name, parse(payload)) ?? null;
+    return found === null ? null : text(`the result of ${name}`, found);
   } catch (error) {
-    if (typeof error?.code === "number") return null;
+    if (rejection(error)) return null;
     throw error;
   }
+}
+
+/** @type {Record<string, (...given: any[]) => unknown>} */
+const functions = {
+  init: (ctx, config) => machine.init && call("init", ctx, config === "" ? undefined : parse(config)),
+  check(ctx, from, payload) {
+    const result = machine.check && call("check", ctx, from, parse(payload));
+    if ((result ?? true) !== true) refuse("the result of check", "nothing (call reject to refuse)", result);
+  },
+  apply: (ctx, from, payload) => reply("apply", ctx, from, parse(payload)),
+  query: (ctx, request) => reply("query", ctx, parse(request)),
+  wake: (ctx) => call("wake", ctx),
+  effectDone: (ctx, id, ok, error) => call("effectDone", ctx, id, error === null ? { ok } : { error }),
+  migrate(ctx, fromSchema, step) {
+    const result = call("migrate", ctx, fromSchema, step) ?? "done";
+    if (result !== "more" && result !== "done") refuse("the result of migrate", '"more" or "done"', result);
+    return result === "more";
+  },
+  commandKey: (payload) => key("commandKey", payload),
+  queryKey: (request) => key("queryKey", request),
+  invariant(ctx) {
+    const result = call("invariant", ctx) ?? null;
+    if (typeof result === "string") return result.toWellFormed();
+    return result === null ? null : refuse("the result of invariant", "nothing, or the violation as a string", result);
+  },
 };
 
-globalThis.dispatch = {
-  describe: () => [
-    machine.name ?? "machine",
-    machine.version ?? "0.0.0",
-    machine.schema ?? 1,
-    machine.migratesFrom ?? machine.schema ?? 1,
-    machine.api ?? "",
-    machine.keyed ?? false,
-  ],
-  tables: () =>
-    machine.tables ? toJson({ tables: machine.tables.map((it) => ({ key: "text", ...it })) }) : "",
-  init: (ctx, config) => machine.init?.(ctx, config === "" ? undefined : parse(config)),
-  check: (ctx, from, payload) => machine.check?.(ctx, from, parse(payload)),
-  apply: (ctx, from, payload) => json(machine.apply(ctx, from, parse(payload))),
-  query: (ctx, request) => json(machine.query(ctx, parse(request))),
-  wake: (ctx) => machine.wake?.(ctx),
-  effectDone: (ctx, id, reply, error) =>
-    machine.effectDone?.(ctx, id, error === null ? { ok: reply } : { error }),
-  migrate: (ctx, fromSchema, step) => (machine.migrate?.(ctx, fromSchema, step) ?? "done") === "more",
-  commandKey: (payload) => key(machine.commandKey, payload),
-  queryKey: (request) => key(machine.queryKey, request),
-  invariant: (ctx) => machine.invariant?.(ctx) ?? null,
-};
+for (const name in functions) {
+  const isMissing = machine[name] === undefined && (name !== "apply" || machine.query !== undefined);
+  if (!isMissing && typeof machine[name] !== "function") refuse(`the export ${name}`, "a function", machine[name]);
+}
+
+/** @param {string} name @param {string} preset @param {number} bytesMax */
+function exportedText(name, preset, bytesMax) {
+  const value = text(`the export ${name}`, machine[name] ?? preset);
+  return host.encode(value).length <= bytesMax ? value : refuse(name, `at most ${bytesMax} bytes long`, value);
+}
+
+/** @param {string} name @param {number} preset @param {number} max */
+function exportedNumber(name, preset, max) {
+  const value = machine[name] ?? preset;
+  return Number.isInteger(value) && value >= 0 && value <= max ? value : refuse(name, `from 0 to ${max}`, value);
+}
+
+const schema = exportedNumber("schema", 1, 2 ** 32 - 1);
+const { keyed = false, tables, oldTables = [] } = machine;
+const manifest = [
+  exportedText("name", "machine", 64),
+  exportedText("version", "0.0.0", 64),
+  schema,
+  exportedNumber("migratesFrom", schema, schema),
+  exportedText("api", "", 64 << 10),
+  typeof keyed === "boolean" ? keyed : refuse("keyed", "true or false", keyed),
+];
+
+host.dispatch = { ...functions, describe: () => manifest };
+host.tables = tables ? toJson({ tables: describe("tables", tables), old_tables: describe("oldTables", oldTables) }) : "";

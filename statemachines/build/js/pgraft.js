@@ -1,75 +1,42 @@
-// The module "pgraft" for state machines in JavaScript. Keys and values are strings. They are
-// stored as UTF-8, and keys are sorted by their UTF-8 bytes.
-const host = globalThis.host;
+// The module "pgraft". pgraft.d.ts describes it.
+import { refuse, rejection } from "./errors.js";
+import { toMessage, wellFormed } from "./json.js";
+import { text } from "./storage.js";
 
-/// Like JSON.stringify, but throws instead of losing NaN, an infinity, a Map or a Set.
-export const toJson = (value) => {
-  const json = JSON.stringify(value);
-  if (json?.includes("null") || json?.includes("{}")) {
-    JSON.stringify(value, (name, part) => {
-      const isOdd = typeof part === "number" && !Number.isFinite(part);
-      if (!isOdd && !(part instanceof Map) && !(part instanceof Set)) return part;
-      throw new TypeError(`JSON cannot contain ${part} (in "${name}"); convert it first`);
-    });
-  }
-  return json;
-};
+export { toJson } from "./json.js";
+export { storage } from "./storage.js";
+export { table } from "./table.js";
+export { t } from "./types.js";
 
-/// Throws for a value whose text says nothing about it, such as "[object Object]".
-const storable = (value) => {
-  if (typeof value === "string" || (value !== undefined && !`${value}`.includes("[object "))) {
-    return value;
-  }
-  throw new TypeError(`keys and values are strings, not ${value}; convert it with toJson`);
-};
+const host = pgraftHost;
 
-export const storage = {
-  /// Returns the value, or null if the key does not exist.
-  get: (key) => host.get(key),
-  put: (key, value) => host.put(storable(key), storable(value)),
-  /// Returns true if the key existed.
-  delete: (key) => host.delete(key),
-  /// Deletes all keys from `start` (included) to `end` (excluded) and returns their number. An
-  /// empty `end` means no upper bound.
-  deleteRange: (start, end) => host.deleteRange(start, end),
-  /// Returns pairs of key and value from `start` (included) to `end` (excluded), ordered by key.
-  /// Loads `pageRows` rows at a time.
-  *scan(start = "", end = "", { reverse = false, pageRows = 100 } = {}) {
-    for (let more = true; more; ) {
-      let rows;
-      [rows, more] = host.scan(start, end, pageRows, reverse);
-      yield* rows;
-      if (rows.length === 0) return;
-      const last = rows.at(-1)[0];
-      if (reverse) end = last;
-      else start = last + "\0";
-    }
-  },
-};
+/** @type {typeof import("pgraft").setTimer} */
+export function setTimer(time) {
+  if (time === null) return host.wakeAt(0);
+  const timeMs = time instanceof Date ? time.getTime() : time;
+  if (typeof timeMs !== "number" || Number.isNaN(timeMs)) refuse("the time", "a Date, a number or null", time);
+  host.wakeAt(Math.min(Math.max(Math.ceil(timeMs), 1), Number.MAX_SAFE_INTEGER));
+}
 
-/// Sets the timer: the host calls `wake` at or after this time (Unix milliseconds). 0 stops the
-/// timer.
-export const wakeAt = (timeMs) => {
-  if (Number.isNaN(timeMs)) throw new TypeError("the time of the timer is NaN");
-  host.wakeAt(Math.min(Math.ceil(timeMs), Number.MAX_SAFE_INTEGER));
-};
+/** @type {typeof import("pgraft").wakeAt} */
+export const wakeAt = (time) => setTimer(time === 0 ? null : time);
 
-/// Like `wakeAt`, but a time in the past, including 0, means at once. Only null stops the timer.
-export const setTimer = (timeMs) => wakeAt(timeMs === null ? 0 : Math.max(timeMs, 1));
+/** @param {unknown} value */
+const message = (value) => (value instanceof Uint8Array ? value : toMessage(value));
 
-/// Emits an event for clients that watch this state machine. A payload that is not a string is
-/// converted to JSON.
+/** @type {typeof import("pgraft").emit} */
 export const emit = (topic, payload) =>
-  host.emit(topic, typeof payload === "string" ? payload : toJson(payload));
+  host.emit(text("a topic", topic), typeof payload === "string" ? wellFormed("the event", payload) : message(payload));
 
-/// Sends a command to another state machine of this cluster. Returns an id; `effectDone` receives
-/// the outcome with the same id.
-export const sendCommand = (machine, command) => host.request(machine, toJson(command));
+/** @type {typeof import("pgraft").sendCommand} */
+export const sendCommand = (machine, command) =>
+  host.request(text("the name of a machine", machine), message(command ?? refuse("a command", "data", command)));
 
-/// Writes a line to the node's log.
-export const log = (message) => host.log(String(message));
+/** @type {typeof import("pgraft").log} */
+export const log = console.log;
 
-/// Rejects the current command or query. Use codes from 101 on.
-export const reject = (code, message) => {
-  throw { code, message };
-};
+/** @type {typeof import("pgraft").reject} */
+export function reject(code, why) {
+  const error = { code, message: why };
+  throw rejection(error) ? error : refuse("the code of a rejection", "an integer from 100 on", code);
+}

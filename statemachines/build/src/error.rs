@@ -9,7 +9,8 @@ use std::process::ExitStatus;
 pub enum Error {
     /// The folder does not contain a state machine.
     #[error(
-        "no machine in {folder:?}: it has neither Cargo.toml nor machine.c, machine.zig, machine.js"
+        "no machine in {folder:?}: it has neither Cargo.toml nor machine.c, machine.zig, \
+         machine.js, machine.ts"
     )]
     NoProject {
         /// The folder.
@@ -62,6 +63,12 @@ pub enum Error {
         /// Folder of the project.
         project: PathBuf,
         /// Details.
+        why: String,
+    },
+    /// The top level of a JavaScript file has failed.
+    #[error("the machine does not start: {why}")]
+    Start {
+        /// The exception with its place.
         why: String,
     },
     /// The result of the build is not a valid state machine.

@@ -5,11 +5,13 @@
 //! | `Cargo.toml` | Rust | cargo with the target `wasm32-unknown-unknown` |
 //! | `machine.c` (and other `.c` files) | C | zig, which includes clang and a C library |
 //! | `machine.zig` | Zig | zig |
-//! | `machine.js` (and other `.js` files) | JavaScript (QuickJS) | zig, the source of QuickJS |
+//! | `machine.js` (and other `.js` files) | JavaScript (QuickJS) | nothing |
+//! | `machine.ts` | TypeScript (QuickJS) | `npm install` |
 //!
 //! ```text
 //!  project folder ─┬─▶ rust: cargo ─┬─▶ core module ──▶ component ──▶ .wasm file
-//!                  └─▶ zig: zig ────┘
+//!                  ├─▶ zig: zig ────┤
+//!                  └─▶ javascript ──┘
 //! ```
 //!
 //! The result depends only on the sources and the versions of the tools, not on the computer or the
@@ -18,6 +20,7 @@
 
 mod component;
 mod error;
+mod javascript;
 mod rust;
 mod tools;
 mod zig;
@@ -27,8 +30,10 @@ use std::path::{Path, PathBuf};
 
 pub use component::component;
 pub use error::Error;
+pub use javascript::{JAVASCRIPT_ENGINE, TYPESCRIPT_DECLARATIONS};
 pub use rust::Rust;
 pub use tools::{QUICKJS_VERSION, TOOLS_VARIABLE, ZIG_VERSION, tools_folder};
+pub use zig::build_javascript_engine;
 
 /// Stack size of a state machine in bytes. It is smaller than the default of 1 MiB, because the
 /// host creates a new instance for each log entry and has to clear the stack each time.
@@ -48,15 +53,18 @@ pub enum Language {
     Zig,
     /// JavaScript, with QuickJS.
     JavaScript,
+    /// TypeScript, with esbuild and QuickJS.
+    TypeScript,
 }
 
 impl Language {
     /// All languages, each with the file that identifies it.
-    pub const ALL: [(Language, &str); 4] = [
+    pub const ALL: [(Language, &str); 5] = [
         (Language::Rust, "Cargo.toml"),
         (Language::C, "machine.c"),
         (Language::Zig, "machine.zig"),
         (Language::JavaScript, "machine.js"),
+        (Language::TypeScript, "machine.ts"),
     ];
 
     /// Detects the language of a project folder.
@@ -68,6 +76,12 @@ impl Language {
             Language::ALL.iter().filter(|(_, file)| project.join(file).is_file()).collect();
         match found[..] {
             [(language, _)] => Ok(*language),
+            // Before pgraft knew TypeScript, authors generated machine.js themselves.
+            [(Language::JavaScript, _), (Language::TypeScript, _)]
+                if !project.join("pgraft.d.ts").exists() =>
+            {
+                Ok(Language::JavaScript)
+            }
             [] => Err(Error::NoProject { folder: project.to_owned() }),
             [(_, first), (_, second), ..] => {
                 Err(Error::TwoProjects { folder: project.to_owned(), first, second })
@@ -104,7 +118,9 @@ pub fn build(project: &Path, out: &Path) -> Result<Built, Error> {
         Language::Rust => Rust::new(&project).build(&out.join("cargo"))?,
         Language::C => (folder_name(&project), zig::build_c(&project, &out)?),
         Language::Zig => (folder_name(&project), zig::build_zig(&project, &out)?),
-        Language::JavaScript => (folder_name(&project), zig::build_javascript(&project, &out)?),
+        Language::JavaScript | Language::TypeScript => {
+            (folder_name(&project), javascript::build(&project, &out, language)?)
+        }
     };
     let path = out.join(format!("{name}.wasm"));
     write(&path, &component)?;

@@ -249,7 +249,7 @@ fn flags(package: &Package, project: &Path) -> Result<Vec<String>, Error> {
     Ok(flags)
 }
 
-pub(crate) fn cargo_home() -> Option<PathBuf> {
+fn cargo_home() -> Option<PathBuf> {
     let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".cargo"));
     env::var_os("CARGO_HOME").map(PathBuf::from).or_else(home)
 }

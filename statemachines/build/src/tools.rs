@@ -5,14 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::Error;
-use crate::rust::cargo_home;
 
 /// Required version of zig. The language changes between versions.
 pub const ZIG_VERSION: &str = "0.17.1";
 /// Required version of QuickJS (quickjs-ng).
 pub const QUICKJS_VERSION: &str = "0.16.2";
-/// Version of the crate `rquickjs-sys` that contains this QuickJS.
-const QUICKJS_CRATE_VERSION: &str = "0.14.0";
 /// Environment variable with the path of the tools folder. The folder contains `zig/ziglang/zig`
 /// and `quickjs-VERSION`.
 pub const TOOLS_VARIABLE: &str = "PGRAFT_TOOLS";
@@ -64,22 +61,12 @@ pub(crate) fn zig() -> Result<Command, Error> {
     })
 }
 
-/// Finds the source code of QuickJS in the tools folder, or in a crate that cargo has downloaded.
-///
-/// # Errors
-/// [`Error::NoTool`] if it is in neither place.
+/// Finds the source code of QuickJS in the tools folder.
 pub(crate) fn quickjs() -> Result<PathBuf, Error> {
-    let own = tools_folder().join(format!("quickjs-{QUICKJS_VERSION}"));
-    let registries = cargo_home().and_then(|home| home.join("registry/src").read_dir().ok());
-    let in_crate = format!("rquickjs-sys-{QUICKJS_CRATE_VERSION}/quickjs");
-    let downloaded = registries.into_iter().flatten().flatten();
-    let downloaded = downloaded.map(|registry| registry.path().join(&in_crate));
-    let mut folders = std::iter::once(own.clone()).chain(downloaded);
-    folders.find(|folder| folder.join("quickjs.c").is_file()).ok_or_else(|| Error::NoTool {
-        tool: "the source of QuickJS",
-        why: format!("it is neither in {own:?} nor among the crates that cargo has downloaded"),
-        get: format!("cargo info rquickjs-sys@{QUICKJS_CRATE_VERSION}"),
-    })
+    let folder = tools_folder().join(format!("quickjs-{QUICKJS_VERSION}"));
+    let (why, get) = (format!("it is not in {folder:?}"), "scripts/setup-tools".to_owned());
+    let missing = Error::NoTool { tool: "the source of QuickJS", why, get };
+    folder.join("quickjs.c").is_file().then_some(folder).ok_or(missing)
 }
 
 /// Runs a tool. Its output becomes part of the error if it fails.

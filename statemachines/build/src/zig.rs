@@ -1,6 +1,5 @@
-//! Builds state machines in C, Zig and JavaScript. zig compiles all of them: it includes clang, a
-//! linker and a C library. JavaScript also needs the source code of QuickJS, which becomes a part
-//! of the module.
+//! Builds state machines in C and Zig, and the engine for JavaScript. zig compiles all of them: it
+//! includes clang, a linker and a C library.
 //!
 //! Each build consists of three steps: write the files that connect the state machine with the
 //! component model, run zig, and convert the result to a component.
@@ -16,7 +15,7 @@ use crate::{Error, INTERFACE, STACK_BYTES, make_folder, read, tools, write};
 
 /// The WIT world that these state machines implement. Functions that they do not define have
 /// default implementations.
-const WORLD: &str = "described-machine";
+pub(crate) const WORLD: &str = "described-machine";
 
 /// Interfaces whose functions get short names, such as `storage_get`, without the name of the
 /// package.
@@ -43,16 +42,17 @@ const ZIG_FILES: [(&str, &str); 5] = [
     ("libc/string.h", include_str!("../zig/libc/string.h")),
 ];
 
-/// JavaScript modules that are added to state machines in JavaScript.
-const JAVASCRIPT_FILES: [(&str, &str); 2] = [
-    ("bootstrap.js", include_str!("../js/bootstrap.js")),
-    ("pgraft", include_str!("../js/pgraft.js")),
+/// Our files of the engine for JavaScript.
+const ENGINE_FILES: [(&str, &str); 3] = [
+    ("glue.c", include_str!("../js/engine/glue.c")),
+    ("internals.c", include_str!("../js/engine/internals.c")),
+    ("internals.h", include_str!("../js/engine/internals.h")),
 ];
 
-/// Source files of QuickJS.
-const QUICKJS_FILES: [&str; 4] = ["quickjs.c", "libregexp.c", "libunicode.c", "dtoa.c"];
+/// Source files of QuickJS, besides the one that internals.c includes.
+const QUICKJS_FILES: [&str; 3] = ["libregexp.c", "libunicode.c", "dtoa.c"];
 /// Stack size of a state machine in JavaScript. QuickJS needs more than other state machines.
-const QUICKJS_STACK_BYTES: usize = 256 << 10;
+const QUICKJS_STACK_BYTES: usize = 512 << 10;
 
 /// Builds a state machine from all `.c` files in the folder. Code that uses files or random numbers
 /// of the C library does not link.
@@ -62,7 +62,7 @@ pub(crate) fn build_c(project: &Path, out: &Path) -> Result<Vec<u8>, Error> {
     write_files(&glue, &C_FILES)?;
     let mut zig = tools::zig()?;
     let core = out.join("core.wasm");
-    zig.args(["cc", "-target", "wasm32-wasi", "-mexec-model=reactor", "-Os", "-s", "-DNDEBUG"])
+    zig.args(["cc", "-target", "wasm32-wasi", "-mexec-model=reactor", "-Os", "-s", "-UNDEBUG"])
         // Undefined behaviour traps, as in the other languages.
         .args(["-fsanitize=undefined", "-fsanitize-trap=undefined", "-Wall"])
         .arg(format!("-Wl,-z,stack-size={STACK_BYTES}"))
@@ -100,35 +100,27 @@ pub(crate) fn build_zig(project: &Path, out: &Path) -> Result<Vec<u8>, Error> {
     component_of_world(read(&core)?, WORLD)
 }
 
-/// Builds a state machine from machine.js (an ES module) and all other `.js` files in the folder.
-/// The clock and the random numbers of the module come from the log entry.
-pub(crate) fn build_javascript(project: &Path, out: &Path) -> Result<Vec<u8>, Error> {
-    let glue = out.join("js");
-    generate_glue(&glue)?;
-    write_files(&glue, &[("glue.c", include_str!("../js/quickjs.c"))])?;
-    let mut sources: Vec<(String, String)> =
-        JAVASCRIPT_FILES.map(|(name, text)| (name.to_owned(), text.to_owned())).to_vec();
-    for file in files_with_extension(project, "js")? {
-        let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        sources.push((name, String::from_utf8_lossy(&read(&file)?).into_owned()));
-    }
-    write_if_changed(&glue.join("sources.c"), c_table(&sources).as_bytes())?;
+/// Compiles [`crate::JAVASCRIPT_ENGINE`] from its sources, in the folder `out`.
+///
+/// # Errors
+/// If zig or the source of QuickJS is missing, or zig fails.
+pub fn build_javascript_engine(out: &Path) -> Result<Vec<u8>, Error> {
+    generate_glue(out)?;
+    write_files(out, &ENGINE_FILES)?;
     let (quickjs, mut zig) = (tools::quickjs()?, tools::zig()?);
-    let core = out.join("core.wasm");
-    // Use relative paths, so that zig finds the compiled QuickJS in its cache for every project.
-    zig.current_dir(&glue)
+    zig.current_dir(out)
         .args(["cc", "-target", "wasm32-wasi", "-mexec-model=reactor", "-O2", "-s", "-w"])
         .args(["-DNDEBUG", "-D_GNU_SOURCE", "-DQUICKJS_NG_BUILD", "-fno-sanitize=undefined"])
         .arg(format!("-Wl,-z,stack-size={QUICKJS_STACK_BYTES}"))
+        .arg(format!("-DSTACK_BYTES={QUICKJS_STACK_BYTES}"))
         .arg(format!("-ffile-prefix-map={}=/quickjs", quickjs.display()))
         .args(["-I.", "-I"])
         .arg(&quickjs)
-        .args(["machine.c", "glue.c", "sources.c"])
+        .args(["machine.c", "glue.c", "internals.c"])
         .args(QUICKJS_FILES.map(|file| quickjs.join(file)))
-        .arg("-o")
-        .arg(&core);
+        .args(["-o", "engine.wasm"]);
     tools::run("zig cc", zig)?;
-    component_of_world(read(&core)?, WORLD)
+    read(&out.join("engine.wasm"))
 }
 
 /// Generates `machine.h` and `machine.c`, which connect the state machine with the component model.
@@ -185,28 +177,4 @@ fn files_with_extension(project: &Path, wanted: &str) -> Result<Vec<PathBuf>, Er
     }
     files.sort();
     Ok(files)
-}
-
-/// Converts the JavaScript files to C strings. They end with a 0 byte, as QuickJS requires.
-fn c_table(sources: &[(String, String)]) -> String {
-    let mut c = "#include <stddef.h>\n\
-                 struct source { const char *name, *text; size_t length; };\n\
-                 const struct source pgraft_sources[] = {\n"
-        .to_owned();
-    for (name, text) in sources {
-        let length = text.len();
-        c += &format!("  {{{}, {}, {length}}},\n", c_string(name), c_string(text));
-    }
-    c += &format!("}};\nconst size_t pgraft_sources_count = {};\n", sources.len());
-    c
-}
-
-fn c_string(text: &str) -> String {
-    // Always use three octal digits, so that a digit after the escape is not read as part of it.
-    let escaped = text.bytes().map(|byte| match byte {
-        b'\n' => "\\n\"\n    \"".to_owned(),
-        b'"' | b'\\' | b'?' | 0..=31 | 127.. => format!("\\{byte:03o}"),
-        plain => char::from(plain).to_string(),
-    });
-    format!("\"{}\"", escaped.collect::<String>())
 }

@@ -50,6 +50,14 @@ fn zig() {
 
 #[test]
 #[ignore = "needs zig and QuickJS: scripts/test --all"]
+fn the_engine_is_built_from_its_sources() {
+    let out = Path::new(env!("CARGO_TARGET_TMPDIR")).join("engine");
+    let built = pgraft_build::build_javascript_engine(&out).unwrap_or_else(|why| panic!("{why}"));
+    let remedy = format!("copy engine.wasm from {out:?} to statemachines/build/js/engine");
+    assert!(built == pgraft_build::JAVASCRIPT_ENGINE, "the sources have changed; {remedy}");
+}
+
+#[test]
 fn javascript() {
     assert!(build_twice("counter-js", Language::JavaScript).component.len() < 2_000_000);
 }

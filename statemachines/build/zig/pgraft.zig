@@ -30,6 +30,17 @@ pub const Context = extern struct { index: u64, term: u64, time_ms: u64, seed: u
 /// The sender of a command.
 pub const Caller = struct { principal: []const u8, session: u64, seq: u64 };
 
+/// Random numbers that differ for each command and are equal on all nodes. They are no secrets.
+pub fn random(ctx: Context, from: Caller) std.Random.SplitMix64 {
+    var session: std.Random.SplitMix64 = .init(from.session);
+    return .init(ctx.seed ^ (session.next() ^ from.seq) *% 0xd1b54a32d192ed03);
+}
+
+/// Like `std.debug.assert`, but the message names the place: `pgraft.assert(count > 0, @src())`.
+pub fn assert(holds: bool, comptime at: std.builtin.SourceLocation) void {
+    if (!holds) @panic(std.fmt.comptimePrint("{s}:{d}: assertion failed", .{ at.file, at.line }));
+}
+
 /// Result of a command or query: a reply or a rejection. The code of a rejection is at least 100.
 pub const Outcome = union(enum) {
     ok: []const u8,
@@ -114,6 +125,16 @@ pub const storage = struct {
         var page: RawPage = .{};
         storage_scan(&.of(start), &.of(end), limit, 64 << 10, reverse, false, &page);
         return .{ .rest = page.rows.slice(), .more = page.more };
+    }
+
+    /// Returns the first key after `last` and before `end`, at which the next page starts. Unlike
+    /// `last` with a zero byte added, this key is never too long.
+    pub fn keyAfter(last: []const u8, end: []const u8) ?[]const u8 {
+        var two: RawPage = .{};
+        storage_scan(&.of(last), &.of(end), 2, 64 << 10, false, true, &two);
+        var page: Page = .{ .rest = two.rows.slice(), .more = two.more };
+        while (page.next()) |row| if (!std.mem.eql(u8, row.key, last)) return row.key;
+        return null;
     }
 
     /// Sets the timer: the host calls `react` with `Trigger.wake` at or after this time (Unix

@@ -14,18 +14,36 @@ pub fn describe(comptime tables: []const Table) []const u8 {
     var list: []const u8 = "";
     for (tables) |table| {
         list = append(list, "{\"name\":" ++ quoted(table.name) ++ ",\"prefix\":" ++ quoted(table.prefix) ++
-            ",\"key\":" ++ whole(table.key) ++ ",\"value\":" ++ whole(table.value) ++ "}");
+            ",\"key\":" ++ whole(table.key, table.name ++ ".key") ++
+            ",\"value\":" ++ whole(table.value, table.name ++ ".value") ++ "}");
     }
     return "{\"tables\":[" ++ list ++ "]}";
 }
 
-fn whole(comptime T: type) []const u8 {
+fn whole(comptime T: type, comptime path: []const u8) []const u8 {
     return switch (T) {
         []const u8 => "\"text\"",
         std.json.Value => "\"json\"",
         anyopaque => "\"raw\"",
-        else => format(T),
+        else => {
+            refusePointers(T, path);
+            return format(T);
+        },
     };
+}
+
+/// A pointer is meaningless in the next call, which has new memory.
+fn refusePointers(comptime T: type, comptime path: []const u8) void {
+    switch (@typeInfo(T)) {
+        .pointer => @compileError("machine.zig: a row cannot contain a pointer, but " ++ path ++ " has " ++
+            @typeName(T) ++ "; store the data itself, for example in an array"),
+        inline .optional, .array, .vector => |info| refusePointers(info.child, path),
+        .error_union => |info| refusePointers(info.payload, path),
+        .@"struct", .@"union" => for (std.meta.fieldNames(T)) |name| {
+            refusePointers(@FieldType(T, name), path ++ "." ++ name);
+        },
+        else => {},
+    }
 }
 
 fn format(comptime T: type) []const u8 {
@@ -38,7 +56,6 @@ fn format(comptime T: type) []const u8 {
         else => {},
     }
     switch (@typeInfo(T)) {
-        .pointer => @compileError("a row cannot contain a pointer: " ++ @typeName(T)),
         .@"enum" => {
             for (std.meta.fieldNames(T), 0..) |name, place| {
                 if (@sizeOf(T) != 1 or place > 127 or @intFromEnum(@field(T, name)) != place) return bytes;

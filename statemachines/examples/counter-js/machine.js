@@ -27,7 +27,7 @@ const count = (name) => Number(storage.get(name) ?? 0);
 
 const utf8Length = (text) => encodeURIComponent(text).replace(/%../g, "x").length;
 
-export function apply(ctx, from, command) {
+export function apply(_ctx, _from, command) {
   const [verb, name] = parse(command, ["add", "reset"], "command");
   if (name === "") reject(EMPTY_NAME, "a counter has a name");
   if (utf8Length(name) > NAME_BYTES_MAX) reject(LONG_NAME, "a name has at most 64 bytes");
@@ -42,7 +42,7 @@ export function apply(ctx, from, command) {
   return before + 1;
 }
 
-export const query = (ctx, request) => count(parse(request, ["get"], "query")[1]);
+export const query = (_ctx, request) => count(parse(request, ["get"], "query")[1]);
 
 export const commandKey = (command) => parse(command, ["add", "reset"], "command")[1];
 

@@ -46,8 +46,10 @@ pub struct Limits {
     pub seed: Seed,
     /// Number of seeds per scenario.
     pub seeds: u64,
-    /// No new run starts after this time. Each scenario runs at least once.
+    /// Time for all scenarios together.
     pub time: Duration,
+    /// Whether scenarios are left out to keep to the time. The first one always runs.
+    pub may_skip: bool,
     /// Maximum number of runs for reducing a failure to its smallest case; 0 turns this off.
     pub shrink: u64,
 }
@@ -112,9 +114,15 @@ impl<'a> Clusters<'a> {
         printer: &mut VerdictPrinter<'_>,
     ) -> Result<(), String> {
         let watch = Stopwatch::start();
-        for name in scenarios {
+        for (done, name) in scenarios.iter().enumerate() {
+            let (left, rest) = (limits.time.saturating_sub(watch.elapsed()), &scenarios[done..]);
+            // At the average speed so far, the next scenario would end too late.
+            if limits.may_skip && done > 0 && left < watch.elapsed() / done as u32 {
+                printer.remark(&format!("--seconds left no time for {}", rest.join(", ")));
+                break;
+            }
             let scenario = Scenario::find(name).map_err(|why| why.to_string())?;
-            let share = limits.time.saturating_sub(watch.elapsed());
+            let share = left / rest.len() as u32;
             let part = self.scenario(&scenario, limits, share)?;
             printer.add(part).map_err(|why| format!("standard output: {why}"))?;
             if printer.has_failed() || self.outcomes.part().rank == Rank::Fail {
@@ -137,7 +145,7 @@ impl<'a> Clusters<'a> {
         let (watch, mut ticker) = (Stopwatch::start(), Ticker::new());
         let mut all = Runs::default();
         for offset in 0..limits.seeds {
-            if offset > 0 && watch.elapsed() >= share {
+            if offset > 0 && watch.elapsed() + watch.elapsed() / offset as u32 > share {
                 break;
             }
             let seed = Seed::new(limits.seed.number().wrapping_add(offset));

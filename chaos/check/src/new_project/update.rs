@@ -1,13 +1,13 @@
-//! `pgraft-check update-sdk`: gives a project in Rust the SDK of this version.
+//! `pgraft-check update-sdk`: gives a project in Rust or TypeScript the SDK of this version.
 
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use pgraft_build::Language;
+use pgraft_build::{Language, TYPESCRIPT_DECLARATIONS};
 
 use super::workspace::{self, Workspace};
-use super::{sdk, write_files};
+use super::{Files, sdk, write_files};
 
 /// Arguments of `update-sdk`.
 #[derive(Clone, Debug, clap::Args)]
@@ -25,7 +25,12 @@ pub struct Arguments {
 pub fn run(Arguments { project }: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     let mut print =
         |line: &str| writeln!(out, "{line}").map_err(|it| format!("standard output: {it}"));
-    if Language::of(project).map_err(|why| why.to_string())? != Language::Rust {
+    let language = Language::of(project).map_err(|why| why.to_string())?;
+    if language == Language::TypeScript {
+        replace(project, vec![("pgraft.d.ts".to_owned(), TYPESCRIPT_DECLARATIONS.to_owned())])?;
+        return print("pgraft.d.ts has the types of this version").map(|()| true);
+    }
+    if language != Language::Rust {
         return print("nothing to do: each build uses the library of this version").map(|()| true);
     }
     let file = project.join("Cargo.toml");
@@ -53,6 +58,17 @@ pub fn run(Arguments { project }: &Arguments, out: &mut dyn Write) -> Result<boo
         text = text.replace(&format!("{quote}{old}{quote}"), &format!("\"{new}\""));
     }
     files.push(("Cargo.toml".to_owned(), text));
+    let has_changed = replace(project, files)?;
+    print(&format!("{} is the SDK of this version", folder.display()))?;
+    if has_changed {
+        print("the replaced files are in target/before-update")?;
+        print("next: list the tables in export!(Machine, tables = [...])")?;
+    }
+    Ok(true)
+}
+
+/// Writes the files that differ, and returns whether there were any.
+fn replace(project: &Path, mut files: Files) -> Result<bool, String> {
     files.retain(|(path, text)| {
         fs::read(project.join(path)).ok().as_deref() != Some(text.as_bytes())
     });
@@ -63,12 +79,7 @@ pub fn run(Arguments { project }: &Arguments, out: &mut dyn Write) -> Result<boo
     });
     write_files(project, &before.collect())?;
     write_files(project, &files)?;
-    print(&format!("{} is the SDK of this version", folder.display()))?;
-    if !files.is_empty() {
-        print("the replaced files are in target/before-update")?;
-        print("next: list the tables in export!(Machine, tables = [...])")?;
-    }
-    Ok(true)
+    Ok(!files.is_empty())
 }
 
 /// The path from the project to its SDK, which a workspace above may name.

@@ -1,33 +1,34 @@
-// Connects the module interface with QuickJS. Starts QuickJS once per instance, runs the JavaScript
-// files of the state machine, and calls the functions of bootstrap.js.
+// Connects the module interface with QuickJS, and calls the functions of bootstrap.js.
+//
+// The build calls `start`, which runs the top level of the JavaScript files, and then saves the
+// memory in the module. Every instance begins with that memory.
 //
 // QuickJS needs a clock and a console from its C library. The clock returns the time of the log
 // entry. The console and everything else are missing: using them ends the call. An exception that
 // is not a rejection ends the call too.
+#include "internals.h"
 #include "machine.h"
-#include "quickjs.h"
 
 #include <stdlib.h>
 #include <string.h>
 
-// JavaScript files, embedded when the module is built: name, text and length.
-struct source {
-  const char *name, *text;
-  size_t length;
-};
-extern const struct source pgraft_sources[];
-extern const size_t pgraft_sources_count;
-
 // Less than the stack of the module, so that a deep recursion throws an exception instead of
 // trapping.
-#define STACK_BYTES_MAX (192 << 10)
+#define STACK_BYTES_MAX (STACK_BYTES - (64 << 10))
 
+static JSRuntime *runtime;
 static JSContext *js;
-static JSValue dispatch;
+// The object with the functions of this file. JavaScript adds its own; see host.d.ts.
+static JSValue host;
+// True while the build runs the top level of the files.
+static bool is_starting;
 // Time of the log entry in Unix milliseconds. The clock returns it.
 static uint64_t now_ms;
-// State of the random number generator behind Math.random().
-static uint64_t random_state;
+// Two generators, because the ids of a long-lived machine could collide with 64 bits of state.
+static uint64_t random_state[2];
+// The promises of this call that may be pending, or rejected and not handled.
+static JSValue *promises;
+static size_t promises_count, promises_room;
 
 _Noreturn static void give_up(const char *message) {
   machine_string_t text;
@@ -36,12 +37,29 @@ _Noreturn static void give_up(const char *message) {
   __builtin_trap();
 }
 
+// Writes the exception to the node's log and ends the call.
+_Noreturn static void thrown(JSValue error) {
+  JSValue text = JS_Call(js, JS_GetPropertyStr(js, host, "explain"), host, 1, &error);
+  const char *message = JS_ToCString(js, JS_IsString(text) ? text : error);
+  give_up(message ? message : "an exception that has no text");
+}
+
+// Ends the build if the top level uses something that only a call has.
+static void require_call(const char *what) {
+  if (!is_starting) return;
+  thrown(JS_NewPlainError(js,
+                          "the top level of a file cannot use %s, because it runs only once, "
+                          "during the build; move this code into a function",
+                          what));
+}
+
 // Functions that the C library of QuickJS would import from WASI. The C part of the library calls
 // them by their C names. The part written in Zig uses names of the form `function|module`.
 
 #define WASI(name) int32_t __imported_wasi_snapshot_preview1_##name
 
 WASI(clock_time_get)(int32_t id, int64_t precision, int32_t time) {
+  require_call("the time");
   *(uint64_t *)time = now_ms * 1000000;
   return 0;
 }
@@ -75,24 +93,27 @@ static bool utf8(const uint8_t *at, size_t length) {
   return true;
 }
 
-// Converts bytes to a JavaScript string, or to null if they are not valid UTF-8.
-static JSValue text_of(const uint8_t *bytes, size_t length) {
-  return utf8(bytes, length) ? JS_NewStringLen(js, (const char *)bytes, length) : JS_NULL;
+// Converts bytes to a string, or to a Uint8Array if they are not valid UTF-8 or `as_bytes` is set.
+static JSValue value_of(const uint8_t *bytes, size_t length, bool as_bytes) {
+  if (as_bytes || !utf8(bytes, length)) return JS_NewUint8ArrayCopy(js, bytes, length);
+  return JS_NewStringLen(js, (const char *)bytes, length);
 }
 
-// Copies a string to memory from malloc, because the generated code frees it.
+#define TEXT(bytes) value_of((bytes)->ptr, (bytes)->len, false)
+
+// Copies a string or a Uint8Array to memory from malloc, because the generated code frees it.
 static machine_list_u8_t bytes_of(JSValueConst value) {
   machine_list_u8_t bytes = {NULL, 0};
-  size_t length;
-  const char *text = JS_ToCStringLen(js, &length, value);
-  if (text == NULL) give_up("a value is no text");
-  if (length > 0) {
-    bytes.ptr = malloc(length);
+  bool is_text = JS_IsString(value);
+  const void *from = is_text ? (const void *)JS_ToCStringLen(js, &bytes.len, value)
+                             : JS_GetUint8Array(js, &bytes.len, value);
+  if (from == NULL) thrown(JS_GetException(js));
+  if (bytes.len > 0) {
+    bytes.ptr = malloc(bytes.len);
     if (bytes.ptr == NULL) abort();
-    memcpy(bytes.ptr, text, length);
-    bytes.len = length;
+    memcpy(bytes.ptr, from, bytes.len);
   }
-  JS_FreeCString(js, text);
+  if (is_text) JS_FreeCString(js, from);
   return bytes;
 }
 
@@ -111,26 +132,39 @@ static void set(JSValue object, const char *name, JSValue value) {
   JS_SetPropertyStr(js, object, name, value);
 }
 
-// The functions of `host` that pgraft.js uses.
+// The functions of `host`; host.d.ts has their types. JavaScript checks the arguments.
 
 #define HOST(name) \
   static JSValue host_##name(JSContext *c, JSValueConst self, int count, JSValueConst *given)
 
+HOST(encode) {
+  machine_list_u8_t bytes = bytes_of(given[0]);
+  JSValue array = value_of(bytes.ptr, bytes.len, true);
+  free(bytes.ptr);
+  return array;
+}
+
+HOST(decode) {
+  size_t length;
+  const uint8_t *bytes = JS_GetUint8Array(c, &length, given[0]);
+  if (bytes == NULL) return JS_EXCEPTION;
+  return utf8(bytes, length) ? JS_NewStringLen(c, (const char *)bytes, length) : JS_NULL;
+}
+
 HOST(get) {
+  require_call("the storage");
   machine_list_u8_t key = bytes_of(given[0]), value;
   bool found = storage_get(&key, &value);
   free(key.ptr);
   if (!found) return JS_NULL;
-  JSValue text = text_of(value.ptr, value.len);
+  JSValue text = value_of(value.ptr, value.len, !JS_IsString(given[0]));
   machine_list_u8_free(&value);
   return text;
 }
 
 HOST(put) {
+  require_call("the storage");
   machine_list_u8_t key = bytes_of(given[0]), value = bytes_of(given[1]);
-  if (!utf8(key.ptr, key.len) || !utf8(value.ptr, value.len)) {
-    give_up("a key or value contains half of a surrogate pair; check it with isWellFormed()");
-  }
   storage_put(&key, &value);
   free(key.ptr);
   free(value.ptr);
@@ -138,6 +172,7 @@ HOST(put) {
 }
 
 HOST(delete) {
+  require_call("the storage");
   machine_list_u8_t key = bytes_of(given[0]);
   bool existed = storage_delete(&key);
   free(key.ptr);
@@ -145,6 +180,7 @@ HOST(delete) {
 }
 
 HOST(deleteRange) {
+  require_call("the storage");
   machine_list_u8_t start = bytes_of(given[0]), end = bytes_of(given[1]);
   uint64_t rows = storage_delete_range(&start, &end);
   free(start.ptr);
@@ -153,10 +189,13 @@ HOST(deleteRange) {
 }
 
 HOST(scan) {
+  require_call("the storage");
   machine_list_u8_t start = bytes_of(given[0]), end = bytes_of(given[1]);
   storage_page_t page;
   uint32_t limit = (uint32_t)number_of(given[2]);
-  storage_scan(&start, &end, limit, 64 << 10, JS_ToBool(c, given[3]) == 1, false, &page);
+  bool reverse = JS_ToBool(c, given[3]), keys_only = JS_ToBool(c, given[4]);
+  bool as_bytes = !JS_IsString(given[0]);
+  storage_scan(&start, &end, limit, 64 << 10, reverse, keys_only, &page);
   free(start.ptr);
   free(end.ptr);
   JSValue rows = JS_NewArray(c);
@@ -166,8 +205,8 @@ HOST(scan) {
     memcpy(lengths, at, sizeof lengths);
     at += sizeof lengths;
     JSValue row = JS_NewArray(c);
-    JS_SetPropertyUint32(c, row, 0, text_of(at, lengths[0]));
-    JS_SetPropertyUint32(c, row, 1, text_of(at + lengths[0], lengths[1]));
+    JS_SetPropertyUint32(c, row, 0, value_of(at, lengths[0], as_bytes));
+    JS_SetPropertyUint32(c, row, 1, value_of(at + lengths[0], lengths[1], as_bytes));
     at += lengths[0] + lengths[1];
     JS_SetPropertyUint32(c, rows, i, row);
   }
@@ -178,12 +217,23 @@ HOST(scan) {
   return result;
 }
 
+HOST(count) {
+  require_call("the storage");
+  machine_list_u8_t start = bytes_of(given[0]), end = bytes_of(given[1]);
+  uint32_t rows = storage_count(&start, &end, (uint32_t)number_of(given[2]));
+  free(start.ptr);
+  free(end.ptr);
+  return JS_NewInt64(c, rows);
+}
+
 HOST(wakeAt) {
+  require_call("the timer");
   storage_wake_at(number_of(given[0]));
   return JS_UNDEFINED;
 }
 
 HOST(emit) {
+  require_call("events");
   machine_list_u8_t topic = bytes_of(given[0]), payload = bytes_of(given[1]);
   events_emit(&topic, &payload);
   free(topic.ptr);
@@ -192,6 +242,7 @@ HOST(emit) {
 }
 
 HOST(request) {
+  require_call("other machines");
   machine_list_u8_t machine = bytes_of(given[0]), command = bytes_of(given[1]);
   uint32_t length = (uint32_t)machine.len;
   machine_list_u8_t payload = {NULL, sizeof length + machine.len + command.len};
@@ -210,29 +261,85 @@ HOST(request) {
 }
 
 HOST(log) {
-  machine_string_t message = string_of(given[0]);
-  log_write(LOG_LEVEL_INFO, &message);
+  machine_string_t message = string_of(given[1]);
+  log_write((log_level_t)number_of(given[0]), &message);
   free(message.ptr);
   return JS_UNDEFINED;
 }
 
-// Math.random(): the generator SplitMix64, as in the SDK for Rust.
-HOST(random) {
-  uint64_t mixed = random_state += 0x9e3779b97f4a7c15;
+// The generator SplitMix64, as in the SDK for Rust.
+static uint64_t next_random(uint64_t *state) {
+  uint64_t mixed = *state += 0x9e3779b97f4a7c15;
   mixed = (mixed ^ (mixed >> 30)) * 0xbf58476d1ce4e5b9;
   mixed = (mixed ^ (mixed >> 27)) * 0x94d049bb133111eb;
-  return JS_NewFloat64(c, (double)((mixed ^ (mixed >> 31)) >> 11) * 0x1p-53);
+  return mixed ^ (mixed >> 31);
 }
 
-// Gives a command its own random numbers, because all commands of a log entry have the same seed.
-// The numbers do not depend on the other commands of the entry.
-static void seed_random(uint64_t seed, const types_command_t *command) {
-  const uint64_t prime = 0x100000001b3;
-  random_state = (seed * prime) ^ command->caller.session;
-  random_state = (random_state * prime) ^ command->caller.seq;
-  for (size_t i = 0; i < command->payload.len; i++) {
-    random_state = (random_state * prime) ^ command->payload.ptr[i];
+HOST(random) {
+  require_call("random numbers");
+  uint64_t bits = next_random(&random_state[0]) + next_random(&random_state[1]);
+  return JS_NewFloat64(c, (double)(bits >> 11) * 0x1p-53);
+}
+
+// Makes the random numbers depend on a part of the call's identity. All calls of a log entry have
+// the same seed, and the numbers of one call must not depend on the other calls.
+static void stir(uint64_t part) {
+  random_state[1] ^= part;
+  random_state[1] = next_random(&random_state[1]);
+}
+
+static void stir_bytes(const void *bytes, size_t length) {
+  uint64_t hash = length;
+  for (size_t i = 0; i < length; i++) hash = (hash ^ ((const uint8_t *)bytes)[i]) * 0x100000001b3;
+  stir(hash);
+}
+
+static void drop_finished_promises(void) {
+  size_t kept = 0;
+  for (size_t i = 0; i < promises_count; i++) {
+    JSPromiseStateEnum state = JS_PromiseState(js, promises[i]);
+    bool is_caught = state == JS_PROMISE_REJECTED && pgraft_is_handled(promises[i]);
+    if (state == JS_PROMISE_FULFILLED || is_caught) JS_FreeValue(js, promises[i]);
+    else promises[kept++] = promises[i];
   }
+  promises_count = kept;
+}
+
+static void on_promise(JSContext *c, JSPromiseHookType event, JSValueConst promise,
+                       JSValueConst parent, void *opaque) {
+  if (event != JS_PROMISE_HOOK_INIT) return;
+  if (promises_count == promises_room) {
+    drop_finished_promises();
+    promises_room = 2 * promises_count + 64;
+    promises = realloc(promises, promises_room * sizeof *promises);
+    if (promises == NULL) abort();
+  }
+  promises[promises_count++] = JS_DupValue(c, promise);
+}
+
+// Runs all jobs, so that none is left for the next command. Throws the first exception that nobody
+// has handled. Ends the call if a promise stays pending, because the next command could resume it.
+HOST(finishJobs) {
+  JSValue failure = JS_UNINITIALIZED;
+  for (int status; (status = JS_ExecutePendingJob(runtime, &c)) != 0;) {
+    if (status > 0) continue;
+    JSValue error = JS_GetException(js);
+    if (JS_IsUninitialized(failure)) failure = error;
+  }
+  drop_finished_promises();
+  bool is_pending = false;
+  for (size_t i = 0; i < promises_count; i++) {
+    if (JS_PromiseState(js, promises[i]) == JS_PROMISE_PENDING) is_pending = true;
+    else if (JS_IsUninitialized(failure)) failure = JS_PromiseResult(js, promises[i]);
+    JS_FreeValue(js, promises[i]);
+  }
+  promises_count = 0;
+  bool has_failed = !JS_IsUninitialized(failure);
+  if (is_pending && !is_starting) {
+    if (has_failed) thrown(failure);
+    give_up("a promise never ends; resolve or reject every promise within the call that creates it");
+  }
+  return has_failed ? JS_Throw(js, failure) : JS_UNDEFINED;
 }
 
 static const JSCFunctionListEntry host_functions[] = {
@@ -240,78 +347,93 @@ static const JSCFunctionListEntry host_functions[] = {
     JS_CFUNC_DEF("put", 2, host_put),
     JS_CFUNC_DEF("delete", 1, host_delete),
     JS_CFUNC_DEF("deleteRange", 2, host_deleteRange),
-    JS_CFUNC_DEF("scan", 4, host_scan),
+    JS_CFUNC_DEF("scan", 5, host_scan),
     JS_CFUNC_DEF("wakeAt", 1, host_wakeAt),
     JS_CFUNC_DEF("emit", 2, host_emit),
     JS_CFUNC_DEF("request", 2, host_request),
-    JS_CFUNC_DEF("log", 1, host_log),
+    JS_CFUNC_DEF("log", 2, host_log),
+    JS_CFUNC_DEF("count", 3, host_count),
+    JS_CFUNC_DEF("encode", 1, host_encode),
+    JS_CFUNC_DEF("decode", 1, host_decode),
+    JS_CFUNC_DEF("random", 0, host_random),
+    JS_CFUNC_DEF("finishJobs", 0, host_finishJobs),
 };
 
-// The JavaScript engine.
+// The start. A module cannot have imports that only the build provides, so the build answers
+// `storage_get` instead: see sources.rs.
 
-// Writes the exception to the node's log and ends the call.
-_Noreturn static void thrown(JSValue error) {
-  JSValue stack = JS_GetPropertyStr(js, error, "stack");
-  JSValue words = JS_ToString(js, error);
-  machine_list_u8_t message = bytes_of(words), place = {NULL, 0};
-  if (JS_IsString(stack)) place = bytes_of(stack);
-  char *text = malloc(message.len + place.len + 2);
+// Asks the build. The answer ends with a zero byte, which the length does not count.
+static machine_list_u8_t ask(const char *verb, const char *file, const char *name) {
+  size_t length = strlen(verb) + strlen(file) + strlen(name) + 2;
+  char *text = malloc(length + 1);
   if (text == NULL) abort();
-  memcpy(text, message.ptr, message.len);
-  text[message.len] = '\n';
-  if (place.len > 0) memcpy(text + message.len + 1, place.ptr, place.len);
-  text[message.len + 1 + place.len] = '\0';
-  give_up(text);
+  stpcpy(stpcpy(stpcpy(text, verb) + 1, file) + 1, name);
+  machine_list_u8_t question = {(uint8_t *)text, length}, answer;
+  if (!storage_get(&question, &answer)) abort();
+  free(text);
+  answer.len--;
+  return answer;
+}
+
+static char *resolve(JSContext *c, const char *importer, const char *name, void *opaque) {
+  if (!is_starting) {
+    JS_ThrowReferenceError(c, "%s cannot load %s during a call; import it at the top level",
+                           importer, name);
+    return NULL;
+  }
+  machine_list_u8_t path = ask("resolve", importer, name);
+  char *copy = js_strdup(c, (const char *)path.ptr);
+  free(path.ptr);
+  return copy;
 }
 
 static JSModuleDef *load(JSContext *c, const char *name, void *opaque) {
-  const char *bare = strncmp(name, "./", 2) == 0 ? name + 2 : name;
-  for (size_t i = 0; i < pgraft_sources_count; i++) {
-    const struct source *source = &pgraft_sources[i];
-    if (strcmp(source->name, bare) != 0) continue;
-    int flags = JS_EVAL_TYPE_MODULE | JS_EVAL_FLAG_COMPILE_ONLY;
-    JSValue module = JS_Eval(c, source->text, source->length, source->name, flags);
-    if (JS_IsException(module)) return NULL;
-    return JS_VALUE_GET_PTR(module);
+  machine_list_u8_t text = ask("read", name, "");
+  int flags = JS_EVAL_TYPE_MODULE | JS_EVAL_FLAG_COMPILE_ONLY;
+  JSValue module = JS_Eval(c, (const char *)text.ptr, text.len, name, flags);
+  free(text.ptr);
+  return JS_IsException(module) ? NULL : JS_VALUE_GET_PTR(module);
+}
+
+static void run(const char *code) {
+  JSValue done = JS_Eval(js, code, strlen(code), "pgraft:start", JS_EVAL_TYPE_MODULE);
+  if (JS_IsException(done) || JS_IsException(host_finishJobs(js, host, 0, NULL))) {
+    thrown(JS_GetException(js));
   }
-  JS_ThrowReferenceError(c, "there is no module %s", name);
-  return NULL;
+  if (JS_PromiseState(js, done) != JS_PROMISE_FULFILLED) {
+    give_up("the top level of a file awaits a promise that never ends");
+  }
 }
 
-static char *plain_name(JSContext *c, const char *base, const char *name, void *opaque) {
-  return js_strdup(c, name);
-}
-
-// Starts the engine, once per instance.
-static void start(void) {
-  if (js != NULL) return;
-  JSRuntime *runtime = JS_NewRuntime();
+__attribute__((export_name("start"))) void start(void) {
+  runtime = JS_NewRuntime();
   if (runtime == NULL) abort();
-  JS_SetMaxStackSize(runtime, STACK_BYTES_MAX);
-  JS_SetModuleLoaderFunc(runtime, plain_name, load, NULL);
+  pgraft_limit_stack(runtime, STACK_BYTES_MAX);
+  JS_SetModuleLoaderFunc(runtime, resolve, load, NULL);
+  JS_SetPromiseHook(runtime, on_promise, NULL);
   js = JS_NewContext(runtime);
   if (js == NULL) abort();
-  JSValue global = JS_GetGlobalObject(js), host = JS_NewObject(js);
+  host = JS_NewObject(js);
   int functions = (int)(sizeof host_functions / sizeof *host_functions);
   JS_SetPropertyFunctionList(js, host, host_functions, functions);
-  set(global, "host", host);
-  JSValue math = JS_GetPropertyStr(js, global, "Math");
-  set(math, "random", JS_NewCFunction(js, host_random, "random", 0));
-  static const char main[] = "import \"bootstrap.js\";";
-  JSValue done = JS_Eval(js, main, sizeof main - 1, "main", JS_EVAL_TYPE_MODULE);
-  if (JS_IsException(done)) thrown(JS_GetException(js));
-  JSContext *of;
-  while (JS_ExecutePendingJob(runtime, &of) > 0) {
-  }
-  if (JS_PromiseState(js, done) == JS_PROMISE_REJECTED) thrown(JS_PromiseResult(js, done));
-  dispatch = JS_GetPropertyStr(js, global, "dispatch");
-  if (!JS_IsObject(dispatch)) give_up("machine.js waits for something at its top");
+  set(JS_GetGlobalObject(js), "pgraftHost", JS_DupValue(js, host));
+  is_starting = true;
+  // The first file can explain a syntax error in the others.
+  run("import './globals.js'");
+  run("import './bootstrap.js'");
+  JSValue tables = JS_GetPropertyStr(js, host, "tables");
+  ask("tables", JS_ToCString(js, tables), "");
+  is_starting = false;
+  pgraft_settle_heap(runtime);
 }
+
+// Calls.
 
 static JSValue context(const types_context_t *ctx) {
   now_ms = ctx->time_ms;
-  random_state = ctx->seed;
-  start();
+  random_state[0] = ctx->seed;
+  random_state[1] = 0;
+  stir(ctx->index);
   JSValue object = JS_NewObject(js);
   set(object, "index", JS_NewInt64(js, (int64_t)ctx->index));
   set(object, "term", JS_NewInt64(js, (int64_t)ctx->term));
@@ -320,9 +442,14 @@ static JSValue context(const types_context_t *ctx) {
   return object;
 }
 
-static JSValue caller(const types_caller_t *from) {
+static JSValue caller(const types_command_t *command) {
+  const types_caller_t *from = &command->caller;
+  stir(from->session);
+  stir(from->seq);
+  stir_bytes(from->principal.ptr, from->principal.len);
+  stir_bytes(command->payload.ptr, command->payload.len);
   JSValue object = JS_NewObject(js);
-  set(object, "principal", text_of(from->principal.ptr, from->principal.len));
+  set(object, "principal", TEXT(&from->principal));
   set(object, "session", JS_NewInt64(js, (int64_t)from->session));
   set(object, "seq", JS_NewInt64(js, (int64_t)from->seq));
   return object;
@@ -332,17 +459,21 @@ static JSValue caller(const types_caller_t *from) {
 // function throws a rejection. Any other exception ends the call.
 static bool call(const char *name, int count, JSValue *given, JSValue *result,
                  types_error_t *error) {
+  stir_bytes(name, strlen(name));
+  JSValue dispatch = JS_GetPropertyStr(js, host, "dispatch");
   JSValue function = JS_GetPropertyStr(js, dispatch, name);
   *result = JS_Call(js, function, dispatch, count, given);
   JS_FreeValue(js, function);
   for (int i = 0; i < count; i++) JS_FreeValue(js, given[i]);
+  JS_FreeValue(js, dispatch);
   if (!JS_IsException(*result)) return true;
   JSValue why = JS_GetException(js);
-  JSValue code = JS_IsObject(why) ? JS_GetPropertyStr(js, why, "code") : JS_UNDEFINED;
-  if (error == NULL || !JS_IsNumber(code)) thrown(why);
-  error->code = (uint32_t)number_of(code);
-  JSValue message = JS_GetPropertyStr(js, why, "message");
+  JSValue rejection = JS_Call(js, JS_GetPropertyStr(js, host, "rejection"), host, 1, &why);
+  if (error == NULL || !JS_IsObject(rejection)) thrown(why);
+  error->code = (uint32_t)number_of(JS_GetPropertyUint32(js, rejection, 0));
+  JSValue message = JS_GetPropertyUint32(js, rejection, 1);
   error->message = string_of(message);
+  JS_FreeValue(js, rejection);
   JS_FreeValue(js, message);
   JS_FreeValue(js, why);
   return false;
@@ -352,12 +483,9 @@ static bool call(const char *name, int count, JSValue *given, JSValue *result,
   call(name, (int)(sizeof(JSValue[]){__VA_ARGS__} / sizeof(JSValue)), (JSValue[]){__VA_ARGS__}, \
        result, error)
 
-#define TEXT(bytes) text_of((bytes)->ptr, (bytes)->len)
-
 // The exported functions of the module.
 
 void exports_guest_describe(exports_guest_manifest_t *manifest) {
-  start();
   JSValue result;
   call("describe", 0, NULL, &result, NULL);
   manifest->name = string_of(JS_GetPropertyUint32(js, result, 0));
@@ -369,10 +497,7 @@ void exports_guest_describe(exports_guest_manifest_t *manifest) {
 }
 
 void exports_layout_tables(machine_string_t *tables) {
-  start();
-  JSValue result;
-  call("tables", 0, NULL, &result, NULL);
-  *tables = string_of(result);
+  *tables = string_of(JS_GetPropertyStr(js, host, "tables"));
 }
 
 bool exports_guest_init(exports_guest_context_t *ctx, machine_list_u8_t *config,
@@ -384,7 +509,7 @@ bool exports_guest_init(exports_guest_context_t *ctx, machine_list_u8_t *config,
 bool exports_guest_check(exports_guest_context_t *ctx, exports_guest_command_t *command,
                          exports_guest_error_t *error) {
   JSValue result, at = context(ctx);
-  return CALL("check", &result, error, at, caller(&command->caller), TEXT(&command->payload));
+  return CALL("check", &result, error, at, caller(command), TEXT(&command->payload));
 }
 
 void exports_guest_apply(exports_guest_context_t *ctx, exports_guest_list_command_t *commands,
@@ -397,9 +522,8 @@ void exports_guest_apply(exports_guest_context_t *ctx, exports_guest_list_comman
     exports_guest_outcome_t *outcome = &outcomes->ptr[i];
     types_error_t error;
     JSValue result, at = context(ctx);
-    seed_random(ctx->seed, command);
     uint32_t mark = storage_mark();
-    JSValue from = caller(&command->caller);
+    JSValue from = caller(command);
     outcome->is_err = !CALL("apply", &result, &error, at, from, TEXT(&command->payload));
     if (outcome->is_err) {
       storage_rollback_to(mark);
@@ -417,6 +541,7 @@ bool exports_guest_react(exports_guest_context_t *ctx, exports_guest_trigger_t *
   JSValue result, at = context(ctx);
   if (what->tag == TYPES_TRIGGER_WAKE) return CALL("wake", &result, error, at);
   types_tuple2_u64_outcome_t *done = &what->val.effect_done;
+  stir(done->f0);
   JSValue reply = JS_NULL, refused = JS_NULL;
   if (done->f1.is_err) {
     refused = JS_NewObject(js);
@@ -431,6 +556,7 @@ bool exports_guest_react(exports_guest_context_t *ctx, exports_guest_trigger_t *
 bool exports_guest_query(exports_guest_context_t *ctx, machine_list_u8_t *request,
                          machine_list_u8_t *answer, types_error_t *error) {
   JSValue result, at = context(ctx);
+  stir_bytes(request->ptr, request->len);
   if (!CALL("query", &result, error, at, TEXT(request))) return false;
   *answer = bytes_of(result);
   return true;
@@ -440,6 +566,7 @@ bool exports_guest_migrate(exports_guest_context_t *ctx, uint32_t from_schema, u
                            exports_guest_progress_t *progress, exports_guest_error_t *error) {
   JSValue result, at = context(ctx);
   JSValue from = JS_NewInt64(js, from_schema), number = JS_NewInt64(js, step);
+  stir(step);
   if (!CALL("migrate", &result, error, at, from, number)) return false;
   bool more = JS_ToBool(js, result) == 1;
   *progress = more ? EXPORTS_GUEST_PROGRESS_MORE : EXPORTS_GUEST_PROGRESS_DONE;
@@ -447,7 +574,6 @@ bool exports_guest_migrate(exports_guest_context_t *ctx, uint32_t from_schema, u
 }
 
 static bool key(const char *function, machine_list_u8_t *payload, machine_list_u8_t *key) {
-  start();
   JSValue result;
   CALL(function, &result, NULL, TEXT(payload));
   if (JS_IsNull(result)) return false;

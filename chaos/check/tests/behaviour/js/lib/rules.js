@@ -1,0 +1,3 @@
+import { rules } from "../lib/./shared.js";
+
+rules.push(await Promise.resolve("added"));
