@@ -223,6 +223,7 @@ impl Driver {
             server.is_restored &= notes.contents == Contents::Complete;
             server.files.may_be_copied |=
                 notes.wish.is_some() || (fails && notes.condition != Condition::Usable);
+            server.files.is_copy &= self.keeper.notes().contents != Contents::Complete;
         }
         if world.bug != Some(PlantedBug::JobBeforeNotes) {
             self.tell(world, Event::Stored(if fails { Err("I/O error".into()) } else { Ok(()) }));
@@ -251,7 +252,6 @@ impl Driver {
             _ => open_until_ms,
         };
         server.gate = gate;
-        server.files.is_copy &= self.keeper.notes().contents != Contents::Complete;
         if answer.is_some_and(|it| it.caught_up) || lease_ms > 0 {
             server.files.has_worked = true;
             server.files.may_be_copied &= server.notes.wish.is_some() || server.files.lacks_new_wal;

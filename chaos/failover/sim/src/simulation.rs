@@ -66,13 +66,12 @@ fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
         step(&mut sim, shared)?;
         if shared.borrow().is_healthy() {
             shared.borrow_mut().note(format_args!("the cluster has recovered"));
-            let last = shared.borrow_mut().draw(0..=8);
-            return match last {
+            return match seed % 9 {
                 _ if faults.has_changed_limits => restart(&mut sim, shared),
                 0 => leave(&mut sim, shared, Request::Release),
                 1 => leave(&mut sim, shared, Request::Abandon),
-                2 | 3 => lasting_fault(&mut sim, shared),
-                4 | 5 => drift(&mut sim, shared),
+                2..=4 => lasting_fault(&mut sim, shared),
+                5 | 6 => drift(&mut sim, shared),
                 _ => change_era(&mut sim, shared),
             };
         } else if has_left(&shared.borrow()) {

@@ -195,7 +195,9 @@ impl Keeper {
 
     fn on_unshelved(&mut self, found: Option<Notes>) {
         let before = self.notes.wanted;
-        let mut notes = found.unwrap_or_else(|| self.new_notes(before.era));
+        // A copy must not start before it has got the server's own files.
+        let empty = Notes { condition: Condition::Ruined, ..self.new_notes(before.era) };
+        let mut notes = found.unwrap_or(empty);
         // The history files of the other era must not be replaced by those for skipped timelines.
         if let (Some(archived), Some(known)) = (&mut notes.archived, before.archived)
             && notes.system == before.system

@@ -200,7 +200,9 @@ impl Keeper {
         if folders.has_data {
             self.note_unusable(Condition::Ruined, self.refill.confirmed);
         }
-        let is_useless = notes.is_new_copy && folders.marker == Some(notes.marker);
+        // A `Configure` that was cut short may have written the next marker.
+        let is_ours = [notes.marker, notes.next_marker()].map(Some).contains(&folders.marker);
+        let is_useless = notes.is_new_copy && is_ours;
         Job::Clear(match folders {
             Folders { is_moving: true, .. } => Clearing::Resume,
             Folders { is_moved: false, has_files: true, .. } if !is_useless => Clearing::MoveAside,
