@@ -78,6 +78,9 @@ fn the_statements_of_the_tutorial_work_as_written() {
         assert!(!rows.is_empty(), "{statement}");
     }
     assert!(statements.len() >= 4, "only {statements:?}");
+    let import = block(include_str!("../../../docs/MACHINE_TABLES.md"), "CREATE SCHEMA");
+    let rows: usize = import.iter().map(|statement| sql.rows(statement).unwrap().len()).sum();
+    assert_eq!(rows, 1, "the join finds the apples");
     let asked = "SELECT pgraft_query('stock', '{\"get\":\"apples\"}'::jsonb)::text";
     assert_eq!(sql.one::<String>(asked).unwrap(), "3");
     cluster.assert_never_crashed();
