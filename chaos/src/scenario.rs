@@ -337,7 +337,7 @@ macro_rules! files {
 }
 
 /// The names and texts of the built-in files.
-const FILES: [(&str, &str); 46] = files![
+const FILES: [(&str, &str); 47] = files![
     "quiet",
     "register-hot-key",
     "crowd",
@@ -381,6 +381,7 @@ const FILES: [(&str, &str); 46] = files![
     "flapping",
     "late-reads",
     "migration-races",
+    "rival-upgrades",
     "idle-timer",
     "rotten-entries",
     "everything",
