@@ -207,13 +207,14 @@ pub(crate) fn sql(arguments: &SqlArguments) -> Result<bool, String> {
 pub(crate) fn judge(arguments: &JudgeArguments) -> Result<bool, String> {
     let JudgeArguments { file, jepsen, machine, report, json } = arguments;
     pgraft_sql_chaos::file::check_size(file)?;
+    report.iter().try_for_each(|it| pgraft_sql_chaos::file::check_report(file, it))?;
     if *jepsen != Default::default() {
         return pgraft_sql_chaos::file::judge(file, jepsen, report.as_deref(), *json);
     }
     let shown = file.display();
     let history = History::read(file).map_err(|error| match error {
         ReadError::Line { line: 1, .. } | ReadError::NoRun { .. } => format!(
-            "{shown}: {error}\nA history of Jepsen needs --model cas-register or list-append."
+            "{shown}: {error}\nA history of Jepsen needs --model, for example list-append."
         ),
         _ => format!("{shown}: {error}"),
     })?;

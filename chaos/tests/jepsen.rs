@@ -32,10 +32,12 @@ fn a_file_gets_its_verdict_and_a_cycle_is_drawn() {
         ("skew --model list-append --json", 1, r#""overall": "fail""#),
         ("one --model cas-register --initial 0", 0, "PASSED"),
         ("one --model cas-register", 1, "not linearizable"),
-        ("one --model list-append", 2, "needs --model cas-register"),
+        ("one --model list-append", 2, "needs another --model"),
         ("skew --model cas-register", 2, "skew: line 1: expected :f"),
         ("skew", 2, "needs --model"),
         ("skew --level serializable", 2, "needs --model list-append"),
+        ("skew --model list-append --report skew", 2, "looks like a history"),
+        ("skew --model list-append --report one", 2, "looks like a history"),
         ("huge --model list-append", 2, "the limit is 4 GiB"),
         ("huge", 2, "the limit is 4 GiB"),
     ] {
@@ -44,6 +46,20 @@ fn a_file_gets_its_verdict_and_a_cycle_is_drawn() {
     let page = fs::read_to_string(folder.join("page")).unwrap();
     assert_eq!(page.matches("<tspan>read-write</tspan>").count(), 2);
     assert!(page.contains("&lt;i&gt;x") && page.contains("&lt;i&gt;cut") && !page.contains("<i>"));
+}
+
+#[test]
+fn a_huge_operation_is_refused_with_little_memory() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let line = "ulimit -d 100000; exec \"$0\" judge \"$1\" --model list-append";
+    for (mib, words) in [(17, "more than 16 MiB"), (15, "does not fit into memory")] {
+        let list = "1 ".repeat(mib << 19);
+        fs::write(&file, format!("{{:type :ok :value [[:r 1 [{list}]]]}}")).unwrap();
+        let mut command = Command::new("sh");
+        command.args(["-c", line, env!("CARGO_BIN_EXE_pgraft-chaos")]).arg(file.path());
+        let output = command.output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains(words), "{output:?}");
+    }
 }
 
 #[test]

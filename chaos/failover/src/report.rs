@@ -100,7 +100,7 @@ pub(crate) fn save(
         .map_err(at(&file))?;
     let findings = Findings { verdicts: outcome.verdicts.clone(), cycles, ..Findings::default() };
     let again = input.repeats(Some(outcome.name));
-    let page = timeline::page(&transactions, &findings, &mut events, again, None, None);
+    let page = timeline::page(&transactions, &findings, &mut events, again);
     let history = History { events, cut_short: false }.to_text();
     for (name, text) in [("history.jsonl", history), ("report.html", page)] {
         let file = outcome.folder.join(name);

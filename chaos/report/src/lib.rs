@@ -12,6 +12,7 @@
 //! forbids everything else.
 
 mod data;
+mod database;
 mod explanation;
 mod focus;
 mod html;
@@ -22,6 +23,7 @@ mod tables;
 use pgraft_judge::Rank;
 use pgraft_judge::history::{EventKind, HistoryEvent};
 
+pub use database::{Database, render_database};
 pub use explanation::{CycleMember, Explanation};
 pub use overview::{Overview, OverviewLine, overview};
 
@@ -107,7 +109,7 @@ pub fn render_with(page: &Page, explanations: &[Explanation]) -> String {
     let data = data::embedded(&events, &focus);
     let scenario = events.run.map_or("no run", |run| run.scenario.as_str());
     let parts = [
-        tables::banner(page, &events),
+        tables::banner(page, &events, scenario, "repeat with"),
         tables::facts(&events),
         tables::verdicts(&page.verdicts),
         explanations.iter().map(Explanation::html).collect(),
@@ -117,6 +119,11 @@ pub fn render_with(page: &Page, explanations: &[Explanation]) -> String {
         tables::faults_and_marks(&events),
         tables::shrunk(page.shrunk.as_deref()),
     ];
+    document(page, scenario, &format!("<body>\n{}", parts.concat()), &data)
+}
+
+/// The whole file. `body` begins with its tag.
+fn document(page: &Page, scenario: &str, body: &str, data: &str) -> String {
     format!(
         "<!doctype html>\n<html lang=\"en\" data-state=\"starting\">\n<head>\n\
          <meta charset=\"utf-8\">\n\
@@ -125,13 +132,12 @@ pub fn render_with(page: &Page, explanations: &[Explanation]) -> String {
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
          <meta name=\"color-scheme\" content=\"light dark\">\n\
          <link rel=\"icon\" href=\"data:,\">\n\
-         <title>{word}: {scenario}</title>\n<style>\n{css}</style>\n</head>\n<body>\n{body}\
+         <title>{word}: {scenario}</title>\n<style>\n{css}</style>\n</head>\n{body}\
          <script type=\"application/json\" id=\"data\">{data}</script>\n\
          <script>\n\"use strict\";\n(() => {{\n{script}}})();\n</script>\n</body>\n</html>\n",
         word = tables::word(page.verdict()),
         scenario = escaped(scenario),
         css = include_str!("page/page.css"),
-        body = parts.concat(),
         script = SCRIPT.concat(),
     )
 }

@@ -28,12 +28,10 @@ pub(crate) fn word(verdict: Verdict) -> &'static str {
 }
 
 /// The top of the page: scenario, verdict, and the command that repeats the run.
-pub(crate) fn banner(page: &Page, events: &RunEvents) -> String {
+pub(crate) fn banner(page: &Page, events: &RunEvents, scenario: &str, again: &str) -> String {
     let verdict = page.verdict();
     let mut about = String::new();
-    let mut scenario = "no run";
     if let Some(run) = events.run {
-        scenario = &run.scenario;
         for (name, value) in [("seed", run.seed.to_string()), ("commit", run.commit.clone())] {
             let value = if value.is_empty() { "unknown" } else { &value };
             write!(about, "<span>{name} <b>{}</b></span> ", escaped(value)).expect(WRITES);
@@ -60,7 +58,7 @@ pub(crate) fn banner(page: &Page, events: &RunEvents) -> String {
     format!(
         "<header class=\"banner {class}\" id=\"banner\">\n<h1><span class=\"word\">{word}</span> \
          <span class=\"scenario\">{scenario}</span></h1>\n<p class=\"about\">{about}</p>\n\
-         <p class=\"lead\">{lead}</p>\n<p class=\"again\"><span>repeat with</span> \
+         <p class=\"lead\">{lead}</p>\n<p class=\"again\"><span>{again}</span> \
          <code id=\"reproduce\">{command}</code> <button type=\"button\" id=\"copy\">copy</button>\
          </p>\n</header>\n{died}",
         class = class(verdict),
@@ -108,9 +106,14 @@ pub(crate) fn facts(events: &RunEvents) -> String {
             (format!("module {}", shortened(name, 40)), shortened(sha256, 12))
         }),
     );
+    numbers(&facts)
+}
+
+/// A row of named numbers.
+pub(crate) fn numbers(facts: &[(String, String)]) -> String {
     let mut out = String::from("<dl class=\"facts\" id=\"facts\">\n");
     for (name, value) in facts {
-        let (name, value) = (escaped(&name), escaped(&value));
+        let (name, value) = (escaped(name), escaped(value));
         writeln!(out, "<div><dd>{value}</dd><dt>{name}</dt></div>").expect(WRITES);
     }
     out + "</dl>\n"
@@ -133,8 +136,11 @@ pub(crate) fn verdicts(lines: &[VerdictLine]) -> String {
     section("verdicts", "Verdicts", &table(&["verdict", "checker", "why"], &rows), rows.len())
 }
 
-/// Violations that were found during the run.
+/// Violations that were found during the run. Their absence says nothing about the verdict.
 pub(crate) fn violations(events: &RunEvents) -> String {
+    if events.violations.is_empty() {
+        return String::new();
+    }
     let rows = events.violations.iter().map(|(at_us, violation)| {
         let (rule, says) = (escaped(&violation.of), escaped(&shortened(&violation.says, CELL_MAX)));
         let at = span_button(*at_us, *at_us, &seconds(*at_us));
@@ -177,8 +183,8 @@ fn offender(one: &Operation) -> String {
     )
 }
 
-/// Lists of the faults and of the conditions that occurred.
-pub(crate) fn faults_and_marks(events: &RunEvents) -> String {
+/// The list of the faults.
+pub(crate) fn faults(events: &RunEvents) -> String {
     let rows = events.faults.iter().map(|fault| {
         let (lasts, to_us) = match fault.to_us {
             Some(to_us) => (span(to_us.saturating_sub(fault.from_us)), to_us),
@@ -193,7 +199,12 @@ pub(crate) fn faults_and_marks(events: &RunEvents) -> String {
     });
     let rows: Vec<String> = rows.collect();
     let body = table(&["number", "at", "lasts", "fault"], &rows);
-    let faults = section("faults", "Faults", &body, rows.len());
+    section("faults", "Faults", &body, rows.len())
+}
+
+/// Lists of the faults and of the conditions that occurred.
+pub(crate) fn faults_and_marks(events: &RunEvents) -> String {
+    let faults = faults(events);
     let rows = events.marks.iter().map(|(name, mark)| {
         let (name, first) = (escaped(name), seconds(mark.first_us));
         format!("<tr><th scope=\"row\">{name}</th><td>{}</td><td>{first}</td></tr>\n", mark.count)

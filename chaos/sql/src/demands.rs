@@ -1,6 +1,7 @@
 //! The flags that say what a history of transactions must fulfil.
 
 use pgraft_judge::Verdict;
+use pgraft_transactions::Model;
 use pgraft_transactions::check::{self, Findings, Level, Order};
 use pgraft_transactions::history::History;
 
@@ -14,7 +15,7 @@ pub(crate) struct Demands {
     order: Option<Order>,
     /// Demands that each read, also on a standby, sees all commits that were acknowledged before.
     #[arg(long)]
-    fresh_reads: bool,
+    pub(crate) fresh_reads: bool,
     /// Demands the level and the order also from standbys, although PostgreSQL does not provide it.
     #[arg(long)]
     strict_standbys: bool,
@@ -28,6 +29,13 @@ impl Demands {
         self.level.unwrap_or(Level::StrictSerializable)
     }
 
+    /// Whether the verdict depends on the times at which the transactions began.
+    pub(crate) fn need_time(&self) -> bool {
+        self.level() == Level::StrictSerializable
+            || self.order == Some(Order::RealTime)
+            || self.fresh_reads
+    }
+
     pub(crate) fn check(&self, history: &History) -> Result<Findings, String> {
         let demands = check::Demands {
             level: self.level(),
@@ -36,8 +44,15 @@ impl Demands {
             must_be_fresh: &|_| self.fresh_reads,
             may_see_vanishing: &|_| self.allow_vanishing,
         };
+        if history.model == Model::RwRegister {
+            return check::check_registers(history, &demands);
+        }
+        let names_servers = history.transactions.iter().any(|it| it.server > 0);
         let mut findings = check::check(history, &demands)?;
-        if (self.fresh_reads || self.strict_standbys) && findings.standbys.is_empty() {
+        if (self.fresh_reads || self.strict_standbys)
+            && names_servers
+            && findings.standbys.is_empty()
+        {
             findings
                 .verdicts
                 .push(("standbys", Verdict::unknown("no standby has answered a read")));

@@ -1,16 +1,16 @@
 //! `pgraft-chaos judge --model`: judges a history in Jepsen's format.
 
 use std::fs::{self, File};
+use std::io::Read as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use pgraft_servers::at;
-use pgraft_transactions::check::Findings;
-use pgraft_transactions::jepsen::{self, FILE_BYTES_MAX};
-use pgraft_transactions::register::Registers;
+use pgraft_transactions::Model;
+use pgraft_transactions::jepsen::FILE_BYTES_MAX;
 
-use crate::demands::Demands;
-use crate::judgement::Judgement;
-use crate::timeline::Words;
+use crate::models::Flags;
+use crate::page;
 
 /// How to judge the file.
 #[derive(clap::Args, Default, PartialEq)]
@@ -18,25 +18,25 @@ pub struct Options {
     /// Reads a history of Jepsen or of `pgraft-chaos sql`, in EDN or JSON.
     #[arg(long, conflicts_with = "machine")]
     model: Option<Model>,
-    /// The value with which a register begins [default: nil].
-    #[arg(long, value_name = "INTEGER", allow_negative_numbers = true)]
-    initial: Option<i64>,
     #[command(flatten)]
-    demands: Demands,
+    flags: Flags,
 }
 
-#[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
-enum Model {
-    /// Reads, writes and compare-and-sets must be linearizable.
-    CasRegister,
-    /// Transactions that read and append to lists must have the --level.
-    ListAppend,
-}
-
-/// The shell command that judges a file with this model and its flags.
-pub(crate) fn command_for(file: &Path, model: &str) -> String {
-    let file = file.display().to_string().replace('\'', r"'\''");
-    format!("pgraft-chaos judge '{file}' --model {model}")
+/// Refuses to write a report over this history, or over another one.
+///
+/// # Errors
+/// If `report` is the same file, or begins like a history.
+pub fn check_report(file: &Path, report: &Path) -> Result<(), String> {
+    if !report.is_file() {
+        return Ok(());
+    }
+    let [one, other] = [file, report].map(|it| it.metadata().map(|it| (it.dev(), it.ino())).ok());
+    let mut start = Vec::new();
+    File::open(report).and_then(|it| it.take(100).read_to_end(&mut start)).map_err(at(report))?;
+    match one == other || start.trim_ascii().first().is_some_and(|it| b"{[(;#".contains(it)) {
+        true => Err(format!("{} looks like a history; choose another --report", report.display())),
+        false => Ok(()),
+    }
 }
 
 /// Refuses a huge file before it is read.
@@ -63,34 +63,24 @@ pub fn judge(
     report: Option<&Path>,
     as_json: bool,
 ) -> Result<bool, String> {
-    let in_file = |why: String| format!("{}: {why}", file.display());
-    let mut input = File::open(file).map_err(at(file))?;
-    let finish = |judgement: Judgement<'_>, model: String, words: Words<'_>| {
-        println!("{}", if as_json { judgement.json() } else { judgement.to_string() });
-        if let Some(report) = report {
-            let page = judgement.page(&file.to_string_lossy(), 0, command_for(file, &model), words);
-            fs::write(report, page).map_err(at(report))?;
-        }
-        Ok(judgement.has_passed())
-    };
-    let flags = options.demands.flags();
-    match (options.model, options.initial) {
-        (Some(Model::ListAppend), None) => {
-            let history = jepsen::read(&mut input).map_err(in_file)?;
-            let findings = options.demands.check(&history).map_err(in_file)?;
-            finish(Judgement::new(&history, findings), format!("list-append{flags}"), None)
-        }
-        (Some(Model::CasRegister), initial) if flags.is_empty() => {
-            let registers = Registers::read(&mut input, initial).map_err(in_file)?;
-            let verdicts = vec![("linearizability", registers.check())];
-            let findings = Findings { verdicts, ..Findings::default() };
-            let flag = initial.map_or(String::new(), |it| format!(" --initial {it}"));
-            let judgement = Judgement::new(&registers.history, findings);
-            finish(judgement, format!("cas-register{flag}"), Some(&|place| registers.show(place)))
-        }
-        (None | Some(Model::ListAppend), Some(_)) => {
-            Err("--initial needs --model cas-register".to_owned())
-        }
-        _ => Err(format!("{} needs --model list-append", flags.trim())),
-    }
+    let model = options.flags.validate(options.model)?;
+    let (text, has_passed, saved) = examine(file, model, &options.flags, report, as_json)?;
+    println!("{text}");
+    saved.map(|()| has_passed)
+}
+
+/// The judgement as text, whether the history has passed, and whether the report was written.
+pub(crate) fn examine(
+    file: &Path,
+    model: Model,
+    flags: &Flags,
+    report: Option<&Path>,
+    as_json: bool,
+) -> Result<(String, bool, Result<(), String>), String> {
+    let result = flags.judge(model, &mut File::open(file).map_err(at(file))?, |judgement| {
+        let save = |report| fs::write(report, page::render(judgement, file)).map_err(at(report));
+        let text = if as_json { judgement.json() } else { judgement.to_string() };
+        (text, judgement.has_passed(), report.map_or(Ok(()), save))
+    });
+    result.map_err(|why| format!("{}: {why}", file.display()))
 }

@@ -1,35 +1,44 @@
-//! The verdicts about a history with what was measured: as text, as JSON and as a page.
+//! The verdicts about a history with what was measured: as text and as JSON.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
 
 use pgraft_judge::Rank;
-use pgraft_judge::history::{EventKind, FORMAT, HistoryEvent, Phase, Run};
 use pgraft_judge::judge::write_verdicts;
-use pgraft_report::Explanation;
 use pgraft_transactions::check::{Findings, Reads};
 use pgraft_transactions::history::{History, Outcome};
 use serde_json::json;
 
-use crate::timeline::{self, Words};
+use crate::losses::{self, Loss};
+use crate::timeline::Words;
 use crate::workload::CANCELLED;
 
 /// Only the longest pause is reported if it is shorter than this.
 const PAUSE_MIN_US: u64 = 500_000;
 const PAUSES_SHOWN: usize = 5;
+const LOSSES_SHOWN: usize = 5;
 const ERRORS_SHOWN: usize = 3;
 
 pub(crate) struct Judgement<'a> {
-    history: &'a History,
-    findings: Findings,
-    overall: Rank,
+    pub(crate) history: &'a History,
+    pub(crate) findings: Findings,
+    pub(crate) overall: Rank,
+    /// The demands, as on a command line.
+    pub(crate) flags: String,
+    pub(crate) words: Words<'a>,
 }
 
-impl<'a> Judgement<'a> {
-    pub(crate) fn new(history: &'a History, findings: Findings) -> Judgement<'a> {
-        let overall = findings.verdicts.iter().map(|it| it.1.rank).max().unwrap_or(Rank::Unknown);
-        Judgement { history, findings, overall }
+impl Judgement<'_> {
+    /// How the file was understood.
+    pub(crate) fn reading(&self) -> String {
+        let remarks = self.history.reading.remarks.iter().flat_map(|it| ["; ", it]);
+        format!("read as {}{}{}", self.history.model, self.flags, String::from_iter(remarks))
+    }
+
+    /// The first events that have lost commits.
+    pub(crate) fn losses(&self) -> Vec<Loss> {
+        losses::explain(self.history, &self.findings.lost).into_iter().take(LOSSES_SHOWN).collect()
     }
 
     pub(crate) fn has_passed(&self) -> bool {
@@ -63,7 +72,7 @@ impl<'a> Judgement<'a> {
         pauses
     }
 
-    fn measurements(&self) -> Vec<String> {
+    pub(crate) fn measurements(&self) -> Vec<String> {
         let ([ok, failed, unknown], all) = (self.counts(), self.history.transactions.len());
         let mut lines =
             vec![format!("{all} operations: {ok} ok, {failed} failed, {unknown} unknown")];
@@ -105,6 +114,8 @@ impl<'a> Judgement<'a> {
         let [ok, failed, unknown] = self.counts();
         let all = json!({
             "overall": self.overall,
+            "reading": self.reading(),
+            "losses": Vec::from_iter(self.losses().into_iter().map(|it| it.sentences)),
             "counts": {"ok": ok, "failed": failed, "unknown": unknown},
             "verdicts": self.findings.verdicts,
             "pauses_us": Vec::from_iter(self.pauses_us().iter().map(|it| it.0)),
@@ -113,25 +124,14 @@ impl<'a> Judgement<'a> {
         });
         format!("{all:#}")
     }
-
-    pub(crate) fn page(&self, name: &str, seed: u64, again: String, words: Words<'_>) -> String {
-        let (commit, nodes, machines, genesis) = Default::default();
-        let scenario = name.to_owned();
-        let run = Run { format: FORMAT, scenario, seed, commit, nodes, machines, genesis };
-        let mut events = timeline::faults_and_roles(self.history);
-        let end_us = self.history.transactions.iter().map(|it| it.ended.us).max().unwrap_or(0);
-        let end = EventKind::Phase(Phase { name: "end".to_owned() });
-        events.push(HistoryEvent { at_us: 0, kind: EventKind::Run(run) });
-        events.push(HistoryEvent { at_us: end_us, kind: end });
-        let measured = Explanation::of_lines("Measurements", self.measurements());
-        timeline::page(self.history, &self.findings, &mut events, again, words, Some(measured))
-    }
 }
 
 impl fmt::Display for Judgement<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", self.reading())?;
         self.measurements().iter().try_for_each(|line| writeln!(f, "{line}"))?;
         write_verdicts(f, &self.findings.verdicts)?;
+        self.losses().iter().flat_map(|it| &it.sentences).try_for_each(|it| writeln!(f, "{it}"))?;
         write!(f, "{}", self.overall)
     }
 }

@@ -1,10 +1,15 @@
 //! Collects the history of many threads, and is their clock.
 
+use std::fs::File;
+use std::io::{self, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
+use pgraft_transactions::Model;
 use pgraft_transactions::history::{Fault, History, Moment, Outcome, Step, Transaction};
+use pgraft_transactions::jepsen::{Event, write_event};
+use pgraft_transactions::notes::{Note, Plan};
 
 /// A history that grows.
 pub struct Recorder {
@@ -12,12 +17,45 @@ pub struct Recorder {
     positions: AtomicU64,
     numbers: AtomicU64,
     history: Mutex<History>,
+    /// Gets each event when it happens, until the first error.
+    file: Option<File>,
+    pub(crate) error: OnceLock<io::Error>,
 }
 
 impl Recorder {
-    pub(crate) fn new() -> Recorder {
-        let (positions, numbers, history) = Default::default();
-        Recorder { start: Instant::now(), positions, numbers, history }
+    pub(crate) fn new(model: Model) -> Recorder {
+        let (positions, numbers, file, error) = Default::default();
+        let history = Mutex::new(History { model, ..History::default() });
+        Recorder { start: Instant::now(), positions, numbers, history, file, error }
+    }
+
+    /// Begins the file with the plan.
+    pub(crate) fn save_to(&mut self, file: File, plan: Plan) {
+        self.file = Some(file);
+        self.note(Note::Plan(plan.into()));
+    }
+
+    /// Writes a line with one call, so that a killed program leaves whole lines.
+    fn save(&self, history: &History, at: Moment, event: &Event) {
+        let Some(mut file) = self.file.as_ref().filter(|_| self.error.get().is_none()) else {
+            return;
+        };
+        let mut line = Vec::new();
+        let written =
+            write_event(history, at, event, &mut line).and_then(|()| file.write_all(&line));
+        if let Err(error) = written {
+            self.error.get_or_init(|| error);
+        }
+    }
+
+    /// Notes are only for the file.
+    fn save_note(&self, at: Moment, note: Note) {
+        self.save(&History { notes: vec![(at, note)], ..History::default() }, at, &Event::Note(0));
+    }
+
+    pub(crate) fn note(&self, note: Note) {
+        let (_lock, at) = self.event();
+        self.save_note(at, note);
     }
 
     /// Microseconds since the recorder was made.
@@ -46,7 +84,9 @@ impl Recorder {
     pub(crate) fn begin(&self, transaction: Transaction) -> usize {
         let ((mut history, now), number) = (self.event(), self.new_number());
         history.transactions.push(Transaction { number, began: now, ended: now, ..transaction });
-        history.transactions.len() - 1
+        let place = history.transactions.len() - 1;
+        self.save(&history, now, &Event::Begin(place));
+        place
     }
 
     /// Records the lists of a transaction's reads.
@@ -59,18 +99,23 @@ impl Recorder {
         }
     }
 
-    /// Records an outcome. Only a prepared transaction can get several; its first commit counts.
+    /// Records an outcome. Only a prepared transaction can get further ones, which are commits.
     pub(crate) fn end(&self, place: usize, outcome: Outcome, remark: Option<&str>) {
         let (mut history, now) = self.event();
         let it = &mut history.transactions[place];
-        match it.is_committed() {
-            true => it.is_committed_twice |= outcome == Outcome::Committed,
-            false => (it.ended, it.outcome, it.remark) = (now, outcome, remark.map(Into::into)),
+        let (number, is_first) = (it.number, it.ended == it.began);
+        it.end(now, outcome, remark);
+        match is_first {
+            true => self.save(&history, now, &Event::End(place)),
+            false => {
+                self.save_note(now, Note::Committed { number, remark: remark.map(Into::into) })
+            }
         }
     }
 
     pub(crate) fn fault(&self, heals: bool, says: &str) {
         let (mut history, at) = self.event();
         history.faults.push(Fault { at, heals, says: says.to_owned() });
+        self.save(&history, at, &Event::Fault(history.faults.len() - 1));
     }
 }

@@ -14,7 +14,7 @@ const SHOWN_MAX: usize = 100_000;
 const NEAR: usize = 1_000;
 
 /// Describes the operation at a place of the history, if its steps do not.
-pub type Words<'a> = Option<&'a dyn Fn(usize) -> String>;
+pub(crate) type Words<'a> = Option<&'a dyn Fn(usize) -> String>;
 
 /// Adds the transactions to the other events of a run, and returns the report.
 pub fn page(
@@ -22,11 +22,23 @@ pub fn page(
     findings: &Findings,
     events: &mut Vec<HistoryEvent>,
     reproduce: String,
-    words: Words<'_>,
-    more: Option<Explanation>,
 ) -> String {
-    let (all, verdicts) = (&history.transactions, findings.verdicts.iter());
-    let offending = Vec::from_iter(verdicts.clone().flat_map(|(_, it)| it.operations.clone()));
+    let offending = Vec::from_iter(findings.verdicts.iter().flat_map(|it| it.1.operations.clone()));
+    let explanations = add(history, findings, &offending, events, None);
+    let verdicts = findings.verdicts.iter().map(|it| VerdictLine::of(it.0, &it.1)).collect();
+    let page = Page { history: events, verdicts, offending, reproduce, shrunk: None };
+    pgraft_report::render_with(&page, &explanations)
+}
+
+/// Adds the transactions to the events, and returns the sections that explain the verdicts.
+pub(crate) fn add(
+    history: &History,
+    findings: &Findings,
+    offending: &[u64],
+    events: &mut Vec<HistoryEvent>,
+    words: Words<'_>,
+) -> Vec<Explanation> {
+    let all = &history.transactions;
     let failures = Vec::from_iter((0..all.len()).filter(|at| offending.contains(&all[*at].number)));
     let every = all.len().div_ceil(SHOWN_MAX);
     for (place, it) in all.iter().enumerate() {
@@ -38,18 +50,15 @@ pub fn page(
     }
     events.sort_by_key(|event| event.at_us);
     let mut explanations = Vec::from_iter(findings.cycles.iter().map(|it| picture(history, it)));
-    for (name, verdict) in verdicts.clone().filter(|(_, it)| !it.window.is_empty()) {
+    for (name, verdict) in findings.verdicts.iter().filter(|(_, it)| !it.window.is_empty()) {
         explanations
             .push(Explanation::of_lines(&format!("Details: {name}"), verdict.window.clone()));
     }
-    explanations.extend(more);
     if every > 1 {
         let note = format!("Except near a failure, this page has one of {every} transactions.");
         explanations.push(Explanation::of_lines("Sample", vec![note]));
     }
-    let verdicts = verdicts.map(|(name, verdict)| VerdictLine::of(name, verdict)).collect();
-    let page = Page { history: events, verdicts, offending, reproduce, shrunk: None };
-    pgraft_report::render_with(&page, &explanations)
+    explanations
 }
 
 fn picture(history: &History, cycle: &Cycle) -> Explanation {
@@ -111,20 +120,19 @@ pub(crate) fn faults_and_roles(history: &History) -> Vec<HistoryEvent> {
             add(fault.at.us, kind(number));
         }
     }
-    let role = |node, term, name: &str| EventKind::Role(Role { node, term, role: name.to_owned() });
-    let (mut last, mut term, mut now) = (BTreeMap::new(), 0, 0);
+    let role = |node, name: &str| EventKind::Role(Role { node, term: 0, role: name.to_owned() });
+    let (mut last, mut now) = (BTreeMap::new(), 0);
     for it in history.transactions.iter().filter(|it| it.is_committed() && it.server > 0) {
         now = it.began.us;
         match last.insert(it.server, (now, it.is_on_standby)) {
-            Some((us, _)) if us + SILENCE_US < now => add(us, role(it.server, term, "down")),
+            Some((us, _)) if us + SILENCE_US < now => add(us, role(it.server, "down")),
             Some((_, was_standby)) if was_standby == it.is_on_standby => continue,
             _ => {}
         }
-        term += u64::from(!it.is_on_standby);
-        add(now, role(it.server, term, if it.is_on_standby { "follower" } else { "leader" }));
+        add(now, role(it.server, if it.is_on_standby { "follower" } else { "leader" }));
     }
     for (server, (us, _)) in last.into_iter().filter(|(_, it)| it.0 + SILENCE_US < now) {
-        add(us, role(server, term, "down"));
+        add(us, role(server, "down"));
     }
     events
 }

@@ -3,25 +3,26 @@
 mod faults;
 mod options;
 mod schema;
+mod secrets;
 mod servers;
 mod sessions;
 mod stop;
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
-use std::path::Path;
+use std::io::{self, ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use pgraft_judge::Verdict;
 use pgraft_servers::at;
-use pgraft_transactions::jepsen;
+use pgraft_transactions::notes::Plan;
 use rand::SeedableRng as _;
 use rand::rngs::ChaCha8Rng;
 
-use crate::file::command_for;
-use crate::judgement::Judgement;
+use crate::file;
+use crate::models::Flags;
 use crate::workload::{Job, Workload};
 pub use options::Options;
 use schema::Schema;
@@ -46,25 +47,39 @@ pub fn run(options: &Options, seed: u64, keep: &Path, show: Progress<'_>) -> Res
             "{faults} --fault need {faults} --heal, not {heals}; one can be 'true'"
         ));
     }
+    let (model, demands) = options.model()?;
     let servers = servers::find(&options.connections, Duration::from_secs(options.timeout))?;
     let primary = schema::only_primary(&servers)
         .map_err(|why| format!("{why}; name one primary and its standbys"))?;
+    let mut described = Vec::new();
     for server in &servers {
         let role = "CASE WHEN pg_is_in_recovery() THEN 'standby' ELSE 'primary' END";
         let sql = format!("SELECT {role} || ', PostgreSQL ' || current_setting('server_version')");
-        println!("{server}: {}", server.ask(&sql)?);
+        described.push(format!("{server}: {}", server.ask(&sql)?));
     }
+    println!("{}", described.join("\n"));
     let jobs = sessions::jobs(options, primary)?;
     // Two tests with the same seed get different schemas.
     let name = format!("pgraft_chaos_{:08x}", RandomState::new().hash_one(seed) as u32);
-    let workload = Workload::new(&name, options.isolation.unwrap_or(options.demands.level()));
+    let mut workload = Workload::of(model, &name, options.isolation());
     println!("seed {seed}, schema {name}, {} sessions on each server", jobs.len());
     stop::catch_signals();
     let schema = Schema::create(&name, &servers, primary, &workload)?;
-    let folder = keep.join(format!("sql-{seed}"));
+    let folder = new_folder(keep, seed).map_err(|why| why + "; choose another with --keep")?;
     let [file, page, log] = ["history.edn", "report.html", "faults.log"].map(|it| folder.join(it));
-    fs::create_dir_all(&folder).map_err(|it| at(&folder)(it) + "; choose another with --keep")?;
-    let mut output = File::create(&file).map_err(at(&file))?;
+    let (date, unix_ms) = clock(primary)?;
+    let plan = Plan {
+        seed: seed.to_string(),
+        date,
+        unix_ms,
+        seconds: options.seconds,
+        demands,
+        isolation: options.isolation().to_string(),
+        servers: described,
+        sessions: jobs.len(),
+        faults: options.fault.iter().map(|it| servers::masked(it, &servers)).collect(),
+    };
+    workload.recorder.save_to(File::create_new(&file).map_err(at(&file))?, plan);
     let sessions = Sessions {
         workload: &workload,
         pause_ms: options.pause_ms,
@@ -72,24 +87,48 @@ pub fn run(options: &Options, seed: u64, keep: &Path, show: Progress<'_>) -> Res
         commits: 0.into(),
         primary: primary.number.into(),
     };
-    let faults = work(options, &sessions, (&servers, &jobs), seed, &log, show);
-    show(Some("waiting for the primary, and reading all lists"));
-    let unread = schema.read_all(&workload);
+    work(options, &sessions, (&servers, &jobs), seed, &log, show);
+    show(Some("waiting for the primary, and reading all rows"));
+    schema.finish(&workload);
     show(None);
     drop(schema);
-    let history = workload.recorder.history();
-    jepsen::write(&history, &mut output).map_err(at(&file))?;
-    let mut findings = options.demands.check(&history)?;
-    findings.verdicts.extend(faults.map(|it| ("faults", it)));
-    findings.verdicts.extend(unread.map(|it| ("recovery", it)));
-    let judgement = Judgement::new(&history, findings);
-    let again = command_for(&file, &format!("list-append{}", options.demands.flags()));
-    fs::write(&page, judgement.page("sql", seed, again, None)).map_err(at(&page))?;
-    println!("{judgement}; open {}", page.display());
-    Ok(judgement.has_passed())
+    if let Some(error) = workload.recorder.error.take() {
+        return Err(at(&file)(error) + "; the history is incomplete, so choose another --keep");
+    }
+    drop(workload);
+    // Only the file is judged, so `judge` comes to the same result.
+    let (text, has_passed, saved) =
+        file::examine(&file, model, &Flags::default(), Some(&page), false)?;
+    let _terminal_may_be_closed = writeln!(io::stdout(), "{text}; open {}", page.display());
+    saved.map(|()| has_passed)
 }
 
-/// Runs the clients and the faults until the time is over. Returns the verdict about the faults.
+/// Creates `sql-SEED`, or if that exists `sql-SEED-2`, and so on.
+fn new_folder(keep: &Path, seed: u64) -> Result<PathBuf, String> {
+    fs::create_dir_all(keep).map_err(at(keep))?;
+    let (mut folder, mut number) = (keep.join(format!("sql-{seed}")), 1);
+    while let Err(error) = fs::create_dir(&folder) {
+        if error.kind() != ErrorKind::AlreadyExists {
+            return Err(at(&folder)(error));
+        }
+        number += 1;
+        folder = keep.join(format!("sql-{seed}-{number}"));
+    }
+    Ok(folder)
+}
+
+/// The time on the server, which is that of its log: as text, and in Unix milliseconds.
+fn clock(server: &Server) -> Result<(String, u64), String> {
+    let row = server.ask(
+        "SELECT to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS'), \
+         (extract(epoch FROM clock_timestamp()) * 1000)::bigint",
+    )?;
+    let both =
+        row.split_once('|').and_then(|it| Some((format!("{} UTC", it.0), it.1.parse().ok()?)));
+    both.ok_or_else(|| format!("{server} gives {row:?} as its time"))
+}
+
+/// Runs the clients and the faults until the time is over.
 fn work(
     options: &Options,
     sessions: &Sessions<'_>,
@@ -97,7 +136,7 @@ fn work(
     seed: u64,
     log: &Path,
     show: Progress<'_>,
-) -> Option<Verdict> {
+) {
     let (mut rng, began) = (ChaCha8Rng::seed_from_u64(seed), Instant::now());
     thread::scope(|scope| {
         for (job, server) in jobs.iter().flat_map(|job| servers.iter().map(move |it| (*job, it))) {
@@ -116,13 +155,17 @@ fn work(
             show(Some(&format!("{now} of {} s: {counts}", options.seconds)));
             if all >= TRANSACTIONS_MAX {
                 show(None);
-                println!("the test ends at its limit of {TRANSACTIONS_MAX} transactions");
+                let line = format!("the test ends at its limit of {TRANSACTIONS_MAX} transactions");
+                let _terminal_may_be_closed = writeln!(io::stdout(), "{line}");
+                break;
+            }
+            if sessions.workload.recorder.error.get().is_some() {
                 break;
             }
         }
         stop::request();
-        let verdict = faults.join();
+        let healed = faults.join();
         sessions.must_stop.store(true, Ordering::Relaxed);
-        verdict.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
+        healed.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    });
 }

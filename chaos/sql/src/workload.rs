@@ -1,6 +1,8 @@
 //! The transactions of the clients, in SQL. The caller brings the threads and the connections.
 
+mod bank;
 mod client;
+mod ending;
 mod keys;
 mod prepared;
 
@@ -9,9 +11,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pgraft_servers::SqlFailure;
+use pgraft_transactions::Model;
 use pgraft_transactions::check::Level;
 
 use crate::recorder::Recorder;
+pub(crate) use bank::BANK_TOTAL;
 pub use client::{Acknowledged, Client, Job};
 use keys::Keys;
 
@@ -42,6 +46,7 @@ pub struct Workload {
     pub recorder: Recorder,
     schema: String,
     isolation: Level,
+    is_bank: bool,
     keys: Mutex<Keys>,
     sessions: AtomicU64,
     /// The places of the transactions whose `PREPARE TRANSACTION` was acknowledged.
@@ -51,13 +56,29 @@ pub struct Workload {
 impl Workload {
     /// A workload whose transactions ask for this level. The schema's name must need no quotes.
     pub fn new(schema: &str, isolation: Level) -> Workload {
+        Workload::of(Model::ListAppend, schema, isolation)
+    }
+
+    /// The workload with lists, or the bank.
+    pub(crate) fn of(model: Model, schema: &str, isolation: Level) -> Workload {
         let (keys, sessions, prepared) = Default::default();
-        let schema = schema.to_owned();
-        Workload { recorder: Recorder::new(), schema, isolation, keys, sessions, prepared }
+        let (schema, is_bank) = (schema.to_owned(), model == Model::Bank);
+        Workload {
+            recorder: Recorder::new(model),
+            is_bank,
+            schema,
+            isolation,
+            keys,
+            sessions,
+            prepared,
+        }
     }
 
     /// The statements that create the table and the sequence.
     pub fn tables(&self) -> String {
+        if self.is_bank {
+            return bank::tables(&self.schema);
+        }
         format!(
             "CREATE TABLE {0}.lists (key bigint PRIMARY KEY, list text NOT NULL); \
              CREATE SEQUENCE {0}.numbers",
@@ -97,6 +118,8 @@ impl Workload {
 
     /// An expression.
     fn read_sql(&self, key: i64) -> String {
-        format!("(SELECT list FROM {}.lists WHERE key = {key})", self.schema)
+        let (column, table) =
+            if self.is_bank { ("balance", "accounts") } else { ("list", "lists") };
+        format!("(SELECT {column} FROM {}.{table} WHERE key = {key})", self.schema)
     }
 }

@@ -1,13 +1,17 @@
 //! The checker for transactions. Its time and memory are linear in the size of the history; only
-//! the search for the shortest explanation has a limit.
+//! the searches for the shortest explanation and for the order of writes to registers have limits.
 
 mod cycles;
 mod dependencies;
 mod freshness;
 mod isolation;
+mod registers;
+mod schedule;
 mod sequence;
 mod values;
 mod versions;
+mod violations;
+mod write_order;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,10 +22,16 @@ use pgraft_judge::Verdict;
 use crate::history::{History, Transaction};
 pub use freshness::Reads;
 pub use isolation::{Cycle, Link};
+pub use registers::check_registers;
 use versions::Versions;
+pub(crate) use violations::Violations;
 
 /// The name of the checker for lost commits.
 pub const DURABILITY: &str = "durability";
+/// The name of the checker for values that no operation has written.
+pub const ORIGINS: &str = "origins";
+/// The name of the verdict about a history that tests nothing.
+pub const EVIDENCE: &str = "evidence";
 
 /// An isolation level. Each forbids all that those before it forbid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -97,6 +107,20 @@ pub struct Findings {
     pub standbys: BTreeMap<u64, Reads>,
     /// The reads of each server while it was a primary.
     pub primaries: BTreeMap<u64, Reads>,
+    /// The places of the acknowledged commits that are lost, in order.
+    pub lost: Vec<u32>,
+}
+
+impl Findings {
+    /// Only verdicts.
+    pub fn of(verdicts: Vec<(&'static str, Verdict)>) -> Findings {
+        Findings { verdicts, ..Findings::default() }
+    }
+
+    /// Prevents a pass without evidence.
+    pub(crate) fn require(&mut self, has_evidence: bool, otherwise: &str) {
+        self.verdicts.extend((!has_evidence).then(|| (EVIDENCE, Verdict::unknown(otherwise))));
+    }
 }
 
 /// Judges a history.
@@ -112,11 +136,11 @@ pub fn check(history: &History, demands: &Demands<'_>) -> Result<Findings, Strin
     let (verdict, [primaries, standbys]) = freshness::check(&versions, demands);
     verdicts.extend(verdict.map(|it| ("fresh reads", it)));
     verdicts.extend(sequence::check(history).map(|it| ("only once", it)));
-    Ok(Findings { verdicts, cycles, standbys, primaries })
+    Ok(Findings { verdicts, cycles, standbys, primaries, lost: versions.lost_commits() })
 }
 
 /// A failure that the transactions at these places of the history show.
-fn failure(history: &History, says: String, places: &[u32]) -> Verdict {
+pub(crate) fn failure(history: &History, says: String, places: &[u32]) -> Verdict {
     let shown = places.iter().map(|place| &history.transactions[*place as usize]);
     let mut lines = Vec::from_iter(shown.clone().map(|it| history.describe(it)));
     lines.dedup();

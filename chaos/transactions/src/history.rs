@@ -2,14 +2,18 @@
 
 use crate::atoms::{Atom, Atoms};
 use crate::lists::{List, Lists};
+use crate::model::Model;
+use crate::notes::{Note, Plan};
 
 /// A description has at most this number of steps, and of values in a list.
 const SHOWN_MAX: usize = 6;
 
-/// One statement of a transaction.
+/// One statement of a transaction. In models without lists, `Append` is any change: it writes a
+/// register, adds to an account, a set or a counter, or acquires (1) or releases (0) a lock. A
+/// single value is then read as a list of one, and nil as the empty list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The key and the value. No other step appends this value to this key.
+    /// The key and the value. No other step gives this value to this list or register.
     Append(Atom, Atom),
     /// The key, and the list if the client got it.
     Read(Atom, Option<List>),
@@ -55,7 +59,7 @@ pub struct Transaction {
     pub steps: Box<[Step]>,
     /// Whether it ran on a standby.
     pub is_on_standby: bool,
-    /// Whether it read after all other clients had stopped, and so must see every commit.
+    /// Whether it ran after all other clients had stopped, and so must see every commit.
     pub is_final: bool,
     /// Whether `COMMIT PREPARED` succeeded more than once.
     pub is_committed_twice: bool,
@@ -74,6 +78,24 @@ impl Transaction {
     /// Whether it appends anything.
     pub fn writes(&self) -> bool {
         self.steps.iter().any(|step| matches!(step, Step::Append(..)))
+    }
+
+    /// Records an outcome. Only a prepared transaction can get several; its first commit counts.
+    pub fn end(&mut self, at: Moment, outcome: Outcome, remark: Option<&str>) {
+        match self.is_committed() {
+            true => self.is_committed_twice |= outcome == Outcome::Committed,
+            false => {
+                (self.ended, self.outcome, self.remark) = (at, outcome, remark.map(Into::into))
+            }
+        }
+    }
+
+    /// The keys and values that it appends.
+    pub fn appends(&self) -> impl Iterator<Item = (Atom, Atom)> {
+        self.steps.iter().filter_map(|step| match *step {
+            Step::Append(key, value) => Some((key, value)),
+            Step::Read(..) => None,
+        })
     }
 
     /// The lists that it has read. They count only if it was acknowledged.
@@ -96,9 +118,24 @@ pub struct Fault {
     pub says: String,
 }
 
+/// How a file was understood.
+#[derive(Clone, Default)]
+pub struct Reading {
+    /// The first line of a history without invocations. All its operations count as concurrent.
+    pub without_invocation: Option<u64>,
+    /// What the reader has assumed or left out, for people.
+    pub remarks: Vec<String>,
+}
+
 /// A whole history.
 #[derive(Clone, Default)]
 pub struct History {
+    /// The meaning of the steps.
+    pub model: Model,
+    /// How its file was understood.
+    pub reading: Reading,
+    /// In the order of time.
+    pub notes: Vec<(Moment, Note)>,
     /// In the order in which they began.
     pub transactions: Vec<Transaction>,
     /// In the order of time.
@@ -110,6 +147,51 @@ pub struct History {
 }
 
 impl History {
+    /// The plan, if `pgraft-chaos sql` has recorded one.
+    pub fn plan(&self) -> Option<&Plan> {
+        if let (_, Note::Plan(plan)) = self.notes.first()? { Some(plan) } else { None }
+    }
+
+    /// The transactions with their places.
+    pub(crate) fn places(&self) -> impl Iterator<Item = (u32, &Transaction)> {
+        (0..).zip(&self.transactions)
+    }
+
+    pub(crate) fn verb(&self) -> &'static str {
+        if self.model == Model::ListAppend { "append" } else { "write" }
+    }
+
+    /// A list of at most one value, in EDN.
+    pub(crate) fn show_value(&self, list: List) -> String {
+        self.lists.last(list).map_or("nil".to_owned(), |it| self.atoms.show(it))
+    }
+
+    /// The accounts and balances that a transaction has read, in EDN.
+    pub(crate) fn show_balances(&self, transaction: &Transaction) -> String {
+        let show = |(key, list)| format!("{} {}", self.atoms.show(key), self.show_value(list));
+        format!("{{{}}}", Vec::from_iter(transaction.reads().map(show)).join(", "))
+    }
+
+    /// An operation of a model without transactions, for people.
+    fn show_operation(&self, it: &Transaction) -> Option<String> {
+        let show = |atom| self.atoms.show(atom);
+        Some(match (self.model, &*it.steps) {
+            (Model::ListAppend | Model::RwRegister | Model::LongFork, _) => return None,
+            (_, &[Step::Append(from, _), Step::Append(to, amount)]) => {
+                format!("transfer {amount} from account {} to {}", show(from), show(to))
+            }
+            (Model::Mutex, [Step::Append(_, 1)]) => "acquire".to_owned(),
+            (Model::Mutex, _) => "release".to_owned(),
+            (_, &[Step::Append(_, value)]) => format!("add {}", show(value)),
+            (Model::Bank, _) if it.is_committed() => {
+                format!("read {:.500}", self.show_balances(it))
+            }
+            (Model::Counter, &[Step::Read(_, Some(it))]) => format!("read {}", self.show_value(it)),
+            (_, &[Step::Read(_, Some(list))]) => format!("read {}", self.show_list(list)),
+            _ => "read".to_owned(),
+        })
+    }
+
     /// The end of a list, for people.
     pub(crate) fn show_list(&self, list: List) -> String {
         let last = self.lists.beginnings(list).take(SHOWN_MAX);
@@ -121,9 +203,15 @@ impl History {
 
     /// The first steps of a transaction, for people.
     pub fn show_steps(&self, transaction: &Transaction) -> Vec<String> {
-        let show = |atom| self.atoms.show(atom);
+        if let Some(operation) = self.show_operation(transaction) {
+            return vec![operation];
+        }
+        let (show, verb) = (|atom| self.atoms.show(atom), self.verb());
         let steps = transaction.steps.iter().take(SHOWN_MAX).map(|step| match *step {
-            Step::Append(key, value) => format!("append {} to key {}", show(value), show(key)),
+            Step::Append(key, value) => format!("{verb} {} to key {}", show(value), show(key)),
+            Step::Read(key, Some(it)) if self.model != Model::ListAppend => {
+                format!("read key {}: {}", show(key), self.show_value(it))
+            }
             Step::Read(key, Some(it)) => format!("read key {}: {}", show(key), self.show_list(it)),
             Step::Read(key, None) => format!("read key {}", show(key)),
         });
@@ -135,7 +223,7 @@ impl History {
     /// One line about a transaction.
     pub(crate) fn describe(&self, transaction: &Transaction) -> String {
         let Transaction { number, session, server, .. } = transaction;
-        let mut facts = vec![format!("session {session}")];
+        let mut facts = vec![format!("session {}", self.atoms.show(session.cast_signed()))];
         let role = if transaction.is_on_standby { "standby" } else { "server" };
         facts.extend((*server > 0).then(|| format!("{role} {server}")));
         match transaction.outcome {

@@ -61,6 +61,11 @@ impl Lists {
             .take(self.node(list).length as usize)
     }
 
+    /// The last value, unless the list is empty.
+    pub(crate) fn last(&self, list: List) -> Option<Atom> {
+        Some(self.node(list)).filter(|it| it.length > 0).map(|it| it.value)
+    }
+
     /// The values, from the first to the last.
     pub fn values(&self, list: List) -> Vec<Atom> {
         let mut values: Vec<Atom> = self.beginnings(list).map(|it| self.node(it).value).collect();

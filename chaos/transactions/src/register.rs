@@ -9,6 +9,7 @@ use std::io::Read;
 use pgraft_judge::lin::{self, Budget, Entry, Specification, judge_partition};
 use pgraft_judge::{Rank, Verdict};
 
+use crate::Model;
 use crate::atoms::{Atom, Atoms};
 use crate::history::{History, Outcome};
 use crate::jepsen::operations;
@@ -62,26 +63,53 @@ impl Registers {
     /// Reads a history in EDN or JSON. A register begins with `initial`, or else with nil.
     ///
     /// # Errors
-    /// The line and the reason, if the history is malformed or too large.
+    /// The line and the reason, if the history is malformed, ambiguous or too large.
     pub fn read(input: &mut dyn Read, initial: Option<i64>) -> Result<Registers, String> {
         // Only the whole file shows whether the values have keys, so both meanings are kept.
-        let (mut plain, mut keyed, mut has_keys) = (Vec::new(), Vec::new(), true);
-        let mut history = operations::read(input, &mut |History { atoms, .. }, place, map| {
-            let (function, value) = (map.get("f").name(), map.get("value"));
-            let whole = request(function, value, atoms).ok_or_else(|| expected(map))?;
-            let pair = match value.items() {
-                Some([key, rest]) => request(function, rest, atoms).map(|it| (key.atom(atoms), it)),
-                _ => None,
-            };
-            if place == plain.len() {
-                has_keys &= pair.is_some();
-                plain.push((None, whole));
-                keyed.push((pair.map(|it| it.0), pair.unwrap_or_default().1));
-            } else if function == "read" {
-                (plain[place].1, keyed[place].1) = (whole, pair.map_or(whole, |it| it.1));
-            }
-            Ok(())
-        })?;
+        let (mut plain, mut keyed) = (Vec::new(), Vec::new());
+        // The first line of each kind.
+        let (mut without_key, mut read_with_key, mut other_key) = (None, None, None);
+        let mut history =
+            operations::read(input, Model::CasRegister, &mut |it, place, line, map| {
+                let (function, value, atoms) =
+                    (map.get("f").name(), map.get("value"), &mut it.atoms);
+                if place < plain.len() && function != "read" {
+                    return Ok(());
+                }
+                let whole = request(function, value, atoms).ok_or_else(|| expected(map))?;
+                let pair = match value.items() {
+                    Some([key, rest]) => {
+                        request(function, rest, atoms).map(|it| (key.atom(atoms), it))
+                    }
+                    _ => None,
+                };
+                let key = pair.map(|it| it.0);
+                if place == plain.len() {
+                    without_key = without_key.or(key.is_none().then_some(line));
+                    read_with_key =
+                        read_with_key.or(key.filter(|_| function == "read").map(|_| line));
+                    plain.push((None, whole));
+                    keyed.push((key, pair.unwrap_or_default().1));
+                } else {
+                    other_key = other_key.or(key.filter(|_| key != keyed[place].0).map(|_| line));
+                    (plain[place].1, keyed[place].1) = (whole, pair.map_or(whole, |it| it.1));
+                }
+                Ok(())
+            })?;
+        let has_keys = without_key.is_none();
+        if let (Some(line), Some(other)) = (without_key, read_with_key) {
+            return Err(format!(
+                "line {line}: the operation names no register, but line {other} does; write \
+                 [KEY VALUE] in all operations or in none"
+            ));
+        }
+        if let Some(line) = other_key.filter(|_| has_keys) {
+            return Err(format!("line {line}: the read must have the same key as its :invoke"));
+        }
+        history.reading.remarks.push(match has_keys {
+            true => "independent registers, because each value is [KEY VALUE]".to_owned(),
+            false => "one register".to_owned(),
+        });
         let initial = initial.map_or(Value::Nil, Value::Integer).atom(&mut history.atoms);
         Ok(Registers { history, requests: if has_keys { keyed } else { plain }, initial })
     }
@@ -192,8 +220,8 @@ fn request(function: &str, value: &Value, atoms: &mut Atoms) -> Option<Request> 
 
 fn expected(map: &Value) -> String {
     format!(
-        "expected :f :read, :write, or :cas with [OLD NEW], but found :f {} with {}; transactions \
-         need --model list-append",
+        "expected :f :read, :write, or :cas with [OLD NEW], but found :f {} with {}; another \
+         workload needs another --model",
         map.get("f").quoted(),
         map.get("value").quoted()
     )

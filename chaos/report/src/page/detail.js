@@ -99,7 +99,7 @@ const laneName = (lane) => {
     if (one.to >= view.from && one.from <= view.to) seen.add(one.client);
   }
   const names = [...(seen.size > 0 ? seen : new Set([lanes[lane][0]?.client ?? ""]))];
-  return names.length > 3 ? `client ${names[0]} … ${names.at(-1)}` : `client ${names.join(", ")}`;
+  return `${CLIENT} ${names.length > 3 ? `${names[0]} … ${names.at(-1)}` : names.join(", ")}`;
 };
 
 // Labels for the operations that show the failure. They are above the lanes, with a line down to
@@ -112,7 +112,7 @@ const packCallouts = (plot) => {
     if (one.to < view.from || one.from > view.to || placed.length >= 24) continue;
     const index = one.index < 0 ? "" : ` (index ${one.index})`;
     const text =
-      `#${one.op}  client ${one.client} asks node ${one.node}: ${barText(one)}${index}`;
+      `${SIGN}${one.op}  ${CLIENT} ${one.client}${target(one, "asks")}: ${barText(one)}${index}`;
     const shown = fitted(plot.ink, text, plot.right - GUTTER - 24);
     const width = plot.ink.measureText(shown).width + 16;
     const [from, to] = barSpan(plot, one);

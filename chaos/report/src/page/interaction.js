@@ -12,14 +12,15 @@ const describe = (box, one) => {
     add("span", "No operation is selected.");
     return;
   }
-  add("b", `#${one.op} ${one.says}`, one.bad ? "bad" : "");
+  add("b", `${SIGN}${one.op} ${one.says}`, one.bad ? "bad" : "");
   add("span", "→");
   add("b", answer(one), one.bad ? "bad" : "");
   if (one.bad) add("span", "(proves the failure)");
   box.append(document.createElement("br"));
   const index = one.index < 0 ? "no index" : `index ${one.index}`;
-  add("span", `${OUTCOMES[one.outcome]}, ${index}; ${CALLS[one.call]} of client ${one.client} to ` +
-    `node ${one.node}, machine ${one.machine}; ${atTime(one.from, 1)} to ${atTime(one.to, 1)}, ` +
+  const [place, machine] = isDatabase ? ["", ""] : [`, ${index}`, `, machine ${one.machine}`];
+  add("span", `${OUTCOMES[one.outcome]}${place}; ${CALLS[one.call]} of ${CLIENT} ${one.client}` +
+    `${target(one, "to")}${machine}; ${atTime(one.from, 1)} to ${atTime(one.to, 1)}, ` +
     `${took(one.to - one.from)}`);
 };
 

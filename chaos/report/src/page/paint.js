@@ -170,7 +170,7 @@ const faultLanes = (plot, top, rows) => {
 const nodeLanes = (plot, top) => {
   const { ink, x } = plot;
   data.nodes.forEach((node, place) => {
-    label(plot, `node ${node}`, top + place * NODE_ROW + NODE_ROW / 2);
+    label(plot, `${NODE} ${node}`, top + place * NODE_ROW + NODE_ROW / 2);
   });
   inside(plot, () => {
     for (const one of rolePeriods) {
@@ -187,7 +187,8 @@ const nodeLanes = (plot, top) => {
       const left = Math.max(from, GUTTER) + 6;
       const room = Math.min(to, plot.right) - left - 4;
       const plain = kind === "follower" && known;
-      const words = kind === "down" ? ["down"]
+      const words = isDatabase ? [DATABASE_ROLES[kind]]
+        : kind === "down" ? ["down"]
         : plain ? [`term ${one.term}`, one.term]
         : [`${one.role}, term ${one.term}`, `${one.role} ${one.term}`, one.term];
       const text = words.find((word) => ink.measureText(word).width <= room);

@@ -8,7 +8,15 @@ window.addEventListener("error", (event) => {
 
 const data = JSON.parse(id("data").textContent);
 const OUTCOMES = ["ok", "rejected", "failed", "unknown"];
-const CALLS = ["command", "query", "stale query"];
+const isDatabase = document.body.classList.contains("database");
+const [NODE, CLIENT] = isDatabase ? ["server", "session"] : ["node", "client"];
+const SIGN = isDatabase ? "T" : "#";
+const CALLS = isDatabase ? ["write", "read", "read on a standby"]
+  : ["command", "query", "stale query"];
+const DATABASE_ROLES = { leader: "primary", follower: "standby", down: "no success" };
+// Jepsen's histories name no servers.
+const target = (one, word) =>
+  (isDatabase && one.node === "0" ? "" : ` ${word} ${NODE} ${one.node}`);
 const end = Math.max(data.end_us, 1000);
 
 const operations = data.operations.map((row) => {

@@ -1,9 +1,11 @@
 //! The command line of `pgraft-chaos sql`.
 
 use clap::value_parser;
+use pgraft_transactions::Model;
 use pgraft_transactions::check::Level;
 
 use crate::demands::Demands;
+use crate::workload::BANK_TOTAL;
 
 const SECONDS_MAX: u64 = 7 * 24 * 3600;
 
@@ -15,6 +17,9 @@ pub struct Options {
     /// string is a server. With '', the variables of libpq such as PGHOST name the servers.
     #[arg(required = true, value_name = "CONNECTION")]
     pub(super) connections: Vec<String>,
+    /// What the transactions do.
+    #[arg(long, default_value = "list-append")]
+    pub(super) workload: Kind,
     /// How long the clients run.
     #[arg(long, default_value_t = 30, value_parser = value_parser!(u64).range(1..=SECONDS_MAX))]
     pub(super) seconds: u64,
@@ -49,6 +54,32 @@ pub struct Options {
     /// Leaves parts of the workload out.
     #[arg(long, value_name = "PART,...", value_delimiter = ',')]
     pub(super) without: Vec<Part>,
+}
+
+impl Options {
+    /// The model of the history, and the flags with which it is judged.
+    pub(super) fn model(&self) -> Result<(Model, String), String> {
+        match (self.workload, self.demands.flags().trim()) {
+            (Kind::ListAppend, flags) => Ok((Model::ListAppend, flags.to_owned())),
+            (Kind::Bank, "") => Ok((Model::Bank, format!("--total-amount {BANK_TOTAL}"))),
+            (Kind::Bank, flags) => Err(format!(
+                "{flags} needs --workload list-append; --isolation sets the level of the bank"
+            )),
+        }
+    }
+
+    /// The level that the transactions ask for.
+    pub(super) fn isolation(&self) -> Level {
+        self.isolation.unwrap_or(self.demands.level()).min(Level::Serializable)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
+pub(super) enum Kind {
+    /// Appends to lists and reads them, which finds the most anomalies.
+    ListAppend,
+    /// Transfers money between accounts. The total must stay the same.
+    Bank,
 }
 
 #[derive(Clone, Copy, PartialEq, clap::ValueEnum)]

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::{secrets, stop};
 use crate::libpq::{self, Connection, Settings};
 use crate::workload::Session as _;
 
@@ -14,6 +15,8 @@ const DEFAULTS: [(&str, &str); 5] = [
     ("keepalives_interval", "1"),
     ("tcp_user_timeout", "5000"),
 ];
+/// How long a session waits for an answer after a second Ctrl-C.
+const URGENT_WAIT: Duration = Duration::from_secs(5);
 const LISTS: [&str; 3] = ["host", "hostaddr", "port"];
 
 pub(super) struct Server {
@@ -37,7 +40,8 @@ impl Server {
         &self,
         work: impl FnOnce(Connection<'_>) -> Result<T, String>,
     ) -> Result<T, String> {
-        let gives_up = |waited| waited > self.timeout;
+        let gives_up =
+            |waited| waited > self.timeout || (stop::is_urgent() && waited > URGENT_WAIT);
         let result = Connection::open(&self.settings, &gives_up).and_then(work);
         result.map_err(|why| format!("{self}: {why}"))
     }
@@ -45,6 +49,12 @@ impl Server {
     pub(super) fn ask(&self, sql: &str) -> Result<String, String> {
         self.with(|mut session| Ok(session.ask(sql)?))
     }
+}
+
+/// A command of the user as it may be recorded.
+pub(super) fn masked(command: &str, servers: &[Server]) -> String {
+    let known = servers.iter().flat_map(|it| &it.settings).filter(|it| it.0.ends_with("password"));
+    secrets::masked(command, &Vec::from_iter(known.map(|it| &**it.1)))
 }
 
 /// Connects to each server once.

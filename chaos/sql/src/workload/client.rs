@@ -11,14 +11,15 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::{CANCELLED, Session, Workload};
 
 /// With these, a client that is cut off does not block the others for long.
-const TIMEOUTS: &str =
+pub(super) const TIMEOUTS: &str =
     "SET LOCAL lock_timeout = '500ms'; SET LOCAL idle_in_transaction_session_timeout = '5s'";
 /// The only error of `COMMIT` after which the transaction is certainly aborted.
 const SERIALIZATION_FAILURE: &str = "40001";
 const READ_ONLY: &str = "25006";
 /// A commit is cancelled after two to the power of at most this number of microseconds.
 const CANCEL_EXPONENT_MAX: u32 = 15;
-const KEYS_PER_FINAL_READ: i64 = 200;
+/// A read changes the estimate of the lag by one of this number of parts.
+const LAG_STEPS: usize = 16;
 /// Stands for a part of a list that is not a number. Nobody appends it.
 const DAMAGED: i64 = -1;
 
@@ -50,11 +51,13 @@ pub struct Acknowledged {
 /// One session of the workload.
 pub struct Client<'a, S> {
     pub(super) workload: &'a Workload,
-    pub(super) session: S,
+    pub(crate) session: S,
     number: u64,
     server: u64,
     is_standby: bool,
-    rng: ChaCha8Rng,
+    pub(super) rng: ChaCha8Rng,
+    /// The estimated number of commits by which a standby is behind.
+    lag: usize,
 }
 
 impl<'a, S: Session> Client<'a, S> {
@@ -70,7 +73,7 @@ impl<'a, S: Session> Client<'a, S> {
     ) -> Result<Self, SqlFailure> {
         let is_standby = session.ask("SELECT pg_is_in_recovery()")? == "t";
         let (number, rng) = (workload.new_session(), ChaCha8Rng::seed_from_u64(seed));
-        Ok(Client { workload, session, number, server, is_standby, rng })
+        Ok(Client { workload, session, number, server, is_standby, rng, lag: 0 })
     }
 
     /// Whether the server was a standby at its last answer.
@@ -86,6 +89,7 @@ impl<'a, S: Session> Client<'a, S> {
         let result = match job {
             _ if self.is_standby => self.read_some(&[]),
             Job::Read => self.read_some(own),
+            _ if self.workload.is_bank => self.transfer(false),
             Job::TwoPhases(kept) => self.two_phases(kept, own),
             _ => self.write(job, own),
         };
@@ -97,33 +101,33 @@ impl<'a, S: Session> Client<'a, S> {
         })
     }
 
-    /// Ends a test on the primary, after all other clients have stopped: commits the prepared
-    /// transactions, and reads every list.
-    ///
-    /// # Errors
-    /// If a statement fails. Another client can try again.
-    pub fn read_all(&mut self) -> Result<(), SqlFailure> {
-        self.commit_all_prepared()?;
-        let last = self.workload.keys().last;
-        for first in (1..=last).step_by(KEYS_PER_FINAL_READ as usize) {
-            let keys = first..=last.min(first + KEYS_PER_FINAL_READ - 1);
-            self.read(&Vec::from_iter(keys.map(|key| Step::Read(key, None))), &[], true)?;
-        }
-        Ok(())
-    }
-
     pub(super) fn transaction(&self, steps: &[Step]) -> Transaction {
         let (session, server, is_on_standby) = (self.number, self.server, self.is_standby);
         Transaction { session, server, is_on_standby, steps: steps.into(), ..Default::default() }
     }
 
     fn read_some(&mut self, own: &[&str]) -> Result<Acknowledged, SqlFailure> {
-        let steps = self.workload.keys().reads(&mut self.rng);
-        self.read(&steps, own, false)
+        if self.workload.is_bank {
+            return self.read_accounts(false);
+        }
+        let mut keys = self.workload.keys();
+        let mut steps = keys.reads(&mut self.rng);
+        // The keys in use are young. So on a standby, one read looks for the oldest missing commit.
+        self.lag = self.lag.min(keys.acknowledged.len().saturating_sub(1));
+        let probe =
+            keys.acknowledged.iter().nth_back(self.lag).copied().filter(|_| self.is_standby);
+        drop(keys);
+        let Some((key, value)) = probe else { return self.read(&steps, own, false) };
+        steps.push(Step::Read(key, None));
+        let mut done = self.read(&steps, &[&self.workload.read_sql(key)], false)?;
+        let is_there = done.columns.pop().is_some_and(|it| values(&it).contains(&value));
+        let change = 1 + self.lag / LAG_STEPS;
+        self.lag = if is_there { self.lag.saturating_sub(change) } else { self.lag + change };
+        Ok(done)
     }
 
     /// Reads with one statement, which has one snapshot at every level.
-    fn read(
+    pub(super) fn read(
         &mut self,
         steps: &[Step],
         own: &[&str],
@@ -133,6 +137,8 @@ impl<'a, S: Session> Client<'a, S> {
         let level = match self.is_standby {
             true if self.rng.random() => Level::ReadCommitted,
             true => Level::RepeatableRead,
+            // A commit that waits for a standby can make each serializable read fail.
+            false if is_final => Level::RepeatableRead,
             false => workload.isolation,
         };
         let mut sql = Workload::begin_sql(level) + " READ ONLY; SELECT pg_is_in_recovery()";
@@ -229,17 +235,15 @@ impl<'a, S: Session> Client<'a, S> {
         Err(failure)
     }
 
-    fn abort(&self, place: usize, failure: SqlFailure) -> SqlFailure {
+    pub(super) fn abort(&self, place: usize, failure: SqlFailure) -> SqlFailure {
         self.workload.recorder.end(place, Outcome::Aborted, Some(&brief(&failure)));
         failure
     }
 
     pub(super) fn committed(&self, place: usize, remark: Option<&str>) {
         self.workload.recorder.end(place, Outcome::Committed, remark);
-        let steps = self.workload.recorder.history().transactions[place].steps.clone();
-        if let Some(Step::Append(key, _)) = steps.iter().find(|it| matches!(it, Step::Append(..))) {
-            self.workload.keys().acknowledged = Some(*key);
-        }
+        let append = self.workload.recorder.history().transactions[place].appends().next();
+        self.workload.keys().acknowledged.extend(append);
     }
 
     pub(super) fn acknowledged(&self, place: usize, columns: Vec<String>) -> Acknowledged {

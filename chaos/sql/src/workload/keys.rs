@@ -15,8 +15,8 @@ pub(super) struct Keys {
     in_use: Vec<(i64, i64)>,
     /// The keys are 1 to this number.
     pub(super) last: i64,
-    /// A key of the commit that was acknowledged last.
-    pub(super) acknowledged: Option<i64>,
+    /// A key and a value of each commit, in the order of the acknowledgements.
+    pub(super) acknowledged: Vec<(i64, i64)>,
 }
 
 impl Keys {
@@ -42,7 +42,7 @@ impl Keys {
     pub(super) fn reads(&mut self, rng: &mut ChaCha8Rng) -> Vec<Step> {
         self.renew();
         let others = (0..rng.random_range(1..STEPS_MAX)).map(|_| self.read(rng));
-        others.chain(self.acknowledged.map(|key| Step::Read(key, None))).collect()
+        others.chain(self.acknowledged.last().map(|it| Step::Read(it.0, None))).collect()
     }
 
     /// Appends, and usually reads. The appends are in the order of their keys, which avoids

@@ -43,20 +43,21 @@ impl<S: Session> Client<'_, S> {
         Ok(rows.lines().flat_map(str::parse).collect())
     }
 
-    fn commit_prepared(&mut self, place: usize) -> Result<(), SqlFailure> {
+    pub(super) fn commit_prepared(&mut self, place: usize) -> Result<(), SqlFailure> {
         self.session.send(&format!("COMMIT PREPARED '{} {place}'", self.workload.schema), None)?;
         self.committed(place, Some(TWO_PHASES));
         Ok(())
     }
 
-    pub(super) fn commit_all_prepared(&mut self) -> Result<(), SqlFailure> {
-        self.list_prepared()?.into_iter().try_for_each(|place| self.commit_prepared(place))?;
-        // Nobody rolls one back. So each is committed now, also if that answer never arrived.
-        for place in self.workload.prepared().drain(..) {
+    /// The places of the transactions that are prepared at the end of the test.
+    pub(super) fn still_prepared(&mut self) -> Result<Vec<usize>, SqlFailure> {
+        let open = self.list_prepared()?;
+        // Nobody rolls one back. So each other one is committed, also if that answer never arrived.
+        for place in self.workload.prepared().extract_if(.., |it| !open.contains(it)) {
             if !self.workload.recorder.history().transactions[place].is_committed() {
                 self.committed(place, Some(PREPARED));
             }
         }
-        Ok(())
+        Ok(open)
     }
 }

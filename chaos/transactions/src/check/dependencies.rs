@@ -74,7 +74,7 @@ impl<'a> Dependencies<'a> {
         self.nodes() as u32 - 1
     }
 
-    fn add(&mut self, from: u32, to: u32, kind: Kind, append: u32) {
+    pub(super) fn add(&mut self, from: u32, to: u32, kind: Kind, append: u32) {
         let counts = |node: u32| self.is_hub(node) || self.versions.took_effect[node as usize];
         if from != to && counts(from) && counts(to) {
             self.edges.push(Edge { from, to, kind, append });
@@ -116,7 +116,7 @@ impl<'a> Dependencies<'a> {
     }
 
     /// The readers of the longest list come before all appends that nobody has read.
-    fn add_unread(&mut self, name: Atom, mut readers: Vec<u32>) {
+    pub(super) fn add_unread(&mut self, name: Atom, mut readers: Vec<u32>) {
         let versions = self.versions;
         let unread = versions.keys[&name].unread.iter();
         let writers = BTreeMap::from_iter(unread.map(|it| (versions.append(*it).writer, *it)));

@@ -32,7 +32,8 @@ impl fmt::Display for Reads {
         write!(f, "{} of {} reads were old", self.old(), self.all)?;
         if let Some(&oldest) = self.ages_us.last() {
             let [median, oldest] = [self.ages_us[self.old() / 2], oldest].map(|us| us as f64 / 1e3);
-            write!(f, " (median {median:.1} ms, at most {oldest:.1} ms)")?;
+            // A read shows only some keys, so the server may have lacked older commits, too.
+            write!(f, " (median {median:.1} ms; the lag reached at least {oldest:.1} ms)")?;
         }
         match self.vanished {
             0 => Ok(()),

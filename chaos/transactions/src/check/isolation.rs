@@ -6,6 +6,7 @@ use super::cycles::Graph;
 use super::dependencies::{Dependencies, Edge, Kind};
 use super::versions::Versions;
 use super::{Demands, Level, Order, failure};
+use crate::Atom;
 
 /// Of a longer cycle, the verdict explains only this number of links.
 const EXPLAINED_MAX: usize = 50;
@@ -37,9 +38,17 @@ pub struct Link {
 }
 
 impl Cycle {
-    /// The kind with the order.
+    /// The kind with the order, and its common name.
     pub fn name(&self) -> String {
-        format!("{}{}", self.kind, in_words(self.order))
+        let common = match (self.kind, self.order) {
+            ("G0", _) => "writes out of order",
+            ("G1c", _) => "read from a later transaction",
+            ("G-single", None) => "read skew or lost update",
+            ("G-single", _) => "old read",
+            ("G2", _) => "write skew",
+            _ => "long fork",
+        };
+        format!("{}{} ({common})", self.kind, in_words(self.order))
     }
 }
 
@@ -77,28 +86,23 @@ pub(super) fn check(versions: &Versions<'_>, demands: &Demands<'_>) -> (Verdict,
     graph.add_reads(|it| level > Level::ReadCommitted && demands.covers(it));
     graph.add_sessions(|it| order.is_some() && demands.covers(it));
     graph.add_real_time(|it| order == Some(Order::RealTime) && demands.covers(it));
-    let class = if level == Level::RepeatableRead { Class::Snapshots } else { Class::All };
-    let (mut cycles, lost_update) = (find(versions, &graph, class), graph.lost_update);
-    let mut claim = format!("{level}{}", in_words(demands.order));
+    let (mut cycles, update) = (find(versions, &graph, level), graph.lost_update);
+    let mut claim = claim(demands);
     if cycles.is_empty() && versions.transactions().any(|(_, it)| !demands.covers(it)) {
         // A standby shows commits in the order of the WAL, and the primary in a slightly different
         // one. So the snapshots of the two are not compared.
         graph = Dependencies::of_writes(versions);
         graph.add_reads(|it| it.is_on_standby);
         graph.add_sessions(|_| order.is_some());
-        cycles = find(versions, &graph, Class::All);
+        cycles = find(versions, &graph, Level::Serializable);
         if !cycles.is_empty() {
             "one order of commits on the standbys".clone_into(&mut claim);
         }
     }
     let unordered = versions.keys.values().map(|it| it.unread.len()).filter(|count| *count > 1);
-    let verdict = match (lost_update, unordered.sum::<usize>()) {
+    let verdict = match (update, unordered.sum::<usize>()) {
         _ if !cycles.is_empty() => explain(versions, &claim, &cycles),
-        (Some((key, places)), _) => {
-            let key = versions.history.atoms.show(key);
-            let what = format!("two transactions read the same list of key {key} and appended");
-            failure(versions.history, format!("not {claim}: lost update, {what}"), &places)
-        }
+        (Some(update), _) => lost_update(versions, &claim, update),
         (None, count @ 1..) if level == Level::RepeatableRead => Verdict::pass(format!(
             "{claim}; the orders of {count} appends that nobody has read were not tried"
         )),
@@ -107,8 +111,19 @@ pub(super) fn check(versions: &Versions<'_>, demands: &Demands<'_>) -> (Verdict,
     (verdict, cycles)
 }
 
+pub(super) fn claim(demands: &Demands<'_>) -> String {
+    format!("{}{}", demands.level, in_words(demands.order))
+}
+
+pub(super) fn lost_update(versions: &Versions<'_>, claim: &str, it: (Atom, [u32; 2])) -> Verdict {
+    let key = versions.history.atoms.show(it.0);
+    let what = format!("two transactions read the same state of key {key} and changed it");
+    failure(versions.history, format!("not {claim}: lost update, {what}"), &it.1)
+}
+
 /// Narrows the graph class by class and order by order, and takes the shortest cycle of each.
-fn find(versions: &Versions<'_>, all: &Dependencies<'_>, widest: Class) -> Vec<Cycle> {
+pub(super) fn find(versions: &Versions<'_>, all: &Dependencies<'_>, level: Level) -> Vec<Cycle> {
+    let widest = if level == Level::RepeatableRead { Class::Snapshots } else { Class::All };
     let whole = Graph::new(all, &all.edges, widest == Class::Snapshots);
     let (mut on_cycles, mut cycles) = (whole.edges_on_cycles(), Vec::new());
     if on_cycles.len() > NARROWED_EDGES_MAX {
@@ -163,7 +178,7 @@ fn describe(versions: &Versions<'_>, edges: Vec<Edge>, is_shortest: bool) -> Cyc
     Cycle { kind, order: edges.iter().filter_map(|it| needs(it).1).max(), links, is_shortest }
 }
 
-fn explain(versions: &Versions<'_>, claim: &str, cycles: &[Cycle]) -> Verdict {
+pub(super) fn explain(versions: &Versions<'_>, claim: &str, cycles: &[Cycle]) -> Verdict {
     let names = Vec::from_iter(cycles.iter().map(Cycle::name)).join(", ");
     let (cycle, count) = (&cycles[0], cycles[0].links.len());
     let links = &cycle.links[..count.min(EXPLAINED_MAX)];

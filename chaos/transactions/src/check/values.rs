@@ -1,11 +1,11 @@
 //! The anomalies that need no graph: values that a list lacks, or must not have.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use pgraft_judge::Verdict;
 
 use super::versions::Versions;
-use super::{Demands, failure};
+use super::{Demands, Violations, failure};
 use crate::atoms::Atom;
 use crate::history::{Outcome, Step, Transaction};
 use crate::lists::List;
@@ -27,7 +27,7 @@ const INTERNAL: Anomaly = ("own append missed", "must be followed by the reader'
 pub(super) fn durability(versions: &Versions<'_>) -> Option<Verdict> {
     versions.keys.values().find(|key| key.is_final)?;
     let all = versions.transactions().filter(|(_, it)| it.is_committed() && it.writes()).count();
-    let lost = BTreeSet::from_iter(versions.lost.iter().map(|it| versions.append(*it).writer));
+    let lost = versions.lost_commits();
     let says = format!("{} of {all} acknowledged commits are lost", lost.len());
     let Some(&first) = versions.lost.first() else {
         return Some(if all == 0 { Verdict::unknown(says) } else { Verdict::pass(says) });
@@ -38,20 +38,27 @@ pub(super) fn durability(versions: &Versions<'_>) -> Option<Verdict> {
     Some(verdict)
 }
 
-/// How often each anomaly occurs, and its first reader and list.
-#[derive(Default)]
-struct Found(BTreeMap<Anomaly, (usize, u32, List)>);
+/// The anomalies so far.
+struct Found<'a>(&'a Versions<'a>, Violations);
 
-impl Found {
+impl Found<'_> {
     fn add(&mut self, anomaly: Option<Anomaly>, reader: u32, list: List) {
-        if let Some(anomaly) = anomaly {
-            self.0.entry(anomaly).or_insert((0, reader, list)).0 += 1;
-        }
+        let Some(anomaly @ (name, reason)) = anomaly else { return };
+        let (versions, history) = (self.0, self.0.history);
+        let (key, mut places) = (history.lists.node(list).key, vec![reader]);
+        places.extend(versions.last_append[list as usize].map(|it| versions.append(it).writer));
+        places.extend(versions.keys[&key].source.filter(|_| anomaly == DISORDER).map(|it| it.0));
+        self.1.add(name, &places, || {
+            let (key, list) = (history.atoms.show(key), history.show_list(list));
+            let reader = versions.transaction(reader).number;
+            format!("T{reader} read key {key} up to {list}, and the last value {reason}")
+        });
     }
 }
 
 pub(super) fn check(versions: &Versions<'_>, demands: &Demands<'_>) -> Verdict {
-    let (lists, mut found, mut reads) = (&versions.history.lists, Found::default(), 0);
+    let (lists, mut reads) = (&versions.history.lists, 0);
+    let mut found = Found(versions, Violations::default());
     // Each list is examined at most twice: with and without the right to vanish.
     let mut examined = vec![[false; 2]; lists.nodes.len()];
     for (reader, transaction) in versions.transactions().filter(|(_, it)| it.is_committed()) {
@@ -67,11 +74,10 @@ pub(super) fn check(versions: &Versions<'_>, demands: &Demands<'_>) -> Verdict {
         }
         check_ends(versions, reader, transaction, &mut found);
     }
-    match (reads, found.0.is_empty()) {
-        (0, _) => Verdict::unknown("no committed transaction has read a list"),
-        (_, true) => Verdict::pass(format!("{reads} lists have only committed values, in order")),
-        (_, false) => explain(versions, &found),
+    if reads == 0 {
+        return Verdict::unknown("no committed transaction has read a list");
     }
+    found.1.verdict(versions.history, format!("{reads} lists have only committed values, in order"))
 }
 
 fn of_last_value(versions: &Versions<'_>, list: List, may_vanish: bool) -> Option<Anomaly> {
@@ -93,7 +99,12 @@ fn of_last_value(versions: &Versions<'_>, list: List, may_vanish: bool) -> Optio
 }
 
 /// A list ends with the reader's own last append, or else with the last one of another writer.
-fn check_ends(versions: &Versions<'_>, reader: u32, transaction: &Transaction, found: &mut Found) {
+fn check_ends(
+    versions: &Versions<'_>,
+    reader: u32,
+    transaction: &Transaction,
+    found: &mut Found<'_>,
+) {
     let mut own: BTreeMap<Atom, Atom> = BTreeMap::new();
     for step in &transaction.steps {
         match *step {
@@ -110,25 +121,4 @@ fn check_ends(versions: &Versions<'_>, reader: u32, transaction: &Transaction, f
             }
         }
     }
-}
-
-fn explain(versions: &Versions<'_>, found: &Found) -> Verdict {
-    let (history, mut names, mut lines, mut numbers) = (versions.history, vec![], vec![], vec![]);
-    for (&anomaly @ (name, reason), &(count, reader, list)) in &found.0 {
-        let key = history.lists.node(list).key;
-        let mut places = vec![reader];
-        places.extend(versions.last_append[list as usize].map(|it| versions.append(it).writer));
-        places.extend(versions.keys[&key].source.filter(|_| anomaly == DISORDER).map(|it| it.0));
-        let shown = failure(history, String::new(), &places);
-        names.push(format!("{name}: {count}"));
-        lines.push(format!(
-            "{name}: T{} read key {} up to {}, and the last value {reason}",
-            versions.transaction(reader).number,
-            history.atoms.show(key),
-            history.show_list(list),
-        ));
-        lines.extend(shown.window.iter().map(|line| format!("  {line}")));
-        numbers.extend(shown.operations);
-    }
-    Verdict::fail(names.join(", "), numbers).with_window(lines)
 }

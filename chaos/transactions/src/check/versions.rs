@@ -46,6 +46,27 @@ pub(super) struct Versions<'a> {
 
 impl<'a> Versions<'a> {
     pub(super) fn of(history: &'a History) -> Result<Versions<'a>, String> {
+        let mut versions = Versions::unordered(history)?;
+        versions.find_orders();
+        versions.find_unread();
+        Ok(versions)
+    }
+
+    /// Registers show no order, so the last write of each transaction to a key counts as unread.
+    pub(super) fn of_registers(history: &'a History) -> Result<Versions<'a>, String> {
+        let mut versions = Versions::unordered(history)?;
+        for write in versions.last_append.iter().flatten() {
+            let writer = versions.append(*write).writer as usize;
+            versions.took_effect[writer] = history.transactions[writer].outcome != Outcome::Aborted;
+        }
+        for (number, it) in (0..).zip(&versions.appends) {
+            let is_visible = versions.took_effect[it.writer as usize] && !it.is_intermediate;
+            versions.keys.entry(it.key).or_default().unread.extend(is_visible.then_some(number));
+        }
+        Ok(versions)
+    }
+
+    fn unordered(history: &'a History) -> Result<Versions<'a>, String> {
         let mut versions = Versions {
             history,
             appends: Vec::new(),
@@ -56,13 +77,17 @@ impl<'a> Versions<'a> {
             agreeing: vec![0; history.lists.nodes.len()],
         };
         versions.find_appends()?;
-        versions.find_orders();
-        versions.find_unread();
         Ok(versions)
     }
 
+    pub(super) fn lost_commits(&self) -> Vec<u32> {
+        let mut writers = Vec::from_iter(self.lost.iter().map(|it| self.append(*it).writer));
+        writers.dedup();
+        writers
+    }
+
     pub(super) fn transactions(&self) -> impl Iterator<Item = (u32, &'a Transaction)> + use<'a> {
-        (0..).zip(&self.history.transactions)
+        self.history.places()
     }
 
     pub(super) fn transaction(&self, place: u32) -> &'a Transaction {
@@ -96,9 +121,10 @@ impl<'a> Versions<'a> {
                 let new = self.appends.len() as u32;
                 if let Some(other) = by_value.insert((key, value), new) {
                     return Err(format!(
-                        "T{} and T{} both append {}; each attempt needs a new value",
+                        "T{} and T{} both {} {}; each attempt needs a new value",
                         self.writer(other).number,
                         transaction.number,
+                        self.history.verb(),
                         self.show(other)
                     ));
                 }

@@ -8,16 +8,21 @@ use super::value::Value;
 /// The size of the largest history.
 pub const FILE_BYTES_MAX: u64 = 4 << 30;
 const MAP_BYTES_MAX: u64 = 16 << 20;
+/// Values need many times the memory of their text, so a larger map is first only measured.
+const UNMEASURED_BYTES_MAX: u64 = 1 << 18;
 const DEPTH_MAX: usize = 100;
 const BUFFER_BYTES: u64 = 1 << 16;
 
 pub(super) struct Reader<'a> {
     input: &'a mut dyn Read,
+    /// Has the whole current map.
     buffer: Vec<u8>,
     at: usize,
     /// The bytes that were fetched, in all and since the last map.
     bytes: u64,
     map_bytes: u64,
+    /// Whether collections drop their items.
+    only_measures: bool,
     pub(super) line: u64,
     /// `None` before the first key of a map of the history.
     is_json: Option<bool>,
@@ -29,8 +34,18 @@ pub(super) struct Reader<'a> {
 impl<'a> Reader<'a> {
     pub(super) fn new(input: &'a mut dyn Read) -> Result<Reader<'a>, String> {
         let (buffer, at, bytes, map_bytes, is_json, closer, token) = Default::default();
-        let mut it =
-            Reader { input, buffer, at, bytes, map_bytes, line: 1, is_json, closer, token };
+        let mut it = Reader {
+            input,
+            buffer,
+            at,
+            bytes,
+            map_bytes,
+            line: 1,
+            is_json,
+            closer,
+            token,
+            only_measures: false,
+        };
         it.fetch()?;
         let problem = match it.buffer[..] {
             [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "is in UTF-16; save it as UTF-8",
@@ -47,6 +62,9 @@ impl<'a> Reader<'a> {
     /// The next map, and the line on which it begins. An error is about [`Reader::line`].
     pub(super) fn next_map(&mut self) -> Result<Option<(u64, Value)>, String> {
         (self.is_json, self.map_bytes) = (None, 0);
+        if self.at as u64 >= BUFFER_BYTES {
+            self.buffer.drain(..std::mem::take(&mut self.at));
+        }
         loop {
             match (self.skip_spaces()?, self.closer) {
                 (None, None) => return Ok(None),
@@ -56,7 +74,7 @@ impl<'a> Reader<'a> {
                 (Some(b'['), None) => self.closer = Some(b']'),
                 (Some(b'('), None) => self.closer = Some(b')'),
                 (next, closer) if next == closer => self.closer = None,
-                _ => match (self.line, self.value(0)?) {
+                _ => match (self.line, self.measured_value()?) {
                     (_, None) => continue,
                     (line, Some(map @ Value::Map(_))) => return Ok(Some((line, map))),
                     (_, Some(other)) => {
@@ -69,12 +87,22 @@ impl<'a> Reader<'a> {
         }
     }
 
+    fn measured_value(&mut self) -> Result<Option<Value>, String> {
+        let start = (self.at, self.line, self.is_json);
+        let value = self.value(0)?;
+        if !std::mem::take(&mut self.only_measures) {
+            return Ok(value);
+        }
+        (self.at, self.line, self.is_json) = start;
+        self.value(0)
+    }
+
     #[cold]
     fn fetch(&mut self) -> Result<(), String> {
-        self.buffer.clear();
         let fetched = self.input.take(BUFFER_BYTES).read_to_end(&mut self.buffer);
         let fetched = fetched.map_err(|error| error.to_string())? as u64;
-        (self.at, self.bytes, self.map_bytes) = (0, self.bytes + fetched, self.map_bytes + fetched);
+        (self.bytes, self.map_bytes) = (self.bytes + fetched, self.map_bytes + fetched);
+        self.only_measures |= fetched > 0 && self.map_bytes > UNMEASURED_BYTES_MAX;
         if self.map_bytes > MAP_BYTES_MAX {
             let limit = MAP_BYTES_MAX >> 20;
             return Err(format!(
@@ -149,7 +177,7 @@ impl<'a> Reader<'a> {
         let (line, next) = (self.line, self.skip_spaces()?);
         self.is_json.get_or_insert(next == Some(b'"'));
         let items = self.items(b'}', depth)?;
-        if items.len() % 2 == 1 {
+        if items.len() % 2 == 1 && !self.only_measures {
             self.line = line;
             return Err(format!("a key has no value in {}", Value::List(items).quoted()));
         }
@@ -164,6 +192,11 @@ impl<'a> Reader<'a> {
                 None | Some(b']' | b')' | b'}') => {
                     self.line = line;
                     return Err(format!("a bracket is not closed; {} is missing", closer as char));
+                }
+                Some(_) if self.only_measures => drop(self.value(depth + 1)?),
+                Some(_) if items.try_reserve(1).is_err() => {
+                    drop(items);
+                    return Err("the operation does not fit into memory; allow more".to_owned());
                 }
                 Some(_) => items.extend(self.value(depth + 1)?),
             }

@@ -2,6 +2,8 @@
 
 use std::fmt::{self, Write as _};
 
+use serde_json::Value as Json;
+
 use crate::atoms::{Atom, Atoms, INTEGER_MIN};
 
 /// A message quotes this number of characters of a value.
@@ -49,6 +51,37 @@ impl Value {
         integer.unwrap_or_else(|| atoms.of_text(self.to_string()))
     }
 
+    /// A key that a map has twice.
+    pub(crate) fn repeated_key(&self) -> Option<&str> {
+        let Value::Map(items) = self else { return None };
+        let mut names = Vec::from_iter(items.iter().step_by(2).map(Value::name));
+        names.sort_unstable_by_key(|it| (it.len(), *it));
+        names.windows(2).find(|it| it[0] == it[1] && !it[0].is_empty()).map(|it| it[0])
+    }
+
+    pub(crate) fn of_json(json: Json) -> Value {
+        let field = |(name, value)| [Value::Word(format!(":{name}")), Value::of_json(value)];
+        match json {
+            Json::Null => Value::Nil,
+            Json::String(text) => Value::Text(text),
+            Json::Array(items) => Value::List(items.into_iter().map(Value::of_json).collect()),
+            Json::Object(fields) => Value::Map(fields.into_iter().flat_map(field).collect()),
+            Json::Bool(_) | Json::Number(_) => Value::Word(json.to_string()),
+        }
+    }
+
+    /// Texts lose their control characters, so that they can be printed.
+    pub(crate) fn json(&self) -> Json {
+        match self {
+            Value::Nil => Json::Null,
+            Value::Integer(number) => (*number).into(),
+            Value::Word(word) => word.parse().map_or_else(|_| self.to_string().into(), Json::Bool),
+            Value::Text(text) => text.replace(char::is_control, " ").into(),
+            Value::List(items) => items.iter().map(Value::json).collect(),
+            Value::Map(all) => all.chunks_exact(2).map(|it| (it[0].name(), it[1].json())).collect(),
+        }
+    }
+
     /// A text as it is, and the beginning of any other value except nil.
     pub(crate) fn in_words(&self) -> Option<String> {
         match self {
@@ -85,7 +118,12 @@ impl fmt::Display for Value {
                 })?;
                 f.write_char('"')
             }
-            Value::List(items) => write!(f, "[{}]", joined(items)),
+            Value::List(items) => {
+                f.write_char('[')?;
+                items.iter().take(1).try_for_each(|it| it.fmt(f))?;
+                items.iter().skip(1).try_for_each(|it| write!(f, " {it}"))?;
+                f.write_char(']')
+            }
             Value::Map(items) => {
                 let mut fields = Vec::from_iter(items.chunks(2).map(joined));
                 fields.sort();

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use pgraft_judge::Rank;
-use pgraft_transactions::check::{Demands, Level, Order, check};
+use pgraft_transactions::check::{Demands, Level, Order, check, check_registers};
 use pgraft_transactions::history::{History, Moment, Outcome, Step, Transaction};
-use pgraft_transactions::jepsen;
+use pgraft_transactions::{Model, jepsen};
 use rand::RngExt as _;
 use rand::rngs::ChaCha8Rng;
 use rand::seq::SliceRandom as _;
@@ -39,7 +39,8 @@ fn fits(history: &History, demands: &Demands<'_>, done: &[&Transaction], it: &Tr
             // After its own append, a transaction has the lock and sees the latest list.
             let has_lock = appended(&it.steps[..at], key).next().is_some();
             let seen = if has_lock { done } else { &done[..seen] };
-            history.lists.values(read) == list(seen, &it.steps[..at], key)
+            let (read, list) = (history.lists.values(read), list(seen, &it.steps[..at], key));
+            read == list || (history.model == Model::RwRegister && read.last() == list.last())
         }
         Step::Read(..) => true,
         Step::Append(key, _) => list(&done[seen..], &[], key).is_empty(),
@@ -147,4 +148,39 @@ fn the_checker_agrees_with_brute_force() {
         }
     }
     assert!(kinds.len() >= 11 && counts.iter().all(|it| *it > 20_000), "{kinds:?} {counts:?}");
+}
+
+/// The same history if each read shows only the last value.
+pub(crate) fn as_registers(mut history: History) -> History {
+    let lists = std::mem::take(&mut history.lists);
+    for it in &mut history.transactions {
+        let is_committed = it.is_committed();
+        for step in &mut it.steps {
+            if let Step::Read(key, list) = step {
+                let read = list.filter(|_| is_committed);
+                *list = read.map(|it| history.lists.add(*key, lists.values(it).pop()));
+            }
+        }
+    }
+    History { model: Model::RwRegister, ..history }
+}
+
+#[test]
+fn the_checker_for_registers_agrees_with_brute_force() {
+    let (mut rng, mut searches) = (crate::rng(), [0, 0]);
+    for round in 0..5_000 {
+        let history = as_registers(draw(&mut rng, round % 2 == 0));
+        for level in [Level::ReadCommitted, Level::RepeatableRead, Level::Serializable] {
+            for order in [None, Some(Order::Sessions), Some(Order::RealTime)] {
+                let demands = Demands { order, ..Demands::of(level) };
+                let verdicts = check_registers(&history, &demands).unwrap().verdicts;
+                let passes = verdicts.iter().all(|it| it.1.rank != Rank::Fail);
+                assert_eq!(passes, has_order(&history, &demands, &[]), "{round}: {verdicts:#?}");
+                let is_searched =
+                    verdicts.iter().any(|it| it.1.says.contains("the writes explains"));
+                searches[usize::from(passes)] += usize::from(is_searched);
+            }
+        }
+    }
+    assert!(searches.iter().all(|it| *it > 100), "{searches:?}");
 }

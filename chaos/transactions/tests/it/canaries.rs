@@ -136,7 +136,7 @@ fn a_search_that_gives_up_says_so_and_still_fails() {
     }));
     let history = jepsen::read(&mut ring.as_bytes()).unwrap();
     let (_, verdict) = &check(&history, &Demands::of(Serializable)).unwrap().verdicts[1];
-    assert_eq!((verdict.rank, &*verdict.says), (Rank::Fail, "not serializable: G2"));
+    assert_eq!((verdict.rank, &*verdict.says), (Rank::Fail, "not serializable: G2 (write skew)"));
     assert!(verdict.window.last().unwrap().contains("stopped at its limit"));
 }
 

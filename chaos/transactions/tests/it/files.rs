@@ -33,6 +33,7 @@ fn all_forms_give_the_same_transactions() {
         EDN.replace('{', "#jepsen.history.Op{:index -1 :time -1 ").replace("[2]", "(2N)"),
         EDN.replace(", ", "\n\t"),
         EDN.replace(":process 0,", "").replace("[:r 1 nil]", "[:r 1]"),
+        EDN.replace(":process", &format!(":large [{}] :process", "{1 2}".repeat(100_000))),
         JSON.to_owned(),
         format!("[\n{}\n]", JSON.trim().replace('\n', ",")),
     ] {
@@ -65,6 +66,8 @@ fn a_malformed_file_gets_its_line() {
         ("{:type :invoke}", "line 3: expected steps"),
         ("INFO jepsen.util", "line 3: expected a map"),
         ("]", "line 3: unexpected ]"),
+        (&EDN.replace(":process 0,", ""), "line 3: all operations must have a :process"),
+        (&EDN.replace(":ok,", ":ok :f :read"), "line 4: :f is :read, but nil"),
         (ok, "line 3: process 0 completes"),
         (&format!("{invoke}\n{invoke}"), "line 4: process 0 has not completed line 3"),
         (&EDN.replacen('2', "5", 1), "other appends than its :invoke"),

@@ -4,7 +4,9 @@ mod brute_force;
 mod canaries;
 mod database;
 mod files;
+mod models;
 mod registers;
+mod workloads;
 
 use std::hash::{BuildHasher as _, RandomState};
 

@@ -20,7 +20,9 @@ fn judge(script: &str, initial: Option<i64>) -> Verdict {
 fn canary_outcomes_keys_and_the_initial_value_count() {
     let read = |value| format!("9 invoke read nil; 9 ok read {value};");
     for (end, rank) in [("info", Rank::Pass), ("fail", Rank::Fail), ("ok", Rank::Fail)] {
-        let script = format!("0 invoke write 1; 0 {end} write :late; {}{}", read("nil"), read("1"));
+        let value = if end == "ok" { "1" } else { ":late" };
+        let script =
+            format!("0 invoke write 1; 0 {end} write {value}; {}{}", read("nil"), read("1"));
         assert_eq!(judge(&script, None).rank, rank, "{end}");
     }
     assert_eq!(judge(&read("0"), Some(0)).rank, Rank::Pass);

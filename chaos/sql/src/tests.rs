@@ -1,0 +1,150 @@
+//! Judges small histories as `pgraft-chaos judge --model` does.
+
+use std::path::Path;
+
+use clap::{Parser as _, ValueEnum as _};
+use pgraft_transactions::Model;
+
+use crate::models::Flags;
+
+/// A failover that loses nothing. A line has a note, a fault, or a session and its event; sessions
+/// from 20 on are on server 2.
+const FAILOVER: &str = r#"
+    plan :seed "1" :date "today" :unix_ms 3600000 :seconds 1 :demands "--level serializable" \
+      :isolation "read-committed" :servers ["db1" "db2"] :sessions 1 :faults ["cut"]
+    connected :server 1
+    connected :server 2
+    settings :server 1 :synchronous_commit "on" :synchronous_standby_names "" :fsync "on"
+    10 invoke [[:append 1 1]]
+    11 invoke,ok [[:r 1 []]]
+    10 ok [[:append 1 1]]
+    20 invoke,ok [[:r 1 []]] :pgraft/standby true
+    start
+    stop
+    fault :place 0
+    21 invoke,ok [[:r 1 [1]]] :pgraft/final true
+    22 invoke,ok [[:append 2 1]] :pgraft/final true
+    end :has_two_primaries false"#;
+
+fn edn(script: &str) -> String {
+    String::from_iter(script.replace("\\\n", "").trim().split(['\n', ';']).map(|line| {
+        let (first, rest) = line.trim().split_once(' ').unwrap_or((line.trim(), ""));
+        match (first.parse::<u64>(), rest.split_once(' ')) {
+            _ if first.starts_with('#') => String::new(),
+            (Ok(session), Some((kinds, value))) => {
+                String::from_iter(kinds.split(',').map(|kind| {
+                    let who = format!(":process {session} :pgraft/server {}", session / 10);
+                    format!("{{{who} :type :{kind} :value {value}}}\n")
+                }))
+            }
+            (_, None) => format!("{{:process :nemesis :f :{first} :value \"cut\"}}\n"),
+            _ => format!("{{:f :pgraft/note :value {{:note \"{first}\" {rest}}}}}\n"),
+        }
+    }))
+}
+
+/// The text, and the page without its script. `command` has the model and the flags.
+fn judge(command: &str, text: &str) -> Result<[String; 2], String> {
+    let flags = Flags::parse_from(command.split(' '));
+    let model =
+        flags.validate(command.split(' ').find_map(|it| Model::from_str(it, false).ok()))?;
+    flags.judge(model, &mut text.as_bytes(), |it| {
+        let page = crate::page::render(it, Path::new("file"));
+        let body = page.find("<body").unwrap()..page.find("<script").unwrap();
+        [it.to_string(), page[body].to_owned()]
+    })
+}
+
+#[test]
+fn canary_a_test_that_fell_short_of_its_plan_does_not_pass() {
+    let twice = "committed :number 4; end :";
+    for (old, new, rank, words) in [
+        ("", "", "PASSED", "read as list-append --level serializable"),
+        ("connected :server 2", "refused :server 2 :error \"full\"", "UNKNOWN", "server 2: full"),
+        ("20 invoke,ok", "20 invoke,fail", "UNKNOWN", "succeeded on server 2"),
+        ("[\"cut\"]", "[\"cut\" \"kill\"]", "UNKNOWN", "\"kill\" never ran"),
+        (":place 0", ":place 0 :error \"broken\"", "UNKNOWN", "broken"),
+        ("stop", "#", "UNKNOWN", "not healed"),
+        ("11 invoke,ok [[:r 1", "11 invoke,ok [[:r 7", "UNKNOWN", "no transactions competed"),
+        ("22 invoke", "#", "UNKNOWN", "no server has committed"),
+        ("end :", "#", "UNKNOWN", "has no end"),
+        ("false", "false :error \"25006\"", "UNKNOWN", "25006"),
+        ("false", "true :error \"both\"", "FAILED", "both"),
+        ("end :", twice, "FAILED", "acknowledged twice"),
+    ] {
+        let [text, _] = judge("list-append", &edn(&FAILOVER.replace(old, new))).unwrap();
+        assert!(text.ends_with(rank) && text.contains(words), "{new}: {text}");
+    }
+}
+
+#[test]
+fn a_history_of_an_earlier_version_needs_final_reads_but_no_plan() {
+    let old = String::from_iter(edn(FAILOVER).lines().filter(|it| !it.contains("pgraft/note")));
+    for (text, rank) in [(old.replace(":pgraft/final true", ""), "UNKNOWN"), (old, "PASSED")] {
+        assert!(judge("list-append", &text).unwrap()[0].ends_with(rank), "{text}");
+    }
+}
+
+#[test]
+fn the_page_explains_a_loss_in_the_words_of_postgresql() {
+    let lost = FAILOVER.replace("[:r 1 [1]]", "[:r 1 []]");
+    let crash = lost.replace("21 i", "12 i").replace("22 i", "13 i").replacen("\"on", "\"off", 1);
+    for (script, event, cause) in [
+        (&lost, "Server 2 was promoted", "synchronous_standby_names is empty"),
+        (&lost.replace("\"\"", "\"*\""), "Server 2 was promoted", "waited for a standby"),
+        (&crash, "No promotion", "does not wait for the disk"),
+    ] {
+        let [_, page] = judge("list-append", &edn(script)).unwrap();
+        let when = "Server 1 acknowledged 1 of the lost commits, from 0.01 s (01:00:00.008 UTC)";
+        for words in [when, event, cause, "db2", "read-committed", "2</dd><dt>sessions"] {
+            assert!(page.contains(words), "{words}: {page}");
+        }
+        for words in [">leader", "term", "client", "node", "quer", "No violations"] {
+            assert!(!page.contains(words), "{words}: {page}");
+        }
+    }
+}
+
+#[test]
+fn canary_nothing_is_guessed_and_nothing_passes_without_evidence() {
+    // An operation is `FUNCTION VALUE`, `FUNCTION ASKED>ANSWER`, or without invocation `F >ANSWER`.
+    for (command, script, words) in [
+        ("cas-register", "write >1; write >2; read >1", "line 1: the operations have no :invoke"),
+        ("cas-register", "write nil>5; read nil", "line 2: :value is 5, but nil"),
+        ("cas-register", "read [1 nil]; read nil>[1 nil]", "line 3: the operation names no"),
+        ("cas-register", "read [1 nil]>[2 nil]", "line 2: the read must have the same key"),
+        ("cas-register", "write [1 5]; read nil>[1 5]", "read as cas-register; one register"),
+        ("cas-register", "read nil>1 :value 2", "line 2: the operation has \"value\" twice"),
+        ("cas-register", "read nil :index 2>nil :index 1", "line 2: :index 1 follows 2"),
+        ("list-append", "txn >[[:append 1 1]]; txn >[[:r 1 [1]]]", "have no :invoke"),
+        ("list-append --fresh-reads", "txn [[:append 1 1]]; txn [[:r 1 [1]]]", "PASSED"),
+        ("rw-register", "txn [[:w 1 1]]; txn [[:w 1 2]]; txn [[:r 1 1]]", "explains 3 trans"),
+        ("rw-register", "txn [[:w 1 1]]; txn [[:r 1 3]]", "invented value: 1"),
+        ("rw-register --lenient", "txn [[:w 1 1]]; txn [[:r 1 3]]", "PASSED"),
+        ("rw-register", "txn [[:w 1 1]]", "UNKNOWN"),
+        ("rw-register --fresh-reads", "read 1", "needs --model list-append or set-full"),
+        ("bank", "read {0 5}", "UNKNOWN"),
+        ("bank --total-amount 6", "read {0 5}", "the total is 5, not 6"),
+        ("bank", "read {0 5 1 0}; read {0 5 1 nil 2 0}", "missing balance: 1, unknown account"),
+        ("bank --allow-negative-balances", "read {0 5 1 0}; read {\"0\" 6 1 -1}", "PASSED"),
+        ("counter", "read 0; add 1", "UNKNOWN"),
+        ("set", "add 1; read [1]; add 2", "UNKNOWN"),
+        ("set", "add [7 1]; read [7 [1]]", "line 4: expected :f :add"),
+        ("set-full", "add 1; read [1 1]", "duplicate element"),
+        ("long-fork", "read [[:r 1 nil] [:r 2 nil]]", "UNKNOWN"),
+        ("long-fork", "read [[:r 1 nil] [:r 2 nil]]; read [[:r 2 nil]]", "different groups"),
+        ("mutex", "acquire [1 nil]; acquire [2 nil]", "locks: 2"),
+    ] {
+        let text = String::from_iter(script.split("; ").flat_map(|operation| {
+            let (function, value) = operation.split_once(' ').unwrap();
+            let (asked, answer) = value.split_once('>').unwrap_or((value, value));
+            let events =
+                [("invoke", asked), ("ok", answer)].into_iter().filter(|it| !it.1.is_empty());
+            events.map(move |(kind, it)| {
+                format!("{{:process 0 :type :{kind} :f :{function} :value {it}}}\n")
+            })
+        }));
+        let text = judge(command, &text).map_or_else(|why| why, |[text, _]| text);
+        assert!(text.contains(words), "{command}, {script}: {text}");
+    }
+}

@@ -1,0 +1,66 @@
+//! Jepsen's `bank`: transfers move money between accounts, so each read must show the same total.
+
+use std::collections::{BTreeMap, HashSet};
+
+use pgraft_judge::Verdict;
+
+use crate::check::{DURABILITY, Findings, Violations, failure};
+use crate::history::History;
+use crate::notes::Note;
+
+/// Judges a history. Without `total`, the first read gives the total.
+pub fn check(history: &History, total: Option<i64>, allows_negative: bool) -> Findings {
+    let reads = || history.places().filter(|(_, it)| it.is_committed() && !it.writes());
+    let first = reads().min_by_key(|it| it.1.ended);
+    let first = || first.iter().flat_map(|it| it.1.reads());
+    let balance = |list| history.lists.last(list).map(i128::from);
+    let source = if total.is_some() { "" } else { " of the first read" };
+    let total = total.map_or_else(|| first().filter_map(|it| balance(it.1)).sum(), i128::from);
+    let named = history.transactions.iter().flat_map(|it| it.appends()).map(|it| it.0);
+    let accounts: HashSet<_> = named.chain(first().map(|it| it.0)).collect();
+    let (mut wrong, mut sees_change) = (Violations::default(), false);
+    let first_balances = BTreeMap::from_iter(first());
+    for (place, it) in reads() {
+        let sum: i128 = it.reads().filter_map(|it| balance(it.1)).sum();
+        if sum != total {
+            wrong.add("wrong total", &[place], || format!("the total is {sum}, not {total}"));
+        }
+        for (account, list) in it.reads() {
+            sees_change |= first_balances.get(&account) != Some(&list);
+            let name = match balance(list) {
+                _ if !accounts.contains(&account) => "unknown account",
+                None => "missing balance",
+                Some(..0) if !allows_negative => "negative balance",
+                Some(_) => continue,
+            };
+            wrong.add(name, &[place], || format!("see account {}", history.atoms.show(account)));
+        }
+    }
+    let says = format!("{} reads have the total {total}{source}", reads().count());
+    let mut findings = durability(history);
+    findings.verdicts.push(("balances", wrong.verdict(history, says)));
+    findings.require(sees_change, "no two reads differ, so none shows a transfer");
+    findings
+}
+
+/// A lost transfer keeps the total. So `pgraft-chaos sql` also records which ones are stored.
+fn durability(history: &History) -> Findings {
+    let (mut ranges, mut all_stored) = (BTreeMap::new(), HashSet::<u64>::new());
+    for (_, note) in &history.notes {
+        if let Note::Transfers { first, last, stored } = note {
+            ranges.insert(*first, *last);
+            all_stored.extend(stored);
+        }
+    }
+    let is_read = |number| ranges.range(..=number).next_back().is_some_and(|it| number <= *it.1);
+    let acknowledged = || {
+        history.places().filter(|(_, it)| it.is_committed() && it.writes() && is_read(it.number))
+    };
+    let lost = acknowledged().filter(|it| !all_stored.contains(&it.1.number));
+    let (lost, all) = (Vec::from_iter(lost.map(|it| it.0)), acknowledged().count());
+    let says = format!("{} of {all} acknowledged commits are lost", lost.len());
+    let verdict =
+        if lost.is_empty() { Verdict::pass(says) } else { failure(history, says, &lost[..1]) };
+    let verdicts = Vec::from_iter((all > 0).then_some((DURABILITY, verdict)));
+    Findings { verdicts, lost, ..Findings::default() }
+}
