@@ -70,6 +70,7 @@ const ALLOWED: [AllowedPaths; 16] = [
             "node/core/src/machines/new_term.rs",
             "node/core/src/machines/probes.rs",
             "node/core/src/state/key_waiters.rs",
+            "node/core/src/state/last_writes.rs",
             "pgrx-ext/",
             "chaos/src/clients/etcd",
             "chaos/src/clients/sql",
