@@ -1,6 +1,8 @@
 //! The roles of a server during one run of PostgreSQL, and the changes between them.
 
-use pgraft_failover::{Cluster, Command, Fitness, Left, Position, ServerId, Statement, Ticket};
+use pgraft_failover::{
+    Cluster, Command, Fitness, Left, Position, ServerId, Stage, Statement, Ticket,
+};
 
 use crate::health::Ailments;
 use crate::interface::{Answer, Config, Contents, Effects, Gate, Input, Pulse, Start, Task};
@@ -297,7 +299,8 @@ impl Supervisor {
             self.is_readable |= is_established || missing.is_none();
         }
         self.is_readable &= !matches!(self.role, Role::Promoting | Role::Ending);
-        effects.is_readable = self.is_readable;
+        // Until a new database opens, the cluster can give it up with all that it contains.
+        effects.is_readable = self.is_readable && cluster.eras.stage() != Some(Stage::Closed);
         effects.fresh_ms = self.reader.as_ref().map_or(0, Reader::fresh_ms);
         effects.covered = self.reader.as_ref().map_or(0, |reader| reader.covered);
         effects.assert_consistent();
