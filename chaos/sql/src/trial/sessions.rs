@@ -78,7 +78,10 @@ impl Sessions<'_> {
                 let new = Connection::open(&server.settings, &gives_up)
                     .and_then(|it| Ok(Client::new(self.workload, it, number, rng.random())?));
                 match &new {
-                    Ok(_) if !has_connected => recorder.note(Note::Connected { server: number }),
+                    // At the end, other sessions give their connections up.
+                    Ok(_) if !has_connected && !must_stop() => {
+                        recorder.note(Note::Connected { server: number })
+                    }
                     Err(why) if !is_refused => {
                         recorder.note(Note::Refused { server: number, error: why.clone() });
                     }

@@ -59,7 +59,7 @@ pub fn check_registers(history: &History, demands: &Demands<'_>) -> Result<Findi
             isolation::explain(&versions, &claim, &findings.cycles)
         }
         None if !has_snapshots => Verdict::pass(claim),
-        None => write_order::search(&versions, graph, &readers.of_write, demands.level, &claim),
+        None => write_order::search(&versions, graph, &readers.of_write, demands, &claim),
     };
     findings.verdicts.push(("isolation", verdict));
     Ok(findings)

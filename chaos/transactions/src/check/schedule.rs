@@ -30,12 +30,12 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// The arcs must have no cycle. As far as they allow, the vertices are sorted by `time`.
+    /// `None` if the arcs have a cycle. As far as they allow, the vertices are sorted by `time`.
     pub(super) fn new(
         vertices: usize,
         arcs: impl Iterator<Item = [u32; 2]>,
         time: impl Fn(u32) -> u64,
-    ) -> Schedule {
+    ) -> Option<Schedule> {
         let (first_arcs, places) = (vec![NONE; vertices], vec![0; vertices]);
         let mut it = Schedule { first_arcs, places, is_active: vec![true], ..Schedule::default() };
         let mut waits = vec![0_u32; vertices];
@@ -53,8 +53,7 @@ impl Schedule {
                 free.extend((waits[to as usize] == 0).then(|| Reverse((time(to), to))));
             }
         }
-        assert_eq!(it.order.len(), vertices, "the graph has no cycle");
-        it
+        (it.order.len() == vertices).then_some(it)
     }
 
     fn link(&mut self, [from, to]: [u32; 2], group: u32) {

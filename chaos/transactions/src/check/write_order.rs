@@ -7,12 +7,12 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use pgraft_judge::Verdict;
+use pgraft_judge::{Rank, Verdict};
 
 use super::dependencies::{Dependencies, Kind};
 use super::schedule::{FIXED, Schedule};
 use super::versions::Versions;
-use super::{Level, failure};
+use super::{Demands, Level, Order, failure};
 
 const STEPS_MIN: usize = 50_000_000;
 const STEPS_PER_WRITE: usize = 200;
@@ -44,13 +44,35 @@ struct Search<'a> {
 /// The graph must have no cycle that the level forbids. `readers` are those of each write.
 pub(super) fn search(
     versions: &Versions<'_>,
-    graph: Dependencies<'_>,
+    mut graph: Dependencies<'_>,
+    readers: &[Vec<u32>],
+    demands: &Demands<'_>,
+    claim: &str,
+) -> Verdict {
+    // Real time rules out most wrong choices at once. Most databases keep it, at least among their
+    // writers, so it is tried first also if it is not demanded.
+    let demanded = graph.edges.len();
+    for has_readers in [true, false].into_iter().filter(|_| demands.order() < Some(Order::RealTime))
+    {
+        graph.add_real_time(|it| has_readers || it.writes());
+        match attempt(versions, &graph, readers, demands.level, claim) {
+            Some(verdict) if verdict.rank == Rank::Pass => return verdict,
+            _ => graph.edges.truncate(demanded),
+        }
+    }
+    attempt(versions, &graph, readers, demands.level, claim).expect("the graph has no cycle")
+}
+
+/// `None` if the graph itself has a cycle.
+fn attempt(
+    versions: &Versions<'_>,
+    graph: &Dependencies<'_>,
     readers: &[Vec<u32>],
     level: Level,
     claim: &str,
-) -> Verdict {
+) -> Option<Verdict> {
     let to_commit = if level == Level::RepeatableRead { graph.nodes() as u32 } else { 0 };
-    let schedule = first_schedule(versions, graph, to_commit);
+    let schedule = first_schedule(versions, graph, to_commit)?;
     let (choices, taken_back) = (vec![[FIXED; 2]], HashMap::new());
     let mut search = Search { versions, readers, to_commit, schedule, choices, taken_back };
     let mut keys = Vec::from_iter(versions.keys.values().map(|it| it.unread.clone()));
@@ -63,14 +85,14 @@ pub(super) fn search(
                 let mut open = vec![[pair[0], pair[1]]];
                 while let Some(pair) = open.pop() {
                     if search.schedule.steps > limit {
-                        return Verdict::unknown(format!(
+                        return Some(Verdict::unknown(format!(
                             "no cycle was found, but the search for an order of the writes stopped \
-                             at its limit of {limit} steps; record fewer writes for each key"
-                        ));
+                             at its limit of {limit} steps; try --order real-time, or record less"
+                        )));
                     }
                     let Err(mut obstacle) = search.decide(pair) else { continue };
                     let Some(latest) = obstacle.choices.pop_last() else {
-                        return explain(versions, claim, pair, &obstacle);
+                        return Some(explain(versions, claim, pair, &obstacle));
                     };
                     let choice = search.choices[latest as usize];
                     search.schedule.is_active[latest as usize] = false;
@@ -80,12 +102,17 @@ pub(super) fn search(
             }
         }
         if search.choices.len() == before {
-            return Verdict::pass(format!("{claim}: an order of the writes explains all reads"));
+            let says = format!("{claim}: an order of the writes explains all reads");
+            return Some(Verdict::pass(says));
         }
     }
 }
 
-fn first_schedule(versions: &Versions<'_>, graph: Dependencies<'_>, to_commit: u32) -> Schedule {
+fn first_schedule(
+    versions: &Versions<'_>,
+    graph: &Dependencies<'_>,
+    to_commit: u32,
+) -> Option<Schedule> {
     let all = &versions.history.transactions;
     let commit = |node| if graph.is_hub(node) { node } else { node + to_commit };
     let arcs = graph.edges.iter().map(|it| match it.kind {

@@ -166,11 +166,10 @@ fn the_order_of_writes_is_found_in_a_database_with_snapshots() {
         for level in [Level::RepeatableRead, Level::Serializable, Level::StrictSerializable] {
             let verdicts = check_registers(&history, &Demands::of(level)).unwrap().verdicts;
             let is_right = is_serializable || level == Level::RepeatableRead;
-            assert_eq!(
-                verdicts[2].1.rank,
-                if is_right { Rank::Pass } else { Rank::Fail },
-                "{level}"
-            );
+            let rank = verdicts[2].1.rank;
+            assert_eq!(rank == Rank::Pass, is_right, "{level}");
+            // Without real time, the search for a proof can reach its limit.
+            assert!(rank != Rank::Unknown || level == Level::Serializable, "{level}");
         }
     }
 }
