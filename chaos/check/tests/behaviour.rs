@@ -159,7 +159,7 @@ fn typescript_and_packages() {
     let new = home.build("ts");
     home.run("mv ts moved; $tool build moved; cmp built.wasm moved/target/moved.wasm", 0, "");
     let (key, value) = state.rows().next().unwrap();
-    let mut comparison = Comparison::new(old.layout.as_deref(), new.layout.as_ref().unwrap());
+    let comparison = Comparison::new(old.layout.as_deref(), new.layout.as_ref().unwrap());
     comparison.kept_row(key, value).unwrap();
     for (what, expected) in
         [("\"a\"", "[\"0.3\",true]"), ("1", "!machine.ts:14"), ("\"b\"", "!must be a string")]

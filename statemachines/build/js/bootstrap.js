@@ -33,10 +33,10 @@ function settled(work) {
 }
 
 /** Calls an exported function, if it exists. @param {string} name @param {unknown[]} given */
-function call(name, ...given) {
+function call(name, given) {
   if (machine[name] === undefined) return undefined;
-  const result = settled(() => machine[name](...given));
-  if (Object(result) !== result) return result;
+  const result = settled(() => machine[name].apply(undefined, given));
+  if (typeof result !== "object" && typeof result !== "function") return result;
   if (result instanceof Error) refuse(`the result of ${name}`, "data (throw an error, or call reject)", result);
   // The code of a generator has not run.
   if (/Generator|Function/.test(kindOf(result))) refuse(`the result of ${name}`, "data", result);
@@ -46,15 +46,15 @@ function call(name, ...given) {
 /** @param {string} name @param {unknown[]} given */
 function reply(name, ...given) {
   if (machine[name] === undefined) refuse(`the export ${name}`, "a function", undefined);
-  const result = call(name, ...given);
+  const result = call(name, given);
   // A getter or `toJSON` can start jobs, too.
-  return settled(() => toMessage(result));
+  return typeof result === "object" ? settled(() => toMessage(result)) : toMessage(result);
 }
 
 /** @param {string} name @param {Data} payload */
 function key(name, payload) {
   try {
-    const found = call(name, parse(payload)) ?? null;
+    const found = call(name, [parse(payload)]) ?? null;
     return found === null ? null : text(`the result of ${name}`, found);
   } catch (error) {
     if (rejection(error)) return null;
@@ -64,24 +64,24 @@ function key(name, payload) {
 
 /** @type {Record<string, (...given: any[]) => unknown>} */
 const functions = {
-  init: (ctx, config) => machine.init && call("init", ctx, config === "" ? undefined : parse(config)),
+  init: (ctx, config) => machine.init && call("init", [ctx, config === "" ? undefined : parse(config)]),
   check(ctx, from, payload) {
-    const result = machine.check && call("check", ctx, from, parse(payload));
+    const result = machine.check && call("check", [ctx, from, parse(payload)]);
     if ((result ?? true) !== true) refuse("the result of check", "nothing (call reject to refuse)", result);
   },
   apply: (ctx, from, payload) => reply("apply", ctx, from, parse(payload)),
   query: (ctx, request) => reply("query", ctx, parse(request)),
-  wake: (ctx) => call("wake", ctx),
-  effectDone: (ctx, id, ok, error) => call("effectDone", ctx, id, error === null ? { ok } : { error }),
+  wake: (ctx) => call("wake", [ctx]),
+  effectDone: (ctx, id, ok, error) => call("effectDone", [ctx, id, error === null ? { ok } : { error }]),
   migrate(ctx, fromSchema, step) {
-    const result = call("migrate", ctx, fromSchema, step) ?? "done";
+    const result = call("migrate", [ctx, fromSchema, step]) ?? "done";
     if (result !== "more" && result !== "done") refuse("the result of migrate", '"more" or "done"', result);
     return result === "more";
   },
   commandKey: (payload) => key("commandKey", payload),
   queryKey: (request) => key("queryKey", request),
   invariant(ctx) {
-    const result = call("invariant", ctx) ?? null;
+    const result = call("invariant", [ctx]) ?? null;
     if (typeof result === "string") return result.toWellFormed();
     return result === null ? null : refuse("the result of invariant", "nothing, or the violation as a string", result);
   },

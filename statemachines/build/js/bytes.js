@@ -1,5 +1,7 @@
 // Writes and reads the bytes of typed rows.
 
+const SAFE_MAX = BigInt(Number.MAX_SAFE_INTEGER);
+
 export class Writer {
   #bytes = new Uint8Array(64);
   #length = 0;
@@ -26,9 +28,14 @@ export class Writer {
 
   /** Seven bits in each byte, the lowest first. @param {number | bigint} number */
   varint(number) {
-    let rest = BigInt(number);
-    for (; rest > 127n; rest >>= 7n) this.byte(Number(rest & 127n) | 128);
-    this.byte(Number(rest));
+    for (; typeof number === "bigint" && number > SAFE_MAX; number >>= 7n) this.byte(Number(number & 127n) | 128);
+    if (this.#length + 8 > this.#bytes.length) this.#grow(8);
+    const bytes = this.#bytes;
+    let at = this.#length;
+    let rest = Number(number);
+    for (; rest > 127; rest = (rest - (rest & 127)) / 128) bytes[at++] = rest | 128;
+    bytes[at] = rest;
+    this.#length = at + 1;
   }
 
   /** Bytes in a key: 0 becomes 0 255, and 0 1 ends them. @param {Uint8Array} bytes */
@@ -86,8 +93,14 @@ export class Reader {
     }
   }
 
+  /** Like `varint` and faster, but exact only below 2 ** 53. */
   length() {
-    return Number(this.varint());
+    let number = 0;
+    for (let factor = 1; ; factor *= 128) {
+      const byte = this.#bytes[this.#at++] ?? unreadable();
+      number += (byte & 127) * factor;
+      if (byte < 128) return number;
+    }
   }
 
   escaped() {

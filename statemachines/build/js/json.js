@@ -62,6 +62,7 @@ function extended(name, part) {
 
 /** @param {unknown} value @param {typeof exact} replacer */
 function stringify(value, replacer) {
+  if (Number.isFinite(value) || value === null) return String(value);
   // A replacer is slow, and every value that needs it leaves one of these traces.
   try {
     const json = JSON.stringify(value);

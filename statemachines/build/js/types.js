@@ -52,12 +52,16 @@ const integer = (sign, bits) =>
     const isBig = bits > 32;
     const min = sign === "i" ? -(1n << BigInt(bits - 1)) : 0n;
     const max = min + (1n << BigInt(bits)) - 1n;
+    const [low, high] = isBig ? [min, max] : [Number(min), Number(max)];
+    // The most common types avoid bigint, which is slow.
+    const isPlain = !isBig && !isKey && bits > 8 && sign === "u";
     return {
       format: `${sign}${bits}${isKey ? "key" : ""}`,
       write(out, value) {
-        if (!(isBig ? typeof value === "bigint" : Number.isInteger(value)) || value < min || value > max) {
+        if (!(isBig ? typeof value === "bigint" : Number.isInteger(value)) || value < low || value > high) {
           refuse(path, `${isBig ? "a bigint" : "an integer"} from ${min} to ${max}`, value);
         }
+        if (isPlain) return out.varint(value);
         const number = BigInt(value);
         if (isKey) out.bytes(Uint8Array.fromHex((number - min).toString(16).padStart(bits / 4, "0")));
         else if (bits === 8) out.byte(value);
@@ -65,13 +69,14 @@ const integer = (sign, bits) =>
       },
       read(from) {
         let number;
-        if (isKey) number = BigInt(`0x${from.bytes(bits / 8).toHex()}`) + min;
+        if (isPlain) number = from.length();
+        else if (isKey) number = BigInt(`0x${from.bytes(bits / 8).toHex()}`) + min;
         else if (bits === 8) number = ((BigInt(from.byte()) - min) & 255n) + min;
         else {
           number = from.varint();
           if (sign === "i") number = (number >> 1n) ^ -(number & 1n);
         }
-        if (number < min || number > max) unreadable();
+        if (number < low || number > high) unreadable();
         return isBig ? number : Number(number);
       },
     };
@@ -208,15 +213,21 @@ const struct = (types) =>
     return {
       format: { struct: fields.map((field) => field.format) },
       write(out, value, isStart) {
-        if (kindOf(value) !== "Object") refuse(path, "an object", value);
+        if (value?.constructor !== Object && kindOf(value) !== "Object") refuse(path, "an object", value);
         const names = Object.keys(value);
-        for (const name of names) if (!Object.hasOwn(types, name)) refuse(`a field of ${path}`, "declared", name);
-        for (const field of isStart ? fields.slice(0, names.length) : fields) field.write(out, value[field.name]);
+        // Loops with an index are faster in QuickJS.
+        for (let place = 0; place < names.length; place++) {
+          const name = names[place];
+          if (name !== fields[place]?.name && !Object.hasOwn(types, name)) refuse(`a field of ${path}`, "declared", name);
+        }
+        const count = isStart ? names.length : fields.length;
+        for (let place = 0; place < count; place++) fields[place].write(out, value[fields[place].name]);
       },
       read(from, isRow) {
         /** @type {Record<string, unknown>} */
         const value = {};
-        for (const { name, preset, read } of fields) {
+        for (let place = 0; place < fields.length; place++) {
+          const { name, preset, read } = fields[place];
           value[name] = read(preset && isRow && from.isAtEnd() ? new Reader(preset) : from);
         }
         return value;
