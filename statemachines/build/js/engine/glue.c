@@ -13,8 +13,8 @@
 #include <string.h>
 
 // Less than the stack of the module, so that a deep recursion throws an exception instead of
-// trapping.
-#define STACK_BYTES_MAX (STACK_BYTES - (64 << 10))
+// trapping. It allows about 1,200 calls. The host ends a call at about 1,400, and names no line.
+#define STACK_BYTES_MAX (STACK_BYTES - (128 << 10))
 
 static JSRuntime *runtime;
 static JSContext *js;

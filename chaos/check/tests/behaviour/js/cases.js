@@ -28,6 +28,7 @@ export const cases = [
   ["1000", () => depth(1000)],
   ["!stack size exceeded\n    at depth", () => depth(1e6)],
   ["!cases.js:7", () => depth(1e6)],
+  ["!at endless", function endless() { endless(); }],
   ["!4 the module's recursion is too deep", () => JSON.parse("[".repeat(1e5))],
   ["!a value must be a string", () => storage.put("a", [1, 2])],
   ["!a value must be a string", () => storage.put("a", new Date())],
