@@ -136,6 +136,9 @@ fn check(major: u32) {
     standby.a_new_snapshot_needs_a_new_proof();
     standby.a_proof_covers_only_bytes_that_have_arrived();
     standby.a_request_whose_arrival_was_not_seen_waits_later();
+    // As with `hot_standby_feedback`, the primary must remove no rows that the functions can see.
+    let mut feedback = first.connect();
+    feedback.run(&format!("{REPEATABLE}; SELECT 1")).unwrap();
     standby.a_running_function_misses_no_rows();
     standby.a_lost_lease_causes_no_false_errors();
     standby.interrupts();
@@ -338,9 +341,10 @@ impl Standby {
 
     /// Takes the lease away while `query` waits for the advisory lock.
     fn lose_lease_during(&mut self, preparation: &str, query: &str) -> Wire {
-        let mut wire = self.session(preparation);
-        self.admin.run("SELECT pg_advisory_lock(1)").unwrap();
+        let mut wire = self.session("");
         self.lease(true);
+        assert!(!wire.ask(preparation).contains("ERROR"), "{preparation}");
+        self.admin.run("SELECT pg_advisory_lock(1)").unwrap();
         wire.send(&[Query(query)]);
         self.until_waiting("advisory", 1);
         self.lease(false);
