@@ -14,23 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use pgrx::prelude::*;
 
 use super::{confirmed, counter};
+use crate::failover::port::{Methods, PqCommMethods};
 use crate::failover::{self, closed, fresh, messages};
-
-/// PostgreSQL's `PQcommMethods`, which pgrx lacks.
-#[repr(C)]
-#[derive(Clone, Copy)]
-struct Methods {
-    reset: usize,
-    flush: unsafe extern "C-unwind" fn() -> c_int,
-    flush_if_writable: unsafe extern "C-unwind" fn() -> c_int,
-    is_send_pending: unsafe extern "C-unwind" fn() -> bool,
-    put: unsafe extern "C-unwind" fn(u8, *const u8, usize) -> c_int,
-    put_without_blocking: unsafe extern "C-unwind" fn(u8, *const u8, usize),
-}
-
-unsafe extern "C" {
-    static mut PqCommMethods: *const Methods;
-}
 
 static NEXT: OnceLock<Methods> = OnceLock::new();
 /// Whether this session has decoded WAL since its last wait.
@@ -52,12 +37,6 @@ pub(crate) fn install() {
         let any_cache = pg_sys::SysCacheIdentifier::AMOID as c_int;
         pg_sys::CacheRegisterSyscacheCallback(any_cache, Some(on_reset), pg_sys::Datum::null());
     }
-}
-
-/// Sends a message to the client at once. PostgreSQL notices a lost connection later.
-pub(crate) fn send(kind: u8, body: &[u8]) {
-    // SAFETY: the message has this length.
-    _ = unsafe { (on_message(kind, body.as_ptr(), body.len()), on_flush()) };
 }
 
 fn holds_logical_slot() -> bool {

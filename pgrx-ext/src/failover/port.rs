@@ -64,6 +64,31 @@ unsafe extern "C-unwind" {
     safe fn pq_buffer_remaining_data() -> isize;
 }
 
+/// PostgreSQL's `PQcommMethods`, which pgrx lacks.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub(crate) struct Methods {
+    pub(crate) reset: usize,
+    pub(crate) flush: unsafe extern "C-unwind" fn() -> c_int,
+    pub(crate) flush_if_writable: unsafe extern "C-unwind" fn() -> c_int,
+    pub(crate) is_send_pending: unsafe extern "C-unwind" fn() -> bool,
+    pub(crate) put: unsafe extern "C-unwind" fn(u8, *const u8, usize) -> c_int,
+    pub(crate) put_without_blocking: unsafe extern "C-unwind" fn(u8, *const u8, usize),
+}
+
+unsafe extern "C" {
+    pub(crate) static mut PqCommMethods: *const Methods;
+}
+
+/// Sends a message to the client at once. PostgreSQL notices a lost connection later.
+pub(super) fn send(kind: u8, body: &[u8]) {
+    // SAFETY: a session has its methods, and the message has this length.
+    unsafe {
+        ((*PqCommMethods).put)(kind, body.as_ptr(), body.len());
+        ((*PqCommMethods).flush)();
+    }
+}
+
 struct OpenSsl {
     clear_error: unsafe extern "C" fn(),
     peek: unsafe extern "C" fn(*mut c_void, *mut u8, c_int) -> c_int,

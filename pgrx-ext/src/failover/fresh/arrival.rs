@@ -20,8 +20,7 @@ use pgraft_fresh_session::{Refusal, Session};
 use pgraft_run_types::fence::Fence;
 
 use super::snapshot::{self, Snapshot};
-use super::{check, interrupts, settings, state, wait};
-use crate::commit_guard::decoding;
+use super::{check, interrupts, plpgsql, settings, state, wait};
 use crate::failover::port;
 
 /// The size of PostgreSQL's buffer for input.
@@ -44,6 +43,7 @@ unsafe extern "C-unwind" {
 /// # Safety
 /// `statement` must be valid, and come from `text`.
 pub(crate) unsafe fn note_statement(statement: *const pg_sys::PlannedStmt, text: *const c_char) {
+    plpgsql::watch();
     // SAFETY: see above.
     unsafe {
         if (*statement).stmt_len > 0 && text == pg_sys::debug_query_string {
@@ -100,7 +100,7 @@ fn send_error(body: &[u8], changes: u64) {
     if check::doubt().is_none() && changes != unsafe { pg_sys::SharedInvalidMessageCounter } {
         state::change(|session| session.on_waited(Err(Refusal::Outdated)));
     }
-    decoding::send(b'E', body);
+    port::send(b'E', body);
 }
 
 /// Wraps PostgreSQL's function that sends the buffer.

@@ -7,8 +7,8 @@
 //! An exception handler can hide an error from an old catalog. So a query in a subtransaction also
 //! gets a proof before it is parsed.
 
-use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicI64};
 
 use pgrx::pg_sys::{Oid, PLpgSQL_execstate, PLpgSQL_plugin, PLpgSQL_stmt};
 use pgrx::prelude::*;
@@ -24,6 +24,7 @@ static TRANSACTION: AtomicI64 = AtomicI64::new(0);
 
 /// An expression that calls `function` is being prepared.
 pub(crate) fn note_function(function: Oid) {
+    watch();
     if READERS.contains(&u32::from(function)) && state::fence().is_some() {
         TRANSACTION.store(state::GetCurrentTransactionStartTimestamp(), Relaxed);
         install_plugin();
@@ -31,9 +32,17 @@ pub(crate) fn note_function(function: Oid) {
     }
 }
 
+/// Installs the plugin once the session needs fresh reads.
+pub(super) fn watch() {
+    static IS_DONE: AtomicBool = AtomicBool::new(false);
+    if state::epoch() > 0 && !IS_DONE.swap(true, Relaxed) {
+        install_plugin();
+    }
+}
+
 /// PL/pgSQL has room for one plugin. A debugger or a profiler keeps its place.
 #[pg_guard]
-pub(super) extern "C-unwind" fn install_plugin() {
+extern "C-unwind" fn install_plugin() {
     // SAFETY: the variable and the plugin last as long as the process. PL/pgSQL skips null hooks.
     unsafe {
         let place = pg_sys::find_rendezvous_variable(c"PLpgSQL_plugin".as_ptr());

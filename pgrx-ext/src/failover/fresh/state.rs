@@ -53,7 +53,6 @@ pub(super) fn change<T>(change: impl FnOnce(&mut Session) -> T) -> T {
 pub(super) fn refresh(fence: &Fence) {
     if fence.demands_fresh_reads() {
         if epoch() == 0 {
-            super::plpgsql::install_plugin();
             outdate_plans();
         }
         let now = now_ns();
