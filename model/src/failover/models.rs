@@ -130,7 +130,7 @@ fn of_eras() -> Vec<ListedModel> {
         "set-back", "a commit, a silence, and a restore of the cluster",
             Bounds::to_depth(3, 8), set_back, [];
         "set-back-walks", "a restore and its undoing, with many faults; also progress",
-            Bounds::walks(3, 300, 8_000, 1), set_back_walks, [NewEra, Undone];
+            Bounds::walks(3, 300, 30_000, 1), set_back_walks, [NewEra, Undone];
     };
     let canaries = canaries! {
         "seal", "the primary goes on after its seal", SealBeforeStop, ONE_ERA, upgrade;
