@@ -19,12 +19,13 @@ mod status;
 use std::time::Duration;
 
 use pgraft_run_types::control::{Request, Response};
+use pgraft_run_types::eras::Request::Upgrade;
 use tokio::net::UnixListener;
 use tokio::task::spawn_local;
 
 use crate::jobs::Jobs;
 use crate::link::protocol::Link;
-use crate::trouble::Result;
+use crate::trouble::{Result, passing};
 
 pub(crate) async fn serve(server: &'static Jobs, listener: UnixListener) {
     loop {
@@ -34,10 +35,22 @@ pub(crate) async fn serve(server: &'static Jobs, listener: UnixListener) {
         };
         let mut link = Link::over(stream);
         spawn_local(async move {
-            let response = async { respond(server, link.receive().await?).await }.await;
+            let response = attend(server, &mut link).await;
             let response = response.unwrap_or_else(|why| Response::Refused(why.to_string()));
             let _client_has_left = link.send(&response).await;
         });
+    }
+}
+
+/// The checks for an upgrade take long, and nothing shows or cancels them. So no upgrade may begin
+/// after its command has ended.
+async fn attend(server: &'static Jobs, link: &mut Link) -> Result<Response> {
+    let request = link.receive().await?;
+    let needs_client = matches!(request, Request::Era(Upgrade { .. }));
+    tokio::select! {
+        biased;
+        () = link.readable(), if needs_client => passing("the command has ended"),
+        response = respond(server, request) => response,
     }
 }
 

@@ -150,7 +150,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
     all.always(TICK, async move || probes::await_disk(server).await);
     let mut claim = Claim::default();
     all.always(SECOND, async move || {
-        let _is_repeated = machine::take_leadership(server, &mut claim).await;
+        let _is_repeated = machine::move_leadership(server, &mut claim).await;
     });
 
     let probe = Duration::from_millis(PROBE_MS.into());

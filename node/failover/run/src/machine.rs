@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pgraft_client::rpc::Op;
 use pgraft_client::status::State;
+use pgraft_supervisor::Phase;
 use pgraft_supervisor::keeper::News;
 use pgraft_supervisor::leadership::Claim;
 use tokio::time::{Instant, sleep};
@@ -26,8 +27,23 @@ pub(crate) async fn read_linearizably(server: &Hub, limit: Duration) -> Result<(
     Ok(())
 }
 
-/// On a new primary: asks the leader to hand over to this node.
-pub(crate) async fn take_leadership(server: &Hub, claim: &mut Claim) -> Result<()> {
+/// Brings the leadership to a new primary, and away from a closed one.
+pub(crate) async fn move_leadership(server: &Hub, claim: &mut Claim) -> Result<()> {
+    let is_closed = server.keeper().phase() == Phase::Primary && !server.keeper().takes_commits();
+    if !claim.gives_way(is_closed) {
+        return take_leadership(server, claim).await;
+    }
+    let mut connection = server.node.connect().await?;
+    if connection.report(Op::Status).await?.state == State::Leader {
+        // If it opens again, it asks like a new primary.
+        *claim = Claim::default();
+        connection.ask(Op::Transfer { to: 0 }, REQUEST_LIMIT).await?;
+        tracing::info!("this primary is closed, so it has handed over the leadership of the nodes");
+    }
+    Ok(())
+}
+
+async fn take_leadership(server: &Hub, claim: &mut Claim) -> Result<()> {
     let (epoch, after_ms) = (server.keeper().epoch(), server.keeper().failover_after_ms());
     let is_harmless = Claim::is_harmless(server.options.election_timeout_ms, after_ms);
     if !(is_harmless && server.keeper().serves_at().is_some() && claim.is_open(epoch)) {

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use pgraft_run_types::control::FOLDER;
-use pgraft_supervisor::keeper::Notes;
+use pgraft_supervisor::keeper::{Condition, Notes};
 
 use crate::directory::major_of;
 use crate::layout::{self, Layout};
@@ -35,6 +35,24 @@ pub(crate) fn all(options: &Options) -> Vec<u64> {
 /// `None` until the database on the shelf is complete.
 pub(crate) fn notes_of(options: &Options, era: u64) -> Result<Option<Notes>> {
     Ok(Some(notes::read(&record(options, era))?).filter(|it| it.marker.starts > 0))
+}
+
+/// Whether a shelf still has its data directory, its WAL and its tablespaces.
+pub(crate) fn has_files(options: &Options, era: u64) -> bool {
+    let shelf = layout::shelf(&options.pgdata, era);
+    major_of(&shelf).is_some_and(|major| Layout::of(&shelf, major).check_complete().is_ok())
+}
+
+/// A part of a usable shelf that lies inside a folder of the running database.
+pub(crate) fn inner_part(options: &Options) -> Option<PathBuf> {
+    let is_ruined = |it: Notes| it.condition == Condition::Ruined;
+    let mut eras = all(options);
+    eras.retain(|era| !notes_of(options, *era).ok().flatten().is_some_and(is_ruined));
+    let folders = Layout::of(&options.pgdata, 0).links.into_values();
+    folders.chain([options.pgdata.clone()]).find_map(|folder| {
+        let mut parts = eras.iter().map(|era| layout::shelf(&folder, *era));
+        parts.find(|it| it.starts_with(&folder) && it.exists())
+    })
 }
 
 /// Declares a database complete that this server has made.

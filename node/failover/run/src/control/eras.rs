@@ -31,8 +31,12 @@ struct Asked {
 
 pub(super) async fn respond(server: &'static Jobs, request: Request) -> Result<Response> {
     if request == Request::Progress {
-        let servers = status::all(server, status::ANSWER_LIMIT).await.servers;
-        return Ok(Response::Data(serde_json::json!(progress::of(&server.keeper(), &servers))));
+        let before = server.keeper().eras().cloned();
+        let servers = status::all(server, status::COMMAND_LIMIT).await.servers;
+        let mut now = progress::of(&server.keeper(), &servers);
+        // The answers of the servers can be those of an earlier stage.
+        now.is_running |= before.as_ref() != server.keeper().eras();
+        return Ok(Response::Data(serde_json::json!(now)));
     }
     let cluster = current(server).await?;
     let it = Asked {
@@ -199,7 +203,11 @@ impl Asked {
                 let now = times::text(server, now).await?;
                 return passing(format!("{text} lies in the future; the last target is {now}"));
             }
-            self.ask_primary(Inquiry::Archive).await;
+            let end = self.ask_primary(Inquiry::Archive).await.and_then(|it| it.end);
+            if let Some(end) = end.filter(|end| matches!(target, Target::Lsn(lsn) if lsn > *end)) {
+                let end = lsn_text(end);
+                return passing(format!("{text} lies in the future; the last target is {end}"));
+            }
             self.begin(self.present(), kind, id, false).await?;
         }
         Ok(vec![format!("restoring to {text} on {name}; the cluster goes on serving")])
@@ -345,9 +353,13 @@ impl Asked {
         let is_free =
             eras.stage() == Some(Stage::Closed) || found.is_some_and(|it| it.is_unchanged);
         let mut lines = vec![format!("lost: all commits since the {what}{}", self.end_of_wal())];
-        lines.extend(losses(self.ask_primary(Inquiry::Slots).await.as_ref()));
+        let readers = self.ask_primary(Inquiry::Slots).await;
+        lines.extend(losses(readers.as_ref()));
         let loss = if is_free {
             lines = vec![format!("no commit has followed the {what}, so none is lost")];
+            let logical = readers.iter().flat_map(|it| slots(it, true));
+            lines
+                .extend(listed("logical slots that are lost unless a standby had a copy", logical));
             if lose_commits { Loss::Commits } else { Loss::None }
         } else if self.primary().is_none() && self.cluster.rule.standbys == 0 {
             lines.push(format!("{name} has taken commits alone; make sure that it does not run"));
@@ -365,7 +377,7 @@ impl Asked {
 
     async fn finish(&self) -> Result<Vec<String>> {
         self.check_idle()?;
-        if self.cluster.eras.kept.is_empty() {
+        if self.cluster.eras.kept.is_empty() && self.cluster.eras.failure.is_none() {
             return Ok(vec!["the servers keep no other database".to_owned()]);
         } else if let Some(it) =
             self.servers.iter().find(|it| it.role != Role::Unknown && !it.works())

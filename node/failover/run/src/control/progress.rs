@@ -34,7 +34,11 @@ pub(super) fn operation(keeper: &Keeper) -> Option<String> {
 
 pub(super) fn of(keeper: &Keeper, servers: &[Status]) -> Progress {
     let eras = keeper.eras().cloned().unwrap_or_default();
-    let note = |it: &Status| (!it.note.is_empty()).then(|| format!("  {}: {}", it.name, it.note));
+    let note = |it: &Status| {
+        // The standbys would report the planned stop of the primary as a failure.
+        let only_waits = eras.stage() == Some(Stage::Due) && it.role == Role::Standby;
+        (!it.note.is_empty() && !only_waits).then(|| format!("  {}: {}", it.name, it.note))
+    };
     // A server that is away, or fails again and again, must not keep the command from ending.
     let is_busy = |it: &Status| {
         let has_waste = it.shelves.iter().flatten().any(|era| eras.is_over(*era));

@@ -40,6 +40,7 @@ struct Database {
 /// The results so far. They outlast a start of PostgreSQL, until they are replaced.
 #[derive(Default)]
 pub(super) struct Survey {
+    era: u64,
     generation: Option<(JobId, u64)>,
     due: Option<Instant>,
     shared: Option<Shared>,
@@ -83,6 +84,10 @@ impl Defects {
 
 pub(super) async fn check(server: &Duties, survey: &mut Survey) -> Result<()> {
     let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
+    let era = server.keeper().notes().era;
+    if survey.era != era {
+        *survey = Survey { era, ..Survey::default() };
+    }
     // After a start of all servers, the first appointment needs the result.
     if survey.shared.is_none() {
         server.when(|keeper| keeper.supervisor().is_some() || keeper.fate().is_some()).await;

@@ -9,9 +9,10 @@ use pgraft_failover::{Appointment, Position, Query, Target};
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::keeper::Keeper;
+use tokio::time::{Instant, sleep};
 
 use super::backups::{self, Backup, LABEL};
-use super::{Workshop, times};
+use super::{RETRY, Workshop, times};
 use crate::directory::WAL;
 use crate::files;
 use crate::postgres::children::run_tool;
@@ -47,7 +48,8 @@ impl Archive<'_> {
         if !self.shelf.join("global").exists() {
             // pgBackRest needs a control file to find the archive.
             let absolute = line.replace(INCOMING, &incoming.to_string_lossy());
-            command = self.server.programs.shell(&absolute, self.shelf);
+            command = self.server.programs.shell(&absolute, &self.server.options.pgdata);
+            command.env("PGBACKREST_ARCHIVE_ASYNC", "n").current_dir(self.shelf);
         }
         let fetched = run_tool("restore_command", self.server.as_side(&mut command)).await;
         aside(move || match fetched {
@@ -91,8 +93,12 @@ impl Archive<'_> {
         let (server, start) = (self.server, backup.start.lsn);
         let control = server.programs.control_data(self.shelf).await?;
         let (label, marks) = (self.shelf.join(LABEL), Marks::new(self.shelf, control.sizes().0));
-        let is_of_standby = backups::field(&fs::read_to_string(&label).at(&label)?, "BACKUP FROM")
-            == Some("standby");
+        let label = fs::read_to_string(&label).at(&label)?;
+        let is_of_standby = backups::field(&label, "BACKUP FROM") == Some("standby");
+        // The label has whole seconds, and the WAL shows no commit from before the backup.
+        let began = times::parse(server, backups::field(&label, "START TIME").unwrap_or_default());
+        let sure_us = began.await.map_or(u64::MAX, |us| us + 1_000_000);
+        let needs_commit = matches!(self.target, Target::Time(us) if us < sure_us);
         let reader = Reader::new(self.shelf.join(WAL), path.clone(), control.sizes());
         let backup = (start, is_of_standby.then(|| control.consistent_at().lsn));
         let mut search =
@@ -109,6 +115,9 @@ impl Archive<'_> {
             match finding {
                 Finding::NeedsMore => continue,
                 Finding::TooNew => return Ok(None),
+                Finding::Reached if needs_commit && search.cut.commit_us.is_none() => {
+                    return Ok(None);
+                }
                 Finding::NewTablespace => {
                     why = "a tablespace was created then, so a later target needs a later backup"
                         .to_owned()
@@ -141,11 +150,18 @@ impl Archive<'_> {
             }
             _ => false,
         };
-        self.server.within(ARCHIVER_LIMIT, |keeper| !is_on_its_way(keeper)).await;
-        // A backup can have its own WAL.
-        self.fetch(marks, name)
-            .await
-            .or_else(|why| marks.file(name).exists().then_some(()).ok_or(why))
+        let began = Instant::now();
+        loop {
+            let may_come = is_on_its_way(&self.server.keeper()) && began.elapsed() < ARCHIVER_LIMIT;
+            let fetched = self.fetch(marks, name).await;
+            // A backup can have its own WAL, and the archiver may have written only a part so far.
+            if marks.file(name).metadata().is_ok_and(|it| it.len() == marks.segment_bytes) {
+                return Ok(());
+            } else if !may_come {
+                return fetched.and(passing("its file is incomplete"));
+            }
+            sleep(RETRY).await;
+        }
     }
 }
 

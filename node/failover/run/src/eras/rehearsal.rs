@@ -10,10 +10,10 @@ use crate::directory::{WAL, contents, major_of};
 use crate::files::{self, megabytes};
 use crate::layout::{self, Layout};
 use crate::link::protocol::{Findings, Inquiry};
-use crate::postgres::children::{run_reading, run_tool};
-use crate::postgres::programs::Programs;
+use crate::postgres::children::{WRITER, run_reading, run_tool};
+use crate::postgres::programs::{Programs, parse_lsn};
 use crate::postgres::scan;
-use crate::postgres::settings::Configured;
+use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
 use crate::postgres::timelines::Timelines;
 use crate::scope::{self, aside};
 use crate::trouble::{Result, passing};
@@ -49,8 +49,8 @@ async fn inquire(server: &Workshop, inquiry: Inquiry, found: &mut Findings) -> R
         Inquiry::Slots => Ok(()),
         // The commit shows that the archive has all earlier ones.
         Inquiry::Archive => {
-            sql::run(server, &format!("BEGIN; {}; COMMIT; SELECT pg_switch_wal()", sql::FLUSH))
-                .await
+            let switch = format!("BEGIN; {}; COMMIT; SELECT pg_switch_wal()", sql::FLUSH);
+            sql::row(server, &switch).await.map(|row| found.end = parse_lsn(&row.concat()))
         }
         Inquiry::Restore => check_shelf(server),
         Inquiry::Undo(era) => {
@@ -173,8 +173,10 @@ async fn rehearse(
         );
     }
     let mut psql = upgrade::client(server, &new, "psql");
+    // The end of a writer would kill the second server, too.
+    psql.env_remove(WRITER);
     psql.args("-Xq -o /dev/null -v VERBOSITY=terse -d postgres -h".split(' ')).arg(server.side());
-    psql.args(["-p", &PORT.to_string(), "-U", &owner, "-c", "LOAD 'pgraft'", "-c", "SELECT"]);
+    psql.args(["-p", &PORT.to_string(), "-U", &owner, "-c", "SELECT"]);
     if loads {
         let mut dump = upgrade::client(server, &new, "pg_dumpall");
         dump.args([
@@ -190,6 +192,9 @@ async fn rehearse(
     }
     let (mut postgres, mut errors) = (new.tool("postgres"), Vec::new());
     postgres.args(upgrade::server_options(server, &configured, &shelf).await?).arg("--fsync=off");
+    // CREATE EXTENSION needs the library, which must neither start a node nor reach ours.
+    postgres.arg(format!("--{PRELOAD}={}", with_pgraft(configured.get(PRELOAD))));
+    postgres.arg(format!("--pgraft.node_socket={}/none", server.side().display()));
     let expected = format!("role \"{owner}\" already exists");
     let note = |line: &str| {
         errors.extend(

@@ -178,6 +178,7 @@ async fn show(server: &Workshop, it: &Operation, shelf: &Path, cut: Cut) -> Resu
         server.doing.replace(format!("to read the restored database, run: {login}"));
         server.leave(it, Stage::Preparing, Step::Pass(Stage::Preparing, report)).await;
         server.when(|keeper| keeper.operation().is_some_and(|now| now.stage > Stage::Ready)).await;
+        server.doing.take();
         Ok(())
     };
     server.with_server((command, shelf), work).await?;

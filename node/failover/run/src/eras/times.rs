@@ -15,15 +15,24 @@ async fn date(zone: &str, text: &str, format: &str) -> Result<String> {
 
 /// Microseconds since 1970. A time without a zone has that of the server's log.
 pub(crate) async fn parse(server: &Workshop, text: &str) -> Result<u64> {
+    parse_in(&server.setting("log_timezone").await?, text).await
+}
+
+async fn parse_in(own: &str, text: &str) -> Result<u64> {
     let is_zone =
         |name: &str| name.contains('/') && Path::new("/usr/share/zoneinfo").join(name).is_file();
-    let (text, own) =
-        (text.trim().trim_matches(['\'', '"']), server.setting("log_timezone").await?);
-    let (time, zone) = text.rsplit_once(' ').filter(|it| is_zone(it.1)).unwrap_or((text, &own));
+    let text = text.trim().trim_matches(['\'', '"']);
+    let (time, zone) = text.rsplit_once(' ').filter(|it| is_zone(it.1)).unwrap_or((text, own));
     // `date` would complete a lone number or day, and would guess the order of day and month.
-    let is_clear =
-        (time.contains(':') || time.ends_with(" ago") || time == "now") && !time.contains('/');
+    // It applies "ago" only to the last unit, and takes "- 5" for a zone.
+    let numbers = time.split(|it: char| !it.is_ascii_digit()).filter(|it| !it.is_empty()).count();
+    let is_clear = (time.contains(':') || (time.ends_with(" ago") && numbers < 2) || time == "now")
+        && !["/", "- ", "+ "].iter().any(|it| time.contains(it));
     match date(zone, time, "+%s%6N").await.ok().and_then(|us| us.parse().ok()) {
+        Some(us) if is_clear && is_repeated(zone, time, us / 1_000_000).await => passing(format!(
+            "{text:?} occurs twice in {zone}, because the clocks were set back; write it with its \
+             offset from UTC, such as +02"
+        )),
         Some(us) if is_clear => Ok(us),
         _ => passing(format!(
             "{text:?} is neither a time of day nor a position in the WAL; write for example \
@@ -32,7 +41,34 @@ pub(crate) async fn parse(server: &Workshop, text: &str) -> Result<u64> {
     }
 }
 
+/// Whether a time of day has no zone, and the clocks also show it an hour earlier or later.
+async fn is_repeated(zone: &str, time: &str, seconds: u64) -> bool {
+    let clock = async |seconds: u64| date(zone, &format!("@{seconds}"), "+%T").await;
+    // `date` refuses a second zone.
+    time.contains(':')
+        && date(zone, &format!("{time} Z"), "+%T").await.is_ok()
+        && [clock(seconds.saturating_sub(3_600)).await, clock(seconds + 3_600).await]
+            .contains(&clock(seconds).await)
+}
+
 pub(crate) async fn text(server: &Workshop, us: u64) -> Result<String> {
     let seconds = format!("@{}.{:06}", us / 1_000_000, us % 1_000_000);
     date(&server.setting("log_timezone").await?, &seconds, "+%F %T.%6N%:z").await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn no_time_is_guessed() {
+        let parse = async |text| parse_in("CET-1CEST,M3.5.0,M10.5.0/3", text).await;
+        for text in ["30 minutes 1 hour ago", "10:00 - 5 minutes", "2026-10-25 02:30"] {
+            assert!(parse(text).await.is_err(), "{text}");
+        }
+        for text in ["90 minutes ago", "now", "2026-10-25 03:00", "2026-10-25 02:30 CET"] {
+            assert!(parse(text).await.is_ok(), "{text}");
+        }
+        assert_eq!(parse("2026-10-25 02:30+02").await, Ok(1_792_888_200_000_000));
+    }
 }

@@ -139,7 +139,7 @@ pub(crate) async fn command(
         let all = quoted(&server_options(server, &configured, pgdata).await?);
         command.args([flags[0], &format!("{all} -p {port}"), flags[1], &port.to_string()]);
     }
-    command.args(links.then_some("--link")).args(live_port.map(|_| "--check"));
+    command.args(links.then_some("--link")).arg(live_port.map_or("--no-sync", |_| "--check"));
     command.arg(format!(
         "--jobs={}",
         std::thread::available_parallelism().map_or(1, |it| it.get().min(8))

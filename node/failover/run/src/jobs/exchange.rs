@@ -6,7 +6,7 @@ use std::time::Duration;
 use pgraft_failover::{Command, Kind, Loss, Position, Step};
 use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::keeper::{Condition, Notes};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{Jobs, leaving};
 use crate::directory::{self, NEW, major_of};
@@ -66,8 +66,12 @@ pub(super) async fn convert(server: &Jobs) -> Result<u64> {
     let shelf = layout::shelf(&options.pgdata, it.era.number);
     let mut command = upgrade::command(server, &it.era, links, None).await?;
     let show = |line: &str| drop(server.progress.replace(format!("pg_upgrade: {line}")));
+    let (new, began) = (Programs::at(it.era.bindir.as_ref()).await?, Instant::now());
     upgrade::run(server.as_writer(&mut command), shelf.clone(), show).await?;
-    let control = Programs::at(it.era.bindir.as_ref()).await?.control_data(&shelf).await?;
+    // After its own sync, `pg_upgrade` would start the server once more, with `fsync = off`.
+    new.sync(&shelf).await?;
+    tracing::info!("pg_upgrade has taken {:.2?}", began.elapsed());
+    let control = new.control_data(&shelf).await?;
     let end = Position {
         timeline: control.timeline(),
         lsn: control.number("Latest checkpoint location"),

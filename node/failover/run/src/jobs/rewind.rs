@@ -13,6 +13,7 @@ use crate::link::protocol::{Purpose, dial};
 use crate::postgres::children::run_reading;
 use crate::postgres::own_files;
 use crate::scope::aside;
+use crate::shelves;
 use crate::trouble::Result;
 
 const FLUSH_LIMIT: Duration = Duration::from_secs(1);
@@ -45,6 +46,13 @@ impl Said {
 
 pub(super) async fn rewind(server: &Jobs) -> Outcome {
     let options = &server.surroundings().options;
+    if let Some(kept) = aside(|| shelves::inner_part(options)).await {
+        let why = format!(
+            "it would delete the kept database in {}, so this server needs a copy",
+            kept.display()
+        );
+        return Outcome::NotRewound(Rewind::Unchanged, why);
+    }
     server.tried(
         "the replacement of read-only files",
         aside(|| own_files::make_writable(options)).await,

@@ -104,6 +104,8 @@ pub(crate) enum Inquiry {
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct Findings {
+    /// The end of the WAL that is on its way to the archive.
+    pub(crate) end: Option<u64>,
     /// What would stop the operation.
     pub(crate) problems: Vec<String>,
     /// The operator's slots: the name, whether it is logical, and whether it is in use.

@@ -13,7 +13,9 @@ const BACKUP_END: (u8, u8) = (0, 0x50);
 const NEW_LIMITS: (u8, u8) = (0, 0x60);
 const COMMITS: [(u8, u8); 2] = [(1, 0), (1, 0x30)];
 const NEW_TABLESPACE: (u8, u8) = (5, 0);
-const CHANGES_OF_ROWS: [(u8, u8); 5] = [(10, 0), (10, 0x10), (10, 0x20), (10, 0x40), (9, 0x50)];
+/// In tables and in sequences.
+const CHANGES_OF_ROWS: [(u8, u8); 6] =
+    [(10, 0), (10, 0x10), (10, 0x20), (10, 0x40), (9, 0x50), (15, 0)];
 /// The files that `ANALYZE` writes: those of two catalogs, and of their TOAST tables.
 const STATISTICS: [u32; 4] = [2619, 2840, 3429, 3430];
 

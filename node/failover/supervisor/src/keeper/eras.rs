@@ -2,7 +2,9 @@
 //! server whose database is not that of the cluster's era puts it on a *shelf*, together with its
 //! notes. It then takes the database of that era from its shelf, or else copies the primary.
 
-use pgraft_failover::{Command, Eras, Operation, Position, Stage, Step};
+use pgraft_failover::{
+    Command, Eras, Fitness, Kind, Left, Loss, Operation, Position, Stage, Statement, Step,
+};
 
 use super::Keeper;
 use super::job::{Job, Outcome, Stop};
@@ -23,6 +25,8 @@ const PAUSE_MS_MAX: u32 = 600_000;
 pub(super) struct Gap {
     age_ms: u32,
     silent_ms: u32,
+    /// How long this server has taken no part in the protocol.
+    absent_ms: u32,
     failures_before: u64,
 }
 
@@ -92,6 +96,8 @@ impl Keeper {
         let works = self.run.is_counting || self.primary_end().is_some();
         let (gap, is_closed) = (&mut self.gap, stage == Some(Stage::Closed));
         gap.silent_ms = if is_closed && !works { gap.silent_ms.saturating_add(ms) } else { 0 };
+        let is_absent = self.run.supervisor.is_none();
+        gap.absent_ms = if is_absent { gap.absent_ms.saturating_add(ms) } else { 0 };
         if !is_closed {
             gap.failures_before = self.failures.count;
         }
@@ -117,6 +123,23 @@ impl Keeper {
             return None;
         };
         Some(Command::Era(it.era.number, step))
+    }
+
+    /// Damaged data directories must not hold up the operation that replaces them. When its leases
+    /// and promises are over, a server that cannot start states what a blank one would.
+    pub(super) fn leave_if_broken(&self) -> Option<Command> {
+        let (from, cluster) = (self.id?, self.cluster.as_ref()?);
+        let it = self.operation().filter(|it| it.stage == Stage::Due)?;
+        let is_due = matches!(it.kind, Kind::Restore { .. } | Kind::Undo(Loss::Commits))
+            && self.run.supervisor.is_none()
+            && self.failures.since_start > 0
+            && self.gap.absent_ms / 2 > cluster.failover_after_ms
+            && self.lent_ms() == 0
+            && !self.is_leaving()
+            && cluster.left(from).is_none();
+        let (position, run) = (Position::default(), self.setup.first_run);
+        let statement = Statement::Leave(Left { position, fitness: Fitness::Blank, run });
+        is_due.then_some(Command::State { from, ticket: cluster.ticket(from), statement })
     }
 
     /// A data directory that is half moved must not be examined.
