@@ -100,6 +100,8 @@ pub(crate) struct Cluster<'a> {
     pub(crate) members: BTreeMap<u64, Member>,
     pub(crate) disks: Vec<Disk>,
     pub(crate) is_skipped: bool,
+    /// After a major upgrade, the WAL begins anew with this timeline.
+    pub(crate) first_timeline: u32,
     /// Those of checkers that only this scenario has.
     pub(crate) verdicts: Verdicts,
     /// What the checker for transactions has found at the end.
@@ -134,6 +136,7 @@ impl<'a> Cluster<'a> {
             members: BTreeMap::new(),
             disks: Vec::new(),
             is_skipped: false,
+            first_timeline: 0,
             verdicts: Vec::new(),
             cycles: Vec::new(),
             fresh: Vec::new(),

@@ -47,8 +47,10 @@ pub(crate) fn check(cluster: &mut Cluster<'_>) -> Result<Verdicts, String> {
     await_replay(cluster, primary)?;
     let history = cluster.journal.answered_since(0);
     let mut verdicts = check_transactions(cluster, check::durability(&history, &rows))?;
+    let mut in_wal = cluster.journal.answered_since(0);
+    in_wal.retain(|it| it.timeline >= cluster.first_timeline);
     verdicts.extend([
-        ("succession", check::succession(&history, &timelines::histories(&folders[0].1)?)),
+        ("succession", check::succession(&in_wal, &timelines::histories(&folders[0].1)?)),
         ("one primary", check::one_primary(&history)),
         ("tables", check::equal_tables(&digests)),
         ("timelines", timelines),

@@ -20,12 +20,15 @@ pub struct Options {
     /// rolling upgrade [default: the same version in another folder].
     #[arg(long, value_name = "FOLDER")]
     pub upgrade_from: Option<PathBuf>,
+    /// With --failover: the programs of PostgreSQL 18 with the extension, for the major upgrades.
+    #[arg(long, value_name = "FOLDER")]
+    pub upgrade_to: Option<PathBuf>,
     /// With --failover: the files pgraft, pgraft-compile and libpgraft.so of an earlier release,
     /// for the scenario upgrade.
     #[arg(long, value_name = "FOLDER")]
     pub release: Option<PathBuf>,
-    /// With --failover: the points of the scenario all-steps, by words in their names, or as a part
-    /// such as 1/3 [default: all].
+    /// With --failover: the points of all-steps and era-steps, by words in their names, or as a
+    /// part such as 1/3 [default: all].
     #[arg(long, value_name = "WORDS")]
     pub points: Vec<String>,
 }
@@ -61,6 +64,7 @@ impl Options {
             self.full.then(|| " --full".to_owned()),
             self.repeat.map(|times| format!(" --repeat {times}")),
             self.upgrade_from.as_ref().map(|from| format!(" --upgrade-from {}", from.display())),
+            self.upgrade_to.as_ref().map(|to| format!(" --upgrade-to {}", to.display())),
             self.release.as_ref().map(|from| format!(" --release {}", from.display())),
         ];
         let points = self.points.iter().map(|words| format!(" --points {words:?}"));

@@ -10,6 +10,7 @@ mod disks;
 mod doors;
 mod drift;
 mod effects;
+mod eras;
 mod expiry;
 mod founding;
 mod fresh;
@@ -172,6 +173,11 @@ static ALL: &[Scenario] = &[
     scenario(38, "fresh-pools", THREE, fresh::two_pools),
     scenario(38, "fresh-soak", harsh(THREE), fresh::soak),
     Scenario { planted: Some("fresh reads"), ..scenario(38, "canary-old", THREE, fresh::missing) },
+    scenario(39, "restore-plain", THREE, eras::restore::plain),
+    scenario(39, "restore-pgbackrest", THREE, eras::restore::pgbackrest),
+    scenario(40, "major-upgrade", THREE, eras::upgrade::and_back),
+    scenario(40, "major-of-two", TWO, eras::upgrade::among_restores),
+    scenario(40, "major-alone", THREE, eras::upgrade::alone),
     scenario(0, "upgrade", THREE, planned::upgrade),
     scenario(0, "accidents", THREE, operators::accidents),
     scenario(0, "founded-again", THREE, operators::founded_again),
@@ -179,7 +185,8 @@ static ALL: &[Scenario] = &[
     scenario(0, "alerts", THREE, monitoring::alerts),
     scenario(0, "bad-input", THREE, refusals::bad_input),
     scenario(0, "steps", THREE, steps::few),
-    scenario(0, ALL_STEPS, THREE, steps::all),
+    scenario(0, SWEEPS[0], THREE, steps::all),
+    scenario(0, SWEEPS[1], harsh(THREE), eras::sweep::run),
     scenario(0, "soak", harsh(THREE), soak::soak),
     Scenario { planted: Some(DURABILITY), ..scenario(0, "canary", TWO, witness::forced_loss) },
     Scenario {
@@ -188,8 +195,8 @@ static ALL: &[Scenario] = &[
     },
 ];
 
-/// It takes hours, so it runs only if it is named.
-const ALL_STEPS: &str = "all-steps";
+/// They take hours, so they run only if they are named.
+const SWEEPS: [&str; 2] = ["all-steps", "era-steps"];
 /// The scenarios of `--quick`.
 const QUICK: &str =
     "kills,cut-off,switchovers,power-founding,prepared,doors,bad-input,steps,canary,canary-sync";
@@ -197,7 +204,7 @@ const QUICK: &str =
 /// The scenarios for a list of names, numbers and ranges of numbers, in their usual order.
 pub(crate) fn select(list: Option<&str>, quick: bool) -> Result<Vec<&'static Scenario>, String> {
     let Some(list) = list.or(quick.then_some(QUICK)) else {
-        return Ok(ALL.iter().filter(|it| it.name != ALL_STEPS).collect());
+        return Ok(ALL.iter().filter(|it| !SWEEPS.contains(&it.name)).collect());
     };
     let matches = |scenario: &Scenario, word: &str| {
         let (first, last) = word.split_once('-').unwrap_or((word, word));
@@ -269,7 +276,7 @@ mod tests {
             "canary",
         ];
         assert_eq!(names(Some("canary,abandon,2-3,1,cut-off"), true), expected);
-        assert_eq!(names(None, false).len(), ALL.len() - 1);
+        assert_eq!(names(None, false).len(), ALL.len() - SWEEPS.len());
         assert_eq!(names(None, true).len(), QUICK.split(',').count());
         for word in ["", "0", "99", "3-2", "kill"] {
             let error = select(Some(&format!("2,{word}")), false).err().unwrap();

@@ -25,6 +25,7 @@ DEMO = "scripts/demo scripts/cluster scripts/parts/failover/ scripts/parts/clust
 FAILOVER = f"{SERVER} pgraft-failover-chaos"
 HARNESS = "pgraft-servers chaos/deployments/"
 PACKAGES = f"{SERVER} {HARNESS} scripts/package scripts/parts/copyright scripts/kubernetes/"
+TO_18 = '--upgrade-to "$(dirname "$(pg_config_of 18)")"'
 TESTS = "extension tests"
 TRANSACTIONS = "pgraft-chaos chaos/deployments/test-transactions docs/TRANSACTIONS.md"
 
@@ -109,7 +110,12 @@ def all_steps(packages: Iterable[str]) -> list[Step]:
                              FAILOVER, "extension scenarios")),
             failover("failover-operation", "shared settings, restarts, pools and Patroni's paths", "33-36",
                      needs="tools", more="docs/CLUSTER.md scripts/package-files/"),
-            failover("failover-reads", "fresh reads", "37-99 --seconds 90", needs="tools", more="docs/FRESH_READS.md"),
+            failover("failover-reads", "fresh reads", "37-38 --seconds 90", needs="tools", more="docs/FRESH_READS.md"),
+            failover("failover-eras", "restores and major upgrades", f"39-99 {TO_18}", "17", "tools extensions"),
+            failover("failover-eras-14", "pgBackRest's restores, and an upgrade from PostgreSQL 14",
+                     f"restore-pgbackrest,major-upgrade {TO_18}", "14", "tools extensions"),
+            for_release(failover("failover-era-steps", "failures and power cuts in restores and upgrades",
+                                 f"era-steps {TO_18}", "17", "extensions")),
             *(
                 for_release(failover(f"failover-{major}", f"scenarios with PostgreSQL {major}", some, str(major),
                                      "tools extensions"))
@@ -124,6 +130,8 @@ def all_steps(packages: Iterable[str]) -> list[Step]:
                  f"{SERVER} pgraft-cluster-tests+", f"tools extensions {TESTS}"),
             deployment("packages", "the packages in a fresh Debian", f"{PACKAGES} pgraft-check", "packaging", "--built"),
             deployment("debian", "the page for Debian", f"{PACKAGES} docs/DEBIAN.md", "packaging", "target/package"),
+            deployment("debian-major", "a major upgrade of Debian's clusters", f"{SERVER} scripts/package-files/",
+                       "extensions", '"$(pg_config_of 17)" "$(pg_config_of 18)"'),
             deployment("migration", "from Patroni and back, and a major upgrade",
                        f"{SERVER} {HARNESS} scripts/package-files/ docs/MIGRATION.md", "extensions"),
             deployment("patroni", "pgraft as the store of Patroni", f"{SERVER} {HARNESS} docs/HIGH_AVAILABILITY.md"),

@@ -18,24 +18,70 @@ use crate::timelines::names;
 const BACKLOG: usize = 6;
 
 /// Shell commands. `$PGDATA` is the data directory.
-struct Tool {
+pub(super) struct Tool {
     archive: String,
     fetch: String,
-    backup: String,
+    pub(super) backup: String,
     restore: String,
 }
 
-/// With the command of PostgreSQL's manual, which fails if the file exists.
+impl Tool {
+    /// With the command of PostgreSQL's manual, which fails if the file exists.
+    pub(super) fn plain(cluster: &Cluster<'_>) -> Tool {
+        let (archive, backup) = (cluster.folder.join("archive"), cluster.folder.join("backup"));
+        cluster.site.installation.folder(&archive);
+        let (folder, backup, host) = (archive.display(), backup.display(), network::host(1));
+        Tool {
+            archive: format!("test ! -f {folder}/%f && cp %p {folder}/%f"),
+            fetch: format!("cp {folder}/%f %p 2> /dev/null"),
+            backup: format!("pg_basebackup -h {host} -U postgres -c fast -D {backup}"),
+            restore: format!("cp -a {backup}/. $PGDATA && touch $PGDATA/recovery.signal"),
+        }
+    }
+
+    pub(super) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<Option<Tool>, String> {
+        let major = cluster.site.installation.major;
+        let version = run(std::process::Command::new("pgbackrest").arg("version"));
+        let minor = version.ok().and_then(|it| it.split('.').nth(1)?.trim().parse::<u32>().ok());
+        let needed = [(16, 48), (17, 53), (18, 55)].into_iter().find(|it| it.0 == major);
+        if minor < Some(needed.map_or(36, |it| it.1)) {
+            cluster.is_skipped = true;
+            cluster.note(format!("this needs a pgBackRest that knows PostgreSQL {major}"));
+            return Ok(None);
+        }
+        let (folder, home) =
+            (cluster.folder.join("pgbackrest"), cluster.members[&1].home.display());
+        cluster.site.installation.folder(&folder);
+        let config = folder.join("pgbackrest.conf");
+        let paths =
+            ["repo1", "lock"].map(|name| format!("{name}-path={}/{name}", folder.display()));
+        let settings =
+            "log-level-file=off\ncompress-type=none\nstart-fast=y\n[main]\npg1-user=postgres";
+        let text = format!("[global]\n{}\n{settings}\npg1-socket-path={home}\n", paths.join("\n"));
+        fs::write(&config, text).map_err(at(&config))?;
+        // The libraries of this PostgreSQL are not those of the system.
+        let environment = "env -u LD_LIBRARY_PATH PGBACKREST_PG1_PATH=${PGDATA:-$PWD}";
+        let program =
+            format!("{environment} pgbackrest --config={} --stanza=main", config.display());
+        Ok(Some(Tool {
+            archive: format!("{program} archive-push %p"),
+            fetch: format!("{program} archive-get %f %p"),
+            backup: format!("{program} stanza-create && {program} backup && {program} check"),
+            restore: format!("{program} restore"),
+        }))
+    }
+
+    pub(super) fn configure(&self, cluster: &mut Cluster<'_>) {
+        let wait = "while [ -e ../hold ]; do sleep 0.2; done";
+        let archive = format!("archive_command={wait}; {}", self.archive).leak();
+        let fetch = format!("restore_command={}", self.fetch).leak();
+        let settings = ["archive_mode=on", archive, fetch];
+        cluster.members.values_mut().for_each(|member| member.settings.extend(settings));
+    }
+}
+
 pub(super) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let (archive, backup) = (cluster.folder.join("archive"), cluster.folder.join("backup"));
-    cluster.site.installation.folder(&archive);
-    let (folder, backup, host) = (archive.display(), backup.display(), network::host(1));
-    let tool = Tool {
-        archive: format!("test ! -f {folder}/%f && cp %p {folder}/%f"),
-        fetch: format!("cp {folder}/%f %p 2> /dev/null"),
-        backup: format!("pg_basebackup -h {host} -U postgres -c fast -D {backup}"),
-        restore: format!("cp -a {backup}/. $PGDATA && touch $PGDATA/recovery.signal"),
-    };
+    let (tool, archive) = (Tool::plain(cluster), cluster.folder.join("archive"));
     survives(cluster, &tool)?;
     // The comparison must notice a gap among the history files, which PostgreSQL does not report.
     let is_skipped =
@@ -47,33 +93,7 @@ pub(super) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
 }
 
 pub(super) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let major = cluster.site.installation.major;
-    let version = run(std::process::Command::new("pgbackrest").arg("version"));
-    let minor = version.ok().and_then(|it| it.split('.').nth(1)?.trim().parse::<u32>().ok());
-    let needed = [(16, 48), (17, 53), (18, 55)].into_iter().find(|it| it.0 == major);
-    if minor < Some(needed.map_or(36, |it| it.1)) {
-        cluster.is_skipped = true;
-        cluster.note(format!("this needs a pgBackRest that knows PostgreSQL {major}"));
-        return Ok(());
-    }
-    let (folder, home) = (cluster.folder.join("pgbackrest"), cluster.members[&1].home.display());
-    cluster.site.installation.folder(&folder);
-    let config = folder.join("pgbackrest.conf");
-    let paths = ["repo1", "lock"].map(|name| format!("{name}-path={}/{name}", folder.display()));
-    let settings =
-        "log-level-file=off\ncompress-type=none\nstart-fast=y\n[main]\npg1-user=postgres";
-    let text = format!("[global]\n{}\n{settings}\npg1-socket-path={home}\n", paths.join("\n"));
-    fs::write(&config, text).map_err(at(&config))?;
-    // The libraries of this PostgreSQL are not those of the system.
-    let environment = "env -u LD_LIBRARY_PATH PGBACKREST_PG1_PATH=${PGDATA:-$PWD}";
-    let program = format!("{environment} pgbackrest --config={} --stanza=main", config.display());
-    let tool = Tool {
-        archive: format!("{program} archive-push %p"),
-        fetch: format!("{program} archive-get %f %p"),
-        backup: format!("{program} stanza-create && {program} backup && {program} check"),
-        restore: format!("{program} restore"),
-    };
-    survives(cluster, &tool)
+    Tool::pgbackrest(cluster)?.map_or(Ok(()), |tool| survives(cluster, &tool))
 }
 
 fn shell(cluster: &Cluster<'_>, line: &str, pgdata: &Path) -> Result<(), String> {
@@ -82,10 +102,8 @@ fn shell(cluster: &Cluster<'_>, line: &str, pgdata: &Path) -> Result<(), String>
 
 fn survives(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<(), String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
-    let wait = "while [ -e ../hold ]; do sleep 0.2; done";
-    let archive = format!("archive_command={wait}; {}", tool.archive).leak();
-    let fetch = format!("restore_command={}", tool.fetch).leak();
-    let settings = ["archive_mode=on", archive, fetch, "wal_keep_size=1MB", "min_wal_size=2MB"];
+    tool.configure(cluster);
+    let settings = ["wal_keep_size=1MB", "min_wal_size=2MB"];
     cluster.members.values_mut().for_each(|member| member.settings.extend(settings));
     let [a, ..] = begin_three(cluster)?;
     cluster.slow_clients_down();
@@ -143,7 +161,7 @@ fn wipe(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
     cluster.recover().map(drop)
 }
 
-fn hold(cluster: &Cluster<'_>, node: u64, holds: bool) -> Result<(), String> {
+pub(super) fn hold(cluster: &Cluster<'_>, node: u64, holds: bool) -> Result<(), String> {
     let file = cluster.members[&node].home.join("hold");
     if holds { fs::write(&file, "") } else { fs::remove_file(&file) }.map_err(at(&file))
 }

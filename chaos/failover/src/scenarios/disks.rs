@@ -13,7 +13,7 @@ use crate::site::at;
 const ROWS: &str = "SELECT count(*) FROM far";
 
 /// A new file system, with a folder `lost+found` that only root can read.
-fn mount(cluster: &mut Cluster<'_>, folder: &Path) -> Result<(), String> {
+pub(super) fn mount(cluster: &mut Cluster<'_>, folder: &Path) -> Result<(), String> {
     use std::os::unix::fs::DirBuilderExt as _;
     std::fs::create_dir_all(folder).map_err(at(folder))?;
     cluster.disks.push(Disk::in_memory(folder, 1024)?);

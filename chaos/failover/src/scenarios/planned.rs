@@ -118,6 +118,7 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
         member.settings.push(library);
     }
     let [a, b, c] = begin_three(cluster)?;
+    cluster.slow_clients_down();
     let is_old = format!("SELECT pg_read_file('/proc/self/maps') ~ '{}'", old.display());
     cluster.without(&[COPY], &[a, b, c], |cluster| {
         for node in [b, c, a] {
@@ -130,6 +131,13 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
                 cluster.lead(node)?;
             }
             require(cluster.sql(node, &is_old)? == "f", "the new extension is not loaded")?;
+            // Only an upgraded machine begins a restore, which then finds no archive.
+            let older = format!("n{a} runs an older pgraft");
+            let bindir = format!("upgrade --bindir {}", cluster.members[&a].bindir.display());
+            for (words, last) in [("restore --to now", "is empty"), (&bindir, "a later one")] {
+                let said = super::refusal(cluster.pgraft(node, &format!("failover {words}")))?;
+                require_words(&said, &[if node == a { last } else { &older }])?;
+            }
             let since_us = cluster.kill(&[node]);
             cluster.takeover(since_us, node)?;
             cluster.recover()?;

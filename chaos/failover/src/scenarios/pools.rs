@@ -15,7 +15,7 @@ use crate::site::at;
 const NAMED: &str = "\nnamed = dbname=postgres application_name='it''s host=x port=1'\n";
 
 /// Starts a PgBouncer on each server. The file `trouble` has shell commands for each call.
-fn begin(cluster: &mut Cluster<'_>) -> Result<Option<Vec<Process>>, String> {
+pub(super) fn begin(cluster: &mut Cluster<'_>) -> Result<Option<Vec<Process>>, String> {
     let Some([program]) = tools::find(cluster, ["pgbouncer"]) else { return Ok(None) };
     let shipped = tools::document("scripts/package-files/pgraft-pgbouncer")?;
     let script = tools::write(cluster, "pgraft-pgbouncer", &shipped)?;
@@ -53,7 +53,11 @@ fn pooled(cluster: &Cluster<'_>, node: u64) -> Result<Sql, String> {
     cluster.login.connect(&format!("host={} port=6432", host(node)))
 }
 
-fn lead_to(cluster: &mut Cluster<'_>, pools: &[u64], primary: u64) -> Result<(), String> {
+pub(super) fn lead_to(
+    cluster: &mut Cluster<'_>,
+    pools: &[u64],
+    primary: u64,
+) -> Result<(), String> {
     let target = |it: &Cluster<'_>, node| pooled(it, node)?.ask("SELECT host(inet_server_addr())");
     cluster.until("the pools lead to the primary", |it| {
         pools.iter().all(|node| target(it, *node) == Ok(host(primary)))

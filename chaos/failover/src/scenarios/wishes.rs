@@ -37,6 +37,12 @@ pub(super) fn copies(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.pgraft(a, &format!("failover prefer n{D}"))?;
     require_words(&refusal(cluster.pgraft(a, &format!("failover switch n{D}")))?, &["voter"])?;
 
+    cluster.sql(a, "CREATE EXTENSION IF NOT EXISTS pgraft")?;
+    cluster
+        .until("the primary leads", |it| it.pgraft(a, &format!("leader transfer {a}")).is_ok())?;
+    let leads = format!("SELECT pgraft_get_leader() IN (0, {a})");
+    cluster.wait_for_sql(D, &leads, "t")?;
+
     // Only the copy gets this commit. The pause keeps the voters from taking over.
     cluster.pgraft(a, "failover pause")?;
     let (mut session, begin) = (cluster.login.server(a)?, cluster.own(a).position);
@@ -47,6 +53,8 @@ pub(super) fn copies(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let is_silent = |it: &Cluster<'_>| it.journal.commits_since(since_us).is_empty();
     cluster.during(cluster.takeover_time(), "no commit is acknowledged", is_silent)?;
     require(!cluster.own(a).open, "the answers of the copy keep the primary open")?;
+    // Voters that cannot reach this server at all need another leader for a takeover.
+    cluster.wait_for_sql(D, &leads, "f")?;
     let furthest = [begin, cluster.own(b).position, cluster.own(c).position].into_iter().max();
     require(Some(cluster.own(D).position) > furthest, "the copy is not ahead of the voters")?;
 

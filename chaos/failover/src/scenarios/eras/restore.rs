@@ -1,0 +1,94 @@
+//! `pgraft failover restore`, with both kinds of backups.
+
+use super::super::backups::Tool;
+use super::super::require;
+use super::{
+    MARKS, REFUSED, all_have, back_up, begin, check_outside, has_no_shelves, mark, on_primary,
+    says, write_outside,
+};
+use crate::cluster::Cluster;
+
+/// Restores, and reads the marks with the command that is printed. Returns that command.
+pub(super) fn shows(cluster: &mut Cluster<'_>, to: &str, marks: &str) -> Result<String, String> {
+    let said = says(cluster, &format!("restore --to {to}"), &["run: psql"])?;
+    let psql = said.rsplit("run: ").next().and_then(|it| it.split([';', '\n']).next());
+    let psql = psql.unwrap_or_default().to_owned();
+    let found = cluster.shell(2, &format!("{psql} -Atc \"{MARKS}\""))?;
+    require(found.trim() == marks, &format!("the restore has {found}, not {marks}")).map(|()| psql)
+}
+
+pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let tool = Tool::plain(cluster);
+    begin(cluster, &tool, true)?;
+    let early = mark(cluster, "")?;
+    mark(cluster, "a")?;
+    let from = back_up(cluster, "plain", "-Fp")?;
+    for (to, why) in [
+        (&*early, "the first target is"),
+        ("'2999-01-01 10:00 Asia/Tokyo'", "the last target"),
+        ("FF/0", "the last target"),
+        ("12", "neither a time"),
+    ] {
+        says(cluster, &format!("restore --to {to} {from}"), &[REFUSED, why])?;
+    }
+    undoes_mistakes(cluster, &from)?;
+
+    // The next backup is newer than the first target, and is the only one for the second.
+    let time = mark(cluster, "f")?;
+    back_up(cluster, "tar", "-Ft -Z1 -X none")?;
+    mark(cluster, "g")?;
+    let lsn = on_primary(cluster, "SELECT pg_current_wal_flush_lsn()")?;
+    mark(cluster, "h")?;
+    shows(cluster, &format!("{time} {from}"), "abdef")?;
+    says(cluster, "restore --cancel", &[])?;
+    // No server can be the primary any more.
+    cluster.kill(&[1, 2, 3]);
+    (1..=3).try_for_each(|node| cluster.shell(node, "echo > global/pg_control").map(drop))?;
+    cluster.start_all()?;
+    cluster.until("all servers answer", |it| (1..=3).all(|node| it.view(node).epoch > 0))?;
+    shows(cluster, &format!("{lsn} {from}/tar"), "abdefg")?;
+    says(cluster, "restore --accept --alone", &["no primary"])?;
+    all_have(cluster, "abdefg")?;
+    says(cluster, "restore --finish", &[])?;
+    has_no_shelves(cluster)
+}
+
+pub(crate) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let Some(tool) = Tool::pgbackrest(cluster)? else { return Ok(()) };
+    begin(cluster, &tool, false)?;
+    mark(cluster, "a")?;
+    cluster.shell(1, &tool.backup)?;
+    undoes_mistakes(cluster, "")
+}
+
+fn undoes_mistakes(cluster: &mut Cluster<'_>, from: &str) -> Result<(), String> {
+    on_primary(cluster, "CREATE DATABASE shop")?;
+    let old = cluster.settle()?;
+    cluster.kill(&[old]);
+    cluster.wait("a standby takes over", |it| it.login.primary_of(&it.others(old)).ok())?;
+    cluster.start(old)?;
+    mark(cluster, "b")?;
+    let as_in_log = on_primary(cluster, "SELECT to_char(now(), 'YYYY-MM-DD HH24:MI:SS.MS TZ')")?;
+    on_primary(cluster, "DROP DATABASE shop")?;
+    let given_up = mark(cluster, "c")?;
+    write_outside(cluster)?;
+    let psql = shows(cluster, &format!("'{as_in_log}' --on n2 {from}"), "ab")?;
+    cluster.shell(2, &format!("{psql} -d shop -c 'TABLE pg_am'"))?;
+    says(cluster, "restore --accept --check", &["lost: all later commits", "theirs"])?;
+    all_have(cluster, "abc")?;
+    says(cluster, "restore --accept", &["n2 is the primary"])?;
+    all_have(cluster, "ab")?;
+    check_outside(cluster)?;
+
+    // One target lies after the first restore, and one in the history that it has given up.
+    let time = mark(cluster, "d")?;
+    mark(cluster, "e")?;
+    shows(cluster, &format!("{time} --on n3 {from}"), "abd")?;
+    says(cluster, "restore --cancel", &[])?;
+    shows(cluster, &format!("{given_up} --on n1 {from}"), "abc")?;
+    says(cluster, "restore --accept", &[])?;
+    all_have(cluster, "abc")?;
+    says(cluster, "restore --undo", &["lost: all commits since the restore"])?;
+    all_have(cluster, "abde")?;
+    says(cluster, "history", &["failover", "restore", "undo"]).map(drop)
+}
