@@ -49,6 +49,7 @@ impl Demands {
         }
         let names_servers = history.transactions.iter().any(|it| it.server > 0);
         let mut findings = check::check(history, &demands)?;
+        findings.require(history.shows_a_write(), "no append has succeeded");
         if (self.fresh_reads || self.strict_standbys)
             && names_servers
             && findings.standbys.is_empty()

@@ -57,9 +57,12 @@ fn sessions(history: &History, plan: &Plan) -> Evidence {
 fn servers(history: &History, plan: &Plan) -> Evidence {
     let answered = history.transactions.iter().filter(|it| it.is_committed() && !it.is_final);
     let counts = (1..=plan.servers.len() as u64).map(|server| {
-        match answered.clone().filter(|it| it.server == server).count() {
+        let own = answered.clone().filter(|it| it.server == server);
+        let is_back = own.clone().any(|it| Some(it.began) > history.faults.last().map(|it| it.at));
+        match own.count() {
             0 => Err(format!("no transaction of the sessions has succeeded on server {server}")),
-            count => Ok(format!("{count} on server {server}")),
+            count if is_back => Ok(format!("{count} on server {server}")),
+            count => Ok(format!("{count} on server {server} (none after the last fault)")),
         }
     });
     Ok(format!("successful transactions: {}", counts.collect::<Result<Vec<_>, _>>()?.join(", ")))

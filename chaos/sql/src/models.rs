@@ -72,12 +72,14 @@ impl Flags {
     ) -> Result<T, String> {
         if model == Model::CasRegister {
             let registers = Registers::read(input, self.initial)?;
-            let findings = Findings::of(vec![("linearizability", registers.check())]);
+            let mut findings = Findings::of(vec![("linearizability", registers.check())]);
+            findings.require(registers.has_evidence(), "no read or no write has succeeded");
             let judgement = self.conclude(&registers.history, findings)?;
             return Ok(finish(&Judgement { words: Some(&|it| registers.show(it)), ..judgement }));
         }
         let history = &jepsen::read_as(input, model)?;
-        let flags = match history.plan().filter(|_| *self == Flags::default()) {
+        let has_demands = *self != Flags { lenient: self.lenient, ..Flags::default() };
+        let mut flags = match history.plan().filter(|_| !has_demands) {
             Some(plan) => {
                 Flags::try_parse_from(format!("judge {}", plan.demands).split_whitespace())
                     .map_err(|_| {
@@ -86,6 +88,7 @@ impl Flags {
             }
             None => self.clone(),
         };
+        flags.lenient = self.lenient;
         let findings = match model {
             Model::Bank => bank::check(history, flags.total_amount, flags.allow_negative_balances),
             Model::Set | Model::SetFull => set::check(history, flags.demands.fresh_reads),
@@ -102,7 +105,9 @@ impl Flags {
         history: &'a History,
         mut findings: Findings,
     ) -> Result<Judgement<'a>, String> {
-        findings.verdicts.retain(|it| !self.lenient || ![ORIGINS, EVIDENCE].contains(&it.0));
+        // Jepsen also fails a set with a wrong element, and does not pass one that is never read.
+        let omits = self.lenient && !matches!(history.model, Model::Set | Model::SetFull);
+        findings.verdicts.retain(|it| !omits || ![ORIGINS, EVIDENCE].contains(&it.0));
         findings.verdicts.extend(evidence::check(history));
         let overall = findings.verdicts.iter().map(|it| it.1.rank).max().unwrap_or(Rank::Unknown);
         let needs_time = match history.model {

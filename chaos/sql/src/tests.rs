@@ -70,10 +70,39 @@ fn canary_a_test_that_fell_short_of_its_plan_does_not_pass() {
         ("end :", "#", "UNKNOWN", "has no end"),
         ("false", "false :error \"25006\"", "UNKNOWN", "25006"),
         ("false", "true :error \"both\"", "FAILED", "both"),
+        ("", "", "PASSED", "1 on server 2 (none after the last fault)"),
+        ("end :", "23 invoke,ok [[:r 1 []]] :pgraft/final true; end :", "FAILED", "1 of 2 ackn"),
         ("end :", twice, "FAILED", "acknowledged twice"),
     ] {
         let [text, _] = judge("list-append", &edn(&FAILOVER.replace(old, new))).unwrap();
         assert!(text.ends_with(rank) && text.contains(words), "{new}: {text}");
+    }
+}
+
+#[test]
+fn lenient_keeps_the_recorded_demands() {
+    let text = edn(&FAILOVER.replace("--level serializable", "--fresh-reads"));
+    assert!(judge("list-append --lenient", &text).unwrap()[0].ends_with("FAILED"));
+}
+
+#[test]
+fn canary_the_last_reading_of_the_transfers_counts() {
+    let plan = FAILOVER.split("connected").next().unwrap().trim();
+    let transfer = "10 invoke,ok {:from 1 :to 2 :amount 3} :f :transfer";
+    let stored = "transfers :first 1 :last 9 :stored";
+    let text = edn(&format!("{plan}; {transfer}; {stored} [1]; {stored} []"));
+    assert!(judge("bank", &text).unwrap()[0].contains("1 of 1 acknowledged commits are lost"));
+}
+
+#[test]
+fn canary_a_history_in_which_all_writes_fail_does_not_pass() {
+    for (model, write, reads) in [
+        ("list-append", "[[:append 1 1]]", "[[:r 1 []]]"),
+        ("cas-register", "1 :f :write", "nil"),
+        ("bank", "{:from 1 :to 2 :amount 3} :f :transfer", "{1 3} :f :read; 2 invoke,ok {2 3}"),
+    ] {
+        let text = edn(&format!("0 invoke,fail {write}; 1 invoke,ok {reads} :f :read"));
+        assert!(judge(model, &text).unwrap()[0].ends_with("UNKNOWN"), "{model}");
     }
 }
 
@@ -134,6 +163,13 @@ fn canary_nothing_is_guessed_and_nothing_passes_without_evidence() {
         ("long-fork", "read [[:r 1 nil] [:r 2 nil]]", "UNKNOWN"),
         ("long-fork", "read [[:r 1 nil] [:r 2 nil]]; read [[:r 2 nil]]", "different groups"),
         ("mutex", "acquire [1 nil]; acquire [2 nil]", "locks: 2"),
+        ("mutex", "acquire [1 nil]; acquire [2 nil]>[1 nil]", "line 4: [1 nil] differs"),
+        ("mutex", "acquire [1 nil]; acquire nil", "line 3: all operations must name"),
+        ("mutex", "acquire [1 :a]; release [2 :a]", "line 1: expected"),
+        ("bank", "read {1 5 1 5}", "line 2: expected"),
+        ("long-fork", "read [[:r 1 7] [:r 1 nil]]", "changed value"),
+        ("cas-register", "write 1; write 2", "UNKNOWN"),
+        ("set --lenient", "add 1; read [1 9]", "FAILED"),
     ] {
         let text = String::from_iter(script.split("; ").flat_map(|operation| {
             let (function, value) = operation.split_once(' ').unwrap();

@@ -118,7 +118,7 @@ impl Findings {
     }
 
     /// Prevents a pass without evidence.
-    pub(crate) fn require(&mut self, has_evidence: bool, otherwise: &str) {
+    pub fn require(&mut self, has_evidence: bool, otherwise: &str) {
         self.verdicts.extend((!has_evidence).then(|| (EVIDENCE, Verdict::unknown(otherwise))));
     }
 }

@@ -152,6 +152,12 @@ impl History {
         if let (_, Note::Plan(plan)) = self.notes.first()? { Some(plan) } else { None }
     }
 
+    /// Whether a write was acknowledged, or a read has shown a value.
+    pub fn shows_a_write(&self) -> bool {
+        let sees = |it: &Transaction| it.reads().any(|it| self.lists.last(it.1).is_some());
+        self.transactions.iter().any(|it| (it.is_committed() && it.writes()) || sees(it))
+    }
+
     /// The transactions with their places.
     pub(crate) fn places(&self) -> impl Iterator<Item = (u32, &Transaction)> {
         (0..).zip(&self.transactions)

@@ -129,6 +129,15 @@ impl Registers {
         show(key).map_or(request.clone(), |key| format!("key {key}: {request}"))
     }
 
+    /// Whether a request has found a value, and, if writes were tried, one had an effect.
+    pub fn has_evidence(&self) -> bool {
+        let all = self.history.transactions.iter().zip(&self.requests);
+        let mut done = all.filter(|it| it.0.is_committed()).map(|(_, it)| it.1);
+        done.clone().any(|it| it.finds.is_some())
+            && (done.any(|it| it.writes.is_some() || it.finds != Some(self.initial))
+                || self.requests.iter().all(|it| it.1.writes.is_none()))
+    }
+
     /// Searches for a linearizable order of each register.
     pub fn check(&self) -> Verdict {
         let mut registers: BTreeMap<Option<Atom>, Vec<Call>> = BTreeMap::new();

@@ -76,12 +76,14 @@ impl<'a> Schema<'a> {
         let mut step = "the final reads are incomplete, so lost commits can be missed";
         let result = retry(timeout, || {
             let primary = only_primary(self.servers)?;
-            // After one more failover, the rows must be read again.
-            if reader != Some(primary.number) {
+            let was_read = reader == Some(primary.number);
+            if !was_read {
                 on(primary, false)?;
                 (reader, step) = (Some(primary.number), "the cluster takes no commit at the end");
             }
-            on(primary, true)
+            on(primary, true)?;
+            // Since the earlier try, a crash can have lost rows.
+            if was_read { on(primary, false) } else { Ok(()) }
         });
         let has_two_primaries = result.is_err()
             && matches!(primaries(self.servers)[..], [first, _, ..] if on(first, false).is_ok());

@@ -16,7 +16,8 @@ pub(super) fn masked(command: &str, known: &[&str]) -> String {
     known.iter().flat_map(|it| command.match_indices(it)).for_each(|(at, it)| hide(at, it.len()));
     let names = NAMES.iter().flat_map(|name| lower.match_indices(name)).filter_map(|(at, _)| {
         let rest = lower[at..].trim_start_matches(|it: char| it.is_alphanumeric() || it == '_');
-        Some(rest.trim_start_matches(['\\', '"'])).filter(|it| it.starts_with([' ', '=', ':']))
+        Some(rest.trim_start_matches(['\\', '"', '\'']))
+            .filter(|it| it.starts_with([' ', '=', ':']))
     });
     let after =
         |word: &&'static str| lower.match_indices(*word).map(|(at, it)| &lower[at + it.len()..]);
@@ -64,6 +65,7 @@ mod tests {
             ("curl -u me:% http://db:8008/failover", "a:b"),
             ("curl -d '{\"token\": % }' -H 'Authorization: Bearer % '", "abc"),
             ("sshpass -p % ssh db sudo -u postgres pg_ctl -D $PWD/db stop", "\"a\\\" b\""),
+            ("fence \"{'password': % }\"", "'a b'"),
             ("fence --password % && echo", "a;b"),
             ("echo % | login", "Known"),
         ] {

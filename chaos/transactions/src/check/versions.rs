@@ -148,7 +148,8 @@ impl<'a> Versions<'a> {
             for (key, list) in transaction.reads() {
                 let key = self.keys.entry(key).or_default();
                 let best = key.source.map(|(_, it)| (key.is_final, lists.node(it).length));
-                if best < Some((transaction.is_final, lists.node(list).length)) {
+                // A late crash or failover repeats the final reads, and the last ones count.
+                if transaction.is_final || best < Some((false, lists.node(list).length)) {
                     (key.source, key.is_final) = (Some((reader, list)), transaction.is_final);
                 }
             }

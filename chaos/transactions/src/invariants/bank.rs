@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use pgraft_judge::Verdict;
 
 use crate::check::{DURABILITY, Findings, Violations, failure};
-use crate::history::History;
+use crate::history::{History, Outcome};
 use crate::notes::Note;
 
 /// Judges a history. Without `total`, the first read gives the total.
@@ -39,20 +39,25 @@ pub fn check(history: &History, total: Option<i64>, allows_negative: bool) -> Fi
     let says = format!("{} reads have the total {total}{source}", reads().count());
     let mut findings = durability(history);
     findings.verdicts.push(("balances", wrong.verdict(history, says)));
-    findings.require(sees_change, "no two reads differ, so none shows a transfer");
+    let transfers = history.transactions.iter().filter(|it| it.writes());
+    match transfers.map(|it| it.outcome == Outcome::Aborted).min() {
+        Some(true) => findings.require(false, "all transfers have failed"),
+        _ => findings.require(sees_change, "no two reads differ, so none shows a transfer"),
+    }
     findings
 }
 
 /// A lost transfer keeps the total. So `pgraft-chaos sql` also records which ones are stored.
 fn durability(history: &History) -> Findings {
-    let (mut ranges, mut all_stored) = (BTreeMap::new(), HashSet::<u64>::new());
+    let mut ranges = BTreeMap::new();
     for (_, note) in &history.notes {
         if let Note::Transfers { first, last, stored } = note {
-            ranges.insert(*first, *last);
-            all_stored.extend(stored);
+            // A late crash or failover repeats the final reads, and the last ones count.
+            ranges.insert(*first, (*last, stored));
         }
     }
-    let is_read = |number| ranges.range(..=number).next_back().is_some_and(|it| number <= *it.1);
+    let all_stored: HashSet<_> = ranges.values().flat_map(|it| it.1).collect();
+    let is_read = |number| ranges.range(..=number).next_back().is_some_and(|it| number <= it.1.0);
     let acknowledged = || {
         history.places().filter(|(_, it)| it.is_committed() && it.writes() && is_read(it.number))
     };

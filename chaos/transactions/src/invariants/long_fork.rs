@@ -31,6 +31,9 @@ pub fn check(history: &History) -> Result<Findings, String> {
     let [mut forks, mut origins]: [Violations; 2] = Default::default();
     for (place, _) in history.places() {
         let (own, mut group) = (values(place), None);
+        if at(place).reads().any(|(key, list)| own[&key] != history.lists.last(list)) {
+            forks.add("changed value", &[place], || "two reads of one key differ".into());
+        }
         for (&key, &value) in &own {
             let (first, size) = *first_readers.entry(key).or_insert((place, own.len()));
             let group = *group.get_or_insert(first);

@@ -1,6 +1,6 @@
 //! Turns the operations of Jepsen's workloads into steps.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::Read;
 
 use super::operations;
@@ -21,16 +21,26 @@ pub fn read(input: &mut dyn Read) -> Result<History, String> {
 /// # Errors
 /// As [`read`].
 pub fn read_as(input: &mut dyn Read, model: Model) -> Result<History, String> {
-    let mut ranks = HashMap::new();
+    let (mut ranks, mut has_keys) = (HashMap::new(), None);
     operations::read(input, model, &mut |history, place, _, map| {
         let (function, value) = (map.get("f").name(), map.get("value"));
         let is_answer = history.transactions[place].is_committed();
+        let is_pair = matches!(value.items(), Some([_, _]));
+        if model == Model::Mutex && !is_answer && *has_keys.get_or_insert(is_pair) != is_pair {
+            return Err("all operations must name their lock with [KEY nil], or none".to_owned());
+        }
         let steps = match model {
             Model::ListAppend | Model::RwRegister | Model::LongFork => {
                 Some(transaction(history, place, value)?)
             }
             _ if function != "read" && is_answer => {
-                Some(history.transactions[place].steps.to_vec())
+                let asked = history.transactions[place].steps.to_vec();
+                let repeats = is_pair || model == Model::Bank;
+                if repeats && change(history, function, value).is_some_and(|it| it != asked) {
+                    let value = value.quoted();
+                    return Err(format!("{value} differs from its :invoke; make them equal"));
+                }
+                Some(asked)
             }
             _ if function != "read" => change(history, function, value),
             Model::Mutex => None,
@@ -56,7 +66,7 @@ fn expected(model: Model, found: &str) -> String {
         Model::Bank => ":f :transfer with {:from 1 :to 2 :amount 3}, or :read with {1 97, 2 3}",
         Model::Set | Model::SetFull => ":f :add with an element, or :read with those of one set",
         Model::Counter => ":f :add or :read with an integer",
-        Model::Mutex => ":f :acquire or :release",
+        Model::Mutex => ":f :acquire or :release, with nil or [KEY nil]",
         _ => "steps such as [[:w 1 2] [:r 1 2]] as :value, without a write of nil",
     };
     format!("expected {form}, but found {found}; another workload needs another --model")
@@ -113,7 +123,10 @@ fn change(history: &mut History, function: &str, value: &Value) -> Option<Vec<St
         }
         (Model::Counter, "add") => vec![Step::Append(0, value.integer()?)],
         (Model::Mutex, "acquire" | "release") => {
-            let key = if let Some([key, Value::Nil]) = value.items() { key } else { &Value::Nil };
+            let key = match value.items() {
+                Some([key, rest]) => (*rest == Value::Nil).then_some(key)?,
+                _ => &Value::Nil,
+            };
             vec![Step::Append(key.atom(&mut history.atoms), (function == "acquire").into())]
         }
         _ => return None,
@@ -134,8 +147,9 @@ fn answer(
 ) -> Option<Vec<Step>> {
     let values = match (history.model, value) {
         (Model::Bank, Value::Map(items)) => {
+            let mut seen = HashSet::new();
             let balances = items.chunks_exact(2).map(|it| {
-                let key = account(history, &it[0])?;
+                let key = account(history, &it[0]).filter(|it| seen.insert(*it))?;
                 let balance = if it[1] == Value::Nil { None } else { Some(it[1].integer()?) };
                 Some(Step::Read(key, Some(history.lists.add(key, balance))))
             });
