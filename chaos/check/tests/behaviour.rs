@@ -168,6 +168,9 @@ fn typescript_and_packages() {
         let done = new.function.apply(&state, &ENTRY, Request::new(command.as_bytes()));
         assert_outcome(done.unwrap().outcomes.remove(0), expected);
     }
+    let date = "new Date('a'.localeCompare('b')).toLocaleDateString('en', { timeZone: 'Japan' })";
+    home.write("moved/machine.ts", date);
+    home.run("$tool build moved", 2, "the options of toLocaleDateString must be left out");
 }
 
 #[test]

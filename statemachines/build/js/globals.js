@@ -1,4 +1,5 @@
 // Adds the global objects that packages expect and QuickJS lacks.
+import { isTypeScript } from "pgraft:project";
 import { explain, kindOf, refuse, rejection, show } from "./errors.js";
 
 const host = pgraftHost;
@@ -105,6 +106,18 @@ class TextDecoder {
 }
 
 Object.assign(globalThis, { TextEncoder, TextDecoder });
+
+// QuickJS ignores options such as `timeZone`. Released machines in JavaScript may pass them.
+for (const { prototype } of isTypeScript ? [Date, Number, String] : []) {
+  for (const name of Object.getOwnPropertyNames(prototype).filter((it) => /^(toLocale.*String|localeCompare)$/.test(it))) {
+    const plain = Reflect.get(prototype, name);
+    Reflect.set(prototype, name, /** @this {unknown} @param {unknown[]} given */ function (...given) {
+      const options = given[name === "localeCompare" ? 2 : 1];
+      if (options !== undefined) refuse(`the options of ${name}`, "left out (a machine has no Intl)", options);
+      return plain.apply(this, given);
+    });
+  }
+}
 
 // QuickJS creates a built-in function at its first use. This walk puts them all into the snapshot.
 /** @type {Set<object>} */

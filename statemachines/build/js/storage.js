@@ -5,6 +5,10 @@ import { wellFormed } from "./json.js";
 
 const host = pgraftHost;
 const PAGE_ROWS_MAX = 65536;
+/** Ranges are computed with hexadecimal keys, which compare as strings. This follows them all. */
+export const END = "g";
+/** The names of the typed tables by their numbers, which begin their keys. @type {string[]} */
+export const typedTables = [];
 
 /** @param {string} what @param {unknown} value */
 export function text(what, value) {
@@ -14,9 +18,33 @@ export function text(what, value) {
   return isPlain && !isTypeScript ? `${value}` : refuse(what, "a string (toJson makes one)", value);
 }
 
+/** @param {unknown} given */
+function ownKey(given) {
+  const key = text("a key", given);
+  const table = typedTables.length > 0 && typedTables[host.encode(key)[0]];
+  return table ? refuse("the first byte of a key", `other than the number of the table ${table}`, key) : key;
+}
+
+/** The parts of a range that belong to no typed table. @type {(start: unknown, end: unknown) => Data[][]} */
+function ownRanges(start, end) {
+  const range = [text("the start", start), text("the end", end)];
+  if (typedTables.length === 0) return [range];
+  const [low, high] = range.map((key) => host.encode(key).toHex());
+  const gaps = [["", END]];
+  typedTables.forEach((_name, number) => {
+    gaps[gaps.length - 1][1] = Uint8Array.of(number).toHex();
+    if (number < 255) gaps.push([Uint8Array.of(number + 1).toHex(), END]);
+  });
+  return gaps
+    .map(([from, to]) => [[low, from].sort()[1], [high || END, to].sort()[0]])
+    .filter(([from, to]) => from < to)
+    .map((part) => part.map((hex) => Uint8Array.fromHex(hex === END ? "" : hex)));
+}
+
 /** @param {Data} data @param {Data} key */
 function stored(data, key) {
-  if (typeof data === "string") return data;
+  const decoded = typeof data === "string" ? data : host.decode(data);
+  if (decoded !== null) return decoded;
   throw new TypeError(`the row ${show(key).slice(0, 80)} is not text; read it through its table`);
 }
 
@@ -48,17 +76,20 @@ export function* scan(start, end, reverse, pageRows) {
 /** @type {typeof import("pgraft").storage} */
 export const storage = {
   get(key) {
-    const value = host.get(text("a key", key));
+    const value = host.get(ownKey(key));
     return value === null ? null : stored(value, key);
   },
-  put: (key, value) => host.put(text("a key", key), text("a value", value)),
-  delete: (key) => host.delete(text("a key", key)),
-  deleteRange: (start, end) => host.deleteRange(text("the start", start), text("the end", end)),
+  put: (key, value) => host.put(ownKey(key), text("a value", value)),
+  delete: (key) => host.delete(ownKey(key)),
+  deleteRange: (start, end) => ownRanges(start, end).reduce((rows, [from, to]) => rows + host.deleteRange(from, to), 0),
   *scan(start = "", end = "", options = {}) {
     checkOptions(options, ["reverse", "pageRows"]);
     const { reverse = false, pageRows = 100 } = options;
     if (typeof pageRows !== "number" || !(pageRows >= 1)) refuse("pageRows", "at least 1", pageRows);
-    const rows = scan(text("the start", start), text("the end", end), reverse, Math.min(pageRows, PAGE_ROWS_MAX));
-    for (const row of rows) yield [stored(row[0], row[0]), stored(row[1], row[0])];
+    const ranges = ownRanges(start, end);
+    for (const [from, to] of reverse ? ranges.reverse() : ranges) {
+      const rows = scan(from, to, reverse, Math.min(pageRows, PAGE_ROWS_MAX));
+      for (const row of rows) yield [stored(row[0], row[0]), stored(row[1], row[0])];
+    }
   },
 };

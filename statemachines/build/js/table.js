@@ -1,7 +1,7 @@
 // Typed tables, and the description of all tables.
 import { Reader, Writer, unreadable } from "./bytes.js";
 import { refuse } from "./errors.js";
-import { checkOptions, scan } from "./storage.js";
+import { END, checkOptions, scan, typedTables } from "./storage.js";
 import { codec, encode } from "./types.js";
 
 /** @typedef {import("pgraft").Range<unknown>} Range */
@@ -9,8 +9,6 @@ import { codec, encode } from "./types.js";
 const host = pgraftHost;
 const BOUNDS = ["from", "after", "through", "before", "within"];
 const PAGE_ROWS = 64;
-/** Ranges are computed with hexadecimal keys, which compare as strings. This follows them all. */
-const END = "g";
 
 /** The first key after all keys with this prefix. @param {string} hex */
 function prefixEnd(hex) {
@@ -44,6 +42,7 @@ class Table {
   /** Returns the description, and allows the use of the table. */
   list() {
     this.#isListed = true;
+    typedTables[this.#number] = this.#name;
     return { name: this.#name, number: this.#number, key: this.#key.format, value: this.#value.format };
   }
 

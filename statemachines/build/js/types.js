@@ -177,7 +177,7 @@ const tuple = (...types) =>
     return {
       format: { tuple: parts.map((part) => part.format) },
       write(out, value, isStart) {
-        if (!Array.isArray(value) || value.length > parts.length || (value.length < parts.length && !isStart)) {
+        if (!Array.isArray(value) || value.length > parts.length || value.length < (isStart ? 1 : parts.length)) {
           refuse(path, `an array of ${parts.length}`, value);
         }
         for (let place = 0; place < value.length; place++) parts[place].write(out, value[place]);
@@ -220,7 +220,8 @@ const struct = (types) =>
           const name = names[place];
           if (name !== fields[place]?.name && !Object.hasOwn(types, name)) refuse(`a field of ${path}`, "declared", name);
         }
-        const count = isStart ? names.length : fields.length;
+        // A class can have getters. A start without the first field would select all rows.
+        const count = isStart ? 1 + fields.findLastIndex(({ name }, at) => at === 0 || name in value) : fields.length;
         for (let place = 0; place < count; place++) fields[place].write(out, value[fields[place].name]);
       },
       read(from, isRow) {

@@ -1,5 +1,5 @@
 // The cases for typed tables. The last one writes a row with every type.
-import { setTimer, t, table } from "pgraft";
+import { setTimer, storage, t, table } from "pgraft";
 
 const all = table("all", 1, t.tuple(t.string, t.i32, t.date, t.bytes, t.option(t.u64)), t.struct({
   small: t.tuple(t.i8, t.u8, t.i32, t.f64, t.bool),
@@ -39,6 +39,18 @@ export const typedCases = [
   ['!declared, not "more"', put({ more: 1 })],
   ["!an array of 5", () => all.get(["a"])],
   ["!pairs.key.a must be", () => pairs.deleteRange({ within: { b: 1 } })],
+  ["!pairs.key.a must be", () => pairs.deleteRange({ within: {} })],
+  ["!an array of 5", () => all.deleteRange({ within: [] })],
+  ["1", () => filled().deleteRange({ within: new (class { a = 1; get b() { return 2; } })() })],
+  ["!the number of the table all", () => storage.put("\x01a", "")],
+  ['[["3","","1"],1,2,161]', () => {
+    all.put(key, row);
+    filled();
+    storage.put("\0", "1");
+    storage.put("é", "3");
+    const values = Array.from(storage.scan("", "", { reverse: true }), ([, value]) => value);
+    return [values, storage.deleteRange("a", "c"), storage.deleteRange("", ""), all.count() + pairs.count()];
+  }],
   ["!an option must be", () => pairs.deleteRange({ to: { a: 1 } })],
   ["!list the table", () => table("other", 2, t.unit, t.unit).get(null)],
   ["[160,160]", () => [false, true].map((reverse) => [...filled().rows({ reverse })].length)],
