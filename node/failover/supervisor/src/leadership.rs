@@ -3,6 +3,9 @@
 //!
 //! A primary does so only at the beginning of its epoch. So a later transfer stays, whether an
 //! operator or a slow disk has caused it.
+//!
+//! A closed primary gives the leadership away. Standbys that cannot reach it need another leader to
+//! take over, and get none by an election while witnesses or copies give the primary a majority.
 
 /// The primary first takes commits for this number of looks, which are a second apart.
 const LOOKS_MIN: u32 = 2;
@@ -16,6 +19,7 @@ pub struct Claim {
     /// The Raft term at the first look, and the number of looks.
     term: u64,
     looks: u32,
+    was_closed: bool,
 }
 
 impl Claim {
@@ -30,12 +34,18 @@ impl Claim {
         self.epoch != epoch || self.looks < LOOKS_MAX
     }
 
+    /// Notes once per second whether this server is a primary that takes no commits. Returns
+    /// whether another node should lead.
+    pub fn gives_way(&mut self, is_closed: bool) -> bool {
+        std::mem::replace(&mut self.was_closed, is_closed) && is_closed
+    }
+
     /// Notes a look at a term that has a leader. Returns whether to ask for a transfer.
     pub fn look(&mut self, epoch: u64, term: u64, is_leader: bool) -> bool {
         if self.epoch != epoch || self.looks < LOOKS_MIN {
             let looks = if self.epoch == epoch { self.looks } else { 0 };
             // A former primary that stops hands its leadership over in these first moments.
-            *self = Claim { epoch, term, looks };
+            *self = Claim { epoch, term, looks, ..*self };
         }
         // A transfer that has begun ends the term even if it fails, and is not repeated.
         self.looks = if is_leader || term != self.term { LOOKS_MAX } else { self.looks + 1 };
@@ -55,5 +65,12 @@ mod tests {
         assert!(!claim.is_open(1) && claim.is_open(2));
         assert!(!claim.look(2, 6, true) && !claim.look(2, 7, false) && !claim.is_open(2));
         assert!(Claim::is_harmless(1_000, 2_000) && !Claim::is_harmless(1_000, 1_999));
+    }
+
+    #[test]
+    fn only_a_primary_that_stays_closed_gives_way() {
+        let mut claim = Claim::default();
+        let answers = [true, false, true, true, true, false].map(|it| claim.gives_way(it));
+        assert_eq!(answers, [false, false, false, true, true, false]);
     }
 }
