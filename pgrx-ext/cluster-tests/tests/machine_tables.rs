@@ -214,6 +214,7 @@ fn an_upgrade_keeps_or_refuses_each_column(sql: &mut Sql) {
     let tables = TABLES
         .replace(r#""fee", "format": "u32""#, r#""cost", "aliases": ["fee"], "format": "u64""#)
         .replace("[9]}", r#"[9]}, {"name": "added", "format": "u8", "default": [3]}"#)
+        .replace(r#""id", "format": "u8key""#, r#""no", "aliases": ["id"], "format": "u8key""#)
         .replace("state", "phase")
         .replace("f64", "i64le")
         .replace("posts", "notes");

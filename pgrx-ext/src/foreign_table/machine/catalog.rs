@@ -27,6 +27,8 @@ pub(super) struct Declared {
 pub(super) struct Attribute {
     pub(super) number: i16,
     pub(super) field: String,
+    /// A result of [`part_of`], because key and value can have fields with the same name.
+    part: Option<String>,
     pub(super) type_id: pg_sys::Oid,
     has_modifier: bool,
 }
@@ -48,11 +50,13 @@ impl Declared {
             });
             check_access(foreign.serverid, role, &machine);
             let attribute = |it: &pg_sys::FormData_pg_attribute| {
-                let [field] = options(pg_sys::GetForeignColumnOptions(id, it.attnum), ["field"]);
+                let [field, part] =
+                    options(pg_sys::GetForeignColumnOptions(id, it.attnum), ["field", "part"]);
                 let field = field.unwrap_or_else(|| text(it.attname.data.as_ptr()));
                 Attribute {
                     number: it.attnum,
                     field,
+                    part,
                     type_id: it.atttypid,
                     has_modifier: it.atttypmod >= 0,
                 }
@@ -85,18 +89,22 @@ impl Declared {
         const HINT: &str =
             "Correct the column with ALTER FOREIGN TABLE, or import the table again.";
         let (Declared { machine, table, .. }, field) = (self, &of.field);
-        let place = columns.iter().position(|it| it.name == *field);
-        let Some(place) =
-            place.or_else(|| columns.iter().position(|it| it.aliases.contains(field)))
+        let is_in_part = |it: &Column| of.part.as_ref().is_none_or(|part| part == part_of(it));
+        let place = columns.iter().position(|it| is_in_part(it) && it.name == *field);
+        let Some(place) = place
+            .or_else(|| columns.iter().position(|it| is_in_part(it) && it.aliases.contains(field)))
         else {
-            let names: Vec<&str> = columns.iter().map(|it| &*it.name).collect();
+            let name = |it: &Column| format!("{:?} in the {}", it.name, part_of(it));
+            let names = columns.iter().map(name).collect::<Vec<_>>().join(", ");
+            let part = of.part.as_deref().unwrap_or("row");
             return Err(SqlError::new(
                 PgSqlErrorCode::ERRCODE_FDW_COLUMN_NAME_NOT_FOUND,
                 format!(
-                    "table \"{table}\" of state machine \"{machine}\" has no field \"{field}\""
+                    "table \"{table}\" of state machine \"{machine}\" has no field \"{field}\" \
+                     in the {part}"
                 ),
             )
-            .detail(format!("Its fields are {names:?}."))
+            .detail(format!("Its fields are {names}."))
             .hint(HINT));
         };
         let (id, name) = sql_type(columns[place].kind);
@@ -125,6 +133,10 @@ impl Declared {
         };
         columns.iter().enumerate().map_while(key).collect()
     }
+}
+
+fn part_of(column: &Column) -> &'static str {
+    if column.is_key { "key" } else { "value" }
 }
 
 fn sql_type(kind: ColumnType) -> (pg_sys::Oid, &'static str) {
@@ -173,8 +185,8 @@ fn creation(server: &str, machine: &str, table: &Table) -> String {
     let name = |text: &str| format!("\"{}\"", text.replace('"', "\"\""));
     let literal = |text: &str| format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"));
     let column = |it: &Column| {
-        let kind = sql_type(it.kind).1;
-        format!("{} pg_catalog.{kind} OPTIONS (field {})", name(&it.name), literal(&it.name))
+        let (kind, field, part) = (sql_type(it.kind).1, literal(&it.name), part_of(it));
+        format!("{} pg_catalog.{kind} OPTIONS (field {field}, part '{part}')", name(&it.name))
     };
     let columns = table.columns().iter().map(column).collect::<Vec<_>>().join(", ");
     let options = format!("machine {}, table {}", literal(machine), literal(&table.name));
@@ -221,7 +233,7 @@ unsafe fn options<const N: usize>(
                 SqlError::invalid(format!(
                     "the server pgraft_machines has no option \"{name}\" here"
                 ))
-                .hint("A table has \"machine\" and \"table\", and a column has \"field\".")
+                .hint("A table has \"machine\" and \"table\", and a column \"field\" and \"part\".")
                 .raise()
             };
             values[place] = Some(text(pg_sys::defGetString(option)));
