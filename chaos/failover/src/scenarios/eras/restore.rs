@@ -1,7 +1,7 @@
 //! `pgraft failover restore`, with both kinds of backups.
 
 use super::super::backups::Tool;
-use super::super::require;
+use super::super::{require, wal_record};
 use super::{
     MARKS, REFUSED, all_have, back_up, begin, check_outside, has_no_shelves, mark, on_primary,
     says, write_outside,
@@ -61,6 +61,21 @@ pub(crate) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<(), String> {
     undoes_mistakes(cluster, "")
 }
 
+/// The primary n2 must not lose its former database in a rewind. An undo needs all folders.
+fn keeps_way_back(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let mut session = cluster.login.server(2)?;
+    cluster.isolate(2)?;
+    session.send(&wal_record(100_000));
+    cluster.wait("a standby takes over", |it| it.login.primary_of(&it.others(2)).ok())?;
+    cluster.heal_all()?;
+    all_have(cluster, "ab")?;
+    for (node, words) in [(1, &[][..]), (3, &[REFUSED, "former database: n1, n3"])] {
+        cluster.shell(node, "rm -r ../wal.pgraft-0")?;
+        says(cluster, "restore --undo --check", words)?;
+    }
+    says(cluster, "switch n2", &[]).map(drop)
+}
+
 fn undoes_mistakes(cluster: &mut Cluster<'_>, from: &str) -> Result<(), String> {
     on_primary(cluster, "CREATE DATABASE shop")?;
     let old = cluster.settle()?;
@@ -79,11 +94,15 @@ fn undoes_mistakes(cluster: &mut Cluster<'_>, from: &str) -> Result<(), String> 
     says(cluster, "restore --accept", &["n2 is the primary"])?;
     all_have(cluster, "ab")?;
     check_outside(cluster)?;
+    keeps_way_back(cluster)?;
 
     // One target lies after the first restore, and one in the history that it has given up.
     let time = mark(cluster, "d")?;
     mark(cluster, "e")?;
     shows(cluster, &format!("{time} --on n3 {from}"), "abd")?;
+    says(cluster, "role n3 copy", &[])?;
+    says(cluster, "restore --accept", &[REFUSED, "is a copy"])?;
+    says(cluster, "role n3 voter", &[])?;
     says(cluster, "restore --cancel", &[])?;
     shows(cluster, &format!("{given_up} --on n1 {from}"), "abc")?;
     says(cluster, "restore --accept", &[])?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use pgraft_failover::{Cluster, Command, Era, Kind, Loss, Query, ServerId, Stage, Step, Target};
 use pgraft_run_types::control::{Response, Role, Server as Status, lsn_text, time_text};
 use pgraft_run_types::eras::Request;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_local};
 
 use super::operator::{current, done, id_of, send};
 use super::{progress, status};
@@ -59,18 +59,23 @@ pub(super) async fn respond(server: &'static Jobs, request: Request) -> Result<R
             vec!["canceled; the cluster keeps its database".to_owned()]
         }
         Request::Cancel => {
-            return passing("nothing can be canceled; --undo returns from a new database");
+            return passing(
+                "nothing can be canceled; --undo returns from a new database, and an upgrade that \
+                 still checks the servers ends with its command",
+            );
         }
         Request::Finish | Request::Progress => it.finish().await?,
     };
     done(lines.join("\n"), None)
 }
 
-async fn inquire(server: &Jobs, id: ServerId, inquiry: Inquiry) -> Findings {
+async fn inquire(server: &'static Jobs, id: ServerId, inquiry: Inquiry) -> Findings {
     let limit = if let Inquiry::Upgrade { .. } = inquiry { REHEARSAL_LIMIT } else { ANSWER_LIMIT };
     let answer = async {
         if server.keeper().id() == Some(id) {
-            return Ok(rehearsal::answer(server, inquiry).await);
+            // A rehearsal must remove its files, also if nobody waits for it any more.
+            let answer = spawn_local(rehearsal::answer(server, inquiry));
+            return answer.await.or_else(|why| passing(why.to_string()));
         }
         match dial(server, id, Purpose::Era(inquiry)).await?.1 {
             Reply::Findings(found) => Ok(found),
@@ -227,6 +232,13 @@ impl Asked {
         };
         let mut lines = vec![it.report.clone()];
         if it.stage == Stage::Ready {
+            if self.cluster.copies.contains(&it.server) {
+                let name = self.server.keeper().name_of(it.server);
+                return passing(format!(
+                    "{name} would become the primary, but is a copy; run `pgraft failover role \
+                     {name} voter`, or restore on another server"
+                ));
+            }
             self.check_servers(|_| true)?;
             let (_, problems) = self.inquire(Inquiry::Restore).await;
             if !problems.is_empty() {

@@ -6,7 +6,7 @@ use pgraft_supervisor::Contents;
 use pgraft_supervisor::keeper::Condition;
 
 use super::{PORT, Workshop, upgrade};
-use crate::directory::{WAL, contents, major_of};
+use crate::directory::{WAL, contents};
 use crate::files::{self, megabytes};
 use crate::layout::{self, Layout};
 use crate::link::protocol::{Findings, Inquiry};
@@ -58,7 +58,7 @@ async fn inquire(server: &Workshop, inquiry: Inquiry, found: &mut Findings) -> R
             let old =
                 shelves::programs(options, Some(&known.unwrap_or((era.major, era.bindir.into()))))
                     .await?;
-            let has_files = major_of(&layout::shelf(&options.pgdata, era.number)).is_some();
+            let has_files = shelves::has_files(options, era.number);
             let notes = shelves::notes_of(options, era.number)?.filter(|_| has_files);
             let notes = if own.era == era.number { Some(own) } else { notes };
             found.has_former = notes.is_some_and(|it| {
