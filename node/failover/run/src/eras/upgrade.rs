@@ -74,6 +74,8 @@ pub(super) async fn create(server: &Workshop, era: &Era) -> Result<String> {
         owner.clone(),
     );
     aside(move || {
+        // After a power cut, the version tells which folders in the tablespaces are to be removed.
+        files::sync(&shelf.join("PG_VERSION"))?;
         files::write(&shelf.join(AUTO), fs::read(own).unwrap_or_default())?;
         files::write(&file, text)
     })
