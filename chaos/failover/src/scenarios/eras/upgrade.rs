@@ -102,7 +102,7 @@ pub(crate) fn among_restores(cluster: &mut Cluster<'_>) -> Result<(), String> {
     on_primary(cluster, "CREATE VIEW old AS SELECT wal_sync FROM pg_stat_wal")?;
     says(cluster, &upgrade, &[REFUSED, "wal_sync"])?;
     on_primary(cluster, "DROP VIEW old")?;
-    on_primary(cluster, "CREATE SEQUENCE numbers")?;
+    on_primary(cluster, "CREATE SEQUENCE invoices")?;
     // An interrupted command begins nothing. The next check waits for the end of its rehearsal.
     let socket = cluster.members[&2].data_dir.join("pgraft.sock");
     let interrupt = "timeout 60 sh -c 'until [ -e $PGDATA.pgraft-1 ]; do sleep 0.1; done'; kill $!";
@@ -110,7 +110,7 @@ pub(crate) fn among_restores(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.shell(2, &format!("{call} & {interrupt}"))?;
     says(cluster, &format!("{upgrade} --check"), &[])?;
     says(cluster, &upgrade, &["the archive continues"])?;
-    on_primary(cluster, "SELECT nextval('numbers')")?;
+    on_primary(cluster, "SELECT nextval('invoices')")?;
     says(cluster, "upgrade --undo", &[REFUSED, "--lose-commits"])?;
     back_up(cluster, "new", "-Ft -X none")?;
     mark(cluster, "b")?;
