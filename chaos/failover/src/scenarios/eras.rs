@@ -63,7 +63,7 @@ fn begin(cluster: &mut Cluster<'_>, tool: &Tool, has_mounts: bool) -> Result<(),
         cluster.sql(node, "SELECT pg_reload_conf()")?;
     }
     session.ask("CREATE TABLE marks (mark text) TABLESPACE space")?;
-    Ok(session.ask("SELECT pg_create_physical_replication_slot('theirs', true)").map(drop)?)
+    session.ask("SELECT pg_create_physical_replication_slot('theirs', true)").map(drop)
 }
 
 /// Makes a backup with `pg_basebackup`, and returns the flag that names all backups.

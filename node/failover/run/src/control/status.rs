@@ -101,9 +101,6 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
         _ if keeper.is_excluded() && keeper.supervisor().is_none() => Keeper::EXCLUDED,
         _ if !server.progress().is_empty() => "",
         _ if keeper.is_outdated() => "it changes its database",
-        _ if keeper.is_missing() && notes.system == 0 && notes.marker.starts > 0 => {
-            "it needs a copy of the new database"
-        }
         _ if notes.wish == Some(Wish::Reinit) => "it is to be replaced by a copy (reinit)",
         _ if keeper.passes_on() => "it has a defect, and is about to hand over to an intact server",
         _ if role == Role::Waiting && keeper.yields() && notes.failed_turns > 0 => {
