@@ -95,6 +95,16 @@ fn canary_the_last_reading_of_the_transfers_counts() {
 }
 
 #[test]
+fn canary_a_failed_transfer_must_not_be_stored() {
+    let plan = FAILOVER.split("connected").next().unwrap().trim();
+    for (end, rank) in [("fail", "FAILED"), ("info", "UNKNOWN")] {
+        let transfer = format!("10 invoke,{end} {{:from 1 :to 2 :amount 3}} :f :transfer");
+        let text = edn(&format!("{plan}; {transfer}; transfers :first 1 :last 9 :stored [1]"));
+        assert!(judge("bank", &text).unwrap()[0].ends_with(rank), "{end}");
+    }
+}
+
+#[test]
 fn canary_a_history_in_which_all_writes_fail_does_not_pass() {
     for (model, write, reads) in [
         ("list-append", "[[:append 1 1]]", "[[:r 1 []]]"),

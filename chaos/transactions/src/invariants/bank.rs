@@ -66,6 +66,11 @@ fn durability(history: &History) -> Findings {
     let says = format!("{} of {all} acknowledged commits are lost", lost.len());
     let verdict =
         if lost.is_empty() { Verdict::pass(says) } else { failure(history, says, &lost[..1]) };
-    let verdicts = Vec::from_iter((all > 0).then_some((DURABILITY, verdict)));
+    let mut verdicts = Vec::from_iter((all > 0).then_some((DURABILITY, verdict)));
+    let mut aborted = history.places().filter(|it| it.1.outcome == Outcome::Aborted);
+    if let Some((place, _)) = aborted.find(|it| all_stored.contains(&it.1.number)) {
+        let says = "a transfer has failed, but is stored at the end".to_owned();
+        verdicts.push(("aborts", failure(history, says, &[place])));
+    }
     Findings { verdicts, lost, ..Findings::default() }
 }
