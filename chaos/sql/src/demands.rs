@@ -49,7 +49,10 @@ impl Demands {
         }
         let names_servers = history.transactions.iter().any(|it| it.server > 0);
         let mut findings = check::check(history, &demands)?;
-        findings.require(history.shows_a_write(), "no append has succeeded");
+        match history.shows_a_write() {
+            true => findings.require(history.reads_after_a_write(), "no read follows an append"),
+            false => findings.require(false, "no append has succeeded"),
+        }
         if (self.fresh_reads || self.strict_standbys)
             && names_servers
             && findings.standbys.is_empty()

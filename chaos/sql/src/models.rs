@@ -73,7 +73,12 @@ impl Flags {
         if model == Model::CasRegister {
             let registers = Registers::read(input, self.initial)?;
             let mut findings = Findings::of(vec![("linearizability", registers.check())]);
-            findings.require(registers.has_evidence(), "no read or no write has succeeded");
+            match registers.has_evidence() {
+                true => {
+                    findings.require(registers.reads_after_a_write(), "no read follows a write")
+                }
+                false => findings.require(false, "no read or no write has succeeded"),
+            }
             let judgement = self.conclude(&registers.history, findings)?;
             return Ok(finish(&Judgement { words: Some(&|it| registers.show(it)), ..judgement }));
         }

@@ -179,6 +179,10 @@ fn canary_nothing_is_guessed_and_nothing_passes_without_evidence() {
         ("bank", "read {1 5 1 5}", "line 2: expected"),
         ("long-fork", "read [[:r 1 7] [:r 1 nil]]", "changed value"),
         ("cas-register", "write 1; write 2", "UNKNOWN"),
+        ("cas-register", "read nil; write 1", "no read follows a write"),
+        ("cas-register", "write [1 5]; read [2 nil]", "no read follows a write"),
+        ("cas-register", "write [1 5]; read [1 5]", "PASSED"),
+        ("list-append", "txn [[:r 1 []]]; txn [[:append 1 1]]", "no read follows an append"),
         ("set --lenient", "add 1; read [1 9]", "FAILED"),
     ] {
         let text = String::from_iter(script.split("; ").flat_map(|operation| {

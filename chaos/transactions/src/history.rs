@@ -1,5 +1,7 @@
 //! Transactions, as their clients saw them.
 
+use std::collections::HashMap;
+
 use crate::atoms::{Atom, Atoms};
 use crate::lists::{List, Lists};
 use crate::model::Model;
@@ -156,6 +158,19 @@ impl History {
     pub fn shows_a_write(&self) -> bool {
         let sees = |it: &Transaction| it.reads().any(|it| self.lists.last(it.1).is_some());
         self.transactions.iter().any(|it| (it.is_committed() && it.writes()) || sees(it))
+    }
+
+    /// Whether a transaction that has read a key ended after a write of this key began.
+    pub fn reads_after_a_write(&self) -> bool {
+        let mut first = HashMap::new();
+        for it in self.transactions.iter().filter(|it| it.outcome != Outcome::Aborted) {
+            for (key, _) in it.appends() {
+                first.entry(key).or_insert(it.began);
+            }
+        }
+        self.transactions.iter().any(|it| {
+            it.reads().any(|(key, _)| first.get(&key).is_some_and(|began| *began <= it.ended))
+        })
     }
 
     /// The transactions with their places.

@@ -138,6 +138,21 @@ impl Registers {
                 || self.requests.iter().all(|it| it.1.writes.is_none()))
     }
 
+    /// Whether a request has found a value after a write of its register began. Also true for a
+    /// history without writes, which tests the initial value.
+    pub fn reads_after_a_write(&self) -> bool {
+        let all = self.history.transactions.iter().zip(&self.requests);
+        let mut first = BTreeMap::new();
+        for (it, (key, request)) in all.clone() {
+            if request.writes.is_some() && it.outcome != Outcome::Aborted {
+                first.entry(*key).or_insert(it.began);
+            }
+        }
+        let mut reads = all.filter(|(it, (_, own))| it.is_committed() && own.finds.is_some());
+        first.is_empty()
+            || reads.any(|(it, (key, _))| first.get(key).is_some_and(|began| *began <= it.ended))
+    }
+
     /// Searches for a linearizable order of each register.
     pub fn check(&self) -> Verdict {
         let mut registers: BTreeMap<Option<Atom>, Vec<Call>> = BTreeMap::new();
