@@ -161,6 +161,7 @@ fn canary_nothing_is_guessed_and_nothing_passes_without_evidence() {
         ("rw-register", "txn [[:w 1 1]]; txn [[:r 1 3]]", "invented value: 1"),
         ("rw-register --lenient", "txn [[:w 1 1]]; txn [[:r 1 3]]", "PASSED"),
         ("rw-register", "txn [[:w 1 1]]", "UNKNOWN"),
+        ("rw-register", "txn [[:r 1 nil]]>[[:r 2 nil]]", "line 2: [[:r 2 nil]] lacks the read"),
         ("rw-register --fresh-reads", "read 1", "needs --model list-append or set-full"),
         ("bank", "read {0 5}", "UNKNOWN"),
         ("bank --total-amount 6", "read {0 5}", "the total is 5, not 6"),

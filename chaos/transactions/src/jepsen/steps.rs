@@ -83,6 +83,15 @@ fn transaction(history: &mut History, place: usize, value: &Value) -> Result<Vec
     if is_answer && !invoked.filter(is_append).eq(steps.iter().filter(is_append)) {
         return Err(format!("{} has other {}s than its :invoke", value.quoted(), history.verb()));
     }
+    if is_answer {
+        let read_key = |step: &Step| if let Step::Read(key, _) = *step { Some(key) } else { None };
+        let answered: HashSet<Atom> = steps.iter().filter_map(read_key).collect();
+        let mut asked = history.transactions[place].steps.iter().filter_map(read_key);
+        if let Some(key) = asked.find(|key| !answered.contains(key)) {
+            let (value, key) = (value.quoted(), history.atoms.show(key));
+            return Err(format!("{value} lacks the read of key {key} from its :invoke; add it"));
+        }
+    }
     Ok(steps)
 }
 
