@@ -168,6 +168,13 @@ fn typescript_and_packages() {
         let done = new.function.apply(&state, &ENTRY, Request::new(command.as_bytes()));
         assert_outcome(done.unwrap().outcomes.remove(0), expected);
     }
+    for (number, expected) in [
+        ("1700000000123000000", "!would round"),
+        ("1700000000123000000.0", "!would round"),
+        ("1000000000000000000", "!machine.ts:14"),
+    ] {
+        assert_outcome(apply(&new, format!("{{\"what\":{number}}}")).1, expected);
+    }
     let date = "new Date('a'.localeCompare('b')).toLocaleDateString('en', { timeZone: 'Japan' })";
     home.write("moved/machine.ts", date);
     home.run("$tool build moved", 2, "the options of toLocaleDateString must be left out");

@@ -1,4 +1,5 @@
 // Converts between JSON and values, and refuses whatever would come back as something else.
+import { isTypeScript } from "pgraft:project";
 import { kindOf, refuse, show } from "./errors.js";
 
 /** @type {(why: string) => never} */
@@ -30,7 +31,12 @@ const digits = (text) => text.replace(/\.|e.*/gi, "").replace(/^0+|0+$/g, "");
 /** @param {string} token */
 function isRounded(token) {
   const [number, given] = [Number(token), digits(token)];
-  if (digits(`${number}`) === given) return false;
+  if (digits(`${number}`) === given) {
+    // 1700000000123000000 prints as it was given, but `BigInt` shows that it now ends in 064.
+    // Released machines in JavaScript accept such numbers.
+    const isChecked = isTypeScript && /^\d+(\.0+)?$/.test(token);
+    return isChecked && BigInt(token.split(".")[0]) !== BigInt(number);
+  }
   // Some programs print every fraction with 17 digits, such as 0.10000000000000001.
   return Number.isInteger(number) || digits(number.toPrecision(17)) !== given;
 }
