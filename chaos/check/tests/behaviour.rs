@@ -178,6 +178,11 @@ fn typescript_and_packages() {
     let date = "new Date('a'.localeCompare('b')).toLocaleDateString('en', { timeZone: 'Japan' })";
     home.write("moved/machine.ts", date);
     home.run("$tool build moved", 2, "the options of toLocaleDateString must be left out");
+    for value in ["12n", "[12]"] {
+        let code = format!("({value}).toLocaleString('en', {{ style: 'percent' }})");
+        home.write("moved/machine.ts", &code);
+        home.run("$tool build moved", 2, "the options of toLocaleString must be left out");
+    }
 }
 
 #[test]

@@ -108,7 +108,9 @@ class TextDecoder {
 Object.assign(globalThis, { TextEncoder, TextDecoder });
 
 // QuickJS ignores options such as `timeZone`. Released machines in JavaScript may pass them.
-for (const { prototype } of isTypeScript ? [Date, Number, String] : []) {
+// A bigint inherits the method of `Object`.
+const localized = [Date, Number, String, Array, Object.getPrototypeOf(Uint8Array), Object];
+for (const { prototype } of isTypeScript ? localized : []) {
   for (const name of Object.getOwnPropertyNames(prototype).filter((it) => /^(toLocale.*String|localeCompare)$/.test(it))) {
     const plain = Reflect.get(prototype, name);
     Reflect.set(prototype, name, /** @this {unknown} @param {unknown[]} given */ function (...given) {
