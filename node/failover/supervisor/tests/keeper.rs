@@ -1,4 +1,4 @@
-//! What the simulation leaves out: `force`, and a slow first check for defects.
+//! What the simulation leaves out: `force`, a slow first check for defects, and old backups.
 
 use pgraft_failover::{Cluster, Command, Position, Rule, decide};
 use pgraft_supervisor::directory::Found;
@@ -11,6 +11,13 @@ const START: Position = Position { timeline: 1, lsn: 5 };
 
 /// Lets each job succeed at once, until the keeper waits or wants to empty the folders.
 fn tell(keeper: &mut Keeper, event: Event) -> Option<Clearing> {
+    match tell_until(keeper, event, |job| matches!(job, Job::Clear(_))) {
+        Some(Job::Clear(how)) => Some(how),
+        _ => None,
+    }
+}
+
+fn tell_until(keeper: &mut Keeper, event: Event, is_last: fn(Job) -> bool) -> Option<Job> {
     let mut events = vec![event];
     while let Some(event) = events.pop() {
         let orders = keeper.step(0, event);
@@ -31,7 +38,7 @@ fn tell(keeper: &mut Keeper, event: Event) -> Option<Clearing> {
                 marker,
                 ..Folders::default()
             }),
-            Job::Clear(how) => return Some(how),
+            _ if is_last(job) => return Some(job),
             _ => Outcome::Done,
         };
         events.push(Event::Done(id, outcome));
@@ -56,7 +63,8 @@ fn machine(cluster: Cluster) -> Event {
 }
 
 fn start(notes: Notes, is_appointed: bool) -> Keeper {
-    let mut keeper = Keeper::new(Setup::default(), notes, Default::default(), 0);
+    let setup = Setup { has_copy_command: true, ..Setup::default() };
+    let mut keeper = Keeper::new(setup, notes, Default::default(), 0);
     tell(&mut keeper, machine(first()));
     tell(&mut keeper, Event::Learned(News::Joined(1)));
     // A run has the number of the job after which it began.
@@ -93,5 +101,20 @@ fn a_new_copy_is_deleted_only_if_it_was_never_the_primary() {
         let pulse = Pulse { epoch: 3, wal, checkpointed: true, is_established: true };
         tell(keeper, Event::Protocol(Input::Pulse(pulse)));
         assert_eq!(tell(keeper, Event::Asked(Goal::Reinit)), Some(expected));
+    }
+}
+
+#[test]
+fn no_backup_fills_a_server_while_a_former_database_is_kept() {
+    for (kept, expected) in [(None, Job::Restore), (Some(7_u64), Job::Copy(0))] {
+        let keeper = &mut start(Notes::default(), false);
+        let mut cluster = Cluster { epoch: 3, ..first() };
+        cluster.eras.kept.extend(kept);
+        tell(keeper, machine(cluster));
+        let wal = Wal(vec![Position { lsn: 9, ..START }]);
+        let pulse = Pulse { epoch: 3, wal, checkpointed: true, is_established: true };
+        tell(keeper, Event::Protocol(Input::Pulse(pulse)));
+        let fills = |job: Job| matches!(job, Job::Copy(_) | Job::Restore);
+        assert_eq!(tell_until(keeper, Event::Asked(Goal::Reinit), fills), Some(expected));
     }
 }

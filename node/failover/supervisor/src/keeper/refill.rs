@@ -165,7 +165,7 @@ impl Keeper {
                 self.fail(job.description(), &format!("{why}; {result}"))
             }
             (Job::Clear(_), Outcome::Done) => {
-                if !(self.setup.has_copy_command && self.attempts.begin_copy()) {
+                if !(self.may_use_copy_command() && self.attempts.begin_copy()) {
                     return Some(Job::Copy(source));
                 }
                 // The command fills the data directory itself, and its remains must not be started.
@@ -188,6 +188,14 @@ impl Keeper {
             }
             (_, outcome) => unreachable!("{job:?} cannot end with {outcome:?}"),
         })
+    }
+
+    /// After a restore or an upgrade, the newest backup can be that of a former database. The
+    /// command could also delete a shelf inside the folders that it fills.
+    fn may_use_copy_command(&self) -> bool {
+        let has_shelves =
+            self.eras().is_some_and(|eras| eras.operation.is_some() || !eras.kept.is_empty());
+        self.setup.has_copy_command && !has_shelves
     }
 
     /// Gives the data directory up. Only the files of a copy that never worked are deleted, so that
