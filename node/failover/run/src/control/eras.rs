@@ -369,6 +369,11 @@ impl Asked {
         lines.extend(losses(readers.as_ref()));
         let loss = if is_free {
             lines = vec![format!("no commit has followed the {what}, so none is lost")];
+            // The database can open during the question, and only an upgrade then refuses.
+            if !of_upgrade {
+                lines =
+                    vec!["lost: all commits since the restore; they can begin at any time".into()];
+            }
             let logical = readers.iter().flat_map(|it| slots(it, true));
             lines
                 .extend(listed("logical slots that are lost unless a standby had a copy", logical));
