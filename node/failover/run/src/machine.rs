@@ -34,11 +34,15 @@ pub(crate) async fn move_leadership(server: &Hub, claim: &mut Claim) -> Result<(
         return take_leadership(server, claim).await;
     }
     let mut connection = server.node.connect().await?;
-    if connection.report(Op::Status).await?.state == State::Leader {
+    let report = connection.report(Op::Status).await?;
+    let others = Vec::from_iter(report.voters().map(|it| it.id).filter(|id| *id != report.node_id));
+    if report.state == State::Leader {
         // If it opens again, it asks like a new primary.
         *claim = Claim::default();
         connection.ask(Op::Transfer { to: 0 }, REQUEST_LIMIT).await?;
         tracing::info!("this primary is closed, so it has handed over the leadership of the nodes");
+    } else if let Some(to) = claim.next_leader(&others).filter(|to| *to != report.leader_id) {
+        connection.ask(Op::Transfer { to }, REQUEST_LIMIT).await?;
     }
     Ok(())
 }

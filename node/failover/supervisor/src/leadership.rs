@@ -11,6 +11,8 @@
 const LOOKS_MIN: u32 = 2;
 /// A transfer is refused while the node is behind, or does not vote.
 const LOOKS_MAX: u32 = 60;
+/// How long each node leads while the primary stays closed: in the first minute, and later.
+const TURN_LOOKS: [usize; 2] = [4, 60];
 
 /// What a primary has seen of the leader in its epoch.
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,7 +21,7 @@ pub struct Claim {
     /// The Raft term at the first look, and the number of looks.
     term: u64,
     looks: u32,
-    was_closed: bool,
+    closed_looks: usize,
 }
 
 impl Claim {
@@ -37,7 +39,17 @@ impl Claim {
     /// Notes once per second whether this server is a primary that takes no commits. Returns
     /// whether another node should lead.
     pub fn gives_way(&mut self, is_closed: bool) -> bool {
-        std::mem::replace(&mut self.was_closed, is_closed) && is_closed
+        self.closed_looks = if is_closed { self.closed_looks + 1 } else { 0 };
+        self.closed_looks > 1
+    }
+
+    /// The next of the other voting nodes to try, because the standbys may not reach the present
+    /// leader either. Of two, a primary that is cut off from a standby has already chosen right.
+    pub fn next_leader(&self, others: &[u64]) -> Option<u64> {
+        let looks = self.closed_looks;
+        let pause = if looks < TURN_LOOKS[1] { TURN_LOOKS[0] } else { TURN_LOOKS[1] };
+        let is_due = others.len() > 2 && looks > 0 && looks.is_multiple_of(pause);
+        is_due.then(|| others[looks / pause % others.len()])
     }
 
     /// Notes a look at a term that has a leader. Returns whether to ask for a transfer.
@@ -72,5 +84,13 @@ mod tests {
         let mut claim = Claim::default();
         let answers = [true, false, true, true, true, false].map(|it| claim.gives_way(it));
         assert_eq!(answers, [false, false, false, true, true, false]);
+    }
+
+    #[test]
+    fn each_node_gets_a_turn_while_the_primary_stays_closed() {
+        let mut claim = Claim::default();
+        let look = |_| claim.gives_way(true).then(|| claim.next_leader(&[2, 3, 4, 5])).flatten();
+        assert_eq!(Vec::from_iter((0..16).filter_map(look)), [3, 4, 5, 2]);
+        assert_eq!(claim.next_leader(&[2, 3]), None);
     }
 }
