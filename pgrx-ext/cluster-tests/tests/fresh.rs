@@ -377,6 +377,8 @@ impl Standby {
             ("SELECT run('TABLE missing')", "CREATE TABLE missing AS SELECT 1 AS n", failed),
             ("SELECT caught()", "CREATE TABLE hidden AS SELECT 5", "5"),
             (&format!("{PARALLEL}; SELECT run('TABLE missing')"), "UPDATE missing SET n = 2", "2"),
+            ("SELECT third()", "CREATE SCHEMA s CREATE TABLE t () GRANT ALL ON t TO public", "3"),
+            ("SELECT run('TABLE s.t')", "REVOKE pg_read_all_data FROM application", failed),
         ] {
             let preparation = format!("PREPARE echo(int) AS SELECT $1; {ones}");
             let mut wire = self.lose_lease_during(&preparation, query);
@@ -385,6 +387,7 @@ impl Standby {
             self.lease(true);
             assert_eq!(wire.answer(), expected, "{change}");
         }
+        self.replay("GRANT pg_read_all_data TO application");
     }
 
     fn a_lost_lease_causes_no_false_errors(&mut self) {

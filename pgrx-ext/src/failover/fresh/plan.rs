@@ -157,7 +157,7 @@ unsafe extern "C-unwind" fn plan_again(
 }
 
 /// A hash of what a new plan cannot repair: the names by which the session finds the objects of a
-/// query, and the roles that have selected its policies.
+/// query, its right to use their schemas, and the roles that have selected its policies.
 #[pg_guard]
 unsafe extern "C-unwind" fn names(query: *mut Query) -> u64 {
     let mut hasher = DefaultHasher::new();
@@ -177,6 +177,16 @@ unsafe extern "C-unwind" fn names(query: *mut Query) -> u64 {
             };
             if let Ok(oid @ pg_sys::FirstNormalObjectId..) = value.parse::<u32>() {
                 take(pg_sys::OidOutputFunctionCall(output.into(), oid.into())).hash(&mut hasher);
+                let schema = match output {
+                    pg_sys::F_REGCLASSOUT => pg_sys::get_rel_namespace(oid.into()),
+                    pg_sys::F_REGPROCEDUREOUT => pg_sys::get_func_namespace(oid.into()),
+                    _ => continue,
+                };
+                let usage = pg_sys::cstring_to_text(c"USAGE".as_ptr());
+                let arguments = [Some(schema.into()), Some(usage.into())];
+                pgrx::direct_function_call::<bool>(pg_sys::has_schema_privilege_id, &arguments)
+                    .hash(&mut hasher);
+                pg_sys::pfree(usage.cast());
             }
         }
         text.contains(":hasRowSecurity true").then(login::role_changes).hash(&mut hasher);
