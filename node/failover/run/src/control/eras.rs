@@ -384,6 +384,8 @@ impl Asked {
         } else {
             Loss::Commits
         };
+        let own_files = "pg_hba.conf, keys and ALTER SYSTEM in the data directories go back, too";
+        lines.extend(of_upgrade.then(|| own_files.to_owned()));
         if !lose_commits && (loss == Loss::Primary || (loss == Loss::Commits && of_upgrade)) {
             return passing(format!("{}\nadd --lose-commits to accept this", lines.join("\n")));
         } else if !check {

@@ -26,7 +26,14 @@ async fn parse_in(own: &str, text: &str) -> Result<u64> {
     // `date` would complete a lone number or day, and would guess the order of day and month.
     // It applies "ago" only to the last unit, and takes "- 5" for a zone.
     let numbers = time.split(|it: char| !it.is_ascii_digit()).filter(|it| !it.is_empty()).count();
+    // A unit after a time of day moves that time, and a single letter is a military zone.
+    let lower = time.to_lowercase();
+    let is_odd = |word: &str| {
+        let is_unit = ["sec", "min", "hour"].iter().any(|unit| word.starts_with(unit));
+        (is_unit && time.contains(':')) || (word.len() == 1 && !["t", "z"].contains(&word))
+    };
     let is_clear = (time.contains(':') || (time.ends_with(" ago") && numbers < 2) || time == "now")
+        && !lower.split(|it: char| !it.is_alphabetic()).any(is_odd)
         && !["/", "- ", "+ "].iter().any(|it| time.contains(it));
     match date(zone, time, "+%s%6N").await.ok().and_then(|us| us.parse().ok()) {
         Some(us) if is_clear && is_repeated(zone, time, us / 1_000_000).await => passing(format!(
@@ -64,6 +71,9 @@ mod tests {
     async fn no_time_is_guessed() {
         let parse = async |text| parse_in("CET-1CEST,M3.5.0,M10.5.0/3", text).await;
         for text in ["30 minutes 1 hour ago", "10:00 - 5 minutes", "2026-10-25 02:30"] {
+            assert!(parse(text).await.is_err(), "{text}");
+        }
+        for text in ["a minute ago", "07:30h", "07:30 -5 minutes", "1:30 hours ago"] {
             assert!(parse(text).await.is_err(), "{text}");
         }
         for text in ["90 minutes ago", "now", "2026-10-25 03:00", "2026-10-25 02:30 CET"] {
