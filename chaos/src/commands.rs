@@ -213,9 +213,9 @@ pub(crate) fn judge(arguments: &JudgeArguments) -> Result<bool, String> {
     }
     let shown = file.display();
     let history = History::read(file).map_err(|error| match error {
-        ReadError::Line { line: 1, .. } | ReadError::NoRun { .. } => format!(
-            "{shown}: {error}\nA history of Jepsen needs --model, for example list-append."
-        ),
+        ReadError::Line { line: 1, .. } | ReadError::NoRun { .. } => {
+            format!("{shown}: {error}\nA history of Jepsen needs --model, for example list-append.")
+        }
         _ => format!("{shown}: {error}"),
     })?;
     let files = machine.machine.as_deref().zip(machine.operations.as_deref());

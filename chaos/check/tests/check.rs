@@ -221,7 +221,8 @@ fn a_machine_that_sends_commands_passes() {
 
 #[test]
 fn canary_a_missing_invariant_is_reported() {
-    let fixture = Fixture::new("");
+    // A put, because a run in which no command is accepted does not pass.
+    let fixture = Fixture::new(r"\u0001\u0001\u0001k\u0001v\u0000\u0000\u0000\u0000");
     let kv = pgraft_test_modules::test_module("kv-next");
     fs::write(fixture.path("kv.wasm"), kv.component).unwrap();
     let text = printed(&fixture.check_file("kv.wasm", &["--only", "facts", "--only", "orders"]));
