@@ -430,6 +430,11 @@ fn consequences(all: &BTreeMap<ServerId, Findings>, primary: &Findings, old: u32
             },
             slots(primary, true),
         ),
+        listed(
+            "if a standby takes over after a failure, it needs its own copy of these slots",
+            slots(primary, true),
+        ),
+        Some("unlogged tables are emptied".to_owned()),
         listed("slots of standbys that are lost", of_standbys),
         listed(
             "subscriptions that you must enable and refresh afterwards",
