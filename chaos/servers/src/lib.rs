@@ -3,9 +3,9 @@
 //! [`Installation`] is an installed PostgreSQL with the extension, and [`Server`] is one server.
 //! [`Node`] is `pgraft node` or `pgraft run`, and [`Identity`] makes any of them a member of a
 //! cluster. [`Process`] is a running program with its children. [`network`] creates namespaces and
-//! cuts the links between them, and [`disks`] can be filled or lose power. [`Sql`] is a session.
-//! [`writer`] finds lost writes, and [`page`] runs the code blocks of the manual. [`wire`] sends
-//! single messages of the protocol.
+//! cuts or delays the links between them, and [`disks`] can be filled or lose power. [`Sql`] is a
+//! session. [`writer`] finds lost writes, and [`page`] runs the code blocks of the manual. [`wire`]
+//! sends single messages of the protocol.
 //!
 //! Servers end with the thread that started them, so they never outlive a test.
 

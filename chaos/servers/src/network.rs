@@ -1,7 +1,9 @@
 //! The network of real nodes: one network namespace per node, one bridge, and nftables rules that
 //! drop packets without a reset. Everything is created inside namespaces of this program
 //! ([`enter`]). So the network of the computer does not change, and the kernel removes everything
-//! when the last process ends.
+//! when the last process ends. A [`Line`] puts distance between two groups of nodes.
+
+mod line;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
@@ -14,6 +16,8 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use crate::process::run;
+use line::Relay;
+pub use line::{Line, exchange};
 
 /// Environment variable with the network namespace in which the program was first started.
 const OUTSIDE: &str = "PGRAFT_CHAOS_OUTSIDE";
@@ -99,6 +103,8 @@ pub struct Network {
     /// dropped.
     cuts: BTreeMap<usize, Vec<(u64, u64, Packets)>>,
     lost_permille: u32,
+    /// It starts with the first line.
+    relay: Option<Relay>,
     /// The current nftables rules of each node.
     rules: BTreeMap<u64, String>,
     /// Whether a cut has dropped a packet; `None` without a cut. Set when the rules change.
@@ -159,6 +165,19 @@ impl Network {
     pub fn set_packet_loss(&mut self, permille: u32) -> Result<(), String> {
         self.lost_permille = permille;
         self.apply()
+    }
+
+    /// Replaces the line; the default has no far nodes, and so ends it. Add all nodes first.
+    pub fn set_line(&mut self, line: &Line) -> Result<(), String> {
+        if self.relay.is_none() && !line.far.is_empty() {
+            self.relay = Some(Relay::start(self.rules.keys().copied().collect())?);
+        }
+        self.relay.iter().try_for_each(|relay| relay.set(line))
+    }
+
+    /// The number of packets that all lines have carried.
+    pub fn delayed_packets(&self) -> u64 {
+        self.relay.as_ref().map_or(0, Relay::packets)
     }
 
     fn apply(&mut self) -> Result<(), String> {
