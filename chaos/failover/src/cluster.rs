@@ -108,6 +108,8 @@ pub(crate) struct Cluster<'a> {
     pub(crate) cycles: Vec<Cycle>,
     /// The standbys whose reads must be fresh, from each of these times on.
     fresh: Vec<(u64, Vec<u64>)>,
+    /// The line between the sites, while it has no fault.
+    pub(crate) line: network::Line,
     /// The members with a slow link.
     slow: Vec<u64>,
     shape: Shape,
@@ -140,6 +142,7 @@ impl<'a> Cluster<'a> {
             verdicts: Vec::new(),
             cycles: Vec::new(),
             fresh: Vec::new(),
+            line: network::Line::default(),
             slow: Vec::new(),
             shape,
             power: Power { is_real: shape.is_harsh, ..Power::default() },
@@ -387,6 +390,7 @@ impl<'a> Cluster<'a> {
         self.processes.values().for_each(Process::suspend);
         self.processes.clear();
         self.stop_clients();
+        self.line = network::Line::default();
         self.heal_all()?;
         self.disks.clear();
         self.power.disks.clear();

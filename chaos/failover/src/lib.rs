@@ -49,7 +49,7 @@ pub fn run(input: &Input<'_>) -> Result<bool, String> {
     let selected = scenarios::select(input.scenarios, input.options.quick)?;
     let has_soak = selected.iter().any(|it| it.name.ends_with("soak"));
     if input.seconds.is_some_and(|it| it == 0 || !has_soak) {
-        let needed = "needs the scenario soak or fresh-soak, and at least 1";
+        let needed = "needs the scenario soak, fresh-soak or sites-soak, and at least 1";
         return Err(format!("with --failover, --seconds {needed}"));
     }
     if !network::is_root() {

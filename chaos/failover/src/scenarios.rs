@@ -38,6 +38,7 @@ mod restarts;
 mod restore;
 mod rewind;
 mod settings;
+mod sites;
 mod slots;
 mod soak;
 mod steps;
@@ -65,6 +66,7 @@ const TWO: Shape = Shape { servers: 2, witnesses: 1, is_harsh: false };
 const THREE: Shape = Shape { servers: 3, witnesses: 0, is_harsh: false };
 const FOUR: Shape = Shape { servers: 4, witnesses: 0, is_harsh: false };
 const FIVE: Shape = Shape { servers: 5, witnesses: 0, is_harsh: false };
+const SIX: Shape = Shape { servers: 6, witnesses: 0, is_harsh: false };
 
 const fn harsh(shape: Shape) -> Shape {
     Shape { is_harsh: true, ..shape }
@@ -178,6 +180,16 @@ static ALL: &[Scenario] = &[
     scenario(40, "major-upgrade", THREE, eras::upgrade::and_back),
     scenario(40, "major-of-two", TWO, eras::upgrade::among_restores),
     scenario(40, "major-alone", THREE, eras::upgrade::alone),
+    scenario(50, "zones", THREE, sites::zones::named),
+    scenario(50, "far-site", SIX, sites::far::stops_nothing),
+    scenario(50, "far-status", SIX, sites::far::status),
+    scenario(51, "move", SIX, sites::moves::there_and_back),
+    scenario(51, "move-cut", SIX, sites::moves::cut),
+    scenario(51, "move-killed", harsh(SIX), sites::moves::killed),
+    scenario(52, "fire-drill", SIX, sites::drill::cut_line),
+    scenario(52, "lost-sites", harsh(SIX), sites::drill::power_cuts),
+    scenario(53, "sites-soak", harsh(SIX), soak::with_sites),
+    scenario(0, SWEEPS[2], SIX, sites::figures::measure),
     scenario(0, "upgrade", THREE, planned::upgrade),
     scenario(0, "accidents", THREE, operators::accidents),
     scenario(0, "founded-again", THREE, operators::founded_again),
@@ -195,8 +207,8 @@ static ALL: &[Scenario] = &[
     },
 ];
 
-/// They take hours, so they run only if they are named.
-const SWEEPS: [&str; 2] = ["all-steps", "era-steps"];
+/// They take hours or only measure, so they run only if they are named.
+const SWEEPS: [&str; 3] = ["all-steps", "era-steps", "sites-figures"];
 /// The scenarios of `--quick`.
 const QUICK: &str =
     "kills,cut-off,switchovers,power-founding,prepared,doors,bad-input,steps,canary,canary-sync";

@@ -111,9 +111,10 @@ def all_steps(packages: Iterable[str]) -> list[Step]:
             failover("failover-operation", "shared settings, restarts, pools and Patroni's paths", "33-36",
                      needs="tools", more="docs/CLUSTER.md scripts/package-files/"),
             failover("failover-reads", "fresh reads", "37-38 --seconds 90", needs="tools", more="docs/FRESH_READS.md"),
-            failover("failover-eras", "restores and major upgrades", f"39-99 {TO_18}", "17", "tools extensions"),
+            failover("failover-eras", "restores and major upgrades", f"39-49 {TO_18}", "17", "tools extensions"),
             failover("failover-eras-14", "pgBackRest's restores, and an upgrade from PostgreSQL 14",
                      f"restore-pgbackrest,major-upgrade {TO_18}", "14", "tools extensions"),
+            failover("failover-sites", "a far site, moves and take-overs", "50-99"),
             for_release(failover("failover-era-steps", "failures and power cuts in restores and upgrades",
                                  f"era-steps {TO_18}", "17", "extensions")),
             *(

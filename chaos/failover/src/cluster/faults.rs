@@ -6,7 +6,7 @@ use std::process::ExitStatus;
 
 use pgraft_judge::history::{EventKind, Fault};
 use pgraft_servers::Process;
-use pgraft_servers::network::{self, PORT, Packets};
+use pgraft_servers::network::{self, Line, PORT, Packets};
 
 use super::{Cluster, seconds};
 
@@ -147,7 +147,22 @@ impl Cluster<'_> {
         })
     }
 
+    /// Gives the cluster another line than its usual one.
+    pub(crate) fn change_line(&mut self, line: &Line) -> Result<(), String> {
+        self.site.network.borrow_mut().set_line(line)?;
+        self.event(&format!("{line:?}"));
+        Ok(())
+    }
+
+    /// Cuts the line between the sites.
+    pub(crate) fn cut_line(&mut self) -> Result<usize, String> {
+        let (far, near): (Vec<u64>, Vec<u64>) =
+            self.members.keys().partition(|node| self.line.far.contains(node));
+        self.cut(pairs(&near, &far), Packets::All)
+    }
+
     pub(crate) fn heal_all(&mut self) -> Result<(), String> {
+        self.site.network.borrow_mut().set_line(&self.line)?;
         self.end_slow_links()?;
         self.site.network.borrow_mut().set_packet_loss(0)?;
         self.cuts.clone().into_iter().try_for_each(|cut| self.heal(cut))

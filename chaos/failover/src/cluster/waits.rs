@@ -124,7 +124,11 @@ impl Cluster<'_> {
     /// Waits until one server is the primary, and all others have caught up with it and are voters,
     /// unless they are to be copies. Returns the primary.
     pub(crate) fn settle(&mut self) -> Result<u64, String> {
-        let servers = self.servers();
+        self.settle_among(&self.servers())
+    }
+
+    /// Like [`Cluster::settle`], for servers that include all voters.
+    pub(crate) fn settle_among(&mut self, servers: &[u64]) -> Result<u64, String> {
         let voters = servers.iter().filter(|node| !self.members[node].is_copy).count();
         let mut goal = None;
         self.wait("all servers follow one primary", |cluster| {

@@ -11,6 +11,7 @@ use pgraft_judge::Rank;
 use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
+use super::sites;
 use crate::cluster::{COPY, Cluster, REWIND, seconds};
 use crate::growth;
 use plan::Plan;
@@ -22,11 +23,17 @@ const SETTINGS: [&str; 3] = ["min_wal_size=4MB", "max_wal_size=8MB", "wal_keep_s
 /// In thousandths. The lease allows the slowest to be four fifths of the fastest.
 const CLOCK_SPEEDS: [u32; 3] = [920, 1000, 1080];
 const READ_PAUSE_MS: u64 = 20;
+const SITES_READ_PAUSE_MS: u64 = 200;
 /// The time without faults before each measurement.
 const REST: Duration = Duration::from_secs(1);
 
 pub(super) fn soak(cluster: &mut Cluster<'_>) -> Result<(), String> {
     with_reads(cluster, READ_PAUSE_MS)
+}
+
+/// Three of six servers are at a far site.
+pub(super) fn with_sites(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    if sites::prepare(cluster)? { with_reads(cluster, SITES_READ_PAUSE_MS) } else { Ok(()) }
 }
 
 /// A session on each standby pauses for at most this time between its reads.
@@ -44,6 +51,9 @@ pub(super) fn with_reads(cluster: &mut Cluster<'_>, pause_ms: u64) -> Result<(),
     let (began_us, watched) = (cluster.journal.now_us(), cluster.rng.random_range(1..=3));
     let second = |cluster: &Cluster<'_>| (cluster.journal.now_us() - began_us) / 1_000_000;
     let (mut plan, mut samples, mut faults) = (Plan::default(), Vec::new(), 0);
+    plan.has_sites = !cluster.line.far.is_empty();
+    let delayed = |cluster: &Cluster<'_>| cluster.site.network.borrow().delayed_packets();
+    let delayed_before = delayed(cluster);
     while second(cluster) < length {
         let round = plan.round(&mut cluster.rng);
         // Only a process that runs for long can show a leak.
@@ -56,9 +66,10 @@ pub(super) fn with_reads(cluster: &mut Cluster<'_>, pause_ms: u64) -> Result<(),
     let [rewinds, copies] = [REWIND, COPY].map(|it| cluster.count(&cluster.servers(), it));
     let longest = seconds(cluster.journal.longest_pause_us(began_us, cluster.journal.now_us()));
     cluster.note(format!(
-        "{faults} faults, {} appointments, {rewinds} rewinds, {copies} copies, longest pause \
-         {longest}",
-        cluster.view(watched).epoch
+        "{faults} faults, {} appointments, {rewinds} rewinds, {copies} copies, {} delayed \
+         packets, longest pause {longest}",
+        cluster.view(watched).epoch,
+        delayed(cluster) - delayed_before
     ));
     let verdict = growth::levels_off(&samples, length);
     if verdict.rank == Rank::Pass || length < growth::SECONDS_MIN {

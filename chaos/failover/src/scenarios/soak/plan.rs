@@ -26,6 +26,11 @@ pub(super) enum Kind {
     CutOneWay,
     LosePackets,
     SlowLink,
+    /// The line between the sites gets longer or slower. Without sites, the server gets such a line.
+    Distance,
+    CutLine,
+    /// A planned move to the other site.
+    Move,
     Switch,
     Pause,
     MakeCopy,
@@ -33,7 +38,7 @@ pub(super) enum Kind {
     Wipe,
 }
 
-const KINDS: [Kind; 21] = [
+const KINDS: [Kind; 22] = [
     Kind::Kill(1),
     Kind::Kill(1),
     Kind::Kill(2),
@@ -51,10 +56,21 @@ const KINDS: [Kind; 21] = [
     Kind::CutOneWay,
     Kind::LosePackets,
     Kind::SlowLink,
+    Kind::Distance,
     Kind::Switch,
     Kind::Pause,
     Kind::MakeCopy,
     Kind::Wipe,
+];
+/// With two sites, these replace `MakeCopy`.
+const OF_SITES: [Kind; 7] = [
+    Kind::Distance,
+    Kind::CutLine,
+    Kind::CutLine,
+    Kind::CutLine,
+    Kind::Move,
+    Kind::Move,
+    Kind::Move,
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +79,8 @@ pub(super) struct Fault {
     /// The times since the round began.
     pub(super) begin_ms: u64,
     pub(super) end_ms: u64,
-    /// Its server: 0 is the primary at that moment, and 1 and 2 are the servers after it.
+    /// Its server: 0 is the primary at that moment, and 1 and 2 are the next ones of its site.
+    /// With two sites, 3 is a server of the other one.
     pub(super) place: usize,
     /// Decides the details.
     pub(super) variant: u32,
@@ -71,25 +88,34 @@ pub(super) struct Fault {
 
 /// Every kind comes up before any comes up again.
 #[derive(Default)]
-pub(super) struct Plan(Vec<Kind>);
+pub(super) struct Plan {
+    pub(super) has_sites: bool,
+    left: Vec<Kind>,
+}
 
 impl Plan {
     /// The faults of the next round, in the order in which they begin.
     pub(super) fn round(&mut self, rng: &mut ChaCha8Rng) -> Vec<Fault> {
-        if self.0.is_empty() {
-            self.0.extend(KINDS);
-            self.0.shuffle(rng);
+        if self.left.is_empty() {
+            self.left.extend(KINDS);
+            if self.has_sites {
+                self.left.retain(|kind| *kind != Kind::MakeCopy);
+                self.left.extend(OF_SITES);
+            }
+            self.left.shuffle(rng);
         }
         let mut faults: Vec<Fault> = Vec::new();
         for _ in 0..rng.random_range(1..=FAULTS_PER_ROUND_MAX + 1).min(FAULTS_PER_ROUND_MAX) {
             // Of two voters, one can be alone with a commit. So it must not lose its disk.
             let is_unsafe = |it: Kind| matches!(it, Kind::Wipe | Kind::MakeCopy);
             let has_unsafe = faults.iter().any(|fault| is_unsafe(fault.kind));
-            let Some(kind) = self.0.pop_if(|kind| !(has_unsafe && is_unsafe(*kind))) else { break };
+            let Some(kind) = self.left.pop_if(|kind| !(has_unsafe && is_unsafe(*kind))) else {
+                break;
+            };
             // The disk is lost first, while the other servers are whole.
             let begin_ms = if kind == Kind::Wipe { 0 } else { rng.random_range(1..SPAN_MS) };
             let end_ms = begin_ms + rng.random_range(100..SPAN_MS);
-            let place = rng.random_range(0..5_usize).saturating_sub(2);
+            let place = rng.random_range(0..5 + usize::from(self.has_sites)).saturating_sub(2);
             faults.push(Fault { kind, begin_ms, end_ms, place, variant: rng.random() });
         }
         faults.sort_by_key(|fault| fault.begin_ms);

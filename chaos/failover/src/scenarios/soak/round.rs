@@ -5,11 +5,12 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use pgraft_servers::Process;
-use pgraft_servers::network::Packets;
+use pgraft_servers::network::{Line, Packets};
 
 use super::plan::{Fault, Kind};
 use crate::cluster::{Cluster, GATE, POSTMASTER, RAFT, pairs};
 use crate::scenarios::require;
+use crate::scenarios::sites::{Place, moves};
 use crate::site::at;
 
 /// Parts of the titles of backends. Each server has the last one.
@@ -24,6 +25,7 @@ enum End {
     Heal(usize),
     KeepPackets,
     FastLinks,
+    UsualLine,
 }
 
 pub(super) struct Round<'a, 'b> {
@@ -37,12 +39,14 @@ pub(super) struct Round<'a, 'b> {
     commands: Vec<Process>,
     /// The commands that undo these commands.
     undoing: Vec<String>,
+    /// The goal of a move, which the end of the round completes.
+    goal: Option<Place>,
 }
 
 impl<'a, 'b> Round<'a, 'b> {
     pub(super) fn new(cluster: &'a mut Cluster<'b>, spared: Option<u64>) -> Self {
         let (stopping, commands, undoing) = Default::default();
-        Round { cluster, spared, busy: BTreeSet::new(), stopping, commands, undoing }
+        Round { cluster, spared, busy: BTreeSet::new(), stopping, commands, undoing, goal: None }
     }
 
     /// Returns when all servers work again.
@@ -68,8 +72,11 @@ impl<'a, 'b> Round<'a, 'b> {
     fn begin(&mut self, fault: &Fault) -> Result<End, String> {
         let mut servers = self.cluster.servers();
         let primary = self.cluster.journal.last_commit().map(|it| it.server);
-        let first = servers.iter().position(|it| Some(*it) == primary).unwrap_or(0) + fault.place;
-        servers.rotate_left(first % 3);
+        let first = servers.iter().position(|it| Some(*it) == primary).unwrap_or(0);
+        // Each site has three servers.
+        servers.chunks_mut(3).for_each(|site| site.rotate_left((first + fault.place) % 3));
+        let site = (first / 3 + fault.place / 3) * 3 % servers.len();
+        servers.rotate_left(site);
         let variant = fault.variant as usize;
         let (node, other) = (servers[0], servers[1 + variant % 2]);
         let all = pairs(&[node], &servers);
@@ -87,6 +94,8 @@ impl<'a, 'b> Round<'a, 'b> {
                 }
                 return Ok(End::FastLinks);
             }
+            Kind::CutLine => return self.cluster.cut_line().map(End::Heal),
+            Kind::Distance => return Ok(self.lengthen_line(node, fault.variant)),
             Kind::LosePackets => {
                 self.cluster.lose_packets(20 + fault.variant % 280)?;
                 return Ok(End::KeepPackets);
@@ -97,6 +106,19 @@ impl<'a, 'b> Round<'a, 'b> {
             }
         };
         self.cluster.cut(links, packets).map(End::Heal)
+    }
+
+    fn lengthen_line(&mut self, node: u64, variant: u32) -> End {
+        let usual = &self.cluster.line.far;
+        let line = Line {
+            far: if usual.is_empty() { vec![node] } else { usual.clone() },
+            round_trip: Duration::from_millis((20 + variant % 281).into()),
+            kbit_per_second: [None, Some(10_000), Some(1_000)][variant as usize % 3],
+        };
+        if let Err(why) = self.cluster.change_line(&line) {
+            self.cluster.note(format!("no distance: {why}"));
+        }
+        End::UsualLine
     }
 
     /// Causes a fault of a process, on the first of these servers that may have it.
@@ -142,6 +164,10 @@ impl<'a, 'b> Round<'a, 'b> {
                 return Ok(End::Thaw(node));
             }
             (Kind::Switch, _) => self.command(node, "switch", None)?,
+            (Kind::Move, _) => {
+                let goal = *self.goal.insert(Place::of_copies(cluster));
+                self.command(node, &format!("switch --site {}", goal.name), None)?;
+            }
             (Kind::Pause, _) => self.command(node, "pause", Some("resume"))?,
             (Kind::MakeCopy, _) => {
                 let primary = cluster.journal.last_commit().map_or(0, |it| it.server);
@@ -195,12 +221,13 @@ impl<'a, 'b> Round<'a, 'b> {
             }
             End::Heal(cut) => self.cluster.heal(cut),
             End::FastLinks => self.cluster.end_slow_links(),
+            End::UsualLine => self.cluster.change_line(&self.cluster.line.clone()),
             End::KeepPackets => self.cluster.lose_packets(0),
         }
     }
 
     fn finish(self) -> Result<(), String> {
-        let Round { cluster, stopping, commands, undoing, .. } = self;
+        let Round { cluster, stopping, commands, undoing, goal, .. } = self;
         for (node, mut process) in stopping {
             let status = cluster.wait(&format!("n{node} ends"), |_| process.status())?;
             require(status.success(), &format!("n{node} has stopped with {status}"))?;
@@ -209,10 +236,13 @@ impl<'a, 'b> Round<'a, 'b> {
         for mut process in commands {
             cluster.wait("a command ends", |_| process.status())?;
         }
-        for words in undoing {
+        for words in undoing.into_iter().chain(goal.map(moves::words)) {
             cluster.event(&words);
             cluster.until(&format!("{words} succeeds"), |it| it.pgraft(1, &words).is_ok())?;
         }
-        cluster.recover().map(drop)
+        match goal {
+            Some(site) => site.await_home(cluster).map(drop),
+            None => cluster.recover().map(drop),
+        }
     }
 }

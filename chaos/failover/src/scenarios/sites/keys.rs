@@ -1,0 +1,57 @@
+//! A client that writes keys under a lock, on whichever server is the primary.
+
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use super::super::require;
+use crate::cluster::Cluster;
+
+const PAUSE: Duration = Duration::from_millis(200);
+const LIMIT: Duration = Duration::from_secs(5);
+
+/// It ends when it is dropped.
+pub(super) struct KeyWriter {
+    until_dropped: Sender<()>,
+    /// Returns the number and the fencing token of each acknowledged key.
+    thread: JoinHandle<Vec<(u64, u64)>>,
+}
+
+impl KeyWriter {
+    pub(super) fn start(cluster: &Cluster<'_>) -> KeyWriter {
+        let (login, servers) = (cluster.login.clone(), cluster.servers());
+        let (until_dropped, receiver) = mpsc::channel();
+        let thread = thread::spawn(move || {
+            let (mut session, mut number, mut written) = (None, 0, Vec::new());
+            while receiver.recv_timeout(PAUSE) == Err(RecvTimeoutError::Timeout) {
+                number += 1;
+                let put = format!("pgraft_kv_put('load/{number}', '{number}')");
+                let sql = format!("SELECT pgraft_xact_lock('load', 3) WHERE {put}");
+                session = session.or_else(|| login.primary_of(&servers).ok());
+                let token = session.as_mut().and_then(|it| it.ask_within(&sql, LIMIT).ok());
+                match token.and_then(|it| it.parse().ok()) {
+                    Some(token) => written.push((number, token)),
+                    None => session = None,
+                }
+            }
+            written
+        });
+        KeyWriter { until_dropped, thread }
+    }
+
+    /// Fails unless the primary has each acknowledged key, and the tokens have grown.
+    pub(super) fn finish(self, cluster: &mut Cluster<'_>) -> Result<(), String> {
+        drop(self.until_dropped);
+        let written = self.thread.join().map_err(|_| "the writer of keys has panicked")?;
+        let primary = cluster.recover()?;
+        let stored = cluster.sql(primary, "SELECT value FROM pgraft_kv_range('load/')")?;
+        let stored = Vec::from_iter(stored.lines().flat_map(str::parse::<u64>));
+        let lost = Vec::from_iter(written.iter().filter(|it| !stored.contains(&it.0)));
+        require(!written.is_empty(), "no key was acknowledged")?;
+        require(lost.is_empty(), &format!("these keys are lost: {lost:?}"))?;
+        let fall = written.windows(2).find(|pair| pair[0].1 >= pair[1].1);
+        require(fall.is_none(), &format!("a fencing token has not grown: {fall:?}"))?;
+        cluster.note(format!("0 of {} keys are lost", written.len()));
+        Ok(())
+    }
+}
