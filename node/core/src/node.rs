@@ -18,6 +18,7 @@ pub(crate) mod rejoin;
 pub mod restore;
 pub mod settings;
 mod state_check;
+pub mod take_over;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;

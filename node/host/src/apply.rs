@@ -106,8 +106,9 @@ impl Applier {
 
     /// Creates the machines of a new cluster, before its first entry. If the state comes from a
     /// snapshot of another cluster, its machines stay. Only `membership` is created again and
-    /// `pgraft-failover` is removed, because the new cluster has other members. The first entry
-    /// then raises the numbers that clients may have stored (`apply/renumber.rs`).
+    /// `pgraft-failover` is removed, because the new cluster has other members, unless the
+    /// bootstrap names it. The first entry then raises the numbers that clients may have stored
+    /// (`apply/renumber.rs`).
     ///
     /// # Errors
     /// When this was done already, a module is missing, a machine refuses its configuration, or
@@ -353,11 +354,12 @@ impl Applier {
         self.store().set_meta(meta);
         if index > Index::ZERO {
             self.mark_restored()?;
-            if let Some(old) = self.rows.registry.id_of(FAILOVER) {
+            let stays = machines.iter().any(|(name, ..)| name == FAILOVER);
+            if let Some(old) = self.rows.registry.id_of(FAILOVER).filter(|_| !stays) {
                 self.delete_machine(old)?;
             }
         }
-        for (name, sha256, config) in machines {
+        for (name, sha256, config) in machines.iter().filter(|(name, ..)| name != FAILOVER) {
             match self.rows.registry.id_of(name) {
                 Some(old) if name == MEMBERSHIP => self.delete_machine(old)?,
                 Some(_) => continue,

@@ -7,8 +7,9 @@ use pgraft_run_types::control::{self, Overview, Request, Response, Role};
 
 use crate::problems::{Problem, listed};
 
-/// How long to wait for `pgraft run`. It waits half a second for the other servers.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
+/// How long to wait for `pgraft run`. It waits half a second for the other servers, and longer for
+/// distant ones.
+const ANSWER_TIME: Duration = Duration::from_millis(2_500);
 
 /// Sends [`Request::Own`] or [`Request::Servers`]. `None` if no `pgraft run` answers.
 pub async fn ask(data_dir: &Path, request: Request) -> Option<Overview> {

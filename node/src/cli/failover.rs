@@ -4,16 +4,19 @@ mod eras;
 mod history;
 mod removal;
 mod restart;
+mod status;
+mod take_over;
 
 use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
-use pgraft_run_types::control::{self, Overview, Postgres, Request, Response, Server, lsn_text};
+use pgraft_run_types::control::{self, Request, Response};
 use serde_json::json;
 use tokio::time::Instant;
 
+use self::status::text;
 use super::{Connection, Error};
 
 /// Least time to wait for a request that stops or promotes a server. A checkpoint comes first.
@@ -40,6 +43,10 @@ pub(super) enum Command {
     Switch {
         /// Name of the new primary. Without it, a voter is selected.
         name: Option<String>,
+        /// Move the primary, the voters and the votes of the nodes to this site instead. No commit
+        /// is lost, and the same command leads back.
+        #[arg(long, conflicts_with = "name")]
+        site: Option<String>,
     },
     /// Restart PostgreSQL on all servers, one at a time, with a switchover.
     ///
@@ -102,6 +109,26 @@ pub(super) enum Command {
         #[arg(long)]
         lose_commits: bool,
     },
+    /// Continue at the site of this server, after the loss of the primary's site.
+    ///
+    /// Commits that have not reached this site are lost. If the other site still runs, both can
+    /// commit until they meet again.
+    TakeOver {
+        /// Accept the loss. Without this flag, the command only says what is known to be lost.
+        #[arg(long)]
+        lose_commits: bool,
+    },
+    /// Bring servers back that a take-over has closed. Run it at the site that has taken over.
+    ///
+    /// They become copies. Each first saves the WAL that the take-over has given up.
+    Rejoin {
+        /// Names of the servers.
+        #[arg(required_unless_present = "site")]
+        names: Vec<String>,
+        /// All servers of this site.
+        #[arg(long)]
+        site: Option<String>,
+    },
     /// Promote this server as an ordinary one, outside of the cluster. This cannot be undone.
     ///
     /// Use it only if the majority of the nodes will never return.
@@ -129,8 +156,11 @@ pub(super) enum Until {
 pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error> {
     let (request, time) = match command {
         Command::Status { wait: Some(until) } => return wait(connection, until),
-        Command::Status { wait: None } => (Request::Servers, Duration::from_secs(1)),
-        Command::Switch { name } => (Request::Switch { to: name, wait: true }, PROMOTION_TIME),
+        Command::Status { wait: None } => (Request::Servers, QUESTION_TIME),
+        Command::Switch { site: Some(site), .. } => (Request::Move(site), PROMOTION_TIME),
+        Command::TakeOver { lose_commits } => return take_over::run(connection, lose_commits),
+        Command::Rejoin { names, site } => (Request::Rejoin { names, site }, PROMOTION_TIME),
+        Command::Switch { name, .. } => (Request::Switch { to: name, wait: true }, PROMOTION_TIME),
         Command::Restart { pending } => return restart::run(connection, pending),
         Command::History => return history::run(connection),
         Command::Restore(arguments) => return eras::restore(connection, arguments),
@@ -251,25 +281,6 @@ fn ask(socket: &Path, request: &Request, time: Duration) -> Result<Response, Str
     })
 }
 
-fn text(overview: &Overview) -> String {
-    let after = Duration::from_millis(overview.failover_after_ms.into());
-    let failover = if overview.paused { "paused".to_owned() } else { format!("after {after:?}") };
-    let mut lines = vec![
-        format!("primary          {}", overview.primary.as_deref().unwrap_or("-")),
-        format!("epoch            {}", overview.epoch),
-        format!("standbys needed  {}", overview.standbys_needed),
-        format!("failover         {failover}"),
-    ];
-    let expires = overview.servers.iter().filter_map(|it| it.certificate_expires).min();
-    lines.extend(expires.map(|it| format!("certificates     until {}", pgraft_tls::date(it))));
-    lines.extend(overview.operation.iter().map(|text| format!("operation        {text}")));
-    lines.extend(overview.problem.iter().map(|problem| format!("problem          {problem}")));
-    lines.push(String::new());
-    let titles = ["id", "name", "role", "open", "voter", "timeline", "position", "lag", "note"];
-    lines.push(table(titles, overview.servers.iter().map(row)));
-    lines.join("\n")
-}
-
 pub(super) fn table<const N: usize>(
     titles: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
@@ -283,54 +294,4 @@ pub(super) fn table<const N: usize>(
         cells.collect::<String>().trim_end().to_owned()
     });
     Vec::from_iter(lines).join("\n")
-}
-
-fn row(server: &Server) -> [String; 9] {
-    let yes = |is_so: bool| if is_so { "yes" } else { "no" }.to_owned();
-    let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
-    let is_unfit = !server.fit && !server.blank && server.note.is_empty();
-    let delay = server
-        .fresh_delay_us
-        .map(|us| format!("fresh reads add {:.1} ms to a commit", us as f64 / 1e3));
-    let Postgres { pending_restart, not_in_force, .. } = &server.postgres;
-    let pending = format!("restart pending for {}", pending_restart.join(", "));
-    let overruled = format!("not in force: {}", not_in_force.join(", "));
-    let expiry = server.certificate_expires.and_then(crate::cert::warning);
-    let notes = [
-        (server.fresh == Some(true), "fresh"),
-        (server.fresh == Some(false), "not fresh"),
-        (delay.is_some(), delay.as_deref().unwrap_or_default()),
-        (server.preferred, "preferred"),
-        (server.blank && !server.note.contains("blank"), "blank"),
-        (is_unfit && server.voter && server.running, "not fit"),
-        (!pending_restart.is_empty(), &pending),
-        (!not_in_force.is_empty(), &overruled),
-        (server.pool_failure.as_deref() == Some("resume"), "switchover_command fails, see the log"),
-        (server.settings_failed, "new settings have failed, see `pgraft config show --diff`"),
-        (expiry.is_some(), expiry.as_deref().unwrap_or_default()),
-        (!server.note.is_empty(), &server.note),
-    ];
-    let notes: Vec<&str> = notes.iter().filter(|(is_so, _)| *is_so).map(|note| note.1).collect();
-    [
-        server.id.to_string(),
-        server.name.clone(),
-        server.role.name().to_owned(),
-        yes(server.open),
-        yes(server.voter),
-        or_dash(server.timeline.map(|timeline| timeline.to_string())),
-        or_dash(server.position.map(lsn_text)),
-        or_dash(server.lag_bytes.map(size)),
-        notes.join("; "),
-    ]
-}
-
-/// As PostgreSQL's `pg_size_pretty`.
-fn size(mut bytes: u64) -> String {
-    for unit in ["bytes", "kB", "MB"] {
-        if bytes < 10 * 1024 {
-            return format!("{bytes} {unit}");
-        }
-        bytes = bytes.saturating_add(512) / 1024;
-    }
-    format!("{bytes} GB")
 }

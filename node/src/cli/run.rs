@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use pgraft_node::address::Address;
 use pgraft_node::settings::Settings;
-use pgraft_node::{Ended, Node};
-use pgraft_run::Run;
+use pgraft_node::{Ended, Node, take_over};
+use pgraft_run::{NodeStart, Options, Run};
 use tokio::time::Instant;
 
 use super::serve::events::{Event, Events};
@@ -44,18 +44,33 @@ pub(super) fn run(connection: &Connection, arguments: &Arguments) -> Result<(), 
         let failed = |error| Error::Other(format!("serve {address}: {error}"));
         http::serve(bind("http_address", &address)?, options.data_dir.clone()).map_err(failed)?;
     }
-    let server = Run::start(options, events.on_end()).map_err(Error::Other)?;
-    let mut node = match RestartingNode::start(settings, &events) {
-        Ok(node) => node,
-        Err(error) => {
-            server.stop();
-            return Err(error);
+    let mut node = RestartingNode { settings, state: State::Off, pause: PAUSE_MIN };
+    while serve_generation(arguments, options.clone(), &mut node, &events)? {
+        if std::iter::from_fn(|| events.next_within(Duration::ZERO)).any(|it| it == Event::Stop) {
+            break;
         }
-    };
-    let result = supervise(arguments, &server, &mut node, &events);
+        tracing::info!("starting again after a take-over");
+    }
+    Ok(())
+}
+
+/// Runs the driver and the node. Returns whether both must start again, because of a take-over.
+fn serve_generation(
+    arguments: &Arguments,
+    mut options: Options,
+    node: &mut RestartingNode,
+    events: &Events,
+) -> Result<bool, Error> {
+    let start = Run::node_start(&options).map_err(Error::Other)?;
+    // A reload can have chosen other files.
+    options.certificates = node.settings.certificates.for_nodes().unwrap_or(options.certificates);
+    let server = Run::start(options, events.on_end()).map_err(Error::Other)?;
+    let result =
+        node.start(&start, events).and_then(|()| supervise(arguments, &server, node, events));
     tracing::info!("stopping");
     server.stop();
-    result.and(node.stop())
+    let stopped = node.stop();
+    result.and_then(|again| stopped.map(|()| again))
 }
 
 fn bind(setting: &str, address: &Address) -> Result<TcpListener, Error> {
@@ -63,22 +78,22 @@ fn bind(setting: &str, address: &Address) -> Result<TcpListener, Error> {
         .map_err(|error| Error::Other(format!("listen at {address} (setting {setting}): {error}")))
 }
 
-/// Returns when the program must end.
+/// Returns when the driver must end, and whether it must then start again.
 fn supervise(
     arguments: &Arguments,
     server: &Run,
     node: &mut RestartingNode,
     events: &Events,
-) -> Result<(), Error> {
+) -> Result<bool, Error> {
     loop {
         let event = match node.state {
-            State::Running { .. } => Some(events.next()),
+            State::Running { .. } | State::Off => Some(events.next()),
             State::Down { until } => {
                 events.next_within(until.saturating_duration_since(Instant::now()))
             }
         };
         match event {
-            Some(Event::Stop) => return Ok(()),
+            Some(Event::Stop) => return Ok(false),
             Some(Event::Reload) => match arguments.read() {
                 Ok(all) => {
                     server.reload(all.options.certificates);
@@ -91,8 +106,10 @@ fn supervise(
             },
             Some(Event::Ended) => {
                 node.notice_end()?;
-                if let Some(why) = server.ended() {
-                    return Err(Error::Other(why));
+                match server.ended() {
+                    Some(pgraft_run::Ended::Failed(why)) => return Err(Error::Other(why)),
+                    Some(pgraft_run::Ended::Replaced) => return Ok(true),
+                    None => {}
                 }
             }
             None => node.start_again(events),
@@ -109,15 +126,31 @@ struct RestartingNode {
 }
 
 enum State {
-    Running { node: Node, since: Instant },
-    Down { until: Instant },
+    /// It has not started, or a take-over has closed this server.
+    Off,
+    Running {
+        node: Node,
+        since: Instant,
+    },
+    Down {
+        until: Instant,
+    },
 }
 
 impl RestartingNode {
-    fn start(settings: Settings, events: &Events) -> Result<RestartingNode, Error> {
-        let node = serve::start(&settings, events)?;
-        let state = State::Running { node, since: Instant::now() };
-        Ok(RestartingNode { settings, state, pause: PAUSE_MIN })
+    fn start(&mut self, how: &NodeStart, events: &Events) -> Result<(), Error> {
+        let prepared = match how {
+            NodeStart::Never => return Ok(()),
+            NodeStart::AsUsual => Ok(()),
+            NodeStart::Join(number) => take_over::join(&self.settings, *number),
+            NodeStart::Found(number, (id, address), snapshot) => {
+                take_over::found(&self.settings, *number, (*id, address), snapshot)
+            }
+        };
+        prepared.map_err(Error::Other)?;
+        let node = serve::start(&self.settings, events)?;
+        self.state = State::Running { node, since: Instant::now() };
+        Ok(())
     }
 
     fn start_again(&mut self, events: &Events) {
@@ -159,10 +192,10 @@ impl RestartingNode {
         }
     }
 
-    fn stop(self) -> Result<(), Error> {
-        match self.state {
+    fn stop(&mut self) -> Result<(), Error> {
+        match std::mem::replace(&mut self.state, State::Off) {
             State::Running { node, .. } => serve::stop(node, &self.settings),
-            State::Down { .. } => Ok(()),
+            State::Down { .. } | State::Off => Ok(()),
         }
     }
 }
@@ -188,7 +221,8 @@ mod tests {
         let (dir, events) = (folder.path().join("node"), Events::without_signals());
         let used = TcpListener::bind("127.0.0.1:0").unwrap();
         let settings = settings(&dir, &used.local_addr().unwrap().to_string());
-        let mut node = RestartingNode::start(settings, &events).unwrap();
+        let mut node = RestartingNode { settings, state: State::Off, pause: PAUSE_MIN };
+        node.start(&NodeStart::AsUsual, &events).unwrap();
         assert_eq!(events.next(), Event::Ended);
         node.notice_end().unwrap();
         assert!(matches!(node.state, State::Down { .. }));

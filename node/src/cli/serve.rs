@@ -3,6 +3,7 @@
 
 pub(super) mod events;
 pub(super) mod file;
+mod place;
 mod readiness;
 
 use std::path::PathBuf;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use pgraft_failover::Place;
 use pgraft_node::settings::{
     CertificateSettings, Retention, Settings, misspelled_restriction, units,
 };
@@ -46,6 +48,12 @@ impl Arguments {
         Arguments { adjust: Some(Box::new(adjust)), ..self }
     }
 
+    pub(super) fn place(&self, file: &PartialSettings) -> Result<Place, Error> {
+        let site = place::checked("site", self.given.site.as_ref().or(file.site.as_ref()));
+        let zone = place::checked("zone", self.given.zone.as_ref().or(file.zone.as_ref()));
+        Ok(Place { site: site.map_err(Error::Other)?, zone: zone.map_err(Error::Other)? })
+    }
+
     /// Reads the file of `--config`. Without one, the result is the default.
     pub(super) fn read_file<T: Default>(
         &self,
@@ -80,6 +88,15 @@ pub(super) struct PartialSettings {
     /// Directory for the files of the node.
     #[arg(long, env = "PGRAFT_DATA_DIR")]
     pub(super) data_dir: Option<PathBuf>,
+    /// For a server of `pgraft run` or its witness: the name of its site. A new server at another
+    /// site than the primary becomes a copy.
+    #[arg(long, env = "PGRAFT_SITE")]
+    #[serde(default, deserialize_with = "file::text")]
+    site: Option<String>,
+    /// The name of a part of the site that can fail by itself.
+    #[arg(long, env = "PGRAFT_ZONE")]
+    #[serde(default, deserialize_with = "file::text")]
+    zone: Option<String>,
     /// Path of a second socket, which all members of this process's group can use, for example a
     /// PostgreSQL server with `pgraft.node_socket`.
     #[arg(long, env = "PGRAFT_SHARED_SOCKET")]
@@ -158,8 +175,12 @@ pub(super) struct PartialSettings {
 pub(super) fn run(arguments: &Arguments) -> Result<(), Error> {
     check_variables()?;
     let settings = settings(arguments)?;
+    let place = arguments.place(&arguments.read_file(file::parse)?)?;
     let events = Events::begin(&settings)?;
     let node = start(&settings, &events)?;
+    if place != Place::default() {
+        place::keep_registered(settings.socket.clone(), place);
+    }
     readiness::tell_systemd(&settings);
     while events.next() == Event::Reload {
         reload(&node, arguments);

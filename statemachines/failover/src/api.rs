@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::eras::{Eras, Step};
 use crate::order::Order;
+use crate::sites::{SiteChange, Sites};
 
 /// Maximum number of servers that are registered, or make statements in one epoch.
 pub const SERVERS_MAX: usize = 64;
@@ -142,6 +143,9 @@ pub struct Cluster {
     /// Version 1.1 lacks them, so they are stored and sent apart.
     #[serde(skip)]
     pub eras: Box<Eras>,
+    /// They are stored and sent apart, too.
+    #[serde(skip)]
+    pub sites: Box<Sites>,
 }
 
 impl Cluster {
@@ -230,6 +234,10 @@ pub enum Command {
     Order(Order),
     /// A step of a restore or an upgrade, after the [`Eras::last`] that the sender knows.
     Era(u64, Step),
+    /// Changes the [`Sites`].
+    Site(SiteChange),
+    /// Makes a server a copy that is delayed by this many milliseconds. 0 ends the delay.
+    Delay(ServerId, u64),
 }
 
 /// Queries.
@@ -244,6 +252,6 @@ pub enum Query {
     Version(u64),
     /// Returns each kept [`Appointment`](crate::Appointment), oldest first.
     History,
-    /// Returns the same as `State`, and the [`Eras`].
+    /// Returns the same as `State`, the [`Eras`] and the [`Sites`].
     All,
 }

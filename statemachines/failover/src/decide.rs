@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::api::*;
-use crate::refound;
 use crate::refusal::Refusal;
+use crate::{moves, refound};
 
 /// The state after a command. It is `None` before the cluster is founded.
 ///
@@ -13,6 +13,9 @@ use crate::refusal::Refusal;
 /// If the command is refused. The state is then unchanged.
 pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Refusal> {
     let Some(mut cluster) = cluster else { return found(command) };
+    if let Command::MakeVoter(_) | Command::MakeCopy(_) | Command::Delay(..) = command {
+        moves::make_way(&mut cluster)?;
+    }
     match command {
         Command::Found { .. } => return Err(Refusal::Founded { system: cluster.system }),
         Command::State { from, ticket, statement } => state(&mut cluster, from, ticket, statement)?,
@@ -29,7 +32,9 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
                 check_voters(&cluster.wanted_voters)?;
             }
         }
-        Command::Forget(server) | Command::MakeCopy(server) if server == cluster.primary => {
+        Command::Forget(server) | Command::MakeCopy(server) | Command::Delay(server, _)
+            if server == cluster.primary =>
+        {
             return Err(Refusal::IsPrimary(server));
         }
         Command::Forget(server) => {
@@ -37,20 +42,28 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
             cluster.wanted_voters.remove(&server);
             cluster.copies.remove(&server);
             cluster.preferred.take_if(|preferred| *preferred == server);
+            moves::forget(&mut cluster, server);
         }
         Command::Switch { epoch, to } => switch(&mut cluster, epoch, to)?,
         Command::Order(_) => {}
         Command::Era(known, step) => refound::step(&mut cluster, known, step)?,
+        Command::Site(change) => moves::change(&mut cluster, change)?,
         Command::Pause(paused) => cluster.paused = paused,
         Command::Prefer(server) => cluster.preferred = server,
+        Command::MakeVoter(server) if cluster.sites.delays.contains_key(&server) => {
+            return Err(Refusal::IsDelayed(server));
+        }
         Command::MakeVoter(server) => {
             cluster.copies.remove(&server);
+            cluster.sites.lasting_copies.remove(&server);
             cluster.wanted_voters.insert(server);
             check_voters(&cluster.wanted_voters)?;
         }
-        Command::MakeCopy(server) => {
-            cluster.wanted_voters.remove(&server);
-            cluster.copies.extend(cluster.members.contains_key(&server).then_some(server));
+        Command::MakeCopy(server) => make_copy(&mut cluster, server),
+        Command::Delay(server, ms) => {
+            make_copy(&mut cluster, server);
+            cluster.sites.delays.insert(server, ms);
+            cluster.sites.delays.retain(|id, ms| *ms > 0 && cluster.copies.contains(id));
         }
         Command::Force(server) => {
             let has_data = |left: &Left| left.position != Position::default();
@@ -63,7 +76,13 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
     if let Some((server, left)) = successor(&cluster) {
         appoint(&mut cluster, server, left);
     }
+    moves::advance(&mut cluster);
     Ok(cluster)
+}
+
+fn make_copy(cluster: &mut Cluster, server: ServerId) {
+    cluster.wanted_voters.remove(&server);
+    cluster.copies.extend(cluster.members.contains_key(&server).then_some(server));
 }
 
 fn found(command: Command) -> Result<Cluster, Refusal> {
@@ -94,6 +113,7 @@ fn found(command: Command) -> Result<Cluster, Refusal> {
         copies: BTreeSet::new(),
         servers: BTreeMap::new(),
         eras: Box::default(),
+        sites: Box::default(),
     })
 }
 
@@ -149,6 +169,10 @@ fn state(
 /// Such a commit is on `standbys + 1` voters. So it is on one of any `voters - standbys` voters,
 /// and on every server that is as far as all of these. Without standbys, it is on the primary.
 fn successor(cluster: &Cluster) -> Option<(ServerId, Left)> {
+    // After a take-over, the commits satisfy no rule, and only the furthest copy has all of them.
+    if cluster.sites.replaced.is_some() {
+        cluster.left(cluster.primary)?;
+    }
     let Rule { voters, standbys } = &cluster.rule;
     let left = voters.iter().filter_map(|id| Some((*id, cluster.left(*id)?)));
     let fit = left.clone().filter(|(_, left)| left.fitness == Fitness::Fit);
@@ -156,7 +180,8 @@ fn successor(cluster: &Cluster) -> Option<(ServerId, Left)> {
         let wishes = [cluster.successor, cluster.preferred, Some(cluster.primary)];
         // A server whose promotion has failed must not win again and again.
         let has_failed = *id == cluster.primary && left.position.timeline < cluster.timeline;
-        (left.position, !has_failed, wishes.map(|wish| wish == Some(*id)), Reverse(*id))
+        let is_near = cluster.site_of(*id) == cluster.site_of(cluster.primary);
+        (left.position, !has_failed, wishes.map(|wish| wish == Some(*id)), is_near, Reverse(*id))
     })?;
     let mut covered =
         left.filter(|(_, left)| left.fitness != Fitness::Blank && left.position <= best.1.position);
@@ -169,6 +194,7 @@ fn successor(cluster: &Cluster) -> Option<(ServerId, Left)> {
 
 fn appoint(cluster: &mut Cluster, server: ServerId, left: Left) {
     cluster.begin_epoch(server, left.run);
+    cluster.sites.replaced = None;
     refound::on_appointment(cluster);
     // No lease outlives its epoch, so this is the moment at which the value can change.
     if let Some(member) = cluster.members.get(&server) {

@@ -39,7 +39,7 @@ pub struct Appointment {
     pub former: String,
     /// The name of the new primary.
     pub primary: String,
-    /// `switchover`, `failover`, `restart` or `forced`;
+    /// `switchover`, `failover`, `restart`, `forced` or `take-over`;
     /// for a new era `restore`, `upgrade` or `undo`.
     pub reason: String,
     /// The timeline that the new primary began.
@@ -58,6 +58,10 @@ impl Appointment {
 }
 
 pub(crate) fn note_appointment(time_ms: u64, before: &Cluster, command: &Command, after: &Cluster) {
+    // A take-over gets its row with its first appointment.
+    if after.sites.replaced.is_some() {
+        return;
+    }
     let Cluster { epoch, primary: id, timeline, .. } = *after;
     let position = match command {
         Command::State { from, statement: Statement::Leave(it), .. } if *from == id => it.position,
@@ -68,12 +72,13 @@ pub(crate) fn note_appointment(time_ms: u64, before: &Cluster, command: &Command
         _ if new.number < old.number => "undo",
         _ if new.number > old.number && new.major > old.major => "upgrade",
         _ if new.number > old.number => "restore",
+        _ if before.sites.replaced.is_some() => "take-over",
         Command::Force(_) => "forced",
         _ if before.primary == id => "restart",
         _ if before.successor == Some(id) => "switchover",
         _ => "failover",
     };
-    let [former, primary] = [before.primary, id].map(|id| {
+    let [former, primary] = [before.sites.replaced.unwrap_or(before.primary), id].map(|id| {
         before.members.get(&id).map_or_else(|| format!("server {id}"), |it| it.name.clone())
     });
     let (reason, pause_ms) = (reason.to_owned(), None);

@@ -7,6 +7,7 @@
 //! | `decide` | carries out the commands, and appoints primaries |
 //! | `order`, `plan` | the settings of the cluster, and restarts |
 //! | `eras`, `refound` | restores and major upgrades |
+//! | `sites`, `moves` | sites and zones, planned moves, and take-overs |
 //! | `history` | records versions and appointments |
 //! | `refusal` | reasons to refuse a command |
 
@@ -16,10 +17,12 @@ mod api;
 mod decide;
 mod eras;
 mod history;
+mod moves;
 mod order;
 mod plan;
 mod refound;
 mod refusal;
+mod sites;
 
 pub use api::*;
 pub use decide::decide;
@@ -31,10 +34,14 @@ pub use pgraft_sdk::typed::{Encoding, MALFORMED};
 pub use plan::{Job, Plan};
 pub use refusal::Refusal;
 use serde::{Deserialize, Serialize};
+pub use sites::{
+    Generation, Move, PLACE_BYTES_MAX, Place, SiteChange, Sites, TAKE_OVER_GAP, TakeOver,
+};
 
 const CLUSTER: Item<Cluster> = Item::new(1);
 const PLAN: Item<Plan> = Item::new(2);
 const ERAS: Item<Box<Eras>> = Item::new(5);
+const SITES: Item<Box<Sites>> = Item::new(6);
 
 /// The answer to the [`Query`] of the same name. It is encoded without this name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +52,7 @@ pub enum Answer {
     State(Option<Cluster>, Plan),
     Version(Option<Version>),
     History(Vec<Appointment>),
-    All(Option<Cluster>, Plan, Box<Eras>),
+    All(Option<Cluster>, Plan, Box<Eras>, Box<Sites>),
 }
 
 /// The state machine. The reply to a command is the epoch after it.
@@ -66,7 +73,8 @@ impl Machine for Failover {
         if from.principal.starts_with("sys:machine/") {
             return Err(Refusal::FromMachine);
         }
-        let before = CLUSTER.get().map(|it| Cluster { eras: ERAS.get().unwrap_or_default(), ..it });
+        let (eras, sites) = (ERAS.get().unwrap_or_default(), SITES.get().unwrap_or_default());
+        let before = CLUSTER.get().map(|it| Cluster { eras, sites, ..it });
         let mut plan = PLAN.get().unwrap_or_default();
         let (cluster, was_trying) = (decide(before.clone(), command.clone())?, plan.is_trying());
         if let Some(before) = before.filter(|before| before.epoch != cluster.epoch) {
@@ -82,6 +90,7 @@ impl Machine for Failover {
         }
         CLUSTER.put(&cluster);
         ERAS.put(&cluster.eras);
+        SITES.put(&cluster.sites);
         PLAN.put(&plan);
         Ok(cluster.epoch)
     }
@@ -92,7 +101,7 @@ impl Machine for Failover {
             Query::State => Answer::State(CLUSTER.get(), PLAN.get().unwrap_or_default()),
             Query::All => {
                 let (plan, eras) = (PLAN.get().unwrap_or_default(), ERAS.get().unwrap_or_default());
-                Answer::All(CLUSTER.get(), plan, eras)
+                Answer::All(CLUSTER.get(), plan, eras, SITES.get().unwrap_or_default())
             }
             Query::Version(number) => Answer::Version(history::VERSIONS.get(number)),
             Query::History => {

@@ -6,6 +6,7 @@ use pgraft_sdk::typed::Rejection;
 
 use crate::api::{FAILOVER_AFTER_MS, SERVERS_MAX, ServerId, Ticket, VOTERS_MAX};
 use crate::order::SETTINGS_BYTES_MAX;
+use crate::sites::PLACE_BYTES_MAX;
 
 /// Why a command was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,6 +54,10 @@ pub enum Refusal {
     Busy,
     /// The settings have this number of bytes.
     TooLarge(usize),
+    /// The name of a site or a zone has this number of bytes.
+    Place(usize),
+    /// A delayed standby cannot become a voter.
+    IsDelayed(ServerId),
 }
 
 impl Rejection for Refusal {
@@ -73,6 +78,8 @@ impl Rejection for Refusal {
             Refusal::FromMachine => 113,
             Refusal::Busy => 114,
             Refusal::TooLarge(_) => 115,
+            Refusal::Place(_) => 116,
+            Refusal::IsDelayed(_) => 117,
         }
     }
 }
@@ -119,6 +126,10 @@ impl fmt::Display for Refusal {
             Refusal::TooLarge(bytes) => {
                 write!(f, "the settings have {bytes} bytes; shorten them to {SETTINGS_BYTES_MAX}")
             }
+            Refusal::Place(bytes) => {
+                write!(f, "the site or zone has {bytes} bytes; shorten it to {PLACE_BYTES_MAX}")
+            }
+            Refusal::IsDelayed(id) => write!(f, "server {id} is delayed; end its delay first"),
             Refusal::FromMachine => {
                 write!(f, "other state machines cannot send commands to this one")
             }

@@ -76,6 +76,12 @@ pub enum Command {
         /// The new name. Must be unique.
         name: String,
     },
+    /// Makes a voter a learner. A learner then stays one until a client promotes it. Since version
+    /// 1.2.0 of the module.
+    Demote {
+        /// Id of the member.
+        id: u64,
+    },
 }
 
 /// Queries only read the member list.
@@ -83,7 +89,7 @@ pub enum Command {
 pub enum Query {
     /// Returns all members, including removed ones, in ascending order of ids.
     Members,
-    /// Returns the members that [`Command::AddLearner`] has added. Since version 1.1.0.
+    /// Returns the members that only a client may promote. Since version 1.1.0.
     Learners,
 }
 
@@ -175,6 +181,7 @@ impl Command {
                 writer.u8(6).bytes(name.as_bytes()).bytes(address.as_bytes())
             }
             Command::Rename { id, name } => writer.u8(7).u64(*id).bytes(name.as_bytes()),
+            Command::Demote { id } => writer.u8(8).u64(*id),
         };
         writer.finish()
     }
@@ -202,6 +209,7 @@ impl Command {
                 Command::AddLearner { name: reader.text("name")?, address: reader.text("address")? }
             }
             7 => Command::Rename { id: reader.u64("id")?, name: reader.text("name")? },
+            8 => Command::Demote { id: reader.u64("id")? },
             _ => return Err(reader.error("command")),
         };
         reader.end()?;

@@ -92,6 +92,7 @@ impl List {
             Command::Update { id, address } => self.update(*id, address),
             Command::AddLearner { name, address } => self.add(0, name, address),
             Command::Rename { id, name } => self.rename(*id, name),
+            Command::Demote { id } => self.demote(*id),
         }
     }
 
@@ -104,10 +105,10 @@ impl List {
         let next = match (member.role, done) {
             (Role::Joining, true) => Role::Learner,
             (Role::Joining, false) => Role::Gone,
+            (Role::Promoting, true) if change.from == Role::Voter => Role::Learner,
             (Role::Promoting, true) => Role::Voter,
-            (Role::Promoting, false) => Role::Learner,
             (Role::Leaving, true) => Role::Gone,
-            (Role::Leaving, false) => change.from,
+            (Role::Promoting | Role::Leaving, false) => change.from,
             (role, _) => panic!("member {} has the role {role:?}, but is being changed", member.id),
         };
         member.role = member.role.moved_to(next);
@@ -222,6 +223,19 @@ impl List {
         }
         member.role = member.role.moved_to(Role::Promoting);
         let request = Some((conf_request(ConfRequestKind::AddVoter, id), Role::Learner));
+        Ok(Decision { reply: Reply::Done, member: Some(member), request })
+    }
+
+    fn demote(&self, id: u64) -> Result<Decision, Rejection> {
+        let mut member = self.member(id)?.clone();
+        self.check_no_change_in_progress()?;
+        if member.role == Role::Learner {
+            return Ok(Decision { reply: Reply::Done, member: Some(member), request: None });
+        } else if self.voters() == 1 {
+            return Err(Rejection::LastVoter(id));
+        }
+        member.role = member.role.moved_to(Role::Promoting);
+        let request = Some((conf_request(ConfRequestKind::AddLearner, id), Role::Voter));
         Ok(Decision { reply: Reply::Done, member: Some(member), request })
     }
 

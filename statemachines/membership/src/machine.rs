@@ -24,7 +24,7 @@ pub struct Membership;
 
 impl Machine for Membership {
     const NAME: &'static str = "membership";
-    const VERSION: &'static str = "1.1.0";
+    const VERSION: &'static str = "1.2.0";
     const SCHEMA: u32 = 1;
 
     fn init(_ctx: &Context, config: &[u8]) -> Result<()> {
@@ -48,7 +48,7 @@ impl Machine for Membership {
         let mut list = load();
         let Decision { reply, member, request } = list.decide(&command)?;
         if let Some(member) = member {
-            if let Command::AddLearner { .. } = command {
+            if let Command::AddLearner { .. } | Command::Demote { .. } = command {
                 storage::put(&learner_row(member.id), &[]);
             }
             if let Some((request, from)) = request {

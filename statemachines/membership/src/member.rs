@@ -22,7 +22,8 @@ pub enum Role {
     Joining,
     /// Receives the log, but cannot vote.
     Learner,
-    /// A learner that is becoming a voter.
+    /// A learner that is becoming a voter, or the reverse. Nodes of earlier releases could not read
+    /// a further role.
     Promoting,
     /// Receives the log and can vote.
     Voter,
@@ -40,14 +41,13 @@ impl Role {
     /// Returns the roles that can follow this role. Any other change of roles is a bug.
     ///
     /// If the leader cannot change the Raft configuration, the member gets its previous role back:
-    /// `Promoting` becomes `Learner`, and `Leaving` becomes `Learner` or `Voter`. `Joining` becomes
-    /// `Gone`.
+    /// `Promoting` and `Leaving` become `Learner` or `Voter`. `Joining` becomes `Gone`.
     pub const fn may_become(self) -> &'static [Role] {
         match self {
             Role::Joining => &[Role::Learner, Role::Gone],
             Role::Learner => &[Role::Promoting, Role::Leaving],
             Role::Promoting => &[Role::Voter, Role::Learner],
-            Role::Voter => &[Role::Leaving],
+            Role::Voter => &[Role::Leaving, Role::Promoting],
             Role::Leaving => &[Role::Gone, Role::Learner, Role::Voter],
             Role::Gone => &[],
         }

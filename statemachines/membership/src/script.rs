@@ -4,6 +4,7 @@
 //! init n1=h1:5001 n2=h2:5002     first members, ids from 1
 //! add <name> <address> [id=N]    remove <id>    promote <id>    announce <id> <hex>
 //! update <id> <address>          rename <id> <name>    add-learner <name> <address>
+//! demote <id>
 //! check add ...                  only checks the command
 //! done                           reports that the leader has carried out the oldest effect
 //! failed                         reports that the leader could not carry it out
@@ -157,6 +158,7 @@ fn parse(word: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command, Box<dyn
         "add" => Command::Add { id, name: next()?.to_owned(), address: next()?.to_owned() },
         "remove" => Command::Remove { id: next()?.parse()? },
         "promote" => Command::Promote { id: next()?.parse()? },
+        "demote" => Command::Demote { id: next()?.parse()? },
         "announce" => Command::Announce {
             id: next()?.parse()?,
             incarnation: u128::from_str_radix(next()?, 16)?,

@@ -9,31 +9,47 @@ use pgraft_host::Change;
 use pgraft_host::limits::LimitName;
 use pgraft_membership::Member;
 
-use crate::machines::FAILOVER;
 use crate::machines::staging::Module;
+use crate::machines::{FAILOVER, MEMBERSHIP};
 use crate::rpc::{Failure, FailureKind, Op};
 
 /// The requests that upload the module and install the machine, in this order.
 pub fn installation() -> Vec<Op> {
-    after_upload(&[install()])
+    after_upload(pgraft_bundle::failover(), &[install()], false)
 }
 
 /// The same for the upgrade from an earlier version; the requests for the others are refused.
 /// It converts no data, so the machine does not pause.
 pub fn upgrade() -> Vec<Op> {
-    after_upload(&pgraft_bundle::earlier_failovers().map(|earlier| Change::Upgrade {
-        machine: FAILOVER.to_owned(),
-        sha256: pgraft_bundle::failover().sha256,
-        expect: earlier.sha256,
+    let newest = pgraft_bundle::failover();
+    let changes = pgraft_bundle::earlier_failovers().map(|it| upgrade_of(FAILOVER, &it, newest));
+    after_upload(newest, &changes, false)
+}
+
+/// The same for the machine `membership`, whose earlier versions cannot demote a node. It needs only
+/// a majority, because the node that is to be demoted may be cut off.
+pub fn membership_upgrade() -> Vec<Op> {
+    let is_it = |it: &&pgraft_bundle::Module| it.name == MEMBERSHIP;
+    let newest = pgraft_bundle::modules().iter().find(is_it).expect("it is built in");
+    let earlier = pgraft_bundle::earlier().iter().filter(is_it);
+    let changes = Vec::from_iter(earlier.map(|it| upgrade_of(MEMBERSHIP, it, newest)));
+    after_upload(newest, &changes, true)
+}
+
+fn upgrade_of(machine: &str, from: &pgraft_bundle::Module, to: &pgraft_bundle::Module) -> Change {
+    Change::Upgrade {
+        machine: machine.to_owned(),
+        sha256: to.sha256,
+        expect: from.sha256,
         any_version: false,
         keep_copy: false,
         limits: Vec::new(),
-    }))
+    }
 }
 
-fn after_upload(changes: &[Change]) -> Vec<Op> {
-    let module = Module::new(pgraft_bundle::failover().component).expect("it is a component");
-    let change = |it: &Change| Op::Change { change: it.encode(), dry_run: false, force: false };
+fn after_upload(module: &pgraft_bundle::Module, changes: &[Change], force: bool) -> Vec<Op> {
+    let module = Module::new(module.component).expect("it is a component");
+    let change = |it: &Change| Op::Change { change: it.encode(), dry_run: false, force };
     module.stage().map(|(_, op)| op).chain(changes.iter().map(change)).collect()
 }
 

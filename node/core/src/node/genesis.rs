@@ -10,7 +10,7 @@ use pgraft_membership::{Member, Role};
 use pgraft_replica::{ConfState, NodeId};
 use sha2::{Digest, Sha256};
 
-use crate::machines::MEMBERSHIP;
+use crate::machines::{FAILOVER, MEMBERSHIP};
 use crate::node::settings::InitialMember;
 use crate::rpc::{FrameError, Reader, Writer};
 
@@ -26,6 +26,9 @@ pub(crate) struct Genesis {
     /// ([`pgraft_store::SnapshotContent::id`]). It gives the restored cluster a new cluster id, and
     /// prevents connections between members that were restored from different snapshots.
     pub snapshot: Option<u128>,
+    /// Id of the take-over that has restored the snapshot. The members then keep their ids, and the
+    /// machine of the failover stays.
+    pub take_over: Option<u64>,
 }
 
 /// One of the first members.
@@ -42,6 +45,8 @@ pub(crate) struct GenesisMember {
 const VERSION: u8 = 1;
 /// Version of a genesis with a snapshot, whose id is the last field.
 const VERSION_WITH_SNAPSHOT: u8 = 2;
+/// Version of a genesis in which the id of a take-over follows.
+const VERSION_WITH_TAKE_OVER: u8 = 3;
 
 impl Genesis {
     /// Computes the genesis from the settings, and name and hash of each built-in module.
@@ -61,13 +66,18 @@ impl Genesis {
             members: members.iter().map(member).collect(),
             modules: modules.map(|(name, sha256)| (name.to_owned(), *sha256)).collect(),
             snapshot,
+            take_over: None,
         }
     }
 
     /// Encodes the genesis. Equal values give equal bytes.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Writer::body();
-        out.u8(if self.snapshot.is_some() { VERSION_WITH_SNAPSHOT } else { VERSION });
+        out.u8(match (self.snapshot, self.take_over) {
+            (None, _) => VERSION,
+            (Some(_), None) => VERSION_WITH_SNAPSHOT,
+            (Some(_), Some(_)) => VERSION_WITH_TAKE_OVER,
+        });
         out.bytes(self.token.as_bytes());
         out.u32(u32::try_from(self.members.len()).expect("few members"));
         for member in &self.members {
@@ -82,6 +92,9 @@ impl Genesis {
         }
         if let Some(snapshot) = self.snapshot {
             out.bytes(&snapshot.to_le_bytes());
+            if let Some(id) = self.take_over {
+                out.u64(id);
+            }
         }
         out.into_body()
     }
@@ -93,7 +106,7 @@ impl Genesis {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Genesis, FrameError> {
         let mut body = Reader(bytes);
         let version = body.u8()?;
-        if ![VERSION, VERSION_WITH_SNAPSHOT].contains(&version) {
+        if !(VERSION..=VERSION_WITH_TAKE_OVER).contains(&version) {
             return Err(FrameError::Malformed("genesis of another version"));
         }
         let token = body.string()?;
@@ -109,14 +122,16 @@ impl Genesis {
             modules.push((name, sha256.map_err(|_| FrameError::Malformed("hash length"))?));
         }
         let snapshot = match version {
-            VERSION_WITH_SNAPSHOT => {
+            VERSION_WITH_SNAPSHOT | VERSION_WITH_TAKE_OVER => {
                 let id = body.bytes()?.try_into();
                 Some(id.map_err(|_| FrameError::Malformed("id of a snapshot"))?)
             }
             _ => None,
         };
+        let take_over = (version == VERSION_WITH_TAKE_OVER).then(|| body.u64()).transpose()?;
         body.end()?;
-        Ok(Genesis { token, members, modules, snapshot: snapshot.map(u128::from_le_bytes) })
+        let snapshot = snapshot.map(u128::from_le_bytes);
+        Ok(Genesis { token, members, modules, snapshot, take_over })
     }
 
     /// The SHA-256 of the encoded genesis. Every handshake compares it.
@@ -145,7 +160,8 @@ impl Genesis {
             crate::machines::KV => Vec::new(),
             _ => config_of_others.to_vec(),
         };
-        let machines = self.modules.iter();
+        let kept = self.take_over.map(|_| (FAILOVER.to_owned(), [0; 32]));
+        let machines = self.modules.iter().chain(&kept);
         Bootstrap {
             conf: ConfState {
                 voters: self.members.iter().map(|member| member.id).collect(),
@@ -169,6 +185,7 @@ mod tests {
             members: vec![GenesisMember { id, name, address }],
             modules: vec![("kv".to_owned(), [7; 32])],
             snapshot: None,
+            take_over: None,
         }
     }
 
@@ -178,6 +195,8 @@ mod tests {
         assert_eq!(Genesis::decode(&genesis.encode()).unwrap(), genesis);
         let restored = Genesis { snapshot: Some(7), ..genesis };
         assert_eq!(Genesis::decode(&restored.encode()).unwrap(), restored);
+        let taken_over = Genesis { take_over: Some(9), ..restored };
+        assert_eq!(Genesis::decode(&taken_over.encode()).unwrap(), taken_over);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use pgraft_transport::{AnyNet, EncryptionSetting, Local, Timing};
 use tokio::task::JoinSet;
 
 use crate::environment::Environment;
+use crate::node::genesis::Genesis;
 use crate::node::join_protocol::{JoinRequest, Welcome};
 use crate::node::settings::Settings;
 
@@ -19,19 +20,35 @@ const RETRY_MS: u64 = 500;
 
 /// For each address that was asked: the last reason why it did not accept this node.
 #[derive(Clone, Default)]
-pub(crate) struct Refusals(Arc<Mutex<BTreeMap<String, String>>>);
+pub(crate) struct Refusals {
+    reasons: Arc<Mutex<BTreeMap<String, String>>>,
+    /// If present, the node itself refuses every cluster but that of this take-over.
+    take_over: Option<u64>,
+}
 
 impl Refusals {
+    pub(crate) fn of_all_but(take_over: Option<u64>) -> Refusals {
+        Refusals { take_over, ..Refusals::default() }
+    }
+
+    fn check(&self, welcome: Bytes) -> Result<Bytes, String> {
+        let found = || Genesis::decode(&Welcome::decode(&welcome).ok()?.genesis).ok()?.take_over;
+        match self.take_over.is_none() || found() == self.take_over {
+            true => Ok(welcome),
+            false => Err("its cluster has been replaced by a take-over".to_owned()),
+        }
+    }
+
     /// Returns whether this is another reason than before.
     fn note(&self, address: &str, why: &str) -> bool {
-        let mut reasons = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reasons = self.reasons.lock().unwrap_or_else(PoisonError::into_inner);
         reasons.insert(address.to_owned(), why.to_owned()).as_deref() != Some(why)
     }
 }
 
 impl fmt::Display for Refusals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let reasons = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let reasons = self.reasons.lock().unwrap_or_else(PoisonError::into_inner);
         let reasons: Vec<String> = reasons.iter().map(|(at, why)| format!("{at}: {why}")).collect();
         match reasons.is_empty() {
             true => f.write_str("no member has answered in time"),
@@ -103,10 +120,10 @@ async fn ask(
     loop {
         let wait = Timing::default().join;
         let (token, request, encryption) = (token.clone(), request.clone(), encryption.get());
-        match pgraft_transport::join(&net, &address, token, request, wait, &encryption).await {
+        let asked = pgraft_transport::join(&net, &address, token, request, wait, &encryption).await;
+        match asked.map_err(|error| error.to_string()).and_then(|it| refusals.check(it)) {
             Ok(welcome) => return welcome,
-            Err(error) => {
-                let why = error.to_string();
+            Err(why) => {
                 if refusals.note(&address, &why) {
                     tracing::warn!(peer = address, why, "this node cannot join yet; trying again");
                 }

@@ -29,7 +29,7 @@ use crate::node::settings::Settings;
 use crate::rpc::{Answer, Failure, FailureKind};
 
 /// If this file exists at the start, the node joins anew.
-const REQUEST_FILE: &str = "rejoin";
+pub(super) const REQUEST_FILE: &str = "rejoin";
 /// The folder for the old files, until all of them are in it.
 const UNFINISHED: &str = "old.new";
 
@@ -74,7 +74,9 @@ impl<'a> Rejoin<'a> {
     /// Joins anew, however long that takes.
     pub(super) async fn until_accepted(&mut self) -> Result<Welcome, String> {
         tracing::info!("the file {REQUEST_FILE} exists, so this node joins as a new member");
-        let welcome = self.ask(&Refusals::default()).await?;
+        let (take_over, incarnation) = requested_take_over(self.dir.path()).unzip();
+        self.incarnation = incarnation.or(self.incarnation);
+        let welcome = self.ask(&Refusals::of_all_but(take_over)).await?;
         self.begin_anew(&welcome)?;
         Ok(welcome)
     }
@@ -136,8 +138,16 @@ impl<'a> Rejoin<'a> {
     }
 }
 
+/// The take-over whose cluster the node is to join, and the incarnation for all attempts, so that a
+/// crash does not cost the node its id.
+pub(super) fn requested_take_over(dir: &Path) -> Option<(u64, u128)> {
+    let text = fs::read_to_string(dir.join(REQUEST_FILE)).ok()?;
+    let (id, incarnation) = text.trim().strip_prefix("take-over ")?.split_once(' ')?;
+    Some((id.parse().ok()?, incarnation.parse().ok()?))
+}
+
 /// Moves the databases in `dir` into a new folder `old-N`. `None` if there are none.
-fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
+pub(super) fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
     let mut names = Vec::new();
     for file in fs::read_dir(dir)? {
         let name = file?.file_name();

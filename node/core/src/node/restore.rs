@@ -19,7 +19,7 @@ use crate::environment::clock;
 use crate::node::etcd_data;
 use crate::node::genesis::Genesis;
 use crate::node::new_log::{create, new_incarnation};
-use crate::node::settings::Settings;
+use crate::node::settings::{InitialMember, Settings};
 
 /// Generation of the state.db that is created. It must be higher than 0, the generation of a new
 /// log.
@@ -61,7 +61,8 @@ pub fn restore(snapshot: &Path, settings: &Settings) -> Result<(), String> {
     let folder = tempfile::Builder::new().prefix("pgraft-restore-").tempdir_in(parent);
     let folder = folder.map_err(failed("create a temporary folder for"))?;
     check_owner(parent, folder.path())?;
-    fill(&Disk::new(folder.path()), snapshot, settings)?;
+    let members = settings.members().map_err(|error| error.to_string())?;
+    fill(&Disk::new(folder.path()), snapshot, settings, &members, None)?;
     sync(folder.path()).map_err(failed("write"))?;
     if exists {
         return move_files(folder.path(), &target).map_err(failed("move the files to"));
@@ -73,7 +74,7 @@ pub fn restore(snapshot: &Path, settings: &Settings) -> Result<(), String> {
 
 /// Moves state.db first and raft.db last. If this is interrupted, the node does not start, because
 /// there is a state.db without raft.db.
-fn move_files(from: &Path, to: &Path) -> io::Result<()> {
+pub(super) fn move_files(from: &Path, to: &Path) -> io::Result<()> {
     let names = fs::read_dir(from)?.map(|file| Ok(file?.file_name()));
     let mut names = names.collect::<io::Result<Vec<_>>>()?;
     names.sort_unstable();
@@ -131,8 +132,13 @@ fn check_owner(parent: &Path, created: &Path) -> Result<(), String> {
 }
 
 /// Creates state.db and raft.db.
-fn fill(disk: &Disk, snapshot: &Path, settings: &Settings) -> Result<(), String> {
-    let members = settings.members().map_err(|error| error.to_string())?;
+pub(super) fn fill(
+    disk: &Disk,
+    snapshot: &Path,
+    settings: &Settings,
+    members: &[InitialMember],
+    take_over: Option<u64>,
+) -> Result<(), String> {
     let own = members.iter().find(|member| member.name == settings.name);
     let id = own.expect("members() checks that it is there").id;
 
@@ -149,7 +155,8 @@ fn fill(disk: &Disk, snapshot: &Path, settings: &Settings) -> Result<(), String>
     let modules = pgraft_bundle::modules().iter().map(|module| (module.name, &module.sha256));
     let token = &settings.initial_cluster_token;
     // With the plain id, versions of pgraft that leave out no indexes would accept this member.
-    let genesis = Genesis::new(token, &members, modules, Some(!content.id()));
+    let genesis =
+        Genesis { take_over, ..Genesis::new(token, members, modules, Some(!content.id())) };
     let incarnation = new_incarnation(|| getrandom::u64().map_err(|error| error.to_string()))?;
     create(disk, &genesis, id, incarnation)?;
     let (mut log, _) = LogStore::open(disk).map_err(|error| chain(&error))?;

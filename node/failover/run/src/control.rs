@@ -4,6 +4,7 @@
 //! * `operator`: the commands that change something
 //! * `leaving`: the commands that take a server out of the cluster
 //! * `eras`, `progress`: the commands for a restore and a major upgrade
+//! * `sites`, `take_over`: the commands that move the cluster to another site
 //! * `peers`: the port of the gate
 //! * `settings`: the commands for the settings of the cluster, and for restarts
 
@@ -14,7 +15,9 @@ mod operator;
 pub(crate) mod peers;
 mod progress;
 mod settings;
+mod sites;
 mod status;
+mod take_over;
 
 use std::time::Duration;
 
@@ -56,9 +59,18 @@ async fn attend(server: &'static Jobs, link: &mut Link) -> Result<Response> {
 
 async fn respond(server: &'static Jobs, request: Request) -> Result<Response> {
     match request {
-        Request::Servers => Ok(Response::Servers(status::all(server, status::ANSWER_LIMIT).await)),
+        Request::Servers => {
+            let mut overview = status::all(server, status::ANSWER_LIMIT).await;
+            sites::add_losses(server, &mut overview).await;
+            Ok(Response::Servers(overview))
+        }
         Request::Own => Ok(Response::Servers(status::overview(server, vec![status::own(server)]))),
         Request::Switch { to, wait } => operator::switch(server, to.as_deref(), wait).await,
+        Request::Move(site) => Box::pin(sites::move_to(server, &site)).await,
+        Request::TakeOver { lose_commits } => {
+            Box::pin(take_over::take_over(server, lose_commits)).await
+        }
+        Request::Rejoin { names, site } => take_over::rejoin(server, &names, site.as_deref()).await,
         Request::Pause => operator::pause(server, true).await,
         Request::Resume => operator::pause(server, false).await,
         Request::Role { name, is_voter } => operator::role(server, &name, is_voter).await,

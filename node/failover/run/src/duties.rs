@@ -7,6 +7,8 @@
 //! * `replay`: how far it has come
 //! * `slots`: the replication slots of the operator's programs
 //! * `archive`, `segments`: keep the WAL archive complete across failovers
+//! * `votes`: which nodes vote
+//! * `succession`: take-overs by another site
 
 pub(crate) mod archive;
 mod defects;
@@ -15,8 +17,11 @@ pub(crate) mod replay;
 mod retention;
 pub(crate) mod segments;
 mod slots;
+mod succession;
+pub(crate) mod votes;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pgraft_client::rpc::Op;
@@ -34,7 +39,7 @@ use self::archive::backlog::Backlog;
 use crate::config::{Configuration, inspection, rollout};
 use crate::hub::builds_on;
 use crate::link::protocol::Slots;
-use crate::trouble::Result;
+use crate::trouble::{Repeated, Result};
 use crate::{machine, sql, steps};
 
 const TICK: Duration = Duration::from_millis(50);
@@ -55,6 +60,10 @@ pub(crate) struct Duties {
     /// For the status: what this server lacks, and the slots that keep much.
     defects: RefCell<Vec<Defect>>,
     holders: RefCell<Vec<String>>,
+    /// When the node last reached a leader.
+    led_at: Cell<Option<Instant>>,
+    /// Held while this server prepares to found the cluster of a take-over.
+    pub(crate) founding: Mutex<()>,
 }
 
 builds_on!(Duties, configuration: Configuration);
@@ -63,7 +72,7 @@ impl Duties {
     pub(crate) fn new(configuration: Configuration) -> Duties {
         let (backlog, archive_delay, marking, incoming, is_asked_for_wal, slots) =
             Default::default();
-        let (defects, holders) = Default::default();
+        let (defects, holders, led_at, founding) = Default::default();
         Duties {
             configuration,
             backlog,
@@ -74,6 +83,8 @@ impl Duties {
             slots,
             defects,
             holders,
+            led_at,
+            founding,
         }
     }
 
@@ -83,6 +94,10 @@ impl Duties {
 
     pub(crate) fn holders(&self) -> Vec<String> {
         self.holders.borrow().clone()
+    }
+
+    pub(crate) fn led_at(&self) -> Option<Instant> {
+        self.led_at.get()
     }
 
     pub(crate) fn archive_delay(&self) -> Duration {
@@ -171,6 +186,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
     });
     all.beside(SECOND * 2, "the removal of a server", forget_removed);
     start_settings(&mut all);
+    start_sites(&mut all);
     let (mut survey, mut asked) = (defects::Survey::default(), Instant::now());
     all.beside(SECOND, "the check of the databases", async move |it| {
         defects::check(it, &mut survey).await
@@ -210,6 +226,19 @@ fn start_settings(all: &mut Schedule<'_>) {
     });
 }
 
+fn start_sites(all: &mut Schedule<'_>) {
+    let (server, mut told) = (all.1, BTreeMap::new());
+    all.0.spawn_local(succession::keep_record(server));
+    all.always(SECOND / 4, async move || succession::herald(server, &mut told).await);
+    all.always(SECOND / 4, async move || {
+        server.tried("the founding of the new cluster", succession::found(server).await);
+    });
+    let mut failures = Repeated::default();
+    all.always(SECOND, async move || {
+        failures.warn("changing the votes of the nodes", votes::adjust(server).await);
+    });
+}
+
 /// On the primary: forgets the servers whose nodes have been removed, and drops their slots.
 async fn forget_removed(server: &Duties) -> Result<()> {
     let cluster = server.keeper().cluster().cloned().filter(|_| server.keeper().leads());
@@ -217,7 +246,8 @@ async fn forget_removed(server: &Duties) -> Result<()> {
         return Ok(());
     };
     let gone = report.members.iter().filter(|member| member.role == "gone");
-    for member in gone.filter(|member| cluster.members.contains_key(&member.id)) {
+    let is_known = |id| cluster.members.contains_key(&id) || cluster.sites.places.contains_key(&id);
+    for member in gone.filter(|member| is_known(member.id)) {
         let index = server.node.command(&Command::Forget(member.id)).await?;
         server.within(SECOND, |keeper| keeper.index() >= index).await;
         sql::keep_slots(server).await;

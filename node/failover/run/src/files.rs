@@ -72,6 +72,12 @@ pub(crate) fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
     })
 }
 
+/// Replaces a file by what `fill` writes, which may be more than fits into the memory.
+#[track_caller]
+pub(crate) fn stream(path: &Path, fill: impl FnOnce(&mut File) -> Result<()>) -> Result<()> {
+    replace(path, |fresh| fill(&mut File::create(fresh).at(fresh)?))
+}
+
 /// Writes at the beginning of a file, which needs no free space if the file exists.
 #[track_caller]
 pub(crate) fn overwrite(path: &Path, content: &[u8]) -> Result<()> {

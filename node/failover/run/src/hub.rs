@@ -2,6 +2,7 @@
 //! before anything else can happen. All other code can only read the keeper.
 
 mod leases;
+mod succession;
 
 use std::cell::{Cell, Ref, RefCell};
 use std::os::fd::OwnedFd;
@@ -19,6 +20,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_local;
 
 use self::leases::Delay;
+use crate::generation::Record;
 use crate::instance::Instance;
 use crate::node::Node;
 use crate::options::Options;
@@ -83,6 +85,8 @@ pub(crate) struct Hub {
     /// How far the WAL is flushed: on the primary by the quorum, and otherwise by this server.
     durable: watch::Sender<u64>,
     delay: Cell<Delay>,
+    record: RefCell<Option<Record>>,
+    must_restart: Cell<bool>,
     instance: watch::Receiver<Option<Rc<Instance>>>,
     fresh_reads: watch::Receiver<Option<bool>>,
 }
@@ -90,7 +94,11 @@ pub(crate) struct Hub {
 builds_on!(Hub, surroundings: Surroundings);
 
 impl Hub {
-    pub(crate) fn new(surroundings: Surroundings, keeper: Keeper) -> (Hub, Inputs, Errands) {
+    pub(crate) fn new(
+        surroundings: Surroundings,
+        keeper: Keeper,
+        record: Option<Record>,
+    ) -> (Hub, Inputs, Errands) {
         let (instance, fresh_reads) = (watch::Sender::default(), watch::Sender::default());
         let (errands, receiver) = unbounded_channel();
         let hub = Hub {
@@ -105,6 +113,8 @@ impl Hub {
             released: watch::Sender::default(),
             durable: watch::Sender::default(),
             delay: Cell::default(),
+            record: RefCell::new(record),
+            must_restart: Cell::default(),
             instance: instance.subscribe(),
             fresh_reads: fresh_reads.subscribe(),
         };
@@ -267,7 +277,11 @@ impl Hub {
     async fn submit(&self, command: Command) {
         tracing::debug!(?command, "statement");
         let result = self.node.command(&command).await.map(drop);
-        if let Command::Register(..) | Command::Enlist(_) | Command::MakeCopy(_) = command {
+        if let Command::Register(..)
+        | Command::Enlist(_)
+        | Command::MakeCopy(_)
+        | Command::Site(_) = command
+        {
             self.tried("the registration", result);
         }
     }

@@ -21,6 +21,7 @@
 //! | `machine`, `transactions`, `sql` | | read the state machine, and ask PostgreSQL |
 //! | `hub` | `Hub` | gives the events to the keeper, and applies its orders |
 //! | `shelves` | | the databases of other eras |
+//! | `generation` | | what a server remembers of a take-over |
 //! | `instance`, `node`, `notes` | | a running PostgreSQL, the node's socket, the keeper's file |
 //! | `postgres` | | PostgreSQL's programs, files and protocol |
 //! | `layout`, `directory` | | the folders of a server, and what they contain |
@@ -35,6 +36,7 @@ mod duties;
 mod eras;
 mod files;
 mod gate;
+mod generation;
 mod hooks;
 mod hub;
 mod instance;
@@ -63,6 +65,7 @@ use pgraft_tls::{Files, Tls};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::{LocalSet, spawn_local};
 
+pub use generation::NodeStart;
 use hooks::{announcement, pool};
 use jobs::Jobs;
 pub use link::status::seen;
@@ -74,8 +77,17 @@ use steps::PREPARATION;
 pub struct Run {
     /// Its end asks the driver to stop.
     reloads: UnboundedSender<Option<Files>>,
-    ended: Arc<OnceLock<String>>,
+    ended: Arc<OnceLock<Ended>>,
     thread: JoinHandle<()>,
+}
+
+/// Why a driver has ended by itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Ended {
+    /// For this reason, for example a data directory of another cluster.
+    Failed(String),
+    /// After a take-over, the driver and the node must start again.
+    Replaced,
 }
 
 impl Run {
@@ -86,6 +98,15 @@ impl Run {
     pub fn check(options: &mut Options) -> Result<(), String> {
         let checked = runtime()?.block_on(preparation::check(options));
         checked.map(drop).map_err(|trouble| trouble.to_string())
+    }
+
+    /// What must be done with the node before it starts.
+    ///
+    /// # Errors
+    /// What is wrong, and the remedy.
+    pub fn node_start(options: &Options) -> Result<NodeStart, String> {
+        let record = generation::read(options).map_err(|trouble| trouble.to_string())?;
+        Ok(record.map_or(NodeStart::AsUsual, |it| it.node_start(options)))
     }
 
     /// Checks the options and the data directory, and starts the thread, which inherits the signal
@@ -100,19 +121,22 @@ impl Run {
         let shared = Arc::clone(&ended);
         let work = move || {
             let result = catch_unwind(AssertUnwindSafe(|| drive(options, &started, to_reload)));
-            if let Err(why) = result.unwrap_or_else(|_| Err("the driver has panicked".to_owned())) {
+            let result = result.unwrap_or_else(|_| Err("the driver has panicked".to_owned()));
+            if let Some(why) = result.unwrap_or_else(|why| Some(Ended::Failed(why))) {
                 shared.get_or_init(|| why);
                 wake();
             }
         };
         let thread = std::thread::Builder::new().name("pgraft-run".to_owned()).spawn(work);
         let run = Run { reloads, ended, thread: thread.map_err(|error| error.to_string())? };
-        has_started.recv().map_err(|_| run.ended().unwrap_or_default())?;
-        Ok(run)
+        match (has_started.recv(), run.ended()) {
+            (Err(_), Some(Ended::Failed(why))) => Err(why),
+            _ => Ok(run),
+        }
     }
 
-    /// Why it has ended by itself, for example with a data directory of another cluster.
-    pub fn ended(&self) -> Option<String> {
+    /// Why it has ended by itself.
+    pub fn ended(&self) -> Option<Ended> {
         self.ended.get().cloned()
     }
 
@@ -138,7 +162,7 @@ fn drive(
     options: Options,
     started: &mpsc::Sender<()>,
     reloads: UnboundedReceiver<Option<Files>>,
-) -> Result<(), String> {
+) -> Result<Option<Ended>, String> {
     let runtime = runtime()?;
     let result = LocalSet::new().block_on(&runtime, async {
         let (server, listeners) = scope::named(PREPARATION, preparation::prepare(options)).await?;
@@ -158,7 +182,9 @@ fn drive(
         let end = async {
             let result = server.until(Keeper::result).await;
             pool::finish(server).await;
-            result.or_else(trouble::refuse)
+            result
+                .map(|()| server.must_restart().then_some(Ended::Replaced))
+                .or_else(trouble::refuse)
         };
         let life = async { tokio::join!(end, announcement::announce(server)).0 };
         tokio::select! {
@@ -182,6 +208,8 @@ async fn obey_signals(server: &Jobs, mut reloads: UnboundedReceiver<Option<Files
         }
     }
     let mut standbys = Vec::from_iter(server.followers().keys().copied());
-    standbys.sort_by_key(|id| std::cmp::Reverse(server.followers()[id].applied));
+    let is_elsewhere = |id| server.keeper().cluster().is_some_and(|it| it.is_elsewhere(id));
+    standbys
+        .sort_by_key(|id| (is_elsewhere(*id), std::cmp::Reverse(server.followers()[id].applied)));
     let _never_refused = server.ask(Goal::End(standbys));
 }

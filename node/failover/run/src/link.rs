@@ -73,7 +73,7 @@ impl Links {
     }
 
     pub(crate) fn check_peers(&self) {
-        self.peers.check(self.keeper().cluster(), self.tls().as_ref());
+        self.peers.check(&self.directory().unwrap_or_default().1, self.tls().as_ref());
     }
 
     /// Looks up the names of all gates in advance, because DNS may fail together with the primary.

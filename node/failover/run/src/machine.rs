@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::hub::Hub;
 use crate::node::{REQUEST_LIMIT, Reading};
-use crate::trouble::Result;
+use crate::trouble::{Result, passing};
 
 /// How soon a node that does not answer is asked again.
 const RETRY: Duration = Duration::from_millis(50);
@@ -23,8 +23,9 @@ const QUERY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Brings the server's view of the machine up to date, with the help of a majority.
 pub(crate) async fn read_linearizably(server: &Hub, limit: Duration) -> Result<()> {
-    show(server, server.node.connect().await?.read(false, limit).await?);
-    Ok(())
+    let reading = async { server.node.connect().await?.read(false, limit).await }.await;
+    let shown = reading.map(|reading| _ = show(server, reading));
+    server.transition().map_or(shown, passing)
 }
 
 /// Brings the leadership to a new primary, and away from a closed one.
@@ -67,7 +68,7 @@ pub(crate) async fn observe(server: &'static Hub) {
     let mut answered = Instant::now();
     loop {
         let result = follow(server, &mut answered).await;
-        if answered.elapsed() > PATIENCE {
+        if answered.elapsed() > PATIENCE && server.transition().is_none() {
             server.tried(WORK, result);
         }
         sleep(RETRY).await;
@@ -96,6 +97,9 @@ async fn follow(server: &Hub, answered: &mut Instant) -> Result<()> {
 
 /// Returns whether the state is new.
 fn show(server: &Hub, Reading { index, cluster, plan }: Reading) -> bool {
+    if !server.accepts(cluster.as_ref()) {
+        return false;
+    }
     let is_new = server.keeper().cluster() != cluster.as_ref();
     server.learn(News::Machine(index, cluster, plan));
     is_new

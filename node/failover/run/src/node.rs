@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pgraft_client::report::Report;
 use pgraft_client::rpc::{self, Answer, Op, Request};
-use pgraft_client::system::FAILOVER;
+use pgraft_client::system::{FAILOVER, MEMBERSHIP};
 use pgraft_client::{ClientError, HostCode, exchange, socket};
 use pgraft_failover::{Cluster, Command, MALFORMED, Plan, Query};
 use serde::de::DeserializeOwned;
@@ -17,6 +17,8 @@ use crate::trouble::{Result, Trouble, passing};
 pub(crate) const REQUEST_LIMIT: Duration = Duration::from_secs(3);
 /// Every node compiles the module first.
 const INSTALLATION_LIMIT: Duration = Duration::from_secs(60);
+/// The code of `pgraft_membership::Rejection::Malformed`.
+const UNKNOWN_TO_MEMBERSHIP: u32 = 100;
 
 /// The node beside this server.
 #[derive(Clone)]
@@ -77,11 +79,12 @@ impl Connection {
     /// The state of the machine.
     pub(crate) async fn read(&mut self, stale: bool, limit: Duration) -> Result<Reading> {
         let (index, all) = self.query(Query::All, stale, limit).await?;
-        if let Some((cluster, plan, eras)) = all {
-            let cluster = Option::map(cluster, |it| Cluster { eras, ..it });
+        if let Some((cluster, plan, eras, sites)) = all {
+            let cluster = Option::map(cluster, |it| Cluster { eras, sites, ..it });
             return Ok(Reading { index, cluster, plan });
         }
-        let older = self.read_older(stale, limit).await?;
+        let mut older = self.read_older(stale, limit).await?;
+        older.cluster.iter_mut().for_each(|it| it.sites.is_missing = true);
         // A machine that was upgraded between the queries could be in another era.
         let all = match older.index == index {
             true => None::<serde::de::IgnoredAny>,
@@ -123,6 +126,22 @@ impl Node {
         match self.connect().await?.ask(op, REQUEST_LIMIT).await? {
             Answer::Outcome { index, outcome: Ok(_) } => Ok(index),
             Answer::Outcome { outcome: Err(rejection), .. } => passing(rejection.message),
+            other => passing(format!("the node answered {other:?}")),
+        }
+    }
+
+    /// Returns whether the machine `membership` knows the command.
+    pub(crate) async fn change_members(
+        &self,
+        command: &pgraft_membership::Command,
+    ) -> Result<bool> {
+        let op = Op::Command { machine: MEMBERSHIP.to_owned(), payload: command.encode() };
+        match self.connect().await?.ask(op, REQUEST_LIMIT).await? {
+            Answer::Outcome { outcome: Ok(_), .. } => Ok(true),
+            Answer::Outcome { outcome: Err(why), .. } if why.code == UNKNOWN_TO_MEMBERSHIP => {
+                Ok(false)
+            }
+            Answer::Outcome { outcome: Err(why), .. } => passing(why.message),
             other => passing(format!("the node answered {other:?}")),
         }
     }

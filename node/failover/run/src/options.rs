@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pgraft_client::rpc::Op;
+use pgraft_failover::Place;
 use pgraft_tls::Files;
 
 /// What [`Run::start`](crate::Run::start) needs.
@@ -35,6 +36,10 @@ pub struct Options {
     pub election_timeout_ms: u64,
     /// Whether a server that has no role yet becomes a copy instead of a voter.
     pub joins_as_copy: bool,
+    /// Whether it becomes a voter even at another site than the primary.
+    pub joins_as_voter: bool,
+    /// Its site and zone.
+    pub place: Place,
     /// A shell command that creates the founder's data directory instead of `initdb`.
     pub init_command: Option<String>,
     /// A shell command that fills an empty data directory instead of `pg_basebackup`.
@@ -45,6 +50,8 @@ pub struct Options {
     pub installation: Vec<Op>,
     /// Those that upgrade it from an earlier version.
     pub upgrade: Vec<Op>,
+    /// Those that upgrade the machine `membership`.
+    pub membership_upgrade: Vec<Op>,
     /// A shell command that pauses a pool of connections, and points it to the primary.
     pub switchover_command: Option<String>,
     /// How long a planned stop waits for transactions, and for that command.

@@ -25,7 +25,7 @@ use crate::options::Options;
 use crate::postgres::programs::Programs;
 use crate::postgres::{children, family, recovery};
 use crate::trouble::{At, Result, Trouble, refuse};
-use crate::{directory, files, layout, notes, shelves};
+use crate::{directory, files, generation, layout, notes, shelves};
 
 /// The longest path of a folder whose sockets fit into an address.
 const FOLDER_BYTES_MAX: usize = 80;
@@ -70,7 +70,7 @@ pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Program
 pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Jobs, Listeners)> {
     let (tls, programs, notes) = check(&mut options).await?;
     let (folder, (kept, stored)) = (options.data_dir.join(FOLDER), Kept::read(&options)?);
-    let address = &options.gate_address;
+    let (address, record) = (&options.gate_address, generation::read(&options)?);
     let network = TcpListener::bind(address).await;
     if network.is_ok() {
         // The server that `pg_upgrade` has started can outlive `pgraft run`.
@@ -93,7 +93,7 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Jobs, List
     let (fence, memory) = (Fence::map(memory.as_fd())?, memory.into());
     let keeper = Keeper::new(setup(&options), notes, stored, now_ns() / NS_PER_MS);
     let (hub, inputs, errands) =
-        Hub::new(Surroundings { options, programs, sockets, fence, memory }, keeper);
+        Hub::new(Surroundings { options, programs, sockets, fence, memory }, keeper, record);
     let configuration = Configuration::new(Links::new(hub, tls), kept, inputs.fresh_reads);
     let server =
         Jobs::new(Workshop::new(Gateway::new(Duties::new(configuration))), inputs.instance);
@@ -110,6 +110,8 @@ fn setup(options: &Options) -> Setup {
         failover_after_ms: options.failover_after_ms,
         is_founder: options.is_founder(),
         joins_as_copy: options.joins_as_copy,
+        joins_as_voter: options.joins_as_voter,
+        place: options.place.clone(),
         has_copy_command: options.copy_command.is_some(),
         first_run: files::random(),
     }

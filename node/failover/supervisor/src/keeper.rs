@@ -57,6 +57,7 @@ use self::turn::Turn;
 use crate::directory::Attempts;
 use crate::health::Health;
 use crate::interface::Effects;
+use crate::lag::Trail;
 use crate::phase::Phase;
 use crate::pool::Pool;
 use crate::reads::LOAN_MS;
@@ -84,6 +85,8 @@ pub struct Keeper {
     /// The end of the primary's WAL in its last pulse, and the time of that pulse.
     last_pulse: Option<(Position, u64)>,
     served: Option<(Served, u64)>,
+    trail: Trail,
+    is_replaced: bool,
 
     agenda: Agenda,
     notes: Ledger,
@@ -195,6 +198,7 @@ impl Keeper {
             && self.notes.is_settled()
             && (self.id.is_some() || !needs_node)
             && !self.is_ending()
+            && !self.is_replaced
     }
 
     fn inform(&mut self, text: impl Into<String>) {

@@ -49,7 +49,9 @@ pub mod directory;
 mod health;
 mod interface;
 pub mod keeper;
+mod lag;
 pub mod leadership;
+pub mod losses;
 mod phase;
 pub mod pool;
 mod primary;
@@ -60,6 +62,8 @@ pub mod retention;
 pub mod rollout;
 mod supervisor;
 mod switchover;
+pub mod take_over;
+pub mod votes;
 mod wal;
 
 pub use health::{Ailments, Duty, Health, PROBE_MS, Probe, STEP_MS_MAX};

@@ -108,10 +108,12 @@ impl Primary {
         Offer { epoch: cluster.epoch, ms, released: self.loans.released, waiting }
     }
 
-    /// A copy with fresh reads must show no commit that can vanish.
+    /// A copy with fresh reads must show no commit that can vanish, and no copy should need a rewind
+    /// after a failover. A server without a role gets all WAL, because the quorum may need it.
     pub(crate) fn may_send(&self, cluster: &Cluster, to: ServerId, lsn: u64) -> bool {
         let reads = self.standbys.get(&to).is_some_and(|it| it.early.is_some());
-        !(reads && is_copy(cluster, to)) || self.confirmed.is_some_and(|it| it.lsn >= lsn)
+        let waits = (reads && is_copy(cluster, to)) || cluster.is_copy(to);
+        !waits || self.confirmed.is_some_and(|it| it.lsn >= lsn)
     }
 
     /// Updates the rules and the confirmed position. Returns a rule that it wants to state.
@@ -150,8 +152,13 @@ impl Primary {
         cluster.rule.standbys > 0 && cluster.rule.voters.contains(&id) && self.is_near(cluster, id)
     }
 
-    pub(crate) fn all_have(&self, end: Position) -> bool {
-        self.standbys.values().all(|standby| standby.flushed >= end)
+    pub(crate) fn has(&self, id: ServerId, end: Position) -> bool {
+        self.standbys.get(&id).is_some_and(|standby| standby.flushed >= end)
+    }
+
+    /// Whether all standbys but the copies have this WAL.
+    pub(crate) fn all_have(&self, cluster: &Cluster, end: Position) -> bool {
+        self.standbys.keys().all(|id| cluster.is_copy(*id) || self.has(*id, end))
     }
 
     /// Whether enough standbys were storing WAL when they last answered.

@@ -3,6 +3,9 @@
 //! A standby needs at least the primary's `max_connections`, and four similar limits. So the
 //! standbys go first, and the primary hands over. A lower limit must begin at the primary, which
 //! restarts in its place; only then does a restart change something on a standby.
+//!
+//! No restart waits for a copy. One that does not work is left out, and those at other sites come
+//! last: a standby restarts by itself when it needs higher limits.
 
 use std::collections::BTreeSet;
 
@@ -17,6 +20,10 @@ pub struct Seen {
     pub is_primary: bool,
     /// Whether it counts for commits.
     pub is_voter: bool,
+    /// Whether it has the role of a copy.
+    pub is_copy: bool,
+    /// Whether it is a copy at another site.
+    pub is_far: bool,
     /// Whether it serves clients, and has caught up.
     pub works: bool,
     /// Whether a switchover to it is refused, although it works.
@@ -36,9 +43,9 @@ pub fn can_spare(servers: &[Seen], id: ServerId, standbys_needed: usize) -> bool
         && (working > standbys_needed || voters.count() == 2)
 }
 
-/// Whether there is a primary, and every server works.
+/// Whether there is a primary, and every server but the copies works.
 pub fn all_work(servers: &[Seen]) -> bool {
-    servers.iter().any(|it| it.is_primary) && servers.iter().all(|it| it.works)
+    servers.iter().any(|it| it.is_primary) && servers.iter().all(|it| it.works || it.is_copy)
 }
 
 /// What to do with a server.
@@ -66,10 +73,12 @@ impl Round {
         Round { due, tried: BTreeSet::new() }
     }
 
-    /// All servers must work. The caller carries the step out, or ends the round.
+    /// All servers but the copies must work. The caller carries the step out, or ends the round.
     pub fn next(&mut self, servers: &[Seen]) -> Option<(ServerId, Step)> {
         let due = servers.iter().filter(|it| it.is_pending || self.due.contains(&it.id));
-        let next = due.min_by_key(|it| (it.is_primary, it.is_voter))?;
+        let next = due
+            .filter(|it| it.works || !it.is_copy)
+            .min_by_key(|it| (it.is_far, it.is_primary, it.is_voter))?;
         self.due.remove(&next.id);
         let is_new = self.tried.insert((next.id, servers.to_vec()));
         let has_successor =
@@ -102,9 +111,9 @@ mod tests {
                 is_primary: id == primary,
                 is_voter: true,
                 works: true,
-                has_drifted: false,
                 is_pending: next(id) != running[&id],
                 lowers: (0..2).any(|at| next(id)[at] < running[&id][at]),
+                ..Seen::default()
             });
             let Some((id, step)) = round.next(&seen) else {
                 assert!(running.values().all(|it| *it == wanted));
@@ -139,6 +148,20 @@ mod tests {
         let servers =
             [Seen { is_primary: true, ..voter }, Seen { id: 1, has_drifted: true, ..voter }];
         assert_eq!(Round::new([0].into()).next(&servers), Some((0, Restart)));
+    }
+
+    #[test]
+    fn far_copies_come_last_and_only_if_they_work() {
+        let far = Seen { is_copy: true, is_far: true, ..Seen::default() };
+        let primary =
+            Seen { id: 2, is_primary: true, is_voter: true, works: true, ..Seen::default() };
+        let (servers, mut round) =
+            ([far, Seen { id: 1, works: true, ..far }, primary], Round::new([0, 1, 2].into()));
+        assert!(all_work(&servers));
+        assert_eq!(
+            [(); 3].map(|()| round.next(&servers)),
+            [Some((2, Restart)), Some((1, Restart)), None]
+        );
     }
 
     #[test]

@@ -159,7 +159,9 @@ impl Supervisor {
                 self.reader.get_or_insert_default().on_replayed(*lsn);
             }
             (Input::Asking { at, declines_lease }, _) => {
-                self.reader.iter_mut().for_each(|reader| reader.on_asking(*at, *declines_lease));
+                // With a lease, each commit would wait for the line.
+                let declines = *declines_lease || cluster.is_far(self.config.id);
+                self.reader.iter_mut().for_each(|reader| reader.on_asking(*at, declines));
             }
             (Input::Offered(offer, age_ms), _) if offer.epoch == cluster.epoch => {
                 self.reader.iter_mut().for_each(|reader| reader.on_offer(*offer, *age_ms));

@@ -10,6 +10,10 @@ use crate::primary::Primary;
 const LAST_WAL_MS: u32 = 300;
 /// How long the successor may need for it. A segment can have a gigabyte.
 const SUCCESSOR_MS: u32 = 30_000;
+/// The same in a planned move, in which several servers share a line.
+const FAR_SUCCESSOR_MS: u32 = 300_000;
+/// A far successor has caught up if it has needed less time for the last piece of WAL.
+const FAR_LAG_MS: u32 = 500;
 /// How long the old primary lets the others elect, before it starts again and takes part.
 const ELECTION_MS: u32 = 200;
 
@@ -46,7 +50,17 @@ impl Switchover {
             (Asked(_) | Sending(..), None, _) => (Unasked, None),
             (Unasked | Asked(_), _, Some(_)) => (Preparing, Some(Task::Prepare)),
             (Unasked, Some(_), None) => (Asked(0), None),
-            (Sending(end, ms), _, Some(_)) if ms >= LAST_WAL_MS || primary.all_have(end) => {
+            // Writers would otherwise wait while up to 64 MB cross the line.
+            (Sending(end, ms), _, Some(to)) if cluster.sites.moving.is_some() => {
+                match (primary.has(to, end), ms <= FAR_LAG_MS) {
+                    (false, _) => (*self, None),
+                    (true, false) => (Sending(primary.pulse.wal.end(), 0), None),
+                    (true, true) => (Draining, Some(Task::Drain)),
+                }
+            }
+            (Sending(end, ms), _, Some(_))
+                if ms >= LAST_WAL_MS || primary.all_have(cluster, end) =>
+            {
                 (Draining, Some(Task::Drain))
             }
             (Drained, _, Some(to)) => (Stopping, Some(Task::HandOver(to))),
@@ -61,8 +75,9 @@ impl Switchover {
     pub(crate) fn has_failed(self, primary: &Primary, cluster: &Cluster) -> bool {
         let voter = cluster.successor.filter(|id| cluster.rule.voters.contains(id));
         let answers = || voter.is_some_and(|id| primary.answers(cluster, id));
+        let limit_ms = if cluster.sites.moving.is_some() { FAR_SUCCESSOR_MS } else { SUCCESSOR_MS };
         match self {
-            Switchover::Sending(_, ms) if answers() => ms > SUCCESSOR_MS,
+            Switchover::Sending(_, ms) if answers() => ms > limit_ms,
             Switchover::Asked(ms) | Switchover::Sending(_, ms) => ms > cluster.failover_after_ms,
             _ => false,
         }

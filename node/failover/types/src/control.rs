@@ -79,6 +79,20 @@ pub enum Request {
     Config(crate::config::Request),
     /// A restore to a time, or a major upgrade.
     Era(crate::eras::Request),
+    /// Moves the primary, the voters and the votes of the nodes to this site.
+    Move(String),
+    /// Continues at the site of this server, without the others. The answer does not wait for it.
+    TakeOver {
+        /// Without this, the request is refused with what would be lost.
+        lose_commits: bool,
+    },
+    /// Admits servers that a take-over has closed. The answer does not wait for them.
+    Rejoin {
+        /// These servers.
+        names: Vec<String>,
+        /// And those of this site.
+        site: Option<String>,
+    },
 }
 
 impl Request {
@@ -133,6 +147,15 @@ pub struct Overview {
     pub problem: Option<String>,
     /// The state of a restore or a major upgrade. Only `Servers` reports it.
     pub operation: Option<String>,
+    /// The losses of servers, zones and sites that the cluster would survive now. Only `Servers`
+    /// reports these three, and only if a site or a zone is named.
+    pub survives: Vec<String>,
+    /// The other losses.
+    pub does_not_survive: Vec<String>,
+    /// The nodes with a vote that have named neither a site nor a zone.
+    pub unplaced: Vec<String>,
+    /// The number of take-overs.
+    pub take_overs: usize,
     /// The servers, ordered by id.
     pub servers: Vec<Server>,
 }
@@ -147,8 +170,18 @@ pub struct Server {
     pub name: String,
     /// What it does now.
     pub role: Role,
-    /// Whether it counts for commits. Otherwise it is a copy.
+    /// Whether it counts for commits.
     pub voter: bool,
+    /// Whether it has the role of a copy. A new server is neither a voter nor a copy.
+    pub copy: bool,
+    /// Whether it is a copy at another site than the primary.
+    pub far: bool,
+    /// Its site. May be empty.
+    pub site: String,
+    /// Its zone. May be empty.
+    pub zone: String,
+    /// Whether a take-over has closed it, and it has not joined the new cluster of nodes.
+    pub replaced: bool,
     /// Whether it wins a tie.
     pub preferred: bool,
     /// Whether its PostgreSQL process runs.
@@ -161,6 +194,11 @@ pub struct Server {
     pub position: Option<u64>,
     /// The bytes of the primary's WAL that it has not replayed. `None` without a primary.
     pub lag_bytes: Option<u64>,
+    /// The age of the oldest WAL that it has not replayed. On a standby that hears no primary, it is
+    /// at least the time since the last pulse.
+    pub lag_seconds: Option<u64>,
+    /// On the primary: the lag of each other server, also of one that is cut off.
+    pub standbys: Vec<Lag>,
     /// Whether it may have lost commits. It then does not count until it has caught up.
     pub blank: bool,
     /// Whether it can be appointed.
@@ -217,6 +255,23 @@ impl Server {
     pub fn works(&self) -> bool {
         self.open && (self.fit || self.drifted)
     }
+}
+
+/// How far a standby is behind, by its last report. If it has sent none to this primary, the lag
+/// counts from the promotion.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Lag {
+    /// The id of the standby.
+    pub id: u64,
+    /// Its name.
+    pub name: String,
+    /// Its site.
+    pub site: String,
+    /// See [`Server::lag_bytes`].
+    pub bytes: u64,
+    /// See [`Server::lag_seconds`].
+    pub seconds: u64,
 }
 
 /// Something that a server lacks.

@@ -1,6 +1,6 @@
 //! The metrics of `pgraft run`.
 
-use pgraft_run_types::control::{Defect, Overview, Role};
+use pgraft_run_types::control::{Defect, Lag, Overview, Role, Server};
 
 use super::{Metric, Number, gauge, number};
 
@@ -61,7 +61,29 @@ pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
     let help = "Time for which recent commits have waited for the replay on fresh standbys";
     let delay = server.fresh_delay_us.map(|us| Number(us as f64 / 1e6));
     all.extend(delay.map(|it| gauge("pgraft_failover_fresh_delay_seconds", help, it)));
+    all.extend(of_lag(server));
     all
+}
+
+fn of_lag(server: &Server) -> Vec<Metric> {
+    let of_standbys = |name, help, value: fn(&Lag) -> u64| {
+        let labels = |it: &Lag| vec![("standby", it.name.clone()), ("site", it.site.clone())];
+        let samples = server.standbys.iter().map(|it| (labels(it), number(value(it)))).collect();
+        (!server.standbys.is_empty()).then_some(Metric { name, help, samples })
+    };
+    let help = "Age of the oldest WAL that this server has not replayed";
+    let all = [
+        server.lag_seconds.map(|lag| gauge("pgraft_failover_lag_seconds", help, lag)),
+        of_standbys(
+            "pgraft_failover_standby_lag_bytes",
+            "WAL of this primary that the standby has not replayed, also if it is cut off",
+            |it| it.bytes,
+        ),
+        of_standbys("pgraft_failover_standby_lag_seconds", "Age of the oldest such WAL", |it| {
+            it.seconds
+        }),
+    ];
+    all.into_iter().flatten().collect()
 }
 
 /// The same facts under Patroni's names, for existing dashboards and alerts.

@@ -32,7 +32,7 @@ fn tell(connection: &Connection, text: &str) {
     if connection.json { eprintln!("{text}") } else { println!("{text}") }
 }
 
-/// Waits until all servers work, and have said what is pending.
+/// Waits until all servers work, and have said what is pending. A copy gets only a short time.
 fn settled(connection: &Connection, limit: Duration) -> Result<Overview, Error> {
     let (began, mut request, mut told) = (Instant::now(), Request::Servers, String::new());
     let mut heard = BTreeMap::new();
@@ -46,7 +46,10 @@ fn settled(connection: &Connection, limit: Duration) -> Result<Overview, Error> 
         let is_closed = |it: &Server| it.fresh == Some(false) && began.elapsed() < SILENCE_TIME;
         let has_asked = request == Request::Pending;
         let absent = servers.find(|(it, seen)| {
-            !seen.works || is_closed(it) || (has_asked && it.postgres.version == 0)
+            let is_given_up =
+                it.copy && (it.role == Role::Unknown || began.elapsed() > SILENCE_TIME);
+            (!seen.works || is_closed(it) || (has_asked && it.postgres.version == 0))
+                && !is_given_up
         });
         request = if absent.is_some() { Request::Servers } else { Request::Pending };
         let Some((Server { id, name, role, note, .. }, _)) = absent else {
@@ -95,7 +98,16 @@ pub(super) fn run(connection: &Connection, only_pending: bool) -> Result<(), Err
         }
         restarted.push(name);
     }
-    let message = "all servers work, and no restart is pending";
-    connection.print(&json!({ "message": message, "restarted": restarted }), message);
+    let absent = overview.servers.iter().filter(|it| it.copy && !it.works());
+    let absent = Vec::from_iter(absent.map(|it| it.name.as_str()));
+    let message = match absent.is_empty() {
+        true => "all servers work, and no restart is pending".to_owned(),
+        false => format!(
+            "these copies do not work, and may still need a restart: {}\nall other servers work, \
+             and no restart is pending there",
+            absent.join(", ")
+        ),
+    };
+    connection.print(&json!({ "message": message, "restarted": restarted }), &message);
     Ok(())
 }

@@ -31,6 +31,8 @@ pub(super) fn run(connection: &Connection, all: All) -> Result<(), Error> {
     let mut values = json!({
         "name": options.name,
         "founder": options.first_members.first(),
+        "site": Some(&options.place.site).filter(|it| !it.is_empty()),
+        "zone": Some(&options.place.zone).filter(|it| !it.is_empty()),
         "initial_cluster": members.join(","),
         "data_dir": options.data_dir.to_string_lossy(),
         "pgdata": options.pgdata.to_string_lossy(),

@@ -66,8 +66,8 @@ struct ServerSettings {
     #[arg(long, env = "PGRAFT_FAILOVER_AFTER", value_parser = units::milliseconds)]
     #[serde(default, deserialize_with = "file::milliseconds")]
     failover_after: Option<u64>,
-    /// The role that this server takes when it has joined the cluster. The default is voter. Later,
-    /// `pgraft failover role` changes it.
+    /// The role that this server takes when it has joined the cluster. The default is voter, or
+    /// copy at another site than the primary. Later, `pgraft failover role` changes it.
     #[arg(long, env = "PGRAFT_INITIAL_ROLE")]
     initial_role: Option<Kind>,
     /// Shell command that creates the first server's data directory, `$PGDATA`, instead of initdb.
@@ -148,11 +148,14 @@ impl Arguments {
             failover_after_ms: failover_after_ms(given.failover_after.or(file.failover_after))?,
             election_timeout_ms: node.election_timeout_ms,
             joins_as_copy: given.initial_role.or(file.initial_role) == Some(Kind::Copy),
+            joins_as_voter: given.initial_role.or(file.initial_role) == Some(Kind::Voter),
+            place: self.node.place(&node_file)?,
             init_command: text(|it| &it.init_command),
             copy_command: text(|it| &it.copy_command),
             on_role_change: text(|it| &it.on_role_change),
             installation: pgraft_node::failover::installation(),
             upgrade: pgraft_node::failover::upgrade(),
+            membership_upgrade: pgraft_node::failover::membership_upgrade(),
             switchover_command: text(|it| &it.switchover_command),
             switchover_wait: switchover_wait(given.switchover_wait.or(file.switchover_wait))?,
             fresh_reads: given.fresh_reads.or(file.fresh_reads),

@@ -46,6 +46,7 @@ impl Gateway {
                     }
                     self.check_removal(id).await?;
                 }
+                Ok(Command::Demote { id }) => self.check_removal(id).await?,
                 Ok(Command::Promote { id }) => self.check_promotion(id)?,
                 _ => {}
             }

@@ -179,7 +179,11 @@ async fn is_spared(server: &'static Configuration) -> bool {
 
 /// The next job may take another server away, so this one must be back first.
 async fn report(server: &Configuration, mut order: Order) -> Result<()> {
-    let is_back = |it: &Keeper| (it.has_caught_up() || it.leads()) && !it.ailments().cannot_lead;
+    // A far copy could need hours to catch up, and no job needs it.
+    let is_far = |it: &Keeper| it.followed().and(it.id()).is_some_and(|id| it.is_far(id));
+    let is_back = |it: &Keeper| {
+        (it.has_caught_up() || it.leads() || is_far(it)) && !it.ailments().cannot_lead
+    };
     match &mut order {
         Order::Finish { verdict: Verdict::Bad(why), .. } => {
             server.within(LIMIT, is_back).await;

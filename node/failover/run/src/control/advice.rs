@@ -12,6 +12,9 @@ pub(super) const TOO_FEW: &str = "too few standbys answer";
 const NO_MAJORITY: &str = "\
     no primary serves, and this node reaches no majority of the nodes; start the others, or see \
     `pgraft failover abandon` if they are gone for good";
+const CUT_OFF: &str = "\
+    the site of the primary does not answer; it may still serve behind a failed line. If it is \
+    lost, see `pgraft failover take-over`";
 
 /// What speaks for a primary that this server cannot ask.
 fn sign_of_life(keeper: &Keeper, servers: &[Status]) -> Option<String> {
@@ -27,15 +30,17 @@ fn sign_of_life(keeper: &Keeper, servers: &[Status]) -> Option<String> {
     ))
 }
 
-/// For a node that knows no leader. `nodes` includes the witnesses.
-pub(super) fn without_majority(keeper: &Keeper, servers: &[Status], nodes: usize) -> String {
-    let answering = servers.iter().filter(|it| it.role != Role::Unknown).count();
+/// For a node that knows no leader. `nodes` are those with a vote, if the node has answered.
+pub(super) fn without_majority(keeper: &Keeper, servers: &[Status], nodes: &[ServerId]) -> String {
+    let voting = servers.iter().filter(|it| nodes.is_empty() || nodes.contains(&it.id));
+    let answering = voting.clone().filter(|it| it.role != Role::Unknown).count();
     let why = match servers.iter().find(|it| it.listens) {
         _ if let Some(sign) = sign_of_life(keeper, servers) => sign,
         Some(Status { name, note, .. }) => format!("{name} runs, but {note}"),
-        None if answering * 2 > nodes.max(servers.len()) => {
+        None if answering * 2 > nodes.len().max(voting.count()) => {
             "enough servers run, so see `pgraft status` and their logs".to_owned()
         }
+        None if keeper.id().is_some_and(|id| keeper.is_far(id)) => return CUT_OFF.to_owned(),
         None => return NO_MAJORITY.to_owned(),
     };
     format!("this node reaches no majority of the nodes; {why}")

@@ -28,7 +28,8 @@ pub(super) fn done(message: impl Into<String>, name: Option<&str>) -> Result<Res
 
 pub(super) async fn current(server: &Jobs) -> Result<Cluster> {
     let read = read_linearizably(server, REQUEST_LIMIT).await;
-    read.or_else(|trouble| passing(format!("this needs a majority of the nodes: {trouble}")))?;
+    let refusal = |trouble| format!("this needs a majority of the nodes: {trouble}");
+    read.or_else(|trouble| passing(server.transition().unwrap_or_else(|| refusal(trouble))))?;
     let cluster = server.keeper().cluster().cloned();
     cluster.map_or_else(|| passing("the cluster is not founded yet; start its first server"), Ok)
 }
@@ -74,7 +75,7 @@ pub(super) async fn pursue(
 }
 
 /// `before` is the status of the server before it was chosen.
-async fn until_it_serves(server: &Jobs, before: &Status) -> Result<()> {
+pub(super) async fn until_it_serves(server: &Jobs, before: &Status) -> Result<()> {
     let (Status { id, name, failures, .. }, began) = (before, Instant::now());
     loop {
         let now = status::of(server, *id).await;
@@ -109,11 +110,17 @@ pub(super) async fn switch(
     if wished == Some(cluster.primary) {
         return done(format!("{} is the primary already", to.unwrap_or_default()), to);
     }
+    if let Some(site) = wished.filter(|id| cluster.is_far(*id)).map(|id| cluster.site_of(id)) {
+        let name = to.unwrap_or_default();
+        return passing(format!(
+            "{name} is at another site; run `pgraft failover switch --site {site}`"
+        ));
+    }
     let is_able = |it: &&Status| it.voter && it.fit && it.role == Role::Standby;
     let able =
         overview.servers.iter().filter(is_able).filter(|it| wished.is_none_or(|id| id == it.id));
     let Some(chosen @ Status { id, name, .. }) =
-        able.min_by_key(|it| (!it.preferred, it.lag_bytes))
+        able.min_by_key(|it| (!it.preferred, cluster.is_elsewhere(it.id), it.lag_bytes))
     else {
         let who = to.map_or("no server can".to_owned(), |name| format!("{name} cannot"));
         let mut asked = overview.servers.iter().filter(|it| wished.is_none_or(|id| id == it.id));
@@ -135,14 +142,17 @@ pub(super) async fn switch(
     done(
         format!(
             "{name} is the primary{}",
-            until_pools_resume(server, overview.servers.iter()).await
+            until_pools_resume(server, overview.servers.iter().filter(|it| !it.far)).await
         ),
         Some(name),
     )
 }
 
 /// Returns a warning if one does not.
-async fn until_pools_resume(server: &Jobs, servers: impl Iterator<Item = &Status>) -> String {
+pub(super) async fn until_pools_resume(
+    server: &Jobs,
+    servers: impl Iterator<Item = &Status>,
+) -> String {
     let mut warning = String::new();
     for Status { id, name, .. } in servers.filter(|it| it.role != Role::Unknown) {
         let wait = async {
@@ -228,6 +238,9 @@ pub(super) async fn force(
         return passing("the cluster has a primary; use `pgraft failover switch`");
     }
     let Some(left) = cluster.left(id).filter(|_| cluster.rule.voters.contains(&id)) else {
+        if cluster.is_copy(id) {
+            return passing(format!("{name} is a copy; run `pgraft failover take-over` on it"));
+        }
         return passing(format!(
             "{name} cannot be forced: it must be a voter that runs and has stated its position, \
              which it does not while failover is paused"

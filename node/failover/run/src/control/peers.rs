@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
-use super::{operator, status};
+use super::{operator, status, take_over};
 use crate::config::inspection;
 use crate::duties::segments;
 use crate::eras::rehearsal;
@@ -66,6 +66,8 @@ async fn answer(server: &Jobs, stream: TcpStream) -> Result<()> {
         }
         Purpose::Reinit => reply_to(operator::order_copy(server).await),
         Purpose::Era(inquiry) => Reply::Findings(rehearsal::answer(server, inquiry).await),
+        Purpose::Legacy => Reply::Legacy(take_over::legacy(server).await),
+        Purpose::Found(change) => reply_to(take_over::begin_founding(server, change).await),
         Purpose::Values => Reply::Values(inspection::everything(server).await),
         Purpose::Pause(at) => {
             pool::ask(server, at);

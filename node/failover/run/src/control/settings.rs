@@ -198,7 +198,9 @@ fn testers(server: &Jobs, Overview { mut servers, problem, .. }: Overview) -> Re
         ));
     } else if servers.iter().any(|it| it.role != Role::Unknown && it.settings_version.is_none()) {
         return passing(OLD_MACHINE);
-    } else if servers.len() > 1 {
+    }
+    servers.retain(|it| !it.far);
+    if servers.len() > 1 {
         // The new version may be the remedy for a standby that is closed for lack of the rules.
         let can_try = |it: &Status| it.works() || (it.settings_failed && it.drifted);
         servers.retain(|it| it.role == Role::Standby && can_try(it));
@@ -320,7 +322,9 @@ async fn ask_all(server: &'static Jobs) -> BTreeMap<String, Vec<Difference>> {
             if server.keeper().id() == Some(id) {
                 return (member.name, inspection::everything(server).await);
             }
-            let why = match in_time(inspection::LIMIT, dial(server, id, Purpose::Values)).await {
+            let is_far = server.keeper().is_far(id);
+            let limit = if is_far { status::COMMAND_LIMIT } else { inspection::LIMIT };
+            let why = match in_time(limit, dial(server, id, Purpose::Values)).await {
                 Ok((_, Reply::Values(rows))) => return (member.name, rows),
                 Ok((_, other)) => format!("it has answered {other:?}"),
                 Err(trouble) => format!("it cannot be reached: {trouble}"),

@@ -2,23 +2,24 @@
 
 use std::time::Duration;
 
+use pgraft_client::report::Report;
 use pgraft_client::rpc::Op;
-use pgraft_failover::{Position, ServerId};
-use pgraft_run_types::control::{Overview, Postgres, Role, Server as Status};
+use pgraft_failover::{Member, Place, Position, ServerId};
+use pgraft_run_types::control::{Lag, Overview, Postgres, Role, Server as Status};
 use pgraft_supervisor::keeper::{Condition, Keeper, Wish};
 use pgraft_supervisor::{Contents, Phase};
 
 use super::advice::{TOO_FEW, problem, without_majority};
 use crate::duties::replay::serves_alone;
+use crate::duties::votes::reaches_leader;
 use crate::hooks::pool;
 use crate::jobs::Jobs;
-pub(super) use crate::link::status::{COMMAND_LIMIT, overview, seen};
+pub(super) use crate::link::status::{ANSWER_LIMIT, COMMAND_LIMIT, overview, seen};
 use crate::link::status::{ask, gather, host_of};
 use crate::postgres::family::is_ready;
 use crate::scope::in_time;
 use crate::steps;
 
-pub(super) const ANSWER_LIMIT: Duration = Duration::from_millis(500);
 /// How many defects, and how many slots, a note names.
 const NAMED_MAX: usize = 3;
 
@@ -93,6 +94,9 @@ pub(crate) fn own(server: &Jobs) -> Status {
 fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> String {
     let (role, notes) = (role_of(keeper.phase()), keeper.notes());
     let why = match (notes.condition, keeper.contents()) {
+        _ if let Some(text) = server.transition().filter(|_| role != Role::Abandoned) => {
+            return text;
+        }
         _ if let Some(why) = keeper.obstacle().filter(|_| server.instance().is_some()) => why,
         _ if role == Role::Abandoned => {
             "it has abandoned its cluster, and runs as an ordinary server"
@@ -123,6 +127,11 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
             "it lacks the accepted rules for clients; remove the cause, and restart its pgraft run"
         }
         _ if keeper.has_drifted() => "it takes over only if no intact server can",
+        _ if server.options.place != Place::default()
+            && keeper.cluster().is_some_and(|it| it.sites.is_missing) =>
+        {
+            "its site takes effect when all servers run this release"
+        }
         _ => "",
     };
     why.to_owned()
@@ -145,6 +154,11 @@ fn details(server: &Jobs, keeper: &Keeper) -> Status {
     Status {
         host: host_of(&options.advertised_gate_address).to_owned(),
         http_port: options.http_port,
+        site: options.place.site.clone(),
+        zone: options.place.zone.clone(),
+        replaced: server.transition().is_some(),
+        lag_seconds: lag_ms(keeper).map(|ms| ms / 1_000),
+        standbys: if keeper.leads() { standbys(server, keeper) } else { Vec::new() },
         replayed: Some(keeper.replayed()).filter(|lsn| *lsn > 0 && !keeper.leads()),
         settings_version: Some(rollout.stored.good.min(rollout.written)),
         settings_failed: rollout.failure(keeper.plan().accepted).is_some(),
@@ -162,6 +176,29 @@ fn details(server: &Jobs, keeper: &Keeper) -> Status {
     }
 }
 
+fn lag_ms(keeper: &Keeper) -> Option<u64> {
+    if keeper.leads() {
+        return Some(0);
+    }
+    let silence_ms = keeper.silence_ms()?;
+    let behind_ms = keeper.lag_ms(keeper.replayed());
+    Some(if keeper.primary_end().is_some() { behind_ms } else { behind_ms.max(silence_ms) })
+}
+
+fn standbys(server: &Jobs, keeper: &Keeper) -> Vec<Lag> {
+    let Some(cluster) = keeper.cluster() else { return Vec::new() };
+    let others = cluster.members.iter().filter(|(id, _)| **id != cluster.primary);
+    let lag = |(id, member): (&ServerId, &Member)| {
+        let reported = server.followers().get(id).map_or(0, |it| it.applied);
+        let lsn = reported.max(keeper.wal().end().lsn);
+        let (bytes, seconds) =
+            (keeper.flushed().lsn.saturating_sub(lsn), keeper.lag_ms(lsn) / 1_000);
+        let (name, site) = (member.name.clone(), cluster.site_of(*id).to_owned());
+        Lag { id: *id, name, site, bytes, seconds }
+    };
+    others.map(lag).collect()
+}
+
 /// Asks a server for its status, for a command.
 pub(crate) async fn of(server: &Jobs, id: ServerId) -> Status {
     if server.keeper().id() == Some(id) {
@@ -174,17 +211,18 @@ pub(crate) async fn of(server: &Jobs, id: ServerId) -> Status {
 pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
     let servers = gather(server, limit, || own(server)).await;
     let mut problem = problem(&server.keeper(), &servers);
-    if problem.is_some() {
+    if problem.is_some() && server.transition().is_some() {
+        problem = server.transition();
+    } else if problem.is_some() {
         let report = in_time(ANSWER_LIMIT, server.node.report(Op::Status)).await;
         if server.keeper().is_excluded() {
             let finding = report.ok().and_then(|it| it.finding);
             let finding = finding.as_deref().unwrap_or("see `pgraft status`");
             problem = Some(format!("this node is excluded: {finding}"));
-        } else if !report.as_ref().is_ok_and(|report| report.leader_id != 0) {
-            let members = report.iter().flat_map(|it| &it.members);
-            let nodes = members.filter(|it| it.role != "gone").count();
-            problem =
-                moved(server).or_else(|| Some(without_majority(&server.keeper(), &servers, nodes)));
+        } else if !report.as_ref().is_ok_and(reaches_leader) {
+            let nodes = Vec::from_iter(report.iter().flat_map(Report::voters).map(|it| it.id));
+            problem = moved(server)
+                .or_else(|| Some(without_majority(&server.keeper(), &servers, &nodes)));
         }
     }
     Overview {

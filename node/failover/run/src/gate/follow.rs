@@ -58,7 +58,9 @@ pub(super) async fn hear_pulses(server: &'static Gateway) {
 
 async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repeated) -> Result<()> {
     // After a loss of packets, a new connection works sooner than the old one.
-    let limit = server.failover_after() / 2;
+    let is_copy = |it: &Keeper| it.cluster().zip(it.id()).is_some_and(|(it, id)| it.is_copy(id));
+    // No failover waits for a copy, whose pulses can queue up behind the WAL on a slow line.
+    let limit = server.failover_after() * if is_copy(&server.keeper()) { 4 } else { 1 } / 2;
     let (mut link, _) = in_time(limit, dial(server, from, Purpose::Pulses { epoch })).await?;
     let mut history = Vec::new();
     loop {

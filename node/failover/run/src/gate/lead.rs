@@ -88,8 +88,8 @@ async fn send_wal(server: &Gateway, link: Link, from: ServerId, gate: Gate) -> R
     server.follower(from, |it| it.stream = stream);
     server.wake();
     let is_current = || server.followers().get(&from).is_some_and(|it| it.stream == stream);
-    // A shutdown waits until each standby has all WAL.
-    let delays = |keeper: &Keeper| keeper.is_stopping() && !keeper.is_near(from);
+    // A shutdown waits until each standby that is connected has all WAL.
+    let delays = |keeper: &Keeper| keeper.is_stopping() && !keeper.awaits(from);
     let must_end = server.when(|it| it.gate() != gate || !is_current() || delays(it));
     let name = server.keeper().name_of(from);
     let parameters = wire::parameters(&[("replication", "true"), ("application_name", &name)]);

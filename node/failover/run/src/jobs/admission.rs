@@ -74,7 +74,7 @@ pub(super) async fn admit(server: &Jobs) -> Result<Outcome> {
             },
             Ok(()) => "the first server of initial_cluster to found the cluster".to_owned(),
         };
-        if !server.keeper().is_excluded() {
+        if !server.keeper().is_excluded() && server.transition().is_none() {
             server.tell(format!("waiting for {waits_for}"));
         }
         sleep(RETRY).await;

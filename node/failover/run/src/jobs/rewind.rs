@@ -2,19 +2,23 @@
 
 use std::time::Duration;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{ServerId, TakeOver};
+use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::directory::Rewind;
 use pgraft_supervisor::keeper::Outcome;
+use pgraft_supervisor::take_over::replacing;
 use tokio::time::timeout;
 
 use super::Jobs;
 use crate::link::local;
 use crate::link::protocol::{Purpose, dial};
 use crate::postgres::children::run_reading;
+use crate::postgres::marks::{Marks, Name};
 use crate::postgres::own_files;
+use crate::postgres::timelines::Timelines;
 use crate::scope::aside;
-use crate::shelves;
-use crate::trouble::Result;
+use crate::trouble::{Result, passing};
+use crate::{files, shelves};
 
 const FLUSH_LIMIT: Duration = Duration::from_secs(1);
 
@@ -53,6 +57,9 @@ pub(super) async fn rewind(server: &Jobs) -> Outcome {
         );
         return Outcome::NotRewound(Rewind::Unchanged, why);
     }
+    if let Err(why) = save_wal(server).await {
+        return Outcome::NotRewound(Rewind::Unchanged, format!("its WAL cannot be saved: {why}"));
+    }
     server.tried(
         "the replacement of read-only files",
         aside(|| own_files::make_writable(options)).await,
@@ -65,6 +72,40 @@ pub(super) async fn rewind(server: &Jobs) -> Outcome {
         Ok(()) => Outcome::Done,
         Err(why) => Outcome::NotRewound(said.failure(), why.to_string()),
     }
+}
+
+/// The WAL that a take-over has given up can contain acknowledged commits. If there is no room for
+/// it, the server is copied, which keeps all its old files.
+async fn save_wal(server: &Jobs) -> Result<()> {
+    let options = &server.surroundings().options;
+    let newest = Timelines::of(&options.pgdata).newest()?;
+    let take_over = server.keeper().cluster().and_then(|it| replacing(it, newest)).cloned();
+    let Some(TakeOver { timeline, lsn, .. }) = take_over else { return Ok(()) };
+    let folder = options.data_dir.join(FOLDER).join(format!("lost-wal-{timeline}"));
+    let (segment_bytes, _) = server.programs.control_data(&options.pgdata).await?.sizes();
+    let marks = Marks::new(&options.pgdata, segment_bytes);
+    aside(move || {
+        let names = files::names(&options.pgdata.join("pg_wal"))?;
+        let mut names = Vec::from_iter(names.iter().filter_map(|it| marks.parse(it)));
+        names.retain(|name| match name {
+            Name::History(_) => true,
+            Name::Segment(start) => start.lsn + segment_bytes > lsn && marks.is_used(*start),
+        });
+        let bytes = names.iter().map(|name| files::size(&marks.file(*name))).sum();
+        if folder.exists() {
+            return Ok(());
+        } else if files::space(&options.data_dir)?.0 / 2 < bytes {
+            return passing(format!("data_dir has no room for {}", files::megabytes(bytes)));
+        }
+        files::replace(&folder, |new| {
+            files::private_folder(new)?;
+            let copy = |it: &Name| files::copy_tree(&marks.file(*it), &new.join(marks.text(*it)));
+            names.iter().try_for_each(copy)
+        })?;
+        tracing::warn!("the WAL that the take-over has given up is saved in {}", folder.display());
+        Ok(())
+    })
+    .await
 }
 
 /// The server is consistent only with WAL that an idle primary does not flush for seconds.

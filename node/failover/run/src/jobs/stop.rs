@@ -53,7 +53,10 @@ pub(super) async fn drain(server: &Jobs) -> Result<()> {
 async fn pause_pools(server: &Jobs) {
     let at = (server.keeper().epoch(), now_ns());
     let followers = server.followers().clone();
-    let hears = |id: &u64| followers[id].has_pool && server.keeper().is_near(*id);
+    // Only a move to another site waits for the pools there.
+    let is_moving = server.keeper().cluster().is_some_and(|it| it.sites.moving.is_some());
+    let is_near = |id| server.keeper().is_near(id) && (is_moving || !server.keeper().is_far(id));
+    let hears = |id: &u64| followers[id].has_pool && is_near(*id);
     let mut links = Vec::new();
     pool::ask(server, at);
     for id in followers.keys().copied().filter(hears) {

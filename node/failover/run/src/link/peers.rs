@@ -2,10 +2,11 @@
 //! and again and again while the connection is open.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::net::{Shutdown, TcpStream};
 use std::rc::{Rc, Weak};
 
-use pgraft_failover::{Cluster, ServerId};
+use pgraft_failover::{Member, ServerId};
 use pgraft_tls::{Certificate, Tls};
 
 /// The other side of a connection.
@@ -20,8 +21,8 @@ pub(crate) struct Peer {
 
 impl Peer {
     /// Why it has no right to the connection now.
-    pub(super) fn refusal(&self, cluster: Option<&Cluster>, tls: Option<&Tls>) -> Option<String> {
-        let Some(member) = cluster.and_then(|cluster| cluster.members.get(&self.id)) else {
+    pub(super) fn refusal(&self, member: Option<&Member>, tls: Option<&Tls>) -> Option<String> {
+        let Some(member) = member else {
             return Some(format!("server {} is not a member", self.id));
         };
         let (tls, name) = (tls?, &member.name);
@@ -54,10 +55,10 @@ impl Peers {
     }
 
     /// Ends the connections that would be refused now.
-    pub(crate) fn check(&self, cluster: Option<&Cluster>, tls: Option<&Tls>) {
+    pub(crate) fn check(&self, members: &BTreeMap<ServerId, Member>, tls: Option<&Tls>) {
         self.0.borrow_mut().retain(|peer| {
             let Some(peer) = peer.upgrade() else { return false };
-            let Some(why) = peer.refusal(cluster, tls) else { return true };
+            let Some(why) = peer.refusal(members.get(&peer.id), tls) else { return true };
             tracing::info!("ending a connection of the gate: {why}");
             let _ended_already = peer.socket.shutdown(Shutdown::Both);
             false

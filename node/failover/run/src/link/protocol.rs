@@ -1,19 +1,20 @@
 //! The connections between two gates. Messages are lines of JSON. A connection begins with a
 //! [`Hello`] and its [`Reply`]; what follows depends on the [`Purpose`].
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_failover::{Era, Position, ServerId};
+use pgraft_failover::{Era, Generation, Position, ServerId, SiteChange};
 use pgraft_run_types::control;
-use pgraft_supervisor::keeper::Keeper;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 use super::peers::Peer;
 use crate::link::Links;
@@ -45,6 +46,8 @@ struct Hello {
     from: ServerId,
     to: ServerId,
     purpose: Purpose,
+    #[serde(default)]
+    generation: Generation,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -76,12 +79,16 @@ pub(crate) enum Purpose {
     Pause(pgraft_supervisor::pool::Moment),
     /// Asks for [`Reply::Findings`].
     Era(Inquiry),
+    /// Asks for [`Reply::Legacy`].
+    Legacy,
+    /// Asks a server to found the cluster of this take-over.
+    Found(SiteChange),
 }
 
 impl Purpose {
     /// Whether it makes sense between servers with different databases.
     fn spans_eras(&self) -> bool {
-        matches!(self, Purpose::Status | Purpose::Era(_))
+        matches!(self, Purpose::Status | Purpose::Era(_) | Purpose::Legacy | Purpose::Found(_))
     }
 }
 
@@ -118,6 +125,21 @@ pub(crate) struct Findings {
     pub(crate) is_unchanged: bool,
 }
 
+/// What a server is asked before a take-over, besides its status.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Legacy {
+    /// The time of the last commit that it has replayed. May be empty.
+    pub(crate) last_commit: String,
+    /// The end of the primary's WAL in the last pulse, and the milliseconds since then.
+    pub(crate) last_pulse: Option<(Position, u64)>,
+    /// The last entry that its node has applied.
+    pub(crate) applied: u64,
+    pub(crate) has_leader: bool,
+    /// The time since its node last reached a leader.
+    pub(crate) keys_age_ms: Option<u64>,
+}
+
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Reply {
@@ -132,6 +154,9 @@ pub(crate) enum Reply {
     /// All settings of the server.
     Values(Vec<pgraft_run_types::config::Difference>),
     Findings(Findings),
+    Legacy(Legacy),
+    /// The sender of the reply belongs to this later generation.
+    Replaced(Generation),
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -236,29 +261,26 @@ fn tune(stream: &TcpStream, is_encrypted: bool) -> Result<()> {
 
 /// Connects to the gate of a registered server. The caller must set a time limit.
 pub(crate) async fn dial(server: &Links, to: ServerId, purpose: Purpose) -> Result<(Link, Reply)> {
-    dial_noting(server, to, purpose, &mut false).await
+    dial_noting(server, to, purpose, &Cell::default()).await
 }
 
-/// Like [`dial`]. `listens` tells a server that refuses or is slow from one that may be gone.
+/// Like [`dial`]. `round_trip` is set when the gate has accepted the connection. That tells a server
+/// which refuses, is slow or is far away from one that may be gone.
 pub(super) async fn dial_noting(
     server: &Links,
     to: ServerId,
     purpose: Purpose,
-    listens: &mut bool,
+    round_trip: &Cell<Option<Duration>>,
 ) -> Result<(Link, Reply)> {
-    let (known, tls) = {
-        let keeper = server.keeper();
-        let cluster = keeper.cluster();
-        let known =
-            cluster.and_then(|it| Some((it.system, it.members.get(&to)?.clone(), keeper.id()?)));
-        (known, server.tls())
-    };
-    let Some((system, member, from)) = known else {
+    let known = server.directory().zip(server.member(to)).zip(server.keeper().id());
+    let (Some((((system, _), member), from)), tls) = (known, server.tls()) else {
         return passing("it has not registered yet");
     };
-    let stream = async { TcpStream::connect(&*server.resolver.resolve(&member.gate).await?).await };
+    let stream = async {
+        let (addresses, began) = (server.resolver.resolve(&member.gate).await?, Instant::now());
+        TcpStream::connect(&*addresses).await.inspect(|_| round_trip.set(Some(began.elapsed())))
+    };
     let stream = stream.await.or_else(|error| passing(format!("{}: {error}", member.gate)))?;
-    *listens = true;
     tune(&stream, tls.is_some())?;
     let socket = SockRef::from(&stream).try_clone()?.into();
     let (mut link, certificate) = match &tls {
@@ -270,17 +292,21 @@ pub(super) async fn dial_noting(
         None => (Link::over(stream), None),
     };
     let peer = Peer { id: to, certificate, is_inbound: false, socket };
-    if let Some(why) = peer.refusal(server.keeper().cluster(), tls.as_ref()) {
+    if let Some(why) = peer.refusal(server.member(to).as_ref(), tls.as_ref()) {
         return passing(format!("{}: {why}", member.gate));
     }
     link.1 = Some(server.peers.add(peer));
     if server.keeper().is_outdated() && !purpose.spans_eras() {
         return passing("this server is changing its database");
     }
-    let major = server.programs.major();
-    link.send(&Hello { version: VERSION, system, major, from, to, purpose }).await?;
+    let (major, generation) = (server.programs.major(), server.generation());
+    link.send(&Hello { version: VERSION, system, major, from, to, purpose, generation }).await?;
     match link.receive().await? {
         Reply::Refused(why) => passing(why),
+        Reply::Replaced(generation) => {
+            server.hear(&generation);
+            passing("it belongs to a site that has taken over")
+        }
         Reply::OtherMajor(_) if server.keeper().cluster().is_some_and(|it| it.system != system) => {
             passing("the cluster has another database now")
         }
@@ -305,9 +331,7 @@ pub(crate) async fn greet(server: &Links, stream: TcpStream) -> Result<(Link, Se
         };
         let hello: Hello = link.receive().await?;
         // The sender can see its registration before this server does.
-        let knows =
-            |it: &Keeper| it.cluster().into_iter().any(|it| it.members.contains_key(&hello.from));
-        server.within(REGISTRATION_LIMIT, knows).await;
+        server.within(REGISTRATION_LIMIT, |_| server.member(hello.from).is_some()).await;
         let peer = Peer { id: hello.from, certificate, is_inbound: true, socket };
         let Some(refusal) = refusal(server, &hello, &peer) else {
             link.1 = Some(server.peers.add(peer));
@@ -320,19 +344,38 @@ pub(crate) async fn greet(server: &Links, stream: TcpStream) -> Result<(Link, Se
 }
 
 fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
-    let (keeper, own) = (server.keeper(), &server.options.name);
-    let cluster = keeper.cluster().filter(|cluster| cluster.system == hello.system);
-    let why = match cluster.and_then(|cluster| cluster.members.get(&hello.from)) {
-        _ if hello.version != VERSION => format!("{own} has version {VERSION} of the gate"),
-        None => format!("{own} does not know this server yet"),
-        Some(_) if let Some(why) = peer.refusal(cluster, server.tls().as_ref()) => why,
-        Some(_) if Some(hello.to) != keeper.id() => format!("the address belongs to {own}"),
-        Some(_) if hello.purpose.spans_eras() => return None,
-        Some(_) if keeper.is_outdated() => format!("{own} is changing its database"),
-        Some(_) => {
-            let is_other = hello.major != server.programs.major();
-            return is_other.then_some(Reply::OtherMajor(server.programs.major()));
+    let (own, generation) = (&server.options.name, server.generation());
+    let refused = |why| Some(Reply::Refused(why));
+    let (system, members) = server.directory().unwrap_or_default();
+    // After a take-over, one site can have upgraded its database without the other.
+    let mut take_overs = hello.generation.take_overs.iter().chain(&generation.take_overs);
+    let is_related = system == hello.system
+        || (hello.generation.rank() != generation.rank() || server.transition().is_some())
+            && take_overs.any(|it| [system, hello.system].contains(&it.system));
+    match members.get(&hello.from).filter(|_| is_related) {
+        _ if hello.version != VERSION => {
+            return refused(format!("{own} has version {VERSION} of the gate"));
         }
-    };
-    Some(Reply::Refused(why))
+        None => return refused(format!("{own} does not know this server yet")),
+        member if let Some(why) = peer.refusal(member, server.tls().as_ref()) => {
+            return refused(why);
+        }
+        _ if Some(hello.to) != server.keeper().id() => {
+            return refused(format!("the address belongs to {own}"));
+        }
+        _ if hello.generation.rank() < generation.rank() => {
+            return Some(Reply::Replaced(generation));
+        }
+        _ => server.hear(&hello.generation),
+    }
+    let is_same = hello.generation.rank() == server.generation().rank();
+    match server.transition() {
+        _ if matches!(hello.purpose, Purpose::Status) => None,
+        Some(text) => refused(format!("on {own}, {text}")),
+        None if !is_same => refused(format!("{own} has left its cluster")),
+        None if hello.purpose.spans_eras() => None,
+        None if server.keeper().is_outdated() => refused(format!("{own} is changing its database")),
+        None => (hello.major != server.programs.major())
+            .then(|| Reply::OtherMajor(server.programs.major())),
+    }
 }

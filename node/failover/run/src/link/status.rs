@@ -1,18 +1,24 @@
 //! Asks the other servers what they do.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use pgraft_failover::ServerId;
 use pgraft_run_types::control::{Overview, Role, Server as Status};
 use pgraft_supervisor::restart::Seen;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use super::Links;
 use super::protocol::{Purpose, Reply, dial_noting};
-use crate::scope::in_time;
+use crate::trouble::passing;
 
 /// A command that acts on the answers must not take a busy server for one that is gone.
 pub(crate) const COMMAND_LIMIT: Duration = Duration::from_secs(2);
+/// How long the status waits, and every command for a far copy.
+pub(crate) const ANSWER_LIMIT: Duration = Duration::from_millis(500);
+/// A server that has accepted the connection gets this many round trips more, up to the time.
+const ROUND_TRIPS: (u32, Duration) = (5, Duration::from_millis(1_200));
 
 /// The host of an address, as libpq wants it.
 pub(crate) fn host_of(address: &str) -> &str {
@@ -20,14 +26,25 @@ pub(crate) fn host_of(address: &str) -> &str {
 }
 
 pub(crate) async fn ask(server: &Links, id: ServerId, limit: Duration) -> Status {
-    let mut listens = false;
-    let note = match in_time(limit, dial_noting(server, id, Purpose::Status, &mut listens)).await {
+    let round_trip = Cell::new(None::<Duration>);
+    let patience = async {
+        sleep(limit).await;
+        sleep((round_trip.get().unwrap_or_default() * ROUND_TRIPS.0).min(ROUND_TRIPS.1)).await;
+        passing("no answer in time")
+    };
+    let answer = tokio::select! {
+        biased;
+        answer = dial_noting(server, id, Purpose::Status, &round_trip) => answer,
+        silence = patience => silence,
+    };
+    let note = match answer {
         Ok((_, Reply::Status(status))) => return *status,
         Ok((_, other)) => format!("it has answered {other:?}"),
         Err(trouble) => format!("it cannot be reached: {trouble}"),
     };
     let gate = server.keeper().cluster().and_then(|it| Some(it.members.get(&id)?.gate.clone()));
-    let host = host_of(&gate.unwrap_or_default()).to_owned();
+    let (host, listens) =
+        (host_of(&gate.unwrap_or_default()).to_owned(), round_trip.get().is_some());
     Status { id, name: server.keeper().name_of(id), note, host, listens, ..Status::default() }
 }
 
@@ -40,6 +57,7 @@ pub(crate) async fn gather(
     let (mut asked, own_id) = (JoinSet::new(), server.keeper().id());
     let cluster = server.keeper().cluster().cloned();
     for id in cluster.iter().flat_map(|it| it.members.keys()).filter(|id| Some(**id) != own_id) {
+        let limit = if server.keeper().is_far(*id) { ANSWER_LIMIT } else { limit };
         asked.spawn_local(ask(server, *id, limit));
     }
     let mut servers = asked.join_all().await;
@@ -54,7 +72,16 @@ pub(crate) fn overview(server: &Links, mut servers: Vec<Status>) -> Overview {
         let failover_after_ms = server.options.failover_after_ms;
         return Overview { servers, failover_after_ms, ..Overview::default() };
     };
+    let primary = servers.iter().find(|it| it.id == cluster.primary);
+    let lags = primary.map(|it| it.standbys.clone()).unwrap_or_default();
     for status in &mut servers {
+        if let Some(lag) = lags.iter().find(|it| it.id == status.id && status.role == Role::Unknown)
+        {
+            (status.lag_bytes, status.lag_seconds) = (Some(lag.bytes), Some(lag.seconds));
+        }
+        let place = cluster.sites.places.get(&status.id).cloned().unwrap_or_default();
+        (status.site, status.zone) = (place.site, place.zone);
+        (status.copy, status.far) = (cluster.is_copy(status.id), cluster.is_far(status.id));
         status.voter = cluster.rule.voters.contains(&status.id);
         status.preferred = cluster.preferred == Some(status.id);
     }
@@ -65,9 +92,9 @@ pub(crate) fn overview(server: &Links, mut servers: Vec<Status>) -> Overview {
         standbys_needed: cluster.rule.standbys,
         paused: cluster.paused,
         failover_after_ms: cluster.failover_after_ms,
-        problem: None,
-        operation: None,
+        take_overs: cluster.sites.generation.take_overs.len(),
         servers,
+        ..Overview::default()
     }
 }
 
@@ -77,6 +104,8 @@ pub fn seen(overview: &Overview) -> Vec<Seen> {
         id: it.id,
         is_primary: it.role == Role::Primary,
         is_voter: it.voter,
+        is_copy: it.copy,
+        is_far: it.far,
         has_drifted: it.drifted,
         works: it.works() && matches!(it.role, Role::Primary | Role::Standby),
         is_pending: !it.postgres.pending_restart.is_empty(),

@@ -1,5 +1,7 @@
 //! The names of the files in `pg_wal`, and their marks for PostgreSQL's archiver.
 
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use pgraft_failover::Position;
@@ -74,6 +76,13 @@ impl Marks {
 
     pub(crate) fn file(&self, name: Name) -> PathBuf {
         self.folder.join(self.text(name))
+    }
+
+    /// Whether a segment has WAL for its name. PostgreSQL renames old files for later use.
+    pub(crate) fn is_used(&self, start: Position) -> bool {
+        let (file, mut address) = (File::open(self.file(Name::Segment(start))), [0; 8]);
+        let read = file.and_then(|file| file.read_exact_at(&mut address, 8));
+        read.is_err() || u64::from_ne_bytes(address) == start.lsn
     }
 
     /// The whole segments of this WAL from a position on. If a timeline ends within a segment, only

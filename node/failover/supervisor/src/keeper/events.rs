@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::{Cluster, Command, Plan, Position, ServerId, Verdict};
+use pgraft_failover::{Cluster, Command, Place, Plan, Position, ServerId, Verdict};
 
 use super::job::{Job, JobId, Outcome};
 use super::notes::Notes;
@@ -26,6 +26,10 @@ pub struct Setup {
     pub is_founder: bool,
     /// Whether it becomes a copy if it has no role yet.
     pub joins_as_copy: bool,
+    /// Whether it becomes a voter even at another site than the primary.
+    pub joins_as_voter: bool,
+    /// Its site and zone.
+    pub place: Place,
     /// Whether it can do a [`Job::Restore`].
     pub has_copy_command: bool,
     /// A random number, from which the runs are counted.
@@ -130,6 +134,8 @@ pub enum News {
     Tried(&'static str, Result<(), String>),
     /// A write or a program that should be quick has not ended for a long time. It is repeated.
     Stuck(String),
+    /// A take-over has replaced the cluster that this process knows. Nothing is started any more.
+    Replaced,
     /// Only an operator can help, so `pgraft run` ends.
     Refused(String),
 }

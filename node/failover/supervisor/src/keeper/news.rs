@@ -1,6 +1,6 @@
 //! What a server learns about the cluster, and what it tells the cluster about itself.
 
-use pgraft_failover::{Cluster, Command, Member, Order, Plan, VOTERS_MAX};
+use pgraft_failover::{Cluster, Command, Member, Order, Place, Plan, SiteChange, VOTERS_MAX};
 
 use super::Keeper;
 use super::events::{News, Served, SettingsNews};
@@ -55,6 +55,11 @@ impl Keeper {
             News::Drift(news) => self.on_drift(news),
             News::Tried(work, result) => self.on_tried(work, result),
             News::Stuck(what) => self.on_stuck(what),
+            News::Replaced => {
+                // A primary must not acknowledge the commits of a clean shutdown.
+                self.halt(if self.leads() { Stop::Immediate } else { Stop::Fast });
+                (self.is_replaced, self.turn.returns, self.refill.kind) = (true, false, None);
+            }
             News::Refused(why) => self.end(Err(why)),
         }
     }
@@ -137,13 +142,26 @@ impl Keeper {
         }
         let (name, gate) = (setup.name.clone(), setup.gate.clone());
         let own = Member { name, gate, failover_after_ms: setup.failover_after_ms };
-        if cluster.members.get(&id) != Some(&own) {
+        let place = cluster.sites.places.get(&id).cloned().unwrap_or_default();
+        // The site comes first, because the role of each new server depends on that of the primary.
+        let entry = if place != setup.place && !cluster.sites.is_missing {
+            Some(Command::Site(SiteChange::Place(id, setup.place.clone())))
+        } else {
+            (cluster.members.get(&id) != Some(&own)).then_some(Command::Register(id, own))
+        };
+        if entry.is_some() {
             // A server whose data directory is refused must not appear.
-            return self.run.supervisor.is_some().then_some(Command::Register(id, own));
+            return entry.filter(|_| self.run.supervisor.is_some());
         }
         let is_placed = cluster.wanted_voters.contains(&id) || cluster.copies.contains(&id);
-        if setup.joins_as_copy && !is_placed {
-            return Some(Command::MakeCopy(id));
+        let is_copy = setup.joins_as_copy || (cluster.is_elsewhere(id) && !setup.joins_as_voter);
+        if is_copy && !is_placed {
+            return Some(match cluster.sites.is_missing {
+                true => Command::MakeCopy(id),
+                false => Command::Site(SiteChange::JoinAsCopy(id)),
+            });
+        } else if setup.place != Place::default() && cluster.sites.is_missing {
+            return None;
         }
         let has_room = cluster.wanted_voters.len() < VOTERS_MAX;
         (self.has_caught_up() && has_room && !is_placed).then_some(Command::Enlist(id))

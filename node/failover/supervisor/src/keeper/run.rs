@@ -136,6 +136,9 @@ impl Keeper {
         if self.last_pulse.is_some_and(|(end, _)| self.run.flushed >= end) {
             self.health.stored();
         }
+        if let Some(end) = if self.leads() { Some(self.run.flushed) } else { self.last_pulse() } {
+            self.trail.note(end.lsn, self.now_ms);
+        }
         self.judge_drift(ms);
         self.judge_turn(ms);
         self.give_up_silent_source();

@@ -173,6 +173,28 @@ impl Keeper {
         self.supervisor().is_some_and(|supervisor| supervisor.is_near(id))
     }
 
+    /// On a primary that stops: whether its shutdown waits until this standby has all WAL. Writers
+    /// never wait for a copy, which gets the rest from the next primary.
+    pub fn awaits(&self, id: ServerId) -> bool {
+        let is_copy = self.cluster.as_ref().is_some_and(|cluster| cluster.is_copy(id));
+        self.is_near(id) && !(is_copy && self.is_draining())
+    }
+
+    /// Whether a server is a copy at another site than the primary.
+    pub fn is_far(&self, id: ServerId) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.is_far(id))
+    }
+
+    /// How long ago the primary's WAL went beyond this position, as far as this process has seen.
+    pub fn lag_ms(&self, lsn: u64) -> u64 {
+        self.trail.age_ms(lsn, self.now_ms)
+    }
+
+    /// The time since the last pulse.
+    pub fn silence_ms(&self) -> Option<u64> {
+        self.last_pulse.map(|(_, at_ms)| self.now_ms - at_ms)
+    }
+
     /// On the primary: how far enough voters have flushed its WAL.
     pub fn durable(&self) -> u64 {
         self.supervisor().map_or(0, Supervisor::durable)

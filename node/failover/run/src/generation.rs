@@ -1,0 +1,110 @@
+//! The file of a server that has heard of a take-over. It exists until the node has joined the new
+//! cluster; from then on, the state machine knows the generation.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use pgraft_failover::{Generation, Member, ServerId, SiteChange};
+use pgraft_run_types::control::FOLDER;
+use serde::{Deserialize, Serialize};
+
+use crate::files;
+use crate::options::Options;
+use crate::trouble::{At, Result, refuse};
+
+#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
+pub(crate) struct Record {
+    pub(crate) generation: Generation,
+    pub(crate) stage: Stage,
+    /// What this server knew before. It has no node meanwhile that it could ask.
+    pub(crate) former: Generation,
+    pub(crate) id: ServerId,
+    pub(crate) system: u64,
+    pub(crate) members: BTreeMap<ServerId, Member>,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Stage {
+    /// It waits for `pgraft failover rejoin`.
+    Closed,
+    Joining,
+    /// Its node founds the new cluster, and adds these nodes, each with its name and address.
+    Founding {
+        change: SiteChange,
+        nodes: BTreeMap<ServerId, (String, String)>,
+    },
+}
+
+/// What becomes of the node at the start of `pgraft run`. The number identifies a take-over.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NodeStart {
+    /// It starts with its files.
+    AsUsual,
+    /// It must not run.
+    Never,
+    /// It joins the cluster of the take-over.
+    Join(u64),
+    /// It founds that cluster with this id and address, from this snapshot.
+    Found(u64, (ServerId, String), PathBuf),
+}
+
+impl Record {
+    pub(crate) fn node_start(&self, options: &Options) -> NodeStart {
+        let (_, take_over) = self.generation.rank();
+        match &self.stage {
+            Stage::Closed => NodeStart::Never,
+            Stage::Joining => NodeStart::Join(take_over),
+            Stage::Founding { nodes, .. } => {
+                let (_, address) = nodes.get(&self.id).cloned().unwrap_or_default();
+                NodeStart::Found(take_over, (self.id, address), snapshot(options))
+            }
+        }
+    }
+
+    /// For the status and the log.
+    pub(crate) fn text(&self) -> String {
+        let site = self.generation.take_overs.last().map_or("", |it| &it.site);
+        let who =
+            if site.is_empty() { "another server".to_owned() } else { format!("site {site}") };
+        match self.stage {
+            Stage::Closed => format!(
+                "{who} has taken over, so this server is closed; to bring it back, run `pgraft \
+                 failover rejoin` there"
+            ),
+            Stage::Joining => format!("{who} has taken over, and this node joins its cluster"),
+            Stage::Founding { .. } => "this node founds the cluster of a take-over".to_owned(),
+        }
+    }
+}
+
+fn file(options: &Options) -> PathBuf {
+    options.data_dir.join(FOLDER).join("take-over")
+}
+
+pub(crate) fn snapshot(options: &Options) -> PathBuf {
+    files::with_suffix(&file(options), ".snapshot")
+}
+
+pub(crate) fn read(options: &Options) -> Result<Option<Record>> {
+    let path = file(options);
+    match fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        bytes => serde_json::from_slice(&bytes.at(&path)?).map(Some).or_else(|error| {
+            refuse(format!(
+                "{} is damaged ({error}); remove it while this server reaches the site that has \
+                 taken over",
+                path.display()
+            ))
+        }),
+    }
+}
+
+pub(crate) fn write(options: &Options, record: Option<&Record>) -> Result<()> {
+    match record {
+        Some(record) => files::write(&file(options), serde_json::json!(record).to_string()),
+        None => files::remove(&file(options)).and_then(|()| files::remove(&snapshot(options))),
+    }
+}

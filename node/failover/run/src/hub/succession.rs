@@ -1,0 +1,78 @@
+//! What this server knows of take-overs, and of the other servers while it has no node.
+
+use std::collections::BTreeMap;
+
+use pgraft_failover::{Cluster, Generation, Member, ServerId};
+use pgraft_supervisor::keeper::News;
+use pgraft_supervisor::take_over::{Reaction, react};
+
+use super::Hub;
+use crate::generation::{Record, Stage};
+
+impl Hub {
+    pub(crate) fn record(&self) -> Option<Record> {
+        self.record.borrow().clone()
+    }
+
+    /// The state of a server whose node is not in the cluster of the last take-over.
+    pub(crate) fn transition(&self) -> Option<String> {
+        self.record.borrow().as_ref().map(Record::text)
+    }
+
+    /// Whether the driver and the node must start again, because the record has changed.
+    pub(crate) fn must_restart(&self) -> bool {
+        self.must_restart.get()
+    }
+
+    pub(crate) fn generation(&self) -> Generation {
+        let recorded = self.record.borrow().as_ref().map(|it| it.generation.clone());
+        let known = || self.keeper().cluster().map(|it| it.sites.generation.clone());
+        recorded.or_else(known).unwrap_or_default()
+    }
+
+    /// The system identifier, and the servers that may use the gate.
+    pub(crate) fn directory(&self) -> Option<(u64, BTreeMap<ServerId, Member>)> {
+        let recorded = self.record.borrow().as_ref().map(|it| (it.system, it.members.clone()));
+        recorded.or_else(|| self.keeper().cluster().map(|it| (it.system, it.members.clone())))
+    }
+
+    pub(crate) fn member(&self, id: ServerId) -> Option<Member> {
+        self.directory()?.1.remove(&id)
+    }
+
+    /// A member has told of this generation. If it is news, gate and fence close in this call.
+    pub(crate) fn hear(&self, heard: &Generation) {
+        let is_closed = self.record.borrow().as_ref().is_some_and(|it| it.stage == Stage::Closed);
+        let id = self.keeper().id().filter(|_| self.keeper().fate().is_none());
+        let stage = match id.and_then(|id| react(id, &self.generation(), is_closed, heard)) {
+            Some(Reaction::Close) => Stage::Closed,
+            Some(Reaction::Join) => Stage::Joining,
+            None => return,
+        };
+        if let Some(record) = self.record_for(heard.clone(), stage) {
+            self.adopt(record);
+        }
+    }
+
+    pub(crate) fn record_for(&self, generation: Generation, stage: Stage) -> Option<Record> {
+        let former = self.record().map_or_else(|| self.generation(), |it| it.former);
+        let ((system, members), id) = (self.directory()?, self.keeper().id()?);
+        Some(Record { generation, stage, former, id, system, members })
+    }
+
+    pub(crate) fn adopt(&self, record: Record) {
+        tracing::warn!("{}", record.text());
+        self.record.replace(Some(record));
+        self.must_restart.set(true);
+        self.learn(News::Replaced);
+    }
+
+    /// Whether the keeper may see this state of the node's machine. The first such state ends the
+    /// record.
+    pub(crate) fn accepts(&self, cluster: Option<&Cluster>) -> bool {
+        let rank = cluster.map(|it| it.sites.generation.rank());
+        let is_done = |it: &mut Record| rank >= Some(it.generation.rank()) && !self.must_restart();
+        self.record.borrow_mut().take_if(is_done);
+        self.record.borrow().is_none()
+    }
+}

@@ -1,0 +1,138 @@
+//! Whether a site may take over, and with which servers. Two sites cannot tell a fire from a cut
+//! line, so only an operator begins a take-over, and both sites can commit until they meet again.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use pgraft_failover::{
+    Cluster, Generation, Position, ServerId, SiteChange, TAKE_OVER_GAP, TakeOver, VOTERS_MAX,
+};
+
+/// What a server that answers has.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Estate {
+    /// Whether it is a primary, or has heard one a moment ago.
+    pub knows_primary: bool,
+    /// The end of its WAL, if its data directory needs nothing from a primary.
+    pub end: Option<Position>,
+    /// Whether nothing speaks against it as the primary.
+    pub is_fit: bool,
+    /// The last entry that its node has applied; 0 if the node does not answer.
+    pub applied: u64,
+    /// Whether its node reaches a leader.
+    pub has_leader: bool,
+}
+
+/// Why a site must not take over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Objection {
+    /// This server is a primary, or hears one.
+    Primary(ServerId),
+    /// Enough voters and nodes answer for an ordinary failover.
+    Failover,
+    /// No server of the site could become the primary.
+    NoData,
+    /// No node of the site answers.
+    NoNode,
+}
+
+/// How a site takes over.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// The server with the newest keys. Its node founds the new cluster of nodes.
+    pub founder: ServerId,
+    /// The server with the most WAL.
+    pub furthest: ServerId,
+    /// What the other servers are told.
+    pub generation: Generation,
+    /// The first command of the new cluster.
+    pub change: SiteChange,
+}
+
+/// Plans the take-over with this id by the site of `own`, from the servers that answer.
+///
+/// # Errors
+/// If the site must not take over.
+pub fn plan(
+    cluster: &Cluster,
+    own: ServerId,
+    estates: &BTreeMap<ServerId, Estate>,
+    id: u64,
+) -> Result<Plan, Objection> {
+    let (site, rule) = (cluster.site_of(own), &cluster.rule);
+    if let Some((id, _)) = estates.iter().find(|(_, it)| it.knows_primary) {
+        return Err(Objection::Primary(*id));
+    }
+    let has_data = |id: &ServerId| estates.get(id).is_some_and(|it| it.end.is_some());
+    let can_appoint = match rule.standbys {
+        0 => has_data(&cluster.primary),
+        _ => {
+            rule.voters.iter().filter(|id| has_data(id)).count() + rule.standbys
+                >= rule.voters.len()
+        }
+    };
+    if can_appoint && estates.values().any(|it| it.has_leader) {
+        return Err(Objection::Failover);
+    }
+    // The silent servers of another site are only down. Those of the primary's may still commit.
+    let is_home = site == cluster.site_of(cluster.primary);
+    let mut admitted = cluster.servers_at(site);
+    admitted.retain(|id| !is_home || estates.contains_key(id));
+    let heirs = || estates.iter().filter(|(id, _)| admitted.contains(id));
+    let usual = &cluster.voters_at(site) & &admitted;
+    let able =
+        heirs().filter(|(id, it)| it.end.is_some() && !cluster.sites.delays.contains_key(id));
+    let furthest =
+        able.max_by_key(|(id, it)| (it.end, it.is_fit, usual.contains(id), Reverse(**id)));
+    let furthest = *furthest.ok_or(Objection::NoData)?.0;
+    let founder = heirs().filter(|(_, it)| it.applied > 0);
+    let founder = founder.max_by_key(|(id, it)| (it.applied, **id == furthest));
+    let founder = *founder.ok_or(Objection::NoNode)?.0;
+    let mut others = Vec::from_iter(usual.into_iter().filter(|id| *id != furthest));
+    others.sort_by_key(|id| !has_data(id));
+    let voters = BTreeSet::from_iter([furthest].into_iter().chain(others).take(VOTERS_MAX));
+    let present = BTreeSet::from_iter(voters.iter().copied().filter(has_data));
+
+    let timelines = estates.values().filter_map(|it| Some(it.end?.timeline));
+    let timeline = timelines.fold(cluster.timeline, u32::max) + TAKE_OVER_GAP;
+    let mut take_overs = cluster.sites.generation.take_overs.clone();
+    let lsn = present.iter().filter_map(|id| Some(estates[id].end?.lsn)).min().unwrap_or(0);
+    take_overs.push(TakeOver { id, site: site.to_owned(), system: cluster.system, timeline, lsn });
+    let generation = Generation { take_overs, admitted };
+    let change = SiteChange::TakeOver { generation: generation.clone(), furthest, present, voters };
+    Ok(Plan { founder, furthest, generation, change })
+}
+
+/// What a server does when a member tells it of a generation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reaction {
+    /// It stops its database and its node.
+    Close,
+    /// The same, and its node then joins the new cluster.
+    Join,
+}
+
+/// `is_closed` says that the server has heard of `own` before, and waits to be admitted.
+pub fn react(
+    id: ServerId,
+    own: &Generation,
+    is_closed: bool,
+    heard: &Generation,
+) -> Option<Reaction> {
+    let is_admitted = heard.admitted.contains(&id);
+    let is_news =
+        heard.rank() > own.rank() || (heard.rank() == own.rank() && is_closed && is_admitted);
+    is_news.then_some(if is_admitted { Reaction::Join } else { Reaction::Close })
+}
+
+/// Whether a server of the generation `own` with this newest timeline must be copied instead of
+/// rewound. Both sites may have given that number to a timeline, which no program would notice.
+pub fn needs_copy(own: &Generation, newest: u32, new: &Generation) -> bool {
+    new.first_after(own).is_some_and(|it| newest >= it.timeline)
+}
+
+/// The take-over that has given up the WAL of a server with this newest timeline. That WAL can
+/// contain acknowledged commits, and so is saved before a rewind.
+pub fn replacing(cluster: &Cluster, newest: u32) -> Option<&TakeOver> {
+    cluster.sites.generation.take_overs.iter().find(|it| newest < it.timeline)
+}

@@ -1,0 +1,103 @@
+//! The text of `pgraft failover status`.
+
+use std::time::Duration;
+
+use pgraft_run_types::control::{Overview, Postgres, Server, lsn_text};
+
+use super::table;
+
+/// A standby reports its replay once in a second, so a shorter lag says nothing.
+const LAG_SECONDS_MIN: u64 = 2;
+
+pub(super) fn text(overview: &Overview) -> String {
+    let after = Duration::from_millis(overview.failover_after_ms.into());
+    let failover = if overview.paused { "paused".to_owned() } else { format!("after {after:?}") };
+    let mut lines = vec![
+        format!("primary          {}", overview.primary.as_deref().unwrap_or("-")),
+        format!("epoch            {}", overview.epoch),
+        format!("standbys needed  {}", overview.standbys_needed),
+        format!("failover         {failover}"),
+    ];
+    let expires = overview.servers.iter().filter_map(|it| it.certificate_expires).min();
+    lines.extend(expires.map(|it| format!("certificates     until {}", pgraft_tls::date(it))));
+    let mut list = |title: &str, items: &[String]| {
+        lines.extend((!items.is_empty()).then(|| format!("{title:17}{}", items.join(", "))));
+    };
+    list("survives loss of", &overview.survives);
+    let others = if overview.survives.is_empty() { "stops at loss of" } else { "but not of" };
+    list(others, &overview.does_not_survive);
+    list("without a site", &overview.unplaced);
+    lines.extend(overview.operation.iter().map(|text| format!("operation        {text}")));
+    lines.extend(overview.problem.iter().map(|problem| format!("problem          {problem}")));
+    lines.push(String::new());
+    let titles = ["id", "name", "role", "open", "voter", "timeline", "position", "lag", "note"];
+    lines.push(match overview.servers.iter().all(|it| it.site.is_empty() && it.zone.is_empty()) {
+        true => table(titles, overview.servers.iter().map(row)),
+        false => {
+            let rows = overview.servers.iter().map(|it| {
+                let names = [&it.site, &it.zone].map(|it| if it.is_empty() { "-" } else { it });
+                with_place(row(it), names.map(str::to_owned))
+            });
+            table(with_place(titles, ["site", "zone"]), rows)
+        }
+    });
+    lines.join("\n")
+}
+
+fn with_place<T>(row: [T; 9], [site, zone]: [T; 2]) -> [T; 11] {
+    let [id, name, role, open, voter, timeline, position, lag, note] = row;
+    [id, name, site, zone, role, open, voter, timeline, position, lag, note]
+}
+
+fn row(server: &Server) -> [String; 9] {
+    let yes = |is_so: bool| if is_so { "yes" } else { "no" }.to_owned();
+    let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+    let is_unfit = !server.fit && !server.blank && server.note.is_empty();
+    let delay = server
+        .fresh_delay_us
+        .map(|us| format!("fresh reads add {:.1} ms to a commit", us as f64 / 1e3));
+    let Postgres { pending_restart, not_in_force, .. } = &server.postgres;
+    let pending = format!("restart pending for {}", pending_restart.join(", "));
+    let overruled = format!("not in force: {}", not_in_force.join(", "));
+    let expiry = server.certificate_expires.and_then(crate::cert::warning);
+    let notes = [
+        (server.fresh == Some(true), "fresh"),
+        (server.fresh == Some(false), "not fresh"),
+        (delay.is_some(), delay.as_deref().unwrap_or_default()),
+        (server.preferred, "preferred"),
+        (server.blank && !server.note.contains("blank"), "blank"),
+        (is_unfit && server.voter && server.running, "not fit"),
+        (!pending_restart.is_empty(), &pending),
+        (!not_in_force.is_empty(), &overruled),
+        (server.pool_failure.as_deref() == Some("resume"), "switchover_command fails, see the log"),
+        (server.settings_failed, "new settings have failed, see `pgraft config show --diff`"),
+        (expiry.is_some(), expiry.as_deref().unwrap_or_default()),
+        (!server.note.is_empty(), &server.note),
+    ];
+    let seconds =
+        server.lag_seconds.filter(|it| *it >= LAG_SECONDS_MIN).map(|it| format!("{it} s"));
+    let lag = Vec::from_iter(server.lag_bytes.map(size).into_iter().chain(seconds));
+    let notes: Vec<&str> = notes.iter().filter(|(is_so, _)| *is_so).map(|note| note.1).collect();
+    [
+        server.id.to_string(),
+        server.name.clone(),
+        server.role.name().to_owned(),
+        yes(server.open),
+        yes(server.voter),
+        or_dash(server.timeline.map(|timeline| timeline.to_string())),
+        or_dash(server.position.map(lsn_text)),
+        or_dash((!lag.is_empty()).then(|| lag.join(", "))),
+        notes.join("; "),
+    ]
+}
+
+/// As PostgreSQL's `pg_size_pretty`.
+fn size(mut bytes: u64) -> String {
+    for unit in ["bytes", "kB", "MB"] {
+        if bytes < 10 * 1024 {
+            return format!("{bytes} {unit}");
+        }
+        bytes = bytes.saturating_add(512) / 1024;
+    }
+    format!("{bytes} GB")
+}
