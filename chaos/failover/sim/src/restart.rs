@@ -21,6 +21,8 @@ pub(crate) fn seen(world: &World) -> Vec<Seen> {
             id,
             is_primary,
             is_voter: cluster.rule.voters.contains(&id),
+            is_copy: cluster.is_copy(id),
+            is_far: cluster.is_far(id),
             has_drifted: false,
             works: world.is_usable(id) && if is_primary { world.has_lease(id) } else { follows },
             is_pending: next != server.limits,
