@@ -2,17 +2,19 @@
 
 use pgraft_failover::{Command, Era, Kind, Loss, ServerId, Stage, Step, Target};
 use pgraft_model_postgres::{Data, Record};
+use pgraft_supervisor::keeper::Broken;
 use pgraft_supervisor::{Contents, Gate, Task};
 
 use super::planted_bug::PlantedBug;
+use super::server::Server;
 use super::world::{Scope, World};
 
 /// The number of the new era. It is also the first record of a restored database, and the system
 /// identifier of an upgraded one, which has the same records as before.
 pub(super) const NEW: u64 = 99;
 
-fn begin(known: u64, kind: Kind, server: ServerId) -> Command {
-    let [present, era] = [known, known + NEW].map(|number| Era { number, ..Era::default() });
+fn begin(known: u64, present: u64, kind: Kind, server: ServerId) -> Command {
+    let [present, era] = [present, known + NEW].map(|number| Era { number, ..Era::default() });
     Command::Era(known, Step::Begin { era, kind, server, is_alone: false, present })
 }
 
@@ -21,16 +23,20 @@ fn pass(stage: Stage) -> Command {
 }
 
 pub(super) fn upgrade() -> Vec<Command> {
-    vec![begin(0, Kind::Upgrade { links: true, slots: Vec::new() }, 0), pass(Stage::Preparing)]
+    vec![begin(0, 0, Kind::Upgrade { links: true, slots: Vec::new() }, 0), pass(Stage::Preparing)]
 }
 
 pub(super) fn restore() -> Vec<Command> {
-    let first = begin(0, Kind::Restore { target: Target::Lsn(1), from: None }, 1);
+    let first = begin(0, 0, Kind::Restore { target: Target::Lsn(1), from: None }, 1);
     vec![first, pass(Stage::Preparing), pass(Stage::Ready), pass(Stage::Accepted)]
 }
 
 pub(super) fn undo() -> Command {
-    begin(NEW, Kind::Undo(Loss::Commits), 0)
+    begin(NEW, NEW, Kind::Undo(Loss::Commits), 0)
+}
+
+pub(super) fn take_back() -> Command {
+    begin(2 * NEW, 0, Kind::Undo(Loss::Commits), 1)
 }
 
 /// A restored database and the one before it owe each other no commits.
@@ -71,6 +77,30 @@ impl World {
     pub(super) fn object(&mut self, scope: &Scope) {
         let founder = self.cluster.as_ref().map_or(0, |it| it.primary);
         self.apply(scope, Command::Era(NEW, Step::Object(founder, String::new())));
+    }
+
+    pub(super) fn can_break(&self, scope: &Scope, id: ServerId) -> bool {
+        let runs = self.server(id).supervisor.is_some() && self.server(id).task.is_none();
+        scope.breaks && runs && self.stage() == Some(Stage::Due)
+    }
+
+    pub(super) fn break_down(&mut self, id: ServerId) {
+        self.budget.restarts -= 1;
+        let server = self.server_mut(id);
+        (server.supervisor, server.gate, server.lease_ms, server.is_readable) = Default::default();
+        server.broken_ms = Some(0);
+    }
+
+    pub(super) fn retry(&mut self, scope: &Scope, id: ServerId) {
+        let &Server { broken_ms: Some(ms), run, lent_ms, .. } = self.server(id) else { return };
+        let Some(cluster) = self.cluster.as_ref().filter(|_| self.stage() == Some(Stage::Due))
+        else {
+            return self.start(scope, id);
+        };
+        let absent_ms = if scope.bug == Some(PlantedBug::BrokenLeavesAtOnce) { !0 } else { ms };
+        let command = Broken { id, run, absent_ms, lent_ms }.command(cluster);
+        let new = command.filter(|it| !self.commands.contains(it));
+        self.commands.extend(new);
     }
 
     /// Before a start: takes the database of the cluster's era.

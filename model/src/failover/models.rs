@@ -131,11 +131,16 @@ fn of_eras() -> Vec<ListedModel> {
             Bounds::to_depth(3, 8), set_back, [];
         "set-back-walks", "a restore and its undoing, with many faults; also progress",
             Bounds::walks(3, 300, 30_000, 1), set_back_walks, [NewEra, Undone];
+        "set-back-broken", "a restore while servers cannot start; also progress",
+            Bounds::walks(3, 150, 8_000, 1), broken_walks, [LeftBroken];
+        "set-back-again", "an undo is taken back, with the same faults; also progress",
+            Bounds::walks(3, 200, 8_000, 1), taken_back, [NewEra, LeftBroken];
     };
     let canaries = canaries! {
         "seal", "the primary goes on after its seal", SealBeforeStop, ONE_ERA, upgrade;
         "linked", "files that the new version has used count", LinkedFilesCount, NO_LOSS, upgrade;
         "alone", "a new era opens without a standby", FounderOpensAlone, ONE_ERA, upgrade;
+        "broken", "a server that cannot start leaves at once", BrokenLeavesAtOnce, ONE_ERA, broken;
     };
     [holding, canaries].concat()
 }
@@ -156,6 +161,18 @@ fn set_back_walks(servers: u64) -> Scope {
     Scope { operation: eras::restore(), orders: vec![eras::undo(); 3], ..progress(servers) }
 }
 
+fn broken(servers: u64) -> Scope {
+    Scope { operation: eras::restore(), breaks: true, ..scope(servers, 0, 0, 2, 0) }
+}
+
+fn broken_walks(servers: u64) -> Scope {
+    Scope { breaks: true, ..set_back_walks(servers) }
+}
+
+fn taken_back(servers: u64) -> Scope {
+    Scope { begins_undone: true, orders: vec![eras::take_back()], ..broken_walks(servers) }
+}
+
 fn scope(servers: u64, commits: u8, silences: u8, restarts: u8, restores: u8) -> Scope {
     Scope {
         servers,
@@ -165,6 +182,8 @@ fn scope(servers: u64, commits: u8, silences: u8, restarts: u8, restores: u8) ->
         budget: Budget { commits, silences, restarts, restores },
         orders: Vec::new(),
         operation: Vec::new(),
+        begins_undone: false,
+        breaks: false,
         is_walk: false,
         releases: false,
         readers: Vec::new(),

@@ -48,4 +48,6 @@ pub(super) enum PlantedBug {
     LinkedFilesCount,
     /// The founder of an era opens before a standby has its database.
     FounderOpensAlone,
+    /// A server that cannot start leaves before its promises have ended.
+    BrokenLeavesAtOnce,
 }

@@ -5,9 +5,9 @@ use pgraft_model_postgres::Record;
 use pgraft_supervisor::{Ailments, Contents, Gate, RESEND_MS, Task};
 use stateright::{Model, Property};
 
-use super::eras::{NEW, are_related};
+use super::eras::{self, NEW, are_related};
 use super::server::Server;
-use super::world::{Action, Budget, COMMITS, Scope, World};
+use super::world::{Action, Budget, COMMITS, Scope, World, sender};
 
 pub(super) const NO_LOSS: &str = "every later primary has each acknowledged commit";
 pub(super) const ONE_CONTENT: &str = "no timeline has two contents";
@@ -45,6 +45,8 @@ pub(super) enum Event {
     /// A server takes commits in a new era, or in the first one again.
     NewEra,
     Undone,
+    /// A server that cannot start has left its primary.
+    LeftBroken,
 }
 
 impl Model for Failover {
@@ -67,6 +69,9 @@ impl Model for Failover {
             assert!(world.server(id).covered > 0, "server {id} has no read index");
         }
         self.scope.operation.iter().for_each(|it| world.apply(&self.scope, it.clone()));
+        if self.scope.begins_undone {
+            undo(&self.scope, &mut world);
+        }
         vec![world]
     }
 
@@ -183,6 +188,11 @@ impl Event {
                         .any(|it| it.lease_ms > 0 && it.shelves.contains_key(&NEW))
                 })
             }
+            Event::LeftBroken => {
+                Property::sometimes("a broken server leaves", |_, world: &World| {
+                    world.commands.iter().any(|it| world.server(sender(it)).broken_ms > Some(0))
+                })
+            }
             Event::Founded => Property::sometimes("the founder opens", |_, world: &World| {
                 world.servers[0].lease_ms > 0
             }),
@@ -246,6 +256,16 @@ fn fork(scope: &Scope, world: &mut World) {
         assert!(is_promoted, "server {primary} was not promoted: {world:?}");
     }
     world.isolated = None;
+}
+
+/// The restored database takes a commit, and its primary stops for an undo.
+fn undo(scope: &Scope, world: &mut World) {
+    assert!(recover(scope, world), "the restore has not ended: {world:?}");
+    world.act(scope, Action::Commit(1));
+    assert!(recover(scope, world), "the commit was not acknowledged: {world:?}");
+    world.apply(scope, eras::undo());
+    world.act(scope, Action::Seal(1));
+    world.apply(scope, world.commands[0].clone());
 }
 
 /// Lets everything happen that happens without faults. Returns whether the cluster recovers.

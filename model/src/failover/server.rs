@@ -18,6 +18,8 @@ pub(super) struct Server {
     pub(super) era: u64,
     pub(super) shelves: BTreeMap<u64, (Option<Data>, Option<Contents>)>,
     pub(super) run: u64,
+    /// How long its PostgreSQL has failed to start.
+    pub(super) broken_ms: Option<u32>,
     pub(super) gate: Gate,
     /// How long the fence still admits clients.
     pub(super) lease_ms: u32,

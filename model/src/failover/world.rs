@@ -28,6 +28,10 @@ pub(super) struct Scope {
     pub(super) orders: Vec<Command>,
     /// What has made a restore or an upgrade due when the model begins.
     pub(super) operation: Vec<Command>,
+    /// Whether that operation is complete, and the machine has just undone it.
+    pub(super) begins_undone: bool,
+    /// Whether servers can break down while an operation is due.
+    pub(super) breaks: bool,
     /// For random walks: every task takes a step of its own, servers can see old states of the
     /// machine, and a server can be cut off for many steps.
     pub(super) is_walk: bool,
@@ -75,6 +79,10 @@ pub(super) enum Action {
     Seal(ServerId),
     /// The founder of the new era gives up before it opens.
     Object,
+    /// PostgreSQL ends, and does not start again until the operation has replaced its files.
+    Break(ServerId),
+    /// Such a server leaves as a blank one, or starts with the other database.
+    Retry(ServerId),
     /// A server starts before its disk is mounted.
     Unmount(ServerId),
     Mount(ServerId),
@@ -156,6 +164,7 @@ impl World {
                 continue;
             }
             actions.push(Action::Observe(id));
+            actions.extend(server.broken_ms.map(|_| Action::Retry(id)));
             match server.gate {
                 Gate::Follow { primary, .. } if is_connected(primary) => {
                     actions.push(Action::Stream(id));
@@ -218,6 +227,7 @@ impl World {
             add(scope.is_walk, 1, Action::Ail(id, Ailments { cannot_lead: true, ..well }));
             add(scope.is_walk, 6, Action::Ail(id, well));
             add(restarts > 0, 2, Action::Restart(id));
+            add(restarts > 0 && self.can_break(scope, id), 40, Action::Break(id));
             add(may_restore && server.records().len() > 1, 1, Action::Restore(id));
             add(may_restore && server.system().is_some(), 1, Action::Wipe(id));
         }
@@ -240,6 +250,8 @@ impl World {
             Action::Release(id) => self.release(scope, id),
             Action::Seal(id) => self.seal(scope, id),
             Action::Object => self.object(scope),
+            Action::Break(id) => self.break_down(id),
+            Action::Retry(id) => self.retry(scope, id),
             Action::Unmount(id) => {
                 self.budget.restores -= 1;
                 self.remount(scope, id);
@@ -268,6 +280,7 @@ impl World {
             let server = self.server_mut(id);
             server.lease_ms = server.lease_ms.saturating_sub(ms);
             server.lent_ms = server.lent_ms.saturating_sub(ms);
+            server.broken_ms = server.broken_ms.map(|it| (it + ms).min(3 * FAILOVER_AFTER_MS));
             self.step(scope, id, Input::Elapsed(ms));
         }
     }

@@ -119,7 +119,7 @@ pub struct Former {
 pub struct Eras {
     /// The era of the primary.
     pub current: Era,
-    /// The era to which an undo leads.
+    /// The era to which an undo leads. Until an undo has ended, it is the era that the undo left.
     pub former: Option<Former>,
     /// The other eras that have taken commits. Their databases stay until [`Step::Finish`].
     pub kept: BTreeSet<u64>,

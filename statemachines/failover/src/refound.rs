@@ -62,6 +62,9 @@ pub(crate) fn step(cluster: &mut Cluster, known: u64, step: Step) -> Result<(), 
         (Step::Finish, None) => (eras.former, eras.kept, eras.failure) = Default::default(),
         _ => return Err(Refusal::Busy),
     }
+    // An undo can be taken back only while it runs.
+    let eras = &mut *cluster.eras;
+    eras.former.take_if(|it| eras.operation.is_none() && it.era.number > eras.current.number);
     Ok(())
 }
 
@@ -116,14 +119,18 @@ fn refound(cluster: &mut Cluster, new_system: u64) {
     let Cluster { eras, system, primary, rule, .. } = cluster;
     let Some(it) = &mut eras.operation else { return };
     eras.kept.insert(eras.current.number);
+    let (era, is_linked) =
+        (eras.current.clone(), matches!(it.kind, Kind::Upgrade { links: true, .. }));
+    let left = Former { era, system: *system, primary: *primary, rule: rule.clone(), is_linked };
     if let Kind::Undo(_) = it.kind {
         it.stage = Stage::Open;
-        return go_back(cluster);
+        go_back(cluster);
+        // The former database may not start.
+        cluster.eras.former = Some(left);
+        return;
     }
-    let (era, founder) = (std::mem::replace(&mut eras.current, it.era.clone()), it.server);
-    let is_linked = matches!(it.kind, Kind::Upgrade { links: true, .. });
-    eras.former =
-        Some(Former { era, system: *system, primary: *primary, rule: rule.clone(), is_linked });
+    let founder = it.server;
+    (eras.current, eras.former) = (it.era.clone(), Some(left));
     it.stage = Stage::Closed;
     // The others have no data yet. As voters, they would be needed to appoint the founder.
     begin_epoch(cluster, new_system, founder, Rule::majority([founder].into()));

@@ -163,3 +163,26 @@ fn a_server_whose_promotion_has_failed_loses_the_tie() {
     let preferring = after(cluster(3, 1), [Command::Prefer(Some(1))]);
     assert_eq!(appointed(preferring, &[(1, 1, 5, Fit), (3, 1, 5, Fit)]), Some(3));
 }
+
+#[test]
+fn an_undo_can_be_taken_back_only_while_it_runs() {
+    let step = |it: Cluster, step| decide(Some(it.clone()), Command::Era(it.eras.last, step));
+    let begin = |it: Cluster, kind| {
+        let (era, present) =
+            (Era { number: it.eras.last + 2, ..Era::default() }, it.eras.current.clone());
+        step(it, Step::Begin { era, kind, server: 1, is_alone: true, present })
+    };
+    let pass = |it, stage| step(it, Step::Pass(stage, String::new())).unwrap();
+    let stop = |it: Cluster| state(&it, 1, leave(0, 0, Blank)).unwrap();
+    let undo = |it| begin(it, Kind::Undo(Loss::Commits)).map(stop);
+    let restore = begin(cluster(3, 1), Kind::Restore { target: Target::Lsn(1), from: None });
+    let due = [Stage::Preparing, Stage::Ready, Stage::Accepted].into_iter();
+    let restored = pass(pass(stop(due.fold(restore.unwrap(), pass)), Stage::Closed), Stage::Open);
+
+    let undone = undo(restored.clone()).unwrap();
+    assert_eq!((undone.eras.current.number, undone.rule.standbys), (0, 1));
+    assert_eq!(undo(pass(undone.clone(), Stage::Open)), Err(Refusal::Busy));
+    let back = pass(undo(undone).unwrap(), Stage::Open);
+    assert_eq!(back.rule, restored.rule);
+    assert_eq!(Eras { last: restored.eras.last, ..*back.eras }, *restored.eras);
+}

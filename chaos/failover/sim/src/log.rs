@@ -86,7 +86,8 @@ pub(crate) fn apply(world: &mut World, command: Command) {
 fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
     if after.eras.current.number != before.eras.current.number {
         world.change_era(&after.eras);
-        world.count(if after.eras.former.is_some() { Event::NewEra } else { Event::Undo });
+        let is_new = after.eras.current.number > before.eras.current.number;
+        world.count(if is_new { Event::NewEra } else { Event::Undo });
     }
     if after.epoch > before.epoch {
         world.note(format_args!("server {} is appointed in epoch {}", after.primary, after.epoch));

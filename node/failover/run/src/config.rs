@@ -57,6 +57,12 @@ impl Configuration {
         self.kept.borrow().versions.get(&self.keeper().rollout().written)?.get(name).cloned()
     }
 
+    /// A setting of this server, also if its data directory is empty.
+    pub(crate) async fn setting(&self, name: &str) -> Result<String> {
+        let own = writing::configured(&self.programs, &self.options, name).await?;
+        Ok(if own.is_empty() { self.shared_value(name).unwrap_or_default() } else { own })
+    }
+
     /// What PostgreSQL has said since its last start or reload.
     pub(crate) fn inspected(&self) -> Option<Postgres> {
         let (generation, facts) = self.kept.borrow().inspected.clone()?;

@@ -1,11 +1,12 @@
 //! The work for a restore or a major upgrade that runs beside the jobs. It changes only shelves.
 //!
-//! * `restore`, `backups`, `archive`: recover a backup, and show it to the operator
+//! * `restore`, `backups`, `archive`, `pgbackrest`: recover a backup, and show it to the operator
 //! * `times`: reads and writes times in the zone of the server's log
 //! * `upgrade`, `rehearsal`: run `pg_upgrade`, and find out beforehand whether it would work
 
 mod archive;
 mod backups;
+mod pgbackrest;
 pub(crate) mod rehearsal;
 mod restore;
 pub(crate) mod times;
@@ -27,9 +28,8 @@ use crate::gate::Gateway;
 use crate::hub::builds_on;
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
-use crate::postgres::children::{self, WRITER, output, run_tool};
+use crate::postgres::children::{self, WRITER, run_tool};
 use crate::postgres::family;
-use crate::postgres::settings::show;
 use crate::scope::{self, Scope, aside};
 use crate::trouble::{Result, passing};
 use crate::{files, layout, shelves};
@@ -145,14 +145,6 @@ impl Workshop {
         };
         family::running_in(shelf).inspect(|pid| family::signal(pid.cast_signed(), Signal::INT));
         runs.await.and(result)
-    }
-
-    /// A setting of this server, also if its data directory is empty.
-    async fn setting(&self, name: &str) -> Result<String> {
-        let options = &self.options;
-        let mut command = show(&self.programs, &options.pgdata, &options.postgres_options, name);
-        let own = Some(output(&mut command).await?).filter(|value| !value.is_empty());
-        Ok(own.or_else(|| self.shared_value(name)).unwrap_or_default())
     }
 
     /// Repeats a step until the operation has left this stage.

@@ -43,6 +43,7 @@ use pgraft_failover::{Cluster, Command, Plan, Position, ServerId};
 
 use self::agenda::Agenda;
 use self::drift::Drift;
+pub use self::eras::Broken;
 pub use self::events::{
     DriftNews, Event, Fact, Goal, Line, News, Orders, Served, SettingsNews, Setup,
 };

@@ -11,9 +11,9 @@ pub enum Request {
     Restore { to: String, on: Option<String>, from: Option<String> },
     Accept { alone: bool, check: bool },
     Upgrade { bindir: String, alone: bool, check: bool, rehearsal: bool },
-    Cancel,
+    Cancel { of_upgrade: bool },
     Undo { of_upgrade: bool, lose_commits: bool, check: bool },
-    Finish,
+    Finish { of_upgrade: bool },
     Progress,
 }
 

@@ -51,7 +51,8 @@ pub(crate) struct Upgrade {
 
 #[derive(Debug, Args)]
 struct Shared {
-    /// End the operation before it has replaced the database.
+    /// End the operation before it has replaced the database, or take back an undo whose database
+    /// does not start.
     #[arg(long, group = "action")]
     cancel: bool,
     /// Return to the database from before the operation.
@@ -119,8 +120,14 @@ impl Shared {
                 check,
             });
         }
-        tell(connection, if self.cancel { Request::Cancel } else { Request::Finish })?;
-        if self.finish { follow(connection) } else { Ok(()) }
+        if self.finish {
+            return tell(connection, Request::Finish { of_upgrade })
+                .and_then(|()| follow(connection));
+        }
+        tell(connection, Request::Cancel { of_upgrade })?;
+        // Only the way back from an undo takes time.
+        let now: Progress = data(connection, &control::Request::Era(Request::Progress))?;
+        if now.failure.is_none() && now.is_running { follow(connection) } else { Ok(()) }
     }
 
     /// First says what a request loses. A person at a terminal must then agree.

@@ -1,9 +1,16 @@
 //! Describes a restore or an upgrade, for the status and for the command that follows it.
 
-use pgraft_failover::{Kind, Stage};
+use pgraft_failover::{Eras, Kind, Stage};
 use pgraft_run_types::control::{Role, Server as Status};
 use pgraft_run_types::eras::Progress;
 use pgraft_supervisor::keeper::Keeper;
+
+/// Whether the running undo leads to the later of two databases.
+pub(super) fn is_taking_back(eras: &Eras) -> bool {
+    let has_changed = eras.stage() == Some(Stage::Open);
+    eras.operation.iter().any(|it| matches!(it.kind, Kind::Undo(_)))
+        && eras.former.iter().any(|it| (it.era.number < eras.current.number) == has_changed)
+}
 
 pub(super) fn operation(keeper: &Keeper) -> Option<String> {
     let eras = keeper.eras()?;
@@ -15,6 +22,7 @@ pub(super) fn operation(keeper: &Keeper) -> Option<String> {
     let what = match it.kind {
         Kind::Restore { .. } => "the restored database".to_owned(),
         Kind::Upgrade { .. } => format!("PostgreSQL {}", it.era.major),
+        Kind::Undo(_) if is_taking_back(eras) => "the database from before the undo".to_owned(),
         Kind::Undo(_) => "the former database".to_owned(),
     };
     let name = keeper.name_of(it.server);
@@ -27,6 +35,9 @@ pub(super) fn operation(keeper: &Keeper) -> Option<String> {
         Stage::Closed if it.is_alone => format!("{name} starts {what}"),
         Stage::Closed => {
             format!("{name} starts {what}, and takes commits when enough standbys have a copy")
+        }
+        Stage::Open if matches!(it.kind, Kind::Undo(_)) => {
+            format!("the servers start {what}; if they cannot, use --cancel")
         }
         Stage::Open => format!("the cluster has changed to {what}"),
     })

@@ -8,9 +8,11 @@
 //!
 //! The former primary may have archived an inherited file after its last pulse, and many commands
 //! for archiving fail if the file exists. So an inherited file that fails is set aside, and is
-//! given up if it fails again and again while the archive takes other files.
+//! looked up in the archive. If that does not find it, the file is given up when it has failed
+//! again and again while the archive took other files.
 
 pub(crate) mod backlog;
+pub(crate) mod lookup;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -83,7 +85,7 @@ pub(crate) async fn inherit(server: &Duties, timeline: u32) -> Result<()> {
         *backlog = Backlog::new(end.lsn);
         let histories = (from.timeline + 1..timeline).map(Name::History);
         for name in histories.chain(marks.segments(&wal, from.lsn)) {
-            backlog.queue(&marks, name, 0)?;
+            backlog.inherit(&marks, name)?;
         }
         marks.sync()
     };
@@ -95,6 +97,12 @@ pub(super) async fn watch(server: &Duties) -> Result<()> {
     let is_active = || server.keeper().phase() == Phase::Primary;
     let Some(marks) = marks(server).filter(|_| is_active()) else { return Ok(()) };
     let has_inherited = server.backlog.borrow().has_inherited();
+    let next_doubt = || server.backlog.borrow().next_doubt().filter(|_| is_active());
+    while let Some(name) = next_doubt() {
+        let is_archived = lookup::is_archived(server, &marks, name).await.unwrap_or(false);
+        let marks = Marks::new(&server.options.pgdata, marks.segment_bytes);
+        change_backlog(server, move |it| it.note_lookup(&marks, name, is_archived)).await?;
+    }
     let row =
         if has_inherited { in_time(LIMIT, sql::row(server, ARCHIVER)).await? } else { Vec::new() };
     let Some(cluster) = server.keeper().cluster().cloned().filter(|_| is_active()) else {

@@ -12,8 +12,9 @@ use pgraft_supervisor::keeper::Keeper;
 use tokio::time::{Instant, sleep};
 
 use super::backups::{self, Backup, LABEL};
-use super::{RETRY, Workshop, times};
+use super::{RETRY, Workshop, pgbackrest, times};
 use crate::directory::WAL;
+use crate::duties::archive::lookup::{INCOMING, command_line};
 use crate::files;
 use crate::postgres::children::run_tool;
 use crate::postgres::marks::{Marks, Name};
@@ -25,7 +26,6 @@ use crate::trouble::{At, Result, passing};
 
 /// How long a segment that the primary has written may take to reach the archive.
 const ARCHIVER_LIMIT: Duration = Duration::from_secs(30);
-const INCOMING: &str = "pg_wal/RECOVERYXLOG";
 
 pub(super) struct Archive<'a> {
     pub(super) server: &'a Workshop,
@@ -39,18 +39,23 @@ impl Archive<'_> {
     async fn fetch(&self, marks: &Marks, name: Name) -> Result<()> {
         let (text, file, incoming) =
             (marks.text(name), marks.file(name), self.shelf.join(INCOMING));
-        let fill = |part: &str| {
-            part.replace("%f", &text).replace("%p", INCOMING).replace("%r", &"0".repeat(24))
+        // pgBackRest needs a control file to find the archive.
+        let is_filled = self.shelf.join("global").exists();
+        let pgdata = if is_filled { self.shelf } else { &self.server.options.pgdata };
+        let mut command = match pgbackrest::command(self.server, &self.line, "archive-get", pgdata)
+        {
+            Some(mut command) => {
+                command.arg(&text).arg(&incoming);
+                command
+            }
+            None => {
+                let to = if is_filled { INCOMING.into() } else { incoming.to_string_lossy() };
+                self.server.programs.shell(&command_line(&self.line, &text, &to), pgdata)
+            }
         };
-        let line = Vec::from_iter(self.line.split("%%").map(fill)).join("%");
-        let mut command = backups::shell(self.server, &line, self.shelf);
-        command.env("PGBACKREST_ARCHIVE_ASYNC", "n");
-        if !self.shelf.join("global").exists() {
-            // pgBackRest needs a control file to find the archive.
-            let absolute = line.replace(INCOMING, &incoming.to_string_lossy());
-            command = self.server.programs.shell(&absolute, &self.server.options.pgdata);
-            command.env("PGBACKREST_ARCHIVE_ASYNC", "n").current_dir(self.shelf);
-        }
+        // A script of the operator can call pgBackRest, too.
+        command.env("PGBACKREST_PG1_PATH", pgdata).env("PGBACKREST_ARCHIVE_ASYNC", "n");
+        command.current_dir(self.shelf);
         let fetched = run_tool("restore_command", self.server.as_side(&mut command)).await;
         aside(move || match fetched {
             Ok(()) => files::rename(&incoming, &file),

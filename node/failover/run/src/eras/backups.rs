@@ -9,7 +9,7 @@ use pgraft_failover::Position;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::{Workshop, times};
+use super::{Workshop, pgbackrest, times};
 use crate::directory::WAL;
 use crate::files;
 use crate::layout::{self, Layout};
@@ -34,40 +34,21 @@ pub(super) fn field<'a>(label: &'a str, name: &str) -> Option<&'a str> {
     label.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
 }
 
-/// A command of the operator. pgBackRest takes the shelf for the data directory.
-pub(super) fn shell(server: &Workshop, line: &str, shelf: &Path) -> Command {
-    let mut command = server.programs.shell(line, shelf);
-    command.env("PGBACKREST_PG1_PATH", shelf).current_dir(shelf);
-    command
-}
-
-/// pgBackRest, with the options in `restore_command` that say where its backups are.
-async fn pgbackrest(server: &Workshop, shelf: &Path) -> Result<Command> {
-    let line = server.setting("restore_command").await?;
-    if !line.contains("pgbackrest")
-        || !line.contains("archive-get")
-        || line.contains([';', '|', '&'])
-    {
+async fn pgbackrest(server: &Workshop, name: &str, shelf: &Path) -> Result<Command> {
+    let setting = server.setting("restore_command").await?;
+    let Some(mut command) = pgbackrest::command(server, &setting, name, shelf) else {
         return passing(
             "restore_command is no plain call of pgbackrest, so name the folder of your base \
              backups with --from",
         );
-    }
-    let others =
-        ["archive-", "%f", "%p", "--pg1-path=", "--spool-path=", "--process-max=", "--log-"];
-    let is_kept = |word: &&str| {
-        let word = word.trim_start_matches(['"', '\'']);
-        !others.iter().any(|it| word.starts_with(it)) && !word.starts_with("--archive-")
     };
-    let line = Vec::from_iter(line.split(' ').filter(is_kept)).join(" ");
-    let mut command = shell(server, &format!("{line} \"$@\""), shelf);
-    command.args(["sh", "--log-level-console=off", "--log-level-stderr=warn"]);
+    command.current_dir(shelf);
     Ok(command)
 }
 
 async fn info(server: &Workshop, shelf: &Path, set: Option<&str>) -> Result<Vec<Value>> {
-    let mut command = pgbackrest(server, shelf).await?;
-    command.args(["info", "--output=json"]).args(set.map(|label| format!("--set={label}")));
+    let mut command = pgbackrest(server, "info", shelf).await?;
+    command.arg("--output=json").args(set.map(|label| format!("--set={label}")));
     let all: Value = serde_json::from_str(&output(&mut command).await?).unwrap_or_default();
     match all[0]["backup"].as_array().filter(|backups| !backups.is_empty()) {
         Some(backups) => Ok(backups.clone()),
@@ -141,8 +122,8 @@ pub(super) async fn fill(server: &Workshop, era: u64, backup: &str, is_folder: b
     if is_folder {
         copy(server, Path::new(backup), &shelf, &own, place).await?;
     } else {
-        let mut command = pgbackrest(server, &shelf).await?;
-        command.args(["restore", "--type=standby", "--target-timeline=current", "--no-delta"]);
+        let mut command = pgbackrest(server, "restore", &shelf).await?;
+        command.args(["--type=standby", "--target-timeline=current", "--no-delta"]);
         command.args(["--no-link-all", "--reset-link-map", &format!("--set={backup}")]);
         command.arg(format!("--tablespace-map-all={}/pgraft.tablespaces", shelf.display()));
         let described = info(server, &shelf, Some(backup)).await?;

@@ -66,6 +66,9 @@ async fn inquire(server: &Workshop, inquiry: Inquiry, found: &mut Findings) -> R
             });
             found.is_unchanged =
                 leads && era.major < server.programs.major() && is_unchanged(server).await?;
+            if old.major() != server.programs.major() {
+                check_own_settings(server, &old).await?;
+            }
             let accepted = server.keeper().plan().accepted;
             config::writing::check(&old, options, &config::settings(server, accepted).await?).await
         }
@@ -81,6 +84,13 @@ async fn inquire(server: &Workshop, inquiry: Inquiry, found: &mut Findings) -> R
             server.discard(SCRATCH).await.and(result)
         }
     }
+}
+
+/// The server keeps its configuration files when it returns to another version.
+async fn check_own_settings(server: &Workshop, other: &Programs) -> Result<()> {
+    let Err(why) = Configured::read(other, &server.options).await else { return Ok(()) };
+    let major = other.major();
+    passing(format!("PostgreSQL {major} rejects the settings of this server; correct them: {why}"))
 }
 
 /// Whether no client has changed the database since its upgrade.

@@ -154,11 +154,9 @@ pub(super) async fn unshelve(server: &Jobs) -> Result<Option<Notes>> {
         let (pgdata, saved, before) =
             (&options.pgdata, own_files::saved(options), Layout::stored(options));
         layout::unshelve(pgdata, era)?;
-        // An older version may not know the present settings, so it keeps those that it had.
-        match major_of(pgdata) {
-            Some(major) if major < before.major => files::discard(&saved)?,
-            Some(_) => own_files::put_back(&saved, pgdata)?,
-            None => {}
+        // Also after an undo, because the former files could give back an access that is revoked.
+        if major_of(pgdata).is_some() {
+            own_files::put_back(&saved, pgdata)?;
         }
         before.with_major(programs.major()).store(options)?;
         shelves::notes_of(options, era)

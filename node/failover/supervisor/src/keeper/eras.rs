@@ -3,7 +3,8 @@
 //! notes. It then takes the database of that era from its shelf, or else copies the primary.
 
 use pgraft_failover::{
-    Command, Eras, Fitness, Kind, Left, Loss, Operation, Position, Stage, Statement, Step,
+    Cluster, Command, Eras, Fitness, Kind, Left, Loss, Operation, Position, ServerId, Stage,
+    Statement, Step,
 };
 
 use super::Keeper;
@@ -28,6 +29,35 @@ pub(super) struct Gap {
     /// How long this server has taken no part in the protocol.
     absent_ms: u32,
     failures_before: u64,
+}
+
+/// A server whose PostgreSQL does not start.
+#[derive(Clone, Copy, Debug)]
+pub struct Broken {
+    /// Its id.
+    pub id: ServerId,
+    /// A number for its run.
+    pub run: u64,
+    /// How long it has taken no part in the protocol.
+    pub absent_ms: u32,
+    /// How long the read leases last that it has given.
+    pub lent_ms: u32,
+}
+
+impl Broken {
+    /// Damaged data directories must not hold up the operation that replaces them. When its leases
+    /// and promises are over, such a server states what a blank one would.
+    pub fn command(self, cluster: &Cluster) -> Option<Command> {
+        let Broken { id: from, run, absent_ms, lent_ms } = self;
+        let it = cluster.eras.operation.as_ref().filter(|it| it.stage == Stage::Due)?;
+        let is_due = matches!(it.kind, Kind::Restore { .. } | Kind::Undo(Loss::Commits))
+            && absent_ms / 2 > cluster.failover_after_ms
+            && lent_ms == 0
+            && cluster.left(from).is_none();
+        let left = Left { position: Position::default(), fitness: Fitness::Blank, run };
+        let (ticket, statement) = (cluster.ticket(from), Statement::Leave(left));
+        is_due.then_some(Command::State { from, ticket, statement })
+    }
 }
 
 impl Keeper {
@@ -125,21 +155,11 @@ impl Keeper {
         Some(Command::Era(it.era.number, step))
     }
 
-    /// Damaged data directories must not hold up the operation that replaces them. When its leases
-    /// and promises are over, a server that cannot start states what a blank one would.
     pub(super) fn leave_if_broken(&self) -> Option<Command> {
-        let (from, cluster) = (self.id?, self.cluster.as_ref()?);
-        let it = self.operation().filter(|it| it.stage == Stage::Due)?;
-        let is_due = matches!(it.kind, Kind::Restore { .. } | Kind::Undo(Loss::Commits))
-            && self.run.supervisor.is_none()
-            && self.failures.since_start > 0
-            && self.gap.absent_ms / 2 > cluster.failover_after_ms
-            && self.lent_ms() == 0
-            && !self.is_leaving()
-            && cluster.left(from).is_none();
-        let (position, run) = (Position::default(), self.setup.first_run);
-        let statement = Statement::Leave(Left { position, fitness: Fitness::Blank, run });
-        is_due.then_some(Command::State { from, ticket: cluster.ticket(from), statement })
+        let is_broken = self.run.supervisor.is_none() && self.failures.since_start > 0;
+        let cluster = self.cluster.as_ref().filter(|_| is_broken && !self.is_leaving())?;
+        let (run, absent_ms) = (self.setup.first_run, self.gap.absent_ms);
+        Broken { id: self.id?, run, absent_ms, lent_ms: self.lent_ms() }.command(cluster)
     }
 
     /// A data directory that is half moved must not be examined.
@@ -203,10 +223,12 @@ impl Keeper {
         }
     }
 
-    /// The notes for a database that this server has made. The archive needs none of its WAL.
+    /// The notes for a database that this server has made. The archive needs none of its WAL, but
+    /// may still lack history files of the present era.
     pub fn notes_for_founder(&self, era: u64, system: u64, reached: Position) -> Notes {
-        let archived =
-            self.cluster.as_ref().map(|it| Position { timeline: it.timeline, ..reached });
+        let known = self.notes.wanted.archived.map_or(u32::MAX, |it| it.timeline);
+        let timeline = self.cluster.as_ref().map(|it| it.timeline.min(known));
+        let archived = timeline.map(|timeline| Position { timeline, ..reached });
         Notes { system, reached, archived, contents: Contents::Complete, ..self.new_notes(era) }
     }
 
@@ -217,17 +239,9 @@ impl Keeper {
     }
 
     fn on_unshelved(&mut self, found: Option<Notes>) {
-        let before = self.notes.wanted;
         // A copy must not start before it has got the server's own files.
-        let empty = Notes { condition: Condition::Ruined, ..self.new_notes(before.era) };
-        let mut notes = found.unwrap_or(empty);
-        // The history files of the other era must not be replaced by those for skipped timelines.
-        if let (Some(archived), Some(known)) = (&mut notes.archived, before.archived)
-            && notes.system == before.system
-        {
-            archived.timeline = archived.timeline.max(known.timeline);
-        }
-        self.notes.wanted = Notes { failed_turns: 0, ..notes };
+        let empty = Notes { condition: Condition::Ruined, ..self.new_notes(self.notes.wanted.era) };
+        self.notes.wanted = Notes { failed_turns: 0, ..found.unwrap_or(empty) };
         (self.attempts, self.drift) = (Attempts::default(), Default::default());
         self.failures.overcome_all();
     }

@@ -1,6 +1,7 @@
 //! The files that a primary has inherited, and how far its archive is complete.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 
 use pgraft_failover::{Position, ServerId};
 
@@ -9,11 +10,15 @@ use crate::trouble::Result;
 
 /// An inherited file is given up at this number of failures.
 const FAILURES_MAX: u32 = 3;
+/// An archiver that is never idle tries a failed file again after it has archived so many others.
+const OTHERS_MAX: u64 = 16;
 
 /// What a primary knows about the files that it must still archive.
 #[derive(Clone, Default)]
 pub(crate) struct Backlog {
     inherited: BTreeMap<Name, Stage>,
+    /// The inherited files that the archive may have already.
+    doubts: BTreeSet<Name>,
     /// The beginning of the first segment of its own timeline that may not be archived.
     own: u64,
     /// The last `failed_count` of `pg_stat_archiver`.
@@ -27,6 +32,9 @@ pub(crate) struct Backlog {
 enum Stage {
     /// Neither here, nor on these servers.
     Lacking(BTreeSet<ServerId>),
+    /// It stands for a skipped timeline, and waits for its lookup. After an undo, the archive has
+    /// the real history files of the database that was given up, and these must stay.
+    Placeholder,
     /// Marked for the archiver.
     Ready { failures: u32 },
     /// It has failed at this `archived_count`, and is tried again when that has grown.
@@ -53,14 +61,24 @@ impl Backlog {
     /// A server has sent a lacking file, or does not have it.
     pub(crate) fn note_answer(&mut self, marks: &Marks, name: Name, from: ServerId) -> Result<()> {
         match self.inherited.get_mut(&name) {
-            Some(Stage::Lacking(_)) if marks.file(name).exists() => self.queue(marks, name, 0)?,
+            Some(Stage::Lacking(_)) if marks.file(name).exists() => self.inherit(marks, name)?,
             Some(Stage::Lacking(asked)) => drop(asked.insert(from)),
             _ => {}
         }
         Ok(())
     }
 
-    pub(super) fn queue(&mut self, marks: &Marks, name: Name, failures: u32) -> Result<()> {
+    pub(super) fn inherit(&mut self, marks: &Marks, name: Name) -> Result<()> {
+        let has_no_parent = |text: Vec<u8>| matches!(text.first(), Some(b'0' | b'#'));
+        if matches!(name, Name::History(_)) && fs::read(marks.file(name)).is_ok_and(has_no_parent) {
+            self.inherited.insert(name, Stage::Placeholder);
+            self.doubts.insert(name);
+            return Ok(());
+        }
+        self.queue(marks, name, 0)
+    }
+
+    fn queue(&mut self, marks: &Marks, name: Name, failures: u32) -> Result<()> {
         let mut stage = Stage::Lacking(BTreeSet::new());
         if marks.file(name).exists() {
             marks.set_ready(name)?;
@@ -70,33 +88,69 @@ impl Backlog {
         Ok(())
     }
 
+    /// The next file to look up in the archive.
+    pub(super) fn next_doubt(&self) -> Option<Name> {
+        self.doubts.first().copied()
+    }
+
+    /// Files are archived in their order, so the next one is looked up before it can fail, too.
+    pub(super) fn note_lookup(&mut self, marks: &Marks, name: Name, is_found: bool) -> Result<()> {
+        if is_found {
+            marks.set_done(&marks.text(name))?;
+            self.inherited.remove(&name);
+            let mut later = self.inherited.range(name..);
+            let next = later.find(|(_, stage)| !matches!(stage, Stage::Lacking(_)));
+            self.doubts.extend(next.map(|(name, _)| *name));
+            self.must_wake = true;
+        } else if self.inherited.get(&name) == Some(&Stage::Placeholder) {
+            self.queue(marks, name, 0)?;
+        }
+        self.doubts.remove(&name);
+        Ok(())
+    }
+
     /// Reacts to the archiver's counts, and to the file of its last failure.
     pub(super) fn review(&mut self, marks: &Marks, counts: [u64; 2], failed: &str) -> Result<()> {
         let [archived_count, failed_count] = counts;
         let is_new = std::mem::replace(&mut self.failed_count, failed_count) != failed_count;
+        let mut has_recovered = false;
         for (name, stage) in self.inherited.clone() {
-            match stage {
-                Stage::Ready { .. } if !marks.is_ready(name) => drop(self.inherited.remove(&name)),
-                Stage::Ready { failures } if is_new && marks.text(name) == failed => {
-                    marks.set_done(failed)?;
-                    let failures = failures + 1;
-                    self.inherited.insert(name, Stage::Aside { failures, archived_count });
-                    self.must_wake = true;
-                    if failures == FAILURES_MAX {
-                        self.inherited.remove(&name);
-                        tracing::warn!(
-                            "the archive takes other files, but not {failed}; probably a former \
-                             primary has archived it. If not, make a new base backup"
-                        );
-                    }
+            let Stage::Ready { failures } = stage else { continue };
+            if !marks.is_ready(name) {
+                has_recovered |= failures > 0;
+                self.inherited.remove(&name);
+            } else if is_new && marks.text(name) == failed {
+                marks.set_done(failed)?;
+                let failures = failures + 1;
+                self.inherited.insert(name, Stage::Aside { failures, archived_count });
+                self.doubts.insert(name);
+                self.must_wake = true;
+                if failures == FAILURES_MAX {
+                    self.inherited.remove(&name);
+                    tracing::warn!(
+                        "the archive takes other files, but not {failed}; probably a former \
+                         primary has archived it. If not, make a new base backup"
+                    );
                 }
-                Stage::Aside { failures, archived_count: then } if then != archived_count => {
-                    self.queue(marks, name, failures)?;
-                }
-                _ => {}
             }
         }
-        Ok(())
+        self.retry(marks, archived_count, has_recovered)
+    }
+
+    /// Each failure holds the archiver up for seconds, and it takes old files first. So only one
+    /// file is tried again at a time, after the newer ones, until such an attempt succeeds.
+    fn retry(&mut self, marks: &Marks, archived_count: u64, has_recovered: bool) -> Result<()> {
+        let is_trying = self.inherited.values().any(|it| matches!(it, Stage::Ready { .. }));
+        let is_idle = marks.ready()?.is_empty();
+        let others = if is_idle || has_recovered { 1 } else { OTHERS_MAX };
+        let due = self.inherited.clone().into_iter().filter_map(|(name, stage)| match stage {
+            Stage::Aside { failures, archived_count: then } => {
+                (then.abs_diff(archived_count) >= others).then_some((name, failures))
+            }
+            _ => None,
+        });
+        let count = if has_recovered { usize::MAX } else { usize::from(!is_trying) };
+        due.take(count).try_for_each(|(name, failures)| self.queue(marks, name, failures))
     }
 
     /// Gives up the files that none of the `others` has. Returns the number that are still lacking.
@@ -136,10 +190,10 @@ mod tests {
 
     fn prepared(exists: bool) -> (tempfile::TempDir, Marks, Backlog) {
         let pgdata = tempfile::tempdir().unwrap();
-        std::fs::create_dir_all(pgdata.path().join("pg_wal/archive_status")).unwrap();
+        fs::create_dir_all(pgdata.path().join("pg_wal/archive_status")).unwrap();
         let marks = Marks::new(pgdata.path(), 0x100);
         if exists {
-            std::fs::write(marks.file(FILE), "").unwrap();
+            fs::write(marks.file(FILE), "").unwrap();
         }
         let mut backlog = Backlog::new(0x500);
         backlog.queue(&marks, FILE, 0).unwrap();
@@ -161,6 +215,60 @@ mod tests {
         assert_eq!(review([1, 20]), (false, 0x300));
         assert_eq!(review([2, 22]), (true, 0x300));
         assert_eq!(review([2, 23]), (false, 0x700));
+    }
+
+    /// Adds the next segment and a third one, and lets the first `failing` ones fail.
+    fn with_three(failing: u64) -> (tempfile::TempDir, Marks, Backlog, [Name; 3]) {
+        let (pgdata, marks, mut backlog) = prepared(true);
+        let names = [0x300, 0x400, 0x500].map(|lsn| Name::Segment(Position { timeline: 2, lsn }));
+        for name in names {
+            fs::write(marks.file(name), "").unwrap();
+            backlog.inherit(&marks, name).unwrap();
+        }
+        for (failures, name) in (1..=failing).zip(names) {
+            backlog.review(&marks, [0, failures], &marks.text(name)).unwrap();
+        }
+        (pgdata, marks, backlog, names)
+    }
+
+    #[test]
+    fn one_failure_settles_all_files_that_the_archive_has() {
+        let (_pgdata, marks, mut backlog, names) = with_three(1);
+        for (name, is_found) in names.into_iter().zip([true, true, false]) {
+            assert_eq!(backlog.next_doubt(), Some(name));
+            backlog.note_lookup(&marks, name, is_found).unwrap();
+        }
+        assert_eq!((backlog.next_doubt(), marks.ready().unwrap()), (None, vec![names[2]]));
+        assert_eq!(backlog.advance(&marks, CONFIRMED).lsn, 0x500);
+    }
+
+    #[test]
+    fn failed_files_wait_for_newer_ones_and_are_tried_singly_until_one_succeeds() {
+        let (_pgdata, marks, mut backlog, names) = with_three(3);
+        let own = Name::Segment(Position { timeline: 4, lsn: 0x600 });
+        marks.set_ready(own).unwrap();
+        let mut review = |archived_count| {
+            backlog.review(&marks, [archived_count, 3], "").unwrap();
+            names.map(|name| marks.is_ready(name))
+        };
+        assert_eq!(review(1), [false; 3]);
+        assert_eq!(review(OTHERS_MAX), [true, false, false]);
+        assert_eq!(review(OTHERS_MAX + 1), [true, false, false]);
+        marks.set_done(&marks.text(names[0])).unwrap();
+        assert_eq!(review(OTHERS_MAX + 2), [false, true, true]);
+    }
+
+    #[test]
+    fn a_placeholder_is_archived_only_if_its_timeline_has_no_history_there() {
+        for is_found in [false, true] {
+            let ((_pgdata, marks, mut backlog), name) = (prepared(false), Name::History(3));
+            fs::write(marks.file(name), "0\t0/0\tskipped\n").unwrap();
+            backlog.inherit(&marks, name).unwrap();
+            assert_eq!((marks.is_ready(name), backlog.next_doubt()), (false, Some(name)));
+            assert_eq!(backlog.advance(&marks, CONFIRMED).timeline, 2);
+            backlog.note_lookup(&marks, name, is_found).unwrap();
+            assert_eq!(marks.is_ready(name), !is_found);
+        }
     }
 
     #[test]

@@ -1,0 +1,88 @@
+//! Calls pgBackRest as `restore_command` does, but for other commands and other folders.
+
+use std::path::Path;
+
+use tokio::process::Command;
+
+use super::Workshop;
+
+/// The beginnings of the options that say where the repository is. Each other option belongs to
+/// `archive-get` or to the running server, and pgBackRest refuses one that a command does not use.
+const OPTIONS: [&str; 6] = ["config", "stanza", "repo", "cmd-ssh", "io-timeout", "lock-path"];
+
+/// `None` unless `setting`, the value of `restore_command`, is a plain call of pgBackRest.
+pub(super) fn command(
+    server: &Workshop,
+    setting: &str,
+    name: &str,
+    pgdata: &Path,
+) -> Option<Command> {
+    let mut command = server.programs.shell(&format!("{} \"$@\"", call(setting, name)?), pgdata);
+    command.args(["sh", "--log-level-console=off", "--log-level-stderr=warn", name]);
+    command.env("PGBACKREST_PG1_PATH", pgdata);
+    Some(command)
+}
+
+/// The program and its options, with their quotes. A value can be a word of its own.
+fn call(setting: &str, name: &str) -> Option<String> {
+    let words = words(setting)?;
+    let is_program = |word: &&str| word.contains("pgbackrest") && !word.contains('=');
+    let end = words.iter().position(is_program).filter(|_| setting.contains("archive-get"))?;
+    let (mut kept, mut is_kept) = (words[..=end].to_vec(), true);
+    for word in &words[end + 1..] {
+        let bare = word.trim_matches(['"', '\'']);
+        if let Some(option) = bare.strip_prefix("--") {
+            let option = option.trim_start_matches("no-").trim_start_matches("reset-");
+            is_kept = OPTIONS.iter().any(|it| option.starts_with(it))
+                || (option.starts_with("pg-version-force") && name != "info");
+        } else if bare == "archive-get" || bare.ends_with("%f") || bare.ends_with("%p") {
+            is_kept = false;
+        }
+        kept.extend(is_kept.then_some(word));
+    }
+    Some(kept.join(" ").replace("%%", "%"))
+}
+
+/// Splits a line as the shell does. Returns `None` if the line has several commands.
+fn words(line: &str) -> Option<Vec<&str>> {
+    let (mut words, mut start, mut quote, mut previous) = (Vec::new(), 0, None, ' ');
+    for (at, letter) in line.char_indices() {
+        let before = std::mem::replace(&mut previous, letter);
+        match (quote, letter) {
+            _ if before == '\\' && quote != Some('\'') => previous = ' ',
+            (None, '"' | '\'') => quote = Some(letter),
+            (Some(open), _) if open == letter => quote = None,
+            (None, '&') if before == '>' => {}
+            (None, ';' | '|' | '&') => return None,
+            (None, ' ' | '\t') => words.push(&line[std::mem::replace(&mut start, at + 1)..at]),
+            _ => {}
+        }
+    }
+    Some(words.into_iter().chain([&line[start..]]).filter(|it| !it.is_empty()).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_options_for_the_repository_are_kept_however_they_are_typed() {
+        for (setting, expected) in [
+            ("pgbackrest --stanza=a archive-get %f \"%p\"", "pgbackrest --stanza=a"),
+            ("pgbackrest --pg1-path /a --stanza  a archive-get %f %p", "pgbackrest --stanza a"),
+            ("pgbackrest archive-get --repo 2 %f --log-level-file off %p", "pgbackrest --repo 2"),
+            ("pgbackrest --no-archive-async --no-config archive-get", "pgbackrest --no-config"),
+            ("pgbackrest --pg1-path='/a --repo' archive-get %f %p >/a 2>&1", "pgbackrest"),
+            (
+                "env -u A B=/pgbackrest /bin/pgbackrest --config '/a  b;' archive-get %f %p",
+                "env -u A B=/pgbackrest /bin/pgbackrest --config '/a  b;'",
+            ),
+            (r"pgbackrest --config=/a\ 5%% archive-get %f %p", r"pgbackrest --config=/a\ 5%"),
+        ] {
+            assert_eq!(call(setting, "info").as_deref(), Some(expected), "{setting}");
+        }
+        for setting in ["cp /pgbackrest/%f %p", "pgbackrest archive-get %f %p || cp /a/%f %p"] {
+            assert_eq!(call(setting, "info"), None, "{setting}");
+        }
+    }
+}
