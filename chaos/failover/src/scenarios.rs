@@ -179,6 +179,7 @@ static ALL: &[Scenario] = &[
     scenario(39, "restore-pgbackrest", THREE, eras::restore::pgbackrest),
     scenario(40, "major-upgrade", THREE, eras::upgrade::and_back),
     scenario(40, "major-of-two", TWO, eras::upgrade::among_restores),
+    scenario(40, "major-of-one", ONE, eras::single::run),
     scenario(40, "major-alone", THREE, eras::upgrade::alone),
     scenario(50, "zones", THREE, sites::zones::named),
     scenario(50, "far-site", SIX, sites::far::stops_nothing),

@@ -65,7 +65,9 @@ impl Tool {
             format!("{environment} pgbackrest --config={} --stanza=main", config.display());
         Ok(Some(Tool {
             archive: format!("{program} archive-push %p"),
-            fetch: format!("{program} archive-get %f %p"),
+            fetch: format!(
+                "{program} --log-level-console warn --no-archive-async archive-get %f %p"
+            ),
             backup: format!("{program} stanza-create && {program} backup && {program} check"),
             restore: format!("{program} restore"),
         }))
@@ -236,7 +238,7 @@ mod tests {
     #[test]
     fn the_command_of_the_manual_accepts_only_a_new_or_equal_file() {
         let manual = fs::read_to_string(pgraft_servers::root().join("docs/BACKUPS.md")).unwrap();
-        let line = manual.lines().find_map(|it| it.strip_prefix("archive_command = ")).unwrap();
+        let line = manual.lines().find_map(|it| it.strip_prefix("    archive_command=")).unwrap();
         let line = line.trim_matches('\'').replace("/archive/%f", "kept").replace("%p", "wal");
         let folder = tempfile::tempdir().unwrap();
         let archives = |content| {

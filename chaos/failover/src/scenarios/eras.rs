@@ -2,24 +2,31 @@
 //! The table `marks` then shows which database the cluster has.
 
 pub(super) mod restore;
+pub(super) mod single;
 pub(super) mod sweep;
 pub(super) mod upgrade;
 
 use pgraft_servers::network::host;
 
 use super::backups::Tool;
-use super::{disks, require, require_words};
+use super::{disks, require, require_words, wal_record};
 use crate::cluster::{CALM_FAILOVER_AFTER, Cluster};
+use crate::timelines::{histories, names, parse_lsn};
 
 const MARKS: &str = "SELECT string_agg(mark, '' ORDER BY mark) FROM marks";
 const REFUSED: &str = "the command has failed";
+
+/// The server that gets the commands. At first, it is a standby if there is one.
+fn operator(cluster: &Cluster<'_>) -> u64 {
+    if cluster.members.contains_key(&2) { 2 } else { 1 }
+}
 
 /// Runs `pgraft failover` in a shell. Its output must have all the words.
 fn says(cluster: &mut Cluster<'_>, line: &str, words: &[&str]) -> Result<String, String> {
     cluster.event(line);
     let call = format!("timeout 600 pgraft --socket $PGDATA/pgraft.sock failover {line} 2>&1");
-    let said =
-        cluster.site.shell(&format!("{call} || echo {REFUSED}"), &cluster.members[&2].data_dir)?;
+    let data_dir = &cluster.members[&operator(cluster)].data_dir;
+    let said = cluster.site.shell(&format!("{call} || echo {REFUSED}"), data_dir)?;
     println!("   $ pgraft failover {line}\n   {}", said.replace('\n', "\n   "));
     require(words.contains(&REFUSED) || !said.contains(REFUSED), &said)?;
     words.iter().try_for_each(|it| require_words(&said, &[it])).map(|()| said)
@@ -90,6 +97,22 @@ fn all_have(cluster: &mut Cluster<'_>, marks: &str) -> Result<(), String> {
     })
 }
 
+/// An undo meets a database that does not start. The cluster then has these marks again, and the
+/// former database is repaired for the next undo.
+fn takes_undo_back(cluster: &mut Cluster<'_>, command: &str, marks: &str) -> Result<(), String> {
+    let in_shelves = |cluster: &mut Cluster<'_>, line: &str| {
+        let line = format!("for it in $PGDATA.pgraft-[0-9]*/global; do (cd $it; {line}); done");
+        cluster.servers().into_iter().try_for_each(|node| cluster.shell(node, &line).map(drop))
+    };
+    in_shelves(cluster, "[ ! -e pg_control ] || { mv pg_control whole; echo > pg_control; }")?;
+    let (node, undo) = (operator(cluster), format!("failover {command} --undo --lose-commits"));
+    let _command = cluster.begin_pgraft(node, &undo)?;
+    cluster.until("the start fails", |it| it.own(node).note.contains("pg_control"))?;
+    says(cluster, &format!("{command} --cancel"), &["the undo is canceled"])?;
+    all_have(cluster, marks)?;
+    in_shelves(cluster, "[ ! -e whole ] || mv whole pg_control")
+}
+
 /// Writes what no operation may set back.
 fn write_outside(cluster: &mut Cluster<'_>) -> Result<(), String> {
     on_primary(cluster, "SELECT pgraft_kv_put('key', 'kept')")?;
@@ -109,4 +132,30 @@ fn has_no_shelves(cluster: &mut Cluster<'_>) -> Result<(), String> {
             it.site.shell(find, &it.members[&node].pgdata).is_ok_and(|count| count.trim() == "1")
         })
     })
+}
+
+/// The plain archive gets each history file and each segment that leads to the present. The primary
+/// must know this without further WAL, or the next one would offer the same files again.
+fn has_whole_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let (primary, archive) = (cluster.settle()?, cluster.folder.join("archive"));
+    let end = cluster.sql(primary, &(wal_record(1) + "; SELECT pg_switch_wal()"))?;
+    let end = end.lines().last().unwrap_or_default();
+    let slot = "FROM pg_replication_slots WHERE slot_name = 'pgraft_archive'";
+    cluster.wait_for_sql(primary, &format!("SELECT restart_lsn >= '{end}' {slot}"), "t")?;
+    let (timeline, all) = (cluster.timeline(primary)?, histories(&archive)?);
+    if let Some(gap) = (2..=timeline).find(|it| !all.contains_key(it)) {
+        return Err(format!("the archive lacks the history of timeline {gap}"));
+    }
+    let bytes =
+        cluster.sql(primary, "SELECT pg_size_bytes(current_setting('wal_segment_size'))")?;
+    let (bytes, end) = bytes.parse::<u64>().ok().zip(parse_lsn(end)).ok_or("no position")?;
+    let path = (0..end.div_ceil(bytes)).map(|number| {
+        let owner = all[&timeline].iter().find(|it| it.1 / bytes > number);
+        format!("{:08X}{number:016X}", owner.map_or(timeline, |it| it.0))
+    });
+    let present = names(&archive);
+    let needed = Vec::from_iter(path.skip_while(|name| !present.contains(name)));
+    let is_whole = |name: &String| archive.join(name).metadata().is_ok_and(|it| it.len() == bytes);
+    let lacking = Vec::from_iter(needed.iter().filter(|name| !is_whole(name)));
+    require(!needed.is_empty() && lacking.is_empty(), &format!("the archive lacks {lacking:?}"))
 }

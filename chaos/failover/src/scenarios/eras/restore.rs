@@ -3,8 +3,8 @@
 use super::super::backups::Tool;
 use super::super::{require, wal_record};
 use super::{
-    MARKS, REFUSED, all_have, back_up, begin, check_outside, has_no_shelves, mark, on_primary,
-    says, write_outside,
+    MARKS, REFUSED, all_have, back_up, begin, check_outside, has_no_shelves, has_whole_archive,
+    mark, on_primary, operator, says, write_outside,
 };
 use crate::cluster::Cluster;
 
@@ -13,7 +13,7 @@ pub(super) fn shows(cluster: &mut Cluster<'_>, to: &str, marks: &str) -> Result<
     let said = says(cluster, &format!("restore --to {to}"), &["run: psql"])?;
     let psql = said.rsplit("run: ").next().and_then(|it| it.split([';', '\n']).next());
     let psql = psql.unwrap_or_default().to_owned();
-    let found = cluster.shell(2, &format!("{psql} -Atc \"{MARKS}\""))?;
+    let found = cluster.shell(operator(cluster), &format!("{psql} -Atc \"{MARKS}\""))?;
     require(found.trim() == marks, &format!("the restore has {found}, not {marks}")).map(|()| psql)
 }
 
@@ -32,6 +32,7 @@ pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
         says(cluster, &format!("restore --to {to} {from}"), &[REFUSED, why])?;
     }
     undoes_mistakes(cluster, &from)?;
+    has_whole_archive(cluster)?;
 
     // The next backup is newer than the first target, and is the only one for the second.
     let time = mark(cluster, "f")?;

@@ -12,7 +12,9 @@ use rand::RngExt as _;
 
 use super::super::backups::Tool;
 use super::super::{require, roles};
-use super::{MARKS, all_have, back_up, begin, has_no_shelves, mark, on_primary, upgrade};
+use super::{
+    MARKS, all_have, back_up, begin, has_no_shelves, has_whole_archive, mark, on_primary, upgrade,
+};
 use crate::cluster::Cluster;
 
 /// So many failures make a server give up a new database.
@@ -38,7 +40,7 @@ pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
         let servers = cluster.settle().map(|primary| roles(cluster, primary))?;
         let lists = [0, 1].map(|role| cluster.points_file(servers[role], "passed"));
         lists.iter().for_each(|file| drop(fs::remove_file(file)));
-        require(round(cluster, operation, None)?, "the operation fails without a fault")?;
+        round(cluster, operation, None)?;
         for (role, text) in lists.iter().flat_map(fs::read_to_string).enumerate() {
             // The names of all work for these operations end alike.
             for point in text.lines().filter(|it| it.contains(" database: ")) {
@@ -67,15 +69,22 @@ pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
         println!("   {case}: {} strikes; carried out: {is_done}", cluster.strikes(node));
         struck += cluster.strikes(node).min(1);
         cluster.disarm(node);
+        let _absent = fs::remove_file(cluster.points_file(node, "struck"));
     }
     cluster.note(format!("{} of {known} points, {struck} faults", points.len()));
+    has_whole_archive(cluster)?;
     require(struck > points.len(), "too many points were not reached")
 }
 
 /// Upgrades or restores, and undoes it. Returns whether the cluster had the new database.
 fn round(cluster: &mut Cluster<'_>, upgrade: Option<&str>, mut cut: Cut) -> Result<bool, String> {
     on_primary(cluster, "DELETE FROM marks")?;
-    let mut drive = |cluster: &mut Cluster<'_>, words: &str| drive(cluster, words, &mut cut);
+    let mut drive = |cluster: &mut Cluster<'_>, words: &str| {
+        let has_succeeded = drive(cluster, words, &mut cut)?;
+        let has_fault = (1..=3).any(|node| cluster.strikes(node) > 0);
+        require(has_succeeded || has_fault, &format!("{words} fails without a fault"))?;
+        Ok::<_, String>(has_succeeded)
+    };
     let is_new = |it: &mut Cluster<'_>| {
         Ok::<_, String>(upgrade::is_upgraded(it)? || on_primary(it, MARKS)? == "a")
     };
@@ -86,16 +95,19 @@ fn round(cluster: &mut Cluster<'_>, upgrade: Option<&str>, mut cut: Cut) -> Resu
     let mut has_succeeded = drive(cluster, upgrade.unwrap_or(&restore))?;
     if upgrade.is_none() {
         has_succeeded = drive(cluster, "restore --accept")?;
-        drive(cluster, "restore --cancel")?;
+        if !has_succeeded {
+            drive(cluster, "restore --cancel")?;
+        }
     }
     let is_done = is_new(cluster)?;
     require(is_done || !has_succeeded, "the command has reported a success in vain")?;
     all_have(cluster, if is_done && upgrade.is_none() { "a" } else { "ab" })?;
+    let command = upgrade.map_or("restore", |_| "upgrade");
     for attempt in 0..=FAILURES + 1 {
         if is_new(cluster)? {
-            let undo = format!("{} --undo", upgrade.map_or("restore", |_| "upgrade"));
-            drive(cluster, &(undo + if attempt > 0 { " --lose-commits" } else { "" }))?;
-        } else if drive(cluster, "restore --finish")? {
+            let loss = if attempt > 0 { " --lose-commits" } else { "" };
+            drive(cluster, &format!("{command} --undo{loss}"))?;
+        } else if drive(cluster, &format!("{command} --finish"))? {
             break;
         }
     }

@@ -8,8 +8,8 @@ use pgraft_servers::network::host;
 use super::super::backups::{Tool, hold};
 use super::super::{pools, require, require_words, tools};
 use super::{
-    REFUSED, all_have, back_up, begin, check_outside, has_no_shelves, mark, on_primary, restore,
-    says, write_outside,
+    REFUSED, all_have, back_up, begin, check_outside, has_no_shelves, has_whole_archive, mark,
+    on_primary, restore, says, takes_undo_back, write_outside,
 };
 use crate::cluster::{Cluster, seconds};
 use crate::site::at;
@@ -116,8 +116,9 @@ pub(crate) fn among_restores(cluster: &mut Cluster<'_>) -> Result<(), String> {
     mark(cluster, "b")?;
     restore::shows(cluster, &format!("now {from}"), "ab")?;
     says(cluster, "restore --cancel", &[])?;
+    takes_undo_back(cluster, "upgrade", "ab")?;
     says(cluster, "upgrade --undo --lose-commits", &["lost: all commits since the upgrade"])?;
-    all_have(cluster, "a")
+    all_have(cluster, "a").and_then(|()| has_whole_archive(cluster))
 }
 
 /// The database has 100 MB, or 5 GB with `--full`.
