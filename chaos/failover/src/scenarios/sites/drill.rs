@@ -106,9 +106,10 @@ pub(crate) fn cut_line(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.cut(pairs(&EAST.servers, &[4, 5]), Packets::All)?;
     mark(cluster, a, "b")?;
     cluster.wait_for_sql(6, MARKS, "a b")?;
-    cluster.during(cluster.takeover_time(), "n6 prevents a take-over", |it| {
-        it.pgraft(4, TAKE_OVER).is_err_and(|said| said.contains("n6"))
-    })?;
+    refusal(cluster.wait("n6 prevents a take-over", |it| {
+        Some(it.pgraft(4, TAKE_OVER))
+            .filter(|it| it.as_ref().err().is_none_or(|it| it.contains("n6")))
+    })?)?;
     cluster.cut_line()?;
     mark(cluster, a, "lost")?;
     await_silence(cluster, 4)?;
