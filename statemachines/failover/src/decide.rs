@@ -179,7 +179,8 @@ fn successor(cluster: &Cluster) -> Option<(ServerId, Left)> {
     let best = fit.max_by_key(|(id, left)| {
         let wishes = [cluster.successor, cluster.preferred, Some(cluster.primary)];
         // A server whose promotion has failed must not win again and again.
-        let has_failed = *id == cluster.primary && left.position.timeline < cluster.timeline;
+        let has_tried = *id == cluster.primary && cluster.sites.replaced.is_none();
+        let has_failed = has_tried && left.position.timeline < cluster.timeline;
         let is_near = cluster.site_of(*id) == cluster.site_of(cluster.primary);
         (left.position, !has_failed, wishes.map(|wish| wish == Some(*id)), is_near, Reverse(*id))
     })?;

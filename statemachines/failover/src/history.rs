@@ -115,3 +115,13 @@ pub(crate) fn note_end_of_trial(plan: &Plan) {
         VERSIONS.put(plan.newest, &Version { rejection: plan.failure.clone(), ..version });
     }
 }
+
+/// A site that a take-over has replaced can accept other settings under the next numbers. So the
+/// accepted settings get a number beyond these, and its servers see them as new when they return.
+pub(crate) fn skip_versions(time_ms: u64, plan: &mut Plan) {
+    let settings = VERSIONS.get(plan.accepted).unwrap_or_default().settings;
+    plan.newest += VERSIONS_MAX / 2;
+    (plan.accepted, plan.failure) = (plan.newest, None);
+    let author = "a take-over".to_owned();
+    VERSIONS.put(plan.newest, &Version { time_ms, author, settings, rejection: None });
+}

@@ -77,6 +77,9 @@ impl Machine for Failover {
         let before = CLUSTER.get().map(|it| Cluster { eras, sites, ..it });
         let mut plan = PLAN.get().unwrap_or_default();
         let (cluster, was_trying) = (decide(before.clone(), command.clone())?, plan.is_trying());
+        let has_taken_over = before
+            .as_ref()
+            .is_some_and(|it| it.sites.generation.rank() != cluster.sites.generation.rank());
         if let Some(before) = before.filter(|before| before.epoch != cluster.epoch) {
             history::note_appointment(ctx.time_ms, &before, &command, &cluster);
             plan.on_appointment(before.primary, cluster.primary);
@@ -87,6 +90,9 @@ impl Machine for Failover {
         }
         if was_trying && !plan.is_trying() {
             history::note_end_of_trial(&plan);
+        }
+        if has_taken_over {
+            history::skip_versions(ctx.time_ms, &mut plan);
         }
         CLUSTER.put(&cluster);
         ERAS.put(&cluster.eras);

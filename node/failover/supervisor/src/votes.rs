@@ -67,7 +67,8 @@ pub fn next(cluster: &Cluster, nodes: &[Node]) -> Option<Change> {
         let reached = reached.count() - usize::from(it.is_reached);
         count > wanted.len().min(ENOUGH) && 2 * reached > count - 1
     });
-    let promotion = nodes.iter().find(|it| wanted.contains(&it.id) && !it.votes && it.is_reached);
+    let lacking = nodes.iter().filter(|it| wanted.contains(&it.id) && !it.votes && it.is_reached);
+    let promotion = lacking.min_by_key(|it| it.id != cluster.primary);
     let (demotion, promotion) =
         (demotion.map(|it| Change::Demote(it.id)), promotion.map(|it| Change::Promote(it.id)));
     // They take turns, because with an even number a cut can leave neither site a majority.

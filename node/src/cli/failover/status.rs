@@ -23,7 +23,13 @@ pub(super) fn text(overview: &Overview) -> String {
     let mut list = |title: &str, items: &[String]| {
         lines.extend((!items.is_empty()).then(|| format!("{title:17}{}", items.join(", "))));
     };
-    list("survives loss of", &overview.survives);
+    let mut survives = overview.survives.clone();
+    let is_zone = |loss: &String| loss.starts_with("zone ");
+    if !overview.does_not_survive.iter().any(is_zone) {
+        survives.iter_mut().filter(|it| is_zone(it)).for_each(|it| *it = "any zone".to_owned());
+        survives.dedup();
+    }
+    list("survives loss of", &survives);
     let others = if overview.survives.is_empty() { "stops at loss of" } else { "but not of" };
     list(others, &overview.does_not_survive);
     list("without a site", &overview.unplaced);

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Duties, SECOND};
 use crate::link::status::{self, COMMAND_LIMIT};
+use crate::node::REQUEST_LIMIT;
 use crate::trouble::Result;
 
 /// The members in a report; `None` while one of them changes its role.
@@ -44,6 +45,11 @@ pub(super) async fn adjust(server: &Duties) -> Result<()> {
             Some(Change::Demote(id)) => (id, Command::Demote { id }, "loses its vote"),
             None => break,
         };
+        // A leader that loses its vote would choose any successor, also one that is next in line.
+        if id == report.leader_id && report.voters().any(|it| it.id == report.node_id) {
+            let transfer = Op::Transfer { to: report.node_id };
+            server.node.connect().await?.ask(transfer, REQUEST_LIMIT).await?;
+        }
         if !server.node.change_members(&command).await? {
             tracing::info!("upgrading the machine membership, which cannot demote a node yet");
             return upgrade(server, &server.options.membership_upgrade).await;
