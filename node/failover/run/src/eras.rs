@@ -12,7 +12,7 @@ mod restore;
 pub(crate) mod times;
 pub(crate) mod upgrade;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -45,6 +45,8 @@ pub(crate) struct Workshop {
     /// For the status.
     doing: RefCell<String>,
     shelves: RefCell<Vec<u64>>,
+    /// An upgrade's number and its `pg_upgrade`. To make this command runs many programs.
+    prepared: Cell<Option<(u64, Command)>>,
     /// Held by the work that uses [`Workshop::side`].
     turn: Mutex<()>,
 }
@@ -53,8 +55,8 @@ builds_on!(Workshop, gateway: Gateway);
 
 impl Workshop {
     pub(crate) fn new(gateway: Gateway) -> Workshop {
-        let (doing, shelves, turn) = Default::default();
-        Workshop { gateway, doing, shelves, turn }
+        let (doing, shelves, prepared, turn) = Default::default();
+        Workshop { gateway, doing, shelves, prepared, turn }
     }
 
     pub(crate) fn shelves(&self) -> Vec<u64> {
@@ -194,7 +196,7 @@ async fn work(server: &Workshop, it: &Operation) {
     let result = match (&it.kind, it.stage) {
         (Kind::Upgrade { slots, .. }, Stage::Open) => upgrade::complete(server, slots).await,
         (Kind::Undo(_), _) | (_, Stage::Open) => Ok(()),
-        (Kind::Upgrade { .. }, _) => upgrade::create(server, &it.era).await.map(drop),
+        (Kind::Upgrade { links, .. }, _) => upgrade::prepare(server, &it.era, *links).await,
         (Kind::Restore { target, from }, _) => {
             restore::run(server, it, *target, from.as_deref()).await
         }

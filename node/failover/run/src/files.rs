@@ -178,6 +178,19 @@ pub(crate) fn rename(from: &Path, to: &Path) -> Result<()> {
     })
 }
 
+/// Like [`move_tree`] for each name in a folder, but the two folders are synced only once.
+#[track_caller]
+pub(crate) fn move_names(from: &Path, names: &[String], to: &Path) -> Result<()> {
+    for name in names {
+        let (from, to) = (from.join(name), to.join(name));
+        steps::file("move", &from, || {
+            let is_moved = !to.is_dir() && fs::rename(&from, &to).is_ok();
+            if is_moved { Ok(()) } else { move_tree(&from, &to) }
+        })?;
+    }
+    sync(to).and_then(|()| sync(from))
+}
+
 /// Like [`rename`], also between disks. A folder is merged into one that exists, and a mount point
 /// is only emptied.
 #[track_caller]
@@ -195,8 +208,8 @@ pub(crate) fn move_tree(from: &Path, to: &Path) -> Result<()> {
         }
         if is_folder(from) {
             private_folder(to)?;
-            let names = names(from)?.into_iter().filter(|name| name != LOST);
-            names.into_iter().try_for_each(|name| move_tree(&from.join(&name), &to.join(name)))?;
+            let names = Vec::from_iter(names(from)?.into_iter().filter(|name| name != LOST));
+            move_names(from, &names, to)?;
         } else {
             replace(to, |fresh| copy_tree(from, fresh))?;
         }

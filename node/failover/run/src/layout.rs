@@ -138,7 +138,7 @@ impl Layout {
         for (folder, names) in self.parts()?.into_iter().filter(|(_, names)| !names.is_empty()) {
             let old = old_folder(folder);
             files::private_folder(&old)?;
-            names.iter().try_for_each(|it| files::move_tree(&folder.join(it), &old.join(it)))?;
+            files::move_names(folder, &names, &old)?;
             tracing::info!("the old files are in {}", old.display());
         }
         let old = old_folder(&self.pgdata);

@@ -116,8 +116,23 @@ fn quoted(options: &[String]) -> String {
         .fold(words.join(" "), |text, it| text.replace(*it, &format!("\\{it}")))
 }
 
+/// Does all that needs no stop of the primary.
+pub(super) async fn prepare(server: &Workshop, era: &Era, links: bool) -> Result<()> {
+    create(server, era).await?;
+    server.prepared.set(Some((era.number, command(server, era, links, None).await?)));
+    Ok(())
+}
+
+/// The command for the stopped primary. It is made again if `pgraft run` has restarted meanwhile.
+pub(crate) async fn prepared(server: &Workshop, era: &Era, links: bool) -> Result<Command> {
+    match server.prepared.take() {
+        Some((number, command)) if number == era.number => Ok(command),
+        _ => command(server, era, links, None).await,
+    }
+}
+
 /// The command `pg_upgrade`. `live_port` is that of the old server if it runs.
-pub(crate) async fn command(
+pub(super) async fn command(
     server: &Workshop,
     era: &Era,
     links: bool,

@@ -64,7 +64,7 @@ pub(super) async fn convert(server: &Jobs) -> Result<u64> {
     }
     server.tell("running pg_upgrade");
     let shelf = layout::shelf(&options.pgdata, it.era.number);
-    let mut command = upgrade::command(server, &it.era, links, None).await?;
+    let mut command = upgrade::prepared(server, &it.era, links).await?;
     let show = |line: &str| drop(server.progress.replace(format!("pg_upgrade: {line}")));
     let (new, began) = (Programs::at(it.era.bindir.as_ref()).await?, Instant::now());
     upgrade::run(server.as_writer(&mut command), shelf.clone(), show).await?;
