@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Cluster, ServerId};
+use crate::{Cluster, ServerId};
 
 /// Maximum length of the name of a site or a zone.
 pub const PLACE_BYTES_MAX: usize = 64;

@@ -26,8 +26,8 @@ pub fn upgrade() -> Vec<Op> {
     after_upload(newest, &changes, false)
 }
 
-/// The same for the machine `membership`, whose earlier versions cannot demote a node. It needs only
-/// a majority, because the node that is to be demoted may be cut off.
+/// The same for the machine `membership`, whose earlier versions cannot demote a node. It needs
+/// only a majority, because the node that is to be demoted may be cut off.
 pub fn membership_upgrade() -> Vec<Op> {
     let is_it = |it: &&pgraft_bundle::Module| it.name == MEMBERSHIP;
     let newest = pgraft_bundle::modules().iter().find(is_it).expect("it is built in");

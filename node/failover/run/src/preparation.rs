@@ -18,12 +18,13 @@ use crate::config::{Configuration, writing};
 use crate::duties::Duties;
 use crate::eras::Workshop;
 use crate::gate::{Entrances, Gateway};
+use crate::generation::Stage;
 use crate::hub::{Errands, Hub, NS_PER_MS, Surroundings};
 use crate::jobs::Jobs;
 use crate::link::{Links, local};
 use crate::options::Options;
 use crate::postgres::programs::Programs;
-use crate::postgres::{children, family, recovery};
+use crate::postgres::{children, family, logical, recovery};
 use crate::trouble::{At, Result, Trouble, refuse};
 use crate::{directory, files, generation, layout, notes, shelves};
 
@@ -81,6 +82,9 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Jobs, List
         refuse(format!("the gate cannot listen at {address}: {error}; set --gate-address"))
     })?;
 
+    if record.as_ref().is_some_and(|it| it.stage != Stage::Closed) {
+        logical::drop_following(&options.pgdata)?;
+    }
     files::private_folder(&folder.join(local::FOLDER))?;
     let sockets = plain_path(&folder)?;
     let control = control::socket_in(&options.data_dir);

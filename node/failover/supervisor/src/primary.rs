@@ -108,8 +108,8 @@ impl Primary {
         Offer { epoch: cluster.epoch, ms, released: self.loans.released, waiting }
     }
 
-    /// A copy with fresh reads must show no commit that can vanish, and no copy should need a rewind
-    /// after a failover. A server without a role gets all WAL, because the quorum may need it.
+    /// A copy with fresh reads must show no commit that can vanish, and no copy should need a
+    /// rewind after a failover. A server without a role gets all WAL: the quorum may need it.
     pub(crate) fn may_send(&self, cluster: &Cluster, to: ServerId, lsn: u64) -> bool {
         let reads = self.standbys.get(&to).is_some_and(|it| it.early.is_some());
         let waits = (reads && is_copy(cluster, to)) || cluster.is_copy(to);

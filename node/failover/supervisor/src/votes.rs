@@ -35,8 +35,9 @@ fn can_be_spared(cluster: &Cluster, id: ServerId) -> bool {
         return cluster.is_copy(id)
             && (!site.is_empty() || cluster.sites.joined_as_copies.contains(&id));
     }
-    let voters = cluster.rule.voters.iter().chain(&cluster.wanted_voters);
-    cluster.is_elsewhere(id) && voters.map(|voter| cluster.site_of(*voter)).all(|it| it != site)
+    // With voters at several sites, a witness at a further one decides which of them goes on.
+    let mut voters = cluster.rule.voters.iter().chain(&cluster.wanted_voters);
+    cluster.is_elsewhere(id) && !voters.any(|voter| cluster.is_elsewhere(*voter))
 }
 
 /// The nodes that should vote. A learner of which the failover knows nothing is left alone.
@@ -45,7 +46,7 @@ pub fn wanted(cluster: &Cluster, nodes: &[Node]) -> BTreeSet<ServerId> {
     let nodes = nodes.iter().filter(|it| it.votes || is_known(it.id));
     let (mut spare, needed): (Vec<&Node>, _) = nodes.partition(|it| can_be_spared(cluster, it.id));
     let mut wanted = BTreeSet::from_iter(needed.iter().map(|it| it.id));
-    spare.sort_by_key(|it| (cluster.is_elsewhere(it.id), !it.votes, !it.is_reached));
+    spare.sort_by_key(|it| (cluster.is_elsewhere(it.id), !it.is_reached, !it.votes));
     for Node { id, .. } in spare {
         // A far node may break a tie between two at home, but must never outvote them.
         if wanted.len() == ENOUGH - 1 || (wanted.len() < ENOUGH && !cluster.is_elsewhere(*id)) {

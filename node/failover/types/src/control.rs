@@ -194,8 +194,8 @@ pub struct Server {
     pub position: Option<u64>,
     /// The bytes of the primary's WAL that it has not replayed. `None` without a primary.
     pub lag_bytes: Option<u64>,
-    /// The age of the oldest WAL that it has not replayed. On a standby that hears no primary, it is
-    /// at least the time since the last pulse.
+    /// The age of the oldest WAL that it has not replayed. On a standby that hears no primary, it
+    /// is at least the time since the last pulse.
     pub lag_seconds: Option<u64>,
     /// On the primary: the lag of each other server, also of one that is cut off.
     pub standbys: Vec<Lag>,

@@ -107,6 +107,8 @@ pub(crate) fn sample_servers() -> Overview {
         fresh: Some(true),
         fresh_delay_us: Some(500_000),
         lag_bytes: Some(if id == 1 { 52_000 } else { 0 }),
+        lag_seconds: Some(u64::from(id == 1)),
+        standbys: vec![control::Lag { name: "node4".to_owned(), ..control::Lag::default() }],
         ..control::Server::default()
     };
     Overview {

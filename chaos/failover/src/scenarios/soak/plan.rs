@@ -26,7 +26,7 @@ pub(super) enum Kind {
     CutOneWay,
     LosePackets,
     SlowLink,
-    /// The line between the sites gets longer or slower. Without sites, the server gets such a line.
+    /// The line between the sites gets longer or slower. Without sites, one server gets it.
     Distance,
     CutLine,
     /// A planned move to the other site.

@@ -285,8 +285,12 @@ pub(super) async fn restart(server: &Jobs, name: &str) -> Result<Response> {
 /// The status, in which no pending restart is missing. It is refused if a restart would fail.
 pub(super) async fn pending(server: &'static Jobs) -> Result<Response> {
     plan(server).await?;
+    let cluster = server.keeper().cluster().cloned();
+    // A far copy restarts last, and is then checked again.
+    let is_far =
+        |name: &str| cluster.iter().any(|it| id_of(it, name).is_ok_and(|id| it.is_far(id)));
     for (name, rows) in ask_all(server).await {
-        if let Some(it) = rows.iter().find(|it| it.name == RESTART) {
+        if let Some(it) = rows.iter().find(|it| it.name == RESTART && !is_far(&name)) {
             return passing(format!("a restart of {name} would fail: {}", it.source));
         }
     }

@@ -20,6 +20,7 @@ use crate::generation::{self, Stage};
 use crate::jobs::Jobs;
 use crate::link::protocol::{Legacy, Purpose, Reply, dial};
 use crate::node::REQUEST_LIMIT;
+use crate::postgres::logical;
 use crate::scope::{aside, in_time};
 use crate::trouble::{At, Result, passing};
 use crate::{files, sql, transactions};
@@ -62,9 +63,16 @@ type Survey = BTreeMap<ServerId, (Status, Legacy)>;
 /// The servers that answer.
 async fn survey(server: &'static Jobs, cluster: &Cluster) -> Result<Survey> {
     let servers = status::all(server, status::COMMAND_LIMIT).await.servers;
-    if let Some(it) = servers.iter().find(|it| it.id == cluster.primary && it.listens) {
-        let Status { name, note, .. } = it;
-        return passing(format!("the primary {name} still runs, although {note}; stop it first"));
+    // Each of these could be a primary, or have the most WAL.
+    let is_unclear =
+        |it: &&Status| it.listens || (it.complete && it.running && it.position.is_none());
+    if let Some(Status { name, note, .. }) =
+        servers.iter().filter(|it| !cluster.sites.delays.contains_key(&it.id)).find(is_unclear)
+    {
+        return passing(format!(
+            "nothing was changed: {name} runs, but has not said how much WAL it has ({note}); try \
+             again, or stop it to go on without it"
+        ));
     }
     let mut servers = BTreeMap::from_iter(servers.into_iter().map(|it| (it.id, it)));
     servers.retain(|_, it| it.role != Role::Unknown);
@@ -96,9 +104,17 @@ pub(super) async fn take_over(server: &'static Jobs, lose_commits: bool) -> Resu
         (None, Some(known)) => known,
     };
     let all = survey(server, &cluster).await?;
+    // A line that fails in a move can leave the new site with a primary that never opens.
+    let is_stranded = |it: &Status| it.role == Role::Primary && !it.open;
+    let has_own_primary = all.get(&cluster.primary).is_some_and(|(it, _)| is_stranded(it))
+        && cluster.site_of(cluster.primary) == cluster.site_of(own);
     let estate = |(status, legacy): &(Status, Legacy)| Estate {
-        knows_primary: matches!(status.role, Role::Primary | Role::Promoting | Role::Abandoned)
-            || legacy.last_pulse.is_some_and(|(_, ms)| ms < cluster.failover_after_ms.into()),
+        knows_primary: match status.role {
+            Role::Primary => !(has_own_primary && status.id == cluster.primary),
+            Role::Promoting | Role::Abandoned => true,
+            _ if has_own_primary => false,
+            _ => legacy.last_pulse.is_some_and(|(_, ms)| ms < cluster.failover_after_ms.into()),
+        },
         end: end_of(status).filter(|_| status.complete),
         is_fit: status.fit,
         applied: legacy.applied,
@@ -163,10 +179,22 @@ fn loss(server: &Jobs, cluster: &Cluster, all: &Survey, plan: &Plan) -> String {
         format!("last pulse       {}", ago(pulses().map(|it| it.1).min())),
         format!("keys as of       {}", ago(all[&plan.founder].1.keys_age_ms)),
         format!(
-            "lost             {missing} bytes of WAL for certain, and all commits after the last pulse"
+            "lost             {missing} bytes of WAL for certain, and all commits after the last \
+             pulse"
         ),
         format!("can still commit {}, until the sites meet again", names(server, others)),
     ];
+    let has_said = |id: &ServerId| all.get(id).is_some_and(|(it, _)| end_of(it).is_some());
+    let silent = admitted
+        .iter()
+        .copied()
+        .filter(|id| !has_said(id) && !cluster.sites.delays.contains_key(id));
+    let silent = Some(names(server, silent)).filter(|it| !it.is_empty());
+    lines.extend(silent.map(|it| format!("may have more    {it}; start them first, if you can")));
+    let slots = logical::following(&server.options.pgdata).unwrap_or_default().join(", ");
+    if !slots.is_empty() {
+        lines.push(format!("lost slots       {slots}; their subscribers need a new copy"));
+    }
     let further = all.values().filter(|(it, _)| it.complete && end_of(it) > end_of(best));
     let further = further.filter(|(it, _)| !admitted.contains(&it.id));
     lines.extend(further.map(|(it, _)| {

@@ -264,8 +264,8 @@ pub(crate) async fn dial(server: &Links, to: ServerId, purpose: Purpose) -> Resu
     dial_noting(server, to, purpose, &Cell::default()).await
 }
 
-/// Like [`dial`]. `round_trip` is set when the gate has accepted the connection. That tells a server
-/// which refuses, is slow or is far away from one that may be gone.
+/// Like [`dial`]. `round_trip` is set when the gate has accepted the connection. That tells a
+/// server which refuses, is slow or is far away from one that may be gone.
 pub(super) async fn dial_noting(
     server: &Links,
     to: ServerId,

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Cluster, ServerId};
 use pgraft_run_types::control::{Overview, Role, Server as Status};
 use pgraft_supervisor::restart::Seen;
 use tokio::task::JoinSet;
@@ -57,7 +57,10 @@ pub(crate) async fn gather(
     let (mut asked, own_id) = (JoinSet::new(), server.keeper().id());
     let cluster = server.keeper().cluster().cloned();
     for id in cluster.iter().flat_map(|it| it.members.keys()).filter(|id| Some(**id) != own_id) {
-        let limit = if server.keeper().is_far(*id) { ANSWER_LIMIT } else { limit };
+        let is_neighbour =
+            |it: &Cluster| own_id.is_some_and(|own| it.site_of(own) == it.site_of(*id));
+        let is_far = cluster.as_ref().is_some_and(|it| it.is_far(*id) && !is_neighbour(it));
+        let limit = if is_far { ANSWER_LIMIT } else { limit };
         asked.spawn_local(ask(server, *id, limit));
     }
     let mut servers = asked.join_all().await;

@@ -42,6 +42,27 @@ pub(crate) fn mark_as_copies(pgdata: &Path) -> Result<()> {
     Ok(())
 }
 
+/// The names of the slots that follow the primary.
+pub(crate) fn following(pgdata: &Path) -> Result<Vec<String>> {
+    let folder = pgdata.join("pg_replslot");
+    let follows = |state: Vec<u8>| state.len() == STATE_BYTES && state[FAILOVER] == 1;
+    let mut names = files::names(&folder)?;
+    names.retain(|name| fs::read(folder.join(name).join("state")).is_ok_and(follows));
+    Ok(names)
+}
+
+/// After a take-over, a subscriber can have a later position than the new primary, and would skip
+/// its commits up to there without an error. PostgreSQL must not run.
+pub(crate) fn drop_following(pgdata: &Path) -> Result<()> {
+    following(pgdata)?.iter().try_for_each(|name| {
+        tracing::warn!("dropping the slot {name}, whose subscriber can be ahead of this server");
+        // PostgreSQL removes the remains of a folder with this suffix.
+        let folder = pgdata.join("pg_replslot").join(name);
+        let remains = files::with_suffix(&folder, ".tmp");
+        files::remove(&remains).and_then(|()| files::rename(&folder, &remains))
+    })
+}
+
 /// `None` if the slot needs no change, or has an unknown format.
 fn as_copy(mut state: Vec<u8>) -> Option<Vec<u8>> {
     let checksum = |state: &[u8]| crc32c::crc32c(&state[VERSION..]).to_ne_bytes();
