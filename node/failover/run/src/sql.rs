@@ -19,6 +19,7 @@ use crate::scope::{self, in_time};
 use crate::trouble::{Result, Trouble, passing};
 
 pub(crate) const SLOT_PREFIX: &str = "pgraft_";
+const SLOTS_WORK: &str = "the creation of the standbys' slots";
 /// The slot that keeps the WAL which the archive may lack.
 pub(crate) const ARCHIVE_SLOT: &str = "pgraft_archive";
 /// A commit that changes nothing, and does not wait for the standby that asks for it.
@@ -236,26 +237,32 @@ pub(crate) fn remove_slots(pgdata: &Path, keeps_archive: bool) -> Result<()> {
 /// Makes sure that exactly the other registered servers have slots. A failure is only reported,
 /// so it stops no standby that has its slot. This needs no database, and waits for no lock.
 pub(crate) async fn keep_slots(server: &Hub) {
-    const WORK: &str = "the creation of the standbys' slots";
-    let Some(instance) = server.instance() else { return };
-    let _turn = instance.slots.lock().await;
-    let wanted: Vec<String> = {
-        let keeper = server.keeper();
-        let members = keeper.cluster().into_iter().flat_map(|cluster| cluster.members.keys());
-        members.filter(|id| Some(**id) != keeper.id()).map(|id| slot(*id)).collect()
-    };
-    let present = slots(&server.options.pgdata).unwrap_or_default();
-    let drops = present.iter().filter(|name| *name != ARCHIVE_SLOT && !wanted.contains(name));
-    let drops = drops.map(|name| format!("DROP_REPLICATION_SLOT {name}"));
-    let creations = wanted.iter().filter(|name| !present.contains(name));
-    let creations =
-        creations.map(|it| format!("CREATE_REPLICATION_SLOT {it} PHYSICAL RESERVE_WAL"));
+    let cluster = server.keeper().cluster().cloned();
+    let mut ids = Vec::from_iter(cluster.into_iter().flat_map(|it| it.members.into_keys()));
+    ids.retain(|id| Some(*id) != server.keeper().id());
+    ids.sort_by_key(|id| !server.keeper().is_voter(*id));
+    let wanted = Vec::from_iter(ids.into_iter().map(slot));
+    let mut unwanted = slots(&server.options.pgdata).unwrap_or_default();
+    unwanted.retain(|name| name != ARCHIVE_SLOT && !wanted.contains(name));
+    let (drops, creations) =
+        (unwanted.iter().map(|it| (it, false)), wanted.iter().map(|it| (it, true)));
     let mut result = Ok(());
-    for command in drops.chain(creations) {
-        let done = in_time(LOGIN_LIMIT, scope::named(WORK, run_as(server, "true", &command))).await;
-        result = result.and(done.map(drop));
+    for (name, is_wanted) in drops.chain(creations) {
+        result = result.and(set_slot(server, name, is_wanted).await);
     }
-    server.tried(WORK, result);
+    server.tried(SLOTS_WORK, result);
+}
+
+/// Each slot has a turn of its own, so that writers do not wait for the slots of many copies.
+async fn set_slot(server: &Hub, name: &String, is_wanted: bool) -> Result<()> {
+    let Some(instance) = server.instance() else { return Ok(()) };
+    let _turn = instance.slots.lock().await;
+    let command = match (slots(&server.options.pgdata)?.contains(name), is_wanted) {
+        (false, true) => format!("CREATE_REPLICATION_SLOT {name} PHYSICAL RESERVE_WAL"),
+        (true, false) => format!("DROP_REPLICATION_SLOT {name}"),
+        _ => return Ok(()),
+    };
+    in_time(LOGIN_LIMIT, scope::named(SLOTS_WORK, run_as(server, "true", &command))).await.map(drop)
 }
 
 /// Prepares the slot of a server that connects. One that has passed its limit is renewed only now,
@@ -272,8 +279,11 @@ pub(crate) async fn prepare_slot(server: &Hub, id: ServerId) {
         const WORK: &str = "the renewal of a standby's slot";
         let renewal = scope::named(WORK, run(server, &statement));
         server.tried(WORK, timeout(RENEWAL_LIMIT, renewal).await.unwrap_or(Ok(())));
+        return keep_slots(server).await;
     }
-    keep_slots(server).await;
+    if let failed @ Err(_) = set_slot(server, &slot(id), true).await {
+        server.tried(SLOTS_WORK, failed);
+    }
 }
 
 /// The statements that make a physical slot keep the WAL from a position on, or none for 0. A slot

@@ -67,6 +67,7 @@ pub(super) fn problem(keeper: &Keeper, servers: &[Status]) -> Option<String> {
         Some(Role::Promoting) if note.is_empty() => format!("{name} is being promoted"),
         Some(Role::Promoting) => format!("{name} is being promoted: {note}"),
         Some(Role::Primary) if !note.starts_with(TOO_FEW) => format!("{name} is closed: {note}"),
+        Some(Role::Primary) if needed == 0 => format!("{name} is closed until its standbys answer"),
         Some(Role::Primary) => format!("{name} is closed until {needed} of its standbys answer"),
         _ if let Some(sign) = sign_of_life(keeper, servers) => sign,
         Some(Role::Unknown) if keeper.primary_end().is_some() => {
@@ -96,6 +97,9 @@ fn obstacle(keeper: &Keeper, cluster: &Cluster, servers: &[Status]) -> String {
         format!("{} {what}{}", keeper.name_of(*id), note.unwrap_or_default())
     };
     let whose = match needed {
+        0 if cluster.sites.replaced.is_some() => {
+            "its own position, because it has the most WAL".to_owned()
+        }
         0 => "its own position, because it has taken commits alone".to_owned(),
         _ => {
             format!("the positions of {} voters", voters.len() - needed)

@@ -133,7 +133,11 @@ impl Keeper {
             self.pool.prolong();
         }
         self.pool.pass(ms);
-        if self.last_pulse.is_some_and(|(end, _)| self.run.flushed >= end) {
+        // A primary without a quorum keeps its last WAL from the copies.
+        let is_copy = self.cluster.as_ref().zip(self.id).is_some_and(|(it, id)| it.is_copy(id));
+        let is_withheld =
+            is_copy && self.served.is_none_or(|(_, at_ms)| at_ms + 1_000 < self.now_ms);
+        if is_withheld || self.last_pulse.is_some_and(|(end, _)| self.run.flushed >= end) {
             self.health.stored();
         }
         if let Some(end) = if self.leads() { Some(self.run.flushed) } else { self.last_pulse() } {
