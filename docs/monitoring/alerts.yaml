@@ -137,7 +137,7 @@ groups:
           description: Run "pgraft failover status" on this server, and see its note and its log. It must reach the gate of the primary.
 
       - alert: PgraftStandbyBehind
-        expr: pgraft_failover_lag_bytes > 16 * 1024 * 1024
+        expr: pgraft_failover_lag_bytes > 16 * 1024 * 1024 unless on (job, instance) pgraft_failover_delay_seconds
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -6,6 +6,7 @@
 mod backups;
 mod barman;
 mod config;
+mod delayed;
 mod disks;
 mod doors;
 mod drift;
@@ -181,6 +182,7 @@ static ALL: &[Scenario] = &[
     scenario(40, "major-of-two", TWO, eras::upgrade::among_restores),
     scenario(40, "major-of-one", ONE, eras::single::run),
     scenario(40, "major-alone", THREE, eras::upgrade::alone),
+    scenario(41, "delayed", harsh(FOUR), delayed::run),
     scenario(50, "zones", THREE, sites::zones::named),
     scenario(50, "far-site", SIX, sites::far::stops_nothing),
     scenario(50, "far-status", SIX, sites::far::status),

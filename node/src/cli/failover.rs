@@ -1,5 +1,6 @@
 //! `pgraft failover`: sends a request to the control socket of `pgraft run`, and prints the answer.
 
+mod delay;
 mod eras;
 mod history;
 mod removal;
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
 use pgraft_run_types::control::{self, Request, Response};
+use pgraft_run_types::delay::Order;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -68,7 +70,16 @@ pub(super) enum Command {
         name: String,
         /// A voter counts for commits and can become the primary. A copy only follows the primary.
         role: Kind,
+        /// The copy replays nothing that is younger, for example 4h. 0 ends the delay. Without this
+        /// flag, a copy keeps its delay.
+        #[arg(long, value_name = "TIME", value_parser = delay::parse)]
+        delay: Option<u64>,
+        /// Accept that a shorter delay replays the WAL in between.
+        #[arg(long, requires = "delay")]
+        apply: bool,
     },
+    /// Hold the replay of a delayed standby, or advance it to a time. This needs no majority.
+    Replay(delay::Replay),
     /// Remove a server or a witness permanently. Its program ends, and its files are kept.
     ///
     /// A primary first hands over, and a voter first becomes a copy. If the command is
@@ -167,7 +178,14 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
         Command::Upgrade(arguments) => return eras::upgrade(connection, &arguments),
         Command::Pause => (Request::Pause, CHANGE_TIME),
         Command::Resume => (Request::Resume, CHANGE_TIME),
-        Command::Role { name, role } => {
+        Command::Role { role: Kind::Voter, delay: Some(_), .. } => {
+            return Err(Error::Other("only a copy can have a delay; write `copy`".to_owned()));
+        }
+        Command::Role { name, delay: Some(ms), apply, .. } => {
+            (Request::Delay { name, order: Order::Delay { ms, apply } }, JOB_TIME)
+        }
+        Command::Replay(arguments) => (arguments.request(), JOB_TIME),
+        Command::Role { name, role, .. } => {
             (Request::Role { name, is_voter: role == Kind::Voter }, CHANGE_TIME)
         }
         Command::Remove { name } => return removal::run(connection, &name),

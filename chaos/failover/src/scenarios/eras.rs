@@ -13,8 +13,8 @@ use super::{disks, require, require_words, wal_record};
 use crate::cluster::{CALM_FAILOVER_AFTER, Cluster};
 use crate::timelines::{histories, names, parse_lsn};
 
-const MARKS: &str = "SELECT string_agg(mark, '' ORDER BY mark) FROM marks";
-const REFUSED: &str = "the command has failed";
+pub(super) const MARKS: &str = "SELECT string_agg(mark, '' ORDER BY mark) FROM marks";
+pub(super) const REFUSED: &str = "the command has failed";
 
 /// The server that gets the commands. At first, it is a standby if there is one.
 fn operator(cluster: &Cluster<'_>) -> u64 {
@@ -22,7 +22,11 @@ fn operator(cluster: &Cluster<'_>) -> u64 {
 }
 
 /// Runs `pgraft failover` in a shell. Its output must have all the words.
-fn says(cluster: &mut Cluster<'_>, line: &str, words: &[&str]) -> Result<String, String> {
+pub(super) fn says(
+    cluster: &mut Cluster<'_>,
+    line: &str,
+    words: &[&str],
+) -> Result<String, String> {
     cluster.event(line);
     let call = format!("timeout 600 pgraft --socket $PGDATA/pgraft.sock failover {line} 2>&1");
     let data_dir = &cluster.members[&operator(cluster)].data_dir;
@@ -32,12 +36,12 @@ fn says(cluster: &mut Cluster<'_>, line: &str, words: &[&str]) -> Result<String,
     words.iter().try_for_each(|it| require_words(&said, &[it])).map(|()| said)
 }
 
-fn on_primary(cluster: &mut Cluster<'_>, sql: &str) -> Result<String, String> {
+pub(super) fn on_primary(cluster: &mut Cluster<'_>, sql: &str) -> Result<String, String> {
     cluster.settle().and_then(|primary| cluster.sql(primary, sql))
 }
 
 /// Returns a time after the commit.
-fn mark(cluster: &mut Cluster<'_>, mark: &str) -> Result<String, String> {
+pub(super) fn mark(cluster: &mut Cluster<'_>, mark: &str) -> Result<String, String> {
     on_primary(cluster, &format!("INSERT INTO marks VALUES ('{mark}')"))?;
     on_primary(cluster, "SELECT to_json(now()) #>> '{}'")
 }

@@ -2,6 +2,7 @@
 //!
 //! * `status`: what the servers do, and why there is no primary
 //! * `operator`: the commands that change something
+//! * `delay`: the commands for a delayed standby
 //! * `leaving`: the commands that take a server out of the cluster
 //! * `eras`, `progress`: the commands for a restore and a major upgrade
 //! * `sites`, `take_over`: the commands that move the cluster to another site
@@ -9,6 +10,7 @@
 //! * `settings`: the commands for the settings of the cluster, and for restarts
 
 mod advice;
+mod delay;
 mod eras;
 mod leaving;
 mod operator;
@@ -74,6 +76,7 @@ async fn respond(server: &'static Jobs, request: Request) -> Result<Response> {
         Request::Pause => operator::pause(server, true).await,
         Request::Resume => operator::pause(server, false).await,
         Request::Role { name, is_voter } => operator::role(server, &name, is_voter).await,
+        Request::Delay { name, order } => delay::respond(server, &name, order).await,
         Request::Prefer(name) => operator::prefer(server, name).await,
         Request::Force { name, lose_commits } => operator::force(server, &name, lose_commits).await,
         Request::Reinit(name) => operator::reinit(server, &name).await,

@@ -13,6 +13,8 @@ pub(crate) const READY: &str = "pgraft.ready";
 /// The folder for old content, if that cannot leave its disk.
 pub(crate) const OLD: &str = "pgraft.old";
 pub(crate) const WAL: &str = "pg_wal";
+/// The data directory is that of a delayed standby while this file exists.
+pub(crate) const SCHEDULE: &str = "pg_wal/pgraft.delayed/schedule";
 /// The file of a server that has left its cluster for good.
 pub(crate) const ABANDONED: &str = "pgraft.abandoned";
 

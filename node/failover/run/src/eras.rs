@@ -1,11 +1,13 @@
 //! The work for a restore or a major upgrade that runs beside the jobs. It changes only shelves.
 //!
 //! * `restore`, `backups`, `archive`, `pgbackrest`: recover a backup, and show it to the operator
+//! * `delayed`: uses a delayed standby instead of a backup
 //! * `times`: reads and writes times in the zone of the server's log
 //! * `upgrade`, `rehearsal`: run `pg_upgrade`, and find out beforehand whether it would work
 
 mod archive;
 mod backups;
+pub(crate) mod delayed;
 mod pgbackrest;
 pub(crate) mod rehearsal;
 mod restore;

@@ -87,6 +87,18 @@ pub(crate) fn overwrite(path: &Path, content: &[u8]) -> Result<()> {
     })
 }
 
+/// Writes into a file of a fixed length, which is created if necessary.
+#[track_caller]
+pub(crate) fn write_at(path: &Path, length: u64, offset: u64, content: &[u8]) -> Result<()> {
+    steps::file("write", path, || {
+        if !path.exists() {
+            replace(path, |fresh| File::create(fresh).and_then(|it| it.set_len(length)).at(fresh))?;
+        }
+        let file = File::options().write(true).open(path).at(path)?;
+        file.write_all_at(content, offset).and_then(|()| file.sync_data()).at(path)
+    })
+}
+
 /// Replaces the end of a file by zeros. A power cut can leave it shorter.
 #[track_caller]
 pub(crate) fn zero_from(path: &Path, offset: u64) -> Result<()> {

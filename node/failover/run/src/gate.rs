@@ -10,9 +10,11 @@
 //! * `lead`: the side of the primary
 //! * `counter`: tells PostgreSQL which commits it may acknowledge
 //! * `reads`: the read leases of standbys
+//! * `delay`: stores the WAL of a delayed standby, and releases it later
 //! * `fork`: gets a standby from a record that was cut off to the next timeline
 
 mod counter;
+pub(crate) mod delay;
 mod follow;
 mod fork;
 pub(crate) mod lead;
@@ -51,6 +53,8 @@ pub(crate) struct Gateway {
     receiver_of: Cell<Option<u32>>,
     /// The bytes that tools have fetched.
     fetched: Cell<u64>,
+    pub(crate) store: &'static delay::Store,
+    delayed: delay::Progress,
 }
 
 builds_on!(Gateway, duties: Duties);
@@ -69,8 +73,9 @@ pub(crate) struct Follower {
 
 impl Gateway {
     pub(crate) fn new(duties: Duties) -> Gateway {
-        let (followers, applied, has_receiver, receiver_of, fetched) = Default::default();
-        Gateway { duties, followers, applied, has_receiver, receiver_of, fetched }
+        let (followers, applied, has_receiver, receiver_of, fetched, delayed) = Default::default();
+        let store = Box::leak(Box::new(delay::Store::of(&duties.options.pgdata)));
+        Gateway { duties, followers, applied, has_receiver, receiver_of, fetched, store, delayed }
     }
 
     pub(crate) fn followers(&self) -> Ref<'_, BTreeMap<ServerId, Follower>> {
@@ -99,6 +104,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Gateway, entrances
     tasks.spawn_local(follow::hurry_replay(server));
     tasks.spawn_local(counter::count(server));
     tasks.spawn_local(reads::borrow(server));
+    tasks.spawn_local(delay::serve(server));
     tasks.spawn_local(follow::hear_pulses(server));
     tasks.spawn_local(follow::serve_receiver(server, entrances.receiver));
     tasks.spawn_local(follow::serve_tools(server, entrances.tools));

@@ -268,7 +268,8 @@ impl Hub {
 
     async fn store(&self, notes: Notes) {
         let folder = self.options.data_dir.join(FOLDER);
-        let write = scope::aside(move || notes::write(&folder, notes));
+        let is_delayed = self.keeper().delay_ms().is_some();
+        let write = scope::aside(move || notes::write_for(&folder, notes, is_delayed));
         let result = scope::named(Notes::DESCRIPTION, write).await;
         self.notify(Event::Stored(result.map_err(|trouble| trouble.to_string())));
     }

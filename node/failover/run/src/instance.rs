@@ -67,6 +67,10 @@ impl Instance {
         self.configured.get("port").parse().unwrap_or(0)
     }
 
+    pub(crate) fn sizes(&self) -> (u64, u64) {
+        (self.segment_bytes, self.page_bytes)
+    }
+
     pub(crate) fn reload(&self) {
         self.signal(Signal::HUP);
         self.reloads.set(self.reloads.get() + 1);

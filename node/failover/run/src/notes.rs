@@ -19,7 +19,8 @@ use crate::trouble::{At, Result, refuse};
 
 const NAME: &str = "notes";
 const FILE_BYTES: usize = 512;
-/// The second is written after the first era, because older programs must not use such a server.
+/// The second is written after the first era and during a delay, because older programs must not
+/// use such a server.
 const VERSIONS: [u32; 2] = [1, 2];
 
 #[derive(Deserialize, Serialize)]
@@ -103,8 +104,12 @@ pub(crate) fn read(folder: &Path) -> Result<Notes> {
 }
 
 pub(crate) fn write(folder: &Path, notes: Notes) -> Result<()> {
+    write_for(folder, notes, false)
+}
+
+pub(crate) fn write_for(folder: &Path, notes: Notes, is_delayed: bool) -> Result<()> {
     let file = File {
-        version: VERSIONS[usize::from(notes.era > 0 || notes.next_era.is_some())],
+        version: VERSIONS[usize::from(notes.era > 0 || notes.next_era.is_some() || is_delayed)],
         identity: notes.marker.identity,
         starts: notes.marker.starts,
         system: notes.system,

@@ -22,9 +22,11 @@
 //! | `turn` | when a primary steps back, and what its standbys are told |
 //! | `drift` | how a server with a defect gives way to an intact one |
 //! | `eras` | how a server changes its database in a restore or a major upgrade |
+//! | `delay` | how a delayed standby runs without a supervisor |
 //! | `failures` | what the status reports |
 
 mod agenda;
+mod delay;
 mod drift;
 mod eras;
 mod events;
@@ -95,6 +97,7 @@ pub struct Keeper {
     refill: Refill,
     turn: Turn,
     drift: Drift,
+    delay: delay::Delay,
     gap: eras::Gap,
     /// After the stop for a switchover, with the time at which PostgreSQL had ended.
     handed_over: Option<(HandedOver, u64)>,
@@ -154,6 +157,7 @@ impl Keeper {
             self.note_choice();
             self.judge_health();
             self.stop_if_due();
+            self.pursue_delay();
             self.pursue_goals();
             self.register();
         }
@@ -174,6 +178,7 @@ impl Keeper {
         self.orders.store = self.notes.begin_write(self.now_ms);
         let (answer, offer) = (self.run.effects.answer.take(), self.run.effects.offer.take());
         let mut effects = Effects { offer, ..self.run.effects.clone() };
+        effects.is_readable |= self.replays_late();
         if self.notes.has_stored_contents() {
             effects.answer = answer;
             self.orders.commands.extend(self.run.command.take());

@@ -45,6 +45,7 @@
 
 #![warn(missing_docs)]
 
+pub mod delay;
 pub mod directory;
 mod health;
 mod interface;

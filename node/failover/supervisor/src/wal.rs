@@ -13,6 +13,13 @@ impl Wal {
         self.0.last().copied().unwrap_or_default()
     }
 
+    /// The part before a position. The last timeline counts as endless.
+    pub fn until(&self, lsn: u64) -> Wal {
+        let place = self.0.partition_point(|end| end.lsn < lsn).min(self.0.len().saturating_sub(1));
+        let last = self.0.get(place).map(|end| Position { lsn, ..*end });
+        Wal(self.0[..place].iter().copied().chain(last).collect())
+    }
+
     /// The last position that both contain. This relies on each timeline having one content.
     pub fn shared_with(&self, other: &Wal) -> Position {
         let pairs = self.0.iter().zip(&other.0);

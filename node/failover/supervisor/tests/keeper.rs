@@ -118,3 +118,20 @@ fn no_backup_fills_a_server_while_a_former_database_is_kept() {
         assert_eq!(tell_until(keeper, Event::Asked(Goal::Reinit), fills), Some(expected));
     }
 }
+
+#[test]
+fn only_a_command_replaces_a_delayed_standby_whatever_the_machine_says() {
+    for (delay_ms, expected) in [(None, Some(Job::Rewind(0))), (Some(9), None)] {
+        let keeper = &mut start(Notes::default(), false);
+        tell(keeper, Event::Learned(News::Delayed(delay_ms)));
+        tell(keeper, machine(Cluster { epoch: 3, ..first() }));
+        let wal = Wal(vec![Position { lsn: 4, ..START }, Position { timeline: 2, lsn: 9 }]);
+        let pulse = Pulse { epoch: 3, wal, checkpointed: true, is_established: true };
+        let refills = |job: Job| matches!(job, Job::Rewind(_) | Job::Copy(_) | Job::Restore);
+        assert_eq!(tell_until(keeper, Event::Protocol(Input::Pulse(pulse)), refills), expected);
+        if delay_ms.is_some() {
+            assert!(keeper.replays_late() && keeper.step(0, Event::Tick).effects.is_readable);
+            assert_eq!(tell_until(keeper, Event::Asked(Goal::Reinit), refills), Some(Job::Copy(0)));
+        }
+    }
+}

@@ -54,6 +54,13 @@ pub enum Request {
         /// Whether it is to be a voter.
         is_voter: bool,
     },
+    /// Sets the delay of a copy, or moves its replay.
+    Delay {
+        /// The server.
+        name: String,
+        /// What it is to do.
+        order: crate::delay::Order,
+    },
     /// Names the server that is appointed if several are equally far.
     Prefer(Option<String>),
     /// Appoints a server although commits can be lost.
@@ -246,6 +253,8 @@ pub struct Server {
     pub certificate_expires: Option<i64>,
     /// The eras of which it has a record. `None` up to release 3509273.
     pub shelves: Option<Vec<u64>>,
+    /// `None` unless it is a delayed standby. Such a server is `fit` while it can store WAL.
+    pub delay: Option<crate::delay::Delay>,
     /// What its PostgreSQL has said when it was last asked.
     pub postgres: Postgres,
 }

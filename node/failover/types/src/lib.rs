@@ -8,5 +8,6 @@
 
 pub mod config;
 pub mod control;
+pub mod delay;
 pub mod eras;
 pub mod fence;

@@ -56,6 +56,11 @@ pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
     });
     let help = "WAL of the primary that this server has not replayed";
     all.extend(server.lag_bytes.map(|lag| gauge("pgraft_failover_lag_bytes", help, lag)));
+    let help = "The delay of this delayed standby";
+    let delay = server.delay.map(|it| it.ms / 1000);
+    all.extend(delay.map(|it| gauge("pgraft_failover_delay_seconds", help, it)));
+    let help = "1 while the replay of this delayed standby is held";
+    all.extend(server.delay.map(|it| gauge("pgraft_failover_replay_held", help, it.held)));
     let help = "1 while this standby with fresh_reads shows every acknowledged commit";
     all.extend(server.fresh.map(|fresh| gauge("pgraft_failover_fresh", help, fresh)));
     let help = "Time for which recent commits have waited for the replay on fresh standbys";

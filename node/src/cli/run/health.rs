@@ -34,7 +34,7 @@ impl Standbys {
     fn include(self, server: &Server) -> bool {
         let is_near = |max| server.lag_bytes.is_some_and(|lag| lag <= max);
         matches!(server.role, Role::Standby | Role::Waiting)
-            && (server.works() && server.fresh != Some(false))
+            && (server.works() && server.fresh != Some(false) && server.delay.is_none())
             && self.lag_max.is_none_or(is_near)
             && self.voter.is_none_or(|voter| voter == server.voter)
     }

@@ -154,8 +154,8 @@ impl Asked {
 
     /// Fails if a server answers, but does not work.
     fn check_working(&self) -> Result<()> {
-        let Some(it) = self.servers.iter().find(|it| it.role != Role::Unknown && !it.works())
-        else {
+        let counts = |it: &&Status| it.role != Role::Unknown && it.delay.is_none();
+        let Some(it) = self.servers.iter().filter(counts).find(|it| !it.works()) else {
             return Ok(());
         };
         passing(format!("{} must work first; {}", it.name, status::reason(it, it.failures)))
@@ -187,6 +187,15 @@ impl Asked {
 
     async fn ask_primary(&self, inquiry: Inquiry) -> Option<Findings> {
         Some(inquire(self.server, self.primary()?.id, inquiry).await)
+    }
+
+    /// Names the delayed standbys that will not get the next database of this founder.
+    fn left_behind(&self, founder: ServerId) -> Option<String> {
+        let delayed = self.servers.iter().filter(|it| it.delay.is_some() && it.id != founder);
+        listed(
+            "delayed standbys that keep their database until `reinit`",
+            delayed.map(|it| &it.name),
+        )
     }
 
     fn end_of_wal(&self) -> String {

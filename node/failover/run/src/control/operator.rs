@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pgraft_failover::{Cluster, Command, Position, ServerId};
 use pgraft_run_types::control::{Response, Role, Server as Status, lsn_text};
+use pgraft_run_types::delay;
 use pgraft_supervisor::keeper::{Goal, Keeper, Wish};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -184,6 +185,11 @@ pub(super) async fn role(server: &Jobs, name: &str, is_voter: bool) -> Result<Re
     let id = id_of(&cluster, name)?;
     if id == cluster.primary && !is_voter {
         return passing(format!("{name} is the primary; run `pgraft failover switch` first"));
+    }
+    if let Some(ms) = cluster.sites.delays.get(&id) {
+        let end = format!("`pgraft failover role {name} copy --delay 0` ends it");
+        let kept = format!("{name} keeps its delay of {}; {end}", delay::text(*ms));
+        return if is_voter { passing(kept) } else { done(kept, Some(name)) };
     }
     let (command, role) = match is_voter {
         true => (Command::MakeVoter(id), "voter"),

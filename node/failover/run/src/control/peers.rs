@@ -68,6 +68,10 @@ async fn answer(server: &Jobs, stream: TcpStream) -> Result<()> {
         Purpose::Era(inquiry) => Reply::Findings(rehearsal::answer(server, inquiry).await),
         Purpose::Legacy => Reply::Legacy(take_over::legacy(server).await),
         Purpose::Found(change) => reply_to(take_over::begin_founding(server, change).await),
+        Purpose::Delay(order) => {
+            let done = super::delay::carry_out(server, order).await;
+            done.map_or_else(|why| Reply::Refused(why.to_string()), Reply::Done)
+        }
         Purpose::Values => Reply::Values(inspection::everything(server).await),
         Purpose::Pause(at) => {
             pool::ask(server, at);

@@ -38,6 +38,25 @@ fn role_of(phase: Phase) -> Role {
 }
 
 pub(crate) fn own(server: &Jobs) -> Status {
+    let own = as_ordinary(server);
+    let Some(delay) = server.delay() else { return own };
+    let stored = server.store.schedule().map(|it| it.end()).filter(|it| it.lsn > 0);
+    let mut parts = server.delay_note();
+    parts.extend(Some(own.note).filter(|it| !it.is_empty()));
+    let replays = server.keeper().replays_late() && delay.replayed_us > 0;
+    Status {
+        delay: Some(delay),
+        timeline: stored.map(|it| it.timeline),
+        position: stored.map(|it| it.lsn),
+        blank: false,
+        complete: true,
+        fit: replays && server.delay_obstacle().is_none() && !server.keeper().awaits_reinit(),
+        note: parts.join("; "),
+        ..own
+    }
+}
+
+fn as_ordinary(server: &Jobs) -> Status {
     let keeper = server.keeper();
     let (role, ailments) = (role_of(keeper.phase()), keeper.ailments());
     let contents = keeper.contents();
@@ -104,7 +123,7 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
         _ if role == Role::Released => "its data directory is released, and only its node runs",
         _ if keeper.is_excluded() && keeper.supervisor().is_none() => Keeper::EXCLUDED,
         _ if !server.progress().is_empty() => "",
-        _ if keeper.is_outdated() => "it changes its database",
+        _ if keeper.changes_database() => "it changes its database",
         _ if notes.wish == Some(Wish::Reinit) => "it is to be replaced by a copy (reinit)",
         _ if keeper.passes_on() => "it has a defect, and is about to hand over to an intact server",
         _ if role == Role::Waiting && keeper.yields() && notes.failed_turns > 0 => {
@@ -120,7 +139,9 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
         }
         (Condition::Promoted, _) => "it was promoted without an appointment, and needs a copy",
         (Condition::Ruined, _) if role == Role::Waiting => "it needs a copy of the primary",
-        (_, Contents::Blank) => "it is new or restored, and has not caught up with a primary",
+        (_, Contents::Blank) if keeper.delay_ms().is_none() => {
+            "it is new or restored, and has not caught up with a primary"
+        }
         (_, Contents::Rewound(_)) => "it is rewound or copied, and has not caught up yet",
         _ if role == Role::Primary && !open && keeper.failures().next().is_none() => TOO_FEW,
         _ if keeper.shuts_clients_out() => {

@@ -54,7 +54,7 @@ pub(super) async fn watch(server: &Hub, inserted: &mut Position) -> Result<()> {
     };
     server.see(&instance, fact);
     if report.paused
-        && server.keeper().gate() != Gate::Closed
+        && (server.keeper().gate() != Gate::Closed || server.keeper().replays_late())
         && needs_higher_settings(server, &instance).await?
     {
         server.see(&instance, Fact::NeedsStart("the primary has a higher setting"));

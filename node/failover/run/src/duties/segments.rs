@@ -25,7 +25,7 @@ const INCOMING: &str = "pgraft.incoming";
 
 pub(super) async fn offer_if_asked(server: &Duties) -> Result<()> {
     // Before a run has begun, this server does not know its WAL.
-    let can_answer = server.keeper().supervisor().is_some() && server.is_asked_for_wal.take();
+    let can_answer = server.keeper().has_run() && server.is_asked_for_wal.take();
     let primary = server.keeper().cluster().map(|cluster| cluster.primary);
     match primary.filter(|primary| can_answer && Some(*primary) != server.keeper().id()) {
         Some(primary) => offer(server, primary).await,

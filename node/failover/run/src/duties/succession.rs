@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::{Duties, SECOND};
+use crate::directory::SCHEDULE;
 use crate::generation::{self, Record, Stage};
 use crate::link::status;
 use crate::postgres::timelines::Timelines;
@@ -33,7 +34,10 @@ pub(super) async fn keep_record(server: &'static Duties) {
         tracing::warn!("{}", record.text());
         server.learn(News::Joined(record.id));
         let newest = Timelines::of(&options.pgdata).newest().unwrap_or(0);
-        if record.stage == Stage::Joining && needs_copy(&record.former, newest, &record.generation)
+        let is_delayed = options.pgdata.join(SCHEDULE).exists();
+        if record.stage == Stage::Joining
+            && !is_delayed
+            && needs_copy(&record.former, newest, &record.generation)
         {
             server.tried("the order of a copy", server.ask(Goal::Reinit));
         }

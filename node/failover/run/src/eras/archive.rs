@@ -20,7 +20,7 @@ use crate::postgres::children::run_tool;
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::records::Reader;
 use crate::postgres::scan::{Cut, Finding, Search};
-use crate::postgres::timelines::Timelines;
+use crate::postgres::timelines::{Timelines, history_text};
 use crate::scope::aside;
 use crate::trouble::{At, Result, passing};
 
@@ -171,7 +171,7 @@ impl Archive<'_> {
 }
 
 /// Leaves exactly the WAL before a position, and returns its timeline.
-fn trim(shelf: &Path, marks: &Marks, path: &Wal, lsn: u64) -> Result<u32> {
+pub(super) fn trim(shelf: &Path, marks: &Marks, path: &Wal, lsn: u64) -> Result<u32> {
     let place = path.0.partition_point(|end| end.lsn < lsn);
     let (timeline, start) =
         (path.0[place].timeline, (lsn - 1) / marks.segment_bytes * marks.segment_bytes);
@@ -185,14 +185,8 @@ fn trim(shelf: &Path, marks: &Marks, path: &Wal, lsn: u64) -> Result<u32> {
             files::remove(&marks.file(name))?;
         }
     }
-    let mut history = String::new();
-    for pair in path.0[..=place].windows(2) {
-        history += &format!(
-            "{}\t{}\tno recovery target specified\n",
-            pair[0].timeline,
-            lsn_text(pair[0].lsn)
-        );
-        files::write(&marks.file(Name::History(pair[1].timeline)), &history)?;
+    for &Position { timeline, .. } in &path.0[1..=place] {
+        files::write(&marks.file(Name::History(timeline)), history_text(path, timeline))?;
     }
     Timelines::of(shelf).skip(1, timeline)?;
     marks.set_all_done(last).map(|()| timeline)

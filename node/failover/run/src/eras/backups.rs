@@ -9,14 +9,14 @@ use pgraft_failover::Position;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::{Workshop, pgbackrest, times};
+use super::{Workshop, pgbackrest, times, upgrade};
 use crate::directory::WAL;
-use crate::files;
 use crate::layout::{self, Layout};
 use crate::postgres::children::{output, run_tool};
 use crate::postgres::programs::parse_lsn;
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
+use crate::{files, sql};
 
 pub(super) const LABEL: &str = "backup_label";
 const SPACES: &str = "pg_tblspc";
@@ -28,6 +28,16 @@ pub(super) struct Backup {
     pub(super) name: String,
     pub(super) start: Position,
     pub(super) start_us: u64,
+}
+
+/// What fills a shelf.
+#[derive(Clone, Copy)]
+pub(super) enum Source<'a> {
+    Folder(&'a str),
+    /// A label of pgBackRest.
+    Set(&'a str),
+    /// The running server.
+    Own,
 }
 
 pub(super) fn field<'a>(label: &'a str, name: &str) -> Option<&'a str> {
@@ -102,13 +112,13 @@ pub(super) async fn list(
     Ok(all)
 }
 
-fn start_of(label: &str) -> Option<Position> {
+pub(super) fn start_of(label: &str) -> Option<Position> {
     let lsn = parse_lsn(field(label, "START WAL LOCATION")?.split(' ').next()?)?;
     Some(Position { timeline: field(label, "START TIMELINE")?.parse().ok()?, lsn })
 }
 
 /// Fills an empty shelf. Its WAL and its tablespaces lie beside those of the running server.
-pub(super) async fn fill(server: &Workshop, era: u64, backup: &str, is_folder: bool) -> Result<()> {
+pub(super) async fn fill(server: &Workshop, era: u64, source: Source<'_>) -> Result<()> {
     let (pgdata, own) =
         (&server.options.pgdata, Layout::recall(&server.options, server.programs.major()));
     let shelf = layout::shelf(pgdata, era);
@@ -119,9 +129,9 @@ pub(super) async fn fill(server: &Workshop, era: u64, backup: &str, is_folder: b
             era,
         )
     };
-    if is_folder {
+    if let Source::Folder(backup) = source {
         copy(server, Path::new(backup), &shelf, &own, place).await?;
-    } else {
+    } else if let Source::Set(backup) = source {
         let mut command = pgbackrest(server, "restore", &shelf).await?;
         command.args(["--type=standby", "--target-timeline=current", "--no-delta"]);
         command.args(["--no-link-all", "--reset-link-map", &format!("--set={backup}")]);
@@ -132,6 +142,8 @@ pub(super) async fn fill(server: &Workshop, era: u64, backup: &str, is_folder: b
             command.arg(format!("--tablespace-map={}={}", it["oid"], place.display()));
         }
         run_tool("pgbackrest restore", server.as_side(&mut command)).await?;
+    } else {
+        copy_own(server, &shelf, |oid| place(oid, None)).await?;
     }
     let wal = own.links.get(WAL).map(|folder| own.place(folder, era));
     aside(move || {
@@ -151,6 +163,21 @@ pub(super) async fn fill(server: &Workshop, era: u64, backup: &str, is_folder: b
         files::link(&shelf.join(WAL), &wal)
     })
     .await
+}
+
+async fn copy_own(server: &Workshop, shelf: &Path, place: impl Fn(&str) -> PathBuf) -> Result<()> {
+    let (mut command, spaces) =
+        (server.programs.tool("pg_basebackup"), server.options.pgdata.join(SPACES));
+    command.args(["--checkpoint=fast", "--wal-method=fetch", "--no-manifest", "--no-sync", "-D"]);
+    command.arg(shelf);
+    for oid in files::names(&spaces)? {
+        let Ok(folder) = fs::read_link(spaces.join(&oid)) else { continue };
+        let [from, to] = [folder, place(&oid)].map(|it| it.to_string_lossy().replace('=', "\\="));
+        command.arg(format!("--tablespace-mapping={from}={to}"));
+    }
+    // This finds the role that can log in.
+    sql::run(server, "SELECT").await?;
+    run_tool("pg_basebackup", server.as_side(upgrade::connect(server, &mut command)?)).await
 }
 
 async fn copy(

@@ -8,7 +8,8 @@ use pgraft_run_types::control::lsn_text;
 use tokio::time::sleep;
 
 use super::archive::Archive;
-use super::{POLL, PORT, Workshop, backups, times};
+use super::backups::Source;
+use super::{POLL, PORT, Workshop, backups, delayed, times};
 use crate::directory::major_of;
 use crate::layout::Layout;
 use crate::postgres::scan::Cut;
@@ -38,7 +39,11 @@ pub(super) async fn run(
         let (timeline, cut) = match serde_json::from_slice(&fs::read(&file).unwrap_or_default()) {
             Ok(known) => known,
             Err(_) => {
-                let found = build(server, era, target, from).await?;
+                let found = match (from, server.delay()) {
+                    (None, Some(_)) => delayed::build(server, era, target).await?,
+                    _ => build(server, era, target, from).await?,
+                };
+                prepare_start(server, &shelf).await?;
                 aside(move || files::write(&file, serde_json::json!(found).to_string())).await?;
                 found
             }
@@ -62,6 +67,18 @@ pub(super) async fn run(
         shelves::complete(options, notes).and_then(|()| files::remove(&hidden))
     })
     .await
+}
+
+async fn prepare_start(server: &Workshop, shelf: &Path) -> Result<()> {
+    let (folder, control) = (shelf.to_owned(), server.programs.control_data(shelf).await?);
+    aside(move || {
+        let [used, hidden] = SETTINGS.map(|name| folder.join(name));
+        files::append(&used, b"").and_then(|()| files::rename(&used, &hidden))?;
+        two_phase::remove_early_files(&folder, &control)?;
+        files::write(&folder.join("standby.signal"), "")
+    })
+    .await?;
+    server.programs.sync(shelf).await
 }
 
 async fn watch_disks(server: &Workshop) -> Result<()> {
@@ -112,7 +129,8 @@ async fn build(
     for backup in &all {
         server.new_shelf(era).await?;
         server.doing.replace(format!("copying the backup {} for the restore", backup.name));
-        backups::fill(server, era, &backup.name, from.is_some()).await?;
+        let source = if from.is_some() { Source::Folder } else { Source::Set };
+        backups::fill(server, era, source(&backup.name)).await?;
         let (name, major) = (&backup.name, server.programs.major());
         if major_of(shelf) != Some(major) {
             return passing(format!(
@@ -127,15 +145,7 @@ async fn build(
         let Some(found) = found.or_else(|why| passing(format!("{why}; {range}")))? else {
             continue;
         };
-        let folder = shelf.clone();
-        aside(move || {
-            let [used, hidden] = SETTINGS.map(|name| folder.join(name));
-            files::append(&used, b"").and_then(|()| files::rename(&used, &hidden))?;
-            two_phase::remove_early_files(&folder, &control)?;
-            files::write(&folder.join("standby.signal"), "")
-        })
-        .await?;
-        return server.programs.sync(shelf).await.map(|()| found);
+        return Ok(found);
     }
     passing(format!("the target is too early: {range}"))
 }

@@ -3,10 +3,13 @@
 
 use std::path::Path;
 
+use pgraft_failover::Target;
+use pgraft_run_types::control::lsn_text;
 use tokio::process::Command;
 
 use super::Workshop;
 use crate::postgres::children::output;
+use crate::postgres::programs::parse_lsn;
 use crate::trouble::{Result, passing};
 
 async fn date(zone: &str, text: &str, format: &str) -> Result<String> {
@@ -16,6 +19,15 @@ async fn date(zone: &str, text: &str, format: &str) -> Result<String> {
 /// Microseconds since 1970. A time without a zone has that of the server's log.
 pub(crate) async fn parse(server: &Workshop, text: &str) -> Result<u64> {
     parse_in(&server.setting("log_timezone").await?, text).await
+}
+
+/// The value of `--to`, and its text for messages.
+pub(crate) async fn target(server: &Workshop, to: &str) -> Result<(Target, String)> {
+    if let Some(lsn) = parse_lsn(to.trim()) {
+        return Ok((Target::Lsn(lsn), lsn_text(lsn)));
+    }
+    let us = parse(server, to).await?;
+    Ok((Target::Time(us), text(server, us).await?))
 }
 
 async fn parse_in(own: &str, text: &str) -> Result<u64> {

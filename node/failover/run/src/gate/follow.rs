@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
-use super::{Passage, RETRY, carry, fork};
+use super::{Passage, RETRY, carry, delay, fork};
 use crate::gate::Gateway;
 use crate::instance::Instance;
 use crate::link::protocol::{Answered, FromPrimary, Link, Purpose, dial};
@@ -26,7 +26,7 @@ use crate::scope::in_time;
 use crate::trouble::{Repeated, Result, Trouble, passing};
 
 /// The SQLSTATE with which a WAL sender says that a segment has been removed.
-const UNDEFINED_FILE: &str = "58P01";
+pub(super) const UNDEFINED_FILE: &str = "58P01";
 const WORK: &str = "the stream of WAL from the primary";
 const TOOL_WAITS: Duration = Duration::from_secs(30);
 const SLOT_WORKER_WAITS: Duration = Duration::from_secs(60);
@@ -140,10 +140,13 @@ async fn lead_receiver(server: &Gateway, mut receiver: UnixStream, parent: Optio
     let opened = tokio::select! {
         biased;
         _ended = receiver.read_u8() => None,
-        opened = open(server) => Some(opened),
+        opened = open(server) => Some(Some(opened)),
+        () = server.when(Keeper::replays_late) => Some(None),
     };
     server.receiver_of.take();
-    if let Some((link, gate)) = opened {
+    if let (Some(None), Some(instance)) = (&opened, server.instance()) {
+        let _logged_by_the_receiver = delay::feed::serve(server, &instance, receiver).await;
+    } else if let Some(Some((link, gate))) = opened {
         tokio::select! {
             biased;
             () = server.when(|keeper| keeper.gate() != gate) => {}

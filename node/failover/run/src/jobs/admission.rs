@@ -33,6 +33,7 @@ pub(super) async fn examine(server: &Jobs) -> Result<Directory> {
         server.claim_directory().await?;
     }
     aside(|| directory::finish(pgdata)).await?;
+    server.load_schedule(false).await?;
     if is_usable {
         aside(|| exchange::enable_again(options)).await?;
         directory::check_contents(pgdata)?;

@@ -4,6 +4,7 @@ use tokio::process::Command;
 
 use crate::hub::Hub;
 use crate::link::local;
+use crate::postgres::logical;
 use crate::postgres::programs::ControlData;
 use crate::postgres::settings::{Configured, PRELOAD, without_pgraft};
 use crate::sql;
@@ -69,6 +70,9 @@ impl Launch {
                 ("primary_slot_name", sql::slot(server.keeper().id().unwrap_or_default())),
             ]);
             all.extend((!restores).then_some(("restore_command", String::new())));
+            let is_late = server.keeper().delay_ms().is_some();
+            let copies_slots = server.programs.major() >= logical::FIRST_MAJOR;
+            all.extend((is_late && copies_slots).then(|| ("sync_replication_slots", "off".into())));
             return Ok(all);
         }
         match purpose {

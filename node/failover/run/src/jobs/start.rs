@@ -11,6 +11,7 @@ use pgraft_supervisor::keeper::{JobId, Mode, Outcome};
 
 use super::launch::{Launch, Purpose};
 use super::{Jobs, leaving};
+use crate::directory::SCHEDULE;
 use crate::instance::Instance;
 use crate::layout::Layout;
 use crate::postgres::children::{output, run_tool};
@@ -51,12 +52,14 @@ pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
     if mode == Mode::Alone {
         // The last server of a cluster must start even without one of its disks.
         server.tried("the check of the folders", layout.map(drop));
+        aside(|| files::remove(&pgdata.join(SCHEDULE))).await?;
         forget_standbys(server).await?;
         server.launch.set(Some(read(server, Purpose::Alone).await?));
         return Ok(Outcome::Done);
     }
     let layout = layout?;
     server.tried(Layout::NOTE, aside(move || layout.store(options)).await);
+    server.load_schedule(true).await?;
     config::before_start(server).await?;
     if server.shared_value(PRELOAD).is_none() {
         server.tried(
@@ -66,7 +69,9 @@ pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
     }
     let launch = read(server, Purpose::Standby { restores: mode == Mode::Archive }).await?;
     launch.control.check_wal_level()?;
-    if launch.configured.moves_slots() {
+    if server.keeper().delay_ms().is_some() {
+        aside(|| logical::drop_following(pgdata)).await?;
+    } else if launch.configured.moves_slots() {
         aside(|| logical::mark_as_copies(pgdata)).await?;
     } else if launch.configured.get("wal_level") == "logical" && server.last_instance().is_none() {
         tracing::warn!(

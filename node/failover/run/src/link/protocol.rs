@@ -79,6 +79,8 @@ pub(crate) enum Purpose {
     Pause(pgraft_supervisor::pool::Moment),
     /// Asks for [`Reply::Findings`].
     Era(Inquiry),
+    /// Asks a delayed standby for [`Reply::Done`].
+    Delay(pgraft_run_types::delay::Order),
     /// Asks for [`Reply::Legacy`].
     Legacy,
     /// Asks a server to found the cluster of this take-over.
@@ -88,7 +90,15 @@ pub(crate) enum Purpose {
 impl Purpose {
     /// Whether it makes sense between servers with different databases.
     fn spans_eras(&self) -> bool {
-        matches!(self, Purpose::Status | Purpose::Era(_) | Purpose::Legacy | Purpose::Found(_))
+        matches!(
+            self,
+            Purpose::Status
+                | Purpose::Reinit
+                | Purpose::Delay(_)
+                | Purpose::Era(_)
+                | Purpose::Legacy
+                | Purpose::Found(_)
+        )
     }
 }
 
@@ -154,6 +164,8 @@ pub(crate) enum Reply {
     /// All settings of the server.
     Values(Vec<pgraft_run_types::config::Difference>),
     Findings(Findings),
+    /// A command was carried out, with this message.
+    Done(String),
     Legacy(Legacy),
     /// The sender of the reply belongs to this later generation.
     Replaced(Generation),

@@ -52,7 +52,8 @@ pub(crate) fn following(pgdata: &Path) -> Result<Vec<String>> {
 }
 
 /// After a take-over, a subscriber can have a later position than the new primary, and would skip
-/// its commits up to there without an error. PostgreSQL must not run.
+/// its commits up to there without an error. A delayed standby cannot keep these slots up to date.
+/// PostgreSQL must not run.
 pub(crate) fn drop_following(pgdata: &Path) -> Result<()> {
     following(pgdata)?.iter().try_for_each(|name| {
         tracing::warn!("dropping the slot {name}, whose subscriber can be ahead of this server");

@@ -63,17 +63,51 @@ fn main_data(data: &[u8]) -> &[u8] {
     }
 }
 
+/// The time of a commit, whether the record lies after the target, and whether a cut may follow it.
+fn judge(record: &Record, target: Target) -> (Option<u64>, bool, bool) {
+    let first = main_data(&record.data).first_chunk().copied().map(u64::from_ne_bytes);
+    let commit_us = first.filter(|_| COMMITS.contains(&kind(record))).map(|us| us + EPOCH_US);
+    match target {
+        Target::Time(us) => (commit_us, commit_us > Some(us), commit_us.is_some()),
+        Target::Lsn(lsn) => (commit_us, record.next > lsn, true),
+    }
+}
+
+/// Like a [`Search`], for a running server that has the WAL before `start`. The WAL is valid before
+/// `end`. Also returns whether the target is reached, or else the position of a damaged record.
+/// After `bytes_max` without a commit, the cut follows any record.
+pub(crate) fn cut_after(
+    mut reader: Reader,
+    start: u64,
+    (end, target): (u64, Target),
+    bytes_max: u64,
+) -> Result<(Cut, bool), u64> {
+    let (mut at, mut cut) = (start, Cut { lsn: start, ..Cut::default() });
+    while at < end && at - start < bytes_max {
+        let record = match reader.record_at(at) {
+            Some(record) if record.next <= end => record,
+            None if cut.lsn == start && !reader.is_cut(at, end) => return Err(at),
+            _ => break,
+        };
+        let (commit_us, is_late, may_end) = judge(&record, target);
+        if is_late {
+            return Ok((cut, true));
+        }
+        (at, cut.commit_us) = (record.next, commit_us.or(cut.commit_us));
+        if may_end || (cut.lsn == start && at - start >= bytes_max) {
+            cut.lsn = at;
+        }
+    }
+    Ok((cut, target == Target::Lsn(at)))
+}
+
 impl Search {
     /// Reads as far as the files reach.
     pub(crate) fn advance(&mut self) -> Finding {
         while let Some(record) = self.reader.record_at(self.at) {
             let (kind, data) = (kind(&record), main_data(&record.data));
             let first = data.first_chunk().copied().map(u64::from_ne_bytes);
-            let commit_us = first.filter(|_| COMMITS.contains(&kind)).map(|us| us + EPOCH_US);
-            let (is_late, may_end) = match self.target {
-                Target::Time(us) => (commit_us > Some(us), commit_us.is_some()),
-                Target::Lsn(lsn) => (record.next > lsn, true),
-            };
+            let (commit_us, is_late, may_end) = judge(&record, self.target);
             if is_late {
                 return self.end();
             }

@@ -5,12 +5,28 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use pgraft_failover::Position;
+use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
 
 use super::programs::{ControlData, parse_lsn};
 use super::records::Reader;
 use crate::files;
 use crate::trouble::Result;
+
+/// The history of a skipped timeline. An empty file would never be archived, and Barman rejects one
+/// without a parent. No server can follow timeline 0.
+const SKIPPED: &str = "0\t0/0\tthis timeline was given to another server\n";
+
+/// The history file of a timeline of this WAL, as PostgreSQL writes it.
+pub(crate) fn history_text(wal: &Wal, timeline: u32) -> String {
+    let line = |end: &Position| {
+        format!("{}\t{}\tno recovery target specified\n", end.timeline, lsn_text(end.lsn))
+    };
+    match wal.0.iter().position(|end| end.timeline == timeline) {
+        Some(place) => Vec::from_iter(wal.0[..place].iter().map(line)).join("\n"),
+        None => SKIPPED.to_owned(),
+    }
+}
 
 /// The folder `pg_wal` of a data directory.
 pub(crate) struct Timelines(PathBuf);
@@ -84,10 +100,7 @@ impl Timelines {
     /// number that has no history file.
     pub(crate) fn skip(&self, from: u32, to: u32) -> Result<()> {
         let missing = (from + 1..to).map(|it| self.history_file(it)).filter(|it| !it.exists());
-        // An empty file would never be archived, and Barman rejects one without a parent. No
-        // server can follow timeline 0.
-        let line = "0\t0/0\tthis timeline was given to another server\n";
-        missing.into_iter().try_for_each(|file| files::write(&file, line))
+        missing.into_iter().try_for_each(|file| files::write(&file, SKIPPED))
     }
 
     /// Whether the first record of a timeline is complete. `sizes` are those of segment and page.

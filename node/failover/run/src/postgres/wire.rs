@@ -6,7 +6,7 @@ use std::path::Path;
 
 use pgraft_failover::Position;
 use pgraft_run_types::control::lsn_text;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 use super::programs::parse_lsn;
@@ -20,6 +20,8 @@ const MESSAGE_BYTES_MAX: usize = 1 << 20;
 const HEAD_BYTES: usize = 128;
 /// The SQLSTATEs for a role or a database that is missing or not admitted.
 const LASTING: [&str; 4] = ["28", "3D", "42", "55000"];
+/// What precedes the WAL in a message: its kind, two positions and a time.
+pub(crate) const WAL_HEADER_BYTES: usize = 25;
 /// The message `AuthenticationOk`.
 pub(crate) const LOGGED_IN: &[u8] = b"R\0\0\0\x08\0\0\0\0";
 
@@ -36,7 +38,29 @@ pub(crate) fn message(kind: u8, body: &[u8]) -> Vec<u8> {
     [&[kind][..], &length.to_be_bytes(), body].concat()
 }
 
-async fn read_body(stream: &mut UnixStream) -> Result<Vec<u8>> {
+pub(crate) fn query_message(text: &str) -> Vec<u8> {
+    message(b'Q', format!("{text}\0").as_bytes())
+}
+
+/// The answer to a query with one row of texts.
+pub(crate) fn result_messages(row: &[String]) -> Vec<u8> {
+    let short = "our rows are short";
+    let count = u16::try_from(row.len()).expect(short).to_be_bytes();
+    // A column without a name, a table and a type.
+    let (columns, mut values) = ([&count[..], &[0; 19].repeat(row.len())].concat(), count.to_vec());
+    for text in row {
+        values.extend(u32::try_from(text.len()).expect(short).to_be_bytes());
+        values.extend(text.as_bytes());
+    }
+    [message(b'T', &columns), message(b'D', &values), message(b'C', b"SELECT\0")].concat()
+}
+
+/// The type and the body of the next message.
+pub(crate) async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> Result<(u8, Vec<u8>)> {
+    Ok((stream.read_u8().await?, read_body(stream).await?))
+}
+
+async fn read_body(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>> {
     let length = (stream.read_u32().await? as usize).wrapping_sub(4);
     if length > MESSAGE_BYTES_MAX {
         return passing("a message is not in PostgreSQL's protocol");
@@ -98,7 +122,7 @@ pub(crate) async fn try_log_in(socket: &Path, parameters: &Parameters) -> Result
     stream.write_all(&message(0, &body)[1..]).await?;
     let (mut greeting, mut pid) = (Vec::new(), 0);
     loop {
-        let (kind, body) = (stream.read_u8().await?, read_body(&mut stream).await?);
+        let (kind, body) = read_message(&mut stream).await?;
         match (kind, &body[..]) {
             (b'R', [0, 0, 0, 0]) => continue,
             (b'R', _) => return refuse("PostgreSQL asks for a password"),
@@ -129,7 +153,7 @@ pub(crate) async fn reacts(socket: &Path) -> Result<()> {
 async fn read_result(stream: &mut UnixStream) -> Result<Said<Vec<String>>> {
     let mut row = Vec::new();
     loop {
-        match (stream.read_u8().await?, read_body(stream).await?) {
+        match read_message(stream).await? {
             (b'Z', _) => return Ok(Ok(row)),
             (b'E', error) => return Ok(Err(Rejection::of(&error))),
             (b'D', body) => row = columns(body.get(2..).unwrap_or_default()),
@@ -142,7 +166,7 @@ async fn read_result(stream: &mut UnixStream) -> Result<Said<Vec<String>>> {
 pub(crate) async fn send_query(stream: &mut UnixStream, text: &str) -> Result<Step> {
     let words = Vec::from_iter(text.split_whitespace().take(4)).join(" ");
     let step = Step::begin(format!("send {words}").trim_end(), false).await?;
-    stream.write_all(&message(b'Q', format!("{text}\0").as_bytes())).await?;
+    stream.write_all(&query_message(text)).await?;
     Ok(step)
 }
 
@@ -242,7 +266,7 @@ impl<'a> StreamRequest<'a> {
         StreamRequest::parse(piece.strip_prefix(b"Q")?.get(4..)?)
     }
 
-    fn parse(body: &'a [u8]) -> Option<StreamRequest<'a>> {
+    pub(crate) fn parse(body: &'a [u8]) -> Option<StreamRequest<'a>> {
         let text = str::from_utf8(body.strip_suffix(b"\0")?).ok()?;
         let (rest, timeline) = text.rsplit_once(" TIMELINE ")?;
         let (command, lsn) = rest.rsplit_once(' ')?;

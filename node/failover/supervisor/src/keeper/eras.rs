@@ -213,7 +213,9 @@ impl Keeper {
 
     /// The notes that [`Job::Pack`] stores for the present data directory.
     pub fn notes_for_shelf(&self) -> Notes {
-        let notes = self.notes.wanted;
+        let mut notes = self.notes.wanted;
+        // The `reinit` of a delayed standby is fulfilled by the change of its database.
+        notes.wish.take_if(|_| self.delay.stored_ms.is_some());
         let former = self.eras().and_then(|eras| eras.former.as_ref());
         match former.filter(|it| (it.era.number, Some(it.primary)) == (notes.era, self.id)) {
             Some(former) if former.is_linked => {

@@ -114,6 +114,8 @@ pub enum News {
     Served(Served),
     /// How far the WAL archive is complete.
     Archived(Option<Position>),
+    /// The delay in the schedule of the data directory, if it has one.
+    Delayed(Option<u64>),
     /// A disk was mounted at the data directory, or at its WAL.
     DiskAppeared,
     /// The primary asks for a pause of the pool.

@@ -67,7 +67,7 @@ impl Keeper {
             {
                 return Err(format!("a restore or an upgrade has not ended; {SEE_STATUS}"));
             }
-            Goal::Reinit if self.is_outdated() => {
+            Goal::Reinit if self.changes_database() => {
                 return Err(format!("{name} is changing its database; {SEE_STATUS}"));
             }
             Goal::Restart => self.restart(),

@@ -41,6 +41,7 @@ impl Keeper {
                 self.note_served(served);
             }
             News::Archived(position) => self.notes.wanted.archived = position,
+            News::Delayed(ms) => self.delay.stored_ms = ms,
             News::DiskAppeared if self.is_missing() => {
                 self.inform("the files in the data directory have changed");
                 self.start_again(Stop::Fast);
@@ -151,7 +152,9 @@ impl Keeper {
         };
         if entry.is_some() {
             // A server whose data directory is refused must not appear.
-            return entry.filter(|_| self.run.supervisor.is_some());
+            return entry.filter(|_| self.has_run());
+        } else if let Some(command) = self.delay_registration() {
+            return Some(command);
         }
         let is_placed = cluster.wanted_voters.contains(&id) || cluster.copies.contains(&id);
         let is_copy = setup.joins_as_copy || (cluster.is_elsewhere(id) && !setup.joins_as_voter);

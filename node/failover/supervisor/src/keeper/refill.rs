@@ -75,7 +75,7 @@ impl Keeper {
         let Some(source) = source.filter(|_| self.refill.kind != Some(Phase::Copying)) else {
             return;
         };
-        let is_idle = self.agenda.current().is_none() && self.run.supervisor.is_some();
+        let is_idle = self.agenda.current().is_none() && self.has_run();
         let is_due = is_idle && self.refill.due_ms <= self.now_ms;
         if self.wishes(Wish::Reinit) && (is_due || self.refill.is_urgent) {
             let job = self.begin_copy(source, is_idle);
@@ -195,7 +195,7 @@ impl Keeper {
     fn may_use_copy_command(&self) -> bool {
         let has_shelves =
             self.eras().is_some_and(|eras| eras.operation.is_some() || !eras.kept.is_empty());
-        self.setup.has_copy_command && !has_shelves
+        self.setup.has_copy_command && !has_shelves && self.delay_ms().is_none()
     }
 
     /// Gives the data directory up. Only the files of a copy that never worked are deleted, so that

@@ -29,6 +29,8 @@ pub(super) struct Run {
     pub(super) restores: bool,
     pub(super) port: u16,
     pub(super) supervisor: Option<Supervisor>,
+    /// Whether this is the run of a delayed standby, which has no supervisor.
+    pub(super) is_delayed: bool,
     /// Its last effects, and its command while that waits for the notes.
     pub(super) effects: Effects,
     pub(super) command: Option<Command>,
@@ -161,6 +163,7 @@ impl Keeper {
         match &input {
             Input::Pulse(pulse) if pulse.epoch == self.epoch() => {
                 self.last_pulse = Some((pulse.wal.end(), self.now_ms));
+                self.note_source(pulse);
             }
             Input::Answered { from, .. } => self.turn.on_answer(*from, self.now_ms),
             Input::Flushed(from, position) if self.is_voter(*from) => {
@@ -185,6 +188,7 @@ impl Keeper {
             Fact::SentAll => self.run.closing = self.run.closing.and(Some(0)),
             _ if self.is_stopping() => {}
             Fact::Replayed(lsn) => self.run.replayed = lsn,
+            Fact::Reached(position) if self.run.is_delayed => self.run.flushed = position,
             Fact::Reached(position) if self.run.supervisor.is_some() => {
                 self.notes.wanted.reached = self.notes.wanted.reached.max(position);
             }
@@ -210,8 +214,7 @@ impl Keeper {
                 self.start_later();
             }
             Fact::Ended(why) => {
-                let has_run = self.run.supervisor.is_some();
-                self.fail(if has_run { "the server" } else { START }, &why);
+                self.fail(if self.has_run() { "the server" } else { START }, &why);
             }
             Fact::Flushed(_) | Fact::Reached(_) | Fact::Promoted => {}
         }

@@ -99,7 +99,7 @@ impl Keeper {
         }
         let next = self.fail(job.description(), why);
         // A restore may be the remedy for this very data directory.
-        if job == Job::Examine && self.is_outdated() { Job::Consult } else { next }
+        if job == Job::Examine && self.changes_database() { Job::Consult } else { next }
     }
 
     fn on_examined(&mut self, directory: Directory) -> Job {
@@ -128,7 +128,7 @@ impl Keeper {
             self.record_failure(Job::Unmark.description(), "it was interrupted; try again");
         }
         let notes = self.notes.wanted;
-        if self.is_outdated() {
+        if self.changes_database() {
             return self.consult();
         } else if notes.condition != Condition::Usable {
             self.note_unusable(notes.condition, Position::default());
@@ -140,16 +140,19 @@ impl Keeper {
 
     fn first_start(&mut self) -> Job {
         self.run.worth = Some(Worth::Same);
-        Job::Configure(if self.attempts.begin_start() { Mode::Archive } else { Mode::Standby })
+        let restores = self.attempts.begin_start() && self.delay_ms().is_none();
+        Job::Configure(if restores { Mode::Archive } else { Mode::Standby })
     }
 
     fn on_admitted(&mut self) -> Option<Job> {
         if self.cluster.is_none() {
             self.notes.wanted.era = 0;
         }
-        if self.is_outdated() {
+        self.delay.is_admitted = true;
+        if self.changes_database() {
             return Some(self.consult());
-        } else if self.run.system.is_some_and(|system| self.refuses_foreign(system)) {
+        } else if self.run.system.is_some_and(|it| !self.is_outdated() && self.refuses_foreign(it))
+        {
             return None;
         }
         match self.run.worth {
@@ -172,7 +175,9 @@ impl Keeper {
                 self.inform("the data directory has run outside of the cluster, and needs a copy");
             }
         }
-        self.begin_run();
+        if !self.begin_delayed_run() {
+            self.begin_run();
+        }
         None
     }
 
@@ -200,7 +205,8 @@ impl Keeper {
             Worth::Blank(why) => self.make_blank(why),
             Worth::Same | Worth::Outside => {}
         }
-        Some(Job::Admit)
+        // A delayed standby needs no majority.
+        (self.delay.stored_ms.is_none() || !self.begin_delayed_run()).then_some(Job::Admit)
     }
 
     fn on_lack_of_wal(&mut self, has_archive: bool) -> Job {

@@ -80,6 +80,7 @@ impl Keeper {
             (.., Gate::Lead { .. }) => Phase::Primary,
             (.., Gate::Follow { .. }) => Phase::Standby,
             (_, Some(kind), _) if self.run.supervisor.is_none() => kind,
+            _ if self.replays_late() => Phase::Standby,
             _ if self.run.is_appointed => Phase::Promoting,
             _ => Phase::Waiting,
         }
@@ -123,6 +124,11 @@ impl Keeper {
     /// The supervisor, during a run.
     pub fn supervisor(&self) -> Option<&Supervisor> {
         self.run.supervisor.as_ref()
+    }
+
+    /// Whether a run has begun, with a supervisor or as a delayed standby.
+    pub fn has_run(&self) -> bool {
+        self.run.supervisor.is_some() || self.run.is_delayed
     }
 
     /// Which replication may pass.
@@ -278,7 +284,7 @@ impl Keeper {
 
     /// What is to be done for these settings now.
     pub fn settings_step(&self) -> Option<Step> {
-        let works = self.phase().is_steady() && self.run.supervisor.is_some();
+        let works = self.phase().is_steady() && self.has_run();
         self.rollout.next(&self.plan, self.id.filter(|_| works)?, self.leads())
     }
 }

@@ -7,7 +7,6 @@ use super::{Asked, losses};
 use crate::control::operator::id_of;
 use crate::eras::times;
 use crate::link::protocol::Inquiry;
-use crate::postgres::programs::parse_lsn;
 use crate::trouble::{Result, passing};
 
 impl Asked {
@@ -19,13 +18,7 @@ impl Asked {
     ) -> Result<Vec<String>> {
         let (server, name) = (self.server, on.unwrap_or_else(|| self.server.options.name.clone()));
         let id = id_of(&self.cluster, &name)?;
-        let (target, text) = match parse_lsn(to.trim()) {
-            Some(lsn) => (Target::Lsn(lsn), lsn_text(lsn)),
-            None => {
-                let us = times::parse(server, to).await?;
-                (Target::Time(us), times::text(server, us).await?)
-            }
-        };
+        let (target, text) = times::target(server, to).await?;
         let kind = Kind::Restore { target, from };
         if !self.cluster.eras.operation.iter().any(|it| (&it.kind, it.server) == (&kind, id)) {
             self.check_idle().and_then(|()| self.check_servers(|it| it.id == id))?;
@@ -58,8 +51,10 @@ impl Asked {
         };
         let mut lines = vec![it.report.clone()];
         if it.stage == Stage::Ready {
-            if self.cluster.copies.contains(&it.server) {
-                let name = self.server.keeper().name_of(it.server);
+            let name = self.server.keeper().name_of(it.server);
+            if self.cluster.sites.delays.contains_key(&it.server) {
+                lines.push(format!("{name} has no delay until another server is the primary"));
+            } else if self.cluster.copies.contains(&it.server) {
                 return passing(format!(
                     "{name} would become the primary, but is a copy; run `pgraft failover role \
                      {name} voter`, or restore on another server"
@@ -72,6 +67,7 @@ impl Asked {
             }
             lines.push(format!("lost: all later commits{}", self.end_of_wal()));
             lines.extend(losses(self.ask_primary(Inquiry::Slots).await.as_ref()));
+            lines.extend(self.left_behind(it.server));
         }
         if alone && !check {
             self.step(Step::Alone).await?;

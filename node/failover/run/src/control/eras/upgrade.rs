@@ -62,6 +62,7 @@ impl Asked {
             "no standby has all commits, so the files are copied instead of linked".to_owned()
         }));
         lines.extend(consequences(&all, found, old));
+        lines.extend(self.left_behind(*primary));
         if !check {
             let kind = Kind::Upgrade { links, slots: slots(found, false).cloned().collect() };
             self.begin(era, kind, *primary, alone).await?;

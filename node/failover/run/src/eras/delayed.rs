@@ -1,0 +1,115 @@
+//! Finds a target in the WAL that a delayed standby has stored, and restores from that server.
+
+use std::fs;
+use std::time::Duration;
+
+use pgraft_failover::Target;
+use pgraft_run_types::control::lsn_text;
+use pgraft_supervisor::delay::Schedule;
+
+use super::archive::trim;
+use super::backups::{self, LABEL, Source};
+use super::{Workshop, times};
+use crate::directory::WAL;
+use crate::files;
+use crate::gate::delay::Store;
+use crate::postgres::marks::Marks;
+use crate::postgres::records::Reader;
+use crate::postgres::scan::{Cut, Finding, Search};
+use crate::scope::aside;
+use crate::trouble::{At, Result, passing};
+
+/// How long the last WAL of the primary may take to reach the store.
+const ARRIVAL_LIMIT: Duration = Duration::from_secs(10);
+
+/// Holds the replay where it is, unless it has passed the target. Returns the position.
+pub(crate) async fn hold(server: &Workshop, target: Option<Target>) -> Result<u64> {
+    let hold = move |it: &mut Schedule, _: &Store| match target {
+        _ if it.delay_ms == 0 => passing("its delay ends; set a new one with --delay"),
+        Some(target) if it.has_passed(target) => Ok(Err((it.released, it.commit_us))),
+        _ => Ok(Ok(*it.hold.insert(it.released))),
+    };
+    match server.change_schedule(hold).await? {
+        Ok(lsn) => Ok(lsn),
+        Err((lsn, us)) => passing(format!(
+            "the replay has passed the target, and stands at {} ({}); restore a backup instead",
+            times::text(server, us).await?,
+            lsn_text(lsn)
+        )),
+    }
+}
+
+/// Holds the replay, and returns where it must end for a target. The flag is false if commits
+/// before the target may not have arrived.
+pub(crate) async fn find(server: &Workshop, target: Target) -> Result<(Cut, bool)> {
+    let (instance, store) = (server.running()?, server.store);
+    let end = || store.schedule().unwrap_or_default().end();
+    let (now, primary) = (times::parse(server, "now").await?, server.keeper().primary_end());
+    let last = match target {
+        Target::Time(us) if us > now => Some(times::text(server, now).await?),
+        Target::Lsn(lsn) => Some(end().max(primary.unwrap_or_default()).lsn)
+            .filter(|last| lsn > *last)
+            .map(lsn_text),
+        Target::Time(_) => None,
+    };
+    if let Some(last) = last {
+        return passing(format!("the target lies in the future; the last one is {last}"));
+    }
+    hold(server, Some(target)).await?;
+    let search = async || {
+        let (it, sizes) = (store.schedule().unwrap_or_default(), instance.sizes());
+        let found = move || {
+            let (cut, is_sure) = store.cut(&it, sizes, (it.end().lsn, target), u64::MAX)?;
+            Result::Ok((Cut { commit_us: cut.commit_us.or(Some(it.commit_us)), ..cut }, is_sure))
+        };
+        aside(found).await
+    };
+    let (found, primary) = (search().await?, server.keeper().primary_end());
+    let has_all = |_: &_| primary.is_some_and(|primary| end() >= primary);
+    if found.1 || primary.is_none() || !server.within(ARRIVAL_LIMIT, has_all).await {
+        return Ok(found);
+    }
+    search().await.map(|(cut, _)| (cut, true))
+}
+
+/// Fills a shelf with a copy of this server, and with its WAL up to the target.
+pub(super) async fn build(server: &Workshop, era: u64, target: Target) -> Result<(u32, Cut)> {
+    server.when(|keeper| keeper.replays_late() || keeper.is_stranded()).await;
+    let (cut, is_sure) = find(server, target).await?;
+    if !is_sure {
+        let lsn = lsn_text(cut.lsn);
+        return passing(format!("the stored WAL ends before the target; the last one is {lsn}"));
+    }
+    let (shelf, store) = (server.new_shelf(era).await?, server.store);
+    server.doing.replace("copying this server for the restore".to_owned());
+    backups::fill(server, era, Source::Own).await?;
+    let (control, label) = (server.programs.control_data(&shelf).await?, shelf.join(LABEL));
+    let start = backups::start_of(&fs::read_to_string(&label).at(&label)?).unwrap_or_default().lsn;
+    let (sizes, path) =
+        (control.sizes(), store.schedule().unwrap_or_default().wal().until(u64::MAX));
+    let [own, marks] = [&server.options.pgdata, &shelf].map(|it| Marks::new(it, sizes.0));
+    aside(move || {
+        let starts = (start / sizes.0..cut.lsn.div_ceil(sizes.0)).map(|number| number * sizes.0);
+        for (name, lsn) in marks.segments(&path, start).zip(starts) {
+            let from = Some(store.segment(lsn, sizes.0)).filter(|it| it.exists());
+            let from = from.unwrap_or_else(|| own.file(name));
+            files::replace(&marks.file(name), |to| files::copy_tree(&from, to))?;
+        }
+        let (reader, target) =
+            (Reader::new(shelf.join(WAL), path.clone(), sizes), Target::Lsn(cut.lsn));
+        let backup = (start, Some(control.consistent_at().lsn));
+        let mut search = Search { reader, target, backup, at: start, cut: Cut::default() };
+        match search.advance() {
+            Finding::Reached => {
+                let cut = Cut { commit_us: cut.commit_us, ..search.cut };
+                Ok((trim(&shelf, &marks, &path, cut.lsn)?, cut))
+            }
+            Finding::NewTablespace => passing(
+                "a tablespace was created before the target; first advance this server with \
+                 `pgraft failover replay`, or choose an earlier target",
+            ),
+            _ => passing("the replay has moved during the copy; try again"),
+        }
+    })
+    .await
+}

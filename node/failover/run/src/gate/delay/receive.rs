@@ -1,0 +1,171 @@
+//! Fetches the primary's WAL into the store.
+
+use std::time::Duration;
+
+use pgraft_failover::ServerId;
+use pgraft_run_types::control::lsn_text;
+use pgraft_supervisor::Wal;
+use pgraft_supervisor::delay::{Conflict, Schedule};
+use pgraft_supervisor::keeper::Keeper;
+use tokio::io::AsyncWriteExt;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{Gateway, RETRY, Store};
+use crate::files::{self, megabytes};
+use crate::gate::follow::UNDEFINED_FILE;
+use crate::instance::Instance;
+use crate::link::protocol::{Link, Purpose, dial};
+use crate::postgres::wire;
+use crate::scope::{aside, in_time};
+use crate::sql;
+use crate::trouble::{Result, passing};
+
+/// The WAL is written when this much has arrived, or after this time.
+const BUFFER_BYTES: usize = 8 << 20;
+const BUFFER_TIME: Duration = Duration::from_millis(500);
+const PAUSE: Duration = Duration::from_secs(3);
+/// The replay gets a twentieth of the disk, within these limits.
+const RESERVE_BYTES: (u64, u64) = (128 << 20, 1 << 30);
+
+pub(super) async fn run(server: &Gateway, instance: &Instance) {
+    let source = |keeper: &Keeper| {
+        let wants = server.store.written.borrow().as_ref().is_some_and(Schedule::wants_wal);
+        keeper.delayed_source().filter(|_| wants).map(|it| (it.0, it.1))
+    };
+    let end = || server.store.schedule().map(|it| it.end());
+    loop {
+        let (primary, epoch) = server.until(|it| it.primary_end().and(source(it))).await;
+        let before = end();
+        let Some(wal) = server.keeper().delayed_source().map(|it| it.2.clone()) else { continue };
+        let result = tokio::select! {
+            biased;
+            () = server.when(|keeper| source(keeper) != Some((primary, epoch))) => Ok(()),
+            result = stream(server, instance, (primary, epoch), wal) => result,
+        };
+        if let (Err(why), true) = (result, before == end()) {
+            let text = format!("it stores no WAL: {why}");
+            if server.delayed.obstacle.replace(text.clone()) != text {
+                tracing::warn!("{text}");
+            }
+            server.within(PAUSE, |keeper| keeper.epoch() != epoch).await;
+        }
+        sleep(RETRY).await;
+    }
+}
+
+/// Cuts off what the primary lacks, and returns the end of the stored WAL.
+async fn follow(server: &Gateway, instance: &Instance, primary: Wal) -> Result<u64> {
+    let sizes = instance.sizes();
+    let follow = move |it: &mut Schedule, store: &Store| {
+        let end = it.end().lsn;
+        let followed = it.follow(&primary, |lsn| store.has_record(lsn, end, sizes));
+        Ok(followed.map(|()| (it.end().lsn, end)))
+    };
+    let lacks = |lsn| format!("the primary lacks its WAL after {}", lsn_text(lsn));
+    match server.change_schedule(follow).await? {
+        Ok((end, before)) => {
+            if end < before {
+                tracing::info!("the primary lacks the last {} bytes of stored WAL", before - end);
+            }
+            Ok(end)
+        }
+        Err(Conflict::Outdated) => {
+            passing(format!("the primary has an earlier timeline; {}", server.reinit_advice()))
+        }
+        Err(Conflict::Replayed(lsn)) => {
+            passing(format!("{}; {}", lacks(lsn), server.reinit_advice()))
+        }
+        Err(Conflict::Held(lsn)) => passing(format!(
+            "{}; `pgraft failover replay {} --resume` gives that WAL up",
+            lacks(lsn),
+            server.options.name
+        )),
+    }
+}
+
+fn check_room(store: &Store) -> Result<()> {
+    let (free, all) = files::space(&store.folder)?;
+    let reserve = (all / 20).clamp(RESERVE_BYTES.0, RESERVE_BYTES.1);
+    // Some file systems report no sizes.
+    if free >= reserve || all == 0 {
+        return Ok(());
+    }
+    let (folder, reserve) = (store.folder.display(), megabytes(reserve));
+    passing(format!("the disk of {folder} has less than {reserve} free; make room"))
+}
+
+async fn send(link: &mut Link, message: &[u8]) -> Result<()> {
+    link.0.write_all(message).await?;
+    Ok(link.0.flush().await?)
+}
+
+/// Returns at the end of a timeline.
+async fn stream(
+    server: &Gateway,
+    instance: &Instance,
+    (primary, epoch): (ServerId, u64),
+    wal: Wal,
+) -> Result<()> {
+    let (mut end, bytes) = (follow(server, instance, wal.clone()).await?, instance.segment_bytes);
+    let store = server.store;
+    aside(|| check_room(store)).await?;
+    let dialed = dial(server, primary, Purpose::Wal { epoch });
+    let (mut link, _) = in_time(server.failover_after() * 2, dialed).await?;
+    // If a timeline ends within a segment, only the file of the next one is sure to exist.
+    let timeline = wal.until(end - end % bytes + bytes).end().timeline;
+    let slot = sql::slot(server.keeper().id().unwrap_or_default());
+    let start = format!("START_REPLICATION SLOT {slot} {} TIMELINE {timeline}", lsn_text(end));
+    send(&mut link, &wire::query_message(&start)).await?;
+    // The slot can still keep old rows from the time before the delay.
+    send(&mut link, &wire::message(b'd', &[&b"h"[..], &[0; 24]].concat())).await?;
+    loop {
+        let mut buffer = Vec::new();
+        let goes_on = fill(server, &mut link, end, &mut buffer).await;
+        let (start, wal) = (end, wal.clone());
+        end += buffer.len() as u64;
+        let append = move |it: &mut Schedule, store: &Store| {
+            if it.end().lsn != start {
+                return passing("the stored WAL has changed");
+            }
+            check_room(store).and_then(|()| store.append(start, &buffer, bytes))?;
+            it.on_stored(&wal, end);
+            Ok(())
+        };
+        if start < end {
+            server.change_schedule(append).await?;
+        }
+        if !goes_on? {
+            return Ok(());
+        }
+        server.delayed.obstacle.take();
+        let report = wire::progress_message(end, server.keeper().replayed());
+        send(&mut link, &report).await?;
+    }
+}
+
+/// Collects the WAL after `start`. Returns whether the stream goes on.
+async fn fill(server: &Gateway, link: &mut Link, start: u64, wal: &mut Vec<u8>) -> Result<bool> {
+    let due = Instant::now() + BUFFER_TIME;
+    while wal.len() < BUFFER_BYTES
+        && Instant::now() < due
+        && timeout_at(due, link.readable()).await.is_ok()
+    {
+        let (kind, body) = wire::read_message(&mut link.0).await?;
+        match (kind, body.split_at_checked(wire::WAL_HEADER_BYTES)) {
+            (b'd', Some(([b'w', ..], piece))) => {
+                if wire::number_at(&body, 1) != Some(start + wal.len() as u64) {
+                    return passing("the primary has sent WAL of another position");
+                }
+                wal.extend_from_slice(piece);
+            }
+            (b'E', _) if wire::field(&body, b'C') == UNDEFINED_FILE => {
+                let advice = server.reinit_advice();
+                return passing(format!("the primary has removed the next segment; {advice}"));
+            }
+            (b'E', _) => return passing(wire::field(&body, b'M')),
+            (b'c' | b'C', _) => return Ok(false),
+            _ => {}
+        }
+    }
+    Ok(true)
+}

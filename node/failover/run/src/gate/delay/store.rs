@@ -1,0 +1,189 @@
+//! The files of a delayed standby. They lie in `pg_wal`, so they move with their data directory.
+//!
+//! The WAL is one sequence of bytes, whatever its timelines are, so all segments have the timeline
+//! 0 in their names. Bytes after the end in the schedule mean nothing. All functions that touch a
+//! file must run on another thread than the driver's.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard};
+
+use pgraft_failover::{Position, Target};
+use pgraft_run_types::control::lsn_text;
+use pgraft_run_types::fence::now_ns;
+use pgraft_supervisor::Wal;
+use pgraft_supervisor::delay::Schedule;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::directory::SCHEDULE;
+use crate::files;
+use crate::hub::NS_PER_MS;
+use crate::postgres::marks::{Marks, Name};
+use crate::postgres::records::Reader;
+use crate::postgres::scan::{self, Cut};
+use crate::trouble::{At, Result, passing};
+
+#[derive(Deserialize, Serialize)]
+#[serde(remote = "Schedule")]
+struct StoredSchedule {
+    delay_ms: u64,
+    hold: Option<u64>,
+    clock_ms: u64,
+    stored: Vec<Position>,
+    released: u64,
+    commit_us: u64,
+    arrivals: Vec<(u64, u64)>,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Content(#[serde(with = "StoredSchedule")] Schedule);
+
+pub(crate) struct Store {
+    pgdata: PathBuf,
+    pub(super) folder: PathBuf,
+    /// The schedule on disk.
+    pub(super) written: watch::Sender<Option<Schedule>>,
+    /// Held during each change. It has the time up to which the clock of the schedule has counted.
+    counted_ms: Mutex<u64>,
+}
+
+impl Store {
+    pub(crate) fn of(pgdata: &Path) -> Store {
+        let (mut folder, (written, counted_ms)) = (pgdata.join(SCHEDULE), Default::default());
+        folder.pop();
+        Store { pgdata: pgdata.to_owned(), folder, written, counted_ms }
+    }
+
+    pub(crate) fn schedule(&self) -> Option<Schedule> {
+        self.written.borrow().clone()
+    }
+
+    pub(super) fn delay_ms(&self) -> Option<u64> {
+        self.written.borrow().as_ref().map(|it| it.delay_ms)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, u64> {
+        self.counted_ms.lock().expect("a panic ends the driver")
+    }
+
+    fn write(&self, schedule: Schedule) -> Result<()> {
+        let content = Content(schedule);
+        files::write(&self.pgdata.join(SCHEDULE), serde_json::json!(content).to_string())?;
+        self.written.send_replace(Some(content.0));
+        Ok(())
+    }
+
+    /// Reads the schedule. Without one, `new_ms` begins a delay.
+    pub(super) fn load(&self, new_ms: Option<u64>) -> Result<()> {
+        let (mut counted_ms, file) = (self.lock(), self.pgdata.join(SCHEDULE));
+        *counted_ms = now_ns() / NS_PER_MS;
+        let found = match fs::read(&file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            bytes => {
+                Some(serde_json::from_slice::<Content>(&bytes.at(&file)?).or_else(|error| {
+                    passing(format!("{} is damaged: {error}; remove it", file.display()))
+                })?)
+            }
+        };
+        self.written.send_replace(found.map(|it| it.0));
+        let Some(delay_ms) = new_ms.filter(|_| self.delay_ms().is_none()) else { return Ok(()) };
+        files::remove(&self.folder).and_then(|()| files::private_folder(&self.folder))?;
+        self.write(Schedule { delay_ms, ..Schedule::default() })
+    }
+
+    /// A change takes effect when it is on disk.
+    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Schedule) -> Result<T>) -> Result<T> {
+        let (mut counted_ms, now_ms) = (self.lock(), now_ns() / NS_PER_MS);
+        let Some(old) = self.schedule() else { return passing("its delay has not begun") };
+        let mut new = Schedule { clock_ms: old.clock_ms + (now_ms - *counted_ms), ..old.clone() };
+        let result = change(&mut new)?;
+        if new.must_replace(&old) {
+            self.write(new)?;
+            *counted_ms = now_ms;
+        }
+        Ok(result)
+    }
+
+    /// Removes all files, unless a command has changed the schedule since the last release.
+    pub(super) fn end_at(&self, released: u64) -> Result<()> {
+        let _turn = self.lock();
+        if self.schedule().is_some_and(|it| (it.delay_ms, it.released) == (0, released)) {
+            files::discard(&self.folder)?;
+            self.written.send_replace(None);
+        }
+        Ok(())
+    }
+
+    /// The file that has a position.
+    pub(crate) fn segment(&self, lsn: u64, segment_bytes: u64) -> PathBuf {
+        let name = Name::Segment(Position { timeline: 0, lsn });
+        self.folder.join(Marks::new(&self.pgdata, segment_bytes).text(name))
+    }
+
+    /// Copies PostgreSQL's own segment in which its WAL ends.
+    pub(super) fn adopt(&self, end: Position, segment_bytes: u64) -> Result<()> {
+        if end.lsn.is_multiple_of(segment_bytes) {
+            return Ok(());
+        }
+        let own = Marks::new(&self.pgdata, segment_bytes).file(Name::Segment(end));
+        files::replace(&self.segment(end.lsn, segment_bytes), |it| files::copy_tree(&own, it))
+    }
+
+    pub(super) fn append(&self, mut lsn: u64, mut wal: &[u8], segment_bytes: u64) -> Result<()> {
+        while !wal.is_empty() {
+            let (offset, piece) =
+                (lsn % segment_bytes, &wal[..within(lsn, segment_bytes, wal.len())]);
+            files::write_at(&self.segment(lsn, segment_bytes), segment_bytes, offset, piece)?;
+            (lsn, wal) = (lsn + piece.len() as u64, &wal[piece.len()..]);
+        }
+        Ok(())
+    }
+
+    /// Reads at most `length` bytes, up to the end of the segment.
+    pub(super) fn read(&self, lsn: u64, length: usize, segment_bytes: u64) -> Result<Vec<u8>> {
+        let path = self.segment(lsn, segment_bytes);
+        let mut wal = vec![0; within(lsn, segment_bytes, length)];
+        File::open(&path)
+            .and_then(|it| it.read_exact_at(&mut wal, lsn % segment_bytes))
+            .at(&path)?;
+        Ok(wal)
+    }
+
+    /// PostgreSQL asks for a segment from its beginning, so that of `lsn` stays.
+    pub(super) fn remove_before(&self, lsn: u64, segment_bytes: u64) -> Result<()> {
+        let starts = (0..lsn / segment_bytes).rev().map(|number| number * segment_bytes);
+        let old = starts.map(|it| self.segment(it, segment_bytes)).take_while(|it| it.exists());
+        Vec::from_iter(old).iter().rev().try_for_each(|it| files::remove(it))
+    }
+
+    fn reader(&self, sizes: (u64, u64)) -> Reader {
+        Reader::new(self.folder.clone(), Wal(vec![Position { timeline: 0, lsn: u64::MAX }]), sizes)
+    }
+
+    /// Whether the record that begins here is whole before `end`.
+    pub(super) fn has_record(&self, lsn: u64, end: u64, sizes: (u64, u64)) -> bool {
+        !self.reader(sizes).is_cut(lsn, end)
+    }
+
+    /// Calls [`scan::cut_after`] for the WAL that is not released.
+    pub(crate) fn cut(
+        &self,
+        schedule: &Schedule,
+        sizes: (u64, u64),
+        bounds: (u64, Target),
+        bytes_max: u64,
+    ) -> Result<(Cut, bool)> {
+        scan::cut_after(self.reader(sizes), schedule.released, bounds, bytes_max).or_else(|lsn| {
+            let (file, lsn) = (self.segment(lsn, sizes.0), lsn_text(lsn));
+            passing(format!("{} is damaged at {lsn}; only `reinit` gets past it", file.display()))
+        })
+    }
+}
+
+/// How many of `length` bytes from a position on lie in its segment.
+fn within(lsn: u64, segment_bytes: u64, length: usize) -> usize {
+    usize::try_from(segment_bytes - lsn % segment_bytes).map_or(length, |rest| rest.min(length))
+}

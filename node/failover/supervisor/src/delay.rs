@@ -1,0 +1,138 @@
+//! Decides which WAL a delayed standby may replay. The server stores the primary's WAL at once, and
+//! *releases* it to PostgreSQL later. PostgreSQL cannot replay what it lacks.
+//!
+//! The age of the WAL counts from its arrival, on a clock that advances only while the server runs.
+//! That is never more than its true age, whatever happens to the time of day. The driver writes
+//! each new [`Schedule`] to disk before it acts on it.
+
+use pgraft_failover::{Position, Target};
+
+use crate::wal::Wal;
+
+/// About this much WAL is released at once, so that a hold takes effect soon.
+pub const BATCH_BYTES: u64 = 64 << 20;
+/// The delay is divided into this number of periods. The WAL of one period is released together.
+const PERIODS: u64 = 256;
+/// The clock alone is written after this time. A crash lengthens the delay by at most as much.
+const CLOCK_MS: u64 = 10_000;
+
+/// All that a delayed standby remembers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Schedule {
+    /// The delay. With 0, the server replays all stored WAL, and then becomes an ordinary copy.
+    pub delay_ms: u64,
+    /// The position at which the operator wants the replay to stay. It overrules the delay.
+    pub hold: Option<u64>,
+    /// How long the server has run since its delay began.
+    pub clock_ms: u64,
+    /// The stored WAL, as the ends of its timelines. It is empty until the first replay has ended.
+    pub stored: Vec<Position>,
+    /// PostgreSQL may have the WAL up to this position, which is the end of a record.
+    pub released: u64,
+    /// The time of the last released commit, in microseconds since 1970. At first, it is the time
+    /// at which the delay has begun.
+    pub commit_us: u64,
+    /// Positions, each with a time on the clock at which all WAL before it had arrived.
+    pub arrivals: Vec<(u64, u64)>,
+}
+
+/// Why a delayed standby cannot store the WAL of a primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Conflict {
+    /// That primary has been replaced.
+    Outdated,
+    /// The primary lacks the WAL after this position, and PostgreSQL may have replayed it.
+    Replayed(u64),
+    /// The primary lacks the records after this position, and a hold keeps them.
+    Held(u64),
+}
+
+impl Schedule {
+    /// The stored WAL.
+    pub fn wal(&self) -> Wal {
+        Wal(self.stored.clone())
+    }
+
+    /// The end of the stored WAL.
+    pub fn end(&self) -> Position {
+        self.stored.last().copied().unwrap_or_default()
+    }
+
+    /// Whether it differs enough from the schedule on disk to be written.
+    pub fn must_replace(&self, old: &Schedule) -> bool {
+        let waits = self.arrivals.last().is_some_and(|it| it.1 + self.delay_ms > old.clock_ms);
+        *self != Schedule { clock_ms: self.clock_ms, ..old.clone() }
+            || (waits && self.clock_ms >= old.clock_ms + CLOCK_MS)
+    }
+
+    /// PostgreSQL has this WAL, which is more than was stored. `now_us` is the time of day.
+    pub fn begin(&mut self, replayed: Wal, now_us: u64) {
+        let end = replayed.end().lsn;
+        (self.stored, self.released, self.commit_us) = (replayed.0, end, now_us);
+        (self.hold, self.arrivals) = (self.hold.and(Some(end)), Vec::new());
+    }
+
+    /// Gives up the stored WAL that a primary lacks. `has_record` tells whether a whole record is
+    /// stored at a position. After an ordinary failover, at most a part of one is given up.
+    ///
+    /// # Errors
+    /// If this would undo a replay or a hold. The schedule is then unchanged.
+    pub fn follow(
+        &mut self,
+        primary: &Wal,
+        has_record: impl FnOnce(u64) -> bool,
+    ) -> Result<(), Conflict> {
+        let endless = primary.until(u64::MAX);
+        // Two sites can have given one number to different timelines.
+        let same = self.stored.iter().zip(&endless.0).take_while(|(one, other)| one == other);
+        let own = Wal(self.stored.iter().copied().take(same.count() + 1).collect());
+        let fork = own.shared_with(&endless).lsn;
+        if primary.end().timeline < self.end().timeline {
+            return Err(Conflict::Outdated);
+        } else if fork < self.released {
+            return Err(Conflict::Replayed(fork));
+        } else if self.hold.is_some() && fork < self.end().lsn && has_record(fork) {
+            return Err(Conflict::Held(fork));
+        }
+        self.stored = self.wal().until(fork).0;
+        // Other WAL will have these positions, and must get its own time.
+        self.arrivals.iter_mut().for_each(|(lsn, _)| *lsn = fork.min(*lsn));
+        Ok(())
+    }
+
+    /// The WAL of the followed primary is now on disk up to `lsn`.
+    pub fn on_stored(&mut self, primary: &Wal, lsn: u64) {
+        let (now_ms, period_ms) = (self.clock_ms, (self.delay_ms / PERIODS).max(1));
+        self.stored = primary.until(lsn).0;
+        self.arrivals.pop_if(|(_, at_ms)| *at_ms / period_ms == now_ms / period_ms);
+        self.arrivals.push((lsn, now_ms));
+        self.arrivals.drain(..self.old_arrivals().saturating_sub(1));
+    }
+
+    fn old_arrivals(&self) -> usize {
+        self.arrivals.partition_point(|(_, at_ms)| at_ms + self.delay_ms <= self.clock_ms)
+    }
+
+    /// How far the WAL may be released now, and the target that selects a record before that. The
+    /// usual release ends with a commit, so that no `DROP` is half done.
+    pub fn due(&self) -> Option<(u64, Target)> {
+        let (lsn, target) = match self.hold.or((self.delay_ms == 0).then_some(self.end().lsn)) {
+            Some(lsn) => (lsn.min(self.end().lsn), Target::Lsn(lsn)),
+            None => (self.arrivals[..self.old_arrivals()].last()?.0, Target::Time(u64::MAX)),
+        };
+        (lsn > self.released).then_some((lsn, target))
+    }
+
+    /// Whether the released WAL goes beyond a target.
+    pub fn has_passed(&self, target: Target) -> bool {
+        match target {
+            Target::Time(us) => us < self.commit_us,
+            Target::Lsn(lsn) => lsn < self.released,
+        }
+    }
+
+    /// At the end of a delay, the primary keeps the last WAL until PostgreSQL asks for it.
+    pub fn wants_wal(&self) -> bool {
+        self.delay_ms > 0 || self.end().lsn > self.released + BATCH_BYTES
+    }
+}

@@ -1,0 +1,115 @@
+//! A delayed standby has no supervisor. So it states no position and answers no pulse, and nothing
+//! promotes, rewinds or copies it. Only `reinit` and the acceptance of its own restore replace its
+//! data directory.
+//!
+//! The machine only begins a delay. From then on, the [`Schedule`](crate::delay::Schedule) in the
+//! data directory decides, so neither an old state of the machine nor a new id can end the delay.
+
+use pgraft_failover::{Command, Position, ServerId};
+
+use super::Keeper;
+use super::job::Stop;
+use super::notes::Condition;
+use crate::interface::{Contents, Pulse};
+use crate::wal::Wal;
+
+#[derive(Debug, Default)]
+pub(super) struct Delay {
+    /// The delay in the schedule of the data directory, if it has one.
+    pub(super) stored_ms: Option<u64>,
+    /// Whether this process has read the machine linearizably.
+    pub(super) is_admitted: bool,
+    /// The epoch and the WAL in the last pulse.
+    primary: (u64, Wal),
+}
+
+impl Keeper {
+    /// The delay of this server. A server that still counts for commits has none.
+    pub fn delay_ms(&self) -> Option<u64> {
+        let may_begin = self.delay.is_admitted && self.id.is_some_and(|id| !self.is_voter(id));
+        let delay_ms = self.delay.stored_ms.or(self.registered_delay_ms().filter(|_| may_begin));
+        delay_ms.filter(|_| self.fate.is_none())
+    }
+
+    /// The delay that the machine has for this server.
+    pub fn registered_delay_ms(&self) -> Option<u64> {
+        self.cluster.as_ref()?.sites.delays.get(&self.id?).copied()
+    }
+
+    /// Whether PostgreSQL has replayed its own WAL, and now gets the released WAL.
+    pub fn replays_late(&self) -> bool {
+        self.run.is_delayed && self.agenda.postgres.is_some()
+    }
+
+    /// Whether this is a delayed standby whose data directory cannot be started.
+    pub fn is_stranded(&self) -> bool {
+        self.run.is_delayed && self.agenda.postgres.is_none()
+    }
+
+    /// The primary whose WAL a delayed standby can store now, with its epoch and its timelines.
+    pub fn delayed_source(&self) -> Option<(ServerId, u64, &Wal)> {
+        let (cluster, (epoch, wal)) = (self.cluster.as_ref()?, &self.delay.primary);
+        let is_same = cluster.system == self.notes.wanted.system && !self.is_outdated();
+        (is_same && *epoch == cluster.epoch && self.replays_late()).then_some((
+            cluster.primary,
+            *epoch,
+            wal,
+        ))
+    }
+
+    /// Whether the data directory must make way for that of the cluster's era.
+    pub fn changes_database(&self) -> bool {
+        let notes = self.notes.wanted;
+        let stays = self.delay.stored_ms.is_some()
+            && notes.marker.starts > 0
+            && (notes.next_era, notes.wish) == (None, None)
+            && self.cluster.as_ref().map(|it| it.primary) != self.id;
+        self.is_outdated() && !stays
+    }
+
+    pub(super) fn note_source(&mut self, pulse: &Pulse) {
+        if self.run.is_delayed {
+            self.delay.primary = (pulse.epoch, pulse.wal.clone());
+        }
+    }
+
+    /// Begins a run without a supervisor, or prepares one. Returns false for an ordinary server.
+    pub(super) fn begin_delayed_run(&mut self) -> bool {
+        let has_data = self.run.system.is_some() && self.notes().condition == Condition::Usable;
+        let has_schedule = self.delay.stored_ms.is_some();
+        if self.delay_ms().is_none() || !(has_schedule || has_data) {
+            return false;
+        } else if !has_schedule && self.agenda.postgres.is_some() {
+            self.start_again(Stop::Fast);
+            return true;
+        }
+        // After its delay, it must catch up before it counts.
+        let notes = &mut self.notes.wanted;
+        (notes.contents, notes.reached) = (Contents::Blank, Position::default());
+        (notes.is_new_copy, self.run.is_delayed, self.run.caught_up) = (false, true, true);
+        self.health.stored();
+        self.on_working();
+        true
+    }
+
+    /// A delay begins and ends with a start of PostgreSQL.
+    pub(super) fn pursue_delay(&mut self) {
+        let why = match self.delay_ms() {
+            _ if self.is_ending() || self.is_leaving() || self.refill.kind.is_some() => return,
+            Some(_) if self.run.supervisor.is_some() && self.agenda.postgres.is_some() => {
+                "its delay begins"
+            }
+            _ if self.run.is_delayed && self.changes_database() => "it changes its database",
+            _ if self.replays_late() && self.delay.stored_ms.is_none() => "its delay has ended",
+            _ => return,
+        };
+        self.inform(format!("this server starts again, because {why}"));
+        self.start_again(Stop::Fast);
+    }
+
+    /// The command that makes the machine agree with the schedule.
+    pub(super) fn delay_registration(&self) -> Option<Command> {
+        let (id, ms) = (self.id?, self.delay.stored_ms.filter(|_| self.run.is_delayed)?);
+        (self.registered_delay_ms().unwrap_or(0) != ms).then_some(Command::Delay(id, ms))
+    }
+}

@@ -1,0 +1,157 @@
+//! Runs the schedule of a delayed standby through random crashes, forks and commands. Each position
+//! of the WAL is one record.
+
+use pgraft_failover::Position;
+use pgraft_supervisor::Wal;
+use pgraft_supervisor::delay::{Conflict, Schedule};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PlantedBug {
+    /// The clock is the time of day, which can jump.
+    TimeOfDay,
+    /// After a fork, the new WAL gets the times of the WAL that it replaces.
+    OldArrivals,
+    /// A hold is kept only in memory.
+    HoldNotStored,
+}
+
+/// Its timeline, and the true time at which the primary has written it.
+type Record = (u32, u64);
+
+#[derive(Default)]
+struct World {
+    bug: Option<PlantedBug>,
+    now_ms: u64,
+    history: Vec<Position>,
+    primary: Vec<Record>,
+    stored: Vec<Record>,
+    replayed: Vec<Record>,
+    is_held: bool,
+    memory: Schedule,
+    disk: Schedule,
+}
+
+impl World {
+    fn wal(&self) -> Wal {
+        let timeline = self.history.last().map_or(1, |it| it.timeline + 100);
+        Wal([&self.history[..], &[Position { timeline, lsn: self.primary.len() as u64 }]].concat())
+    }
+
+    fn write(&mut self) {
+        self.primary.push((self.wal().end().timeline, self.now_ms));
+    }
+
+    fn pass(&mut self, ms: u64) {
+        (self.now_ms, self.memory.clock_ms) = (self.now_ms + ms, self.memory.clock_ms + ms);
+    }
+
+    fn receive(&mut self) -> Result<(), Conflict> {
+        let (wal, arrivals) = (self.wal(), self.memory.arrivals.clone());
+        self.memory.follow(&wal, |_| true)?;
+        if self.bug == Some(PlantedBug::OldArrivals) {
+            self.memory.arrivals = arrivals;
+        }
+        self.stored.truncate(self.memory.end().lsn as usize);
+        self.stored.extend(&self.primary[self.stored.len()..]);
+        self.memory.on_stored(&wal, wal.end().lsn);
+        Ok(())
+    }
+
+    fn save_and_replay(&mut self) -> Result<(), &'static str> {
+        self.memory.released = self.memory.due().map_or(self.memory.released, |it| it.0);
+        if self.memory.must_replace(&self.disk) {
+            self.disk = self.memory.clone();
+            self.disk.hold.take_if(|_| self.bug == Some(PlantedBug::HoldNotStored));
+        }
+        let released = &self.stored[..self.disk.released as usize];
+        let new = released.strip_prefix(&self.replayed[..]).ok_or("replayed WAL is replaced")?;
+        if new.iter().any(|(_, at_ms)| self.now_ms < at_ms + self.disk.delay_ms) {
+            return Err("young WAL is replayed");
+        } else if self.is_held && !new.is_empty() {
+            return Err("a held server replays");
+        }
+        self.replayed = released.to_vec();
+        Ok(())
+    }
+
+    fn act(&mut self, action: u64, size: u64) {
+        match action {
+            0..8 => self.write(),
+            8..14 => self.pass(size * 30),
+            14..18 => drop(self.receive()),
+            18 => (self.memory, self.now_ms) = (self.disk.clone(), self.now_ms + size * 100),
+            19 => {
+                // A fork before the replay ends the work of the server, so it is rare.
+                let (wal, least) = (self.wal(), if size < 900 { self.memory.released } else { 1 });
+                let lsn = wal.end().lsn.saturating_sub(size % 4).max(least).min(wal.end().lsn);
+                if lsn > self.history.last().map_or(0, |it| it.lsn) {
+                    self.primary.truncate(lsn as usize);
+                    self.history = wal.until(lsn).0;
+                    self.write();
+                }
+            }
+            20 if self.bug == Some(PlantedBug::TimeOfDay) => self.memory.clock_ms += size * 100,
+            21 => self.memory.delay_ms = 10_000 + size * 100,
+            22 => {
+                self.is_held = size < 200;
+                self.memory.hold = self.is_held.then_some(self.memory.released);
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Returns whether the server has caught up at the end.
+fn run(mut seed: u64, bug: Option<PlantedBug>) -> Result<bool, &'static str> {
+    let mut world = World { bug, ..World::default() };
+    world.write();
+    (world.stored, world.replayed) = (world.primary.clone(), world.primary.clone());
+    world.memory.delay_ms = 60_000;
+    world.memory.begin(world.wal(), 0);
+    for _ in 0..300 {
+        world.save_and_replay()?;
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        world.act((seed >> 33) % 23, (seed >> 48) % 1_000);
+    }
+    world.act(22, 999);
+    if let Err(conflict) = world.receive() {
+        let has_forked = !world.primary.starts_with(&world.replayed);
+        return (has_forked && matches!(conflict, Conflict::Replayed(_)))
+            .then_some(false)
+            .ok_or("the primary is refused");
+    }
+    world.pass(world.memory.delay_ms);
+    world.save_and_replay()?;
+    (world.replayed == world.primary).then_some(true).ok_or("old WAL is not replayed")
+}
+
+#[test]
+fn nothing_young_is_replayed_and_all_old_wal_is() {
+    let ends = (0..500).map(|seed| run(seed, None).unwrap_or_else(|why| panic!("{seed}: {why}")));
+    assert!((250..500).contains(&ends.filter(|has_caught_up| *has_caught_up).count()));
+}
+
+#[test]
+fn canary_each_planted_bug_is_found() {
+    for (bug, expected) in [
+        (PlantedBug::TimeOfDay, "young WAL is replayed"),
+        (PlantedBug::OldArrivals, "young WAL is replayed"),
+        (PlantedBug::HoldNotStored, "a held server replays"),
+    ] {
+        assert!((0..500).any(|seed| run(seed, Some(bug)) == Err(expected)), "{bug:?}");
+    }
+}
+
+#[test]
+fn neither_a_former_primary_nor_a_fork_takes_records_from_a_held_server() {
+    let wal = |ends: &[(u32, u64)]| {
+        Wal(ends.iter().map(|&(timeline, lsn)| Position { timeline, lsn }).collect())
+    };
+    let mut schedule = Schedule { delay_ms: 1, hold: Some(0), ..Schedule::default() };
+    schedule.begin(wal(&[(1, 5)]), 0);
+    schedule.on_stored(&wal(&[(1, 7), (2, 9)]), 9);
+    assert_eq!(schedule.follow(&wal(&[(1, 8)]), |_| false), Err(Conflict::Outdated));
+    let forked = wal(&[(1, 7), (2, 8), (3, 20)]);
+    assert_eq!(schedule.follow(&forked, |_| true), Err(Conflict::Held(8)));
+    assert_eq!(schedule.follow(&forked, |_| false).map(|()| schedule.end().lsn), Ok(8));
+}
