@@ -107,7 +107,10 @@ async fn choose(
             there.partition(|it| it.fit && it.role == Role::Standby && it.lag_bytes.is_some());
         let best = able.iter().min_by_key(|it| (!it.preferred, it.lag_bytes));
         let Some(&best) = best.filter(|_| able.len() >= needed) else {
-            let why = other.iter().map(|it| format!("; {}", status::reason(it, it.failures)));
+            let why = other.iter().map(|it| match it.note.as_str() {
+                "" => format!("; {} does not follow the primary", it.name),
+                note => format!("; on {}, {note}", it.name),
+            });
             return passing(format!(
                 "nothing was changed: site {site} needs {needed} fit standbys without a delay, but \
                  has {}{}",
