@@ -12,7 +12,7 @@ use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
 use super::sites;
-use crate::cluster::{COPY, Cluster, REWIND, seconds};
+use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster, REWIND, seconds};
 use crate::growth;
 use plan::Plan;
 use round::Round;
@@ -33,6 +33,7 @@ pub(super) fn soak(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
 /// Three of six servers are at a far site.
 pub(super) fn with_sites(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    cluster.failover_after = Some(CALM_FAILOVER_AFTER);
     if sites::prepare(cluster)? { with_reads(cluster, SITES_READ_PAUSE_MS) } else { Ok(()) }
 }
 

@@ -3,8 +3,8 @@
 use pgraft_servers::PATIENCE;
 
 use super::members::start_new;
-use super::{begin_three, refusal, require, require_words, wal_record};
-use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster, GATE, POSTGRES, pairs};
+use super::{begin_three, refusal, require, require_words};
+use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster, GATE, POSTGRES, REWIND, pairs};
 
 /// The server that joins as a copy.
 const D: u64 = 4;
@@ -43,24 +43,24 @@ pub(super) fn copies(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let leads = format!("SELECT pgraft_get_leader() IN (0, {a})");
     cluster.wait_for_sql(D, &leads, "t")?;
 
-    // Only the copy gets this commit. The pause keeps the voters from taking over.
+    // The primary reaches only the copy. The pause keeps the voters from taking over.
     cluster.pgraft(a, "failover pause")?;
-    let (mut session, begin) = (cluster.login.server(a)?, cluster.own(a).position);
+    let mut session = cluster.login.server(a)?;
     cluster.cut(pairs(&[a], &[b, c]), GATE)?;
     let since_us = cluster.journal.now_us();
-    session.send(&format!("CREATE TABLE lonely (); {}", wal_record(100_000)));
-    cluster.wait_for_sql(D, "SELECT to_regclass('lonely') IS NOT NULL", "t")?;
+    session.send("CREATE TABLE lonely ()");
     let is_silent = |it: &Cluster<'_>| it.journal.commits_since(since_us).is_empty();
     cluster.during(cluster.takeover_time(), "no commit is acknowledged", is_silent)?;
     require(!cluster.own(a).open, "the answers of the copy keep the primary open")?;
     // Voters that cannot reach this server at all need another leader for a takeover.
     cluster.wait_for_sql(D, &leads, "f")?;
-    let furthest = [begin, cluster.own(b).position, cluster.own(c).position].into_iter().max();
-    require(Some(cluster.own(D).position) > furthest, "the copy is not ahead of the voters")?;
+    let furthest = cluster.own(b).position.max(cluster.own(c).position);
+    require(cluster.own(a).position > furthest, "the primary has no unconfirmed WAL")?;
+    require(cluster.own(D).position <= furthest, "the copy is ahead of the voters")?;
 
     cluster.kill(&[a]);
     require(session.receive(PATIENCE).is_err(), "the copy has acknowledged a commit")?;
-    let primary = cluster.without(&[COPY], &[D], |cluster| {
+    let primary = cluster.without(&[REWIND, COPY], &[D], |cluster| {
         cluster.until("failover is resumed", |it| it.pgraft(b, "failover resume").is_ok())?;
         let next = cluster.takeover(cluster.journal.now_us(), a)?;
         require(next != D, "the copy was appointed")?;

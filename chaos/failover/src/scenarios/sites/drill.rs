@@ -201,10 +201,13 @@ fn stays_without_primary(cluster: &mut Cluster<'_>, killed: &[u64]) -> Result<()
     cluster.during(cluster.takeover_time(), "no server takes over", has_no_primary)
 }
 
-/// The same command must complete a take-over that was cut short.
+/// A take-over that was cut short must go on by itself, or with the same command.
 fn take_over_with_power_cut(cluster: &mut Cluster<'_>, site: Place, on: u64) -> Result<(), String> {
-    let after = Duration::from_millis(1 << cluster.rng.random_range(6..=12));
+    let after = Duration::from_millis(1 << cluster.rng.random_range(4..=11));
     let command = cluster.begin_pgraft(on, TAKE_OVER)?;
+    cluster.until("a server has stored the take-over", |it| {
+        site.servers.iter().any(|node| it.members[node].data_dir.join("run/take-over").exists())
+    })?;
     thread::sleep(after);
     cluster.kill(&site.servers);
     drop(command);
@@ -216,6 +219,6 @@ fn take_over_with_power_cut(cluster: &mut Cluster<'_>, site: Place, on: u64) -> 
         (is_open || is_repeated()).then_some(if is_open { "by itself" } else { "on command" })
     });
     let how = done.map_err(|why| format!("{why}\n{said}"))?;
-    cluster.note(format!("a take-over that lost power after {after:?} went on {how}"));
+    cluster.note(format!("a take-over that lost power after {after:?} continued {how}"));
     Ok(())
 }

@@ -73,12 +73,11 @@ fn unconfirmed_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let mut session = cluster.login.server(a)?;
     let before = cluster.own(a).position;
     cluster.cut(pairs(&[a], &EAST.servers), GATE)?;
-    session.send(&format!("CREATE TABLE lonely (); {}", wal_record(1_000_000)));
-    let goal = before.map(|it| it + 1_000_000);
+    session.send(&wal_record(BACKLOG));
+    let goal = before.map(|it| it + BACKLOG);
     cluster.until("the primary has stored the commit", |it| it.own(a).position > goal)?;
     cluster.during(2, "no far server has the commit", |it| {
-        let sql = "SELECT to_regclass('lonely') IS NULL";
-        WEST.servers.iter().all(|node| it.sql(*node, sql).as_deref() == Ok("t"))
+        WEST.servers.iter().all(|node| it.own(*node).position < goal)
     })?;
     cluster.kill(&[a]);
     let b = cluster.others(a)[0];

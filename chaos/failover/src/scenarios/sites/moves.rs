@@ -109,7 +109,12 @@ fn interrupted(cluster: &mut Cluster<'_>, mishaps: &[Mishap]) -> Result<(), Stri
         if let Some(mut command) = command {
             cluster.wait("the command ends", |_| command.status())?;
         }
-        cluster.until("all servers work", |it| (1..=6).all(|node| it.own(node).works()))?;
+        cluster.until("all servers follow one primary", |it| {
+            (1..=6).all(|node| {
+                let own = it.own(node);
+                own.works() && own.lag_bytes.is_some() && it.view(node).epoch == it.view(on).epoch
+            })
+        })?;
         move_to(cluster, to, on)?;
     }
     cluster.note(outcomes.join(", "));
