@@ -105,8 +105,8 @@ pub(super) async fn build(server: &Workshop, era: u64, target: Target) -> Result
                 Ok((trim(&shelf, &marks, &path, cut.lsn)?, cut))
             }
             Finding::NewTablespace => passing(
-                "a tablespace was created before the target; first advance this server with \
-                 `pgraft failover replay`, or choose an earlier target",
+                "a tablespace was created after the last checkpoint that this server has replayed; \
+                 choose an earlier target, or first advance it with `pgraft failover replay`",
             ),
             _ => passing("the replay has moved during the copy; try again"),
         }
