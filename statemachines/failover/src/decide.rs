@@ -26,6 +26,8 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
                 return Err(Refusal::TooManyServers);
             }
         }
+        // The end of the move would make it a copy. The server asks again.
+        Command::Enlist(_) if moves::awaits_switchover(&cluster) => {}
         Command::Enlist(server) => {
             if cluster.members.contains_key(&server) && !cluster.copies.contains(&server) {
                 cluster.wanted_voters.insert(server);
@@ -169,10 +171,6 @@ fn state(
 /// Such a commit is on `standbys + 1` voters. So it is on one of any `voters - standbys` voters,
 /// and on every server that is as far as all of these. Without standbys, it is on the primary.
 fn successor(cluster: &Cluster) -> Option<(ServerId, Left)> {
-    // After a take-over, the commits satisfy no rule, and only the furthest copy has all of them.
-    if cluster.sites.replaced.is_some() {
-        cluster.left(cluster.primary)?;
-    }
     let Rule { voters, standbys } = &cluster.rule;
     let left = voters.iter().filter_map(|id| Some((*id, cluster.left(*id)?)));
     let fit = left.clone().filter(|(_, left)| left.fitness == Fitness::Fit);

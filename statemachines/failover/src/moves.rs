@@ -35,7 +35,9 @@ pub(crate) fn change(cluster: &mut Cluster, change: SiteChange) -> Result<(), Re
         SiteChange::TakeOver { generation, .. }
             if generation.rank() <= cluster.sites.generation.rank() => {}
         SiteChange::TakeOver { generation, furthest, present, voters } => {
-            take_over(cluster, generation, furthest, Rule::majority(present), &voters)?;
+            // Only the furthest copy is known to have all commits that are left.
+            let rule = Rule { voters: present, standbys: 0 };
+            take_over(cluster, generation, furthest, rule, &voters)?;
         }
         SiteChange::Admit(servers) => {
             let known = servers.into_iter().filter(|id| cluster.members.contains_key(id));
@@ -91,25 +93,35 @@ fn want(cluster: &mut Cluster, voters: &BTreeSet<ServerId>) {
 /// Called before another change of the roles. After its switchover, a move can wait for a long time
 /// for servers that are down, so the operator's change then ends it.
 pub(crate) fn make_way(cluster: &mut Cluster) -> Result<(), Refusal> {
-    match cluster.sites.moving.take() {
-        Some(it) if !it.voters.contains(&cluster.primary) => Err(Refusal::Busy),
-        _ => Ok(()),
+    cluster.sites.given_up = None;
+    if awaits_switchover(cluster) {
+        return Err(Refusal::Busy);
     }
+    cluster.sites.moving = None;
+    Ok(())
+}
+
+pub(crate) fn awaits_switchover(cluster: &Cluster) -> bool {
+    cluster.sites.moving.as_ref().is_some_and(|it| !it.voters.contains(&cluster.primary))
 }
 
 /// The wanted voters are always those at the site of the primary. So whichever site is left with a
 /// quorum when the line fails, the move ends there.
 pub(crate) fn advance(cluster: &mut Cluster) {
+    if let Some(it) = cluster.sites.given_up.take_if(|it| it.voters.contains(&cluster.primary)) {
+        cluster.sites.moving = Some(Move { former: cluster.wanted_voters.clone(), ..it });
+    }
     let Some(it) = cluster.sites.moving.take() else { return };
     let is_running = if it.voters.contains(&cluster.primary) {
         if !cluster.wanted_voters.is_disjoint(&(&it.former - &it.voters)) {
             want(cluster, &it.voters);
         }
-        !cluster.rule.voters.is_subset(&it.voters)
+        !cluster.rule.voters.is_subset(&cluster.wanted_voters)
     } else {
         let is_asked = cluster.successor == Some(it.successor);
         if !is_asked {
             want(cluster, &it.former);
+            cluster.sites.given_up = Some(it.clone());
         }
         is_asked
     };
@@ -134,6 +146,7 @@ fn take_over(
     {
         want(cluster, &it.former);
     }
+    cluster.sites.given_up = None;
     note_lasting_copies(cluster);
     want(cluster, voters);
     // A server that had no role yet would otherwise ask for a vote when it returns.
@@ -152,7 +165,8 @@ pub(crate) fn forget(cluster: &mut Cluster, id: ServerId) {
     let sites = &mut *cluster.sites;
     sites.places.remove(&id);
     sites.delays.remove(&id);
-    let moving = sites.moving.iter_mut().flat_map(|it| [&mut it.voters, &mut it.former]);
+    let moves = sites.moving.iter_mut().chain(&mut sites.given_up);
+    let moving = moves.flat_map(|it| [&mut it.voters, &mut it.former]);
     let sets = [&mut sites.joined_as_copies, &mut sites.lasting_copies];
     for set in sets.into_iter().chain([&mut sites.generation.admitted]).chain(moving) {
         set.remove(&id);

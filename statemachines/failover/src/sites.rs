@@ -81,6 +81,9 @@ pub struct Sites {
     pub delays: BTreeMap<ServerId, u64>,
     /// The planned move that runs.
     pub moving: Option<Move>,
+    /// The last move, if it has failed and no role has been changed since. Its successor is a voter
+    /// until the rule changes, and the move goes on if a failover appoints that server.
+    pub given_up: Option<Move>,
     /// The take-overs.
     pub generation: Generation,
     /// From a take-over until its first appointment: the primary that it has replaced.
@@ -111,7 +114,7 @@ pub enum SiteChange {
     TakeOver {
         /// With this take-over as its last.
         generation: Generation,
-        /// The server with the most WAL. No appointment is made before it has left.
+        /// The server with the most WAL. No server with less is appointed.
         furthest: ServerId,
         /// The voters that have data, and take part in the first appointment.
         present: BTreeSet<ServerId>,

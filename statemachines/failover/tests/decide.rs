@@ -186,3 +186,105 @@ fn an_undo_can_be_taken_back_only_while_it_runs() {
     assert_eq!(back.rule, restored.rule);
     assert_eq!(Eras { last: restored.eras.last, ..*back.eras }, *restored.eras);
 }
+
+/// The servers 1 to 3 are the voters in the east, and 4 to 6 are copies in the west.
+fn two_sites() -> Cluster {
+    let join = |id| {
+        let site = if id <= 3 { "east" } else { "west" }.to_owned();
+        let place = SiteChange::Place(id, Place { site, zone: String::new() });
+        [Command::Site(place), register(id, 2_000), Command::Site(SiteChange::JoinAsCopy(id))]
+    };
+    after(cluster(3, 1), (1..=6).flat_map(join))
+}
+
+fn move_to(cluster: &Cluster, successor: ServerId) -> Result<Cluster, Refusal> {
+    let (epoch, voters) = (cluster.epoch, cluster.voters_at(cluster.site_of(successor)));
+    decide(Some(cluster.clone()), Command::Site(SiteChange::Move { epoch, successor, voters }))
+}
+
+/// The primary states the rule of the wanted voters.
+fn obey(cluster: &Cluster) -> Cluster {
+    let rule = Rule::majority(cluster.wanted_voters.clone());
+    state(cluster, cluster.primary, Statement::Quorum(rule)).unwrap()
+}
+
+/// These servers leave, each with its position.
+fn elect(cluster: Cluster, leaves: &[(ServerId, u64)]) -> Cluster {
+    leaves.iter().fold(cluster, |it, (id, lsn)| state(&it, *id, leave(2, *lsn, Fit)).unwrap())
+}
+
+#[test]
+fn a_tie_goes_to_the_site_of_the_primary() {
+    let stretched = obey(&after(two_sites(), [Command::MakeVoter(5), Command::MakeVoter(6)]));
+    let west = elect(stretched, &[(2, 5), (3, 5), (6, 6)]);
+    assert_eq!(elect(west, &[(2, 7), (3, 7), (5, 7)]).primary, 5);
+}
+
+#[test]
+fn a_move_there_and_back_keeps_the_copies_and_the_delays() {
+    let home = obey(&after(two_sites(), [Command::MakeCopy(3), Command::Delay(6, 1_000)]));
+    let asked = obey(&move_to(&home, 4).unwrap());
+    assert_eq!(asked.rule.voters, [1, 2, 4].into());
+    for command in [Command::MakeVoter(5), Command::MakeCopy(2), Command::Delay(5, 1)] {
+        assert_eq!(decide(Some(asked.clone()), command), Err(Refusal::Busy));
+    }
+    let west = obey(&elect(asked, &[(2, 5), (4, 5)]));
+    assert_eq!((west.primary, &west.rule.voters, &west.sites.moving), (4, &[4, 5].into(), &None));
+    assert_eq!(move_to(&west, 3), Err(Refusal::Successor(3)));
+    let back = obey(&elect(obey(&move_to(&west, 2).unwrap()), &[(5, 6), (2, 6)]));
+    assert_eq!((back.primary, back.rule, back.copies), (2, home.rule, home.copies));
+    let change = SiteChange::Move { epoch: west.epoch, successor: 6, voters: [6].into() };
+    assert_eq!(decide(Some(west), Command::Site(change)), Err(Refusal::IsDelayed(6)));
+}
+
+#[test]
+fn the_wanted_voters_are_at_the_site_of_the_primary_however_a_move_ends() {
+    let (east, west) = (two_sites().wanted_voters, two_sites().copies);
+    let asked = obey(&move_to(&two_sites(), 4).unwrap());
+    let withdrawn = after(asked.clone(), [Command::Switch { epoch: 1, to: None }]);
+    let switched = elect(asked.clone(), &[(2, 5), (4, 5)]);
+    let failed = elect(switched.clone(), &[(2, 6), (3, 6)]);
+    for (cluster, expected) in [
+        (elect(asked, &[(4, 5), (2, 6)]), &east),
+        (elect(withdrawn.clone(), &[(4, 5), (2, 5)]), &east),
+        (elect(withdrawn, &[(4, 6), (2, 5)]), &west),
+        (elect(failed.clone(), &[(4, 8), (3, 7)]), &west),
+        (failed, &east),
+        (switched.clone(), &west),
+    ] {
+        assert_eq!(&cluster.wanted_voters, expected);
+        assert!(expected.contains(&cluster.primary) && obey(&cluster).sites.moving.is_none());
+    }
+    let overruled = after(switched, [Command::MakeCopy(6)]);
+    assert_eq!((overruled.wanted_voters, overruled.sites.moving), ([4, 5].into(), None));
+}
+
+#[test]
+fn a_server_that_enlists_during_a_move_neither_stays_a_copy_nor_holds_the_move_up() {
+    let asked = obey(&move_to(&two_sites(), 4).unwrap());
+    let enlist = || [register(7, 2_000), Command::Enlist(7)];
+    let withdrawn = after(after(asked.clone(), enlist()), [Command::Switch { epoch: 1, to: None }]);
+    assert_eq!(after(withdrawn, enlist()).wanted_voters, [1, 2, 3, 7].into());
+    let west = obey(&after(elect(asked, &[(2, 5), (4, 5)]), enlist()));
+    assert_eq!((west.rule.voters, west.sites.moving), ((4..=7).collect(), None));
+}
+
+fn take_over(id: u64) -> Command {
+    let take_overs = vec![TakeOver { id, site: "west".into(), system: 7, timeline: 102, lsn: 0 }];
+    let [admitted, present, voters] = [(); 3].map(|()| (4..=6).collect());
+    let generation = Generation { take_overs, admitted };
+    Command::Site(SiteChange::TakeOver { generation, furthest: 5, present, voters })
+}
+
+#[test]
+fn no_primary_after_a_take_over_lacks_wal_of_the_furthest_copy() {
+    let begun = after(move_to(&two_sites(), 4).unwrap(), [take_over(9)]);
+    assert_eq!((&begun.copies, &begun.sites.moving), (&[1, 2, 3].into(), &None));
+    let waiting = elect(begun, &[(4, 5), (6, 5)]);
+    assert_eq!(after(waiting.clone(), [take_over(9), take_over(8)]), waiting);
+    assert_eq!(state(&waiting, 5, leave(2, 6, Unfit)).unwrap().epoch, waiting.epoch);
+    let first = elect(waiting, &[(5, 6)]);
+    assert!(first.primary == 5 && first.timeline > 102 && first.sites.replaced.is_none());
+    assert_eq!(elect(first.clone(), &[(4, 5), (6, 5)]).epoch, first.epoch);
+    assert_eq!(elect(obey(&first), &[(4, 6), (6, 6)]).primary, 4);
+}

@@ -48,7 +48,8 @@ impl Machine {
         let (cluster, _) = self.state();
         let position = Position { timeline: cluster.timeline, lsn: 5 };
         let statement = Statement::Leave(Left { position, fitness: Fitness::Fit, run: 1 });
-        self.send(&Command::State { from: 1, ticket: cluster.ticket(1), statement }).unwrap();
+        let from = cluster.primary;
+        self.send(&Command::State { from, ticket: cluster.ticket(from), statement }).unwrap();
     }
 }
 
@@ -70,6 +71,21 @@ fn one_job_runs_at_a_time_and_only_its_server_ends_it() {
 }
 
 #[test]
+fn a_take_over_gets_one_row_that_names_the_replaced_primary() {
+    let mut machine = Machine::founded();
+    let take_overs =
+        vec![TakeOver { id: 1, site: "west".into(), system: 7, timeline: 102, lsn: 0 }];
+    let [admitted, present, voters] = [(); 3].map(|()| [2].into());
+    let generation = Generation { take_overs, admitted };
+    let change = SiteChange::TakeOver { generation, furthest: 2, present, voters };
+    machine.send(&Command::Site(change)).unwrap();
+    machine.appoint();
+    let rows: Vec<Appointment> = machine.ask(Query::History);
+    let rows = rows.into_iter().map(|it| [it.reason, it.former, it.primary]);
+    assert_eq!(Vec::from_iter(rows), [["take-over", "server 1", "server 2"]]);
+}
+
+#[test]
 fn the_histories_have_limits_but_keep_the_accepted_version() {
     let mut machine = Machine::founded();
     machine.propose(0, "good").unwrap();
@@ -81,5 +97,5 @@ fn the_histories_have_limits_but_keep_the_accepted_version() {
     }
     assert_eq!(machine.ask::<Version>(Query::Version(1)).settings["a"], "good");
     assert_eq!(machine.ask::<Vec<Appointment>>(Query::History).len() as u64, APPOINTMENTS_MAX);
-    assert_eq!(machine.0.rows().len() as u64, 4 + VERSIONS_MAX + APPOINTMENTS_MAX);
+    assert_eq!(machine.0.rows().len() as u64, 5 + VERSIONS_MAX + APPOINTMENTS_MAX);
 }

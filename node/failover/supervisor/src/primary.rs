@@ -191,6 +191,9 @@ impl Primary {
         let is_near = |standby: &Standby| standby.caught_up && standby.lease_ms > 0;
         if wanted.is_valid_for(cluster.primary) && self.quorum(cluster, &wanted, true, is_near) {
             return Some(wanted);
+        } else if cluster.rule.standbys == 0 && cluster.rule.voters.len() > 2 {
+            // This is the rule of a take-over, under which a primary must not open alone.
+            return Some(Rule::majority(cluster.rule.voters.clone()));
         }
         let is_alone =
             cluster.rule.voters.len() == 2 && self.lease_ms_under(cluster, &cluster.rule) == 0;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::{Cluster, ServerId};
+use pgraft_failover::{Cluster, Move, ServerId};
 
 /// So many nodes survive the loss of one.
 const ENOUGH: usize = 3;
@@ -58,7 +58,9 @@ pub fn wanted(cluster: &Cluster, nodes: &[Node]) -> BTreeSet<ServerId> {
 
 /// The next change. After each one, the nodes that are reached still are a majority.
 pub fn next(cluster: &Cluster, nodes: &[Node]) -> Option<Change> {
-    if cluster.sites.moving.is_some() {
+    // The successor of a failed move is still a voter for a moment, and must get no vote for that.
+    let lingers = |it: &Move| !it.voters.is_disjoint(&cluster.rule.voters);
+    if cluster.sites.moving.is_some() || cluster.sites.given_up.as_ref().is_some_and(lingers) {
         return None;
     }
     let (wanted, voting) = (wanted(cluster, nodes), nodes.iter().filter(|it| it.votes));

@@ -1,0 +1,182 @@
+//! The votes of the nodes, the losses that a cluster survives, and the plan of a take-over.
+#![allow(clippy::unwrap_used, reason = "a refused command fails the test")]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pgraft_failover::{
+    Cluster, Command, Member, Place, Position, Rule, ServerId, SiteChange, TAKE_OVER_GAP, decide,
+};
+use pgraft_supervisor::losses;
+use pgraft_supervisor::take_over::{Estate, Objection, Reaction, needs_copy, plan, react};
+use pgraft_supervisor::votes::{self, Change, Node};
+
+/// Each word is a node: `v` for a voter, `c` for a copy or `w` for a witness, then a letter for its
+/// site and one for its zone, if it has them. Node 0 is the primary, on timeline 2.
+fn cluster(layout: &str) -> Cluster {
+    let (founder, run, system, timeline, failover_after_ms) = (0, 1, 7, 1, 1_000);
+    let wanted_voters = BTreeSet::new();
+    let found = Command::Found { founder, run, system, timeline, wanted_voters, failover_after_ms };
+    let mut commands = vec![found];
+    for (id, word) in (0..).zip(layout.split(' ')) {
+        let [site, zone] = [1..2, 2..3].map(|at| word.get(at).unwrap_or("").to_owned());
+        commands.push(Command::Site(SiteChange::Place(id, Place { site, zone })));
+        let member = Member { name: String::new(), gate: String::new(), failover_after_ms };
+        let role = if word.starts_with('v') { Command::MakeVoter } else { Command::MakeCopy };
+        if !word.starts_with('w') {
+            commands.extend([Command::Register(id, member), role(id)]);
+        }
+    }
+    let it = commands.into_iter().fold(None, |it, next| Some(decide(it, next).unwrap())).unwrap();
+    Cluster { rule: Rule::majority(it.wanted_voters.clone()), ..it }
+}
+
+/// The arguments have one bit for each node.
+fn nodes(layout: &str, votes: u64, reached: u64) -> Vec<Node> {
+    let node = |id| Node { id, votes: votes >> id & 1 == 1, is_reached: reached >> id & 1 == 1 };
+    (0..layout.split(' ').count() as u64).map(node).collect()
+}
+
+fn has_majority(nodes: &[Node]) -> bool {
+    let voting = nodes.iter().filter(|it| it.votes);
+    2 * voting.clone().filter(|it| it.is_reached).count() > voting.count()
+}
+
+/// Makes all changes, and returns the nodes that vote then.
+fn settle(cluster: &Cluster, nodes: &mut [Node]) -> Vec<ServerId> {
+    let before = nodes.to_vec();
+    for _ in 0..=nodes.len() {
+        let (id, votes) = match votes::next(cluster, nodes) {
+            Some(Change::Promote(id)) => (id, true),
+            Some(Change::Demote(id)) => (id, false),
+            None => return nodes.iter().filter(|it| it.votes).map(|it| it.id).collect(),
+        };
+        nodes.iter_mut().filter(|it| it.id == id).for_each(|it| it.votes = votes);
+        assert!(has_majority(nodes), "from {before:?} to {nodes:?} in {cluster:?}");
+    }
+    panic!("the changes do not end, from {before:?} in {cluster:?}");
+}
+
+#[test]
+fn the_votes_of_every_small_cluster_settle_at_home_and_keep_their_majority() {
+    const KINDS: [&str; 6] = ["ve", "ce", "cw", "we", "wx", "w"];
+    let choices = (0..6_usize.pow(4)).map(|number| [1, 6, 36, 216].map(|at| number / at % 6));
+    let words = choices.filter(|it| it.is_sorted()).map(|it| it.map(|at| KINDS[at]));
+    let layouts = words.flat_map(|it| (1..=4).map(move |n| format!("ve {}", it[..n].join(" "))));
+    for layout in BTreeSet::from_iter(layouts) {
+        let (cluster, all) = (cluster(&layout), 1 << layout.split(' ').count());
+        for (votes, reached) in (0..all).flat_map(|a| (1..all).step_by(2).map(move |b| (a, b))) {
+            let mut nodes = nodes(&layout, votes, reached);
+            if !has_majority(&nodes) {
+                continue;
+            }
+            let voting = settle(&cluster, &mut nodes);
+            let far = voting.iter().filter(|id| cluster.is_elsewhere(**id)).count();
+            if reached == all - 1 {
+                assert!(far == 0 || (far, voting.len()) == (1, 3), "{layout}: {nodes:?}");
+                assert!(cluster.rule.voters.iter().all(|id| voting.contains(id)), "{layout}");
+            }
+        }
+    }
+}
+
+#[test]
+fn only_copies_and_witnesses_that_can_be_spared_lose_their_votes() {
+    for (layout, expected) in [
+        ("v v v c c", &[0, 1, 2, 3, 4][..]),
+        ("ve ve ve c cw", &[0, 1, 2, 3]),
+        ("ve ve ve ce cw cw ww", &[0, 1, 2]),
+        ("ve ve cw ce", &[0, 1, 3]),
+        ("ve ve wx", &[0, 1, 2]),
+        ("ve vw wx", &[0, 1, 2]),
+        ("ve ve w cw", &[0, 1, 2]),
+        ("ve cw cw", &[0]),
+    ] {
+        assert_eq!(settle(&cluster(layout), &mut nodes(layout, !0, !0)), expected, "{layout}");
+    }
+}
+
+#[test]
+fn the_status_names_the_losses_that_are_not_survived() {
+    for (layout, down, expected) in [
+        ("ve ve ve", None, "site e"),
+        ("ve ve ve", Some(2), "any server, site e"),
+        ("vea veb vec", None, "site e"),
+        ("vea vea veb", None, "zone a, site e"),
+        ("vea vea veb veb", None, "zone a, zone b, site e"),
+        ("vea veb wec", None, "site e"),
+        ("vea veb wea", None, "zone a, site e"),
+        ("vea veb w", None, "zone a, zone b, site e"),
+        ("vea veb", None, "any server, zone a, zone b, site e"),
+        ("ve vw wx", None, ""),
+        ("ve vw vx", Some(1), "any server, site e, site x"),
+        ("ve ve ve cw cw cw", Some(4), "site e"),
+        ("vea vea veb cwa", None, "zone a of e, site e"),
+        ("ve ce ce", None, "any server, site e"),
+    ] {
+        let (cluster, mut nodes) = (cluster(layout), nodes(layout, !0, !0));
+        settle(&cluster, &mut nodes);
+        nodes.iter_mut().for_each(|it| it.is_reached = Some(it.id) != down);
+        let working = cluster.members.keys().copied().filter(|id| Some(*id) != down).collect();
+        let fatal = losses::judge(&cluster, &nodes, &working).into_iter().filter(|it| !it.1);
+        assert_eq!(Vec::from_iter(fatal.map(|it| it.0)).join(", "), expected, "{layout}");
+    }
+}
+
+/// For each server that answers: the end of its WAL or 0, and the index of its node.
+fn estates(all: &[(ServerId, u64, u64)]) -> BTreeMap<ServerId, Estate> {
+    let estate = |&(id, lsn, applied)| {
+        let end = (lsn > 0).then_some(Position { timeline: 2, lsn });
+        (id, Estate { end, applied, is_fit: true, ..Estate::default() })
+    };
+    all.iter().map(estate).collect()
+}
+
+#[test]
+fn a_take_over_uses_the_most_wal_and_the_newest_keys_of_its_site() {
+    let mut cluster = cluster("ve ve ve cw cw cw cw cw");
+    cluster.sites.delays.insert(6, 1_000);
+    let estates = estates(&[(2, 9, 9), (3, 5, 8), (4, 7, 1), (5, 0, 1), (6, 8, 1)]);
+    let it = plan(&cluster, 5, &estates, 77).unwrap();
+    let (generation, present, voters) = (it.generation, [3, 4].into(), [3, 4, 5, 7].into());
+    assert_eq!((it.founder, &generation.admitted), (3, &(3..=7).collect()));
+    assert_eq!(generation.take_overs[0].timeline, 2 + TAKE_OVER_GAP);
+    assert_eq!(it.change, SiteChange::TakeOver { generation, furthest: 4, present, voters });
+    // The silent servers of the primary's site may still commit.
+    assert_eq!(plan(&cluster, 2, &estates, 77).unwrap().generation.admitted, [2].into());
+}
+
+#[test]
+fn a_take_over_is_refused_while_it_is_needless_or_impossible() {
+    let cluster = cluster("ve ve ve cw cw");
+    let objection = |all: &[_], change: fn(&mut Estate)| {
+        let mut estates = estates(all);
+        estates.values_mut().take(1).for_each(change);
+        plan(&cluster, 3, &estates, 1).err()
+    };
+    let (one, two) = ([(2, 5, 1), (3, 5, 1)], [(1, 5, 1), (2, 5, 1), (3, 5, 1)]);
+    assert_eq!(objection(&one, |it| it.knows_primary = true), Some(Objection::Primary(2)));
+    assert_eq!(objection(&one, |it| it.has_leader = true), None);
+    assert_eq!(objection(&two, |it| it.has_leader = true), Some(Objection::Failover));
+    assert_eq!(objection(&two, |_| ()), None);
+    assert_eq!(objection(&[(2, 5, 1), (3, 0, 1)], |_| ()), Some(Objection::NoData));
+    assert_eq!(objection(&[(2, 5, 1), (3, 5, 0)], |_| ()), Some(Objection::NoNode));
+}
+
+#[test]
+fn of_two_rival_take_overs_the_earlier_one_closes_and_is_copied() {
+    let (cluster, estates) = (cluster("ve cw cx"), estates(&[(1, 5, 1), (2, 5, 1)]));
+    let [earlier, mut later] =
+        [1, 2].map(|id| plan(&cluster, id, &estates, id).unwrap().generation);
+    let first = &cluster.sites.generation;
+    assert_eq!(react(0, first, false, &earlier), Some(Reaction::Close));
+    assert_eq!(react(1, first, false, &earlier), Some(Reaction::Join));
+    assert_eq!(react(1, &earlier, false, &later), Some(Reaction::Close));
+    assert_eq!(react(2, &later, false, &earlier), None);
+    assert_eq!(react(1, &later, true, &later), None);
+    later.admitted.insert(1);
+    assert_eq!(react(1, &later, true, &later), Some(Reaction::Join));
+    assert_eq!(react(1, &later, false, &later), None);
+    let timeline = 2 + TAKE_OVER_GAP;
+    assert!(!needs_copy(first, timeline - 1, &later) && needs_copy(first, timeline, &later));
+    assert!(needs_copy(&earlier, timeline + 2, &later) && !needs_copy(&later, timeline, &later));
+}
