@@ -157,7 +157,9 @@ impl Rollout {
 
     /// Whether a server that has just started should start again, for a version that it has missed.
     pub fn is_outdated(&self, plan: &Plan) -> bool {
-        plan.accepted > self.written && self.failure(plan.accepted).is_none()
+        // Until a failed trial has ended, each start uses the last good version.
+        let is_held = plan.is_trying() && self.failure(plan.newest).is_some();
+        plan.accepted > self.written && self.failure(plan.accepted).is_none() && !is_held
     }
 
     /// [`Step::Prove`] is done.
@@ -254,6 +256,18 @@ mod tests {
             rollout.stored.good = 3;
             assert!(!rollout.lacks_rules());
         }
+    }
+
+    #[test]
+    fn a_tester_that_has_missed_a_version_does_not_restart_for_ever_after_a_failed_trial() {
+        let job = Some(pgraft_failover::Job { server: 1, testers: vec![1] });
+        let plan = Plan { accepted: 1, newest: 2, job, ..Plan::default() };
+        let mut rollout = Rollout::default();
+        rollout.on_proof(2, bad("a file is missing"), false);
+        rollout.on_starting(rollout.for_start(&plan, 1));
+        rollout.on_replayed(&plan);
+        assert!(plan.is_trying() && rollout.written == 0 && !rollout.is_outdated(&plan));
+        assert!(rollout.is_outdated(&Plan { job: None, ..plan }));
     }
 
     #[test]
