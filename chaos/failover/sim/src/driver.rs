@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 
 use pgraft_failover::{Cluster, Position, ServerId};
 use pgraft_supervisor::keeper::{
-    Condition, DriftNews, Event, Fact, Goal, JobId, Keeper, Line, Notes, Orders, Setup, Wish,
+    Condition, DriftNews, Event, Fact, Goal, Job, JobId, Keeper, Line, News, Notes, Orders, Setup,
+    Wish,
 };
 use pgraft_supervisor::pool::Call;
 use pgraft_supervisor::rollout::Patience;
@@ -23,7 +24,9 @@ use self::jobs::Work;
 use crate::host::Process;
 use crate::injection::Request;
 use crate::network::{LOG, Message};
+use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
+use crate::sites;
 use crate::world::World;
 
 const FOUNDER: ServerId = 0;
@@ -56,6 +59,8 @@ pub(crate) struct Driver {
     call: Option<(Call, u64)>,
     /// The last message instead of a pulse.
     sign: Option<Input>,
+    /// After the news of a take-over: when the note about it is on disk.
+    replaced_until_ms: Option<u64>,
 }
 
 impl Process for Driver {
@@ -70,6 +75,9 @@ impl Process for Driver {
         }
         if let Some(request) = world.server_mut(self.id).request.take() {
             self.on_request(world, request);
+        }
+        if self.replaced_until_ms.is_some_and(|it| it <= self.now_ms) {
+            self.tell(world, Event::Asked(Goal::End(Vec::new())));
         }
         self.advance_storing(world);
         self.advance_work(world);
@@ -99,6 +107,8 @@ impl Driver {
         world.stop_postgres(id);
         world.mail.reset_connections(id);
         let (now_ms, first_run) = (world.clock_ms(id), world.draw(0..=u64::MAX));
+        let place = world.has_sites.then(|| sites::place(id)).unwrap_or_default();
+        let joins_as_voter = world.bug == Some(PlantedBug::FarServersVote);
         let server = world.server_mut(id);
         server.files.may_be_copied |= server.notes.condition == Condition::Ruined;
         let name = format!("server{id}");
@@ -109,6 +119,8 @@ impl Driver {
             is_founder: id == FOUNDER,
             has_copy_command: server.has_archive,
             first_run,
+            place,
+            joins_as_voter,
             ..Setup::default()
         };
         let keeper = Keeper::new(setup, server.notes, server.stored_settings, now_ms);
@@ -124,6 +136,14 @@ impl Driver {
             Request::CrashOfPostgres => {
                 self.see(world, Fact::Ended("it has crashed".to_owned()));
                 return self.end_postgres(world);
+            }
+            Request::Replaced if self.keeper.fate().is_some() => return,
+            Request::Replaced => {
+                self.replaced_until_ms = Some(self.now_ms + 3_000);
+                if world.bug != Some(PlantedBug::ReplacedEndsCleanly) {
+                    return self.tell(world, Event::Learned(News::Replaced));
+                }
+                Goal::End(Vec::new())
             }
             Request::Restart => Goal::Restart,
             Request::Reinit => Goal::Reinit,
@@ -188,6 +208,13 @@ impl Driver {
         let Orders { effects, store, cancel, begin, commands, log, refusal, row } =
             self.keeper.step(self.now_ms - self.slept_ms, event);
         self.apply(world, &effects);
+        let Effects { gate, is_readable, lease_ms, fresh_ms, .. } = effects;
+        let is_open = gate != Gate::Closed || is_readable || lease_ms + fresh_ms > 0;
+        let job = begin.map(|(_, job)| job).filter(|job| !matches!(job, Job::Stop(_)));
+        if self.replaced_until_ms.is_some() && (is_open || job.is_some()) {
+            let how = format!("server {} has {effects:?}, and begins {job:?}", self.id);
+            world.violate(Property::ReplacedCloses, &how);
+        }
         let lines = log.into_iter().map(|(Line::Info(text) | Line::Warning(text))| text);
         for line in lines.chain(refusal) {
             world.server_mut(self.id).owes_copy &= !line.starts_with("reinit has failed");

@@ -2,6 +2,7 @@
 //! the present primary.
 
 use std::cell::RefCell;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use pgraft_failover::{Command, Order, ServerId};
@@ -14,6 +15,7 @@ use crate::limits::Limits;
 use crate::log;
 use crate::network::LOG;
 use crate::restart::Restart;
+use crate::sites;
 use crate::world::{Version, World};
 
 /// The longest delay of a message on a healthy link. Most take a fifth of it.
@@ -38,6 +40,8 @@ enum Link {
 enum Fault {
     /// The links between a host and some others.
     Links(Link, ServerId, Vec<ServerId>),
+    /// The links between the hosts of two sites.
+    Line(Link, Vec<ServerId>, Vec<ServerId>),
     Crash(ServerId),
     /// A crash, after which the server has its last backup, or an empty disk.
     Restore {
@@ -50,6 +54,17 @@ enum Fault {
     Hang(ServerId),
     LateLog,
     Pause,
+}
+
+impl Fault {
+    fn links(&self) -> impl Iterator<Item = (IpAddr, IpAddr)> {
+        let (these, others): (&[ServerId], &[ServerId]) = match self {
+            Fault::Links(_, id, others) => (std::slice::from_ref(id), others),
+            Fault::Line(_, these, others) => (these, others),
+            _ => (&[], &[]),
+        };
+        these.iter().flat_map(move |a| others.iter().map(|b| (address(*a), address(*b))))
+    }
 }
 
 #[derive(Default)]
@@ -102,6 +117,11 @@ impl Faults {
             world.limits = Limits([world.draw(0..=2), world.draw(0..=2)]);
             (self.restart, self.has_changed_limits) = (Some(Restart::begin(world)), true);
         }
+        if world.has_moves && world.one_in(3) {
+            sites::begin_move(world);
+            self.next_ms = world.now_ms + world.draw(0..=longest_ms / 2);
+            return None;
+        }
         let fault = match world.draw(0..=19) {
             0..=7 => draw_links(world, id),
             8..=9 if world.one_in(2) => {
@@ -144,6 +164,10 @@ fn disturb(world: &mut World, id: ServerId) {
 fn draw_links(world: &mut World, id: ServerId) -> Fault {
     use Link::{Cut, CutInward, CutOutward, Held, Slow};
     let link = world.pick(&[Cut, Cut, CutOutward, CutInward, Held, Slow]);
+    if world.has_sites && world.one_in(2) {
+        let (home, far) = sites::sides(world);
+        return Fault::Line(link, home, far);
+    }
     let is_isolated = world.one_in(2);
     let others = world.ids().chain([LOG]).filter(|other| *other != id);
     Fault::Links(link, id, others.filter(|_| is_isolated || world.one_in(2)).collect())
@@ -183,6 +207,8 @@ fn operate(world: &mut World, epoch: u64, id: ServerId) {
     }
     let copy = world.cluster().and_then(|cluster| cluster.copies.first().copied());
     let command = match (world.draw(0..=7), copy) {
+        // The drill needs three voters at one site.
+        (0..=3, _) if world.has_sites => return,
         (0..=2, Some(copy)) => Command::MakeVoter(copy),
         (0..=3, _) => Command::MakeCopy(id),
         (4, _) => Command::Prefer(Some(id)),
@@ -195,8 +221,8 @@ fn begin(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
     let world = &mut *shared.borrow_mut();
     world.note(format_args!("fault: {fault:?}"));
     match *fault {
-        Fault::Links(link, id, ref others) => {
-            for (a, b) in others.iter().map(|other| (address(id), address(*other))) {
+        Fault::Links(link, ..) | Fault::Line(link, ..) => {
+            for (a, b) in fault.links() {
                 match link {
                     Link::Cut => sim.partition(a, b),
                     Link::CutOutward => sim.partition_oneway(a, b),
@@ -228,8 +254,8 @@ fn end(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
     let mut world = shared.borrow_mut();
     world.note(format_args!("repaired: {fault:?}"));
     match *fault {
-        Fault::Links(_, id, ref others) => {
-            for (a, b) in others.iter().map(|other| (address(id), address(*other))) {
+        Fault::Links(..) | Fault::Line(..) => {
+            for (a, b) in fault.links() {
                 // This repairs a cut link, too.
                 sim.release(a, b);
                 sim.set_link_max_message_latency(a, b, LATENCY_MAX);

@@ -17,6 +17,8 @@ pub enum Request {
     Release,
     /// `pgraft failover abandon`.
     Abandon,
+    /// The news of a take-over. The program then ends, and starts again.
+    Replaced,
 }
 
 /// What a test does to one job.
@@ -29,8 +31,8 @@ pub enum Injection {
 }
 
 impl Injection {
-    /// After the last two, the cluster does not recover.
-    pub const ALL: [Injection; 8] = [
+    /// After a release and after `abandon`, the cluster does not recover.
+    pub const ALL: [Injection; 9] = [
         Injection::Failure,
         Injection::Request(Request::Crash),
         Injection::Request(Request::CrashOfPostgres),
@@ -39,6 +41,7 @@ impl Injection {
         Injection::Request(Request::End),
         Injection::Request(Request::Release),
         Injection::Request(Request::Abandon),
+        Injection::Request(Request::Replaced),
     ];
 }
 

@@ -5,6 +5,7 @@
 //! operator changes roles and switches over. At last all faults end, and the cluster must recover.
 //! If a rolling restart has begun during the faults, it is then repeated, and must succeed.
 //! Other runs end with a release, with `abandon`, or with a lasting fault of one server.
+//! Some runs have two sites of three servers each, with faults of the line and planned moves.
 //! Unlike the models `failover-*`, the simulation has real durations, clocks that run at different
 //! speeds, and the whole life of each server.
 //!
@@ -16,7 +17,8 @@
 //! - Messages are datagrams, which can overtake each other. Like data on a connection, they reach
 //!   only the process that ran when they were sent.
 //! - Every record is flushed, and a restored server always notices that it is blank.
-//! - `force` is left out, because it may lose commits.
+//! - `force` and `take-over` are left out, because they may lose commits. A server that is told of
+//!   a take-over closes, and then returns to the same cluster.
 
 #![warn(missing_docs)]
 
@@ -31,9 +33,11 @@ mod outcome;
 mod planted_bug;
 mod restart;
 mod simulation;
+mod sites;
 mod world;
 
 pub use injection::{Injection, Request};
 pub use outcome::{Event, Outcome, Property};
 pub use planted_bug::PlantedBug;
 pub use simulation::{run, run_aimed};
+pub use sites::FIRST_SEED_WITH_SITES;

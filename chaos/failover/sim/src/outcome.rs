@@ -23,6 +23,10 @@ pub enum Property {
     WholeFiles,
     /// While one voter has a lasting fault, the others take commits.
     OthersTakeOver,
+    /// While the other site is cut off, the primary's site survives the loss of a server.
+    HomeSuffices,
+    /// A server that hears of a take-over closes at once, and begins no job but a stop.
+    ReplacedCloses,
     /// After the loss of the primary, a server with a defect opens only if no voter is intact.
     IntactFirst,
     /// When the faults end, a primary takes commits and all servers and pools follow it.
@@ -45,6 +49,8 @@ impl fmt::Display for Property {
             Property::NoNeedlessCopy => "no copy replaces a rewind that would work",
             Property::WholeFiles => "no file is lost or mixed",
             Property::OthersTakeOver => "a lasting fault of one server stops no commits",
+            Property::HomeSuffices => "a far site is not needed at home",
+            Property::ReplacedCloses => "a replaced server closes at once",
             Property::IntactFirst => "an intact server is preferred",
             Property::Progress => "the cluster recovers when the faults end",
             Property::RollingRestart => "a rolling restart changes the limits in the right order",
@@ -96,13 +102,15 @@ pub enum Event {
     Undo,
     /// A voter has got a fault that stays.
     LastingFault,
+    /// A cluster with two sites has survived a cut, and has moved there and back.
+    Drill,
     /// So many disks were lost that the cluster rightly waits for an operator.
     OperatorNeeded,
 }
 
 impl Event {
     /// Each event, and its name in the plural.
-    pub const ALL: [(Event, &'static str); 21] = [
+    pub const ALL: [(Event, &'static str); 22] = [
         (Event::Acknowledgement, "acknowledgements"),
         (Event::Takeover, "takeovers"),
         (Event::Switchover, "switchovers"),
@@ -123,6 +131,7 @@ impl Event {
         (Event::NewEra, "restored or upgraded clusters"),
         (Event::Undo, "returns to a former database"),
         (Event::LastingFault, "lasting faults"),
+        (Event::Drill, "drills with two sites"),
         (Event::OperatorNeeded, "runs that lost too many disks to recover"),
     ];
 }

@@ -50,4 +50,8 @@ pub enum PlantedBug {
     NeverIntact,
     /// After an undo, the files that the new version has used count as the old database.
     LinkedFilesCount,
+    /// A new server at another site becomes a voter.
+    FarServersVote,
+    /// A server that hears of a take-over ends as it does after SIGTERM.
+    ReplacedEndsCleanly,
 }

@@ -17,6 +17,7 @@ use crate::network::LOG;
 use crate::outcome::{Event, Outcome, Property};
 use crate::planted_bug::PlantedBug;
 use crate::restart::{Restart, seen};
+use crate::sites;
 use crate::world::World;
 
 const FAULTS_MS: u64 = 40_000;
@@ -33,8 +34,13 @@ pub fn run(seed: u64, bug: Option<PlantedBug>) -> Outcome {
 }
 
 /// Like [`run`], until the job with this place in [`Outcome::jobs`] begins.
-pub fn run_aimed(seed: u64, place: usize, injection: Injection) -> Outcome {
-    let mut world = World::new(seed, None);
+pub fn run_aimed(
+    seed: u64,
+    bug: Option<PlantedBug>,
+    place: usize,
+    injection: Injection,
+) -> Outcome {
+    let mut world = World::new(seed, bug);
     world.aim = Some((place, injection));
     run_in(world, seed)
 }
@@ -66,7 +72,9 @@ fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
         step(&mut sim, shared)?;
         if shared.borrow().is_healthy() {
             shared.borrow_mut().note(format_args!("the cluster has recovered"));
+            let has_sites = shared.borrow().has_sites;
             return match seed % 9 {
+                _ if has_sites => sites::drill(&mut sim, shared),
                 _ if faults.has_changed_limits => restart(&mut sim, shared),
                 0 => leave(&mut sim, shared, Request::Release),
                 1 => leave(&mut sim, shared, Request::Abandon),
@@ -284,7 +292,7 @@ fn hosts(seed: u64, shared: &Rc<RefCell<World>>) -> Sim<'static> {
     sim
 }
 
-fn step(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
+pub(crate) fn step(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
     shared.borrow_mut().now_ms += TICK_MS;
     sim.step().map(|_| ())
 }

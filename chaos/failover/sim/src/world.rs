@@ -23,6 +23,7 @@ use crate::limits::Limits;
 use crate::network::{Mail, State};
 use crate::outcome::{Event, Outcome};
 use crate::planted_bug::PlantedBug;
+use crate::sites::{self, FIRST_SEED_WITH_SITES};
 
 /// The speeds of clocks, in thousandths. The lease allows the slowest to be four fifths of the
 /// fastest; the rest is for the rounding to milliseconds.
@@ -84,6 +85,9 @@ pub(crate) struct World {
     /// The true time.
     pub(crate) now_ms: u64,
     pub(crate) bug: Option<PlantedBug>,
+    /// Whether there are two sites, and whether moves between them begin during the faults.
+    pub(crate) has_sites: bool,
+    pub(crate) has_moves: bool,
     /// Whether jobs and writes fail at random.
     pub(crate) has_faults: bool,
     /// What happens to the job with this place in [`Outcome::jobs`].
@@ -111,9 +115,12 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(seed: u64, bug: Option<PlantedBug>) -> World {
+        let has_sites = seed >= FIRST_SEED_WITH_SITES && seed.is_multiple_of(4);
         let mut world = World {
             now_ms: 0,
             bug,
+            has_sites,
+            has_moves: has_sites && !seed.is_multiple_of(3),
             has_faults: true,
             aim: None,
             servers: Vec::new(),
@@ -130,7 +137,8 @@ impl World {
             rng: ChaCha8Rng::seed_from_u64(seed),
         };
         world.ticks_per_commit = world.pick(&[5, 10, 50]);
-        for id in 0..world.pick(&[2, 3, 3, 5]) {
+        let count = if world.has_sites { 2 * sites::SERVERS } else { world.pick(&[2, 3, 3, 5]) };
+        for id in 0..count {
             let clock_speed = world.pick(&CLOCK_SPEEDS);
             let failover_after_ms = world.pick(&[1_000, 1_000, 2_000]);
             let replayed = world.one_in(4).then_some(0);

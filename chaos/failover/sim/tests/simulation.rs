@@ -2,12 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_failover_sim::{Event, Injection, PlantedBug, Property, run, run_aimed};
+use pgraft_failover_sim::{
+    Event, FIRST_SEED_WITH_SITES, Injection, PlantedBug, Property, Request, run, run_aimed,
+};
+
+fn seeds_with_sites() -> impl Iterator<Item = u64> {
+    (FIRST_SEED_WITH_SITES..).step_by(4)
+}
 
 #[test]
 fn the_protocol_is_safe_and_recovers() {
     let mut happened = BTreeSet::new();
-    for seed in 0..30 {
+    for seed in (0..30).chain(seeds_with_sites().take(8)) {
         let outcome = run(seed, None);
         let repeat = format!("pgraft-chaos failover-sim --seed {seed}");
         assert!(outcome.violations.is_empty(), "{}{repeat}", outcome.trace);
@@ -44,7 +50,7 @@ fn inject_everywhere(times: usize) -> BTreeSet<(String, String)> {
             let Some(place) = places.get(places.len() / 2) else { continue };
             *left -= 1;
             for injection in Injection::ALL {
-                let mut outcome = run_aimed(seed, *place, injection);
+                let mut outcome = run_aimed(seed, None, *place, injection);
                 assert_eq!(outcome.jobs[*place], *name);
                 // A second fault can end the operator's command, or take a second server away.
                 outcome.violations.retain(|it, _| {
@@ -87,6 +93,16 @@ fn canary_a_broken_rule_of_the_keeper_is_found() {
     assert_found(PlantedBug::WishNotStored, Property::Progress);
     assert_found(PlantedBug::LinkedFilesCount, Property::WholeFiles);
     assert_found(PlantedBug::NeverIntact, Property::IntactFirst);
+}
+
+#[test]
+fn canary_a_broken_rule_of_the_sites_is_found() {
+    let mut runs = seeds_with_sites().take(20).map(|it| run(it, Some(PlantedBug::FarServersVote)));
+    assert!(runs.any(|it| it.violations.contains_key(&Property::HomeSuffices)));
+    let (bug, news) =
+        (Some(PlantedBug::ReplacedEndsCleanly), Injection::Request(Request::Replaced));
+    let place = run(0, None).jobs.iter().position(|it| it == "Checkpoint").unwrap();
+    assert!(run_aimed(0, bug, place, news).violations.contains_key(&Property::ReplacedCloses));
 }
 
 #[test]

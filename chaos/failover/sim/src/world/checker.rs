@@ -161,7 +161,10 @@ impl World {
                 && self.is_usable(id)
                 && server.pool_leads_to == Some(epoch)
                 && server.limits.covers(self.server(primary).limits)
-                && (id == primary || server.replayed.is_none() || self.is_fresh(id))
+                && (id == primary
+                    || server.replayed.is_none()
+                    || self.is_fresh(id)
+                    || cluster.is_far(id))
                 && [server.written_settings, server.stored_settings.good]
                     == [self.state.plan.accepted; 2]
                 && self.data(id).all() == acknowledged
@@ -175,6 +178,7 @@ impl World {
             && cluster.eras.operation.is_none()
             && self.state.plan.job.is_none()
             && cluster.successor.is_none()
+            && cluster.sites.moving.is_none()
     }
 
     /// Whether an acknowledged commit may exist on no usable server if this one is lost, too.
