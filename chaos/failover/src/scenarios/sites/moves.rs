@@ -78,19 +78,32 @@ pub(crate) fn killed(cluster: &mut Cluster<'_>) -> Result<(), String> {
     interrupted(cluster, &[Mishap::KillCommand, Mishap::KillPrimary].repeat(rounds))
 }
 
-/// The time of a move is divided among the mishaps. Each strikes at a random moment of its part.
+/// Words in the logs at the steps of a move, beginning with its command.
+const STEPS: [&str; 6] = [
+    "switch --site",
+    "handing over to",
+    "promoting PostgreSQL",
+    "and takes commits",
+    "gets a vote",
+    "loses its vote",
+];
+
+/// The mishaps take the steps in turn. Each strikes at a random moment after its step.
 fn interrupted(cluster: &mut Cluster<'_>, mishaps: &[Mishap]) -> Result<(), String> {
     if !begin(cluster, false)? {
         return Ok(());
     }
     cluster.slow_clients_down();
     let keys = KeyWriter::start(cluster);
-    let part_us = move_to(cluster, WEST, 1)?[0] / mishaps.len() as u64;
+    let steps = STEPS.iter().cycle().skip(cluster.rng.random_range(0..STEPS.len()));
     let mut outcomes = Vec::new();
-    for (round, mishap) in (0..).zip(mishaps) {
+    for (step, mishap) in steps.zip(mishaps) {
         let (to, on) = (Place::of_copies(cluster), cluster.rng.random_range(1..=6));
-        let after_us = round * part_us + cluster.rng.random_range(0..part_us);
-        let mut command = Some(cluster.begin_pgraft(on, &words(to))?);
+        let count = |it: &Cluster<'_>| it.logs().matches(step).count();
+        let (before, after_us) = (count(cluster), cluster.rng.random_range(0..400_000));
+        let mut process = cluster.begin_pgraft(on, &words(to))?;
+        cluster.wait(step, |it| (count(it) > before || process.has_ended()).then_some(()))?;
+        let mut command = Some(process);
         thread::sleep(Duration::from_micros(after_us));
         match mishap {
             Mishap::CutLine => drop(cluster.cut_line()?),
@@ -103,7 +116,7 @@ fn interrupted(cluster: &mut Cluster<'_>, mishaps: &[Mishap]) -> Result<(), Stri
         let has_moved =
             cluster.journal.last_commit().is_some_and(|it| to.servers.contains(&it.server));
         let side = if has_moved { "new" } else { "old" };
-        outcomes.push(format!("{mishap:?} after {}: {side} site", seconds(after_us)));
+        outcomes.push(format!("{mishap:?} {} after {step:?}: {side} site", seconds(after_us)));
         cluster.heal_all()?;
         cluster.start_all()?;
         if let Some(mut command) = command {
@@ -112,7 +125,8 @@ fn interrupted(cluster: &mut Cluster<'_>, mishaps: &[Mishap]) -> Result<(), Stri
         cluster.until("all servers follow one primary", |it| {
             (1..=6).all(|node| {
                 let own = it.own(node);
-                own.works() && own.lag_bytes.is_some() && it.view(node).epoch == it.view(on).epoch
+                let is_level = own.timeline == it.own(on).timeline && own.lag_bytes.is_some();
+                own.works() && is_level && it.view(node).epoch == it.view(on).epoch
             })
         })?;
         move_to(cluster, to, on)?;
