@@ -119,6 +119,8 @@ pub(super) async fn serve(server: &'static Gateway) {
             () = server.when(|keeper| !keeper.replays_late()) => {}
             Some(failed) = instance.beside(WORK, work) => server.tried(WORK, failed),
         }
+        // The next start can have another data directory.
+        server.delayed.replayed_us.take();
         server.delayed.obstacle.take();
         sleep(RETRY).await;
     }
