@@ -23,6 +23,7 @@ mod models;
 mod planted_bug;
 mod properties;
 mod server;
+mod sites;
 mod world;
 
 pub use models::models;

@@ -51,12 +51,14 @@ impl World {
     /// A copy or a rewind fails if its source is no primary any more.
     fn fetch_data(&mut self, id: ServerId, from: ServerId, task: Task) {
         let source = self.server(from).clone();
+        let is_reached = self.line.joins(id, from);
         let server = self.server_mut(id);
         if server.unmounted.take().is_some() {
             server.contents = None;
         }
         let from = source
             .data
+            .filter(|_| is_reached)
             .filter(|_| source.era == server.era && matches!(source.gate, Gate::Lead { .. }));
         match (task, &mut server.data, from) {
             (Task::Rewind(_), Some(data), Some(from)) if source.is_checkpointed => {

@@ -8,8 +8,10 @@ use super::eras;
 use super::planted_bug::PlantedBug::{self, *};
 use super::properties::Event::{self, *};
 use super::properties::{
-    COVERED, FRESH, Failover, NO_LOSS, NO_STALE_READ, NO_VANISHING, ONE_CONTENT, ONE_ERA, PROGRESS,
+    CONFIRMED, COVERED, CUT, FRESH, Failover, NO_LOSS, NO_STALE_READ, NO_VANISHING, ONE_CONTENT,
+    ONE_ERA, ONE_SITE, PROGRESS,
 };
+use super::sites::Sites;
 use super::world::{Budget, FAILOVER_AFTER_MS, Scope};
 use crate::bounds::Bounds;
 use crate::report::Expected;
@@ -26,13 +28,13 @@ macro_rules! holding {
 }
 
 /// Canaries. Each line has the name, the description, the bug, the property that it must violate,
-/// and the scope, which is searched breadth first with three servers.
+/// and the scope, which is searched breadth first with three servers unless bounds follow.
 macro_rules! canaries {
-    ($($name:literal, $about:literal, $bug:ident, $property:ident, $scope:expr;)*) => {
+    ($($name:literal, $about:literal, $bug:ident, $property:ident, $scope:expr $(, $bounds:expr)?;)*) => {
         vec![$(listed!(
             concat!("failover-canary-", $name),
             $about,
-            Bounds::everything(3),
+            [$($bounds,)? Bounds::everything(3)][0].clone(),
             Expected::Refuted($property),
             |bounds| planted($bug, $scope(size(bounds)))
         )),*]
@@ -116,7 +118,7 @@ pub fn models() -> Vec<ListedModel> {
         "index", "a deposed primary gives a read index", IndexWithoutLease, COVERED, index;
         "copy", "a fresh copy gets WAL before the quorum", CopyAhead, NO_VANISHING, fresh_copy;
     };
-    [holding, canaries, of_eras()].concat()
+    [holding, canaries, of_eras(), of_sites()].concat()
 }
 
 fn of_eras() -> Vec<ListedModel> {
@@ -143,6 +145,91 @@ fn of_eras() -> Vec<ListedModel> {
         "broken", "a server that cannot start leaves at once", BrokenLeavesAtOnce, ONE_ERA, broken;
     };
     [holding, canaries].concat()
+}
+
+fn of_sites() -> Vec<ListedModel> {
+    let walks = |servers, states| Bounds::walks(servers, 300, states, 1);
+    let holding = holding! {
+        "far", "a copy at another site, a commit, and a silence",
+            Bounds::to_depth(3, 10), far, [Takeover];
+        "far-switch", "a switchover in no time, while the line to that copy is cut",
+            Bounds::to_depth(3, 16), far_switch, [Takeover];
+        "far-walks", "two far copies, and all faults but lost disks; also a lasting cut",
+            walks(5, 1_000), far_walks, [Takeover];
+        "move", "planned moves between two sites with these faults; also a lasting cut",
+            Bounds::walks(6, 300, 2_000, 13), moving_calmly, [MovedBack, Stranded];
+        "move-faults", "the same with more faults",
+            walks(6, 1_500), moving, [];
+        "move-two", "the same with two servers at each site",
+            walks(4, 2_000), moving, [];
+        "take-over", "a take-over at any moment, while the replaced site goes on and rejoins",
+            walks(6, 2_000), taking_over, [Rejoined];
+        "take-over-walks", "more of these walks, without the check of progress",
+            walks(6, 6_000), taking_over_safely, [Rejoined];
+        "take-over-late", "the replaced site has used more timelines than were skipped",
+            walks(6, 2_000), leaping, [Rejoined];
+    };
+    // With these seeds, an early walk finds the bug.
+    let long = |seed| Bounds::walks(6, 300, 200_000, seed);
+    let canaries = canaries! {
+        "far", "a copy gets WAL before the quorum", CopyAhead, CONFIRMED, far;
+        "votes", "the nodes of far copies vote", FarNodesVote, CUT, far_cut, Bounds::everything(4);
+        "move", "a move is only a switchover", MoveForgotten, ONE_SITE, moving, long(1);
+        "gap", "a take-over skips no timelines", NoGap, ONE_CONTENT, taking_over_safely, long(1);
+        "furthest", "a take-over does not wait for the furthest copy",
+            FurthestNotAwaited, NO_LOSS, taking_over_safely, long(11);
+        "rival", "a server rejoins with a rival timeline",
+            RivalTimelineKept, ONE_SITE, leaping, long(1);
+    };
+    [holding, canaries].concat()
+}
+
+/// The first site has the larger half of the servers.
+fn at_sites(sites: Sites, scope: Scope) -> Scope {
+    Scope { voters: scope.servers.div_ceil(2), sites: Some(sites), ..scope }
+}
+
+fn far(servers: u64) -> Scope {
+    at_sites(Sites::default(), silence(servers))
+}
+
+fn far_cut(servers: u64) -> Scope {
+    Scope { checks_progress: true, ..far(servers) }
+}
+
+fn far_switch(servers: u64) -> Scope {
+    let orders = vec![Switch { epoch: 1, to: Some(1) }];
+    let sites = Sites { begins_cut: true, ..Sites::default() };
+    at_sites(sites, Scope { orders, ..scope(servers, 1, 0, 0, 0) })
+}
+
+fn far_walks(servers: u64) -> Scope {
+    let orders = vec![Switch { epoch: 1, to: Some(1) }];
+    at_sites(Sites::default(), Scope { orders, ..progress(servers) })
+}
+
+fn moving(servers: u64) -> Scope {
+    let sites = Sites { moves: true, ..Sites::default() };
+    at_sites(sites, Scope { orders: Vec::new(), ..progress(servers) })
+}
+
+fn moving_calmly(servers: u64) -> Scope {
+    at_sites(Sites { moves: true, is_calm: true, ..Sites::default() }, moving(servers))
+}
+
+fn taking_over(servers: u64) -> Scope {
+    at_sites(Sites { moves: true, takes_over: true, ..Sites::default() }, moving(servers))
+}
+
+fn taking_over_safely(servers: u64) -> Scope {
+    Scope { checks_progress: false, ..taking_over(servers) }
+}
+
+fn leaping(servers: u64) -> Scope {
+    at_sites(
+        Sites { takes_over: true, leaps: true, is_calm: true, ..Sites::default() },
+        moving(servers),
+    )
 }
 
 fn upgrade(servers: u64) -> Scope {
@@ -188,6 +275,7 @@ fn scope(servers: u64, commits: u8, silences: u8, restarts: u8, restores: u8) ->
         releases: false,
         readers: Vec::new(),
         declines_lease: false,
+        sites: None,
         checks_progress: false,
         bug: None,
     }

@@ -50,4 +50,14 @@ pub(super) enum PlantedBug {
     FounderOpensAlone,
     /// A server that cannot start leaves before its promises have ended.
     BrokenLeavesAtOnce,
+    /// The nodes of far copies still have their votes.
+    FarNodesVote,
+    /// The machine treats a move as a plain switchover.
+    MoveForgotten,
+    /// A take-over skips no timelines.
+    NoGap,
+    /// After a take-over, any majority of the voters can appoint a primary.
+    FurthestNotAwaited,
+    /// A server rejoins with a timeline whose number the other site has used, too.
+    RivalTimelineKept,
 }

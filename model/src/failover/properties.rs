@@ -1,12 +1,13 @@
 //! The model for stateright, and what must hold in it.
 
-use pgraft_failover::{Rule, Stage};
+use pgraft_failover::{Cluster, Rule, Stage};
 use pgraft_model_postgres::Record;
 use pgraft_supervisor::{Ailments, Contents, Gate, RESEND_MS, Task};
 use stateright::{Model, Property};
 
 use super::eras::{self, NEW, are_related};
 use super::server::Server;
+use super::sites::Sites;
 use super::world::{Action, Budget, COMMITS, Scope, World, sender};
 
 pub(super) const NO_LOSS: &str = "every later primary has each acknowledged commit";
@@ -19,11 +20,14 @@ pub(super) const ONE_ERA: &str =
     "only the present database is open, and of three voters none alone";
 const LAST_PRIMARY: &str = "no server is appointed after a released one";
 pub(super) const PROGRESS: &str = "when the faults end, a primary opens and all servers follow it";
+pub(super) const CONFIRMED: &str = "a copy has only acknowledged WAL, and is never rewound";
+pub(super) const ONE_SITE: &str = "when the faults end, all servers follow, and one site votes";
+pub(super) const CUT: &str = "if the line fails for good, one site takes commits";
 
 /// Rounds of all fair actions in which a cluster must recover. Each is half of `RESEND_MS` long.
 const ROUNDS_MAX: usize = 60;
 /// How much more often a walk picks a fair action than the rarest fault.
-const FAIR_WEIGHT: usize = 40;
+pub(super) const FAIR_WEIGHT: usize = 40;
 
 /// A model, and the events that must happen in it.
 pub(super) struct Failover {
@@ -47,6 +51,13 @@ pub(super) enum Event {
     Undone,
     /// A server that cannot start has left its primary.
     LeftBroken,
+    /// The first site has all voters again, after a move from the second one.
+    MovedBack,
+    /// The limit of [`CUT`]: the line fails after the log has taken the rule of the new site, and
+    /// before the primary there has seen that. No protocol can exclude such a moment.
+    Stranded,
+    /// A server of the replaced site is rewound or copied.
+    Rejoined,
 }
 
 impl Model for Failover {
@@ -57,6 +68,9 @@ impl Model for Failover {
         let mut world = World::new(&self.scope);
         if !self.scope.from_empty {
             assert!(recover(&self.scope, &mut world), "the cluster was not founded: {world:?}");
+        }
+        if self.scope.sites.is_some() {
+            world.name_sites(&self.scope);
         }
         if self.scope.begins_forked {
             fork(&self.scope, &mut world);
@@ -76,9 +90,14 @@ impl Model for Failover {
     }
 
     fn actions(&self, world: &World, actions: &mut Vec<Action>) {
-        for _ in 0..if self.scope.is_walk { FAIR_WEIGHT } else { 1 } {
-            world.fair_actions(actions);
+        match self.scope.sites.filter(|_| self.scope.is_walk) {
+            Some(_) => world.weighted_fair_actions(&self.scope, actions),
+            None => {
+                let weight = if self.scope.is_walk { FAIR_WEIGHT } else { 1 };
+                (0..weight).for_each(|_| world.fair_actions(actions));
+            }
         }
+        world.site_actions(&self.scope, actions);
         world.other_actions(&self.scope, actions);
     }
 
@@ -124,7 +143,9 @@ impl Model for Failover {
                 open.all(|server| server.era == it.eras.current.number && has_quorum)
             }));
         }
-        if self.scope.checks_progress {
+        if self.scope.sites.is_some() {
+            properties.extend(of_sites(&self.scope));
+        } else if self.scope.checks_progress {
             properties.push(Property::always(PROGRESS, |model: &Failover, world: &World| {
                 let mut world = world.clone();
                 recover(&model.scope, &mut world) || needs_an_operator(&model.scope, &world)
@@ -134,6 +155,24 @@ impl Model for Failover {
         properties.extend(uses_of(self.scope.budget));
         properties
     }
+}
+
+fn of_sites(scope: &Scope) -> impl Iterator<Item = Property<Failover>> {
+    let Sites { moves, takes_over, .. } = scope.sites.unwrap_or_default();
+    let always = |is_due: bool, name, holds: fn(&Failover, &World) -> bool| {
+        is_due.then(|| Property::always(name, holds))
+    };
+    let properties = [
+        always(!moves && !takes_over, CONFIRMED, |_, it| it.copies_have_only_confirmed_wal()),
+        always(scope.checks_progress && !takes_over, CUT, |model, world| {
+            world.clone().survives_cut(&model.scope, true)
+        }),
+        always(scope.checks_progress, ONE_SITE, |model, world| {
+            let mut world = world.clone();
+            recover(&model.scope, &mut world) && world.is_at_one_site()
+        }),
+    ];
+    properties.into_iter().flatten()
 }
 
 /// A search must reach a commit and each kind of fault, if its scope allows them.
@@ -191,6 +230,31 @@ impl Event {
             Event::LeftBroken => {
                 Property::sometimes("a broken server leaves", |_, world: &World| {
                     world.commands.iter().any(|it| world.server(sender(it)).broken_ms > Some(0))
+                })
+            }
+            Event::MovedBack => Property::sometimes("a move leads back", |_, world: &World| {
+                let is_home = world.cluster.iter().all(|it| !world.line.is_far(it.primary));
+                world.line.has_turned && is_home && world.is_at_one_site()
+            }),
+            Event::Stranded => Property::sometimes(
+                "a cut would close both sites",
+                |model: &Failover, world: &World| {
+                    let is_new = |it: &Cluster| {
+                        it.rule.voters == it.wanted_voters && !world.is_at_one_site()
+                    };
+                    world.cluster.iter().any(is_new)
+                        && !world.clone().survives_cut(&model.scope, false)
+                },
+            ),
+            Event::Rejoined => {
+                Property::sometimes("a replaced server rejoins", |_, world: &World| {
+                    let mut old = world.line.old.iter().flat_map(|it| &it.cluster);
+                    old.any(|it| {
+                        matches!(
+                            world.server(it.primary).task,
+                            Some(Task::Rewind(_) | Task::Copy(_))
+                        )
+                    })
                 })
             }
             Event::Founded => Property::sometimes("the founder opens", |_, world: &World| {
@@ -271,6 +335,7 @@ fn undo(scope: &Scope, world: &mut World) {
 /// Lets everything happen that happens without faults. Returns whether the cluster recovers.
 fn recover(scope: &Scope, world: &mut World) -> bool {
     world.isolated = None;
+    world.reunite(scope);
     (0..scope.servers).for_each(|id| world.act(scope, Action::Ail(id, Ailments::default())));
     let mut actions = Vec::new();
     // A standby gets one record in a round.
@@ -303,6 +368,8 @@ fn is_healthy(world: &World) -> bool {
         && world.servers.iter().filter(|server| follows(server)).count() == world.servers.len() - 1
         && cluster.rule == Rule::majority(voters)
         && world.commands.is_empty()
+        && cluster.sites.moving.is_none()
+        && world.next_vote().is_none()
         && world.stage() != Some(Stage::Due)
 }
 

@@ -8,6 +8,7 @@ use pgraft_supervisor::{Ailments, Gate, Input, Supervisor};
 
 use super::planted_bug::PlantedBug;
 use super::server::Server;
+use super::sites::{Line, SiteAction, Sites};
 
 pub(super) const FAILOVER_AFTER_MS: u32 = 2_000;
 /// The content of commits begins here. That of a promotion is the id of its server.
@@ -41,6 +42,7 @@ pub(super) struct Scope {
     pub(super) readers: Vec<ServerId>,
     /// Whether they use only read indexes.
     pub(super) declines_lease: bool,
+    pub(super) sites: Option<Sites>,
     pub(super) checks_progress: bool,
     pub(super) bug: Option<PlantedBug>,
 }
@@ -102,6 +104,7 @@ pub(super) enum Action {
     Wipe(ServerId),
     /// A server is cut off from the others and from the log, or nobody is.
     Isolate(Option<ServerId>),
+    Site(SiteAction),
 }
 
 /// What the primary of an epoch began with, and what it has acknowledged.
@@ -123,6 +126,7 @@ pub(super) struct World {
     pub(super) budget: Budget,
     pub(super) orders_done: usize,
     pub(super) isolated: Option<ServerId>,
+    pub(super) line: Line,
     /// The last epoch whose primary has stopped for a switchover.
     pub(super) handed_over: Option<u64>,
     pub(super) servers: Vec<Server>,
@@ -137,6 +141,7 @@ impl World {
             budget: scope.budget,
             orders_done: 0,
             isolated: None,
+            line: Line::default(),
             handed_over: None,
             servers: (0..scope.servers).map(|_| Server::default()).collect(),
         };
@@ -156,23 +161,30 @@ impl World {
     pub(super) fn fair_actions(&self, actions: &mut Vec<Action>) {
         let is_connected = |id| self.isolated != Some(id);
         let commands = self.commands.iter().filter(|command| is_connected(sender(command)));
+        let commands = commands.filter(|command| match (command, &self.cluster) {
+            (Command::Switch { .. }, Some(cluster)) => self.line.has_log(cluster.primary),
+            _ => self.line.has_log(sender(command)),
+        });
         actions.extend(commands.cloned().map(Action::Apply));
+        actions.extend(self.next_vote().map(|_| Action::Site(SiteAction::Vote)));
         for (id, server) in (0..).zip(&self.servers) {
             actions.extend(server.task.map(|_| Action::Finish(id)));
             actions.extend(server.unmounted.iter().map(|_| Action::Mount(id)));
             if !is_connected(id) {
                 continue;
             }
-            actions.push(Action::Observe(id));
+            actions.extend(self.line.has_log(id).then_some(Action::Observe(id)));
             actions.extend(server.broken_ms.map(|_| Action::Retry(id)));
             match server.gate {
-                Gate::Follow { primary, .. } if is_connected(primary) => {
+                Gate::Follow { primary, .. }
+                    if is_connected(primary) && self.line.joins(id, primary) =>
+                {
                     actions.push(Action::Stream(id));
                 }
                 Gate::Lead { .. } => {
                     actions.extend((self.stage() == Some(Stage::Due)).then_some(Action::Seal(id)));
                     let others = (0..self.servers.len() as u64).filter(|to| *to != id);
-                    let others = others.filter(|to| is_connected(*to));
+                    let others = others.filter(|to| is_connected(*to) && self.line.joins(id, *to));
                     actions.extend(others.map(|to| Action::Pulse(id, to)));
                 }
                 Gate::Closed | Gate::Follow { .. } => {}
@@ -195,7 +207,8 @@ impl World {
         // One lost disk is repaired before the next one is lost.
         let is_blank = |server: &Server| server.contents.is_none() || server.unmounted.is_some();
         let may_restore = restores > 0 && (scope.from_empty || !self.servers.iter().any(is_blank));
-        for (id, server) in (0..).zip(&self.servers) {
+        for (id, server) in (0..).zip(&self.servers).filter(|(id, _)| !self.line.gone.contains(id))
+        {
             match server.gate {
                 Gate::Lead { epoch } => add(scope.releases && epoch == 1, 1, Action::Release(id)),
                 Gate::Follow { primary, epoch } => {
@@ -264,6 +277,7 @@ impl World {
             Action::Observe(id) => self.observe(scope, id),
             Action::Finish(id) => self.finish(scope, id),
             Action::Isolate(id) => self.isolated = id,
+            Action::Site(action) => self.act_at_sites(scope, action),
             Action::Restart(id) => {
                 self.budget.restarts -= 1;
                 self.start(scope, id);

@@ -1,0 +1,357 @@
+//! Two sites: the line between them, the votes of their nodes, planned moves and a take-over.
+//!
+//! The first voters are at one site, and the copies at the other. While the line is cut, only a
+//! site with a majority of the votes has the log. After a take-over, the replaced site goes on as a
+//! second world. All servers of the site that takes over close in one step.
+
+use std::collections::BTreeSet;
+
+use pgraft_failover::{Cluster, Command, Member, Place, Rule, ServerId, SiteChange, TAKE_OVER_GAP};
+use pgraft_supervisor::take_over::{self, Estate};
+use pgraft_supervisor::votes::{self, Change, Node};
+use pgraft_supervisor::{Ailments, Contents, Gate, RESEND_MS, Task};
+
+use super::planted_bug::PlantedBug;
+use super::properties::FAIR_WEIGHT;
+use super::server::Server;
+use super::world::{Action, Epoch, FAILOVER_AFTER_MS, Scope, World};
+
+/// Rounds of `RESEND_MS` in which a site must open after a cut.
+const ROUNDS_MAX: u32 = 40;
+
+/// What the operator of two sites may do.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Sites {
+    pub(super) moves: bool,
+    pub(super) takes_over: bool,
+    /// Whether the replaced site uses more timelines than the take-over has skipped.
+    pub(super) leaps: bool,
+    /// Whether faults are so rare that a walk completes several moves.
+    pub(super) is_calm: bool,
+    /// Whether the model begins with a cut line, and a commit that the copies lack.
+    pub(super) begins_cut: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum SiteAction {
+    /// The line fails or is repaired.
+    Line,
+    /// The primary gives a node a vote, or takes it away.
+    Vote,
+    Move(ServerId),
+    Withdraw,
+    /// The operator runs the command on this server.
+    TakeOver(ServerId),
+    /// Something happens at the replaced site.
+    Old(Box<Action>),
+    Rejoin(ServerId),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Line {
+    /// The first server of the second site; 0 without sites.
+    first_far: ServerId,
+    votes: BTreeSet<ServerId>,
+    /// While the line is cut: the last state of the machine that has crossed it.
+    cut: Option<Box<Cluster>>,
+    /// The servers that are in the other world.
+    pub(super) gone: BTreeSet<ServerId>,
+    pub(super) old: Option<Box<World>>,
+    /// Whether a move has begun at the second site.
+    pub(super) has_turned: bool,
+}
+
+impl Line {
+    pub(super) fn is_far(&self, id: ServerId) -> bool {
+        id >= self.first_far
+    }
+
+    pub(super) fn joins(&self, one: ServerId, other: ServerId) -> bool {
+        !self.gone.contains(&one)
+            && !self.gone.contains(&other)
+            && (self.cut.is_none() || self.is_far(one) == self.is_far(other))
+    }
+
+    fn has_majority(&self, id: ServerId) -> bool {
+        let near = self.votes.iter().filter(|it| self.is_far(**it) == self.is_far(id));
+        2 * near.count() > self.votes.len()
+    }
+
+    pub(super) fn has_log(&self, id: ServerId) -> bool {
+        !self.gone.contains(&id) && (self.cut.is_none() || self.has_majority(id))
+    }
+}
+
+impl World {
+    fn machine(&self) -> &Cluster {
+        self.cluster.as_ref().expect("it is founded")
+    }
+
+    fn ids(&self) -> std::ops::Range<ServerId> {
+        0..self.servers.len() as u64
+    }
+
+    fn site_with(&self, id: ServerId) -> BTreeSet<ServerId> {
+        self.ids().filter(|it| self.line.is_far(*it) == self.line.is_far(id)).collect()
+    }
+
+    /// Gives the servers of a running cluster their sites, and their nodes the votes.
+    pub(super) fn name_sites(&mut self, scope: &Scope) {
+        self.line =
+            Line { first_far: scope.voters, votes: self.ids().collect(), ..Line::default() };
+        for id in self.ids() {
+            let site = if self.line.is_far(id) { "west" } else { "east" }.to_owned();
+            let (name, gate) = Default::default();
+            let member = Member { name, gate, failover_after_ms: FAILOVER_AFTER_MS };
+            self.apply(scope, Command::Register(id, member));
+            let place = Place { site, ..Place::default() };
+            self.apply(scope, Command::Site(SiteChange::Place(id, place)));
+            self.apply(scope, Command::Site(SiteChange::JoinAsCopy(id)));
+        }
+        self.ids().for_each(|id| self.act(scope, Action::Observe(id)));
+        while self.next_vote().is_some() && scope.bug != Some(PlantedBug::FarNodesVote) {
+            self.act_at_sites(scope, SiteAction::Vote);
+        }
+        if scope.sites.is_some_and(|it| it.begins_cut) {
+            self.act_at_sites(scope, SiteAction::Line);
+            self.act(scope, Action::Commit(0));
+        }
+    }
+
+    pub(super) fn next_vote(&self) -> Option<Change> {
+        let cluster = self.cluster.as_ref().filter(|_| self.line.first_far > 0)?;
+        let node = |id| {
+            let is_reached = self.line.joins(cluster.primary, id) && self.isolated != Some(id);
+            Node { id, votes: self.line.votes.contains(&id), is_reached }
+        };
+        let is_open = self.server(cluster.primary).lease_ms > 0;
+        votes::next(cluster, &Vec::from_iter(self.ids().map(node)))
+            .filter(|_| is_open && self.line.has_log(cluster.primary))
+    }
+
+    /// Leaves out the actions without an effect, because a walk would try each of their copies.
+    pub(super) fn weighted_fair_actions(&self, scope: &Scope, actions: &mut Vec<Action>) {
+        let mut fair = Vec::new();
+        self.fair_actions(&mut fair);
+        fair.retain(|action| {
+            let mut next = self.clone();
+            next.act(scope, action.clone());
+            next != *self
+        });
+        let weight = FAIR_WEIGHT * if scope.sites.is_some_and(|it| it.is_calm) { 4 } else { 1 };
+        (0..weight).for_each(|_| actions.extend_from_slice(&fair));
+    }
+
+    /// The operator's commands and the line, each as often as its weight in a walk.
+    pub(super) fn site_actions(&self, scope: &Scope, actions: &mut Vec<Action>) {
+        let Some(sites) = scope.sites.filter(|_| scope.is_walk) else { return };
+        let (cluster, line) = (self.machine(), &self.line);
+        let mut add = |possible: bool, weight: usize, action| {
+            let copies = weight * usize::from(possible);
+            actions.extend(std::iter::repeat_n(Action::Site(action), copies));
+        };
+        let may_take_over = sites.takes_over && line.old.is_none();
+        let weight = if line.cut.is_some() == may_take_over { 4 } else { 30 };
+        add(line.gone.is_empty(), weight, SiteAction::Line);
+        add(cluster.sites.moving.is_some(), 4, SiteAction::Withdraw);
+        // The command that has led here has waited for the votes.
+        let is_settled = line.cut.is_none()
+            && self.server(cluster.primary).lease_ms > 0
+            && cluster.sites.moving.is_none()
+            && self.next_vote().is_none();
+        for id in self.ids() {
+            let follows = matches!(self.server(id).gate, Gate::Follow { .. });
+            let may_move = sites.moves && is_settled && follows && cluster.is_elsewhere(id);
+            add(may_move, 30, SiteAction::Move(id));
+            let is_apart = line.cut.is_some() && self.isolated.is_none();
+            add(may_take_over && is_apart, 20, SiteAction::TakeOver(id));
+            add(line.gone.contains(&id), 3, SiteAction::Rejoin(id));
+        }
+        if let Some(old) = line.old.as_ref().filter(|_| !line.gone.is_empty()) {
+            let mut theirs = Vec::new();
+            old.weighted_fair_actions(scope, &mut theirs);
+            old.other_actions(scope, &mut theirs);
+            theirs.into_iter().for_each(|it| add(true, 1, SiteAction::Old(Box::new(it))));
+        }
+    }
+
+    pub(super) fn act_at_sites(&mut self, scope: &Scope, action: SiteAction) {
+        let epoch = self.machine().epoch;
+        match action {
+            SiteAction::Line if self.line.cut.is_some() => self.line.cut = None,
+            SiteAction::Line => self.line.cut = self.cluster.clone().map(Box::new),
+            SiteAction::Vote => match self.next_vote() {
+                Some(Change::Promote(id)) => self.line.votes.extend([id]),
+                Some(Change::Demote(id)) => self.line.votes.retain(|it| *it != id),
+                None => {}
+            },
+            SiteAction::Move(successor) => self.begin_move(scope, successor),
+            SiteAction::Withdraw => self.apply(scope, Command::Switch { epoch, to: None }),
+            SiteAction::TakeOver(id) => self.take_over(scope, id),
+            SiteAction::Old(action) => {
+                self.line.old.iter_mut().for_each(|old| old.act(scope, (*action).clone()));
+                self.show_old_data(scope);
+            }
+            SiteAction::Rejoin(id) => self.rejoin(scope, id),
+        }
+    }
+
+    fn begin_move(&mut self, scope: &Scope, successor: ServerId) {
+        let cluster = self.machine();
+        let (epoch, voters) = (cluster.epoch, cluster.voters_at(cluster.site_of(successor)));
+        self.line.has_turned |= !self.line.is_far(successor);
+        self.apply(scope, Command::Site(SiteChange::Move { epoch, successor, voters }));
+        if let (Some(PlantedBug::MoveForgotten), Some(it)) = (scope.bug, &mut self.cluster) {
+            it.sites.moving = None;
+        }
+    }
+
+    fn take_over(&mut self, scope: &Scope, own: ServerId) {
+        let (heirs, has_leader) = (self.site_with(own), self.line.has_log(own));
+        let known = self.line.cut.as_deref().filter(|_| !has_leader).unwrap_or(self.machine());
+        let complete = |id: &ServerId| {
+            let server = self.server(*id);
+            server.data.as_ref().filter(|_| server.contents == Some(Contents::Complete))
+        };
+        let estate = |id: &ServerId| {
+            let Server { gate, task, .. } = self.server(*id);
+            let knows_primary = *gate != Gate::Closed || matches!(task, Some(Task::Promote(_)));
+            let end = complete(id).map(|data| data.end());
+            (*id, Estate { knows_primary, end, is_fit: true, applied: 1, has_leader })
+        };
+        let estates = heirs.iter().map(estate).collect();
+        let Ok(plan) = take_over::plan(known, own, &estates, 1) else { return };
+        // What the command has promised takes the place of all earlier commits.
+        let furthest = heirs.iter().filter_map(complete).max_by_key(|data| data.end());
+        let acknowledged = furthest.expect("the plan has one").records.clone();
+        let (known, mut old) = (known.clone(), self.clone());
+        (self.cluster, self.commands, self.handed_over) = (Some(known), Vec::new(), None);
+        self.epochs = [(1, Epoch { acknowledged, ..Epoch::default() })].into();
+        self.apply(scope, Command::Site(plan.change));
+        let cluster = self.cluster.as_mut().expect("it is founded");
+        assert_eq!(cluster.sites.generation, plan.generation, "the machine has refused the plan");
+        match scope.bug {
+            Some(PlantedBug::NoGap) => {
+                cluster.timeline -= TAKE_OVER_GAP + 1;
+                cluster.epoch -= u64::from(TAKE_OVER_GAP + 1);
+            }
+            Some(PlantedBug::FurthestNotAwaited) => {
+                cluster.rule = Rule::majority(cluster.rule.voters.clone());
+                cluster.sites.replaced = None;
+            }
+            _ => {}
+        }
+        if let Some(it) = old.cluster.as_mut().filter(|_| scope.sites.is_some_and(|it| it.leaps)) {
+            it.timeline += TAKE_OVER_GAP + 1;
+            it.epoch += u64::from(TAKE_OVER_GAP + 1);
+            it.servers.clear();
+        }
+        for id in self.ids() {
+            if heirs.contains(&id) {
+                old.remove(id);
+                self.start(scope, id);
+            } else {
+                self.remove(id);
+            }
+        }
+        (self.line.cut, self.line.votes, self.line.old) = (None, heirs, Some(Box::new(old)));
+        self.show_old_data(scope);
+    }
+
+    fn remove(&mut self, id: ServerId) -> Server {
+        self.line.gone.insert(id);
+        std::mem::take(self.server_mut(id))
+    }
+
+    /// Within the gap, the timelines of both worlds are compared.
+    fn show_old_data(&mut self, scope: &Scope) {
+        let Some(old) = self.line.old.as_ref().filter(|_| scope.sites.is_some_and(|it| !it.leaps))
+        else {
+            return;
+        };
+        let pairs = (0..).zip(&mut self.servers).filter(|(id, _)| self.line.gone.contains(id));
+        pairs.for_each(|(id, server)| server.data.clone_from(&old.server(id).data));
+    }
+
+    fn rejoin(&mut self, scope: &Scope, id: ServerId) {
+        let old = self.line.old.as_mut().expect("a site has taken over");
+        let (mut server, own) = (old.remove(id), old.machine().sites.generation.clone());
+        let newest = server.wal().end().timeline;
+        if take_over::needs_copy(&own, newest, &self.machine().sites.generation)
+            && scope.bug != Some(PlantedBug::RivalTimelineKept)
+        {
+            (server.data, server.contents) = (None, None);
+        }
+        *self.server_mut(id) = server;
+        self.line.gone.remove(&id);
+        self.start(scope, id);
+    }
+
+    /// Repairs the line, and lets the replaced servers rejoin.
+    pub(super) fn reunite(&mut self, scope: &Scope) {
+        self.line.cut = None;
+        self.line.gone.clone().into_iter().for_each(|id| self.rejoin(scope, id));
+    }
+
+    /// Whether the primary's site has all voters and a majority of the votes.
+    pub(super) fn is_at_one_site(&self) -> bool {
+        let cluster = self.machine();
+        let site = self.site_with(cluster.primary);
+        (&cluster.rule.voters, &cluster.wanted_voters) == (&site, &site)
+            && self.line.has_majority(cluster.primary)
+    }
+
+    /// Cuts the line for good, and ends all other faults. Returns whether a site opens if it must.
+    /// With `is_informed`, each server has first seen the newest state of the machine.
+    pub(super) fn survives_cut(mut self, scope: &Scope, is_informed: bool) -> bool {
+        self.isolated = None;
+        for id in self.ids() {
+            self.act(scope, Action::Ail(id, Ailments::default()));
+            self.server_mut(id).fetched = None;
+            if is_informed {
+                self.act(scope, Action::Observe(id));
+            }
+        }
+        self.line.cut = self.cluster.clone().map(Box::new);
+        if scope.sites.is_some_and(|it| it.moves) && self.needs_the_log() {
+            return true;
+        }
+        let mut actions = Vec::new();
+        let records: usize = self.servers.iter().map(|server| server.records().len()).sum();
+        (0..ROUNDS_MAX as usize + records).any(|round| {
+            self.fair_actions(&mut actions);
+            actions.drain(..).for_each(|action| self.act(scope, action));
+            let acknowledged = self.acknowledged();
+            let is_open =
+                self.servers.iter().any(|it| it.lease_ms > 0 && it.records() == acknowledged);
+            self.pass(scope, RESEND_MS);
+            // By then, all leases from before the cut have ended.
+            is_open && round >= (FAILOVER_AFTER_MS / RESEND_MS) as usize
+        }) || self.has_lost_too_many()
+    }
+
+    /// A site with all voters but without the log can only keep the primary that it has.
+    fn needs_the_log(&self) -> bool {
+        let Cluster { primary, epoch, ref rule, .. } = *self.machine();
+        let follows = |id: &&ServerId| self.server(**id).gate == Gate::Follow { primary, epoch };
+        let is_whole = self.server(primary).gate == Gate::Lead { epoch }
+            && rule.voters.iter().filter(follows).count() >= rule.standbys;
+        rule.voters.is_subset(&self.site_with(primary)) && !self.line.has_log(primary) && !is_whole
+    }
+
+    /// Rewinds that lose their source are further faults, as they are at a single site.
+    fn has_lost_too_many(&self) -> bool {
+        let Rule { voters, standbys } = &self.machine().rule;
+        let is_unusable = |id| self.server(id).contents != Some(Contents::Complete);
+        let lost = voters.iter().filter(|id| !self.line.has_log(**id) || is_unusable(**id));
+        voters.iter().any(|id| self.line.has_log(*id) && is_unusable(*id))
+            && lost.count() > *standbys
+    }
+
+    pub(super) fn copies_have_only_confirmed_wal(&self) -> bool {
+        self.machine().copies.iter().map(|id| self.server(*id)).all(|copy| {
+            self.acknowledged().starts_with(copy.records())
+                && !matches!(copy.task, Some(Task::Rewind(_)))
+        })
+    }
+}
