@@ -103,6 +103,7 @@ pub struct Served {
 
 /// What the driver observes at any time.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "an event is handled at once, and never stored")]
 pub enum News {
     /// The node takes part with this id.
     Joined(ServerId),
