@@ -87,6 +87,11 @@ pub(super) async fn abandon(server: &'static Jobs) -> Result<Response> {
         let is_alone = overview.servers.iter().all(|it| it.name == *name || !it.open);
         if overview.problem.is_none() && !is_alone {
             return passing("the cluster has a primary, so nothing needs to be abandoned");
+        } else if server.store.schedule().is_some_and(|it| it.hold.is_none()) {
+            return passing(format!(
+                "{name} is a delayed standby, and would lose the commits that it has not replayed; \
+                 first choose its last commit with `pgraft failover replay {name} --to TIME`"
+            ));
         }
     }
     let serves = |keeper: &Keeper| keeper.phase() == Phase::Abandoned && serves_alone(server);

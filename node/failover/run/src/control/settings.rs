@@ -199,7 +199,7 @@ fn testers(server: &Jobs, Overview { mut servers, problem, .. }: Overview) -> Re
     } else if servers.iter().any(|it| it.role != Role::Unknown && it.settings_version.is_none()) {
         return passing(OLD_MACHINE);
     }
-    servers.retain(|it| !it.far);
+    servers.retain(|it| !it.far && it.delay.is_none());
     if servers.len() > 1 {
         // The new version may be the remedy for a standby that is closed for lack of the rules.
         let can_try = |it: &Status| it.works() || (it.settings_failed && it.drifted);

@@ -197,6 +197,7 @@ fn loss(server: &Jobs, cluster: &Cluster, all: &Survey, plan: &Plan) -> String {
     }
     let further = all.values().filter(|(it, _)| it.complete && end_of(it) > end_of(best));
     let further = further.filter(|(it, _)| !admitted.contains(&it.id));
+    let further = further.filter(|(it, _)| !cluster.sites.delays.contains_key(&it.id));
     lines.extend(further.map(|(it, _)| {
         format!("more WAL         on {}; to keep it, run the command there instead", it.name)
     }));

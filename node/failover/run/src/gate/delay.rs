@@ -30,6 +30,8 @@ use crate::scope::aside;
 use crate::transactions;
 use crate::trouble::Result;
 
+/// The note of a delayed standby that has kept the database of a former era.
+pub(crate) const OTHER_DATABASE: &str = "the cluster has another database";
 const WORK: &str = "the delayed replay";
 const POLL: Duration = Duration::from_millis(100);
 
@@ -80,7 +82,7 @@ impl Gateway {
         if keeper.is_stranded() {
             Some(format!("its data directory cannot be started; {reinit}"))
         } else if is_other {
-            keeper.replays_late().then(|| format!("the cluster has another database; {reinit}"))
+            keeper.replays_late().then(|| format!("{OTHER_DATABASE}; {reinit}"))
         } else {
             Some(self.delayed.obstacle.borrow().clone()).filter(|it| !it.is_empty())
         }

@@ -7,6 +7,7 @@ use pgraft_supervisor::Effects;
 use tokio::sync::watch;
 
 use super::{Hub, NS_PER_MS};
+use crate::generation::Stage;
 
 /// How long commits wait for the replay of fresh standbys.
 #[derive(Clone, Copy, Default)]
@@ -48,7 +49,9 @@ impl Hub {
             true => self.fence.demands_fresh_reads().then_some(u64::MAX),
             false => Some(after(effects.fresh_ms)),
         });
-        let is_barred = self.ignores_fresh_reads() || self.keeper().shuts_clients_out();
+        let is_closed = self.record.borrow().as_ref().is_some_and(|it| it.stage == Stage::Closed);
+        let is_barred =
+            is_closed || self.ignores_fresh_reads() || self.keeper().shuts_clients_out();
         self.fence.open_until(match effects.is_readable && !is_barred {
             true => u64::MAX,
             false => after(effects.lease_ms),

@@ -63,7 +63,7 @@ impl Keeper {
         let stays = self.delay.stored_ms.is_some()
             && notes.marker.starts > 0
             && (notes.next_era, notes.wish) == (None, None)
-            && self.cluster.as_ref().map(|it| it.primary) != self.id;
+            && !self.id.is_some_and(|id| self.is_voter(id));
         self.is_outdated() && !stays
     }
 

@@ -6,6 +6,7 @@ use pgraft_run_types::control::lsn_text;
 use super::{Asked, losses};
 use crate::control::operator::id_of;
 use crate::eras::times;
+use crate::gate::delay::OTHER_DATABASE;
 use crate::link::protocol::Inquiry;
 use crate::trouble::{Result, passing};
 
@@ -22,6 +23,12 @@ impl Asked {
         let kind = Kind::Restore { target, from };
         if !self.cluster.eras.operation.iter().any(|it| (&it.kind, it.server) == (&kind, id)) {
             self.check_idle().and_then(|()| self.check_servers(|it| it.id == id))?;
+            if self.servers.iter().any(|it| it.id == id && it.note.contains(OTHER_DATABASE)) {
+                return passing(format!(
+                    "{name} has kept a former database; return to that one with `pgraft failover \
+                     restore --undo`, or restore on another server"
+                ));
+            }
             let now = times::parse(server, "now").await?;
             if matches!(target, Target::Time(us) if us > now) {
                 let now = times::text(server, now).await?;

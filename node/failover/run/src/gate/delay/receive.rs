@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pgraft_failover::ServerId;
-use pgraft_run_types::control::lsn_text;
+use pgraft_run_types::control::{FOLDER, lsn_text};
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::delay::{Conflict, Schedule};
 use pgraft_supervisor::keeper::Keeper;
@@ -55,10 +55,14 @@ pub(super) async fn run(server: &Gateway, instance: &Instance) {
 
 /// Cuts off what the primary lacks, and returns the end of the stored WAL.
 async fn follow(server: &Gateway, instance: &Instance, primary: Wal) -> Result<u64> {
-    let sizes = instance.sizes();
+    let (sizes, name) = (instance.sizes(), format!("lost-wal-{}", primary.end().timeline));
+    let lost = server.options.data_dir.join(FOLDER).join(name);
     let follow = move |it: &mut Schedule, store: &Store| {
-        let end = it.end().lsn;
+        let (old, end) = (it.wal(), it.end().lsn);
         let followed = it.follow(&primary, |lsn| store.has_record(lsn, end, sizes));
+        if it.end().lsn < end && store.has_record(it.end().lsn, end, sizes) {
+            store.save(&old, it.end().lsn, sizes.0, &lost)?;
+        }
         Ok(followed.map(|()| (it.end().lsn, end)))
     };
     let lacks = |lsn| format!("the primary lacks its WAL after {}", lsn_text(lsn));

@@ -123,6 +123,27 @@ impl Store {
         self.folder.join(Marks::new(&self.pgdata, segment_bytes).text(name))
     }
 
+    /// Copies the stored WAL after `fork` into a new folder, because it can be the last copy of
+    /// acknowledged commits.
+    pub(super) fn save(&self, wal: &Wal, fork: u64, bytes: u64, folder: &Path) -> Result<()> {
+        let (marks, end) = (Marks::new(&self.pgdata, bytes), wal.end().lsn);
+        if folder.exists() {
+            return Ok(());
+        } else if files::space(folder.parent().unwrap_or(folder))?.0 / 2 < end - fork {
+            return passing(format!("{} needs {}", folder.display(), files::megabytes(end - fork)));
+        }
+        files::replace(folder, |new| {
+            files::private_folder(new)?;
+            (fork / bytes..end.div_ceil(bytes)).map(|it| it * bytes).try_for_each(|lsn| {
+                let timeline = wal.until(end.min(lsn + bytes)).end().timeline;
+                let name = marks.text(Name::Segment(Position { timeline, lsn }));
+                files::copy_tree(&self.segment(lsn, bytes), &new.join(name))
+            })
+        })?;
+        tracing::warn!("the WAL that the primary lacks is saved in {}", folder.display());
+        Ok(())
+    }
+
     /// Copies PostgreSQL's own segment in which its WAL ends.
     pub(super) fn adopt(&self, end: Position, segment_bytes: u64) -> Result<()> {
         if end.lsn.is_multiple_of(segment_bytes) {
