@@ -15,6 +15,9 @@ const NO_MAJORITY: &str = "\
 const CUT_OFF: &str = "\
     the site of the primary does not answer; it may still serve behind a failed line. If it is \
     lost, see `pgraft failover take-over`";
+const MOVING: &str = "\
+    a move between the sites is unfinished; wait for the line. If the old site takes no commits, \
+    see `pgraft failover take-over` at the new site";
 
 /// What speaks for a primary that this server cannot ask.
 fn sign_of_life(keeper: &Keeper, servers: &[Status]) -> Option<String> {
@@ -40,6 +43,7 @@ pub(super) fn without_majority(keeper: &Keeper, servers: &[Status], nodes: &[Ser
         None if answering * 2 > nodes.len().max(voting.count()) => {
             "enough servers run, so see `pgraft status` and their logs".to_owned()
         }
+        None if keeper.cluster().is_some_and(|it| it.sites.moving.is_some()) => MOVING.to_owned(),
         None if keeper.id().is_some_and(|id| keeper.is_far(id)) => return CUT_OFF.to_owned(),
         None => return NO_MAJORITY.to_owned(),
     };
@@ -72,6 +76,9 @@ pub(super) fn problem(keeper: &Keeper, servers: &[Status]) -> Option<String> {
         _ if let Some(sign) = sign_of_life(keeper, servers) => sign,
         Some(Role::Unknown) if keeper.primary_end().is_some() => {
             format!("{name} has not answered in time, but was alive a moment ago; try again")
+        }
+        Some(Role::Unknown) if cluster.sites.moving.is_some() => {
+            format!("{name} does not answer, and {MOVING}")
         }
         _ if cluster.paused && cluster.left(cluster.primary).is_none() => {
             format!("{name} does not serve, and failover is paused; run `pgraft failover resume`")

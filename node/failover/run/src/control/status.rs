@@ -202,7 +202,7 @@ fn lag_ms(keeper: &Keeper) -> Option<u64> {
         return Some(0);
     }
     let silence_ms = keeper.silence_ms()?;
-    let behind_ms = keeper.lag_ms(keeper.replayed());
+    let behind_ms = keeper.lag_ms(Some(keeper.replayed()).filter(|lsn| *lsn > 0)?);
     Some(if keeper.primary_end().is_some() { behind_ms } else { behind_ms.max(silence_ms) })
 }
 
