@@ -107,7 +107,8 @@ impl Driver {
         world.stop_postgres(id);
         world.mail.reset_connections(id);
         let (now_ms, first_run) = (world.clock_ms(id), world.draw(0..=u64::MAX));
-        let place = world.has_sites.then(|| sites::place(id)).unwrap_or_default();
+        let place =
+            if world.has_sites { sites::place(id) } else { pgraft_failover::Place::default() };
         let joins_as_voter = world.bug == Some(PlantedBug::FarServersVote);
         let server = world.server_mut(id);
         server.files.may_be_copied |= server.notes.condition == Condition::Ruined;
