@@ -11,8 +11,7 @@ use super::properties::{
     CONFIRMED, COVERED, CUT, FRESH, Failover, NO_LOSS, NO_STALE_READ, NO_VANISHING, ONE_CONTENT,
     ONE_ERA, ONE_SITE, PROGRESS,
 };
-use super::sites::Sites;
-use super::world::{Budget, FAILOVER_AFTER_MS, Scope};
+use super::world::{Budget, FAILOVER_AFTER_MS, Scope, Sites};
 use crate::bounds::Bounds;
 use crate::report::Expected;
 use crate::search::{ListedModel, listed};
@@ -30,7 +29,9 @@ macro_rules! holding {
 /// Canaries. Each line has the name, the description, the bug, the property that it must violate,
 /// and the scope, which is searched breadth first with three servers unless bounds follow.
 macro_rules! canaries {
-    ($($name:literal, $about:literal, $bug:ident, $property:ident, $scope:expr $(, $bounds:expr)?;)*) => {
+    ($(
+        $name:literal, $about:literal, $bug:ident, $property:ident, $scope:expr $(, $bounds:expr)?;
+    )*) => {
         vec![$(listed!(
             concat!("failover-canary-", $name),
             $about,

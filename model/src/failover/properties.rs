@@ -7,8 +7,7 @@ use stateright::{Model, Property};
 
 use super::eras::{self, NEW, are_related};
 use super::server::Server;
-use super::sites::Sites;
-use super::world::{Action, Budget, COMMITS, Scope, World, sender};
+use super::world::{Action, Budget, COMMITS, Scope, Sites, World, sender};
 
 pub(super) const NO_LOSS: &str = "every later primary has each acknowledged commit";
 pub(super) const ONE_CONTENT: &str = "no timeline has two contents";

@@ -14,73 +14,10 @@ use pgraft_supervisor::{Ailments, Contents, Gate, RESEND_MS, Task};
 use super::planted_bug::PlantedBug;
 use super::properties::FAIR_WEIGHT;
 use super::server::Server;
-use super::world::{Action, Epoch, FAILOVER_AFTER_MS, Scope, World};
+use super::world::{Action, Epoch, FAILOVER_AFTER_MS, Line, Scope, SiteAction, World};
 
 /// Rounds of `RESEND_MS` in which a site must open after a cut.
 const ROUNDS_MAX: u32 = 40;
-
-/// What the operator of two sites may do.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Sites {
-    pub(super) moves: bool,
-    pub(super) takes_over: bool,
-    /// Whether the replaced site uses more timelines than the take-over has skipped.
-    pub(super) leaps: bool,
-    /// Whether faults are so rare that a walk completes several moves.
-    pub(super) is_calm: bool,
-    /// Whether the model begins with a cut line, and a commit that the copies lack.
-    pub(super) begins_cut: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum SiteAction {
-    /// The line fails or is repaired.
-    Line,
-    /// The primary gives a node a vote, or takes it away.
-    Vote,
-    Move(ServerId),
-    Withdraw,
-    /// The operator runs the command on this server.
-    TakeOver(ServerId),
-    /// Something happens at the replaced site.
-    Old(Box<Action>),
-    Rejoin(ServerId),
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Line {
-    /// The first server of the second site; 0 without sites.
-    first_far: ServerId,
-    votes: BTreeSet<ServerId>,
-    /// While the line is cut: the last state of the machine that has crossed it.
-    cut: Option<Box<Cluster>>,
-    /// The servers that are in the other world.
-    pub(super) gone: BTreeSet<ServerId>,
-    pub(super) old: Option<Box<World>>,
-    /// Whether a move has begun at the second site.
-    pub(super) has_turned: bool,
-}
-
-impl Line {
-    pub(super) fn is_far(&self, id: ServerId) -> bool {
-        id >= self.first_far
-    }
-
-    pub(super) fn joins(&self, one: ServerId, other: ServerId) -> bool {
-        !self.gone.contains(&one)
-            && !self.gone.contains(&other)
-            && (self.cut.is_none() || self.is_far(one) == self.is_far(other))
-    }
-
-    fn has_majority(&self, id: ServerId) -> bool {
-        let near = self.votes.iter().filter(|it| self.is_far(**it) == self.is_far(id));
-        2 * near.count() > self.votes.len()
-    }
-
-    pub(super) fn has_log(&self, id: ServerId) -> bool {
-        !self.gone.contains(&id) && (self.cut.is_none() || self.has_majority(id))
-    }
-}
 
 impl World {
     fn machine(&self) -> &Cluster {

@@ -1,14 +1,16 @@
 //! The servers and the log, and all that can happen to them.
 
+mod line;
+
 use std::collections::BTreeMap;
 
 use pgraft_failover::{Cluster, Command, Rule, ServerId, Stage, Statement, decide};
 use pgraft_model_postgres::Record;
 use pgraft_supervisor::{Ailments, Gate, Input, Supervisor};
 
+pub(super) use self::line::{Line, SiteAction, Sites};
 use super::planted_bug::PlantedBug;
 use super::server::Server;
-use super::sites::{Line, SiteAction, Sites};
 
 pub(super) const FAILOVER_AFTER_MS: u32 = 2_000;
 /// The content of commits begins here. That of a promotion is the id of its server.

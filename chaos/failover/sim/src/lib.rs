@@ -40,4 +40,4 @@ pub use injection::{Injection, Request};
 pub use outcome::{Event, Outcome, Property};
 pub use planted_bug::PlantedBug;
 pub use simulation::{run, run_aimed};
-pub use sites::FIRST_SEED_WITH_SITES;
+pub use world::FIRST_SEED_WITH_SITES;

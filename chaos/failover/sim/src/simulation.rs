@@ -1,5 +1,7 @@
 //! One run: first the faults, then the recovery.
 
+mod drill;
+
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
@@ -17,7 +19,6 @@ use crate::network::LOG;
 use crate::outcome::{Event, Outcome, Property};
 use crate::planted_bug::PlantedBug;
 use crate::restart::{Restart, seen};
-use crate::sites;
 use crate::world::World;
 
 const FAULTS_MS: u64 = 40_000;
@@ -74,7 +75,7 @@ fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
             shared.borrow_mut().note(format_args!("the cluster has recovered"));
             let has_sites = shared.borrow().has_sites;
             return match seed % 9 {
-                _ if has_sites => sites::drill(&mut sim, shared),
+                _ if has_sites => drill::run(&mut sim, shared),
                 _ if faults.has_changed_limits => restart(&mut sim, shared),
                 0 => leave(&mut sim, shared, Request::Release),
                 1 => leave(&mut sim, shared, Request::Abandon),

@@ -23,7 +23,11 @@ use crate::limits::Limits;
 use crate::network::{Mail, State};
 use crate::outcome::{Event, Outcome};
 use crate::planted_bug::PlantedBug;
-use crate::sites::{self, FIRST_SEED_WITH_SITES};
+
+/// From this seed on, each fourth run has two sites.
+pub const FIRST_SEED_WITH_SITES: u64 = 1_000;
+/// The number of servers at each site.
+pub(crate) const SITE_SERVERS: u64 = 3;
 
 /// The speeds of clocks, in thousandths. The lease allows the slowest to be four fifths of the
 /// fastest; the rest is for the rounding to milliseconds.
@@ -137,7 +141,7 @@ impl World {
             rng: ChaCha8Rng::seed_from_u64(seed),
         };
         world.ticks_per_commit = world.pick(&[5, 10, 50]);
-        let count = if world.has_sites { 2 * sites::SERVERS } else { world.pick(&[2, 3, 3, 5]) };
+        let count = if world.has_sites { 2 * SITE_SERVERS } else { world.pick(&[2, 3, 3, 5]) };
         for id in 0..count {
             let clock_speed = world.pick(&CLOCK_SPEEDS);
             let failover_after_ms = world.pick(&[1_000, 1_000, 2_000]);

@@ -25,8 +25,6 @@ use crate::postgres::wire::{
 use crate::scope::in_time;
 use crate::trouble::{Repeated, Result, Trouble, passing};
 
-/// The SQLSTATE with which a WAL sender says that a segment has been removed.
-pub(super) const UNDEFINED_FILE: &str = "58P01";
 const WORK: &str = "the stream of WAL from the primary";
 const TOOL_WAITS: Duration = Duration::from_secs(30);
 const SLOT_WORKER_WAITS: Duration = Duration::from_secs(60);
@@ -214,7 +212,7 @@ async fn receive_wal(
     let inward = async |piece: &[u8]| {
         sender.scan(piece, |kind, body| match kind {
             b'd' if std::mem::take(&mut is_new) => server.tried(WORK, Ok(())),
-            b'E' if wire::field(body, b'C') == UNDEFINED_FILE => {
+            b'E' if wire::field(body, b'C') == wire::UNDEFINED_FILE => {
                 server.see(&instance, Fact::WalMissing)
             }
             b'E' => server.tried(WORK, passing(wire::field(body, b'M'))),

@@ -22,6 +22,8 @@ const HEAD_BYTES: usize = 128;
 const LASTING: [&str; 4] = ["28", "3D", "42", "55000"];
 /// What precedes the WAL in a message: its kind, two positions and a time.
 pub(crate) const WAL_HEADER_BYTES: usize = 25;
+/// The SQLSTATE with which a WAL sender says that a segment has been removed.
+pub(crate) const UNDEFINED_FILE: &str = "58P01";
 /// The message `AuthenticationOk`.
 pub(crate) const LOGGED_IN: &[u8] = b"R\0\0\0\x08\0\0\0\0";
 

@@ -12,7 +12,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Gateway, RETRY, Store};
 use crate::files::{self, megabytes};
-use crate::gate::follow::UNDEFINED_FILE;
 use crate::instance::Instance;
 use crate::link::protocol::{Link, Purpose, dial};
 use crate::postgres::wire;
@@ -162,7 +161,7 @@ async fn fill(server: &Gateway, link: &mut Link, start: u64, wal: &mut Vec<u8>) 
                 }
                 wal.extend_from_slice(piece);
             }
-            (b'E', _) if wire::field(&body, b'C') == UNDEFINED_FILE => {
+            (b'E', _) if wire::field(&body, b'C') == wire::UNDEFINED_FILE => {
                 let advice = server.reinit_advice();
                 return passing(format!("the primary has removed the next segment; {advice}"));
             }

@@ -1,0 +1,67 @@
+//! What a cluster with two sites must do after the faults.
+
+use std::cell::RefCell;
+
+use turmoil::Sim;
+
+use super::step;
+use crate::host::{TICK_MS, address};
+use crate::outcome::{Event, Property};
+use crate::sites::{begin_move, place, sides};
+use crate::world::World;
+
+/// How long each step after the faults may take.
+const STEP_MS_MAX: u64 = 30_000;
+const ATTEMPTS_MAX: u32 = 6;
+
+/// The line is cut, and a server at home crashes. After the repair, the cluster moves twice.
+pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
+    let (home, far) = sides(&shared.borrow());
+    let links = || home.iter().flat_map(|a| far.iter().map(|b| (address(*a), address(*b))));
+    let lost = shared.borrow_mut().pick(&home[..3]);
+    shared.borrow_mut().note(format_args!("fault: the line is cut, and server {lost} crashes"));
+    links().for_each(|(a, b)| sim.partition(a, b));
+    sim.crash(address(lost));
+    shared.borrow_mut().stop_postgres(lost);
+    (0..5_000 / TICK_MS).try_for_each(|_| step(sim, shared))?;
+    let before = shared.borrow().acknowledgements();
+    if !until(sim, shared, Property::HomeSuffices, |it| it.acknowledgements() > before)? {
+        return Ok(());
+    }
+    links().for_each(|(a, b)| sim.repair(a, b));
+    sim.bounce(address(lost));
+    // A slow stop or a late pulse can let a server at the old site win; the operator then repeats.
+    let (mut moves, mut goal) = (0, None);
+    for _ in 0..ATTEMPTS_MAX {
+        if !until(sim, shared, Property::Progress, World::is_healthy)? {
+            return Ok(());
+        }
+        let world = &mut *shared.borrow_mut();
+        let voters = world.cluster().into_iter().flat_map(|it| &it.rule.voters);
+        moves += u32::from(Vec::from_iter(voters.map(|id| Some(place(*id)))) == vec![goal; 3]);
+        if moves == 2 {
+            world.count(Event::Drill);
+            return Ok(());
+        }
+        goal = begin_move(world).map(place);
+    }
+    shared.borrow_mut().violate(Property::Progress, "the cluster has not moved there and back");
+    Ok(())
+}
+
+fn until(
+    sim: &mut Sim<'_>,
+    shared: &RefCell<World>,
+    property: Property,
+    is_done: impl Fn(&World) -> bool,
+) -> turmoil::Result<bool> {
+    for _ in 0..STEP_MS_MAX / TICK_MS {
+        step(sim, shared)?;
+        if is_done(&shared.borrow()) {
+            return Ok(true);
+        }
+    }
+    let how = format!("the machine has {:?}", shared.borrow().cluster());
+    shared.borrow_mut().violate(property, &how);
+    Ok(false)
+}

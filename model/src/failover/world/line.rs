@@ -1,0 +1,70 @@
+//! The state of the line between two sites, and what can happen to the sites.
+
+use std::collections::BTreeSet;
+
+use pgraft_failover::{Cluster, ServerId};
+
+use super::{Action, World};
+
+/// What the operator of two sites may do.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::failover) struct Sites {
+    pub(in crate::failover) moves: bool,
+    pub(in crate::failover) takes_over: bool,
+    /// Whether the replaced site uses more timelines than the take-over has skipped.
+    pub(in crate::failover) leaps: bool,
+    /// Whether faults are so rare that a walk completes several moves.
+    pub(in crate::failover) is_calm: bool,
+    /// Whether the model begins with a cut line, and a commit that the copies lack.
+    pub(in crate::failover) begins_cut: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::failover) enum SiteAction {
+    /// The line fails or is repaired.
+    Line,
+    /// The primary gives a node a vote, or takes it away.
+    Vote,
+    Move(ServerId),
+    Withdraw,
+    /// The operator runs the command on this server.
+    TakeOver(ServerId),
+    /// Something happens at the replaced site.
+    Old(Box<Action>),
+    Rejoin(ServerId),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(in crate::failover) struct Line {
+    /// The first server of the second site; 0 without sites.
+    pub(in crate::failover) first_far: ServerId,
+    pub(in crate::failover) votes: BTreeSet<ServerId>,
+    /// While the line is cut: the last state of the machine that has crossed it.
+    pub(in crate::failover) cut: Option<Box<Cluster>>,
+    /// The servers that are in the other world.
+    pub(in crate::failover) gone: BTreeSet<ServerId>,
+    pub(in crate::failover) old: Option<Box<World>>,
+    /// Whether a move has begun at the second site.
+    pub(in crate::failover) has_turned: bool,
+}
+
+impl Line {
+    pub(in crate::failover) fn is_far(&self, id: ServerId) -> bool {
+        id >= self.first_far
+    }
+
+    pub(in crate::failover) fn joins(&self, one: ServerId, other: ServerId) -> bool {
+        !self.gone.contains(&one)
+            && !self.gone.contains(&other)
+            && (self.cut.is_none() || self.is_far(one) == self.is_far(other))
+    }
+
+    pub(in crate::failover) fn has_majority(&self, id: ServerId) -> bool {
+        let near = self.votes.iter().filter(|it| self.is_far(**it) == self.is_far(id));
+        2 * near.count() > self.votes.len()
+    }
+
+    pub(in crate::failover) fn has_log(&self, id: ServerId) -> bool {
+        !self.gone.contains(&id) && (self.cut.is_none() || self.has_majority(id))
+    }
+}
