@@ -107,6 +107,12 @@ async fn choose(
             there.partition(|it| it.fit && it.role == Role::Standby && it.lag_bytes.is_some());
         let best = able.iter().min_by_key(|it| (!it.preferred, it.lag_bytes));
         let Some(&best) = best.filter(|_| able.len() >= needed) else {
+            // After the return of the line, the standbys need a moment to follow again.
+            let standbys = able.len() + other.iter().filter(|it| it.role == Role::Standby).count();
+            if standbys >= needed && began.elapsed() < server.failover_after() * 3 {
+                sleep(POLL * 5).await;
+                continue;
+            }
             let why = other.iter().map(|it| match it.note.as_str() {
                 "" => format!("; {} does not follow the primary", it.name),
                 note => format!("; on {}, {note}", it.name),
