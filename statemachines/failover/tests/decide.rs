@@ -260,6 +260,17 @@ fn the_wanted_voters_are_at_the_site_of_the_primary_however_a_move_ends() {
 }
 
 #[test]
+fn a_failover_to_a_voter_at_the_other_site_resumes_no_failed_move() {
+    let stretched = obey(&after(two_sites(), [Command::MakeVoter(5), Command::MakeVoter(6)]));
+    for successor in [4, 5] {
+        let asked = move_to(&stretched, successor).unwrap();
+        let withdrawn = obey(&after(asked, [Command::Switch { epoch: 1, to: None }]));
+        let later = elect(withdrawn, &[(2, 5), (3, 5), (5, 6)]);
+        assert_eq!((later.primary, &later.wanted_voters), (5, &stretched.wanted_voters));
+    }
+}
+
+#[test]
 fn a_server_that_enlists_during_a_move_neither_stays_a_copy_nor_holds_the_move_up() {
     let asked = obey(&move_to(&two_sites(), 4).unwrap());
     let enlist = || [register(7, 2_000), Command::Enlist(7)];

@@ -7,6 +7,7 @@ use pgraft_run_types::control::{FOLDER, lsn_text};
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::delay::{Conflict, Schedule};
 use pgraft_supervisor::keeper::Keeper;
+use pgraft_supervisor::take_over::replacing;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -54,7 +55,10 @@ pub(super) async fn run(server: &Gateway, instance: &Instance) {
 
 /// Cuts off what the primary lacks, and returns the end of the stored WAL.
 async fn follow(server: &Gateway, instance: &Instance, primary: Wal) -> Result<u64> {
-    let (sizes, name) = (instance.sizes(), format!("lost-wal-{}", primary.end().timeline));
+    let (sizes, own) = (instance.sizes(), server.store.schedule().unwrap_or_default().end());
+    let take_over =
+        server.keeper().cluster().and_then(|it| Some(replacing(it, own.timeline)?.timeline));
+    let name = format!("lost-wal-{}", take_over.unwrap_or(primary.end().timeline));
     let lost = server.options.data_dir.join(FOLDER).join(name);
     let follow = move |it: &mut Schedule, store: &Store| {
         let (old, end) = (it.wal(), it.end().lsn);
