@@ -108,7 +108,8 @@ pub(crate) fn awaits_switchover(cluster: &Cluster) -> bool {
 /// The wanted voters are always those at the site of the primary. So whichever site is left with a
 /// quorum when the line fails, the move ends there.
 pub(crate) fn advance(cluster: &mut Cluster) {
-    if let Some(it) = cluster.sites.given_up.take_if(|it| it.successor == cluster.primary) {
+    let has_arrived = |it: &mut Move| (&it.voters - &it.former).contains(&cluster.primary);
+    if let Some(it) = cluster.sites.given_up.take_if(has_arrived) {
         cluster.sites.moving = Some(Move { former: cluster.wanted_voters.clone(), ..it });
     }
     let Some(it) = cluster.sites.moving.take() else { return };
@@ -121,7 +122,7 @@ pub(crate) fn advance(cluster: &mut Cluster) {
         let is_asked = cluster.successor == Some(it.successor);
         if !is_asked {
             want(cluster, &it.former);
-            cluster.sites.given_up = (!it.former.contains(&it.successor)).then(|| it.clone());
+            cluster.sites.given_up = Some(it.clone());
         }
         is_asked
     };

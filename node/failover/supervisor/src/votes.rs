@@ -59,7 +59,7 @@ pub fn wanted(cluster: &Cluster, nodes: &[Node]) -> BTreeSet<ServerId> {
 /// The next change. After each one, the nodes that are reached still are a majority.
 pub fn next(cluster: &Cluster, nodes: &[Node]) -> Option<Change> {
     // The successor of a failed move is still a voter for a moment, and must get no vote for that.
-    let lingers = |it: &Move| cluster.rule.voters.contains(&it.successor);
+    let lingers = |it: &Move| !(&it.voters - &it.former).is_disjoint(&cluster.rule.voters);
     if cluster.sites.moving.is_some() || cluster.sites.given_up.as_ref().is_some_and(lingers) {
         return None;
     }
