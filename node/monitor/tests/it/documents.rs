@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use pgraft_run_types::delay::Delay;
+
 use crate::sample_node::{SampleNode, Server, sample_servers};
 
 /// Metrics that Prometheus adds to each node.
@@ -15,7 +17,9 @@ fn document(path: &str) -> String {
 
 /// The name and the type of each exported metric.
 fn exported() -> BTreeSet<(String, String)> {
-    let server = Server::start(SampleNode::leader()).with_servers(sample_servers());
+    let mut overview = sample_servers();
+    overview.servers[0].delay = Some(Delay { ms: 60_000, held: true, replayed_us: 0 });
+    let server = Server::start(SampleNode::leader()).with_servers(overview);
     let (_, text) = server.get("/metrics");
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     types

@@ -34,11 +34,13 @@ fn the_metrics_describe_this_server() {
         "role{role=\"primary\"} 0, role{role=\"standby\"} 1, open 1, voter 1, blank 0, fit 1, \
          paused 0, pending_restart 0, settings_failed 0, epoch 4, \
          standbys_needed 1, archive_delay_seconds 0, lag_bytes 52000, fresh 1, \
-         fresh_delay_seconds 0.5"
+         fresh_delay_seconds 0.5, lag_seconds 1, \
+         standby_lag_bytes{standby=\"node4\",site=\"\"} 0, \
+         standby_lag_seconds{standby=\"node4\",site=\"\"} 0"
     );
     let mut overview = Overview { paused: true, ..sample_servers() };
     let own = &mut overview.servers[0];
-    (own.role, own.lag_bytes) = (Role::Copying, None);
+    (own.role, own.lag_bytes, own.lag_seconds, own.standbys) = (Role::Copying, None, None, vec![]);
     (own.open, own.blank, own.fit) = (false, true, false);
     assert_eq!(
         failover_metrics(&serving(overview)),
