@@ -108,8 +108,8 @@ async fn choose(
         let best = able.iter().min_by_key(|it| (!it.preferred, it.lag_bytes));
         let Some(&best) = best.filter(|_| able.len() >= needed) else {
             // After the return of the line, the standbys need a moment to follow again.
-            let standbys = able.len() + other.iter().filter(|it| it.role == Role::Standby).count();
-            if standbys >= needed && began.elapsed() < server.failover_after() * 3 {
+            let alive = able.len() + other.iter().filter(|it| it.role != Role::Unknown).count();
+            if alive >= needed && began.elapsed() < server.failover_after() * 3 {
                 sleep(POLL * 5).await;
                 continue;
             }
