@@ -53,7 +53,16 @@ mod utility_hook;
 mod watches;
 mod worker;
 
-::pgrx::pg_module_magic!(name = c"pgraft", version = c"1.0.0");
+/// The version that `pg_get_loaded_modules()` shows. Without a value, the macro of pgrx 0.18 would
+/// write the version into the field of the name.
+const VERSION: &std::ffi::CStr = match std::ffi::CStr::from_bytes_with_nul(
+    concat!(env!("CARGO_PKG_VERSION"), "\0").as_bytes(),
+) {
+    Ok(version) => version,
+    Err(_) => panic!("a version contains no zero byte"),
+};
+
+::pgrx::pg_module_magic!(name = c"pgraft", version = VERSION);
 
 /// Called by PostgreSQL when it loads the library.
 ///

@@ -110,7 +110,8 @@ fn worker_state(sql: &mut Sql) -> String {
 }
 
 fn status(sql: &mut Sql) {
-    assert_eq!(sql.one::<String>("SELECT pgraft_get_version()").unwrap(), "pgraft-1.0.0");
+    let version = sql.one::<String>("SELECT pgraft_get_version()").unwrap();
+    assert_eq!(version, concat!("pgraft-", env!("CARGO_PKG_VERSION")));
     assert_eq!(worker_state(sql), "RUNNING");
     assert!(sql.one::<bool>("SELECT pgraft_is_leader()").unwrap());
     assert_eq!(sql.one::<i64>("SELECT pgraft_get_leader()").unwrap(), 1);

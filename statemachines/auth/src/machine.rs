@@ -15,7 +15,7 @@ pub struct Auth;
 
 impl Machine for Auth {
     const NAME: &'static str = "auth";
-    const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+    const VERSION: &'static str = "1.0.0";
     type Config = Config;
     type Command = Command;
     type Reply = u64;

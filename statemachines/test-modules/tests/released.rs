@@ -17,23 +17,29 @@ fn released() -> impl Iterator<Item = &'static Module> {
     pgraft_bundle::modules().iter().chain([pgraft_bundle::auth(), pgraft_bundle::failover()])
 }
 
-/// A copy of the folder `statemachines` with the SDK with which the modules were released. Any
-/// change of the SDK changes the bytes of a module, and a released one must keep them.
-fn with_released_sdk() -> PathBuf {
-    const SCRIPT: &str = r#"rm -rf "$0"; mkdir -p "$0"
+/// Any change of the SDK changes the bytes of a module, and a released one must keep them.
+const RELEASED_SDK: &str = r#"tar -xf releases/486c60c/sdk.tar.xz -C "$0""#;
+
+/// Copies the sources, runs the shell command `change`, and returns the copy of `statemachines`.
+/// Cargo mixes the version of a package into the names of its symbols. So the packages of the copy
+/// have a fixed version, and a new release of pgraft changes no module.
+fn copy_of_sources(name: &str, change: &str) -> PathBuf {
+    const COPY: &str = r#"rm -rf "$0"; mkdir -p "$0"
         cp -a Cargo.* rust-toolchain.toml chaos model node pgrx-ext scripts statemachines "$0"
-        tar -xf releases/486c60c/sdk.tar.xz -C "$0""#;
-    let copy = Path::new(env!("CARGO_TARGET_TMPDIR")).join("released-sdk");
+        sed -i '0,/^version = .*/s//version = "1.0.0"/' "$0/Cargo.toml"
+        sed -i '/^name = "pgraft/{n;s/.*/version = "1.0.0"/}' "$0/Cargo.lock""#;
+    let copy = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let status = Command::new("sh").args(["-ec", SCRIPT]).arg(&copy).current_dir(root).status();
+    let script = format!("{COPY}\n{change}");
+    let status = Command::new("sh").args(["-ec", &script]).arg(&copy).current_dir(root).status();
     assert!(status.is_ok_and(|status| status.success()));
     copy.join("statemachines")
 }
 
-/// Builds a project and compares the result with a file. Relative paths begin in `statemachines`.
+/// Builds a project and compares the result with a file below `statemachines`.
 fn assert_built_from(file: &str, project: &Path, feature: Option<&str>) {
     let machines = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let mut build = Rust::new(&machines.join(project)).locked();
+    let mut build = Rust::new(project).locked();
     if let Some(feature) = feature {
         build = build.feature(feature);
     }
@@ -62,7 +68,7 @@ static BUILDING: std::sync::Mutex<()> = std::sync::Mutex::new(());
 #[test]
 fn released_modules_are_built_from_these_sources() {
     let _alone = BUILDING.lock();
-    let machines = with_released_sdk();
+    let machines = copy_of_sources("released-sdk", RELEASED_SDK);
     for Module { name, component, .. } in released() {
         let (_, version) = VERSIONS.iter().find(|(known, _)| known == name).expect("a version");
         let file = format!("released/{name}-{version}.wasm");
@@ -76,6 +82,7 @@ fn released_modules_are_built_from_these_sources() {
 #[ignore = "builds seven modules; scripts/test --all runs it"]
 fn test_modules_are_built_from_these_sources() {
     let _alone = BUILDING.lock();
+    let machines = copy_of_sources("present-sdk", "");
     for (name, project, feature) in [
         ("counter", "test-modules/counter", None),
         ("counter-v1", "test-modules/counter", Some("v1")),
@@ -85,7 +92,11 @@ fn test_modules_are_built_from_these_sources() {
         ("kv-next", "kv", Some("next")),
         ("kv-failing-migration", "kv", Some("failing-migration")),
     ] {
-        assert_built_from(&format!("test-modules/built/{name}.wasm"), project.as_ref(), feature);
+        assert_built_from(
+            &format!("test-modules/built/{name}.wasm"),
+            &machines.join(project),
+            feature,
+        );
     }
 }
 

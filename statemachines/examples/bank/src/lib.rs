@@ -113,7 +113,7 @@ pub struct Bank;
 
 impl Machine for Bank {
     const NAME: &'static str = "bank";
-    const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+    const VERSION: &'static str = "1.0.0";
 
     type Config = Config;
     type Command = Command;

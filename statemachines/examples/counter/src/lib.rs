@@ -38,7 +38,7 @@ pub struct Counter;
 
 impl Machine for Counter {
     const NAME: &'static str = "counter";
-    const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+    const VERSION: &'static str = "1.0.0";
     const API: &'static str = r#"commands {"add":NAME} {"reset":NAME}, query {"get":NAME}"#;
     const KEYED: bool = true;
 

@@ -121,7 +121,7 @@ pub struct Limiter;
 
 impl Machine for Limiter {
     const NAME: &'static str = "limiter";
-    const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+    const VERSION: &'static str = "1.0.0";
     const KEYED: bool = true;
 
     type Config = Config;

@@ -147,7 +147,7 @@ pub struct Lock;
 
 impl Machine for Lock {
     const NAME: &'static str = "lock";
-    const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+    const VERSION: &'static str = "1.0.0";
     const KEYED: bool = true;
 
     type Config = ();

@@ -164,7 +164,7 @@ pub struct Queue;
 
 impl Machine for Queue {
     const NAME: &'static str = "queue";
-    const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+    const VERSION: &'static str = "1.0.0";
 
     type Config = ();
     type Command = Command;
