@@ -14,7 +14,7 @@ use pgraft_chaos::seed::Seed;
 /// The exit code is 0 if every check passed, 1 if a check failed or could not be decided, and 2 if
 /// the program could not run the test.
 #[derive(Parser)]
-#[command(name = "pgraft-chaos", version)]
+#[command(name = "pgraft-chaos", version, long_version = pgraft_version::text())]
 struct Arguments {
     #[command(subcommand)]
     command: Command,

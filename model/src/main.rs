@@ -17,7 +17,7 @@ const RESULTS_PAGE: &str = "docs/BENCHMARKS.md";
 
 /// Checks the shipped replica, store and machines with a model checker.
 #[derive(Parser)]
-#[command(name = "pgraft-model", version)]
+#[command(name = "pgraft-model", version, long_version = pgraft_version::text())]
 struct Arguments {
     #[command(subcommand)]
     command: Command,

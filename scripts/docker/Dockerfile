@@ -7,6 +7,8 @@ COPY --from=mambaorg/micromamba:2 /bin/micromamba /usr/local/bin/
 ENV PGRAFT_PG_HOME=/usr/local/pgsql
 WORKDIR /pgraft
 COPY . .
+# The copy lacks .git. For `pgraft --version`, build with --build-arg PGRAFT_COMMIT=$(git rev-parse HEAD).
+ARG PGRAFT_COMMIT
 RUN --mount=type=cache,target=target --mount=type=cache,target=/usr/local/cargo/registry \
     scripts/setup 17 && scripts/install --dev --pg-config $PGRAFT_PG_HOME/17/bin/pg_config
 

@@ -1,5 +1,5 @@
-# Packs the files in the folder `root`. scripts/package defines `package`, `release`, `about`, `needs` and
-# `root`.
+# Packs the files in the folder `root`. scripts/package defines `package`, `release`, `about`, `needs`,
+# `commit` and `root`.
 Name: %{package}
 Version: %{release}
 Release: 1
@@ -17,6 +17,7 @@ Recommends: libpq.so.5()(64bit)
 
 %description
 pgraft stores keys and values on several servers and elects a leader among them.
+Built from commit %{commit}.
 
 %install
 cp --archive %{root}/. %{buildroot}

@@ -13,7 +13,7 @@ use pgraft_model::stack::with_large_stacks;
 /// Exit status: 0 if everything passed, 1 if a part failed or was not decided, 2 if the command
 /// could not run.
 #[derive(Parser)]
-#[command(name = "pgraft-check", version)]
+#[command(name = "pgraft-check", version, long_version = pgraft_version::text())]
 struct Arguments {
     #[command(subcommand)]
     command: Command,

@@ -16,7 +16,7 @@ use pgraft_mutants::trial::{Runner, Trial};
 /// The exit code is 0 if every bug was found and every verifier passes without the bug, 1
 /// otherwise, and 2 if the test could not run.
 #[derive(Parser)]
-#[command(name = "pgraft-mutants", version)]
+#[command(name = "pgraft-mutants", version, long_version = pgraft_version::text())]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -130,7 +130,7 @@ fn run(names: &[String], all: bool, jobs: usize, record: bool) -> Result<bool, S
         let mut record = Record::read(&root)?;
         // A skipped bug keeps its last result.
         record.found.retain(|name, _| find(&known, name).is_ok());
-        record.update(planting::commit(&root), &trials);
+        record.update(pgraft_version::commit(), &trials);
         record.write(&root)?;
     }
     Ok(missed.is_empty())

@@ -20,6 +20,10 @@ const GRACE_SECONDS: u64 = 5;
 const NICE: i32 = 10;
 
 fn main() -> ExitCode {
+    if std::env::args_os().skip(1).eq(["--version"]) {
+        let printed = writeln!(io::stdout(), "pgraft-compile {}", pgraft_version::text());
+        return printed.map_or(ExitCode::from(FAILED), |()| ExitCode::SUCCESS);
+    }
     if std::env::args_os().len() > 1 {
         eprintln!(
             "pgraft-compile takes no arguments: a node starts it, the component comes on standard \

@@ -39,7 +39,8 @@ pub(super) fn run(words: &[String]) -> Result<(), Error> {
     let given = Given::from_words(words).map_err(Error::Other)?;
     if given.0.contains_key("version") {
         // Scripts look for the second line.
-        println!("pgraft {}\netcd Version: {}", env!("CARGO_PKG_VERSION"), pgraft_etcd::VERSION);
+        println!("pgraft {}\netcd Version: {}", pgraft_version::NUMBER, pgraft_etcd::VERSION);
+        println!("Git SHA: {}", pgraft_version::commit());
         return Ok(());
     }
     let mut given = given.complete(std::env::vars_os()).map_err(Error::Other)?;

@@ -39,7 +39,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Consensus for PostgreSQL: runs a node, or sends requests to one.
 #[derive(Debug, Parser)]
-#[command(name = "pgraft", version, about)]
+#[command(name = "pgraft", version, long_version = pgraft_version::text(), about)]
 struct Cli {
     #[command(flatten)]
     connection: Connection,

@@ -25,6 +25,7 @@ fn overview() -> Overview {
         timeline: Some(3),
         position: Some(0x1_016B_3748),
         lag_bytes,
+        pgraft_version: Some(pgraft_version::NUMBER.to_owned()),
         ..Server::default()
     };
     let (name, note) = ("a-longer-name".to_owned(), "40 % copied".to_owned());
@@ -41,7 +42,7 @@ fn overview() -> Overview {
 }
 
 /// Answers in place of `pgraft run`, and reports each request.
-fn control_socket(node: &Node) -> Receiver<Request> {
+fn control_socket(node: &Node, overview: Overview) -> Receiver<Request> {
     std::fs::create_dir_all(node.dir.join(control::FOLDER)).unwrap();
     let socket = UnixListener::bind(control::socket_in(&node.dir)).unwrap();
     let (report, requests) = channel();
@@ -51,7 +52,7 @@ fn control_socket(node: &Node) -> Receiver<Request> {
             let request: Request = serde_json::from_str(&line).unwrap();
             report.send(request.clone()).unwrap();
             let response = match request {
-                Request::Servers => Response::Servers(overview()),
+                Request::Servers => Response::Servers(overview.clone()),
                 Request::Force { lose_commits: false, .. } => Response::Refused("8 kB".to_owned()),
                 Request::Abandon => continue,
                 _ => Response::Done { message: "done".to_owned(), name: Some("b".to_owned()) },
@@ -66,7 +67,7 @@ fn control_socket(node: &Node) -> Receiver<Request> {
 fn each_command_sends_its_request_and_prints_the_answer() {
     let cluster = Cluster::assemble(1, &[]);
     let node = &cluster.nodes[0];
-    let requests = control_socket(node);
+    let requests = control_socket(node, overview());
     let name = || "b".to_owned();
     for (line, request) in [
         ("switch", Request::Switch { to: None, wait: true }),
@@ -102,6 +103,35 @@ id  name           role     open  voter  timeline  position   lag      note
     assert_fails(node, "failover force b", 1, "pgraft: 8 kB");
     assert_fails(node, "failover abandon", 1, "ended before it answered. The request may still");
     assert_fails(node, "failover role b witness", 2, "voter, copy");
+}
+
+#[test]
+fn the_status_notes_versions_that_differ() {
+    let mixed_versions = Some("1.0.0 on node2; 1.1.0 on node1".to_owned());
+    let mut of_old_release = overview();
+    of_old_release.servers.iter_mut().for_each(|it| it.pgraft_version = None);
+    for (overview, words) in [
+        (Overview { mixed_versions, ..overview() }, "differ: 1.0.0 on node2; 1.1.0 on node1"),
+        (of_old_release, "its server runs 1.0.0"),
+    ] {
+        let cluster = Cluster::assemble(1, &[]);
+        let _requests = control_socket(&cluster.nodes[0], overview);
+        let text = output(&cluster.nodes[0], "failover status");
+        assert!(text.lines().any(|it| it.starts_with("versions") && it.ends_with(words)), "{text}");
+    }
+}
+
+#[test]
+fn the_program_shows_its_version_and_its_commit() {
+    let (number, commit) = (pgraft_version::NUMBER, pgraft_version::commit());
+    let printed = |words: &[&str]| pgraft(words).unwrap().trim_end().to_owned();
+    assert_eq!(printed(&["-V"]), format!("pgraft {number}"));
+    let long = printed(&["--version"]);
+    // The checkout may be edited meanwhile.
+    let beginning = format!("pgraft {number} (commit {}", commit.trim_end_matches('+'));
+    assert!(long.starts_with(&beginning), "{long}");
+    let as_etcd = printed(&["etcd", "--version"]);
+    assert!(as_etcd.starts_with(&format!("pgraft {number}\netcd Version: 3.")), "{as_etcd}");
 }
 
 #[test]

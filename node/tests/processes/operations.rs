@@ -131,7 +131,7 @@ cargo build --quiet --locked --target-dir "$target" \
   --package pgraft-features --package pgraft-node --bin pgraft-next
 cp "$target/debug/pgraft-next" programs/pgraft
 cp "$target/debug/pgraft-compile" programs/
-programs/pgraft --version
+programs/pgraft -V
 "#;
 
 #[test]

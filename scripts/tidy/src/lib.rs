@@ -22,7 +22,7 @@ pub use documents::{
 };
 pub use driver::driver_violations;
 pub use names::{absent_names, bad_file_names};
-pub use release::wrong_metadata;
+pub use release::{wrong_metadata, wrong_versions};
 pub use source::{
     archive_addresses, bad_scripts, long_files, long_lines, undocumented_files, unfinished,
 };

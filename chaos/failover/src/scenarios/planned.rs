@@ -131,6 +131,10 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
                 cluster.lead(node)?;
             }
             require(cluster.sql(node, &is_old)? == "f", "the new extension is not loaded")?;
+            let status = cluster.pgraft(node, "failover status")?;
+            let line = status.lines().find(|it| it.starts_with("versions")).unwrap_or_default();
+            let group = |id: u64| line.split(';').position(|it| it.contains(&format!(" n{id}")));
+            require(if node == a { line.is_empty() } else { group(node) != group(a) }, &status)?;
             // Only an upgraded machine begins a restore, which then finds no archive.
             let older = format!("n{a} runs an older pgraft");
             let bindir = format!("upgrade --bindir {}", cluster.members[&a].bindir.display());

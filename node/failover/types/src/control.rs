@@ -154,6 +154,9 @@ pub struct Overview {
     pub problem: Option<String>,
     /// The state of a restore or a major upgrade. Only `Servers` reports it.
     pub operation: Option<String>,
+    /// The servers by their version of pgraft, if those that answer differ. Only `Servers` reports
+    /// it.
+    pub mixed_versions: Option<String>,
     /// The losses of servers, zones and sites that the cluster would survive now. Only `Servers`
     /// reports these three, and only if a site or a zone is named.
     pub survives: Vec<String>,
@@ -255,6 +258,10 @@ pub struct Server {
     pub shelves: Option<Vec<u64>>,
     /// `None` unless it is a delayed standby. Such a server is `fit` while it can store WAL.
     pub delay: Option<crate::delay::Delay>,
+    /// The version of its `pgraft run`. `None` if it does not answer, and up to release 3509273.
+    pub pgraft_version: Option<String>,
+    /// The commit of that program, if it knows it.
+    pub pgraft_commit: Option<String>,
     /// What its PostgreSQL has said when it was last asked.
     pub postgres: Postgres,
 }

@@ -4,6 +4,7 @@
 //! * [`control`]: the socket on which it answers operators and monitoring
 //! * [`eras`]: the requests for restores and major upgrades
 //! * [`fence`]: what its PostgreSQL server inherits from it
+//! * [`versions`]: whether the servers run the same pgraft
 #![warn(missing_docs)]
 
 pub mod config;
@@ -11,3 +12,4 @@ pub mod control;
 pub mod delay;
 pub mod eras;
 pub mod fence;
+pub mod versions;

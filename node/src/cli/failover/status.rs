@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pgraft_run_types::control::{Overview, Postgres, Server, lsn_text};
+use pgraft_run_types::versions::UNREPORTED;
 
 use super::table;
 
@@ -33,6 +34,7 @@ pub(super) fn text(overview: &Overview) -> String {
     let others = if overview.survives.is_empty() { "stops at loss of" } else { "but not of" };
     list(others, &overview.does_not_survive);
     list("without a site", &overview.unplaced);
+    lines.extend(versions(overview).map(|text| format!("versions         {text}")));
     lines.extend(overview.operation.iter().map(|text| format!("operation        {text}")));
     lines.extend(overview.problem.iter().map(|problem| format!("problem          {problem}")));
     lines.push(String::new());
@@ -48,6 +50,15 @@ pub(super) fn text(overview: &Overview) -> String {
         }
     });
     lines.join("\n")
+}
+
+fn versions(overview: &Overview) -> Option<String> {
+    // Such a release also drops the versions from the answers of the other servers.
+    if overview.servers.iter().all(|it| it.pgraft_version.is_none()) {
+        let own = pgraft_version::NUMBER;
+        return Some(format!("differ: this command has {own}, and its server runs {UNREPORTED}"));
+    }
+    overview.mixed_versions.as_ref().map(|servers| format!("differ: {servers}"))
 }
 
 fn with_place<T>(row: [T; 9], [site, zone]: [T; 2]) -> [T; 11] {

@@ -6,6 +6,7 @@ use pgraft_client::report::Report;
 use pgraft_client::rpc::Op;
 use pgraft_failover::{Member, Place, Position, ServerId};
 use pgraft_run_types::control::{Lag, Overview, Postgres, Role, Server as Status};
+use pgraft_run_types::versions;
 use pgraft_supervisor::keeper::{Condition, Keeper, Wish};
 use pgraft_supervisor::{Contents, Phase};
 
@@ -189,6 +190,8 @@ fn details(server: &Jobs, keeper: &Keeper) -> Status {
         fresh_delay_us: (keeper.leads() && keeper.lent_ms() > 0)
             .then_some(server.fresh_delay_ns() / 1000),
         certificate_expires: server.certificate_expires(),
+        pgraft_version: Some(pgraft_version::NUMBER.to_owned()),
+        pgraft_commit: pgraft_version::recorded_commit().map(str::to_owned),
         serves_etcd: options.serves_etcd,
         pool_failure: pool::failure(server, keeper),
         pool_waits: pool::is_waiting(server, keeper),
@@ -249,6 +252,7 @@ pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
     Overview {
         problem,
         operation: super::progress::operation(&server.keeper()),
+        mixed_versions: versions::mixed(&servers),
         ..overview(server, servers)
     }
 }
