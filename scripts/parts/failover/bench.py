@@ -14,9 +14,8 @@ from pathlib import Path
 from failover import fresh, measure, processes
 from failover.client import Failure
 from failover.measure import Cells, progress
-from failover.products import Patroni, Pgraft, Product, Programs
+from failover.products import ROOT, Patroni, Pgraft, Product, Programs
 
-ROOT = Path(__file__).resolve().parents[3]
 PRODUCTS = ["pgraft", "pgraft-1s", "patroni", "patroni-fastest"]
 PARTS = [*measure.FAULTS, "pgbench", "bulk", "dirty", "fresh", "load", "memory"]
 # Patroni raises lower values to these.
@@ -62,7 +61,7 @@ def parse_flags() -> argparse.Namespace:
     flag("--bulk-mb", positive, 400, "N", "the size of the table in the part bulk")
     flag("--load-seconds", positive, 1200, "N", "the length of the part load")
     flag("--copy-mb", positive, 5000, "N", "the size of the database in the part memory")
-    flag("--bindir", existing, None, "DIR", "use this PostgreSQL, in which pgraft is installed, and do not build it")
+    flag("--bindir", existing, os.environ.get("PGRAFT_BINDIR") or None, "DIR", "use this PostgreSQL, in which pgraft is installed, and do not build it")
     flag("--pgraft", existing, None, "FILE", "use this program pgraft; pgraft-compile must be in its folder")
     flag("--patroni", existing, None, "DIR", "use the Patroni of this virtual environment, and install none")
     flag("--etcd", existing, None, "FILE", "use this program etcd for Patroni, and not that of Debian 13")
@@ -71,47 +70,50 @@ def parse_flags() -> argparse.Namespace:
 
 
 def install(flags: argparse.Namespace, home: Path) -> Programs:
+    """Installs only what the chosen columns need."""
+
     def run(*words: str | Path) -> None:
         if subprocess.run(words, cwd=ROOT, stdout=sys.stderr, check=False).returncode != 0:
             raise Failure(f"{words[0]} has failed")
 
-    bindir = flags.bindir
-    if bindir is None:
-        run("scripts/setup")
+    def tool(name: str) -> Path:
+        done = subprocess.run([ROOT / "scripts/setup-tools", name], stdout=subprocess.PIPE, text=True, check=False)
+        if done.returncode != 0:
+            raise Failure(f"scripts/setup-tools {name} has failed")
+        return Path(done.stdout.strip(), name)
+
+    has_pgraft, has_patroni = (any(it.startswith(name) for it in flags.products) for name in ("pgraft", "patroni"))
+    programs = Programs(home, flags.bindir, flags.patroni, flags.etcd)
+    if not flags.bindir:
+        run("scripts/parts/setup-postgresql")
         major = (ROOT / "target/pgrx/major").read_text().strip()
         pg_config = re.findall(f'^pg{major} = "(.*)"', (ROOT / "target/pgrx/config.toml").read_text(), re.MULTILINE)[0]
-        run("scripts/install", *os.environ.get("PGRAFT_INSTALL", "--dist").split(), "--pg-config", pg_config)
-        bindir = Path(pg_config).parent
-    pgraft = flags.pgraft or bindir / "pgraft"
-    for source, name in ((pgraft, "pgraft"), (pgraft.with_name("pgraft-compile"), "pgraft-compile")):
-        if not source.is_file():
-            raise Failure(f"{source} does not exist; scripts/install builds it")
-        shutil.copy(source, home / name)  # The user of the servers may be unable to read the checkout.
-    run("cargo", "build", "--quiet", "--package=pgraft-servers", "--package=pgraft-features")
-    harness = Path(shutil.copy(ROOT / "target/debug/pgraft-servers", home))
-    patroni, etcd = flags.patroni or home / "patroni", flags.etcd or home / "debian/usr/bin/etcd"
-    has_patroni = any(name.startswith("patroni") for name in flags.products)
-    # Not the installed etcd: when a frozen leader of Debian 12's version continues, it ends the new primary's lease.
-    if has_patroni and not flags.etcd:
-        run("scripts/parts/setup-packages", "mmdebstrap")
-        run("mmdebstrap", "--quiet", "--variant=extract", "--include=etcd-server", "trixie", home / "debian")
-    if has_patroni and not flags.patroni:
-        run("scripts/parts/setup-packages", "python3-venv")
-        run("/usr/bin/python3", "-m", "venv", patroni)  # Every user can read the Python of the system.
-        page = [str(harness), "page", "docs/HIGH_AVAILABILITY.md", "--containing=pip install"]
-        packages = re.findall(r"pip install '(.*)' '(.*)'", subprocess.check_output(page, cwd=ROOT, text=True))[0]
-        run(patroni / "bin/pip", "install", "--quiet", "--disable-pip-version-check", *packages)
+        programs.bindir = Path(pg_config).parent
+        if has_pgraft:
+            run("scripts/install", *os.environ.get("PGRAFT_INSTALL", "--dist").split(), "--pg-config", pg_config)
+    if has_pgraft and not (programs.bindir / "pgraft").is_file():
+        raise Failure(f"{programs.bindir}/pgraft does not exist; scripts/install builds it")
+    if flags.pgraft:  # The user of the servers may be unable to read the checkout.
+        run("cp", flags.pgraft, home / "pgraft")
+        run("cp", flags.pgraft.with_name("pgraft-compile"), home)
     if has_patroni:
-        run(patroni / "bin/patroni", "--version")
-        run(etcd, "--version")
-    return Programs(home, bindir, home / "pgraft", harness, patroni, etcd)
+        # Not the installed etcd: when a frozen leader of Debian 12's version continues, it ends the new primary's lease.
+        programs.patroni, programs.etcd = flags.patroni or tool("patroni"), flags.etcd or tool("etcd") / "etcd"
+        run(programs.patroni / "bin/patroni", "--version")
+        run(programs.etcd, "--version")
+    return programs
 
 
 def measure_column(name: str, flags: argparse.Namespace, programs: Programs, cells: Cells) -> int:
     """Adds the results for one product to `cells`, and returns the number of lost commits."""
 
     def pgraft() -> Pgraft:
-        return Pgraft(programs, ["--failover-after=1s"] if name == "pgraft-1s" else [], not flags.unencrypted)
+        variables = {"PGRAFT_FAILOVER_AFTER": "1s"} if name == "pgraft-1s" else {}
+        if flags.unencrypted:
+            variables["PGRAFT_BENCH_UNENCRYPTED"] = "yes"
+        if flags.pgraft:
+            variables["PGRAFT_PROGRAM"] = str(programs.home / "pgraft")
+        return Pgraft(programs, variables)
 
     def product() -> Product:
         return pgraft() if is_pgraft else Patroni(programs, FASTEST if name == "patroni-fastest" else {})
@@ -148,8 +150,6 @@ def print_table(columns: dict[str, Cells]) -> None:
 def main() -> None:
     flags = parse_flags()
     os.umask(0o022)
-    processes.adopt_orphans()
-    signal.signal(signal.SIGCHLD, processes.reap_postgres)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     home = Path(tempfile.mkdtemp(prefix="pgraft-bench-failover.", dir="/var/tmp"))
     home.chmod(0o755)

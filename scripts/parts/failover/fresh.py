@@ -1,37 +1,31 @@
 """The part of scripts/bench-failover for fresh reads. It switches the setting on and off in one cluster."""
 
-import json
 import statistics
 import threading
 import time
 from collections import defaultdict
 
 from failover.client import wait_for
-from failover.measure import ROW_BYTES, Cells, Writer, ballast, fill, progress, rate
+from failover.measure import ROW_BYTES, Cells, ballast, fill, progress, rate, writer_of
 from failover.products import Pgraft
 
 
 def switch(product: Pgraft, is_on: bool) -> None:
-    def fresh_standbys() -> int:
-        servers = json.loads(product.run(*product.command("status", "--json")))["servers"]
-        return sum(bool(one["fresh"]) for one in servers)
-
-    product.run(*product.command()[:-1], "config", "set", f"fresh_reads={is_on}")
-    wait_for("the setting is in effect", lambda: fresh_standbys() == 2 * is_on)
+    product.cluster("--pgraft", 1, "config", "set", f"fresh_reads={is_on}")
+    wait_for("the setting is in effect", lambda: sum(bool(it["fresh"]) for it in product.status()["servers"]) == 2 * is_on)
 
 
 def longest_commit(product: Pgraft, megabytes: int) -> tuple[float, float]:
     """Beside a bulk load: the longest commit, and the longest wait of the gate after a standby had the WAL."""
     primary = product.connection(product.primary())
-    product.libpq.query(primary, "DROP TABLE IF EXISTS ballast, numbers")
-    product.libpq.query(primary, "CREATE TABLE ballast (filler text); CREATE TABLE numbers (number bigint)")
-    writer = Writer(product)
+    product.libpq.query(primary, "DROP TABLE IF EXISTS ballast; CREATE TABLE ballast (filler text)")
+    writer = writer_of(product)
     load = threading.Thread(target=product.libpq.query, args=(primary, ballast(megabytes * 10**6 // ROW_BYTES)))
     positions = "SELECT max(flush_lsn) - '0/0' FROM pg_stat_replication GROUP BY sync_state ORDER BY sync_state"
     waiting: list[tuple[int, float]] = []
     longest = 0.0
-    try:
-        writer.next_commit(time.monotonic())
+    with writer:
+        writer.next_commit()
         load.start()
         with product.libpq.connect(primary) as run:
             while load.is_alive():
@@ -40,10 +34,7 @@ def longest_commit(product: Pgraft, megabytes: int) -> tuple[float, float]:
                 waiting = [one for one in [*waiting, (flushed, time.monotonic())] if one[0] > released]
                 longest = max([longest, *(asked - since for _, since in waiting)])
                 time.sleep(0.005)
-        return max(answered - sent for _, answered, sent in writer.read()), longest
-    finally:
-        writer.process.kill()
-        writer.process.wait()
+    return max(one.answered - one.sent for one in writer.commits), longest
 
 
 def measure(product: Pgraft, scale: int, seconds: int, rounds: int) -> Cells:
@@ -52,11 +43,10 @@ def measure(product: Pgraft, scale: int, seconds: int, rounds: int) -> Cells:
     with product.created():
         fill(product, scale)
         rate(product, 16, seconds)
-        reading = ["--select-only", "--host", product.host(product.primary() % 3 + 1)]
         for number in range(rounds):
             for is_on in (number % 2 == 1, number % 2 == 0):
                 switch(product, is_on)
-                rates["pgbench -S on a standby"][is_on].append(rate(product, 4, seconds, *reading))
+                rates["pgbench -S on a standby"][is_on].append(rate(product, 4, seconds, "--select-only"))
                 for clients in (1, 16):
                     rates[f"pgbench -c {clients} on the primary"][is_on].append(rate(product, clients, seconds))
                 progress(f"  fresh_reads = {is_on}: {[round(both[is_on][-1]) for both in rates.values()]}")

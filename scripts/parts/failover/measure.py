@@ -1,6 +1,5 @@
 """The parts of scripts/bench-failover. Each starts its own servers, and returns cells of the table by their row."""
 
-import itertools
 import math
 import os
 import random
@@ -12,49 +11,15 @@ import sys
 import threading
 import time
 
-from failover.client import Failure, wait_for
+from failover.client import Failure, Writer, wait_for
 from failover.products import SERVERS, Pgraft, Plain, Product
 
 Cells = dict[str, str]
 ROW_BYTES = 2048
 
 
-class Writer:
-    """Runs the writer of chaos/servers, with a connection for each server, and reads its times."""
-
-    def __init__(self, product: Product) -> None:
-        self.product, self.file = product, product.home / "acknowledged"
-        self.commits: list[list[float]] = []  # the number, and the times of the answer and of the request
-        self.offset = 0
-        # Every user can read a command line, so the password is only in PGPASSWORD.
-        connections = [re.sub(r"password=\S+ ", "", product.connection(server)) for server in SERVERS]
-        with self.file.open("w") as file:
-            words = [product.programs.harness, "write", *connections]
-            self.process = product.spawn(words, stdout=file)
-
-    def read(self) -> list[list[float]]:
-        with self.file.open() as file:
-            file.seek(self.offset)
-            lines = file.read().split("\n")[:-1]
-        self.offset += sum(len(line) + 1 for line in lines)
-        self.commits += [list(map(float, line.split())) for line in lines]
-        return self.commits
-
-    def next_commit(self, after: float) -> float:
-        """Waits for the first acknowledgement of a statement that was sent after this time, and returns its time."""
-        wait_for("a commit is acknowledged", lambda: self.read() and self.commits[-1][2] > after)
-        return min(answered for _, answered, sent in self.commits if sent > after)
-
-    def longest_pause(self, since: float) -> float:
-        """The longest time between two acknowledgements, of which the second is between `since` and the next commit."""
-        self.next_commit(time.monotonic())
-        times = sorted(answered for _, answered, _ in self.commits)
-        return max(second - first for first, second in itertools.pairwise(times) if second > since)
-
-    def lost(self, statement: str) -> list[str]:
-        """The acknowledged rows that the statement does not return."""
-        rows = self.product.libpq.query(self.product.connection(self.product.primary()), statement)
-        return self.product.run(self.product.programs.harness, "lost", self.file, text="\n".join(rows)).split()
+def writer_of(product: Product) -> Writer:
+    return Writer(product.libpq, product.connection(product.primary()), [product.connection(one) for one in SERVERS])
 
 
 def progress(text: str) -> None:
@@ -70,7 +35,7 @@ def summary(seconds: list[float]) -> str:
 def kill(product: Product, writer: Writer, primary: int) -> float:
     began = time.monotonic()
     product.kill(primary)
-    seconds = writer.next_commit(time.monotonic()) - began
+    seconds = writer.next_commit() - began
     product.start(primary)
     return seconds
 
@@ -78,7 +43,7 @@ def kill(product: Product, writer: Writer, primary: int) -> float:
 def freeze(product: Product, writer: Writer, primary: int) -> float:
     began = time.monotonic()
     with product.frozen(primary):
-        return writer.next_commit(time.monotonic()) - began
+        return writer.next_commit() - began
 
 
 def switch(product: Product, writer: Writer, _primary: int) -> float:
@@ -98,33 +63,29 @@ def faults(product: Product, names: list[str], runs: int) -> tuple[Cells, int]:
     """Also returns the number of lost commits."""
     cells: Cells = {}
     with product.created():
-        product.libpq.query(product.connection(product.primary()), "CREATE TABLE numbers (number bigint PRIMARY KEY)")
-        writer = Writer(product)
-        try:
+        writer = writer_of(product)
+        with writer:
             for name in names:
                 fault, title = FAULTS[name]
                 seconds = []
                 for run in range(runs):
                     product.primary()
-                    writer.next_commit(time.monotonic())
+                    writer.next_commit()
                     time.sleep(1 + random.uniform(0, product.period_s))
                     old = product.primary()
                     seconds.append(fault(product, writer, old))
                     new = product.primary()
                     progress(f"  {name} {run + 1} of {runs}: {seconds[-1]:.2f} s, node{old} to node{new}")
                 cells[title] = summary(seconds)
-        finally:
-            writer.process.kill()
-            writer.process.wait()
-        lost, planted = len(writer.lost("TABLE numbers")), f"{writer.read()[-1][0]:.0f}"
-        if planted not in writer.lost(f"TABLE numbers EXCEPT SELECT {planted}"):
-            raise Failure("the count of lost commits did not notice a planted loss")
+        lost = writer.lost(product.connection(product.primary()))
     return {"acknowledged commits lost": f"{lost} of {len(writer.commits):,}"} | cells, lost
 
 
 def pgbench(product: Product, *flags: str) -> tuple[bool, str]:
-    target = ["--host", product.host(product.primary()), "--username=bench"]
-    return product.attempt(product.programs.bindir / "pgbench", *target, *flags)
+    """With --select-only, it runs on a standby."""
+    primary = product.primary()
+    target = product.connection(primary % 3 + 1 if "--select-only" in flags else primary, "any")
+    return product.attempt(product.programs.bindir / "pgbench", *flags, target)
 
 
 def fill(product: Product, scale: int) -> None:
@@ -196,13 +157,13 @@ def bulk(product: Product, megabytes: int, rounds: int) -> Cells:
 
 def dirty(product: Pgraft, scale: int, rounds: int) -> Cells:
     """Kills a primary under pgbench, when all its tables are in dirty buffers."""
-    product.settings = [f"--shared_buffers={scale * 20}MB", "--max_wal_size=8GB", "--checkpoint_timeout=1h"]
+    options = f"--shared_buffers={scale * 20}MB --max_wal_size=8GB --checkpoint_timeout=1h"
+    product.environment["PGRAFT_POSTGRES_OPTIONS"] = options
     pauses, returns = [], []
     with product.created():
         fill(product, scale)
-        product.libpq.query(product.connection(product.primary()), "CREATE TABLE numbers (number bigint PRIMARY KEY)")
-        writer = Writer(product)
-        try:
+        writer = writer_of(product)
+        with writer:
             for _ in range(rounds):
                 old = product.primary()
                 # A page has 61 rows.
@@ -211,17 +172,14 @@ def dirty(product: Pgraft, scale: int, rounds: int) -> Cells:
                 clients = threading.Thread(target=load, args=(product, 16, 60))
                 clients.start()
                 time.sleep(5 + random.uniform(0, product.period_s))
-                pauses.append(kill(product, writer, old))
                 began = time.monotonic()
+                pauses.append(kill(product, writer, old))
                 clients.join()
                 product.primary()
-                returns.append(time.monotonic() - began)
+                returns.append(time.monotonic() - began - pauses[-1])
                 progress(f"  pause: {pauses[-1]:.2f} s; node{old} is back after {returns[-1]:.1f} s")
-        finally:
-            writer.process.kill()
-            writer.process.wait()
-        if lost := writer.lost("TABLE numbers"):
-            raise Failure(f"{len(lost)} acknowledged commits are lost")
+        if lost := writer.lost(product.connection(product.primary())):
+            raise Failure(f"{lost} acknowledged commits are lost")
     return {
         "kill with dirty buffers to the next commit: p50 / p99 / max": summary(pauses),
         "start of this server to an open standby: p50 / p99 / max": summary(returns),
@@ -236,7 +194,7 @@ def ballast(rows: int) -> str:
 def takeovers(product: Pgraft, scale: int, seconds: int) -> Cells:
     with product.created():
         fill(product, scale)
-        epoch, aborted = product.epoch(), 0
+        epoch, aborted = product.status()["epoch"], 0
         loops = [subprocess.Popen(["sh", "-c", "while :; do :; done"]) for _ in os.sched_getaffinity(0)]
         try:
             end = time.monotonic() + seconds
@@ -251,7 +209,7 @@ def takeovers(product: Pgraft, scale: int, seconds: int) -> Cells:
                 loop.wait()
         product.primary()
         return {
-            f"takeovers in {seconds} s of pgbench with all cores busy": str(product.epoch() - epoch),
+            f"takeovers in {seconds} s of pgbench with all cores busy": str(product.status()["epoch"] - epoch),
             "aborts of pgbench in this time": str(aborted),
             "peak memory of pgraft run in this time": f"{product.peak_mib():.0f} MiB",
         }
@@ -259,8 +217,8 @@ def takeovers(product: Pgraft, scale: int, seconds: int) -> Cells:
 
 def memory(product: Pgraft, megabytes: int) -> Cells:
     needed = 3 * (megabytes + min(megabytes, 1500)) * 10**6  # with the WAL
-    if shutil.disk_usage(product.home).free < needed:
-        raise Failure(f"{product.home} needs {needed // 10**6} MB of free space; choose a smaller --copy-mb")
+    if shutil.disk_usage(product.programs.home).free < needed:
+        raise Failure(f"{product.programs.home} needs {needed // 10**6} MB of free space; choose a smaller --copy-mb")
     with product.created():
         idle = product.peak_mib()
         with product.libpq.connect(product.connection(product.primary())) as run:

@@ -28,12 +28,12 @@ def children(pid: int) -> list[int]:
     return found
 
 
-def reap_postgres(*_signal: object) -> None:
-    """Handles SIGCHLD. Patroni waits until the postmaster, which is an orphan, is not even a zombie."""
-    for pid in children(os.getpid()):
-        with contextlib.suppress(OSError):
-            if Path(f"/proc/{pid}/comm").read_text() == "postgres\n":
-                os.waitpid(pid, os.WNOHANG)
+def keeper(file: Path, pgdata: Path) -> int | None:
+    """The process that the file names, if it is the keeper of this data directory."""
+    with contextlib.suppress(OSError, ValueError):
+        pid = int(file.read_text())
+        return pid if bytes(pgdata) in Path(f"/proc/{pid}/cmdline").read_bytes() else None
+    return None
 
 
 def send(pids: Iterable[int], number: signal.Signals) -> None:
@@ -53,11 +53,9 @@ def freeze(roots: Iterable[int]) -> list[int]:
     return frozen
 
 
-def kill(roots: Iterable[int]) -> list[int]:
+def kill(roots: Iterable[int]) -> None:
     """Like a power failure: all are suspended first, so that none notices the end of another one."""
-    pids = freeze(roots)
-    send(pids, signal.SIGKILL)
-    return pids
+    send(freeze(roots), signal.SIGKILL)
 
 
 def postmaster(pgdata: Path) -> int | None:
@@ -66,7 +64,7 @@ def postmaster(pgdata: Path) -> int | None:
     return None
 
 
-def destroy(roots: Iterable[int], pgdata: Path) -> list[int]:
+def destroy(roots: Iterable[int], pgdata: Path) -> None:
     """Like `kill`, but first lets PostgreSQL remove its shared memory, which would stay until the computer restarts."""
     roots = list(roots)
     pids = freeze(roots)
@@ -77,4 +75,4 @@ def destroy(roots: Iterable[int], pgdata: Path) -> list[int]:
         deadline = time.monotonic() + 10
         while postmaster(pgdata) == server and time.monotonic() < deadline:
             time.sleep(0.02)
-    return kill(roots)
+    kill(roots)

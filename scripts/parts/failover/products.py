@@ -19,56 +19,45 @@ from typing import Any
 from failover import processes
 from failover.client import Failure, Libpq, wait_for
 
+ROOT = Path(__file__).resolve().parents[3]
 SERVERS = (1, 2, 3)
-# Each cluster has its own addresses. The ports are below those that Linux gives to outgoing connections.
+# The ports are below those that Linux gives to outgoing connections.
 SQL_PORT, PEER_PORT, STORE_PORT, REST_PORT = 15432, 17001, 12379, 18008
 
 
 @dataclass
 class Programs:
-    """The folders of the programs. `home` gets all files."""
+    """The paths of the programs. `home` gets all files."""
 
     home: Path
     bindir: Path
-    pgraft: Path
-    harness: Path
     patroni: Path
     etcd: Path
 
 
-def account() -> pwd.struct_passwd:
-    """The user who runs the servers. PostgreSQL refuses to run as root."""
-    if os.getuid() != 0:
-        return pwd.getpwuid(os.getuid())
-    try:
-        return pwd.getpwnam("postgres")
-    except KeyError:
-        return pwd.getpwnam("nobody")
-
-
 class Product(ABC):
-    """A cluster. Its servers have the numbers 1 to 3, and each consists of all programs of one computer."""
+    """A cluster. Its servers have the numbers 1 to 3, and each consists of all programs of one computer.
+
+    The folder is laid out as by scripts/cluster: each program runs under keeper.py, and has a .pid and a .log file.
+    """
 
     period_s = 1.0  # How often it looks at the primary. A fault comes at a random time within this period.
 
     def __init__(self, programs: Programs) -> None:
-        self.programs, self.user = programs, account()
-        self.libpq = Libpq(programs.bindir)
-        self.network = f"127.{random.randint(1, 250)}.{random.randint(1, 250)}"
-        self.home = programs.home / f"{type(self).__name__.lower()}-{self.network}"
-        self.password = secrets.token_hex(16)
-        self.settings: list[str] = []  # more options for PostgreSQL
-        self.running: dict[int, list[subprocess.Popen[bytes]]] = {server: [] for server in SERVERS}
-        for folder in (self.home, *map(self.folder, SERVERS)):
-            folder.mkdir(mode=0o700)
-            os.chown(folder, self.user.pw_uid, self.user.pw_gid)
+        self.programs, self.libpq = programs, Libpq(programs.bindir)
+        self.home = programs.home / f"{type(self).__name__.lower()}-{secrets.token_hex(2)}"
+        self.environment = {"PATH": os.environ["PATH"], "HOME": str(self.home), "LC_ALL": "C.UTF-8"}
 
     @abstractmethod
     def create(self) -> None:
-        """Starts all servers for the first time. The superuser `bench` can then connect."""
+        """Starts all servers for the first time. The superuser `demo` can then connect with the file `password`."""
 
     @abstractmethod
     def start(self, server: int) -> None: ...
+
+    @abstractmethod
+    def address(self, server: int) -> str:
+        """The host and the port, as in a connection string."""
 
     @abstractmethod
     def complete_primary(self) -> int | None:
@@ -86,27 +75,21 @@ class Product(ABC):
             yield
         finally:
             for server in SERVERS:
-                self.reap(server, processes.destroy(self.roots(server), self.pgdata(server)))
-            for server in SERVERS:
-                shutil.rmtree(self.folder(server))
+                processes.destroy(self.roots(server), self.pgdata(server))
+                self.wait_for_end(server)
+                shutil.rmtree(self.folder(server), ignore_errors=True)
         shutil.rmtree(self.home)
 
     def primary(self, seconds: float = 300) -> int:
         """Waits for `complete_primary`."""
-        found: list[int | None] = []
 
         def look() -> int | None:
-            for server, programs in self.running.items():
-                if any(program.poll() is not None for program in programs):
+            for server in SERVERS:
+                if None in self.keepers(server):
                     raise Failure(f"a program of server {server} has ended")
-            found.append(self.complete_primary())
-            return found[-1]
+            return self.complete_primary()
 
-        wait_for("the cluster is complete", look, seconds)
-        return found[-1] or 0
-
-    def host(self, server: int) -> str:
-        return f"{self.network}.{server}"
+        return wait_for("the cluster is complete", look, seconds)
 
     def folder(self, server: int) -> Path:
         return self.home / f"node{server}"
@@ -114,61 +97,36 @@ class Product(ABC):
     def pgdata(self, server: int) -> Path:
         return self.folder(server) / "postgresql"
 
-    def connection(self, server: int) -> str:
-        login = f"user=bench password={self.password} dbname=postgres"
-        return f"host={self.host(server)} port={SQL_PORT} {login} target_session_attrs=read-write connect_timeout=10"
-
-    def members(self, scheme: str = "") -> str:
-        return ",".join(f"node{server}={scheme}{self.host(server)}:{PEER_PORT}" for server in SERVERS)
-
-    def postgres_options(self, server: int) -> list[str]:
-        return ["-p", str(SQL_PORT), "-h", self.host(server), "-k", str(self.folder(server)), *self.settings]
-
-    def spawn(self, words: list[Any], **streams: Any) -> subprocess.Popen[bytes]:
-        environment = {"PATH": os.environ["PATH"], "HOME": str(self.home), "LC_ALL": "C.UTF-8"}
-        environment |= {"PGPASSWORD": self.password, "PGPORT": str(SQL_PORT), "PGDATABASE": "postgres"}
-        if os.getuid() == 0:
-            streams |= {"user": self.user.pw_uid, "group": self.user.pw_gid, "extra_groups": []}
-        # In a session of its own, Ctrl-C does not reach it.
-        command = list(map(str, words))
-        return subprocess.Popen(command, cwd=self.home, env=environment, start_new_session=True, **streams)
+    def connection(self, server: int, role: str = "read-write") -> str:
+        login = f"user=demo passfile={self.home}/password dbname=postgres"
+        return f"{self.address(server)} {login} target_session_attrs={role} connect_timeout=10"
 
     def attempt(self, *words: Any, text: str = "") -> tuple[bool, str]:
         """Runs a program. Returns whether it has succeeded, and its output, or else its errors."""
-        program = self.spawn(list(words), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-        output, errors = program.communicate(text.encode())
-        return program.returncode == 0, (output if program.returncode == 0 else output + errors).decode()
+        done = subprocess.run(
+            list(map(str, words)), cwd="/", env=self.environment, input=text, capture_output=True, text=True, check=False
+        )
+        return done.returncode == 0, done.stdout if done.returncode == 0 else done.stdout + done.stderr
 
     def run(self, *words: Any, text: str = "") -> str:
         succeeded, output = self.attempt(*words, text=text)
         if not succeeded:
-            raise Failure(f"{words[0]} has failed: {output}")
+            raise Failure(f"{' '.join(map(str, words))} has failed: {output}")
         return output
 
-    def launch(self, server: int, *words: Any) -> None:
-        with open(self.home / f"node{server}-{Path(words[0]).name}.log", "ab") as log:
-            self.running[server].append(self.spawn(list(words), stdin=subprocess.DEVNULL, stdout=log, stderr=log))
-
-    def create_role(self, server: int) -> None:
-        psql = [self.programs.bindir / "psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", "--host", self.folder(server)]
-        wait_for("the primary accepts connections", lambda: self.attempt(*psql, text="SELECT")[0])
-        self.run(*psql, text=f"CREATE ROLE bench SUPERUSER LOGIN PASSWORD '{self.password}'")
+    def keepers(self, server: int) -> list[int | None]:
+        return [processes.keeper(file, self.pgdata(server)) for file in self.home.glob(f"node{server}*.pid")]
 
     def roots(self, server: int) -> list[int]:
-        """The processes of a server whose parent is this script. It adopts the postmaster of Patroni."""
-        candidates = {processes.postmaster(self.pgdata(server)), *(program.pid for program in self.running[server])}
-        return [pid for pid in processes.children(os.getpid()) if pid in candidates]
+        """The children of the keepers. A keeper adopts the postmaster of Patroni."""
+        return [pid for keeper in self.keepers(server) if keeper for pid in processes.children(keeper)]
 
-    def reap(self, server: int, pids: list[int]) -> None:
-        for program in self.running[server]:
-            program.wait()
-        self.running[server].clear()
-        for pid in pids:
-            with contextlib.suppress(ChildProcessError):
-                os.waitpid(pid, 0)
+    def wait_for_end(self, server: int) -> None:
+        wait_for(f"server {server} has ended", lambda: not any(self.keepers(server)), pause=0.01)
 
     def kill(self, server: int) -> None:
-        self.reap(server, processes.kill(self.roots(server)))
+        processes.kill(self.roots(server))
+        self.wait_for_end(server)
 
     @contextlib.contextmanager
     def frozen(self, server: int) -> Iterator[None]:
@@ -179,81 +137,108 @@ class Product(ABC):
             processes.send(pids, signal.SIGCONT)
 
 
-class Plain(Product):
+class Pgraft(Product):
+    """The servers of `scripts/cluster --failover`. The variables reach `pgraft run`."""
+
+    def __init__(self, programs: Programs, variables: dict[str, str]) -> None:
+        super().__init__(programs)
+        self.environment |= {"PGRAFT_CLUSTER_HOME": str(self.home), "PGRAFT_BINDIR": str(programs.bindir), **variables}
+
+    def cluster(self, *words: object) -> str:
+        return self.run(ROOT / "scripts/cluster", *words)
+
+    def create(self) -> None:
+        self.cluster("--init", "--failover")
+
+    def start(self, server: int) -> None:
+        self.cluster("--start", server)
+
+    def switch(self) -> None:
+        self.cluster("--switch")
+
+    def address(self, server: int) -> str:
+        return f"host=127.0.0.1 port={(self.home / 'ports').read_text().split()[server - 1]}"
+
+    def status(self) -> Any:
+        return json.loads(self.cluster("--pgraft", 1, "failover", "status", "--json"))
+
+    def complete_primary(self) -> int | None:
+        try:
+            servers = self.status()["servers"]
+        except Failure:
+            return None
+        roles = {one["name"]: one["role"] for one in servers if one["voter"] and one["open"] and not one["blank"]}
+        if sorted(roles.values()) != ["primary", "standby", "standby"]:
+            return None
+        return next(server for server in SERVERS if roles[f"node{server}"] == "primary")
+
+    def peak_mib(self) -> float:
+        """The largest resident memory that one of the processes `pgraft run` has had."""
+        statuses = [Path(f"/proc/{self.roots(server)[0]}/status").read_text() for server in SERVERS]
+        return max(int(status.split("VmHWM:")[1].split()[0]) for status in statuses) / 1024
+
+
+class Other(Product):
+    """Servers without pgraft, which scripts/cluster cannot start. Each has an address of its own."""
+
+    def __init__(self, programs: Programs) -> None:
+        super().__init__(programs)
+        self.network, self.password = f"127.{random.randint(1, 250)}.{random.randint(1, 250)}", secrets.token_hex(16)
+        self.environment |= {"PGPASSWORD": self.password, "PGPORT": str(SQL_PORT), "PGDATABASE": "postgres"}
+        user, self.as_user = pwd.getpwuid(os.getuid()), []
+        if user.pw_uid == 0:  # PostgreSQL refuses to run as root.
+            user = pwd.getpwnam("postgres" if self.attempt("id", "postgres")[0] else "nobody")
+            self.as_user = ["setpriv", f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--clear-groups", "--"]
+        for folder in (self.home, *map(self.folder, SERVERS)):
+            folder.mkdir(mode=0o700)
+            os.chown(folder, user.pw_uid, user.pw_gid)
+        (self.home / "password").touch(mode=0o600)
+        (self.home / "password").write_text(f"*:*:*:demo:{self.password}\n")
+
+    def host(self, server: int) -> str:
+        return f"{self.network}.{server}"
+
+    def address(self, server: int) -> str:
+        return f"host={self.host(server)} port={SQL_PORT}"
+
+    def launch(self, server: int, program: Path, *words: Any) -> None:
+        files = self.home / f"node{server}-{program.name}"
+        self.run(ROOT / "scripts/parts/failover/launch", files, self.pgdata(server), *self.as_user, program, *words)
+
+
+class Plain(Other):
     """PostgreSQL's synchronous replication, without failover and without encryption."""
 
     def create(self) -> None:
-        bindir = self.programs.bindir
-        flags = ["--auth-local=peer", "--auth-host=scram-sha-256", "--data-checksums"]
-        self.run(bindir / "initdb", *flags, self.pgdata(1))
+        def command(name: str) -> list[Any]:
+            return [*self.as_user, self.programs.bindir / name]
+
+        self.run(*command("initdb"), "--auth-local=peer", "--auth-host=scram-sha-256", "--data-checksums", self.pgdata(1))
         with open(self.pgdata(1) / "pg_hba.conf", "a") as rules:
-            rules.write("host all,replication bench 127.0.0.0/8 scram-sha-256\n")
+            rules.write("host all,replication demo 127.0.0.0/8 scram-sha-256\n")
         with open(self.pgdata(1) / "postgresql.conf", "a") as settings:
             settings.write("wal_log_hints = on\nwal_keep_size = '1GB'\n")
         self.start(1)
-        self.create_role(1)
+        psql = [*command("psql"), "--no-psqlrc", "--set=ON_ERROR_STOP=1", "--host", self.folder(1)]
+        wait_for("the primary accepts connections", lambda: self.attempt(*psql, text="SELECT")[0])
+        self.run(*psql, text=f"CREATE ROLE demo SUPERUSER LOGIN PASSWORD '{self.password}'")
         for server in SERVERS[1:]:
-            source = ["--host", self.host(1), "--username=bench", "--checkpoint=fast", "--write-recovery-conf"]
-            self.run(bindir / "pg_basebackup", *source, "--pgdata", self.pgdata(server))
+            source = ["--host", self.host(1), "--username=demo", "--checkpoint=fast", "--write-recovery-conf"]
+            self.run(*command("pg_basebackup"), *source, "--pgdata", self.pgdata(server))
             self.start(server)
         self.libpq.query(self.connection(1), "ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'")
         self.libpq.query(self.connection(1), "SELECT pg_reload_conf()")
 
     def start(self, server: int) -> None:
-        postgres = self.programs.bindir / "postgres"
-        self.launch(server, postgres, "-D", self.pgdata(server), *self.postgres_options(server))
+        options = ["-D", self.pgdata(server), "-p", SQL_PORT, "-h", self.host(server), "-k", self.folder(server)]
+        self.launch(server, self.programs.bindir / "postgres", *options)
 
     def complete_primary(self) -> int | None:
         question = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'"
         return 1 if self.libpq.query(self.connection(1), question) == ["2"] else None
 
 
-class Pgraft(Product):
-    """`pgraft run`, with these additional flags."""
-
-    def __init__(self, programs: Programs, flags: list[str], encrypted: bool) -> None:
-        super().__init__(programs)
-        self.flags, self.encrypted = flags, encrypted
-
-    def create(self) -> None:
-        self.run(self.programs.pgraft, "cert", "init", "certs")
-        for server in SERVERS:
-            self.run(self.programs.pgraft, "cert", "issue", "certs", f"--name=node{server}")
-            self.start(server)
-        self.create_role(self.primary())
-
-    def start(self, server: int) -> None:
-        start = [self.programs.harness, "start", self.members(), f"node{server}", self.folder(server) / "pgraft"]
-        flags = [f"--pgdata={self.pgdata(server)}", f"--bindir={self.programs.bindir}", *self.flags]
-        if self.encrypted:
-            own = self.home / f"certs/node{server}"
-            flags += [f"--cert-file={own}.crt", f"--key-file={own}.key", f"--trusted-ca-file={self.home}/certs/ca.crt"]
-        self.launch(server, *start, self.programs.pgraft, "run", *flags, "--", *self.postgres_options(server))
-
-    def command(self, *words: str) -> list[Any]:
-        return [self.programs.pgraft, "--socket", self.folder(1) / "pgraft/pgraft.sock", "failover", *words]
-
-    def complete_primary(self) -> int | None:
-        succeeded, output = self.attempt(*self.command("status", "--json"))
-        servers = json.loads(output)["servers"] if succeeded else []
-        roles = {one["name"]: one["role"] for one in servers if one["voter"] and one["open"] and not one["blank"]}
-        if sorted(roles.values()) != ["primary", "standby", "standby"]:
-            return None
-        return next(server for server in SERVERS if roles[f"node{server}"] == "primary")
-
-    def switch(self) -> None:
-        self.run(*self.command("switch"))
-
-    def epoch(self) -> int:
-        return int(json.loads(self.run(*self.command("status", "--json")))["epoch"])
-
-    def peak_mib(self) -> float:
-        """The largest resident memory that one of the processes `pgraft run` has had."""
-        statuses = [Path(f"/proc/{programs[0].pid}/status").read_text() for programs in self.running.values()]
-        return max(int(status.split("VmHWM:")[1].split()[0]) for status in statuses) / 1024
-
-
-class Patroni(Product):
+class Patroni(Other):
     """Patroni with `synchronous_mode` and these other settings. Each server also runs one node of etcd."""
 
     def __init__(self, programs: Programs, settings: dict[str, int]) -> None:
@@ -280,7 +265,7 @@ class Patroni(Product):
                     "bin_dir": str(self.programs.bindir),
                     "pgpass": str(self.folder(server) / "pgpass"),
                     "authentication": {
-                        "superuser": {"username": "bench", "password": self.password},
+                        "superuser": {"username": "demo", "password": self.password},
                         "replication": {"username": "replicator", "password": self.password},
                     },
                     "parameters": {"unix_socket_directories": str(self.folder(server))},
@@ -293,7 +278,7 @@ class Patroni(Product):
     def start(self, server: int) -> None:
         peers, clients = (f"http://{self.host(server)}:{port}" for port in (PEER_PORT, STORE_PORT))
         flags = [f"--name=node{server}", f"--data-dir={self.folder(server)}/store"]
-        flags += [f"--initial-cluster={self.members('http://')}"]
+        flags += ["--initial-cluster=" + ",".join(f"node{one}=http://{self.host(one)}:{PEER_PORT}" for one in SERVERS)]
         flags += [f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}"]
         flags += [f"--listen-client-urls={clients}", f"--advertise-client-urls={clients}"]
         self.launch(server, self.programs.etcd, *flags)
