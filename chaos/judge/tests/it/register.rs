@@ -1,5 +1,5 @@
 //! Registers as a specification, random histories of them, and a brute-force checker that tries
-//! every order. Used by the tests and by the example `speed`.
+//! every order.
 
 use std::collections::BTreeMap;
 
