@@ -6,34 +6,14 @@
 //! nothing. No node is configured on these servers, because the setting must work without one.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
+#[macro_use]
+mod majors;
+
 use std::thread::JoinHandle;
 
 use pgraft_cluster_tests::{Installation, Server, Sql, SqlFailure, until};
 
-#[test]
-fn postgresql_14() {
-    check(14);
-}
-
-#[test]
-fn postgresql_15() {
-    check(15);
-}
-
-#[test]
-fn postgresql_16() {
-    check(16);
-}
-
-#[test]
-fn postgresql_17() {
-    check(17);
-}
-
-#[test]
-fn postgresql_18() {
-    check(18);
-}
+test_each_major!(check);
 
 /// How the wait for the standby is interrupted.
 #[derive(Clone, Copy, PartialEq, Eq)]

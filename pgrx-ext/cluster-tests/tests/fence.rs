@@ -5,6 +5,9 @@
 //! tried without the fence. There it must succeed: otherwise this test would prove nothing.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
+#[macro_use]
+mod majors;
+
 use std::thread::scope;
 
 use pgraft_cluster_tests::{Fenced, Installation, Psql, Server, Sql, SqlFailure};
@@ -13,30 +16,7 @@ use pgraft_run_types::fence::now_ns;
 use pgraft_servers::Process;
 use postgres::{Client, NoTls};
 
-#[test]
-fn postgresql_14() {
-    check(14);
-}
-
-#[test]
-fn postgresql_15() {
-    check(15);
-}
-
-#[test]
-fn postgresql_16() {
-    check(16);
-}
-
-#[test]
-fn postgresql_17() {
-    check(17);
-}
-
-#[test]
-fn postgresql_18() {
-    check(18);
-}
+test_each_major!(check);
 
 const ENDED: &str = "terminating connection because pgraft has closed this server";
 /// Commits of this session need no standby.

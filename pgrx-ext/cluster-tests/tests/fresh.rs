@@ -2,6 +2,9 @@
 //! major version. The test takes the place of `pgraft run`.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
+#[macro_use]
+mod majors;
+
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
@@ -14,30 +17,7 @@ use pgraft_servers::wire::{Wire, dial};
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-#[test]
-fn postgresql_14() {
-    check(14);
-}
-
-#[test]
-fn postgresql_15() {
-    check(15);
-}
-
-#[test]
-fn postgresql_16() {
-    check(16);
-}
-
-#[test]
-fn postgresql_17() {
-    check(17);
-}
-
-#[test]
-fn postgresql_18() {
-    check(18);
-}
+test_each_major!(check);
 
 const READ: &str = "SELECT n FROM t";
 const ENDED: &str = "FATAL 57P03";

@@ -1,39 +1,19 @@
 //! Tests all SQL functions on one server, for every supported PostgreSQL major version.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
+#[macro_use]
+mod majors;
+
 use std::time::Duration;
 
 use pgraft_cluster_tests::{Cluster, Installation, Module, Server, Sql, until};
 
-#[test]
-fn postgresql_14() {
-    smoke(14);
-}
-
-#[test]
-fn postgresql_15() {
-    smoke(15);
-}
-
-#[test]
-fn postgresql_16() {
-    smoke(16);
-}
+test_each_major!(smoke);
 
 /// In the C extension, `pgraft_is_leader()` was true before the start and without a worker; there
 /// was room for 1,000 keys and small values; `pg_stat_statements` stopped working; the worker
 /// ignored signals, and waiting functions could not be cancelled; an ordinary error stopped the
 /// worker for a minute.
-#[test]
-fn postgresql_17() {
-    smoke(17);
-}
-
-#[test]
-fn postgresql_18() {
-    smoke(18);
-}
-
 fn smoke(major: u32) {
     let installation = Installation::of(major);
     not_preloaded(&installation);

@@ -2,6 +2,9 @@
 //! The tests take its place.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
+#[macro_use]
+mod majors;
+
 use std::fs;
 use std::process::Command;
 
@@ -9,30 +12,7 @@ use pgraft_cluster_tests::{Fenced, Installation, Server, Sql, until};
 use pgraft_run_types::fence::{MARKER, VARIABLE};
 use pgraft_servers::Process;
 
-#[test]
-fn postgresql_14() {
-    check(14);
-}
-
-#[test]
-fn postgresql_15() {
-    check(15);
-}
-
-#[test]
-fn postgresql_16() {
-    check(16);
-}
-
-#[test]
-fn postgresql_17() {
-    check(17);
-}
-
-#[test]
-fn postgresql_18() {
-    check(18);
-}
+test_each_major!(check);
 
 fn check(major: u32) {
     let installation = Installation::of(major);

@@ -5,6 +5,9 @@
 //! open: otherwise this test would prove nothing.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
+#[macro_use]
+mod majors;
+
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -12,30 +15,7 @@ use std::process::Command;
 use pgraft_cluster_tests::{Fenced, Installation, Server, Sql, until};
 use pgraft_servers::{Process, run};
 
-#[test]
-fn postgresql_14() {
-    check(14);
-}
-
-#[test]
-fn postgresql_15() {
-    check(15);
-}
-
-#[test]
-fn postgresql_16() {
-    check(16);
-}
-
-#[test]
-fn postgresql_17() {
-    check(17);
-}
-
-#[test]
-fn postgresql_18() {
-    check(18);
-}
+test_each_major!(check);
 
 /// Commits of this session need no standby.
 const ALONE: &str = "SET pgraft.async_commits = allow; SET synchronous_commit = local";
