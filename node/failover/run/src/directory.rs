@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use pgraft_run_types::control::FOLDER;
+
 use crate::files::{self, LOST};
 use crate::trouble::{At, Result, refuse};
 
@@ -17,6 +19,11 @@ pub(crate) const WAL: &str = "pg_wal";
 pub(crate) const SCHEDULE: &str = "pg_wal/pgraft.delayed/schedule";
 /// The file of a server that has left its cluster for good.
 pub(crate) const ABANDONED: &str = "pgraft.abandoned";
+
+/// The folder in `data_dir` that keeps the WAL which a change to `timeline` has given up.
+pub(crate) fn lost_wal(timeline: u32) -> String {
+    format!("{FOLDER}/lost-wal-{timeline}")
+}
 
 /// The names in a data directory, without ours and that of the file system. An empty `pg_wal` only
 /// says where the WAL shall be.

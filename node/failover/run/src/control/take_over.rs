@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::operator::{current, done, id_of, send};
 use super::sites::{names, servers_at};
 use super::status;
+use crate::directory::lost_wal;
 use crate::duties::votes::reaches_leader;
 use crate::generation::{self, Stage};
 use crate::jobs::Jobs;
@@ -282,9 +283,9 @@ pub(super) async fn rejoin(
         _ => format!("{} is admitted, and goes on joining: {}", it.name, it.note),
     };
     let saved = format!(
-        "a server that had more WAL keeps it in run/lost-wal-{} of its data_dir, or keeps its old \
-         data directory",
-        take_over.timeline
+        "a server that had more WAL keeps it in {} of its data_dir, or keeps its old data \
+         directory",
+        lost_wal(take_over.timeline)
     );
     done(Vec::from_iter(servers.iter().map(line).chain([saved])).join("\n"), None)
 }

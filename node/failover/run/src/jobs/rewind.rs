@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use pgraft_failover::{ServerId, TakeOver};
-use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::directory::Rewind;
 use pgraft_supervisor::keeper::Outcome;
 use pgraft_supervisor::take_over::replacing;
 use tokio::time::timeout;
 
 use super::Jobs;
+use crate::directory::lost_wal;
 use crate::link::local;
 use crate::link::protocol::{Purpose, dial};
 use crate::postgres::children::run_reading;
@@ -81,7 +81,7 @@ async fn save_wal(server: &Jobs) -> Result<()> {
     let newest = Timelines::of(&options.pgdata).newest()?;
     let take_over = server.keeper().cluster().and_then(|it| replacing(it, newest)).cloned();
     let Some(TakeOver { timeline, lsn, .. }) = take_over else { return Ok(()) };
-    let folder = options.data_dir.join(FOLDER).join(format!("lost-wal-{timeline}"));
+    let folder = options.data_dir.join(lost_wal(timeline));
     let (segment_bytes, _) = server.programs.control_data(&options.pgdata).await?.sizes();
     let marks = Marks::new(&options.pgdata, segment_bytes);
     aside(move || {

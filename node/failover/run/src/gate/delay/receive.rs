@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pgraft_failover::ServerId;
-use pgraft_run_types::control::{FOLDER, lsn_text};
+use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::delay::{Conflict, Schedule};
 use pgraft_supervisor::keeper::Keeper;
@@ -12,6 +12,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Gateway, RETRY, Store};
+use crate::directory::lost_wal;
 use crate::files::{self, megabytes};
 use crate::instance::Instance;
 use crate::link::protocol::{Link, Purpose, dial};
@@ -58,8 +59,7 @@ async fn follow(server: &Gateway, instance: &Instance, primary: Wal) -> Result<u
     let (sizes, own) = (instance.sizes(), server.store.schedule().unwrap_or_default().end());
     let take_over =
         server.keeper().cluster().and_then(|it| Some(replacing(it, own.timeline)?.timeline));
-    let name = format!("lost-wal-{}", take_over.unwrap_or(primary.end().timeline));
-    let lost = server.options.data_dir.join(FOLDER).join(name);
+    let lost = server.options.data_dir.join(lost_wal(take_over.unwrap_or(primary.end().timeline)));
     let follow = move |it: &mut Schedule, store: &Store| {
         let (old, end) = (it.wal(), it.end().lsn);
         let followed = it.follow(&primary, |lsn| store.has_record(lsn, end, sizes));
