@@ -70,28 +70,8 @@ fn assert_recursion_is_stopped(what: &str, fields: &str) {
 
 const RUN: &str = r#"(func (export "run") (param i64) (result i64) (call $deep (local.get 0)))"#;
 
-/// A recursive function whose frame is large after optimisation. It computes `count` values before
-/// the recursion and again after it, so the compiler keeps them.
-fn keeps_values(count: usize) -> String {
-    let mut body = String::new();
-    for _ in 0..2 {
-        for value in 0..count {
-            let value = value * 7_919 + 12_345_678_901;
-            writeln!(
-                body,
-                "(local.set $s (i64.xor (i64.rotl (local.get $s) (i64.const 1))
-                  (i64.mul (local.get $a) (i64.add (local.get $a) (i64.const {value})))))"
-            )
-            .unwrap();
-        }
-        body.push_str("(local.set $s (i64.add (local.get $s) (call $deep (local.get $a))))");
-    }
-    format!("(func $deep (param $a i64) (result i64) (local $s i64) {body} (local.get $s)) {RUN}")
-}
-
-/// Like `keeps_values`, but the values are computed in a loop around the recursion and do not
-/// change.
-fn keeps_values_of_a_loop(count: usize) -> String {
+/// Instructions that compute `count` different values from `$a`, and fold them into `$s`.
+fn values(count: usize) -> String {
     let mut body = String::new();
     for value in 0..count {
         let value = value * 7_919 + 12_345_678_901;
@@ -102,6 +82,21 @@ fn keeps_values_of_a_loop(count: usize) -> String {
         )
         .unwrap();
     }
+    body
+}
+
+/// A recursive function whose frame is large after optimisation. It computes `count` values before
+/// the recursion and again after it, so the compiler keeps them.
+fn keeps_values(count: usize) -> String {
+    let recursion = "(local.set $s (i64.add (local.get $s) (call $deep (local.get $a))))";
+    let body = (values(count) + recursion).repeat(2);
+    format!("(func $deep (param $a i64) (result i64) (local $s i64) {body} (local.get $s)) {RUN}")
+}
+
+/// Like `keeps_values`, but the values are computed in a loop around the recursion and do not
+/// change.
+fn keeps_values_of_a_loop(count: usize) -> String {
+    let body = values(count);
     format!(
         "(func $deep (param $a i64) (result i64) (local $s i64)
           (loop $again

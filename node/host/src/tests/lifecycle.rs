@@ -5,6 +5,9 @@ use sha2::{Digest, Sha256};
 
 use super::fixtures::{Compiled, Node, code, entry, in_session, modules, to};
 use super::probe::{ask, later};
+use crate::HostCode::{
+    BadModule, Conflict, Migrating, ModuleMissing, Quota, Throttled, Trap, UnknownMachine,
+};
 use crate::guest::call::{COMMAND, RequestedEffect};
 use crate::host_rows::rows;
 use crate::limits::{self, LimitName, Limits, STAGE_BYTES_MAX};
@@ -97,6 +100,14 @@ fn assert_rejected(outcome: &Outcome, wanted: HostCode, text: &str) {
     assert!(message.contains(text), "{message}");
 }
 
+fn refuses(node: &mut Node, command: Command, wanted: HostCode, text: &str) {
+    assert_rejected(&node.command(command), wanted, text);
+}
+
+fn limit(name: LimitName, value: u64) -> Command {
+    change(&Change::Limit { machine: "mine".to_owned(), limits: vec![(name, value)] })
+}
+
 #[test]
 fn a_machine_is_installed_from_its_parts_and_answers() {
     let (mut node, first) = with_machine();
@@ -127,11 +138,7 @@ fn two_machines_of_one_module_do_not_see_each_others_rows() {
     let before = stored_size(&mut node, ID);
     node.command(change(&remove)).unwrap();
     assert_eq!((stored_size(&mut node, ID), stored_size(&mut node, ID + 1)), (before, 0));
-    assert_rejected(
-        &node.command(to("other", ask(b'k', 3))),
-        HostCode::UnknownMachine,
-        "no machine",
-    );
+    refuses(&mut node, to("other", ask(b'k', 3)), UnknownMachine, "no machine");
 }
 
 #[test]
@@ -139,13 +146,9 @@ fn parts_come_in_order_and_only_the_right_bytes_are_taken() {
     let mut node = Node::new(&modules());
     let component = later(7, 1, 1, None);
     let parts = parts(&component, 700);
-    assert_rejected(
-        &node.command(parts[1].clone()),
-        HostCode::Conflict,
-        "part at offset 700 does not follow",
-    );
+    refuses(&mut node, parts[1].clone(), Conflict, "part at offset 700 does not follow");
     let id = sha256(&component);
-    assert_rejected(&node.command(install("mine", id)), HostCode::ModuleMissing, "are missing");
+    refuses(&mut node, install("mine", id), ModuleMissing, "are missing");
     for (number, part) in parts.iter().enumerate() {
         let received = node.command(part.clone()).unwrap();
         let expected = component.len().min(700 * (number + 1)) as u64;
@@ -156,19 +159,11 @@ fn parts_come_in_order_and_only_the_right_bytes_are_taken() {
     assert_eq!(node.applier.component(&id).unwrap().unwrap(), component);
     let (total, bytes) = (4, vec![0; 4]);
     let wrong = Change::Stage { sha256: [7; 32], total, offset: 0, bytes };
-    assert_rejected(
-        &node.command(change(&wrong)),
-        HostCode::Conflict,
-        "is not the one that was announced",
-    );
+    refuses(&mut node, change(&wrong), Conflict, "is not the one that was announced");
     assert_eq!(node.applier.component(&[7; 32]).unwrap(), None);
     let (total, bytes) = (limits::MODULE_BYTES_MAX + 1, vec![0; 4]);
     let large = Change::Stage { sha256: [7; 32], total, offset: 0, bytes };
-    assert_rejected(
-        &node.command(change(&large)),
-        HostCode::Quota,
-        "16777217 bytes; 1 to 16777216",
-    );
+    refuses(&mut node, change(&large), Quota, "16777217 bytes; 1 to 16777216");
 }
 
 #[test]
@@ -217,37 +212,21 @@ fn the_fault_for_an_unloaded_module_names_module_and_index() {
 fn a_module_with_an_invalid_manifest_is_refused() {
     let mut node = Node::new(&modules());
     let module = stage(&mut node, &later(7, 0, 1, None));
-    assert_rejected(
-        &node.command(install("mine", module)),
-        HostCode::BadModule,
-        "from schema 1 to 0",
-    );
+    refuses(&mut node, install("mine", module), BadModule, "from schema 1 to 0");
 }
 
 #[test]
 fn names_are_checked() {
     let (mut node, first) = with_machine();
     for name in ["", "Mine", "1x", "a b", "machines", "ä"] {
-        assert_rejected(
-            &node.command(install(name, first)),
-            HostCode::Conflict,
-            "not a valid machine name",
-        );
+        refuses(&mut node, install(name, first), Conflict, "not a valid machine name");
     }
-    assert_rejected(
-        &node.command(install("mine", first)),
-        HostCode::Conflict,
-        "already, which runs module",
-    );
-    assert_rejected(&node.command(install("kv", first)), HostCode::Conflict, "already");
+    refuses(&mut node, install("mine", first), Conflict, "already, which runs module");
+    refuses(&mut node, install("kv", first), Conflict, "already");
     let unknown = Change::DropCopy { machine: "nobody".to_owned() };
-    assert_rejected(
-        &node.command(change(&unknown)),
-        HostCode::UnknownMachine,
-        "no machine \"nobody\"",
-    );
+    refuses(&mut node, change(&unknown), UnknownMachine, "no machine \"nobody\"");
     let remove = Change::Remove { machine: "kv".to_owned(), expect: [0; 32] };
-    assert_rejected(&node.command(change(&remove)), HostCode::Conflict, "not 0000");
+    refuses(&mut node, change(&remove), Conflict, "not 0000");
 }
 
 #[test]
@@ -255,22 +234,15 @@ fn an_upgrade_without_migration_keeps_the_rows_and_can_be_rolled_back() {
     let (mut node, first) = with_machine();
     let second = stage(&mut node, &later(2, 1, 1, None));
     let rows = node.applier.store().digest(ID);
-    assert_rejected(
-        &node.command(upgrade("mine", second, second, false)),
-        HostCode::Conflict,
-        "runs module",
-    );
+    refuses(&mut node, upgrade("mine", second, second, false), Conflict, "runs module");
     node.command(upgrade("mine", first, second, false)).unwrap();
     assert_eq!(node.applier.store().digest(ID), rows);
-    assert_rejected(
-        &node.command(upgrade("mine", first, second, false)),
-        HostCode::Conflict,
-        "runs module",
-    );
+    refuses(&mut node, upgrade("mine", first, second, false), Conflict, "runs module");
     // An older version needs a rollback or `any_version`.
-    assert_rejected(
-        &node.command(upgrade("mine", second, first, false)),
-        HostCode::Conflict,
+    refuses(
+        &mut node,
+        upgrade("mine", second, first, false),
+        Conflict,
         "1.0.0 is not higher than the running version 2.0.0",
     );
     node.command(to("mine", ask(b'k', 7))).unwrap();
@@ -279,7 +251,7 @@ fn an_upgrade_without_migration_keeps_the_rows_and_can_be_rolled_back() {
     assert_eq!((row.sha256, row.previous.unwrap().sha256), (first, second));
     assert_ne!(node.applier.store().digest(ID), rows, "later writes are kept");
     node.command(roll_back("mine", first, false)).unwrap();
-    assert_rejected(&node.command(roll_back("mine", second, true)), HostCode::Conflict, "no copy");
+    refuses(&mut node, roll_back("mine", second, true), Conflict, "no copy");
 }
 
 #[test]
@@ -287,7 +259,7 @@ fn a_migration_in_one_entry_happens_there_or_not_at_all() {
     let (mut node, first) = with_machine();
     let (rows, before) = (node.applier.store().digest(ID), listed(&mut node.querier(), "mine"));
     let traps = stage(&mut node, &later(2, 2, 1, Some(0)));
-    assert_eq!(code(&node.command(upgrade("mine", first, traps, false))), Some(HostCode::Trap));
+    assert_eq!(code(&node.command(upgrade("mine", first, traps, false))), Some(Trap));
     assert_eq!(node.applier.store().digest(ID), rows);
     assert_eq!(listed(&mut node.querier(), "mine"), before);
     node.command(to("mine", ask(b'k', 6))).unwrap();
@@ -298,11 +270,7 @@ fn a_migration_in_one_entry_happens_there_or_not_at_all() {
     assert_eq!(node.applier.store().size(saved_rows::keyspace(ID)), 0);
     // The first module cannot read the rows of the second one.
     let back = node.command(roll_back("mine", good, false));
-    assert_rejected(
-        &back,
-        HostCode::Conflict,
-        "schema 2, but the module supports only schemas 1 to 1",
-    );
+    assert_rejected(&back, Conflict, "schema 2, but the module supports only schemas 1 to 1");
     let newer = stage(&mut node, &later(3, 9, 1, None));
     node.command(upgrade("mine", good, newer, false)).unwrap();
 }
@@ -344,7 +312,7 @@ fn no_copy_is_kept_while_effects_wait() {
     node.command(to("mine", ask(b'e', 1))).unwrap();
     let second = stage(&mut node, &later(2, 2, 1, None));
     let refused = node.command(upgrade("mine", first, second, true));
-    assert_rejected(&refused, HostCode::Conflict, "effects that are not done yet");
+    assert_rejected(&refused, Conflict, "effects that are not done yet");
     let id = node.applier.outbox()[0].id;
     let done = Command::EffectDone { machine: "mine".to_owned(), id, outcome: Ok(Vec::new()) };
     node.command(done).unwrap();
@@ -359,9 +327,9 @@ fn a_migration_in_steps_refuses_commands_until_it_is_done() {
     node.command(upgrade("mine", first, second, false)).unwrap();
     assert_eq!(node.applier.next_migration(), Some(("mine".to_owned(), 1)));
     assert_eq!(node.next_wake(), None, "nobody is woken in between");
-    assert_rejected(&node.command(to("mine", ask(b'k', 1))), HostCode::Migrating, "being migrated");
+    refuses(&mut node, to("mine", ask(b'k', 1)), Migrating, "being migrated");
     let answer = node.querier().query("mine", "", &ask(b'?', 0)).unwrap();
-    assert_rejected(&answer.outcome, HostCode::Migrating, "being migrated");
+    assert_rejected(&answer.outcome, Migrating, "being migrated");
     let mut node = node.restarted();
     node.command(migrate("mine", 2)).unwrap();
     assert_eq!(node.applier.next_migration(), Some(("mine".to_owned(), 1)), "step 2 is too early");
@@ -415,7 +383,7 @@ fn a_later_step_that_fails_brings_the_old_machine_back() {
     // An administrator can also cancel a migration.
     let third = stage(&mut node, &later(3, 2, 3, None));
     node.command(upgrade("mine", first, third, false)).unwrap();
-    assert_rejected(&node.command(roll_back("mine", first, false)), HostCode::Conflict, "not");
+    refuses(&mut node, roll_back("mine", first, false), Conflict, "not");
     node.command(roll_back("mine", third, false)).unwrap();
     assert_eq!(listed(&mut node.querier(), "mine").failure, "rolled back");
     assert_eq!(node.applier.store().digest(ID), rows);
@@ -424,18 +392,11 @@ fn a_later_step_that_fails_brings_the_old_machine_back() {
 #[test]
 fn limits_are_set_within_bounds_and_hold() {
     let (mut node, _) = with_machine();
-    let limit = |name, value| {
-        change(&Change::Limit { machine: "mine".to_owned(), limits: vec![(name, value)] })
-    };
     let most = (64 << 20) + 1;
     let refused = node.command(limit(LimitName::MemoryBytes, most));
-    assert_rejected(
-        &refused,
-        HostCode::Quota,
-        "memory_bytes = 67108865 is too high; at most 67108864",
-    );
+    assert_rejected(&refused, Quota, "memory_bytes = 67108865 is too high; at most 67108864");
     node.command(limit(LimitName::TotalBytes, 10)).unwrap();
-    assert_eq!(code(&node.command(to("mine", ask(b'k', 9)))), Some(HostCode::Quota));
+    assert_eq!(code(&node.command(to("mine", ask(b'k', 9)))), Some(Quota));
     node.command(limit(LimitName::TotalBytes, 1 << 20)).unwrap();
     node.command(to("mine", ask(b'k', 9))).unwrap();
 }
@@ -443,8 +404,7 @@ fn limits_are_set_within_bounds_and_hold() {
 #[test]
 fn a_machine_that_used_up_its_share_waits_and_the_others_go_on() {
     let (mut node, _) = with_machine();
-    let limits = vec![(LimitName::ShareFuel, 100_000)];
-    node.command(change(&Change::Limit { machine: "mine".to_owned(), limits })).unwrap();
+    node.command(limit(LimitName::ShareFuel, 100_000)).unwrap();
     node.command(to("mine", [&[b'e'][..], &1_u32.to_le_bytes()].concat())).unwrap();
     assert_eq!(node.applier.due_effects()[0].0, 0, "the leader may send its command now");
     let mut taken = 0;
@@ -454,13 +414,10 @@ fn a_machine_that_used_up_its_share_waits_and_the_others_go_on() {
     }
     assert!(taken > 2, "two seconds of its share are more than {taken} commands");
     let refused = node.entry(1_000, &[to("mine", ask(b'k', 1)), to("probe", ask(b'k', 1))]);
-    assert_rejected(&refused.outcomes[0], HostCode::Throttled, "its fuel per second");
+    assert_rejected(&refused.outcomes[0], Throttled, "its fuel per second");
     assert!(refused.outcomes[1].is_ok());
     let mut node = node.restarted();
-    assert_eq!(
-        code(&node.entry(1_000, &[to("mine", ask(b'k', 1))]).outcomes[0]),
-        Some(HostCode::Throttled)
-    );
+    assert_eq!(code(&node.entry(1_000, &[to("mine", ask(b'k', 1))]).outcomes[0]), Some(Throttled));
     // Its commands for other machines wait, too.
     assert!(node.applier.due_effects()[0].0 > 1_000);
     // It is not woken either.
@@ -472,22 +429,18 @@ fn a_machine_that_used_up_its_share_waits_and_the_others_go_on() {
     let mut node = node.restarted();
     assert_eq!(node.entry(1_000, &[wake()]).outcomes, [Ok(Vec::new())]);
     assert!(node.next_wake().is_some(), "it was woken");
-    assert_eq!(code(&node.entry(4_000, &[wake()]).outcomes[0]), Some(HostCode::Trap));
+    assert_eq!(code(&node.entry(4_000, &[wake()]).outcomes[0]), Some(Trap));
     assert!(node.entry(4_000, &[to("mine", ask(b'k', 1))]).outcomes[0].is_ok());
 }
 
 #[test]
 fn a_machine_that_used_up_its_share_does_not_delay_the_wake_ups_of_others() {
     let (mut node, _) = with_machine();
-    let share = |fuel| {
-        let limits = vec![(LimitName::ShareFuel, fuel)];
-        change(&Change::Limit { machine: "mine".to_owned(), limits })
-    };
     node.command(to("mine", ask(b'w', 5))).unwrap();
     node.command(to("probe", ask(b'w', 700))).unwrap();
     assert_eq!(node.next_wake(), Some(("mine".to_owned(), 5)));
     for fuel in [0, 1_000] {
-        node.command(share(fuel)).unwrap();
+        node.command(limit(LimitName::ShareFuel, fuel)).unwrap();
         assert_eq!(node.next_wake(), Some(("probe".to_owned(), 700)));
     }
     // The machine is woken as soon as its share has fuel again.
@@ -495,22 +448,21 @@ fn a_machine_that_used_up_its_share_does_not_delay_the_wake_ups_of_others() {
     let (machine, time_ms) = node.next_wake().unwrap();
     let wake = || Command::Wake { machine: machine.clone() };
     assert_eq!(node.entry(time_ms - 1, &[wake()]).outcomes, [Ok(Vec::new())]);
-    assert_eq!(code(&node.entry(time_ms, &[wake()]).outcomes[0]), Some(HostCode::Trap));
+    assert_eq!(code(&node.entry(time_ms, &[wake()]).outcomes[0]), Some(Trap));
 }
 
 #[test]
 fn commands_that_run_alone_do_not_exceed_the_share() {
     let (mut node, _) = with_machine();
-    let limits = vec![(LimitName::ShareFuel, 100_000)];
-    node.command(change(&Change::Limit { machine: "mine".to_owned(), limits })).unwrap();
+    node.command(limit(LimitName::ShareFuel, 100_000)).unwrap();
     // The first command traps, so all run again alone. Each of the others needs at least a tenth of
     // the share.
     let mut commands = vec![to("mine", ask(b'b', 10_000)); 40];
     commands[0] = to("mine", ask(b't', 0));
     let applied = node.entry(10_000, &commands);
     let codes: Vec<_> = applied.outcomes.iter().map(code).collect();
-    assert_eq!(codes[..2], [Some(HostCode::Trap), None]);
-    assert_eq!(codes[39], Some(HostCode::Throttled));
+    assert_eq!(codes[..2], [Some(Trap), None]);
+    assert_eq!(codes[39], Some(Throttled));
 }
 
 #[test]
@@ -527,14 +479,10 @@ fn a_command_waits_for_a_machine_that_used_up_its_share() {
         rows.outbox.add(state, probe, effect).unwrap();
     }
     state.commit().unwrap();
-    let share = |fuel| {
-        let limits = vec![(LimitName::ShareFuel, fuel)];
-        change(&Change::Limit { machine: "mine".to_owned(), limits })
-    };
     // The five rows of the machine needed more than this.
-    node.command(share(1_000)).unwrap();
+    node.command(limit(LimitName::ShareFuel, 1_000)).unwrap();
     let perform = |id| Command::Perform { machine: "probe".to_owned(), id };
-    assert_eq!(code(&node.command(perform(1))), Some(HostCode::Throttled));
+    assert_eq!(code(&node.command(perform(1))), Some(Throttled));
     let mut due = node.applier.due_effects();
     let (from_ms, effect) = due.remove(0);
     assert_eq!((from_ms > 0, effect.id), (true, 1));
@@ -545,7 +493,7 @@ fn a_command_waits_for_a_machine_that_used_up_its_share() {
     let changed = node.applier.store().digest(ID);
     assert_ne!(changed, rows);
     // Without a share, the machine never runs again. The sender gets an error, which it rejects.
-    node.command(share(0)).unwrap();
+    node.command(limit(LimitName::ShareFuel, 0)).unwrap();
     let (from_ms, effect) = node.applier.due_effects().remove(0);
     assert_eq!((from_ms, effect.id), (0, 2));
     assert_eq!(node.command(perform(2)).unwrap_err().code, 150);
@@ -560,7 +508,7 @@ fn a_change_applies_to_later_commands_of_the_same_entry() {
     let ask = || to("mine", ask(b'k', 1));
     let applied = node.entry(0, &[ask(), remove, ask(), install("mine", first), ask()]);
     let codes: Vec<_> = applied.outcomes.iter().map(code).collect();
-    assert_eq!(codes, [None, None, Some(HostCode::UnknownMachine), None, None]);
+    assert_eq!(codes, [None, None, Some(UnknownMachine), None, None]);
     assert_eq!(node.querier().machines().unwrap().len(), 5);
 }
 
@@ -584,11 +532,7 @@ fn a_change_is_applied_once_in_a_session() {
 #[test]
 fn events_are_kept_and_the_oldest_forgotten() {
     let (mut node, _) = with_machine();
-    let limit = |kept| {
-        let limits = vec![(LimitName::EventsKept, kept)];
-        change(&Change::Limit { machine: "mine".to_owned(), limits })
-    };
-    node.command(limit(10)).unwrap();
+    node.command(limit(LimitName::EventsKept, 10)).unwrap();
     node.command(to("mine", ask(b'x', 25))).unwrap();
     let numbers = |node: &Node, since| -> Vec<u64> {
         let events = node.querier().events("mine", since, 100).unwrap().unwrap();
@@ -598,7 +542,7 @@ fn events_are_kept_and_the_oldest_forgotten() {
     assert_eq!(kept.len(), 10, "{kept:?}");
     let last = *kept.last().unwrap();
     assert_eq!(numbers(&node, last), [last]);
-    node.command(limit(3)).unwrap();
+    node.command(limit(LimitName::EventsKept, 3)).unwrap();
     assert_eq!(numbers(&node, 0), kept[7..]);
     assert_eq!(node.querier().events("nobody", 0, 1).unwrap(), None);
     let mut node = node.restarted();
@@ -645,11 +589,11 @@ fn a_command_refused_during_a_migration_stays_refused() {
     let second = stage(&mut node, &later(2, 2, 2, None));
     node.command(upgrade("mine", first, second, false)).unwrap();
     let command = || in_session("mine", ask(b'k', 7), session, 1, 0);
-    assert_rejected(&node.command(command()), HostCode::Migrating, "being migrated");
+    refuses(&mut node, command(), Migrating, "being migrated");
     node.command(migrate("mine", 1)).unwrap();
     let rows = node.applier.store().digest(ID);
     // The client was told that this command was refused. This is an older copy of it.
-    assert_rejected(&node.command(command()), HostCode::Migrating, "being migrated");
+    refuses(&mut node, command(), Migrating, "being migrated");
     assert_eq!(node.applier.store().digest(ID), rows);
     node.command(in_session("mine", ask(b'k', 7), session, 2, 0)).unwrap();
     assert_ne!(node.applier.store().digest(ID), rows);
@@ -660,7 +604,7 @@ fn sessions_opened_before_and_after_a_change_get_different_ids() {
     let (mut node, first) = with_machine();
     let commands = [Command::OpenSession, roll_back("mine", first, false), Command::OpenSession];
     let outcomes = node.entry(0, &commands).outcomes;
-    assert_eq!(code(&outcomes[1]), Some(HostCode::Conflict));
+    assert_eq!(code(&outcomes[1]), Some(Conflict));
     assert_ne!(outcomes[0].as_ref().unwrap(), outcomes[2].as_ref().unwrap());
 }
 

@@ -381,6 +381,22 @@ impl Cluster {
         }
     }
 
+    /// Proposes a command, which must be applied when the cluster has come to rest.
+    #[track_caller]
+    pub(crate) fn commit(&mut self, number: u64, command: &[u8]) {
+        let ticket = self.propose(number, command);
+        self.settle();
+        self.assert_applied(ticket);
+    }
+
+    /// Like [`Cluster::commit`], for a change of the configuration.
+    #[track_caller]
+    pub(crate) fn commit_change(&mut self, number: u64, changes: &[(ConfChangeKind, u64)]) {
+        let ticket = self.change(number, changes);
+        self.settle();
+        self.assert_applied(ticket);
+    }
+
     #[track_caller]
     pub(crate) fn assert_refused(&self, ticket: Ticket) -> Refusal {
         match self.outcome_of(ticket) {
@@ -529,11 +545,16 @@ impl Cluster {
         }
     }
 
-    /// Advances the clock of one node that is cut off from the network.
-    pub(crate) fn run_silently(&mut self, number: u64, ticks: u32) {
+    /// Advances the clock of one node. Its writes and messages stay in their queues.
+    pub(crate) fn tick_times(&mut self, number: u64, ticks: u32) {
         for _ in 0..ticks {
             self.tick(number);
         }
+    }
+
+    /// Advances the clock of one node that is cut off from the network.
+    pub(crate) fn run_silently(&mut self, number: u64, ticks: u32) {
+        self.tick_times(number, ticks);
         self.net.clear();
     }
 

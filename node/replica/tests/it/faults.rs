@@ -15,7 +15,7 @@ use pgraft_replica::{
 };
 
 use crate::cluster::{
-    Cluster, ELECTION_TICKS, HEARTBEAT_TICKS, RequestOutcome, id, is_candidacy, is_from,
+    Cluster, ELECTION_TICKS, HEARTBEAT_TICKS, Node, RequestOutcome, id, is_candidacy, is_from,
 };
 use crate::disk::Disk;
 
@@ -127,14 +127,10 @@ fn commit_index_is_durable_with_the_entries_behind_it() {
     cluster.start(2);
     assert_eq!((cluster.view(2).applied, cluster.view(2).committed), (Index(0), changed));
     cluster.net.clear();
-    for _ in 0..3 * ELECTION_TICKS {
-        cluster.tick(2);
-    }
+    cluster.tick_times(2, 3 * ELECTION_TICKS);
     assert!(cluster.net.is_empty(), "{:?}", cluster.net);
     cluster.apply(2, usize::MAX);
-    for _ in 0..3 * ELECTION_TICKS {
-        cluster.tick(2);
-    }
+    cluster.tick_times(2, 3 * ELECTION_TICKS);
     assert!(cluster.net.iter().all(is_candidacy) && !cluster.net.is_empty());
 }
 
@@ -256,9 +252,7 @@ fn transfer_to_an_unreachable_follower_fails_with_a_refusal() {
     cluster.run_where(ELECTION_TICKS, &[1, 2], |_| true);
     assert!(matches!(cluster.assert_refused(ticket), Refusal::Transfer(_)));
     cluster.settle();
-    let after = cluster.propose(1, b"b");
-    cluster.settle();
-    cluster.assert_applied(after);
+    cluster.commit(1, b"b");
     cluster.run_where(ELECTION_TICKS, &[1, 2], |_| true);
     let late = cluster.transfer(1, Some(3));
     assert!(matches!(cluster.assert_refused(late), Refusal::Transfer(why)
@@ -338,9 +332,7 @@ fn leader_with_a_stuck_disk_steps_down_and_stays_down() {
     let base = u64::from(ELECTION_TICKS) / 2 * 10;
     cluster.step(1, Input::DiskStalled { for_ms: base + 10 });
     assert_eq!(cluster.view(1).role, Role::Follower);
-    for _ in 0..5 * ELECTION_TICKS {
-        cluster.tick(1);
-    }
+    cluster.tick_times(1, 5 * ELECTION_TICKS);
     assert_eq!((cluster.view(1).role, cluster.view(1).term), (Role::Follower, Term(1)));
     cluster.step(1, Input::DiskStalled { for_ms: 0 });
     cluster.elect(1);
@@ -362,9 +354,7 @@ fn follower_with_a_stuck_disk_neither_acknowledges_nor_campaigns() {
     }
     cluster.assert_applied(ticket);
     cluster.net.clear();
-    for _ in 0..5 * ELECTION_TICKS {
-        cluster.tick(3);
-    }
+    cluster.tick_times(3, 5 * ELECTION_TICKS);
     assert!(cluster.net.is_empty(), "{:?}", cluster.net);
 }
 
@@ -377,9 +367,7 @@ fn sole_voter_keeps_leading_over_a_stuck_disk() {
     let ticket = cluster.propose(1, b"a");
     assert_eq!(cluster.assert_refused(ticket), Refusal::Busy);
     cluster.step(1, Input::DiskStalled { for_ms: 0 });
-    let ticket = cluster.propose(1, b"a");
-    cluster.settle();
-    cluster.assert_applied(ticket);
+    cluster.commit(1, b"a");
 }
 
 // Overload.
@@ -401,18 +389,17 @@ fn proposals_are_refused_while_too_much_waits_for_the_disk() {
     let waiting: usize = cluster.node(1).writes.iter().map(bytes_of).sum();
     assert!(waiting <= UNPERSISTED_BYTES_MAX + (2 << 20), "{waiting} bytes wait");
     cluster.settle();
-    let ticket = cluster.propose(1, &command);
-    cluster.settle();
-    cluster.assert_applied(ticket);
+    cluster.commit(1, &command);
 }
 
 fn bytes_of(persist: &pgraft_replica::Persist) -> usize {
     persist.entries.iter().map(|entry| entry.data.len()).sum()
 }
 
-#[test]
-fn follower_that_applies_too_slowly_takes_no_more_entries() {
-    let mut cluster = Cluster::with_leader(21, 3);
+/// Node 3 does only `work` while the others commit large commands. `waiting` counts the bytes in
+/// the queue that grows meanwhile.
+fn overload_follower(seed: u64, work: fn(&mut Cluster), waiting: fn(&Node) -> usize) {
+    let mut cluster = Cluster::with_leader(seed, 3);
     let command = vec![1; 1 << 20];
     for _ in 0..40 {
         cluster.propose(1, &command);
@@ -420,10 +407,10 @@ fn follower_that_applies_too_slowly_takes_no_more_entries() {
             cluster.deliver(|_| true);
             cluster.run_waiting_work(1);
             cluster.run_waiting_work(2);
-            cluster.persist(3, usize::MAX);
+            work(&mut cluster);
         }
     }
-    let waiting: usize = cluster.node(3).applies.iter().map(|c| c.entry.data.len()).sum();
+    let waiting = waiting(cluster.node(3));
     assert!(waiting <= OVERLOAD_BYTES_MAX + (2 << 20), "{waiting} bytes wait");
     assert_eq!(cluster.view(3).last_dropped, Some((id(1), DropReason::Overloaded)));
     cluster.settle();
@@ -432,23 +419,14 @@ fn follower_that_applies_too_slowly_takes_no_more_entries() {
 }
 
 #[test]
+fn follower_that_applies_too_slowly_takes_no_more_entries() {
+    let unapplied = |node: &Node| node.applies.iter().map(|c| c.entry.data.len()).sum();
+    overload_follower(21, |cluster| cluster.persist(3, usize::MAX), unapplied);
+}
+
+#[test]
 fn follower_that_writes_too_slowly_takes_no_more_entries() {
-    let mut cluster = Cluster::with_leader(24, 3);
-    let command = vec![1; 1 << 20];
-    for _ in 0..40 {
-        cluster.propose(1, &command);
-        for _ in 0..4 {
-            cluster.deliver(|_| true);
-            cluster.run_waiting_work(1);
-            cluster.run_waiting_work(2);
-        }
-    }
-    let waiting: usize = cluster.node(3).writes.iter().map(bytes_of).sum();
-    assert!(waiting <= OVERLOAD_BYTES_MAX + (2 << 20), "{waiting} bytes wait");
-    assert_eq!(cluster.view(3).last_dropped, Some((id(1), DropReason::Overloaded)));
-    cluster.settle();
-    cluster.run(10 * HEARTBEAT_TICKS);
-    assert_eq!(cluster.view(3).applied, cluster.view(1).applied, "it catches up later");
+    overload_follower(24, |_| {}, |node| node.writes.iter().map(bytes_of).sum());
 }
 
 #[test]
@@ -457,9 +435,7 @@ fn too_large_a_command_is_refused_with_its_size() {
     let limit = pgraft_replica::limits::COMMAND_BYTES_MAX;
     let large = cluster.propose(1, &vec![0; limit + 1]);
     assert_eq!(cluster.assert_refused(large), Refusal::TooLarge(limit + 1, limit));
-    let exact = cluster.propose(1, &vec![0; limit]);
-    cluster.settle();
-    cluster.assert_applied(exact);
+    cluster.commit(1, &vec![0; limit]);
 }
 
 // Catching up.
@@ -552,9 +528,7 @@ fn follower_behind_the_truncated_log_gets_a_snapshot_and_goes_on_from_it() {
     assert_eq!(cluster.view(3).applied, cluster.view(1).applied);
     let peer = cluster.view(1).peers.into_iter().find(|peer| peer.id == id(3));
     assert_eq!(peer.map(|peer| peer.state), Some(PeerState::Replicate));
-    let ticket = cluster.propose(1, b"after");
-    cluster.settle();
-    cluster.assert_applied(ticket);
+    cluster.commit(1, b"after");
     // This must also work after a restart.
     cluster.crash(3, 0, false);
     cluster.start(3);

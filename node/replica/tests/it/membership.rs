@@ -72,9 +72,7 @@ fn leader_of_two_voters_is_removed_without_losing_the_cluster() {
     cluster.settle();
     assert_eq!(cluster.view(2).voters, BTreeSet::from([id(2)]));
     cluster.crash(1, 0, true);
-    let ticket = cluster.propose(2, b"alone");
-    cluster.settle();
-    cluster.assert_applied(ticket);
+    cluster.commit(2, b"alone");
 }
 
 #[test]
@@ -101,9 +99,7 @@ fn whole_cluster_is_replaced_in_one_joint_change() {
         cluster.settle();
     }
     let all = [(AddVoter, 4), (AddVoter, 5), (AddVoter, 6), (Remove, 2), (Remove, 3)];
-    let ticket = cluster.change(1, &all);
-    cluster.settle();
-    cluster.assert_applied(ticket);
+    cluster.commit_change(1, &all);
     cluster.change(1, &[(Remove, 1)]);
     cluster.settle();
     let leader = cluster.leader().expect("there is a new leader");

@@ -27,14 +27,10 @@ fn leader_asked_to_remove_itself_hands_over_first() {
     cluster.settle();
     let leader = cluster.leader().expect("there is a new leader");
     assert_ne!(leader, 1);
-    let again = cluster.change(leader, &[(Remove, 1)]);
-    cluster.settle();
-    cluster.assert_applied(again);
+    cluster.commit_change(leader, &[(Remove, 1)]);
     cluster.run(10);
     assert_eq!(cluster.node(1).stop, Some(Stop::Removed), "it hears of the commit and stops");
-    let last = cluster.propose(leader, b"goes on");
-    cluster.settle();
-    cluster.assert_applied(last);
+    cluster.commit(leader, b"goes on");
 }
 
 /// A leader must also transfer leadership before it becomes a learner, even in a joint change.
@@ -87,9 +83,7 @@ fn leader_that_inherits_its_own_removal_stops() {
     cluster.start(1);
     cluster.run_where(4 * ELECTION_TICKS, &[1, 3], |_| true);
     let leader = cluster.await_leader(&[1, 3], &BTreeSet::new());
-    let ticket = cluster.propose(leader, b"goes on");
-    cluster.settle();
-    cluster.assert_applied(ticket);
+    cluster.commit(leader, b"goes on");
 }
 
 /// If a context were reused, late responses to the first read could confirm the second (etcd
@@ -174,9 +168,7 @@ fn second_conf_change_is_refused_while_one_is_pending() {
     assert_eq!(cluster.assert_refused(second), Refusal::Busy);
     cluster.settle();
     cluster.assert_applied(first);
-    let third = cluster.change(1, &[(AddLearner, 5)]);
-    cluster.settle();
-    cluster.assert_applied(third);
+    cluster.commit_change(1, &[(AddLearner, 5)]);
     assert_eq!(cluster.view(1).learners, BTreeSet::from([id(4), id(5)]));
 }
 
@@ -365,15 +357,11 @@ fn sole_voter_does_not_campaign_before_its_log_is_durable() {
     let term = cluster.view(1).term;
     cluster.arrive(Message::new(MessageKind::Heartbeat, id(9), id(1), Term(term.0 + 5)));
     assert_eq!(cluster.view(1).role, Role::Follower);
-    for _ in 0..3 * ELECTION_TICKS {
-        cluster.tick(1);
-    }
+    cluster.tick_times(1, 3 * ELECTION_TICKS);
     assert_eq!(cluster.view(1).role, Role::Follower, "it waits for its disk");
     cluster.persist(1, usize::MAX);
     cluster.elect(1);
-    let ticket = cluster.propose(1, b"b");
-    cluster.settle();
-    cluster.assert_applied(ticket);
+    cluster.commit(1, b"b");
 }
 
 /// raft-rs sends the messages of a leader at once, and a sole voter becomes leader before its new
@@ -422,9 +410,7 @@ fn conf_changes_take_effect_before_the_applied_index() {
     assert!(!cluster.view(1).joint);
     assert_eq!(cluster.view(1).voters.len(), 5);
     cluster.run(10);
-    let next = cluster.change(1, &[(AddLearner, 5)]);
-    cluster.settle();
-    cluster.assert_applied(next);
+    cluster.commit_change(1, &[(AddLearner, 5)]);
 }
 
 #[test]
@@ -441,9 +427,7 @@ fn every_proposal_beyond_the_limit_is_refused() {
     for ticket in &tickets {
         assert!(cluster.outcome_of(*ticket).is_some(), "request {} vanished", ticket.0);
     }
-    let after = cluster.propose(1, &command);
-    cluster.settle();
-    cluster.assert_applied(after);
+    cluster.commit(1, &command);
 }
 
 #[test]

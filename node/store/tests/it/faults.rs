@@ -7,7 +7,7 @@ use pgraft_store::{
     remove_other_generations,
 };
 
-use crate::fixtures::{entries, entry, hard, identity, meta, task};
+use crate::fixtures::{commit_row, entries, entry, hard, identity, meta, task};
 
 fn log_on(sim: &SimDisk) -> (Disk, LogStore) {
     let disk = Disk { dir: "/node".into(), vfs: Some(sim.vfs()) };
@@ -48,10 +48,7 @@ fn state_commits_without_sync() {
             // SQLite syncs the header once when it restarts a WAL.
             before = sim.syncs();
         }
-        state.begin().unwrap();
-        state.put(1, &[1], &[applied as u8]).unwrap();
-        state.set_meta(meta(applied, 1));
-        state.commit().unwrap();
+        commit_row(&mut state, &[1], &[applied as u8], applied);
     }
     assert_eq!(sim.syncs(), before);
     assert_eq!(checkpointer.run().unwrap(), Index(100));
@@ -142,10 +139,7 @@ fn full_disk_undoes_a_transaction_of_the_state() {
     let sim = SimDisk::new(5);
     let disk = Disk { dir: "/node".into(), vfs: Some(sim.vfs()) };
     let mut state = StateStore::open(&disk, 0).unwrap();
-    state.begin().unwrap();
-    state.put(1, b"small", b"1").unwrap();
-    state.set_meta(meta(1, 1));
-    state.commit().unwrap();
+    commit_row(&mut state, b"small", b"1", 1);
     let digest = state.digest(1);
     // The transaction is larger than the page cache, so the disk is full before the commit.
     sim.set_capacity(Some(4 << 20));
@@ -224,10 +218,7 @@ fn failed_checkpoint_reports_nothing_as_durable() {
         let disk = Disk { dir: "/node".into(), vfs: Some(sim.vfs()) };
         let mut state = StateStore::open(&disk, 0).unwrap();
         let mut checkpointer = Checkpointer::open(&disk, 0).unwrap();
-        state.begin().unwrap();
-        state.put(1, b"key", &[5; 9_000]).unwrap();
-        state.set_meta(meta(1, 1));
-        state.commit().unwrap();
+        commit_row(&mut state, b"key", &[5; 9_000], 1);
         sim.fail_in(call, Failure::Io);
         let Err(fault) = checkpointer.run() else {
             assert!(call >= 4, "a checkpoint has more than {call} calls");
@@ -300,10 +291,7 @@ fn received(seed: u64) -> (SimDisk, Disk) {
     let sim = SimDisk::new(seed);
     let disk = Disk { dir: "/node".into(), vfs: Some(sim.vfs()) };
     let mut state = StateStore::open(&disk, 0).unwrap();
-    state.begin().unwrap();
-    state.put(1, b"key", b"value").unwrap();
-    state.set_meta(meta(1, 1));
-    state.commit().unwrap();
+    commit_row(&mut state, b"key", b"value", 1);
     let mut source = SnapshotSource::open(&disk, 0).unwrap();
     let mut sink = SnapshotSink::create(&disk, 1).unwrap();
     while let Some(chunk) = source.next_chunk().unwrap() {

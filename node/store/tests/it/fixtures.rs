@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pgraft_replica::{ConfState, Entry, EntryKind, HardState, Index, NodeId, Persist, Term};
-use pgraft_store::{Identity, Meta};
+use pgraft_store::{Identity, Meta, StateStore};
 
 pub(crate) fn node(id: u64) -> NodeId {
     NodeId::new(id).unwrap()
@@ -31,6 +31,14 @@ pub(crate) fn hard(term: u64, vote: u64, commit: u64) -> HardState {
 
 pub(crate) fn conf(voters: &[u64]) -> ConfState {
     ConfState { voters: voters.iter().map(|id| node(*id)).collect(), ..ConfState::default() }
+}
+
+/// Commits a transaction that changes one row of machine 1 and sets the applied index.
+pub(crate) fn commit_row(store: &mut StateStore, key: &[u8], value: &[u8], applied: u64) {
+    store.begin().unwrap();
+    store.put(1, key, value).unwrap();
+    store.set_meta(meta(applied, 1));
+    store.commit().unwrap();
 }
 
 pub(crate) fn meta(applied: u64, term: u64) -> Meta {

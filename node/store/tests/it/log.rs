@@ -15,6 +15,12 @@ fn created() -> (TempDir, Disk) {
     (dir, disk)
 }
 
+fn new_log() -> (TempDir, Disk, LogStore) {
+    let (dir, disk) = created();
+    let (store, _) = LogStore::open(&disk).unwrap();
+    (dir, disk, store)
+}
+
 fn reopened(disk: &Disk, store: LogStore) -> (LogStore, Opened) {
     drop(store);
     LogStore::open(disk).unwrap()
@@ -42,8 +48,7 @@ fn new_log_knows_its_identity_and_is_empty() {
 /// In the C extension, the log was not stored beyond its first entry.
 #[test]
 fn written_entries_and_hard_state_are_found_after_reopening() {
-    let (_dir, disk) = created();
-    let (mut store, _) = LogStore::open(&disk).unwrap();
+    let (_dir, disk, mut store) = new_log();
     let all = [entries(1..=4, 1), entries(5..=6, 3)].concat();
     let tasks = [
         task(all[..2].to_vec(), Some(hard(1, 2, 0))),
@@ -61,8 +66,7 @@ fn written_entries_and_hard_state_are_found_after_reopening() {
 
 #[test]
 fn conflicting_entries_replace_the_end_of_the_log() {
-    let (_dir, disk) = created();
-    let (mut store, _) = LogStore::open(&disk).unwrap();
+    let (_dir, disk, mut store) = new_log();
     store.write(&[task(entries(1..=9, 1), Some(hard(1, 0, 3)))]).unwrap();
     store.write(&[task(entries(5..=6, 2), Some(hard(2, 0, 3)))]).unwrap();
     let (mut store, opened) = reopened(&disk, store);
@@ -74,8 +78,7 @@ fn conflicting_entries_replace_the_end_of_the_log() {
 
 #[test]
 fn tail_and_read_respect_their_bounds() {
-    let (_dir, disk) = created();
-    let (mut store, _) = LogStore::open(&disk).unwrap();
+    let (_dir, _disk, mut store) = new_log();
     let all: Vec<Entry> = (1..=10).map(|index| entry(index, 1, &[0; 100])).collect();
     store.write(&[task(all, Some(hard(1, 0, 10)))]).unwrap();
     assert_eq!(indexes(&store.tail(Index(7), 0).unwrap()), [8, 9, 10]);
@@ -90,8 +93,7 @@ fn tail_and_read_respect_their_bounds() {
 
 #[test]
 fn truncation_goes_in_steps_with_writes_and_when_idle() {
-    let (_dir, disk) = created();
-    let (mut store, _) = LogStore::open(&disk).unwrap();
+    let (_dir, disk, mut store) = new_log();
     store.write(&[task(entries(1..=7_000, 4), Some(hard(4, 0, 6_500)))]).unwrap();
     store.truncate_up_to(Index(6_600));
     store.write(&[task(entries(7_001..=7_001, 4), None)]).unwrap();
@@ -112,8 +114,7 @@ fn truncation_goes_in_steps_with_writes_and_when_idle() {
 
 #[test]
 fn truncation_of_everything_keeps_the_last_index_and_term() {
-    let (_dir, disk) = created();
-    let (mut store, _) = LogStore::open(&disk).unwrap();
+    let (_dir, disk, mut store) = new_log();
     store.write(&[task(entries(1..=3, 2), Some(hard(2, 1, 3)))]).unwrap();
     store.truncate_up_to(Index(3));
     while store.idle().unwrap() {}
@@ -131,8 +132,7 @@ fn snapshot_task(index: u64, term: u64) -> Persist {
 
 #[test]
 fn installed_snapshot_empties_the_log_and_sets_the_generation() {
-    let (_dir, disk) = created();
-    let (mut store, _) = LogStore::open(&disk).unwrap();
+    let (_dir, disk, mut store) = new_log();
     store.write(&[task(entries(1..=300, 1), Some(hard(1, 3, 20)))]).unwrap();
     store.install(&snapshot_task(200, 5), 1).unwrap();
     store.write(&[task(entries(201..=202, 5), None)]).unwrap();
@@ -145,8 +145,7 @@ fn installed_snapshot_empties_the_log_and_sets_the_generation() {
 
 #[test]
 fn large_wal_is_moved_inside_a_write_and_when_idle() {
-    let (dir, disk) = created();
-    let (mut store, _) = LogStore::open(&disk).unwrap();
+    let (dir, disk, mut store) = new_log();
     let wal = || std::fs::metadata(dir.path().join("raft.db-wal")).unwrap().len();
     let file = || std::fs::metadata(dir.path().join("raft.db")).unwrap().len();
     let big = |index| task(vec![entry(index, 1, &vec![9; 1 << 20])], Some(hard(1, 0, index)));
@@ -168,8 +167,7 @@ fn large_wal_is_moved_inside_a_write_and_when_idle() {
 #[test]
 #[should_panic(expected = "gap between 2 and 4")]
 fn gap_is_a_panic() {
-    let (_dir, disk) = created();
-    let (mut store, _) = LogStore::open(&disk).unwrap();
+    let (_dir, _disk, mut store) = new_log();
     store.write(&[task(entries(1..=2, 1), Some(hard(1, 0, 0)))]).unwrap();
     let _ = store.write(&[task(entries(4..=4, 1), None)]);
 }
@@ -177,8 +175,7 @@ fn gap_is_a_panic() {
 #[test]
 #[should_panic(expected = "a second vote in term 3")]
 fn second_vote_in_a_term_is_a_panic() {
-    let (_dir, disk) = created();
-    let (mut store, _) = LogStore::open(&disk).unwrap();
+    let (_dir, _disk, mut store) = new_log();
     store.write(&[task(Vec::new(), Some(hard(3, 1, 0)))]).unwrap();
     let _ = store.write(&[task(Vec::new(), Some(hard(3, 2, 0)))]);
 }
@@ -186,8 +183,7 @@ fn second_vote_in_a_term_is_a_panic() {
 #[test]
 #[should_panic(expected = "entry 2 is committed at 2")]
 fn replacing_a_committed_entry_is_a_panic() {
-    let (_dir, disk) = created();
-    let (mut store, _) = LogStore::open(&disk).unwrap();
+    let (_dir, _disk, mut store) = new_log();
     store.write(&[task(entries(1..=3, 1), Some(hard(1, 1, 2)))]).unwrap();
     let _ = store.write(&[task(entries(2..=2, 2), None)]);
 }

@@ -8,7 +8,7 @@ use pgraft_replica::Index;
 use pgraft_store::{Checkpointer, Disk, Page, ReadTables, StateReader, StateStore};
 use tempfile::TempDir;
 
-use crate::fixtures::{Rng, meta};
+use crate::fixtures::{Rng, commit_row, meta};
 
 fn opened() -> (TempDir, Disk, StateStore) {
     let dir = tempfile::tempdir().unwrap();
@@ -125,10 +125,7 @@ fn digest_is_a_function_of_the_rows_alone() {
 #[test]
 fn rollback_puts_back_rows_meta_and_digests() {
     let (_dir, _disk, mut store) = opened();
-    store.begin().unwrap();
-    store.put(1, b"k", b"old").unwrap();
-    store.set_meta(meta(1, 1));
-    store.commit().unwrap();
+    commit_row(&mut store, b"k", b"old", 1);
     let before = (store.digest(1), store.size(1), store.digest(2));
     store.begin().unwrap();
     store.put(1, b"k", b"new").unwrap();
@@ -238,16 +235,10 @@ fn scan_pages_forward_backward_and_keys_only() {
 #[test]
 fn reader_sees_what_it_pinned_while_the_writer_goes_on() {
     let (_dir, disk, mut store) = opened();
-    store.begin().unwrap();
-    store.put(1, b"k", b"one").unwrap();
-    store.set_meta(meta(1, 1));
-    store.commit().unwrap();
+    commit_row(&mut store, b"k", b"one", 1);
     let mut reader = StateReader::open(&disk, 0).unwrap();
     assert_eq!(reader.begin().unwrap(), meta(1, 1));
-    store.begin().unwrap();
-    store.put(1, b"k", b"two").unwrap();
-    store.set_meta(meta(2, 1));
-    store.commit().unwrap();
+    commit_row(&mut store, b"k", b"two", 2);
     assert_eq!(reader.get(1, b"k").unwrap().unwrap(), b"one");
     assert_eq!(reader.count(1, b"", b"", 9).unwrap(), 1);
     reader.end().unwrap();
@@ -262,10 +253,7 @@ fn reader_sees_what_it_pinned_while_the_writer_goes_on() {
 fn checkpointer_reports_only_synced_data_as_durable() {
     let (_dir, disk, mut store) = opened();
     let write = |store: &mut StateStore, applied: u64| {
-        store.begin().unwrap();
-        store.put(1, b"k", &applied.to_le_bytes()).unwrap();
-        store.set_meta(meta(applied, 1));
-        store.commit().unwrap();
+        commit_row(store, b"k", &applied.to_le_bytes(), applied);
     };
     let mut checkpointer = Checkpointer::open(&disk, 0).unwrap();
     write(&mut store, 5);
@@ -427,10 +415,7 @@ fn the_wal_stays_small_while_queries_overlap() {
     let mut wal_bytes_max = 0;
     for round in 1..=200_u8 {
         begin_next(&mut queries, usize::from(round));
-        store.begin().unwrap();
-        store.put(1, &[round % 16], &[&value[..], &[round]].concat()).unwrap();
-        store.set_meta(meta(u64::from(round), 1));
-        store.commit().unwrap();
+        commit_row(&mut store, &[round % 16], &[&value[..], &[round]].concat(), u64::from(round));
         // Queries that began on an empty WAL prevent the next two checkpoints.
         let durable = checkpointer.run().unwrap();
         assert!(durable.0 + 2 >= u64::from(round), "{durable} in round {round}");

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use pgraft_replica::Index;
 use pgraft_tls::{Authority, Files, Request, Tls, Usage};
 use pgraft_transport::{
-    ConnectionRefusal, Encryption, EncryptionSetting, JoinError, Local, Net, NetworkEvent,
-    PeerStatus, Stream, Tcp, join,
+    ConnectionRefusal, Encryption, EncryptionSetting, JoinError, Local, Net, PeerStatus, Stream,
+    Tcp, join,
 };
 use tempfile::TempDir;
 
@@ -209,9 +209,5 @@ async fn optional_encryption_reaches_all_nodes_and_changes_with_the_setting() {
     until("the connections are encrypted", || status(&one).encrypted && status(&two).encrypted)
         .await;
     one.transport.send(append(1, 2, 7));
-    let received = two.until(|event| match event {
-        NetworkEvent::Received(message) => Some(message.index),
-        _ => None,
-    });
-    assert_eq!(received.await, Index(7));
+    assert_eq!(two.received().await.index, Index(7));
 }

@@ -10,13 +10,26 @@ use pgraft_transport::{ConnectionRefusal, Local, NetworkEvent, Peer};
 use tokio::time::{Instant, sleep};
 
 use crate::memory::Memory;
-use crate::node::{Node, append, heartbeat, id, incarnation, local, pair, peer, until};
-
-const ADDRESSES: [&str; 2] = ["one:1", "two:2"];
+use crate::node::{Node, append, heartbeat, id, incarnation, local, pair_in_memory, peer, until};
 
 fn unreachable_events(events: &[NetworkEvent], node: NodeId) -> usize {
     let lost = |event: &&NetworkEvent| matches!(event, NetworkEvent::Unreachable(n) if *n == node);
     events.iter().filter(lost).count()
+}
+
+fn refusal(event: NetworkEvent) -> Option<(NodeId, ConnectionRefusal)> {
+    match event {
+        NetworkEvent::RefusedBy { peer, why } => Some((peer, why)),
+        _ => None,
+    }
+}
+
+/// Node 1 is connected to node 2, and has no waiting events.
+async fn connected_pair() -> (Memory, Node<Memory>, Node<Memory>) {
+    let (net, mut one, two) = pair_in_memory().await;
+    one.connected(2).await;
+    one.drain_events();
+    (net, one, two)
 }
 
 fn with_entry(index: u64, bytes: usize) -> Message {
@@ -29,8 +42,7 @@ fn with_entry(index: u64, bytes: usize) -> Message {
 
 #[tokio::test(start_paused = true)]
 async fn messages_arrive_whole_and_in_order() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (_net, one, mut two) = pair_in_memory().await;
     one.connected(2).await;
     let sizes = [0, 1, 1000, 100_000, 2 << 20];
     for (index, size) in (1..).zip(sizes) {
@@ -47,10 +59,7 @@ async fn messages_arrive_whole_and_in_order() {
 
 #[tokio::test(start_paused = true)]
 async fn a_cut_connection_is_reported_once_and_made_again() {
-    let net = Memory::default();
-    let (mut one, mut two) = pair(&net, ADDRESSES).await;
-    one.connected(2).await;
-    one.drain_events();
+    let (net, mut one, mut two) = connected_pair().await;
     net.cables(&two.address).iter().for_each(|cable| cable.cut());
     assert_eq!(one.unreachable().await, id(2));
     one.connected(2).await;
@@ -63,10 +72,7 @@ async fn a_cut_connection_is_reported_once_and_made_again() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_is_gone_is_known_within_one_reconnect() {
-    let net = Memory::default();
-    let (mut one, two) = pair(&net, ADDRESSES).await;
-    one.connected(2).await;
-    one.drain_events();
+    let (net, mut one, two) = connected_pair().await;
     net.unplug(&two.address, true);
     net.cables(&two.address).iter().for_each(|cable| cable.cut());
     let since = Instant::now();
@@ -89,10 +95,7 @@ async fn a_peer_that_is_gone_is_known_within_one_reconnect() {
 
 #[tokio::test(start_paused = true)]
 async fn a_silent_peer_is_noticed() {
-    let net = Memory::default();
-    let (mut one, two) = pair(&net, ADDRESSES).await;
-    one.connected(2).await;
-    one.drain_events();
+    let (net, mut one, two) = connected_pair().await;
     net.cables(&two.address).iter().for_each(|cable| cable.freeze());
     let since = Instant::now();
     assert_eq!(one.unreachable().await, id(2));
@@ -104,10 +107,7 @@ async fn a_silent_peer_is_noticed() {
 /// Two megabytes at 100 KB/s take ten times as long as the timeout of a silent connection.
 #[tokio::test(start_paused = true)]
 async fn a_slow_connection_does_not_time_out() {
-    let net = Memory::default();
-    let (mut one, mut two) = pair(&net, ADDRESSES).await;
-    one.connected(2).await;
-    one.drain_events();
+    let (net, mut one, mut two) = connected_pair().await;
     net.cables(&two.address).iter().for_each(|cable| cable.slow(100));
     let since = Instant::now();
     one.transport.send(with_entry(1, 2 << 20));
@@ -118,10 +118,7 @@ async fn a_slow_connection_does_not_time_out() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_queue_drops_messages_and_reports_it_once() {
-    let net = Memory::default();
-    let (mut one, mut two) = pair(&net, ADDRESSES).await;
-    one.connected(2).await;
-    one.drain_events();
+    let (net, mut one, mut two) = connected_pair().await;
     net.cables(&two.address).iter().for_each(|cable| cable.freeze());
     for index in 0..20_000 {
         one.transport.send(append(1, 2, index));
@@ -142,8 +139,7 @@ async fn a_full_queue_drops_messages_and_reports_it_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_driver_holds_back_and_bounds_memory() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (_net, one, mut two) = pair_in_memory().await;
     one.connected(2).await;
     // The driver of `two` takes no events. Its queue holds 1024 events, and the other messages stay
     // in the queue of the sender.
@@ -161,8 +157,7 @@ async fn a_slow_driver_holds_back_and_bounds_memory() {
 /// A flipped bit must close the connection, and must never produce a wrong message.
 #[tokio::test(start_paused = true)]
 async fn a_damaged_frame_closes_the_connection() {
-    let net = Memory::default();
-    let (mut one, mut two) = pair(&net, ADDRESSES).await;
+    let (net, mut one, mut two) = pair_in_memory().await;
     one.connected(2).await;
     let mut received = 0;
     for round in 0..64_u64 {
@@ -184,10 +179,7 @@ async fn a_damaged_frame_closes_the_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_restarts_is_found_again() {
-    let net = Memory::default();
-    let (mut one, two) = pair(&net, ADDRESSES).await;
-    one.connected(2).await;
-    one.drain_events();
+    let (net, mut one, two) = connected_pair().await;
     two.transport.shutdown().await;
     assert_eq!(one.unreachable().await, id(2));
     let (address, peers) = (two.address.clone(), BTreeMap::from([(id(1), peer("one:1", 1))]));
@@ -201,8 +193,7 @@ async fn a_peer_that_restarts_is_found_again() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_incarnation_is_refused_until_the_membership_lists_it() {
-    let net = Memory::default();
-    let (mut one, two) = pair(&net, ADDRESSES).await;
+    let (net, mut one, two) = pair_in_memory().await;
     one.connected(2).await;
     two.transport.shutdown().await;
     one.unreachable().await;
@@ -215,11 +206,7 @@ async fn a_new_incarnation_is_refused_until_the_membership_lists_it() {
 
     // Both directions must fail: node 1 refuses the new incarnation, and does not accept its
     // answer.
-    let refused = two.until(|event| match event {
-        NetworkEvent::RefusedBy { peer, why } => Some((peer, why)),
-        _ => None,
-    });
-    assert_eq!(refused.await, (id(1), ConnectionRefusal::Incarnation));
+    assert_eq!(two.until(refusal).await, (id(1), ConnectionRefusal::Incarnation));
     let wrong = || {
         let status = &one.transport.status()[0];
         let why = status.last_error.as_deref().unwrap_or_default();
@@ -238,8 +225,7 @@ async fn a_new_incarnation_is_refused_until_the_membership_lists_it() {
 
 #[tokio::test(start_paused = true)]
 async fn learning_an_incarnation_keeps_the_connection() {
-    let net = Memory::default();
-    let (one, two) = pair(&net, ADDRESSES).await;
+    let (_net, one, two) = pair_in_memory().await;
     let any = Peer { incarnation: 0, ..peer(&two.address, 2) };
     one.transport.set_peers(BTreeMap::from([(id(2), any)]));
     one.connected(2).await;
@@ -252,26 +238,21 @@ async fn learning_an_incarnation_keeps_the_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn a_removed_node_is_told_on_its_open_connection_and_later() {
-    let net = Memory::default();
-    let (mut one, mut two) = pair(&net, ADDRESSES).await;
+    let (net, mut one, mut two) = pair_in_memory().await;
     one.connected(2).await;
     two.connected(1).await;
     one.transport.set_removed(BTreeSet::from([id(2)]));
-    let removed = |event| match event {
-        NetworkEvent::RefusedBy { peer, why } => Some((peer, why)),
-        _ => None,
-    };
     let since = Instant::now();
-    assert_eq!(two.until(removed).await, (id(1), ConnectionRefusal::Removed));
+    assert_eq!(two.until(refusal).await, (id(1), ConnectionRefusal::Removed));
     assert!(since.elapsed() < Duration::from_millis(20), "reported after {:?}", since.elapsed());
     // Reported only once, although the node keeps trying to connect.
     sleep(Duration::from_secs(5)).await;
-    assert!(!two.drain_events().into_iter().any(|event| removed(event).is_some()));
+    assert!(!two.drain_events().into_iter().any(|event| refusal(event).is_some()));
     // A node that was down when it was removed learns this at its next start.
     two.transport.shutdown().await;
     let mut again = Node::start(&net, "two:again", local(2)).await;
     again.transport.set_peers(BTreeMap::from([(id(1), peer(&one.address, 1))]));
-    assert_eq!(again.until(removed).await, (id(1), ConnectionRefusal::Removed));
+    assert_eq!(again.until(refusal).await, (id(1), ConnectionRefusal::Removed));
     one.drain_events();
 }
 
@@ -282,11 +263,7 @@ async fn an_unknown_node_is_accepted_once_it_is_a_member() {
     let mut two = Node::start(&net, "two:2", local(2)).await;
     two.transport.set_peers(BTreeMap::from([(id(1), peer("one:1", 1))]));
     two.transport.send(append(2, 1, 1));
-    let refused = two.until(|event| match event {
-        NetworkEvent::RefusedBy { peer, why } => Some((peer, why)),
-        _ => None,
-    });
-    assert_eq!(refused.await, (id(1), ConnectionRefusal::UnknownNode));
+    assert_eq!(two.until(refusal).await, (id(1), ConnectionRefusal::UnknownNode));
     let unknown_node = one.until(|event| match event {
         NetworkEvent::UnknownNode(who) => Some(who),
         _ => None,
@@ -300,8 +277,7 @@ async fn an_unknown_node_is_accepted_once_it_is_a_member() {
 
 #[tokio::test(start_paused = true)]
 async fn a_moved_peer_is_redialled_and_a_former_one_disconnected() {
-    let net = Memory::default();
-    let (one, two) = pair(&net, ADDRESSES).await;
+    let (net, one, two) = pair_in_memory().await;
     one.connected(2).await;
     two.transport.shutdown().await;
     let mut moved = Node::start(&net, "two:moved", local(2)).await;
@@ -318,18 +294,14 @@ async fn a_moved_peer_is_redialled_and_a_former_one_disconnected() {
 
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_message_without_data_is_not_sent_and_not_forgotten() {
-    let net = Memory::default();
-    let (mut one, _two) = pair(&net, ADDRESSES).await;
-    one.connected(2).await;
-    one.drain_events();
+    let (_net, mut one, _two) = connected_pair().await;
     one.transport.send(Message::new(MessageKind::Snapshot, id(1), id(2), Term(1)));
     assert_eq!(one.unreachable().await, id(2));
 }
 
 #[tokio::test(start_paused = true)]
 async fn nothing_stays_behind_after_shutdown_or_drop() {
-    let net = Memory::default();
-    let (mut one, mut two) = pair(&net, ADDRESSES).await;
+    let (_net, mut one, mut two) = pair_in_memory().await;
     one.connected(2).await;
     two.connected(1).await;
     assert!(one.transport.tasks() >= 5);

@@ -9,6 +9,8 @@ use pgraft_transport::{EncryptionSetting, Local, Net, NetworkEvent, Peer, Timing
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use crate::memory::Memory;
+
 pub(crate) const CLUSTER: u64 = 0xc1;
 pub(crate) const GENESIS: [u8; 32] = [7; 32];
 /// Maximum time that a test waits, in simulated or real time.
@@ -128,4 +130,11 @@ pub(crate) async fn pair<N: Net>(net: &N, addresses: [&str; 2]) -> (Node<N>, Nod
     two.transport.set_peers(peers.clone());
     one.transport.set_peers(peers);
     (one, two)
+}
+
+/// Like [`pair`], on a new simulated network.
+pub(crate) async fn pair_in_memory() -> (Memory, Node<Memory>, Node<Memory>) {
+    let net = Memory::default();
+    let (one, two) = pair(&net, ["one:1", "two:2"]).await;
+    (net, one, two)
 }

@@ -42,9 +42,7 @@ impl RawDialler {
     }
 
     pub(crate) async fn send_frame(&mut self, kind: FrameKind, body: &[u8]) {
-        let mut bytes = Vec::new();
-        frame::append(&mut bytes, kind, PROTOCOL_VERSION, body);
-        self.send_bytes(&bytes).await;
+        self.send_bytes(&framed(kind, PROTOCOL_VERSION, body)).await;
     }
 
     pub(crate) async fn send_bytes(&mut self, bytes: &[u8]) {
@@ -87,6 +85,18 @@ pub(crate) async fn one(net: &Memory) -> Node<Memory> {
     node
 }
 
+fn encoded(message: &Message) -> Vec<u8> {
+    let mut body = Vec::new();
+    codec::encode(message, &mut body);
+    body
+}
+
+fn framed(kind: FrameKind, version: u16, body: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    frame::append(&mut bytes, kind, version, body);
+    bytes
+}
+
 fn arrived(node: &mut Node<Memory>) -> usize {
     let events = node.drain_events();
     events.iter().filter(|event| !matches!(event, NetworkEvent::Unreachable(_))).count()
@@ -121,24 +131,14 @@ async fn every_reason_of_a_refusal_reaches_the_dialler() {
 async fn a_connection_without_a_valid_greeting_is_closed() {
     let net = Memory::default();
     let mut node = one(&net).await;
-    let mut hello_of_later_version = Vec::new();
-    frame::append(&mut hello_of_later_version, FrameKind::Hello, 2, &hello().encode());
-    let mut message = Vec::new();
-    codec::encode(&append(2, 1, 1), &mut message);
-    let mut premature = Vec::new();
-    frame::append(&mut premature, FrameKind::Message, 1, &message);
-    let mut short = Vec::new();
-    frame::append(&mut short, FrameKind::Hello, 1, &hello().encode()[..40]);
-    let mut long = Vec::new();
-    frame::append(&mut long, FrameKind::Hello, 1, &vec![0; 100_000]);
     let openings = [
         b"GET / HTTP/1.1\r\nHost: one\r\n\r\n".to_vec(),
         vec![0; 100],
         vec![255; 100],
-        hello_of_later_version,
-        premature,
-        short,
-        long,
+        framed(FrameKind::Hello, 2, &hello().encode()), // a later version
+        framed(FrameKind::Message, 1, &encoded(&append(2, 1, 1))),
+        framed(FrameKind::Hello, 1, &hello().encode()[..40]),
+        framed(FrameKind::Hello, 1, &vec![0; 100_000]),
     ];
     for opening in openings {
         let mut raw = RawDialler::connect(&net, "one:1").await;
@@ -153,16 +153,6 @@ async fn a_connection_without_a_valid_greeting_is_closed() {
 async fn invalid_data_from_a_member_ends_its_connection() {
     let net = Memory::default();
     let mut node = one(&net).await;
-    let encoded = |message: &Message| {
-        let mut body = Vec::new();
-        codec::encode(message, &mut body);
-        body
-    };
-    let framed = |kind, version, body: &[u8]| {
-        let mut bytes = Vec::new();
-        frame::append(&mut bytes, kind, version, body);
-        bytes
-    };
     let good = framed(FrameKind::Message, 1, &encoded(&append(2, 1, 1)));
     let mut corrupt = good.clone();
     *corrupt.last_mut().unwrap() ^= 1;
@@ -206,10 +196,7 @@ async fn invalid_data_from_a_member_ends_its_connection() {
 async fn a_connection_that_ends_inside_a_frame_leaves_nothing() {
     let net = Memory::default();
     let mut node = one(&net).await;
-    let mut body = Vec::new();
-    codec::encode(&append(2, 1, 1), &mut body);
-    let mut bytes = Vec::new();
-    frame::append(&mut bytes, FrameKind::Message, 1, &body);
+    let bytes = framed(FrameKind::Message, 1, &encoded(&append(2, 1, 1)));
     for end in (1..bytes.len()).step_by(7) {
         let mut raw = RawDialler::member(&net, Purpose::Messages).await;
         raw.send_bytes(&bytes[..end]).await;
@@ -228,9 +215,7 @@ async fn the_newer_connection_of_a_member_wins() {
     let mut requests = RawDialler::member(&net, Purpose::Requests).await;
     let mut newer = RawDialler::member(&net, Purpose::Messages).await;
     assert!(older.read_frame().await.is_none(), "the older connection stays");
-    let mut body = Vec::new();
-    codec::encode(&heartbeat(2, 1, 8), &mut body);
-    newer.send_frame(FrameKind::Message, &body).await;
+    newer.send_frame(FrameKind::Message, &encoded(&heartbeat(2, 1, 8))).await;
     assert_eq!(node.received().await, heartbeat(2, 1, 8));
     requests.send_frame(FrameKind::Ping, &[1; 8]).await;
     assert_eq!(requests.read_frame().await.unwrap().kind, FrameKind::Pong);

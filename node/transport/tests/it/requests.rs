@@ -10,9 +10,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::memory::Memory;
-use crate::node::{Node, WAIT_TIMEOUT, id, pair, until};
-
-const ADDRESSES: [&str; 2] = ["one:1", "two:2"];
+use crate::node::{Node, WAIT_TIMEOUT, id, pair_in_memory, until};
 
 fn ask(from: &Node<Memory>, body: impl Into<Bytes>) -> JoinHandle<Result<Bytes, RpcError>> {
     ask_within(from, body, WAIT_TIMEOUT)
@@ -41,8 +39,7 @@ async fn next_request(node: &mut Node<Memory>) -> (Bytes, oneshot::Sender<Bytes>
 /// In the C extension, large messages were cut.
 #[tokio::test(start_paused = true)]
 async fn replies_come_in_any_order_and_of_any_size() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (_net, one, mut two) = pair_in_memory().await;
     let calls: Vec<_> =
         [1, 1000, 3 << 20].map(|bytes| ask(&one, vec![7; bytes])).into_iter().collect();
     let mut waiting = Vec::new();
@@ -67,8 +64,7 @@ async fn replies_come_in_any_order_and_of_any_size() {
 
 #[tokio::test(start_paused = true)]
 async fn the_deadline_ends_a_call_on_both_sides() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (_net, one, mut two) = pair_in_memory().await;
     let since = Instant::now();
     let call = ask_within(&one, "slow", Duration::from_millis(300));
     let (_, mut reply) = next_request(&mut two).await;
@@ -80,8 +76,7 @@ async fn the_deadline_ends_a_call_on_both_sides() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_dies_meanwhile_loses_the_reply() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (net, one, mut two) = pair_in_memory().await;
     let since = Instant::now();
     let call = ask(&one, "question");
     let (_, reply) = next_request(&mut two).await;
@@ -98,8 +93,7 @@ async fn a_peer_that_dies_meanwhile_loses_the_reply() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_falls_silent_loses_the_reply() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (net, one, mut two) = pair_in_memory().await;
     let call = ask(&one, "question");
     let _kept = next_request(&mut two).await;
     let since = Instant::now();
@@ -110,8 +104,7 @@ async fn a_peer_that_falls_silent_loses_the_reply() {
 
 #[tokio::test(start_paused = true)]
 async fn without_a_connection_nothing_is_sent() {
-    let net = Memory::default();
-    let (one, two) = pair(&net, ADDRESSES).await;
+    let (net, one, two) = pair_in_memory().await;
     net.unplug(&two.address, true);
     let since = Instant::now();
     for _ in 0..10 {
@@ -125,8 +118,7 @@ async fn without_a_connection_nothing_is_sent() {
 
 #[tokio::test(start_paused = true)]
 async fn a_reply_dropped_by_the_driver_is_reported_at_once() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (_net, one, mut two) = pair_in_memory().await;
     let since = Instant::now();
     let call = ask(&one, "question");
     drop(next_request(&mut two).await);
@@ -139,8 +131,7 @@ async fn a_reply_dropped_by_the_driver_is_reported_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_requests_are_bounded_and_all_end() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (_net, one, mut two) = pair_in_memory().await;
     let calls: Vec<_> =
         (0..5000).map(|_| ask_within(&one, vec![1; 100], Duration::from_secs(3))).collect();
     let mut outcomes = std::collections::BTreeMap::new();
@@ -164,8 +155,7 @@ async fn waiting_requests_are_bounded_and_all_end() {
 
 #[tokio::test(start_paused = true)]
 async fn shutting_down_ends_waiting_calls() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (_net, one, mut two) = pair_in_memory().await;
     let call = ask(&one, "question");
     let _kept = next_request(&mut two).await;
     one.transport.shutdown().await;
@@ -174,8 +164,7 @@ async fn shutting_down_ends_waiting_calls() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_is_taken_out_ends_waiting_calls() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (_net, one, mut two) = pair_in_memory().await;
     let call = ask(&one, "question");
     let _kept = next_request(&mut two).await;
     let since = Instant::now();
@@ -186,8 +175,7 @@ async fn a_peer_that_is_taken_out_ends_waiting_calls() {
 
 #[tokio::test(start_paused = true)]
 async fn only_an_unused_connection_is_closed() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (net, one, mut two) = pair_in_memory().await;
     let mut new_connections = async |pause, handling| {
         let before = net.attempts();
         sleep(pause).await;

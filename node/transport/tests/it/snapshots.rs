@@ -12,9 +12,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::memory::Memory;
-use crate::node::{Node, heartbeat, id, local, pair};
+use crate::node::{Node, heartbeat, id, local, pair_in_memory};
 
-const ADDRESSES: [&str; 2] = ["one:1", "two:2"];
 const CHUNK: usize = 40_000;
 
 fn message() -> Message {
@@ -61,8 +60,7 @@ async fn accept(node: &mut Node<Memory>) -> mpsc::Receiver<SnapshotPart> {
 
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_arrives_whole_while_heartbeats_go_on() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (_net, one, mut two) = pair_in_memory().await;
     one.connected(2).await;
     let sending = send(&one, chunks(300));
     let mut parts = accept(&mut two).await;
@@ -89,8 +87,7 @@ async fn a_snapshot_arrives_whole_while_heartbeats_go_on() {
 
 #[tokio::test(start_paused = true)]
 async fn chunks_may_come_from_a_thread() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (_net, one, mut two) = pair_in_memory().await;
     for ends_well in [true, false] {
         let (source, receiver) = mpsc::channel(2);
         let feeder = tokio::spawn(async move {
@@ -126,8 +123,7 @@ async fn chunks_may_come_from_a_thread() {
 
 #[tokio::test(start_paused = true)]
 async fn a_receiver_may_refuse_at_any_time() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (_net, one, mut two) = pair_in_memory().await;
     // At the beginning.
     let sending = send(&one, chunks(3));
     let sink = two
@@ -175,8 +171,7 @@ async fn count_incomplete_chunks(mut parts: mpsc::Receiver<SnapshotPart>) -> usi
 
 #[tokio::test(start_paused = true)]
 async fn a_source_that_fails_fails_the_snapshot_on_both_sides() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (_net, one, mut two) = pair_in_memory().await;
     let mut number = 0;
     let sending = send(&one, move || {
         number += 1;
@@ -194,8 +189,7 @@ async fn a_source_that_fails_fails_the_snapshot_on_both_sides() {
 
 #[tokio::test(start_paused = true)]
 async fn a_broken_connection_fails_the_snapshot_on_both_sides() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (net, one, mut two) = pair_in_memory().await;
     let sending = send(&one, chunks(1000));
     let mut parts = accept(&mut two).await;
     parts.recv().await.unwrap();
@@ -218,8 +212,7 @@ async fn a_broken_connection_fails_the_snapshot_on_both_sides() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stall_fails_the_snapshot_on_both_sides() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (net, one, mut two) = pair_in_memory().await;
     let idle = local(1).timing.snapshot_idle;
     // The network stops.
     let sending = send(&one, chunks(1000));
@@ -252,8 +245,7 @@ async fn a_stall_fails_the_snapshot_on_both_sides() {
 
 #[tokio::test(start_paused = true)]
 async fn giving_up_and_stopping_end_a_snapshot() {
-    let net = Memory::default();
-    let (one, mut two) = pair(&net, ADDRESSES).await;
+    let (_net, one, mut two) = pair_in_memory().await;
     let sending = send(&one, chunks(1000));
     let mut parts = accept(&mut two).await;
     parts.recv().await.unwrap();
