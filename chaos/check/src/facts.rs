@@ -1,8 +1,7 @@
 //! Inspects a module without calling it: manifest, imports and size.
 
-use std::fmt;
-
 use pgraft_judge::Rank;
+pub use pgraft_judge::grouped;
 
 use crate::candidate::Candidate;
 use crate::verdicts::Part;
@@ -84,17 +83,4 @@ pub fn invariant(candidate: &Candidate) -> &'static str {
 
 fn yes_or_no(is: bool) -> String {
     if is { "yes" } else { "no" }.to_owned()
-}
-
-/// Formats an integer with commas between thousands.
-pub fn grouped(number: impl fmt::Display) -> String {
-    let digits = number.to_string();
-    let mut out = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
 }

@@ -143,8 +143,8 @@ pub fn judge(history: &History, options: &Options) -> Result<Judgement, PrepareE
     Ok(Judgement { run, counts: Counts::of(&prepared), lasted_us, verdicts, overall })
 }
 
-/// Formats a number with commas between thousands.
-fn with_commas(number: u64) -> String {
+/// Formats an integer with commas between thousands: `12,345`.
+pub fn grouped(number: impl fmt::Display) -> String {
     let digits = number.to_string();
     let mut out = String::new();
     for (at, digit) in digits.chars().enumerate() {
@@ -182,8 +182,8 @@ impl fmt::Display for Judgement {
         let Run { scenario, seed, commit, .. } = &self.run;
         writeln!(f, "scenario {scenario}  seed {seed}  commit {commit}")?;
         let Counts { ok, failed, unknown } = self.counts;
-        let all = with_commas(ok + failed + unknown);
-        let [ok, failed, unknown] = [ok, failed, unknown].map(with_commas);
+        let all = grouped(ok + failed + unknown);
+        let [ok, failed, unknown] = [ok, failed, unknown].map(grouped);
         writeln!(f, "  history {all} operations: {ok} ok, {failed} failed, {unknown} unknown")?;
         write_verdicts(f, &self.verdicts)?;
         let seconds = self.lasted_us as f64 / 1e6;

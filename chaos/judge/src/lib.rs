@@ -27,7 +27,7 @@ pub mod verdict;
 
 pub use checkers::linearizability::MachineChecker;
 pub use history::History;
-pub use judge::{Judgement, Options, judge};
+pub use judge::{Judgement, Options, grouped, judge};
 pub use verdict::{Rank, Verdict};
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+pub(crate) use pgraft_judge::grouped;
+
 /// Escapes text for an element or a quoted attribute. Control characters are replaced by a visible
 /// character, so that they cannot hide or change text.
 pub(crate) fn escaped(text: &str) -> String {
@@ -60,19 +62,6 @@ pub(crate) fn span(us: u64) -> String {
         1_000..1_000_000 => format!("{}.{} ms", us / 1_000, us % 1_000 / 100),
         _ => format!("{}.{:02} s", us / 1_000_000, us % 1_000_000 / 10_000),
     }
-}
-
-/// Formats a number with commas between thousands: `12,345`.
-pub(crate) fn grouped(number: u64) -> String {
-    let digits = number.to_string();
-    let mut out = String::new();
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
 }
 
 #[cfg(test)]

@@ -40,8 +40,7 @@ fn a_good_history_passes() {
 
 #[test]
 fn canary_linearizability_answer_at_an_index() {
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "put x 1");
+    let mut builder = HistoryBuilder::after(&["put x 1"]);
     let (slow, read) = (builder.invoke(1, "put x 2"), builder.invoke(2, "get x"));
     // The read and the put are concurrent, so another order would be correct. But the read names an
     // index at which the put had been applied.
@@ -53,9 +52,7 @@ fn canary_linearizability_answer_at_an_index() {
 
 #[test]
 fn canary_linearizability_real_time() {
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "put x 1");
-    builder.done(1, "put x 2");
+    let mut builder = HistoryBuilder::after(&["put x 1", "put x 2"]);
     let read = builder.invoke(2, "get x");
     builder.wrong_result(read, Some("1"), 1);
     assert_fails(builder, "linearizability", "not linearizable");
@@ -63,9 +60,7 @@ fn canary_linearizability_real_time() {
 
 #[test]
 fn canary_stale_reads_must_have_been_true_once() {
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "put x 1");
-    builder.done(1, "put x 2");
+    let mut builder = HistoryBuilder::after(&["put x 1", "put x 2"]);
     let read = builder.invoke(2, "peek x");
     builder.wrong_result(read, Some("2"), 1);
     assert_fails(builder, "linearizability", "at index 1");
@@ -138,8 +133,7 @@ fn a_repeated_command_is_fine() {
 
 #[test]
 fn canary_durability_not_in_the_log() {
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "put x 1");
+    let mut builder = HistoryBuilder::after(&["put x 1"]);
     let op = builder.invoke(1, "put x 2");
     builder.result(op, 1, accepted("done"), Vec::new());
     assert_fails(builder, "durability", "lacks it");
@@ -162,8 +156,7 @@ fn a_command_that_check_refused_is_not_missing() {
 
 #[test]
 fn canary_a_command_that_check_accepts_was_refused() {
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "add x 1");
+    let mut builder = HistoryBuilder::after(&["add x 1"]);
     let op = builder.invoke(2, "add y 1");
     let reply = Reply::Rejected { code: 100, message: "y exists".to_owned() };
     builder.result(op, 1, reply, Vec::new());
@@ -172,8 +165,7 @@ fn canary_a_command_that_check_accepts_was_refused() {
 
 #[test]
 fn canary_durability_another_outcome() {
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "put x 1");
+    let mut builder = HistoryBuilder::after(&["put x 1"]);
     let op = builder.invoke(1, "cas x 1 2");
     let index = builder.commit(&[op]);
     builder.result(op, index, accepted("kept"), Vec::new());
@@ -200,8 +192,7 @@ fn canary_divergence_of_digests() {
 
 #[test]
 fn canary_divergence_of_entries() {
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "put x 1");
+    let mut builder = HistoryBuilder::after(&["put x 1"]);
     let op = builder.invoke(2, "put x 2");
     builder.index = 0;
     builder.commit(&[op]);
@@ -313,9 +304,7 @@ fn canary_log_time() {
 
 #[test]
 fn canary_reads_go_back() {
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "put x 1");
-    builder.done(1, "put x 2");
+    let mut builder = HistoryBuilder::after(&["put x 1", "put x 2"]);
     builder.done(2, "peek x");
     let read = builder.invoke(2, "peek x");
     builder.wrong_result(read, Some("1"), 1);
@@ -324,9 +313,7 @@ fn canary_reads_go_back() {
 
 #[test]
 fn a_node_that_was_down_may_go_back() {
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "put x 1");
-    builder.done(1, "put x 2");
+    let mut builder = HistoryBuilder::after(&["put x 1", "put x 2"]);
     builder.done(2, "peek x");
     builder.event(EventKind::Role(Role { node: 1, term: 1, role: "down".to_owned() }));
     let read = builder.invoke(2, "peek x");
@@ -336,9 +323,7 @@ fn a_node_that_was_down_may_go_back() {
 
 #[test]
 fn canary_a_linearizable_read_behind_an_older_one() {
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "put x 1");
-    builder.done(1, "put y 2");
+    let mut builder = HistoryBuilder::after(&["put x 1", "put y 2"]);
     let read = builder.invoke(2, "get x");
     // The value is right, but its index is older than an index that another client had already
     // received.
@@ -348,10 +333,7 @@ fn canary_a_linearizable_read_behind_an_older_one() {
 
 /// A watcher that receives these events. The log contains three events.
 fn watched(received: &[(u64, &str)]) -> HistoryBuilder {
-    let mut builder = HistoryBuilder::new();
-    for words in ["put a 1", "put b 2", "put a 3"] {
-        builder.done(1, words);
-    }
+    let mut builder = HistoryBuilder::after(&["put a 1", "put b 2", "put a 3"]);
     let (machine, prefix) = (MACHINE.to_owned(), Vec::new());
     builder.event(EventKind::Watch(Watch { client: 9, node: 2, machine, prefix, after: Some(0) }));
     for (index, words) in received {
@@ -431,8 +413,7 @@ fn lost_outcomes_prove_nothing() {
 #[test]
 fn canary_revisions_are_unique_and_grow() {
     for revision in [0, 1] {
-        let mut builder = HistoryBuilder::new();
-        builder.done(1, "put x 1");
+        let mut builder = HistoryBuilder::after(&["put x 1"]);
         let op = builder.invoke(1, "put x 2");
         let index = builder.commit(&[op]);
         builder.result(op, index, accepted("done"), vec![Fact::Revision { revision }]);
@@ -443,8 +424,7 @@ fn canary_revisions_are_unique_and_grow() {
 /// A client puts 1, then 2. `how` decides the result of the second put. Then a client reads
 /// `value`.
 fn read_after(how: impl Fn(&mut HistoryBuilder, u64), value: Option<&str>) -> HistoryBuilder {
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "put x 1");
+    let mut builder = HistoryBuilder::after(&["put x 1"]);
     let op = builder.invoke(1, "put x 2");
     how(&mut builder, op);
     let read = builder.invoke(2, "get x");
@@ -470,8 +450,7 @@ fn canary_revisions_see_wrong_reads_without_a_specification() {
 
 #[test]
 fn canary_a_read_with_the_revision_of_another_put() {
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "put x 1");
+    let mut builder = HistoryBuilder::after(&["put x 1"]);
     let read = builder.invoke(1, "get x");
     let (key, value) = ("x".to_owned(), Some("1".to_owned()));
     builder.result(read, 1, accepted("1"), vec![Fact::Got { key, value, revision: 7 }]);
@@ -511,8 +490,7 @@ fn the_printed_judgement_has_counts_and_a_verdict() {
         "{judgement}"
     );
     assert!(judgement.ends_with("PASSED (0.0 s)"), "{judgement}");
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "put x 1");
+    let mut builder = HistoryBuilder::after(&["put x 1"]);
     let read = builder.invoke(1, "get x");
     builder.wrong_result(read, Some("2"), 1);
     let judgement = run_checkers(&builder.end()).to_string();

@@ -48,6 +48,15 @@ impl HistoryBuilder {
         builder
     }
 
+    /// A history in which client 1 has completed these calls.
+    pub(super) fn after(calls: &[&str]) -> HistoryBuilder {
+        let mut builder = HistoryBuilder::new();
+        for words in calls {
+            builder.done(1, words);
+        }
+        builder
+    }
+
     /// Appends an event.
     pub(super) fn event(&mut self, kind: EventKind) {
         self.events.push(HistoryEvent { at_us: self.at_us, kind });
@@ -230,8 +239,7 @@ pub(super) fn run_checkers(history: &History) -> Judgement {
 
 /// A history without any defect.
 pub(super) fn good() -> HistoryBuilder {
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "put x 1");
+    let mut builder = HistoryBuilder::after(&["put x 1"]);
     let (one, two) = (builder.invoke(1, "put x 2"), builder.invoke(2, "get x"));
     builder.ok(two);
     builder.commit(&[one]);

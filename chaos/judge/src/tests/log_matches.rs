@@ -8,8 +8,7 @@ use crate::verdict::Rank;
 
 /// A put without a reply, followed by a read. `committed`: whether the log contains the put.
 fn lost(committed: bool) -> (HistoryBuilder, u64) {
-    let mut builder = HistoryBuilder::new();
-    builder.done(1, "put x 1");
+    let mut builder = HistoryBuilder::after(&["put x 1"]);
     let op = builder.invoke(1, "put x 2");
     builder.unknown(op);
     if committed {
