@@ -1,5 +1,7 @@
 """Runs SQL and writes rows with nothing but libpq, because scripts/demo --docker must work without Rust."""
 
+from __future__ import annotations  # The demo also runs with Python 3.9.
+
 import contextlib
 import ctypes
 import itertools
