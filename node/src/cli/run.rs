@@ -3,9 +3,6 @@
 //! its replication go on while the node is started again.
 
 mod check;
-mod health;
-mod http;
-mod patroni;
 mod settings;
 
 use std::net::TcpListener;
@@ -42,7 +39,8 @@ pub(super) fn run(connection: &Connection, arguments: &Arguments) -> Result<(), 
     drop(bind("listen_address", &listen)?);
     if let Some(address) = http_address {
         let failed = |error| Error::Other(format!("serve {address}: {error}"));
-        http::serve(bind("http_address", &address)?, options.data_dir.clone()).map_err(failed)?;
+        pgraft_run_http::serve(bind("http_address", &address)?, options.data_dir.clone())
+            .map_err(failed)?;
     }
     let mut node = RestartingNode { settings, state: State::Off, pause: PAUSE_MIN };
     while serve_generation(arguments, options.clone(), &mut node, &events)? {

@@ -10,6 +10,7 @@
 //! | module | type | content |
 //! |---|---|---|
 //! | `preparation` | | the checks before anything is changed |
+//! | `rolling` | | the decisions of `pgraft failover restart` |
 //! | `control` | | the status, and the requests of operators and of the other servers |
 //! | `jobs` | `Jobs` | starts, promotes, stops, rewinds and copies PostgreSQL |
 //! | `eras` | `Workshop` | makes the database of a restore or a major upgrade |
@@ -49,6 +50,7 @@ mod notes;
 mod options;
 mod postgres;
 mod preparation;
+pub mod rolling;
 mod scope;
 mod shelves;
 mod sql;
@@ -68,9 +70,7 @@ use tokio::task::{LocalSet, spawn_local};
 pub use generation::NodeStart;
 use hooks::{announcement, pool};
 use jobs::Jobs;
-pub use link::status::seen;
 pub use options::Options;
-pub use pgraft_supervisor::restart;
 use steps::PREPARATION;
 
 /// A running driver.

@@ -92,7 +92,7 @@ impl Login {
         let trusted = Some(&*trusted).filter(|_| self.insecure_skip_tls_verify != Some(true));
         let tls = EtcdClient::new(trusted, self.cert.as_deref().zip(self.key.as_deref()));
         let tls = tls.map_err(|error| error.to_string())?;
-        let dial = tower::service_fn(move |uri: hyper::Uri| {
+        let dial = tower::service_fn(move |uri: axum::http::Uri| {
             let tls = tls.clone();
             async move {
                 let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);

@@ -102,7 +102,7 @@ pub(crate) fn overview(server: &Links, mut servers: Vec<Status>) -> Overview {
 }
 
 /// The servers, as the rules for restarts see them.
-pub fn seen(overview: &Overview) -> Vec<Seen> {
+pub(crate) fn seen(overview: &Overview) -> Vec<Seen> {
     let seen = |it: &Status| Seen {
         id: it.id,
         is_primary: it.role == Role::Primary,

@@ -1,7 +1,7 @@
 //! The health checks for load balancers. They have the paths and parameters of Patroni's, so that
 //! the configuration of a load balancer can stay.
 
-use pgraft_node::settings::units;
+use pgraft_core::settings::units;
 use pgraft_run_types::control::{Role, Server};
 
 /// The lag that `/readiness` allows by default, as in Patroni.

@@ -1,5 +1,12 @@
-//! Serves `--http-address` on a thread of its own. Each answer comes from the control socket, so
-//! no health check needs the node.
+//! Serves `--http-address` of `pgraft run`: the health checks in `health`, Patroni's other paths in
+//! `patroni`, and the metrics.
+//!
+//! It has a thread of its own. Each answer comes from the control socket, so no health check needs
+//! the node.
+#![warn(missing_docs)]
+
+mod health;
+mod patroni;
 
 use std::convert::Infallible;
 use std::io;
@@ -20,8 +27,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::health::Check;
-use super::patroni;
+use health::Check;
 
 const UNAVAILABLE: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
 const SILENT: &str = "pgraft run is starting, or does not answer";
@@ -37,7 +43,10 @@ const REQUEST_BYTES_MAX: usize = 16 << 10;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Answers until the program ends. `data_dir` is the data directory of the node.
-pub(super) fn serve(listener: std::net::TcpListener, data_dir: PathBuf) -> io::Result<()> {
+///
+/// # Errors
+/// If the thread or its runtime cannot be started.
+pub fn serve(listener: std::net::TcpListener, data_dir: PathBuf) -> io::Result<()> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.max_blocking_threads(THREADS_MAX).enable_all().build()?;
     listener.set_nonblocking(true)?;

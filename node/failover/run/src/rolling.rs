@@ -1,0 +1,217 @@
+//! The decisions of `pgraft failover restart`: when to wait, when to restart the next server, and
+//! when to stop. [`Round`] has the order. The caller does all I/O, and reads the clock.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use pgraft_run_types::control::{Overview, Request, Role, Server};
+use pgraft_supervisor::restart::{Round, Step};
+
+use crate::link::status::seen;
+
+/// How long to wait for a server that does not answer, and for a copy.
+const SILENCE_TIME: Duration = Duration::from_secs(5);
+/// How long to wait for a server that answers: before the first restart, and after each one.
+const FIRST_TIME: Duration = Duration::from_secs(30);
+const RETURN_TIME: Duration = Duration::from_mins(15);
+
+/// What the caller does before it asks again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Nothing.
+    Ask,
+    /// It pauses, and shows the text, if any.
+    Wait(Option<String>),
+    /// It shows the text, carries the request out, and sets its clock to zero.
+    Restart(Request, String),
+    /// It shows this result, and ends.
+    Finish(String),
+}
+
+/// One run of the command.
+#[derive(Debug, Default)]
+pub struct RollingRestart {
+    only_pending: bool,
+    /// `None` until all servers have worked.
+    round: Option<Round>,
+    /// The ids and the names.
+    restarted: Vec<(u64, String)>,
+    wait: Wait,
+}
+
+/// The time from one restart until all servers work.
+#[derive(Debug, Default)]
+struct Wait {
+    asks_pending: bool,
+    /// The last answer of each server. A busy one can miss a question.
+    heard: BTreeMap<u64, Duration>,
+    /// The server that was last reported as late.
+    told: Option<u64>,
+}
+
+impl RollingRestart {
+    /// With `only_pending`, a server restarts only if this changes or repairs its settings.
+    pub fn new(only_pending: bool) -> RollingRestart {
+        RollingRestart { only_pending, ..RollingRestart::default() }
+    }
+
+    /// The request whose answer [`advance`](Self::advance) needs.
+    pub fn question(&self) -> Request {
+        if self.wait.asks_pending { Request::Pending } else { Request::Servers }
+    }
+
+    /// The names of the servers, in the order of their restarts.
+    pub fn restarted(&self) -> Vec<&str> {
+        self.restarted.iter().map(|(_, name)| name.as_str()).collect()
+    }
+
+    /// `now` is the time since the beginning, or since the last restart.
+    ///
+    /// # Errors
+    /// The reason why no further server may restart.
+    pub fn advance(&mut self, overview: &Overview, now: Duration) -> Result<Action, String> {
+        let limit = if self.round.is_none() { FIRST_TIME } else { RETURN_TIME };
+        if let Some(action) = self.wait.advance(overview, now, limit)? {
+            return Ok(action);
+        }
+        let find = |id| overview.servers.iter().find(|it| it.id == id);
+        let last = self.restarted.last().and_then(|(id, _)| find(*id));
+        if let Some(Server { name, settings_failed: true, .. }) = last {
+            return Err(format!("{name} has older settings; see `pgraft config show --diff`"));
+        }
+        let due = overview.servers.iter().filter(|it| !self.only_pending || it.settings_failed);
+        let round = self.round.get_or_insert_with(|| Round::new(due.map(|it| it.id).collect()));
+        let next = round.next(&seen(overview)).and_then(|(id, step)| Some((find(id)?, step)));
+        let Some((server, step)) = next else { return Ok(Action::Finish(result(overview))) };
+        let (name, pending) = (&server.name, server.postgres.pending_restart.join(", "));
+        let (request, how) = match step {
+            Step::Restart => (Request::Restart(name.clone()), ""),
+            Step::Switch => (Request::Switch { to: None, wait: true }, " with a switchover"),
+            Step::GiveUp => {
+                return Err(format!("a restart of {name} has not changed {pending}; see its log"));
+            }
+        };
+        self.restarted.push((server.id, name.clone()));
+        self.wait = Wait::default();
+        let why = if pending.is_empty() { pending } else { format!(", for {pending}") };
+        let text = format!("restarting the {} {name}{how}{why}", server.role.name());
+        Ok(Action::Restart(request, text))
+    }
+}
+
+impl Wait {
+    /// `None` if all servers work, and have said what is pending.
+    fn advance(
+        &mut self,
+        overview: &Overview,
+        now: Duration,
+        limit: Duration,
+    ) -> Result<Option<Action>, String> {
+        let answering = overview.servers.iter().filter(|it| it.role != Role::Unknown);
+        self.heard.extend(answering.map(|it| (it.id, now)));
+        let (has_asked, is_late) = (self.asks_pending, now > SILENCE_TIME);
+        let absent = overview.servers.iter().zip(seen(overview)).find(|(it, seen)| {
+            // Readers should find one standby. But one that cannot keep up must not stop the round.
+            let is_closed = it.fresh == Some(false) && !is_late;
+            let is_given_up = it.copy && (it.role == Role::Unknown || is_late);
+            (!seen.works || is_closed || (has_asked && it.postgres.version == 0)) && !is_given_up
+        });
+        self.asks_pending = absent.is_none();
+        let Some((Server { id, name, role, note, .. }, _)) = absent else {
+            return Ok((!has_asked).then_some(Action::Ask));
+        };
+        let state = if note.is_empty() { role.name() } else { note };
+        if now > limit || now > self.heard.get(id).copied().unwrap_or_default() + SILENCE_TIME {
+            return Err(format!("{name} does not work ({state}); repair or remove it first"));
+        }
+        let is_news = is_late && self.told.replace(*id) != Some(*id);
+        Ok(Some(Action::Wait(is_news.then(|| format!("waiting for {name} ({state})")))))
+    }
+}
+
+fn result(overview: &Overview) -> String {
+    let absent = overview.servers.iter().filter(|it| it.copy && !it.works());
+    match Vec::from_iter(absent.map(|it| it.name.as_str())).join(", ").as_str() {
+        "" => "all servers work, and no restart is pending".to_owned(),
+        names => format!(
+            "these copies do not work, and may still need a restart: {names}\nall other servers \
+             work, and no restart is pending there"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The primary a and the standbys b and c work, until `change` is applied to c.
+    fn servers(change: fn(&mut Server)) -> Overview {
+        let all = [(1, "a", Role::Primary), (2, "b", Role::Standby), (3, "c", Role::Standby)];
+        let mut servers = all.map(|(id, name, role)| {
+            let mut it = Server { id, name: name.to_owned(), role, ..Server::default() };
+            (it.voter, it.open, it.fit, it.postgres.version) = (true, true, true, 170_000);
+            it
+        });
+        change(&mut servers[2]);
+        Overview { servers: servers.into(), ..Overview::default() }
+    }
+
+    /// The text of the first action that is not a question.
+    fn at(rolling: &mut RollingRestart, seconds: u64, change: fn(&mut Server)) -> String {
+        let question = rolling.question();
+        match rolling.advance(&servers(change), Duration::from_secs(seconds)) {
+            Ok(Action::Ask) => at(rolling, seconds, change),
+            Ok(Action::Wait(text)) => text.unwrap_or_default(),
+            Ok(Action::Restart(_, text) | Action::Finish(text)) => {
+                assert_eq!(question, Request::Pending);
+                text
+            }
+            Err(why) => format!("stop: {why}"),
+        }
+    }
+
+    #[test]
+    fn each_server_restarts_when_the_last_one_works_again() {
+        let rolling = &mut RollingRestart::new(false);
+        assert_eq!(at(rolling, 0, |_| {}), "restarting the standby b");
+        assert_eq!(at(rolling, 0, |_| {}), "restarting the standby c");
+        assert_eq!(at(rolling, 1, |c| c.postgres.version = 0), "");
+        let late = [6, 900].map(|seconds| at(rolling, seconds, |c| c.fit = false));
+        assert_eq!(late, ["waiting for c (standby)", ""]);
+        assert_eq!(at(rolling, 900, |_| {}), "restarting the primary a with a switchover");
+        assert_eq!(at(rolling, 0, |_| {}), "all servers work, and no restart is pending");
+        assert_eq!(rolling.restarted(), ["b", "c", "a"]);
+    }
+
+    #[test]
+    fn a_voter_that_stays_silent_or_closed_stops_the_round() {
+        let rolling = &mut RollingRestart::new(false);
+        assert_eq!(at(rolling, 4, |c| c.open = false), "");
+        assert!(at(rolling, 9, |c| c.role = Role::Unknown).starts_with("waiting for c"));
+        assert!(at(rolling, 10, |c| c.role = Role::Unknown).starts_with("stop: c does not work"));
+        assert!(at(rolling, 31, |c| c.open = false).starts_with("stop: c does not work"));
+    }
+
+    #[test]
+    fn a_copy_and_a_stale_standby_get_only_a_short_time() {
+        let first = |seconds, change| at(&mut RollingRestart::new(true), seconds, change);
+        let closed: fn(&mut Server) = |c| (c.copy, c.open) = (true, false);
+        assert_eq!([first(4, closed), first(4, |c| c.fresh = Some(false))], ["", ""]);
+        assert!(first(6, closed).contains("may still need a restart: c\n"));
+        assert!(first(6, |c| c.fresh = Some(false)).starts_with("all servers work"));
+        let silent = first(0, |c| (c.copy, c.open, c.role) = (true, false, Role::Unknown));
+        assert_eq!(silent, first(6, closed));
+    }
+
+    #[test]
+    fn a_restart_without_its_effect_stops_the_round() {
+        let twice = |change: fn(&mut Server)| {
+            let rolling = &mut RollingRestart::new(true);
+            [(); 2].map(|()| at(rolling, 0, change)).join("; ")
+        };
+        let failed = twice(|c| c.settings_failed = true);
+        assert!(failed.starts_with("restarting the standby c; stop: c has older"), "{failed}");
+        let pending = twice(|c| c.postgres.pending_restart = vec!["port".to_owned()]);
+        assert!(pending.contains("c, for port; stop: a restart of c has not changed port"));
+    }
+}
