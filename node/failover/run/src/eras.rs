@@ -30,7 +30,7 @@ use crate::gate::Gateway;
 use crate::hub::builds_on;
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
-use crate::postgres::children::{self, WRITER, run_tool};
+use crate::postgres::children::{self, WRITER, run_server};
 use crate::postgres::family;
 use crate::scope::{self, Scope, aside};
 use crate::trouble::{Result, passing};
@@ -136,9 +136,10 @@ impl Workshop {
         let lock = shelf.join("postmaster.pid");
         aside(move || files::remove(&lock)).await?;
         command.args(["--log_line_prefix=[beside] ", "--dynamic_shared_memory_type=mmap", "-D"]);
-        let mut runs = Box::pin(run_tool("postgres", self.as_side(command.arg(shelf))));
+        let is_ready = || family::is_ready(shelf);
+        let mut runs = Box::pin(run_server("postgres", self.as_side(command.arg(shelf)), is_ready));
         let work = async {
-            while !family::is_ready(shelf) {
+            while !is_ready() {
                 sleep(POLL).await;
             }
             work.await
@@ -183,11 +184,16 @@ pub(crate) async fn serve(server: &'static Workshop) {
         let is_same = |now: &Operation| {
             now.era == it.era && now.stage.max(Stage::Due) == it.stage.max(Stage::Due)
         };
+        let name = match it.kind {
+            Kind::Restore { .. } => "the restore",
+            Kind::Upgrade { .. } => "the upgrade",
+            Kind::Undo(_) => "the undo",
+        };
         let scope = Scope::default();
         tokio::select! {
             biased;
             () = server.when(|keeper| !keeper.side_work().is_some_and(is_same)) => {}
-            () = scope.run("the work on the next database", Box::pin(work(server, &it))) => {}
+            () = scope.run(name, Box::pin(work(server, &it))) => {}
         }
         scope.ended().await;
         server.doing.take();

@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 /// Restores, and reads the marks with the command that is printed. Returns that command.
 pub(super) fn shows(cluster: &mut Cluster<'_>, to: &str, marks: &str) -> Result<String, String> {
     let said = says(cluster, &format!("restore --to {to}"), &["run: psql"])?;
-    let psql = said.rsplit("run: ").next().and_then(|it| it.split([';', '\n']).next());
+    let psql = said.rsplit("run: ").next().and_then(|it| it.lines().next());
     let psql = psql.unwrap_or_default().to_owned();
     let found = cluster.shell(operator(cluster), &format!("{psql} -Atc \"{MARKS}\""))?;
     require(found.trim() == marks, &format!("the restore has {found}, not {marks}")).map(|()| psql)

@@ -69,12 +69,13 @@ fn as_ordinary(server: &Jobs) -> Status {
         Role::Abandoned => serves_alone(server),
         _ => server.fence.is_open() && !is_stuck && is_ready(&server.options.pgdata),
     };
-    let mut parts =
-        vec![condition(server, &keeper, is_stuck, open), server.progress(), server.doing()];
+    let mut parts = vec![condition(server, &keeper, is_stuck, open), server.progress()];
     parts.extend(keeper.failures().map(str::to_owned).chain(steps::slow()));
     let defects = server.defects();
     parts.extend(defects.iter().take(NAMED_MAX).map(|it| it.text.clone()));
     parts.extend(server.holders().into_iter().take(NAMED_MAX));
+    // It can end with a command for the shell, so nothing may follow it.
+    parts.push(server.doing());
     parts.retain(|part| !part.is_empty());
     let (failures, last_failure) = keeper.last_failure();
     let flushed = Some(keeper.flushed()).filter(|it| *it != Position::default());

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::family;
 use crate::scope::{self, Part};
@@ -22,6 +22,7 @@ pub(crate) const WRITER: &str = "PGRAFT_WRITES_FOR";
 const QUICK_LIMIT: Duration = Duration::from_secs(60);
 /// How long a child that has outlived its program can keep the pipe open.
 const PIPE_POLL: Duration = Duration::from_millis(200);
+const READY_POLL: Duration = Duration::from_millis(200);
 
 /// A process group that is killed when this is dropped.
 struct Group {
@@ -140,9 +141,38 @@ pub(crate) async fn run_tool(name: &str, command: &mut Command) -> Result<()> {
 pub(crate) async fn run_reading(
     name: &str,
     command: &mut Command,
-    mut each: impl FnMut(&str),
+    each: impl FnMut(&str),
 ) -> Result<()> {
     let _step = Step::begin(&format!("run {name}"), false).await?;
+    run_to_end(name, command, each).await
+}
+
+/// Like [`run_tool`], for a server. Its start and its shutdown are steps, and the time between them
+/// is none.
+pub(crate) async fn run_server(
+    name: &str,
+    command: &mut Command,
+    is_ready: impl Fn() -> bool,
+) -> Result<()> {
+    let start = Step::begin(&format!("run {name}"), false).await?;
+    let steps = async {
+        while !is_ready() {
+            sleep(READY_POLL).await;
+        }
+        drop(start);
+        while is_ready() {
+            sleep(READY_POLL).await;
+        }
+        let _stop = Step::begin(&format!("stop {name}"), false).await?;
+        std::future::pending::<Result<()>>().await
+    };
+    tokio::select! {
+        ended = run_to_end(name, command, |_| {}) => ended,
+        failed = steps => failed,
+    }
+}
+
+async fn run_to_end(name: &str, command: &mut Command, mut each: impl FnMut(&str)) -> Result<()> {
     let mut child = spawn(command.stdout(std::io::stderr()), libc::SIGKILL)?;
     let mut group = Group::of(&child, command);
     let mut lines = child.stderr.take().map(|pipe| BufReader::new(pipe).split(b'\n'));
@@ -182,6 +212,29 @@ mod tests {
     use crate::scope::Scope;
 
     #[tokio::test]
+    async fn a_server_is_a_slow_step_only_while_it_is_not_ready() {
+        async fn until_named(step: Option<&str>) {
+            let named = || crate::steps::slow().find(|it| it.starts_with("the show "));
+            while named().as_deref().and_then(|it| it.split('`').nth(1)) != step {
+                sleep(READY_POLL).await;
+            }
+        }
+        let (is_ready, mut command) = (std::cell::Cell::new(false), Command::new("sleep"));
+        let runs = scope::named("the show", run_server("it", command.arg("60"), || is_ready.get()));
+        let observe = async {
+            for (ready, step) in [(false, Some("run it")), (true, None), (false, Some("stop it"))] {
+                is_ready.set(ready);
+                until_named(step).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            ended = runs => panic!("the status was wrong until the server ended: {ended:?}"),
+            () = observe => {}
+        }
+    }
+
+    #[tokio::test]
     async fn no_child_of_a_writer_outlives_its_work() {
         for end in ["echo 'ERROR: first' >&2; echo 'error: second' >&2; exit 3", "sleep 600"] {
             let (folder, scope) = (tempfile::tempdir().unwrap(), Scope::default());
@@ -192,7 +245,7 @@ mod tests {
             let file = folder.path().join("pid");
             let has_begun = async {
                 while !file.exists() {
-                    tokio::time::sleep(Duration::from_millis(10)).await;
+                    sleep(Duration::from_millis(10)).await;
                 }
             };
             tokio::select! {

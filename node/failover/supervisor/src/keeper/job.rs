@@ -162,7 +162,7 @@ impl Job {
             Job::Convert(_) => "the work on the stopped database",
             Job::Refound { .. } | Job::Consult => "the change of the database",
             Job::Pack(_) | Job::Shelve => "the move of the former database",
-            Job::Unshelve => "the move of the next database",
+            Job::Unshelve => "the move of a database into pgdata",
         }
     }
 
