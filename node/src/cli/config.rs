@@ -24,6 +24,7 @@ pub(super) enum Command {
         /// Print only the value of this setting, or the rules in `pg_hba` or `pg_ident`.
         name: Option<String>,
         /// Show what differs between the servers, whatever its source, and pending restarts.
+        /// With a name, show each server's value, also if all agree.
         #[arg(long)]
         diff: bool,
     },
@@ -80,11 +81,7 @@ fn pair(text: &str) -> Result<(String, String), String> {
 pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error> {
     match command {
         Command::Show { name, diff: false } => return show(connection, name),
-        Command::Show { name, diff: true } => {
-            let mut all: Vec<Difference> = data(connection, &Config(Request::Differences))?;
-            all.retain(|it| name.as_ref().is_none_or(|name| it.name.eq_ignore_ascii_case(name)));
-            connection.print(&json!(all), &text::differences(&all));
-        }
+        Command::Show { name, diff: true } => return compare(connection, name),
         Command::History => {
             let all: Vec<Entry> = data(connection, &Config(Request::History))?;
             connection.print(&json!(all), &text::history(&all));
@@ -169,6 +166,20 @@ fn show(connection: &Connection, name: Option<String>) -> Result<(), Error> {
             )));
         }
     }
+    Ok(())
+}
+
+/// The JSON lists only differences, so that scripts can test for an empty list.
+fn compare(connection: &Connection, name: Option<String>) -> Result<(), Error> {
+    let mut all: Vec<Difference> = data(connection, &Config(Request::Differences))?;
+    all.retain(|it| name.as_ref().is_none_or(|name| it.name.eq_ignore_ascii_case(name)));
+    // An older `pgraft run` refuses this request.
+    let agreed = name.filter(|_| all.is_empty() && !connection.json).and_then(|name| {
+        let rows: Vec<Difference> =
+            data(connection, &Config(Request::Values(name.clone()))).ok()?;
+        Some(text::agreed(&name, &rows))
+    });
+    connection.print(&json!(all), &agreed.unwrap_or_else(|| text::differences(&all)));
     Ok(())
 }
 

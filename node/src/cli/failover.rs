@@ -282,6 +282,11 @@ fn ask(socket: &Path, request: &Request, time: Duration) -> Result<Response, Str
              command on one of the servers, with the pgraft.sock in its data_dir",
             socket.display()
         ),
+        ErrorKind::NotFound if data_dir.as_os_str().is_empty() => format!(
+            "the current folder has no {}; set PGRAFT_SOCKET or --socket to the pgraft.sock in \
+             the data_dir of `pgraft run`",
+            socket.display()
+        ),
         ErrorKind::NotFound | ErrorKind::ConnectionRefused => format!(
             "no `pgraft run` listens at {path}; start it, or set --socket to the pgraft.sock in \
              its data_dir"

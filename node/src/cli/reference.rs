@@ -10,7 +10,8 @@ const INTRODUCTION: &str = "# The program pgraft
 
 This page lists all commands of the program `pgraft`, with their arguments and flags.
 `pgraft COMMAND --help` prints the same. The exit code is 0 for success, 1 for a failure, 2 for
-invalid arguments, and 3 for a node that was removed from its cluster.
+invalid arguments, and 3 for a node that was removed from its cluster. The commands for projects,
+such as `pgraft machine test`, have [their own list of flags](../MACHINES.md#commands-for-projects).
 
 A test writes this page. To change it, change the source code, and run
 `UPDATE_GOLDENFILES=1 cargo test -p pgraft-node --bin pgraft reference`.

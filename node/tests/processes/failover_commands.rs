@@ -4,8 +4,10 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
+use std::process::Command;
 use std::sync::mpsc::{Receiver, channel};
 
+use pgraft_run_types::config;
 use pgraft_run_types::control::{self, Overview, Request, Response, Role, Server};
 use serde_json::json;
 
@@ -55,6 +57,14 @@ fn control_socket(node: &Node, overview: Overview) -> Receiver<Request> {
                 Request::Servers => Response::Servers(overview.clone()),
                 Request::Force { lose_commits: false, .. } => Response::Refused("8 kB".to_owned()),
                 Request::Abandon => continue,
+                Request::Config(config::Request::Differences) => Response::Data(json!([])),
+                Request::Config(config::Request::Values(name)) => match name.as_str() {
+                    "work_mem" => Response::Data(json!(["node1", "node2"].map(|server| {
+                        json!({ "name": name, "server": server, "value": "16MB", "source": "a" })
+                    }))),
+                    "of_old_release" => Response::Refused("unknown message".to_owned()),
+                    _ => Response::Data(json!([])),
+                },
                 _ => Response::Done { message: "done".to_owned(), name: Some("b".to_owned()) },
             };
             writeln!(stream, "{}", json!(response)).unwrap();
@@ -103,6 +113,26 @@ id  name           role     open  voter  timeline  position   lag      note
     assert_fails(node, "failover force b", 1, "pgraft: 8 kB");
     assert_fails(node, "failover abandon", 1, "ended before it answered. The request may still");
     assert_fails(node, "failover role b witness", 2, "voter, copy");
+}
+
+#[test]
+fn the_values_of_a_named_setting_are_shown_although_the_servers_agree() {
+    let cluster = Cluster::assemble(1, &[]);
+    let node = &cluster.nodes[0];
+    let _requests = control_socket(node, overview());
+    assert_eq!(
+        output(node, "config show --diff work_mem").trim_end(),
+        "\
+setting   server  value  restart  source
+work_mem  node1   16MB            a
+work_mem  node2   16MB            a
+these servers have the same value, and no restart is pending for it"
+    );
+    assert_eq!(as_json(node, "config show --diff work_mem"), json!([]));
+    for (name, words) in [("wrok_mem", "no server reports"), ("of_old_release", "the same")] {
+        let text = output(node, &format!("config show --diff {name}"));
+        assert!(text.contains(words), "{text}");
+    }
 }
 
 #[test]
@@ -161,6 +191,11 @@ fn the_status_waits_for_the_program_and_for_a_primary() {
 fn without_pgraft_run_the_error_says_where_to_ask() {
     let mut cluster = Cluster::assemble(1, &[]);
     assert_fails(&cluster.nodes[0], "failover status", 1, "no `pgraft run` listens at");
+    let (folder, mut bare) =
+        (tempfile::tempdir().unwrap(), Command::new(env!("CARGO_BIN_EXE_pgraft")));
+    bare.args(["failover", "status"]).env_remove("PGRAFT_SOCKET").current_dir(&folder);
+    let error = String::from_utf8(bare.output().unwrap().stderr).unwrap();
+    assert!(error.contains("has no pgraft.sock; set PGRAFT_SOCKET"), "{error}");
     cluster.boot(0);
     cluster.leader();
     assert_fails(&cluster.nodes[0], "failover pause", 1, "it may be a witness");

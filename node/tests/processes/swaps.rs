@@ -101,6 +101,7 @@ fn a_built_in_machine_keeps_answering() {
         }
     }
     assert_fails(node, "machine limits membership memory_bytes=1", 1, "list the members");
+    assert_fails(node, "machine upgrade kv", 1, "use --any-version to allow it");
     // This conversion passes its trial.
     let failing = saved(node, test_module("kv-failing-migration").component);
     assert_fails(node, &format!("machine upgrade kv {failing}"), 1, "the conversion has failed");

@@ -5,7 +5,7 @@ use pgraft_servers::run;
 use super::{begin_three, refusal, require, require_words, tools};
 use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster, POSTGRES, REWIND};
 
-const SAME: &str = "all servers have the same settings";
+const SAME: &str = "these servers have the same value";
 pub(super) const NETWORK: &str = "host all all samenet trust\n";
 pub(super) const LOCAL: &str = "local all all trust\nlocal replication all trust\n";
 

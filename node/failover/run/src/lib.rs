@@ -59,6 +59,7 @@ mod transactions;
 mod trouble;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, mpsc};
 use std::thread::JoinHandle;
 
@@ -92,12 +93,14 @@ pub enum Ended {
 
 impl Run {
     /// Checks the options and the data directory, which may be in use. Changes no file.
+    /// Returns the folder of PostgreSQL's programs, and their major version.
     ///
     /// # Errors
     /// What is wrong, and the remedy.
-    pub fn check(options: &mut Options) -> Result<(), String> {
+    pub fn check(options: &mut Options) -> Result<(PathBuf, u32), String> {
         let checked = runtime()?.block_on(preparation::check(options));
-        checked.map(drop).map_err(|trouble| trouble.to_string())
+        let (_, programs, _) = checked.map_err(|trouble| trouble.to_string())?;
+        Ok((programs.bindir(), programs.major()))
     }
 
     /// What must be done with the node before it starts.

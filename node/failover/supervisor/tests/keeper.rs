@@ -1,6 +1,6 @@
 //! What the simulation leaves out: `force`, a slow first check for defects, and old backups.
 
-use pgraft_failover::{Cluster, Command, Position, Rule, decide};
+use pgraft_failover::{Cluster, Command, Member, Position, Rule, decide};
 use pgraft_supervisor::directory::Found;
 use pgraft_supervisor::keeper::{
     Clearing, Directory, DriftNews, Event, Folders, Goal, Job, Keeper, News, Notes, Outcome, Setup,
@@ -133,5 +133,19 @@ fn only_a_command_replaces_a_delayed_standby_whatever_the_machine_says() {
             assert!(keeper.replays_late() && keeper.step(0, Event::Tick).effects.is_readable);
             assert_eq!(tell_until(keeper, Event::Asked(Goal::Reinit), refills), Some(Job::Copy(0)));
         }
+    }
+}
+
+#[test]
+fn a_refused_release_does_not_advise_to_wait_for_a_delayed_standby() {
+    for (delay_ms, advice) in [(None, "wait until"), (Some(9), "role late copy --delay 0")] {
+        let keeper = &mut start(Notes::default(), true);
+        let mut cluster = keeper.cluster().expect("it leads").clone();
+        let (name, gate) = ("late".to_owned(), String::new());
+        cluster.members.insert(2, Member { name, gate, failover_after_ms: 1_000 });
+        cluster.sites.delays.extend(delay_ms.map(|ms| (2, ms)));
+        tell(keeper, Event::Learned(News::Machine(cluster.epoch + 1, Some(cluster), None)));
+        let refusal = keeper.step(0, Event::Asked(Goal::ReleasePrimary(Vec::new()))).refusal;
+        assert!(refusal.as_ref().is_some_and(|why| why.contains(advice)), "{refusal:?}");
     }
 }

@@ -26,6 +26,8 @@ pub enum Request {
     Show,
     /// Answers with each [`Difference`]. Needs no majority.
     Differences,
+    /// Answers with a [`Difference`] of this name for each server that has one, also if all agree.
+    Values(String),
     /// Answers with each [`Entry`], oldest first. Needs no majority.
     History,
     /// Makes a new version, and answers when it is accepted or taken back.

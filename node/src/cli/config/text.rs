@@ -40,6 +40,14 @@ pub(super) fn differences(all: &[Difference]) -> String {
     table(["setting", "server", "value", "restart", "source"], rows)
 }
 
+/// The rows of a setting that needs no attention.
+pub(super) fn agreed(name: &str, rows: &[Difference]) -> String {
+    if rows.is_empty() {
+        return format!("no server reports a value for {name:?}");
+    }
+    differences(rows) + "\nthese servers have the same value, and no restart is pending for it"
+}
+
 pub(super) fn history(all: &[Entry]) -> String {
     let rows = all.iter().map(|it| {
         let changes = it.changes.iter().map(|(name, value)| match value {

@@ -54,12 +54,13 @@ pub(super) fn submit(
     if let Some(limits) = &limits {
         send(connection, limits, &ChangeOptions { dry_run: true, ..ChangeOptions::default() })?;
     }
-    let report = send(connection, change, options)?;
+    let report = send(connection, change, options)
+        .map_err(|error| Error::Other(with_flags(&error.to_string())))?;
     if options.dry_run {
         println!("{report}");
         let Some(refusal) = report["refusal"].as_str() else { return Ok(()) };
         // With --json, the report remains the only line of the output.
-        eprintln!("pgraft: {refusal}");
+        eprintln!("pgraft: {}", with_flags(refusal));
         std::process::exit(1);
     }
     let second = limits.map(|limits| send(connection, &limits, options)).transpose()?;
@@ -73,6 +74,11 @@ pub(super) fn submit(
     let json = json!({ "index": index, "warnings": warnings });
     connection.print(&json, &format!("OK at index {index}"));
     Ok(())
+}
+
+/// A refusal names the argument in SQL. The nodes store its text, so they must all keep it.
+fn with_flags(refusal: &str) -> String {
+    refusal.replace("any_version => true", "--any-version")
 }
 
 fn send(connection: &Connection, change: &Change, options: &ChangeOptions) -> Result<Value, Error> {

@@ -45,7 +45,11 @@ pub(super) fn run(connection: &Connection, all: All) -> Result<(), Error> {
         }
         values[setting] = json!(address);
     }
-    Run::check(&mut options).map_err(Error::Other)?;
+    let (bindir, major) = Run::check(&mut options).map_err(Error::Other)?;
+    let words = Vec::from_iter(options.postgres_options.iter().map(|it| it.to_string_lossy()));
+    values["bindir"] = json!(bindir.to_string_lossy());
+    values["postgres_version"] = json!(major.to_string());
+    values["postgres_options"] = json!((!words.is_empty()).then(|| words.join(" ")));
     // Only a running PostgreSQL can say what its databases need.
     if let Ok(Response::Servers(own)) =
         control::ask(&options.data_dir, &Request::Own, Duration::from_secs(2))
@@ -59,6 +63,9 @@ pub(super) fn run(connection: &Connection, all: All) -> Result<(), Error> {
         snapshot_warning(&[&options.name], answer).inspect(|text| eprintln!("{text}"));
     }
     if let Some(files) = options.certificates.clone() {
+        values["cert_file"] = json!(files.cert_file.to_string_lossy());
+        values["key_file"] = json!(files.key_file.to_string_lossy());
+        values["trusted_ca_file"] = json!(files.trusted_ca_file.to_string_lossy());
         let tls = Tls::load(files).map_err(|error| other(&error))?;
         if let Some(warning) = crate::cert::warning(tls.expires(Audience::Nodes)) {
             eprintln!("warning: {warning}");

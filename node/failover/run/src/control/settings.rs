@@ -41,6 +41,13 @@ pub(super) async fn respond(server: &'static Jobs, request: Request) -> Result<R
         Request::Differences => {
             json!(differences(ask_all(server).await, &config::settings(server, version).await?))
         }
+        Request::Values(name) => {
+            let rows = ask_all(server).await.into_iter().filter_map(|(server, rows)| {
+                let row = rows.into_iter().find(|it| it.name.eq_ignore_ascii_case(&name))?;
+                Some(Difference { server, ..row })
+            });
+            json!(Vec::from_iter(rows))
+        }
         Request::History => json!(history(server).await?),
         Request::Change { changes, base, is_import, author } => {
             let plan = plan(server).await?;

@@ -121,6 +121,14 @@ impl Keeper {
         };
         let standbys = cluster.members.iter().filter(|(id, _)| **id != cluster.primary);
         let far = standbys.filter(|(id, _)| !(self.is_near(**id) && streaming.contains(id)));
+        if let Some((_, member)) = far.clone().find(|it| cluster.sites.delays.contains_key(it.0)) {
+            let name = &member.name;
+            return Err(format!(
+                "{name} would miss its last commits, because it is a delayed standby; remove it \
+                 from the cluster, or end its delay with `pgraft failover role {name} copy \
+                 --delay 0 --apply`"
+            ));
+        }
         let far = Vec::from_iter(far.map(|(_, member)| member.name.as_str())).join(" and ");
         if !far.is_empty() {
             return Err(format!(
