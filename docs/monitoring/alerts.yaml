@@ -142,7 +142,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The standby {{ $labels.instance }} has not replayed {{ $value | humanize1024 }}B of WAL.
-          description: Its reads are old, and its takeover would be slow. Look for a slow disk or network, and for a paused replay.
+          description: Its reads are old, and a failover to it would be slow. Look for a slow disk or network, and for a paused replay.
 
       - alert: PgraftServerUnfit
         expr: pgraft_failover_fit == 0 unless on (job, instance) pgraft_failover_role{role="abandoned"} == 1
