@@ -70,7 +70,8 @@ pub(super) fn cluster(overview: &Overview) -> Value {
     let member = |it: &Server| {
         let host = if it.host.contains(':') { format!("[{}]", it.host) } else { it.host.clone() };
         let leads = is_primary(it) && (it.open || overview.primary.as_ref() == Some(&it.name));
-        let lag = it.lag_bytes.map_or(json!("unknown"), |bytes| json!(bytes));
+        // The primary knows the lag of a dead server, but check_patroni then needs its timeline.
+        let lag = it.timeline.and(it.lag_bytes).map_or(json!("unknown"), |bytes| json!(bytes));
         let mut fields = compact(json!({
             "name": it.name,
             "role": if leads { "leader" } else if it.voter { "quorum_standby" } else { "replica" },
@@ -111,4 +112,12 @@ pub(super) fn history(all: &[Appointment]) -> Value {
         json!([it.position.timeline, it.position.lsn, it.reason, time_text(it.time_ms), it.primary])
     };
     all.iter().map(row).collect()
+}
+
+#[test]
+fn a_member_has_a_lag_only_with_a_timeline() {
+    let server = |timeline| Server { timeline, lag_bytes: Some(8), ..Server::default() };
+    let overview = Overview { servers: vec![server(Some(2)), server(None)], ..Overview::default() };
+    let lags = [0, 1].map(|at| cluster(&overview)["members"][at]["lag"].to_string());
+    assert_eq!(lags, ["8", "\"unknown\""]);
 }
