@@ -4,6 +4,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use pgraft_random::mix;
 use rand::rngs::ChaCha8Rng;
 use rand::{Rng as _, SeedableRng as _};
 use serde::Deserialize;
@@ -38,11 +39,11 @@ impl Seed {
         // FNV-1a over the purpose, between two finalizers of splitmix64. All three map seeds one to
         // one. Without the first finalizer, a different seed and a different purpose could cancel
         // each other out and give the same result.
-        let start = mixed(self.0 ^ 0xcbf2_9ce4_8422_2325);
+        let start = mix(self.0 ^ 0xcbf2_9ce4_8422_2325);
         let folded = purpose
             .bytes()
             .fold(start, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3));
-        Seed(mixed(folded))
+        Seed(mix(folded))
     }
 
     /// The random number stream for one purpose.
@@ -107,11 +108,7 @@ impl Rng {
     /// The stream of `seed`.
     pub fn new(seed: Seed) -> Rng {
         let mut key = [0; 32];
-        let mut state = seed.0;
-        for part in key.chunks_exact_mut(8) {
-            state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            part.copy_from_slice(&mixed(state).to_le_bytes());
-        }
+        pgraft_random::Rng::new(seed.0).fill(&mut key);
         Rng(ChaCha8Rng::from_seed(key))
     }
 
@@ -214,14 +211,6 @@ impl Rng {
         self.0.fill_bytes(&mut bytes);
         bytes
     }
-}
-
-/// The finalizer of splitmix64 (Steele, Lea, Flood 2014).
-fn mixed(number: u64) -> u64 {
-    let mut mixed = number;
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
 }
 
 #[cfg(test)]

@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use pgraft_random::mix;
 use pgraft_replica::body::Body;
 use pgraft_replica::{
     Committed, ConfState, Entry, EntryKind, Fetch, HardState, Index, Persist, SnapshotMeta,
     StoredState, Term,
 };
 
-use super::fingerprint::{Fingerprint, Key, mix};
+use super::fingerprint::{Fingerprint, Key};
 use super::planted_bug::PlantedBug;
 
 /// Commands and tickets of an entry. A client that does not know the result of its command proposes

@@ -4,6 +4,8 @@
 
 use std::hash::{BuildHasherDefault, Hasher};
 
+use pgraft_random::mix;
+
 /// A 128-bit fingerprint. Among a billion values, the probability of a collision is 10^-20 or less.
 pub(super) type Key = u128;
 
@@ -52,13 +54,6 @@ impl Fingerprint {
     pub(super) fn key(self) -> Key {
         u128::from(mix(self.low)) << 64 | u128::from(mix(self.high ^ self.low))
     }
-}
-
-/// Finaliser of SplitMix64 (Steele et al. 2014).
-pub(super) fn mix(number: u64) -> u64 {
-    let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    number ^ (number >> 31)
 }
 
 /// A fast hasher for keys that consist of numbers.

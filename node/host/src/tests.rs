@@ -14,4 +14,3 @@ mod scripts;
 mod specification;
 
 pub(crate) use canary::{Mistake, is_planted, with};
-pub(crate) use fixtures::{Rng, seed};

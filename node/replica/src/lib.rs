@@ -34,7 +34,6 @@ mod log;
 mod message;
 mod raft_adapter;
 mod replica;
-mod rng;
 mod view;
 
 pub use conf::{ConfChange, ConfChangeKind, ConfError, ConfState};

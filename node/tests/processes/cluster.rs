@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use pgraft_kv::{Command as Change, Put, Query, RangeRequest, Reply};
 use pgraft_node::client::Client;
 use pgraft_node::rpc::{Answer, Failure, Op};
+use pgraft_random::{Rng, test_seed};
 pub(crate) use pgraft_servers::free_ports;
 use pgraft_servers::{Identity, Process};
 use serde_json::Value;
@@ -29,9 +30,9 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     /// The setting `initial_cluster`.
     pub(crate) members: String,
+    pub(crate) rng: Rng,
     flags: Vec<String>,
     folder: tempfile::TempDir,
-    rng_state: u64,
     _alone: MutexGuard<'static, ()>,
 }
 
@@ -70,9 +71,7 @@ impl Cluster {
     /// Creates a cluster without starting its nodes.
     pub(crate) fn assemble(count: usize, flags: &[&str]) -> Cluster {
         let alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-        let seed = std::env::var("PGRAFT_SEED").ok().and_then(|seed| seed.parse().ok());
-        let seed = seed.unwrap_or_else(|| u64::from(std::process::id()) * 2_654_435_761);
-        println!("seed: PGRAFT_SEED={seed}");
+        let rng = Rng::new(test_seed(u64::from(std::process::id())));
         let folder = tempfile::tempdir().unwrap();
         let identities = Identity::on_loopback(&free_ports(count));
         let members = identities[0].members.clone();
@@ -85,7 +84,7 @@ impl Cluster {
         };
         let nodes = identities.into_iter().map(node).collect();
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        Cluster { nodes, members, flags, folder, rng_state: seed, _alone: alone }
+        Cluster { nodes, members, rng, flags, folder, _alone: alone }
     }
 
     pub(crate) fn boot(&mut self, at: usize) {
@@ -143,14 +142,6 @@ impl Cluster {
             let _refused = client.map(|mut it| it.ask(Op::Transfer { to: at as u64 + 1 }));
             node.status().is_some_and(|status| status["state"] == "leader")
         });
-    }
-
-    /// A random number below `below`. The seed determines it.
-    pub(crate) fn random_below(&mut self, below: usize) -> usize {
-        self.rng_state ^= self.rng_state << 13;
-        self.rng_state ^= self.rng_state >> 7;
-        self.rng_state ^= self.rng_state << 17;
-        usize::try_from(self.rng_state % below as u64).unwrap()
     }
 
     /// Waits until all running nodes have applied the same index.

@@ -17,7 +17,7 @@ const CONNECTIONS: usize = 2000;
 
 fn request(cluster: &mut Cluster) -> Vec<u8> {
     let machine = || "kv".to_owned();
-    let op = match cluster.random_below(6) {
+    let op = match cluster.rng.index(6) {
         0 => Op::Status,
         1 => Op::Log { from: 1, limit: 10 },
         2 => Op::Machines { stale: true },
@@ -36,9 +36,9 @@ fn request(cluster: &mut Cluster) -> Vec<u8> {
 
 /// Changes, removes or repeats a part of the bytes.
 fn damage(cluster: &mut Cluster, bytes: &mut Vec<u8>) {
-    let at = cluster.random_below(bytes.len());
-    match cluster.random_below(5) {
-        0 | 1 => bytes[at] ^= 1 << cluster.random_below(8),
+    let at = cluster.rng.index(bytes.len());
+    match cluster.rng.index(5) {
+        0 | 1 => bytes[at] ^= 1 << cluster.rng.index(8),
         2 => bytes.truncate(at),
         3 => bytes[at..].fill(0xff),
         _ => bytes.extend_from_within(at..),

@@ -33,7 +33,7 @@ fn recorded_processes_replay_alike() {
     let mut cluster = Cluster::start_with(3, &["--record", "{dir}.record"]);
     put(&cluster, &[0, 1, 2], "first", 100);
     let leader = cluster.leader();
-    let follower = (leader + 1 + cluster.random_below(2)) % 3;
+    let follower = (leader + 1 + cluster.rng.index(2)) % 3;
     for victim in [leader, follower] {
         cluster.nodes[victim].kill();
         let others: Vec<usize> = (0..3).filter(|at| *at != victim).collect();

@@ -108,7 +108,7 @@ fn kill_9_of_any_node_loses_nothing() {
         let leader = cluster.leader();
         let victims: Vec<usize> = match round % 3 {
             0 => vec![leader],
-            1 => vec![(leader + 1 + cluster.random_below(2)) % 3],
+            1 => vec![(leader + 1 + cluster.rng.index(2)) % 3],
             _ => vec![0, 1, 2],
         };
         println!("round {round}: node {leader} leads, killing {victims:?}");

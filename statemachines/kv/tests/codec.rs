@@ -2,17 +2,12 @@
 
 use pgraft_kv::*;
 
-/// Random number generator.
-struct Rng(u64);
+/// Generates random values.
+struct Rng(pgraft_random::Rng);
 
 impl Rng {
     fn below(&mut self, end: u64) -> u64 {
-        // splitmix64
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % end
+        self.0.below(end)
     }
 
     fn flag(&mut self) -> bool {
@@ -221,7 +216,7 @@ fn decode_all(bytes: &[u8]) {
 fn values_are_decoded_and_invalid_bytes_do_not_panic() {
     let seed = 1;
     println!("seed {seed}");
-    let mut rng = Rng(seed);
+    let mut rng = Rng(pgraft_random::Rng::new(seed));
     for _ in 0..2000 {
         let command = rng.command();
         assert_eq!(Command::decode(&command.encode()), Ok(command.clone()));

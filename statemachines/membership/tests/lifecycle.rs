@@ -1,6 +1,7 @@
 //! Tests the allowed changes of roles, and long random sequences of commands.
 
 use pgraft_membership::{Command, Genesis, Member, Membership, Query, Reply, Role};
+use pgraft_random::Rng;
 use pgraft_sdk::Error;
 use pgraft_sdk::native::Host;
 
@@ -61,30 +62,25 @@ fn members(host: &mut Host<Membership>) -> Vec<Member> {
     }
 }
 
-fn next(seed: &mut u64) -> u64 {
-    *seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-    *seed >> 33
-}
-
 /// Runs one random step: a command, or the outcome of the current change.
-fn step(host: &mut Host<Membership>, seed: &mut u64) {
-    let id = next(seed) % 12;
-    let what = next(seed) % 6;
+fn step(host: &mut Host<Membership>, rng: &mut Rng) {
+    let id = rng.below(12);
+    let what = rng.below(6);
     let waiting = host.effects().first().map(|effect| effect.id);
     if let Some(effect) = waiting.filter(|_| what > 1) {
-        let failed = next(seed).is_multiple_of(4);
+        let failed = rng.chance(25);
         let outcome = if failed { Err(Error::new(100, "no")) } else { Ok(Vec::new()) };
         host.effect_done(0, effect, outcome).expect("outcomes are always taken");
         return;
     }
     let command = match what {
         0 | 1 => Command::Add {
-            id: if next(seed).is_multiple_of(2) { id } else { 0 },
-            name: format!("n{}", next(seed) % 12),
-            address: format!("h{}:1", next(seed) % 12),
+            id: if rng.coin() { id } else { 0 },
+            name: format!("n{}", rng.below(12)),
+            address: format!("h{}:1", rng.below(12)),
         },
         2 => Command::Remove { id },
-        3 => Command::Announce { id, incarnation: u128::from(next(seed) % 3) },
+        3 => Command::Announce { id, incarnation: u128::from(rng.below(3)) },
         _ => Command::Promote { id },
     };
     let _may_be_rejected = host.apply(0, &command.encode());
@@ -92,15 +88,15 @@ fn step(host: &mut Host<Membership>, seed: &mut u64) {
 
 #[test]
 fn random_commands_keep_the_member_list_valid() {
-    for first in 1..=20_u64 {
-        println!("seed {first}");
-        let mut seed = first;
+    for seed in 1..=20 {
+        println!("seed {seed}");
+        let mut rng = Rng::new(seed);
         let mut host: Host<Membership> = Host::new();
         host.init(&genesis(3).encode()).expect("the first members are sound");
         let mut before = members(&mut host);
         let mut gone_at_the_end = 0;
         for _ in 0..300 {
-            step(&mut host, &mut seed);
+            step(&mut host, &mut rng);
             let after = members(&mut host);
             assert!(after.iter().any(|member| member.role == Role::Voter), "no voter left");
             for old in &before {

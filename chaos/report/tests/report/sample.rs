@@ -8,6 +8,7 @@
 use std::{fs, path::PathBuf};
 
 use pgraft_judge::history::HistoryEvent;
+use pgraft_random::Rng;
 use pgraft_report::{Page, Verdict, VerdictLine};
 use serde_json::{Value, json};
 
@@ -108,20 +109,6 @@ fn offending(history: &[HistoryEvent]) -> [u64; 2] {
     [numbers.next().expect("a put"), numbers.next().expect("a read")]
 }
 
-/// A random number generator (splitmix64).
-struct Rng(u64);
-
-impl Rng {
-    /// A random number from `low` to `high`, without `high`.
-    fn between(&mut self, low: u64, high: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        low + (mixed ^ (mixed >> 31)) % (high - low)
-    }
-}
-
 /// A call, and the time at which it takes effect, if it does.
 struct PlannedCall {
     thread: u64,
@@ -144,7 +131,7 @@ fn text_of(seed: u64) -> String {
 
 /// Generates the history for a seed, as JSON lines.
 fn generate(seed: u64) -> Vec<Value> {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let mut asked = schedule(&mut rng);
     asked.sort_by_key(|one| (one.effect.unwrap_or(one.to), one.thread));
     let mut lines = other_events(seed);
@@ -162,7 +149,7 @@ fn schedule(rng: &mut Rng) -> Vec<PlannedCall> {
     let mut newest = 6;
     for thread in 0..6 {
         let (mut client, node) = (thread + 1, 1 + thread % 3);
-        let mut now = 180 * MS + rng.between(0, 60 * MS);
+        let mut now = 180 * MS + rng.below(60 * MS);
         let mut stale = thread == 0;
         while now < END - 150 * MS {
             let is_planted = stale && now >= STALE_READ;
@@ -172,7 +159,7 @@ fn schedule(rng: &mut Rng) -> Vec<PlannedCall> {
                 (one.call, one.verb, one.key, one.stale) = ("query", "get", 0, true);
                 (one.effect, one.to) = (Some(now + 900), now + 2_100);
             }
-            now = one.to + rng.between(30 * MS, 110 * MS);
+            now = one.to + rng.within(30 * MS..110 * MS);
             if stale && one.to < STALE_READ && now > STALE_READ {
                 now = STALE_READ + 9_000;
             }
@@ -195,7 +182,7 @@ fn draw_call(
     reads: bool,
 ) -> PlannedCall {
     let within = |(from, to): (u64, u64)| now >= from && now < to;
-    let (call, verb) = match rng.between(0, 10) {
+    let (call, verb) = match rng.below(10) {
         _ if reads && within(CUT) => ("query", "get"),
         0..4 => ("command", "put"),
         4..6 => ("command", "cas"),
@@ -203,16 +190,16 @@ fn draw_call(
         _ => ("stale_query", "get"),
     };
     let mut took = match call {
-        "command" => rng.between(6 * MS, 16 * MS),
-        "query" => rng.between(3 * MS, 9 * MS),
-        _ => rng.between(300, 800),
+        "command" => rng.within(6 * MS..16 * MS),
+        "query" => rng.within(3 * MS..9 * MS),
+        _ => rng.within(300..800),
     };
     let mut lost = None;
     if call != "stale_query" {
         if within(SLOW) {
-            took += rng.between(4 * MS, 40 * MS);
+            took += rng.within(4 * MS..40 * MS);
         }
-        if rng.between(0, 25) == 0 {
+        if rng.below(25) == 0 {
             took *= 4;
         }
         if node == 1 && within(CUT) {
@@ -221,7 +208,7 @@ fn draw_call(
                 _ => (150 * MS, "fail", "no majority in 150 ms"),
             });
         } else if now >= CUT.0 && now < ELECTED {
-            took += ELECTED - now + rng.between(0, 9 * MS);
+            took += ELECTED - now + rng.below(9 * MS);
         }
     }
     if node == 2 && within(DOWN) {
@@ -229,7 +216,7 @@ fn draw_call(
     } else if node == 2 && now < DOWN.0 && now + took > DOWN.0 {
         lost = Some((DOWN.0 - now, "unknown", "connection lost"));
     }
-    let key = usize::try_from(rng.between(0, 3)).expect("small");
+    let key = usize::try_from(rng.below(3)).expect("small");
     let (effect, to, lost) = match lost {
         Some((after, how, why)) => (None, now + after, (how, why)),
         None => (Some(now + took * 2 / 3), now + took, ("", "")),
@@ -251,7 +238,7 @@ fn apply_calls(asked: &[PlannedCall], rng: &mut Rng, lines: &mut Vec<(u64, Value
             before_cut = (held[0], index);
         }
         let wants = op as u64 + 100;
-        let expects = if rng.between(0, 3) == 0 { 1 } else { held[one.key] };
+        let expects = if rng.below(3) == 0 { 1 } else { held[one.key] };
         let says = match one.verb {
             "put" => format!("put {key} {wants}"),
             "cas" => format!("cas {key} {expects} {wants}"),

@@ -9,10 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use pgraft_random::{Rng, mix};
 use stateright::Model;
 
 use crate::driver::cluster::{Cluster, State};
-use crate::driver::fingerprint::{Key, mix};
+use crate::driver::fingerprint::Key;
 use crate::driver::node::{LiveNode, Outcome};
 use crate::driver::table::{NodeEvent, NodeState, carry_out, extend_path};
 
@@ -46,7 +47,7 @@ pub(super) fn walk(
     let mut walked = WalkCounts::default();
     let mut rng = mix(seed);
     let mut below = |bound: usize| {
-        rng = mix(rng.wrapping_add(0x9e37_79b9_7f4a_7c15));
+        rng = Rng::new(rng).number();
         usize::try_from(rng % bound as u64).expect("smaller than a usize")
     };
     for number in 0..walks {

@@ -2,6 +2,7 @@
 //! of the WAL is one record.
 
 use pgraft_failover::Position;
+use pgraft_random::Rng;
 use pgraft_supervisor::Wal;
 use pgraft_supervisor::delay::{Conflict, Schedule};
 
@@ -102,7 +103,8 @@ impl World {
 }
 
 /// Returns whether the server has caught up at the end.
-fn run(mut seed: u64, bug: Option<PlantedBug>) -> Result<bool, &'static str> {
+fn run(seed: u64, bug: Option<PlantedBug>) -> Result<bool, &'static str> {
+    let mut rng = Rng::new(seed);
     let mut world = World { bug, ..World::default() };
     world.write();
     (world.stored, world.replayed) = (world.primary.clone(), world.primary.clone());
@@ -110,8 +112,7 @@ fn run(mut seed: u64, bug: Option<PlantedBug>) -> Result<bool, &'static str> {
     world.memory.begin(world.wal(), 0);
     for _ in 0..300 {
         world.save_and_replay()?;
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        world.act((seed >> 33) % 23, (seed >> 48) % 1_000);
+        world.act(rng.below(23), rng.below(1_000));
     }
     world.act(22, 999);
     if let Err(conflict) = world.receive() {

@@ -268,27 +268,3 @@ pub(crate) fn count(outcome: &Outcome) -> u64 {
 pub(crate) fn code(outcome: &Outcome) -> Option<crate::HostCode> {
     outcome.as_ref().err().and_then(crate::Rejection::host_code)
 }
-
-/// The random number generator SplitMix64.
-pub(crate) struct Rng(pub(crate) u64);
-
-impl Rng {
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-}
-
-/// The seed of this run: `default`, or the value of `PGRAFT_SEED`, which repeats a run.
-pub(crate) fn seed(default: u64) -> u64 {
-    let seed = std::env::var("PGRAFT_SEED").map_or(default, |seed| seed.parse().unwrap());
-    println!("PGRAFT_SEED={seed}");
-    seed
-}

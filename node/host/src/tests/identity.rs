@@ -5,12 +5,13 @@
 use std::sync::{Arc, OnceLock};
 
 use pgraft_engine::Options;
+use pgraft_random::Rng;
 use pgraft_replica::{Committed, ConfChange, ConfChangeKind, Index};
 
 use super::canary::{self, Mistake};
 use super::fixtures::{
-    Node, Rng, conf_entry, empty_entry, entry, in_session, modules_with, node as node_id,
-    raw_entry, to, unreadable_entry,
+    Node, conf_entry, empty_entry, entry, in_session, modules_with, node as node_id, raw_entry, to,
+    unreadable_entry,
 };
 use super::probe::ask;
 use crate::{Applied, Command, HostCode, LoadedModules, Outcome, Rejection, limits};
@@ -123,7 +124,7 @@ impl LogGenerator {
         let place = usize::try_from(self.rng.below(self.sessions.len() as u64)).unwrap();
         let (session, last) = &mut self.sessions[place];
         let (session, last) = (*session, {
-            *last += u64::from(!self.rng.next().is_multiple_of(3));
+            *last += u64::from(!self.rng.number().is_multiple_of(3));
             *last
         });
         let payload = if self.rng.below(6) == 0 { "!panic".to_owned() } else { name };
@@ -223,7 +224,7 @@ fn generated_log() -> &'static (Vec<Committed>, FinalState) {
     GENERATED.get_or_init(|| {
         println!("seed {SEED:#x}");
         let node = Node::with_little_fuel(modules_of(PLAIN));
-        let (rng, sessions) = (Rng(SEED), Vec::new());
+        let (rng, sessions) = (Rng::new(SEED), Vec::new());
         let mut author =
             LogGenerator { node, rng, time_ms: 1_000, sessions, max_rounds: max_rounds() };
         let (mut log, mut applied) = (Vec::new(), Vec::new());
@@ -263,7 +264,7 @@ fn replay(
     batch_max: u64,
     seed: u64,
 ) -> Result<FinalState, String> {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let mut node = Node::with_little_fuel(modules_of(options));
     let (mut applied, mut at, mut ends) = (Vec::new(), 0, 0);
     while at < log.len() {

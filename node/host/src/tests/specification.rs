@@ -5,12 +5,13 @@
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use pgraft_random::{Rng, test_seed};
 use pgraft_replica::Index;
 use pgraft_sdk::native::{Backend, Effect, Event as Published};
 use pgraft_sdk::{Error, Outcome as SdkOutcome, Result as SdkResult};
 
 use super::canary::{self, Mistake};
-use super::fixtures::{self, Node, Rng, TEST_MACHINES, seed, to};
+use super::fixtures::{self, Node, TEST_MACHINES, to};
 use super::probe::ask;
 use crate::{
     Applied, Command, EntryContext, Event, Fault, LoadedModules, Outcome, Rejection, Request,
@@ -168,7 +169,7 @@ impl Pair {
             (specification, state)
         });
         let node = Node::new(modules());
-        Pair { node, functions: functions.into(), rng: Rng(seed), time_ms: 0 }
+        Pair { node, functions: functions.into(), rng: Rng::new(seed), time_ms: 0 }
     }
 
     fn payload(&mut self, machine: &str) -> Vec<u8> {
@@ -293,7 +294,7 @@ fn compare(seed: u64, steps: u32) -> Result<Pair, String> {
 
 #[test]
 fn the_specification_and_a_node_agree() {
-    let pair = compare(seed(SEED), 1_500).unwrap();
+    let pair = compare(test_seed(SEED), 1_500).unwrap();
     for (specification, state) in &pair.functions {
         assert!(state.rows().count() > 0, "nothing happened to {specification:?}");
     }
@@ -302,7 +303,7 @@ fn the_specification_and_a_node_agree() {
 #[test]
 fn canary_a_function_that_forgets_to_undo_is_noticed() {
     let mistake = Some(Mistake::RowsKeptAfterRollback);
-    let comparison = canary::with(mistake, || compare(seed(SEED), 1_500).map(|_| ()));
+    let comparison = canary::with(mistake, || compare(test_seed(SEED), 1_500).map(|_| ()));
     println!("{comparison:?}");
     assert!(comparison.is_err(), "the comparison missed the planted mistake");
 }

@@ -1,32 +1,32 @@
 //! Compares our own computations with those of raft-rs.
 
+use pgraft_random::Rng;
 use protobuf::Message as _;
 
 use super::convert::{KINDS, message_in};
 use super::*;
 use crate::ConfChangeKind;
 use crate::conf::codec;
-use crate::rng::Rng;
 
 fn random_change(rng: &mut Rng) -> ConfChange {
     let kinds = [ConfChangeKind::AddVoter, ConfChangeKind::AddLearner, ConfChangeKind::Remove];
-    let count = rng.next() % 4;
+    let count = rng.number() % 4;
     let changes = (0..count).map(|_| {
-        let kind = kinds[usize::try_from(rng.next() % 3).expect("small")];
-        let number = match rng.next() % 8 {
-            0 => rng.next() | 1,
+        let kind = kinds[usize::try_from(rng.number() % 3).expect("small")];
+        let number = match rng.number() % 8 {
+            0 => rng.number() | 1,
             number => number,
         };
         (kind, NodeId::new(number).expect("not 0"))
     });
     let changes = changes.collect();
-    let context = vec![7; usize::try_from(rng.next() % 3).expect("small") * 100];
+    let context = vec![7; usize::try_from(rng.number() % 3).expect("small") * 100];
     ConfChange { changes, context: context.into() }
 }
 
 #[test]
 fn conf_changes_are_encoded_as_raft_rs_encodes_them() {
-    let mut rng = Rng::new(1, "conf changes");
+    let mut rng = Rng::for_purpose(1, "conf changes");
     for _ in 0..2_000 {
         let change = random_change(&mut rng);
         let ours = codec::encode(&change);
@@ -38,16 +38,16 @@ fn conf_changes_are_encoded_as_raft_rs_encodes_them() {
 
 #[test]
 fn other_bytes_are_no_conf_change() {
-    let mut rng = Rng::new(2, "conf changes");
+    let mut rng = Rng::for_purpose(2, "conf changes");
     let mut accepted = 0;
     for _ in 0..20_000 {
         let mut bytes = codec::encode(&random_change(&mut rng)).to_vec();
-        for _ in 0..=rng.next() % 2 {
-            let noise = rng.next().to_le_bytes();
-            if bytes.is_empty() || rng.next().is_multiple_of(3) {
+        for _ in 0..=rng.number() % 2 {
+            let noise = rng.number().to_le_bytes();
+            if bytes.is_empty() || rng.number().is_multiple_of(3) {
                 bytes.push(noise[0]);
             } else {
-                let at = usize::try_from(rng.next()).expect("64 bits") % bytes.len();
+                let at = usize::try_from(rng.number()).expect("64 bits") % bytes.len();
                 bytes[at] = noise[1];
             }
         }
@@ -63,7 +63,7 @@ fn other_bytes_are_no_conf_change() {
 
 #[test]
 fn configurations_change_as_raft_rs_changes_them() {
-    let mut rng = Rng::new(3, "configurations");
+    let mut rng = Rng::for_purpose(3, "configurations");
     let mut joint = 0;
     for _ in 0..300 {
         let ids = (1..=3).filter_map(NodeId::new);

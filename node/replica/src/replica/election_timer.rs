@@ -6,8 +6,9 @@
 
 use std::collections::BTreeSet;
 
+use pgraft_random::mix;
+
 use crate::canonical::CanonicalWriter;
-use crate::rng::mix;
 use crate::{NodeId, Term};
 
 /// Ticks added to every timeout. A follower ignores vote requests until the shortest timeout has

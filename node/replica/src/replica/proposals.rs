@@ -6,11 +6,11 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use pgraft_random::Rng;
 
 use crate::body::Body;
 use crate::canonical::CanonicalWriter;
 use crate::limits::{COMMAND_BYTES_MAX, PACK_BYTES_MAX, PACK_COMMANDS_MAX};
-use crate::rng::Rng;
 use crate::{Entry, EntryKind, Index, Proposal, Refusal, Term, Ticket, body};
 
 /// The encoded body of one entry, and the requests whose commands it contains.
@@ -51,7 +51,7 @@ pub(crate) struct Proposals {
 impl Proposals {
     pub(crate) fn new(seed: u64) -> Proposals {
         Proposals {
-            entropy: Rng::new(seed, "entropy"),
+            entropy: Rng::for_purpose(seed, "entropy"),
             wall_ms: 0,
             stamp_ms: 0,
             pending: VecDeque::new(),
@@ -106,7 +106,7 @@ impl Proposals {
     }
 
     fn seal(&mut self, tickets: Vec<Ticket>, commands: Vec<Bytes>) -> Pack {
-        let body = Body { time_ms: self.stamp_ms, entropy: self.entropy.next(), commands };
+        let body = Body { time_ms: self.stamp_ms, entropy: self.entropy.number(), commands };
         Pack { tickets, body: body.encode() }
     }
 

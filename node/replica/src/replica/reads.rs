@@ -10,9 +10,10 @@
 
 use std::collections::VecDeque;
 
+use pgraft_random::Rng;
+
 use crate::canonical::CanonicalWriter;
 use crate::limits::{READ_ROUNDS_MAX, READS_MAX};
-use crate::rng::Rng;
 use crate::{Index, Refusal, Ticket};
 
 /// A waiting read, and the tick at which it is refused.
@@ -46,7 +47,7 @@ pub(crate) struct Reads {
 impl Reads {
     pub(crate) fn new(seed: u64, retry_ticks: u32, refuse_ticks: u32) -> Reads {
         Reads {
-            nonce: Rng::new(seed, "read contexts").next(),
+            nonce: Rng::for_purpose(seed, "read contexts").number(),
             sequence: 0,
             retry_ticks: u64::from(retry_ticks),
             refuse_ticks: u64::from(refuse_ticks),

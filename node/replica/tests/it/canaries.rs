@@ -3,13 +3,14 @@
 use std::panic::catch_unwind;
 
 use bytes::Bytes;
+use pgraft_random::Rng;
 use pgraft_replica::invariants::{self, Leaders, Ledger, LogShape};
 use pgraft_replica::{
     Committed, Entry, EntryKind, Index, Input, Message, PeerState, PeerView, Role, Term, View,
 };
 
 use crate::cluster::{Cluster, ELECTION_TICKS, id};
-use crate::rng::Rng;
+use crate::random_numbers;
 
 fn view(number: u64) -> View {
     let mut cluster = Cluster::with_leader(number, 3);
@@ -151,21 +152,21 @@ fn canary_completeness_finds_a_leader_that_lacks_a_committed_entry() {
 /// Runs elections and writes with crashes. With `confirms_early`, the driver confirms writes that
 /// are not durable yet, so that a crash loses them.
 fn run_with(confirms_early: bool, seed: u64) {
-    let mut rng = Rng::new(seed);
+    let mut rng = random_numbers(seed);
     let mut cluster = Cluster::new(seed, 3);
     cluster.fixed_voters = Some(3);
     for _ in 0..3_000 {
-        let number = 1 + rng.next() % 3;
+        let number = 1 + rng.number() % 3;
         if !cluster.is_up(number) {
             cluster.start(number);
         }
-        match rng.below(20) {
+        match rng.index(20) {
             0..5 => cluster.tick(number),
             5..13 => deliver_some(&mut cluster, &mut rng),
             13..17 if confirms_early => confirm_early(&mut cluster, number),
             13..17 => cluster.persist(number, 2),
             17 => cluster.apply(number, 2),
-            18 => drop(cluster.propose(number, &rng.next().to_le_bytes())),
+            18 => drop(cluster.propose(number, &rng.number().to_le_bytes())),
             _ if rng.chance(30) => cluster.crash(number, 0, true),
             _ => {}
         }
@@ -176,7 +177,7 @@ fn run_with(confirms_early: bool, seed: u64) {
 fn deliver_some(cluster: &mut Cluster, rng: &mut Rng) {
     for _ in 0..3 {
         if !cluster.net.is_empty() {
-            let at = rng.below(cluster.net.len());
+            let at = rng.index(cluster.net.len());
             let message = cluster.net.remove(at);
             cluster.arrive(message);
         }

@@ -12,7 +12,7 @@ use pgraft_replay::{
 };
 use pgraft_replica::{Index, Input, MessageKind};
 
-use crate::rng::Rng;
+use crate::random_numbers;
 use crate::schedules::recordings;
 
 /// Number of schedules of each kind: with fixed members, and with changing members.
@@ -89,10 +89,10 @@ fn decoding_and_encoding_gives_the_same_recording() {
 #[test]
 fn canary_altered_inputs_are_noticed() {
     let bodies = bodies(&longest());
-    let mut rng = Rng::new(CANARY_SEED);
+    let mut rng = random_numbers(CANARY_SEED);
     let (mut proposals, mut messages, mut writes) = (0, 0, 0);
     for _ in 0..400 {
-        let at = rng.below(bodies.len());
+        let at = rng.index(bodies.len());
         let mut altered = bodies.clone();
         let RecordContent::Step(step) = &mut altered[at] else { continue };
         let does_something = step.effects.iter().any(|byte| *byte != 0);
@@ -129,13 +129,13 @@ fn canary_altered_inputs_are_noticed() {
 #[test]
 fn canary_an_altered_output_is_noticed() {
     let bodies = bodies(&longest());
-    let mut rng = Rng::new(CANARY_SEED);
+    let mut rng = random_numbers(CANARY_SEED);
     for _ in 0..100 {
-        let at = rng.below(bodies.len());
+        let at = rng.index(bodies.len());
         let mut altered = bodies.clone();
         let RecordContent::Step(step) = &mut altered[at] else { continue };
         let mut effects = step.effects.to_vec();
-        let byte = rng.below(effects.len());
+        let byte = rng.index(effects.len());
         effects[byte] ^= 1;
         step.effects = Bytes::from(effects);
         let error_text = difference(&encode_recording(&altered)).expect("noticed");
@@ -253,11 +253,11 @@ fn canary_a_cut_file_is_noticed_wherever_it_is_cut() {
 fn canary_a_changed_byte_is_noticed_wherever_it_is() {
     let recording = longest();
     let offsets = offsets(&recording);
-    let mut rng = Rng::new(CANARY_SEED);
+    let mut rng = random_numbers(CANARY_SEED);
     for _ in 0..300 {
         let mut altered = recording.clone();
-        let at = rng.below(offsets[200]);
-        altered[at] ^= 1 << rng.below(8);
+        let at = rng.index(offsets[200]);
+        altered[at] ^= 1 << rng.index(8);
         let found = damage(&altered);
         assert!(
             matches!(found, RecordError::Checksum { .. } | RecordError::NotARecording),
@@ -270,11 +270,11 @@ fn canary_a_changed_byte_is_noticed_wherever_it_is() {
 #[test]
 fn nonsense_is_refused() {
     let recording = longest();
-    let mut rng = Rng::new(CANARY_SEED);
+    let mut rng = random_numbers(CANARY_SEED);
     for _ in 0..2000 {
-        let length = rng.below(200);
-        let body: Vec<u8> = (0..length).map(|_| rng.next() as u8).collect();
-        let kind = 1 + rng.below(5) as u8;
+        let length = rng.index(200);
+        let body: Vec<u8> = (0..length).map(|_| rng.number() as u8).collect();
+        let kind = 1 + rng.index(5) as u8;
         let mut file = recording[..16].to_vec();
         let mut frame = u32::try_from(length).unwrap().to_le_bytes().to_vec();
         frame.extend_from_slice(&0_u64.to_le_bytes());

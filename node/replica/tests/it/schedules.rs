@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pgraft_random::Rng;
 use pgraft_replica::{ConfChangeKind, Index, Input, Message, MessageKind, Role, Stop};
 
 use crate::cluster::{Cluster, id};
-use crate::rng::Rng;
+use crate::random_numbers;
 
 /// Number of schedules per test. Together they take about ten seconds in the dev profile.
 const SCHEDULES: u64 = 120;
@@ -52,8 +53,8 @@ impl Schedule {
     }
 
     fn of(seed: u64, with_conf: bool, make: fn(u64, u64) -> Cluster) -> Schedule {
-        let mut rng = Rng::new(seed);
-        let voters = 3 + 2 * (rng.next() % 2);
+        let mut rng = random_numbers(seed);
+        let voters = 3 + 2 * (rng.number() % 2);
         let mut cluster = make(seed, voters);
         if with_conf {
             for number in voters + 1..=NODES_MAX {
@@ -86,16 +87,16 @@ impl Schedule {
     fn act(&mut self) {
         let up = self.cluster.up();
         let any = self.rng.pick(&up);
-        match (self.rng.below(1000), any) {
+        match (self.rng.index(1000), any) {
             (0..60, Some(number)) => self.cluster.tick(number),
             (60..120, _) => up.iter().for_each(|number| self.cluster.tick(*number)),
-            (120..600, _) => (0..=self.rng.below(3)).for_each(|_| self.deliver()),
+            (120..600, _) => (0..=self.rng.index(3)).for_each(|_| self.deliver()),
             (600..740, Some(number)) => {
-                let count = 1 + self.rng.below(3);
+                let count = 1 + self.rng.index(3);
                 self.cluster.persist(number, count);
             }
             (740..850, Some(number)) => {
-                let count = 1 + self.rng.below(4);
+                let count = 1 + self.rng.index(4);
                 self.cluster.apply(number, count);
             }
             (850..870, Some(number)) => {
@@ -116,7 +117,7 @@ impl Schedule {
 
     fn deliver(&mut self) {
         if self.rng.chance(3)
-            && let Some(at) = (!self.old.is_empty()).then(|| self.rng.below(self.old.len()))
+            && let Some(at) = (!self.old.is_empty()).then(|| self.rng.index(self.old.len()))
         {
             let message = self.old[at].clone();
             return self.arrive(message);
@@ -125,7 +126,7 @@ impl Schedule {
             return;
         }
         // Deliver most messages in order, like a TCP connection.
-        let at = if self.rng.chance(70) { 0 } else { self.rng.below(self.cluster.net.len()) };
+        let at = if self.rng.chance(70) { 0 } else { self.rng.index(self.cluster.net.len()) };
         let message = self.cluster.net.remove(at);
         if self.rng.chance(10) {
             self.old.push(message.clone());
@@ -148,9 +149,9 @@ impl Schedule {
 
     fn request(&mut self, any: u64) {
         let at = self.cluster.leader().filter(|_| self.rng.chance(80)).unwrap_or(any);
-        match self.rng.below(10) {
+        match self.rng.index(10) {
             0..6 => {
-                for _ in 0..=self.rng.below(3) {
+                for _ in 0..=self.rng.index(3) {
                     self.cluster.propose(at, b"command");
                 }
             }
@@ -158,7 +159,7 @@ impl Schedule {
                 self.cluster.read(at);
             }
             _ => {
-                let to = self.rng.chance(50).then(|| 1 + self.rng.next() % NODES_MAX);
+                let to = self.rng.chance(50).then(|| 1 + self.rng.number() % NODES_MAX);
                 self.cluster.transfer(at, to);
             }
         }
@@ -166,7 +167,7 @@ impl Schedule {
 
     fn crash(&mut self, number: u64) {
         let queued = self.cluster.node(number).writes.len();
-        let survive = self.rng.below(queued + 1);
+        let survive = self.rng.index(queued + 1);
         let state = self.rng.chance(50);
         self.cluster.crash(number, survive, state);
     }
@@ -179,7 +180,7 @@ impl Schedule {
         // Simulate a node whose log was truncated earlier.
         if self.rng.chance(30) {
             let durable = self.cluster.node(number).disk.durable.applied;
-            let below = self.rng.next() % (durable.0 + 1);
+            let below = self.rng.number() % (durable.0 + 1);
             self.cluster.node(number).disk.truncate(Index(below));
         }
         self.cluster.start(number);
@@ -210,9 +211,9 @@ impl Schedule {
         let kinds = [ConfChangeKind::AddVoter, ConfChangeKind::AddLearner, ConfChangeKind::Remove];
         let view = self.cluster.view(at);
         let mut changes = Vec::new();
-        for _ in 0..=self.rng.below(3) {
-            let number = 1 + self.rng.next() % NODES_MAX;
-            let kind = kinds[self.rng.below(kinds.len())];
+        for _ in 0..=self.rng.index(3) {
+            let number = 1 + self.rng.number() % NODES_MAX;
+            let kind = kinds[self.rng.index(kinds.len())];
             let is_voter = view.voters.contains(&id(number));
             let can_lose = !is_voter || view.voters.len() > 3;
             let fits = match kind {
@@ -234,14 +235,14 @@ impl Schedule {
     }
 
     fn inject_event(&mut self, number: u64) {
-        match self.rng.below(4) {
+        match self.rng.index(4) {
             0 => self.cluster.step(number, Input::TimeJumped),
             1 => {
-                let peer = id(1 + self.rng.next() % NODES_MAX);
+                let peer = id(1 + self.rng.number() % NODES_MAX);
                 self.cluster.step(number, Input::Unreachable(peer));
             }
             2 => {
-                let for_ms = 50 * (self.rng.next() % 6);
+                let for_ms = 50 * (self.rng.number() % 6);
                 self.cluster.step(number, Input::DiskStalled { for_ms });
             }
             _ => self.cluster.step(number, Input::DiskStalled { for_ms: 0 }),

@@ -2,6 +2,7 @@
 //! The seeds are printed, so that a failure can be repeated.
 
 use bytes::Bytes;
+use pgraft_random::Rng;
 use pgraft_replica::limits::{ENTRY_BYTES_MAX, NUMBER_MAX, TERM_JUMP_MAX};
 use pgraft_replica::{
     ConfState, DropReason, Entry, EntryKind, Index, Input, Message, MessageKind, Role,
@@ -9,7 +10,7 @@ use pgraft_replica::{
 };
 
 use crate::cluster::{Cluster, id};
-use crate::rng::Rng;
+use crate::random_numbers;
 
 const SEEDS: u64 = 60;
 const MESSAGES: u32 = 600;
@@ -30,20 +31,20 @@ const KINDS: [MessageKind; 10] = [
 /// Returns mostly numbers close to `near`, and sometimes extreme ones. A message with a single
 /// wrong field passes more checks than one with many.
 fn number(rng: &mut Rng, near: u64) -> u64 {
-    match rng.below(120) {
+    match rng.index(120) {
         0 => 0,
-        1 => u64::MAX - rng.next() % 3,
-        2 => rng.next(),
+        1 => u64::MAX - rng.number() % 3,
+        2 => rng.number(),
         3 => NUMBER_MAX + 1,
         4 => near + TERM_JUMP_MAX + 1,
-        _ => (near + rng.next() % 7).saturating_sub(3),
+        _ => (near + rng.number() % 7).saturating_sub(3),
     }
 }
 
 fn entry(rng: &mut Rng, index: u64, term: u64) -> Entry {
     let kind = if rng.chance(20) { EntryKind::ConfChange } else { EntryKind::Normal };
-    let length = if rng.chance(1) { ENTRY_BYTES_MAX + 1 } else { rng.below(40) };
-    let data: Vec<u8> = (0..length).map(|_| rng.next().to_le_bytes()[0]).collect();
+    let length = if rng.chance(1) { ENTRY_BYTES_MAX + 1 } else { rng.index(40) };
+    let data: Vec<u8> = (0..length).map(|_| rng.number().to_le_bytes()[0]).collect();
     Entry { index: Index(index), term: Term(term), kind, data: Bytes::from(data) }
 }
 
@@ -57,8 +58,8 @@ fn conf(rng: &mut Rng) -> ConfState {
 
 fn random(rng: &mut Rng, cluster: &Cluster) -> Message {
     let view = cluster.view(1);
-    let kind = KINDS[rng.below(KINDS.len())];
-    let from = id(1 + rng.next() % 5);
+    let kind = KINDS[rng.index(KINDS.len())];
+    let from = id(1 + rng.number() % 5);
     let to = if rng.chance(95) { id(1) } else { id(2) };
     let mut message = Message::new(kind, from, to, Term(number(rng, view.term.0)));
     message.log_term = Term(number(rng, view.term.0));
@@ -76,10 +77,10 @@ fn random(rng: &mut Rng, cluster: &Cluster) -> Message {
     }
     if rng.chance(5) {
         let contexts: [&'static [u8]; 3] = [b"CampaignTransfer", b"short", &[7; 100]];
-        message.context = Bytes::from_static(contexts[rng.below(3)]);
+        message.context = Bytes::from_static(contexts[rng.index(3)]);
     }
     if kind == MessageKind::Append || rng.chance(3) {
-        for offset in 1..=rng.below(4) as u64 {
+        for offset in 1..=rng.index(4) as u64 {
             let skew = u64::from(rng.chance(3));
             let index = message.index.0.saturating_add(offset + skew);
             let term = if rng.chance(80) { view.term.0 } else { number(rng, view.term.0) };
@@ -97,13 +98,13 @@ fn random(rng: &mut Rng, cluster: &Cluster) -> Message {
 /// Copies a real message and changes one property.
 fn mutated(rng: &mut Rng, real: &Message) -> Message {
     let mut message = real.clone();
-    match rng.below(9) {
+    match rng.index(9) {
         0 => message.term = Term(number(rng, message.term.0)),
         1 => message.index = Index(number(rng, message.index.0)),
         2 => message.commit = Index(number(rng, message.commit.0)),
         3 => message.log_term = Term(number(rng, message.log_term.0)),
-        4 => message.from = id(1 + rng.next() % 5),
-        5 => message.kind = KINDS[rng.below(KINDS.len())],
+        4 => message.from = id(1 + rng.number() % 5),
+        5 => message.kind = KINDS[rng.index(KINDS.len())],
         6 => message.reject = !message.reject,
         7 => message.entries.reverse(),
         _ => message.entries.truncate(1),
@@ -115,7 +116,7 @@ fn mutated(rng: &mut Rng, real: &Message) -> Message {
 /// the cluster do not hold with forged messages. Returns the number of sent and of dropped
 /// messages.
 fn run_one(seed: u64) -> (u64, u64) {
-    let mut rng = Rng::new(seed);
+    let mut rng = random_numbers(seed);
     let mut cluster = Cluster::with_leader(seed, 3);
     let mut real: Vec<Message> = Vec::new();
     let mut sent = 0;
@@ -123,7 +124,7 @@ fn run_one(seed: u64) -> (u64, u64) {
         if !cluster.is_up(1) || cluster.node(1).stop.is_some() {
             break;
         }
-        let pick = rng.below(real.len() + 1);
+        let pick = rng.index(real.len() + 1);
         let message = match real.get(pick) {
             Some(message) if rng.chance(50) => mutated(&mut rng, message),
             _ => random(&mut rng, &cluster),

@@ -4,8 +4,9 @@
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
+use pgraft_random::Rng;
+
 use crate::loss::{Loss, LossOutcome};
-use crate::rng::Rng;
 
 /// Size of a sector. A disk writes a sector completely or not at all.
 pub(crate) const SECTOR_BYTES: usize = 512;
@@ -171,10 +172,10 @@ impl FileData {
 
     /// Like `power_loss`, but decides at random.
     pub(crate) fn random_power_loss(&mut self, rng: &mut Rng, loss: &mut Loss) {
-        let surviving = match rng.below(5) {
+        let surviving = match rng.index(5) {
             0 => Surviving::Nothing,
             1 => Surviving::Everything,
-            2 => Surviving::Prefix(rng.below(self.pending.len() + 1)),
+            2 => Surviving::Prefix(rng.index(self.pending.len() + 1)),
             _ => Surviving::Some,
         };
         let outcome = |place: usize| {
@@ -182,12 +183,12 @@ impl FileData {
                 Surviving::Nothing => (false, false),
                 Surviving::Everything => (true, false),
                 Surviving::Prefix(end) => (place < end, place + 1 == end && rng.coin()),
-                Surviving::Some => (rng.coin(), rng.below(4) == 0),
+                Surviving::Some => (rng.coin(), rng.index(4) == 0),
             };
             match (keep, torn) {
                 (false, _) => LossOutcome::Lost,
                 (true, false) => LossOutcome::Kept,
-                (true, true) => LossOutcome::Torn(rng.next()),
+                (true, true) => LossOutcome::Torn(rng.number()),
             }
         };
         self.power_loss(outcome, loss);

@@ -23,7 +23,6 @@ mod locks;
 mod loss;
 mod planned_faults;
 mod randomness;
-mod rng;
 mod state;
 mod vfs;
 

@@ -10,8 +10,8 @@ use std::ptr;
 use std::sync::{Mutex, Once, PoisonError};
 
 use libsqlite3_sys as ffi;
+use pgraft_random::Rng;
 
-use crate::rng::Rng;
 use crate::vfs::initialise_sqlite;
 
 static RNG: Mutex<Rng> = Mutex::new(Rng::new(0));

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use pgraft_random::Rng;
+
 use crate::file::{FileData, SECTOR_BYTES};
 use crate::image::{Image, Moment};
 use crate::locks::FileLocks;
 use crate::loss::{Counters, Loss};
 use crate::planned_faults::{Call, Outcome, PlannedFaults};
-use crate::rng::Rng;
 
 #[derive(Debug)]
 pub(crate) struct State {
@@ -144,10 +145,10 @@ impl State {
         let sectors = bytes / SECTOR_BYTES + 1;
         let intended = at / SECTOR_BYTES;
         if intended >= sectors {
-            return SECTOR_BYTES * self.rng.below(sectors);
+            return SECTOR_BYTES * self.rng.index(sectors);
         }
         // Choose among the other sectors. If there is none, use the one after the end of the file.
-        let place = self.rng.below(sectors.max(2) - 1);
+        let place = self.rng.index(sectors.max(2) - 1);
         SECTOR_BYTES * (place + usize::from(place >= intended))
     }
 

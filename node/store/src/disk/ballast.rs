@@ -7,6 +7,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use pgraft_random::Rng;
 use rustix::fs::FallocateFlags;
 
 use crate::limits::{BALLAST_BYTES, BALLAST_FREE_FACTOR, FULL_RETRY_MS_MIN, FULL_STOP_MS};
@@ -121,15 +122,9 @@ fn write_random(mut file: &File, bytes: u64) -> io::Result<()> {
     const BLOCK_BYTES: usize = 64 << 10;
     let mut block = vec![0; BLOCK_BYTES];
     let mut left = bytes;
-    let mut state: u64 = 0x9e37_79b9_7f4a_7c15;
+    let mut rng = Rng::new(0);
     while left > 0 {
-        for word in block.chunks_exact_mut(8) {
-            // xorshift64 (Marsaglia, 2003).
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            word.copy_from_slice(&state.to_le_bytes());
-        }
+        rng.fill(&mut block);
         let part = usize::try_from(left).unwrap_or(usize::MAX).min(BLOCK_BYTES);
         file.write_all(&block[..part])?;
         left -= part as u64;

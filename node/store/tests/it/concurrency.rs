@@ -2,12 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use pgraft_random::Rng;
 use pgraft_replica::Index;
 use pgraft_store::{
     Checkpointer, Disk, ReadTables, SnapshotSink, SnapshotSource, StateReader, StateStore,
 };
 
-use crate::fixtures::{Rng, meta};
+use crate::fixtures::{meta, seeded};
 
 const ROUNDS: u64 = 300;
 
@@ -79,7 +80,7 @@ fn readers_checkpoints_and_snapshots_do_not_disturb_the_writer() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Disk::new(dir.path());
     let mut store = StateStore::open(&disk, 0).unwrap();
-    let mut rng = Rng::from_seed(21);
+    let mut rng = seeded(21);
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| read(&disk, &done));

@@ -1,6 +1,7 @@
 //! Values used by the tests: entries, tasks and seeded random numbers.
 
 use bytes::Bytes;
+use pgraft_random::Rng;
 use pgraft_replica::{ConfState, Entry, EntryKind, HardState, Index, NodeId, Persist, Term};
 use pgraft_store::{Identity, Meta, StateStore};
 
@@ -50,25 +51,8 @@ pub(crate) fn meta(applied: u64, term: u64) -> Meta {
     }
 }
 
-/// Seeded random numbers: splitmix64 (Steele, Lea, Flood 2014). Prints the seed.
-pub(crate) struct Rng(u64);
-
-impl Rng {
-    pub(crate) fn from_seed(seed: u64) -> Rng {
-        println!("seed {seed}");
-        Rng(seed)
-    }
-
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    /// Returns a number below `bound`.
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
+/// Seeded random numbers. Prints the seed.
+pub(crate) fn seeded(seed: u64) -> Rng {
+    println!("seed {seed}");
+    Rng::new(seed)
 }

@@ -8,7 +8,7 @@ use pgraft_store::{
 };
 use tempfile::TempDir;
 
-use crate::fixtures::{Rng, meta};
+use crate::fixtures::{meta, seeded};
 
 /// A state with small rows, empty rows, and one row larger than a chunk.
 fn filled(disk: &Disk) -> StateStore {
@@ -112,7 +112,7 @@ fn a_new_cluster_gets_the_rows_without_the_members() {
 #[test]
 fn stream_may_be_cut_anywhere() {
     let fixture = fixture();
-    let mut rng = Rng::from_seed(11);
+    let mut rng = seeded(11);
     let stream = fixture.chunks.concat();
     let mut sink = SnapshotSink::create(&fixture.disk, 1).unwrap();
     let mut rest = &stream[..];
@@ -146,7 +146,7 @@ fn source_is_pinned_while_the_writer_goes_on() {
 fn every_flipped_byte_is_refused() {
     let fixture = fixture();
     let stream = fixture.chunks.concat();
-    let mut rng = Rng::from_seed(5);
+    let mut rng = seeded(5);
     for round in 0..60 {
         // Flip bytes in the headers, in the trailer, and at random positions.
         let place = match round {
@@ -186,7 +186,7 @@ fn lost_repeated_and_swapped_chunks_are_refused() {
 fn every_truncated_stream_is_refused() {
     let fixture = fixture();
     let stream = fixture.chunks.concat();
-    let mut rng = Rng::from_seed(6);
+    let mut rng = seeded(6);
     for _ in 0..20 {
         let cut = rng.below(stream.len() as u64) as usize;
         let outcome = send(&fixture, &[Bytes::copy_from_slice(&stream[..cut])]);

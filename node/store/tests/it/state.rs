@@ -8,7 +8,7 @@ use pgraft_replica::Index;
 use pgraft_store::{Checkpointer, Disk, Page, ReadTables, StateReader, StateStore};
 use tempfile::TempDir;
 
-use crate::fixtures::{Rng, commit_row, meta};
+use crate::fixtures::{commit_row, meta, seeded};
 
 fn opened() -> (TempDir, Disk, StateStore) {
     let dir = tempfile::tempdir().unwrap();
@@ -295,7 +295,7 @@ fn compare(store: &StateStore, model: &Rows) {
 #[test]
 fn random_operations_agree_with_a_map() {
     for seed in 0..20 {
-        let mut rng = Rng::from_seed(seed);
+        let mut rng = seeded(seed);
         let (_dir, disk, mut store) = opened();
         let mut model: Rows = Rows::new();
         for _ in 0..6 {

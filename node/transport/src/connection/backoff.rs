@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pgraft_random::Rng;
 use pgraft_replica::NodeId;
 
 /// The backoff state of one peer.
@@ -31,29 +32,6 @@ impl Backoff {
 
     pub(crate) fn reset(&mut self) {
         self.attempt = 0;
-    }
-}
-
-/// SplitMix64 (Steele, Lea, Flood 2014). Not suitable for secrets.
-#[derive(Clone, Debug)]
-pub(crate) struct Rng(u64);
-
-impl Rng {
-    pub(crate) fn new(seed: u64) -> Rng {
-        Rng(seed)
-    }
-
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    /// Returns a number below `bound`, which must not be 0. The modulo bias does not matter here.
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
     }
 }
 

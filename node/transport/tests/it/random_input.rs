@@ -21,9 +21,7 @@ use crate::refusals::{RawDialler, hello, one};
 const CONNECTIONS: usize = 2000;
 
 fn rng() -> ChaCha8Rng {
-    let seed = std::env::var("PGRAFT_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(7);
-    println!("PGRAFT_SEED={seed}");
-    ChaCha8Rng::seed_from_u64(seed)
+    ChaCha8Rng::seed_from_u64(pgraft_random::test_seed(7))
 }
 
 fn random_bytes(rng: &mut ChaCha8Rng, max: usize) -> Vec<u8> {

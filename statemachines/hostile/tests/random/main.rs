@@ -14,6 +14,7 @@ use pgraft_host::limits::Limits;
 use pgraft_host::{
     Code, EntryContext, HostCode, LoadedModules, Outcome, Request, Specification, State, Transition,
 };
+use pgraft_random::Rng;
 use pgraft_replica::Index;
 use sha2::{Digest, Sha256};
 use wasm_smith::{Config, Module};
@@ -27,23 +28,10 @@ const MODULES: u64 = 10;
 /// Fuel per command. This is enough for almost every random command that ends at all.
 const FUEL: u64 = 2_000_000;
 
-/// Random number generator (SplitMix64).
-struct Rng(u64);
-
-impl Rng {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-}
-
 /// Returns the random core module for a seed.
 fn random(seed: u64) -> Vec<u8> {
-    let mut rng = Rng(seed);
-    let bytes: Vec<u8> = (0..1_024).flat_map(|_| rng.next().to_le_bytes()).collect();
+    let mut bytes = vec![0; 8_192];
+    Rng::new(seed).fill(&mut bytes);
     let config = Config {
         module_shape: Some(wat::parse_str(merge::SHAPE).unwrap()),
         allow_start_export: false,

@@ -10,21 +10,16 @@ use crate::naive::Naive;
 const KEYS: [&[u8]; 10] =
     [b"a", b"aa", b"ab", b"b", b"b\0", b"c", b"c\xff", b"d", b"\xff", b"\xff\xff"];
 
-/// Random number generator. It is the only source of randomness in a run.
-pub(crate) struct Rng(u64);
+/// Generates random values. It is the only source of randomness in a run.
+pub(crate) struct Rng(pgraft_random::Rng);
 
 impl Rng {
     pub(crate) fn new(seed: u64) -> Rng {
-        Rng(seed)
+        Rng(pgraft_random::Rng::new(seed))
     }
 
     pub(crate) fn below(&mut self, end: u64) -> u64 {
-        // splitmix64
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % end
+        self.0.below(end)
     }
 
     pub(crate) fn one_in(&mut self, count: u64) -> bool {

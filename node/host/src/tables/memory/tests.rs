@@ -1,11 +1,12 @@
 //! Makes the same calls on a [`MemoryTables`] and on state.db and compares the results.
 
+use pgraft_random::{Rng, test_seed};
 use pgraft_store::{Disk, ReadTables, StateStore};
 use tempfile::TempDir;
 
 use super::MemoryTables;
 use crate::tables::access::WriteTables;
-use crate::tests::{Mistake, Rng, seed, with};
+use crate::tests::{Mistake, with};
 
 const MACHINE: u32 = 7;
 const STEPS: u64 = 4_000;
@@ -23,12 +24,12 @@ fn compare(seed: u64) -> Result<(), String> {
     let mut store = StateStore::open(&disk, 1).unwrap();
     store.begin().unwrap();
     let mut memory = MemoryTables::default();
-    let (mut rng, mut depth) = (Rng(seed), 0);
+    let (mut rng, mut depth) = (Rng::new(seed), 0);
     for step in 0..STEPS {
-        let (key, end) = (bytes(rng.next(), 3), bytes(rng.next(), 3));
+        let (key, end) = (bytes(rng.number(), 3), bytes(rng.number(), 3));
         let told = match rng.below(10) {
             0..=2 => {
-                let value = bytes(rng.next(), 40);
+                let value = bytes(rng.number(), 40);
                 let put = |tables: &mut dyn WriteTables| tables.put(MACHINE, &key, &value);
                 both(&mut store, &mut memory, put)
             }
@@ -78,7 +79,7 @@ fn both<T: std::fmt::Debug>(
 
 #[test]
 fn memory_tables_do_what_state_db_does() {
-    let seed = seed(SEED);
+    let seed = test_seed(SEED);
     for round in 0..5 {
         compare(seed + round).unwrap();
     }
@@ -86,6 +87,6 @@ fn memory_tables_do_what_state_db_does() {
 
 #[test]
 fn canary_a_forgotten_rollback_is_noticed() {
-    let told = with(Some(Mistake::RowsKeptAfterRollback), || compare(seed(SEED)));
+    let told = with(Some(Mistake::RowsKeptAfterRollback), || compare(test_seed(SEED)));
     assert!(told.is_err(), "the comparison is blind");
 }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use pgraft_random::{Rng, test_seed};
 use pgraft_store::{Disk, ReadTables, StateReader, StateStore};
 use tempfile::TempDir;
 
 use super::Overlay;
 use crate::tables::access::{Row, WriteTables, rows_of};
-use crate::tests::{Rng, seed};
 
 const MACHINE: u32 = 3;
 
@@ -59,7 +59,7 @@ fn rows_that_were_deleted_in_any_order_become_one_range() {
 
 #[test]
 fn scratch_tables_do_what_a_map_does() {
-    let mut rng = Rng(seed(1));
+    let mut rng = Rng::new(test_seed(1));
     (0..30).for_each(|_| compare_with_a_map(&mut rng));
 }
 

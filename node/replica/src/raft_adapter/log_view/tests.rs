@@ -1,10 +1,10 @@
 //! Compares the log view with a plain list of entries.
 
 use bytes::Bytes;
+use pgraft_random::Rng;
 
 use super::*;
 use crate::EntryKind;
-use crate::rng::Rng;
 
 fn entry(index: u64, term: u64, bytes: usize) -> Entry {
     let data = Bytes::from(vec![0; bytes]);
@@ -18,24 +18,24 @@ fn empty() -> LogView {
 #[test]
 fn random_appends_and_truncations_agree_with_a_list() {
     for seed in 0..200 {
-        let mut rng = Rng::new(seed, "log view");
+        let mut rng = Rng::for_purpose(seed, "log view");
         let mut view = empty();
         let mut list: Vec<Entry> = Vec::new();
         let mut truncated = (Index(0), Term(0));
         let mut term = 1;
         for _ in 0..100 {
-            term += u64::from(rng.next().is_multiple_of(4));
+            term += u64::from(rng.number().is_multiple_of(4));
             let last = list.last().map_or(truncated.0.0, |entry| entry.index.0);
-            match rng.next() % 4 {
+            match rng.number() % 4 {
                 0 if last > truncated.0.0 => {
-                    let up_to = truncated.0.0 + 1 + rng.next() % (last - truncated.0.0);
+                    let up_to = truncated.0.0 + 1 + rng.number() % (last - truncated.0.0);
                     let found = list.iter().find(|e| e.index.0 == up_to).expect("it is there");
                     truncated = (found.index, found.term);
                     list.retain(|entry| entry.index.0 > up_to);
                     view.truncate(Index(up_to));
                 }
                 1 if last > truncated.0.0 => {
-                    let from = truncated.0.0 + 1 + rng.next() % (last - truncated.0.0);
+                    let from = truncated.0.0 + 1 + rng.number() % (last - truncated.0.0);
                     list.retain(|entry| entry.index.0 < from);
                     list.push(entry(from, term, 10));
                     view.append(&[entry(from, term, 10)]);

@@ -1,7 +1,9 @@
 //! The workloads of the tests: a fixed one and random ones.
 
+use pgraft_random::Rng;
+
 use super::node::{SNAPSHOT_INDEX, SNAPSHOT_TERM};
-use crate::fixtures::Rng;
+use crate::fixtures::seeded;
 
 /// One operation of a driver.
 #[derive(Debug)]
@@ -73,7 +75,7 @@ struct LogPosition {
 
 /// Random steps in an order that Raft allows.
 pub(crate) fn random_workload(seed: u64) -> Vec<Step> {
-    let mut rng = Rng::from_seed(seed);
+    let mut rng = seeded(seed);
     let mut at = LogPosition { term: 1, last: 0, commit: 0, installed: false };
     let mut steps = vec![Step::Vote { term: 1, vote: 1 }];
     for _ in 0..28 {

@@ -1,12 +1,13 @@
 //! Tests of the message codec: round trips and damaged input.
 
+use pgraft_random::Rng;
+
 use super::*;
-use crate::connection::backoff::Rng;
 use crate::wire::frame::{self, FrameKind};
 
 fn random_bytes(rng: &mut Rng, max: u64) -> Bytes {
     let len = rng.below(max + 1);
-    (0..len).map(|_| rng.next().to_le_bytes()[0]).collect()
+    (0..len).map(|_| rng.number().to_le_bytes()[0]).collect()
 }
 
 fn random_nodes(rng: &mut Rng) -> BTreeSet<NodeId> {
@@ -15,8 +16,8 @@ fn random_nodes(rng: &mut Rng) -> BTreeSet<NodeId> {
 
 fn random_meta(rng: &mut Rng) -> SnapshotMeta {
     SnapshotMeta {
-        index: Index(rng.next()),
-        term: Term(rng.next()),
+        index: Index(rng.number()),
+        term: Term(rng.number()),
         conf: ConfState {
             voters: random_nodes(rng),
             voters_outgoing: random_nodes(rng),
@@ -28,7 +29,7 @@ fn random_meta(rng: &mut Rng) -> SnapshotMeta {
 
 fn random_entry(rng: &mut Rng) -> Entry {
     let kind = if rng.below(4) == 0 { EntryKind::ConfChange } else { EntryKind::Normal };
-    let (index, term) = (Index(rng.next()), Term(rng.next()));
+    let (index, term) = (Index(rng.number()), Term(rng.number()));
     Entry { index, term, kind, data: random_bytes(rng, 300) }
 }
 
@@ -42,18 +43,18 @@ pub(crate) fn random_message(rng: &mut Rng) -> Message {
         kind,
         from,
         to,
-        term: Term(rng.next()),
-        log_term: Term(rng.next()),
-        index: Index(rng.next()),
-        commit: Index(rng.next()),
-        commit_term: Term(rng.next()),
+        term: Term(rng.number()),
+        log_term: Term(rng.number()),
+        index: Index(rng.number()),
+        commit: Index(rng.number()),
+        commit_term: Term(rng.number()),
         entries: (0..rng.below(5)).map(|_| random_entry(rng)).collect(),
         snapshot: (rng.below(3) == 0).then(|| random_meta(rng)),
-        request_snapshot: Index(rng.next()),
+        request_snapshot: Index(rng.number()),
         reject: rng.below(2) == 0,
-        reject_hint: Index(rng.next()),
+        reject_hint: Index(rng.number()),
         context: random_bytes(rng, 32),
-        priority: rng.next().cast_signed(),
+        priority: rng.number().cast_signed(),
     }
 }
 
@@ -192,7 +193,7 @@ pub(crate) fn damage(rng: &mut Rng, bytes: &mut Vec<u8>) {
     match rng.below(6) {
         0 | 1 => bytes[at] ^= 1 << rng.below(8),
         2 => bytes.truncate(at),
-        3 => bytes.insert(at, rng.next().to_le_bytes()[0]),
+        3 => bytes.insert(at, rng.number().to_le_bytes()[0]),
         4 => {
             bytes.remove(at);
         }

@@ -3,10 +3,10 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use pgraft_random::Rng;
 use tokio::io::ReadBuf;
 
 use super::*;
-use crate::connection::backoff::Rng;
 use crate::wire::codec;
 use crate::wire::codec::tests::{damage, encoded, random_message};
 

@@ -1,7 +1,8 @@
 //! Tests of the handshake frames, and of the decision to accept a dialler.
 
+use pgraft_random::Rng;
+
 use super::*;
-use crate::connection::backoff::Rng;
 use crate::encryption_setting::EncryptionSetting;
 use crate::limits::Timing;
 use crate::wire::codec::tests::damage;
