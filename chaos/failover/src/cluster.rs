@@ -225,8 +225,7 @@ impl<'a> Cluster<'a> {
         } else {
             Vec::from_iter(first)
         };
-        let known = known.iter().map(|it| format!("n{it}={}", network::address(*it)));
-        let identity = Identity::in_network(node, &Vec::from_iter(known).join(","), member.joins);
+        let identity = Identity::in_network(node, &known, member.joins);
         let subcommand = if member.is_witness { "node" } else { "run" };
         let mut command = identity.command(pgraft, subcommand, &member.data_dir);
         command.envs(member.clock.iter().map(|library| ("LD_PRELOAD", library)));

@@ -40,10 +40,11 @@ impl Identity {
         Identity { name: name.to_owned(), address, members, joins: true }
     }
 
-    /// The node `nN` in the network namespace N.
-    pub fn in_network(node: u64, members: &str, joins: bool) -> Identity {
+    /// The node `nN` in the network namespace N, which knows the nodes with the numbers `members`.
+    pub fn in_network(node: u64, members: &[u64], joins: bool) -> Identity {
         let (name, address) = (format!("n{node}"), network::address(node));
-        Identity { name, address, members: members.to_owned(), joins }
+        let members = members.iter().map(|it| format!("n{it}={}", network::address(*it)));
+        Identity { name, address, members: Vec::from_iter(members).join(","), joins }
     }
 
     /// Adds the subcommand `node` or `run`, and the node's flags, to a command of `pgraft`.

@@ -165,9 +165,7 @@ impl Installation {
     /// Creates the folder of a node, with the compiled modules that an earlier test has kept.
     pub fn place_compiled_code(&self, folder: &Path) {
         self.folder(folder);
-        let mut command = self.command("/bin/cp");
-        command.arg("--archive").arg(self.template.join("pgraft/code")).arg(folder);
-        let _none_kept = command.output();
+        copy_compiled_code(&self.template.join("pgraft"), folder);
     }
 
     /// Copies a folder with its content, under the servers' account.
@@ -195,6 +193,15 @@ impl Installation {
         let _made_by_another = std::fs::rename(fresh.join("data"), &self.template);
         let _left_over = std::fs::remove_dir_all(&fresh);
         assert!(self.template.exists(), "no {}", self.template.display());
+    }
+}
+
+/// Copies the compiled modules from the folder of a node, if it has any, into that of another one,
+/// because compiling takes seconds.
+pub fn copy_compiled_code(from: &Path, to: &Path) {
+    if from.join("code").exists() && std::fs::create_dir_all(to).is_ok() {
+        let mut copy = Command::new("cp");
+        let _compiled_again = copy.arg("--archive").arg(from.join("code")).arg(to).output();
     }
 }
 

@@ -2,10 +2,11 @@
 //!
 //! [`Installation`] is an installed PostgreSQL with the extension, and [`Server`] is one server.
 //! [`Node`] is `pgraft node` or `pgraft run`, and [`Identity`] makes any of them a member of a
-//! cluster. [`Process`] is a running program with its children. [`network`] creates namespaces and
-//! cuts or delays the links between them, and [`disks`] can be filled or lose power. [`Sql`] is a
-//! session. [`writer`] finds lost writes, and [`page`] runs the code blocks of the manual. [`wire`]
-//! sends single messages of the protocol.
+//! cluster. [`Process`] is a running program with its children, and a [`Launcher`] starts and ends
+//! one many times. [`leaders`] waits for a leader and watches the elections. [`network`] creates
+//! namespaces and cuts or delays the links between them, and [`disks`] can be filled or lose power.
+//! [`Sql`] is a session. [`writer`] finds lost writes, and [`page`] runs the code blocks of the
+//! manual. [`wire`] sends single messages of the protocol.
 //!
 //! Servers end with the thread that started them, so they never outlive a test.
 
@@ -13,6 +14,8 @@ mod connection;
 pub mod disks;
 mod identity;
 mod installation;
+mod launcher;
+pub mod leaders;
 pub mod network;
 mod node;
 pub mod page;
@@ -25,9 +28,10 @@ pub mod writer;
 
 pub use connection::{Connection, Output, SqlFailure};
 pub use identity::{Identity, free_ports};
-pub use installation::{Installation, default_major, pg_config, root};
+pub use installation::{Installation, copy_compiled_code, default_major, pg_config, root};
+pub use launcher::Launcher;
 pub use node::Node;
-pub use poll::{PATIENCE, poll, until};
+pub use poll::{PATIENCE, poll, until, wait_until};
 pub use process::{Process, at, run};
 pub use server::{Server, Setting};
 pub use sql::Sql;

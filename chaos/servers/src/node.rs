@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{Identity, Installation, Process, free_ports};
+use crate::{Identity, Installation, Launcher, free_ports};
 
 /// A node, which may be running or not. Its folder is deleted when it is dropped, unless the test
 /// failed.
@@ -13,8 +13,10 @@ pub struct Node {
     pub folder: PathBuf,
     /// The command that starts the node. A test may add arguments or change the user.
     pub command: Command,
-    process: Option<Process>,
+    launcher: Launcher,
 }
+
+crate::with_launcher!(Node);
 
 impl Node {
     /// A node without settings, which runs under the servers' account.
@@ -22,7 +24,7 @@ impl Node {
         let folder = installation.new_folder();
         let mut command = installation.command(program.to_str().expect("a path in UTF-8"));
         command.arg("node").env("PGRAFT_CLIENT_ADDRESS", "");
-        Node { folder, command, process: None }
+        Node { launcher: Launcher::new(folder.join("log")), folder, command }
     }
 
     /// A member of a cluster, with the subcommand `node` or `run`. It is not started.
@@ -37,7 +39,7 @@ impl Node {
         let pgraft = installation.command(program.to_str().expect("a path in UTF-8"));
         let mut command = identity.command(pgraft, subcommand, &folder.join("data"));
         command.env("PGRAFT_CLIENT_ADDRESS", "");
-        Node { folder, command, process: None }
+        Node { launcher: Launcher::new(folder.join("log")), folder, command }
     }
 
     /// The nodes `node1`, `node2`, ... of a cluster. They are not started.
@@ -53,30 +55,13 @@ impl Node {
 
     /// Starts the node without waiting until it is ready.
     pub fn start(&mut self) {
-        assert!(self.process.is_none(), "the node runs already");
-        let process = Process::start(&mut self.command, &self.folder.join("log"));
-        self.process = Some(process.expect("pgraft starts"));
-    }
-
-    /// Sends a signal that ends the node, and waits for its end.
-    pub fn end(&mut self, signal: i32) {
-        self.process.take().expect("the node runs").end(signal);
-    }
-
-    /// Suspends the node.
-    pub fn suspend(&self) {
-        self.process.as_ref().expect("the node runs").suspend();
-    }
-
-    /// Resumes the node.
-    pub fn resume(&self) {
-        self.process.as_ref().expect("the node runs").resume();
+        self.launcher.start_with(&mut self.command);
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        drop(self.process.take());
+        self.launcher.process = None;
         if std::thread::panicking() {
             eprintln!("node: kept {}", self.folder.display());
         } else {

@@ -32,3 +32,8 @@ pub fn until<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
         None => panic!("waited 60 s in vain until {what}"),
     }
 }
+
+/// Like [`until`], for a condition without a value.
+pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    until(what, || holds().then_some(()));
+}

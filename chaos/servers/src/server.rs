@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::process::{is_held, send_signal, title, wait_gone};
-use crate::{Installation, Process, Sql, SqlFailure, until};
+use crate::{Installation, Launcher, Sql, SqlFailure, until};
 
 /// Name and unquoted value of a line in postgresql.conf.
 pub type Setting<'a> = (&'a str, &'a str);
@@ -22,10 +22,11 @@ pub struct Server {
     pub name: String,
     folder: PathBuf,
     data: PathBuf,
-    log: PathBuf,
     network: Option<PathBuf>,
-    postmaster: Option<Process>,
+    launcher: Launcher,
 }
+
+crate::with_launcher!(Server);
 
 impl Server {
     /// Creates a data directory with the settings that tests need and with `settings`. Does not
@@ -69,14 +70,15 @@ impl Server {
     /// A server for an existing data directory, which also gets the socket and is never deleted.
     pub fn at(pgdata: &Path) -> Server {
         let mut server = Server::empty(pgdata, &pgdata.display().to_string());
-        (server.data, server.log) = (pgdata.to_owned(), pgdata.with_extension("log"));
+        server.data = pgdata.to_owned();
+        server.launcher = Launcher::new(pgdata.with_extension("log"));
         server.place_socket();
         server
     }
 
     fn empty(folder: &Path, name: &str) -> Server {
-        let (name, data, log) = (name.to_owned(), folder.join("data"), folder.join("log"));
-        Server { name, folder: folder.to_owned(), data, log, network: None, postmaster: None }
+        let (data, launcher) = (folder.join("data"), Launcher::new(folder.join("log")));
+        Server { name: name.to_owned(), folder: folder.to_owned(), data, network: None, launcher }
     }
 
     /// Makes the server run in the network namespace of this file, from its next start on.
@@ -108,13 +110,8 @@ impl Server {
 
     /// Starts the server without waiting until it is ready.
     pub fn start(&mut self, installation: &Installation) {
-        self.start_with(&mut self.command(installation));
-    }
-
-    /// Like [`Server::start`], with a changed [`Server::command`].
-    pub fn start_with(&mut self, command: &mut Command) {
-        assert!(self.postmaster.is_none(), "{} runs already", self.name);
-        self.postmaster = Some(Process::start(command, &self.log).expect("postgres starts"));
+        let mut command = self.command(installation);
+        self.start_with(&mut command);
     }
 
     /// The command that starts the server.
@@ -129,8 +126,7 @@ impl Server {
 
     /// Opens a session in the database `postgres` as soon as the server accepts connections.
     pub fn connect(&self) -> Sql {
-        let what = format!("{} accepts connections, see {}", self.name, self.log.display());
-        until(&what, || self.try_connect("postgres").ok())
+        until(&format!("{} accepts connections", self.name), || self.try_connect("postgres").ok())
     }
 
     /// Tries once to open a session.
@@ -146,57 +142,23 @@ impl Server {
         &self.folder
     }
 
-    /// Whether the server was started and has not been stopped or killed since.
-    pub fn is_running(&self) -> bool {
-        self.postmaster.is_some()
-    }
-
-    /// Whether the server does not run, for example because its start has failed.
-    pub fn has_ended(&mut self) -> bool {
-        self.postmaster.take_if(Process::has_ended);
-        !self.is_running()
-    }
-
-    fn postmaster(&self) -> &Process {
-        self.postmaster.as_ref().expect("the server runs")
-    }
-
-    fn take_postmaster(&mut self) -> Process {
-        self.postmaster.take().expect("the server runs")
-    }
-
     /// Stops the server with a fast shutdown, which disconnects all sessions, and waits for its
     /// end.
     pub fn stop(&mut self) {
-        let status = self.take_postmaster().end(libc::SIGINT);
+        let status = self.release().end(libc::SIGINT);
         assert!(status.success(), "{} stopped with {status}", self.name);
-    }
-
-    /// Kills all processes at once, as in a power failure.
-    pub fn kill(&mut self) {
-        self.take_postmaster().kill();
     }
 
     /// Kills only the postmaster. Its child processes must notice this and end by themselves.
     pub fn kill_postmaster(&mut self) {
-        let children = self.postmaster().children();
-        self.take_postmaster().end(libc::SIGKILL);
+        let children = self.process().children();
+        self.end(libc::SIGKILL);
         wait_gone(&children);
-    }
-
-    /// Suspends all processes of the server.
-    pub fn suspend(&self) {
-        self.postmaster().suspend();
-    }
-
-    /// Resumes all processes of the server.
-    pub fn resume(&self) {
-        self.postmaster().resume();
     }
 
     /// The process id of the background worker, if it is running.
     pub fn worker(&self) -> Option<u32> {
-        let mut children = self.postmaster().children().into_iter();
+        let mut children = self.process().children().into_iter();
         children.find(|pid| title(*pid).contains("pgraft worker"))
     }
 
@@ -213,7 +175,7 @@ impl Server {
     /// # Panics
     /// If the process does not belong to this server.
     pub fn signal_child(&self, child: u32, signal: i32) {
-        assert!(self.postmaster().children().contains(&child), "{child} is not {}'s", self.name);
+        assert!(self.process().children().contains(&child), "{child} is not {}'s", self.name);
         send_signal(child, signal);
         // The other threads go on until one has received the signal.
         if signal == libc::SIGSTOP {
@@ -230,23 +192,6 @@ impl Server {
         masks.any(|mask| (mask >> (signal - 1)) & 1 == 1)
     }
 
-    /// The file of the server log.
-    pub fn log_path(&self) -> PathBuf {
-        self.log.clone()
-    }
-
-    /// The server log so far.
-    pub fn log(&self) -> String {
-        let bytes = fs::read(self.log_path()).unwrap_or_default();
-        String::from_utf8_lossy(&bytes).into_owned()
-    }
-
-    /// Waits until the log contains `words`.
-    pub fn wait_logged(&self, words: &str) {
-        let what = format!("{} logs \"{words}\", see {}", self.name, self.log_path().display());
-        until(&what, || self.log().contains(words).then_some(()));
-    }
-
     /// # Panics
     /// If a process of the server crashed or panicked.
     pub fn assert_never_crashed(&self) {
@@ -258,7 +203,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        if let Some(postmaster) = self.postmaster.take() {
+        if let Some(postmaster) = self.launcher.process.take() {
             // The processes may be suspended. SIGQUIT ends the server immediately.
             postmaster.resume();
             postmaster.end(libc::SIGQUIT);

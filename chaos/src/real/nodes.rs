@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::thread;
 use std::time::Duration;
 
 use pgraft_judge::history::{EventKind, Role};
-use pgraft_servers::Process;
-use pgraft_servers::network::{self, Network};
+use pgraft_servers::network::Network;
+use pgraft_servers::{Process, poll};
 
 use super::program::{Node, Site};
 use crate::clients::roster::Roster;
@@ -22,8 +21,6 @@ const RESTART_DELAY: Duration = Duration::from_millis(500);
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 struct Place {
-    /// Dropped before `node`, which deletes its files.
-    child: Option<Process>,
     node: Node,
     /// The time at which the node starts again.
     starts: Option<Duration>,
@@ -58,9 +55,9 @@ impl Cluster {
             site: Rc::clone(site),
             clock,
         };
-        let members: Vec<String> = (1..=nodes).map(member).collect();
+        let members = Vec::from_iter(1..=nodes);
         for place in 1..=nodes {
-            cluster.start_new(place, &members.join(","), false)?;
+            cluster.start_new(place, &members, false)?;
         }
         Ok(cluster)
     }
@@ -68,24 +65,21 @@ impl Cluster {
     /// Starts a node that waits to be added, and returns its place.
     pub(super) fn add(&mut self) -> Result<u64, String> {
         let place = self.places.keys().last().map_or(1, |last| last + 1);
-        let members = self.present().into_iter().chain([place]).map(member);
-        let members = members.collect::<Vec<String>>().join(",");
-        self.start_new(place, &members, true)?;
+        self.start_new(place, &[self.present(), vec![place]].concat(), true)?;
         Ok(place)
     }
 
-    fn start_new(&mut self, number: u64, members: &str, joins: bool) -> Result<(), String> {
+    fn start_new(&mut self, number: u64, members: &[u64], joins: bool) -> Result<(), String> {
         self.network.add(number)?;
         let node = self.site.create(number, members, joins);
-        let place = Place { child: None, node, starts: None, down_for: None, is_leaving: false };
+        let place = Place { node, starts: None, down_for: None, is_leaving: false };
         self.places.insert(number, place);
         self.start(number)
     }
 
     fn start(&mut self, number: u64) -> Result<(), String> {
         let place = self.places.get_mut(&number).expect("the place exists");
-        let child = place.node.start().map_err(|error| format!("start n{number}: {error}"))?;
-        place.child = Some(child);
+        place.node.start().map_err(|error| format!("start n{number}: {error}"))?;
         place.starts = None;
         self.roster.set_up(number, true);
         Ok(())
@@ -102,19 +96,16 @@ impl Cluster {
 
     /// The places of the members that are running.
     pub(super) fn running(&self) -> impl Iterator<Item = u64> {
-        let running =
-            self.places.iter().filter(|(_, place)| !place.is_leaving && place.child.is_some());
-        running.map(|(number, _)| *number)
+        self.present().into_iter().filter(|number| self.process(*number).is_some())
     }
 
     /// Kills a node with SIGKILL. It starts again after `down_for`.
     pub(super) fn kill(&mut self, number: u64, down_for: Duration) {
         let back = self.clock.elapsed() + down_for;
-        let Some(place) = self.places.get_mut(&number) else { return };
-        let Some(child) = place.child.take() else { return };
-        child.kill();
-        self.journal.mark("node_killed");
+        let Some(place) = self.running_place(number) else { return };
+        place.node.kill();
         (place.down_for, place.starts) = (None, Some(back));
+        self.journal.mark("node_killed");
         self.note_down(number);
     }
 
@@ -128,11 +119,9 @@ impl Cluster {
 
     /// Asks a node to stop. It starts again `down_for` after its end.
     pub(super) fn restart(&mut self, number: u64, down_for: Duration) {
-        let Some(place) = self.places.get_mut(&number) else { return };
-        if let Some(child) = &place.child {
-            place.down_for = Some(down_for);
-            child.interrupt();
-        }
+        let Some(place) = self.running_place(number) else { return };
+        place.down_for = Some(down_for);
+        place.node.process().interrupt();
     }
 
     /// Pauses a node with SIGSTOP.
@@ -175,19 +164,18 @@ impl Cluster {
         let numbers: Vec<u64> = self.places.keys().copied().collect();
         for number in numbers {
             let place = self.places.get_mut(&number).expect("the place exists");
-            let Some(child) = &mut place.child else {
+            if !place.node.is_running() {
                 if !place.is_leaving && place.starts.is_some_and(|at| at <= now) {
                     self.start(number)?;
                 }
                 continue;
-            };
-            if !child.has_ended() {
+            }
+            if !place.node.has_ended() {
                 if place.is_leaving && place.node.outlives_its_node() {
-                    child.interrupt();
+                    place.node.process().interrupt();
                 }
                 continue;
             }
-            place.child = None;
             let (down_for, is_leaving) = (place.down_for.take(), place.is_leaving);
             place.starts = Some(now + down_for.unwrap_or(RESTART_DELAY));
             self.note_down(number);
@@ -211,30 +199,30 @@ impl Cluster {
 
     /// Stops all nodes as an administrator does.
     pub(super) fn stop(&mut self) {
-        let running = self.places.values().filter_map(|place| place.child.as_ref());
-        running.for_each(Process::interrupt);
+        self.places.keys().filter_map(|number| self.process(*number)).for_each(Process::interrupt);
         let stopwatch = Stopwatch::start();
         for (number, place) in &mut self.places {
-            let Some(mut child) = place.child.take() else { continue };
-            while !child.has_ended() {
-                if stopwatch.elapsed() > STOP_TIMEOUT {
-                    child.kill();
-                    let says = format!("n{number} runs after {STOP_TIMEOUT:?}");
-                    self.journal.violation("nodes stop when asked", says);
-                    break;
-                }
-                thread::sleep(Duration::from_millis(10));
+            let left = STOP_TIMEOUT.saturating_sub(stopwatch.elapsed());
+            if poll(left, || place.node.has_ended().then_some(())).is_none() {
+                place.node.kill();
+                let says = format!("n{number} runs after {STOP_TIMEOUT:?}");
+                self.journal.violation("nodes stop when asked", says);
             }
         }
     }
 
     fn process(&self, number: u64) -> Option<&Process> {
-        self.places.get(&number)?.child.as_ref()
+        let node = &self.places.get(&number)?.node;
+        node.is_running().then(|| node.process())
+    }
+
+    fn running_place(&mut self, number: u64) -> Option<&mut Place> {
+        self.places.get_mut(&number).filter(|place| place.node.is_running())
     }
 
     /// The folders that contain the raft.db of each member.
     pub(super) fn log_folders(&self) -> Vec<PathBuf> {
-        self.present().iter().map(|number| self.places[number].node.log_folder()).collect()
+        self.present().iter().map(|number| self.places[number].node.log_folder.clone()).collect()
     }
 
     /// The recordings of the members.
@@ -248,8 +236,4 @@ impl Cluster {
         let one = |(number, place): (&u64, &Place)| format!("== n{number}\n{}", place.node.log());
         self.places.iter().map(one).collect()
     }
-}
-
-fn member(place: u64) -> String {
-    format!("n{place}={}", network::address(place))
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::rc::Rc;
 
-use pgraft_servers::{Identity, Installation, Process, Server, default_major, network};
+use pgraft_servers::{Identity, Installation, Launcher, Server, default_major, network};
 
 use crate::clients::etcd::ETCD_PORT;
 use crate::origin;
@@ -72,14 +72,20 @@ pub(super) struct Site {
 
 enum Kind {
     Pgraft(PathBuf),
-    Postgres(Rc<Installation>),
+    Postgres(Installation),
 }
 
 /// A node that can be started.
-pub(super) enum Node {
-    Pgraft { command: Command, home: PathBuf },
-    Postgres { server: Server, installation: Rc<Installation> },
+pub(super) struct Node {
+    /// Dropped before `server`, which deletes its files.
+    launcher: Launcher,
+    command: Command,
+    /// The folder that contains raft.db.
+    pub(super) log_folder: PathBuf,
+    server: Option<Server>,
 }
+
+pgraft_servers::with_launcher!(Node);
 
 impl Site {
     pub(super) fn new(program: &Program, folder: &Path) -> Result<Site, String> {
@@ -88,7 +94,7 @@ impl Site {
             .map_err(|error| format!("{}: {error}", folder.display()))?;
         let kind = match program {
             Program::Pgraft(program) => Kind::Pgraft(program.clone()),
-            Program::Postgres(file) => Kind::Postgres(Rc::new(Installation::at(file, folder)?)),
+            Program::Postgres(file) => Kind::Postgres(Installation::at(file, folder)?),
         };
         Ok(Site { folder: folder.to_owned(), kind })
     }
@@ -113,7 +119,7 @@ impl Site {
     }
 
     /// Creates the node at a place. Once started, it ends when this program ends.
-    pub(super) fn create(&self, place: u64, members: &str, joins: bool) -> Node {
+    pub(super) fn create(&self, place: u64, members: &[u64], joins: bool) -> Node {
         let identity = Identity::in_network(place, members, joins);
         let (home, client_address) = (self.home(place), client_address(place));
         match &self.kind {
@@ -123,7 +129,8 @@ impl Site {
                 let mut command = identity.command(command, "node", &home);
                 command.args(["--client-address", &client_address]);
                 command.arg("--record").arg(home.with_extension("record"));
-                Node::Pgraft { command, home }
+                let launcher = Launcher::new(home.with_extension("log"));
+                Node { launcher, command, log_folder: home, server: None }
             }
             Kind::Postgres(installation) => {
                 let mut settings = identity.settings();
@@ -133,43 +140,21 @@ impl Site {
                 installation.folder(&home);
                 let mut server = Server::create_in(installation, &home, &identity.name, &settings);
                 server.set_network(&network::namespace(place));
-                Node::Postgres { server, installation: Rc::clone(installation) }
+                let launcher = Launcher::new(server.log_path());
+                let (command, data) = (server.command(installation), server.data());
+                Node { launcher, command, log_folder: data.join("pgraft"), server: Some(server) }
             }
         }
     }
 }
 
 impl Node {
-    pub(super) fn start(&mut self) -> io::Result<Process> {
-        match self {
-            Node::Pgraft { command, home } => Process::start(command, &home.with_extension("log")),
-            Node::Postgres { server, installation } => {
-                Process::start(&mut server.command(installation), &server.log_path())
-            }
-        }
-    }
-
-    /// The folder that contains raft.db.
-    pub(super) fn log_folder(&self) -> PathBuf {
-        match self {
-            Node::Pgraft { home, .. } => home.clone(),
-            Node::Postgres { server, .. } => server.data().join("pgraft"),
-        }
+    pub(super) fn start(&mut self) -> io::Result<()> {
+        self.launcher.try_start(&mut self.command)
     }
 
     /// Whether this is a PostgreSQL server that runs on after its node was removed.
     pub(super) fn outlives_its_node(&self) -> bool {
-        matches!(self, Node::Postgres { .. }) && self.log().contains("this node was removed")
-    }
-
-    /// The lines that the node has written.
-    pub(super) fn log(&self) -> String {
-        match self {
-            Node::Pgraft { home, .. } => {
-                let bytes = fs::read(home.with_extension("log")).unwrap_or_default();
-                String::from_utf8_lossy(&bytes).into_owned()
-            }
-            Node::Postgres { server, .. } => server.log(),
-        }
+        self.server.is_some() && self.log().contains("this node was removed")
     }
 }

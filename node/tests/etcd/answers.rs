@@ -88,7 +88,7 @@ fn a_connection_outlives_calls_that_time_out_and_is_measured() {
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
         let mut renewals =
             LeaseClient::new(channel).lease_keep_alive(stream).await.unwrap().into_inner();
-        service.cluster.nodes[at].signal("STOP");
+        service.cluster.nodes[at].suspend();
         let mut calls = tokio::task::JoinSet::new();
         for mut kv in vec![kv.clone(); 500] {
             calls.spawn(tokio::time::timeout(Duration::from_millis(300), async move {
@@ -98,7 +98,7 @@ fn a_connection_outlives_calls_that_time_out_and_is_measured() {
         assert!(calls.join_all().await.iter().any(Result::is_err));
         // The connection sends the cancellations meanwhile.
         tokio::time::sleep(Duration::from_millis(100)).await;
-        service.cluster.nodes[at].signal("CONT");
+        service.cluster.nodes[at].resume();
         requests.send(LeaseKeepAliveRequest { id: 7 }).await.unwrap();
         assert_eq!(renewals.message().await.unwrap().unwrap().id, 7);
     });

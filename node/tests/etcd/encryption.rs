@@ -87,7 +87,7 @@ fn encrypt(service: &Service, folder: &Path) {
             ca.display()
         );
         service.configure(at, &settings);
-        node.signal("HUP");
+        node.process().signal(libc::SIGHUP);
     }
 }
 

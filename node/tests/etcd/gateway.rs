@@ -109,7 +109,7 @@ fn a_minority_says_at_once_that_there_is_no_leader() {
     let service = Service::start();
     let leader = service.cluster.leader();
     let others: Vec<usize> = (0..3).filter(|at| *at != leader).collect();
-    others.iter().for_each(|at| service.cluster.nodes[*at].signal("STOP"));
+    others.iter().for_each(|at| service.cluster.nodes[*at].suspend());
     let address = &service.addresses[leader];
     let body = json!({ "key": LEADER }).to_string();
     crate::cluster::wait_until("the node knows that there is no leader", || {
@@ -125,7 +125,7 @@ fn a_minority_says_at_once_that_there_is_no_leader() {
     assert_eq!(post(address, "/v3/kv/range", &stale).0, 200);
     assert_eq!(send(address, "/health", "").status, 503);
     assert_eq!(send(address, "/health?exclude=NOSPACE&serializable=true", "").status, 200);
-    others.iter().for_each(|at| service.cluster.nodes[*at].signal("CONT"));
+    others.iter().for_each(|at| service.cluster.nodes[*at].resume());
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn a_node_that_starts_again_shows_no_old_data() {
     assert!(service.cluster.nodes[late].stop());
     let put = json!({ "key": LEADER, "value": LEADER }).to_string();
     assert_eq!(post(&service.addresses[leader], "/v3/kv/put", &put).0, 200);
-    [leader, other].iter().for_each(|at| service.cluster.nodes[*at].signal("STOP"));
+    [leader, other].iter().for_each(|at| service.cluster.nodes[*at].suspend());
     service.cluster.boot(late);
     let address = &service.addresses[late];
     crate::cluster::wait_until("the node serves clients", || {
@@ -152,7 +152,7 @@ fn a_node_that_starts_again_shows_no_old_data() {
         // The node has the old state at this time.
         let first = scope.spawn(is_current);
         assert_eq!(send(address, "/livez", "").status, 200);
-        [leader, other].iter().for_each(|at| service.cluster.nodes[*at].signal("CONT"));
+        [leader, other].iter().for_each(|at| service.cluster.nodes[*at].resume());
         first.join().unwrap();
     });
     crate::cluster::wait_until("the node has the newest data", is_current);

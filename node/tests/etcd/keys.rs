@@ -119,7 +119,7 @@ fn only_serializable_reads_work_without_a_majority() {
     run(async {
         let mut kv = service.kv(leader).await;
         kv.put(put("a", "1")).await.unwrap();
-        others.iter().for_each(|at| nodes[*at].signal("STOP"));
+        others.iter().for_each(|at| nodes[*at].suspend());
         let refused = kv.range(get("a")).await.unwrap_err();
         assert_eq!(refused.code(), Code::Unavailable);
         assert_eq!(kv.txn(read_only_txn(false)).await.unwrap_err().code(), Code::Unavailable);
@@ -127,7 +127,7 @@ fn only_serializable_reads_work_without_a_majority() {
         assert_eq!(kv.range(stale).await.unwrap().into_inner().count, 1);
         assert!(kv.txn(read_only_txn(true)).await.unwrap().into_inner().succeeded);
         assert_eq!(nodes[leader].get("a").unwrap().as_deref(), Some("1"));
-        others.iter().for_each(|at| nodes[*at].signal("CONT"));
+        others.iter().for_each(|at| nodes[*at].resume());
     });
 }
 

@@ -1,25 +1,27 @@
 //! A test cluster of `pgraft node` processes with free ports and temporary folders. Tests send
 //! signals to the processes, and wait for conditions instead of fixed times.
 
-use std::collections::BTreeMap;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pgraft_kv::{Command as Change, Put, Query, RangeRequest, Reply};
 use pgraft_node::client::Client;
 use pgraft_node::rpc::{Answer, Failure, Op};
 use pgraft_random::{Rng, test_seed};
-pub(crate) use pgraft_servers::free_ports;
-use pgraft_servers::{Identity, Process};
+use pgraft_servers::leaders::{Opinion, wait_for_leader};
+use pgraft_servers::{Identity, Launcher, copy_compiled_code};
+pub(crate) use pgraft_servers::{free_ports, wait_until};
 use serde_json::Value;
 
 /// Maximum time to wait for a condition on a busy computer.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Deadline of a single request.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(3);
+/// Keeps the compiled code of the built-in modules. A node ignores files of another version.
+const KEPT_CODE: &str = env!("CARGO_TARGET_TMPDIR");
 
 /// Only one test cluster runs at a time, because three nodes and their clients keep two CPU cores
 /// busy.
@@ -43,8 +45,10 @@ pub(crate) struct Node {
     pub(crate) dir: PathBuf,
     /// The program `pgraft` that runs the node.
     pub(crate) program: PathBuf,
-    child: Option<Process>,
+    launcher: Launcher,
 }
+
+pgraft_servers::with_launcher!(Node);
 
 impl Cluster {
     /// Starts `count` nodes with default settings and waits for a leader.
@@ -65,7 +69,7 @@ impl Cluster {
 
     /// Keeps the code that the first node has compiled, for the next clusters.
     pub(crate) fn keep_compiled_code(&self) {
-        copy_files(&self.nodes[0].dir.join("code"), &compiled_code());
+        copy_compiled_code(&self.nodes[0].dir, Path::new(KEPT_CODE));
     }
 
     /// Creates a cluster without starting its nodes.
@@ -75,33 +79,27 @@ impl Cluster {
         let folder = tempfile::tempdir().unwrap();
         let identities = Identity::on_loopback(&free_ports(count));
         let members = identities[0].members.clone();
-        let node = |Identity { name, address, .. }| Node {
-            dir: folder.path().join(&name),
-            name,
-            address,
-            program: program(),
-            child: None,
-        };
+        let node = |it: Identity| Node::new(&it.name, &it.address, folder.path().join(&it.name));
         let nodes = identities.into_iter().map(node).collect();
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         Cluster { nodes, members, rng, flags, folder, _alone: alone }
     }
 
     pub(crate) fn boot(&mut self, at: usize) {
-        self.nodes[at].boot(&self.members, "new", &self.flags);
+        self.nodes[at].boot(&self.members, false, &self.flags);
     }
 
     /// Starts a node with `initial_cluster_state = existing`.
     pub(crate) fn boot_existing(&mut self, at: usize) {
-        self.nodes[at].boot(&self.members, "existing", &self.flags);
+        self.nodes[at].boot(&self.members, true, &self.flags);
     }
 
     /// Copies a node that is stopped, with its name and address. Returns the position of the copy.
     pub(crate) fn copy_of(&mut self, at: usize) -> usize {
         let Node { name, address, dir, .. } = &self.nodes[at];
-        let (name, address, copy) = (name.clone(), address.clone(), dir.with_file_name("copy"));
-        assert!(Command::new("cp").arg("-a").args([dir, &copy]).status().unwrap().success());
-        self.nodes.push(Node { name, address, dir: copy, program: program(), child: None });
+        let copy = Node::new(name, address, dir.with_file_name("copy"));
+        assert!(Command::new("cp").arg("-a").args([dir, &copy.dir]).status().unwrap().success());
+        self.nodes.push(copy);
         self.nodes.len() - 1
     }
 
@@ -109,29 +107,23 @@ impl Cluster {
     pub(crate) fn start_joining_node(&mut self) -> usize {
         let name = format!("node{}", self.nodes.len() + 1);
         let Identity { address, members, .. } = Identity::joining(&name, &self.members);
-        let dir = self.folder.path().join(&name);
-        let mut node = Node { name, address, dir, program: program(), child: None };
-        node.boot(&members, "existing", &self.flags);
+        let mut node = Node::new(&name, &address, self.folder.path().join(&name));
+        node.boot(&members, true, &self.flags);
         self.nodes.push(node);
         self.nodes.len() - 1
     }
 
     /// Waits until exactly one running node is the leader, and all running nodes know it.
     pub(crate) fn leader(&self) -> usize {
-        let mut found = None;
-        wait_until("one leader that everybody knows", || {
-            let states: BTreeMap<usize, Value> = (0..self.nodes.len())
-                .filter(|at| self.nodes[*at].child.is_some())
-                .filter_map(|at| Some((at, self.nodes[at].status()?)))
-                .collect();
-            let leaders: Vec<usize> =
-                states.iter().filter(|(_, s)| s["state"] == "leader").map(|(at, _)| *at).collect();
-            let [leader] = leaders[..] else { return false };
-            let id = states[&leader]["node_id"].clone();
-            found = Some(leader);
-            states.len() > self.nodes.len() / 2 && states.values().all(|s| s["leader_id"] == id)
-        });
-        found.unwrap()
+        let ask = |(position, node): (usize, &Node)| {
+            let status = node.is_running().then(|| node.status())??;
+            let leads_as = status["node_id"].as_u64().filter(|_| status["state"] == "leader");
+            Some(Opinion { position, leads_as, leader_id: status["leader_id"].as_u64() })
+        };
+        wait_for_leader(|| {
+            let all = Vec::from_iter(self.nodes.iter().enumerate().filter_map(ask));
+            (all.len() > self.nodes.len() / 2).then_some(all)
+        })
     }
 
     /// Transfers leadership to a node.
@@ -150,7 +142,7 @@ impl Cluster {
             let applied: Vec<Option<u64>> = self
                 .nodes
                 .iter()
-                .filter(|node| node.child.is_some())
+                .filter(|node| node.is_running())
                 .map(|node| node.status().and_then(|status| status["applied_index"].as_u64()))
                 .collect();
             applied.iter().all(|one| one.is_some() && *one == applied[0])
@@ -158,76 +150,40 @@ impl Cluster {
     }
 }
 
-/// The program of this build.
-fn program() -> PathBuf {
-    PathBuf::from(env!("CARGO_BIN_EXE_pgraft"))
-}
-
-/// The built-in modules' compiled code. A node ignores files of another version.
-fn compiled_code() -> PathBuf {
-    Path::new(env!("CARGO_TARGET_TMPDIR")).join("code")
-}
-
-fn copy_files(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for file in std::fs::read_dir(from).unwrap() {
-        let file = file.unwrap();
-        std::fs::copy(file.path(), to.join(file.file_name())).unwrap();
-    }
-}
-
 impl Node {
-    fn boot(&mut self, members: &str, state: &str, flags: &[String]) {
-        assert!(self.child.is_none(), "{} runs already", self.name);
-        self.place_compiled_code();
+    fn new(name: &str, address: &str, dir: PathBuf) -> Node {
+        let program = env!("CARGO_BIN_EXE_pgraft").into();
+        let launcher = Launcher::new(dir.with_extension("log"));
+        Node { name: name.to_owned(), address: address.to_owned(), dir, program, launcher }
+    }
+
+    fn boot(&mut self, members: &str, joins: bool, flags: &[String]) {
+        if !self.dir.join("code").exists() {
+            copy_compiled_code(Path::new(KEPT_CODE), &self.dir);
+        }
         let (name, address, members) = (self.name.clone(), self.address.clone(), members.into());
-        let identity = Identity { name, address, members, joins: state == "existing" };
+        let identity = Identity { name, address, members, joins };
         let mut command = identity.command(Command::new(&self.program), "node", &self.dir);
         command.args(flags.iter().map(|it| it.replace("{dir}", &self.dir.display().to_string())));
-        self.child = Some(Process::start(&mut command, &self.dir.with_extension("log")).unwrap());
+        self.start_with(&mut command);
     }
 
-    /// Gives a new node the code that an earlier one compiled, because compiling takes seconds.
-    fn place_compiled_code(&self) {
-        if !self.dir.join("code").exists() && compiled_code().exists() {
-            copy_files(&compiled_code(), &self.dir.join("code"));
-        }
-    }
-
-    /// Kills the process with SIGKILL.
+    /// Kills the process with SIGKILL, but not its children.
     pub(crate) fn kill(&mut self) {
-        self.child.take().expect("the node runs").end(libc::SIGKILL);
+        self.end(libc::SIGKILL);
     }
 
     /// Stops the process with SIGTERM. Returns whether its exit code was 0.
     pub(crate) fn stop(&mut self) -> bool {
-        self.signal("TERM");
-        self.child.take().expect("the node runs").wait().success()
+        self.process().signal(libc::SIGTERM);
+        self.release().wait().success()
     }
 
     /// Waits until the process ends by itself, and returns its exit code.
     pub(crate) fn wait_for_end(&mut self) -> Option<i32> {
-        let status = self.child.take().expect("the node runs").wait();
-        assert_eq!(status.signal(), None, "{} crashed: {}", self.name, self.log());
+        let status = self.release().wait();
+        assert_eq!(status.signal(), None, "{} crashed", self.name);
         status.code()
-    }
-
-    /// Sends the signal with this name. After "STOP", waits until all threads have stopped: on a
-    /// busy computer, some go on for a moment.
-    pub(crate) fn signal(&self, name: &str) {
-        let process = self.child.as_ref().expect("the node runs");
-        match name {
-            "STOP" => process.suspend(),
-            "CONT" => process.resume(),
-            "HUP" => process.signal(libc::SIGHUP),
-            "TERM" => process.signal(libc::SIGTERM),
-            _ => panic!("unknown signal {name}"),
-        }
-    }
-
-    /// The node's log.
-    pub(crate) fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.with_extension("log")).unwrap_or_default()
     }
 
     pub(crate) fn socket(&self) -> PathBuf {
@@ -236,11 +192,7 @@ impl Node {
 
     /// The node's status report; `None` if it does not answer.
     pub(crate) fn status(&self) -> Option<Value> {
-        let mut client = Client::connect(&self.socket(), Duration::from_millis(500)).ok()?;
-        match client.ask(Op::Status).ok()? {
-            Answer::Json(text) => serde_json::from_str(&text).ok(),
-            _ => None,
-        }
+        status(&self.socket(), Duration::from_millis(500))
     }
 
     pub(crate) fn put(&self, key: &str, value: &str) -> Result<(), Failure> {
@@ -276,15 +228,11 @@ impl Node {
     }
 }
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for node in &mut self.nodes {
-            node.child = None;
-            if std::thread::panicking() {
-                println!("--- log of {}\n{}", node.name, node.log());
-            }
-        }
-    }
+/// The status report of the node with this socket; `None` if it does not answer in time.
+pub(crate) fn status(socket: &Path, wait: Duration) -> Option<Value> {
+    let answer = Client::connect(socket, wait).ok()?.ask(Op::Status).ok()?;
+    let Answer::Json(text) = answer else { return None };
+    serde_json::from_str(&text).ok()
 }
 
 /// Writes a key through a node's socket.
@@ -312,14 +260,5 @@ fn ask(socket: &Path, op: Op) -> Result<Result<Vec<u8>, String>, Failure> {
         Answer::Outcome { outcome, .. } => Ok(outcome.map_err(|rejection| rejection.message)),
         Answer::Failed(failure) => Err(failure),
         other => panic!("unexpected answer {other:?}"),
-    }
-}
-
-/// Waits until the condition is true.
-pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let until = Instant::now() + WAIT_TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < until, "waited {WAIT_TIMEOUT:?} for {what}");
-        std::thread::park_timeout(Duration::from_millis(10));
     }
 }

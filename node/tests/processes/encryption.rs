@@ -306,13 +306,13 @@ fn encryption_is_introduced_and_the_authority_replaced_while_the_cluster_works()
         copy(Path::new("certs/ca.crt"), at, "ca.crt");
         copy_certificate("certs", at);
         write(at, &current);
-        cluster.nodes[at].signal("HUP");
+        cluster.nodes[at].process().signal(libc::SIGHUP);
     }
     wait_connected(&cluster, true);
     current.extend(settings(ENCRYPT, 1));
     for at in 0..3 {
         write(at, &current);
-        cluster.nodes[at].signal("HUP");
+        cluster.nodes[at].process().signal(libc::SIGHUP);
         wait_until("encryption is required", || {
             cluster.nodes[at].status().is_some_and(|status| status["encryption"] == "required")
         });
@@ -328,7 +328,7 @@ fn encryption_is_introduced_and_the_authority_replaced_while_the_cluster_works()
             change(at);
             // The first node notices the change by itself, after a few seconds.
             if at > 0 {
-                cluster.nodes[at].signal("HUP");
+                cluster.nodes[at].process().signal(libc::SIGHUP);
             }
             wait_until("the node has read the files", || count() > before);
             wait_connected(&cluster, true);

@@ -13,8 +13,7 @@ fn pgraft(cluster: &Cluster, folder: &Path, words: &str) {
     let node = &cluster.nodes[0];
     let mut command = Command::new(&node.program);
     command.env("PGRAFT_SOCKET", node.socket()).env("PGRAFT_DATA_DIR", &node.dir);
-    let output = command.args(words.split(' ')).current_dir(folder).output().unwrap();
-    assert!(output.status.success(), "{words}: {}", String::from_utf8_lossy(&output.stderr));
+    pgraft_servers::run(command.args(words.split(' ')).current_dir(folder)).unwrap();
 }
 
 #[test]

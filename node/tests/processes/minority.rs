@@ -15,7 +15,7 @@ fn a_minority_refuses_and_recovers() {
     let alone = &cluster.nodes[leader];
     alone.put("key", "old").unwrap();
     let others: Vec<_> = (0..3).filter(|at| *at != leader).collect();
-    others.iter().for_each(|at| cluster.nodes[*at].signal("STOP"));
+    others.iter().for_each(|at| cluster.nodes[*at].suspend());
 
     wait_until("the cut-off leader steps down", || {
         alone.status().is_some_and(|status| status["state"] != "leader")
@@ -34,7 +34,7 @@ fn a_minority_refuses_and_recovers() {
     assert!(matches!(failure.kind, FailureKind::NoLeader | FailureKind::NoQuorum), "{failure:?}");
     assert_eq!(alone.get_stale("key").unwrap().as_deref(), Some("old"));
 
-    others.iter().for_each(|at| cluster.nodes[*at].signal("CONT"));
+    others.iter().for_each(|at| cluster.nodes[*at].resume());
     cluster.leader();
     cluster.nodes[others[0]].put("key", "new").unwrap();
     for node in &cluster.nodes {
@@ -49,10 +49,10 @@ fn a_frozen_leader_serves_nothing_stale_when_it_wakes() {
     let leader = cluster.leader();
     let old = &cluster.nodes[leader];
     old.put("key", "old").unwrap();
-    old.signal("STOP");
+    old.suspend();
     let other = &cluster.nodes[(leader + 1) % 3];
     wait_until("somebody else leads and writes", || other.put("key", "new").is_ok());
-    old.signal("CONT");
+    old.resume();
     // Even the first answer must be an error or the new value.
     for _ in 0..50 {
         if let Ok(value) = old.get("key") {

@@ -9,8 +9,7 @@ use crate::cluster::Cluster;
 fn pgraft(folder: &Path, arguments: &[&str]) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_pgraft"));
     command.env("PGRAFT_SOCKET", "node1/pgraft.sock").current_dir(folder);
-    let output = command.args(arguments).output().unwrap();
-    assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    pgraft_servers::run(command.args(arguments)).unwrap();
 }
 
 #[test]

@@ -1,77 +1,33 @@
 //! Tests that no acknowledged write is lost when nodes are killed, and that no term has two
 //! leaders.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
+use std::time::Duration;
 
+use pgraft_servers::leaders::Watch;
 use pgraft_servers::writer::{Writer, lost};
 
-use crate::cluster::{Cluster, put, wait_until};
+use crate::cluster::{Cluster, put, status, wait_until};
 
 /// Writes new keys through one node.
 pub(crate) fn write_keys(cluster: &Cluster, at: usize) -> Writer<String> {
     let socket = cluster.nodes[at].socket();
-    Writer::start(std::time::Duration::ZERO, move |number| {
+    Writer::start(Duration::ZERO, move |number| {
         let key = format!("writer{at}/{number}");
         put(&socket, &key, &key).is_ok().then_some(key)
     })
 }
 
 /// Records which nodes report that they are the leader, for each term.
-struct Observer {
-    leaders: Arc<Mutex<BTreeMap<u64, Vec<u64>>>>,
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl Observer {
-    fn start(cluster: &Cluster) -> Observer {
-        let (leaders, stop) =
-            (Arc::new(Mutex::new(BTreeMap::<u64, Vec<u64>>::new())), Arc::default());
-        let (seen, stopped) = (Arc::clone(&leaders), Arc::<AtomicBool>::clone(&stop));
-        let sockets: Vec<_> = cluster.nodes.iter().map(crate::cluster::Node::socket).collect();
-        let thread = std::thread::spawn(move || {
-            while !stopped.load(Ordering::Relaxed) {
-                for socket in &sockets {
-                    if let Some((term, id)) = leadership(socket) {
-                        let mut seen = seen.lock().unwrap();
-                        let ids = seen.entry(term).or_default();
-                        if !ids.contains(&id) {
-                            ids.push(id);
-                        }
-                    }
-                }
-                std::thread::park_timeout(std::time::Duration::from_millis(20));
-            }
-        });
-        Observer { leaders, stop, thread: Some(thread) }
-    }
-
-    /// Stops the observer and checks Election Safety: at most one leader in a term (Raft paper,
-    /// figure 3).
-    fn assert_one_leader_per_term(mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        self.thread.take().unwrap().join().unwrap();
-        let leaders = self.leaders.lock().unwrap();
-        assert!(!leaders.is_empty(), "nobody was ever seen to lead");
-        for (term, ids) in leaders.iter() {
-            assert_eq!(ids.len(), 1, "term {term} had the leaders {ids:?}");
+fn watch(cluster: &Cluster) -> Watch {
+    let probes = cluster.nodes.iter().map(|node| {
+        let socket = node.socket();
+        move || {
+            let status = status(&socket, Duration::from_millis(200))?;
+            let leadership = (status["term"].as_u64()?, status["node_id"].as_u64()?);
+            (status["state"] == "leader").then_some(leadership)
         }
-    }
-}
-
-fn leadership(socket: &std::path::Path) -> Option<(u64, u64)> {
-    let wait = std::time::Duration::from_millis(200);
-    let mut client = pgraft_node::client::Client::connect(socket, wait).ok()?;
-    let pgraft_node::rpc::Answer::Json(text) = client.ask(pgraft_node::rpc::Op::Status).ok()?
-    else {
-        return None;
-    };
-    let status: serde_json::Value = serde_json::from_str(&text).ok()?;
-    (status["state"] == "leader")
-        .then(|| Some((status["term"].as_u64()?, status["node_id"].as_u64()?)))?
+    });
+    Watch::start(Duration::from_millis(20), probes)
 }
 
 pub(crate) fn assert_no_write_is_lost(cluster: &Cluster, keys: &[String]) {
@@ -98,7 +54,7 @@ fn a_write_on_any_node_is_read_on_all() {
 #[test]
 fn kill_9_of_any_node_loses_nothing() {
     let mut cluster = Cluster::start(3);
-    let observer = Observer::start(&cluster);
+    let watch = watch(&cluster);
     let writers: Vec<_> = (0..3).map(|at| write_keys(&cluster, at)).collect();
     for round in 0..6 {
         let before: usize = writers.iter().map(Writer::count).sum();
@@ -119,7 +75,7 @@ fn kill_9_of_any_node_loses_nothing() {
     let keys: Vec<String> = writers.into_iter().flat_map(Writer::finish).collect();
     println!("{} acknowledged writes", keys.len());
     assert_no_write_is_lost(&cluster, &keys);
-    observer.assert_one_leader_per_term();
+    watch.stop_and_check();
 }
 
 #[test]
@@ -144,13 +100,4 @@ fn a_clean_stop_hands_over_and_comes_back() {
 fn canary_a_lost_write_is_found() {
     let cluster = Cluster::start(1);
     assert_no_write_is_lost(&cluster, &["never written".to_owned()]);
-}
-
-/// Checks that `assert_one_leader_per_term` detects two leaders in one term.
-#[test]
-#[should_panic(expected = "term 5 had the leaders [1, 2]")]
-fn canary_two_leaders_are_found() {
-    let leaders = Arc::new(Mutex::new(BTreeMap::from([(5, vec![1, 2])])));
-    let thread = Some(std::thread::spawn(|| {}));
-    Observer { leaders, stop: Arc::default(), thread }.assert_one_leader_per_term();
 }

@@ -1,6 +1,10 @@
 //! Several servers that form a cluster on the loopback interface.
 
-use crate::{Identity, Installation, Server, Setting, Sql, free_ports, poll, until};
+use std::time::Duration;
+
+use pgraft_servers::leaders::{Opinion, Watch, wait_for_leader};
+
+use crate::{Identity, Installation, Server, Setting, Sql, free_ports, until};
 
 /// Servers `node1`, `node2`, ... with the ids 1, 2, ... `installation` is dropped last, because
 /// this allows the next test to start its servers.
@@ -91,24 +95,31 @@ impl Cluster {
     /// Like [`Cluster::leader`], but only asks the given servers.
     pub fn leader_among(&self, positions: &[usize]) -> usize {
         let mut sessions: Vec<Sql> = positions.iter().map(|at| self.connect(*at)).collect();
-        let found = poll(std::time::Duration::from_secs(60), || {
-            let mut leaders = Vec::new();
-            let mut followed = Vec::new();
-            for (sql, at) in sessions.iter_mut().zip(positions) {
-                if sql.one("SELECT pgraft_is_leader()").ok()? {
-                    leaders.push(*at);
-                }
-                followed.push(sql.one::<i64>("SELECT pgraft_get_leader()").ok()?);
+        let ask = |(sql, &position): (&mut Sql, &usize)| {
+            let leads: bool = sql.one("SELECT pgraft_is_leader()").ok()?;
+            let leader_id = sql.one::<i64>("SELECT pgraft_get_leader()").ok()?.try_into().ok();
+            Some(Opinion { position, leads_as: leads.then_some(position as u64 + 1), leader_id })
+        };
+        wait_for_leader(|| sessions.iter_mut().zip(positions).map(ask).collect())
+    }
+
+    /// Starts to record the leaders among the current servers.
+    pub fn watch(&self) -> Watch {
+        // The function reads the shared memory once, so the term and the role are from the same
+        // time.
+        const QUERY: &str = "SELECT current_term, node_id FROM pgraft_get_cluster_status() \
+                             WHERE state = 'leader'";
+        let probes = self.servers.iter().map(|server| {
+            let (folder, mut session) = (server.socket_folder().to_owned(), None::<Sql>);
+            move || {
+                let mut sql = session.take().or_else(|| Sql::connect(&folder, "postgres").ok())?;
+                let rows = sql.rows(QUERY).ok()?;
+                session = Some(sql);
+                let (term, id): (i64, i32) = rows.first().map(|row| (row.get(0), row.get(1)))?;
+                Some((term as u64, id as u64))
             }
-            let [leader] = leaders.as_slice() else { return None };
-            followed.iter().all(|id| *id == id_of(*leader)).then_some(*leader)
         });
-        found.unwrap_or_else(|| {
-            for server in &self.servers {
-                eprintln!("== {}\n{}", server.name, server.log());
-            }
-            panic!("no agreement about one leader within 60 s")
-        })
+        Watch::start(Duration::from_millis(5), probes)
     }
 
     /// Waits until a server reads `value` from its own state, without asking the cluster.
@@ -124,8 +135,4 @@ impl Cluster {
     pub fn assert_never_crashed(&self) {
         self.servers.iter().for_each(Server::assert_never_crashed);
     }
-}
-
-fn id_of(position: usize) -> i64 {
-    i64::try_from(position + 1).expect("few servers")
 }

@@ -83,8 +83,8 @@ impl Fenced {
     ///
     /// # Panics
     /// If it does not end.
-    pub fn stop(mut self) {
+    pub fn stop(self) {
         self.process.interrupt();
-        until("the server has stopped", || self.process.has_ended().then_some(()));
+        self.process.wait();
     }
 }

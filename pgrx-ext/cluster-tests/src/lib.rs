@@ -2,7 +2,7 @@
 //!
 //! [`Installation`] is an installed PostgreSQL major version, [`Server`] is one server, and
 //! [`Cluster`] is several servers that form a cluster. While a test kills processes, [`Writer`]
-//! records which writes were acknowledged, and [`Watch`] records the leader of each term.
+//! records which writes were acknowledged.
 //! [`Module`] is a state machine module to install. [`Psql`] shows results as a user sees them.
 //! [`Node`] is a node in a process of its own. [`Fenced`] imitates `pgraft run`.
 //!
@@ -15,7 +15,6 @@ mod cluster;
 mod fenced;
 mod module;
 mod psql;
-mod watch;
 mod writer;
 
 pub use cluster::Cluster;
@@ -24,5 +23,4 @@ pub use module::{Module, bytea};
 pub use pgraft_servers::{Identity, Installation, Node, Server, Setting, Sql, SqlFailure};
 pub use pgraft_servers::{free_ports, poll, until};
 pub use psql::Psql;
-pub use watch::Watch;
 pub use writer::Writer;

@@ -1,7 +1,7 @@
 //! Tests a cluster of three servers that are killed and restarted.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
-use pgraft_cluster_tests::{Cluster, Watch, Writer, until};
+use pgraft_cluster_tests::{Cluster, Writer, until};
 
 #[test]
 fn three_servers_form_a_cluster_and_a_put_on_a_follower_is_read_everywhere() {
@@ -32,7 +32,7 @@ fn three_servers_form_a_cluster_and_a_put_on_a_follower_is_read_everywhere() {
 #[test]
 fn no_acknowledged_write_is_lost_by_kills() {
     let mut cluster = Cluster::start(3);
-    let watch = Watch::start(&cluster);
+    let watch = cluster.watch();
     let writer = Writer::start(&cluster, "kill");
     writer.wait_for(20);
 
@@ -67,7 +67,7 @@ fn no_acknowledged_write_is_lost_by_kills() {
 #[test]
 fn no_acknowledged_write_is_lost_by_clean_restarts() {
     let mut cluster = Cluster::start(3);
-    let watch = Watch::start(&cluster);
+    let watch = cluster.watch();
     let writer = Writer::start(&cluster, "clean");
     for position in 0..3 {
         writer.wait_for(10);

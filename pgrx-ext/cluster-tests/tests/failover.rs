@@ -169,7 +169,7 @@ fn sql_shows_and_controls_a_failover_cluster() {
     members[1].wait_for(servers, "node1 standby preferred, node2 primary, node3 standby copy");
     the_machine_cannot_be_changed(&mut sql);
     for member in &members {
-        let log = fs::read_to_string(member.node.folder.join("log")).unwrap();
+        let log = member.node.log();
         assert_eq!(log.lines().find(|line| line.contains("WARNING:  pgraft")), None);
     }
 }

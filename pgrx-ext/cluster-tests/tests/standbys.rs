@@ -177,7 +177,7 @@ fn a_first_member_that_asks_to_join_is_told_how_to_start() {
     nodes[1].command.env("PGRAFT_INITIAL_CLUSTER_STATE", "existing");
     nodes[..2].iter_mut().for_each(Node::start);
     let log = until("the first node declines", || {
-        let log = std::fs::read_to_string(nodes[1].folder.join("log")).unwrap();
+        let log = nodes[1].log();
         log.contains("declined").then_some(log)
     });
     assert!(log.contains("start it with initial_cluster_state = 'new'"), "{log}");

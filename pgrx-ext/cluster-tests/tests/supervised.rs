@@ -33,8 +33,7 @@ fn check(major: u32) {
 /// Returns the log of a server that must end by itself.
 fn refused(command: &mut Command, server: &Server) -> String {
     let before = server.log().len();
-    let mut process = Process::start(command, &server.log_path()).unwrap();
-    until("the server refuses to start", || process.has_ended().then_some(()));
+    Process::start(command, &server.log_path()).unwrap().wait();
     server.log()[before..].to_owned()
 }
 
