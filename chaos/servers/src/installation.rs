@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
 
 /// A private PostgreSQL installation with the extension. Only one test of a program uses
 /// installations at a time.
@@ -237,13 +238,21 @@ fn ask(pg_config: &Path, option: &str) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
 }
 
-/// Installs the last build of the extension. Running servers keep the library that they have
-/// loaded.
+/// Installs the last build of the extension, unless this process has done so and nobody has
+/// replaced a program since. Running servers keep the library that they have loaded.
 fn install(pg_config: &Path) {
+    static INSTALLED: Mutex<Vec<(PathBuf, Option<SystemTime>)>> = Mutex::new(Vec::new());
+    let program = pg_config.with_file_name("pgraft");
+    let state = || (program.clone(), program.metadata().and_then(|it| it.modified()).ok());
+    let mut installed = INSTALLED.lock().unwrap_or_else(PoisonError::into_inner);
+    if installed.contains(&state()) {
+        return;
+    }
     let mut script = Command::new(root().join("scripts/install"));
     let output = script.args(["--dev", "--no-build", "--pg-config"]).arg(pg_config).output();
     let output = output.expect("scripts/install starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    installed.push(state());
 }
 
 /// User and group of the servers. `None` if this process is not root; the servers then run as the
