@@ -18,10 +18,10 @@ BUILDS = [
 ]
 
 NODE = "pgraft-node pgraft-compile"
-SERVER = f"{NODE} pgraft scripts/install scripts/setup scripts/parts/setup- scripts/parts/check-headers"
+SERVER = f"{NODE} pgraft scripts/install scripts/setup scripts/parts/setup- scripts/parts/check-headers scripts/parts/commit"
 PAGES = "README.md docs/"
 CHAOS = "pgraft-chaos pgraft-compile statemachines/"
-DEMO = "scripts/demo scripts/cluster scripts/parts/failover/ scripts/parts/cluster-"
+DEMO = "scripts/demo scripts/cluster scripts/parts/failover/ scripts/parts/cluster- scripts/parts/demo.toml"
 FAILOVER = f"{SERVER} pgraft-failover-chaos"
 HARNESS = "pgraft-servers chaos/deployments/"
 PACKAGES = f"{SERVER} {HARNESS} scripts/package scripts/parts/copyright scripts/kubernetes/"
@@ -47,7 +47,8 @@ def in_lane(stage: int, lane: str, *steps: Step) -> list[Step]:
 def cargo_tests(packages: Iterable[str]) -> list[Step]:
     groups = [([package], *group) for package, group in GROUPS.items()]
     rest = sorted(set(packages) - {*GROUPS, "pgraft", "pgraft-tidy"})
-    groups.append((rest, "libraries", "all other packages", "computing", f"{PAGES} statemachines/ pgrx-ext/src/"))
+    groups.append((rest, "libraries", "all other packages", "computing",
+                   f"{PAGES} statemachines/ pgrx-ext/src/ scripts/parts/commit .gitattributes"))
     quick, slow = [], []
     for names, name, about, lane, more in groups:
         options = " ".join(f"--package={it}" for it in names)
