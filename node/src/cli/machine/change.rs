@@ -78,7 +78,8 @@ pub(super) fn submit(
 
 /// A refusal names the argument in SQL. The nodes store its text, so they must all keep it.
 fn with_flags(refusal: &str) -> String {
-    refusal.replace("any_version => true", "--any-version")
+    let refusal = refusal.replace(" (restore => true)", ""); // It follows the flag.
+    refusal.replace("any_version => true", "--any-version").replace("restore => true", "--restore")
 }
 
 fn send(connection: &Connection, change: &Change, options: &ChangeOptions) -> Result<Value, Error> {
@@ -107,5 +108,19 @@ fn send(connection: &Connection, change: &Change, options: &ChangeOptions) -> Re
         }
         Answer::Failed(failure) => Err(Error::Failed(failure)),
         answer => Ok(json!({ "index": outcome(answer)?.0 })),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_refusal_names_flags_and_no_arguments_of_sql() {
+        for (refusal, shown) in [
+            ("use any_version => true to install it", "use --any-version to install it"),
+            ("restore => true brings the old rows back", "--restore brings the old rows back"),
+            ("with --restore (restore => true)", "with --restore"),
+        ] {
+            assert_eq!(super::with_flags(refusal), shown);
+        }
     }
 }
