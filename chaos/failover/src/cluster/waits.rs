@@ -59,6 +59,27 @@ impl Cluster<'_> {
         self.wait(what, |cluster| holds(cluster).then_some(()))
     }
 
+    /// Waits until `pgraft failover status` prints such a text on a server. One look is not enough,
+    /// because the command shows a busy server as unreachable.
+    pub(crate) fn until_status(
+        &mut self,
+        node: u64,
+        what: &str,
+        holds: impl Fn(&str) -> bool,
+    ) -> Result<(), String> {
+        let mut text = String::new();
+        let waited = self.wait(&format!("the status of n{node} {what}"), |it| {
+            text = it.pgraft(node, "failover status").unwrap_or_else(|text| text);
+            holds(&text).then_some(())
+        });
+        waited.map_err(|why| format!("{why}\n{text}"))
+    }
+
+    /// Like [`Cluster::until_status`], for some words.
+    pub(crate) fn status_says(&mut self, node: u64, words: &str) -> Result<(), String> {
+        self.until_status(node, &format!("says {words:?}"), |text| text.contains(words))
+    }
+
     /// Fails unless a condition holds for this number of seconds.
     pub(crate) fn during(
         &mut self,

@@ -222,9 +222,7 @@ pub(super) fn bad_values(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let restart = |it: &mut Cluster<'_>| it.pgraft(a, "failover restart --pending");
     require_words(&cluster.without(&[POSTGRES], &[a], |it| refusal(restart(it)))?, &["own.so"])?;
     require(cluster.settle()? == a && cluster.view(a).epoch == epoch, "the primary has changed")?;
-    cluster.until("the status shows the failure", |it| {
-        it.pgraft(a, "failover status").is_ok_and(|text| text.contains("settings have failed"))
-    })?;
+    cluster.status_says(a, "settings have failed")?;
     [a, c].iter().try_for_each(|node| cluster.shell(*node, library).map(drop))?;
     cluster.without(&[REWIND, COPY], &all, restart)?;
     cluster.note(format!("{} bad values", BAD.len() + 2));

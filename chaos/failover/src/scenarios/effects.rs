@@ -8,12 +8,6 @@ use crate::cluster::{Cluster, POSTGRES};
 
 const PENDING: &str = "failover restart --pending";
 
-fn status_has(cluster: &mut Cluster<'_>, words: &str) -> Result<(), String> {
-    cluster.until(&format!("the status has {words:?}"), |it| {
-        it.pgraft(1, "failover status").is_ok_and(|text| text.contains(words))
-    })
-}
-
 pub(super) fn in_force(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.member(3).flags.push("--client-address=127.0.0.1:2379".to_owned());
     cluster.members.values_mut().for_each(|it| it.settings.push("max_prepared_transactions"));
@@ -22,7 +16,7 @@ pub(super) fn in_force(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require_words(&said, &["not in force on n1, n2, n3: max_standby_archive_delay;"])?;
     require_words(&said, &["etcd's API on n3 can save a snapshot"])?;
     cluster.wait_for_sql(b, "SHOW max_standby_streaming_delay", "30s")?;
-    status_has(cluster, "not in force: max_standby_archive_delay")?;
+    cluster.status_says(1, "not in force: max_standby_archive_delay")?;
     let diff = cluster.pgraft(a, "config show --diff max_standby_archive_delay")?;
     require_words(&diff, &["pgraft run"])?;
     cluster.pgraft(a, "config reset max_standby_archive_delay")?;
@@ -47,7 +41,7 @@ fn files_of_the_primary(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Resul
         let why = refusal(set(cluster, a, pair))?;
         require_words(&why, &[&format!("failed on n{a}: could not load server certificate")])?;
         require_words(&why, &[&format!("not in force on n{a}: ssl")])?;
-        status_has(cluster, "not in force: ssl")?;
+        cluster.status_says(1, "not in force: ssl")?;
         cluster.shell(a, &copy)?;
         let said = set(cluster, a, &format!("app.certificate={name}"))?;
         require(!said.contains("not in force"), &said)?;
@@ -59,7 +53,7 @@ fn files_of_the_primary(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Resul
         .shell(a, "sed -i '1i local all guest reject' pg_hba.conf; echo x >> pg_hba.own.conf")?;
     let why = refusal(cluster.pgraft(a, "config reset pg_hba"))?;
     require_words(&why, &[&format!("failed on n{a}: line")])?;
-    status_has(cluster, "not in force: pg_hba")?;
+    cluster.status_says(1, "not in force: pg_hba")?;
     cluster.shell(a, "grep guest pg_hba.edited-1.conf && sed -i '/^x/d' pg_hba.own.conf")?;
     cluster.pgraft(a, "config reset app.certificate").map(drop)
 }
@@ -148,8 +142,8 @@ fn outdated_rules(cluster: &mut Cluster<'_>) -> Result<(), String> {
     [a, b].iter().try_for_each(|node| cluster.shell(*node, supply).map(drop))?;
     set(cluster, a, &rules("@closed"))?;
     cluster.start(c)?;
-    status_has(cluster, "lacks the accepted rules")?;
-    status_has(cluster, "not in force: pg_hba")?;
+    cluster.status_says(1, "lacks the accepted rules")?;
+    cluster.status_says(1, "not in force: pg_hba")?;
     refusal(cluster.pgraft(a, &format!("failover switch n{c}")))?;
     refusal(visit(cluster, c))?;
     set(cluster, a, &rules("template1"))?;

@@ -51,7 +51,7 @@ pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let a = cluster.recover()?;
     let count = "SELECT count(*) FROM pgraft.servers WHERE certificate_expires";
     cluster.wait_for_sql(a, &format!("{count} = to_timestamp({end})"), "3")?;
-    require_words(&cluster.pgraft(a, "failover status")?, &[&format!("expires on {}", date(end))])?;
+    cluster.status_says(a, &format!("expires on {}", date(end)))?;
     let metric = format!("pgraft_certificate_expiry_timestamp_seconds {end}");
     require_words(&patroni::get(a, "/metrics")?, &[&metric])?;
 
@@ -60,7 +60,7 @@ pub(super) fn certificates(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.during(20, "no server takes over", |it| it.view(a).epoch == epoch)?;
     cluster.commit(10)?;
     cluster.pgraft(a, "kv put after expiry")?;
-    require_words(&cluster.pgraft(a, "failover status")?, &["has expired on"])?;
+    cluster.status_says(a, "has expired on")?;
     let b = cluster.others(a)[0];
     cluster.kill(&[b]);
     cluster.start(b)?;

@@ -96,8 +96,7 @@ pub(super) fn third_parties(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(a, "DROP TABLE report")?;
     cluster.wait_for_sql(c, "SELECT count(*) FROM pg_locks WHERE NOT granted", "1")?;
     let since_us = cluster.kill(&[a]);
-    cluster.until("the status names the query, and no destructive command", |it| {
-        let status = it.pgraft(b, "failover status").unwrap_or_default();
+    cluster.until_status(b, "names the query, and no destructive command", |status| {
         status.contains("cancel that query") && !status.contains("abandon")
     })?;
     drop(query);

@@ -131,10 +131,14 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
                 cluster.lead(node)?;
             }
             require(cluster.sql(node, &is_old)? == "f", "the new extension is not loaded")?;
-            let status = cluster.pgraft(node, "failover status")?;
-            let line = status.lines().find(|it| it.starts_with("versions")).unwrap_or_default();
-            let group = |id: u64| line.split(';').position(|it| it.contains(&format!(" n{id}")));
-            require(if node == a { line.is_empty() } else { group(node) != group(a) }, &status)?;
+            cluster.until_status(node, "tells whether the versions differ", |status| {
+                let line = status.lines().find(|it| it.starts_with("versions")).unwrap_or_default();
+                let group = |id| line.split(';').position(|it| it.contains(&format!(" n{id}")));
+                match (group(node), group(a)) {
+                    (Some(new), Some(old)) => new != old,
+                    _ => node == a && line.is_empty() && status.contains("primary"),
+                }
+            })?;
             // Only an upgraded machine begins a restore, which then finds no archive.
             let older = format!("n{a} runs an older pgraft");
             let bindir = format!("upgrade --bindir {}", cluster.members[&a].bindir.display());

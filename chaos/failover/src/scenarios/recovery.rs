@@ -21,12 +21,6 @@ fn empty_both_folders(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String
     cluster.shell(node, "cd ..; rm -r node pgdata").map(drop)
 }
 
-fn wait_for_status(cluster: &mut Cluster<'_>, node: u64, words: &str) -> Result<(), String> {
-    cluster.until(&format!("the status of n{node} says \"{words}\""), |it| {
-        it.pgraft(node, "failover status").unwrap_or_else(|text| text).contains(words)
-    })
-}
-
 fn rejoin(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {
     cluster.until("the node joins anew", |it| it.pgraft(node, "member rejoin").is_ok())
 }
@@ -71,7 +65,7 @@ pub(super) fn forced(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.kill(&[a, b]);
     cluster.shell(b, "cd ..; rm -r pgdata")?;
     [b, c].into_iter().try_for_each(|node| cluster.start(node))?;
-    wait_for_status(cluster, c, "failover force")?;
+    cluster.status_says(c, "failover force")?;
     cluster.until("the survivor has stated its position", |it| it.has_left(c))?;
     let (epoch, force) = (cluster.view(c).epoch, format!("failover force n{c}"));
     require_words(&refusal(cluster.pgraft(c, &force))?, &["--lose-commits"])?;
@@ -93,7 +87,7 @@ pub(super) fn lost_majority(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.stop_clients();
     cluster.settle()?;
     cluster.kill(&[2, 3]);
-    wait_for_status(cluster, 1, "failover abandon")?;
+    cluster.status_says(1, "failover abandon")?;
     let keys = cluster.folder.join("rescue.snapshot");
     cluster.pgraft(1, &format!("snapshot save --stale {}", keys.display()))?;
     cluster.pgraft(1, "failover abandon")?;
@@ -145,7 +139,7 @@ pub(super) fn restored_volumes(cluster: &mut Cluster<'_>) -> Result<(), String> 
     }
     cluster.start_all()?;
     for node in [2, 3] {
-        wait_for_status(cluster, node, "/moved")?;
+        cluster.status_says(node, "/moved")?;
         cluster.shell(node, &format!("PGRAFT_DATA_DIR=../node; {confirm}"))?;
         cluster.stop(node)?;
         cluster.start(node)?;

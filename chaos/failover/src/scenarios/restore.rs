@@ -38,10 +38,11 @@ pub(super) fn standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.during(cluster.takeover_time(), "nobody is appointed", |it| {
         [b, c].iter().all(|node| it.view(*node).epoch <= epoch)
     })?;
-    let status = cluster.pgraft(c, "failover status")?;
     let name = format!("n{b}");
-    let row = status.lines().find(|line| line.split_whitespace().nth(1) == Some(&name));
-    require_words(row.unwrap_or(&status), &["blank"])
+    cluster.until_status(c, "calls the restored server blank", |status| {
+        let row = status.lines().find(|line| line.split_whitespace().nth(1) == Some(&name));
+        row.is_some_and(|it| it.contains("blank"))
+    })
 }
 
 /// Restores the primary from a copy that was made while it was stopped, and then from a snapshot
