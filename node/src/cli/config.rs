@@ -172,14 +172,15 @@ fn show(connection: &Connection, name: Option<String>) -> Result<(), Error> {
 /// The JSON lists only differences, so that scripts can test for an empty list.
 fn compare(connection: &Connection, name: Option<String>) -> Result<(), Error> {
     let mut all: Vec<Difference> = data(connection, &Config(Request::Differences))?;
+    let troubles = text::troubles(&all);
     all.retain(|it| name.as_ref().is_none_or(|name| it.name.eq_ignore_ascii_case(name)));
     // An older `pgraft run` refuses this request.
-    let agreed = name.filter(|_| all.is_empty() && !connection.json).and_then(|name| {
+    let values = name.filter(|_| all.is_empty() && !connection.json).and_then(|name| {
         let rows: Vec<Difference> =
             data(connection, &Config(Request::Values(name.clone()))).ok()?;
-        Some(text::agreed(&name, &rows))
+        Some(text::values(&name, &rows) + &troubles)
     });
-    connection.print(&json!(all), &agreed.unwrap_or_else(|| text::differences(&all)));
+    connection.print(&json!(all), &values.unwrap_or_else(|| text::differences(&all)));
     Ok(())
 }
 

@@ -57,10 +57,15 @@ fn control_socket(node: &Node, overview: Overview) -> Receiver<Request> {
                 Request::Servers => Response::Servers(overview.clone()),
                 Request::Force { lose_commits: false, .. } => Response::Refused("8 kB".to_owned()),
                 Request::Abandon => continue,
-                Request::Config(config::Request::Differences) => Response::Data(json!([])),
+                Request::Config(config::Request::Differences) => Response::Data(json!([
+                    { "name": "version", "server": "node3", "value": "", "source": "it is silent" }
+                ])),
                 Request::Config(config::Request::Values(name)) => match name.as_str() {
                     "work_mem" => Response::Data(json!(["node1", "node2"].map(|server| {
                         json!({ "name": name, "server": server, "value": "16MB", "source": "a" })
+                    }))),
+                    "changed_meanwhile" => Response::Data(json!(["1", "2"].map(|value| {
+                        json!({ "name": name, "server": value, "value": value, "source": "a" })
                     }))),
                     "of_old_release" => Response::Refused("unknown message".to_owned()),
                     _ => Response::Data(json!([])),
@@ -126,8 +131,11 @@ fn the_values_of_a_named_setting_are_shown_although_the_servers_agree() {
 setting   server  value  restart  source
 work_mem  node1   16MB            a
 work_mem  node2   16MB            a
-these servers have the same value, and no restart is pending for it"
+these servers have the same value, and no restart is pending for it
+node3: it is silent"
     );
+    let changed = output(node, "config show --diff changed_meanwhile");
+    assert!(changed.contains("changed_meanwhile  2") && !changed.contains("same"), "{changed}");
     assert_eq!(as_json(node, "config show --diff work_mem"), json!([]));
     for (name, words) in [("wrok_mem", "no server reports"), ("of_old_release", "the same")] {
         let text = output(node, &format!("config show --diff {name}"));

@@ -82,7 +82,7 @@ fn pgraft_assert_preloaded() {
     }
 }
 
-/// Returns `pgraft-` and the version, for example `pgraft-1.0.0`.
+/// Returns `pgraft-` and the version, for example `pgraft-1.1.0`.
 #[pg_extern(stable, parallel_safe)]
 fn pgraft_get_version() -> &'static str {
     concat!("pgraft-", env!("CARGO_PKG_VERSION"))

@@ -40,12 +40,21 @@ pub(super) fn differences(all: &[Difference]) -> String {
     table(["setting", "server", "value", "restart", "source"], rows)
 }
 
-/// The rows of a setting that needs no attention.
-pub(super) fn agreed(name: &str, rows: &[Difference]) -> String {
-    if rows.is_empty() {
+/// The rows of one setting, and a sentence if they need no attention.
+pub(super) fn values(name: &str, rows: &[Difference]) -> String {
+    let Some(first) = rows.first() else {
         return format!("no server reports a value for {name:?}");
+    };
+    if rows.iter().any(|it| it.value != first.value || it.pending_restart) {
+        return differences(rows);
     }
     differences(rows) + "\nthese servers have the same value, and no restart is pending for it"
+}
+
+/// A further line for each server that does not answer, or cannot use the cluster's settings.
+pub(super) fn troubles(all: &[Difference]) -> String {
+    let troubled = all.iter().filter(|it| it.name == "version" && !it.source.is_empty());
+    troubled.map(|it| format!("\n{}: {}", it.server, one_line(&it.source))).collect()
 }
 
 pub(super) fn history(all: &[Entry]) -> String {
