@@ -3,9 +3,11 @@
 use std::process::Command;
 
 /// Runs shell commands in a new git repository that contains the script, and returns their lines.
+/// If these sources are an archive, the copy of the script loses the archive's commit.
 fn in_repository(commands: &str) -> Vec<String> {
     const BEGIN: &str = r#"mkdir --parents scripts/parts; cp "$0/.gitattributes" .
         cp "$0/scripts/parts/commit" scripts/parts; echo one > file
+        sed --in-place "s/^archived='[0-9a-f]*'/archived='\$Format:%H\$'/" scripts/parts/commit
         git init --quiet; git add .; git -c user.name=a -c user.email=a@b commit --quiet -m first"#;
     let folder = tempfile::tempdir().expect("there is room for a folder");
     let mut shell = Command::new("bash");
@@ -47,4 +49,29 @@ fn a_copy_of_a_program_shows_the_commit_that_was_written_into_it() {
     );
     assert_eq!(lines[..3], ["shown unknown", "shown 0123456789ab+", "shown abcdef0"]);
     assert_eq!(lines[3..], ["file is no program of pgraft", "one"]);
+}
+
+#[test]
+fn each_installed_program_has_the_commit_from_which_it_was_built() {
+    let lines = in_repository(
+        r#"cp "$0/scripts/install" scripts; mkdir --parents bin pg pgrx-ext/sql target/release
+        touch pgrx-ext/pgraft.control pgrx-ext/sql/pgraft--1.sql target/release/libpgraft.so
+        stand_in() { printf '#!/bin/bash\n%s\n' "$2" > "$1"; chmod +x "$1"; }
+        stand_in scripts/setup true; stand_in scripts/parts/check-headers true
+        stand_in bin/pg_config '[ $1 = --version ] && echo PostgreSQL 17.1 || echo pg'
+        stand_in bin/cargo 'for word in pgraft "$@"; do [[ ${word#*=} != pgraft* ]] ||
+            echo "pgraft-commit=unknown      ;$RANDOM" > target/release/${word#*=}
+            done 2> /dev/null; eval "${MEANWHILE:-}"'
+        PATH=$PWD/bin:$PATH
+        show() { cut --characters=15-27 pg/pgraft pg/pgraft-check | xargs; }
+        next() { git -c user.name=a -c user.email=a@b commit --quiet --allow-empty -m next; }
+        scripts/parts/commit; scripts/install > /dev/null; next; scripts/parts/commit
+        scripts/install --no-verifiers | grep --count 'from an earlier installation'
+        next; scripts/install --no-build > /dev/null; show
+        cargo build; scripts/install --no-build > /dev/null; show
+        scripts/parts/commit; MEANWHILE='echo two > file' scripts/install > /dev/null; show"#,
+    );
+    let (first, second, third) = (&lines[0], &lines[1], &lines[5]);
+    assert_eq!(lines[2..5], ["3", &format!("{second} {first}"), &format!("unknown {first}")]);
+    assert_eq!(lines[6], format!("{third}+ {third}+"));
 }
