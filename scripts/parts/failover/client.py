@@ -125,7 +125,7 @@ class Writer:
         """The longest time between two acknowledgements, of which the second is between `since` and the next commit."""
         self.next_commit()
         times = sorted(one.answered for one in self.commits)
-        return max(second - first for first, second in itertools.pairwise(times) if second > since)
+        return max(times[n] - times[n - 1] for n in range(1, len(times)) if times[n] > since)
 
     def lost(self, primary: str) -> int:
         """The number of acknowledged rows that the table lacks."""

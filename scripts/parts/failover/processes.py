@@ -1,5 +1,7 @@
 """Finds and signals all processes of a server."""
 
+from __future__ import annotations  # The demo also runs with Python 3.9.
+
 import contextlib
 import ctypes
 import os
