@@ -220,6 +220,10 @@ pub(super) fn bad_values(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.shell(b, library)?;
     set(cluster, a, "shared_preload_libraries=../own.so")?;
     let restart = |it: &mut Cluster<'_>| it.pgraft(a, "failover restart --pending");
+    let why = cluster.without(&[POSTGRES], &all, |it| refusal(restart(it)))?;
+    require_words(&why, &["own.so is missing"])?;
+    // Only a start shows that a file is no library.
+    [a, c].iter().try_for_each(|node| cluster.shell(*node, "echo x > ../own.so").map(drop))?;
     require_words(&cluster.without(&[POSTGRES], &[a], |it| refusal(restart(it)))?, &["own.so"])?;
     require(cluster.settle()? == a && cluster.view(a).epoch == epoch, "the primary has changed")?;
     cluster.status_says(a, "settings have failed")?;
