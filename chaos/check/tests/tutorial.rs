@@ -32,7 +32,8 @@ fn programs() -> PathBuf {
 
 /// All commands of the page as one script.
 fn script(blocks: &[Block]) -> String {
-    let mut script = String::from("trap 'for job in $(jobs -p); do kill -9 $job; done' EXIT\n");
+    let end = "[ ! -f dev.log ] || cat dev.log >&2; for job in $(jobs -p); do kill -9 $job; done";
+    let mut script = format!("trap '{end}' EXIT\n");
     for Block { text, .. } in blocks {
         script.push_str(&format!("set -x\n{text}{{ set +x; }} 2>&-\n"));
     }
