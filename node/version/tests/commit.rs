@@ -60,7 +60,7 @@ fn each_installed_program_has_the_commit_from_which_it_was_built() {
         stand_in scripts/setup true; stand_in scripts/parts/check-headers true
         stand_in bin/pg_config '[ $1 = --version ] && echo PostgreSQL 17.1 || echo pg'
         stand_in bin/cargo 'for word in pgraft "$@"; do [[ ${word#*=} != pgraft* ]] ||
-            echo "pgraft-commit=unknown      ;$RANDOM" > target/release/${word#*=}
+            echo "pgraft-commit=unknown      ;$RANDOM$RANDOM" > target/release/${word#*=}
             done 2> /dev/null; eval "${MEANWHILE:-}"'
         PATH=$PWD/bin:$PATH
         show() { cut --characters=15-27 pg/pgraft pg/pgraft-check | xargs; }
@@ -69,9 +69,14 @@ fn each_installed_program_has_the_commit_from_which_it_was_built() {
         scripts/install --no-verifiers | grep --count 'from an earlier installation'
         next; scripts/install --no-build > /dev/null; show
         cargo build; scripts/install --no-build > /dev/null; show
-        scripts/parts/commit; MEANWHILE='echo two > file' scripts/install > /dev/null; show"#,
+        scripts/parts/commit; MEANWHILE='echo two > file' scripts/install > /dev/null; show
+        warnings() { scripts/install --no-build "$@" 2>&1 > /dev/null | cut --characters=-80; }
+        touch target/release/*; warnings; show; next; warnings
+        rm target/release/pgraft-model; warnings"#,
     );
     let (first, second, third) = (&lines[0], &lines[1], &lines[5]);
     assert_eq!(lines[2..5], ["3", &format!("{second} {first}"), &format!("unknown {first}")]);
-    assert_eq!(lines[6], format!("{third}+ {third}+"));
+    assert_eq!(lines[6..8], [format!("{third}+ {third}+"), format!("{third}+ {third}+")]);
+    assert!(lines[8].starts_with(&format!("warning: the library is from commit {third}+,")));
+    assert!(lines[9].contains("pgraft-model is not built; add --no-verifiers"), "{lines:?}");
 }
