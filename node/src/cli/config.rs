@@ -7,11 +7,13 @@ use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use pgraft_run_types::config::{self, Accepted, Changes, Difference, Entry, RULES, Request};
+use pgraft_run_types::config::{
+    self, Accepted, Changes, Comparison, Difference, Entry, RULES, Request,
+};
 use pgraft_run_types::control::Request::Config;
 use serde_json::json;
 
-use crate::failover::{JOB_TIME, carry_out, data};
+use crate::failover::{JOB_TIME, OLDER_RUN, carry_out, data};
 use crate::serve::file::decode;
 use crate::{Connection, Error};
 
@@ -81,7 +83,11 @@ fn pair(text: &str) -> Result<(String, String), String> {
 pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error> {
     match command {
         Command::Show { name, diff: false } => return show(connection, name),
-        Command::Show { name, diff: true } => return compare(connection, name),
+        Command::Show { name: Some(name), diff: true } => return compare(connection, &name),
+        Command::Show { name: None, diff: true } => {
+            let all: Vec<Difference> = data(connection, &Config(Request::Differences))?;
+            connection.print(&json!(all), &text::differences(&all));
+        }
         Command::History => {
             let all: Vec<Entry> = data(connection, &Config(Request::History))?;
             connection.print(&json!(all), &text::history(&all));
@@ -169,18 +175,22 @@ fn show(connection: &Connection, name: Option<String>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The JSON lists only differences, so that scripts can test for an empty list.
-fn compare(connection: &Connection, name: Option<String>) -> Result<(), Error> {
-    let mut all: Vec<Difference> = data(connection, &Config(Request::Differences))?;
-    let troubles = text::troubles(&all);
-    all.retain(|it| name.as_ref().is_none_or(|name| it.name.eq_ignore_ascii_case(name)));
-    // An older `pgraft run` refuses this request.
-    let values = name.filter(|_| all.is_empty() && !connection.json).and_then(|name| {
-        let rows: Vec<Difference> =
-            data(connection, &Config(Request::Values(name.clone()))).ok()?;
-        Some(text::values(&name, &rows) + &troubles)
-    });
-    connection.print(&json!(all), &values.unwrap_or_else(|| text::differences(&all)));
+/// The JSON is an empty list only if all servers have answered and agree, so that scripts can test
+/// for it.
+fn compare(connection: &Connection, name: &str) -> Result<(), Error> {
+    let (values, mut all) = match data(connection, &Config(Request::Values(name.to_owned()))) {
+        Ok(Comparison { values, differences }) => (Some(values), differences),
+        Err(Error::Other(why)) if why == OLDER_RUN => {
+            (None, data(connection, &Config(Request::Differences))?)
+        }
+        Err(other) => return Err(other),
+    };
+    let text = text::comparison(name, values.as_deref(), &all);
+    if connection.json && values.is_some_and(|it| it.is_empty()) {
+        eprintln!("{text}");
+    }
+    all.retain(|it| it.name.eq_ignore_ascii_case(name) || text::is_trouble(it));
+    connection.print(&json!(all), &text);
     Ok(())
 }
 

@@ -200,13 +200,17 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
     carry_out(connection, &request, time)
 }
 
+/// The error for a request that `pgraft run` does not know.
+pub(super) const OLDER_RUN: &str =
+    "the running `pgraft run` is older than this command; restart its service";
+
 /// A refusal is an error.
 fn send(connection: &Connection, request: &Request, time: Duration) -> Result<Response, Error> {
     let time = time.max(Duration::from_millis(connection.timeout.into()));
     match ask(&connection.socket, request, time) {
-        Ok(Response::Refused(why)) if why.starts_with("unknown message") => Err(Error::Other(
-            "the running `pgraft run` is older than this command; restart its service".to_owned(),
-        )),
+        Ok(Response::Refused(why)) if why.starts_with("unknown message") => {
+            Err(Error::Other(OLDER_RUN.to_owned()))
+        }
         Ok(Response::Refused(why)) | Err(why) => Err(Error::Other(why)),
         Ok(response) => Ok(response),
     }

@@ -43,6 +43,27 @@ fn overview() -> Overview {
     }
 }
 
+/// Only `port` differs, node3 is silent, and node2 would not start again.
+fn settings(request: &config::Request) -> Response {
+    let row = |name: &str, server: &str, value: &str, source: &str| {
+        let [name, server, value, source] = [name, server, value, source].map(str::to_owned);
+        config::Difference { name, server, value, source, pending_restart: false }
+    };
+    let rows = |name, a, b| vec![row(name, "node1", a, "a"), row(name, "node2", b, "a")];
+    let mut differences = rows("port", "1", "2");
+    differences.push(row("restart", "node2", "would fail", "a library is missing"));
+    differences.push(row("version", "node3", "", "it is silent"));
+    let config::Request::Values(name) = request else { return Response::Data(json!(differences)) };
+    let values = match name.as_str() {
+        "work_mem" => rows("work_mem", "16MB", "16MB"),
+        "port" => rows("port", "1", "2"),
+        "of_old_release" => return Response::Refused("unknown message".to_owned()),
+        "while_it_stops" => return Response::Refused("it stops".to_owned()),
+        _ => Vec::new(),
+    };
+    Response::Data(json!(config::Comparison { values, differences }))
+}
+
 /// Answers in place of `pgraft run`, and reports each request.
 fn control_socket(node: &Node, overview: Overview) -> Receiver<Request> {
     std::fs::create_dir_all(node.dir.join(control::FOLDER)).unwrap();
@@ -57,19 +78,7 @@ fn control_socket(node: &Node, overview: Overview) -> Receiver<Request> {
                 Request::Servers => Response::Servers(overview.clone()),
                 Request::Force { lose_commits: false, .. } => Response::Refused("8 kB".to_owned()),
                 Request::Abandon => continue,
-                Request::Config(config::Request::Differences) => Response::Data(json!([
-                    { "name": "version", "server": "node3", "value": "", "source": "it is silent" }
-                ])),
-                Request::Config(config::Request::Values(name)) => match name.as_str() {
-                    "work_mem" => Response::Data(json!(["node1", "node2"].map(|server| {
-                        json!({ "name": name, "server": server, "value": "16MB", "source": "a" })
-                    }))),
-                    "changed_meanwhile" => Response::Data(json!(["1", "2"].map(|value| {
-                        json!({ "name": name, "server": value, "value": value, "source": "a" })
-                    }))),
-                    "of_old_release" => Response::Refused("unknown message".to_owned()),
-                    _ => Response::Data(json!([])),
-                },
+                Request::Config(request) => settings(&request),
                 _ => Response::Done { message: "done".to_owned(), name: Some("b".to_owned()) },
             };
             writeln!(stream, "{}", json!(response)).unwrap();
@@ -124,7 +133,7 @@ id  name           role     open  voter  timeline  position   lag      note
 fn the_values_of_a_named_setting_are_shown_although_the_servers_agree() {
     let cluster = Cluster::assemble(1, &[]);
     let node = &cluster.nodes[0];
-    let _requests = control_socket(node, overview());
+    let requests = control_socket(node, overview());
     assert_eq!(
         output(node, "config show --diff work_mem").trim_end(),
         "\
@@ -132,15 +141,23 @@ setting   server  value  restart  source
 work_mem  node1   16MB            a
 work_mem  node2   16MB            a
 these servers have the same value, and no restart is pending for it
+node2: a restart would fail: a library is missing
 node3: it is silent"
     );
-    let changed = output(node, "config show --diff changed_meanwhile");
-    assert!(changed.contains("changed_meanwhile  2") && !changed.contains("same"), "{changed}");
-    assert_eq!(as_json(node, "config show --diff work_mem"), json!([]));
-    for (name, words) in [("wrok_mem", "no server reports"), ("of_old_release", "the same")] {
-        let text = output(node, &format!("config show --diff {name}"));
-        assert!(text.contains(words), "{text}");
+    assert_eq!(requests.try_iter().count(), 1, "a second round could get other answers");
+    for (name, words, rows) in [
+        ("work_mem", "the same value", 1),
+        ("port", "node2   2", 3),
+        ("wrok_mem", "no server reports", 1),
+        ("of_old_release", "no difference was found", 1),
+    ] {
+        let command = format!("config show --diff {name}");
+        let (text, list) = (output(node, &command), as_json(node, &command));
+        assert!(text.contains(words) && text.contains("node3: it is silent"), "{text}");
+        assert_eq!(text.contains("same"), name == "work_mem", "{text}");
+        assert!(list[rows - 1]["server"] == "node3" && list[rows].is_null(), "{list}");
     }
+    assert_fails(node, "config show --diff while_it_stops", 1, "it stops");
 }
 
 #[test]

@@ -64,6 +64,9 @@ pub(super) fn shared(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.stop(c)?;
     require_words(&refusal(set(cluster, a, "wal_buffers=1MB"))?, &["would stop the commits"])?;
     require_words(&set(cluster, a, "work_mem=9MB")?, &[&format!("not yet reached n{c}")])?;
+    let silent = format!("n{c}: it cannot be reached");
+    require_words(&cluster.pgraft(a, "config show --diff work_mem")?, &["9MB", &silent])?;
+    require_words(&cluster.pgraft(a, "config show --diff work_mem --json")?, &["be reached"])?;
     cluster.recover()?;
     all_show(cluster, "work_mem", "9MB")?;
     cluster.stop(b)?;

@@ -26,7 +26,7 @@ pub enum Request {
     Show,
     /// Answers with each [`Difference`]. Needs no majority.
     Differences,
-    /// Answers with a [`Difference`] of this name for each server that has one, also if all agree.
+    /// Answers with the [`Comparison`] for the setting of this name. Needs no majority.
     Values(String),
     /// Answers with each [`Entry`], oldest first. Needs no majority.
     History,
@@ -74,6 +74,15 @@ pub struct Difference {
     pub source: String,
     /// Whether a restart would change it.
     pub pending_restart: bool,
+}
+
+/// The values of one setting, and all differences. Both are from the same answers of the servers.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Comparison {
+    /// A row for each server that has the setting, also if all agree.
+    pub values: Vec<Difference>,
+    /// The answer to [`Request::Differences`].
+    pub differences: Vec<Difference>,
 }
 
 /// One version in the history.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_run_types::config::{self, Accepted, Difference, Entry, RULES};
+use pgraft_run_types::config::{self, Accepted, Difference, Entry, RESTART, RULES};
 
 use crate::failover::table;
 
@@ -40,21 +40,34 @@ pub(super) fn differences(all: &[Difference]) -> String {
     table(["setting", "server", "value", "restart", "source"], rows)
 }
 
-/// The rows of one setting, and a sentence if they need no attention.
-pub(super) fn values(name: &str, rows: &[Difference]) -> String {
-    let Some(first) = rows.first() else {
-        return format!("no server reports a value for {name:?}");
-    };
-    if rows.iter().any(|it| it.value != first.value || it.pending_restart) {
-        return differences(rows);
-    }
-    differences(rows) + "\nthese servers have the same value, and no restart is pending for it"
+/// Whether the row is about a server that has not answered, or cannot use the cluster's settings.
+pub(super) fn is_trouble(row: &Difference) -> bool {
+    row.name == "version" && !row.source.is_empty()
 }
 
-/// A further line for each server that does not answer, or cannot use the cluster's settings.
-pub(super) fn troubles(all: &[Difference]) -> String {
-    let troubled = all.iter().filter(|it| it.name == "version" && !it.source.is_empty());
-    troubled.map(|it| format!("\n{}: {}", it.server, one_line(&it.source))).collect()
+/// The rows of one setting, and then a line for each trouble of a server. An older `pgraft run`
+/// reports only the differences, and no `values`.
+pub(super) fn comparison(name: &str, values: Option<&[Difference]>, all: &[Difference]) -> String {
+    let named = Vec::from_iter(all.iter().filter(|it| it.name.eq_ignore_ascii_case(name)).cloned());
+    let mut text = match values {
+        _ if !named.is_empty() => differences(&named),
+        None => format!("no difference was found for {name:?}"),
+        Some([]) => {
+            format!("no server reports a value for {name:?}; it is unknown or not compared")
+        }
+        Some(rows) => {
+            differences(rows)
+                + "\nthese servers have the same value, and no restart is pending for it"
+        }
+    };
+    for it in all.iter().filter(|it| !it.name.eq_ignore_ascii_case(name)) {
+        if is_trouble(it) {
+            text += &format!("\n{}: {}", it.server, one_line(&it.source));
+        } else if it.name == RESTART {
+            text += &format!("\n{}: a restart would fail: {}", it.server, one_line(&it.source));
+        }
+    }
+    text
 }
 
 pub(super) fn history(all: &[Entry]) -> String {

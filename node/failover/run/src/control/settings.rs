@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use pgraft_failover::{Command, Order, Plan, Settings, VERSIONS_MAX, Verdict};
 use pgraft_run_types::config::{
-    Accepted, Changes, Difference, Entry, RESTART, Request, changes, login_query, snapshot_warning,
+    Accepted, Changes, Comparison, Difference, Entry, RESTART, Request, changes, login_query,
+    snapshot_warning,
 };
 use pgraft_run_types::control::{Overview, Response, Role, Server as Status, time_text};
 use pgraft_supervisor::restart::all_work;
@@ -42,11 +43,13 @@ pub(super) async fn respond(server: &'static Jobs, request: Request) -> Result<R
             json!(differences(ask_all(server).await, &config::settings(server, version).await?))
         }
         Request::Values(name) => {
-            let rows = ask_all(server).await.into_iter().filter_map(|(server, rows)| {
-                let row = rows.into_iter().find(|it| it.name.eq_ignore_ascii_case(&name))?;
-                Some(Difference { server, ..row })
-            });
-            json!(Vec::from_iter(rows))
+            let servers = ask_all(server).await;
+            let values = Vec::from_iter(servers.iter().filter_map(|(server, rows)| {
+                let row = rows.iter().find(|it| it.name.eq_ignore_ascii_case(&name))?;
+                Some(Difference { server: server.clone(), ..row.clone() })
+            }));
+            let differences = differences(servers, &config::settings(server, version).await?);
+            json!(Comparison { values, differences })
         }
         Request::History => json!(history(server).await?),
         Request::Change { changes, base, is_import, author } => {
