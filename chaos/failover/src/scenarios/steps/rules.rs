@@ -87,6 +87,9 @@ pub(super) fn run(
     // A last kill may be on its way.
     going.wait(cluster, Duration::from_millis(100), |_, _| false);
     going.finish(cluster)?;
+    // A server logs the next case's failure only if the step has succeeded since this one.
+    let limit = Duration::from_micros(SHOWN_US);
+    going.wait(cluster, limit, |it, _| !it.own(node).note.contains(ERROR));
     going.clean_up(cluster)?;
     Ok(finding.map(|it| (it, cluster.strikes(node))))
 }
