@@ -99,7 +99,11 @@ pub(super) async fn watch(server: &Duties) -> Result<()> {
     let has_inherited = server.backlog.borrow().has_inherited();
     let next_doubt = || server.backlog.borrow().next_doubt().filter(|_| is_active());
     while let Some(name) = next_doubt() {
-        let is_archived = lookup::is_archived(server, &marks, name).await.unwrap_or(false);
+        // To offer the archive a file again is harmless, so a failure does not stop the work.
+        let is_archived = lookup::is_archived(server, &marks, name).await.unwrap_or_else(|why| {
+            tracing::warn!("the search for {} in the archive has failed: {why}", marks.text(name));
+            false
+        });
         let marks = Marks::new(&server.options.pgdata, marks.segment_bytes);
         change_backlog(server, move |it| it.note_lookup(&marks, name, is_archived)).await?;
     }
