@@ -74,6 +74,9 @@ pub(crate) async fn add(programs: &Programs, pgdata: &Path) -> Result<()> {
         if !said.status.success() || with_pgraft(&list) == list.trim() {
             break;
         }
+        if let Err(why) = &result {
+            tracing::warn!("adding pgraft to {PRELOAD} has failed: {why}; trying {name}");
+        }
         result = write(&pgdata.join(name), &list, &list).await;
     }
     result
