@@ -225,7 +225,7 @@ impl NodeObserver {
             }
         }
         for committed in &effects.apply {
-            let check = inner.ledger.record(view.id, committed);
+            let check = inner.ledger.record(view.id, view.term, committed);
             checker.require("State Machine Safety", check);
             if committed.entry.index > inner.written {
                 inner.bodies.insert(committed.entry.index, committed.entry.clone());

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use pgraft_replica::invariants::{Leaders, Ledger, LogShape};
-use pgraft_replica::{Committed, ConfState, Index, View};
+use pgraft_replica::{Committed, ConfState, Index, Term, View};
 
 use super::disk::{self, Machine};
 use super::fingerprint::{Fingerprint, Key};
@@ -94,7 +94,7 @@ impl History {
             next.elected.insert(view.term.0, number);
         }
         for committed in &out.committed {
-            next.commit(number, committed)?;
+            next.commit(number, view.map_or(committed.entry.term, |it| it.term), committed)?;
         }
         for (index, key) in &out.machine {
             if next.states.get(index) != Some(key) {
@@ -106,15 +106,17 @@ impl History {
         Ok(next)
     }
 
-    fn commit(&mut self, number: u8, committed: &Committed) -> Result<(), Violation> {
-        let recorded = self.ledger.record(id(number), committed);
+    fn commit(&mut self, number: u8, now: Term, committed: &Committed) -> Result<(), Violation> {
+        let recorded = self.ledger.record(id(number), now, committed);
         recorded.map_err(|why| Violation::new(Rule::StateMachineSafety, why.0))?;
         let entry = &committed.entry;
-        let mut hash = Fingerprint::new(5);
-        entry.canonical(&mut |_, number| hash.add(number));
-        if self.entries.insert(entry.index.0, hash.key()).is_some() {
+        if self.entries.contains_key(&entry.index.0) {
             return Ok(());
         }
+        let mut hash = Fingerprint::new(5);
+        entry.canonical(&mut |_, number| hash.add(number));
+        hash.add(now.0);
+        self.entries.insert(entry.index.0, hash.key());
         let before = self.machine.conf.clone();
         self.machine.apply(committed, None);
         self.states.insert(entry.index, self.machine.visible());

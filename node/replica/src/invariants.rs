@@ -136,27 +136,32 @@ pub fn log_matching(one: &LogShape, other: &LogShape) -> Check {
     Ok(())
 }
 
-/// All entries that any replica has committed: term, kind and a hash of the data, by index.
+/// The term of an entry, its kind, and a hash of its data.
+type Content = (Term, EntryKind, u64);
+
+/// All entries that any replica has committed, by index, each with the term of its commit.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
-    entries: BTreeMap<Index, (Term, EntryKind, u64)>,
+    entries: BTreeMap<Index, (Content, Term)>,
 }
 
 impl Ledger {
-    /// State Machine Safety: no two replicas apply different entries at the same index.
+    /// State Machine Safety: no two replicas apply different entries at the same index. `now` is
+    /// the present term of the replica `by`.
     ///
     /// # Errors
     /// When another replica applied a different entry at this index.
-    pub fn record(&mut self, by: NodeId, committed: &Committed) -> Check {
+    pub fn record(&mut self, by: NodeId, now: Term, committed: &Committed) -> Check {
         let entry = &committed.entry;
         let content = (entry.term, entry.kind, fingerprint(&entry.data));
-        let first = *self.entries.entry(entry.index).or_insert(content);
+        let (first, _) = *self.entries.entry(entry.index).or_insert((content, now));
         require(first == content, || {
             format!("{by} applies {content:?} at {}, another applied {first:?}", entry.index)
         })
     }
 
     /// Leader Completeness: the log of a leader contains all entries committed in earlier terms.
+    /// An entry can be committed some terms after its own, and the leaders in between can lack it.
     ///
     /// # Errors
     /// The first committed entry that the leader does not have.
@@ -164,9 +169,9 @@ impl Ledger {
         if view.role != Role::Leader {
             return Ok(());
         }
-        for (index, (term, ..)) in self.entries.range(log.truncated.next()..) {
+        for (index, ((term, ..), committed_in)) in self.entries.range(log.truncated.next()..) {
             let found = log.term(*index);
-            require(*term >= view.term || found == Some(*term), || {
+            require(*committed_in >= view.term || found == Some(*term), || {
                 format!(
                     "{} leads {} without the entry {index} of term {term}, it has {found:?}",
                     view.id, view.term

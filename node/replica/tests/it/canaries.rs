@@ -128,23 +128,35 @@ fn committed(index: u64, term: u64, data: &'static [u8]) -> Committed {
 #[test]
 fn canary_ledger_finds_another_entry_at_a_committed_index() {
     let mut ledger = Ledger::default();
-    ledger.record(id(1), &committed(1, 1, b"a")).unwrap();
-    assert_eq!(ledger.record(id(2), &committed(1, 1, b"a")), Ok(()));
-    assert!(ledger.record(id(2), &committed(1, 1, b"b")).is_err(), "other content");
-    assert!(ledger.record(id(2), &committed(1, 2, b"a")).is_err(), "other term");
+    ledger.record(id(1), Term(1), &committed(1, 1, b"a")).unwrap();
+    assert_eq!(ledger.record(id(2), Term(1), &committed(1, 1, b"a")), Ok(()));
+    assert!(ledger.record(id(2), Term(1), &committed(1, 1, b"b")).is_err(), "other content");
+    assert!(ledger.record(id(2), Term(2), &committed(1, 2, b"a")).is_err(), "other term");
 }
 
 #[test]
 fn canary_completeness_finds_a_leader_that_lacks_a_committed_entry() {
     let mut ledger = Ledger::default();
-    ledger.record(id(2), &committed(1, 1, b"a")).unwrap();
-    ledger.record(id(2), &committed(2, 1, b"b")).unwrap();
+    ledger.record(id(2), Term(1), &committed(1, 1, b"a")).unwrap();
+    ledger.record(id(2), Term(1), &committed(2, 1, b"b")).unwrap();
     let mut leader = view(1);
     leader.term = Term(2);
     let terms = vec![(Index(1), Term(1))];
     let log = |last| LogShape { truncated: Index(0), terms: terms.clone(), last: Index(last) };
     assert_eq!(ledger.leader_completeness(&leader, &log(2)), Ok(()));
     assert!(ledger.leader_completeness(&leader, &log(1)).is_err());
+}
+
+#[test]
+fn an_entry_is_demanded_of_the_leaders_after_the_term_of_its_first_commit() {
+    let mut ledger = Ledger::default();
+    ledger.record(id(2), Term(3), &committed(1, 1, b"a")).unwrap();
+    ledger.record(id(3), Term(5), &committed(1, 1, b"a")).unwrap();
+    let may_lack_it = |term| {
+        let leader = View { term: Term(term), ..view(1) };
+        ledger.leader_completeness(&leader, &LogShape::default()).is_ok()
+    };
+    assert_eq!([2, 4].map(may_lack_it), [true, false]);
 }
 
 // Planted defects in the simulated driver and disk must be detected by the checks of `Cluster`.

@@ -249,7 +249,8 @@ impl Cluster {
         } = effects;
         self.net.extend(send);
         for committed in &apply {
-            self.ledger.record(id(number), committed).expect("state machine safety");
+            let now = self.view(number).term;
+            self.ledger.record(id(number), now, committed).expect("state machine safety");
             self.check_durable(committed);
         }
         for (ticket, index) in reads {
