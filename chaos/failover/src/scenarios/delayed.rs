@@ -23,6 +23,7 @@ pub(super) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
     on_primary(cluster, "CREATE TABLE marks (mark text); CREATE TABLE victim ()")?;
     follows_late(cluster)?;
     cluster.stop_clients();
+    notices_missing_commits(cluster)?;
     let times = survives_mistakes(cluster)?;
     advances(cluster, &times)?;
     restores(cluster, &times)?;
@@ -97,6 +98,23 @@ fn follows_late(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let end = on_primary(cluster, &wal_record(1))?;
     cluster.wait_for_sql(D, &format!("SELECT pg_last_wal_replay_lsn() > '{end}'"), "t")?;
     require(!cluster.log(D, 0).contains("streaming command"), "the end of a timeline has failed")
+}
+
+/// Just after a cut, n4 has all WAL that the last pulse has announced, but lacks a later commit.
+fn notices_missing_commits(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    const REPLAY: &str = "failover replay n4 --to now";
+    const DOUBT: &str = "can lack some";
+    let primary = cluster.settle()?;
+    cluster.sql(primary, "CREATE TABLE received ()")?;
+    let said = cluster.pgraft(D, REPLAY)?;
+    require(!said.contains(DOUBT), &said)?;
+    cluster.sql(D, "TABLE received")?;
+    cluster.isolate(D)?;
+    cluster.sql(primary, "CREATE TABLE missed ()")?;
+    require_words(&cluster.pgraft(D, REPLAY)?, &[DOUBT])?;
+    cluster.heal_all()?;
+    cluster.settle()?;
+    says(cluster, "replay n4 --resume", &["no longer held"]).map(drop)
 }
 
 /// Returns the times before the next mark, before `DROP DATABASE` and before `DROP TABLE`.

@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
-use pgraft_failover::Target;
-use pgraft_run_types::control::lsn_text;
+use pgraft_failover::{Position, Target};
+use pgraft_run_types::control::{Role, lsn_text};
 use pgraft_supervisor::delay::Schedule;
 
 use super::archive::trim;
@@ -13,13 +13,14 @@ use super::{Workshop, times};
 use crate::directory::WAL;
 use crate::files;
 use crate::gate::delay::Store;
+use crate::link::status;
 use crate::postgres::marks::Marks;
 use crate::postgres::records::Reader;
 use crate::postgres::scan::{Cut, Finding, Search};
 use crate::scope::aside;
 use crate::trouble::{At, Result, passing};
 
-/// How long the last WAL of the primary may take to reach the store.
+/// How long the primary's answer, and then its last WAL, may take to arrive.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(10);
 
 /// Holds the replay where it is, unless it has passed the target. Returns the position.
@@ -64,12 +65,25 @@ pub(crate) async fn find(server: &Workshop, target: Target) -> Result<(Cut, bool
         };
         aside(found).await
     };
-    let (found, primary) = (search().await?, server.keeper().primary_end());
-    let has_all = |_: &_| primary.is_some_and(|primary| end() >= primary);
-    if found.1 || primary.is_none() || !server.within(ARRIVAL_LIMIT, has_all).await {
+    if let found @ (_, true) = search().await? {
         return Ok(found);
     }
-    search().await.map(|(cut, _)| (cut, true))
+    let has_all = match present_end(server).await {
+        Some(primary) => server.within(ARRIVAL_LIMIT, |_| end() >= primary).await,
+        None => false,
+    };
+    search().await.map(|(cut, is_sure)| (cut, is_sure || has_all))
+}
+
+/// A position after all commits that were acknowledged before this call. A pulse would not do,
+/// because it can be older than the target. Neither would a closed primary, which can be deposed.
+async fn present_end(server: &Workshop) -> Option<Position> {
+    // A primary that is known to be silent is not waited for.
+    server.keeper().primary_end()?;
+    let primary = server.keeper().cluster()?.primary;
+    let it = status::ask(server, primary, ARRIVAL_LIMIT).await;
+    let end = Position { timeline: it.timeline?, lsn: it.position? };
+    (it.role == Role::Primary && it.open).then_some(end)
 }
 
 /// Fills a shelf with a copy of this server, and with its WAL up to the target.
