@@ -68,7 +68,8 @@ pub(super) fn forced(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.status_says(c, "failover force")?;
     cluster.until("the survivor has stated its position", |it| it.has_left(c))?;
     let (epoch, force) = (cluster.view(c).epoch, format!("failover force n{c}"));
-    require_words(&refusal(cluster.pgraft(c, &force))?, &["--lose-commits"])?;
+    let why = refusal(cluster.pgraft(c, &force))?;
+    ["--lose-commits", "subscription"].iter().try_for_each(|it| require_words(&why, &[it]))?;
     require(cluster.view(c).epoch == epoch, "a server was appointed without --lose-commits")?;
     cluster.pgraft(c, &format!("{force} --lose-commits"))?;
     cluster.start_clients(&[a, b, c]);

@@ -280,6 +280,7 @@ fn loss(name: &str, own: Position, furthest: Position) -> String {
     let (lsn, timeline) = (lsn_text(own.lsn), own.timeline);
     format!(
         "acknowledged commits may be lost: the WAL of {name} ends at {lsn} on timeline {timeline}, \
-         and {known}"
+         and {known}; a logical subscriber that has received a lost commit would skip new ones, \
+         so create each subscription again"
     )
 }
