@@ -108,6 +108,21 @@ fn order(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(), String> {
     }
     cluster.sql(c, "ALTER SYSTEM RESET work_mem; SELECT pg_reload_conf()")?;
 
+    // The session of `pgraft run` has its own value, and `postgres -C` does not know this name.
+    cluster.sql(a, "ALTER ROLE ALL SET pgraft.old_reads = allow")?;
+    all_show(cluster, "pgraft.old_reads", "allow")?;
+    cluster.sql(c, "ALTER SYSTEM SET pgraft.old_reads = allow; SELECT pg_reload_conf()")?;
+    let diff = cluster.pgraft(a, "config show --diff pgraft.old_reads")?;
+    let diff = Vec::from_iter(diff.split_whitespace()).join(" ");
+    require_words(&diff, &[&format!("n{b} deny default")])?;
+    require_words(&diff, &[&format!("n{c} allow ALTER SYSTEM")])?;
+    cluster.sql(c, "ALTER SYSTEM RESET pgraft.old_reads; SELECT pg_reload_conf()")?;
+    cluster.sql(a, "ALTER ROLE ALL RESET pgraft.old_reads")?;
+
+    cluster.shell(b, "chmod 0 pg_ident.conf")?;
+    require_words(&cluster.pgraft(a, "config show --diff pg_ident")?, &["cannot be read"])?;
+    cluster.shell(b, "chmod 600 pg_ident.conf")?;
+
     let rules =
         tools::write(cluster, "rules", &format!("\u{feff}{LOCAL}{NETWORK}").replace('\n', "\r\n"))?;
     cluster.pgraft(a, &format!("config set --hba {rules} pg_ident=#"))?;

@@ -24,6 +24,19 @@ pub(crate) fn names(folder: &Path) -> Result<Vec<String>> {
     entries.map(|entry| Ok(entry.at(folder)?.file_name().to_string_lossy().into_owned())).collect()
 }
 
+/// The content of a file; `None` only if it does not exist.
+pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>> {
+    match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        content => content.map(Some).at(path),
+    }
+}
+
+/// The text of a file; empty if it does not exist.
+pub(crate) fn text(path: &Path) -> Result<String> {
+    Ok(String::from_utf8_lossy(&read(path)?.unwrap_or_default()).into_owned())
+}
+
 /// Gives a finished file, link or folder its name. Its content reaches the disk first.
 #[track_caller]
 pub(crate) fn install(fresh: &Path, path: &Path) -> Result<()> {

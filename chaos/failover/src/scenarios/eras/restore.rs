@@ -31,6 +31,10 @@ pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     ] {
         says(cluster, &format!("restore --to {to} {from}"), &[REFUSED, why])?;
     }
+    let backup = cluster.folder.join("backups/plain");
+    cluster.site.shell("chmod 0 $PGDATA", &backup)?;
+    says(cluster, &format!("restore --to now {from}"), &[REFUSED, "plain: Permission denied"])?;
+    cluster.site.shell("chmod 700 $PGDATA", &backup)?;
     undoes_mistakes(cluster, &from)?;
     has_whole_archive(cluster)?;
 

@@ -13,8 +13,8 @@ use crate::config::Configuration;
 use crate::postgres::family::is_ready;
 use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
 use crate::scope::in_time;
-use crate::sql;
 use crate::trouble::{Result, passing};
+use crate::{files, sql};
 
 /// How often a reload by another program is looked for.
 const VALID: Duration = Duration::from_secs(15);
@@ -34,21 +34,26 @@ const VALUES: &str = "
                               ELSE coalesce(f.sourcefile, s.sourcefile, 'default') END,
                'pending_restart', (pending_restart AND source <> 'command line'
                    AND coalesce(f.sourcefile, s.sourcefile) IS NOT NULL) IS TRUE)),
-           string_agg(name, ' ') FILTER (WHERE source ~ 'client|database|user|global')
-      FROM (SELECT lower(name) AS name, source, sourcefile, pending_restart FROM pg_settings) s
+           json_object_agg(name, coalesce(boot_val, ''))
+               FILTER (WHERE source ~ 'client|database|user|global')
+      FROM (SELECT lower(name) AS name, source, sourcefile, pending_restart, boot_val
+              FROM pg_settings) s
       FULL JOIN (SELECT DISTINCT ON (1) lower(name) AS name, sourcefile FROM pg_file_settings
                   WHERE name IS NOT NULL ORDER BY 1, seqno DESC) f USING (name)
      WHERE name !~ '^(in_hot_standby|transaction_(read_only|iso|def)|shared_memory_size|num_os_)'";
 
 pub(crate) type Values = BTreeMap<String, Difference>;
+/// The settings of which our session has its own values, with their defaults.
+type Hidden = BTreeMap<String, String>;
 
-/// Also returns the settings of which our session has its own values, and updates the status.
-pub(crate) async fn inspect(server: &Configuration) -> Result<(Values, String)> {
+/// Also updates the status.
+pub(crate) async fn inspect(server: &Configuration) -> Result<(Values, Hidden)> {
     let instance = server.running()?;
     let generation = instance.generation();
     let row = in_time(LIMIT, sql::row(server, VALUES)).await?;
     let [started, reloaded, json, hidden] = <[String; 4]>::try_from(row).unwrap_or_default();
     let rows: Vec<Difference> = serde_json::from_str(&json).map_err(std::io::Error::from)?;
+    let hidden = serde_json::from_str(&hidden).map_err(std::io::Error::from)?;
     let mut values = Values::from_iter(rows.into_iter().map(|it| (it.name.clone(), it)));
     values.retain(|name, _| !OWN.contains(&name.as_str()));
     let unchanged = Some(instance.configured.clone()).filter(|_| reloaded == "f");
@@ -176,9 +181,14 @@ pub(crate) fn row(name: &str, value: String, source: String) -> Difference {
 
 async fn values_and_rules(server: &Configuration) -> Result<Vec<Difference>> {
     let ((mut values, hidden), options) = (inspect(server).await?, &server.options);
-    for it in values.values_mut().filter(|it| hidden.split(' ').any(|name| name == it.name)) {
-        it.value =
-            writing::configured(&server.programs, options, &it.name).await.unwrap_or_default();
+    for (name, default) in hidden {
+        let Some(it) = values.get_mut(&name) else { continue };
+        // `postgres -C` loads no library, so it knows the setting of a library only if it is set.
+        let is_unknown = name.contains('.') && it.source == "default";
+        it.value = match writing::configured(&server.programs, options, &name).await {
+            Err(_) if is_unknown => default,
+            value => value?,
+        };
     }
     let obstacle = checks::before_restart(server).await;
     let obstacle = obstacle.map(|why| row(RESTART, "would fail".to_owned(), why));
@@ -189,9 +199,12 @@ async fn values_and_rules(server: &Configuration) -> Result<Vec<Difference>> {
 async fn rules(server: &Configuration) -> Result<Vec<Difference>> {
     let [_, rules @ ..] = writing::places(&server.programs, &server.options).await?;
     let rules = rules.iter().zip(RULES).map(|(path, name)| {
-        let text = String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
         let shared = server.kept.borrow().in_files.get(name).map(|it| without_comments(it));
-        let rules = without_comments(&text);
+        let rules = match files::text(path) {
+            Ok(text) => without_comments(&text),
+            // With the server's name, the value differs from that of every other server.
+            Err(why) => format!("cannot be read on {}: {why}", server.options.name),
+        };
         let is_shared = shared.as_ref() == Some(&rules);
         row(name, rules, if is_shared { CLUSTER.to_owned() } else { path.display().to_string() })
     });

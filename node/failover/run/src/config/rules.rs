@@ -1,14 +1,12 @@
 //! Writes the shared `pg_hba.conf` and `pg_ident.conf`. The server's own rules wait beside them.
 //! No text of the operator is overwritten without a copy.
 
-use std::fs;
-use std::io::ErrorKind;
 use std::path::Path;
 
 use pgraft_client::socket::resolved;
 
-use crate::files;
-use crate::trouble::{At, Result};
+use crate::files::{self, read};
+use crate::trouble::Result;
 
 pub(super) const HEAD: &str = "# pgraft run writes this file. Change it with `pgraft config`.\n";
 
@@ -57,13 +55,6 @@ pub(super) fn without_head(text: &[u8]) -> Option<Vec<u8>> {
     Some(rest.concat()).filter(|rest| rest.len() < text.len())
 }
 
-fn read(path: &Path) -> Result<Option<Vec<u8>>> {
-    match fs::read(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        text => text.map(Some).at(path),
-    }
-}
-
 fn copy(from: &Path, to: &Path) -> Result<()> {
     files::replace(to, |fresh| files::copy_tree(&resolved(from), fresh))
 }
@@ -83,6 +74,8 @@ fn set_aside(file: &Path, rules: &Path) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn write(path: &Path, wanted: Option<&str>, was_shared: bool) {

@@ -186,7 +186,7 @@ pub(super) async fn inherited(programs: &Programs, options: &Options) -> Result<
         return aside(move || files::remove(&path)).await.map(|()| Settings::new());
     }
     for (path, name) in rules.iter().zip(RULES) {
-        let text = without_head(&fs::read(path).unwrap_or_default());
+        let text = without_head(&files::read(path)?.unwrap_or_default());
         all.extend(text.and_then(|it| Some((name.to_owned(), String::from_utf8(it).ok()?))));
     }
     Ok(all)

@@ -77,7 +77,7 @@ pub(crate) async fn follow(server: &Duties, done: &mut Option<(u32, usize, Slots
         return Ok(());
     }
     let path = list_of_copies(server);
-    let text = fs::read_to_string(&path).unwrap_or_default();
+    let text = files::text(&path)?;
     let known: BTreeSet<&str> = text.lines().filter(|name| own.contains_key(*name)).collect();
     wanted
         .retain(|it, _| is_users(it) && (leads || known.contains(&**it) || !own.contains_key(it)));

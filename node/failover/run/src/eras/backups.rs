@@ -15,7 +15,7 @@ use crate::layout::{self, Layout};
 use crate::postgres::children::{output, run_tool};
 use crate::postgres::programs::parse_lsn;
 use crate::scope::aside;
-use crate::trouble::{Result, passing};
+use crate::trouble::{Result, Trouble, passing};
 use crate::{files, sql};
 
 pub(super) const LABEL: &str = "backup_label";
@@ -67,29 +67,40 @@ async fn info(server: &Workshop, shelf: &Path, set: Option<&str>) -> Result<Vec<
 }
 
 /// The archives of `pg_basebackup --format=tar`, by the part before `.tar`.
-fn archives(folder: &Path) -> BTreeMap<String, PathBuf> {
-    let names = files::names(folder).unwrap_or_default().into_iter();
-    names.filter_map(|it| Some((it.split_once(".tar")?.0.to_owned(), folder.join(&it)))).collect()
+fn archives(folder: &Path) -> Result<BTreeMap<String, PathBuf>> {
+    let archive = |it: String| Some((it.split_once(".tar")?.0.to_owned(), folder.join(&it)));
+    Ok(files::names(folder)?.into_iter().filter_map(archive).collect())
 }
 
-async fn read(folder: &Path, name: &str) -> String {
-    let Some(base) = archives(folder).remove("base") else {
-        return fs::read_to_string(folder.join(name)).unwrap_or_default();
+async fn read(folder: &Path, name: &str) -> Result<String> {
+    let Some(base) = archives(folder)?.remove("base") else {
+        return files::text(&folder.join(name));
     };
-    let mut tar = Command::new("tar");
-    output(tar.args(["--occurrence", "-xOf"]).arg(base).arg(name)).await.unwrap_or_default()
+    let text =
+        output(Command::new("tar").args(["--occurrence", "-xOf"]).arg(&base).arg(name)).await;
+    text.or_else(|why| passing(format!("{}: {why}", base.display())))
 }
 
-/// `from` is a backup, or a folder of backups. The newest comes first.
+/// `from` is a backup, or a folder of backups. The newest comes first. Also returns the first
+/// failure to read a backup.
 pub(super) async fn list(
     server: &Workshop,
     shelf: &Path,
     from: Option<&str>,
-) -> Result<Vec<Backup>> {
-    let mut all = Vec::new();
+) -> Result<(Vec<Backup>, Option<Trouble>)> {
+    let (mut all, mut unreadable) = (Vec::new(), None);
     if let Some(from) = from.map(Path::new) {
-        for folder in files::names(from)?.iter().map(|it| from.join(it)).chain([from.into()]) {
-            let (label, name) = (read(&folder, LABEL).await, folder.display().to_string());
+        let names = files::names(from)?.into_iter().filter(|it| it != files::LOST);
+        for folder in names.map(|it| from.join(it)).filter(|it| !it.is_file()).chain([from.into()])
+        {
+            let (label, name) = match read(&folder, LABEL).await {
+                Ok(label) => (label, folder.display().to_string()),
+                Err(why) => {
+                    tracing::warn!("the restore skips what it cannot read: {why}");
+                    unreadable.get_or_insert(why);
+                    continue;
+                }
+            };
             let start = start_of(&label).filter(|_| !label.contains("\nINCREMENTAL FROM"));
             if let (Some(start), Some(time)) = (start, field(&label, "START TIME")) {
                 all.push(Backup {
@@ -109,7 +120,7 @@ pub(super) async fn list(
         }));
     }
     all.sort_by_key(|it| std::cmp::Reverse(it.start));
-    Ok(all)
+    Ok((all, unreadable))
 }
 
 pub(super) fn start_of(label: &str) -> Option<Position> {
@@ -187,7 +198,8 @@ async fn copy(
     own: &Layout,
     place: impl Fn(&str, Option<&str>) -> PathBuf,
 ) -> Result<()> {
-    let (map, mut parts) = (read(from, MAP).await, archives(from));
+    // An archive need not have this file, which only proposes places for the tablespaces.
+    let (map, mut parts) = (read(from, MAP).await.unwrap_or_default(), archives(from)?);
     if !parts.contains_key("base") {
         let spaces = files::names(&from.join(SPACES))?.into_iter();
         parts = spaces.map(|oid| (oid.clone(), from.join(SPACES).join(oid))).collect();

@@ -109,17 +109,21 @@ async fn build(
         return passing("restore_command is empty; set it with `pgraft config set`");
     }
     let archive = Archive { server, shelf, line, target };
-    let (mut all, path) = (backups::list(server, shelf, from).await?, archive.path().await?);
+    let (mut all, unreadable) = backups::list(server, shelf, from).await?;
+    let skipped = unreadable.map_or_else(String::new, |why| {
+        format!("; if this is a backup, repair it or its permissions: {why}")
+    });
+    let path = archive.path().await?;
     all.retain(|it| path.leads_to(it.start));
     let Some(oldest) = all.last() else {
         let place = from.unwrap_or("pgBackRest");
         return passing(format!(
-            "{place} has no full base backup of the database that ran at the target"
+            "{place} has no full base backup of the database that ran at the target{skipped}"
         ));
     };
     let (time, lsn) = (times::text(server, oldest.start_us).await?, lsn_text(oldest.start.lsn));
     let range = format!(
-        "the first target is the end of the backup {}, which began {time} at {lsn}",
+        "the first target is the end of the backup {}, which began {time} at {lsn}{skipped}",
         oldest.name
     );
     all.retain(|it| match target {

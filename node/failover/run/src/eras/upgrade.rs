@@ -76,7 +76,7 @@ pub(super) async fn create(server: &Workshop, era: &Era) -> Result<String> {
     aside(move || {
         // After a power cut, the version tells which folders in the tablespaces are to be removed.
         files::sync(&shelf.join("PG_VERSION"))?;
-        files::write(&shelf.join(AUTO), fs::read(own).unwrap_or_default())?;
+        files::write(&shelf.join(AUTO), files::read(&own)?.unwrap_or_default())?;
         files::write(&file, text)
     })
     .await?;

@@ -234,7 +234,7 @@ fn copy_newest(from: &Path, to: &Path) -> Result<()> {
 }
 
 pub(crate) fn put_back(saved: &Path, pgdata: &Path) -> Result<()> {
-    let list = fs::read(saved.join(LIST)).unwrap_or_default();
+    let list = files::read(&saved.join(LIST))?.unwrap_or_default();
     for name in serde_json::from_slice::<Vec<PathBuf>>(&list).unwrap_or_default() {
         let (copy, path) = (saved.join(NAMED).join(&name), pgdata.join(&name));
         if name.iter().take(1).any(|top| is_fixed(pgdata, &top.to_string_lossy())) {
@@ -257,6 +257,15 @@ pub(crate) fn put_back(saved: &Path, pgdata: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unreadable_list_of_saved_files_is_not_taken_for_an_empty_one() {
+        let [saved, pgdata] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        assert_eq!(put_back(saved.path(), pgdata.path()), Ok(()));
+        fs::create_dir(saved.path().join(LIST)).unwrap();
+        let why = put_back(saved.path(), pgdata.path()).unwrap_err().to_string();
+        assert!(why.contains("/list: "), "{why}");
+    }
 
     #[test]
     fn what_the_settings_name_is_found_however_they_are_typed() {
