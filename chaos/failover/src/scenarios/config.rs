@@ -119,9 +119,10 @@ fn order(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(), String> {
     cluster.sql(c, "ALTER SYSTEM RESET pgraft.old_reads; SELECT pg_reload_conf()")?;
     cluster.sql(a, "ALTER ROLE ALL RESET pgraft.old_reads")?;
 
-    cluster.shell(b, "chmod 0 pg_ident.conf")?;
+    cluster.shell(b, "chmod 0 pg_ident.conf pg_hba.conf")?;
+    require_words(&cluster.pgraft(a, "config show --diff work_mem")?, &["a restart would fail"])?;
     require_words(&cluster.pgraft(a, "config show --diff pg_ident")?, &["cannot be read"])?;
-    cluster.shell(b, "chmod 600 pg_ident.conf")?;
+    cluster.shell(b, "chmod 600 pg_ident.conf pg_hba.conf")?;
 
     let rules =
         tools::write(cluster, "rules", &format!("\u{feff}{LOCAL}{NETWORK}").replace('\n', "\r\n"))?;

@@ -97,6 +97,11 @@ pub(super) async fn before_restart(server: &Configuration) -> Option<String> {
     if let Some(name) = or_report(server, missing_library(server, &next).await).flatten() {
         return Some(format!("the library {name} is missing; install it, or correct {PRELOAD}"));
     }
+    if let Some(path) = or_report(server, configured(programs, options, "hba_file").await)
+        && let Err(why) = std::fs::File::open(&path)
+    {
+        return Some(format!("{path} cannot be read: {why}; repair the file or its permissions"));
+    }
     let control = or_report(server, programs.control_data(&options.pgdata).await)?;
     let mut queries = vec![bad_lines(VIEWS[0], false), NO_RULES.to_owned()];
     for (name, limit) in next.limits(Some(&control).filter(|_| !server.keeper().leads())) {
