@@ -109,6 +109,22 @@ fn notices_missing_commits(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let said = cluster.pgraft(D, REPLAY)?;
     require(!said.contains(DOUBT), &said)?;
     cluster.sql(D, "TABLE received")?;
+
+    // A damaged record after a good commit is not the end of the WAL.
+    cluster.sql(primary, "CREATE TABLE before_damage ()")?;
+    cluster.sql(primary, "SELECT pg_logical_emit_message(true, '', 'a_rotten_byte')")?;
+    let write = |letter| {
+        format!(
+            "set -- $(grep -Habo _rotten_byte pg_wal/pgraft.delayed/0* | tr : ' '); test $# = 3; \
+             printf {letter} | dd of=$1 bs=1 seek=$(($2 - 1)) conv=notrunc"
+        )
+    };
+    cluster.until("n4 has stored the record", |it| {
+        it.site.shell(&format!("cd $PGDATA; {}", write('b')), &it.members[&D].pgdata).is_ok()
+    })?;
+    says(cluster, "replay n4 --to now", &[REFUSED, "is damaged at"])?;
+    cluster.shell(D, &write('a'))?;
+
     cluster.isolate(D)?;
     cluster.sql(primary, "CREATE TABLE missed ()")?;
     require_words(&cluster.pgraft(D, REPLAY)?, &[DOUBT])?;

@@ -83,10 +83,12 @@ pub(crate) fn cut_after(
     bytes_max: u64,
 ) -> Result<(Cut, bool), u64> {
     let (mut at, mut cut) = (start, Cut { lsn: start, ..Cut::default() });
+    // A batch ends before a damaged record, which the next batch reports.
+    let is_batch = bytes_max < u64::MAX;
     while at < end && at - start < bytes_max {
         let record = match reader.record_at(at) {
             Some(record) if record.next <= end => record,
-            None if cut.lsn == start && !reader.is_cut(at, end) => return Err(at),
+            None if (!is_batch || cut.lsn == start) && !reader.is_cut(at, end) => return Err(at),
             _ => break,
         };
         let (commit_us, is_late, may_end) = judge(&record, target);
