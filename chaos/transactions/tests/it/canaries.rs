@@ -5,6 +5,7 @@ use pgraft_transactions::check::Level::{
     ReadCommitted, RepeatableRead, Serializable, StrictSerializable,
 };
 use pgraft_transactions::check::{Demands, Findings, Order, check};
+use pgraft_transactions::history::{History, Moment, Outcome, Step, Transaction};
 use pgraft_transactions::jepsen;
 
 /// Judges transactions that follow each other, separated by `;`. `x+1` appends, and `x=1,2` reads.
@@ -140,10 +141,37 @@ fn a_search_that_gives_up_says_so_and_still_fails() {
     assert!(verdict.window.last().unwrap().contains("stopped at its limit"));
 }
 
+/// Ends a history with a write skew on two new keys, because a random history need not show one.
+/// No transaction reads a key that it writes, so with registers only the search can find the skew.
+pub(crate) fn add_write_skew(history: &mut History) {
+    let (x, y) = (1_000_000, 1_000_001);
+    let [read_x, read_y] = [x, y].map(|key| Step::Read(key, Some(history.lists.add(key, [1]))));
+    let end = history.transactions.iter().map(|it| it.ended).max().unwrap_or_default();
+    for (session, times, steps) in [
+        (0, [1, 2], [Step::Append(x, 1), Step::Append(y, 1)]),
+        (0, [3, 5], [read_x, Step::Append(y, 2)]),
+        (1, [4, 6], [read_y, Step::Append(x, 2)]),
+    ] {
+        let [began, ended] = times.map(|it| Moment { position: end.position + it, ..end });
+        history.transactions.push(Transaction {
+            number: history.transactions.len() as u64,
+            session,
+            began,
+            ended,
+            outcome: Outcome::Committed,
+            steps: steps.into(),
+            ..Transaction::default()
+        });
+    }
+}
+
 #[test]
 fn a_database_with_snapshots_has_only_write_skew() {
     for is_serializable in [true, false] {
-        let history = crate::database::history(20_000, is_serializable, &mut crate::rng());
+        let mut history = crate::database::history(20_000, is_serializable, &mut crate::rng());
+        if !is_serializable {
+            add_write_skew(&mut history);
+        }
         for level in [RepeatableRead, Serializable] {
             let demands = Demands { order: Some(Order::RealTime), ..Demands::of(level) };
             let Findings { verdicts, cycles, .. } = check(&history, &demands).unwrap();

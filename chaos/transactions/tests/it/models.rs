@@ -160,12 +160,15 @@ fn the_models_agree_with_brute_force() {
 
 #[test]
 fn the_order_of_writes_is_found_in_a_database_with_snapshots() {
-    for is_serializable in [true, false] {
-        let lists = crate::database::history(20_000, is_serializable, &mut crate::rng());
+    for (is_serializable, has_skew) in [(true, false), (true, true), (false, true)] {
+        let mut lists = crate::database::history(20_000, is_serializable, &mut crate::rng());
+        if has_skew {
+            crate::canaries::add_write_skew(&mut lists);
+        }
         let history = crate::brute_force::as_registers(lists);
         for level in [Level::RepeatableRead, Level::Serializable, Level::StrictSerializable] {
             let verdicts = check_registers(&history, &Demands::of(level)).unwrap().verdicts;
-            let is_right = is_serializable || level == Level::RepeatableRead;
+            let is_right = !has_skew || level == Level::RepeatableRead;
             let rank = verdicts[2].1.rank;
             assert_eq!(rank == Rank::Pass, is_right, "{level}");
             // Without real time, the search for a proof can reach its limit.
