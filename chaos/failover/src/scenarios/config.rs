@@ -108,17 +108,31 @@ fn order(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(), String> {
     }
     cluster.sql(c, "ALTER SYSTEM RESET work_mem; SELECT pg_reload_conf()")?;
 
-    // The session of `pgraft run` has its own value, and `postgres -C` does not know this name.
-    cluster.sql(a, "ALTER ROLE ALL SET pgraft.old_reads = allow")?;
-    all_show(cluster, "pgraft.old_reads", "allow")?;
-    cluster.sql(c, "ALTER SYSTEM SET pgraft.old_reads = allow; SELECT pg_reload_conf()")?;
-    let diff = cluster.pgraft(a, "config show --diff pgraft.old_reads")?;
-    let diff = Vec::from_iter(diff.split_whitespace()).join(" ");
-    require_words(&diff, &[&format!("n{b} deny default")])?;
-    require_words(&diff, &[&format!("n{c} allow ALTER SYSTEM")])?;
-    cluster.sql(c, "ALTER SYSTEM RESET pgraft.old_reads; SELECT pg_reload_conf()")?;
-    cluster.sql(a, "ALTER ROLE ALL RESET pgraft.old_reads")?;
+    // The session of `pgraft run` has its own values for these settings.
+    for (name, of_role, in_file, shown) in [
+        ("statement_timeout", "1h", "77000", "77s"),
+        ("pgraft.old_reads", "deny", "ALLOW", "allow"),
+        ("my.user", "theirs", "ours", "ours"),
+    ] {
+        cluster.sql(a, &format!("ALTER ROLE ALL SET \"{name}\" = '{of_role}'"))?;
+        let count =
+            format!("SELECT count(*) FROM pg_db_role_setting WHERE setconfig::text ~ '{name}'");
+        cluster.wait_for_sql(c, &count, "1")?;
+        cluster.shell(c, &format!("echo {name} = {in_file} >> postgresql.auto.conf"))?;
+        cluster.sql(c, "SELECT pg_reload_conf()")?;
+        let is_shown = |it: &Cluster<'_>| {
+            let diff = it.pgraft(a, &format!("config show --diff {name}")).unwrap_or_default();
+            Vec::from_iter(diff.split_whitespace()).join(" ").contains(&format!("n{c} {shown} "))
+        };
+        cluster.until(&format!("{name} is {shown}"), |it| is_shown(it))?;
+        cluster.shell(c, &format!("echo {name} = {of_role} >> postgresql.auto.conf"))?;
+        require(is_shown(cluster), &format!("{name} has changed without a reload"))?;
+        cluster.shell(c, &format!("sed -i /{name}/d postgresql.auto.conf"))?;
+        cluster.sql(c, "SELECT pg_reload_conf()")?;
+        cluster.sql(a, &format!("ALTER ROLE ALL RESET \"{name}\""))?;
+    }
 
+    compares_rules_in_force(cluster, [a, c])?;
     cluster.shell(b, "chmod 0 pg_ident.conf pg_hba.conf")?;
     require_words(&cluster.pgraft(a, "config show --diff work_mem")?, &["a restart would fail"])?;
     require_words(&cluster.pgraft(a, "config show --diff pg_ident")?, &["cannot be read"])?;
@@ -130,6 +144,21 @@ fn order(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(), String> {
     require_words(&cluster.pgraft(a, "config show --diff pg_hba")?, &[SAME])?;
     cluster.pgraft(a, "config rollback")?;
     cluster.shell(b, "grep ' x ' pg_hba.conf; sed -i '/ x /d' pg_hba.conf").map(drop)
+}
+
+/// The files `pg_hba.conf` of these two servers stay equal.
+fn compares_rules_in_force(cluster: &mut Cluster<'_>, [a, c]: [u64; 2]) -> Result<(), String> {
+    let diff = |it: &Cluster<'_>| it.pgraft(a, "config show --diff pg_hba");
+    for node in [a, c] {
+        let rule = "echo host all @banned ::1/128 reject >> pg_hba.conf";
+        cluster.shell(node, &format!("echo user_{node} > banned; {rule}"))?;
+    }
+    let stale = format!("changed on n{c} since its last reload");
+    require_words(&diff(cluster)?, &[&stale])?;
+    cluster.sql(c, "SELECT pg_reload_conf()")?;
+    let said = cluster.wait("the reload", |it| diff(it).ok().filter(|it| !it.contains(&stale)))?;
+    require_words(&said, &[&format!("host all user_{c} ::1")])?;
+    [a, c].iter().try_for_each(|it| cluster.shell(*it, "sed -i /@banned/d pg_hba.conf").map(drop))
 }
 
 fn editing(cluster: &mut Cluster<'_>, node: u64) -> Result<(), String> {

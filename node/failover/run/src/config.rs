@@ -14,6 +14,7 @@ pub(crate) mod kept;
 mod rehearsal;
 pub(crate) mod rollout;
 mod rules;
+mod rules_in_force;
 pub(crate) mod writing;
 
 use std::cell::RefCell;

@@ -175,6 +175,27 @@ pub(crate) async fn glance<T: DeserializeOwned>(
     }
 }
 
+/// The values that settings have in the server itself; empty for a name that it does not know. A
+/// session for physical replication gets no settings of a role or a database.
+pub(crate) async fn values_of_server(server: &Hub, names: &[String]) -> Result<Vec<String>> {
+    const UNKNOWN_NAME: &str = "42704";
+    let instance = server.running()?;
+    let (user, _) = instance.login.borrow().clone().unwrap_or_default();
+    let parameters = wire::parameters(&[("user", &user), ("replication", "true")]);
+    let mut stream = wire::log_in(&instance.socket, &parameters).await?.stream;
+    let mut values = Vec::new();
+    for name in names {
+        let show = format!("SHOW \"{}\"", name.replace('.', "\".\""));
+        values.push(match wire::try_query(&mut stream, &show).await? {
+            Ok(row) => row.concat(),
+            Err(it) if it.is_in(&[UNKNOWN_NAME]) => String::new(),
+            Err(it) => return passing(it.text),
+        });
+    }
+    wire::close(stream).await;
+    Ok(values)
+}
+
 /// Fails if an ordinary login is rejected with this setting, but admitted without it.
 pub(crate) async fn try_login_with(server: &Hub, name: &str, value: &str) -> Result<()> {
     let instance = server.running()?;

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 
 /// The values with these names are the whole text of `pg_hba.conf` and of `pg_ident.conf`.
 pub const RULES: [&str; 2] = ["pg_hba", "pg_ident"];
+/// In a [`Difference`] of the [`RULES`], a line that begins like this is a remark, not a rule.
+pub const RULES_NOTE: &str = "# ";
 /// The only setting that is for `pgraft run`, and not for PostgreSQL.
 pub const FRESH_READS: &str = "fresh_reads";
 /// The name of a [`Difference`] whose source says why the server would not start again.

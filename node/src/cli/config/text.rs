@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_run_types::config::{self, Accepted, Difference, Entry, RESTART, RULES};
+use pgraft_run_types::config::{self, Accepted, Difference, Entry, RESTART, RULES, RULES_NOTE};
 
 use crate::failover::table;
 
@@ -19,13 +19,22 @@ fn one_line(text: &str) -> String {
 
 /// The rules that another server lacks. The order matters, too.
 fn own_rules(of: &Difference, all: &[Difference]) -> String {
-    let others = Vec::from_iter(all.iter().filter(|it| it.name == of.name));
-    let sets = Vec::from_iter(others.iter().map(|it| BTreeSet::from_iter(it.value.lines())));
-    let own = of.value.lines().filter(|line| sets.iter().any(|set| !set.contains(line)));
-    let is_reordered = sets.iter().all(|set| *set == sets[0]) && of.value != others[0].value;
+    fn rules(of: &Difference) -> Vec<&str> {
+        of.value.lines().filter(|line| !line.starts_with(RULES_NOTE)).collect()
+    }
+    let (lines, others) = (rules(of), all.iter().filter(|it| it.name == of.name));
+    let others = Vec::from_iter(others.map(rules));
+    let sets = Vec::from_iter(others.iter().map(BTreeSet::from_iter));
+    let own = lines.iter().filter(|line| sets.iter().any(|set| !set.contains(line)));
+    let is_reordered = sets.iter().all(|set| *set == sets[0]) && lines != others[0];
     let order = if is_reordered { " in another order" } else { "" };
     let own = String::from_iter(own.map(|line| format!(", with \"{line}\"")));
-    format!("{} rules{order}{own}", of.value.lines().count())
+    let text = format!("{} rules{order}{own}", lines.len());
+    match of.value.lines().find_map(|line| line.strip_prefix(RULES_NOTE)) {
+        Some(note) if lines.is_empty() => note.to_owned(),
+        Some(note) => format!("{text}; {note}"),
+        None => text,
+    }
 }
 
 pub(super) fn differences(all: &[Difference]) -> String {

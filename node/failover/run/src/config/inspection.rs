@@ -1,19 +1,20 @@
 //! Asks PostgreSQL which values are in effect, where they are set, and what a restart would change.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use pgraft_run_types::config::{Difference, FRESH_READS, RESTART, RULES};
+use pgraft_run_types::config::{Difference, FRESH_READS, RESTART, RULES, RULES_NOTE};
 use pgraft_run_types::control::Postgres;
 use tokio::time::Instant;
 
-use super::checks;
 use super::writing::{self, FILE, OWN};
+use super::{checks, rules_in_force};
 use crate::config::Configuration;
 use crate::postgres::family::is_ready;
 use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
 use crate::scope::in_time;
-use crate::trouble::{Result, passing};
+use crate::trouble::{Result, Trouble, passing};
 use crate::{files, sql};
 
 /// How often a reload by another program is looked for.
@@ -34,17 +35,15 @@ const VALUES: &str = "
                               ELSE coalesce(f.sourcefile, s.sourcefile, 'default') END,
                'pending_restart', (pending_restart AND source <> 'command line'
                    AND coalesce(f.sourcefile, s.sourcefile) IS NOT NULL) IS TRUE)),
-           json_object_agg(name, coalesce(boot_val, ''))
-               FILTER (WHERE source ~ 'client|database|user|global')
-      FROM (SELECT lower(name) AS name, source, sourcefile, pending_restart, boot_val
-              FROM pg_settings) s
+           json_agg(name) FILTER (WHERE source IS NULL OR source ~ 'client|database|user|global')
+      FROM (SELECT lower(name) AS name, source, sourcefile, pending_restart FROM pg_settings) s
       FULL JOIN (SELECT DISTINCT ON (1) lower(name) AS name, sourcefile FROM pg_file_settings
                   WHERE name IS NOT NULL ORDER BY 1, seqno DESC) f USING (name)
      WHERE name !~ '^(in_hot_standby|transaction_(read_only|iso|def)|shared_memory_size|num_os_)'";
 
 pub(crate) type Values = BTreeMap<String, Difference>;
-/// The settings of which our session has its own values, with their defaults.
-type Hidden = BTreeMap<String, String>;
+/// The settings of which our session can have its own values.
+type Hidden = Vec<String>;
 
 /// Also updates the status.
 pub(crate) async fn inspect(server: &Configuration) -> Result<(Values, Hidden)> {
@@ -152,8 +151,8 @@ async fn credit_cluster(server: &Configuration, values: &mut Values) -> Result<(
 async fn not_in_force(server: &Configuration, values: &Values) -> Result<Vec<String>> {
     let kept = server.kept.borrow().clone();
     let shares_rules = RULES.iter().any(|name| kept.in_files.contains_key(*name));
-    let mut others = if shares_rules { rules(server).await? } else { Vec::new() };
-    others.push(fresh_reads(server));
+    let rules = if shares_rules { rules(server).await? } else { Vec::new() };
+    let others = Vec::from_iter(rules.into_iter().map(|it| it.0).chain([fresh_reads(server)]));
     let counts = |name: &String| {
         let row = values.get(name).or(others.iter().find(|it| it.name == *name));
         row.is_some_and(|it| it.source == CLUSTER || it.pending_restart)
@@ -180,33 +179,41 @@ pub(crate) fn row(name: &str, value: String, source: String) -> Difference {
 }
 
 async fn values_and_rules(server: &Configuration) -> Result<Vec<Difference>> {
-    let ((mut values, hidden), options) = (inspect(server).await?, &server.options);
-    for (name, default) in hidden {
-        let Some(it) = values.get_mut(&name) else { continue };
-        // `postgres -C` loads no library, so it knows the setting of a library only if it is set.
-        let is_unknown = name.contains('.') && it.source == "default";
-        it.value = match writing::configured(&server.programs, options, &name).await {
-            Err(_) if is_unknown => default,
-            value => value?,
-        };
+    let (mut values, hidden) = inspect(server).await?;
+    let shown = in_time(LIMIT, sql::values_of_server(server, &hidden)).await;
+    let shown = shown.unwrap_or_else(|why| vec![unreadable(server, &why); hidden.len()]);
+    for (name, value) in hidden.into_iter().zip(shown) {
+        values.entry(name).and_modify(|it| it.value = value);
     }
     let obstacle = checks::before_restart(server).await;
     let obstacle = obstacle.map(|why| row(RESTART, "would fail".to_owned(), why));
-    let others = rules(server).await?.into_iter().chain([fresh_reads(server)]).chain(obstacle);
-    Ok(values.into_values().chain(others).collect())
+    let mut all = Vec::from_iter(values.into_values());
+    for (mut it, path) in rules(server).await? {
+        if !it.value.starts_with(RULES_NOTE) {
+            let text = rules_in_force::describe(server, (&it.name, &path), &it.value).await;
+            it.value = text.unwrap_or_else(|why| RULES_NOTE.to_owned() + &unreadable(server, &why));
+        }
+        all.push(it);
+    }
+    Ok(all.into_iter().chain([fresh_reads(server)]).chain(obstacle).collect())
 }
 
-async fn rules(server: &Configuration) -> Result<Vec<Difference>> {
+/// With the server's name, this value differs from that of every other server.
+fn unreadable(server: &Configuration, why: &Trouble) -> String {
+    format!("cannot be read on {}: {why}", server.options.name)
+}
+
+async fn rules(server: &Configuration) -> Result<Vec<(Difference, PathBuf)>> {
     let [_, rules @ ..] = writing::places(&server.programs, &server.options).await?;
     let rules = rules.iter().zip(RULES).map(|(path, name)| {
         let shared = server.kept.borrow().in_files.get(name).map(|it| without_comments(it));
         let rules = match files::text(path) {
             Ok(text) => without_comments(&text),
-            // With the server's name, the value differs from that of every other server.
-            Err(why) => format!("cannot be read on {}: {why}", server.options.name),
+            Err(why) => RULES_NOTE.to_owned() + &unreadable(server, &why),
         };
         let is_shared = shared.as_ref() == Some(&rules);
-        row(name, rules, if is_shared { CLUSTER.to_owned() } else { path.display().to_string() })
+        let source = if is_shared { CLUSTER.to_owned() } else { path.display().to_string() };
+        (row(name, rules, source), path.clone())
     });
     Ok(rules.collect())
 }
