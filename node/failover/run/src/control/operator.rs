@@ -247,10 +247,14 @@ pub(super) async fn force(
         if cluster.is_copy(id) {
             return passing(format!("{name} is a copy; run `pgraft failover take-over` on it"));
         }
-        return passing(format!(
-            "{name} cannot be forced: it must be a voter that runs and has stated its position, \
-             which it does not while failover is paused"
-        ));
+        let why = if !cluster.rule.voters.contains(&id) {
+            "it is not a voter; `pgraft failover status` shows the voters"
+        } else if cluster.paused {
+            "it states no position while failover is paused; run `pgraft failover resume`"
+        } else {
+            "it has not stated its position yet; check `pgraft failover status`, and try again"
+        };
+        return passing(format!("{name} cannot be forced: {why}"));
     };
     let Some(chosen) = overview.servers.iter().find(|it| it.id == id && it.running) else {
         return passing(format!("{name} cannot be forced: its PostgreSQL does not run"));
