@@ -175,9 +175,10 @@ pub(super) fn include(main: &Path, pgdata: &Path) -> Result<bool> {
 
 /// The settings that the data directory had in an earlier cluster.
 pub(super) async fn inherited(programs: &Programs, options: &Options) -> Result<Settings> {
-    let Ok(text) = fs::read_to_string(options.pgdata.join(FILE)) else {
+    let text = files::text(&options.pgdata.join(FILE))?;
+    if text.is_empty() {
         return Ok(Settings::new());
-    };
+    }
     let mut all = config::parse(&text.replace(NOTE, "\n")).or_else(passing)?;
     let [main, rules @ ..] = places(programs, options).await?;
     // Patroni, for example, writes the main file anew.

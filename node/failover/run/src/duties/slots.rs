@@ -4,7 +4,6 @@
 //! logical slots itself (`postgres/logical.rs`).
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use pgraft_supervisor::Phase;
 use crate::duties::Duties;
 use crate::link::local;
 use crate::link::protocol::Slots;
-use crate::postgres::{family, wire};
+use crate::postgres::{family, logical, wire};
 use crate::scope::{aside, in_time};
 use crate::trouble::Result;
 use crate::{files, sql};
@@ -27,13 +26,11 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// PostgreSQL saves the positions at each checkpoint, before it removes WAL.
 fn physical(pgdata: &Path) -> Result<Slots> {
-    let folder = pgdata.join("pg_replslot");
-    let read = |name: String| {
-        let state = fs::read(folder.join(&name).join("state")).ok()?;
+    let read = |(name, state): (String, Vec<u8>)| {
         let number = |at: usize| Some(u64::from_ne_bytes(*state.get(at..)?.first_chunk()?));
         (number(KIND)? == 0).then_some((name, number(RESTART)?))
     };
-    Ok(files::names(&folder)?.into_iter().filter(|it| is_users(it)).filter_map(read).collect())
+    Ok(logical::states(pgdata)?.into_iter().filter(|it| is_users(&it.0)).filter_map(read).collect())
 }
 
 fn is_users(name: &str) -> bool {

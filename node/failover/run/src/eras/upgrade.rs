@@ -188,7 +188,7 @@ pub(crate) async fn run(command: &mut Command, shelf: PathBuf, show: impl Fn(&st
         .flat_map(|line| line.split('"'))
         .filter(|it| it.contains("pg_upgrade_output.d"));
     let details = Vec::from_iter(named.flat_map(|file| {
-        let text = fs::read_to_string(file).unwrap_or_default();
+        let text = files::text(file.as_ref()).unwrap_or_default();
         let matters = |line: &&str| {
             file.ends_with(".txt")
                 || ["ERROR", "FATAL", "error:"].iter().any(|it| line.contains(it))

@@ -25,7 +25,9 @@ pub(super) async fn examine(server: &Jobs) -> Result<Directory> {
         return Ok(Directory::Released(position));
     }
     // With a new folder for its node, an abandoned server can found a cluster.
-    if aside(|| leaving::abandoned(pgdata)).await.is_some_and(|(by, _)| by == notes.marker.identity)
+    if aside(|| leaving::abandoned(pgdata))
+        .await?
+        .is_some_and(|(by, _)| by == notes.marker.identity)
     {
         return Ok(Directory::Abandoned);
     }

@@ -90,10 +90,10 @@ pub(super) async fn unmark(server: &Hub) -> Result<()> {
 }
 
 /// The numbers in the file of an abandoned server: its identity, and the timeline to begin.
-pub(super) fn abandoned(pgdata: &Path) -> Option<(u64, u32)> {
-    let text = fs::read_to_string(pgdata.join(ABANDONED)).ok()?;
+pub(super) fn abandoned(pgdata: &Path) -> Result<Option<(u64, u32)>> {
+    let text = files::text(&pgdata.join(ABANDONED))?;
     let mut words = text.split_whitespace();
-    Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?))
+    Ok(words.next().and_then(|identity| identity.parse().ok().zip(words.next()?.parse().ok())))
 }
 
 pub(super) async fn abandon(server: &Hub) -> Result<()> {

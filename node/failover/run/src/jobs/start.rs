@@ -161,7 +161,7 @@ fn become_ordinary(pgdata: &Path, control: &ControlData) -> Result<Purpose> {
     timelines.clean(control)?;
     two_phase::remove_early_files(pgdata, control)?;
     let last = timelines.newest()?;
-    timelines.skip(last, leaving::abandoned(pgdata).map_or(0, |(_, timeline)| timeline))?;
+    timelines.skip(last, leaving::abandoned(pgdata)?.map_or(0, |(_, timeline)| timeline))?;
     Ok(Purpose::Leave(last))
 }
 

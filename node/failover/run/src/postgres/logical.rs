@@ -2,7 +2,6 @@
 //! this from version 17 on: each standby keeps a copy of them, and the primary sends subscribers
 //! only the WAL that the slot of the counting connection has reached.
 
-use std::fs;
 use std::path::Path;
 
 use crate::files;
@@ -28,15 +27,26 @@ const VERSION: usize = 8;
 const SYNCED: usize = 193;
 const FAILOVER: usize = 194;
 
+/// The name and the file `state` of each slot. Like PostgreSQL, this ignores plain files and the
+/// remains of dropped slots.
+pub(crate) fn states(pgdata: &Path) -> Result<Vec<(String, Vec<u8>)>> {
+    let (folder, mut all) = (pgdata.join("pg_replslot"), Vec::new());
+    for name in files::names(&folder)? {
+        let slot = folder.join(&name);
+        if !slot.is_file() && slot.extension().is_none_or(|it| it != "tmp") {
+            all.extend(files::read(&slot.join("state"))?.map(|state| (name, state)));
+        }
+    }
+    Ok(all)
+}
+
 /// Marks the failover slots that were created on this server as copies. A standby stops copying all
 /// slots if it has an original of the same name. To drop that would leave the server without the
 /// slot for a while, and SQL cannot change the flag. PostgreSQL must not run.
 pub(crate) fn mark_as_copies(pgdata: &Path) -> Result<()> {
-    let folder = pgdata.join("pg_replslot");
-    for name in files::names(&folder)? {
-        let path = folder.join(name).join("state");
-        if let Some(state) = fs::read(&path).ok().and_then(as_copy) {
-            files::write(&path, state)?;
+    for (name, state) in states(pgdata)? {
+        if let Some(state) = as_copy(state) {
+            files::write(&pgdata.join("pg_replslot").join(name).join("state"), state)?;
         }
     }
     Ok(())
@@ -44,11 +54,8 @@ pub(crate) fn mark_as_copies(pgdata: &Path) -> Result<()> {
 
 /// The names of the slots that follow the primary.
 pub(crate) fn following(pgdata: &Path) -> Result<Vec<String>> {
-    let folder = pgdata.join("pg_replslot");
-    let follows = |state: Vec<u8>| state.len() == STATE_BYTES && state[FAILOVER] == 1;
-    let mut names = files::names(&folder)?;
-    names.retain(|name| fs::read(folder.join(name).join("state")).is_ok_and(follows));
-    Ok(names)
+    let follows = |state: &[u8]| state.len() == STATE_BYTES && state[FAILOVER] == 1;
+    Ok(states(pgdata)?.into_iter().filter(|(_, state)| follows(state)).map(|it| it.0).collect())
 }
 
 /// After a take-over, a subscriber can have a later position than the new primary, and would skip
@@ -77,4 +84,25 @@ fn as_copy(mut state: Vec<u8>) -> Option<Vec<u8>> {
         state[CHECKSUM..VERSION].copy_from_slice(&checksum);
         state
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn an_unreadable_slot_is_not_overlooked() {
+        let pgdata = tempfile::tempdir().unwrap();
+        let folder = pgdata.path().join("pg_replslot");
+        fs::create_dir_all(folder.join("unfinished")).unwrap();
+        fs::create_dir_all(folder.join("dropped.tmp/state")).unwrap();
+        fs::write(folder.join("README"), "").unwrap();
+        assert_eq!(following(pgdata.path()), Ok(Vec::new()));
+        fs::create_dir_all(folder.join("orders/state")).unwrap();
+        for result in [drop_following(pgdata.path()), mark_as_copies(pgdata.path())] {
+            assert!(result.unwrap_err().to_string().contains("orders/state"));
+        }
+    }
 }
