@@ -105,13 +105,23 @@ fn notices_missing_commits(cluster: &mut Cluster<'_>) -> Result<(), String> {
     const REPLAY: &str = "failover replay n4 --to now";
     const DOUBT: &str = "can lack some";
     let primary = cluster.settle()?;
-    cluster.sql(primary, "CREATE TABLE received ()")?;
+    // Nothing flushes this asynchronous commit, unless the command does.
+    cluster.process(primary).signal_titled("walwriter", libc::SIGSTOP);
+    let unflushed = "SET pgraft.async_commits = allow; SET synchronous_commit = off";
+    cluster.sql(primary, &format!("{unflushed}; CREATE TABLE received ()"))?;
     let said = cluster.pgraft(D, REPLAY)?;
+    cluster.process(primary).signal_titled("walwriter", libc::SIGCONT);
     require(!said.contains(DOUBT), &said)?;
     cluster.sql(D, "TABLE received")?;
 
     // A damaged record after a good commit is not the end of the WAL.
     cluster.sql(primary, "CREATE TABLE before_damage ()")?;
+    // The highest byte of the length of the next record.
+    let length = cluster.sql(
+        primary,
+        "SELECT format('of=pg_wal/pgraft.delayed/00000000%s seek=%s', substr(file_name, 9), \
+         file_offset + 3) FROM pg_walfile_name_offset(pg_current_wal_insert_lsn())",
+    )?;
     cluster.sql(primary, "SELECT pg_logical_emit_message(true, '', 'a_rotten_byte')")?;
     let write = |letter| {
         format!(
@@ -124,6 +134,16 @@ fn notices_missing_commits(cluster: &mut Cluster<'_>) -> Result<(), String> {
     })?;
     says(cluster, "replay n4 --to now", &[REFUSED, "is damaged at"])?;
     cluster.shell(D, &write('a'))?;
+    // Neither is a record that seems to be 16 MB longer.
+    let lengthen = |by| format!("printf '\\{by}' | dd {length} bs=1 conv=notrunc");
+    cluster.shell(D, &lengthen(1))?;
+    cluster.sql(primary, &wal_record(10_000))?;
+    says(cluster, "replay n4 --to now", &[REFUSED, "is damaged at"])?;
+    let said = says(cluster, "restore --to now --on n4", &[REFUSED, "is damaged at"])?;
+    let place = said.rsplit("damaged at ").next().and_then(|it| it.split(';').next());
+    says(cluster, &format!("replay n4 --to {}", place.unwrap_or_default()), &["is held"])?;
+    cluster.sql(D, "TABLE before_damage")?;
+    cluster.shell(D, &lengthen(0))?;
 
     cluster.isolate(D)?;
     cluster.sql(primary, "CREATE TABLE missed ()")?;

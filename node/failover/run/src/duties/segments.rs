@@ -38,7 +38,7 @@ pub(crate) async fn offer(server: &Duties, primary: ServerId) -> Result<()> {
     let Some(marks) = archive::marks(server) else {
         return Ok(());
     };
-    let wal = Timelines::of(&server.options.pgdata).wal(server.keeper().flushed());
+    let wal = Timelines::of(&server.options.pgdata).wal(server.keeper().flushed())?;
     loop {
         let (mut link, reply) = in_time(LIMIT, dial(server, primary, Purpose::Archive)).await?;
         let Reply::Lacking(names) = reply else {

@@ -22,7 +22,7 @@ use crate::postgres::records::Reader;
 use crate::postgres::scan::{Cut, Finding, Search};
 use crate::postgres::timelines::{Timelines, history_text};
 use crate::scope::aside;
-use crate::trouble::{At, Result, passing};
+use crate::trouble::{At, Result, Trouble, passing};
 
 /// How long a segment that the primary has written may take to reach the archive.
 const ARCHIVER_LIMIT: Duration = Duration::from_secs(30);
@@ -77,13 +77,13 @@ impl Archive<'_> {
         let present = server.keeper().cluster().map_or(1, |cluster| cluster.timeline);
         for timeline in (2..=next_era.map_or(present, |it| it.timeline - 1)).rev() {
             let path = |pgdata| Timelines::of(pgdata).wal(Position { timeline, lsn: u64::MAX });
-            if path(&server.options.pgdata).0.len() > 1 {
-                return Ok(path(&server.options.pgdata));
+            if path(&server.options.pgdata)?.0.len() > 1 {
+                return path(&server.options.pgdata);
             }
             let _may_be_unused =
                 self.fetch(&Marks::new(self.shelf, 0), Name::History(timeline)).await;
-            if path(self.shelf).0.len() > 1 {
-                return Ok(path(self.shelf));
+            if path(self.shelf)?.0.len() > 1 {
+                return path(self.shelf);
             }
         }
         passing("restore_command finds no history file of this cluster; see the log of this server")
@@ -98,7 +98,7 @@ impl Archive<'_> {
         let (server, start) = (self.server, backup.start.lsn);
         let control = server.programs.control_data(self.shelf).await?;
         let (label, marks) = (self.shelf.join(LABEL), Marks::new(self.shelf, control.sizes().0));
-        let label = fs::read_to_string(&label).at(&label)?;
+        let label = String::from_utf8_lossy(&fs::read(&label).at(&label)?).into_owned();
         let is_of_standby = backups::field(&label, "BACKUP FROM") == Some("standby");
         // The label has whole seconds, and the WAL shows no commit from before the backup.
         let began = times::parse(server, backups::field(&label, "START TIME").unwrap_or_default());
@@ -109,15 +109,27 @@ impl Archive<'_> {
         let mut search =
             Search { reader, target: self.target, backup, at: start, cut: Cut::default() };
         let mut why = String::new();
-        for name in marks.segments(path, start) {
+        let ends = (start / marks.segment_bytes + 1..).map(|it| it * marks.segment_bytes);
+        for (name, end) in marks.segments(path, start).zip(ends) {
             server.doing.replace(format!("fetching {} for the restore", marks.text(name)));
-            if let Err(trouble) = self.fetch_patiently(&marks, name).await {
-                why = format!("the archive lacks {} ({trouble})", marks.text(name));
-                break;
-            }
-            let finding;
-            (finding, search) = aside(move || (search.advance(), search)).await;
-            match finding {
+            let lacks = |trouble| format!("the archive lacks {} ({trouble})", marks.text(name));
+            let has_next = marks.segments(path, end).take(1).any(|it| marks.file(it).exists());
+            let failure = match self.fetch_patiently(&marks, name, has_next).await {
+                Ok(failure) => failure,
+                Err(trouble) => {
+                    why = lacks(trouble);
+                    break;
+                }
+            };
+            let (finding, is_stuck);
+            (finding, is_stuck, search) =
+                aside(move || (search.advance(), search.is_stuck_before(end), search)).await;
+            match finding? {
+                Finding::NeedsMore if is_stuck => {
+                    let (file, lsn) = (marks.text(name), lsn_text(search.at));
+                    let damage = format!("the archived WAL is damaged or ends at {lsn}, in {file}");
+                    why = failure.map_or(damage, lacks);
+                }
                 Finding::NeedsMore => continue,
                 Finding::TooNew => return Ok(None),
                 Finding::Reached if needs_commit && search.cut.commit_us.is_none() => {
@@ -147,7 +159,14 @@ impl Archive<'_> {
         passing(format!("the last target that can be reached is {end}: {why}"))
     }
 
-    async fn fetch_patiently(&self, marks: &Marks, name: Name) -> Result<()> {
+    /// If the backup's own file is used, returns why the archive has not delivered. `has_next` says
+    /// that this file is not the backup's last one, which can end in zeros instead of later WAL.
+    async fn fetch_patiently(
+        &self,
+        marks: &Marks,
+        name: Name,
+        has_next: bool,
+    ) -> Result<Option<Trouble>> {
         let is_on_its_way = |keeper: &Keeper| match (name, keeper.notes().archived) {
             (Name::Segment(start), Some(archived)) => {
                 let end = keeper.primary_end().or(keeper.leads().then(|| keeper.flushed()));
@@ -159,9 +178,11 @@ impl Archive<'_> {
         loop {
             let may_come = is_on_its_way(&self.server.keeper()) && began.elapsed() < ARCHIVER_LIMIT;
             let fetched = self.fetch(marks, name).await;
-            // A backup can have its own WAL, and the archiver may have written only a part so far.
-            if marks.file(name).metadata().is_ok_and(|it| it.len() == marks.segment_bytes) {
-                return Ok(());
+            // The archiver may have written only a part so far.
+            let is_full =
+                marks.file(name).metadata().is_ok_and(|it| it.len() == marks.segment_bytes);
+            if is_full && (fetched.is_ok() || has_next || !may_come) {
+                return Ok(fetched.err());
             } else if !may_come {
                 return fetched.and(passing("its file is incomplete"));
             }

@@ -3,25 +3,30 @@
 use std::fs;
 use std::time::Duration;
 
-use pgraft_failover::{Position, Target};
+use pgraft_failover::Target;
 use pgraft_run_types::control::{Role, lsn_text};
 use pgraft_supervisor::delay::Schedule;
+use pgraft_supervisor::keeper::Keeper;
+use tokio::time::{Instant, sleep};
 
 use super::archive::trim;
 use super::backups::{self, LABEL, Source};
-use super::{Workshop, times};
+use super::{POLL, Workshop, times};
 use crate::directory::WAL;
 use crate::files;
 use crate::gate::delay::Store;
+use crate::link::protocol::{Purpose, dial};
 use crate::link::status;
 use crate::postgres::marks::Marks;
 use crate::postgres::records::Reader;
 use crate::postgres::scan::{Cut, Finding, Search};
-use crate::scope::aside;
+use crate::scope::{aside, in_time};
 use crate::trouble::{At, Result, passing};
 
 /// How long the primary's answer, and then its last WAL, may take to arrive.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(10);
+/// How long the news of a flush may take to arrive.
+const PULSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Holds the replay where it is, unless it has passed the target. Returns the position.
 pub(crate) async fn hold(server: &Workshop, target: Option<Target>) -> Result<u64> {
@@ -43,47 +48,67 @@ pub(crate) async fn hold(server: &Workshop, target: Option<Target>) -> Result<u6
 /// Holds the replay, and returns where it must end for a target. The flag is false if commits
 /// before the target may not have arrived.
 pub(crate) async fn find(server: &Workshop, target: Target) -> Result<(Cut, bool)> {
-    let (instance, store) = (server.running()?, server.store);
-    let end = || store.schedule().unwrap_or_default().end();
-    let (now, primary) = (times::parse(server, "now").await?, server.keeper().primary_end());
-    let last = match target {
-        Target::Time(us) if us > now => Some(times::text(server, now).await?),
-        Target::Lsn(lsn) => Some(end().max(primary.unwrap_or_default()).lsn)
-            .filter(|last| lsn > *last)
-            .map(lsn_text),
-        Target::Time(_) => None,
-    };
-    if let Some(last) = last {
+    let (sizes, store) = (server.running()?.sizes(), server.store);
+    if let Some(last) = last_before(server, target).await? {
         return passing(format!("the target lies in the future; the last one is {last}"));
     }
     hold(server, Some(target)).await?;
-    let search = async || {
-        let (it, sizes) = (store.schedule().unwrap_or_default(), instance.sizes());
-        let found = move || {
-            let (cut, is_sure) = store.cut(&it, sizes, (it.end().lsn, target), u64::MAX)?;
-            Result::Ok((Cut { commit_us: cut.commit_us.or(Some(it.commit_us)), ..cut }, is_sure))
-        };
-        aside(found).await
+    let mut known: Option<(u32, Cut)> = None;
+    let mut search = async || {
+        let mut it = store.schedule().unwrap_or_default();
+        let end = it.end();
+        if let Some((_, cut)) = known.filter(|(timeline, _)| *timeline == end.timeline) {
+            (it.released, it.commit_us) = (cut.lsn, cut.commit_us.unwrap_or(it.commit_us));
+        }
+        let earlier_us = it.commit_us;
+        let (mut cut, is_sure) =
+            aside(move || store.cut(&it, sizes, (end.lsn, target), u64::MAX)).await?;
+        cut.commit_us.get_or_insert(earlier_us);
+        known = Some((end.timeline, cut));
+        Result::Ok((cut, is_sure))
     };
-    if let found @ (_, true) = search().await? {
-        return Ok(found);
+    // Only a record after the target proves that nothing is missing. The primary is asked more
+    // than once, because its clock can be behind.
+    let (mut found, began) = (search().await?, Instant::now());
+    while !found.1 && began.elapsed() < ARRIVAL_LIMIT && commit_on_primary(server).await {
+        sleep(POLL).await;
+        found = search().await?;
     }
-    let has_all = match present_end(server).await {
-        Some(primary) => server.within(ARRIVAL_LIMIT, |_| end() >= primary).await,
-        None => false,
-    };
-    search().await.map(|(cut, is_sure)| (cut, is_sure || has_all))
+    if found.1 { Ok(found) } else { search().await }
 }
 
-/// A position after all commits that were acknowledged before this call. A pulse would not do,
-/// because it can be older than the target. Neither would a closed primary, which can be deposed.
-async fn present_end(server: &Workshop) -> Option<Position> {
+/// The last possible target, if this one lies in the future.
+async fn last_before(server: &Workshop, target: Target) -> Result<Option<String>> {
+    let end = |keeper: &Keeper| {
+        let stored = server.store.schedule().unwrap_or_default().end();
+        stored.max(keeper.primary_end().unwrap_or_default()).lsn
+    };
+    let last = || end(&server.keeper());
+    match target {
+        Target::Time(us) => match times::parse(server, "now").await? {
+            now if us > now => times::text(server, now).await.map(Some),
+            _ => Ok(None),
+        },
+        Target::Lsn(lsn) => {
+            if lsn > last() && commit_on_primary(server).await {
+                server.within(PULSE_LIMIT, |keeper| lsn <= end(keeper)).await;
+            }
+            Ok(Some(last()).filter(|last| lsn > *last).map(lsn_text))
+        }
+    }
+}
+
+/// Lets the primary write an empty commit. That commit follows all commits that were acknowledged
+/// before this call, also the asynchronous ones. A closed primary would not do, because it can be
+/// deposed.
+async fn commit_on_primary(server: &Workshop) -> bool {
     // A primary that is known to be silent is not waited for.
-    server.keeper().primary_end()?;
-    let primary = server.keeper().cluster()?.primary;
+    let primary = server.keeper().primary_end().and(server.keeper().cluster().map(|it| it.primary));
+    let Some(primary) = primary else { return false };
     let it = status::ask(server, primary, ARRIVAL_LIMIT).await;
-    let end = Position { timeline: it.timeline?, lsn: it.position? };
-    (it.role == Role::Primary && it.open).then_some(end)
+    it.role == Role::Primary
+        && it.open
+        && in_time(ARRIVAL_LIMIT, dial(server, primary, Purpose::Flush)).await.is_ok()
 }
 
 /// Fills a shelf with a copy of this server, and with its WAL up to the target.
@@ -113,7 +138,7 @@ pub(super) async fn build(server: &Workshop, era: u64, target: Target) -> Result
             (Reader::new(shelf.join(WAL), path.clone(), sizes), Target::Lsn(cut.lsn));
         let backup = (start, Some(control.consistent_at().lsn));
         let mut search = Search { reader, target, backup, at: start, cut: Cut::default() };
-        match search.advance() {
+        match search.advance()? {
             Finding::Reached => {
                 let cut = Cut { commit_us: cut.commit_us, ..search.cut };
                 Ok((trim(&shelf, &marks, &path, cut.lsn)?, cut))

@@ -102,8 +102,8 @@ pub(crate) async fn is_unchanged(server: &Workshop) -> Result<bool> {
         lsn: control.number("Latest checkpoint location"),
     };
     let (reader, start) =
-        (timelines.reader(end.timeline, control.sizes()), timelines.wal(end).0[0].lsn);
-    Ok(aside(move || scan::is_unchanged(reader, start, end.lsn)).await)
+        (timelines.reader(end.timeline, control.sizes())?, timelines.wal(end)?.0[0].lsn);
+    aside(move || scan::is_unchanged(reader, start, end.lsn)).await
 }
 
 /// Fails if the data directory would be mixed with other files on its shelf.

@@ -25,7 +25,7 @@ pub(crate) async fn corrected(
     request: &StreamRequest<'_>,
 ) -> Result<Option<Vec<u8>>> {
     let Position { timeline, lsn } = request.start;
-    let fork = Timelines::of(&server.options.pgdata).fork(timeline);
+    let fork = Timelines::of(&server.options.pgdata).fork(timeline)?;
     let fork = fork.filter(|it| it.lsn < lsn && server.keeper().wal().end() <= *it);
     let (Some(fork), Some(process)) = (fork, server.instance()) else { return Ok(None) };
     if replayed(&process.report(false).await?) != fork {

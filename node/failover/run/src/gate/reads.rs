@@ -156,5 +156,6 @@ async fn replayed(server: &Gateway) -> Option<u64> {
         return Some(lsn);
     }
     let mut reader = Reader::new(server.options.pgdata.join("pg_wal"), Wal(vec![flushed]), sizes);
-    Some(if aside(move || reader.is_cut(lsn, flushed.lsn)).await { flushed.lsn } else { lsn })
+    let is_cut = aside(move || reader.may_continue(lsn, flushed.lsn)).await;
+    Some(if is_cut { flushed.lsn } else { lsn })
 }

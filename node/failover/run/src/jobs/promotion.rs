@@ -47,7 +47,7 @@ pub(super) async fn read_wal(server: &Jobs) -> Result<Outcome> {
         if needs_start {
             return Ok(Outcome::NeedsStart);
         } else if is_at_end && report.in_recovery {
-            return Ok(Outcome::Wal(timelines.wal(replay::replayed(&report))));
+            return Ok(Outcome::Wal(timelines.wal(replay::replayed(&report))?));
         } else if report.paused {
             instance.report(true).await?;
         } else if is_at_end {
@@ -96,7 +96,7 @@ pub(super) async fn promote(server: &Jobs, timeline: u32) -> Result<Outcome> {
     // The checkpoint after the promotion would remove WAL that absent servers need. A standby does
     // not always take connections, so `checkpoint` repeats this.
     let (_tried, report) = tokio::join!(timeout(SLOTS_LIMIT, sql::keep_slots(server)), promoted);
-    let wal = timelines.wal(Position { timeline, lsn: report?.flushed });
+    let wal = timelines.wal(Position { timeline, lsn: report?.flushed })?;
     let is_right = timelines.newest()? == timeline && wal.0.iter().rev().nth(1) == Some(&from);
     Ok(if is_right { Outcome::Wal(wal) } else { Outcome::Strayed })
 }

@@ -141,7 +141,7 @@ fn search(major: Option<u32>) -> Option<PathBuf> {
 
 /// The values in the file `pg_control`.
 #[derive(Clone)]
-pub(crate) struct ControlData(BTreeMap<String, String>);
+pub(crate) struct ControlData(pub(super) BTreeMap<String, String>);
 
 impl ControlData {
     pub(crate) fn number(&self, label: &str) -> u64 {

@@ -2,13 +2,18 @@
 //! `pg_waldump` would not do: it reads one timeline, and waits 5 s for each missing segment.
 
 use std::fs::File;
+use std::io::ErrorKind::{NotFound, UnexpectedEof};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use pgraft_supervisor::Wal;
 
+use crate::trouble::{self, At, Trouble};
+
 /// The header of the first page of a segment, and that of the other pages.
 pub(crate) const PAGE_HEADERS: (u64, u64) = (40, 24);
+/// Where the header of a page says how many bytes of an earlier record remain.
+const REST_OF_RECORD: usize = 16;
 /// The length of the header of a record, and the places of its fields.
 const HEADER: usize = 24;
 const TRANSACTION: usize = 4;
@@ -39,8 +44,16 @@ pub(crate) struct Reader {
     page: Option<((u32, u64), Vec<u8>)>,
 }
 
-fn number_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+/// Why a part of the WAL was not read.
+enum Unread {
+    /// It is missing or damaged.
+    Invalid,
+    /// Its segment exists, but cannot be read.
+    Failed(Trouble),
+}
+
+fn number_at(bytes: &[u8], at: usize) -> Result<u32, Unread> {
+    Ok(u32::from_ne_bytes(*bytes.get(at..).and_then(<[u8]>::first_chunk).ok_or(Unread::Invalid)?))
 }
 
 impl Reader {
@@ -52,67 +65,108 @@ impl Reader {
         Reader { folder, wal, segment_bytes, page_bytes, page: None }
     }
 
-    /// The record that begins here, if it is complete and has the right checksum.
-    pub(super) fn record_at(&mut self, lsn: u64) -> Option<Record> {
+    pub(super) fn forget_page(&mut self) {
+        self.page = None;
+    }
+
+    /// The record that begins here, if it is complete and has the right checksum. Fails if a
+    /// segment cannot be read, because the record can exist then.
+    pub(super) fn record_at(&mut self, lsn: u64) -> trouble::Result<Option<Record>> {
+        match self.decode(lsn) {
+            Ok(record) => Ok(Some(record)),
+            Err(Unread::Invalid) => Ok(None),
+            Err(Unread::Failed(why)) => Err(why),
+        }
+    }
+
+    fn decode(&mut self, lsn: u64) -> Result<Record, Unread> {
         let (mut header, mut data, mut checksum) = (Vec::new(), Vec::new(), 0);
         let after_header = self.read(lsn, HEADER, |piece| header.extend_from_slice(piece))?;
-        let length = (number_at(&header, 0)? as usize).checked_sub(HEADER)?;
+        let length =
+            (number_at(&header, 0)? as usize).checked_sub(HEADER).ok_or(Unread::Invalid)?;
         let end = self.read(after_header, length, |piece| {
             checksum = crc32c::crc32c_append(checksum, piece);
             data.extend_from_slice(&piece[..piece.len().min(DATA_BYTES_MAX - data.len())]);
         })?;
         if crc32c::crc32c_append(checksum, &header[..CHECKSUM]) != number_at(&header, CHECKSUM)? {
-            return None;
+            return Err(Unread::Invalid);
         }
         let kind = (header[MANAGER], header[INFO] & 0xf0);
         let next = end.next_multiple_of(if kind == SWITCH { self.segment_bytes } else { 8 });
-        Some(Record { kind, transaction: number_at(&header, TRANSACTION)?, data, next })
+        Ok(Record { kind, transaction: number_at(&header, TRANSACTION)?, data, next })
     }
 
-    /// Whether the record that begins here continues after `end`, which is the end of a page.
-    pub(crate) fn is_cut(&mut self, lsn: u64, end: u64) -> bool {
-        let mut length = None;
-        self.read(lsn, 4, |piece| length = number_at(piece, 0));
+    /// Where a record begins after the header of its page, and the length that it claims.
+    fn extent(&mut self, lsn: u64) -> Result<(u64, u64), Unread> {
+        let mut length = Err(Unread::Invalid);
+        let start = self.read(lsn, 4, |piece| length = number_at(piece, 0))? - 4;
+        Ok((start, length?.into()))
+    }
+
+    /// Whether the length of the record that begins here reaches beyond `end`, the end of a page.
+    fn is_cut(&mut self, lsn: u64, end: u64) -> bool {
         let starts = |bytes: u64| end.div_ceil(bytes) - lsn.div_ceil(bytes);
         let headers = starts(self.page_bytes) * PAGE_HEADERS.1
             + starts(self.segment_bytes) * (PAGE_HEADERS.0 - PAGE_HEADERS.1);
-        length.is_some_and(|length| lsn + headers + u64::from(length) > end)
+        self.extent(lsn).is_ok_and(|(_, length)| lsn + headers + length > end)
+    }
+
+    /// Whether a record that cannot be read may be good, and only lacks its part after `end`. A
+    /// damaged length looks the same, until the header of the next page contradicts it.
+    pub(crate) fn may_continue(&mut self, lsn: u64, end: u64) -> bool {
+        let next = (lsn + 1).next_multiple_of(self.page_bytes);
+        let mut fits_next_page = || {
+            let (start, length) = self.extent(lsn).ok()?;
+            let rest = number_at(self.page_with(next, next).ok()?, REST_OF_RECORD).ok()?;
+            Some(start + length == next + u64::from(rest))
+        };
+        (end < next + PAGE_HEADERS.1 || fits_next_page() == Some(true)) && self.is_cut(lsn, end)
     }
 
     /// Passes bytes of the WAL to `each`, without the headers of the pages. Returns their end.
-    fn read(&mut self, mut at: u64, mut length: usize, mut each: impl FnMut(&[u8])) -> Option<u64> {
+    fn read(
+        &mut self,
+        mut at: u64,
+        mut length: usize,
+        mut each: impl FnMut(&[u8]),
+    ) -> Result<u64, Unread> {
         while length > 0 {
-            let start = at - at.checked_rem(self.page_bytes)?;
+            let start = at - at.checked_rem(self.page_bytes).ok_or(Unread::Invalid)?;
             let is_first = start.is_multiple_of(self.segment_bytes);
             at = at.max(start + if is_first { PAGE_HEADERS.0 } else { PAGE_HEADERS.1 });
-            let rest = self.page_with(at, start)?.get(usize::try_from(at - start).ok()?..)?;
+            let offset = usize::try_from(at - start).or(Err(Unread::Invalid))?;
+            let rest = self.page_with(at, start)?.get(offset..).ok_or(Unread::Invalid)?;
             let piece = &rest[..rest.len().min(length)];
             each(piece);
             (at, length) = (at + piece.len() as u64, length - piece.len());
         }
-        Some(at)
+        Ok(at)
     }
 
     /// The first segment of a timeline repeats the beginning of its ancestor's last one, which may
     /// be missing or incomplete. So the newest file that has this position is used.
-    fn page_with(&mut self, at: u64, start: u64) -> Option<&[u8]> {
+    fn page_with(&mut self, at: u64, start: u64) -> Result<&[u8], Unread> {
         let timelines = &self.wal.0[self.wal.0.partition_point(|end| end.lsn <= at)..];
-        let place = (timelines.first()?.timeline, start);
+        let place = (timelines.first().ok_or(Unread::Invalid)?.timeline, start);
         if self.page.as_ref().is_none_or(|(known, _)| *known != place) {
-            let page = timelines.iter().rev().find_map(|end| self.load(end.timeline, start))?;
-            self.page = Some((place, page));
+            let mut pages = timelines.iter().rev().map(|end| self.load(end.timeline, start));
+            let page = pages.find_map(Result::transpose).ok_or(Unread::Invalid)?;
+            self.page = Some((place, page.map_err(Unread::Failed)?));
         }
-        self.page.as_ref().map(|(_, page)| page.as_slice())
+        self.page.as_ref().map(|(_, page)| page.as_slice()).ok_or(Unread::Invalid)
     }
 
-    fn load(&self, timeline: u32, start: u64) -> Option<Vec<u8>> {
-        let (high, low) = (start >> 32, (start & 0xffff_ffff).checked_div(self.segment_bytes)?);
-        let file =
-            File::open(self.folder.join(format!("{timeline:08X}{high:08X}{low:08X}"))).ok()?;
-        let mut page = vec![0; usize::try_from(self.page_bytes).ok()?];
-        file.read_exact_at(&mut page, start % self.segment_bytes).ok()?;
+    fn load(&self, timeline: u32, start: u64) -> trouble::Result<Option<Vec<u8>>> {
+        let low = (start & 0xffff_ffff).checked_div(self.segment_bytes);
+        let (Some(low), Ok(length)) = (low, self.page_bytes.try_into()) else { return Ok(None) };
+        let path = self.folder.join(format!("{timeline:08X}{:08X}{low:08X}", start >> 32));
+        let (mut page, offset) = (vec![0; length], start % self.segment_bytes);
+        match File::open(&path).and_then(|file| file.read_exact_at(&mut page, offset)) {
+            Err(error) if matches!(error.kind(), NotFound | UnexpectedEof) => return Ok(None),
+            result => result.at(&path)?,
+        }
         // A file that is used again still has the pages of its earlier place.
-        (page.get(8..16)? == start.to_ne_bytes()).then_some(page)
+        Ok((page.get(8..16) == Some(&start.to_ne_bytes())).then_some(page))
     }
 }
 
@@ -121,6 +175,24 @@ mod tests {
     use pgraft_failover::Position;
 
     use super::*;
+
+    #[test]
+    fn the_next_page_tells_a_damaged_length_from_a_record_that_continues() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = File::create(folder.path().join("000000010000000000000000")).unwrap();
+        file.set_len(4096).unwrap();
+        file.write_all_at(&1024_u64.to_ne_bytes(), 1024 + 8).unwrap();
+        file.write_all_at(&5000_u32.to_ne_bytes(), 1024 + 16).unwrap();
+        for (lsn, good) in [(0, 5984_u32), (1016, 5008)] {
+            for (length, end, may) in [(good, 2048, true), (9000, 2048, false), (9000, 1024, true)]
+            {
+                file.write_all_at(&length.to_ne_bytes(), lsn.max(PAGE_HEADERS.0)).unwrap();
+                let wal = Wal(vec![Position { timeline: 1, lsn: end }]);
+                let mut reader = Reader::new(folder.path().to_owned(), wal, (4096, 1024));
+                assert_eq!(reader.may_continue(lsn, end), may, "{length} bytes at {lsn}, to {end}");
+            }
+        }
+    }
 
     #[test]
     fn a_record_that_ends_with_its_page_is_not_cut() {

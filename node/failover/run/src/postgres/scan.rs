@@ -5,6 +5,7 @@ use pgraft_failover::Target;
 use serde::{Deserialize, Serialize};
 
 use super::records::{Reader, Record};
+use crate::trouble::{Result, passing};
 
 /// The microseconds from 1970 to 2000, where PostgreSQL's times begin.
 const EPOCH_US: u64 = 946_684_800_000_000;
@@ -74,22 +75,25 @@ fn judge(record: &Record, target: Target) -> (Option<u64>, bool, bool) {
 }
 
 /// Like a [`Search`], for a running server that has the WAL before `start`. The WAL is valid before
-/// `end`. Also returns whether the target is reached, or else the position of a damaged record.
+/// `end`. Also returns whether the target is reached. `damaged` describes a damaged record.
 /// After `bytes_max` without a commit, the cut follows any record.
 pub(crate) fn cut_after(
     mut reader: Reader,
     start: u64,
     (end, target): (u64, Target),
     bytes_max: u64,
-) -> Result<(Cut, bool), u64> {
+    damaged: impl Fn(u64) -> String,
+) -> Result<(Cut, bool)> {
     let (mut at, mut cut) = (start, Cut { lsn: start, ..Cut::default() });
-    // A batch ends before a damaged record, which the next batch reports.
+    // A batch ends before a damaged or unreadable record, which the next batch reports.
     let is_batch = bytes_max < u64::MAX;
-    while at < end && at - start < bytes_max {
+    while at < end && at - start < bytes_max && target != Target::Lsn(at) {
         let record = match reader.record_at(at) {
-            Some(record) if record.next <= end => record,
-            None if (!is_batch || cut.lsn == start) && !reader.is_cut(at, end) => return Err(at),
-            _ => break,
+            Ok(Some(record)) if record.next <= end => record,
+            _ if is_batch && cut.lsn != start => break,
+            Err(why) => return Err(why),
+            Ok(None) if !reader.may_continue(at, end) => return passing(damaged(at)),
+            Ok(_) => break,
         };
         let (commit_us, is_late, may_end) = judge(&record, target);
         if is_late {
@@ -104,20 +108,21 @@ pub(crate) fn cut_after(
 }
 
 impl Search {
-    /// Reads as far as the files reach.
-    pub(crate) fn advance(&mut self) -> Finding {
-        while let Some(record) = self.reader.record_at(self.at) {
+    /// Reads as far as the files reach. Between two calls, a file may be replaced by a longer one.
+    pub(crate) fn advance(&mut self) -> Result<Finding> {
+        self.reader.forget_page();
+        while let Some(record) = self.reader.record_at(self.at)? {
             let (kind, data) = (kind(&record), main_data(&record.data));
             let first = data.first_chunk().copied().map(u64::from_ne_bytes);
             let (commit_us, is_late, may_end) = judge(&record, self.target);
             if is_late {
-                return self.end();
+                return Ok(self.end());
             }
             match kind {
                 BACKUP_END if first == Some(self.backup.0) => {
                     self.backup.1.get_or_insert(record.next);
                 }
-                NEW_TABLESPACE => return Finding::NewTablespace,
+                NEW_TABLESPACE => return Ok(Finding::NewTablespace),
                 NEW_LIMITS => {
                     let new = data.as_chunks().0.iter().copied().map(u32::from_ne_bytes);
                     self.cut.limits.iter_mut().zip(new).for_each(|(it, new)| *it = new.max(*it));
@@ -129,10 +134,15 @@ impl Search {
             }
             (self.at, self.cut.commit_us) = (record.next, commit_us.or(self.cut.commit_us));
             if self.target == Target::Lsn(self.at) {
-                return self.end();
+                return Ok(self.end());
             }
         }
-        Finding::NeedsMore
+        Ok(Finding::NeedsMore)
+    }
+
+    /// Whether the search has stopped at a bad record, although the files reach up to `end`.
+    pub(crate) fn is_stuck_before(&mut self, end: u64) -> bool {
+        self.at < end && !self.reader.may_continue(self.at, end)
     }
 
     pub(crate) fn is_consistent(&self) -> bool {
@@ -146,7 +156,7 @@ impl Search {
 
 /// Whether all WAL between two positions is there, and changes no rows but those of the statistics.
 /// It must be of PostgreSQL 15 or later.
-pub(crate) fn is_unchanged(mut reader: Reader, mut at: u64, until: u64) -> bool {
+pub(crate) fn is_unchanged(mut reader: Reader, mut at: u64, until: u64) -> Result<bool> {
     let file_of = |data: &[u8]| {
         let image_bytes = match data {
             [_, flags, ..] if flags & 0x10 == 0 => 0,
@@ -156,12 +166,12 @@ pub(crate) fn is_unchanged(mut reader: Reader, mut at: u64, until: u64) -> bool 
         };
         Some(u32::from_ne_bytes(*data.get(12 + image_bytes..)?.first_chunk()?))
     };
-    while let Some(record) = reader.record_at(at) {
+    while let Some(record) = reader.record_at(at)? {
         let is_statistics = || file_of(&record.data).is_some_and(|it| STATISTICS.contains(&it));
         if CHANGES_OF_ROWS.contains(&kind(&record)) && !is_statistics() {
-            return false;
+            return Ok(false);
         }
         at = record.next;
     }
-    at >= until
+    Ok(at >= until)
 }

@@ -1,7 +1,6 @@
 //! The timelines in `pg_wal`: reads their history, removes unused ones, and makes PostgreSQL choose
 //! the number that the state machine has given out.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use pgraft_failover::Position;
@@ -41,34 +40,29 @@ impl Timelines {
     }
 
     /// Where each ancestor of a timeline ends.
-    fn history(&self, timeline: u32) -> Vec<Position> {
-        let text = fs::read(self.history_file(timeline)).unwrap_or_default();
+    fn history(&self, timeline: u32) -> Result<Vec<Position>> {
+        let text = files::text(&self.history_file(timeline))?;
         let ancestor = |line: &str| {
             let mut words = line.split_whitespace();
             Some(Position { timeline: words.next()?.parse().ok()?, lsn: parse_lsn(words.next()?)? })
         };
-        String::from_utf8_lossy(&text)
-            .lines()
-            .filter_map(ancestor)
-            .filter(|it| it.timeline > 0)
-            .collect()
+        Ok(text.lines().filter_map(ancestor).filter(|it| it.timeline > 0).collect())
     }
 
     /// Where the parent of a timeline ends.
-    pub(crate) fn fork(&self, timeline: u32) -> Option<Position> {
-        self.history(timeline).pop()
+    pub(crate) fn fork(&self, timeline: u32) -> Result<Option<Position>> {
+        Ok(self.history(timeline)?.pop())
     }
 
     /// Whether an ancestor of the newest timeline ends here, and the next record is complete.
     pub(crate) fn continues_at(&self, fork: Position, sizes: (u64, u64)) -> Result<bool> {
         let newest = self.newest()?;
-        Ok(self.history(newest).contains(&fork)
-            && self.reader(newest, sizes).record_at(fork.lsn).is_some())
+        Ok(self.history(newest)?.contains(&fork) && self.has_record_at(newest, fork.lsn, sizes)?)
     }
 
     /// The WAL that ends at this position.
-    pub(crate) fn wal(&self, end: Position) -> Wal {
-        Wal(self.history(end.timeline).into_iter().chain([end]).collect())
+    pub(crate) fn wal(&self, end: Position) -> Result<Wal> {
+        Ok(Wal(self.history(end.timeline)?.into_iter().chain([end]).collect()))
     }
 
     /// The highest timeline that has a file.
@@ -80,7 +74,7 @@ impl Timelines {
     /// from following another timeline, or from reaching the end of its WAL.
     pub(crate) fn unused(&self, control: &ControlData) -> Result<Option<u32>> {
         let (newest, sizes) = (self.newest()?, control.sizes());
-        Ok((newest > control.timeline() && !self.has_record(newest, sizes)).then_some(newest))
+        Ok((newest > control.timeline() && !self.has_record(newest, sizes)?).then_some(newest))
     }
 
     /// Removes the files of unused timelines. PostgreSQL must not run.
@@ -104,14 +98,17 @@ impl Timelines {
     }
 
     /// Whether the first record of a timeline is complete. `sizes` are those of segment and page.
-    fn has_record(&self, timeline: u32, sizes: (u64, u64)) -> bool {
-        let start = self.fork(timeline).map(|fork| fork.lsn);
-        start.is_some_and(|start| self.reader(timeline, sizes).record_at(start).is_some())
+    fn has_record(&self, timeline: u32, sizes: (u64, u64)) -> Result<bool> {
+        self.fork(timeline)?.map_or(Ok(false), |fork| self.has_record_at(timeline, fork.lsn, sizes))
+    }
+
+    fn has_record_at(&self, timeline: u32, lsn: u64, sizes: (u64, u64)) -> Result<bool> {
+        Ok(self.reader(timeline, sizes)?.record_at(lsn)?.is_some())
     }
 
     /// Reads the WAL of a timeline and of its ancestors.
-    pub(crate) fn reader(&self, timeline: u32, sizes: (u64, u64)) -> Reader {
-        Reader::new(self.0.clone(), self.wal(Position { timeline, lsn: u64::MAX }), sizes)
+    pub(crate) fn reader(&self, timeline: u32, sizes: (u64, u64)) -> Result<Reader> {
+        Ok(Reader::new(self.0.clone(), self.wal(Position { timeline, lsn: u64::MAX })?, sizes))
     }
 }
 
@@ -125,6 +122,8 @@ fn timeline_of(name: &str) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     const SIZES: (u64, u64) = (1 << 20, 8192);
@@ -151,7 +150,7 @@ mod tests {
             fs::write(folder.path().join(format!("00000003{number:016X}")), segment).unwrap();
         }
         assert_eq!(timelines.newest(), Ok(3));
-        timelines.has_record(3, SIZES)
+        timelines.has_record(3, SIZES).unwrap()
     }
 
     #[test]
@@ -162,13 +161,37 @@ mod tests {
     }
 
     #[test]
+    fn a_timeline_is_not_removed_while_one_of_its_files_cannot_be_read() {
+        let lines = [
+            ("Bytes per WAL segment", SIZES.0),
+            ("WAL block size", SIZES.1),
+            ("Latest checkpoint's TimeLineID", 1),
+        ];
+        let control = ControlData(lines.map(|it| (it.0.to_owned(), it.1.to_string())).into());
+        for name in ["00000003.history", "000000030000000000000000"] {
+            let folder = tempfile::tempdir().unwrap();
+            let (timelines, file) = (Timelines(folder.path().to_owned()), folder.path().join(name));
+            fs::write(timelines.history_file(3), "1\t0/60\t\n").unwrap();
+            // Not even root can read a link to itself.
+            files::remove(&file).unwrap();
+            std::os::unix::fs::symlink(name, &file).unwrap();
+            let error = timelines.unused(&control).unwrap_err();
+            assert!(error.to_string().contains(name), "{error}");
+            assert_eq!((timelines.clean(&control), timelines.newest()), (Err(error), Ok(3)));
+            // An empty file can be read, and has no record.
+            fs::remove_file(&file).and_then(|()| fs::write(&file, "")).unwrap();
+            assert_eq!((timelines.clean(&control), timelines.newest()), (Ok(()), Ok(1)));
+        }
+    }
+
+    #[test]
     fn skipped_timelines_have_no_history_and_replace_no_file() {
         let folder = tempfile::tempdir().unwrap();
         let timelines = Timelines(folder.path().to_owned());
         fs::write(timelines.history_file(3), "1\tA/10\t\n").unwrap();
         timelines.skip(1, 5).unwrap();
         assert_eq!(timelines.newest(), Ok(4));
-        assert_eq!(timelines.history(3), [Position { timeline: 1, lsn: 0xA_0000_0010 }]);
-        assert!(timelines.history(4).is_empty() && !timelines.has_record(4, SIZES));
+        assert_eq!(timelines.history(3).unwrap(), [Position { timeline: 1, lsn: 0xA_0000_0010 }]);
+        assert_eq!((timelines.history(4), timelines.has_record(4, SIZES)), (Ok(vec![]), Ok(false)));
     }
 }

@@ -7,7 +7,6 @@
 //! the record because the file exists. The transaction is lost without an error.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 
 use super::programs::{ControlData, parse_lsn};
@@ -50,8 +49,9 @@ fn early_files(pgdata: &Path, control: &ControlData) -> Result<Option<Vec<String
         return Ok(Some(Vec::new()));
     }
     let timelines = Timelines::of(pgdata);
-    let mut reader = timelines.reader(timelines.newest()?, control.sizes());
-    let Some(Checkpoint { redo, next_transaction }) = checkpoint(pgdata, control, &mut reader)
+    let mut reader = timelines.reader(timelines.newest()?, control.sizes())?;
+    let label = files::text(&pgdata.join("backup_label"))?;
+    let Some(Checkpoint { redo, next_transaction }) = checkpoint(&label, control, &mut reader)?
     else {
         return Ok(None);
     };
@@ -60,7 +60,7 @@ fn early_files(pgdata: &Path, control: &ControlData) -> Result<Option<Vec<String
     let (mut early, mut at) = (Vec::from_iter(later.map(|(_, name)| name)), redo);
     // A transaction can also begin before the checkpoint, and be prepared after it.
     while !names.is_empty()
-        && let Some(record) = reader.record_at(at)
+        && let Some(record) = reader.record_at(at)?
     {
         if record.kind == PREPARE {
             early.extend(names.remove(&record.transaction));
@@ -80,18 +80,27 @@ fn transaction_of(name: &str) -> Option<u32> {
     u32::from_str_radix(id, 16).ok()
 }
 
-fn checkpoint(pgdata: &Path, control: &ControlData, reader: &mut Reader) -> Option<Checkpoint> {
+fn checkpoint(
+    label: &str,
+    control: &ControlData,
+    reader: &mut Reader,
+) -> Result<Option<Checkpoint>> {
     let in_control = control.number("Latest checkpoint location");
-    let label = fs::read(pgdata.join("backup_label")).unwrap_or_default();
-    let label = String::from_utf8_lossy(&label);
     let in_label =
         label.lines().find_map(|it| parse_lsn(it.strip_prefix("CHECKPOINT LOCATION: ")?));
-    let Some(lsn) = in_label.filter(|lsn| *lsn != in_control) else {
-        let redo = control.known("Latest checkpoint's REDO location")?;
-        let next_transaction = control.known("Latest checkpoint's NextXID")?.try_into().ok()?;
-        return Some(Checkpoint { redo, next_transaction });
-    };
-    let data = reader.record_at(lsn)?.data;
+    Ok(match in_label.filter(|lsn| *lsn != in_control) {
+        Some(lsn) => reader.record_at(lsn)?.and_then(|record| checkpoint_in_record(&record.data)),
+        None => checkpoint_in_control(control),
+    })
+}
+
+fn checkpoint_in_control(control: &ControlData) -> Option<Checkpoint> {
+    let redo = control.known("Latest checkpoint's REDO location")?;
+    let next_transaction = control.known("Latest checkpoint's NextXID")?.try_into().ok()?;
+    Some(Checkpoint { redo, next_transaction })
+}
+
+fn checkpoint_in_record(data: &[u8]) -> Option<Checkpoint> {
     let number_at = |at: usize| Some(u64::from_ne_bytes(*data.get(at..)?.first_chunk()?));
     let next_transaction = (number_at(NEXT_TRANSACTION)? & 0xffff_ffff).try_into().ok()?;
     Some(Checkpoint { redo: number_at(REDO)?, next_transaction })

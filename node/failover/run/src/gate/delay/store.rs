@@ -184,9 +184,10 @@ impl Store {
         Reader::new(self.folder.clone(), Wal(vec![Position { timeline: 0, lsn: u64::MAX }]), sizes)
     }
 
-    /// Whether the record that begins here is whole before `end`.
+    /// Whether the record that begins here can be whole before `end`. PostgreSQL ends a message
+    /// inside of a record only at the end of a page.
     pub(super) fn has_record(&self, lsn: u64, end: u64, sizes: (u64, u64)) -> bool {
-        !self.reader(sizes).is_cut(lsn, end)
+        !(end.is_multiple_of(sizes.1) && self.reader(sizes).may_continue(lsn, end))
     }
 
     /// Calls [`scan::cut_after`] for the WAL that is not released.
@@ -197,9 +198,9 @@ impl Store {
         bounds: (u64, Target),
         bytes_max: u64,
     ) -> Result<(Cut, bool)> {
-        scan::cut_after(self.reader(sizes), schedule.released, bounds, bytes_max).or_else(|lsn| {
+        scan::cut_after(self.reader(sizes), schedule.released, bounds, bytes_max, |lsn| {
             let (file, lsn) = (self.segment(lsn, sizes.0), lsn_text(lsn));
-            passing(format!("{} is damaged at {lsn}; only `reinit` gets past it", file.display()))
+            format!("{} is damaged at {lsn}; only `reinit` gets past it", file.display())
         })
     }
 }
@@ -207,4 +208,43 @@ impl Store {
 /// How many of `length` bytes from a position on lie in its segment.
 fn within(lsn: u64, segment_bytes: u64, length: usize) -> usize {
     usize::try_from(segment_bytes - lsn % segment_bytes).map_or(length, |rest| rest.min(length))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_segment_is_neither_damage_nor_the_end_of_the_wal() {
+        let pgdata = tempfile::tempdir().unwrap();
+        let (store, sizes, target) = (Store::of(pgdata.path()), (4096, 1024), Target::Lsn(2048));
+        // Not even root can read a folder as a file.
+        fs::create_dir_all(store.segment(0, sizes.0)).unwrap();
+        let (reader, cut) = (store.reader(sizes), Cut::default());
+        let results = [
+            format!("{:?}", store.cut(&Schedule::default(), sizes, (2048, target), u64::MAX)),
+            format!("{:?}", scan::is_unchanged(store.reader(sizes), 0, 0)),
+            format!(
+                "{:?}",
+                scan::Search { reader, target, backup: (0, None), at: 0, cut }.advance()
+            ),
+        ];
+        assert!(results.iter().all(|it| it.contains("0000: Is a directory")), "{results:#?}");
+    }
+
+    #[test]
+    fn a_damaged_length_does_not_hide_the_wal_that_follows() {
+        let pgdata = tempfile::tempdir().unwrap();
+        let store = Store::of(pgdata.path());
+        fs::create_dir_all(&store.folder).unwrap();
+        // The second page says that 5,000 bytes of a record remain.
+        store.append(1024 + 8, &1024_u64.to_ne_bytes(), 4096).unwrap();
+        store.append(1024 + 16, &5000_u32.to_ne_bytes(), 4096).unwrap();
+        let has_record = |(length, end): (u32, u64)| {
+            store.append(512, &length.to_ne_bytes(), 4096).unwrap();
+            store.has_record(512, end, (4096, 1024))
+        };
+        assert_eq!([(5512, 1024), (5512, 2048)].map(has_record), [false; 2]);
+        assert_eq!([(64, 1024), (9000, 2048), (9000, 800)].map(has_record), [true; 3]);
+    }
 }
