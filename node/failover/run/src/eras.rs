@@ -8,6 +8,7 @@
 mod archive;
 mod backups;
 pub(crate) mod delayed;
+mod manifest;
 mod pgbackrest;
 pub(crate) mod rehearsal;
 mod restore;

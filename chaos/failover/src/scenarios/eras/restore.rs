@@ -1,7 +1,10 @@
 //! `pgraft failover restore`, with both kinds of backups.
 
+use pgraft_servers::network::host;
+use pgraft_servers::run;
+
 use super::super::backups::Tool;
-use super::super::{require, wal_record};
+use super::super::{require, require_words, wal_record};
 use super::{
     MARKS, REFUSED, all_have, back_up, begin, check_outside, has_no_shelves, has_whole_archive,
     mark, on_primary, operator, says, write_outside,
@@ -35,6 +38,8 @@ pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.site.shell("chmod 0 $PGDATA", &backup)?;
     says(cluster, &format!("restore --to now {from}"), &[REFUSED, "plain: Permission denied"])?;
     cluster.site.shell("chmod 700 $PGDATA", &backup)?;
+    completes_backup_of_standby(cluster)?;
+    notices_damage(cluster, &from)?;
     undoes_mistakes(cluster, &from)?;
     has_whole_archive(cluster)?;
 
@@ -44,6 +49,13 @@ pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     mark(cluster, "g")?;
     let lsn = on_primary(cluster, "SELECT pg_current_wal_flush_lsn()")?;
     mark(cluster, "h")?;
+    let archives = cluster.folder.join("backups/tar");
+    let line = "cd $PGDATA; for it in md5 sig asc; do md5sum base.tar.gz > base.tar.gz.$it; done; \
+                sed -i.good 's/\"Size\": 8192/\"Size\": 8191/' backup_manifest";
+    cluster.site.shell(line, &archives)?;
+    let older = format!("use {from}/plain");
+    says(cluster, &format!("restore --to {lsn} {from}"), &[REFUSED, "checksum", &older])?;
+    cluster.site.shell("cd $PGDATA; mv backup_manifest.good backup_manifest", &archives)?;
     shows(cluster, &format!("{time} {from}"), "abdef")?;
     says(cluster, "restore --cancel", &[])?;
     // No server can be the primary any more.
@@ -56,6 +68,66 @@ pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     all_have(cluster, "abdefg")?;
     says(cluster, "restore --finish", &[])?;
     has_no_shelves(cluster)
+}
+
+/// The target lies in the last segment of the backup, after the part that the backup has.
+fn completes_backup_of_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let (primary, on) = (cluster.settle()?, operator(cluster));
+    let (standby, folder) = (cluster.others(primary)[0], cluster.folder.display().to_string());
+    let bin = cluster.sql(standby, "SELECT setting FROM pg_config WHERE name = 'BINDIR'")?;
+    mark(cluster, "")?;
+    let flags = format!("-U postgres -Nc fast -Ft --manifest-checksums=none -D {folder}/standby");
+    cluster.shell(standby, &format!("{bin}/pg_basebackup -h {} {flags}", host(standby)))?;
+    cluster.process(primary).signal_titled("archiver", libc::SIGSTOP);
+    let last = "SELECT pg_walfile_name(pg_logical_emit_message(true, '', 'a_rotten_byte'))";
+    let last = cluster.sql(primary, last)?;
+    let restore = format!("restore --to {} --from {folder}/standby", mark(cluster, "")?);
+    let mut command = cluster.pgraft_command(on, &format!("failover {restore}"));
+    let said = std::thread::spawn(move || run(&mut command));
+    cluster
+        .until("the restore waits", |it| said.is_finished() || it.own(on).note.contains(&last))?;
+    cluster.process(primary).signal_titled("archiver", libc::SIGCONT);
+    require_words(&said.join().map_err(|_| "the thread has panicked")??, &["has no checksums"])?;
+    says(cluster, "restore --cancel", &[])?;
+
+    let write = |letter| format!("sed -i s/[ab]_rotten/{letter}_rotten/ {folder}/archive/{last}");
+    cluster.shell(on, &write('b'))?;
+    says(cluster, &restore, &[REFUSED, "is damaged", &last])?;
+    cluster.shell(on, &write('a')).map(drop)
+}
+
+/// Each change is made in a copy of the backup.
+fn notices_damage(cluster: &mut Cluster<'_>, from: &str) -> Result<(), String> {
+    let (backups, time) = (cluster.folder.join("backups"), mark(cluster, "")?);
+    let table = on_primary(cluster, "SELECT pg_relation_filepath('marks')")?;
+    for (change, words) in [
+        (&*format!(": > {table}"), &[REFUSED, "copy cannot be used", &table][..]),
+        ("printf x | dd of=pg_xact/0000 conv=notrunc", &[REFUSED, "pg_xact/0000"]),
+        ("rm base/1/2619", &[REFUSED, "base/1/2619"]),
+        (": > backup_label", &[REFUSED, "backup_label is missing or incomplete"]),
+        ("truncate -s 99 backup_manifest", &[REFUSED, "backup_manifest is damaged"]),
+        ("sed -i 's,Start-LSN\": \"0,&1,' backup_manifest", &[REFUSED, "checksum mismatch"]),
+        ("rm global/pg_control", &[REFUSED, "unfinished"]),
+        ("ln -s .. base/9; tar cf ../base.tar .; mv ../base.tar .", &[REFUSED, "is a link"]),
+        (
+            "mkdir -m 500 ../space; ln -s $PGDATA/space pg_tblspc/9; \
+             tar cf ../base.tar .; mv ../base.tar .",
+            &[REFUSED, "may be in use"],
+        ),
+        ("rm backup_manifest; find . -type d -empty -delete", &["not verified"]),
+    ] {
+        let line = format!("cd $PGDATA; rm -rf copy; cp -RL plain copy; cd copy; {change}");
+        cluster.site.shell(&line, &backups)?;
+        says(cluster, &format!("restore --to {time} {from}/copy"), words)?;
+    }
+    says(cluster, "restore --cancel", &[])?;
+    // The refused restore has not changed the folder to which the link leads.
+    cluster.site.shell("cd $PGDATA; test $(stat -c %a space) = 500 && rmdir space", &backups)?;
+    // The following restores show that these changes are no damage, and that no restore writes
+    // into the backup.
+    let harmless = "touch README; echo >> postgresql.conf; rm pg_ident.conf; ln -s nowhere key; \
+                    mv pg_xact ../../pg_xact; ln -s $PGDATA/../pg_xact .";
+    cluster.site.shell(&format!("cd $PGDATA; rm -r copy; cd plain; {harmless}"), &backups).map(drop)
 }
 
 pub(crate) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<(), String> {

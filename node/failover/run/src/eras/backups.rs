@@ -15,13 +15,17 @@ use crate::layout::{self, Layout};
 use crate::postgres::children::{output, run_tool};
 use crate::postgres::programs::parse_lsn;
 use crate::scope::aside;
-use crate::trouble::{Result, Trouble, passing};
+use crate::trouble::{At, Result, Trouble, passing};
 use crate::{files, sql};
 
 pub(super) const LABEL: &str = "backup_label";
 const SPACES: &str = "pg_tblspc";
 /// With this file, PostgreSQL would use the tablespaces of the running server.
 const MAP: &str = "tablespace_map";
+/// PostgreSQL needs these folders, but an object store drops a folder that is empty.
+const MAY_BE_EMPTY: &str = "pg_commit_ts pg_dynshmem pg_logical/mappings pg_logical/snapshots \
+    pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_twophase \
+    pg_wal/archive_status";
 
 pub(super) struct Backup {
     /// The folder, or the label of pgBackRest.
@@ -66,19 +70,48 @@ async fn info(server: &Workshop, shelf: &Path, set: Option<&str>) -> Result<Vec<
     }
 }
 
-/// The archives of `pg_basebackup --format=tar`, by the part before `.tar`.
+/// The archives of `pg_basebackup --format=tar`, by the part before `.tar`. A checksum or a
+/// signature can lie beside an archive, so a usual name wins, and then the larger file.
 fn archives(folder: &Path) -> Result<BTreeMap<String, PathBuf>> {
     let archive = |it: String| Some((it.split_once(".tar")?.0.to_owned(), folder.join(&it)));
-    Ok(files::names(folder)?.into_iter().filter_map(archive).collect())
+    let mut names = files::names(folder)?;
+    names.sort_by_cached_key(|name| {
+        let is_usual = matches!(name.split_once(".tar"), Some((_, "" | ".gz" | ".lz4" | ".zst")));
+        (is_usual, folder.join(name).metadata().map_or(0, |it| it.len()))
+    });
+    Ok(names.into_iter().filter_map(archive).collect())
+}
+
+/// `tar` recognises the other kinds of compression by itself.
+fn extraction(archive: &Path) -> Command {
+    let mut command = Command::new("tar");
+    let is_lz4 = archive.extension().is_some_and(|it| it == "lz4");
+    command.args(is_lz4.then_some("--use-compress-program=lz4")).arg("-xpf").arg(archive);
+    command
 }
 
 async fn read(folder: &Path, name: &str) -> Result<String> {
     let Some(base) = archives(folder)?.remove("base") else {
         return files::text(&folder.join(name));
     };
-    let text =
-        output(Command::new("tar").args(["--occurrence", "-xOf"]).arg(&base).arg(name)).await;
+    let member = async |name: &str| {
+        output(extraction(&base).args(["--occurrence", "--to-stdout", name])).await
+    };
+    let text = match member(name).await {
+        Err(why) if name == LABEL => member(&format!("./{name}")).await.or(Err(why)),
+        text => text,
+    };
     text.or_else(|why| passing(format!("{}: {why}", base.display())))
+}
+
+/// Empty for a folder that is no backup.
+async fn label_of(folder: &Path) -> Result<String> {
+    let label = read(folder, LABEL).await?;
+    let is_whole = start_of(&label).is_some() && field(&label, "START TIME").is_some();
+    if !is_whole && (!label.is_empty() || folder.join("PG_VERSION").exists()) {
+        return passing(format!("{}: its {LABEL} is missing or incomplete", folder.display()));
+    }
+    Ok(label)
 }
 
 /// `from` is a backup, or a folder of backups. The newest comes first. Also returns the first
@@ -90,10 +123,16 @@ pub(super) async fn list(
 ) -> Result<(Vec<Backup>, Option<Trouble>)> {
     let (mut all, mut unreadable) = (Vec::new(), None);
     if let Some(from) = from.map(Path::new) {
+        if from.is_file() {
+            return passing(format!(
+                "{} is a file; name a folder that has it as base.tar, base.tar.gz or similar",
+                from.display()
+            ));
+        }
         let names = files::names(from)?.into_iter().filter(|it| it != files::LOST);
         for folder in names.map(|it| from.join(it)).filter(|it| !it.is_file()).chain([from.into()])
         {
-            let (label, name) = match read(&folder, LABEL).await {
+            let (label, name) = match label_of(&folder).await {
                 Ok(label) => (label, folder.display().to_string()),
                 Err(why) => {
                     tracing::warn!("the restore skips what it cannot read: {why}");
@@ -165,9 +204,7 @@ pub(super) async fn fill(server: &Workshop, era: u64, source: Source<'_>) -> Res
         [MAP, "recovery.signal", "pg_replslot"]
             .iter()
             .try_for_each(|it| files::remove(&shelf.join(it)))?;
-        ["pg_replslot", "pg_wal/archive_status"]
-            .iter()
-            .try_for_each(|it| files::private_folder(&shelf.join(it)))?;
+        MAY_BE_EMPTY.split(' ').try_for_each(|it| files::private_folder(&shelf.join(it)))?;
         let Some(wal) = wal else { return Ok(()) };
         files::private_folder(&wal)?;
         files::move_tree(&shelf.join(WAL), &wal)?;
@@ -205,6 +242,7 @@ async fn copy(
         parts = spaces.map(|oid| (oid.clone(), from.join(SPACES).join(oid))).collect();
         parts.extend([("base".to_owned(), from.to_owned()), (WAL.to_owned(), from.join(WAL))]);
     }
+    let mut copies = Vec::new();
     for (part, source) in parts {
         if own.links.values().chain([&server.options.pgdata]).any(|it| *it == resolved(&source)) {
             return passing(format!(
@@ -228,25 +266,43 @@ async fn copy(
             files::private_folder(&folder)
         })
         .await?;
-        let name = if source.is_file() { "tar" } else { "cp" };
-        let mut command = Command::new(name);
+        let (name, mut command) = if source.is_file() {
+            ("tar", extraction(&source))
+        } else {
+            ("cp", Command::new("cp"))
+        };
         if source.is_file() {
-            command.arg("-xpf").arg(&source).arg("-C");
+            command.arg("-C");
         } else {
             let mut names = files::names(&source)?;
             names.retain(|it| ![WAL, SPACES, files::LOST].contains(&&**it));
+            // A link to a log or a key can lead nowhere on this server.
+            names.retain(|it| !matches!(source.join(it).try_exists(), Ok(false)));
             if names.is_empty() {
                 continue;
             }
-            command.args(["-RP", "--preserve=mode", "--"]).args(names).current_dir(&source);
+            command.args(["-RL", "--preserve=mode", "--"]).args(names).current_dir(&source);
         }
-        run_tool(name, server.as_side(command.arg(to))).await?;
+        run_tool(name, server.as_side(command.arg(&to))).await?;
+        copies.push(to.clone());
+        let spaces = shelf.join(SPACES);
+        aside(move || refuse_links(&to, &spaces)).await?;
     }
-    // A backup may be protected against changes.
-    let folders = Layout::of(shelf, 0).links.into_values();
-    run_tool(
-        "chmod",
-        server.as_side(Command::new("chmod").args(["-R", "u+w"]).arg(shelf).args(folders)),
-    )
-    .await
+    // A backup may be protected against changes. `chmod` follows no link inside of the copies.
+    run_tool("chmod", server.as_side(Command::new("chmod").args(["-R", "u+w"]).args(copies))).await
+}
+
+/// Through a link, the recovery would write into the backup or into the running server.
+fn refuse_links(folder: &Path, except: &Path) -> Result<()> {
+    for entry in fs::read_dir(folder).at(folder)? {
+        let entry = entry.at(folder)?;
+        let (path, kind) = (entry.path(), entry.file_type().at(folder)?);
+        if kind.is_symlink() {
+            let name = entry.file_name();
+            return passing(format!("{name:?} is a link in its archive, so unpack the backup"));
+        } else if kind.is_dir() && path != except {
+            refuse_links(&path, except)?;
+        }
+    }
+    Ok(())
 }

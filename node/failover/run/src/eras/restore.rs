@@ -8,8 +8,8 @@ use pgraft_run_types::control::lsn_text;
 use tokio::time::sleep;
 
 use super::archive::Archive;
-use super::backups::Source;
-use super::{POLL, PORT, Workshop, backups, delayed, times};
+use super::backups::{Backup, Source};
+use super::{POLL, PORT, Workshop, backups, delayed, manifest, times};
 use crate::directory::major_of;
 use crate::layout::Layout;
 use crate::postgres::scan::Cut;
@@ -23,6 +23,8 @@ use crate::{files, shelves, sql};
 const RESERVE_BYTES: u64 = 1 << 30;
 /// The backup's own settings could lead its server to the archive or to a primary.
 const SETTINGS: [&str; 2] = ["postgresql.auto.conf", "pgraft.auto"];
+/// The file in the record of a shelf that says why its backup is not verified.
+const UNVERIFIED: &str = "unverified";
 
 pub(super) async fn run(
     server: &Workshop,
@@ -58,15 +60,18 @@ pub(super) async fn run(
     let notes = server.keeper().notes_for_founder(era, system, end);
     aside(move || {
         let [used, hidden] = SETTINGS.map(|name| shelf.join(name));
-        if let Ok(text) = fs::read_to_string(&hidden) {
-            files::write(
-                &used,
-                text.split("# Recovery settings generated").next().unwrap_or_default(),
-            )?;
-        }
+        bring_back_settings(&hidden, &used)?;
         shelves::complete(options, notes).and_then(|()| files::remove(&hidden))
     })
     .await
+}
+
+/// Keeps what `ALTER SYSTEM` has written, which need not be UTF-8, without the lines of pgBackRest.
+fn bring_back_settings(hidden: &Path, used: &Path) -> Result<()> {
+    const ADDED: &[u8] = b"# Recovery settings generated";
+    let Some(text) = files::read(hidden)? else { return Ok(()) };
+    let end = text.windows(ADDED.len()).position(|it| it == ADDED).unwrap_or(text.len());
+    files::write(used, &text[..end])
 }
 
 async fn prepare_start(server: &Workshop, shelf: &Path) -> Result<()> {
@@ -131,19 +136,13 @@ async fn build(
         Target::Lsn(lsn) => it.start.lsn < lsn,
     });
     for backup in &all {
-        server.new_shelf(era).await?;
-        server.doing.replace(format!("copying the backup {} for the restore", backup.name));
-        let source = if from.is_some() { Source::Folder } else { Source::Set };
-        backups::fill(server, era, source(&backup.name)).await?;
-        let (name, major) = (&backup.name, server.programs.major());
-        if major_of(shelf) != Some(major) {
-            return passing(format!(
-                "{name} is no backup of PostgreSQL {major}; restore it by hand"
-            ));
-        }
-        let control = server.programs.control_data(shelf).await?;
-        if server.keeper().cluster().is_some_and(|it| it.system != control.system()) {
-            return passing(format!("{name} is a backup of another cluster; name another folder"));
+        if let Err(why) = take(server, era, backup, from.is_some()).await {
+            let remedy = match (from, all.iter().find(|it| it.start < backup.start)) {
+                (Some(_), Some(older)) => format!("; for an older one, use --from {}", older.name),
+                (Some(_), None) => "; to use another one, name it with --from".to_owned(),
+                (None, _) => String::new(),
+            };
+            return passing(format!("the backup {} cannot be used: {why}{remedy}", backup.name));
         }
         let found = archive.fetch_all(&path, backup).await;
         let Some(found) = found.or_else(|why| passing(format!("{why}; {range}")))? else {
@@ -152,6 +151,30 @@ async fn build(
         return Ok(found);
     }
     passing(format!("the target is too early: {range}"))
+}
+
+/// Copies a backup to a new shelf, and checks the copy. pgBackRest verifies the files itself.
+async fn take(server: &Workshop, era: u64, backup: &Backup, is_folder: bool) -> Result<()> {
+    let (shelf, major) = (server.new_shelf(era).await?, server.programs.major());
+    server.doing.replace(format!("copying the backup {} for the restore", backup.name));
+    let source = if is_folder { Source::Folder } else { Source::Set };
+    backups::fill(server, era, source(&backup.name)).await?;
+    if let Some(name) =
+        ["PG_VERSION", "global/pg_control"].iter().find(|it| !shelf.join(it).exists())
+    {
+        return passing(format!("it lacks {name}, so it is unfinished or damaged"));
+    } else if major_of(&shelf) != Some(major) {
+        return passing(format!("it is no backup of PostgreSQL {major}, so restore it by hand"));
+    }
+    if is_folder && let Some(why) = manifest::verify(server, backup, &shelf).await? {
+        let file = shelves::record(&server.options, era).join(UNVERIFIED);
+        aside(move || files::write(&file, why)).await?;
+    }
+    let system = server.programs.control_data(&shelf).await?.system();
+    match server.keeper().cluster().is_some_and(|it| it.system != system) {
+        true => passing("it is a backup of another cluster"),
+        false => Ok(()),
+    }
 }
 
 /// Returns when the restored database is accepted, and has stopped.
@@ -188,6 +211,10 @@ async fn show(server: &Workshop, it: &Operation, shelf: &Path, cut: Cut) -> Resu
         if !row[1].is_empty() {
             report += &format!("; {}, so you may need an earlier target", row[1]);
         }
+        let why = files::text(&shelves::record(&server.options, it.era.number).join(UNVERIFIED))?;
+        if !why.is_empty() {
+            report += &format!("; the backup is not verified, because {why}");
+        }
         let login = format!("psql -h {} -p {PORT} -U {user}", side.display());
         server.doing.replace(format!("to read the restored database, run: {login}"));
         server.leave(it, Stage::Preparing, Step::Pass(Stage::Preparing, report)).await;
@@ -222,4 +249,22 @@ async fn ask(server: &Workshop) -> Result<(String, Vec<String>)> {
     let row = wire::query(&mut stream, QUERY).await?;
     wire::close(stream).await;
     Ok((user, row))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_settings_of_a_backup_are_kept_in_any_encoding() {
+        let shelf = tempfile::tempdir().unwrap();
+        let [used, hidden] = SETTINGS.map(|name| shelf.path().join(name));
+        let latin1 = b"search_path = 'b\xfcro'\n";
+        for added in ["", "# Recovery settings generated by pgBackRest\nrestore_command = 'x'\n"] {
+            fs::write(&hidden, [latin1, added.as_bytes()].concat()).unwrap();
+            bring_back_settings(&hidden, &used).unwrap();
+            assert_eq!(fs::read(&used).unwrap(), latin1);
+        }
+        assert!(bring_back_settings(shelf.path(), &used).is_err(), "a folder cannot be read");
+    }
 }

@@ -1,0 +1,83 @@
+//! Compares the copy of a base backup with its manifest. PostgreSQL reads a truncated file of a
+//! table without an error, so the recovery would not notice the damage.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use super::Workshop;
+use super::backups::{Backup, LABEL};
+use crate::files;
+use crate::postgres::children::run_tool;
+use crate::scope::aside;
+use crate::trouble::{Result, passing};
+
+const FILE: &str = "backup_manifest";
+const TOOL: &str = "pg_verifybackup";
+/// The parts that decide what the database contains. People edit, add and remove the other files
+/// of a backup, such as settings and logs.
+const DATA: [&str; 9] = [
+    LABEL,
+    "base",
+    "global",
+    "pg_commit_ts",
+    "pg_logical",
+    "pg_multixact",
+    "pg_tblspc",
+    "pg_twophase",
+    "pg_xact",
+];
+
+#[derive(Deserialize)]
+struct Manifest {
+    #[serde(rename = "Files")]
+    files: Vec<File>,
+}
+
+#[derive(Deserialize)]
+struct File {
+    /// Missing if the name is not in UTF-8.
+    #[serde(rename = "Path")]
+    path: Option<String>,
+    #[serde(rename = "Checksum")]
+    checksum: Option<IgnoredAny>,
+}
+
+/// Fails if the shelf differs from the manifest. Returns the reason if the contents of the files
+/// cannot be compared.
+pub(super) async fn verify(
+    server: &Workshop,
+    backup: &Backup,
+    shelf: &Path,
+) -> Result<Option<String>> {
+    // `pg_basebackup --pgdata=-` writes the manifest into the archive.
+    let places = [Path::new(&backup.name).join(FILE), shelf.join(FILE)];
+    let Some(file) = places.into_iter().find(|it| it.exists()) else {
+        return Ok(Some(format!("it has no {FILE}")));
+    };
+    let (path, folder) = (file.clone(), shelf.to_owned());
+    let (ignored, has_checksums) = aside(move || read(&path, &folder)).await?;
+    if !server.programs.bindir().join(TOOL).exists() {
+        return Ok(Some(format!("{TOOL} is not installed")));
+    }
+    server.doing.replace(format!("verifying the backup {} for the restore", backup.name));
+    let mut command = server.programs.tool(TOOL);
+    // The search for the target checks each record of the WAL.
+    command.args(["--no-parse-wal", "--exit-on-error", "--quiet", "--manifest-path"]).arg(file);
+    command.args(ignored.iter().map(|name| format!("--ignore={name}"))).arg(shelf);
+    run_tool(TOOL, server.as_side(&mut command)).await?;
+    Ok((!has_checksums).then(|| format!("its {FILE} has no checksums")))
+}
+
+/// Returns the names at the top of the shelf and of the manifest, except [`DATA`], and whether all
+/// files have checksums.
+fn read(file: &Path, shelf: &Path) -> Result<(BTreeSet<String>, bool)> {
+    let manifest: Manifest = serde_json::from_str(&files::text(file)?)
+        .or_else(|error| passing(format!("its {FILE} is damaged: {error}")))?;
+    let listed = manifest.files.iter().filter_map(|it| it.path.as_ref()?.split('/').next());
+    let names = listed.map(str::to_owned).chain(files::names(shelf)?);
+    let others = names.filter(|it| !DATA.contains(&it.as_str())).collect();
+    Ok((others, manifest.files.iter().all(|it| it.checksum.is_some())))
+}
