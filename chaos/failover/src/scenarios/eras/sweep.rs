@@ -19,6 +19,16 @@ use crate::cluster::Cluster;
 
 /// So many failures make a server give up a new database.
 const FAILURES: usize = 6;
+/// The work of these operations that has steps. The scenario `all-steps` covers the other work.
+const WORK: [&str; 7] = [
+    "the check for another database",
+    "the restore",
+    "the upgrade",
+    "the work on the stopped database",
+    "the move of the former database",
+    "the move of a database into pgdata",
+    "the removal of a former database",
+];
 
 /// The server whose step hangs, and those that then lose power.
 type Cut = Option<(u64, Vec<u64>)>;
@@ -42,8 +52,7 @@ pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
         lists.iter().for_each(|file| drop(fs::remove_file(file)));
         round(cluster, operation, None)?;
         for (role, text) in lists.iter().flat_map(fs::read_to_string).enumerate() {
-            // The names of all work for these operations end alike.
-            for point in text.lines().filter(|it| it.contains(" database: ")) {
+            for point in text.lines().filter(|it| WORK.iter().any(|work| it.starts_with(work))) {
                 *points
                     .entry(point.to_owned())
                     .or_default()
@@ -51,6 +60,10 @@ pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
                     .or_default() += 1;
             }
         }
+    }
+    for work in WORK {
+        let is_known = points.keys().any(|it| it.starts_with(work));
+        require(is_known, &format!("no server lists a step of \"{work}\"; has it a new name?"))?;
     }
     let (known, mut struck) = (points.len(), 0);
     points.retain(|point, _| cluster.site.options.selects(point));
