@@ -8,6 +8,8 @@ mod etcd;
 mod faults;
 pub mod recordings;
 mod sql;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -80,7 +82,8 @@ pub fn judge_history(
         .iter_mut()
         .find(|(name, verdict)| name == LINEARIZABILITY && verdict.rank == Rank::Fail);
     if let Some((_, verdict)) = broken {
-        let prepared = PreparedHistory::of(history).map_err(|error| error.to_string())?;
+        let prepared = PreparedHistory::of(history, options.replayed_outcomes())
+            .map_err(|error| error.to_string())?;
         cause::explain(&prepared, &options.specifications, verdict);
     }
     Ok(judgement)
@@ -145,6 +148,7 @@ fn options(
         options.extra_checkers.extend(claims::checkers(origins, log, history));
     }
     options.specifications = specifications(origins, log.as_ref())?;
+    options.replayed = log;
     Ok(options)
 }
 

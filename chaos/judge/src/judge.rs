@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use serde::Serialize;
 
@@ -12,8 +13,9 @@ use crate::checkers::{
     divergence, event_order, exactly_once, linearizability, liveness, monotonic_reads, progress,
     recorded,
 };
-use crate::history::{History, Run};
+use crate::history::{History, Reply, Run};
 use crate::lin::Budget;
+use crate::machine_spec::ReplayedLog;
 use crate::prepared::{PrepareError, PreparedHistory};
 use crate::verdict::{Rank, Verdict};
 
@@ -21,6 +23,9 @@ use crate::verdict::{Rank, Verdict};
 pub struct Options {
     /// The specification of each machine, by name.
     pub specifications: BTreeMap<String, Box<dyn MachineChecker>>,
+    /// The log as the modules have carried it out again. It has the outcomes of all commands, which
+    /// the log of real nodes lacks.
+    pub replayed: Option<Arc<ReplayedLog>>,
     /// Limit of each linearizability search, per key.
     pub budget: Budget,
     /// After the faults are healed, every node must answer within this time, in microseconds.
@@ -39,11 +44,19 @@ pub struct Options {
     pub required: Vec<String>,
 }
 
+impl Options {
+    /// The outcomes of each entry of the replayed log. Empty if the log was not replayed.
+    pub fn replayed_outcomes(&self) -> &[Vec<Reply>] {
+        self.replayed.as_deref().map_or(&[], ReplayedLog::outcomes)
+    }
+}
+
 impl Default for Options {
     /// No specification, 10 s until every node answers, leases may end 5 s late, nothing required.
     fn default() -> Options {
         Options {
             specifications: BTreeMap::new(),
+            replayed: None,
             // If the history contains the log, the order is known and the search only explains a
             // failure, so a small budget is enough.
             budget: Budget { computed: 200_000, ..Budget::default() },
@@ -126,7 +139,7 @@ impl Judgement {
 /// # Errors
 /// When the history is inconsistent.
 pub fn judge(history: &History, options: &Options) -> Result<Judgement, PrepareError> {
-    let prepared = PreparedHistory::of(history)?;
+    let prepared = PreparedHistory::of(history, options.replayed_outcomes())?;
     let built_in = CHECKERS.iter().map(|(name, check)| (*name, check(&prepared, options)));
     let extra = options.extra_checkers.iter();
     let extra = extra.map(|(name, checker)| (name.as_str(), checker.check(&prepared)));

@@ -37,14 +37,17 @@ pub enum PrepareError {
 }
 
 impl<'a> PreparedHistory<'a> {
-    /// Prepares a history.
+    /// Prepares a history. `replayed` is empty, or has the outcomes of each entry by its index.
     ///
     /// # Errors
     /// When the history is inconsistent.
-    pub fn of(history: &'a History) -> Result<PreparedHistory<'a>, PrepareError> {
+    pub fn of(
+        history: &'a History,
+        replayed: &[Vec<Reply>],
+    ) -> Result<PreparedHistory<'a>, PrepareError> {
         let operations = Operations::of(history)?;
         let log = Log::of(history)?;
-        let log_matches = LogMatches::of(history, &operations, &log);
+        let log_matches = LogMatches::of(history, &operations, &log, replayed);
         Ok(PreparedHistory { events: &history.events, operations, log, log_matches })
     }
 

@@ -208,6 +208,11 @@ impl ReplayedLog {
         self.outcomes.get(usize::try_from(index).ok()?)?.get(position)
     }
 
+    /// The outcomes of all commands, by the index of the entry and the position in the entry.
+    pub fn outcomes(&self) -> &[Vec<Reply>] {
+        &self.outcomes
+    }
+
     /// Index, term, time and seed of an entry. Index 0 is genesis.
     pub fn entry_context(&self, index: u64) -> Option<&EntryContext> {
         self.contexts.get(usize::try_from(index).ok()?)

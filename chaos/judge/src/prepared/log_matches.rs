@@ -9,7 +9,7 @@
 //!
 //! Session and sequence numbers are assigned by the node, not by the client, so commands are
 //! matched by machine, principal and payload. Workloads make the payloads of writes unique.
-//! Commands with equal payloads have the same effect and are matched in order.
+//! Equal commands of one entry are told apart by their outcomes, and otherwise matched in order.
 
 use std::collections::BTreeMap;
 
@@ -63,8 +63,13 @@ fn of_invoke(invoke: &Invoke) -> Identity<'_> {
 }
 
 impl LogMatches {
-    /// Matches the client commands with the log.
-    pub fn of(history: &History, operations: &Operations<'_>, log: &Log<'_>) -> LogMatches {
+    /// Matches the client commands with the log. `replayed` supplies the outcomes that `log` lacks.
+    pub fn of(
+        history: &History,
+        operations: &Operations<'_>,
+        log: &Log<'_>,
+        replayed: &[Vec<Reply>],
+    ) -> LogMatches {
         let answered_by = answered_by(operations);
         let mut matches = LogMatches { answered_by, ..LogMatches::default() };
         if log.entries.is_empty() {
@@ -75,7 +80,7 @@ impl LogMatches {
         }
         for operation in operations.iter().filter(|operation| operation.is_command()) {
             if let Some(done) = operation.done() {
-                matches.match_acknowledged(operation, done.index, log);
+                matches.match_acknowledged(operation, done.index, log, replayed);
             }
         }
         // Failed commands are matched last, because the log should not contain them.
@@ -97,11 +102,23 @@ impl LogMatches {
 
     /// Matches an acknowledged command with the entry that its reply names. If that entry contains
     /// a repetition, the command's first occurrence is used.
-    fn match_acknowledged(&mut self, operation: &Operation<'_>, index: u64, log: &Log<'_>) {
+    fn match_acknowledged(
+        &mut self,
+        operation: &Operation<'_>,
+        index: u64,
+        log: &Log<'_>,
+        replayed: &[Vec<Reply>],
+    ) {
         let identity = of_invoke(operation.invoke);
         let reply = operation.done().map(|done| &done.reply);
         let may_be_refused = !pgraft_host::is_built_in(identity.0)
             && matches!(reply, Some(Reply::Rejected { code, .. }) if *code >= MACHINE_CODE_MIN);
+        let has_reply = |command: &LogCommand| {
+            let computed = || {
+                replayed.get(usize::try_from(command.index).ok()?)?.get(command.position as usize)
+            };
+            command.outcome.as_ref().or_else(computed).map(|outcome| Some(outcome) == reply)
+        };
         let mut candidates: Vec<(usize, &LogCommand)> = log
             .commands_at(index)
             .filter(|(_, command)| of_command(command) == Some(identity))
@@ -112,10 +129,10 @@ impl LogMatches {
             .filter(|(number, _)| !self.owner.contains_key(number))
             .filter(|(_, command)| {
                 // An equal command of another client can be at this index.
-                !may_be_refused || command.outcome.is_none() || command.outcome.as_ref() == reply
+                !may_be_refused || has_reply(command) != Some(false)
             })
             .collect();
-        candidates.sort_by_key(|(_, command)| command.outcome.as_ref() != reply);
+        candidates.sort_by_key(|(_, command)| has_reply(command) != Some(true));
         let found = match candidates.first() {
             Some((number, _)) => {
                 self.owner.insert(*number, operation.op());

@@ -19,14 +19,14 @@ fn lost(committed: bool) -> (HistoryBuilder, u64) {
 }
 
 fn found(history: &History, op: u64) -> LogMatch {
-    PreparedHistory::of(history).unwrap().log_matches.get(op)
+    PreparedHistory::of(history, &[]).unwrap().log_matches.get(op)
 }
 
 #[test]
 fn a_command_missing_from_the_complete_log_was_never_applied() {
     let (builder, op) = lost(false);
     let history = builder.end();
-    let prepared = PreparedHistory::of(&history).unwrap();
+    let prepared = PreparedHistory::of(&history, &[]).unwrap();
     assert_eq!(prepared.log_matches.get(op), LogMatch::Absent);
     let operation = prepared.operations.get(op).unwrap();
     assert_eq!(prepared.state_changed(operation), StateChanged::No);
@@ -48,7 +48,7 @@ fn a_command_in_the_log_gets_a_position_and_an_end_time() {
     let (mut builder, op) = lost(true);
     builder.done(1, "put y 1");
     let history = builder.end();
-    let prepared = PreparedHistory::of(&history).unwrap();
+    let prepared = PreparedHistory::of(&history, &[]).unwrap();
     let LogMatch::Found(number) = prepared.log_matches.get(op) else { panic!("not found") };
     assert_eq!(prepared.log.commands[number].index, 2);
     // The reply to the put of y came from index 3, so the command at index 2 had been applied by
@@ -69,7 +69,7 @@ fn equal_commands_are_matched_one_to_one() {
     builder.ok(ops[2]);
     builder.done(4, "get x");
     let history = builder.end();
-    let prepared = PreparedHistory::of(&history).unwrap();
+    let prepared = PreparedHistory::of(&history, &[]).unwrap();
     let placed = ops.map(|op| matches!(prepared.log_matches.get(op), LogMatch::Found(_)));
     assert_eq!(placed, [true, false, true]);
     assert_eq!(prepared.log_matches.owner.len(), 2);
