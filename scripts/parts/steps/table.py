@@ -3,9 +3,9 @@
 Tests of servers mostly wait, so they run beside steps that only compute, which have a low priority.
 """
 
-from collections.abc import Iterable
 from dataclasses import replace
 
+from steps.sources import Package
 from steps.step import Step
 
 # cargo knows what it has built, so these run whenever a step needs them. "tools" is `scripts/setup --all`.
@@ -44,16 +44,19 @@ def in_lane(stage: int, lane: str, *steps: Step) -> list[Step]:
     return [replace(step, stage=stage, lane=lane) for step in steps]
 
 
-def cargo_tests(packages: Iterable[str]) -> list[Step]:
+def cargo_tests(packages: dict[str, Package]) -> list[Step]:
     groups = [([package], *group) for package, group in GROUPS.items()]
-    rest = sorted(set(packages) - {*GROUPS, "pgraft", "pgraft-tidy"})
-    groups.append((rest, "libraries", "all other packages", "computing",
+    rest = set(packages) - {*GROUPS, "pgraft", "pgraft-tidy"}
+    modules = {it for it in rest if packages[it].folder.startswith("statemachines/")}
+    # The lane of the servers ends first, and `libraries` alone would leave a processor idle.
+    groups.append((sorted(modules), "modules", "the state machines and their SDK", "servers", f"{PAGES} statemachines/"))
+    groups.append((sorted(rest - modules), "libraries", "all other packages", "computing",
                    f"{PAGES} statemachines/ pgrx-ext/src/ scripts/parts/commit .gitattributes"))
     quick, slow = [], []
     for names, name, about, lane, more in groups:
         options = " ".join(f"--package={it}" for it in names)
         inputs = " ".join([more, *(f"{it}+" for it in names)])
-        how = "gently " if lane == "computing" else ""
+        how = "gently " if lane == "computing" or name == "modules" else ""
         quick += in_lane(1, lane, Step(name, about, f"{how}tests {options}", inputs, TESTS, is_quick=True))
         needs = f"tools {TESTS} {'extensions' if name == 'sql' else ''}"
         slow += in_lane(3, "servers" if name in ("nodes", "sql") else "computing",
@@ -74,7 +77,7 @@ def for_release(step: Step, how: str = "") -> Step:
     return replace(step, is_for_release=True, command=f"{how} {step.command}")
 
 
-def all_steps(packages: Iterable[str]) -> list[Step]:
+def all_steps(packages: dict[str, Package]) -> list[Step]:
     tidy = ("cargo fmt --all --check; tests --package pgraft-tidy;"
             "python3 -B -m unittest --quiet --buffer steps.tests.test_steps")
     faults = ("needs_namespaces; real --seconds 20; real etcd-api --seconds 20;"

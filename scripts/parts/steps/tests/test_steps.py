@@ -23,6 +23,7 @@ class Steps(unittest.TestCase):
         for file, selected, left_out in [
             ("node/failover/run/src/gate.rs", {"failover", "debian", "libraries"}, {"models", "seeds"}),
             ("node/failover/supervisor/src/wal.rs", {"failover", "models"}, {"website"}),
+            ("statemachines/kv/src/lib.rs", {"modules", "libraries"}, {"website"}),
             ("node/tests/etcd/keys.rs", {"nodes"}, {"sql", "failover"}),
             ("docs/DEBIAN.md", {"debian", "website"}, {"failover", "patroni"}),
             ("chaos/deployments/debian/steps", {"debian"}, {"simulation"}),
