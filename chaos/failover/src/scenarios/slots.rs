@@ -23,7 +23,20 @@ pub(super) fn physical(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_sql(a, NAMES, "backup")?;
     cluster.sql(a, &create("local"))?;
     cluster.sql(new, "SELECT pg_drop_replication_slot('backup')")?;
-    cluster.wait_for_sql(a, NAMES, "local")
+    cluster.wait_for_sql(a, NAMES, "local")?;
+
+    // An unreadable file of a slot, on the primary and on a standby, keeps no slot from following.
+    cluster.sql(new, &format!("{}, pg_create_physical_replication_slot('idle')", create("old")))?;
+    cluster.wait_for_sql(a, NAMES, "idle,local,old")?;
+    for node in [new, a] {
+        cluster.shell(node, "chmod 0 pg_replslot/idle/state")?;
+        cluster.until("the status names the file", |it| {
+            it.own(node).note.contains("idle/state: Permission denied")
+        })?;
+    }
+    cluster.sql(new, &format!("{}, pg_drop_replication_slot('old')", create("later")))?;
+    cluster.wait_for_sql(a, NAMES, "idle,later,local")?;
+    [new, a].iter().try_for_each(|it| cluster.shell(*it, "chmod 600 pg_replslot/*/state").map(drop))
 }
 
 /// The slot of the former primary is ahead of its copy on the new one.

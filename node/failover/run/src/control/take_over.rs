@@ -192,9 +192,10 @@ fn loss(server: &Jobs, cluster: &Cluster, all: &Survey, plan: &Plan) -> String {
         .filter(|id| !has_said(id) && !cluster.sites.delays.contains_key(id));
     let silent = Some(names(server, silent)).filter(|it| !it.is_empty());
     lines.extend(silent.map(|it| format!("may have more    {it}; start them first, if you can")));
-    let slots = logical::following(&server.options.pgdata).unwrap_or_default().join(", ");
-    if !slots.is_empty() {
-        lines.push(format!("lost slots       {slots}; their subscribers need a new copy"));
+    match logical::following(&server.options.pgdata).map(|it| it.join(", ")) {
+        Ok(slots) if slots.is_empty() => {}
+        Ok(it) => lines.push(format!("lost slots       {it}; their subscribers need a new copy")),
+        Err(why) => lines.push(format!("lost slots       unknown; first repair {why}")),
     }
     let further = all.values().filter(|(it, _)| it.complete && end_of(it) > end_of(best));
     let further = further.filter(|(it, _)| !admitted.contains(&it.id));

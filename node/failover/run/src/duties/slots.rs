@@ -15,7 +15,7 @@ use crate::link::local;
 use crate::link::protocol::Slots;
 use crate::postgres::{family, logical, wire};
 use crate::scope::{aside, in_time};
-use crate::trouble::Result;
+use crate::trouble::{Result, passing};
 use crate::{files, sql};
 
 /// In the file `state` of a slot, in PostgreSQL 14 to 18: the place of database and persistency,
@@ -23,6 +23,10 @@ use crate::{files, sql};
 const KIND: usize = 80;
 const RESTART: usize = 96;
 const LIMIT: Duration = Duration::from_secs(60);
+/// The permanent physical slots, as the running server knows them.
+const IN_MEMORY: &str = "
+    SELECT coalesce(json_object_agg(slot_name, coalesce(restart_lsn - '0/0', 0)), '{}')
+      FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary";
 
 /// PostgreSQL saves the positions at each checkpoint, before it removes WAL.
 fn physical(pgdata: &Path) -> Result<Slots> {
@@ -31,6 +35,11 @@ fn physical(pgdata: &Path) -> Result<Slots> {
         (number(KIND)? == 0).then_some((name, number(RESTART)?))
     };
     Ok(logical::states(pgdata)?.into_iter().filter(|it| is_users(&it.0)).filter_map(read).collect())
+}
+
+async fn physical_in_memory(server: &Duties) -> Result<Slots> {
+    let all: Slots = sql::glance(server, None, IN_MEMORY).await?.or_else(|it| passing(it.text))?;
+    Ok(all.into_iter().filter(|(name, _)| is_users(name)).collect())
 }
 
 fn is_users(name: &str) -> bool {
@@ -54,22 +63,40 @@ fn limit_copies(wanted: &mut Slots, existing: &BTreeSet<&str>, room: usize) {
     wanted.extend(all.into_iter().take(room));
 }
 
-/// `done` has the process, the number of slots in use or reserved, and the primary's slots of the
-/// last time.
-pub(crate) async fn follow(server: &Duties, done: &mut Option<(u32, usize, Slots)>) -> Result<()> {
+/// The process, the number of slots in use or reserved, and the primary's slots of the last time.
+type Done = Option<(u32, usize, Slots)>;
+
+/// An unreadable file is reported, because it would prevent the next start. But the slots must
+/// still follow the primary, so PostgreSQL is asked for them.
+pub(crate) async fn follow(server: &Duties, done: &mut Done) -> Result<()> {
     let (pgdata, leads) =
         (server.options.pgdata.clone(), server.keeper().phase() == Phase::Primary);
     let Some(process) = server.instance() else { return Ok(()) };
     let epoch = server.keeper().epoch();
-    let (own, all) = aside(move || (physical(&pgdata), sql::other_slots(&pgdata))).await;
-    let (own, taken) = (own?, all?.len() + sql::reserved_slots(server, &process.configured));
+    let (saved, all) = aside(move || (physical(&pgdata), sql::other_slots(&pgdata))).await;
+    let taken = all?.len() + sql::reserved_slots(server, &process.configured);
+    let own = match &saved {
+        Ok(own) => own.clone(),
+        Err(why) => in_time(LIMIT, physical_in_memory(server)).await.map_err(|_| why.clone())?,
+    };
     if leads {
         server.slots.replace((epoch, Some(own.clone())));
     }
+    let updated = update_copies(server, &own, leads, (process.pid, taken), done).await;
+    saved.and(updated)
+}
+
+async fn update_copies(
+    server: &Duties,
+    own: &Slots,
+    leads: bool,
+    (pid, taken): (u32, usize),
+    done: &mut Done,
+) -> Result<()> {
     let Some(mut wanted) = server.primary_slots() else { return Ok(()) };
     // The slot of a standby cannot pass its replay.
     wanted.values_mut().for_each(|lsn| *lsn = server.keeper().replayed().min(*lsn));
-    let now = Some((process.pid, taken, wanted.clone()));
+    let now = Some((pid, taken, wanted.clone()));
     if *done == now || !(leads || takes_sql(server)) {
         return Ok(());
     }
