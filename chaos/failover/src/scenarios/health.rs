@@ -62,6 +62,11 @@ pub(super) fn unfit_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.member(2).settings.push(format!("hba_file={}/hba", home.display()).leak());
     cluster.begin()?;
     cluster.lead(1)?;
+    cluster.shell(2, "chmod 0 pg_wal/*.history")?;
+    cluster.until("n2 is not fit without its history", |it| !it.own(2).fit)?;
+    require_words(&cluster.own(2).note, &["history: Permission denied"])?;
+    cluster.shell(2, "chmod 600 pg_wal/*.history")?;
+    cluster.until("n2 is fit again", |it| it.own(2).fit)?;
     cluster.pgraft(1, "failover prefer n2")?;
     cluster.shell(2, "sed -i '1i local all all scram-sha-256' ../hba && pg_ctl reload")?;
     cluster.until("n2 is not fit", |it| !it.own(2).fit)?;
