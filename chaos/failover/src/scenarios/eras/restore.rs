@@ -42,6 +42,7 @@ pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     notices_damage(cluster, &from)?;
     undoes_mistakes(cluster, &from)?;
     has_whole_archive(cluster)?;
+    names_unreadable_history(cluster, &from)?;
 
     // The next backup is newer than the first target, and is the only one for the second.
     let time = mark(cluster, "f")?;
@@ -94,6 +95,24 @@ fn completes_backup_of_standby(cluster: &mut Cluster<'_>) -> Result<(), String> 
     cluster.shell(on, &write('b'))?;
     says(cluster, &restore, &[REFUSED, "is damaged", &last])?;
     cluster.shell(on, &write('a')).map(drop)
+}
+
+/// Only the archive has the history of the target's timeline, but cannot deliver it.
+fn names_unreadable_history(cluster: &mut Cluster<'_>, from: &str) -> Result<(), String> {
+    let (primary, time) = (cluster.settle()?, mark(cluster, "")?);
+    let name = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8) || '.history'";
+    let (name, on) = (cluster.sql(primary, name)?, cluster.others(primary)[0]);
+    let archived = format!("{}/archive/{name}", cluster.folder.display());
+    cluster.shell(on, &format!("chmod 0 {archived} && mv pg_wal/{name} .."))?;
+    for to in [time, cluster.sql(primary, "SELECT pg_current_wal_flush_lsn()")?] {
+        says(cluster, &format!("restore --to {to} --on n{on} {from}"), &[REFUSED, &name])?;
+    }
+    // The timeline with the next lower number belongs to the restore that was undone. The target is
+    // the end of the last whole segment before the fork.
+    let lsn = cluster.shell(on, &format!("tail -1 ../{name} | cut -f2 | sed 's/.....$/00000/'"))?;
+    shows(cluster, &format!("{} --on n{on} {from}", lsn.trim()), "abde")?;
+    says(cluster, "restore --cancel", &[])?;
+    cluster.shell(on, &format!("chmod 600 {archived} && mv ../{name} pg_wal")).map(drop)
 }
 
 /// Each change is made in a copy of the backup.

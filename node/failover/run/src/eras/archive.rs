@@ -35,6 +35,26 @@ pub(super) struct Archive<'a> {
     pub(super) target: Target,
 }
 
+/// The timeline to try instead of one without a history file. Its server may never have begun that
+/// timeline, but `restore_command` can also have failed. So a target after the fork is refused with
+/// the position of the fork: there, other timelines have the WAL of another database.
+fn substitute(
+    history: &[Appointment],
+    timeline: u32,
+    target: Target,
+) -> std::result::Result<u32, u64> {
+    let has_parent =
+        |it: &&Appointment| !it.begins_era() && (1..timeline).contains(&it.position.timeline);
+    let Some(it) = history.iter().find(|it| it.timeline == timeline).filter(has_parent) else {
+        return Ok(timeline - 1);
+    };
+    let is_before_fork = match target {
+        Target::Time(us) => us < it.time_ms * 1_000,
+        Target::Lsn(lsn) => lsn <= it.position.lsn,
+    };
+    if is_before_fork { Ok(it.position.timeline) } else { Err(it.position.lsn) }
+}
+
 impl Archive<'_> {
     async fn fetch(&self, marks: &Marks, name: Name) -> Result<()> {
         let (text, file, incoming) =
@@ -75,16 +95,25 @@ impl Archive<'_> {
             |it: &Appointment| matches!(self.target, Target::Time(us) if us < it.time_ms * 1_000);
         let next_era = history.iter().find(|it| it.begins_era() && is_later(it));
         let present = server.keeper().cluster().map_or(1, |cluster| cluster.timeline);
-        for timeline in (2..=next_era.map_or(present, |it| it.timeline - 1)).rev() {
+        let mut timeline = next_era.map_or(present, |it| it.timeline - 1);
+        while timeline > 1 {
             let path = |pgdata| Timelines::of(pgdata).wal(Position { timeline, lsn: u64::MAX });
             if path(&server.options.pgdata)?.0.len() > 1 {
                 return path(&server.options.pgdata);
             }
-            let _may_be_unused =
-                self.fetch(&Marks::new(self.shelf, 0), Name::History(timeline)).await;
+            let (marks, name) = (Marks::new(self.shelf, 0), Name::History(timeline));
+            let fetched = self.fetch(&marks, name).await;
             if path(self.shelf)?.0.len() > 1 {
                 return path(self.shelf);
             }
+            timeline = substitute(&history, timeline, self.target).or_else(|fork| {
+                let why = fetched.err().map_or("it has no parent".to_owned(), |it| it.to_string());
+                passing(format!(
+                    "the archive lacks {} ({why}), so no target after {} can be reached",
+                    marks.text(name),
+                    lsn_text(fork)
+                ))
+            })?;
         }
         passing("restore_command finds no history file of this cluster; see the log of this server")
     }
