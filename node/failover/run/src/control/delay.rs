@@ -95,7 +95,9 @@ pub(super) async fn carry_out(server: &Jobs, order: Order) -> Result<String> {
         }
         Order::Hold => (delayed::hold(server, None).await?, true),
         Order::To(to) => {
-            server.within(LIMIT, Keeper::replays_late).await;
+            if !server.within(LIMIT, Keeper::replays_late).await && server.instance().is_none() {
+                return passing(format!("PostgreSQL does not run; {}", own_trouble(server)));
+            }
             let (cut, is_sure) = delayed::find(server, times::target(server, &to).await?.0).await?;
             let advance = move |it: &mut Schedule, _: &Store| match &mut it.hold {
                 Some(hold) if it.released <= cut.lsn => {
@@ -124,14 +126,18 @@ pub(super) async fn carry_out(server: &Jobs, order: Order) -> Result<String> {
     Ok(format!("{name} is held at {}, and has replayed up to {time}{doubt}", lsn_text(lsn)))
 }
 
+fn own_trouble(server: &Jobs) -> String {
+    let own = status::own(server);
+    status::reason(&own, own.failures)
+}
+
 /// Waits as long as the replay moves.
 async fn await_replay(server: &Jobs, is_done: impl Fn(&Keeper) -> bool) -> Result<()> {
     let mut before = None;
     while !server.within(LIMIT, &is_done).await {
         let now = Some(server.keeper().replayed());
         if std::mem::replace(&mut before, now) == now {
-            let own = status::own(server);
-            return passing(format!("the replay stands; {}", status::reason(&own, own.failures)));
+            return passing(format!("the replay stands; {}", own_trouble(server)));
         }
     }
     Ok(())

@@ -135,6 +135,7 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
         _ if role == Role::Standby && server.ignores_fresh_reads() => {
             "its extension is too old for fresh_reads; install this release"
         }
+        _ if is_stuck && keeper.failures().next().is_some() => "it stores no WAL",
         _ if is_stuck => "it stores no WAL; see its log, and check its disk",
         _ if keeper.is_missing() && notes.marker.starts > 0 => {
             "its data directory or its WAL is missing; mount the disk, or wait for a copy"
