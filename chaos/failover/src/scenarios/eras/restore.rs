@@ -42,7 +42,6 @@ pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     notices_damage(cluster, &from)?;
     undoes_mistakes(cluster, &from)?;
     has_whole_archive(cluster)?;
-    names_unreadable_history(cluster, &from)?;
 
     // The next backup is newer than the first target, and is the only one for the second.
     let time = mark(cluster, "f")?;
@@ -64,6 +63,7 @@ pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     (1..=3).try_for_each(|node| cluster.shell(node, "echo > global/pg_control").map(drop))?;
     cluster.start_all()?;
     cluster.until("all servers answer", |it| (1..=3).all(|node| it.view(node).epoch > 0))?;
+    names_unreadable_history(cluster, [&time, &lsn], &from)?;
     shows(cluster, &format!("{lsn} {from}/tar"), "abdefg")?;
     says(cluster, "restore --accept --alone", &["no primary"])?;
     all_have(cluster, "abdefg")?;
@@ -98,13 +98,16 @@ fn completes_backup_of_standby(cluster: &mut Cluster<'_>) -> Result<(), String> 
 }
 
 /// Only the archive has the history of the target's timeline, but cannot deliver it.
-fn names_unreadable_history(cluster: &mut Cluster<'_>, from: &str) -> Result<(), String> {
-    let (primary, time) = (cluster.settle()?, mark(cluster, "")?);
-    let name = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8) || '.history'";
-    let (name, on) = (cluster.sql(primary, name)?, cluster.others(primary)[0]);
+fn names_unreadable_history(
+    cluster: &mut Cluster<'_>,
+    targets: [&str; 2],
+    from: &str,
+) -> Result<(), String> {
+    let on = operator(cluster);
+    let name = cluster.shell(on, "cd pg_wal; ls *.history | tail -1")?.trim().to_owned();
     let archived = format!("{}/archive/{name}", cluster.folder.display());
     cluster.shell(on, &format!("chmod 0 {archived} && mv pg_wal/{name} .."))?;
-    for to in [time, cluster.sql(primary, "SELECT pg_current_wal_flush_lsn()")?] {
+    for to in targets {
         says(cluster, &format!("restore --to {to} --on n{on} {from}"), &[REFUSED, &name])?;
     }
     // The timeline with the next lower number belongs to the restore that was undone. The target is

@@ -49,6 +49,8 @@ fn substitute(
         return Ok(timeline - 1);
     };
     let is_before_fork = match target {
+        // These appointments discard commits, so their fork can be much older than they are.
+        Target::Time(_) if ["forced", "take-over"].contains(&&*it.reason) => false,
         Target::Time(us) => us < it.time_ms * 1_000,
         Target::Lsn(lsn) => lsn <= it.position.lsn,
     };
@@ -109,7 +111,7 @@ impl Archive<'_> {
             timeline = substitute(&history, timeline, self.target).or_else(|fork| {
                 let why = fetched.err().map_or("it has no parent".to_owned(), |it| it.to_string());
                 passing(format!(
-                    "the archive lacks {} ({why}), so no target after {} can be reached",
+                    "the archive lacks {} ({why}), which a target needs unless it is a position before {}",
                     marks.text(name),
                     lsn_text(fork)
                 ))
@@ -240,4 +242,36 @@ pub(super) fn trim(shelf: &Path, marks: &Marks, path: &Wal, lsn: u64) -> Result<
     }
     Timelines::of(shelf).skip(1, timeline)?;
     marks.set_all_done(last).map(|()| timeline)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_target_before_the_fork_does_without_its_history() {
+        let position = Position { timeline: 4, lsn: 80 };
+        for (reason, target, expected) in [
+            ("failover", Target::Time(999), Ok(4)),
+            ("failover", Target::Time(1_000), Err(80)),
+            ("failover", Target::Lsn(81), Err(80)),
+            ("forced", Target::Lsn(80), Ok(4)),
+            ("forced", Target::Time(999), Err(80)),
+            ("take-over", Target::Time(999), Err(80)),
+        ] {
+            let (former, primary, pause_ms) = Default::default();
+            let (epoch, time_ms, timeline, reason) = (2, 1, 7, reason.to_owned());
+            let history = [Appointment {
+                epoch,
+                time_ms,
+                former,
+                primary,
+                reason,
+                timeline,
+                position,
+                pause_ms,
+            }];
+            assert_eq!(substitute(&history, 7, target), expected, "{history:?}, {target:?}");
+        }
+    }
 }
