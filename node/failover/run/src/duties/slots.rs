@@ -83,7 +83,8 @@ pub(crate) async fn follow(server: &Duties, done: &mut Done) -> Result<()> {
         server.slots.replace((epoch, Some(own.clone())));
     }
     let updated = update_copies(server, &own, leads, (process.pid, taken), done).await;
-    saved.and(updated)
+    saved.or_else(|why| passing(format!("{why}; repair it, or PostgreSQL cannot start again")))?;
+    updated
 }
 
 async fn update_copies(
