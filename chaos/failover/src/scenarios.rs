@@ -137,6 +137,7 @@ static ALL: &[Scenario] = &[
     scenario(29, "stuck-standby", TWO, health::stuck_standby),
     scenario(29, "stuck-primary", THREE, health::stuck_primary),
     scenario(29, "unfit-standby", THREE, health::unfit_standby),
+    scenario(29, "lost-history", THREE, health::lost_history),
     scenario(29, "third-parties", THREE, health::third_parties),
     scenario(29, "needed-stop", THREE, life::needed_stop),
     scenario(29, "killed-release", THREE, life::killed_release),

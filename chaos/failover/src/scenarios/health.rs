@@ -62,11 +62,6 @@ pub(super) fn unfit_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.member(2).settings.push(format!("hba_file={}/hba", home.display()).leak());
     cluster.begin()?;
     cluster.lead(1)?;
-    cluster.shell(2, "chmod 0 pg_wal/*.history")?;
-    cluster.until("n2 is not fit without its history", |it| !it.own(2).fit)?;
-    require_words(&cluster.own(2).note, &["history: Permission denied"])?;
-    cluster.shell(2, "chmod 600 pg_wal/*.history")?;
-    cluster.until("n2 is fit again", |it| it.own(2).fit)?;
     cluster.pgraft(1, "failover prefer n2")?;
     cluster.shell(2, "sed -i '1i local all all scram-sha-256' ../hba && pg_ctl reload")?;
     cluster.until("n2 is not fit", |it| !it.own(2).fit)?;
@@ -78,6 +73,24 @@ pub(super) fn unfit_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.resumption(since_us, |_| true)?;
     cluster.shell(2, "sed -i 1d ../hba && pg_ctl reload")?;
     cluster.lead(2)
+}
+
+pub(super) fn lost_history(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let [a, b, _] = begin_three(cluster)?;
+    for node in [a, b] {
+        let file = cluster.shell(node, "ls $PWD/pg_wal/*.history | tail -1")?.trim().to_owned();
+        cluster.shell(node, &format!("cp {file} ../history"))?;
+        let home = cluster.members[&node].home.clone();
+        let is_intact = format!("cmp {file} $PGDATA/history");
+        // This is repeated, because the server must have read the file once.
+        let hide = format!("chmod 600 {file}; sleep 1; chmod 0 {file}; sleep 1; {is_intact}");
+        cluster.until("the file is readable again", |it| it.site.shell(&hide, &home).is_ok())?;
+        for damage in ["rm", "sed -i 1d"] {
+            cluster.shell(node, &format!("{damage} {file}"))?;
+            cluster.until("the file is back", |it| it.site.shell(&is_intact, &home).is_ok())?;
+        }
+    }
+    cluster.lead(b)
 }
 
 pub(super) fn third_parties(cluster: &mut Cluster<'_>) -> Result<(), String> {

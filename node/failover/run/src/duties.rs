@@ -5,6 +5,7 @@
 //! * `defects`: what it lacks to serve all databases
 //! * `retention`: how much its slots keep
 //! * `replay`: how far it has come
+//! * `history`: the history file of its timeline
 //! * `slots`: the replication slots of the operator's programs
 //! * `archive`, `segments`: keep the WAL archive complete across failovers
 //! * `votes`: which nodes vote
@@ -12,6 +13,7 @@
 
 pub(crate) mod archive;
 mod defects;
+mod history;
 mod probes;
 pub(crate) mod replay;
 mod retention;
@@ -180,7 +182,10 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
     all.beside(SECOND, "the note of the position", async move |it| {
         replay::watch(it, &mut inserted).await
     });
-    let mut sightings = 0;
+    let (mut sightings, mut known) = (0, None);
+    all.beside(SECOND, "the check of the history file", async move |it| {
+        history::keep(it, &mut known).await
+    });
     all.beside(SECOND, "the check of the replay", async move |it| {
         replay::watch_fork(it, &mut sightings).await
     });

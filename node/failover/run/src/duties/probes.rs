@@ -5,12 +5,11 @@ use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use pgraft_supervisor::keeper::{Fact, JobId, Keeper, News};
-use pgraft_supervisor::{Gate, Phase, Probe};
+use pgraft_supervisor::{Gate, Probe};
 use tokio::time::{Instant, timeout};
 
 use super::Duties;
 use crate::layout::Layout;
-use crate::postgres::timelines::Timelines;
 use crate::postgres::{family, wire};
 use crate::scope::{aside, in_time};
 use crate::trouble::Result;
@@ -33,13 +32,9 @@ pub(super) async fn prove_readiness(
 ) -> Result<()> {
     let (instance, options, major) =
         (server.running()?, &server.surroundings().options, server.programs.major());
-    // In a failover, a standby needs the history of its timeline to state its position.
-    let is_standby = matches!(server.keeper().phase(), Phase::Standby | Phase::Waiting);
-    let end = is_standby.then(|| server.keeper().flushed());
     let look = move || {
-        let history = end.map(|end| Timelines::of(&options.pgdata).wal(end)).transpose();
         let layout = Layout::of(&options.pgdata, major);
-        (layout.check_complete().and(history), family::is_ready(&options.pgdata), layout)
+        (layout.check_complete(), family::is_ready(&options.pgdata), layout)
     };
     let (complete, takes_connections, layout) = aside(look).await;
     if let Err(why) = complete {

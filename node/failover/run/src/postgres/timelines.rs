@@ -35,7 +35,7 @@ impl Timelines {
         Timelines(pgdata.join("pg_wal"))
     }
 
-    fn history_file(&self, timeline: u32) -> PathBuf {
+    pub(crate) fn history_file(&self, timeline: u32) -> PathBuf {
         self.0.join(format!("{timeline:08X}.history"))
     }
 
