@@ -111,7 +111,8 @@ impl Archive<'_> {
             timeline = substitute(&history, timeline, self.target).or_else(|fork| {
                 let why = fetched.err().map_or("it has no parent".to_owned(), |it| it.to_string());
                 passing(format!(
-                    "the archive lacks {} ({why}), which a target needs unless it is a position before {}",
+                    "the archive lacks {} ({why}); without it, the target must be a position \
+                     before {}",
                     marks.text(name),
                     lsn_text(fork)
                 ))
