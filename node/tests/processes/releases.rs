@@ -106,6 +106,30 @@ fn the_snapshot_of_each_release_is_restored_with_its_users() {
     assert!(restored > 0);
 }
 
+#[test]
+fn the_typescript_module_of_each_release_runs() {
+    for archive in recorded("typescript.tar.xz") {
+        let mut cluster = Cluster::assemble(1, &["--client-address="]);
+        cluster.boot(0);
+        let node = &cluster.nodes[0];
+        let home = node.dir.parent().unwrap();
+        run(Command::new("tar").arg("-xof").arg(archive).current_dir(home)).unwrap();
+        wait_until("the node answers", || node.get("absent").is_ok());
+        let machine = |words: &str| {
+            let mut command = pgraft(PROGRAM, node);
+            // The node compiles QuickJS, with a low priority.
+            command.args(["--timeout=600000", "machine"]).args(words.split(' '));
+            run(command.current_dir(home))
+        };
+        machine("install stock stock.wasm").unwrap();
+        machine(r#"call stock {"put":{"what":"apples","amount":3}}"#).unwrap();
+        let refusal = machine(r#"call stock {"take":{"what":"apples","amount":4}}"#).unwrap_err();
+        assert!(refusal.contains("there is not so much"), "{refusal}");
+        assert_eq!(machine(r#"query stock {"get":"apples"}"#).unwrap().trim(), "3");
+        assert!(machine("rows stock").unwrap().contains(r#""amount":3,"changed":"2"#));
+    }
+}
+
 /// `pgraft machine new` and its siblings need the program pgraft-check beside `pgraft`.
 #[test]
 fn every_released_command_has_its_flags_and_variables() {

@@ -2,14 +2,15 @@
 //! servers. See releases/README.md.
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
+mod failover;
+
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use pgraft_cluster_tests::{Cluster, Installation, Module, Server, Sql, Writer, free_ports, until};
-use pgraft_servers::{Process, run};
+use pgraft_servers::run;
 
-const INTERFACE: &str = include_str!("../../../releases/interface.sql");
+const INTERFACE: &str = include_str!("../../../../releases/interface.sql");
 const DIFFERENCES: &str = "SELECT format('%s: %s', statement, now) FROM expected,
     attempt(role, statement) AS attempt (now) WHERE now IS DISTINCT FROM result";
 
@@ -99,66 +100,6 @@ fn postgresql_17_the_database_of_each_release_works_before_and_after_the_update(
         assert_eq!(lost(&recorded, &updated), [""; 0]);
         server.assert_never_crashed();
     }
-}
-
-#[test]
-fn postgresql_17_the_failover_cluster_of_each_release_keeps_its_settings_and_history() {
-    let installation = Installation::of(17);
-    let archives = releases().into_iter().map(|release| release.join("failover.tar.xz"));
-    let archives: Vec<PathBuf> = archives.filter(|it| it.exists()).collect();
-    assert!(!archives.is_empty());
-    for archive in archives {
-        let home = installation.new_folder();
-        println!("{} in {}", archive.display(), home.display());
-        unpack(&installation, &archive, &home);
-        // The addresses are part of the stored data.
-        for port in (27121..=27123).chain(27131..=27133) {
-            until(&format!("port {port} is free"), || TcpListener::bind(("127.0.0.1", port)).ok());
-        }
-        assert_failover_works(&installation, &home);
-        fs::remove_dir_all(home).unwrap();
-    }
-}
-
-fn assert_failover_works(installation: &Installation, home: &Path) {
-    let names = ["node1", "node2", "node3"];
-    let pgraft = |words: &str| {
-        let mut command = installation.command("pgraft");
-        command.args(words.split(' ')).current_dir(home).env("PGUSER", "postgres");
-        command
-    };
-    let _servers = names.map(|name| {
-        let mut command = pgraft(&format!("run --config={name}.toml --bindir"));
-        let log = home.join(format!("{name}.log"));
-        Process::start(command.arg(installation.programs()), &log).unwrap()
-    });
-    let sql = |name: &str, statement: &str| {
-        let lock = fs::read_to_string(home.join(name).join("data/postmaster.pid"));
-        let lock = lock.unwrap_or_default();
-        let folder = lock.lines().nth(4).filter(|it| !it.is_empty()).ok_or("it has no socket")?;
-        let words = ["-XqAt", "--username=postgres", "--host", folder, "--command", statement];
-        run(installation.command("psql").args(words)).map(|it| it.trim().to_owned())
-    };
-    let all_answer = |statement: &str, result: &str| {
-        for name in names {
-            until(statement, || sql(name, statement).ok().filter(|it| it == result));
-        }
-    };
-    let working = "SELECT count(*) FROM pgraft.servers
-        WHERE open AND fit AND role IN ('primary', 'standby')";
-    all_answer(working, "3");
-    let primary = sql("node1", "SELECT name FROM pgraft.servers WHERE role = 'primary'").unwrap();
-    for step in ["SELECT 1 / count(*) FROM expected", "ALTER EXTENSION pgraft UPDATE"] {
-        sql(&primary, step).unwrap();
-        assert_eq!(names.map(|name| sql(name, DIFFERENCES).unwrap()), [""; 3]);
-    }
-    for words in ["config rollback", "failover switch"] {
-        let words = format!("--socket=node1/pgraft/pgraft.sock --timeout=120000 {words}");
-        run(&mut pgraft(&words)).unwrap();
-        all_answer(working, "3");
-        all_answer("SHOW work_mem", "5MB");
-    }
-    assert!(names.iter().all(|name| !home.join(name).join("data.pgraft-old").exists()), "a copy");
 }
 
 /// What an administrator of 92ad055 could do.
