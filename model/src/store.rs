@@ -26,6 +26,7 @@
 //! - SQLite's random numbers are seeded before each run, so only one salt is tried for each WAL.
 //!
 //! The bound `size` is ignored. The log has at most five entries, and terms go up to three.
+//! Tests also follow one long path beyond these bounds, with each fault at each of its calls.
 
 mod actions;
 mod model;
@@ -59,7 +60,7 @@ fn stores(faults: Faults, bug: PlantedBug, bounds: &Bounds) -> StoreModel {
         }
         other => other,
     };
-    StoreModel { faults, bug, entries_max: 5, term_max: 3 }
+    StoreModel { faults, bug, entries_max: 5, term_max: 3, path: &[] }
 }
 
 macro_rules! model {

@@ -38,6 +38,14 @@ impl StoreModel {
         State::Up(Up { base, digest, allowed, steps, spec, origin, successful_steps, losses: 0 })
     }
 
+    fn next_ops(&self, up: &Up) -> Vec<Op> {
+        let is_next = |op: &Op| match self.path {
+            [] => up.spec.allows(*op, self.entries_max, self.term_max),
+            path => !up.had_failure() && path.get(up.steps.len()) == Some(op),
+        };
+        Op::ALL.into_iter().filter(is_next).collect()
+    }
+
     fn actions_up(&self, up: &Up, actions: &mut Vec<Action>) {
         let process = up.process(self.bug);
         let errors_only = matches!(self.faults, Faults::Errors { .. });
@@ -52,10 +60,8 @@ impl StoreModel {
             }
             return;
         }
-        let ops =
-            Op::ALL.into_iter().filter(|op| up.spec.allows(*op, self.entries_max, self.term_max));
         let mut idle = None;
-        for op in ops {
+        for op in self.next_ops(up) {
             let step = Step { op, full_at: None };
             let ended = Arc::new(process.step(step));
             let may_succeed = match self.faults {
@@ -75,6 +81,9 @@ impl StoreModel {
             }
             if errors_only || self.faults == Faults::All {
                 errors(op, &ended, actions);
+            }
+            if errors_only && !self.path.is_empty() {
+                actions.extend(other_errors(op, &ended));
             }
             idle = Some(ended);
         }
@@ -193,6 +202,14 @@ fn errors(op: Op, ended: &RunResult, actions: &mut Vec<Action>) {
     }
 }
 
+/// The failures of the calls that create, truncate or delete a file.
+fn other_errors(during: Op, ended: &RunResult) -> impl Iterator<Item = Action> {
+    let calls = (0..).zip(&ended.moments);
+    calls.filter(|(_, moment)| !matches!(moment.call, Call::Write | Call::Sync)).map(
+        move |(at, _)| Action::Failure { during, failing: FailingCall::Other(at), evicted: false },
+    )
+}
+
 fn power_loss_between(cut: Arc<PowerCut>) -> Action {
     Action::PowerLoss { during: None, before: None, cut }
 }
@@ -268,6 +285,9 @@ impl Model for StoreModel {
 
     fn init_states(&self) -> Vec<State> {
         use Op::*;
+        if !self.path.is_empty() {
+            return vec![self.initial(&[])];
+        }
         vec![
             self.initial(&[]),
             // The WALs contain frames, and the applied entries are not synced.

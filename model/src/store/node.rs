@@ -12,7 +12,7 @@ use pgraft_replica::{
 use pgraft_sim_disk::SimDisk;
 use pgraft_store::{
     Checkpointer, Disk, Fault, Identity, LogStore, Meta, Opened, ReadTables, SinkError,
-    SnapshotSink, SnapshotSource, StateStore, remove_other_generations,
+    SnapshotSink, SnapshotSource, StateReader, StateStore, remove_other_generations,
 };
 
 use super::spec::{Found, FoundLog, Op, Spec};
@@ -137,6 +137,17 @@ impl Node {
         node.state().verify_digests()?;
         let found = node.observe(history, Some(&opened))?;
         Ok((node, found))
+    }
+
+    /// A start must leave one log, and one state without damage.
+    pub(super) fn check_files(&self, sim: &SimDisk, generation: u64) -> Result<(), OpError> {
+        let files = Vec::from_iter(sim.files().into_iter().filter(|name| name.ends_with(".db")));
+        if files.len() != 2 {
+            return Err(OpError::Wrong(format!("{files:?} instead of one log and one state")));
+        }
+        let reader = StateReader::open(&self.disk, generation);
+        reader.map_err(|why| OpError::Wrong(why.to_string()))?.verify()?;
+        Ok(())
     }
 
     /// Whether all stores are open. This is false if the installation of a snapshot failed halfway.

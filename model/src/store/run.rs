@@ -54,6 +54,8 @@ pub(super) struct FailedDisk {
 pub(super) enum FailingCall {
     Write(u64),
     Sync(u64),
+    /// The number counts all kinds of calls. The store may ignore this failure.
+    Other(u64),
 }
 
 impl fmt::Debug for Step {
@@ -83,7 +85,10 @@ impl Process<'_> {
         let sim = self.disk();
         let before = sim.image();
         sim.record_moments();
-        let outcome = catch_panic(|| self.begin(&sim).map(|(_, spec)| spec));
+        let outcome = catch_panic(|| {
+            let (node, spec) = self.begin(&sim)?;
+            node.check_files(&sim, spec.generation).map(|()| spec)
+        });
         run_result(&sim, outcome, before)
     }
 
@@ -109,10 +114,11 @@ impl Process<'_> {
             match failing {
                 FailingCall::Write(at) => sim.fail_write_in(at, Failure::Io),
                 FailingCall::Sync(at) => sim.fail_sync_in(at),
+                FailingCall::Other(at) => sim.fail_in(at, Failure::Io),
             }
             match self.carry_out(&sim, &mut node, &spec, op) {
                 Err(OpError::Fault(_)) if !sim.has_planned_failure() => {}
-                Ok(_) if sim.has_planned_failure() => {}
+                Ok(_) if sim.has_planned_failure() || matches!(failing, FailingCall::Other(_)) => {}
                 Ok(_) => {
                     return Err(OpError::Wrong(format!("{failing:?} of {op:?} failed, unnoticed")));
                 }

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::actions::{CrashCause, PowerCut};
 use super::node::PlantedBug;
 use super::run::{Process, Step};
-use super::spec::Spec;
+use super::spec::{Op, Spec};
 
 /// The failures that a model tries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +40,8 @@ pub(super) struct StoreModel {
     pub(super) bug: PlantedBug,
     pub(super) entries_max: u64,
     pub(super) term_max: u64,
+    /// If it is not empty, a new store carries out only these operations, until the first fault.
+    pub(super) path: &'static [Op],
 }
 
 /// How the current process got its data.

@@ -3,12 +3,13 @@
 use pgraft_sim_disk::{Image, LossOutcome, SimDisk};
 
 use super::node::{self, PlantedBug};
+use super::properties::AGREES;
 use super::run::{FailingCall, Process, Step};
 use super::spec::{Found, FoundLog, Op, Spec};
 use super::state::{Faults, StoreModel};
 use super::{models, power_loss};
 use crate::bounds::Bounds;
-use crate::report::End;
+use crate::report::{End, Expected};
 use crate::search;
 
 /// Checks a model within its default bounds.
@@ -39,6 +40,41 @@ fn store_survives_failed_calls_full_disks_and_killed_processes() {
 #[test]
 fn store_survives_long_walks() {
     check_model("store-walks");
+}
+
+/// Tries the faults at each call of a path that has every operation before and after a snapshot.
+fn check_long_path(faults: Faults, bug: PlantedBug, expected: Expected) {
+    use Op::*;
+    let path = &[
+        Vote, Extend, Extend, Append, Apply, Vote, Overwrite, Extend, Append, Apply, Checkpoint,
+        Append, Commit, Apply, Restart, Idle, Checkpoint, Idle, Vote, Install, Extend, Append,
+        Apply, Overwrite, Commit, Apply, Checkpoint, Append, Commit, Apply, Checkpoint, Idle,
+        Restart, Vote, Restart,
+    ];
+    let model = StoreModel { faults, bug, entries_max: u64::MAX, term_max: u64::MAX, path };
+    let report = search::run("", model, &Bounds::to_depth(1, path.len() + super::ERRORS_DEPTH));
+    report.verdict(expected).unwrap_or_else(|what| panic!("{what}\n{report}"));
+    assert!(report.finished() || report.end == End::Refuted, "{report}");
+}
+
+/// In the C extension, files were not synced, and a node could forget its vote.
+#[test]
+fn a_long_path_survives_a_power_loss_at_every_call() {
+    check_long_path(Faults::Power { prefixes_only: false }, PlantedBug::None, Expected::Holds);
+}
+
+#[test]
+fn a_long_path_survives_a_failure_and_a_kill_at_every_call() {
+    let faults = Faults::Errors { successful_steps: usize::MAX };
+    check_long_path(faults, PlantedBug::None, Expected::Holds);
+}
+
+#[test]
+fn canary_the_long_path_finds_lost_entries() {
+    use PlantedBug::{EarlyAcknowledgement, SynchronousNormal, TruncatesAboveDurable};
+    for bug in [SynchronousNormal, EarlyAcknowledgement, TruncatesAboveDurable] {
+        check_long_path(Faults::Power { prefixes_only: true }, bug, Expected::Refuted(AGREES));
+    }
 }
 
 #[test]
@@ -78,8 +114,13 @@ fn canary_wrong_specification_is_refuted() {
 fn canary_without_power_losses_a_missing_sync_goes_unseen() {
     let bounds = Bounds::to_depth(1, 1);
     let faults = Faults::Power { prefixes_only: true };
-    let stores =
-        StoreModel { faults, bug: PlantedBug::SynchronousNormal, entries_max: 5, term_max: 3 };
+    let stores = StoreModel {
+        faults,
+        bug: PlantedBug::SynchronousNormal,
+        entries_max: 5,
+        term_max: 3,
+        path: &[],
+    };
     let report = search::run("", stores, &bounds);
     assert!(report.refuted.is_empty(), "{report}");
 }

@@ -346,3 +346,41 @@ fn interrupted_deletion_leaves_no_state_without_its_wal() {
         assert!(!has("/node/state-0.db") || has("/node/state-0.db-wal"), "call {call}: {files:?}");
     }
 }
+
+/// The models of the store begin with files that exist. They try the faults of all later calls.
+#[test]
+fn an_interrupted_creation_leaves_no_log_or_a_whole_one() {
+    let start = |disk: &Disk| {
+        let (_log, opened) = LogStore::open(disk)?;
+        StateStore::open(disk, opened.generation).map(|state| (opened.last, state.meta().applied))
+    };
+    for seed in 0..12 {
+        for at in 0.. {
+            println!("seed {seed}, call {at}");
+            let sim = SimDisk::new(seed ^ (at << 20));
+            let disk = Disk { dir: "/node".into(), vfs: Some(sim.vfs()) };
+            match seed % 3 {
+                0 => sim.fail_in(at, Failure::Io),
+                _ => sim.freeze_in(at),
+            }
+            let mut must_exist = LogStore::create(&disk, &identity(), b"genesis").is_ok();
+            let has_started = must_exist && start(&disk).is_ok();
+            let has_struck = if seed % 3 == 0 { !sim.has_planned_failure() } else { sim.frozen() };
+            if !has_struck {
+                assert!(has_started && at > 10);
+                break;
+            }
+            // In two of three cases, the first start reads the page cache.
+            for loses_power in [seed % 3 == 2, true, true] {
+                match loses_power {
+                    true => sim.power_loss(),
+                    false => sim.process_crash(),
+                }
+                must_exist |= LogStore::exists(&disk);
+                if must_exist {
+                    assert_eq!(start(&disk).unwrap(), (Index::ZERO, Index::ZERO));
+                }
+            }
+        }
+    }
+}
