@@ -236,98 +236,37 @@ impl StatusSink for SharedStatus {
     }
 }
 
-fn to_words(status: &Status) -> [u64; WORDS] {
-    // No `..` here, so that a new field of `Status` is a compile error until it is stored.
-    let Status {
-        node_id,
-        state,
-        term,
-        leader_id,
-        is_leader,
-        leader_until_ns,
-        commit,
-        applied,
-        last_index,
-        first_index,
-        snapshot_index,
-        members,
-        voters,
-        messages_sent,
-        heartbeats_sent,
-        elections_started,
-        replicated,
-        errors,
-        log_writes,
-        pid,
-    } = *status;
-    [
-        node_id,
-        state as u64,
-        term,
-        leader_id,
-        u64::from(is_leader),
-        leader_until_ns,
-        commit,
-        applied,
-        last_index,
-        first_index,
-        snapshot_index,
-        members,
-        voters,
-        messages_sent,
-        heartbeats_sent,
-        elections_started,
-        replicated,
-        errors,
-        log_writes,
-        pid,
-    ]
+/// Defines both directions from one list of the fields that follow `is_leader`. There is no `..`,
+/// so a new field of `Status` is a compile error until it is stored.
+macro_rules! words {
+    ($($number:ident),*) => {
+        fn to_words(status: &Status) -> [u64; WORDS] {
+            let Status { node_id, state, term, leader_id, is_leader, $($number),* } = *status;
+            [node_id, state as u64, term, leader_id, u64::from(is_leader), $($number),*]
+        }
+
+        fn from_words(words: [u64; WORDS]) -> Status {
+            let [node_id, state, term, leader_id, is_leader, $($number),*] = words;
+            let state = STATES.iter().copied().find(|it| *it as u64 == state).unwrap_or_default();
+            Status { node_id, state, term, leader_id, is_leader: is_leader == 1, $($number),* }
+        }
+    };
 }
 
-fn from_words(words: [u64; WORDS]) -> Status {
-    let [
-        node_id,
-        state,
-        term,
-        leader_id,
-        is_leader,
-        leader_until_ns,
-        commit,
-        applied,
-        last_index,
-        first_index,
-        snapshot_index,
-        members,
-        voters,
-        messages_sent,
-        heartbeats_sent,
-        elections_started,
-        replicated,
-        errors,
-        log_writes,
-        pid,
-    ] = words;
-    let state = STATES.iter().copied().find(|known| *known as u64 == state).unwrap_or_default();
-    Status {
-        node_id,
-        state,
-        term,
-        leader_id,
-        is_leader: is_leader == 1,
-        leader_until_ns,
-        commit,
-        applied,
-        last_index,
-        first_index,
-        snapshot_index,
-        members,
-        voters,
-        messages_sent,
-        heartbeats_sent,
-        elections_started,
-        replicated,
-        errors,
-        log_writes,
-        pid,
-    }
-}
+words!(
+    leader_until_ns,
+    commit,
+    applied,
+    last_index,
+    first_index,
+    snapshot_index,
+    members,
+    voters,
+    messages_sent,
+    heartbeats_sent,
+    elections_started,
+    replicated,
+    errors,
+    log_writes,
+    pid
+);

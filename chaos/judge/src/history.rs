@@ -437,12 +437,6 @@ mod hex {
 
     pub(super) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Vec<u8>, D::Error> {
         let text = String::deserialize(from)?;
-        if text.len() % 2 != 0 || !text.is_ascii() {
-            return Err(D::Error::custom("not hexadecimal"));
-        }
-        let pairs = (0..text.len()).step_by(2);
-        pairs
-            .map(|at| u8::from_str_radix(&text[at..at + 2], 16).map_err(D::Error::custom))
-            .collect()
+        pgraft_host::from_hex(&text).ok_or_else(|| D::Error::custom("not hexadecimal"))
     }
 }

@@ -165,7 +165,8 @@ async fn list(roster: &Roster, node: u64) -> Option<Listed> {
     };
     let all: Vec<Value> = serde_json::from_str(&text).ok()?;
     let machine = all.iter().find(|machine| machine["name"] == KV)?;
-    let hash = |key: &str| machine[key].as_str().and_then(unhex);
+    let hash =
+        |key: &str| Sha256Bytes::try_from(pgraft_host::from_hex(machine[key].as_str()?)?).ok();
     Some(Listed {
         runs: Variant::of(&hash("sha256")?)?,
         to: hash("migrating_to"),
@@ -173,10 +174,4 @@ async fn list(roster: &Roster, node: u64) -> Option<Listed> {
         failed: machine["last_failure"].as_str().is_some_and(|why| !why.is_empty()),
         changed_index: machine["changed_index"].as_u64()?,
     })
-}
-
-fn unhex(text: &str) -> Option<Sha256Bytes> {
-    let byte = |at: usize| u8::from_str_radix(text.get(2 * at..2 * at + 2)?, 16).ok();
-    let bytes: Option<Vec<u8>> = (0..32).map(byte).collect();
-    bytes?.try_into().ok()
 }

@@ -201,7 +201,7 @@ fn shown(bytes: &[u8]) -> String {
     match std::str::from_utf8(head) {
         Ok(text) if !text.is_empty() && !text.contains(char::is_control) => format!("{text}{more}"),
         _ => {
-            let digits: String = head.iter().map(|byte| format!("{byte:02x}")).collect();
+            let digits = pgraft_host::hex(head);
             format!("0x{digits}{more}")
         }
     }

@@ -54,7 +54,7 @@ pub use apply::checks::{has_effects, is_name};
 pub use apply::key_writes::KeyWrites;
 pub use apply::{Applied, Applier, Bootstrap, WakeUps};
 pub use command::change::{Change, MACHINES, NewLimits, Sha256Bytes};
-pub use command::fields::hex;
+pub use command::fields::{from_hex, hex};
 pub use command::{Command, CommandError};
 pub use fault::Fault;
 pub use guest::interface::{EntryContext, Manifest, Progress};

@@ -300,7 +300,7 @@ fn find(connection: &Connection, name: &str) -> Result<Value, Error> {
 fn current_module(connection: &Connection, name: &str) -> Result<Sha256Bytes, Error> {
     let machine = find(connection, name)?;
     let text = machine["migrating_to"].as_str().or(machine["sha256"].as_str()).unwrap_or("");
-    show::from_hex(text)
+    pgraft_host::from_hex(text)
         .and_then(|bytes| bytes.try_into().ok())
         .ok_or_else(|| Error::Other(format!("the node returned an invalid SHA-256 \"{text}\"")))
 }
@@ -328,7 +328,7 @@ impl Payload {
         let Payload { name, payload, hex } = self;
         let bytes = match hex {
             false => payload.into_bytes(),
-            true => show::from_hex(&payload)
+            true => pgraft_host::from_hex(&payload)
                 .ok_or_else(|| Error::Other(format!("\"{payload}\" is not hexadecimal")))?,
         };
         Ok((name, bytes))

@@ -21,14 +21,6 @@ pub(super) fn json(bytes: &[u8]) -> Value {
     }
 }
 
-/// Decodes hexadecimal text.
-pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digits: Option<Vec<u8>> =
-        text.chars().map(|digit| digit.to_digit(16)?.try_into().ok()).collect();
-    let digits = digits.filter(|digits| digits.len().is_multiple_of(2))?;
-    Some(digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect())
-}
-
 /// A key-value pair with its revisions, version and lease, as JSON.
 pub(super) fn pair(kv: &KeyValue) -> Value {
     json!({

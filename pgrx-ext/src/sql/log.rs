@@ -5,6 +5,7 @@ use pgrx::prelude::*;
 use serde_json::{Value, json};
 
 use pgraft_core::rpc::{Answer, Op};
+use pgraft_host::from_hex;
 use pgraft_host::system::FAILOVER;
 use pgraft_kv::Command;
 
@@ -103,10 +104,4 @@ fn show(command: &Value) -> Option<Json> {
         Command::LeaseKeepAlive { id } => json!({ "lease_keep_alive": id }),
     };
     Some(Json::of(&shown))
-}
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digits = text.as_bytes().chunks(2);
-    let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-    digits.map(byte).collect()
 }

@@ -186,7 +186,7 @@ impl Payload {
         let Payload::Hex(Template(pieces)) = self else { return Ok(()) };
         for piece in pieces {
             if let Piece::Text(text) = piece
-                && unhex(text).is_none()
+                && pgraft_host::from_hex(text).is_none()
             {
                 return Err(format!("hex: \"{text}\" is not pairs of hexadecimal digits"));
             }
@@ -198,7 +198,7 @@ impl Payload {
         match self {
             Payload::Text(template) => template.text(numbers).into_bytes(),
             Payload::Hex(template) => {
-                unhex(&template.text(numbers)).expect("each piece was checked")
+                pgraft_host::from_hex(&template.text(numbers)).expect("each piece was checked")
             }
             Payload::Json(json) => json.value(numbers).to_string().into_bytes(),
         }
@@ -236,12 +236,4 @@ impl Json {
             }
         }
     }
-}
-
-fn unhex(digits: &str) -> Option<Vec<u8>> {
-    if !digits.len().is_multiple_of(2) || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return None;
-    }
-    let pairs = (0..digits.len()).step_by(2);
-    pairs.map(|at| u8::from_str_radix(&digits[at..at + 2], 16).ok()).collect()
 }

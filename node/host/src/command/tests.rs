@@ -56,3 +56,13 @@ fn lengths_are_not_believed() {
     let long = Command::Wake { machine: "m".repeat(NAME_BYTES_MAX + 1) };
     assert_eq!(Command::decode(&long.encode()), Err(CommandError::Malformed));
 }
+
+#[test]
+fn only_pairs_of_hexadecimal_digits_are_decoded() {
+    let all = Vec::from_iter(0..=u8::MAX);
+    assert_eq!(crate::from_hex(&crate::hex(&all)), Some(all));
+    assert_eq!(crate::from_hex("0aFf"), Some(vec![10, 255]));
+    for wrong in ["0", "0g", "+1", "ä", "00 "] {
+        assert_eq!(crate::from_hex(wrong), None, "{wrong}");
+    }
+}
