@@ -16,7 +16,7 @@ fn the_commands_of_the_page_work_as_written() {
         bash
     };
     let run = |words: &str| page::run(&mut bash(), &format!("\"$PROGRAM\" {words}"));
-    let blocks = page::blocks(include_str!("../../docs/INSTALL.md"));
+    let blocks = page::blocks(&page::read("docs/INSTALL.md"));
     let lines = blocks.iter().flat_map(|block| block.text.lines());
     let commands: Vec<&str> = lines.filter_map(|line| line.strip_prefix("pgraft ")).collect();
     assert!(commands.len() > 8, "only {commands:?} were found in the page");

@@ -11,7 +11,7 @@ use cluster::{Cluster, wait_until};
 
 /// The numbered steps of the diagram and their names, in order.
 fn diagram_steps() -> Vec<(char, String)> {
-    let page = include_str!("../../docs/INTERNALS.md");
+    let page = &pgraft_servers::page::read("docs/INTERNALS.md");
     let steps = page.lines().filter_map(|line| {
         let at = line.find(|c: char| ('①'..='⑦').contains(&c))?;
         let mut rest = line[at..].chars();

@@ -12,12 +12,12 @@ use std::sync::Mutex;
 use pgraft_servers::free_ports;
 use pgraft_servers::page::{self, Block};
 
-const PAGE: &str = include_str!("../../../docs/MACHINES.md");
+const PAGE: &str = "docs/MACHINES.md";
 /// The first heading after the tutorial.
 const END: &str = "\n## Run machines in a cluster\n";
 
 fn blocks() -> Vec<Block> {
-    let blocks = page::blocks(PAGE.split_once(END).unwrap().0);
+    let blocks = page::blocks(page::read(PAGE).split_once(END).unwrap().0);
     blocks.into_iter().filter(|block| block.language == "sh").collect()
 }
 
@@ -92,7 +92,7 @@ fn every_command_of_the_page_works_as_written() {
 #[test]
 #[ignore = "needs npm, and compiles QuickJS several times; scripts/test --all runs it"]
 fn every_command_of_the_page_for_typescript_works() {
-    let mut blocks = page::blocks(include_str!("../../../docs/TYPESCRIPT.md"));
+    let mut blocks = page::blocks(&page::read("docs/TYPESCRIPT.md"));
     blocks.retain(|block| block.language == "sh");
     let (home, mut shell) = (tempfile::tempdir().unwrap(), Command::new("timeout"));
     let path = format!("{}:{}", programs().display(), std::env::var("PATH").unwrap());

@@ -94,7 +94,8 @@ fn run_one(
     }
     let has_failed = verdicts.iter().any(|(_, verdict)| verdict.rank != Rank::Pass);
     let cycles = std::mem::take(&mut cluster.cycles);
-    let (notes, journal) = (cluster.notes(), cluster.end(has_failed)?);
+    let (mut notes, journal) = (cluster.notes(), cluster.end(has_failed)?);
+    notes.extend(report::phases(&journal));
     let outcome = Outcome {
         number: scenario.number,
         name: scenario.name,

@@ -63,6 +63,18 @@ impl fmt::Display for Outcome {
     }
 }
 
+/// Where a scenario has spent its time. `None` if it has not reached its final checks.
+pub(crate) fn phases(journal: &Journal) -> Option<String> {
+    let events = journal.events();
+    let start = |name| {
+        let is_start =
+            |it: &&HistoryEvent| matches!(&it.kind, EventKind::Phase(it) if it.name == name);
+        events.iter().find(is_start).map(|it| it.at_us / 1_000_000)
+    };
+    let (faults, checks, end) = (start("safety")?, start("liveness")?, start("end")?);
+    Some(format!("set-up {faults} s, faults {} s, checks {} s", checks - faults, end - checks))
+}
+
 /// Whether a run has passed, and its last line. A skipped scenario has no rank.
 pub(crate) fn summary(ranks: &[Option<Rank>]) -> (bool, String) {
     let ran = ranks.iter().flatten().count();

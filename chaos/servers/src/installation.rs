@@ -255,6 +255,15 @@ fn install(pg_config: &Path) {
     installed.push(state());
 }
 
+/// The folder of the programs that scripts/setup-tools installs for this user.
+pub fn tools() -> PathBuf {
+    let cache = match std::env::home_dir().filter(|_| !crate::network::is_root()) {
+        Some(home) => home.join(".cache"),
+        None => "/var/tmp".into(),
+    };
+    std::env::var_os("PGRAFT_TOOLS").map_or(cache.join("pgraft-tools"), PathBuf::from)
+}
+
 /// User and group of the servers. `None` if this process is not root; the servers then run as the
 /// same user.
 #[derive(Clone, Copy, Debug)]

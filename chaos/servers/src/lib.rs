@@ -28,10 +28,10 @@ pub mod writer;
 
 pub use connection::{Connection, Output, SqlFailure};
 pub use identity::{Identity, free_ports};
-pub use installation::{Installation, copy_compiled_code, default_major, pg_config, root};
+pub use installation::{Installation, copy_compiled_code, default_major, pg_config, root, tools};
 pub use launcher::Launcher;
 pub use node::Node;
 pub use poll::{PATIENCE, poll, until, wait_until};
-pub use process::{Process, at, run};
+pub use process::{Process, at, report_skip, run};
 pub use server::{Server, Setting};
 pub use sql::Sql;

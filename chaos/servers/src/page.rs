@@ -32,6 +32,14 @@ impl Block {
     }
 }
 
+/// The text of a file of the checkout. With `include_str!`, each edit would compile the test again.
+///
+/// # Panics
+/// If the file cannot be read.
+pub fn read(path: &str) -> String {
+    std::fs::read_to_string(crate::root().join(path)).unwrap_or_else(|why| panic!("{path}: {why}"))
+}
+
 /// The blocks of a page, in order. The output of a block is not listed separately.
 pub fn blocks(page: &str) -> Vec<Block> {
     let (mut found, mut headings) = (Vec::<Block>::new(), Vec::new());

@@ -192,3 +192,10 @@ pub(crate) fn title(pid: u32) -> String {
     let bytes = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     String::from_utf8_lossy(&bytes).replace('\0', " ").trim().to_owned()
 }
+
+/// Tells scripts/test that a test has left something out. The harness of `cargo test` would hide
+/// the output of `eprintln!`.
+pub fn report_skip(why: &str) {
+    let line = format!("\nSKIPPED: {why}\n");
+    let _nobody_listens = io::Write::write_all(&mut io::stderr(), line.as_bytes());
+}

@@ -5,14 +5,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use pgraft_membership::Command;
-use pgraft_servers::page::Section;
+use pgraft_servers::page::{self, Section};
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Node, wait_until};
 use crate::operations::shell_on;
 use crate::snapshots::{pgraft, save};
 
-const PAGE: &str = include_str!("../../../docs/OPERATIONS.md");
+const PAGE: &str = "docs/OPERATIONS.md";
 
 /// Starts three nodes, and waits until all know the data directories of the others. Returns the
 /// leader and the two followers.
@@ -131,7 +131,7 @@ fn a_node_that_was_rolled_back_stays_out_until_it_joins_anew() {
     cluster.boot(leader);
     wait_until("the write is not lost", || has(&cluster.nodes[absent], "key", "new"));
     let node = &cluster.nodes[rolled];
-    let mut section = Section::of(PAGE, "Bring back an excluded server");
+    let mut section = Section::of(&page::read(PAGE), "Bring back an excluded server");
     section.replace("/var/lib/postgresql/pgraft", node.dir.to_str().unwrap());
     for _ in 0..3 {
         section.run(&mut shell_on(node));

@@ -16,7 +16,7 @@ use crate::cluster::{Cluster, Node, WAIT_TIMEOUT, wait_until};
 use crate::operations::shell_on;
 use crate::survival::{assert_no_write_is_lost, write_keys};
 
-const PAGE: &str = include_str!("../../../docs/SECURITY.md");
+const PAGE: &str = "docs/SECURITY.md";
 /// Flags for the certificates in the cluster's folder. `{dir}` ends with the name of the node.
 const FLAGS: [&str; 6] =
     ["--cert-file", "{dir}.crt", "--key-file", "{dir}.key", "--trusted-ca-file", "{dir}/../ca.crt"];
@@ -247,7 +247,7 @@ fn a_new_node_joins_with_its_certificate_only() {
 
 /// The settings in the n-th `conf` block of a section, as a file for `pgraft node`.
 fn settings(title: &str, number: usize) -> BTreeMap<String, String> {
-    let blocks = page::blocks(PAGE).into_iter();
+    let blocks = page::blocks(&page::read(PAGE)).into_iter();
     let block = blocks.filter(|it| it.is_in(title) && it.language == "conf").nth(number).unwrap();
     let lines = block.text.lines().filter_map(|line| line.trim().split_once(" = "));
     let setting = |(name, value): (&str, &str)| {
@@ -287,7 +287,7 @@ fn encryption_is_introduced_and_the_authority_replaced_while_the_cluster_works()
     let elections = elections(&cluster);
 
     const ENCRYPT: &str = "Encrypt the connections";
-    let mut section = Section::of(PAGE, ENCRYPT);
+    let mut section = Section::of(&page::read(PAGE), ENCRYPT);
     section.run(&mut shell_on(&cluster.nodes[0]));
     section.run(&mut shell_on(&cluster.nodes[0]));
     let copy = |from: &Path, at: usize, file: &str| {
@@ -319,7 +319,7 @@ fn encryption_is_introduced_and_the_authority_replaced_while_the_cluster_works()
         wait_connected(&cluster, true);
     }
 
-    Section::of(PAGE, "Replace certificates and their authority")
+    Section::of(&page::read(PAGE), "Replace certificates and their authority")
         .run(&mut shell_on(&cluster.nodes[0]));
     let step = |change: &dyn Fn(usize)| {
         for at in 0..3 {

@@ -5,13 +5,13 @@ use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
-use pgraft_servers::page::Section;
+use pgraft_servers::page::{self, Section};
 use pgraft_servers::writer::Writer;
 
 use crate::cluster::{Cluster, Node, wait_until};
 use crate::survival::{assert_no_write_is_lost, write_keys};
 
-const PAGE: &str = include_str!("../../../docs/OPERATIONS.md");
+const PAGE: &str = "docs/OPERATIONS.md";
 
 /// A shell on the server of this node. Some commands of the page wait, so it has a time limit.
 pub(crate) fn shell_on(node: &Node) -> Command {
@@ -30,7 +30,7 @@ fn after_the_loss_of_a_majority() {
     cluster.converge();
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
-    let mut section = Section::of(PAGE, "After the loss of a majority");
+    let mut section = Section::of(&page::read(PAGE), "After the loss of a majority");
     section.replace("10.0.1.11:7001", &cluster.nodes[0].address);
     let data_dir = cluster.nodes[0].dir.display().to_string();
     section.replace("/var/lib/postgresql/17/main/pgraft", &data_dir);
@@ -50,7 +50,7 @@ fn back_up_and_restore() {
     cluster.nodes[0].put("key", "value").unwrap();
     let writer = write_keys(&cluster, 0);
     wait_until("there are writes", || writer.count() > 50);
-    let mut section = Section::of(PAGE, "Back up and restore");
+    let mut section = Section::of(&page::read(PAGE), "Back up and restore");
     let confirmed = writer.count();
     section.run(&mut shell_on(&cluster.nodes[1]));
     assert!(writer.count() > confirmed, "writes go on during the backup");
@@ -84,7 +84,7 @@ fn back_up_and_restore() {
 fn add_remove_and_replace_servers() {
     let mut cluster = Cluster::start(1);
     let writer = write_keys(&cluster, 0);
-    let mut section = Section::of(PAGE, "Add, remove and replace servers");
+    let mut section = Section::of(&page::read(PAGE), "Add, remove and replace servers");
     for id in 2..=5 {
         let at = cluster.start_joining_node();
         let Node { name, address, .. } = &cluster.nodes[at];
@@ -147,7 +147,7 @@ fn upgrade_pgraft() {
 
     let mut cluster = Cluster::start(3);
     let writers: Vec<_> = (0..3).map(|at| write_keys(&cluster, at)).collect();
-    let mut section = Section::of(PAGE, "Upgrade pgraft");
+    let mut section = Section::of(&page::read(PAGE), "Upgrade pgraft");
     let leader = cluster.leader();
     for (turn, at) in [(leader + 1) % 3, (leader + 2) % 3, leader].into_iter().enumerate() {
         assert!(cluster.nodes[at].stop());
@@ -177,7 +177,7 @@ fn in_mount_namespace(test: &str) -> bool {
         unshare
     };
     if !namespace().arg("true").status().is_ok_and(|status| status.success()) {
-        println!("SKIPPED: this computer does not allow mount namespaces");
+        pgraft_servers::report_skip("this computer does not allow mount namespaces");
         return false;
     }
     let mut again = namespace();
@@ -188,7 +188,7 @@ fn in_mount_namespace(test: &str) -> bool {
 
 /// One member has a small disk of its own.
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "takes half a minute; scripts/test --promises runs it"]
 fn full_disk() {
     if !in_mount_namespace("operations::full_disk") {
         return;
@@ -236,7 +236,7 @@ fn full_disk() {
 
     fs::remove_file(&other_files).unwrap();
     cluster.boot(2);
-    Section::of(PAGE, "Full disk").run(&mut shell_on(&cluster.nodes[2]));
+    Section::of(&page::read(PAGE), "Full disk").run(&mut shell_on(&cluster.nodes[2]));
     cluster.converge();
     assert_eq!(cluster.nodes[2].get_stale("large99").unwrap(), Some(value));
     wait_until("there is a ballast file again", has_ballast);

@@ -293,6 +293,8 @@ fn a_node_of_another_user_admits_only_the_members_of_its_group() {
             chown.args(["-R", &other.to_string()]).arg(&node.folder).status().unwrap().success()
         );
         node.command.uid(other).gid(other);
+    } else {
+        pgraft_servers::report_skip("a node of another user needs root");
     }
     node.command.arg("--shared-socket").arg(&shared);
     node.start();

@@ -6,14 +6,14 @@ use std::process::Command;
 use pgraft_cluster_tests::{Cluster, Installation, Server, until};
 use pgraft_servers::page::{self, Section};
 
-const PAGE: &str = include_str!("../../../docs/OPERATIONS.md");
+const PAGE: &str = "docs/OPERATIONS.md";
 
 /// A shell on a server, as the user who runs PostgreSQL, with the variables that the page sets.
 fn shell_on(installation: &Installation, server: &Server) -> Command {
     let folder = server.data().parent().unwrap().to_owned();
     let variables = folder.join("variables");
     // The first commands of the page set the variables.
-    std::fs::write(&variables, &page::blocks(PAGE)[0].text).unwrap();
+    std::fs::write(&variables, &page::blocks(&page::read(PAGE))[0].text).unwrap();
     let mut bash = installation.command("/bin/bash");
     bash.current_dir(folder).env("PGDATA", server.data()).env("PGUSER", "postgres");
     bash.env("PATH", format!("{}:/usr/bin:/bin", installation.programs().display()));
@@ -29,7 +29,7 @@ fn after_the_loss_of_a_majority() {
     cluster.servers[1].kill();
     cluster.servers[2].kill();
     let (host, port) = cluster.address(0);
-    let mut section = Section::of(PAGE, "After the loss of a majority");
+    let mut section = Section::of(&page::read(PAGE), "After the loss of a majority");
     section.replace("10.0.1.11:7001", &format!("{host}:{port}"));
     let data = cluster.servers[0].data().display().to_string();
     section.replace("/var/lib/postgresql/17/main", &data);
@@ -67,7 +67,7 @@ fn a_server_moves_from_postgresql_16_to_17() {
             new.configure(&[(name, value.trim_matches('\''))]);
         }
     }
-    let mut section = Section::of(PAGE, "Upgrade PostgreSQL with pg_upgrade");
+    let mut section = Section::of(&page::read(PAGE), "Upgrade PostgreSQL with pg_upgrade");
     for (version, installation, server) in
         [(16, &cluster.installation, &cluster.servers[0]), (17, &next, &new)]
     {

@@ -222,11 +222,11 @@ fn a_member_of_the_group_can_make_a_backup_with_tar() {
     }
 }
 
-/// The pgBackRest of Debian 12 supports no later version of PostgreSQL.
 #[test]
-#[ignore = "needs pgBackRest; scripts/test --all runs it"]
-fn pgbackrest_backs_up_and_restores_postgresql_15() {
-    let installation = Installation::of(15);
+#[ignore = "needs pgBackRest; scripts/test --promises runs it"]
+fn pgbackrest_backs_up_and_restores() {
+    let installation = Installation::default_major();
+    let file = pgraft_servers::tools().join("pgbackrest/pgbackrest").display().to_string();
     for data_dir in [OUTSIDE, INSIDE] {
         let mut server = create(&installation, data_dir, &[]);
         let (home, data) = (home(&server).display().to_string(), server.data());
@@ -236,7 +236,7 @@ fn pgbackrest_backs_up_and_restores_postgresql_15() {
              [main]\npg1-path={home}/data\npg1-socket-path={home}\npg1-user=postgres\n"
         );
         fs::write(format!("{home}/pgbackrest.conf"), settings).unwrap();
-        let program = format!("pgbackrest --config={home}/pgbackrest.conf --stanza=main");
+        let program = format!("{file} --config={home}/pgbackrest.conf --stanza=main");
         let archive = format!("env --unset=LD_LIBRARY_PATH {program} archive-push %p");
         server.configure(&[("archive_mode", "on"), ("archive_command", &archive)]);
         let pgbackrest = |command: &str| {
@@ -290,6 +290,8 @@ fn a_node_works_in_every_folder_that_postgresql_would_accept() {
         chown(&volume, Some(0), None).unwrap();
         fs::set_permissions(&volume, Permissions::from_mode(0o2775)).unwrap();
         folders.push((volume, 0o2775));
+    } else {
+        pgraft_servers::report_skip("files of other users need root");
     }
     for (folder, mode) in folders {
         server.configure(&[("pgraft.data_dir", folder.to_str().unwrap())]);

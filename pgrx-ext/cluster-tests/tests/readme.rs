@@ -2,14 +2,15 @@
 #![allow(clippy::unwrap_used, reason = "a statement that fails fails the test")]
 
 use pgraft_cluster_tests::{Cluster, Installation, Module, Server, free_ports, until};
+use pgraft_servers::page;
 
-const README: &str = include_str!("../../../README.md");
-const INSTALL: &str = include_str!("../../../docs/INSTALL.md");
-const TUTORIAL: &str = include_str!("../../../docs/MACHINES.md");
+const README: &str = "README.md";
+const INSTALL: &str = "docs/INSTALL.md";
+const TUTORIAL: &str = "docs/MACHINES.md";
 
 /// The lines of a code block, from the line that begins with `first`.
 fn block(page: &str, first: &str) -> Vec<String> {
-    let block = pgraft_servers::page::example(page, first).unwrap();
+    let block = page::example(page, first).unwrap();
     let lines = block.lines().skip_while(|line| !line.starts_with(first));
     let lines: Vec<String> = lines.map(str::to_owned).collect();
     assert!(!lines.is_empty(), "the page has no block that begins with {first}");
@@ -22,12 +23,13 @@ fn the_statements_of_the_readme_and_the_installation_work_as_written() {
     cluster.leader();
     cluster.connect(1).run("CREATE DATABASE readme").unwrap();
     let mut sql = cluster.servers[1].try_connect("readme").unwrap();
-    let statements = block(INSTALL, "CREATE EXTENSION");
+    let statements = block(&page::read(INSTALL), "CREATE EXTENSION");
     for statement in &statements {
         sql.run(statement).unwrap();
     }
     assert!(statements.len() >= 8, "only {statements:?}");
-    let first_use = README.split('`').find(|code| code.starts_with("SELECT ")).unwrap();
+    let readme = page::read(README);
+    let first_use = readme.split('`').find(|code| code.starts_with("SELECT ")).unwrap();
     sql.run(first_use).unwrap();
     assert_eq!(sql.get("app/config").unwrap().as_deref(), Some("on"));
 }
@@ -35,7 +37,7 @@ fn the_statements_of_the_readme_and_the_installation_work_as_written() {
 #[test]
 fn the_settings_of_the_installation_work_as_written() {
     let installation = Installation::default_major();
-    let lines = block(INSTALL, "shared_preload_libraries");
+    let lines = block(&page::read(INSTALL), "shared_preload_libraries");
     let mut settings: Vec<(String, String)> = lines
         .iter()
         .map(|line| {
@@ -72,13 +74,13 @@ fn the_statements_of_the_tutorial_work_as_written() {
     let mut sql = cluster.connect(1);
     let install = format!("SELECT pgraft_machine_install('stock', {})", stock.literal());
     sql.run(&install).unwrap();
-    let statements = block(TUTORIAL, "SELECT pgraft_call('stock'");
+    let statements = block(&page::read(TUTORIAL), "SELECT pgraft_call('stock'");
     for statement in &statements {
         let rows = sql.rows(statement).unwrap();
         assert!(!rows.is_empty(), "{statement}");
     }
     assert!(statements.len() >= 4, "only {statements:?}");
-    let import = block(include_str!("../../../docs/MACHINE_TABLES.md"), "CREATE SCHEMA");
+    let import = block(&page::read("docs/MACHINE_TABLES.md"), "CREATE SCHEMA");
     let rows: usize = import.iter().map(|statement| sql.rows(statement).unwrap().len()).sum();
     assert_eq!(rows, 1, "the join finds the apples");
     let asked = "SELECT pgraft_query('stock', '{\"get\":\"apples\"}'::jsonb)::text";

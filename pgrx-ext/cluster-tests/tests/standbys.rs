@@ -12,7 +12,7 @@ use pgraft_client::Client;
 use pgraft_cluster_tests::{Installation, Node, Server, free_ports, poll, until};
 use pgraft_servers::page;
 
-const PAGE: &str = include_str!("../../../docs/HIGH_AVAILABILITY.md");
+const PAGE: &str = "docs/HIGH_AVAILABILITY.md";
 const SECTION: &str = "A primary with two standbys";
 /// A script that still contains one of these would reach beyond the folders of the test.
 const OUTSIDE: [&str; 5] = ["10.0.", "0.0.0.0", "/var/lib", "/etc/", "/run/"];
@@ -130,7 +130,7 @@ impl Machines {
 
 /// Runs the section without its part that has this heading.
 fn follow_the_page_without(heading: &str) {
-    let mut blocks = page::blocks(PAGE);
+    let mut blocks = page::blocks(&page::read(PAGE));
     blocks.retain(|block| block.is_in(SECTION) && block.language == "sh");
     assert!(blocks.iter().any(|block| block.is_in(heading)), "the section has no part {heading}");
     let mut machines = Machines::new();

@@ -26,7 +26,7 @@ fn the_protocol_is_safe_and_recovers() {
 
 /// The manual's diagram of the keeper's table.
 fn table() -> BTreeSet<(String, String)> {
-    let manual = include_str!("../../../../docs/INTERNALS.md");
+    let manual = std::fs::read_to_string("../../../docs/INTERNALS.md").expect("the page exists");
     let lines = manual
         .lines()
         .skip_while(|it| !it.starts_with("Examine "))

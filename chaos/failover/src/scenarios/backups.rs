@@ -41,12 +41,16 @@ impl Tool {
 
     pub(super) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<Option<Tool>, String> {
         let major = cluster.site.installation.major;
-        let version = run(std::process::Command::new("pgbackrest").arg("version"));
+        let newer = pgraft_servers::tools().join("pgbackrest/pgbackrest");
+        let file = if newer.exists() { newer } else { "pgbackrest".into() };
+        let version = run(std::process::Command::new(&file).arg("version"));
         let minor = version.ok().and_then(|it| it.split('.').nth(1)?.trim().parse::<u32>().ok());
         let needed = [(16, 48), (17, 53), (18, 55)].into_iter().find(|it| it.0 == major);
         if minor < Some(needed.map_or(36, |it| it.1)) {
             cluster.is_skipped = true;
-            cluster.note(format!("this needs a pgBackRest that knows PostgreSQL {major}"));
+            cluster.note(format!(
+                "this needs a pgBackRest for PostgreSQL {major}: run scripts/setup-tools pgbackrest"
+            ));
             return Ok(None);
         }
         let (folder, home) =
@@ -62,7 +66,7 @@ impl Tool {
         // The libraries of this PostgreSQL are not those of the system.
         let environment = "env -u LD_LIBRARY_PATH PGBACKREST_PG1_PATH=${PGDATA:-$PWD}";
         let program =
-            format!("{environment} pgbackrest --config={} --stanza=main", config.display());
+            format!("{environment} {} --config={} --stanza=main", file.display(), config.display());
         Ok(Some(Tool {
             archive: format!("{program} archive-push %p"),
             fetch: format!(

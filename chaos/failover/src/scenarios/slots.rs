@@ -43,6 +43,7 @@ pub(super) fn physical(cluster: &mut Cluster<'_>) -> Result<(), String> {
 pub(super) fn logical_ahead(cluster: &mut Cluster<'_>) -> Result<(), String> {
     if cluster.site.installation.major < 17 {
         cluster.is_skipped = true;
+        cluster.note("this needs PostgreSQL 17 or later".to_owned());
         return Ok(());
     }
     cluster.members.values_mut().for_each(|member| member.settings.push("wal_level=logical"));

@@ -3,7 +3,7 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::{env, thread};
+use std::thread;
 
 use pgraft_servers::network::{self, host};
 use pgraft_servers::{Process, page, root};
@@ -23,7 +23,7 @@ pub(super) fn find<const N: usize>(
     cluster: &mut Cluster<'_>,
     names: [&str; N],
 ) -> Option<[PathBuf; N]> {
-    let tools = env::var_os("PGRAFT_TOOLS").map_or("/var/tmp/pgraft-tools".into(), PathBuf::from);
+    let tools = pgraft_servers::tools();
     let folders = [
         tools.join("proxies"),
         tools.join("clients"),

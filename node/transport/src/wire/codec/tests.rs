@@ -222,6 +222,6 @@ fn the_documented_frame_is_the_one_that_is_sent() {
         lines.push('\n');
     }
     println!("{lines}");
-    let documented = include_str!("../../../../../docs/FORMATS.md");
+    let documented = std::fs::read_to_string("../../docs/FORMATS.md").unwrap();
     assert!(documented.contains(&lines), "docs/FORMATS.md shows other bytes than\n{lines}");
 }
