@@ -21,7 +21,10 @@ pub struct Bug {
     pub about: String,
     /// One of [`AREAS`].
     pub area: String,
-    /// The command that must find the bug: `chaos` or `model`, and its arguments.
+    /// The first words of the row in docs/GUARANTEES.md that the bug breaks, without links.
+    pub guarantee: Option<String>,
+    /// The command that must find the bug: `chaos` or `model`, and its arguments. Or `test`, a
+    /// package, one of its programs in `tests/`, and the name of a test.
     pub finder: Vec<String>,
     /// Text that the output must contain. It names the checker that should find the bug.
     pub expected_output: String,
@@ -107,8 +110,9 @@ impl Bug {
         if !AREAS.contains(&self.area.as_str()) {
             return self.wrong(format!("area {} is none of {AREAS:?}", self.area));
         }
-        if !matches!(self.finder.first().map(String::as_str), Some("chaos" | "model")) {
-            return self.wrong("its finder is neither chaos nor model");
+        let words = Vec::from_iter(self.finder.iter().map(String::as_str));
+        if !matches!(words[..], ["chaos" | "model", ..] | ["test", _, _, _]) {
+            return self.wrong("its finder is not chaos, model, or test PACKAGE PROGRAM NAME");
         }
         if self.patches.is_empty() || self.about.is_empty() {
             return self.wrong("it has no patch or no description (about)");
@@ -193,6 +197,7 @@ mod tests {
             name: name.into(),
             about: "a".into(),
             area: "store".into(),
+            guarantee: None,
             finder: vec!["model".into()],
             expected_output: "s".into(),
             patches: vec![patch],

@@ -92,6 +92,9 @@ fn build(with_extension: bool) -> Result<Built, String> {
     planting::plant(&root, &tree, &bugs)?;
     println!("{} bugs planted in {}; building", bugs.len(), tree.display());
     let programs = planting::build(&root, &tree, &folder, with_extension)?;
+    for bug in bugs.iter().filter(|bug| bug.finder[0] == "test") {
+        planting::build_test(&root, &tree, &folder, [&bug.finder[1], &bug.finder[2]])?;
+    }
     println!("built in {:.0} s: {}", begun.elapsed().as_secs_f64(), programs.display());
     Ok(Built { tree, programs, scratch })
 }

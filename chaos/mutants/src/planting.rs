@@ -203,11 +203,41 @@ pub fn build(
     write_changed(&tree.join(RELEASED_KV), &kv)
         .map_err(|error| format!("{RELEASED_KV}: {error}"))?;
 
-    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
-    cargo.current_dir(tree).args(["build", "--locked", "--quiet", "--package", "pgraft-features"]);
+    let mut cargo = cargo("build", root, tree, folder);
     for package in PROGRAMS.iter().chain(EXTENSION.iter().filter(|_| with_extension)) {
         cargo.args(["--package", package]);
     }
+    compile(&mut cargo, tree).map(|_| folder.join("debug"))
+}
+
+/// Builds a program in `tests/` of a package, and copies it to [`test_program`].
+///
+/// # Errors
+/// If the build fails.
+pub fn build_test(
+    root: &Path,
+    tree: &Path,
+    folder: &Path,
+    [package, name]: [&str; 2],
+) -> Result<(), String> {
+    let mut cargo = cargo("test", root, tree, folder);
+    cargo.args(["--no-run", "--message-format=json-render-diagnostics"]);
+    let messages = compile(cargo.args(["--package", package, "--test", name]), tree)?;
+    let mut messages = messages.lines().flat_map(serde_json::from_str::<serde_json::Value>);
+    let built = messages.find(|it| it["profile"]["test"] == true).unwrap_or_default();
+    let file = built["executable"].as_str().ok_or(format!("{package} has no test {name}"))?;
+    let copied = fs::copy(file, test_program(&folder.join("debug"), package, name));
+    copied.map(drop).map_err(|why| format!("{file}: {why}"))
+}
+
+/// The file of such a program in the folder of all programs.
+pub fn test_program(programs: &Path, package: &str, name: &str) -> PathBuf {
+    programs.join(format!("{package}-test-{name}"))
+}
+
+fn cargo(verb: &str, root: &Path, tree: &Path, folder: &Path) -> Command {
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
+    cargo.current_dir(tree).args([verb, "--locked", "--quiet", "--package", "pgraft-features"]);
     // With another path, pgrx would generate its bindings again.
     cargo.env("PGRX_HOME", root.join("target/pgrx"));
     // A release has no debug assertions, so the checkers must find the bugs without them.
@@ -220,12 +250,15 @@ pub fn build(
         }
     }
     // Uses the compiled libraries of the workspace, but does not replace its programs.
-    let output =
-        cargo.env("CARGO_BUILD_BUILD_DIR", target).env("CARGO_TARGET_DIR", folder).output();
-    let output = output.map_err(|error| format!("cargo: {error}"))?;
+    cargo.env("CARGO_BUILD_BUILD_DIR", target(root)).env("CARGO_TARGET_DIR", folder);
+    cargo
+}
+
+fn compile(cargo: &mut Command, tree: &Path) -> Result<String, String> {
+    let output = cargo.output().map_err(|error| format!("cargo: {error}"))?;
     if !output.status.success() {
         let errors = String::from_utf8_lossy(&output.stderr);
         return Err(format!("{errors}the bugs in {} do not build", tree.display()));
     }
-    Ok(folder.join("debug"))
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

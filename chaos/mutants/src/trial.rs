@@ -11,7 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::bug::Bug;
-use crate::planting::VARIABLE;
+use crate::planting::{VARIABLE, test_program};
 use crate::postgres::Postgres;
 
 /// Maximum duration of a command. The slowest needs two minutes if it has a core for itself.
@@ -19,6 +19,9 @@ pub const DURATION_MAX: Duration = Duration::from_secs(600);
 
 /// The exit code of a command that could not run its test.
 const CANNOT_RUN: i32 = 2;
+
+/// The exit code of a program of `cargo test` with a failed test.
+const TEST_FAILED: i32 = 101;
 
 /// Time between two checks whether a command has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -117,7 +120,12 @@ impl Runner {
             with = self.run(&finder, Some(&bug.name))?;
         }
         with.seconds = begun.elapsed().as_secs_f64();
-        let failure = failure(bug, &self.clean(&finder)?, &with);
+        let clean = self.clean(&finder)?;
+        let log = self.scratch.join(format!("{}.log", bug.name));
+        let both = format!("{}\nwithout the bug:\n{}", with.output, clean.output);
+        std::fs::write(&log, both).map_err(pgraft_servers::at(&log))?;
+        let failure =
+            failure(bug, &clean, &with).map(|why| format!("{why}; see {}", log.display()));
         let mut says = line_with(&with.output, &bug.expected_output).unwrap_or_default();
         if finder != bug.finder {
             says = format!("only with `{}`: {says}", finder.join(" "));
@@ -142,17 +150,25 @@ impl Runner {
     fn run(&self, finder: &[String], bug: Option<&str>) -> Result<Run, String> {
         let (program, arguments) = finder.split_first().expect("checked when it was read");
         let has = |word| arguments.iter().any(|argument| argument == word);
-        let file = self.programs.join(format!("pgraft-{program}"));
+        let (file, arguments) = match (program.as_str(), arguments) {
+            ("test", [package, name, rest @ ..]) => {
+                (test_program(&self.programs, package, name), rest)
+            }
+            _ => (self.programs.join(format!("pgraft-{program}")), arguments),
+        };
         let postgres = self.postgres.as_ref().filter(|_| has("--postgres") || has("--failover"));
         let mut command = postgres.map_or_else(|| Command::new(&file), |it| it.command(&file));
         command.args(arguments).current_dir(&self.scratch);
         if program == "chaos" {
             command.arg("--keep").arg(self.scratch.join("kept"));
             // The cause of the failure is known, so the case need not be reduced.
-            command.args(["--shrink", "0"].iter().filter(|_| !has("real")));
+            command.args(["--shrink", "0"].iter().filter(|_| has("run") || has("sweep")));
         }
         if let Some(postgres) = postgres {
             command.arg("--pg-config").arg(postgres.pg_config());
+            if arguments.iter().any(|scenario| scenario.starts_with("major-")) {
+                command.arg("--upgrade-to").arg(pgraft_servers::pg_config(18)?.with_file_name(""));
+            }
         }
         match bug {
             Some(bug) => command.env(VARIABLE, bug),
@@ -215,10 +231,13 @@ fn failure(bug: &Bug, clean: &Run, with: &Run) -> Option<String> {
             clean.code
         ));
     }
+    let failed = if bug.finder[0] == "test" { TEST_FAILED } else { 1 };
     match with.code {
         Some(0) => Some("NOT FOUND".to_owned()),
-        Some(1) if line_with(&with.output, &bug.expected_output).is_some() => None,
-        Some(1) => Some(format!(
+        Some(code) if code == failed && line_with(&with.output, &bug.expected_output).is_some() => {
+            None
+        }
+        Some(code) if code == failed => Some(format!(
             "the command failed, but its output does not contain {:?}",
             bug.expected_output
         )),
@@ -272,5 +291,7 @@ mod tests {
         assert!(failure(&bug, &passed, &run(1, "liveness FAILED")).is_some());
         assert!(failure(&bug, &passed, &run(101, "durability FAILED")).is_some(), "a panic");
         assert!(failure(&bug, &passed, &Run { code: None, ..found }).is_some());
+        let of_test = Bug { finder: vec!["test".to_owned()], ..bug };
+        assert_eq!(failure(&of_test, &passed, &run(101, "durability FAILED")), None);
     }
 }

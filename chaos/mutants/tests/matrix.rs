@@ -1,5 +1,5 @@
 //! Checks the planted bugs without building them: every patch fits, every area has bugs, and
-//! results.json has every bug. `scripts/test` checks that the bugs are found.
+//! results.json has every bug. `scripts/test planted-bugs` checks that the bugs are found.
 
 use std::collections::BTreeSet;
 use std::fs;
