@@ -1,79 +1,81 @@
-"""Runs steps, and remembers for which sources each one has passed."""
+"""Runs the entries of the queue, and remembers for which sources each one has passed."""
 
 import contextlib
 import os
+import re
 import signal
+import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 
-from steps.step import Step
+from steps import costs
+from steps.report import Report, Result
+from steps.schedule import Schedule
+from steps.step import Entry, Kind
 
 FUNCTIONS = Path(__file__).with_name("functions")
-
-
-@dataclass
-class Running:
-    step: Step
-    fingerprint: str
-    began: float
+LOW_PRIORITY = 15
 
 
 class Runner:
-    def __init__(self, folder: Path, fingerprint: Callable[[Step], str]) -> None:
+    def __init__(self, folder: Path, fingerprint: Callable[[Entry], str], report: Report) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self.folder, self.fingerprint = folder, fingerprint
-        self.began, self.cpu = time.monotonic(), 0.0
-        self.running: dict[int, Running] = {}
-        self.failed: list[str] = []
+        self.folder, self.fingerprint, self.report = folder, fingerprint, report
+        self.schedule = Schedule(len(os.sched_getaffinity(0)), costs.read(costs.COMMITTED))
+        # By process, with the time of the start.
+        self.running: dict[int, tuple[Entry, float]] = {}
 
-    def file(self, step: Step, kind: str) -> Path:
-        return self.folder / f"{step.name}.{kind}"
+    def file(self, entry: Entry, kind: str) -> Path:
+        return self.folder / f"{entry.name}.{kind}"
 
-    def has_passed(self, step: Step) -> bool:
-        record = self.file(step, "passed")
-        return record.exists() and record.read_text() == self.fingerprint(step)
+    def has_passed(self, entry: Entry) -> bool:
+        record = self.file(entry, "passed")
+        return record.exists() and record.read_text() == self.fingerprint(entry)
 
-    def say(self, text: str) -> None:
-        print(f"== {time.monotonic() - self.began:.0f} s: {text}", flush=True)
-
-    def run(self, steps: list[Step]) -> None:
-        waiting = list(steps)
+    def run(self, entries: list[Entry]) -> None:
+        waiting = list(entries)
         try:
             while waiting or self.running:
-                stage = min(step.stage for step in waiting + [it.step for it in self.running.values()])
-                for step in list(waiting):
-                    if step.stage == stage and all(it.step.lane != step.lane for it in self.running.values()):
-                        waiting.remove(step)
-                        self.start(step)
-                self.finish_one()
+                running = [entry for entry, _ in self.running.values()]
+                if entry := self.schedule.next(waiting, running):
+                    waiting.remove(entry)
+                    self.start(entry)
+                else:
+                    self.report.show_progress(running)
+                    self.finish_one()
         finally:
             for group in self.running:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(group, signal.SIGTERM)
 
-    def start(self, step: Step) -> None:
-        log = self.file(step, "log")
-        self.say(f"{step.name} begins; its output is in {log}")
-        self.file(step, "passed").unlink(missing_ok=True)
-        running = Running(step, self.fingerprint(step), time.monotonic())
-        words = ["bash", "-euo", "pipefail", "-c", f'exec < /dev/null &> "$1"; source "$0"; {step.command}']
-        words += [str(FUNCTIONS), str(log)]
-        # A process group of its own lets us end all its processes. Python ignores these two signals.
-        restored = (signal.SIGPIPE, signal.SIGXFSZ)
-        self.running[os.posix_spawnp("bash", words, os.environ, setpgroup=0, setsigdef=restored)] = running
+    def start(self, entry: Entry) -> None:
+        log = self.file(entry, "log")
+        log.parent.mkdir(exist_ok=True)
+        self.file(entry, "passed").unlink(missing_ok=True)
+        niceness = LOW_PRIORITY if entry.kind is Kind.COMPUTING else 0
+        words = [sys.executable, "-IS", str(FUNCTIONS.with_name("launch.py")), str(niceness)]
+        words += ["bash", "-euo", "pipefail", "-c", f'exec < /dev/null &> "$1"; source "$0"; {entry.command}']
+        # A session of its own has its own share of the processors, and lets us end all its processes.
+        pid = os.posix_spawn(words[0], [*words, str(FUNCTIONS), str(log)], os.environ, setsid=True)
+        self.running[pid] = entry, time.monotonic()
 
     def finish_one(self) -> None:
         pid, status, usage = os.wait4(-1, 0)
         if pid not in self.running:
             return
-        ended, cpu = self.running.pop(pid), usage.ru_utime + usage.ru_stime
-        step, self.cpu = ended.step, self.cpu + cpu
-        print(self.file(step, "log").read_text(errors="replace"), end="")
-        verdict = "FAILED" if status else "passed"
-        self.say(f"{step.name} {verdict} after {time.monotonic() - ended.began:.0f} s, with {cpu:.0f} s of CPU time")
+        entry, began = self.running.pop(pid)
+        log = self.file(entry, "log")
+        output = log.read_text(errors="replace")
+        phases = re.search(r"set-up \d+ s, faults \d+ s, checks \d+ s", output)
+        cost = costs.Cost(time.monotonic() - began, usage.ru_utime + usage.ru_stime, phases[0] if phases else "-")
+        skip = re.search(r"\bSKIPPED: (.*)", output)
         if status:
-            self.failed.append(step.name)
+            self.report.show_failure(entry, output, log)
+            self.report.add(Result(entry, "failed", cost))
+        elif skip:
+            self.report.add(Result(entry, "skipped", cost, skip[1]))
         else:
-            self.file(step, "passed").write_text(ended.fingerprint)
+            self.file(entry, "passed").write_text(self.fingerprint(entry))
+            costs.record(self.folder / "costs.tsv", entry.name, cost)
+            self.report.add(Result(entry, "passed", cost))

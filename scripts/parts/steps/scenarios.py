@@ -1,0 +1,95 @@
+"""The steps with real servers under `pgraft run`, with an entry for each scenario and each part of a sweep."""
+
+import re
+import shlex
+from pathlib import Path
+
+from steps.sources import FAILOVER, git
+from steps.step import Entry, Level, Step
+
+SOURCE = Path("chaos/failover/src/scenarios.rs").read_text()
+NUMBERS = {name: int(number) for number, name in re.findall(r'scenario\((\d+), "(.*?)"', SOURCE)}
+QUICK: list[str] = re.findall(r'QUICK: &str =\s*"(.*?)"', SOURCE)[0].split(",")
+SAMPLE = ["kills", "cut-off", "canary"]
+# They run the code that depends on the version: WAL records, rewinds, prepared transactions, slots, settings and reads.
+OF_VERSIONS = ["kills", "cut-record", "rewind-primary", "prepared", "subscriber", "physical-slots", "shared-settings",
+               "fresh-messages"]
+TO_18 = '--upgrade-to "$(dirname "$(pg_config_of 18)")"'
+SLICE, SLICES = "failover-slice", 12
+# Each slice includes the points at which a sweep has found a fault, by words in their names.
+FAULTY_POINTS = ["the archiving of inherited files: run postgres", "in preload.rs"]
+# No slice of era-steps may be empty.
+ERA_POINT = "the work on the stopped database: run pg_upgrade"
+
+
+def slice_of_commit() -> str:
+    return f"{int(git('rev-parse', 'HEAD')[0], 16) % SLICES + 1}/{SLICES}"
+
+
+def select(words: str) -> list[str]:
+    """The scenarios for names, numbers and ranges of numbers, as `pgraft-chaos real --failover` reads them."""
+    def matches(name: str, word: str) -> bool:
+        first, _, last = word.partition("-")
+        return int(first) <= NUMBERS[name] <= int(last or first) if first.isdigit() else name == word
+    return [name for name in NUMBERS if any(matches(name, word) for word in words.split(","))]
+
+
+def entry(name: str, words: str, level: Level, major: str = "$major", more: str = "") -> Entry:
+    needs = ["extension", "scenarios", *(["tools"] if more or major != "$major" else [])]
+    needs += [f"extension-{major}"] if major not in ("$major", "17") else []
+    if words.startswith(("major-", "era-steps")):
+        words, needs = f"{words} {TO_18}", [*needs, "extension-18"]
+    return Entry(name, f"failover {major} {words}", f"{FAILOVER} {more}", " ".join(needs), level)
+
+
+def once(step: str, about: str, words: str, major: str = "$major", more: str = "") -> Step:
+    """`more` has the pages whose examples the scenarios run with other people's programs."""
+    return Step(about, [entry(f"{step}/{name}", name, Level.ALL if name in QUICK else Level.PROMISES, major, more)
+                        for name in select(words)])
+
+
+def again(major: int, words: str, promised: list[str]) -> Step:
+    names = [name for name in select(words) if name != "logical-slots" or major >= 17]
+    entries = [entry(f"failover-{major}/{name}", name, Level.PROMISES if name in promised else Level.ALL, str(major))
+               for name in names]
+    return Step(f"scenarios with PostgreSQL {major}", entries, is_for_release=True)
+
+
+def sweep(step: str, about: str, words: str, parts: int, major: str = "$major") -> Step:
+    entries = [entry(f"{step}/{it}", f"{words} --points {it}/{parts}", Level.ALL, major) for it in range(1, parts + 1)]
+    return Step(about, entries, is_for_release=True)
+
+
+def steps() -> list[Step]:
+    def points(*more: str) -> str:
+        return shlex.join(f"--points={it}" for it in (slice_of_commit(), *more))
+
+    many = "1-3,10-15,23,27,29-33,restarts,37"
+    return [
+        Step("a selection of the failover's scenarios",
+             [entry(f"failover/{it}", f"{it} --quick", Level.SAMPLE if it in SAMPLE else Level.CI) for it in QUICK]),
+        once("failover-takeover", "kills, cuts, restores and promotions", "1-12"),
+        once("failover-changes", "rewinds, switchovers, members and resources", "13-21"),
+        once("failover-tools", "backups, subscribers, proxies and alerts", "22-24,alerts",
+             more="docs/BACKUPS.md docs/OPERATIONS.md docs/monitoring/"),
+        once("failover-accidents", "power cuts, mistakes of operators, and the soak",
+             "25-28,accidents,founded-again,commands,soak", more="docs/CONTAINERS.md"),
+        once("failover-servers", "stuck processes, disks, settings and slots", "29-32"),
+        once("failover-operation", "shared settings, restarts, pools and Patroni's paths", "33-36",
+             more="docs/CLUSTER.md scripts/package-files/"),
+        once("failover-reads", "fresh reads", "37-38", more="docs/FRESH_READS.md"),
+        once("failover-eras", "restores and major upgrades", "39-49", "17", "docs/CLUSTER.md scripts/package-files/"),
+        Step("pgBackRest's restores, and an upgrade from PostgreSQL 14",
+             [entry(f"failover-eras-14/{it}", it, Level.ALL, "14") for it in ("restore-pgbackrest", "major-upgrade")]),
+        once("failover-sites", "a far site, moves and take-overs", "50-99"),
+        Step("the part of the next two steps that the commit selects", [
+            entry(f"{SLICE}/steps", f"all-steps --quick {points(*FAULTY_POINTS)}", Level.PROMISES),
+            entry(f"{SLICE}/era-steps", f"era-steps {points(ERA_POINT)}", Level.PROMISES, "17"),
+        ], is_for_release=True),
+        sweep("failover-steps", "each step of pgraft run fails, hangs and kills it", "all-steps --quick", SLICES),
+        sweep("failover-era-steps", "failures and power cuts in restores and upgrades", "era-steps", 4, "17"),
+        again(14, many, OF_VERSIONS),
+        again(15, "14,22,27,31", []),
+        again(16, "14,27,31", []),
+        again(18, f"{many},pgbackrest", OF_VERSIONS),
+    ]

@@ -1,0 +1,40 @@
+"""Decides which entry of the queue starts next."""
+
+from dataclasses import dataclass
+
+from steps.costs import Cost
+from steps.step import Entry, Kind
+
+# The part of the processors that entries with time limits may use on average. The rest is for their peaks.
+TIMED_LOAD_MAX = 0.8
+# A cluster that mostly waits still needs the disk, and a processor for its starts.
+LOAD_MIN = 0.4
+
+
+@dataclass(frozen=True)
+class Schedule:
+    cores: int
+    costs: dict[str, Cost]
+
+    def cost(self, entry: Entry) -> Cost:
+        return self.costs.get(entry.name, Cost())
+
+    def load(self, entry: Entry) -> float:
+        """The number of processors that it keeps busy."""
+        cost = self.cost(entry)
+        return 1 if entry.kind is Kind.COMPUTING else max(cost.cpu / cost.seconds, LOAD_MIN)
+
+    def fits(self, entry: Entry, running: list[Entry]) -> bool:
+        kinds = [it.kind for it in [entry, *running]]
+        if Kind.ALONE in kinds or kinds.count(Kind.DEPLOYMENT) > 1:
+            return not running
+        if entry.kind is Kind.COMPUTING:
+            return sum(map(self.load, running)) < self.cores
+        timed = [it for it in running if it.kind is not Kind.COMPUTING]
+        return not timed or sum(map(self.load, [entry, *timed])) <= self.cores * TIMED_LOAD_MAX
+
+    def next(self, waiting: list[Entry], running: list[Entry]) -> Entry | None:
+        """The longest one that fits. Computing fills the gaps, and entries that run alone come last."""
+        def order(it: Entry) -> tuple[bool, bool, float]:
+            return it.kind is Kind.ALONE, it.kind is Kind.COMPUTING, -self.cost(it).seconds
+        return min((it for it in waiting if self.fits(it, running)), key=order, default=None)
