@@ -9,7 +9,7 @@ use pgraft_servers::{PATIENCE, Process, page, poll};
 use super::config::all_show;
 use super::patroni::get;
 use super::{begin_three, refusal, require, require_words, soak, tools};
-use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, pairs, seconds};
+use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, GATE, pairs, seconds};
 use crate::site::at;
 
 const ALL: [u64; 3] = [1, 2, 3];
@@ -151,6 +151,8 @@ pub(super) fn copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.read_on_standbys(1, 10);
     cluster.until("the copy is fresh", |it| it.own(4).fresh == Some(true))?;
     let mut writer = cluster.login.server(a)?;
+    // A standby counts as fresh for five more seconds, in which it could reach the next primary.
+    cluster.cut(pairs(&[4], &[2, 3]), GATE)?;
     cluster.cut(pairs(&[a], &[2, 3]), Packets::All)?;
     let since_us = cluster.journal.now_us();
     writer.send("CREATE TABLE vanishing ()");
