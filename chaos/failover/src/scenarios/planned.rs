@@ -119,6 +119,7 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     let [a, b, c] = begin_three(cluster)?;
     cluster.slow_clients_down();
+    let old_has_eras = cluster.site.shell("$PGDATA/pgraft failover restore --help", &old).is_ok();
     let is_old = format!("SELECT pg_read_file('/proc/self/maps') ~ '{}'", old.display());
     cluster.without(&[COPY], &[a, b, c], |cluster| {
         for node in [b, c, a] {
@@ -139,12 +140,12 @@ pub(super) fn upgrade(cluster: &mut Cluster<'_>) -> Result<(), String> {
                     _ => node == a && line.is_empty() && status.contains("primary"),
                 }
             })?;
-            // Only an upgraded machine begins a restore, which then finds no archive.
+            // A restore begins only if all servers know restores. It then finds no archive.
             let older = format!("n{a} runs an older pgraft");
             let bindir = format!("upgrade --bindir {}", cluster.members[&a].bindir.display());
             for (words, last) in [("restore --to now", "is empty"), (&bindir, "a later one")] {
                 let said = super::refusal(cluster.pgraft(node, &format!("failover {words}")))?;
-                require_words(&said, &[if node == a { last } else { &older }])?;
+                require_words(&said, &[if node == a || old_has_eras { last } else { &older }])?;
             }
             let since_us = cluster.kill(&[node]);
             cluster.takeover(since_us, node)?;
