@@ -77,5 +77,6 @@ class Runner:
             self.report.add(Result(entry, "skipped", cost, skip[1]))
         else:
             self.file(entry, "passed").write_text(self.fingerprint(entry))
+            self.schedule.learn(entry, cost)
             costs.record(self.folder / "costs.tsv", entry.name, cost)
             self.report.add(Result(entry, "passed", cost))

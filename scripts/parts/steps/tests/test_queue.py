@@ -29,6 +29,12 @@ class Order(unittest.TestCase):
         self.assertEqual(started(("a", Kind.TIMED, 10, 5), ("b", Kind.TIMED, 20, 20), ("c", Kind.TIMED, 30, 30)), "ca")
         self.assertEqual(started(("a", Kind.TIMED, 10, 5), ("b", Kind.TIMED, 20, 80)), "b")
 
+    def test_fewer_clusters_fit_on_a_slower_computer(self):
+        schedule, entry = Schedule(2, {"a": Cost(100, 50)}), Entry("a", "")
+        self.assertTrue(schedule.fits(entry, [entry, entry]))
+        schedule.learn(entry, Cost(100, 100))
+        self.assertFalse(schedule.fits(entry, [entry]))
+
     def test_computing_fills_the_idle_processors(self):
         computing = [(name, Kind.COMPUTING, 99, 99) for name in "xyz"]
         self.assertEqual(started(*computing), "xy")
