@@ -52,7 +52,9 @@ impl Cluster<'_> {
                 Ok(disk) => self.power.disks.entry(node).or_default().push(disk),
                 Err(why) => {
                     self.power.is_real = false;
-                    self.note(format!("power cuts need a loop device and mkfs.ext4: {why}"));
+                    self.note(format!(
+                        "SKIPPED: power cuts need a loop device and mkfs.ext4: {why}"
+                    ));
                 }
             }
             self.site.installation.own(&folder);

@@ -44,7 +44,7 @@ pub(super) fn with_reads(cluster: &mut Cluster<'_>, pause_ms: u64) -> Result<(),
     let mut speeds = CLOCK_SPEEDS;
     speeds.shuffle(&mut cluster.rng);
     if let Err(why) = (1..).zip(speeds).try_for_each(|(n, it)| cluster.set_clock_speed(n, it)) {
-        cluster.note(format!("the clocks have the same speed: {why}"));
+        cluster.note(format!("SKIPPED: the clocks have the same speed: {why}"));
     }
     cluster.begin()?;
     cluster.read_on_standbys(1, pause_ms);

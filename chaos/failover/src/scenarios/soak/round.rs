@@ -90,7 +90,7 @@ impl<'a, 'b> Round<'a, 'b> {
             }
             Kind::SlowLink => {
                 if let Err(why) = self.cluster.slow_link(node, 32 << (fault.variant % 6)) {
-                    self.cluster.note(format!("no slow link: {why}"));
+                    self.cluster.note(format!("SKIPPED: no slow link: {why}"));
                 }
                 return Ok(End::FastLinks);
             }
@@ -116,7 +116,7 @@ impl<'a, 'b> Round<'a, 'b> {
             kbit_per_second: [None, Some(10_000), Some(1_000)][variant as usize % 3],
         };
         if let Err(why) = self.cluster.change_line(&line) {
-            self.cluster.note(format!("no distance: {why}"));
+            self.cluster.note(format!("SKIPPED: no distance: {why}"));
         }
         End::UsualLine
     }
