@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use crate::eras::{Eras, Step};
+use crate::forks::Forks;
 use crate::order::Order;
 use crate::sites::{SiteChange, Sites};
 
@@ -179,7 +180,7 @@ pub enum Statement {
     Quorum(Rule),
 }
 
-/// Commands. Servers send the first five, and operators the others.
+/// Commands. Servers send the first five and the last, and operators the others.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
@@ -238,6 +239,8 @@ pub enum Command {
     Site(SiteChange),
     /// Makes a server a copy that is delayed by this many milliseconds. 0 ends the delay.
     Delay(ServerId, u64),
+    /// Reports where timelines begin.
+    Forks(Forks),
 }
 
 /// Queries.
@@ -254,4 +257,6 @@ pub enum Query {
     History,
     /// Returns the same as `State`, the [`Eras`] and the [`Sites`].
     All,
+    /// Returns [`Fork::history`](crate::Fork::history) for an era and a timeline.
+    Forks(u64, u32),
 }

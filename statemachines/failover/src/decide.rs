@@ -47,7 +47,7 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
             moves::forget(&mut cluster, server);
         }
         Command::Switch { epoch, to } => switch(&mut cluster, epoch, to)?,
-        Command::Order(_) => {}
+        Command::Order(_) | Command::Forks(_) => {}
         Command::Era(known, step) => refound::step(&mut cluster, known, step)?,
         Command::Site(change) => moves::change(&mut cluster, change)?,
         Command::Pause(paused) => cluster.paused = paused,

@@ -8,6 +8,7 @@
 //! | `order`, `plan` | the settings of the cluster, and restarts |
 //! | `eras`, `refound` | restores and major upgrades |
 //! | `sites`, `moves` | sites and zones, planned moves, and take-overs |
+//! | `forks` | where each timeline begins |
 //! | `history` | records versions and appointments |
 //! | `refusal` | reasons to refuse a command |
 
@@ -16,6 +17,7 @@
 mod api;
 mod decide;
 mod eras;
+mod forks;
 mod history;
 mod moves;
 mod order;
@@ -27,6 +29,7 @@ mod sites;
 pub use api::*;
 pub use decide::decide;
 pub use eras::{Era, Eras, Former, Kind, Loss, Operation, Stage, Step, Target};
+pub use forks::{FORKS_MAX, Fork, Forks};
 pub use history::{APPOINTMENTS_MAX, Appointment, VERSIONS_MAX, Version};
 pub use order::{Order, SETTINGS_BYTES_MAX, Settings, Verdict};
 use pgraft_sdk::typed::{Caller, Context, Item, Machine};
@@ -53,6 +56,7 @@ pub enum Answer {
     Version(Option<Version>),
     History(Vec<Appointment>),
     All(Option<Cluster>, Plan, Box<Eras>, Box<Sites>),
+    Forks(Vec<Position>),
 }
 
 /// The state machine. The reply to a command is the epoch after it.
@@ -60,7 +64,7 @@ pub struct Failover;
 
 impl Machine for Failover {
     const NAME: &'static str = "failover";
-    const VERSION: &'static str = "1.2.0";
+    const VERSION: &'static str = "1.3.0";
     type Config = ();
     type Command = Command;
     type Reply = u64;
@@ -83,6 +87,9 @@ impl Machine for Failover {
         if let Some(before) = before.filter(|before| before.epoch != cluster.epoch) {
             history::note_appointment(ctx.time_ms, &before, &command, &cluster);
             plan.on_appointment(before.primary, cluster.primary);
+        }
+        if let Command::Forks(claim) = &command {
+            forks::note(&cluster, claim);
         }
         if let Command::Order(order) = command {
             plan.apply(&order)?;
@@ -110,6 +117,7 @@ impl Machine for Failover {
                 Answer::All(CLUSTER.get(), plan, eras, SITES.get().unwrap_or_default())
             }
             Query::Version(number) => Answer::Version(history::VERSIONS.get(number)),
+            Query::Forks(era, timeline) => Answer::Forks(forks::history(era, timeline)),
             Query::History => {
                 Answer::History(history::APPOINTMENTS.iter().map(|(_, row)| row).collect())
             }

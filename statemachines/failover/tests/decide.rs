@@ -299,3 +299,33 @@ fn no_primary_after_a_take_over_lacks_wal_of_the_furthest_copy() {
     assert_eq!(elect(first.clone(), &[(4, 5), (6, 5)]).epoch, first.epoch);
     assert_eq!(elect(obey(&first), &[(4, 6), (6, 6)]).primary, 4);
 }
+
+#[test]
+fn an_older_fork_needs_two_servers_that_agree() {
+    use pgraft_failover::{Fork, Member};
+    let (wanted_voters, failover_after_ms) = ([0].into(), 1_000);
+    let found = Command::Found {
+        founder: 0,
+        run: 1,
+        system: 1,
+        timeline: 8,
+        wanted_voters,
+        failover_after_ms,
+    };
+    let member = Member { name: String::new(), gate: String::new(), failover_after_ms };
+    let (rule, members) =
+        (Rule::majority([0, 1, 2].into()), [0, 1, 2].map(|id| (id, member.clone())));
+    let cluster = Cluster { rule, members: members.into(), ..decide(None, found).unwrap() };
+    let at = |lsn| Position { timeline: 1, lsn };
+    for (timeline, claims, known) in [
+        (9, &[(0, 5)][..], Some(5)),
+        (9, &[(1, 5)], None),
+        (8, &[(0, 5), (0, 5), (1, 6)], None),
+        (8, &[(0, 5), (1, 6), (2, 6), (1, 5)], Some(6)),
+    ] {
+        let mut fork = Fork::default();
+        claims.iter().for_each(|(from, lsn)| fork.claim(&cluster, *from, (timeline, at(*lsn))));
+        let history = Fork::history(timeline, |it| (it == timeline).then(|| fork.clone()));
+        assert_eq!(history, Vec::from_iter(known.map(at)), "{claims:?}");
+    }
+}
