@@ -160,6 +160,13 @@ groups:
           summary: WAL of {{ $labels.instance }} has waited {{ $value | humanizeDuration }} for the archiver.
           description: See the errors of archive_command in the log of this server. Until it works, backups lack the latest commits, and pg_wal grows.
 
+      - alert: PgraftCommitsRemoved
+        expr: pgraft_failover_removed_wal == 1
+        labels: { severity: critical }
+        annotations:
+          summary: A rewind of {{ $labels.instance }} has removed commits that a quorum had confirmed.
+          description: Run "pgraft failover status" to see the folder with their WAL. Remove the folder when you no longer need it.
+
       - alert: PgraftFailoverPaused
         expr: max by (job) (pgraft_failover_paused) == 1
         for: 1h

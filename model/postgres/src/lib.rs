@@ -2,8 +2,7 @@
 //! simulation of the failover share it.
 
 use pgraft_failover::Position;
-use pgraft_supervisor::directory::{Found, Marker, Remembered, Worth};
-use pgraft_supervisor::{Contents, Wal};
+use pgraft_supervisor::Wal;
 
 /// A record of the WAL. Its LSN is its place in the list, beginning with 1.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -22,7 +21,7 @@ impl std::fmt::Debug for Record {
 }
 
 /// Identifies the first records of a WAL.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Prefix {
     pub end: Position,
     digest: u64,
@@ -88,17 +87,5 @@ impl Data {
     /// What `pg_rewind` does. It also copies the source's WAL, which is streamed here instead.
     pub fn rewind_to(&mut self, source: &Data) {
         self.records.truncate(place(self.wal().shared_with(&source.wal()).lsn));
-    }
-}
-
-/// What `pgraft run` makes of the data that it finds at a start. `noted` has the number of its last
-/// start, and a position that this had reached. `found` has the number in the marker.
-pub fn examine(noted: (u64, Position), found: Option<(u64, &Data)>) -> Worth {
-    let (marker, contents) = (|starts| Marker { identity: 0, starts }, Contents::Complete);
-    let notes = Remembered { marker: marker(noted.0), system: 0, contents, reached: noted.1 };
-    let files = found.map(|(starts, _)| Found { marker: Some(marker(starts)), ..Found::default() });
-    match (notes.examine(files), found) {
-        (Worth::Same, Some((_, data))) => notes.examine_replay(data.end()),
-        (worth, _) => worth,
     }
 }

@@ -1,13 +1,14 @@
 //! The modelled driver of a supervisor: starts a server, and carries out effects and tasks.
 
 use pgraft_failover::{Position, ServerId};
-use pgraft_model_postgres::{Data, examine};
-use pgraft_supervisor::directory::Worth;
+use pgraft_model_postgres::Data;
 use pgraft_supervisor::reads::INDEX_MS;
-use pgraft_supervisor::{Config, Contents, Effects, Gate, Input, Start, Supervisor, Task, release};
+use pgraft_supervisor::{
+    Config, Contents, Damage, Effects, Gate, Input, Start, Supervisor, Task, release,
+};
 
 use super::planted_bug::PlantedBug;
-use super::server::Server;
+use super::server::{Lost, Server};
 use super::world::{FAILOVER_AFTER_MS, Scope, World, sender};
 
 impl World {
@@ -17,7 +18,17 @@ impl World {
         match task {
             Task::ReadWal => {
                 let wal = server.read_early.take().unwrap_or_else(|| server.wal());
-                return self.step(scope, id, Input::WalRead(wal));
+                let input = match server.lost.filter(|lost| wal.end() < lost.noted) {
+                    Some(_) if scope.bug == Some(PlantedBug::DamageIsEnd) => Input::WalRead(wal),
+                    Some(lost)
+                        if lost.is_exact || scope.bug == Some(PlantedBug::OldNoteTrusted) =>
+                    {
+                        Input::WalDamaged(wal, Damage::Before(lost.noted))
+                    }
+                    Some(_) => Input::WalDamaged(wal, Damage::Unbounded),
+                    None => Input::WalRead(wal),
+                };
+                return self.step(scope, id, input);
             }
             Task::Promote(timeline) => {
                 server.append(timeline, id);
@@ -56,6 +67,10 @@ impl World {
         if server.unmounted.take().is_some() {
             server.contents = None;
         }
+        if let Some(lost) = server.lost.take_if(|_| matches!(task, Task::Copy(_))) {
+            server.contents =
+                server.contents.filter(|_| lost.is_exact).map(|it| it.given_up(lost.noted));
+        }
         let from = source
             .data
             .filter(|_| is_reached)
@@ -71,23 +86,31 @@ impl World {
 
     pub(super) fn restore(&mut self, scope: &Scope, id: ServerId, is_empty: bool) {
         let server = self.server_mut(id);
-        // The copy is from the present run, and older than the last note of the position.
-        let noted = (server.run, server.wal().end());
         if let Some(data) = server.data.as_mut().filter(|_| !is_empty) {
             data.records.pop();
         } else {
             server.data = None;
         }
-        let worth = examine(noted, server.data.as_ref().map(|data| (server.run, data)));
         match scope.bug {
             Some(PlantedBug::PrimaryContinues) if server.lease_ms > 0 && !is_empty => return,
             Some(PlantedBug::NeverBlank) if !is_empty => {}
-            _ if worth == Worth::Same => {}
             _ => server.contents = None,
         }
         if scope.bug == Some(PlantedBug::FoundedAgain) && is_empty && id == 0 {
             (self.cluster, self.commands) = (None, Vec::new());
         }
+        self.start(scope, id);
+    }
+
+    /// A record is damaged, and the server starts again. After a power cut, its note of the position
+    /// lacks the last record, and the damage lies before that record.
+    pub(super) fn damage(&mut self, scope: &Scope, id: ServerId, is_exact: bool) {
+        let server = self.server_mut(id);
+        let data = server.data.as_mut().expect("it has records");
+        let tables = data.all();
+        data.records.truncate(data.records.len() - usize::from(!is_exact));
+        server.lost = Some(Lost { tables, noted: data.end(), is_exact });
+        data.records.pop();
         self.start(scope, id);
     }
 
@@ -143,6 +166,7 @@ impl World {
             era,
             shelves,
             data,
+            lost: server.lost,
             unmounted,
             contents,
             run,

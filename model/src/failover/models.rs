@@ -9,7 +9,7 @@ use super::planted_bug::PlantedBug::{self, *};
 use super::properties::Event::{self, *};
 use super::properties::{
     CONFIRMED, COVERED, CUT, FRESH, Failover, NO_LOSS, NO_STALE_READ, NO_VANISHING, ONE_CONTENT,
-    ONE_ERA, ONE_SITE, PROGRESS,
+    ONE_ERA, ONE_SITE, PROGRESS, TABLES,
 };
 use super::world::{Budget, FAILOVER_AFTER_MS, Scope, Sites};
 use crate::bounds::Bounds;
@@ -61,6 +61,10 @@ pub fn models() -> Vec<ListedModel> {
             Bounds::everything(2), restart, [Alone];
         "restore", "a commit, a silence, and a server with an older or empty disk",
             Bounds::to_depth(3, 8), restore, [];
+        "damage", "a commit, a silence, and a server with a damaged record",
+            Bounds::to_depth(3, 8), damage, [];
+        "damage-walks", "damaged records among the other faults; also progress",
+            Bounds::walks(3, 300, 10_000, 1), damage_walks, [Takeover];
         "two", "two voters: two commits and two silences",
             Bounds::everything(2), two, [Takeover, Rewind, Alone];
         "replace", "a copy replaces a voter, with a commit and a silence",
@@ -101,6 +105,9 @@ pub fn models() -> Vec<ListedModel> {
     let canaries = canaries! {
         "ticket", "a late statement takes effect", TicketIgnored, NO_LOSS, silence;
         "blank", "a restored server counts", NeverBlank, NO_LOSS, restore;
+        "damage", "a damaged record ends the WAL", DamageIsEnd, NO_LOSS, damage;
+        "tables", "the same, and no rewind sees the lost WAL", DamageIsEnd, TABLES, damage;
+        "note", "a position from before a power cut counts", OldNoteTrusted, NO_LOSS, damage;
         "continues", "a restored primary stays the primary", PrimaryContinues, NO_LOSS, restore;
         "founder", "a founder with an empty disk founds again", FoundedAgain, NO_LOSS, wipe;
         "rule", "a voter is removed at once", RuleChangedAtOnce, NO_LOSS, shrink;
@@ -272,6 +279,7 @@ fn scope(servers: u64, commits: u8, silences: u8, restarts: u8, restores: u8) ->
         operation: Vec::new(),
         begins_undone: false,
         breaks: false,
+        damages: false,
         is_walk: false,
         releases: false,
         readers: Vec::new(),
@@ -301,6 +309,14 @@ fn restart(servers: u64) -> Scope {
 
 fn restore(servers: u64) -> Scope {
     scope(servers, 1, 1, 0, 1)
+}
+
+fn damage(servers: u64) -> Scope {
+    Scope { damages: true, ..restore(servers) }
+}
+
+fn damage_walks(servers: u64) -> Scope {
+    Scope { damages: true, checks_progress: true, ..everything(servers) }
 }
 
 fn wipe(servers: u64) -> Scope {

@@ -8,6 +8,10 @@ pub(super) enum PlantedBug {
     TicketIgnored,
     /// A restored server does not notice that it has forgotten commits.
     NeverBlank,
+    /// A server takes a damaged record for the end of its WAL.
+    DamageIsEnd,
+    /// After a power cut, a server with damaged WAL counts with its last note of the position.
+    OldNoteTrusted,
     /// A restored primary continues as the primary.
     PrimaryContinues,
     /// A founder that has lost its disk does not ask the others whether there is a cluster.

@@ -17,6 +17,7 @@ pub(super) const COVERED: &str = "a read index has each commit from before its q
 pub(super) const FRESH: &str = "a standby with a read lease has replayed each acknowledged commit";
 pub(super) const ONE_ERA: &str =
     "only the present database is open, and of three voters none alone";
+pub(super) const TABLES: &str = "no server goes on with changes whose WAL it has lost";
 const LAST_PRIMARY: &str = "no server is appointed after a released one";
 pub(super) const PROGRESS: &str = "when the faults end, a primary opens and all servers follow it";
 pub(super) const CONFIRMED: &str = "a copy has only acknowledged WAL, and is never rewound";
@@ -126,6 +127,12 @@ impl Model for Failover {
                 let acknowledged = world.acknowledged();
                 readers
                     .all(|it| it.records()[..it.replayed].starts_with(&acknowledged[..it.covered]))
+            }));
+        }
+        if self.scope.damages {
+            properties.push(Property::always(TABLES, |_, world: &World| {
+                let mut servers = world.servers.iter();
+                servers.all(|it| it.lost.is_none_or(|lost| it.wal().end() < lost.tables.end))
             }));
         }
         if self.scope.releases {
@@ -381,5 +388,7 @@ fn needs_an_operator(scope: &Scope, world: &World) -> bool {
         server.contents != Some(Contents::Complete) || server.system() != Some(cluster.system)
     };
     let unusable = cluster.rule.voters.iter().filter(|id| is_unusable(**id)).count();
-    world.budget.restores < scope.budget.restores && unusable > cluster.rule.standbys
+    !scope.damages
+        && world.budget.restores < scope.budget.restores
+        && unusable > cluster.rule.standbys
 }

@@ -2,12 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_model_postgres::{Data, Record};
+use pgraft_failover::Position;
+use pgraft_model_postgres::{Data, Prefix, Record};
 use pgraft_supervisor::{Contents, Gate, Supervisor, Task, Wal};
+
+/// What remains of the WAL after a damaged record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Lost {
+    /// The records whose changes are in the tables.
+    pub(super) tables: Prefix,
+    /// The position that the server remembers, and whether it was the end.
+    pub(super) noted: Position,
+    pub(super) is_exact: bool,
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Server {
     pub(super) data: Option<Data>,
+    pub(super) lost: Option<Lost>,
     /// What is stored outside of the data directory.
     pub(super) contents: Option<Contents>,
     /// The data on a disk that is not mounted yet.
@@ -55,6 +67,8 @@ impl Server {
     }
 
     pub(super) fn append(&mut self, timeline: u32, content: u64) {
-        self.data.as_mut().expect("PostgreSQL runs").append(timeline, content);
+        let data = self.data.as_mut().expect("PostgreSQL runs");
+        data.append(timeline, content);
+        self.lost.take_if(|lost| data.contains(lost.tables));
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use pgraft_failover::{Cluster, Command, Rule, ServerId, Stage, Statement, decide};
 use pgraft_model_postgres::Record;
-use pgraft_supervisor::{Ailments, Gate, Input, Supervisor};
+use pgraft_supervisor::{Ailments, Contents, Gate, Input, Supervisor};
 
 pub(super) use self::line::{Line, SiteAction, Sites};
 use super::planted_bug::PlantedBug;
@@ -35,6 +35,8 @@ pub(super) struct Scope {
     pub(super) begins_undone: bool,
     /// Whether servers can break down while an operation is due.
     pub(super) breaks: bool,
+    /// Whether a fault of a disk damages a record, instead of setting the disk back.
+    pub(super) damages: bool,
     /// For random walks: every task takes a step of its own, servers can see old states of the
     /// machine, and a server can be cut off for many steps.
     pub(super) is_walk: bool,
@@ -102,6 +104,8 @@ pub(super) enum Action {
     Restart(ServerId),
     /// A server is restarted without its last record.
     Restore(ServerId),
+    /// A server is restarted with a damaged record: after a kill, or else after a power cut.
+    Damage(ServerId, bool),
     /// A server is restarted with empty disks.
     Wipe(ServerId),
     /// A server is cut off from the others and from the log, or nobody is.
@@ -209,6 +213,9 @@ impl World {
         // One lost disk is repaired before the next one is lost.
         let is_blank = |server: &Server| server.contents.is_none() || server.unmounted.is_some();
         let may_restore = restores > 0 && (scope.from_empty || !self.servers.iter().any(is_blank));
+        let is_whole = |it: &Server| it.lost.is_none() && it.contents == Some(Contents::Complete);
+        let may_damage = scope.damages && restores > 0 && self.servers.iter().all(is_whole);
+        let may_restore = may_restore && !scope.damages;
         for (id, server) in (0..).zip(&self.servers).filter(|(id, _)| !self.line.gone.contains(id))
         {
             match server.gate {
@@ -244,6 +251,8 @@ impl World {
             add(restarts > 0, 2, Action::Restart(id));
             add(restarts > 0 && self.can_break(scope, id), 40, Action::Break(id));
             add(may_restore && server.records().len() > 1, 1, Action::Restore(id));
+            add(may_damage && server.records().len() > 1, 4, Action::Damage(id, true));
+            add(may_damage && server.records().len() > 2, 4, Action::Damage(id, false));
             add(may_restore && server.system().is_some(), 1, Action::Wipe(id));
         }
     }
@@ -283,6 +292,10 @@ impl World {
             Action::Restart(id) => {
                 self.budget.restarts -= 1;
                 self.start(scope, id);
+            }
+            Action::Damage(id, is_exact) => {
+                self.budget.restores -= 1;
+                self.damage(scope, id, is_exact);
             }
             Action::Restore(id) | Action::Wipe(id) => {
                 self.budget.restores -= 1;

@@ -6,9 +6,9 @@ use crate::code::shipped_lines;
 
 const FOLDER: &str = "node/failover/run/src/";
 /// What only these files may name.
-const STEPS: [(&[&str], &[&str]); 4] = [
+const STEPS: [(&[&str], &[&str]); 5] = [
     (
-        &["files.rs", "steps/faults.rs"],
+        &["files.rs", "files/in_memory.rs", "steps/faults.rs"],
         &[
             "fs::write",
             "fs::rename",
@@ -24,6 +24,17 @@ const STEPS: [(&[&str], &[&str]); 4] = [
             ".write(true)",
             ".create(true)",
         ],
+    ),
+    // The last two read only what Linux and PostgreSQL say about processes.
+    (
+        &[
+            "files/reading.rs",
+            "files.rs",
+            "steps/faults.rs",
+            "postgres/children.rs",
+            "postgres/family.rs",
+        ],
+        &["fs::read", "fs::metadata", ".exists()"],
     ),
     (&["postgres/children.rs"], &[".spawn()", ".output()", ".status()"]),
     (&["postgres/wire.rs"], &["message(b'Q'"]),
@@ -52,7 +63,7 @@ pub fn driver_violations(tree: &Tree) -> Vec<String> {
                 report(number, "imports a higher layer");
             }
             for (allowed, words) in STEPS.iter().filter(|(allowed, _)| !allowed.contains(&name)) {
-                if words.iter().any(|word| line.contains(word)) {
+                if words.iter().any(|word| line.contains(word)) && !line.contains("\"/proc/") {
                     report(number, &format!("use a function of {}", allowed[0]));
                 }
             }
@@ -80,6 +91,7 @@ mod tests {
         assert_eq!(count("b/x.rs", "use crate::{b, c::C};"), 0);
         assert_eq!(count("b/x.rs", "use crate::{c, a::A};"), 1);
         assert_eq!(count("b.rs", "std::fs::rename(a, b);\ncommand.output().await"), 2);
+        assert_eq!(count("b.rs", "fs::read(a).unwrap_or_default();\nb.exists()"), 2);
         assert_eq!(count("d.rs", ""), 1);
     }
 }

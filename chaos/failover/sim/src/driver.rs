@@ -1,6 +1,7 @@
 //! The model of the I/O of `pgraft run`: gives the shipped keeper its events, and carries out its
 //! orders.
 
+mod damage;
 mod eras;
 mod gate;
 mod jobs;
@@ -53,6 +54,8 @@ pub(crate) struct Driver {
     is_checkpointed: bool,
     /// On the primary: the position that each standby has reported last.
     standbys: BTreeMap<ServerId, Position>,
+    /// The last timeline whose forks the machine knew.
+    reported: u32,
     patience: Patience,
     borrowing: reads::Borrowing,
     /// The running command for the pool, and its end.
@@ -89,6 +92,8 @@ impl Process for Driver {
         if is_due {
             self.next_pulse_ms = self.now_ms + u64::from(PULSE_MS);
             self.probe(world);
+            self.watch_replay(world);
+            self.report_forks(world);
             self.work_beside(world);
             self.send_pulses(world);
             self.follow_plan(world, PULSE_MS);
@@ -124,7 +129,10 @@ impl Driver {
             joins_as_voter,
             ..Setup::default()
         };
-        let keeper = Keeper::new(setup, server.notes, server.stored_settings, now_ms);
+        let mut keeper = Keeper::new(setup, server.notes, server.stored_settings, now_ms);
+        if let Some(reach) = server.reach.filter(|_| world.bug != Some(PlantedBug::OnlyNotes)) {
+            keeper.recall(reach);
+        }
         Driver { id, keeper, now_ms, ..Driver::default() }
     }
 
@@ -206,8 +214,11 @@ impl Driver {
     }
 
     fn answer(&mut self, world: &mut World, event: Event) -> Effects {
-        let Orders { effects, store, cancel, begin, commands, log, refusal, row } =
+        let Orders { reach, effects, store, cancel, begin, commands, log, refusal, row } =
             self.keeper.step(self.now_ms - self.slept_ms, event);
+        if reach.is_some() {
+            world.server_mut(self.id).reach = reach;
+        }
         self.apply(world, &effects);
         let Effects { gate, is_readable, lease_ms, fresh_ms, .. } = effects;
         let is_open = gate != Gate::Closed || is_readable || lease_ms + fresh_ms > 0;

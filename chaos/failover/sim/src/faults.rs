@@ -14,6 +14,7 @@ use crate::injection::Request;
 use crate::limits::Limits;
 use crate::log;
 use crate::network::LOG;
+use crate::outcome::Event;
 use crate::restart::Restart;
 use crate::sites;
 use crate::world::{Version, World};
@@ -48,6 +49,8 @@ enum Fault {
         id: ServerId,
         is_empty: bool,
     },
+    /// A crash, after which the WAL of the server ends early.
+    Damage(ServerId),
     /// Suspends a server's `pgraft run`, or the log.
     Freeze(ServerId),
     /// Suspends a server's PostgreSQL.
@@ -129,6 +132,7 @@ impl Faults {
                 return None;
             }
             8..=9 => Fault::Crash(id),
+            10..=11 if world.has_damage && !world.needs_an_operator(Some(id)) => Fault::Damage(id),
             10..=11 => draw_restore(world, any),
             12 if world.one_in(2) => Fault::Hang(id),
             12 => Fault::Freeze(id),
@@ -154,9 +158,7 @@ fn disturb(world: &mut World, id: ServerId) {
     let request = world.pick(&[Request::CrashOfPostgres, Request::Reinit, Request::End]);
     let (loses_wal, server) = (world.one_in(2), world.server_mut(id));
     match server.gate {
-        Gate::Follow { .. } if loses_wal => {
-            (server.files.lacks_new_wal, server.files.may_be_copied) = (true, true)
-        }
+        Gate::Follow { .. } if loses_wal => world.block_stream(id, false),
         _ => server.request = Some(request),
     }
 }
@@ -232,7 +234,16 @@ fn begin(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
                 }
             }
         }
-        Fault::Crash(id) => crash(sim, world, id),
+        Fault::Crash(id) => {
+            crash(sim, world, id);
+            let (loses_power, server) = (world.now_ms.is_multiple_of(20), world.server_mut(id));
+            server.reach.take_if(|_| loses_power && server.files.tables.is_none());
+        }
+        Fault::Damage(id) => {
+            world.count(Event::Restore);
+            world.damage_wal(id);
+            crash(sim, world, id);
+        }
         Fault::Restore { id, is_empty } => {
             crash(sim, world, id);
             world.restore(id, is_empty);
@@ -261,12 +272,14 @@ fn end(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
                 sim.set_link_max_message_latency(a, b, LATENCY_MAX);
             }
         }
-        Fault::Crash(id) | Fault::Restore { id, .. } if !sim.is_host_running(address(id)) => {
+        Fault::Crash(id) | Fault::Damage(id) | Fault::Restore { id, .. }
+            if !sim.is_host_running(address(id)) =>
+        {
             // The new process borrows it.
             drop(world);
             sim.bounce(address(id));
         }
-        Fault::Crash(_) | Fault::Restore { .. } => {}
+        Fault::Crash(_) | Fault::Damage(_) | Fault::Restore { .. } => {}
         Fault::Freeze(id) => world.frozen.retain(|frozen| *frozen != id),
         Fault::Hang(id) => world.server_mut(id).postgres_hangs = false,
         Fault::LateLog => world.is_log_late = false,

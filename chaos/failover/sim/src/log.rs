@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use pgraft_failover::{Cluster, Command, Refusal, ServerId, Statement, decide};
+use pgraft_failover::{Cluster, Command, Forks, Refusal, ServerId, Statement, decide};
 use pgraft_supervisor::keeper::JobId;
 
 use crate::host::Process;
@@ -57,6 +57,11 @@ pub(crate) fn apply(world: &mut World, command: Command) {
     let mut plan = world.state.plan.clone();
     if let Command::Order(order) = &command {
         let _refused = plan.apply(order);
+    }
+    if let (Command::Forks(Forks { from, era, forks }), Some(cluster)) = (&command, &before) {
+        for claim @ (timeline, _) in forks {
+            world.forks.entry((*era, *timeline)).or_default().claim(cluster, *from, *claim);
+        }
     }
     match decide_with_bug(world.bug, before.as_deref().cloned(), command.clone()) {
         Ok(after) if before.as_deref() == Some(&after) && plan == world.state.plan => {}

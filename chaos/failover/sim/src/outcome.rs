@@ -80,6 +80,8 @@ pub enum Event {
     Rewind,
     /// A server was restored from an older copy, or lost its disk.
     Restore,
+    /// The WAL of a server was damaged.
+    Damage,
     /// A version of the settings has passed its trial.
     Accepted,
     /// One has not.
@@ -110,7 +112,7 @@ pub enum Event {
 
 impl Event {
     /// Each event, and its name in the plural.
-    pub const ALL: [(Event, &'static str); 22] = [
+    pub const ALL: [(Event, &'static str); 23] = [
         (Event::Acknowledgement, "acknowledgements"),
         (Event::Takeover, "takeovers"),
         (Event::Switchover, "switchovers"),
@@ -120,6 +122,7 @@ impl Event {
         (Event::Copy, "copies"),
         (Event::Rewind, "rewinds"),
         (Event::Restore, "restores"),
+        (Event::Damage, "servers with damaged WAL"),
         (Event::Accepted, "accepted settings"),
         (Event::TakenBack, "rejected settings"),
         (Event::Fresh, "read leases"),

@@ -10,6 +10,16 @@ pub enum PlantedBug {
     TooFewLeft,
     /// A restored server does not notice that it has forgotten commits.
     NeverBlank,
+    /// A server takes a damaged record for the end of its WAL.
+    DamageIsEnd,
+    /// A new process knows only the position in its notes.
+    OnlyNotes,
+    /// No history file is compared with the machine.
+    HistoryUnchecked,
+    /// Nobody notices a replay that gets no further.
+    NeverStarved,
+    /// The files that a copy has moved aside never return.
+    NoWayBack,
     /// A promoted server takes the timeline after its own, as PostgreSQL does.
     OwnTimeline,
     /// The primary makes no checkpoint after its promotion, so `pg_rewind` does nothing.

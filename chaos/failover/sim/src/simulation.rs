@@ -1,5 +1,6 @@
 //! One run: first the faults, then the recovery.
 
+mod damage;
 mod drill;
 
 use std::cell::RefCell;
@@ -73,9 +74,10 @@ fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
         step(&mut sim, shared)?;
         if shared.borrow().is_healthy() {
             shared.borrow_mut().note(format_args!("the cluster has recovered"));
-            let has_sites = shared.borrow().has_sites;
+            let World { has_sites, has_damage, .. } = *shared.borrow();
             return match seed % 9 {
                 _ if has_sites => drill::run(&mut sim, shared),
+                _ if has_damage => damage::run(&mut sim, shared),
                 _ if faults.has_changed_limits => restart(&mut sim, shared),
                 0 => leave(&mut sim, shared, Request::Release),
                 1 => leave(&mut sim, shared, Request::Abandon),

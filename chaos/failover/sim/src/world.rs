@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Arguments, Write as _};
 use std::ops::{Range, RangeInclusive};
 
-use pgraft_failover::{Cluster, Position, ServerId};
+use pgraft_failover::{Cluster, Fork, Position, ServerId};
 use pgraft_model_postgres::Data;
-use pgraft_supervisor::Gate;
 use pgraft_supervisor::directory::Marker;
-use pgraft_supervisor::keeper::{Job, Notes};
+use pgraft_supervisor::keeper::{Job, Notes, Reach};
 use pgraft_supervisor::rollout::Stored;
+use pgraft_supervisor::{Gate, Wal};
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -24,7 +24,7 @@ use crate::network::{Mail, State};
 use crate::outcome::{Event, Outcome};
 use crate::planted_bug::PlantedBug;
 
-/// From this seed on, each fourth run has two sites.
+/// From this seed on, each fourth run has two sites, and the run after it has damaged files.
 pub const FIRST_SEED_WITH_SITES: u64 = 1_000;
 /// The number of servers at each site.
 pub(crate) const SITE_SERVERS: u64 = 3;
@@ -48,10 +48,14 @@ pub(crate) struct Server {
     pub(crate) data: Option<Data>,
     pub(crate) files: Files,
     pub(crate) backup: Option<(Files, Data)>,
+    /// What a copy has moved aside.
+    pub(crate) aside: Option<(Files, Data)>,
     /// The notes and the files of other eras.
     pub(crate) shelves: BTreeMap<u64, (Notes, Option<(Files, Data)>)>,
     /// What is stored outside of the data directory.
     pub(crate) notes: Notes,
+    /// What outlasts the process, but no power cut.
+    pub(crate) reach: Option<Reach>,
     pub(crate) stored_settings: Stored,
     pub(crate) written_settings: u64,
     /// Whether it has `restore_command` and `copy_command`.
@@ -69,6 +73,8 @@ pub(crate) struct Server {
     pub(crate) expected_files: Option<ServerId>,
     /// Whether PostgreSQL neither commits nor stores WAL, while `pgraft run` goes on.
     pub(crate) postgres_hangs: bool,
+    /// Whether its programs were replaced, so that it cannot start a WAL receiver.
+    pub(crate) lacks_receiver: bool,
     pub(crate) gate: Gate,
     /// The end of the lease, on its own clock.
     pub(crate) open_until_ms: u64,
@@ -92,6 +98,7 @@ pub(crate) struct World {
     /// Whether there are two sites, and whether moves between them begin during the faults.
     pub(crate) has_sites: bool,
     pub(crate) has_moves: bool,
+    pub(crate) has_damage: bool,
     /// Whether jobs and writes fail at random.
     pub(crate) has_faults: bool,
     /// What happens to the job with this place in [`Outcome::jobs`].
@@ -101,6 +108,7 @@ pub(crate) struct World {
     pub(crate) frozen: BTreeSet<ServerId>,
     /// The newest state of the machine.
     pub(crate) state: State,
+    pub(crate) forks: BTreeMap<(u64, u32), Fork>,
     /// Whether the log holds back commands.
     pub(crate) is_log_late: bool,
     /// Clients commit on each primary in one of so many ticks.
@@ -125,11 +133,13 @@ impl World {
             bug,
             has_sites,
             has_moves: has_sites && !seed.is_multiple_of(3),
+            has_damage: seed >= FIRST_SEED_WITH_SITES && seed % 4 == 1,
             has_faults: true,
             aim: None,
             servers: Vec::new(),
             frozen: BTreeSet::new(),
             state: State::default(),
+            forks: BTreeMap::new(),
             is_log_late: false,
             ticks_per_commit: 0,
             versions: [(0, (Version::Harmless, 0))].into(),
@@ -142,7 +152,7 @@ impl World {
         };
         world.ticks_per_commit = world.pick(&[5, 10, 50]);
         let count = if world.has_sites { 2 * SITE_SERVERS } else { world.pick(&[2, 3, 3, 5]) };
-        for id in 0..count {
+        for id in 0..if world.has_damage { 3 } else { count } {
             let clock_speed = world.pick(&CLOCK_SPEEDS);
             let failover_after_ms = world.pick(&[1_000, 1_000, 2_000]);
             let replayed = world.one_in(4).then_some(0);
@@ -180,6 +190,15 @@ impl World {
     /// The data directory of a server whose PostgreSQL runs.
     pub(crate) fn data(&self, id: ServerId) -> &Data {
         self.server(id).data.as_ref().expect("PostgreSQL runs")
+    }
+
+    /// The WAL of a running server, as its history file describes it.
+    pub(crate) fn wal(&self, id: ServerId) -> Wal {
+        let mut wal = self.data(id).wal();
+        if let ([first, _, ..], true) = (&mut wal.0[..], self.server(id).files.has_wrong_history) {
+            first.lsn -= 1;
+        }
+        wal
     }
 
     pub(crate) fn cluster(&self) -> Option<&Cluster> {
@@ -224,11 +243,32 @@ impl World {
         server.is_restored |= data != server.data;
         let marker = files.and_then(|it| it.marker);
         server.files = Files { marker, has_label, may_be_copied: true, ..server.files.outside() };
-        (server.data, server.expected_files) = (data, None);
+        (server.data, server.expected_files, server.aside) = (data, None, None);
         if is_unnoticed {
             (server.files.marker, server.files.has_label) = (Some(server.notes.marker), false);
-            server.notes.reached = Position::default();
+            (server.notes.reached, server.reach) = (Position::default(), None);
         }
+    }
+
+    /// The WAL of a server that is about to crash ends early. Its tables keep all changes.
+    pub(crate) fn damage_wal(&mut self, id: ServerId) {
+        self.count(Event::Damage);
+        let (lost, loses_power) = (self.pick(&[1, 2, 5, 40]), self.one_in(2));
+        let server = self.server_mut(id);
+        let Some(data) = server.data.as_mut().filter(|_| server.gate != Gate::Closed) else {
+            return;
+        };
+        server.files.tables.get_or_insert(data.all());
+        server.files.may_be_copied = true;
+        data.records.truncate(data.records.len().saturating_sub(lost).max(1));
+        // The promise excepts a power cut together with damage to the WAL of its last second.
+        server.reach.take_if(|_| loses_power && data.end() < server.notes.reached);
+    }
+
+    /// The primary cannot give this standby its next WAL.
+    pub(crate) fn block_stream(&mut self, id: ServerId, is_silent: bool) {
+        let files = &mut self.server_mut(id).files;
+        (files.lacks_new_wal, files.may_be_copied, files.gets_no_error) = (true, true, is_silent);
     }
 
     pub(crate) fn append(&mut self, id: ServerId, timeline: u32, content: u64) {

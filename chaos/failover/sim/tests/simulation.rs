@@ -10,10 +10,14 @@ fn seeds_with_sites() -> impl Iterator<Item = u64> {
     (FIRST_SEED_WITH_SITES..).step_by(4)
 }
 
+fn seeds_with_damage() -> impl Iterator<Item = u64> {
+    seeds_with_sites().map(|seed| seed + 1)
+}
+
 #[test]
 fn the_protocol_is_safe_and_recovers() {
     let mut happened = BTreeSet::new();
-    for seed in (0..30).chain(seeds_with_sites().take(8)) {
+    for seed in (0..30).chain(seeds_with_sites().take(8)).chain(seeds_with_damage().take(24)) {
         let outcome = run(seed, None);
         let repeat = format!("pgraft-chaos failover-sim --seed {seed}");
         assert!(outcome.violations.is_empty(), "{}{repeat}", outcome.trace);
@@ -103,6 +107,21 @@ fn canary_a_broken_rule_of_the_sites_is_found() {
         (Some(PlantedBug::ReplacedEndsCleanly), Injection::Request(Request::Replaced));
     let place = run(0, None).jobs.iter().position(|it| it == "Checkpoint").unwrap();
     assert!(run_aimed(0, bug, place, news).violations.contains_key(&Property::ReplacedCloses));
+}
+
+#[test]
+fn canary_a_broken_rule_for_damage_is_found() {
+    for (bug, property) in [
+        (PlantedBug::DamageIsEnd, Property::NoLoss),
+        (PlantedBug::DamageIsEnd, Property::WholeFiles),
+        (PlantedBug::OnlyNotes, Property::NoLoss),
+        (PlantedBug::HistoryUnchecked, Property::OthersTakeOver),
+        (PlantedBug::NeverStarved, Property::OthersTakeOver),
+        (PlantedBug::NoWayBack, Property::OthersTakeOver),
+    ] {
+        let mut runs = seeds_with_damage().take(200).map(|seed| run(seed, Some(bug)));
+        assert!(runs.any(|it| it.violations.contains_key(&property)), "{bug:?}");
+    }
 }
 
 #[test]

@@ -146,7 +146,7 @@ async fn write(server: &Configuration, number: u64) -> Result<()> {
 
 async fn store(server: &Configuration, stored: Stored) -> Result<()> {
     let (path, text) = (kept::path(&server.options), server.kept.borrow().text(stored));
-    aside(move || files::write(&path, text)).await?;
+    aside(move || files::write(&path, files::seal(text.as_bytes()))).await?;
     server.kept.borrow_mut().is_used = true;
     server.note(SettingsNews::Stored(stored));
     Ok(())
@@ -167,7 +167,7 @@ pub(crate) async fn forget_earlier_cluster(server: &Configuration) -> Result<boo
     }
     let path = kept::path(&server.options);
     aside(move || files::remove(&path)).await?;
-    server.kept.replace(Kept::read(&server.options)?.0);
+    server.kept.replace(Kept::read(&server.options).0);
     server.note(SettingsNews::Forgotten);
     Ok(true)
 }

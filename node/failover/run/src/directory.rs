@@ -1,6 +1,5 @@
 //! What the data directory contains.
 
-use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
@@ -19,6 +18,8 @@ pub(crate) const WAL: &str = "pg_wal";
 pub(crate) const SCHEDULE: &str = "pg_wal/pgraft.delayed/schedule";
 /// The file of a server that has left its cluster for good.
 pub(crate) const ABANDONED: &str = "pgraft.abandoned";
+/// Begins the name of a folder in `run` with confirmed WAL that a rewind has removed.
+pub(crate) const REMOVED_WAL: &str = "removed-wal-";
 
 /// The folder in `data_dir` that keeps the WAL which a change to `timeline` has given up.
 pub(crate) fn lost_wal(timeline: u32) -> String {
@@ -29,8 +30,8 @@ pub(crate) fn lost_wal(timeline: u32) -> String {
 /// says where the WAL shall be.
 pub(crate) fn contents(pgdata: &Path) -> Result<Vec<String>> {
     let mut names = files::names(pgdata)?;
-    let lacks_wal = || contents(&pgdata.join(WAL)).is_ok_and(|names| names.is_empty());
-    names.retain(|it| !([NEW, READY, OLD, LOST].contains(&&**it) || (it == WAL && lacks_wal())));
+    let lacks_wal = names.iter().any(|it| it == WAL) && contents(&pgdata.join(WAL))?.is_empty();
+    names.retain(|it| !([NEW, READY, OLD, LOST].contains(&&**it) || (it == WAL && lacks_wal)));
     names.retain(|name| !is_fixed(pgdata, name));
     Ok(names)
 }
@@ -49,10 +50,6 @@ pub(crate) fn is_fixed(pgdata: &Path, name: &str) -> bool {
     !is_data && is_closed(&pgdata.join(name))
 }
 
-fn is_unfinished(pgdata: &Path) -> bool {
-    pgdata.join(READY).exists()
-}
-
 /// Moves complete content into place.
 pub(crate) fn finish(pgdata: &Path) -> Result<()> {
     let ready = pgdata.join(READY);
@@ -61,9 +58,9 @@ pub(crate) fn finish(pgdata: &Path) -> Result<()> {
             files::move_tree(&ready.join(&name), &pgdata.join(name))?;
         }
     }
-    if ready.exists() {
+    if files::exists(&ready)? {
         // The tools give the access of the group only to folders that they create.
-        let mode = fs::metadata(pgdata.join("global")).at(pgdata)?.permissions().mode();
+        let mode = pgdata.join("global").metadata().at(pgdata)?.permissions().mode();
         files::set_mode(pgdata, mode & 0o750)?;
         files::remove(&ready)?;
     }
@@ -73,7 +70,12 @@ pub(crate) fn finish(pgdata: &Path) -> Result<()> {
 /// Refuses a folder that is neither empty nor a data directory.
 pub(crate) fn check_contents(pgdata: &Path) -> Result<()> {
     match contents(pgdata)?.first() {
-        Some(name) if major_of(pgdata).is_none() && !is_unfinished(pgdata) => refuse(format!(
+        _ if major_of(pgdata)?.is_some() || files::exists(&pgdata.join(READY))? => Ok(()),
+        Some(_) if files::exists(&pgdata.join("global/pg_control"))? => refuse(format!(
+            "{}/PG_VERSION is missing or damaged; copy that file from another server",
+            pgdata.display()
+        )),
+        Some(name) => refuse(format!(
             "--pgdata {} is no data directory of PostgreSQL, but it contains {name}; name a \
                  data directory or an empty folder",
             pgdata.display()
@@ -87,7 +89,7 @@ pub(crate) fn forget_abandoning(pgdata: &Path) -> Result<()> {
 }
 
 pub(crate) fn check_not_abandoned(pgdata: &Path) -> Result<()> {
-    if !pgdata.join(ABANDONED).exists() {
+    if !files::exists(&pgdata.join(ABANDONED))? {
         return Ok(());
     }
     refuse(format!(
@@ -98,8 +100,8 @@ pub(crate) fn check_not_abandoned(pgdata: &Path) -> Result<()> {
 }
 
 /// The major version that has written a data directory; `None` if there is none.
-pub(crate) fn major_of(pgdata: &Path) -> Option<u32> {
-    first_number(&fs::read_to_string(pgdata.join("PG_VERSION")).ok()?)
+pub(crate) fn major_of(pgdata: &Path) -> Result<Option<u32>> {
+    Ok(first_number(&files::text(&pgdata.join("PG_VERSION"))?))
 }
 
 pub(crate) fn first_number(text: &str) -> Option<u32> {

@@ -5,7 +5,7 @@
 //! * `defects`: what it lacks to serve all databases
 //! * `retention`: how much its slots keep
 //! * `replay`: how far it has come
-//! * `history`: the history file of its timeline
+//! * `history`: the history files of its timelines
 //! * `slots`: the replication slots of the operator's programs
 //! * `archive`, `segments`: keep the WAL archive complete across failovers
 //! * `votes`: which nodes vote
@@ -13,7 +13,7 @@
 
 pub(crate) mod archive;
 mod defects;
-mod history;
+pub(crate) mod history;
 mod probes;
 pub(crate) mod replay;
 mod retention;
@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pgraft_client::rpc::Op;
-use pgraft_failover::{Command, Position, ServerId};
+use pgraft_failover::{Command, Forks, ServerId};
 use pgraft_run_types::control::Defect;
 use pgraft_supervisor::PROBE_MS;
 use pgraft_supervisor::keeper::{Event, News};
@@ -62,6 +62,15 @@ pub(crate) struct Duties {
     /// For the status: what this server lacks, and the slots that keep much.
     defects: RefCell<Vec<Defect>>,
     holders: RefCell<Vec<String>>,
+    /// Also for the status: a folder with confirmed WAL that a rewind has removed.
+    removed_wal: RefCell<Option<String>>,
+    /// The process of PostgreSQL, if its program was replaced.
+    runs_replaced: Cell<Option<u32>>,
+    /// The last whole history from the machine, and the last forks that it has got from here.
+    forks: RefCell<history::History>,
+    claimed: RefCell<Option<Forks>>,
+    /// Whether WAL has arrived on a lasting connection since the replay was last looked at.
+    is_fed: Cell<bool>,
     /// When the node last reached a leader.
     led_at: Cell<Option<Instant>>,
     /// Held while this server prepares to found the cluster of a take-over.
@@ -75,6 +84,7 @@ impl Duties {
         let (backlog, archive_delay, marking, incoming, is_asked_for_wal, slots) =
             Default::default();
         let (defects, holders, led_at, founding) = Default::default();
+        let (removed_wal, runs_replaced, forks, claimed, is_fed) = Default::default();
         Duties {
             configuration,
             backlog,
@@ -85,6 +95,11 @@ impl Duties {
             slots,
             defects,
             holders,
+            removed_wal,
+            runs_replaced,
+            forks,
+            claimed,
+            is_fed,
             led_at,
             founding,
         }
@@ -96,6 +111,18 @@ impl Duties {
 
     pub(crate) fn holders(&self) -> Vec<String> {
         self.holders.borrow().clone()
+    }
+
+    pub(crate) fn removed_wal(&self) -> Option<String> {
+        self.removed_wal.borrow().clone()
+    }
+
+    pub(crate) fn runs_replaced_programs(&self) -> bool {
+        self.instance().is_some_and(|it| Some(it.pid) == self.runs_replaced.get())
+    }
+
+    pub(crate) fn note_wal(&self) {
+        self.is_fed.set(true);
     }
 
     pub(crate) fn led_at(&self) -> Option<Instant> {
@@ -173,22 +200,21 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
     let probe = Duration::from_millis(PROBE_MS.into());
     all.beside(TICK, "the wait for the end of PostgreSQL", probes::await_end);
     all.beside(probe, "the probe of PostgreSQL", probes::postmaster);
-    all.beside(SECOND, "the probe of the disk", probes::disk);
+    all.beside(SECOND, probes::DISK, probes::disk);
     all.beside(SECOND, "the probe for a shutdown", probes::shutdown);
-    let (mut proven, mut inserted) = (None, Position::default());
+    let (mut proven, mut replayed) = (None, 0);
     all.beside(SECOND, "the check of the server", async move |it| {
         probes::prove_readiness(it, &mut proven).await
     });
     all.beside(SECOND, "the note of the position", async move |it| {
-        replay::watch(it, &mut inserted).await
+        replay::watch(it, &mut replayed).await
     });
-    let (mut sightings, mut known) = (0, None);
+    let mut first = history::History::default();
     all.beside(SECOND, "the check of the history file", async move |it| {
-        history::keep(it, &mut known).await
+        history::keep(it, &mut first).await
     });
-    all.beside(SECOND, "the check of the replay", async move |it| {
-        replay::watch_fork(it, &mut sightings).await
-    });
+    all.beside(SECOND * 2, "the upgrade of the machine", history::upgrade_machine);
+    all.beside(SECOND * 2, "the check of the programs", probes::programs);
     all.beside(SECOND * 2, "the removal of a server", forget_removed);
     start_settings(&mut all);
     start_sites(&mut all);

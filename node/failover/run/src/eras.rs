@@ -42,6 +42,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// The port in the name of the socket of a second server.
 const PORT: u16 = 5432;
 const TIDYING: &str = "the removal of a former database";
+const LISTING: &str = "the search for kept databases";
 
 pub(crate) struct Workshop {
     gateway: Gateway,
@@ -170,9 +171,9 @@ pub(crate) async fn serve(server: &'static Workshop) {
         server.within(RETRY, |keeper| keeper.side_work().is_some()).await;
         let _turn = server.turn.lock().await;
         let options = &server.surroundings().options;
-        let all = aside(|| shelves::all(options)).await;
-        server.shelves.replace(all.clone());
-        for era in all.into_iter().filter(|era| server.keeper().discards(*era)) {
+        let found = scope::named(LISTING, aside(|| shelves::all(options))).await;
+        server.tried(LISTING, found.map(|all| drop(server.shelves.replace(all))));
+        for era in server.shelves().into_iter().filter(|era| server.keeper().discards(*era)) {
             server.tried(TIDYING, scope::named(TIDYING, server.discard(era)).await.map(drop));
         }
         // After a start, the own copy of the machine can show a stage that is over.

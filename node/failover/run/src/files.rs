@@ -4,38 +4,25 @@
 //! [`install`], so after a power cut a file is whole or unchanged. Each change is a
 //! [step](crate::steps), and must not run on the driver's own thread.
 
+mod in_memory;
+mod reading;
+mod sealed;
+
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
+pub(crate) use self::in_memory::InMemory;
+pub(crate) use self::reading::{
+    check_readable, exists, link_text, metadata, names, open, read, required, text,
+};
+pub(crate) use self::sealed::{SEAL_BYTES, load, seal, store, unseal};
 use crate::trouble::{At, Result};
 use crate::{scope, steps};
 
 /// The folder that a file system has at its top.
 pub(crate) const LOST: &str = "lost+found";
-
-/// The names in a folder; none if it does not exist.
-pub(crate) fn names(folder: &Path) -> Result<Vec<String>> {
-    let entries = match fs::read_dir(folder) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.at(folder)?,
-    };
-    entries.map(|entry| Ok(entry.at(folder)?.file_name().to_string_lossy().into_owned())).collect()
-}
-
-/// The content of a file; `None` only if it does not exist.
-pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>> {
-    match fs::read(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        content => content.map(Some).at(path),
-    }
-}
-
-/// The text of a file; empty if it does not exist.
-pub(crate) fn text(path: &Path) -> Result<String> {
-    Ok(String::from_utf8_lossy(&read(path)?.unwrap_or_default()).into_owned())
-}
 
 /// Gives a finished file, link or folder its name. Its content reaches the disk first.
 #[track_caller]
@@ -69,13 +56,14 @@ pub(crate) fn update(path: &Path, content: &[u8]) -> Result<()> {
     if fs::read(path).is_ok_and(|old| old == content) { Ok(()) } else { write(path, content) }
 }
 
-/// Replaces the content of a file. It keeps its mode and its group, and a link to it stays a link.
+/// Replaces the content of a file. A link to it stays a link. A readable file keeps its mode and
+/// its group.
 #[track_caller]
 pub(crate) fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     replace(&path, |fresh| {
         let mut file = File::create(fresh).at(fresh)?;
-        if let Ok(old) = fs::metadata(&path) {
+        if let Ok(old) = File::open(&path).and_then(|readable| readable.metadata()) {
             give_access(fresh, &old)?;
         } else if let Some(Ok(folder)) = path.parent().map(fs::metadata) {
             // As PostgreSQL does, for a backup by another user of the group.
@@ -100,11 +88,30 @@ pub(crate) fn overwrite(path: &Path, content: &[u8]) -> Result<()> {
     })
 }
 
+/// Syncs a write to a file without a name, which is created in the folder if there is none yet. A
+/// disk that is only full counts as working.
+#[track_caller]
+pub(crate) fn probe(folder: &Path, file: &mut Option<File>) -> Result<()> {
+    // Backups leave out such a name, if a crash leaves it behind.
+    let path = folder.join("pgsql_tmp.pgraft");
+    let create = || File::create(&path).and_then(|new| fs::remove_file(&path).map(|()| new));
+    let mut write = || {
+        let open = file.take().map_or_else(create, Ok)?;
+        open.write_all_at(b"probe\n", 0)
+            .and_then(|()| open.sync_data())
+            .map(|()| *file = Some(open))
+    };
+    steps::file("write", &path, || match write() {
+        Err(it) if matches!(it.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(()),
+        written => written.at(folder),
+    })
+}
+
 /// Writes into a file of a fixed length, which is created if necessary.
 #[track_caller]
 pub(crate) fn write_at(path: &Path, length: u64, offset: u64, content: &[u8]) -> Result<()> {
     steps::file("write", path, || {
-        if !path.exists() {
+        if !exists(path)? {
             replace(path, |fresh| File::create(fresh).and_then(|it| it.set_len(length)).at(fresh))?;
         }
         let file = File::options().write(true).open(path).at(path)?;
@@ -296,7 +303,10 @@ pub(crate) fn sync(path: &Path) -> Result<()> {
 /// Removes a file, or a folder with its content, if it exists.
 #[track_caller]
 pub(crate) fn remove(path: &Path) -> Result<()> {
-    let Ok(found) = fs::symlink_metadata(path) else { return Ok(()) };
+    let found = match fs::symlink_metadata(path) {
+        Err(error) if reading::is_absence(&error) => return Ok(()),
+        found => found.at(path)?,
+    };
     steps::file("remove", path, || {
         if found.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }.at(path)?;
         sync_parent(path)

@@ -12,12 +12,14 @@
 //! * `reads`: the read leases of standbys
 //! * `delay`: stores the WAL of a delayed standby, and releases it later
 //! * `fork`: gets a standby from a record that was cut off to the next timeline
+//! * `overlap`: keeps the WAL that a standby has from being overwritten
 
 mod counter;
 pub(crate) mod delay;
 mod follow;
 mod fork;
 pub(crate) mod lead;
+mod overlap;
 mod reads;
 
 use std::cell::{Cell, Ref, RefCell};

@@ -2,8 +2,6 @@
 //! cluster; from then on, the state machine knows the generation.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use pgraft_failover::{Generation, Member, ServerId, SiteChange};
@@ -12,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::files;
 use crate::options::Options;
-use crate::trouble::{At, Result, refuse};
+use crate::trouble::Result;
 
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
 pub(crate) struct Record {
@@ -89,22 +87,12 @@ pub(crate) fn snapshot(options: &Options) -> PathBuf {
 }
 
 pub(crate) fn read(options: &Options) -> Result<Option<Record>> {
-    let path = file(options);
-    match fs::read(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        bytes => serde_json::from_slice(&bytes.at(&path)?).map(Some).or_else(|error| {
-            refuse(format!(
-                "{} is damaged ({error}); remove it while this server reaches the site that has \
-                 taken over",
-                path.display()
-            ))
-        }),
-    }
+    files::load(&file(options), "remove it while this server reaches the site that has taken over")
 }
 
 pub(crate) fn write(options: &Options, record: Option<&Record>) -> Result<()> {
     match record {
-        Some(record) => files::write(&file(options), serde_json::json!(record).to_string()),
+        Some(record) => files::store(&file(options), record),
         None => files::remove(&file(options)).and_then(|()| files::remove(&snapshot(options))),
     }
 }

@@ -86,6 +86,7 @@ pub(crate) struct Hub {
     durable: watch::Sender<u64>,
     delay: Cell<Delay>,
     record: RefCell<Option<Record>>,
+    reach: RefCell<Result<notes::ReachFile>>,
     must_restart: Cell<bool>,
     instance: watch::Receiver<Option<Rc<Instance>>>,
     fresh_reads: watch::Receiver<Option<bool>>,
@@ -98,6 +99,7 @@ impl Hub {
         surroundings: Surroundings,
         keeper: Keeper,
         record: Option<Record>,
+        reach: Result<notes::ReachFile>,
     ) -> (Hub, Inputs, Errands) {
         let (instance, fresh_reads) = (watch::Sender::default(), watch::Sender::default());
         let (errands, receiver) = unbounded_channel();
@@ -114,6 +116,7 @@ impl Hub {
             durable: watch::Sender::default(),
             delay: Cell::default(),
             record: RefCell::new(record),
+            reach: RefCell::new(reach),
             must_restart: Cell::default(),
             instance: instance.subscribe(),
             fresh_reads: fresh_reads.subscribe(),
@@ -142,6 +145,11 @@ impl Hub {
 
     pub(crate) fn running(&self) -> Result<Rc<Instance>> {
         self.instance().map_or_else(|| passing("PostgreSQL does not run"), Ok)
+    }
+
+    /// Fails if only the notes have the position of the WAL.
+    pub(crate) fn check_reach(&self) -> Result<()> {
+        self.reach.borrow().as_ref().map(drop).map_err(Clone::clone)
     }
 
     pub(crate) fn ordered_job(&self) -> Option<(JobId, Job, bool)> {
@@ -227,14 +235,20 @@ impl Hub {
             || matches!(
                 event,
                 Event::Learned(
-                    News::Tried(..) | News::Archived(_) | News::Served(_) | News::Drift(_)
+                    News::Tried(..)
+                        | News::Confirmed(_)
+                        | News::Archived(_)
+                        | News::Served(_)
+                        | News::Drift(_)
                 )
             );
         let important = |it: &Keeper| (it.gate(), it.serves_at(), it.pool().next(), self.job.get());
         let before = important(&self.keeper());
         self.time_ms.set(now_ns / NS_PER_MS);
-        let Orders { effects, store, cancel, begin, commands, log, refusal, row: _ } =
+        let Orders { reach, effects, store, cancel, begin, commands, log, refusal, row: _ } =
             self.keeper.borrow_mut().step(self.time_ms.get(), event);
+        let failure = reach.and_then(|it| self.reach.borrow().as_ref().ok()?.set(it).err());
+        failure.into_iter().for_each(|why| *self.reach.borrow_mut() = Err(why));
         self.set_fence(&effects);
         self.release(effects.confirmed.unwrap_or_default().lsn);
         let last = self.job.get().map(|(id, job, was)| (id, job, was || cancel == Some(id)));

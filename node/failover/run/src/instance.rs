@@ -20,6 +20,8 @@ pub(crate) struct Instance {
     pub(crate) raised: Vec<(&'static str, String)>,
     pub(crate) segment_bytes: u64,
     pub(crate) page_bytes: u64,
+    /// Whether the data directory was that of a primary that had not shut down.
+    pub(crate) follows_crash: bool,
     /// For `sql`: the role and the database with which logging in has worked, and a lock for the
     /// creation of slots.
     pub(crate) login: RefCell<Option<(String, String)>>,
@@ -55,6 +57,7 @@ impl Instance {
             raised,
             segment_bytes,
             page_bytes,
+            follows_crash: control.text("Database cluster state") == "in production",
             login,
             slots,
             reloads,

@@ -26,7 +26,6 @@ use pgraft_supervisor::keeper::{Event, Job, JobId, Outcome};
 use tokio::process::Command;
 use tokio::sync::watch;
 
-use self::exchange::never_final;
 use crate::duties::segments;
 use crate::eras::Workshop;
 use crate::hub::builds_on;
@@ -35,7 +34,7 @@ use crate::layout;
 use crate::postgres::children::{self, WRITER};
 use crate::postgres::family;
 use crate::scope::{Scope, aside};
-use crate::trouble::{Result, Trouble};
+use crate::trouble::{Result, Trouble, never_final};
 
 pub(crate) struct Jobs {
     workshop: Workshop,
@@ -137,11 +136,14 @@ async fn perform(server: &Jobs, id: JobId, job: Job) -> Result<Outcome> {
         Job::Copy(primary) => refill::copy(server, primary).await.map(done),
         Job::Restore => refill::restore(server).await.map(done),
         Job::Adopt => refill::adopt(server).await.map(Outcome::Marked),
+        Job::Withdraw => refill::withdraw(server).await,
+        Job::Return => refill::bring_back(server).await,
         Job::Rewind(_) => Ok(rewind::rewind(server).await),
         Job::Flush(primary) => rewind::flush(server, primary).await.map(done),
         Job::Seal(epoch) => leaving::seal(server, epoch).await.map(Outcome::Sealed),
         Job::Release(position) => leaving::record_release(server, position).await.map(done),
         Job::Unmark => leaving::unmark(server).await.map(done),
+        // A server that cannot do its part must stay, because the operation may be undone.
         Job::Convert(_) => never_final(exchange::convert(server).await).map(Outcome::Marked),
         Job::Refound { number, epoch, system } => {
             exchange::refound(server, number, epoch, system).await.map(done)

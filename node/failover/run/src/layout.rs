@@ -2,8 +2,6 @@
 //! tablespaces. Each can be a mount point, so only their content is ever moved.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -13,7 +11,10 @@ use serde::{Deserialize, Serialize};
 use crate::directory::{NEW, OLD, WAL, contents, is_fixed};
 use crate::files::{self, LOST};
 use crate::options::Options;
-use crate::trouble::{Result, passing};
+use crate::trouble::{Result, never_final, passing};
+
+/// The remedy for a failure of [`Layout::check_readable`].
+pub(crate) const MAKE_READABLE: &str = "make it readable, or move it away";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Layout {
@@ -28,24 +29,25 @@ impl Layout {
     pub(crate) const NOTE: &str = "the note of the folders";
 
     /// The links that exist now.
-    pub(crate) fn of(pgdata: &Path, major: u32) -> Layout {
-        let spaces = files::names(&pgdata.join("pg_tblspc")).unwrap_or_default().into_iter();
-        let names = spaces.map(|oid| format!("pg_tblspc/{oid}")).chain([WAL.to_owned()]);
-        let links = names.filter_map(|name| {
+    pub(crate) fn of(pgdata: &Path, major: u32) -> Result<Layout> {
+        let spaces = files::names(&pgdata.join("pg_tblspc"))?.into_iter();
+        let mut links = BTreeMap::new();
+        for name in spaces.map(|oid| format!("pg_tblspc/{oid}")).chain([WAL.to_owned()]) {
             let link = pgdata.join(&name);
-            let target = link.parent()?.join(fs::read_link(&link).ok()?);
-            Some((name, pgraft_client::socket::resolved(&target)))
-        });
-        Layout { pgdata: pgdata.to_owned(), major, links: links.collect() }
+            let target =
+                files::link_text(&link)?.map(|it| link.parent().unwrap_or(pgdata).join(it));
+            links.extend(target.map(|it| (name, pgraft_client::socket::resolved(&it))));
+        }
+        Ok(Layout { pgdata: pgdata.to_owned(), major, links })
     }
 
     fn file(options: &Options) -> PathBuf {
         options.data_dir.join(FOLDER).join("layout")
     }
 
-    pub(crate) fn stored(options: &Options) -> Layout {
-        let json = fs::read(Layout::file(options)).unwrap_or_default();
-        serde_json::from_slice(&json).unwrap_or_default()
+    pub(crate) fn stored(options: &Options) -> Result<Layout> {
+        let remedy = "remove it, and make sure that pgdata has its links to other disks";
+        never_final(files::load(&Layout::file(options), remedy)).map(Option::unwrap_or_default)
     }
 
     pub(crate) fn with_major(self, major: u32) -> Layout {
@@ -59,19 +61,19 @@ impl Layout {
     }
 
     /// Like [`Layout::of`], with the links that an emptied or half moved data directory had.
-    pub(crate) fn recall(options: &Options, major: u32) -> Layout {
-        let mut layout = Layout::of(&options.pgdata, major);
-        let stored = Layout::stored(options);
+    pub(crate) fn recall(options: &Options, major: u32) -> Result<Layout> {
+        let mut layout = Layout::of(&options.pgdata, major)?;
+        let stored = Layout::stored(options)?;
         if (&stored.pgdata, stored.major) == (&layout.pgdata, major) {
             layout.links = stored.links.into_iter().chain(layout.links).collect();
         }
-        layout
+        Ok(layout)
     }
 
     pub(crate) fn store(&self, options: &Options) -> Result<()> {
         // JSON has no paths that are not UTF-8.
         let Ok(json) = serde_json::to_vec(self) else { return Ok(()) };
-        files::update(&Layout::file(options), &json)
+        files::update(&Layout::file(options), &files::seal(&json))
     }
 
     /// What belongs to this server in the folder of a link. Major versions can share a tablespace.
@@ -84,7 +86,7 @@ impl Layout {
     /// Fails if the disk of a link is not there.
     pub(crate) fn check_complete(&self) -> Result<()> {
         for (link, folder) in &self.links {
-            let is_backup = link == WAL && self.pgdata.join("backup_label").exists();
+            let is_backup = link == WAL && files::exists(&self.pgdata.join("backup_label"))?;
             if !is_backup && self.own_names(link, folder)?.is_empty() {
                 return passing(format!(
                     "{link} leads to {}, which has no files of this server; mount its disk, or \
@@ -101,13 +103,29 @@ impl Layout {
     pub(crate) fn remove_lost_and_found(&self) {
         for lost in self.links.values().chain([&self.pgdata, &self.pgdata.join(WAL)]) {
             let lost = lost.join(LOST);
-            if fs::read_dir(&lost).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
+            if files::names(&lost).is_err() {
                 match (files::remove_empty(&lost), lost.display()) {
                     (Ok(()), lost) => tracing::info!("removed the empty folder {lost}"),
                     (Err(_), lost) => tracing::warn!("copies and rewinds fail at {lost}; move it"),
                 }
             }
         }
+    }
+
+    /// Fails at a file outside of `pg_wal` at which a copy of this server would fail.
+    pub(crate) fn check_readable(&self, depth: u32) -> Result<()> {
+        let is_left_out = |name: &str| [WAL, LOST].contains(&name) || name.starts_with("pgsql_tmp");
+        let spaces = self.links.iter().filter(|(link, _)| *link != WAL).map(|(_, folder)| folder);
+        spaces
+            .chain([&self.pgdata])
+            .try_for_each(|it| files::check_readable(it, depth, is_left_out))
+    }
+
+    /// A rewind also reads these files.
+    pub(crate) fn check_wal_readable(&self) -> Result<()> {
+        let inner = self.pgdata.join(WAL);
+        let is_left_out = |name: &str| name == LOST || name.starts_with("pgsql_tmp");
+        files::check_readable(self.links.get(WAL).unwrap_or(&inner), 1, is_left_out)
     }
 
     /// Each folder, with its names that belong to the server. The data directory is the last.
@@ -142,9 +160,8 @@ impl Layout {
             tracing::info!("the old files are in {}", old.display());
         }
         let old = old_folder(&self.pgdata);
-        let is_link = |name: &str| {
-            old.join(name).is_symlink() || (name == WAL && old.exists() && !old.join(WAL).exists())
-        };
+        let lacks_wal = files::exists(&old)? && !files::exists(&old.join(WAL))?;
+        let is_link = |name: &str| old.join(name).is_symlink() || (name == WAL && lacks_wal);
         for (link, folder) in self.links.iter().filter(|(link, _)| is_link(link)) {
             let inside = folder.strip_prefix(&self.pgdata).map(|rest| old.join(rest));
             files::link(&old.join(link), &inside.unwrap_or_else(|_| old_folder(folder)))?;
@@ -157,7 +174,7 @@ impl Layout {
     pub(crate) fn publish(&self, new: &Path) -> Result<()> {
         for (link, folder) in self.links.iter().filter(|(link, _)| new.join(link).is_symlink()) {
             // A primary of release 486c60c does not tell its links, so they have no subfolder.
-            if !folder.join(NEW).exists() {
+            if !files::exists(&folder.join(NEW))? {
                 continue;
             }
             files::move_tree(&folder.join(NEW), folder)?;
@@ -181,11 +198,15 @@ impl Layout {
 /// leave out what has the name of temporary files.
 pub(crate) fn old_folder(folder: &Path) -> PathBuf {
     let (beside, parent) = (files::with_suffix(folder, ".pgraft-old"), folder.join(".."));
-    let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
+    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
     let is_fixed = files::are_on_two_mounts(folder, &parent)
         || device(folder) != device(&parent)
         || rustix::fs::access(&parent, rustix::fs::Access::WRITE_OK).is_err();
-    if is_fixed && folder.exists() { folder.join(OLD).join("pgsql_tmp") } else { beside }
+    if is_fixed && files::exists(folder) != Ok(false) {
+        folder.join(OLD).join("pgsql_tmp")
+    } else {
+        beside
+    }
 }
 
 /// Where the content of a folder lies while it belongs to another era.
@@ -198,19 +219,32 @@ pub(crate) fn shelf(folder: &Path, era: u64) -> PathBuf {
 
 /// The folder whose [`shelf`] this is.
 pub(crate) fn home(shelf: &Path, era: u64) -> Option<PathBuf> {
-    let ends = [format!("/{OLD}/pgsql_tmp.{era}"), format!(".pgraft-{era}")];
-    ends.iter().find_map(|end| shelf.to_str()?.strip_suffix(end)).map(PathBuf::from)
+    without_end(shelf, [format!("/{OLD}/pgsql_tmp.{era}"), format!(".pgraft-{era}")])
+}
+
+fn without_end(path: &Path, ends: [String; 2]) -> Option<PathBuf> {
+    ends.iter().find_map(|end| path.to_str()?.strip_suffix(end)).map(PathBuf::from)
 }
 
 /// Moves the database of an era into the empty folders of the server. It can be repeated.
 pub(crate) fn unshelve(pgdata: &Path, era: u64) -> Result<()> {
-    let bring =
-        |from: &Path, to: &Path| if from.exists() { files::move_tree(from, to) } else { Ok(()) };
-    let main = shelf(pgdata, era);
-    for (link, folder) in Layout::of(&main, 0).links {
+    bring_back(pgdata, shelf(pgdata, era), |folder| home(folder, era))
+}
+
+/// The same for the files that a copy has moved aside.
+pub(crate) fn bring_back_old(pgdata: &Path) -> Result<()> {
+    let ends = || [format!("/{OLD}/pgsql_tmp"), ".pgraft-old".to_owned()];
+    bring_back(pgdata, old_folder(pgdata), |folder| without_end(folder, ends()))
+}
+
+fn bring_back(pgdata: &Path, main: PathBuf, home: impl Fn(&Path) -> Option<PathBuf>) -> Result<()> {
+    let bring = |from: &Path, to: &Path| {
+        if files::exists(&from)? { files::move_tree(from, to) } else { Ok(()) }
+    };
+    for (link, folder) in Layout::of(&main, 0)?.links {
         if let Ok(inner) = folder.strip_prefix(&main) {
             files::link(&main.join(link), &pgdata.join(inner))?;
-        } else if let Some(home) = home(&folder, era) {
+        } else if let Some(home) = home(&folder) {
             bring(&folder, &home).and_then(|()| files::link(&main.join(link), &home))?;
         }
     }
@@ -222,6 +256,6 @@ pub(crate) fn unshelve(pgdata: &Path, era: u64) -> Result<()> {
 
 /// Tells a folder from one with the same path on another computer, or in another container.
 pub(crate) fn identity(folder: &Path) -> Option<String> {
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    fs::metadata(folder).ok().map(|it| format!("{} {} {}", boot.trim(), it.dev(), it.ino()))
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    folder.metadata().ok().map(|it| format!("{} {} {}", boot.trim(), it.dev(), it.ino()))
 }

@@ -1,21 +1,20 @@
-//! The file of the keeper's [`Notes`], and the marker inside of the data directory.
+//! The files of the keeper's [`Notes`] and [`Reach`], and the marker inside of the data directory.
 //!
-//! The file has the size of one sector and is overwritten in place. So a write is atomic, and works
-//! on a full disk.
+//! The notes have the size of one sector and are overwritten in place. So a write is atomic, and
+//! works on a full disk.
 
-use std::fs;
-use std::io::ErrorKind;
 use std::path::Path;
 
 use pgraft_failover::Position;
 use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::Contents;
 use pgraft_supervisor::directory::{Found, Marker};
-use pgraft_supervisor::keeper::{Condition, Notes, Wish};
+use pgraft_supervisor::keeper::{Condition, Notes, OldFiles, Reach, Wish};
 use serde::{Deserialize, Serialize};
 
-use crate::files;
-use crate::trouble::{At, Result, refuse};
+use crate::files::{self, InMemory, SEAL_BYTES};
+use crate::options::Options;
+use crate::trouble::{Result, refuse};
 
 const NAME: &str = "notes";
 const FILE_BYTES: usize = 512;
@@ -47,7 +46,15 @@ struct File {
     usual_defects: u64,
     #[serde(default)]
     era: (u64, Option<u64>),
+    // Release c743ec1 ends here.
+    #[serde(default)]
+    quorum: u64,
+    #[serde(default)]
+    old: usize,
 }
+
+const OLD_FILES: [OldFiles; 4] =
+    [OldFiles::Unneeded, OldFiles::Leaving, OldFiles::Aside, OldFiles::Returning];
 
 const WISHES: [(Wish, &str); 2] = [(Wish::Reinit, "reinit"), (Wish::Release, "release")];
 
@@ -69,21 +76,15 @@ enum StoredCondition {
 
 pub(crate) fn read(folder: &Path) -> Result<Notes> {
     let path = folder.join(NAME);
-    let bytes = match fs::read(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            let marker = Marker { identity: files::random(), starts: 0 };
-            return Ok(Notes { marker, ..Notes::default() });
-        }
-        bytes => bytes.at(&path)?,
+    let remedy = "if a later version of pgraft has written it, use that version; otherwise remove \
+                  the file, after which this server is blank";
+    let Some(it) = files::load::<File>(&path, remedy)? else {
+        let marker = Marker { identity: files::random(), starts: 0 };
+        return Ok(Notes { marker, ..Notes::default() });
     };
-    let read = serde_json::from_slice::<File>(&bytes).ok();
-    let Some(it) = read.filter(|it| VERSIONS.contains(&it.version)) else {
-        return refuse(format!(
-            "{} is damaged, or was written by a later version of pgraft; use that version, or \
-             remove the file, after which this server is blank",
-            path.display()
-        ));
-    };
+    if !VERSIONS.contains(&it.version) {
+        return refuse(format!("{} has version {}; {remedy}", path.display(), it.version));
+    }
     let File { system, contents, reached, condition, archived, is_new_copy, failed_turns, .. } = it;
     let marker = Marker { identity: it.identity, starts: it.starts };
     let wish = WISHES.iter().find(|(_, name)| it.wish.as_deref() == Some(name)).map(|it| it.0);
@@ -98,6 +99,8 @@ pub(crate) fn read(folder: &Path) -> Result<Notes> {
         wish,
         failed_turns,
         usual_defects: it.usual_defects,
+        quorum: it.quorum,
+        old_files: OLD_FILES.get(it.old).copied().unwrap_or_default(),
         era: it.era.0,
         next_era: it.era.1,
     })
@@ -122,9 +125,34 @@ pub(crate) fn write_for(folder: &Path, notes: Notes, is_delayed: bool) -> Result
         failed_turns: notes.failed_turns,
         usual_defects: notes.usual_defects,
         era: (notes.era, notes.next_era),
+        quorum: notes.quorum,
+        old: OLD_FILES.iter().position(|it| *it == notes.old_files).unwrap_or(0),
     };
     let json = serde_json::to_string(&file).expect("all keys are strings");
-    files::overwrite(&folder.join(NAME), format!("{json:0$}\n", FILE_BYTES - 1).as_bytes())
+    let padded = format!("{json:0$}", FILE_BYTES - SEAL_BYTES);
+    files::overwrite(&folder.join(NAME), &files::seal(padded.as_bytes()))
+}
+
+/// The place of the last [`Reach`].
+pub(crate) struct ReachFile(InMemory);
+
+impl ReachFile {
+    pub(crate) fn open(
+        Options { name, data_dir, gate_address, .. }: &Options,
+    ) -> Result<ReachFile> {
+        let server = crc32c::crc32c(format!("{gate_address} {}", data_dir.display()).as_bytes());
+        InMemory::open(&format!("pgraft.{name}.{server:08x}")).map(ReachFile)
+    }
+
+    pub(crate) fn get(&self) -> Option<Reach> {
+        let [identity, starts, timeline, lsn, quorum] = self.0.get()?;
+        let reached = Position { timeline: timeline.try_into().ok()?, lsn };
+        Some(Reach { marker: Marker { identity, starts }, reached, quorum })
+    }
+
+    pub(crate) fn set(&self, Reach { marker, reached, quorum }: Reach) -> Result<()> {
+        self.0.set([marker.identity, marker.starts, reached.timeline.into(), reached.lsn, quorum])
+    }
 }
 
 /// Marks the data directory as the newest one of this server.
@@ -134,17 +162,25 @@ pub(crate) fn mark(pgdata: &Path, Marker { identity, starts }: Marker) -> Result
 }
 
 /// What the files of a data directory show.
-pub(crate) fn found_in(pgdata: &Path, system: u64) -> Found {
-    let marker = fs::read_to_string(pgdata.join(MARKER)).ok().map(|text| {
+pub(crate) fn found_in(pgdata: &Path, system: u64) -> Result<Found> {
+    let marker = files::read(&pgdata.join(MARKER))?.map(|bytes| {
+        let text = String::from_utf8_lossy(&bytes);
         let number = |at| text.split_whitespace().nth(at).and_then(|it| it.parse().ok());
         Marker { identity: number(0).unwrap_or(0), starts: number(1).unwrap_or(0) }
     });
-    let has = |name| pgdata.join(name).exists();
-    Found { marker, system, has_label: has("backup_label"), is_standby: has("standby.signal") }
+    let has = |name| files::exists(&pgdata.join(name));
+    Ok(Found {
+        marker,
+        system,
+        has_label: has("backup_label")?,
+        is_standby: has("standby.signal")?,
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -152,15 +188,15 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let marker = read(folder.path()).unwrap().next_marker();
         mark(folder.path(), marker).unwrap();
-        assert_eq!((found_in(folder.path(), 7).marker, marker.starts), (Some(marker), 1));
+        assert_eq!((found_in(folder.path(), 7).unwrap().marker, marker.starts), (Some(marker), 1));
     }
 
     #[test]
     fn the_largest_notes_fit_and_damaged_ones_are_refused() {
         let folder = tempfile::tempdir().unwrap();
-        let reached = Position { timeline: u32::MAX, lsn: u64::MAX };
+        let reached = Position { timeline: u32::MAX, lsn: 1 << 56 };
         let largest = Notes {
-            marker: Marker { identity: u64::MAX, starts: u64::MAX },
+            marker: Marker { identity: u64::MAX, starts: u32::MAX.into() },
             system: u64::MAX,
             contents: Contents::Rewound(reached),
             reached,
@@ -170,8 +206,10 @@ mod tests {
             wish: Some(Wish::Release),
             failed_turns: u8::MAX,
             usual_defects: u64::MAX,
-            era: u64::MAX,
-            next_era: Some(u64::MAX),
+            quorum: reached.lsn,
+            old_files: OldFiles::Returning,
+            era: 99_991_231_235_959,
+            next_era: Some(99_991_231_235_959),
         };
         write(folder.path(), largest).unwrap();
         assert_eq!(fs::read(folder.path().join(NAME)).unwrap().len(), FILE_BYTES);

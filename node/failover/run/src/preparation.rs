@@ -1,6 +1,6 @@
 //! Checks everything that can be checked without the cluster, and only then creates files.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::fd::{AsFd, IntoRawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -70,7 +70,7 @@ pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Program
 
 pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Jobs, Listeners)> {
     let (tls, programs, notes) = check(&mut options).await?;
-    let (folder, (kept, stored)) = (options.data_dir.join(FOLDER), Kept::read(&options)?);
+    let (folder, (kept, stored)) = (options.data_dir.join(FOLDER), Kept::read(&options));
     let (address, record) = (&options.gate_address, generation::read(&options)?);
     let network = TcpListener::bind(address).await;
     if network.is_ok() {
@@ -95,9 +95,11 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Jobs, List
     let memory = File::from(memory.map_err(std::io::Error::from)?);
     memory.set_len(size_of::<Fence>() as u64)?;
     let (fence, memory) = (Fence::map(memory.as_fd())?, memory.into());
-    let keeper = Keeper::new(setup(&options), notes, stored, now_ns() / NS_PER_MS);
+    let mut keeper = Keeper::new(setup(&options), notes, stored, now_ns() / NS_PER_MS);
+    let reach = notes::ReachFile::open(&options);
+    reach.iter().filter_map(|it| it.get()).for_each(|it| keeper.recall(it));
     let (hub, inputs, errands) =
-        Hub::new(Surroundings { options, programs, sockets, fence, memory }, keeper, record);
+        Hub::new(Surroundings { options, programs, sockets, fence, memory }, keeper, record, reach);
     let configuration = Configuration::new(Links::new(hub, tls), kept, inputs.fresh_reads);
     let server =
         Jobs::new(Workshop::new(Gateway::new(Duties::new(configuration))), inputs.instance);
@@ -134,8 +136,8 @@ fn check_folders(Options { data_dir, pgdata, .. }: &Options) -> Result<()> {
             pgdata.display()
         ));
     }
-    match fs::metadata(pgdata) {
-        Ok(found) if !found.is_dir() || found.uid() != user.as_raw() => refuse(format!(
+    match files::metadata(pgdata)? {
+        Some(found) if !found.is_dir() || found.uid() != user.as_raw() => refuse(format!(
             "--pgdata {} is no folder of the user who starts pgraft run; start it as the owner",
             pgdata.display()
         )),
@@ -161,7 +163,7 @@ fn plain_path(folder: &Path) -> Result<PathBuf> {
     if bytes.len() <= FOLDER_BYTES_MAX && bytes.iter().all(is_plain) {
         return Ok(folder.to_owned());
     }
-    let open_for_good = File::open(folder).at(folder)?.into_raw_fd();
+    let open_for_good = files::open(folder)?.map_or(-1, File::into_raw_fd);
     Ok(format!("/proc/{}/fd/{open_for_good}", std::process::id()).into())
 }
 

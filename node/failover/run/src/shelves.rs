@@ -2,7 +2,6 @@
 //! files themselves lie beside the data directory ([`layout::shelf`]).
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::PathBuf;
 
 use pgraft_run_types::control::FOLDER;
@@ -12,7 +11,7 @@ use crate::directory::major_of;
 use crate::layout::{self, Layout};
 use crate::options::Options;
 use crate::postgres::programs::Programs;
-use crate::trouble::{At, Result, refuse};
+use crate::trouble::{Result, refuse};
 use crate::{files, notes};
 
 /// For each era: the major version, and the folder of its programs.
@@ -27,9 +26,8 @@ pub(crate) fn record(options: &Options, era: u64) -> PathBuf {
     records(options).join(era.to_string())
 }
 
-pub(crate) fn all(options: &Options) -> Vec<u64> {
-    let names = files::names(&records(options)).unwrap_or_default();
-    names.iter().filter_map(|name| name.parse().ok()).collect()
+pub(crate) fn all(options: &Options) -> Result<Vec<u64>> {
+    Ok(files::names(&records(options))?.iter().filter_map(|name| name.parse().ok()).collect())
 }
 
 /// `None` until the database on the shelf is complete.
@@ -38,21 +36,22 @@ pub(crate) fn notes_of(options: &Options, era: u64) -> Result<Option<Notes>> {
 }
 
 /// Whether a shelf still has its data directory, its WAL and its tablespaces.
-pub(crate) fn has_files(options: &Options, era: u64) -> bool {
+pub(crate) fn has_files(options: &Options, era: u64) -> Result<bool> {
     let shelf = layout::shelf(&options.pgdata, era);
-    major_of(&shelf).is_some_and(|major| Layout::of(&shelf, major).check_complete().is_ok())
+    let Some(major) = major_of(&shelf)? else { return Ok(false) };
+    Ok(Layout::of(&shelf, major)?.check_complete().is_ok())
 }
 
 /// A part of a usable shelf that lies inside a folder of the running database.
-pub(crate) fn inner_part(options: &Options) -> Option<PathBuf> {
+pub(crate) fn inner_part(options: &Options) -> Result<Option<PathBuf>> {
     let is_ruined = |it: Notes| it.condition == Condition::Ruined;
-    let mut eras = all(options);
+    let mut eras = all(options)?;
     eras.retain(|era| !notes_of(options, *era).ok().flatten().is_some_and(is_ruined));
-    let folders = Layout::of(&options.pgdata, 0).links.into_values();
-    folders.chain([options.pgdata.clone()]).find_map(|folder| {
+    let folders = Layout::of(&options.pgdata, 0)?.links.into_values();
+    Ok(folders.chain([options.pgdata.clone()]).find_map(|folder| {
         let mut parts = eras.iter().map(|era| layout::shelf(&folder, *era));
-        parts.find(|it| it.starts_with(&folder) && it.exists())
-    })
+        parts.find(|it| it.starts_with(&folder) && files::exists(it) != Ok(false))
+    }))
 }
 
 /// Declares a database complete that this server has made.
@@ -64,8 +63,8 @@ pub(crate) fn complete(options: &Options, notes: Notes) -> Result<()> {
 /// Deletes a shelf. `major` is the version of the data directory.
 pub(crate) fn discard(options: &Options, era: u64, major: u32) -> Result<()> {
     let shelf = layout::shelf(&options.pgdata, era);
-    let its_major = major_of(&shelf).unwrap_or(major);
-    let its = Layout::of(&shelf, its_major);
+    let its_major = major_of(&shelf)?.unwrap_or(major);
+    let its = Layout::of(&shelf, its_major)?;
     for (link, folder) in &its.links {
         if layout::home(folder, era).is_some() {
             files::remove(folder)?;
@@ -76,7 +75,7 @@ pub(crate) fn discard(options: &Options, era: u64, major: u32) -> Result<()> {
                 .try_for_each(|it| files::remove(&folder.join(it)))?;
         }
     }
-    let folders = Layout::recall(options, major).links.into_values();
+    let folders = Layout::recall(options, major)?.links.into_values();
     let rest = folders.map(|it| layout::shelf(&it, era)).chain([shelf, record(options, era)]);
     rest.into_iter().try_for_each(|it| files::remove(&it))
 }
@@ -86,18 +85,11 @@ fn installations_file(options: &Options) -> PathBuf {
 }
 
 pub(crate) fn installations(options: &Options) -> Result<Installations> {
-    let path = installations_file(options);
-    if !path.exists() {
-        return Ok(Installations::new());
-    }
-    serde_json::from_slice(&fs::read(&path).at(&path)?).or_else(|error| {
-        refuse(format!("{} is damaged: {error}; remove it, and set bindir", path.display()))
-    })
+    Ok(files::load(&installations_file(options), "remove it, and set bindir")?.unwrap_or_default())
 }
 
 pub(crate) fn store_installations(options: &Options, all: &Installations) -> Result<()> {
-    let json = serde_json::to_vec(all).map_err(std::io::Error::from)?;
-    files::write(&installations_file(options), json)
+    files::store(&installations_file(options), all)
 }
 
 /// The configured programs, unless the database has been upgraded to another version.

@@ -55,7 +55,7 @@ pub(crate) fn slot(id: ServerId) -> String {
 
 /// The roles that are tried, unless `PGUSER` names one.
 fn usual_users() -> Vec<String> {
-    let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let users = files::text("/etc/passwd".as_ref()).unwrap_or_default();
     let own = rustix::process::geteuid().as_raw().to_string();
     let own = users.lines().find(|line| line.split(':').nth(2) == Some(&own));
     let own = own.and_then(|line| line.split(':').next()).map(str::to_owned);

@@ -1,4 +1,4 @@
-//! Each change of a file, each program and each statement of the driver is a *step*. So the status
+//! Each access to a file, each program and each statement of the driver is a *step*. So the status
 //! can name one that hangs, and the tests can make each one fail. `scripts/tidy` checks that no
 //! code goes around this module.
 
@@ -23,6 +23,8 @@ const SLOW: Duration = Duration::from_secs(3);
 const STUCK: Duration = Duration::from_secs(10);
 /// The name of the work before the first change, whose failure ends the program.
 pub(crate) const PREPARATION: &str = "the check of the settings";
+/// The verb of a step that changes nothing.
+pub(crate) const READ: &str = "read";
 
 struct Running {
     work: &'static str,
@@ -70,7 +72,7 @@ impl Drop for Step {
     }
 }
 
-/// Changes a file or a folder. The changes within `work` belong to the same step.
+/// Reads or changes a file or a folder. The accesses within `work` belong to the same step.
 #[track_caller]
 pub(crate) fn file<T>(verb: &str, path: &Path, work: impl FnOnce() -> Result<T>) -> Result<T> {
     thread_local!(static IS_INSIDE: Cell<bool> = const { Cell::new(false) });
@@ -79,6 +81,8 @@ pub(crate) fn file<T>(verb: &str, path: &Path, work: impl FnOnce() -> Result<T>)
     }
     let (_step, _place) =
         (Step::new(&format!("{verb} {}", path.display()), true), Location::caller());
+    #[cfg(debug_assertions)]
+    faults::list(verb, path);
     #[cfg(debug_assertions)]
     if let Some(hang) = faults::strike(&faults::at(verb, _place))? {
         while hang.lasts() {

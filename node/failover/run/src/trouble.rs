@@ -23,6 +23,11 @@ pub(crate) fn refuse<T>(why: impl Into<String>) -> Result<T> {
     Err(Trouble::Final(why.into()))
 }
 
+/// For work that another attempt or another way can complete.
+pub(crate) fn never_final<T>(result: Result<T>) -> Result<T> {
+    result.map_err(|why| Trouble::Passing(why.to_string()))
+}
+
 impl From<io::Error> for Trouble {
     fn from(error: io::Error) -> Trouble {
         Trouble::Passing(pgraft_tls::explain(&error).unwrap_or_else(|| error.to_string()))

@@ -25,7 +25,7 @@ pub struct Remembered {
     pub system: u64,
     /// What it must contain.
     pub contents: Contents,
-    /// A replay must reach this position.
+    /// Its WAL must reach this position.
     pub reached: Position,
 }
 
@@ -73,15 +73,6 @@ impl Remembered {
             Some(_) if system != self.system => "it has another system identifier",
             Some(_) => return Worth::Same,
         })
-    }
-
-    /// Judges the end of the replay.
-    pub fn examine_replay(&self, end: Position) -> Worth {
-        match end {
-            _ if end == Position::default() => Worth::Missing,
-            _ if end < self.reached => Worth::Blank("its WAL ends earlier than it did"),
-            _ => Worth::Same,
-        }
     }
 }
 
@@ -160,6 +151,16 @@ impl Attempts {
     pub fn begin_copy(&mut self) -> bool {
         self.has_used_command = !self.has_used_command;
         self.has_used_command
+    }
+
+    /// The standby has replayed new WAL.
+    pub fn after_progress(&mut self) {
+        self.archive = Archive::Untried;
+    }
+
+    /// The server has stored all WAL. Its replay can still be stuck.
+    pub fn after_catching_up(&mut self) {
+        (self.rewinds, self.has_used_command) = (0, false);
     }
 
     /// A copy is complete.

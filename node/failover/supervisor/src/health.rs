@@ -14,7 +14,7 @@ const PROMOTION_MS: u32 = 60_000;
 /// A part of the primary that every commit needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// The disk of the WAL syncs a file.
+    /// Each disk of the database syncs a file.
     Disk,
     /// PostgreSQL reacts to a new connection.
     Postmaster,

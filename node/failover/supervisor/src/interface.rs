@@ -33,6 +33,16 @@ pub enum Contents {
     Blank,
 }
 
+/// What is known about WAL that ends before the position up to which it was flushed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Damage {
+    /// The server has confirmed nothing after this position. It counts for the appointment of a
+    /// server that is at least as far.
+    Before(Position),
+    /// After a power cut, it may have confirmed any position. It counts as blank.
+    Unbounded,
+}
+
 /// The facts at a start of PostgreSQL. It starts as a standby, with a closed gate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Start {
@@ -87,6 +97,8 @@ pub enum Input {
     Observed(Cluster),
     /// [`Task::ReadWal`] is done.
     WalRead(Wal),
+    /// The same, but the server has had more WAL than it can read.
+    WalDamaged(Wal, Damage),
     /// [`Task::Promote`] is done. The WAL ends after the first record of the new timeline.
     Promoted(Wal),
     /// [`Task::Checkpoint`] is done.

@@ -17,6 +17,9 @@
 //! | `agenda` | the running job and the next one |
 //! | `notes` | what is stored outside of the data directory |
 //! | `table`, `refill` | the job that follows each outcome |
+//! | `reach` | how far the WAL must reach |
+//! | `ladder` | the remedies for a standby that gets no further |
+//! | `way_back` | the return of the old files after a copy has failed |
 //! | `goals` | the commands of the operator, and the end of the program |
 //! | `run`, `news` | the inputs of the supervisor, and its tasks |
 //! | `turn` | when a primary steps back, and what its standbys are told |
@@ -33,13 +36,16 @@ mod events;
 mod failures;
 mod goals;
 mod job;
+mod ladder;
 mod news;
 mod notes;
+mod reach;
 mod refill;
 mod run;
 mod table;
 mod turn;
 mod view;
+mod way_back;
 
 use pgraft_failover::{Cluster, Command, Plan, Position, ServerId};
 
@@ -51,9 +57,10 @@ pub use self::events::{
 };
 use self::failures::Failures;
 use self::goals::Ending;
-pub use self::job::{Clearing, Directory, Folders, Job, JobId, Mode, Outcome, Stop};
+pub use self::job::{Clearing, Directory, Folders, Job, JobId, Mode, Outcome, Replay, Stop};
 use self::notes::Ledger;
-pub use self::notes::{Condition, Notes, Wish};
+pub use self::notes::{Condition, Notes, OldFiles, Wish};
+pub use self::reach::Reach;
 use self::refill::Refill;
 use self::run::Run;
 use self::turn::Turn;
@@ -66,6 +73,7 @@ use crate::pool::Pool;
 use crate::reads::LOAN_MS;
 use crate::rollout::{Rollout, Stored};
 use crate::switchover::HandedOver;
+use crate::wal::Wal;
 
 /// The decisions of one process `pgraft run`.
 #[derive(Debug, Default)]
@@ -87,12 +95,18 @@ pub struct Keeper {
     registered: Option<(Command, u64)>,
     /// The end of the primary's WAL in its last pulse, and the time of that pulse.
     last_pulse: Option<(Position, u64)>,
+    /// The epoch and the WAL in that pulse.
+    source: (u64, Wal),
     served: Option<(Served, u64)>,
     trail: Trail,
     is_replaced: bool,
 
     agenda: Agenda,
     notes: Ledger,
+    /// The last one in the orders.
+    reach: Reach,
+    knows_reach: bool,
+    ladder: ladder::Ladder,
     run: Run,
     refill: Refill,
     turn: Turn,
@@ -175,7 +189,10 @@ impl Keeper {
             self.rollout.on_starting(version);
         }
         self.orders.cancel = self.agenda.take_cancellation();
-        self.orders.store = self.notes.begin_write(self.now_ms);
+        self.orders.reach = self.changed_reach();
+        if self.agenda.postgres.is_none() || !self.notes.can_wait(self.now_ms) {
+            self.orders.store = self.notes.begin_write(self.now_ms);
+        }
         let (answer, offer) = (self.run.effects.answer.take(), self.run.effects.offer.take());
         let mut effects = Effects { offer, ..self.run.effects.clone() };
         effects.is_readable |= self.replays_late();

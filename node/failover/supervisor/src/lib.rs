@@ -14,13 +14,15 @@
 //! and too few remain to confirm another one. The machine then appoints the furthest, which begins
 //! a new *epoch*. No clock is needed for this to be safe.
 //!
-//! Six more rules each prevent a way to lose commits:
+//! Seven more rules each prevent a way to lose commits:
 //!
 //! - A statement could take effect after its sender has changed its mind. So it needs the sender's
 //!   current *ticket*, and uses it up. A gate opens only when the machine shows no `leave`, and a
 //!   later ticket than any statement on its way can have.
 //! - A server that may have lost commits is [blank](Contents::Blank). It does not count until it
 //!   has caught up with a primary.
+//! - A damaged record looks like the end of the WAL. So a server remembers how far it has flushed,
+//!   and one whose WAL is shorter is not appointed; see [`Damage`].
 //! - A primary could be restored from an older copy. So every start is a start as a standby, and
 //!   only the *run* whose `leave` was chosen may promote.
 //! - Two primaries could choose the same timeline. So the machine gives out the timelines.
@@ -48,6 +50,7 @@
 pub mod delay;
 pub mod directory;
 mod health;
+pub mod history;
 mod interface;
 pub mod keeper;
 mod lag;
@@ -68,7 +71,7 @@ pub mod votes;
 mod wal;
 
 pub use health::{Ailments, Duty, Health, PROBE_MS, Probe, STEP_MS_MAX};
-pub use interface::{Answer, Config, Contents, Effects, Gate, Input, Pulse, Start, Task};
+pub use interface::{Answer, Config, Contents, Damage, Effects, Gate, Input, Pulse, Start, Task};
 pub use phase::Phase;
 pub use supervisor::{RESEND_MS, Supervisor};
 pub use switchover::HandedOver;

@@ -82,6 +82,8 @@ impl Primary {
         }
         let flushed = match server == cluster.primary {
             true => self.pulse.wal.0.last_mut().expect("it has a record"),
+            // The primary has not sent this WAL, so the standby has other records there.
+            false if position > self.pulse.wal.end() => return,
             false => &mut self.standbys.entry(server).or_default().flushed,
         };
         *flushed = position.max(*flushed);

@@ -5,7 +5,9 @@ use pgraft_failover::{
 };
 
 use crate::health::Ailments;
-use crate::interface::{Answer, Config, Contents, Effects, Gate, Input, Pulse, Start, Task};
+use crate::interface::{
+    Answer, Config, Contents, Damage, Effects, Gate, Input, Pulse, Start, Task,
+};
 use crate::primary::Primary;
 use crate::reads::{Ask, Reader};
 use crate::switchover::Switchover;
@@ -38,6 +40,8 @@ pub struct Supervisor {
     run: u64,
     system: Option<u64>,
     contents: Contents,
+    /// The finding of the last replay, until the server has caught up.
+    damage: Option<Damage>,
     is_created: bool,
     consistent_at: Position,
     ailments: Ailments,
@@ -77,6 +81,7 @@ impl Supervisor {
             run,
             system,
             contents,
+            damage: None,
             is_created,
             consistent_at,
             ailments: Ailments::default(),
@@ -103,7 +108,12 @@ impl Supervisor {
         match (input, &mut self.role, &self.cluster) {
             (Input::Elapsed(ms), ..) => self.on_elapsed(ms),
             (Input::Observed(cluster), ..) => self.on_observed(cluster, &mut effects),
-            (Input::WalRead(wal), Role::Reading, _) => self.role = Role::Closed(wal),
+            (Input::WalRead(wal), Role::Reading, _) => {
+                (self.role, self.damage) = (Role::Closed(wal), None);
+            }
+            (Input::WalDamaged(wal, damage), Role::Reading, _) => {
+                (self.role, self.damage) = (Role::Closed(wal), Some(damage));
+            }
             (Input::Promoted(wal), Role::Promoting, Some(cluster)) => {
                 self.role = Role::Primary(Primary::new(cluster, wal));
                 effects.task = Some(Task::Checkpoint);
@@ -216,6 +226,10 @@ impl Supervisor {
         matches!(self.switchover, Switchover::Draining | Switchover::Stopping)
     }
 
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.damage.is_some()
+    }
+
     fn epoch(&self) -> Option<u64> {
         self.cluster.as_ref().map(|cluster| cluster.epoch)
     }
@@ -295,6 +309,7 @@ impl Supervisor {
         if let Role::Following(missing) = self.role {
             effects.gate = Gate::Follow { primary: cluster.primary, epoch: cluster.epoch };
             if missing.is_none() {
+                self.damage = None;
                 self.store(Contents::Complete, &mut effects);
             }
             let is_established = self.pulse.as_ref().is_some_and(|pulse| pulse.is_established);
@@ -321,18 +336,13 @@ impl Supervisor {
     fn advance_closed(&mut self, cluster: &Cluster, wal: &Wal, leave: bool, effects: &mut Effects) {
         let id = self.config.id;
         if (cluster.primary, cluster.run) == (id, self.run) {
+            self.damage = None;
             self.store(Contents::Complete, effects);
             (self.role, effects.task) = (Role::Promoting, Some(Task::Promote(cluster.timeline)));
             return;
         }
         if leave || cluster.primary == id {
-            let (position, fitness) = match self.contents {
-                Contents::Complete if self.ailments.cannot_lead => (wal.end(), Fitness::Unfit),
-                Contents::Complete => (wal.end(), Fitness::Fit),
-                Contents::Rewound(kept) => (wal.end().max(kept), Fitness::Unfit),
-                Contents::Blank => (wal.end(), Fitness::Blank),
-            };
-            let left = Left { position, fitness, run: self.run };
+            let left = self.statement_about(wal.end());
             if cluster.left(id) != Some(left) && (cluster.primary != id || self.lent_ms == 0) {
                 self.state(cluster, Statement::Leave(left), effects);
             }
@@ -342,15 +352,23 @@ impl Supervisor {
         let (shared, end) = (wal.shared_with(&pulse.wal), pulse.wal.end());
         let needed = Some(self.consistent_at).filter(|needed| needed.lsn > wal.end().lsn);
         let first_timeline = (u64::from(cluster.timeline) + 1).saturating_sub(cluster.epoch);
-        if wal.is_from_outside(&pulse.wal, first_timeline) {
+        let is_other_timeline = wal.end().timeline != end.timeline;
+        let is_from_outside = wal.is_from_outside(&pulse.wal, first_timeline);
+        if self.damage.is_some() && (is_other_timeline || is_from_outside) {
+            // The tables can have changes of the lost WAL, which no rewind would find.
+            self.end(Task::Copy(cluster.primary), effects);
+        } else if is_from_outside {
             self.end(Task::RefuseWal, effects);
         } else if self.system.is_none() || needed.is_some_and(|it| !pulse.wal.leads_to(it)) {
             self.end(Task::Copy(cluster.primary), effects);
-        } else if shared != wal.end() && wal.end().timeline != end.timeline {
+        } else if shared != wal.end() && is_other_timeline {
             if pulse.checkpointed {
                 self.begin_rewind(shared, effects);
                 self.end(Task::Rewind(cluster.primary), effects);
             }
+        } else if self.damage == Some(Damage::Unbounded) && self.contents != Contents::Blank {
+            // A part of the repair would hide the damage from the next replay.
+            self.store(Contents::Blank, effects);
         } else if cluster.ticket(id) > self.last_ticket && cluster.left(id).is_none() {
             // Records of earlier timelines would arrive first, and a later primary may lack them.
             self.is_readable &= pulse.wal.0.iter().rev().nth(1) <= Some(&wal.end());
@@ -359,6 +377,22 @@ impl Supervisor {
         } else {
             self.state(cluster, Statement::Follow, effects);
         }
+    }
+
+    fn statement_about(&self, end: Position) -> Left {
+        let end = match self.damage {
+            Some(Damage::Before(flushed)) => end.max(flushed),
+            Some(Damage::Unbounded) | None => end,
+        };
+        let is_able = self.damage.is_none() && !self.ailments.cannot_lead;
+        let (position, fitness) = match self.contents {
+            _ if self.damage == Some(Damage::Unbounded) => (end, Fitness::Blank),
+            Contents::Complete if is_able => (end, Fitness::Fit),
+            Contents::Complete => (end, Fitness::Unfit),
+            Contents::Rewound(kept) => (end.max(kept), Fitness::Unfit),
+            Contents::Blank => (end, Fitness::Blank),
+        };
+        Left { position, fitness, run: self.run }
     }
 
     /// The WAL after `shared` contains no acknowledged commit, because the primary lacks it.

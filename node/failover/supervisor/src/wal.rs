@@ -20,6 +20,12 @@ impl Wal {
         Wal(self.0[..place].iter().copied().chain(last).collect())
     }
 
+    /// The timeline of the WAL that ends at a position.
+    pub(crate) fn timeline_at(&self, lsn: u64) -> u32 {
+        let place = self.0.partition_point(|end| end.lsn < lsn);
+        self.0.get(place).or(self.0.last()).map_or(u32::MAX, |end| end.timeline)
+    }
+
     /// The last position that both contain. This relies on each timeline having one content.
     pub fn shared_with(&self, other: &Wal) -> Position {
         let pairs = self.0.iter().zip(&other.0);

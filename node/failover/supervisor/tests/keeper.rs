@@ -3,7 +3,8 @@
 use pgraft_failover::{Cluster, Command, Member, Position, Rule, decide};
 use pgraft_supervisor::directory::Found;
 use pgraft_supervisor::keeper::{
-    Clearing, Directory, DriftNews, Event, Folders, Goal, Job, Keeper, News, Notes, Outcome, Setup,
+    Clearing, Directory, DriftNews, Event, Folders, Goal, Job, Keeper, News, Notes, Outcome,
+    Replay, Setup,
 };
 use pgraft_supervisor::{Input, Pulse, Wal};
 
@@ -30,7 +31,9 @@ fn tell_until(keeper: &mut Keeper, event: Event, is_last: fn(Job) -> bool) -> Op
             }
             Job::Configure(_) => Outcome::Marked(0),
             Job::Start(_) => Outcome::Started(0),
-            Job::ReadWal => Outcome::Wal(Wal(vec![START])),
+            Job::ReadWal => {
+                Outcome::Replayed(Replay { wal: Wal(vec![START]), ..Replay::default() })
+            }
             Job::Promote(timeline) => Outcome::Wal(Wal(vec![START, Position { timeline, lsn: 6 }])),
             Job::Survey(_) => Outcome::Surveyed(Folders {
                 has_data: true,
@@ -147,5 +150,14 @@ fn a_refused_release_does_not_advise_to_wait_for_a_delayed_standby() {
         tell(keeper, Event::Learned(News::Machine(cluster.epoch + 1, Some(cluster), None)));
         let refusal = keeper.step(0, Event::Asked(Goal::ReleasePrimary(Vec::new()))).refusal;
         assert!(refusal.as_ref().is_some_and(|why| why.contains(advice)), "{refusal:?}");
+    }
+}
+
+#[test]
+fn the_primary_believes_no_position_that_it_has_not_sent() {
+    let keeper = &mut start(Notes::default(), true);
+    for (lsn, durable) in [(7, 0), (6, 6)] {
+        tell(keeper, Event::Protocol(Input::Flushed(0, Position { timeline: 2, lsn })));
+        assert_eq!(keeper.durable(), durable);
     }
 }

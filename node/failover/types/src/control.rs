@@ -262,6 +262,10 @@ pub struct Server {
     pub pgraft_version: Option<String>,
     /// The commit of that program, if it knows it.
     pub pgraft_commit: Option<String>,
+    /// Whether the program `postgres` was replaced since its start. `None` up to release 1.1.0.
+    pub programs_replaced: Option<bool>,
+    /// Whether it keeps WAL that a quorum had confirmed, and that a rewind has removed.
+    pub has_removed_wal: bool,
     /// What its PostgreSQL has said when it was last asked.
     pub postgres: Postgres,
 }
@@ -302,7 +306,7 @@ pub struct Defect {
 
 impl Defect {
     /// The kinds that this version knows.
-    pub const KINDS: [&str; 5] = ["collation", "database", "extension", "senders", "slots"];
+    pub const KINDS: [&str; 6] = ["collation", "database", "extension", "file", "senders", "slots"];
 }
 
 /// Facts about a running PostgreSQL server.

@@ -32,6 +32,11 @@ pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
             "1 if the settings of the cluster have failed on this server",
             server.settings_failed,
         ),
+        gauge(
+            "pgraft_failover_removed_wal",
+            "1 if a rewind has removed confirmed WAL, which this server still keeps",
+            server.has_removed_wal,
+        ),
         gauge("pgraft_failover_epoch", "Number of appointments of a primary", own.epoch),
         gauge(
             "pgraft_failover_standbys_needed",

@@ -41,7 +41,9 @@ impl Driver {
                 self.step(world, Input::Answered { from, age_ms, answer });
             }
             Message::Wal { .. } if world.server(self.id).files.lacks_new_wal => {
-                self.see(world, Fact::WalMissing)
+                if !world.server(self.id).files.gets_no_error {
+                    self.see(world, Fact::StreamFailed);
+                }
             }
             Message::Wal { epoch, after, records }
                 if gate == (Gate::Follow { primary: from, epoch })

@@ -4,7 +4,7 @@ use pgraft_failover::Position;
 use pgraft_model_postgres::Data;
 use pgraft_supervisor::directory::Found;
 use pgraft_supervisor::keeper::{Directory, Event, Fact, Job, JobId, Mode, News, Outcome, Stop};
-use pgraft_supervisor::{RESEND_MS, Wal, release};
+use pgraft_supervisor::{RESEND_MS, release};
 
 use super::{Driver, FOUNDER};
 use crate::injection::{Injection, Lasting, Request};
@@ -106,6 +106,7 @@ impl Driver {
         match work.job {
             Job::Stop(how) if how == Stop::Immediate || self.keeper.job().is_none() => {}
             Job::Stop(_) if hangs || server.postgres_hangs => return,
+            Job::ReadWal if server.lacks_receiver && self.keeper.job().is_some() => return,
             _ if hangs && age_ms < STUCK_MS => return,
             _ if hangs => {
                 work.due_ms = self.now_ms + 1_000;
@@ -149,8 +150,7 @@ impl Driver {
             Job::ReadWal | Job::Promote(_) if self.postgres.is_none() => {
                 return Outcome::Failed("PostgreSQL does not run".to_owned());
             }
-            Job::ReadWal if server.files.lacks_checkpoint => return Outcome::Wal(Wal::default()),
-            Job::ReadWal => return Outcome::Wal(world.data(self.id).wal()),
+            Job::ReadWal => return self.read_wal(world),
             Job::FindArchive => return Outcome::HasArchive(server.has_archive),
             Job::Promote(timeline) => return self.promote(world, timeline, is_rare),
             Job::Checkpoint => self.is_checkpointed = world.bug != Some(PlantedBug::NoCheckpoint),
@@ -202,7 +202,7 @@ impl Driver {
         (server.files.has_label, server.files.is_shut_down) = (false, false);
         server.files.lacks_checkpoint &= !is_cured;
         server.files.lacks_new_wal &= !is_cured;
-        self.postgres = Some(id);
+        (server.lacks_receiver, self.postgres) = (false, Some(id));
         Outcome::Started(0)
     }
 
@@ -219,7 +219,7 @@ impl Driver {
         if self.keeper.job().is_some() {
             world.check_promotion(self.id, self.keeper.epoch());
         }
-        Outcome::Wal(world.data(self.id).wal())
+        Outcome::Wal(world.wal(self.id))
     }
 
     fn stop(&mut self, world: &mut World, how: Stop) -> Outcome {

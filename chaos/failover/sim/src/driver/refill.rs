@@ -2,7 +2,7 @@
 
 use pgraft_model_postgres::Data;
 use pgraft_supervisor::directory::Rewind;
-use pgraft_supervisor::keeper::{Clearing, Folders, Job, Outcome};
+use pgraft_supervisor::keeper::{Clearing, Folders, Job, OldFiles, Outcome};
 
 use super::Driver;
 use crate::outcome::{Event, Property};
@@ -35,6 +35,9 @@ impl Driver {
             self.delete(world);
         }
         let server = world.server_mut(self.id);
+        if job == Job::Clear(Clearing::MoveAside) {
+            server.aside = server.data.clone().map(|data| (server.files, data));
+        }
         server.files.is_mixed = server.data.is_some();
         if job == Job::Clear(Clearing::MoveAside) {
             let replaces_better = server.files.old == Some(true) && server.files.is_new_copy();
@@ -94,6 +97,9 @@ impl Driver {
         if let Job::Create | Job::Copy(_) | Job::Restore = job {
             self.delete(world);
         }
+        if let Job::Withdraw | Job::Return = job {
+            return self.step_back(world, job);
+        }
         let server = world.server_mut(self.id);
         let (files, has_data) = (&mut server.files, server.data.is_some());
         match job {
@@ -134,6 +140,26 @@ impl Driver {
             _ => unreachable!("{job:?} does not fill the data directory"),
         }
         Outcome::Done
+    }
+
+    fn step_back(&self, world: &mut World, job: Job) -> Outcome {
+        let (is_leaving, bug) = (self.keeper.notes().old_files == OldFiles::Leaving, world.bug);
+        if job == Job::Withdraw && !is_leaving {
+            self.delete(world);
+        }
+        let server = world.server_mut(self.id);
+        if is_leaving && server.files.clearing.is_none() {
+            return self.mark(world);
+        }
+        let aside = server.aside.clone().filter(|_| bug != Some(PlantedBug::NoWayBack));
+        let Some((files, data)) = aside else { return Outcome::HasOldFiles(false) };
+        if job == Job::Withdraw {
+            let moved = Files { clearing: Some(Stage::Moved), ..server.files.outside() };
+            (server.data, server.files) = (None, moved);
+            return Outcome::HasOldFiles(true);
+        }
+        (server.data, server.files) = (Some(data), Files { old: None, ..files });
+        self.mark(world)
     }
 
     pub(super) fn mark(&self, world: &mut World) -> Outcome {

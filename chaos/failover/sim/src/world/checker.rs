@@ -34,6 +34,10 @@ impl World {
 
     pub(crate) fn check_append(&mut self, id: ServerId) {
         let (system, all) = (self.data(id).system, self.data(id).all());
+        let tables = self.server_mut(id).files.tables.take_if(|it| it.end <= all.end);
+        if tables.is_some_and(|it| !self.data(id).contains(it)) {
+            self.violate(Property::WholeFiles, &format!("server {id} has changes of lost WAL"));
+        }
         if *self.checker.written.entry((system, all.end)).or_insert(all) != all {
             let how = format!("server {id} has other records up to {:?}", all.end);
             self.violate(Property::OneContent, &how);
@@ -86,7 +90,8 @@ impl World {
 
     /// The program ends. After a refusal, the operator empties the data directory.
     pub(crate) fn check_end(&mut self, id: ServerId, is_planned: bool, has_postgres: bool) {
-        if has_postgres || !(is_planned || self.outcome.events.contains_key(&Event::Restore)) {
+        let is_excused = self.outcome.events.contains_key(&Event::Restore) && !self.is_usable(id);
+        if has_postgres || !(is_planned || is_excused) {
             self.violate(Property::Progress, &format!("server {id} has ended"));
         }
         if is_planned { self.count(Event::End) } else { self.restore(id, true) }
@@ -194,6 +199,7 @@ impl World {
     pub(crate) fn is_usable(&self, id: ServerId) -> bool {
         let server = self.server(id);
         server.notes.contents == Contents::Complete
+            && server.files.tables.is_none()
             && !server.owes_copy
             && server.notes.wish.is_none()
             && (!server.is_restored || server.gate != Gate::Closed)

@@ -1,6 +1,7 @@
 //! What matters about the files of a server, besides its WAL.
 
 use pgraft_failover::{Position, ServerId};
+use pgraft_model_postgres::Prefix;
 use pgraft_supervisor::directory::Marker;
 
 /// How far the old files have been moved aside.
@@ -24,6 +25,10 @@ pub(crate) struct Files {
     pub(crate) lacks_old_wal: bool,
     pub(crate) lacks_checkpoint: bool,
     pub(crate) lacks_new_wal: bool,
+    pub(crate) gets_no_error: bool,
+    /// After damage to the WAL: the records whose changes are in the tables.
+    pub(crate) tables: Option<Prefix>,
+    pub(crate) has_wrong_history: bool,
     /// For the checker: whether it has caught up or taken commits, whether it is a copy that was
     /// never complete, and whether something has happened that can need a copy.
     pub(crate) has_worked: bool,

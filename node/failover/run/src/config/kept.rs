@@ -11,8 +11,8 @@ use pgraft_supervisor::rollout::{Rollout, Stored};
 use serde::{Deserialize, Serialize};
 
 use super::rules::Sharing;
+use crate::files;
 use crate::options::Options;
-use crate::trouble::{At, Result, refuse};
 
 pub(super) const HBA: &str = config::RULES[0];
 
@@ -43,19 +43,16 @@ pub(super) fn path(options: &Options) -> PathBuf {
 }
 
 impl Kept {
-    pub(crate) fn read(options: &Options) -> Result<(Kept, Stored)> {
-        let path = path(options);
-        if !path.exists() {
-            let versions = BTreeMap::from([Default::default()]);
-            return Ok((Kept { versions, ..Kept::default() }, Stored::default()));
-        }
-        let Ok(File { good, started }) = serde_json::from_slice(&std::fs::read(&path).at(&path)?)
+    /// A file that cannot be used counts as missing, because the machine has the same settings.
+    pub(crate) fn read(options: &Options) -> (Kept, Stored) {
+        let loaded = files::load(&path(options), "the settings are fetched again");
+        let Ok(Some(File { good, started })) = loaded.inspect_err(|why| tracing::warn!("{why}"))
         else {
-            let path = path.display();
-            return refuse(format!("{path} is damaged; remove it to get the settings again"));
+            let versions = BTreeMap::from([Default::default()]);
+            return (Kept { versions, ..Kept::default() }, Stored::default());
         };
         let stored = Stored { good: good.0, started: started.0 };
-        Ok((Kept { versions: [good, started].into(), is_used: true, ..Kept::default() }, stored))
+        (Kept { versions: [good, started].into(), is_used: true, ..Kept::default() }, stored)
     }
 
     pub(super) fn text(&self, Stored { good, started }: Stored) -> String {

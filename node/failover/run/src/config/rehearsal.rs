@@ -1,7 +1,6 @@
 //! Lets PostgreSQL make the checks of a start while the server runs. A second postmaster reads the
 //! server's configuration files. It has a folder without data and no socket, so it ends by itself.
 
-use std::fs;
 use std::path::Path;
 
 use pgraft_run_types::control::FOLDER;
@@ -13,7 +12,7 @@ use crate::options::Options;
 use crate::postgres::children::ask;
 use crate::postgres::programs::Programs;
 use crate::scope::aside;
-use crate::trouble::{At, Result, passing};
+use crate::trouble::{Result, passing};
 
 const COPIED: [&str; 3] = ["PG_VERSION", "global/pg_control", "postgresql.auto.conf"];
 /// These paths are relative to the data directory.
@@ -61,7 +60,7 @@ pub(super) async fn objection(
             let path = options.pgdata.join(&value);
             command.args((!value.is_empty()).then(|| format!("--{name}={}", path.display())));
             // A person may have to type the passphrase.
-            if fs::read_to_string(path).is_ok_and(|text| text.contains("ENCRYPTED")) {
+            if files::text(path.as_ref()).is_ok_and(|text| text.contains("ENCRYPTED")) {
                 command.arg("--ssl=off");
             }
         }
@@ -80,10 +79,9 @@ async fn run(mut command: Command, pgdata: &Path, folder: &Path) -> Result<Optio
         for name in ["global", "pg_dynshmem", "pg_notify"] {
             files::private_folder(&folder.join(name))?;
         }
-        let mut names = COPIED.iter().filter(|name| pgdata.join(name).exists());
-        names.try_for_each(|it| {
-            files::append(&folder.join(it), &fs::read(pgdata.join(it)).at(&pgdata)?)
-        })
+        let mut names = COPIED.iter().filter(|name| files::exists(&pgdata.join(name)) != Ok(false));
+        names
+            .try_for_each(|it| files::append(&folder.join(it), &files::required(&pgdata.join(it))?))
     };
     aside(fill).await?;
     let said = ask(&mut command).await?;

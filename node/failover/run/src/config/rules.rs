@@ -26,7 +26,7 @@ impl Sharing {
         let (own, old) = (path.with_extension("own.conf"), read(path)?);
         let unmarked = old.as_deref().and_then(without_head);
         // An edit can remove the head, and a rewind can bring the primary's own file.
-        let is_shared = unmarked.is_some() || (self.was_shared && own.exists());
+        let is_shared = unmarked.is_some() || (self.was_shared && files::exists(&own)?);
         let is_known = self.known.iter().any(|it| Some(it.as_bytes()) == unmarked.as_deref());
         if is_shared && !is_known {
             set_aside(path, path)?;

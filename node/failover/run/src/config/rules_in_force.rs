@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use pgraft_run_types::config::{RULES, RULES_NOTE};
 
 use crate::config::Configuration;
+use crate::files;
 use crate::sql;
 use crate::trouble::{At, Result};
 
@@ -41,7 +42,7 @@ pub(super) async fn describe(
     // PostgreSQL does not show the rules that it has loaded. The time of the inode also changes
     // when an older file is moved here.
     let mut changed_us = 0;
-    for path in paths.iter().filter(|it| it.exists()) {
+    for path in paths.iter().filter(|it| files::exists(it) != Ok(false)) {
         let file = path.metadata().at(path)?;
         changed_us = changed_us.max(file.ctime() * 1_000_000 + file.ctime_nsec() / 1_000);
     }

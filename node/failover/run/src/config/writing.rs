@@ -157,8 +157,7 @@ pub(super) fn include(main: &Path, pgdata: &Path) -> Result<bool> {
     let is_inside = main.parent().is_some_and(|folder| resolved(folder) == pgdata);
     let ours = if is_inside { FILE.into() } else { pgdata.join(FILE) };
     let (wanted, text) =
-        (config::line("include_if_exists", &ours.to_string_lossy()), fs::read(main));
-    let text = text.at(main)?;
+        (config::line("include_if_exists", &ours.to_string_lossy()), files::required(main)?);
     let lines = || text.split_inclusive(|byte| *byte == b'\n');
     let is_ours = |line: &[u8]| line.trim_ascii().starts_with(wanted.as_bytes());
     if lines().rfind(|line| !matches!(line.trim_ascii(), [] | [b'#', ..])).is_some_and(is_ours) {
@@ -182,7 +181,7 @@ pub(super) async fn inherited(programs: &Programs, options: &Options) -> Result<
     let mut all = config::parse(&text.replace(NOTE, "\n")).or_else(passing)?;
     let [main, rules @ ..] = places(programs, options).await?;
     // Patroni, for example, writes the main file anew.
-    if !String::from_utf8_lossy(&fs::read(&main).at(&main)?).contains(FILE) {
+    if !String::from_utf8_lossy(&files::required(&main)?).contains(FILE) {
         let path = options.pgdata.join(FILE);
         return aside(move || files::remove(&path)).await.map(|()| Settings::new());
     }

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_run_types::control::lsn_text;
+use pgraft_supervisor::keeper::Goal;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
 use tokio::time::sleep;
@@ -57,6 +58,10 @@ async fn answer(server: &Jobs, stream: TcpStream) -> Result<()> {
             return lead::serve(server, link, from, epoch, purpose).await;
         }
         Purpose::Size => size(server).await,
+        Purpose::CopyTurn => match server.ask(Goal::CopyTurn(from)) {
+            Ok(()) => Reply::Accepted,
+            Err(why) => Reply::Wait(why.to_string()),
+        },
         Purpose::Archive => return segments::fetch(server, link, from).await,
         Purpose::Flush => reply_to(sql::run(server, FLUSH).await),
         Purpose::Approach(lsn) => {
@@ -91,22 +96,23 @@ fn reply_to(done: Result<()>) -> Reply {
 async fn size(server: &Jobs) -> Reply {
     let pgdata = server.options.pgdata.clone();
     let measure = move || {
-        let layout = Layout::of(&pgdata, 0);
+        let layout = Layout::of(&pgdata, 0)?;
         layout.remove_lost_and_found();
-        let links = layout.links.into_iter().filter(|(link, _)| link != directory::WAL);
-        let links = links.filter_map(|(link, folder)| {
-            let text = std::fs::read_link(pgdata.join(&link)).ok()?;
-            Some((link, (text, layout::identity(&folder))))
-        });
-        let links: BTreeMap<_, _> = links.collect();
-        let names = directory::contents(&pgdata).unwrap_or_default().into_iter();
+        let checks = [layout.check_readable(u32::MAX), layout.check_wal_readable()];
+        let unreadable = checks.map(|it| it.err().map(|why| why.to_string())).into();
+        let mut links = BTreeMap::new();
+        for (link, folder) in layout.links.into_iter().filter(|(link, _)| link != directory::WAL) {
+            let text = files::link_text(&pgdata.join(&link))?;
+            links.extend(text.map(|text| (link, (text, layout::identity(&folder)))));
+        }
+        let names = directory::contents(&pgdata)?.into_iter();
         let sizes = names.filter(|it| it != directory::WAL).map(|it| files::size(&pgdata.join(it)));
         let tablespaces = links.values().map(|(text, _)| text.clone()).collect();
-        Size { bytes: sizes.sum(), tablespaces, links }
+        Result::Ok(Size { bytes: sizes.sum(), tablespaces, links, unreadable })
     };
     let leads = server.keeper().leads();
     match leads {
-        true => Reply::Size(aside(measure).await),
+        true => aside(measure).await.map_or_else(|why| reply_to(Err(why)), Reply::Size),
         false => Reply::Refused("it is not the primary now".to_owned()),
     }
 }

@@ -23,6 +23,8 @@ use crate::steps;
 
 /// How many defects, and how many slots, a note names.
 const NAMED_MAX: usize = 3;
+const REPLACED: &str =
+    "PostgreSQL runs programs that were replaced (run `pgraft failover restart`)";
 
 fn role_of(phase: Phase) -> Role {
     match phase {
@@ -74,12 +76,17 @@ fn as_ordinary(server: &Jobs) -> Status {
     let defects = server.defects();
     parts.extend(defects.iter().take(NAMED_MAX).map(|it| it.text.clone()));
     parts.extend(server.holders().into_iter().take(NAMED_MAX));
+    parts.extend(server.removed_wal().map(|folder| {
+        format!("a rewind has removed confirmed commits (examine {folder}, then remove it)")
+    }));
+    parts.extend(server.runs_replaced_programs().then(|| REPLACED.to_owned()));
     // It can end with a command for the shell, so nothing may follow it.
     parts.push(server.doing());
     parts.retain(|part| !part.is_empty());
     let (failures, last_failure) = keeper.last_failure();
     let flushed = Some(keeper.flushed()).filter(|it| *it != Position::default());
     let complete = contents == Contents::Complete
+        && keeper.damage().is_none()
         && !keeper.is_outdated()
         && !matches!(role, Role::Abandoned | Role::Released);
     let is_able = complete && !ailments.cannot_lead && !is_stuck && !keeper.awaits_reinit();
@@ -97,7 +104,7 @@ fn as_ordinary(server: &Jobs) -> Status {
         } else {
             flushed.and(keeper.primary_end()).map(lag)
         },
-        blank: contents == Contents::Blank,
+        blank: contents == Contents::Blank || keeper.damage().is_some(),
         fit: is_able && !keeper.has_drifted(),
         drifted: is_able && keeper.has_drifted(),
         defects,
@@ -124,6 +131,7 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
         }
         _ if role == Role::Released => "its data directory is released, and only its node runs",
         _ if keeper.is_excluded() && keeper.supervisor().is_none() => Keeper::EXCLUDED,
+        _ if let Some(why) = keeper.damage() => why,
         _ if !server.progress().is_empty() => "",
         _ if keeper.changes_database() => "it changes its database",
         _ if notes.wish == Some(Wish::Reinit) => "it is to be replaced by a copy (reinit)",
@@ -194,6 +202,8 @@ fn details(server: &Jobs, keeper: &Keeper) -> Status {
         certificate_expires: server.certificate_expires(),
         pgraft_version: Some(pgraft_version::NUMBER.to_owned()),
         pgraft_commit: pgraft_version::recorded_commit().map(str::to_owned),
+        programs_replaced: Some(server.runs_replaced_programs()),
+        has_removed_wal: server.removed_wal().is_some(),
         serves_etcd: options.serves_etcd,
         pool_failure: pool::failure(server, keeper),
         pool_waits: pool::is_waiting(server, keeper),

@@ -6,16 +6,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pgraft_run_types::control::Defect;
+use pgraft_run_types::control::{Defect, FOLDER};
 use pgraft_supervisor::keeper::{DriftNews, Fact, JobId, News};
 use tokio::time::Instant;
 
 use super::Duties;
+use crate::directory::REMOVED_WAL;
+use crate::layout::{Layout, MAKE_READABLE};
+use crate::options::Options;
 use crate::postgres::family;
 use crate::postgres::needs::{Needs, Shared, is_older, library_files};
 use crate::scope::aside;
-use crate::sql;
 use crate::trouble::{Result, Trouble, passing};
+use crate::{files, sql};
 
 const EVERY: Duration = Duration::from_secs(15);
 /// PostgreSQL logs each refused login.
@@ -44,6 +47,8 @@ pub(super) struct Survey {
     generation: Option<(JobId, u64)>,
     due: Option<Instant>,
     shared: Option<Shared>,
+    /// The error of a file at which each rewind and copy from this server would fail.
+    unreadable: Option<String>,
     databases: BTreeMap<String, Database>,
 }
 
@@ -101,6 +106,7 @@ pub(super) async fn check(server: &Duties, survey: &mut Survey) -> Result<()> {
         survey.databases.values_mut().for_each(|it| it.due = None);
     }
     if survey.due <= Some(Instant::now()) {
+        survey.look_at_files(server).await?;
         survey.read_shared(server).await?;
         survey.report(server).await?;
     }
@@ -143,6 +149,19 @@ impl Database {
 }
 
 impl Survey {
+    /// The files of the tables are left out, because there can be millions.
+    async fn look_at_files(&mut self, server: &Duties) -> Result<()> {
+        let Options { pgdata, data_dir, .. } = &server.surroundings().options;
+        let layout = aside(|| Layout::of(pgdata, 0)).await?;
+        let readable = aside(move || layout.check_readable(2).and(layout.check_wal_readable()));
+        self.unreadable = readable.await.err().map(|why| why.to_string());
+        let names = aside(|| files::names(&data_dir.join(FOLDER))).await?;
+        let kept =
+            names.into_iter().find(|it| it.starts_with(REMOVED_WAL) && !it.ends_with(".tmp"));
+        server.removed_wal.replace(kept.map(|it| format!("{}/{FOLDER}/{it}", data_dir.display())));
+        Ok(())
+    }
+
     async fn read_shared(&mut self, server: &Duties) -> Result<()> {
         match sql::glance::<Shared>(server, None, &Shared::query(server.programs.major())).await? {
             Ok(shared) => {
@@ -167,6 +186,10 @@ impl Survey {
             defects.add_collation(database, "default", recorded, actual);
         }
         self.databases.iter().for_each(|(name, it)| defects.add_database(name, it));
+        if let Some(why) = &self.unreadable {
+            let text = format!("no server could be rewound from this one: {why} ({MAKE_READABLE})");
+            defects.add("file", why.rsplit('/').next().unwrap_or_default(), text);
+        }
         self.find_libraries(server, shared, &mut defects).await;
         find_shortages(server, shared, &mut defects).await?;
         let before = server.defects.replace(defects.0.values().cloned().collect());

@@ -1,20 +1,24 @@
 //! Finds out whether this server works, and whether it has all that a primary needs.
 //! [`Health`](pgraft_supervisor::Health) judges the answers.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pgraft_supervisor::keeper::{Fact, JobId, Keeper, News};
 use pgraft_supervisor::{Gate, Probe};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::Duties;
+use super::{Duties, SECOND};
 use crate::layout::Layout;
 use crate::postgres::{family, wire};
 use crate::scope::{aside, in_time};
 use crate::trouble::Result;
 use crate::{directory, files, sql};
 
+pub(super) const DISK: &str = "the probe of the disk";
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// How long a proof of readiness is valid, unless the server is reloaded.
 const VALID: Duration = Duration::from_secs(15);
@@ -33,10 +37,10 @@ pub(super) async fn prove_readiness(
     let (instance, options, major) =
         (server.running()?, &server.surroundings().options, server.programs.major());
     let look = move || {
-        let layout = Layout::of(&options.pgdata, major);
-        (layout.check_complete(), family::is_ready(&options.pgdata), layout)
+        let layout = Layout::of(&options.pgdata, major)?;
+        Result::Ok((layout.check_complete(), family::is_ready(&options.pgdata), layout))
     };
-    let (complete, takes_connections, layout) = aside(look).await;
+    let (complete, takes_connections, layout) = aside(look).await?;
     if let Err(why) = complete {
         server.see(&instance, Fact::Obstacle(Some(why.to_string())));
         return Ok(());
@@ -79,11 +83,45 @@ pub(super) async fn shutdown(server: &Duties) -> Result<()> {
     Ok(())
 }
 
+pub(super) async fn programs(server: &Duties) -> Result<()> {
+    let pid = server.running()?.pid;
+    server.runs_replaced.set(aside(move || family::is_replaced(pid)).await.then_some(pid));
+    Ok(())
+}
+
+/// On the primary: writes to each disk, once a second. Its files are closed when the role ends.
 pub(super) async fn disk(server: &Duties) -> Result<()> {
-    if let Some(instance) = server.instance().filter(|_| server.keeper().leads()) {
-        let path = server.options.pgdata.join("pg_wal/pgraft.probe");
-        aside(move || files::overwrite(&path, b"probe\n")).await?;
-        server.see(&instance, Fact::Answered(Probe::Disk));
+    let (pgdata, mut open) = (&server.surroundings().options.pgdata, BTreeMap::new());
+    while let Some(instance) = server.instance().filter(|_| server.keeper().leads()) {
+        let result;
+        (result, open) = aside(move || (write_to_disks(pgdata, &mut open), open)).await;
+        if result.is_ok() {
+            server.see(&instance, Fact::Answered(Probe::Disk));
+        }
+        server.tried(DISK, result);
+        sleep(SECOND).await;
+    }
+    Ok(())
+}
+
+/// `open` has the folders that have taken a write. A tablespace that never has may be read-only
+/// on all servers, where no failover would help.
+fn write_to_disks(pgdata: &Path, open: &mut BTreeMap<PathBuf, Option<File>>) -> Result<()> {
+    let wal = pgdata.join(directory::WAL);
+    files::overwrite(&wal.join("pgraft.probe"), b"probe\n")?;
+    let device = |folder: &Path| Result::Ok(files::metadata(folder)?.map(|it| it.dev()));
+    let mut devices = BTreeSet::from([device(&wal)?]);
+    let links = Layout::of(pgdata, 0)?.links.into_values();
+    let folders = Vec::from_iter([pgdata.to_owned()].into_iter().chain(links));
+    open.retain(|folder, _| folders.contains(folder));
+    for folder in folders {
+        let has_worked = folder == pgdata || open.contains_key(&folder);
+        if devices.insert(device(&folder)?) {
+            match files::probe(&folder, open.entry(folder.clone()).or_default()) {
+                Err(_) if !has_worked => drop(open.remove(&folder)),
+                result => result?,
+            }
+        }
     }
     Ok(())
 }
@@ -102,7 +140,7 @@ pub(super) async fn postmaster(server: &Duties) -> Result<()> {
 pub(super) async fn await_disk(server: &Duties) {
     server.when(Keeper::is_missing).await;
     let wal = server.options.pgdata.join(directory::WAL);
-    let disk = || wal.ancestors().find_map(|it| Some(std::fs::metadata(it).ok()?.dev()));
+    let disk = || wal.ancestors().find_map(|it| Some(files::metadata(it).ok()??.dev()));
     let before = disk();
     server.when(|keeper| !keeper.is_missing() || disk() != before).await;
     server.learn(News::DiskAppeared);

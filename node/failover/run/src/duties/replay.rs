@@ -8,16 +8,17 @@ use pgraft_supervisor::keeper::Fact;
 use pgraft_supervisor::{Gate, Phase};
 use tokio::time::timeout;
 
+use super::Duties;
+use crate::directory::WAL;
+use crate::files;
 use crate::hub::Hub;
 use crate::instance::Instance;
-use crate::postgres::family::is_ready;
-use crate::postgres::records::PAGE_HEADERS;
+use crate::postgres::family::{is_ready, is_replaced};
 use crate::postgres::timelines::Timelines;
+use crate::scope::aside;
 use crate::trouble::Result;
 
 const REPORT_LIMIT: Duration = Duration::from_secs(1);
-/// How often [`watch_fork`] must see the replay wait, before PostgreSQL is started again.
-const SIGHTINGS_MAX: u32 = 5;
 
 pub(crate) fn replayed(report: &Report) -> Position {
     Position { timeline: report.timeline, lsn: report.replayed }
@@ -26,12 +27,14 @@ pub(crate) fn replayed(report: &Report) -> Position {
 /// Whether a server that has left its cluster takes commits.
 pub(crate) fn serves_alone(server: &Hub) -> bool {
     let pgdata = &server.options.pgdata;
-    server.instance().is_some() && is_ready(pgdata) && !pgdata.join("recovery.signal").exists()
+    server.instance().is_some()
+        && is_ready(pgdata)
+        && files::exists(&pgdata.join("recovery.signal")) == Ok(false)
 }
 
 /// Reports a position that every later replay must reach, and a replay that has paused or ended.
-/// `inserted` is the end of a record on the primary, which may not be flushed yet.
-pub(super) async fn watch(server: &Hub, inserted: &mut Position) -> Result<()> {
+/// `before` is its position at the last call.
+pub(super) async fn watch(server: &Duties, before: &mut u64) -> Result<()> {
     let instance = server.running()?;
     if server.keeper().phase() == Phase::Abandoned {
         if serves_alone(server) {
@@ -40,26 +43,24 @@ pub(super) async fn watch(server: &Hub, inserted: &mut Position) -> Result<()> {
         return Ok(());
     }
     let Ok(Ok(report)) = timeout(REPORT_LIMIT, instance.report(false)).await else { return Ok(()) };
-    let (leads, timeline) = (server.keeper().leads(), server.keeper().flushed().timeline);
-    let fact = match report.in_recovery {
-        true => Fact::Reached(replayed(&report)),
-        false if leads => {
-            // At the end of a page, PostgreSQL reports the place after the next header instead.
-            let lsn = Some(report.inserted).filter(|it| it % 1024 > PAGE_HEADERS.0).unwrap_or(0);
-            let earlier = std::mem::replace(inserted, Position { timeline, lsn });
-            let is_flushed = |it: &Position| it.timeline == timeline && it.lsn <= report.flushed;
-            Fact::Reached([*inserted, earlier].into_iter().find(is_flushed).unwrap_or_default())
-        }
-        false => Fact::Promoted,
-    };
-    server.see(&instance, fact);
+    if report.in_recovery {
+        server.see(&instance, Fact::Reached(replayed(&report)));
+    } else if !server.keeper().leads() {
+        server.see(&instance, Fact::Promoted);
+    }
+    let (is_fed, end) = (server.is_fed.take(), server.keeper().primary_end().unwrap_or_default());
+    let stands = std::mem::replace(before, report.replayed) == report.replayed;
+    if stands && report.replayed < end.lsn && server.keeper().followed().is_some() {
+        let awaits_primary = is_fed || server.keeper().flushed() >= end;
+        report_if_starved(server, &instance, &report, awaits_primary).await?;
+    }
     if report.paused
         && (server.keeper().gate() != Gate::Closed || server.keeper().replays_late())
         && needs_higher_settings(server, &instance).await?
     {
         server.see(&instance, Fact::NeedsStart("the primary has a higher setting"));
     }
-    Ok(())
+    server.check_reach()
 }
 
 /// Whether the replay has paused because a setting of the primary is higher than ours.
@@ -75,20 +76,34 @@ pub(crate) fn waits_at_fork(server: &Hub, instance: &Instance, report: &Report) 
     Timelines::of(&server.options.pgdata).continues_at(replayed(report), sizes)
 }
 
-/// Starts PostgreSQL again if nothing else ends that wait, for example after two promotions.
-pub(super) async fn watch_fork(server: &Hub, sightings: &mut u32) -> Result<()> {
-    let (before, instance) = (std::mem::take(sightings), server.running()?);
-    let (began, flushed) = (server.keeper().wal().end(), server.keeper().flushed());
-    if began.timeline < flushed.timeline
-        && let Ok(Ok(report)) = timeout(REPORT_LIMIT * 2, instance.report(false)).await
-        && server.keeper().phase().is_steady()
-        && (report.in_recovery && !report.paused && report.timeline < flushed.timeline)
-        && waits_at_fork(server, &instance, &report)?
-    {
-        *sightings = before + 1;
+/// For a replay that has not moved. If the next record is on the disk, PostgreSQL is only busy, or
+/// waits for a query. `awaits_primary` says that the stream brings all WAL that there is.
+pub(crate) async fn report_if_starved(
+    server: &Hub,
+    instance: &Instance,
+    report: &Report,
+    awaits_primary: bool,
+) -> Result<()> {
+    if report.paused || !report.in_recovery || report.replayed == 0 {
+        return Ok(());
     }
-    if *sightings >= SIGHTINGS_MAX {
-        server.see(&instance, Fact::NeedsStart("it does not replay the new timeline"));
+    let (end, flushed, sizes) = (replayed(report), server.keeper().flushed(), instance.sizes());
+    let (pgdata, pid) = (&server.surroundings().options.pgdata, instance.pid);
+    let follows = server.keeper().followed().is_some();
+    let look = move || {
+        let timelines = Timelines::of(pgdata);
+        let needs_more = flushed.lsn <= end.lsn || timelines.is_cut(end, flushed, sizes)?;
+        let is_excused = (needs_more && awaits_primary)
+            || (follows && files::space(&pgdata.join(WAL))?.0 < 2 * sizes.0)
+            || (timelines.has_record_after(end, sizes)? && !timelines.continues_at(end, sizes)?);
+        // The library for the stream of a later minor release may not load into this process.
+        Result::Ok((!is_excused).then(|| !needs_more || (!follows && is_replaced(pid))))
+    };
+    if let Some(has_cause) = aside(look).await? {
+        server.see(instance, Fact::Starved(end.lsn));
+        if has_cause {
+            server.see(instance, Fact::StreamFailed);
+        }
     }
     Ok(())
 }

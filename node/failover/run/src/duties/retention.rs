@@ -1,7 +1,6 @@
 //! Measures what the replication slots keep, and empties those of ours that keep too much.
 //! [`Room`] decides.
 
-use std::fs;
 use std::time::Duration;
 
 use pgraft_failover::ServerId;
@@ -55,7 +54,7 @@ pub(super) async fn limit(server: &Duties, asked: &mut Instant) -> Result<()> {
     let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
     let (wal, list) = (pgdata.join(WAL), slots::list_of_copies(server));
     let look = move || {
-        let copies = fs::read_to_string(list).unwrap_or_default();
+        let copies = slots::copies_in(&list)?;
         Result::Ok((
             files::space(&wal)?,
             files::names(&wal)?.len(),

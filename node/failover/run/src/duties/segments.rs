@@ -46,7 +46,7 @@ pub(crate) async fn offer(server: &Duties, primary: ServerId) -> Result<()> {
         };
         for name in &names {
             let path = marks.file(*name);
-            let file = File::open(&path).ok().filter(|_| name.is_whole_in(&wal, &marks));
+            let file = files::open(&path).ok().flatten().filter(|_| name.is_whole_in(&wal, &marks));
             let length =
                 file.as_ref().map(File::metadata).transpose().at(&path)?.map(|it| it.len());
             link.send(&length).await?;
@@ -54,7 +54,7 @@ pub(crate) async fn offer(server: &Duties, primary: ServerId) -> Result<()> {
                 send(&mut link, file).await?;
             }
             // A checkpoint may have used the file again meanwhile.
-            link.send(&(length.is_some() && path.exists())).await?;
+            link.send(&(length.is_some() && files::exists(&path)?)).await?;
         }
         in_time(LIMIT, link.receive::<Reply>()).await?;
         if names.len() < NAMES_MAX {

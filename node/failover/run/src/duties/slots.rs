@@ -50,6 +50,12 @@ fn takes_sql(server: &Duties) -> bool {
     server.keeper().has_caught_up() && family::is_ready(&server.options.pgdata)
 }
 
+/// The text of [`list_of_copies`]. A damaged list names no slot, so none is dropped because of it.
+pub(super) fn copies_in(path: &Path) -> Result<String> {
+    let bytes = files::read(path)?.unwrap_or_default();
+    Ok(String::from_utf8_lossy(files::unseal(&bytes).unwrap_or_default()).into_owned())
+}
+
 /// The file that lists the slots which follow the primary. Others were created on this standby, and
 /// are left alone.
 pub(super) fn list_of_copies(server: &Duties) -> PathBuf {
@@ -102,7 +108,7 @@ async fn update_copies(
         return Ok(());
     }
     let path = list_of_copies(server);
-    let text = files::text(&path)?;
+    let text = copies_in(&path)?;
     let known: BTreeSet<&str> = text.lines().filter(|name| own.contains_key(*name)).collect();
     wanted
         .retain(|it, _| is_users(it) && (leads || known.contains(&**it) || !own.contains_key(it)));
@@ -116,7 +122,7 @@ async fn update_copies(
     }
     let list = Vec::from_iter(wanted.keys().cloned()).join("\n");
     if list != text {
-        aside(move || files::write(&path, list)).await?;
+        aside(move || files::write(&path, files::seal(list.as_bytes()))).await?;
     }
     for (name, lsn) in wanted.iter().filter(|_| !leads) {
         sql::run(server, &sql::moving_slot(name, *lsn)).await?;

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Duties, SECOND};
 use crate::directory::SCHEDULE;
+use crate::files;
 use crate::generation::{self, Record, Stage};
 use crate::link::status;
 use crate::postgres::timelines::Timelines;
@@ -33,8 +34,9 @@ pub(super) async fn keep_record(server: &'static Duties) {
     if let Some(record) = &stored {
         tracing::warn!("{}", record.text());
         server.learn(News::Joined(record.id));
-        let newest = Timelines::of(&options.pgdata).newest().unwrap_or(0);
-        let is_delayed = options.pgdata.join(SCHEDULE).exists();
+        // In doubt, a server is copied, but a delayed one keeps its files.
+        let newest = Timelines::of(&options.pgdata).newest().unwrap_or(u32::MAX);
+        let is_delayed = files::exists(&options.pgdata.join(SCHEDULE)) != Ok(false);
         if record.stage == Stage::Joining
             && !is_delayed
             && needs_copy(&record.former, newest, &record.generation)

@@ -61,9 +61,9 @@ pub(super) async fn adjust(server: &Duties) -> Result<()> {
 }
 
 /// Until all servers have this release, each can still return to the last one.
-async fn upgrade_machine(server: &Duties, cluster: &Cluster) -> Result<()> {
+pub(super) async fn upgrade_machine(server: &Duties, cluster: &Cluster) -> Result<()> {
     for id in cluster.members.keys().filter(|id| **id != cluster.primary) {
-        if status::ask(server, *id, COMMAND_LIMIT).await.shelves.is_none() {
+        if status::ask(server, *id, COMMAND_LIMIT).await.programs_replaced.is_none() {
             return Ok(());
         }
     }

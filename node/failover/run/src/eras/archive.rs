@@ -1,7 +1,6 @@
 //! Fetches the WAL for a restore into the shelf, and cuts it off at the target. PostgreSQL cannot
 //! replay what it lacks, so no setting and no restart lets the database pass the target.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use crate::postgres::records::Reader;
 use crate::postgres::scan::{Cut, Finding, Search};
 use crate::postgres::timelines::{Timelines, history_text};
 use crate::scope::aside;
-use crate::trouble::{At, Result, Trouble, passing};
+use crate::trouble::{Result, Trouble, passing};
 
 /// How long a segment that the primary has written may take to reach the archive.
 const ARCHIVER_LIMIT: Duration = Duration::from_secs(30);
@@ -62,7 +61,7 @@ impl Archive<'_> {
         let (text, file, incoming) =
             (marks.text(name), marks.file(name), self.shelf.join(INCOMING));
         // pgBackRest needs a control file to find the archive.
-        let is_filled = self.shelf.join("global").exists();
+        let is_filled = files::exists(&self.shelf.join("global"))?;
         let pgdata = if is_filled { self.shelf } else { &self.server.options.pgdata };
         let mut command = match pgbackrest::command(self.server, &self.line, "archive-get", pgdata)
         {
@@ -130,7 +129,7 @@ impl Archive<'_> {
         let (server, start) = (self.server, backup.start.lsn);
         let control = server.programs.control_data(self.shelf).await?;
         let (label, marks) = (self.shelf.join(LABEL), Marks::new(self.shelf, control.sizes().0));
-        let label = String::from_utf8_lossy(&fs::read(&label).at(&label)?).into_owned();
+        let label = String::from_utf8_lossy(&files::required(&label)?).into_owned();
         let is_of_standby = backups::field(&label, "BACKUP FROM") == Some("standby");
         // The label has whole seconds, and the WAL shows no commit from before the backup.
         let began = times::parse(server, backups::field(&label, "START TIME").unwrap_or_default());
@@ -145,7 +144,10 @@ impl Archive<'_> {
         for (name, end) in marks.segments(path, start).zip(ends) {
             server.doing.replace(format!("fetching {} for the restore", marks.text(name)));
             let lacks = |trouble| format!("the archive lacks {} ({trouble})", marks.text(name));
-            let has_next = marks.segments(path, end).take(1).any(|it| marks.file(it).exists());
+            let has_next = marks
+                .segments(path, end)
+                .take(1)
+                .any(|it| files::exists(&marks.file(it)) != Ok(false));
             let failure = match self.fetch_patiently(&marks, name, has_next).await {
                 Ok(failure) => failure,
                 Err(trouble) => {

@@ -1,7 +1,6 @@
 //! Lists the base backups, and copies one to a shelf: from a folder, or with pgBackRest.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use pgraft_client::socket::resolved;
@@ -15,7 +14,7 @@ use crate::layout::{self, Layout};
 use crate::postgres::children::{output, run_tool};
 use crate::postgres::programs::parse_lsn;
 use crate::scope::aside;
-use crate::trouble::{At, Result, Trouble, passing};
+use crate::trouble::{Result, Trouble, passing};
 use crate::{files, sql};
 
 pub(super) const LABEL: &str = "backup_label";
@@ -108,7 +107,7 @@ async fn read(folder: &Path, name: &str) -> Result<String> {
 async fn label_of(folder: &Path) -> Result<String> {
     let label = read(folder, LABEL).await?;
     let is_whole = start_of(&label).is_some() && field(&label, "START TIME").is_some();
-    if !is_whole && (!label.is_empty() || folder.join("PG_VERSION").exists()) {
+    if !is_whole && (!label.is_empty() || files::exists(&folder.join("PG_VERSION"))?) {
         return passing(format!("{}: its {LABEL} is missing or incomplete", folder.display()));
     }
     Ok(label)
@@ -170,7 +169,7 @@ pub(super) fn start_of(label: &str) -> Option<Position> {
 /// Fills an empty shelf. Its WAL and its tablespaces lie beside those of the running server.
 pub(super) async fn fill(server: &Workshop, era: u64, source: Source<'_>) -> Result<()> {
     let (pgdata, own) =
-        (&server.options.pgdata, Layout::recall(&server.options, server.programs.major()));
+        (&server.options.pgdata, Layout::recall(&server.options, server.programs.major())?);
     let shelf = layout::shelf(pgdata, era);
     let place = |oid: &str, former: Option<&str>| {
         let home = own.links.get(&format!("{SPACES}/{oid}")).cloned().or(former.map(PathBuf::from));
@@ -198,7 +197,7 @@ pub(super) async fn fill(server: &Workshop, era: u64, source: Source<'_>) -> Res
     let wal = own.links.get(WAL).map(|folder| own.place(folder, era));
     aside(move || {
         let is_apart = |it: &Path| it.starts_with(&shelf) || layout::home(it, era).is_some();
-        if let Some((link, _)) = Layout::of(&shelf, 0).links.iter().find(|(_, it)| !is_apart(it)) {
+        if let Some((link, _)) = Layout::of(&shelf, 0)?.links.iter().find(|(_, it)| !is_apart(it)) {
             return passing(format!("{link} of the backup leads to a folder that may be in use"));
         }
         [MAP, "recovery.signal", "pg_replslot"]
@@ -219,7 +218,7 @@ async fn copy_own(server: &Workshop, shelf: &Path, place: impl Fn(&str) -> PathB
     command.args(["--checkpoint=fast", "--wal-method=fetch", "--no-manifest", "--no-sync", "-D"]);
     command.arg(shelf);
     for oid in files::names(&spaces)? {
-        let Ok(folder) = fs::read_link(spaces.join(&oid)) else { continue };
+        let Some(folder) = files::link_text(&spaces.join(&oid))? else { continue };
         let [from, to] = [folder, place(&oid)].map(|it| it.to_string_lossy().replace('=', "\\="));
         command.arg(format!("--tablespace-mapping={from}={to}"));
     }
@@ -294,13 +293,11 @@ async fn copy(
 
 /// Through a link, the recovery would write into the backup or into the running server.
 fn refuse_links(folder: &Path, except: &Path) -> Result<()> {
-    for entry in fs::read_dir(folder).at(folder)? {
-        let entry = entry.at(folder)?;
-        let (path, kind) = (entry.path(), entry.file_type().at(folder)?);
-        if kind.is_symlink() {
-            let name = entry.file_name();
+    for name in files::names(folder)? {
+        let path = folder.join(&name);
+        if files::link_text(&path)?.is_some() {
             return passing(format!("{name:?} is a link in its archive, so unpack the backup"));
-        } else if kind.is_dir() && path != except {
+        } else if files::is_folder(&path) && path != except {
             refuse_links(&path, except)?;
         }
     }

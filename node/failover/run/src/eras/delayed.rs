@@ -1,6 +1,5 @@
 //! Finds a target in the WAL that a delayed standby has stored, and restores from that server.
 
-use std::fs;
 use std::time::Duration;
 
 use pgraft_failover::Target;
@@ -21,7 +20,7 @@ use crate::postgres::marks::Marks;
 use crate::postgres::records::Reader;
 use crate::postgres::scan::{Cut, Finding, Search};
 use crate::scope::{aside, in_time};
-use crate::trouble::{At, Result, passing};
+use crate::trouble::{Result, passing};
 
 /// How long the primary's answer, and then its last WAL, may take to arrive.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(10);
@@ -123,14 +122,17 @@ pub(super) async fn build(server: &Workshop, era: u64, target: Target) -> Result
     server.doing.replace("copying this server for the restore".to_owned());
     backups::fill(server, era, Source::Own).await?;
     let (control, label) = (server.programs.control_data(&shelf).await?, shelf.join(LABEL));
-    let start = backups::start_of(&fs::read_to_string(&label).at(&label)?).unwrap_or_default().lsn;
+    let start = backups::start_of(&String::from_utf8_lossy(&files::required(&label)?))
+        .unwrap_or_default()
+        .lsn;
     let (sizes, path) =
         (control.sizes(), store.schedule().unwrap_or_default().wal().until(u64::MAX));
     let [own, marks] = [&server.options.pgdata, &shelf].map(|it| Marks::new(it, sizes.0));
     aside(move || {
         let starts = (start / sizes.0..cut.lsn.div_ceil(sizes.0)).map(|number| number * sizes.0);
         for (name, lsn) in marks.segments(&path, start).zip(starts) {
-            let from = Some(store.segment(lsn, sizes.0)).filter(|it| it.exists());
+            let from =
+                Some(store.segment(lsn, sizes.0)).filter(|it| files::exists(it) != Ok(false));
             let from = from.unwrap_or_else(|| own.file(name));
             files::replace(&marks.file(name), |to| files::copy_tree(&from, to))?;
         }

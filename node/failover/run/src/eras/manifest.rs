@@ -54,12 +54,12 @@ pub(super) async fn verify(
 ) -> Result<Option<String>> {
     // `pg_basebackup --pgdata=-` writes the manifest into the archive.
     let places = [Path::new(&backup.name).join(FILE), shelf.join(FILE)];
-    let Some(file) = places.into_iter().find(|it| it.exists()) else {
+    let Some(file) = places.into_iter().find(|it| files::exists(it) != Ok(false)) else {
         return Ok(Some(format!("it has no {FILE}")));
     };
     let (path, folder) = (file.clone(), shelf.to_owned());
     let (ignored, has_checksums) = aside(move || read(&path, &folder)).await?;
-    if !server.programs.bindir().join(TOOL).exists() {
+    if !files::exists(&server.programs.bindir().join(TOOL))? {
         return Ok(Some(format!("{TOOL} is not installed")));
     }
     server.doing.replace(format!("verifying the backup {} for the restore", backup.name));

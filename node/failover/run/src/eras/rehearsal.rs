@@ -58,7 +58,7 @@ async fn inquire(server: &Workshop, inquiry: Inquiry, found: &mut Findings) -> R
             let old =
                 shelves::programs(options, Some(&known.unwrap_or((era.major, era.bindir.into()))))
                     .await?;
-            let has_files = shelves::has_files(options, era.number);
+            let has_files = shelves::has_files(options, era.number)?;
             let notes = shelves::notes_of(options, era.number)?.filter(|_| has_files);
             let notes = if own.era == era.number { Some(own) } else { notes };
             found.has_former = notes.is_some_and(|it| {
@@ -109,7 +109,7 @@ pub(crate) async fn is_unchanged(server: &Workshop) -> Result<bool> {
 /// Fails if the data directory would be mixed with other files on its shelf.
 pub(crate) fn check_shelf(server: &Workshop) -> Result<()> {
     let (own, era) =
-        (Layout::recall(&server.options, server.programs.major()), server.keeper().notes().era);
+        (Layout::recall(&server.options, server.programs.major())?, server.keeper().notes().era);
     for folder in
         own.links.values().chain([&server.options.pgdata]).map(|it| layout::shelf(it, era))
     {
@@ -127,7 +127,7 @@ async fn check_room(server: &Workshop, copies: bool) -> Result<()> {
     let pgdata = &server.surroundings().options.pgdata;
     aside(move || {
         let (mut links, mut disks) =
-            (Layout::of(pgdata, 0).links, std::collections::BTreeMap::new());
+            (Layout::of(pgdata, 0)?.links, std::collections::BTreeMap::new());
         links.remove(WAL);
         if let Some(inner) = links.values().find(|it| it.starts_with(pgdata)) {
             return passing(format!(

@@ -1,6 +1,5 @@
 //! Recovers a backup on a shelf, and runs it as a second server until the operator accepts it.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use pgraft_failover::{Operation, Position, Stage, Step, Target};
@@ -38,15 +37,15 @@ pub(super) async fn run(
     }
     let (shelf, file) = (server.claim(era).await?, shelves::record(options, era).join("cut"));
     let work = async {
-        let (timeline, cut) = match serde_json::from_slice(&fs::read(&file).unwrap_or_default()) {
-            Ok(known) => known,
-            Err(_) => {
+        let (timeline, cut) = match files::load(&file, "begin the restore again")? {
+            Some(known) => known,
+            None => {
                 let found = match (from, server.delay()) {
                     (None, Some(_)) => delayed::build(server, era, target).await?,
                     _ => build(server, era, target, from).await?,
                 };
                 prepare_start(server, &shelf).await?;
-                aside(move || files::write(&file, serde_json::json!(found).to_string())).await?;
+                aside(move || files::store(&file, &found)).await?;
                 found
             }
         };
@@ -91,8 +90,8 @@ async fn watch_disks(server: &Workshop) -> Result<()> {
     let is_full =
         |it: &PathBuf| files::space(it).is_ok_and(|(free, all)| free < RESERVE_BYTES.min(all / 20));
     loop {
-        let folders = || Layout::of(pgdata, 0).links.into_values().chain([pgdata.clone()]);
-        if let Some(folder) = aside(move || folders().find(is_full)).await {
+        let folders = aside(|| Layout::of(pgdata, 0)).await?.links.into_values();
+        if let Some(folder) = aside(move || folders.chain([pgdata.clone()]).find(is_full)).await {
             let folder = folder.display();
             return passing(format!(
                 "the disk of {folder} is too full for a second database; make room"
@@ -159,11 +158,12 @@ async fn take(server: &Workshop, era: u64, backup: &Backup, is_folder: bool) -> 
     server.doing.replace(format!("copying the backup {} for the restore", backup.name));
     let source = if is_folder { Source::Folder } else { Source::Set };
     backups::fill(server, era, source(&backup.name)).await?;
-    if let Some(name) =
-        ["PG_VERSION", "global/pg_control"].iter().find(|it| !shelf.join(it).exists())
+    if let Some(name) = ["PG_VERSION", "global/pg_control"]
+        .iter()
+        .find(|it| files::exists(&shelf.join(it)) == Ok(false))
     {
         return passing(format!("it lacks {name}, so it is unfinished or damaged"));
-    } else if major_of(&shelf) != Some(major) {
+    } else if major_of(&shelf)? != Some(major) {
         return passing(format!("it is no backup of PostgreSQL {major}, so restore it by hand"));
     }
     if is_folder && let Some(why) = manifest::verify(server, backup, &shelf).await? {
@@ -223,7 +223,7 @@ async fn show(server: &Workshop, it: &Operation, shelf: &Path, cut: Cut) -> Resu
         Ok(())
     };
     server.with_server((command, shelf), work).await?;
-    match shelf.join("standby.signal").exists() {
+    match files::exists(&shelf.join("standby.signal"))? {
         true => Ok(()),
         false => passing("the restored database has been promoted by hand; restore it again"),
     }
@@ -253,6 +253,8 @@ async fn ask(server: &Workshop) -> Result<(String, Vec<String>)> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

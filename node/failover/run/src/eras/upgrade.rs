@@ -1,6 +1,5 @@
 //! Creates the data directory of the new major version on a shelf, and runs `pg_upgrade`.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use crate::postgres::children::{run_reading, run_tool};
 use crate::postgres::programs::{Programs, SHELL};
 use crate::postgres::settings::{Configured, PRELOAD, without_pgraft};
 use crate::scope::aside;
-use crate::trouble::{At, Result, passing};
+use crate::trouble::{Result, passing};
 use crate::{files, shelves, sql};
 
 /// The first version that has checksums by default, and that takes the statistics over.
@@ -60,7 +59,7 @@ pub(super) async fn create(server: &Workshop, era: &Era) -> Result<String> {
     initdb.args((checksums == "on").then_some("--data-checksums"));
     initdb.args((checksums != "on" && era.major >= MODERN_MAJOR).then_some("--no-data-checksums"));
     initdb.args((mode != "0700").then_some("--allow-group-access"));
-    if let Some(wal) = Layout::of(pgdata, 0).links.get(WAL).filter(|it| !it.starts_with(pgdata)) {
+    if let Some(wal) = Layout::of(pgdata, 0)?.links.get(WAL).filter(|it| !it.starts_with(pgdata)) {
         initdb.arg("--waldir").arg(layout::shelf(wal, era.number));
     }
     run_tool(
@@ -147,7 +146,9 @@ pub(super) async fn command(
         (Configured::read(&server.programs, options).await?, client(server, &new, "pg_upgrade"));
     command.arg("-b").arg(server.programs.bindir()).arg("-B").arg(&era.bindir);
     command.arg("-d").arg(&options.pgdata).arg("-D").arg(&shelf).arg("-s").arg(server.side());
-    command.args(["-U", &fs::read_to_string(&owner).at(&owner)?]).current_dir(server.side());
+    command
+        .args(["-U", &String::from_utf8_lossy(&files::required(&owner)?)])
+        .current_dir(server.side());
     // A check refuses equal ports, although the sockets are in different folders.
     let ports = [live_port.unwrap_or(PORT), PORT + u16::from(live_port == Some(PORT))];
     for ((flags, pgdata), port) in
@@ -208,14 +209,10 @@ async fn until_idle(shelf: PathBuf) {
     loop {
         let shelf = shelf.clone();
         let measure = move || {
-            Layout::of(&shelf, 0)
-                .links
-                .values()
-                .chain([&shelf])
-                .map(|it| files::size(it))
-                .sum::<u64>()
+            let links = Layout::of(&shelf, 0)?.links;
+            Result::Ok(links.values().chain([&shelf]).map(|it| files::size(it)).sum::<u64>())
         };
-        let now = Some(aside(measure).await);
+        let now = Some(aside(measure).await.ok());
         if std::mem::replace(&mut before, now) == now {
             return;
         }

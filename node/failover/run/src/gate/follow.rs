@@ -1,6 +1,7 @@
 //! The gate of a standby: hears the pulses, and leads the WAL receiver and the tools to the
 //! primary.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex;
 use tokio::task::spawn_local;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use super::overlap::Overlap;
 use super::{Passage, RETRY, carry, delay, fork};
 use crate::gate::Gateway;
 use crate::instance::Instance;
@@ -26,6 +28,9 @@ use crate::scope::in_time;
 use crate::trouble::{Repeated, Result, Trouble, passing};
 
 const WORK: &str = "the stream of WAL from the primary";
+/// A receiver that fails fetches the same WAL again and again, on shorter connections.
+const LASTING: Duration = Duration::from_secs(2);
+const KEEPALIVE_BYTES: usize = 23;
 const TOOL_WAITS: Duration = Duration::from_secs(30);
 const SLOT_WORKER_WAITS: Duration = Duration::from_secs(60);
 
@@ -74,6 +79,7 @@ async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repea
                 slots,
                 serves_at,
                 defects,
+                confirmed,
             } => {
                 if let Some(defects) = defects {
                     server.learn(News::Drift(DriftNews::Primary(defects)));
@@ -88,6 +94,7 @@ async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repea
                 *failures = Repeated::default();
                 let wal = Wal(history.iter().copied().chain([end]).collect());
                 server.learn(News::Archived(archived));
+                server.learn(News::Confirmed(confirmed));
                 server.on_pulse(epoch, lacks_wal, slots);
                 let pulse = Pulse { epoch, wal, checkpointed, is_established };
                 if let Some(Answer { caught_up, .. }) = server.answer(Input::Pulse(pulse)).answer {
@@ -199,9 +206,13 @@ async fn receive_wal(
     let (instance, mut is_new) = (server.running()?, true);
     local.write_all(LOGGED_IN).await?;
     let (mut receiver, mut sender) = (Receiver::default(), Scanner::default());
+    let (overlap, lasting_at) = (Cell::new(None), Instant::now() + LASTING);
     let if_open = |passage| if server.keeper().gate() == gate { passage } else { Passage::End };
     let outward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else {
+            if StreamRequest::in_piece(piece).is_some() {
+                overlap.set(Overlap::of(server).await);
+            }
             return if_open(check_request(server, gate, piece).await);
         };
         // A receiver reports each piece of WAL twice: when it is written, and when it is flushed.
@@ -212,15 +223,21 @@ async fn receive_wal(
     let inward = async |piece: &[u8]| {
         sender.scan(piece, |kind, body| match kind {
             b'd' if std::mem::take(&mut is_new) => server.tried(WORK, Ok(())),
-            b'E' if wire::field(body, b'C') == wire::UNDEFINED_FILE => {
-                server.see(&instance, Fact::WalMissing)
+            b'E' => {
+                server.see(&instance, Fact::StreamFailed);
+                server.tried(WORK, passing(wire::field(body, b'M')));
             }
-            b'E' => server.tried(WORK, passing(wire::field(body, b'M'))),
             // At the end of a timeline, the receiver stays and waits for the replay.
             b'c' | b'W' => note_receiver(server, kind == b'W'),
             _ => {}
         });
-        if_open(Passage::Pass)
+        if piece.len() > 2 * KEEPALIVE_BYTES && Instant::now() > lasting_at {
+            server.note_wal();
+        }
+        let Some(mut own) = overlap.take() else { return if_open(Passage::Pass) };
+        let kept = own.keep(piece).await;
+        overlap.set((!own.is_over).then_some(own));
+        if_open(kept.map_or(Passage::Pass, Passage::Replace))
     };
     carry(local, link, outward, inward).await
 }

@@ -11,7 +11,6 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Gateway, Passage, carry, counter, reads};
 use crate::hub::NS_PER_MS;
-use crate::instance::Instance;
 use crate::link::protocol::{Answered, FromPrimary, Link, Purpose, Reply};
 use crate::postgres::wire::{self, Parameters, Progress, Receiver, Scanner};
 use crate::trouble::Result;
@@ -109,7 +108,7 @@ async fn send_wal(server: &Gateway, link: Link, from: ServerId, gate: Gate) -> R
     };
     let inward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else { return Passage::Pass };
-        note_progress(server, &instance, from, progress);
+        note_progress(server, from, progress);
         if progress.is_alone
             && now_ns() - passed_ns < REPORT_EVERY_NS
             && !server.keeper().is_stopping()
@@ -131,20 +130,21 @@ async fn send_wal(server: &Gateway, link: Link, from: ServerId, gate: Gate) -> R
     ended
 }
 
-fn note_progress(server: &Gateway, instance: &Instance, from: ServerId, progress: Progress) {
+fn note_progress(server: &Gateway, from: ServerId, progress: Progress) {
     let Progress { timeline, flushed, applied, .. } = progress;
     let report = Input::Flushed(from, Position { timeline, lsn: flushed });
     if timeline != server.keeper().flushed().timeline {
         // It counts for no commit, but shows that the standby gets on.
         return server.step(report);
+    } else if flushed > server.keeper().flushed().lsn {
+        // This gate has not sent that WAL. A standby that got it by a rewind repeats its report.
+        return;
     }
     let before = server.follower(from, |follower| {
         follower.applied = applied;
         std::mem::replace(&mut follower.flushed, flushed)
     });
     if flushed > before {
-        // PostgreSQL sends only what it has flushed.
-        counter::note_own(server, instance, flushed);
         server.step(report);
     }
     if server.keeper().lent_ms() > 0 {
@@ -212,6 +212,7 @@ fn pulse(server: &Gateway, to: ServerId) -> Option<FromPrimary> {
         slots: server.primary_slots(),
         serves_at: keeper.serves_at(),
         defects: keeper.served_defects(),
+        confirmed: keeper.durable(),
     })
 }
 

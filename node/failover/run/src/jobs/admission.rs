@@ -31,7 +31,7 @@ pub(super) async fn examine(server: &Jobs) -> Result<Directory> {
     {
         return Ok(Directory::Abandoned);
     }
-    if !is_usable || major_of(pgdata).is_none() {
+    if !is_usable || major_of(pgdata)?.is_none() {
         server.claim_directory().await?;
     }
     aside(|| directory::finish(pgdata)).await?;
@@ -40,11 +40,11 @@ pub(super) async fn examine(server: &Jobs) -> Result<Directory> {
         aside(|| exchange::enable_again(options)).await?;
         directory::check_contents(pgdata)?;
     }
-    if major_of(pgdata).is_none() {
+    if major_of(pgdata)?.is_none() {
         return Ok(Directory::Empty);
     }
     match server.programs.control_data(pgdata).await {
-        Ok(it) => Ok(Directory::Found(found_in(pgdata, it.system()), it.consistent_at())),
+        Ok(it) => Ok(Directory::Found(found_in(pgdata, it.system())?, it.consistent_at())),
         Err(why) if is_usable => Err(why),
         Err(why) => {
             tracing::info!("the data directory is unusable, as the notes say: {why}");

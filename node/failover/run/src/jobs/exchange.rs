@@ -18,7 +18,7 @@ use crate::options::Options;
 use crate::postgres::own_files;
 use crate::postgres::programs::Programs;
 use crate::scope::{aside, in_time};
-use crate::trouble::{Result, Trouble, passing};
+use crate::trouble::{Result, passing};
 use crate::{files, notes, shelves, sql};
 
 const RETRY: Duration = Duration::from_millis(50);
@@ -92,8 +92,12 @@ pub(super) async fn convert(server: &Jobs) -> Result<u64> {
 pub(super) fn enable_again(options: &Options) -> Result<()> {
     let control = options.pgdata.join("global/pg_control");
     let hidden = files::with_suffix(&control, ".old");
-    let is_ours = || options.pgdata.join(MARKER).exists() && !shelves::all(options).is_empty();
-    if hidden.exists() && !control.exists() && is_ours() {
+    let is_ours = || {
+        Result::Ok(
+            files::exists(&options.pgdata.join(MARKER))? && !shelves::all(options)?.is_empty(),
+        )
+    };
+    if files::exists(&hidden)? && !files::exists(&control)? && is_ours()? {
         files::rename(&hidden, &control)
     } else {
         Ok(())
@@ -129,10 +133,10 @@ pub(super) async fn pack(server: &Jobs) -> Result<()> {
         let (pgdata, saved, record) =
             (&options.pgdata, own_files::saved(options), shelves::record(options, notes.era));
         directory::finish(pgdata).and_then(|()| files::remove(&pgdata.join(NEW)))?;
-        if major_of(pgdata).is_some() && !(is_ruined && saved.exists()) {
+        if major_of(pgdata)?.is_some() && !(is_ruined && files::exists(&saved)?) {
             own_files::save(options, &saved)?;
         }
-        Layout::recall(options, major).store(options)?;
+        Layout::recall(options, major)?.store(options)?;
         shelves::store_installations(options, &all)?;
         files::private_folder(&record).and_then(|()| notes::write(&record, notes))
     })
@@ -143,7 +147,7 @@ pub(super) async fn shelve(server: &Jobs) -> Result<()> {
     let (options, major, era) =
         (&server.surroundings().options, server.programs.major(), server.keeper().notes().era);
     server.claim_directory().await?;
-    aside(move || Layout::recall(options, major).move_to(|it: &Path| layout::shelf(it, era))).await
+    aside(move || Layout::recall(options, major)?.move_to(|it: &Path| layout::shelf(it, era))).await
 }
 
 pub(super) async fn unshelve(server: &Jobs) -> Result<Option<Notes>> {
@@ -152,19 +156,14 @@ pub(super) async fn unshelve(server: &Jobs) -> Result<Option<Notes>> {
     server.programs.change_to(&programs);
     aside(move || {
         let (pgdata, saved, before) =
-            (&options.pgdata, own_files::saved(options), Layout::stored(options));
+            (&options.pgdata, own_files::saved(options), Layout::stored(options)?);
         layout::unshelve(pgdata, era)?;
         // Also after an undo, because the former files could give back an access that is revoked.
-        if major_of(pgdata).is_some() {
+        if major_of(pgdata)?.is_some() {
             own_files::put_back(&saved, pgdata)?;
         }
         before.with_major(programs.major()).store(options)?;
         shelves::notes_of(options, era)
     })
     .await
-}
-
-/// A server that cannot do its part must stay, because the operation may be undone.
-pub(super) fn never_final<T>(result: Result<T>) -> Result<T> {
-    result.map_err(|why| Trouble::Passing(why.to_string()))
 }

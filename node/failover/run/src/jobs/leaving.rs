@@ -4,8 +4,6 @@
 //! A *released* data directory is given back to the operator, after a clean shutdown and with all
 //! commits; only the node runs on. A server that has *abandoned* its cluster runs alone.
 
-use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -22,7 +20,7 @@ use crate::node::REQUEST_LIMIT;
 use crate::options::Options;
 use crate::postgres::timelines::Timelines;
 use crate::scope::aside;
-use crate::trouble::{At, Result, passing, refuse};
+use crate::trouble::{Result, passing};
 use crate::{files, sql};
 
 /// How long the stopped primary waits for a majority of the nodes.
@@ -37,13 +35,10 @@ fn release_file(options: &Options) -> PathBuf {
 }
 
 pub(super) fn released_at(options: &Options) -> Result<Option<Position>> {
-    let path = release_file(options);
-    match fs::read(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        bytes => serde_json::from_slice(&bytes.at(&path)?)
-            .map(Some)
-            .or_else(|error| refuse(format!("{} is damaged: {error}", path.display()))),
-    }
+    files::load(
+        &release_file(options),
+        "the data directory is released, so start it without pgraft run",
+    )
 }
 
 /// Returns the start of the last record of the stopped primary. All its commits lie before it.
@@ -70,14 +65,14 @@ pub(super) async fn seal(server: &Hub, epoch: u64) -> Result<Position> {
 }
 
 pub(super) async fn record_release(server: &Hub, position: Position) -> Result<()> {
-    let (path, json) = (release_file(&server.options), serde_json::json!(position).to_string());
-    aside(move || files::write(&path, json)).await
+    let path = release_file(&server.options);
+    aside(move || files::store(&path, &position)).await
 }
 
 pub(super) async fn unmark(server: &Hub) -> Result<()> {
     let pgdata = &server.surroundings().options.pgdata;
     // Without the marker, the data directory is no longer ours.
-    if pgdata.join(MARKER).exists() {
+    if files::exists(&pgdata.join(MARKER))? {
         aside(|| {
             sql::remove_slots(pgdata, false)?;
             files::remove(&pgdata.join("pg_wal/pgraft.probe"))?;

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use pgraft_failover::Position;
 use pgraft_run_types::control::lsn_text;
-use pgraft_supervisor::keeper::Outcome;
+use pgraft_supervisor::keeper::{Outcome, Replay};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Jobs;
-use crate::duties::{archive, replay};
+use crate::duties::{archive, history, replay};
+use crate::postgres::marks::{Marks, Name};
 use crate::postgres::timelines::Timelines;
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
@@ -34,6 +35,26 @@ pub(super) async fn read_wal(server: &Jobs) -> Result<Outcome> {
             Err(_) if instance.end().is_some() => std::future::pending().await,
             report => report?,
         };
+        if is_at_end && !report.in_recovery {
+            sleep(POLL).await;
+            continue;
+        } else if is_at_end {
+            match history::known(server, report.timeline).await {
+                // No position can be stated without the node, but a delayed standby states none.
+                Err(_) if server.keeper().supervisor().is_some() => {
+                    sleep(REPLAY_POLL).await;
+                    continue;
+                }
+                Ok(Some(known))
+                    if history::correct(server, report.timeline, known.clone()).await? =>
+                {
+                    return Ok(Outcome::NeedsStart);
+                }
+                _ => {}
+            }
+        } else if report.replayed == progress.0 {
+            replay::report_if_starved(server, &instance, &report, false).await?;
+        }
         let needs_start = match is_at_end {
             false if report.paused => replay::needs_higher_settings(server, &instance).await?,
             false => false,
@@ -46,15 +67,37 @@ pub(super) async fn read_wal(server: &Jobs) -> Result<Outcome> {
         };
         if needs_start {
             return Ok(Outcome::NeedsStart);
-        } else if is_at_end && report.in_recovery {
-            return Ok(Outcome::Wal(timelines.wal(replay::replayed(&report))?));
+        } else if is_at_end {
+            return examine_end(server, replay::replayed(&report)).await.map(Outcome::Replayed);
         } else if report.paused {
             instance.report(true).await?;
-        } else if is_at_end {
-            sleep(POLL).await;
         }
         show_replay(server, report.replayed, &mut progress);
     }
+}
+
+/// Looks at what the files have after the end of the replay.
+async fn examine_end(server: &Jobs, end: Position) -> Result<Replay> {
+    let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
+    let (notes, sizes) = (server.keeper().notes(), instance.sizes());
+    // A primary flushes WAL before the gate hears of it. Only a power cut can tear its writes.
+    let has_no_gaps = instance.follows_crash
+        && (server.keeper().knows_reach() && !server.keeper().has_run())
+        && notes.reached.timeline == end.timeline;
+    let is_consistent = notes.is_new_copy && {
+        let control = server.programs.control_data(pgdata).await?;
+        control.number("Backup start location") == 0 && control.consistent_at().lsn <= end.lsn
+    };
+    aside(move || {
+        let timelines = Timelines::of(pgdata);
+        let written = if has_no_gaps { timelines.written_after(end, sizes)? } else { None };
+        let written = written.unwrap_or_default();
+        let flushed = notes.reached.max(written);
+        let is_cut = end < flushed && timelines.is_cut(end, flushed, sizes)?;
+        let file = Marks::new(pgdata, sizes.0).file(Name::Segment(end)).display().to_string();
+        Ok(Replay { wal: timelines.wal(end)?, file, written, is_cut, is_consistent })
+    })
+    .await
 }
 
 /// `progress` is the last position, and since when the replay is there.

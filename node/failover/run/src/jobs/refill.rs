@@ -1,7 +1,8 @@
 //! Creates and copies the data directory.
 //!
 //! New content is written to a folder inside of it, and moved up when it is complete. Old content
-//! is moved aside, and only while a primary serves. The server's own configuration is kept.
+//! is moved aside, and only while a primary serves. It returns if the copy fails. The server's own
+//! configuration is kept.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -9,14 +10,14 @@ use std::time::Duration;
 
 use pgraft_failover::ServerId;
 use pgraft_supervisor::Phase;
-use pgraft_supervisor::keeper::{Clearing, Folders};
+use pgraft_supervisor::keeper::{Clearing, Folders, OldFiles, Outcome};
 use tokio::process::Command;
 use tokio::time::sleep;
 
 use super::Jobs;
 use crate::directory::{NEW, READY, WAL, contents, finish, major_of};
 use crate::files::{self, megabytes};
-use crate::layout::{self, Layout, old_folder};
+use crate::layout::{self, Layout, MAKE_READABLE, old_folder};
 use crate::link::local;
 use crate::link::protocol::{Purpose, Reply, Size, dial};
 use crate::postgres::children::run_tool;
@@ -32,6 +33,7 @@ const RESTORING: &str = "restoring";
 /// Room for the WAL that arrives during a copy.
 const SPARE_BYTES: u64 = 64 << 20;
 const SIZE_LIMIT: Duration = Duration::from_secs(60);
+const TURN_EVERY: Duration = Duration::from_secs(2);
 
 /// Where a copy goes.
 #[derive(Clone, Default)]
@@ -40,6 +42,8 @@ pub(super) struct Plan {
     /// For `pg_basebackup`.
     options: Vec<OsString>,
     bytes: u64,
+    /// A rewind would fail at this file of the primary. A copy does not read it.
+    pub(super) unreadable_wal: Option<String>,
 }
 
 /// Fills the empty data directory with the program that `command` makes for a folder.
@@ -66,7 +70,7 @@ async fn fill_in_place(server: &Jobs, name: &str, mut command: Command, at: &Pat
     let folder = at.to_owned();
     aside(move || files::private_folder(&folder)).await?;
     run_tool(name, server.as_writer(&mut command)).await?;
-    if major_of(at) != Some(server.programs.major()) {
+    if major_of(at)? != Some(server.programs.major()) {
         let major = server.programs.major();
         return passing(format!("{name} has made no data directory of version {major} in $PGDATA"));
     }
@@ -84,7 +88,10 @@ pub(super) async fn restore(server: &Jobs) -> Result<()> {
     let line = server.options.copy_command.as_ref().expect("the keeper knows that there is one");
     server.tell("copying with copy_command");
     let command = server.programs.shell(line, pgdata);
-    let filled = fill_in_place(server, "--copy-command", command, pgdata).await;
+    let filled = tokio::select! {
+        filled = fill_in_place(server, "--copy-command", command, pgdata) => filled,
+        never = keep_turn(server, false) => never,
+    };
     aside(move || match filled {
         Ok(()) => layout.link_wal(),
         failed => failed.and(layout.remove_files()),
@@ -121,12 +128,18 @@ pub(super) async fn create(server: &Jobs) -> Result<()> {
     })
 }
 
-/// This fails unless the server is the primary.
+/// This fails unless the server is the primary, and can read the files that are needed.
 async fn size_of(server: &Jobs, primary: ServerId) -> Result<Size> {
+    let is_source =
+        server.options.copy_command.is_none() || server.keeper().phase() == Phase::Rewinding;
     let epoch = server.keeper().epoch();
     tokio::select! {
         () = server.when(|keeper| keeper.epoch() != epoch) => passing("the primary has changed"),
         dialed = in_time(SIZE_LIMIT, dial(server, primary, Purpose::Size)) => match dialed?.1 {
+            Reply::Size(Size { unreadable: (Some(why), _), .. }) if is_source => {
+                let name = server.keeper().name_of(primary);
+                passing(format!("{name} cannot read {why}; {MAKE_READABLE}"))
+            }
             Reply::Size(size) => Ok(size),
             other => passing(format!("the primary has answered {other:?}")),
         },
@@ -138,11 +151,14 @@ pub(super) async fn measure(server: &Jobs, primary: ServerId) -> Result<()> {
     let (size, pgdata) = (size_of(server, primary).await?, &options.pgdata);
     aside(move || {
         // These are removed first.
-        let replaced =
-            major_of(pgdata).map(|_| old_folder(pgdata)).into_iter().chain([pgdata.join(NEW)]);
+        let replaced = contents(pgdata)?
+            .first()
+            .map(|_| old_folder(pgdata))
+            .into_iter()
+            .chain([pgdata.join(NEW)]);
         let room = replaced.map(|it| files::size(&it)).sum::<u64>() + files::space(pgdata)?.0;
         if room >= size.bytes + SPARE_BYTES {
-            return plan(Layout::recall(options, major), &size).map(drop);
+            return plan(Layout::recall(options, major)?, &size).map(drop);
         }
         let (needed, room) = (megabytes(size.bytes + SPARE_BYTES), megabytes(room));
         let pgdata = pgdata.display();
@@ -150,7 +166,31 @@ pub(super) async fn measure(server: &Jobs, primary: ServerId) -> Result<()> {
             "too little room for a copy: it needs {needed}, but {pgdata} has {room}; make room"
         ))
     })
-    .await
+    .await?;
+    match ask_for_turn(server).await.filter(|_| server.keeper().needs_turn_to_copy()) {
+        Some(why) => passing(why),
+        None => Ok(()),
+    }
+}
+
+/// Returns why this server must wait. A primary of an earlier release gives no answer.
+async fn ask_for_turn(server: &Jobs) -> Option<String> {
+    let primary = server.keeper().cluster()?.primary;
+    match in_time(TURN_EVERY, dial(server, primary, Purpose::CopyTurn)).await {
+        Ok((_, Reply::Wait(why))) => Some(why),
+        _ => None,
+    }
+}
+
+/// Keeps the turn while a copy gets on, which only the gate can see. This never returns.
+async fn keep_turn<T>(server: &Jobs, passes_gate: bool) -> T {
+    loop {
+        let before = server.fetched();
+        sleep(TURN_EVERY).await;
+        if server.fetched() > before || !passes_gate {
+            ask_for_turn(server).await;
+        }
+    }
 }
 
 pub(super) async fn survey(server: &Jobs, primary: ServerId) -> Result<Folders> {
@@ -161,17 +201,21 @@ pub(super) async fn survey(server: &Jobs, primary: ServerId) -> Result<Folders> 
     let size = size_of(server, primary).await?;
     let (folders, plan) = aside(move || {
         finish(pgdata)?;
-        let layout = Layout::recall(options, major);
-        let plan = if is_copy { plan(layout, &size)? } else { Plan { layout, ..Plan::default() } };
+        let layout = Layout::recall(options, major)?;
+        let plan = if is_copy {
+            plan(layout, &size)?
+        } else {
+            Plan { layout, unreadable_wal: size.unreadable.1, ..Plan::default() }
+        };
         plan.layout.remove_lost_and_found();
         let has_inner_link = plan.layout.links.values().any(|it| it.starts_with(pgdata));
         let folders = Folders {
             has_data: !contents(pgdata)?.is_empty() || has_inner_link,
             has_files: plan.layout.has_files()?,
-            marker: notes::found_in(pgdata, 0).marker,
-            is_saved: saved.exists(),
-            is_moving: saved.join(MOVING).exists(),
-            is_moved: saved.join(RESTORING).exists() && old_folder(pgdata).exists(),
+            marker: notes::found_in(pgdata, 0).unwrap_or_default().marker,
+            is_saved: files::exists(&saved)?,
+            is_moving: files::exists(&saved.join(MOVING))?,
+            is_moved: files::exists(&saved.join(RESTORING))? && files::exists(&old_folder(pgdata))?,
         };
         Result::Ok((folders, plan))
     })
@@ -206,7 +250,7 @@ fn plan(mut layout: Layout, size: &Size) -> Result<Plan> {
         files::private_folder(folder)?;
         options.extend(["--waldir".into(), folder.join(NEW).into()]);
     }
-    Ok(Plan { layout, options, bytes: size.bytes })
+    Ok(Plan { layout, options, bytes: size.bytes, unreadable_wal: None })
 }
 
 pub(super) async fn clear(server: &Jobs, how: Clearing) -> Result<()> {
@@ -234,7 +278,7 @@ pub(super) async fn clear(server: &Jobs, how: Clearing) -> Result<()> {
 }
 
 pub(super) async fn copy(server: &Jobs, primary: ServerId) -> Result<()> {
-    let Plan { layout, options, bytes } = server.plan.borrow().clone();
+    let Plan { layout, options, bytes, .. } = server.plan.borrow().clone();
     let (slot, name) =
         (sql::slot(server.keeper().id().unwrap_or_default()), server.keeper().name_of(primary));
     tracing::info!("copying {} from {name}", megabytes(bytes));
@@ -247,6 +291,7 @@ pub(super) async fn copy(server: &Jobs, primary: ServerId) -> Result<()> {
     };
     tokio::select! {
         copied = fill(server, &layout, "pg_basebackup", command) => copied,
+        never = keep_turn(server, true) => never,
         () = show_progress(server, &name, bytes) => unreachable!("it counts for ever"),
     }
 }
@@ -276,4 +321,37 @@ pub(super) async fn adopt(server: &Jobs) -> Result<u64> {
     aside(|| own_files::put_back(&own_files::saved(options), &options.pgdata)).await?;
     let system = server.programs.control_data(&options.pgdata).await?.system();
     aside(move || notes::mark(&options.pgdata, marker)).await.map(|()| system)
+}
+
+pub(super) async fn withdraw(server: &Jobs) -> Result<Outcome> {
+    let (options, major) = (&server.surroundings().options, server.programs.major());
+    let (pgdata, has_left) =
+        (&options.pgdata, server.keeper().notes().old_files == OldFiles::Aside);
+    server.claim_directory().await?;
+    let names = aside(|| files::names(&own_files::saved(options))).await?;
+    let how = match [MOVING, RESTORING].map(|name| names.iter().any(|it| it == name)) {
+        [true, _] => Clearing::Resume,
+        [_, false] if !has_left => return mark_old(server).await,
+        _ if aside(|| major_of(&old_folder(pgdata))).await?.is_some() => Clearing::Remove,
+        _ => return Ok(Outcome::HasOldFiles(false)),
+    };
+    let layout =
+        aside(move || finish(pgdata).and_then(|()| Layout::recall(options, major))).await?;
+    server.plan.replace(Plan { layout, ..Plan::default() });
+    clear(server, how).await.map(|()| Outcome::HasOldFiles(true))
+}
+
+pub(super) async fn bring_back(server: &Jobs) -> Result<Outcome> {
+    let pgdata = &server.surroundings().options.pgdata;
+    aside(|| layout::bring_back_old(pgdata)).await?;
+    mark_old(server).await
+}
+
+async fn mark_old(server: &Jobs) -> Result<Outcome> {
+    let (pgdata, notes) = (&server.surroundings().options.pgdata, server.keeper().notes());
+    if aside(|| major_of(pgdata)).await?.is_none() {
+        return Ok(Outcome::HasOldFiles(false));
+    }
+    aside(move || notes::mark(pgdata, notes.next_marker())).await?;
+    Ok(Outcome::Marked(notes.system))
 }

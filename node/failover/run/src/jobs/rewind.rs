@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use pgraft_failover::{ServerId, TakeOver};
+use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::directory::Rewind;
 use pgraft_supervisor::keeper::Outcome;
 use pgraft_supervisor::take_over::replacing;
 use tokio::time::timeout;
 
 use super::Jobs;
-use crate::directory::lost_wal;
+use crate::directory::{REMOVED_WAL, lost_wal};
 use crate::link::local;
 use crate::link::protocol::{Purpose, dial};
 use crate::postgres::children::run_reading;
@@ -50,12 +51,19 @@ impl Said {
 
 pub(super) async fn rewind(server: &Jobs) -> Outcome {
     let options = &server.surroundings().options;
-    if let Some(kept) = aside(|| shelves::inner_part(options)).await {
+    let inner = match aside(|| shelves::inner_part(options)).await {
+        Ok(inner) => inner,
+        Err(why) => return Outcome::NotRewound(Rewind::Unconnected, why.to_string()),
+    };
+    if let Some(kept) = inner {
         let why = format!(
             "it would delete the kept database in {}, so this server needs a copy",
             kept.display()
         );
         return Outcome::NotRewound(Rewind::Unchanged, why);
+    }
+    if let Some(why) = server.plan.borrow().unreadable_wal.clone() {
+        return Outcome::NotRewound(Rewind::Unchanged, format!("the primary cannot read {why}"));
     }
     if let Err(why) = save_wal(server).await {
         return Outcome::NotRewound(Rewind::Unchanged, format!("its WAL cannot be saved: {why}"));
@@ -74,14 +82,20 @@ pub(super) async fn rewind(server: &Jobs) -> Outcome {
     }
 }
 
-/// The WAL that a take-over has given up can contain acknowledged commits. If there is no room for
-/// it, the server is copied, which keeps all its old files.
+/// The WAL that a take-over or `force` has given up can contain acknowledged commits. If there is
+/// no room for it, the server is copied, which keeps all its old files.
 async fn save_wal(server: &Jobs) -> Result<()> {
     let options = &server.surroundings().options;
     let newest = Timelines::of(&options.pgdata).newest()?;
     let take_over = server.keeper().cluster().and_then(|it| replacing(it, newest)).cloned();
-    let Some(TakeOver { timeline, lsn, .. }) = take_over else { return Ok(()) };
-    let folder = options.data_dir.join(lost_wal(timeline));
+    let (name, lsn) = match (take_over, server.keeper().removes_confirmed()) {
+        (Some(TakeOver { timeline, lsn, .. }), fork) => {
+            (lost_wal(timeline), lsn.min(fork.unwrap_or(lsn)))
+        }
+        (None, Some(fork)) => (format!("{FOLDER}/{REMOVED_WAL}{newest}"), fork),
+        (None, None) => return Ok(()),
+    };
+    let folder = options.data_dir.join(name);
     let (segment_bytes, _) = server.programs.control_data(&options.pgdata).await?.sizes();
     let marks = Marks::new(&options.pgdata, segment_bytes);
     aside(move || {
@@ -92,7 +106,7 @@ async fn save_wal(server: &Jobs) -> Result<()> {
             Name::Segment(start) => start.lsn + segment_bytes > lsn && marks.is_used(*start),
         });
         let bytes = names.iter().map(|name| files::size(&marks.file(*name))).sum();
-        if folder.exists() {
+        if files::exists(&folder)? {
             return Ok(());
         } else if files::space(&options.data_dir)?.0 / 2 < bytes {
             return passing(format!("data_dir has no room for {}", files::megabytes(bytes)));
@@ -102,7 +116,7 @@ async fn save_wal(server: &Jobs) -> Result<()> {
             let copy = |it: &Name| files::copy_tree(&marks.file(*it), &new.join(marks.text(*it)));
             names.iter().try_for_each(copy)
         })?;
-        tracing::warn!("the WAL that the take-over has given up is saved in {}", folder.display());
+        tracing::warn!("the rewind removes WAL with commits; it is saved in {}", folder.display());
         Ok(())
     })
     .await

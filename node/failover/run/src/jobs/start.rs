@@ -1,6 +1,6 @@
 //! Prepares the files for a start of PostgreSQL, and starts it.
 
-use std::fs;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -12,6 +12,7 @@ use pgraft_supervisor::keeper::{JobId, Mode, Outcome};
 use super::launch::{Launch, Purpose};
 use super::{Jobs, leaving};
 use crate::directory::SCHEDULE;
+use crate::duties::history;
 use crate::instance::Instance;
 use crate::layout::Layout;
 use crate::postgres::children::{output, run_tool};
@@ -21,7 +22,7 @@ use crate::postgres::settings::{Configured, PRELOAD, list_items, show};
 use crate::postgres::timelines::Timelines;
 use crate::postgres::{logical, own_files, preload, two_phase};
 use crate::scope::{aside, in_time};
-use crate::trouble::{At, Result, passing};
+use crate::trouble::{Result, passing};
 use crate::{config, files, notes, sql};
 
 /// No server takes commits while the limits are lowered.
@@ -45,7 +46,7 @@ pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
     let layout = aside(|| {
         // The data directory is whole, so its own files are the newest.
         files::discard(&own_files::saved(options))?;
-        let layout = Layout::of(pgdata, programs.major());
+        let layout = Layout::of(pgdata, programs.major())?;
         layout.check_complete().map(|()| layout)
     })
     .await;
@@ -69,6 +70,7 @@ pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
     }
     let launch = read(server, Purpose::Standby { restores: mode == Mode::Archive }).await?;
     launch.control.check_wal_level()?;
+    correct_histories(server, &launch.control).await?;
     if server.keeper().delay_ms().is_some() {
         aside(|| logical::drop_following(pgdata)).await?;
     } else if launch.configured.moves_slots() {
@@ -87,18 +89,30 @@ pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
     Ok(Outcome::Marked(system))
 }
 
+/// Without its history, the WAL of a timeline would be removed as unused. A start needs no node, so
+/// the end of the replay repeats this check.
+async fn correct_histories(server: &Jobs, control: &ControlData) -> Result<()> {
+    let newest = Timelines::of(&server.options.pgdata).newest()?;
+    let reached = server.keeper().notes().reached.timeline;
+    for timeline in BTreeSet::from([control.timeline(), reached, newest]).split_off(&2) {
+        let Ok(Some(known)) = history::known(server, timeline).await else { break };
+        history::correct(server, timeline, known).await?;
+    }
+    Ok(())
+}
+
 /// The cluster has overruled this setting. A value from the time before would stop all commits.
 async fn forget_standbys(server: &Jobs) -> Result<()> {
     const NAME: &str = "synchronous_standby_names";
     let (options, file) = (&server.options, server.options.pgdata.join("postgresql.auto.conf"));
     let old = output(&mut show(&server.programs, &options.pgdata, &options.postgres_options, NAME))
         .await?;
-    if old.is_empty() || !options.pgdata.join(MARKER).exists() {
+    if old.is_empty() || !files::exists(&options.pgdata.join(MARKER))? {
         return Ok(());
     }
     tracing::warn!("{NAME} was {old:?}, and is emptied in postgresql.auto.conf");
     aside(move || {
-        let text = if file.exists() { fs::read(&file).at(&file)? } else { Vec::new() };
+        let text = files::read(&file)?.unwrap_or_default();
         files::write(&file, [text.trim_ascii_end(), format!("\n{NAME} = ''\n").as_bytes()].concat())
     })
     .await
@@ -136,6 +150,7 @@ pub(super) async fn start(server: &Jobs, id: JobId) -> Result<u16> {
 
 fn become_standby(pgdata: &Path, launch: &Launch, must_check_prepared: bool) -> Result<()> {
     Timelines::of(pgdata).clean(&launch.control)?;
+    Timelines::of(pgdata).complete()?;
     if !two_phase::remove_early_files(pgdata, &launch.control)? && must_check_prepared {
         return passing(
             "a replay of the archive could lose a prepared transaction of this backup; the data \
@@ -149,12 +164,12 @@ fn become_standby(pgdata: &Path, launch: &Launch, must_check_prepared: bool) -> 
 
 fn become_ordinary(pgdata: &Path, control: &ControlData) -> Result<Purpose> {
     let (standby, recovery) = (pgdata.join("standby.signal"), pgdata.join("recovery.signal"));
-    if standby.exists() {
+    if files::exists(&standby)? {
         files::rename(&standby, &recovery)?;
     }
     sql::remove_slots(pgdata, false)?;
     files::remove(&pgdata.join(MARKER))?;
-    if !recovery.exists() {
+    if !files::exists(&recovery)? {
         return Ok(Purpose::Alone);
     }
     let timelines = Timelines::of(pgdata);
@@ -176,7 +191,7 @@ fn remove_locks(pgdata: &Path, own_sockets: &Path, configured: &Configured) -> R
     let shared = folders.map(|it| Path::new(it.trim().trim_matches('"')).join(&name));
     // Its second line is the data directory of its server. A power cut can leave it empty.
     let is_ours = |text: String| text.lines().nth(1).is_none_or(|owner| Path::new(owner) == pgdata);
-    let shared = shared.filter(|lock| fs::read_to_string(lock).is_ok_and(is_ours));
+    let shared = shared.filter(|lock| files::text(lock).is_ok_and(is_ours));
     shared
         .chain([own_sockets.join(&name), pgdata.join("postmaster.pid")])
         .try_for_each(|it| files::remove(&it))

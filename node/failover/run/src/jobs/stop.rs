@@ -83,8 +83,8 @@ pub(super) async fn stop(server: &Jobs, how: Stop) {
     instance.end_work().await;
     let options = &server.surroundings().options;
     let store = move || {
-        let major = major_of(&options.pgdata).filter(|_| was_running);
-        major.map_or(Ok(()), |major| Layout::of(&options.pgdata, major).store(options))
+        let major = major_of(&options.pgdata)?.filter(|_| was_running);
+        major.map_or(Ok(()), |major| Layout::of(&options.pgdata, major)?.store(options))
     };
     server.tried(Layout::NOTE, aside(store).await);
 }

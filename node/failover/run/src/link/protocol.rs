@@ -63,6 +63,8 @@ pub(crate) enum Purpose {
     Reads { epoch: u64 },
     /// Asks for [`Reply::Size`].
     Size,
+    /// Asks for the turn to copy the primary. [`Reply::Wait`] refuses it.
+    CopyTurn,
     /// Asks the primary to flush its WAL.
     Flush,
     /// The same, after a switch to the next segment if the WAL ends before this position.
@@ -158,6 +160,7 @@ pub(crate) enum Reply {
     /// The sender of the reply has this major version.
     OtherMajor(u32),
     Size(Size),
+    Wait(String),
     Status(Box<control::Server>),
     /// The files that the primary must archive, and does not have.
     Lacking(Vec<Name>),
@@ -197,6 +200,9 @@ pub(crate) enum FromPrimary {
         /// The numbers of its defects, if it serves and knows them.
         #[serde(default)]
         defects: Option<BTreeSet<u32>>,
+        /// How far a quorum has its WAL.
+        #[serde(default)]
+        confirmed: u64,
     },
     /// The last message: the fence is closed, and stays so in this epoch.
     Resigned,
@@ -212,6 +218,9 @@ pub(crate) struct Size {
     /// For the link of each tablespace: its text, and the identity of its folder.
     #[serde(default)]
     pub(crate) links: BTreeMap<String, (PathBuf, Option<String>)>,
+    /// The error of a file that the primary cannot read: outside of `pg_wal`, and inside.
+    #[serde(default)]
+    pub(crate) unreadable: (Option<String>, Option<String>),
 }
 
 #[derive(Debug, Deserialize, Serialize)]

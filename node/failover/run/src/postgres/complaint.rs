@@ -1,8 +1,10 @@
 //! Finds the message with which a PostgreSQL server has ended, in any format of its log.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
+
+use crate::files;
 
 /// How much of the end of a log is searched.
 pub(super) const TAIL_BYTES: usize = 64 << 10;
@@ -22,7 +24,7 @@ const OF_CHILDREN: [&str; 2] = ["was terminated by signal", "exited with exit co
 
 /// The end of the file to which `logging_collector` has last written.
 pub(super) fn collected(pgdata: &Path) -> Option<String> {
-    let list = fs::read_to_string(pgdata.join("current_logfiles")).ok()?;
+    let list = files::text(&pgdata.join("current_logfiles")).ok()?;
     let mut file = File::open(pgdata.join(list.lines().next()?.split_once(' ')?.1)).ok()?;
     let (length, mut bytes) = (file.metadata().ok()?.len(), Vec::new());
     file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES as u64))).ok()?;

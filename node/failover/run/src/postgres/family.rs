@@ -41,6 +41,14 @@ pub(crate) fn running_in(pgdata: &Path) -> Option<u32> {
     (its_folder == fs::canonicalize(pgdata).ok()? && is_postgres(pid.into())).then_some(pid)
 }
 
+/// Whether the file of a running program is no longer the one under its name.
+pub(crate) fn is_replaced(pid: u32) -> bool {
+    let version = |path: &Path| fs::metadata(path).ok().map(|it| (it.len(), it.mtime()));
+    let running = format!("/proc/{pid}/exe");
+    // Linux adds a word to the name of a file that was removed.
+    fs::read_link(&running).is_ok_and(|name| version(&name) != version(running.as_ref()))
+}
+
 /// The id of the parent of a process.
 pub(crate) fn parent_of(pid: i32) -> Option<u32> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;

@@ -117,7 +117,7 @@ impl Marks {
     }
 
     pub(crate) fn is_ready(&self, name: Name) -> bool {
-        self.mark(&self.text(name), "ready").exists()
+        files::exists(&self.mark(&self.text(name), "ready")) != Ok(false)
     }
 
     fn ready_texts(&self) -> Result<Vec<String>> {
@@ -140,7 +140,7 @@ impl Marks {
             None => text.ends_with(".partial"),
         };
         let old = files::names(&self.folder)?.into_iter().filter(is_old);
-        let unmarked = old.filter(|text| !self.mark(text, "done").exists());
+        let unmarked = old.filter(|text| files::exists(&self.mark(text, "done")) != Ok(true));
         self.ready_texts()?.into_iter().chain(unmarked).try_for_each(|text| self.set_done(&text))
     }
 }

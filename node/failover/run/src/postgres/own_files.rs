@@ -3,19 +3,19 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use pgraft_client::socket::resolved;
 use pgraft_run_types::control::FOLDER;
 use rustix::fs::{Access, access};
+use rustix::io::Errno;
 
 use crate::directory::is_fixed;
 use crate::files;
 use crate::layout::Layout;
 use crate::options::Options;
-use crate::trouble::{At, Result, passing};
+use crate::trouble::{At, Result, never_final, passing};
 
 /// The ends of the names that are kept although no setting has them.
 const ENDS: [&str; 6] = [".conf", "conf.d", ".key", ".crt", ".pem", ".crl"];
@@ -33,6 +33,7 @@ struct Search<'a> {
     pgdata: &'a Path,
     read: BTreeSet<PathBuf>,
     found: BTreeSet<PathBuf>,
+    result: Result<()>,
 }
 
 impl Search<'_> {
@@ -41,11 +42,19 @@ impl Search<'_> {
             return;
         }
         self.note(path);
-        for name in files::names(path).unwrap_or_default().iter().filter(|it| is_usual(it)) {
+        // PostgreSQL cannot use what this user must not read.
+        if access(path, Access::READ_OK) == Err(Errno::ACCESS) {
+            return;
+        }
+        let text = if path.is_file() { files::text(path) } else { Ok(String::new()) };
+        let (text, names) = match text.and_then(|text| Ok((text, files::names(path)?))) {
+            Ok(both) => both,
+            Err(why) => return self.result = Err(why),
+        };
+        for name in names.iter().filter(|it| is_usual(it)) {
             self.file(&path.join(name));
         }
-        let text = if path.is_file() { fs::read(path).unwrap_or_default() } else { Vec::new() };
-        for line in String::from_utf8_lossy(&text).lines() {
+        for line in text.lines() {
             self.line(line, path.parent().unwrap_or(path));
         }
     }
@@ -71,7 +80,7 @@ impl Search<'_> {
             let path = self.pgdata.join(word.trim_start_matches("$PGDATA/"));
             match word.strip_prefix('@') {
                 Some(list) if folder.join(list).is_file() => self.file(&folder.join(list)),
-                _ if path.exists() => self.note(&path),
+                _ if path.metadata().is_ok() => self.note(&path),
                 _ => {}
             }
         }
@@ -98,17 +107,18 @@ fn is_usual(name: &str) -> bool {
 }
 
 /// Paths in the data directory. An included file is listed even if it does not exist.
-fn named(pgdata: &Path, options: &[std::ffi::OsString]) -> Vec<PathBuf> {
-    let mut search = Search { pgdata, read: BTreeSet::new(), found: BTreeSet::new() };
+fn named(pgdata: &Path, options: &[std::ffi::OsString]) -> Result<Vec<PathBuf>> {
+    let mut search =
+        Search { pgdata, read: BTreeSet::new(), found: BTreeSet::new(), result: Ok(()) };
     search.file(pgdata);
     search.note(&pgdata.join("log"));
     options.iter().for_each(|option| search.line(&option.to_string_lossy(), pgdata));
-    let links = Layout::of(pgdata, 0).links;
+    let links = Layout::of(pgdata, 0)?.links;
     let has_data = |it: &PathBuf| links.values().any(|folder| folder.starts_with(pgdata.join(it)));
     let mut found = Vec::from_iter(search.found.into_iter().filter(|it| !has_data(it)));
     found.dedup_by(|inner, outer| inner.starts_with(outer));
     found.retain(|it| !it.iter().take(1).any(|top| is_usual(&top.to_string_lossy())));
-    found
+    search.result.map(|()| found)
 }
 
 fn copy_usual(from: &Path, to: &Path) -> Result<()> {
@@ -130,7 +140,7 @@ fn each_file(options: &Options, visit: impl Fn(&Path) -> Result<()>) -> Result<(
     let pgdata = &options.pgdata;
     let usual = files::names(pgdata)?.into_iter().filter(|it| is_usual(it)).map(PathBuf::from);
     let mut paths = Vec::from_iter(
-        usual.chain(named(pgdata, &options.postgres_options)).map(|it| pgdata.join(it)),
+        usual.chain(named(pgdata, &options.postgres_options)?).map(|it| pgdata.join(it)),
     );
     while let Some(path) = paths.pop() {
         let can_change = access(path.parent().unwrap_or(pgdata), Access::WRITE_OK).is_ok();
@@ -181,8 +191,8 @@ fn put_in_place(copy: &Path, path: &Path) -> Result<()> {
     } else if copy.is_symlink() || !copy.is_file() || access(path, Access::WRITE_OK).is_err() {
         return Ok(());
     }
-    let content = fs::read(copy).at(copy)?;
-    if fs::read(path).is_ok_and(|it| it == content) {
+    let content = files::required(copy)?;
+    if files::required(path).is_ok_and(|it| it == content) {
         Ok(())
     } else {
         files::rewrite(path, &content)
@@ -195,13 +205,13 @@ pub(crate) fn save(options: &Options, to: &Path) -> Result<()> {
     files::replace(to, |fresh| {
         files::private_folder(fresh)?;
         copy_usual(pgdata, fresh)?;
-        let named = named(pgdata, postgres_options);
+        let named = named(pgdata, postgres_options)?;
         for name in named.iter().filter(|name| pgdata.join(name).symlink_metadata().is_ok()) {
             let copy = fresh.join(NAMED).join(name);
             files::private_folder(copy.parent().unwrap_or(fresh))?;
             copy_newest(&pgdata.join(name), &copy)?;
         }
-        files::write(&fresh.join(LIST), serde_json::to_string(&named).expect("they are UTF-8"))
+        files::store(&fresh.join(LIST), &named)
     })
 }
 
@@ -234,8 +244,9 @@ fn copy_newest(from: &Path, to: &Path) -> Result<()> {
 }
 
 pub(crate) fn put_back(saved: &Path, pgdata: &Path) -> Result<()> {
-    let list = files::read(&saved.join(LIST))?.unwrap_or_default();
-    for name in serde_json::from_slice::<Vec<PathBuf>>(&list).unwrap_or_default() {
+    let remedy = "remove it, and put back the files in the folder `named` beside it by hand";
+    let list: Option<Vec<PathBuf>> = never_final(files::load(&saved.join(LIST), remedy))?;
+    for name in list.unwrap_or_default() {
         let (copy, path) = (saved.join(NAMED).join(&name), pgdata.join(&name));
         if name.iter().take(1).any(|top| is_fixed(pgdata, &top.to_string_lossy())) {
             put_in_place(&copy, &path)?;
@@ -256,6 +267,8 @@ pub(crate) fn put_back(saved: &Path, pgdata: &Path) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -287,7 +300,7 @@ mod tests {
         }
         files::link(&pgdata.join("tls"), Path::new("v2")).unwrap();
         let expected = "absent,bin/push,deep,etc/my file,log,pg_log,staff,tls,v2/key".split(',');
-        let found = named(pgdata, &["-c".into(), "ssl_key_file=tls/key".into()]);
+        let found = named(pgdata, &["-c".into(), "ssl_key_file=tls/key".into()]).unwrap();
         assert_eq!(found, Vec::from_iter(expected.map(PathBuf::from)));
     }
 }

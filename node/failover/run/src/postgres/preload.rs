@@ -33,7 +33,7 @@ async fn write(path: &Path, libraries: &str, from: &str) -> Result<()> {
     let from = if from.is_empty() { String::new() } else { format!("{FROM}{from}") };
     // The file can be read-only, or a mount point in a container.
     let writable = fs::File::options().append(true).open(path);
-    let (rest, _) = split(&writable.and_then(|_| fs::read(path)).at(path)?);
+    let (rest, _) = split(&writable.at(path).and_then(|_| files::required(path))?);
     let line = format!("\n{PRELOAD} = '{wanted}'{from}{END}\n");
     let text = [rest.strip_suffix(b"\n").unwrap_or(&rest), line.as_bytes()].concat();
     let path = path.to_owned();
@@ -50,7 +50,7 @@ fn merged(new: &str, old: &str, effective: &str) -> String {
 /// Lets a change of the operator's own line take effect.
 pub(crate) async fn refresh(programs: &Programs, pgdata: &Path) -> Result<()> {
     let (path, without) = (pgdata.join("postgresql.conf"), pgdata.join("pgraft.settings"));
-    let (rest, Some(ours)) = split(&fs::read(&path).unwrap_or_default()) else { return Ok(()) };
+    let (rest, Some(ours)) = split(&files::read(&path)?.unwrap_or_default()) else { return Ok(()) };
     let file = without.clone();
     aside(move || files::remove(&file).and_then(|()| files::append(&file, &rest))).await?;
     let option = [format!("--config_file={}", without.display()).into()];

@@ -26,14 +26,15 @@ pub(crate) struct Programs(Mutex<(PathBuf, u32)>);
 
 impl Programs {
     pub(crate) async fn find(bindir: Option<&Path>, pgdata: &Path) -> Result<Programs> {
-        let Some(bindir) = bindir.map(Path::to_owned).or_else(|| search(major_of(pgdata))) else {
+        let major = major_of(pgdata)?;
+        let Some(bindir) = bindir.map(Path::to_owned).or_else(|| search(major)) else {
             return refuse("the program postgres was not found; name its folder with --bindir");
         };
         let programs = Programs::at(&bindir).await?;
-        match major_of(pgdata) {
+        match major {
             Some(major) if major != programs.major() => refuse(format!(
                 "{} is a data directory of PostgreSQL {major}, but {} has version {}; name the \
-                 programs of version {major} with --bindir",
+                 programs of version {major} with --bindir, or repair its file PG_VERSION",
                 pgdata.display(),
                 programs.bindir().display(),
                 programs.major()
@@ -45,7 +46,7 @@ impl Programs {
     pub(crate) async fn at(bindir: &Path) -> Result<Programs> {
         let bindir = std::path::absolute(bindir).at(bindir)?;
         for name in ["postgres", "pg_controldata", "pg_basebackup", "pg_rewind", "initdb"] {
-            if !bindir.join(name).exists() {
+            if !files::exists(&bindir.join(name))? {
                 let bindir = bindir.display();
                 return refuse(format!("{bindir} has no program {name}; correct --bindir"));
             }
@@ -136,7 +137,7 @@ fn search(major: Option<u32>) -> Option<PathBuf> {
     let beside = std::env::current_exe().ok().and_then(|own| Some(own.parent()?.to_owned()));
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = beside.into_iter().chain(major.map(debian)).chain(std::env::split_paths(&path));
-    folders.chain(installed.into_iter().map(debian)).find(|it| it.join("postgres").exists())
+    folders.chain(installed.into_iter().map(debian)).find(|it| it.join("postgres").is_file())
 }
 
 /// The values in the file `pg_control`.

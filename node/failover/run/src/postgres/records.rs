@@ -1,13 +1,13 @@
 //! Reads the records in the segments of `pg_wal`. Their header is the same in PostgreSQL 14 to 18.
 //! `pg_waldump` would not do: it reads one timeline, and waits 5 s for each missing segment.
 
-use std::fs::File;
-use std::io::ErrorKind::{NotFound, UnexpectedEof};
+use std::io::ErrorKind::UnexpectedEof;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use pgraft_supervisor::Wal;
 
+use crate::files;
 use crate::trouble::{self, At, Trouble};
 
 /// The header of the first page of a segment, and that of the other pages.
@@ -17,6 +17,7 @@ const REST_OF_RECORD: usize = 16;
 /// The length of the header of a record, and the places of its fields.
 const HEADER: usize = 24;
 const TRANSACTION: usize = 4;
+const PREVIOUS: usize = 8;
 const INFO: usize = 16;
 const MANAGER: usize = 17;
 const CHECKSUM: usize = 20;
@@ -123,6 +124,53 @@ impl Reader {
         (end < next + PAGE_HEADERS.1 || fits_next_page() == Some(true)) && self.is_cut(lsn, end)
     }
 
+    /// Whether WAL that was flushed up to `end` has no whole record from here on. PostgreSQL
+    /// flushes and sends up to the end of a record or of a page.
+    pub(crate) fn is_incomplete(&mut self, lsn: u64, end: u64) -> bool {
+        end % self.page_bytes <= PAGE_HEADERS.0
+            && self.may_continue(lsn, end)
+            && matches!(self.has_false_header(lsn), Ok(false))
+    }
+
+    /// Whether a header does not name the record before it, or a length that ends within its page
+    /// would give the right checksum.
+    fn has_false_header(&mut self, lsn: u64) -> Result<bool, Unread> {
+        let ((start, _), mut rest) = (self.extent(lsn)?, Vec::new());
+        let room = (self.page_bytes - start % self.page_bytes) as usize;
+        self.read(start, room, |piece| rest.extend_from_slice(piece))?;
+        let Some((header, body)) = rest.split_at_mut_checked(HEADER) else { return Ok(false) };
+        let previous = header[PREVIOUS..].first_chunk().copied().map_or(0, u64::from_ne_bytes);
+        if previous >= lsn || self.decode(previous)?.next != lsn {
+            return Ok(true);
+        }
+        let (stored, mut checksum) = (number_at(header, CHECKSUM)?, 0);
+        Ok(body.iter().zip(HEADER as u32 + 1..).any(|(byte, length)| {
+            checksum = crc32c::crc32c_append(checksum, &[*byte]);
+            header[..4].copy_from_slice(&length.to_ne_bytes());
+            crc32c::crc32c_append(checksum, &header[..CHECKSUM]) == stored
+        }))
+    }
+
+    /// The start of the last page after `lsn` in this segment that the newest timeline has written.
+    pub(super) fn last_page(&self, segment: u64, lsn: u64) -> trouble::Result<Option<u64>> {
+        let timeline = self.wal.end().timeline;
+        let is_written = |start| {
+            let page = self.load(timeline, start)?;
+            trouble::Result::Ok(page.is_some_and(|it| it[4..8] == timeline.to_ne_bytes()))
+        };
+        // A few pages without WAL can be damaged ones. More are the unused rest of the file.
+        let first = segment.max((lsn + 1).next_multiple_of(self.page_bytes));
+        let (mut last, gap) = (None, 16 * self.page_bytes);
+        for start in (first..segment + self.segment_bytes).step_by(self.page_bytes as usize) {
+            if start > last.unwrap_or(first) + gap {
+                break;
+            } else if is_written(start)? {
+                last = Some(start);
+            }
+        }
+        Ok(last)
+    }
+
     /// Passes bytes of the WAL to `each`, without the headers of the pages. Returns their end.
     fn read(
         &mut self,
@@ -161,8 +209,9 @@ impl Reader {
         let (Some(low), Ok(length)) = (low, self.page_bytes.try_into()) else { return Ok(None) };
         let path = self.folder.join(format!("{timeline:08X}{:08X}{low:08X}", start >> 32));
         let (mut page, offset) = (vec![0; length], start % self.segment_bytes);
-        match File::open(&path).and_then(|file| file.read_exact_at(&mut page, offset)) {
-            Err(error) if matches!(error.kind(), NotFound | UnexpectedEof) => return Ok(None),
+        let Some(file) = files::open(&path)? else { return Ok(None) };
+        match file.read_exact_at(&mut page, offset) {
+            Err(error) if error.kind() == UnexpectedEof => return Ok(None),
             result => result.at(&path)?,
         }
         // A file that is used again still has the pages of its earlier place.
@@ -172,6 +221,8 @@ impl Reader {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+
     use pgraft_failover::Position;
 
     use super::*;
@@ -191,6 +242,32 @@ mod tests {
                 let mut reader = Reader::new(folder.path().to_owned(), wal, (4096, 1024));
                 assert_eq!(reader.may_continue(lsn, end), may, "{length} bytes at {lsn}, to {end}");
             }
+        }
+    }
+
+    #[test]
+    fn no_flipped_bit_makes_a_whole_record_an_incomplete_one() {
+        let record = |length: u32, previous: u64| {
+            let mut bytes = vec![7; length as usize];
+            bytes[..4].copy_from_slice(&length.to_ne_bytes());
+            bytes[PREVIOUS..INFO].copy_from_slice(&previous.to_ne_bytes());
+            let checksum = crc32c::crc32c(&[&bytes[HEADER..], &bytes[..CHECKSUM]].concat());
+            bytes[CHECKSUM..HEADER].copy_from_slice(&checksum.to_ne_bytes());
+            bytes
+        };
+        let folder = tempfile::tempdir().unwrap();
+        let is_incomplete = |last: &[u8], end| {
+            let page = [&[0; 40][..], &record(880, 0), &last[..104]].concat();
+            std::fs::write(folder.path().join("000000010000000000000000"), page).unwrap();
+            let wal = Wal(vec![Position { timeline: 1, lsn: u64::MAX }]);
+            Reader::new(folder.path().to_owned(), wal, (4096, 1024)).is_incomplete(920, end)
+        };
+        assert!(is_incomplete(&record(105, 40), 1024) && !is_incomplete(&record(105, 40), 1000));
+        assert!(!is_incomplete(&[0; 104], 1024) && !is_incomplete(&[9; 104], 1024));
+        for bit in 0..104 * 8 {
+            let mut whole = record(104, 40);
+            whole[bit / 8] ^= 1 << (bit % 8);
+            assert!(!is_incomplete(&whole, 1024), "bit {bit}");
         }
     }
 

@@ -4,6 +4,7 @@
 use super::children::output;
 use super::programs::Programs;
 use super::settings::{FIXED, show};
+use crate::files;
 use crate::options::Options;
 use crate::trouble::{Result, refuse};
 
@@ -19,14 +20,14 @@ pub(crate) async fn check_finished(programs: &Programs, options: &Options) -> Re
 }
 
 async fn unfinished(programs: &Programs, options: &Options) -> Result<Option<String>> {
-    let has = |name| options.pgdata.join(name).exists();
-    if has("recovery.signal") {
+    let has = |name| files::exists(&options.pgdata.join(name));
+    if has("recovery.signal")? {
         return Ok(Some("the file recovery.signal".to_owned()));
-    } else if !has("standby.signal") {
+    } else if !has("standby.signal")? {
         return Ok(None);
     }
     let targets = FIXED.into_iter().filter(|(name, _)| name.starts_with("recovery_"));
-    for (name, ours) in targets.chain(has("backup_label").then_some(("restore_command", ""))) {
+    for (name, ours) in targets.chain(has("backup_label")?.then_some(("restore_command", ""))) {
         if output(&mut show(programs, &options.pgdata, &options.postgres_options, name)).await?
             != ours
         {

@@ -181,8 +181,8 @@ pub(crate) fn show(
     let mut command = programs.command("postgres");
     command.args(["-C", name, "-D"]);
     match major_of(pgdata) {
-        Some(_) => command.arg(pgdata).arg(format!("--data_directory={}", pgdata.display())),
-        None => command.args(["/", "-c", "config_file=/dev/null"]),
+        Ok(None) => command.args(["/", "-c", "config_file=/dev/null"]),
+        _ => command.arg(pgdata).arg(format!("--data_directory={}", pgdata.display())),
     };
     command.args(options);
     command

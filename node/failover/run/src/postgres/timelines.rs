@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use pgraft_failover::Position;
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
+use pgraft_supervisor::history::is_valid;
 
+use super::marks::{Marks, Name};
 use super::programs::{ControlData, parse_lsn};
 use super::records::Reader;
 use crate::files;
@@ -15,6 +17,10 @@ use crate::trouble::Result;
 /// The history of a skipped timeline. An empty file would never be archived, and Barman rejects one
 /// without a parent. No server can follow timeline 0.
 const SKIPPED: &str = "0\t0/0\tthis timeline was given to another server\n";
+/// The number of timelines before the newest one that get a history file at a start.
+const COMPLETED_MAX: u32 = 250;
+/// The record that begins a timeline is no longer.
+const FIRST_RECORD_BYTES: u64 = 160;
 
 /// The history file of a timeline of this WAL, as PostgreSQL writes it.
 pub(crate) fn history_text(wal: &Wal, timeline: u32) -> String {
@@ -39,14 +45,74 @@ impl Timelines {
         self.0.join(format!("{timeline:08X}.history"))
     }
 
-    /// Where each ancestor of a timeline ends.
-    fn history(&self, timeline: u32) -> Result<Vec<Position>> {
+    /// Where each ancestor of a timeline ends. A file that PostgreSQL could not parse has no lines.
+    pub(crate) fn history(&self, timeline: u32) -> Result<Vec<Position>> {
         let text = files::text(&self.history_file(timeline))?;
         let ancestor = |line: &str| {
             let mut words = line.split_whitespace();
             Some(Position { timeline: words.next()?.parse().ok()?, lsn: parse_lsn(words.next()?)? })
         };
-        Ok(text.lines().filter_map(ancestor).filter(|it| it.timeline > 0).collect())
+        let lines = text.lines().map(str::trim).filter(|it| !it.is_empty() && !it.starts_with('#'));
+        let ends: Option<Vec<Position>> = lines.map(ancestor).collect();
+        Ok(ends.into_iter().flatten().filter(|it| it.timeline > 0).collect())
+    }
+
+    pub(crate) fn write_history(&self, timeline: u32, ends: &[Position]) -> Result<()> {
+        let wal = Wal([ends, &[Position { timeline, lsn: 0 }]].concat());
+        files::write(&self.history_file(timeline), history_text(&wal, timeline))
+    }
+
+    /// Writes the missing history files before the newest one. A copy lacks them, and a rewind from
+    /// a copy removes them. But a standby that is behind asks its primary for each one.
+    pub(crate) fn complete(&self) -> Result<()> {
+        let newest = self.newest()?;
+        let ends = self.history(newest)?;
+        let Some(root) = ends.first().filter(|_| is_valid(&ends, newest)) else { return Ok(()) };
+        let from = root.timeline.max(newest.saturating_sub(COMPLETED_MAX));
+        for (place, end) in ends.iter().enumerate().filter(|(_, end)| end.timeline > from) {
+            if !self.history(end.timeline).is_ok_and(|found| is_valid(&found, end.timeline)) {
+                self.write_history(end.timeline, &ends[..place])?;
+            }
+        }
+        self.skip(from, newest)
+    }
+
+    /// Whether a replay that stands here could go on.
+    pub(crate) fn has_record_after(&self, end: Position, sizes: (u64, u64)) -> Result<bool> {
+        Ok(self.has_record_at(end.timeline, end.lsn, sizes)?
+            || self.has_record_at(self.newest()?, end.lsn, sizes)?)
+    }
+
+    /// Whether the WAL between the `end` of a replay and `flushed` is only a part of one record.
+    pub(crate) fn is_cut(
+        &self,
+        end: Position,
+        flushed: Position,
+        sizes: (u64, u64),
+    ) -> Result<bool> {
+        if end.timeline == flushed.timeline {
+            return Ok(self.reader(end.timeline, sizes)?.is_incomplete(end.lsn, flushed.lsn));
+        }
+        let is_in_first = (end.lsn..end.lsn + FIRST_RECORD_BYTES).contains(&flushed.lsn);
+        Ok(is_in_first && flushed.lsn.is_multiple_of(sizes.1))
+    }
+
+    /// The start of the last page after the `end` of a replay that was written on its timeline.
+    pub(crate) fn written_after(
+        &self,
+        end: Position,
+        sizes: (u64, u64),
+    ) -> Result<Option<Position>> {
+        let (reader, marks) = (self.reader(end.timeline, sizes)?, Marks::new(&self.0, sizes.0));
+        let mut last = None;
+        for name in files::names(&self.0)? {
+            if let Some(Name::Segment(start)) = marks.parse(&name)
+                && start.timeline == end.timeline
+            {
+                last = last.max(reader.last_page(start.lsn, end.lsn)?);
+            }
+        }
+        Ok(last.map(|lsn| Position { lsn, ..end }))
     }
 
     /// Where the parent of a timeline ends.
@@ -93,8 +159,8 @@ impl Timelines {
     /// Makes a promotion from timeline `from` begin timeline `to`. PostgreSQL takes the first
     /// number that has no history file.
     pub(crate) fn skip(&self, from: u32, to: u32) -> Result<()> {
-        let missing = (from + 1..to).map(|it| self.history_file(it)).filter(|it| !it.exists());
-        missing.into_iter().try_for_each(|file| files::write(&file, SKIPPED))
+        let mut all = (from + 1..to).map(|it| self.history_file(it));
+        all.try_for_each(|it| if files::exists(&it)? { Ok(()) } else { files::write(&it, SKIPPED) })
     }
 
     /// Whether the first record of a timeline is complete. `sizes` are those of segment and page.

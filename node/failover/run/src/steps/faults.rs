@@ -4,17 +4,18 @@
 //! The variable names a folder. Each step adds the name of its *point* to the file `passed` there.
 //! The file `fault` has four lines: a point; `fail`, `hang` or `kill`; and the numbers of the first
 //! and the last pass at which this happens. The files `counted` and `struck` get a line each time.
+//! The file `read` gets the path of each read.
 
 use std::fs::{self, File};
 use std::io::Write;
 use std::panic::Location;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use rustix::process::{Signal, getpid, kill_process};
 
-use super::PREPARATION;
+use super::{PREPARATION, READ};
 use crate::scope;
 use crate::trouble::{Result, passing};
 
@@ -39,6 +40,14 @@ pub(super) fn at(verb: &str, place: &Location<'_>) -> String {
 pub(super) fn without_numbers(text: &str) -> String {
     let words = text.split(' ').filter(|word| !word.contains(|c: char| c.is_ascii_digit()));
     Vec::from_iter(words).join(" ")
+}
+
+pub(super) fn list(verb: &str, path: &Path) {
+    if let Some(folder) = FOLDER.as_ref().filter(|_| verb == READ)
+        && let Ok(mut file) = File::options().create(true).append(true).open(folder.join(READ))
+    {
+        let _the_test_fails = file.write_all(format!("{}\n", path.display()).as_bytes());
+    }
 }
 
 pub(super) fn strike(step: &str) -> Result<Option<Hang>> {

@@ -5,12 +5,11 @@
 //! The machine only begins a delay. From then on, the [`Schedule`](crate::delay::Schedule) in the
 //! data directory decides, so neither an old state of the machine nor a new id can end the delay.
 
-use pgraft_failover::{Command, Position, ServerId};
+use pgraft_failover::{Command, ServerId};
 
 use super::Keeper;
 use super::job::Stop;
 use super::notes::Condition;
-use crate::interface::{Contents, Pulse};
 use crate::wal::Wal;
 
 #[derive(Debug, Default)]
@@ -19,8 +18,6 @@ pub(super) struct Delay {
     pub(super) stored_ms: Option<u64>,
     /// Whether this process has read the machine linearizably.
     pub(super) is_admitted: bool,
-    /// The epoch and the WAL in the last pulse.
-    primary: (u64, Wal),
 }
 
 impl Keeper {
@@ -48,7 +45,7 @@ impl Keeper {
 
     /// The primary whose WAL a delayed standby can store now, with its epoch and its timelines.
     pub fn delayed_source(&self) -> Option<(ServerId, u64, &Wal)> {
-        let (cluster, (epoch, wal)) = (self.cluster.as_ref()?, &self.delay.primary);
+        let (cluster, (epoch, wal)) = (self.cluster.as_ref()?, &self.source);
         let is_same = cluster.system == self.notes.wanted.system && !self.is_outdated();
         (is_same && *epoch == cluster.epoch && self.replays_late()).then_some((
             cluster.primary,
@@ -67,12 +64,6 @@ impl Keeper {
         self.is_outdated() && !stays
     }
 
-    pub(super) fn note_source(&mut self, pulse: &Pulse) {
-        if self.run.is_delayed {
-            self.delay.primary = (pulse.epoch, pulse.wal.clone());
-        }
-    }
-
     /// Begins a run without a supervisor, or prepares one. Returns false for an ordinary server.
     pub(super) fn begin_delayed_run(&mut self) -> bool {
         let has_data = self.run.system.is_some() && self.notes().condition == Condition::Usable;
@@ -85,7 +76,7 @@ impl Keeper {
         }
         // After its delay, it must catch up before it counts.
         let notes = &mut self.notes.wanted;
-        (notes.contents, notes.reached) = (Contents::Blank, Position::default());
+        notes.forget_wal();
         (notes.is_new_copy, self.run.is_delayed, self.run.caught_up) = (false, true, true);
         self.health.stored();
         self.on_working();

@@ -9,7 +9,7 @@ use pgraft_failover::{
 
 use super::Keeper;
 use super::job::{Job, Outcome, Stop};
-use super::notes::{Condition, Notes};
+use super::notes::{Condition, Notes, OldFiles};
 use crate::directory::{Attempts, Marker};
 use crate::interface::{Contents, Input};
 use crate::phase::Phase;
@@ -167,6 +167,8 @@ impl Keeper {
         let Notes { era, next_era, .. } = self.notes.wanted;
         if let (Some(Job::Examine), Some(next)) = (self.agenda.next, next_era) {
             self.agenda.next = Some(if next == era { Job::Unshelve } else { Job::Shelve });
+        } else if self.agenda.next == Some(Job::Examine) {
+            self.agenda.next = self.step_back_to_old_files().or(self.agenda.next);
         }
     }
 
@@ -213,7 +215,7 @@ impl Keeper {
 
     /// The notes that [`Job::Pack`] stores for the present data directory.
     pub fn notes_for_shelf(&self) -> Notes {
-        let mut notes = self.notes.wanted;
+        let mut notes = Notes { old_files: OldFiles::Unneeded, ..self.notes.wanted };
         // The `reinit` of a delayed standby is fulfilled by the change of its database.
         notes.wish.take_if(|_| self.delay.stored_ms.is_some());
         let former = self.eras().and_then(|eras| eras.former.as_ref());
@@ -245,6 +247,7 @@ impl Keeper {
         let empty = Notes { condition: Condition::Ruined, ..self.new_notes(self.notes.wanted.era) };
         self.notes.wanted = Notes { failed_turns: 0, ..found.unwrap_or(empty) };
         (self.attempts, self.drift) = (Attempts::default(), Default::default());
+        (self.ladder, self.knows_reach) = Default::default();
         self.failures.overcome_all();
     }
 }

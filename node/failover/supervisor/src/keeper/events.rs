@@ -6,6 +6,7 @@ use pgraft_failover::{Cluster, Command, Place, Plan, Position, ServerId, Verdict
 
 use super::job::{Job, JobId, Outcome};
 use super::notes::Notes;
+use super::reach::Reach;
 use crate::health::Probe;
 use crate::interface::{Effects, Input};
 use crate::pool::{Call, Moment};
@@ -74,8 +75,11 @@ pub enum Fact {
     Replayed(u64),
     /// Every later replay of its data directory reaches this position.
     Reached(Position),
-    /// The primary does not have the WAL for which it has asked.
-    WalMissing,
+    /// Its replay stands here, has no valid record to go on with, and gets no WAL. It is not
+    /// paused, and its disk is not full. This is repeated at least each second.
+    Starved(u64),
+    /// An error keeps it from getting WAL.
+    StreamFailed,
     /// Why it could not work as the primary, or `None` if it could.
     Obstacle(Option<String>),
     /// It has too few replication slots for a primary. Its next start has enough.
@@ -113,6 +117,8 @@ pub enum News {
     Machine(u64, Option<Cluster>, Option<Plan>),
     /// From a pulse.
     Served(Served),
+    /// From a pulse: how far a quorum has the WAL.
+    Confirmed(u64),
     /// How far the WAL archive is complete.
     Archived(Option<Position>),
     /// The delay in the schedule of the data directory, if it has one.
@@ -173,7 +179,7 @@ pub enum SettingsNews {
     Forgotten,
 }
 
-/// What an operator can ask for.
+/// What an operator or another server can ask for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Goal {
     /// Restart PostgreSQL in its present role.
@@ -184,6 +190,8 @@ pub enum Goal {
     ReleasePrimary(Vec<ServerId>),
     /// The same for a standby. The last record of the released primary begins here.
     ReleaseStandby(Position),
+    /// Let this standby copy the primary. It repeats the request while the copy gets on.
+    CopyTurn(ServerId),
     /// Run as an ordinary server.
     Abandon,
     /// End the program. A primary first hands over to one of these standbys, the best first.
@@ -203,6 +211,8 @@ pub enum Line {
 #[must_use]
 #[derive(Debug, Default)]
 pub struct Orders {
+    /// Put this where the next process finds it, without a wait for a disk.
+    pub reach: Option<Reach>,
     /// The state of gate and fence, and the answers. It has no contents, task or command.
     pub effects: Effects,
     /// Write these notes, and send [`Event::Stored`].

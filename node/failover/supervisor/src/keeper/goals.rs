@@ -55,6 +55,7 @@ impl Keeper {
     pub(super) fn on_goal(&mut self, goal: Goal) -> Result<(), String> {
         let name = self.setup.name.clone();
         match goal {
+            Goal::CopyTurn(to) => self.grant_copy(to)?,
             Goal::End(_) if self.ending.is_some() => {}
             Goal::End(standbys) => self.hand_over_and_end(&standbys),
             _ if self.ending.is_some() => return Err(format!("{name} is ending; start it again")),
@@ -143,7 +144,8 @@ impl Keeper {
 
     fn release_standby(&mut self, last_record: Position) -> Result<(), String> {
         let end = self.run.flushed;
-        if !has_all(end, last_record) || self.notes.wanted.wish.is_some() {
+        if !has_all(end, last_record) || self.notes.wanted.wish.is_some() || self.damage().is_some()
+        {
             let (high, low) = (last_record.lsn >> 32, last_record.lsn & 0xffff_ffff);
             return Err(format!(
                 "it may lack commits, because it has not read the primary's WAL beyond \

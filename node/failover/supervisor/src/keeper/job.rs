@@ -94,6 +94,10 @@ pub enum Job {
     Restore,
     /// Put the saved files back, and write the next marker.
     Adopt,
+    /// Remove the remains of a copy, if the old files still exist.
+    Withdraw,
+    /// Move the old files back, and write the next marker.
+    Return,
     /// Ask this server to flush the WAL that a rewound server needs to become consistent.
     Flush(ServerId),
     /// Check the shutdown of the primary of this epoch, and make it the only voter.
@@ -156,6 +160,7 @@ impl Job {
             Job::Clear(_) => "the move of the old files",
             Job::Copy(_) | Job::Restore => "the copy",
             Job::Adopt => "the return of the server's own files",
+            Job::Withdraw | Job::Return => "the return of the old files",
             Job::Flush(_) => "the flush on the primary",
             Job::Seal(_) | Job::Release(_) | Job::Unmark => "the release",
             Job::Abandon => "the departure from the cluster",
@@ -202,6 +207,21 @@ pub struct Folders {
     pub is_moved: bool,
 }
 
+/// What [`Job::ReadWal`] finds.
+#[derive(Clone, Debug, Default)]
+pub struct Replay {
+    /// The WAL up to the first record that is missing, incomplete or damaged.
+    pub wal: Wal,
+    /// The path of the segment with that record.
+    pub file: String,
+    /// A position up to which the files show that WAL was written; else the default.
+    pub written: Position,
+    /// Whether the record is only incomplete: it goes on beyond `written` and [`Notes::reached`].
+    pub is_cut: bool,
+    /// Whether a new copy could be promoted with this WAL.
+    pub is_consistent: bool,
+}
+
 /// The end of a job.
 #[derive(Clone, Debug)]
 pub enum Outcome {
@@ -215,11 +235,15 @@ pub enum Outcome {
     NeedsStart,
     /// For `Examine`.
     Examined(Directory),
-    /// For `Configure`, `Adopt` and `Convert`: the system identifier of the marked data directory.
+    /// For `Configure`, `Adopt`, `Return` and `Convert`: the system identifier of the database.
     Marked(u64),
     /// For `Start`: the port.
     Started(u16),
-    /// For `ReadWal` and `Promote`.
+    /// For `ReadWal`.
+    Replayed(Replay),
+    /// For `Withdraw`, which ends like `Return` if no file had left its place.
+    HasOldFiles(bool),
+    /// For `Promote`.
     Wal(Wal),
     /// For `FindArchive`.
     HasArchive(bool),

@@ -40,6 +40,7 @@ impl Keeper {
                 }
                 self.note_served(served);
             }
+            News::Confirmed(lsn) => self.note_quorum(lsn),
             News::Archived(position) => self.notes.wanted.archived = position,
             News::Delayed(ms) => self.delay.stored_ms = ms,
             News::DiskAppeared if self.is_missing() => {

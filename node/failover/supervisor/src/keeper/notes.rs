@@ -7,6 +7,8 @@ use crate::interface::Contents;
 
 /// The time until a failed write is repeated.
 const RETRY_MS: u64 = 500;
+/// How long a later position waits for its write.
+const POSITION_MS: u64 = 800;
 
 /// Whether the data directory can be started in the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,6 +31,20 @@ pub enum Wish {
     Release,
 }
 
+/// Where the files are that can return if their copy fails.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OldFiles {
+    /// There are none.
+    #[default]
+    Unneeded,
+    /// They are being moved aside.
+    Leaving,
+    /// All of them lie aside.
+    Aside,
+    /// The remains of the copy are gone, and the files are being moved back.
+    Returning,
+}
+
 /// What survives the end of `pgraft run`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Notes {
@@ -38,8 +54,12 @@ pub struct Notes {
     pub system: u64,
     /// What the data directory is known to contain.
     pub contents: Contents,
-    /// A replay of the data directory reaches at least this position.
+    /// Its WAL was flushed up to this position, which can lie inside of a record.
     pub reached: Position,
+    /// A quorum has had its WAL up to here.
+    pub quorum: u64,
+    /// The files that it has replaced.
+    pub old_files: OldFiles,
     /// Whether it can be started.
     pub condition: Condition,
     /// Whether it is a copy that has neither caught up nor been promoted.
@@ -74,9 +94,16 @@ impl Notes {
 
     /// Whether a crash that leaves these notes instead of the `wanted` ones does no harm.
     fn can_stand_for(&self, wanted: &Notes) -> bool {
-        let Notes { reached, archived, wish, failed_turns, usual_defects, .. } = *wanted;
-        self.reached <= reached
-            && *wanted == Notes { reached, archived, wish, failed_turns, usual_defects, ..*self }
+        let Notes { reached, quorum, archived, wish, failed_turns, usual_defects, .. } = *wanted;
+        let later = Notes { reached, quorum, archived, wish, failed_turns, usual_defects, ..*self };
+        // Without a position, the notes say that a copy has confirmed nothing.
+        let is_first = self.old_files == OldFiles::Aside && self.reached == Position::default();
+        (self.reached == reached || (self.reached < reached && !is_first)) && *wanted == later
+    }
+
+    /// The data directory may have any WAL.
+    pub(super) fn forget_wal(&mut self) {
+        (self.contents, self.reached, self.quorum, self.old_files) = Default::default();
     }
 }
 
@@ -89,6 +116,8 @@ pub(super) struct Ledger {
     uncertain: Option<Notes>,
     is_writing: bool,
     retry_ms: u64,
+    /// When the notes first differed from those of the last write.
+    changed_ms: Option<u64>,
 }
 
 impl Ledger {
@@ -96,11 +125,21 @@ impl Ledger {
         Ledger { wanted: stored, stored, ..Ledger::default() }
     }
 
+    /// Whether only the positions have grown, and only a moment ago.
+    pub(super) fn can_wait(&mut self, now_ms: u64) -> bool {
+        let (last, Notes { reached, quorum, .. }) =
+            (self.uncertain.unwrap_or(self.stored), self.wanted);
+        last != self.wanted
+            && now_ms < *self.changed_ms.get_or_insert(now_ms) + POSITION_MS
+            && self.wanted == Notes { reached, quorum, ..last }
+            && self.is_settled()
+    }
+
     pub(super) fn begin_write(&mut self, now_ms: u64) -> Option<Notes> {
         if self.is_writing || now_ms < self.retry_ms || self.is_on_disk(|it| *it == self.wanted) {
             return None;
         }
-        (self.is_writing, self.uncertain) = (true, Some(self.wanted));
+        (self.is_writing, self.uncertain, self.changed_ms) = (true, Some(self.wanted), None);
         self.uncertain
     }
 

@@ -5,15 +5,13 @@ use pgraft_failover::{Command, Fitness, Left, Position, ServerId, Statement};
 
 use super::Keeper;
 use super::job::{Clearing, Folders, Job, Outcome, Stop};
-use super::notes::{Condition, Wish};
+use super::notes::{Condition, OldFiles, Wish};
 use crate::directory::Rewind;
 use crate::interface::Contents;
 use crate::phase::Phase;
 
 /// The time until a running standby tries again to begin a copy.
 const RETRY_MS: u64 = 2_000;
-/// A standby is copied when the primary has lacked its next segment this often in a row.
-const MISSING_WAL_MAX: u32 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct Refill {
@@ -26,8 +24,10 @@ pub(super) struct Refill {
     /// Whether the stop was cut short. The next one gets more time, so this rewind does not count.
     pub(super) was_hurried: bool,
     folders: Folders,
-    /// The last run has confirmed no later WAL. It is the default if that is not known.
-    pub(super) confirmed: Position,
+    /// Where the WAL begins that the rewind removes.
+    pub(super) fork: u64,
+    /// How long an unfinished copy has heard no primary.
+    pub(super) silent_ms: u32,
     /// Whether a wish for a copy may interrupt other jobs, and when it is tried again.
     pub(super) is_urgent: bool,
     due_ms: u64,
@@ -51,6 +51,7 @@ impl Keeper {
         self.inform(format!("rewinding, because this server has WAL that {name} does not have"));
         (self.refill.kind, self.refill.source) = (Some(Phase::Rewinding), source);
         self.refill.was_hurried = false;
+        self.refill.fork = self.run.wal.shared_with(&self.source.1).lsn;
         Job::Offer(source)
     }
 
@@ -77,15 +78,13 @@ impl Keeper {
         };
         let is_idle = self.agenda.current().is_none() && self.has_run();
         let is_due = is_idle && self.refill.due_ms <= self.now_ms;
-        if self.wishes(Wish::Reinit) && (is_due || self.refill.is_urgent) {
+        let may_interrupt = self.refill.is_urgent && self.step_back_to_old_files().is_none();
+        if self.wishes(Wish::Reinit) && (is_due || may_interrupt) {
             let job = self.begin_copy(source, is_idle);
             if !is_idle {
                 self.halt(Stop::Fast);
             }
             self.agenda.replace(Some(job));
-        } else if is_due && self.followed().is_some() && self.run.lacks_of_wal >= MISSING_WAL_MAX {
-            self.warn("the primary has removed WAL that this server still needs");
-            self.agenda.replace(Some(Job::FindArchive));
         }
     }
 
@@ -144,7 +143,6 @@ impl Keeper {
             }
             (Job::Save, Outcome::Done) if rewinds => {
                 self.notes.wanted.condition = Condition::Ruined;
-                self.refill.confirmed = Position::default();
                 Job::Rewind(source)
             }
             (Job::Save, Outcome::Done) => {
@@ -164,7 +162,11 @@ impl Keeper {
                 }
                 self.fail(job.description(), &format!("{why}; {result}"))
             }
+            (Job::Withdraw | Job::Return, outcome) => self.after_step_back(outcome),
             (Job::Clear(_), Outcome::Done) => {
+                if self.notes.wanted.old_files == OldFiles::Leaving {
+                    self.notes.wanted.old_files = OldFiles::Aside;
+                }
                 if !(self.may_use_copy_command() && self.attempts.begin_copy()) {
                     return Some(Job::Copy(source));
                 }
@@ -178,16 +180,25 @@ impl Keeper {
             }
             (Job::Adopt, Outcome::Marked(system)) if self.refuses_foreign(system) => return None,
             (Job::Adopt, Outcome::Marked(system)) => {
-                self.note_marked(system);
-                let notes = &mut self.notes.wanted;
-                (notes.condition, notes.reached) = (Condition::Usable, Position::default());
-                notes.is_new_copy |= !rewinds;
-                notes.wish.take_if(|_| !rewinds);
-                self.refill.kind = None;
+                self.on_adopted(system, rewinds);
                 if rewinds { Job::Flush(source) } else { Job::Examine }
             }
             (_, outcome) => unreachable!("{job:?} cannot end with {outcome:?}"),
         })
+    }
+
+    fn on_adopted(&mut self, system: u64, rewinds: bool) {
+        self.note_marked(system);
+        self.ladder.on_other_files(false);
+        let notes = &mut self.notes.wanted;
+        (notes.condition, notes.reached) = (Condition::Usable, Position::default());
+        notes.quorum = if rewinds { notes.quorum.min(self.refill.fork) } else { 0 };
+        notes.is_new_copy |= !rewinds;
+        // The operator has called the old files damaged.
+        if notes.wish.take_if(|_| !rewinds).is_some() {
+            notes.old_files = OldFiles::Unneeded;
+        }
+        (self.refill.kind, self.knows_reach) = (None, true);
     }
 
     /// After a restore or an upgrade, the newest backup can be that of a former database. The
@@ -202,19 +213,34 @@ impl Keeper {
     /// they do not replace the server's old data.
     fn clear(&mut self) -> Job {
         let (folders, notes) = (self.refill.folders, self.notes.wanted);
-        if self.refill.was_missing || (!folders.has_data && notes.condition == Condition::Usable) {
+        // A copy without WAL has confirmed nothing.
+        let has_lost_wal = self.refill.was_missing
+            && (notes.old_files, notes.reached) != (OldFiles::Aside, Position::default());
+        if has_lost_wal || (!folders.has_data && notes.condition == Condition::Usable) {
             self.make_blank("it or its WAL is missing");
         }
+        let is_usable = notes.condition == Condition::Usable;
         if folders.has_data {
-            self.note_unusable(Condition::Ruined, self.refill.confirmed);
+            if is_usable && !self.knows_reach && notes.reached != Position::default() {
+                self.make_blank("the end of its WAL is not known");
+            }
+            let confirmed = if is_usable { self.confirmed() } else { Position::default() };
+            self.note_unusable(Condition::Ruined, confirmed);
         }
         // A `Configure` that was cut short may have written the next marker.
         let is_ours = [notes.marker, notes.next_marker()].map(Some).contains(&folders.marker);
         let is_useless = notes.is_new_copy && is_ours;
-        Job::Clear(match folders {
+        let how = match folders {
             Folders { is_moving: true, .. } => Clearing::Resume,
             Folders { is_moved: false, has_files: true, .. } if !is_useless => Clearing::MoveAside,
             Folders { .. } => Clearing::Remove,
-        })
+        };
+        if how == Clearing::MoveAside {
+            let wanted = &mut self.notes.wanted;
+            let counts = notes.contents == Contents::Complete && wanted.contents != Contents::Blank;
+            let can_return = is_usable && is_ours && counts;
+            wanted.old_files = if can_return { OldFiles::Leaving } else { OldFiles::Unneeded };
+        }
+        Job::Clear(how)
     }
 }

@@ -5,9 +5,9 @@ use pgraft_failover::{Command, Position, ServerId};
 use super::events::Fact;
 use super::failures::START;
 use super::job::{Job, Stop};
-use super::notes::Condition;
+use super::notes::{Condition, OldFiles};
 use super::{Keeper, short};
-use crate::directory::{Attempts, Worth};
+use crate::directory::Worth;
 use crate::health::{Ailments, Duty, Probe, STEP_MS_MAX};
 use crate::interface::{Config, Contents, Effects, Gate, Input, Start, Task};
 use crate::phase::Phase;
@@ -47,8 +47,10 @@ pub(super) struct Run {
     pub(super) replayed: u64,
     /// Whether this standby's last answer said that it has caught up.
     pub(super) caught_up: bool,
-    /// How often in a row the primary did not have the WAL that this standby needs.
-    pub(super) lacks_of_wal: u32,
+    /// What the last replay has found wrong.
+    pub(super) damage: Option<String>,
+    /// How long the replay has stood at the end of its WAL without saying so.
+    pub(super) unended_ms: u32,
 }
 
 impl Keeper {
@@ -91,10 +93,7 @@ impl Keeper {
     }
 
     fn end_run(&mut self) {
-        let run = std::mem::take(&mut self.run);
-        if run.supervisor.is_some() {
-            self.refill.confirmed = run.flushed;
-        }
+        self.run = Run::default();
     }
 
     /// Only a primary can take read leases back. Afterwards, it must wait for their end.
@@ -147,7 +146,9 @@ impl Keeper {
         }
         self.judge_drift(ms);
         self.judge_turn(ms);
+        self.judge_progress(ms, is_withheld);
         self.give_up_silent_source();
+        self.give_up_unfinished_copy(ms);
     }
 
     pub(super) fn judge_health(&mut self) {
@@ -163,7 +164,7 @@ impl Keeper {
         match &input {
             Input::Pulse(pulse) if pulse.epoch == self.epoch() => {
                 self.last_pulse = Some((pulse.wal.end(), self.now_ms));
-                self.note_source(pulse);
+                self.source = (pulse.epoch, pulse.wal.clone());
             }
             Input::Answered { from, .. } => self.turn.on_answer(*from, self.now_ms),
             Input::Flushed(from, position) if self.is_voter(*from) => {
@@ -181,19 +182,28 @@ impl Keeper {
                 self.run.is_counting |= probe == Probe::Counter && self.leads();
             }
             Fact::Flushed(end) if end > self.run.flushed && self.run.supervisor.is_some() => {
-                (self.run.flushed, self.run.lacks_of_wal) = (end, 0);
+                self.run.flushed = end;
+                self.note_flush(end);
                 self.health.stored();
                 self.feed(Input::Flushed(self.id.unwrap_or_default(), end));
             }
             Fact::SentAll => self.run.closing = self.run.closing.and(Some(0)),
             _ if self.is_stopping() => {}
-            Fact::Replayed(lsn) => self.run.replayed = lsn,
+            Fact::Replayed(lsn) => {
+                self.run.replayed = lsn;
+                self.note_replay(lsn);
+            }
             Fact::Reached(position) if self.run.is_delayed => self.run.flushed = position,
             Fact::Reached(position) if self.run.supervisor.is_some() => {
-                self.notes.wanted.reached = self.notes.wanted.reached.max(position);
+                self.note_reached(position);
+                self.note_replay(position.lsn);
             }
             Fact::LacksSlots => self.on_lack_of_slots(),
-            Fact::WalMissing => self.run.lacks_of_wal += 1,
+            Fact::Starved(lsn) => {
+                self.note_replay(lsn);
+                self.ladder.on_starved(self.now_ms);
+            }
+            Fact::StreamFailed => self.ladder.on_error(self.now_ms),
             Fact::Obstacle(why) => {
                 if let (None, Some(why)) = (self.obstacle(), &why) {
                     self.warn(format!("this server is not fit to be the primary: {why}"));
@@ -202,7 +212,7 @@ impl Keeper {
             }
             Fact::Promoted if self.fate == Some(Phase::Abandoned) => self.failures.overcome_all(),
             Fact::Promoted if !self.run.is_appointed => {
-                self.note_unusable(Condition::Promoted, self.run.flushed);
+                self.note_unusable(Condition::Promoted, self.confirmed());
                 self.warn(
                     "PostgreSQL was promoted without an appointment; this server will be copied \
                      from the primary, unless you run `pgraft failover abandon`",
@@ -241,6 +251,8 @@ impl Keeper {
         if let Some(contents) = effects.contents.take() {
             self.notes.wanted.contents = contents;
             self.notes.wanted.is_new_copy &= contents != Contents::Complete;
+            self.notes.wanted.old_files = OldFiles::Unneeded;
+            self.knows_reach |= contents == Contents::Complete;
         }
         if let Some(answer) = effects.answer
             && !std::mem::replace(&mut self.run.caught_up, answer.caught_up)
@@ -264,14 +276,18 @@ impl Keeper {
 
     /// The server has caught up, or takes commits.
     pub(super) fn on_working(&mut self) {
-        (self.attempts, self.turn.hurried_stops) = (Attempts::default(), 0);
+        self.attempts.after_catching_up();
+        self.turn.hurried_stops = 0;
         self.failures.overcome_all();
     }
 
     fn on_task(&mut self, task: Task) {
         self.refill.kind = None;
         let job = match task {
-            Task::ReadWal => Job::ReadWal,
+            Task::ReadWal => {
+                self.run.unended_ms = 0;
+                Job::ReadWal
+            }
             Task::Promote(timeline) => {
                 self.begin_turn();
                 self.consider_detour();

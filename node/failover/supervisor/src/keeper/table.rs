@@ -5,12 +5,11 @@ use pgraft_failover::{Command, Position, Step};
 
 use super::Keeper;
 use super::failures::START;
-use super::job::{Directory, Job, Mode, Outcome, Stop};
-use super::notes::{Condition, Wish};
+use super::job::{Directory, Job, Mode, Outcome, Replay, Stop};
+use super::notes::{Condition, OldFiles, Wish};
 use crate::directory::{Found, Worth};
 use crate::interface::{Contents, Input};
 use crate::phase::Phase;
-use crate::wal::Wal;
 
 const CHECKPOINT_RETRY_MS: u64 = 200;
 
@@ -62,15 +61,22 @@ impl Keeper {
                 self.agenda.stop(Stop::Immediate);
                 return Some(Job::Configure(Mode::Standby));
             }
-            (Job::ReadWal, Outcome::Wal(wal)) => return self.on_replayed(wal),
-            (Job::FindArchive, Outcome::HasArchive(has)) => return Some(self.on_lack_of_wal(has)),
+            (Job::ReadWal, Outcome::Replayed(replay)) => return self.on_replayed(replay),
+            (Job::FindArchive, Outcome::HasArchive(has)) => {
+                return self.on_lack_of_wal(has).or_else(|| {
+                    self.run.worth = Some(Worth::Missing);
+                    Some(Job::Admit)
+                });
+            }
 
             (Job::Promote(_), Outcome::Wal(wal)) => {
                 self.run.flushed = wal.end();
+                self.knows_reach = true;
+                self.note_reached(wal.end());
                 self.feed(Input::Promoted(wal));
             }
             (Job::Promote(timeline), Outcome::Strayed) => {
-                self.note_unusable(Condition::Promoted, self.run.flushed);
+                self.note_unusable(Condition::Promoted, self.confirmed());
                 let why = format!("PostgreSQL has not begun timeline {timeline} where it should");
                 return Some(self.fail(job.description(), &why));
             }
@@ -103,7 +109,6 @@ impl Keeper {
     }
 
     fn on_examined(&mut self, directory: Directory) -> Job {
-        self.refill.confirmed = Position::default();
         self.refill.is_urgent |= !std::mem::replace(&mut self.refill.has_examined, true);
         let (fate, job) = match directory {
             Directory::Empty => return self.on_files(None),
@@ -181,8 +186,9 @@ impl Keeper {
         None
     }
 
-    fn on_replayed(&mut self, wal: Wal) -> Option<Job> {
-        let end = wal.end();
+    fn on_replayed(&mut self, replay: Replay) -> Option<Job> {
+        let end = replay.wal.end();
+        self.ladder.on_end_of_replay(end.lsn);
         self.rollout.on_replayed(&self.plan);
         self.failures.since_start = 0;
         self.failures.overcome(START);
@@ -190,34 +196,19 @@ impl Keeper {
             self.agenda.stop(Stop::Fast);
             return Some(Job::Configure(Mode::Standby));
         }
-        self.run.flushed = self.run.flushed.max(end);
-        (self.run.wal, self.run.replayed) = (wal.clone(), end.lsn);
-        if self.run.supervisor.is_some() {
-            self.feed(Input::WalRead(wal));
-            return None;
+        (self.run.wal, self.run.replayed) = (replay.wal.clone(), end.lsn);
+        if end == Position::default() && self.run.supervisor.is_none() {
+            self.warn("the data directory lacks the WAL of its checkpoint");
+            self.agenda.stop(Stop::Immediate);
+            return Some(Job::FindArchive);
         }
-        match self.notes.wanted.remembered().examine_replay(end) {
-            Worth::Missing => {
-                self.warn("the data directory lacks the WAL of its checkpoint");
-                self.agenda.stop(Stop::Immediate);
-                return Some(Job::FindArchive);
-            }
-            Worth::Blank(why) => self.make_blank(why),
-            Worth::Same | Worth::Outside => {}
+        let input = self.judge_replay(replay);
+        if self.run.supervisor.is_some() {
+            self.feed(input);
+            return None;
         }
         // A delayed standby needs no majority.
         (self.delay.stored_ms.is_none() || !self.begin_delayed_run()).then_some(Job::Admit)
-    }
-
-    fn on_lack_of_wal(&mut self, has_archive: bool) -> Job {
-        if has_archive && self.attempts.try_archive() {
-            self.start_again(Stop::Fast)
-        } else if let Some(primary) = self.followed() {
-            self.begin_copy(primary, true)
-        } else {
-            self.run.worth = Some(Worth::Missing);
-            Job::Admit
-        }
     }
 
     pub(super) fn note_marked(&mut self, system: u64) {
@@ -229,7 +220,9 @@ impl Keeper {
     pub(super) fn note_unusable(&mut self, condition: Condition, confirmed: Position) {
         let notes = &mut self.notes.wanted;
         (notes.condition, notes.contents) = (condition, notes.contents.given_up(confirmed));
-        notes.is_new_copy &= condition != Condition::Promoted;
+        if condition == Condition::Promoted {
+            (notes.is_new_copy, notes.old_files) = (false, OldFiles::Unneeded);
+        }
     }
 
     pub(super) fn make_blank(&mut self, why: &str) {
@@ -238,8 +231,7 @@ impl Keeper {
                 "the data directory may lack commits, because {why}; this server is blank"
             ));
         }
-        let notes = &mut self.notes.wanted;
-        (notes.contents, notes.reached) = (Contents::Blank, Position::default());
+        self.notes.wanted.forget_wal();
     }
 
     /// Ends the program if this is not the system identifier of the cluster.

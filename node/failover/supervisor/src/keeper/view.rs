@@ -96,6 +96,11 @@ impl Keeper {
         self.agenda.running().map(|(job, _)| job)
     }
 
+    /// Whether the copy that is being prepared would stop a standby that follows the primary.
+    pub fn needs_turn_to_copy(&self) -> bool {
+        self.refill.run_can_go_on && self.followed().is_some()
+    }
+
     /// Whether PostgreSQL is being stopped.
     pub fn is_stopping(&self) -> bool {
         self.agenda.stop.is_some() || self.run.closing.is_some()
@@ -256,7 +261,7 @@ impl Keeper {
     /// The part of this server that does not answer.
     pub fn sickness(&self) -> Option<&'static str> {
         self.health.failure(self.failover_after_ms()).map(|probe| match probe {
-            Probe::Disk => "the disk of the WAL does not answer",
+            Probe::Disk => "a disk of the database takes no writes",
             Probe::Postmaster => "PostgreSQL does not answer",
             Probe::Counter => "the WAL sender that releases the commits does not answer",
         })

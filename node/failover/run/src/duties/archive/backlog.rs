@@ -1,10 +1,10 @@
 //! The files that a primary has inherited, and how far its archive is complete.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 
 use pgraft_failover::{Position, ServerId};
 
+use crate::files;
 use crate::postgres::marks::{Marks, Name};
 use crate::trouble::Result;
 
@@ -61,7 +61,9 @@ impl Backlog {
     /// A server has sent a lacking file, or does not have it.
     pub(crate) fn note_answer(&mut self, marks: &Marks, name: Name, from: ServerId) -> Result<()> {
         match self.inherited.get_mut(&name) {
-            Some(Stage::Lacking(_)) if marks.file(name).exists() => self.inherit(marks, name)?,
+            Some(Stage::Lacking(_)) if files::exists(&marks.file(name))? => {
+                self.inherit(marks, name)?
+            }
             Some(Stage::Lacking(asked)) => drop(asked.insert(from)),
             _ => {}
         }
@@ -70,7 +72,9 @@ impl Backlog {
 
     pub(super) fn inherit(&mut self, marks: &Marks, name: Name) -> Result<()> {
         let has_no_parent = |text: Vec<u8>| matches!(text.first(), Some(b'0' | b'#'));
-        if matches!(name, Name::History(_)) && fs::read(marks.file(name)).is_ok_and(has_no_parent) {
+        if matches!(name, Name::History(_))
+            && files::read(&marks.file(name))?.is_some_and(has_no_parent)
+        {
             self.inherited.insert(name, Stage::Placeholder);
             self.doubts.insert(name);
             return Ok(());
@@ -80,7 +84,7 @@ impl Backlog {
 
     fn queue(&mut self, marks: &Marks, name: Name, failures: u32) -> Result<()> {
         let mut stage = Stage::Lacking(BTreeSet::new());
-        if marks.file(name).exists() {
+        if files::exists(&marks.file(name))? {
             marks.set_ready(name)?;
             (stage, self.must_wake) = (Stage::Ready { failures }, true);
         }
@@ -183,6 +187,8 @@ impl Backlog {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     const FILE: Name = Name::Segment(Position { timeline: 2, lsn: 0x300 });

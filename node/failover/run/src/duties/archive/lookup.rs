@@ -1,6 +1,5 @@
 //! Asks the archive with `restore_command` whether it has a file.
 
-use std::fs;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -35,10 +34,10 @@ pub(super) async fn is_archived(server: &Duties, marks: &Marks, name: Name) -> R
     command.current_dir(pgdata).env("PGBACKREST_ARCHIVE_ASYNC", "n").stderr(Stdio::null());
     let is_fetched = in_time(LIMIT, run_tool("restore_command", &mut command)).await.is_ok();
     aside(move || {
-        let theirs = fs::read(&incoming).ok().filter(|it| is_fetched && !it.is_empty());
+        let theirs = files::read(&incoming)?.filter(|it| is_fetched && !it.is_empty());
         files::remove(&incoming)?;
         Ok(theirs.is_some_and(|theirs| {
-            matches!(name, Name::History(_)) || fs::read(own).is_ok_and(|it| it == theirs)
+            matches!(name, Name::History(_)) || files::required(&own).is_ok_and(|it| it == theirs)
         }))
     })
     .await

@@ -4,8 +4,7 @@
 //! 0 in their names. Bytes after the end in the schedule mean nothing. All functions that touch a
 //! file must run on another thread than the driver's.
 
-use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
@@ -24,7 +23,7 @@ use crate::hub::NS_PER_MS;
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::records::Reader;
 use crate::postgres::scan::{self, Cut};
-use crate::trouble::{At, Result, passing};
+use crate::trouble::{At, Result, never_final, passing};
 
 #[derive(Deserialize, Serialize)]
 #[serde(remote = "Schedule")]
@@ -71,7 +70,7 @@ impl Store {
 
     fn write(&self, schedule: Schedule) -> Result<()> {
         let content = Content(schedule);
-        files::write(&self.pgdata.join(SCHEDULE), serde_json::json!(content).to_string())?;
+        files::store(&self.pgdata.join(SCHEDULE), &content)?;
         self.written.send_replace(Some(content.0));
         Ok(())
     }
@@ -80,14 +79,7 @@ impl Store {
     pub(super) fn load(&self, new_ms: Option<u64>) -> Result<()> {
         let (mut counted_ms, file) = (self.lock(), self.pgdata.join(SCHEDULE));
         *counted_ms = now_ns() / NS_PER_MS;
-        let found = match fs::read(&file) {
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
-            bytes => {
-                Some(serde_json::from_slice::<Content>(&bytes.at(&file)?).or_else(|error| {
-                    passing(format!("{} is damaged: {error}; remove it", file.display()))
-                })?)
-            }
-        };
+        let found: Option<Content> = never_final(files::load(&file, "remove it"))?;
         self.written.send_replace(found.map(|it| it.0));
         let Some(delay_ms) = new_ms.filter(|_| self.delay_ms().is_none()) else { return Ok(()) };
         files::remove(&self.folder).and_then(|()| files::private_folder(&self.folder))?;
@@ -127,7 +119,7 @@ impl Store {
     /// acknowledged commits.
     pub(super) fn save(&self, wal: &Wal, fork: u64, bytes: u64, folder: &Path) -> Result<()> {
         let (marks, end) = (Marks::new(&self.pgdata, bytes), wal.end().lsn);
-        if folder.exists() {
+        if files::exists(&folder)? {
             return Ok(());
         } else if files::space(folder.parent().unwrap_or(folder))?.0 / 2 < end - fork {
             return passing(format!("{} needs {}", folder.display(), files::megabytes(end - fork)));
@@ -176,7 +168,9 @@ impl Store {
     /// PostgreSQL asks for a segment from its beginning, so that of `lsn` stays.
     pub(super) fn remove_before(&self, lsn: u64, segment_bytes: u64) -> Result<()> {
         let starts = (0..lsn / segment_bytes).rev().map(|number| number * segment_bytes);
-        let old = starts.map(|it| self.segment(it, segment_bytes)).take_while(|it| it.exists());
+        let old = starts
+            .map(|it| self.segment(it, segment_bytes))
+            .take_while(|it| files::exists(it) != Ok(false));
         Vec::from_iter(old).iter().rev().try_for_each(|it| files::remove(it))
     }
 

@@ -1,0 +1,62 @@
+//! The duties that notice a replay without progress, and a wrong history file.
+
+use pgraft_failover::{Command, Fork, Forks, Position};
+use pgraft_supervisor::history;
+use pgraft_supervisor::keeper::{Fact, Job, Outcome, Replay};
+
+use super::Driver;
+use crate::network::{LOG, Message};
+use crate::planted_bug::PlantedBug;
+use crate::world::World;
+
+impl Driver {
+    /// A standby replays each record at once.
+    pub(super) fn watch_replay(&mut self, world: &mut World) {
+        let server = world.server(self.id);
+        let waits = self.keeper.followed().is_some()
+            || (server.lacks_receiver && self.keeper.job() == Some(Job::ReadWal));
+        if !waits || self.postgres.is_none() || server.postgres_hangs {
+            return;
+        }
+        let lsn = world.data(self.id).end().lsn;
+        if world.bug != Some(PlantedBug::NeverStarved) {
+            self.see(world, Fact::Starved(lsn));
+        }
+    }
+
+    /// The timeline, and its history in the file and in the machine.
+    fn histories(&self, world: &World) -> (u32, Vec<Position>, Vec<Position>) {
+        let (mut found, era) = (world.wal(self.id).0, self.keeper.notes().era);
+        let timeline = found.pop().unwrap_or_default().timeline;
+        (timeline, found, Fork::history(timeline, |it| world.forks.get(&(era, it)).cloned()))
+    }
+
+    pub(super) fn report_forks(&mut self, world: &mut World) {
+        let works = self.keeper.leads() || self.keeper.has_caught_up();
+        if !(world.has_damage && works) || self.reported == self.keeper.flushed().timeline {
+            return;
+        }
+        let (timeline, found, known) = self.histories(world);
+        let (era, forks) = (self.keeper.notes().era, history::unknown(timeline, &found, &known));
+        self.reported = if forks.is_empty() { timeline } else { 0 };
+        let command = Command::Forks(Forks { from: self.id, era, forks });
+        world.mail.send(self.id, LOG, Message::Command(command));
+    }
+
+    pub(super) fn read_wal(&self, world: &mut World) -> Outcome {
+        if world.server(self.id).files.lacks_checkpoint {
+            return Outcome::Replayed(Replay::default());
+        }
+        let (timeline, found, known) = self.histories(world);
+        let from_cluster = self.keeper.has_followed(timeline);
+        if let Some(right) = history::corrected(timeline, &found, &known, from_cluster)
+            && world.bug != Some(PlantedBug::HistoryUnchecked)
+        {
+            assert!(world.data(self.id).wal().0.starts_with(&right), "the machine has {right:?}");
+            world.server_mut(self.id).files.has_wrong_history = false;
+            return Outcome::NeedsStart;
+        }
+        let (wal, is_cut) = (world.wal(self.id), world.bug == Some(PlantedBug::DamageIsEnd));
+        Outcome::Replayed(Replay { wal, is_cut, is_consistent: true, ..Replay::default() })
+    }
+}

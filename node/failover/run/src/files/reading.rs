@@ -1,0 +1,88 @@
+//! All reads of files. Only "not found" means that a file is absent; each other error is returned.
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use crate::steps;
+use crate::trouble::{At, Result, passing};
+
+pub(super) fn is_absence(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
+}
+
+#[track_caller]
+fn strictly<T>(path: &Path, read: impl FnOnce() -> io::Result<T>) -> Result<Option<T>> {
+    steps::file(steps::READ, path, || unless_absent(path, read()))
+}
+
+fn unless_absent<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if is_absence(&error) => Ok(None),
+        result => result.map(Some).at(path),
+    }
+}
+
+/// The names in a folder; none if it does not exist.
+#[track_caller]
+pub(crate) fn names(folder: &Path) -> Result<Vec<String>> {
+    let name = |it: io::Result<fs::DirEntry>| Ok(it?.file_name().to_string_lossy().into_owned());
+    Ok(strictly(folder, || fs::read_dir(folder)?.map(name).collect())?.unwrap_or_default())
+}
+
+#[track_caller]
+pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>> {
+    strictly(path, || fs::read(path))
+}
+
+/// The content of a file that must exist.
+#[track_caller]
+pub(crate) fn required(path: &Path) -> Result<Vec<u8>> {
+    read(path)?.map_or_else(|| passing(format!("{} is missing", path.display())), Ok)
+}
+
+/// The text of a file; empty if it does not exist.
+#[track_caller]
+pub(crate) fn text(path: &Path) -> Result<String> {
+    Ok(String::from_utf8_lossy(&read(path)?.unwrap_or_default()).into_owned())
+}
+
+#[track_caller]
+pub(crate) fn open(path: &Path) -> Result<Option<File>> {
+    strictly(path, || File::open(path))
+}
+
+/// Follows links.
+#[track_caller]
+pub(crate) fn metadata(path: &Path) -> Result<Option<Metadata>> {
+    strictly(path, || fs::metadata(path))
+}
+
+#[track_caller]
+pub(crate) fn exists(path: &Path) -> Result<bool> {
+    Ok(metadata(path)?.is_some())
+}
+
+/// The text of a link; `None` if the path is no link.
+#[track_caller]
+pub(crate) fn link_text(path: &Path) -> Result<Option<PathBuf>> {
+    let read = || fs::symlink_metadata(path)?.is_symlink().then(|| fs::read_link(path)).transpose();
+    Ok(strictly(path, read)?.flatten())
+}
+
+/// Fails at the first file or folder that cannot be opened, down to this depth. Links are not
+/// followed, and `is_left_out` gets each name.
+pub(crate) fn check_readable(path: &Path, depth: u32, is_left_out: fn(&str) -> bool) -> Result<()> {
+    let Some(found) = unless_absent(path, fs::symlink_metadata(path))? else { return Ok(()) };
+    if found.is_dir() && depth > 0 {
+        for entry in unless_absent(path, fs::read_dir(path))?.into_iter().flatten() {
+            let name = entry.at(path)?.file_name();
+            if !is_left_out(&name.to_string_lossy()) {
+                check_readable(&path.join(name), depth - 1, is_left_out)?;
+            }
+        }
+    } else if found.is_dir() || found.is_file() {
+        unless_absent(path, File::open(path))?;
+    }
+    Ok(())
+}

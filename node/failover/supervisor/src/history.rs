@@ -1,0 +1,73 @@
+//! Compares a history file with the forks that the state machine knows. A *history* has the end of
+//! each earlier timeline, oldest first.
+
+use pgraft_failover::{FORKS_MAX, Position};
+
+/// Whether a history has all its lines.
+pub fn is_whole(history: &[Position]) -> bool {
+    history.first().is_some_and(|first| first.timeline == 1)
+}
+
+/// Whether these lines could be the history of the timeline.
+pub fn is_valid(history: &[Position], timeline: u32) -> bool {
+    history.last().is_some_and(|parent| parent.timeline < timeline)
+        && history.is_sorted_by(|one, next| one.timeline < next.timeline)
+}
+
+/// The history that must replace the `found` one, if any. `known` has its last lines. Unless the
+/// server got the timeline `from_cluster`, a valid file can be that of another branch, and stays.
+pub fn corrected(
+    timeline: u32,
+    found: &[Position],
+    known: &[Position],
+    from_cluster: bool,
+) -> Option<Vec<Position>> {
+    let oldest = known.first()?.timeline;
+    let older = found.iter().take_while(|end| end.timeline < oldest);
+    let right = Vec::from_iter(older.chain(known).copied());
+    let is_valid = is_valid(found, timeline);
+    let may_replace = if is_valid { from_cluster } else { is_whole(&right) };
+    (may_replace && right != found).then_some(right)
+}
+
+/// The newest forks of a history that the machine does not know yet.
+pub fn unknown(timeline: u32, found: &[Position], known: &[Position]) -> Vec<(u32, Position)> {
+    let children = found.iter().skip(1).map(|end| end.timeline).chain([timeline]);
+    let forks = Vec::from_iter(children.zip(found.iter().copied()));
+    let agrees = found.ends_with(known) && is_valid(found, timeline);
+    forks.into_iter().rev().skip(known.len()).take(FORKS_MAX).filter(|_| agrees).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ends(pairs: &[(u32, u64)]) -> Vec<Position> {
+        pairs.iter().map(|&(timeline, lsn)| Position { timeline, lsn }).collect()
+    }
+
+    #[test]
+    fn only_known_forks_replace_a_file_and_never_that_of_another_branch() {
+        let (right, other) = (ends(&[(1, 5), (3, 8)]), ends(&[(1, 5), (3, 9)]));
+        for (found, known, from_cluster, is_replaced) in [
+            (&right[..], &right[..], true, false),
+            (&[], &right, false, true),
+            (&right[..1], &right, true, true),
+            (&other, &right[1..], true, true),
+            (&other, &right, false, false),
+            (&other, &[], true, false),
+            (&[], &right[1..], true, false),
+        ] {
+            let expected = is_replaced.then(|| right.clone());
+            assert_eq!(corrected(4, found, known, from_cluster), expected, "{found:?}, {known:?}");
+        }
+    }
+
+    #[test]
+    fn a_server_reports_only_what_continues_the_known_forks() {
+        let found = ends(&[(1, 5), (3, 8)]);
+        assert_eq!(unknown(4, &found, &[]), [(4, found[1]), (3, found[0])]);
+        assert_eq!(unknown(4, &found, &found[1..]), [(3, found[0])]);
+        assert_eq!(unknown(4, &found, &ends(&[(3, 9)])), []);
+    }
+}

@@ -1,0 +1,139 @@
+//! What a standby does that gets no further, whatever the error is. PostgreSQL repeats its attempt;
+//! then it starts again; then it uses the archive; then the server is copied.
+//!
+//! Only the time counts in which the replay is [starved](super::Fact::Starved). Without a primary
+//! that has more WAL, PostgreSQL at most starts again.
+
+use pgraft_failover::ServerId;
+
+use super::Keeper;
+use super::job::{Job, Mode, Stop};
+
+/// The time for each remedy. A primary that serves no standby at all steps back sooner.
+const RUNG_MS: u32 = 12_000;
+/// How long a replay that has used up its WAL may take to say so, and the same with the archive.
+const END_OF_REPLAY_MS: u32 = 3_000;
+const ARCHIVE_MS: u32 = 60_000;
+/// Time counts this much more while an error shows that the wait is in vain.
+const ERROR_FACTOR: u32 = 3;
+/// How long an observation is valid.
+const SEEN_MS: u64 = 1_500;
+/// Each limit doubles when its remedy has not helped, up to this number of times.
+const DOUBLINGS_MAX: u32 = 4;
+/// How long a voter keeps its turn to copy after it has asked for it.
+const COPY_TURN_MS: u64 = 10_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Ladder {
+    /// The furthest replay since the last rewind or copy. To repeat a replay is no progress.
+    replayed: u64,
+    /// Where the replay was last seen, and for how long.
+    seen: u64,
+    stalled_ms: u32,
+    starved_until_ms: u64,
+    failing_until_ms: u64,
+    has_restarted: bool,
+    /// The copies since the standby last got on, and the starts since a replay last ended.
+    copies: u32,
+    starts: u32,
+    /// On the primary: the voter that copies it, and the end of that turn.
+    copier: Option<(ServerId, u64)>,
+}
+
+impl Ladder {
+    pub(super) fn on_starved(&mut self, now_ms: u64) {
+        self.starved_until_ms = now_ms + SEEN_MS;
+    }
+
+    pub(super) fn on_error(&mut self, now_ms: u64) {
+        self.failing_until_ms = now_ms + SEEN_MS;
+    }
+
+    /// Begins to count anew, for the same remedy.
+    fn wait_again(&mut self) {
+        (self.stalled_ms, self.starved_until_ms) = (0, 0);
+    }
+
+    pub(super) fn on_end_of_replay(&mut self, lsn: u64) {
+        (self.starts, self.replayed) = (0, self.replayed.max(lsn));
+    }
+
+    /// Old files that return have had their start.
+    pub(super) fn on_other_files(&mut self, are_old: bool) {
+        (self.replayed, self.has_restarted) = (0, are_old);
+    }
+}
+
+impl Keeper {
+    pub(super) fn note_replay(&mut self, lsn: u64) {
+        if std::mem::replace(&mut self.ladder.seen, lsn) != lsn {
+            self.run.unended_ms = 0;
+            self.ladder.wait_again();
+        }
+        if lsn > self.ladder.replayed && self.followed().is_some() {
+            self.ladder = Ladder { replayed: lsn, seen: lsn, ..Ladder::default() };
+            self.attempts.after_progress();
+        }
+    }
+
+    /// `is_withheld` says that the primary keeps its last WAL from this server.
+    pub(super) fn judge_progress(&mut self, ms: u32, is_withheld: bool) {
+        if self.ladder.starved_until_ms <= self.now_ms || self.is_ending() || self.is_leaving() {
+            return;
+        }
+        let ms = if self.now_ms < self.ladder.failing_until_ms { ms * ERROR_FACTOR } else { ms };
+        let is_behind = self.primary_end().is_some_and(|end| end.lsn > self.ladder.seen);
+        match self.agenda.current() {
+            Some(Job::ReadWal) => self.await_end_of_replay(ms),
+            None if is_behind && !is_withheld && self.followed().is_some() => self.climb(ms),
+            _ => {}
+        }
+    }
+
+    /// Nothing reaches the data directory while the gate is closed, so the run goes on.
+    fn await_end_of_replay(&mut self, ms: u32) {
+        let limit_ms = if self.run.restores { ARCHIVE_MS } else { END_OF_REPLAY_MS };
+        self.run.unended_ms += ms;
+        if self.run.unended_ms > limit_ms << self.ladder.starts.min(DOUBLINGS_MAX) {
+            self.warn("PostgreSQL must start again, because it asks the gate for no more WAL");
+            (self.run.unended_ms, self.ladder.starts) = (0, self.ladder.starts + 1);
+            self.ladder.wait_again();
+            self.agenda.stop(Stop::Immediate);
+            self.agenda.replace(Some(Job::Configure(Mode::Standby)));
+        }
+    }
+
+    fn climb(&mut self, ms: u32) {
+        self.ladder.stalled_ms += ms;
+        if self.ladder.stalled_ms <= RUNG_MS << (self.ladder.copies / 2).min(DOUBLINGS_MAX) {
+            return;
+        }
+        self.ladder.wait_again();
+        if std::mem::replace(&mut self.ladder.has_restarted, true) {
+            return self.agenda.replace(Some(Job::FindArchive));
+        }
+        self.warn("this standby gets no further in the primary's WAL; PostgreSQL starts again");
+        self.start_again(Stop::Fast);
+    }
+
+    /// Chooses one of the last two remedies. A start that finds no WAL needs them, too.
+    pub(super) fn on_lack_of_wal(&mut self, has_archive: bool) -> Option<Job> {
+        if has_archive && self.attempts.try_archive() {
+            return Some(self.start_again(Stop::Fast));
+        }
+        let primary = self.followed()?;
+        self.warn("this standby gets no further in the primary's WAL, and needs a copy");
+        self.ladder.copies += 1;
+        Some(self.begin_copy(primary, true))
+    }
+
+    /// A fault of the primary must not take all voters away at once.
+    pub(super) fn grant_copy(&mut self, to: ServerId) -> Result<(), String> {
+        match self.ladder.copier.filter(|(id, until_ms)| *id != to && self.now_ms < *until_ms) {
+            _ if !self.is_voter(to) => {}
+            Some((other, _)) => return Err(format!("{} is copied first", self.name_of(other))),
+            None => self.ladder.copier = Some((to, self.now_ms + COPY_TURN_MS)),
+        }
+        Ok(())
+    }
+}

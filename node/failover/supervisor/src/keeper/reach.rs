@@ -1,0 +1,142 @@
+//! How far the WAL of this server must reach. PostgreSQL takes a damaged record for the end of its
+//! WAL, so only this knowledge tells the two apart.
+//!
+//! The position is in the notes within a second, and in a [`Reach`] before any other server or
+//! client hears of it. A power cut loses the `Reach`, so the position is then only a lower bound.
+
+use pgraft_failover::{Cluster, Position};
+
+use super::Keeper;
+use super::job::Replay;
+use super::notes::OldFiles;
+use crate::directory::Marker;
+use crate::interface::{Contents, Damage, Input};
+
+/// The part of the notes that changes with each commit. It outlasts the process without a sync.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Reach {
+    /// The marker in the notes. A rewind, a copy and a new era change it.
+    pub marker: Marker,
+    /// See [`Notes::reached`](super::Notes::reached).
+    pub reached: Position,
+    /// See [`Notes::quorum`](super::Notes::quorum).
+    pub quorum: u64,
+}
+
+impl Keeper {
+    /// Before the first event: adds the last [`Orders::reach`](super::Orders::reach).
+    pub fn recall(&mut self, Reach { marker, reached, quorum }: Reach) {
+        let notes = &mut self.notes.wanted;
+        if [notes.marker, notes.next_marker()].contains(&marker) {
+            (notes.reached, notes.quorum) = (notes.reached.max(reached), notes.quorum.max(quorum));
+            self.knows_reach = true;
+        }
+    }
+
+    /// Whether this server has confirmed nothing after the position in its notes.
+    pub fn knows_reach(&self) -> bool {
+        self.knows_reach
+    }
+
+    /// What is wrong with the WAL, until it is repaired.
+    pub fn damage(&self) -> Option<&str> {
+        self.run.damage.as_deref().filter(|_| self.supervisor().is_none_or(|it| it.is_damaged()))
+    }
+
+    /// The running rewind removes WAL that a quorum has confirmed, from this position on.
+    pub fn removes_confirmed(&self) -> Option<u64> {
+        Some(self.refill.fork).filter(|fork| *fork < self.notes.wanted.quorum)
+    }
+
+    /// Whether the data directory got this timeline in the cluster, if it has the timeline.
+    pub fn has_followed(&self, timeline: u32) -> bool {
+        let notes = self.notes.wanted;
+        (notes.contents != Contents::Blank || notes.is_new_copy)
+            && timeline <= notes.reached.timeline
+            && !self.awaits_reinit()
+    }
+
+    /// The position after which this server has confirmed nothing; the default if it is not known.
+    pub(super) fn confirmed(&self) -> Position {
+        if self.knows_reach { self.notes.wanted.reached } else { Position::default() }
+    }
+
+    /// Returns the input for the supervisor.
+    pub(super) fn judge_replay(&mut self, replay: Replay) -> Input {
+        let end = replay.wal.end();
+        self.note_reached(end.max(replay.written));
+        let found = self.find_damage(&replay);
+        if let Some(why) = found.clone().filter(|_| found != self.run.damage) {
+            self.warn(why);
+        }
+        self.run.damage = found;
+        if self.run.damage.is_some() {
+            self.run.flushed = end;
+            let bound = self.knows_reach.then(|| Damage::Before(self.confirmed()));
+            return Input::WalDamaged(replay.wal, bound.unwrap_or(Damage::Unbounded));
+        }
+        (self.run.flushed, self.knows_reach) = (self.run.flushed.max(end), true);
+        let notes = &mut self.notes.wanted;
+        let has_all = matches!(notes.contents, Contents::Rewound(kept) if kept <= end);
+        if notes.is_new_copy && replay.is_consistent && has_all && self.run.supervisor.is_none() {
+            // The copy can take the place of the old files before it has caught up.
+            (notes.contents, notes.is_new_copy) = (Contents::Complete, false);
+            notes.old_files = OldFiles::Unneeded;
+        }
+        Input::WalRead(replay.wal)
+    }
+
+    fn find_damage(&self, Replay { wal, file, is_cut, .. }: &Replay) -> Option<String> {
+        let (end, reached) = (wal.end(), self.notes.wanted.reached);
+        let text = |it: Position| format!("{:X}/{:X}", it.lsn >> 32, it.lsn & 0xffff_ffff);
+        // Only the timelines from before the founding can be without a parent.
+        let is_ours = |it: &Cluster| u64::from(end.timeline) + it.epoch > it.timeline.into();
+        if end < reached && !is_cut {
+            let (end, reached) = (text(end), text(reached));
+            Some(format!("{file} is damaged: the WAL ends at {end}, but had reached {reached}"))
+        } else if wal.0.len() == 1
+            && self.has_followed(end.timeline)
+            && self.cluster.as_ref().is_some_and(is_ours)
+        {
+            Some(format!("{}/pg_wal/{:08X}.history is damaged", self.setup.pgdata, end.timeline))
+        } else {
+            None
+        }
+    }
+
+    /// This server has flushed more WAL.
+    pub(super) fn note_flush(&mut self, mut end: Position) {
+        if let (Some(cluster), Some(_)) = (&self.cluster, self.followed()) {
+            // A WAL receiver names a new timeline before it has a record of that timeline.
+            end.timeline = end.timeline.min(self.source.1.timeline_at(end.lsn));
+            let is_enough = cluster.rule.standbys == 1 && end.timeline == cluster.timeline;
+            if is_enough && self.id.is_some_and(|id| self.is_voter(id)) {
+                self.notes.wanted.quorum = self.notes.wanted.quorum.max(end.lsn);
+            }
+        }
+        self.note_reached(end);
+    }
+
+    pub(super) fn note_reached(&mut self, end: Position) {
+        let notes = &mut self.notes.wanted;
+        notes.reached = notes.reached.max(end);
+        if !matches!(notes.contents, Contents::Rewound(kept) if notes.reached <= kept) {
+            notes.old_files = OldFiles::Unneeded;
+        }
+    }
+
+    /// The primary has said how far a quorum has its WAL.
+    pub(super) fn note_quorum(&mut self, lsn: u64) {
+        if self.followed().is_some() && self.run.flushed.timeline == self.source.1.end().timeline {
+            let quorum = &mut self.notes.wanted.quorum;
+            *quorum = lsn.min(self.run.flushed.lsn).max(*quorum);
+        }
+    }
+
+    pub(super) fn changed_reach(&mut self) -> Option<Reach> {
+        self.notes.wanted.quorum = self.notes.wanted.quorum.max(self.durable());
+        let notes = &self.notes.wanted;
+        let reach = Reach { marker: notes.marker, reached: notes.reached, quorum: notes.quorum };
+        (self.knows_reach && std::mem::replace(&mut self.reach, reach) != reach).then_some(reach)
+    }
+}
