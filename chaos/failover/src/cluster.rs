@@ -32,6 +32,7 @@ use crate::login::Login;
 use crate::site::{Site, at, isolated};
 use crate::timelines::names;
 pub(crate) use faults::{GATE, RAFT, pairs};
+pub(crate) use points::is_read;
 use power::Power;
 pub(crate) use programs::{COPY, POSTGRES, REWIND};
 use roles::RoleMonitor;
@@ -100,6 +101,8 @@ pub(crate) struct Cluster<'a> {
     pub(crate) members: BTreeMap<u64, Member>,
     pub(crate) disks: Vec<Disk>,
     pub(crate) is_skipped: bool,
+    /// Whether PostgreSQL gets files at which it rightly ends with `PANIC`.
+    pub(crate) may_panic: bool,
     /// After a major upgrade, the WAL begins anew with this timeline.
     pub(crate) first_timeline: u32,
     /// Those of checkers that only this scenario has.
@@ -138,6 +141,7 @@ impl<'a> Cluster<'a> {
             members: BTreeMap::new(),
             disks: Vec::new(),
             is_skipped: false,
+            may_panic: false,
             first_timeline: 0,
             verdicts: Vec::new(),
             cycles: Vec::new(),
@@ -387,6 +391,7 @@ impl<'a> Cluster<'a> {
             fs::write(self.logs.join("state.txt"), text).map_err(at(&self.logs))?;
         }
         self.processes.values().for_each(Process::suspend);
+        self.processes.values().for_each(power::clear_memory);
         self.processes.clear();
         self.stop_clients();
         self.line = network::Line::default();

@@ -27,8 +27,8 @@ pub struct Options {
     /// for the scenario upgrade.
     #[arg(long, value_name = "FOLDER")]
     pub release: Option<PathBuf>,
-    /// With --failover: the points of all-steps and era-steps, by words in their names, or as a
-    /// part such as 1/3 [default: all].
+    /// With --failover: the points of all-steps, era-steps and damaged-files, by words in their
+    /// names, or as a part such as 1/3 [default: all].
     #[arg(long, value_name = "WORDS")]
     pub points: Vec<String>,
 }

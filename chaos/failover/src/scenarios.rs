@@ -6,6 +6,7 @@
 mod backups;
 mod barman;
 mod config;
+mod damage;
 mod delayed;
 mod disks;
 mod doors;
@@ -193,6 +194,12 @@ static ALL: &[Scenario] = &[
     scenario(52, "fire-drill", SIX, sites::drill::cut_line),
     scenario(52, "lost-sites", harsh(SIX), sites::drill::power_cuts),
     scenario(53, "sites-soak", harsh(SIX), soak::with_sites),
+    scenario(60, "damaged-wal", THREE, damage::wal),
+    scenario(60, "stuck-replay", THREE, damage::ladder),
+    scenario(60, "failed-copy", THREE, damage::failed_copy),
+    scenario(60, "data-disks", THREE, damage::disks),
+    scenario(0, "replaced-programs", THREE, damage::replaced_programs),
+    scenario(0, SWEEPS[3], THREE, damage::sweep::run),
     scenario(0, SWEEPS[2], SIX, sites::figures::measure),
     scenario(0, "upgrade", THREE, planned::upgrade),
     scenario(0, "accidents", THREE, operators::accidents),
@@ -212,7 +219,7 @@ static ALL: &[Scenario] = &[
 ];
 
 /// They take hours or only measure, so they run only if they are named.
-const SWEEPS: [&str; 3] = ["all-steps", "era-steps", "sites-figures"];
+const SWEEPS: [&str; 4] = ["all-steps", "era-steps", "sites-figures", "damaged-files"];
 /// The scenarios of `--quick`.
 const QUICK: &str =
     "kills,cut-off,switchovers,power-founding,prepared,doors,bad-input,steps,canary,canary-sync";

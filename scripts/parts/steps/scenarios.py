@@ -20,6 +20,7 @@ SLICE, SLICES = "failover-slice", 12
 FAULTY_POINTS = ["the archiving of inherited files: ask postgres", "in preload.rs"]
 # No slice of era-steps may be empty.
 ERA_POINT = "the work on the stopped database: run pg_upgrade"
+DAMAGED_WAL = "SEGMENT is flipped"
 
 
 def slice_of_commit() -> str:
@@ -81,13 +82,17 @@ def steps() -> list[Step]:
         once("failover-eras", "restores and major upgrades", "39-49", "17", "docs/CLUSTER.md scripts/package-files/"),
         Step("pgBackRest's restores, and an upgrade from PostgreSQL 14",
              [entry(f"failover-eras-14/{it}", it, Level.ALL, "14") for it in ("restore-pgbackrest", "major-upgrade")]),
-        once("failover-sites", "a far site, moves and take-overs", "50-99"),
-        Step("the part of the next two steps that the commit selects", [
+        once("failover-sites", "a far site, moves and take-overs", "50-59"),
+        once("failover-damage", "damaged WAL, failing disks and failed copies", "60-99"),
+        once("failover-minor", "a failover between a minor upgrade and its restart", "replaced-programs", "15"),
+        Step("the part of the next three steps that the commit selects", [
             entry(f"{SLICE}/steps", f"all-steps --quick {points(*FAULTY_POINTS)}", Level.PROMISES),
             entry(f"{SLICE}/era-steps", f"era-steps {points(ERA_POINT)}", Level.PROMISES, "17"),
+            entry(f"{SLICE}/damaged-files", f"damaged-files {points(DAMAGED_WAL)}", Level.PROMISES),
         ], is_for_release=True),
         sweep("failover-steps", "each step of pgraft run fails, hangs and kills it", "all-steps --quick", SLICES),
         sweep("failover-era-steps", "failures and power cuts in restores and upgrades", "era-steps", 4, "17"),
+        sweep("failover-files", "each file that pgraft reads is damaged", "damaged-files", SLICES),
         again(14, many, OF_VERSIONS),
         again(15, "14,22,27,31", []),
         again(16, "14,27,31", []),

@@ -60,6 +60,10 @@ impl Cluster<'_> {
         at_us
     }
 
+    pub(crate) fn runs(&self, node: u64) -> bool {
+        self.processes.contains_key(&node)
+    }
+
     pub(crate) fn kill_if_running(&mut self, node: u64) {
         self.processes.remove(&node);
     }

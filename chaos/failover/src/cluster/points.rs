@@ -8,6 +8,11 @@ use std::path::PathBuf;
 use super::Cluster;
 use crate::site::at;
 
+/// A read changes nothing, so the sweeps only let it fail.
+pub(crate) fn is_read(point: &str) -> bool {
+    point.contains(": read in ")
+}
+
 impl Cluster<'_> {
     pub(crate) fn points_file(&self, node: u64, name: &str) -> PathBuf {
         self.members[&node].home.join(name)

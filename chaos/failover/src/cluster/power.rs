@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use pgraft_judge::Verdict;
 use pgraft_run_types::fence::MARKER;
+use pgraft_servers::Process;
 use pgraft_servers::disks::Disk;
 
 use super::{Cluster, POSTMASTER};
@@ -33,6 +34,13 @@ fn settled_files(pgdata: &Path) -> Vec<(PathBuf, Option<Vec<u8>>)> {
         names.map(|name| folder.join(name))
     });
     files.map(|file| (file.clone(), fs::read(file).ok())).collect()
+}
+
+/// Removes the file that a suspended `pgraft run` keeps in the computer's memory.
+pub(super) fn clear_memory(process: &Process) {
+    let open = PathBuf::from(format!("/proc/{}/fd", process.id()));
+    let files = names(&open).into_iter().flat_map(|number| fs::read_link(open.join(number)));
+    files.filter(|it| it.starts_with("/dev/shm")).for_each(|it| drop(fs::remove_file(it)));
 }
 
 impl Cluster<'_> {
@@ -67,6 +75,7 @@ impl Cluster<'_> {
         let has_started = self.process(node).signal_titled(POSTMASTER, 0) > 0;
         let Some(disks) = self.power.disks.get(&node) else { return self.kill_if_running(node) };
         let before = if has_started { settled_files(&self.members[&node].pgdata) } else { vec![] };
+        clear_memory(self.process(node));
         let cut = disks.iter().try_for_each(Disk::cut_power);
         self.processes.remove(&node);
         let restored = cut.and_then(|()| disks.iter().try_for_each(Disk::restore_power));

@@ -3,7 +3,7 @@
 use pgraft_servers::{Process, network};
 
 use super::{begin_three, require, require_words, roles};
-use crate::cluster::{Cluster, POSTMASTER};
+use crate::cluster::{COPY, Cluster, POSTMASTER};
 use crate::site::at;
 
 pub(super) fn stuck_standby(cluster: &mut Cluster<'_>) -> Result<(), String> {
@@ -90,7 +90,14 @@ pub(super) fn lost_history(cluster: &mut Cluster<'_>) -> Result<(), String> {
             cluster.until("the file is back", |it| it.site.shell(&is_intact, &home).is_ok())?;
         }
     }
-    cluster.lead(b)
+    // A stopped server has only the machine to learn from.
+    cluster.lead(b)?;
+    for damage in ["rm", "sed -i 's|/|/1|'"] {
+        cluster.stop(a)?;
+        cluster.shell(a, &format!("{damage} $(ls pg_wal/*.history | tail -1)"))?;
+        cluster.without(&[COPY], &[a], Cluster::recover)?;
+    }
+    cluster.lead(a)
 }
 
 pub(super) fn third_parties(cluster: &mut Cluster<'_>) -> Result<(), String> {

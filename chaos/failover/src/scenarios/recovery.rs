@@ -75,6 +75,9 @@ pub(super) fn forced(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.start_clients(&[a, b, c]);
     cluster.commit(10)?;
     cluster.recover()?;
+    cluster.until("the lost commits are reported", |it| it.own(a).has_removed_wal)?;
+    cluster
+        .shell(a, "grep -q lost ../node/run/removed-wal-*/0*; rm -r ../node/run/removed-wal-*")?;
     cluster.wait_for_sql(a, "SELECT to_regclass('lost') IS NULL", "t")
 }
 

@@ -16,6 +16,7 @@ pub(super) fn rewinding(
 ) -> Result<(), String> {
     let before = cluster.count(&[node], REWIND);
     cluster.without(&[COPY], &cluster.servers(), |it| work(it).and_then(|()| it.recover()))?;
+    require(!cluster.log(node, 0).contains("removed-wal"), "an ordinary rewind raises an alarm")?;
     require(cluster.count(&[node], REWIND) > before, &format!("n{node} was not rewound"))
 }
 

@@ -15,7 +15,7 @@ use rand::RngExt as _;
 use self::operations::{OPERATIONS, Operation, Victim};
 use self::rules::{Case, Kind};
 use super::require;
-use crate::cluster::{Cluster, seconds};
+use crate::cluster::{Cluster, is_read, seconds};
 
 /// An operation, the server that passes a point in it, and how often.
 type Way = (Operation, Victim, usize);
@@ -53,7 +53,8 @@ pub(super) fn all(cluster: &mut Cluster<'_>) -> Result<(), String> {
     points.iter().for_each(|(point, _)| println!("   point: {point}"));
     for (point, ways) in points {
         let quickest = ways.iter().filter(|way| way.0.cost() == ways[0].0.cost()).count();
-        for kind in [Kind::Fail, Kind::Hang, Kind::Kill] {
+        let kinds = if is_read(&point) { 1 } else { 3 };
+        for kind in [Kind::Fail, Kind::Hang, Kind::Kill].into_iter().take(kinds) {
             let one = cluster.rng.random_range(0..quickest);
             for &(operation, victim, passes) in if options.full { &ways } else { &ways[one..=one] }
             {

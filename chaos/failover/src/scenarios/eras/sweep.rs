@@ -15,7 +15,7 @@ use super::super::{require, roles};
 use super::{
     MARKS, all_have, back_up, begin, has_no_shelves, has_whole_archive, mark, on_primary, upgrade,
 };
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, is_read};
 
 /// So many failures make a server give up a new database.
 const FAILURES: usize = 6;
@@ -68,7 +68,8 @@ pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let (known, mut struck) = (points.len(), 0);
     points.retain(|point, _| cluster.site.options.selects(point));
     println!("   {} of {known} points", points.len());
-    for ((point, ways), cuts) in points.iter().flat_map(|it| [(it, true), (it, false)]) {
+    let cases = points.iter().flat_map(|it| [(it, true), (it, false)]);
+    for ((point, ways), cuts) in cases.filter(|((point, _), cuts)| !(*cuts && is_read(point))) {
         let way = ways.iter().nth(cluster.rng.random_range(0..ways.len()));
         let (&(operation, role), passes) = way.ok_or("no server passes the point")?;
         let node = cluster.settle().map(|primary| roles(cluster, primary)[role])?;
@@ -86,7 +87,7 @@ pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     cluster.note(format!("{} of {known} points, {struck} faults", points.len()));
     has_whole_archive(cluster)?;
-    require(struck > points.len(), "too many points were not reached")
+    require(2 * struck > points.len(), "too many points were not reached")
 }
 
 /// Upgrades or restores, and undoes it. Returns whether the cluster had the new database.

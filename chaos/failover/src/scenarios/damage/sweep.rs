@@ -1,0 +1,229 @@
+//! Damages each file that `pgraft run` or its node reads, in each way, and then kills the primary.
+//! The third server lacks the last commits. The servers list the files themselves.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use pgraft_servers::{PATIENCE, poll};
+use rand::RngExt as _;
+
+use super::{Place, drop_old_wal, find, flip, mark};
+use crate::cluster::{COPY, Cluster, GATE, pairs, seconds};
+use crate::scenarios::{config, require, roles};
+use crate::site::at;
+use crate::timelines::names;
+
+/// The segment with the last commits, the newest history file, and a compiled module.
+const WAL: &str = "pgdata/pg_wal/SEGMENT";
+const HISTORY: &str = "pgdata/pg_wal/HISTORY";
+const CODE: &str = "node/code/MODULE";
+/// `pgraft run` reads it with a program of PostgreSQL.
+const CONTROL: &str = "pgdata/global/pg_control";
+const WAYS: [&str; 5] = ["missing", "empty", "cut short", "unreadable", "flipped"];
+
+struct Case<'a> {
+    file: &'a str,
+    way: &'static str,
+    is_primary: bool,
+    runs: bool,
+}
+
+impl std::fmt::Display for Case<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let state = if self.runs { "running" } else { "stopped" };
+        let role = if self.is_primary { "primary" } else { "successor" };
+        write!(f, "{} is {} on the {state} {role}", self.file, self.way)
+    }
+}
+
+/// What the driver has read, and all files of the node, as paths in the folder of a server.
+fn list(cluster: &Cluster<'_>, node: u64) -> BTreeSet<String> {
+    let home = &cluster.members[&node].home;
+    let read = fs::read_to_string(cluster.points_file(node, "read")).unwrap_or_default();
+    let read = read.lines().filter_map(|it| Path::new(it).strip_prefix(home).ok()?.to_str());
+    let of_node = names(&home.join("node")).into_iter().map(|name| format!("node/{name}"));
+    let all = read.map(str::to_owned).chain(of_node);
+    let is_other = |it: &str| {
+        !(it.starts_with("node/") || it.starts_with("pgdata/")) || it.starts_with("pgdata/pg_wal/0")
+    };
+    let all = all.filter(|it| !is_other(it) && home.join(it).is_file());
+    all.chain([WAL, HISTORY, CODE, CONTROL].map(String::from)).collect()
+}
+
+pub(in crate::scenarios) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    cluster.members.values_mut().for_each(|it| it.has_points = true);
+    (cluster.failover_after, cluster.may_panic) = (Some(2), true);
+    let [a, b, _] = config::begin(cluster)?;
+    if !cluster.require_points() {
+        return Ok(());
+    }
+    cluster
+        .sql(a, "CREATE TABLE cases (); SELECT pg_create_physical_replication_slot('reader')")?;
+    config::set(cluster, a, "work_mem=16MB")?;
+    cluster.lead(b)?;
+    cluster.kill(&[a]);
+    cluster.recover()?;
+    let (files, mut cases) = (list(cluster, a), Vec::new());
+    for (file, way) in files.iter().flat_map(|file| WAYS.map(|way| (file, way))) {
+        for (is_primary, runs) in [(false, false), (false, true), (true, false), (true, true)] {
+            cases.push(Case { file, way, is_primary, runs });
+        }
+    }
+    let (known, mut named) = (cases.len(), 0);
+    cases.retain(|it| cluster.site.options.selects(&it.to_string()));
+    require(!cases.is_empty(), "no case has the words of --points")?;
+    for (done, case) in (1..).zip(&cases) {
+        let since_us = cluster.event(&case.to_string());
+        let works = case.run(cluster, done).map_err(|why| format!("{case}: {why}"))?;
+        let time = seconds(cluster.journal.now_us() - since_us);
+        println!("   {case}: {} in {time}", if works { "works" } else { "named" });
+        named += usize::from(!works);
+    }
+    let (count, files) = (cases.len(), files.len());
+    cluster.note(format!("{count} of {known} cases of {files} files, {named} for the operator"));
+    Ok(())
+}
+
+/// Like [`Cluster::until`], but the damaged server may end.
+fn until(
+    cluster: &mut Cluster<'_>,
+    victim: u64,
+    what: &str,
+    holds: impl Fn(&Cluster<'_>) -> bool,
+) -> Result<(), String> {
+    let held = poll(PATIENCE, || {
+        cluster.has_just_ended(victim);
+        holds(cluster).then_some(())
+    });
+    held.ok_or_else(|| format!("waited in vain until {what}\n{}", cluster.state()))
+}
+
+impl Case<'_> {
+    /// Returns whether the server has worked again without an operator.
+    fn run(&self, cluster: &mut Cluster<'_>, number: usize) -> Result<bool, String> {
+        let primary = cluster.settle()?;
+        let [a, b, c] = roles(cluster, primary);
+        let victim = if self.is_primary { a } else { b };
+        let (copies, logged) =
+            (cluster.count(&cluster.others(victim), COPY), cluster.log_bytes(victim));
+        let cut = cluster.cut(pairs(&[a], &[c]), GATE)?;
+        let text = mark(cluster, a)?;
+        cluster.sql(a, "INSERT INTO cases DEFAULT VALUES")?;
+        if !self.runs {
+            cluster.kill(&Vec::from_iter(BTreeSet::from([a, victim])));
+        }
+        let place @ (path, _) = &self.place(cluster, victim, &text)?;
+        let original = fs::read(path).ok();
+        original.iter().try_for_each(|it| self.damage(place, it.is_empty()))?;
+        // Each duty runs once. Later, the standbys get their chance to take over too early.
+        let pause = |cluster: &mut Cluster<'_>, us| {
+            let end_us = cluster.journal.now_us() + us;
+            until(cluster, victim, "time has passed", |it| it.journal.now_us() > end_us)
+        };
+        pause(cluster, if self.runs { 1_200_000 } else { 0 })?;
+        cluster.kill_if_running(a);
+        cluster.heal(cut)?;
+        if victim == b && !self.runs {
+            cluster.start(b)?;
+        }
+        pause(cluster, if victim == b { 3_000_000 } else { 0 })?;
+        cluster.start(a)?;
+        let since_us = cluster.journal.now_us();
+        until(cluster, victim, "the intact servers work", |it| {
+            !it.journal.commits_since(since_us).is_empty()
+                && it.others(victim).iter().all(|node| it.own(*node).works())
+        })?;
+        if victim == b && self.runs {
+            cluster.kill_if_running(b);
+            cluster.start(b)?;
+        }
+        let works = self.repair(cluster, victim, logged, (path, original))?;
+        let primary = cluster.settle()?;
+        let rows = cluster.sql(primary, "SELECT count(*) FROM cases")?;
+        require(rows == number.to_string(), "an acknowledged commit is lost")?;
+        config::all_show(cluster, "work_mem", "16MB")?;
+        if self.file == WAL {
+            drop_old_wal(cluster)?;
+        }
+        // A server that has replayed the WAL becomes the primary, and cannot pass that WAL on.
+        let needs_copies = self.file == WAL && self.runs && victim == b;
+        let is_unharmed = needs_copies || cluster.count(&cluster.others(victim), COPY) == copies;
+        require(is_unharmed, "an intact server was copied").map(|()| works)
+    }
+
+    fn place(&self, cluster: &mut Cluster<'_>, node: u64, text: &str) -> Result<Place, String> {
+        let mut path = cluster.members[&node].home.join(self.file);
+        let others = names(&path.with_file_name("")).into_iter();
+        let last = others.filter(|it| self.file == CODE || it.ends_with(".history")).max();
+        match self.file {
+            WAL => return find(cluster, node, text),
+            HISTORY | CODE => path.set_file_name(last.ok_or("there is no such file")?),
+            _ => {}
+        }
+        // Padding would take most flips.
+        let bytes = fs::read(&path).unwrap_or_default();
+        let used = Vec::from_iter((0..).zip(bytes).filter(|it| it.1 > b' ').map(|it| it.0));
+        let offset = used.get(cluster.rng.random_range(0..used.len().max(1)));
+        Ok((path, offset.copied().unwrap_or(0)))
+    }
+
+    fn damage(&self, place @ (path, offset): &Place, is_empty: bool) -> Result<(), String> {
+        let cut = |length| File::options().write(true).open(path)?.set_len(length);
+        match self.way {
+            "missing" => fs::remove_file(path).map_err(at(path)),
+            "unreadable" => {
+                fs::set_permissions(path, Permissions::from_mode(0o0)).map_err(at(path))
+            }
+            "cut short" => cut(*offset).map_err(at(path)),
+            "flipped" if !is_empty => flip(place),
+            _ => cut(0).map_err(at(path)),
+        }
+    }
+
+    /// Waits until the server works, or has given up and named the file. Then does what the manual
+    /// tells the operator. Returns whether it worked before that.
+    fn repair(
+        &self,
+        cluster: &mut Cluster<'_>,
+        node: u64,
+        logged: usize,
+        (path, original): (&Path, Option<Vec<u8>>),
+    ) -> Result<bool, String> {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let name = name.trim_end_matches("-wal").trim_end_matches("-shm");
+        let (excluded, since_us) =
+            (cluster.members[&node].data_dir.join("excluded"), cluster.journal.now_us());
+        until(cluster, node, "the server works or names the file", |it| {
+            let is_lasting =
+                it.journal.now_us() > since_us + 10_000_000 || it.own(node).failures > 2;
+            let has_given_up = is_lasting || !it.runs(node) || excluded.exists();
+            it.own(node).works() || (has_given_up && it.log(node, logged).contains(name))
+        })?;
+        let works = cluster.own(node).works() && !excluded.exists();
+        let is_of_operator = name.ends_with(".conf") && !name.starts_with("pgraft");
+        let _may_be_missing = fs::set_permissions(path, Permissions::from_mode(0o600));
+        if works && !is_of_operator {
+            return Ok(true);
+        }
+        cluster.kill_if_running(node);
+        match self.file {
+            _ if self.way == "unreadable" || name.ends_with(".db") => {}
+            WAL | CONTROL => drop(cluster.shell(node, "rm -rf ./*")?),
+            "node/run/notes" => fs::remove_file(path).map_err(at(path))?,
+            _ => {
+                fs::write(path, original.unwrap_or_default()).map_err(at(path))?;
+                cluster.site.installation.own(path);
+            }
+        }
+        cluster.start(node)?;
+        cluster.until("the repaired server works", |it| {
+            if excluded.exists() {
+                let _is_repeated = it.pgraft(node, "member rejoin");
+            }
+            it.own(node).works()
+        })?;
+        Ok(works)
+    }
+}
