@@ -176,6 +176,10 @@ async fn open_state(
     }
     pgraft_store::remove_other_generations(disk, generation).map_err(|fault| chain(&fault))?;
     let opened = applier::open(loader, disk, state).await;
+    if opened.is_err() {
+        // If damage is the cause, the next start repairs it.
+        super::state_check::check(disk, generation, &disk.dir)?;
+    }
     let mut applier = opened.map_err(|fault| chain(&fault))?;
     if !applier.is_bootstrapped() {
         for (_, sha256) in &genesis.modules {

@@ -54,9 +54,10 @@ impl Finding {
     pub(crate) fn copied(path: &Path, made: &str) -> Finding {
         let (path, made) = (path.display(), made.splitn(3, ' ').last().unwrap_or(made));
         let text = format!(
-            "data directory {path} is a copy of one that was created as {made}. A copied node \
-             would vote twice. If you moved it, or restored the whole cluster, and the original \
-             is gone for good, create the empty file {path}/moved and start again"
+            "data directory {path} is a copy of one that was created as {made}, says \
+             {path}/home. A copied node would vote twice. If that file is damaged, or if you \
+             moved the directory or restored the whole cluster and the original is gone for good, \
+             create the empty file {path}/moved and start again"
         );
         Finding { cause: Cause::Copied, text }
     }

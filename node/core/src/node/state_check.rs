@@ -1,4 +1,4 @@
-//! Checks all rows of state.db once after an unclean end. If state.db is damaged, the node ends. At
+//! Checks all rows of state.db once after each start. If state.db is damaged, the node ends. At
 //! the next start, it rebuilds state.db from the log or fetches the state from a peer.
 
 use std::path::Path;
@@ -26,7 +26,7 @@ pub(crate) struct StateCheck {
 }
 
 impl StateCheck {
-    /// Begins a check if the last run did not end cleanly. Waits for a short check.
+    /// Begins a check. Waits for a short check.
     ///
     /// # Errors
     /// When state.db is damaged.
@@ -36,8 +36,8 @@ impl StateCheck {
         generation: u64,
         dir: &DataDir,
     ) -> Result<StateCheck, String> {
-        if !dir.unclean() {
-            return Ok(StateCheck { running: None, passed: true });
+        if dir.unclean() {
+            tracing::debug!("the last run has not ended cleanly");
         }
         let (result, mut running) = oneshot::channel();
         let (disk, path) = (disk.clone(), dir.path().to_owned());
@@ -79,7 +79,7 @@ impl StateCheck {
 ///
 /// # Errors
 /// When state.db is damaged.
-fn check(disk: &Disk, generation: u64, dir: &Path) -> Result<bool, String> {
+pub(super) fn check(disk: &Disk, generation: u64, dir: &Path) -> Result<bool, String> {
     let verified = StateReader::open(disk, generation)
         .map_err(|error| chain(&error))
         .map(|mut reader| reader.verify());

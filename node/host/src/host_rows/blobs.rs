@@ -217,7 +217,12 @@ pub(crate) fn read(
 ) -> Result<Option<Vec<u8>>, Fault> {
     let Some(row) = state.get(HOST, &head_key(sha256))? else { return Ok(None) };
     let blob = Blob::decode(&row).map_err(|Malformed| Fault::Row("module"))?;
-    if blob.received < blob.total { Ok(None) } else { read_parts(state, sha256).map(Some) }
+    if blob.received < blob.total {
+        return Ok(None);
+    }
+    let whole = read_parts(state, sha256)?;
+    let is_intact = <Sha256Bytes>::from(Sha256::digest(&whole)) == *sha256;
+    if is_intact { Ok(Some(whole)) } else { Err(Fault::Row("module")) }
 }
 
 fn read_parts(state: &impl ReadTables, sha256: &Sha256Bytes) -> Result<Vec<u8>, Fault> {
