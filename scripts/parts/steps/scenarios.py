@@ -20,7 +20,7 @@ SLICE, SLICES = "failover-slice", 12
 FAULTY_POINTS = ["the archiving of inherited files: ask postgres", "in preload.rs"]
 # No slice of era-steps may be empty.
 ERA_POINT = "the work on the stopped database: run pg_upgrade"
-DAMAGED_WAL = "SEGMENT is flipped"
+FAULTY_FILES = ["SEGMENT is missing", "HISTORY is cut short", "state-0.db is flipped"]
 
 
 def slice_of_commit() -> str:
@@ -88,7 +88,7 @@ def steps() -> list[Step]:
         Step("the part of the next three steps that the commit selects", [
             entry(f"{SLICE}/steps", f"all-steps --quick {points(*FAULTY_POINTS)}", Level.PROMISES),
             entry(f"{SLICE}/era-steps", f"era-steps {points(ERA_POINT)}", Level.PROMISES, "17"),
-            entry(f"{SLICE}/damaged-files", f"damaged-files {points(DAMAGED_WAL)}", Level.PROMISES),
+            entry(f"{SLICE}/damaged-files", f"damaged-files {points(*FAULTY_FILES)}", Level.PROMISES),
         ], is_for_release=True),
         sweep("failover-steps", "each step of pgraft run fails, hangs and kills it", "all-steps --quick", SLICES),
         sweep("failover-era-steps", "failures and power cuts in restores and upgrades", "era-steps", 4, "17"),

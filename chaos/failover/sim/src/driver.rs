@@ -170,8 +170,11 @@ impl Driver {
             world,
             DriftNews::Own(world.server(self.id).defect.into_iter().collect(), true),
         );
-        let probes =
-            if world.server(self.id).postgres_hangs { &[Probe::Disk][..] } else { &Probe::ALL };
+        let probes = if world.server(self.id).postgres_hangs {
+            &[Probe::Disk, Probe::Tables][..]
+        } else {
+            &Probe::ALL
+        };
         probes.iter().for_each(|probe| self.see(world, Fact::Answered(*probe)));
         if let Some((start, fact, _)) = self.late.take_if(|(.., due_ms)| *due_ms <= self.now_ms) {
             let relabeled = self.postgres.filter(|_| world.bug == Some(PlantedBug::OldFactsKept));

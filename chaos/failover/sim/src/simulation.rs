@@ -23,7 +23,7 @@ use crate::restart::{Restart, seen};
 use crate::world::World;
 
 const FAULTS_MS: u64 = 40_000;
-const RECOVERY_MS_MAX: u64 = 30_000;
+const RECOVERY_MS_MAX: u64 = 60_000;
 const RESTART_MS_MAX: u64 = 60_000;
 /// The longest time without commits, while one server has a lasting fault.
 const PAUSE_MS_MAX: u64 = 30_000;

@@ -131,7 +131,7 @@ pub(super) fn ladder(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.sql(b, "SELECT pg_wal_replay_resume()")
     })?;
 
-    // The first damage reaches the standby. For the second one, the primary sends an error.
+    // The gate refuses the first damage. For the second one, the primary sends an error.
     let empty = |(path, _): &Place| fs::write(path, "").map_err(at(path));
     for damage in [flip, empty] {
         cluster.stop(c)?;
@@ -140,12 +140,22 @@ pub(super) fn ladder(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.sql(a, "SELECT pg_switch_wal(); CHECKPOINT")?;
         damage(&find(cluster, a, &text)?)?;
         cluster.start(c)?;
+        cluster.until("the stream fails", |it| it.own(c).note.contains("the stream of WAL"))?;
+        require(find(cluster, c, &text).is_err(), "the standby has stored damaged WAL")?;
         cluster.until("the standby is copied", |it| it.starts(c).len() > before + 2)?;
         let starts = &cluster.starts(c)[before..][..3];
         require(starts == [POSTGRES, POSTGRES, COPY], &format!("it has started {starts:?}"))?;
         drop_old_wal(cluster)?;
     }
-    Ok(())
+
+    // PostgreSQL ends in each replay.
+    let file = cluster.sql(a, "CREATE TABLE t (); CHECKPOINT; SELECT pg_relation_filepath('t')")?;
+    cluster.wait_for_sql(c, "SELECT count(*) FROM t", "0")?;
+    cluster.stop(c)?;
+    cluster.shell(c, &format!("chmod 0 {file}"))?;
+    cluster.sql(a, "INSERT INTO t DEFAULT VALUES")?;
+    cluster.start(c)?;
+    cluster.wait_for_sql(c, "SELECT count(*) FROM t", "1")
 }
 
 pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
@@ -223,6 +233,11 @@ pub(super) fn disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     })?;
     drop(blockage);
     fs::remove_file(home.join("space/filler")).map_err(at(&home))?;
+    cluster.pgraft(b, "failover pause")?;
+    let blockage = Blockage::begin(&cluster.disks[1])?;
+    cluster.during(16, "a primary that nobody replaces goes on", |it| mark(it, a).is_ok())?;
+    drop(blockage);
+    cluster.pgraft(b, "failover resume")?;
     for disk in [1, 2] {
         cluster.lead(a)?;
         let _blockage = Blockage::begin(&cluster.disks[disk])?;

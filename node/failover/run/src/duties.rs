@@ -69,8 +69,9 @@ pub(crate) struct Duties {
     /// The last whole history from the machine, and the last forks that it has got from here.
     forks: RefCell<history::History>,
     claimed: RefCell<Option<Forks>>,
-    /// Whether WAL has arrived on a lasting connection since the replay was last looked at.
-    is_fed: Cell<bool>,
+    /// Since the last look at the replay: whether WAL has arrived on a lasting connection, or the
+    /// primary has refused a connection.
+    is_excused: Cell<bool>,
     /// When the node last reached a leader.
     led_at: Cell<Option<Instant>>,
     /// Held while this server prepares to found the cluster of a take-over.
@@ -84,7 +85,7 @@ impl Duties {
         let (backlog, archive_delay, marking, incoming, is_asked_for_wal, slots) =
             Default::default();
         let (defects, holders, led_at, founding) = Default::default();
-        let (removed_wal, runs_replaced, forks, claimed, is_fed) = Default::default();
+        let (removed_wal, runs_replaced, forks, claimed, is_excused) = Default::default();
         Duties {
             configuration,
             backlog,
@@ -99,7 +100,7 @@ impl Duties {
             runs_replaced,
             forks,
             claimed,
-            is_fed,
+            is_excused,
             led_at,
             founding,
         }
@@ -121,8 +122,8 @@ impl Duties {
         self.instance().is_some_and(|it| Some(it.pid) == self.runs_replaced.get())
     }
 
-    pub(crate) fn note_wal(&self) {
-        self.is_fed.set(true);
+    pub(crate) fn excuse_replay(&self) {
+        self.is_excused.set(true);
     }
 
     pub(crate) fn led_at(&self) -> Option<Instant> {
@@ -200,7 +201,8 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
     let probe = Duration::from_millis(PROBE_MS.into());
     all.beside(TICK, "the wait for the end of PostgreSQL", probes::await_end);
     all.beside(probe, "the probe of PostgreSQL", probes::postmaster);
-    all.beside(SECOND, probes::DISK, probes::disk);
+    all.beside(SECOND, "the probe of the disk", probes::disk);
+    all.beside(SECOND, probes::TABLES, probes::tables);
     all.beside(SECOND, "the probe for a shutdown", probes::shutdown);
     let (mut proven, mut replayed) = (None, 0);
     all.beside(SECOND, "the check of the server", async move |it| {
@@ -209,9 +211,9 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
     all.beside(SECOND, "the note of the position", async move |it| {
         replay::watch(it, &mut replayed).await
     });
-    let mut first = history::History::default();
-    all.beside(SECOND, "the check of the history file", async move |it| {
-        history::keep(it, &mut first).await
+    let mut timeline = 0;
+    all.beside(TICK, "the check of the history file", async move |it| {
+        history::keep(it, &mut timeline).await
     });
     all.beside(SECOND * 2, "the upgrade of the machine", history::upgrade_machine);
     all.beside(SECOND * 2, "the check of the programs", probes::programs);

@@ -12,14 +12,14 @@
 //! * `reads`: the read leases of standbys
 //! * `delay`: stores the WAL of a delayed standby, and releases it later
 //! * `fork`: gets a standby from a record that was cut off to the next timeline
-//! * `overlap`: keeps the WAL that a standby has from being overwritten
+//! * `inflow`: keeps the primary's damaged WAL away from a standby
 
 mod counter;
 pub(crate) mod delay;
 mod follow;
 mod fork;
+mod inflow;
 pub(crate) mod lead;
-mod overlap;
 mod reads;
 
 use std::cell::{Cell, Ref, RefCell};
@@ -55,6 +55,8 @@ pub(crate) struct Gateway {
     receiver_of: Cell<Option<u32>>,
     /// The bytes that tools have fetched.
     fetched: Cell<u64>,
+    /// The start of the last record that has arrived damaged.
+    refused: Cell<Option<u64>>,
     pub(crate) store: &'static delay::Store,
     delayed: delay::Progress,
 }
@@ -77,7 +79,17 @@ impl Gateway {
     pub(crate) fn new(duties: Duties) -> Gateway {
         let (followers, applied, has_receiver, receiver_of, fetched, delayed) = Default::default();
         let store = Box::leak(Box::new(delay::Store::of(&duties.options.pgdata)));
-        Gateway { duties, followers, applied, has_receiver, receiver_of, fetched, store, delayed }
+        Gateway {
+            duties,
+            followers,
+            applied,
+            has_receiver,
+            receiver_of,
+            fetched,
+            refused: Cell::default(),
+            store,
+            delayed,
+        }
     }
 
     pub(crate) fn followers(&self) -> Ref<'_, BTreeMap<ServerId, Follower>> {

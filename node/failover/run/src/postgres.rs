@@ -19,6 +19,7 @@
 //! * `logical`: logical replication slots that follow the primary
 //! * `wire`: the messages of connections
 
+pub(crate) mod arriving;
 pub(crate) mod children;
 mod complaint;
 mod defaults;

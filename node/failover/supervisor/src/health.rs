@@ -11,20 +11,22 @@ const STORING_MS: u32 = 5_000;
 /// How long the standbys wait for a promotion.
 const PROMOTION_MS: u32 = 60_000;
 
-/// A part of the primary that every commit needs.
+/// A part of the primary that commits need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// Each disk of the database syncs a file.
+    /// The disk of the WAL syncs a file.
     Disk,
     /// PostgreSQL reacts to a new connection.
     Postmaster,
     /// The WAL sender that releases the commits answers.
     Counter,
+    /// Each other disk of the database syncs a file.
+    Tables,
 }
 
 impl Probe {
     /// All of them.
-    pub const ALL: [Probe; 3] = [Probe::Disk, Probe::Postmaster, Probe::Counter];
+    pub const ALL: [Probe; 4] = [Probe::Disk, Probe::Postmaster, Probe::Counter, Probe::Tables];
 }
 
 /// What keeps a server from working.
@@ -59,7 +61,7 @@ pub enum Duty {
 /// again and again.
 #[derive(Clone, Debug, Default)]
 pub struct Health {
-    silent_ms: [u32; 3],
+    silent_ms: [u32; 4],
     behind_ms: u32,
     promoting_ms: u32,
 }
@@ -68,12 +70,12 @@ impl Health {
     /// Time has passed.
     pub fn pass(&mut self, ms: u32, duty: Duty) {
         let add = |sum: u32| sum.saturating_add(ms.min(STEP_MS_MAX));
-        let [disk, postmaster, counter] = self.silent_ms.map(add);
+        let [disk, postmaster, counter, tables] = self.silent_ms.map(add);
         (self.silent_ms, self.behind_ms) = match duty {
-            Duty::Lead => ([disk, postmaster, counter], 0),
-            Duty::Stop => ([disk, postmaster, 0], 0),
-            Duty::Store => ([0, postmaster, 0], add(self.behind_ms)),
-            Duty::Promote | Duty::Wait => ([0; 3], self.behind_ms),
+            Duty::Lead => ([disk, postmaster, counter, tables], 0),
+            Duty::Stop => ([disk, postmaster, 0, 0], 0),
+            Duty::Store => ([0, postmaster, 0, 0], add(self.behind_ms)),
+            Duty::Promote | Duty::Wait => ([0; 4], self.behind_ms),
         };
         self.promoting_ms = if duty == Duty::Promote { add(self.promoting_ms) } else { 0 };
     }
@@ -90,7 +92,7 @@ impl Health {
 
     /// The part that has failed.
     pub fn failure(&self, failover_after_ms: u32) -> Option<Probe> {
-        let [disk, postmaster, counter] = self.silent_ms;
+        let [disk, postmaster, counter, tables] = self.silent_ms;
         let frozen_ms = failover_after_ms + PROBE_MS;
         if disk > PART_MS {
             Some(Probe::Disk)
@@ -99,6 +101,8 @@ impl Health {
             || self.promoting_ms > PROMOTION_MS
         {
             Some(Probe::Postmaster)
+        } else if tables > PART_MS {
+            Some(Probe::Tables)
         } else {
             // The WAL sender may only wait for one of the others.
             let is_alone = disk.max(postmaster) < PART_MS / 4;
@@ -112,7 +116,7 @@ impl Health {
         Ailments {
             cannot_lead,
             stores_nothing: self.behind_ms > STORING_MS.max(failover_after_ms),
-            hangs: matches!(failure, Some(Probe::Disk | Probe::Postmaster)),
+            hangs: matches!(failure, Some(Probe::Disk | Probe::Postmaster | Probe::Tables)),
             cannot_count: failure == Some(Probe::Counter),
         }
     }
@@ -127,7 +131,7 @@ mod tests {
         let mut health = Health::default();
         (1..700).find_map(|tenths| {
             health.pass(100, duty);
-            answering.iter().for_each(|probe| health.answered(*probe));
+            answering.iter().chain([&Probe::Tables]).for_each(|probe| health.answered(*probe));
             Some((tenths, health.failure(2_000)?))
         })
     }

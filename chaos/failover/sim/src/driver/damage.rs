@@ -32,12 +32,10 @@ impl Driver {
     }
 
     pub(super) fn report_forks(&mut self, world: &mut World) {
-        let works = self.keeper.leads() || self.keeper.has_caught_up();
-        if !(world.has_damage && works) || self.reported == self.keeper.flushed().timeline {
-            return;
-        }
-        let (timeline, found, known) = self.histories(world);
-        let (era, forks) = (self.keeper.notes().era, history::unknown(timeline, &found, &known));
+        let own = self.keeper.history().filter(|it| world.has_damage && it.0 != self.reported);
+        let Some((timeline, lines)) = own else { return };
+        let (.., known) = self.histories(world);
+        let (era, forks) = (self.keeper.notes().era, history::unknown(timeline, lines, &known));
         self.reported = if forks.is_empty() { timeline } else { 0 };
         let command = Command::Forks(Forks { from: self.id, era, forks });
         world.mail.send(self.id, LOG, Message::Command(command));

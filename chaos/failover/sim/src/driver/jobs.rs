@@ -106,6 +106,10 @@ impl Driver {
         match work.job {
             Job::Stop(how) if how == Stop::Immediate || self.keeper.job().is_none() => {}
             Job::Stop(_) if hangs || server.postgres_hangs => return,
+            Job::ReadWal if server.files.fails_in_replay && self.keeper.job().is_some() => {
+                self.see(world, Fact::ReplayFailed);
+                return self.on_request(world, Request::CrashOfPostgres);
+            }
             Job::ReadWal if server.lacks_receiver && self.keeper.job().is_some() => return,
             _ if hangs && age_ms < STUCK_MS => return,
             _ if hangs => {
@@ -142,6 +146,11 @@ impl Driver {
             Job::Examine => return Outcome::Examined(examine(server.data.as_ref(), &server.files)),
             Job::Admit | Job::ReadWal if is_rare => return Outcome::NeedsStart,
             Job::Configure(Mode::Alone) => {}
+            Job::Configure(Mode::Standby)
+                if server.files.lacks_checkpoint && self.keeper.has_failed_to_start() =>
+            {
+                return Outcome::LacksCheckpoint("a segment".to_owned());
+            }
             Job::Configure(_) => {
                 (server.files.saved, server.files.clearing) = (None, None);
                 return self.mark(world);

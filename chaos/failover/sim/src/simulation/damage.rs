@@ -23,16 +23,19 @@ enum Damage {
     Programs,
     /// The third server stores no more WAL, and gets no error.
     Stream,
+    /// PostgreSQL ends in each replay on the third server.
+    Replay,
     /// The primary is lost during the copy of the standby that has the most WAL.
     Copy,
 }
 
-const ALL: [Damage; 6] = [
+const ALL: [Damage; 7] = [
     Damage::Wal { of_primary: false },
     Damage::Wal { of_primary: true },
     Damage::History,
     Damage::Programs,
     Damage::Stream,
+    Damage::Replay,
     Damage::Copy,
 ];
 
@@ -79,6 +82,13 @@ impl Run<'_, '_> {
                 self.1.borrow_mut().servers.iter_mut().for_each(|it| it.lacks_receiver = true);
             }
             Damage::Stream => self.1.borrow_mut().block_stream(c, true),
+            Damage::Replay => {
+                self.crash(c);
+                self.start(c);
+                let world = &mut *self.1.borrow_mut();
+                let files = &mut world.server_mut(c).files;
+                (files.fails_in_replay, files.may_be_copied) = (true, true);
+            }
             Damage::Copy => {
                 self.1.borrow_mut().block_stream(b, false);
                 self.until(PAUSE_MS_MAX, |world| world.server(b).data.is_none())?;
@@ -104,7 +114,8 @@ pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result
     let damage = shared.borrow_mut().pick(&ALL);
     shared.borrow_mut().note(format_args!("fault: {damage:?}, with the successor {b}"));
     run.strike(damage, [a, b, c])?;
-    let limit_ms = if damage == Damage::Stream { REPAIR_MS_MAX } else { PAUSE_MS_MAX };
+    let needs_copy = matches!(damage, Damage::Stream | Damage::Replay);
+    let limit_ms = if needs_copy { REPAIR_MS_MAX } else { PAUSE_MS_MAX };
     let is_open = run.until(limit_ms, |world| world.has_lease(b) || world.has_lease(c))?;
     if !is_open && damage != (Damage::Wal { of_primary: false }) {
         shared.borrow_mut().violate(Property::OthersTakeOver, &format!("after {damage:?}"));

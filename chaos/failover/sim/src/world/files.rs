@@ -28,6 +28,7 @@ pub(crate) struct Files {
     pub(crate) gets_no_error: bool,
     /// After damage to the WAL: the records whose changes are in the tables.
     pub(crate) tables: Option<Prefix>,
+    pub(crate) fails_in_replay: bool,
     pub(crate) has_wrong_history: bool,
     /// For the checker: whether it has caught up or taken commits, whether it is a copy that was
     /// never complete, and whether something has happened that can need a copy.

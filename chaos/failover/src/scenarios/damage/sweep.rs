@@ -193,6 +193,7 @@ impl Case<'_> {
     ) -> Result<bool, String> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let name = name.trim_end_matches("-wal").trim_end_matches("-shm");
+        let name = if name.starts_with("state-") { "state" } else { name };
         let (excluded, since_us) =
             (cluster.members[&node].data_dir.join("excluded"), cluster.journal.now_us());
         until(cluster, node, "the server works or names the file", |it| {
@@ -209,7 +210,8 @@ impl Case<'_> {
         }
         cluster.kill_if_running(node);
         match self.file {
-            _ if self.way == "unreadable" || name.ends_with(".db") => {}
+            _ if self.way == "unreadable" => {}
+            _ if name.ends_with(".db") => drop(cluster.shell(node, "touch ../node/rejoin")?),
             WAL | CONTROL => drop(cluster.shell(node, "rm -rf ./*")?),
             "node/run/notes" => fs::remove_file(path).map_err(at(path))?,
             _ => {

@@ -54,32 +54,31 @@ pub(crate) async fn correct(server: &Duties, timeline: u32, known: Vec<Position>
     .await
 }
 
-/// While the machine does not know the fork, the `first` content of the file counts.
-pub(super) async fn keep(server: &Duties, first: &mut History) -> Result<()> {
-    let (era, timeline) = (server.keeper().notes().era, server.keeper().flushed().timeline);
-    let is_source = server.keeper().leads() || server.keeper().has_caught_up();
-    let Some(from) = server.keeper().id().filter(|_| is_source && timeline > 1) else {
-        return Ok(());
-    };
-    if first.0 != (era, timeline) || first.1.is_empty() {
-        let timelines = Timelines::of(&server.options.pgdata);
-        let found = aside(move || timelines.history(timeline)).await;
-        *first = ((era, timeline), found.unwrap_or_default());
-    }
+/// The lines of the machine, unless the keeper has more that agree with them.
+pub(crate) fn best(server: &Duties, timeline: u32, known: Option<Vec<Position>>) -> Vec<Position> {
+    let (keeper, known) = (server.keeper(), known.unwrap_or_default());
+    let own = keeper.history().filter(|(of, lines)| *of == timeline && lines.ends_with(&known));
+    own.map_or(known, |(_, lines)| lines.to_vec())
+}
+
+/// Runs once a second, and at once for a new timeline. No report comes from a file, because the
+/// machine would make its damage a fact for all servers.
+pub(super) async fn keep(server: &Duties, last: &mut u32) -> Result<()> {
+    server.within(SECOND, |it| it.history().is_some_and(|(timeline, _)| timeline != *last)).await;
+    let own = server.keeper().history().map(|(timeline, lines)| (timeline, lines.to_vec()));
+    let Some(((timeline, lines), from)) = own.zip(server.keeper().id()) else { return Ok(()) };
+    *last = timeline;
     // Another duty reports a node that does not answer.
     let known = known(server, timeline).await.ok().flatten();
-    let lines = known.clone().filter(|it| !first.1.ends_with(it));
-    correct(server, timeline, lines.unwrap_or_else(|| first.1.clone())).await?;
-    let forks = known.map(|it| unknown(timeline, &first.1, &it)).unwrap_or_default();
-    let claim = Forks { from, era, forks };
+    let forks = known.as_ref().map(|it| unknown(timeline, &lines, it)).unwrap_or_default();
+    let claim = Forks { from, era: server.keeper().notes().era, forks };
     if !claim.forks.is_empty()
         && server.claimed.borrow().as_ref() != Some(&claim)
-        && server.keeper().delay_ms().is_none()
         && server.node.command(&Command::Forks(claim.clone())).await.is_ok()
     {
         server.claimed.replace(Some(claim));
     }
-    Ok(())
+    correct(server, timeline, best(server, timeline, known)).await.map(drop)
 }
 
 /// On the primary: lets a machine of an earlier release record the forks.

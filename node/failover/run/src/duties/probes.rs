@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use pgraft_supervisor::keeper::{Fact, JobId, Keeper, News};
 use pgraft_supervisor::{Gate, Probe};
@@ -18,7 +18,9 @@ use crate::scope::{aside, in_time};
 use crate::trouble::Result;
 use crate::{directory, files, sql};
 
-pub(super) const DISK: &str = "the probe of the disk";
+pub(super) const TABLES: &str = "the probe of the disks of the tables";
+/// A disk with less free space counts as full.
+const ROOM_BYTES: u64 = 32 << 20;
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// How long a proof of readiness is valid, unless the server is reloaded.
 const VALID: Duration = Duration::from_secs(15);
@@ -70,8 +72,30 @@ pub(super) async fn prove_readiness(
 
 pub(super) async fn await_end(server: &Duties) -> Result<()> {
     let instance = server.running()?;
-    server.see(&instance, Fact::Ended(instance.complaint().await));
+    let (why, pgdata) = (instance.complaint().await, &server.surroundings().options.pgdata);
+    let (since, bytes) = (instance.started, instance.segment_bytes);
+    if server.keeper().has_failed_to_start() && !why.contains("SIGKILL") {
+        let look = in_time(SECOND, aside(move || has_tried_replay(pgdata, since, bytes)));
+        if look.await == Ok(true) {
+            server.see(&instance, Fact::ReplayFailed);
+        }
+    }
+    server.see(&instance, Fact::Ended(why));
     Ok(())
+}
+
+/// Whether a start has got past its settings, and had room. The replay begins with a write to
+/// `pg_control`.
+fn has_tried_replay(pgdata: &Path, since: SystemTime, segment_bytes: u64) -> Result<bool> {
+    for folder in
+        Layout::of(pgdata, 0)?.links.into_values().chain(["", "pg_wal"].map(|it| pgdata.join(it)))
+    {
+        if files::space(&folder)?.0 < ROOM_BYTES.max(2 * segment_bytes) {
+            return Ok(false);
+        }
+    }
+    let control = files::metadata(&pgdata.join("global/pg_control"))?;
+    Ok(control.and_then(|it| it.modified().ok()) > Some(since))
 }
 
 /// After a smart shutdown, PostgreSQL answers but admits nobody until the last session has ended.
@@ -89,16 +113,25 @@ pub(super) async fn programs(server: &Duties) -> Result<()> {
     Ok(())
 }
 
-/// On the primary: writes to each disk, once a second. Its files are closed when the role ends.
 pub(super) async fn disk(server: &Duties) -> Result<()> {
+    if let Some(instance) = server.instance().filter(|_| server.keeper().leads()) {
+        let path = server.options.pgdata.join("pg_wal/pgraft.probe");
+        aside(move || files::overwrite(&path, b"probe\n")).await?;
+        server.see(&instance, Fact::Answered(Probe::Disk));
+    }
+    Ok(())
+}
+
+/// On the primary: writes to each other disk, once a second. Its files close when the role ends.
+pub(super) async fn tables(server: &Duties) -> Result<()> {
     let (pgdata, mut open) = (&server.surroundings().options.pgdata, BTreeMap::new());
     while let Some(instance) = server.instance().filter(|_| server.keeper().leads()) {
         let result;
         (result, open) = aside(move || (write_to_disks(pgdata, &mut open), open)).await;
         if result.is_ok() {
-            server.see(&instance, Fact::Answered(Probe::Disk));
+            server.see(&instance, Fact::Answered(Probe::Tables));
         }
-        server.tried(DISK, result);
+        server.tried(TABLES, result);
         sleep(SECOND).await;
     }
     Ok(())
@@ -108,7 +141,6 @@ pub(super) async fn disk(server: &Duties) -> Result<()> {
 /// on all servers, where no failover would help.
 fn write_to_disks(pgdata: &Path, open: &mut BTreeMap<PathBuf, Option<File>>) -> Result<()> {
     let wal = pgdata.join(directory::WAL);
-    files::overwrite(&wal.join("pgraft.probe"), b"probe\n")?;
     let device = |folder: &Path| Result::Ok(files::metadata(folder)?.map(|it| it.dev()));
     let mut devices = BTreeSet::from([device(&wal)?]);
     let links = Layout::of(pgdata, 0)?.links.into_values();

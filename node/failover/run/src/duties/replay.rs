@@ -13,7 +13,7 @@ use crate::directory::WAL;
 use crate::files;
 use crate::hub::Hub;
 use crate::instance::Instance;
-use crate::postgres::family::{is_ready, is_replaced};
+use crate::postgres::family::{is_ready, is_replaced, runs_restore_command};
 use crate::postgres::timelines::Timelines;
 use crate::scope::aside;
 use crate::trouble::Result;
@@ -48,10 +48,11 @@ pub(super) async fn watch(server: &Duties, before: &mut u64) -> Result<()> {
     } else if !server.keeper().leads() {
         server.see(&instance, Fact::Promoted);
     }
-    let (is_fed, end) = (server.is_fed.take(), server.keeper().primary_end().unwrap_or_default());
+    let (is_excused, end) =
+        (server.is_excused.take(), server.keeper().primary_end().unwrap_or_default());
     let stands = std::mem::replace(before, report.replayed) == report.replayed;
     if stands && report.replayed < end.lsn && server.keeper().followed().is_some() {
-        let awaits_primary = is_fed || server.keeper().flushed() >= end;
+        let awaits_primary = is_excused || server.keeper().flushed() >= end;
         report_if_starved(server, &instance, &report, awaits_primary).await?;
     }
     if report.paused
@@ -84,11 +85,15 @@ pub(crate) async fn report_if_starved(
     report: &Report,
     awaits_primary: bool,
 ) -> Result<()> {
-    if report.paused || !report.in_recovery || report.replayed == 0 {
+    let pid = instance.pid;
+    if server.keeper().uses_archive() && aside(move || runs_restore_command(pid)).await {
+        server.see(instance, Fact::Starved(report.replayed));
+        return Ok(());
+    } else if report.paused || !report.in_recovery || report.replayed == 0 {
         return Ok(());
     }
     let (end, flushed, sizes) = (replayed(report), server.keeper().flushed(), instance.sizes());
-    let (pgdata, pid) = (&server.surroundings().options.pgdata, instance.pid);
+    let pgdata = &server.surroundings().options.pgdata;
     let follows = server.keeper().followed().is_some();
     let look = move || {
         let timelines = Timelines::of(pgdata);

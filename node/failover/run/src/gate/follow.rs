@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
+use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::keeper::{DriftNews, Fact, Keeper, News, Served};
 use pgraft_supervisor::{Answer, Gate, Input, Phase, Pulse, Wal};
 use rustix::process::Signal;
@@ -15,7 +16,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 
-use super::overlap::Overlap;
+use super::inflow::Inflow;
 use super::{Passage, RETRY, carry, delay, fork};
 use crate::gate::Gateway;
 use crate::instance::Instance;
@@ -30,6 +31,8 @@ use crate::trouble::{Repeated, Result, Trouble, passing};
 const WORK: &str = "the stream of WAL from the primary";
 /// A receiver that fails fetches the same WAL again and again, on shorter connections.
 const LASTING: Duration = Duration::from_secs(2);
+/// The SQLSTATE of an error that a copy would get, too.
+const SLOT_IN_USE: &str = "55006";
 const KEEPALIVE_BYTES: usize = 23;
 const TOOL_WAITS: Duration = Duration::from_secs(30);
 const SLOT_WORKER_WAITS: Duration = Duration::from_secs(60);
@@ -191,7 +194,10 @@ async fn open(server: &Gateway) -> (Link, Gate) {
         };
         match dialed {
             Ok((link, _)) => return (link, gate),
-            Err(why) => server.tried(WORK, Err(why)),
+            Err(why) => {
+                server.excuse_replay();
+                server.tried(WORK, Err(why));
+            }
         }
         sleep(RETRY).await;
     }
@@ -206,12 +212,12 @@ async fn receive_wal(
     let (instance, mut is_new) = (server.running()?, true);
     local.write_all(LOGGED_IN).await?;
     let (mut receiver, mut sender) = (Receiver::default(), Scanner::default());
-    let (overlap, lasting_at) = (Cell::new(None), Instant::now() + LASTING);
+    let (inflow, lasting_at) = (Cell::new(None), Instant::now() + LASTING);
     let if_open = |passage| if server.keeper().gate() == gate { passage } else { Passage::End };
     let outward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else {
             if StreamRequest::in_piece(piece).is_some() {
-                overlap.set(Overlap::of(server).await);
+                inflow.set(Inflow::of(server).await);
             }
             return if_open(check_request(server, gate, piece).await);
         };
@@ -222,9 +228,14 @@ async fn receive_wal(
     };
     let inward = async |piece: &[u8]| {
         sender.scan(piece, |kind, body| match kind {
-            b'd' if std::mem::take(&mut is_new) => server.tried(WORK, Ok(())),
+            b'd' if server.refused.get().is_none() && std::mem::take(&mut is_new) => {
+                server.tried(WORK, Ok(()))
+            }
             b'E' => {
-                server.see(&instance, Fact::StreamFailed);
+                match wire::field(body, b'C') == SLOT_IN_USE {
+                    true => server.excuse_replay(),
+                    false => server.see(&instance, Fact::StreamFailed),
+                }
                 server.tried(WORK, passing(wire::field(body, b'M')));
             }
             // At the end of a timeline, the receiver stays and waits for the replay.
@@ -232,11 +243,19 @@ async fn receive_wal(
             _ => {}
         });
         if piece.len() > 2 * KEEPALIVE_BYTES && Instant::now() > lasting_at {
-            server.note_wal();
+            server.excuse_replay();
         }
-        let Some(mut own) = overlap.take() else { return if_open(Passage::Pass) };
+        let Some(mut own) = inflow.take() else { return if_open(Passage::Pass) };
         let kept = own.keep(piece).await;
-        overlap.set((!own.is_over).then_some(own));
+        server.refused.set(own.refused);
+        if let Some(lsn) = own.refused.filter(|_| own.is_damaged) {
+            server.see(&instance, Fact::StreamFailed);
+            let why = format!("its record at {} is damaged; check its disk", lsn_text(lsn));
+            server.tried(WORK, passing(why));
+            sleep(RETRY * 10).await;
+            return Passage::End;
+        }
+        inflow.set(Some(own));
         if_open(kept.map_or(Passage::Pass, Passage::Replace))
     };
     carry(local, link, outward, inward).await

@@ -1,7 +1,7 @@
-//! Keeps the WAL that a standby has, when the primary sends it again.
+//! Keeps the primary's damaged WAL away from a standby. New records are checked.
 //!
-//! Each stream begins at the start of a segment, and the WAL receiver overwrites its file from
-//! there. So one damaged record on the primary would replace the good one on every standby.
+//! The standby keeps the older ones that it has. Each stream begins at the start of a segment, and
+//! the WAL receiver overwrites its file from there, so one damaged record would replace a good one.
 
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -12,6 +12,7 @@ use pgraft_failover::Position;
 use super::Gateway;
 use crate::duties::replay::replayed;
 use crate::files;
+use crate::postgres::arriving::Arriving;
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::wire::{WAL_HEADER_BYTES, number_at};
 use crate::scope::aside;
@@ -19,31 +20,55 @@ use crate::scope::aside;
 /// The type and the length of a message.
 const FRAME_BYTES: usize = 5;
 
-/// The part of a stream before the end of the replay.
-pub(super) struct Overlap {
+/// One stream of WAL.
+#[derive(Default)]
+pub(super) struct Inflow {
     file: PathBuf,
-    /// The positions that the file has.
+    /// The positions that the file has, up to the end of the replay.
     own: Range<u64>,
+    segment_bytes: u64,
     page_bytes: u64,
     /// The beginning of the present message, and how many of its bytes have passed.
     head: Vec<u8>,
     passed: usize,
-    pub(super) is_over: bool,
+    /// `None` until the first WAL has arrived.
+    records: Option<Arriving>,
+    /// The record that an earlier stream or this one has found damaged.
+    pub(super) refused: Option<u64>,
+    pub(super) is_damaged: bool,
 }
 
-impl Overlap {
+impl Inflow {
     /// For a stream that is about to begin.
-    pub(super) async fn of(server: &Gateway) -> Option<Overlap> {
+    pub(super) async fn of(server: &Gateway) -> Option<Inflow> {
         let instance = server.instance()?;
         let (end, (segment_bytes, page_bytes)) =
             (replayed(&instance.report(false).await.ok()?), instance.sizes());
         let start = Position { lsn: end.lsn - end.lsn % segment_bytes, ..end };
         let file = Marks::new(&server.options.pgdata, segment_bytes).file(Name::Segment(start));
-        let (own, head) = (start.lsn..end.lsn, Vec::new());
-        Some(Overlap { file, own, page_bytes, head, passed: 0, is_over: false })
+        let own = start.lsn..end.lsn;
+        Some(Inflow {
+            file,
+            own,
+            segment_bytes,
+            page_bytes,
+            refused: server.refused.get(),
+            ..Inflow::default()
+        })
     }
 
-    /// The places in a piece with WAL that the standby has, each after its position.
+    fn check(&mut self, lsn: u64, bytes: &[u8], ends_message: bool) {
+        let (start, sizes) = (self.own.end, (self.segment_bytes, self.page_bytes));
+        // The rest of a record cannot be checked, but it can be known to be damaged.
+        self.is_damaged |= self.records.is_none() && start < lsn && self.refused == Some(start);
+        let records = self.records.get_or_insert_with(|| Arriving::new(start, lsn, sizes));
+        self.is_damaged = self.is_damaged
+            || !records.take(lsn, bytes)
+            || (ends_message && !records.may_end_at(lsn + bytes.len() as u64));
+        self.refused = self.is_damaged.then_some(records.start);
+    }
+
+    /// Checks a piece. Returns its places with WAL that the standby has, each after its position.
     fn find(&mut self, piece: &[u8]) -> Vec<(u64, Range<usize>)> {
         const HEAD_BYTES: usize = FRAME_BYTES + WAL_HEADER_BYTES;
         let length = |head: &[u8]| match *head {
@@ -51,7 +76,7 @@ impl Overlap {
             _ => FRAME_BYTES,
         };
         let (mut at, mut found) = (0, Vec::new());
-        while at < piece.len() && !self.is_over {
+        while at < piece.len() {
             let mut count = (length(&self.head) - self.passed).min(piece.len() - at);
             if self.passed < HEAD_BYTES {
                 count = count.min(HEAD_BYTES - self.passed);
@@ -60,11 +85,12 @@ impl Overlap {
                 let lsn = number_at(rest, 0).unwrap_or(0) + (self.passed - HEAD_BYTES) as u64;
                 let left = usize::try_from(self.own.end.saturating_sub(lsn)).unwrap_or(count);
                 found.extend(self.own.contains(&lsn).then(|| (lsn, at..at + count.min(left))));
-                self.is_over = left <= count;
+                self.check(lsn, &piece[at..at + count], self.passed + count == length(&self.head));
             }
             (at, self.passed) = (at + count, self.passed + count);
             if self.passed == length(&self.head) {
-                (self.head, self.passed) = (Vec::new(), 0);
+                self.head.clear();
+                self.passed = 0;
             }
         }
         found
@@ -122,14 +148,19 @@ mod tests {
         }
         let expected = stream(&[&own[..64], &[2; 64], &own[128..216], &[2; 40]].concat());
         for size in [1, 7, 30, 100, 1000] {
-            let (file, head, mut passed) = (folder.path().join("wal"), Vec::new(), Vec::new());
+            let (file, mut passed) = (folder.path().join("wal"), Vec::new());
             std::fs::write(&file, own).unwrap();
-            let mut overlap =
-                Overlap { file, own: 0..216, page_bytes: 64, head, passed: 0, is_over: false };
+            let mut inflow = Inflow {
+                file,
+                own: 0..216,
+                segment_bytes: 256,
+                page_bytes: 64,
+                ..Inflow::default()
+            };
             for piece in stream(&[2; 256]).chunks(size) {
-                passed.extend(overlap.keep(piece).await.unwrap_or(piece.to_vec()));
+                passed.extend(inflow.keep(piece).await.unwrap_or(piece.to_vec()));
             }
-            assert!(passed == expected && overlap.is_over, "pieces of {size} bytes");
+            assert_eq!(passed, expected, "pieces of {size} bytes");
         }
     }
 }

@@ -39,18 +39,15 @@ pub(super) async fn read_wal(server: &Jobs) -> Result<Outcome> {
             sleep(POLL).await;
             continue;
         } else if is_at_end {
-            match history::known(server, report.timeline).await {
-                // No position can be stated without the node, but a delayed standby states none.
-                Err(_) if server.keeper().supervisor().is_some() => {
-                    sleep(REPLAY_POLL).await;
-                    continue;
-                }
-                Ok(Some(known))
-                    if history::correct(server, report.timeline, known.clone()).await? =>
-                {
-                    return Ok(Outcome::NeedsStart);
-                }
-                _ => {}
+            let known = history::known(server, report.timeline).await;
+            // No position can be stated without the node, but a delayed standby states none.
+            if known.is_err() && server.keeper().supervisor().is_some() {
+                sleep(REPLAY_POLL).await;
+                continue;
+            }
+            let lines = history::best(server, report.timeline, known.ok().flatten());
+            if history::correct(server, report.timeline, lines).await? {
+                return Ok(Outcome::NeedsStart);
             }
         } else if report.replayed == progress.0 {
             replay::report_if_starved(server, &instance, &report, false).await?;

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use pgraft_failover::Position;
 use pgraft_run_types::fence::MARKER;
 use pgraft_supervisor::keeper::{JobId, Mode, Outcome};
 
@@ -16,6 +17,7 @@ use crate::duties::history;
 use crate::instance::Instance;
 use crate::layout::Layout;
 use crate::postgres::children::{output, run_tool};
+use crate::postgres::marks::{Marks, Name};
 use crate::postgres::process::Process;
 use crate::postgres::programs::ControlData;
 use crate::postgres::settings::{Configured, PRELOAD, list_items, show};
@@ -71,6 +73,12 @@ pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
     let launch = read(server, Purpose::Standby { restores: mode == Mode::Archive }).await?;
     launch.control.check_wal_level()?;
     correct_histories(server, &launch.control).await?;
+    if mode == Mode::Standby && server.keeper().has_failed_to_start() {
+        let control = launch.control.clone();
+        if let Some(file) = aside(move || lacking_checkpoint(pgdata, &control)).await? {
+            return Ok(Outcome::LacksCheckpoint(file));
+        }
+    }
     if server.keeper().delay_ms().is_some() {
         aside(|| logical::drop_following(pgdata)).await?;
     } else if launch.configured.moves_slots() {
@@ -99,6 +107,21 @@ async fn correct_histories(server: &Jobs, control: &ControlData) -> Result<()> {
         history::correct(server, timeline, known).await?;
     }
     Ok(())
+}
+
+/// The segment that lacks a record with which the start begins. PostgreSQL names no file for that.
+fn lacking_checkpoint(pgdata: &Path, control: &ControlData) -> Result<Option<String>> {
+    if files::exists(&pgdata.join("backup_label"))? {
+        return Ok(None);
+    }
+    for label in ["Latest checkpoint location", "Latest checkpoint's REDO location"] {
+        let at = Position { timeline: control.timeline(), lsn: control.number(label) };
+        if !Timelines::of(pgdata).has_record_after(at, control.sizes())? {
+            let file = Marks::new(pgdata, control.sizes().0).file(Name::Segment(at));
+            return Ok(Some(file.display().to_string()));
+        }
+    }
+    Ok(None)
 }
 
 /// The cluster has overruled this setting. A value from the time before would stop all commits.

@@ -77,6 +77,14 @@ pub(crate) fn children(postmaster: u32, kind: &str) -> Vec<i32> {
     found.map(|(pid, _)| pid).filter(|pid| parent_of(*pid) == Some(postmaster)).collect()
 }
 
+/// Whether the process that replays the WAL has a child.
+pub(crate) fn runs_restore_command(postmaster: u32) -> bool {
+    let replay = children(postmaster, "startup").first().map(|pid| pid.unsigned_abs());
+    let all = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let mut parents = all.filter_map(|it| parent_of(it.file_name().to_str()?.parse().ok()?));
+    parents.any(|parent| Some(parent) == replay)
+}
+
 pub(crate) fn signal(pid: i32, signal: Signal) {
     let _ended = Pid::from_raw(pid).map(|pid| kill_process(pid, signal));
 }

@@ -13,18 +13,18 @@ use crate::trouble::{self, At, Trouble};
 /// The header of the first page of a segment, and that of the other pages.
 pub(crate) const PAGE_HEADERS: (u64, u64) = (40, 24);
 /// Where the header of a page says how many bytes of an earlier record remain.
-const REST_OF_RECORD: usize = 16;
+pub(super) const REST_OF_RECORD: usize = 16;
 /// The length of the header of a record, and the places of its fields.
-const HEADER: usize = 24;
+pub(super) const HEADER: usize = 24;
 const TRANSACTION: usize = 4;
 const PREVIOUS: usize = 8;
-const INFO: usize = 16;
-const MANAGER: usize = 17;
-const CHECKSUM: usize = 20;
+pub(super) const INFO: usize = 16;
+pub(super) const MANAGER: usize = 17;
+pub(super) const CHECKSUM: usize = 20;
 /// How much of the data of a record is kept.
 const DATA_BYTES_MAX: usize = 64;
 /// The [`Record::kind`] after which the WAL continues in the next segment.
-const SWITCH: (u8, u8) = (0, 0x40);
+pub(super) const SWITCH: (u8, u8) = (0, 0x40);
 
 pub(super) struct Record {
     /// The resource manager, and its number for this kind of record.

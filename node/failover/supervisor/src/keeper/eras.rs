@@ -27,7 +27,7 @@ pub(super) struct Gap {
     age_ms: u32,
     silent_ms: u32,
     /// How long this server has taken no part in the protocol.
-    absent_ms: u32,
+    pub(super) absent_ms: u32,
     failures_before: u64,
 }
 

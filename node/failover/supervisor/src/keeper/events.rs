@@ -78,6 +78,8 @@ pub enum Fact {
     /// Its replay stands here, has no valid record to go on with, and gets no WAL. It is not
     /// paused, and its disk is not full. This is repeated at least each second.
     Starved(u64),
+    /// It has ended with an error in its replay, and no disk is full. `Ended` follows.
+    ReplayFailed,
     /// An error keeps it from getting WAL.
     StreamFailed,
     /// Why it could not work as the primary, or `None` if it could.

@@ -237,6 +237,8 @@ pub enum Outcome {
     Examined(Directory),
     /// For `Configure`, `Adopt`, `Return` and `Convert`: the system identifier of the database.
     Marked(u64),
+    /// For `Configure`, after a failed start: this segment lacks a record of the last checkpoint.
+    LacksCheckpoint(String),
     /// For `Start`: the port.
     Started(u16),
     /// For `ReadWal`.

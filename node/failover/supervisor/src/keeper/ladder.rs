@@ -14,8 +14,10 @@ const RUNG_MS: u32 = 12_000;
 /// How long a replay that has used up its WAL may take to say so, and the same with the archive.
 const END_OF_REPLAY_MS: u32 = 3_000;
 const ARCHIVE_MS: u32 = 60_000;
-/// Time counts this much more while an error shows that the wait is in vain.
+/// The time until a restart counts this much more while an error shows that the wait is in vain.
 const ERROR_FACTOR: u32 = 3;
+/// With the pauses between them, so many starts take about as long as one remedy.
+const FAILED_REPLAYS_MAX: u32 = 6;
 /// How long an observation is valid.
 const SEEN_MS: u64 = 1_500;
 /// Each limit doubles when its remedy has not helped, up to this number of times.
@@ -36,6 +38,8 @@ pub(super) struct Ladder {
     /// The copies since the standby last got on, and the starts since a replay last ended.
     copies: u32,
     starts: u32,
+    /// How often in a row PostgreSQL has ended in its replay.
+    failed_replays: u32,
     /// On the primary: the voter that copies it, and the end of that turn.
     copier: Option<(ServerId, u64)>,
 }
@@ -49,17 +53,27 @@ impl Ladder {
         self.failing_until_ms = now_ms + SEEN_MS;
     }
 
+    pub(super) fn on_failed_replay(&mut self) {
+        self.failed_replays += 1;
+    }
+
+    /// The archive would have the same record, so a replay that fails needs the last remedy.
+    pub(super) fn is_copy_due(&self) -> bool {
+        self.failed_replays >= FAILED_REPLAYS_MAX << (self.copies / 2).min(DOUBLINGS_MAX)
+    }
+
     /// Begins to count anew, for the same remedy.
     fn wait_again(&mut self) {
         (self.stalled_ms, self.starved_until_ms) = (0, 0);
     }
 
     pub(super) fn on_end_of_replay(&mut self, lsn: u64) {
-        (self.starts, self.replayed) = (0, self.replayed.max(lsn));
+        (self.starts, self.failed_replays, self.replayed) = (0, 0, self.replayed.max(lsn));
     }
 
     /// Old files that return have had their start.
     pub(super) fn on_other_files(&mut self, are_old: bool) {
+        self.copies += u32::from(std::mem::take(&mut self.failed_replays) > 0);
         (self.replayed, self.has_restarted) = (0, are_old);
     }
 }
@@ -81,7 +95,13 @@ impl Keeper {
         if self.ladder.starved_until_ms <= self.now_ms || self.is_ending() || self.is_leaving() {
             return;
         }
-        let ms = if self.now_ms < self.ladder.failing_until_ms { ms * ERROR_FACTOR } else { ms };
+        // If the fault is the primary's, it must get the time to step back before any copy begins.
+        let is_restart_next = !self.ladder.has_restarted || self.followed().is_none();
+        let ms = if is_restart_next && self.now_ms < self.ladder.failing_until_ms {
+            ms * ERROR_FACTOR
+        } else {
+            ms
+        };
         let is_behind = self.primary_end().is_some_and(|end| end.lsn > self.ladder.seen);
         match self.agenda.current() {
             Some(Job::ReadWal) => self.await_end_of_replay(ms),
@@ -125,6 +145,19 @@ impl Keeper {
         self.warn("this standby gets no further in the primary's WAL, and needs a copy");
         self.ladder.copies += 1;
         Some(self.begin_copy(primary, true))
+    }
+
+    /// Called when a start has failed.
+    pub(super) fn copy_if_replay_fails(&mut self) {
+        let primary = self.cluster.as_ref().map(|it| it.primary).filter(|it| Some(*it) != self.id);
+        let is_due = self.ladder.is_copy_due()
+            && self.primary_end().is_some()
+            && self.delay_ms().is_none()
+            && !(self.is_leaving() || self.is_outdated());
+        if let Some(primary) = primary.filter(|_| is_due) {
+            self.warn("the replay of this standby fails again and again, so it needs a copy");
+            self.agenda.next = Some(self.begin_copy(primary, false));
+        }
     }
 
     /// A fault of the primary must not take all voters away at once.

@@ -122,7 +122,8 @@ impl Keeper {
 
     pub(super) fn register(&mut self) {
         let urgent = self.verdict_on_era().or_else(|| self.leave_while_refilling());
-        let urgent = urgent.or_else(|| self.leave_if_broken());
+        let urgent =
+            urgent.or_else(|| self.leave_if_broken()).or_else(|| self.leave_without_replay());
         let Some(command) = urgent.or_else(|| self.registration()) else {
             return;
         };

@@ -4,11 +4,11 @@
 //! The position is in the notes within a second, and in a [`Reach`] before any other server or
 //! client hears of it. A power cut loses the `Reach`, so the position is then only a lower bound.
 
-use pgraft_failover::{Cluster, Position};
+use pgraft_failover::{Cluster, Command, Fitness, Left, Position, Statement};
 
 use super::Keeper;
 use super::job::Replay;
-use super::notes::OldFiles;
+use super::notes::{Condition, OldFiles};
 use crate::directory::Marker;
 use crate::interface::{Contents, Damage, Input};
 
@@ -59,6 +59,25 @@ impl Keeper {
     /// The position after which this server has confirmed nothing; the default if it is not known.
     pub(super) fn confirmed(&self) -> Position {
         if self.knows_reach { self.notes.wanted.reached } else { Position::default() }
+    }
+
+    /// A server that cannot finish its replay still counts for an appointment that others wait for,
+    /// when its leases and promises are over. The next run takes the statement back.
+    pub(super) fn leave_without_replay(&self) -> Option<Command> {
+        let (from, cluster, notes) = (self.id?, self.cluster.as_ref()?, self.notes.wanted);
+        let is_due = (self.has_failed_to_start() || self.uses_archive())
+            && self.gap.absent_ms > cluster.failover_after_ms
+            && (self.knows_reach && self.lent_ms() == 0 && self.primary_end().is_none())
+            && notes.condition == Condition::Usable
+            && !(self.is_leaving() || self.is_outdated() || self.is_replaced)
+            && cluster.left(from).is_none()
+            && cluster.rule.voters.iter().any(|id| cluster.left(*id).is_some());
+        let Contents::Rewound(position) = notes.contents.given_up(notes.reached) else {
+            return None;
+        };
+        let left = Left { position, fitness: Fitness::Unfit, run: self.setup.first_run };
+        let (ticket, statement) = (cluster.ticket(from), Statement::Leave(left));
+        is_due.then_some(Command::State { from, ticket, statement })
     }
 
     /// Returns the input for the supervisor.

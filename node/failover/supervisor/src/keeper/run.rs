@@ -47,6 +47,8 @@ pub(super) struct Run {
     pub(super) replayed: u64,
     /// Whether this standby's last answer said that it has caught up.
     pub(super) caught_up: bool,
+    /// The timeline of the last primary whose pulse it has answered.
+    pub(super) followed_timeline: u32,
     /// What the last replay has found wrong.
     pub(super) damage: Option<String>,
     /// How long the replay has stood at the end of its WAL without saying so.
@@ -203,6 +205,7 @@ impl Keeper {
                 self.note_replay(lsn);
                 self.ladder.on_starved(self.now_ms);
             }
+            Fact::ReplayFailed => self.ladder.on_failed_replay(),
             Fact::StreamFailed => self.ladder.on_error(self.now_ms),
             Fact::Obstacle(why) => {
                 if let (None, Some(why)) = (self.obstacle(), &why) {
@@ -225,6 +228,7 @@ impl Keeper {
             }
             Fact::Ended(why) => {
                 self.fail(if self.has_run() { "the server" } else { START }, &why);
+                self.copy_if_replay_fails();
             }
             Fact::Flushed(_) | Fact::Reached(_) | Fact::Promoted => {}
         }
@@ -253,6 +257,9 @@ impl Keeper {
             self.notes.wanted.is_new_copy &= contents != Contents::Complete;
             self.notes.wanted.old_files = OldFiles::Unneeded;
             self.knows_reach |= contents == Contents::Complete;
+        }
+        if effects.answer.is_some() {
+            self.run.followed_timeline = self.source.1.end().timeline;
         }
         if let Some(answer) = effects.answer
             && !std::mem::replace(&mut self.run.caught_up, answer.caught_up)

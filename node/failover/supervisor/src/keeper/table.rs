@@ -51,6 +51,13 @@ impl Keeper {
                 self.note_marked(system);
                 return Some(Job::Start(mode));
             }
+            (Job::Configure(_), Outcome::LacksCheckpoint(file)) => {
+                self.record_failure(
+                    START,
+                    &format!("{file} is missing, or its checkpoint is damaged"),
+                );
+                return Some(Job::FindArchive);
+            }
             (Job::Start(Mode::Alone), Outcome::Started(_)) => {}
             (Job::Start(mode), Outcome::Started(port)) => {
                 (self.run.restores, self.run.port) = (mode == Mode::Archive, port);

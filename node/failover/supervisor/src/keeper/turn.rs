@@ -10,6 +10,7 @@ use pgraft_failover::{Position, ServerId};
 
 use super::Keeper;
 use super::job::{Job, Stop};
+use crate::health::Probe;
 use crate::interface::Input;
 use crate::phase::Phase;
 
@@ -146,13 +147,13 @@ impl Keeper {
             let ms = if all_have_left { u32::MAX } else { ms };
             self.turn.yielded = (epoch, so_far_ms.saturating_add(ms));
         }
-        let is_recent = |at_ms: u64| self.now_ms < at_ms + u64::from(cluster.failover_after_ms);
-        let standbys = cluster.rule.voters.iter().filter_map(|id| self.turn.standbys.get(id));
-        let answering = standbys.filter(|(_, at_ms)| is_recent(*at_ms)).count();
+        // A primary with a failed disk gets no answers while its standbys wait to take over.
+        if !self.can_be_replaced(cluster.failover_after_ms + STALL_MS / 2) {
+            self.health.answered(Probe::Tables);
+        }
         if self.phase() != Phase::Primary || self.durable() >= self.run.flushed.lsn {
             self.turn.stalled_ms = 0;
-        } else if answering + cluster.rule.standbys >= cluster.rule.voters.len() && !cluster.paused
-        {
+        } else if self.can_be_replaced(cluster.failover_after_ms) {
             self.turn.stalled_ms += ms;
         }
         // The primary of two voters must first get the time to continue alone.
@@ -160,6 +161,14 @@ impl Keeper {
         if self.turn.stalled_ms > STALL_MS.max(factor * cluster.failover_after_ms) {
             self.step_back("it gets no commit acknowledged although its standbys answer");
         }
+    }
+
+    /// Whether enough standbys for a failover have answered within this time.
+    fn can_be_replaced(&self, within_ms: u32) -> bool {
+        let Some(cluster) = self.cluster.as_ref().filter(|it| !it.paused) else { return false };
+        let standbys = cluster.rule.voters.iter().filter_map(|id| self.turn.standbys.get(id));
+        let answering = standbys.filter(|(_, at_ms)| self.now_ms < at_ms + u64::from(within_ms));
+        answering.count() + cluster.rule.standbys >= cluster.rule.voters.len()
     }
 
     fn judge_service(&mut self, ms: u32) {

@@ -96,9 +96,9 @@ impl Keeper {
         self.agenda.running().map(|(job, _)| job)
     }
 
-    /// Whether the copy that is being prepared would stop a standby that follows the primary.
+    /// Whether the copy that is being prepared waits while another voter is copied.
     pub fn needs_turn_to_copy(&self) -> bool {
-        self.refill.run_can_go_on && self.followed().is_some()
+        (self.refill.run_can_go_on && self.followed().is_some()) || self.ladder.is_copy_due()
     }
 
     /// Whether PostgreSQL is being stopped.
@@ -123,7 +123,14 @@ impl Keeper {
 
     /// What the data directory contains in this run.
     pub fn contents(&self) -> Contents {
-        if self.is_missing() { Contents::Blank } else { self.notes.wanted.contents }
+        let contents = self.notes.wanted.contents;
+        match self.is_missing() {
+            true if self.run.system.is_some() && self.knows_reach => {
+                contents.given_up(self.confirmed())
+            }
+            true => Contents::Blank,
+            false => contents,
+        }
     }
 
     /// The supervisor, during a run.
@@ -221,6 +228,18 @@ impl Keeper {
         &self.run.wal
     }
 
+    /// The timeline on which this server leads or has last followed, with the history that the
+    /// primary had at its promotion. No later damage to a file changes it.
+    pub fn history(&self) -> Option<(u32, &[Position])> {
+        let timeline = self.run.flushed.timeline;
+        if self.leads() {
+            return Some((timeline, &self.run.wal.0));
+        }
+        let (end, history) = self.source.1.0.split_last()?;
+        (end.timeline == timeline && self.run.followed_timeline == timeline)
+            .then_some((timeline, history))
+    }
+
     /// The end of the flushed WAL, or the default if it is not known.
     pub fn flushed(&self) -> Position {
         self.run.flushed
@@ -261,7 +280,8 @@ impl Keeper {
     /// The part of this server that does not answer.
     pub fn sickness(&self) -> Option<&'static str> {
         self.health.failure(self.failover_after_ms()).map(|probe| match probe {
-            Probe::Disk => "a disk of the database takes no writes",
+            Probe::Disk => "the disk of the WAL does not answer",
+            Probe::Tables => "a disk of the tables takes no writes",
             Probe::Postmaster => "PostgreSQL does not answer",
             Probe::Counter => "the WAL sender that releases the commits does not answer",
         })
@@ -270,6 +290,16 @@ impl Keeper {
     /// The failures that are not overcome, each with its step and its message.
     pub fn failures(&self) -> impl Iterator<Item = &str> {
         self.failures.texts(self.now_ms)
+    }
+
+    /// Whether PostgreSQL runs with its `restore_command`.
+    pub fn uses_archive(&self) -> bool {
+        self.run.restores
+    }
+
+    /// Whether a start has failed since the last replay.
+    pub fn has_failed_to_start(&self) -> bool {
+        self.failures.since_start > 0 && !self.has_run()
     }
 
     /// How many jobs and runs have failed in this process, and the last failure.

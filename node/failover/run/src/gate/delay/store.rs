@@ -206,6 +206,8 @@ fn within(lsn: u64, segment_bytes: u64, length: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
