@@ -54,7 +54,14 @@ impl World {
             }
             Task::Restart => {}
             Task::Create => server.data = Some(Data::create(server.run)),
-            Task::Copy(from) | Task::Rewind(from) => self.fetch_data(id, from, task),
+            Task::Copy(from) | Task::Rewind(from) => {
+                let kept = server.lost.filter(|_| scope.bug == Some(PlantedBug::TablesKept));
+                self.fetch_data(id, from, task);
+                let server = self.server_mut(id);
+                let is_foreign =
+                    |it: &Lost| server.data.iter().any(|data| !data.contains(it.tables));
+                server.lost = server.lost.or(kept.filter(is_foreign));
+            }
         }
         self.start(scope, id);
     }
@@ -102,8 +109,8 @@ impl World {
         self.start(scope, id);
     }
 
-    /// A record is damaged, and the server starts again. After a power cut, its note of the position
-    /// lacks the last record, and the damage lies before that record.
+    /// A record is damaged, and the server starts again. After a power cut, its note of the
+    /// position lacks the last record, and the damage lies before that record.
     pub(super) fn damage(&mut self, scope: &Scope, id: ServerId, is_exact: bool) {
         let server = self.server_mut(id);
         let data = server.data.as_mut().expect("it has records");

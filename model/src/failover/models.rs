@@ -61,10 +61,6 @@ pub fn models() -> Vec<ListedModel> {
             Bounds::everything(2), restart, [Alone];
         "restore", "a commit, a silence, and a server with an older or empty disk",
             Bounds::to_depth(3, 8), restore, [];
-        "damage", "a commit, a silence, and a server with a damaged record",
-            Bounds::to_depth(3, 8), damage, [];
-        "damage-walks", "damaged records among the other faults; also progress",
-            Bounds::walks(3, 300, 10_000, 1), damage_walks, [Takeover];
         "two", "two voters: two commits and two silences",
             Bounds::everything(2), two, [Takeover, Rewind, Alone];
         "replace", "a copy replaces a voter, with a commit and a silence",
@@ -105,9 +101,6 @@ pub fn models() -> Vec<ListedModel> {
     let canaries = canaries! {
         "ticket", "a late statement takes effect", TicketIgnored, NO_LOSS, silence;
         "blank", "a restored server counts", NeverBlank, NO_LOSS, restore;
-        "damage", "a damaged record ends the WAL", DamageIsEnd, NO_LOSS, damage;
-        "tables", "the same, and no rewind sees the lost WAL", DamageIsEnd, TABLES, damage;
-        "note", "a position from before a power cut counts", OldNoteTrusted, NO_LOSS, damage;
         "continues", "a restored primary stays the primary", PrimaryContinues, NO_LOSS, restore;
         "founder", "a founder with an empty disk founds again", FoundedAgain, NO_LOSS, wipe;
         "rule", "a voter is removed at once", RuleChangedAtOnce, NO_LOSS, shrink;
@@ -126,7 +119,23 @@ pub fn models() -> Vec<ListedModel> {
         "index", "a deposed primary gives a read index", IndexWithoutLease, COVERED, index;
         "copy", "a fresh copy gets WAL before the quorum", CopyAhead, NO_VANISHING, fresh_copy;
     };
-    [holding, canaries, of_eras(), of_sites()].concat()
+    [holding, canaries, of_damage(), of_eras(), of_sites()].concat()
+}
+
+fn of_damage() -> Vec<ListedModel> {
+    let holding = holding! {
+        "damage", "a commit, a silence, and a server with a damaged record",
+            Bounds::to_depth(3, 8), damage, [];
+        "damage-walks", "damaged records among the other faults; also progress",
+            Bounds::walks(3, 300, 10_000, 1), damage_walks, [Takeover];
+    };
+    let canaries = canaries! {
+        "damage", "a damaged record ends the WAL", DamageIsEnd, NO_LOSS, damage;
+        "tables", "a damaged server keeps its tables", TablesKept, TABLES, damage_walks,
+            Bounds::walks(3, 300, 200_000, 1);
+        "note", "a position from before a power cut counts", OldNoteTrusted, NO_LOSS, damage;
+    };
+    [holding, canaries].concat()
 }
 
 fn of_eras() -> Vec<ListedModel> {

@@ -10,6 +10,8 @@ pub(super) enum PlantedBug {
     NeverBlank,
     /// A server takes a damaged record for the end of its WAL.
     DamageIsEnd,
+    /// A server with damaged WAL fetches only the WAL of the primary, and keeps its tables.
+    TablesKept,
     /// After a power cut, a server with damaged WAL counts with its last note of the position.
     OldNoteTrusted,
     /// A restored primary continues as the primary.

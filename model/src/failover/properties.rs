@@ -6,6 +6,7 @@ use pgraft_supervisor::{Ailments, Contents, Gate, RESEND_MS, Task};
 use stateright::{Model, Property};
 
 use super::eras::{self, NEW, are_related};
+use super::planted_bug::PlantedBug;
 use super::server::Server;
 use super::world::{Action, Budget, COMMITS, Scope, Sites, World, sender};
 
@@ -129,7 +130,8 @@ impl Model for Failover {
                     .all(|it| it.records()[..it.replayed].starts_with(&acknowledged[..it.covered]))
             }));
         }
-        if self.scope.damages {
+        // A search ends at its first violation, and the other bugs must lose a commit.
+        if self.scope.damages && self.scope.bug.is_none_or(|it| it == PlantedBug::TablesKept) {
             properties.push(Property::always(TABLES, |_, world: &World| {
                 let mut servers = world.servers.iter();
                 servers.all(|it| it.lost.is_none_or(|lost| it.wal().end() < lost.tables.end))

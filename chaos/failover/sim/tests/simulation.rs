@@ -17,7 +17,7 @@ fn seeds_with_damage() -> impl Iterator<Item = u64> {
 #[test]
 fn the_protocol_is_safe_and_recovers() {
     let mut happened = BTreeSet::new();
-    for seed in (0..30).chain(seeds_with_sites().take(8)).chain(seeds_with_damage().take(24)) {
+    for seed in (0..60).chain(seeds_with_sites().take(8)).chain(seeds_with_damage().take(24)) {
         let outcome = run(seed, None);
         let repeat = format!("pgraft-chaos failover-sim --seed {seed}");
         assert!(outcome.violations.is_empty(), "{}{repeat}", outcome.trace);

@@ -41,9 +41,9 @@ impl Driver {
                 self.step(world, Input::Answered { from, age_ms, answer });
             }
             Message::Wal { .. } if world.server(self.id).files.lacks_new_wal => {
-                if !world.server(self.id).files.gets_no_error {
-                    self.see(world, Fact::StreamFailed);
-                }
+                let error =
+                    (!world.server(self.id).files.gets_no_error).then_some(Fact::StreamFailed);
+                error.into_iter().for_each(|it| self.see(world, it));
             }
             Message::Wal { epoch, after, records }
                 if gate == (Gate::Follow { primary: from, epoch })
