@@ -232,7 +232,8 @@ fn a_refused_start_creates_no_file() {
     let path = |name: &str| folder.path().join(name).display().to_string();
     let used = TcpListener::bind("127.0.0.1:0").unwrap();
     let used = used.local_addr().unwrap();
-    let free = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let ports = free_ports(2);
+    let [free, gate] = [0, 1].map(|at| format!("127.0.0.1:{}", ports[at]));
     let (pgdata, missing) = (format!("--pgdata {}", path("pg")), path("missing"));
     let valid = format!("{pgdata} --listen-address {free}");
     let certificates = ["cert", "key", "trusted-ca"].map(|it| format!("--{it}-file {missing}"));
@@ -240,9 +241,12 @@ fn a_refused_start_creates_no_file() {
         (format!("--listen-address {free}"), "with --pgdata"),
         (format!("{valid} --failover-after 11min"), "allowed are 1000 to 600000 ms"),
         (format!("{valid} --gate-address here"), "setting gate_address is \"here\""),
-        (format!("{valid} --http-address {used}"), "(setting http_address): Address already"),
+        (
+            format!("{valid} --gate-address {gate} --http-address {used}"),
+            "(setting http_address): Address already",
+        ),
         (format!("{pgdata} --listen-address {used}"), "(setting listen_address): Address already"),
-        (format!("{valid} {}", certificates.join(" ")), &*missing),
+        (format!("{valid} --gate-address {gate} {}", certificates.join(" ")), &*missing),
     ] {
         let line = format!("run --name a --initial-cluster a={free} --data-dir {}", path("node"));
         for line in [format!("{line} {flags}"), format!("{line} {flags} --check")] {

@@ -6,7 +6,6 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use crate::eras::{Eras, Step};
-use crate::forks::Forks;
 use crate::order::Order;
 use crate::sites::{SiteChange, Sites};
 
@@ -178,6 +177,18 @@ pub enum Statement {
     Leave(Left),
     /// From the primary: it obeys this rule, and every acknowledged commit satisfies it.
     Quorum(Rule),
+}
+
+/// What a server knows about the history of its timeline.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Forks {
+    /// The server. It has been promoted, or follows the primary.
+    pub from: ServerId,
+    /// The era of its data directory.
+    pub era: u64,
+    /// Timelines, each with the position at which its parent ends.
+    pub forks: Vec<(u32, Position)>,
 }
 
 /// Commands. Servers send the first five and the last, and operators the others.

@@ -3,25 +3,13 @@
 use pgraft_sdk::typed::Table;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Cluster, Position, ServerId};
+use crate::api::{Cluster, Forks, Position, ServerId};
 
 /// The most forks in one command, and in one answer.
 pub const FORKS_MAX: usize = 100;
 
 /// By era and timeline. The backup of a restore can have other timelines with the same numbers.
 const FORKS: Table<(u64, u32), Fork> = Table::new(7);
-
-/// What the history file of a server says.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Forks {
-    /// The server. It has been promoted, or has caught up with the primary.
-    pub from: ServerId,
-    /// The era of its data directory.
-    pub era: u64,
-    /// Timelines, each with the position at which its parent ends.
-    pub forks: Vec<(u32, Position)>,
-}
 
 /// What the cluster knows about the beginning of one timeline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -29,7 +29,7 @@ mod sites;
 pub use api::*;
 pub use decide::decide;
 pub use eras::{Era, Eras, Former, Kind, Loss, Operation, Stage, Step, Target};
-pub use forks::{FORKS_MAX, Fork, Forks};
+pub use forks::{FORKS_MAX, Fork};
 pub use history::{APPOINTMENTS_MAX, Appointment, VERSIONS_MAX, Version};
 pub use order::{Order, SETTINGS_BYTES_MAX, Settings, Verdict};
 use pgraft_sdk::typed::{Caller, Context, Item, Machine};

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::SystemTime;
 
 use pgraft_run_types::control::FOLDER;
 
@@ -102,6 +103,11 @@ pub(crate) fn check_not_abandoned(pgdata: &Path) -> Result<()> {
 /// The major version that has written a data directory; `None` if there is none.
 pub(crate) fn major_of(pgdata: &Path) -> Result<Option<u32>> {
     Ok(first_number(&files::text(&pgdata.join("PG_VERSION"))?))
+}
+
+/// When `pg_control` was last written.
+pub(crate) fn control_written(pgdata: &Path) -> Result<Option<SystemTime>> {
+    Ok(files::metadata(&pgdata.join("global/pg_control"))?.and_then(|it| it.modified().ok()))
 }
 
 pub(crate) fn first_number(text: &str) -> Option<u32> {

@@ -1,6 +1,7 @@
 //! One start of PostgreSQL: its process, its settings, and the work that needs it.
 
 use std::cell::{Cell, RefCell};
+use std::time::SystemTime;
 
 use pgraft_supervisor::keeper::JobId;
 use rustix::process::Signal;
@@ -22,6 +23,8 @@ pub(crate) struct Instance {
     pub(crate) page_bytes: u64,
     /// Whether the data directory was that of a primary that had not shut down.
     pub(crate) follows_crash: bool,
+    /// The time of `pg_control` before the start.
+    pub(crate) control_written: Option<SystemTime>,
     /// For `sql`: the role and the database with which logging in has worked, and a lock for the
     /// creation of slots.
     pub(crate) login: RefCell<Option<(String, String)>>,
@@ -44,6 +47,7 @@ impl Instance {
         id: JobId,
         process: Process,
         (configured, control): (Configured, ControlData),
+        control_written: Option<SystemTime>,
         last: Option<&Instance>,
     ) -> Instance {
         let (raised, (segment_bytes, page_bytes)) =
@@ -58,6 +62,7 @@ impl Instance {
             segment_bytes,
             page_bytes,
             follows_crash: control.text("Database cluster state") == "in production",
+            control_written,
             login,
             slots,
             reloads,

@@ -239,7 +239,7 @@ pub(crate) fn bring_back_old(pgdata: &Path) -> Result<()> {
 
 fn bring_back(pgdata: &Path, main: PathBuf, home: impl Fn(&Path) -> Option<PathBuf>) -> Result<()> {
     let bring = |from: &Path, to: &Path| {
-        if files::exists(&from)? { files::move_tree(from, to) } else { Ok(()) }
+        if files::exists(from)? { files::move_tree(from, to) } else { Ok(()) }
     };
     for (link, folder) in Layout::of(&main, 0)?.links {
         if let Ok(inner) = folder.strip_prefix(&main) {

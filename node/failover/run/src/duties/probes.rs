@@ -73,7 +73,7 @@ pub(super) async fn prove_readiness(
 pub(super) async fn await_end(server: &Duties) -> Result<()> {
     let instance = server.running()?;
     let (why, pgdata) = (instance.complaint().await, &server.surroundings().options.pgdata);
-    let (since, bytes) = (instance.started, instance.segment_bytes);
+    let (since, bytes) = (instance.control_written, instance.segment_bytes);
     if server.keeper().has_failed_to_start() && !why.contains("SIGKILL") {
         let look = in_time(SECOND, aside(move || has_tried_replay(pgdata, since, bytes)));
         if look.await == Ok(true) {
@@ -86,7 +86,7 @@ pub(super) async fn await_end(server: &Duties) -> Result<()> {
 
 /// Whether a start has got past its settings, and had room. The replay begins with a write to
 /// `pg_control`.
-fn has_tried_replay(pgdata: &Path, since: SystemTime, segment_bytes: u64) -> Result<bool> {
+fn has_tried_replay(pgdata: &Path, since: Option<SystemTime>, segment_bytes: u64) -> Result<bool> {
     for folder in
         Layout::of(pgdata, 0)?.links.into_values().chain(["", "pg_wal"].map(|it| pgdata.join(it)))
     {
@@ -94,8 +94,7 @@ fn has_tried_replay(pgdata: &Path, since: SystemTime, segment_bytes: u64) -> Res
             return Ok(false);
         }
     }
-    let control = files::metadata(&pgdata.join("global/pg_control"))?;
-    Ok(control.and_then(|it| it.modified().ok()) > Some(since))
+    Ok(directory::control_written(pgdata)? != since)
 }
 
 /// After a smart shutdown, PostgreSQL answers but admits nobody until the last session has ended.

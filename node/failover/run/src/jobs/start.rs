@@ -12,7 +12,7 @@ use pgraft_supervisor::keeper::{JobId, Mode, Outcome};
 
 use super::launch::{Launch, Purpose};
 use super::{Jobs, leaving};
-use crate::directory::SCHEDULE;
+use crate::directory::{SCHEDULE, control_written};
 use crate::duties::history;
 use crate::instance::Instance;
 use crate::layout::Layout;
@@ -163,9 +163,11 @@ pub(super) async fn start(server: &Jobs, id: JobId) -> Result<u16> {
     server.fence.knows_fresh_reads.store(false, Ordering::Release);
     let fence = matches!(launch.purpose, Purpose::Standby { .. }).then_some(&server.memory);
     let socket = server.sockets.join(socket_name(&launch.configured));
+    let written = aside(|| control_written(pgdata)).await?;
     let process = Process::start(launch.command(server)?, fence, socket, pgdata.clone()).await?;
     let last = server.last_instance();
-    let instance = Instance::new(id, process, (launch.configured, launch.control), last.as_deref());
+    let instance =
+        Instance::new(id, process, (launch.configured, launch.control), written, last.as_deref());
     let port = instance.port();
     server.instance.send_replace(Some(Rc::new(instance)));
     Ok(port)

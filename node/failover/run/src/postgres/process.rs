@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use pgraft_run_types::fence::{self, Inherited, Question, Report};
 use pgraft_supervisor::keeper::Stop;
@@ -29,7 +29,6 @@ const WATCH_POLL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Process {
     pub(crate) pid: u32,
-    pub(crate) started: SystemTime,
     /// The Unix socket on which only this user can connect.
     pub(crate) socket: PathBuf,
     pgdata: PathBuf,
@@ -63,14 +62,13 @@ impl Process {
                 });
             }
         }
-        let started = SystemTime::now();
         let mut child = spawn(command.stderr(Stdio::piped()), libc::SIGQUIT)?;
         let pipe = child.stderr.take().expect("it is piped").into_owned_fd()?.into();
         let (sender, messages) = watch::channel(Vec::new());
         std::thread::Builder::new().spawn(move || pass_on(pipe, &sender))?;
         let pid = child.id().expect("nobody has waited for it");
         let (child, worker) = (RefCell::new(child), Mutex::new(ours));
-        Ok(Process { pid, started, socket, pgdata, messages, child, worker })
+        Ok(Process { pid, socket, pgdata, messages, child, worker })
     }
 
     pub(crate) fn signal(&self, signal: Signal) {

@@ -119,7 +119,7 @@ impl Store {
     /// acknowledged commits.
     pub(super) fn save(&self, wal: &Wal, fork: u64, bytes: u64, folder: &Path) -> Result<()> {
         let (marks, end) = (Marks::new(&self.pgdata, bytes), wal.end().lsn);
-        if files::exists(&folder)? {
+        if files::exists(folder)? {
             return Ok(());
         } else if files::space(folder.parent().unwrap_or(folder))?.0 / 2 < end - fork {
             return passing(format!("{} needs {}", folder.display(), files::megabytes(end - fork)));
