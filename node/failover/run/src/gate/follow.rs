@@ -216,10 +216,12 @@ async fn receive_wal(
     let if_open = |passage| if server.keeper().gate() == gate { passage } else { Passage::End };
     let outward = async |piece: &[u8]| {
         let Some(progress) = receiver.scan(piece) else {
-            if StreamRequest::in_piece(piece).is_some() {
-                inflow.set(Inflow::of(server).await);
-            }
-            return if_open(check_request(server, gate, piece).await);
+            let checked = check_request(server, gate, piece, &inflow).await;
+            let failed = |why| {
+                server.tried(WORK, Err(why));
+                Passage::End
+            };
+            return if_open(checked.unwrap_or_else(failed));
         };
         // A receiver reports each piece of WAL twice: when it is written, and when it is flushed.
         let is_early =
@@ -228,7 +230,9 @@ async fn receive_wal(
     };
     let inward = async |piece: &[u8]| {
         sender.scan(piece, |kind, body| match kind {
-            b'd' if server.refused.get().is_none() && std::mem::take(&mut is_new) => {
+            b'd' if server.refused.get() < Some(server.keeper().replayed())
+                && std::mem::take(&mut is_new) =>
+            {
                 server.tried(WORK, Ok(()))
             }
             b'E' => {
@@ -247,8 +251,8 @@ async fn receive_wal(
         }
         let Some(mut own) = inflow.take() else { return if_open(Passage::Pass) };
         let kept = own.keep(piece).await;
-        server.refused.set(own.refused);
-        if let Some(lsn) = own.refused.filter(|_| own.is_damaged) {
+        if let Some(lsn) = own.damaged {
+            server.refused.set(Some(lsn));
             server.see(&instance, Fact::StreamFailed);
             let why = format!("its record at {} is damaged; check its disk", lsn_text(lsn));
             server.tried(WORK, passing(why));
@@ -261,13 +265,23 @@ async fn receive_wal(
     carry(local, link, outward, inward).await
 }
 
-async fn check_request(server: &Gateway, gate: Gate, piece: &[u8]) -> Passage {
+async fn check_request(
+    server: &Gateway,
+    gate: Gate,
+    piece: &[u8],
+    inflow: &Cell<Option<Inflow>>,
+) -> Result<Passage> {
     let (Gate::Follow { primary, .. }, Some(request)) = (gate, StreamRequest::in_piece(piece))
     else {
-        return Passage::Pass;
+        return Ok(Passage::Pass);
     };
-    let corrected = fork::corrected(server, primary, &request).await;
-    corrected.map_or(Passage::End, |other| other.map_or(Passage::Pass, Passage::Replace))
+    let corrected = fork::corrected(server, primary, &request).await?;
+    let lsn = corrected.unwrap_or(request.start.lsn);
+    let (new, instead) = Inflow::of(server, Position { lsn, ..request.start }).await?;
+    inflow.set(Some(new));
+    Ok(instead
+        .or(corrected)
+        .map_or(Passage::Pass, |lsn| Passage::Replace(request.starting_at(lsn))))
 }
 
 /// Returns whether commits may wait for this report.

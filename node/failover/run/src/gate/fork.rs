@@ -18,12 +18,12 @@ use crate::trouble::Result;
 
 const SWITCHING_LIMIT: Duration = Duration::from_secs(2);
 
-/// Replaces a request of the WAL receiver that would leave a gap.
+/// Where the stream must begin, if the request of the WAL receiver would leave a gap.
 pub(crate) async fn corrected(
     server: &Gateway,
     primary: ServerId,
     request: &StreamRequest<'_>,
-) -> Result<Option<Vec<u8>>> {
+) -> Result<Option<u64>> {
     let Position { timeline, lsn } = request.start;
     let fork = Timelines::of(&server.options.pgdata).fork(timeline)?;
     let fork = fork.filter(|it| it.lsn < lsn && server.keeper().wal().end() <= *it);
@@ -43,5 +43,5 @@ pub(crate) async fn corrected(
     if let Err(trouble) = in_time(SWITCHING_LIMIT, switches).await {
         tracing::warn!("the primary has not begun a new segment: {trouble}");
     }
-    Ok(Some(request.starting_at(fork.lsn - fork.lsn % segment_bytes)))
+    Ok(Some(fork.lsn - fork.lsn % segment_bytes))
 }

@@ -12,10 +12,12 @@ use pgraft_failover::Position;
 use super::Gateway;
 use crate::duties::replay::replayed;
 use crate::files;
-use crate::postgres::arriving::Arriving;
+use crate::postgres::arriving::{Arriving, Pages};
 use crate::postgres::marks::{Marks, Name};
+use crate::postgres::timelines::Timelines;
 use crate::postgres::wire::{WAL_HEADER_BYTES, number_at};
 use crate::scope::aside;
+use crate::trouble::Result;
 
 /// The type and the length of a message.
 const FRAME_BYTES: usize = 5;
@@ -26,46 +28,54 @@ pub(super) struct Inflow {
     file: PathBuf,
     /// The positions that the file has, up to the end of the replay.
     own: Range<u64>,
-    segment_bytes: u64,
     page_bytes: u64,
     /// The beginning of the present message, and how many of its bytes have passed.
     head: Vec<u8>,
     passed: usize,
-    /// `None` until the first WAL has arrived.
-    records: Option<Arriving>,
-    /// The record that an earlier stream or this one has found damaged.
-    pub(super) refused: Option<u64>,
-    pub(super) is_damaged: bool,
+    records: Arriving,
+    /// The start of a record that has arrived damaged.
+    pub(super) damaged: Option<u64>,
 }
 
 impl Inflow {
-    /// For a stream that is about to begin.
-    pub(super) async fn of(server: &Gateway) -> Option<Inflow> {
-        let instance = server.instance()?;
+    /// For a stream that is about to begin. Also returns where it must begin instead, if it would
+    /// continue a record whose stored part may be damaged.
+    pub(super) async fn of(server: &Gateway, asked: Position) -> Result<(Inflow, Option<u64>)> {
+        let (instance, pgdata) = (server.running()?, &server.surroundings().options.pgdata);
         let (end, (segment_bytes, page_bytes)) =
-            (replayed(&instance.report(false).await.ok()?), instance.sizes());
-        let start = Position { lsn: end.lsn - end.lsn % segment_bytes, ..end };
-        let file = Marks::new(&server.options.pgdata, segment_bytes).file(Name::Segment(start));
-        let own = start.lsn..end.lsn;
-        Some(Inflow {
-            file,
-            own,
-            segment_bytes,
-            page_bytes,
-            refused: server.refused.get(),
-            ..Inflow::default()
+            (replayed(&instance.report(false).await?), instance.sizes());
+        let (system, is_suspect) =
+            (server.keeper().notes().system, server.refused.get() == Some(end.lsn));
+        aside(move || {
+            let timelines = Timelines::of(pgdata);
+            let mut stored = timelines.reader(end.timeline, (segment_bytes, page_bytes))?;
+            let begin =
+                Position { lsn: timelines.fork(asked.timeline)?.map_or(0, |it| it.lsn), ..asked };
+            let magic =
+                stored.page_at(end.lsn.saturating_sub(1)).and_then(|it| it.first_chunk().copied());
+            let new = || {
+                Arriving::new(end.lsn, Pages { system, segment_bytes, page_bytes, begin, magic })
+            };
+            let (mut records, start) = (new(), end.lsn - end.lsn % segment_bytes);
+            let mut tops = (end.lsn - end.lsn % page_bytes..asked.lsn).step_by(page_bytes as usize);
+            let mut is_good =
+                |top| !is_suspect && stored.page_at(top).is_some_and(|it| records.take(top, it));
+            let instead = (end.lsn > 0 && !tops.all(&mut is_good)).then_some(start);
+            let records = if instead.is_some() { new() } else { records };
+            let file = Marks::new(pgdata, segment_bytes).file(Name::Segment(end));
+            Ok((
+                Inflow { file, own: start..end.lsn, page_bytes, records, ..Inflow::default() },
+                instead,
+            ))
         })
+        .await
     }
 
     fn check(&mut self, lsn: u64, bytes: &[u8], ends_message: bool) {
-        let (start, sizes) = (self.own.end, (self.segment_bytes, self.page_bytes));
-        // The rest of a record cannot be checked, but it can be known to be damaged.
-        self.is_damaged |= self.records.is_none() && start < lsn && self.refused == Some(start);
-        let records = self.records.get_or_insert_with(|| Arriving::new(start, lsn, sizes));
-        self.is_damaged = self.is_damaged
-            || !records.take(lsn, bytes)
-            || (ends_message && !records.may_end_at(lsn + bytes.len() as u64));
-        self.refused = self.is_damaged.then_some(records.start);
+        let is_valid = self.damaged.is_none()
+            && self.records.take(lsn, bytes)
+            && (!ends_message || self.records.may_end_at(lsn + bytes.len() as u64));
+        self.damaged = (!is_valid).then_some(self.records.start);
     }
 
     /// Checks a piece. Returns its places with WAL that the standby has, each after its position.
@@ -150,13 +160,8 @@ mod tests {
         for size in [1, 7, 30, 100, 1000] {
             let (file, mut passed) = (folder.path().join("wal"), Vec::new());
             std::fs::write(&file, own).unwrap();
-            let mut inflow = Inflow {
-                file,
-                own: 0..216,
-                segment_bytes: 256,
-                page_bytes: 64,
-                ..Inflow::default()
-            };
+            let mut inflow =
+                Inflow { file, own: 0..216, damaged: Some(0), page_bytes: 64, ..Inflow::default() };
             for piece in stream(&[2; 256]).chunks(size) {
                 passed.extend(inflow.keep(piece).await.unwrap_or(piece.to_vec()));
             }

@@ -1,6 +1,8 @@
 //! Checks the records of a stream of WAL before the WAL receiver gets them. The receiver confirms
 //! all that it has flushed, also behind a damaged record that its replay will never pass.
 
+use pgraft_failover::Position;
+
 use super::records::{CHECKSUM, HEADER, INFO, MANAGER, PAGE_HEADERS, REST_OF_RECORD, SWITCH};
 
 /// The flags of a page: it continues a record, has a long header, or gives up the last record.
@@ -9,10 +11,34 @@ const IS_LONG: u16 = 2;
 const OVERWRITES: u16 = 8;
 const ALL_FLAGS: u16 = 15;
 
+/// What the headers of the pages must say. No checksum covers them.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Pages {
+    pub(crate) system: u64,
+    pub(crate) segment_bytes: u64,
+    pub(crate) page_bytes: u64,
+    /// The timeline of the stream, and where that timeline begins.
+    pub(crate) begin: Position,
+    /// The number of the format. If it is not known, that of the first page counts.
+    pub(crate) magic: Option<[u8; 2]>,
+}
+
+impl Pages {
+    fn fit(&mut self, page: &[u8], top: u64) -> bool {
+        let number = |at| u64::from(u32::from_ne_bytes(word(page, at)));
+        let (timeline, newest) = (number(4), self.begin.timeline.into());
+        let long = || (u64::from_ne_bytes(word(page, 24)), number(32), number(36));
+        *self.magic.get_or_insert(word(page, 0)) == word(page, 0)
+            && (timeline == newest || (timeline < newest && top < self.begin.lsn))
+            && u64::from_ne_bytes(word(page, 8)) == top
+            && (page.len() as u64 == PAGE_HEADERS.1
+                || long() == (self.system, self.segment_bytes, self.page_bytes))
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Arriving {
-    segment_bytes: u64,
-    page_bytes: u64,
+    pages: Pages,
     /// Where the present record begins. The bytes before it are not looked at.
     pub(crate) start: u64,
     /// The parts of its header and of the page's header that have arrived.
@@ -30,21 +56,21 @@ fn word<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 }
 
 impl Arriving {
-    /// A record begins at `start`, and the stream at the start of a page.
-    pub(crate) fn new(start: u64, stream: u64, (segment_bytes, page_bytes): (u64, u64)) -> Self {
-        Arriving { segment_bytes, page_bytes, start, is_partial: start < stream, ..Self::default() }
+    /// A record begins at `start`. With 0, the check begins with the first whole record.
+    pub(crate) fn new(start: u64, pages: Pages) -> Arriving {
+        Arriving { pages, start, is_partial: start == 0, ..Arriving::default() }
     }
 
     /// Whether a message can end here: PostgreSQL sends up to the end of a record or of a page.
     pub(crate) fn may_end_at(&self, lsn: u64) -> bool {
-        self.missing.is_none() || lsn % self.page_bytes <= PAGE_HEADERS.0
+        self.missing.is_none() || lsn % self.pages.page_bytes <= PAGE_HEADERS.0
     }
 
     /// Takes the next bytes, which begin at `lsn`. Returns whether all is valid so far.
     pub(crate) fn take(&mut self, mut lsn: u64, mut bytes: &[u8]) -> bool {
         while !bytes.is_empty() {
-            let (offset, top) = (lsn % self.page_bytes, lsn - lsn % self.page_bytes);
-            let is_first = top.is_multiple_of(self.segment_bytes);
+            let (offset, top) = (lsn % self.pages.page_bytes, lsn - lsn % self.pages.page_bytes);
+            let is_first = top.is_multiple_of(self.pages.segment_bytes);
             let head = if is_first { PAGE_HEADERS.0 } else { PAGE_HEADERS.1 };
             let part = |most: u64| &bytes[..bytes.len().min(most as usize)];
             let taken = if lsn < self.start {
@@ -54,7 +80,7 @@ impl Arriving {
                 let is_valid = self.page.len() < head as usize || self.begin_page(top, is_first);
                 is_valid.then_some(part(head - offset).len())
             } else {
-                self.take_of_record(lsn, part(self.page_bytes - offset))
+                self.take_of_record(lsn, part(self.pages.page_bytes - offset))
             };
             let Some(count) = taken else { return false };
             (lsn, bytes) = (lsn + count as u64, &bytes[count..]);
@@ -71,7 +97,7 @@ impl Arriving {
             (self.missing, self.is_partial, self.checksum) = (rest, rest.is_some(), 0);
             self.header.clear();
         }
-        u64::from_ne_bytes(word(&page, 8)) == top
+        self.pages.fit(&page, top)
             && (flags & !ALL_FLAGS, flags & IS_LONG != 0) == (0, is_first)
             && rest == self.missing
     }
@@ -102,11 +128,11 @@ impl Arriving {
             let sum = crc32c::crc32c_append(self.checksum, &header[..CHECKSUM]);
             (sum.to_ne_bytes() == word(header, CHECKSUM)).then_some(())?;
             if (header[MANAGER], header[INFO] & 0xf0) == SWITCH {
-                unit = self.segment_bytes;
+                unit = self.pages.segment_bytes;
             }
-        } else if end % self.segment_bytes < PAGE_HEADERS.0 + HEADER as u64 {
+        } else if end % self.pages.segment_bytes < PAGE_HEADERS.0 + HEADER as u64 {
             // This can be the end of a switch, so the rest of the segment is not checked.
-            unit = self.segment_bytes;
+            unit = self.pages.segment_bytes;
         }
         self.header.clear();
         self.is_partial &= unit != 8;
@@ -118,8 +144,6 @@ impl Arriving {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const SIZES: (u64, u64) = (512, 128);
 
     /// WAL with records of these lengths, and the places of their bytes. 24 is a switch.
     fn wal(lengths: &[u32]) -> (Vec<u8>, Vec<usize>) {
@@ -137,7 +161,15 @@ mod tests {
                     all.extend([[0; 2], flags.to_ne_bytes(), [0; 2], [0; 2]].concat());
                     all.extend((top as u64).to_ne_bytes());
                     all.extend(u32::to_ne_bytes(length - done));
-                    all.resize(top + if is_long { 40 } else { 24 }, 0);
+                    all.extend([0; 4]);
+                    all.extend(
+                        [0, 0, 512, 128].into_iter().flat_map(u32::to_ne_bytes).filter(|_| is_long),
+                    );
+                    places.extend(
+                        [top..top + 2, top + 4..top + 16, top + 24..all.len()]
+                            .into_iter()
+                            .flatten(),
+                    );
                 }
                 places.push(all.len());
                 all.push(byte);
@@ -148,7 +180,8 @@ mod tests {
     }
 
     fn passes(wal: &[u8], from: usize, size: usize) -> bool {
-        let mut check = Arriving::new(0, from as u64, SIZES);
+        let pages = Pages { segment_bytes: 512, page_bytes: 128, ..Pages::default() };
+        let mut check = Arriving::new(0, pages);
         let mut pieces = (from as u64..).step_by(size).zip(wal[from..].chunks(size));
         pieces.all(|(lsn, it)| check.take(lsn, it)) && check.may_end_at(wal.len() as u64)
     }
@@ -164,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn each_flipped_bit_of_a_record_is_found() {
+    fn each_flipped_bit_of_a_record_or_a_page_header_is_found() {
         let (good, places) = wal(&[80, 30, 300, 24, 26, 30]);
         for (place, bit) in places.iter().flat_map(|it| (0..8).map(move |bit| (*it, bit))) {
             let mut wal = good.clone();

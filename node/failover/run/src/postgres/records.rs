@@ -66,6 +66,11 @@ impl Reader {
         Reader { folder, wal, segment_bytes, page_bytes, page: None }
     }
 
+    /// The page that has this position, if it can be read.
+    pub(crate) fn page_at(&mut self, lsn: u64) -> Option<&[u8]> {
+        self.page_with(lsn, lsn - lsn.checked_rem(self.page_bytes)?).ok()
+    }
+
     pub(super) fn forget_page(&mut self) {
         self.page = None;
     }
