@@ -362,6 +362,12 @@ pub(crate) fn space(path: &Path) -> Result<(u64, u64)> {
     Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
 }
 
+/// Whether a file system lacks this number of bytes, or has hardly a free inode.
+pub(crate) fn is_full(path: &Path, bytes: u64) -> Result<bool> {
+    let found = rustix::fs::statvfs(path).map_err(io::Error::from).at(path)?;
+    Ok(found.f_bavail * found.f_frsize < bytes || (found.f_files > 0 && found.f_favail < 100))
+}
+
 /// A file or a folder that is removed when this is dropped, also if its work is canceled.
 pub(crate) struct Scratch(PathBuf, scope::Part);
 

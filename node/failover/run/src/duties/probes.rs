@@ -90,7 +90,7 @@ fn has_tried_replay(pgdata: &Path, since: Option<SystemTime>, segment_bytes: u64
     for folder in
         Layout::of(pgdata, 0)?.links.into_values().chain(["", "pg_wal"].map(|it| pgdata.join(it)))
     {
-        if files::space(&folder)?.0 < ROOM_BYTES.max(2 * segment_bytes) {
+        if files::is_full(&folder, ROOM_BYTES.max(2 * segment_bytes))? {
             return Ok(false);
         }
     }

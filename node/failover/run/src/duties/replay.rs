@@ -99,7 +99,7 @@ pub(crate) async fn report_if_starved(
         let timelines = Timelines::of(pgdata);
         let needs_more = flushed.lsn <= end.lsn || timelines.is_cut(end, flushed, sizes)?;
         let is_excused = (needs_more && awaits_primary)
-            || (follows && files::space(&pgdata.join(WAL))?.0 < 2 * sizes.0)
+            || (follows && files::is_full(&pgdata.join(WAL), 2 * sizes.0)?)
             || (timelines.has_record_after(end, sizes)? && !timelines.continues_at(end, sizes)?);
         // The library for the stream of a later minor release may not load into this process.
         Result::Ok((!is_excused).then(|| !needs_more || (!follows && is_replaced(pid))))
