@@ -173,7 +173,11 @@ pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.pgraft(b, &format!("failover reinit n{b}"))?;
     let half = cluster.members[&b].pgdata.join("half");
     cluster.until("the command writes", |_| half.exists())?;
+    // A part of the old files comes late, as its disk could.
+    cluster.shell(b, "mv ../wal/pgraft.old ../late")?;
     let since_us = cluster.kill(&[a]);
+    cluster.until("it waits for that part", |it| it.own(b).note.contains("mount its disk"))?;
+    cluster.shell(b, "cp -a ../late ../wal/pgraft.new; mv ../wal/pgraft.new ../wal/pgraft.old")?;
     cluster.takeover(since_us, a)?;
     require_words(&cluster.log(b, 0), &["the old files are in use again"])?;
     cluster.until("the copy is repeated", |it| it.own(b).fit)?;

@@ -162,7 +162,11 @@ impl Layout {
         let old = old_folder(&self.pgdata);
         let lacks_wal = files::exists(&old)? && !files::exists(&old.join(WAL))?;
         let is_link = |name: &str| old.join(name).is_symlink() || (name == WAL && lacks_wal);
-        for (link, folder) in self.links.iter().filter(|(link, _)| is_link(link)) {
+        // A folder can belong to another tablespace on the primary by now.
+        let mut links = Layout::of(&old, self.major)?.links;
+        links.retain(|_, folder| self.links.values().any(|moved| moved == folder));
+        links.extend(self.links.clone());
+        for (link, folder) in links.iter().filter(|(link, _)| is_link(link)) {
             let inside = folder.strip_prefix(&self.pgdata).map(|rest| old.join(rest));
             files::link(&old.join(link), &inside.unwrap_or_else(|_| old_folder(folder)))?;
         }
@@ -234,7 +238,15 @@ pub(crate) fn unshelve(pgdata: &Path, era: u64) -> Result<()> {
 /// The same for the files that a copy has moved aside.
 pub(crate) fn bring_back_old(pgdata: &Path) -> Result<()> {
     let ends = || [format!("/{OLD}/pgsql_tmp"), ".pgraft-old".to_owned()];
-    bring_back(pgdata, old_folder(pgdata), |folder| without_end(folder, ends()))
+    // A part is either still aside, or at home already. Otherwise its disk is not there.
+    let old = old_folder(pgdata);
+    for folder in Layout::of(&old, 0)?.links.into_values().filter(|it| !it.starts_with(&old)) {
+        let home = without_end(&folder, ends());
+        if !files::exists(&folder)? && home.is_some_and(|it| contents(&it) == Ok(Vec::new())) {
+            return passing(format!("{} is missing; mount its disk", folder.display()));
+        }
+    }
+    bring_back(pgdata, old, |folder| without_end(folder, ends()))
 }
 
 fn bring_back(pgdata: &Path, main: PathBuf, home: impl Fn(&Path) -> Option<PathBuf>) -> Result<()> {

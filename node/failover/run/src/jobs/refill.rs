@@ -330,10 +330,14 @@ pub(super) async fn withdraw(server: &Jobs) -> Result<Outcome> {
     server.claim_directory().await?;
     let names = aside(|| files::names(&own_files::saved(options))).await?;
     let how = match [MOVING, RESTORING].map(|name| names.iter().any(|it| it == name)) {
-        [true, _] => Clearing::Resume,
-        [_, false] if !has_left => return mark_old(server).await,
-        _ if aside(|| major_of(&old_folder(pgdata))).await?.is_some() => Clearing::Remove,
-        _ => return Ok(Outcome::HasOldFiles(false)),
+        [true, _] if files::exists(&old_folder(pgdata))? || major_of(pgdata)?.is_some() => {
+            Clearing::Resume
+        }
+        [false, false] if !has_left => return mark_old(server).await,
+        _ => match aside(|| check_present(&old_folder(pgdata))).await {
+            Ok(()) => Clearing::Remove,
+            Err(why) => return without_old_files(server, why),
+        },
     };
     let layout =
         aside(move || finish(pgdata).and_then(|()| Layout::recall(options, major))).await?;
@@ -343,14 +347,30 @@ pub(super) async fn withdraw(server: &Jobs) -> Result<Outcome> {
 
 pub(super) async fn bring_back(server: &Jobs) -> Result<Outcome> {
     let pgdata = &server.surroundings().options.pgdata;
-    aside(|| layout::bring_back_old(pgdata)).await?;
-    mark_old(server).await
+    match aside(|| layout::bring_back_old(pgdata)).await {
+        Ok(()) => mark_old(server).await,
+        Err(why) => without_old_files(server, why),
+    }
+}
+
+fn check_present(pgdata: &Path) -> Result<()> {
+    match major_of(pgdata)? {
+        Some(major) => Layout::of(pgdata, major)?.check_complete(),
+        None => passing(format!("{} has no database; mount its disk", pgdata.display())),
+    }
+}
+
+/// A disk can be late. So the old files are given up only while a primary can replace them.
+fn without_old_files(server: &Jobs, why: Trouble) -> Result<Outcome> {
+    server.keeper().primary_end().ok_or(why.clone())?;
+    tracing::warn!("the old files cannot return, so this server needs another copy: {why}");
+    Ok(Outcome::HasOldFiles(false))
 }
 
 async fn mark_old(server: &Jobs) -> Result<Outcome> {
     let (pgdata, notes) = (&server.surroundings().options.pgdata, server.keeper().notes());
-    if aside(|| major_of(pgdata)).await?.is_none() {
-        return Ok(Outcome::HasOldFiles(false));
+    if let Err(why) = aside(|| check_present(pgdata)).await {
+        return without_old_files(server, why);
     }
     aside(move || notes::mark(pgdata, notes.next_marker())).await?;
     Ok(Outcome::Marked(notes.system))

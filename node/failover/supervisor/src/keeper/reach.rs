@@ -67,8 +67,9 @@ impl Keeper {
         let (from, cluster, notes) = (self.id?, self.cluster.as_ref()?, self.notes.wanted);
         let is_due = (self.has_failed_to_start() || self.uses_archive())
             && self.gap.absent_ms > cluster.failover_after_ms
-            && (self.knows_reach && self.lent_ms() == 0 && self.primary_end().is_none())
-            && notes.condition == Condition::Usable
+            && (self.lent_ms() == 0 && self.primary_end().is_none())
+            && (self.step_back_to_old_files().is_some()
+                || (self.knows_reach && notes.condition == Condition::Usable))
             && !(self.is_leaving() || self.is_outdated() || self.is_replaced)
             && cluster.left(from).is_none()
             && cluster.rule.voters.iter().any(|id| cluster.left(*id).is_some());
