@@ -203,6 +203,9 @@ fn of_the_primary(cluster: &mut Cluster<'_>, watch: &mut Watch) -> Result<(), St
 
 fn of_a_standby(cluster: &mut Cluster<'_>, watch: &mut Watch) -> Result<(), String> {
     let [a, _, c] = watch.calm(cluster)?;
+    cluster.shell(c, "mkdir ../node/run/removed-wal-1")?;
+    watch.alerts(cluster, &[("CommitsRemoved", c)])?;
+    cluster.shell(c, "rmdir ../node/run/removed-wal-1")?;
     cluster.cut(pairs(&[a], &[c]), GATE)?;
     watch.alerts(cluster, &[("StandbyDetached", c)])?;
     watch.shows(cluster, "Spare standbys", 0)?;
