@@ -152,6 +152,13 @@ impl Hub {
         self.reach.borrow().as_ref().map(drop).map_err(Clone::clone)
     }
 
+    fn write_reach(&self, write: impl FnOnce(&mut notes::ReachFile) -> Result<()>) {
+        let file = &mut *self.reach.borrow_mut();
+        if let Ok(Err(why)) = file.as_mut().map(write) {
+            *file = Err(why);
+        }
+    }
+
     pub(crate) fn ordered_job(&self) -> Option<(JobId, Job, bool)> {
         self.job.get()
     }
@@ -247,8 +254,9 @@ impl Hub {
         self.time_ms.set(now_ns / NS_PER_MS);
         let Orders { reach, effects, store, cancel, begin, commands, log, refusal, row: _ } =
             self.keeper.borrow_mut().step(self.time_ms.get(), event);
-        let failure = reach.and_then(|it| self.reach.borrow().as_ref().ok()?.set(it).err());
-        failure.into_iter().for_each(|why| *self.reach.borrow_mut() = Err(why));
+        if let Some(reach) = reach {
+            self.write_reach(|file| file.set(reach));
+        }
         self.set_fence(&effects);
         self.release(effects.confirmed.unwrap_or_default().lsn);
         let last = self.job.get().map(|(id, job, was)| (id, job, was || cancel == Some(id)));
@@ -285,6 +293,9 @@ impl Hub {
         let is_delayed = self.keeper().delay_ms().is_some();
         let write = scope::aside(move || notes::write_for(&folder, notes, is_delayed));
         let result = scope::named(Notes::DESCRIPTION, write).await;
+        if result.is_ok() {
+            self.write_reach(|file| file.note_stored(notes));
+        }
         self.notify(Event::Stored(result.map_err(|trouble| trouble.to_string())));
     }
 

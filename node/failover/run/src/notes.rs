@@ -134,24 +134,43 @@ pub(crate) fn write_for(folder: &Path, notes: Notes, is_delayed: bool) -> Result
 }
 
 /// The place of the last [`Reach`].
-pub(crate) struct ReachFile(InMemory);
+pub(crate) struct ReachFile {
+    file: InMemory,
+    /// The [`progress`] of the notes on the disk.
+    stored: [u64; 3],
+}
+
+fn progress(notes: Notes) -> [u64; 3] {
+    [notes.marker.starts, notes.reached.timeline.into(), notes.reached.lsn]
+}
 
 impl ReachFile {
-    pub(crate) fn open(
-        Options { name, data_dir, gate_address, .. }: &Options,
-    ) -> Result<ReachFile> {
+    pub(crate) fn open(options: &Options, notes: Notes) -> Result<ReachFile> {
+        let Options { name, data_dir, gate_address, .. } = options;
         let server = crc32c::crc32c(format!("{gate_address} {}", data_dir.display()).as_bytes());
-        InMemory::open(&format!("pgraft.{name}.{server:08x}")).map(ReachFile)
+        let file = InMemory::open(&format!("pgraft.{name}.{server:08x}"))?;
+        // Older notes come from a backup of the whole server, which never had the later WAL.
+        if file.get::<8>().is_some_and(|it| it[5..] > progress(notes)[..]) {
+            file.set([0; 8])?;
+        }
+        Ok(ReachFile { file, stored: progress(notes) })
     }
 
     pub(crate) fn get(&self) -> Option<Reach> {
-        let [identity, starts, timeline, lsn, quorum] = self.0.get()?;
+        let [identity, starts, timeline, lsn, quorum, ..] = self.file.get::<8>()?;
         let reached = Position { timeline: timeline.try_into().ok()?, lsn };
         Some(Reach { marker: Marker { identity, starts }, reached, quorum })
     }
 
     pub(crate) fn set(&self, Reach { marker, reached, quorum }: Reach) -> Result<()> {
-        self.0.set([marker.identity, marker.starts, reached.timeline.into(), reached.lsn, quorum])
+        let (Marker { identity, starts }, [a, b, c]) = (marker, self.stored);
+        self.file.set([identity, starts, reached.timeline.into(), reached.lsn, quorum, a, b, c])
+    }
+
+    /// These notes are on the disk now.
+    pub(crate) fn note_stored(&mut self, notes: Notes) -> Result<()> {
+        self.stored = progress(notes);
+        self.get().map_or(Ok(()), |reach| self.set(reach))
     }
 }
 
