@@ -16,15 +16,19 @@ fn seeds_with_damage() -> impl Iterator<Item = u64> {
 
 #[test]
 fn the_protocol_is_safe_and_recovers() {
-    let mut happened = BTreeSet::new();
-    for seed in (0..60).chain(seeds_with_sites().take(8)).chain(seeds_with_damage().take(24)) {
+    let checked = |seed| {
         let outcome = run(seed, None);
         let repeat = format!("pgraft-chaos failover-sim --seed {seed}");
         assert!(outcome.violations.is_empty(), "{}{repeat}", outcome.trace);
-        happened.extend(outcome.events.into_keys());
-    }
+        outcome.events.into_keys()
+    };
+    let seeds = (0..30).chain(seeds_with_sites().take(8)).chain(seeds_with_damage().take(60));
+    let (mut happened, mut further) = (BTreeSet::from_iter(seeds.flat_map(checked)), 30..400);
+    // Each change of the keeper moves the rare events to other seeds.
     for (event, name) in Event::ALL {
-        assert!(happened.contains(&event) || event == Event::OperatorNeeded, "no {name}");
+        while !happened.contains(&event) && event != Event::OperatorNeeded {
+            happened.extend(checked(further.next().unwrap_or_else(|| panic!("no {name}"))));
+        }
     }
 }
 
