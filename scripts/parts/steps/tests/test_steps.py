@@ -29,7 +29,8 @@ def patterns(kind, words):
     """What the commands of the entries must contain, for a test as docs/GUARANTEES.md names it."""
     first, _, rest = words.partition(" ")
     if first == "--failover":
-        return [rf"failover (\$major|17) {name}( |$)" for name in scenarios.select(rest.split()[0] if rest else "1-99")]
+        names = scenarios.select(rest.split()[0] if rest else "1-99")
+        return [rf"failover (\$major|15|17) {name}( |$)" for name in names]
     if kind == "package":
         return [f"^tests pgraft-{first} {it.option} " for it in PACKAGES[f"pgraft-{first}"].programs]
     return {
