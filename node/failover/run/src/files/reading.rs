@@ -1,19 +1,34 @@
 //! All reads of files. Only "not found" means that a file is absent; each other error is returned.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
+use std::panic::Location;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
-use crate::steps;
 use crate::trouble::{At, Result, passing};
+use crate::{scope, steps};
+
+/// The reads whose last attempt has failed, by their work, their caller and their file.
+static FAILING: Mutex<BTreeSet<(&str, &Location<'_>, PathBuf)>> = Mutex::new(BTreeSet::new());
 
 pub(super) fn is_absence(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
+/// Some callers can go on without the file, so a new failure is also logged here.
 #[track_caller]
 fn strictly<T>(path: &Path, read: impl FnOnce() -> io::Result<T>) -> Result<Option<T>> {
-    steps::file(steps::READ, path, || unless_absent(path, read()))
+    let result = steps::file(steps::READ, path, || unless_absent(path, read()));
+    let attempt = (scope::current().work, Location::caller(), path.to_owned());
+    let failing = || FAILING.lock().unwrap_or_else(PoisonError::into_inner);
+    match &result {
+        Ok(_) => drop(failing().remove(&attempt)),
+        Err(why) if failing().insert(attempt) => tracing::info!("a read has failed: {why}"),
+        Err(_) => {}
+    }
+    result
 }
 
 fn unless_absent<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>> {
