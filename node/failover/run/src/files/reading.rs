@@ -7,11 +7,11 @@ use std::panic::Location;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use crate::steps;
 use crate::trouble::{At, Result, passing};
-use crate::{scope, steps};
 
-/// The reads whose last attempt has failed, by their work, their caller and their file.
-static FAILING: Mutex<BTreeSet<(&str, &Location<'_>, PathBuf)>> = Mutex::new(BTreeSet::new());
+/// The reads whose last attempt has failed, by their caller and their file.
+static FAILING: Mutex<BTreeSet<(&Location<'_>, PathBuf)>> = Mutex::new(BTreeSet::new());
 
 pub(super) fn is_absence(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
@@ -21,7 +21,7 @@ pub(super) fn is_absence(error: &io::Error) -> bool {
 #[track_caller]
 fn strictly<T>(path: &Path, read: impl FnOnce() -> io::Result<T>) -> Result<Option<T>> {
     let result = steps::file(steps::READ, path, || unless_absent(path, read()));
-    let attempt = (scope::current().work, Location::caller(), path.to_owned());
+    let attempt = (Location::caller(), path.to_owned());
     let failing = || FAILING.lock().unwrap_or_else(PoisonError::into_inner);
     match &result {
         Ok(_) => drop(failing().remove(&attempt)),
