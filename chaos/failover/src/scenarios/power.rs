@@ -70,7 +70,11 @@ pub(super) fn founding(cluster: &mut Cluster<'_>) -> Result<(), String> {
         cluster.until(what, is_reached)?;
         cut_soon(cluster, &ALL, 300);
     }
-    cluster.found().map(drop)
+    cluster.found()?;
+    // A cut rarely hits the moment at which the new files are moved into place.
+    cluster.kill(&[3]);
+    cluster.shell(3, "mkdir pgraft.ready; mv postgresql.conf pgraft.ready")?;
+    cluster.recover().map(drop)
 }
 
 /// A former primary loses power during its rewind or the copy after it, and at their end.

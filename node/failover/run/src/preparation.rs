@@ -51,6 +51,10 @@ pub(crate) async fn check(options: &mut Options) -> Result<(Option<Tls>, Program
     let notes = notes::read(&options.data_dir.join(FOLDER))?;
     let programs =
         shelves::programs(options, shelves::installations(options)?.get(&notes.era)).await?;
+    if files::exists(&options.pgdata.join(directory::READY))? {
+        // Only a part of the new files is in place. The first job moves the rest.
+        return Ok((tls, programs, notes));
+    }
     if notes.condition != Condition::Ruined {
         directory::check_contents(&options.pgdata)?;
         writing::check_own_files(&programs, options).await?;
