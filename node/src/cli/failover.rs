@@ -13,9 +13,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
-use pgraft_run_types::control::{self, Request, Response};
+use pgraft_run_types::control::{self, Begun, Request, Response};
 use pgraft_run_types::delay::Order;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use self::status::text;
@@ -27,6 +27,8 @@ const PROMOTION_TIME: Duration = Duration::from_secs(15 * 60);
 const CHANGE_TIME: Duration = Duration::from_secs(30);
 /// The same for a restart or a trial of settings, which `pgraft run` ends before.
 pub(super) const JOB_TIME: Duration = Duration::from_mins(25);
+/// The rehearsal of a large schema takes long.
+const CHECK_TIME: Duration = Duration::from_mins(65);
 /// The usual limit of `status --wait`, the limit of each question, and the pause between two.
 const WAIT_TIME: Duration = Duration::from_secs(180);
 const QUESTION_TIME: Duration = Duration::from_secs(3);
@@ -224,7 +226,16 @@ pub(super) fn data<T: serde::de::DeserializeOwned>(
     connection: &Connection,
     request: &Request,
 ) -> Result<T, Error> {
-    match &send(connection, request, CHANGE_TIME)? {
+    parsed(&send(connection, request, CHANGE_TIME)?)
+}
+
+/// Returns when the steps of a request are done.
+fn begin(connection: &Connection, request: Request, consent: Value) -> Result<Begun, Error> {
+    parsed(&send(connection, &Request::Begin(request.into(), consent), CHECK_TIME)?)
+}
+
+fn parsed<T: serde::de::DeserializeOwned>(response: &Response) -> Result<T, Error> {
+    match response {
         all @ Response::Data(data) => T::deserialize(data).map_err(|_| unexpected(all)),
         other => Err(unexpected(other)),
     }

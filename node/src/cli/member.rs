@@ -111,11 +111,6 @@ pub(super) fn members(connection: &Connection) -> Result<Vec<Member>, Error> {
     }
 }
 
-/// Removes a member without printing anything.
-pub(super) fn remove(connection: &Connection, id: u64) -> Result<(), Error> {
-    let op = Op::Command { machine: MACHINE.to_owned(), payload: Change::Remove { id }.encode() };
-    connection.ask_machine(op).map(drop)
-}
 
 fn list(connection: &Connection, all: bool) -> Result<(), Error> {
     let members = members(connection)?;

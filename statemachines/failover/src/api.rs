@@ -33,7 +33,7 @@ pub struct Position {
 }
 
 /// Which servers must have a commit before it is acknowledged.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Rule {
     /// The servers that count, including the primary. The other servers are *copies*.
     pub voters: BTreeSet<ServerId>,
@@ -110,7 +110,7 @@ pub struct Member {
 }
 
 /// The part of the state that decides who is the primary.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Cluster {
     /// PostgreSQL's system identifier.
     pub system: u64,

@@ -45,6 +45,11 @@ impl Cause {
     }
 }
 
+/// Whether the node of this data directory has learned that it is no member any more.
+pub fn was_removed(dir: &Path) -> bool {
+    Finding::stored(dir).is_ok_and(|it| it.is_some_and(|it| it.cause == Cause::Removed))
+}
+
 impl Finding {
     pub(crate) fn removed() -> Finding {
         Finding { cause: Cause::Removed, text: "it was removed from the cluster".to_owned() }

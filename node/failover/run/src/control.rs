@@ -1,30 +1,28 @@
 //! Serves the control socket, and the requests of the other servers.
 //!
 //! * `status`: what the servers do, and why there is no primary
-//! * `operator`: the commands that change something
-//! * `delay`: the commands for a delayed standby
-//! * `leaving`: the commands that take a server out of the cluster
-//! * `eras`, `progress`: the commands for a restore and a major upgrade
-//! * `sites`, `take_over`: the commands that move the cluster to another site
+//! * `plans`: carries out the commands that `pgraft_supervisor::operator` plans
+//! * `delay`, `take_over`, `leaving`: the steps that one server takes, and `release`
+//! * `operator`: the commands that lose nothing
 //! * `peers`: the port of the gate
 //! * `settings`: the commands for the settings of the cluster, and for restarts
 
-mod advice;
 mod delay;
-mod eras;
+
 mod leaving;
 mod operator;
 pub(crate) mod peers;
-mod progress;
+mod plans;
 mod settings;
-mod sites;
+
 mod status;
 mod take_over;
 
 use std::time::Duration;
 
 use pgraft_run_types::control::{Request, Response};
-use pgraft_run_types::eras::Request::Upgrade;
+use pgraft_run_types::eras::Request::{Progress, Upgrade};
+use pgraft_supervisor::operator::Goal;
 use tokio::net::UnixListener;
 use tokio::task::spawn_local;
 
@@ -51,7 +49,8 @@ pub(crate) async fn serve(server: &'static Jobs, listener: UnixListener) {
 /// after its command has ended.
 async fn attend(server: &'static Jobs, link: &mut Link) -> Result<Response> {
     let request = link.receive().await?;
-    let needs_client = matches!(request, Request::Era(Upgrade { .. }));
+    let inner = if let Request::Begin(inner, _) = &request { &**inner } else { &request };
+    let needs_client = matches!(inner, Request::Era(Upgrade { .. }));
     tokio::select! {
         biased;
         () = link.readable(), if needs_client => passing("the command has ended"),
@@ -61,34 +60,30 @@ async fn attend(server: &'static Jobs, link: &mut Link) -> Result<Response> {
 
 async fn respond(server: &'static Jobs, request: Request) -> Result<Response> {
     match request {
-        Request::Servers => {
-            let mut overview = status::all(server, status::ANSWER_LIMIT).await;
-            sites::add_losses(server, &mut overview).await;
-            Ok(Response::Servers(overview))
-        }
+        Request::Servers => Ok(Response::Servers(status::all(server, status::ANSWER_LIMIT).await)),
         Request::Own => Ok(Response::Servers(status::overview(server, vec![status::own(server)]))),
         Request::Switch { to, wait } => operator::switch(server, to.as_deref(), wait).await,
-        Request::Move(site) => Box::pin(sites::move_to(server, &site)).await,
-        Request::TakeOver { lose_commits } => {
-            Box::pin(take_over::take_over(server, lose_commits)).await
-        }
-        Request::Rejoin { names, site } => take_over::rejoin(server, &names, site.as_deref()).await,
+
         Request::Pause => operator::pause(server, true).await,
         Request::Resume => operator::pause(server, false).await,
         Request::Role { name, is_voter } => operator::role(server, &name, is_voter).await,
-        Request::Delay { name, order } => delay::respond(server, &name, order).await,
+
         Request::Prefer(name) => operator::prefer(server, name).await,
-        Request::Force { name, lose_commits } => operator::force(server, &name, lose_commits).await,
-        Request::Reinit(name) => operator::reinit(server, &name).await,
-        Request::Abandon => leaving::abandon(server).await,
+
         Request::Pending => settings::pending(server).await,
         Request::Restart(name) => settings::restart(server, &name).await,
         Request::Config(request) => settings::respond(server, request).await,
-        Request::Era(request) => Box::pin(eras::respond(server, request)).await,
+        Request::Begin(request, consent) => Box::pin(plans::begin(server, &request, consent)).await,
+        Request::Watch(goal) => Ok(plans::look(server, plans::parse(goal)?).await),
+        Request::Era(Progress) => {
+            let last = server.keeper().eras().map_or(0, |it| it.last);
+            Ok(plans::look(server, Goal::Restored(last)).await)
+        }
         Request::History => {
             let history = server.node.query(pgraft_failover::Query::History).await?;
             Ok(Response::Data(history.unwrap_or_else(|| serde_json::json!([]))))
         }
         Request::Release => leaving::release(server).await,
+        planned => Box::pin(plans::respond(server, &planned)).await,
     }
 }

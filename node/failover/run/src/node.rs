@@ -146,6 +146,16 @@ impl Node {
         }
     }
 
+    /// Begins the removal of a node, when no other change of the members runs.
+    pub(crate) async fn remove(&self, id: u64, limit: Duration) -> Result<()> {
+        let payload = pgraft_membership::Command::Remove { id }.encode();
+        let op = Op::Command { machine: MEMBERSHIP.to_owned(), payload };
+        match self.connect().await?.ask(op, limit).await? {
+            Answer::Outcome { outcome: Err(why), .. } => passing(why.message),
+            _ => Ok(()),
+        }
+    }
+
     /// Asks the copy of the machine on this node.
     pub(crate) async fn query<T: DeserializeOwned>(&self, query: Query) -> Result<Option<T>> {
         Ok(self.connect().await?.query(query, true, REQUEST_LIMIT).await?.1)

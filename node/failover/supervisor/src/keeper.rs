@@ -26,7 +26,7 @@
 //! | `drift` | how a server with a defect gives way to an intact one |
 //! | `eras` | how a server changes its database in a restore or a major upgrade |
 //! | `delay` | how a delayed standby runs without a supervisor |
-//! | `failures` | what the status reports |
+//! | `failures`, `status` | what the status reports |
 
 mod agenda;
 mod delay;
@@ -42,6 +42,7 @@ mod notes;
 mod reach;
 mod refill;
 mod run;
+mod status;
 mod table;
 mod turn;
 mod view;

@@ -56,6 +56,7 @@ pub mod keeper;
 mod lag;
 pub mod leadership;
 pub mod losses;
+pub mod operator;
 mod phase;
 pub mod pool;
 mod primary;

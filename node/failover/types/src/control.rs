@@ -100,6 +100,13 @@ pub enum Request {
         /// And those of this site.
         site: Option<String>,
     },
+    /// Removes a server or a witness.
+    Remove(String),
+    /// Carries out the steps of a request, and answers with [`Begun`]. The value is `null`, or the
+    /// consent to a plan that was shown. A plan with other losses is then refused.
+    Begin(Box<Request>, serde_json::Value),
+    /// Asks for the [`Progress`](crate::eras::Progress) towards this goal.
+    Watch(serde_json::Value),
 }
 
 impl Request {
@@ -110,6 +117,7 @@ impl Request {
             Request::Config(request) => matches!(request, Change { .. } | Rollback { .. }),
             Request::Era(request) => *request != crate::eras::Request::Progress,
             Request::Servers | Request::Own | Request::Pending | Request::History => false,
+            Request::Watch(_) => false,
             _ => true,
         }
     }
@@ -132,6 +140,18 @@ pub enum Response {
     Refused(String),
     /// For `History`, and for those of `Config` that change nothing.
     Data(serde_json::Value),
+}
+
+/// The answer to [`Request::Begin`].
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Begun {
+    /// What the plan does and loses.
+    pub message: String,
+    /// The agreement to this plan.
+    pub consent: serde_json::Value,
+    /// For [`Request::Watch`].
+    pub goal: serde_json::Value,
 }
 
 /// The cluster, as one server sees it.
@@ -266,6 +286,14 @@ pub struct Server {
     pub programs_replaced: Option<bool>,
     /// Whether it keeps WAL that a quorum had confirmed, and that a rewind has removed.
     pub has_removed_wal: bool,
+    /// The era of its data directory. `None` up to release 1.1.0.
+    pub era: Option<u64>,
+    /// Whether it is a delayed standby that has kept the database of a former era.
+    pub left_behind: bool,
+    /// Whether it is a primary that is closed only because too few standbys answer.
+    pub lacks_standbys: bool,
+    /// Whether a step has failed, and has not succeeded since.
+    pub failing: bool,
     /// What its PostgreSQL has said when it was last asked.
     pub postgres: Postgres,
 }

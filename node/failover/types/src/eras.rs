@@ -17,6 +17,14 @@ pub enum Request {
     Progress,
 }
 
+impl Request {
+    /// Whether it only says what would happen.
+    pub fn is_check(&self) -> bool {
+        use Request::{Accept, Undo, Upgrade};
+        matches!(self, Accept { check, .. } | Upgrade { check, .. } | Undo { check, .. } if *check)
+    }
+}
+
 /// The answer to [`Request::Progress`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
@@ -29,4 +37,6 @@ pub struct Progress {
     pub is_running: bool,
     /// Why it has failed.
     pub failure: Option<String>,
+    /// The server that the command has made the primary.
+    pub name: Option<String>,
 }

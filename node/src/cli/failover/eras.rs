@@ -5,14 +5,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use pgraft_run_types::control::{self, Response};
+use pgraft_run_types::control::{self, Begun};
 use pgraft_run_types::eras::{Progress, Request};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::{Connection, Error, data, send, unexpected};
+use super::{Connection, Error, begin, data};
 
-/// The rehearsal of a large schema takes long.
-const CHECK_TIME: Duration = Duration::from_mins(65);
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
@@ -85,7 +83,7 @@ pub(super) fn restore(connection: &Connection, arguments: Restore) -> Result<(),
         )),
         Some(to) => {
             let from = from.as_ref().map(absolute).transpose()?;
-            tell(connection, Request::Restore { to, on, from }).and_then(|()| follow(connection))
+            carry_out(connection, Request::Restore { to, on, from })
         }
         None if accept => {
             shared.confirm(connection, |check| Request::Accept { alone: shared.alone, check })
@@ -98,16 +96,8 @@ pub(super) fn upgrade(connection: &Connection, arguments: &Upgrade) -> Result<()
     let Some(bindir) = &arguments.bindir else { return arguments.shared.run(connection, true) };
     let (Shared { alone, check, .. }, bindir) = (&arguments.shared, absolute(bindir)?);
     say(connection, "each server tries the new version; the cluster goes on serving");
-    tell(
-        connection,
-        Request::Upgrade {
-            bindir,
-            alone: *alone,
-            check: *check,
-            rehearsal: !arguments.no_rehearsal,
-        },
-    )?;
-    if *check { Ok(()) } else { follow(connection) }
+    let rehearsal = !arguments.no_rehearsal;
+    carry_out(connection, Request::Upgrade { bindir, alone: *alone, check: *check, rehearsal })
 }
 
 impl Shared {
@@ -121,13 +111,9 @@ impl Shared {
             });
         }
         if self.finish {
-            return tell(connection, Request::Finish { of_upgrade })
-                .and_then(|()| follow(connection));
+            return carry_out(connection, Request::Finish { of_upgrade });
         }
-        tell(connection, Request::Cancel { of_upgrade })?;
-        // Only the way back from an undo takes time.
-        let now: Progress = data(connection, &control::Request::Era(Request::Progress))?;
-        if now.failure.is_none() && now.is_running { follow(connection) } else { Ok(()) }
+        carry_out(connection, Request::Cancel { of_upgrade })
     }
 
     /// First says what a request loses. A person at a terminal must then agree.
@@ -136,7 +122,7 @@ impl Shared {
         connection: &Connection,
         request: impl Fn(bool) -> Request,
     ) -> Result<(), Error> {
-        tell(connection, request(true))?;
+        let shown = tell(connection, request(true))?;
         if self.check {
             return Ok(());
         } else if std::io::stdin().is_terminal() && !self.lose_commits {
@@ -146,8 +132,8 @@ impl Shared {
                 return Err(Error::Other("nothing was changed".to_owned()));
             }
         }
-        send(connection, &control::Request::Era(request(false)), CHECK_TIME)?;
-        follow(connection)
+        let begun = begin(connection, control::Request::Era(request(false)), shown.consent)?;
+        follow(connection, &begun.goal)
     }
 }
 
@@ -155,17 +141,19 @@ fn say(connection: &Connection, message: &str) {
     connection.print(&json!({ "message": message.trim() }), message);
 }
 
-fn tell(connection: &Connection, request: Request) -> Result<(), Error> {
-    match send(connection, &control::Request::Era(request), CHECK_TIME)? {
-        Response::Done { message, .. } => say(connection, &message),
-        other => return Err(unexpected(&other)),
-    }
-    Ok(())
+fn tell(connection: &Connection, request: Request) -> Result<Begun, Error> {
+    let begun = begin(connection, control::Request::Era(request), Value::Null)?;
+    say(connection, &begun.message);
+    Ok(begun)
+}
+
+fn carry_out(connection: &Connection, request: Request) -> Result<(), Error> {
+    follow(connection, &tell(connection, request)?.goal)
 }
 
 /// Prints each new line. One in which only numbers have changed is printed every few seconds.
-fn follow(connection: &Connection) -> Result<(), Error> {
-    let (mut shown, mut first) = (Vec::<String>::new(), None);
+fn follow(connection: &Connection, goal: &Value) -> Result<(), Error> {
+    let mut shown = Vec::<String>::new();
     let words =
         |line: &str| line.replace(|it: char| it.is_ascii_hexdigit() && !it.is_lowercase(), "");
     let name = |line: &str| line.split(':').next().map(str::to_owned);
@@ -173,10 +161,8 @@ fn follow(connection: &Connection) -> Result<(), Error> {
         let lost =
             |why| Error::Other(format!("{why}. The work goes on; see `pgraft failover status`"));
         let now: Progress =
-            data(connection, &control::Request::Era(Request::Progress)).map_err(lost)?;
-        if *first.get_or_insert(now.number) != now.number {
-            return Err(Error::Other("another command has replaced this operation".to_owned()));
-        } else if let Some(why) = now.failure {
+            data(connection, &control::Request::Watch(goal.clone())).map_err(lost)?;
+        if let Some(why) = now.failure {
             return Err(Error::Other(why));
         }
         for line in &now.lines {

@@ -1,88 +1,23 @@
-//! The commands for a delayed standby. That server carries them out, so only a change of the delay
-//! needs a majority of the nodes.
+//! Carries out the orders for a delayed standby, on that server.
 
 use std::time::Duration;
 
-use pgraft_failover::{Command, ServerId};
-use pgraft_run_types::control::{Response, Role, lsn_text};
+use pgraft_run_types::control::lsn_text;
 use pgraft_run_types::delay::{Order, text};
 use pgraft_supervisor::delay::Schedule;
 use pgraft_supervisor::keeper::Keeper;
-use tokio::time::{Instant, sleep};
+use pgraft_supervisor::operator::{check_delay, reason};
 
-use super::operator::{current, done, id_of, send};
 use super::status;
 use crate::eras::{delayed, times};
 use crate::gate::delay::Store;
 use crate::jobs::Jobs;
-use crate::link::protocol::{Purpose, Reply, dial};
+
 use crate::trouble::{Result, passing};
 
 /// How long a command waits for a start of PostgreSQL, or for a replay that stands still.
 const LIMIT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(100);
 
-pub(super) async fn respond(server: &'static Jobs, name: &str, order: Order) -> Result<Response> {
-    let cluster = match order {
-        Order::Delay { .. } => Some(current(server).await?),
-        _ => server.keeper().cluster().cloned(),
-    };
-    let id = match &cluster {
-        _ if name == server.options.name => server.keeper().id().unwrap_or_default(),
-        Some(cluster) => id_of(cluster, name)?,
-        None => return passing(format!("this server knows no cluster; run this on {name}")),
-    };
-    let found = status::of(server, id).await;
-    let message = match order {
-        _ if found.role == Role::Unknown => return passing(format!("on {name}, {}", found.note)),
-        Order::Delay { ms, .. } if found.delay.is_none() => begin(server, id, ms).await?,
-        _ if found.delay.is_none() => {
-            return passing(format!(
-                "{name} has no delay; see `pgraft failover role {name} copy --delay TIME`"
-            ));
-        }
-        _ if name == server.options.name => carry_out(server, order).await?,
-        _ => match dial(server, id, Purpose::Delay(order)).await?.1 {
-            Reply::Done(message) => message,
-            other => return passing(format!("{name} has answered {other:?}")),
-        },
-    };
-    done(message, Some(name))
-}
-
-async fn begin(server: &'static Jobs, id: ServerId, ms: u64) -> Result<String> {
-    let (cluster, name) = (current(server).await?, server.keeper().name_of(id));
-    let servers = status::all(server, status::COMMAND_LIMIT).await.servers;
-    if id == cluster.primary {
-        return passing(format!("{name} is the primary; run `pgraft failover switch` first"));
-    } else if let Some(it) = servers
-        .iter()
-        .find(|it| it.shelves.is_none() && (it.role != Role::Unknown || cluster.sites.is_missing))
-    {
-        return passing(format!("{} is down or runs an older pgraft; upgrade it first", it.name));
-    } else if cluster.sites.is_missing {
-        server.node.install(&server.options.upgrade).await?;
-    }
-    send(server, &Command::Delay(id, ms)).await?;
-    let began = Instant::now();
-    loop {
-        let now = status::of(server, id).await;
-        if ms == 0 && now.delay.is_none() {
-            return Ok(format!("{name} is a copy without a delay"));
-        } else if now.open && now.delay.is_some_and(|it| it.ms == ms && it.replayed_us > 0) {
-            return Ok(format!("{name} is a copy with a delay of {}", text(ms)));
-        } else if began.elapsed() > LIMIT {
-            let why = match server.keeper().is_voter(id) {
-                true => "it stays a voter until enough other voters are near".to_owned(),
-                false => status::reason(&now, now.failures),
-            };
-            return passing(format!("the delay is registered, but {name} is not ready: {why}"));
-        }
-        sleep(POLL).await;
-    }
-}
-
-/// On the delayed standby.
 pub(super) async fn carry_out(server: &Jobs, order: Order) -> Result<String> {
     let name = &server.options.name;
     let lsn = match order {
@@ -128,7 +63,7 @@ pub(super) async fn carry_out(server: &Jobs, order: Order) -> Result<String> {
 
 fn own_trouble(server: &Jobs) -> String {
     let own = status::own(server);
-    status::reason(&own, own.failures)
+    reason(&own, own.failures)
 }
 
 /// Waits as long as the replay moves.
@@ -146,19 +81,9 @@ async fn await_replay(server: &Jobs, is_done: impl Fn(&Keeper) -> bool) -> Resul
 async fn change_delay(server: &Jobs, ms: u64, apply: bool) -> Result<String> {
     let name = server.options.name.clone();
     let change = move |it: &mut Schedule, _: &Store| {
-        let what = if ms > 0 { format!("older than {}", text(ms)) } else { "stored".to_owned() };
-        if ms == 0 && it.hold.is_some() {
-            passing(format!("{name} is held; run `pgraft failover replay {name} --resume` first"))
-        } else if ms < it.delay_ms && !apply {
-            passing(format!(
-                "{name} has a delay of {}, and would replay all that is {what}, also a mistake; \
-                 add --apply to accept this",
-                text(it.delay_ms)
-            ))
-        } else {
-            it.delay_ms = ms;
-            Ok(if it.hold.is_some() { ", and is still held" } else { "" })
-        }
+        check_delay(&name, (it.delay_ms, it.hold.is_some()), ms, apply).or_else(passing)?;
+        it.delay_ms = ms;
+        Ok(if it.hold.is_some() { ", and is still held" } else { "" })
     };
     let (held, name) = (server.change_schedule(change).await?, &server.options.name);
     if ms > 0 {

@@ -78,32 +78,13 @@ async fn standby(server: &Jobs, cluster: &Cluster) -> Result<()> {
         .await
 }
 
-pub(super) async fn abandon(server: &'static Jobs) -> Result<Response> {
-    let (name, fate) = (&server.options.name, server.keeper().fate());
-    if fate == Some(Phase::Released) {
-        return passing(format!("{name} is released; start its PostgreSQL yourself"));
-    } else if fate.is_none() {
-        let overview = status::all(server, status::COMMAND_LIMIT).await;
-        let is_alone = overview.servers.iter().all(|it| it.name == *name || !it.open);
-        if overview.problem.is_none() && !is_alone {
-            return passing("the cluster has a primary, so nothing needs to be abandoned");
-        } else if server.store.schedule().is_some_and(|it| it.hold.is_none()) {
-            return passing(format!(
-                "{name} is a delayed standby, and would lose the commits that it has not replayed; \
-                 first choose its last commit with `pgraft failover replay {name} --to TIME`"
-            ));
-        }
-    }
+pub(super) async fn abandon(server: &Jobs) -> Result<()> {
     let serves = |keeper: &Keeper| keeper.phase() == Phase::Abandoned && serves_alone(server);
     match pursue(server, Goal::Abandon, HAND_OVER_MAX, serves).await {
         Err(why) if server.keeper().fate().is_some() => {
-            return passing(format!("{name} has left its cluster, but does not serve: {why}"));
+            let name = &server.options.name;
+            passing(format!("{name} has left its cluster, but does not serve: {why}"))
         }
-        result => result?,
+        result => result,
     }
-    let message = format!(
-        "{name} is an ordinary server now, and may lack acknowledged commits. If the other servers \
-         return, they can continue on their own: keep them stopped, and keep clients away from them"
-    );
-    done(message, Some(name))
 }

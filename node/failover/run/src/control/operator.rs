@@ -1,24 +1,25 @@
-//! The commands of operators.
+//! The commands that lose nothing: switchovers, pauses, roles and preferences.
 
 use std::time::Duration;
 
-use pgraft_failover::{Cluster, Command, Position, ServerId};
-use pgraft_run_types::control::{Response, Role, Server as Status, lsn_text};
+use pgraft_failover::{Cluster, Command, ServerId};
+use pgraft_run_types::control::{Response, Role, Server as Status};
 use pgraft_run_types::delay;
 use pgraft_supervisor::keeper::{Goal, Keeper, Wish};
+use pgraft_supervisor::operator::{self, reason};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::status;
 use crate::jobs::Jobs;
-use crate::link::protocol::{Purpose, dial};
+
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
-use crate::scope::in_time;
+
 use crate::steps;
 use crate::trouble::{Result, passing};
 
 /// How long a command waits for its visible result, after it has taken effect.
-const RESULT_LIMIT: Duration = Duration::from_secs(20);
+pub(super) const RESULT_LIMIT: Duration = Duration::from_secs(20);
 /// A checkpoint can take minutes.
 pub(super) const HAND_OVER_MAX: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(20);
@@ -36,11 +37,7 @@ pub(super) async fn current(server: &Jobs) -> Result<Cluster> {
 }
 
 pub(super) fn id_of(cluster: &Cluster, name: &str) -> Result<ServerId> {
-    // A server that has joined again has a higher id.
-    let found = cluster.members.iter().rev().find(|(_, member)| member.name == name);
-    let names: Vec<&str> = cluster.members.values().map(|member| member.name.as_str()).collect();
-    let unknown = || passing(format!("there is no server {name:?}; use {}", names.join(", ")));
-    found.map_or_else(unknown, |(id, _)| Ok(*id))
+    operator::id_of(cluster, name).or_else(passing)
 }
 
 /// Returns when this server sees the effect.
@@ -65,10 +62,7 @@ pub(super) async fn pursue(
         _ if began.elapsed() > limit
             || (began.elapsed() > RESULT_LIMIT / 2 && steps::stuck().is_some()) =>
         {
-            Some(passing(format!(
-                "the work goes on; {}",
-                status::reason(&status::own(server), before)
-            )))
+            Some(passing(format!("the work goes on; {}", reason(&status::own(server), before))))
         }
         _ => None,
     };
@@ -76,7 +70,7 @@ pub(super) async fn pursue(
 }
 
 /// `before` is the status of the server before it was chosen.
-pub(super) async fn until_it_serves(server: &Jobs, before: &Status) -> Result<()> {
+async fn until_it_serves(server: &Jobs, before: &Status) -> Result<()> {
     let (Status { id, name, failures, .. }, began) = (before, Instant::now());
     loop {
         let now = status::of(server, *id).await;
@@ -86,7 +80,7 @@ pub(super) async fn until_it_serves(server: &Jobs, before: &Status) -> Result<()
         let primary = server.keeper().cluster().map_or(0, |cluster| cluster.primary);
         let has_failed =
             now.failures > *failures && !matches!(now.role, Role::Primary | Role::Promoting);
-        let why = status::reason(&now, *failures);
+        let why = reason(&now, *failures);
         if primary != *id {
             let primary = server.keeper().name_of(primary);
             return passing(format!("{name} has not taken over; {primary} is the primary; {why}"));
@@ -103,34 +97,12 @@ pub(super) async fn switch(
     wait: bool,
 ) -> Result<Response> {
     let cluster = current(server).await?;
-    let overview = status::all(server, status::COMMAND_LIMIT).await;
-    if let Some(problem) = overview.problem {
-        return passing(format!("a switchover needs a primary, but {problem}"));
-    }
+    let facts = status::facts(server, status::COMMAND_LIMIT).await;
     let wished = to.map(|name| id_of(&cluster, name)).transpose()?;
-    if wished == Some(cluster.primary) {
+    if wished == Some(cluster.primary) && operator::advice(&facts).is_none() {
         return done(format!("{} is the primary already", to.unwrap_or_default()), to);
     }
-    if let Some(site) = wished.filter(|id| cluster.is_far(*id)).map(|id| cluster.site_of(id)) {
-        let name = to.unwrap_or_default();
-        return passing(format!(
-            "{name} is at another site; run `pgraft failover switch --site {site}`"
-        ));
-    }
-    let is_able = |it: &&Status| it.voter && it.fit && it.role == Role::Standby;
-    let able =
-        overview.servers.iter().filter(is_able).filter(|it| wished.is_none_or(|id| id == it.id));
-    let Some(chosen @ Status { id, name, .. }) =
-        able.min_by_key(|it| (!it.preferred, cluster.is_elsewhere(it.id), it.lag_bytes))
-    else {
-        let who = to.map_or("no server can".to_owned(), |name| format!("{name} cannot"));
-        let mut asked = overview.servers.iter().filter(|it| wished.is_none_or(|id| id == it.id));
-        let why = asked.find(|it| it.drifted).map(|it| status::reason(it, it.failures));
-        let why = why.unwrap_or_else(|| "see `pgraft failover status`".to_owned());
-        return passing(format!(
-            "{who} take over now: this needs a standby that is a voter and fit; {why}"
-        ));
-    };
+    let chosen @ Status { id, name, .. } = operator::successor(&facts, wished).or_else(passing)?;
     let epoch = cluster.epoch;
     if !wait {
         server.node.command(&Command::Switch { epoch, to: Some(*id) }).await?;
@@ -143,17 +115,15 @@ pub(super) async fn switch(
     done(
         format!(
             "{name} is the primary{}",
-            until_pools_resume(server, overview.servers.iter().filter(|it| !it.far)).await
+            until_pools_resume(server, facts.servers.iter().filter(|it| !cluster.is_far(it.id)))
+                .await
         ),
         Some(name),
     )
 }
 
 /// Returns a warning if one does not.
-pub(super) async fn until_pools_resume(
-    server: &Jobs,
-    servers: impl Iterator<Item = &Status>,
-) -> String {
+async fn until_pools_resume(server: &Jobs, servers: impl Iterator<Item = &Status>) -> String {
     let mut warning = String::new();
     for Status { id, name, .. } in servers.filter(|it| it.role != Role::Unknown) {
         let wait = async {
@@ -212,79 +182,4 @@ pub(super) async fn prefer(server: &Jobs, name: Option<String>) -> Result<Respon
 /// Returns when the wish survives a crash.
 pub(super) async fn order_copy(server: &Jobs) -> Result<()> {
     pursue(server, Goal::Reinit, RESULT_LIMIT / 4, |keeper| keeper.wishes(Wish::Reinit)).await
-}
-
-pub(super) async fn reinit(server: &'static Jobs, name: &str) -> Result<Response> {
-    let cluster = current(server).await?;
-    let id = id_of(&cluster, name)?;
-    if id == cluster.primary {
-        return passing(format!("{name} is the primary; run `pgraft failover switch` first"));
-    }
-    // A closed one will do: it may wait for this very standby.
-    if status::of(server, cluster.primary).await.role != Role::Primary {
-        return passing("a copy needs a primary; see `pgraft failover status`");
-    }
-    if server.keeper().id() == Some(id) {
-        order_copy(server).await?;
-    } else if let Err(why) = in_time(RESULT_LIMIT / 2, dial(server, id, Purpose::Reinit)).await {
-        return passing(format!("{name} has not accepted: {why}"));
-    }
-    done(format!("{name} gets a new copy; `pgraft failover status` shows the progress"), Some(name))
-}
-
-pub(super) async fn force(
-    server: &'static Jobs,
-    name: &str,
-    lose_commits: bool,
-) -> Result<Response> {
-    let cluster = current(server).await?;
-    let id = id_of(&cluster, name)?;
-    let overview = status::all(server, status::COMMAND_LIMIT).await;
-    if overview.problem.is_none() {
-        return passing("the cluster has a primary; use `pgraft failover switch`");
-    }
-    let Some(left) = cluster.left(id).filter(|_| cluster.rule.voters.contains(&id)) else {
-        if cluster.is_copy(id) {
-            return passing(format!("{name} is a copy; run `pgraft failover take-over` on it"));
-        }
-        let why = if !cluster.rule.voters.contains(&id) {
-            "it is not a voter; `pgraft failover status` shows the voters"
-        } else if cluster.paused {
-            "it states no position while failover is paused; run `pgraft failover resume`"
-        } else {
-            "it has not stated its position yet; check `pgraft failover status`, and try again"
-        };
-        return passing(format!("{name} cannot be forced: {why}"));
-    };
-    let Some(chosen) = overview.servers.iter().find(|it| it.id == id && it.running) else {
-        return passing(format!("{name} cannot be forced: its PostgreSQL does not run"));
-    };
-    let stated = cluster.servers.values().filter_map(|it| Some(it.left?.position));
-    let pulsed = server.keeper().last_pulse();
-    let loss = loss(name, left.position, stated.chain(pulsed).max().unwrap_or_default());
-    if !lose_commits {
-        return passing(format!("{loss}; add --lose-commits to accept this"));
-    }
-    send(server, &Command::Force(id)).await?;
-    match until_it_serves(server, chosen).await {
-        Ok(()) => done(format!("{name} is the primary; {loss}"), Some(name)),
-        Err(closed) => done(format!("{closed}; {loss}"), Some(name)),
-    }
-}
-
-fn loss(name: &str, own: Position, furthest: Position) -> String {
-    let known = match furthest.lsn.saturating_sub(own.lsn) {
-        0 if own.timeline == furthest.timeline => "the absent servers can be further".to_owned(),
-        bytes => format!(
-            "it lacks at least {bytes} bytes, up to {} on timeline {}",
-            lsn_text(furthest.lsn),
-            furthest.timeline
-        ),
-    };
-    let (lsn, timeline) = (lsn_text(own.lsn), own.timeline);
-    format!(
-        "acknowledged commits may be lost: the WAL of {name} ends at {lsn} on timeline {timeline}, \
-         and {known}; a logical subscriber that has received a lost commit would skip new ones, \
-         so create each subscription again"
-    )
 }

@@ -70,8 +70,8 @@ async fn answer(server: &Jobs, stream: TcpStream) -> Result<()> {
             reply_to(sql::run(server, &switch).await)
         }
         Purpose::Reinit => reply_to(operator::order_copy(server).await),
-        Purpose::Era(inquiry) => Reply::Findings(rehearsal::answer(server, inquiry).await),
-        Purpose::Legacy => Reply::Legacy(take_over::legacy(server).await),
+        Purpose::Era(inquiry) => Reply::Findings(rehearsal::answer(server, inquiry).await.into()),
+        Purpose::Legacy => Reply::Legacy(rehearsal::legacy(server).await),
         Purpose::Found(change) => reply_to(take_over::begin_founding(server, change).await),
         Purpose::Delay(order) => {
             let done = super::delay::carry_out(server, order).await;

@@ -284,7 +284,10 @@ pub(super) async fn restart(server: &Jobs, name: &str) -> Result<Response> {
         Some(mut why) => {
             // An appointment ends the job without knowing the cause.
             if !why.starts_with(&format!("on {name},")) {
-                why += &format!("; {}", status::reason(&status::of(server, id).await, before));
+                why += &format!(
+                    "; {}",
+                    pgraft_supervisor::operator::reason(&status::of(server, id).await, before)
+                );
             }
             passing(format!("the restart of {name} has failed: {why}"))
         }

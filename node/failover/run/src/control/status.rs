@@ -2,43 +2,29 @@
 
 use std::time::Duration;
 
-use pgraft_client::report::Report;
 use pgraft_client::rpc::Op;
-use pgraft_failover::{Member, Place, Position, ServerId};
+use pgraft_failover::{Member, Place, Query, ServerId};
 use pgraft_run_types::control::{Lag, Overview, Postgres, Role, Server as Status};
 use pgraft_run_types::versions;
 use pgraft_supervisor::keeper::{Condition, Keeper, Wish};
-use pgraft_supervisor::{Contents, Phase};
+use pgraft_supervisor::operator::{self, Facts};
+use pgraft_supervisor::votes::Node;
+use pgraft_supervisor::{Contents, Phase, losses};
 
-use super::advice::{TOO_FEW, problem, without_majority};
 use crate::duties::replay::serves_alone;
 use crate::duties::votes::reaches_leader;
 use crate::hooks::pool;
 use crate::jobs::Jobs;
 pub(super) use crate::link::status::{ANSWER_LIMIT, COMMAND_LIMIT, overview, seen};
-use crate::link::status::{ask, gather, host_of};
+use crate::link::status::{TOO_FEW, ask, gather, host_of};
 use crate::postgres::family::is_ready;
 use crate::scope::in_time;
-use crate::steps;
+use crate::{steps, transactions};
 
 /// How many defects, and how many slots, a note names.
 const NAMED_MAX: usize = 3;
 const REPLACED: &str =
     "PostgreSQL runs programs that were replaced (run `pgraft failover restart`)";
-
-fn role_of(phase: Phase) -> Role {
-    match phase {
-        Phase::Waiting => Role::Waiting,
-        Phase::Standby => Role::Standby,
-        Phase::Promoting => Role::Promoting,
-        Phase::Primary => Role::Primary,
-        Phase::Stopping => Role::Stopping,
-        Phase::Rewinding => Role::Rewinding,
-        Phase::Copying => Role::Copying,
-        Phase::Abandoned => Role::Abandoned,
-        Phase::Released => Role::Released,
-    }
-}
 
 pub(crate) fn own(server: &Jobs) -> Status {
     let own = as_ordinary(server);
@@ -61,10 +47,7 @@ pub(crate) fn own(server: &Jobs) -> Status {
 
 fn as_ordinary(server: &Jobs) -> Status {
     let keeper = server.keeper();
-    let (role, ailments) = (role_of(keeper.phase()), keeper.ailments());
-    let contents = keeper.contents();
-    let is_stuck = (ailments.stores_nothing || ailments.hangs) && role == Role::Standby;
-    let running = server.instance().is_some();
+    let (role, is_stuck) = (keeper.role(), keeper.is_stuck());
     // PostgreSQL itself takes no connections before its recovery is consistent.
     let open = match role {
         Role::Primary => server.fence.is_open() && keeper.takes_commits(),
@@ -83,44 +66,20 @@ fn as_ordinary(server: &Jobs) -> Status {
     // It can end with a command for the shell, so nothing may follow it.
     parts.push(server.doing());
     parts.retain(|part| !part.is_empty());
-    let (failures, last_failure) = keeper.last_failure();
-    let flushed = Some(keeper.flushed()).filter(|it| *it != Position::default());
-    let complete = contents == Contents::Complete
-        && keeper.damage().is_none()
-        && !keeper.is_outdated()
-        && !matches!(role, Role::Abandoned | Role::Released);
-    let is_able = complete && !ailments.cannot_lead && !is_stuck && !keeper.awaits_reinit();
-    let lag = |end: Position| end.lsn.saturating_sub(keeper.replayed());
-    Status {
-        id: keeper.id().unwrap_or_default(),
-        name: server.options.name.clone(),
-        role,
-        running,
+    keeper.status(Status {
+        running: server.instance().is_some(),
         open,
-        timeline: flushed.map(|it| it.timeline),
-        position: flushed.map(|it| it.lsn),
-        lag_bytes: if keeper.leads() {
-            Some(0)
-        } else {
-            flushed.and(keeper.primary_end()).map(lag)
-        },
-        blank: contents == Contents::Blank || keeper.damage().is_some(),
-        fit: is_able && !keeper.has_drifted(),
-        drifted: is_able && keeper.has_drifted(),
         defects,
         shelves: Some(server.shelves()),
-        complete,
         archive_delay_seconds: server.archive_delay().as_secs(),
         note: parts.join("; "),
-        failures,
-        last_failure: last_failure.to_owned(),
         ..details(server, &keeper)
-    }
+    })
 }
 
 /// Why this server is not fit or not open, apart from the failures of steps.
 fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> String {
-    let (role, notes) = (role_of(keeper.phase()), keeper.notes());
+    let (role, notes) = (keeper.role(), keeper.notes());
     let why = match (notes.condition, keeper.contents()) {
         _ if let Some(text) = server.transition().filter(|_| role != Role::Abandoned) => {
             return text;
@@ -167,14 +126,6 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
         _ => "",
     };
     why.to_owned()
-}
-
-/// For a command that has waited in vain for this server, which had this number of failures before.
-pub(super) fn reason(status: &Status, failures: u64) -> String {
-    match if status.failures > failures { &status.last_failure } else { &status.note } {
-        why if why.is_empty() => "see `pgraft failover status` and the logs".to_owned(),
-        why => format!("on {}, {why}", status.name),
-    }
 }
 
 fn details(server: &Jobs, keeper: &Keeper) -> Status {
@@ -244,29 +195,73 @@ pub(crate) async fn of(server: &Jobs, id: ServerId) -> Status {
     }
 }
 
-pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
-    let servers = gather(server, limit, || own(server)).await;
-    let mut problem = problem(&server.keeper(), &servers);
-    if problem.is_some() && server.transition().is_some() {
-        problem = server.transition();
-    } else if problem.is_some() {
-        let report = in_time(ANSWER_LIMIT, server.node.report(Op::Status)).await;
-        if server.keeper().is_excluded() {
-            let finding = report.ok().and_then(|it| it.finding);
-            let finding = finding.as_deref().unwrap_or("see `pgraft status`");
-            problem = Some(format!("this node is excluded: {finding}"));
-        } else if !report.as_ref().is_ok_and(reaches_leader) {
-            let nodes = Vec::from_iter(report.iter().flat_map(Report::voters).map(|it| it.id));
-            problem = moved(server)
-                .or_else(|| Some(without_majority(&server.keeper(), &servers, &nodes)));
+/// The answers of the servers belong to the same stage of an operation as the state of the machine.
+pub(super) async fn facts(server: &'static Jobs, limit: Duration) -> Facts {
+    let ask_node = async || {
+        let report = server.node.report(Op::Status).await?;
+        let has_eras = server.keeper().eras().is_some_and(|it| it.last > 0);
+        let history = if has_eras { server.node.query(Query::History).await? } else { None };
+        Ok((report, history.unwrap_or_default()))
+    };
+    let (servers, (report, history)) = loop {
+        let before = server.keeper().eras().cloned();
+        let (servers, node) =
+            tokio::join!(gather(server, limit, || own(server)), in_time(limit, ask_node()));
+        if before.as_ref() == server.keeper().eras() {
+            break (servers, node.unwrap_or_default());
         }
+    };
+    let (keeper, voters) = (server.keeper(), Vec::from_iter(report.voters().map(|it| it.id)));
+    let nodes = report.current_members().map(|it| Node {
+        id: it.id,
+        votes: voters.contains(&it.id),
+        is_reached: report.can_reach(it),
+    });
+    Facts {
+        own: keeper.id().unwrap_or_default(),
+        now_us: u64::try_from(transactions::now().as_micros()).unwrap_or(0),
+        cluster: keeper.cluster().cloned().unwrap_or_default(),
+        history,
+        servers,
+        nodes: nodes.collect(),
+        node_names: report.members.iter().map(|it| (it.id, it.name.clone())).collect(),
+        has_leader: reaches_leader(&report),
+        last_pulse: keeper.last_pulse().zip(keeper.silence_ms()),
+        programs: (server.programs.major(), server.programs.bindir().display().to_string()),
+        answers: Vec::new(),
     }
-    Overview {
+}
+
+pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
+    let facts = facts(server, limit).await;
+    let mut problem = operator::advice(&facts).map(|it| it.text);
+    let is_cut_off = problem.is_some() && !facts.has_leader && server.transition().is_none();
+    if is_cut_off && server.keeper().is_excluded() {
+        let report = in_time(ANSWER_LIMIT, server.node.report(Op::Status)).await;
+        let finding = report.ok().and_then(|it| it.finding);
+        let finding = finding.as_deref().unwrap_or("see `pgraft status`");
+        problem = Some(format!("this node is excluded: {finding}"));
+    } else if is_cut_off {
+        problem = moved(server).or(problem);
+    }
+    let mut overview = Overview {
         problem,
-        operation: super::progress::operation(&server.keeper()),
-        mixed_versions: versions::mixed(&servers),
-        ..overview(server, servers)
+        operation: operator::operation(&facts),
+        mixed_versions: versions::mixed(&facts.servers),
+        ..overview(server, facts.servers.clone())
+    };
+    let Facts { cluster, nodes, servers, .. } = &facts;
+    if overview.problem.is_none() && !cluster.sites.places.is_empty() && !nodes.is_empty() {
+        let working = servers.iter().filter(|it| it.works()).map(|it| it.id).collect();
+        for (loss, is_survived) in losses::judge(cluster, nodes, &working) {
+            if is_survived { &mut overview.survives } else { &mut overview.does_not_survive }
+                .push(loss);
+        }
+        let unplaced =
+            nodes.iter().filter(|it| it.votes && !cluster.sites.places.contains_key(&it.id));
+        overview.unplaced = unplaced.map(|it| facts.node_names[&it.id].clone()).collect();
     }
+    overview
 }
 
 /// Why the others do not find this server, if it has another address than they know.

@@ -1,21 +1,24 @@
 //! Finds out what would stop a restore, an upgrade or their undoing on this server. The database
 //! is only read.
 
+use pgraft_client::rpc::Op;
 use pgraft_failover::Era;
 use pgraft_supervisor::Contents;
 use pgraft_supervisor::keeper::Condition;
+use pgraft_supervisor::operator::{Findings, Inquiry, Legacy};
 
-use super::{PORT, Workshop, upgrade};
+use super::{PORT, Workshop, times, upgrade};
 use crate::directory::{WAL, contents};
+use crate::duties::votes::reaches_leader;
 use crate::files::{self, megabytes};
 use crate::layout::{self, Layout};
-use crate::link::protocol::{Findings, Inquiry};
+use crate::link::status;
 use crate::postgres::children::{WRITER, run_reading, run_tool};
 use crate::postgres::programs::{Programs, parse_lsn};
 use crate::postgres::scan;
 use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
 use crate::postgres::timelines::Timelines;
-use crate::scope::{self, aside};
+use crate::scope::{self, aside, in_time};
 use crate::trouble::{Result, passing};
 use crate::{config, shelves, sql};
 
@@ -47,6 +50,14 @@ async fn inquire(server: &Workshop, inquiry: Inquiry, found: &mut Findings) -> R
     }
     match inquiry {
         Inquiry::Slots => Ok(()),
+        Inquiry::Target(to) => times::target(server, &to).await.map(|it| found.target = Some(it)),
+        Inquiry::Programs(bindir) => {
+            Programs::at(bindir.as_ref()).await.map(|it| found.major = it.major())
+        }
+        Inquiry::Legacy => {
+            found.legacy = legacy(server).await;
+            Ok(())
+        }
         // The commit shows that the archive has all earlier ones.
         Inquiry::Archive => {
             let switch = format!("BEGIN; {}; COMMIT; SELECT pg_switch_wal()", sql::FLUSH);
@@ -83,6 +94,21 @@ async fn inquire(server: &Workshop, inquiry: Inquiry, found: &mut Findings) -> R
             let result = rehearse(server, &era, (links, rehearses), found).await;
             server.discard(SCRATCH).await.and(result)
         }
+    }
+}
+
+/// What this server could contribute to a take-over.
+pub(crate) async fn legacy(server: &Workshop) -> Legacy {
+    const LAST_COMMIT: &str = "SELECT coalesce(pg_last_xact_replay_timestamp()::text, '')";
+    let commit = in_time(status::COMMAND_LIMIT, sql::row(server, LAST_COMMIT)).await;
+    let report = server.node.report(Op::Status).await.unwrap_or_default();
+    let keeper = server.keeper();
+    Legacy {
+        last_commit: commit.unwrap_or_default().concat(),
+        last_pulse: keeper.last_pulse().zip(keeper.silence_ms()),
+        applied: report.applied_index,
+        has_leader: reaches_leader(&report),
+        keys_age_ms: server.led_at().map(|at| at.elapsed().as_secs() * 1_000),
     }
 }
 

@@ -26,12 +26,11 @@ pub(crate) use self::store::Store;
 use super::{Gateway, RETRY};
 use crate::duties::replay::replayed;
 use crate::instance::Instance;
+use crate::link::status::OTHER_DATABASE;
 use crate::scope::aside;
 use crate::transactions;
 use crate::trouble::Result;
 
-/// The note of a delayed standby that has kept the database of a former era.
-pub(crate) const OTHER_DATABASE: &str = "the cluster has another database";
 const WORK: &str = "the delayed replay";
 const POLL: Duration = Duration::from_millis(100);
 

@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use pgraft_failover::{Era, Generation, Position, ServerId, SiteChange};
+use pgraft_failover::{Generation, Position, ServerId, SiteChange};
 use pgraft_run_types::control;
+use pgraft_supervisor::operator::{Findings, Inquiry, Legacy};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
@@ -104,54 +105,6 @@ impl Purpose {
     }
 }
 
-/// What a server is asked before a restore, an upgrade or an undo.
-#[derive(Clone, Debug, Deserialize, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Inquiry {
-    Slots,
-    /// Lets the primary end its segment.
-    Archive,
-    Restore,
-    Upgrade {
-        era: Era,
-        links: bool,
-        rehearses: bool,
-    },
-    Undo(Era),
-}
-
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct Findings {
-    /// The end of the WAL that is on its way to the archive.
-    pub(crate) end: Option<u64>,
-    /// What would stop the operation.
-    pub(crate) problems: Vec<String>,
-    /// The operator's slots: the name, whether it is logical, and whether it is in use.
-    pub(crate) slots: Vec<(String, bool, bool)>,
-    pub(crate) subscriptions: Vec<String>,
-    /// If the WAL is archived: whether pgBackRest does it.
-    pub(crate) archiver: Option<bool>,
-    /// For an undo: whether the server has the former database, and the primary no new commit.
-    pub(crate) has_former: bool,
-    pub(crate) is_unchanged: bool,
-}
-
-/// What a server is asked before a take-over, besides its status.
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct Legacy {
-    /// The time of the last commit that it has replayed. May be empty.
-    pub(crate) last_commit: String,
-    /// The end of the primary's WAL in the last pulse, and the milliseconds since then.
-    pub(crate) last_pulse: Option<(Position, u64)>,
-    /// The last entry that its node has applied.
-    pub(crate) applied: u64,
-    pub(crate) has_leader: bool,
-    /// The time since its node last reached a leader.
-    pub(crate) keys_age_ms: Option<u64>,
-}
-
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Reply {
@@ -166,7 +119,7 @@ pub(crate) enum Reply {
     Lacking(Vec<Name>),
     /// All settings of the server.
     Values(Vec<pgraft_run_types::config::Difference>),
-    Findings(Findings),
+    Findings(Box<Findings>),
     /// A command was carried out, with this message.
     Done(String),
     Legacy(Legacy),

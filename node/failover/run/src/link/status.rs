@@ -20,6 +20,20 @@ pub(crate) const ANSWER_LIMIT: Duration = Duration::from_millis(500);
 /// A server that has accepted the connection gets this many round trips more, up to the time.
 const ROUND_TRIPS: (u32, Duration) = (5, Duration::from_millis(1_200));
 
+pub(crate) const TOO_FEW: &str = "too few standbys answer";
+/// The note of a delayed standby that has kept the database of a former era.
+pub(crate) const OTHER_DATABASE: &str = "the cluster has another database";
+
+/// Servers up to release 1.1.0 say these things only in their note.
+fn completed(mut it: Status) -> Status {
+    if it.era.is_none() {
+        it.failing = it.note.contains("has failed");
+        it.left_behind = it.note.contains(OTHER_DATABASE);
+        it.lacks_standbys = it.note.starts_with(TOO_FEW);
+    }
+    it
+}
+
 /// The host of an address, as libpq wants it.
 pub(crate) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
@@ -38,7 +52,7 @@ pub(crate) async fn ask(server: &Links, id: ServerId, limit: Duration) -> Status
         silence = patience => silence,
     };
     let note = match answer {
-        Ok((_, Reply::Status(status))) => return *status,
+        Ok((_, Reply::Status(status))) => return completed(*status),
         Ok((_, other)) => format!("it has answered {other:?}"),
         Err(trouble) => format!("it cannot be reached: {trouble}"),
     };

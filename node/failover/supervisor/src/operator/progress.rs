@@ -3,7 +3,22 @@
 use pgraft_failover::{Eras, Kind, Stage};
 use pgraft_run_types::control::{Role, Server as Status};
 use pgraft_run_types::eras::Progress;
-use pgraft_supervisor::keeper::Keeper;
+
+use super::facts::Facts;
+
+pub(super) fn command(of_upgrade: bool) -> &'static str {
+    if of_upgrade { "upgrade" } else { "restore" }
+}
+
+/// Whether the running or last operation is an upgrade, if there was one.
+pub(super) fn is_of_upgrade(facts: &Facts) -> Option<bool> {
+    let kind = |reason: &str| [false, true].into_iter().find(|it| command(*it) == reason);
+    match facts.cluster.eras.operation.as_ref().map(|it| &it.kind) {
+        Some(Kind::Restore { .. }) => Some(false),
+        Some(Kind::Upgrade { .. }) => Some(true),
+        _ => facts.history.iter().rev().find_map(|it| kind(&it.reason)),
+    }
+}
 
 /// Whether the running undo leads to the later of two databases.
 pub(super) fn is_taking_back(eras: &Eras) -> bool {
@@ -12,8 +27,9 @@ pub(super) fn is_taking_back(eras: &Eras) -> bool {
         && eras.former.iter().any(|it| (it.era.number < eras.current.number) == has_changed)
 }
 
-pub(super) fn operation(keeper: &Keeper) -> Option<String> {
-    let eras = keeper.eras()?;
+/// The state of a restore or an upgrade, until `--finish`.
+pub fn operation(facts: &Facts) -> Option<String> {
+    let eras = &facts.cluster.eras;
     let Some(it) = &eras.operation else {
         let undo = if eras.former.is_some() { "--undo returns to it, and " } else { "" };
         let text = format!("each server keeps the previous database; {undo}--finish deletes it");
@@ -25,7 +41,7 @@ pub(super) fn operation(keeper: &Keeper) -> Option<String> {
         Kind::Undo(_) if is_taking_back(eras) => "the database from before the undo".to_owned(),
         Kind::Undo(_) => "the former database".to_owned(),
     };
-    let name = keeper.name_of(it.server);
+    let name = facts.name(it.server);
     Some(match it.stage {
         Stage::Preparing | Stage::Accepted => format!("{name} prepares {what}"),
         Stage::Ready => {
@@ -43,8 +59,8 @@ pub(super) fn operation(keeper: &Keeper) -> Option<String> {
     })
 }
 
-pub(super) fn of(keeper: &Keeper, servers: &[Status]) -> Progress {
-    let eras = keeper.eras().cloned().unwrap_or_default();
+pub(super) fn of(facts: &Facts) -> Progress {
+    let (eras, servers) = (facts.cluster.eras.clone(), &facts.servers);
     let note = |it: &Status| {
         // The standbys would report the planned stop of the primary as a failure.
         let only_waits = eras.stage() == Some(Stage::Due) && it.role == Role::Standby;
@@ -54,7 +70,7 @@ pub(super) fn of(keeper: &Keeper, servers: &[Status]) -> Progress {
     let is_busy = |it: &Status| {
         let has_waste = it.shelves.iter().flatten().any(|era| eras.is_over(*era));
         it.role != Role::Unknown
-            && !it.note.contains("has failed")
+            && !it.failing
             && (has_waste || it.blank || !it.complete || it.role == Role::Waiting)
     };
     let primary = servers.iter().find(|it| it.role == Role::Primary && it.open);
@@ -64,7 +80,7 @@ pub(super) fn of(keeper: &Keeper, servers: &[Status]) -> Progress {
     let result = primary
         .filter(|_| eras.stage().is_none())
         .map(|it| format!("{} is the primary, with PostgreSQL {}", it.name, eras.current.major));
-    let state = operation(keeper).filter(|_| eras.stage().is_some() || !is_running);
+    let state = operation(facts).filter(|_| eras.stage().is_some() || !is_running);
     let lines = result.into_iter().chain(state).chain(servers.iter().filter_map(note)).collect();
-    Progress { number: eras.last, lines, is_running, failure: eras.failure }
+    Progress { number: eras.last, lines, is_running, failure: eras.failure, name: None }
 }

@@ -4,11 +4,54 @@
 
 use pgraft_failover::{Cluster, Fitness, ServerId, Stage};
 use pgraft_run_types::control::{Role, Server as Status};
-use pgraft_supervisor::keeper::Keeper;
 
-use crate::steps;
+use super::facts::Facts;
 
-pub(super) const TOO_FEW: &str = "too few standbys answer";
+/// Why no server takes commits.
+#[derive(Clone, Debug)]
+pub struct Advice {
+    /// For the status.
+    pub text: String,
+    /// What the text recommends.
+    pub remedy: Remedy,
+}
+
+/// What an operator does if the missing servers are gone for good.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    /// Nothing.
+    Wait,
+    /// `resume`.
+    Resume,
+    /// `force`.
+    Force,
+    /// `take-over`.
+    TakeOver,
+    /// `abandon`.
+    Abandon,
+    /// `--cancel` or `--undo`.
+    Undo,
+}
+
+/// `None` while a server takes commits.
+pub fn advice(facts: &Facts) -> Option<Advice> {
+    let (mut remedy, servers) = (Remedy::Wait, &facts.servers);
+    let mut text = problem(facts, servers, &mut remedy)?;
+    if facts.status(facts.own).replaced {
+        (text, remedy) = (facts.status(facts.own).note, Remedy::Wait);
+    } else if !facts.has_leader {
+        let nodes = Vec::from_iter(facts.nodes.iter().filter(|it| it.votes).map(|it| it.id));
+        remedy = Remedy::Wait;
+        text = without_majority(facts, servers, &nodes, &mut remedy);
+    }
+    Some(Advice { text, remedy })
+}
+
+fn note(remedy: &mut Remedy, it: Remedy, text: &str) -> String {
+    *remedy = it;
+    text.to_owned()
+}
+
 const NO_MAJORITY: &str = "\
     no primary serves, and this node reaches no majority of the nodes; start the others, or see \
     `pgraft failover abandon` if they are gone for good";
@@ -20,8 +63,8 @@ const MOVING: &str = "\
     see `pgraft failover take-over` at the new site";
 
 /// What speaks for a primary that this server cannot ask.
-fn sign_of_life(keeper: &Keeper, servers: &[Status]) -> Option<String> {
-    let id = keeper.cluster()?.primary;
+fn sign_of_life(facts: &Facts, servers: &[Status]) -> Option<String> {
+    let id = facts.cluster.primary;
     let Status { name, note, listens, .. } =
         servers.iter().find(|it| it.id == id && it.role == Role::Unknown)?;
     let hears = servers.iter().find(|it| it.role == Role::Standby && it.lag_bytes.is_some());
@@ -34,61 +77,71 @@ fn sign_of_life(keeper: &Keeper, servers: &[Status]) -> Option<String> {
 }
 
 /// For a node that knows no leader. `nodes` are those with a vote, if the node has answered.
-pub(super) fn without_majority(keeper: &Keeper, servers: &[Status], nodes: &[ServerId]) -> String {
+fn without_majority(
+    facts: &Facts,
+    servers: &[Status],
+    nodes: &[ServerId],
+    remedy: &mut Remedy,
+) -> String {
     let voting = servers.iter().filter(|it| nodes.is_empty() || nodes.contains(&it.id));
     let answering = voting.clone().filter(|it| it.role != Role::Unknown).count();
     let why = match servers.iter().find(|it| it.listens) {
-        _ if let Some(sign) = sign_of_life(keeper, servers) => sign,
+        _ if let Some(sign) = sign_of_life(facts, servers) => sign,
         Some(Status { name, note, .. }) => format!("{name} runs, but {note}"),
         None if answering * 2 > nodes.len().max(voting.count()) => {
             "enough servers run, so see `pgraft status` and their logs".to_owned()
         }
-        None if keeper.cluster().is_some_and(|it| it.sites.moving.is_some()) => MOVING.to_owned(),
-        None if keeper.id().is_some_and(|id| keeper.is_far(id)) => return CUT_OFF.to_owned(),
-        None => return NO_MAJORITY.to_owned(),
+        None if facts.cluster.sites.moving.is_some() => note(remedy, Remedy::TakeOver, MOVING),
+        None if facts.cluster.is_far(facts.own) => return note(remedy, Remedy::TakeOver, CUT_OFF),
+        None => return note(remedy, Remedy::Abandon, NO_MAJORITY),
     };
     format!("this node reaches no majority of the nodes; {why}")
 }
 
-pub(super) fn problem(keeper: &Keeper, servers: &[Status]) -> Option<String> {
+fn problem(facts: &Facts, servers: &[Status], remedy: &mut Remedy) -> Option<String> {
     if servers.iter().any(|it| it.open && matches!(it.role, Role::Primary | Role::Abandoned)) {
         return None;
     }
-    let Some(cluster) = keeper.cluster() else {
-        let failed = keeper.failures().map(str::to_owned).chain(steps::slow());
-        return Some(
-            failed.fold("the cluster is not founded yet".to_owned(), |all, it| all + "; " + &it),
-        );
-    };
-    let (name, needed) = (keeper.name_of(cluster.primary), cluster.rule.standbys);
+    let cluster = &facts.cluster;
+    if cluster.epoch == 0 {
+        return Some(format!("the cluster is not founded yet; {}", facts.status(facts.own).note));
+    }
+    let (name, needed) = (facts.name(cluster.primary), cluster.rule.standbys);
     let primary = servers.iter().find(|it| it.id == cluster.primary);
     let note = primary.map_or("", |it| &it.note);
     Some(match primary.map(|it| it.role) {
         _ if matches!(cluster.eras.stage(), Some(Stage::Due | Stage::Closed)) => {
+            *remedy = Remedy::Undo;
             "the cluster changes its database; wait, or see `--cancel` and `--undo`".to_owned()
         }
         Some(Role::Released) => format!("{name} is released; found a new cluster to continue"),
         Some(Role::Promoting) if note.is_empty() => format!("{name} is being promoted"),
         Some(Role::Promoting) => format!("{name} is being promoted: {note}"),
-        Some(Role::Primary) if !note.starts_with(TOO_FEW) => format!("{name} is closed: {note}"),
+        Some(Role::Primary) if !primary.is_some_and(|it| it.lacks_standbys) => {
+            format!("{name} is closed: {note}")
+        }
         Some(Role::Primary) if needed == 0 => format!("{name} is closed until its standbys answer"),
         Some(Role::Primary) => format!("{name} is closed until {needed} of its standbys answer"),
-        _ if let Some(sign) = sign_of_life(keeper, servers) => sign,
-        Some(Role::Unknown) if keeper.primary_end().is_some() => {
+        _ if let Some(sign) = sign_of_life(facts, servers) => sign,
+        Some(Role::Unknown)
+            if facts.last_pulse.is_some_and(|it| it.1 < cluster.failover_after_ms.into()) =>
+        {
             format!("{name} has not answered in time, but was alive a moment ago; try again")
         }
         Some(Role::Unknown) if cluster.sites.moving.is_some() => {
+            *remedy = Remedy::TakeOver;
             format!("{name} does not answer, and {MOVING}")
         }
         _ if cluster.paused && cluster.left(cluster.primary).is_none() => {
+            *remedy = Remedy::Resume;
             format!("{name} does not serve, and failover is paused; run `pgraft failover resume`")
         }
-        _ => format!("{name} does not serve, and {}", obstacle(keeper, cluster, servers)),
+        _ => format!("{name} does not serve, and {}", obstacle(facts, cluster, servers, remedy)),
     })
 }
 
 /// Why the machine has appointed nobody.
-fn obstacle(keeper: &Keeper, cluster: &Cluster, servers: &[Status]) -> String {
+fn obstacle(facts: &Facts, cluster: &Cluster, servers: &[Status], remedy: &mut Remedy) -> String {
     let reached =
         |id| servers.iter().find(|it| it.id == id && (it.role != Role::Unknown || it.listens));
     let (voters, needed) = (&cluster.rule.voters, cluster.rule.standbys);
@@ -101,7 +154,7 @@ fn obstacle(keeper: &Keeper, cluster: &Cluster, servers: &[Status]) -> String {
         };
         let note =
             reached(*id).filter(|it| !it.note.is_empty()).map(|it| format!(" ({})", it.note));
-        format!("{} {what}{}", keeper.name_of(*id), note.unwrap_or_default())
+        format!("{} {what}{}", facts.name(*id), note.unwrap_or_default())
     };
     let whose = match needed {
         0 if cluster.sites.replaced.is_some() => {
@@ -128,6 +181,7 @@ fn obstacle(keeper: &Keeper, cluster: &Cluster, servers: &[Status]) -> String {
     let advice = match are_enough && is_pending {
         true => "enough servers run, so wait, or see their notes",
         false => {
+            *remedy = Remedy::Force;
             "start the missing servers, or see `pgraft failover force` and `abandon` if they are \
              gone for good"
         }

@@ -1,0 +1,178 @@
+//! Gathers what the plan of a command asks for, carries its steps out, and watches its goal.
+
+use std::time::Duration;
+
+use pgraft_failover::{Query, ServerId};
+use pgraft_run_types::control::{Begun, Request, Response};
+use pgraft_run_types::eras::Progress;
+use pgraft_supervisor::operator::{
+    self, Consent, Facts, Findings, Goal, Halt, Inquiry, Plan, Step, Watch,
+};
+use serde_json::{Value, json};
+use tokio::task::{JoinSet, spawn_local};
+use tokio::time::{Instant, sleep};
+
+use super::operator::{RESULT_LIMIT, current, done, order_copy, send};
+use super::{delay, leaving, status, take_over};
+use crate::eras::rehearsal;
+use crate::jobs::Jobs;
+use crate::link::protocol::{Purpose, Reply, dial};
+use crate::scope::in_time;
+use crate::trouble::{Result, passing};
+
+const ANSWER_LIMIT: Duration = Duration::from_secs(20);
+const REHEARSAL_LIMIT: Duration = Duration::from_mins(60);
+/// How long the founder of a take-over may need for the snapshot of its node.
+const SNAPSHOT_LIMIT: Duration = Duration::from_mins(10);
+const POLL: Duration = Duration::from_millis(100);
+
+fn age_ms(since: Instant) -> u64 {
+    u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
+}
+
+pub(super) fn parse<T: serde::de::DeserializeOwned>(value: Value) -> Result<T> {
+    serde_json::from_value(value).or_else(|error| passing(format!("unknown message: {error}")))
+}
+
+/// Answers when the goal is reached, unless the request is documented to return at once.
+pub(super) async fn respond(server: &'static Jobs, request: &Request) -> Result<Response> {
+    let (mut plan, _) = carry_out(server, request, None).await?;
+    if !matches!(request, Request::Era(_) | Request::TakeOver { .. }) {
+        let with_losses = |why| passing(format!("{why}\n{}", plan.message()).trim_end());
+        let end = reach(server, plan.goal.clone()).await.or_else(with_losses)?;
+        plan.report.splice(..0, end.lines);
+        plan.name = end.name.or(plan.name);
+    }
+    done(plan.message(), plan.name.as_deref())
+}
+
+/// Answers after the steps. The client watches the goal.
+pub(super) async fn begin(
+    server: &'static Jobs,
+    request: &Request,
+    consent: Value,
+) -> Result<Response> {
+    let (plan, consent) = carry_out(server, request, parse(consent)?).await?;
+    let begun = Begun { message: plan.message(), consent: json!(consent), goal: json!(plan.goal) };
+    Ok(Response::Data(json!(begun)))
+}
+
+pub(super) async fn look(server: &'static Jobs, goal: Goal) -> Response {
+    Response::Data(json!(Watch::new(goal).look(&facts(server).await, 0)))
+}
+
+async fn facts(server: &'static Jobs) -> Facts {
+    status::facts(server, status::COMMAND_LIMIT).await
+}
+
+async fn reach(server: &'static Jobs, goal: Goal) -> Result<Progress> {
+    let (mut watch, began) = (Watch::new(goal.clone()), Instant::now());
+    if goal == Goal::Steps {
+        return Ok(Progress::default());
+    }
+    loop {
+        match watch.look(&facts(server).await, age_ms(began)) {
+            Progress { failure: Some(why), .. } => return passing(why),
+            Progress { is_running: true, .. } => sleep(POLL).await,
+            end => return Ok(end),
+        }
+    }
+}
+
+async fn carry_out(
+    server: &'static Jobs,
+    request: &Request,
+    consent: Option<Consent>,
+) -> Result<(Plan, Consent)> {
+    let gather = async || {
+        if operator::needs_majority(request) {
+            current(server).await?;
+        }
+        let mut facts = facts(server).await;
+        if let Request::Era(_) = request {
+            facts.history = server.node.query(Query::History).await?.unwrap_or_default();
+        }
+        Result::Ok(facts)
+    };
+    let (mut facts, began) = (gather().await?, Instant::now());
+    let mut plan = loop {
+        match operator::plan(request, consent.as_ref(), &facts) {
+            Ok(plan) => break plan,
+            Err(Halt::Ask(ids, inquiry)) => {
+                let mut asked = JoinSet::new();
+                for id in ids {
+                    asked.spawn_local(inquire(server, id, inquiry.clone()));
+                }
+                facts.answers.extend(asked.join_all().await);
+            }
+            Err(Halt::Refused(it)) if it.patience_ms <= age_ms(began) => return passing(it.text),
+            Err(Halt::Refused(_)) => {
+                sleep(POLL * 5).await;
+                facts = gather().await?;
+            }
+        }
+    };
+    for step in plan.steps.clone() {
+        plan.report.extend(Box::pin(take(server, step)).await?);
+    }
+    let consent = plan.consent(&facts.cluster.eras);
+    Ok((plan, consent))
+}
+
+async fn inquire(
+    server: &'static Jobs,
+    id: ServerId,
+    inquiry: Inquiry,
+) -> (ServerId, Inquiry, Findings) {
+    let limit = if let Inquiry::Upgrade { .. } = inquiry { REHEARSAL_LIMIT } else { ANSWER_LIMIT };
+    let answer = async {
+        if server.keeper().id().unwrap_or_default() == id {
+            // A rehearsal must remove its files, also if nobody waits for it any more.
+            let answer = spawn_local(rehearsal::answer(server, inquiry.clone()));
+            return answer.await.or_else(|why| passing(why.to_string()));
+        }
+        let purpose = if inquiry == Inquiry::Legacy {
+            Purpose::Legacy
+        } else {
+            Purpose::Era(inquiry.clone())
+        };
+        match dial(server, id, purpose).await?.1 {
+            Reply::Findings(found) => Ok(*found),
+            Reply::Legacy(legacy) => Ok(Findings { legacy, ..Findings::default() }),
+            other => passing(format!("it has answered {other:?}")),
+        }
+    };
+    let failed = |why| Findings { problems: vec![format!("{why}")], ..Findings::default() };
+    let found = in_time(limit, answer).await.unwrap_or_else(failed);
+    (id, inquiry, found)
+}
+
+/// Returns what a delayed standby has answered.
+async fn take(server: &'static Jobs, step: Step) -> Result<Option<String>> {
+    let own = server.keeper().id().unwrap_or_default();
+    let order = async |id, limit, purpose| {
+        let name = server.keeper().name_of(id);
+        in_time(limit, dial(server, id, purpose)).await.map(drop).or_else(|why| {
+            passing(format!("{name} has not accepted: {why}; see `pgraft failover status` there"))
+        })
+    };
+    match step {
+        Step::Send(command) => send(server, &command).await?,
+        Step::UpgradeMachine => server.node.install(&server.options.upgrade).await?,
+        Step::Await(goal) => _ = reach(server, goal).await?,
+        Step::Reinit(id) if id == own => order_copy(server).await?,
+        Step::Reinit(id) => order(id, RESULT_LIMIT / 2, Purpose::Reinit).await?,
+        Step::Found(id, change) if id == own => take_over::begin_founding(server, change).await?,
+        Step::Found(id, change) => order(id, SNAPSHOT_LIMIT, Purpose::Found(change)).await?,
+        Step::Abandon => leaving::abandon(server).await?,
+        Step::RemoveNode(id) => server.node.remove(id, RESULT_LIMIT).await?,
+        Step::Delay(id, order) if id == own => {
+            return delay::carry_out(server, order).await.map(Some);
+        }
+        Step::Delay(id, order) => match dial(server, id, Purpose::Delay(order)).await?.1 {
+            Reply::Done(message) => return Ok(Some(message)),
+            other => return passing(format!("the delayed standby has answered {other:?}")),
+        },
+    }
+    Ok(None)
+}

@@ -1,0 +1,68 @@
+//! The part of a server's status on which the plans of commands depend.
+
+use pgraft_failover::Position;
+use pgraft_run_types::control::{Role, Server as Status};
+
+use super::Keeper;
+use crate::interface::Contents;
+use crate::phase::Phase;
+
+impl Keeper {
+    /// The name of the phase in the status.
+    pub fn role(&self) -> Role {
+        match self.phase() {
+            Phase::Waiting => Role::Waiting,
+            Phase::Standby => Role::Standby,
+            Phase::Promoting => Role::Promoting,
+            Phase::Primary => Role::Primary,
+            Phase::Stopping => Role::Stopping,
+            Phase::Rewinding => Role::Rewinding,
+            Phase::Copying => Role::Copying,
+            Phase::Abandoned => Role::Abandoned,
+            Phase::Released => Role::Released,
+        }
+    }
+
+    /// Whether this standby stores no WAL.
+    pub fn is_stuck(&self) -> bool {
+        let ailments = self.ailments();
+        (ailments.stores_nothing || ailments.hangs) && self.phase() == Phase::Standby
+    }
+
+    /// Completes what the driver has `seen` of PostgreSQL.
+    pub fn status(&self, seen: Status) -> Status {
+        let (role, contents) = (self.role(), self.contents());
+        let flushed = Some(self.flushed()).filter(|it| *it != Position::default());
+        let is_member = !self.is_outdated() && !matches!(role, Role::Abandoned | Role::Released);
+        let complete = contents == Contents::Complete && self.damage().is_none() && is_member;
+        let is_able =
+            complete && !self.ailments().cannot_lead && !self.is_stuck() && !self.awaits_reinit();
+        let lag = |end: Position| end.lsn.saturating_sub(self.replayed());
+        let failing = self.failures().next().is_some();
+        let is_well =
+            !failing && self.obstacle().or(self.sickness()).is_none() && !self.passes_on();
+        Status {
+            id: self.id.unwrap_or_default(),
+            name: self.setup.name.clone(),
+            role,
+            timeline: flushed.map(|it| it.timeline),
+            position: flushed.map(|it| it.lsn),
+            lag_bytes: if self.leads() {
+                Some(0)
+            } else {
+                flushed.and(self.primary_end()).map(lag)
+            },
+            blank: contents == Contents::Blank || self.damage().is_some(),
+            fit: is_able && !self.has_drifted(),
+            drifted: is_able && self.has_drifted(),
+            complete,
+            era: Some(self.notes.wanted.era),
+            left_behind: self.is_outdated() && !self.changes_database(),
+            lacks_standbys: role == Role::Primary && !seen.open && is_well,
+            failing,
+            failures: self.failures.count,
+            last_failure: self.failures.last.clone(),
+            ..seen
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Plans the commands of the operator. [`plan`] turns a request and the [`Facts`] into a refusal or
+//! a [`Plan`]. The driver answers the questions of the plan, carries its steps out, and watches its
+//! goal. It decides nothing, so the simulation checks the commands as they are shipped.
+//!
+//! | module | content |
+//! |---|---|
+//! | `facts`, `questions` | what the cluster and its servers have said |
+//! | `plans`, `goal` | steps, losses and consent, and when a command has succeeded |
+//! | `discard` | what each command loses that discards commits |
+//! | `restore`, `upgrade`, `ending` | these commands, and their `--undo`, `--cancel` and `--finish` |
+//! | `eras`, `progress` | what they share, and how far they have come |
+//! | `rescue` | `force`, `abandon` and `take-over` |
+//! | `sites` | `switch --site` and `rejoin` |
+//! | `servers` | `remove`, `reinit`, `replay` and delays |
+//! | `advice` | why no server takes commits, and the remedy |
+
+mod advice;
+mod discard;
+mod ending;
+mod eras;
+mod facts;
+mod goal;
+mod plans;
+mod progress;
+mod questions;
+mod rescue;
+mod restore;
+mod servers;
+mod sites;
+mod upgrade;
+
+use pgraft_run_types::control::Request;
+use pgraft_run_types::delay::Order;
+use pgraft_run_types::eras::Request as EraRequest;
+
+pub use self::advice::{Advice, Remedy, advice};
+pub use self::facts::{Facts, Findings, Inquiry, Legacy, id_of, reason};
+pub use self::goal::{Goal, Watch};
+pub use self::plans::{Consent, Halt, Loss, Plan, Refusal, Step};
+use self::plans::{Planned, refuse};
+pub use self::progress::operation;
+pub use self::servers::{check_delay, successor};
+
+/// Whether the facts for a request must come from a linearizable read.
+pub fn needs_majority(request: &Request) -> bool {
+    match request {
+        Request::Delay { order, .. } => matches!(order, Order::Delay { .. }),
+        Request::Abandon | Request::TakeOver { .. } => false,
+        _ => true,
+    }
+}
+
+/// Plans a request. `consent` is that of the plan which the operator has seen.
+///
+/// # Errors
+/// If the request is refused, or if more facts are needed.
+pub fn plan(request: &Request, consent: Option<&Consent>, facts: &Facts) -> Result<Plan, Halt> {
+    let plan = match request {
+        Request::Era(request) => plan_era(request, facts),
+        Request::Force { name, lose_commits } => rescue::force(facts, name, *lose_commits),
+        Request::Abandon => rescue::abandon(facts),
+        Request::TakeOver { lose_commits } => rescue::take_over(facts, *lose_commits),
+        Request::Move(site) => sites::move_to(facts, site),
+        Request::Rejoin { names, site } => sites::rejoin(facts, names, site.as_deref()),
+        Request::Remove(name) => servers::remove(facts, name),
+        Request::Reinit(name) => servers::reinit(facts, name),
+        Request::Delay { name, order } => servers::delay(facts, name, order),
+        other => refuse(format!("{other:?} has no plan; send it by itself")),
+    }?;
+    let _ = consent;
+    Ok(plan)
+}
+
+fn plan_era(request: &EraRequest, facts: &Facts) -> Planned {
+    use pgraft_run_types::eras::Request::*;
+    let plan = match *request {
+        Restore { ref to, ref on, ref from } => {
+            restore::begin(facts, to, on.as_deref(), from.clone())
+        }
+        Accept { alone, .. } => restore::accept(facts, alone),
+        Upgrade { ref bindir, alone, check, rehearsal } => {
+            upgrade::begin(facts, bindir, alone, check, rehearsal)
+        }
+        Undo { of_upgrade, lose_commits, .. } => ending::undo(facts, of_upgrade, lose_commits),
+        Cancel { of_upgrade } => ending::cancel(facts, of_upgrade),
+        Finish { of_upgrade } => ending::finish(facts, of_upgrade),
+        Progress => Ok(Plan::default()),
+    }?;
+    Ok(if request.is_check() {
+        Plan { steps: Vec::new(), goal: Goal::Steps, ..plan }
+    } else {
+        plan
+    })
+}

@@ -1,0 +1,174 @@
+//! What one server knows about its cluster, and what the servers answer when they are asked.
+
+use std::collections::BTreeMap;
+
+use pgraft_failover::{Appointment, Cluster, Era, Position, ServerId, Target};
+use pgraft_run_types::control::{Role, Server as Status};
+use serde::{Deserialize, Serialize};
+
+use crate::votes::Node;
+
+/// All that a plan, a goal and the advice depend on.
+#[derive(Clone, Debug, Default)]
+pub struct Facts {
+    /// The server that has got the command.
+    pub own: ServerId,
+    /// The time of day, in microseconds since 1970.
+    pub now_us: u64,
+    /// The state of the machine. Its epoch is 0 if the server knows no cluster.
+    pub cluster: Cluster,
+    /// The appointments.
+    pub history: Vec<Appointment>,
+    /// The status of this server and of each member, also of one that does not answer.
+    pub servers: Vec<Status>,
+    /// The nodes that have not been removed. It is empty if the own node does not answer.
+    pub nodes: Vec<Node>,
+    /// The name of each node, also of a removed one.
+    pub node_names: BTreeMap<ServerId, String>,
+    /// Whether the own node reaches a leader.
+    pub has_leader: bool,
+    /// The end of the primary's WAL in its last pulse, and the milliseconds since then.
+    pub last_pulse: Option<(Position, u64)>,
+    /// The major version of this server's PostgreSQL, and the folder of its programs.
+    pub programs: (u32, String),
+    /// The answers to the questions of the plan.
+    pub answers: Vec<(ServerId, Inquiry, Findings)>,
+}
+
+/// What a server is asked besides its status.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Inquiry {
+    /// Its slots and subscriptions.
+    Slots,
+    /// Lets the primary end its segment.
+    Archive,
+    /// Whether it could put its database on a shelf.
+    Restore,
+    /// Whether it could be upgraded.
+    Upgrade {
+        /// The new version.
+        era: Era,
+        /// Whether the files are linked.
+        links: bool,
+        /// Whether the schema is loaded.
+        rehearses: bool,
+    },
+    /// Whether it could return to this era.
+    Undo(Era),
+    /// What it could contribute to a take-over.
+    Legacy,
+    /// What this value of `--to` means.
+    Target(String),
+    /// The version of the programs in this folder.
+    Programs(String),
+}
+
+/// The answer to an [`Inquiry`].
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Findings {
+    /// The end of the WAL that is on its way to the archive.
+    pub end: Option<u64>,
+    /// What would stop the operation, or why the server has not answered.
+    pub problems: Vec<String>,
+    /// The operator's slots: the name, whether it is logical, and whether it is in use.
+    pub slots: Vec<(String, bool, bool)>,
+    /// The names of the subscriptions.
+    pub subscriptions: Vec<String>,
+    /// If the WAL is archived: whether pgBackRest does it.
+    pub archiver: Option<bool>,
+    /// For an undo: whether the server has the former database.
+    pub has_former: bool,
+    /// For an undo: whether it is the primary, and has no new commit.
+    pub is_unchanged: bool,
+    /// The target, and its text for messages.
+    pub target: Option<(Target, String)>,
+    /// The major version of the programs.
+    pub major: u32,
+    /// For a take-over.
+    pub legacy: Legacy,
+}
+
+/// What a server could contribute to a take-over.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Legacy {
+    /// The time of the last commit that it has replayed. May be empty.
+    pub last_commit: String,
+    /// See [`Facts::last_pulse`].
+    pub last_pulse: Option<(Position, u64)>,
+    /// The last entry that its node has applied.
+    pub applied: u64,
+    /// Whether its node reaches a leader.
+    pub has_leader: bool,
+    /// The time since its node last reached a leader.
+    pub keys_age_ms: Option<u64>,
+}
+
+impl Findings {
+    pub(super) fn slots(&self, are_logical: bool) -> impl Iterator<Item = &String> {
+        self.slots.iter().filter(move |it| it.1 == are_logical).map(|it| &it.0)
+    }
+}
+
+/// The server with this name.
+///
+/// # Errors
+/// A message with the names that exist.
+pub fn id_of(cluster: &Cluster, name: &str) -> Result<ServerId, String> {
+    // A server that has joined again has a higher id.
+    let found = cluster.members.iter().rev().find(|(_, member)| member.name == name);
+    let names = Vec::from_iter(cluster.members.values().map(|member| member.name.as_str()));
+    found.map(|(id, _)| *id).ok_or(format!("there is no server {name:?}; use {}", names.join(", ")))
+}
+
+/// For a command that has waited in vain for this server, which had this number of failures before.
+pub fn reason(status: &Status, failures: u64) -> String {
+    match if status.failures > failures { &status.last_failure } else { &status.note } {
+        why if why.is_empty() => "see `pgraft failover status` and the logs".to_owned(),
+        why => format!("on {}, {why}", status.name),
+    }
+}
+
+pub(super) fn end_of(status: &Status) -> Option<Position> {
+    Some(Position { timeline: status.timeline?, lsn: status.position? })
+}
+
+impl Facts {
+    pub(super) fn status(&self, id: ServerId) -> Status {
+        let unknown = || Status { id, name: self.name(id), ..Status::default() };
+        self.servers.iter().find(|it| it.id == id).cloned().unwrap_or_else(unknown)
+    }
+
+    pub(super) fn answering(&self) -> impl Iterator<Item = &Status> + Clone {
+        self.servers.iter().filter(|it| it.role != Role::Unknown)
+    }
+
+    pub(super) fn answers(&self, id: ServerId) -> bool {
+        self.answering().any(|it| it.id == id)
+    }
+
+    /// The appointed server, if it has been promoted.
+    pub(super) fn primary(&self) -> Option<&Status> {
+        self.servers.iter().find(|it| it.id == self.cluster.primary && it.role == Role::Primary)
+    }
+
+    /// The same, if it takes commits.
+    pub(super) fn serving(&self) -> Option<&Status> {
+        self.primary().filter(|it| it.open)
+    }
+
+    pub(super) fn is_delayed(&self, id: ServerId) -> bool {
+        self.cluster.sites.delays.contains_key(&id)
+    }
+
+    pub(super) fn name(&self, id: ServerId) -> String {
+        let name = self.cluster.members.get(&id).map(|it| &it.name).or(self.node_names.get(&id));
+        name.cloned().unwrap_or_else(|| format!("server {id}"))
+    }
+
+    pub(super) fn names(&self, ids: impl IntoIterator<Item = ServerId>) -> String {
+        Vec::from_iter(ids.into_iter().map(|id| self.name(id))).join(", ")
+    }
+}

@@ -1,0 +1,164 @@
+//! A plan, and the reasons why there is none.
+
+use std::collections::BTreeSet;
+use std::panic::Location;
+
+use pgraft_failover::{Command, ServerId, SiteChange};
+use pgraft_run_types::delay::Order;
+use serde::{Deserialize, Serialize};
+
+use super::facts::Inquiry;
+use super::goal::Goal;
+
+/// What a command does.
+#[derive(Clone, Debug, Default)]
+pub struct Plan {
+    /// What the operator is told before the losses.
+    pub report: Vec<String>,
+    /// Each loss, with its line for the operator.
+    pub losses: Vec<(Loss, String)>,
+    /// They are carried out in this order. The first failure ends the command.
+    pub steps: Vec<Step>,
+    /// What must be observed afterwards.
+    pub goal: Goal,
+    /// The server that the command selects or changes.
+    pub name: Option<String>,
+}
+
+/// One action of the driver.
+#[derive(Clone, Debug)]
+pub enum Step {
+    /// Send this command to the machine.
+    Send(Command),
+    /// Install the machine of this release.
+    UpgradeMachine,
+    /// Wait until this is observed.
+    Await(Goal),
+    /// Let this server store the wish for a new copy.
+    Reinit(ServerId),
+    /// Give this order to a delayed standby. It answers when it shows the effect.
+    Delay(ServerId, Order),
+    /// Let this server found the cluster of a take-over.
+    Found(ServerId, SiteChange),
+    /// Let the own server leave its cluster, and wait until it serves.
+    Abandon,
+    /// Remove this node.
+    RemoveNode(ServerId),
+}
+
+/// The kinds of loss.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Loss {
+    /// Acknowledged commits.
+    Commits,
+    /// The commits that a server which is cut off will still acknowledge.
+    FutureCommits,
+    /// Commits that another choice would keep.
+    SavableCommits,
+    /// Physical replication slots.
+    PhysicalSlots,
+    /// Logical replication slots.
+    LogicalSlots,
+    /// The subscriptions of this cluster stop.
+    Subscriptions,
+    /// The content of unlogged tables.
+    UnloggedTables,
+    /// The protection by a delayed standby.
+    Delay,
+    /// WAL that the archive lacks.
+    UnarchivedWal,
+    /// The database to which `--undo` would return.
+    WayBack,
+}
+
+/// What an operator has agreed to. It has no position, because the WAL grows during the question.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Consent {
+    /// The number of the last operation, which determines its target.
+    pub(super) operation: u64,
+    /// The database of the cluster.
+    pub(super) era: u64,
+    pub(super) losses: BTreeSet<Loss>,
+}
+
+/// Why a request is not carried out.
+#[derive(Clone, Debug)]
+pub struct Refusal {
+    /// The reason and the remedy.
+    pub text: String,
+    /// The cause may pass, so the driver plans again until the command has this age.
+    pub patience_ms: u64,
+    /// Identifies the rule, so that a test can count the rules that it has reached.
+    pub rule: &'static Location<'static>,
+}
+
+/// Why there is no plan.
+#[derive(Clone, Debug)]
+pub enum Halt {
+    /// The request is refused.
+    Refused(Refusal),
+    /// The driver must ask these servers, add their answers to the facts, and plan again.
+    Ask(Vec<ServerId>, Inquiry),
+}
+
+pub(super) type Planned<T = Plan> = Result<T, Halt>;
+
+#[track_caller]
+pub(super) fn refuse<T>(text: impl Into<String>) -> Planned<T> {
+    refuse_after(0, text)
+}
+
+#[track_caller]
+pub(super) fn refuse_after<T>(patience_ms: u64, text: impl Into<String>) -> Planned<T> {
+    Err(Halt::Refused(Refusal { text: text.into(), patience_ms, rule: Location::caller() }))
+}
+
+/// `None` if there are no names.
+pub(super) fn listed(what: &str, names: impl IntoIterator<Item: AsRef<str>>) -> Option<String> {
+    let names = BTreeSet::from_iter(names.into_iter().map(|it| it.as_ref().to_owned()));
+    (!names.is_empty()).then(|| format!("{what}: {}", Vec::from_iter(names).join(", ")))
+}
+
+impl Plan {
+    pub(super) fn saying(text: impl Into<String>, goal: Goal) -> Plan {
+        Plan { report: vec![text.into()], goal, ..Plan::default() }
+    }
+
+    pub(super) fn about(name: &str, steps: Vec<Step>, goal: Goal) -> Plan {
+        Plan { name: Some(name.to_owned()), steps, goal, ..Plan::default() }
+    }
+
+    pub(super) fn lose(&mut self, kind: Loss, text: impl Into<Option<String>>) {
+        self.losses.extend(text.into().map(|text| (kind, text)));
+    }
+
+    /// Whether it has a loss of this kind.
+    pub fn loses(&self, kind: Loss) -> bool {
+        self.losses.iter().any(|(it, _)| *it == kind)
+    }
+
+    /// The report and the losses.
+    pub fn message(&self) -> String {
+        let lines = self.report.iter().chain(self.losses.iter().map(|(_, text)| text));
+        Vec::from_iter(lines.map(String::as_str)).join("\n")
+    }
+
+    /// The agreement to this plan, in a cluster with these eras.
+    pub fn consent(&self, eras: &pgraft_failover::Eras) -> Consent {
+        let losses = self.losses.iter().map(|(kind, _)| *kind).collect();
+        Consent { operation: eras.last, era: eras.current.number, losses }
+    }
+
+    /// Refuses the plan with its losses, unless the operator has accepted them with the flag.
+    #[track_caller]
+    pub(super) fn refuse_unless(self, is_accepted: bool) -> Planned {
+        if is_accepted {
+            return Ok(self);
+        }
+        refuse(format!(
+            "nothing was changed; add --lose-commits to accept this:\n{}",
+            self.message()
+        ))
+    }
+}

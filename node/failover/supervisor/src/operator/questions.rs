@@ -1,0 +1,55 @@
+//! How a plan asks the servers. A question without an answer in the facts ends the planning, and the
+//! driver begins it again with that answer.
+
+use std::collections::BTreeMap;
+
+use pgraft_failover::ServerId;
+
+use super::facts::{Facts, Findings, Inquiry, id_of};
+use super::plans::{Halt, Planned, refuse};
+
+pub(super) type Answers<'a> = BTreeMap<ServerId, &'a Findings>;
+
+impl Facts {
+    pub(super) fn id(&self, name: &str) -> Planned<ServerId> {
+        match id_of(&self.cluster, name) {
+            Ok(id) => Ok(id),
+            Err(why) => refuse(why),
+        }
+    }
+
+    pub(super) fn ask(
+        &self,
+        ids: impl IntoIterator<Item = ServerId>,
+        inquiry: Inquiry,
+    ) -> Planned<Answers<'_>> {
+        let mut ids = Vec::from_iter(ids);
+        let known = self.answers.iter().filter(|(id, it, _)| ids.contains(id) && *it == inquiry);
+        let known = Answers::from_iter(known.map(|(id, _, found)| (*id, found)));
+        ids.retain(|id| !known.contains_key(id));
+        if ids.is_empty() { Ok(known) } else { Err(Halt::Ask(ids, inquiry)) }
+    }
+
+    pub(super) fn ask_all(&self, inquiry: Inquiry) -> Planned<Answers<'_>> {
+        self.ask(self.answering().map(|it| it.id), inquiry)
+    }
+
+    pub(super) fn ask_primary(&self, inquiry: Inquiry) -> Planned<Option<&Findings>> {
+        Ok(self.ask(self.primary().map(|it| it.id), inquiry)?.into_values().next())
+    }
+
+    /// Lets the own server read an argument of the command.
+    pub(super) fn read(&self, inquiry: Inquiry) -> Planned<&Findings> {
+        let found = self.ask([self.own], inquiry)?[&self.own];
+        if found.problems.is_empty() { Ok(found) } else { refuse(found.problems.join("\n")) }
+    }
+
+    /// Each problem, with the servers that have it.
+    pub(super) fn problems(&self, all: &Answers<'_>) -> Vec<String> {
+        let mut problems = BTreeMap::<&String, Vec<ServerId>>::new();
+        for (id, found) in all {
+            found.problems.iter().for_each(|why| problems.entry(why).or_default().push(*id));
+        }
+        problems.into_iter().map(|(why, ids)| format!("on {}: {why}", self.names(ids))).collect()
+    }
+}

@@ -1,0 +1,144 @@
+//! The commands for one server: `remove`, `reinit`, `replay`, and `role` with a delay.
+
+use pgraft_failover::{Command, ServerId};
+use pgraft_run_types::control::{Role, Server as Status};
+use pgraft_run_types::delay::{Order, text};
+
+use super::advice::advice;
+use super::facts::{Facts, reason};
+use super::goal::{Goal, RESULT_MS};
+use super::plans::{Plan, Planned, Step, refuse, refuse_after};
+
+/// The standby for a switchover within the site.
+///
+/// # Errors
+/// Why there is none.
+pub fn successor(facts: &Facts, wished: Option<ServerId>) -> Result<&Status, String> {
+    let cluster = &facts.cluster;
+    if let Some(advice) = advice(facts) {
+        return Err(format!("a switchover needs a primary, but {}", advice.text));
+    } else if let Some(id) = wished.filter(|id| cluster.is_far(*id)) {
+        let (name, site) = (facts.name(id), cluster.site_of(id));
+        return Err(format!(
+            "{name} is at another site; run `pgraft failover switch --site {site}`"
+        ));
+    }
+    let mut asked = facts.servers.iter().filter(|it| wished.is_none_or(|id| id == it.id));
+    let is_able =
+        |it: &&Status| cluster.rule.voters.contains(&it.id) && it.fit && it.role == Role::Standby;
+    let rank = |it: &&Status| {
+        (cluster.preferred != Some(it.id), cluster.is_elsewhere(it.id), it.lag_bytes)
+    };
+    asked.clone().filter(is_able).min_by_key(rank).ok_or_else(|| {
+        let who =
+            wished.map_or("no server can".to_owned(), |id| format!("{} cannot", facts.name(id)));
+        let why = asked.find(|it| it.drifted).map(|it| reason(it, it.failures));
+        let why = why.unwrap_or_else(|| "see `pgraft failover status`".to_owned());
+        format!("{who} take over now: this needs a standby that is a voter and fit; {why}")
+    })
+}
+
+/// A switchover, a change of the role and the removal of the node, as far as each is needed. The
+/// node itself refuses to remove a voter, so old facts do no harm.
+pub(super) fn remove(facts: &Facts, name: &str) -> Planned {
+    let (cluster, mut steps) = (&facts.cluster, Vec::new());
+    let Some((&id, _)) = facts.node_names.iter().rfind(|(_, it)| *it == name) else {
+        let names = facts.names(facts.nodes.iter().map(|it| it.id));
+        return refuse(format!("there is no server {name:?}; use {names}"));
+    };
+    if id == cluster.primary && cluster.members.len() == 1 {
+        return refuse(format!("{name} is the only server; stop it instead"));
+    } else if id == cluster.primary {
+        let failed = |why| refuse_after(RESULT_MS, format!("{name} is not removed: {why}"));
+        let to = successor(facts, None).or_else(failed)?.id;
+        let switch = Command::Switch { epoch: cluster.epoch, to: Some(to) };
+        steps.extend([Step::Send(switch), Step::Await(Goal::Replaced(id))]);
+    }
+    // A server that is no voter yet could be about to become one.
+    if cluster.members.contains_key(&id) {
+        steps.extend([Step::Send(Command::MakeCopy(id)), Step::Await(Goal::NoVoter(id))]);
+    }
+    steps.extend(facts.nodes.iter().any(|it| it.id == id).then_some(Step::RemoveNode(id)));
+    Ok(Plan::about(name, steps, Goal::Removed(id)))
+}
+
+fn check_standby(facts: &Facts, id: ServerId) -> Planned<()> {
+    if id != facts.cluster.primary {
+        return Ok(());
+    }
+    refuse(format!("{} is the primary; run `pgraft failover switch` first", facts.name(id)))
+}
+
+pub(super) fn reinit(facts: &Facts, name: &str) -> Planned {
+    let id = facts.id(name)?;
+    check_standby(facts, id)?;
+    // A closed one will do: it may wait for this very standby.
+    if facts.primary().is_none() {
+        return refuse("a copy needs a primary; see `pgraft failover status`");
+    }
+    let mut plan = Plan::about(name, vec![Step::Reinit(id)], Goal::Steps);
+    plan.report
+        .push(format!("{name} gets a new copy; `pgraft failover status` shows the progress"));
+    Ok(plan)
+}
+
+/// The delayed standby carries the order out, so only a change of the delay needs a majority.
+pub(super) fn delay(facts: &Facts, name: &str, order: &Order) -> Planned {
+    let id = match facts.cluster.epoch {
+        _ if name == facts.status(facts.own).name => facts.own,
+        0 => return refuse(format!("this server knows no cluster; run this on {name}")),
+        _ => facts.id(name)?,
+    };
+    let found = facts.status(id);
+    match (order, found.delay) {
+        _ if found.role == Role::Unknown => refuse(format!("on {name}, {}", found.note)),
+        (&Order::Delay { ms, .. }, None) => begin_delay(facts, id, ms),
+        (_, None) => refuse(format!(
+            "{name} has no delay; see `pgraft failover role {name} copy --delay TIME`"
+        )),
+        (&Order::Delay { ms, apply }, Some(it))
+            if let Err(why) = check_delay(name, (it.ms, it.held), ms, apply) =>
+        {
+            refuse(why)
+        }
+        _ => Ok(Plan::about(name, vec![Step::Delay(id, order.clone())], Goal::Steps)),
+    }
+}
+
+fn begin_delay(facts: &Facts, id: ServerId, ms: u64) -> Planned {
+    check_standby(facts, id)?;
+    let is_old_machine = facts.cluster.sites.is_missing;
+    let may_be_old =
+        |it: &&Status| it.shelves.is_none() && (it.role != Role::Unknown || is_old_machine);
+    if let Some(it) = facts.servers.iter().find(may_be_old) {
+        return refuse(format!("{} is down or runs an older pgraft; upgrade it first", it.name));
+    }
+    let mut steps = Vec::from_iter(is_old_machine.then_some(Step::UpgradeMachine));
+    steps.push(Step::Send(Command::Delay(id, ms)));
+    Ok(Plan::about(&facts.name(id), steps, Goal::Delayed(id, ms)))
+}
+
+/// Whether a standby with this delay, held or not, may get another delay. The standby repeats the
+/// check while it changes its schedule.
+///
+/// # Errors
+/// What the change would replay, and the remedy.
+pub fn check_delay(
+    name: &str,
+    (old_ms, is_held): (u64, bool),
+    ms: u64,
+    apply: bool,
+) -> Result<(), String> {
+    let what = if ms > 0 { format!("older than {}", text(ms)) } else { "stored".to_owned() };
+    if ms == 0 && is_held {
+        Err(format!("{name} is held; run `pgraft failover replay {name} --resume` first"))
+    } else if ms < old_ms && !apply {
+        Err(format!(
+            "{name} has a delay of {}, and would replay all that is {what}, also a mistake; add \
+             --apply to accept this",
+            text(old_ms)
+        ))
+    } else {
+        Ok(())
+    }
+}

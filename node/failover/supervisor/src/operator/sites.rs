@@ -1,0 +1,98 @@
+//! `switch --site` and `rejoin`.
+
+use std::collections::BTreeSet;
+
+use pgraft_failover::{Cluster, Command, Rule, ServerId, SiteChange};
+use pgraft_run_types::control::{Role, Server as Status};
+
+use super::advice::advice;
+use super::facts::Facts;
+use super::goal::{Goal, SITE_MS};
+use super::plans::{Plan, Planned, Step, refuse, refuse_after};
+
+/// A move begins when its successor lacks less WAL. The primary then waits for the rest.
+const LAG_BYTES_MAX: u64 = 32 << 20;
+
+/// The site that an operator has named.
+fn site(cluster: &Cluster, typed: &str) -> Planned<String> {
+    let site = typed.trim().to_lowercase();
+    let mut known = BTreeSet::from_iter(cluster.members.keys().map(|id| cluster.site_of(*id)));
+    known.remove("");
+    match Vec::from_iter(known) {
+        _ if cluster.sites.is_missing => {
+            refuse("sites need the present release on all servers; upgrade and start them")
+        }
+        known if known.contains(&&*site) => Ok(site),
+        known if known.is_empty() => {
+            refuse(format!("there is no site {site:?}; set `site` in run.toml on each server"))
+        }
+        known => refuse(format!("there is no site {site:?}; use {}", known.join(", "))),
+    }
+}
+
+pub(super) fn move_to(facts: &Facts, typed: &str) -> Planned {
+    let (cluster, site) = (&facts.cluster, site(&facts.cluster, typed)?);
+    let (voters, mut plan) =
+        (cluster.voters_at(&site), Plan { goal: Goal::Site(site.clone()), ..Plan::default() });
+    if cluster.site_of(cluster.primary) == site {
+        return Ok(plan);
+    } else if let Some(id) = cluster.rule.voters.iter().find(|id| cluster.site_of(**id).is_empty())
+    {
+        let name = facts.name(*id);
+        return refuse(format!("{name} has no site; set `site` in its run.toml, and restart it"));
+    } else if let Some(advice) = advice(facts) {
+        return refuse(format!("a move needs a primary, but {}", advice.text));
+    }
+    let successor = choose(facts, &site, &voters)?;
+    let change = SiteChange::Move { epoch: cluster.epoch, successor, voters };
+    plan.steps = vec![Step::Send(Command::Site(change)), Step::Await(Goal::Serves(successor))];
+    Ok(plan)
+}
+
+/// A server of the site that is near enough to become the primary.
+fn choose(facts: &Facts, site: &str, voters: &BTreeSet<ServerId>) -> Planned<ServerId> {
+    let needed = Rule::majority(voters.clone()).standbys + 1;
+    let there = facts.servers.iter().filter(|it| voters.contains(&it.id));
+    let (able, other): (Vec<&Status>, _) =
+        there.partition(|it| it.fit && it.role == Role::Standby && it.lag_bytes.is_some());
+    let best = able.iter().min_by_key(|it| (facts.cluster.preferred != Some(it.id), it.lag_bytes));
+    let Some(Status { id, name, lag_bytes, .. }) = best.filter(|_| able.len() >= needed) else {
+        // After the return of the line, the standbys need a moment to follow again.
+        let are_alive = voters.iter().filter(|id| facts.answers(**id)).count() >= needed;
+        let patience_ms = if are_alive { facts.cluster.failover_after_ms * 3 } else { 0 };
+        let why = String::from_iter(other.iter().map(|it| match it.note.as_str() {
+            "" => format!("; {} does not follow the primary", it.name),
+            note => format!("; on {}, {note}", it.name),
+        }));
+        let text = format!(
+            "nothing was changed: site {site} needs {needed} fit standbys without a delay, but \
+             has {}{why}",
+            able.len()
+        );
+        return refuse_after(patience_ms.into(), text);
+    };
+    let Some(lag @ LAG_BYTES_MAX..) = *lag_bytes else { return Ok(*id) };
+    let text = format!(
+        "nothing was changed: {name} is still {} MB behind; try again when the primary writes less",
+        lag >> 20
+    );
+    refuse_after(SITE_MS, text)
+}
+
+pub(super) fn rejoin(facts: &Facts, names: &[String], at: Option<&str>) -> Planned {
+    let cluster = &facts.cluster;
+    let mut ids = names.iter().map(|name| facts.id(name)).collect::<Planned<BTreeSet<_>>>()?;
+    if let Some(typed) = at {
+        ids.extend(cluster.servers_at(&site(cluster, typed)?));
+    }
+    let Some(take_over) = cluster.sites.generation.take_overs.last() else {
+        return refuse("no site has taken over, so no server needs this; just start the servers");
+    };
+    let saved = format!(
+        "a server that had more WAL keeps it in run/lost-wal-{} of its data_dir, or keeps its old \
+         data directory",
+        take_over.timeline
+    );
+    let steps = vec![Step::Send(Command::Site(SiteChange::Admit(ids.clone())))];
+    Ok(Plan { steps, ..Plan::saying(saved, Goal::Rejoined(ids)) })
+}
