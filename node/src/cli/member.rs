@@ -111,7 +111,6 @@ pub(super) fn members(connection: &Connection) -> Result<Vec<Member>, Error> {
     }
 }
 
-
 fn list(connection: &Connection, all: bool) -> Result<(), Error> {
     let members = members(connection)?;
     let shown = members.iter().filter(|one| all || one.role != pgraft_membership::Role::Gone);

@@ -29,7 +29,7 @@ pub struct Version {
 }
 
 /// One change of the primary.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Appointment {
     /// The epoch that it began.
     pub epoch: u64,

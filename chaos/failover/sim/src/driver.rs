@@ -2,6 +2,7 @@
 //! orders.
 
 mod damage;
+mod duties;
 mod eras;
 mod gate;
 mod jobs;
@@ -12,7 +13,7 @@ mod settings;
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Cluster, Position, ServerId};
+use pgraft_failover::{Cluster, Generation, Place, Position, ServerId};
 use pgraft_supervisor::keeper::{
     Condition, DriftNews, Event, Fact, Goal, Job, JobId, Keeper, Line, News, Notes, Orders, Setup,
     Wish,
@@ -28,7 +29,7 @@ use crate::network::{LOG, Message};
 use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
 use crate::sites;
-use crate::world::World;
+use crate::world::{Transition, World};
 
 const FOUNDER: ServerId = 0;
 const PULSE_MS: u32 = 100;
@@ -64,15 +65,27 @@ pub(crate) struct Driver {
     sign: Option<Input>,
     /// After the news of a take-over: when the note about it is on disk.
     replaced_until_ms: Option<u64>,
+    /// The part in a take-over with which this process has started.
+    transition: Option<(Generation, Transition)>,
+    is_readable: bool,
 }
 
 impl Process for Driver {
     fn tick(&mut self, world: &mut World, inbox: Vec<(ServerId, Message)>) {
+        if world.server(self.id).is_off {
+            return;
+        } else if std::mem::take(&mut world.server_mut(self.id).loses_disk) {
+            world.restore(self.id, true);
+            *self = Driver::new(world, self.id);
+        }
         if world.bug == Some(PlantedBug::SleepUnnoticed) && !self.keeper.leads() {
             self.slept_ms += u64::from(self.age_ms(world, self.now_ms).saturating_sub(STEP_MS_MAX));
         }
         self.now_ms = world.clock_ms(self.id);
         self.tell(world, Event::Tick);
+        if world.has_operator && self.keeper.id().is_none() {
+            self.read_node(world);
+        }
         for (from, message) in inbox {
             self.on_message(world, from, message);
         }
@@ -97,6 +110,12 @@ impl Process for Driver {
             self.work_beside(world);
             self.send_pulses(world);
             self.follow_plan(world, PULSE_MS);
+            if world.has_operator {
+                self.do_duties(world);
+            }
+        }
+        if world.has_operator && world.now_ms.is_multiple_of(crate::operator::POLL_MS) {
+            self.publish(world);
         }
         if let Some(result) = self.keeper.result() {
             world.note(format_args!("server {} ends with {result:?}", self.id));
@@ -112,11 +131,15 @@ impl Driver {
         world.stop_postgres(id);
         world.mail.reset_connections(id);
         let (now_ms, first_run) = (world.clock_ms(id), world.draw(0..=u64::MAX));
-        let place =
-            if world.has_sites { sites::place(id) } else { pgraft_failover::Place::default() };
+        let place = if world.has_sites {
+            sites::place(id)
+        } else {
+            Place { site: world.server(id).site.to_owned(), zone: String::new() }
+        };
         let joins_as_voter = world.bug == Some(PlantedBug::FarServersVote);
         let server = world.server_mut(id);
         server.files.may_be_copied |= server.notes.condition == Condition::Ruined;
+        server.is_down = false;
         let name = format!("server{id}");
         let setup = Setup {
             gate: format!("{name}:7002"),
@@ -293,7 +316,7 @@ impl Driver {
             }
             _ => open_until_ms,
         };
-        server.gate = gate;
+        (server.gate, self.is_readable) = (gate, effects.is_readable);
         if answer.is_some_and(|it| it.caught_up) || lease_ms > 0 {
             server.files.has_worked = true;
             server.files.may_be_copied &= server.notes.wish.is_some() || server.files.lacks_new_wal;

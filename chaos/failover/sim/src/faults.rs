@@ -60,6 +60,11 @@ enum Fault {
 }
 
 impl Fault {
+    fn pairs(&self) -> impl Iterator<Item = (ServerId, ServerId)> {
+        let links = if let Fault::Links(_, id, others) = self { Some((*id, others)) } else { None };
+        links.into_iter().flat_map(|(a, others)| others.iter().map(move |b| (a.min(*b), a.max(*b))))
+    }
+
     fn links(&self) -> impl Iterator<Item = (IpAddr, IpAddr)> {
         let (these, others): (&[ServerId], &[ServerId]) = match self {
             Fault::Links(_, id, others) => (std::slice::from_ref(id), others),
@@ -107,7 +112,7 @@ impl Faults {
         if self.next_ms == 0 {
             self.next_ms = world.draw(1..=4_000);
         }
-        if world.now_ms < self.next_ms {
+        if world.now_ms < self.next_ms || !world.has_faults {
             return None;
         }
         let longest_ms = world.pick(&[300, 3_000, 5_000]);
@@ -210,7 +215,7 @@ fn operate(world: &mut World, epoch: u64, id: ServerId) {
     let copy = world.cluster().and_then(|cluster| cluster.copies.first().copied());
     let command = match (world.draw(0..=7), copy) {
         // The drill needs three voters at one site.
-        (0..=3, _) if world.has_sites => return,
+        (0..=3, _) if world.has_sites || !world.server(id).site.is_empty() => return,
         (0..=2, Some(copy)) => Command::MakeVoter(copy),
         (0..=3, _) => Command::MakeCopy(id),
         (4, _) => Command::Prefer(Some(id)),
@@ -222,6 +227,7 @@ fn operate(world: &mut World, epoch: u64, id: ServerId) {
 fn begin(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
     let world = &mut *shared.borrow_mut();
     world.note(format_args!("fault: {fault:?}"));
+    world.nodes.cuts.extend(fault.pairs());
     match *fault {
         Fault::Links(link, ..) | Fault::Line(link, ..) => {
             for (a, b) in fault.links() {
@@ -257,6 +263,7 @@ fn begin(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
 
 fn crash(sim: &mut Sim<'_>, world: &mut World, id: ServerId) {
     sim.crash(address(id));
+    world.server_mut(id).is_down = true;
     world.stop_postgres(id);
 }
 
@@ -264,6 +271,7 @@ fn crash(sim: &mut Sim<'_>, world: &mut World, id: ServerId) {
 fn end(sim: &mut Sim<'_>, shared: &RefCell<World>, fault: &Fault) {
     let mut world = shared.borrow_mut();
     world.note(format_args!("repaired: {fault:?}"));
+    fault.pairs().for_each(|it| _ = world.nodes.cuts.remove(&it));
     match *fault {
         Fault::Links(..) | Fault::Line(..) => {
             for (a, b) in fault.links() {

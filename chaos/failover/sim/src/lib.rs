@@ -6,6 +6,7 @@
 //! If a rolling restart has begun during the faults, it is then repeated, and must succeed.
 //! Other runs end with a release, with `abandon`, or with a lasting fault of one server.
 //! Some runs have two sites of three servers each, with faults of the line and planned moves.
+//! In others, an `operator` sends all commands that can lose commits, and servers are lost for good.
 //! Unlike the models `failover-*`, the simulation has real durations, clocks that run at different
 //! speeds, and the whole life of each server.
 //!
@@ -17,8 +18,8 @@
 //! - Messages are datagrams, which can overtake each other. Like data on a connection, they reach
 //!   only the process that ran when they were sent.
 //! - Every record is flushed, and a restored server always notices that it is blank.
-//! - `force` and `take-over` are left out, because they may lose commits. A server that is told of
-//!   a take-over closes, and then returns to the same cluster.
+//! - After a take-over, the replaced site has no log, although its primary can go on.
+//! - A delayed standby never replays, and the target of a restore is always a position.
 
 #![warn(missing_docs)]
 
@@ -29,6 +30,7 @@ mod injection;
 mod limits;
 mod log;
 mod network;
+mod operator;
 mod outcome;
 mod planted_bug;
 mod restart;

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use pgraft_failover::{Cluster, Command, Forks, Refusal, ServerId, Statement, decide};
+use pgraft_failover::{Appointment, Cluster, Command, Forks, Refusal, ServerId, Statement, decide};
 use pgraft_supervisor::keeper::JobId;
 
 use crate::host::Process;
@@ -22,13 +22,19 @@ pub(crate) struct Log {
     pending: Vec<(u64, Command)>,
     announced_index: u64,
     announced_ms: u64,
+    /// The last take-over.
+    rank: (usize, u64),
 }
 
 impl Process for Log {
     fn tick(&mut self, world: &mut World, inbox: Vec<(ServerId, Message)>) {
         let now_ms = world.now_ms;
+        if std::mem::replace(&mut self.rank, world.rank()) != self.rank {
+            self.pending.clear();
+        }
         for (from, message) in inbox {
             match message {
+                _ if !world.has_log(from) => {}
                 Message::Command(command) => {
                     let delay_ms = if world.is_log_late { world.draw(0..=DELAY_MS_MAX) } else { 0 };
                     self.pending.push((now_ms + delay_ms, command));
@@ -48,7 +54,9 @@ impl Process for Log {
 }
 
 fn send_state(world: &mut World, to: ServerId, job: Option<JobId>) {
-    world.mail.send(LOG, to, Message::State { state: world.state.clone(), job });
+    if world.has_log(to) {
+        world.mail.send(LOG, to, Message::State { state: world.state.clone(), job });
+    }
 }
 
 /// Lets a command take effect now.
@@ -90,9 +98,18 @@ pub(crate) fn apply(world: &mut World, command: Command) {
 
 fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
     if after.eras.current.number != before.eras.current.number {
-        world.change_era(&after.eras);
+        world.change_era(before, after);
         let is_new = after.eras.current.number > before.eras.current.number;
         world.count(if is_new { Event::NewEra } else { Event::Undo });
+        let is_upgrade = after.eras.current.major > before.eras.current.major;
+        let reason = if !is_new {
+            "undo"
+        } else if is_upgrade {
+            "upgrade"
+        } else {
+            "restore"
+        };
+        world.history.push(Appointment { reason: reason.to_owned(), ..Appointment::default() });
     }
     if after.epoch > before.epoch {
         world.note(format_args!("server {} is appointed in epoch {}", after.primary, after.epoch));

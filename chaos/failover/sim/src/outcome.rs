@@ -34,6 +34,16 @@ pub enum Property {
     /// Without faults, a rolling restart gives all servers the new limits, and no standby ever has
     /// lower ones than its primary.
     RollingRestart,
+    /// A subscriber, and a subscription of the cluster, skip nothing.
+    SubscriberRight,
+    /// A command does no more than the plan that the operator has seen.
+    Consent,
+    /// Only an operator deletes an accepted database, or commits that the archive lacks.
+    KeptUntilFinish,
+    /// A command ends, and its goal holds if it reports a success.
+    GoalHolds,
+    /// Whoever follows the status gets a primary, with all commits that could be saved.
+    AdviceWorks,
     /// No code panics.
     NoPanic,
 }
@@ -54,6 +64,11 @@ impl fmt::Display for Property {
             Property::IntactFirst => "an intact server is preferred",
             Property::Progress => "the cluster recovers when the faults end",
             Property::RollingRestart => "a rolling restart changes the limits in the right order",
+            Property::SubscriberRight => "a subscriber is right or stopped",
+            Property::Consent => "a command does what was shown",
+            Property::KeptUntilFinish => "only an operator deletes a kept database",
+            Property::GoalHolds => "after a success, the goal holds",
+            Property::AdviceWorks => "the advice of the status leads to a primary",
             Property::NoPanic => "no code panics",
         })
     }
@@ -106,13 +121,15 @@ pub enum Event {
     LastingFault,
     /// A cluster with two sites has survived a cut, and has moved there and back.
     Drill,
+    /// The simulated operator has sent a command.
+    Command,
     /// So many disks were lost that the cluster rightly waits for an operator.
     OperatorNeeded,
 }
 
 impl Event {
     /// Each event, and its name in the plural.
-    pub const ALL: [(Event, &'static str); 23] = [
+    pub const ALL: [(Event, &'static str); 24] = [
         (Event::Acknowledgement, "acknowledgements"),
         (Event::Takeover, "takeovers"),
         (Event::Switchover, "switchovers"),
@@ -135,6 +152,7 @@ impl Event {
         (Event::Undo, "returns to a former database"),
         (Event::LastingFault, "lasting faults"),
         (Event::Drill, "drills with two sites"),
+        (Event::Command, "commands of the operator"),
         (Event::OperatorNeeded, "runs that lost too many disks to recover"),
     ];
 }
@@ -150,6 +168,10 @@ pub struct Outcome {
     pub jobs: Vec<String>,
     /// The rows of the keeper's table that were used: a job, and the next one.
     pub rows: BTreeSet<(String, String)>,
+    /// The places in the source of the refusals that were reached.
+    pub refusals: BTreeSet<(&'static str, u32)>,
+    /// Each kind of command with each kind of step and of loss that its plans had.
+    pub plans: BTreeSet<String>,
     /// The faults, commands and jobs with their times, one in each line.
     pub trace: String,
 }

@@ -2,6 +2,7 @@
 
 mod damage;
 mod drill;
+mod operated;
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -61,6 +62,9 @@ fn run_in(world: World, seed: u64) -> Outcome {
 
 fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
     let (mut sim, mut faults) = (hosts(seed, shared), Faults::default());
+    if shared.borrow().has_operator {
+        return operated::run(&mut sim, shared);
+    }
     for _ in 0..FAULTS_MS / TICK_MS {
         faults.advance(&mut sim, shared);
         step(&mut sim, shared)?;
@@ -154,13 +158,19 @@ fn begin_operation(world: &mut World, number: u64) -> u64 {
     } else if world.one_in(2) {
         (Kind::Upgrade { links: true, slots: Vec::new() }, primary)
     } else {
-        let backup = world.restored.insert(world.data(primary).clone());
+        let backup = {
+            let data = world.data(primary).clone();
+            world.restored.entry(number).or_insert(data)
+        };
         backup.records.truncate(backup.records.len().div_ceil(2));
         (
             Kind::Restore { target: Target::Lsn(backup.end().lsn), from: None },
             world.draw(0..=world.ids().end - 1),
         )
     };
+    if !matches!(kind, Kind::Upgrade { .. }) {
+        world.announce(number, vec![pgraft_supervisor::operator::Loss::Commits]);
+    }
     let (era, is_alone) = (Era { number, ..Era::default() }, world.one_in(3));
     log::apply(
         world,

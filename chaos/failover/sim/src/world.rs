@@ -1,13 +1,16 @@
 //! All that outlives the crash of a process, and all that the checker looks at.
 
 mod checker;
+mod discards;
 mod files;
+mod followers;
+mod nodes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Arguments, Write as _};
 use std::ops::{Range, RangeInclusive};
 
-use pgraft_failover::{Cluster, Fork, Position, ServerId};
+use pgraft_failover::{Appointment, Cluster, Fork, Generation, Position, ServerId};
 use pgraft_model_postgres::Data;
 use pgraft_supervisor::directory::Marker;
 use pgraft_supervisor::keeper::{Job, Notes, Reach};
@@ -18,13 +21,16 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use self::checker::Checker;
 pub(crate) use self::files::{Files, Stage};
+pub(crate) use self::followers::{Change, subscription};
+pub(crate) use self::nodes::{Transition, WITNESS};
 use crate::injection::{Injection, Lasting, Request};
 use crate::limits::Limits;
 use crate::network::{Mail, State};
 use crate::outcome::{Event, Outcome};
 use crate::planted_bug::PlantedBug;
 
-/// From this seed on, each fourth run has two sites, and the run after it has damaged files.
+/// From this seed on, each fourth run has two sites. The next has damaged files, and the third
+/// has an operator.
 pub const FIRST_SEED_WITH_SITES: u64 = 1_000;
 /// The number of servers at each site.
 pub(crate) const SITE_SERVERS: u64 = 3;
@@ -32,6 +38,9 @@ pub(crate) const SITE_SERVERS: u64 = 3;
 /// The speeds of clocks, in thousandths. The lease allows the slowest to be four fifths of the
 /// fastest; the rest is for the rounding to milliseconds.
 const CLOCK_SPEEDS: [u64; 3] = [900, 1000, 1120];
+
+/// In runs with an operator: the site of each server. The last one is added later.
+const LAYOUTS: [&str; 8] = ["---", "----", "----", "eww", "eewww", "eeeww", "ewwww", "eeewwwe"];
 
 /// What a version of the settings does to a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +97,20 @@ pub(crate) struct Server {
     pub(crate) needs: Limits,
     pub(crate) failover_after_ms: u32,
     clock_speed: u64,
+    // The others matter only in runs with an operator.
+    pub(crate) site: &'static str,
+    /// Whether it has crashed, and whether it is not added yet or gone for good.
+    pub(crate) is_down: bool,
+    pub(crate) is_off: bool,
+    pub(crate) loses_disk: bool,
+    /// The copy of the machine on its node.
+    pub(crate) node: State,
+    pub(crate) transition: Option<(Generation, Transition)>,
+    /// What it answers.
+    pub(crate) status: pgraft_run_types::control::Server,
+    pub(crate) last_pulse: Option<(Position, u64)>,
+    /// What it commits next, instead of a client's transaction.
+    pub(crate) statement: Option<Change>,
 }
 
 #[derive(Debug)]
@@ -117,8 +140,18 @@ pub(crate) struct World {
     pub(crate) versions: BTreeMap<u64, (Version, ServerId)>,
     /// The limits in the configuration of all servers.
     pub(crate) limits: Limits,
-    /// What a restore of the cluster recovers.
-    pub(crate) restored: Option<Data>,
+    /// By era: what a restore of the cluster has recovered.
+    pub(crate) restored: BTreeMap<u64, Data>,
+    /// The restores that the operator has accepted, and has not given up.
+    pub(crate) accepted: BTreeSet<u64>,
+    /// The appointments that have begun eras.
+    pub(crate) history: Vec<Appointment>,
+    pub(crate) has_operator: bool,
+    /// Until then, no client commits.
+    pub(crate) rest_ms: u64,
+    pub(crate) nodes: nodes::Nodes,
+    pub(crate) followers: followers::Followers,
+    discards: discards::Discards,
     pub(crate) mail: Mail,
     checker: Checker,
     pub(crate) outcome: Outcome,
@@ -144,7 +177,14 @@ impl World {
             ticks_per_commit: 0,
             versions: [(0, (Version::Harmless, 0))].into(),
             limits: Limits([1, 1]),
-            restored: None,
+            restored: BTreeMap::new(),
+            accepted: BTreeSet::new(),
+            history: Vec::new(),
+            has_operator: seed >= FIRST_SEED_WITH_SITES && seed % 4 == 2,
+            rest_ms: 0,
+            nodes: nodes::Nodes::default(),
+            followers: followers::Followers::default(),
+            discards: discards::Discards::default(),
             mail: Mail::default(),
             checker: Checker::default(),
             outcome: Outcome::default(),
@@ -152,6 +192,8 @@ impl World {
         };
         world.ticks_per_commit = world.pick(&[5, 10, 50]);
         let count = if world.has_sites { 2 * SITE_SERVERS } else { world.pick(&[2, 3, 3, 5]) };
+        let layout = if world.has_operator { world.pick(&LAYOUTS) } else { "" };
+        let count = if world.has_operator { layout.len() as u64 } else { count };
         for id in 0..if world.has_damage { 3 } else { count } {
             let clock_speed = world.pick(&CLOCK_SPEEDS);
             let failover_after_ms = world.pick(&[1_000, 1_000, 2_000]);
@@ -172,7 +214,22 @@ impl World {
                  {clock_speed} ms in a second"
             ));
         }
+        world.lay_out(layout);
         world
+    }
+
+    fn lay_out(&mut self, layout: &str) {
+        for (id, letter) in (0..).zip(layout.chars()) {
+            let (is_spare, server) = (id + 1 == self.ids().end, self.server_mut(id));
+            server.site = match letter {
+                'e' => "east",
+                'w' => "west",
+                _ => "",
+            };
+            (server.is_off, server.replayed) = (is_spare, None);
+            self.nodes.votes.extend((!is_spare).then_some((id, letter != 'w')));
+        }
+        self.nodes.votes.extend((layout == LAYOUTS[0]).then_some((WITNESS, true)));
     }
 
     pub(crate) fn ids(&self) -> Range<ServerId> {
@@ -221,6 +278,7 @@ impl World {
         let server = self.server_mut(id);
         (server.gate, server.open_until_ms, server.fresh_until_ms) = (Gate::Closed, 0, 0);
         server.replayed = server.replayed.map(|_| 0);
+        server.status = pgraft_run_types::control::Server::default();
     }
 
     /// A job begins.

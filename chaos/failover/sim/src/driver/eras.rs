@@ -1,25 +1,74 @@
 //! What a restore or a major upgrade does to the files, and the work beside the jobs.
 
-use pgraft_failover::{Command, Kind, Stage, Step};
+use pgraft_failover::{Command, Kind, Loss, Stage, Step, Target};
 use pgraft_model_postgres::Data;
 use pgraft_supervisor::keeper::{Job, Outcome};
 
 use super::Driver;
 use crate::log;
 use crate::network::{LOG, Message};
+use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
 use crate::world::{Files, World};
 
 impl Driver {
-    /// The operator accepts each restore.
+    /// Without an operator, each restore is accepted.
     pub(super) fn work_beside(&self, world: &mut World) {
-        world.server_mut(self.id).shelves.retain(|era, _| !self.keeper.discards(*era));
-        let Some(it) = self.keeper.side_work() else { return };
-        if let (Kind::Restore { .. }, Stage::Accepted) = (&it.kind, it.stage) {
-            self.make(world, it.era.number, world.restored.clone().expect("there is a backup"));
+        let waste =
+            world.server(self.id).shelves.keys().copied().find(|it| self.keeper.discards(*it));
+        if let Some(era) = waste {
+            world.server_mut(self.id).shelves.remove(&era);
+            if world.accepted.contains(&era) {
+                world.violate(Property::KeptUntilFinish, &format!("the restore {era} is deleted"));
+            }
         }
-        let command = Command::Era(it.era.number, Step::Pass(it.stage, String::new()));
-        world.mail.send(self.id, LOG, Message::Command(command));
+        let Some(it) = self.keeper.side_work() else { return };
+        let (era, mut step) = (it.era.number, Step::Pass(it.stage, String::new()));
+        match (&it.kind, it.stage) {
+            (_, Stage::Ready) if world.has_operator => return,
+            (&Kind::Restore { target: Target::Lsn(lsn), .. }, Stage::Preparing)
+                if world.has_operator =>
+            {
+                let present = self.keeper.eras().map_or(0, |it| it.current.number);
+                match world
+                    .followers
+                    .backups
+                    .get(&present)
+                    .filter(|it| lsn <= it.end().lsn)
+                    .cloned()
+                {
+                    Some(mut data) => {
+                        data.records.truncate(usize::try_from(lsn).expect("it is a place"));
+                        world.restored.entry(era).or_insert(data);
+                    }
+                    None => step = Step::Cancel("the archive lacks the target".to_owned()),
+                }
+            }
+            (Kind::Restore { .. }, Stage::Accepted) => {
+                self.make(world, era, world.restored[&era].clone())
+            }
+            _ => {}
+        }
+        world.mail.send(self.id, LOG, Message::Command(Command::Era(era, step)));
+    }
+
+    fn convert(&self, world: &mut World, number: u64) -> Outcome {
+        match self.keeper.operation().map(|it| &it.kind) {
+            Some(&Kind::Upgrade { links, .. }) => {
+                self.make(world, number, Data { system: number, ..world.data(self.id).clone() });
+                world.note_upgrade(self.id, number);
+                let server = world.server_mut(self.id);
+                if let Some((_, Some((files, _)))) = server.shelves.get_mut(&number) {
+                    (files.has_slot, files.linked) =
+                        (server.files.has_slot, links.then_some(server.notes.era));
+                }
+                Outcome::Marked(number)
+            }
+            Some(Kind::Undo(Loss::None)) if !world.is_unchanged(self.id) => {
+                Outcome::Failed("it has taken commits".to_owned())
+            }
+            _ => Outcome::Marked(world.data(self.id).system),
+        }
     }
 
     fn make(&self, world: &mut World, era: u64, data: Data) {
@@ -30,18 +79,11 @@ impl Driver {
 
     pub(super) fn exchange(&self, world: &mut World, job: Job) -> Outcome {
         self.claim_directory(world);
+        let has_log = world.has_log(self.id);
         let (era, bug, server) = (self.keeper.notes().era, world.bug, world.server_mut(self.id));
         match job {
-            Job::Convert(number)
-                if self
-                    .keeper
-                    .operation()
-                    .is_some_and(|it| matches!(it.kind, Kind::Upgrade { .. })) =>
-            {
-                self.make(world, number, Data { system: number, ..world.data(self.id).clone() });
-                return Outcome::Marked(number);
-            }
-            Job::Convert(_) => return Outcome::Marked(world.data(self.id).system),
+            Job::Convert(number) => return self.convert(world, number),
+            Job::Refound { .. } if !has_log => return Outcome::Failed("no majority".to_owned()),
             Job::Refound { number, epoch, system } => {
                 log::apply(world, Command::Era(number, Step::Seal { epoch, system }));
             }
@@ -72,7 +114,8 @@ impl Driver {
                         ..files
                     };
                     // The two versions share their files.
-                    let linked = server.shelves.get_mut(&0).filter(|_| data.system == era);
+                    let linked =
+                        server.files.linked.take().and_then(|it| server.shelves.get_mut(&it));
                     linked
                         .and_then(|it| it.1.as_mut())
                         .into_iter()

@@ -7,9 +7,9 @@ use pgraft_supervisor::{Gate, Input, Phase, Pulse, Supervisor};
 
 use super::{Driver, NS_PER_MS};
 use crate::injection::Lasting;
-use crate::network::{Message, State};
+use crate::network::{LOG, Message, State};
 use crate::planted_bug::PlantedBug;
-use crate::world::World;
+use crate::world::{Change, World};
 
 /// The most records in one message, so that catching up takes time.
 const RECORDS_MAX: usize = 8;
@@ -17,7 +17,13 @@ const RECORDS_MAX: usize = 8;
 impl Driver {
     pub(super) fn on_message(&mut self, world: &mut World, from: ServerId, message: Message) {
         let gate = world.server(self.id).gate;
+        let is_foreign = |id| {
+            world.is_line_cut(id, self.id)
+                || world.generation(id).rank() != world.generation(self.id).rank()
+        };
         match message {
+            _ if world.has_operator && from != LOG && is_foreign(from) => {}
+            Message::State { state, .. } if !self.accepts(world, &state) => {}
             Message::State { state, job } => {
                 self.on_state(world, state);
                 job.into_iter().for_each(|job| self.on_answer(job, None));
@@ -92,7 +98,23 @@ impl Driver {
         self.tell(world, Event::Learned(News::Drift(news)));
     }
 
-    fn on_state(&mut self, world: &mut World, state: State) {
+    /// Stores a state on the node. The first state of a take-over's cluster ends the transition.
+    fn accepts(&mut self, world: &mut World, state: &State) -> bool {
+        let rank = state.cluster.as_ref().map(|it| it.sites.generation.rank()).unwrap_or_default();
+        let server = world.server_mut(self.id);
+        if server.transition != self.transition
+            || self.transition.iter().any(|it| it.0.rank() != rank)
+        {
+            return false;
+        }
+        (server.transition, self.transition) = (None, None);
+        if state.index > server.node.index {
+            server.node = state.clone();
+        }
+        true
+    }
+
+    pub(super) fn on_state(&mut self, world: &mut World, state: State) {
         if self.keeper.id().is_none() {
             self.tell(world, Event::Learned(News::Joined(self.id)));
         }
@@ -119,9 +141,16 @@ impl Driver {
     pub(super) fn commit(&mut self, world: &mut World) {
         let Gate::Lead { epoch } = world.server(self.id).gate else { return };
         let works = !self.keeper.is_stopping() && !world.server(self.id).postgres_hangs;
-        if works && world.one_in(world.ticks_per_commit) {
-            let content = world.draw(0..=u64::MAX);
-            world.append(self.id, world.data(self.id).end().timeline, content);
+        let statement = world.server_mut(self.id).statement.take();
+        if works
+            && (statement.is_some()
+                || (world.one_in(world.ticks_per_commit) && world.rest_ms <= world.now_ms))
+        {
+            world.write(
+                self.id,
+                world.data(self.id).end().timeline,
+                statement.unwrap_or(Change::Commit),
+            );
             for (to, position) in &self.standbys {
                 self.send_wal(world, epoch, *to, *position);
             }

@@ -1,6 +1,6 @@
 //! The jobs. Each takes time, and can fail, hang, be canceled, or be cut short by a crash.
 
-use pgraft_failover::Position;
+use pgraft_failover::{Position, Stage};
 use pgraft_model_postgres::Data;
 use pgraft_supervisor::directory::Found;
 use pgraft_supervisor::keeper::{Directory, Event, Fact, Job, JobId, Mode, News, Outcome, Stop};
@@ -12,12 +12,15 @@ use crate::log;
 use crate::network::{LOG, Message};
 use crate::outcome::{self, Property};
 use crate::planted_bug::PlantedBug;
-use crate::world::{Files, Version, World};
+use crate::world::{Change, Files, Version, World};
 
 /// A job fails if the primary does not answer in this time.
 const FETCH_MS: u64 = 1_500;
 /// The driver reports a step that hangs after this time.
 const STUCK_MS: u64 = 10_000;
+
+/// The first replay of a new database can be long.
+const SLOW_START_MS: u64 = 80_000;
 
 pub(super) struct Work {
     id: JobId,
@@ -43,6 +46,13 @@ impl Driver {
         };
         let longest_ms = if world.one_in(slow_one_in) { 1_500 } else { 15 };
         let (since_ms, mut due_ms) = (self.now_ms, self.now_ms + world.draw(0..=longest_ms));
+        let founds = self
+            .keeper
+            .operation()
+            .is_some_and(|it| (it.server, it.stage) == (self.id, Stage::Closed));
+        if world.has_operator && job == Job::ReadWal && founds && world.one_in(12) {
+            due_ms += SLOW_START_MS;
+        }
         let mut fails = world.server(self.id).lasting == Some(Lasting::Fails(job.name()));
         match world.injection_at(job) {
             Some(Injection::Failure) => fails = true,
@@ -77,7 +87,8 @@ impl Driver {
 
     /// A thread cannot be stopped, so the job may still have its effect.
     pub(super) fn cancel_work(&mut self, world: &mut World, id: JobId) {
-        let work = self.work.iter_mut().find(|it| it.id == id).expect("it runs");
+        // News from the end of a job can cancel that very job.
+        let Some(work) = self.work.iter_mut().find(|it| it.id == id) else { return };
         work.fails |=
             std::mem::take(&mut work.waits) || matches!(work.job, Job::Stop(_)) || world.one_in(2);
         work.is_forgotten = world.bug == Some(PlantedBug::CanceledJobGoesOn);
@@ -141,6 +152,12 @@ impl Driver {
 
     fn perform(&mut self, world: &mut World, id: JobId, job: Job, source: Option<Data>) -> Outcome {
         let is_rare = world.has_faults && world.one_in(20);
+        if world.has_operator && matches!(job, Job::Examine | Job::Configure(_)) {
+            let new = self.keeper.delay_ms().filter(|_| job != Job::Examine).map(|ms| (ms, false));
+            let files = &mut world.server_mut(self.id).files;
+            files.schedule = files.schedule.or(new);
+            self.load_schedule(world);
+        }
         let server = world.server_mut(self.id);
         match job {
             Job::Examine => return Outcome::Examined(examine(server.data.as_ref(), &server.files)),
@@ -166,8 +183,7 @@ impl Driver {
             Job::LowerLimits if server.files.is_shut_down => {
                 // The lower limits are written without the standbys.
                 world.server_mut(self.id).needs = world.limits;
-                let content = world.draw(0..=u64::MAX);
-                world.append(self.id, world.data(self.id).end().timeline, content);
+                world.write(self.id, world.data(self.id).end().timeline, Change::Nothing);
             }
             Job::Seal(epoch) => return self.seal(world, epoch),
             Job::Release(position) => {
@@ -212,6 +228,9 @@ impl Driver {
         server.files.lacks_checkpoint &= !is_cured;
         server.files.lacks_new_wal &= !is_cured;
         (server.lacks_receiver, self.postgres) = (false, Some(id));
+        if world.has_operator && mode == Mode::Alone {
+            world.replicate(self.id, 0);
+        }
         Outcome::Started(0)
     }
 
@@ -221,8 +240,7 @@ impl Driver {
             world.server_mut(self.id).files.may_be_copied = true;
             return Outcome::Strayed;
         }
-        let content = world.draw(0..=u64::MAX);
-        world.append(self.id, timeline, content);
+        world.write(self.id, timeline, Change::Nothing);
         let server = world.server_mut(self.id);
         (server.needs, server.files.lacks_new_wal) = (server.limits, false);
         if self.keeper.job().is_some() {

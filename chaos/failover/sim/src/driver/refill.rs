@@ -28,7 +28,7 @@ impl Driver {
         let server = world.server(self.id);
         let is_needless =
             server.data.is_some() && !server.files.may_be_copied && !server.files.is_mixed;
-        if matches!(job, Job::Clear(_)) && is_needless && !server.owes_copy {
+        if matches!(job, Job::Clear(_)) && is_needless && !server.owes_copy && !world.has_operator {
             world.violate(Property::NoNeedlessCopy, &format!("server {} is copied", self.id));
         }
         if job == Job::Clear(Clearing::Remove) {
@@ -82,6 +82,7 @@ impl Driver {
                 }
                 files.may_be_copied |= bug != Some(PlantedBug::NoCheckpoint);
                 (files.marker, files.own_files_of, files.has_label) = (None, None, true);
+                files.has_slot = false;
                 world.count(Event::Rewind);
                 Outcome::Done
             }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Eras, Kind, Position, Rule, ServerId};
+use pgraft_failover::{Position, Rule, ServerId};
 use pgraft_model_postgres::{Data, Prefix};
 use pgraft_supervisor::{Contents, Gate};
 
@@ -16,8 +16,7 @@ pub(super) struct Checker {
     began_with: BTreeMap<u64, Data>,
     /// By epoch: all that its primary has acknowledged.
     acknowledged: BTreeMap<u64, Prefix>,
-    /// The same for the first era, while there is another one.
-    former: BTreeMap<u64, Prefix>,
+
     /// After each acknowledgement: all that the latest primary has acknowledged.
     history: Vec<Prefix>,
     /// By system identifier and position: the WAL of the first server that reached it.
@@ -44,19 +43,18 @@ impl World {
         }
     }
 
-    /// Only a restore and an undo by the operator may give up commits.
-    pub(crate) fn change_era(&mut self, eras: &Eras) {
-        let Checker { acknowledged, former, history, began_with, .. } = &mut self.checker;
-        match eras.operation.as_ref().map(|it| &it.kind) {
-            Some(Kind::Upgrade { .. }) => return former.clone_from(acknowledged),
-            Some(Kind::Restore { .. } | Kind::Undo(_)) => std::mem::swap(former, acknowledged),
-            None => acknowledged.append(former),
-        }
+    /// From now on, each primary must have these commits instead of all acknowledged ones.
+    pub(super) fn owe(&mut self, commits: BTreeMap<u64, Prefix>) {
+        let Checker { acknowledged, history, began_with, .. } = &mut self.checker;
+        *acknowledged = commits;
         let first = std::mem::take(began_with).into_values().find_map(|data| data.prefix(1));
         first.into_iter().for_each(|first| history.fill(first));
     }
 
     pub(crate) fn check_promotion(&mut self, id: ServerId, epoch: u64) {
+        if epoch < self.discards.first_epoch {
+            return;
+        }
         self.checker.began_with.insert(epoch, self.data(id).clone());
         for earlier in 1..epoch {
             self.check_succession(earlier, epoch);
@@ -66,10 +64,11 @@ impl World {
     /// The primary of this epoch tells its clients that all commits up to `lsn` have succeeded.
     pub(crate) fn acknowledge(&mut self, id: ServerId, epoch: u64, lsn: u64) {
         let prefix = self.data(id).prefix(lsn).expect("a primary confirms only its own WAL");
-        if self.checker.acknowledged.insert(epoch, prefix) == Some(prefix) {
+        if self.is_deposed(id) || self.checker.acknowledged.insert(epoch, prefix) == Some(prefix) {
             return;
         }
         self.count(Event::Acknowledgement);
+        self.note_commit(id, epoch, lsn);
         self.checker.history.extend(self.checker.acknowledged.values().next_back());
         for later in epoch + 1..=self.cluster().map_or(0, |cluster| cluster.epoch) {
             self.check_succession(epoch, later);
@@ -90,7 +89,8 @@ impl World {
 
     /// The program ends. After a refusal, the operator empties the data directory.
     pub(crate) fn check_end(&mut self, id: ServerId, is_planned: bool, has_postgres: bool) {
-        let is_excused = self.outcome.events.contains_key(&Event::Restore) && !self.is_usable(id);
+        let is_excused = (self.outcome.events.contains_key(&Event::Restore) || self.rank().0 > 0)
+            && !self.is_usable(id);
         if has_postgres || !(is_planned || is_excused) {
             self.violate(Property::Progress, &format!("server {id} has ended"));
         }
@@ -108,7 +108,11 @@ impl World {
 
     /// Checks a lease that begins now.
     pub(crate) fn check_lease(&mut self, id: ServerId) {
-        if let Some(other) = self.ids().find(|other| *other != id && self.has_lease(*other)) {
+        if let Some(other) = self
+            .ids()
+            .find(|other| *other != id && self.has_lease(*other) && !self.is_deposed(*other))
+            && !self.is_deposed(id)
+        {
             self.violate(Property::OneLease, &format!("servers {other} and {id} hold one"));
         }
         self.check_read(id);
@@ -131,6 +135,7 @@ impl World {
             !self.data(id).contains(**it) || replayed.is_some_and(|lsn| lsn < it.end.lsn)
         };
         if (self.has_lease(id) || self.is_fresh(id) || self.server(id).files.released.is_some())
+            && !self.is_deposed(id)
             && let Some(missing) = acknowledged.find(lacks)
         {
             let how = format!("server {id} answers reads without {:?}", missing.end);

@@ -19,6 +19,8 @@ pub(crate) struct Files {
     pub(crate) is_abandoned: bool,
     /// Whether a rewind or a move is half done.
     pub(crate) is_mixed: bool,
+    /// The era whose files an upgrade has linked, until the new version uses them.
+    pub(crate) linked: Option<u64>,
     /// The server whose configuration the data directory has.
     pub(crate) own_files_of: Option<ServerId>,
     /// Whether WAL is missing: for a rewind, for a start, or on the primary.
@@ -30,6 +32,11 @@ pub(crate) struct Files {
     pub(crate) tables: Option<Prefix>,
     pub(crate) fails_in_replay: bool,
     pub(crate) has_wrong_history: bool,
+    /// On a delayed standby: the delay, and whether the replay is held.
+    pub(crate) schedule: Option<(u64, bool)>,
+    /// Whether it has the slot of the subscriber, and the file that stops its own subscriptions.
+    pub(crate) has_slot: bool,
+    pub(crate) holds_subscriptions: bool,
     /// For the checker: whether it has caught up or taken commits, whether it is a copy that was
     /// never complete, and whether something has happened that can need a copy.
     pub(crate) has_worked: bool,

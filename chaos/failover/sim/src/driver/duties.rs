@@ -1,0 +1,155 @@
+//! The duties in runs with an operator: the status, the archive, the votes, and take-overs.
+
+use std::rc::Rc;
+
+use pgraft_failover::{Command, decide};
+use pgraft_run_types::control::Server as Status;
+use pgraft_run_types::delay::Delay;
+use pgraft_supervisor::Phase;
+use pgraft_supervisor::keeper::{Event, Goal, News};
+use pgraft_supervisor::take_over::{Reaction, needs_copy, react};
+use pgraft_supervisor::votes::{self, Change};
+
+use super::Driver;
+use crate::injection::Request;
+use crate::log;
+use crate::network::State;
+use crate::outcome::Property;
+use crate::world::{Transition, World};
+
+impl Driver {
+    /// The node has its copy of the machine without a majority.
+    pub(super) fn read_node(&mut self, world: &mut World) {
+        let server = world.server_mut(self.id);
+        let (node, newest) =
+            (server.node.clone(), server.data.as_ref().map(|it| it.end().timeline));
+        let Some((new, part)) = server.transition.clone() else {
+            return self.on_state(world, node);
+        };
+        server.files.has_slot &= part == Transition::Closed;
+        let former = node.cluster.map(|it| it.sites.generation.clone()).unwrap_or_default();
+        let is_copied =
+            server.files.schedule.is_none() && needs_copy(&former, newest.unwrap_or(0), &new);
+        self.transition = server.transition.clone();
+        self.tell(world, Event::Learned(News::Joined(self.id)));
+        if part == Transition::Joining && is_copied {
+            self.tell(world, Event::Asked(Goal::Reinit));
+        }
+    }
+
+    pub(super) fn publish(&self, world: &mut World) {
+        let (keeper, server) = (&self.keeper, world.server(self.id));
+        let open = match keeper.phase() {
+            Phase::Primary => keeper.takes_commits(),
+            Phase::Abandoned => server.has_left,
+            _ => self.is_readable && !keeper.is_stuck(),
+        };
+        let held = server.files.schedule.is_some_and(|it| it.1);
+        let replayed_us = keeper.replays_late().into();
+        let mut status = keeper.status(Status {
+            running: self.postgres.is_some(),
+            open,
+            replaced: server.transition.is_some(),
+            shelves: Some(server.shelves.keys().copied().collect()),
+            delay: keeper.delay_ms().map(|ms| Delay { ms, held, replayed_us }),
+            ..Status::default()
+        });
+        if status.delay.is_some() {
+            (status.blank, status.complete) = (false, true);
+            status.fit = keeper.replays_late() && !status.left_behind;
+        }
+        let server = world.server_mut(self.id);
+        (server.status, server.last_pulse) = (status, keeper.last_pulse().zip(keeper.silence_ms()));
+    }
+
+    pub(super) fn do_duties(&mut self, world: &mut World) {
+        self.follow_take_overs(world);
+        if self.keeper.replays_late() {
+            let schedule = &mut world.server_mut(self.id).files.schedule;
+            schedule.take_if(|it| it.0 == 0 && self.keeper.registered_delay_ms().is_none());
+            self.load_schedule(world);
+        }
+        if let Some(primary) = self.keeper.followed().filter(|it| world.reaches(self.id, *it)) {
+            let (archived, has_slot) =
+                (world.server(primary).notes.archived, world.server(primary).files.has_slot);
+            if self.keeper.has_caught_up() && world.has_lease(primary) && world.one_in(5) {
+                world.server_mut(self.id).files.has_slot = has_slot;
+                self.tell(world, Event::Learned(News::Archived(archived)));
+            }
+        } else if self.keeper.takes_commits() && !world.is_deposed(self.id) {
+            let archived = world.archive(self.id, self.keeper.durable());
+            self.tell(world, Event::Learned(News::Archived(Some(archived))));
+            world.replicate(self.id, self.keeper.durable());
+            if world.has_log(self.id) && world.one_in(5) {
+                self.adjust_nodes(world);
+            }
+        }
+    }
+
+    pub(super) fn load_schedule(&mut self, world: &mut World) {
+        let ms = world.server(self.id).files.schedule.map(|it| it.0);
+        self.tell(world, Event::Learned(News::Delayed(ms)));
+    }
+
+    fn adjust_nodes(&self, world: &mut World) {
+        let Some(cluster) = self.keeper.cluster().filter(|_| world.nodes.leaving.is_none()) else {
+            return;
+        };
+        if let Some(id) = cluster.members.keys().find(|id| world.nodes.removed.contains(id)) {
+            log::apply(world, Command::Forget(*id));
+        }
+        let (id, votes) = match votes::next(cluster, &Vec::from_iter(world.nodes_of(self.id))) {
+            Some(Change::Promote(id)) => (id, true),
+            Some(Change::Demote(id)) => (id, false),
+            None => return,
+        };
+        let suffices = |world: &World| {
+            let voting = world.nodes_of(self.id).filter(|it| it.votes);
+            2 * voting.clone().filter(|it| !cluster.is_elsewhere(it.id)).count() > voting.count()
+        };
+        let did_suffice = suffices(world);
+        world.note(format_args!("node {id} has a vote: {votes}"));
+        world.nodes.votes.insert(id, votes);
+        if did_suffice && !suffices(world) && cluster.is_copy(id) {
+            world
+                .violate(Property::HomeSuffices, &format!("the votes are {:?}", world.nodes.votes));
+        }
+    }
+
+    fn follow_take_overs(&mut self, world: &mut World) {
+        let can_hear = world.server(self.id).node.cluster.is_some() && self.keeper.fate().is_none();
+        for from in world.ids().filter(|_| can_hear) {
+            let is_closed =
+                matches!(world.server(self.id).transition, Some((_, Transition::Closed)));
+            let part = match react(
+                self.id,
+                world.generation(self.id),
+                is_closed,
+                world.generation(from),
+            ) {
+                _ if !world.reaches(self.id, from) => continue,
+                Some(Reaction::Close) => Transition::Closed,
+                Some(Reaction::Join) => Transition::Joining,
+                None => continue,
+            };
+            world.server_mut(self.id).transition = Some((world.generation(from).clone(), part));
+        }
+        match world.server(self.id).transition.clone() {
+            _ if self.replaced_until_ms.is_some() => {}
+            now if now != self.transition => self.on_request(world, Request::Replaced),
+            Some((new, Transition::Founding(change)))
+                if new.rank() > world.rank() && world.one_in(5) =>
+            {
+                let State { cluster, plan, .. } = world.server(self.id).node.clone();
+                let cluster = decide(cluster.as_deref().cloned(), Command::Site(change))
+                    .expect("it was planned");
+                world.note(format_args!("server {} founds the cluster of a take-over", self.id));
+                world.nodes.votes.iter_mut().for_each(|(id, votes)| *votes = *id == self.id);
+                world.state =
+                    State { index: world.state.index + 1, cluster: Some(Rc::new(cluster)), plan };
+                world.discard_as_announced(new.rank().1);
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! An operator who sends random commands through the shipped plans, and never waits for the cluster
+//! to settle. Afterwards, the operator does only what the status advises.
+//!
+//! * `requests`: draws the commands, and the disasters
+//! * `facts`: what the servers answer
+//! * `command`: carries a plan out, and checks what it has promised
+//! * `rescue`: follows the advice
+
+mod command;
+mod facts;
+mod requests;
+mod rescue;
+
+use pgraft_failover::ServerId;
+use pgraft_run_types::control::Request;
+
+use self::command::Command;
+pub(crate) use self::rescue::Rescue;
+use crate::world::{WITNESS, World};
+
+/// How often the commands look at the cluster.
+pub(crate) const POLL_MS: u64 = 100;
+
+#[derive(Default)]
+pub(crate) struct Operator {
+    commands: Vec<Command>,
+}
+
+impl Operator {
+    pub(crate) fn act(&mut self, world: &mut World) {
+        requests::strike(world);
+        if let Some(on) = any_server(world).filter(|_| world.one_in(8)) {
+            let request = requests::draw(world);
+            self.send(world, on, request);
+        }
+        self.advance(world);
+    }
+
+    fn send(&mut self, world: &mut World, on: ServerId, request: Request) {
+        self.commands.extend(Command::begin(world, on, request));
+    }
+
+    fn advance(&mut self, world: &mut World) {
+        self.commands.retain_mut(|it| it.advance(world));
+        let (now_ms, has_log) = (world.now_ms, world.ids().any(|id| world.has_log(id)));
+        if let Some((id, _)) = world.nodes.leaving.take_if(|it| it.1 <= now_ms && has_log) {
+            world.nodes.votes.remove(&id);
+            world.nodes.removed.insert(id);
+            if id != WITNESS {
+                world.switch_off(id);
+            }
+        }
+    }
+}
+
+/// The operator knows of the last take-over, and uses no server that has not heard of it.
+fn any_server(world: &mut World) -> Option<ServerId> {
+    let ranks =
+        world.ids().filter(|id| !world.server(*id).is_off).map(|id| world.generation(id).rank());
+    let newest = ranks.max()?;
+    let all = Vec::from_iter(
+        world.ids().filter(|id| world.runs(*id) && world.generation(*id).rank() == newest),
+    );
+    (!all.is_empty()).then(|| world.pick(&all))
+}

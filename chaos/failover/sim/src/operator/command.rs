@@ -1,0 +1,222 @@
+//! One command: the model of `control/plans.rs`, and the checks of what its plan has promised.
+
+use pgraft_failover::{self as machine, ServerId, SiteChange};
+use pgraft_run_types::control::Request;
+use pgraft_run_types::delay::Order;
+use pgraft_run_types::eras::Request as Era;
+use pgraft_supervisor::operator::{self, Consent, Goal, Halt, Loss, Plan, Step, Watch};
+
+use super::facts::{answer, gather};
+use crate::injection;
+use crate::log;
+use crate::outcome::Property;
+use crate::world::{Transition, World};
+
+pub(super) struct Command {
+    on: ServerId,
+    pub(super) request: Request,
+    /// The plan that the operator has seen. Its steps are those that are left.
+    plan: Plan,
+    /// While the operator thinks: the consent, and the last operation at the question.
+    question: Option<(Consent, u64)>,
+    watch: Option<(Watch, u64)>,
+    due_ms: u64,
+}
+
+/// The first word of a value's name.
+fn kind(value: &impl std::fmt::Debug) -> String {
+    let text = format!("{value:?}").replace("Era(", "");
+    text.chars().take_while(char::is_ascii_alphabetic).collect()
+}
+
+fn plan(
+    world: &mut World,
+    on: ServerId,
+    request: &Request,
+    consent: Option<&Consent>,
+) -> Option<(Plan, Consent)> {
+    let mut facts = gather(world, on);
+    if operator::needs_majority(request) && !(facts.has_leader && facts.cluster.epoch > 0) {
+        return None;
+    }
+    loop {
+        match operator::plan(request, consent, &facts) {
+            Ok(plan) => {
+                world.note(format_args!("on server {on}, {request:?}: {:?}", plan.message()));
+                let parts =
+                    plan.steps.iter().map(kind).chain(plan.losses.iter().map(|it| kind(&it.0)));
+                world.outcome.plans.extend(parts.map(|part| format!("{} {part}", kind(request))));
+                let consent = plan.consent(&facts.cluster.eras);
+                return Some((plan, consent));
+            }
+            Err(Halt::Ask(ids, it)) => {
+                facts
+                    .answers
+                    .extend(ids.into_iter().map(|id| (id, it.clone(), answer(world, id, &it))));
+            }
+            Err(Halt::Refused(it)) => {
+                world.note(format_args!("on server {on}, {request:?} is refused: {:?}", it.text));
+                world.outcome.refusals.insert((it.rule.file(), it.rule.line()));
+                return None;
+            }
+        }
+    }
+}
+
+fn last_operation(world: &World) -> u64 {
+    world.cluster().map_or(0, |it| it.eras.last)
+}
+
+impl Command {
+    pub(super) fn begin(world: &mut World, on: ServerId, request: Request) -> Option<Command> {
+        world.count(crate::Event::Command);
+        let (plan, consent) = plan(world, on, &request, None)?;
+        let asks = matches!(request, Request::Era(Era::Accept { .. } | Era::Undo { .. }));
+        let question = asks.then(|| (consent, last_operation(world)));
+        let longest_ms = if asks && world.one_in(3) { 15_000 } else { 200 };
+        let due_ms = world.now_ms + world.draw(0..=longest_ms);
+        Some(Command { on, request, plan, question, watch: None, due_ms })
+    }
+
+    /// Returns whether the command still runs.
+    pub(super) fn advance(&mut self, world: &mut World) -> bool {
+        if !world.runs(self.on) || world.now_ms < self.due_ms {
+            return world.runs(self.on);
+        } else if let Some((consent, shown)) = self.question.take() {
+            let Some((plan, _)) = plan(world, self.on, &self.request, Some(&consent)) else {
+                return false;
+            };
+            let loses_more = plan.losses.iter().any(|it| !self.plan.loses(it.0));
+            if !plan.steps.is_empty() && (shown != last_operation(world) || loses_more) {
+                world.violate(Property::Consent, &format!("{:?} has another plan", self.request));
+            }
+            self.plan = plan;
+            return true;
+        }
+        let goal = match self.plan.steps.first().cloned() {
+            None => self.plan.goal.clone(),
+            Some(Step::Await(goal)) => goal,
+            Some(step) => {
+                self.plan.steps.remove(0);
+                return self.take(world, step);
+            }
+        };
+        let (watch, since_ms) = self.watch.get_or_insert_with(|| (Watch::new(goal), world.now_ms));
+        let now = watch.look(&gather(world, self.on), world.now_ms - *since_ms);
+        if now.failure.is_some() || now.is_running {
+            return now.failure.is_none();
+        } else if !self.plan.steps.is_empty() {
+            self.plan.steps.remove(0);
+            self.watch = None;
+            return true;
+        }
+        world.note(format_args!("{:?} has succeeded: {:?}", self.request, now.lines));
+        world.outcome.plans.insert(format!("{} succeeds", kind(&self.request)));
+        // A server without a majority reports what it has seen last.
+        if world.has_log(self.on) && !self.holds(world, &now.lines.concat()) {
+            world.violate(
+                Property::GoalHolds,
+                &format!("{:?} has reported a success", self.request),
+            );
+        }
+        false
+    }
+
+    /// Returns whether the step has succeeded.
+    fn take(&self, world: &mut World, step: Step) -> bool {
+        let losses = Vec::from_iter(self.plan.losses.iter().map(|it| it.0));
+        match step {
+            Step::Send(_) | Step::RemoveNode(_) if !world.has_log(self.on) => return false,
+            Step::Reinit(id) | Step::Delay(id, _) | Step::Found(id, _)
+                if !world.reaches(self.on, id) =>
+            {
+                return false;
+            }
+            Step::Send(command) => return self.send(world, command, losses),
+            Step::Reinit(id) => world.server_mut(id).request = Some(injection::Request::Reinit),
+            Step::Abandon => world.server_mut(self.on).request = Some(injection::Request::Abandon),
+            Step::Delay(id, order) => match (order, &mut world.server_mut(id).files.schedule) {
+                (_, None) => return false,
+                (Order::Delay { ms, .. }, Some(it)) => it.0 = ms,
+                (order, Some(it)) => it.1 = order != Order::Resume,
+            },
+            Step::Found(id, ref change @ SiteChange::TakeOver { ref generation, .. }) => {
+                if generation.rank().0 <= world.generation(id).rank().0 {
+                    return false;
+                }
+                world.announce(generation.rank().1, losses);
+                world.server_mut(id).transition =
+                    Some((generation.clone(), Transition::Founding(change.clone())));
+            }
+            Step::RemoveNode(id) => {
+                // The node makes these checks itself.
+                let rest = world.nodes_of(self.on).filter(|it| it.votes && it.id != id);
+                let has_majority =
+                    2 * rest.clone().filter(|it| it.is_reached).count() > rest.count();
+                let counts = world.cluster().is_some_and(|it| it.rule.voters.contains(&id));
+                if !has_majority || counts || world.nodes.leaving.is_some() {
+                    return false;
+                }
+                world.nodes.leaving = Some((id, world.now_ms + world.draw(0..=500)));
+            }
+            Step::Found(..) | Step::UpgradeMachine | Step::Await(_) => unreachable!("{step:?}"),
+        }
+        true
+    }
+
+    fn send(&self, world: &mut World, command: machine::Command, losses: Vec<Loss>) -> bool {
+        let Some(before) = world.state.cluster.clone() else { return false };
+        let Ok(after) = machine::decide(Some((*before).clone()), command.clone()) else {
+            return false;
+        };
+        match &command {
+            machine::Command::Era(_, machine::Step::Finish) => {
+                world.check_finish(&before.eras.kept, self.plan.loses(Loss::UnarchivedWal));
+            }
+            machine::Command::Era(..) => world.announce(after.eras.last, losses.clone()),
+            _ => {}
+        }
+        world.accepted.retain(|era| !after.eras.is_over(*era));
+        world.accepted.extend(
+            matches!(self.request, Request::Era(Era::Accept { .. })).then_some(after.eras.last),
+        );
+        log::apply(world, command.clone());
+        if let machine::Command::Force(_) = command {
+            world.announce(world.now_ms, losses);
+            world.discard_as_announced(world.now_ms);
+        }
+        true
+    }
+
+    /// Whether the world is as an operator expects after this success.
+    fn holds(&self, world: &World, said: &str) -> bool {
+        let Some(cluster) = world.cluster() else { return true };
+        let (eras, primary) = (&cluster.eras, world.server(cluster.primary));
+        let serves =
+            primary.status.open && matches!(primary.gate, pgraft_supervisor::Gate::Lead { .. });
+        match (&self.request, &self.plan.goal) {
+            (Request::Remove(name), _) => {
+                world.nodes.votes.keys().all(|id| super::facts::name(*id) != *name)
+            }
+            (Request::Force { name, .. }, _) => serves && primary.status.name == *name,
+            (Request::TakeOver { .. }, _) => serves,
+            (Request::Move(site), _) => {
+                let are_there = cluster.rule.voters.iter().all(|id| world.server(*id).site == site);
+                primary.site == site
+                    && ((serves && are_there) || said.contains("the other site still has"))
+            }
+            (Request::Era(Era::Finish { .. }), _) => {
+                let reached = cluster.members.keys().filter(|id| world.reaches(self.on, **id));
+                let mut servers =
+                    reached.map(|id| world.server(*id)).filter(|it| it.transition.is_none());
+                servers.all(|it| {
+                    it.shelves.iter().all(|(era, it)| it.1.is_none() || !eras.is_over(*era))
+                })
+            }
+            (_, Goal::Era { era, .. }) => {
+                serves && [eras.current.number, primary.notes.era] == [*era; 2]
+            }
+            _ => true,
+        }
+    }
+}

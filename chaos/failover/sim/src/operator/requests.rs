@@ -1,0 +1,114 @@
+//! The random commands of the operator, and the faults that only these runs have.
+
+use pgraft_failover::{Cluster, Stage};
+use pgraft_run_types::control::Request;
+use pgraft_run_types::delay::Order;
+use pgraft_run_types::eras::Request as Era;
+
+use super::facts::{FIRST_MAJOR, name};
+use crate::world::{Change, Transition, WITNESS, World, subscription};
+
+/// Most commands fit the state of the cluster, so that a run gets far.
+pub(super) fn draw(world: &mut World) -> Request {
+    let cluster = world.cluster().cloned().unwrap_or_default();
+    let id = if world.one_in(20) { WITNESS } else { world.draw(0..=world.ids().end - 1) };
+    let (name, lose_commits) = (name(id), world.one_in(2));
+    let site = world.pick(&["east", "east", "west", "west", "north"]).to_owned();
+    match world.draw(0..=39) {
+        0..=2 => Request::Force { name, lose_commits },
+        3..=5 => Request::TakeOver { lose_commits },
+        6 if world.one_in(10) => Request::Abandon,
+        7 if world.one_in(4) => Request::Remove(name),
+        8 => Request::Reinit(name),
+        9..=11 => Request::Move(site),
+        12 => Request::Rejoin { names: vec![name], site: None },
+        13 => Request::Rejoin { names: Vec::new(), site: Some(site) },
+        14..=16 => {
+            let delay = Order::Delay { ms: world.pick(&[0, 1_000, 2_000]), apply: lose_commits };
+            let order = world.pick(&[
+                delay.clone(),
+                delay,
+                Order::Hold,
+                Order::To(String::new()),
+                Order::Resume,
+            ]);
+            Request::Delay { name: super::facts::name(world.ids().end - 2), order }
+        }
+        _ => Request::Era(draw_era(world, &cluster, name, lose_commits)),
+    }
+}
+
+fn draw_era(world: &mut World, cluster: &Cluster, name: String, lose_commits: bool) -> Era {
+    let (eras, alone, check) = (&cluster.eras, world.one_in(3), false);
+    let was_upgrade = world
+        .history
+        .iter()
+        .rfind(|it| it.reason != "undo")
+        .is_some_and(|it| it.reason == "upgrade");
+    let of_upgrade = was_upgrade != world.one_in(6);
+    match world.draw(0..=11) {
+        0..=4 if eras.stage() == Some(Stage::Ready) => Era::Accept { alone, check },
+        0..=2 => {
+            let end =
+                world.followers.backups.get(&eras.current.number).map_or(1, |it| it.end().lsn);
+            let to = world.draw(end.div_ceil(2)..=end + end / 8).to_string();
+            Era::Restore { to, on: Some(name), from: None }
+        }
+        3..=4 => {
+            let major = eras.current.major.max(FIRST_MAJOR) + u32::from(!world.one_in(8));
+            Era::Upgrade { bindir: major.to_string(), alone, check, rehearsal: true }
+        }
+        5 => Era::Accept { alone, check },
+        6..=7 => Era::Undo { of_upgrade, lose_commits, check },
+        8..=9 => Era::Cancel { of_upgrade },
+        _ => Era::Finish { of_upgrade },
+    }
+}
+
+pub(super) fn strike(world: &mut World) {
+    let Some(cluster) = world.state.cluster.clone().filter(|it| it.members.len() > 1) else {
+        return;
+    };
+    let (any, until_ms) =
+        (world.draw(0..=world.ids().end - 1), world.now_ms + world.draw(0..=20_000));
+    let (id, spare) = (world.pick(&[cluster.primary, any]), world.ids().end - 1);
+    let founds = matches!(world.server(any).transition, Some((_, Transition::Founding(_))));
+    match world.draw(0..=2_999) {
+        2_800.. if founds => world.switch_off(any),
+        0..=1 => world.switch_off(id),
+        2 if !world.server(id).site.is_empty() => {
+            let site = Vec::from_iter(
+                world.ids().filter(|it| world.server(*it).site == world.server(id).site),
+            );
+            site.into_iter().for_each(|id| world.switch_off(id));
+        }
+        2 => lose_storage(world, id),
+        3..=8 => world.nodes.line_ms = until_ms,
+        9..=16 => world.followers.outage_ms = until_ms,
+        17..=24 => world.rest_ms = until_ms,
+        25..=28 if world.server(spare).node.index == 0 && world.has_log(id) => {
+            world.note(format_args!("server {spare} is added"));
+            world.nodes.votes.insert(spare, false);
+            world.server_mut(spare).is_off = world.nodes.removed.contains(&spare);
+        }
+        29..=228 if world.has_lease(id) && !world.is_deposed(id) => subscribe(world, id),
+        _ => {}
+    }
+}
+
+/// One computer and all data directories are lost.
+fn lose_storage(world: &mut World, lost: u64) {
+    world.switch_off(lost);
+    world.note(format_args!("fault: all data directories are emptied"));
+    world.servers.iter_mut().for_each(|it| it.loses_disk = true);
+}
+
+/// Creates a subscriber or a subscription again, with a new copy of the tables.
+fn subscribe(world: &mut World, primary: u64) {
+    if !world.server(primary).files.has_slot {
+        world.server_mut(primary).files.has_slot = true;
+        world.followers.subscriber = None;
+    } else if subscription(world.data(primary)).is_none() {
+        world.server_mut(primary).statement = Some(Change::Subscribe);
+    }
+}

@@ -1,0 +1,35 @@
+//! A run with an operator. Times with the usual faults alternate with calm ones.
+
+use std::cell::RefCell;
+
+use turmoil::Sim;
+
+use super::step;
+use crate::faults::Faults;
+use crate::host::TICK_MS;
+use crate::operator::{Operator, POLL_MS, Rescue};
+use crate::world::World;
+
+const COMMANDS_MS: u64 = 100_000;
+
+pub(super) fn run(sim: &mut Sim<'_>, shared: &RefCell<World>) -> turmoil::Result {
+    let (mut faults, mut operator) = (Faults::default(), Operator::default());
+    let pass = |sim: &mut Sim<'_>| -> turmoil::Result<bool> {
+        (0..POLL_MS / TICK_MS).try_for_each(|_| step(sim, shared))?;
+        Ok(shared.borrow().outcome.violations.is_empty())
+    };
+    shared.borrow_mut().has_faults = false;
+    for _ in 0..COMMANDS_MS / POLL_MS {
+        faults.advance(sim, shared);
+        if !pass(sim)? || super::has_left(&shared.borrow()) {
+            return Ok(());
+        }
+        let world = &mut *shared.borrow_mut();
+        world.has_faults ^= world.one_in(if world.has_faults { 80 } else { 160 });
+        operator.act(world);
+    }
+    faults.end_until(sim, shared, u64::MAX);
+    let mut rescue = Rescue::begin(operator, &mut shared.borrow_mut());
+    while pass(sim)? && rescue.advance(&mut shared.borrow_mut()) {}
+    Ok(())
+}

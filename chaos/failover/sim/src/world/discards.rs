@@ -1,0 +1,122 @@
+//! Checks that only announced commits disappear, from the database and from the archive.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pgraft_failover::{Cluster, Kind, ServerId};
+use pgraft_model_postgres::Prefix;
+use pgraft_supervisor::Gate;
+use pgraft_supervisor::operator::Loss;
+
+use super::World;
+use super::followers::{Change, last};
+use crate::outcome::Property;
+
+#[derive(Debug, Default)]
+pub(super) struct Discards {
+    /// By operation: the losses that the operator has accepted.
+    announced: BTreeMap<u64, Vec<Loss>>,
+    /// By era and epoch: the last acknowledged commit of a client that has not been given up.
+    commits: BTreeMap<u64, BTreeMap<u64, Prefix>>,
+    /// By era: the last commit that an upgrade has carried over.
+    pub(super) upgraded: BTreeMap<u64, Option<Prefix>>,
+    /// The operator has given up what the primaries of earlier epochs still acknowledge.
+    pub(super) first_epoch: u64,
+}
+
+impl World {
+    pub(crate) fn announce(&mut self, operation: u64, losses: Vec<Loss>) {
+        self.discards.announced.entry(operation).or_default().extend(losses);
+    }
+
+    pub(super) fn note_commit(&mut self, id: ServerId, epoch: u64, lsn: u64) {
+        let (era, commit) = (self.server(id).notes.era, last(self.data(id), Change::Commit, lsn));
+        self.discards.commits.entry(era).or_default().extend(commit.map(|it| (epoch, it)));
+    }
+
+    pub(crate) fn is_deposed(&self, id: ServerId) -> bool {
+        matches!(self.server(id).gate, Gate::Lead { epoch } if epoch < self.discards.first_epoch)
+    }
+
+    /// Returns whether commits may be lost.
+    fn permit(&mut self, operation: u64, epoch: u64) -> bool {
+        let losses = self.discards.announced.remove(&operation).unwrap_or_default();
+        if losses.contains(&Loss::FutureCommits) {
+            self.discards.first_epoch = epoch;
+        }
+        losses.contains(&Loss::Commits)
+    }
+
+    /// After `force` or a take-over.
+    pub(crate) fn discard_as_announced(&mut self, operation: u64) {
+        let cluster = self.state.cluster.clone().expect("it has appointed a server");
+        if self.permit(operation, cluster.epoch) {
+            self.discards.commits.remove(&cluster.eras.current.number);
+            self.owe(BTreeMap::new());
+        }
+        self.accepted.retain(|era| *era <= cluster.eras.last);
+    }
+
+    /// A database that returns must have its own commits. A restored one is no such return.
+    pub(crate) fn change_era(&mut self, before: &Cluster, after: &Cluster) {
+        let may_lose = self.permit(after.eras.last, after.epoch);
+        let commits = &mut self.discards.commits;
+        let left = commits.get(&before.eras.current.number).cloned().filter(|_| !may_lose);
+        let owed = commits.entry(after.eras.current.number).or_default();
+        owed.extend(left.into_iter().flatten());
+        let owed = owed.clone();
+        self.owe(owed);
+        if let Some(Kind::Restore { .. }) = after.eras.operation.as_ref().map(|it| &it.kind) {
+            let restored = self.restored.get(&after.eras.last).cloned();
+            self.followers.backups.extend(restored.map(|it| (after.eras.last, it)));
+        }
+    }
+
+    pub(crate) fn note_upgrade(&mut self, id: ServerId, era: u64) {
+        self.discards.upgraded.insert(era, last(self.data(id), Change::Commit, u64::MAX));
+    }
+
+    /// Whether no client has changed the database since its upgrade.
+    pub(crate) fn is_unchanged(&self, id: ServerId) -> bool {
+        let then = self.discards.upgraded.get(&self.server(id).notes.era);
+        then == Some(&last(self.data(id), Change::Commit, u64::MAX))
+    }
+
+    /// The last acknowledged commit of an era that these data have.
+    fn last_owed(&self, era: u64, data: &pgraft_model_postgres::Data) -> Option<Prefix> {
+        let end = data.end().lsn;
+        let owed = self.discards.commits.get(&era)?.values().map(|it| it.end);
+        let shared = owed.filter_map(|it| {
+            data.prefix(it.lsn.min(end)).filter(|own| own.end.timeline == it.timeline)
+        });
+        last(data, Change::Commit, shared.map(|it| it.end.lsn).max()?)
+    }
+
+    /// The last acknowledged commit that a running server has, unless the operator wants another
+    /// database anyway.
+    pub(crate) fn savable(&self) -> Option<Prefix> {
+        let eras = &self
+            .cluster()
+            .filter(|it| it.eras.stage() < Some(pgraft_failover::Stage::Accepted))?
+            .eras;
+        let servers = self.ids().filter(|id| self.runs(*id)).map(|id| self.server(id));
+        let able = servers.filter(|it| {
+            it.status.running && it.status.delay.is_none() && it.notes.era == eras.current.number
+        });
+        able.filter_map(|it| self.last_owed(it.notes.era, it.data.as_ref()?))
+            .max_by_key(|it| it.end)
+    }
+
+    /// The servers are about to delete the databases of these eras.
+    pub(crate) fn check_finish(&mut self, eras: &BTreeSet<u64>, is_announced: bool) {
+        let shelves = self.servers.iter().filter(|it| !it.is_off).flat_map(|it| &it.shelves);
+        let lacks = shelves.filter(|it| eras.contains(it.0)).find_map(|(era, (_, kept))| {
+            let (_, data) = kept.as_ref()?;
+            let lsn = self.last_owed(*era, data)?.end.lsn;
+            let record = data.records[usize::try_from(lsn).ok()? - 1];
+            (!self.followers.archived.contains(&record.content)).then_some((*era, lsn))
+        });
+        if let Some(it) = lacks.filter(|_| !is_announced) {
+            self.violate(Property::KeptUntilFinish, &format!("the archive lacks {it:?}"));
+        }
+    }
+}

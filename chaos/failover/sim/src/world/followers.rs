@@ -1,0 +1,101 @@
+//! What follows the database from outside: the archive with its backups, a subscriber, and the
+//! publisher of a subscription.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pgraft_failover::{Position, ServerId};
+use pgraft_model_postgres::{Data, Prefix};
+
+use super::World;
+use crate::outcome::Property;
+
+/// The number of records in a file of the archive.
+const SEGMENT: usize = 8;
+
+/// The kind of a record, which is in the last two bits of its content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Change {
+    /// A record of PostgreSQL itself.
+    Nothing,
+    Commit,
+    /// The subscription of the cluster is created again, or disabled.
+    Subscribe,
+    Unsubscribe,
+}
+
+/// The WAL up to the last such change at or before `lsn`.
+pub(crate) fn last(data: &Data, change: Change, lsn: u64) -> Option<Prefix> {
+    let records = data.records.iter().take(usize::try_from(lsn).unwrap_or(usize::MAX));
+    let place = records.enumerate().skip(1).rfind(|(_, it)| it.content % 4 == change as u64)?.0;
+    data.prefix(place as u64 + 1)
+}
+
+/// The beginning of the subscription, if it is enabled.
+pub(crate) fn subscription(data: &Data) -> Option<u64> {
+    let lsn = |change| last(data, change, u64::MAX).map(|it| it.end.lsn);
+    lsn(Change::Subscribe).filter(|it| Some(*it) > lsn(Change::Unsubscribe))
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Followers {
+    /// The contents of the archived records.
+    pub(crate) archived: BTreeSet<u64>,
+    /// By era: what its backup and the archive can restore.
+    pub(crate) backups: BTreeMap<u64, Data>,
+    /// Until then, the archive takes no files.
+    pub(crate) outage_ms: u64,
+    /// The last commit that the subscriber has got, and that the publisher has been told of.
+    pub(crate) subscriber: Option<Prefix>,
+    publisher: BTreeMap<u64, Prefix>,
+}
+
+impl World {
+    pub(crate) fn write(&mut self, id: ServerId, timeline: u32, change: Change) {
+        let content = self.draw(0..=u64::MAX) / 4 * 4 + change as u64;
+        self.append(id, timeline, content);
+    }
+
+    /// Archives the whole files of a primary. Returns how far the archive is complete.
+    pub(crate) fn archive(&mut self, id: ServerId, confirmed: u64) -> Position {
+        let (era, data) = (self.server(id).notes.era, self.data(id));
+        let end = usize::try_from(confirmed).expect("a run is short") / SEGMENT * SEGMENT;
+        let is_new =
+            end > 0 && self.followers.backups.get(&era).is_none_or(|it| it.records.len() != end);
+        if is_new && self.followers.outage_ms <= self.now_ms {
+            let whole = Data { system: data.system, records: data.records[..end].to_vec() };
+            self.store_in_archive(&whole);
+            self.followers.backups.insert(era, whole);
+        }
+        let data = self.data(id);
+        let lsn = data.records.partition_point(|it| self.followers.archived.contains(&it.content));
+        Position { lsn: (lsn / SEGMENT * SEGMENT) as u64, ..data.end() }
+    }
+
+    pub(crate) fn store_in_archive(&mut self, data: &Data) {
+        data.records.iter().rev().all(|it| self.followers.archived.insert(it.content));
+    }
+
+    /// The subscriber and the subscription go on behind their positions, whatever the server has.
+    pub(crate) fn replicate(&mut self, id: ServerId, confirmed: u64) {
+        let (data, files) = (self.data(id), self.server(id).files);
+        let (end, skips) =
+            (last(data, Change::Commit, confirmed), |it: &Prefix| !data.contains(*it));
+        let begun = subscription(data).filter(|_| !files.holds_subscriptions);
+        let name = begun
+            .map(|lsn| data.records[usize::try_from(lsn).expect("it was a place") - 1].content);
+        let misses = name.and_then(|it| self.followers.publisher.get(&it)).is_some_and(skips);
+        if files.has_slot && self.followers.subscriber.as_ref().is_some_and(skips) {
+            self.violate(
+                Property::SubscriberRight,
+                &format!("the subscriber of server {id} skips commits"),
+            );
+        } else if misses {
+            self.violate(
+                Property::SubscriberRight,
+                &format!("the subscription of server {id} skips rows"),
+            );
+        }
+        self.followers.subscriber = end.filter(|_| files.has_slot).or(self.followers.subscriber);
+        self.followers.publisher.extend(name.zip(end));
+    }
+}
