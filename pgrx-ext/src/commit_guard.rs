@@ -103,6 +103,9 @@ pub(crate) fn install() {
 /// therefore exits the function with `longjmp`. This is sound, because the function has no
 /// destructors and cannot panic.
 unsafe extern "C-unwind" fn on_transaction_event(event: XactEvent::Type, _argument: *mut c_void) {
+    if event == XactEvent::XACT_EVENT_PRE_COMMIT && is_worker() {
+        feedback::refuse_after_discard();
+    }
     match event {
         XactEvent::XACT_EVENT_PRE_COMMIT | XactEvent::XACT_EVENT_PRE_PREPARE if is_guarded() => {
             failover::closed::check_commit();

@@ -5,13 +5,35 @@
 
 use std::ffi::{c_char, c_int};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use pgraft_run_types::fence::DISCARDED;
 use pgrx::prelude::*;
 
 use super::confirmed;
 use crate::failover;
 
 static NEXT: OnceLock<pg_sys::walrcv_send_fn> = OnceLock::new();
+
+/// Ends a subscription's worker before it connects, if the publisher can have had the feedback for
+/// commits that are lost. `pgraft run` then disables the subscription, and removes the file.
+#[pg_guard]
+pub(super) extern "C-unwind" fn refuse_after_discard() {
+    static IS_CHECKED: AtomicBool = AtomicBool::new(false);
+    // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
+    let subscribes = unsafe { !(&raw const pg_sys::WalReceiverFunctions).read().is_null() };
+    if subscribes
+        && !IS_CHECKED.swap(true, Ordering::Relaxed)
+        && std::fs::exists(DISCARDED).unwrap_or(true)
+    {
+        ereport!(
+            ERROR,
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "this subscription can have missed changes, because commits were discarded",
+            format!("No subscription runs while the data directory has the file {DISCARDED}.")
+        );
+    }
+}
 
 /// Replaces the function with which this worker writes to its publisher. A worker loads this
 /// function before its first transaction, and connects after it.

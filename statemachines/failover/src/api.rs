@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
+use crate::discards::{DiscardChange, Discards};
 use crate::eras::{Eras, Step};
 use crate::order::Order;
 use crate::sites::{SiteChange, Sites};
@@ -146,6 +147,9 @@ pub struct Cluster {
     /// They are stored and sent apart, too.
     #[serde(skip)]
     pub sites: Box<Sites>,
+    /// So are these.
+    #[serde(skip)]
+    pub discards: Box<Discards>,
 }
 
 impl Cluster {
@@ -191,7 +195,7 @@ pub struct Forks {
     pub forks: Vec<(u32, Position)>,
 }
 
-/// Commands. Servers send the first five and the last, and operators the others.
+/// Commands. Servers send the first five and the last two, and operators the others.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
@@ -252,6 +256,8 @@ pub enum Command {
     Delay(ServerId, u64),
     /// Reports where timelines begin.
     Forks(Forks),
+    /// Changes the [`Discards`].
+    Discard(DiscardChange),
 }
 
 /// Queries.
@@ -270,4 +276,6 @@ pub enum Query {
     All,
     /// Returns [`Fork::history`](crate::Fork::history) for an era and a timeline.
     Forks(u64, u32),
+    /// Returns the same as `All`, and the [`Discards`].
+    Whole,
 }

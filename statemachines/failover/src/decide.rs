@@ -1,11 +1,11 @@
 //! Carries out commands, and appoints a primary when enough voters have left.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::api::*;
 use crate::refusal::Refusal;
-use crate::{moves, refound};
+use crate::{discards, moves, refound};
 
 /// The state after a command. It is `None` before the cluster is founded.
 ///
@@ -50,6 +50,7 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
         Command::Order(_) | Command::Forks(_) => {}
         Command::Era(known, step) => refound::step(&mut cluster, known, step)?,
         Command::Site(change) => moves::change(&mut cluster, change)?,
+        Command::Discard(change) => discards::change(&mut cluster, &change)?,
         Command::Pause(paused) => cluster.paused = paused,
         Command::Prefer(server) => cluster.preferred = server,
         Command::MakeVoter(server) if cluster.sites.delays.contains_key(&server) => {
@@ -72,6 +73,7 @@ pub fn decide(cluster: Option<Cluster>, command: Command) -> Result<Cluster, Ref
             let left = cluster.left(server).filter(has_data);
             let left = left.filter(|_| cluster.rule.voters.contains(&server));
             appoint(&mut cluster, server, left.ok_or(Refusal::CannotBeForced(server))?);
+            discards::note_loss(&mut cluster);
         }
     }
     refound::advance(&mut cluster);
@@ -108,14 +110,7 @@ fn found(command: Command) -> Result<Cluster, Refusal> {
         rule: Rule::majority(BTreeSet::from([founder])),
         wanted_voters,
         failover_after_ms,
-        paused: false,
-        preferred: None,
-        successor: None,
-        members: BTreeMap::new(),
-        copies: BTreeSet::new(),
-        servers: BTreeMap::new(),
-        eras: Box::default(),
-        sites: Box::default(),
+        ..Cluster::default()
     })
 }
 

@@ -121,7 +121,8 @@ pub struct Eras {
     pub current: Era,
     /// The era to which an undo leads. Until an undo has ended, it is the era that the undo left.
     pub former: Option<Former>,
-    /// The other eras that have taken commits. Their databases stay until [`Step::Finish`].
+    /// The other eras that were accepted or have taken commits. Their databases stay until
+    /// [`Step::Finish`].
     pub kept: BTreeSet<u64>,
     /// The number of the last operation.
     pub last: u64,
@@ -135,6 +136,14 @@ impl Eras {
     /// The stage of the operation that runs.
     pub fn stage(&self) -> Option<Stage> {
         self.operation.as_ref().map(|it| it.stage)
+    }
+
+    /// Ends the operation for this reason. Only an operator deletes a database that was accepted.
+    pub(crate) fn give_up(&mut self, why: String) {
+        let Some(it) = self.operation.take() else { return };
+        let is_accepted = matches!(it.kind, Kind::Restore { .. }) && it.stage > Stage::Ready;
+        self.kept.extend((is_accepted && it.era != self.current).then_some(it.era.number));
+        self.failure = Some(why);
     }
 
     /// Whether the database of this era is never needed again. A later state gives the same answer.

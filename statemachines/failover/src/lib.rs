@@ -8,6 +8,7 @@
 //! | `order`, `plan` | the settings of the cluster, and restarts |
 //! | `eras`, `refound` | restores and major upgrades |
 //! | `sites`, `moves` | sites and zones, planned moves, and take-overs |
+//! | `discards` | discarded commits, and the ends of kept databases |
 //! | `forks` | where each timeline begins |
 //! | `history` | records versions and appointments |
 //! | `refusal` | reasons to refuse a command |
@@ -16,6 +17,7 @@
 
 mod api;
 mod decide;
+mod discards;
 mod eras;
 mod forks;
 mod history;
@@ -28,6 +30,7 @@ mod sites;
 
 pub use api::*;
 pub use decide::decide;
+pub use discards::{DiscardChange, Discards, Ending, Tail};
 pub use eras::{Era, Eras, Former, Kind, Loss, Operation, Stage, Step, Target};
 pub use forks::{FORKS_MAX, Fork};
 pub use history::{APPOINTMENTS_MAX, Appointment, VERSIONS_MAX, Version};
@@ -45,6 +48,7 @@ const CLUSTER: Item<Cluster> = Item::new(1);
 const PLAN: Item<Plan> = Item::new(2);
 const ERAS: Item<Box<Eras>> = Item::new(5);
 const SITES: Item<Box<Sites>> = Item::new(6);
+const DISCARDS: Item<Box<Discards>> = Item::new(8);
 
 /// The answer to the [`Query`] of the same name. It is encoded without this name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +61,7 @@ pub enum Answer {
     History(Vec<Appointment>),
     All(Option<Cluster>, Plan, Box<Eras>, Box<Sites>),
     Forks(Vec<Position>),
+    Whole(Option<Cluster>, Plan, Box<Eras>, Box<Sites>, Box<Discards>),
 }
 
 /// The state machine. The reply to a command is the epoch after it.
@@ -78,7 +83,8 @@ impl Machine for Failover {
             return Err(Refusal::FromMachine);
         }
         let (eras, sites) = (ERAS.get().unwrap_or_default(), SITES.get().unwrap_or_default());
-        let before = CLUSTER.get().map(|it| Cluster { eras, sites, ..it });
+        let discards = DISCARDS.get().unwrap_or_default();
+        let before = CLUSTER.get().map(|it| Cluster { eras, sites, discards, ..it });
         let mut plan = PLAN.get().unwrap_or_default();
         let (cluster, was_trying) = (decide(before.clone(), command.clone())?, plan.is_trying());
         let has_taken_over = before
@@ -104,6 +110,7 @@ impl Machine for Failover {
         CLUSTER.put(&cluster);
         ERAS.put(&cluster.eras);
         SITES.put(&cluster.sites);
+        DISCARDS.put(&cluster.discards);
         PLAN.put(&plan);
         Ok(cluster.epoch)
     }
@@ -115,6 +122,11 @@ impl Machine for Failover {
             Query::All => {
                 let (plan, eras) = (PLAN.get().unwrap_or_default(), ERAS.get().unwrap_or_default());
                 Answer::All(CLUSTER.get(), plan, eras, SITES.get().unwrap_or_default())
+            }
+            Query::Whole => {
+                let (plan, eras) = (PLAN.get().unwrap_or_default(), ERAS.get().unwrap_or_default());
+                let (sites, discards) = (SITES.get().unwrap_or_default(), DISCARDS.get());
+                Answer::Whole(CLUSTER.get(), plan, eras, sites, discards.unwrap_or_default())
             }
             Query::Version(number) => Answer::Version(history::VERSIONS.get(number)),
             Query::Forks(era, timeline) => Answer::Forks(forks::history(era, timeline)),

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::api::{Cluster, FIRST_TIMELINE_MAX, Rule, SERVERS_MAX, ServerId, VOTERS_MAX};
+use crate::discards;
 use crate::refusal::Refusal;
 use crate::sites::{Generation, Move, PLACE_BYTES_MAX, Place, SiteChange, TAKE_OVER_GAP};
 
@@ -101,6 +102,27 @@ pub(crate) fn make_way(cluster: &mut Cluster) -> Result<(), Refusal> {
     Ok(())
 }
 
+/// Another database begins with this primary and this rule. If the cluster has moved since it last
+/// had that database, each commit would otherwise cross the line.
+pub(crate) fn follow_database(cluster: &mut Cluster, primary: ServerId, rule: &Rule) {
+    if let Some(it) = cluster.sites.moving.take().filter(|it| !it.voters.contains(&cluster.primary))
+    {
+        want(cluster, &it.former);
+    }
+    cluster.sites.given_up = None;
+    let first = rule.voters.iter().copied().find(|id| cluster.members.contains_key(id));
+    let site = cluster.site_of(
+        Some(primary).filter(|id| cluster.members.contains_key(id)).or(first).unwrap_or(primary),
+    );
+    let voters = BTreeSet::from_iter(cluster.voters_at(site).into_iter().take(VOTERS_MAX));
+    let has_moved =
+        !site.is_empty() && cluster.wanted_voters.is_disjoint(&cluster.servers_at(site));
+    if has_moved && !voters.is_empty() && !cluster.sites.delays.contains_key(&primary) {
+        note_lasting_copies(cluster);
+        want(cluster, &voters);
+    }
+}
+
 pub(crate) fn awaits_switchover(cluster: &Cluster) -> bool {
     cluster.sites.moving.as_ref().is_some_and(|it| !it.voters.contains(&cluster.primary))
 }
@@ -157,8 +179,10 @@ fn take_over(
     (cluster.epoch, cluster.timeline) = (cluster.epoch + u64::from(gap), cluster.timeline + gap);
     (cluster.sites.generation, cluster.sites.replaced) = (generation, Some(cluster.primary));
     // An undo would need the former voters.
-    (cluster.rule, cluster.eras.operation, cluster.eras.former) = (rule, None, None);
+    (cluster.rule, cluster.eras.former) = (rule, None);
+    cluster.eras.give_up("a take-over has ended the operation".to_owned());
     cluster.begin_epoch(furthest, 0);
+    discards::note_loss(cluster);
     Ok(())
 }
 

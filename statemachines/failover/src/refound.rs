@@ -4,6 +4,7 @@
 use crate::api::{Cluster, Rule, ServerId};
 use crate::eras::{Former, Kind, Loss, Operation, Stage, Step};
 use crate::refusal::Refusal;
+use crate::{discards, moves};
 
 /// `known` is the last operation that the sender knows, so a late step has no effect.
 pub(crate) fn step(cluster: &mut Cluster, known: u64, step: Step) -> Result<(), Refusal> {
@@ -42,9 +43,7 @@ pub(crate) fn step(cluster: &mut Cluster, known: u64, step: Step) -> Result<(), 
             }
             refound(cluster, system);
         }
-        (Step::Cancel(why), Some(it)) if it.stage < Stage::Closed => {
-            (eras.operation, eras.failure) = (None, Some(why));
-        }
+        (Step::Cancel(why), Some(it)) if it.stage < Stage::Closed => eras.give_up(why),
         // The appointment after a failure can overtake the reason.
         (Step::Cancel(why), None) if eras.failure == Some(Refusal::PrimaryChanged.to_string()) => {
             eras.failure = Some(why);
@@ -55,8 +54,8 @@ pub(crate) fn step(cluster: &mut Cluster, known: u64, step: Step) -> Result<(), 
                 |former: &Former| is_enough(&former.rule, |id| it.objectors.contains(id));
             if server == it.server || eras.former.as_ref().is_some_and(are_enough) {
                 let why = format!("{why}; the cluster returns to its former database");
-                (eras.operation, eras.failure) = (None, Some(why));
                 go_back(cluster);
+                cluster.eras.give_up(why);
             }
         }
         (Step::Finish, None) => (eras.former, eras.kept, eras.failure) = Default::default(),
@@ -94,7 +93,9 @@ fn is_enough(rule: &Rule, is_one: impl Fn(&ServerId) -> bool) -> bool {
 /// What follows from the rule and from the statements.
 pub(crate) fn advance(cluster: &mut Cluster) {
     let has_left = |id: &ServerId| cluster.left(*id).is_some();
-    let has_no_primary = has_left(&cluster.primary) || is_enough(&cluster.rule, has_left);
+    let has_no_primary = cluster.discards.deposing == cluster.eras.last
+        || has_left(&cluster.primary)
+        || is_enough(&cluster.rule, has_left);
     let Some(it) = &mut cluster.eras.operation else { return };
     match (it.stage, &it.kind) {
         (Stage::Closed, _) if cluster.rule.standbys > 0 => it.stage = Stage::Open,
@@ -116,18 +117,27 @@ pub(crate) fn on_appointment(cluster: &mut Cluster) {
 }
 
 fn refound(cluster: &mut Cluster, new_system: u64) {
-    let Cluster { eras, system, primary, rule, .. } = cluster;
+    discards::note_ending(cluster);
+    let is_unsettled = cluster.is_unsettled();
+    let Cluster { eras, discards, system, primary, rule, .. } = cluster;
     let Some(it) = &mut eras.operation else { return };
-    eras.kept.insert(eras.current.number);
+
     let (era, is_linked) =
         (eras.current.clone(), matches!(it.kind, Kind::Upgrade { links: true, .. }));
     let left = Former { era, system: *system, primary: *primary, rule: rule.clone(), is_linked };
-    if let Kind::Undo(_) = it.kind {
+    if let Kind::Undo(loss) = it.kind {
         it.stage = Stage::Open;
         go_back(cluster);
+        if loss != Loss::None {
+            discards::note_loss(cluster);
+        }
         // The former database may not start.
         cluster.eras.former = Some(left);
         return;
+    }
+    // A restored database has no slots, and those of the kept one are right if it returns unused.
+    if is_unsettled || matches!(it.kind, Kind::Restore { .. }) {
+        discards.unsettled.insert(it.era.number);
     }
     let founder = it.server;
     (eras.current, eras.former) = (it.era.clone(), Some(left));
@@ -148,6 +158,7 @@ fn go_back(cluster: &mut Cluster) {
 
 /// All tickets become void. No run has the number 0, so an appointment must follow.
 fn begin_epoch(cluster: &mut Cluster, system: u64, primary: ServerId, rule: Rule) {
+    moves::follow_database(cluster, primary, &rule);
     (cluster.system, cluster.rule) = (system, rule);
     cluster.begin_epoch(primary, 0);
 }

@@ -2,12 +2,14 @@
 
 use std::rc::Rc;
 
-use pgraft_failover::{Appointment, Cluster, Command, Forks, Refusal, ServerId, Statement, decide};
+use pgraft_failover::{
+    Appointment, Cluster, Command, Forks, Kind, Refusal, ServerId, Statement, decide,
+};
 use pgraft_supervisor::keeper::JobId;
 
 use crate::host::Process;
 use crate::network::{LOG, Message, State};
-use crate::outcome::Event;
+use crate::outcome::{Event, Property};
 use crate::planted_bug::PlantedBug;
 use crate::world::World;
 
@@ -101,6 +103,18 @@ fn count_changes(world: &mut World, before: &Cluster, after: &Cluster) {
         world.change_era(before, after);
         let is_new = after.eras.current.number > before.eras.current.number;
         world.count(if is_new { Event::NewEra } else { Event::Undo });
+        let founder =
+            before.eras.operation.as_ref().filter(|it| matches!(it.kind, Kind::Restore { .. }));
+        let is_well = |id| {
+            world.runs(id) && world.server(id).status.running && !world.server(id).status.failing
+        };
+        if after.eras.operation.is_none()
+            && founder.is_some_and(|it| {
+                is_well(it.server) && !world.has_faults && world.server(it.server).is_slow
+            })
+        {
+            world.violate(Property::GoalHolds, "a restore is given up during its replay");
+        }
         let is_upgrade = after.eras.current.major > before.eras.current.major;
         let reason = if !is_new {
             "undo"

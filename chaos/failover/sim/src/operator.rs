@@ -29,15 +29,18 @@ pub(crate) struct Operator {
 impl Operator {
     pub(crate) fn act(&mut self, world: &mut World) {
         requests::strike(world);
-        if let Some(on) = any_server(world).filter(|_| world.one_in(8)) {
+        // With a slow start, the next command would nearly always come first.
+        let is_waiting = world.servers.iter().any(|it| it.is_slow) && !world.one_in(20);
+        if let Some(on) = any_server(world).filter(|_| world.one_in(8) && !is_waiting) {
             let request = requests::draw(world);
             self.send(world, on, request);
         }
         self.advance(world);
     }
 
-    fn send(&mut self, world: &mut World, on: ServerId, request: Request) {
-        self.commands.extend(Command::begin(world, on, request));
+    /// Returns whether the request has a plan.
+    fn send(&mut self, world: &mut World, on: ServerId, request: Request) -> bool {
+        Command::begin(world, on, request).map(|it| self.commands.push(it)).is_some()
     }
 
     fn advance(&mut self, world: &mut World) {

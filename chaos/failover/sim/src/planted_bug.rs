@@ -64,4 +64,20 @@ pub enum PlantedBug {
     FarServersVote,
     /// A server that hears of a take-over ends as it does after SIGTERM.
     ReplacedEndsCleanly,
+    /// The logical slots survive a loss of commits.
+    SlotsSurvive,
+    /// After such a loss, the subscriptions run until they are disabled.
+    SubscriptionsRun,
+    /// The answer to a question counts for any plan.
+    ConsentForgotten,
+    /// A command ends after its steps.
+    GoalUnwatched,
+    /// The status does not say which databases are consistent.
+    ConsistencyUnknown,
+    /// A failure of `archive_command` at `--finish` is ignored.
+    ArchiveBelieved,
+    /// The primary does not check that an undo loses nothing.
+    UndoUnchecked,
+    /// Nobody asks whether the server with a restored database is alive.
+    FounderNotAsked,
 }

@@ -21,7 +21,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use self::checker::Checker;
 pub(crate) use self::files::{Files, Stage};
-pub(crate) use self::followers::{Change, subscription};
+pub(crate) use self::followers::{Change, last, subscription};
 pub(crate) use self::nodes::{Transition, WITNESS};
 use crate::injection::{Injection, Lasting, Request};
 use crate::limits::Limits;
@@ -103,6 +103,8 @@ pub(crate) struct Server {
     pub(crate) is_down: bool,
     pub(crate) is_off: bool,
     pub(crate) loses_disk: bool,
+    /// Whether its last job is a long replay.
+    pub(crate) is_slow: bool,
     /// The copy of the machine on its node.
     pub(crate) node: State,
     pub(crate) transition: Option<(Generation, Transition)>,

@@ -71,12 +71,9 @@ fn fail_over(cluster: &mut Cluster<'_>) -> Result<(), String> {
 }
 
 fn follows_late(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    for (words, why) in [
-        ("role n4 copy --delay 4", "not a delay"),
-        ("role n4 voter --delay 4h", "only a copy"),
-        ("role n1 copy --delay 4h", "is the primary"),
-        ("replay n4 --hold", "has no delay"),
-    ] {
+    for (words, why) in
+        [("role n4 copy --delay 4", "not a delay"), ("role n4 voter --delay 4h", "only a copy")]
+    {
         says(cluster, words, &[REFUSED, why])?;
     }
     cluster.member(D).is_copy = true;

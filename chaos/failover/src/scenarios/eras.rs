@@ -1,6 +1,7 @@
 //! Restores to a time, and major upgrades. The clients rest whenever commits are lost on purpose.
 //! The table `marks` then shows which database the cluster has.
 
+pub(super) mod discards;
 pub(super) mod restore;
 pub(super) mod single;
 pub(super) mod sweep;

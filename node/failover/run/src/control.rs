@@ -2,7 +2,7 @@
 //!
 //! * `status`: what the servers do, and why there is no primary
 //! * `plans`: carries out the commands that `pgraft_supervisor::operator` plans
-//! * `delay`, `take_over`, `leaving`: the steps that one server takes, and `release`
+//! * `delay`,  `leaving`: the steps that one server takes, and `release`
 //! * `operator`: the commands that lose nothing
 //! * `peers`: the port of the gate
 //! * `settings`: the commands for the settings of the cluster, and for restarts
@@ -16,7 +16,6 @@ mod plans;
 mod settings;
 
 mod status;
-mod take_over;
 
 use std::time::Duration;
 
@@ -75,10 +74,7 @@ async fn respond(server: &'static Jobs, request: Request) -> Result<Response> {
         Request::Config(request) => settings::respond(server, request).await,
         Request::Begin(request, consent) => Box::pin(plans::begin(server, &request, consent)).await,
         Request::Watch(goal) => Ok(plans::look(server, plans::parse(goal)?).await),
-        Request::Era(Progress) => {
-            let last = server.keeper().eras().map_or(0, |it| it.last);
-            Ok(plans::look(server, Goal::Restored(last)).await)
-        }
+        Request::Era(Progress) => Ok(plans::look(server, Goal::Rest).await),
         Request::History => {
             let history = server.node.query(pgraft_failover::Query::History).await?;
             Ok(Response::Data(history.unwrap_or_else(|| serde_json::json!([]))))

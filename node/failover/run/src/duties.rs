@@ -8,18 +8,20 @@
 //! * `history`: the history files of its timelines
 //! * `slots`: the replication slots of the operator's programs
 //! * `archive`, `segments`: keep the WAL archive complete across failovers
+//! * `discards`: the subscriptions after a loss of commits
 //! * `votes`: which nodes vote
 //! * `succession`: take-overs by another site
 
 pub(crate) mod archive;
 mod defects;
+pub(crate) mod discards;
 pub(crate) mod history;
 mod probes;
 pub(crate) mod replay;
 mod retention;
 pub(crate) mod segments;
 mod slots;
-mod succession;
+pub(crate) mod succession;
 pub(crate) mod votes;
 
 use std::cell::{Cell, RefCell};
@@ -41,6 +43,7 @@ use self::archive::backlog::Backlog;
 use crate::config::{Configuration, inspection, rollout};
 use crate::hub::builds_on;
 use crate::link::protocol::Slots;
+use crate::link::status;
 use crate::trouble::{Repeated, Result};
 use crate::{machine, sql, steps};
 
@@ -59,6 +62,8 @@ pub(crate) struct Duties {
     is_asked_for_wal: Cell<bool>,
     /// An epoch, and the physical slots that its primary has for the operator's programs.
     slots: RefCell<(u64, Option<Slots>)>,
+    /// A process of PostgreSQL, and the names of such slots on its disk.
+    own_slots: RefCell<(u32, Vec<String>)>,
     /// For the status: what this server lacks, and the slots that keep much.
     defects: RefCell<Vec<Defect>>,
     holders: RefCell<Vec<String>>,
@@ -75,7 +80,7 @@ pub(crate) struct Duties {
     /// When the node last reached a leader.
     led_at: Cell<Option<Instant>>,
     /// Held while this server prepares to found the cluster of a take-over.
-    pub(crate) founding: Mutex<()>,
+    founding: Mutex<()>,
 }
 
 builds_on!(Duties, configuration: Configuration);
@@ -84,7 +89,7 @@ impl Duties {
     pub(crate) fn new(configuration: Configuration) -> Duties {
         let (backlog, archive_delay, marking, incoming, is_asked_for_wal, slots) =
             Default::default();
-        let (defects, holders, led_at, founding) = Default::default();
+        let (defects, holders, own_slots, led_at, founding) = Default::default();
         let (removed_wal, runs_replaced, forks, claimed, is_excused) = Default::default();
         Duties {
             configuration,
@@ -93,6 +98,7 @@ impl Duties {
             marking,
             incoming,
             is_asked_for_wal,
+            own_slots,
             slots,
             defects,
             holders,
@@ -142,6 +148,11 @@ impl Duties {
     pub(crate) fn primary_slots(&self) -> Option<Slots> {
         let (epoch, slots) = &*self.slots.borrow();
         slots.clone().filter(|_| *epoch == self.keeper().epoch())
+    }
+
+    pub(crate) fn own_slots(&self) -> Vec<String> {
+        let (pid, names) = self.own_slots.borrow().clone();
+        if self.instance().is_some_and(|it| it.pid == pid) { names } else { Vec::new() }
     }
 
     pub(crate) fn on_pulse(&self, epoch: u64, lacks_wal: bool, slots: Option<Slots>) {
@@ -220,6 +231,8 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
     all.beside(SECOND * 2, "the removal of a server", forget_removed);
     start_settings(&mut all);
     start_sites(&mut all);
+    all.beside(SECOND / 4, "the stop of the subscriptions", discards::settle);
+    all.always(SECOND, async move || ask_founder(server).await);
     let (mut survey, mut asked) = (defects::Survey::default(), Instant::now());
     all.beside(SECOND, "the check of the databases", async move |it| {
         defects::check(it, &mut survey).await
@@ -270,6 +283,15 @@ fn start_sites(all: &mut Schedule<'_>) {
     all.always(SECOND, async move || {
         failures.warn("changing the votes of the nodes", votes::adjust(server).await);
     });
+}
+
+async fn ask_founder(server: &Duties) {
+    let founder = server.keeper().awaited_founder();
+    if let Some(id) = founder
+        && status::ask(server, id, status::COMMAND_LIMIT).await.running
+    {
+        server.learn(News::FounderAnswers);
+    }
 }
 
 /// On the primary: forgets the servers whose nodes have been removed, and drops their slots.

@@ -2,6 +2,7 @@
 //!
 //! * `restore`, `backups`, `archive`, `pgbackrest`: recover a backup, and show it to the operator
 //! * `delayed`: uses a delayed standby instead of a backup
+//! * `tails`: the last WAL of the kept databases
 //! * `times`: reads and writes times in the zone of the server's log
 //! * `upgrade`, `rehearsal`: run `pg_upgrade`, and find out beforehand whether it would work
 
@@ -12,6 +13,7 @@ mod manifest;
 mod pgbackrest;
 pub(crate) mod rehearsal;
 mod restore;
+mod tails;
 pub(crate) mod times;
 pub(crate) mod upgrade;
 
@@ -49,6 +51,9 @@ pub(crate) struct Workshop {
     /// For the status.
     doing: RefCell<String>,
     shelves: RefCell<Vec<u64>>,
+    usable: RefCell<Vec<u64>>,
+    cannot_delete: Cell<bool>,
+    tails: RefCell<tails::Tails>,
     /// An upgrade's number and its `pg_upgrade`. To make this command runs many programs.
     prepared: Cell<Option<(u64, Command)>>,
     /// Held by the work that uses [`Workshop::side`].
@@ -59,12 +64,39 @@ builds_on!(Workshop, gateway: Gateway);
 
 impl Workshop {
     pub(crate) fn new(gateway: Gateway) -> Workshop {
-        let (doing, shelves, prepared, turn) = Default::default();
-        Workshop { gateway, doing, shelves, prepared, turn }
+        let (doing, shelves, usable, cannot_delete, tails, prepared, turn) = Default::default();
+        Workshop { gateway, usable, cannot_delete, tails, doing, shelves, prepared, turn }
     }
 
     pub(crate) fn shelves(&self) -> Vec<u64> {
         self.shelves.borrow().clone()
+    }
+
+    pub(crate) fn usable_shelves(&self) -> Vec<u64> {
+        self.usable.borrow().clone()
+    }
+
+    pub(crate) fn cannot_delete(&self) -> bool {
+        self.cannot_delete.get()
+    }
+
+    /// Deletes the shelves that are over, and tells the status and the machine of the others.
+    async fn tend_shelves(&self) -> Result<()> {
+        let (options, mut deleted) = (&self.surroundings().options, Ok(()));
+        let all = aside(|| shelves::all(options)).await?;
+        self.shelves.replace(all.clone());
+        for era in all.iter().filter(|era| self.keeper().discards(**era)) {
+            deleted = deleted.and(scope::named(TIDYING, self.discard(*era)).await.map(drop));
+        }
+        self.cannot_delete.set(deleted.is_err());
+        self.tried(TIDYING, deleted);
+        let is_usable = |era: &u64| {
+            shelves::has_files(options, *era) == Ok(true)
+                && shelves::notes_of(options, *era)
+                    .is_ok_and(|it| it.is_some_and(|it| it.is_usable()))
+        };
+        self.usable.replace(aside(move || all.into_iter().filter(is_usable).collect()).await);
+        tails::report(self).await
     }
 
     pub(crate) fn doing(&self) -> String {
@@ -170,12 +202,7 @@ pub(crate) async fn serve(server: &'static Workshop) {
     loop {
         server.within(RETRY, |keeper| keeper.side_work().is_some()).await;
         let _turn = server.turn.lock().await;
-        let options = &server.surroundings().options;
-        let found = scope::named(LISTING, aside(|| shelves::all(options))).await;
-        server.tried(LISTING, found.map(|all| drop(server.shelves.replace(all))));
-        for era in server.shelves().into_iter().filter(|era| server.keeper().discards(*era)) {
-            server.tried(TIDYING, scope::named(TIDYING, server.discard(era)).await.map(drop));
-        }
+        server.tried(LISTING, scope::named(LISTING, server.tend_shelves()).await);
         // After a start, the own copy of the machine can show a stage that is over.
         let has_work = server.keeper().side_work().is_some();
         if has_work && read_linearizably(server, REQUEST_LIMIT).await.is_err() {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use pgraft_failover::{Generation, Member, ServerId, SiteChange};
+use pgraft_failover::{Cluster, Eras, Generation, Member, ServerId, SiteChange, Sites};
 use pgraft_run_types::control::FOLDER;
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +21,17 @@ pub(crate) struct Record {
     pub(crate) id: ServerId,
     pub(crate) system: u64,
     pub(crate) members: BTreeMap<ServerId, Member>,
+    /// The last state of the machine, and whether that had a version before 1.3.
+    #[serde(default)]
+    pub(crate) machine: Option<(Cluster, Box<Eras>, Box<Sites>, bool)>,
+}
+
+/// Describes the [`snapshot`] of the node. Each server of the site makes one, so that it can begin
+/// another take-over if the founder is lost.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Keys {
+    pub(crate) applied: u64,
+    pub(crate) nodes: BTreeMap<ServerId, (String, String)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
@@ -62,6 +73,14 @@ impl Record {
         }
     }
 
+    /// The cluster from which a further take-over would begin.
+    pub(crate) fn cluster(&self) -> Cluster {
+        let (cluster, eras, sites, is_old) = self.machine.clone().unwrap_or_default();
+        let mut cluster = Cluster { eras, sites, members: self.members.clone(), ..cluster };
+        (cluster.sites.generation, cluster.discards.is_missing) = (self.generation.clone(), is_old);
+        cluster
+    }
+
     /// For the status and the log.
     pub(crate) fn text(&self) -> String {
         let site = self.generation.take_overs.last().map_or("", |it| &it.site);
@@ -86,6 +105,14 @@ pub(crate) fn snapshot(options: &Options) -> PathBuf {
     files::with_suffix(&file(options), ".snapshot")
 }
 
+pub(crate) fn keys_file(options: &Options) -> PathBuf {
+    files::with_suffix(&file(options), ".keys")
+}
+
+pub(crate) fn keys(options: &Options) -> Result<Option<Keys>> {
+    files::load(&keys_file(options), "remove it")
+}
+
 pub(crate) fn read(options: &Options) -> Result<Option<Record>> {
     files::load(&file(options), "remove it while this server reaches the site that has taken over")
 }
@@ -93,6 +120,6 @@ pub(crate) fn read(options: &Options) -> Result<Option<Record>> {
 pub(crate) fn write(options: &Options, record: Option<&Record>) -> Result<()> {
     match record {
         Some(record) => files::store(&file(options), record),
-        None => files::remove(&file(options)).and_then(|()| files::remove(&snapshot(options))),
+        None => [file, keys_file, snapshot].iter().try_for_each(|it| files::remove(&it(options))),
     }
 }

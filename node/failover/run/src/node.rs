@@ -78,6 +78,17 @@ impl Connection {
 
     /// The state of the machine.
     pub(crate) async fn read(&mut self, stale: bool, limit: Duration) -> Result<Reading> {
+        let (index, whole) = self.query(Query::Whole, stale, limit).await?;
+        if let Some((cluster, plan, eras, sites, discards)) = whole {
+            let cluster = Option::map(cluster, |it| Cluster { eras, sites, discards, ..it });
+            return Ok(Reading { index, cluster, plan });
+        }
+        let mut older = self.read_without_discards(stale, limit).await?;
+        older.cluster.iter_mut().for_each(|it| it.discards.is_missing = true);
+        Ok(older)
+    }
+
+    async fn read_without_discards(&mut self, stale: bool, limit: Duration) -> Result<Reading> {
         let (index, all) = self.query(Query::All, stale, limit).await?;
         if let Some((cluster, plan, eras, sites)) = all {
             let cluster = Option::map(cluster, |it| Cluster { eras, sites, ..it });

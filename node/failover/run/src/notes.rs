@@ -51,6 +51,9 @@ struct File {
     quorum: u64,
     #[serde(default)]
     old: usize,
+    /// [`Notes::discarded`]. The sector has no room for a longer name.
+    #[serde(default)]
+    d: u32,
 }
 
 const OLD_FILES: [OldFiles; 4] =
@@ -103,6 +106,7 @@ pub(crate) fn read(folder: &Path) -> Result<Notes> {
         old_files: OLD_FILES.get(it.old).copied().unwrap_or_default(),
         era: it.era.0,
         next_era: it.era.1,
+        discarded: it.d,
     })
 }
 
@@ -126,6 +130,7 @@ pub(crate) fn write_for(folder: &Path, notes: Notes, is_delayed: bool) -> Result
         usual_defects: notes.usual_defects,
         era: (notes.era, notes.next_era),
         quorum: notes.quorum,
+        d: notes.discarded,
         old: OLD_FILES.iter().position(|it| *it == notes.old_files).unwrap_or(0),
     };
     let json = serde_json::to_string(&file).expect("all keys are strings");
@@ -229,6 +234,7 @@ mod tests {
             old_files: OldFiles::Returning,
             era: 99_991_231_235_959,
             next_era: Some(99_991_231_235_959),
+            discarded: u32::MAX,
         };
         write(folder.path(), largest).unwrap();
         assert_eq!(fs::read(folder.path().join(NAME)).unwrap().len(), FILE_BYTES);

@@ -87,7 +87,8 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Jobs, List
     })?;
 
     if record.as_ref().is_some_and(|it| it.stage != Stage::Closed) {
-        logical::drop_following(&options.pgdata)?;
+        // A machine before version 1.3 records no discard.
+        logical::drop_all(&options.pgdata)?;
     }
     files::private_folder(&folder.join(local::FOLDER))?;
     let sockets = plain_path(&folder)?;

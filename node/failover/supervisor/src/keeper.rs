@@ -25,11 +25,13 @@
 //! | `turn` | when a primary steps back, and what its standbys are told |
 //! | `drift` | how a server with a defect gives way to an intact one |
 //! | `eras` | how a server changes its database in a restore or a major upgrade |
+//! | `discards` | how logical replication is stopped after a loss of commits |
 //! | `delay` | how a delayed standby runs without a supervisor |
 //! | `failures`, `status` | what the status reports |
 
 mod agenda;
 mod delay;
+mod discards;
 mod drift;
 mod eras;
 mod events;
@@ -114,6 +116,7 @@ pub struct Keeper {
     drift: Drift,
     delay: delay::Delay,
     gap: eras::Gap,
+    discard: discards::Discard,
     /// After the stop for a switchover, with the time at which PostgreSQL had ended.
     handed_over: Option<(HandedOver, u64)>,
     /// `Abandoned` or `Released`, if the server has left the cluster.
@@ -173,6 +176,7 @@ impl Keeper {
             self.judge_health();
             self.stop_if_due();
             self.pursue_delay();
+            self.pursue_discard();
             self.pursue_goals();
             self.register();
         }
@@ -188,6 +192,9 @@ impl Keeper {
         if let Some((_, Job::Configure(Mode::Standby | Mode::Archive))) = self.orders.begin {
             let version = self.rollout.for_start(&self.plan, self.id.unwrap_or_default());
             self.rollout.on_starting(version);
+        }
+        if let Some((_, job)) = self.orders.begin {
+            self.begin_discard(job);
         }
         self.orders.cancel = self.agenda.take_cancellation();
         self.orders.reach = self.changed_reach();

@@ -7,22 +7,25 @@
 //! | `facts`, `questions` | what the cluster and its servers have said |
 //! | `plans`, `goal` | steps, losses and consent, and when a command has succeeded |
 //! | `discard` | what each command loses that discards commits |
-//! | `restore`, `upgrade`, `ending` | these commands, and their `--undo`, `--cancel` and `--finish` |
-//! | `eras`, `progress` | what they share, and how far they have come |
+//! | `restore`, `upgrade`, `ending`, `finish` | these commands, `--undo`, `--cancel`, `--finish` |
+//! | `eras`, `progress`, `arrival` | what they share, and how far they have come |
 //! | `rescue` | `force`, `abandon` and `take-over` |
 //! | `sites` | `switch --site` and `rejoin` |
 //! | `servers` | `remove`, `reinit`, `replay` and delays |
-//! | `advice` | why no server takes commits, and the remedy |
+//! | `advice`, `remedies` | why no server takes commits, and the remedy |
 
 mod advice;
+mod arrival;
 mod discard;
 mod ending;
 mod eras;
 mod facts;
+mod finish;
 mod goal;
 mod plans;
 mod progress;
 mod questions;
+mod remedies;
 mod rescue;
 mod restore;
 mod servers;
@@ -33,12 +36,13 @@ use pgraft_run_types::control::Request;
 use pgraft_run_types::delay::Order;
 use pgraft_run_types::eras::Request as EraRequest;
 
-pub use self::advice::{Advice, Remedy, advice};
+pub use self::advice::advice;
 pub use self::facts::{Facts, Findings, Inquiry, Legacy, id_of, reason};
 pub use self::goal::{Goal, Watch};
 pub use self::plans::{Consent, Halt, Loss, Plan, Refusal, Step};
 use self::plans::{Planned, refuse};
 pub use self::progress::operation;
+pub use self::remedies::Advice;
 pub use self::servers::{check_delay, successor};
 
 /// Whether the facts for a request must come from a linearizable read.
@@ -67,8 +71,13 @@ pub fn plan(request: &Request, consent: Option<&Consent>, facts: &Facts) -> Resu
         Request::Delay { name, order } => servers::delay(facts, name, order),
         other => refuse(format!("{other:?} has no plan; send it by itself")),
     }?;
-    let _ = consent;
-    Ok(plan)
+    let now = plan.consent(&facts.cluster.eras);
+    let why = match consent {
+        Some(it) if it.operation != now.operation => "another command has replaced the operation",
+        Some(it) if !it.losses.is_superset(&now.losses) => "the command would lose more",
+        _ => return Ok(plan),
+    };
+    refuse(format!("nothing was changed, because {why} since the question; repeat the command"))
 }
 
 fn plan_era(request: &EraRequest, facts: &Facts) -> Planned {
@@ -77,13 +86,13 @@ fn plan_era(request: &EraRequest, facts: &Facts) -> Planned {
         Restore { ref to, ref on, ref from } => {
             restore::begin(facts, to, on.as_deref(), from.clone())
         }
-        Accept { alone, .. } => restore::accept(facts, alone),
+        Accept { alone, lose_commits, .. } => restore::accept(facts, alone, lose_commits),
         Upgrade { ref bindir, alone, check, rehearsal } => {
             upgrade::begin(facts, bindir, alone, check, rehearsal)
         }
         Undo { of_upgrade, lose_commits, .. } => ending::undo(facts, of_upgrade, lose_commits),
         Cancel { of_upgrade } => ending::cancel(facts, of_upgrade),
-        Finish { of_upgrade } => ending::finish(facts, of_upgrade),
+        Finish { of_upgrade, lose_commits } => finish::plan(facts, of_upgrade, lose_commits),
         Progress => Ok(Plan::default()),
     }?;
     Ok(if request.is_check() {

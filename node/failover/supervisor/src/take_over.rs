@@ -13,12 +13,16 @@ use pgraft_failover::{
 pub struct Estate {
     /// Whether it is a primary, or has heard one a moment ago.
     pub knows_primary: bool,
-    /// The end of its WAL, if its data directory needs nothing from a primary.
+    /// The end of its WAL, if it could be promoted with this WAL.
     pub end: Option<Position>,
+    /// Whether its position counts for a failover.
+    pub is_complete: bool,
     /// Whether nothing speaks against it as the primary.
     pub is_fit: bool,
     /// The last entry that its node has applied; 0 if the node does not answer.
     pub applied: u64,
+    /// Whether these are the keys from before an unfinished take-over.
+    pub is_joining: bool,
     /// Whether its node reaches a leader.
     pub has_leader: bool,
 }
@@ -64,11 +68,11 @@ pub fn plan(
         return Err(Objection::Primary(*id));
     }
     let has_data = |id: &ServerId| estates.get(id).is_some_and(|it| it.end.is_some());
+    let counts = |id: &ServerId| has_data(id) && estates[id].is_complete;
     let can_appoint = match rule.standbys {
-        0 => has_data(&cluster.primary),
+        0 => counts(&cluster.primary),
         _ => {
-            rule.voters.iter().filter(|id| has_data(id)).count() + rule.standbys
-                >= rule.voters.len()
+            rule.voters.iter().filter(|id| counts(id)).count() + rule.standbys >= rule.voters.len()
         }
     };
     if can_appoint && estates.values().any(|it| it.has_leader) {
@@ -86,7 +90,7 @@ pub fn plan(
         able.max_by_key(|(id, it)| (it.end, it.is_fit, usual.contains(id), Reverse(**id)));
     let furthest = *furthest.ok_or(Objection::NoData)?.0;
     let founder = heirs().filter(|(_, it)| it.applied > 0);
-    let founder = founder.max_by_key(|(id, it)| (it.applied, **id == furthest));
+    let founder = founder.max_by_key(|(id, it)| (!it.is_joining, it.applied, **id == furthest));
     let founder = *founder.ok_or(Objection::NoNode)?.0;
     let mut others = Vec::from_iter(usual.into_iter().filter(|id| *id != furthest));
     others.sort_by_key(|id| !has_data(id));
@@ -94,6 +98,8 @@ pub fn plan(
     let present = BTreeSet::from_iter(voters.iter().copied().filter(has_data));
 
     let timelines = estates.values().filter_map(|it| Some(it.end?.timeline));
+    let timelines =
+        timelines.chain(cluster.sites.generation.take_overs.last().map(|it| it.timeline));
     let timeline = timelines.fold(cluster.timeline, u32::max) + TAKE_OVER_GAP;
     let mut take_overs = cluster.sites.generation.take_overs.clone();
     let lsn = present.iter().filter_map(|id| Some(estates[id].end?.lsn)).min().unwrap_or(0);

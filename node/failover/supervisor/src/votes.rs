@@ -32,7 +32,9 @@ pub enum Change {
 fn can_be_spared(cluster: &Cluster, id: ServerId) -> bool {
     let site = cluster.site_of(id);
     if cluster.members.contains_key(&id) {
-        return cluster.is_copy(id)
+        // A new server at another site is about to become a copy.
+        let counts = cluster.wanted_voters.contains(&id) || cluster.rule.voters.contains(&id);
+        return (cluster.is_copy(id) || (cluster.is_elsewhere(id) && !counts))
             && (!site.is_empty() || cluster.sites.joined_as_copies.contains(&id));
     }
     // With voters at several sites, a witness at a further one decides which of them goes on.
@@ -66,12 +68,18 @@ pub fn next(cluster: &Cluster, nodes: &[Node]) -> Option<Change> {
     let (wanted, voting) = (wanted(cluster, nodes), nodes.iter().filter(|it| it.votes));
     let (count, reached) = (voting.clone().count(), voting.clone().filter(|it| it.is_reached));
     let surplus = voting.filter(|it| !wanted.contains(&it.id)).min_by_key(|it| it.is_reached);
+    let lacking = nodes.iter().filter(|it| wanted.contains(&it.id) && !it.votes && it.is_reached);
+    let promotion =
+        lacking.min_by_key(|it| (it.id != cluster.primary, cluster.is_elsewhere(it.id)));
+    // With two far votes, the primary's site would need the line.
+    let is_exchange =
+        [surplus, promotion].iter().all(|it| it.is_some_and(|it| cluster.is_elsewhere(it.id)));
     let demotion = surplus.filter(|it| {
         let reached = reached.count() - usize::from(it.is_reached);
-        count > wanted.len().min(ENOUGH) && 2 * reached > count - 1
+        (is_exchange || count > wanted.len().min(ENOUGH)) && 2 * reached > count - 1
     });
-    let lacking = nodes.iter().filter(|it| wanted.contains(&it.id) && !it.votes && it.is_reached);
-    let promotion = lacking.min_by_key(|it| it.id != cluster.primary);
+    let near = nodes.iter().filter(|it| it.votes && !cluster.is_elsewhere(it.id)).count();
+    let promotion = promotion.filter(|it| !cluster.is_far(it.id) || 2 * near > count + 1);
     let (demotion, promotion) =
         (demotion.map(|it| Change::Demote(it.id)), promotion.map(|it| Change::Promote(it.id)));
     // They take turns, because with an even number a cut can leave neither site a majority.

@@ -126,7 +126,7 @@ fn the_status_names_the_losses_that_are_not_survived() {
 fn estates(all: &[(ServerId, u64, u64)]) -> BTreeMap<ServerId, Estate> {
     let estate = |&(id, lsn, applied)| {
         let end = (lsn > 0).then_some(Position { timeline: 2, lsn });
-        (id, Estate { end, applied, is_fit: true, ..Estate::default() })
+        (id, Estate { end, applied, is_fit: true, is_complete: true, ..Estate::default() })
     };
     all.iter().map(estate).collect()
 }

@@ -294,6 +294,16 @@ pub struct Server {
     pub lacks_standbys: bool,
     /// Whether a step has failed, and has not succeeded since.
     pub failing: bool,
+    /// Whether its PostgreSQL runs, and could be promoted with the WAL that it has.
+    pub consistent: bool,
+    /// Whether it founds the cluster of a take-over.
+    pub founds: bool,
+    /// The other eras of which it has a usable database.
+    pub kept: Vec<u64>,
+    /// Whether the deletion of such a database has failed.
+    pub cannot_delete: bool,
+    /// The operator's physical slots that are on its disk.
+    pub slots: Vec<String>,
     /// What its PostgreSQL has said when it was last asked.
     pub postgres: Postgres,
 }

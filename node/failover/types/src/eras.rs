@@ -8,12 +8,36 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "the fields are the flags of the two commands")]
 pub enum Request {
-    Restore { to: String, on: Option<String>, from: Option<String> },
-    Accept { alone: bool, check: bool },
-    Upgrade { bindir: String, alone: bool, check: bool, rehearsal: bool },
-    Cancel { of_upgrade: bool },
-    Undo { of_upgrade: bool, lose_commits: bool, check: bool },
-    Finish { of_upgrade: bool },
+    Restore {
+        to: String,
+        on: Option<String>,
+        from: Option<String>,
+    },
+    Accept {
+        alone: bool,
+        check: bool,
+        #[serde(default)]
+        lose_commits: bool,
+    },
+    Upgrade {
+        bindir: String,
+        alone: bool,
+        check: bool,
+        rehearsal: bool,
+    },
+    Cancel {
+        of_upgrade: bool,
+    },
+    Undo {
+        of_upgrade: bool,
+        lose_commits: bool,
+        check: bool,
+    },
+    Finish {
+        of_upgrade: bool,
+        #[serde(default)]
+        lose_commits: bool,
+    },
     Progress,
 }
 

@@ -14,6 +14,8 @@ pub const VARIABLE: &str = "PGRAFT_INHERITED";
 pub const VERSION: u32 = 1;
 /// A data directory with this file belongs to a failover cluster.
 pub const MARKER: &str = "pgraft.failover";
+/// While the data directory has this file, no subscription connects to its publisher.
+pub const DISCARDED: &str = "pgraft.discarded";
 /// No datagram is longer.
 pub const DATAGRAM_BYTES_MAX: usize = 1024;
 /// A standby that lacks commits of this age is not just late. New clients should go elsewhere.

@@ -65,8 +65,9 @@ struct Shared {
     /// Take commits before a standby has copied the new database. A lost disk then loses them.
     #[arg(long, conflicts_with_all = ["cancel", "undo", "finish"])]
     alone: bool,
-    /// Accept the loss of commits without a question.
-    #[arg(long, conflicts_with_all = ["cancel", "finish"])]
+    /// Accept the loss of commits without a question. With --finish, accept the loss of those that the
+    /// archive lacks.
+    #[arg(long, conflicts_with = "cancel")]
     lose_commits: bool,
 }
 
@@ -85,9 +86,11 @@ pub(super) fn restore(connection: &Connection, arguments: Restore) -> Result<(),
             let from = from.as_ref().map(absolute).transpose()?;
             carry_out(connection, Request::Restore { to, on, from })
         }
-        None if accept => {
-            shared.confirm(connection, |check| Request::Accept { alone: shared.alone, check })
-        }
+        None if accept => shared.confirm(connection, |check| Request::Accept {
+            alone: shared.alone,
+            check,
+            lose_commits: shared.lose_commits,
+        }),
         None => shared.run(connection, false),
     }
 }
@@ -111,7 +114,10 @@ impl Shared {
             });
         }
         if self.finish {
-            return carry_out(connection, Request::Finish { of_upgrade });
+            return carry_out(
+                connection,
+                Request::Finish { of_upgrade, lose_commits: self.lose_commits },
+            );
         }
         carry_out(connection, Request::Cancel { of_upgrade })
     }

@@ -13,9 +13,10 @@ use pgraft_supervisor::votes::{self, Change};
 use super::Driver;
 use crate::injection::Request;
 use crate::log;
-use crate::network::State;
+use crate::network::{LOG, Message, State};
 use crate::outcome::Property;
-use crate::world::{Transition, World};
+use crate::planted_bug::PlantedBug;
+use crate::world::{self, Transition, World, last, subscription};
 
 impl Driver {
     /// The node has its copy of the machine without a majority.
@@ -44,10 +45,13 @@ impl Driver {
             Phase::Abandoned => server.has_left,
             _ => self.is_readable && !keeper.is_stuck(),
         };
+        let kept = server.shelves.iter().filter(|(_, it)| it.0.is_usable() && it.1.is_some());
         let held = server.files.schedule.is_some_and(|it| it.1);
         let replayed_us = keeper.replays_late().into();
         let mut status = keeper.status(Status {
             running: self.postgres.is_some(),
+            founds: matches!(server.transition, Some((_, Transition::Founding(_)))),
+            kept: kept.map(|it| *it.0).collect(),
             open,
             replaced: server.transition.is_some(),
             shelves: Some(server.shelves.keys().copied().collect()),
@@ -64,7 +68,22 @@ impl Driver {
 
     pub(super) fn do_duties(&mut self, world: &mut World) {
         self.follow_take_overs(world);
+        if self
+            .keeper
+            .awaited_founder()
+            .is_some_and(|it| world.reaches(self.id, it) && world.server(it).status.running)
+            && world.bug != Some(PlantedBug::FounderNotAsked)
+        {
+            self.tell(world, Event::Learned(News::FounderAnswers));
+        }
+        let tails = world.tails(self.id).into_iter();
+        for command in
+            tails.filter_map(|(era, it)| self.keeper.report_of(era, it)).chain(self.settle(world))
+        {
+            world.mail.send(self.id, LOG, Message::Command(command));
+        }
         if self.keeper.replays_late() {
+            world.server_mut(self.id).files.has_worked = true;
             let schedule = &mut world.server_mut(self.id).files.schedule;
             schedule.take_if(|it| it.0 == 0 && self.keeper.registered_delay_ms().is_none());
             self.load_schedule(world);
@@ -84,6 +103,27 @@ impl Driver {
                 self.adjust_nodes(world);
             }
         }
+    }
+
+    /// Disables the subscription, and waits for the quorum.
+    fn settle(&self, world: &mut World) -> Option<Command> {
+        let (command, data) = (self.keeper.settlement()?, world.data(self.id));
+        if subscription(data).is_some() {
+            world.server_mut(self.id).statement = Some(world::Change::Unsubscribe);
+            return None;
+        }
+        let is_safe = last(data, world::Change::Unsubscribe, u64::MAX)
+            .is_none_or(|it| it.end.lsn <= self.keeper.durable());
+        world.server_mut(self.id).files.holds_subscriptions &= !is_safe;
+        is_safe.then_some(command)
+    }
+
+    /// What `Configure`, `Promote` and `Abandon` do after a discard.
+    pub(super) fn stop_followers(&self, world: &mut World) {
+        let (bug, files) = (world.bug, &mut world.server_mut(self.id).files);
+        files.has_slot &= !self.keeper.drops_slots() || bug == Some(PlantedBug::SlotsSurvive);
+        files.holds_subscriptions =
+            self.keeper.holds_subscriptions() && bug != Some(PlantedBug::SubscriptionsRun);
     }
 
     pub(super) fn load_schedule(&mut self, world: &mut World) {

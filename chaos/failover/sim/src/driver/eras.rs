@@ -30,13 +30,7 @@ impl Driver {
                 if world.has_operator =>
             {
                 let present = self.keeper.eras().map_or(0, |it| it.current.number);
-                match world
-                    .followers
-                    .backups
-                    .get(&present)
-                    .filter(|it| lsn <= it.end().lsn)
-                    .cloned()
-                {
+                match world.backup_for(self.id, present).filter(|it| lsn <= it.end().lsn).cloned() {
                     Some(mut data) => {
                         data.records.truncate(usize::try_from(lsn).expect("it is a place"));
                         world.restored.entry(era).or_insert(data);
@@ -64,7 +58,9 @@ impl Driver {
                 }
                 Outcome::Marked(number)
             }
-            Some(Kind::Undo(Loss::None)) if !world.is_unchanged(self.id) => {
+            Some(Kind::Undo(Loss::None))
+                if !world.is_unchanged(self.id) && world.bug != Some(PlantedBug::UndoUnchecked) =>
+            {
                 Outcome::Failed("it has taken commits".to_owned())
             }
             _ => Outcome::Marked(world.data(self.id).system),

@@ -50,9 +50,9 @@ impl Driver {
             .keeper
             .operation()
             .is_some_and(|it| (it.server, it.stage) == (self.id, Stage::Closed));
-        if world.has_operator && job == Job::ReadWal && founds && world.one_in(12) {
-            due_ms += SLOW_START_MS;
-        }
+        world.server_mut(self.id).is_slow =
+            world.has_operator && job == Job::ReadWal && founds && world.one_in(12);
+        due_ms += if world.server(self.id).is_slow { SLOW_START_MS } else { 0 };
         let mut fails = world.server(self.id).lasting == Some(Lasting::Fails(job.name()));
         match world.injection_at(job) {
             Some(Injection::Failure) => fails = true,
@@ -152,6 +152,10 @@ impl Driver {
 
     fn perform(&mut self, world: &mut World, id: JobId, job: Job, source: Option<Data>) -> Outcome {
         let is_rare = world.has_faults && world.one_in(20);
+        if let Job::Configure(Mode::Standby | Mode::Archive) | Job::Promote(_) | Job::Abandon = job
+        {
+            self.stop_followers(world);
+        }
         if world.has_operator && matches!(job, Job::Examine | Job::Configure(_)) {
             let new = self.keeper.delay_ms().filter(|_| job != Job::Examine).map(|ms| (ms, false));
             let files = &mut world.server_mut(self.id).files;

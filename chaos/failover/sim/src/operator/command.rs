@@ -10,6 +10,7 @@ use super::facts::{answer, gather};
 use crate::injection;
 use crate::log;
 use crate::outcome::Property;
+use crate::planted_bug::PlantedBug;
 use crate::world::{Transition, World};
 
 pub(super) struct Command {
@@ -78,12 +79,21 @@ impl Command {
         Some(Command { on, request, plan, question, watch: None, due_ms })
     }
 
+    pub(super) fn is_asking(&self) -> bool {
+        self.question.is_some()
+    }
+
     /// Returns whether the command still runs.
     pub(super) fn advance(&mut self, world: &mut World) -> bool {
         if !world.runs(self.on) || world.now_ms < self.due_ms {
             return world.runs(self.on);
         } else if let Some((consent, shown)) = self.question.take() {
-            let Some((plan, _)) = plan(world, self.on, &self.request, Some(&consent)) else {
+            let Some((plan, _)) = plan(
+                world,
+                self.on,
+                &self.request,
+                Some(&consent).filter(|_| world.bug != Some(PlantedBug::ConsentForgotten)),
+            ) else {
                 return false;
             };
             let loses_more = plan.losses.iter().any(|it| !self.plan.loses(it.0));
@@ -94,6 +104,7 @@ impl Command {
             return true;
         }
         let goal = match self.plan.steps.first().cloned() {
+            None if world.bug == Some(PlantedBug::GoalUnwatched) => Goal::Steps,
             None => self.plan.goal.clone(),
             Some(Step::Await(goal)) => goal,
             Some(step) => {
@@ -173,7 +184,9 @@ impl Command {
             machine::Command::Era(_, machine::Step::Finish) => {
                 world.check_finish(&before.eras.kept, self.plan.loses(Loss::UnarchivedWal));
             }
-            machine::Command::Era(..) => world.announce(after.eras.last, losses.clone()),
+            machine::Command::Era(..) | machine::Command::Discard(_) => {
+                world.announce(after.eras.last, losses.clone())
+            }
             _ => {}
         }
         world.accepted.retain(|era| !after.eras.is_over(*era));

@@ -2,10 +2,10 @@
 
 use pgraft_failover::{ServerId, Target};
 use pgraft_run_types::control::Server as Status;
-use pgraft_supervisor::Contents;
-use pgraft_supervisor::keeper::Condition;
+
 use pgraft_supervisor::operator::{Facts, Findings, Inquiry, Legacy};
 
+use crate::planted_bug::PlantedBug;
 use crate::world::{World, subscription};
 
 pub(super) const FIRST_MAJOR: u32 = 17;
@@ -19,9 +19,20 @@ pub(super) fn gather(world: &World, own: ServerId) -> Facts {
     let has_node = server.transition.is_none();
     let has_leader = has_node && world.has_log(own);
     let state = if has_leader { &world.state } else { &server.node };
-    let cluster = state.cluster.as_deref().cloned().unwrap_or_default();
+    let mut cluster = state.cluster.as_deref().cloned().unwrap_or_default();
+    if !has_node {
+        cluster.sites.generation = world.generation(own).clone();
+    }
+    let consistent = |id| {
+        world.server(id).status.consistent && world.bug != Some(PlantedBug::ConsistencyUnknown)
+    };
     let status = |id| match world.reaches(own, id) {
-        true => Status { id, name: name(id), ..world.server(id).status.clone() },
+        true => Status {
+            id,
+            name: name(id),
+            consistent: consistent(id),
+            ..world.server(id).status.clone()
+        },
         false => {
             Status { id, name: name(id), listens: world.frozen.contains(&id), ..Status::default() }
         }
@@ -57,15 +68,19 @@ pub(super) fn answer(world: &mut World, id: ServerId, inquiry: &Inquiry) -> Find
         Inquiry::Archive => found.end = server.status.position,
         Inquiry::Restore => {}
         Inquiry::Undo(era) => {
-            let kept = server.shelves.get(&era.number).filter(|it| it.1.is_some()).map(|it| it.0);
-            let notes = Some(server.notes).filter(|it| it.era == era.number).or(kept);
-            found.has_former = notes.is_some_and(|it| {
-                (it.contents, it.condition) == (Contents::Complete, Condition::Usable)
-            });
-            found.is_unchanged = world.has_lease(id) && world.is_unchanged(id);
+            match server.shelves.get(&era.number) {
+                _ if server.notes.era == era.number => found.note_former(server.notes, true),
+                Some((notes, files)) => found.note_former(*notes, files.is_some()),
+                None => {}
+            }
+            found.is_unchanged = world.has_lease(id)
+                && (world.is_unchanged(id) || world.bug == Some(PlantedBug::UndoUnchecked));
         }
-        Inquiry::Legacy if server.transition.is_some() => {
-            found.problems.push("it joins".to_owned())
+        Inquiry::Tails => (found.tails, found.archiver) = (world.tails(id), Some(false)),
+        &Inquiry::ArchiveRest { era, with_last, .. } => {
+            found.tails = world.tails(id);
+            let archived = world.archive_rest(id, era, with_last);
+            found.tails.entry(era).and_modify(|it| it.archived = archived.or(it.archived));
         }
         Inquiry::Legacy => {
             let (last_pulse, applied, has_leader) =

@@ -16,9 +16,10 @@ pub(super) fn draw(world: &mut World) -> Request {
     let site = world.pick(&["east", "east", "west", "west", "north"]).to_owned();
     match world.draw(0..=39) {
         0..=2 => Request::Force { name, lose_commits },
+        20..=27 if cluster.left(id).is_some() => Request::Force { name, lose_commits },
         3..=5 => Request::TakeOver { lose_commits },
         6 if world.one_in(10) => Request::Abandon,
-        7 if world.one_in(4) => Request::Remove(name),
+        7 if world.one_in(4) || cluster.members.len() < 3 => Request::Remove(name),
         8 => Request::Reinit(name),
         9..=11 => Request::Move(site),
         12 => Request::Rejoin { names: vec![name], site: None },
@@ -47,7 +48,7 @@ fn draw_era(world: &mut World, cluster: &Cluster, name: String, lose_commits: bo
         .is_some_and(|it| it.reason == "upgrade");
     let of_upgrade = was_upgrade != world.one_in(6);
     match world.draw(0..=11) {
-        0..=4 if eras.stage() == Some(Stage::Ready) => Era::Accept { alone, check },
+        0..=4 if eras.stage() == Some(Stage::Ready) => Era::Accept { alone, check, lose_commits },
         0..=2 => {
             let end =
                 world.followers.backups.get(&eras.current.number).map_or(1, |it| it.end().lsn);
@@ -58,10 +59,10 @@ fn draw_era(world: &mut World, cluster: &Cluster, name: String, lose_commits: bo
             let major = eras.current.major.max(FIRST_MAJOR) + u32::from(!world.one_in(8));
             Era::Upgrade { bindir: major.to_string(), alone, check, rehearsal: true }
         }
-        5 => Era::Accept { alone, check },
+        5 => Era::Accept { alone, check, lose_commits },
         6..=7 => Era::Undo { of_upgrade, lose_commits, check },
         8..=9 => Era::Cancel { of_upgrade },
-        _ => Era::Finish { of_upgrade },
+        _ => Era::Finish { of_upgrade, lose_commits },
     }
 }
 
@@ -83,6 +84,10 @@ pub(super) fn strike(world: &mut World) {
             site.into_iter().for_each(|id| world.switch_off(id));
         }
         2 => lose_storage(world, id),
+        // The nodes keep their majority, but too few servers have the last commits.
+        300..=303 => {
+            (0..spare).filter(|it| *it != any).for_each(|it| world.server_mut(it).loses_disk = true)
+        }
         3..=8 => world.nodes.line_ms = until_ms,
         9..=16 => world.followers.outage_ms = until_ms,
         17..=24 => world.rest_ms = until_ms,

@@ -1,16 +1,16 @@
 //! After the faults, the operator does only what the status advises.
 
-use pgraft_failover::{Command, ServerId};
+use pgraft_failover::{Command, ServerId, Stage};
 use pgraft_model_postgres::Prefix;
 use pgraft_run_types::control::Request;
 use pgraft_run_types::eras::Request as Era;
-use pgraft_supervisor::operator::{Remedy, advice};
+use pgraft_supervisor::operator::{advice, id_of};
 
-use super::facts::{gather, name};
+use super::facts::gather;
 use super::{Operator, any_server};
 use crate::log;
 use crate::outcome::Property;
-use crate::world::World;
+use crate::world::{Transition, World};
 
 /// The time between two looks at the status.
 const LOOK_MS: u64 = 10_000;
@@ -40,7 +40,10 @@ impl Rescue {
         if age_ms <= LOOK_MS || !age_ms.is_multiple_of(LOOK_MS) {
             return true;
         }
-        let Some(on) = any_server(world) else { return false };
+        let Some(on) = any_server(world).filter(|_| age_ms < 6 * LOOK_MS || has_database(world))
+        else {
+            return false;
+        };
         let serves =
             |id: &ServerId| world.runs(*id) && (world.has_lease(*id) || world.server(*id).has_left);
         let (primary, waiting) = (world.ids().find(serves), self.operator.commands.first());
@@ -60,57 +63,74 @@ impl Rescue {
             (Some(_), Some(it)) if age_ms > RESCUE_MS_MAX => {
                 world.violate(Property::GoalHolds, &format!("{:?} never ends", it.request));
             }
-            (Some(_), Some(_)) => {}
+            (Some(id), Some(_)) => {
+                // The waiting command says so.
+                let running = world.cluster().and_then(|it| it.eras.operation.clone());
+                if running.is_some_and(|it| !world.runs(it.server) && it.stage < Stage::Due) {
+                    self.operator.send(world, id, Request::Era(Era::Cancel { of_upgrade: false }));
+                }
+            }
             (None, _) if age_ms > RESCUE_MS_MAX => world.violate(Property::AdviceWorks, &self.last),
-            (None, _) => return self.follow(world, on),
+            (None, _) => self.follow(world, on),
         }
         true
     }
 
-    fn follow(&mut self, world: &mut World, on: ServerId) -> bool {
+    fn follow(&mut self, world: &mut World, on: ServerId) {
         let facts = gather(world, on);
-        let Some(advice) = advice(&facts) else { return true };
+        let Some(advice) =
+            advice(&facts).filter(|_| !self.operator.commands.iter().any(|it| it.is_asking()))
+        else {
+            return;
+        };
         world.note(format_args!("the status of server {on}: {}", advice.text));
         self.last = advice.text;
-        let best =
-            facts.servers.iter().max_by_key(|it| (it.timeline, it.position)).map_or(on, |it| it.id);
-        let backup =
-            world.followers.backups.get(&facts.cluster.eras.current.number).map(|it| it.end().lsn);
-        let has_data = facts.servers.iter().any(|it| it.position.is_some());
-        if !has_data && (backup.is_none() || !facts.has_leader) {
-            return false;
+        // A closed server does not know those that were added since. The operator does.
+        let is_closed = |id| matches!(world.server(id).transition, Some((_, Transition::Closed)));
+        let is_new = |id| world.runs(id) && world.server(id).status.consistent && !is_closed(id);
+        if is_closed(on) && world.ids().any(is_new) {
+            return;
         }
-        let (lose_commits, check, of_upgrade) = (true, false, world.one_in(2));
-        let requests = match advice.remedy {
-            Remedy::Wait => return true,
-            Remedy::Resume => {
-                log::apply(world, Command::Pause(false));
-                return true;
+        let id = |name: &str| id_of(&facts.cluster, name).expect("the advice names members");
+        for (on, mut request) in advice.remedies {
+            self.savable = self.savable.or_else(|| world.savable());
+            match &mut request {
+                Request::Resume => return log::apply(world, Command::Pause(false)),
+                Request::Role { name, .. } => {
+                    return log::apply(world, Command::MakeCopy(id(name)));
+                }
+                Request::Era(Era::Restore { to, on: Some(name), .. }) => {
+                    let Some(backup) =
+                        world.backup_for(id(name), facts.cluster.eras.current.number)
+                    else {
+                        continue;
+                    };
+                    *to = backup.end().lsn.to_string();
+                }
+                // The refusal on a delayed standby asks for this.
+                Request::Abandon => {
+                    world.server_mut(on).files.schedule.iter_mut().for_each(|it| it.1 = true)
+                }
+                _ => {}
             }
-            Remedy::Force if !has_data => vec![
-                Request::Era(Era::Restore {
-                    to: backup.unwrap_or(1).to_string(),
-                    on: None,
-                    from: None,
-                }),
-                Request::Era(Era::Accept { alone: true, check }),
-            ],
-            Remedy::Force if facts.cluster.is_copy(best) => {
-                vec![Request::TakeOver { lose_commits }]
+            if self.operator.send(world, on, request) {
+                return;
             }
-            Remedy::Force => vec![Request::Force { name: name(best), lose_commits }],
-            Remedy::TakeOver => vec![Request::TakeOver { lose_commits }],
-            Remedy::Abandon => vec![Request::Abandon],
-            Remedy::Undo => {
-                [Era::Cancel { of_upgrade }, Era::Undo { of_upgrade, lose_commits, check }]
-                    .map(Request::Era)
-                    .into()
-            }
-        };
-        self.savable = self.savable.or_else(|| world.savable());
-        requests
-            .into_iter()
-            .for_each(|it| self.operator.send(world, if has_data { best } else { on }, it));
-        true
+        }
     }
+}
+
+/// Whether a command could give the cluster a primary. Without a majority of the nodes, a backup or
+/// a kept database needs a new cluster.
+fn has_database(world: &World) -> bool {
+    let Some(cluster) = world.cluster() else { return false };
+    let (eras, former) = (&cluster.eras, cluster.eras.former.as_ref().map(|it| it.era.number));
+    cluster.members.keys().filter(|id| world.runs(**id)).any(|id| {
+        let server = world.server(*id);
+        let kept = former
+            .and_then(|it| server.shelves.get(&it))
+            .is_some_and(|it| it.0.is_usable() && it.1.is_some());
+        let has_backup = world.followers.backups.contains_key(&eras.current.number);
+        server.status.running || (world.has_log(*id) && (kept || has_backup))
+    })
 }

@@ -64,7 +64,12 @@ impl World {
     /// The primary of this epoch tells its clients that all commits up to `lsn` have succeeded.
     pub(crate) fn acknowledge(&mut self, id: ServerId, epoch: u64, lsn: u64) {
         let prefix = self.data(id).prefix(lsn).expect("a primary confirms only its own WAL");
-        if self.is_deposed(id) || self.checker.acknowledged.insert(epoch, prefix) == Some(prefix) {
+        if epoch < self.discards.era_epoch && !self.is_deposed(id) {
+            // A quorum has had these commits before the era ended.
+            return self.note_commit(id, epoch, lsn);
+        } else if self.is_deposed(id)
+            || self.checker.acknowledged.insert(epoch, prefix) == Some(prefix)
+        {
             return;
         }
         self.count(Event::Acknowledgement);

@@ -21,6 +21,8 @@ pub(super) struct Discards {
     pub(super) upgraded: BTreeMap<u64, Option<Prefix>>,
     /// The operator has given up what the primaries of earlier epochs still acknowledge.
     pub(super) first_epoch: u64,
+    /// The first epoch after the last era whose commits the operator has given up.
+    pub(super) era_epoch: u64,
 }
 
 impl World {
@@ -59,6 +61,9 @@ impl World {
     /// A database that returns must have its own commits. A restored one is no such return.
     pub(crate) fn change_era(&mut self, before: &Cluster, after: &Cluster) {
         let may_lose = self.permit(after.eras.last, after.epoch);
+        if may_lose {
+            self.discards.era_epoch = after.epoch;
+        }
         let commits = &mut self.discards.commits;
         let left = commits.get(&before.eras.current.number).cloned().filter(|_| !may_lose);
         let owed = commits.entry(after.eras.current.number).or_default();

@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_failover::{Position, ServerId};
+use pgraft_failover::{Position, ServerId, Tail};
 use pgraft_model_postgres::{Data, Prefix};
 
 use super::World;
 use crate::outcome::Property;
+use crate::planted_bug::PlantedBug;
 
 /// The number of records in a file of the archive.
 const SEGMENT: usize = 8;
@@ -71,7 +72,43 @@ impl World {
         Position { lsn: (lsn / SEGMENT * SEGMENT) as u64, ..data.end() }
     }
 
-    pub(crate) fn store_in_archive(&mut self, data: &Data) {
+    /// What a restore on this server can recover.
+    pub(crate) fn backup_for(&self, id: ServerId, era: u64) -> Option<&Data> {
+        let server = self.server(id);
+        let own = server
+            .data
+            .as_ref()
+            .filter(|_| server.files.schedule.is_some() && server.notes.era == era);
+        own.or(self.followers.backups.get(&era))
+    }
+
+    /// The ends of the databases that a server keeps.
+    pub(crate) fn tails(&self, id: ServerId) -> BTreeMap<u64, Tail> {
+        let all = self.server(id).shelves.iter().filter_map(|(era, (notes, kept))| {
+            let (end, archived) =
+                (kept.as_ref()?.1.end(), Some(notes.archived.map_or(0, |it| it.lsn)));
+            Some((*era, Tail { end, archived, is_whole: notes.is_usable() }))
+        });
+        all.collect()
+    }
+
+    /// Archives a kept database, and returns how far.
+    pub(crate) fn archive_rest(&mut self, id: ServerId, era: u64, with_last: bool) -> Option<u64> {
+        let (_, mut data) = self.server(id).shelves.get(&era)?.1.clone()?;
+        data.records.truncate(if with_last {
+            usize::MAX
+        } else {
+            data.records.len() / SEGMENT * SEGMENT
+        });
+        if self.followers.outage_ms <= self.now_ms {
+            self.store_in_archive(&data);
+        } else if self.bug != Some(PlantedBug::ArchiveBelieved) {
+            return None;
+        }
+        Some(data.records.len() as u64)
+    }
+
+    fn store_in_archive(&mut self, data: &Data) {
         data.records.iter().rev().all(|it| self.followers.archived.insert(it.content));
     }
 

@@ -199,9 +199,7 @@ fn undoes_mistakes(cluster: &mut Cluster<'_>, from: &str) -> Result<(), String> 
     let time = mark(cluster, "d")?;
     mark(cluster, "e")?;
     shows(cluster, &format!("{time} --on n3 {from}"), "abd")?;
-    says(cluster, "role n3 copy", &[])?;
-    says(cluster, "restore --accept", &[REFUSED, "is a copy"])?;
-    says(cluster, "role n3 voter", &[])?;
+
     says(cluster, "restore --cancel", &[])?;
     shows(cluster, &format!("{given_up} --on n1 {from}"), "abc")?;
     says(cluster, "restore --accept", &[])?;

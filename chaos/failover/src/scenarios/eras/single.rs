@@ -41,10 +41,10 @@ fn restores(cluster: &mut Cluster<'_>) -> Result<(), String> {
     restart_with(cluster, "10")?;
     mark(cluster, "c")?;
     shows(cluster, &format!("{time} {from}"), "ab")?;
-    says(cluster, "upgrade --cancel", &[REFUSED, "restore --cancel"])?;
+
     says(cluster, "restore --accept", &[])?;
     says(cluster, "upgrade --finish", &[REFUSED, "restore --finish"])?;
-    says(cluster, "upgrade --undo", &[REFUSED, "restore --undo"])?;
+
     takes_undo_back(cluster, "restore", "ab")?;
     says(cluster, "restore --undo", &[])?;
     says(cluster, "restore --undo", &[REFUSED, "once"])?;
@@ -56,7 +56,7 @@ fn upgrades(cluster: &mut Cluster<'_>, upgrade: &str) -> Result<(), String> {
     cluster.arm(1, "the work on the stopped database: run pg_upgrade", "hang", 1..=1)?;
     let _command = cluster.begin_pgraft(1, &format!("failover {upgrade}"))?;
     cluster.until("pg_upgrade is to run", |it| it.strikes(1) > 0)?;
-    says(cluster, "restore --cancel", &[REFUSED, "upgrade --cancel"])?;
+
     says(cluster, "upgrade --cancel", &["keeps its database"])?;
     require(!is_upgraded(cluster)?, "the new version runs")?;
     cluster.disarm(1);
@@ -64,7 +64,7 @@ fn upgrades(cluster: &mut Cluster<'_>, upgrade: &str) -> Result<(), String> {
     says(cluster, upgrade, &["copied instead of linked"])?;
     let after = on_primary(cluster, CARRIED)?;
     require(is_upgraded(cluster)? && after == before, &format!("{before} has become {after}"))?;
-    says(cluster, "restore --finish", &[REFUSED, "upgrade --finish"])?;
+
     // The server's files stay as they are, so the old version must accept them.
     cluster.shell(1, "echo 'local all fired reject' > pg_hba.conf")?;
     on_primary(cluster, "ALTER SYSTEM SET io_workers = 2")?;

@@ -66,7 +66,10 @@ pub(crate) fn run(cluster: &mut Cluster<'_>) -> Result<(), String> {
         require(is_known, &format!("no server lists a step of \"{work}\"; has it a new name?"))?;
     }
     let (known, mut struck) = (points.len(), 0);
-    points.retain(|point, _| cluster.site.options.selects(point));
+    // A read that fails in a check is a finding, and the simulation tries those.
+    points.retain(|point, _| {
+        cluster.site.options.selects(point) && !(point.starts_with(WORK[0]) && is_read(point))
+    });
     println!("   {} of {known} points", points.len());
     let cases = points.iter().flat_map(|it| [(it, true), (it, false)]);
     for ((point, ways), cuts) in cases.filter(|((point, _), cuts)| !(*cuts && is_read(point))) {

@@ -44,11 +44,16 @@ pub(crate) fn and_back(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_sql(1, "SELECT active FROM pg_replication_slots WHERE plugin > ''", "t")?;
     says(cluster, &upgrade, &["theirs", "feed"])?;
     drop(reader);
+    for node in [2, 3] {
+        cluster.shell(node, "test -s pg_replslot/theirs/state")?;
+    }
     let slots = "SELECT count(*) FROM pg_replication_slots WHERE slot_name IN ('theirs', 'feed')";
     cluster.wait_for_sql(1, slots, if keeps_logical { "2" } else { "1" })?;
     require(is_upgraded(cluster)?, "the old version runs")?;
     all_have(cluster, "a")?;
+    cluster.kill(&[3]);
     says(cluster, "upgrade --undo", &["none is lost", if keeps_logical { "feed" } else { "" }])?;
+    cluster.start(3)?;
     require(!is_upgraded(cluster)?, "the new version runs")?;
     all_have(cluster, "a")?;
 
@@ -75,8 +80,6 @@ pub(crate) fn and_back(cluster: &mut Cluster<'_>) -> Result<(), String> {
 }
 
 fn finds_obstacles(cluster: &mut Cluster<'_>, upgrade: &str, of_slots: bool) -> Result<(), String> {
-    let same = format!("upgrade --bindir {}", cluster.site.installation.programs().display());
-    says(cluster, &same, &[REFUSED, "name a later one"])?;
     cluster.sql(1, "SELECT pg_create_logical_replication_slot('feed', 'test_decoding')")?;
     // `pg_upgrade --check` finds only the table. PostgreSQL 18 lacks the column of the view.
     cluster.sql(

@@ -12,7 +12,7 @@ use rand::RngExt as _;
 use super::super::{refusal, require, require_words};
 use super::moves::words;
 use super::{EAST, Place, WEST, await_votes, begin, typed};
-use crate::cluster::{Cluster, pairs};
+use crate::cluster::{Cluster, RAFT, pairs};
 use crate::timelines::names;
 
 const ASK: &str = "failover take-over";
@@ -192,6 +192,31 @@ pub(crate) fn power_cuts(cluster: &mut Cluster<'_>) -> Result<(), String> {
         all_have(cluster, &cluster.servers(), name, marks)?;
     }
     Ok(())
+}
+
+/// The server that founds the new cluster of nodes is lost when the others have heard of it.
+pub(crate) fn lost_founder(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    if !begin(cluster, false)? {
+        return Ok(());
+    }
+    write_everywhere(cluster, "a", "a")?;
+    cluster.kill(&EAST.servers);
+    await_silence(cluster, 4)?;
+    cluster.cut([pairs(&[4], &[5, 6]), pairs(&[5], &[6])].concat(), RAFT)?;
+    let command = cluster.begin_pgraft(4, TAKE_OVER)?;
+    let (others, founder) = cluster.wait("two servers join", |it| {
+        let joins = |node: &u64| it.own(*node).note.contains("joins its cluster");
+        Some(WEST.servers.into_iter().partition::<Vec<_>, _>(joins)).filter(|it| it.0.len() == 2)
+    })?;
+    cluster.kill(&founder);
+    drop(command);
+    cluster.heal_all()?;
+    cluster.status_says(others[0], &format!("waits for n{}", founder[0]))?;
+    cluster.until("another take-over succeeds", |it| it.pgraft(others[0], TAKE_OVER).is_ok())?;
+    all_have(cluster, &others, "a", "a")?;
+    cluster.start_all()?;
+    typed(cluster, others[0], "failover rejoin --site east")?;
+    WEST.await_home(cluster).map(drop)
 }
 
 /// No far server may take over by itself.

@@ -198,6 +198,14 @@ async fn report(server: &Configuration, mut order: Order) -> Result<()> {
 /// Ansible and similar programs write the main configuration file anew.
 pub(crate) async fn keep_included(server: &Configuration) -> Result<()> {
     let _turn = server.writing.lock().await;
+    let ours = server.options.pgdata.join(FILE);
+    if server.keeper().phase().is_steady()
+        && aside(move || crate::files::open(&ours).is_err()).await
+    {
+        // No other server could be rewound or copied from this one.
+        let written = server.keeper().rollout().written;
+        writing::write_own(&server.options, &super::settings(server, written).await?).await?;
+    }
     let (main, pgdata) = (server.kept.borrow().main_file.clone(), server.options.pgdata.clone());
     let is_needed = server.keeper().phase().is_steady() && server.keeper().rollout().written > 0;
     let (Some(main), Some(process), true) = (main, server.instance(), is_needed) else {

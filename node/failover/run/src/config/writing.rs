@@ -132,6 +132,11 @@ pub(super) async fn places(programs: &Programs, options: &Options) -> Result<[Pa
     Ok(tokio::try_join!(place(OWN[0]), place(OWN[1]), place(OWN[2]))?.into())
 }
 
+pub(super) async fn write_own(options: &Options, all: &Settings) -> Result<()> {
+    let (ours, text) = (options.pgdata.join(FILE), text(all));
+    aside(move || files::update(&ours, text.as_bytes())).await
+}
+
 /// Returns the main configuration file.
 pub(super) async fn write(
     programs: &Programs,
@@ -139,8 +144,7 @@ pub(super) async fn write(
     all: &Settings,
     sharing: [Option<Sharing>; 2],
 ) -> Result<PathBuf> {
-    let (ours, text) = (options.pgdata.join(FILE), text(all));
-    aside(move || files::update(&ours, text.as_bytes())).await?;
+    write_own(options, all).await?;
     let [main, rules @ ..] = places(programs, options).await?;
     aside(move || {
         rules

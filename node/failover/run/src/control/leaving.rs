@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::operator::{HAND_OVER_MAX, current, done, pursue};
 use super::status;
+use crate::duties::discards::is_held_alone;
 use crate::duties::replay::serves_alone;
 use crate::jobs::Jobs;
 use crate::scope::{self, in_time};
@@ -79,7 +80,9 @@ async fn standby(server: &Jobs, cluster: &Cluster) -> Result<()> {
 }
 
 pub(super) async fn abandon(server: &Jobs) -> Result<()> {
-    let serves = |keeper: &Keeper| keeper.phase() == Phase::Abandoned && serves_alone(server);
+    let serves = |keeper: &Keeper| {
+        keeper.phase() == Phase::Abandoned && serves_alone(server) && !is_held_alone(server)
+    };
     match pursue(server, Goal::Abandon, HAND_OVER_MAX, serves).await {
         Err(why) if server.keeper().fate().is_some() => {
             let name = &server.options.name;

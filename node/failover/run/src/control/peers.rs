@@ -10,9 +10,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
-use super::{operator, status, take_over};
+use super::{operator, status};
 use crate::config::inspection;
-use crate::duties::segments;
+use crate::duties::{segments, succession};
 use crate::eras::rehearsal;
 use crate::gate::lead;
 use crate::hooks::pool;
@@ -72,7 +72,7 @@ async fn answer(server: &Jobs, stream: TcpStream) -> Result<()> {
         Purpose::Reinit => reply_to(operator::order_copy(server).await),
         Purpose::Era(inquiry) => Reply::Findings(rehearsal::answer(server, inquiry).await.into()),
         Purpose::Legacy => Reply::Legacy(rehearsal::legacy(server).await),
-        Purpose::Found(change) => reply_to(take_over::begin_founding(server, change).await),
+        Purpose::Found(change) => reply_to(succession::begin_founding(server, change).await),
         Purpose::Delay(order) => {
             let done = super::delay::carry_out(server, order).await;
             done.map_or_else(|why| Reply::Refused(why.to_string()), Reply::Done)

@@ -13,7 +13,8 @@ use tokio::task::{JoinSet, spawn_local};
 use tokio::time::{Instant, sleep};
 
 use super::operator::{RESULT_LIMIT, current, done, order_copy, send};
-use super::{delay, leaving, status, take_over};
+use super::{delay, leaving, status};
+use crate::duties::succession;
 use crate::eras::rehearsal;
 use crate::jobs::Jobs;
 use crate::link::protocol::{Purpose, Reply, dial};
@@ -21,7 +22,7 @@ use crate::scope::in_time;
 use crate::trouble::{Result, passing};
 
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
-const REHEARSAL_LIMIT: Duration = Duration::from_mins(60);
+const WORK_LIMIT: Duration = Duration::from_mins(60);
 /// How long the founder of a take-over may need for the snapshot of its node.
 const SNAPSHOT_LIMIT: Duration = Duration::from_mins(10);
 const POLL: Duration = Duration::from_millis(100);
@@ -124,7 +125,11 @@ async fn inquire(
     id: ServerId,
     inquiry: Inquiry,
 ) -> (ServerId, Inquiry, Findings) {
-    let limit = if let Inquiry::Upgrade { .. } = inquiry { REHEARSAL_LIMIT } else { ANSWER_LIMIT };
+    let limit = if let Inquiry::Upgrade { .. } | Inquiry::ArchiveRest { .. } = inquiry {
+        WORK_LIMIT
+    } else {
+        ANSWER_LIMIT
+    };
     let answer = async {
         if server.keeper().id().unwrap_or_default() == id {
             // A rehearsal must remove its files, also if nobody waits for it any more.
@@ -162,7 +167,7 @@ async fn take(server: &'static Jobs, step: Step) -> Result<Option<String>> {
         Step::Await(goal) => _ = reach(server, goal).await?,
         Step::Reinit(id) if id == own => order_copy(server).await?,
         Step::Reinit(id) => order(id, RESULT_LIMIT / 2, Purpose::Reinit).await?,
-        Step::Found(id, change) if id == own => take_over::begin_founding(server, change).await?,
+        Step::Found(id, change) if id == own => succession::begin_founding(server, change).await?,
         Step::Found(id, change) => order(id, SNAPSHOT_LIMIT, Purpose::Found(change)).await?,
         Step::Abandon => leaving::abandon(server).await?,
         Step::RemoveNode(id) => server.node.remove(id, RESULT_LIMIT).await?,

@@ -13,6 +13,7 @@ use pgraft_supervisor::{Contents, Phase, losses};
 
 use crate::duties::replay::serves_alone;
 use crate::duties::votes::reaches_leader;
+use crate::generation::Stage;
 use crate::hooks::pool;
 use crate::jobs::Jobs;
 pub(super) use crate::link::status::{ANSWER_LIMIT, COMMAND_LIMIT, overview, seen};
@@ -71,6 +72,11 @@ fn as_ordinary(server: &Jobs) -> Status {
         open,
         defects,
         shelves: Some(server.shelves()),
+        kept: server.usable_shelves(),
+        cannot_delete: server.cannot_delete(),
+        slots: server.own_slots(),
+        consistent: open,
+        founds: server.record().is_some_and(|it| matches!(it.stage, Stage::Founding { .. })),
         archive_delay_seconds: server.archive_delay().as_secs(),
         note: parts.join("; "),
         ..details(server, &keeper)
@@ -220,7 +226,7 @@ pub(super) async fn facts(server: &'static Jobs, limit: Duration) -> Facts {
     Facts {
         own: keeper.id().unwrap_or_default(),
         now_us: u64::try_from(transactions::now().as_micros()).unwrap_or(0),
-        cluster: keeper.cluster().cloned().unwrap_or_default(),
+        cluster: server.last_cluster().unwrap_or_default(),
         history,
         servers,
         nodes: nodes.collect(),

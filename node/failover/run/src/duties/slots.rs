@@ -85,6 +85,7 @@ pub(crate) async fn follow(server: &Duties, done: &mut Done) -> Result<()> {
         Ok(own) => own.clone(),
         Err(why) => in_time(LIMIT, physical_in_memory(server)).await.map_err(|_| why.clone())?,
     };
+    server.own_slots.replace((process.pid, own.keys().cloned().collect()));
     if leads {
         server.slots.replace((epoch, Some(own.clone())));
     }

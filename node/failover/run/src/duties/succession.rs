@@ -2,10 +2,12 @@
 //! cluster if it was chosen for that.
 
 use std::collections::BTreeMap;
+use std::io::Write;
 use std::time::Duration;
 
-use pgraft_client::rpc::Op;
-use pgraft_failover::{Command, Generation, ServerId};
+use pgraft_client::rpc::{Answer, Op};
+use pgraft_client::{Client, socket};
+use pgraft_failover::{Command, Generation, ServerId, SiteChange};
 use pgraft_membership::Command as Membership;
 use pgraft_run_types::control::Role;
 use pgraft_supervisor::keeper::{Goal, News};
@@ -16,11 +18,12 @@ use tokio::time::{Instant, sleep};
 use super::{Duties, SECOND};
 use crate::directory::SCHEDULE;
 use crate::files;
-use crate::generation::{self, Record, Stage};
+use crate::generation::{self, Keys, Record, Stage};
 use crate::link::status;
+use crate::node::REQUEST_LIMIT;
 use crate::postgres::timelines::Timelines;
 use crate::scope::{aside, named};
-use crate::trouble::Result;
+use crate::trouble::{At, Result, passing};
 
 const WORK: &str = "the note about the take-over";
 /// A server could have been set back to a snapshot of its disks, so each is told again and again.
@@ -47,6 +50,14 @@ pub(super) async fn keep_record(server: &'static Duties) {
     loop {
         server.when(|_| server.record() != stored).await;
         let (record, copy) = (server.record(), server.record());
+        if stored.is_none()
+            && record.iter().any(|it| it.stage == Stage::Joining)
+            && let Err(why) = named(WORK, save_keys(server)).await
+        {
+            tracing::warn!(
+                "this server could not repeat the take-over, because its keys are not saved: {why}"
+            );
+        }
         let written = named(WORK, aside(move || generation::write(options, copy.as_ref()))).await;
         let pause = if written.is_ok() { LAST_ANSWER } else { SECOND };
         stored = if written.is_ok() { record } else { stored };
@@ -76,6 +87,60 @@ pub(super) async fn herald(
     }
     let answering = asked.join_all().await.into_iter().filter(|it| it.role != Role::Unknown);
     told.extend(answering.map(|it| (it.id, (generation.clone(), Instant::now()))));
+}
+
+async fn save_keys(server: &Duties) -> Result<()> {
+    let (options, report) = (&server.surroundings().options, server.node.report(Op::Status).await);
+    aside(move || {
+        let report = files::remove(&generation::keys_file(options)).and(report)?;
+        let path = generation::snapshot(options);
+        let mut node = Client::connect(&options.data_dir.join(socket::NAME), REQUEST_LIMIT * 20)?;
+        files::stream(&path, |file| {
+            let mut answer = node.ask(Op::Snapshot { stale: true })?;
+            while let Answer::Chunk(chunk) = answer {
+                file.write_all(&chunk).at(&path)?;
+                answer = node.next_answer()?;
+            }
+            match answer {
+                Answer::Done => Ok(()),
+                other => passing(format!("the node has given no snapshot: {other:?}")),
+            }
+        })?;
+        let nodes =
+            report.current_members().map(|it| (it.id, (it.name.clone(), it.address.clone())));
+        files::store(
+            &generation::keys_file(options),
+            &Keys { applied: report.applied_index, nodes: nodes.collect() },
+        )
+    })
+    .await
+}
+
+/// The take-over has begun when this returns, and goes on after a crash.
+pub(crate) async fn begin_founding(server: &Duties, change: SiteChange) -> Result<()> {
+    let SiteChange::TakeOver { generation, .. } = change.clone() else {
+        return passing("this is no take-over");
+    };
+    let is_new =
+        || match generation.rank().0 > server.generation().rank().0 && !server.must_restart() {
+            true => Ok(()),
+            false => passing("another take-over came first"),
+        };
+    let (_turn, options) = (server.founding.lock().await, &server.surroundings().options);
+    if is_new().map(|()| server.record())?.is_none() {
+        save_keys(server).await?;
+    }
+    let stage = generation::keys(options)?.map(|it| Stage::Founding { change, nodes: it.nodes });
+    let Some(record) = stage.and_then(|it| server.record_for(generation.clone(), it)) else {
+        return passing("this server does not know its cluster yet; try again");
+    };
+    let stored = is_new().map(|()| record.clone())?;
+    // No other server may hear of it before it is on disk, because they would wait for this one.
+    aside(move || generation::write(options, Some(&stored))).await?;
+    if is_new().is_ok() {
+        server.adopt(record);
+    }
+    Ok(())
 }
 
 /// Adds the other nodes under their old ids, and then makes the take-over in the machine.

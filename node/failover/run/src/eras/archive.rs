@@ -4,9 +4,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use pgraft_failover::{Appointment, Position, Query, Target};
+use pgraft_failover::{Appointment, Ending, Position, Query, Target};
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
+use pgraft_supervisor::history::is_whole;
 use pgraft_supervisor::keeper::Keeper;
 use tokio::time::{Instant, sleep};
 
@@ -85,18 +86,30 @@ impl Archive<'_> {
         .await
     }
 
+    /// The appointments, and the last timeline of the target's era if that era is over.
+    async fn history(&self) -> Result<(Vec<Appointment>, Option<u32>)> {
+        let history: Vec<Appointment> =
+            self.server.node.query(Query::History).await?.unwrap_or_default();
+        let is_later =
+            |it: &Appointment| matches!(self.target, Target::Time(us) if us < it.time_ms * 1_000);
+        let last =
+            history.iter().find(|it| it.begins_era() && is_later(it)).map(|it| it.timeline - 1);
+        Ok((history, last))
+    }
+
+    fn ending(&self, last: Option<u32>) -> Option<Ending> {
+        self.server.keeper().cluster()?.discards.endings.get(&last?).cloned()
+    }
+
     /// The timelines that lead to the target. After an earlier restore or undo, they need not lead
     /// to the present.
     pub(super) async fn path(&self) -> Result<Wal> {
         let (server, folder) = (self.server, self.shelf.join(WAL));
         aside(move || files::private_folder(&folder)).await?;
-        let history: Vec<Appointment> =
-            server.node.query(Query::History).await?.unwrap_or_default();
-        let is_later =
-            |it: &Appointment| matches!(self.target, Target::Time(us) if us < it.time_ms * 1_000);
-        let next_era = history.iter().find(|it| it.begins_era() && is_later(it));
+        let (history, last) = self.history().await?;
         let present = server.keeper().cluster().map_or(1, |cluster| cluster.timeline);
-        let mut timeline = next_era.map_or(present, |it| it.timeline - 1);
+        let mut timeline = last.unwrap_or(present);
+        let era = self.ending(last).map(|it| it.era);
         while timeline > 1 {
             let path = |pgdata| Timelines::of(pgdata).wal(Position { timeline, lsn: u64::MAX });
             if path(&server.options.pgdata)?.0.len() > 1 {
@@ -106,6 +119,16 @@ impl Archive<'_> {
             let fetched = self.fetch(&marks, name).await;
             if path(self.shelf)?.0.len() > 1 {
                 return path(self.shelf);
+            }
+            // The archive has only a placeholder if it took no files when the era ended.
+            let forks = match era {
+                Some(era) => {
+                    server.node.query::<Vec<Position>>(Query::Forks(era, timeline)).await?
+                }
+                None => None,
+            };
+            if let Some(forks) = forks.filter(|it| is_whole(it)) {
+                return Ok(Wal([forks, vec![Position { timeline, lsn: u64::MAX }]].concat()));
             }
             timeline = substitute(&history, timeline, self.target).or_else(|fork| {
                 let why = fetched.err().map_or("it has no parent".to_owned(), |it| it.to_string());
@@ -139,7 +162,7 @@ impl Archive<'_> {
         let backup = (start, is_of_standby.then(|| control.consistent_at().lsn));
         let mut search =
             Search { reader, target: self.target, backup, at: start, cut: Cut::default() };
-        let mut why = String::new();
+        let (mut why, (_, last)) = (String::new(), self.history().await?);
         let ends = (start / marks.segment_bytes + 1..).map(|it| it * marks.segment_bytes);
         for (name, end) in marks.segments(path, start).zip(ends) {
             server.doing.replace(format!("fetching {} for the restore", marks.text(name)));
@@ -158,7 +181,14 @@ impl Archive<'_> {
             let (finding, is_stuck);
             (finding, is_stuck, search) =
                 aside(move || (search.advance(), search.is_stuck_before(end), search)).await;
-            match finding? {
+            // No later commit can prove a target at the end of an era.
+            let tail = self
+                .ending(last)
+                .map(|it| it.tail)
+                .filter(|it| it.is_whole && it.end.lsn <= search.at);
+            match finding.map(|it| {
+                if it == Finding::NeedsMore && tail.is_some() { search.end() } else { it }
+            })? {
                 Finding::NeedsMore if is_stuck => {
                     let (file, lsn) = (marks.text(name), lsn_text(search.at));
                     let damage = format!("the archived WAL is damaged or ends at {lsn}, in {file}");
@@ -173,24 +203,36 @@ impl Archive<'_> {
                     why = "a tablespace was created then, so a later target needs a later backup"
                         .to_owned()
                 }
-                Finding::Reached => {
-                    let (path, shelf, cut) = (path.clone(), self.shelf.to_owned(), search.cut);
-                    return aside(move || {
-                        trim(&shelf, &marks, &path, cut.lsn).map(|it| Some((it, cut)))
-                    })
-                    .await;
-                }
+                Finding::Reached => return self.cut(marks, path, search.cut).await,
             }
             break;
         }
-        if !search.is_consistent() {
-            return passing(format!("the WAL does not reach the end of the backup: {why}"));
+        if search.is_consistent() && search.cut.commit_us.map(Target::Time) == Some(self.target) {
+            return self.cut(marks, path, search.cut).await;
         }
-        let mut end = lsn_text(search.cut.lsn);
-        if let Some(us) = search.cut.commit_us {
-            end += &format!(", after the commit of {}", times::text(server, us).await?);
-        }
-        passing(format!("the last target that can be reached is {end}: {why}"))
+        passing(format!("{}: {why}", self.last_target(&search, last.is_some()).await?))
+    }
+
+    async fn cut(&self, marks: Marks, path: &Wal, cut: Cut) -> Result<Option<(u32, Cut)>> {
+        let (path, shelf) = (path.clone(), self.shelf.to_owned());
+        aside(move || trim(&shelf, &marks, &path, cut.lsn).map(|it| Some((it, cut)))).await
+    }
+
+    /// A position would refer to the present database, so a former one gets only a time.
+    async fn last_target(&self, search: &Search, is_former: bool) -> Result<String> {
+        let lsn = lsn_text(search.cut.lsn);
+        let last = match search.cut.commit_us {
+            _ if !search.is_consistent() => {
+                return Ok("the WAL does not reach the end of the backup".to_owned());
+            }
+            None if is_former => return Ok("the WAL has no commit after the backup".to_owned()),
+            None => lsn,
+            Some(us) if is_former => times::text(self.server, us).await? + ", in a former database",
+            Some(us) => {
+                format!("{lsn}, after the commit of {}", times::text(self.server, us).await?)
+            }
+        };
+        Ok(format!("the last target that can be reached is {last}"))
     }
 
     /// If the backup's own file is used, returns why the archive has not delivered. `has_next` says

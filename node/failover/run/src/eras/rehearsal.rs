@@ -1,13 +1,13 @@
 //! Finds out what would stop a restore, an upgrade or their undoing on this server. The database
 //! is only read.
 
+use pgraft_client::report::Report;
 use pgraft_client::rpc::Op;
 use pgraft_failover::Era;
-use pgraft_supervisor::Contents;
-use pgraft_supervisor::keeper::Condition;
+
 use pgraft_supervisor::operator::{Findings, Inquiry, Legacy};
 
-use super::{PORT, Workshop, times, upgrade};
+use super::{PORT, Workshop, tails, times, upgrade};
 use crate::directory::{WAL, contents};
 use crate::duties::votes::reaches_leader;
 use crate::files::{self, megabytes};
@@ -15,12 +15,12 @@ use crate::layout::{self, Layout};
 use crate::link::status;
 use crate::postgres::children::{WRITER, run_reading, run_tool};
 use crate::postgres::programs::{Programs, parse_lsn};
-use crate::postgres::scan;
 use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
 use crate::postgres::timelines::Timelines;
+use crate::postgres::{logical, scan};
 use crate::scope::{self, aside, in_time};
 use crate::trouble::{Result, passing};
-use crate::{config, shelves, sql};
+use crate::{config, generation, shelves, sql};
 
 /// The shelf of a rehearsal. No era has this number.
 const SCRATCH: u64 = 1;
@@ -45,7 +45,9 @@ pub(crate) async fn answer(server: &Workshop, inquiry: Inquiry) -> Findings {
 
 async fn inquire(server: &Workshop, inquiry: Inquiry, found: &mut Findings) -> Result<()> {
     let (options, leads, own) = (&server.options, server.keeper().leads(), server.keeper().notes());
-    if let Inquiry::Slots | Inquiry::Upgrade { .. } = inquiry {
+    if matches!(inquiry, Inquiry::Slots | Inquiry::Upgrade { .. })
+        || (leads && inquiry == Inquiry::Tails)
+    {
         *found = sql::glance(server, None, SLOTS).await?.or_else(|it| passing(it.text))?;
     }
     match inquiry {
@@ -63,18 +65,24 @@ async fn inquire(server: &Workshop, inquiry: Inquiry, found: &mut Findings) -> R
             let switch = format!("BEGIN; {}; COMMIT; SELECT pg_switch_wal()", sql::FLUSH);
             sql::row(server, &switch).await.map(|row| found.end = parse_lsn(&row.concat()))
         }
+        Inquiry::Tails => tails::all(server).await.map(|all| found.tails = all),
+        Inquiry::ArchiveRest { era, from, with_last } => {
+            let result = tails::archive(server, era, from, with_last).await;
+            tails::all(server).await.map(|all| found.tails = all).and(result)
+        }
         Inquiry::Restore => check_shelf(server),
         Inquiry::Undo(era) => {
             let known = shelves::installations(options)?.remove(&era.number);
             let old =
                 shelves::programs(options, Some(&known.unwrap_or((era.major, era.bindir.into()))))
                     .await?;
-            let has_files = shelves::has_files(options, era.number)?;
-            let notes = shelves::notes_of(options, era.number)?.filter(|_| has_files);
-            let notes = if own.era == era.number { Some(own) } else { notes };
-            found.has_former = notes.is_some_and(|it| {
-                (it.contents, it.condition) == (Contents::Complete, Condition::Usable)
-            });
+            let shelf = layout::shelf(&options.pgdata, era.number);
+            found.slots.extend(logical::names(&shelf)?.into_iter().map(|name| (name, true, false)));
+            if own.era == era.number {
+                found.note_former(own, true);
+            } else if let Some(notes) = shelves::notes_of(options, era.number)? {
+                found.note_former(notes, shelves::has_files(options, era.number)?);
+            }
             found.is_unchanged =
                 leads && era.major < server.programs.major() && is_unchanged(server).await?;
             if old.major() != server.programs.major() {
@@ -101,7 +109,12 @@ async fn inquire(server: &Workshop, inquiry: Inquiry, found: &mut Findings) -> R
 pub(crate) async fn legacy(server: &Workshop) -> Legacy {
     const LAST_COMMIT: &str = "SELECT coalesce(pg_last_xact_replay_timestamp()::text, '')";
     let commit = in_time(status::COMMAND_LIMIT, sql::row(server, LAST_COMMIT)).await;
-    let report = server.node.report(Op::Status).await.unwrap_or_default();
+    let mut report = Report::default();
+    if server.transition().is_none() {
+        report = server.node.report(Op::Status).await.unwrap_or_default();
+    } else if let Ok(Some(keys)) = generation::keys(&server.options) {
+        report.applied_index = keys.applied;
+    }
     let keeper = server.keeper();
     Legacy {
         last_commit: commit.unwrap_or_default().concat(),

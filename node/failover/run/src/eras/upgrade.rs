@@ -21,6 +21,7 @@ use crate::{files, shelves, sql};
 const MODERN_MAJOR: u32 = 18;
 /// `pg_upgrade` is ended if neither its logs nor the new files grow for this time.
 const IDLE_LIMIT: Duration = Duration::from_secs(600);
+const LISTING_LIMIT: Duration = Duration::from_secs(10);
 const AUTO: &str = "postgresql.auto.conf";
 /// In the record of the shelf: the superuser that `initdb` has created.
 const OWNER: &str = "owner";
@@ -226,6 +227,8 @@ pub(super) async fn complete(server: &Workshop, slots: &[String]) -> Result<()> 
     for name in slots {
         sql::run(server, &sql::moving_slot(name, 1)).await?;
     }
+    // The command waits until the standbys have the slots that the status lists.
+    server.within(LISTING_LIMIT, |_| slots.iter().all(|it| server.own_slots().contains(it))).await;
     server.doing.replace("collecting the statistics for the planner".to_owned());
     let mut vacuumdb = client(server, &server.programs, "vacuumdb");
     vacuumdb.args((server.programs.major() >= MODERN_MAJOR).then_some("--missing-stats-only"));

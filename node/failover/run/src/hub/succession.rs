@@ -36,6 +36,11 @@ impl Hub {
         recorded.or_else(|| self.keeper().cluster().map(|it| (it.system, it.members.clone())))
     }
 
+    /// The state of the machine, also while this server has no node.
+    pub(crate) fn last_cluster(&self) -> Option<Cluster> {
+        self.record().map(|it| it.cluster()).or_else(|| self.keeper().cluster().cloned())
+    }
+
     pub(crate) fn member(&self, id: ServerId) -> Option<Member> {
         self.directory()?.1.remove(&id)
     }
@@ -57,7 +62,11 @@ impl Hub {
     pub(crate) fn record_for(&self, generation: Generation, stage: Stage) -> Option<Record> {
         let former = self.record().map_or_else(|| self.generation(), |it| it.former);
         let ((system, members), id) = (self.directory()?, self.keeper().id()?);
-        Some(Record { generation, stage, former, id, system, members })
+        let parts =
+            |it: &Cluster| (it.clone(), it.eras.clone(), it.sites.clone(), it.discards.is_missing);
+        let machine =
+            self.record().map_or_else(|| self.keeper().cluster().map(parts), |it| it.machine);
+        Some(Record { generation, stage, former, id, system, members, machine })
     }
 
     pub(crate) fn adopt(&self, record: Record) {

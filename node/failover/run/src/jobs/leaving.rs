@@ -14,10 +14,12 @@ use pgraft_supervisor::release;
 use tokio::time::{Instant, sleep};
 
 use crate::directory::ABANDONED;
+use crate::duties::{Duties, discards};
 use crate::hub::Hub;
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
 use crate::options::Options;
+use crate::postgres::logical;
 use crate::postgres::timelines::Timelines;
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
@@ -91,13 +93,18 @@ pub(super) fn abandoned(pgdata: &Path) -> Result<Option<(u64, u32)>> {
     Ok(words.next().and_then(|identity| identity.parse().ok().zip(words.next()?.parse().ok())))
 }
 
-pub(super) async fn abandon(server: &Hub) -> Result<()> {
+pub(super) async fn abandon(server: &Duties) -> Result<()> {
     let pgdata = &server.surroundings().options.pgdata;
     let known = server.keeper().cluster().map_or(0, |cluster| cluster.timeline);
     let identity = server.keeper().notes().marker.identity;
     // This cannot be undone, so a data directory that cannot start is refused first.
     server.programs.control_data(pgdata).await?;
+    let (holds, drops) = (server.keeper().holds_subscriptions(), server.keeper().drops_slots());
+    discards::hold_subscriptions(server, holds).await?;
     aside(move || {
+        if drops {
+            logical::drop_all(pgdata)?;
+        }
         let timeline = Timelines::of(pgdata).newest()?.max(known) + TIMELINE_GAP;
         let text = format!("{identity} {timeline}\nIt has left its cluster.\n");
         files::write(&pgdata.join(ABANDONED), text)

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use pgraft_failover::Position;
 use pgraft_run_types::control::lsn_text;
+use pgraft_supervisor::Contents;
 use pgraft_supervisor::keeper::{Outcome, Replay};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Jobs;
-use crate::duties::{archive, history, replay};
+use crate::duties::{archive, discards, history, replay};
+use crate::postgres::logical;
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::timelines::Timelines;
 use crate::scope::aside;
@@ -20,6 +22,9 @@ const POLL: Duration = Duration::from_millis(2);
 const REPLAY_POLL: Duration = Duration::from_millis(200);
 const OPENING_LIMIT: Duration = Duration::from_secs(1);
 const SLOTS_LIMIT: Duration = Duration::from_millis(200);
+const DROP_SLOTS: &str = "
+    SELECT pg_terminate_backend(active_pid, 2000) FROM pg_replication_slots WHERE datoid > 0;
+    SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE datoid > 0";
 
 /// The whole WAL of a standby whose gate is closed. Its WAL receiver connects only when all WAL on
 /// the disk has been replayed. The received position would not do: it can lie inside a record.
@@ -81,7 +86,7 @@ async fn examine_end(server: &Jobs, end: Position) -> Result<Replay> {
     let has_no_gaps = instance.follows_crash
         && (server.keeper().knows_reach() && !server.keeper().has_run())
         && notes.reached.timeline == end.timeline;
-    let is_consistent = notes.is_new_copy && {
+    let is_consistent = (notes.is_new_copy || notes.contents != Contents::Complete) && {
         let control = server.programs.control_data(pgdata).await?;
         control.number("Backup start location") == 0 && control.consistent_at().lsn <= end.lsn
     };
@@ -122,6 +127,10 @@ pub(super) async fn promote(server: &Jobs, timeline: u32) -> Result<Outcome> {
         return passing(format!("pg_wal has files of timeline {timeline} or a later one"));
     }
     archive::inherit(server, timeline).await?;
+    let (holds, drops) = (server.keeper().holds_subscriptions(), server.keeper().drops_slots());
+    if holds {
+        discards::hold_subscriptions(server, true).await?;
+    }
     aside(|| files::write(&pgdata.join("promote"), "")).await?;
     instance.signal(Signal::USR1);
     let promoted = async {
@@ -138,6 +147,13 @@ pub(super) async fn promote(server: &Jobs, timeline: u32) -> Result<Outcome> {
     let (_tried, report) = tokio::join!(timeout(SLOTS_LIMIT, sql::keep_slots(server)), promoted);
     let wal = timelines.wal(Position { timeline, lsn: report?.flushed })?;
     let is_right = timelines.newest()? == timeline && wal.0.iter().rev().nth(1) == Some(&from);
+    // The gate still confirms nothing, so no subscriber has got a change.
+    while is_right && drops && !aside(|| logical::names(pgdata)).await?.is_empty() {
+        server.tell("dropping the logical slots, whose subscribers can be ahead of this server");
+        // A subscriber can take its slot again between the two statements.
+        server.tried("the removal of the logical slots", sql::run(server, DROP_SLOTS).await);
+        sleep(POLL * 10).await;
+    }
     Ok(if is_right { Outcome::Wal(wal) } else { Outcome::Strayed })
 }
 

@@ -13,7 +13,7 @@ use pgraft_supervisor::keeper::{JobId, Mode, Outcome};
 use super::launch::{Launch, Purpose};
 use super::{Jobs, leaving};
 use crate::directory::{SCHEDULE, control_written};
-use crate::duties::history;
+use crate::duties::{discards, history};
 use crate::instance::Instance;
 use crate::layout::Layout;
 use crate::postgres::children::{output, run_tool};
@@ -79,7 +79,10 @@ pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
             return Ok(Outcome::LacksCheckpoint(file));
         }
     }
-    if server.keeper().delay_ms().is_some() {
+    discards::hold_subscriptions(server, false).await?;
+    if server.keeper().drops_slots() {
+        aside(|| logical::drop_all(pgdata)).await?;
+    } else if server.keeper().delay_ms().is_some() {
         aside(|| logical::drop_following(pgdata)).await?;
     } else if launch.configured.moves_slots() {
         aside(|| logical::mark_as_copies(pgdata)).await?;

@@ -345,6 +345,15 @@ fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
     let is_same = hello.generation.rank() == server.generation().rank();
     match server.transition() {
         _ if matches!(hello.purpose, Purpose::Status) => None,
+        // The founder can be lost, and another take-over must then follow.
+        Some(_)
+            if matches!(
+                hello.purpose,
+                Purpose::Legacy | Purpose::Found(_) | Purpose::Era(Inquiry::Slots)
+            ) =>
+        {
+            None
+        }
         Some(text) => refused(format!("on {own}, {text}")),
         None if !is_same => refused(format!("{own} has left its cluster")),
         None if hello.purpose.spans_eras() => None,

@@ -24,9 +24,11 @@ pub(crate) const TOO_FEW: &str = "too few standbys answer";
 /// The note of a delayed standby that has kept the database of a former era.
 pub(crate) const OTHER_DATABASE: &str = "the cluster has another database";
 
-/// Servers up to release 1.1.0 say these things only in their note.
+/// Servers up to release 1.1.0 say these things only in other fields and in their note.
 fn completed(mut it: Status) -> Status {
     if it.era.is_none() {
+        it.consistent = it.running && it.position.is_some() && (it.complete || it.open);
+        it.kept = it.shelves.clone().unwrap_or_default();
         it.failing = it.note.contains("has failed");
         it.left_behind = it.note.contains(OTHER_DATABASE);
         it.lacks_standbys = it.note.starts_with(TOO_FEW);
@@ -56,10 +58,17 @@ pub(crate) async fn ask(server: &Links, id: ServerId, limit: Duration) -> Status
         Ok((_, other)) => format!("it has answered {other:?}"),
         Err(trouble) => format!("it cannot be reached: {trouble}"),
     };
-    let gate = server.keeper().cluster().and_then(|it| Some(it.members.get(&id)?.gate.clone()));
+    let (name, gate) = server.member(id).map(|it| (it.name, it.gate)).unzip();
     let (host, listens) =
         (host_of(&gate.unwrap_or_default()).to_owned(), round_trip.get().is_some());
-    Status { id, name: server.keeper().name_of(id), note, host, listens, ..Status::default() }
+    Status {
+        id,
+        name: name.unwrap_or_else(|| server.keeper().name_of(id)),
+        note,
+        host,
+        listens,
+        ..Status::default()
+    }
 }
 
 /// The status of all servers, ordered by id.
@@ -69,7 +78,7 @@ pub(crate) async fn gather(
     own: impl Fn() -> Status,
 ) -> Vec<Status> {
     let (mut asked, own_id) = (JoinSet::new(), server.keeper().id());
-    let cluster = server.keeper().cluster().cloned();
+    let cluster = server.last_cluster();
     for id in cluster.iter().flat_map(|it| it.members.keys()).filter(|id| Some(**id) != own_id) {
         let is_neighbour =
             |it: &Cluster| own_id.is_some_and(|own| it.site_of(own) == it.site_of(*id));

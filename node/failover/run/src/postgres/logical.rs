@@ -26,6 +26,8 @@ const CHECKSUM: usize = 4;
 const VERSION: usize = 8;
 const SYNCED: usize = 193;
 const FAILOVER: usize = 194;
+/// The place of the database, in PostgreSQL 14 to 18. It is 0 in a physical slot.
+const DATABASE: usize = 80;
 
 /// The name and the file `state` of each slot. Like PostgreSQL, this ignores plain files and the
 /// remains of dropped slots.
@@ -53,16 +55,31 @@ pub(crate) fn mark_as_copies(pgdata: &Path) -> Result<()> {
 }
 
 /// The names of the slots that follow the primary.
-pub(crate) fn following(pgdata: &Path) -> Result<Vec<String>> {
+fn following(pgdata: &Path) -> Result<Vec<String>> {
     let follows = |state: &[u8]| state.len() == STATE_BYTES && state[FAILOVER] == 1;
     Ok(states(pgdata)?.into_iter().filter(|(_, state)| follows(state)).map(|it| it.0).collect())
 }
 
-/// After a take-over, a subscriber can have a later position than the new primary, and would skip
-/// its commits up to there without an error. A delayed standby cannot keep these slots up to date.
-/// PostgreSQL must not run.
+/// The names of all logical slots.
+pub(crate) fn names(pgdata: &Path) -> Result<Vec<String>> {
+    let is_logical =
+        |state: &[u8]| state.get(DATABASE..DATABASE + 4).is_some_and(|it| it != [0; 4]);
+    Ok(states(pgdata)?.into_iter().filter(|(_, state)| is_logical(state)).map(|it| it.0).collect())
+}
+
+/// A delayed standby cannot keep these slots up to date. PostgreSQL must not run.
 pub(crate) fn drop_following(pgdata: &Path) -> Result<()> {
-    following(pgdata)?.iter().try_for_each(|name| {
+    drop_named(pgdata, &following(pgdata)?)
+}
+
+/// After a loss of commits, a subscriber can have a later position than the new primary, and would
+/// skip its commits up to there without an error. PostgreSQL must not run.
+pub(crate) fn drop_all(pgdata: &Path) -> Result<()> {
+    drop_named(pgdata, &names(pgdata)?)
+}
+
+fn drop_named(pgdata: &Path, names: &[String]) -> Result<()> {
+    names.iter().try_for_each(|name| {
         tracing::warn!("dropping the slot {name}, whose subscriber can be ahead of this server");
         // PostgreSQL removes the remains of a folder with this suffix.
         let folder = pgdata.join("pg_replslot").join(name);

@@ -120,6 +120,10 @@ impl Marks {
         files::exists(&self.mark(&self.text(name), "ready")) != Ok(false)
     }
 
+    pub(crate) fn is_done(&self, name: Name) -> Result<bool> {
+        files::exists(&self.mark(&self.text(name), "done"))
+    }
+
     fn ready_texts(&self) -> Result<Vec<String>> {
         let marks = files::names(&self.folder.join("archive_status"))?;
         Ok(marks.iter().filter_map(|it| it.strip_suffix(".ready")).map(str::to_owned).collect())

@@ -1,5 +1,5 @@
-//! Answers two questions from the records of the WAL: where a restore must end, and whether clients
-//! have changed anything.
+//! Answers questions from the records of the WAL: where a restore must end, where the last commit
+//! is, and whether clients have changed anything.
 
 use pgraft_failover::Target;
 use serde::{Deserialize, Serialize};
@@ -10,6 +10,7 @@ use crate::trouble::{Result, passing};
 /// The microseconds from 1970 to 2000, where PostgreSQL's times begin.
 const EPOCH_US: u64 = 946_684_800_000_000;
 /// Kinds of records, without the bit that only flags more data.
+const SHUTDOWN: (u8, u8) = (0, 0);
 const BACKUP_END: (u8, u8) = (0, 0x50);
 const NEW_LIMITS: (u8, u8) = (0, 0x60);
 const COMMITS: [(u8, u8); 2] = [(1, 0), (1, 0x30)];
@@ -149,9 +150,29 @@ impl Search {
         self.backup.1.is_some_and(|end| end <= self.cut.lsn)
     }
 
-    fn end(&self) -> Finding {
+    pub(crate) fn end(&self) -> Finding {
         if self.is_consistent() { Finding::Reached } else { Finding::TooNew }
     }
+}
+
+/// Whether the WAL between two positions is the checkpoint of a shutdown. With an archive, that
+/// record begins a segment, which is never archived.
+pub(crate) fn is_only_shutdown(reader: &mut Reader, start: u64, end: u64) -> Result<bool> {
+    Ok(reader.record_at(start)?.is_some_and(|it| kind(&it) == SHUTDOWN && end <= it.next))
+}
+
+/// The end of the last commit after a position, and whether the WAL is whole up to `flushed`.
+pub(crate) fn last_commit(
+    mut reader: Reader,
+    mut at: u64,
+    flushed: u64,
+) -> Result<(Option<u64>, bool)> {
+    let mut last = None;
+    while let Some(record) = reader.record_at(at)? {
+        at = record.next;
+        last = COMMITS.contains(&kind(&record)).then_some(at).or(last);
+    }
+    Ok((last, flushed <= at || reader.is_incomplete(at, flushed)))
 }
 
 /// Whether all WAL between two positions is there, and changes no rows but those of the statistics.

@@ -15,7 +15,8 @@ use crate::interface::{Contents, Input};
 use crate::phase::Phase;
 
 /// A server gives up a new database that has taken no commits after so many failures of its own, or
-/// when the new primary has not worked for this time.
+/// when the new primary has not answered for this time. The start after an upgrade has the same
+/// limit. That after a restore has none, because it replays any amount of WAL.
 const FAILURES_MAX: u64 = 5;
 const SILENCE_MS_MAX: u32 = 60_000;
 /// How long the pools stay paused, besides their own limit.
@@ -25,7 +26,7 @@ const PAUSE_MS_MAX: u32 = 600_000;
 #[derive(Debug, Default)]
 pub(super) struct Gap {
     age_ms: u32,
-    silent_ms: u32,
+    pub(super) silent_ms: u32,
     /// How long this server has taken no part in the protocol.
     pub(super) absent_ms: u32,
     failures_before: u64,
@@ -89,10 +90,18 @@ impl Keeper {
         self.operation().filter(has_work).filter(|_| can_work)
     }
 
+    /// The server whose new database this one waits for.
+    pub fn awaited_founder(&self) -> Option<ServerId> {
+        let founder = self.operation().filter(|it| it.stage == Stage::Closed)?.server;
+        (Some(founder) != self.id).then_some(founder)
+    }
+
     /// Whether the shelf of this era is to be deleted now.
     pub fn discards(&self, era: u64) -> bool {
         let is_served = self.served().is_some_and(|it| it.at.0 == self.epoch());
-        is_served && !self.is_outdated() && self.eras().is_some_and(|eras| eras.is_over(era))
+        let stays = !self.changes_database() && era != self.notes.wanted.era;
+        let is_safe = if self.is_outdated() { stays } else { is_served };
+        is_safe && self.eras().is_some_and(|eras| eras.is_over(era))
     }
 
     /// The number of the operation for which the primary must stop.
@@ -123,7 +132,10 @@ impl Keeper {
     /// Returns whether the pools are to stay paused.
     pub(super) fn pass_gap(&mut self, ms: u32) -> bool {
         let stage = self.eras().and_then(Eras::stage);
-        let works = self.run.is_counting || self.primary_end().is_some();
+        let replays = self.operation().is_some_and(|it| {
+            Some(it.server) == self.id && matches!(it.kind, Kind::Restore { .. })
+        });
+        let works = self.run.is_counting || replays || self.primary_end().is_some();
         let (gap, is_closed) = (&mut self.gap, stage == Some(Stage::Closed));
         gap.silent_ms = if is_closed && !works { gap.silent_ms.saturating_add(ms) } else { 0 };
         let is_absent = self.run.supervisor.is_none();
@@ -204,8 +216,11 @@ impl Keeper {
 
     fn on_consulted(&mut self) -> Job {
         let (notes, eras) = (self.notes.wanted, self.eras().cloned().unwrap_or_default());
-        // A server that is new in this cluster is blank, whatever its data directory has.
-        if notes.marker.starts == 0 || notes.era > eras.last || notes.era == eras.current.number {
+        // A server that is new in this cluster is blank, whatever its data directory has. But it can
+        // have restored the database of the cluster.
+        let is_new = notes.marker.starts == 0
+            && self.cluster.as_ref().is_none_or(|it| Some(it.primary) != self.id);
+        if is_new || notes.era > eras.last || notes.era == eras.current.number {
             self.notes.wanted.era = eras.current.number;
             return Job::Examine;
         }
@@ -221,7 +236,9 @@ impl Keeper {
         let former = self.eras().and_then(|eras| eras.former.as_ref());
         match former.filter(|it| (it.era.number, Some(it.primary)) == (notes.era, self.id)) {
             Some(former) if former.is_linked => {
-                Notes { condition: Condition::Ruined, contents: Contents::Blank, ..notes }
+                // It still counts with its position, so one standby with the same WAL is enough.
+                let contents = notes.contents.given_up(self.confirmed());
+                Notes { condition: Condition::Ruined, contents, ..notes }
             }
             _ => notes,
         }
@@ -233,7 +250,8 @@ impl Keeper {
         let known = self.notes.wanted.archived.map_or(u32::MAX, |it| it.timeline);
         let timeline = self.cluster.as_ref().map(|it| it.timeline.min(known));
         let archived = timeline.map(|timeline| Position { timeline, ..reached });
-        Notes { system, reached, archived, contents: Contents::Complete, ..self.new_notes(era) }
+        let (contents, discarded) = (Contents::Complete, self.notes.wanted.discarded);
+        Notes { system, reached, archived, contents, discarded, ..self.new_notes(era) }
     }
 
     /// With its own identity, a data directory of another era is never taken for this one.

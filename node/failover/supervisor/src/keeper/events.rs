@@ -145,6 +145,8 @@ pub enum News {
     Tried(&'static str, Result<(), String>),
     /// A write or a program that should be quick has not ended for a long time. It is repeated.
     Stuck(String),
+    /// The server that starts a new database says that its PostgreSQL runs.
+    FounderAnswers,
     /// A take-over has replaced the cluster that this process knows. Nothing is started any more.
     Replaced,
     /// Only an operator can help, so `pgraft run` ends.

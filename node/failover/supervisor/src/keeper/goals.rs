@@ -90,6 +90,7 @@ impl Keeper {
                     return Err(format!("{name} has no usable data; run this on another server"));
                 }
                 self.warn("this server abandons its cluster");
+                self.discard.has_all = self.takes_commits();
                 self.start_again(Stop::Fast);
                 (self.notes.wanted.wish, self.turn.returns) = (None, false);
                 self.agenda.next = Some(Job::Abandon);

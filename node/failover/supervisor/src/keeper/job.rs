@@ -218,7 +218,7 @@ pub struct Replay {
     pub written: Position,
     /// Whether the record is only incomplete: it goes on beyond `written` and [`Notes::reached`].
     pub is_cut: bool,
-    /// Whether a new copy could be promoted with this WAL.
+    /// Whether a data directory that has not caught up could be promoted with this WAL.
     pub is_consistent: bool,
 }
 

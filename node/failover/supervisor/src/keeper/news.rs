@@ -56,6 +56,7 @@ impl Keeper {
             News::Settings(news) => self.on_settings(news),
             News::Drift(news) => self.on_drift(news),
             News::Tried(work, result) => self.on_tried(work, result),
+            News::FounderAnswers => self.gap.silent_ms = 0,
             News::Stuck(what) => self.on_stuck(what),
             News::Replaced => {
                 // A primary must not acknowledge the commits of a clean shutdown.

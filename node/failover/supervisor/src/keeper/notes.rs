@@ -76,6 +76,8 @@ pub struct Notes {
     pub era: u64,
     /// While its files are moved: the era that it gets. The old files are gone if that is `era`.
     pub next_era: Option<u64>,
+    /// The last [discard](pgraft_failover::Discards::timeline) for which it has lost its slots.
+    pub discarded: u32,
 }
 
 impl Notes {
@@ -85,6 +87,11 @@ impl Notes {
     /// The marker that `Configure` and `Adopt` write.
     pub fn next_marker(&self) -> Marker {
         Marker { starts: self.marker.starts + 1, ..self.marker }
+    }
+
+    /// Whether the data directory can become the primary.
+    pub fn is_usable(&self) -> bool {
+        (self.contents, self.condition) == (Contents::Complete, Condition::Usable)
     }
 
     pub(super) fn remembered(&self) -> Remembered {

@@ -162,7 +162,11 @@ impl Keeper {
                 }
                 self.fail(job.description(), &format!("{why}; {result}"))
             }
-            (Job::Withdraw | Job::Return, outcome) => self.after_step_back(outcome),
+            (Job::Withdraw | Job::Return, outcome) => {
+                // The old files can have missed a discard.
+                self.notes.wanted.discarded = 0;
+                self.after_step_back(outcome)
+            }
             (Job::Clear(_), Outcome::Done) => {
                 if self.notes.wanted.old_files == OldFiles::Leaving {
                     self.notes.wanted.old_files = OldFiles::Aside;

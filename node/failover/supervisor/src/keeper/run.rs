@@ -25,6 +25,8 @@ pub(super) struct Run {
     pub(super) worth: Option<Worth>,
     pub(super) system: Option<u64>,
     pub(super) consistent_at: Position,
+    /// What the last replay has found.
+    pub(super) is_consistent: bool,
     /// Whether PostgreSQL gets WAL from the archive.
     pub(super) restores: bool,
     pub(super) port: u16,

@@ -56,6 +56,10 @@ impl Keeper {
             fit: is_able && !self.has_drifted(),
             drifted: is_able && self.has_drifted(),
             complete,
+            consistent: seen.running
+                && self.run.wal.end().lsn > 0
+                && !self.changes_database()
+                && (seen.consistent || complete || self.run.is_consistent),
             era: Some(self.notes.wanted.era),
             left_behind: self.is_outdated() && !self.changes_database(),
             lacks_standbys: role == Role::Primary && !seen.open && is_well,

@@ -10,6 +10,7 @@ use super::notes::{Condition, OldFiles, Wish};
 use crate::directory::{Found, Worth};
 use crate::interface::{Contents, Input};
 use crate::phase::Phase;
+use crate::wal::Wal;
 
 const CHECKPOINT_RETRY_MS: u64 = 200;
 
@@ -48,6 +49,7 @@ impl Keeper {
             (Job::Sync, Done) => return Some(self.first_start()),
             (Job::Configure(Mode::Alone), Done) => return Some(Job::Start(Mode::Alone)),
             (Job::Configure(mode), Marked(system)) => {
+                self.note_dropped_slots();
                 self.note_marked(system);
                 return Some(Job::Start(mode));
             }
@@ -76,12 +78,7 @@ impl Keeper {
                 });
             }
 
-            (Job::Promote(_), Outcome::Wal(wal)) => {
-                self.run.flushed = wal.end();
-                self.knows_reach = true;
-                self.note_reached(wal.end());
-                self.feed(Input::Promoted(wal));
-            }
+            (Job::Promote(_), Outcome::Wal(wal)) => self.on_promoted(wal),
             (Job::Promote(timeline), Outcome::Strayed) => {
                 self.note_unusable(Condition::Promoted, self.confirmed());
                 let why = format!("PostgreSQL has not begun timeline {timeline} where it should");
@@ -103,6 +100,30 @@ impl Keeper {
             (_, outcome) => return self.after_era_job(job, outcome),
         }
         None
+    }
+
+    fn on_promoted(&mut self, wal: Wal) {
+        (self.run.flushed, self.knows_reach) = (wal.end(), true);
+        self.note_reached(wal.end());
+        self.note_dropped_slots();
+        self.feed(Input::Promoted(wal));
+    }
+
+    /// The operator has accepted all that the furthest server of a take-over lacks. So that server need
+    /// not have caught up since its last copy.
+    fn accept_take_over(&mut self) {
+        let Some(cluster) = self.cluster.as_ref().filter(|it| Some(it.primary) == self.id) else {
+            return;
+        };
+        let last = cluster.sites.replaced.and(cluster.sites.generation.take_overs.last());
+        if self.run.is_consistent
+            && self.damage().is_none()
+            && last.is_some_and(|it| it.lsn <= self.run.flushed.lsn)
+        {
+            let notes = &mut self.notes.wanted;
+            (notes.contents, notes.is_new_copy, notes.old_files) =
+                (Contents::Complete, false, OldFiles::Unneeded);
+        }
     }
 
     fn on_failed(&mut self, job: Job, why: &str) -> Job {
@@ -188,6 +209,7 @@ impl Keeper {
             }
         }
         if !self.begin_delayed_run() {
+            self.accept_take_over();
             self.begin_run();
         }
         None
@@ -209,6 +231,7 @@ impl Keeper {
             self.agenda.stop(Stop::Immediate);
             return Some(Job::FindArchive);
         }
+        self.run.is_consistent = replay.is_consistent;
         let input = self.judge_replay(replay);
         if self.run.supervisor.is_some() {
             self.feed(input);
@@ -239,6 +262,7 @@ impl Keeper {
             ));
         }
         self.notes.wanted.forget_wal();
+        self.notes.wanted.discarded = 0;
     }
 
     /// Ends the program if this is not the system identifier of the cluster.

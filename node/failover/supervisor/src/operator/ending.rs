@@ -1,9 +1,9 @@
-//! `--undo`, `--cancel` and `--finish`, which both commands have. Each acts only on the operation
-//! of its own command.
+//! `--undo` and `--cancel`, which both commands have. Each acts only on the operation of its own
+//! command.
 
-use pgraft_failover::{self as machine, Former, Kind, ServerId, Stage, Step};
+use pgraft_failover::{self as machine, Former, Kind, Rule, ServerId, Stage, Step};
 
-use super::discard;
+use super::discard::{self, Way};
 use super::facts::{Facts, Inquiry};
 use super::goal::Goal;
 use super::plans::{Loss, Plan, Planned, listed, refuse};
@@ -11,7 +11,7 @@ use super::progress::{command, is_of_upgrade, is_taking_back};
 use super::questions::Answers;
 
 /// Fails if the running or last operation is one of the other command.
-fn check_command(facts: &Facts, of_upgrade: bool, flag: &str) -> Planned<()> {
+pub(super) fn check_command(facts: &Facts, of_upgrade: bool, flag: &str) -> Planned<()> {
     if is_of_upgrade(facts) != Some(!of_upgrade) {
         return Ok(());
     }
@@ -21,18 +21,49 @@ fn check_command(facts: &Facts, of_upgrade: bool, flag: &str) -> Planned<()> {
     ))
 }
 
-/// Fails unless the servers that answer could appoint a primary for this database.
-fn check_way_to<'a>(facts: &'a Facts, former: &Former) -> Planned<Answers<'a>> {
-    let all = facts.ask_all(Inquiry::Undo(former.era.clone()))?;
-    let mut problems = facts.problems(&all);
+/// Fails unless the servers that answer could appoint a primary for this database. If the present
+/// database does not serve either, one server is enough: `force` then appoints it.
+fn check_way_to<'a>(facts: &'a Facts, former: &Former, plan: &mut Plan) -> Planned<Answers<'a>> {
+    let (all, Rule { voters, standbys }) =
+        (facts.ask_all(Inquiry::Undo(former.era.clone()))?, &former.rule);
     let has = |id: &ServerId| all.get(id).is_some_and(|it| it.has_former);
-    let lacking =
-        Vec::from_iter(former.rule.voters.iter().filter(|id| !has(id)).map(|id| facts.name(*id)));
-    if lacking.len() > former.rule.standbys && !(former.rule.standbys == 0 && has(&former.primary))
-    {
-        problems.extend(listed("too many voters are down or lack the former database", lacking));
+    let best = voters.iter().filter(|id| has(id)).map(|id| all[id].former_end).max().flatten();
+    let counts = |id: &ServerId| {
+        has(id) || all.get(id).and_then(|it| it.former_end).is_some_and(|end| Some(end) <= best)
+    };
+    let lacking = Vec::from_iter(voters.iter().filter(|id| !counts(id)).map(|id| facts.name(*id)));
+    let mut problems = facts.problems(&all);
+    if lacking.len() > *standbys && !(*standbys == 0 && counts(&former.primary)) {
+        let text = listed("too many voters are down or lack the former database", lacking);
+        match facts.serving().is_none() && all.keys().any(has) {
+            true => plan.lose(
+                Loss::SavableCommits,
+                text.map(|it| format!("{it}; the status will say how to go on without them")),
+            ),
+            false => problems.extend(text),
+        }
     }
     if problems.is_empty() { Ok(all) } else { refuse(problems.join("\n")) }
+}
+
+/// Completes the plan for a return that discards these commits.
+fn go_back(
+    facts: &Facts,
+    to: &Former,
+    all: &Answers<'_>,
+    mut plan: Plan,
+    commits: String,
+) -> Planned {
+    discard::add(facts, &mut plan, Way::Database(&Vec::from_iter(all.values().copied())), commits)?;
+    let mut loss = machine::Loss::Commits;
+    if facts.cluster.eras.stage() != Some(Stage::Closed) && !discard::can_stop_primary(facts) {
+        discard::depose(facts, &mut plan);
+        loss = machine::Loss::Primary;
+    }
+    Ok(Plan {
+        losses: plan.losses,
+        ..facts.begin(to.era.clone(), Kind::Undo(loss), to.primary, false)
+    })
 }
 
 pub(super) fn undo(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Planned {
@@ -55,43 +86,25 @@ pub(super) fn undo(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
             "no {what} can be undone: only the last operation can, once, and before --finish"
         ));
     };
-    let all = check_way_to(facts, former)?;
-    let (name, found) = (facts.name(facts.cluster.primary), all.get(&facts.cluster.primary));
-    let is_free = eras.stage() == Some(Stage::Closed) || found.is_some_and(|it| it.is_unchanged);
-    let loss = match facts.primary() {
-        _ if is_free && !lose_commits => machine::Loss::None,
-        None if !is_free && facts.cluster.rule.standbys == 0 => machine::Loss::Primary,
-        _ => machine::Loss::Commits,
-    };
-    let mut plan = facts.begin(former.era.clone(), Kind::Undo(loss), former.primary, false);
-    if !is_free {
-        plan.lose(
-            Loss::Commits,
-            format!("lost: all commits since the {what}{}", facts.end_of_wal()),
-        );
-        discard::add_readers(facts, &mut plan)?;
-    } else if of_upgrade {
-        plan.report.push(format!("no commit has followed the {what}, so none is lost"));
-    } else {
-        plan.lose(
-            Loss::Commits,
-            "lost: all commits since the restore; they can begin at any time".to_owned(),
-        );
-    }
-    if is_free {
-        let logical = facts.ask_primary(Inquiry::Slots)?.into_iter().flat_map(|it| it.slots(true));
+    let mut plan =
+        facts.begin(former.era.clone(), Kind::Undo(machine::Loss::None), former.primary, false);
+    let all = check_way_to(facts, former, &mut plan)?;
+    let is_unchanged = all.get(&facts.cluster.primary).is_some_and(|it| it.is_unchanged);
+    // With the flag, the undo also goes on if a client commits before the primary has stopped.
+    if of_upgrade && !lose_commits && (is_unchanged || eras.stage() == Some(Stage::Closed)) {
+        plan.report.push("no commit has followed the upgrade, so none is lost".to_owned());
+        let slots = facts.ask_primary(Inquiry::Slots)?.into_iter().flat_map(|it| it.slots(true));
         plan.lose(
             Loss::LogicalSlots,
-            listed("logical slots that are lost unless a standby had a copy", logical),
+            listed("logical slots that are lost unless a standby had a copy", slots),
         );
-    } else if loss == machine::Loss::Primary {
-        plan.lose(
-            Loss::FutureCommits,
-            format!("{name} has taken commits alone; make sure that it does not run"),
-        );
+    } else {
+        let commits = format!("lost: all commits since the {what}{}", facts.end_of_wal());
+        plan = go_back(facts, former, &all, plan, commits)?;
     }
-    let needs_flag =
-        loss == machine::Loss::Primary || (loss == machine::Loss::Commits && of_upgrade);
+    let needs_flag = plan.loses(Loss::FutureCommits)
+        || plan.loses(Loss::SavableCommits)
+        || (of_upgrade && plan.loses(Loss::Commits));
     plan.refuse_unless(lose_commits || !needs_flag)
 }
 
@@ -101,9 +114,7 @@ pub(super) fn cancel(facts: &Facts, of_upgrade: bool) -> Planned {
         check_command(facts, of_upgrade, "--cancel")?;
     }
     match (eras.operation.as_ref().map(|it| (&it.kind, it.stage)), &eras.former) {
-        (Some((_, Stage::Due)), Some(left)) if is_taking_back(eras) => {
-            Ok(Plan::saying("the undo is canceled already", facts.era_goal(left.era.number)))
-        }
+        (Some((_, Stage::Due)), _) if is_taking_back(eras) => take_undo_back(facts),
         (Some((_, stage)), _) if stage < Stage::Closed => {
             let steps = vec![facts.era_step(Step::Cancel("it was canceled".to_owned()))];
             Ok(Plan {
@@ -127,24 +138,8 @@ fn take_undo_back(facts: &Facts) -> Planned {
         let text = "the operation has ended; repair the servers, or restore a backup";
         return Ok(Plan { steps, ..Plan::saying(text, Goal::Steps) });
     };
-    check_way_to(facts, left)?;
-    let mut plan =
-        facts.begin(left.era.clone(), Kind::Undo(machine::Loss::Commits), left.primary, false);
+    let mut plan = Plan::default();
+    let all = check_way_to(facts, left, &mut plan)?;
     let text = "the undo is canceled; if the former database still opens, its new commits are lost";
-    plan.lose(Loss::Commits, text.to_owned());
-    Ok(plan)
-}
-
-pub(super) fn finish(facts: &Facts, of_upgrade: bool) -> Planned {
-    let eras = &facts.cluster.eras;
-    let goal = facts.era_goal(eras.current.number);
-    facts.check_idle()?;
-    if !eras.kept.is_empty() {
-        check_command(facts, of_upgrade, "--finish")?;
-    } else if eras.failure.is_none() {
-        return Ok(Plan::saying("the servers keep no other database", goal));
-    }
-    facts.check_working()?;
-    let steps = vec![facts.era_step(Step::Finish)];
-    Ok(Plan { steps, ..Plan::saying("the servers delete their other databases", goal) })
+    go_back(facts, left, &all, plan, text.to_owned())
 }

@@ -51,7 +51,8 @@ impl Facts {
     pub(super) fn check_servers(&self, is_needed: impl Fn(ServerId) -> bool) -> Planned<()> {
         let problem = |it @ Status { name, note, .. }: &Status| match it.role {
             Role::Unknown if !is_needed(it.id) => None,
-            Role::Unknown | Role::Released | Role::Abandoned => {
+            _ if it.replaced && !is_needed(it.id) => None,
+            _ if !self.takes_part(it.id) => {
                 Some(format!("{name} does not take part ({note}); start it, or remove it"))
             }
             _ if it.shelves.is_none() => {
@@ -65,7 +66,7 @@ impl Facts {
 
     /// Fails if a server answers, but does not work.
     pub(super) fn check_working(&self) -> Planned<()> {
-        match self.answering().find(|it| it.delay.is_none() && !it.works()) {
+        match self.answering().find(|it| it.delay.is_none() && !it.replaced && !it.works()) {
             Some(it) => refuse(format!("{} must work first; {}", it.name, reason(it, it.failures))),
             None => Ok(()),
         }

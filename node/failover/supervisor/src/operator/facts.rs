@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_failover::{Appointment, Cluster, Era, Position, ServerId, Target};
+use pgraft_failover::{Appointment, Cluster, Era, Position, ServerId, Tail, Target};
 use pgraft_run_types::control::{Role, Server as Status};
 use serde::{Deserialize, Serialize};
 
+use crate::interface::Contents;
+use crate::keeper::Notes;
 use crate::votes::Node;
 
 /// All that a plan, a goal and the advice depend on.
@@ -62,6 +64,17 @@ pub enum Inquiry {
     Target(String),
     /// The version of the programs in this folder.
     Programs(String),
+    /// Where its kept databases end.
+    Tails,
+    /// Lets it archive the WAL of a kept database.
+    ArchiveRest {
+        /// That database.
+        era: u64,
+        /// The archive has the WAL before this position.
+        from: u64,
+        /// Whether the last file is archived although it is not full.
+        with_last: bool,
+    },
 }
 
 /// The answer to an [`Inquiry`].
@@ -80,6 +93,8 @@ pub struct Findings {
     pub archiver: Option<bool>,
     /// For an undo: whether the server has the former database.
     pub has_former: bool,
+    /// For an undo: the position with which it counts in that database, also without the files.
+    pub former_end: Option<Position>,
     /// For an undo: whether it is the primary, and has no new commit.
     pub is_unchanged: bool,
     /// The target, and its text for messages.
@@ -88,6 +103,8 @@ pub struct Findings {
     pub major: u32,
     /// For a take-over.
     pub legacy: Legacy,
+    /// By era: the ends of the kept databases.
+    pub tails: BTreeMap<u64, Tail>,
 }
 
 /// What a server could contribute to a take-over.
@@ -107,6 +124,16 @@ pub struct Legacy {
 }
 
 impl Findings {
+    /// Adds what the notes of the former database say.
+    pub fn note_former(&mut self, notes: Notes, has_files: bool) {
+        self.has_former = has_files && notes.is_usable();
+        self.former_end = match notes.contents {
+            Contents::Complete => self.has_former.then_some(notes.reached),
+            Contents::Rewound(kept) => Some(kept),
+            Contents::Blank => None,
+        };
+    }
+
     pub(super) fn slots(&self, are_logical: bool) -> impl Iterator<Item = &String> {
         self.slots.iter().filter(move |it| it.1 == are_logical).map(|it| &it.0)
     }
@@ -149,6 +176,49 @@ impl Facts {
         self.answering().any(|it| it.id == id)
     }
 
+    /// Whether a server answers, and is in the cluster of the machine.
+    pub(super) fn takes_part(&self, id: ServerId) -> bool {
+        self.answering().any(|it| {
+            it.id == id && !it.replaced && !matches!(it.role, Role::Abandoned | Role::Released)
+        })
+    }
+
+    /// Whether enough of the wanted voters answer for this primary to open.
+    pub(super) fn has_standbys_for(&self, primary: ServerId) -> bool {
+        let others = self.cluster.wanted_voters.iter().filter(|id| **id != primary);
+        others.clone().filter(|id| self.takes_part(**id)).count() >= others.count().div_ceil(2)
+    }
+
+    /// Whether a server has the database of the cluster, and could be promoted with it.
+    pub(super) fn has_database(&self, it: &Status) -> bool {
+        let is_closed = it.replaced && !self.cluster.sites.generation.admitted.contains(&it.id);
+        it.consistent
+            && self.is_current(it)
+            && !is_closed
+            && it.delay.is_none()
+            && !self.is_delayed(it.id)
+    }
+
+    pub(super) fn is_current(&self, it: &Status) -> bool {
+        it.era.is_none_or(|era| era == self.cluster.eras.current.number)
+    }
+
+    /// The server with the most WAL, if that is more. A take-over can have closed it.
+    pub(super) fn further_than(&self, chosen: &Status) -> Option<&Status> {
+        let able = self
+            .answering()
+            .filter(|it| it.consistent && self.is_current(it) && it.delay.is_none());
+        able.max_by_key(|it| end_of(it)).filter(|it| end_of(it) > end_of(chosen))
+    }
+
+    /// Of the servers with the database, the one with the most WAL.
+    pub(super) fn furthest(&self) -> Option<&Status> {
+        let rank = |it: &&Status| {
+            (end_of(it), it.complete, self.cluster.rule.voters.contains(&it.id), it.id == self.own)
+        };
+        self.answering().filter(|it| self.has_database(it)).max_by_key(rank)
+    }
+
     /// The appointed server, if it has been promoted.
     pub(super) fn primary(&self) -> Option<&Status> {
         self.servers.iter().find(|it| it.id == self.cluster.primary && it.role == Role::Primary)
@@ -156,7 +226,9 @@ impl Facts {
 
     /// The same, if it takes commits.
     pub(super) fn serving(&self) -> Option<&Status> {
-        self.primary().filter(|it| it.open)
+        self.primary().filter(|it| {
+            it.open && self.is_current(it) && it.timeline == Some(self.cluster.timeline)
+        })
     }
 
     pub(super) fn is_delayed(&self, id: ServerId) -> bool {

@@ -9,8 +9,8 @@ use pgraft_run_types::eras::Progress;
 use serde::{Deserialize, Serialize};
 
 use super::advice::advice;
+use super::arrival;
 use super::facts::{Facts, reason};
-use super::progress;
 use crate::votes;
 
 /// How long a command waits for its result while no server is busy with it.
@@ -30,10 +30,13 @@ pub enum Goal {
     /// An operation has ended, and the servers work with the database of this era.
     #[expect(missing_docs, reason = "both are numbers of operations")]
     Era { operation: u64, era: u64 },
+    /// After this operation, the servers have only one database.
+    Finished(u64),
+    /// The last operation has ended or waits for the operator, with any database.
+    Rest,
     /// This server takes commits.
     Serves(ServerId),
-    /// The same, or the time for it is over.
-    Forced(ServerId),
+
     /// Another server than this one takes commits.
     Replaced(ServerId),
     /// A server takes commits after the take-over with this id.
@@ -78,33 +81,42 @@ impl Watch {
     /// Judges the facts at this age of the wait. They must be newer than the last step.
     pub fn look(&mut self, facts: &Facts, age_ms: u64) -> Progress {
         let cluster = &facts.cluster;
-        if cluster.successor.is_some() && facts.primary().is_some() {
+        let fills = |it: &Status| matches!(it.role, Role::Copying | Role::Rewinding) && !it.failing;
+        if facts.primary().is_some()
+            && (cluster.successor.is_some() || facts.servers.iter().any(fills))
+        {
             self.busy_ms = age_ms;
         }
         let alive = facts.servers.iter().filter(|it| it.role != Role::Unknown || it.listens);
         self.heard.extend(alive.map(|it| it.id));
         let state = match self.goal {
             Goal::Steps => return Progress::default(),
-            Goal::Restored(operation) | Goal::Era { operation, .. }
+            Goal::TakenOver(id) => taken_over(facts, id),
+            _ if facts.status(facts.own).replaced => State::Failed(facts.status(facts.own).note),
+            Goal::Restored(operation) | Goal::Finished(operation) | Goal::Era { operation, .. }
                 if operation != cluster.eras.last =>
             {
                 State::Failed("another command has replaced this operation".to_owned())
             }
-            Goal::Restored(_) | Goal::Era { .. } => return progress::of(facts),
+            Goal::Restored(era) | Goal::Era { era, .. } => return arrival::of(facts, era),
+            Goal::Finished(_) => return arrival::of_finish(facts),
+            Goal::Rest => return arrival::of(facts, cluster.eras.current.number),
             Goal::Serves(id) => chosen(facts, id),
-            Goal::Forced(id) => match chosen(facts, id) {
-                State::Pending(text) => State::Incomplete(text),
-                State::Failed(text) => State::Reached(text),
-                other => other,
-            },
+
             Goal::Replaced(id) if id == cluster.primary => {
                 State::Pending(format!("{} has not handed over; try again", facts.name(id)))
             }
             Goal::Replaced(_) => serves(facts),
-            Goal::TakenOver(id) => taken_over(facts, id),
+
             Goal::Site(ref site) => at_site(facts, site),
             Goal::Rejoined(ref ids) => self.rejoined(facts, ids, age_ms),
             Goal::NoVoter(id) => no_voter(facts, id),
+            Goal::Removed(id) if !facts.has_leader || facts.nodes.iter().any(|it| it.id == id) => {
+                State::Pending(format!(
+                    "the node of {} is still a member; keep it running, and see `pgraft member list`",
+                    facts.name(id)
+                ))
+            }
             Goal::Removed(id) => State::Reached(format!("{} is removed", facts.name(id))),
             Goal::Delayed(id, ms) => delayed(facts, id, ms),
         };
@@ -139,10 +151,11 @@ impl Watch {
 
 fn serves(facts: &Facts) -> State {
     let name = facts.name(facts.cluster.primary);
-    if facts.serving().is_some() {
+    if arrival::settled(facts).is_some() {
         return State::Reached(format!("{name} is the primary"));
     }
-    let why = advice(facts).map(|it| it.text).unwrap_or_default();
+    let why = advice(facts)
+        .map_or_else(|| reason(&facts.status(facts.cluster.primary), u64::MAX), |it| it.text);
     State::Pending(format!("{name} is chosen, but takes no commits yet; {why}"))
 }
 
@@ -170,6 +183,8 @@ fn at_site(facts: &Facts, site: &str) -> State {
     let (cluster, name) = (&facts.cluster, facts.name(facts.cluster.primary));
     if cluster.site_of(cluster.primary) != site {
         return State::Failed(format!("a failover has ended the move; {name} is the primary"));
+    } else if facts.serving().is_none() {
+        return serves(facts);
     }
     let voters = facts.names(cluster.rule.voters.iter().copied());
     let mut text = format!("{name} at site {site} is the primary\nvoters: {voters}");
@@ -180,7 +195,9 @@ fn at_site(facts: &Facts, site: &str) -> State {
     }
     let voting = BTreeSet::from_iter(facts.nodes.iter().filter(|it| it.votes).map(|it| it.id));
     let has_votes = !voting.is_empty() && voting == votes::wanted(cluster, &facts.nodes);
-    if cluster.sites.moving.is_some() || !has_votes {
+    if cluster.rule.voters.iter().chain(&cluster.wanted_voters).any(|id| cluster.is_elsewhere(*id))
+        || !has_votes
+    {
         return State::Incomplete(format!(
             "{text}\nthe other site still has votes; they move when all servers at site {site} run"
         ));
@@ -194,7 +211,9 @@ fn at_site(facts: &Facts, site: &str) -> State {
 
 fn no_voter(facts: &Facts, id: ServerId) -> State {
     let name = facts.name(id);
-    if !facts.cluster.rule.voters.contains(&id) {
+    if facts.cluster.primary == id {
+        return State::Failed(format!("{name} has become the primary; run this command again"));
+    } else if !facts.cluster.rule.voters.contains(&id) {
         return State::Reached(format!("{name} is a copy"));
     }
     State::Pending(format!(

@@ -77,8 +77,7 @@ pub enum Loss {
 pub struct Consent {
     /// The number of the last operation, which determines its target.
     pub(super) operation: u64,
-    /// The database of the cluster.
-    pub(super) era: u64,
+
     pub(super) losses: BTreeSet<Loss>,
 }
 
@@ -147,7 +146,7 @@ impl Plan {
     /// The agreement to this plan, in a cluster with these eras.
     pub fn consent(&self, eras: &pgraft_failover::Eras) -> Consent {
         let losses = self.losses.iter().map(|(kind, _)| *kind).collect();
-        Consent { operation: eras.last, era: eras.current.number, losses }
+        Consent { operation: eras.last, losses }
     }
 
     /// Refuses the plan with its losses, unless the operator has accepted them with the flag.

@@ -1,8 +1,6 @@
-//! Describes a restore or an upgrade, for the status and for the command that follows it.
+//! Describes a restore or an upgrade, for the status and for its commands.
 
 use pgraft_failover::{Eras, Kind, Stage};
-use pgraft_run_types::control::{Role, Server as Status};
-use pgraft_run_types::eras::Progress;
 
 use super::facts::Facts;
 
@@ -43,6 +41,9 @@ pub fn operation(facts: &Facts) -> Option<String> {
     };
     let name = facts.name(it.server);
     Some(match it.stage {
+        _ if it.stage < Stage::Due && !facts.takes_part(it.server) => {
+            format!("{name} prepares {what}, but does not answer; start it, or use --cancel")
+        }
         Stage::Preparing | Stage::Accepted => format!("{name} prepares {what}"),
         Stage::Ready => {
             format!("{}; run `pgraft failover restore --accept` or `--cancel`", it.report)
@@ -57,30 +58,4 @@ pub fn operation(facts: &Facts) -> Option<String> {
         }
         Stage::Open => format!("the cluster has changed to {what}"),
     })
-}
-
-pub(super) fn of(facts: &Facts) -> Progress {
-    let (eras, servers) = (facts.cluster.eras.clone(), &facts.servers);
-    let note = |it: &Status| {
-        // The standbys would report the planned stop of the primary as a failure.
-        let only_waits = eras.stage() == Some(Stage::Due) && it.role == Role::Standby;
-        (!it.note.is_empty() && !only_waits).then(|| format!("  {}: {}", it.name, it.note))
-    };
-    // A server that is away, or fails again and again, must not keep the command from ending.
-    let is_busy = |it: &Status| {
-        let has_waste = it.shelves.iter().flatten().any(|era| eras.is_over(*era));
-        it.role != Role::Unknown
-            && !it.failing
-            && (has_waste || it.blank || !it.complete || it.role == Role::Waiting)
-    };
-    let primary = servers.iter().find(|it| it.role == Role::Primary && it.open);
-    let is_running = eras
-        .stage()
-        .map_or(primary.is_some() && servers.iter().any(is_busy), |it| it != Stage::Ready);
-    let result = primary
-        .filter(|_| eras.stage().is_none())
-        .map(|it| format!("{} is the primary, with PostgreSQL {}", it.name, eras.current.major));
-    let state = operation(facts).filter(|_| eras.stage().is_some() || !is_running);
-    let lines = result.into_iter().chain(state).chain(servers.iter().filter_map(note)).collect();
-    Progress { number: eras.last, lines, is_running, failure: eras.failure, name: None }
 }

@@ -31,7 +31,7 @@ impl Facts {
     }
 
     pub(super) fn ask_all(&self, inquiry: Inquiry) -> Planned<Answers<'_>> {
-        self.ask(self.answering().map(|it| it.id), inquiry)
+        self.ask(self.answering().map(|it| it.id).filter(|id| self.takes_part(*id)), inquiry)
     }
 
     pub(super) fn ask_primary(&self, inquiry: Inquiry) -> Planned<Option<&Findings>> {

@@ -4,9 +4,10 @@ use pgraft_failover::{Command, Position, ServerId};
 use pgraft_run_types::control::{Role, Server as Status, lsn_text};
 
 use super::advice::advice;
+use super::discard::{self, Way};
 use super::facts::{Facts, Inquiry, Legacy, end_of};
 use super::goal::Goal;
-use super::plans::{Loss, Plan, Planned, Step, listed, refuse};
+use super::plans::{Loss, Plan, Planned, Step, refuse};
 use super::questions::Answers;
 use crate::take_over::{self, Estate, Objection};
 
@@ -37,14 +38,25 @@ pub(super) fn force(facts: &Facts, name: &str, lose_commits: bool) -> Planned {
         0 if own.timeline == furthest.timeline => "the absent servers can be further".to_owned(),
         bytes => format!("it lacks at least {bytes} bytes, up to {}", text_of(furthest)),
     };
-    let mut plan = Plan::about(name, vec![Step::Send(Command::Force(id))], Goal::Forced(id));
+    let mut plan = Plan::about(name, vec![Step::Send(Command::Force(id))], Goal::Serves(id));
     let end = text_of(own);
     let text =
         format!("acknowledged commits may be lost: the WAL of {name} ends at {end}, and {known}");
-    plan.lose(Loss::Commits, text);
-    let text = "a logical subscriber would skip new commits, so create each subscription again";
-    plan.lose(Loss::LogicalSlots, text.to_owned());
+    discard::add(facts, &mut plan, Way::Appointment, text)?;
+    if cluster.left(cluster.primary).is_none() {
+        discard::depose(facts, &mut plan);
+    }
+    name_further(facts, id, &mut plan);
     plan.refuse_unless(lose_commits)
+}
+
+fn name_further(facts: &Facts, chosen: ServerId, plan: &mut Plan) {
+    if let Some(it) = facts.further_than(&facts.status(chosen)) {
+        plan.lose(
+            Loss::SavableCommits,
+            format!("{} has more WAL; see `pgraft failover status`", it.name),
+        );
+    }
 }
 
 fn text_of(Position { timeline, lsn }: Position) -> String {
@@ -72,7 +84,11 @@ pub(super) fn abandon(facts: &Facts) -> Planned {
     }
     let mut plan = Plan::about(name, vec![Step::Abandon], Goal::Steps);
     let text = format!("{name} is an ordinary server now, and may lack acknowledged commits");
-    plan.lose(Loss::Commits, text);
+    match own.open && matches!(own.role, Role::Primary | Role::Abandoned) {
+        true => plan.lose(Loss::Commits, text),
+        false => discard::add(facts, &mut plan, Way::Alone, text)?,
+    }
+    name_further(facts, own.id, &mut plan);
     let text = "if the other servers return, they can continue on their own: keep them stopped, \
                 and keep clients away from them";
     plan.lose(Loss::FutureCommits, text.to_owned());
@@ -81,7 +97,10 @@ pub(super) fn abandon(facts: &Facts) -> Planned {
 
 pub(super) fn take_over(facts: &Facts, lose_commits: bool) -> Planned {
     let (cluster, own) = (&facts.cluster, facts.status(facts.own));
-    if own.replaced {
+    let admitted = &cluster.sites.generation.admitted;
+    if own.replaced
+        && !(admitted.contains(&own.id) && advice(facts).is_some_and(|it| !it.remedies.is_empty()))
+    {
         return refuse(own.note);
     } else if cluster.epoch == 0 {
         return refuse("this server does not know its cluster yet; try again");
@@ -98,7 +117,8 @@ pub(super) fn take_over(facts: &Facts, lose_commits: bool) -> Planned {
              again, or stop it to go on without it"
         ));
     }
-    let all = facts.ask_all(Inquiry::Legacy)?;
+    let open = facts.answering().filter(|it| !it.replaced || admitted.contains(&it.id));
+    let all = facts.ask(open.map(|it| it.id), Inquiry::Legacy)?;
     if let Some(why) = facts.problems(&all).first() {
         return refuse(format!("a server has not said what it has; {why}"));
     }
@@ -123,7 +143,9 @@ fn estate(facts: &Facts, id: ServerId, legacy: &Legacy) -> Estate {
             _ if has_own_primary => false,
             _ => legacy.last_pulse.is_some_and(|(_, ms)| ms < cluster.failover_after_ms.into()),
         },
-        end: end_of(&status).filter(|_| status.complete),
+        end: end_of(&status).filter(|_| facts.has_database(&status)),
+        is_complete: status.complete,
+        is_joining: status.replaced,
         is_fit: status.fit,
         applied: legacy.applied,
         has_leader: legacy.has_leader,
@@ -146,7 +168,7 @@ fn object<T>(facts: &Facts, why: Objection) -> Planned<T> {
              status`",
         ),
         Objection::NoData => refuse(
-            "no server at this site could become the primary: it needs a complete data \
+            "no server at this site could become the primary: it needs a consistent data \
              directory, a running PostgreSQL and no delay; see `pgraft failover status`",
         ),
         Objection::NoNode => refuse("no node at this site answers; see their logs"),
@@ -181,13 +203,13 @@ fn describe(
     let others =
         facts.names(facts.servers.iter().map(|it| it.id).filter(|id| !admitted.contains(id)));
     let lost = format!("{missing} bytes of WAL for certain, and all commits after the last pulse");
-    plan.lose(Loss::Commits, format!("lost             {lost}"));
+
     plan.lose(
         Loss::FutureCommits,
         format!("can still commit {others}, until the sites meet again"),
     );
     let able = facts.servers.iter().filter(|it| !facts.is_delayed(it.id));
-    let (near, far): (Vec<&Status>, _) = able.partition(|it| admitted.contains(&it.id));
+    let near = Vec::from_iter(able.filter(|it| admitted.contains(&it.id)));
     let silent = facts.names(near.iter().filter(|it| end_of(it).is_none()).map(|it| it.id));
     if !silent.is_empty() {
         plan.lose(
@@ -195,11 +217,13 @@ fn describe(
             format!("may have more    {silent}; start them first, if you can"),
         );
     }
-    for Status { name, .. } in far.into_iter().filter(|it| it.complete && end_of(it) > Some(end)) {
-        let text = format!("more WAL         on {name}; to keep it, run the command there instead");
+    if let Some(Status { name, replaced, .. }) = facts.further_than(&best) {
+        let command = if *replaced { "`pgraft failover abandon`" } else { "the command" };
+        let text = format!("more WAL         on {name}; to keep it, run {command} there instead");
         plan.lose(Loss::SavableCommits, text);
     }
-    let own = facts.ask([facts.own], Inquiry::Slots)?[&facts.own];
-    plan.lose(Loss::LogicalSlots, listed("lost slots", own.slots(true)));
+    discard::add(facts, plan, Way::Appointment, format!("lost             {lost}"))?;
+    let text = "the last restore or upgrade can no longer be undone";
+    plan.lose(Loss::WayBack, facts.cluster.eras.former.as_ref().map(|_| text.to_owned()));
     Ok(())
 }

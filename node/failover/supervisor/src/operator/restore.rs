@@ -1,12 +1,13 @@
 //! `restore --to` and `restore --accept`.
 
-use pgraft_failover::{Kind, Stage, Step, Target};
+use pgraft_failover::{Command, DiscardChange, Kind, ServerId, Stage, Step, Target};
 use pgraft_run_types::control::lsn_text;
 
-use super::discard;
+use super::advice::advice;
+use super::discard::{self, Way};
 use super::facts::{Facts, Inquiry};
 use super::goal::Goal;
-use super::plans::{Loss, Plan, Planned, refuse};
+use super::plans::{self, Loss, Plan, Planned, listed, refuse};
 
 fn target(facts: &Facts, to: &str) -> Planned<(Target, String)> {
     let found = facts.read(Inquiry::Target(to.to_owned()))?;
@@ -21,7 +22,14 @@ pub(super) fn begin(facts: &Facts, to: &str, on: Option<&str>, from: Option<Stri
     if eras.operation.iter().any(|it| (&it.kind, it.server) == (&kind, id)) {
         return Ok(Plan::saying(report, Goal::Restored(eras.last)));
     }
-    facts.check_idle().and_then(|()| facts.check_servers(|it| it == id))?;
+    // The database of an unfinished operation can be lost, too.
+    let is_lost =
+        facts.furthest().is_none() && advice(facts).is_some_and(|it| !it.remedies.is_empty());
+    let stuck = eras.stage().filter(|it| *it >= Stage::Closed && is_lost);
+    if stuck.is_none() {
+        facts.check_idle()?;
+    }
+    facts.check_servers(|it| it == id)?;
     if facts.status(id).left_behind {
         return refuse(format!(
             "{name} has kept a former database; return to that one with `pgraft failover restore \
@@ -37,36 +45,68 @@ pub(super) fn begin(facts: &Facts, to: &str, on: Option<&str>, from: Option<Stri
     if let Some(last) = last {
         return refuse(format!("{text} lies in the future; the last target is {last}"));
     }
-    Ok(Plan { report: vec![report], ..facts.begin(facts.present(), kind, id, false) })
+    let mut plan = Plan { report: vec![report], ..facts.begin(facts.present(), kind, id, false) };
+    let rest =
+        [Stage::Closed, Stage::Open].into_iter().filter(|it| stuck.is_some_and(|now| now <= *it));
+    plan.steps.splice(..0, rest.map(|stage| facts.era_step(Step::Pass(stage, String::new()))));
+    Ok(plan)
 }
 
-pub(super) fn accept(facts: &Facts, alone: bool) -> Planned {
+pub(super) fn accept(facts: &Facts, alone: bool, lose_commits: bool) -> Planned {
     let (cluster, operation) = (&facts.cluster, facts.cluster.eras.operation.as_ref());
     let restore = operation.filter(|it| matches!(it.kind, Kind::Restore { .. }));
     let Some(it) = restore.filter(|it| it.stage >= Stage::Ready) else {
         return refuse("no restored database is ready; run `pgraft failover restore --to TIME`");
     };
-    let (mut plan, name) =
-        (Plan::saying(&it.report, facts.era_goal(it.era.number)), facts.name(it.server));
+    let mut plan = Plan::saying(&it.report, facts.era_goal(it.era.number));
     plan.steps.extend(alone.then(|| facts.era_step(Step::Alone)));
-    if it.stage > Stage::Ready {
-        return Ok(plan);
-    } else if facts.is_delayed(it.server) {
+    if it.stage < Stage::Closed && !discard::can_stop_primary(facts) {
+        if cluster.discards.is_missing {
+            return refuse(format!(
+                "{} does not answer, and a server had an older pgraft; start the missing voters, \
+                 or restore by hand",
+                facts.name(cluster.primary)
+            ));
+        }
+        discard::depose(facts, &mut plan);
+        plan.steps.push(plans::Step::Send(Command::Discard(DiscardChange::Depose(it.era.number))));
+    }
+    if it.stage == Stage::Ready {
+        replace_database(facts, it.server, alone || it.is_alone, &mut plan)?;
+    }
+    let is_accepted = lose_commits || !plan.loses(Loss::FutureCommits);
+    plan.refuse_unless(is_accepted)
+}
+
+/// An absent server changes its database when it returns.
+fn replace_database(facts: &Facts, founder: ServerId, alone: bool, plan: &mut Plan) -> Planned<()> {
+    let (cluster, name) = (&facts.cluster, facts.name(founder));
+    if facts.is_delayed(founder) {
         plan.lose(Loss::Delay, format!("{name} has no delay until another server is the primary"));
-    } else if cluster.copies.contains(&it.server) {
+    } else if cluster.copies.contains(&founder) && facts.serving().is_some() {
         return refuse(format!(
             "{name} would become the primary, but is a copy; run `pgraft failover role {name} \
              voter`, or restore on another server"
         ));
     }
-    facts.check_servers(|_| true)?;
+    facts.check_servers(|id| id == founder)?;
+    let absent = facts.servers.iter().filter(|it| !facts.takes_part(it.id)).map(|it| &it.name);
+    if !alone && !facts.has_standbys_for(founder) {
+        let what = "too few voters could copy the restored database; add --alone, or start these";
+        return refuse(listed(what, absent).unwrap_or_default());
+    }
+    plan.report.extend(listed("absent servers, which get the database when they return", absent));
     let problems = facts.problems(&facts.ask_all(Inquiry::Restore)?);
     if !problems.is_empty() {
         return refuse(problems.join("\n"));
     }
-    plan.lose(Loss::Commits, format!("lost: all later commits{}", facts.end_of_wal()));
-    discard::add_readers(facts, &mut plan)?;
-    facts.leave_behind(&mut plan, it.server);
+    discard::add(
+        facts,
+        plan,
+        Way::Database(&[]),
+        format!("lost: all later commits{}", facts.end_of_wal()),
+    )?;
+    facts.leave_behind(plan, founder);
     plan.steps.push(facts.era_step(Step::Pass(Stage::Ready, String::new())));
-    Ok(plan)
+    Ok(())
 }

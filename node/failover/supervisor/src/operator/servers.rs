@@ -7,7 +7,7 @@ use pgraft_run_types::delay::{Order, text};
 use super::advice::advice;
 use super::facts::{Facts, reason};
 use super::goal::{Goal, RESULT_MS};
-use super::plans::{Plan, Planned, Step, refuse, refuse_after};
+use super::plans::{Loss, Plan, Planned, Step, refuse, refuse_after};
 
 /// The standby for a switchover within the site.
 ///
@@ -59,7 +59,13 @@ pub(super) fn remove(facts: &Facts, name: &str) -> Planned {
         steps.extend([Step::Send(Command::MakeCopy(id)), Step::Await(Goal::NoVoter(id))]);
     }
     steps.extend(facts.nodes.iter().any(|it| it.id == id).then_some(Step::RemoveNode(id)));
-    Ok(Plan::about(name, steps, Goal::Removed(id)))
+    let mut plan = Plan::about(name, steps, Goal::Removed(id));
+    let is_needed = cluster.eras.former.iter().any(|it| it.rule.voters.contains(&id));
+    plan.lose(
+        Loss::WayBack,
+        is_needed.then(|| format!("--undo can no longer use the kept database of {name}")),
+    );
+    Ok(plan)
 }
 
 fn check_standby(facts: &Facts, id: ServerId) -> Planned<()> {
@@ -79,6 +85,12 @@ pub(super) fn reinit(facts: &Facts, name: &str) -> Planned {
     let mut plan = Plan::about(name, vec![Step::Reinit(id)], Goal::Steps);
     plan.report
         .push(format!("{name} gets a new copy; `pgraft failover status` shows the progress"));
+    plan.lose(
+        Loss::Delay,
+        facts
+            .is_delayed(id)
+            .then(|| format!("the delay of {name} begins again, with the present database")),
+    );
     Ok(plan)
 }
 

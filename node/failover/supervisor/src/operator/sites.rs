@@ -35,6 +35,7 @@ pub(super) fn move_to(facts: &Facts, typed: &str) -> Planned {
     let (voters, mut plan) =
         (cluster.voters_at(&site), Plan { goal: Goal::Site(site.clone()), ..Plan::default() });
     if cluster.site_of(cluster.primary) == site {
+        plan.steps = bring_voters_home(cluster, &voters);
         return Ok(plan);
     } else if let Some(id) = cluster.rule.voters.iter().find(|id| cluster.site_of(**id).is_empty())
     {
@@ -47,6 +48,21 @@ pub(super) fn move_to(facts: &Facts, typed: &str) -> Planned {
     let change = SiteChange::Move { epoch: cluster.epoch, successor, voters };
     plan.steps = vec![Step::Send(Command::Site(change)), Step::Await(Goal::Serves(successor))];
     Ok(plan)
+}
+
+/// The primary can have come to its site without the voters, for example in a failover.
+fn bring_voters_home(cluster: &Cluster, voters: &BTreeSet<ServerId>) -> Vec<Step> {
+    let far = Vec::from_iter(
+        cluster.wanted_voters.iter().copied().filter(|id| cluster.is_elsewhere(*id)),
+    );
+    if far.is_empty() {
+        return Vec::new();
+    }
+    let (new, old) = (
+        (voters - &cluster.wanted_voters).into_iter().map(Command::MakeVoter),
+        far.into_iter().map(Command::MakeCopy),
+    );
+    new.chain(old).map(Step::Send).collect()
 }
 
 /// A server of the site that is near enough to become the primary.

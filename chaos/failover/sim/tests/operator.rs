@@ -1,0 +1,100 @@
+//! The commands pass the runs with an operator, these runs reach each rule of the plans, and every
+//! planted bug fails them.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use pgraft_failover_sim::{FIRST_SEED_WITH_SITES, PlantedBug, Property, run};
+
+/// Each command with its kinds of steps and losses.
+const PLANS: [&str; 14] = [
+    "Restore Send",
+    "Accept Send Commits FutureCommits LogicalSlots Subscriptions PhysicalSlots Delay",
+    "Upgrade Send LogicalSlots UnloggedTables Delay",
+    "Undo Send Commits FutureCommits SavableCommits LogicalSlots Subscriptions",
+    "Cancel Send Commits",
+    "Finish Send UnarchivedWal WayBack",
+    "Force Send Commits FutureCommits LogicalSlots Subscriptions",
+    "Abandon Abandon Commits FutureCommits SavableCommits LogicalSlots Subscriptions",
+    "TakeOver Found Commits FutureCommits SavableCommits LogicalSlots Subscriptions WayBack",
+    "Rejoin Send",
+    "Move Send Await",
+    "Remove Send Await RemoveNode WayBack",
+    "Reinit Reinit Delay",
+    "Delay Send Delay",
+];
+
+/// Words at the refusals that need what the simulation lacks: older releases, a released server,
+/// megabytes of WAL, a failed node, or a wrong request. The supervisor's own tests have them.
+const NOT_SIMULATED: [&str; 6] = [
+    "an older pgraft",
+    "the present release",
+    "is released",
+    "SITE_MS",
+    "no node at",
+    "has no site",
+];
+
+fn seeds() -> impl Iterator<Item = u64> {
+    (FIRST_SEED_WITH_SITES + 2..).step_by(4).take(1_500)
+}
+
+fn refusals() -> BTreeSet<String> {
+    let mut all = BTreeSet::new();
+    let folder = fs::read_dir("../../../node/failover/supervisor/src/operator").expect("it exists");
+    for file in folder.flatten().filter(|it| it.file_name() != "plans.rs") {
+        let text = fs::read_to_string(file.path()).expect("it is text");
+        let lines = Vec::from_iter(text.lines());
+        for (number, pair) in (1..).zip(lines.windows(2)) {
+            let refuses = ["refuse(", "refuse_after(", "refuse_unless("]
+                .iter()
+                .any(|it| pair[0].contains(it));
+            if refuses && !NOT_SIMULATED.iter().any(|it| pair.concat().contains(it)) {
+                all.insert(format!("{}:{number}", file.file_name().display()));
+            }
+        }
+    }
+    all
+}
+
+#[test]
+fn the_commands_keep_their_promises_and_each_rule_is_reached() {
+    let mut left = refusals();
+    assert!(left.len() > 30, "{left:?}");
+    for (command, parts) in PLANS.iter().filter_map(|it| it.split_once(' ')) {
+        left.extend(parts.split(' ').chain(["succeeds"]).map(|it| format!("{command} {it}")));
+    }
+    for (count, seed) in (1..).zip(seeds()) {
+        let outcome = run(seed, None);
+        let repeat = format!("pgraft-chaos failover-sim --seed {seed}");
+        assert!(outcome.violations.is_empty(), "{}{repeat}", outcome.trace);
+        let name =
+            |(file, line): &(&str, u32)| format!("{}:{line}", file.rsplit('/').next().unwrap());
+        outcome.refusals.iter().map(name).chain(outcome.plans).for_each(|it| _ = left.remove(&it));
+        if count % 100 == 0 {
+            println!("not reached after {count} runs: {left:?}");
+        }
+        if left.is_empty() && count >= 100 {
+            return;
+        }
+    }
+    panic!("never reached: {left:?}");
+}
+
+#[test]
+fn canary_a_broken_rule_for_commands_is_found() {
+    for (bug, property) in [
+        (PlantedBug::SlotsSurvive, Property::SubscriberRight),
+        (PlantedBug::SubscriptionsRun, Property::SubscriberRight),
+        (PlantedBug::ConsentForgotten, Property::Consent),
+        (PlantedBug::GoalUnwatched, Property::GoalHolds),
+        (PlantedBug::ConsistencyUnknown, Property::AdviceWorks),
+        (PlantedBug::ArchiveBelieved, Property::KeptUntilFinish),
+        (PlantedBug::UndoUnchecked, Property::NoLoss),
+        (PlantedBug::FounderNotAsked, Property::GoalHolds),
+    ] {
+        let seed = seeds().find(|seed| run(*seed, Some(bug)).violations.contains_key(&property));
+        println!("{bug:?} violates {property:?} with the seed {seed:?}");
+        assert!(seed.is_some());
+    }
+}

@@ -1,0 +1,160 @@
+//! Finds the end of the WAL of each kept database, and archives the files that the archive lacks.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use pgraft_failover::{Position, Tail};
+use pgraft_supervisor::keeper::Notes;
+
+use super::{Workshop, pgbackrest};
+use crate::duties::archive::lookup::{INCOMING, command_line};
+use crate::postgres::children::run_tool;
+use crate::postgres::marks::{Marks, Name};
+use crate::postgres::programs::ControlData;
+use crate::postgres::scan;
+use crate::postgres::timelines::Timelines;
+use crate::scope::{aside, in_time};
+use crate::trouble::{Result, passing};
+use crate::{files, layout, shelves};
+
+/// The time for one file.
+const FILE_LIMIT: Duration = Duration::from_secs(120);
+
+/// By era: the notes of a shelf, and its tail. A database that has run again has other notes.
+pub(super) type Tails = BTreeMap<u64, (Notes, Tail)>;
+
+/// The tails of the databases that this server keeps until `--finish`.
+pub(super) async fn all(server: &Workshop) -> Result<BTreeMap<u64, Tail>> {
+    let (options, mut all) = (&server.surroundings().options, BTreeMap::new());
+    let kept = server.keeper().eras().map(|it| it.kept.clone()).unwrap_or_default();
+    if server.keeper().changes_database() {
+        return passing("it changes its database");
+    }
+    for era in kept.into_iter().filter(|era| *era != server.keeper().notes().era) {
+        let Some(notes) = aside(move || shelves::notes_of(options, era)).await? else { continue };
+        let known = server.tails.borrow().get(&era).filter(|it| it.0 == notes).map(|it| it.1);
+        let tail = match known {
+            Some(tail) => tail,
+            None => read(server, notes).await?,
+        };
+        server.tails.borrow_mut().insert(era, (notes, tail));
+        all.insert(era, tail);
+    }
+    Ok(all)
+}
+
+pub(super) async fn report(server: &Workshop) -> Result<()> {
+    if server.keeper().changes_database() {
+        return Ok(());
+    }
+    for (era, tail) in all(server).await? {
+        let command = server.keeper().report_of(era, tail);
+        if let Some(command) = command {
+            let _is_repeated = server.node.command(&command).await;
+        }
+    }
+    Ok(())
+}
+
+async fn control(server: &Workshop, era: u64) -> Result<ControlData> {
+    let (options, known) = (&server.options, shelves::installations(&server.options)?.remove(&era));
+    let programs = shelves::programs(options, known.as_ref()).await?;
+    programs.control_data(&layout::shelf(&options.pgdata, era)).await
+}
+
+/// The size of a segment, from the files themselves, because the control file can be lost.
+fn marks_of(shelf: &Path) -> Result<Option<Marks>> {
+    let (folder, mut bytes) = (shelf.join("pg_wal"), 0);
+    for name in files::names(&folder)?.iter().filter(|it| it.len() == 24) {
+        bytes = files::metadata(&folder.join(name))?.map_or(0, |it| it.len()).max(bytes);
+    }
+    Ok(bytes.is_power_of_two().then(|| Marks::new(shelf, bytes)))
+}
+
+async fn read(server: &Workshop, notes: Notes) -> Result<Tail> {
+    let shelf = layout::shelf(&server.options.pgdata, notes.era);
+    // A restore is the remedy for a damaged database, and `pg_upgrade` hides the control file.
+    let control = control(server, notes.era).await.ok().filter(|_| notes.is_usable());
+    aside(move || {
+        let Some(marks) = marks_of(&shelf)? else { return Ok(Tail::default()) };
+        let (mut end, mut archived, mut is_whole) =
+            (notes.reached, notes.archived.map(|it| it.lsn), false);
+        let page_bytes = control.as_ref().map_or(8192, |it| it.sizes().1);
+        let mut reader =
+            Timelines::of(&shelf).reader(end.timeline, (marks.segment_bytes, page_bytes))?;
+        let segment = end.lsn - end.lsn % marks.segment_bytes;
+        if scan::is_only_shutdown(&mut reader, segment, end.lsn)? {
+            (end.lsn, is_whole) = (segment, true);
+        }
+        if let Some(start) = control.map(|it| it.number("Latest checkpoint location")) {
+            // After a power cut, the notes can lack the last second.
+            let (commit, has_all) = scan::last_commit(reader, start, notes.reached.lsn)?;
+            let before = if has_all { start.min(end.lsn) } else { end.lsn };
+            (end.lsn, is_whole) = (commit.unwrap_or(0).max(before), has_all);
+        }
+        // Only the marks of a primary are true. It archives during its shutdown, too.
+        let was_primary = !files::exists(&shelf.join("standby.signal"))?;
+        let fork = Timelines::of(&shelf).fork(end.timeline)?.unwrap_or_default().lsn;
+        while let Some(lsn) = archived.filter(|lsn| was_primary && lsn + marks.segment_bytes > fork)
+            && marks.is_done(Name::Segment(Position { lsn, ..end }))?
+        {
+            archived = Some(lsn + marks.segment_bytes);
+        }
+        Ok(Tail {
+            end,
+            archived,
+            is_whole: is_whole && notes.contents != pgraft_supervisor::Contents::Blank,
+        })
+    })
+    .await
+}
+
+/// Runs `archive_command` for the files from a position on. [`all`] shows how far it has come.
+pub(super) async fn archive(server: &Workshop, era: u64, from: u64, with_last: bool) -> Result<()> {
+    let (_turn, shelf) = (server.turn.lock().await, layout::shelf(&server.options.pgdata, era));
+    let (Some(Tail { end, .. }), Some(marks)) =
+        (all(server).await?.remove(&era), marks_of(&shelf)?)
+    else {
+        return Ok(());
+    };
+    let lsn = if with_last { end.lsn.next_multiple_of(marks.segment_bytes) } else { end.lsn };
+    let wal = Timelines::of(&shelf).wal(Position { lsn, ..end })?;
+    for (name, number) in marks.segments(&wal, from).zip(from / marks.segment_bytes + 1..) {
+        let stored = in_time(FILE_LIMIT, store(server, &shelf, &marks, name)).await;
+        stored.or_else(|why| passing(format!("{} is not archived: {why}", marks.text(name))))?;
+        let archived = Some(number * marks.segment_bytes);
+        server.tails.borrow_mut().entry(era).and_modify(|it| it.1.archived = archived);
+    }
+    report(server).await
+}
+
+/// The former primary can have archived the file after its last pulse, and with more WAL.
+async fn store(server: &Workshop, shelf: &Path, marks: &Marks, name: Name) -> Result<()> {
+    let (text, incoming) = (marks.text(name), shelf.join(INCOMING));
+    let run = async |setting: &'static str, action: &str, path: &str| {
+        let line = server.setting(setting).await?;
+        if line.is_empty() {
+            return passing(format!("{setting} is empty"));
+        }
+        let mut command = match pgbackrest::command(server, &line, action, shelf) {
+            Some(mut command) => {
+                command.args([&text, path]);
+                command
+            }
+            None => server.programs.shell(&command_line(&line, &text, path), shelf),
+        };
+        command.env("PGBACKREST_PG1_PATH", shelf).env("PGBACKREST_ARCHIVE_ASYNC", "n");
+        run_tool(setting, command.current_dir(shelf).stderr(Stdio::piped())).await
+    };
+    let is_fetched = run("restore_command", "archive-get", INCOMING).await.is_ok();
+    let is_full = files::metadata(&incoming)?.is_some_and(|it| it.len() == marks.segment_bytes);
+    aside(move || files::remove(&incoming)).await?;
+    if is_fetched && is_full {
+        return Ok(());
+    } else if !files::exists(&marks.file(name))? {
+        return passing("this server lacks the file");
+    }
+    run("archive_command", "", &format!("pg_wal/{text}")).await
+}

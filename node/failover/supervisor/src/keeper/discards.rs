@@ -1,0 +1,72 @@
+//! A server's part when commits are discarded, whatever the command. A data directory loses its
+//! logical slots before it serves or follows, and the primary disables its subscriptions.
+
+use pgraft_failover::{Command, DiscardChange, Tail};
+
+use super::Keeper;
+use super::job::{Job, Mode, Stop};
+
+#[derive(Debug, Default)]
+pub(super) struct Discard {
+    /// The last discard that the running job knows.
+    timeline: u32,
+    /// Whether this server took commits until it abandoned its cluster, and so lacks none.
+    pub(super) has_all: bool,
+}
+
+impl Keeper {
+    fn last_discard(&self) -> u32 {
+        self.cluster.as_ref().map_or(0, |it| it.discards.timeline)
+    }
+
+    /// Whether the running `Configure`, `Promote` or `Abandon` must drop all logical slots.
+    pub fn drops_slots(&self) -> bool {
+        match self.job() {
+            Some(Job::Abandon) => !self.discard.has_all,
+            _ => self.notes.wanted.discarded < self.discard.timeline,
+        }
+    }
+
+    /// Whether the running `Promote` or `Abandon` must keep the subscriptions from connecting.
+    pub fn holds_subscriptions(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|it| it.is_unsettled())
+            || (self.job() == Some(Job::Abandon) && self.drops_slots())
+    }
+
+    /// If this primary must disable its subscriptions: the command that reports it afterwards.
+    pub fn settlement(&self) -> Option<Command> {
+        let is_due = self.takes_commits() && self.holds_subscriptions();
+        is_due.then(|| Command::Discard(DiscardChange::Settled(self.epoch())))
+    }
+
+    /// The command that tells the machine of a kept database, unless the machine knows as much.
+    pub fn report_of(&self, era: u64, tail: Tail) -> Option<Command> {
+        let (timeline, known) = self.cluster.as_ref()?.discards.ending_of(era)?;
+        let (id, mut new) = (self.id?, known.clone());
+        new.add(id, tail);
+        (new != *known).then_some(Command::Discard(DiscardChange::Kept(id, timeline, tail)))
+    }
+
+    pub(super) fn begin_discard(&mut self, job: Job) {
+        let can_drop =
+            matches!(job, Job::Configure(Mode::Standby | Mode::Archive) | Job::Promote(_));
+        self.discard.timeline = if can_drop { self.last_discard() } else { 0 };
+    }
+
+    /// The running job has succeeded.
+    pub(super) fn note_dropped_slots(&mut self) {
+        self.notes.wanted.discarded = self.notes.wanted.discarded.max(self.discard.timeline);
+    }
+
+    /// A running standby cannot drop the slots that it has copied from a primary.
+    pub(super) fn pursue_discard(&mut self) {
+        let is_standby = self.run.supervisor.is_some()
+            && self.agenda.postgres.is_some()
+            && self.cluster.as_ref().is_some_and(|it| Some(it.primary) != self.id);
+        let is_free = !self.is_stopping() && self.refill.kind.is_none();
+        if is_standby && is_free && self.notes.wanted.discarded < self.last_discard() {
+            self.inform("starting again without logical slots, because commits were discarded");
+            self.start_again(Stop::Fast);
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! When a restore, an upgrade or `--finish` has reached its goal. No time limits this wait.
+
+use pgraft_failover::Stage;
+use pgraft_run_types::control::{Role, Server as Status};
+use pgraft_run_types::eras::Progress;
+
+use super::advice::advice;
+use super::facts::{Facts, reason};
+use super::plans::listed;
+use super::progress::operation;
+
+/// The primary, if it takes commits and has stopped its subscriptions where it must.
+pub(super) fn settled(facts: &Facts) -> Option<&Status> {
+    facts.serving().filter(|it| !facts.cluster.is_unsettled() || it.era.is_none())
+}
+
+fn has_waste(facts: &Facts, it: &Status) -> bool {
+    it.shelves.iter().flatten().any(|era| facts.cluster.eras.is_over(*era) && Some(*era) != it.era)
+}
+
+/// A server that is away, or fails again and again, must not keep the command from ending.
+fn is_busy(facts: &Facts, primary: &Status, it: &Status) -> bool {
+    let has_room = it.era.is_some() && it.defects.iter().all(|it| it.kind != "slots");
+    let lacks_slots = has_room && primary.slots.iter().any(|name| !it.slots.contains(name));
+    let has_arrived =
+        facts.is_current(it) && it.complete && it.role != Role::Waiting && !lacks_slots;
+    let can_delete =
+        !it.cannot_delete && if it.left_behind { it.era.is_some() } else { it.open || !it.failing };
+    facts.takes_part(it.id)
+        && ((has_waste(facts, it) && can_delete)
+            || !(has_arrived || it.failing || it.delay.is_some()))
+}
+
+/// `era` is the database that the cluster must have in the end.
+pub(super) fn of(facts: &Facts, era: u64) -> Progress {
+    let (eras, stage) = (&facts.cluster.eras, facts.cluster.eras.stage());
+    let primary = settled(facts).filter(|_| stage.is_none());
+    let has_arrived =
+        primary.is_some_and(|primary| !facts.servers.iter().any(|it| is_busy(facts, primary, it)));
+    let is_running = !has_arrived && stage != Some(Stage::Ready);
+    let result = primary
+        .map(|it| format!("{} is the primary, with PostgreSQL {}", it.name, eras.current.major));
+    let mut lines = Vec::from_iter(result);
+    lines.extend(operation(facts).filter(|_| stage.is_some() || !is_running));
+    // The standbys would report the planned stop of the primary as a failure.
+    let matters =
+        |it: &&Status| !it.note.is_empty() && (stage, it.role) != (Some(Stage::Due), Role::Standby);
+    lines.extend(
+        facts.servers.iter().filter(matters).map(|it| format!("  {}: {}", it.name, it.note)),
+    );
+    let is_held_up = stage.is_none_or(|it| it >= Stage::Due)
+        && facts.servers.iter().any(|it| !facts.answers(it.id));
+    lines
+        .extend(advice(facts).filter(|it| is_held_up && !it.remedies.is_empty()).map(|it| it.text));
+    let is_other = stage.is_none() && eras.current.number != era;
+    let failure = eras
+        .failure
+        .clone()
+        .or_else(|| is_other.then(|| "the operation has been given up".to_owned()));
+    Progress { number: eras.last, lines, is_running, failure, name: None }
+}
+
+pub(super) fn of_finish(facts: &Facts) -> Progress {
+    let mut now = of(facts, facts.cluster.eras.current.number);
+    if !now.is_running {
+        let absent = facts.servers.iter().filter(|it| !facts.takes_part(it.id)).map(|it| &it.name);
+        now.lines
+            .extend(listed("servers that delete their other databases when they return", absent));
+        let failed = facts.answering().find(|it| facts.takes_part(it.id) && has_waste(facts, it));
+        now.failure = failed.map(|it| match it.era {
+            None if it.left_behind => {
+                format!("{} runs an older pgraft, and deletes nothing; upgrade it", it.name)
+            }
+            _ => format!(
+                "{} has not deleted its other databases; {}",
+                it.name,
+                reason(it, it.failures)
+            ),
+        });
+    }
+    now
+}

@@ -1,0 +1,74 @@
+//! `--finish` deletes the kept databases. They can have the only copies of their last WAL.
+
+use std::cmp::Reverse;
+
+use pgraft_failover::{ServerId, Step, Tail};
+use pgraft_run_types::control::lsn_text;
+
+use super::ending::check_command;
+use super::facts::{Facts, Inquiry};
+use super::goal::Goal;
+use super::plans::{Loss, Plan, Planned, refuse};
+use super::questions::Answers;
+
+pub(super) fn plan(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Planned {
+    let (eras, goal) = (&facts.cluster.eras, Goal::Finished(facts.cluster.eras.last));
+    facts.check_idle()?;
+    if !eras.kept.is_empty() {
+        check_command(facts, of_upgrade, "--finish")?;
+    }
+    if facts.serving().is_none() {
+        return refuse(
+            "nothing is deleted while no server takes commits; see `pgraft failover status`",
+        );
+    } else if eras.kept.is_empty() && eras.failure.is_none() {
+        return Ok(Plan::saying("the servers keep no other database", goal));
+    }
+    facts.check_working()?;
+    let mut plan = Plan { steps: vec![facts.era_step(Step::Finish)], goal, ..Plan::default() };
+    let able = facts.answering().filter(|it| it.era.is_some() && !it.replaced).map(|it| it.id);
+    let all = facts.ask(able, Inquiry::Tails)?;
+    for era in &eras.kept {
+        plan.lose(Loss::UnarchivedWal, archive_rest(facts, *era, &all)?);
+    }
+    let is_accepted = lose_commits || plan.losses.is_empty();
+    plan.lose(Loss::WayBack, "the servers delete their other databases".to_owned());
+    plan.refuse_unless(is_accepted)
+}
+
+/// Lets the servers archive the last WAL of an era, which harms nothing. Returns what is left.
+fn archive_rest(facts: &Facts, era: u64, all: &Answers<'_>) -> Planned<Option<String>> {
+    let mut ending =
+        facts.cluster.discards.ending_of(era).map(|it| it.1.clone()).unwrap_or_default();
+    let holders = all.iter().filter_map(|(id, it)| Some((*id, *it.tails.get(&era)?)));
+    let mut holders = Vec::<(ServerId, Tail)>::from_iter(holders);
+    holders.sort_by_key(|(_, tail)| Reverse(tail.end));
+    holders.iter().for_each(|(id, tail)| ending.add(*id, *tail));
+    let is_silent = |id: &ServerId| all.get(id).is_none_or(|it| !it.problems.is_empty());
+    let silent = facts.names(facts.cluster.members.keys().copied().filter(is_silent));
+    let (Tail { end, is_whole, .. }, mut why) = (ending.tail, facts.problems(all));
+    let is_known = is_whole || silent.is_empty();
+    for (id, tail) in holders.iter().filter(|(_, it)| it.end.timeline == end.timeline) {
+        let Some(from) = ending.tail.archived.filter(|from| *from < tail.end.lsn) else { break };
+        // A shorter file must never take the name of a longer one.
+        let with_last = is_known && tail.end == end;
+        let answer = facts.ask([*id], Inquiry::ArchiveRest { era, from, with_last })?;
+        answer[id].tails.get(&era).inspect(|tail| ending.add(*id, **tail));
+        why.extend(facts.problems(&answer));
+    }
+    let lack = match ending.tail.archived {
+        Some(from) if from < end.lsn => {
+            format!("lacks the WAL from {} to {}", lsn_text(from), lsn_text(end.lsn))
+        }
+        _ if is_known || all.values().all(|it| it.archiver.is_none()) => return Ok(None),
+        _ => "can lack the last WAL".to_owned(),
+    };
+    why.truncate(1);
+    why.extend(
+        (!silent.is_empty()).then(|| format!("first start or upgrade {silent}, if you can")),
+    );
+    let what = format!(
+        "the archive {lack} of the kept database {era}, so no restore can get these commits"
+    );
+    Ok(Some(why.iter().fold(what, |all, it| format!("{all}; {it}"))))
+}

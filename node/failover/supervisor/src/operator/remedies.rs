@@ -1,0 +1,151 @@
+//! What an operator can do if the servers that answer cannot continue by themselves. The server with
+//! the most WAL comes first, then the backup, and then an older database.
+
+use pgraft_failover::{Kind, Operation, ServerId, Stage};
+use pgraft_run_types::control::{Request, Server as Status};
+use pgraft_run_types::eras::Request as Era;
+
+use super::discard::can_stop_primary;
+use super::facts::Facts;
+use super::progress::{command, is_of_upgrade};
+
+const BY_HAND: &str = "no server that answers has a usable database, so set up a new cluster from \
+                       a backup or from a kept database";
+
+/// Why no server takes commits.
+#[derive(Clone, Debug, Default)]
+pub struct Advice {
+    /// For the status.
+    pub text: String,
+    /// The commands that the text names, each with its server, the best first. They are for servers
+    /// that are gone for good. An empty target stands for the last one.
+    pub remedies: Vec<(ServerId, Request)>,
+}
+
+impl Advice {
+    pub(super) fn wait(text: impl Into<String>) -> Advice {
+        Advice { text: text.into(), remedies: Vec::new() }
+    }
+
+    pub(super) fn run(words: &str, on: ServerId, request: Request) -> Advice {
+        Advice { text: format!("see `pgraft failover {words}`"), remedies: vec![(on, request)] }
+    }
+
+    pub(super) fn after(self, cause: &str) -> Advice {
+        Advice { text: format!("{cause} {}", self.text), ..self }
+    }
+
+    fn there(self, it: &Status) -> Advice {
+        Advice { text: format!("{} on {}", self.text, it.name), ..self }
+    }
+
+    pub(super) fn or(mut self, other: Option<Advice>) -> Advice {
+        if let Some(Advice { text, remedies }) = other {
+            self.text += &format!(", or else {text}");
+            self.remedies.extend(remedies);
+        }
+        self
+    }
+}
+
+pub(super) fn take_over(it: &Status) -> Advice {
+    Advice::run("take-over", it.id, Request::TakeOver { lose_commits: true }).there(it)
+}
+
+pub(super) fn abandon(it: &Status) -> Advice {
+    Advice::run("abandon", it.id, Request::Abandon).there(it)
+}
+
+/// The database of a delayed standby, or of a server that a take-over has closed.
+fn last_database(facts: &Facts) -> Option<Advice> {
+    let all = facts.answering().filter(|it| it.consistent);
+    all.max_by_key(|it| (it.timeline, it.position)).map(abandon)
+}
+
+pub(super) fn without_majority(facts: &Facts) -> Advice {
+    let sites = &facts.cluster.sites;
+    let has_sites = sites.moving.is_some() || !sites.generation.take_overs.is_empty();
+    match facts.furthest() {
+        Some(it) if let Some(closed) = facts.further_than(it) => {
+            abandon(closed).or(Some(take_over(it)))
+        }
+        Some(it) if it.replaced => take_over(it).or(Some(abandon(it))),
+        Some(it) if has_sites || facts.cluster.is_far(it.id) => take_over(it),
+        Some(it) => abandon(it),
+        None => last_database(facts).unwrap_or_else(|| Advice::wait(BY_HAND)),
+    }
+}
+
+fn of_era(facts: &Facts, flag: &str, request: impl Fn(bool) -> Era) -> Advice {
+    let of_upgrade = is_of_upgrade(facts) == Some(true);
+    Advice::run(
+        &format!("{} {flag}", command(of_upgrade)),
+        facts.own,
+        Request::Era(request(of_upgrade)),
+    )
+}
+
+fn cancel(facts: &Facts) -> Advice {
+    of_era(facts, "--cancel", |of_upgrade| Era::Cancel { of_upgrade })
+}
+
+/// The way back to the former database, if a server has kept it.
+fn way_back(facts: &Facts) -> Option<Advice> {
+    let (eras, former) = (&facts.cluster.eras, facts.cluster.eras.former.as_ref()?);
+    facts.answering().find(|it| it.kept.contains(&former.era.number))?;
+    Some(match former.era.number < eras.current.number {
+        true => of_era(facts, "--undo", |of_upgrade| Era::Undo {
+            of_upgrade,
+            lose_commits: true,
+            check: false,
+        }),
+        false => cancel(facts),
+    })
+}
+
+/// Lets the new database of an operation open, if necessary without standbys.
+pub(super) fn go_on(facts: &Facts, it: &Operation) -> Advice {
+    let (alone, check, bindir) = (!facts.has_standbys_for(it.server), false, it.era.bindir.clone());
+    let (flag, request) = match it.kind {
+        Kind::Upgrade { .. } => {
+            (format!("--bindir {bindir}"), Era::Upgrade { bindir, alone, check, rehearsal: false })
+        }
+        _ => (
+            "--accept".to_owned(),
+            Era::Accept { alone, check, lose_commits: !can_stop_primary(facts) },
+        ),
+    };
+    of_era(facts, &(flag + if alone { " --alone" } else { "" }), |_| request.clone())
+}
+
+pub(super) fn with_majority(facts: &Facts) -> Advice {
+    let (cluster, operation) = (&facts.cluster, facts.cluster.eras.operation.as_ref());
+    let restores =
+        |it: &Operation| matches!(it.kind, Kind::Restore { .. }) && facts.takes_part(it.server);
+    match (operation, facts.furthest()) {
+        (Some(it), _) if it.stage == Stage::Due && restores(it) => go_on(facts, it),
+        (Some(it), _)
+            if it.stage == Stage::Closed
+                && let Some(advice) = way_back(facts) =>
+        {
+            advice
+        }
+        (_, Some(Status { id, name, .. })) if cluster.rule.voters.contains(id) => {
+            let request = Request::Force { name: name.clone(), lose_commits: true };
+            Advice::run(&format!("force {name}"), facts.own, request)
+        }
+        (_, Some(it)) => take_over(it),
+        (Some(it), None) if it.stage < Stage::Closed && restores(it) => go_on(facts, it),
+        (Some(it), None) if it.stage < Stage::Closed => cancel(facts),
+        (_, None) => {
+            let able = facts.answering().filter(|it| facts.takes_part(it.id) && !it.left_behind);
+            let on = able.max_by_key(|it| (it.consistent, !cluster.copies.contains(&it.id)));
+            let name = facts.name(on.map_or(facts.own, |it| it.id));
+            let words = format!("restore --to TIME --on {name}");
+            let request = Era::Restore { to: String::new(), on: Some(name), from: None };
+            Advice::run(&words, facts.own, Request::Era(request))
+                .or(way_back(facts))
+                .or(last_database(facts))
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Single decisions of the plans. The simulation checks them together, but only with one release.
+
+#![allow(clippy::unwrap_used, reason = "a wrong request fails the test")]
+
+use pgraft_failover::{
+    Appointment, Era, Fitness, Former, Kind, Left, Member, Operation, Place, Position, Rule, Stage,
+    Tail, Target,
+};
+use pgraft_run_types::control::{Request, Role, Server as Status};
+use pgraft_supervisor::operator::{Facts, Findings, Goal, Halt, Inquiry, Watch, plan};
+
+const END: Position = Position { timeline: 2, lsn: 0x80 };
+const UNDO: &str =
+    r#"{"era": {"undo": {"of_upgrade": true, "lose_commits": false, "check": false}}}"#;
+const ACCEPT: &str = r#"{"era": {"accept": {"alone": false, "check": false}}}"#;
+const FINISH: &str = r#"{"era": {"finish": {"of_upgrade": true}}}"#;
+const FORCE: &str = r#"{"force": {"name": "n1", "lose_commits": false}}"#;
+const TAKE_OVER: &str = r#"{"take_over": {"lose_commits": true}}"#;
+
+/// After an upgrade. n0 is the primary, n1 gets the commands, and n3 is a copy at another site.
+fn facts() -> Facts {
+    let mut facts = Facts { own: 1, has_leader: true, ..Facts::default() };
+    let (it, rule) = (&mut facts.cluster, Rule::majority([0, 1, 2].into()));
+    (it.epoch, it.timeline, it.copies, it.wanted_voters, it.rule) =
+        (1, 2, [3].into(), rule.voters.clone(), rule.clone());
+    (it.eras.current.number, it.eras.last, it.eras.kept) = (9, 9, [0].into());
+    it.eras.former =
+        Some(Former { era: Era::default(), system: 0, primary: 0, rule, is_linked: true });
+    facts.history.push(Appointment { reason: "upgrade".into(), ..Appointment::default() });
+    for (id, site) in (0..).zip(["east", "east", "east", "west"]) {
+        let name = format!("n{id}");
+        let status = serde_json::json!({
+            "id": id, "name": name, "role": if id == 0 { "primary" } else { "standby" },
+            "running": true, "open": true, "fit": true, "complete": true, "consistent": true,
+            "timeline": END.timeline, "position": END.lsn, "era": 9, "shelves": [0],
+        });
+        facts.servers.push(serde_json::from_value(status).unwrap());
+        it.members.insert(id, Member { name, gate: String::new(), failover_after_ms: 1_000 });
+        it.sites.places.insert(id, Place { site: site.into(), zone: String::new() });
+    }
+    facts
+}
+
+fn without(mut facts: Facts, lost: &[usize]) -> Facts {
+    for at in lost {
+        let Status { id, name, .. } = facts.servers[*at].clone();
+        facts.servers[*at] = Status { id, name, ..Status::default() };
+    }
+    facts
+}
+
+fn ready() -> Facts {
+    let (mut facts, kind) = (facts(), Kind::Restore { target: Target::Lsn(1), from: None });
+    let ((era, is_alone, report, objectors), stage) = (Default::default(), Stage::Ready);
+    facts.cluster.eras.operation =
+        Some(Operation { era, kind, server: 1, is_alone, stage, report, objectors });
+    facts
+}
+
+/// The message, which ends with `refused` or `planned`, must have all the words.
+#[track_caller]
+fn says(
+    mut facts: Facts,
+    request: &str,
+    answer: impl Fn(u64, &Inquiry, &mut Findings),
+    words: &[&str],
+) {
+    let request: Request = serde_json::from_str(request).unwrap();
+    let said = loop {
+        match plan(&request, None, &facts) {
+            Ok(plan) => break plan.message() + " planned",
+            Err(Halt::Refused(it)) => break it.text + " refused",
+            Err(Halt::Ask(ids, inquiry)) => {
+                let mut found = Findings::default();
+                answer(ids[0], &inquiry, &mut found);
+                facts.answers.push((ids[0], inquiry, found));
+            }
+        }
+    };
+    assert!(words.iter().all(|it| said.contains(it)), "expected {words:?} in: {said}");
+}
+
+fn nothing(_: u64, _: &Inquiry, _: &mut Findings) {}
+
+#[test]
+fn the_undo_of_an_upgrade_loses_commits_only_with_the_flag() {
+    let with_flag = UNDO.replacen("false", "true", 1);
+    for (request, is_unchanged, words) in [
+        (UNDO, true, ["planned", "none is lost"]),
+        (UNDO, false, ["refused", "--lose-commits"]),
+        (&with_flag, true, ["planned", "lost: all commits since the upgrade"]),
+    ] {
+        says(
+            facts(),
+            request,
+            |_, _, it| (it.has_former, it.is_unchanged) = (true, is_unchanged),
+            &words,
+        );
+    }
+}
+
+#[test]
+fn one_standby_is_enough_for_an_undo_if_it_has_all_wal_of_the_linked_primary() {
+    for (lsn, words) in [(END.lsn, "planned"), (END.lsn + 1, "former database: n0, n2 refused")] {
+        let answer = |id, _: &Inquiry, it: &mut Findings| {
+            let end = if id == 0 { Position { lsn, ..END } } else { END };
+            (it.has_former, it.former_end, it.is_unchanged) = (id > 0, Some(end), true);
+        };
+        says(without(facts(), &[2]), UNDO, answer, &[words]);
+    }
+}
+
+#[test]
+fn a_flag_of_the_other_command_names_the_right_one() {
+    says(facts(), &UNDO.replace("true", "false"), nothing, &["refused", "upgrade --undo"]);
+    says(facts(), &FINISH.replace("true", "false"), nothing, &["refused", "upgrade --finish"]);
+    says(ready(), &FINISH.replace("finish", "cancel"), nothing, &["refused", "restore --cancel"]);
+}
+
+#[test]
+fn a_restore_needs_only_enough_servers() {
+    let alone = ACCEPT.replacen("false", "true", 1);
+    says(without(ready(), &[0, 3]), ACCEPT, nothing, &["planned", "they return: n0, n3"]);
+    says(without(ready(), &[0, 2]), ACCEPT, nothing, &["refused", "--alone"]);
+    says(without(ready(), &[0, 2]), &alone, nothing, &["refused", "n0 can still take commits"]);
+    let mut on_copy = ready();
+    on_copy.cluster.copies.insert(1);
+    says(on_copy, ACCEPT, nothing, &["refused", "is a copy"]);
+}
+
+#[test]
+fn only_the_furthest_server_archives_an_unfinished_file() {
+    let answer = |id, inquiry: &Inquiry, it: &mut Findings| {
+        let end = Position { lsn: END.lsn - id, ..END };
+        it.tails.insert(0, Tail { end, archived: Some(0x40), is_whole: true });
+        if let Inquiry::ArchiveRest { with_last, .. } = inquiry {
+            assert_eq!(*with_last, id == 0);
+        }
+    };
+    says(facts(), FINISH, answer, &["refused", "lacks the WAL from 0/40 to 0/80"]);
+    says(
+        without(facts(), &[1, 2, 3]),
+        FINISH,
+        |_, _, it| it.archiver = Some(false),
+        &["refused", "can lack"],
+    );
+}
+
+#[test]
+fn an_upgrade_ends_when_the_standbys_have_the_slots() {
+    let (mut facts, mut watch) = (facts(), Watch::new(Goal::Era { operation: 9, era: 9 }));
+    for at in 0..4 {
+        facts.servers[at].slots.push("barman".into());
+        assert_eq!(watch.look(&facts, 0).is_running, at < 3);
+    }
+}
+
+#[test]
+fn older_releases_are_named() {
+    let mut old = without(ready(), &[0]);
+    (old.servers[2].era, old.cluster.discards.is_missing) = (None, true);
+    old.cluster.servers.entry(1).or_default().left =
+        Some(Left { position: END, fitness: Fitness::Fit, run: 1 });
+    says(old.clone(), FORCE, nothing, &["drop all logical slots", "upgrade of pgraft on n0, n2"]);
+    says(without(old.clone(), &[2]), ACCEPT, nothing, &["refused", "older pgraft"]);
+    (old.servers[2].shelves, old.cluster.sites.is_missing) = (None, true);
+    let delay = r#"{"delay": {"name": "n3", "order": {"delay": {"ms": 9, "apply": false}}}}"#;
+    for request in [ACCEPT, TAKE_OVER, delay] {
+        says(old.clone(), request, nothing, &["refused", "older pgraft"]);
+    }
+    says(old, r#"{"move": "west"}"#, nothing, &["refused", "present release"]);
+}
+
+#[test]
+fn rare_states_are_refused_with_their_remedy() {
+    let (mut it, to_west) = (facts(), r#"{"move": " West"}"#);
+    it.servers[3].lag_bytes = Some(40 << 20);
+    says(it.clone(), to_west, nothing, &["refused", "n3 is still 40 MB behind"]);
+    it.cluster.sites.places.remove(&2);
+    says(it.clone(), to_west, nothing, &["refused", "n2 has no site"]);
+    it.servers[1].role = Role::Released;
+    says(it, r#""abandon""#, nothing, &["refused", "is released"]);
+    says(without(facts(), &[0, 2]), TAKE_OVER, nothing, &["refused", "no node"]);
+    says(facts(), r#""pause""#, nothing, &["refused", "no plan"]);
+}
