@@ -33,7 +33,7 @@ pub struct Discards {
 pub struct Tail {
     /// No commit lies after this position.
     pub end: Position,
-    /// The archive has the WAL before this position. `None` without an archive.
+    /// The archive has the WAL before this position. `None` if there is none, or this is unknown.
     pub archived: Option<u64>,
     /// Whether no acknowledged commit is missing: on one server none that it has confirmed, and in
     /// an [`Ending`] none at all.

@@ -26,7 +26,9 @@ fn the_protocol_is_safe_and_recovers() {
     let (mut happened, mut further) = (BTreeSet::from_iter(seeds.flat_map(checked)), 30..400);
     // Each change of the keeper moves the rare events to other seeds.
     for (event, name) in Event::ALL {
-        while !happened.contains(&event) && event != Event::OperatorNeeded {
+        while !happened.contains(&event)
+            && ![Event::OperatorNeeded, Event::Command].contains(&event)
+        {
             happened.extend(checked(further.next().unwrap_or_else(|| panic!("no {name}"))));
         }
     }

@@ -132,7 +132,7 @@ pub(super) fn advice(cluster: &mut Cluster<'_>) -> Result<(), String> {
     [a, b].into_iter().for_each(|node| _ = cluster.freeze(node));
     advises(cluster, c, "its gate listens", false)?;
     cluster.kill(&[a, b]);
-    advises(cluster, c, "start the others", true)?;
+    advises(cluster, c, "start the missing servers", true)?;
 
     let (usual, other) = (cluster.members[&a].certificates.clone(), cluster.folder.join("other"));
     run(cluster.site.command("pgraft").args(["cert", "init"]).arg(&other))?;

@@ -1,6 +1,6 @@
 //! The work for a restore or a major upgrade that runs beside the jobs. It changes only shelves.
 //!
-//! * `restore`, `backups`, `archive`, `pgbackrest`: recover a backup, and show it to the operator
+//! * `restore`, `backups`, `archive`: recover a backup, and show it to the operator
 //! * `delayed`: uses a delayed standby instead of a backup
 //! * `tails`: the last WAL of the kept databases
 //! * `times`: reads and writes times in the zone of the server's log
@@ -10,7 +10,7 @@ mod archive;
 mod backups;
 pub(crate) mod delayed;
 mod manifest;
-mod pgbackrest;
+
 pub(crate) mod rehearsal;
 mod restore;
 mod tails;

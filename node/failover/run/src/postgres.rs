@@ -13,6 +13,7 @@
 //! * `own_files`: the files that belong to one server
 //! * `timelines`: history files, and the files of unused timelines
 //! * `marks`: the marks for the archiver
+//! * `pgbackrest`: calls that program
 //! * `records`: reads the records of the WAL
 //! * `scan`: searches them for the target of a restore, and for changes
 //! * `two_phase`: the files of prepared transactions
@@ -28,6 +29,7 @@ pub(crate) mod logical;
 pub(crate) mod marks;
 pub(crate) mod needs;
 pub(crate) mod own_files;
+pub(crate) mod pgbackrest;
 pub(crate) mod preload;
 pub(crate) mod process;
 pub(crate) mod programs;

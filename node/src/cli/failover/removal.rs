@@ -8,8 +8,8 @@ use crate::{Connection, Error};
 
 pub(super) fn run(connection: &Connection, name: &str) -> Result<(), Error> {
     let own = send(connection, &Request::Own, QUESTION_TIME)?;
-    let is_own =
-        matches!(own, Response::Servers(it) if it.servers.iter().any(|it| it.name == name));
+    let own = if let Response::Servers(it) = own { it.servers } else { Vec::new() };
+    let is_own = own.iter().any(|it| it.name == name);
     let result = carry_out(connection, &Request::Remove(name.to_owned()), PROMOTION_TIME);
     // A server that is removed ends before it answers, and leaves a file that says why.
     if result.is_ok()
@@ -18,7 +18,10 @@ pub(super) fn run(connection: &Connection, name: &str) -> Result<(), Error> {
     {
         return result;
     }
-    let message = format!("{name} is removed");
+    let mut message = format!("{name} is removed");
+    if own.iter().any(|it| !it.kept.is_empty()) {
+        message += "\n--undo can no longer use its kept databases";
+    }
     connection.print(&json!({ "message": message, "name": name }), &message);
     Ok(())
 }

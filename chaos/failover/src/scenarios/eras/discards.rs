@@ -84,6 +84,7 @@ pub(crate) fn last_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     says(cluster, "switch n3", &[])?;
     on_primary(cluster, "SELECT pg_switch_wal()")?;
     let last = mark(cluster, "c")?;
+    let file = on_primary(cluster, "SELECT pg_walfile_name(pg_current_wal_lsn())")?;
     says(cluster, "pause", &[])?;
     cluster.kill(&[3]);
     says(cluster, "restore --accept", &[REFUSED, "n3 can still take commits"])?;
@@ -94,10 +95,13 @@ pub(crate) fn last_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
         "restore --finish",
         &[REFUSED, "the archive lacks the WAL", "Permission denied"],
     )?;
-    cluster.site.shell("chmod 700 $PGDATA", &archive)?;
+    cluster.site.shell(&format!("chmod 700 $PGDATA; truncate -s 1M $PGDATA/{file}"), &archive)?;
+    says(cluster, "restore --finish", &[REFUSED, &file])?;
+    cluster.site.shell(&format!("rm $PGDATA/{file}"), &archive)?;
     says(cluster, "restore --finish", &["when they return: n3"])?;
     cluster.start(3)?;
     all_have(cluster, "a").and_then(|()| has_no_shelves(cluster))?;
     shows(cluster, &format!("{last} {from}"), "abc")?;
+    cluster.site.shell(&format!("grep -q ^1 $PGDATA/{}.history", &file[..8]), &archive)?;
     says(cluster, "restore --cancel", &[]).map(drop)
 }

@@ -55,6 +55,9 @@ pub(crate) fn and_back(cluster: &mut Cluster<'_>) -> Result<(), String> {
     says(cluster, "upgrade --undo", &["none is lost", if keeps_logical { "feed" } else { "" }])?;
     cluster.start(3)?;
     require(!is_upgraded(cluster)?, "the new version runs")?;
+    let logical =
+        on_primary(cluster, "SELECT count(*) FROM pg_replication_slots WHERE plugin > ''")?;
+    require(logical == "0", "a logical slot has outlived the undo")?;
     all_have(cluster, "a")?;
 
     // This time, clients write, and the archiver hangs.

@@ -23,7 +23,7 @@ use pgraft_supervisor::keeper::News;
 use rustix::process::Signal;
 
 use self::backlog::Backlog;
-use super::Duties;
+use super::{Duties, history};
 use crate::files;
 use crate::postgres::family;
 use crate::postgres::marks::{Marks, Name};
@@ -100,10 +100,14 @@ pub(super) async fn watch(server: &Duties) -> Result<()> {
     let next_doubt = || server.backlog.borrow().next_doubt().filter(|_| is_active());
     while let Some(name) = next_doubt() {
         // To offer the archive a file again is harmless, so a failure does not stop the work.
-        let is_archived = lookup::is_archived(server, &marks, name).await.unwrap_or_else(|why| {
+        let found = lookup::is_archived(server, &server.options.pgdata, &marks, name, u64::MAX);
+        let is_archived = found.await.unwrap_or_else(|why| {
             tracing::warn!("the search for {} in the archive has failed: {why}", marks.text(name));
             false
         });
+        if let (Name::History(timeline), false) = (name, is_archived) {
+            history::replace_placeholder(server, timeline).await?;
+        }
         let marks = Marks::new(&server.options.pgdata, marks.segment_bytes);
         change_backlog(server, move |it| it.note_lookup(&marks, name, is_archived)).await?;
     }

@@ -4,7 +4,7 @@
 //! file into the next history. With other lines, the other servers would take their own WAL for
 //! that of another cluster.
 
-use pgraft_failover::{Command, FORKS_MAX, Forks, Position, Query};
+use pgraft_failover::{Cluster, Command, FORKS_MAX, Forks, Position, Query};
 use pgraft_supervisor::history::{corrected, is_whole, unknown};
 
 use super::{Duties, SECOND, votes};
@@ -17,7 +17,37 @@ pub(super) type History = ((u64, u32), Vec<Position>);
 
 /// The last lines of a history that the own node knows; `None` if its machine records no forks.
 pub(crate) async fn known(server: &Duties, timeline: u32) -> Result<Option<Vec<Position>>> {
-    let (era, mut lines) = (server.keeper().notes().era, Vec::<Position>::new());
+    let era = server.keeper().notes().era;
+    known_in(server, era, timeline).await
+}
+
+/// The whole history of a timeline of any era, if the machine knows that it has begun.
+pub(crate) async fn whole(server: &Duties, timeline: u32) -> Result<Option<Vec<Position>>> {
+    let era_of = |it: &Cluster| {
+        it.discards
+            .endings
+            .range(timeline..)
+            .next()
+            .map_or(it.eras.current.number, |(_, it)| it.era)
+    };
+    let era = server.keeper().cluster().map_or(0, era_of);
+    Ok(known_in(server, era, timeline).await?.filter(|it| is_whole(it)))
+}
+
+/// A timeline that this database has skipped can have commits of another one, whose restore needs
+/// the real history in the archive. A standby would follow that history, so only a primary does this.
+pub(super) async fn replace_placeholder(server: &Duties, timeline: u32) -> Result<()> {
+    let Some(lines) = whole(server, timeline).await? else { return Ok(()) };
+    let timelines = Timelines::of(&server.options.pgdata);
+    aside(move || match timelines.fork(timeline)? {
+        Some(_) => Ok(()),
+        None => timelines.write_history(timeline, &lines),
+    })
+    .await
+}
+
+async fn known_in(server: &Duties, era: u64, timeline: u32) -> Result<Option<Vec<Position>>> {
+    let mut lines = Vec::<Position>::new();
     if server.forks.borrow().0 == (era, timeline) {
         return Ok(Some(server.forks.borrow().1.clone()));
     }

@@ -12,9 +12,9 @@ use pgraft_supervisor::keeper::Keeper;
 use tokio::time::{Instant, sleep};
 
 use super::backups::{self, Backup, LABEL};
-use super::{RETRY, Workshop, pgbackrest, times};
+use super::{RETRY, Workshop, times};
 use crate::directory::WAL;
-use crate::duties::archive::lookup::{INCOMING, command_line};
+use crate::duties::archive::lookup::{self, INCOMING};
 use crate::files;
 use crate::postgres::children::run_tool;
 use crate::postgres::marks::{Marks, Name};
@@ -64,19 +64,8 @@ impl Archive<'_> {
         // pgBackRest needs a control file to find the archive.
         let is_filled = files::exists(&self.shelf.join("global"))?;
         let pgdata = if is_filled { self.shelf } else { &self.server.options.pgdata };
-        let mut command = match pgbackrest::command(self.server, &self.line, "archive-get", pgdata)
-        {
-            Some(mut command) => {
-                command.arg(&text).arg(&incoming);
-                command
-            }
-            None => {
-                let to = if is_filled { INCOMING.into() } else { incoming.to_string_lossy() };
-                self.server.programs.shell(&command_line(&self.line, &text, &to), pgdata)
-            }
-        };
-        // A script of the operator can call pgBackRest, too.
-        command.env("PGBACKREST_PG1_PATH", pgdata).env("PGBACKREST_ARCHIVE_ASYNC", "n");
+        let to = if is_filled { INCOMING.into() } else { incoming.to_string_lossy() };
+        let mut command = lookup::command(&self.server.programs, &self.line, pgdata, &text, &to);
         command.current_dir(self.shelf);
         let fetched = run_tool("restore_command", self.server.as_side(&mut command)).await;
         aside(move || match fetched {

@@ -8,10 +8,11 @@ use pgraft_failover::Position;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::{Workshop, pgbackrest, times, upgrade};
+use super::{Workshop, times, upgrade};
 use crate::directory::WAL;
 use crate::layout::{self, Layout};
 use crate::postgres::children::{output, run_tool};
+use crate::postgres::pgbackrest;
 use crate::postgres::programs::parse_lsn;
 use crate::scope::aside;
 use crate::trouble::{Result, Trouble, passing};
@@ -49,7 +50,7 @@ pub(super) fn field<'a>(label: &'a str, name: &str) -> Option<&'a str> {
 
 async fn pgbackrest(server: &Workshop, name: &str, shelf: &Path) -> Result<Command> {
     let setting = server.setting("restore_command").await?;
-    let Some(mut command) = pgbackrest::command(server, &setting, name, shelf) else {
+    let Some(mut command) = pgbackrest::command(&server.programs, &setting, name, shelf) else {
         return passing(
             "restore_command is no plain call of pgbackrest, so name the folder of your base \
              backups with --from",

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Stdio;
+
 use std::time::Duration;
 
 use pgraft_failover::{Position, Tail};
 use pgraft_supervisor::keeper::Notes;
 
-use super::{Workshop, pgbackrest};
-use crate::duties::archive::lookup::{INCOMING, command_line};
+use super::Workshop;
+use crate::duties::archive::lookup;
 use crate::postgres::children::run_tool;
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::programs::ControlData;
@@ -76,6 +76,7 @@ fn marks_of(shelf: &Path) -> Result<Option<Marks>> {
 async fn read(server: &Workshop, notes: Notes) -> Result<Tail> {
     let shelf = layout::shelf(&server.options.pgdata, notes.era);
     // A restore is the remedy for a damaged database, and `pg_upgrade` hides the control file.
+    let is_always = server.setting("archive_mode").await? == "always";
     let control = control(server, notes.era).await.ok().filter(|_| notes.is_usable());
     aside(move || {
         let Some(marks) = marks_of(&shelf)? else { return Ok(Tail::default()) };
@@ -96,6 +97,11 @@ async fn read(server: &Workshop, notes: Notes) -> Result<Tail> {
         }
         // Only the marks of a primary are true. It archives during its shutdown, too.
         let was_primary = !files::exists(&shelf.join("standby.signal"))?;
+        if is_always && was_primary && archived.is_none() {
+            archived = Some(
+                marks.ready()?.into_iter().fold(Position { lsn: segment, ..end }, Name::limit).lsn,
+            );
+        }
         let fork = Timelines::of(&shelf).fork(end.timeline)?.unwrap_or_default().lsn;
         while let Some(lsn) = archived.filter(|lsn| was_primary && lsn + marks.segment_bytes > fork)
             && marks.is_done(Name::Segment(Position { lsn, ..end }))?
@@ -122,7 +128,7 @@ pub(super) async fn archive(server: &Workshop, era: u64, from: u64, with_last: b
     let lsn = if with_last { end.lsn.next_multiple_of(marks.segment_bytes) } else { end.lsn };
     let wal = Timelines::of(&shelf).wal(Position { lsn, ..end })?;
     for (name, number) in marks.segments(&wal, from).zip(from / marks.segment_bytes + 1..) {
-        let stored = in_time(FILE_LIMIT, store(server, &shelf, &marks, name)).await;
+        let stored = in_time(FILE_LIMIT, store(server, &shelf, &marks, name, end.lsn)).await;
         stored.or_else(|why| passing(format!("{} is not archived: {why}", marks.text(name))))?;
         let archived = Some(number * marks.segment_bytes);
         server.tails.borrow_mut().entry(era).and_modify(|it| it.1.archived = archived);
@@ -131,30 +137,24 @@ pub(super) async fn archive(server: &Workshop, era: u64, from: u64, with_last: b
 }
 
 /// The former primary can have archived the file after its last pulse, and with more WAL.
-async fn store(server: &Workshop, shelf: &Path, marks: &Marks, name: Name) -> Result<()> {
-    let (text, incoming) = (marks.text(name), shelf.join(INCOMING));
-    let run = async |setting: &'static str, action: &str, path: &str| {
-        let line = server.setting(setting).await?;
-        if line.is_empty() {
-            return passing(format!("{setting} is empty"));
-        }
-        let mut command = match pgbackrest::command(server, &line, action, shelf) {
-            Some(mut command) => {
-                command.args([&text, path]);
-                command
-            }
-            None => server.programs.shell(&command_line(&line, &text, path), shelf),
-        };
-        command.env("PGBACKREST_PG1_PATH", shelf).env("PGBACKREST_ARCHIVE_ASYNC", "n");
-        run_tool(setting, command.current_dir(shelf).stderr(Stdio::piped())).await
-    };
-    let is_fetched = run("restore_command", "archive-get", INCOMING).await.is_ok();
-    let is_full = files::metadata(&incoming)?.is_some_and(|it| it.len() == marks.segment_bytes);
-    aside(move || files::remove(&incoming)).await?;
-    if is_fetched && is_full {
+async fn store(server: &Workshop, shelf: &Path, marks: &Marks, name: Name, end: u64) -> Result<()> {
+    let (text, line) = (marks.text(name), server.setting("archive_command").await?);
+    if lookup::is_archived(server, shelf, marks, name, end).await? {
         return Ok(());
     } else if !files::exists(&marks.file(name))? {
         return passing("this server lacks the file");
+    } else if line.is_empty() {
+        return passing("archive_command is empty");
     }
-    run("archive_command", "", &format!("pg_wal/{text}")).await
+    let mut command =
+        lookup::command(&server.programs, &line, shelf, &text, &format!("pg_wal/{text}"));
+    run_tool("archive_command", &mut command).await?;
+    // Some commands report a success if the archive has any file of this name.
+    let is_other = lookup::fetch(server, shelf, &text).await?.is_some()
+        && !lookup::is_archived(server, shelf, marks, name, end).await?;
+    if is_other {
+        passing("the archive has other content under this name; remove that file")
+    } else {
+        Ok(())
+    }
 }

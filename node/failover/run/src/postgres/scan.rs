@@ -14,6 +14,7 @@ const SHUTDOWN: (u8, u8) = (0, 0);
 const BACKUP_END: (u8, u8) = (0, 0x50);
 const NEW_LIMITS: (u8, u8) = (0, 0x60);
 const COMMITS: [(u8, u8); 2] = [(1, 0), (1, 0x30)];
+const MESSAGE: (u8, u8) = (21, 0);
 const NEW_TABLESPACE: (u8, u8) = (5, 0);
 /// In tables and in sequences.
 const CHANGES_OF_ROWS: [(u8, u8); 6] =
@@ -176,7 +177,7 @@ pub(crate) fn last_commit(
 }
 
 /// Whether all WAL between two positions is there, and changes no rows but those of the statistics.
-/// It must be of PostgreSQL 15 or later.
+/// A logical message of a client is a change. The WAL must be of PostgreSQL 15 or later.
 pub(crate) fn is_unchanged(mut reader: Reader, mut at: u64, until: u64) -> Result<bool> {
     let file_of = |data: &[u8]| {
         let image_bytes = match data {
@@ -189,7 +190,10 @@ pub(crate) fn is_unchanged(mut reader: Reader, mut at: u64, until: u64) -> Resul
     };
     while let Some(record) = reader.record_at(at)? {
         let is_statistics = || file_of(&record.data).is_some_and(|it| STATISTICS.contains(&it));
-        if CHANGES_OF_ROWS.contains(&kind(&record)) && !is_statistics() {
+        let is_ours = || main_data(&record.data).get(24..31) == Some(b"pgraft\0");
+        if (CHANGES_OF_ROWS.contains(&kind(&record)) && !is_statistics())
+            || (kind(&record) == MESSAGE && !is_ours())
+        {
             return Ok(false);
         }
         at = record.next;

@@ -31,6 +31,20 @@ fn is_busy(facts: &Facts, primary: &Status, it: &Status) -> bool {
             || !(has_arrived || it.failing || it.delay.is_some()))
 }
 
+/// What an operator must know about the backups from before an upgrade.
+fn old_version(facts: &Facts) -> Option<String> {
+    let eras = &facts.cluster.eras;
+    let old = &eras.former.as_ref().filter(|it| it.era.major < eras.current.major)?.era;
+    let tail = facts.cluster.discards.ending_of(old.number)?.1.tail;
+    (tail.archived? < tail.end.lsn).then(|| {
+        format!(
+            "the archive lacks the last WAL of PostgreSQL {}; --finish archives it, but with \
+         pgBackRest only before `stanza-upgrade`",
+            old.major
+        )
+    })
+}
+
 /// `era` is the database that the cluster must have in the end.
 pub(super) fn of(facts: &Facts, era: u64) -> Progress {
     let (eras, stage) = (&facts.cluster.eras, facts.cluster.eras.stage());
@@ -42,6 +56,7 @@ pub(super) fn of(facts: &Facts, era: u64) -> Progress {
         .map(|it| format!("{} is the primary, with PostgreSQL {}", it.name, eras.current.major));
     let mut lines = Vec::from_iter(result);
     lines.extend(operation(facts).filter(|_| stage.is_some() || !is_running));
+    lines.extend(old_version(facts).filter(|_| !is_running));
     // The standbys would report the planned stop of the primary as a failure.
     let matters =
         |it: &&Status| !it.note.is_empty() && (stage, it.role) != (Some(Stage::Due), Role::Standby);

@@ -27,6 +27,7 @@ pub(super) fn add(facts: &Facts, plan: &mut Plan, way: Way<'_>, commits: String)
             Loss::PhysicalSlots,
             listed(what, all.iter().flat_map(|it| it.slots(false))).or(unknown),
         );
+        plan.lose(Loss::UnloggedTables, "unlogged tables are emptied".to_owned());
         all.extend(next);
     }
     // An absent server or the next database can have more, so both lines appear without names, too.

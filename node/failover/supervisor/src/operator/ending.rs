@@ -93,11 +93,10 @@ pub(super) fn undo(facts: &Facts, of_upgrade: bool, lose_commits: bool) -> Plann
     // With the flag, the undo also goes on if a client commits before the primary has stopped.
     if of_upgrade && !lose_commits && (is_unchanged || eras.stage() == Some(Stage::Closed)) {
         plan.report.push("no commit has followed the upgrade, so none is lost".to_owned());
-        let slots = facts.ask_primary(Inquiry::Slots)?.into_iter().flat_map(|it| it.slots(true));
-        plan.lose(
-            Loss::LogicalSlots,
-            listed("logical slots that are lost unless a standby had a copy", slots),
-        );
+        let present = facts.ask_primary(Inquiry::Slots)?;
+        let slots = all.values().copied().chain(present).flat_map(|it| it.slots(true));
+        let what = "logical slots that are lost, so their subscribers need a new copy";
+        plan.lose(Loss::LogicalSlots, listed(what, slots));
     } else {
         let commits = format!("lost: all commits since the {what}{}", facts.end_of_wal());
         plan = go_back(facts, former, &all, plan, commits)?;

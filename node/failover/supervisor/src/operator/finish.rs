@@ -60,7 +60,9 @@ fn archive_rest(facts: &Facts, era: u64, all: &Answers<'_>) -> Planned<Option<St
         Some(from) if from < end.lsn => {
             format!("lacks the WAL from {} to {}", lsn_text(from), lsn_text(end.lsn))
         }
-        _ if is_known || all.values().all(|it| it.archiver.is_none()) => return Ok(None),
+        Some(_) if is_known => return Ok(None),
+        None if is_known && end.lsn == 0 => return Ok(None),
+        _ if all.values().all(|it| it.archiver.is_none()) => return Ok(None),
         _ => "can lack the last WAL".to_owned(),
     };
     why.truncate(1);

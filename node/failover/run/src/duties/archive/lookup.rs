@@ -1,12 +1,17 @@
 //! Asks the archive with `restore_command` whether it has a file.
 
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
+
+use tokio::process::Command;
 
 use crate::duties::Duties;
 use crate::files;
 use crate::postgres::children::run_tool;
 use crate::postgres::marks::{Marks, Name};
+use crate::postgres::pgbackrest;
+use crate::postgres::programs::Programs;
 use crate::scope::{aside, in_time};
 use crate::trouble::Result;
 
@@ -14,31 +19,63 @@ use crate::trouble::Result;
 pub(crate) const INCOMING: &str = "pg_wal/RECOVERYXLOG";
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// `restore_command` for one file, as PostgreSQL would run it.
-pub(crate) fn command_line(setting: &str, name: &str, to: &str) -> String {
+/// `restore_command` or `archive_command` for one file, as PostgreSQL would run it in `pgdata`.
+pub(crate) fn command(
+    programs: &Programs,
+    setting: &str,
+    pgdata: &Path,
+    name: &str,
+    path: &str,
+) -> Command {
     let fill =
-        |part: &str| part.replace("%f", name).replace("%p", to).replace("%r", &"0".repeat(24));
-    Vec::from_iter(setting.split("%%").map(fill)).join("%")
+        |part: &str| part.replace("%f", name).replace("%p", path).replace("%r", &"0".repeat(24));
+    let line = Vec::from_iter(setting.split("%%").map(fill)).join("%");
+    let mut command = match pgbackrest::command(programs, setting, "archive-get", pgdata) {
+        Some(mut command) => {
+            command.arg(name).arg(pgdata.join(path));
+            command
+        }
+        // pgBackRest writes its errors to the standard output.
+        None => programs.shell(&format!("exec >&2; {line}"), pgdata),
+    };
+    // A script of the operator can call pgBackRest, too.
+    command.env("PGBACKREST_PG1_PATH", pgdata).env("PGBACKREST_ARCHIVE_ASYNC", "n");
+    command.current_dir(pgdata).stderr(Stdio::piped());
+    command
 }
 
-/// A segment must be equal to ours. Any history file will do, because it only has to keep the
-/// numbers of the timelines free of gaps: that of the present timeline lists all its ancestors.
-pub(super) async fn is_archived(server: &Duties, marks: &Marks, name: Name) -> Result<bool> {
-    let (setting, pgdata) = (server.setting("restore_command").await?, &server.options.pgdata);
+/// The content of a file in the archive of this data directory. `None` if it is not delivered.
+pub(crate) async fn fetch(server: &Duties, pgdata: &Path, name: &str) -> Result<Option<Vec<u8>>> {
+    let (setting, incoming) = (server.setting("restore_command").await?, pgdata.join(INCOMING));
     if setting.is_empty() {
-        return Ok(false);
+        return Ok(None);
     }
-    let (own, incoming) = (marks.file(name), pgdata.join(INCOMING));
-    let line = command_line(&setting, &marks.text(name), INCOMING);
-    let mut command = server.programs.shell(&line, pgdata);
-    command.current_dir(pgdata).env("PGBACKREST_ARCHIVE_ASYNC", "n").stderr(Stdio::null());
-    let is_fetched = in_time(LIMIT, run_tool("restore_command", &mut command)).await.is_ok();
+    let mut command = command(&server.programs, &setting, pgdata, name, INCOMING);
+    let is_fetched =
+        in_time(LIMIT, run_tool("restore_command", command.stderr(Stdio::null()))).await.is_ok();
     aside(move || {
         let theirs = files::read(&incoming)?.filter(|it| is_fetched && !it.is_empty());
-        files::remove(&incoming)?;
-        Ok(theirs.is_some_and(|theirs| {
-            matches!(name, Name::History(_)) || files::required(&own).is_ok_and(|it| it == theirs)
-        }))
+        files::remove(&incoming).map(|()| theirs)
+    })
+    .await
+}
+
+/// A segment must be equal to ours up to the position `end`, unless we lack it. Any history file will
+/// do, because it only has to keep the numbers of the timelines free of gaps: that of the present
+/// timeline lists all its ancestors.
+pub(crate) async fn is_archived(
+    server: &Duties,
+    pgdata: &Path,
+    marks: &Marks,
+    name: Name,
+    end: u64,
+) -> Result<bool> {
+    let Some(theirs) = fetch(server, pgdata, &marks.text(name)).await? else { return Ok(false) };
+    let (own, is_full) = (marks.file(name), theirs.len() as u64 == marks.segment_bytes);
+    let Name::Segment(start) = name else { return Ok(true) };
+    let length = usize::try_from(end - start.lsn).unwrap_or(usize::MAX).min(theirs.len());
+    aside(move || {
+        Ok(is_full && files::read(&own)?.is_none_or(|it| it.starts_with(&theirs[..length])))
     })
     .await
 }

@@ -4,20 +4,20 @@ use std::path::Path;
 
 use tokio::process::Command;
 
-use super::Workshop;
+use super::programs::Programs;
 
 /// The beginnings of the options that say where the repository is. Each other option belongs to
 /// `archive-get` or to the running server, and pgBackRest refuses one that a command does not use.
 const OPTIONS: [&str; 6] = ["config", "stanza", "repo", "cmd-ssh", "io-timeout", "lock-path"];
 
 /// `None` unless `setting`, the value of `restore_command`, is a plain call of pgBackRest.
-pub(super) fn command(
-    server: &Workshop,
+pub(crate) fn command(
+    programs: &Programs,
     setting: &str,
     name: &str,
     pgdata: &Path,
 ) -> Option<Command> {
-    let mut command = server.programs.shell(&format!("{} \"$@\"", call(setting, name)?), pgdata);
+    let mut command = programs.shell(&format!("{} \"$@\"", call(setting, name)?), pgdata);
     command.args(["sh", "--log-level-console=off", "--log-level-stderr=warn", name]);
     command.env("PGBACKREST_PG1_PATH", pgdata);
     Some(command)
