@@ -220,6 +220,8 @@ fn put_back(connection: Connection) {
 }
 
 fn connect(timeout: Duration, how: Waiting) -> Result<Connection, SqlError> {
+    // A delay begins with a restart, so no session has an earlier connection.
+    crate::failover::check_rights_are_current()?;
     let open = |stream| Connection { waits: None, stream };
     let path = crate::socket_place::path();
     if !settings::is_attached() {

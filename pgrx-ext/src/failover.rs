@@ -53,6 +53,22 @@ pub(crate) fn counts_quietly() -> bool {
     shared().is_some_and(|fence| fence.counts_quietly.load(Ordering::Relaxed))
 }
 
+/// The cluster may have revoked any right that a delayed standby still shows.
+///
+/// # Errors
+/// If this process must not pass requests to the node or to `pgraft run`.
+pub(crate) fn check_rights_are_current() -> Result<(), SqlError> {
+    // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
+    let is_exempt = || !closed::is_fenced() && unsafe { pg_sys::ParallelWorkerNumber } < 0;
+    if !shared().is_some_and(|fence| fence.is_delayed.load(Ordering::Acquire)) || is_exempt() {
+        return Ok(());
+    }
+    let message = "a delayed standby passes no requests to the cluster";
+    Err(SqlError::new(PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE, message)
+        .detail("Its roles and privileges can be outdated.")
+        .hint("Connect to another server, or as a superuser on the Unix socket."))
+}
+
 fn shared() -> Option<&'static Fence> {
     INHERITANCE.get().map(|inheritance| inheritance.fence)
 }

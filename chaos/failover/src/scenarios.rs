@@ -34,6 +34,7 @@ mod promotion;
 mod proxies;
 mod recovery;
 mod refusals;
+mod rescues;
 mod reserves;
 mod resources;
 mod restarts;
@@ -182,6 +183,7 @@ static ALL: &[Scenario] = &[
     scenario(39, "restore-pgbackrest", THREE, eras::restore::pgbackrest),
     scenario(39, "discards", TWO, eras::discards::followers),
     scenario(39, "last-wal", THREE, eras::discards::last_wal),
+    scenario(39, "shared-archive", TWO, eras::discards::shared_archive),
     scenario(40, "major-upgrade", THREE, eras::upgrade::and_back),
     scenario(40, "major-of-two", TWO, eras::upgrade::among_restores),
     scenario(40, "major-of-one", ONE, eras::single::run),
@@ -196,6 +198,9 @@ static ALL: &[Scenario] = &[
     scenario(52, "fire-drill", SIX, sites::drill::cut_line),
     scenario(52, "lost-sites", harsh(SIX), sites::drill::power_cuts),
     scenario(52, "lost-founder", SIX, sites::drill::lost_founder),
+    scenario(39, "all-deleted", THREE, rescues::deleted),
+    scenario(41, "dropped-table", FOUR, rescues::dropped_table),
+    scenario(52, "lost-home", FOUR, rescues::lost_home),
     scenario(53, "sites-soak", harsh(SIX), soak::with_sites),
     scenario(60, "damaged-wal", THREE, damage::wal),
     scenario(60, "stuck-replay", THREE, damage::ladder),

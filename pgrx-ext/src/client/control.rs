@@ -20,6 +20,7 @@ const TRIAL_TIME: Duration = Duration::from_mins(25);
 /// # Errors
 /// If `pgraft run` does not answer.
 pub(crate) fn ask(request: &Request) -> Result<Response, SqlError> {
+    crate::failover::check_rights_are_current()?;
     let path = socket_in(socket_place::path().parent().unwrap_or(Path::new("/")));
     let stream = socket::connect(&path).map_err(|why| {
         SqlError::new(PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW, "pgraft run cannot be reached")

@@ -115,7 +115,7 @@ pub struct Member {
 pub struct Cluster {
     /// PostgreSQL's system identifier.
     pub system: u64,
-    /// The number of appointments, including the founder's.
+    /// The number of appointments, including the founder's, and of skipped timelines.
     pub epoch: u64,
     /// The server that was appointed last.
     pub primary: ServerId,
@@ -157,6 +157,11 @@ impl Cluster {
         (self.epoch, self.primary, self.run, self.successor) = (self.epoch + 1, primary, run, None);
         self.timeline = self.timeline.checked_add(1).expect("2^31 appointments take too long");
         self.servers.clear();
+    }
+
+    /// The first timeline of the cluster is computed from the difference, so both numbers rise.
+    pub(crate) fn skip(&mut self, count: u32) {
+        (self.epoch, self.timeline) = (self.epoch + u64::from(count), self.timeline + count);
     }
 
     /// The ticket for the next statement of a server.

@@ -187,6 +187,8 @@ fn successor(cluster: &Cluster) -> Option<(ServerId, Left)> {
 }
 
 fn appoint(cluster: &mut Cluster, server: ServerId, left: Left) {
+    let skips_one = cluster.discards.skips_one && cluster.successor != Some(server);
+    cluster.skip(cluster.discards.taken.saturating_sub(cluster.timeline) + u32::from(skips_one));
     cluster.begin_epoch(server, left.run);
     cluster.sites.replaced = None;
     refound::on_appointment(cluster);

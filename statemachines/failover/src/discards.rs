@@ -1,4 +1,5 @@
-//! What the machine records when an operator gives up commits, or a whole database.
+//! What the machine records when an operator gives up commits, or a whole database, and the
+//! numbers of timelines that it must leave out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,6 +10,8 @@ use crate::refusal::Refusal;
 
 /// The number of endings that are kept.
 const ENDINGS_MAX: usize = 32;
+/// The most timelines of other programs that one appointment skips. Each needs a file.
+const GAP_MAX: u32 = 200;
 
 /// A subscriber or a publisher can have seen discarded commits. Logical replication would go on
 /// behind them without an error, so it is stopped.
@@ -23,6 +26,11 @@ pub struct Discards {
     pub deposing: u64,
     /// The databases that the cluster has left, by their last timeline.
     pub endings: BTreeMap<u32, Ending>,
+    /// The last timeline that another program has begun in the archive.
+    pub taken: u32,
+    /// Whether an unplanned appointment skips a number. Another program can have taken the next
+    /// one since the last look at the archive, and no failover waits for a new look.
+    pub skips_one: bool,
     /// Set by a reader if the machine is older than version 1.3, and cannot store any of this.
     #[serde(skip)]
     pub is_missing: bool,
@@ -65,6 +73,8 @@ pub enum DiscardChange {
     Depose(u64),
     /// From a server: what it keeps of the ending with this timeline.
     Kept(ServerId, u32, Tail),
+    /// Raises [`Discards::taken`], and sets [`Discards::skips_one`].
+    Archive(u32, bool),
 }
 
 impl Ending {
@@ -119,12 +129,16 @@ pub(crate) fn note_ending(cluster: &mut Cluster) {
 }
 
 pub(crate) fn change(cluster: &mut Cluster, change: &DiscardChange) -> Result<(), Refusal> {
-    let Cluster { eras, discards, epoch, .. } = cluster;
+    let Cluster { eras, discards, epoch, timeline, .. } = cluster;
     match *change {
         DiscardChange::Settled(of) if of != *epoch => return Err(Refusal::PrimaryChanged),
         DiscardChange::Settled(_) => _ = discards.unsettled.remove(&eras.current.number),
         DiscardChange::Depose(number) if number != eras.last => return Err(Refusal::Busy),
         DiscardChange::Depose(number) => discards.deposing = number,
+        DiscardChange::Archive(taken, skips_one) => {
+            discards.taken = taken.min(timeline.saturating_add(GAP_MAX)).max(discards.taken);
+            discards.skips_one = skips_one;
+        }
         DiscardChange::Kept(from, timeline, tail) => {
             discards.endings.entry(timeline).and_modify(|it| it.add(from, tail));
         }

@@ -85,9 +85,11 @@ pub(crate) fn note_appointment(time_ms: u64, before: &Cluster, command: &Command
     let row = Appointment { epoch, time_ms, former, primary, reason, timeline, position, pause_ms };
     APPOINTMENTS.put(epoch, &row);
     // A restore needs these rows to find the timeline of a time.
-    let oldest = epoch.saturating_sub(APPOINTMENTS_MAX);
-    if APPOINTMENTS.get(oldest).is_some_and(|row| !row.begins_era()) {
-        APPOINTMENTS.delete(oldest);
+    let all = Vec::from_iter(APPOINTMENTS.keys(..));
+    for old in all.into_iter().rev().skip(APPOINTMENTS_MAX as usize) {
+        if APPOINTMENTS.get(old).is_some_and(|row| !row.begins_era()) {
+            APPOINTMENTS.delete(old);
+        }
     }
 }
 

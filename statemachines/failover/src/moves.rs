@@ -174,9 +174,7 @@ fn take_over(
     want(cluster, voters);
     // A server that had no role yet would otherwise ask for a vote when it returns.
     cluster.copies.extend(cluster.members.keys().filter(|id| !voters.contains(id)));
-    // The first timeline of the cluster is computed from the difference of these two.
-    let gap = timeline.saturating_sub(cluster.timeline).max(TAKE_OVER_GAP);
-    (cluster.epoch, cluster.timeline) = (cluster.epoch + u64::from(gap), cluster.timeline + gap);
+    cluster.skip(timeline.saturating_sub(cluster.timeline).max(TAKE_OVER_GAP));
     (cluster.sites.generation, cluster.sites.replaced) = (generation, Some(cluster.primary));
     // An undo would need the former voters.
     (cluster.rule, cluster.eras.former) = (rule, None);

@@ -19,8 +19,8 @@ const BACKLOG: usize = 6;
 
 /// Shell commands. `$PGDATA` is the data directory.
 pub(super) struct Tool {
-    archive: String,
-    fetch: String,
+    pub(super) archive: String,
+    pub(super) fetch: String,
     pub(super) backup: String,
     restore: String,
 }

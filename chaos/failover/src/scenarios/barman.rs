@@ -36,6 +36,12 @@ pub(super) fn streaming(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let Some([program, _]) = tools::find(cluster, ["barman", "rsync"]) else { return Ok(()) };
     let barman = configure(cluster, &program.display().to_string())?;
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
+    // `barman-wal-archive` does the same through SSH.
+    let to = cluster.folder.join("main").display().to_string();
+    let command =
+        format!("archive_command=cp %p {to}/%f.$$ && mv {to}/%f.$$ {to}/incoming/%f").leak();
+    cluster.site.shell("mkdir -p $PGDATA/main/incoming", &cluster.folder)?;
+    cluster.members.values_mut().for_each(|it| it.settings.extend(["archive_mode=on", command]));
     let [a, ..] = begin_three(cluster)?;
     cluster.slow_clients_down();
     cluster.sql(a, "CREATE ROLE barman SUPERUSER REPLICATION LOGIN")?;
@@ -61,6 +67,9 @@ pub(super) fn streaming(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.stop_clients();
     archive(cluster, &barman, primary)?;
 
+    let name = format!("{:08X}.history", cluster.timeline(primary)? - 1);
+    let line = format!("sleep 1; {barman} archive-wal main; ls $PGDATA/main/wals/{name}");
+    cluster.until("Barman has the placeholder", |it| it.site.shell(&line, &it.folder).is_ok())?;
     let pgdata = cluster.folder.join("restored");
     let restore = page::example(&tools::document("docs/BACKUPS.md")?, "barman recover")?;
     let line =

@@ -54,8 +54,11 @@ fn files_of_the_primary(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Resul
     let why = refusal(cluster.pgraft(a, "config reset pg_hba"))?;
     require_words(&why, &[&format!("failed on n{a}: line")])?;
     cluster.status_says(1, "not in force: pg_hba")?;
+    cluster.wait("the primary hands over", |it| it.login.primary_of(&[b, c]).ok())?;
+    cluster.status_says(b, "lacks the accepted rules")?;
     cluster.shell(a, "grep guest pg_hba.edited-1.conf && sed -i '/^x/d' pg_hba.own.conf")?;
-    cluster.pgraft(a, "config reset app.certificate").map(drop)
+    cluster.pgraft(a, "config reset app.certificate")?;
+    cluster.settle().and_then(|_| cluster.lead(a)).map(drop)
 }
 
 fn hopeless_restarts(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {

@@ -57,11 +57,12 @@ pub(super) fn prepare(cluster: &mut Cluster<'_>) -> Result<bool, String> {
     for Place { name, servers } in [EAST, WEST] {
         for (zone, node) in (1..).zip(servers) {
             let flags = [format!("--site={name}"), format!("--zone={name}-{zone}")];
-            cluster.member(node).flags.extend(flags);
+            cluster.members.entry(node).and_modify(|it| it.flags.extend(flags));
         }
     }
     EAST.expect_voters(cluster);
-    let line = Line { far: WEST.servers.into(), round_trip: ROUND_TRIP, kbit_per_second: None };
+    let far = WEST.servers.into_iter().filter(|it| cluster.members.contains_key(it)).collect();
+    let line = Line { far, round_trip: ROUND_TRIP, kbit_per_second: None };
     if let Err(why) = cluster.change_line(&line) {
         cluster.is_skipped = true;
         cluster.note(format!("no line between the sites: {why}"));
@@ -138,7 +139,7 @@ fn await_votes(cluster: &mut Cluster<'_>, asked: u64, nodes: &[u64]) -> Result<(
 }
 
 /// Runs a command, and prints it with its output.
-fn typed(cluster: &mut Cluster<'_>, node: u64, words: &str) -> Result<String, String> {
+pub(super) fn typed(cluster: &mut Cluster<'_>, node: u64, words: &str) -> Result<String, String> {
     cluster.event(&format!("on n{node}: {words}"));
     let result = cluster.pgraft(node, words);
     let (Ok(said) | Err(said)) = &result;

@@ -27,6 +27,7 @@ use pgraft_supervisor::rollout::Stored;
 use tokio::sync::{Mutex, watch};
 
 use self::kept::Kept;
+use crate::directory::major_of;
 use crate::files;
 use crate::hub::builds_on;
 use crate::link::Links;
@@ -61,7 +62,19 @@ impl Configuration {
     /// A setting of this server, also if its data directory is empty.
     pub(crate) async fn setting(&self, name: &str) -> Result<String> {
         let own = writing::configured(&self.programs, &self.options, name).await?;
-        Ok(if own.is_empty() { self.shared_value(name).unwrap_or_default() } else { own })
+        if major_of(&self.options.pgdata)?.is_some() {
+            return Ok(if own.is_empty() {
+                self.shared_value(name).unwrap_or_default()
+            } else {
+                own
+            });
+        }
+        let own = writing::spare(&self.programs, &self.options, name).await.unwrap_or(own);
+        if !own.is_empty() {
+            return Ok(own);
+        }
+        let accepted = self.keeper().plan().accepted;
+        Ok(settings(self, accepted).await?.remove(name).unwrap_or_default())
     }
 
     /// What PostgreSQL has said since its last start or reload.

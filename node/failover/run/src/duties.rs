@@ -30,9 +30,10 @@ use std::time::Duration;
 
 use pgraft_client::rpc::Op;
 use pgraft_failover::{Command, Forks, ServerId};
+use pgraft_run_types::config::RULES;
 use pgraft_run_types::control::Defect;
 use pgraft_supervisor::PROBE_MS;
-use pgraft_supervisor::keeper::{Event, News};
+use pgraft_supervisor::keeper::{DriftNews, Event, News};
 use pgraft_supervisor::leadership::Claim;
 use pgraft_supervisor::rollout::Patience;
 use tokio::sync::Mutex;
@@ -44,6 +45,8 @@ use crate::config::{Configuration, inspection, rollout};
 use crate::hub::builds_on;
 use crate::link::protocol::Slots;
 use crate::link::status;
+use crate::postgres::spare_files::Copied;
+use crate::scope::aside;
 use crate::trouble::{Repeated, Result};
 use crate::{machine, sql, steps};
 
@@ -58,6 +61,8 @@ pub(crate) struct Duties {
     /// Held while the backlog is changed, and while a standby sends files for it.
     marking: Mutex<()>,
     incoming: Mutex<()>,
+    /// Held while `restore_command` runs.
+    fetching: Mutex<()>,
     /// On a standby: whether the primary lacks files for the archive, which it may have.
     is_asked_for_wal: Cell<bool>,
     /// An epoch, and the physical slots that its primary has for the operator's programs.
@@ -96,6 +101,7 @@ impl Duties {
             backlog,
             archive_delay,
             marking,
+            fetching: Mutex::default(),
             incoming,
             is_asked_for_wal,
             own_slots,
@@ -241,12 +247,20 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
         retention::limit(it, &mut asked).await
     });
 
-    let (mut followed, mut epoch, mut kept) = (None, 0, None);
+    let (mut followed, mut epoch) = (None, 0);
     all.beside(SECOND, "the copying of physical slots", async move |it| {
         slots::follow(it, &mut followed).await
     });
     all.beside(SECOND, "the advance of logical slots", async move |it| {
         slots::advance_originals(it, &mut epoch).await
+    });
+    start_archive(&mut all);
+}
+
+fn start_archive(all: &mut Schedule<'_>) {
+    let (mut kept, mut reported) = (None, None);
+    all.beside(SECOND, "the search for timelines in the archive", async move |it| {
+        archive::numbers::watch(it, &mut reported).await
     });
     all.beside(SECOND, "the advance of the archive's slot", async move |it| {
         archive::keep_wal(it, &mut kept).await
@@ -266,6 +280,16 @@ fn start_settings(all: &mut Schedule<'_>) {
     });
     all.beside(SECOND, "the inclusion of the cluster's settings", async |it| {
         rollout::keep_included(it).await
+    });
+    let mut copied = Copied::default();
+    all.beside(SECOND, "the copy of the configuration files", async move |it| {
+        let (options, before) = (&it.surroundings().options, copied.clone());
+        aside(move || before.refresh(options)).await.map(|now| copied = now)
+    });
+    let server = all.1;
+    all.always(SECOND, async move || {
+        let are_old = server.facts().not_in_force.iter().any(|it| RULES.contains(&it.as_str()));
+        server.learn(News::Drift(DriftNews::OldRules(are_old)));
     });
     all.beside(SECOND, "the search for pending restarts", async move |it| {
         inspection::refresh(it, &mut seen).await

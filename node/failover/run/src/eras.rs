@@ -2,14 +2,18 @@
 //!
 //! * `restore`, `backups`, `archive`: recover a backup, and show it to the operator
 //! * `delayed`: uses a delayed standby instead of a backup
+//! * `sources`: the WAL that the servers have, and the archive lacks
+//! * `catch_up`: the archived WAL for a take-over
 //! * `tails`: the last WAL of the kept databases
 //! * `times`: reads and writes times in the zone of the server's log
 //! * `upgrade`, `rehearsal`: run `pg_upgrade`, and find out beforehand whether it would work
 
 mod archive;
 mod backups;
+mod catch_up;
 pub(crate) mod delayed;
 mod manifest;
+pub(crate) mod sources;
 
 pub(crate) mod rehearsal;
 mod restore;

@@ -11,11 +11,13 @@
 //! * `needs`: what the databases need from the computer
 //! * `recovery`: a recovery that the operator has not finished
 //! * `own_files`: the files that belong to one server
+//! * `spare_files`: a copy of them, for the loss of the data directory
 //! * `timelines`: history files, and the files of unused timelines
 //! * `marks`: the marks for the archiver
 //! * `pgbackrest`: calls that program
 //! * `records`: reads the records of the WAL
 //! * `scan`: searches them for the target of a restore, and for changes
+//! * `locks`: what is locked at such a target
 //! * `two_phase`: the files of prepared transactions
 //! * `logical`: logical replication slots that follow the primary
 //! * `wire`: the messages of connections
@@ -25,6 +27,7 @@ pub(crate) mod children;
 mod complaint;
 mod defaults;
 pub(crate) mod family;
+pub(crate) mod locks;
 pub(crate) mod logical;
 pub(crate) mod marks;
 pub(crate) mod needs;
@@ -37,6 +40,7 @@ pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod scan;
 pub(crate) mod settings;
+pub(crate) mod spare_files;
 pub(crate) mod timelines;
 pub(crate) mod two_phase;
 pub(crate) mod wire;

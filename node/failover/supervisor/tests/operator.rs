@@ -183,3 +183,54 @@ fn rare_states_are_refused_with_their_remedy() {
     says(without(facts(), &[0, 2]), TAKE_OVER, nothing, &["refused", "no node"]);
     says(facts(), r#""pause""#, nothing, &["refused", "no plan"]);
 }
+
+#[test]
+fn each_server_that_archives_as_a_standby_must_get_rid_of_its_backlog() {
+    let answer = |id, inquiry: &Inquiry, it: &mut Findings| {
+        let archived = Some(if id == 2 { 0x40 } else { END.lsn });
+        (it.archives_always, it.tails) =
+            (true, [(0, Tail { end: END, archived, is_whole: true })].into());
+        it.problems.extend(
+            matches!(inquiry, Inquiry::ArchiveRest { from: 0x40, .. }).then(|| "it is full".into()),
+        );
+    };
+    says(facts(), FINISH, answer, &["refused", "on n2: it is full"]);
+}
+
+#[test]
+fn a_take_over_uses_the_archive_but_does_not_need_it() {
+    let request = r#"{"take_over": {"lose_commits": true}}"#;
+    for (end, later, words) in [
+        (Some(0x100), None, "up to 0/100"),
+        (None, None, "not used: silence"),
+        (Some(0), Some(3), "timeline 3 in the archive"),
+    ] {
+        let answer = |_, inquiry: &Inquiry, it: &mut Findings| {
+            (it.legacy.applied, it.end, it.later_timeline) = (1, end, later);
+            it.problems.extend(
+                (*inquiry == Inquiry::ArchiveEnd && end.is_none()).then(|| "silence".into()),
+            );
+        };
+        says(
+            Facts { own: 3, ..without(facts(), &[0, 1, 2]) },
+            request,
+            answer,
+            &["planned", words],
+        );
+    }
+}
+
+#[test]
+fn after_a_cut_in_a_move_each_site_says_where_to_continue() {
+    let (mut east, mut west) = (without(facts(), &[0, 3]), without(facts(), &[0, 1, 2]));
+    (east.cluster.primary, east.cluster.rule) = (3, Rule::majority([3].into()));
+    (west.cluster.primary, west.own, west.has_leader) = (3, 3, false);
+    west.cluster.sites.moving =
+        Some(pgraft_failover::Move { successor: 3, voters: [3].into(), former: [0, 1, 2].into() });
+    for (facts, words) in
+        [(east, "only site west has all"), (west, "site east continues by itself")]
+    {
+        let said = pgraft_supervisor::operator::advice(&facts).unwrap().text;
+        assert!(said.contains(words) && said.contains("take-over"), "{said}");
+    }
+}

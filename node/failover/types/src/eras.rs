@@ -64,3 +64,12 @@ pub struct Progress {
     /// The server that the command has made the primary.
     pub name: Option<String>,
 }
+
+/// Whether a value of `from` is a label of pgBackRest, such as `20260131-093000F`.
+pub fn is_label(from: &str) -> bool {
+    let shape = from.replace(|it: char| it.is_ascii_digit(), "0");
+    matches!(
+        shape.strip_prefix("00000000-000000F"),
+        Some("" | "_00000000-000000D" | "_00000000-000000I")
+    )
+}

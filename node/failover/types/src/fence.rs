@@ -58,6 +58,9 @@ pub struct Fence {
     pub wanted: SharedTime,
     /// On the primary: whether the counting connection need not announce each flush.
     pub counts_quietly: AtomicBool,
+    // Release 1.1.0 ends here.
+    /// Whether the server is a delayed standby, whose roles and privileges are old.
+    pub is_delayed: AtomicBool,
 }
 
 /// A value of [`now_ns`] for which other processes can wait.

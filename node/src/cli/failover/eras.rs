@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use pgraft_run_types::control::{self, Begun};
-use pgraft_run_types::eras::{Progress, Request};
+use pgraft_run_types::eras::{Progress, Request, is_label};
 use serde_json::{Value, json};
 
 use super::{Connection, Error, begin, data};
@@ -24,7 +24,7 @@ pub(crate) struct Restore {
     #[arg(long, value_name = "NAME", conflicts_with_all = ["accept", "cancel", "undo", "finish"])]
     on: Option<String>,
     /// On that server: a backup of `pg_basebackup`, or a folder of such backups. It is not needed
-    /// if `restore_command` calls pgBackRest.
+    /// if `restore_command` calls pgBackRest, but can then be the label of a backup.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["accept", "cancel", "undo", "finish"])]
     from: Option<PathBuf>,
     /// Replace the cluster's database by the recovered one.
@@ -83,7 +83,8 @@ pub(super) fn restore(connection: &Connection, arguments: Restore) -> Result<(),
             "--to loses nothing; give --alone, --check and --lose-commits with --accept".to_owned(),
         )),
         Some(to) => {
-            let from = from.as_ref().map(absolute).transpose()?;
+            let label = from.as_ref().and_then(|it| it.to_str()).filter(|it| is_label(it));
+            let from = label.map(str::to_owned).or(from.as_ref().map(absolute).transpose()?);
             carry_out(connection, Request::Restore { to, on, from })
         }
         None if accept => shared.confirm(connection, |check| Request::Accept {

@@ -101,6 +101,12 @@ impl Driver {
             world.replicate(self.id, self.keeper.durable());
             if world.has_log(self.id) && world.one_in(5) {
                 self.adjust_nodes(world);
+                // Now and then, somebody has tested a backup.
+                let last =
+                    self.keeper.last_taken_timeline().unwrap_or(0) + u32::from(world.one_in(50));
+                if let Some(command) = self.keeper.report_of_archive(last, true) {
+                    world.mail.send(self.id, LOG, Message::Command(command));
+                }
             }
         }
     }

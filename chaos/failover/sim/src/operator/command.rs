@@ -159,6 +159,7 @@ impl Command {
                 world.server_mut(id).transition =
                     Some((generation.clone(), Transition::Founding(change.clone())));
             }
+            Step::CatchUp(id, end) => world.catch_up(id, end),
             Step::RemoveNode(id) => {
                 // The node makes these checks itself.
                 let rest = world.nodes_of(self.on).filter(|it| it.votes && it.id != id);

@@ -82,6 +82,9 @@ pub(super) fn answer(world: &mut World, id: ServerId, inquiry: &Inquiry) -> Find
             let archived = world.archive_rest(id, era, with_last);
             found.tails.entry(era).and_modify(|it| it.archived = archived.or(it.archived));
         }
+        Inquiry::ArchiveEnd | Inquiry::CatchUp(_) => {
+            found.end = world.archived_sequel(id).map(|it| it.end().lsn)
+        }
         Inquiry::Legacy => {
             let (last_pulse, applied, has_leader) =
                 (server.last_pulse, server.node.index, world.has_log(id));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{Position, ServerId, Tail};
 use pgraft_model_postgres::{Data, Prefix};
+use pgraft_supervisor::Gate;
 
 use super::World;
 use crate::outcome::Property;
@@ -80,6 +81,22 @@ impl World {
             .as_ref()
             .filter(|_| server.files.schedule.is_some() && server.notes.era == era);
         own.or(self.followers.backups.get(&era))
+    }
+
+    /// The archived WAL, if it continues the timeline of a server that follows no primary.
+    pub(crate) fn archived_sequel(&self, id: ServerId) -> Option<&Data> {
+        let server = Some(self.server(id))
+            .filter(|it| it.gate == Gate::Closed && self.followers.outage_ms <= self.now_ms)?;
+        let (own, all) = (server.data.as_ref()?, self.followers.backups.get(&server.notes.era)?);
+        (all.records.starts_with(&own.records) && all.end().timeline == own.end().timeline)
+            .then_some(all)
+    }
+
+    pub(crate) fn catch_up(&mut self, id: ServerId, end: u64) {
+        let Some(all) = self.archived_sequel(id).cloned() else { return };
+        for (record, _) in all.records.iter().zip(0..end).skip(self.data(id).records.len()) {
+            self.append(id, all.end().timeline, record.content);
+        }
     }
 
     /// The ends of the databases that a server keeps.

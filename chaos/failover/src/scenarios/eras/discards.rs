@@ -5,7 +5,9 @@ use pgraft_servers::Server;
 use super::super::backups::Tool;
 use super::super::{ordinary, require};
 use super::restore::shows;
-use super::{REFUSED, all_have, back_up, begin, has_no_shelves, mark, on_primary, says};
+use super::{
+    REFUSED, all_have, back_up, begin, has_no_shelves, has_whole_archive, mark, on_primary, says,
+};
 use crate::cluster::Cluster;
 
 /// Gives the cluster a logical slot, and a subscription that has copied all orders.
@@ -103,5 +105,37 @@ pub(crate) fn last_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     all_have(cluster, "a").and_then(|()| has_no_shelves(cluster))?;
     shows(cluster, &format!("{last} {from}"), "abc")?;
     cluster.site.shell(&format!("grep -q ^1 $PGDATA/{}.history", &file[..8]), &archive)?;
+    says(cluster, "restore --cancel", &[]).map(drop)
+}
+
+/// Another server begins timelines in the archive. Then `force` discards a commit.
+pub(crate) fn shared_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let (tool, archive) = (Tool::plain(cluster), cluster.folder.join("archive"));
+    begin(cluster, &tool, false)?;
+    on_primary(cluster, "SELECT pg_drop_replication_slot('theirs')")?;
+    let from = back_up(cluster, "plain", "-Fp")?;
+    let take = |it: &Cluster<'_>, timeline: u32| {
+        it.site.shell(&format!("echo 1 0/10 a test > $PGDATA/{timeline:08X}.history"), &archive)
+    };
+    let first = cluster.timeline(1)?;
+    take(cluster, first + 1).and_then(|_| take(cluster, first + 2))?;
+    says(cluster, "switch n2", &[])?;
+    require(cluster.timeline(2)? == first + 3, "the switchover has not skipped two numbers")?;
+    mark(cluster, "a").and_then(|_| has_whole_archive(cluster))?;
+    take(cluster, first + 4)?;
+    cluster.kill(&[2]);
+    cluster.wait("n1 takes over", |it| it.login.primary_of(&[1]).ok())?;
+    require(cluster.timeline(1)? > first + 4, "the failover has used a number twice")?;
+
+    // Only the files that the rewind of n1 has saved have the mark b.
+    cluster.sql(1, "INSERT INTO marks VALUES ('b')")?;
+    let time = cluster.sql(1, "SELECT to_json(now()) #>> '{}'")?;
+    cluster.sql(1, "INSERT INTO marks VALUES ('c')")?;
+    cluster.kill(&[1]);
+    cluster.start(2)?;
+    cluster.until("n2 has stated its position", |it| it.has_left(2))?;
+    says(cluster, "force n2 --lose-commits", &[])?;
+    cluster.start(1).and_then(|()| all_have(cluster, "a"))?;
+    shows(cluster, &format!("{time} {from}"), "ab")?;
     says(cluster, "restore --cancel", &[]).map(drop)
 }

@@ -1,10 +1,9 @@
 //! `pgraft failover restore`, with both kinds of backups.
 
 use pgraft_servers::network::host;
-use pgraft_servers::run;
 
 use super::super::backups::Tool;
-use super::super::{require, require_words, wal_record};
+use super::super::{require, wal_record};
 use super::{
     MARKS, REFUSED, all_have, back_up, begin, check_outside, has_no_shelves, has_whole_archive,
     mark, on_primary, operator, says, write_outside,
@@ -63,8 +62,11 @@ pub(crate) fn plain(cluster: &mut Cluster<'_>) -> Result<(), String> {
     (1..=3).try_for_each(|node| cluster.shell(node, "echo > global/pg_control").map(drop))?;
     cluster.start_all()?;
     cluster.until("all servers answer", |it| (1..=3).all(|node| it.view(node).epoch > 0))?;
-    names_unreadable_history(cluster, [&time, &lsn], &from)?;
+    // The state machine has the history, too.
+    let histories = format!("{}/archive/*.history pg_wal/*.history", cluster.folder.display());
+    cluster.shell(2, &format!("chmod 0 {histories}"))?;
     shows(cluster, &format!("{lsn} {from}/tar"), "abdefg")?;
+    cluster.shell(2, &format!("chmod 600 {histories}"))?;
     says(cluster, "restore --accept --alone", &["no primary"])?;
     all_have(cluster, "abdefg")?;
     says(cluster, "restore --finish", &[])?;
@@ -83,39 +85,21 @@ fn completes_backup_of_standby(cluster: &mut Cluster<'_>) -> Result<(), String> 
     let last = "SELECT pg_walfile_name(pg_logical_emit_message(true, '', 'a_rotten_byte'))";
     let last = cluster.sql(primary, last)?;
     let restore = format!("restore --to {} --from {folder}/standby", mark(cluster, "")?);
-    let mut command = cluster.pgraft_command(on, &format!("failover {restore}"));
-    let said = std::thread::spawn(move || run(&mut command));
-    cluster
-        .until("the restore waits", |it| said.is_finished() || it.own(on).note.contains(&last))?;
+    says(cluster, &restore, &["has no checksums"])?;
     cluster.process(primary).signal_titled("archiver", libc::SIGCONT);
-    require_words(&said.join().map_err(|_| "the thread has panicked")??, &["has no checksums"])?;
-    says(cluster, "restore --cancel", &[])?;
+    says(cluster, "restore --cancel", &[]).and_then(|_| has_whole_archive(cluster))?;
 
     let write = |letter| format!("sed -i s/[ab]_rotten/{letter}_rotten/ {folder}/archive/{last}");
     cluster.shell(on, &write('b'))?;
-    says(cluster, &restore, &[REFUSED, "is damaged", &last])?;
-    cluster.shell(on, &write('a')).map(drop)
-}
-
-/// Only the archive has the history of the target's timeline, but cannot deliver it.
-fn names_unreadable_history(
-    cluster: &mut Cluster<'_>,
-    targets: [&str; 2],
-    from: &str,
-) -> Result<(), String> {
-    let on = operator(cluster);
-    let name = cluster.shell(on, "cd pg_wal; ls *.history | tail -1")?.trim().to_owned();
-    let archived = format!("{}/archive/{name}", cluster.folder.display());
-    cluster.shell(on, &format!("chmod 0 {archived} && mv pg_wal/{name} .."))?;
-    for to in targets {
-        says(cluster, &format!("restore --to {to} --on n{on} {from}"), &[REFUSED, &name])?;
-    }
-    // The timeline with the next lower number belongs to the restore that was undone. The target is
-    // the end of the last whole segment before the fork.
-    let lsn = cluster.shell(on, &format!("tail -1 ../{name} | cut -f2 | sed 's/.....$/00000/'"))?;
-    shows(cluster, &format!("{} --on n{on} {from}", lsn.trim()), "abde")?;
+    says(cluster, &restore, &["WAL of the servers is used", &last])?;
     says(cluster, "restore --cancel", &[])?;
-    cluster.shell(on, &format!("chmod 600 {archived} && mv ../{name} pg_wal")).map(drop)
+    let on_all = |it: &mut Cluster<'_>, line: &str| {
+        (1..=3).try_for_each(|node| it.shell(node, line).map(drop))
+    };
+    on_all(cluster, &format!("chmod 0 pg_wal/{last}"))?;
+    says(cluster, &restore, &[REFUSED, "is damaged", &last])?;
+    on_all(cluster, &format!("chmod 600 pg_wal/{last}"))?;
+    cluster.shell(on, &write('a')).map(drop)
 }
 
 /// Each change is made in a copy of the backup.
@@ -157,6 +141,11 @@ pub(crate) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<(), String> {
     begin(cluster, &tool, false)?;
     mark(cluster, "a")?;
     cluster.shell(1, &tool.backup)?;
+    let said =
+        says(cluster, "restore --to now --from 20200101-000000F", &[REFUSED, "has no backup"])?;
+    let label = said.rsplit("; use ").next().and_then(|it| it.lines().next()).unwrap_or_default();
+    shows(cluster, &format!("now --from {label}"), "a")?;
+    says(cluster, "restore --cancel", &[])?;
     undoes_mistakes(cluster, "")
 }
 

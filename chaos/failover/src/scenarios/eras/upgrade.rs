@@ -14,6 +14,16 @@ use super::{
 use crate::cluster::{Cluster, seconds};
 use crate::site::at;
 
+/// `pg_upgrade` keeps the old extension, but neither the origin nor the statistics.
+const UNUSUAL: &str = "
+    CREATE EXTENSION pg_stat_statements VERSION '1.8';
+    CREATE VIEW slow AS SELECT blk_read_time FROM pg_stat_statements;
+    SELECT pg_replication_origin_create('warehouse');
+    CREATE TABLE visits (town int, zip int) PARTITION BY RANGE (town);
+    CREATE TABLE rest PARTITION OF visits DEFAULT;
+    INSERT INTO visits VALUES (1, 1), (2, 2);
+    CREATE STATISTICS places ON town, zip FROM visits";
+
 /// The words of the command. Without a later version, the scenario is skipped.
 pub(super) fn command(cluster: &mut Cluster<'_>) -> Option<String> {
     let bindir = cluster.site.options.upgrade_to.as_ref();
@@ -42,7 +52,9 @@ pub(crate) fn and_back(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let words = format!("-h {} -U postgres -d postgres -S feed --start -s1 -F1 -f -", host(1));
     let reader = tools::start(cluster, 1, &reader, &Vec::from_iter(words.split(' ')))?;
     cluster.wait_for_sql(1, "SELECT active FROM pg_replication_slots WHERE plugin > ''", "t")?;
-    says(cluster, &upgrade, &["theirs", "feed"])?;
+    cluster.sql(1, UNUSUAL)?;
+    says(cluster, &upgrade, &["theirs", "feed", "warehouse", "recovery_target_timeline = "])?;
+    require(cluster.sql(1, "SELECT count(*) FROM pg_stats_ext")? == "1", "statistics are missing")?;
     drop(reader);
     for node in [2, 3] {
         cluster.shell(node, "test -s pg_replslot/theirs/state")?;

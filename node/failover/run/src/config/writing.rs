@@ -16,6 +16,7 @@ use crate::options::Options;
 use crate::postgres::children::{ask, output};
 use crate::postgres::programs::Programs;
 use crate::postgres::settings::{Configured, FIXED, PRELOAD, show, with_pgraft};
+use crate::postgres::spare_files;
 use crate::scope::aside;
 use crate::trouble::{At, Result, passing};
 
@@ -124,6 +125,14 @@ pub(super) async fn configured(
     name: &str,
 ) -> Result<String> {
     output(&mut show(programs, &options.pgdata, &options.postgres_options, name)).await
+}
+
+/// The same for a server that has lost its data directory, if it still has the files.
+pub(super) async fn spare(programs: &Programs, options: &Options, name: &str) -> Option<String> {
+    let (folder, mut command) =
+        (spare_files::substitute(options).ok()??, programs.command("postgres"));
+    command.args(["-C", name, "-D"]).arg(&folder).args(&options.postgres_options);
+    output(command.arg(format!("--data_directory={}", folder.display()))).await.ok()
 }
 
 /// The main configuration file, and those of the [`RULES`].

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::{operator, status};
 use crate::config::inspection;
 use crate::duties::{segments, succession};
-use crate::eras::rehearsal;
+use crate::eras::{rehearsal, sources};
 use crate::gate::lead;
 use crate::hooks::pool;
 use crate::jobs::Jobs;
@@ -63,6 +63,7 @@ async fn answer(server: &Jobs, stream: TcpStream) -> Result<()> {
             Err(why) => Reply::Wait(why.to_string()),
         },
         Purpose::Archive => return segments::fetch(server, link, from).await,
+        Purpose::Segment(wanted) => return sources::send(server, link, wanted).await,
         Purpose::Flush => reply_to(sql::run(server, FLUSH).await),
         Purpose::Approach(lsn) => {
             let is_before = format!("pg_current_wal_insert_lsn() < '{}'", lsn_text(lsn));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pgraft_failover::{Query, ServerId};
-use pgraft_run_types::control::{Begun, Request, Response};
+use pgraft_run_types::control::{Begun, Request, Response, lsn_text};
 use pgraft_run_types::eras::Progress;
 use pgraft_supervisor::operator::{
     self, Consent, Facts, Findings, Goal, Halt, Inquiry, Plan, Step, Watch,
@@ -125,7 +125,11 @@ async fn inquire(
     id: ServerId,
     inquiry: Inquiry,
 ) -> (ServerId, Inquiry, Findings) {
-    let limit = if let Inquiry::Upgrade { .. } | Inquiry::ArchiveRest { .. } = inquiry {
+    let limit = if let Inquiry::Upgrade { .. }
+    | Inquiry::ArchiveRest { .. }
+    | Inquiry::ArchiveEnd
+    | Inquiry::CatchUp(_) = inquiry
+    {
         WORK_LIMIT
     } else {
         ANSWER_LIMIT
@@ -152,7 +156,7 @@ async fn inquire(
     (id, inquiry, found)
 }
 
-/// Returns what a delayed standby has answered.
+/// Returns a further line for the operator.
 async fn take(server: &'static Jobs, step: Step) -> Result<Option<String>> {
     let own = server.keeper().id().unwrap_or_default();
     let order = async |id, limit, purpose| {
@@ -169,6 +173,16 @@ async fn take(server: &'static Jobs, step: Step) -> Result<Option<String>> {
         Step::Reinit(id) => order(id, RESULT_LIMIT / 2, Purpose::Reinit).await?,
         Step::Found(id, change) if id == own => succession::begin_founding(server, change).await?,
         Step::Found(id, change) => order(id, SNAPSHOT_LIMIT, Purpose::Found(change)).await?,
+        Step::CatchUp(id, end) => {
+            let (.., Findings { end, problems, .. }) =
+                inquire(server, id, Inquiry::CatchUp(end)).await;
+            let end = end.map_or("an unknown position".to_owned(), lsn_text);
+            let short = |why| format!("; the rest is lost, because {why}");
+            return Ok(Some(format!(
+                "fetched          up to {end}{}",
+                String::from_iter(problems.iter().map(short))
+            )));
+        }
         Step::Abandon => leaving::abandon(server).await?,
         Step::RemoveNode(id) => server.node.remove(id, RESULT_LIMIT).await?,
         Step::Delay(id, order) if id == own => {

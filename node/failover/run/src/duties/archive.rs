@@ -13,6 +13,7 @@
 
 pub(crate) mod backlog;
 pub(crate) mod lookup;
+pub(crate) mod numbers;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -64,9 +65,12 @@ pub(crate) async fn inherit(server: &Duties, timeline: u32) -> Result<()> {
         server.learn(News::Archived(None));
         let is_always = server.running()?.configured.get("archive_mode") != "off";
         let marks = Marks::new(&server.options.pgdata, 0);
-        let mut skipped = (wal.end().timeline + 1..timeline).filter(move |_| is_always);
-        let mark = move |it| marks.set_ready(Name::History(it)).and(marks.sync());
-        return aside(move || skipped.try_for_each(mark)).await;
+        let mut skipped =
+            (wal.end().timeline + 1..timeline).filter(move |_| is_always).map(Name::History);
+        return change_backlog(server, move |it| {
+            skipped.try_for_each(|name| it.inherit(&marks, name))
+        })
+        .await;
     };
     let end = Position { lsn: wal.end().lsn - wal.end().lsn % marks.segment_bytes, ..wal.end() };
     // A founder has only the marks of its earlier life.
@@ -95,7 +99,8 @@ pub(crate) async fn inherit(server: &Duties, timeline: u32) -> Result<()> {
 /// On the primary: follows the archiver.
 pub(super) async fn watch(server: &Duties) -> Result<()> {
     let is_active = || server.keeper().phase() == Phase::Primary;
-    let Some(marks) = marks(server).filter(|_| is_active()) else { return Ok(()) };
+    let instance = server.running()?;
+    let marks = Marks::new(&server.options.pgdata, instance.segment_bytes);
     let has_inherited = server.backlog.borrow().has_inherited();
     let next_doubt = || server.backlog.borrow().next_doubt().filter(|_| is_active());
     while let Some(name) = next_doubt() {
@@ -110,6 +115,9 @@ pub(super) async fn watch(server: &Duties) -> Result<()> {
         }
         let marks = Marks::new(&server.options.pgdata, marks.segment_bytes);
         change_backlog(server, move |it| it.note_lookup(&marks, name, is_archived)).await?;
+    }
+    if !is_active() || !instance.configured.archives() {
+        return Ok(());
     }
     let row =
         if has_inherited { in_time(LIMIT, sql::row(server, ARCHIVER)).await? } else { Vec::new() };

@@ -1,28 +1,31 @@
 //! Fetches the WAL for a restore into the shelf, and cuts it off at the target. PostgreSQL cannot
 //! replay what it lacks, so no setting and no restart lets the database pass the target.
 
-use std::path::Path;
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pgraft_failover::{Appointment, Ending, Position, Query, Target};
+use pgraft_failover::{Appointment, Ending, Position, Query, ServerId, Target};
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
-use pgraft_supervisor::history::is_whole;
+
 use pgraft_supervisor::keeper::Keeper;
 use tokio::time::{Instant, sleep};
 
 use super::backups::{self, Backup, LABEL};
-use super::{RETRY, Workshop, times};
+use super::{RETRY, Workshop, sources, times};
 use crate::directory::WAL;
 use crate::duties::archive::lookup::{self, INCOMING};
+use crate::duties::history;
 use crate::files;
+use crate::link::protocol::Segment;
 use crate::postgres::children::run_tool;
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::records::Reader;
 use crate::postgres::scan::{Cut, Finding, Search};
 use crate::postgres::timelines::{Timelines, history_text};
 use crate::scope::aside;
-use crate::trouble::{Result, Trouble, passing};
+use crate::trouble::{Result, passing};
 
 /// How long a segment that the primary has written may take to reach the archive.
 const ARCHIVER_LIMIT: Duration = Duration::from_secs(30);
@@ -33,6 +36,14 @@ pub(super) struct Archive<'a> {
     /// `restore_command`.
     pub(super) line: String,
     pub(super) target: Target,
+    /// Whether the restore follows commits that `force` or a take-over has discarded after the target.
+    pub(super) takes_discarded: Cell<bool>,
+    /// The first file that only a server had, although it was not on its way to the archive.
+    pub(super) lacking: Cell<Option<String>>,
+}
+
+fn discards(it: &Appointment) -> bool {
+    ["forced", "take-over"].contains(&&*it.reason)
 }
 
 /// The timeline to try instead of one without a history file. Its server may never have begun that
@@ -50,7 +61,7 @@ fn substitute(
     };
     let is_before_fork = match target {
         // These appointments discard commits, so their fork can be much older than they are.
-        Target::Time(_) if ["forced", "take-over"].contains(&&*it.reason) => false,
+        Target::Time(_) if discards(it) => false,
         Target::Time(us) => us < it.time_ms * 1_000,
         Target::Lsn(lsn) => lsn <= it.position.lsn,
     };
@@ -68,7 +79,12 @@ impl Archive<'_> {
         let mut command = lookup::command(&self.server.programs, &self.line, pgdata, &text, &to);
         command.current_dir(self.shelf);
         let fetched = run_tool("restore_command", self.server.as_side(&mut command)).await;
+        let least = if let Name::Segment(_) = name { marks.segment_bytes } else { 1 };
         aside(move || match fetched {
+            // The archiver may have written only a part so far.
+            Ok(()) if files::metadata(&incoming)?.is_none_or(|it| it.len() < least) => {
+                files::remove(&incoming).and(passing("its file is incomplete"))
+            }
             Ok(()) => files::rename(&incoming, &file),
             failed => files::remove(&incoming).and(failed),
         })
@@ -86,6 +102,24 @@ impl Archive<'_> {
         Ok((history, last))
     }
 
+    /// If the commits at the target were discarded: their timeline, and where the cluster has left it.
+    pub(super) async fn discarded(&self) -> Result<Option<Position>> {
+        let ((history, _), Target::Time(us)) = (self.history().await?, self.target) else {
+            return Ok(None);
+        };
+        let is_break =
+            |it: &&Appointment| us < it.time_ms * 1_000 && (it.begins_era() || discards(it));
+        let found =
+            history.iter().find(is_break).filter(|it| discards(it) && self.takes_discarded.get());
+        Ok(found.map(|it| {
+            let before = history.iter().rfind(|row| row.epoch < it.epoch && !row.begins_era());
+            Position {
+                timeline: before.map_or(0, |it| it.timeline).max(it.position.timeline),
+                ..it.position
+            }
+        }))
+    }
+
     fn ending(&self, last: Option<u32>) -> Option<Ending> {
         self.server.keeper().cluster()?.discards.endings.get(&last?).cloned()
     }
@@ -97,9 +131,12 @@ impl Archive<'_> {
         aside(move || files::private_folder(&folder)).await?;
         let (history, last) = self.history().await?;
         let present = server.keeper().cluster().map_or(1, |cluster| cluster.timeline);
-        let mut timeline = last.unwrap_or(present);
-        let era = self.ending(last).map(|it| it.era);
+        let mut timeline =
+            self.discarded().await?.map(|it| it.timeline).or(last).unwrap_or(present);
         while timeline > 1 {
+            if let Some(forks) = history::whole(server, timeline).await? {
+                return Ok(Wal([forks, vec![Position { timeline, lsn: u64::MAX }]].concat()));
+            }
             let path = |pgdata| Timelines::of(pgdata).wal(Position { timeline, lsn: u64::MAX });
             if path(&server.options.pgdata)?.0.len() > 1 {
                 return path(&server.options.pgdata);
@@ -108,16 +145,6 @@ impl Archive<'_> {
             let fetched = self.fetch(&marks, name).await;
             if path(self.shelf)?.0.len() > 1 {
                 return path(self.shelf);
-            }
-            // The archive has only a placeholder if it took no files when the era ended.
-            let forks = match era {
-                Some(era) => {
-                    server.node.query::<Vec<Position>>(Query::Forks(era, timeline)).await?
-                }
-                None => None,
-            };
-            if let Some(forks) = forks.filter(|it| is_whole(it)) {
-                return Ok(Wal([forks, vec![Position { timeline, lsn: u64::MAX }]].concat()));
             }
             timeline = substitute(&history, timeline, self.target).or_else(|fork| {
                 let why = fetched.err().map_or("it has no parent".to_owned(), |it| it.to_string());
@@ -136,9 +163,9 @@ impl Archive<'_> {
     pub(super) async fn fetch_all(
         &self,
         path: &Wal,
-        backup: &Backup,
+        origin: &Backup,
     ) -> Result<Option<(u32, Cut)>> {
-        let (server, start) = (self.server, backup.start.lsn);
+        let (server, start) = (self.server, origin.start.lsn);
         let control = server.programs.control_data(self.shelf).await?;
         let (label, marks) = (self.shelf.join(LABEL), Marks::new(self.shelf, control.sizes().0));
         let label = String::from_utf8_lossy(&files::required(&label)?).into_owned();
@@ -149,57 +176,50 @@ impl Archive<'_> {
         let needs_commit = matches!(self.target, Target::Time(us) if us < sure_us);
         let reader = Reader::new(self.shelf.join(WAL), path.clone(), control.sizes());
         let backup = (start, is_of_standby.then(|| control.consistent_at().lsn));
-        let mut search =
-            Search { reader, target: self.target, backup, at: start, cut: Cut::default() };
-        let (mut why, (_, last)) = (String::new(), self.history().await?);
-        let ends = (start / marks.segment_bytes + 1..).map(|it| it * marks.segment_bytes);
-        for (name, end) in marks.segments(path, start).zip(ends) {
+        let mut search = Search::new(reader, self.target, backup);
+        let (mut why, (_, last), fork) =
+            (String::new(), self.history().await?, self.discarded().await?);
+        for name in marks.segments(path, start) {
+            let Name::Segment(start) = name else { continue };
             server.doing.replace(format!("fetching {} for the restore", marks.text(name)));
-            let lacks = |trouble| format!("the archive lacks {} ({trouble})", marks.text(name));
-            let has_next = marks
-                .segments(path, end)
-                .take(1)
-                .any(|it| files::exists(&marks.file(it)) != Ok(false));
-            let failure = match self.fetch_patiently(&marks, name, has_next).await {
-                Ok(failure) => failure,
-                Err(trouble) => {
-                    why = lacks(trouble);
-                    break;
-                }
-            };
-            let (finding, is_stuck);
-            (finding, is_stuck, search) =
-                aside(move || (search.advance(), search.is_stuck_before(end), search)).await;
+            let finding;
+            let wanted = Segment { system: control.system(), start, bytes: marks.segment_bytes };
+            (search, finding) = self.read(search, &marks, wanted).await?;
             // No later commit can prove a target at the end of an era.
-            let tail = self
-                .ending(last)
-                .map(|it| it.tail)
-                .filter(|it| it.is_whole && it.end.lsn <= search.at);
-            match finding.map(|it| {
-                if it == Finding::NeedsMore && tail.is_some() { search.end() } else { it }
-            })? {
-                Finding::NeedsMore if is_stuck => {
-                    let (file, lsn) = (marks.text(name), lsn_text(search.at));
-                    let damage = format!("the archived WAL is damaged or ends at {lsn}, in {file}");
-                    why = failure.map_or(damage, lacks);
-                }
-                Finding::NeedsMore => continue,
-                Finding::TooNew => return Ok(None),
-                Finding::Reached if needs_commit && search.cut.commit_us.is_none() => {
+            let tail = self.ending(last).map(|it| it.tail).filter(|_| fork.is_none());
+            let is_at_end = tail.is_some_and(|it| it.is_whole && it.end.lsn <= search.at);
+            let is_open = matches!(finding, Err(_) | Ok(Finding::NeedsMore));
+            match if is_open && is_at_end { Ok(search.end()) } else { finding } {
+                Err(lack) => why = lack.to_string(),
+                Ok(Finding::NeedsMore) => continue,
+                Ok(Finding::TooNew) => return Ok(None),
+                Ok(Finding::Reached) if needs_commit && search.cut.commit_us.is_none() => {
                     return Ok(None);
                 }
-                Finding::NewTablespace => {
+                Ok(Finding::Reached) => return self.cut(marks, path, search.cut).await,
+                Ok(Finding::NewTablespace) => {
                     why = "a tablespace was created then, so a later target needs a later backup"
                         .to_owned()
                 }
-                Finding::Reached => return self.cut(marks, path, search.cut).await,
             }
             break;
         }
         if search.is_consistent() && search.cut.commit_us.map(Target::Time) == Some(self.target) {
             return self.cut(marks, path, search.cut).await;
         }
-        passing(format!("{}: {why}", self.last_target(&search, last.is_some()).await?))
+        // No discarded commit is left, so the cluster's own history has all that there is.
+        if fork.is_some_and(|it| search.cut.lsn <= it.lsn) {
+            self.takes_discarded.set(false);
+            let path = self.path().await?;
+            if !path.leads_to(origin.start) {
+                return Ok(None);
+            }
+            return Box::pin(self.fetch_all(&path, origin)).await;
+        }
+        passing(format!(
+            "{}: {why}",
+            self.last_target(&search, last.is_some() || fork.is_some()).await?
+        ))
     }
 
     async fn cut(&self, marks: Marks, path: &Wal, cut: Cut) -> Result<Option<(u32, Cut)>> {
@@ -224,36 +244,80 @@ impl Archive<'_> {
         Ok(format!("the last target that can be reached is {last}"))
     }
 
-    /// If the backup's own file is used, returns why the archive has not delivered. `has_next` says
-    /// that this file is not the backup's last one, which can end in zeros instead of later WAL.
-    async fn fetch_patiently(
+    /// Searches one segment: that of the archive or of the backup, and then those of the servers.
+    /// The inner error says why none of them has let the search get on.
+    async fn read(
         &self,
+        mut search: Search,
         marks: &Marks,
-        name: Name,
-        has_next: bool,
-    ) -> Result<Option<Trouble>> {
-        let is_on_its_way = |keeper: &Keeper| match (name, keeper.notes().archived) {
-            (Name::Segment(start), Some(archived)) => {
-                let end = keeper.primary_end().or(keeper.leads().then(|| keeper.flushed()));
-                archived.lsn <= start.lsn && end.is_some_and(|end| start.lsn < end.lsn)
-            }
-            _ => false,
+        wanted: Segment,
+    ) -> Result<(Search, Result<Finding>)> {
+        let (server, Segment { start, bytes, .. }, began) = (self.server, wanted, Instant::now());
+        let (name, end) = (Name::Segment(start), start.lsn + bytes);
+        let is_on_its_way = |keeper: &Keeper| {
+            let end = keeper.primary_end().or(keeper.leads().then(|| keeper.flushed()));
+            keeper.notes().archived.is_some_and(|it| it.lsn <= start.lsn)
+                && end.is_some_and(|end| start.lsn < end.lsn)
         };
-        let began = Instant::now();
+        let mut ids =
+            Vec::<ServerId>::from_iter(server.directory().unwrap_or_default().1.into_keys());
+        ids.sort_by_key(|id| Some(*id) != server.keeper().id());
         loop {
-            let may_come = is_on_its_way(&self.server.keeper()) && began.elapsed() < ARCHIVER_LIMIT;
+            let may_come = is_on_its_way(&server.keeper());
+            let mut finding;
             let fetched = self.fetch(marks, name).await;
-            // The archiver may have written only a part so far.
-            let is_full =
-                marks.file(name).metadata().is_ok_and(|it| it.len() == marks.segment_bytes);
-            if is_full && (fetched.is_ok() || has_next || !may_come) {
-                return Ok(fetched.err());
-            } else if !may_come {
-                return fetched.and(passing("its file is incomplete"));
+            (search, finding) = advance(search, marks.file(name), bytes, end).await?;
+            let is_archived = finding.is_some();
+            let (mut ids, mut copies) = (ids.iter(), Vec::new());
+            while finding.is_none() {
+                if let Some(content) = copies.pop() {
+                    let good = if search.at > search.backup.0 { search.at } else { 0 };
+                    sources::extend(marks.file(name), start, good, content).await?;
+                    (search, finding) = advance(search, marks.file(name), bytes, end).await?;
+                } else if let Some(id) = ids.next() {
+                    copies = sources::copies(server, *id, wanted).await.unwrap_or_default();
+                } else {
+                    break;
+                }
+            }
+            let (file, lsn) = (marks.text(name), lsn_text(search.at));
+            if !is_archived && (!may_come || fetched.is_ok()) {
+                self.lacking.set(self.lacking.take().or(Some(file.clone())));
+            }
+            let may_come = may_come && fetched.is_err();
+            let why = match (finding, fetched) {
+                (Some(finding), _) => return Ok((search, Ok(finding))),
+                (None, Ok(())) => {
+                    format!("the archived WAL is damaged or ends at {lsn}, in {file}")
+                }
+                (None, Err(why)) => format!("the archive lacks {file} ({why})"),
+            };
+            if !may_come || began.elapsed() > ARCHIVER_LIMIT {
+                return Ok((
+                    search,
+                    passing(format!("{why}, and no server that answers has more")),
+                ));
             }
             sleep(RETRY).await;
         }
     }
+}
+
+/// Gives no finding if the segment that ends at `end` is missing, incomplete or damaged.
+async fn advance(
+    mut search: Search,
+    file: PathBuf,
+    bytes: u64,
+    end: u64,
+) -> Result<(Search, Option<Finding>)> {
+    aside(move || {
+        let is_full = files::metadata(&file)?.is_some_and(|it| it.len() == bytes);
+        let finding = is_full.then(|| search.advance()).transpose()?;
+        let finding =
+            finding.filter(|it| *it != Finding::NeedsMore || !search.is_stuck_before(end));
+        Ok((search, finding))
+    })
+    .await
 }
 
 /// Leaves exactly the WAL before a position, and returns its timeline.

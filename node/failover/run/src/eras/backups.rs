@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use pgraft_client::socket::resolved;
 use pgraft_failover::Position;
+use pgraft_run_types::eras::is_label;
 use serde_json::Value;
 use tokio::process::Command;
 
@@ -32,6 +33,8 @@ pub(super) struct Backup {
     pub(super) name: String,
     pub(super) start: Position,
     pub(super) start_us: u64,
+    /// Whether pgBackRest has found damaged pages while it made the backup.
+    pub(super) has_errors: bool,
 }
 
 /// What fills a shelf.
@@ -114,7 +117,7 @@ async fn label_of(folder: &Path) -> Result<String> {
     Ok(label)
 }
 
-/// `from` is a backup, or a folder of backups. The newest comes first. Also returns the first
+/// `from` is a label, a backup, or a folder of backups. The newest comes first. Also returns the first
 /// failure to read a backup.
 pub(super) async fn list(
     server: &Workshop,
@@ -122,7 +125,7 @@ pub(super) async fn list(
     from: Option<&str>,
 ) -> Result<(Vec<Backup>, Option<Trouble>)> {
     let (mut all, mut unreadable) = (Vec::new(), None);
-    if let Some(from) = from.map(Path::new) {
+    if let Some(from) = from.filter(|it| !is_label(it)).map(Path::new) {
         if from.is_file() {
             return passing(format!(
                 "{} is a file; name a folder that has it as base.tar, base.tar.gz or similar",
@@ -146,6 +149,7 @@ pub(super) async fn list(
                     name,
                     start,
                     start_us: times::parse(server, time).await.unwrap_or(0),
+                    has_errors: false,
                 });
             }
         }
@@ -155,8 +159,20 @@ pub(super) async fn list(
                 u32::from_str_radix(it["archive"]["start"].as_str()?.get(..8)?, 16).ok()?;
             let start = Position { timeline, lsn: parse_lsn(it["lsn"]["start"].as_str()?)? };
             let start_us = it["timestamp"]["start"].as_u64()? * 1_000_000;
-            Some(Backup { name: it["label"].as_str()?.to_owned(), start, start_us })
+            Some(Backup {
+                name: it["label"].as_str()?.to_owned(),
+                start,
+                start_us,
+                has_errors: it["error"] == true,
+            })
         }));
+        if let Some(label) = from {
+            let known = Vec::from_iter(all.iter().map(|it| it.name.as_str())).join(", ");
+            all.retain(|it| it.name == label);
+            if all.is_empty() {
+                return passing(format!("pgBackRest has no backup {label}; use {known}"));
+            }
+        }
     }
     all.sort_by_key(|it| std::cmp::Reverse(it.start));
     Ok((all, unreadable))

@@ -63,7 +63,7 @@ pub(crate) async fn find(server: &Workshop, target: Target) -> Result<(Cut, bool
         let (mut cut, is_sure) =
             aside(move || store.cut(&it, sizes, (end.lsn, target), u64::MAX)).await?;
         cut.commit_us.get_or_insert(earlier_us);
-        known = Some((end.timeline, cut));
+        known = cut.before_lock.is_none().then_some((end.timeline, cut));
         Result::Ok((cut, is_sure))
     };
     // Only a record after the target proves that nothing is missing. The primary is asked more
@@ -139,7 +139,7 @@ pub(super) async fn build(server: &Workshop, era: u64, target: Target) -> Result
         let (reader, target) =
             (Reader::new(shelf.join(WAL), path.clone(), sizes), Target::Lsn(cut.lsn));
         let backup = (start, Some(control.consistent_at().lsn));
-        let mut search = Search { reader, target, backup, at: start, cut: Cut::default() };
+        let mut search = Search::new(reader, target, backup);
         match search.advance()? {
             Finding::Reached => {
                 let cut = Cut { commit_us: cut.commit_us, ..search.cut };

@@ -7,7 +7,7 @@ use pgraft_failover::Era;
 
 use pgraft_supervisor::operator::{Findings, Inquiry, Legacy};
 
-use super::{PORT, Workshop, tails, times, upgrade};
+use super::{PORT, Workshop, catch_up, tails, times, upgrade};
 use crate::directory::{WAL, contents};
 use crate::duties::votes::reaches_leader;
 use crate::files::{self, megabytes};
@@ -31,6 +31,8 @@ const SLOTS: &str = "SELECT json_build_object(
                      FROM pg_replication_slots
                     WHERE NOT temporary AND slot_name !~ '^pgraft_' ORDER BY slot_name),
     'subscriptions', array(SELECT subname FROM pg_subscription ORDER BY 1),
+    'origins', array(SELECT concat(roname, ' at ' || remote_lsn) FROM pg_replication_origin
+        LEFT JOIN pg_replication_origin_status ON local_id = roident WHERE roname !~ '^pg_'),
     'archiver', CASE WHEN current_setting('archive_mode') <> 'off'
                      THEN current_setting('archive_command') ~ 'pgbackrest' END)";
 
@@ -65,11 +67,16 @@ async fn inquire(server: &Workshop, inquiry: Inquiry, found: &mut Findings) -> R
             let switch = format!("BEGIN; {}; COMMIT; SELECT pg_switch_wal()", sql::FLUSH);
             sql::row(server, &switch).await.map(|row| found.end = parse_lsn(&row.concat()))
         }
-        Inquiry::Tails => tails::all(server).await.map(|all| found.tails = all),
+        Inquiry::Tails => {
+            found.archives_always = server.setting("archive_mode").await? == "always";
+            tails::all(server).await.map(|all| found.tails = all)
+        }
         Inquiry::ArchiveRest { era, from, with_last } => {
             let result = tails::archive(server, era, from, with_last).await;
             tails::all(server).await.map(|all| found.tails = all).and(result)
         }
+        Inquiry::ArchiveEnd => catch_up::survey(server, found).await,
+        Inquiry::CatchUp(end) => catch_up::fetch(server, end, found).await,
         Inquiry::Restore => check_shelf(server),
         Inquiry::Undo(era) => {
             let known = shelves::installations(options)?.remove(&era.number);
@@ -193,6 +200,23 @@ async fn check_room(server: &Workshop, copies: bool) -> Result<()> {
     .await
 }
 
+/// `pg_upgrade` logs in as the first superuser. Only its check obeys the server's `pg_hba.conf`.
+async fn can_check(server: &Workshop, owner: &str, found: &mut Findings) -> Result<bool> {
+    if sql::row(server, "SELECT rolcanlogin FROM pg_roles WHERE oid = 10").await? != ["t"] {
+        return passing(format!("pg_upgrade must log in as {owner}; run ALTER ROLE {owner} LOGIN"));
+    }
+    for database in upgrade::databases(server).await? {
+        if let Err(why) = upgrade::psql(server, Some(owner), &database, "SELECT").await {
+            found.remarks.push(format!(
+                "`pg_upgrade --check` runs only after the stop of the primary; to run it now, let \
+    the role {owner} log in on the Unix socket without a password ({why})"
+            ));
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// `pg_upgrade --check` misses objects that the new version rejects, and asks no standby. So each
 /// server starts the new version with its own settings, and loads the schema into it.
 async fn rehearse(
@@ -214,7 +238,7 @@ async fn rehearse(
         (Configured::read(&new, options).await?, upgrade::create(server, era).await?);
     let (shelf, schema) =
         (layout::shelf(&options.pgdata, SCRATCH), server.side().join("schema.sql"));
-    if server.keeper().leads() {
+    if server.keeper().leads() && can_check(server, &owner, found).await? {
         let mut check =
             upgrade::command(server, era, links, Some(server.running()?.port())).await?;
         found.problems.extend(
@@ -228,8 +252,10 @@ async fn rehearse(
     psql.args(["-p", &PORT.to_string(), "-U", &owner, "-c", "SELECT"]);
     if loads {
         let mut dump = upgrade::client(server, &new, "pg_dumpall");
+        // As in `pg_upgrade`, each extension keeps its version and its objects.
         dump.args([
             "--schema-only",
+            "--binary-upgrade",
             "--no-tablespaces",
             "--no-subscriptions",
             "--no-role-passwords",
@@ -240,7 +266,9 @@ async fn rehearse(
         psql.arg("-f").arg(schema);
     }
     let (mut postgres, mut errors) = (new.tool("postgres"), Vec::new());
-    postgres.args(upgrade::server_options(server, &configured, &shelf).await?).arg("--fsync=off");
+    postgres
+        .args(upgrade::server_options(server, &configured, &shelf).await?)
+        .args(["--fsync=off", "-b"]);
     // CREATE EXTENSION needs the library, which must neither start a node nor reach ours.
     postgres.arg(format!("--{PRELOAD}={}", with_pgraft(configured.get(PRELOAD))));
     postgres.arg(format!("--pgraft.node_socket={}/none", server.side().display()));

@@ -4,16 +4,18 @@ use std::path::{Path, PathBuf};
 
 use pgraft_failover::{Operation, Position, Stage, Step, Target};
 use pgraft_run_types::control::lsn_text;
+use pgraft_run_types::eras::is_label;
 use tokio::time::sleep;
 
 use super::archive::Archive;
 use super::backups::{Backup, Source};
 use super::{POLL, PORT, Workshop, backups, delayed, manifest, times};
 use crate::directory::major_of;
+use crate::duties::archive::numbers;
 use crate::layout::Layout;
 use crate::postgres::scan::Cut;
 use crate::postgres::settings::{AT_LEAST, PRELOAD, without_pgraft};
-use crate::postgres::{two_phase, wire};
+use crate::postgres::{spare_files, two_phase, wire};
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
 use crate::{files, shelves, sql};
@@ -22,8 +24,8 @@ use crate::{files, shelves, sql};
 const RESERVE_BYTES: u64 = 1 << 30;
 /// The backup's own settings could lead its server to the archive or to a primary.
 const SETTINGS: [&str; 2] = ["postgresql.auto.conf", "pgraft.auto"];
-/// The file in the record of a shelf that says why its backup is not verified.
-const UNVERIFIED: &str = "unverified";
+/// The file in the record of a shelf that has the warnings for the report.
+const WARNINGS: &str = "warnings";
 
 pub(super) async fn run(
     server: &Workshop,
@@ -55,6 +57,7 @@ pub(super) async fn run(
         end = work => end?,
         full = watch_disks(server) => return full,
     };
+    numbers::ask_briefly(server, &shelf).await;
     let system = server.programs.control_data(&shelf).await?.system();
     let notes = server.keeper().notes_for_founder(era, system, end);
     aside(move || {
@@ -110,9 +113,13 @@ async fn build(
 ) -> Result<(u32, Cut)> {
     let (shelf, line) = (&server.new_shelf(era).await?, server.setting("restore_command").await?);
     if line.is_empty() {
-        return passing("restore_command is empty; set it with `pgraft config set`");
+        return passing(
+            "restore_command is empty; set it with `pgraft config set`, or without a primary \
+ in postgres_options of this server's run.toml",
+        );
     }
-    let archive = Archive { server, shelf, line, target };
+    let archive =
+        Archive { server, shelf, line, target, takes_discarded: true.into(), lacking: None.into() };
     let (mut all, unreadable) = backups::list(server, shelf, from).await?;
     let skipped = unreadable.map_or_else(String::new, |why| {
         format!("; if this is a backup, repair it or its permissions: {why}")
@@ -134,22 +141,36 @@ async fn build(
         Target::Time(us) => it.start_us <= us,
         Target::Lsn(lsn) => it.start.lsn < lsn,
     });
+    all.sort_by_key(|it| it.has_errors);
     for backup in &all {
-        if let Err(why) = take(server, era, backup, from.is_some()).await {
-            let remedy = match (from, all.iter().find(|it| it.start < backup.start)) {
-                (Some(_), Some(older)) => format!("; for an older one, use --from {}", older.name),
-                (Some(_), None) => "; to use another one, name it with --from".to_owned(),
-                (None, _) => String::new(),
-            };
+        let remedy = match all.iter().find(|it| it.start < backup.start) {
+            Some(older) => format!("; for an older one, use --from {}", older.name),
+            None => "; to use another one, name it with --from".to_owned(),
+        };
+        if let Err(why) = take(server, era, backup, from.is_some_and(|it| !is_label(it))).await {
             return passing(format!("the backup {} cannot be used: {why}{remedy}", backup.name));
         }
+        archive.takes_discarded.set(true);
         let found = archive.fetch_all(&path, backup).await;
         let Some(found) = found.or_else(|why| passing(format!("{why}; {range}")))? else {
             continue;
         };
+        if let Some(file) = archive.lacking.take() {
+            warn(
+                server,
+                era,
+                format!("the archive has no good {file}, so WAL of the servers is used"),
+            )
+            .await?;
+        }
         return Ok(found);
     }
     passing(format!("the target is too early: {range}"))
+}
+
+async fn warn(server: &Workshop, era: u64, text: String) -> Result<()> {
+    let file = shelves::record(&server.options, era).join(WARNINGS);
+    aside(move || files::write(&file, format!("{}; {text}", files::text(&file)?))).await
 }
 
 /// Copies a backup to a new shelf, and checks the copy. pgBackRest verifies the files itself.
@@ -167,8 +188,15 @@ async fn take(server: &Workshop, era: u64, backup: &Backup, is_folder: bool) -> 
         return passing(format!("it is no backup of PostgreSQL {major}, so restore it by hand"));
     }
     if is_folder && let Some(why) = manifest::verify(server, backup, &shelf).await? {
-        let file = shelves::record(&server.options, era).join(UNVERIFIED);
-        aside(move || files::write(&file, why)).await?;
+        warn(server, era, format!("the backup is not verified, because {why}")).await?;
+    } else if backup.has_errors {
+        warn(server, era, format!("pgBackRest has found damaged pages in {}", backup.name)).await?;
+    }
+    let has_files = major_of(&server.options.pgdata)?.is_some()
+        || spare_files::substitute(&server.options)?.is_some();
+    if !has_files && files::exists(&shelf.join("pg_hba.conf"))? {
+        let text = "this server has no configuration files, so it gets those of the backup; check pg_hba.conf in";
+        warn(server, era, format!("{text} {}", shelf.display())).await?;
     }
     let system = server.programs.control_data(&shelf).await?.system();
     match server.keeper().cluster().is_some_and(|it| it.system != system) {
@@ -195,26 +223,16 @@ async fn show(server: &Workshop, it: &Operation, shelf: &Path, cut: Cut) -> Resu
     let (end, side) = (lsn_text(cut.lsn), server.side());
     server.doing.replace(format!("replaying the WAL of the restore, up to {end}"));
     let work = async {
-        let (user, row) = loop {
-            match ask(server).await? {
-                (user, row) if row[0] == end => break (user, row),
-                (_, row) => server
-                    .doing
-                    .replace(format!("replaying the WAL of the restore: {} of {end}", row[0])),
-            };
-            sleep(POLL * 5).await;
-        };
+        let (user, row) = await_replay(server, &end).await?;
         let mut report = format!("the restored database ends at {end}");
         if let Some(us) = cut.commit_us {
             report += &format!(", after the commit of {}", times::text(server, us).await?);
         }
         if !row[1].is_empty() {
             report += &format!("; {}, so you may need an earlier target", row[1]);
+            report.extend(cut.before_lock.map(|lsn| format!(", such as {}", lsn_text(lsn))));
         }
-        let why = files::text(&shelves::record(&server.options, it.era.number).join(UNVERIFIED))?;
-        if !why.is_empty() {
-            report += &format!("; the backup is not verified, because {why}");
-        }
+        report += &files::text(&shelves::record(&server.options, it.era.number).join(WARNINGS))?;
         let login = format!("psql -h {} -p {PORT} -U {user}", side.display());
         server.doing.replace(format!("to read the restored database, run: {login}"));
         server.leave(it, Stage::Preparing, Step::Pass(Stage::Preparing, report)).await;
@@ -229,13 +247,34 @@ async fn show(server: &Workshop, it: &Operation, shelf: &Path, cut: Cut) -> Resu
     }
 }
 
-/// The role that can log in, the position of the replay, and what was half done there.
+/// Returns the last result of [`ask`].
+async fn await_replay(server: &Workshop, end: &str) -> Result<(String, Vec<String>)> {
+    let mut before = Vec::new();
+    loop {
+        let (user, row) = ask(server).await?;
+        if row[0] == end {
+            return Ok((user, row));
+        } else if row[2] == "t" && row == before {
+            return passing(format!(
+                "PostgreSQL rejects the WAL after {}; see the log, or use this target",
+                row[0]
+            ));
+        }
+        server.doing.replace(format!("replaying the WAL of the restore: {} of {end}", row[0]));
+        before = row;
+        sleep(POLL * 5).await;
+    }
+}
+
+/// The role that can log in, the position of the replay, what was half done there, and whether
+/// the replay waits for more WAL.
 async fn ask(server: &Workshop) -> Result<(String, Vec<String>)> {
     const QUERY: &str = "SELECT pg_last_wal_replay_lsn(), coalesce(
         (SELECT 'the database ' || min(datname::text) || ' was being dropped'
            FROM pg_database WHERE datconnlimit = -2),
         (SELECT 'a table was locked for a change, and cannot be read yet'
-           FROM pg_locks WHERE mode = 'AccessExclusiveLock' LIMIT 1), '')";
+           FROM pg_locks WHERE mode = 'AccessExclusiveLock' LIMIT 1), ''),
+        EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryRetrieveRetryInterval')";
     let (socket, mut result) = (server.side().join(format!(".s.PGSQL.{PORT}")), passing(""));
     for (user, database) in sql::logins() {
         let mut parameters = sql::neutral(server);

@@ -95,9 +95,10 @@ async fn read(server: &Workshop, notes: Notes) -> Result<Tail> {
             let before = if has_all { start.min(end.lsn) } else { end.lsn };
             (end.lsn, is_whole) = (commit.unwrap_or(0).max(before), has_all);
         }
-        // Only the marks of a primary are true. It archives during its shutdown, too.
+        // Usually, only the marks of a primary are true. It archives during its shutdown, too.
         let was_primary = !files::exists(&shelf.join("standby.signal"))?;
-        if is_always && was_primary && archived.is_none() {
+        // With `always`, the marks of each server are true, but only for the WAL that it has had.
+        if archived.is_none() && (is_always || !marks.ready()?.is_empty()) {
             archived = Some(
                 marks.ready()?.into_iter().fold(Position { lsn: segment, ..end }, Name::limit).lsn,
             );
@@ -149,12 +150,12 @@ async fn store(server: &Workshop, shelf: &Path, marks: &Marks, name: Name, end: 
     let mut command =
         lookup::command(&server.programs, &line, shelf, &text, &format!("pg_wal/{text}"));
     run_tool("archive_command", &mut command).await?;
-    // Some commands report a success if the archive has any file of this name.
-    let is_other = lookup::fetch(server, shelf, &text).await?.is_some()
-        && !lookup::is_archived(server, shelf, marks, name, end).await?;
-    if is_other {
-        passing("the archive has other content under this name; remove that file")
-    } else {
-        Ok(())
+    let can_look = !server.setting("restore_command").await?.is_empty();
+    if can_look && !lookup::is_archived(server, shelf, marks, name, end).await? {
+        return passing(
+            "archive_command reports a success, but restore_command does not deliver this content; \
+  check both, and pgBackRest's archive-push-queue-max",
+        );
     }
+    Ok(())
 }

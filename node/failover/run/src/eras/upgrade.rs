@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::{PORT, Workshop};
 use crate::directory::WAL;
 use crate::layout::{self, Layout};
-use crate::postgres::children::{run_reading, run_tool};
+use crate::postgres::children::{WRITER, run_reading, run_tool};
 use crate::postgres::programs::{Programs, SHELL};
 use crate::postgres::settings::{Configured, PRELOAD, without_pgraft};
 use crate::scope::aside;
@@ -43,6 +43,31 @@ pub(super) fn connect<'a>(server: &Workshop, command: &'a mut Command) -> Result
     let (user, _) = instance.login.borrow().clone().unwrap_or_default();
     command.env("PGHOST", &server.sockets).env("PGPORT", instance.port().to_string());
     Ok(command.env("PGUSER", user).arg("--no-password"))
+}
+
+pub(super) async fn databases(server: &Workshop) -> Result<Vec<String>> {
+    const ALL: &str =
+        "SELECT json_agg(datname) FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
+    sql::glance(server, None, ALL).await?.or_else(|it| passing(it.text))
+}
+
+/// Runs a statement in an ordinary session.
+pub(super) async fn psql(
+    server: &Workshop,
+    user: Option<&str>,
+    database: &str,
+    statement: &str,
+) -> Result<()> {
+    let mut command = client(server, &server.programs, "psql");
+    connect(server, &mut command)?.env("PGDATABASE", database).envs(user.map(|it| ("PGUSER", it)));
+    command.env_remove(WRITER).args([
+        "-Xq",
+        "-o",
+        "/dev/null",
+        "-c",
+        "SET search_path = pg_catalog",
+    ]);
+    run_tool("psql", command.args(["-c", statement])).await
 }
 
 /// Runs `initdb` with the options of the running database. Returns the superuser.
@@ -236,5 +261,23 @@ pub(super) async fn complete(server: &Workshop, slots: &[String]) -> Result<()> 
         "vacuumdb --all --analyze-in-stages",
         connect(server, vacuumdb.args(["--all", "--analyze-in-stages"]))?,
     )
-    .await
+    .await?;
+    // Neither `vacuumdb` nor autovacuum analyzes a partitioned table.
+    let (only, which) = if server.programs.major() >= MODERN_MAJOR {
+        ("ONLY", "true")
+    } else {
+        ("", "NOT relispartition")
+    };
+    let analysis = format!(
+        "DO $$ DECLARE it regclass; BEGIN
+            FOR it IN SELECT oid FROM pg_class WHERE relkind = 'p' AND {which} LOOP
+                EXECUTE format('ANALYZE {only} %s', it);
+                COMMIT;
+            END LOOP;
+        END $$"
+    );
+    for database in databases(server).await? {
+        psql(server, None, &database, &analysis).await?;
+    }
+    Ok(())
 }

@@ -43,6 +43,7 @@ impl Hub {
         let (time_ns, leads) = (self.time_ms.get() * NS_PER_MS, self.keeper().leads());
         let after = |ms: u32| if ms == 0 { 0 } else { time_ns + u64::from(ms) * NS_PER_MS };
         self.fence.covered.advance(effects.covered);
+        self.fence.is_delayed.store(self.keeper().delay_ms().is_some(), Ordering::Release);
         self.fence.fresh_until(match leads {
             _ if !self.has_fresh_reads() => None,
             // A snapshot from before the promotion can be old.

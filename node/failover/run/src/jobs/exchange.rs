@@ -15,8 +15,8 @@ use crate::layout::{self, Layout};
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
 use crate::options::Options;
-use crate::postgres::own_files;
 use crate::postgres::programs::Programs;
+use crate::postgres::{own_files, spare_files};
 use crate::scope::{aside, in_time};
 use crate::trouble::{Result, passing};
 use crate::{files, notes, shelves, sql};
@@ -115,7 +115,23 @@ pub(super) async fn consult(server: &Jobs) -> Result<()> {
         return passing("the data directory is released");
     }
     directory::check_not_abandoned(&server.options.pgdata)?;
-    read_linearizably(server, REQUEST_LIMIT).await
+    read_linearizably(server, REQUEST_LIMIT).await?;
+    // A server with new disks has no record of the last upgrade.
+    let (options, era) =
+        (&server.surroundings().options, server.keeper().eras().map(|it| it.current.clone()));
+    let is_new = server.keeper().notes().marker.starts == 0;
+    let Some(era) = era.filter(|it| is_new && it.major > server.programs.major()) else {
+        return Ok(());
+    };
+    let mut all = shelves::installations(options)?;
+    let programs = shelves::programs(
+        options,
+        Some(all.entry(era.number).or_insert((era.major, era.bindir.into()))),
+    )
+    .await?;
+    aside(move || shelves::store_installations(options, &all)).await?;
+    server.programs.change_to(&programs);
+    Ok(())
 }
 
 pub(super) async fn pack(server: &Jobs) -> Result<()> {
@@ -136,6 +152,7 @@ pub(super) async fn pack(server: &Jobs) -> Result<()> {
         if major_of(pgdata)?.is_some() && !(is_ruined && files::exists(&saved)?) {
             own_files::save(options, &saved)?;
         }
+        spare_files::complete(options, &saved)?;
         Layout::recall(options, major)?.store(options)?;
         shelves::store_installations(options, &all)?;
         files::private_folder(&record).and_then(|()| notes::write(&record, notes))

@@ -70,6 +70,13 @@ impl Launch {
                 ("primary_slot_name", sql::slot(server.keeper().id().unwrap_or_default())),
             ]);
             all.extend((!restores).then_some(("restore_command", String::new())));
+            // The latest timeline in the archive can be that of another program.
+            let own = server
+                .keeper()
+                .cluster()
+                .filter(|it| *restores && it.discards.taken > it.timeline)
+                .map(|it| it.timeline);
+            all.extend(own.map(|it| ("recovery_target_timeline", it.to_string())));
             let is_late = server.keeper().delay_ms().is_some();
             let copies_slots = server.programs.major() >= logical::FIRST_MAJOR;
             all.extend((is_late && copies_slots).then(|| ("sync_replication_slots", "off".into())));

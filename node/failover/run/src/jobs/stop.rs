@@ -9,6 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Jobs;
 use crate::directory::major_of;
+use crate::duties::archive::numbers;
 use crate::hooks::pool;
 use crate::instance::Instance;
 use crate::layout::Layout;
@@ -26,6 +27,7 @@ const LAST_READERS_LIMIT: Duration = Duration::from_secs(30);
 /// The checkpoint of the shutdown is then short, and so is the last segment, which each standby
 /// fetches again from the new primary.
 pub(super) async fn prepare(server: &Jobs) -> Result<()> {
+    numbers::ask_briefly(server, &server.options.pgdata).await;
     let checkpoint = sql::run(server, "SELECT pg_switch_wal(); CHECKPOINT");
     in_time(CHECKPOINT_LIMIT, checkpoint).await.and(transactions::await_running(server).await)
 }

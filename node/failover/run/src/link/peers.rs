@@ -20,6 +20,15 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
+    /// Whether the cluster's authority has issued its certificate for any server.
+    pub(super) fn is_server(&self, tls: Option<&Tls>) -> bool {
+        tls.is_none_or(|tls| {
+            self.certificate
+                .iter()
+                .any(|it| it.for_servers && tls.still_trusts(it, self.is_inbound))
+        })
+    }
+
     /// Why it has no right to the connection now.
     pub(super) fn refusal(&self, member: Option<&Member>, tls: Option<&Tls>) -> Option<String> {
         let Some(member) = member else {

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use pgraft_client::rpc::Op;
 use pgraft_failover::{Generation, Position, ServerId, SiteChange};
 use pgraft_run_types::control;
 use pgraft_supervisor::operator::{Findings, Inquiry, Legacy};
@@ -88,6 +89,16 @@ pub(crate) enum Purpose {
     Legacy,
     /// Asks a server to found the cluster of this take-over.
     Found(SiteChange),
+    /// Asks for each copy of a segment. `true` precedes a content, and `false` follows the last.
+    Segment(Segment),
+}
+
+/// A file of the WAL of the database with this system identifier.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(crate) struct Segment {
+    pub(crate) system: u64,
+    pub(crate) start: Position,
+    pub(crate) bytes: u64,
 }
 
 impl Purpose {
@@ -97,6 +108,7 @@ impl Purpose {
             self,
             Purpose::Status
                 | Purpose::Reinit
+                | Purpose::Segment(_)
                 | Purpose::Delay(_)
                 | Purpose::Era(_)
                 | Purpose::Legacy
@@ -307,6 +319,9 @@ pub(crate) async fn greet(server: &Links, stream: TcpStream) -> Result<(Link, Se
         // The sender can see its registration before this server does.
         server.within(REGISTRATION_LIMIT, |_| server.member(hello.from).is_some()).await;
         let peer = Peer { id: hello.from, certificate, is_inbound: true, socket };
+        if is_successor(server, &hello, &peer).await {
+            server.hear(&hello.generation);
+        }
         let Some(refusal) = refusal(server, &hello, &peer) else {
             link.1 = Some(server.peers.add(peer));
             return Ok((link, hello.from, hello.purpose));
@@ -315,6 +330,25 @@ pub(crate) async fn greet(server: &Links, stream: TcpStream) -> Result<(Link, Se
         passing(format!("{refusal:?}"))
     };
     in_time(HELLO_LIMIT, greeting).await
+}
+
+/// Whether the sender has news of a take-over. The new site can have replaced all servers that this
+/// one knows, so any server of the cluster's authority is believed, except for a removed one.
+async fn is_successor(server: &Links, hello: &Hello, peer: &Peer) -> bool {
+    let (system, new) = (server.directory().unwrap_or_default().0, &hello.generation);
+    let is_news = *new != server.generation()
+        && hello.version == VERSION
+        && Some(hello.to) == server.keeper().id()
+        && (system == hello.system || new.take_overs.iter().any(|it| it.system == system));
+    if !is_news || !peer.is_server(server.tls().as_ref()) {
+        return false;
+    }
+    let report = in_time(REGISTRATION_LIMIT, server.node.report(Op::Status)).await;
+    let members = report.iter().flat_map(|it| &it.members);
+    let same = members
+        .filter(|it| peer.certificate.iter().any(|by| by.is_of_member(&it.name, &it.address)));
+    (report.is_ok() || server.transition().is_some())
+        && same.max_by_key(|it| it.id).is_none_or(|it| it.role != "gone")
 }
 
 fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
@@ -326,6 +360,7 @@ fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
     let is_related = system == hello.system
         || (hello.generation.rank() != generation.rank() || server.transition().is_some())
             && take_overs.any(|it| [system, hello.system].contains(&it.system));
+
     match members.get(&hello.from).filter(|_| is_related) {
         _ if hello.version != VERSION => {
             return refused(format!("{own} has version {VERSION} of the gate"));
@@ -349,7 +384,9 @@ fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
         Some(_)
             if matches!(
                 hello.purpose,
-                Purpose::Legacy | Purpose::Found(_) | Purpose::Era(Inquiry::Slots)
+                Purpose::Legacy
+                    | Purpose::Found(_)
+                    | Purpose::Era(Inquiry::Slots | Inquiry::ArchiveEnd | Inquiry::CatchUp(_))
             ) =>
         {
             None

@@ -102,23 +102,29 @@ impl Search<'_> {
     }
 }
 
-fn is_usual(name: &str) -> bool {
+pub(super) fn is_usual(name: &str) -> bool {
     ENDS.iter().any(|end| name.ends_with(end))
 }
 
 /// Paths in the data directory. An included file is listed even if it does not exist.
-fn named(pgdata: &Path, options: &[std::ffi::OsString]) -> Result<Vec<PathBuf>> {
+pub(super) fn mentioned(pgdata: &Path, options: &[std::ffi::OsString]) -> Result<Vec<PathBuf>> {
     let mut search =
         Search { pgdata, read: BTreeSet::new(), found: BTreeSet::new(), result: Ok(()) };
     search.file(pgdata);
     search.note(&pgdata.join("log"));
     options.iter().for_each(|option| search.line(&option.to_string_lossy(), pgdata));
+    search.result.map(|()| Vec::from_iter(search.found))
+}
+
+/// The outermost of these paths, without the usual files.
+fn named(pgdata: &Path, options: &[std::ffi::OsString]) -> Result<Vec<PathBuf>> {
     let links = Layout::of(pgdata, 0)?.links;
     let has_data = |it: &PathBuf| links.values().any(|folder| folder.starts_with(pgdata.join(it)));
-    let mut found = Vec::from_iter(search.found.into_iter().filter(|it| !has_data(it)));
+    let mut found =
+        Vec::from_iter(mentioned(pgdata, options)?.into_iter().filter(|it| !has_data(it)));
     found.dedup_by(|inner, outer| inner.starts_with(outer));
     found.retain(|it| !it.iter().take(1).any(|top| is_usual(&top.to_string_lossy())));
-    search.result.map(|()| found)
+    Ok(found)
 }
 
 fn copy_usual(from: &Path, to: &Path) -> Result<()> {
@@ -200,12 +206,15 @@ fn put_in_place(copy: &Path, path: &Path) -> Result<()> {
 }
 
 pub(crate) fn save(options: &Options, to: &Path) -> Result<()> {
-    let Options { pgdata, postgres_options, .. } = options;
     each_file(options, |path| rescue_unreadable(options, path))?;
+    save_from(&options.pgdata, options, to)
+}
+
+pub(super) fn save_from(pgdata: &Path, options: &Options, to: &Path) -> Result<()> {
     files::replace(to, |fresh| {
         files::private_folder(fresh)?;
         copy_usual(pgdata, fresh)?;
-        let named = named(pgdata, postgres_options)?;
+        let named = named(pgdata, &options.postgres_options)?;
         for name in named.iter().filter(|name| pgdata.join(name).symlink_metadata().is_ok()) {
             let copy = fresh.join(NAMED).join(name);
             files::private_folder(copy.parent().unwrap_or(fresh))?;

@@ -23,6 +23,8 @@ pub(super) const MANAGER: usize = 17;
 pub(super) const CHECKSUM: usize = 20;
 /// How much of the data of a record is kept.
 const DATA_BYTES_MAX: usize = 64;
+/// The same for the end of a transaction, which lists its subtransactions.
+const END_BYTES_MAX: usize = 16 << 20;
 /// The [`Record::kind`] after which the WAL continues in the next segment.
 pub(super) const SWITCH: (u8, u8) = (0, 0x40);
 
@@ -36,6 +38,25 @@ pub(super) struct Record {
     pub(super) next: u64,
 }
 
+impl Record {
+    /// The kind, without the bit that only flags more data.
+    pub(super) fn action(&self) -> (u8, u8) {
+        (self.kind.0, self.kind.1 & if self.kind.0 == 0 { 0xf0 } else { 0x70 })
+    }
+
+    /// The data of a record that names no page.
+    pub(super) fn main_data(&self) -> &[u8] {
+        let mut data = &self.data[..];
+        while let [253, _, _, rest @ ..] | [252, _, _, _, _, rest @ ..] = data {
+            data = rest;
+        }
+        match data {
+            [255, _, rest @ ..] | [254, _, _, _, _, rest @ ..] => rest,
+            _ => &[],
+        }
+    }
+}
+
 pub(crate) struct Reader {
     folder: PathBuf,
     wal: Wal,
@@ -43,6 +64,8 @@ pub(crate) struct Reader {
     page_bytes: u64,
     /// The last page that was read, after its timeline and position.
     page: Option<((u32, u64), Vec<u8>)>,
+    /// Where the last record has begun, and where the next one begins.
+    last: (u64, u64),
 }
 
 /// Why a part of the WAL was not read.
@@ -63,7 +86,7 @@ impl Reader {
         wal: Wal,
         (segment_bytes, page_bytes): (u64, u64),
     ) -> Reader {
-        Reader { folder, wal, segment_bytes, page_bytes, page: None }
+        Reader { folder, wal, segment_bytes, page_bytes, page: None, last: (0, u64::MAX) }
     }
 
     /// The page that has this position, if it can be read.
@@ -87,18 +110,25 @@ impl Reader {
 
     fn decode(&mut self, lsn: u64) -> Result<Record, Unread> {
         let (mut header, mut data, mut checksum) = (Vec::new(), Vec::new(), 0);
+        let (start, _) = self.extent(lsn)?;
         let after_header = self.read(lsn, HEADER, |piece| header.extend_from_slice(piece))?;
         let length =
             (number_at(&header, 0)? as usize).checked_sub(HEADER).ok_or(Unread::Invalid)?;
+        let kept = if header[MANAGER] == 1 { END_BYTES_MAX } else { DATA_BYTES_MAX };
         let end = self.read(after_header, length, |piece| {
             checksum = crc32c::crc32c_append(checksum, piece);
-            data.extend_from_slice(&piece[..piece.len().min(DATA_BYTES_MAX - data.len())]);
+            data.extend_from_slice(&piece[..piece.len().min(kept - data.len())]);
         })?;
         if crc32c::crc32c_append(checksum, &header[..CHECKSUM]) != number_at(&header, CHECKSUM)? {
             return Err(Unread::Invalid);
         }
         let kind = (header[MANAGER], header[INFO] & 0xf0);
         let next = end.next_multiple_of(if kind == SWITCH { self.segment_bytes } else { 8 });
+        // A file of another server can have good records at the same positions.
+        if self.last.1 == lsn && header[PREVIOUS..INFO] != self.last.0.to_ne_bytes() {
+            return Err(Unread::Invalid);
+        }
+        self.last = (start, next);
         Ok(Record { kind, transaction: number_at(&header, TRANSACTION)?, data, next })
     }
 

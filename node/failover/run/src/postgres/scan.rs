@@ -4,6 +4,7 @@
 use pgraft_failover::Target;
 use serde::{Deserialize, Serialize};
 
+use super::locks::Locks;
 use super::records::{Reader, Record};
 use crate::trouble::{Result, passing};
 
@@ -30,6 +31,9 @@ pub(crate) struct Cut {
     pub(crate) commit_us: Option<u64>,
     /// The highest `max_connections` and similar values in the WAL.
     pub(crate) limits: [u32; 5],
+    /// If a table or a database is locked there: the last position at which none was.
+    #[serde(default)]
+    pub(crate) before_lock: Option<u64>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -51,25 +55,13 @@ pub(crate) struct Search {
     pub(crate) backup: (u64, Option<u64>),
     pub(crate) at: u64,
     pub(crate) cut: Cut,
-}
-
-fn kind(record: &Record) -> (u8, u8) {
-    (record.kind.0, record.kind.1 & if record.kind.0 == 0 { 0xf0 } else { 0x70 })
-}
-
-/// The data of a record that names no page.
-fn main_data(data: &[u8]) -> &[u8] {
-    match data {
-        [255, _, rest @ ..] | [254, _, _, _, _, rest @ ..] => rest,
-        [253, _, _, rest @ ..] | [252, _, _, _, _, rest @ ..] => main_data(rest),
-        _ => &[],
-    }
+    locks: Locks,
 }
 
 /// The time of a commit, whether the record lies after the target, and whether a cut may follow it.
 fn judge(record: &Record, target: Target) -> (Option<u64>, bool, bool) {
-    let first = main_data(&record.data).first_chunk().copied().map(u64::from_ne_bytes);
-    let commit_us = first.filter(|_| COMMITS.contains(&kind(record))).map(|us| us + EPOCH_US);
+    let first = record.main_data().first_chunk().copied().map(u64::from_ne_bytes);
+    let commit_us = first.filter(|_| COMMITS.contains(&record.action())).map(|us| us + EPOCH_US);
     match target {
         Target::Time(us) => (commit_us, commit_us > Some(us), commit_us.is_some()),
         Target::Lsn(lsn) => (commit_us, record.next > lsn, true),
@@ -88,7 +80,7 @@ pub(crate) fn cut_after(
 ) -> Result<(Cut, bool)> {
     let (mut at, mut cut) = (start, Cut { lsn: start, ..Cut::default() });
     // A batch ends before a damaged or unreadable record, which the next batch reports.
-    let is_batch = bytes_max < u64::MAX;
+    let (is_batch, mut locks) = (bytes_max < u64::MAX, Locks::default());
     while at < end && at - start < bytes_max && target != Target::Lsn(at) {
         let record = match reader.record_at(at) {
             Ok(Some(record)) if record.next <= end => record,
@@ -101,20 +93,32 @@ pub(crate) fn cut_after(
         if is_late {
             return Ok((cut, true));
         }
+        locks.note(&record, at);
         (at, cut.commit_us) = (record.next, commit_us.or(cut.commit_us));
         if may_end || (cut.lsn == start && at - start >= bytes_max) {
-            cut.lsn = at;
+            (cut.lsn, cut.before_lock) = (at, locks.since());
         }
     }
     Ok((cut, target == Target::Lsn(at)))
 }
 
 impl Search {
+    pub(crate) fn new(reader: Reader, target: Target, backup: (u64, Option<u64>)) -> Search {
+        Search {
+            reader,
+            target,
+            backup,
+            at: backup.0,
+            cut: Cut::default(),
+            locks: Locks::default(),
+        }
+    }
+
     /// Reads as far as the files reach. Between two calls, a file may be replaced by a longer one.
     pub(crate) fn advance(&mut self) -> Result<Finding> {
         self.reader.forget_page();
         while let Some(record) = self.reader.record_at(self.at)? {
-            let (kind, data) = (kind(&record), main_data(&record.data));
+            let (kind, data) = (record.action(), record.main_data());
             let first = data.first_chunk().copied().map(u64::from_ne_bytes);
             let (commit_us, is_late, may_end) = judge(&record, self.target);
             if is_late {
@@ -131,8 +135,10 @@ impl Search {
                 }
                 _ => {}
             }
+            self.locks.note(&record, self.at);
             if may_end || !self.is_consistent() {
                 self.cut.lsn = record.next;
+                self.cut.before_lock = self.locks.since();
             }
             (self.at, self.cut.commit_us) = (record.next, commit_us.or(self.cut.commit_us));
             if self.target == Target::Lsn(self.at) {
@@ -159,7 +165,15 @@ impl Search {
 /// Whether the WAL between two positions is the checkpoint of a shutdown. With an archive, that
 /// record begins a segment, which is never archived.
 pub(crate) fn is_only_shutdown(reader: &mut Reader, start: u64, end: u64) -> Result<bool> {
-    Ok(reader.record_at(start)?.is_some_and(|it| kind(&it) == SHUTDOWN && end <= it.next))
+    Ok(reader.record_at(start)?.is_some_and(|it| it.action() == SHUTDOWN && end <= it.next))
+}
+
+/// The end of the good records, and whether only a record that goes on after `end` follows them.
+pub(crate) fn end_of_records(mut reader: Reader, mut at: u64, end: u64) -> Result<(u64, bool)> {
+    while let Some(record) = reader.record_at(at)? {
+        at = record.next;
+    }
+    Ok((at, end <= at || reader.may_continue(at, end)))
 }
 
 /// The end of the last commit after a position, and whether the WAL is whole up to `flushed`.
@@ -171,7 +185,7 @@ pub(crate) fn last_commit(
     let mut last = None;
     while let Some(record) = reader.record_at(at)? {
         at = record.next;
-        last = COMMITS.contains(&kind(&record)).then_some(at).or(last);
+        last = COMMITS.contains(&record.action()).then_some(at).or(last);
     }
     Ok((last, flushed <= at || reader.is_incomplete(at, flushed)))
 }
@@ -190,9 +204,9 @@ pub(crate) fn is_unchanged(mut reader: Reader, mut at: u64, until: u64) -> Resul
     };
     while let Some(record) = reader.record_at(at)? {
         let is_statistics = || file_of(&record.data).is_some_and(|it| STATISTICS.contains(&it));
-        let is_ours = || main_data(&record.data).get(24..31) == Some(b"pgraft\0");
-        if (CHANGES_OF_ROWS.contains(&kind(&record)) && !is_statistics())
-            || (kind(&record) == MESSAGE && !is_ours())
+        let is_ours = || record.main_data().get(24..31) == Some(b"pgraft\0");
+        if (CHANGES_OF_ROWS.contains(&record.action()) && !is_statistics())
+            || (record.action() == MESSAGE && !is_ours())
         {
             return Ok(false);
         }

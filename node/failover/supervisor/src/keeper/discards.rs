@@ -47,6 +47,19 @@ impl Keeper {
         (new != *known).then_some(Command::Discard(DiscardChange::Kept(id, timeline, tail)))
     }
 
+    /// The last timeline of the cluster or of another program, if the machine can record that.
+    pub fn last_taken_timeline(&self) -> Option<u32> {
+        let cluster = self.cluster.as_ref().filter(|it| !it.discards.is_missing)?;
+        Some(cluster.timeline.max(cluster.discards.taken))
+    }
+
+    /// The command that tells the machine of the archive's timelines, unless it knows as much.
+    pub fn report_of_archive(&self, last: u32, skips_one: bool) -> Option<Command> {
+        let taken = if last > self.last_taken_timeline()? { last } else { 0 };
+        (taken > 0 || skips_one != self.cluster.as_ref()?.discards.skips_one)
+            .then_some(Command::Discard(DiscardChange::Archive(taken, skips_one)))
+    }
+
     pub(super) fn begin_discard(&mut self, job: Job) {
         let can_drop =
             matches!(job, Job::Configure(Mode::Standby | Mode::Archive) | Job::Promote(_));

@@ -18,6 +18,8 @@ use crate::supervisor::RESEND_MS;
 
 /// How long a primary that could take commits waits for an intact voter to fetch its WAL.
 const DETOUR_MS: u32 = 20_000;
+/// How long the standbys get to prove new rules, before a primary that lacks them hands over.
+const RULES_MS: u64 = 5_000;
 /// How many appointments in a row a server tries to pass on.
 const DETOURS_MAX: u32 = 2;
 
@@ -38,6 +40,8 @@ pub(super) struct Drift {
     /// The number of such appointments since a server has taken commits.
     pub(super) detours: u32,
     next_request_ms: u64,
+    /// While PostgreSQL has old rules for clients: when a primary is to hand over.
+    hand_over_ms: Option<u64>,
 }
 
 /// A summary of defects that fits into the notes. Rarely, two defects share a bit.
@@ -88,6 +92,10 @@ impl Keeper {
             DriftNews::Own(defects, all) => {
                 (drift.own, drift.has_checked_all) = (defects, all);
                 drift.is_known |= all;
+            }
+            DriftNews::OldRules(are_old) => {
+                drift.hand_over_ms =
+                    are_old.then(|| drift.hand_over_ms.unwrap_or(self.now_ms + RULES_MS))
             }
             DriftNews::Primary(defects) => drift.usual = Some(defects),
             DriftNews::Standby(id, is_intact) => {
@@ -145,7 +153,30 @@ impl Keeper {
         drift.standbys.clear();
     }
 
+    /// The voter that could take over at once, and has no defect.
+    fn intact_voter(&self) -> Option<ServerId> {
+        let cluster = self.cluster.as_ref()?;
+        let ready = cluster.rule.voters.iter().copied().filter(|id| {
+            Some(*id) != self.id && self.says_intact(*id) == Some(true) && self.is_near(*id)
+        });
+        ready.min_by_key(|id| Some(*id) != cluster.preferred)
+    }
+
+    fn hand_over_for_rules(&mut self) {
+        let is_due = self.drift.hand_over_ms.is_some_and(|it| it <= self.now_ms)
+            && self.rollout.lacks_rules()
+            && self.takes_commits();
+        let is_free = self.plan.job.is_none()
+            && self.cluster.iter().all(|it| !it.paused && it.successor.is_none());
+        if let Some(to) = self.intact_voter().filter(|_| is_due && is_free) {
+            self.warn("this primary hands over, because it lacks the accepted rules for clients");
+            self.drift.hand_over_ms = Some(self.now_ms + 6 * RULES_MS);
+            self.orders.commands.push(Command::Switch { epoch: self.epoch(), to: Some(to) });
+        }
+    }
+
     pub(super) fn judge_drift(&mut self, ms: u32) {
+        self.hand_over_for_rules();
         if let Some(defects) = self.served_defects() {
             self.drift.usual = Some(defects);
         }
@@ -170,8 +201,7 @@ impl Keeper {
                 "this server opens although it may have defects, because no intact one is ready",
             );
         }
-        let ready = others().filter(|id| self.says_intact(*id) == Some(true) && self.is_near(*id));
-        let to = ready.min_by_key(|id| Some(*id) != cluster.preferred);
+        let to = self.intact_voter();
         self.drift.detour_ms = Some(waited_ms + ms);
         if has_reason
             && to.is_some()

@@ -156,6 +156,8 @@ pub enum News {
 /// A defect is a number that is the same on all servers which lack the same thing.
 #[derive(Clone, Debug)]
 pub enum DriftNews {
+    /// Whether PostgreSQL has other rules for clients than the accepted ones.
+    OldRules(bool),
     /// The defects of this server, and whether each database has been checked.
     Own(BTreeSet<u32>, bool),
     /// From a pulse: those of a primary that serves.

@@ -11,8 +11,6 @@ const NO_MAJORITY: &str = "this node reaches no majority of the nodes";
 const IF_GONE: &str = "start the missing servers; if they are gone for good,";
 const CUT_OFF: &str = "the site of the primary does not answer; it may still serve behind a failed \
                        line. If it is lost,";
-const MOVING: &str = "a move between the sites is unfinished; wait for the line. If the other site \
-                      takes no commits,";
 
 /// `None` while a server takes commits.
 pub fn advice(facts: &Facts) -> Option<Advice> {
@@ -42,6 +40,34 @@ fn sign_of_life(facts: &Facts) -> Option<String> {
         "{name} may be serving, because {sign}, but from here {note}; try again, or ask for the \
          status on {name}"
     ))
+}
+
+/// Whether the primary is at another site, of which no server answers.
+fn is_left(facts: &Facts) -> bool {
+    facts.cluster.is_elsewhere(facts.own)
+        && facts.answering().all(|it| facts.cluster.is_elsewhere(it.id))
+}
+
+/// Which site can continue after a cut in a planned move. Only the site with the majority of the
+/// nodes knows that, because the change of the voters takes effect there.
+fn moving(facts: &Facts) -> String {
+    let cluster = &facts.cluster;
+    let site = |id: Option<&ServerId>| cluster.site_of(*id.unwrap_or(&cluster.primary));
+    let old = site(cluster.sites.moving.as_ref().and_then(|it| it.former.first()));
+    if facts.has_leader && is_left(facts) {
+        format!(
+            "this site takes no commits, and only site {} has all of them. If that site takes none \
+   either, `pgraft failover take-over` there loses none. If that site is lost,",
+            site(None)
+        )
+    } else if !facts.has_leader && old != site(Some(&facts.own)) {
+        format!(
+            "a move is unfinished, and site {old} continues by itself if it can; see the status \
+   there. If it says that only this site has all commits, or if site {old} is lost,"
+        )
+    } else {
+        format!("a move between the sites is unfinished; {IF_GONE}")
+    }
 }
 
 /// No remedy is chosen while a server can turn out to have more WAL.
@@ -87,7 +113,7 @@ fn without_majority(facts: &Facts) -> Advice {
         }
         None if facts.cluster.epoch == 0 => "start the other servers".to_owned(),
         None if facts.cluster.sites.moving.is_some() => {
-            return rescue(&format!("{NO_MAJORITY}; {MOVING}"));
+            return rescue(&format!("{NO_MAJORITY}; {}", moving(facts)));
         }
         None if facts.cluster.is_far(facts.own) => return rescue(CUT_OFF),
         None => return rescue(&format!("no primary serves, and {NO_MAJORITY}; {IF_GONE}")),
@@ -185,8 +211,8 @@ fn obstacle(facts: &Facts) -> Advice {
     };
     let advice = match are_enough && voters.iter().any(|id| may_count(id) && can_change(*id)) {
         true => Advice::wait("enough servers run, so wait, or see their notes"),
-        false if cluster.sites.moving.is_some() => {
-            remedy(facts, remedies::with_majority).after(MOVING)
+        false if cluster.sites.moving.is_some() || is_left(facts) => {
+            remedy(facts, remedies::with_majority).after(&moving(facts))
         }
         false => remedy(facts, remedies::with_majority).after(IF_GONE),
     };

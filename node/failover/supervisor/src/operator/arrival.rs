@@ -1,6 +1,6 @@
 //! When a restore, an upgrade or `--finish` has reached its goal. No time limits this wait.
 
-use pgraft_failover::Stage;
+use pgraft_failover::{Ending, Stage};
 use pgraft_run_types::control::{Role, Server as Status};
 use pgraft_run_types::eras::Progress;
 
@@ -35,14 +35,16 @@ fn is_busy(facts: &Facts, primary: &Status, it: &Status) -> bool {
 fn old_version(facts: &Facts) -> Option<String> {
     let eras = &facts.cluster.eras;
     let old = &eras.former.as_ref().filter(|it| it.era.major < eras.current.major)?.era;
-    let tail = facts.cluster.discards.ending_of(old.number)?.1.tail;
-    (tail.archived? < tail.end.lsn).then(|| {
-        format!(
-            "the archive lacks the last WAL of PostgreSQL {}; --finish archives it, but with \
-         pgBackRest only before `stanza-upgrade`",
-            old.major
-        )
-    })
+    let (timeline, Ending { tail, .. }) = facts.cluster.discards.ending_of(old.number)?;
+    let mut text = format!(
+        "to restore a backup of PostgreSQL {} by hand, set recovery_target_timeline = {timeline}",
+        old.major
+    );
+    if tail.archived? < tail.end.lsn {
+        text += "\nthe archive lacks the last WAL of that version; --finish archives it, but with \
+  pgBackRest only before `stanza-upgrade`";
+    }
+    Some(text)
 }
 
 /// `era` is the database that the cluster must have in the end.

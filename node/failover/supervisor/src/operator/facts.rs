@@ -60,6 +60,10 @@ pub enum Inquiry {
     Undo(Era),
     /// What it could contribute to a take-over.
     Legacy,
+    /// How far the archive continues its WAL.
+    ArchiveEnd,
+    /// Lets it fetch that WAL, up to this position.
+    CatchUp(u64),
     /// What this value of `--to` means.
     Target(String),
     /// The version of the programs in this folder.
@@ -81,8 +85,14 @@ pub enum Inquiry {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Findings {
-    /// The end of the WAL that is on its way to the archive.
+    /// The end of the WAL that is in the archive, is on its way there, or has come from there.
     pub end: Option<u64>,
+    /// A timeline in the archive that the server does not know.
+    pub later_timeline: Option<u32>,
+    /// The checks that were not possible.
+    pub remarks: Vec<String>,
+    /// The replication origins of other programs, each with its position.
+    pub origins: Vec<String>,
     /// What would stop the operation, or why the server has not answered.
     pub problems: Vec<String>,
     /// The operator's slots: the name, whether it is logical, and whether it is in use.
@@ -91,6 +101,8 @@ pub struct Findings {
     pub subscriptions: Vec<String>,
     /// If the WAL is archived: whether pgBackRest does it.
     pub archiver: Option<bool>,
+    /// Whether the server archives as a standby, too. It then knows only its own backlog.
+    pub archives_always: bool,
     /// For an undo: whether the server has the former database.
     pub has_former: bool,
     /// For an undo: the position with which it counts in that database, also without the files.

@@ -44,10 +44,23 @@ fn archive_rest(facts: &Facts, era: u64, all: &Answers<'_>) -> Planned<Option<St
     let mut holders = Vec::<(ServerId, Tail)>::from_iter(holders);
     holders.sort_by_key(|(_, tail)| Reverse(tail.end));
     holders.iter().for_each(|(id, tail)| ending.add(*id, *tail));
+    let is_removed =
+        |id| facts.node_names.contains_key(&id) && facts.nodes.iter().all(|it| it.id != id);
+    let members = facts.cluster.members.keys().copied().filter(|id| !is_removed(*id));
     let is_silent = |id: &ServerId| all.get(id).is_none_or(|it| !it.problems.is_empty());
-    let silent = facts.names(facts.cluster.members.keys().copied().filter(is_silent));
+    let silent = facts.names(members.filter(is_silent));
     let (Tail { end, is_whole, .. }, mut why) = (ending.tail, facts.problems(all));
-    let is_known = is_whole || silent.is_empty();
+    let is_known = silent.is_empty() || (is_whole && all.values().all(|it| !it.archives_always));
+    for (id, tail) in holders.iter().filter(|(id, _)| all[id].archives_always) {
+        let inquiry = Inquiry::ArchiveRest {
+            era,
+            from: tail.archived.unwrap_or(tail.end.lsn),
+            with_last: false,
+        };
+        if let Some(why) = facts.problems(&facts.ask([*id], inquiry)?).pop() {
+            return Ok(Some(format!("the archive lacks WAL of the kept database {era}; {why}")));
+        }
+    }
     for (id, tail) in holders.iter().filter(|(_, it)| it.end.timeline == end.timeline) {
         let Some(from) = ending.tail.archived.filter(|from| *from < tail.end.lsn) else { break };
         // A shorter file must never take the name of a longer one.
@@ -60,9 +73,7 @@ fn archive_rest(facts: &Facts, era: u64, all: &Answers<'_>) -> Planned<Option<St
         Some(from) if from < end.lsn => {
             format!("lacks the WAL from {} to {}", lsn_text(from), lsn_text(end.lsn))
         }
-        Some(_) if is_known => return Ok(None),
-        None if is_known && end.lsn == 0 => return Ok(None),
-        _ if all.values().all(|it| it.archiver.is_none()) => return Ok(None),
+        _ if is_known || all.values().all(|it| it.archiver.is_none()) => return Ok(None),
         _ => "can lack the last WAL".to_owned(),
     };
     why.truncate(1);

@@ -38,6 +38,8 @@ pub enum Step {
     Reinit(ServerId),
     /// Give this order to a delayed standby. It answers when it shows the effect.
     Delay(ServerId, Order),
+    /// Let this server fetch the archived WAL before this position. A failure is only reported.
+    CatchUp(ServerId, u64),
     /// Let this server found the cluster of a take-over.
     Found(ServerId, SiteChange),
     /// Let the own server leave its cluster, and wait until it serves.

@@ -175,6 +175,27 @@ fn object<T>(facts: &Facts, why: Objection) -> Planned<T> {
     }
 }
 
+/// Returns how far the archive takes the WAL of this server, which ends at `own`.
+fn use_archive(facts: &Facts, id: ServerId, own: u64, plan: &mut Plan) -> Planned<u64> {
+    let found = facts.ask([id], Inquiry::ArchiveEnd)?[&id];
+    let end = found.end.filter(|end| *end > own);
+    plan.steps.splice(..0, end.map(|end| Step::CatchUp(id, end)));
+    let state = match (end, found.problems.first()) {
+        (Some(end), _) => Some(format!("has WAL up to {}, which is replayed first", lsn_text(end))),
+        (None, Some(why)) => Some(format!("is not used: {why}")),
+        (None, None) => found.end.map(|_| "delivers no later WAL".to_owned()),
+    };
+    plan.report.extend(state.map(|it| format!("the archive      {it}")));
+    // Nothing tells a failover behind the failed link from somebody's test of a backup.
+    let text = |it| {
+        format!(
+            "not replayed     timeline {it} in the archive; only a restore by hand gets its commits"
+        )
+    };
+    plan.lose(Loss::SavableCommits, found.later_timeline.map(text));
+    Ok(end.unwrap_or(own))
+}
+
 /// Adds a lower bound of what a take-over loses.
 fn describe(
     facts: &Facts,
@@ -186,7 +207,7 @@ fn describe(
     let (end, commit) = (end_of(&best).unwrap_or_default(), &all[&best.id].legacy.last_commit);
     let pulses = || all.values().filter_map(|it| it.legacy.last_pulse);
     let ends = facts.answering().filter_map(end_of).chain(pulses().map(|it| it.0));
-    let missing = ends.max().unwrap_or_default().lsn.saturating_sub(end.lsn);
+
     let ago = |ms: Option<u64>| match ms {
         Some(ms) => format!("{} s ago", ms / 1_000),
         None => "unknown, because pgraft run has started since".to_owned(),
@@ -200,9 +221,12 @@ fn describe(
         format!("last pulse       {}", ago(pulses().map(|it| it.1).min())),
         format!("keys as of       {}", ago(all[&it.founder].legacy.keys_age_ms)),
     ];
+    let reached = use_archive(facts, best.id, end.lsn, plan)?;
+    let missing = ends.max().unwrap_or_default().lsn.saturating_sub(reached);
+    let last = if reached > end.lsn { "the archive's end" } else { "the last pulse" };
     let others =
         facts.names(facts.servers.iter().map(|it| it.id).filter(|id| !admitted.contains(id)));
-    let lost = format!("{missing} bytes of WAL for certain, and all commits after the last pulse");
+    let lost = format!("{missing} bytes of WAL for certain, and all commits after {last}");
 
     plan.lose(
         Loss::FutureCommits,

@@ -72,6 +72,10 @@ fn add_consequences(plan: &mut Plan, all: &Answers<'_>, primary: &Findings, old:
         let what = "if a standby takes over after a failure, it needs its own copy of these slots";
         plan.lose(Loss::LogicalSlots, listed(what, primary.slots(true)));
     }
+    let what =
+        "replication origins that are lost; stop their programs, and note the last positions";
+    plan.lose(Loss::Subscriptions, listed(what, &primary.origins));
+    plan.report.extend(primary.remarks.iter().cloned());
     plan.lose(Loss::UnloggedTables, "unlogged tables are emptied".to_owned());
     let is_own = |name: &&String| primary.slots.iter().all(|it| it.0 != **name);
     let of_standbys = all.values().flat_map(|it| &it.slots).map(|it| &it.0).filter(is_own);

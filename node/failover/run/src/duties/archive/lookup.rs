@@ -13,10 +13,11 @@ use crate::postgres::marks::{Marks, Name};
 use crate::postgres::pgbackrest;
 use crate::postgres::programs::Programs;
 use crate::scope::{aside, in_time};
-use crate::trouble::Result;
+use crate::trouble::{Result, passing};
 
 /// The name that PostgreSQL gives `restore_command`. A primary does not use it.
 pub(crate) const INCOMING: &str = "pg_wal/RECOVERYXLOG";
+const TIMELINES_MAX: u32 = 200;
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// `restore_command` or `archive_command` for one file, as PostgreSQL would run it in `pgdata`.
@@ -50,6 +51,8 @@ pub(crate) async fn fetch(server: &Duties, pgdata: &Path, name: &str) -> Result<
     if setting.is_empty() {
         return Ok(None);
     }
+    let (_turn, remains) = (server.fetching.lock().await, incoming.clone());
+    aside(move || files::remove(&remains)).await?;
     let mut command = command(&server.programs, &setting, pgdata, name, INCOMING);
     let is_fetched =
         in_time(LIMIT, run_tool("restore_command", command.stderr(Stdio::null()))).await.is_ok();
@@ -58,6 +61,17 @@ pub(crate) async fn fetch(server: &Duties, pgdata: &Path, name: &str) -> Result<
         files::remove(&incoming).map(|()| theirs)
     })
     .await
+}
+
+/// The last of the timelines after `known` whose history files the archive has, or else `known`.
+pub(crate) async fn last_timeline(server: &Duties, pgdata: &Path, known: u32) -> Result<u32> {
+    for timeline in known..known + TIMELINES_MAX {
+        let name = Marks::new(pgdata, 0).text(Name::History(timeline + 1));
+        if fetch(server, pgdata, &name).await?.is_none() {
+            return Ok(timeline);
+        }
+    }
+    passing("restore_command delivers files that cannot exist; let it fail for a missing file")
 }
 
 /// A segment must be equal to ours up to the position `end`, unless we lack it. Any history file will

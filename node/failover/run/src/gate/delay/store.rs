@@ -216,14 +216,11 @@ mod tests {
         let (store, sizes, target) = (Store::of(pgdata.path()), (4096, 1024), Target::Lsn(2048));
         // Not even root can read a folder as a file.
         fs::create_dir_all(store.segment(0, sizes.0)).unwrap();
-        let (reader, cut) = (store.reader(sizes), Cut::default());
+
         let results = [
             format!("{:?}", store.cut(&Schedule::default(), sizes, (2048, target), u64::MAX)),
             format!("{:?}", scan::is_unchanged(store.reader(sizes), 0, 0)),
-            format!(
-                "{:?}",
-                scan::Search { reader, target, backup: (0, None), at: 0, cut }.advance()
-            ),
+            format!("{:?}", scan::Search::new(store.reader(sizes), target, (0, None)).advance()),
         ];
         assert!(results.iter().all(|it| it.contains("0000: Is a directory")), "{results:#?}");
     }

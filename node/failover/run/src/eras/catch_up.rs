@@ -1,0 +1,123 @@
+//! Gives the furthest server of a take-over the WAL that the lost site has archived. The server
+//! replays it at the start that belongs to each take-over.
+
+use std::time::Duration;
+
+use pgraft_failover::Position;
+use pgraft_run_types::control::lsn_text;
+use pgraft_supervisor::Wal;
+use pgraft_supervisor::operator::Findings;
+
+use super::{Workshop, sources};
+use crate::directory::WAL;
+use crate::duties::archive::lookup;
+use crate::duties::{history, replay};
+use crate::files;
+use crate::link::protocol::Segment;
+use crate::postgres::marks::{Marks, Name};
+use crate::postgres::records::Reader;
+use crate::postgres::scan;
+use crate::postgres::timelines::Timelines;
+use crate::scope::{aside, in_time};
+use crate::trouble::{Result, passing};
+
+/// The archive can have been lost with the site. This is its time for one file, before the consent.
+const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+/// The replay and the promotion need room, too.
+const SPARE_SEGMENTS: u64 = 16;
+
+/// The history that continues the WAL of this server, as far as its node knows the timelines.
+struct Sequel<'a> {
+    server: &'a Workshop,
+    own: Position,
+    path: Wal,
+    marks: Marks,
+}
+
+impl Sequel<'_> {
+    async fn of(server: &Workshop) -> Result<Sequel<'_>> {
+        let (pgdata, own) =
+            (&server.options.pgdata, replay::replayed(&server.running()?.report(false).await?));
+        let timeline = server.last_cluster().map_or(0, |it| it.timeline);
+        let forks = history::whole(server, timeline).await.ok().flatten();
+        let path = forks.map(|it| Wal([it, vec![Position { timeline, lsn: u64::MAX }]].concat()));
+        let path = path
+            .filter(|it| it.leads_to(own))
+            .unwrap_or(Timelines::of(pgdata).wal(own)?.until(u64::MAX));
+        Ok(Sequel { server, own, path, marks: Marks::new(pgdata, server.running()?.segment_bytes) })
+    }
+
+    async fn fetch(&self, number: u64) -> Result<Option<(Position, Vec<u8>)>> {
+        let (Sequel { server, path, marks, .. }, bytes) = (self, self.marks.segment_bytes);
+        let Some(name @ Name::Segment(start)) = marks.segments(path, number * bytes).next() else {
+            return Ok(None);
+        };
+        let wanted = Segment { system: server.keeper().notes().system, start, bytes };
+        let content = lookup::fetch(server, &server.options.pgdata, &marks.text(name)).await?;
+        Ok(content.filter(|it| sources::fits(wanted, it)).map(|it| (start, it)))
+    }
+}
+
+/// Finds the end of the archive with few requests, and changes nothing.
+pub(super) async fn survey(server: &Workshop, found: &mut Findings) -> Result<()> {
+    if server.setting("restore_command").await?.is_empty() {
+        return Ok(());
+    }
+    let sequel = Sequel::of(server).await?;
+    let bytes = sequel.marks.segment_bytes;
+    let (mut next, mut step, mut grows) = (sequel.own.lsn / bytes, 1, true);
+    found.end = Some(0);
+    while step > 0 {
+        if in_time(ANSWER_LIMIT, sequel.fetch(next + step - 1)).await?.is_some() {
+            next += step;
+            found.end = Some(next * bytes);
+        } else {
+            grows = false;
+        }
+        step = if grows { step * 2 } else { step / 2 };
+    }
+    let known =
+        server.last_cluster().map_or(0, |it| it.discards.taken.max(sequel.path.end().timeline));
+    let last =
+        in_time(ANSWER_LIMIT, lookup::last_timeline(server, &server.options.pgdata, known)).await?;
+    found.later_timeline = (last > known).then_some(last);
+    Ok(())
+}
+
+/// Adds the WAL before `end` to `pg_wal`. The findings say how far its records are good.
+pub(super) async fn fetch(server: &Workshop, end: u64, found: &mut Findings) -> Result<()> {
+    let sequel @ Sequel { own, path, marks, .. } = &Sequel::of(server).await?;
+    let (pgdata, sizes, mut at) =
+        (&server.surroundings().options.pgdata, server.running()?.sizes(), own.lsn);
+    for number in own.lsn / sizes.0..end / sizes.0 {
+        found.end = Some(at);
+        let Some((start, content)) = sequel.fetch(number).await? else {
+            return passing("restore_command does not deliver the next file");
+        };
+        if files::is_full(&pgdata.join(WAL), SPARE_SEGMENTS * sizes.0)? {
+            return passing("the disk of pg_wal is full");
+        } else if server.keeper().primary_end().is_some() {
+            return passing("the primary answers again");
+        }
+        let (path, is_own) = (path.until(start.lsn + sizes.0), start.timeline == own.timeline);
+        let good = if is_own { own.lsn.max(server.keeper().flushed().lsn) } else { 0 };
+        sources::extend(marks.file(Name::Segment(start)), start, good, content).await?;
+        let is_whole;
+        (at, is_whole) = aside(move || {
+            if let (false, Some((last, forks))) = (is_own, path.0.split_last()) {
+                Timelines::of(pgdata).write_history(last.timeline, forks)?;
+            }
+            scan::end_of_records(
+                Reader::new(pgdata.join(WAL), path, sizes),
+                at,
+                start.lsn + sizes.0,
+            )
+        })
+        .await?;
+        found.end = Some(at);
+        if !is_whole {
+            return passing(format!("the archived WAL is damaged at {}", lsn_text(at)));
+        }
+    }
+    Ok(())
+}

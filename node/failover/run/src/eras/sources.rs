@@ -1,0 +1,104 @@
+//! Finds a segment that the archive lacks in the folders of the servers. Its name has the timeline,
+//! so only WAL of the wanted history is found.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use pgraft_failover::{Position, ServerId};
+use pgraft_run_types::control::FOLDER;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::Workshop;
+use crate::directory::WAL;
+use crate::link::protocol::{Link, PIECE_BYTES, Purpose, Reply, Segment, dial};
+use crate::link::status::COMMAND_LIMIT;
+use crate::options::Options;
+use crate::postgres::marks::{Marks, Name};
+use crate::scope::{aside, in_time};
+use crate::trouble::Result;
+use crate::{files, layout, shelves};
+
+const PIECE_LIMIT: Duration = Duration::from_secs(30);
+
+/// Whether this is the wanted file by its size and its header. PostgreSQL renames old files.
+pub(super) fn fits(wanted: Segment, content: &[u8]) -> bool {
+    content.len() as u64 == wanted.bytes
+        && content.get(8..16) == Some(&wanted.start.lsn.to_ne_bytes())
+        && content.get(24..32) == Some(&wanted.system.to_ne_bytes())
+}
+
+/// The WAL of the data directory, of the kept databases, and from before a copy or a rewind.
+fn folders(options: &Options) -> Result<Vec<PathBuf>> {
+    let (pgdata, own) = (&options.pgdata, options.data_dir.join(FOLDER));
+    let mut all = vec![pgdata.join(WAL), layout::old_folder(pgdata).join(WAL)];
+    all.extend(layout::Layout::stored(options)?.links.remove(WAL));
+    for era in shelves::all(options)? {
+        all.extend(shelves::notes_of(options, era)?.map(|_| layout::shelf(pgdata, era).join(WAL)));
+    }
+    all.extend(files::names(&own)?.iter().filter(|it| it.contains("-wal-")).map(|it| own.join(it)));
+    Ok(all)
+}
+
+/// A folder that cannot be read may be the reason for the restore.
+async fn own(server: &Workshop, wanted: Segment) -> Result<Vec<Vec<u8>>> {
+    let options = &server.surroundings().options;
+    let name = Marks::new(&options.pgdata, wanted.bytes.max(1)).text(Name::Segment(wanted.start));
+    aside(move || {
+        let paths = folders(options)?
+            .into_iter()
+            .flat_map(|it| [it.join(&name), it.join(format!("{name}.partial"))]);
+        let mut all = Vec::from_iter(
+            paths.filter_map(|it| files::read(&it).ok()?).filter(|it| fits(wanted, it)),
+        );
+        all.dedup();
+        Ok(all)
+    })
+    .await
+}
+
+/// Each copy that a server has. A copy can end early, or be damaged.
+pub(super) async fn copies(
+    server: &Workshop,
+    id: ServerId,
+    wanted: Segment,
+) -> Result<Vec<Vec<u8>>> {
+    if server.keeper().id() == Some(id) {
+        return own(server, wanted).await;
+    }
+    let (mut link, _) =
+        in_time(COMMAND_LIMIT * 2, dial(server, id, Purpose::Segment(wanted))).await?;
+    let mut all = Vec::new();
+    while in_time(PIECE_LIMIT, link.receive()).await? {
+        let mut content = vec![0; usize::try_from(wanted.bytes).unwrap_or_default()];
+        for piece in content.chunks_mut(PIECE_BYTES) {
+            in_time(PIECE_LIMIT, async { Ok(link.0.read_exact(piece).await?) }).await?;
+        }
+        all.push(content);
+    }
+    Ok(all)
+}
+
+/// Answers [`copies`] of another server.
+pub(crate) async fn send(server: &Workshop, mut link: Link, wanted: Segment) -> Result<()> {
+    link.send(&Reply::Accepted).await?;
+    for content in own(server, wanted).await? {
+        link.send(&true).await?;
+        link.0.write_all(&content).await?;
+    }
+    link.send(&false).await
+}
+
+/// Writes the part of a segment after a position. The WAL before it is known to be good, and stays.
+pub(super) async fn extend(
+    file: PathBuf,
+    start: Position,
+    from: u64,
+    content: Vec<u8>,
+) -> Result<()> {
+    let offset = from.saturating_sub(start.lsn);
+    aside(move || {
+        let rest = usize::try_from(offset).ok().and_then(|it| content.get(it..));
+        files::write_at(&file, content.len() as u64, offset, rest.unwrap_or_default())
+    })
+    .await
+}

@@ -1,0 +1,95 @@
+//! Follows the exclusive locks in the WAL. A replay that ends while a transaction has such a lock
+//! leaves a table or a database that nobody can read.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::records::Record;
+
+const LOCK: (u8, u8) = (8, 0);
+const NEW_FILE: (u8, u8) = (2, 0x10);
+const DELETION: (u8, u8) = (10, 0x10);
+const CHANGE_IN_PLACE: (u8, u8) = (10, 0x70);
+/// The tablespace, the database and the file of `pg_database`.
+const DATABASES: [u32; 3] = [1664, 0, 1262];
+
+#[derive(Default)]
+pub(crate) struct Locks {
+    /// By transaction: the relations that it has locked, and those that it has created.
+    held: BTreeMap<u32, BTreeSet<u32>>,
+    created: BTreeMap<u32, BTreeSet<u32>>,
+    /// The last position without a lock.
+    free: u64,
+    /// `DROP DATABASE` first marks the row in place, and then deletes it.
+    marked: Option<u64>,
+}
+
+impl Locks {
+    /// While something is locked: the last position at which nothing was.
+    pub(super) fn since(&self) -> Option<u64> {
+        (!self.held.is_empty()).then_some(self.free)
+    }
+
+    /// Takes the record that begins at this position.
+    pub(super) fn note(&mut self, record: &Record, at: u64) {
+        let words = || {
+            Vec::from_iter(record.main_data().as_chunks().0.iter().copied().map(u32::from_ne_bytes))
+        };
+        let is_of_databases = || {
+            record.data.windows(12).any(|it| it == DATABASES.map(u32::to_ne_bytes).as_flattened())
+        };
+        let id = record.transaction;
+        self.free = self.since().unwrap_or(at);
+        match record.action() {
+            // A checkpoint repeats the locks without a transaction, and can be late with that.
+            LOCK if id > 0
+                && let [_, _, _, relation] = words()[..] =>
+            {
+                self.lock(id, relation)
+            }
+            NEW_FILE
+                if id > 0
+                    && let [_, _, file, 0] = words()[..] =>
+            {
+                self.created.entry(id).or_default().insert(file);
+                self.held.entry(id).or_default().remove(&file);
+                self.held.retain(|_, it| !it.is_empty());
+            }
+            CHANGE_IN_PLACE if is_of_databases() => self.marked = Some(self.free),
+            DELETION if is_of_databases() => {
+                self.free = self.marked.take().unwrap_or(self.free);
+                self.lock(id, DATABASES[2]);
+            }
+            // A commit or an abort.
+            (1, 0 | 0x20) => {
+                self.end(&[id]);
+                self.end(subtransactions(&words()).unwrap_or_default());
+            }
+            // The same for a prepared transaction. The place of its id depends on the version.
+            (1, 0x30 | 0x40) => self.end(&words()),
+            // A shutdown, or the end of a recovery.
+            (0, 0 | 0x90) => *self = Locks::default(),
+            _ => {}
+        }
+    }
+
+    /// Nobody else can see a new table, whose number is that of its file.
+    fn lock(&mut self, id: u32, relation: u32) {
+        if !self.created.values().any(|it| it.contains(&relation)) {
+            self.held.entry(id).or_default().insert(relation);
+        }
+    }
+
+    fn end(&mut self, ids: &[u32]) {
+        for id in ids {
+            self.held.remove(id);
+            self.created.remove(id);
+        }
+    }
+}
+
+/// The time is followed by flags, and perhaps by the database and by this list.
+fn subtransactions(words: &[u32]) -> Option<&[u32]> {
+    let flags = words.get(2).filter(|flags| *flags & 2 != 0)?;
+    let (count, rest) = words.get(if flags & 1 == 0 { 3 } else { 5 }..)?.split_first()?;
+    rest.get(..*count as usize)
+}
