@@ -10,8 +10,8 @@ use pgraft_servers::network::{Line, host};
 use super::backups::Tool;
 use super::eras::{REFUSED, on_primary, says};
 use super::sites::{self, typed};
-use super::{refusal, require, require_words, tools};
-use crate::cluster::{CALM_FAILOVER_AFTER, Cluster};
+use super::{config, refusal, require, require_words, tools};
+use crate::cluster::Cluster;
 
 const NOW: &str = "SELECT to_json(clock_timestamp()) #>> '{}'";
 
@@ -19,9 +19,9 @@ const NOW: &str = "SELECT to_json(clock_timestamp()) #>> '{}'";
 /// that adds orders on n1. The usual clients rest, because their checks allow no lost commit.
 fn begin(cluster: &mut Cluster<'_>) -> Result<Option<Process>, String> {
     let Some(tool) = Tool::pgbackrest(cluster)? else { return Ok(None) };
-    cluster.failover_after = Some(CALM_FAILOVER_AFTER);
+
     cluster.members.values_mut().for_each(|it| it.settings.push("archive_mode=on"));
-    cluster.begin().and_then(|_| cluster.lead(1))?;
+    config::begin(cluster).and_then(|_| cluster.lead(1))?;
     cluster.stop_clients();
     for node in cluster.servers() {
         cluster.sql(node, &format!("ALTER SYSTEM SET archive_command = '{}'", tool.archive))?;

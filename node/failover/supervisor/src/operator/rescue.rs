@@ -7,7 +7,7 @@ use super::advice::advice;
 use super::discard::{self, Way};
 use super::facts::{Facts, Inquiry, Legacy, end_of};
 use super::goal::Goal;
-use super::plans::{Loss, Plan, Planned, Step, refuse};
+use super::plans::{Loss, Plan, Planned, Step, refuse, refuse_after};
 use super::questions::Answers;
 use crate::take_over::{self, Estate, Objection};
 
@@ -154,15 +154,20 @@ fn estate(facts: &Facts, id: ServerId, legacy: &Legacy) -> Estate {
 
 fn object<T>(facts: &Facts, why: Objection) -> Planned<T> {
     match why {
-        Objection::Primary(id) => refuse(format!(
-            "{} {} a primary; use `pgraft failover switch --site`, or stop that primary first",
-            facts.name(id),
-            if matches!(facts.status(id).role, Role::Standby | Role::Waiting) {
-                "hears"
-            } else {
-                "is"
-            }
-        )),
+        // The last heartbeat of a primary that has just failed is still new.
+        Objection::Primary(id) => refuse_after(
+            u64::from(facts.cluster.failover_after_ms)
+                * u64::from(!facts.answers(facts.cluster.primary)),
+            format!(
+                "{} {} a primary; use `pgraft failover switch --site`, or stop that primary first",
+                facts.name(id),
+                if matches!(facts.status(id).role, Role::Standby | Role::Waiting) {
+                    "hears"
+                } else {
+                    "is"
+                }
+            ),
+        ),
         Objection::Failover => refuse(
             "enough voters and nodes run for a failover without a loss; see `pgraft failover \
              status`",
