@@ -154,7 +154,18 @@ impl World {
             let Server { gate, task, .. } = self.server(*id);
             let knows_primary = *gate != Gate::Closed || matches!(task, Some(Task::Promote(_)));
             let end = complete(id).map(|data| data.end());
-            (*id, Estate { knows_primary, end, is_fit: true, applied: 1, has_leader })
+            (
+                *id,
+                Estate {
+                    is_complete: true,
+                    is_joining: false,
+                    knows_primary,
+                    end,
+                    is_fit: true,
+                    applied: 1,
+                    has_leader,
+                },
+            )
         };
         let estates = heirs.iter().map(estate).collect();
         let Ok(plan) = take_over::plan(known, own, &estates, 1) else { return };

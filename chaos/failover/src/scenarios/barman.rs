@@ -75,7 +75,12 @@ pub(super) fn streaming(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let line =
         format!("barman() {{ {barman} \"$@\"; }}; barman check-backup main latest; {restore}");
     cluster.site.shell(&line, &pgdata)?;
-    let restored = ordinary::start(cluster, &pgdata, &["hot_standby=off"])?;
+    // Barman has written this command, but without the path of the scenario's settings.
+    cluster
+        .site
+        .shell("grep '^restore_command.*barman.* get-wal' $PGDATA/postgresql.auto.conf", &pgdata)?;
+    let fetch = format!("restore_command={barman} get-wal -P main %f > %p");
+    let restored = ordinary::start(cluster, &pgdata, &["hot_standby=off", &fetch])?;
     let (expected, found) =
         (cluster.sql(primary, DIGEST)?, restored.try_connect("postgres")?.ask(DIGEST)?);
     require(found == expected, &format!("the restore has {found} instead of {expected}"))

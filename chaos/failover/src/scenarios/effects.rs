@@ -21,6 +21,7 @@ pub(super) fn in_force(cluster: &mut Cluster<'_>) -> Result<(), String> {
     require_words(&diff, &["pgraft run"])?;
     cluster.pgraft(a, "config reset max_standby_archive_delay")?;
     cluster.without(&[POSTGRES], &[a], |it| files_of_the_primary(it, all))?;
+    rules_of_the_primary(cluster, all)?;
     set(cluster, a, "max_prepared_transactions=25|logging_collector=on")?;
     cluster.pgraft(a, PENDING)?;
     all_show(cluster, "max_standby_streaming_delay", "30s")?;
@@ -32,7 +33,7 @@ pub(super) fn in_force(cluster: &mut Cluster<'_>) -> Result<(), String> {
     all_agree(cluster)
 }
 
-/// The trial passes, because only the primary lacks the certificate, or has bad rules of its own.
+/// The trial passes, because only the primary lacks the certificate.
 fn files_of_the_primary(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(), String> {
     let issued = cluster.folder.join("ca/n1").display().to_string();
     for (name, pair) in [("server", "ssl=on"), ("next", "ssl_cert_file=next.crt")] {
@@ -48,7 +49,11 @@ fn files_of_the_primary(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Resul
     }
     let option = format!("pg_hba={LOCAL}hostssl all app all md5 clientcert=1\n{NETWORK}");
     require_words(&refusal(set(cluster, a, &option))?, &["line 3 of pg_hba"])?;
-    set(cluster, a, &format!("pg_hba={NETWORK}{LOCAL}"))?;
+    set(cluster, a, &format!("pg_hba={NETWORK}{LOCAL}")).map(drop)
+}
+
+/// Only the primary has bad rules of its own.
+fn rules_of_the_primary(cluster: &mut Cluster<'_>, [a, b, c]: [u64; 3]) -> Result<(), String> {
     cluster
         .shell(a, "sed -i '1i local all guest reject' pg_hba.conf; echo x >> pg_hba.own.conf")?;
     let why = refusal(cluster.pgraft(a, "config reset pg_hba"))?;

@@ -99,8 +99,8 @@ pub(super) fn deleted(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     let archived = archive(cluster)?;
     cluster.kill(&[1, 2, 3]);
-    for node in [2, 3] {
-        cluster.shell(node, "rm -r ./*").and_then(|_| cluster.start(node))?;
+    for (node, line) in [(2, "rm -r base global *.conf"), (3, "rm -r ./*")] {
+        cluster.shell(node, line).and_then(|_| cluster.start(node))?;
     }
     cluster.status_says(2, "restore --to TIME --on n3")?;
     let said = says(cluster, "restore --to now --on n3", &[REFUSED])?;

@@ -19,6 +19,7 @@ const UNUSUAL: &str = "
     CREATE EXTENSION pg_stat_statements VERSION '1.8';
     CREATE VIEW slow AS SELECT blk_read_time FROM pg_stat_statements;
     SELECT pg_replication_origin_create('warehouse');
+    ALTER ROLE ALL SET jit = off;
     CREATE TABLE visits (town int, zip int) PARTITION BY RANGE (town);
     CREATE TABLE rest PARTITION OF visits DEFAULT;
     INSERT INTO visits VALUES (1, 1), (2, 2);
@@ -53,7 +54,11 @@ pub(crate) fn and_back(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let reader = tools::start(cluster, 1, &reader, &Vec::from_iter(words.split(' ')))?;
     cluster.wait_for_sql(1, "SELECT active FROM pg_replication_slots WHERE plugin > ''", "t")?;
     cluster.sql(1, UNUSUAL)?;
-    says(cluster, &upgrade, &["theirs", "feed", "warehouse", "recovery_target_timeline = "])?;
+    says(
+        cluster,
+        &upgrade,
+        &["theirs", "feed", "warehouse", "SET jit", "recovery_target_timeline = "],
+    )?;
     require(cluster.sql(1, "SELECT count(*) FROM pg_stats_ext")? == "1", "statistics are missing")?;
     drop(reader);
     for node in [2, 3] {

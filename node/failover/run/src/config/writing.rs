@@ -87,6 +87,10 @@ pub(crate) async fn check_new(
 
 /// An error in our file must not prevent the start of the node, which a rollback needs.
 pub(crate) async fn check_own_files(programs: &Programs, options: &Options) -> Result<()> {
+    if Configured::read(programs, options).await.is_ok() {
+        return Ok(());
+    }
+    spare_files::put_back(options)?;
     match Configured::read(programs, options).await {
         Err(why) if !why.to_string().contains(FILE) => Err(why),
         _ => Ok(()),

@@ -33,15 +33,8 @@ pub(super) async fn carry_out(server: &Jobs, order: Order) -> Result<String> {
             if !server.within(LIMIT, Keeper::replays_late).await && server.instance().is_none() {
                 return passing(format!("PostgreSQL does not run; {}", own_trouble(server)));
             }
-            let (cut, is_sure) = delayed::find(server, times::target(server, &to).await?.0).await?;
-            // Without a later commit, the stored WAL has nothing that could delete the table.
-            if let Some(lsn) = cut.before_lock.filter(|_| is_sure) {
-                return passing(format!(
-                    "at this target, a transaction has locked a table or a database, so it could not be read. \
-   {name} is held, and has not advanced. To stop before the lock, use --to {}",
-                    lsn_text(lsn)
-                ));
-            }
+            let (cut, is_sure) =
+                delayed::find_readable(server, times::target(server, &to).await?.0).await?;
             let advance = move |it: &mut Schedule, _: &Store| match &mut it.hold {
                 Some(hold) if it.released <= cut.lsn => {
                     *hold = cut.lsn;

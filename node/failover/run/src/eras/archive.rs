@@ -10,7 +10,7 @@ use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
 
 use pgraft_supervisor::keeper::Keeper;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::backups::{self, Backup, LABEL};
 use super::{RETRY, Workshop, sources, times};
@@ -30,7 +30,12 @@ use crate::trouble::{Result, passing};
 /// How long a segment that the primary has written may take to reach the archive.
 const ARCHIVER_LIMIT: Duration = Duration::from_secs(30);
 
+/// How long `restore_command` may take for a file that no server has.
+const FILE_LIMIT: Duration = Duration::from_mins(60);
+
 pub(super) struct Archive<'a> {
+    /// Whether its last answer was late. The servers are then asked sooner.
+    pub(super) is_slow: Cell<bool>,
     pub(super) server: &'a Workshop,
     pub(super) shelf: &'a Path,
     /// `restore_command`.
@@ -262,10 +267,13 @@ impl Archive<'_> {
         let mut ids =
             Vec::<ServerId>::from_iter(server.directory().unwrap_or_default().1.into_keys());
         ids.sort_by_key(|id| Some(*id) != server.keeper().id());
+        let mut limit = if self.is_slow.get() { RETRY } else { ARCHIVER_LIMIT };
         loop {
             let may_come = is_on_its_way(&server.keeper());
             let mut finding;
-            let fetched = self.fetch(marks, name).await;
+            let fetched = timeout(limit, self.fetch(marks, name)).await;
+            self.is_slow.set(fetched.is_err());
+            let fetched = fetched.unwrap_or_else(|_| passing("restore_command does not answer"));
             (search, finding) = advance(search, marks.file(name), bytes, end).await?;
             let is_archived = finding.is_some();
             let (mut ids, mut copies) = (ids.iter(), Vec::new());
@@ -292,7 +300,9 @@ impl Archive<'_> {
                 }
                 (None, Err(why)) => format!("the archive lacks {file} ({why})"),
             };
-            if !may_come || began.elapsed() > ARCHIVER_LIMIT {
+            if self.is_slow.get() && limit < FILE_LIMIT {
+                limit = FILE_LIMIT;
+            } else if !may_come || began.elapsed() > ARCHIVER_LIMIT {
                 return Ok((
                     search,
                     passing(format!("{why}, and no server that answers has more")),

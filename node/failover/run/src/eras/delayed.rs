@@ -46,7 +46,7 @@ pub(crate) async fn hold(server: &Workshop, target: Option<Target>) -> Result<u6
 
 /// Holds the replay, and returns where it must end for a target. The flag is false if commits
 /// before the target may not have arrived.
-pub(crate) async fn find(server: &Workshop, target: Target) -> Result<(Cut, bool)> {
+async fn find(server: &Workshop, target: Target) -> Result<(Cut, bool)> {
     let (sizes, store) = (server.running()?.sizes(), server.store);
     if let Some(last) = last_before(server, target).await? {
         return passing(format!("the target lies in the future; the last one is {last}"));
@@ -74,6 +74,27 @@ pub(crate) async fn find(server: &Workshop, target: Target) -> Result<(Cut, bool
         found = search().await?;
     }
     if found.1 { Ok(found) } else { search().await }
+}
+
+/// Like [`find`], but refuses a target at which something is locked. The exception is the position
+/// of the last stored commit, which `abandon` needs.
+pub(crate) async fn find_readable(server: &Workshop, target: Target) -> Result<(Cut, bool)> {
+    let (found @ (cut, _), store, sizes) =
+        (find(server, target).await?, server.store, server.running()?.sizes());
+    let Some(free) = cut.before_lock.map(lsn_text) else { return Ok(found) };
+    let rest = Schedule { released: cut.lsn, ..store.schedule().unwrap_or_default() };
+    // Each commit lies after this time.
+    let later =
+        aside(move || store.cut(&rest, sizes, (rest.end().lsn, Target::Time(0)), u64::MAX)).await;
+    let way = match (later, target) {
+        (Ok((_, true)), _) => String::new(),
+        (_, Target::Lsn(_)) => return Ok(found),
+        _ => format!("; for all stored commits with the lock, name {}", lsn_text(cut.lsn)),
+    };
+    passing(format!(
+        "at this target, a transaction has locked a table or a database, so it could not be read. \
+  The replay is held, and has not advanced. To stop before the lock, use --to {free}{way}"
+    ))
 }
 
 /// The last possible target, if this one lies in the future.

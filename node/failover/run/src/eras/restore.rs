@@ -118,8 +118,15 @@ async fn build(
  in postgres_options of this server's run.toml",
         );
     }
-    let archive =
-        Archive { server, shelf, line, target, takes_discarded: true.into(), lacking: None.into() };
+    let archive = Archive {
+        server,
+        shelf,
+        line,
+        target,
+        takes_discarded: true.into(),
+        lacking: None.into(),
+        is_slow: false.into(),
+    };
     let (mut all, unreadable) = backups::list(server, shelf, from).await?;
     let skipped = unreadable.map_or_else(String::new, |why| {
         format!("; if this is a backup, repair it or its permissions: {why}")

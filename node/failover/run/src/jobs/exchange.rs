@@ -150,9 +150,12 @@ pub(super) async fn pack(server: &Jobs) -> Result<()> {
             (&options.pgdata, own_files::saved(options), shelves::record(options, notes.era));
         directory::finish(pgdata).and_then(|()| files::remove(&pgdata.join(NEW)))?;
         if major_of(pgdata)?.is_some() && !(is_ruined && files::exists(&saved)?) {
-            own_files::save(options, &saved)?;
+            spare_files::put_back(options).and_then(|()| own_files::save(options, &saved))?;
+        } else if let Some(spare) = spare_files::substitute(options)?
+            && !files::exists(&saved)?
+        {
+            own_files::save_from(&spare, options, &saved)?;
         }
-        spare_files::complete(options, &saved)?;
         Layout::recall(options, major)?.store(options)?;
         shelves::store_installations(options, &all)?;
         files::private_folder(&record).and_then(|()| notes::write(&record, notes))

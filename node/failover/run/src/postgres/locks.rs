@@ -9,8 +9,9 @@ const LOCK: (u8, u8) = (8, 0);
 const NEW_FILE: (u8, u8) = (2, 0x10);
 const DELETION: (u8, u8) = (10, 0x10);
 const CHANGE_IN_PLACE: (u8, u8) = (10, 0x70);
-/// The tablespace, the database and the file of `pg_database`.
-const DATABASES: [u32; 3] = [1664, 0, 1262];
+/// The tablespace and the database of the shared catalogs, and the first file of `pg_database`.
+const SHARED: [u32; 2] = [1664, 0];
+const DATABASES: u32 = 1262;
 
 #[derive(Default)]
 pub(crate) struct Locks {
@@ -19,8 +20,9 @@ pub(crate) struct Locks {
     created: BTreeMap<u32, BTreeSet<u32>>,
     /// The last position without a lock.
     free: u64,
-    /// `DROP DATABASE` first marks the row in place, and then deletes it.
-    marked: Option<u64>,
+    /// `DROP DATABASE` first marks the row in place, and then deletes it. No other shared catalog
+    /// is changed in place. This has the file, and the last position without a lock.
+    marked: Option<(u32, u64)>,
 }
 
 impl Locks {
@@ -34,8 +36,11 @@ impl Locks {
         let words = || {
             Vec::from_iter(record.main_data().as_chunks().0.iter().copied().map(u32::from_ne_bytes))
         };
-        let is_of_databases = || {
-            record.data.windows(12).any(|it| it == DATABASES.map(u32::to_ne_bytes).as_flattened())
+        let shared_file = || {
+            record.data.windows(12).find_map(|it| {
+                let file = it.strip_prefix(SHARED.map(u32::to_ne_bytes).as_flattened())?;
+                Some(u32::from_ne_bytes(*file.first_chunk()?))
+            })
         };
         let id = record.transaction;
         self.free = self.since().unwrap_or(at);
@@ -54,10 +59,12 @@ impl Locks {
                 self.held.entry(id).or_default().remove(&file);
                 self.held.retain(|_, it| !it.is_empty());
             }
-            CHANGE_IN_PLACE if is_of_databases() => self.marked = Some(self.free),
-            DELETION if is_of_databases() => {
-                self.free = self.marked.take().unwrap_or(self.free);
-                self.lock(id, DATABASES[2]);
+            CHANGE_IN_PLACE if let Some(file) = shared_file() => {
+                self.marked = Some((file, self.free))
+            }
+            DELETION if shared_file() == Some(self.marked.map_or(DATABASES, |it| it.0)) => {
+                self.free = self.marked.map_or(self.free, |it| it.1);
+                self.lock(id, DATABASES);
             }
             // A commit or an abort.
             (1, 0 | 0x20) => {

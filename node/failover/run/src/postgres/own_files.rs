@@ -79,7 +79,7 @@ impl Search<'_> {
         for word in value.split([' ', '\t', '\'', '"', '=', ',', ';', '<', '>']).chain([first]) {
             let path = self.pgdata.join(word.trim_start_matches("$PGDATA/"));
             match word.strip_prefix('@') {
-                Some(list) if folder.join(list).is_file() => self.file(&folder.join(list)),
+                Some(list) if !folder.join(list).is_dir() => self.file(&folder.join(list)),
                 _ if path.metadata().is_ok() => self.note(&path),
                 _ => {}
             }
@@ -102,7 +102,7 @@ impl Search<'_> {
     }
 }
 
-pub(super) fn is_usual(name: &str) -> bool {
+fn is_usual(name: &str) -> bool {
     ENDS.iter().any(|end| name.ends_with(end))
 }
 
@@ -116,14 +116,17 @@ pub(super) fn mentioned(pgdata: &Path, options: &[std::ffi::OsString]) -> Result
     search.result.map(|()| Vec::from_iter(search.found))
 }
 
-/// The outermost of these paths, without the usual files.
+/// The outermost of these paths, without the usual files that exist.
 fn named(pgdata: &Path, options: &[std::ffi::OsString]) -> Result<Vec<PathBuf>> {
     let links = Layout::of(pgdata, 0)?.links;
     let has_data = |it: &PathBuf| links.values().any(|folder| folder.starts_with(pgdata.join(it)));
     let mut found =
         Vec::from_iter(mentioned(pgdata, options)?.into_iter().filter(|it| !has_data(it)));
     found.dedup_by(|inner, outer| inner.starts_with(outer));
-    found.retain(|it| !it.iter().take(1).any(|top| is_usual(&top.to_string_lossy())));
+    let is_copied = |top: &std::ffi::OsStr| {
+        is_usual(&top.to_string_lossy()) && pgdata.join(top).metadata().is_ok()
+    };
+    found.retain(|it| !it.iter().take(1).any(is_copied));
     Ok(found)
 }
 
@@ -210,7 +213,7 @@ pub(crate) fn save(options: &Options, to: &Path) -> Result<()> {
     save_from(&options.pgdata, options, to)
 }
 
-pub(super) fn save_from(pgdata: &Path, options: &Options, to: &Path) -> Result<()> {
+pub(crate) fn save_from(pgdata: &Path, options: &Options, to: &Path) -> Result<()> {
     files::replace(to, |fresh| {
         files::private_folder(fresh)?;
         copy_usual(pgdata, fresh)?;
@@ -293,7 +296,7 @@ mod tests {
     fn what_the_settings_name_is_found_however_they_are_typed() {
         let folder = tempfile::tempdir().unwrap();
         let pgdata = &resolved(folder.path());
-        let main = "INCLUDE 'etc/my file'\r\ninclude_if_exists = 'absent' # why\r\n\
+        let main = "INCLUDE 'etc/my file'\r\ninclude_if_exists = 'absent.conf' # why\r\n\
                     #include 'no'\r\n\
                     archive_command='sh ./bin/push %p pg_wal'\r\nunix_socket_directories = '.'";
         let included = "include 'my file'\ninclude '../deep'\nlog_directory = pg_log";
@@ -308,7 +311,8 @@ mod tests {
             fs::write(pgdata.join(name), text).unwrap();
         }
         files::link(&pgdata.join("tls"), Path::new("v2")).unwrap();
-        let expected = "absent,bin/push,deep,etc/my file,log,pg_log,staff,tls,v2/key".split(',');
+        let expected =
+            "absent.conf,bin/push,deep,etc/my file,log,pg_log,staff,tls,v2/key".split(',');
         let found = named(pgdata, &["-c".into(), "ssl_key_file=tls/key".into()]).unwrap();
         assert_eq!(found, Vec::from_iter(expected.map(PathBuf::from)));
     }

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use pgraft_client::socket::resolved;
 use pgraft_run_types::control::FOLDER;
 
 use super::own_files;
@@ -22,18 +23,30 @@ fn folder(options: &Options) -> PathBuf {
 /// The copy, if the data directory is lost.
 pub(crate) fn substitute(options: &Options) -> Result<Option<PathBuf>> {
     let is_needed = major_of(&options.pgdata)?.is_none() && files::exists(&folder(options))?;
-    Ok(is_needed.then(|| folder(options)))
+    Ok(is_needed.then(|| resolved(&folder(options))))
 }
 
-/// Adds the files that the data directory has lost to the saved ones.
-pub(crate) fn complete(options: &Options, saved: &Path) -> Result<()> {
-    let spare = folder(options);
-    if files::exists(&spare)? && !files::exists(saved)? {
-        own_files::save_from(&spare, options, saved)?;
+/// Whether the data directory has lost a file that nobody deletes on purpose.
+fn has_lost_files(options: &Options) -> bool {
+    let is_lost = |name| {
+        changed(&folder(options).join(name)).is_some()
+            && changed(&options.pgdata.join(name)).is_none()
+    };
+    ["postgresql.conf", "pg_hba.conf"].into_iter().any(is_lost)
+}
+
+/// Gives such a data directory all missing files back.
+pub(crate) fn put_back(options: &Options) -> Result<()> {
+    let (pgdata, spare) = (&options.pgdata, resolved(&folder(options)));
+    if major_of(pgdata)?.is_none() || !has_lost_files(options) {
+        return Ok(());
     }
-    for name in files::names(&spare)?.iter().filter(|it| own_files::is_usual(it)) {
-        if !files::exists(&saved.join(name))? {
-            files::replace(&saved.join(name), |fresh| files::copy_tree(&spare.join(name), fresh))?;
+    for name in own_files::mentioned(&spare, &options.postgres_options)? {
+        let (from, to) = (spare.join(&name), pgdata.join(&name));
+        if files::exists(&from)? && !files::exists(&to)? {
+            tracing::warn!("{} is missing, and is taken from its last copy", to.display());
+            files::private_folder(to.parent().unwrap_or(pgdata))?;
+            files::replace(&to, |fresh| files::copy_tree(&from, fresh))?;
         }
     }
     Ok(())
@@ -58,13 +71,7 @@ impl Copied {
         names.retain(|it| {
             pgdata.join(it).symlink_metadata().is_ok_and(|it| !it.is_dir() && it.len() <= BYTES_MAX)
         });
-        let is_lost = |name: &str| {
-            changed(&spare.join(name)).is_some() && changed(&pgdata.join(name)).is_none()
-        };
-        if major_of(pgdata)?.is_none()
-            || (!self.0.is_empty()
-                && ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"].into_iter().any(is_lost))
-        {
+        if major_of(pgdata)?.is_none() || (!self.0.is_empty() && has_lost_files(options)) {
             return Ok(self);
         }
         let watched = names.iter().flat_map(|it| it.ancestors()).filter(|it| *it != Path::new(""));

@@ -89,7 +89,7 @@ pub struct Findings {
     pub end: Option<u64>,
     /// A timeline in the archive that the server does not know.
     pub later_timeline: Option<u32>,
-    /// The checks that were not possible.
+    /// What else the operator must know before an upgrade.
     pub remarks: Vec<String>,
     /// The replication origins of other programs, each with its position.
     pub origins: Vec<String>,
