@@ -20,6 +20,7 @@ use crate::commit_guard::{answer, confirmed, decoding};
 use crate::failover::closed::{IS_FENCED, check, end, must_wait, wait_or_end};
 use crate::failover::fresh;
 use crate::failover::port::Port;
+use crate::foreign_table::running::{standard_ExecutorRun, standard_ExecutorStart};
 use crate::sql_error::SqlError;
 
 static NEXT: OnceLock<Hooks> = OnceLock::new();
@@ -30,17 +31,6 @@ struct Hooks {
     start: pg_sys::ExecutorStart_hook_type,
     run: pg_sys::ExecutorRun_hook_type,
     access: pg_sys::object_access_hook_type,
-}
-
-unsafe extern "C-unwind" {
-    // Declared again, because the functions in `pg_sys` catch errors, which costs time.
-    fn standard_ExecutorStart(query: *mut QueryDesc, flags: c_int);
-    fn standard_ExecutorRun(
-        query: *mut QueryDesc,
-        direction: ScanDirection::Type,
-        count: u64,
-        #[cfg(not(feature = "pg18"))] once: bool,
-    );
 }
 
 /// Registers the hooks in the postmaster. `utility_hook` and `commit_guard` call the other checks.

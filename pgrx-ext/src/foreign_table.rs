@@ -18,6 +18,7 @@ mod machine;
 mod modify;
 mod plan;
 mod rows;
+pub(crate) mod running;
 mod scan;
 mod statement;
 

@@ -93,6 +93,7 @@ pub extern "C-unwind" fn _PG_init() {
     // cluster.
     if !unsafe { pg_sys::IsBinaryUpgrade } {
         failover::install();
+        foreign_table::running::install();
         if failover::is_active() {
             fence::install();
         }

@@ -242,8 +242,8 @@ fn host_hint(code: HostCode) -> &'static str {
              pgraft_machine_limits."
         }
         HostCode::OutOfMemory => {
-            "Nothing was changed. Send a smaller request, or raise the limit memory_bytes with \
-             pgraft_machine_limits."
+            "Nothing was changed. Send a smaller request, or let the module keep less in memory. \
+             The limit memory_bytes is at most 64 MiB."
         }
         HostCode::Quota => {
             "Nothing was changed. The view pgraft.machines shows the limits and the current usage; \

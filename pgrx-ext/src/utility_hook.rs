@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 
 use pgrx::prelude::*;
 
+use crate::foreign_table::running;
 use crate::{commit_guard, failover, locks, watches};
 
 /// The hook of a library that was loaded earlier.
@@ -63,7 +64,9 @@ unsafe extern "C-unwind" fn on_utility_statement(
             failover::closed::check();
         }
         let next = NEXT.get().copied().flatten().unwrap_or(standard_ProcessUtility);
+        let depth = running::enter(std::ptr::null_mut());
         next(statement, text, read_only, context, parameters, environment, receiver, completion);
+        running::leave(depth);
         if is_guarded {
             commit_guard::end_two_phase();
         }

@@ -84,6 +84,8 @@ fn tables(major: u32) {
     only_the_wanted_rows_are_read(sql);
     no_row_hides_the_others(&cluster, sql);
     a_statement_has_one_snapshot(sql);
+    programs_read_as_from_a_local_table(sql);
+    statistics_prevent_a_quadratic_join(sql);
     privileges_and_mistakes(sql);
 
     sql.run("CREATE DATABASE restored").unwrap();
@@ -180,6 +182,30 @@ fn a_statement_has_one_snapshot(sql: &mut Sql) {
         is(sql, "SELECT key FROM wide LIMIT 1", "(0)");
         refused(sql, "SELECT 1 / key FROM wide", "22012", "zero");
     }
+}
+
+fn programs_read_as_from_a_local_table(sql: &mut Sql) {
+    sql.run(include_str!("statements.sql")).unwrap();
+    // `conditions_lose_no_row` has printed and set the seed.
+    for _ in 0..60 {
+        let program = sql.one::<String>("SELECT drawn_program()").unwrap();
+        sql.run(&program).unwrap_or_else(|why| panic!("{program}: {why}"));
+    }
+    refused(sql, "SELECT same(1, '1', 2)", "P0004", "the machine 2");
+    sql.run("DROP VIEW seen").unwrap();
+}
+
+fn statistics_prevent_a_quadratic_join(sql: &mut Sql) {
+    let rows = r"pair('\x02' || key_string('big') || i64key(n) || boolsend(true), '')";
+    sql.run(&format!(
+        "SELECT pgraft_call('m', string_agg({rows}, '')) FROM generate_series(1, 3000) n"
+    ))
+    .unwrap();
+    sql.run("ANALYZE parts").unwrap();
+    let join = "EXPLAIN SELECT FROM parts a (t, n) WHERE t = 'big'
+        AND NOT EXISTS (SELECT FROM parts b (t, n) WHERE t = 'big' AND b.n / 2 = a.n)";
+    let plan = sql.ask(join).unwrap();
+    assert!(!plan.contains("Nested Loop"), "{plan}");
 }
 
 fn privileges_and_mistakes(sql: &mut Sql) {

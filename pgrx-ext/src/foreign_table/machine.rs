@@ -37,6 +37,7 @@ pub extern "C-unwind" fn pgraft_machine_table_handler(
     routine.IterateForeignScan = Some(scan::next);
     routine.ReScanForeignScan = Some(scan::restart);
     routine.EndForeignScan = Some(super::scan::end);
+    routine.AnalyzeForeignTable = Some(scan::analyze);
     routine.ExplainForeignScan = Some(scan::explain);
     pg_sys::Datum::from(routine.into_pg())
 }

@@ -4,12 +4,13 @@
 //! that calls it, and each statement of a VOLATILE function sees a new one, as with other tables.
 
 use std::cell::RefCell;
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 
 use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
 use super::machine::snapshot::Snapshot;
+use super::running;
 use crate::pages::{Shows, View};
 
 pub(super) struct Statement {
@@ -21,37 +22,84 @@ pub(super) struct Statement {
 }
 
 thread_local! {
-    static RUNNING: RefCell<Vec<(pg_sys::Snapshot, Weak<Statement>)>> =
-        const { RefCell::new(Vec::new()) };
+    /// The memory of each of these executors has an [`Owner`].
+    static OWNED: RefCell<Vec<Known<pg_sys::EState>>> = const { RefCell::new(Vec::new()) };
+    /// PL/pgSQL and `CALL` compute expressions without an executor. Such a statement lasts while
+    /// its snapshot is active. The snapshot is registered, so no other one can get its address.
+    static PINNED: RefCell<Vec<Known<pg_sys::SnapshotData>>> = const { RefCell::new(Vec::new()) };
+}
+
+type Known<T> = (*mut T, Rc<Statement>);
+
+fn find<T>(all: &[Known<T>], key: *mut T) -> Option<Rc<Statement>> {
+    all.iter().find(|it| it.0 == key).map(|it| Rc::clone(&it.1))
+}
+
+struct Owner(*mut pg_sys::EState);
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        OWNED.with_borrow_mut(|all| all.retain(|it| it.0 != self.0));
+    }
+}
+
+/// Ends the statements whose snapshots are no longer active, or all.
+pub(super) fn release_snapshots(all: bool) {
+    if PINNED.with_borrow(|it| !it.is_empty()) {
+        release(all);
+    }
+}
+
+#[pg_guard]
+extern "C-unwind" fn release(all: bool) {
+    for it @ (snapshot, _) in PINNED.take() {
+        // SAFETY: the snapshot is registered, and its owner lasts until the transaction has ended.
+        unsafe {
+            match all || (*snapshot).active_count == 0 {
+                true => pg_sys::UnregisterSnapshotFromOwner(
+                    snapshot,
+                    pg_sys::TopTransactionResourceOwner,
+                ),
+                false => PINNED.with_borrow_mut(|kept| kept.push(it)),
+            }
+        }
+    }
 }
 
 impl Statement {
     /// # Safety
-    /// The executor must be running. The result must be dropped with its memory context.
+    /// The executor must be running.
     pub(super) unsafe fn of(executor: *mut pg_sys::EState) -> Rc<Statement> {
-        // SAFETY: an executor keeps its snapshot until its memory is freed.
-        let snapshot = unsafe { (*executor).es_snapshot };
-        let known = RUNNING.with_borrow_mut(|running| {
-            running.retain(|(_, statement)| statement.strong_count() > 0);
-            running.iter().find(|(other, _)| *other == snapshot).and_then(|it| it.1.upgrade())
-        });
-        if let Some(known) = known {
-            return known;
-        }
-        let view = View::of_session(Shows::First);
-        let (machines, other_keys) = Default::default();
-        let statement = Rc::new(Statement { view, machines, other_keys });
-        RUNNING.with_borrow_mut(|running| running.push((snapshot, Rc::downgrade(&statement))));
-        // SAFETY: a portal keeps its query while it is active. That query may call this one again.
+        // SAFETY: a running executor has its snapshot and its memory.
         unsafe {
-            let query = pg_sys::ActivePortal.as_ref().and_then(|portal| portal.queryDesc.as_ref());
-            let caller = query.and_then(|query| query.estate.as_ref());
-            if let Some(caller) = caller.filter(|caller| caller.es_snapshot == snapshot) {
-                let mut context = PgMemoryContexts::For(caller.es_query_cxt);
-                context.leak_and_drop_on_delete(Rc::clone(&statement));
+            let snapshot = (*executor).es_snapshot;
+            let executors = [running::with_snapshot(snapshot), vec![executor]].concat();
+            let owned = |it: &*mut pg_sys::EState| OWNED.with_borrow(|all| find(all, *it));
+            let known = executors
+                .iter()
+                .find_map(owned)
+                .or_else(|| PINNED.with_borrow(|all| find(all, snapshot)));
+            let statement = known.unwrap_or_else(|| {
+                release_snapshots(false);
+                let it = Statement::new();
+                let pinned =
+                    pg_sys::RegisterSnapshotOnOwner(snapshot, pg_sys::TopTransactionResourceOwner);
+                PINNED.with_borrow_mut(|all| {
+                    all.extend((!pinned.is_null()).then(|| (pinned, Rc::clone(&it))))
+                });
+                it
+            });
+            for it in executors.into_iter().filter(|it| owned(it).is_none()) {
+                PgMemoryContexts::For((*it).es_query_cxt).leak_and_drop_on_delete(Owner(it));
+                OWNED.with_borrow_mut(|all| all.push((it, Rc::clone(&statement))));
             }
+            statement
         }
-        statement
+    }
+
+    pub(super) fn new() -> Rc<Statement> {
+        let (machines, other_keys) = Default::default();
+        Rc::new(Statement { view: View::of_session(Shows::First), machines, other_keys })
     }
 
     /// Remembers a key, and returns the `ctid` for its row.

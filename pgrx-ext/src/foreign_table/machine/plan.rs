@@ -33,13 +33,13 @@ pub(super) unsafe extern "C-unwind" fn estimate_size(
             snapshot::estimate(&declared.machine, |it| Ok(declared.table_in(it)?.columns()))
                 .unwrap_or_else(|error| error.raise());
         let keys = declared.keys(&columns, (*table).relid);
-        if let Some(first) = keys.first() {
+        if let Some(first) = keys.first().filter(|_| (*table).pages == 0) {
             declare_distinct(table, first.column);
         }
         (*table).fdw_private =
             PgMemoryContexts::CurrentMemoryContext.leak_and_drop_on_delete(keys).cast();
         (*table).tuples = (rows as f64).max(ROWS_MIN);
-        (*table).rows = estimate(table, clauses(root, table, ptr::null_mut())).0;
+        (*table).rows = estimate(root, table, ptr::null_mut()).0;
     }
 }
 
@@ -57,8 +57,32 @@ unsafe fn declare_distinct(table: *mut pg_sys::RelOptInfo, column: i16) {
     }
 }
 
+/// Like [`guess`]. After `ANALYZE`, the statistics show if many rows share the beginning of a key.
+unsafe fn estimate(
+    root: *mut pg_sys::PlannerInfo,
+    table: *mut pg_sys::RelOptInfo,
+    outer: pg_sys::Relids,
+) -> (f64, bool) {
+    // SAFETY: the planner passes the table that it plans.
+    unsafe {
+        let (clauses, id) = (clauses(root, table, outer), (*table).relid.cast_signed());
+        let (rows, is_whole) = guess(table, clauses);
+        if (*table).pages == 0 {
+            return (rows, is_whole);
+        }
+        let share = pg_sys::clauselist_selectivity(
+            root,
+            clauses,
+            id,
+            pg_sys::JoinType::JOIN_INNER,
+            ptr::null_mut(),
+        );
+        (rows.max((share * (*table).tuples).round()), is_whole)
+    }
+}
+
 /// The estimated number of rows that the clauses allow, and whether they limit the whole key.
-unsafe fn estimate(table: *mut pg_sys::RelOptInfo, clauses: *mut pg_sys::List) -> (f64, bool) {
+unsafe fn guess(table: *mut pg_sys::RelOptInfo, clauses: *mut pg_sys::List) -> (f64, bool) {
     // SAFETY: `estimate_size` has stored the keys.
     unsafe {
         let (keys, all) = (&*(*table).fdw_private.cast::<Vec<Key>>(), (*table).tuples);
@@ -82,7 +106,7 @@ pub(super) unsafe extern "C-unwind" fn add_paths(
     unsafe {
         let keys = &*(*table).fdw_private.cast::<Vec<Key>>();
         for (place, outer) in outers(root, table, keys).into_iter().enumerate() {
-            let (rows, is_whole) = estimate(table, clauses(root, table, outer));
+            let (rows, is_whole) = estimate(root, table, outer);
             // All rows can have the same first column, so a join on the next one is preferred.
             let read = if place == 0 && !is_whole { (*table).tuples } else { rows };
             if place == 0 || rows < (*table).rows {

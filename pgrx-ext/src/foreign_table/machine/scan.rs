@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::ffi::CString;
+use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
 
 use pgrx::prelude::*;
@@ -90,6 +91,58 @@ pub(super) unsafe extern "C-unwind" fn explain(
     }
 }
 
+#[pg_guard]
+pub(super) unsafe extern "C-unwind" fn analyze(
+    _table: pg_sys::Relation,
+    function: *mut pg_sys::AcquireSampleRowsFunc,
+    pages: *mut pg_sys::BlockNumber,
+) -> bool {
+    // SAFETY: `ANALYZE` passes places for both results.
+    unsafe {
+        *function = Some(sample);
+        *pages = 1;
+    }
+    true
+}
+
+/// Reads all rows, and keeps each with the same probability.
+#[pg_guard]
+unsafe extern "C-unwind" fn sample(
+    table: pg_sys::Relation,
+    _level: i32,
+    tuples: *mut pg_sys::HeapTuple,
+    wanted: i32,
+    live: *mut f64,
+    dead: *mut f64,
+) -> i32 {
+    // SAFETY: `ANALYZE` has opened the table, and has room for the wanted number of tuples. A scan
+    // without conditions needs no context.
+    unsafe {
+        let declared = Declared::of((*table).rd_id, pg_sys::InvalidOid);
+        let mut scan =
+            Scan::new(Statement::new(), &declared, |_| true).unwrap_or_else(|it| it.raise());
+        let (mut kept, mut count, random) = (Vec::new(), 0, RandomState::new());
+        while let Some(row) = scan.next(std::ptr::null_mut()).unwrap_or_else(|it| it.raise()) {
+            count += 1;
+            if kept.len() < wanted as usize {
+                kept.push(row);
+            } else if let Some(place) = kept.get_mut(random.hash_one(count) as usize % count) {
+                *place = row;
+            }
+        }
+        let slot =
+            pg_sys::MakeSingleTupleTableSlot((*table).rd_att, &raw const pg_sys::TTSOpsVirtual);
+        for (place, row) in kept.iter().enumerate() {
+            scan.store(row, slot);
+            *tuples.add(place) =
+                pg_sys::heap_form_tuple((*table).rd_att, (*slot).tts_values, (*slot).tts_isnull);
+        }
+        pg_sys::ExecDropSingleTupleTableSlot(slot);
+        (*live, *dead) = (count as f64, 0.0);
+        kept.len() as i32
+    }
+}
+
 impl Scan {
     unsafe fn open(node: *mut pg_sys::ForeignScanState) -> Result<Scan, SqlError> {
         // SAFETY: as in `begin`.
@@ -99,31 +152,41 @@ impl Scan {
             let role = private[0].cast_unsigned().into();
             let declared = Declared::of((*(*node).ss.ss_currentRelation).rd_id, role);
             let statement = Statement::of((*node).ss.ps.state);
-            let table = declared.table_in(&statement.machines.layout(&declared.machine)?)?.clone();
-            let (columns, mut used) = (table.columns(), [Vec::new(), Vec::new()]);
-            let in_key = columns.iter().filter(|it| it.is_key).count();
-            for it in
-                declared.attributes.iter().filter(|it| private[1..].contains(&it.number.into()))
-            {
-                match declared.place(it, &columns)? {
-                    place if place < in_key => used[0].push((it.clone(), place)),
-                    place => used[1].push((it.clone(), place - in_key)),
-                }
-            }
-            let keys = declared.keys(&columns, plan.scan.scanrelid);
-            Ok(Scan {
-                statement,
-                machine: declared.machine,
-                table,
-                used,
-                conditions: keys::conditions(&keys, plan.scan.plan.qual),
-                spans: None,
-                rows: Vec::new().into_iter(),
-                rows_read: 0,
-                is_in_view: role != pg_sys::InvalidOid,
-                has_warned: false,
-            })
+            let mut scan = Scan::new(statement, &declared, |it| private[1..].contains(&it.into()))?;
+            let keys = declared.keys(&scan.table.columns(), plan.scan.scanrelid);
+            scan.conditions = keys::conditions(&keys, plan.scan.plan.qual);
+            scan.is_in_view = role != pg_sys::InvalidOid;
+            Ok(scan)
         }
+    }
+
+    /// A scan of all rows.
+    fn new(
+        statement: Rc<Statement>,
+        declared: &Declared,
+        is_used: impl Fn(i16) -> bool,
+    ) -> Result<Scan, SqlError> {
+        let table = declared.table_in(&statement.machines.layout(&declared.machine)?)?.clone();
+        let (columns, mut used) = (table.columns(), [Vec::new(), Vec::new()]);
+        let in_key = columns.iter().filter(|it| it.is_key).count();
+        for it in declared.attributes.iter().filter(|it| is_used(it.number)) {
+            match declared.place(it, &columns)? {
+                place if place < in_key => used[0].push((it.clone(), place)),
+                place => used[1].push((it.clone(), place - in_key)),
+            }
+        }
+        Ok(Scan {
+            statement,
+            machine: declared.machine.clone(),
+            table,
+            used,
+            conditions: Vec::new(),
+            spans: None,
+            rows: Vec::new().into_iter(),
+            rows_read: 0,
+            is_in_view: false,
+            has_warned: false,
+        })
     }
 
     unsafe fn next(&mut self, context: *mut pg_sys::ExprContext) -> Result<Option<Row>, SqlError> {

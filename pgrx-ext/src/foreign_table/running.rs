@@ -1,0 +1,126 @@
+//! The statements that run now, as the executor's hooks report them.
+//!
+//! The hooks must be fast, so they have no `#[pg_guard]`. An error exits them with `longjmp`, which
+//! is sound because they have no destructors. The abort that follows removes their statements.
+
+use std::cell::RefCell;
+use std::ffi::{c_int, c_void};
+use std::ptr;
+use std::sync::OnceLock;
+
+use pgrx::pg_sys::{self, QueryDesc, ScanDirection, SubTransactionId, SubXactEvent, XactEvent};
+
+use super::statement;
+
+thread_local! {
+    /// The outermost comes first. A utility statement has a null pointer.
+    static STACK: RefCell<Vec<(*mut QueryDesc, SubTransactionId)>> = const { RefCell::new(Vec::new()) };
+}
+
+/// The hooks that were installed earlier.
+static NEXT: OnceLock<(pg_sys::ExecutorRun_hook_type, pg_sys::ExecutorFinish_hook_type)> =
+    OnceLock::new();
+static NEXT_START: OnceLock<pg_sys::ExecutorStart_hook_type> = OnceLock::new();
+
+unsafe extern "C-unwind" {
+    // Declared again, because the functions in `pg_sys` catch errors, which costs time.
+    fn GetCurrentSubTransactionId() -> SubTransactionId;
+    fn standard_ExecutorFinish(query: *mut QueryDesc);
+    pub(crate) fn standard_ExecutorStart(query: *mut QueryDesc, flags: c_int);
+    pub(crate) fn standard_ExecutorRun(
+        query: *mut QueryDesc,
+        direction: ScanDirection::Type,
+        count: u64,
+        #[cfg(not(feature = "pg18"))] once: bool,
+    );
+}
+
+/// Registers the hooks in the postmaster.
+pub(crate) fn install() {
+    // SAFETY: called by the postmaster while it loads libraries. The library is never unloaded.
+    unsafe {
+        NEXT.get_or_init(|| (pg_sys::ExecutorRun_hook, pg_sys::ExecutorFinish_hook));
+        NEXT_START.get_or_init(|| pg_sys::ExecutorStart_hook);
+        pg_sys::ExecutorStart_hook = Some(on_start);
+        pg_sys::ExecutorRun_hook = Some(on_run);
+        pg_sys::ExecutorFinish_hook = Some(on_finish);
+        pg_sys::RegisterXactCallback(Some(on_transaction), ptr::null_mut());
+        pg_sys::RegisterSubXactCallback(Some(on_subtransaction), ptr::null_mut());
+    }
+}
+
+/// Returns the argument for [`leave`].
+pub(crate) fn enter(query: *mut QueryDesc) -> usize {
+    STACK.with_borrow_mut(|stack| {
+        // SAFETY: only reads a variable of this process.
+        stack.push((query, unsafe { GetCurrentSubTransactionId() }));
+        stack.len() - 1
+    })
+}
+
+pub(crate) fn leave(depth: usize) {
+    STACK.with_borrow_mut(|stack| stack.truncate(depth));
+    statement::release_snapshots(depth == 0);
+}
+
+/// The running executors with this snapshot, the outermost first.
+pub(super) fn with_snapshot(snapshot: pg_sys::Snapshot) -> Vec<*mut pg_sys::EState> {
+    // SAFETY: the caller of a hook keeps its query.
+    let executor = |query: *mut QueryDesc| unsafe {
+        Some(query.as_ref()?.estate)
+            .filter(|it| it.as_ref().is_some_and(|it| it.es_snapshot == snapshot))
+    };
+    STACK.with_borrow(|stack| stack.iter().filter_map(|it| executor(it.0)).collect())
+}
+
+unsafe extern "C-unwind" fn on_start(query: *mut QueryDesc, flags: c_int) {
+    let depth = enter(query);
+    // SAFETY: the arguments are passed on unchanged.
+    unsafe { NEXT_START.get().and_then(|it| *it).unwrap_or(standard_ExecutorStart)(query, flags) };
+    leave(depth);
+}
+
+unsafe extern "C-unwind" fn on_run(
+    query: *mut QueryDesc,
+    direction: ScanDirection::Type,
+    count: u64,
+    #[cfg(not(feature = "pg18"))] once: bool,
+) {
+    let (depth, next) =
+        (enter(query), NEXT.get().and_then(|it| it.0).unwrap_or(standard_ExecutorRun));
+    // SAFETY: the arguments are passed on unchanged.
+    unsafe {
+        #[cfg(not(feature = "pg18"))]
+        next(query, direction, count, once);
+        #[cfg(feature = "pg18")]
+        next(query, direction, count);
+    }
+    leave(depth);
+}
+
+unsafe extern "C-unwind" fn on_finish(query: *mut QueryDesc) {
+    let depth = enter(query);
+    // SAFETY: the argument is passed on unchanged.
+    unsafe { NEXT.get().and_then(|it| it.1).unwrap_or(standard_ExecutorFinish)(query) };
+    leave(depth);
+}
+
+unsafe extern "C-unwind" fn on_transaction(event: XactEvent::Type, _: *mut c_void) {
+    statement::release_snapshots(true);
+    if let XactEvent::XACT_EVENT_ABORT | XactEvent::XACT_EVENT_PARALLEL_ABORT = event {
+        // SAFETY: a plain variable of PostgreSQL. It is still set if a procedure runs ROLLBACK.
+        let goes_on = !unsafe { pg_sys::ActivePortal }.is_null();
+        STACK.with_borrow_mut(|stack| stack.retain(|it| goes_on && it.0.is_null()));
+    }
+}
+
+unsafe extern "C-unwind" fn on_subtransaction(
+    event: SubXactEvent::Type,
+    id: SubTransactionId,
+    _: SubTransactionId,
+    _: *mut c_void,
+) {
+    if event == SubXactEvent::SUBXACT_EVENT_ABORT_SUB {
+        STACK.with_borrow_mut(|stack| stack.retain(|it| it.1 < id));
+    }
+}
