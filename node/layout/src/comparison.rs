@@ -101,6 +101,13 @@ impl<'a> Comparison<'a> {
             if [&old.key, &old.value, &new.key, &new.value].contains(&&Format::Raw) {
                 return Some(format!("{old} is described only as bytes, and was not compared"));
             }
+            if let (Some(parts), None) | (None, Some(parts)) = (&old.hidden, &new.hidden)
+                && let Some(part) = parts.lines().next()
+            {
+                return Some(format!(
+                    "in {old}, only one module describes {part}, so it was not compared"
+                ));
+            }
             (old.name != new.name).then(|| format!("{old} is now named {:?}", new.name))
         })
     }
@@ -128,6 +135,11 @@ fn fit<'a>(old: &Table, layout: &'a Layout) -> Fit<'a> {
 }
 
 fn differences(old: &Table, new: &Table) -> Differences {
+    if let (Some(old), Some(new)) = (&old.hidden, &new.hidden)
+        && let Some(part) = old.lines().find(|part| new.lines().all(|it| it != *part))
+    {
+        return Err(format!("the rows have {part}, but the module does not"));
+    }
     let of_key = difference::between(&old.key, &new.key, "key")?;
     Ok([of_key, difference::between_values(&old.value, &new.value)?].concat())
 }

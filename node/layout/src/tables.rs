@@ -34,6 +34,8 @@ pub struct Table {
     prefix: String,
     pub(crate) key: Format,
     pub(crate) value: Format,
+    /// One line for each part that the formats show only as bytes.
+    pub(crate) hidden: Option<String>,
 }
 
 #[derive(Deserialize)]

@@ -40,10 +40,32 @@ function inSources(all, line, column) {
   return `${files[file]}:${sourceLine}`;
 }
 
+/** @param {any} error */
+const framesOf = (error) => String(error?.stack ?? "").replace(/pgraft:machine:(\d+):(\d+)/g, inSources).split("\n");
+
+/** @param {string} frame */
+const isInSources = (frame) => /:\d/.test(frame) && !frame.includes("pgraft:");
+
+/** @type {Set<string>} */
+const warnings = new Set();
+
+/** Whether the top level of a package is running, which its user cannot change. @param {string} what */
+export function loadsPackage(what) {
+  const all = framesOf(new Error());
+  // With this function, esbuild runs a file in CommonJS.
+  const end = all.findIndex((frame) => frame.includes("at __require"));
+  const frames = (end < 0 ? all : all.slice(0, end)).filter(isInSources);
+  const names = frames.map((frame) => /.*node_modules\/((@[^/]+\/)?[^/]+)/.exec(frame)?.[1]);
+  if (names.length === 0 || names.includes(undefined)) return false;
+  const warning = `the package ${names.at(-1)} uses ${what} while it loads, and gets the same value in each build`;
+  if (!warnings.has(warning)) pgraftHost.log(1, warning);
+  warnings.add(warning);
+  return true;
+}
+
 /** The message and the places of an exception. A client gets the first 512 bytes. @param {any} error */
 export function explain(error) {
-  const frames = String(error?.stack ?? "").replace(/pgraft:machine:(\d+):(\d+)/g, inSources).split("\n");
-  const known = [...new Set(frames)].filter((frame) => /:\d/.test(frame) && !frame.includes("pgraft:"));
+  const known = [...new Set(framesOf(error))].filter(isInSources);
   const own = known.filter((frame, place) => place === 0 || !frame.includes("node_modules/"));
   return [show(error).replace(/\s+/g, " ").slice(0, 300), ...own].join("\n").toWellFormed();
 }

@@ -1,9 +1,10 @@
 // Adds the global objects that packages expect and QuickJS lacks.
 import { isTypeScript } from "pgraft:project";
-import { explain, kindOf, refuse, rejection, show } from "./errors.js";
+import { parseDate } from "./dates.js";
+import { explain, kindOf, loadsPackage, refuse, rejection, show } from "./errors.js";
 
 const host = pgraftHost;
-Object.assign(host, { explain, rejection });
+Object.assign(host, { explain, loadsPackage, parseDate, rejection });
 // The frames of packages and of pgraft must not displace those of the machine.
 Object.assign(Error, { stackTraceLimit: 32 });
 Math.random = host.random;

@@ -63,11 +63,13 @@ class Table {
   }
 
   /** @param {Range} range @returns {[Data, Data]} */
-  #bounds(range) {
+  #bounds(range, isRead = true) {
     checkOptions(range, BOUNDS);
     let start = this.#prefix().finish().toHex();
     let end = prefixEnd(start);
     for (const [bound, key] of Object.entries(range)) {
+      // The first page has no key to begin after. But a forgotten value must not delete or show all rows.
+      if (key === undefined && isRead && bound !== "within") continue;
       const first = this.#row(key, true).toHex();
       const next = prefixEnd(first);
       const low = { from: first, within: first, after: next }[bound] ?? start;
@@ -128,7 +130,7 @@ class Table {
 
   /** @param {object} range */
   deleteRange(range) {
-    return host.deleteRange(...this.#bounds(range));
+    return host.deleteRange(...this.#bounds(range, false));
   }
 }
 

@@ -51,6 +51,22 @@ const ENGINE_FILES: [(&str, &str); 3] = [
 
 /// Source files of QuickJS, besides the one that internals.c includes.
 const QUICKJS_FILES: [&str; 3] = ["libregexp.c", "libunicode.c", "dtoa.c"];
+/// Texts in quickjs.c, each with its replacement. `chaos/check/tests/behaviour/engine` shows the errors.
+const CORRECTIONS: [(&str, &str); 3] = [
+    // Of two negative numbers, the one with the higher exponent is smaller.
+    ("if (f < e)\n", "if ((f < e) != a_sign)\n"),
+    // `Date.UTC` converts all its arguments. This year makes the result NaN.
+    (
+        "return JS_NAN;\n        fields[i] = trunc(a);",
+        "fields[0] = 1e9, a = 1e9;\n        fields[i] = trunc(a);",
+    ),
+    // js/dates.js reads the texts of dates.
+    (
+        "bool is_local;\n\n    rv = JS_NAN;",
+        "bool is_local;\n JSValue pgraft_parse_date(JSValue);\n \
+  return pgraft_parse_date(JS_ToString(ctx, argv[0]));",
+    ),
+];
 /// Stack size of a state machine in JavaScript. QuickJS needs more than other state machines.
 const QUICKJS_STACK_BYTES: usize = 512 << 10;
 
@@ -108,6 +124,16 @@ pub fn build_javascript_engine(out: &Path) -> Result<Vec<u8>, Error> {
     generate_glue(out)?;
     write_files(out, &ENGINE_FILES)?;
     let (quickjs, mut zig) = (tools::quickjs()?, tools::zig()?);
+    let mut source = String::from_utf8_lossy(&read(&quickjs.join("quickjs.c"))?).into_owned();
+    for (wrong, right) in CORRECTIONS {
+        if source.matches(wrong).count() != 1 {
+            return Err(Error::NoMachine {
+                why: format!("quickjs.c does not have {wrong:?} once"),
+            });
+        }
+        source = source.replace(wrong, right);
+    }
+    write_files(out, &[("quickjs.c", &source)])?;
     zig.current_dir(out)
         .args(["cc", "-target", "wasm32-wasi", "-mexec-model=reactor", "-O2", "-s", "-w"])
         .args(["-DNDEBUG", "-D_GNU_SOURCE", "-DQUICKJS_NG_BUILD", "-fno-sanitize=undefined"])

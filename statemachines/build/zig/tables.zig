@@ -15,7 +15,8 @@ pub fn describe(comptime tables: []const Table) []const u8 {
     for (tables) |table| {
         list = append(list, "{\"name\":" ++ quoted(table.name) ++ ",\"prefix\":" ++ quoted(table.prefix) ++
             ",\"key\":" ++ whole(table.key, table.name ++ ".key") ++
-            ",\"value\":" ++ whole(table.value, table.name ++ ".value") ++ "}");
+            ",\"value\":" ++ whole(table.value, table.name ++ ".value") ++
+            ",\"hidden\":" ++ quoted(hidden(table.key, "key", false) ++ hidden(table.value, "value", false)) ++ "}");
     }
     return "{\"tables\":[" ++ list ++ "]}";
 }
@@ -73,6 +74,31 @@ fn format(comptime T: type) []const u8 {
         },
         else => return bytes,
     }
+}
+
+/// One line for each part of a type that its format shows only as bytes. An upgrade compares them.
+fn hidden(comptime T: type, comptime path: []const u8, comptime is_inside: bool) []const u8 {
+    if (T == []const u8 or T == std.json.Value or T == anyopaque) return "";
+    const hides = is_inside or std.mem.startsWith(u8, format(T), "{\"array\"");
+    var lines: []const u8 = "";
+    switch (@typeInfo(T)) {
+        inline .optional, .array, .vector => |info| {
+            if (info.child != u8) lines = hidden(info.child, path ++ "[]", true);
+        },
+        .@"struct" => for (std.meta.fieldNames(T)) |name| {
+            if (hides) lines = lines ++ print("{s}.{s} at bit {d}\n", .{ path, name, @bitOffsetOf(T, name) });
+            lines = lines ++ hidden(@FieldType(T, name), path ++ "." ++ name, hides);
+        },
+        .@"union" => |info| {
+            if (info.tag_type) |Tag| lines = hidden(Tag, path, true);
+            for (std.meta.fieldNames(T)) |name| lines = lines ++ hidden(@FieldType(T, name), path ++ "." ++ name, true);
+        },
+        .@"enum" => for (std.meta.fieldNames(T)) |name| {
+            if (hides) lines = lines ++ print("{s}.{s} as {d}\n", .{ path, name, @intFromEnum(@field(T, name)) });
+        },
+        else => if (hides) return path ++ " as " ++ @typeName(T) ++ "\n",
+    }
+    return lines;
 }
 
 fn append(comptime list: []const u8, comptime item: []const u8) []const u8 {

@@ -53,13 +53,32 @@ static void require_call(const char *what) {
                           what));
 }
 
+// Calls a function that globals.js has added to `host`, and frees the argument.
+static JSValue call_host(const char *name, JSValue given) {
+  JSValue function = JS_GetPropertyStr(js, host, name);
+  JSValue result = JS_IsException(given) ? given : JS_Call(js, function, host, 1, &given);
+  JS_FreeValue(js, function);
+  JS_FreeValue(js, given);
+  return result;
+}
+
+// Like require_call, for the time and for random numbers. A package that loads gets fixed ones.
+static void require_call_or_package(const char *what) {
+  if (is_starting && JS_ToBool(js, call_host("loadsPackage", JS_NewString(js, what))) != 1) {
+    require_call(what);
+  }
+}
+
+// A correction in src/zig.rs makes Date.parse call this.
+JSValue pgraft_parse_date(JSValue text) { return call_host("parseDate", text); }
+
 // Functions that the C library of QuickJS would import from WASI. The C part of the library calls
 // them by their C names. The part written in Zig uses names of the form `function|module`.
 
 #define WASI(name) int32_t __imported_wasi_snapshot_preview1_##name
 
 WASI(clock_time_get)(int32_t id, int64_t precision, int32_t time) {
-  require_call("the time");
+  require_call_or_package("the time");
   *(uint64_t *)time = now_ms * 1000000;
   return 0;
 }
@@ -276,7 +295,7 @@ static uint64_t next_random(uint64_t *state) {
 }
 
 HOST(random) {
-  require_call("random numbers");
+  require_call_or_package("random numbers");
   uint64_t bits = next_random(&random_state[0]) + next_random(&random_state[1]);
   return JS_NewFloat64(c, (double)(bits >> 11) * 0x1p-53);
 }

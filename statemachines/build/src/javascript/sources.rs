@@ -10,9 +10,10 @@ use super::bundle::{Bundle, name_of};
 /// The beginning of the names of modules that are not files of the project.
 const OWN: &str = "pgraft:";
 
-const LIBRARY: [(&str, &str); 9] = [
+const LIBRARY: [(&str, &str); 10] = [
     ("bootstrap.js", include_str!("../../js/bootstrap.js")),
     ("bytes.js", include_str!("../../js/bytes.js")),
+    ("dates.js", include_str!("../../js/dates.js")),
     ("errors.js", include_str!("../../js/errors.js")),
     ("globals.js", include_str!("../../js/globals.js")),
     ("json.js", include_str!("../../js/json.js")),
