@@ -64,6 +64,7 @@ pub(crate) fn run(arguments: &RunArguments) -> Result<bool, String> {
         let page = failure_folder::page(&trial.history.events, &trial.judgement, reproduce, None);
         write(file, &page)?;
     }
+    suite.print_gaps();
     let passed = has_passed(&trial.judgement);
     if !passed {
         let trial = with_log(&suite, &scenario, &case, trial)?;

@@ -100,6 +100,11 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     let subject =
         Subject { candidate: &candidate, operations: &operations, seed, reproduce: &reproduce };
     subject.search(arguments, &parts, &folder, &mut printer)?;
+    operations
+        .templates
+        .never_accepted()
+        .filter(|_| !printer.has_failed())
+        .inspect(|it| printer.remark(it));
     if !candidate.has_invariant {
         let says = facts::invariant(&candidate);
         printer

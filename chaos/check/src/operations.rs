@@ -11,7 +11,7 @@ use pgraft_judge::history::Call;
 pub const FILE: &str = "operations.toml";
 /// Maximum number of additional draws while looking for commands. If all of them give queries, the
 /// templates contain no usable command.
-const DRAWS_MAX: u64 = 10_000;
+pub(crate) const DRAWS_MAX: u64 = 10_000;
 
 /// The templates and their file.
 #[derive(Clone, Debug)]
@@ -81,6 +81,7 @@ impl Operations {
     /// Draws `count` commands. Returns fewer only if the templates rarely or never give a command.
     pub fn commands(&self, seed: Seed, purpose: &str, count: usize) -> Vec<Operation> {
         let (mut templates, mut rng) = (self.templates.clone(), seed.stream(purpose));
+        templates.keeps_placeholders = true;
         let mut commands = Vec::new();
         let most = DRAWS_MAX + count as u64;
         for number in 0..most {

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_host::HostCode;
+use pgraft_host::is_caused_by_module;
 use pgraft_judge::Rank;
 use pgraft_judge::history::{Call, EventKind, History, Reply};
+use pgraft_sdk::typed::MALFORMED;
 
 use crate::facts::grouped;
 use crate::verdicts::Part;
@@ -14,17 +15,6 @@ use crate::verdicts::Part;
 pub const NAME: &str = "outcomes";
 /// Why a part is not decided.
 pub(crate) const NONE_ACCEPTED: &str = "the machine accepted no command; correct operations.toml";
-
-/// Rejection codes of the host that indicate a bug in the module.
-const FAULTS: [HostCode; 7] = [
-    HostCode::Trap,
-    HostCode::OutOfFuel,
-    HostCode::OutOfMemory,
-    HostCode::StackOverflow,
-    HostCode::ReadOnly,
-    HostCode::Quota,
-    HostCode::BadInterface,
-];
 
 /// The replies counted so far.
 #[derive(Clone, Debug, Default)]
@@ -82,14 +72,13 @@ impl Outcomes {
             format!("refused {count} times ({code}): {message}; for example {says}")
         };
         let detail: Vec<String> = self.refused.iter().map(line).collect();
-        let bad = self
-            .refused
-            .iter()
-            .find(|(code, _)| FAULTS.iter().any(|fault| *fault as u32 == **code));
+        let bad =
+            self.refused.iter().find(|(code, _)| **code < MALFORMED && is_caused_by_module(**code));
         if let Some((code, (count, message, example))) = bad {
             let says = format!(
                 "the module failed in {count} calls: {message} (code {code}); for example {example}"
             );
+            let says = says + pgraft_host::hint_for_trap(message);
             return Part { detail, ..Part::new(NAME, Rank::Fail, says) };
         }
         if !self.command_accepted {

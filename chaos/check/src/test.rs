@@ -4,6 +4,7 @@
 
 mod answers;
 pub mod hosts;
+mod invariant;
 pub mod log;
 pub mod native;
 mod tables;
@@ -21,6 +22,7 @@ use self::log::Log;
 use self::native::Program;
 use crate::candidate::Candidate;
 use crate::facts;
+use crate::operations::Operations;
 use crate::project::Project;
 use crate::verdicts::VerdictPrinter;
 
@@ -92,16 +94,33 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
         printer.add(part).map_err(output_error)?;
     }
     printer.add(log.outcomes()).map_err(output_error)?;
+    operations.templates.never_accepted().inspect(|it| printer.remark(it));
+    if candidate.has_invariant {
+        printer
+            .add(invariant::check(&candidate, &operations, &log, seed)?)
+            .map_err(output_error)?;
+    }
     match tables::check(&candidate, &log) {
         Some(part) => printer.add(part).map_err(output_error)?,
         None => printer.print_line(tables::SKIPPED).map_err(output_error)?,
     }
-    let is_project = project.folder.is_some();
-    let older = || older_version(&candidate).filter(|_| is_project);
+    finish(arguments, (&candidate, &operations, seed), project.folder.is_some(), &repeat, printer)
+}
+
+/// Tests the upgrade, and prints the verdict.
+fn finish(
+    arguments: &Arguments,
+    (candidate, operations, seed): (&Candidate, &Operations, Seed),
+    is_project: bool,
+    repeat: &str,
+    mut printer: VerdictPrinter<'_>,
+) -> Result<bool, String> {
+    let output_error = |why: std::io::Error| format!("standard output: {why}");
+    let older = || older_version(candidate).filter(|_| is_project);
     let upgraded = arguments.from.clone().or_else(older).map(|from| {
         let old = Candidate::read(&from, operations.machine())?;
         let repeat = format!("{repeat} --from {}", from.display());
-        upgrade::check(&old, &candidate, &operations, seed, arguments.entries, &repeat)
+        upgrade::check(&old, candidate, operations, seed, arguments.entries, &repeat)
     });
     let skipped = |why: &str| format!("upgrade            skipped: {why}");
     let printed = match upgraded.transpose()? {
@@ -117,7 +136,7 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write) -> Result<bool, String> {
     printed.map_err(output_error)?;
     let passed = printer.end().map_err(output_error)?;
     if is_project && passed {
-        keep_version(&candidate)?;
+        keep_version(candidate)?;
     }
     Ok(passed)
 }

@@ -103,6 +103,44 @@ fn javascript() {
 }
 
 #[test]
+fn the_engine_agrees_with_node_or_refuses() {
+    let (home, seed) = (home(), pgraft_chaos::seed::Seed::fresh().number() % (1 << 31));
+    println!("seed {seed}");
+    let (function, state) = (home.build("engine").function, State::default());
+    let group = |number| function.query(&state, &ENTRY, format!("[{seed},{number}]").as_bytes());
+    let groups = (0..).map(|it| String::from_utf8(group(it).unwrap().unwrap()).unwrap());
+    let all = format!("[{}]", Vec::from_iter(groups.take_while(|it| it != "null")).join(","));
+    for (text, code, says) in
+        [(all.replacen("true", "planted", 1), 1, "planted"), (all, 0, "agree")]
+    {
+        home.write("engine/results.json", &text);
+        home.run(
+            &format!("cd engine; cp machine.js cases.mjs; TZ=UTC node compare.mjs {seed}"),
+            code,
+            says,
+        );
+    }
+}
+
+/// Random ids, a timer of a day, the caller, and a token from an earlier reply.
+#[test]
+#[ignore = "simulates a cluster with QuickJS; scripts/test --all runs it"]
+fn a_correct_machine_passes_with_every_input() {
+    let (home, check) =
+        (home(), "$tool check inputs --seeds 1 --only sequences --only orders --only crashes");
+    let remark = "PASSED, but the machine never accepted operation 3 ({\"use\":\"none\"})\n";
+    home.run(check, 0, remark);
+    home.edit("inputs/machine.js", "from.principal !== \"nobody\"", "false");
+    home.edit("inputs/machine.js", "tokens.delete(use)", "tokens.has(use)");
+    home.run(
+        "$tool test inputs --entries 60 > said || cat said",
+        0,
+        "the invariant fails after 2 commands",
+    );
+    home.run("cat said", 0, "the result of check");
+}
+
+#[test]
 fn the_build_of_javascript_names_mistakes() {
     let home = Home::new();
     for (code, says) in [
@@ -137,20 +175,34 @@ fn c_and_zig() {
     let home = home();
     common_suite(&home.build("c"), "machine.c", include_str!("behaviour/c/machine.c"));
     common_suite(&home.build("zig"), "machine.zig", include_str!("behaviour/zig/machine.zig"));
+    let old = home.build("zig");
+    home.edit("zig/machine.zig", "?[2]u8", "?[2]i8");
+    let new = home.build("zig");
+    assert_eq!(
+        Comparison::new(new.layout.as_deref(), old.layout.as_ref().unwrap()).wrong_tables().count(),
+        1
+    );
     home.edit("c/machine.c", "name[4]", "*name");
     home.run("$tool build c", 2, "cannot contain a pointer: name");
-    home.edit("zig/machine.zig", "?[2]u8", "?[2]union { text: []u8 }");
+    home.edit("zig/machine.zig", "?[2]i8", "?[2]union { text: []u8 }");
     home.run("$tool build zig", 2, "pointer, but rows.value.name.text has");
 }
 
 #[test]
 #[ignore = "needs npm: scripts/test --all"]
 fn typescript_and_packages() {
-    let (home, packages) = (home(), "zod@4.6.7 decimal.js@10.6.0 uuid@14.0.3");
+    let (home, packages) = (home(), "zod@4.6.7 decimal.js@10.6.0 uuid@14.0.3 lodash@4.18.1");
     home.run(&format!("$tool new ts --lang ts; cd ts; npm install --no-audit {packages}"), 0, "");
     home.run("mv js ts; cp ts/package.json ts/js", 0, "");
     javascript_suite(&home.build("ts/js"));
 
+    home.write("ts/js/machine.js", "import { random } from 'lodash'; export const apply = random;");
+    home.run("$tool build ts/js", 0, "the package lodash uses the time while it loads");
+    home.run(
+        "echo 'random();' >> ts/js/machine.js; $tool build ts/js",
+        2,
+        "cannot use random numbers",
+    );
     let old = home.build("ts");
     let (state, _) = apply(&old, r#"{"put":{"what":"a","amount":3}}"#);
     home.edit("ts/machine.ts", "changed: t.date", "seen: t.date");

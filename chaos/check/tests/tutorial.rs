@@ -104,6 +104,29 @@ fn every_command_of_the_page_for_typescript_works() {
     }
 }
 
+#[test]
+#[ignore = "needs npm and PostgreSQL, and compiles QuickJS often; scripts/test --all runs it"]
+fn every_command_of_the_seat_booking_works() {
+    let mut blocks = page::blocks(&page::read("docs/BOOKING.md"));
+    blocks.retain(|block| block.language == "sh");
+    let (home, mut shell) = (tempfile::tempdir().unwrap(), Command::new("bash"));
+    fs::set_permissions(&home, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    shell.current_dir(checkout()).env("TMPDIR", home.path());
+    shell.env("PGRAFT_BINDIR", pgraft_servers::Installation::of(17).programs());
+    let script = script(&blocks).replacen("trap '", "trap 'cluster --destroy; ", 1);
+    let [stdout, _] = page::run(&mut shell, &script).unwrap();
+    let parts = Vec::from_iter(stdout.split("\nfound\n"));
+    assert!(
+        parts.len() == 4 && parts[..3].iter().all(|it| it.contains("is sold, but still held")),
+        "{stdout}"
+    );
+    assert!(
+        !parts[3].contains("never accepted") && parts[3].contains("7|Ada Lovelace|5938"),
+        "{stdout}"
+    );
+    assert!(parts[3].contains("ada|5938"), "{stdout}");
+}
+
 fn run(blocks: &[Block]) {
     // The projects of both tests have the same name and the same build folder.
     static RUNNING: Mutex<()> = Mutex::new(());

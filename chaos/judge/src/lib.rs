@@ -23,6 +23,7 @@ pub mod judge;
 pub mod lin;
 pub mod machine_spec;
 pub mod prepared;
+pub mod replies;
 pub mod verdict;
 
 pub use checkers::linearizability::MachineChecker;

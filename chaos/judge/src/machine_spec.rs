@@ -230,13 +230,20 @@ impl MachineChecker for KeyedSpec {
 }
 
 fn entry_context(at: Option<Stamp>) -> EntryContext {
-    let Stamp { index, term, time_ms, entropy, .. } =
-        at.unwrap_or(Stamp { index: 0, term: 0, position: 0, time_ms: 0, entropy: 0 });
+    let Stamp { index, term, time_ms, entropy, .. } = at.unwrap_or(Stamp {
+        index: 0,
+        term: 0,
+        position: 0,
+        time_ms: 0,
+        entropy: 0,
+        caller: (0, 0),
+    });
     EntryContext { index: pgraft_replica::Index(index), term, time_ms, entropy }
 }
 
 fn request(call: &MachineRequest) -> Request<'_> {
-    Request { principal: &call.principal, ..Request::new(&call.payload) }
+    let (session, seq) = call.at.map_or((0, 0), |it| it.caller);
+    Request { principal: &call.principal, session, seq, payload: &call.payload }
 }
 
 /// Converts an outcome into the form that histories use.

@@ -8,6 +8,7 @@ use pgraft_judge::Rank;
 use pgraft_judge::judge::write_verdicts;
 use pgraft_transactions::check::{Findings, Reads};
 use pgraft_transactions::history::{History, Outcome};
+use pgraft_transactions::notes::Note;
 use serde_json::json;
 
 use crate::losses::{self, Loss};
@@ -72,6 +73,42 @@ impl Judgement<'_> {
         pauses
     }
 
+    /// Where a test has shown less than its plan suggests.
+    fn gaps(&self) -> Vec<String> {
+        let (History { transactions, faults, notes, .. }, Some(plan)) =
+            (self.history, self.history.plan())
+        else {
+            return Vec::new();
+        };
+        let refusals =
+            notes.iter().filter(|it| matches!(it.1, Note::Refused { .. })).map(|it| it.0.us);
+        let unknown = transactions
+            .iter()
+            .filter(|it| it.outcome == Outcome::Unknown && it.remark.as_deref() != Some(CANCELLED));
+        let pauses = self
+            .pauses_us()
+            .into_iter()
+            .filter(|it| it.0 >= PAUSE_MIN_US)
+            .map(|it| it.1 + PAUSE_MIN_US);
+        let signs = Vec::from_iter(refusals.chain(unknown.map(|it| it.ended.us)).chain(pauses));
+        let cause = |us: &u64| faults.iter().rfind(|it| !it.heals && it.at.us <= *us);
+        let unseen = plan
+            .faults
+            .iter()
+            .filter(|name| signs.iter().filter_map(cause).all(|it| it.says != **name));
+        let mut gaps =
+            Vec::from_iter(unseen.map(|it| format!("the fault {it:?} had no visible effect")));
+        let ran = transactions
+            .iter()
+            .find(|it| it.is_final)
+            .map_or(plan.seconds, |it| it.began.us / 1_000_000);
+        gaps.extend(
+            (ran + 1 < plan.seconds)
+                .then(|| format!("the test ended after {ran} of {} s", plan.seconds)),
+        );
+        gaps
+    }
+
     pub(crate) fn measurements(&self) -> Vec<String> {
         let ([ok, failed, unknown], all) = (self.counts(), self.history.transactions.len());
         let mut lines =
@@ -114,6 +151,7 @@ impl Judgement<'_> {
         let [ok, failed, unknown] = self.counts();
         let all = json!({
             "overall": self.overall,
+            "gaps": self.gaps(),
             "reading": self.reading(),
             "losses": Vec::from_iter(self.losses().into_iter().map(|it| it.sentences)),
             "counts": {"ok": ok, "failed": failed, "unknown": unknown},
@@ -132,6 +170,8 @@ impl fmt::Display for Judgement<'_> {
         self.measurements().iter().try_for_each(|line| writeln!(f, "{line}"))?;
         write_verdicts(f, &self.findings.verdicts)?;
         self.losses().iter().flat_map(|it| &it.sentences).try_for_each(|it| writeln!(f, "{it}"))?;
-        write!(f, "{}", self.overall)
+        let gaps =
+            Some(self.gaps().join(", and ")).filter(|it| self.has_passed() && !it.is_empty());
+        write!(f, "{}{}", self.overall, gaps.map(|it| format!(", but {it}")).unwrap_or_default())
     }
 }

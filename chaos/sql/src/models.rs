@@ -74,6 +74,9 @@ impl Flags {
             let registers = Registers::read(input, self.initial)?;
             let mut findings = Findings::of(vec![("linearizability", registers.check())]);
             match registers.has_evidence() {
+                true if registers.lacks_values() => {
+                    findings.require(false, "no operation has a field \"value\"")
+                }
                 true => {
                     findings.require(registers.reads_after_a_write(), "no read follows a write")
                 }

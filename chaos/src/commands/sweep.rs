@@ -177,6 +177,7 @@ impl Sweep<'_> {
         if !missed.is_empty() {
             println!("not run before the sweep ended: {}", missed.join(", "));
         }
+        self.suite.print_gaps();
         println!("{}\n{}", mark::summary(&self.marks), self.progress("all"));
         passed
     }

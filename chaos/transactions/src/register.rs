@@ -138,6 +138,13 @@ impl Registers {
                 || self.requests.iter().all(|it| it.1.writes.is_none()))
     }
 
+    /// Whether the history has writes, but no operation has a value.
+    pub fn lacks_values(&self) -> bool {
+        let mut values = self.requests.iter().flat_map(|it| [it.1.finds, it.1.writes]).flatten();
+        self.requests.iter().any(|it| it.1.writes.is_some())
+            && values.all(|it| self.history.atoms.show(it) == "nil")
+    }
+
     /// Whether a request has found a value after a write of its register began. Also true for a
     /// history without writes, which tests the initial value.
     pub fn reads_after_a_write(&self) -> bool {

@@ -62,7 +62,7 @@ impl MachineFile {
             let lists = text.lines().map(str::trim).filter(|line| !line.is_empty());
             lines.extend(lists.map(str::to_owned));
         }
-        let list = |line: &String| line.split(',').map(bytes).collect::<Result<_, _>>();
+        let list = |line: &String| commands(line).map(bytes).collect::<Result<_, _>>();
         lines.iter().map(list).collect()
     }
 
@@ -98,6 +98,24 @@ impl MachineFile {
         let subject = subject.with_invariant(invariant).repeating(self.repeats);
         Ok(if self.no_hosts { subject.without_hosts() } else { subject })
     }
+}
+
+/// Splits a line at its commas, except for those inside of a command that begins like JSON.
+fn commands(line: &str) -> impl Iterator<Item = &str> {
+    let (mut depth, mut is_first, mut is_quoted, mut is_escaped) = (0, true, false, false);
+    line.split(move |letter| {
+        match letter {
+            _ if std::mem::take(&mut is_escaped) => {}
+            '\\' if is_quoted => is_escaped = true,
+            '"' if is_quoted || is_first || depth > 0 => is_quoted = !is_quoted,
+            '{' | '[' if !is_quoted && (is_first || depth > 0) => depth += 1,
+            '}' | ']' if !is_quoted && depth > 0 => depth -= 1,
+            _ => {}
+        }
+        let ends = letter == ',' && depth == 0 && !is_quoted;
+        is_first = ends || (is_first && letter == ' ');
+        ends
+    })
 }
 
 /// Parses bytes from the command line.

@@ -4,7 +4,9 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
+use pgraft_host::limits::SESSION_IDLE_MS_MAX;
 use pgraft_host::{Command, EntryContext, Fault, Outcome, Transition};
+use pgraft_judge::replies;
 use pgraft_replica::Index;
 use stateright::{Model, Property};
 
@@ -53,6 +55,10 @@ pub struct State {
     /// Result of the last command of each client.
     last: Vec<Option<Outcome>>,
     context: EntryContext,
+    /// The entry that has opened the sessions.
+    opened: EntryContext,
+    /// The replies with their clients, if a command needs one.
+    replies: Vec<(usize, Vec<u8>)>,
     repeats: u8,
     woken: bool,
     violation: Option<Violation>,
@@ -82,20 +88,20 @@ impl Orders {
         Orders { subject }
     }
 
-    fn session(&self, client: usize) -> u64 {
-        1 << 16 | client as u64
+    /// A command can use a reply: the last fitting one of its own client, or else of any client.
+    fn payload(&self, state: &State, client: usize, seq: usize) -> Vec<u8> {
+        let written = &self.subject.clients[client][seq - 1];
+        let own = state.replies.iter().filter(|it| it.0 == client);
+        let mut all = state.replies.iter().chain(own).rev();
+        all.find_map(|it| replies::fill(written, &it.1)).unwrap_or_else(|| written.clone())
     }
 
-    fn payload(&self, state: &State, client: usize) -> Option<&[u8]> {
-        self.subject.clients[client].get(state.done[client]).map(Vec::as_slice)
-    }
-
-    fn command(&self, client: usize, seq: usize) -> Command {
-        let payload = self.subject.clients[client][seq - 1].clone();
+    fn command(&self, state: &State, client: usize, seq: usize) -> Command {
+        let payload = self.payload(state, client, seq);
         Command::Machine {
             machine: self.subject.function.name().to_owned(),
             principal: "model".to_owned(),
-            session: self.session(client),
+            session: state.session(client),
             seq: seq as u64,
             acked_below: seq as u64,
             payload: payload.into(),
@@ -110,14 +116,11 @@ impl Orders {
         clients: &[usize],
     ) -> Result<Step, Fault> {
         let function = &self.subject.function;
-        let payload = |client: &usize| self.payload(state, *client).unwrap_or_default();
-        let requests: Vec<_> = clients
-            .iter()
-            .map(|client| {
-                let seq = state.done[*client] as u64 + 1;
-                request(payload(client), self.session(*client), seq)
-            })
-            .collect();
+        let payloads =
+            Vec::from_iter(clients.iter().map(|it| self.payload(state, *it, state.done[*it] + 1)));
+        let requests = Vec::from_iter(clients.iter().zip(&payloads).map(|(client, payload)| {
+            request(payload, state.session(*client), state.done[*client] as u64 + 1)
+        }));
         let mut after = function.apply_all(&state.machine, context, &requests)?;
         let mut alone = (state.machine.clone(), Vec::new());
         for one in requests.iter().filter(|_| requests.len() > 1) {
@@ -133,8 +136,10 @@ impl Orders {
         }
         let same = requests.len() < 2 || (&alone.0, &alone.1) == (&after.state, &after.outcomes);
         let batch = (!same).then(|| format!("alone {alone:?}, together {after:?}"));
-        let commands =
-            clients.iter().map(|client| self.command(*client, state.done[*client] + 1)).collect();
+        let commands = clients
+            .iter()
+            .map(|client| self.command(state, *client, state.done[*client] + 1))
+            .collect();
         Ok(Step { after, commands, batch })
     }
 
@@ -145,7 +150,7 @@ impl Orders {
             Action::Both(one, other) => self.next(state, context, &[one, other]),
             Action::Again(client) => {
                 let outcome = state.last[client].clone().expect("it has one to repeat");
-                let commands = vec![self.command(client, state.done[client])];
+                let commands = vec![self.command(state, client, state.done[client])];
                 let (machine, events) = (state.machine.clone(), Vec::new());
                 let after = Transition { state: machine, outcomes: vec![outcome], events };
                 Ok(Step { after, commands, batch: None })
@@ -176,6 +181,9 @@ impl Orders {
             Action::Again(_) => state.repeats += 1,
             Action::Wake => state.woken = true,
         }
+        if !self.subject.clients.iter().flatten().any(|it| replies::is_needed(it)) {
+            state.replies.clear();
+        }
         // Neither the clients nor the new state show that a wake-up failed, so it is reported here.
         let failed = outcomes.first().filter(|_| *action == Action::Wake);
         let failed = failed
@@ -185,6 +193,11 @@ impl Orders {
         state.log.push(Arc::new(ExpectedEntry { time_ms, entropy, commands, outcomes, events }));
         state.violation = failed.or_else(|| batch.map(Violation::Batch));
         self.check_state(&mut state);
+        // The jump to a timer can outlast the sessions.
+        if state.violation.is_none() && time_ms - state.opened.time_ms > SESSION_IDLE_MS_MAX / 2 {
+            state.context.index = index.next();
+            state.open_sessions();
+        }
         Ok(state)
     }
 
@@ -209,8 +222,21 @@ impl Orders {
 }
 
 impl State {
+    fn session(&self, client: usize) -> u64 {
+        self.opened.index.0 << 16 | client as u64
+    }
+
+    fn open_sessions(&mut self) {
+        let (EntryContext { time_ms, entropy, .. }, clients) = (self.context, self.done.len());
+        (self.opened, self.last) = (self.context, vec![None; clients]);
+        let outcomes = (0..clients).map(|it| Ok(self.session(it).to_le_bytes().to_vec())).collect();
+        let (commands, events) = (vec![Command::OpenSession; clients], Vec::new());
+        self.log.push(Arc::new(ExpectedEntry { time_ms, entropy, commands, outcomes, events }));
+    }
+
     fn answered(&mut self, client: usize, outcome: &Outcome) {
         self.done[client] += 1;
+        self.replies.extend(outcome.clone().map(|it| (client, it)));
         self.last[client] = Some(outcome.clone());
     }
 }
@@ -224,14 +250,6 @@ impl Model for Orders {
         let clients = self.subject.clients.len();
         let (index, time_ms) = (Index(1), STEP_MS);
         let context = EntryContext { index, term: 1, time_ms, entropy: 1 };
-        let outcomes = (0..clients).map(|client| Ok(self.session(client).to_le_bytes().to_vec()));
-        let opened = ExpectedEntry {
-            time_ms,
-            entropy: 1,
-            commands: vec![Command::OpenSession; clients],
-            outcomes: outcomes.collect(),
-            events: Vec::new(),
-        };
         let mut state = State {
             machine: self.subject.initial.clone(),
             done: vec![0; clients],
@@ -240,9 +258,12 @@ impl Model for Orders {
             repeats: 0,
             woken: false,
             violation: None,
-            log: vec![Arc::new(opened)],
+            opened: context,
+            replies: Vec::new(),
+            log: Vec::new(),
             again: 0,
         };
+        state.open_sessions();
         self.check_state(&mut state);
         vec![state]
     }
@@ -252,7 +273,7 @@ impl Model for Orders {
             return;
         }
         let clients = 0..self.subject.clients.len();
-        let ready = |client: &usize| self.payload(state, *client).is_some();
+        let ready = |client: &usize| state.done[*client] < self.subject.clients[*client].len();
         for one in clients.clone().filter(ready) {
             actions.push(Action::Next(one));
             let others = clients.clone().filter(|other| *other != one && ready(other));
@@ -317,9 +338,10 @@ impl Model for Orders {
 
 impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        let State { machine, done, last, context, repeats, woken, violation, log: _, again: _ } =
-            self;
-        (machine, done, context, repeats, woken, violation).hash(hasher);
+        let State {
+            machine, done, last, context, repeats, woken, violation, opened, replies, ..
+        } = self;
+        (machine, done, context, repeats, woken, violation, opened, replies).hash(hasher);
         for outcome in last.iter().flatten() {
             match outcome {
                 Ok(reply) => (0, reply).hash(hasher),
@@ -336,6 +358,7 @@ impl PartialEq for State {
         self.machine == other.machine
             && self.done == other.done
             && self.last == other.last
+            && (self.opened, &self.replies) == (other.opened, &other.replies)
             && other_fields(self) == other_fields(other)
     }
 }
@@ -348,8 +371,20 @@ impl fmt::Debug for State {
             "entry {} at {} ms: {machine:?}, done {done:?}",
             context.index, context.time_ms
         )?;
-        if let Some(entry) = log.last() {
-            writeln!(f, "last answers {:?}", entry.outcomes)?;
+        let text = |bytes: &[u8]| match str::from_utf8(bytes) {
+            Ok(text) if !text.contains(char::is_control) => text.to_owned(),
+            _ => format!("0x{}", pgraft_host::hex(bytes)),
+        };
+        for (command, outcome) in log.iter().flat_map(|it| it.commands.iter().zip(&it.outcomes)) {
+            let reply =
+                outcome.as_ref().map_or_else(|why| format!("refused: {why}"), |it| text(it));
+            match command {
+                Command::Machine { session, payload, .. } => {
+                    writeln!(f, "client {}: {} -> {reply}", session & 0xffff, text(payload))?
+                }
+                Command::Wake { .. } => writeln!(f, "the wake-up {reply}")?,
+                _ => {}
+            }
         }
         match violation {
             Some(violation) => write!(f, "{violation:?}"),

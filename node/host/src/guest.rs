@@ -405,7 +405,7 @@ fn classify(call: &mut Call, error: &wasmtime::Error) -> CallError {
             index: call.rights.index,
         }),
         Some(Trap::OutOfFuel) => CallError::Rejected(Rejection::host(HostCode::OutOfFuel)),
-        Some(_) => CallError::Rejected(call.trapped()),
+        Some(trap) => CallError::Rejected(call.trapped(*trap)),
         // The engine could not decode the data that the guest passed or returned.
         None => CallError::Rejected(Rejection::host(HostCode::BadInterface)),
     }

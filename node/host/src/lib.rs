@@ -78,3 +78,21 @@ pub use specification::{Migrated, Request, Specification, Transition};
 
 #[cfg(test)]
 mod tests;
+
+/// Whether a rejection with this code means that the module has run, and has refused or failed.
+pub fn is_caused_by_module(code: u32) -> bool {
+    use HostCode::{BadInterface, OutOfFuel, OutOfMemory, Quota, ReadOnly, StackOverflow, Trap};
+    let faults = [Trap, OutOfFuel, OutOfMemory, StackOverflow, ReadOnly, Quota, BadInterface];
+    code >= 100 || faults.iter().any(|it| *it as u32 == code)
+}
+
+/// What a person should know if this is the message of a trap that the module has not explained.
+pub fn hint_for_trap(message: &str) -> &'static str {
+    match message == Rejection::host(HostCode::Trap).message {
+        true => {
+            "; the node's log names the cause. An invalid address can mean that the module's stack \
+   of 128 KiB is full, so keep large values on the heap"
+        }
+        false => "",
+    }
+}

@@ -140,7 +140,7 @@ enum Error {
     Client(#[from] ClientError),
     #[error("{0}")]
     Failed(Failure),
-    #[error("{message} (code {code})")]
+    #[error("{message} (code {code}){}", pgraft_host::hint_for_trap(message))]
     Rejected { code: u32, message: String },
     /// The node has ended permanently.
     #[error("this node was removed from the cluster")]

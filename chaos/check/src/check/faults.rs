@@ -217,7 +217,7 @@ impl<'a> Clusters<'a> {
             };
             let is_new = session == 0 || applied.insert((session, seq));
             let entry = EntryContext { index: Index(index), term, time_ms, entropy };
-            let step = Step { entry, principal, payload: payload.to_vec() };
+            let step = Step { entry, principal, caller: (session, seq), payload: payload.to_vec() };
             (machine == self.machine && is_new).then_some(step)
         });
         self.reducer.reduce(&steps.collect::<Vec<Step>>(), ticker).map_err(|why| why.to_string())

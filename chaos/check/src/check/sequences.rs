@@ -3,14 +3,18 @@
 
 use pgraft_chaos::progress::Ticker;
 use pgraft_chaos::seed::Seed;
+use pgraft_chaos::workload::Workload as _;
 use pgraft_host::{EntryContext, Fault};
 use pgraft_judge::Rank;
+use pgraft_judge::history::Call;
+use pgraft_judge::machine_spec::reply;
 use pgraft_replica::Index;
 
 use super::shortest::{Reducer, Step};
 use crate::facts::grouped;
-use crate::operations::Operations;
+use crate::operations::{DRAWS_MAX, Operations};
 use crate::outcomes::NONE_ACCEPTED;
+use crate::test::log::next_entry;
 use crate::verdicts::Part;
 
 /// Name of this part in the output and for `--only`.
@@ -19,8 +23,6 @@ pub const NAME: &str = "sequences";
 const SEQUENCES: usize = 10;
 /// Number of commands in one sequence.
 const COMMANDS: usize = 100;
-/// Maximum log time between two commands, in milliseconds.
-const STEP_MS_MAX: u64 = 60_000;
 
 /// Runs the sequences. A failure shows the shortest sequence that was found.
 ///
@@ -35,19 +37,34 @@ pub fn check(
     let (mut rng, mut ticker, mut sent) = (seed.stream(NAME), Ticker::new(), 0);
     for number in 1..=SEQUENCES {
         ticker.show(&format!("{NAME}: {number} of {SEQUENCES}"));
-        let mut time_ms = 0;
-        let commands = operations.commands(seed, &format!("{NAME} {number}"), COMMANDS);
-        let steps = commands.into_iter().zip(1..).map(|(command, index)| {
-            time_ms += rng.scaled(1, STEP_MS_MAX);
-            let entropy = rng.number();
-            let entry = EntryContext { index: Index(index), term: 1, time_ms, entropy };
-            Step { entry, principal: format!("client{}", index % 2), payload: command.payload }
-        });
-        let steps: Vec<Step> = steps.collect();
-        sent += steps.len();
-        if let Some(violation) = reducer.reduce(&steps, &mut ticker)? {
-            ticker.end();
-            return Ok(Part { repeat: Some(repeat), ..violation.part(NAME) });
+        let (mut time_ms, mut run) = (0, reducer.start.clone());
+        let (mut templates, mut draws) =
+            (operations.templates.clone(), seed.stream(&format!("{NAME} {number}")));
+        for client in (0..DRAWS_MAX).map(|it| it % 4) {
+            let Some(it) =
+                templates.next(client, &mut draws).filter(|_| run.steps.len() < COMMANDS)
+            else {
+                break;
+            };
+            let index = run.steps.len() as u64 + 1;
+            if it.call != Call::Command {
+                let last = EntryContext { index: Index(index - 1), term: 1, time_ms, entropy: 0 };
+                templates.on_reply(
+                    &it,
+                    &reply(&reducer.function.query(&run.state, &last, &it.payload)?),
+                );
+                continue;
+            }
+            let entry = next_entry(&mut rng, index, &mut time_ms, &run.state);
+            let (principal, payload) = (format!("client{}", index % 2), it.payload.clone());
+            let step = Step { entry, principal, caller: (1 + index % 2, index), payload };
+            sent += 1;
+            if let Some(found) = reducer.apply(&mut run, step)? {
+                let violation = reducer.reduce(&found.steps, &mut ticker)?.unwrap_or(found);
+                ticker.end();
+                return Ok(Part { repeat: Some(repeat), ..violation.part(NAME) });
+            }
+            templates.on_reply(&it, &reply(&run.outcomes[0]));
         }
     }
     ticker.end();

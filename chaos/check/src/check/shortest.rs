@@ -30,6 +30,8 @@ pub struct Step {
     pub entry: EntryContext,
     /// The sender.
     pub principal: String,
+    /// Its session, and the number of the command there.
+    pub caller: (u64, u64),
     /// The command.
     pub payload: Vec<u8>,
 }
@@ -37,7 +39,7 @@ pub struct Step {
 /// A sequence of commands after which the invariant is violated.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    steps: Vec<Step>,
+    pub(super) steps: Vec<Step>,
     /// One line for each command and each wake-up.
     lines: Vec<String>,
     /// The message of the invariant.
@@ -47,7 +49,7 @@ pub struct Violation {
 impl Violation {
     /// The failed part of this name.
     pub fn part(self, name: &str) -> Part {
-        let count = self.steps.len();
+        let count = self.lines.iter().filter(|it| !it.starts_with(' ')).count();
         let plural = if count == 1 { "" } else { "s" };
         let says = format!("the invariant fails after {count} command{plural}: {}", self.says);
         Part { detail: self.lines, ..Part::fail(name, says) }
@@ -56,16 +58,18 @@ impl Violation {
 
 /// The machine after some commands.
 #[derive(Clone)]
-struct Run {
-    state: State,
-    steps: Vec<Step>,
+pub(super) struct Run {
+    pub(super) state: State,
+    pub(super) steps: Vec<Step>,
+    /// That of the last command.
+    pub(super) outcomes: Vec<Outcome>,
     lines: Vec<String>,
 }
 
 /// Finds and reduces violations of a machine's invariant.
 pub struct Reducer<'a> {
-    function: &'a Specification,
-    start: Run,
+    pub(super) function: &'a Specification,
+    pub(super) start: Run,
     /// Random commands for the search. `None`: violations are not reduced.
     drawn: Option<Vec<Vec<u8>>>,
     /// Number of commands that the machine has accepted, in all sequences.
@@ -86,6 +90,7 @@ impl<'a> Reducer<'a> {
         let start = Run {
             state: function.initial(operations.config(), 0)?,
             steps: Vec::new(),
+            outcomes: Vec::new(),
             lines: Vec::new(),
         };
         let drawn = operations.commands(seed, "shortest", DRAWN).into_iter();
@@ -160,7 +165,12 @@ impl<'a> Reducer<'a> {
                         return Ok(None);
                     }
                     let mut run = before.clone();
-                    let step = Step { entry, principal: "client0".to_owned(), payload };
+                    let step = Step {
+                        entry,
+                        principal: "client0".to_owned(),
+                        caller: (1, length),
+                        payload,
+                    };
                     if let Some(violation) = self.apply(&mut run, step)? {
                         return Ok(Some(violation));
                     }
@@ -185,20 +195,25 @@ impl<'a> Reducer<'a> {
     }
 
     /// Applies a wake-up if one is due, then the command, and checks the invariant.
-    fn apply(&self, run: &mut Run, step: Step) -> Result<Option<Violation>, Fault> {
-        let Step { entry, principal, payload } = &step;
+    pub(super) fn apply(&self, run: &mut Run, step: Step) -> Result<Option<Violation>, Fault> {
+        let Step { entry, principal, caller, payload } = &step;
         let at = format!("at {} ms", entry.time_ms);
         if run.state.wake_ms().is_some_and(|wake_ms| wake_ms <= entry.time_ms) {
             run.state = self.function.wake(&run.state, entry)?.state;
             run.lines.push(format!("   wake-up  ({at})"));
+            if let Some(Err(says)) = self.function.invariant(&run.state, entry)? {
+                // The command is not applied, but its time causes the wake-up.
+                let steps = [&run.steps[..], std::slice::from_ref(&step)].concat();
+                return Ok(Some(Violation { steps, lines: run.lines.clone(), says }));
+            }
         }
-        let request = Request { principal, ..Request::new(payload) };
+        let request = Request { principal, session: caller.0, seq: caller.1, payload };
         let applied = self.function.apply(&run.state, entry, request)?;
         self.accepted.update(|count| count + applied.outcomes.iter().flatten().count());
         let reply: String = applied.outcomes.iter().map(reply).collect();
         let (number, command) = (run.steps.len() + 1, text(payload));
         run.lines.push(format!("{number}. {command} -> {reply}  ({principal} {at})"));
-        run.state = applied.state;
+        (run.state, run.outcomes) = (applied.state, applied.outcomes);
         let holds = self.function.invariant(&run.state, entry)?;
         run.steps.push(step);
         let violation =

@@ -20,6 +20,8 @@ const BATCH_MAX: u64 = 8;
 const QUERIES_MAX: usize = 100;
 /// Maximum log time between two entries, in milliseconds.
 const STEP_MS_MAX: u64 = 60_000;
+/// Maximum jump to a timer: ten years.
+const JUMP_MS_MAX: u64 = 3_660 * 86_400_000;
 /// The principal that sends all commands.
 pub const PRINCIPAL: &str = "tester";
 
@@ -63,6 +65,10 @@ pub struct Log {
     pub initial: State,
     /// The entries. The first has index 1.
     pub entries: Vec<Entry>,
+    /// The first entry after which the invariant is violated, and its message.
+    pub violation: Option<(u64, String)>,
+    /// The calls of `check` that have failed.
+    checks: Outcomes,
 }
 
 impl Log {
@@ -96,10 +102,9 @@ impl Log {
         let mut generator =
             LogGenerator { rng: seed.stream("test"), templates: operations.templates.clone() };
         let (mut state, mut time_ms, mut entries) = (initial.clone(), before.time_ms, Vec::new());
+        let (mut violation, mut checks) = (None, Outcomes::default());
         for index in before.index.0 + 1..=before.index.0 + count {
-            time_ms += generator.rng.scaled(1, STEP_MS_MAX);
-            let entropy = generator.rng.number();
-            let turn = EntryContext { index: Index(index), term: 1, time_ms, entropy };
+            let turn = next_entry(&mut generator.rng, index, &mut time_ms, &state);
             let due = state.wake_ms().is_some_and(|wake_ms| wake_ms <= time_ms);
             let sent = function.effects(&state);
             let (kind, queries) = match sent.first() {
@@ -117,14 +122,30 @@ impl Log {
                     function.effect_done(&state, &turn, *id, not_delivered())?
                 }
                 EntryKind::Commands(commands) => {
-                    let requests: Vec<Request<'_>> = commands.iter().map(request).collect();
-                    function.apply_all(&state, &turn, &requests)?
+                    let applied = function.apply_all(&state, &turn, &requests(commands, &turn))?;
+                    for (it, outcome) in commands.iter().zip(&applied.outcomes) {
+                        generator.templates.on_reply(it, &reply(outcome));
+                        let checked = function.check(&state, &turn, request(it))?;
+                        if checked.as_ref().is_err_and(|why| why.host_code().is_some()) {
+                            checks.note(
+                                it.call,
+                                &format!("the check of {}", it.says),
+                                &reply(&checked),
+                            );
+                        }
+                    }
+                    applied
                 }
             };
             state = applied.state;
+            if violation.is_none() {
+                violation =
+                    function.invariant(&state, &turn)?.and_then(Result::err).map(|it| (index, it));
+            }
             let mut answers = Vec::new();
             for query in queries {
                 let answer = function.query(&state, &turn, &query.payload)?;
+                generator.templates.on_reply(&query, &reply(&answer));
                 answers.push((query, answer));
             }
             let events = applied.events.into_iter().map(|event| (event.topic, event.payload));
@@ -136,12 +157,14 @@ impl Log {
             config: operations.config().to_vec(),
             initial,
             entries,
+            violation,
+            checks,
         })
     }
 
     /// The verdict on all replies in the log.
     pub fn outcomes(&self) -> Part {
-        let mut outcomes = Outcomes::default();
+        let mut outcomes = self.checks.clone();
         for entry in &self.entries {
             match &entry.kind {
                 EntryKind::Commands(commands) => {
@@ -199,16 +222,18 @@ impl Log {
 
 impl Entry {
     fn expected(&self, machine: &str) -> ExpectedEntry {
-        let command = |operation: &Operation| Command::Machine {
+        let command = |it: Request<'_>| Command::Machine {
             machine: machine.to_owned(),
             principal: PRINCIPAL.to_owned(),
             session: 0,
-            seq: 0,
+            seq: it.seq,
             acked_below: 0,
-            payload: operation.payload.clone().into(),
+            payload: it.payload.to_vec().into(),
         };
         let commands = match &self.kind {
-            EntryKind::Commands(commands) => commands.iter().map(command).collect(),
+            EntryKind::Commands(commands) => {
+                requests(commands, &self.turn).into_iter().map(command).collect()
+            }
             EntryKind::Wake => vec![Command::Wake { machine: machine.to_owned() }],
             EntryKind::EffectDone(id) => {
                 let (machine, outcome) = (machine.to_owned(), not_delivered());
@@ -223,6 +248,30 @@ impl Entry {
             events: self.events.clone(),
         }
     }
+}
+
+/// Advances the time. Now and then it jumps to the machine's timer, which can be days away.
+pub(crate) fn next_entry(
+    rng: &mut Rng,
+    index: u64,
+    time_ms: &mut u64,
+    state: &State,
+) -> EntryContext {
+    *time_ms += rng.scaled(1, STEP_MS_MAX);
+    let entropy = rng.number();
+    let timer =
+        state.wake_ms().filter(|it| entropy.is_multiple_of(16) && *it < *time_ms + JUMP_MS_MAX);
+    *time_ms = timer.unwrap_or(0).max(*time_ms);
+    EntryContext { index: Index(index), term: 1, time_ms: *time_ms, entropy }
+}
+
+/// Each command has its own number, so equal ones get different random numbers, as on a node.
+pub(super) fn requests<'a>(commands: &'a [Operation], turn: &EntryContext) -> Vec<Request<'a>> {
+    commands
+        .iter()
+        .zip(turn.index.0 * BATCH_MAX..)
+        .map(|(it, seq)| Request { seq, ..request(it) })
+        .collect()
 }
 
 /// Generates the content of entries.

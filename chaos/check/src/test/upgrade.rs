@@ -65,11 +65,16 @@ pub fn check(
         }
         return Ok(Part::pass(NAME, format!("version {version} wrote no row")));
     };
-    if let Some(Err(says)) = new.function.invariant(&state, &turn).map_err(engine_error)? {
+    // A node allows an upgrade from rows that the old module calls wrong, too.
+    let held = before.violation.is_none();
+    if held && let Some(Err(says)) = new.function.invariant(&state, &turn).map_err(engine_error)? {
         return Ok(on_old_rows(says));
     }
     let after = Log::continued(new, operations, seed, entries, (state, turn));
     let after = after.map_err(engine_error)?;
+    if held && let Some((_, says)) = after.violation {
+        return Ok(on_old_rows(says));
+    }
     let outcomes = after.outcomes();
     if outcomes.rank == Rank::Fail {
         return Ok(on_old_rows(outcomes.says));

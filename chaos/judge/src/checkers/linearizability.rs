@@ -208,7 +208,11 @@ fn entry(
 
 fn stamp(command: &LogCommand) -> Stamp {
     let LogCommand { index, term, position, time_ms, entropy, .. } = *command;
-    Stamp { index, term, position, time_ms, entropy }
+    let caller = match command.command {
+        Command::Machine { session, seq, .. } => (session, seq),
+        _ => (0, 0),
+    };
+    Stamp { index, term, position, time_ms, entropy, caller }
 }
 
 fn request_of_log_command(command: &LogCommand, wanted_machine: &str) -> Option<MachineRequest> {
@@ -238,7 +242,7 @@ fn request_of_call(history: &PreparedHistory<'_>, operation: &Operation<'_>) -> 
         operation.done().and_then(|done| {
             let (time_ms, term) = (history.log.time_ms(done.index)?, history.log.term(done.index)?);
             let position = Place::AFTER;
-            Some(Stamp { index: done.index, term, position, time_ms, entropy: 0 })
+            Some(Stamp { index: done.index, term, position, time_ms, entropy: 0, caller: (0, 0) })
         })
     };
     MachineRequest {

@@ -102,6 +102,8 @@ pub struct Stamp {
     /// The random number that the leader put into the entry, or 0. The machine's random seed is
     /// derived from it.
     pub entropy: u64,
+    /// The session of a command, and its number there. Random numbers depend on both.
+    pub caller: (u64, u64),
 }
 
 /// A specification of a machine. Its replies are those of the history, so that they can be compared

@@ -13,14 +13,11 @@
 
 use std::collections::BTreeMap;
 
-use pgraft_host::Command;
+use pgraft_host::{Command, is_caused_by_module};
 
 use super::log::{CommandStatus, Log, LogCommand};
 use super::operations::{Operation, Operations};
 use crate::history::{EventKind, History, Invoke, Reply};
-
-/// The lowest code with which a machine can reject a command.
-const MACHINE_CODE_MIN: u32 = 100;
 
 /// Whether, and where, the log contains a client command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,7 +109,7 @@ impl LogMatches {
         let identity = of_invoke(operation.invoke);
         let reply = operation.done().map(|done| &done.reply);
         let may_be_refused = !pgraft_host::is_built_in(identity.0)
-            && matches!(reply, Some(Reply::Rejected { code, .. }) if *code >= MACHINE_CODE_MIN);
+            && matches!(reply, Some(Reply::Rejected { code, .. }) if is_caused_by_module(*code));
         let has_reply = |command: &LogCommand| {
             let computed = || {
                 replayed.get(usize::try_from(command.index).ok()?)?.get(command.position as usize)

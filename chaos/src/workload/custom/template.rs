@@ -138,6 +138,10 @@ fn placeholder(text: &str, draw: &BTreeMap<String, Range>, hex: bool) -> Result<
         "client" => Source::Client,
         "n" => Source::Count,
         _ if draw.contains_key(name) => Source::Drawn(name.to_owned()),
+        // The workload fills it in later.
+        _ if name == "reply" || name.starts_with("reply.") => {
+            return Ok(Piece::Text(format!("{{{text}}}")));
+        }
         _ => Source::Random(random(name).ok_or_else(|| {
             format!("{{{text}}} is none of {{client}}, {{n}}, {{random 1..9}} and what draw names")
         })?),

@@ -37,7 +37,7 @@ pub fn check(history: &History, total: Option<i64>, allows_negative: bool) -> Fi
         }
     }
     let says = format!("{} reads have the total {total}{source}", reads().count());
-    let mut findings = durability(history);
+    let mut findings = durability(history, total);
     findings.verdicts.push(("balances", wrong.verdict(history, says)));
     let transfers = history.transactions.iter().filter(|it| it.writes());
     match transfers.map(|it| it.outcome == Outcome::Aborted).min() {
@@ -48,7 +48,7 @@ pub fn check(history: &History, total: Option<i64>, allows_negative: bool) -> Fi
 }
 
 /// A lost transfer keeps the total. So `pgraft-chaos sql` also records which ones are stored.
-fn durability(history: &History) -> Findings {
+fn durability(history: &History, total: i128) -> Findings {
     let mut ranges = BTreeMap::new();
     for (_, note) in &history.notes {
         if let Note::Transfers { first, last, stored } = note {
@@ -71,6 +71,24 @@ fn durability(history: &History) -> Findings {
     if let Some((place, _)) = aborted.find(|it| all_stored.contains(&it.1.number)) {
         let says = "a transfer has failed, but is stored at the end".to_owned();
         verdicts.push(("aborts", failure(history, says, &[place])));
+    }
+    let last = ranges.values().map(|it| it.0).max();
+    if let Some((place, read)) =
+        history.places().find(|(_, it)| it.is_final && !it.writes() && Some(it.number) == last)
+    {
+        let stored = history.transactions.iter().filter(|it| all_stored.contains(&it.number));
+        let wrong = read.reads().find_map(|(account, list)| {
+            let changes = stored.clone().flat_map(|it| it.appends()).filter(|it| it.0 == account);
+            // All accounts begin with the same balance.
+            let due = total / read.reads().count() as i128
+                + changes.map(|it| i128::from(it.1)).sum::<i128>();
+            let found = history.lists.last(list).filter(|it| i128::from(*it) != due)?;
+            Some(format!(
+                "account {} ends with {found}, but the stored transfers give {due}",
+                history.atoms.show(account)
+            ))
+        });
+        verdicts.extend(wrong.map(|says| ("transfers", failure(history, says, &[place]))));
     }
     Findings { verdicts, lost, ..Findings::default() }
 }

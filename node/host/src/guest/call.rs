@@ -406,13 +406,17 @@ impl Call {
 
     /// The rejection of a call that trapped, with the panic message if there is one. The message
     /// depends only on the module, its rows and the command, so it is equal on every replica.
-    pub(crate) fn trapped(&mut self) -> Rejection {
+    pub(crate) fn trapped(&mut self, cause: wasmtime::Trap) -> Rejection {
         let plain = Rejection::host(HostCode::Trap);
         match self.last_error.take() {
             Some(text) => {
                 Rejection::with_message(HostCode::Trap, format!("{}: {text}", plain.message))
             }
-            None => plain,
+            // The cause cannot be in the message, which nodes of earlier releases must give, too.
+            None => {
+                self.log(Level::Warn, &cause.to_string());
+                plain
+            }
         }
     }
 

@@ -218,10 +218,13 @@ impl Gateway {
             let (machine, principal) = (machine.to_owned(), principal.to_owned());
             self.readers.check(machine, principal, payload.clone())
         };
-        // Only a rejection by the machine counts. If the host rejects the check, the command is
-        // still written to the log, and the result of applying it is final.
+        // If the host has not run the check, as during a migration, the command is still written to
+        // the log, and the result of applying it is final.
         let is_refused = |answer: &pgraft_host::QueryResult| {
-            answer.outcome.as_ref().is_err_and(|rejection| rejection.host_code().is_none())
+            answer
+                .outcome
+                .as_ref()
+                .is_err_and(|rejection| pgraft_host::is_caused_by_module(rejection.code))
         };
         if !is_refused(&check().await?) {
             return Ok(None);
