@@ -10,7 +10,7 @@ use std::io;
 use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::os::unix::net::UnixDatagram;
 use std::sync::OnceLock;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use pgrx::prelude::*;
 
@@ -32,6 +32,13 @@ struct Inheritance {
 }
 
 static INHERITANCE: OnceLock<Inheritance> = OnceLock::new();
+/// Whether this process serves a client that is not exempt.
+pub(crate) static IS_FENCED: AtomicBool = AtomicBool::new(false);
+
+fn is_fenced() -> bool {
+    // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
+    IS_FENCED.load(Ordering::Relaxed) && !unsafe { pg_sys::proc_exit_inprogress }
+}
 
 /// Whether `pgraft run` has started this server.
 pub(crate) fn is_active() -> bool {
@@ -59,7 +66,7 @@ pub(crate) fn counts_quietly() -> bool {
 /// If this process must not pass requests to the node or to `pgraft run`.
 pub(crate) fn check_rights_are_current() -> Result<(), SqlError> {
     // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
-    let is_exempt = || !closed::is_fenced() && unsafe { pg_sys::ParallelWorkerNumber } < 0;
+    let is_exempt = || !is_fenced() && unsafe { pg_sys::ParallelWorkerNumber } < 0;
     if !shared().is_some_and(|fence| fence.is_delayed.load(Ordering::Acquire)) || is_exempt() {
         return Ok(());
     }

@@ -17,9 +17,9 @@ use pgrx::pg_sys::{ObjectAccessType, Oid, QueryDesc, ScanDirection, libpq};
 use pgrx::prelude::*;
 
 use crate::commit_guard::{answer, confirmed, decoding};
-use crate::failover::closed::{IS_FENCED, check, end, must_wait, wait_or_end};
-use crate::failover::fresh;
+use crate::failover::closed::{check, end, must_wait, wait_or_end};
 use crate::failover::port::Port;
+use crate::failover::{IS_FENCED, fresh};
 use crate::foreign_table::running::{standard_ExecutorRun, standard_ExecutorStart};
 use crate::sql_error::SqlError;
 

@@ -192,6 +192,16 @@ fn programs_read_as_from_a_local_table(sql: &mut Sql) {
         sql.run(&program).unwrap_or_else(|why| panic!("{program}: {why}"));
     }
     refused(sql, "SELECT same(1, '1', 2)", "P0004", "the machine 2");
+    // The planner calls the function for an estimate, with the snapshot of the block.
+    sql.run(
+        "DO $$ BEGIN PERFORM FROM watched WHERE n = loop_stable(); PERFORM advance();
+            PERFORM pgraft_kv_compact();
+            PERFORM FROM watched WHERE n > loop_stable(); END $$",
+    )
+    .unwrap();
+    let parallel = "ALTER FUNCTION loop_stable PARALLEL SAFE; SELECT set_config(name, 'on', true)
+        FROM pg_settings WHERE name ~ 'force_parallel|debug_parallel'; SELECT loop_stable()";
+    refused(sql, parallel, "25000", "a parallel worker");
     sql.run("DROP VIEW seen").unwrap();
 }
 

@@ -1,13 +1,12 @@
 //! What a session does while `pgraft run` has closed the server: it waits for a moment, then ends.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use pgrx::prelude::*;
 
 use pgraft_run_types::fence::Fence;
 
-use super::{has_postmaster, is_closed, shared};
+use super::{has_postmaster, is_closed, is_fenced, shared};
 use crate::client::pause;
 use crate::sql_error::SqlError;
 
@@ -16,9 +15,6 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 /// The time from 1970 to 2000.
 const POSTGRES_EPOCH_US: u64 = 946_684_800_000_000;
 pub(super) const PAUSE: Duration = Duration::from_millis(10);
-
-/// Whether this process serves a client that is not exempt.
-pub(crate) static IS_FENCED: AtomicBool = AtomicBool::new(false);
 
 /// Returns if the server is open for this session, or opens soon. Otherwise ends the session.
 pub(crate) fn check() {
@@ -58,11 +54,6 @@ extern "C-unwind" fn wait_for_switchover() {
     while (1..began_us + POSTGRES_EPOCH_US).contains(&held_since_us()) && !is_closed() {
         pause(PAUSE, pg_sys::PG_WAIT_EXTENSION);
     }
-}
-
-pub(super) fn is_fenced() -> bool {
-    // SAFETY: a plain variable of PostgreSQL, read on PostgreSQL's thread.
-    IS_FENCED.load(Ordering::Relaxed) && !unsafe { pg_sys::proc_exit_inprogress }
 }
 
 pub(crate) fn must_wait() -> bool {

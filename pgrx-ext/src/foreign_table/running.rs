@@ -3,29 +3,30 @@
 //! The hooks must be fast, so they have no `#[pg_guard]`. An error exits them with `longjmp`, which
 //! is sound because they have no destructors. The abort that follows removes their statements.
 
-use std::cell::RefCell;
-use std::ffi::{c_int, c_void};
+use std::ffi::{c_char, c_int, c_void};
 use std::ptr;
 use std::sync::OnceLock;
 
 use pgrx::pg_sys::{self, QueryDesc, ScanDirection, SubTransactionId, SubXactEvent, XactEvent};
 
-use super::statement;
-
-thread_local! {
-    /// The outermost comes first. A utility statement has a null pointer.
-    static STACK: RefCell<Vec<(*mut QueryDesc, SubTransactionId)>> = const { RefCell::new(Vec::new()) };
-}
+use super::statement::{self, PLANNER, STACK};
 
 /// The hooks that were installed earlier.
 static NEXT: OnceLock<(pg_sys::ExecutorRun_hook_type, pg_sys::ExecutorFinish_hook_type)> =
     OnceLock::new();
+static NEXT_PLANNER: OnceLock<pg_sys::planner_hook_type> = OnceLock::new();
 static NEXT_START: OnceLock<pg_sys::ExecutorStart_hook_type> = OnceLock::new();
 
 unsafe extern "C-unwind" {
     // Declared again, because the functions in `pg_sys` catch errors, which costs time.
     fn GetCurrentSubTransactionId() -> SubTransactionId;
     fn standard_ExecutorFinish(query: *mut QueryDesc);
+    fn standard_planner(
+        query: *mut pg_sys::Query,
+        text: *const c_char,
+        options: c_int,
+        values: pg_sys::ParamListInfo,
+    ) -> *mut pg_sys::PlannedStmt;
     pub(crate) fn standard_ExecutorStart(query: *mut QueryDesc, flags: c_int);
     pub(crate) fn standard_ExecutorRun(
         query: *mut QueryDesc,
@@ -41,6 +42,8 @@ pub(crate) fn install() {
     unsafe {
         NEXT.get_or_init(|| (pg_sys::ExecutorRun_hook, pg_sys::ExecutorFinish_hook));
         NEXT_START.get_or_init(|| pg_sys::ExecutorStart_hook);
+        NEXT_PLANNER.get_or_init(|| pg_sys::planner_hook);
+        pg_sys::planner_hook = Some(on_plan);
         pg_sys::ExecutorStart_hook = Some(on_start);
         pg_sys::ExecutorRun_hook = Some(on_run);
         pg_sys::ExecutorFinish_hook = Some(on_finish);
@@ -63,14 +66,18 @@ pub(crate) fn leave(depth: usize) {
     statement::release_snapshots(depth == 0);
 }
 
-/// The running executors with this snapshot, the outermost first.
-pub(super) fn with_snapshot(snapshot: pg_sys::Snapshot) -> Vec<*mut pg_sys::EState> {
-    // SAFETY: the caller of a hook keeps its query.
-    let executor = |query: *mut QueryDesc| unsafe {
-        Some(query.as_ref()?.estate)
-            .filter(|it| it.as_ref().is_some_and(|it| it.es_snapshot == snapshot))
-    };
-    STACK.with_borrow(|stack| stack.iter().filter_map(|it| executor(it.0)).collect())
+unsafe extern "C-unwind" fn on_plan(
+    query: *mut pg_sys::Query,
+    text: *const c_char,
+    options: c_int,
+    values: pg_sys::ParamListInfo,
+) -> *mut pg_sys::PlannedStmt {
+    let (depth, next) =
+        (enter(PLANNER), NEXT_PLANNER.get().and_then(|it| *it).unwrap_or(standard_planner));
+    // SAFETY: the arguments are passed on unchanged.
+    let plan = unsafe { next(query, text, options, values) };
+    leave(depth);
+    plan
 }
 
 unsafe extern "C-unwind" fn on_start(query: *mut QueryDesc, flags: c_int) {

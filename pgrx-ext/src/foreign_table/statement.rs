@@ -10,8 +10,13 @@ use pgrx::PgMemoryContexts;
 use pgrx::prelude::*;
 
 use super::machine::snapshot::Snapshot;
-use super::running;
+
 use crate::pages::{Shows, View};
+use crate::sql_error::SqlError;
+
+/// Stands for the planner in [`STACK`]. The planner calls STABLE functions for its estimates with
+/// the snapshot of an outer statement, whose state must not begin with such a read.
+pub(super) const PLANNER: *mut pg_sys::QueryDesc = std::ptr::dangling_mut();
 
 pub(super) struct Statement {
     pub(super) view: Rc<View>,
@@ -22,6 +27,9 @@ pub(super) struct Statement {
 }
 
 thread_local! {
+    /// The running statements, the outermost first. A utility statement has a null pointer.
+    pub(super) static STACK: RefCell<Vec<(*mut pg_sys::QueryDesc, pg_sys::SubTransactionId)>> =
+        const { RefCell::new(Vec::new()) };
     /// The memory of each of these executors has an [`Owner`].
     static OWNED: RefCell<Vec<Known<pg_sys::EState>>> = const { RefCell::new(Vec::new()) };
     /// PL/pgSQL and `CALL` compute expressions without an executor. Such a statement lasts while
@@ -66,18 +74,39 @@ extern "C-unwind" fn release(all: bool) {
     }
 }
 
+/// The running executors with this snapshot, the outermost first.
+fn running_with(snapshot: pg_sys::Snapshot) -> Vec<*mut pg_sys::EState> {
+    // SAFETY: the caller of a hook keeps its query.
+    let executor = |query: *mut pg_sys::QueryDesc| unsafe {
+        Some(query.as_ref()?.estate)
+            .filter(|it| it.as_ref().is_some_and(|it| it.es_snapshot == snapshot))
+    };
+    STACK.with_borrow(|stack| {
+        let inner = stack.rsplit(|it| it.0 == PLANNER).next().unwrap_or_default();
+        inner.iter().filter_map(|it| executor(it.0)).collect()
+    })
+}
+
 impl Statement {
     /// # Safety
     /// The executor must be running.
     pub(super) unsafe fn of(executor: *mut pg_sys::EState) -> Rc<Statement> {
         // SAFETY: a running executor has its snapshot and its memory.
         unsafe {
+            if pg_sys::ParallelWorkerNumber >= 0 {
+                let message = "a parallel worker cannot share the snapshot of pgraft's tables";
+                SqlError::new(PgSqlErrorCode::ERRCODE_INVALID_TRANSACTION_STATE, message)
+                    .hint("Declare the function that reads the table as PARALLEL RESTRICTED.")
+                    .raise();
+            }
+            let is_planning = STACK.with_borrow(|stack| stack.iter().any(|it| it.0 == PLANNER));
             let snapshot = (*executor).es_snapshot;
-            let executors = [running::with_snapshot(snapshot), vec![executor]].concat();
+            let executors = [running_with(snapshot), vec![executor]].concat();
             let owned = |it: &*mut pg_sys::EState| OWNED.with_borrow(|all| find(all, *it));
             let known = executors
                 .iter()
                 .find_map(owned)
+                .or_else(|| is_planning.then(Statement::new))
                 .or_else(|| PINNED.with_borrow(|all| find(all, snapshot)));
             let statement = known.unwrap_or_else(|| {
                 release_snapshots(false);

@@ -24,7 +24,7 @@ enum Basis {
 pub(crate) unsafe fn query(query: *mut QueryDesc, flags: c_int) {
     // SAFETY: such a query has a plan, and has registered its snapshot.
     unsafe {
-        if pg_sys::ParallelWorkerNumber >= 0 && !closed::is_fenced() {
+        if pg_sys::ParallelWorkerNumber >= 0 && !crate::failover::is_fenced() {
             follow_leader();
         }
         let Some(fence) = state::fence() else { return };
@@ -40,7 +40,7 @@ pub(crate) unsafe fn query(query: *mut QueryDesc, flags: c_int) {
 fn follow_leader() {
     let is_needed = |it: &&Fence| it.demands_fresh_reads() && state::RecoveryInProgress();
     if let Some(fence) = shared().filter(is_needed).filter(|_| settings::FENCES_WORKERS.get()) {
-        closed::IS_FENCED.store(true, Relaxed);
+        crate::failover::IS_FENCED.store(true, Relaxed);
         Snapshot::of_transaction().set_mark(Mark::Fresh);
         Snapshot::active().set_mark(Mark::Fresh);
         state::refresh(fence);

@@ -5,7 +5,7 @@ use pgrx::prelude::*;
 use pgraft_fresh_session::Session;
 use pgraft_run_types::fence::{Fence, now_ns};
 
-use crate::failover::closed::is_fenced;
+use crate::failover::is_fenced;
 use crate::failover::shared;
 
 // Only PostgreSQL's thread uses these.
