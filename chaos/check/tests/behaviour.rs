@@ -176,12 +176,12 @@ fn c_and_zig() {
     common_suite(&home.build("c"), "machine.c", include_str!("behaviour/c/machine.c"));
     common_suite(&home.build("zig"), "machine.zig", include_str!("behaviour/zig/machine.zig"));
     let old = home.build("zig");
-    home.edit("zig/machine.zig", "?[2]u8", "?[2]i8");
-    let new = home.build("zig");
-    assert_eq!(
-        Comparison::new(new.layout.as_deref(), old.layout.as_ref().unwrap()).wrong_tables().count(),
-        1
-    );
+    for (from, to) in [("?[2]u8", "?[2][1]u8"), ("?[2][1]u8", "?[2]i8")] {
+        home.edit("zig/machine.zig", from, to);
+        let new = home.build("zig");
+        let comparison = Comparison::new(new.layout.as_deref(), old.layout.as_ref().unwrap());
+        assert_eq!(comparison.wrong_tables().count(), 1, "{to}");
+    }
     home.edit("c/machine.c", "name[4]", "*name");
     home.run("$tool build c", 2, "cannot contain a pointer: name");
     home.edit("zig/machine.zig", "?[2]i8", "?[2]union { text: []u8 }");

@@ -51,8 +51,20 @@ const ENGINE_FILES: [(&str, &str); 3] = [
 
 /// Source files of QuickJS, besides the one that internals.c includes.
 const QUICKJS_FILES: [&str; 3] = ["libregexp.c", "libunicode.c", "dtoa.c"];
-/// Texts in quickjs.c, each with its replacement. `chaos/check/tests/behaviour/engine` shows the errors.
-const CORRECTIONS: [(&str, &str); 3] = [
+/// Texts in quickjs.c, each with its replacement. `chaos/check/tests/behaviour/engine` shows the
+/// errors.
+const CORRECTIONS: [(&str, &str); 5] = [
+    // A long concatenation has another tag than an equal plain string.
+    (
+        "} else if (tag1 == tag2) {\n        res = js_strict_eq2",
+        "} else if (tag1 == tag2 || (tag_is_string(tag1) && tag_is_string(tag2))) {\n \
+         res = js_strict_eq2",
+    ),
+    (
+        "if ((((tag1 == JS_TAG_BIG_INT",
+        "if (tag_is_string(tag1)) tag1 = JS_TAG_STRING;\n \
+         if (tag_is_string(tag2)) tag2 = JS_TAG_STRING;\n if ((((tag1 == JS_TAG_BIG_INT",
+    ),
     // Of two negative numbers, the one with the higher exponent is smaller.
     ("if (f < e)\n", "if ((f < e) != a_sign)\n"),
     // `Date.UTC` converts all its arguments. This year makes the result NaN.
@@ -64,7 +76,7 @@ const CORRECTIONS: [(&str, &str); 3] = [
     (
         "bool is_local;\n\n    rv = JS_NAN;",
         "bool is_local;\n JSValue pgraft_parse_date(JSValue);\n \
-  return pgraft_parse_date(JS_ToString(ctx, argv[0]));",
+         return pgraft_parse_date(JS_ToString(ctx, argv[0]));",
     ),
 ];
 /// Stack size of a state machine in JavaScript. QuickJS needs more than other state machines.

@@ -83,7 +83,10 @@ fn hidden(comptime T: type, comptime path: []const u8, comptime is_inside: bool)
     var lines: []const u8 = "";
     switch (@typeInfo(T)) {
         inline .optional, .array, .vector => |info| {
-            if (info.child != u8) lines = hidden(info.child, path ++ "[]", true);
+            const shape = if (@typeInfo(T) == .optional) "?" else print("[{d}]", .{info.len});
+            const is_text = info.child == u8 and @typeInfo(T) == .array and !is_inside;
+            if (!is_text) lines = print("{s}{s} as {s} of {d} bytes\n", .{ path, shape, @tagName(@typeInfo(T)), @sizeOf(T) }) ++
+                hidden(info.child, path ++ "[]", true);
         },
         .@"struct" => for (std.meta.fieldNames(T)) |name| {
             if (hides) lines = lines ++ print("{s}.{s} at bit {d}\n", .{ path, name, @bitOffsetOf(T, name) });

@@ -14,6 +14,9 @@ const OF_ONE = `-a ~a +a ++a --a !a Number(a) BigInt(a) String(a) parseInt(a) pa
   a.replace(/(\\p{L})|\\d/gu,'$1$&') Uint8ClampedArray.of(a)[0] Int16Array.of(a)[0] BigInt64Array.of(a)[0]
   new(Date)(Number(a)).toISOString() new(Date)(Number(a)).toUTCString() new(Date)(0).setMonth(a)`.split(/\s+/);
 const OF_ALL = ["a.toSorted()", "a.toSorted((x,y)=>String(x).length-String(y).length)", "Float64Array.from(a,Number).sort()"];
+// The engine keeps a long concatenation as a tree.
+const OF_LONG = "a==b a!=b a===b a<b a>=b a>9007199254740992n a==9007199254740993n new(Set)([a,b]).size ({[a]:1})[b] Object(a)==b";
+const long = () => [512, 513, 9000].map((length) => "9007199254740993".padStart(length)).map((it) => [" ".repeat(2) + it, ["  ", it].join("")]);
 const DAYS = `2027-03-01|2027-02-30|2027-13-01|2027-3-1|2027/03/01|3/1/2027|13/1/2027|1.3.2027|20270301|2027-03|0099-01-01|+012027-03-01
 |March 1, 2027|Mon Mar 01 2027|Mon, 01 Mar 2027|1-Mar-2027|1 Sept. 2027|3/1/27|Mon Mar  1|soon`.split(/\n?\|/);
 const TIMES = "|T14:00|T14:00:59.123456|t24:00:00|T23:59:60| 14:00:00| 4:05:06.5|, 2:00:00 PM| 12:30 am| 13:00 PM| 25:00".split("|");
@@ -44,6 +47,7 @@ export function query(_ctx, [seed, group]) {
   const [source, cases] = [
     ...[...BINARY, ...OF_TWO].map((it) => [it, () => values.flatMap((a) => values.map((b) => [a, b]))]),
     ...OF_ONE.map((it) => [it, () => values.map((a) => [a])]),
+    ...OF_LONG.split(" ").map((it) => [it, long]),
     ...OF_ALL.map((it) => [it, () => [[values]]]),
     ...DAYS.map((day) => ["+new Date(a)", () => TIMES.flatMap((time) => ZONES.map((zone) => [day + time + zone]))]),
   ][group] ?? [];
