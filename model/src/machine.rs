@@ -48,6 +48,8 @@ pub use orders::{ACCEPTED, AGREE, Action, BATCHES, INVARIANT, Orders, State};
 pub use subject::{Invariant, StateCheck, Subject};
 
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use crate::bounds::Bounds;
 use crate::report::{Expected, Report};
@@ -56,7 +58,20 @@ use crate::search::{self, ListedModel};
 /// Checks any machine: every order of its clients' commands, within `bounds`. `bounds.size` is
 /// ignored, because the subject defines the clients.
 pub fn check(name: &str, subject: Subject, bounds: &Bounds) -> Report {
-    search::run(name, Orders::new(subject), bounds)
+    check_commands(name, subject, bounds).0
+}
+
+/// Like [`check`]. Also returns the commands that the machine has accepted in no order.
+pub fn check_commands(name: &str, subject: Subject, bounds: &Bounds) -> (Report, Vec<String>) {
+    let (commands, orders) = (subject.clients.concat(), Orders::new(subject));
+    let accepted = Arc::clone(&orders.accepted);
+    let report = search::run(name, orders, bounds);
+    let all = commands.iter().zip(accepted.iter().flatten());
+    let refused = all.filter(|it| !it.1.load(Ordering::Relaxed));
+    (
+        report,
+        refused.map(|it| String::from_utf8_lossy(it.0).replace(char::is_control, "?")).collect(),
+    )
 }
 
 /// Serves stateright's Explorer for any machine and never returns.

@@ -129,8 +129,13 @@ fn carry_out(command: Command) -> Result<ExitCode, String> {
         Command::Machine { machine, limits } => {
             let (name, subject) = (machine.name()?, machine.subject()?);
             let bounds = limits.apply_to(&Bounds::everything(machine.clients()?.len()));
-            let report = machine::check(&format!("machine-{name}"), subject, &bounds);
-            print_result(&report, Expected::Holds)
+            let (report, refused) =
+                machine::check_commands(&format!("machine-{name}"), subject, &bounds);
+            let code = print_result(&report, Expected::Holds)?;
+            for command in refused.iter().filter(|_| code == ExitCode::SUCCESS) {
+                print(&format!("  but never accepted: {command}\n"))?;
+            }
+            Ok(code)
         }
         Command::Explore { name, limits, address } => {
             let model = pgraft_model::find(&name)?;

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use pgraft_host::limits::SESSION_IDLE_MS_MAX;
 use pgraft_host::{Command, EntryContext, Fault, Outcome, Transition};
@@ -72,6 +73,8 @@ pub struct State {
 /// The model of one machine with its clients.
 pub struct Orders {
     subject: Subject,
+    /// For each command of each client: whether any order has accepted it.
+    pub(super) accepted: Arc<Vec<Vec<AtomicBool>>>,
 }
 
 /// The effect of an entry on the machine, computed by the function.
@@ -85,7 +88,8 @@ struct Step {
 impl Orders {
     /// The model of all orders of the subject's commands.
     pub fn new(subject: Subject) -> Orders {
-        Orders { subject }
+        let flags = |all: &Vec<Vec<u8>>| all.iter().map(|_| AtomicBool::new(false)).collect();
+        Orders { accepted: Arc::new(subject.clients.iter().map(flags).collect()), subject }
     }
 
     /// A command can use a reply: the last fitting one of its own client, or else of any client.
@@ -122,6 +126,15 @@ impl Orders {
             request(payload, state.session(*client), state.done[*client] as u64 + 1)
         }));
         let mut after = function.apply_all(&state.machine, context, &requests)?;
+        for ((client, one), outcome) in clients.iter().zip(&requests).zip(&after.outcomes) {
+            let accepted = &self.accepted[*client][state.done[*client]];
+            if outcome.is_ok()
+                && !accepted.load(Ordering::Relaxed)
+                && function.check(&state.machine, context, *one)?.is_ok()
+            {
+                accepted.store(true, Ordering::Relaxed);
+            }
+        }
         let mut alone = (state.machine.clone(), Vec::new());
         for one in requests.iter().filter(|_| requests.len() > 1) {
             let result = function.apply(&alone.0, context, *one)?;

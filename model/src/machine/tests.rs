@@ -1,7 +1,7 @@
 //! Runs every model of the machines within its default bounds, and checks an example machine.
 
 use super::file::MachineFile;
-use super::{ACCEPTED, INVARIANT, Module, check, models};
+use super::{ACCEPTED, INVARIANT, Module, check_commands, models};
 use crate::bounds::Bounds;
 use crate::report::{End, Expected, Report};
 
@@ -32,7 +32,9 @@ fn counter(clients: &[&str], query: &str) -> Report {
     };
     let subject =
         file.subject_from(&Module::new("counter", component.to_vec(), compiled.to_vec())).unwrap();
-    let report = check("counter", subject, &Bounds::everything(0));
+    let (report, refused) = check_commands("counter", subject, &Bounds::everything(0));
+    let failing = clients.iter().flat_map(|it| it.split(',')).filter(|it| it.starts_with('!'));
+    assert_eq!(refused, Vec::from_iter(failing));
     print!("{report}");
     report
 }

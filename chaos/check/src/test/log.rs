@@ -124,8 +124,10 @@ impl Log {
                 EntryKind::Commands(commands) => {
                     let applied = function.apply_all(&state, &turn, &requests(commands, &turn))?;
                     for (it, outcome) in commands.iter().zip(&applied.outcomes) {
-                        generator.templates.on_reply(it, &reply(outcome));
                         let checked = function.check(&state, &turn, request(it))?;
+                        generator
+                            .templates
+                            .on_reply(it, &reply(if checked.is_ok() { outcome } else { &checked }));
                         if checked.as_ref().is_err_and(|why| why.host_code().is_some()) {
                             checks.note(
                                 it.call,

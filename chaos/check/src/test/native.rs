@@ -109,7 +109,10 @@ pub fn check(
                 json!({ "call": "effect-done", "turn": turn, "id": id, "outcome": outcome })
             }
             EntryKind::Commands(commands) => {
-                let sent = super::log::requests(commands, &entry.turn).into_iter().map(|it| json!({ "principal": PRINCIPAL, "seq": it.seq, "payload": hex(it.payload) }));
+                let sent = super::log::requests(commands, &entry.turn).into_iter().map(|it| {
+                    let payload = hex(it.payload);
+                    json!({ "principal": PRINCIPAL, "seq": it.seq, "payload": payload })
+                });
                 let sent: Vec<Value> = sent.collect();
                 json!({ "call": "apply", "turn": turn(function, &entry.turn), "commands": sent })
             }
