@@ -5,10 +5,12 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::discards::{DiscardChange, Discards};
+use self::endings::{DiscardChange, Discards};
 use crate::eras::{Eras, Step};
 use crate::order::Order;
 use crate::sites::{SiteChange, Sites};
+
+pub(crate) mod endings;
 
 /// Maximum number of servers that are registered, or make statements in one epoch.
 pub const SERVERS_MAX: usize = 64;

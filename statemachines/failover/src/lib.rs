@@ -28,9 +28,9 @@ mod refound;
 mod refusal;
 mod sites;
 
+pub use api::endings::{DiscardChange, Discards, Ending, Tail};
 pub use api::*;
 pub use decide::decide;
-pub use discards::{DiscardChange, Discards, Ending, Tail};
 pub use eras::{Era, Eras, Former, Kind, Loss, Operation, Stage, Step, Target};
 pub use forks::{FORKS_MAX, Fork};
 pub use history::{APPOINTMENTS_MAX, Appointment, VERSIONS_MAX, Version};

@@ -128,7 +128,8 @@ fn refound(cluster: &mut Cluster, new_system: u64) {
     if let Kind::Undo(loss) = it.kind {
         it.stage = Stage::Open;
         go_back(cluster);
-        // A reader of a slot has got positions that are used again, also without a commit of a client.
+        // A reader of a slot has got positions that are used again, also without a commit of a
+        // client.
         cluster.discards.timeline = cluster.timeline;
         if loss != Loss::None {
             discards::note_loss(cluster);

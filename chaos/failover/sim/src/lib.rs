@@ -6,9 +6,9 @@
 //! If a rolling restart has begun during the faults, it is then repeated, and must succeed.
 //! Other runs end with a release, with `abandon`, or with a lasting fault of one server.
 //! Some runs have two sites of three servers each, with faults of the line and planned moves.
-//! In others, an `operator` sends all commands that can lose commits, and servers are lost for good.
-//! Unlike the models `failover-*`, the simulation has real durations, clocks that run at different
-//! speeds, and the whole life of each server.
+//! In others, an `operator` sends all commands that can lose commits, and servers are lost for
+//! good. Unlike the models `failover-*`, the simulation has real durations, clocks that run at
+//! different speeds, and the whole life of each server.
 //!
 //! Simplifications, and the errors that they can hide:
 //!

@@ -15,8 +15,9 @@ use crate::cluster::Cluster;
 
 const NOW: &str = "SELECT to_json(clock_timestamp()) #>> '{}'";
 
-/// Makes a backup with pgBackRest, whose settings are only in the data directories. Returns a client
-/// that adds orders on n1. The usual clients rest, because their checks allow no lost commit.
+/// Makes a backup with pgBackRest, whose settings are only in the data directories. Returns a
+/// client that adds orders on n1. The usual clients rest, because their checks allow no lost
+/// commit.
 fn begin(cluster: &mut Cluster<'_>) -> Result<Option<Process>, String> {
     let Some(tool) = Tool::pgbackrest(cluster)? else { return Ok(None) };
 

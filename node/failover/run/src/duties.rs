@@ -45,7 +45,7 @@ use crate::config::{Configuration, inspection, rollout};
 use crate::hub::builds_on;
 use crate::link::protocol::Slots;
 use crate::link::status;
-use crate::postgres::spare_files::Copied;
+use crate::postgres::spare_files::{self, Copied};
 use crate::scope::aside;
 use crate::trouble::{Repeated, Result};
 use crate::{machine, sql, steps};
@@ -284,7 +284,8 @@ fn start_settings(all: &mut Schedule<'_>) {
     let mut copied = Copied::default();
     all.beside(SECOND, "the copy of the configuration files", async move |it| {
         let (options, before) = (&it.surroundings().options, copied.clone());
-        aside(move || before.refresh(options)).await.map(|now| copied = now)
+        let are_moved = are_files_moved(it).await?;
+        aside(move || before.refresh(options, are_moved)).await.map(|now| copied = now)
     });
     let server = all.1;
     all.always(SECOND, async move || {
@@ -294,6 +295,16 @@ fn start_settings(all: &mut Schedule<'_>) {
     all.beside(SECOND, "the search for pending restarts", async move |it| {
         inspection::refresh(it, &mut seen).await
     });
+}
+
+/// Whether configuration files have left the data directory because the settings name other ones.
+async fn are_files_moved(server: &Duties) -> Result<bool> {
+    let options = &server.surroundings().options;
+    let mut are_moved = aside(move || Result::Ok(spare_files::has_lost_files(options))).await?;
+    for name in ["config_file", "hba_file", "ident_file"] {
+        are_moved = are_moved && crate::files::exists(server.setting(name).await?.as_ref())?;
+    }
+    Ok(are_moved)
 }
 
 fn start_sites(all: &mut Schedule<'_>) {

@@ -5,7 +5,7 @@
 //! | module | content |
 //! |---|---|
 //! | `facts`, `questions` | what the cluster and its servers have said |
-//! | `plans`, `goal` | steps, losses and consent, and when a command has succeeded |
+//! | `plans`, `goal`, `watch` | steps, losses and consent, and when a command has succeeded |
 //! | `discard` | what each command loses that discards commits |
 //! | `restore`, `upgrade`, `ending`, `finish` | these commands, `--undo`, `--cancel`, `--finish` |
 //! | `eras`, `progress`, `arrival` | what they share, and how far they have come |
@@ -31,6 +31,7 @@ mod restore;
 mod servers;
 mod sites;
 mod upgrade;
+mod watch;
 
 use pgraft_run_types::control::Request;
 use pgraft_run_types::delay::Order;
@@ -38,12 +39,13 @@ use pgraft_run_types::eras::Request as EraRequest;
 
 pub use self::advice::advice;
 pub use self::facts::{Facts, Findings, Inquiry, Legacy, id_of, reason};
-pub use self::goal::{Goal, Watch};
+pub use self::goal::Goal;
 pub use self::plans::{Consent, Halt, Loss, Plan, Refusal, Step};
 use self::plans::{Planned, refuse};
 pub use self::progress::operation;
 pub use self::remedies::Advice;
 pub use self::servers::{check_delay, successor};
+pub use self::watch::Watch;
 
 /// Whether the facts for a request must come from a linearizable read.
 pub fn needs_majority(request: &Request) -> bool {

@@ -65,8 +65,8 @@ struct Shared {
     /// Take commits before a standby has copied the new database. A lost disk then loses them.
     #[arg(long, conflicts_with_all = ["cancel", "undo", "finish"])]
     alone: bool,
-    /// Accept the loss of commits without a question. With --finish, accept the loss of those that the
-    /// archive lacks.
+    /// Accept the loss of commits without a question. With --finish, accept the loss of those that
+    /// the archive lacks.
     #[arg(long, conflicts_with = "cancel")]
     lose_commits: bool,
 }

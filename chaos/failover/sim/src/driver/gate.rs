@@ -64,15 +64,7 @@ impl Driver {
                 self.standbys.insert(from, position);
                 self.send_wal(world, epoch, from, position);
                 self.step(world, Input::Flushed(from, position));
-                // A fresh copy may have waited for this.
-                for (to, position) in &self.standbys {
-                    if *to != from
-                        && world.server(*to).replayed.is_some()
-                        && (self.keeper.is_voter(from) && !self.keeper.is_voter(*to))
-                    {
-                        self.send_wal(world, epoch, *to, *position);
-                    }
-                }
+                self.feed_others(world, epoch, from);
             }
             Message::Ask { epoch, loan, ask } if gate == (Gate::Lead { epoch }) => {
                 self.on_ask(world, from, loan, ask);
@@ -91,6 +83,18 @@ impl Driver {
             }
             // The gate refuses it, or it is for an earlier run.
             _ => {}
+        }
+    }
+
+    /// A fresh copy may have waited for the flush of a voter.
+    fn feed_others(&self, world: &mut World, epoch: u64, from: ServerId) {
+        for (to, position) in &self.standbys {
+            if world.server(*to).replayed.is_some()
+                && self.keeper.is_voter(from)
+                && !self.keeper.is_voter(*to)
+            {
+                self.send_wal(world, epoch, *to, *position);
+            }
         }
     }
 

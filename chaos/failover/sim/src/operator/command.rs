@@ -1,4 +1,5 @@
-//! One command: the model of `control/plans.rs`, and the checks of what its plan has promised.
+//! One command: the model of how `pgraft run` carries it out, and the checks of what its plan has
+//! promised.
 
 use pgraft_failover::{self as machine, ServerId, SiteChange};
 use pgraft_run_types::control::Request;

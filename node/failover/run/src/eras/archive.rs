@@ -2,7 +2,7 @@
 //! replay what it lacks, so no setting and no restart lets the database pass the target.
 
 use std::cell::Cell;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use pgraft_failover::{Appointment, Ending, Position, Query, ServerId, Target};
@@ -41,7 +41,8 @@ pub(super) struct Archive<'a> {
     /// `restore_command`.
     pub(super) line: String,
     pub(super) target: Target,
-    /// Whether the restore follows commits that `force` or a take-over has discarded after the target.
+    /// Whether the restore follows commits that `force` or a take-over has discarded after the
+    /// target.
     pub(super) takes_discarded: Cell<bool>,
     /// The first file that only a server had, although it was not on its way to the archive.
     pub(super) lacking: Cell<Option<String>>,
@@ -74,7 +75,7 @@ fn substitute(
 }
 
 impl Archive<'_> {
-    async fn fetch(&self, marks: &Marks, name: Name) -> Result<()> {
+    async fn fetch(&self, marks: &Marks, name: Name, wanted: Option<Segment>) -> Result<()> {
         let (text, file, incoming) =
             (marks.text(name), marks.file(name), self.shelf.join(INCOMING));
         // pgBackRest needs a control file to find the archive.
@@ -84,11 +85,12 @@ impl Archive<'_> {
         let mut command = lookup::command(&self.server.programs, &self.line, pgdata, &text, &to);
         command.current_dir(self.shelf);
         let fetched = run_tool("restore_command", self.server.as_side(&mut command)).await;
-        let least = if let Name::Segment(_) = name { marks.segment_bytes } else { 1 };
+        let fits =
+            move |it: Vec<u8>| wanted.map_or(!it.is_empty(), |wanted| sources::fits(wanted, &it));
         aside(move || match fetched {
             // The archiver may have written only a part so far.
-            Ok(()) if files::metadata(&incoming)?.is_none_or(|it| it.len() < least) => {
-                files::remove(&incoming).and(passing("its file is incomplete"))
+            Ok(()) if !files::read(&incoming)?.is_some_and(fits) => {
+                files::remove(&incoming).and(passing("its file is incomplete or damaged"))
             }
             Ok(()) => files::rename(&incoming, &file),
             failed => files::remove(&incoming).and(failed),
@@ -107,7 +109,8 @@ impl Archive<'_> {
         Ok((history, last))
     }
 
-    /// If the commits at the target were discarded: their timeline, and where the cluster has left it.
+    /// If the commits at the target were discarded: their timeline, and where the cluster has left
+    /// it.
     pub(super) async fn discarded(&self) -> Result<Option<Position>> {
         let ((history, _), Target::Time(us)) = (self.history().await?, self.target) else {
             return Ok(None);
@@ -147,7 +150,7 @@ impl Archive<'_> {
                 return path(&server.options.pgdata);
             }
             let (marks, name) = (Marks::new(self.shelf, 0), Name::History(timeline));
-            let fetched = self.fetch(&marks, name).await;
+            let fetched = self.fetch(&marks, name, None).await;
             if path(self.shelf)?.0.len() > 1 {
                 return path(self.shelf);
             }
@@ -184,12 +187,15 @@ impl Archive<'_> {
         let mut search = Search::new(reader, self.target, backup);
         let (mut why, (_, last), fork) =
             (String::new(), self.history().await?, self.discarded().await?);
+        let mut unread: Vec<Segment> = Vec::new();
         for name in marks.segments(path, start) {
             let Name::Segment(start) = name else { continue };
             server.doing.replace(format!("fetching {} for the restore", marks.text(name)));
             let finding;
             let wanted = Segment { system: control.system(), start, bytes: marks.segment_bytes };
-            (search, finding) = self.read(search, &marks, wanted).await?;
+            unread.retain(|it| search.at < it.start.lsn + it.bytes);
+            (search, finding) = self.read(search, &marks, (&unread, wanted)).await?;
+            unread.push(wanted);
             // No later commit can prove a target at the end of an era.
             let tail = self.ending(last).map(|it| it.tail).filter(|_| fork.is_none());
             let is_at_end = tail.is_some_and(|it| it.is_whole && it.end.lsn <= search.at);
@@ -255,10 +261,10 @@ impl Archive<'_> {
         &self,
         mut search: Search,
         marks: &Marks,
-        wanted: Segment,
+        segments @ (_, wanted): (&[Segment], Segment),
     ) -> Result<(Search, Result<Finding>)> {
-        let (server, Segment { start, bytes, .. }, began) = (self.server, wanted, Instant::now());
-        let (name, end) = (Name::Segment(start), start.lsn + bytes);
+        let (server, start, began) = (self.server, wanted.start, Instant::now());
+        let name = Name::Segment(start);
         let is_on_its_way = |keeper: &Keeper| {
             let end = keeper.primary_end().or(keeper.leads().then(|| keeper.flushed()));
             keeper.notes().archived.is_some_and(|it| it.lsn <= start.lsn)
@@ -271,17 +277,17 @@ impl Archive<'_> {
         loop {
             let may_come = is_on_its_way(&server.keeper());
             let mut finding;
-            let fetched = timeout(limit, self.fetch(marks, name)).await;
+            let fetched = timeout(limit, self.fetch(marks, name, Some(wanted))).await;
             self.is_slow.set(fetched.is_err());
             let fetched = fetched.unwrap_or_else(|_| passing("restore_command does not answer"));
-            (search, finding) = advance(search, marks.file(name), bytes, end).await?;
+            (search, finding) = sources::advance(server, search, marks, segments).await?;
             let is_archived = finding.is_some();
             let (mut ids, mut copies) = (ids.iter(), Vec::new());
             while finding.is_none() {
                 if let Some(content) = copies.pop() {
                     let good = if search.at > search.backup.0 { search.at } else { 0 };
                     sources::extend(marks.file(name), start, good, content).await?;
-                    (search, finding) = advance(search, marks.file(name), bytes, end).await?;
+                    (search, finding) = sources::advance(server, search, marks, segments).await?;
                 } else if let Some(id) = ids.next() {
                     copies = sources::copies(server, *id, wanted).await.unwrap_or_default();
                 } else {
@@ -311,23 +317,6 @@ impl Archive<'_> {
             sleep(RETRY).await;
         }
     }
-}
-
-/// Gives no finding if the segment that ends at `end` is missing, incomplete or damaged.
-async fn advance(
-    mut search: Search,
-    file: PathBuf,
-    bytes: u64,
-    end: u64,
-) -> Result<(Search, Option<Finding>)> {
-    aside(move || {
-        let is_full = files::metadata(&file)?.is_some_and(|it| it.len() == bytes);
-        let finding = is_full.then(|| search.advance()).transpose()?;
-        let finding =
-            finding.filter(|it| *it != Finding::NeedsMore || !search.is_stuck_before(end));
-        Ok((search, finding))
-    })
-    .await
 }
 
 /// Leaves exactly the WAL before a position, and returns its timeline.

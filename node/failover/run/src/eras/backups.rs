@@ -117,8 +117,8 @@ async fn label_of(folder: &Path) -> Result<String> {
     Ok(label)
 }
 
-/// `from` is a label, a backup, or a folder of backups. The newest comes first. Also returns the first
-/// failure to read a backup.
+/// `from` is a label, a backup, or a folder of backups. The newest comes first. Also returns the
+/// first failure to read a backup.
 pub(super) async fn list(
     server: &Workshop,
     shelf: &Path,

@@ -89,11 +89,12 @@ pub(crate) async fn find_readable(server: &Workshop, target: Target) -> Result<(
     let way = match (later, target) {
         (Ok((_, true)), _) => String::new(),
         (_, Target::Lsn(_)) => return Ok(found),
-        _ => format!("; for all stored commits with the lock, name {}", lsn_text(cut.lsn)),
+        _ => format!("For all stored commits with the lock, name {} instead. ", lsn_text(cut.lsn)),
     };
     passing(format!(
         "at this target, a transaction has locked a table or a database, so it could not be read. \
-  The replay is held, and has not advanced. To stop before the lock, use --to {free}{way}"
+  The replay is held, and has not advanced. {way}To stop before the lock, \
+         use --to {free}"
     ))
 }
 

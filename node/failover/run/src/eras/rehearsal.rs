@@ -33,9 +33,10 @@ const SLOTS: &str = "SELECT json_build_object(
     'subscriptions', array(SELECT subname FROM pg_subscription ORDER BY 1),
     'origins', array(SELECT concat(roname, ' at ' || remote_lsn) FROM pg_replication_origin
         LEFT JOIN pg_replication_origin_status ON local_id = roident WHERE roname !~ '^pg_'),
-    'remarks', array(SELECT 'lost, so repeat it afterwards: ALTER ROLE ALL SET ' || unnest(setconfig)
+    'remarks', array(
+        SELECT 'lost, so repeat it afterwards: ALTER ROLE ALL SET ' || unnest(setconfig)
         FROM pg_db_role_setting WHERE (setrole, setdatabase) = (0, 0)
-        UNION ALL SELECT 'the times of earlier commits are lost'
+        UNION ALL SELECT 'the times of earlier commits (track_commit_timestamp) are lost'
         WHERE current_setting('track_commit_timestamp')::bool),
     'archiver', CASE WHEN current_setting('archive_mode') <> 'off'
                      THEN current_setting('archive_command') ~ 'pgbackrest' END)";

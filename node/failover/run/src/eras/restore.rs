@@ -202,7 +202,8 @@ async fn take(server: &Workshop, era: u64, backup: &Backup, is_folder: bool) -> 
     let has_files = major_of(&server.options.pgdata)?.is_some()
         || spare_files::substitute(&server.options)?.is_some();
     if !has_files && files::exists(&shelf.join("pg_hba.conf"))? {
-        let text = "this server has no configuration files, so it gets those of the backup; check pg_hba.conf in";
+        let text = "this server has no configuration files, so it gets those of the backup; \
+                    check pg_hba.conf in";
         warn(server, era, format!("{text} {}", shelf.display())).await?;
     }
     let system = server.programs.control_data(&shelf).await?.system();

@@ -14,6 +14,7 @@ use crate::link::protocol::{Link, PIECE_BYTES, Purpose, Reply, Segment, dial};
 use crate::link::status::COMMAND_LIMIT;
 use crate::options::Options;
 use crate::postgres::marks::{Marks, Name};
+use crate::postgres::scan::{Finding, Search};
 use crate::scope::{aside, in_time};
 use crate::trouble::Result;
 use crate::{files, layout, shelves};
@@ -101,4 +102,53 @@ pub(super) async fn extend(
         files::write_at(&file, content.len() as u64, offset, rest.unwrap_or_default())
     })
     .await
+}
+
+/// Gives no finding if the segment that ends at `end` is missing, incomplete or damaged.
+async fn step(
+    mut search: Search,
+    file: PathBuf,
+    bytes: u64,
+    end: u64,
+) -> Result<(Search, Option<Finding>)> {
+    aside(move || {
+        let is_full = files::metadata(&file)?.is_some_and(|it| it.len() == bytes);
+        let finding = is_full.then(|| search.advance()).transpose()?;
+        let finding =
+            finding.filter(|it| *it != Finding::NeedsMore || !search.is_stuck_before(end));
+        Ok((search, finding))
+    })
+    .await
+}
+
+/// Searches the wanted segment. If its first record is bad, the damage can lie in an earlier
+/// segment of that record, so the servers' copies of those are tried.
+pub(super) async fn advance(
+    server: &Workshop,
+    search: Search,
+    marks: &Marks,
+    (earlier, wanted): (&[Segment], Segment),
+) -> Result<(Search, Option<Finding>)> {
+    let file = |it: Segment| marks.file(Name::Segment(it.start));
+    let again = |search| step(search, file(wanted), wanted.bytes, wanted.start.lsn + wanted.bytes);
+    let (mut search, mut finding) = again(search).await?;
+    let at = search.at;
+    if finding.is_some() || at >= wanted.start.lsn || !files::exists(&file(wanted))? {
+        return Ok((search, finding));
+    }
+    for &segment in earlier {
+        let path = file(segment);
+        let before = aside(move || files::required(&path)).await?;
+        for id in server.directory().unwrap_or_default().1.into_keys() {
+            for content in copies(server, id, segment).await.unwrap_or_default() {
+                extend(file(segment), segment.start, at, content).await?;
+                (search, finding) = again(search).await?;
+                if search.at > at || finding.as_ref().is_some_and(|it| *it != Finding::NeedsMore) {
+                    return Ok((search, finding));
+                }
+            }
+        }
+        extend(file(segment), segment.start, at, before).await?;
+    }
+    Ok((search, None))
 }

@@ -147,8 +147,10 @@ async fn store(server: &Workshop, shelf: &Path, marks: &Marks, name: Name, end: 
     } else if line.is_empty() {
         return passing("archive_command is empty");
     }
+    let pgdata = lookup::with_control_file(server, shelf)?;
+    let path = if pgdata == shelf { Path::new("pg_wal").join(&text) } else { marks.file(name) };
     let mut command =
-        lookup::command(&server.programs, &line, shelf, &text, &format!("pg_wal/{text}"));
+        lookup::command(&server.programs, &line, pgdata, &text, &path.to_string_lossy());
     run_tool("archive_command", &mut command).await?;
     let can_look = !server.setting("restore_command").await?.is_empty();
     if can_look && !lookup::is_archived(server, shelf, marks, name, end).await? {

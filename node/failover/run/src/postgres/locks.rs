@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::records::Record;
+use super::records::{Reader, Record};
 
 const LOCK: (u8, u8) = (8, 0);
 const NEW_FILE: (u8, u8) = (2, 0x10);
@@ -12,6 +12,10 @@ const CHANGE_IN_PLACE: (u8, u8) = (10, 0x70);
 /// The tablespace and the database of the shared catalogs, and the first file of `pg_database`.
 const SHARED: [u32; 2] = [1664, 0];
 const DATABASES: u32 = 1262;
+/// How much WAL can lie between the two steps of `DROP DATABASE`, which wait for one flush.
+const GAP_BYTES: u64 = 64 << 20;
+
+pub(super) type Mark = (u32, u64);
 
 #[derive(Default)]
 pub(crate) struct Locks {
@@ -22,7 +26,7 @@ pub(crate) struct Locks {
     free: u64,
     /// `DROP DATABASE` first marks the row in place, and then deletes it. No other shared catalog
     /// is changed in place. This has the file, and the last position without a lock.
-    marked: Option<(u32, u64)>,
+    pub(super) marked: Option<Mark>,
 }
 
 impl Locks {
@@ -36,12 +40,7 @@ impl Locks {
         let words = || {
             Vec::from_iter(record.main_data().as_chunks().0.iter().copied().map(u32::from_ne_bytes))
         };
-        let shared_file = || {
-            record.data.windows(12).find_map(|it| {
-                let file = it.strip_prefix(SHARED.map(u32::to_ne_bytes).as_flattened())?;
-                Some(u32::from_ne_bytes(*file.first_chunk()?))
-            })
-        };
+
         let id = record.transaction;
         self.free = self.since().unwrap_or(at);
         match record.action() {
@@ -59,10 +58,10 @@ impl Locks {
                 self.held.entry(id).or_default().remove(&file);
                 self.held.retain(|_, it| !it.is_empty());
             }
-            CHANGE_IN_PLACE if let Some(file) = shared_file() => {
+            CHANGE_IN_PLACE if let Some(file) = shared_file(record) => {
                 self.marked = Some((file, self.free))
             }
-            DELETION if shared_file() == Some(self.marked.map_or(DATABASES, |it| it.0)) => {
+            DELETION if shared_file(record) == Some(self.marked.map_or(DATABASES, |it| it.0)) => {
                 self.free = self.marked.map_or(self.free, |it| it.1);
                 self.lock(id, DATABASES);
             }
@@ -92,6 +91,29 @@ impl Locks {
             self.created.remove(id);
         }
     }
+}
+
+fn shared_file(record: &Record) -> Option<u32> {
+    record.data.windows(12).find_map(|it| {
+        let file = it.strip_prefix(SHARED.map(u32::to_ne_bytes).as_flattened())?;
+        Some(u32::from_ne_bytes(*file.first_chunk()?))
+    })
+}
+
+/// `VACUUM` makes such marks too, so only the WAL after `cut` shows that a database is invalid
+/// there. If so, returns the last position without a lock.
+pub(super) fn before_drop(reader: &mut Reader, cut: u64, mark: Option<Mark>) -> Option<u64> {
+    let ((file, free), mut at) = (mark?, cut);
+    while at - cut < GAP_BYTES {
+        let record = reader.record_at(at).ok()??;
+        if [CHANGE_IN_PLACE, DELETION].contains(&record.action())
+            && shared_file(&record) == Some(file)
+        {
+            return (record.action() == DELETION).then_some(free);
+        }
+        at = record.next;
+    }
+    None
 }
 
 /// The time is followed by flags, and perhaps by the database and by this list.

@@ -4,7 +4,7 @@
 use pgraft_failover::Target;
 use serde::{Deserialize, Serialize};
 
-use super::locks::Locks;
+use super::locks::{Locks, Mark, before_drop};
 use super::records::{Reader, Record};
 use crate::trouble::{Result, passing};
 
@@ -56,6 +56,8 @@ pub(crate) struct Search {
     pub(crate) at: u64,
     pub(crate) cut: Cut,
     locks: Locks,
+    /// The last one before the cut.
+    mark: Option<Mark>,
 }
 
 /// The time of a commit, whether the record lies after the target, and whether a cut may follow it.
@@ -81,6 +83,7 @@ pub(crate) fn cut_after(
     let (mut at, mut cut) = (start, Cut { lsn: start, ..Cut::default() });
     // A batch ends before a damaged or unreadable record, which the next batch reports.
     let (is_batch, mut locks) = (bytes_max < u64::MAX, Locks::default());
+    let (mut mark, mut is_reached) = (None, false);
     while at < end && at - start < bytes_max && target != Target::Lsn(at) {
         let record = match reader.record_at(at) {
             Ok(Some(record)) if record.next <= end => record,
@@ -91,15 +94,19 @@ pub(crate) fn cut_after(
         };
         let (commit_us, is_late, may_end) = judge(&record, target);
         if is_late {
-            return Ok((cut, true));
+            is_reached = true;
+            break;
         }
         locks.note(&record, at);
         (at, cut.commit_us) = (record.next, commit_us.or(cut.commit_us));
         if may_end || (cut.lsn == start && at - start >= bytes_max) {
-            (cut.lsn, cut.before_lock) = (at, locks.since());
+            (cut.lsn, cut.before_lock, mark) = (at, locks.since(), locks.marked);
         }
     }
-    Ok((cut, target == Target::Lsn(at)))
+    if !is_batch {
+        cut.before_lock = before_drop(&mut reader, cut.lsn, mark).or(cut.before_lock);
+    }
+    Ok((cut, is_reached || target == Target::Lsn(at)))
 }
 
 impl Search {
@@ -111,6 +118,7 @@ impl Search {
             at: backup.0,
             cut: Cut::default(),
             locks: Locks::default(),
+            mark: None,
         }
     }
 
@@ -138,7 +146,7 @@ impl Search {
             self.locks.note(&record, self.at);
             if may_end || !self.is_consistent() {
                 self.cut.lsn = record.next;
-                self.cut.before_lock = self.locks.since();
+                (self.cut.before_lock, self.mark) = (self.locks.since(), self.locks.marked);
             }
             (self.at, self.cut.commit_us) = (record.next, commit_us.or(self.cut.commit_us));
             if self.target == Target::Lsn(self.at) {
@@ -157,7 +165,9 @@ impl Search {
         self.backup.1.is_some_and(|end| end <= self.cut.lsn)
     }
 
-    pub(crate) fn end(&self) -> Finding {
+    pub(crate) fn end(&mut self) -> Finding {
+        let before = before_drop(&mut self.reader, self.cut.lsn, self.mark);
+        self.cut.before_lock = before.or(self.cut.before_lock);
         if self.is_consistent() { Finding::Reached } else { Finding::TooNew }
     }
 }

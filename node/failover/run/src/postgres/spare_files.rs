@@ -1,5 +1,6 @@
 //! A copy of the server's configuration files outside of its data directory. After the loss of that
-//! directory, a restore needs its `restore_command`, and must not get the backup's rules for clients.
+//! directory, a restore needs its `restore_command`, and must not get the backup's rules for
+//! clients.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -27,18 +28,24 @@ pub(crate) fn substitute(options: &Options) -> Result<Option<PathBuf>> {
 }
 
 /// Whether the data directory has lost a file that nobody deletes on purpose.
-fn has_lost_files(options: &Options) -> bool {
+pub(crate) fn has_lost_files(options: &Options) -> bool {
     let is_lost = |name| {
         changed(&folder(options).join(name)).is_some()
             && changed(&options.pgdata.join(name)).is_none()
     };
-    ["postgresql.conf", "pg_hba.conf"].into_iter().any(is_lost)
+    ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"].into_iter().any(is_lost)
+}
+
+/// Beside such a loss, no missing file counts as deleted on purpose.
+fn has_lost_data(pgdata: &Path) -> bool {
+    let parts = ["base", "global/pg_control", "pg_wal", "pg_xact"];
+    parts.into_iter().any(|it| changed(&pgdata.join(it)).is_none())
 }
 
 /// Gives such a data directory all missing files back.
 pub(crate) fn put_back(options: &Options) -> Result<()> {
     let (pgdata, spare) = (&options.pgdata, resolved(&folder(options)));
-    if major_of(pgdata)?.is_none() || !has_lost_files(options) {
+    if major_of(pgdata)?.is_none() || !(has_lost_files(options) || has_lost_data(pgdata)) {
         return Ok(());
     }
     for name in own_files::mentioned(&spare, &options.postgres_options)? {
@@ -62,7 +69,8 @@ fn changed(path: &Path) -> Option<SystemTime> {
 
 impl Copied {
     /// Makes a new copy if a file has changed, unless the data directory is being deleted.
-    pub(crate) fn refresh(self, options: &Options) -> Result<Copied> {
+    /// `are_moved` says that the settings name the main files elsewhere.
+    pub(crate) fn refresh(self, options: &Options, are_moved: bool) -> Result<Copied> {
         let (pgdata, spare) = (&options.pgdata, folder(options));
         if !self.0.is_empty() && self.0.iter().all(|(path, then)| changed(path) == *then) {
             return Ok(self);
@@ -71,7 +79,10 @@ impl Copied {
         names.retain(|it| {
             pgdata.join(it).symlink_metadata().is_ok_and(|it| !it.is_dir() && it.len() <= BYTES_MAX)
         });
-        if major_of(pgdata)?.is_none() || (!self.0.is_empty() && has_lost_files(options)) {
+        if major_of(pgdata)?.is_none()
+            || has_lost_data(pgdata)
+            || (!are_moved && has_lost_files(options))
+        {
             return Ok(self);
         }
         let watched = names.iter().flat_map(|it| it.ancestors()).filter(|it| *it != Path::new(""));

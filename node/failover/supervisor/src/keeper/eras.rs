@@ -216,8 +216,8 @@ impl Keeper {
 
     fn on_consulted(&mut self) -> Job {
         let (notes, eras) = (self.notes.wanted, self.eras().cloned().unwrap_or_default());
-        // A server that is new in this cluster is blank, whatever its data directory has. But it can
-        // have restored the database of the cluster.
+        // A server that is new in this cluster is blank, whatever its data directory has. But it
+        // can have restored the database of the cluster.
         let is_new = notes.marker.starts == 0
             && self.cluster.as_ref().is_none_or(|it| Some(it.primary) != self.id);
         if is_new || notes.era > eras.last || notes.era == eras.current.number {

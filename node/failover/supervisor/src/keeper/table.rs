@@ -109,8 +109,8 @@ impl Keeper {
         self.feed(Input::Promoted(wal));
     }
 
-    /// The operator has accepted all that the furthest server of a take-over lacks. So that server need
-    /// not have caught up since its last copy.
+    /// The operator has accepted all that the furthest server of a take-over lacks. So that server
+    /// need not have caught up since its last copy.
     fn accept_take_over(&mut self) {
         let Some(cluster) = self.cluster.as_ref().filter(|it| Some(it.primary) == self.id) else {
             return;

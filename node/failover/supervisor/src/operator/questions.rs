@@ -1,5 +1,5 @@
-//! How a plan asks the servers. A question without an answer in the facts ends the planning, and the
-//! driver begins it again with that answer.
+//! How a plan asks the servers. A question without an answer in the facts ends the planning, and
+//! the driver begins it again with that answer.
 
 use std::collections::BTreeMap;
 

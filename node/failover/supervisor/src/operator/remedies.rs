@@ -1,5 +1,5 @@
-//! What an operator can do if the servers that answer cannot continue by themselves. The server with
-//! the most WAL comes first, then the backup, and then an older database.
+//! What an operator can do if the servers that answer cannot continue by themselves. The server
+//! with the most WAL comes first, then the backup, and then an older database.
 
 use pgraft_failover::{Kind, Operation, ServerId, Stage};
 use pgraft_run_types::control::{Request, Server as Status};

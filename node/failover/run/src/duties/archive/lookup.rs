@@ -45,8 +45,16 @@ pub(crate) fn command(
     command
 }
 
+/// pgBackRest finds the archive by the control file. If a kept database has lost it, the present
+/// one stands in. pgBackRest refuses a segment of another system or version.
+pub(crate) fn with_control_file<'a>(server: &'a Duties, pgdata: &'a Path) -> Result<&'a Path> {
+    let has_it = files::exists(&pgdata.join("global/pg_control"))?;
+    Ok(if has_it { pgdata } else { &server.options.pgdata })
+}
+
 /// The content of a file in the archive of this data directory. `None` if it is not delivered.
 pub(crate) async fn fetch(server: &Duties, pgdata: &Path, name: &str) -> Result<Option<Vec<u8>>> {
+    let pgdata = with_control_file(server, pgdata)?;
     let (setting, incoming) = (server.setting("restore_command").await?, pgdata.join(INCOMING));
     if setting.is_empty() {
         return Ok(None);
@@ -74,9 +82,9 @@ pub(crate) async fn last_timeline(server: &Duties, pgdata: &Path, known: u32) ->
     passing("restore_command delivers files that cannot exist; let it fail for a missing file")
 }
 
-/// A segment must be equal to ours up to the position `end`, unless we lack it. Any history file will
-/// do, because it only has to keep the numbers of the timelines free of gaps: that of the present
-/// timeline lists all its ancestors.
+/// A segment must be equal to ours up to the position `end`, unless we lack it. Any history file
+/// will do, because it only has to keep the numbers of the timelines free of gaps: that of the
+/// present timeline lists all its ancestors.
 pub(crate) async fn is_archived(
     server: &Duties,
     pgdata: &Path,

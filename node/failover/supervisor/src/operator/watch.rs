@@ -1,0 +1,197 @@
+//! When a command has succeeded. Only facts decide this, and no answer to a step.
+
+use std::collections::BTreeSet;
+
+use pgraft_failover::ServerId;
+use pgraft_run_types::control::{Role, Server as Status};
+use pgraft_run_types::delay;
+use pgraft_run_types::eras::Progress;
+
+use super::advice::advice;
+use super::arrival;
+use super::facts::{Facts, reason};
+use super::goal::{Goal, RESULT_MS, SITE_MS};
+use crate::votes;
+
+enum State {
+    Reached(String),
+    /// The text is the error if the time runs out.
+    Pending(String),
+    /// The text names what remains if the time runs out. The manual calls that a success.
+    Incomplete(String),
+    Failed(String),
+}
+
+/// The wait for one goal.
+#[derive(Clone, Debug)]
+pub struct Watch {
+    goal: Goal,
+    /// When a server was last busy.
+    busy_ms: u64,
+    /// The servers that have shown a sign of life.
+    heard: BTreeSet<ServerId>,
+}
+
+impl Watch {
+    /// Begins the wait.
+    pub fn new(goal: Goal) -> Watch {
+        Watch { goal, busy_ms: 0, heard: BTreeSet::new() }
+    }
+
+    /// Judges the facts at this age of the wait. They must be newer than the last step.
+    pub fn look(&mut self, facts: &Facts, age_ms: u64) -> Progress {
+        let cluster = &facts.cluster;
+        let fills = |it: &Status| matches!(it.role, Role::Copying | Role::Rewinding) && !it.failing;
+        if facts.primary().is_some()
+            && (cluster.successor.is_some() || facts.servers.iter().any(fills))
+        {
+            self.busy_ms = age_ms;
+        }
+        let alive = facts.servers.iter().filter(|it| it.role != Role::Unknown || it.listens);
+        self.heard.extend(alive.map(|it| it.id));
+        let state = match self.goal {
+            Goal::Steps => return Progress::default(),
+            Goal::TakenOver(id) => taken_over(facts, id),
+            _ if facts.status(facts.own).replaced => State::Failed(facts.status(facts.own).note),
+            Goal::Restored(operation) | Goal::Finished(operation) | Goal::Era { operation, .. }
+                if operation != cluster.eras.last =>
+            {
+                State::Failed("another command has replaced this operation".to_owned())
+            }
+            Goal::Restored(era) | Goal::Era { era, .. } => return arrival::of(facts, era),
+            Goal::Finished(_) => return arrival::of_finish(facts),
+            Goal::Rest => return arrival::of(facts, cluster.eras.current.number),
+            Goal::Serves(id) => chosen(facts, id),
+            Goal::Replaced(id) if id == cluster.primary => {
+                State::Pending(format!("{} has not handed over; try again", facts.name(id)))
+            }
+            Goal::Replaced(_) => serves(facts),
+            Goal::Site(ref site) => at_site(facts, site),
+            Goal::Rejoined(ref ids) => self.rejoined(facts, ids, age_ms),
+            Goal::NoVoter(id) => no_voter(facts, id),
+            Goal::Removed(id) if !facts.has_leader || facts.nodes.iter().any(|it| it.id == id) => {
+                State::Pending(format!(
+                    "the node of {} is still a member; keep it running, and see \
+                     `pgraft member list`",
+                    facts.name(id)
+                ))
+            }
+            Goal::Removed(id) => State::Reached(format!("{} is removed", facts.name(id))),
+            Goal::Delayed(id, ms) => delayed(facts, id, ms),
+        };
+        let (text, is_running, has_failed) = match state {
+            State::Reached(text) => (text, false, false),
+            State::Incomplete(text) => (text, age_ms < SITE_MS, false),
+            State::Pending(text) if age_ms < self.busy_ms + RESULT_MS => (text, true, false),
+            State::Pending(text) | State::Failed(text) => (text, false, true),
+        };
+        let is_about_primary = matches!(self.goal, Goal::TakenOver(_) | Goal::Site(_));
+        let name = is_about_primary.then(|| facts.name(cluster.primary));
+        let failure = has_failed.then(|| text.clone());
+        Progress { number: cluster.eras.last, lines: vec![text], is_running, failure, name }
+    }
+
+    fn rejoined(&self, facts: &Facts, ids: &BTreeSet<ServerId>, age_ms: u64) -> State {
+        let mut servers = facts.servers.iter().filter(|it| ids.contains(&it.id));
+        let line = |it: &Status| match it.role {
+            _ if it.works() => format!("{} is back, and has caught up", it.name),
+            Role::Unknown => format!("{} joins as soon as it is reached", it.name),
+            _ => format!("{} is admitted, and goes on joining: {}", it.name, it.note),
+        };
+        let text = Vec::from_iter(servers.clone().map(line)).join("\n");
+        // A server does not answer while it starts again.
+        let is_gone = |it: &Status| !self.heard.contains(&it.id) && age_ms > SITE_MS / 10;
+        match servers.all(|it| it.works() || is_gone(it)) {
+            true => State::Reached(text),
+            false => State::Incomplete(text),
+        }
+    }
+}
+
+fn serves(facts: &Facts) -> State {
+    let name = facts.name(facts.cluster.primary);
+    if arrival::settled(facts).is_some() {
+        return State::Reached(format!("{name} is the primary"));
+    }
+    let why = advice(facts)
+        .map_or_else(|| reason(&facts.status(facts.cluster.primary), u64::MAX), |it| it.text);
+    State::Pending(format!("{name} is chosen, but takes no commits yet; {why}"))
+}
+
+fn chosen(facts: &Facts, id: ServerId) -> State {
+    let (cluster, it) = (&facts.cluster, facts.status(id));
+    let (name, primary, why) = (&it.name, facts.name(cluster.primary), reason(&it, it.failures));
+    match cluster.successor {
+        _ if cluster.primary == id => serves(facts),
+        Some(successor) if successor == id => {
+            State::Pending(format!("{name} has not taken over yet; {why}"))
+        }
+        _ => State::Failed(format!("{name} has not taken over; {primary} is the primary; {why}")),
+    }
+}
+
+fn taken_over(facts: &Facts, id: u64) -> State {
+    let own = facts.status(facts.own);
+    match facts.cluster.sites.generation.take_overs.iter().any(|it| it.id == id) {
+        true if !own.replaced => serves(facts),
+        _ => State::Pending(advice(facts).map_or(own.note, |it| it.text)),
+    }
+}
+
+fn at_site(facts: &Facts, site: &str) -> State {
+    let (cluster, name) = (&facts.cluster, facts.name(facts.cluster.primary));
+    if cluster.site_of(cluster.primary) != site {
+        return State::Failed(format!("a failover has ended the move; {name} is the primary"));
+    } else if facts.serving().is_none() {
+        return serves(facts);
+    }
+    let voters = facts.names(cluster.rule.voters.iter().copied());
+    let mut text = format!("{name} at site {site} is the primary\nvoters: {voters}");
+    let failed = facts.answering().filter(|it| it.pool_waits || it.pool_failure.is_some());
+    let failed = facts.names(failed.map(|it| it.id));
+    if !failed.is_empty() {
+        text += &format!("\nswitchover_command has not succeeded on {failed}; see the logs");
+    }
+    let voting = BTreeSet::from_iter(facts.nodes.iter().filter(|it| it.votes).map(|it| it.id));
+    let has_votes = !voting.is_empty() && voting == votes::wanted(cluster, &facts.nodes);
+    if cluster.rule.voters.iter().chain(&cluster.wanted_voters).any(|id| cluster.is_elsewhere(*id))
+        || !has_votes
+    {
+        return State::Incomplete(format!(
+            "{text}\nthe other site still has votes; they move when all servers at site {site} run"
+        ));
+    }
+    if facts.answering().any(|it| it.pool_waits) {
+        State::Incomplete(text)
+    } else {
+        State::Reached(text)
+    }
+}
+
+fn no_voter(facts: &Facts, id: ServerId) -> State {
+    let name = facts.name(id);
+    if facts.cluster.primary == id {
+        return State::Failed(format!("{name} has become the primary; run this command again"));
+    } else if !facts.cluster.rule.voters.contains(&id) {
+        return State::Reached(format!("{name} is a copy"));
+    }
+    State::Pending(format!(
+        "{name} is not removed: it counts for commits until a majority of the other voters has \
+         all of them; start these and run this command again, or keep it with `pgraft failover \
+         role {name} voter`"
+    ))
+}
+
+fn delayed(facts: &Facts, id: ServerId, ms: u64) -> State {
+    let now @ Status { name, .. } = &facts.status(id);
+    if ms == 0 && now.delay.is_none() {
+        return State::Reached(format!("{name} is a copy without a delay"));
+    } else if now.open && now.delay.is_some_and(|it| it.ms == ms && it.replayed_us > 0) {
+        return State::Reached(format!("{name} is a copy with a delay of {}", delay::text(ms)));
+    }
+    let why = match facts.cluster.rule.voters.contains(&id) {
+        true => "it stays a voter until enough other voters are near".to_owned(),
+        false => reason(now, now.failures),
+    };
+    State::Pending(format!("the delay is registered, but {name} is not ready: {why}"))
+}
