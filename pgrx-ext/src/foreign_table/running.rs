@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 
 use pgrx::pg_sys::{self, QueryDesc, ScanDirection, SubTransactionId, SubXactEvent, XactEvent};
 
-use super::statement::{self, PLANNER, STACK};
+use super::statement::{self, STACK};
 
 /// The hooks that were installed earlier.
 static NEXT: OnceLock<(pg_sys::ExecutorRun_hook_type, pg_sys::ExecutorFinish_hook_type)> =
@@ -20,6 +20,10 @@ static NEXT_START: OnceLock<pg_sys::ExecutorStart_hook_type> = OnceLock::new();
 unsafe extern "C-unwind" {
     // Declared again, because the functions in `pg_sys` catch errors, which costs time.
     fn GetCurrentSubTransactionId() -> SubTransactionId;
+    safe fn ActiveSnapshotSet() -> bool;
+    fn GetActiveSnapshot() -> pg_sys::Snapshot;
+    fn PushCopiedSnapshot(snapshot: pg_sys::Snapshot);
+    fn PopActiveSnapshot();
     fn standard_ExecutorFinish(query: *mut QueryDesc);
     fn standard_planner(
         query: *mut pg_sys::Query,
@@ -66,18 +70,27 @@ pub(crate) fn leave(depth: usize) {
     statement::release_snapshots(depth == 0);
 }
 
+/// The planner calls STABLE functions for its estimates with the snapshot of an outer statement,
+/// whose state must not begin with such a read. A copy of the snapshot counts as another statement.
 unsafe extern "C-unwind" fn on_plan(
     query: *mut pg_sys::Query,
     text: *const c_char,
     options: c_int,
     values: pg_sys::ParamListInfo,
 ) -> *mut pg_sys::PlannedStmt {
-    let (depth, next) =
-        (enter(PLANNER), NEXT_PLANNER.get().and_then(|it| *it).unwrap_or(standard_planner));
-    // SAFETY: the arguments are passed on unchanged.
-    let plan = unsafe { next(query, text, options, values) };
-    leave(depth);
-    plan
+    let next = NEXT_PLANNER.get().and_then(|it| *it).unwrap_or(standard_planner);
+    // SAFETY: the arguments are passed on unchanged. After an error, the abort pops the copy.
+    unsafe {
+        if !ActiveSnapshotSet() {
+            return next(query, text, options, values);
+        }
+        PushCopiedSnapshot(GetActiveSnapshot());
+        let depth = enter(ptr::null_mut());
+        let plan = next(query, text, options, values);
+        PopActiveSnapshot();
+        leave(depth);
+        plan
+    }
 }
 
 unsafe extern "C-unwind" fn on_start(query: *mut QueryDesc, flags: c_int) {

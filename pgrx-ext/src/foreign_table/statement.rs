@@ -14,10 +14,6 @@ use super::machine::snapshot::Snapshot;
 use crate::pages::{Shows, View};
 use crate::sql_error::SqlError;
 
-/// Stands for the planner in [`STACK`]. The planner calls STABLE functions for its estimates with
-/// the snapshot of an outer statement, whose state must not begin with such a read.
-pub(super) const PLANNER: *mut pg_sys::QueryDesc = std::ptr::dangling_mut();
-
 pub(super) struct Statement {
     pub(super) view: Rc<View>,
     pub(super) machines: Snapshot,
@@ -27,7 +23,7 @@ pub(super) struct Statement {
 }
 
 thread_local! {
-    /// The running statements, the outermost first. A utility statement has a null pointer.
+    /// The running statements, the outermost first. One without an executor has null.
     pub(super) static STACK: RefCell<Vec<(*mut pg_sys::QueryDesc, pg_sys::SubTransactionId)>> =
         const { RefCell::new(Vec::new()) };
     /// The memory of each of these executors has an [`Owner`].
@@ -81,10 +77,7 @@ fn running_with(snapshot: pg_sys::Snapshot) -> Vec<*mut pg_sys::EState> {
         Some(query.as_ref()?.estate)
             .filter(|it| it.as_ref().is_some_and(|it| it.es_snapshot == snapshot))
     };
-    STACK.with_borrow(|stack| {
-        let inner = stack.rsplit(|it| it.0 == PLANNER).next().unwrap_or_default();
-        inner.iter().filter_map(|it| executor(it.0)).collect()
-    })
+    STACK.with_borrow(|stack| stack.iter().filter_map(|it| executor(it.0)).collect())
 }
 
 impl Statement {
@@ -99,14 +92,12 @@ impl Statement {
                     .hint("Declare the function that reads the table as PARALLEL RESTRICTED.")
                     .raise();
             }
-            let is_planning = STACK.with_borrow(|stack| stack.iter().any(|it| it.0 == PLANNER));
             let snapshot = (*executor).es_snapshot;
             let executors = [running_with(snapshot), vec![executor]].concat();
             let owned = |it: &*mut pg_sys::EState| OWNED.with_borrow(|all| find(all, *it));
             let known = executors
                 .iter()
                 .find_map(owned)
-                .or_else(|| is_planning.then(Statement::new))
                 .or_else(|| PINNED.with_borrow(|all| find(all, snapshot)));
             let statement = known.unwrap_or_else(|| {
                 release_snapshots(false);
