@@ -102,7 +102,7 @@ impl<'a> Comparison<'a> {
                 return Some(format!("{old} is described only as bytes, and was not compared"));
             }
             if let (Some(parts), None) | (None, Some(parts)) = (&old.hidden, &new.hidden)
-                && let Some(part) = parts.lines().next()
+                && let Some(part) = parts.lines().find(|it| !it.ends_with(" as bytes"))
             {
                 return Some(format!(
                     "in {old}, only one module describes {part}, so it was not compared"

@@ -130,3 +130,12 @@ for (const object of builtIn) {
   for (const value of [...values, Object.getPrototypeOf(object)]) if (Object(value) === value) builtIn.add(value);
 }
 builtIn.clear();
+
+// The engine lacks these, and would return undefined.
+for (const name of [..."123456789&"].map((it) => `$${it}`).concat("lastMatch", "leftContext", "rightContext")) {
+  Object.defineProperty(RegExp, name, {
+    get() {
+      throw new TypeError(`RegExp.${name} is not available; use the result of exec`);
+    },
+  });
+}

@@ -85,7 +85,8 @@ fn hidden(comptime T: type, comptime path: []const u8, comptime is_inside: bool)
         inline .optional, .array, .vector => |info| {
             const shape = if (@typeInfo(T) == .optional) "?" else print("[{d}]", .{info.len});
             const is_text = info.child == u8 and @typeInfo(T) == .array and !is_inside;
-            if (!is_text) lines = print("{s}{s} as {s} of {d} bytes\n", .{ path, shape, @tagName(@typeInfo(T)), @sizeOf(T) }) ++
+            if (is_text) return path ++ " as bytes\n";
+            lines = print("{s}{s} as {s} of {d} bytes\n", .{ path, shape, @tagName(@typeInfo(T)), @sizeOf(T) }) ++
                 hidden(info.child, path ++ "[]", true);
         },
         .@"struct" => for (std.meta.fieldNames(T)) |name| {
@@ -93,11 +94,19 @@ fn hidden(comptime T: type, comptime path: []const u8, comptime is_inside: bool)
             lines = lines ++ hidden(@FieldType(T, name), path ++ "." ++ name, hides);
         },
         .@"union" => |info| {
-            if (info.tag_type) |Tag| lines = hidden(Tag, path, true);
+            // These decide where the tag and the payload lie.
+            var size = 0;
+            var alignment = 0;
+            for (std.meta.fieldNames(T)) |name| {
+                size = @max(size, @sizeOf(@FieldType(T, name)));
+                alignment = @max(alignment, @alignOf(@FieldType(T, name)));
+            }
+            lines = print("{s} as a union of {d} bytes, aligned to {d}\n", .{ path, size, alignment });
+            if (info.tag_type) |Tag| lines = lines ++ hidden(Tag, path, true);
             for (std.meta.fieldNames(T)) |name| lines = lines ++ hidden(@FieldType(T, name), path ++ "." ++ name, true);
         },
         .@"enum" => for (std.meta.fieldNames(T)) |name| {
-            if (hides) lines = lines ++ print("{s}.{s} as {d}\n", .{ path, name, @intFromEnum(@field(T, name)) });
+            if (hides) lines = lines ++ print("{s}.{s} as {d} in {d} bytes\n", .{ path, name, @intFromEnum(@field(T, name)), @sizeOf(T) });
         },
         else => if (hides) return path ++ " as " ++ @typeName(T) ++ "\n",
     }
