@@ -61,17 +61,19 @@ pub fn check(name: &str, subject: Subject, bounds: &Bounds) -> Report {
     check_commands(name, subject, bounds).0
 }
 
-/// Like [`check`]. Also returns the commands that the machine has accepted in no order.
+/// Like [`check`]. Also names what the run has left out.
 pub fn check_commands(name: &str, subject: Subject, bounds: &Bounds) -> (Report, Vec<String>) {
     let (commands, orders) = (subject.clients.concat(), Orders::new(subject));
-    let accepted = Arc::clone(&orders.accepted);
+    let (accepted, has_sent) = (Arc::clone(&orders.accepted), Arc::clone(&orders.has_sent));
     let report = search::run(name, orders, bounds);
     let all = commands.iter().zip(accepted.iter().flatten());
     let refused = all.filter(|it| !it.1.load(Ordering::Relaxed));
-    (
-        report,
-        refused.map(|it| String::from_utf8_lossy(it.0).replace(char::is_control, "?")).collect(),
-    )
+    let texts = refused.map(|it| String::from_utf8_lossy(it.0).replace(char::is_control, "?"));
+    let mut gaps = Vec::from_iter(texts.map(|it| format!("never accepted: {it}")));
+    if has_sent.load(Ordering::Relaxed) {
+        gaps.push("not checked: the outcomes of the effects that the machine sends".to_owned());
+    }
+    (report, gaps)
 }
 
 /// Serves stateright's Explorer for any machine and never returns.

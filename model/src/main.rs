@@ -129,11 +129,11 @@ fn carry_out(command: Command) -> Result<ExitCode, String> {
         Command::Machine { machine, limits } => {
             let (name, subject) = (machine.name()?, machine.subject()?);
             let bounds = limits.apply_to(&Bounds::everything(machine.clients()?.len()));
-            let (report, refused) =
+            let (report, gaps) =
                 machine::check_commands(&format!("machine-{name}"), subject, &bounds);
             let code = print_result(&report, Expected::Holds)?;
-            for command in refused.iter().filter(|_| code == ExitCode::SUCCESS) {
-                print(&format!("  but never accepted: {command}\n"))?;
+            for gap in gaps.iter().filter(|_| code == ExitCode::SUCCESS) {
+                print(&format!("  but {gap}\n"))?;
             }
             Ok(code)
         }

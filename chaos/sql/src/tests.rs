@@ -20,6 +20,7 @@ const FAILOVER: &str = r#"
     10 ok [[:append 1 1]]
     20 invoke,ok [[:r 1 []]] :pgraft/standby true
     start
+    refused :server 1 :error "down"
     stop
     fault :place 0
     21 invoke,ok [[:r 1 [1]]] :pgraft/final true
@@ -59,6 +60,8 @@ fn judge(command: &str, text: &str) -> Result<[String; 2], String> {
 fn canary_a_test_that_fell_short_of_its_plan_does_not_pass() {
     let twice = "committed :number 4; end :";
     for (old, new, rank, words) in [
+        ("refused", "#", "had no visible effect", "PASSED, but the fault \"cut\""),
+        (":seconds 1", ":seconds 9", "after 0 of 9 s", "PASSED, but the test ended"),
         ("", "", "PASSED", "read as list-append --level serializable"),
         ("connected :server 2", "refused :server 2 :error \"full\"", "UNKNOWN", "server 2: full"),
         ("20 invoke,ok", "20 invoke,fail", "UNKNOWN", "succeeded on server 2"),
@@ -92,6 +95,25 @@ fn canary_the_last_reading_of_the_transfers_counts() {
     let stored = "transfers :first 1 :last 9 :stored";
     let text = edn(&format!("{plan}; {transfer}; {stored} [1]; {stored} []"));
     assert!(judge("bank", &text).unwrap()[0].contains("1 of 1 acknowledged commits are lost"));
+}
+
+#[test]
+fn canary_the_last_balances_must_have_each_stored_transfer() {
+    let plan = FAILOVER.split("connected").next().unwrap().trim();
+    let transfer = "10 invoke,ok {:from 1 :to 2 :amount 3} :f :transfer";
+    for (balances, is_wrong) in [("{1 2 2 8}", false), ("{1 5 2 5}", true)] {
+        let read = format!("11 invoke,ok {balances} :f :read :pgraft/final true");
+        let text =
+            edn(&format!("{plan}; {transfer}; {read}; transfers :first 1 :last 3 :stored [1]"));
+        let [said, _] = judge("bank", &text).unwrap();
+        assert_eq!(said.contains("the stored transfers give 2"), is_wrong, "{said}");
+    }
+}
+
+#[test]
+fn canary_a_register_without_values_does_not_pass() {
+    let text = edn("0 invoke,ok nil :f :write; 1 invoke,ok nil :f :read");
+    assert!(judge("cas-register", &text).unwrap()[0].ends_with("UNKNOWN"));
 }
 
 #[test]

@@ -75,6 +75,8 @@ pub struct Orders {
     subject: Subject,
     /// For each command of each client: whether any order has accepted it.
     pub(super) accepted: Arc<Vec<Vec<AtomicBool>>>,
+    /// Whether the machine has sent a command, whose outcome this model never delivers.
+    pub(super) has_sent: Arc<AtomicBool>,
 }
 
 /// The effect of an entry on the machine, computed by the function.
@@ -89,7 +91,11 @@ impl Orders {
     /// The model of all orders of the subject's commands.
     pub fn new(subject: Subject) -> Orders {
         let flags = |all: &Vec<Vec<u8>>| all.iter().map(|_| AtomicBool::new(false)).collect();
-        Orders { accepted: Arc::new(subject.clients.iter().map(flags).collect()), subject }
+        Orders {
+            has_sent: Arc::default(),
+            accepted: Arc::new(subject.clients.iter().map(flags).collect()),
+            subject,
+        }
     }
 
     /// A command can use a reply: the last fitting one of its own client, or else of any client.
@@ -184,6 +190,9 @@ impl Orders {
         let context = EntryContext { index, time_ms, entropy, ..last.context };
         let Step { after, commands, batch } = self.step(last, &context, action)?;
         let Transition { state: machine, outcomes, events } = after;
+        if !self.subject.function.effects(&machine).is_empty() {
+            self.has_sent.store(true, Ordering::Relaxed);
+        }
         let mut state = State { machine, context, ..last.clone() };
         match *action {
             Action::Next(client) => state.answered(client, &outcomes[0]),

@@ -34,7 +34,7 @@ fn counter(clients: &[&str], query: &str) -> Report {
         file.subject_from(&Module::new("counter", component.to_vec(), compiled.to_vec())).unwrap();
     let (report, refused) = check_commands("counter", subject, &Bounds::everything(0));
     let failing = clients.iter().flat_map(|it| it.split(',')).filter(|it| it.starts_with('!'));
-    assert_eq!(refused, Vec::from_iter(failing));
+    assert_eq!(refused, Vec::from_iter(failing.map(|it| format!("never accepted: {it}"))));
     print!("{report}");
     report
 }
