@@ -47,13 +47,9 @@ struct File {
     #[serde(default)]
     era: (u64, Option<u64>),
     // Release c743ec1 ends here.
+    /// `quorum`, `old_files` and `discarded`. The sector has no room for their names.
     #[serde(default)]
-    quorum: u64,
-    #[serde(default)]
-    old: usize,
-    /// [`Notes::discarded`]. The sector has no room for a longer name.
-    #[serde(default)]
-    d: u32,
+    more: (u64, usize, u32),
 }
 
 const OLD_FILES: [OldFiles; 4] =
@@ -102,11 +98,11 @@ pub(crate) fn read(folder: &Path) -> Result<Notes> {
         wish,
         failed_turns,
         usual_defects: it.usual_defects,
-        quorum: it.quorum,
-        old_files: OLD_FILES.get(it.old).copied().unwrap_or_default(),
+        quorum: it.more.0,
+        old_files: OLD_FILES.get(it.more.1).copied().unwrap_or_default(),
         era: it.era.0,
         next_era: it.era.1,
-        discarded: it.d,
+        discarded: it.more.2,
     })
 }
 
@@ -115,6 +111,7 @@ pub(crate) fn write(folder: &Path, notes: Notes) -> Result<()> {
 }
 
 pub(crate) fn write_for(folder: &Path, notes: Notes, is_delayed: bool) -> Result<()> {
+    let old_files = OLD_FILES.iter().position(|it| *it == notes.old_files).unwrap_or(0);
     let file = File {
         version: VERSIONS[usize::from(notes.era > 0 || notes.next_era.is_some() || is_delayed)],
         identity: notes.marker.identity,
@@ -129,9 +126,7 @@ pub(crate) fn write_for(folder: &Path, notes: Notes, is_delayed: bool) -> Result
         failed_turns: notes.failed_turns,
         usual_defects: notes.usual_defects,
         era: (notes.era, notes.next_era),
-        quorum: notes.quorum,
-        d: notes.discarded,
-        old: OLD_FILES.iter().position(|it| *it == notes.old_files).unwrap_or(0),
+        more: (notes.quorum, old_files, notes.discarded),
     };
     let json = serde_json::to_string(&file).expect("all keys are strings");
     let padded = format!("{json:0$}", FILE_BYTES - SEAL_BYTES);
