@@ -158,6 +158,9 @@ impl Installation {
     /// Gives later servers the modules that a node has compiled, because compiling takes seconds.
     pub fn keep_compiled_code(&self, data: &Path) {
         let folder = self.template.join("pgraft");
+        // Several test programs can do this at the same time.
+        let template = std::fs::File::open(&self.template).expect("the template exists");
+        template.lock().expect("a folder can be locked");
         let _absent = std::fs::remove_dir_all(&folder);
         self.folder(&folder);
         self.copy(&data.join("pgraft/code"), &folder);
