@@ -194,9 +194,9 @@ fn programs_read_as_from_a_local_table(sql: &mut Sql) {
     refused(sql, "SELECT same(1, '1', 2)", "P0004", "the machine 2");
     // The planner calls the function for an estimate, with the snapshot of the block.
     sql.run(
-        "DO $$ BEGIN PERFORM FROM watched WHERE n = twice_stable(); PERFORM advance();
+        "DO $$ BEGIN PERFORM FROM watched WHERE n = unchanged(); PERFORM advance();
             PERFORM pgraft_kv_compact();
-            PERFORM FROM watched WHERE n > loop_stable(); END $$",
+            PERFORM FROM watched WHERE n > unchanged(); END $$",
     )
     .unwrap();
     let parallel = "ALTER FUNCTION loop_stable PARALLEL SAFE; SELECT set_config(name, 'on', true)

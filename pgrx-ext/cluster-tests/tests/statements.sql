@@ -43,6 +43,13 @@ BEGIN
     END LOOP;
 END $$;
 CREATE FUNCTION sql_immutable() RETURNS int IMMUTABLE LANGUAGE sql AS 'TABLE seen';
+CREATE FUNCTION unchanged() RETURNS int STABLE LANGUAGE plpgsql AS $$
+DECLARE
+    first int := (SELECT value FROM pgraft.kv WHERE key = 'n');
+BEGIN
+    PERFORM advance();
+    RETURN (SELECT same(first, value, first) FROM pgraft.kv WHERE key = 'n');
+END $$;
 CREATE PROCEDURE work(n int) LANGUAGE plpgsql AS 'BEGIN n := twice_stable() + catch_volatile(); END';
 
 -- A statement takes its snapshot of pgraft at its first read, so each expression begins with one.

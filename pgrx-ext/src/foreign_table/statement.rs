@@ -87,10 +87,12 @@ impl Statement {
         // SAFETY: a running executor has its snapshot and its memory.
         unsafe {
             if pg_sys::ParallelWorkerNumber >= 0 {
-                let message = "a parallel worker cannot share the snapshot of pgraft's tables";
-                SqlError::new(PgSqlErrorCode::ERRCODE_INVALID_TRANSACTION_STATE, message)
-                    .hint("Declare the function that reads the table as PARALLEL RESTRICTED.")
-                    .raise();
+                SqlError::new(
+                    PgSqlErrorCode::ERRCODE_INVALID_TRANSACTION_STATE,
+                    "a parallel worker cannot share the snapshot of pgraft's tables",
+                )
+                .hint("Declare the function that reads the table as PARALLEL RESTRICTED.")
+                .raise();
             }
             let snapshot = (*executor).es_snapshot;
             let executors = [running_with(snapshot), vec![executor]].concat();

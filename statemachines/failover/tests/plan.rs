@@ -97,5 +97,5 @@ fn the_histories_have_limits_but_keep_the_accepted_version() {
     }
     assert_eq!(machine.ask::<Version>(Query::Version(1)).settings["a"], "good");
     assert_eq!(machine.ask::<Vec<Appointment>>(Query::History).len() as u64, APPOINTMENTS_MAX);
-    assert_eq!(machine.0.rows().len() as u64, 5 + VERSIONS_MAX + APPOINTMENTS_MAX);
+    assert_eq!(machine.0.rows().len() as u64, 6 + VERSIONS_MAX + APPOINTMENTS_MAX);
 }
