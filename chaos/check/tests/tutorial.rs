@@ -121,10 +121,10 @@ fn every_command_of_the_seat_booking_works() {
         "{stdout}"
     );
     assert!(
-        !parts[3].contains("never accepted") && parts[3].contains("7|Ada Lovelace|5938"),
+        !parts[3].contains("never accepted") && parts[3].contains("7 Ada Lovelace 5938"),
         "{stdout}"
     );
-    assert!(parts[3].contains("ada|5938"), "{stdout}");
+    assert!(parts[3].contains("ada 5938"), "{stdout}");
 }
 
 fn run(blocks: &[Block]) {
