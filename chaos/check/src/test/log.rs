@@ -125,9 +125,12 @@ impl Log {
                     let applied = function.apply_all(&state, &turn, &requests(commands, &turn))?;
                     for (it, outcome) in commands.iter().zip(&applied.outcomes) {
                         let checked = function.check(&state, &turn, request(it))?;
-                        generator
-                            .templates
-                            .on_reply(it, &reply(if checked.is_ok() { outcome } else { &checked }));
+                        // The first reply decides whether the command counts as accepted. It is
+                        // applied anyway, so later commands can use its outcome.
+                        if checked.is_err() {
+                            generator.templates.on_reply(it, &reply(&checked));
+                        }
+                        generator.templates.on_reply(it, &reply(outcome));
                         if checked.as_ref().is_err_and(|why| why.host_code().is_some()) {
                             checks.note(
                                 it.call,
