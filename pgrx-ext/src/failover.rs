@@ -16,6 +16,7 @@ use pgrx::prelude::*;
 
 use pgraft_run_types::fence::{Fence, Inherited, VARIABLE, VERSION};
 
+pub(crate) use self::postmaster::has_postmaster;
 use crate::sql_error::SqlError;
 
 pub(crate) mod closed;
@@ -23,6 +24,7 @@ pub(crate) mod fresh;
 mod marker;
 pub(crate) mod messages;
 pub(crate) mod port;
+mod postmaster;
 mod reporter;
 
 /// What this server has inherited from `pgraft run`.
@@ -80,16 +82,6 @@ fn shared() -> Option<&'static Fence> {
     INHERITANCE.get().map(|inheritance| inheritance.fence)
 }
 
-/// Whether the postmaster still runs. This asks the kernel: the signal of its end comes later than
-/// the moment at which waiting commits give up.
-pub(crate) fn has_postmaster() -> bool {
-    unsafe extern "C-unwind" {
-        fn PostmasterIsAliveInternal() -> bool;
-    }
-    // SAFETY: reads from a pipe that every process of the server has.
-    unsafe { PostmasterIsAliveInternal() }
-}
-
 /// The end of the WAL that this primary has flushed.
 pub(crate) fn flushed_here() -> u64 {
     // SAFETY: only reads shared memory.
@@ -112,6 +104,7 @@ pub(crate) fn install() {
             inheritance.fence.knows_fresh_reads.store(true, Ordering::Release);
             inheritance.fence.knows_read_index.store(true, Ordering::Release);
             INHERITANCE.get_or_init(|| inheritance);
+            postmaster::hold_mutex();
             reporter::register();
         }
         Err(error) => error.log(PgLogLevel::FATAL),

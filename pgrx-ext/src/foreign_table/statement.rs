@@ -22,16 +22,34 @@ pub(super) struct Statement {
     other_keys: RefCell<Vec<Vec<u8>>>,
 }
 
-thread_local! {
-    /// The running statements, the outermost first. One without an executor has null.
-    pub(super) static STACK: RefCell<Vec<(*mut pg_sys::QueryDesc, pg_sys::SubTransactionId)>> =
-        const { RefCell::new(Vec::new()) };
-    /// The memory of each of these executors has an [`Owner`].
-    static OWNED: RefCell<Vec<Known<pg_sys::EState>>> = const { RefCell::new(Vec::new()) };
-    /// PL/pgSQL and `CALL` compute expressions without an executor. Such a statement lasts while
-    /// its snapshot is active. The snapshot is registered, so no other one can get its address.
-    static PINNED: RefCell<Vec<Known<pg_sys::SnapshotData>>> = const { RefCell::new(Vec::new()) };
+/// A list of this process. Each statement uses these, and in a library, each use of a thread-local
+/// variable calls the dynamic linker.
+pub(super) struct List<T>(RefCell<Vec<T>>);
+
+// SAFETY: only the hooks and callbacks of PostgreSQL use the lists, on its thread.
+unsafe impl<T> Sync for List<T> {}
+
+impl<T> List<T> {
+    const fn new() -> List<T> {
+        List(RefCell::new(Vec::new()))
+    }
+
+    fn with_borrow<R>(&self, read: impl FnOnce(&[T]) -> R) -> R {
+        read(&self.0.borrow())
+    }
+
+    pub(super) fn with_borrow_mut<R>(&self, change: impl FnOnce(&mut Vec<T>) -> R) -> R {
+        change(&mut self.0.borrow_mut())
+    }
 }
+
+/// The running statements, the outermost first. One without an executor has null.
+pub(super) static STACK: List<(*mut pg_sys::QueryDesc, pg_sys::SubTransactionId)> = List::new();
+/// The memory of each of these executors has an [`Owner`].
+static OWNED: List<Known<pg_sys::EState>> = List::new();
+/// PL/pgSQL and `CALL` compute expressions without an executor. Such a statement lasts while its
+/// snapshot is active. The snapshot is registered, so no other one can get its address.
+static PINNED: List<Known<pg_sys::SnapshotData>> = List::new();
 
 type Known<T> = (*mut T, Rc<Statement>);
 
@@ -56,7 +74,7 @@ pub(super) fn release_snapshots(all: bool) {
 
 #[pg_guard]
 extern "C-unwind" fn release(all: bool) {
-    for it @ (snapshot, _) in PINNED.take() {
+    for it @ (snapshot, _) in PINNED.0.take() {
         // SAFETY: the snapshot is registered, and its owner lasts until the transaction has ended.
         unsafe {
             match all || (*snapshot).active_count == 0 {

@@ -105,6 +105,9 @@ fn send_error(body: &[u8], changes: u64) {
 
 /// Wraps PostgreSQL's function that sends the buffer.
 pub(crate) fn flush(send: impl FnOnce() -> c_int) -> c_int {
+    if !IS_READY.load(Relaxed) && !state::session().reads_on() {
+        return send();
+    }
     let (is_ready, was_untouched) = (IS_READY.swap(false, Relaxed), port::is_untouched());
     let result = send();
     if is_ready {

@@ -28,10 +28,16 @@ unsafe extern "C-unwind" {
 /// turned on while the session is idle, or has a cursor.
 pub(crate) fn fence() -> Option<&'static Fence> {
     let fence = shared()?;
-    if (RecoveryInProgress() || fence.demands_fresh_reads()) && is_fenced() {
-        Some(fence)
-    } else {
-        None
+    if (is_standby() || fence.demands_fresh_reads()) && is_fenced() { Some(fence) } else { None }
+}
+
+/// Each message to a client asks this. A primary stays one, so it need not call PostgreSQL.
+fn is_standby() -> bool {
+    static mut IS_STANDBY: bool = true;
+    // SAFETY: called on PostgreSQL's thread.
+    unsafe {
+        IS_STANDBY = IS_STANDBY && RecoveryInProgress();
+        IS_STANDBY
     }
 }
 
