@@ -37,6 +37,7 @@ mod refusals;
 mod rescues;
 mod reserves;
 mod resources;
+mod rest;
 mod restarts;
 mod restore;
 mod rewind;
@@ -150,6 +151,8 @@ static ALL: &[Scenario] = &[
     scenario(29, "one-differs", THREE, drift::one_differs),
     scenario(29, "all-differ", THREE, drift::all_differ),
     scenario(29, "advice", THREE, drift::advice),
+    scenario(29, "quiet-checks", THREE, rest::quiet_checks),
+    scenario(29, "slow-archive", THREE, rest::slow_archive),
     scenario(30, "layouts", THREE, disks::layouts),
     scenario(30, "late-disks", THREE, disks::late_disks),
     scenario(30, "own-files", THREE, disks::own_files),

@@ -141,7 +141,7 @@ fn has_no_shelves(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
 /// The plain archive gets each history file and each segment that leads to the present. The primary
 /// must know this without further WAL, or the next one would offer the same files again.
-fn has_whole_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
+pub(super) fn has_whole_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let (primary, archive) = (cluster.settle()?, cluster.folder.join("archive"));
     let end = cluster.sql(primary, &(wal_record(1) + "; SELECT pg_switch_wal()"))?;
     let end = end.lines().last().unwrap_or_default();

@@ -38,7 +38,7 @@ use pgraft_supervisor::leadership::Claim;
 use pgraft_supervisor::rollout::Patience;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
 use self::archive::backlog::Backlog;
 use crate::config::{Configuration, inspection, rollout};
@@ -48,7 +48,7 @@ use crate::link::status;
 use crate::postgres::spare_files::{self, Copied};
 use crate::scope::aside;
 use crate::trouble::{Repeated, Result};
-use crate::{machine, sql, steps};
+use crate::{machine, rhythm, sql, steps};
 
 const TICK: Duration = Duration::from_millis(50);
 const SECOND: Duration = Duration::from_secs(1);
@@ -65,6 +65,8 @@ pub(crate) struct Duties {
     fetching: Mutex<()>,
     /// On a standby: whether the primary lacks files for the archive, which it may have.
     is_asked_for_wal: Cell<bool>,
+    /// The epoch of the last pulse if its primary archives, and whether it lacked such files.
+    heir: Cell<Option<(u64, bool)>>,
     /// An epoch, and the physical slots that its primary has for the operator's programs.
     slots: RefCell<(u64, Option<Slots>)>,
     /// A process of PostgreSQL, and the names of such slots on its disk.
@@ -104,6 +106,7 @@ impl Duties {
             fetching: Mutex::default(),
             incoming,
             is_asked_for_wal,
+            heir: Cell::default(),
             own_slots,
             slots,
             defects,
@@ -163,6 +166,7 @@ impl Duties {
 
     pub(crate) fn on_pulse(&self, epoch: u64, lacks_wal: bool, slots: Option<Slots>) {
         self.is_asked_for_wal.set(lacks_wal);
+        self.heir.set(self.keeper().notes().archived.map(|_| (epoch, lacks_wal)));
         self.slots.replace((epoch, slots));
     }
 }
@@ -174,7 +178,7 @@ impl Schedule<'_> {
         self.0.spawn_local(async move {
             loop {
                 duty().await;
-                sleep(pause).await;
+                sleep_until(rhythm::next(pause)).await;
             }
         });
     }

@@ -13,6 +13,7 @@
 //! * `delay`: stores the WAL of a delayed standby, and releases it later
 //! * `fork`: gets a standby from a record that was cut off to the next timeline
 //! * `inflow`: keeps the primary's damaged WAL away from a standby
+//! * `socket`: the connections to PostgreSQL, with few wake-ups
 
 mod counter;
 pub(crate) mod delay;
@@ -21,6 +22,7 @@ mod fork;
 mod inflow;
 pub(crate) mod lead;
 mod reads;
+mod socket;
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
@@ -135,14 +137,15 @@ enum Passage {
 
 /// Copies both directions until one ends. The functions decide about each piece.
 async fn carry(
-    mut local: UnixStream,
+    local: UnixStream,
     link: protocol::Link,
     outward: impl AsyncFnMut(&[u8]) -> Passage,
     inward: impl AsyncFnMut(&[u8]) -> Passage,
 ) -> Result<()> {
     // A WAL receiver syncs its file whenever it finds the socket empty.
     SockRef::from(&local).set_send_buffer_size(16 * PIECE_BYTES)?;
-    let ((from_local, to_local), (from_link, to_link)) = (local.split(), tokio::io::split(link.0));
+    let ((from_local, to_local), (from_link, to_link)) =
+        (socket::split(local)?, tokio::io::split(link.0));
     tokio::select! {
         biased;
         ended = copy(from_link, to_local, inward) => ended,

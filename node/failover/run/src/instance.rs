@@ -5,12 +5,20 @@ use std::time::SystemTime;
 
 use pgraft_supervisor::keeper::JobId;
 use rustix::process::Signal;
+use tokio::net::UnixStream;
 use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
 
 use crate::postgres::process::Process;
 use crate::postgres::programs::ControlData;
 use crate::postgres::settings::Configured;
 use crate::scope::Scope;
+
+/// A session that stays open for a moment, because other checks are about to need it.
+pub(crate) struct Lingering {
+    pub(crate) stream: UnixStream,
+    pub(crate) until: Instant,
+}
 
 pub(crate) struct Instance {
     /// The job that has started it.
@@ -29,6 +37,12 @@ pub(crate) struct Instance {
     /// creation of slots.
     pub(crate) login: RefCell<Option<(String, String)>>,
     pub(crate) slots: Mutex<()>,
+    /// Also for `sql`: the session of the present round of checks.
+    pub(crate) checks: Mutex<Option<Lingering>>,
+    /// When the postmaster has last taken a connection of a check.
+    pub(crate) connected_at: Cell<Option<Instant>>,
+    /// The timeline of its promotion, if it archives as the primary.
+    pub(crate) own_timeline: Cell<Option<u32>>,
     reloads: Cell<u64>,
     work: Scope,
     is_over: watch::Sender<bool>,
@@ -53,7 +67,7 @@ impl Instance {
         let (raised, (segment_bytes, page_bytes)) =
             (configured.raised(Some(&control)), control.sizes());
         let login = last.map(|it| it.login.clone()).unwrap_or_default();
-        let (slots, reloads, work, is_over) = Default::default();
+        let (slots, checks, connected_at, reloads, work, is_over) = Default::default();
         Instance {
             id,
             process,
@@ -65,6 +79,9 @@ impl Instance {
             control_written,
             login,
             slots,
+            checks,
+            connected_at,
+            own_timeline: Cell::default(),
             reloads,
             work,
             is_over,

@@ -50,6 +50,7 @@ mod notes;
 mod options;
 mod postgres;
 mod preparation;
+mod rhythm;
 pub mod rolling;
 mod scope;
 mod shelves;

@@ -46,6 +46,7 @@ impl Links {
     pub(crate) fn use_certificates(&self, new: Tls) -> std::result::Result<(), pgraft_tls::Error> {
         self.tls().map_or(Ok(()), |old| new.check_replaces(&old, &self.options.name))?;
         self.tls.replace(Some(new));
+        self.peers.doubt();
         Ok(())
     }
 

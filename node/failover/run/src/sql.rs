@@ -2,16 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_failover::ServerId;
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::keeper::Fact;
 use serde::de::DeserializeOwned;
-use tokio::time::timeout;
+use tokio::task::spawn_local;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::files;
 use crate::hub::Hub;
+use crate::instance::{Instance, Lingering};
 use crate::postgres::logical::CONFIRMED_SLOT;
 use crate::postgres::settings::Configured;
 use crate::postgres::wire::{self, Parameters, Said, Session};
@@ -28,6 +31,8 @@ pub(crate) const FLUSH: &str = "\
     SELECT pg_logical_emit_message(true, 'pgraft', '')";
 const SLOTS_ARE_NEW: Duration = Duration::from_secs(2);
 const RENEWAL_LIMIT: Duration = Duration::from_millis(500);
+/// How long the checks of one round can share a session in the usual database.
+const LINGERING: Duration = Duration::from_millis(100);
 const LOGIN_LIMIT: Duration = Duration::from_secs(10);
 
 /// The settings of our sessions, which outrank those of the server, the database and the role, with
@@ -149,6 +154,8 @@ pub(crate) async fn glance<T: DeserializeOwned>(
         run(server, "SELECT").await?;
     }
     let (user, usual) = instance.login.borrow().clone().unwrap_or_default();
+    let is_usual = database.is_none_or(|it| it == usual);
+    let mut shared = if is_usual { Some(instance.checks.lock().await) } else { None };
     let mut parameters = neutral(server);
     parameters.extend(wire::parameters(&[
         ("user", &user),
@@ -159,19 +166,41 @@ pub(crate) async fn glance<T: DeserializeOwned>(
         ("lock_timeout", "100ms"),
         ("jit", "off"),
     ]));
-    let login = wire::try_log_in(&instance.socket, &parameters).await;
-    if let (None, Err(Trouble::Final(_))) = (database, &login) {
-        instance.login.take();
-    }
-    let mut stream = match login? {
-        Ok(session) => session.stream,
-        Err(rejection) => return Ok(Err(rejection)),
+    let mut session = match shared.as_mut().and_then(|it| it.take()) {
+        Some(session) => session,
+        None => {
+            let login = wire::try_log_in(&instance.socket, &parameters).await;
+            if let (None, Err(Trouble::Final(_))) = (database, &login) {
+                instance.login.take();
+            }
+            let stream = match login? {
+                Ok(session) => session.stream,
+                Err(rejection) => return Ok(Err(rejection)),
+            };
+            instance.connected_at.set(Some(Instant::now()));
+            let until = Instant::now() + LINGERING;
+            spawn_local(close_at(Rc::clone(&instance), until));
+            Lingering { stream, until }
+        }
     };
-    let said = wire::try_query(&mut stream, query).await?;
-    wire::close(stream).await;
+    let said = wire::try_query(&mut session.stream, query).await?;
+    match shared {
+        Some(mut shared) if said.is_ok() && Instant::now() < session.until => {
+            *shared = Some(session);
+        }
+        _ => wire::close(session.stream).await,
+    }
     match said.map(|row| serde_json::from_str(&row.concat())) {
         Ok(parsed) => parsed.map(Ok).or_else(|error| passing(format!("unknown result: {error}"))),
         Err(rejection) => Ok(Err(rejection)),
+    }
+}
+
+async fn close_at(instance: Rc<Instance>, time: Instant) {
+    sleep_until(time).await;
+    let session = instance.checks.lock().await.take_if(|it| it.until <= time);
+    if let Some(session) = session {
+        wire::close(session.stream).await;
     }
 }
 

@@ -15,10 +15,8 @@ use crate::postgres::family::is_ready;
 use crate::postgres::settings::{Configured, PRELOAD, with_pgraft};
 use crate::scope::in_time;
 use crate::trouble::{Result, Trouble, passing};
-use crate::{files, sql};
+use crate::{files, rhythm, sql};
 
-/// How often a reload by another program is looked for.
-const VALID: Duration = Duration::from_secs(15);
 pub(crate) const LIMIT: Duration = Duration::from_secs(10);
 /// The source of the cluster's values, and those that outrank it.
 pub(crate) const CLUSTER: &str = "cluster";
@@ -242,16 +240,17 @@ pub(crate) async fn refresh(
     server: &Configuration,
     seen: &mut (Vec<String>, Instant),
 ) -> Result<()> {
-    const SIGNS: &str = "SELECT pg_conf_load_time(), pg_is_in_recovery()";
-    let age = server.inspected().map(|_| seen.1.elapsed());
+    const SIGNS: &str = "SELECT json_build_array(pg_conf_load_time(), pg_is_in_recovery()::text)";
+    let last = server.inspected().map(|_| seen.1);
     let is_open = server.fence.is_open() && is_ready(&server.options.pgdata);
     // The probe for readiness reports a failed login.
-    if !is_open || server.keeper().obstacle().is_some() || age.is_some_and(|age| age < VALID) {
+    if !is_open || server.keeper().obstacle().is_some() || !last.is_none_or(rhythm::is_due) {
         return Ok(());
     }
-    let mut signs = in_time(LIMIT, sql::row(server, SIGNS)).await?;
+    let signs = in_time(LIMIT, sql::glance::<Vec<String>>(server, None, SIGNS)).await?;
+    let mut signs = signs.or_else(|it| passing(it.text))?;
     signs.push(server.keeper().epoch().to_string());
-    if age.is_none() || signs != seen.0 {
+    if last.is_none() || signs != seen.0 {
         inspect(server).await?;
     }
     *seen = (signs, Instant::now());

@@ -72,6 +72,7 @@ pub(crate) async fn inherit(server: &Duties, timeline: u32) -> Result<()> {
         })
         .await;
     };
+    server.running()?.own_timeline.set(Some(timeline));
     let end = Position { lsn: wal.end().lsn - wal.end().lsn % marks.segment_bytes, ..wal.end() };
     // A founder has only the marks of its earlier life.
     let known = server.keeper().notes().archived.filter(|_| server.keeper().epoch() > 1);

@@ -1,7 +1,8 @@
 //! Finds out what this server lacks to serve all databases as the primary. The keeper compares the
 //! result with that of the primary.
 //!
-//! Each call opens few sessions, however many databases there are.
+//! Each call opens few sessions, however many databases there are. A database is visited again
+//! only if its needs or the packages can have changed, apart from one database per minute.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,17 +11,19 @@ use pgraft_run_types::control::{Defect, FOLDER};
 use pgraft_supervisor::keeper::{DriftNews, Fact, JobId, News};
 use tokio::time::Instant;
 
-use super::Duties;
+use super::{Duties, SECOND};
 use crate::directory::REMOVED_WAL;
 use crate::layout::{Layout, MAKE_READABLE};
 use crate::options::Options;
 use crate::postgres::family;
 use crate::postgres::needs::{Needs, Shared, is_older, library_files};
+use crate::rhythm::{self, ROUND};
 use crate::scope::aside;
 use crate::trouble::{Result, Trouble, passing};
 use crate::{files, sql};
 
-const EVERY: Duration = Duration::from_secs(15);
+/// The pause between two visits for which no reason is known.
+const SAMPLE_EVERY: Duration = Duration::from_secs(60);
 /// PostgreSQL logs each refused login.
 const AFTER_REFUSAL: Duration = Duration::from_secs(3600);
 /// The databases that one call visits after a start or a reload. Later calls visit one.
@@ -37,6 +40,8 @@ struct Database {
     /// The error with which PostgreSQL has ended the last visit.
     error: Option<String>,
     is_visited: bool,
+    /// [`Shared::signs`] before the last visit, if that has found nothing wrong.
+    signs: Option<String>,
     due: Option<Instant>,
 }
 
@@ -46,6 +51,7 @@ pub(super) struct Survey {
     era: u64,
     generation: Option<(JobId, u64)>,
     due: Option<Instant>,
+    sample_due: Option<Instant>,
     shared: Option<Shared>,
     /// The error of a file at which each rewind and copy from this server would fail.
     unreadable: Option<String>,
@@ -103,28 +109,39 @@ pub(super) async fn check(server: &Duties, survey: &mut Survey) -> Result<()> {
     }
     if survey.generation.replace(instance.generation()) != Some(instance.generation()) {
         survey.due = None;
-        survey.databases.values_mut().for_each(|it| it.due = None);
+        survey.databases.values_mut().for_each(|it| (it.due, it.signs) = (None, None));
     }
     if survey.due <= Some(Instant::now()) {
-        survey.look_at_files(server).await?;
-        survey.read_shared(server).await?;
+        // First, while the session of this round is open.
+        let read = survey.read_shared(server).await;
+        survey.look_at_files(server).await.inspect_err(|_| survey.due = None).and(read)?;
         survey.report(server).await?;
     }
     let mut due = Vec::from_iter(survey.databases.iter_mut());
     due.retain(|(_, it)| it.due <= Some(Instant::now()));
     due.sort_by_key(|(_, it)| it.due);
+    let signs = survey.shared.as_ref().map(|it| it.signs.clone());
+    if survey.sample_due.replace(rhythm::next(SAMPLE_EVERY)) > Some(Instant::now()) {
+        due.retain(|(_, it)| it.signs != signs);
+    }
     due.truncate(due.partition_point(|(_, it)| it.due.is_none()).clamp(1, FIRST_VISITS));
     for (name, database) in due {
-        database.visit(server, name).await?;
+        database.visit(server, name, signs.clone()).await?;
     }
     survey.report(server).await
 }
 
 impl Database {
-    async fn visit(&mut self, server: &Duties, name: &str) -> Result<()> {
-        self.due = Some(Instant::now() + if self.is_visited { EVERY } else { EVERY / 15 });
+    async fn visit(&mut self, server: &Duties, name: &str, signs: Option<String>) -> Result<()> {
+        self.due = Some(rhythm::next(if self.is_visited { ROUND } else { SECOND }));
+        self.signs = None;
         match sql::glance(server, Some(name), &Needs::query(server.programs.major())).await {
-            Ok(Ok(needs)) => (self.needs, self.error) = (needs, None),
+            Ok(Ok(needs)) => {
+                (self.needs, self.error) = (needs, None);
+                let mut defects = Defects::default();
+                defects.add_database(name, self);
+                self.signs = signs.filter(|_| defects.0.is_empty());
+            }
             Ok(Err(why)) if why.is_in(&BUSY) && !self.is_visited => {
                 return passing(format!("in the database {name}: {}", why.text));
             }
@@ -143,7 +160,7 @@ impl Database {
             Err(trouble) => return Err(trouble),
         }
         self.is_visited = true;
-        self.due = self.due.max(Some(Instant::now() + EVERY));
+        self.due = self.due.max(Some(rhythm::next(ROUND)));
         Ok(())
     }
 }
@@ -168,7 +185,7 @@ impl Survey {
                 let mut known = std::mem::take(&mut self.databases);
                 let keep = |name: &String| (name.clone(), known.remove(name).unwrap_or_default());
                 self.databases = shared.databases.iter().map(keep).collect();
-                self.shared = Some(shared);
+                self.shared = Some(aside(|| shared.with_signs_of_packages()).await);
             }
             Err(why) if why.is_in(&TOO_MANY_CONNECTIONS) => {
                 self.shared.iter_mut().for_each(|it| it.senders = 0)
@@ -176,7 +193,7 @@ impl Survey {
             Err(why) if why.is_in(&BUSY) => return Ok(()),
             Err(why) => return passing(why.text),
         }
-        self.due = Some(Instant::now() + EVERY);
+        self.due = Some(rhythm::next(ROUND));
         Ok(())
     }
 

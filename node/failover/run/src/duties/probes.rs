@@ -9,21 +9,21 @@ use std::time::{Duration, SystemTime};
 
 use pgraft_supervisor::keeper::{Fact, JobId, Keeper, News};
 use pgraft_supervisor::{Gate, Probe};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{Duties, SECOND};
+use super::{Duties, SECOND, TICK};
 use crate::layout::Layout;
 use crate::postgres::{family, wire};
 use crate::scope::{aside, in_time};
 use crate::trouble::Result;
-use crate::{directory, files, sql};
+use crate::{directory, files, rhythm, sql};
 
 pub(super) const TABLES: &str = "the probe of the disks of the tables";
 /// A disk with less free space counts as full.
 const ROOM_BYTES: u64 = 32 << 20;
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
-/// How long a proof of readiness is valid, unless the server is reloaded.
-const VALID: Duration = Duration::from_secs(15);
+/// The rules for logins change only with a reload. Once an hour covers what else they depend on.
+const SIGNS: &str = "SELECT to_json(concat(pg_conf_load_time(), date_trunc('hour', now())))";
 /// The settings of the operator's files that lose against the command line.
 const OVERRULED: &str = "SELECT string_agg(name, ', ') FROM pg_settings s JOIN (
         SELECT DISTINCT ON (1) lower(name) AS name, setting FROM pg_file_settings
@@ -31,11 +31,14 @@ const OVERRULED: &str = "SELECT string_agg(name, ', ') FROM pg_settings s JOIN (
      WHERE source = 'command line' AND f.setting NOT IN (s.setting, current_setting(name))
        AND name NOT IN ('shared_preload_libraries', 'unix_socket_directories', 'restore_command')";
 
-/// `proven` has the start and the reload of the last success, and its time.
-pub(super) async fn prove_readiness(
-    server: &Duties,
-    proven: &mut Option<((JobId, u64), Instant)>,
-) -> Result<()> {
+/// The last success of [`prove_readiness`].
+pub(super) struct Proof {
+    generation: (JobId, u64),
+    at: Instant,
+    signs: Option<String>,
+}
+
+pub(super) async fn prove_readiness(server: &Duties, proven: &mut Option<Proof>) -> Result<()> {
     let (instance, options, major) =
         (server.running()?, &server.surroundings().options, server.programs.major());
     let look = move || {
@@ -48,13 +51,21 @@ pub(super) async fn prove_readiness(
         return Ok(());
     }
     let generation = instance.generation();
-    let is_new =
-        match proven.filter(|it| it.0 == generation && server.keeper().obstacle().is_none()) {
-            _ if !takes_connections || !server.keeper().phase().is_steady() => return Ok(()),
-            Some((_, at)) if at.elapsed() < VALID => return Ok(()),
-            earlier => earlier.is_none(),
-        };
+    let last = proven.as_ref();
+    let last =
+        last.filter(|it| it.generation == generation && server.keeper().obstacle().is_none());
+    let (is_new, is_due) = (last.is_none(), last.is_none_or(|it| rhythm::is_due(it.at)));
+    if !takes_connections || !server.keeper().phase().is_steady() || !is_due {
+        return Ok(());
+    }
+    let mut signs = None;
     let answer = async {
+        if server.keeper().obstacle().is_none() {
+            signs = sql::glance(server, None, SIGNS).await.ok().and_then(|it| it.ok());
+        }
+        if signs.is_some() && last.is_some_and(|it| it.signs == signs) {
+            return Ok(Vec::new());
+        }
         sql::run_as(server, "true", "IDENTIFY_SYSTEM").await?;
         sql::row(server, OVERRULED).await
     };
@@ -63,7 +74,7 @@ pub(super) async fn prove_readiness(
         row => row?,
     };
     server.see(&instance, Fact::Obstacle(None));
-    *proven = Some((generation, Instant::now()));
+    *proven = Some(Proof { generation, at: Instant::now(), signs });
     if let Some(names) = row.first().filter(|names| is_new && !names.is_empty()) {
         tracing::warn!("pgraft run or postgres_options overrule the files' value of {names}");
     }
@@ -131,7 +142,7 @@ pub(super) async fn tables(server: &Duties) -> Result<()> {
             server.see(&instance, Fact::Answered(Probe::Tables));
         }
         server.tried(TABLES, result);
-        sleep(SECOND).await;
+        sleep_until(rhythm::next(SECOND)).await;
     }
     Ok(())
 }
@@ -157,12 +168,26 @@ fn write_to_disks(pgdata: &Path, open: &mut BTreeMap<PathBuf, Option<File>>) -> 
     Ok(())
 }
 
+/// Each connection starts a process, and can write to the log. So between the logins of the checks,
+/// it is enough that the kernel shows the postmaster waiting for connections.
 pub(super) async fn postmaster(server: &Duties) -> Result<()> {
-    if let Some(instance) = server.instance().filter(|_| server.keeper().gate() != Gate::Closed)
-        && let Ok(Ok(())) = timeout(ANSWER_LIMIT, wire::reacts(&instance.socket)).await
-    {
-        server.see(&instance, Fact::Answered(Probe::Postmaster));
+    let Some(instance) = server.instance().filter(|_| server.keeper().gate() != Gate::Closed)
+    else {
+        return Ok(());
+    };
+    if !family::is_listening(instance.pid) {
+        // It may be taking the login of a check.
+        sleep_until(Instant::now() + TICK).await;
     }
+    let is_recent = |at: Instant| at.elapsed() < rhythm::ROUND + SECOND;
+    if !(instance.connected_at.get().is_some_and(is_recent) && family::is_listening(instance.pid)) {
+        instance.connected_at.take();
+        if timeout(ANSWER_LIMIT, wire::reacts(&instance.socket)).await != Ok(Ok(())) {
+            return Ok(());
+        }
+        instance.connected_at.set(Some(Instant::now()));
+    }
+    server.see(&instance, Fact::Answered(Probe::Postmaster));
     Ok(())
 }
 

@@ -13,11 +13,9 @@ use crate::directory::WAL;
 use crate::files::{self, megabytes};
 use crate::postgres::family;
 use crate::scope::{aside, in_time};
-use crate::sql;
 use crate::trouble::{Result, passing};
+use crate::{rhythm, sql};
 
-/// How often PostgreSQL is asked while the disk has much room.
-const EVERY: Duration = Duration::from_secs(15);
 const DROP_LIMIT: Duration = Duration::from_secs(5);
 const QUERY: &str = "SELECT json_build_array(pg_size_bytes(current_setting('wal_keep_size')),
         current_setting('autovacuum_freeze_max_age')::int, coalesce(json_agg(slots), '[]'))
@@ -70,7 +68,7 @@ pub(super) async fn limit(server: &Duties, asked: &mut Instant) -> Result<()> {
     if !is_ready || !phase.is_steady() {
         server.holders.take();
         return Ok(());
-    } else if !is_tight && asked.elapsed() < EVERY {
+    } else if !is_tight && !rhythm::is_due(*asked) {
         return Ok(());
     }
     *asked = Instant::now();

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
-use pgraft_failover::ServerId;
+use pgraft_failover::{Position, ServerId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::archive;
@@ -35,10 +35,34 @@ pub(super) async fn offer_if_asked(server: &Duties) -> Result<()> {
 
 /// On a standby: answers each name with the length of the file and its content, or with nothing.
 pub(crate) async fn offer(server: &Duties, primary: ServerId) -> Result<()> {
+    let end = server.keeper().flushed();
+    offer_until(server, primary, end).await
+}
+
+/// On the stopping primary of this timeline: sends the new primary what it lacks. Returns whether
+/// files wait for the archiver here, and the new primary has all of them and will archive them.
+pub(crate) async fn bequeath(server: &Duties, timeline: u32) -> Result<bool> {
+    let Some(((epoch, lacks_wal), marks)) = server.heir.get().zip(archive::marks(server)) else {
+        return Ok(false);
+    };
+    let Some((primary, wal)) = server.keeper().successor(epoch) else { return Ok(false) };
+    if lacks_wal {
+        // This server has written all that any history has of its timeline.
+        offer_until(server, primary, Position { timeline, lsn: u64::MAX }).await?;
+        return Ok(false);
+    }
+    aside(move || {
+        let waiting = marks.ready()?;
+        Ok(!waiting.is_empty() && waiting.iter().all(|it| it.is_whole_in(&wal, &marks)))
+    })
+    .await
+}
+
+async fn offer_until(server: &Duties, primary: ServerId, end: Position) -> Result<()> {
     let Some(marks) = archive::marks(server) else {
         return Ok(());
     };
-    let wal = Timelines::of(&server.options.pgdata).wal(server.keeper().flushed())?;
+    let wal = Timelines::of(&server.options.pgdata).wal(end)?;
     loop {
         let (mut link, reply) = in_time(LIMIT, dial(server, primary, Purpose::Archive)).await?;
         let Reply::Lacking(names) = reply else {

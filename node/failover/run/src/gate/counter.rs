@@ -10,16 +10,16 @@ use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::keeper::Fact;
 use pgraft_supervisor::{Phase, Probe};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{MissedTickBehavior, interval_at, sleep};
 
-use super::{PIECE_BYTES, RETRY};
+use super::{PIECE_BYTES, RETRY, socket};
 use crate::gate::Gateway;
 use crate::instance::Instance;
 use crate::postgres::logical::CONFIRMED_SLOT;
 use crate::postgres::programs::parse_lsn;
 use crate::postgres::wire::{self, Scanner};
-use crate::sql;
 use crate::trouble::{Result, passing};
+use crate::{rhythm, sql};
 
 /// PostgreSQL ignores reports until it has sent all its WAL once, so they are repeated.
 const REPEAT_EVERY: Duration = Duration::from_millis(100);
@@ -66,10 +66,12 @@ async fn report(server: &Gateway, instance: &Instance) -> Result<()> {
     }
     let start = format!("START_REPLICATION {slot}PHYSICAL {}", lsn_text(end));
     wire::send_query(&mut stream, &start).await?;
+    let (mut reader, mut writer) = socket::split(stream)?;
     let (mut buffer, mut scanner) = (vec![0; PIECE_BYTES], Scanner::default());
     let (mut confirmed, mut applied) = (server.released(), server.applied.subscribe());
-    let (mut times, mut is_new) = (interval(REPEAT_EVERY), true);
-    times.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let first = rhythm::next(REPEAT_EVERY) - REPEAT_EVERY;
+    let (mut times, mut is_new) = (interval_at(first, REPEAT_EVERY), true);
+    times.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         let mut message: fn(u64, u64) -> Vec<u8> = wire::progress_message;
         tokio::select! {
@@ -77,7 +79,7 @@ async fn report(server: &Gateway, instance: &Instance) -> Result<()> {
             _ = confirmed.changed() => {}
             _ = applied.changed() => {}
             _ = times.tick() => (message, is_new) = (wire::progress_question as _, true),
-            length = stream.read(&mut buffer) => {
+            length = reader.read(&mut buffer) => {
                 let asks = scan(server, instance, &mut scanner, &buffer[..length?])?;
                 // The WAL sender also answers the repeated reports, so each commit need not count.
                 if std::mem::take(&mut is_new) {
@@ -93,7 +95,7 @@ async fn report(server: &Gateway, instance: &Instance) -> Result<()> {
         let needs_standby = server.keeper().cluster().is_some_and(|it| it.rule.standbys > 0);
         server.fence.counts_quietly.store(needs_standby, Ordering::Relaxed);
         let (flushed, applied) = (*confirmed.borrow_and_update(), *applied.borrow_and_update());
-        stream.write_all(&message(flushed, applied.min(flushed))).await?;
+        writer.write_all(&message(flushed, applied.min(flushed))).await?;
     }
 }
 

@@ -14,7 +14,7 @@ use crate::hub::NS_PER_MS;
 use crate::link::protocol::{Answered, FromPrimary, Link, Purpose, Reply};
 use crate::postgres::wire::{self, Parameters, Progress, Receiver, Scanner};
 use crate::trouble::Result;
-use crate::{files, sql};
+use crate::{files, rhythm, sql};
 
 const PULSE_EVERY: Duration = Duration::from_millis(100);
 /// No commit waits for the WAL sender of a standby, so it gets at most one report in this time. A
@@ -192,7 +192,7 @@ async fn send_pulses(server: &Gateway, mut link: Link, to: ServerId, epoch: u64)
         served_at = server.keeper().serves_at();
         // The writers wait for the first answer, which the standby gives only when it follows.
         let is_urgent = served_at.is_none() && began.elapsed() < PULSE_EVERY * 5;
-        due = Instant::now() + if is_urgent { PULSE_EVERY / 10 } else { PULSE_EVERY };
+        due = rhythm::next(if is_urgent { PULSE_EVERY / 10 } else { PULSE_EVERY });
         if let Some(pulse) = pulse(server, to) {
             link.send(&pulse).await?;
         }

@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::Jobs;
 use crate::directory::major_of;
 use crate::duties::archive::numbers;
+use crate::duties::segments;
 use crate::hooks::pool;
 use crate::instance::Instance;
 use crate::layout::Layout;
@@ -78,6 +79,7 @@ pub(super) async fn stop(server: &Jobs, how: Stop) {
     tokio::select! {
         () = instance.stop(how) => {}
         () = report_last_wal(server, &instance) => {}
+        () = relieve_archiver(server, &instance) => {}
         () = end_readers(server, instance.pid, limit) => {}
     }
     server.see(&instance, Fact::SentAll);
@@ -97,6 +99,21 @@ async fn report_last_wal(server: &Jobs, instance: &Instance) {
     if streams() {
         server.when(|_| !streams()).await;
         server.see(instance, Fact::SentAll);
+    }
+    std::future::pending().await
+}
+
+/// A shutdown waits until the archiver has stored all files. With SIGTERM, the archiver finishes
+/// only the present one: a killed command could leave half a file in the archive. This never
+/// returns.
+async fn relieve_archiver(server: &Jobs, instance: &Instance) {
+    let Some(timeline) = instance.own_timeline.get() else { return std::future::pending().await };
+    while segments::bequeath(server, timeline).await != Ok(true) {
+        sleep(READERS_LIMIT).await;
+    }
+    for pid in family::children(instance.pid, "archiver") {
+        tracing::info!("the archiver ends after its present file; the new primary has the others");
+        family::signal(pid, Signal::TERM);
     }
     std::future::pending().await
 }

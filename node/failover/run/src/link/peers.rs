@@ -53,19 +53,33 @@ impl Peer {
 }
 
 #[derive(Default)]
-pub(crate) struct Peers(RefCell<Vec<Weak<Peer>>>);
+pub(crate) struct Peers {
+    open: RefCell<Vec<Weak<Peer>>>,
+    /// The members at the last check, unless a peer or a certificate is newer.
+    checked: RefCell<Option<BTreeMap<ServerId, Member>>>,
+}
 
 impl Peers {
     /// The peer is checked until the result is dropped.
     pub(super) fn add(&self, peer: Peer) -> Rc<Peer> {
         let peer = Rc::new(peer);
-        self.0.borrow_mut().push(Rc::downgrade(&peer));
+        self.open.borrow_mut().push(Rc::downgrade(&peer));
+        self.doubt();
         peer
+    }
+
+    /// Makes the next check verify all peers.
+    pub(super) fn doubt(&self) {
+        self.checked.take();
     }
 
     /// Ends the connections that would be refused now.
     pub(crate) fn check(&self, members: &BTreeMap<ServerId, Member>, tls: Option<&Tls>) {
-        self.0.borrow_mut().retain(|peer| {
+        // The verification of the signatures would be a tenth of the work of an idle gate.
+        if self.checked.replace(Some(members.clone())).as_ref() == Some(members) {
+            return;
+        }
+        self.open.borrow_mut().retain(|peer| {
             let Some(peer) = peer.upgrade() else { return false };
             let Some(why) = peer.refusal(members.get(&peer.id), tls) else { return true };
             tracing::info!("ending a connection of the gate: {why}");

@@ -49,6 +49,15 @@ pub(crate) fn is_replaced(pid: u32) -> bool {
     fs::read_link(&running).is_ok_and(|name| version(&name) != version(running.as_ref()))
 }
 
+/// Whether a postmaster sleeps in its wait for connections. A process that is stopped, frozen, or
+/// blocked by a disk or a pipe does not. False if the kernel does not say where a process sleeps.
+pub(crate) fn is_listening(pid: u32) -> bool {
+    const WAITS: [&str; 4] = ["ep_poll", "do_epoll_wait", "do_select", "poll_schedule_timeout"];
+    let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    WAITS.contains(&read("wchan").split('.').next().unwrap_or_default())
+        && read("stat").rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('S'))
+}
+
 /// The id of the parent of a process.
 pub(crate) fn parent_of(pid: i32) -> Option<u32> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;

@@ -2,6 +2,7 @@
 //!
 //! No library is loaded for a check, because that would run its code.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -21,9 +22,12 @@ pub(crate) struct Shared {
     /// The databases whose collation of the C library has another version.
     pub(crate) collations: Vec<Mismatch>,
     pub(crate) libdir: String,
+    sharedir: String,
     pub(crate) slots: usize,
     /// The WAL senders that other programs do not use.
     pub(crate) senders: usize,
+    /// Changes with each commit and each reload.
+    pub(crate) signs: String,
 }
 
 /// What a session can see of its own database.
@@ -64,6 +68,17 @@ fn database_collations(major: u32, name: &str, condition: &str) -> String {
 }
 
 impl Shared {
+    /// Makes the signs also change when a package adds or removes an extension or a locale.
+    pub(crate) fn with_signs_of_packages(mut self) -> Shared {
+        let extensions = format!("{}/extension", self.sharedir);
+        for path in [&extensions, "/usr/lib/locale", "/usr/lib/locale/locale-archive"] {
+            let found = crate::files::metadata(path.as_ref());
+            let changed = found.map(|it| it.map(|it| (it.ctime(), it.ctime_nsec())));
+            self.signs += &format!("{changed:?}");
+        }
+        self
+    }
+
     pub(crate) fn query(major: u32) -> String {
         // ICU can be missing, and its error would hide all other results.
         let collations = mismatches(&database_collations(major, "datname", "datlocprovider = 'c'"));
@@ -72,6 +87,9 @@ impl Shared {
                 array(SELECT datname FROM pg_database WHERE {IN_USE}) AS databases,
                 (SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR') AS libdir,
                 current_setting('max_replication_slots')::int AS slots,
+                (SELECT setting FROM pg_config WHERE name = 'SHAREDIR') AS sharedir,
+                concat(pg_current_snapshot(), pg_last_xact_replay_timestamp(),
+                       pg_conf_load_time()) AS signs,
                 (SELECT current_setting('max_wal_senders')::int - count(*) FROM pg_stat_replication
                   WHERE application_name <> 'pgraft') AS senders) server"
         )

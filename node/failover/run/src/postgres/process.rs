@@ -14,10 +14,11 @@ use rustix::process::Signal;
 use tokio::net::UnixDatagram;
 use tokio::process::{Child, Command};
 use tokio::sync::{Mutex, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use super::children::{pid_of, spawn};
 use super::complaint::{self, TAIL_BYTES};
+use crate::rhythm;
 use crate::scope::aside;
 use crate::steps::Step;
 use crate::trouble::{Result, passing};
@@ -90,7 +91,7 @@ impl Process {
         let end = loop {
             match self.end() {
                 Some(end) => break end,
-                None => sleep(WATCH_POLL).await,
+                None => sleep_until(rhythm::next(WATCH_POLL)).await,
             }
         };
         // It has had no time for a message, so the last error in its log is that of a session.

@@ -266,6 +266,13 @@ impl Keeper {
         (self.now_ms < at_ms + u64::from(self.failover_after_ms())).then_some(end)
     }
 
+    /// Another server that takes commits in this epoch with this server's database, and its WAL.
+    pub fn successor(&self, epoch: u64) -> Option<(ServerId, Wal)> {
+        let served = self.served().filter(|it| it.at.0 == epoch && Some(it.primary) != self.id)?;
+        let is_heard = [self.source.0, self.epoch()] == [epoch; 2] && self.primary_end().is_some();
+        (is_heard && !self.is_outdated()).then(|| (served.primary, self.source.1.clone()))
+    }
+
     /// What keeps this server from working.
     pub fn ailments(&self) -> Ailments {
         self.health.ailments(self.failover_after_ms(), self.obstacle().is_some())
