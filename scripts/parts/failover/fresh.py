@@ -1,13 +1,13 @@
 """The part of scripts/bench-failover for fresh reads. It switches the setting on and off in one cluster."""
 
-import statistics
 import threading
 import time
 from collections import defaultdict
 
 from failover.client import wait_for
-from failover.measure import ROW_BYTES, Cells, ballast, fill, progress, rate, writer_of
+from failover.measure import ROW_BYTES, Cells, ballast, fill, rate, writer_of
 from failover.products import Pgraft
+from failover.rounds import progress, ratio
 
 
 def switch(product: Pgraft, is_on: bool) -> None:
@@ -46,13 +46,12 @@ def measure(product: Pgraft, scale: int, seconds: int, rounds: int) -> Cells:
         for number in range(rounds):
             for is_on in (number % 2 == 1, number % 2 == 0):
                 switch(product, is_on)
-                rates["pgbench -S on a standby"][is_on].append(rate(product, 4, seconds, "--select-only"))
+                rates["pgbench -S on a standby"][is_on].append(rate(product, 4, seconds, "--select-only")[0])
                 for clients in (1, 16):
-                    rates[f"pgbench -c {clients} on the primary"][is_on].append(rate(product, clients, seconds))
+                    rates[f"pgbench -c {clients} on the primary"][is_on].append(rate(product, clients, seconds)[0])
                 progress(f"  fresh_reads = {is_on}: {[round(both[is_on][-1]) for both in rates.values()]}")
         for title, both in rates.items():
-            on, off = statistics.median(both[True]), statistics.median(both[False])
-            cells[f"{title}: with fresh_reads to without"] = f"{on / off:.2f} ({on:,.0f} to {off:,.0f})"
+            cells[f"{title}: with fresh_reads to without"] = ratio(both[True], both[False])
         for is_on in (False, True):
             switch(product, is_on)
             title = f"load of 1 GB, fresh_reads = {is_on}: longest commit / longest wait after the flush"

@@ -1,18 +1,17 @@
 """The parts of scripts/bench-failover. Each starts its own servers, and returns cells of the table by their row."""
 
-import math
 import os
 import random
 import re
 import shutil
 import statistics
 import subprocess
-import sys
 import threading
 import time
 
-from failover.client import Failure, Writer, wait_for
-from failover.products import SERVERS, Pgraft, Plain, Product
+from failover.client import Failure, Writer
+from failover.products import SERVERS, Pgraft, Product
+from failover.rounds import progress
 
 Cells = dict[str, str]
 ROW_BYTES = 2048
@@ -22,14 +21,8 @@ def writer_of(product: Product) -> Writer:
     return Writer(product.libpq, product.connection(product.primary()), [product.connection(one) for one in SERVERS])
 
 
-def progress(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
-
-
 def summary(seconds: list[float]) -> str:
-    ordered = sorted(seconds)
-    p50, p99 = (ordered[math.ceil(share * len(ordered)) - 1] for share in (0.5, 0.99))
-    return f"{p50:.2f} / {p99:.2f} / {ordered[-1]:.2f} s ({len(ordered)} runs)"
+    return f"{statistics.median(seconds):.2f}, {max(seconds):.2f} s"
 
 
 def kill(product: Product, writer: Writer, primary: int) -> float:
@@ -53,15 +46,15 @@ def switch(product: Product, writer: Writer, _primary: int) -> float:
 
 
 FAULTS = {
-    "kill": (kill, "kill of the primary to the next commit: p50 / p99 / max"),
-    "freeze": (freeze, "freeze of the primary to the next commit: p50 / p99 / max"),
-    "switch": (switch, "pause at a switchover: p50 / p99 / max"),
+    "kill": (kill, "kill of the primary to the next commit: median, maximum"),
+    "freeze": (freeze, "freeze of the primary to the next commit: median, maximum"),
+    "switch": (switch, "pause at a switchover: median, maximum"),
 }
 
 
-def faults(product: Product, names: list[str], runs: int) -> tuple[Cells, int]:
-    """Also returns the number of lost commits."""
-    cells: Cells = {}
+def faults(product: Product, names: list[str], runs: int) -> Cells:
+    """Fails if pgraft loses a commit."""
+    cells = {"runs of each fault": str(runs)}
     with product.created():
         writer = writer_of(product)
         with writer:
@@ -78,12 +71,15 @@ def faults(product: Product, names: list[str], runs: int) -> tuple[Cells, int]:
                     progress(f"  {name} {run + 1} of {runs}: {seconds[-1]:.2f} s, node{old} to node{new}")
                 cells[title] = summary(seconds)
         lost = writer.lost(product.connection(product.primary()))
-    return {"acknowledged commits lost": f"{lost} of {len(writer.commits):,}"} | cells, lost
+        progress(f"  {lost} of {len(writer.commits):,} acknowledged commits are lost")
+        if lost and isinstance(product, Pgraft):
+            raise Failure("pgraft has lost acknowledged commits")
+    return cells
 
 
-def pgbench(product: Product, *flags: str) -> tuple[bool, str]:
-    """With --select-only, it runs on a standby."""
-    primary = product.primary()
+def pgbench(product: Product, *flags: str, server: int | None = None) -> tuple[bool, str]:
+    """With --select-only, it runs on a standby. `server` saves the search for the primary."""
+    primary = server or product.primary()
     target = product.connection(primary % 3 + 1 if "--select-only" in flags else primary, "any")
     return product.attempt(product.programs.bindir / "pgbench", *flags, target)
 
@@ -95,64 +91,25 @@ def fill(product: Product, scale: int) -> None:
     product.libpq.query(product.connection(product.primary()), "CHECKPOINT")
 
 
-def load(product: Product, clients: int, seconds: int, *flags: str) -> tuple[bool, str]:
+def touch_pages(product: Product, scale: int) -> None:
+    """The first change of a page after a checkpoint writes all of it into the WAL. A page has 61 rows."""
+    rows = f"aid IN (SELECT generate_series(1, {scale * 100_000}, 61))"
+    product.libpq.query(product.connection(product.primary()), f"UPDATE pgbench_accounts SET bid = bid WHERE {rows}")
+
+
+def load(product: Product, clients: int, seconds: int, *flags: str, server: int | None = None) -> tuple[bool, str]:
     jobs = min(clients, len(os.sched_getaffinity(0)))
-    return pgbench(product, "--no-vacuum", "--protocol=prepared", f"-c{clients}", f"-j{jobs}", f"-T{seconds}", *flags)
+    flags = ("--no-vacuum", "--protocol=prepared", f"-c{clients}", f"-j{jobs}", f"-T{seconds}", *flags)
+    return pgbench(product, *flags, server=server)
 
 
-def rate(product: Product, clients: int, seconds: int, *flags: str) -> float:
-    succeeded, output = load(product, clients, seconds, *flags)
-    found = re.search(r"^tps = ([0-9.]+)", output, re.MULTILINE)
+def rate(product: Product, clients: int, seconds: int, *flags: str, server: int | None = None) -> tuple[float, int]:
+    """The transactions per second, and their number."""
+    succeeded, output = load(product, clients, seconds, *flags, server=server)
+    found = re.search(r"processed: ([0-9]+).*\ntps = ([0-9.]+)", output, re.DOTALL)
     if not succeeded or not found:
         raise Failure(output)
-    return float(found[1])
-
-
-def throughput(product: Product, scale: int, seconds: int, rounds: int) -> Cells:
-    cells: Cells = {}
-    plain = Plain(product.programs)
-    with product.created(), plain.created():
-        rates: dict[Product, list[float]] = {product: [], plain: []}
-        for one in rates:
-            fill(one, scale)
-            rate(one, 16, seconds)  # The first change of each page writes all of it into the WAL.
-        for clients in (1, 16):
-            rates = {product: [], plain: []}
-            for number in range(rounds):
-                for one in (plain, product) if number % 2 else (product, plain):
-                    rates[one].append(rate(one, clients, seconds))
-                progress(f"  pgbench -c {clients}: {rates[product][-1]:.0f} per second, ANY 1: {rates[plain][-1]:.0f}")
-            ours, theirs = statistics.median(rates[product]), statistics.median(rates[plain])
-            title = f"pgbench, {clients} client{'s' * (clients > 1)}: ratio to ANY 1 (transactions per second)"
-            cells[title] = f"{ours / theirs:.2f} ({ours:,.0f} to {theirs:,.0f})"
-    return cells
-
-
-def bulk(product: Product, megabytes: int, rounds: int) -> Cells:
-    def seconds_of(one: Product) -> float:
-        with one.libpq.connect(one.connection(one.primary())) as run:
-            run("DROP TABLE IF EXISTS ballast; CREATE TABLE ballast (filler text)")
-            began = time.monotonic()
-            run(ballast(megabytes * 10**6 // ROW_BYTES))
-            seconds = time.monotonic() - began
-            # The other cluster must not pay for the work that is left.
-            run("DROP TABLE ballast")
-            run("CHECKPOINT")
-            behind = "SELECT FROM pg_stat_replication WHERE replay_lsn < pg_current_wal_lsn() - 100000"
-            wait_for("the standbys have replayed", lambda: run(f"SELECT EXISTS ({behind})") == ["f"])
-        os.sync()
-        return seconds
-
-    plain = Plain(product.programs)
-    times: dict[Product, list[float]] = {product: [], plain: []}
-    with product.created(), plain.created():
-        for number in range(rounds):
-            for one in (plain, product) if number % 2 else (product, plain):
-                times[one].append(seconds_of(one))
-            progress(f"  bulk load: {times[product][-1]:.2f} s, ANY 1: {times[plain][-1]:.2f} s")
-    ours, theirs = (megabytes / statistics.median(times[one]) for one in (product, plain))
-    title = f"bulk load of {megabytes} MB: ratio to ANY 1 (MB per second)"
-    return {title: f"{ours / theirs:.2f} ({ours:.0f} to {theirs:.0f})"}
+    return float(found[2]), int(found[1])
 
 
 def dirty(product: Pgraft, scale: int, rounds: int) -> Cells:
@@ -166,9 +123,7 @@ def dirty(product: Pgraft, scale: int, rounds: int) -> Cells:
         with writer:
             for _ in range(rounds):
                 old = product.primary()
-                # A page has 61 rows.
-                rows = f"aid IN (SELECT generate_series(1, {scale * 100_000}, 61))"
-                product.libpq.query(product.connection(old), f"UPDATE pgbench_accounts SET bid = bid WHERE {rows}")
+                touch_pages(product, scale)
                 clients = threading.Thread(target=load, args=(product, 16, 60))
                 clients.start()
                 time.sleep(5 + random.uniform(0, product.period_s))
@@ -181,8 +136,8 @@ def dirty(product: Pgraft, scale: int, rounds: int) -> Cells:
         if lost := writer.lost(product.connection(product.primary())):
             raise Failure(f"{lost} acknowledged commits are lost")
     return {
-        "kill with dirty buffers to the next commit: p50 / p99 / max": summary(pauses),
-        "start of this server to an open standby: p50 / p99 / max": summary(returns),
+        "kill with dirty buffers to the next commit: median, maximum": summary(pauses),
+        "start of this server to an open standby: median, maximum": summary(returns),
     }
 
 

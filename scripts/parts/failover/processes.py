@@ -78,3 +78,33 @@ def destroy(roots: Iterable[int], pgdata: Path) -> None:
         while postmaster(pgdata) == server and time.monotonic() < deadline:
             time.sleep(0.02)
     kill(roots)
+
+
+def family(roots: Iterable[int]) -> list[int]:
+    """These processes and their descendants."""
+    return [pid for root in roots for pid in (root, *family(children(root)))]
+
+
+def pin(roots: Iterable[int], cores: set[int]) -> None:
+    """Confines all threads of a family to these cores. New ones inherit that."""
+    for pid in roots:
+        with contextlib.suppress(FileNotFoundError):
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                with contextlib.suppress(ProcessLookupError):
+                    os.sched_setaffinity(int(thread.name), cores)
+        pin(children(pid), cores)
+
+
+def usage(pid: int) -> tuple[str, str, int]:
+    """The name and the title of a process, and its microseconds of CPU time with those of its ended children."""
+    try:
+        name, fields = Path(f"/proc/{pid}/stat").read_text().split("(", 1)[1].rsplit(") ", 1)
+        title = Path(f"/proc/{pid}/cmdline").read_text(errors="replace")
+    except OSError:
+        return "", "", 0
+    return name, title, sum(map(int, fields.split()[11:15])) * 10**6 // os.sysconf("SC_CLK_TCK")
+
+
+def peak_mib(pid: int) -> float:
+    """The largest resident memory that a process has had."""
+    return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) / 1024

@@ -31,8 +31,9 @@ class Programs:
 
     home: Path
     bindir: Path
-    patroni: Path
-    etcd: Path
+    patroni: Path = Path()
+    etcd: Path = Path()
+    encrypts: bool = True  # the connections between the servers
 
 
 class Product(ABC):
@@ -62,6 +63,10 @@ class Product(ABC):
     @abstractmethod
     def complete_primary(self) -> int | None:
         """The primary, if both standbys follow it and the cluster is ready for a failover."""
+
+    @abstractmethod
+    def client_packets(self) -> list[str]:
+        """Conditions of iptables for the packets from and to its clients."""
 
     def switch(self) -> None:
         raise Failure("this cluster has no switchover")
@@ -99,7 +104,7 @@ class Product(ABC):
 
     def connection(self, server: int, role: str = "read-write") -> str:
         login = f"user=demo passfile={self.home}/password dbname=postgres"
-        return f"{self.address(server)} {login} target_session_attrs={role} connect_timeout=10"
+        return f"{self.address(server)} {login} target_session_attrs={role} connect_timeout=10 sslmode=disable"
 
     def attempt(self, *words: Any, text: str = "") -> tuple[bool, str]:
         """Runs a program. Returns whether it has succeeded, and its output, or else its errors."""
@@ -159,6 +164,9 @@ class Pgraft(Product):
     def address(self, server: int) -> str:
         return f"host=127.0.0.1 port={(self.home / 'ports').read_text().split()[server - 1]}"
 
+    def client_packets(self) -> list[str]:
+        return [f"--{end} {port}" for port in (self.home / "ports").read_text().split() for end in ("sport", "dport")]
+
     def status(self) -> Any:
         return json.loads(self.cluster("--pgraft", 1, "failover", "status", "--json"))
 
@@ -174,8 +182,7 @@ class Pgraft(Product):
 
     def peak_mib(self) -> float:
         """The largest resident memory that one of the processes `pgraft run` has had."""
-        statuses = [Path(f"/proc/{self.roots(server)[0]}/status").read_text() for server in SERVERS]
-        return max(int(status.split("VmHWM:")[1].split()[0]) for status in statuses) / 1024
+        return max(processes.peak_mib(self.roots(server)[0]) for server in SERVERS)
 
 
 class Other(Product):
@@ -194,12 +201,27 @@ class Other(Product):
             os.chown(folder, user.pw_uid, user.pw_gid)
         (self.home / "password").touch(mode=0o600)
         (self.home / "password").write_text(f"*:*:*:demo:{self.password}\n")
+        self.sslmode = "require" if programs.encrypts else "disable"
+        request = ["req", "-x509", "-nodes", "-subj", "/CN=bench", "-keyout", self.home / "key", "-out", self.home / "crt"]
+        self.run(*self.as_user, "openssl", *request)
 
     def host(self, server: int) -> str:
         return f"{self.network}.{server}"
 
+    def client_host(self, server: int) -> str:
+        return self.host(server + 10)
+
     def address(self, server: int) -> str:
-        return f"host={self.host(server)} port={SQL_PORT}"
+        return f"host={self.client_host(server)} port={SQL_PORT}"
+
+    def client_packets(self) -> list[str]:
+        return [f"--{end} {self.client_host(server)}" for server in SERVERS for end in ("source", "destination")]
+
+    def settings(self) -> dict[str, str]:
+        """Those of PostgreSQL that both peers share."""
+        options = self.environment.get("PGRAFT_POSTGRES_OPTIONS", "").split()
+        files = {"ssl": "on", "ssl_cert_file": f"{self.home}/crt", "ssl_key_file": f"{self.home}/key"}
+        return dict(it.removeprefix("--").split("=") for it in options) | (files if self.programs.encrypts else {})
 
     def launch(self, server: int, program: Path, *words: Any) -> None:
         files = self.home / f"node{server}-{program.name}"
@@ -207,30 +229,32 @@ class Other(Product):
 
 
 class Plain(Other):
-    """PostgreSQL's synchronous replication, without failover and without encryption."""
+    """PostgreSQL's synchronous replication, without failover."""
 
     def create(self) -> None:
         def command(name: str) -> list[Any]:
             return [*self.as_user, self.programs.bindir / name]
 
-        self.run(*command("initdb"), "--auth-local=peer", "--auth-host=scram-sha-256", "--data-checksums", self.pgdata(1))
+        self.run(*command("initdb"), "--auth-local=trust", "--auth-host=scram-sha-256", "--data-checksums", self.pgdata(1))
         with open(self.pgdata(1) / "pg_hba.conf", "a") as rules:
             rules.write("host all,replication demo 127.0.0.0/8 scram-sha-256\n")
         with open(self.pgdata(1) / "postgresql.conf", "a") as settings:
             settings.write("wal_log_hints = on\nwal_keep_size = '1GB'\n")
+            settings.writelines(f"{name} = '{value}'\n" for name, value in self.settings().items())
         self.start(1)
         psql = [*command("psql"), "--no-psqlrc", "--set=ON_ERROR_STOP=1", "--host", self.folder(1)]
         wait_for("the primary accepts connections", lambda: self.attempt(*psql, text="SELECT")[0])
         self.run(*psql, text=f"CREATE ROLE demo SUPERUSER LOGIN PASSWORD '{self.password}'")
         for server in SERVERS[1:]:
             source = ["--host", self.host(1), "--username=demo", "--checkpoint=fast", "--write-recovery-conf"]
-            self.run(*command("pg_basebackup"), *source, "--pgdata", self.pgdata(server))
+            self.run(*command("pg_basebackup"), *source, f"--dbname=sslmode={self.sslmode}", "--pgdata", self.pgdata(server))
             self.start(server)
         self.libpq.query(self.connection(1), "ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'")
         self.libpq.query(self.connection(1), "SELECT pg_reload_conf()")
 
     def start(self, server: int) -> None:
-        options = ["-D", self.pgdata(server), "-p", SQL_PORT, "-h", self.host(server), "-k", self.folder(server)]
+        hosts = f"{self.host(server)},{self.client_host(server)}"
+        options = ["-D", self.pgdata(server), "-p", SQL_PORT, "-h", hosts, "-k", self.folder(server)]
         self.launch(server, self.programs.bindir / "postgres", *options)
 
     def complete_primary(self) -> int | None:
@@ -259,16 +283,16 @@ class Patroni(Other):
                     "initdb": ["data-checksums"],
                 },
                 "postgresql": {
-                    "listen": sql,
+                    "listen": f"{self.host(server)},{self.client_host(server)}:{SQL_PORT}",
                     "connect_address": sql,
                     "data_dir": str(self.pgdata(server)),
                     "bin_dir": str(self.programs.bindir),
                     "pgpass": str(self.folder(server) / "pgpass"),
                     "authentication": {
                         "superuser": {"username": "demo", "password": self.password},
-                        "replication": {"username": "replicator", "password": self.password},
+                        "replication": {"username": "replicator", "password": self.password, "sslmode": self.sslmode},
                     },
-                    "parameters": {"unix_socket_directories": str(self.folder(server))},
+                    "parameters": {"unix_socket_directories": str(self.folder(server)), **self.settings()},
                     "pg_hba": ["local all all trust", "host all,replication all 127.0.0.0/8 scram-sha-256"],
                 },
             }
