@@ -40,7 +40,14 @@ pub(super) fn quiet_checks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.process(a).signal_titled(POSTMASTER, libc::SIGSTOP);
     let replaced = cluster.until("a frozen postmaster is replaced", |it| it.view(b).epoch > epoch);
     cluster.process(a).signal_titled(POSTMASTER, libc::SIGCONT);
-    replaced
+    replaced?;
+
+    let a = cluster.recover()?;
+    let epoch = cluster.view(a).epoch;
+    cluster.shell(a, "prlimit --nproc=1 --pid $(head -1 postmaster.pid)")?;
+    cluster.until("a postmaster that cannot fork is replaced", |it| it.view(a).epoch > epoch)?;
+    cluster.kill(&[a]);
+    Ok(())
 }
 
 /// A former primary finishes one file, and leaves the others to a new primary that archives.
@@ -49,7 +56,7 @@ pub(super) fn slow_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
     let archive = cluster.folder.join("archive");
     Tool::plain(cluster).configure(cluster);
-    cluster.member(3).settings.push("archive_mode=off");
+    cluster.member(3).settings.push("archive_command=false");
     begin_three(cluster)?;
     cluster.slow_clients_down();
     for (old, new) in [(1, 2), (2, 3)] {
@@ -59,12 +66,14 @@ pub(super) fn slow_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
             cluster.commit(1).and_then(|()| cluster.sql(old, "SELECT pg_switch_wal()"))?;
         }
         if new == 2 {
-            // As after a recent copy, the new primary lacks a file that no other standby offers.
+            // As after a recent copy, both standbys lack a file.
             let file = "SELECT pg_walfile_name(pg_current_wal_lsn() - 3 * 1024 * 1024)";
             let file = cluster.sql(old, file)?;
             cluster.sql(old, "CHECKPOINT").and_then(|_| cluster.settle())?;
-            cluster.sql(new, "CHECKPOINT")?;
-            cluster.shell(new, &format!("rm pg_wal/{file}"))?;
+            for node in [2, 3] {
+                cluster.sql(node, "CHECKPOINT")?;
+                cluster.shell(node, &format!("rm pg_wal/{file}"))?;
+            }
         }
         let before = names(&archive).len();
         let _command = cluster.begin_pgraft(new, &format!("failover switch n{new}"))?;
@@ -73,7 +82,7 @@ pub(super) fn slow_archive(cluster: &mut Cluster<'_>) -> Result<(), String> {
             (new == 2, |it: &Cluster<'_>| it.log(old, 0).contains(RELIEVED));
         match inherits {
             true => cluster.until("the old archiver is relieved", is_relieved)?,
-            false => cluster.during(3, "the only archiver goes on", |it| !is_relieved(it))?,
+            false => cluster.during(6, "the only archiver goes on", |it| !is_relieved(it))?,
         }
         cluster.shell(old, "rm ../hold").and_then(|_| cluster.settle())?;
         let count = names(&archive).len() - before;

@@ -65,7 +65,7 @@ pub(crate) struct Duties {
     fetching: Mutex<()>,
     /// On a standby: whether the primary lacks files for the archive, which it may have.
     is_asked_for_wal: Cell<bool>,
-    /// The epoch of the last pulse if its primary archives, and whether it lacked such files.
+    /// The epoch of the last pulse if its archiver works, and whether it lacked such files.
     heir: Cell<Option<(u64, bool)>>,
     /// An epoch, and the physical slots that its primary has for the operator's programs.
     slots: RefCell<(u64, Option<Slots>)>,
@@ -164,9 +164,20 @@ impl Duties {
         if self.instance().is_some_and(|it| it.pid == pid) { names } else { Vec::new() }
     }
 
-    pub(crate) fn on_pulse(&self, epoch: u64, lacks_wal: bool, slots: Option<Slots>) {
+    /// On the primary: whether a former primary may leave its waiting files to this one.
+    pub(crate) fn archives(&self) -> bool {
+        archive::marks(self).is_some() && self.backlog.borrow().works()
+    }
+
+    pub(crate) fn on_pulse(
+        &self,
+        epoch: u64,
+        lacks_wal: bool,
+        archives: bool,
+        slots: Option<Slots>,
+    ) {
         self.is_asked_for_wal.set(lacks_wal);
-        self.heir.set(self.keeper().notes().archived.map(|_| (epoch, lacks_wal)));
+        self.heir.set(archives.then_some((epoch, lacks_wal)));
         self.slots.replace((epoch, slots));
     }
 }

@@ -40,7 +40,7 @@ struct Database {
     /// The error with which PostgreSQL has ended the last visit.
     error: Option<String>,
     is_visited: bool,
-    /// [`Shared::signs`] before the last visit, if that has found nothing wrong.
+    /// [`Shared::signs`] before the last visit, if that has succeeded.
     signs: Option<String>,
     due: Option<Instant>,
 }
@@ -136,12 +136,7 @@ impl Database {
         self.due = Some(rhythm::next(if self.is_visited { ROUND } else { SECOND }));
         self.signs = None;
         match sql::glance(server, Some(name), &Needs::query(server.programs.major())).await {
-            Ok(Ok(needs)) => {
-                (self.needs, self.error) = (needs, None);
-                let mut defects = Defects::default();
-                defects.add_database(name, self);
-                self.signs = signs.filter(|_| defects.0.is_empty());
-            }
+            Ok(Ok(needs)) => (self.needs, self.error, self.signs) = (needs, None, signs),
             Ok(Err(why)) if why.is_in(&BUSY) && !self.is_visited => {
                 return passing(format!("in the database {name}: {}", why.text));
             }

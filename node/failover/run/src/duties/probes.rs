@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{Duties, SECOND, TICK};
 use crate::layout::Layout;
+use crate::postgres::needs::SIGNS;
 use crate::postgres::{family, wire};
 use crate::scope::{aside, in_time};
 use crate::trouble::Result;
@@ -22,8 +23,6 @@ pub(super) const TABLES: &str = "the probe of the disks of the tables";
 /// A disk with less free space counts as full.
 const ROOM_BYTES: u64 = 32 << 20;
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
-/// The rules for logins change only with a reload. Once an hour covers what else they depend on.
-const SIGNS: &str = "SELECT to_json(concat(pg_conf_load_time(), date_trunc('hour', now())))";
 /// The settings of the operator's files that lose against the command line.
 const OVERRULED: &str = "SELECT string_agg(name, ', ') FROM pg_settings s JOIN (
         SELECT DISTINCT ON (1) lower(name) AS name, setting FROM pg_file_settings
@@ -61,13 +60,14 @@ pub(super) async fn prove_readiness(server: &Duties, proven: &mut Option<Proof>)
     let mut signs = None;
     let answer = async {
         if server.keeper().obstacle().is_none() {
-            signs = sql::glance(server, None, SIGNS).await.ok().and_then(|it| it.ok());
+            // Once an hour covers what a login depends on outside of PostgreSQL.
+            let query = format!("SELECT to_json(concat({SIGNS}, date_trunc('hour', now())))");
+            signs = sql::glance(server, None, &query).await.ok().and_then(|it| it.ok());
         }
-        if signs.is_some() && last.is_some_and(|it| it.signs == signs) {
-            return Ok(Vec::new());
+        if signs.is_none() || last.is_none_or(|it| it.signs != signs) {
+            sql::run_as(server, "true", "IDENTIFY_SYSTEM").await?;
         }
-        sql::run_as(server, "true", "IDENTIFY_SYSTEM").await?;
-        sql::row(server, OVERRULED).await
+        if is_new || signs.is_none() { sql::row(server, OVERRULED).await } else { Ok(Vec::new()) }
     };
     let row = match in_time(ANSWER_LIMIT * 2, answer).await {
         Err(_) if server.keeper().obstacle().is_some() => return Ok(()),

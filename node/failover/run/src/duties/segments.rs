@@ -51,9 +51,13 @@ pub(crate) async fn bequeath(server: &Duties, timeline: u32) -> Result<bool> {
         offer_until(server, primary, Position { timeline, lsn: u64::MAX }).await?;
         return Ok(false);
     }
+    // As a standby, this server would delete the files beyond this limit.
+    let kept_mb = server.running()?.configured.get("max_slot_wal_keep_size").parse::<u64>();
+    let kept = kept_mb.map_or(u64::MAX, |it| (it << 20) / marks.segment_bytes);
     aside(move || {
         let waiting = marks.ready()?;
-        Ok(!waiting.is_empty() && waiting.iter().all(|it| it.is_whole_in(&wal, &marks)))
+        Ok((1..kept).contains(&(waiting.len() as u64))
+            && waiting.iter().all(|it| it.is_whole_in(&wal, &marks)))
     })
     .await
 }

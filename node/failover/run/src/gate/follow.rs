@@ -79,6 +79,7 @@ async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repea
                 is_established,
                 archived,
                 lacks_wal,
+                archives,
                 slots,
                 serves_at,
                 defects,
@@ -98,7 +99,7 @@ async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repea
                 let wal = Wal(history.iter().copied().chain([end]).collect());
                 server.learn(News::Archived(archived));
                 server.learn(News::Confirmed(confirmed));
-                server.on_pulse(epoch, lacks_wal, slots);
+                server.on_pulse(epoch, lacks_wal, archives, slots);
                 let pulse = Pulse { epoch, wal, checkpointed, is_established };
                 if let Some(Answer { caught_up, .. }) = server.answer(Input::Pulse(pulse)).answer {
                     let has_pool = server.options.switchover_command.is_some();

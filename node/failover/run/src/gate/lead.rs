@@ -209,6 +209,7 @@ fn pulse(server: &Gateway, to: ServerId) -> Option<FromPrimary> {
         is_established: pulse.is_established,
         archived: keeper.notes().archived,
         lacks_wal: server.lacks_wal_of(to),
+        archives: server.archives(),
         slots: server.primary_slots(),
         serves_at: keeper.serves_at(),
         defects: keeper.served_defects(),

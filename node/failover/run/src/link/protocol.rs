@@ -157,6 +157,9 @@ pub(crate) enum FromPrimary {
         archived: Option<Position>,
         /// Whether the standby should connect for [`Purpose::Archive`].
         lacks_wal: bool,
+        /// Whether its archiver works, as far as it knows.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        archives: bool,
         #[serde(default)]
         slots: Option<Slots>,
         /// The port of PostgreSQL, while it takes new transactions.

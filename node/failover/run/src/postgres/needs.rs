@@ -26,7 +26,7 @@ pub(crate) struct Shared {
     pub(crate) slots: usize,
     /// The WAL senders that other programs do not use.
     pub(crate) senders: usize,
-    /// Changes with each commit and each reload.
+    /// See [`SIGNS`].
     pub(crate) signs: String,
 }
 
@@ -39,6 +39,9 @@ pub(crate) struct Needs {
     pub(crate) collations: Vec<Mismatch>,
 }
 
+/// Changes with each commit and each reload.
+pub(crate) const SIGNS: &str =
+    "concat(pg_current_snapshot(), pg_last_xact_replay_timestamp(), pg_conf_load_time())";
 /// A session in a template would delay `CREATE DATABASE`. The limit -2 marks a half dropped one.
 const IN_USE: &str = "datallowconn AND NOT datistemplate AND datconnlimit <> -2";
 
@@ -88,8 +91,7 @@ impl Shared {
                 (SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR') AS libdir,
                 current_setting('max_replication_slots')::int AS slots,
                 (SELECT setting FROM pg_config WHERE name = 'SHAREDIR') AS sharedir,
-                concat(pg_current_snapshot(), pg_last_xact_replay_timestamp(),
-                       pg_conf_load_time()) AS signs,
+                {SIGNS} AS signs,
                 (SELECT current_setting('max_wal_senders')::int - count(*) FROM pg_stat_replication
                   WHERE application_name <> 'pgraft') AS senders) server"
         )

@@ -148,7 +148,10 @@ pub(crate) async fn reacts(socket: &Path) -> Result<()> {
     const ENCRYPTION_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(&ENCRYPTION_REQUEST).await?;
-    Ok(stream.read_u8().await.map(drop)?)
+    match stream.read_u8().await? {
+        b'S' | b'N' => Ok(()),
+        _ => passing("PostgreSQL cannot start a process"),
+    }
 }
 
 /// Reads until the server is ready for a query. Returns the texts of the last row.

@@ -23,6 +23,8 @@ pub(crate) struct Backlog {
     own: u64,
     /// The last `failed_count` of `pg_stat_archiver`.
     failed_count: u64,
+    /// The reviews in a row at which no file that still waits had failed.
+    calm_reviews: u8,
     /// Whether the archiver must be told that marks have changed.
     pub(super) must_wake: bool,
 }
@@ -49,6 +51,11 @@ impl Backlog {
 
     pub(super) fn has_inherited(&self) -> bool {
         !self.inherited.is_empty()
+    }
+
+    /// Whether the archiver has had the time to fail, and has not.
+    pub(crate) fn works(&self) -> bool {
+        self.calm_reviews >= 3 || !self.has_inherited()
     }
 
     /// The files that this primary lacks, and has not asked this server for.
@@ -117,6 +124,9 @@ impl Backlog {
     pub(super) fn review(&mut self, marks: &Marks, counts: [u64; 2], failed: &str) -> Result<()> {
         let [archived_count, failed_count] = counts;
         let is_new = std::mem::replace(&mut self.failed_count, failed_count) != failed_count;
+        let waits = |name| marks.is_ready(name) || self.inherited.contains_key(&name);
+        let is_stuck = marks.parse(failed).is_some_and(waits);
+        self.calm_reviews = if is_stuck { 0 } else { self.calm_reviews.saturating_add(1) };
         let mut has_recovered = false;
         for (name, stage) in self.inherited.clone() {
             let Stage::Ready { failures } = stage else { continue };
