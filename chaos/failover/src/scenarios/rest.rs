@@ -44,7 +44,11 @@ pub(super) fn quiet_checks(cluster: &mut Cluster<'_>) -> Result<(), String> {
 
     let a = cluster.recover()?;
     let epoch = cluster.view(a).epoch;
+    cluster.pgraft(a, "failover pause")?;
     cluster.shell(a, "prlimit --nproc=1 --pid $(head -1 postmaster.pid)")?;
+    cluster.status_says(a, "cannot start a process")?;
+    cluster.during(16, "a primary that nobody may replace stays open", |it| it.own(a).open)?;
+    cluster.pgraft(a, "failover resume")?;
     cluster.until("a postmaster that cannot fork is replaced", |it| it.view(a).epoch > epoch)?;
     cluster.kill(&[a]);
     Ok(())

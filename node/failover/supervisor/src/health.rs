@@ -22,11 +22,14 @@ pub enum Probe {
     Counter,
     /// Each other disk of the database syncs a file.
     Tables,
+    /// The postmaster starts a process for a new connection.
+    Fork,
 }
 
 impl Probe {
     /// All of them.
-    pub const ALL: [Probe; 4] = [Probe::Disk, Probe::Postmaster, Probe::Counter, Probe::Tables];
+    pub const ALL: [Probe; 5] =
+        [Probe::Disk, Probe::Postmaster, Probe::Counter, Probe::Tables, Probe::Fork];
 }
 
 /// What keeps a server from working.
@@ -61,7 +64,7 @@ pub enum Duty {
 /// again and again.
 #[derive(Clone, Debug, Default)]
 pub struct Health {
-    silent_ms: [u32; 4],
+    silent_ms: [u32; 5],
     behind_ms: u32,
     promoting_ms: u32,
 }
@@ -70,12 +73,12 @@ impl Health {
     /// Time has passed.
     pub fn pass(&mut self, ms: u32, duty: Duty) {
         let add = |sum: u32| sum.saturating_add(ms.min(STEP_MS_MAX));
-        let [disk, postmaster, counter, tables] = self.silent_ms.map(add);
+        let [disk, postmaster, counter, tables, fork] = self.silent_ms.map(add);
         (self.silent_ms, self.behind_ms) = match duty {
-            Duty::Lead => ([disk, postmaster, counter, tables], 0),
-            Duty::Stop => ([disk, postmaster, 0, 0], 0),
-            Duty::Store => ([0, postmaster, 0, 0], add(self.behind_ms)),
-            Duty::Promote | Duty::Wait => ([0; 4], self.behind_ms),
+            Duty::Lead => ([disk, postmaster, counter, tables, fork], 0),
+            Duty::Stop => ([disk, postmaster, 0, 0, 0], 0),
+            Duty::Store => ([0, postmaster, 0, 0, 0], add(self.behind_ms)),
+            Duty::Promote | Duty::Wait => ([0; 5], self.behind_ms),
         };
         self.promoting_ms = if duty == Duty::Promote { add(self.promoting_ms) } else { 0 };
     }
@@ -92,7 +95,7 @@ impl Health {
 
     /// The part that has failed.
     pub fn failure(&self, failover_after_ms: u32) -> Option<Probe> {
-        let [disk, postmaster, counter, tables] = self.silent_ms;
+        let [disk, postmaster, counter, tables, fork] = self.silent_ms;
         let frozen_ms = failover_after_ms + PROBE_MS;
         if disk > PART_MS {
             Some(Probe::Disk)
@@ -103,6 +106,8 @@ impl Health {
             Some(Probe::Postmaster)
         } else if tables > PART_MS {
             Some(Probe::Tables)
+        } else if fork > PART_MS {
+            Some(Probe::Fork)
         } else {
             // The WAL sender may only wait for one of the others.
             let is_alone = disk.max(postmaster) < PART_MS / 4;
@@ -116,7 +121,7 @@ impl Health {
         Ailments {
             cannot_lead,
             stores_nothing: self.behind_ms > STORING_MS.max(failover_after_ms),
-            hangs: matches!(failure, Some(Probe::Disk | Probe::Postmaster | Probe::Tables)),
+            hangs: failure.is_some_and(|it| it != Probe::Counter),
             cannot_count: failure == Some(Probe::Counter),
         }
     }
@@ -131,7 +136,10 @@ mod tests {
         let mut health = Health::default();
         (1..700).find_map(|tenths| {
             health.pass(100, duty);
-            answering.iter().chain([&Probe::Tables]).for_each(|probe| health.answered(*probe));
+            answering
+                .iter()
+                .chain(&[Probe::Tables, Probe::Fork])
+                .for_each(|probe| health.answered(*probe));
             Some((tenths, health.failure(2_000)?))
         })
     }

@@ -35,7 +35,9 @@ use crate::trouble::{Result, passing};
 const LIMIT: Duration = Duration::from_secs(10);
 
 const ARCHIVER: &str = "SELECT archived_count, failed_count, last_failed_wal,
-    (SELECT pid FROM pg_stat_activity WHERE backend_type = 'archiver') FROM pg_stat_archiver";
+    (SELECT pid FROM pg_stat_activity WHERE backend_type = 'archiver'),
+    concat(current_setting('archive_command'), current_setting('archive_library', true)) <> ''
+    FROM pg_stat_archiver";
 
 /// The marks of this server, if it runs with `archive_mode = on`. With `always`, each standby
 /// archives all WAL by itself.
@@ -129,8 +131,11 @@ pub(super) async fn watch(server: &Duties) -> Result<()> {
         BTreeSet::from_iter(cluster.members.into_keys().filter(|id| *id != cluster.primary));
     let confirmed = Position { lsn: *server.released().borrow(), timeline: cluster.timeline };
     let review = move |backlog: &mut Backlog| {
-        if let [archived, failed, name, pid] = &row[..] {
+        if let [archived, failed, name, pid, has_command] = &row[..] {
             backlog.review(&marks, [archived, failed].map(|it| it.parse().unwrap_or(0)), name)?;
+            if has_command != "t" {
+                backlog.calm_reviews = 0;
+            }
             // After a failure, the archiver would sleep for a minute.
             if let Ok(pid) = pid.parse()
                 && std::mem::take(&mut backlog.must_wake)

@@ -16,7 +16,7 @@ use crate::layout::Layout;
 use crate::postgres::needs::SIGNS;
 use crate::postgres::{family, wire};
 use crate::scope::{aside, in_time};
-use crate::trouble::Result;
+use crate::trouble::{Result, passing};
 use crate::{directory, files, rhythm, sql};
 
 pub(super) const TABLES: &str = "the probe of the disks of the tables";
@@ -182,12 +182,16 @@ pub(super) async fn postmaster(server: &Duties) -> Result<()> {
     let is_recent = |at: Instant| at.elapsed() < rhythm::ROUND + SECOND;
     if !(instance.connected_at.get().is_some_and(is_recent) && family::is_listening(instance.pid)) {
         instance.connected_at.take();
-        if timeout(ANSWER_LIMIT, wire::reacts(&instance.socket)).await != Ok(Ok(())) {
+        let Ok(Ok(has_forked)) = timeout(ANSWER_LIMIT, wire::reacts(&instance.socket)).await else {
             return Ok(());
-        }
-        instance.connected_at.set(Some(Instant::now()));
+        };
+        instance.connected_at.set(has_forked.then(Instant::now));
     }
     server.see(&instance, Fact::Answered(Probe::Postmaster));
+    if instance.connected_at.get().is_none() {
+        return passing("PostgreSQL cannot start a process; check its limits and the free memory");
+    }
+    server.see(&instance, Fact::Answered(Probe::Fork));
     Ok(())
 }
 

@@ -144,14 +144,12 @@ pub(crate) async fn try_log_in(socket: &Path, parameters: &Parameters) -> Result
 }
 
 /// Whether the server reacts to a new connection. This leaves nothing in its log.
-pub(crate) async fn reacts(socket: &Path) -> Result<()> {
+/// Returns whether a new process has answered.
+pub(crate) async fn reacts(socket: &Path) -> Result<bool> {
     const ENCRYPTION_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
     let mut stream = UnixStream::connect(socket).await?;
-    stream.write_all(&ENCRYPTION_REQUEST).await?;
-    match stream.read_u8().await? {
-        b'S' | b'N' => Ok(()),
-        _ => passing("PostgreSQL cannot start a process"),
-    }
+    let _can_have_refused = stream.write_all(&ENCRYPTION_REQUEST).await;
+    Ok(matches!(stream.read_u8().await?, b'S' | b'N'))
 }
 
 /// Reads until the server is ready for a query. Returns the texts of the last row.

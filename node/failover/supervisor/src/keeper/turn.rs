@@ -150,6 +150,7 @@ impl Keeper {
         // A primary with a failed disk gets no answers while its standbys wait to take over.
         if !self.can_be_replaced(cluster.failover_after_ms + STALL_MS / 2) {
             self.health.answered(Probe::Tables);
+            self.health.answered(Probe::Fork);
         }
         if self.phase() != Phase::Primary || self.durable() >= self.run.flushed.lsn {
             self.turn.stalled_ms = 0;

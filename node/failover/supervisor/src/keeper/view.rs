@@ -289,6 +289,7 @@ impl Keeper {
         self.health.failure(self.failover_after_ms()).map(|probe| match probe {
             Probe::Disk => "the disk of the WAL does not answer",
             Probe::Tables => "a disk of the tables takes no writes",
+            Probe::Fork => "PostgreSQL cannot start a process",
             Probe::Postmaster => "PostgreSQL does not answer",
             Probe::Counter => "the WAL sender that releases the commits does not answer",
         })

@@ -24,7 +24,7 @@ pub(crate) struct Backlog {
     /// The last `failed_count` of `pg_stat_archiver`.
     failed_count: u64,
     /// The reviews in a row at which no file that still waits had failed.
-    calm_reviews: u8,
+    pub(super) calm_reviews: u8,
     /// Whether the archiver must be told that marks have changed.
     pub(super) must_wake: bool,
 }
