@@ -63,6 +63,7 @@ def run(primaries: dict[Product, int], clients: int, seconds: int, product: Prod
     per_second, count = rate(product, clients, seconds, server=primary)
     time.sleep(0.1)  # The time of a backend is in no sum while the postmaster collects it.
     used = cpu_microseconds(product, primary) - before
+    await_replay(functools.partial(product.libpq.query, product.connection(primary)))
     return Run(per_second, {kind: used[kind] / count for kind in (MANAGER, SENDERS, REST, STANDBYS)})
 
 
@@ -127,10 +128,23 @@ def bulk(name: str, both: list[Product], megabytes: int, rounds: int) -> None:
         print_row(f"one `INSERT` of {megabytes} MB", *compared(*alternate(rounds, both, speed)))
 
 
+def shares(primaries: dict[Product, int], seconds: int, statement: str | None) -> list[str]:
+    """The cells with the percentages of a core, for the primaries and for a standby."""
+    before = [cpu_microseconds(*it) for it in primaries.items()]
+    for _ in range(seconds // 10):
+        for product, primary in primaries.items():
+            if statement:
+                product.libpq.query(product.connection(primary), statement)
+        time.sleep(10)
+    used = [cpu_microseconds(*it) - earlier for it, earlier in zip(primaries.items(), before)]
+    columns = [sum(it.values()) - it[STANDBYS] for it in used], [it[STANDBYS] // 2 for it in used]
+    return [" / ".join(f"{it / seconds / 10**4:.1f}" for it in column) for column in columns]
+
+
 def idle(name: str, both: list[Product], seconds: int) -> None:
     with both[0].created(), both[1].created():
         primaries = {product: product.primary() for product in both}
-        print_head(f"% of a core without clients, `{name}` / `ANY 1`", "primary", "a standby")
+        print_head(f"% of a core at rest, `{name}` / `ANY 1`", "primary", "a standby")
         for databases in (1, 200):
             for product, primary in primaries.items():
                 with product.libpq.connect(product.connection(primary)) as query:
@@ -142,9 +156,6 @@ def idle(name: str, both: list[Product], seconds: int) -> None:
                     processes.send(product.roots(server)[:1] if isinstance(product, Pgraft) else [], signal.SIGHUP)
             os.sync()
             time.sleep(20 + databases / 5)
-            before = [cpu_microseconds(*it) for it in primaries.items()]
-            time.sleep(seconds)
-            used = [cpu_microseconds(*it) - earlier for it, earlier in zip(primaries.items(), before)]
-            columns = [sum(it.values()) - it[STANDBYS] for it in used], [it[STANDBYS] // 2 for it in used]
-            cells = (" / ".join(f"{it / seconds / 10**4:.2f}" for it in column) for column in columns)
-            print_row(f"{databases} database{'s' * (databases > 1)}", *cells)
+            title = f"{databases} database{'s' * (databases > 1)}"
+            print_row(title, *shares(primaries, seconds, None))
+        print_row(f"{title}, a commit every 10 s", *shares(primaries, seconds, "COMMENT ON DATABASE d1 IS 'used'"))

@@ -71,6 +71,8 @@ def main() -> None:
     os.environ.pop("PGRAFT_INSTALL", None)
     with command.folder():
         bindir = command.install_postgresql(os.environ.get("PGRAFT_BINDIR"))
+        if b"PGRAFT_TEST_FAULTS" in (bindir / "pgraft").read_bytes():
+            raise Failure(f"{bindir} has the build for tests; unset PGRAFT_BINDIR")
         for name in names:
             record(name, commands[name], bindir)
 

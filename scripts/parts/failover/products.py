@@ -239,7 +239,7 @@ class Plain(Other):
         with open(self.pgdata(1) / "pg_hba.conf", "a") as rules:
             rules.write("host all,replication demo 127.0.0.0/8 scram-sha-256\n")
         with open(self.pgdata(1) / "postgresql.conf", "a") as settings:
-            settings.write("wal_log_hints = on\nwal_keep_size = '1GB'\n")
+            settings.write("wal_log_hints = on\nwal_keep_size = '128MB'\n")
             settings.writelines(f"{name} = '{value}'\n" for name, value in self.settings().items())
         self.start(1)
         psql = [*command("psql"), "--no-psqlrc", "--set=ON_ERROR_STOP=1", "--host", self.folder(1)]

@@ -122,7 +122,7 @@ def count(pgraft: Embedded) -> None:
         if (found := query("SELECT count(*) FROM pgraft.kv")) != [str(pgraft.keys)]:
             raise Failure(f"count(*) is {found[0]}, but there are {pgraft.keys} keys")
         seconds, session = time.monotonic() - began, int(query("SELECT pg_backend_pid()")[0])
-        print_row(f"{pgraft.keys:,}", f"{seconds:.2f}", *(f"{processes.peak_mib(it):.0f} MiB" for it in (session, worker)))
+        print_row(f"{pgraft.keys:,}", f"{seconds:.3f}", *(f"{processes.peak_mib(it):.0f} MiB" for it in (session, worker)))
 
 
 def main() -> None:
