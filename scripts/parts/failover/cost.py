@@ -150,6 +150,8 @@ def idle(name: str, both: list[Product], seconds: int) -> None:
                 with product.libpq.connect(product.connection(primary)) as query:
                     for number in range(1, databases):
                         query(f"CREATE DATABASE d{number}")
+                        # Autovacuum skips a database until its first session, and only pgraft opens one by itself.
+                        product.libpq.query(f"{product.connection(primary)} dbname=d{number}", "TABLE pg_am")
                     query("CHECKPOINT")
                     await_replay(query)
                 for server in SERVERS:  # After a reload, pgraft checks ten databases per second.
