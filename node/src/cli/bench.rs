@@ -55,11 +55,11 @@ pub(super) struct Arguments {
     /// Number of clients. Each has one request in flight.
     #[arg(long, default_value_t = 16)]
     clients: usize,
-    /// Size of a value in bytes.
-    #[arg(long, default_value_t = 256)]
+    /// Size of a value in bytes, or with a unit such as 4kB.
+    #[arg(long, default_value_t = 256, value_parser = crate::amounts::bytes)]
     size: usize,
-    /// Duration of the measurement in seconds.
-    #[arg(long, default_value_t = 10)]
+    /// Duration of the measurement in seconds, or with a unit such as 2min.
+    #[arg(long, default_value_t = 10, value_parser = crate::amounts::seconds)]
     seconds: u64,
     /// Number of different keys.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]

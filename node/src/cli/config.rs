@@ -186,8 +186,11 @@ fn compare(connection: &Connection, name: &str) -> Result<(), Error> {
         Err(other) => return Err(other),
     };
     let text = text::comparison(name, values.as_deref(), &all);
-    if connection.json && values.is_some_and(|it| it.is_empty()) {
-        eprintln!("{text}");
+    // These two rows exist only while a server has a problem.
+    let is_known = ["version", config::RESTART].contains(&name)
+        || all.iter().any(|it| it.name.eq_ignore_ascii_case(name));
+    if !is_known && values.is_some_and(|it| it.is_empty()) {
+        return Err(Error::Other(text));
     }
     all.retain(|it| it.name.eq_ignore_ascii_case(name) || text::is_trouble(it));
     connection.print(&json!(all), &text);

@@ -2,10 +2,12 @@
 
 mod delay;
 mod eras;
+pub(super) mod help;
 mod history;
 mod removal;
 mod restart;
 mod status;
+mod steps;
 mod take_over;
 
 use std::io::ErrorKind;
@@ -38,8 +40,9 @@ const PAUSE: Duration = Duration::from_millis(200);
 pub(super) enum Command {
     /// Show the role, position and lag of each server. This needs no majority.
     Status {
-        /// First wait until a primary takes commits, or with `running` only until `pgraft run`
-        /// answers. Fails after 3 minutes, or after --timeout if it is given.
+        /// First wait until a primary takes commits; with `all`, until all servers work and have
+        /// their roles; with `running`, only until `pgraft run` answers. Fails after 3 minutes, or
+        /// after --timeout if it is given.
         #[arg(long, value_name = "UNTIL", num_args = 0..=1, default_missing_value = "primary")]
         wait: Option<Until>,
     },
@@ -164,6 +167,7 @@ pub(super) enum Kind {
 pub(super) enum Until {
     Primary,
     Running,
+    All,
 }
 
 pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error> {
@@ -265,8 +269,12 @@ fn wait(connection: &Connection, until: Until) -> Result<(), Error> {
     let began = Instant::now();
     loop {
         let why = match ask(&connection.socket, &Request::Servers, QUESTION_TIME) {
-            Ok(Response::Servers(overview)) => match &overview.problem {
-                Some(problem) if until == Until::Primary => problem.clone(),
+            Ok(Response::Servers(overview)) => match (&overview.problem, &overview.awaited) {
+                (Some(problem), _) if until != Until::Running => problem.clone(),
+                (_, None) if until == Until::All => return Err(Error::Other(OLDER_RUN.to_owned())),
+                (_, Some(names)) if until == Until::All && !names.is_empty() => {
+                    format!("not ready: {}; see `pgraft failover status`", names.join(", "))
+                }
                 _ => {
                     connection.print(&json!(overview), &text(&overview));
                     return Ok(());

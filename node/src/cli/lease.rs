@@ -17,8 +17,9 @@ const RETRY: Duration = Duration::from_millis(250);
 pub(super) enum Command {
     /// Create a lease, and print its id. `pgraft kv put --lease` attaches keys to it.
     Grant {
-        /// Time to live in seconds. A lease lives for at least 2 seconds.
-        #[arg(value_parser = clap::value_parser!(i64).range(1..=LEASE_TTL_SECONDS_MAX))]
+        /// Time to live in seconds, or with a unit such as 2min. A lease lives for at least 2
+        /// seconds.
+        #[arg(value_parser = ttl_seconds)]
         ttl: i64,
         /// Id of the new lease; 0 = the cluster selects it.
         #[arg(long, default_value_t = 0, value_parser = lease_id, allow_negative_numbers = true)]
@@ -55,6 +56,12 @@ pub(super) struct Lease {
     /// Id of the lease: decimal as in SQL, or `0x` and the digits that etcdctl prints.
     #[arg(value_parser = lease_id, allow_negative_numbers = true)]
     id: i64,
+}
+
+fn ttl_seconds(text: &str) -> Result<i64, String> {
+    let (seconds, allowed) = (crate::amounts::seconds(text)?, 1..=LEASE_TTL_SECONDS_MAX);
+    let ttl = i64::try_from(seconds).ok().filter(|it| allowed.contains(it));
+    ttl.ok_or_else(|| format!("{text} is not in {allowed:?} seconds"))
 }
 
 pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error> {

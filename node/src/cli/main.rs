@@ -5,6 +5,7 @@ macro_rules! println {
     ($($text:tt)*) => { $crate::print_line(format_args!($($text)*)) };
 }
 
+mod amounts;
 mod bench;
 mod cert;
 mod config;
@@ -16,6 +17,7 @@ mod lease;
 mod log_lines;
 mod machine;
 mod member;
+mod packaged;
 #[cfg(test)]
 mod reference;
 mod run;
@@ -50,11 +52,14 @@ struct Cli {
 /// How to reach the node.
 #[derive(Clone, Debug, Args)]
 struct Connection {
-    /// Unix socket of the node (pgraft.sock in its data directory).
+    /// Unix socket of the node (pgraft.sock in its data directory). If the current folder has
+    /// none, `failover`, `config`, `member` and `status` use the only cluster in
+    /// /etc/pgraft/run.toml or /etc/postgresql.
     #[arg(long, global = true, env = "PGRAFT_SOCKET", default_value = "pgraft.sock")]
     socket: PathBuf,
-    /// Milliseconds to wait for an answer.
+    /// Time to wait for an answer, for example 5s. A time without a unit is milliseconds.
     #[arg(long, global = true, env = "PGRAFT_TIMEOUT", default_value_t = 5000)]
+    #[arg(value_parser = amounts::milliseconds)]
     timeout: u32,
     /// Whether `timeout` was given.
     #[arg(skip)]
@@ -169,11 +174,25 @@ fn exit_if_unwritten(written: std::io::Result<()>) {
 /// The exit code is 0 for success, 1 for a failure, 2 for invalid arguments, or [`REMOVED`].
 fn main() -> ExitCode {
     let arguments = std::env::args_os();
-    let matches = Cli::command().get_matches_from(etcd::with_command(arguments));
+    let program = Cli::command().mut_subcommand("failover", failover::help::with_groups);
+    let matches = program.get_matches_from(etcd::with_command(arguments));
     let Cli { mut connection, command } =
         Cli::from_arg_matches(&matches).unwrap_or_else(|it| it.exit());
     connection.has_timeout = matches.value_source("timeout") != Some(ValueSource::DefaultValue);
+    let administers = matches!(
+        command,
+        Command::Failover(_) | Command::Config(_) | Command::Member(_) | Command::Status
+    );
+    let is_default = matches.value_source("socket") == Some(ValueSource::DefaultValue);
+    // In the folder of a stopped node, the command is meant for that node.
+    let is_here = connection.socket.exists() || std::path::Path::new("raft.db").exists();
+    let found = match administers && is_default && !is_here {
+        true => packaged::socket("/etc".as_ref()),
+        false => Ok(None),
+    };
+    let found = found.map(|it| it.into_iter().for_each(|socket| connection.socket = socket));
     let result = match command {
+        _ if found.is_err() => found,
         Command::Node(arguments) => serve::run(&arguments),
         Command::Run(arguments) => run::run(&connection, &arguments),
         Command::Config(command) => config::run(&connection, command),

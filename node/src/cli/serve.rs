@@ -13,7 +13,7 @@ use std::time::Duration;
 use clap::Args;
 use pgraft_failover::Place;
 use pgraft_node::settings::{
-    CertificateSettings, Retention, Settings, misspelled_restriction, units,
+    CertificateSettings, Retention, Settings, SettingsError, misspelled_restriction, units,
 };
 use pgraft_node::status::NoStatusSink;
 use pgraft_node::{Ended, Node};
@@ -52,6 +52,13 @@ impl Arguments {
         let site = place::checked("site", self.given.site.as_ref().or(file.site.as_ref()));
         let zone = place::checked("zone", self.given.zone.as_ref().or(file.zone.as_ref()));
         Ok(Place { site: site.map_err(Error::Other)?, zone: zone.map_err(Error::Other)? })
+    }
+
+    /// The error for a setting that has no default.
+    pub(super) fn missing(&self, name: &str) -> Error {
+        let file = self.config.as_ref().map(|it| format!("add it to {}, or ", it.display()));
+        let (file, flag) = (file.unwrap_or_default(), name.replace('_', "-"));
+        Error::Other(format!("the setting {name} is missing; {file}give it with --{flag}"))
     }
 
     /// Reads the file of `--config`. Without one, the result is the default.
@@ -299,7 +306,11 @@ pub(super) fn merged(
     settings.retention.send_replace(retention(given, file)?);
     settings.socket = settings.data_dir.join("pgraft.sock");
     arguments.adjust.iter().try_for_each(|it| it.adjust(&mut settings)).map_err(Error::Other)?;
-    settings.validate().map_err(|error| Error::Other(error.to_string()))?;
+    settings.validate().map_err(|error| match error {
+        _ if settings.name.is_empty() => arguments.missing("name"),
+        SettingsError::Empty(name) if arguments.config.is_some() => arguments.missing(name),
+        error => Error::Other(error.to_string()),
+    })?;
     Ok(settings)
 }
 

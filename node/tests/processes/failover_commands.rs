@@ -148,7 +148,6 @@ node3: it is silent"
     for (name, words, rows) in [
         ("work_mem", "the same value", 1),
         ("port", "node2   2", 3),
-        ("wrok_mem", "no server reports", 1),
         ("of_old_release", "no difference was found", 1),
     ] {
         let command = format!("config show --diff {name}");
@@ -157,6 +156,7 @@ node3: it is silent"
         assert_eq!(text.contains("same"), name == "work_mem", "{text}");
         assert!(list[rows - 1]["server"] == "node3" && list[rows].is_null(), "{list}");
     }
+    assert_fails(node, "config show --diff wrok_mem", 1, "no server reports");
     assert_fails(node, "config show --diff while_it_stops", 1, "it stops");
 }
 
@@ -195,7 +195,7 @@ fn the_status_waits_for_the_program_and_for_a_primary() {
     let node = &cluster.nodes[0];
     let socket = format!("--socket={}", node.socket().display());
     let status = |flags: [&str; 2]| pgraft(&[&socket, "failover", "status", flags[0], flags[1]]);
-    let error = status(["--wait=running", "--timeout=300"]).unwrap_err();
+    let error = status(["--wait=running", "--timeout=0.3s"]).unwrap_err();
     assert!(error.contains("after waiting for 300ms: no `pgraft run` listens"), "{error}");
     std::fs::create_dir_all(node.dir.join(control::FOLDER)).unwrap();
     let listener = UnixListener::bind(control::socket_in(&node.dir)).unwrap();
@@ -203,13 +203,16 @@ fn the_status_waits_for_the_program_and_for_a_primary() {
         for (number, mut stream) in listener.incoming().map(Result::unwrap).enumerate() {
             BufReader::new(&stream).lines().next();
             let problem = (number < 4).then(|| "not founded".to_owned());
-            let response = Response::Servers(Overview { problem, ..overview() });
+            let awaited = Some(Vec::from_iter((number < 7).then(|| "node3".to_owned())));
+            let response = Response::Servers(Overview { problem, awaited, ..overview() });
             writeln!(stream, "{}", json!(response)).unwrap();
         }
     });
     assert!(status(["--wait=running", "--json"]).unwrap().contains("not founded"));
     assert!(status(["--wait", "--timeout=0"]).unwrap_err().contains("not founded"));
     assert!(!status(["--wait", "--json"]).unwrap().contains("not founded"));
+    assert!(status(["--wait=all", "--timeout=0"]).unwrap_err().contains("not ready: node3"));
+    assert!(!status(["--wait=all", "--json"]).unwrap().contains("node3"));
 }
 
 #[test]
@@ -255,6 +258,21 @@ fn a_refused_start_creates_no_file() {
         }
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "{flags}");
     }
+}
+
+#[test]
+fn a_missing_setting_is_named_with_its_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().to_str().unwrap();
+    let error = pgraft(&["run", "--config", path]).unwrap_err();
+    assert!(error.contains(&format!("name is missing; add it to {path}")), "{error}");
+}
+
+#[test]
+fn the_help_sets_the_commands_apart_that_lose_commits() {
+    let help = pgraft(&["failover", "--help"]).unwrap();
+    let (safe, losing) = help.split_once("Commands that can lose commits").unwrap();
+    assert!(safe.contains("\n  reinit ") && losing.contains("\n  force "), "{help}");
 }
 
 #[test]

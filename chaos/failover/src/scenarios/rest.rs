@@ -2,7 +2,7 @@
 
 use super::backups::Tool;
 use super::eras::has_whole_archive;
-use super::{begin_three, require};
+use super::{begin_three, require, require_words};
 use crate::cluster::{CALM_FAILOVER_AFTER, Cluster, POSTMASTER};
 use crate::timelines::names;
 
@@ -43,6 +43,7 @@ pub(super) fn quiet_checks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     replaced?;
 
     let a = cluster.recover()?;
+    require_words(&cluster.pgraft(a, "failover status --wait=all")?, &["survives loss of any"])?;
     let epoch = cluster.view(a).epoch;
     cluster.pgraft(a, "failover pause")?;
     cluster.shell(a, "prlimit --nproc=1 --pid $(head -1 postmaster.pid)")?;

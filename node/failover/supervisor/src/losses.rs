@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use pgraft_failover::{Cluster, Place, Rule, ServerId};
+use pgraft_failover::{Cluster, Place, Rule, ServerId, VOTERS_MAX};
 
 use crate::votes::Node;
 
@@ -34,6 +34,19 @@ pub fn judge(
     };
     let all = zones.iter().chain(&sites).map(verdict);
     [("any server".to_owned(), any)].into_iter().chain(all).collect()
+}
+
+/// The nodes and servers that do not have their roles yet, or do not work.
+pub fn awaited(cluster: &Cluster, nodes: &[Node], working: &BTreeSet<ServerId>) -> Vec<ServerId> {
+    let Rule { voters, standbys } = &cluster.rule;
+    let is_ready = |it: &&Node| match it.id {
+        // A server that has not registered looks like a witness, which a single server never needs.
+        id if !cluster.members.contains_key(&id) => it.is_reached && cluster.members.len() > 1,
+        id if !(it.is_reached && working.contains(&id)) => false,
+        id if voters.contains(&id) => id == cluster.primary || *standbys > 0,
+        id => cluster.is_copy(id) || voters.len() >= VOTERS_MAX,
+    };
+    nodes.iter().filter(|it| !is_ready(it)).map(|it| it.id).collect()
 }
 
 fn survives(

@@ -180,3 +180,17 @@ fn of_two_rival_take_overs_the_earlier_one_closes_and_is_copied() {
     assert!(!needs_copy(first, timeline - 1, &later) && needs_copy(first, timeline, &later));
     assert!(needs_copy(&earlier, timeline + 2, &later) && !needs_copy(&later, timeline, &later));
 }
+
+#[test]
+fn a_wait_for_all_ends_when_each_server_has_its_role() {
+    let awaited = |it: &Cluster, reached, working: &[u64]| {
+        losses::awaited(it, &nodes("v v v", 7, reached), &working.iter().copied().collect())
+    };
+    for layout in ["v v v", "v v w", "v c c"] {
+        assert_eq!(awaited(&cluster(layout), 7, &[0, 1, 2]), [0_u64; 0], "{layout}");
+        assert_eq!(awaited(&cluster(layout), 3, &[0, 2]), [1, 2], "{layout}");
+    }
+    let founded = Cluster { rule: Rule::majority([0].into()), ..cluster("v v w") };
+    assert_eq!(awaited(&founded, 7, &[0, 1]), [1]);
+    assert_eq!(awaited(&cluster("v w w"), 7, &[0]), [1, 2]);
+}

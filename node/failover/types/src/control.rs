@@ -178,12 +178,14 @@ pub struct Overview {
     /// it.
     pub mixed_versions: Option<String>,
     /// The losses of servers, zones and sites that the cluster would survive now. Only `Servers`
-    /// reports these three, and only if a site or a zone is named.
+    /// reports these four.
     pub survives: Vec<String>,
     /// The other losses.
     pub does_not_survive: Vec<String>,
     /// The nodes with a vote that have named neither a site nor a zone.
     pub unplaced: Vec<String>,
+    /// What `status --wait=all` still waits for. 1.1.0 does not report it.
+    pub awaited: Option<Vec<String>>,
     /// The number of take-overs.
     pub take_overs: usize,
     /// The servers, ordered by id.

@@ -49,6 +49,9 @@ impl Request {
     }
 }
 
+/// The number of steps in a change of the database.
+pub const STEPS: u8 = 5;
+
 /// The answer to [`Request::Progress`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
@@ -57,6 +60,8 @@ pub struct Progress {
     pub number: u64,
     /// What the cluster and its servers do, or the result.
     pub lines: Vec<String>,
+    /// Which of the [`STEPS`] the first line describes, while the cluster changes its database.
+    pub step: Option<u8>,
     /// Whether the work goes on without the operator.
     pub is_running: bool,
     /// Why it has failed.

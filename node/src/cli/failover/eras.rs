@@ -9,6 +9,7 @@ use pgraft_run_types::control::{self, Begun};
 use pgraft_run_types::eras::{Progress, Request, is_label};
 use serde_json::{Value, json};
 
+use super::steps::{Shown, bar};
 use super::{Connection, Error, begin, data};
 
 const PAUSE: Duration = Duration::from_millis(500);
@@ -158,31 +159,28 @@ fn carry_out(connection: &Connection, request: Request) -> Result<(), Error> {
     follow(connection, &tell(connection, request)?.goal)
 }
 
-/// Prints each new line. One in which only numbers have changed is printed every few seconds.
 fn follow(connection: &Connection, goal: &Value) -> Result<(), Error> {
-    let mut shown = Vec::<String>::new();
-    let words =
-        |line: &str| line.replace(|it: char| it.is_ascii_hexdigit() && !it.is_lowercase(), "");
-    let name = |line: &str| line.split(':').next().map(str::to_owned);
-    for round in 0_u64.. {
+    let (mut shown, began) = (Shown::default(), tokio::time::Instant::now());
+    let has_bar = !connection.json && std::io::stderr().is_terminal();
+    let draw = |text: &str| {
+        if has_bar {
+            eprint!("\r{text:79}\r");
+        }
+    };
+    loop {
         let lost =
             |why| Error::Other(format!("{why}. The work goes on; see `pgraft failover status`"));
-        let now: Progress =
-            data(connection, &control::Request::Watch(goal.clone())).map_err(lost)?;
+        let now = data(connection, &control::Request::Watch(goal.clone()));
+        draw("");
+        let now: Progress = now.map_err(lost)?;
         if let Some(why) = now.failure {
             return Err(Error::Other(why));
         }
-        for line in &now.lines {
-            let is_like =
-                |it: &String| round % 10 != 0 && name(it) == name(line) && words(it) == words(line);
-            if !shown.contains(line) && !shown.iter().any(is_like) {
-                say(connection, line);
-            }
-        }
+        shown.new_lines(&now, connection.json).iter().for_each(|line| say(connection, line));
         if !now.is_running {
             break;
         }
-        shown = now.lines;
+        draw(&bar(&now, began.elapsed().as_secs()));
         std::thread::sleep(PAUSE);
     }
     Ok(())

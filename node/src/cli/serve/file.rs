@@ -32,6 +32,12 @@ pub(crate) fn parse_with<T: DeserializeOwned>(
     Ok((toml::from_str(&String::from_utf8_lossy(&rest)).map_err(failed)?, more))
 }
 
+pub(crate) fn data_dir(bytes: &[u8]) -> Result<Option<String>, String> {
+    let all: BTreeMap<String, Value> =
+        toml::from_str(&normalized(bytes)?).map_err(|error| error.to_string())?;
+    Ok(all.get("data_dir").and_then(Value::as_str).map(str::to_owned))
+}
+
 /// The text of the file, with the names in lower case.
 fn normalized(bytes: &[u8]) -> Result<String, String> {
     let mut text = decode(bytes).ok_or("the file is not valid UTF-8; save it in this encoding")?;

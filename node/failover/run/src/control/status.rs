@@ -257,7 +257,11 @@ pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
         ..overview(server, facts.servers.clone())
     };
     let Facts { cluster, nodes, servers, .. } = &facts;
-    if overview.problem.is_none() && !cluster.sites.places.is_empty() && !nodes.is_empty() {
+    overview.awaited = Some(vec![server.options.name.clone()]);
+    if overview.problem.is_none() && !nodes.is_empty() {
+        let ready = servers.iter().filter(|it| it.works() || (it.open && !it.voter));
+        let awaited = losses::awaited(cluster, nodes, &ready.map(|it| it.id).collect());
+        overview.awaited = Some(awaited.iter().map(|id| facts.node_names[id].clone()).collect());
         let working = servers.iter().filter(|it| it.works()).map(|it| it.id).collect();
         for (loss, is_survived) in losses::judge(cluster, nodes, &working) {
             if is_survived { &mut overview.survives } else { &mut overview.does_not_survive }
@@ -265,6 +269,7 @@ pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
         }
         let unplaced =
             nodes.iter().filter(|it| it.votes && !cluster.sites.places.contains_key(&it.id));
+        let unplaced = unplaced.filter(|_| !cluster.sites.places.is_empty());
         overview.unplaced = unplaced.map(|it| facts.node_names[&it.id].clone()).collect();
     }
     overview

@@ -2,7 +2,7 @@
 
 use pgraft_failover::{Ending, Stage};
 use pgraft_run_types::control::{Role, Server as Status};
-use pgraft_run_types::eras::Progress;
+use pgraft_run_types::eras::{Progress, STEPS};
 
 use super::advice::advice;
 use super::facts::{Facts, reason};
@@ -74,7 +74,18 @@ pub(super) fn of(facts: &Facts, era: u64) -> Progress {
         .failure
         .clone()
         .or_else(|| is_other.then(|| "the operation has been given up".to_owned()));
-    Progress { number: eras.last, lines, is_running, failure, name: None }
+    Progress { number: eras.last, lines, step: None, is_running, failure, name: None }
+}
+
+pub(super) fn with_step(facts: &Facts, era: u64) -> Progress {
+    let step = match facts.cluster.eras.stage() {
+        Some(Stage::Preparing | Stage::Ready | Stage::Accepted) => Some(1),
+        Some(Stage::Due) => Some(2),
+        Some(Stage::Closed) => Some(3),
+        Some(Stage::Open) => Some(4),
+        None => settled(facts).map(|_| STEPS),
+    };
+    Progress { step, ..of(facts, era) }
 }
 
 pub(super) fn of_finish(facts: &Facts) -> Progress {

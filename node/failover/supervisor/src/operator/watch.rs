@@ -58,7 +58,8 @@ impl Watch {
             {
                 State::Failed("another command has replaced this operation".to_owned())
             }
-            Goal::Restored(era) | Goal::Era { era, .. } => return arrival::of(facts, era),
+            Goal::Restored(era) => return arrival::of(facts, era),
+            Goal::Era { era, .. } => return arrival::with_step(facts, era),
             Goal::Finished(_) => return arrival::of_finish(facts),
             Goal::Rest => return arrival::of(facts, cluster.eras.current.number),
             Goal::Serves(id) => chosen(facts, id),
@@ -88,7 +89,14 @@ impl Watch {
         let is_about_primary = matches!(self.goal, Goal::TakenOver(_) | Goal::Site(_));
         let name = is_about_primary.then(|| facts.name(cluster.primary));
         let failure = has_failed.then(|| text.clone());
-        Progress { number: cluster.eras.last, lines: vec![text], is_running, failure, name }
+        Progress {
+            number: cluster.eras.last,
+            lines: vec![text],
+            step: None,
+            is_running,
+            failure,
+            name,
+        }
     }
 
     fn rejoined(&self, facts: &Facts, ids: &BTreeSet<ServerId>, age_ms: u64) -> State {
