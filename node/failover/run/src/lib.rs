@@ -26,6 +26,7 @@
 //! | `instance`, `node`, `notes` | | a running PostgreSQL, the node's socket, the keeper's file |
 //! | `postgres` | | PostgreSQL's programs, files and protocol |
 //! | `layout`, `directory` | | the folders of a server, and what they contain |
+//! | `rhythm` | | the common clock of repeated work |
 //! | `files`, `steps`, `scope` | | changes of files, and what each work is doing |
 //! | `options`, `trouble` | | settings and errors |
 #![warn(missing_docs)]

@@ -155,7 +155,9 @@ pub(crate) async fn glance<T: DeserializeOwned>(
     }
     let (user, usual) = instance.login.borrow().clone().unwrap_or_default();
     let is_usual = database.is_none_or(|it| it == usual);
-    let mut shared = if is_usual { Some(instance.checks.lock().await) } else { None };
+    // A check that hangs must not hold up the others.
+    let turn = timeout(LINGERING * 10, instance.checks.lock());
+    let mut shared = if is_usual { turn.await.ok() } else { None };
     let mut parameters = neutral(server);
     parameters.extend(wire::parameters(&[
         ("user", &user),

@@ -126,6 +126,7 @@ impl Request {
 /// The answer to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "each connection has one, for a moment")]
 pub enum Response {
     /// For `Servers` and `Own`.
     Servers(Overview),
