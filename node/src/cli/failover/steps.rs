@@ -21,7 +21,7 @@ impl Shown {
             let is_digit = |it: char| it.is_ascii_hexdigit() && !it.is_lowercase();
             let words = format!("{name}{}", rest.replace(is_digit, ""));
             let (looks, mut printed) = before.remove(&words).unwrap_or_default();
-            let is_urgent = for_program || !line.starts_with(' ') || line.contains("has failed");
+            let is_urgent = for_program || !line.starts_with(' ');
             let is_due = looks % LOOKS == 0 && (looks > 0 || is_urgent);
             if printed != *line && (is_due || !now.is_running) {
                 let step = now.step.filter(|_| place == 0 && !for_program);
