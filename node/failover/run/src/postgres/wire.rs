@@ -143,8 +143,7 @@ pub(crate) async fn try_log_in(socket: &Path, parameters: &Parameters) -> Result
     }
 }
 
-/// Whether the server reacts to a new connection. This leaves nothing in its log.
-/// Returns whether a new process has answered.
+/// Fails unless the postmaster takes a connection. Returns whether it has started a process for it.
 pub(crate) async fn reacts(socket: &Path) -> Result<bool> {
     const ENCRYPTION_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
     let mut stream = UnixStream::connect(socket).await?;
