@@ -39,9 +39,12 @@ impl Postgres {
         let original = pg_config(default_major())?;
         let original = original.ancestors().nth(2).ok_or("pg_config lies in no installation")?;
         // Next to the original, hard links are possible.
-        let folder = original.with_file_name(format!("mutants-{}", std::process::id()));
+        let folder = pgraft_servers::unused_folder(&original.with_file_name(""), "mutants");
         let copy = Postgres { folder, original: original.to_owned() };
-        run(Command::new("cp").args(["--archive", "--link"]).arg(original).arg(&copy.folder))?;
+        run(Command::new("cp")
+            .args(["--archive", "--link", "--no-target-directory"])
+            .arg(original)
+            .arg(&copy.folder))?;
         copy.install(&programs.join(LIBRARY), "--pkglibdir", "pgraft.so")?;
         for name in ["pgraft", "pgraft-compile"] {
             copy.install(&programs.join(name), "--bindir", name)?;

@@ -131,11 +131,8 @@ impl Installation {
 
     /// Creates an empty temporary folder of the servers' account.
     pub fn new_folder(&self) -> PathBuf {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        let folder = format!("pgraft-test-{}-{count}", std::process::id());
-        let folder = std::env::temp_dir().join(folder);
-        self.folder(&folder);
+        let folder = unused_folder(&std::env::temp_dir(), "pgraft-test");
+        self.own(&folder);
         folder
     }
 
@@ -187,8 +184,8 @@ impl Installation {
         if self.template.exists() {
             return;
         }
-        let fresh = home.join(format!(".template-{}-{}", self.major, std::process::id()));
-        self.folder(&fresh);
+        let fresh = unused_folder(home, ".template");
+        self.own(&fresh);
         let mut initdb = self.command("initdb");
         initdb.args(["--auth=trust", "--username=postgres", "--no-sync", "--encoding=UTF8"]);
         initdb.args(["--locale=C", "--wal-segsize=1", "--pgdata"]).arg(fresh.join("data"));
@@ -197,6 +194,21 @@ impl Installation {
         let _made_by_another = std::fs::rename(fresh.join("data"), &self.template);
         let _left_over = std::fs::remove_dir_all(&fresh);
         assert!(self.template.exists(), "no {}", self.template.display());
+    }
+}
+
+/// Creates a folder with a new name. A failed test leaves its folders behind, and a later process
+/// can get the same id.
+pub fn unused_folder(parent: &Path, prefix: &str) -> PathBuf {
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    loop {
+        let count = COUNT.fetch_add(1, Ordering::Relaxed);
+        let folder = parent.join(format!("{prefix}-{}-{count}", std::process::id()));
+        match std::fs::create_dir(&folder) {
+            Ok(()) => return folder,
+            Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {}
+            Err(e) => panic!("create {}: {e}", folder.display()),
+        }
     }
 }
 
@@ -317,5 +329,21 @@ fn look_up(name: &CStr) -> Option<(u32, u32)> {
     unsafe {
         let entry = libc::getpwnam(name.as_ptr());
         if entry.is_null() { None } else { Some(((*entry).pw_uid, (*entry).pw_gid)) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_folders_of_an_earlier_process_with_this_id_are_not_used() {
+        let parent = unused_folder(&std::env::temp_dir(), "pgraft-test");
+        for count in 0..100 {
+            let left = format!("a-{}-{count}/data", std::process::id());
+            std::fs::create_dir_all(parent.join(left)).unwrap();
+        }
+        assert_eq!(unused_folder(&parent, "a").read_dir().unwrap().count(), 0);
+        std::fs::remove_dir_all(parent).unwrap();
     }
 }

@@ -28,7 +28,9 @@ pub mod writer;
 
 pub use connection::{Connection, Output, SqlFailure};
 pub use identity::{Identity, free_ports};
-pub use installation::{Installation, copy_compiled_code, default_major, pg_config, root, tools};
+pub use installation::{
+    Installation, copy_compiled_code, default_major, pg_config, root, tools, unused_folder,
+};
 pub use launcher::Launcher;
 pub use node::Node;
 pub use poll::{PATIENCE, poll, until, wait_until};

@@ -63,6 +63,7 @@ mod tests {
     #[test]
     fn each_input_is_compiled_once_and_failures_are_not_kept() {
         let folder = std::env::temp_dir().join(format!("pgraft-code-{}", std::process::id()));
+        let _of_an_earlier_process = fs::remove_dir_all(&folder);
         assert!(get_in(&folder, "a", || Err(wasmtime::Error::msg("invalid"))).is_err());
         assert_eq!(get_in(&folder, "a", || Ok(vec![1])).unwrap(), [1]);
         assert_eq!(get_in(&folder, "a", || Ok(vec![2])).unwrap(), [1]);
