@@ -91,7 +91,7 @@ pub fn hint_for_trap(message: &str) -> &'static str {
     match message == Rejection::host(HostCode::Trap).message {
         true => {
             "; the node's log names the cause. An invalid address can mean that the module's stack \
-   of 128 KiB is full, so keep large values on the heap"
+             of 128 KiB is full, so keep large values on the heap"
         }
         false => "",
     }

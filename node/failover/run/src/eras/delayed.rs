@@ -93,7 +93,7 @@ pub(crate) async fn find_readable(server: &Workshop, target: Target) -> Result<(
     };
     passing(format!(
         "at this target, a transaction has locked a table or a database, so it could not be read. \
-  The replay is held, and has not advanced. {way}To stop before the lock, \
+         The replay is held, and has not advanced. {way}To stop before the lock, \
          use --to {free}"
     ))
 }

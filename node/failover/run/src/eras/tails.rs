@@ -156,7 +156,7 @@ async fn store(server: &Workshop, shelf: &Path, marks: &Marks, name: Name, end: 
     if can_look && !lookup::is_archived(server, shelf, marks, name, end).await? {
         return passing(
             "archive_command reports a success, but restore_command does not deliver this content; \
-  check both, and pgBackRest's archive-push-queue-max",
+             check both, and pgBackRest's archive-push-queue-max",
         );
     }
     Ok(())

@@ -42,7 +42,7 @@ fn old_version(facts: &Facts) -> Option<String> {
     );
     if tail.archived? < tail.end.lsn {
         text += "\nthe archive lacks the last WAL of that version; --finish archives it, but with \
-  pgBackRest only before `stanza-upgrade`";
+                 pgBackRest only before `stanza-upgrade`";
     }
     Some(text)
 }
