@@ -78,7 +78,7 @@ struct RealArguments {
     nodes: Option<u64>,
     /// Length of the phase with faults, in seconds [default: drawn from the seed]. With --failover:
     /// of the scenario soak [default: 90].
-    #[arg(long)]
+    #[arg(long, value_parser = pgraft_units::seconds)]
     seconds: Option<u64>,
     /// Determines the faults and the operations, but not their exact timing [default: random].
     #[arg(long)]
@@ -151,7 +151,7 @@ struct SweepArguments {
     #[command(flatten)]
     machine: MachineArguments,
     /// Starts no new run after this many seconds.
-    #[arg(long, required_unless_present = "seeds")]
+    #[arg(long, required_unless_present = "seeds", value_parser = pgraft_units::seconds)]
     seconds: Option<u64>,
     /// Number of seeds to run each scenario with.
     #[arg(long)]

@@ -72,7 +72,7 @@ struct Limits {
     #[arg(long)]
     states: Option<usize>,
     /// Stops after this many seconds.
-    #[arg(long)]
+    #[arg(long, value_parser = pgraft_units::seconds)]
     seconds: Option<u64>,
     /// Number of search threads; only a single thread finds the shortest paths.
     #[arg(long)]

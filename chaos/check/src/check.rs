@@ -43,7 +43,7 @@ pub struct Arguments {
     pub seeds: u64,
     /// Time limit in seconds, after the module is compiled. Scenarios that do not fit are left
     /// out, except the first one and those of --only [default: 60, but each scenario runs].
-    #[arg(long, value_name = "S")]
+    #[arg(long, value_name = "S", value_parser = pgraft_units::seconds)]
     pub seconds: Option<u64>,
     /// The first seed; the others follow it [default: random].
     #[arg(long)]

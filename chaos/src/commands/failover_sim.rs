@@ -23,7 +23,7 @@ pub(crate) struct Arguments {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: Option<u64>,
     /// Starts no new run after this many seconds.
-    #[arg(long)]
+    #[arg(long, value_parser = pgraft_units::seconds)]
     seconds: Option<u64>,
     /// Writes the faults, commands and tasks of the run to this file.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seeds", "seconds"])]

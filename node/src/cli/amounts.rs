@@ -14,16 +14,6 @@ pub(super) fn bytes(text: &str) -> Result<usize, String> {
     fitting(units::bytes(text)?, text)
 }
 
-pub(super) fn seconds(text: &str) -> Result<u64, String> {
-    let with_unit = || {
-        units::milliseconds(text)
-            .ok()
-            .filter(|ms| ms % 1000 == 0 && units::duration(text).is_some())
-    };
-    let seconds = text.parse().ok().or_else(|| Some(with_unit()? / 1000));
-    seconds.ok_or_else(|| format!("{text:?} is no whole number of seconds; write 90, 90s or 2min"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -31,7 +21,7 @@ mod tests {
     #[test]
     fn a_bare_number_keeps_its_unit() {
         assert_eq!(["5", "5s", "50d"].map(|it| milliseconds(it).ok()), [Some(5), Some(5000), None]);
-        let all = ["5", "2min", "1500ms", "1000.0"].map(|it| seconds(it).ok());
+        let all = ["5", "2min", "1500ms", "1000.0"].map(|it| units::seconds(it).ok());
         assert_eq!(all, [Some(5), Some(120), None, None]);
     }
 }

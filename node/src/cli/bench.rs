@@ -59,7 +59,7 @@ pub(super) struct Arguments {
     #[arg(long, default_value_t = 256, value_parser = crate::amounts::bytes)]
     size: usize,
     /// Duration of the measurement in seconds, or with a unit such as 2min.
-    #[arg(long, default_value_t = 10, value_parser = crate::amounts::seconds)]
+    #[arg(long, default_value_t = 10, value_parser = pgraft_node::settings::units::seconds)]
     seconds: u64,
     /// Number of different keys.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]

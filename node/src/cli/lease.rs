@@ -59,7 +59,8 @@ pub(super) struct Lease {
 }
 
 fn ttl_seconds(text: &str) -> Result<i64, String> {
-    let (seconds, allowed) = (crate::amounts::seconds(text)?, 1..=LEASE_TTL_SECONDS_MAX);
+    let (seconds, allowed) =
+        (pgraft_node::settings::units::seconds(text)?, 1..=LEASE_TTL_SECONDS_MAX);
     let ttl = i64::try_from(seconds).ok().filter(|it| allowed.contains(it));
     ttl.ok_or_else(|| format!("{text} is not in {allowed:?} seconds"))
 }

@@ -50,6 +50,17 @@ pub fn milliseconds(text: &str) -> Result<u64, String> {
     })
 }
 
+/// Parses whole seconds. A number without a unit is seconds.
+///
+/// # Errors
+/// A message that names the value, with examples.
+pub fn seconds(text: &str) -> Result<u64, String> {
+    let with_unit =
+        || milliseconds(text).ok().filter(|ms| ms % 1000 == 0 && duration(text).is_some());
+    let seconds = text.parse().ok().or_else(|| Some(with_unit()? / 1000));
+    seconds.ok_or_else(|| format!("{text:?} is no whole number of seconds; write 90, 90s or 2min"))
+}
+
 /// Parses a size. A number without a unit is bytes.
 ///
 /// # Errors

@@ -9,6 +9,16 @@ use crate::workload::BANK_TOTAL;
 
 const SECONDS_MAX: u64 = 7 * 24 * 3600;
 
+fn seconds(text: &str) -> Result<u64, String> {
+    let allowed = Some(pgraft_units::seconds(text)?).filter(|it| (1..=SECONDS_MAX).contains(it));
+    allowed.ok_or_else(|| "write a time from 1s to 7d".to_owned())
+}
+
+fn pause(text: &str) -> Result<u64, String> {
+    let allowed = Some(pgraft_units::milliseconds(text)?).filter(|it| *it <= 1_000);
+    allowed.ok_or_else(|| "write a time of at most 1s".to_owned())
+}
+
 /// What to test, and how.
 #[derive(clap::Args)]
 #[group(id = "trial")]
@@ -21,7 +31,7 @@ pub struct Options {
     #[arg(long, default_value = "list-append")]
     pub(super) workload: Kind,
     /// How long the clients run.
-    #[arg(long, default_value_t = 30, value_parser = value_parser!(u64).range(1..=SECONDS_MAX))]
+    #[arg(long, default_value_t = 30, value_parser = seconds)]
     pub(super) seconds: u64,
     /// The isolation level that the transactions ask for [default: that of --level].
     #[arg(long, value_name = "LEVEL", ignore_case = true, hide_possible_values = true)]
@@ -39,17 +49,17 @@ pub struct Options {
     #[arg(long, requires = "fault")]
     pub(super) once: bool,
     /// The average length of a fault, and of the time before it [default: up to 10].
-    #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(1..=SECONDS_MAX))]
+    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     pub(super) interval: Option<u64>,
     /// How long to wait for an answer, for a command, and for a primary at the end.
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    #[arg(value_parser = value_parser!(u64).range(1..=SECONDS_MAX))]
+    #[arg(value_parser = seconds)]
     pub(super) timeout: u64,
     /// Ordinary sessions on each server. Up to four more have special tasks.
     #[arg(long, default_value_t = 4, value_parser = value_parser!(u16).range(1..=500))]
     pub(super) sessions: u16,
     /// The average pause of a session between two transactions.
-    #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(0..=1_000))]
+    #[arg(long, default_value_t = 10, value_parser = pause)]
     pub(super) pause_ms: u64,
     /// Leaves parts of the workload out.
     #[arg(long, value_name = "PART,...", value_delimiter = ',')]

@@ -5,7 +5,7 @@ pub(crate) mod certificates;
 mod etcd;
 mod misspelling;
 mod retention;
-pub mod units;
+pub use pgraft_units as units;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
