@@ -116,7 +116,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The primary {{ $labels.instance }} refuses clients, because too few standbys answer or its disk hangs.
-          description: Start the standbys, or repair the network. If they are gone for good, see "When no server takes over" in docs/FAILOVER.md.
+          description: Start the standbys, or repair the network. If they are gone for good, see "When no server is promoted" in docs/FAILOVER.md.
 
       - alert: PgraftCommitsOnOneDisk
         expr: pgraft_failover_standbys_needed == 0 and on (job, instance) pgraft_failover_role{role="primary"} == 1

@@ -320,8 +320,9 @@ mod tests {
     }
 
     #[test]
-    fn the_manual_lists_every_scenario() {
-        let manual = std::fs::read_to_string(pgraft_servers::root().join("docs/TESTING.md"));
+    fn the_readme_lists_every_scenario() {
+        let manual =
+            std::fs::read_to_string(pgraft_servers::root().join("chaos/failover/README.md"));
         let manual = manual.unwrap();
         for Scenario { name, .. } in ALL {
             assert!(manual.contains(&format!("`{name}`")), "{name}");

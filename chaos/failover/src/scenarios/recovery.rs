@@ -55,7 +55,7 @@ pub(super) fn lost_disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// "When no server takes over", with a majority of the nodes.
+/// "When no server is promoted", with a majority of the nodes.
 pub(super) fn forced(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = begin_three(cluster)?;
     cluster.stop_clients();
@@ -81,7 +81,7 @@ pub(super) fn forced(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.wait_for_sql(a, "SELECT to_regclass('lost') IS NULL", "t")
 }
 
-/// "When no server takes over", without a majority: a standby founds a new cluster with the keys.
+/// "When no server is promoted", without a majority: a standby founds a new cluster with the keys.
 pub(super) fn lost_majority(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.begin()?;
     cluster.lead(2)?;
