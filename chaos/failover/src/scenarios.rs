@@ -119,6 +119,7 @@ static ALL: &[Scenario] = &[
     scenario(21, "tight-disks", THREE, reserves::disk),
     scenario(21, "old-rows", THREE, reserves::old_rows),
     scenario(22, "archive", THREE, backups::plain),
+    scenario(22, "abandoned-archive", THREE, backups::abandoned),
     scenario(22, "pgbackrest", THREE, backups::pgbackrest),
     scenario(22, "barman", THREE, barman::streaming),
     scenario(23, "subscriber", THREE, logical::subscriber),

@@ -102,11 +102,39 @@ pub(super) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<(), String> {
     Tool::pgbackrest(cluster)?.map_or(Ok(()), |tool| survives(cluster, &tool))
 }
 
+/// A backup from before `abandon` must lead to the commits after it. The archive hangs until the
+/// abandoned server has been killed once.
+pub(super) fn abandoned(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let tool = Tool::plain(cluster);
+    let [a, b, c] = begin_with_backup(cluster, &tool)?;
+    fall_behind(cluster, a)?;
+    cluster.stop_clients();
+    cluster.settle()?;
+    cluster.kill(&[a, c]);
+    cluster.status_says(b, "failover abandon")?;
+    hold(cluster, b, true)?;
+    cluster.pgraft(b, "failover abandon")?;
+    cluster.kill(&[b]);
+    hold(cluster, b, false)?;
+    cluster.start(b)?;
+    cluster.start_clients(&[b]);
+    cluster.commit(3)?;
+    cluster.stop_clients();
+    cluster.wait_for_sql(b, "SELECT count(*) FROM pg_replication_slots", "0")?;
+    cluster.sql(b, &(wal_record(1) + "; SELECT pg_switch_wal()"))?;
+    cluster.until("the archiver has caught up", |it| waiting(it, b) == 0)?;
+    let (expected, found) = (cluster.sql(b, DIGEST)?, restored(cluster, &tool)?);
+    require(found == expected, &format!("the restore has {found} instead of {expected}"))?;
+    cluster.status_says(b, &format!("abandoned by     n{b}"))?;
+    [a, c].into_iter().for_each(|node| cluster.discard(node));
+    Ok(())
+}
+
 fn shell(cluster: &Cluster<'_>, line: &str, pgdata: &Path) -> Result<(), String> {
     cluster.site.shell(line, pgdata).map(drop)
 }
 
-fn survives(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<(), String> {
+fn begin_with_backup(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<[u64; 3], String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
     tool.configure(cluster);
     let settings = ["wal_keep_size=1MB", "min_wal_size=2MB"];
@@ -116,6 +144,11 @@ fn survives(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<(), String> {
     cluster.lead(1)?;
     shell(cluster, &tool.backup, &cluster.members[&1].pgdata)?;
     cluster.lead(a)?;
+    Ok(roles(cluster, a))
+}
+
+fn survives(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<(), String> {
+    let [a, ..] = begin_with_backup(cluster, tool)?;
 
     // The standbys must have kept what the primary has not archived, because it does not return.
     fall_behind(cluster, a)?;

@@ -273,7 +273,10 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
 }
 
 fn start_archive(all: &mut Schedule<'_>) {
-    let (mut kept, mut reported) = (None, None);
+    let (mut kept, mut reported, mut begun) = (None, None, None);
+    all.beside(SECOND, "the completion of the archive", async move |it| {
+        archive::alone::complete(it, &mut begun).await
+    });
     all.beside(SECOND, "the search for timelines in the archive", async move |it| {
         archive::numbers::watch(it, &mut reported).await
     });

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgraft_run_types::control::{Overview, Postgres, Server, lsn_text};
+use pgraft_run_types::control::{Overview, Postgres, Role, Server, lsn_text};
 use pgraft_run_types::versions::UNREPORTED;
 
 use super::table;
@@ -19,6 +19,16 @@ pub(super) fn text(overview: &Overview) -> String {
         format!("standbys needed  {}", overview.standbys_needed),
         format!("failover         {failover}"),
     ];
+    // The nodes still have the last state of the cluster, which says nothing about this server.
+    if let Some(alone) = overview.servers.iter().find(|it| it.role == Role::Abandoned) {
+        lines.insert(
+            0,
+            format!(
+                "abandoned by     {}, which runs alone; the next lines describe the old cluster",
+                alone.name
+            ),
+        );
+    }
     let expires = overview.servers.iter().filter_map(|it| it.certificate_expires).min();
     lines.extend(expires.map(|it| format!("certificates     until {}", pgraft_tls::date(it))));
     let mut list = |title: &str, items: &[String]| {

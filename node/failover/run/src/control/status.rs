@@ -11,6 +11,7 @@ use pgraft_supervisor::operator::{self, Facts};
 use pgraft_supervisor::votes::Node;
 use pgraft_supervisor::{Contents, Phase, losses};
 
+use crate::duties::archive;
 use crate::duties::replay::serves_alone;
 use crate::duties::votes::reaches_leader;
 use crate::generation::Stage;
@@ -91,6 +92,12 @@ fn condition(server: &Jobs, keeper: &Keeper, is_stuck: bool, open: bool) -> Stri
             return text;
         }
         _ if let Some(why) = keeper.obstacle().filter(|_| server.instance().is_some()) => why,
+        _ if role == Role::Abandoned
+            && notes.archived.is_some()
+            && archive::marks(server).is_some() =>
+        {
+            "it has abandoned its cluster, and still archives the cluster's last files"
+        }
         _ if role == Role::Abandoned => {
             "it has abandoned its cluster, and runs as an ordinary server"
         }

@@ -11,6 +11,7 @@
 //! looked up in the archive. If that does not find it, the file is given up when it has failed
 //! again and again while the archive took other files.
 
+pub(crate) mod alone;
 pub(crate) mod backlog;
 pub(crate) mod lookup;
 pub(crate) mod numbers;
@@ -28,6 +29,7 @@ use super::{Duties, history};
 use crate::files;
 use crate::postgres::family;
 use crate::postgres::marks::{Marks, Name};
+use crate::postgres::timelines::{ABANDON_GAP, Timelines};
 use crate::scope::{aside, in_time};
 use crate::sql::{self, ARCHIVE_SLOT as SLOT};
 use crate::trouble::{Result, passing};
@@ -80,7 +82,13 @@ pub(crate) async fn inherit(server: &Duties, timeline: u32) -> Result<()> {
     let known = server.keeper().notes().archived.filter(|_| server.keeper().epoch() > 1);
     let from = match known {
         Some(known) => Position { lsn: known.lsn.min(end.lsn), ..known },
-        None => marks.ready()?.into_iter().fold(end, Name::limit),
+        None => {
+            // A server that has abandoned a cluster can still owe the archive its placeholders.
+            let parent = Timelines::of(&server.options.pgdata).fork(end.timeline)?;
+            let parent = parent.filter(|it| it.timeline + ABANDON_GAP <= end.timeline);
+            let owed = parent.map(|it| Name::History(it.timeline + 1));
+            marks.ready()?.into_iter().chain(owed).fold(end, Name::limit)
+        }
     };
     // The next step erases what the marks say, and a power cut can follow it.
     server.learn(News::Archived(Some(from)));
@@ -99,9 +107,10 @@ pub(crate) async fn inherit(server: &Duties, timeline: u32) -> Result<()> {
     change_backlog(server, queue).await
 }
 
-/// On the primary: follows the archiver.
+/// On the primary, and after `abandon`: follows the archiver.
 pub(super) async fn watch(server: &Duties) -> Result<()> {
-    let is_active = || server.keeper().phase() == Phase::Primary;
+    let is_alone = alone::serves(server);
+    let is_active = || is_alone || server.keeper().phase() == Phase::Primary;
     let instance = server.running()?;
     let marks = Marks::new(&server.options.pgdata, instance.segment_bytes);
     let has_inherited = server.backlog.borrow().has_inherited();
@@ -113,7 +122,7 @@ pub(super) async fn watch(server: &Duties) -> Result<()> {
             tracing::warn!("the search for {} in the archive has failed: {why}", marks.text(name));
             false
         });
-        if let (Name::History(timeline), false) = (name, is_archived) {
+        if let (Name::History(timeline), false) = (name, is_archived || is_alone) {
             history::replace_placeholder(server, timeline).await?;
         }
         let marks = Marks::new(&server.options.pgdata, marks.segment_bytes);
@@ -124,12 +133,14 @@ pub(super) async fn watch(server: &Duties) -> Result<()> {
     }
     let row =
         if has_inherited { in_time(LIMIT, sql::row(server, ARCHIVER)).await? } else { Vec::new() };
-    let Some(cluster) = server.keeper().cluster().cloned().filter(|_| is_active()) else {
-        return Ok(());
+    let (others, confirmed) = match server.keeper().cluster() {
+        _ if is_alone => Default::default(),
+        Some(it) if is_active() => (
+            BTreeSet::from_iter(it.members.keys().copied().filter(|id| *id != it.primary)),
+            Position { lsn: *server.released().borrow(), timeline: it.timeline },
+        ),
+        _ => return Ok(()),
     };
-    let others =
-        BTreeSet::from_iter(cluster.members.into_keys().filter(|id| *id != cluster.primary));
-    let confirmed = Position { lsn: *server.released().borrow(), timeline: cluster.timeline };
     let review = move |backlog: &mut Backlog| {
         if let [archived, failed, name, pid, has_command] = &row[..] {
             backlog.review(&marks, [archived, failed].map(|it| it.parse().unwrap_or(0)), name)?;
@@ -160,7 +171,7 @@ pub(super) async fn watch(server: &Duties) -> Result<()> {
 
 /// PostgreSQL marks each file that waits for the archiver. A standby can have old marks.
 pub(super) async fn measure_delay(server: &Duties) -> Result<()> {
-    if !server.keeper().leads() {
+    if !server.keeper().leads() && !alone::serves(server) {
         return Ok(());
     }
     let folder = server.options.pgdata.join("pg_wal/archive_status");

@@ -20,7 +20,7 @@ use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
 use crate::options::Options;
 use crate::postgres::logical;
-use crate::postgres::timelines::Timelines;
+use crate::postgres::timelines::{ABANDON_GAP, Timelines};
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
 use crate::{files, sql};
@@ -28,9 +28,6 @@ use crate::{files, sql};
 /// How long the stopped primary waits for a majority of the nodes.
 const MAJORITY_LIMIT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(100);
-/// The timeline of an abandoned server is this far above the last one known, so that it differs
-/// from the next timelines of the other servers, should they continue.
-const TIMELINE_GAP: u32 = 100;
 
 fn release_file(options: &Options) -> PathBuf {
     options.data_dir.join(FOLDER).join("released")
@@ -105,7 +102,7 @@ pub(super) async fn abandon(server: &Duties) -> Result<()> {
         if drops {
             logical::drop_all(pgdata)?;
         }
-        let timeline = Timelines::of(pgdata).newest()?.max(known) + TIMELINE_GAP;
+        let timeline = Timelines::of(pgdata).newest()?.max(known) + ABANDON_GAP;
         let text = format!("{identity} {timeline}\nIt has left its cluster.\n");
         files::write(&pgdata.join(ABANDONED), text)
     })

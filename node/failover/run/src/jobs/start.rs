@@ -148,6 +148,7 @@ async fn forget_standbys(server: &Jobs) -> Result<()> {
 pub(super) async fn start(server: &Jobs, id: JobId) -> Result<u16> {
     let mut launch = server.launch.take().expect("`Configure` comes first");
     let (around, pgdata) = (server.surroundings(), &server.surroundings().options.pgdata);
+    let owes_wal = launch.configured.archives() && server.keeper().notes().archived.is_some();
     let launch = aside(move || {
         match launch.purpose {
             Purpose::Standby { restores } => become_standby(
@@ -155,7 +156,7 @@ pub(super) async fn start(server: &Jobs, id: JobId) -> Result<u16> {
                 &launch,
                 restores && around.programs.major() >= two_phase::FIRST_FAULTY_MAJOR,
             )?,
-            _ => launch.purpose = become_ordinary(pgdata, &launch.control)?,
+            _ => launch.purpose = become_ordinary(pgdata, &launch.control, owes_wal)?,
         }
         remove_locks(pgdata, &around.sockets, &launch.configured).map(|()| launch)
     })
@@ -190,12 +191,12 @@ fn become_standby(pgdata: &Path, launch: &Launch, must_check_prepared: bool) -> 
     files::remove(&pgdata.join("recovery.signal"))
 }
 
-fn become_ordinary(pgdata: &Path, control: &ControlData) -> Result<Purpose> {
+fn become_ordinary(pgdata: &Path, control: &ControlData, owes_wal: bool) -> Result<Purpose> {
     let (standby, recovery) = (pgdata.join("standby.signal"), pgdata.join("recovery.signal"));
     if files::exists(&standby)? {
         files::rename(&standby, &recovery)?;
     }
-    sql::remove_slots(pgdata, false)?;
+    sql::remove_slots(pgdata, owes_wal)?;
     files::remove(&pgdata.join(MARKER))?;
     if !files::exists(&recovery)? {
         return Ok(Purpose::Alone);

@@ -19,6 +19,9 @@ use crate::trouble::Result;
 const SKIPPED: &str = "0\t0/0\tthis timeline was given to another server\n";
 /// The number of timelines before the newest one that get a history file at a start.
 const COMPLETED_MAX: u32 = 250;
+/// The timeline of an abandoned server is this far above the last one known, so that it differs
+/// from the next timelines of the other servers, should they continue.
+pub(crate) const ABANDON_GAP: u32 = 100;
 /// The record that begins a timeline is no longer.
 const FIRST_RECORD_BYTES: u64 = 160;
 
