@@ -120,6 +120,12 @@ fn own_node() -> Option<Settings> {
         SqlError::new(PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION, text).log(PgLogLevel::LOG);
         exit_without_restart(Phase::Refused);
     }
+    if !has_node {
+        refuse(
+            "no node is configured; set pgraft.name and pgraft.initial_cluster, unless this server \
+             needs none, like a restored backup",
+        );
+    }
     if let Err(wrong) = settings.validate() {
         refuse(&wrong.to_string());
     }

@@ -53,8 +53,8 @@ struct Cli {
 #[derive(Clone, Debug, Args)]
 struct Connection {
     /// Unix socket of the node (pgraft.sock in its data directory). If the current folder has
-    /// none, `failover`, `config`, `member` and `status` use the only cluster in
-    /// /etc/pgraft/run.toml or /etc/postgresql.
+    /// none, `failover`, `config`, `member`, `leader`, `snapshot save` and `status`
+    /// use the only cluster in /etc/pgraft/run.toml or /etc/postgresql.
     #[arg(long, global = true, env = "PGRAFT_SOCKET", default_value = "pgraft.sock")]
     socket: PathBuf,
     /// Time to wait for an answer, for example 5s. A time without a unit is milliseconds.
@@ -181,7 +181,12 @@ fn main() -> ExitCode {
     connection.has_timeout = matches.value_source("timeout") != Some(ValueSource::DefaultValue);
     let administers = matches!(
         command,
-        Command::Failover(_) | Command::Config(_) | Command::Member(_) | Command::Status
+        Command::Failover(_)
+            | Command::Config(_)
+            | Command::Member(_)
+            | Command::Status
+            | Command::Leader(_)
+            | Command::Snapshot(snapshot::Command::Save { .. })
     );
     let is_default = matches.value_source("socket") == Some(ValueSource::DefaultValue);
     // In the folder of a stopped node, the command is meant for that node.

@@ -79,6 +79,8 @@ pub(super) async fn admit(server: &Jobs) -> Result<Outcome> {
         };
         if !server.keeper().is_excluded() && server.transition().is_none() {
             server.tell(format!("waiting for {waits_for}"));
+        } else {
+            server.progress.take();
         }
         sleep(RETRY).await;
     }

@@ -368,7 +368,11 @@ fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
         _ if hello.version != VERSION => {
             return refused(format!("{own} has version {VERSION} of the gate"));
         }
-        None => return refused(format!("{own} does not know this server yet")),
+        None => {
+            return refused(format!(
+                "{own} does not know this server; it is starting, or has lost its data_dir (see its status)"
+            ));
+        }
         member if let Some(why) = peer.refusal(member, server.tls().as_ref()) => {
             return refused(why);
         }
