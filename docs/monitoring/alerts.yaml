@@ -17,7 +17,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: At least half of the pgraft nodes do not answer, so changes and current reads fail.
-          description: Start the servers, or repair the network. If a majority of them is lost, see "After the loss of a majority" in docs/OPERATIONS.md.
+          description: Start the servers, or repair the network. If a majority of them is lost, see "After the loss of a majority" in docs/OPERATIONS.md, or with failover docs/EMERGENCIES.md.
 
       - alert: PgraftNoLeader
         expr: etcd_server_has_leader == 0
