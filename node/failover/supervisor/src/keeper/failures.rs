@@ -31,6 +31,8 @@ pub(super) struct Failures {
     began_ms: u64,
     /// The number of failures since PostgreSQL last started.
     pub(super) since_start: u32,
+    /// The number of failures since this server last worked.
+    since_work: u32,
 }
 
 impl Failures {
@@ -45,6 +47,7 @@ impl Failures {
 
     /// The server works in its role.
     pub(super) fn overcome_all(&mut self) {
+        self.since_work = 0;
         self.present.clear();
         self.forget_other_work();
     }
@@ -86,7 +89,8 @@ impl Keeper {
         self.notes.wanted.wish.take_if(|wish| *wish == Wish::Release);
         self.turn.returns = false;
         self.failures.since_start += 1;
-        if self.failures.since_start >= ATTEMPTS_MAX {
+        self.failures.since_work += 1;
+        if self.failures.since_work >= ATTEMPTS_MAX {
             self.give_up_restart(&self.failures.last.clone());
         }
         // A server that cannot start has nothing better to do.
