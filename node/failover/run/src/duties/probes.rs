@@ -62,7 +62,10 @@ pub(super) async fn prove_readiness(server: &Duties, proven: &mut Option<Proof>)
         if server.keeper().obstacle().is_none() {
             // Once an hour covers what a login depends on outside of PostgreSQL.
             let query = format!("SELECT to_json(concat({SIGNS}, date_trunc('hour', now())))");
-            signs = sql::glance(server, None, &query).await.ok().and_then(|it| it.ok());
+            match sql::glance(server, None, &query).await {
+                Ok(said) => signs = said.ok(),
+                Err(why) => tracing::info!("the short check of the server has failed: {why}"),
+            }
         }
         if signs.is_none() || last.is_none_or(|it| it.signs != signs) {
             sql::run_as(server, "true", "IDENTIFY_SYSTEM").await?;

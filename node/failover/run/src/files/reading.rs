@@ -1,6 +1,6 @@
 //! All reads of files. Only "not found" means that a file is absent; each other error is returned.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::panic::Location;
@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use crate::steps;
-use crate::trouble::{At, Result, passing};
+use crate::trouble::{At, Result, Trouble, passing};
 
-/// The reads whose last attempt has failed, by their caller and their file.
-static FAILING: Mutex<BTreeSet<(&Location<'_>, PathBuf)>> = Mutex::new(BTreeSet::new());
+/// The error of each read whose last attempt has failed, by its caller and its file.
+static FAILING: Mutex<BTreeMap<(&Location<'_>, PathBuf), Trouble>> = Mutex::new(BTreeMap::new());
 
 pub(super) fn is_absence(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
@@ -25,7 +25,9 @@ fn strictly<T>(path: &Path, read: impl FnOnce() -> io::Result<T>) -> Result<Opti
     let failing = || FAILING.lock().unwrap_or_else(PoisonError::into_inner);
     match &result {
         Ok(_) => drop(failing().remove(&attempt)),
-        Err(why) if failing().insert(attempt) => tracing::info!("a read has failed: {why}"),
+        Err(why) if failing().insert(attempt, why.clone()).as_ref() != Some(why) => {
+            tracing::info!("a read has failed: {why}")
+        }
         Err(_) => {}
     }
     result

@@ -8,6 +8,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::panic::Location;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -72,5 +73,7 @@ pub(super) fn strike(step: &str) -> Result<Option<Hang>> {
         "kill" => drop(kill_process(getpid(), Signal::KILL)),
         _ => {}
     }
-    passing("a test has made this step fail")
+    // An error that repeats is not logged again, so each fault has a text of its own.
+    let armed = fs::metadata(&path).map_or(0, |it| it.mtime_nsec());
+    passing(format!("a test has made this step fail ({armed})"))
 }
