@@ -120,6 +120,7 @@ static ALL: &[Scenario] = &[
     scenario(21, "old-rows", THREE, reserves::old_rows),
     scenario(22, "archive", THREE, backups::plain),
     scenario(22, "abandoned-archive", THREE, backups::abandoned),
+    scenario(22, "refounded-archive", THREE, backups::refounded),
     scenario(22, "pgbackrest", THREE, backups::pgbackrest),
     scenario(22, "barman", THREE, barman::streaming),
     scenario(23, "subscriber", THREE, logical::subscriber),

@@ -130,6 +130,34 @@ pub(super) fn abandoned(cluster: &mut Cluster<'_>) -> Result<(), String> {
     Ok(())
 }
 
+/// A replaced primary abandons the cluster. It founds a new one while the archive lacks files that
+/// are not marked for the archiver.
+pub(super) fn refounded(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let tool = Tool::plain(cluster);
+    begin_with_backup(cluster, &tool)?;
+    cluster.lead(1)?;
+    fall_behind(cluster, 1)?;
+    cluster.stop_clients();
+    cluster.settle()?;
+    [2, 3].into_iter().try_for_each(|node| hold(cluster, node, true))?;
+    cluster.isolate(1)?;
+    let theirs =
+        cluster.wait("a failover", |it| it.timeline(2).or_else(|_| it.timeline(3)).ok())?;
+    cluster.kill(&[2, 3]);
+    cluster.heal_all()?;
+    cluster.pgraft(1, "failover abandon")?;
+    require(cluster.timeline(1)? > theirs, "a restore would follow the discarded timeline")?;
+    cluster.kill(&[1]);
+    cluster.shell(1, "rm pg_wal/archive_status/*.ready ../../archive/00000002.history")?;
+    for node in [1, 2, 3] {
+        cluster.shell(node, "rm -r ../node ../hold")?;
+    }
+    [2, 3].into_iter().try_for_each(|node| cluster.shell(node, "rm -r ../pgdata").map(drop))?;
+    let primary = cluster.recover()?;
+    has_all_commits(cluster, &tool, primary)?;
+    cluster.shell(1, "ls ../../archive/00000002.history").map(drop)
+}
+
 fn shell(cluster: &Cluster<'_>, line: &str, pgdata: &Path) -> Result<(), String> {
     cluster.site.shell(line, pgdata).map(drop)
 }

@@ -27,9 +27,9 @@ use rustix::process::Signal;
 use self::backlog::Backlog;
 use super::{Duties, history};
 use crate::files;
-use crate::postgres::family;
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::timelines::{ABANDON_GAP, Timelines};
+use crate::postgres::{family, logical};
 use crate::scope::{aside, in_time};
 use crate::sql::{self, ARCHIVE_SLOT as SLOT};
 use crate::trouble::{Result, passing};
@@ -78,17 +78,11 @@ pub(crate) async fn inherit(server: &Duties, timeline: u32) -> Result<()> {
     };
     server.running()?.own_timeline.set(Some(timeline));
     let end = Position { lsn: wal.end().lsn - wal.end().lsn % marks.segment_bytes, ..wal.end() };
-    // A founder has only the marks of its earlier life.
     let known = server.keeper().notes().archived.filter(|_| server.keeper().epoch() > 1);
     let from = match known {
         Some(known) => Position { lsn: known.lsn.min(end.lsn), ..known },
-        None => {
-            // A server that has abandoned a cluster can still owe the archive its placeholders.
-            let parent = Timelines::of(&server.options.pgdata).fork(end.timeline)?;
-            let parent = parent.filter(|it| it.timeline + ABANDON_GAP <= end.timeline);
-            let owed = parent.map(|it| Name::History(it.timeline + 1));
-            marks.ready()?.into_iter().chain(owed).fold(end, Name::limit)
-        }
+        None if server.keeper().notes().era == 0 => reached_earlier(server, &marks, end).await?,
+        None => marks.ready()?.into_iter().fold(end, Name::limit),
     };
     // The next step erases what the marks say, and a power cut can follow it.
     server.learn(News::Archived(Some(from)));
@@ -100,11 +94,34 @@ pub(crate) async fn inherit(server: &Duties, timeline: u32) -> Result<()> {
         *backlog = Backlog::new(end.lsn);
         let histories = (from.timeline + 1..timeline).map(Name::History);
         for name in histories.chain(marks.segments(&wal, from.lsn)) {
-            backlog.inherit(&marks, name)?;
+            match name {
+                Name::History(it) if known.is_none() && it <= end.timeline => backlog.doubt(name),
+                _ => backlog.inherit(&marks, name)?,
+            }
         }
         marks.sync()
     };
     change_backlog(server, queue).await
+}
+
+/// How far the archive is complete for a founder, which has only the files of its earlier life.
+/// The marks can lack files that were set aside, and the timeline of a restore by hand.
+async fn reached_earlier(server: &Duties, marks: &Marks, end: Position) -> Result<Position> {
+    let (pgdata, mut from) = (&server.options.pgdata, end);
+    if let Some(lsn) = logical::stored_start(pgdata, SLOT)? {
+        from.lsn = end.lsn.min(lsn - lsn % marks.segment_bytes);
+    }
+    if server.setting("restore_command").await?.is_empty() {
+        // Nothing can be looked up, so only the placeholders of `abandon` are offered.
+        let parent = Timelines::of(pgdata).fork(end.timeline)?.map(|it| it.timeline);
+        from.timeline =
+            parent.filter(|it| it + ABANDON_GAP <= end.timeline).unwrap_or(end.timeline);
+    } else {
+        while from.timeline > 1 && files::exists(&marks.file(Name::History(from.timeline)))? {
+            from.timeline -= 1;
+        }
+    }
+    Ok(marks.ready()?.into_iter().fold(from, Name::limit))
 }
 
 /// On the primary, and after `abandon`: follows the archiver.

@@ -101,6 +101,8 @@ pub(super) async fn abandon(server: &Duties) -> Result<()> {
     aside(move || {
         if drops {
             logical::drop_all(pgdata)?;
+            // A former primary needs the new timeline, too: a successor's can be in the archive.
+            files::update(&pgdata.join("standby.signal"), b"")?;
         }
         let timeline = Timelines::of(pgdata).newest()?.max(known) + ABANDON_GAP;
         let text = format!("{identity} {timeline}\nIt has left its cluster.\n");

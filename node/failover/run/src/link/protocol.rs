@@ -370,7 +370,7 @@ fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
         }
         None => {
             return refused(format!(
-                "{own} does not know this server; it is starting, or has lost its data_dir (see its status)"
+                "{own} does not know this server; it is starting, or has lost its data_dir"
             ));
         }
         member if let Some(why) = peer.refusal(member, server.tls().as_ref()) => {

@@ -28,6 +28,8 @@ const SYNCED: usize = 193;
 const FAILOVER: usize = 194;
 /// The place of the database, in PostgreSQL 14 to 18. It is 0 in a physical slot.
 const DATABASE: usize = 80;
+/// The place of `restart_lsn`, in the same versions.
+const RESTART: usize = 96;
 
 /// The name and the file `state` of each slot. Like PostgreSQL, this ignores plain files and the
 /// remains of dropped slots.
@@ -40,6 +42,13 @@ pub(crate) fn states(pgdata: &Path) -> Result<Vec<(String, Vec<u8>)>> {
         }
     }
     Ok(all)
+}
+
+/// The position from which a slot keeps WAL, as of the last checkpoint.
+pub(crate) fn stored_start(pgdata: &Path, slot: &str) -> Result<Option<u64>> {
+    let state = files::read(&pgdata.join("pg_replslot").join(slot).join("state"))?;
+    let lsn = state.and_then(|it| Some(u64::from_ne_bytes(*it.get(RESTART..)?.first_chunk()?)));
+    Ok(lsn.filter(|it| *it > 0))
 }
 
 /// Marks the failover slots that were created on this server as copies. A standby stops copying all

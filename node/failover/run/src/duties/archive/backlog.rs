@@ -34,8 +34,9 @@ pub(crate) struct Backlog {
 enum Stage {
     /// Neither here, nor on these servers.
     Lacking(BTreeSet<ServerId>),
-    /// It stands for a skipped timeline, and waits for its lookup. After an undo, the archive has
-    /// the real history files of the database that was given up, and these must stay.
+    /// It stands for a skipped timeline, or is an old history of a founder, and waits for its
+    /// lookup. After an undo, the archive has the real history files of the database that was
+    /// given up, and these must stay.
     Placeholder,
     /// Marked for the archiver.
     Ready { failures: u32 },
@@ -82,11 +83,16 @@ impl Backlog {
         if matches!(name, Name::History(_))
             && files::read(&marks.file(name))?.is_some_and(has_no_parent)
         {
-            self.inherited.insert(name, Stage::Placeholder);
-            self.doubts.insert(name);
+            self.doubt(name);
             return Ok(());
         }
         self.queue(marks, name, 0)
+    }
+
+    /// This file is offered only if the archive lacks it.
+    pub(super) fn doubt(&mut self, name: Name) {
+        self.inherited.insert(name, Stage::Placeholder);
+        self.doubts.insert(name);
     }
 
     fn queue(&mut self, marks: &Marks, name: Name, failures: u32) -> Result<()> {
