@@ -78,6 +78,8 @@ pub(crate) async fn correct(server: &Duties, timeline: u32, known: Vec<Position>
             return found.map(|_| false);
         };
         timelines.write_history(timeline, &right)?;
+        // A file that stays unreadable must be a failure, and not the reason for another start.
+        timelines.history(timeline)?;
         let path = timelines.history_file(timeline);
         tracing::warn!("wrote {} again; it was missing, changed or unreadable", path.display());
         Ok(true)
