@@ -25,6 +25,7 @@ const OUTSIDE: &str = "PGRAFT_CHAOS_OUTSIDE";
 pub const PORT: u16 = 7400;
 /// The address of this program in the network of the nodes.
 const CLIENTS: &str = "10.0.0.254";
+const SHARED_MEMORY: &str = "/dev/shm";
 
 /// Restarts this program in new namespaces.
 ///
@@ -61,7 +62,8 @@ pub fn is_root() -> bool {
 
 fn namespaces() -> Command {
     let mut command = Command::new("unshare");
-    command.args(["--net", "--mount"]);
+    // A killed PostgreSQL leaves a System V segment, and Linux has only 4,096 of them.
+    command.args(["--net", "--mount", "--ipc"]);
     // On Debian, the PATH of an ordinary user lacks the folder of `nft`.
     let mut path = env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     path.push(":/usr/sbin:/sbin");
@@ -118,6 +120,12 @@ impl Network {
     pub fn new() -> Result<Network, String> {
         // `ip netns` stores names in /run, so this program needs its own /run.
         run(Command::new("mount").args(["-t", "tmpfs", "pgraft", "/run"]))?;
+        // Killed servers leave their shared memory. The mount must not hide the user's folders.
+        let folders = [env::temp_dir(), env::current_dir().unwrap_or_default()];
+        let mut paths = folders.map(PathBuf::into_os_string).into_iter().chain(env::args_os());
+        if !paths.any(|path| path.to_string_lossy().contains(SHARED_MEMORY)) {
+            run(Command::new("mount").args(["-t", "tmpfs", "pgraft", SHARED_MEMORY]))?;
+        }
         ip("link add nodes type bridge")?;
         ip(&format!("address add {CLIENTS}/24 dev nodes"))?;
         ip("link set nodes up")?;
