@@ -40,6 +40,8 @@ pub(super) fn primary_without_third(cluster: &mut Cluster<'_>) -> Result<(), Str
         let third = cluster.others(a).into_iter().find(|node| *node != new).unwrap_or(a);
         cluster.kill(&[third]);
         cluster.until("the new primary closes", |it| !it.own(new).open)?;
+        // A rewind would remove this file from the intact server, too.
+        cluster.shell(new, "rm PG_VERSION")?;
         let since_us = cluster.journal.now_us();
         cluster.heal_all()?;
         cluster.resumption(since_us, |server| server == new).map(drop)

@@ -105,6 +105,18 @@ pub(crate) fn major_of(pgdata: &Path) -> Result<Option<u32>> {
     Ok(first_number(&files::text(&pgdata.join("PG_VERSION"))?))
 }
 
+/// For a running server, which does not notice damage of this file. A rewind or a copy would pass
+/// the damage on to an intact server.
+pub(crate) fn repair_version(pgdata: &Path, major: u32) -> Result<()> {
+    let (file, text) = (pgdata.join("PG_VERSION"), format!("{major}\n"));
+    let is_whole = files::read(&file).is_ok_and(|it| it.as_deref() == Some(text.as_bytes()));
+    if !is_whole && files::exists(&pgdata.join("global/pg_control"))? {
+        files::write(&file, text)?;
+        tracing::warn!("{} was damaged, and is written again; check the disk", file.display());
+    }
+    Ok(())
+}
+
 /// When `pg_control` was last written.
 pub(crate) fn control_written(pgdata: &Path) -> Result<Option<SystemTime>> {
     Ok(files::metadata(&pgdata.join("global/pg_control"))?.and_then(|it| it.modified().ok()))

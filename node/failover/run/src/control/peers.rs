@@ -95,8 +95,9 @@ fn reply_to(done: Result<()>) -> Reply {
 }
 
 async fn size(server: &Jobs) -> Reply {
-    let pgdata = server.options.pgdata.clone();
+    let (pgdata, major) = (server.options.pgdata.clone(), server.programs.major());
     let measure = move || {
+        directory::repair_version(&pgdata, major)?;
         let layout = Layout::of(&pgdata, 0)?;
         layout.remove_lost_and_found();
         let checks = [layout.check_readable(u32::MAX), layout.check_wal_readable()];
