@@ -177,7 +177,8 @@ async fn is_spared(server: &'static Configuration) -> bool {
     false
 }
 
-/// The next job may take another server away, so this one must be back first.
+/// The next job may take another server away, so this one must be back first. It may need long to
+/// catch up, but a hindrance that lasts ends the job.
 async fn report(server: &Configuration, mut order: Order) -> Result<()> {
     // A far copy could need hours to catch up, and no job needs it.
     let is_far = |it: &Keeper| it.followed().and(it.id()).is_some_and(|id| it.is_far(id));
@@ -189,7 +190,11 @@ async fn report(server: &Configuration, mut order: Order) -> Result<()> {
             server.within(LIMIT, is_back).await;
             *why = format!("on {}, {why}", server.options.name);
         }
-        _ if !server.within(RETRY, is_back).await => return Ok(()),
+        Order::Finish { verdict, .. } if !server.within(RETRY, is_back).await => {
+            server.within(LIMIT, |it| it.hindrance().is_none()).await;
+            let Some(why) = server.keeper().hindrance() else { return Ok(()) };
+            *verdict = Verdict::Bad(format!("on {}, {why}", server.options.name));
+        }
         _ => {}
     }
     server.node.command(&Command::Order(order)).await.map(drop)

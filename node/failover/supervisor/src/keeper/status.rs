@@ -29,6 +29,13 @@ impl Keeper {
         (ailments.stores_nothing || ailments.hangs) && self.phase() == Phase::Standby
     }
 
+    /// Why waiting does not make this running server fit, with the failures that it has seen.
+    pub fn hindrance(&self) -> Option<String> {
+        let stuck = self.is_stuck().then(|| self.sickness().unwrap_or("the server stores no WAL"));
+        let why = self.obstacle().or(stuck)?;
+        Some(Vec::from_iter([why].into_iter().chain(self.failures())).join("; "))
+    }
+
     /// Completes what the driver has `seen` of PostgreSQL.
     pub fn status(&self, seen: Status) -> Status {
         let (role, contents) = (self.role(), self.contents());
