@@ -86,8 +86,13 @@ impl Layout {
     /// Fails if the disk of a link is not there.
     pub(crate) fn check_complete(&self) -> Result<()> {
         for (link, folder) in &self.links {
-            let is_backup = link == WAL && files::exists(&self.pgdata.join("backup_label"))?;
-            if !is_backup && self.own_names(link, folder)?.is_empty() {
+            let is_empty = || {
+                let is_backup = link == WAL && files::exists(&self.pgdata.join("backup_label"))?;
+                Result::Ok(!is_backup && self.own_names(link, folder)?.is_empty())
+            };
+            if is_empty()
+                .or_else(|why| passing(format!("the check of {link} has failed: {why}")))?
+            {
                 return passing(format!(
                     "{link} leads to {}, which has no files of this server; mount its disk, or \
                      run `pgraft failover reinit` if they are lost",
