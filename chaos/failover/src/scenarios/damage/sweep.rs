@@ -6,6 +6,7 @@ use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use pgraft_run_types::control;
 use pgraft_servers::{PATIENCE, poll};
 use rand::RngExt as _;
 
@@ -21,6 +22,7 @@ const HISTORY: &str = "pgdata/pg_wal/HISTORY";
 const CODE: &str = "node/code/MODULE";
 /// `pgraft run` reads it with a program of PostgreSQL.
 const CONTROL: &str = "pgdata/global/pg_control";
+const RULES: &str = "pgdata/pg_hba.conf";
 const WAYS: [&str; 5] = ["missing", "empty", "cut short", "unreadable", "flipped"];
 
 struct Case<'a> {
@@ -132,8 +134,16 @@ impl Case<'_> {
         cluster.start(a)?;
         let since_us = cluster.journal.now_us();
         until(cluster, victim, "the intact servers work", |it| {
-            !it.journal.commits_since(since_us).is_empty()
-                && it.others(victim).iter().all(|node| it.own(*node).works())
+            // Such damage can leave valid rules, which the operator could have written.
+            let may_refuse_clients = self.file == RULES
+                && ["flipped", "cut short"].contains(&self.way)
+                && it.appointed(c) == Some(victim)
+                && it.own(victim).works();
+            // Neither a rewind nor a copy can pass a file that the primary cannot read.
+            let unreadable = format!("n{victim} cannot read {}", path.display());
+            let is_well = |own: control::Server| own.works() || own.note.contains(&unreadable);
+            (may_refuse_clients || !it.journal.commits_since(since_us).is_empty())
+                && it.others(victim).iter().all(|node| is_well(it.own(*node)))
         })?;
         if victim == b && self.runs {
             cluster.kill_if_running(b);

@@ -120,7 +120,8 @@ fn round(cluster: &mut Cluster<'_>, upgrade: Option<&str>, mut cut: Cut) -> Resu
     require(is_done || !has_succeeded, "the command has reported a success in vain")?;
     all_have(cluster, if is_done && upgrade.is_none() { "a" } else { "ab" })?;
     let command = upgrade.map_or("restore", |_| "upgrade");
-    for attempt in 0..=FAILURES + 1 {
+    // Each strike can end one command. The first undo can be refused, and two must succeed.
+    for attempt in 0..=FAILURES + 3 {
         if is_new(cluster)? {
             let loss = if attempt > 0 { " --lose-commits" } else { "" };
             drive(cluster, &format!("{command} --undo{loss}"))?;
