@@ -142,8 +142,12 @@ pub(super) fn two_successors(cluster: &mut Cluster<'_>) -> Result<(), String> {
 }
 
 /// Kills the primary when the WAL of its standbys ends with a segment, and inside of a record.
-/// Returns the new primary and its standby.
-fn kill_inside_a_record(cluster: &mut Cluster<'_>, primary: u64) -> Result<[u64; 2], String> {
+/// With `completes`, the primary first stores the rest. Returns the new primary and its standby.
+fn kill_inside_a_record(
+    cluster: &mut Cluster<'_>,
+    primary: u64,
+    completes: bool,
+) -> Result<[u64; 2], String> {
     let [a, b, c] = roles(cluster, primary);
     cluster.stop_clients();
     cluster.sql(a, "CHECKPOINT")?;
@@ -159,7 +163,13 @@ fn kill_inside_a_record(cluster: &mut Cluster<'_>, primary: u64) -> Result<[u64;
     for standby in [b, c] {
         cluster.wait_for_sql(standby, &format!("{is_cut} '{end}'"), "t")?;
     }
+    if completes {
+        cluster.isolate(a)?;
+        open.send("COMMIT");
+        cluster.until("the primary closes", |it| !it.own(a).open)?;
+    }
     let since_us = cluster.kill(&[a]);
+    cluster.heal_all()?;
     cluster.start_clients(&[a, b, c]);
     cluster.slow_clients_down();
     Ok(if cluster.takeover(since_us, a)? == b { [b, c] } else { [c, b] })
@@ -174,16 +184,18 @@ pub(super) fn cut_record(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.members.values_mut().for_each(|member| member.settings.push("autovacuum=off"));
     let first = cluster.begin()?;
     let before = cluster.sql(first, "SELECT now()")?;
-    let [a, standby] = kill_inside_a_record(cluster, first)?;
+    let [a, standby] = kill_inside_a_record(cluster, first, true)?;
     replays(cluster, a, standby)?;
     let stayed =
         cluster.sql(standby, &format!("SELECT pg_postmaster_start_time() < '{before}'"))?;
     require(stayed == "t", "the standby was restarted")?;
     cluster.recover()?;
+    let is_quiet = !cluster.log(first, 0).contains("removed-wal");
+    require(is_quiet, "a confirmed part of a record raises the alarm for lost commits")?;
 
     // Now the replay keeps waiting, while the standby stores commits that only it will have.
     cluster.sql(a, "ALTER FUNCTION pg_switch_wal RENAME TO hidden")?;
-    let [b, c] = kill_inside_a_record(cluster, a)?;
+    let [b, c] = kill_inside_a_record(cluster, a, false)?;
     cluster.commit(5)?;
     let since_us = cluster.kill(&[b]);
     cluster.start(a)?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pgraft_failover::{ServerId, TakeOver};
+use pgraft_failover::{Position, ServerId, TakeOver};
 use pgraft_run_types::control::FOLDER;
 use pgraft_supervisor::directory::Rewind;
 use pgraft_supervisor::keeper::Outcome;
@@ -82,13 +82,24 @@ pub(super) async fn rewind(server: &Jobs) -> Outcome {
     }
 }
 
+/// Where the confirmed records begin that the rewind removes. A quorum also confirms the first pages
+/// of a record, which every failover drops, and which contain no acknowledged commit.
+async fn removed_records(server: &Jobs, timeline: u32) -> Result<Option<u64>> {
+    let Some(ends) = server.keeper().removes_confirmed() else { return Ok(None) };
+    let [fork, quorum] = ends.map(|lsn| Position { timeline, lsn });
+    let pgdata = &server.surroundings().options.pgdata;
+    let sizes = server.programs.control_data(pgdata).await?.sizes();
+    let is_cut = aside(move || Timelines::of(pgdata).is_cut(fork, quorum, sizes)).await?;
+    Ok((!is_cut).then_some(fork.lsn))
+}
+
 /// The WAL that a take-over or `force` has given up can contain acknowledged commits. If there is
 /// no room for it, the server is copied, which keeps all its old files.
 async fn save_wal(server: &Jobs) -> Result<()> {
     let options = &server.surroundings().options;
     let newest = Timelines::of(&options.pgdata).newest()?;
     let take_over = server.keeper().cluster().and_then(|it| replacing(it, newest)).cloned();
-    let (name, lsn) = match (take_over, server.keeper().removes_confirmed()) {
+    let (name, lsn) = match (take_over, removed_records(server, newest).await?) {
         (Some(TakeOver { timeline, lsn, .. }), fork) => {
             (lost_wal(timeline), lsn.min(fork.unwrap_or(lsn)))
         }

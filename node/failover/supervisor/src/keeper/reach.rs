@@ -43,9 +43,9 @@ impl Keeper {
         self.run.damage.as_deref().filter(|_| self.supervisor().is_none_or(|it| it.is_damaged()))
     }
 
-    /// The running rewind removes WAL that a quorum has confirmed, from this position on.
-    pub fn removes_confirmed(&self) -> Option<u64> {
-        Some(self.refill.fork).filter(|fork| *fork < self.notes.wanted.quorum)
+    /// The running rewind removes WAL that a quorum has confirmed, between these positions.
+    pub fn removes_confirmed(&self) -> Option<[u64; 2]> {
+        Some([self.refill.fork, self.notes.wanted.quorum]).filter(|[fork, quorum]| fork < quorum)
     }
 
     /// Whether the data directory got this timeline in the cluster, if it has the timeline.
