@@ -146,11 +146,29 @@ pub(super) fn overlapping_work(cluster: &mut Cluster<'_>) -> Result<(), String> 
     copy_waits(cluster)
 }
 
-/// Chooses the last point with these words that the third server has passed.
-fn hang_at(cluster: &Cluster<'_>, words: &str) -> Result<(), String> {
+/// The last point with these words that the third server has passed.
+fn point_with(cluster: &Cluster<'_>, words: &str) -> Result<String, String> {
     let passed = fs::read_to_string(cluster.points_file(3, "passed")).unwrap_or_default();
     let point = passed.lines().rfind(|point| point.contains(words));
-    cluster.arm(3, point.ok_or(format!("no point has the words {words:?}"))?, "hang", 1..=1)
+    point.map(str::to_owned).ok_or(format!("no point has the words {words:?}"))
+}
+
+fn hang_at(cluster: &Cluster<'_>, words: &str) -> Result<(), String> {
+    cluster.arm(3, &point_with(cluster, words)?, "hang", 1..=1)
+}
+
+pub(super) fn unfit_after_restart(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    cluster.members.values_mut().for_each(|member| member.has_points = true);
+    cluster.begin()?;
+    if !cluster.require_points() {
+        return Ok(());
+    }
+    cluster.lead(2)?;
+    let point = point_with(cluster, "a request: read in timelines.rs")?;
+    cluster.arm(3, &point, "fail", 1..=usize::MAX)?;
+    let said = super::refusal(cluster.pgraft(2, "failover restart"))?;
+    cluster.disarm(3);
+    require_words(&said, &["stores no WAL; the stream of WAL from the primary has failed"])
 }
 
 fn copy_waits(cluster: &mut Cluster<'_>) -> Result<(), String> {
