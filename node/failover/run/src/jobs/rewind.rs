@@ -82,8 +82,8 @@ pub(super) async fn rewind(server: &Jobs) -> Outcome {
     }
 }
 
-/// Where the confirmed records begin that the rewind removes. A quorum also confirms the first pages
-/// of a record, which every failover drops, and which contain no acknowledged commit.
+/// Where the confirmed records begin that the rewind removes. A quorum also confirms the first
+/// pages of a record, which every failover drops, and which contain no acknowledged commit.
 async fn removed_records(server: &Jobs, timeline: u32) -> Result<Option<u64>> {
     let Some(ends) = server.keeper().removes_confirmed() else { return Ok(None) };
     let [fork, quorum] = ends.map(|lsn| Position { timeline, lsn });
