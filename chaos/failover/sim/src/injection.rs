@@ -28,10 +28,12 @@ pub enum Injection {
     Failure,
     /// This arrives while it runs.
     Request(Request),
+    /// The job is slow, and its server hears nothing from the log meanwhile.
+    LateNews,
 }
 
 impl Injection {
-    /// After a release and after `abandon`, the cluster does not recover.
+    /// Those for every job. After a release and after `abandon`, the cluster does not recover.
     pub const ALL: [Injection; 9] = [
         Injection::Failure,
         Injection::Request(Request::Crash),

@@ -166,5 +166,19 @@ fn canary_planted_bugs_that_rarely_do_harm_are_found() {
     assert_found(PlantedBug::NoMarginForClocks, Property::NoStaleRead);
     assert_found(PlantedBug::SleepUnnoticed, Property::NoStaleRead);
     assert_found(PlantedBug::SilentPromotion, Property::RollingRestart);
-    assert_found(PlantedBug::HandOverEarly, Property::NoStaleRead);
+}
+
+/// It does harm only if the primary hears of its successor late.
+#[test]
+fn canary_an_early_hand_over_is_found() {
+    let is_stale = |seed, bug| {
+        let place = run(seed, bug).jobs.iter().position(|it| it == "Drain");
+        let outcome = place.map(|place| run_aimed(seed, bug, place, Injection::LateNews));
+        outcome.is_some_and(|it| it.violations.contains_key(&Property::NoStaleRead))
+    };
+    let seed = (0..100).find(|seed| {
+        assert!(!is_stale(*seed, None), "the seed {seed} has a stale read without the bug");
+        is_stale(*seed, Some(PlantedBug::HandOverEarly))
+    });
+    println!("found with the seed {}", seed.unwrap());
 }

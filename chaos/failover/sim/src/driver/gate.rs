@@ -23,6 +23,7 @@ impl Driver {
         };
         match message {
             _ if world.has_operator && from != LOG && is_foreign(from) => {}
+            Message::State { .. } if self.work.iter().any(|it| it.misses_news) => {}
             Message::State { state, .. } if !self.accepts(world, &state) => {}
             Message::State { state, job } => {
                 self.on_state(world, state);

@@ -34,6 +34,7 @@ pub(super) struct Work {
     fails: bool,
     /// Whether a planted bug has reported its end already.
     is_forgotten: bool,
+    pub(super) misses_news: bool,
 }
 
 impl Driver {
@@ -54,7 +55,9 @@ impl Driver {
             world.has_operator && job == Job::ReadWal && founds && world.one_in(12);
         due_ms += if world.server(self.id).is_slow { SLOW_START_MS } else { 0 };
         let mut fails = world.server(self.id).lasting == Some(Lasting::Fails(job.name()));
-        match world.injection_at(job) {
+        let injection = world.injection_at(job);
+        match injection {
+            Some(Injection::LateNews) => due_ms = since_ms + 1_500,
             Some(Injection::Failure) => fails = true,
             Some(Injection::Request(request)) => {
                 world.server_mut(self.id).request = Some(request);
@@ -78,6 +81,7 @@ impl Driver {
             source: None,
             fails,
             is_forgotten: false,
+            misses_news: injection == Some(Injection::LateNews),
         });
         self.begin_refilling(world, job);
         if job == Job::Drain {
