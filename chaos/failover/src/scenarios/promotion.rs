@@ -197,9 +197,17 @@ pub(super) fn cut_record(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(a, "ALTER FUNCTION pg_switch_wal RENAME TO hidden")?;
     let [b, c] = kill_inside_a_record(cluster, a, false)?;
     cluster.commit(5)?;
+    // Nobody confirms this WAL, which has the place of the confirmed part of the record.
+    let mut open = cluster.login.server(b)?;
+    cluster.isolate(b)?;
+    open.ask("SELECT hidden()")?;
     let since_us = cluster.kill(&[b]);
+    cluster.heal_all()?;
     cluster.start(a)?;
     require(cluster.takeover(since_us, b)? == c, "the furthest server was not appointed")?;
     cluster.sql(c, "ALTER FUNCTION hidden RENAME TO pg_switch_wal")?;
-    replays(cluster, c, a)
+    replays(cluster, c, a)?;
+    cluster.recover()?;
+    let is_quiet = !cluster.log(b, 0).contains("removed-wal");
+    require(is_quiet, "the next failover raises the alarm for lost commits")
 }

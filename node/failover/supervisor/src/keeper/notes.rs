@@ -4,6 +4,7 @@ use pgraft_failover::Position;
 
 use crate::directory::{Marker, Remembered};
 use crate::interface::Contents;
+use crate::wal::Wal;
 
 /// The time until a failed write is repeated.
 const RETRY_MS: u64 = 500;
@@ -108,6 +109,20 @@ impl Notes {
         (self.reached == reached || (self.reached < reached && !is_first)) && *wanted == later
     }
 
+    /// The WAL is flushed up to `end`. A later timeline of the `history` replaces a cut record, so
+    /// the confirmation of that record no longer counts.
+    pub(super) fn reach(&mut self, end: Position, history: &Wal) {
+        if end.timeline > self.reached.timeline
+            && let Some(fork) = history.0.iter().find(|it| it.timeline == self.reached.timeline)
+        {
+            self.quorum = self.quorum.min(fork.lsn);
+        }
+        self.reached = self.reached.max(end);
+        if !matches!(self.contents, Contents::Rewound(kept) if self.reached <= kept) {
+            self.old_files = OldFiles::Unneeded;
+        }
+    }
+
     /// The data directory may have any WAL.
     pub(super) fn forget_wal(&mut self) {
         (self.contents, self.reached, self.quorum, self.old_files) = Default::default();
@@ -194,6 +209,24 @@ mod tests {
         assert!(!ledger.is_on_disk(|it| it.archived == at(5)));
         ledger.end_write(0, true);
         assert!(ledger.is_on_disk(|it| it.archived == at(5)));
+    }
+
+    #[test]
+    fn a_confirmation_ends_with_its_timeline() {
+        let at = |timeline, lsn| Position { timeline, lsn };
+        let history = Wal(vec![at(1, 50), at(2, 55), at(3, 70)]);
+        for (reached, quorum, end, expected) in [
+            (at(1, 90), 90, at(2, 52), 50),
+            (at(1, 90), 90, at(3, 60), 50),
+            (at(1, 90), 40, at(2, 52), 40),
+            // This server needs a rewind, which must raise the alarm.
+            (at(1, 90), 90, at(1, 95), 90),
+            (Position::default(), 50, at(1, 20), 50),
+        ] {
+            let mut notes = Notes { reached, quorum, ..Notes::default() };
+            notes.reach(end, &history);
+            assert_eq!((notes.reached, notes.quorum), (end, expected), "from {reached:?}");
+        }
     }
 
     #[test]

@@ -28,7 +28,8 @@ impl Keeper {
     pub fn recall(&mut self, Reach { marker, reached, quorum }: Reach) {
         let notes = &mut self.notes.wanted;
         if [notes.marker, notes.next_marker()].contains(&marker) {
-            (notes.reached, notes.quorum) = (notes.reached.max(reached), notes.quorum.max(quorum));
+            let later = (notes.reached.timeline, notes.quorum).max((reached.timeline, quorum));
+            (notes.reached, notes.quorum) = (notes.reached.max(reached), later.1);
             self.knows_reach = true;
         }
     }
@@ -84,7 +85,7 @@ impl Keeper {
     /// Returns the input for the supervisor.
     pub(super) fn judge_replay(&mut self, replay: Replay) -> Input {
         let end = replay.wal.end();
-        self.note_reached(end.max(replay.written));
+        self.notes.wanted.reach(end.max(replay.written), &replay.wal);
         let found = self.find_damage(&replay);
         if let Some(why) = found.clone().filter(|_| found != self.run.damage) {
             self.warn(why);
@@ -126,22 +127,15 @@ impl Keeper {
 
     /// This server has flushed more WAL.
     pub(super) fn note_flush(&mut self, mut end: Position) {
+        let mut is_enough = false;
         if let (Some(cluster), Some(_)) = (&self.cluster, self.followed()) {
             // A WAL receiver names a new timeline before it has a record of that timeline.
             end.timeline = end.timeline.min(self.source.1.timeline_at(end.lsn));
-            let is_enough = cluster.rule.standbys == 1 && end.timeline == cluster.timeline;
-            if is_enough && self.id.is_some_and(|id| self.is_voter(id)) {
-                self.notes.wanted.quorum = self.notes.wanted.quorum.max(end.lsn);
-            }
+            is_enough = cluster.rule.standbys == 1 && end.timeline == cluster.timeline;
         }
-        self.note_reached(end);
-    }
-
-    pub(super) fn note_reached(&mut self, end: Position) {
-        let notes = &mut self.notes.wanted;
-        notes.reached = notes.reached.max(end);
-        if !matches!(notes.contents, Contents::Rewound(kept) if notes.reached <= kept) {
-            notes.old_files = OldFiles::Unneeded;
+        self.notes.wanted.reach(end, &self.source.1);
+        if is_enough && self.id.is_some_and(|id| self.is_voter(id)) {
+            self.notes.wanted.quorum = self.notes.wanted.quorum.max(end.lsn);
         }
     }
 

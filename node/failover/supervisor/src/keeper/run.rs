@@ -199,7 +199,7 @@ impl Keeper {
             }
             Fact::Reached(position) if self.run.is_delayed => self.run.flushed = position,
             Fact::Reached(position) if self.run.supervisor.is_some() => {
-                self.note_reached(position);
+                self.notes.wanted.reach(position, &self.source.1);
                 self.note_replay(position.lsn);
             }
             Fact::LacksSlots => self.on_lack_of_slots(),

@@ -104,7 +104,7 @@ impl Keeper {
 
     fn on_promoted(&mut self, wal: Wal) {
         (self.run.flushed, self.knows_reach) = (wal.end(), true);
-        self.note_reached(wal.end());
+        self.notes.wanted.reach(wal.end(), &wal);
         self.note_dropped_slots();
         self.feed(Input::Promoted(wal));
     }
