@@ -112,9 +112,10 @@ async fn size(server: &Jobs) -> Reply {
         let tablespaces = links.values().map(|(text, _)| text.clone()).collect();
         Result::Ok(Size { bytes: sizes.sum(), tablespaces, links, unreadable })
     };
+    let refuse = |why| Reply::Refused(format!("on {}, {why}", server.options.name));
     let leads = server.keeper().leads();
     match leads {
-        true => aside(measure).await.map_or_else(|why| reply_to(Err(why)), Reply::Size),
+        true => aside(measure).await.map_or_else(refuse, Reply::Size),
         false => Reply::Refused("it is not the primary now".to_owned()),
     }
 }
