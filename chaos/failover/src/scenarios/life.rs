@@ -164,6 +164,11 @@ pub(super) fn unfit_after_restart(cluster: &mut Cluster<'_>) -> Result<(), Strin
         return Ok(());
     }
     cluster.lead(2)?;
+    cluster.shell(3, "chmod u-w .")?;
+    let refused = super::refusal(cluster.pgraft(2, "failover restart"));
+    cluster.shell(3, "chmod u+w .")?;
+    require_words(&refused?, &["cannot be written"])?;
+
     let point = point_with(cluster, "a request: read in timelines.rs")?;
     cluster.arm(3, &point, "fail", 1..=usize::MAX)?;
     let said = super::refusal(cluster.pgraft(2, "failover restart"))?;

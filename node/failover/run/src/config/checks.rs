@@ -1,10 +1,13 @@
 //! Asks PostgreSQL whether a reload has worked, and whether a restart would.
 
 use pgraft_run_types::config::{Changes, Settings};
+use pgraft_run_types::control::FOLDER;
+use rustix::fs::{Access, access};
 
 use super::rehearsal;
 use super::writing::{FILE, configured};
 use crate::config::Configuration;
+use crate::directory::WAL;
 use crate::postgres::needs::library_files;
 use crate::postgres::settings::{Configured, PRELOAD, list_items, with_pgraft};
 use crate::scope::aside;
@@ -101,6 +104,15 @@ pub(super) async fn before_restart(server: &Configuration) -> Option<String> {
         && let Err(why) = std::fs::File::open(&path)
     {
         return Some(format!("{path} cannot be read: {why}; repair the file or its permissions"));
+    }
+    for folder in [options.pgdata.clone(), options.pgdata.join(WAL), options.data_dir.join(FOLDER)]
+    {
+        let name = folder.display().to_string();
+        if let Err(why) = aside(move || access(&folder, Access::WRITE_OK)).await {
+            return Some(format!(
+                "{name} cannot be written: {why}; check its permissions and disk"
+            ));
+        }
     }
     let control = or_report(server, programs.control_data(&options.pgdata).await)?;
     let mut queries = vec![bad_lines(VIEWS[0], false), NO_RULES.to_owned()];
