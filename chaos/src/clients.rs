@@ -109,6 +109,7 @@ impl Client {
             } else if node.is_none() || self.rng.permille(100) {
                 node = self.shared.roster.pick(&mut self.rng);
             }
+            node = node.filter(|at| !self.shared.roster.is_barred(*at));
             let Some(at) = node else { continue };
             if !self.shared.ask(number, at, operation, &mut self.rng).await {
                 number = self.shared.next_number();

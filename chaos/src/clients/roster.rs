@@ -30,6 +30,7 @@ pub(crate) enum Connection {
 pub(crate) struct Roster {
     pub(crate) connection: Connection,
     up: RefCell<BTreeSet<u64>>,
+    barred: RefCell<BTreeSet<u64>>,
     faults_ended: Cell<bool>,
     over: Cell<bool>,
     leases_paused: Cell<bool>,
@@ -51,10 +52,21 @@ impl Roster {
     pub(crate) fn set_up(&self, node: u64, up: bool) {
         if up {
             self.up.borrow_mut().insert(node);
+            self.barred.borrow_mut().remove(&node);
         } else {
             self.up.borrow_mut().remove(&node);
             self.served.borrow_mut().retain(|(served, _)| *served != node);
         }
+    }
+
+    /// Until the node is up again, even the clients that have already chosen it send it nothing.
+    pub(crate) fn bar(&self, node: u64) {
+        self.set_up(node, false);
+        self.barred.borrow_mut().insert(node);
+    }
+
+    pub(crate) fn is_barred(&self, node: u64) -> bool {
+        self.barred.borrow().contains(&node)
     }
 
     /// Notes that a node carried out a write (`writes` is true) or answered a linearizable read,

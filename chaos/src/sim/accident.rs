@@ -140,6 +140,7 @@ impl Accident {
                 self.images.push(cluster.places[&self.first].process.disk.image());
                 stop(cluster, self.second);
                 for place in [self.leader, self.first] {
+                    cluster.roster.bar(place);
                     cluster.places[&place].process.set_observed(false);
                 }
                 changes.push(Change::Write { place: self.leader });
@@ -155,7 +156,7 @@ impl Accident {
             4 if waited >= WRITING && cluster.checker.leader().is_some() => {
                 cluster.places.get_mut(&self.leader).expect("it exists").causes.damaged = true;
                 cluster.start(self.leader);
-                cluster.roster.set_up(self.leader, false);
+                cluster.roster.bar(self.leader);
             }
             5 if cluster.places[&self.leader].excluded => return Next::End,
             5 if waited >= NOTICING => {

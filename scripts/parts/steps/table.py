@@ -113,6 +113,8 @@ def all_steps(packages: dict[str, Package]) -> list[Step]:
             *(simulated(f"seeds/{name}", f"sweep {name} --seeds 3", Level.PROMISES) for name in PROMISED),
             simulated("seeds/failover-sim", "failover-sim --seeds 100", Level.PROMISES),
             simulated("seeds/each", "sweep --seeds 1", Level.PROMISES),
+            # A client stays with the leader whose last write is then lost on purpose.
+            simulated("seeds/staying-client", "run accidents --seed 244145954", Level.PROMISES),
             Entry("seeds/modules", "PGRAFT_MODULES=100 tests pgraft-hostile --test=random", f"{CHAOS} pgraft-hostile+",
                   "extension pgraft-hostile:--test=random", kind=Kind.COMPUTING),
         ]),
