@@ -36,7 +36,9 @@ fn lowering(cluster: &mut Cluster<'_>) -> Result<(), String> {
         &format!("SELECT pg_create_logical_replication_slot('kept', 'test_decoding'{option})"),
     )?;
     cluster.sql(a, "SELECT pg_logical_emit_message(true, 'before', '')")?;
-    set(cluster, a, "max_connections=60|max_worker_processes=6|max_locks_per_transaction=99")?;
+    let lowered =
+        set(cluster, a, "max_connections=60|max_worker_processes=6|max_locks_per_transaction=99")?;
+    require_words(&lowered, &["the standbys restart after the primary"])?;
     cluster.pgraft(a, PENDING)?;
     all_show(cluster, "max_connections", "60")?;
     all_show(cluster, "max_locks_per_transaction", "99")?;

@@ -265,6 +265,10 @@ async fn await_spread(server: &'static Jobs, number: u64, is_tried: bool) -> Res
         let remedy = "run `pgraft failover restart --pending`";
         text += &format!("\na restart is pending on {on} for {names}; {remedy}");
     }
+    if servers.len() > 1 && servers.iter().any(|it| it.role == Role::Primary && it.postgres.lowers)
+    {
+        text += "\nto lower a limit, the standbys restart after the primary";
+    }
     if has_failed { passing(text) } else { Ok(text) }
 }
 
