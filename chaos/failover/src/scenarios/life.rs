@@ -164,10 +164,14 @@ pub(super) fn unfit_after_restart(cluster: &mut Cluster<'_>) -> Result<(), Strin
         return Ok(());
     }
     cluster.lead(2)?;
-    cluster.shell(3, "chmod u-w .")?;
-    let refused = super::refusal(cluster.pgraft(2, "failover restart"));
-    cluster.shell(3, "chmod u+w .")?;
-    require_words(&refused?, &["cannot be written"])?;
+    for folder in ["", "/pg_logical", "/pg_multixact/members", "/base/1"] {
+        cluster.shell(3, &format!("chmod u-w .{folder}"))?;
+        let refused = super::refusal(cluster.pgraft(2, "failover restart"));
+        cluster.shell(3, &format!("chmod u+w .{folder}"))?;
+        require_words(&refused?, &[&format!("{folder} cannot be written")])?;
+    }
+    // PostgreSQL does not write to the administrator's folders.
+    cluster.shell(3, "mkdir --mode=500 certificates pg_hba.d")?;
 
     let point = point_with(cluster, "a request: read in timelines.rs")?;
     cluster.arm(3, &point, "fail", 1..=usize::MAX)?;

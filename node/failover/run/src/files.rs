@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 pub(crate) use self::in_memory::InMemory;
 pub(crate) use self::reading::{
-    check_readable, exists, link_text, metadata, names, open, read, required, text,
+    check_readable, check_writable, exists, link_text, metadata, names, open, read, required, text,
 };
 pub(crate) use self::sealed::{SEAL_BYTES, load, seal, store, unseal};
 use crate::trouble::{At, Result};

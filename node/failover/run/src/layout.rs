@@ -133,6 +133,24 @@ impl Layout {
         files::check_readable(self.links.get(WAL).unwrap_or(&inner), 1, is_left_out)
     }
 
+    /// Fails at a folder of PostgreSQL in which no file may be created. The folders of the databases
+    /// are not listed, because they can have millions of files.
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        // Such as `lost+found`, `.snapshot` and `pg_hba.d`.
+        let is_foreign = |name: &str| name.contains(['.', '+']);
+        let is_own = |name: &str| ["base", "global"].contains(&name) || name.starts_with("pg_");
+        files::check_writable(&self.pgdata, 0, is_foreign)?;
+        for name in files::names(&self.pgdata)?.iter().filter(|it| is_own(it) && !is_foreign(it)) {
+            files::check_writable(&self.pgdata.join(name), 1, is_foreign)?;
+        }
+        for (link, folder) in self.links.iter().filter(|(link, _)| *link != WAL) {
+            for name in self.own_names(link, folder)? {
+                files::check_writable(&folder.join(name), 1, is_foreign)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Each folder, with its names that belong to the server. The data directory is the last.
     fn parts(&self) -> Result<Vec<(&Path, Vec<String>)>> {
         let outside = self.links.iter().filter(|(_, folder)| !folder.starts_with(&self.pgdata));

@@ -2,17 +2,16 @@
 
 use pgraft_run_types::config::{Changes, Settings};
 use pgraft_run_types::control::FOLDER;
-use rustix::fs::{Access, access};
 
 use super::rehearsal;
 use super::writing::{FILE, configured};
 use crate::config::Configuration;
-use crate::directory::WAL;
+use crate::layout::Layout;
 use crate::postgres::needs::library_files;
 use crate::postgres::settings::{Configured, PRELOAD, list_items, with_pgraft};
 use crate::scope::aside;
-use crate::sql;
 use crate::trouble::{Result, passing};
+use crate::{files, sql};
 
 /// The settings with libraries that our own sessions do not load, and the folder of these.
 const LIBRARIES: [(&str, &str); 3] = [
@@ -105,14 +104,14 @@ pub(super) async fn before_restart(server: &Configuration) -> Option<String> {
     {
         return Some(format!("{path} cannot be read: {why}; repair the file or its permissions"));
     }
-    for folder in [options.pgdata.clone(), options.pgdata.join(WAL), options.data_dir.join(FOLDER)]
-    {
-        let name = folder.display().to_string();
-        if let Err(why) = aside(move || access(&folder, Access::WRITE_OK)).await {
-            return Some(format!(
-                "{name} cannot be written: {why}; check its permissions and disk"
-            ));
-        }
+    let (pgdata, own, major) =
+        (options.pgdata.clone(), options.data_dir.join(FOLDER), programs.major());
+    let writable = aside(move || {
+        files::check_writable(&own, 0, |_| false)?;
+        Layout::of(&pgdata, major)?.check_writable()
+    });
+    if let Err(why) = writable.await {
+        return Some(format!("{why}; check its permissions and disk"));
     }
     let control = or_report(server, programs.control_data(&options.pgdata).await)?;
     let mut queries = vec![bad_lines(VIEWS[0], false), NO_RULES.to_owned()];

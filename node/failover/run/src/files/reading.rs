@@ -7,6 +7,8 @@ use std::panic::Location;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use rustix::fs::{Access, access};
+
 use crate::steps;
 use crate::trouble::{At, Result, Trouble, passing};
 
@@ -100,6 +102,30 @@ pub(crate) fn check_readable(path: &Path, depth: u32, is_left_out: fn(&str) -> b
         }
     } else if found.is_dir() || found.is_file() {
         unless_absent(path, File::open(path))?;
+    }
+    Ok(())
+}
+
+/// Fails at the first folder in which no file may be created, down to this depth. Only `path`
+/// itself is followed if it is a link, and `is_left_out` gets each name.
+pub(crate) fn check_writable(path: &Path, depth: u32, is_left_out: fn(&str) -> bool) -> Result<()> {
+    if !unless_absent(path, fs::metadata(path))?.is_some_and(|it| it.is_dir()) {
+        return Ok(());
+    }
+    if let Err(why) = access(path, Access::WRITE_OK | Access::EXEC_OK)
+        && !is_absence(&why.into())
+    {
+        return passing(format!("{} cannot be written: {why}", path.display()));
+    }
+    if depth > 0 {
+        for entry in unless_absent(path, fs::read_dir(path))?.into_iter().flatten() {
+            let entry = entry.at(path)?;
+            if entry.file_type().is_ok_and(|it| it.is_dir())
+                && !is_left_out(&entry.file_name().to_string_lossy())
+            {
+                check_writable(&entry.path(), depth - 1, is_left_out)?;
+            }
+        }
     }
     Ok(())
 }
