@@ -180,6 +180,28 @@ pub(super) fn unfit_after_restart(cluster: &mut Cluster<'_>) -> Result<(), Strin
     require_words(&said, &["stores no WAL; the stream of WAL from the primary has failed"])
 }
 
+pub(super) fn former_timeline(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    cluster.members.values_mut().for_each(|member| member.has_points = true);
+    cluster.begin()?;
+    if !cluster.require_points() {
+        return Ok(());
+    }
+    cluster.lead(2)?;
+    let point = point_with(cluster, "a request: read in timelines.rs")?;
+    cluster.arm(3, &point, "fail", 1..=usize::MAX)?;
+    cluster.pgraft(1, "failover switch n1")?;
+    cluster
+        .until("n2 follows", |it| it.own(2).works() && it.own(2).timeline == it.own(1).timeline)?;
+    let status = cluster.pgraft(1, "failover status")?;
+    let waited = super::refusal(cluster.pgraft(1, "failover status --wait=all --timeout 1s"));
+    cluster.disarm(3);
+    require_words(&status, &["stops at loss of any server"])?;
+    // A busy server that misses the last question is named, too.
+    require_words(&waited?, &["not ready: n3", "not ready: n2, n3"])?;
+    cluster.settle()?;
+    require_words(&cluster.pgraft(1, "failover status --wait=all")?, &["survives loss of any"])
+}
+
 fn copy_waits(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.until("a thread hangs", |it| it.strikes(3) > 0)?;
     let (copies, file) = (cluster.count(&[3], COPY), cluster.members[&3].pgdata.join("base"));

@@ -130,8 +130,9 @@ impl Wait {
 }
 
 fn result(overview: &Overview) -> String {
-    let absent = overview.servers.iter().filter(|it| it.copy && !it.works());
-    match Vec::from_iter(absent.map(|it| it.name.as_str())).join(", ").as_str() {
+    let absent =
+        overview.servers.iter().zip(seen(overview)).filter(|(it, seen)| it.copy && !seen.works);
+    match Vec::from_iter(absent.map(|(it, _)| it.name.as_str())).join(", ").as_str() {
         "" => "all servers work, and no restart is pending".to_owned(),
         names => format!(
             "these copies do not work, and may still need a restart: {names}\nall other servers \
@@ -150,6 +151,7 @@ mod tests {
         let mut servers = all.map(|(id, name, role)| {
             let mut it = Server { id, name: name.to_owned(), role, ..Server::default() };
             (it.voter, it.open, it.fit, it.postgres.version) = (true, true, true, 170_000);
+            it.timeline = Some(2);
             it
         });
         change(&mut servers[2]);
@@ -179,6 +181,7 @@ mod tests {
         let late = [6, 900].map(|seconds| at(rolling, seconds, |c| c.fit = false));
         assert_eq!(late, ["waiting for c (standby)", ""]);
         assert_eq!(at(rolling, 900, |_| {}), "restarting the primary a with a switchover");
+        assert_eq!(at(rolling, 6, |c| c.timeline = Some(1)), "waiting for c (standby)");
         assert_eq!(at(rolling, 0, |_| {}), "all servers work, and no restart is pending");
         assert_eq!(rolling.restarted(), ["b", "c", "a"]);
     }
@@ -198,6 +201,7 @@ mod tests {
         let closed: fn(&mut Server) = |c| (c.copy, c.open) = (true, false);
         assert_eq!([first(4, closed), first(4, |c| c.fresh = Some(false))], ["", ""]);
         assert!(first(6, closed).contains("may still need a restart: c\n"));
+        assert_eq!(first(6, |c| (c.copy, c.timeline) = (true, Some(1))), first(6, closed));
         assert!(first(6, |c| c.fresh = Some(false)).starts_with("all servers work"));
         let silent = first(0, |c| (c.copy, c.open, c.role) = (true, false, Role::Unknown));
         assert_eq!(silent, first(6, closed));

@@ -316,6 +316,13 @@ impl Server {
     pub fn works(&self) -> bool {
         self.open && (self.fit || self.drifted)
     }
+
+    /// Whether it has yet to store WAL of the present primary, which is one of `servers`. Until
+    /// then it confirms no commit, although it can serve clients.
+    pub fn is_on_former_timeline(&self, servers: &[Server]) -> bool {
+        let is_ahead = |it: &Server| it.role == Role::Primary && it.timeline > self.timeline;
+        self.delay.is_none() && servers.iter().any(is_ahead)
+    }
 }
 
 /// How far a standby is behind, by its last report. If it has sent none to this primary, the lag

@@ -266,10 +266,11 @@ pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
     let Facts { cluster, nodes, servers, .. } = &facts;
     overview.awaited = Some(vec![server.options.name.clone()]);
     if overview.problem.is_none() && !nodes.is_empty() {
-        let ready = servers.iter().filter(|it| it.works() || (it.open && !it.voter));
+        let current = servers.iter().filter(|it| !it.is_on_former_timeline(servers));
+        let ready = current.clone().filter(|it| it.works() || (it.open && !it.voter));
         let awaited = losses::awaited(cluster, nodes, &ready.map(|it| it.id).collect());
         overview.awaited = Some(awaited.iter().map(|id| facts.node_names[id].clone()).collect());
-        let working = servers.iter().filter(|it| it.works()).map(|it| it.id).collect();
+        let working = current.filter(|it| it.works()).map(|it| it.id).collect();
         for (loss, is_survived) in losses::judge(cluster, nodes, &working) {
             if is_survived { &mut overview.survives } else { &mut overview.does_not_survive }
                 .push(loss);

@@ -133,7 +133,9 @@ pub(crate) fn seen(overview: &Overview) -> Vec<Seen> {
         is_copy: it.copy,
         is_far: it.far,
         has_drifted: it.drifted,
-        works: it.works() && matches!(it.role, Role::Primary | Role::Standby),
+        works: it.works()
+            && matches!(it.role, Role::Primary | Role::Standby)
+            && !it.is_on_former_timeline(&overview.servers),
         is_pending: !it.postgres.pending_restart.is_empty(),
         lowers: it.postgres.lowers,
     };
