@@ -133,8 +133,8 @@ impl Layout {
         files::check_readable(self.links.get(WAL).unwrap_or(&inner), 1, is_left_out)
     }
 
-    /// Fails at a folder of PostgreSQL in which no file may be created. The folders of the databases
-    /// are not listed, because they can have millions of files.
+    /// Fails at a folder of PostgreSQL in which no file may be created. The folders of the
+    /// databases are not listed, because they can have millions of files.
     pub(crate) fn check_writable(&self) -> Result<()> {
         // Such as `lost+found`, `.snapshot` and `pg_hba.d`.
         let is_foreign = |name: &str| name.contains(['.', '+']);
