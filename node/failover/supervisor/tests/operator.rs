@@ -156,6 +156,17 @@ fn an_upgrade_ends_when_the_standbys_have_the_slots() {
 }
 
 #[test]
+fn a_readmitted_server_has_caught_up_only_on_the_timeline_of_the_primary() {
+    let (mut facts, mut watch) = (facts(), Watch::new(Goal::Rejoined([3].into())));
+    for (timeline, words) in [(END.timeline - 1, "goes on joining"), (END.timeline, "caught up")] {
+        facts.servers[3].timeline = Some(timeline);
+        let progress = watch.look(&facts, 0);
+        assert!(progress.lines[0].contains(words), "{:?}", progress.lines);
+        assert_eq!(progress.is_running, timeline < END.timeline);
+    }
+}
+
+#[test]
 fn older_releases_are_named() {
     let mut old = without(ready(), &[0]);
     (old.servers[2].era, old.cluster.discards.is_missing) = (None, true);

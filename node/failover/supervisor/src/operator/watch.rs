@@ -101,15 +101,17 @@ impl Watch {
 
     fn rejoined(&self, facts: &Facts, ids: &BTreeSet<ServerId>, age_ms: u64) -> State {
         let mut servers = facts.servers.iter().filter(|it| ids.contains(&it.id));
+        let is_back = |it: &Status| it.works() && !it.is_on_former_timeline(&facts.servers);
         let line = |it: &Status| match it.role {
-            _ if it.works() => format!("{} is back, and has caught up", it.name),
+            _ if is_back(it) => format!("{} is back, and has caught up", it.name),
             Role::Unknown => format!("{} joins as soon as it is reached", it.name),
+            _ if it.note.is_empty() => format!("{} is admitted, and goes on joining", it.name),
             _ => format!("{} is admitted, and goes on joining: {}", it.name, it.note),
         };
         let text = Vec::from_iter(servers.clone().map(line)).join("\n");
         // A server does not answer while it starts again.
         let is_gone = |it: &Status| !self.heard.contains(&it.id) && age_ms > SITE_MS / 10;
-        match servers.all(|it| it.works() || is_gone(it)) {
+        match servers.all(|it| is_back(it) || is_gone(it)) {
             true => State::Reached(text),
             false => State::Incomplete(text),
         }
