@@ -69,7 +69,7 @@ fn add_consequences(plan: &mut Plan, all: &Answers<'_>, primary: &Findings, old:
         plan.lose(Loss::Subscriptions, listed(what, &primary.subscriptions));
     } else {
         plan.report.extend(listed("logical slots that are kept", primary.slots(true)));
-        let what = "if a standby takes over after a failure, it needs its own copy of these slots";
+        let what = "if a standby is promoted after a failure, it needs its own copy of these slots";
         plan.lose(Loss::LogicalSlots, listed(what, primary.slots(true)));
     }
     let what =
