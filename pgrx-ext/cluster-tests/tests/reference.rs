@@ -85,19 +85,36 @@ fn functions(sql: &mut Sql) -> String {
         let (number, title) = title.split_once(". ")?;
         number.parse::<u32>().ok().map(|_| (title.trim_end_matches('.'), text))
     });
+    // A later script can continue a group of an earlier one.
+    let mut sections = Vec::<(&str, Vec<&str>)>::new();
     for (title, text) in groups {
-        let names = text.lines().filter_map(|it| it.strip_prefix("CREATE OR REPLACE FUNCTION "));
-        let mut names: Vec<&str> = names.filter_map(|rest| rest.split('(').next()).collect();
+        let created = text.lines().filter(|it| it.starts_with("CREATE "));
+        let names = created.filter_map(|it| it.split_once(" FUNCTION ")?.1.split('(').next());
+        let mut names = Vec::from_iter(names);
         names.dedup();
-        if !names.is_empty() {
-            write!(page, "\n## {title}\n").unwrap();
+        match sections.iter_mut().find(|(known, _)| *known == title) {
+            Some((_, known)) => known.extend(names),
+            None => sections.push((title, names)),
         }
+    }
+    // The script creates this function before its first group.
+    sections.push(("The installation", vec!["pgraft_assert_preloaded"]));
+    for (title, names) in sections.into_iter().filter(|(_, names)| !names.is_empty()) {
+        write!(page, "\n## {title}\n").unwrap();
         for name in names {
             write!(page, "\n### {name}\n").unwrap();
             for row in overloads(sql, name) {
                 page += &row;
             }
         }
+    }
+    let all = format!(
+        "SELECT p.proname::text
+         {OBJECTS} JOIN pg_proc p ON d.classid = 'pg_proc'::regclass AND p.oid = d.objid"
+    );
+    for row in sql.rows(&all).unwrap() {
+        let name: &str = row.get(0);
+        assert!(page.contains(&format!("\n### {name}\n")), "no group has the function {name}");
     }
     page
 }
