@@ -151,7 +151,7 @@ static ALL: &[Scenario] = &[
     scenario(29, "orphaned-copy", THREE, life::orphaned_copy),
     scenario(29, "overlapping-work", THREE, life::overlapping_work),
     scenario(29, "unfit-restart", THREE, life::unfit_after_restart),
-    scenario(29, "former-timeline", THREE, life::former_timeline),
+    scenario(29, "behind", THREE, life::behind),
     scenario(29, "one-differs", THREE, drift::one_differs),
     scenario(29, "all-differ", THREE, drift::all_differ),
     scenario(29, "advice", THREE, drift::advice),

@@ -177,6 +177,20 @@ fn the_status_notes_versions_that_differ() {
 }
 
 #[test]
+fn the_status_notes_a_late_archiver_and_a_standby_that_catches_up() {
+    for (seconds, catches_up) in [(2, false), (67, true)] {
+        let (cluster, mut overview) = (Cluster::assemble(1, &[]), overview());
+        overview.servers[0].archive_delay_seconds = seconds;
+        overview.servers[1].catches_up = catches_up;
+        let _requests = control_socket(&cluster.nodes[0], overview);
+        let text = output(&cluster.nodes[0], "failover status");
+        for note in [&format!("WAL has waited {seconds} s for the archiver"), "it catches up"] {
+            assert_eq!(text.contains(note), catches_up, "{text}");
+        }
+    }
+}
+
+#[test]
 fn the_program_shows_its_version_and_its_commit() {
     let (number, commit) = (pgraft_version::NUMBER, pgraft_version::commit());
     let printed = |words: &[&str]| pgraft(words).unwrap().trim_end().to_owned();

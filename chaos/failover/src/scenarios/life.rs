@@ -180,7 +180,7 @@ pub(super) fn unfit_after_restart(cluster: &mut Cluster<'_>) -> Result<(), Strin
     require_words(&said, &["stores no WAL; the stream of WAL from the primary has failed"])
 }
 
-pub(super) fn former_timeline(cluster: &mut Cluster<'_>) -> Result<(), String> {
+pub(super) fn behind(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.members.values_mut().for_each(|member| member.has_points = true);
     cluster.begin()?;
     if !cluster.require_points() {
@@ -192,6 +192,18 @@ pub(super) fn former_timeline(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.pgraft(1, "failover switch n1")?;
     cluster
         .until("n2 follows", |it| it.own(2).works() && it.own(2).timeline == it.own(1).timeline)?;
+    third_counts_only_with_wal(cluster)?;
+
+    // The same on the primary's timeline.
+    cluster.stop(3)?;
+    cluster.sql(1, "SELECT pg_logical_emit_message(true, 'missed', '')")?;
+    cluster.arm(3, &point, "fail", 1..=usize::MAX)?;
+    cluster.start(3)?;
+    cluster.until("n3 runs", |it| it.own(3).open || it.own(3).note.contains("stores no WAL"))?;
+    third_counts_only_with_wal(cluster)
+}
+
+fn third_counts_only_with_wal(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let status = cluster.pgraft(1, "failover status")?;
     let waited = super::refusal(cluster.pgraft(1, "failover status --wait=all --timeout 1s"));
     cluster.disarm(3);

@@ -110,17 +110,27 @@ impl Wait {
         let answering = overview.servers.iter().filter(|it| it.role != Role::Unknown);
         self.heard.extend(answering.map(|it| (it.id, now)));
         let (has_asked, is_late) = (self.asks_pending, now > SILENCE_TIME);
-        let absent = overview.servers.iter().zip(seen(overview)).find(|(it, seen)| {
+        let absent = overview.servers.iter().zip(seen(overview)).filter(|(it, seen)| {
             // Readers should find one standby. But one that cannot keep up must not stop the round.
             let is_closed = it.fresh == Some(false) && !is_late;
             let is_given_up = it.copy && (it.role == Role::Unknown || is_late);
             (!seen.works || is_closed || (has_asked && it.postgres.version == 0)) && !is_given_up
         });
+        // A server can be unable to catch up because another one does not work.
+        let absent = absent.min_by_key(|(it, _)| it.catches_up);
         self.asks_pending = absent.is_none();
-        let Some((Server { id, name, role, note, .. }, _)) = absent else {
+        let Some((Server { id, name, role, note, catches_up, .. }, _)) = absent else {
             return Ok((!has_asked).then_some(Action::Ask));
         };
-        let state = if note.is_empty() { role.name() } else { note };
+        let is_only_behind = *catches_up && note.is_empty();
+        let state = match note.as_str() {
+            _ if is_only_behind => "it catches up",
+            "" => role.name(),
+            note => note,
+        };
+        if now > limit && is_only_behind {
+            return Err(format!("{name} has not caught up with the primary; try again later"));
+        }
         if now > limit || now > self.heard.get(id).copied().unwrap_or_default() + SILENCE_TIME {
             return Err(format!("{name} does not work ({state}); repair or remove it first"));
         }
@@ -193,6 +203,7 @@ mod tests {
         assert!(at(rolling, 9, |c| c.role = Role::Unknown).starts_with("waiting for c"));
         assert!(at(rolling, 10, |c| c.role = Role::Unknown).starts_with("stop: c does not work"));
         assert!(at(rolling, 31, |c| c.open = false).starts_with("stop: c does not work"));
+        assert!(at(rolling, 31, |c| c.catches_up = true).starts_with("stop: c has not caught up"));
     }
 
     #[test]

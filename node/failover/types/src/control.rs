@@ -234,6 +234,9 @@ pub struct Server {
     pub standbys: Vec<Lag>,
     /// Whether it may have lost commits. It then does not count until it has caught up.
     pub blank: bool,
+    /// Whether it is a standby that has yet to store the WAL that the primary had when this server
+    /// began to follow it. Always false on a delayed standby, and up to release 1.1.0.
+    pub catches_up: bool,
     /// Whether it can be appointed.
     pub fit: bool,
     /// Whether it is not fit only because it has a defect that the primary does not have. It is
@@ -312,16 +315,17 @@ pub struct Server {
 }
 
 impl Server {
-    /// Whether it serves clients, and has caught up.
+    /// Whether it serves clients, and is complete. It can still be [behind](Self::is_behind).
     pub fn works(&self) -> bool {
         self.open && (self.fit || self.drifted)
     }
 
-    /// Whether it has yet to store WAL of the present primary, which is one of `servers`. Until
+    /// Whether it has yet to catch up with the present primary, which is one of `servers`. Until
     /// then it confirms no commit, although it can serve clients.
-    pub fn is_on_former_timeline(&self, servers: &[Server]) -> bool {
+    pub fn is_behind(&self, servers: &[Server]) -> bool {
+        // It may not have heard of that primary yet.
         let is_ahead = |it: &Server| it.role == Role::Primary && it.timeline > self.timeline;
-        self.delay.is_none() && servers.iter().any(is_ahead)
+        self.catches_up || (self.delay.is_none() && servers.iter().any(is_ahead))
     }
 }
 

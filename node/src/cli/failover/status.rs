@@ -9,6 +9,8 @@ use super::table;
 
 /// A standby reports its replay once in a second, so a shorter lag says nothing.
 const LAG_SECONDS_MIN: u64 = 2;
+/// An archiver that works needs less time for a file.
+const ARCHIVE_SECONDS_MIN: u64 = 30;
 
 pub(super) fn text(overview: &Overview) -> String {
     let after = Duration::from_millis(overview.failover_after_ms.into());
@@ -87,6 +89,10 @@ fn row(server: &Server) -> [String; 9] {
     let pending = format!("restart pending for {}", pending_restart.join(", "));
     let overruled = format!("not in force: {}", not_in_force.join(", "));
     let expiry = server.certificate_expires.and_then(crate::cert::warning);
+    let waited = server.archive_delay_seconds;
+    let archive = format!("WAL has waited {waited} s for the archiver, see the log");
+    // Without a primary, every standby waits to catch up.
+    let catches_up = server.catches_up && server.lag_bytes.is_some() && server.note.is_empty();
     let notes = [
         (server.fresh == Some(true), "fresh"),
         (server.fresh == Some(false), "not fresh"),
@@ -94,6 +100,8 @@ fn row(server: &Server) -> [String; 9] {
         (server.preferred, "preferred"),
         (server.blank && !server.note.contains("blank"), "blank"),
         (is_unfit && server.voter && server.running, "not fit"),
+        (catches_up, "it catches up"),
+        (waited >= ARCHIVE_SECONDS_MIN, &archive),
         (!pending_restart.is_empty(), &pending),
         (!not_in_force.is_empty(), &overruled),
         (server.pool_failure.as_deref() == Some("resume"), "switchover_command fails, see the log"),

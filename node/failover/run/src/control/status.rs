@@ -266,7 +266,7 @@ pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
     let Facts { cluster, nodes, servers, .. } = &facts;
     overview.awaited = Some(vec![server.options.name.clone()]);
     if overview.problem.is_none() && !nodes.is_empty() {
-        let current = servers.iter().filter(|it| !it.is_on_former_timeline(servers));
+        let current = servers.iter().filter(|it| !it.is_behind(servers));
         let ready = current.clone().filter(|it| it.works() || (it.open && !it.voter));
         let awaited = losses::awaited(cluster, nodes, &ready.map(|it| it.id).collect());
         overview.awaited = Some(awaited.iter().map(|id| facts.node_names[id].clone()).collect());

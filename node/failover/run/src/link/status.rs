@@ -135,7 +135,7 @@ pub(crate) fn seen(overview: &Overview) -> Vec<Seen> {
         has_drifted: it.drifted,
         works: it.works()
             && matches!(it.role, Role::Primary | Role::Standby)
-            && !it.is_on_former_timeline(&overview.servers),
+            && !it.is_behind(&overview.servers),
         is_pending: !it.postgres.pending_restart.is_empty(),
         lowers: it.postgres.lowers,
     };

@@ -60,6 +60,7 @@ impl Keeper {
                 flushed.and(self.primary_end()).map(lag)
             },
             blank: contents == Contents::Blank || self.damage().is_some(),
+            catches_up: role == Role::Standby && self.delay_ms().is_none() && !self.has_caught_up(),
             fit: is_able && !self.has_drifted(),
             drifted: is_able && self.has_drifted(),
             complete,

@@ -101,7 +101,7 @@ impl Watch {
 
     fn rejoined(&self, facts: &Facts, ids: &BTreeSet<ServerId>, age_ms: u64) -> State {
         let mut servers = facts.servers.iter().filter(|it| ids.contains(&it.id));
-        let is_back = |it: &Status| it.works() && !it.is_on_former_timeline(&facts.servers);
+        let is_back = |it: &Status| it.works() && !it.is_behind(&facts.servers);
         let line = |it: &Status| match it.role {
             _ if is_back(it) => format!("{} is back, and has caught up", it.name),
             Role::Unknown => format!("{} joins as soon as it is reached", it.name),
