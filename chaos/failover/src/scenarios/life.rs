@@ -170,8 +170,23 @@ pub(super) fn unfit_after_restart(cluster: &mut Cluster<'_>) -> Result<(), Strin
         cluster.shell(3, &format!("chmod u+w .{folder}"))?;
         require_words(&refused?, &[&format!("{folder} cannot be written")])?;
     }
+    let logs = "mkdir --mode=500 own; printf 'logging_collector=on\\nlog_directory=own\\n' >>postgresql.conf";
+    for (harm, words, repair) in [
+        ("chmod g+w .", "chmod 700", "chmod g-w ."),
+        (logs, "own cannot be written", "sed -i /^logging_collector=on/d postgresql.conf"),
+        ("echo wrong >>pg_ident.conf", "of pg_ident", "sed -i /^wrong/d pg_ident.conf"),
+    ] {
+        // PostgreSQL 14 has no view of pg_ident.
+        if harm.contains("pg_ident") && cluster.own(3).postgres.version < 150_000 {
+            continue;
+        }
+        cluster.shell(3, harm)?;
+        let refused = super::refusal(cluster.pgraft(2, "failover restart"));
+        cluster.shell(3, repair)?;
+        require_words(&refused?, &[words])?;
+    }
     // PostgreSQL does not write to the administrator's folders.
-    cluster.shell(3, "mkdir --mode=500 certificates pg_hba.d")?;
+    cluster.shell(3, "mkdir --mode=500 certificates pg_hba.d pg_certs pg_wal/old")?;
 
     let point = point_with(cluster, "a request: read in timelines.rs")?;
     cluster.arm(3, &point, "fail", 1..=usize::MAX)?;

@@ -15,6 +15,14 @@ use crate::trouble::{Result, never_final, passing};
 
 /// The remedy for a failure of [`Layout::check_readable`].
 pub(crate) const MAKE_READABLE: &str = "make it readable, or move it away";
+/// What belongs to the cluster in a data directory, whatever a setting says.
+pub(crate) const SHARED: &str = "base global PG_VERSION backup_label tablespace_map standby.signal \
+    recovery.signal promote postmaster.pid pg_commit_ts pg_dynshmem pg_logical pg_multixact \
+    pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_tblspc \
+    pg_twophase pg_wal pg_xact";
+/// PostgreSQL's folders inside of those, apart from the databases and the slots.
+const INNER: [&str; 7] =
+    ["archive_status", "mappings", "members", "offsets", "pgsql_tmp", "snapshots", "summaries"];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Layout {
@@ -136,11 +144,9 @@ impl Layout {
     /// Fails at a folder of PostgreSQL in which no file may be created. The folders of the
     /// databases are not listed, because they can have millions of files.
     pub(crate) fn check_writable(&self) -> Result<()> {
-        // Such as `lost+found`, `.snapshot` and `pg_hba.d`.
-        let is_foreign = |name: &str| name.contains(['.', '+']);
-        let is_own = |name: &str| ["base", "global"].contains(&name) || name.starts_with("pg_");
+        let is_foreign = |name: &str| name.parse::<u32>().is_err() && !INNER.contains(&name);
         files::check_writable(&self.pgdata, 0, is_foreign)?;
-        for name in files::names(&self.pgdata)?.iter().filter(|it| is_own(it) && !is_foreign(it)) {
+        for name in SHARED.split_whitespace() {
             files::check_writable(&self.pgdata.join(name), 1, is_foreign)?;
         }
         for (link, folder) in self.links.iter().filter(|(link, _)| *link != WAL) {

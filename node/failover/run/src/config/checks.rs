@@ -1,5 +1,8 @@
 //! Asks PostgreSQL whether a reload has worked, and whether a restart would.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
 use pgraft_run_types::config::{Changes, Settings};
 use pgraft_run_types::control::FOLDER;
 
@@ -24,6 +27,8 @@ const VIEWS: [(&str, &str, &str, u32); 2] = [
     ("pg_hba", "pg_hba_file_rules", "type", 0),
     ("pg_ident", "pg_ident_file_mappings", "map_name", 15),
 ];
+/// PostgreSQL refuses a data directory with one of these permissions.
+const FORBIDDEN_MODES: u32 = 0o027;
 const NO_RULES: &str = "SELECT 'pg_hba has no rules' FROM pg_hba_file_rules HAVING count(*) = 0";
 const OLD_LOG: &str = "SELECT format('PostgreSQL cannot write its log into %s', folder)
       FROM current_setting('log_directory') folder
@@ -104,17 +109,13 @@ pub(super) async fn before_restart(server: &Configuration) -> Option<String> {
     {
         return Some(format!("{path} cannot be read: {why}; repair the file or its permissions"));
     }
-    let (pgdata, own, major) =
-        (options.pgdata.clone(), options.data_dir.join(FOLDER), programs.major());
-    let writable = aside(move || {
-        files::check_writable(&own, 0, |_| false)?;
-        Layout::of(&pgdata, major)?.check_writable()
-    });
-    if let Err(why) = writable.await {
-        return Some(format!("{why}; check its permissions and disk"));
+    if let Some(why) = unusable_folder(server, &next).await {
+        return Some(why);
     }
     let control = or_report(server, programs.control_data(&options.pgdata).await)?;
-    let mut queries = vec![bad_lines(VIEWS[0], false), NO_RULES.to_owned()];
+    let views = VIEWS.into_iter().filter(|(.., first)| programs.major() >= *first);
+    let mut queries = Vec::from_iter(views.map(|it| bad_lines(it, false)));
+    queries.push(NO_RULES.to_owned());
     for (name, limit) in next.limits(Some(&control).filter(|_| !server.keeper().leads())) {
         let (view, remedy) = match name {
             "max_prepared_transactions" => ("pg_prepared_xacts", "commit or roll back"),
@@ -137,6 +138,30 @@ pub(super) async fn before_restart(server: &Configuration) -> Option<String> {
     match row.unwrap_or_default().pop() {
         Some(why) => Some(why),
         None => or_report(server, rehearsal::objection(programs, options, true).await)?,
+    }
+}
+
+/// The rehearsal uses none of the server's folders.
+async fn unusable_folder(server: &Configuration, next: &Configured) -> Option<String> {
+    let (programs, options) = (&server.programs, &server.options);
+    let setting = async |name| or_report(server, configured(programs, options, name).await);
+    let sockets = list_items(next.get("unix_socket_directories")).map(str::trim);
+    let sockets = sockets.map(|it| it.trim_matches('"')).filter(|it| it.starts_with('/'));
+    let mut folders = Vec::from_iter(sockets.map(PathBuf::from));
+    folders.push(options.data_dir.join(FOLDER));
+    if setting("logging_collector").await.is_some_and(|it| it == "on") {
+        folders.extend(setting("log_directory").await.map(|it| options.pgdata.join(it)));
+    }
+    let (pgdata, major) = (options.pgdata.clone(), programs.major());
+    let check = move || {
+        let mode = files::metadata(&pgdata)?.map_or(0, |it| it.mode());
+        folders.iter().try_for_each(|it| files::check_writable(it, 0, |_| false))?;
+        Layout::of(&pgdata, major)?.check_writable().map(|()| mode)
+    };
+    match aside(check).await {
+        Ok(mode) if mode & FORBIDDEN_MODES == 0 => None,
+        Ok(_) => Some(format!("{} is open to others; run chmod 700", options.pgdata.display())),
+        Err(why) => Some(format!("{why}; check its permissions and disk")),
     }
 }
 

@@ -13,17 +13,12 @@ use rustix::io::Errno;
 
 use crate::directory::is_fixed;
 use crate::files;
-use crate::layout::Layout;
+use crate::layout::{Layout, SHARED};
 use crate::options::Options;
 use crate::trouble::{At, Result, never_final, passing};
 
 /// The ends of the names that are kept although no setting has them.
 const ENDS: [&str; 6] = [".conf", "conf.d", ".key", ".crt", ".pem", ".crl"];
-/// What belongs to the cluster, whatever a setting says.
-const SHARED: &str = "base global PG_VERSION backup_label tablespace_map standby.signal \
-    recovery.signal promote postmaster.pid pg_commit_ts pg_dynshmem pg_logical pg_multixact \
-    pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_tblspc \
-    pg_twophase pg_wal pg_xact";
 /// In the folder of the saved files: the list of the named ones, and their copies.
 const LIST: &str = "list";
 const NAMED: &str = "named";
