@@ -7,7 +7,7 @@ use pgraft_failover::{
     Tail, Target,
 };
 use pgraft_run_types::control::{Request, Role, Server as Status};
-use pgraft_supervisor::operator::{Facts, Findings, Goal, Halt, Inquiry, Watch, plan};
+use pgraft_supervisor::operator::{Facts, Findings, Goal, Halt, Inquiry, Watch, advice, plan};
 
 const END: Position = Position { timeline: 2, lsn: 0x80 };
 const UNDO: &str =
@@ -167,6 +167,22 @@ fn a_readmitted_server_has_caught_up_only_on_the_timeline_of_the_primary() {
 }
 
 #[test]
+fn the_messages_fit_a_cluster_that_has_lost_all_its_databases() {
+    let mut facts = facts();
+    for it in &mut facts.servers {
+        let Status { id, name, era, shelves, .. } = it.clone();
+        *it = Status { id, name, era, shelves, ..Status::default() };
+        (it.role, it.blank) = (Role::Waiting, true);
+    }
+    let text = advice(&facts).unwrap().text;
+    assert!(text.contains("all servers run") && text.contains("restore --to"), "{text}");
+    let text = advice(&without(facts.clone(), &[2])).unwrap().text;
+    assert!(text.contains("start the missing servers"), "{text}");
+    let answer = |_, _: &Inquiry, it: &mut Findings| it.target = Some((Target::Lsn(1), "T".into()));
+    says(facts, r#"{"era": {"restore": {"to": "T"}}}"#, answer, &["restoring to T on n1 planned"]);
+}
+
+#[test]
 fn older_releases_are_named() {
     let mut old = without(ready(), &[0]);
     (old.servers[2].era, old.cluster.discards.is_missing) = (None, true);
@@ -241,7 +257,7 @@ fn after_a_cut_in_a_move_each_site_says_where_to_continue() {
     for (facts, words) in
         [(east, "only site west has all"), (west, "site east continues by itself")]
     {
-        let said = pgraft_supervisor::operator::advice(&facts).unwrap().text;
+        let said = advice(&facts).unwrap().text;
         assert!(said.contains(words) && said.contains("take-over"), "{said}");
     }
 }

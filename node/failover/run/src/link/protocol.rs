@@ -370,7 +370,8 @@ fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
         }
         None => {
             return refused(format!(
-                "{own} does not know this server; it is starting, or has lost its data_dir"
+                "{own} does not know this server; it is starting, is excluded, or has lost its \
+                 data_dir; see the status there"
             ));
         }
         member if let Some(why) = peer.refusal(member, server.tls().as_ref()) => {

@@ -9,6 +9,7 @@ use super::remedies::{self, Advice};
 
 const NO_MAJORITY: &str = "this node reaches no majority of the nodes";
 const IF_GONE: &str = "start the missing servers; if they are gone for good,";
+const ALL_RUN: &str = "all servers run, so mount the disks that are missing; if they are lost,";
 const CUT_OFF: &str = "the site of the primary does not answer; it may still serve behind a failed \
                        line. If it is lost,";
 
@@ -213,6 +214,9 @@ fn obstacle(facts: &Facts) -> Advice {
         true => Advice::wait("enough servers run, so wait, or see their notes"),
         false if cluster.sites.moving.is_some() || is_left(facts) => {
             remedy(facts, remedies::with_majority).after(&moving(facts))
+        }
+        false if facts.answering().count() == facts.servers.len() => {
+            remedy(facts, remedies::with_majority).after(ALL_RUN)
         }
         false => remedy(facts, remedies::with_majority).after(IF_GONE),
     };

@@ -18,7 +18,8 @@ pub(super) fn begin(facts: &Facts, to: &str, on: Option<&str>, from: Option<Stri
     let (id, eras) = (facts.id(on.unwrap_or(&facts.status(facts.own).name))?, &facts.cluster.eras);
     let ((wanted, text), name) = (target(facts, to)?, facts.name(id));
     let kind = Kind::Restore { target: wanted, from };
-    let report = format!("restoring to {text} on {name}; the cluster goes on serving");
+    let serves = if facts.serving().is_some() { "; the cluster goes on serving" } else { "" };
+    let report = format!("restoring to {text} on {name}{serves}");
     if eras.operation.iter().any(|it| (&it.kind, it.server) == (&kind, id)) {
         return Ok(Plan::saying(report, Goal::Restored(eras.last)));
     }
