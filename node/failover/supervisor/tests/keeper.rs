@@ -1,6 +1,7 @@
 //! What the simulation leaves out: `force`, a slow first check for defects, and old backups.
 
-use pgraft_failover::{Cluster, Command, Member, Position, Rule, decide};
+use pgraft_failover::{Cluster, Command, Member, Position, Rule, Statement, decide};
+use pgraft_run_types::control::Server;
 use pgraft_supervisor::directory::Found;
 use pgraft_supervisor::keeper::{
     Clearing, Directory, DriftNews, Event, Folders, Goal, Job, Keeper, News, Notes, Outcome,
@@ -104,6 +105,28 @@ fn a_new_copy_is_deleted_only_if_it_was_never_the_primary() {
         let pulse = Pulse { epoch: 3, wal, checkpointed: true, is_established: true };
         tell(keeper, Event::Protocol(Input::Pulse(pulse)));
         assert_eq!(tell(keeper, Event::Asked(Goal::Reinit)), Some(expected));
+    }
+}
+
+#[test]
+fn a_voter_that_has_caught_up_stops_counting_when_it_falls_behind() {
+    let keeper = &mut start(Notes::default(), false);
+    let pulse = |lsn| {
+        let wal = Wal(vec![Position { lsn, ..START }]);
+        let pulse = Pulse { epoch: first().epoch, wal, checkpointed: true, is_established: true };
+        Event::Protocol(Input::Pulse(pulse))
+    };
+    tell(keeper, pulse(START.lsn));
+    let follow =
+        Command::State { from: 1, ticket: first().ticket(1), statement: Statement::Follow };
+    tell(keeper, machine(decide(Some(first()), follow).unwrap()));
+    tell(keeper, pulse(START.lsn));
+    assert!(keeper.has_caught_up());
+    for now_ms in (100..=1_500).step_by(100) {
+        _ = keeper.step(now_ms, pulse(START.lsn + 4));
+        _ = keeper.step(now_ms, Event::Tick);
+        let catches_up = keeper.status(Server::default()).catches_up;
+        assert!(catches_up == (now_ms > 1_100) || now_ms == 1_200, "{now_ms}");
     }
 }
 

@@ -36,6 +36,14 @@ impl Keeper {
         Some(Vec::from_iter([why].into_iter().chain(self.failures())).join("; "))
     }
 
+    /// Whether this standby could not confirm a new commit soon. No commit waits for a copy, so a
+    /// copy must only have caught up once.
+    fn lacks_wal(&self) -> bool {
+        let is_copy = self.cluster().zip(self.id).is_some_and(|(it, id)| it.is_copy(id));
+        let is_late = self.lag_ms(self.flushed().lsn) > self.failover_after_ms().into();
+        !self.has_caught_up() || (is_late && !is_copy)
+    }
+
     /// Completes what the driver has `seen` of PostgreSQL.
     pub fn status(&self, seen: Status) -> Status {
         let (role, contents) = (self.role(), self.contents());
@@ -60,7 +68,7 @@ impl Keeper {
                 flushed.and(self.primary_end()).map(lag)
             },
             blank: contents == Contents::Blank || self.damage().is_some(),
-            catches_up: role == Role::Standby && self.delay_ms().is_none() && !self.has_caught_up(),
+            catches_up: role == Role::Standby && self.delay_ms().is_none() && self.lacks_wal(),
             fit: is_able && !self.has_drifted(),
             drifted: is_able && self.has_drifted(),
             complete,
