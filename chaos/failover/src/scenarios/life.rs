@@ -170,10 +170,16 @@ pub(super) fn unfit_after_restart(cluster: &mut Cluster<'_>) -> Result<(), Strin
         cluster.shell(3, &format!("chmod u+w .{folder}"))?;
         require_words(&refused?, &[&format!("{folder} cannot be written")])?;
     }
-    let logs = "mkdir --mode=500 own; printf 'logging_collector=on\\nlog_directory=own\\n' >>postgresql.conf";
+    cluster.shell(3, "mkdir --mode=500 own")?;
+    let logs = |folder| {
+        format!("printf 'logging_collector=on\\nlog_directory={folder}\\n' >>postgresql.conf")
+    };
+    let no_logs = "sed -i /^logging_collector=on/d postgresql.conf";
     for (harm, words, repair) in [
         ("chmod g+w .", "chmod 700", "chmod g-w ."),
-        (logs, "own cannot be written", "sed -i /^logging_collector=on/d postgresql.conf"),
+        (&logs("own"), "own cannot be written", no_logs),
+        (&logs("own/new"), "own cannot be written", no_logs),
+        (&logs("no/new"), "no is missing", no_logs),
         ("echo wrong >>pg_ident.conf", "of pg_ident", "sed -i /^wrong/d pg_ident.conf"),
     ] {
         // PostgreSQL 14 has no view of pg_ident.
@@ -186,7 +192,7 @@ pub(super) fn unfit_after_restart(cluster: &mut Cluster<'_>) -> Result<(), Strin
         require_words(&refused?, &[words])?;
     }
     // PostgreSQL does not write to the administrator's folders.
-    cluster.shell(3, "mkdir --mode=500 certificates pg_hba.d pg_certs pg_wal/old")?;
+    cluster.shell(3, "mkdir --mode=500 certificates pg_hba.d pg_certs pg_wal/20261231")?;
 
     let point = point_with(cluster, "a request: read in timelines.rs")?;
     cluster.arm(3, &point, "fail", 1..=usize::MAX)?;

@@ -20,9 +20,9 @@ pub(crate) const SHARED: &str = "base global PG_VERSION backup_label tablespace_
     recovery.signal promote postmaster.pid pg_commit_ts pg_dynshmem pg_logical pg_multixact \
     pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_tblspc \
     pg_twophase pg_wal pg_xact";
-/// PostgreSQL's folders inside of those, apart from the databases and the slots.
-const INNER: [&str; 7] =
-    ["archive_status", "mappings", "members", "offsets", "pgsql_tmp", "snapshots", "summaries"];
+/// PostgreSQL's folders inside of those, except for `base` and `pg_replslot`.
+const INNER: [&str; 6] =
+    ["archive_status", "mappings", "members", "offsets", "snapshots", "summaries"];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Layout {
@@ -144,14 +144,17 @@ impl Layout {
     /// Fails at a folder of PostgreSQL in which no file may be created. The folders of the
     /// databases are not listed, because they can have millions of files.
     pub(crate) fn check_writable(&self) -> Result<()> {
-        let is_foreign = |name: &str| name.parse::<u32>().is_err() && !INNER.contains(&name);
+        let is_foreign: fn(&str) -> bool = |name| !INNER.contains(&name);
+        let is_no_database: fn(&str) -> bool =
+            |name| name.parse::<u32>().is_err() && name != "pgsql_tmp";
         files::check_writable(&self.pgdata, 0, is_foreign)?;
         for name in SHARED.split_whitespace() {
-            files::check_writable(&self.pgdata.join(name), 1, is_foreign)?;
+            let is_left_out = if name == "base" { is_no_database } else { is_foreign };
+            files::check_writable(&self.pgdata.join(name), 1, is_left_out)?;
         }
         for (link, folder) in self.links.iter().filter(|(link, _)| *link != WAL) {
             for name in self.own_names(link, folder)? {
-                files::check_writable(&folder.join(name), 1, is_foreign)?;
+                files::check_writable(&folder.join(name), 1, is_no_database)?;
             }
         }
         Ok(())

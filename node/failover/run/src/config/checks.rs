@@ -149,13 +149,26 @@ async fn unusable_folder(server: &Configuration, next: &Configured) -> Option<St
     let sockets = sockets.map(|it| it.trim_matches('"')).filter(|it| it.starts_with('/'));
     let mut folders = Vec::from_iter(sockets.map(PathBuf::from));
     folders.push(options.data_dir.join(FOLDER));
-    if setting("logging_collector").await.is_some_and(|it| it == "on") {
-        folders.extend(setting("log_directory").await.map(|it| options.pgdata.join(it)));
-    }
+    let log = match setting("logging_collector").await.as_deref() {
+        Some("on") => setting("log_directory").await.map(|it| options.pgdata.join(it)),
+        _ => None,
+    };
     let (pgdata, major) = (options.pgdata.clone(), programs.major());
     let check = move || {
         let mode = files::metadata(&pgdata)?.map_or(0, |it| it.mode());
-        folders.iter().try_for_each(|it| files::check_writable(it, 0, |_| false))?;
+        if let Some(mut log) = log {
+            // PostgreSQL creates the folder of its log, but not the parent.
+            if !files::exists(&log)? {
+                log.pop();
+            }
+            folders.push(log);
+        }
+        for folder in &folders {
+            if !files::metadata(folder)?.is_some_and(|it| it.is_dir()) {
+                return passing(format!("the folder {} is missing", folder.display()));
+            }
+            files::check_writable(folder, 0, |_| false)?;
+        }
         Layout::of(&pgdata, major)?.check_writable().map(|()| mode)
     };
     match aside(check).await {
