@@ -1,7 +1,7 @@
 //! Asks PostgreSQL whether a reload has worked, and whether a restart would.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use pgraft_run_types::config::{Changes, Settings};
 use pgraft_run_types::control::FOLDER;
@@ -156,18 +156,12 @@ async fn unusable_folder(server: &Configuration, next: &Configured) -> Option<St
     let (pgdata, major) = (options.pgdata.clone(), programs.major());
     let check = move || {
         let mode = files::metadata(&pgdata)?.map_or(0, |it| it.mode());
-        if let Some(mut log) = log {
+        folders.iter().try_for_each(|it| check_folder(it))?;
+        if let Some(log) = log {
             // PostgreSQL creates the folder of its log, but not the parent.
-            if !files::exists(&log)? {
-                log.pop();
-            }
-            folders.push(log);
-        }
-        for folder in &folders {
-            if !files::metadata(folder)?.is_some_and(|it| it.is_dir()) {
-                return passing(format!("the folder {} is missing", folder.display()));
-            }
-            files::check_writable(folder, 0, |_| false)?;
+            let needed = if files::exists(&log)? { &log } else { log.parent().unwrap_or(&log) };
+            check_folder(needed)
+                .or_else(|why| passing(format!("log_directory is {}, but {why}", log.display())))?;
         }
         Layout::of(&pgdata, major)?.check_writable().map(|()| mode)
     };
@@ -176,6 +170,13 @@ async fn unusable_folder(server: &Configuration, next: &Configured) -> Option<St
         Ok(_) => Some(format!("{} is open to others; run chmod 700", options.pgdata.display())),
         Err(why) => Some(format!("{why}; check its permissions and disk")),
     }
+}
+
+fn check_folder(folder: &Path) -> Result<()> {
+    if !files::metadata(folder)?.is_some_and(|it| it.is_dir()) {
+        return passing(format!("the folder {} is missing", folder.display()));
+    }
+    files::check_writable(folder, 0, |_| false)
 }
 
 /// The rehearsal loads no library, because a library could disturb the running server.
