@@ -117,6 +117,8 @@ enum Archive {
 pub struct Attempts {
     rewinds: u32,
     has_used_command: bool,
+    /// Whether the last copy was given up, and the files from before it are in use again.
+    has_old_files: bool,
     archive: Archive,
 }
 
@@ -153,6 +155,11 @@ impl Attempts {
         self.has_used_command
     }
 
+    /// The old files are back. If they catch up, that does not show that the command works.
+    pub fn after_step_back(&mut self) {
+        self.has_old_files = true;
+    }
+
     /// The standby has replayed new WAL.
     pub fn after_progress(&mut self) {
         self.archive = Archive::Untried;
@@ -160,12 +167,13 @@ impl Attempts {
 
     /// The server has stored all WAL. Its replay can still be stuck.
     pub fn after_catching_up(&mut self) {
-        (self.rewinds, self.has_used_command) = (0, false);
+        self.rewinds = 0;
+        self.has_used_command &= self.has_old_files;
     }
 
     /// A copy is complete.
     pub fn after_copy(&mut self) {
-        (self.rewinds, self.archive) = (0, Archive::Untried);
+        (self.rewinds, self.archive, self.has_old_files) = (0, Archive::Untried, false);
     }
 }
 
@@ -202,5 +210,16 @@ mod tests {
         );
         assert!((0..3).all(|_| attempts.after_rewind(Rewind::Unchanged)) && !attempts.may_rewind());
         assert!(!attempts.after_rewind(Rewind::Broken));
+    }
+
+    #[test]
+    fn the_command_is_used_again_when_its_own_copy_has_caught_up() {
+        let mut attempts = Attempts::default();
+        attempts.after_step_back();
+        for _ in 0..2 {
+            assert!(attempts.begin_copy());
+            attempts.after_copy();
+            attempts.after_catching_up();
+        }
     }
 }

@@ -4,10 +4,10 @@ use pgraft_failover::{Cluster, Command, Member, Position, Rule, Statement, decid
 use pgraft_run_types::control::Server;
 use pgraft_supervisor::directory::Found;
 use pgraft_supervisor::keeper::{
-    Clearing, Directory, DriftNews, Event, Folders, Goal, Job, Keeper, News, Notes, Outcome,
+    Clearing, Directory, DriftNews, Event, Folders, Goal, Job, JobId, Keeper, News, Notes, Outcome,
     Replay, Setup,
 };
-use pgraft_supervisor::{Input, Pulse, Wal};
+use pgraft_supervisor::{Contents, Input, Pulse, Wal};
 
 const START: Position = Position { timeline: 1, lsn: 5 };
 
@@ -20,6 +20,10 @@ fn tell(keeper: &mut Keeper, event: Event) -> Option<Clearing> {
 }
 
 fn tell_until(keeper: &mut Keeper, event: Event, is_last: fn(Job) -> bool) -> Option<Job> {
+    begin(keeper, event, is_last).map(|(_, job)| job)
+}
+
+fn begin(keeper: &mut Keeper, event: Event, is_last: fn(Job) -> bool) -> Option<(JobId, Job)> {
     let mut events = vec![event];
     while let Some(event) = events.pop() {
         let orders = keeper.step(0, event);
@@ -30,7 +34,7 @@ fn tell_until(keeper: &mut Keeper, event: Event, is_last: fn(Job) -> bool) -> Op
             Job::Examine => {
                 Outcome::Examined(Directory::Found(Found { marker, ..Found::default() }, START))
             }
-            Job::Configure(_) => Outcome::Marked(0),
+            Job::Configure(_) | Job::Return => Outcome::Marked(0),
             Job::Start(_) => Outcome::Started(0),
             Job::ReadWal => {
                 Outcome::Replayed(Replay { wal: Wal(vec![START]), ..Replay::default() })
@@ -42,7 +46,8 @@ fn tell_until(keeper: &mut Keeper, event: Event, is_last: fn(Job) -> bool) -> Op
                 marker,
                 ..Folders::default()
             }),
-            _ if is_last(job) => return Some(job),
+            Job::Withdraw => Outcome::HasOldFiles(true),
+            _ if is_last(job) => return Some((id, job)),
             _ => Outcome::Done,
         };
         events.push(Event::Done(id, outcome));
@@ -79,6 +84,21 @@ fn start(notes: Notes, is_appointed: bool) -> Keeper {
     keeper
 }
 
+fn pulse(lsn: u64) -> Event {
+    let wal = Wal(vec![Position { lsn, ..START }]);
+    let pulse = Pulse { epoch: first().epoch, wal, checkpointed: true, is_established: true };
+    Event::Protocol(Input::Pulse(pulse))
+}
+
+fn catch_up(keeper: &mut Keeper) {
+    tell(keeper, pulse(START.lsn));
+    let follow =
+        Command::State { from: 1, ticket: first().ticket(1), statement: Statement::Follow };
+    tell(keeper, machine(decide(Some(first()), follow).unwrap()));
+    tell(keeper, pulse(START.lsn));
+    assert!(keeper.has_caught_up());
+}
+
 #[test]
 fn a_new_process_opens_only_when_it_knows_that_it_has_no_new_defect() {
     for (defects, stays_closed) in [(vec![], false), (vec![3], false), (vec![3, 4], true)] {
@@ -111,17 +131,7 @@ fn a_new_copy_is_deleted_only_if_it_was_never_the_primary() {
 #[test]
 fn a_voter_that_has_caught_up_stops_counting_when_it_falls_behind() {
     let keeper = &mut start(Notes::default(), false);
-    let pulse = |lsn| {
-        let wal = Wal(vec![Position { lsn, ..START }]);
-        let pulse = Pulse { epoch: first().epoch, wal, checkpointed: true, is_established: true };
-        Event::Protocol(Input::Pulse(pulse))
-    };
-    tell(keeper, pulse(START.lsn));
-    let follow =
-        Command::State { from: 1, ticket: first().ticket(1), statement: Statement::Follow };
-    tell(keeper, machine(decide(Some(first()), follow).unwrap()));
-    tell(keeper, pulse(START.lsn));
-    assert!(keeper.has_caught_up());
+    catch_up(keeper);
     for now_ms in (100..=1_500).step_by(100) {
         _ = keeper.step(now_ms, pulse(START.lsn + 4));
         _ = keeper.step(now_ms, Event::Tick);
@@ -143,6 +153,19 @@ fn no_backup_fills_a_server_while_a_former_database_is_kept() {
         let fills = |job: Job| matches!(job, Job::Copy(_) | Job::Restore);
         assert_eq!(tell_until(keeper, Event::Asked(Goal::Reinit), fills), Some(expected));
     }
+}
+
+#[test]
+fn a_failed_copy_command_is_not_repeated_because_the_old_files_have_caught_up() {
+    let keeper = &mut start(Notes { contents: Contents::Complete, ..Notes::default() }, false);
+    tell(keeper, pulse(START.lsn));
+    let fills = |job: Job| matches!(job, Job::Copy(_) | Job::Restore);
+    let (id, job) = begin(keeper, Event::Asked(Goal::Reinit), fills).unwrap();
+    assert_eq!(job, Job::Restore);
+    let failure = Event::Done(id, Outcome::Failed("there is no backup".to_owned()));
+    let (id, _) = begin(keeper, failure, |job| matches!(job, Job::Measure(_))).unwrap();
+    catch_up(keeper);
+    assert_eq!(tell_until(keeper, Event::Done(id, Outcome::Done), fills), Some(Job::Copy(0)));
 }
 
 #[test]

@@ -57,6 +57,7 @@ impl Keeper {
                 self.inform("the copy is not complete, so the old files are in use again");
                 self.note_marked(system);
                 self.ladder.on_other_files(true);
+                self.attempts.after_step_back();
                 let notes = &mut self.notes.wanted;
                 (notes.condition, notes.contents) = (Condition::Usable, Contents::Complete);
                 (notes.reached, notes.is_new_copy, self.knows_reach) = (kept, false, true);
