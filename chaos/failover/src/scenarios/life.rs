@@ -92,6 +92,8 @@ pub(super) fn waiting_reinit(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.until("n3 waits for room", |it| it.own(3).note.contains("too little room"))?;
     cluster.lead(2)?;
     require(!cluster.own(3).fit, "the damaged standby can be appointed")?;
+    let waited = cluster.pgraft(2, "failover status --wait=all --timeout 3s");
+    require(waited.is_err_and(|it| it.contains("n3")), "n3 counts as ready before its copy")?;
     // It has the most WAL when the primary fails, so it must take part.
     cluster.cut(pairs(&[2], &[1]), GATE)?;
     cluster.commit(5)?;

@@ -141,6 +141,15 @@ fn a_voter_that_has_caught_up_stops_counting_when_it_falls_behind() {
 }
 
 #[test]
+fn a_standby_stops_counting_as_soon_as_it_accepts_a_reinit() {
+    let keeper = &mut start(Notes::default(), false);
+    catch_up(keeper);
+    assert!(!keeper.status(Server::default()).catches_up);
+    tell_until(keeper, Event::Asked(Goal::Reinit), |job| matches!(job, Job::Measure(_))).unwrap();
+    assert!(keeper.status(Server::default()).catches_up);
+}
+
+#[test]
 fn no_backup_fills_a_server_while_a_former_database_is_kept() {
     for (kept, expected) in [(None, Job::Restore), (Some(7_u64), Job::Copy(0))] {
         let keeper = &mut start(Notes::default(), false);

@@ -235,8 +235,8 @@ pub struct Server {
     /// Whether it may have lost commits. It then does not count until it has caught up.
     pub blank: bool,
     /// Whether it is a standby that has yet to store the WAL that the primary had when this server
-    /// began to follow it, or a voter that lacks WAL older than `failover_after`. Always false on a
-    /// delayed standby, and up to release 1.1.0.
+    /// began to follow it, or a voter that lacks WAL older than `failover_after`. A delayed standby
+    /// is neither. Also true while any server awaits a `reinit`. Always false up to release 1.1.0.
     pub catches_up: bool,
     /// Whether it can be appointed.
     pub fit: bool,

@@ -267,7 +267,8 @@ pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
     overview.awaited = Some(vec![server.options.name.clone()]);
     if overview.problem.is_none() && !nodes.is_empty() {
         let current = servers.iter().filter(|it| !it.is_behind(servers));
-        let ready = current.clone().filter(|it| it.works() || (it.open && !it.voter));
+        let is_voter = |it: &Status| cluster.rule.voters.contains(&it.id);
+        let ready = current.clone().filter(|it| it.works() || (it.open && !is_voter(it)));
         let awaited = losses::awaited(cluster, nodes, &ready.map(|it| it.id).collect());
         overview.awaited = Some(awaited.iter().map(|id| facts.node_names[id].clone()).collect());
         let working = current.filter(|it| it.works()).map(|it| it.id).collect();

@@ -68,7 +68,8 @@ impl Keeper {
                 flushed.and(self.primary_end()).map(lag)
             },
             blank: contents == Contents::Blank || self.damage().is_some(),
-            catches_up: role == Role::Standby && self.delay_ms().is_none() && self.lacks_wal(),
+            catches_up: self.awaits_reinit()
+                || (role == Role::Standby && self.delay_ms().is_none() && self.lacks_wal()),
             fit: is_able && !self.has_drifted(),
             drifted: is_able && self.has_drifted(),
             complete,
