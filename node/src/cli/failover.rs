@@ -98,10 +98,10 @@ pub(super) enum Command {
         /// Name of the server. Without it, no server is preferred.
         name: Option<String>,
     },
-    /// Replace the data directory of a standby by a new copy of the primary.
+    /// Replace the data directory of a standby by a new copy.
     ///
     /// The old files are moved aside, and the server keeps its own configuration. The command does
-    /// not wait for the copy.
+    /// not wait for the copy, which comes from `copy_command` or else from the primary.
     Reinit {
         /// Name of the standby.
         name: String,

@@ -204,6 +204,33 @@ pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     })
 }
 
+/// A `reinit` restores an old backup, and the primary is lost before that copy has caught up.
+pub(super) fn older_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let [a, b, c] = begin(cluster)?;
+    let from = pgraft_servers::network::host(a);
+    cluster.shell(b, &format!("pg_basebackup -h {from} -U postgres -c fast -D ../backup"))?;
+    cluster.stop(b)?;
+    let command = "--copy-command=cd $PGDATA/..; touch begun; \
+                   until test -e go; do sleep .1; done; cp -a backup/. $PGDATA";
+    cluster.member(b).flags.push(command.to_owned());
+    cluster.recover()?;
+    // Only the primary and the old files have the last commits.
+    cluster.cut(pairs(&[a], &[c]), GATE)?;
+    cluster.commit(5)?;
+    cluster.pgraft(b, &format!("failover reinit n{b}"))?;
+    let begun = cluster.members[&b].pgdata.with_file_name("begun");
+    cluster.until("the command runs", |_| begun.exists())?;
+    let since_us = cluster.kill(&[a]);
+    cluster.shell(b, "touch ../go")?;
+    cluster.until("the backup runs", |it| it.own(b).running)?;
+    cluster.kill(&[b]);
+    cluster.shell(b, "rm ../begun")?;
+    cluster.start(b)?;
+    require(cluster.takeover(since_us, a)? == c, "the damaged files have taken commits")?;
+    require_words(&cluster.log(b, 0), &["the old files are in use again"])?;
+    cluster.until("the copy is repeated", |it| begun.exists() && it.own(b).fit)
+}
+
 /// n1 has its `data_dir`, a tablespace and its tables on three disks, and its WAL on none of them.
 pub(super) fn disks(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let home = cluster.members[&1].home.clone();

@@ -52,8 +52,15 @@ struct File {
     more: (u64, usize, u32),
 }
 
-const OLD_FILES: [OldFiles; 4] =
-    [OldFiles::Unneeded, OldFiles::Leaving, OldFiles::Aside, OldFiles::Returning];
+/// The values of `old_files` and `are_old_files_damaged`. The file has the index.
+const OLD_FILES: [(OldFiles, bool); 6] = [
+    (OldFiles::Unneeded, false),
+    (OldFiles::Leaving, false),
+    (OldFiles::Aside, false),
+    (OldFiles::Returning, false),
+    (OldFiles::Aside, true),
+    (OldFiles::Returning, true),
+];
 
 const WISHES: [(Wish, &str); 2] = [(Wish::Reinit, "reinit"), (Wish::Release, "release")];
 
@@ -87,6 +94,7 @@ pub(crate) fn read(folder: &Path) -> Result<Notes> {
     let File { system, contents, reached, condition, archived, is_new_copy, failed_turns, .. } = it;
     let marker = Marker { identity: it.identity, starts: it.starts };
     let wish = WISHES.iter().find(|(_, name)| it.wish.as_deref() == Some(name)).map(|it| it.0);
+    let (old_files, are_old_files_damaged) = OLD_FILES.get(it.more.1).copied().unwrap_or_default();
     Ok(Notes {
         marker,
         system,
@@ -99,7 +107,8 @@ pub(crate) fn read(folder: &Path) -> Result<Notes> {
         failed_turns,
         usual_defects: it.usual_defects,
         quorum: it.more.0,
-        old_files: OLD_FILES.get(it.more.1).copied().unwrap_or_default(),
+        old_files,
+        are_old_files_damaged,
         era: it.era.0,
         next_era: it.era.1,
         discarded: it.more.2,
@@ -111,7 +120,8 @@ pub(crate) fn write(folder: &Path, notes: Notes) -> Result<()> {
 }
 
 pub(crate) fn write_for(folder: &Path, notes: Notes, is_delayed: bool) -> Result<()> {
-    let old_files = OLD_FILES.iter().position(|it| *it == notes.old_files).unwrap_or(0);
+    let kept = (notes.old_files, notes.keeps_damaged_files());
+    let old_files = OLD_FILES.iter().position(|it| *it == kept).unwrap_or(0);
     let file = File {
         version: VERSIONS[usize::from(notes.era > 0 || notes.next_era.is_some() || is_delayed)],
         identity: notes.marker.identity,
@@ -227,6 +237,7 @@ mod tests {
             usual_defects: u64::MAX,
             quorum: reached.lsn,
             old_files: OldFiles::Returning,
+            are_old_files_damaged: true,
             era: 99_991_231_235_959,
             next_era: Some(99_991_231_235_959),
             discarded: u32::MAX,

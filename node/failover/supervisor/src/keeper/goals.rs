@@ -167,8 +167,9 @@ impl Keeper {
     pub(super) fn on_stored(&mut self, result: Result<(), String>) {
         self.notes.end_write(self.now_ms, result.is_ok());
         if let Err(why) = &result {
-            let is_new =
-                |wish: &mut Wish| *wish == Wish::Reinit && self.notes.stored.wish.is_none();
+            let stored = self.notes.stored;
+            let is_accepted = stored.wish.is_some() || stored.keeps_damaged_files();
+            let is_new = |wish: &mut Wish| *wish == Wish::Reinit && !is_accepted;
             if self.notes.wanted.wish.take_if(is_new).is_some() {
                 self.record_failure("reinit", why);
             } else if self.agenda.next.is_some() && !self.notes.is_settled() {

@@ -61,6 +61,8 @@ pub struct Notes {
     pub quorum: u64,
     /// The files that it has replaced.
     pub old_files: OldFiles,
+    /// Whether a `reinit` has replaced those files. If they return, it is due again.
+    pub are_old_files_damaged: bool,
     /// Whether it can be started.
     pub condition: Condition,
     /// Whether it is a copy that has neither caught up nor been promoted.
@@ -93,6 +95,11 @@ impl Notes {
     /// Whether the data directory can become the primary.
     pub fn is_usable(&self) -> bool {
         (self.contents, self.condition) == (Contents::Complete, Condition::Usable)
+    }
+
+    /// Whether files that a `reinit` has replaced can still return.
+    pub fn keeps_damaged_files(&self) -> bool {
+        self.are_old_files_damaged && self.old_files != OldFiles::Unneeded
     }
 
     pub(super) fn remembered(&self) -> Remembered {

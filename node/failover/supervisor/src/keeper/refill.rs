@@ -198,10 +198,8 @@ impl Keeper {
         (notes.condition, notes.reached) = (Condition::Usable, Position::default());
         notes.quorum = if rewinds { notes.quorum.min(self.refill.fork) } else { 0 };
         notes.is_new_copy |= !rewinds;
-        // The operator has called the old files damaged.
-        if notes.wish.take_if(|_| !rewinds).is_some() {
-            notes.old_files = OldFiles::Unneeded;
-        }
+        // Even damaged files can have commits that the copy lacks, so they can still return.
+        notes.are_old_files_damaged |= notes.wish.take_if(|_| !rewinds).is_some();
         (self.refill.kind, self.knows_reach) = (None, true);
     }
 
@@ -244,6 +242,7 @@ impl Keeper {
             let counts = notes.contents == Contents::Complete && wanted.contents != Contents::Blank;
             let can_return = is_usable && is_ours && counts;
             wanted.old_files = if can_return { OldFiles::Leaving } else { OldFiles::Unneeded };
+            wanted.are_old_files_damaged = false;
         }
         Job::Clear(how)
     }

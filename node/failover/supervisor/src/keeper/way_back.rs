@@ -5,7 +5,7 @@ use pgraft_failover::Position;
 
 use super::Keeper;
 use super::job::{Job, Outcome, Stop};
-use super::notes::{Condition, OldFiles};
+use super::notes::{Condition, OldFiles, Wish};
 use crate::interface::Contents;
 
 /// How much longer than `failover_after` a copy waits for a silent primary. A copy can take hours,
@@ -61,6 +61,7 @@ impl Keeper {
                 let notes = &mut self.notes.wanted;
                 (notes.condition, notes.contents) = (Condition::Usable, Contents::Complete);
                 (notes.reached, notes.is_new_copy, self.knows_reach) = (kept, false, true);
+                notes.wish = notes.wish.or(notes.are_old_files_damaged.then_some(Wish::Reinit));
                 self.refill.is_urgent = false;
             }
             _ => {}
