@@ -261,3 +261,38 @@ fn after_a_cut_in_a_move_each_site_says_where_to_continue() {
         assert!(said.contains(words) && said.contains("take-over"), "{said}");
     }
 }
+
+/// All servers run, but have lost their data directories.
+fn emptied(mut facts: Facts) -> Facts {
+    for it in &mut facts.servers {
+        (it.role, it.blank) = (Role::Waiting, true);
+        (it.running, it.open, it.fit, it.complete, it.consistent) = Default::default();
+        facts.cluster.servers.entry(it.id).or_default().left =
+            Some(Left { position: Position::default(), fitness: Fitness::Blank, run: 1 });
+    }
+    facts
+}
+
+#[test]
+fn a_restore_whose_database_is_lost_can_be_repeated_with_the_same_target() {
+    let request = r#"{"era": {"restore": {"to": "0/1", "on": null, "from": null}}}"#;
+    let request: Request = serde_json::from_str(request).unwrap();
+    for (stage, begins) in [(Stage::Ready, false), (Stage::Closed, true), (Stage::Open, true)] {
+        let mut facts = emptied(ready());
+        facts.cluster.eras.operation.as_mut().unwrap().stage = stage;
+        while let Err(Halt::Ask(ids, inquiry)) = plan(&request, None, &facts) {
+            let target = Some((Target::Lsn(1), String::new()));
+            facts.answers.push((ids[0], inquiry, Findings { target, ..Findings::default() }));
+        }
+        assert_eq!(plan(&request, None, &facts).unwrap().steps.is_empty(), !begins, "{stage:?}");
+    }
+}
+
+#[test]
+fn the_advice_says_when_a_closed_server_has_more_than_the_archive() {
+    let mut facts = emptied(facts());
+    assert!(!advice(&facts).unwrap().text.contains("abandon"));
+    (facts.servers[3].consistent, facts.servers[3].replaced) = (true, true);
+    let text = advice(&facts).unwrap().text;
+    assert!(text.contains("on n3, which loses less if the archive ends before 0/80"), "{text}");
+}

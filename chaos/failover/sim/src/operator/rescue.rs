@@ -92,6 +92,10 @@ impl Rescue {
             return;
         }
         let id = |name: &str| id_of(&facts.cluster, name).expect("the advice names members");
+        // The advice can ask the operator to compare the archive with a closed server.
+        let closed = advice.remedies.iter().find(|it| it.1 == Request::Abandon);
+        let closed = closed.filter(|_| self.last.contains("if the archive ends before"));
+        let closed_end = closed.and_then(|it| world.server(it.0).status.position);
         for (on, mut request) in advice.remedies {
             self.savable = self.savable.or_else(|| world.savable());
             match &mut request {
@@ -100,9 +104,8 @@ impl Rescue {
                     return log::apply(world, Command::MakeCopy(id(name)));
                 }
                 Request::Era(Era::Restore { to, on: Some(name), .. }) => {
-                    let Some(backup) =
-                        world.backup_for(id(name), facts.cluster.eras.current.number)
-                    else {
+                    let backup = world.backup_for(id(name), facts.cluster.eras.current.number);
+                    let Some(backup) = backup.filter(|it| Some(it.end().lsn) >= closed_end) else {
                         continue;
                     };
                     *to = backup.end().lsn.to_string();

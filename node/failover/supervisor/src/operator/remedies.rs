@@ -2,7 +2,7 @@
 //! with the most WAL comes first, then the backup, and then an older database.
 
 use pgraft_failover::{Kind, Operation, ServerId, Stage};
-use pgraft_run_types::control::{Request, Server as Status};
+use pgraft_run_types::control::{Request, Server as Status, lsn_text};
 use pgraft_run_types::eras::Request as Era;
 
 use super::discard::can_stop_primary;
@@ -60,6 +60,15 @@ pub(super) fn abandon(it: &Status) -> Advice {
 fn last_database(facts: &Facts) -> Option<Advice> {
     let all = facts.answering().filter(|it| it.consistent);
     all.max_by_key(|it| (it.timeline, it.position)).map(abandon)
+}
+
+/// A server that a take-over has closed can have more commits than the archive, or far fewer. The
+/// status does not read the archive, so the operator must compare them.
+fn closed_database(facts: &Facts) -> Option<Advice> {
+    let closed = facts.further_than(&Status::default())?;
+    let (mut advice, end) = (abandon(closed), lsn_text(closed.position?));
+    advice.text += &format!(", which loses less if the archive ends before {end}");
+    Some(advice)
 }
 
 pub(super) fn without_majority(facts: &Facts) -> Advice {
@@ -143,9 +152,11 @@ pub(super) fn with_majority(facts: &Facts) -> Advice {
             let name = facts.name(on.map_or(facts.own, |it| it.id));
             let words = format!("restore --to TIME --on {name}");
             let request = Era::Restore { to: String::new(), on: Some(name), from: None };
-            Advice::run(&words, facts.own, Request::Era(request))
-                .or(way_back(facts))
-                .or(last_database(facts))
+            let restore = Advice::run(&words, facts.own, Request::Era(request));
+            match closed_database(facts) {
+                None => restore.or(way_back(facts)).or(last_database(facts)),
+                closed => restore.or(closed).or(way_back(facts)),
+            }
         }
     }
 }

@@ -20,14 +20,14 @@ pub(super) fn begin(facts: &Facts, to: &str, on: Option<&str>, from: Option<Stri
     let kind = Kind::Restore { target: wanted, from };
     let serves = if facts.serving().is_some() { "; the cluster goes on serving" } else { "" };
     let report = format!("restoring to {text} on {name}{serves}");
-    if eras.operation.iter().any(|it| (&it.kind, it.server) == (&kind, id)) {
-        return Ok(Plan::saying(report, Goal::Restored(eras.last)));
-    }
     // The database of an unfinished operation can be lost, too.
     let is_lost =
         facts.furthest().is_none() && advice(facts).is_some_and(|it| !it.remedies.is_empty());
     let stuck = eras.stage().filter(|it| *it >= Stage::Closed && is_lost);
     if stuck.is_none() {
+        if eras.operation.iter().any(|it| (&it.kind, it.server) == (&kind, id)) {
+            return Ok(Plan::saying(report, Goal::Restored(eras.last)));
+        }
         facts.check_idle()?;
     }
     facts.check_servers(|it| it == id)?;
