@@ -213,6 +213,7 @@ static ALL: &[Scenario] = &[
     scenario(60, "stuck-replay", THREE, damage::ladder),
     scenario(60, "failed-copy", THREE, damage::failed_copy),
     scenario(60, "older-copy", THREE, damage::older_copy),
+    scenario(60, "both-stuck", THREE, damage::both_stuck),
     scenario(60, "data-disks", THREE, damage::disks),
     scenario(0, "replaced-programs", THREE, damage::replaced_programs),
     scenario(0, SWEEPS[3], THREE, damage::sweep::run),

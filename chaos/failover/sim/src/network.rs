@@ -48,6 +48,7 @@ pub(crate) enum Message {
     Answer {
         answer: Answer,
         is_intact: bool,
+        is_blank: bool,
         sent_ms: u64,
     },
     Wal {

@@ -204,11 +204,45 @@ pub(super) fn failed_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     })
 }
 
+/// Puts the folder `backup` beside the data directory of a standby.
+fn back_up(cluster: &mut Cluster<'_>, primary: u64, standby: u64) -> Result<(), String> {
+    let from = pgraft_servers::network::host(primary);
+    cluster
+        .shell(standby, &format!("pg_basebackup -h {from} -U postgres -c fast -D ../backup"))
+        .map(drop)
+}
+
+/// Both standbys need WAL that is gone, so neither can replace the primary.
+pub(super) fn both_stuck(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    let [a, b, c] = begin(cluster)?;
+    // The primary steps back and returns. With two blank standbys, it could not even return.
+    for (restored, stopped) in [(vec![b], Some(c)), (vec![b, c], None)] {
+        cluster.lead(a)?;
+        restored.iter().try_for_each(|node| back_up(cluster, a, *node))?;
+        stopped.into_iter().try_for_each(|node| cluster.stop(node))?;
+        cluster.sql(a, "SELECT pg_switch_wal()")?;
+        let text = mark(cluster, a)?;
+        cluster.sql(a, "SELECT pg_switch_wal(); CHECKPOINT")?;
+        let (segment, _) = find(cluster, a, &text)?;
+        cluster.commit(5)?;
+        for node in restored {
+            cluster.stop(node)?;
+            cluster.shell(node, "rm -r ./*; mv ../backup/* .")?;
+        }
+        fs::remove_file(&segment).map_err(at(&segment))?;
+        let copies = cluster.count(&[b, c], COPY);
+        [b, c].into_iter().try_for_each(|node| cluster.start(node))?;
+        cluster.until("a standby is copied", |it| it.count(&[b, c], COPY) > copies)?;
+        cluster.commit(5)?;
+        drop_old_wal(cluster)?;
+    }
+    Ok(())
+}
+
 /// A `reinit` restores an old backup, and the primary is lost before that copy has caught up.
 pub(super) fn older_copy(cluster: &mut Cluster<'_>) -> Result<(), String> {
     let [a, b, c] = begin(cluster)?;
-    let from = pgraft_servers::network::host(a);
-    cluster.shell(b, &format!("pg_basebackup -h {from} -U postgres -c fast -D ../backup"))?;
+    back_up(cluster, a, b)?;
     cluster.stop(b)?;
     let command = "--copy-command=cd $PGDATA/..; touch begun; \
                    until test -e go; do sleep .1; done; cp -a backup/. $PGDATA";

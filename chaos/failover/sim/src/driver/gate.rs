@@ -42,7 +42,8 @@ impl Driver {
                 }
                 self.on_pulse(world, from, pulse, sent_ms);
             }
-            Message::Answer { answer, is_intact, sent_ms } => {
+            Message::Answer { answer, is_intact, is_blank, sent_ms } => {
+                self.tell(world, Event::Learned(News::Blank(from, is_blank)));
                 self.compare(world, DriftNews::Standby(from, is_intact));
                 let age_ms = self.age_ms(world, sent_ms);
                 self.step(world, Input::Answered { from, age_ms, answer });
@@ -133,7 +134,12 @@ impl Driver {
         if let Some(answer) = self.answer(world, Event::Protocol(Input::Pulse(pulse))).answer {
             let is_intact =
                 self.keeper.is_intact() == Some(true) && world.bug != Some(PlantedBug::NeverIntact);
-            world.mail.send(self.id, from, Message::Answer { answer, is_intact, sent_ms });
+            let is_blank = self.keeper.is_blank();
+            world.mail.send(
+                self.id,
+                from,
+                Message::Answer { answer, is_intact, is_blank, sent_ms },
+            );
         }
         // The WAL receiver has its own connection, and asks for WAL without an answer, too.
         if let Gate::Follow { primary, epoch } = world.server(self.id).gate {

@@ -104,7 +104,8 @@ async fn hear(server: &Gateway, from: ServerId, epoch: u64, failures: &mut Repea
                 if let Some(Answer { caught_up, .. }) = server.answer(Input::Pulse(pulse)).answer {
                     let has_pool = server.options.switchover_command.is_some();
                     let is_intact = server.keeper().is_intact();
-                    let answered = Answered { sent_ns, caught_up, has_pool, is_intact };
+                    let is_blank = server.keeper().is_blank();
+                    let answered = Answered { sent_ns, caught_up, has_pool, is_intact, is_blank };
                     // A primary that has closed the connection may have resigned before.
                     let _next_receive_fails = in_time(limit, link.send(&answered)).await;
                 }

@@ -218,7 +218,8 @@ fn pulse(server: &Gateway, to: ServerId) -> Option<FromPrimary> {
 }
 
 fn note_answer(server: &Gateway, from: ServerId, epoch: u64, answered: &Answered) {
-    let Answered { sent_ns, caught_up, has_pool, is_intact } = *answered;
+    let Answered { sent_ns, caught_up, has_pool, is_intact, is_blank } = *answered;
+    server.learn(News::Blank(from, is_blank));
     if let Some(is_intact) = is_intact {
         server.learn(News::Drift(DriftNews::Standby(from, is_intact)));
     }

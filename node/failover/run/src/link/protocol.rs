@@ -202,6 +202,9 @@ pub(crate) struct Answered {
     /// Whether nothing speaks against it as the primary. Releases up to 3509273 do not send it.
     #[serde(default)]
     pub(crate) is_intact: Option<bool>,
+    /// Releases up to 1.1.0 do not send it.
+    #[serde(default)]
+    pub(crate) is_blank: bool,
 }
 
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin {}

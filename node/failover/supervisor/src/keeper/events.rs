@@ -60,7 +60,12 @@ impl Event {
     /// Whether it can come with each commit. Work that is not urgent waits for another event.
     pub fn is_frequent(&self) -> bool {
         use Fact::{Answered, Flushed, Replayed};
-        matches!(self, Event::Protocol(_) | Event::Seen(_, Answered(_) | Flushed(_) | Replayed(_)))
+        matches!(
+            self,
+            Event::Protocol(_)
+                | Event::Learned(News::Blank(..))
+                | Event::Seen(_, Answered(_) | Flushed(_) | Replayed(_))
+        )
     }
 }
 
@@ -141,6 +146,8 @@ pub enum News {
     Settings(SettingsNews),
     /// What this server or another one lacks.
     Drift(DriftNews),
+    /// On the primary: whether a standby says that it [is blank](super::Keeper::is_blank).
+    Blank(ServerId, bool),
     /// The last result of the named work, which is no job.
     Tried(&'static str, Result<(), String>),
     /// A write or a program that should be quick has not ended for a long time. It is repeated.

@@ -55,6 +55,7 @@ impl Keeper {
             News::PoolUnattended => self.pool.on_ending(),
             News::Settings(news) => self.on_settings(news),
             News::Drift(news) => self.on_drift(news),
+            News::Blank(from, is_blank) => self.turn.on_blank(from, is_blank),
             News::Tried(work, result) => self.on_tried(work, result),
             News::FounderAnswers => self.gap.silent_ms = 0,
             News::Stuck(what) => self.on_stuck(what),

@@ -23,6 +23,11 @@ impl Keeper {
         }
     }
 
+    /// Whether this server can lack WAL that it has confirmed.
+    pub fn is_blank(&self) -> bool {
+        self.contents() == Contents::Blank || self.damage().is_some()
+    }
+
     /// Whether this standby stores no WAL.
     pub fn is_stuck(&self) -> bool {
         let ailments = self.ailments();
@@ -67,7 +72,7 @@ impl Keeper {
             } else {
                 flushed.and(self.primary_end()).map(lag)
             },
-            blank: contents == Contents::Blank || self.damage().is_some(),
+            blank: self.is_blank(),
             catches_up: self.awaits_reinit()
                 || (role == Role::Standby && self.delay_ms().is_none() && self.lacks_wal()),
             fit: is_able && !self.has_drifted(),

@@ -4,7 +4,7 @@
 //! - A server whose last appointment has led to no commits lets the others try first.
 //! - A slow stop is cut short while no server takes commits.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{Position, ServerId};
 
@@ -15,6 +15,8 @@ use crate::interface::Input;
 use crate::phase::Phase;
 
 /// How long commits may wait while no voter stores more WAL, unless `failover_after` is longer.
+/// It doubles each time that stepping back has not helped, because that also interrupts the
+/// remedies of the standbys.
 const STALL_MS: u32 = 10_000;
 /// An appointment has succeeded when the primary has taken commits for this time.
 const PROOF_MS: u32 = 2_000;
@@ -37,7 +39,10 @@ pub(super) struct Turn {
     pub(super) returns: bool,
     /// For each standby: the end of its WAL, and the time of its last answer.
     standbys: BTreeMap<ServerId, (Position, u64)>,
+    blank: BTreeSet<ServerId>,
     stalled_ms: u32,
+    /// How often it has stepped back for that reason since a primary took commits.
+    stalls: u32,
     served_ms: u32,
     was_open: bool,
     stuck: Option<(String, u64)>,
@@ -49,6 +54,11 @@ pub(super) struct Turn {
 impl Turn {
     pub(super) fn on_answer(&mut self, from: ServerId, now_ms: u64) {
         self.standbys.entry(from).or_default().1 = now_ms;
+    }
+
+    pub(super) fn on_blank(&mut self, from: ServerId, is_blank: bool) {
+        self.blank.remove(&from);
+        self.blank.extend(is_blank.then_some(from));
     }
 
     pub(super) fn on_flushed(&mut self, from: ServerId, position: Position) {
@@ -93,7 +103,8 @@ impl Keeper {
     }
 
     pub(super) fn begin_turn(&mut self) {
-        self.turn = Turn { epoch: self.epoch(), since_ms: self.now_ms, ..Turn::default() };
+        let stalls = self.turn.stalls;
+        self.turn = Turn { epoch: self.epoch(), since_ms: self.now_ms, stalls, ..Turn::default() };
         self.run.is_appointed = true;
         self.failures.forget_other_work();
         // It is counted in advance, because the turn can end with a crash.
@@ -159,17 +170,24 @@ impl Keeper {
         }
         // The primary of two voters must first get the time to continue alone.
         let factor = if cluster.rule.voters.len() == 2 { 3 } else { 1 };
-        if self.turn.stalled_ms > STALL_MS.max(factor * cluster.failover_after_ms) {
+        if self.notes.wanted.failed_turns == 0 {
+            self.turn.stalls = 0;
+        }
+        let limit_ms = STALL_MS << self.turn.stalls.min(DOUBLINGS_MAX);
+        if self.turn.stalled_ms > limit_ms.max(factor * cluster.failover_after_ms) {
+            self.turn.stalls += 1;
             self.step_back("it gets no commit acknowledged although its standbys answer");
         }
     }
 
-    /// Whether enough standbys for a failover have answered within this time.
+    /// Whether enough standbys for a failover have answered within this time. The position of a
+    /// blank one does not count for an appointment, so too many of them would leave no primary.
     fn can_be_replaced(&self, within_ms: u32) -> bool {
         let Some(cluster) = self.cluster.as_ref().filter(|it| !it.paused) else { return false };
         let standbys = cluster.rule.voters.iter().filter_map(|id| self.turn.standbys.get(id));
         let answering = standbys.filter(|(_, at_ms)| self.now_ms < at_ms + u64::from(within_ms));
         answering.count() + cluster.rule.standbys >= cluster.rule.voters.len()
+            && cluster.rule.voters.intersection(&self.turn.blank).count() <= cluster.rule.standbys
     }
 
     fn judge_service(&mut self, ms: u32) {
