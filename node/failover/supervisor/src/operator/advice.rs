@@ -9,8 +9,8 @@ use super::remedies::{self, Advice};
 
 const NO_MAJORITY: &str = "this node reaches no majority of the nodes";
 const IF_GONE: &str = "start the missing servers; if they are gone for good,";
-const ALL_RUN: &str = "all servers run, so correct the errors in their notes, and mount any missing \
-                       disk; if their data is lost,";
+const ALL_RUN: &str = "all servers run, so correct the errors in their notes, and mount any \
+                       missing disk; if their data is lost,";
 const CUT_OFF: &str = "the site of the primary does not answer; it may still serve behind a failed \
                        line. If it is lost,";
 
