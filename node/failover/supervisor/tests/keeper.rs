@@ -94,7 +94,7 @@ fn catch_up(keeper: &mut Keeper) {
     tell(keeper, pulse(START.lsn));
     let follow =
         Command::State { from: 1, ticket: first().ticket(1), statement: Statement::Follow };
-    tell(keeper, machine(decide(Some(first()), follow).unwrap()));
+    tell(keeper, machine(decide(Some(first()), follow).expect("it may follow")));
     tell(keeper, pulse(START.lsn));
     assert!(keeper.has_caught_up());
 }
