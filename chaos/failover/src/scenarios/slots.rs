@@ -1,10 +1,10 @@
 //! Replication slots of the operator's programs.
 
 use super::rewind::{diverge, rewinding};
-use super::{begin_three, require};
-use crate::cluster::Cluster;
+use super::{begin_three, require, roles};
+use crate::cluster::{Cluster, GATE, pairs};
 
-const NAMES: &str = "SELECT string_agg(slot_name, ',' ORDER BY slot_name) \
+pub(super) const NAMES: &str = "SELECT string_agg(slot_name, ',' ORDER BY slot_name) \
     FROM pg_replication_slots WHERE slot_name !~ '^pgraft' AND NOT temporary";
 
 pub(super) fn physical(cluster: &mut Cluster<'_>) -> Result<(), String> {
@@ -36,7 +36,34 @@ pub(super) fn physical(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     cluster.sql(new, &format!("{}, pg_drop_replication_slot('old')", create("later")))?;
     cluster.wait_for_sql(a, NAMES, "idle,later,local")?;
-    [new, a].iter().try_for_each(|it| cluster.shell(*it, "chmod 600 pg_replslot/*/state").map(drop))
+    for node in [new, a] {
+        cluster.shell(node, "chmod 600 pg_replslot/*/state")?;
+    }
+    cluster.sql(a, "SELECT pg_drop_replication_slot('local')")?;
+    lose_files(cluster, new)
+}
+
+/// The slots `idle` and `later` stay in the cluster when one server loses their files.
+fn lose_files(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
+    let [a, b, c] = roles(cluster, primary);
+    cluster.wait_for_sql(b, NAMES, "idle,later")?;
+    // A rewind or a copy removes all slots, and the primary can fail before its next pulse.
+    let cut = cluster.cut(pairs(&[a], &[c]), GATE)?;
+    cluster.sql(a, "CREATE TABLE only_on_two ()")?;
+    cluster.kill(&[a, b]);
+    cluster.shell(b, "rm -r pg_replslot/*")?;
+    cluster.heal(cut)?;
+    let since_us = cluster.journal.now_us();
+    cluster.start(b)?;
+    cluster.resumption(since_us, |server| server == b)?;
+    require(cluster.sql(b, NAMES)? == "idle,later", "the new primary lacks the slots")?;
+
+    cluster.shell(b, "rm pg_replslot/idle/state")?;
+    cluster.until("the status names the file", |it| it.own(b).note.contains("idle/state is"))?;
+    cluster.sql(b, "SELECT pg_drop_replication_slot('later')")?;
+    cluster.wait_for_sql(c, NAMES, "idle")?;
+    cluster.sql(b, "SELECT pg_drop_replication_slot('idle')")?;
+    cluster.recover().map(drop)
 }
 
 /// The slot of the former primary is ahead of its copy on the new one.

@@ -20,7 +20,7 @@ mod probes;
 pub(crate) mod replay;
 mod retention;
 pub(crate) mod segments;
-mod slots;
+pub(crate) mod slots;
 pub(crate) mod succession;
 pub(crate) mod votes;
 

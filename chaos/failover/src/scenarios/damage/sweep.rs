@@ -12,7 +12,7 @@ use rand::RngExt as _;
 
 use super::{Place, drop_old_wal, find, flip, mark};
 use crate::cluster::{COPY, Cluster, GATE, pairs, seconds};
-use crate::scenarios::{config, require, roles};
+use crate::scenarios::{config, require, roles, slots};
 use crate::site::at;
 use crate::timelines::names;
 
@@ -64,9 +64,11 @@ pub(in crate::scenarios) fn run(cluster: &mut Cluster<'_>) -> Result<(), String>
     cluster
         .sql(a, "CREATE TABLE cases (); SELECT pg_create_physical_replication_slot('reader')")?;
     config::set(cluster, a, "work_mem=16MB")?;
+    wait_for_slot(cluster)?;
     cluster.lead(b)?;
     cluster.kill(&[a]);
     cluster.recover()?;
+    wait_for_slot(cluster)?;
     let (files, mut cases) = (list(cluster, a), Vec::new());
     for (file, way) in files.iter().flat_map(|file| WAYS.map(|way| (file, way))) {
         for (is_primary, runs) in [(false, false), (false, true), (true, false), (true, true)] {
@@ -86,6 +88,14 @@ pub(in crate::scenarios) fn run(cluster: &mut Cluster<'_>) -> Result<(), String>
     let (count, files) = (cases.len(), files.len());
     cluster.note(format!("{count} of {known} cases of {files} files, {named} for the operator"));
     Ok(())
+}
+
+/// No damage may cost the operator's slot. Without the slot, its own cases would damage nothing.
+fn wait_for_slot(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    cluster
+        .servers()
+        .into_iter()
+        .try_for_each(|it| cluster.wait_for_sql(it, slots::NAMES, "reader"))
 }
 
 /// Like [`Cluster::until`], but the damaged server may end.
@@ -154,6 +164,7 @@ impl Case<'_> {
         let rows = cluster.sql(primary, "SELECT count(*) FROM cases")?;
         require(rows == number.to_string(), "an acknowledged commit is lost")?;
         config::all_show(cluster, "work_mem", "16MB")?;
+        wait_for_slot(cluster)?;
         if self.file == WAL {
             drop_old_wal(cluster)?;
         }
@@ -224,6 +235,8 @@ impl Case<'_> {
             _ if name.ends_with(".db") => drop(cluster.shell(node, "touch ../node/rejoin")?),
             WAL | CONTROL => drop(cluster.shell(node, "rm -rf ./*")?),
             "node/run/notes" => fs::remove_file(path).map_err(at(path))?,
+            // A rewind or a copy has removed the folder of the slot.
+            _ if !path.with_file_name("").exists() => {}
             _ => {
                 fs::write(path, original.unwrap_or_default()).map_err(at(path))?;
                 cluster.site.installation.own(path);

@@ -181,6 +181,7 @@ fn undoes_mistakes(cluster: &mut Cluster<'_>, from: &str) -> Result<(), String> 
     all_have(cluster, "abc")?;
     says(cluster, "restore --accept", &["n2 is the primary"])?;
     all_have(cluster, "ab")?;
+    cluster.shell(2, "test ! -e pg_replslot/theirs")?;
     check_outside(cluster)?;
     keeps_way_back(cluster)?;
 

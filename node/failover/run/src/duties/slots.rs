@@ -23,6 +23,8 @@ use crate::{files, sql};
 const KIND: usize = 80;
 const RESTART: usize = 96;
 const LIMIT: Duration = Duration::from_secs(60);
+/// The cluster takes no commits during this time.
+const CREATION_LIMIT: Duration = Duration::from_secs(3);
 /// The permanent physical slots, as the running server knows them.
 const IN_MEMORY: &str = "
     SELECT coalesce(json_object_agg(slot_name, coalesce(restart_lsn - '0/0', 0)), '{}')
@@ -30,11 +32,15 @@ const IN_MEMORY: &str = "
 
 /// PostgreSQL saves the positions at each checkpoint, before it removes WAL.
 fn physical(pgdata: &Path) -> Result<Slots> {
-    let read = |(name, state): (String, Vec<u8>)| {
+    let mut all = Slots::new();
+    for name in sql::other_slots(pgdata)?.into_iter().filter(|it| is_users(it)) {
+        let Some(state) = logical::intact_state(pgdata, &name)? else { continue };
         let number = |at: usize| Some(u64::from_ne_bytes(*state.get(at..)?.first_chunk()?));
-        (number(KIND)? == 0).then_some((name, number(RESTART)?))
-    };
-    Ok(logical::states(pgdata)?.into_iter().filter(|it| is_users(&it.0)).filter_map(read).collect())
+        if let (Some(0), Some(lsn)) = (number(KIND), number(RESTART)) {
+            all.insert(name, lsn);
+        }
+    }
+    Ok(all)
 }
 
 async fn physical_in_memory(server: &Duties) -> Result<Slots> {
@@ -62,6 +68,21 @@ pub(super) fn list_of_copies(server: &Duties) -> PathBuf {
     server.options.data_dir.join(FOLDER).join("slots")
 }
 
+/// On a promoted server, before its first pulse: creates the listed slots that it lacks, as after
+/// a rewind or a copy. Otherwise the standbys would drop their copies, too.
+pub(crate) async fn create_missing(server: &Duties) -> Result<()> {
+    let (pgdata, path) = (server.options.pgdata.clone(), list_of_copies(server));
+    let (listed, own) = aside(move || (copies_in(&path), sql::other_slots(&pgdata))).await;
+    let (listed, own) = (listed?, BTreeSet::from_iter(own?));
+    let missing = Vec::from_iter(listed.lines().filter(|it| is_users(it) && !own.contains(*it)));
+    if !missing.is_empty() {
+        let statements = Vec::from_iter(missing.iter().map(|name| sql::moving_slot(name, 1)));
+        in_time(CREATION_LIMIT, sql::run(server, &statements.join(";"))).await?;
+        tracing::warn!("created lost slots again, without their older WAL: {}", missing.join(", "));
+    }
+    Ok(())
+}
+
 /// Keeps at most `room` copies, and prefers those that exist.
 fn limit_copies(wanted: &mut Slots, existing: &BTreeSet<&str>, room: usize) {
     let mut all = Vec::from_iter(std::mem::take(wanted));
@@ -72,7 +93,7 @@ fn limit_copies(wanted: &mut Slots, existing: &BTreeSet<&str>, room: usize) {
 /// The process, the number of slots in use or reserved, and the primary's slots of the last time.
 type Done = Option<(u32, usize, Slots)>;
 
-/// An unreadable file is reported, because it would prevent the next start. But the slots must
+/// A damaged file is reported, because it would prevent the next start. But the slots must
 /// still follow the primary, so PostgreSQL is asked for them.
 pub(crate) async fn follow(server: &Duties, done: &mut Done) -> Result<()> {
     let (pgdata, leads) =

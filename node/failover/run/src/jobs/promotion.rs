@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Jobs;
-use crate::duties::{archive, discards, history, replay};
+use crate::duties::{archive, discards, history, replay, slots};
 use crate::postgres::logical;
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::timelines::Timelines;
@@ -153,6 +153,13 @@ pub(super) async fn promote(server: &Jobs, timeline: u32) -> Result<Outcome> {
         // A subscriber can take its slot again between the two statements.
         server.tried("the removal of the logical slots", sql::run(server, DROP_SLOTS).await);
         sleep(POLL * 10).await;
+    }
+    // After a loss of commits, as in a restore, the readers of the WAL must begin anew.
+    if is_right
+        && !holds
+        && let Err(why) = slots::create_missing(server).await
+    {
+        tracing::warn!("physical slots may be lost; check pg_replication_slots: {why}");
     }
     Ok(if is_right { Outcome::Wal(wal) } else { Outcome::Strayed })
 }

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use crate::files;
-use crate::trouble::Result;
+use crate::trouble::{Result, passing};
 
 /// The first version that copies slots to standbys.
 pub(crate) const FIRST_MAJOR: u32 = 17;
@@ -30,6 +30,8 @@ const FAILOVER: usize = 194;
 const DATABASE: usize = 80;
 /// The place of `restart_lsn`, in the same versions.
 const RESTART: usize = 96;
+/// The first bytes in the same versions, which also have the same checksum.
+const MAGIC: u32 = 0x0105_1CA1;
 
 /// The name and the file `state` of each slot. Like PostgreSQL, this ignores plain files and the
 /// remains of dropped slots.
@@ -42,6 +44,28 @@ pub(crate) fn states(pgdata: &Path) -> Result<Vec<(String, Vec<u8>)>> {
         }
     }
     Ok(all)
+}
+
+/// The file `state` of a slot, or `None` if there is no such slot. PostgreSQL creates and drops a
+/// slot by renaming its folder, so a folder without an intact file is damaged.
+pub(crate) fn intact_state(pgdata: &Path, slot: &str) -> Result<Option<Vec<u8>>> {
+    let folder = pgdata.join("pg_replslot").join(slot);
+    let path = folder.join("state");
+    match files::read(&path) {
+        Ok(Some(state)) if is_intact(&state) => Ok(Some(state)),
+        _ if !folder.is_dir() => Ok(None),
+        read => read.and_then(|_| passing(format!("{} is missing or damaged", path.display()))),
+    }
+}
+
+fn is_intact(state: &[u8]) -> bool {
+    state.len() > RESTART
+        && state.starts_with(&MAGIC.to_ne_bytes())
+        && state[CHECKSUM..VERSION] == checksum(state)
+}
+
+fn checksum(state: &[u8]) -> [u8; 4] {
+    crc32c::crc32c(&state[VERSION..]).to_ne_bytes()
 }
 
 /// The position from which a slot keeps WAL, as of the last checkpoint.
@@ -99,10 +123,9 @@ fn drop_named(pgdata: &Path, names: &[String]) -> Result<()> {
 
 /// `None` if the slot needs no change, or has an unknown format.
 fn as_copy(mut state: Vec<u8>) -> Option<Vec<u8>> {
-    let checksum = |state: &[u8]| crc32c::crc32c(&state[VERSION..]).to_ne_bytes();
     let is_original = state.len() == STATE_BYTES
         && state[VERSION..].starts_with(&STATE_VERSION.to_ne_bytes())
-        && state[CHECKSUM..VERSION] == checksum(&state)
+        && is_intact(&state)
         && (state[SYNCED], state[FAILOVER]) == (0, 1);
     is_original.then(|| {
         state[SYNCED] = 1;
