@@ -1,8 +1,12 @@
 //! Replication slots of the operator's programs.
 
+use pgraft_servers::Process;
+use pgraft_servers::network::host;
+
 use super::rewind::{diverge, rewinding};
 use super::{begin_three, require, roles};
 use crate::cluster::{Cluster, GATE, pairs};
+use crate::site::at;
 
 pub(super) const NAMES: &str = "SELECT string_agg(slot_name, ',' ORDER BY slot_name) \
     FROM pg_replication_slots WHERE slot_name !~ '^pgraft' AND NOT temporary";
@@ -17,6 +21,8 @@ pub(super) fn physical(cluster: &mut Cluster<'_>) -> Result<(), String> {
     cluster.sql(a, "CHECKPOINT")?;
     let place = "SELECT restart_lsn FROM pg_replication_slots WHERE slot_name = 'backup'";
     [b, c].iter().try_for_each(|node| cluster.wait_for_sql(*node, place, &lsn))?;
+    reserve_by_reading(cluster, a, b)?;
+    [b, c].iter().try_for_each(|node| cluster.wait_for_sql(*node, NAMES, "backup"))?;
     rewinding(cluster, a, |cluster| diverge(cluster, a).map(drop))?;
     let new = cluster.settle()?;
     require(cluster.sql(new, place)? == lsn, "the slot has moved in the failover")?;
@@ -41,6 +47,23 @@ pub(super) fn physical(cluster: &mut Cluster<'_>) -> Result<(), String> {
     }
     cluster.sql(a, "SELECT pg_drop_replication_slot('local')")?;
     lose_files(cluster, new)
+}
+
+/// The slot of `pg_receivewal` has no position until it is read, and no checkpoint follows here.
+fn reserve_by_reading(cluster: &mut Cluster<'_>, primary: u64, standby: u64) -> Result<(), String> {
+    cluster.sql(primary, "SELECT pg_create_physical_replication_slot('read')")?;
+    let keeps = "SELECT restart_lsn IS NOT NULL FROM pg_replication_slots WHERE slot_name = 'read'";
+    cluster.wait_for_sql(standby, keeps, "f")?;
+    let mut command = cluster.site.command("pg_receivewal");
+    let home = cluster.members[&primary].home.clone();
+    command.args(["-h", &host(primary), "-U", "postgres", "-S", "read", "--synchronous", "-D"]);
+    let log = home.join("reader.log");
+    let reader = Process::start(command.arg(&home), &log).map_err(at(&log))?;
+    cluster.wait_for_sql(standby, keeps, "t")?;
+    drop(reader);
+    cluster.until("the slot is dropped", |it| {
+        it.sql(primary, "SELECT pg_drop_replication_slot('read')").is_ok()
+    })
 }
 
 /// The slots `idle` and `later` stay in the cluster when one server loses their files.

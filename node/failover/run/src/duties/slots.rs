@@ -23,8 +23,9 @@ use crate::{files, sql};
 const KIND: usize = 80;
 const RESTART: usize = 96;
 const LIMIT: Duration = Duration::from_secs(60);
-/// The cluster takes no commits during this time.
-const CREATION_LIMIT: Duration = Duration::from_secs(3);
+/// For statements that hold up a promotion, or the news about other slots.
+const SHORT_LIMIT: Duration = Duration::from_secs(3);
+const REMEDY: &str = "repair the file or drop the slot on this server";
 /// The permanent physical slots, as the running server knows them.
 const IN_MEMORY: &str = "
     SELECT coalesce(json_object_agg(slot_name, coalesce(restart_lsn - '0/0', 0)), '{}')
@@ -46,6 +47,18 @@ fn physical(pgdata: &Path) -> Result<Slots> {
 async fn physical_in_memory(server: &Duties) -> Result<Slots> {
     let all: Slots = sql::glance(server, None, IN_MEMORY).await?.or_else(|it| passing(it.text))?;
     Ok(all.into_iter().filter(|(name, _)| is_users(name)).collect())
+}
+
+/// A slot can get its first position from its reader, and its file has none until the next
+/// checkpoint. The copies must keep WAL before then, and also while PostgreSQL does not answer.
+async fn add_first_positions(server: &Duties, slots: &mut Slots) {
+    if slots.values().any(|lsn| *lsn == 0) {
+        let asked = in_time(SHORT_LIMIT, physical_in_memory(server)).await;
+        let known = asked.ok().or_else(|| server.primary_slots()).unwrap_or_default();
+        for (name, lsn) in slots.iter_mut().filter(|(_, lsn)| **lsn == 0) {
+            *lsn = known.get(name).copied().unwrap_or(0);
+        }
+    }
 }
 
 fn is_users(name: &str) -> bool {
@@ -77,7 +90,7 @@ pub(crate) async fn create_missing(server: &Duties) -> Result<()> {
     let missing = Vec::from_iter(listed.lines().filter(|it| is_users(it) && !own.contains(*it)));
     if !missing.is_empty() {
         let statements = Vec::from_iter(missing.iter().map(|name| sql::moving_slot(name, 1)));
-        in_time(CREATION_LIMIT, sql::run(server, &statements.join(";"))).await?;
+        in_time(SHORT_LIMIT, sql::run(server, &statements.join(";"))).await?;
         tracing::warn!("created lost slots again, without their older WAL: {}", missing.join(", "));
     }
     Ok(())
@@ -102,16 +115,17 @@ pub(crate) async fn follow(server: &Duties, done: &mut Done) -> Result<()> {
     let epoch = server.keeper().epoch();
     let (saved, all) = aside(move || (physical(&pgdata), sql::other_slots(&pgdata))).await;
     let taken = all?.len() + sql::reserved_slots(server, &process.configured);
-    let own = match &saved {
+    let mut own = match &saved {
         Ok(own) => own.clone(),
         Err(why) => in_time(LIMIT, physical_in_memory(server)).await.map_err(|_| why.clone())?,
     };
     server.own_slots.replace((process.pid, own.keys().cloned().collect()));
     if leads {
+        add_first_positions(server, &mut own).await;
         server.slots.replace((epoch, Some(own.clone())));
     }
     let updated = update_copies(server, &own, leads, (process.pid, taken), done).await;
-    saved.or_else(|why| passing(format!("{why}; repair it, or PostgreSQL cannot start again")))?;
+    saved.or_else(|why| passing(format!("{why}; {REMEDY}, or PostgreSQL cannot start again")))?;
     updated
 }
 
