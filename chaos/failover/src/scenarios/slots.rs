@@ -12,6 +12,8 @@ pub(super) const NAMES: &str = "SELECT string_agg(slot_name, ',' ORDER BY slot_n
     FROM pg_replication_slots WHERE slot_name !~ '^pgraft' AND NOT temporary";
 
 pub(super) fn physical(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    // An unplanned checkpoint would store the positions of the slots.
+    cluster.members.values_mut().for_each(|member| member.settings.push("max_wal_size=1GB"));
     let [a, b, c] = begin_three(cluster)?;
     let create = |name| format!("SELECT pg_create_physical_replication_slot('{name}', true)");
     cluster.sql(a, &create("backup"))?;
