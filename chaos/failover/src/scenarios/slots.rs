@@ -51,7 +51,7 @@ pub(super) fn physical(cluster: &mut Cluster<'_>) -> Result<(), String> {
     lose_files(cluster, new)
 }
 
-/// The slot of `pg_receivewal` has no position until it is read, and no checkpoint follows here.
+/// The slot of `pg_receivewal` has no position until it is read, and then has one only in memory.
 fn reserve_by_reading(cluster: &mut Cluster<'_>, primary: u64, standby: u64) -> Result<(), String> {
     cluster.sql(primary, "SELECT pg_create_physical_replication_slot('read')")?;
     let keeps = "SELECT restart_lsn IS NOT NULL FROM pg_replication_slots WHERE slot_name = 'read'";
@@ -62,6 +62,9 @@ fn reserve_by_reading(cluster: &mut Cluster<'_>, primary: u64, standby: u64) -> 
     let log = home.join("reader.log");
     let reader = Process::start(command.arg(&home), &log).map_err(at(&log))?;
     cluster.wait_for_sql(standby, keeps, "t")?;
+    let survives_crash =
+        "SELECT pg_read_binary_file('pg_replslot/read/state', 96, 8) <> int8send(0)";
+    cluster.wait_for_sql(primary, survives_crash, "t")?;
     drop(reader);
     cluster.until("the slot is dropped", |it| {
         it.sql(primary, "SELECT pg_drop_replication_slot('read')").is_ok()

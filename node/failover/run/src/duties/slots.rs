@@ -50,14 +50,20 @@ async fn physical_in_memory(server: &Duties) -> Result<Slots> {
 }
 
 /// A slot can get its first position from its reader, and its file has none until the next
-/// checkpoint. The copies must keep WAL before then, and also while PostgreSQL does not answer.
+/// checkpoint. The copies must keep WAL before then, and so must this server after a crash.
 async fn add_first_positions(server: &Duties, slots: &mut Slots) {
-    if slots.values().any(|lsn| *lsn == 0) {
-        let asked = in_time(SHORT_LIMIT, physical_in_memory(server)).await;
-        let known = asked.ok().or_else(|| server.primary_slots()).unwrap_or_default();
-        for (name, lsn) in slots.iter_mut().filter(|(_, lsn)| **lsn == 0) {
-            *lsn = known.get(name).copied().unwrap_or(0);
-        }
+    if slots.values().all(|lsn| *lsn > 0) {
+        return;
+    }
+    let (before, mut is_new) = (server.primary_slots().unwrap_or_default(), false);
+    let asked = in_time(SHORT_LIMIT, physical_in_memory(server)).await;
+    for (name, lsn) in slots.iter_mut().filter(|(_, lsn)| **lsn == 0) {
+        *lsn = asked.as_ref().unwrap_or(&before).get(name).copied().unwrap_or(0);
+        is_new |= *lsn > 0 && before.get(name).is_none_or(|it| *it == 0);
+    }
+    // Only once, because each request occupies a connection until its checkpoint ends.
+    if is_new {
+        let _goes_on = in_time(SHORT_LIMIT, sql::run(server, "CHECKPOINT")).await;
     }
 }
 
