@@ -28,7 +28,7 @@ pub struct ListedModel {
     pub name: &'static str,
     /// One line: what the model checks, and what the bounds mean for it.
     pub about: &'static str,
-    /// Bounds used by `cargo test`, and the defaults of the program.
+    /// The defaults of the program. `cargo test` uses them without the time limit.
     pub default_bounds: Bounds,
     /// Expected result: a canary must violate a property.
     pub expected: Expected,
@@ -36,6 +36,24 @@ pub struct ListedModel {
     pub check: fn(&Bounds) -> Report,
     /// Serves stateright's Explorer and never returns, using [`explore`].
     pub explore: fn(&Bounds, SocketAddr),
+}
+
+#[cfg(test)]
+impl ListedModel {
+    /// Runs the model and requires its expected result. A limit on states replaces the time limit,
+    /// so that the result does not depend on the speed or the load of the computer.
+    pub(crate) fn assert_expected_result(&self) -> Report {
+        // Ends the search for a planted bug that can no longer be found.
+        const STATES_MAX: usize = 20_000_000;
+        let states = self.default_bounds.states.or(Some(STATES_MAX));
+        let bounds = Bounds { states, seconds: u32::MAX.into(), ..self.default_bounds.clone() };
+        let report = (self.check)(&bounds);
+        println!("{report}");
+        report.verdict(self.expected).unwrap_or_else(|why| panic!("{why}"));
+        let is_cut_short = report.end == End::Time || report.generated >= STATES_MAX;
+        assert!(!is_cut_short, "the search is incomplete: {report}");
+        report
+    }
 }
 
 /// A [`ListedModel`]. `$model` is a function that builds the model for the bounds of a run.

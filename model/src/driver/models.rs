@@ -399,7 +399,7 @@ pub(super) fn fidelity_scopes() -> Vec<(&'static str, Scope)> {
 }
 
 fn canaries() -> Vec<ListedModel> {
-    let all = Bounds { seconds: 30, ..Bounds::everything(3) };
+    let all = Bounds::everything(3);
     macro_rules! canaries {
         ($($name:literal $about:literal $rule:ident $bug:ident $scope:expr;)*) => {
             vec![$(canary!($name, $about, all.clone(), $rule, $bug, $scope)),*]

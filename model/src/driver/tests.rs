@@ -9,17 +9,11 @@ use super::cluster::Cluster;
 use super::models::{fidelity_scopes, models};
 use super::network::Item;
 use super::scope::id;
-use crate::report::Expected;
 use fidelity::walk;
 
 fn check(name: &str) {
     let model = models().into_iter().find(|model| model.name == name).unwrap();
-    let report = (model.check)(&model.default_bounds);
-    println!("{report}");
-    report.verdict(model.expected).unwrap();
-    // A run that ended at its time limit is incomplete and fails the test.
-    let refuted = matches!(model.expected, Expected::Refuted(_));
-    assert!(refuted || report.finished(), "{report}");
+    model.assert_expected_result();
 }
 
 macro_rules! models {

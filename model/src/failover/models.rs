@@ -421,10 +421,7 @@ mod tests {
 
     fn check(canaries: bool) {
         for model in models().iter().filter(|model| model.name.contains("canary") == canaries) {
-            let report = (model.check)(&model.default_bounds);
-            println!("{report}");
-            report.verdict(model.expected).unwrap();
-            assert!(canaries || report.finished(), "{report}");
+            model.assert_expected_result();
         }
     }
 

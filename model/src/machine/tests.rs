@@ -8,10 +8,7 @@ use crate::report::{End, Expected, Report};
 #[test]
 fn every_model_has_its_expected_result() {
     for model in models() {
-        let report = (model.check)(&model.default_bounds);
-        print!("{report}");
-        report.verdict(model.expected).unwrap();
-        assert!(report.finished() || !report.refuted.is_empty(), "{}", model.name);
+        model.assert_expected_result();
     }
 }
 

@@ -96,6 +96,15 @@ fn canary_an_unreached_property_fails_the_run() {
 }
 
 #[test]
+fn the_test_of_a_model_does_not_depend_on_its_time_limit() {
+    let bounds = Bounds { seconds: 0, ..Bounds::everything(1) };
+    let expected = Expected::Refuted("below the limit");
+    let canary = listed!("counting", "", bounds, expected, |_| Counting { limit: 7, ..MODEL });
+    assert_eq!((canary.check)(&canary.default_bounds).end, End::Time);
+    assert_eq!(canary.assert_expected_result().end, End::Refuted);
+}
+
+#[test]
 fn a_reached_time_limit_is_reported() {
     let report = run("counting", MODEL, &Bounds { seconds: 0, ..Bounds::everything(1) });
     assert_eq!(report.end, End::Time);

@@ -15,11 +15,7 @@ use crate::search;
 /// Checks a model within its default bounds.
 fn check_model(name: &str) -> String {
     let model = models().into_iter().find(|model| model.name == name).unwrap();
-    let report = (model.check)(&model.default_bounds);
-    print!("{report}");
-    report.verdict(model.expected).unwrap_or_else(|what| panic!("{what}"));
-    assert!(report.finished() || report.end == End::Refuted, "{report}");
-    report.to_string()
+    model.assert_expected_result().to_string()
 }
 
 #[test]
