@@ -1,6 +1,6 @@
 # Images for nodes.yaml and postgresql.yaml, with the packages of scripts/package:
 #
-#   docker build --file scripts/kubernetes/Dockerfile --target nodes --tag pgraft:1.2.0 target/package
+#   docker build --file scripts/kubernetes/Dockerfile --target nodes --tag pgraft:1.3.0 target/package
 #   docker build --file scripts/kubernetes/Dockerfile --target postgresql --tag postgresql-pgraft:17 target/package
 FROM debian:bookworm-slim AS nodes
 COPY pgraft_*.deb /tmp/

@@ -67,7 +67,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: pgraft
-          image: pgraft:1.2.0
+          image: pgraft:1.3.0
           command: [pgraft, node]
           env:
             - name: PGRAFT_NAME
