@@ -44,7 +44,7 @@ SAMPLE = {
     "libraries/replica-it", "libraries/store-it", "libraries/supervisor-keeper", "libraries/run-lib",
 }
 # The slow tests that a guarantee needs. They compile nothing.
-PROMISED = {"nodes-slow/processes-full_disk", "sql-slow/postgresql_tools"}
+PROMISED = {"nodes-slow/processes-full_disk", "sql-slow/postgresql_tools", "sql-slow/releases"}
 
 
 def group_of(name: str, package: Package) -> str:

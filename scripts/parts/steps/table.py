@@ -36,7 +36,7 @@ def deployments() -> list[Step]:
     upgrade = alone(deployment("upgrade", "a rolling upgrade from the last release",
                                f"{FAILOVER} pgraft-node+ pgraft-cluster-tests+"))
     older = [replace(it, name=f"upgrade-older/{commit}", command=f"PGRAFT_UPGRADE_FROM={commit} {it.command}")
-             for commit in ("3509273", "486c60c") for it in upgrade.entries]
+             for commit in ("c743ec1", "3509273", "486c60c") for it in upgrade.entries]
     return [
         deployment("packages", "the packages in a fresh Debian", f"{PACKAGES} pgraft-check", "packaging", "--built"),
         promised(deployment("debian", "the page for Debian", f"{PACKAGES} docs/DEBIAN.md", "package-15", "target/package")),

@@ -1,52 +1,99 @@
 //! Starts the clusters that each release has left under `pgraft run`. releases/record says which
 //! marks their servers have.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
 use pgraft_cluster_tests::{Installation, until};
-use pgraft_servers::{Process, run};
+use pgraft_servers::{Process, Server, run};
 
 use crate::{DIFFERENCES, releases, unpack};
 
 const NAMES: [&str; 3] = ["node1", "node2", "node3"];
 const MARKS: &str = "SELECT string_agg(mark, '' ORDER BY mark) FROM marks";
 
+const LAST_RELEASE: &str = "3e91d85";
+
 struct Recorded<'a> {
     installation: &'a Installation,
     home: &'a Path,
+    servers: BTreeMap<&'static str, Process>,
 }
 
-/// Runs a test on the servers of each archive with this name. None of them may need a copy.
-fn with_each(name: &str, test: fn(&Recorded<'_>)) {
-    let installation = &Installation::of(17);
-    let archives = releases().into_iter().map(|release| release.join(name));
-    let archives = Vec::from_iter(archives.filter(|it| it.exists()));
-    assert!(!archives.is_empty());
-    for archive in archives {
-        let home = &installation.new_folder();
-        println!("{} in {}", archive.display(), home.display());
-        unpack(installation, &archive, home);
-        // The addresses are part of the stored data.
-        for port in (27121..=27123).chain(27131..=27133) {
-            until(&format!("port {port} is free"), || TcpListener::bind(("127.0.0.1", port)).ok());
+type Test = fn(&mut Recorded<'_>);
+
+/// The name of each archive, and its test.
+const TESTS: [(&str, Test); 6] = [
+    ("failover", keeps_settings_and_history),
+    ("restored", undoes_restore),
+    ("taken-over", stays_closed_until_rejoin),
+    ("delayed", keeps_delay_and_wal),
+    ("grown", keeps_rows_of_founder),
+    ("abandoned", founds_new_cluster),
+];
+
+#[test]
+fn postgresql_17_the_main_clusters_of_the_last_release_work() {
+    with_archives(is_quick);
+}
+
+#[test]
+#[ignore = "slow"]
+fn postgresql_17_all_other_recorded_clusters_work() {
+    with_archives(|release, name| !is_quick(release, name));
+}
+
+fn is_quick(release: &Path, name: &str) -> bool {
+    release.ends_with(LAST_RELEASE) && !["delayed", "abandoned"].contains(&name)
+}
+
+fn with_archives(is_selected: fn(&Path, &str) -> bool) {
+    assert!(releases().iter().any(|it| it.ends_with(LAST_RELEASE)));
+    for release in releases() {
+        for (name, test) in TESTS.into_iter().filter(|(name, _)| is_selected(&release, name)) {
+            let archive = release.join(format!("{name}.tar.xz"));
+            if archive.exists() || release.ends_with(LAST_RELEASE) {
+                with_servers(&archive, test);
+            }
         }
-        let cluster = Recorded { installation, home };
-        let servers = NAMES.map(|name| {
-            let mut command = cluster.command(&format!("run --config={name}.toml --bindir"));
-            let log = home.join(format!("{name}.log"));
-            Process::start(command.arg(installation.programs()), &log).unwrap()
-        });
-        test(&cluster);
-        assert!(NAMES.iter().all(|it| !home.join(it).join("data.pgraft-old").exists()), "a copy");
-        drop(servers);
-        fs::remove_dir_all(home).unwrap();
     }
 }
 
+/// Runs a test on the servers of an archive. None of them may need a copy.
+fn with_servers(archive: &Path, test: Test) {
+    let installation = &Installation::of(17);
+    let home = &installation.new_folder();
+    println!("{} in {}", archive.display(), home.display());
+    unpack(installation, archive, home);
+    // The addresses are part of the stored data.
+    for port in (27121..=27123).chain(27131..=27133) {
+        until(&format!("port {port} is free"), || TcpListener::bind(("127.0.0.1", port)).ok());
+    }
+    let mut cluster = Recorded { installation, home, servers: BTreeMap::new() };
+    NAMES.into_iter().filter(|it| home.join(it).exists()).for_each(|it| cluster.start(it));
+    test(&mut cluster);
+    assert!(NAMES.iter().all(|it| !home.join(it).join("data.pgraft-old").exists()), "a copy");
+    drop(cluster);
+    fs::remove_dir_all(home).unwrap();
+}
+
 impl Recorded<'_> {
+    fn start(&mut self, name: &'static str) {
+        let mut command = self.command(&format!("run --config={name}.toml --bindir"));
+        let log = self.home.join(format!("{name}.log"));
+        let process = Process::start(command.arg(self.installation.programs()), &log).unwrap();
+        self.servers.insert(name, process);
+    }
+
+    fn stop(&mut self, name: &str) {
+        let process = self.servers.remove(name).unwrap();
+        process.interrupt();
+        assert!(process.wait().success());
+    }
+
     fn command(&self, words: &str) -> Command {
         let mut command = self.installation.command("pgraft");
         command.args(words.split(' ')).current_dir(self.home).env("PGUSER", "postgres");
@@ -54,7 +101,11 @@ impl Recorded<'_> {
     }
 
     fn pgraft(&self, words: &str) -> String {
-        let words = format!("--socket=node2/pgraft/pgraft.sock --timeout=120000 {words}");
+        self.pgraft_on("node2", words)
+    }
+
+    fn pgraft_on(&self, name: &str, words: &str) -> String {
+        let words = format!("--socket={name}/pgraft/pgraft.sock --timeout=120000 {words}");
         run(&mut self.command(&words)).unwrap()
     }
 
@@ -64,6 +115,12 @@ impl Recorded<'_> {
         let folder = lock.lines().nth(4).filter(|it| !it.is_empty()).ok_or("it has no socket")?;
         let words = ["-XqAt", "--username=postgres", "--host", folder, "--command", statement];
         run(self.installation.command("psql").args(words)).map(|it| it.trim().to_owned())
+    }
+
+    /// Commits a letter on whichever server is the primary.
+    fn mark(&self, letter: char) {
+        let insert = format!("INSERT INTO marks SELECT '{letter}' EXCEPT TABLE marks");
+        until("a commit succeeds", || NAMES.iter().find_map(|it| self.sql(it, &insert).ok()));
     }
 
     fn await_answers(&self, statement: &str, results: [&str; 3]) {
@@ -86,57 +143,89 @@ impl Recorded<'_> {
     }
 }
 
-#[test]
-fn postgresql_17_a_cluster_keeps_its_settings_and_history() {
-    with_each("failover.tar.xz", |cluster| {
-        let working = "SELECT count(*) FROM pgraft.servers
+fn keeps_settings_and_history(cluster: &mut Recorded<'_>) {
+    let working = "SELECT count(*) FROM pgraft.servers
             WHERE open AND fit AND role IN ('primary', 'standby')";
+    cluster.await_answers(working, ["3"; 3]);
+    let primary = "SELECT name FROM pgraft.servers WHERE role = 'primary'";
+    let primary = cluster.sql("node1", primary).unwrap();
+    for step in ["SELECT 1 / count(*) FROM expected", "ALTER EXTENSION pgraft UPDATE"] {
+        cluster.sql(&primary, step).unwrap();
+        assert_eq!(NAMES.map(|name| cluster.sql(name, DIFFERENCES).unwrap()), [""; 3]);
+    }
+    for words in ["config rollback", "failover switch"] {
+        cluster.pgraft(words);
         cluster.await_answers(working, ["3"; 3]);
-        let primary = "SELECT name FROM pgraft.servers WHERE role = 'primary'";
-        let primary = cluster.sql("node1", primary).unwrap();
-        for step in ["SELECT 1 / count(*) FROM expected", "ALTER EXTENSION pgraft UPDATE"] {
-            cluster.sql(&primary, step).unwrap();
-            assert_eq!(NAMES.map(|name| cluster.sql(name, DIFFERENCES).unwrap()), [""; 3]);
-        }
-        for words in ["config rollback", "failover switch"] {
-            cluster.pgraft(words);
-            cluster.await_answers(working, ["3"; 3]);
-            cluster.await_answers("SHOW work_mem", ["5MB"; 3]);
-        }
-    });
+        cluster.await_answers("SHOW work_mem", ["5MB"; 3]);
+    }
 }
 
-#[test]
-fn postgresql_17_a_restore_can_still_be_undone() {
-    with_each("restored.tar.xz", |cluster| {
-        cluster.await_open(3);
-        cluster.await_answers(MARKS, ["ac"; 3]);
-        cluster.pgraft("failover restore --undo");
-        cluster.await_answers(MARKS, ["ab"; 3]);
-    });
+fn undoes_restore(cluster: &mut Recorded<'_>) {
+    cluster.await_open(3);
+    cluster.await_answers(MARKS, ["ac"; 3]);
+    cluster.pgraft("failover restore --undo");
+    cluster.await_answers(MARKS, ["ab"; 3]);
 }
 
-#[test]
-fn postgresql_17_a_replaced_site_stays_closed_until_it_rejoins() {
-    with_each("taken-over.tar.xz", |cluster| {
-        cluster.await_open(2);
-        cluster.await_status("node1", "site west has taken over", 1);
-        cluster.await_answers(MARKS, ["ab", "ac", "ac"]);
-        assert_eq!(cluster.pgraft("kv get key").trim(), "kept");
-        cluster.pgraft("failover rejoin --site east");
-        cluster.await_answers(MARKS, ["ac"; 3]);
-        let mut files = fs::read_dir(cluster.home.join("node1/pgraft/run")).unwrap().flatten();
-        assert!(files.any(|it| it.file_name().to_string_lossy().starts_with("lost-wal-")));
-    });
+fn stays_closed_until_rejoin(cluster: &mut Recorded<'_>) {
+    cluster.await_open(2);
+    cluster.await_status("node1", "site west has taken over", 1);
+    cluster.await_answers(MARKS, ["ab", "ac", "ac"]);
+    assert_eq!(cluster.pgraft("kv get key").trim(), "kept");
+    cluster.pgraft("failover rejoin --site east");
+    cluster.await_answers(MARKS, ["ac"; 3]);
+    let mut files = fs::read_dir(cluster.home.join("node1/pgraft/run")).unwrap().flatten();
+    assert!(files.any(|it| it.file_name().to_string_lossy().starts_with("lost-wal-")));
 }
 
-#[test]
-fn postgresql_17_a_delayed_standby_keeps_its_delay_and_its_wal() {
-    with_each("delayed.tar.xz", |cluster| {
-        cluster.await_open(3);
-        cluster.await_status("node3", "delay 4h; replayed", 1);
-        cluster.await_answers(MARKS, ["ab", "ab", "a"]);
-        cluster.pgraft("failover replay node3 --to now");
-        cluster.await_answers(MARKS, ["ab"; 3]);
-    });
+fn keeps_delay_and_wal(cluster: &mut Recorded<'_>) {
+    cluster.await_open(3);
+    cluster.await_status("node3", "delay 4h; replayed", 1);
+    cluster.await_answers(MARKS, ["ab", "ab", "a"]);
+    cluster.pgraft("failover replay node3 --to now");
+    cluster.await_answers(MARKS, ["ab"; 3]);
+}
+
+fn keeps_rows_of_founder(cluster: &mut Recorded<'_>) {
+    cluster.await_open(3);
+    cluster.mark('c');
+    cluster.await_answers(MARKS, ["abc"; 3]);
+    assert_eq!(cluster.pgraft("kv get key").trim(), "kept");
+}
+
+/// Follows "Restore by hand" in the manual of 1.2.0.
+fn restores_by_hand(Recorded { installation, home, .. }: &Recorded<'_>) {
+    let pgdata = home.join("restored/data");
+    installation.folder(&home.join("restored"));
+    installation.copy(&home.join("backup"), &pgdata);
+    fs::write(pgdata.join("recovery.signal"), "").unwrap();
+    installation.own(&pgdata.join("recovery.signal"));
+    let mut server = Server::at(&pgdata);
+    let mut command = server.command(installation);
+    server.start_with(command.args([
+        "--listen_addresses=",
+        "--archive_mode=off",
+        "--hot_standby=off",
+    ]));
+    assert_eq!(server.connect().one::<String>(MARKS).unwrap(), "abc");
+}
+
+/// Follows "A new cluster after abandon" in the manual of 1.2.0.
+fn founds_new_cluster(cluster: &mut Recorded<'_>) {
+    const MEMBERS: &str = "node1=127.0.0.1:27121,node2=127.0.0.1:27122,node3=127.0.0.1:27123";
+    restores_by_hand(cluster);
+    cluster.mark('d');
+    cluster.await_status("node1", r#""role":"abandoned""#, 1);
+    cluster.pgraft_on("node1", "snapshot save --stale rescue.snapshot");
+    cluster.stop("node1");
+    fs::rename(cluster.home.join("node1/pgraft"), cluster.home.join("node1/pgraft.old")).unwrap();
+    NAMES[1..].iter().for_each(|name| cluster.installation.folder(&cluster.home.join(name)));
+    for name in NAMES {
+        let flags = format!("--data-dir {name}/pgraft --name {name} --initial-cluster {MEMBERS}");
+        run(&mut cluster.command(&format!("snapshot restore rescue.snapshot {flags}"))).unwrap();
+        cluster.start(name);
+    }
+    cluster.mark('e');
+    cluster.await_answers(MARKS, ["abcde"; 3]);
+    assert_eq!(cluster.pgraft("kv get key").trim(), "kept");
 }
