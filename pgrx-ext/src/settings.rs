@@ -311,6 +311,7 @@ pub(crate) fn for_node() -> Settings {
         read_consistency: "linearizable".to_owned(),
         log_level: log_level().to_owned(),
         is_embedded: true,
+        server_dir: Some(server_dir()),
         log_keep,
         compiler,
         client_address: text(&CLIENT_ADDRESS),

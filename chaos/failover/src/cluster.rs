@@ -99,6 +99,8 @@ pub(crate) struct Cluster<'a> {
     /// `--failover-after` in seconds, if it is not the default.
     pub(crate) failover_after: Option<u64>,
     pub(crate) members: BTreeMap<u64, Member>,
+    /// The first server in `initial_cluster`.
+    pub(crate) founder: u64,
     pub(crate) disks: Vec<Disk>,
     pub(crate) is_skipped: bool,
     /// Whether PostgreSQL gets files at which it rightly ends with `PANIC`.
@@ -139,6 +141,7 @@ impl<'a> Cluster<'a> {
             folder: site.installation.new_folder(),
             failover_after: site.options.quick.then_some(CALM_FAILOVER_AFTER),
             members: BTreeMap::new(),
+            founder: 1,
             disks: Vec::new(),
             is_skipped: false,
             may_panic: false,
@@ -224,11 +227,12 @@ impl<'a> Cluster<'a> {
         let namespace = network::namespace(node);
         let pgraft = isolated(self.site.installation.command_in(&namespace, &member.program));
         let first = 1..=self.shape.servers + self.shape.witnesses;
-        let known = if member.joins {
+        let mut known = if member.joins {
             self.members.keys().copied().collect()
         } else {
             Vec::from_iter(first)
         };
+        known.sort_by_key(|it| *it != self.founder);
         let identity = Identity::in_network(node, &known, member.joins);
         let subcommand = if member.is_witness { "node" } else { "run" };
         let mut command = identity.command(pgraft, subcommand, &member.data_dir);

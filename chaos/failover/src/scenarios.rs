@@ -41,6 +41,7 @@ mod rest;
 mod restarts;
 mod restore;
 mod rewind;
+mod second_cluster;
 mod settings;
 mod sites;
 mod slots;
@@ -120,6 +121,7 @@ static ALL: &[Scenario] = &[
     scenario(21, "old-rows", THREE, reserves::old_rows),
     scenario(22, "archive", THREE, backups::plain),
     scenario(22, "abandoned-archive", THREE, backups::abandoned),
+    scenario(22, "grown-founder", ONE, second_cluster::grown_founder),
     scenario(22, "refounded-archive", THREE, backups::refounded),
     scenario(22, "pgbackrest", THREE, backups::pgbackrest),
     scenario(22, "barman", THREE, barman::streaming),
@@ -220,7 +222,7 @@ static ALL: &[Scenario] = &[
     scenario(0, SWEEPS[2], SIX, sites::figures::measure),
     scenario(0, "upgrade", THREE, planned::upgrade),
     scenario(0, "accidents", THREE, operators::accidents),
-    scenario(0, "founded-again", THREE, operators::founded_again),
+    scenario(0, "founded-again", THREE, second_cluster::founded_again),
     scenario(0, "commands", THREE, operators::commands),
     scenario(0, "alerts", THREE, monitoring::alerts),
     scenario(0, "bad-input", THREE, refusals::bad_input),

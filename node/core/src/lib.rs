@@ -46,7 +46,7 @@ pub use machines::compiler::{CompileError, Priority};
 pub use machines::saved_rows::saved_rows;
 pub use machines::{BuiltInModules, failover, staging};
 pub use node::data_dir::DataDirError;
-pub use node::finding::was_removed;
+pub use node::finding::{was_called, was_removed};
 pub use node::{CertificateError, Ended, Node, StartError, address, restore, settings, take_over};
 pub use pgraft_client::{client, rpc};
 

@@ -3,6 +3,7 @@
 
 pub mod address;
 pub(crate) mod assembly;
+mod calls;
 pub(crate) mod certificates;
 pub(crate) mod create_or_join;
 pub(crate) mod data_dir;
@@ -10,10 +11,12 @@ mod etcd_data;
 mod exclusion;
 pub(crate) mod files;
 pub(crate) mod finding;
+mod founding;
 pub(crate) mod genesis;
 pub(crate) mod join_protocol;
 pub(crate) mod joining;
 mod new_log;
+mod past;
 pub(crate) mod rejoin;
 pub mod restore;
 pub mod settings;

@@ -304,7 +304,7 @@ fn status(connection: &Connection) -> Result<(), Error> {
     ] {
         println!("{name:14} {}", plain(&report[name]));
     }
-    for name in ["finding", "upgrade"] {
+    for name in ["finding", "upgrade", "warning"] {
         if let Some(text) = report[name].as_str() {
             println!("{name:14} {text}");
         }

@@ -6,11 +6,12 @@ mod check;
 mod settings;
 
 use std::net::TcpListener;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use pgraft_node::address::Address;
 use pgraft_node::settings::Settings;
-use pgraft_node::{Ended, Node, take_over};
+use pgraft_node::{Ended, Node, take_over, was_called};
 use pgraft_run::{NodeStart, Options, Run};
 use tokio::time::Instant;
 
@@ -42,17 +43,20 @@ pub(super) fn run(connection: &Connection, arguments: &Arguments) -> Result<(), 
         pgraft_run_http::serve(bind("http_address", &address)?, options.data_dir.clone())
             .map_err(failed)?;
     }
-    let mut node = RestartingNode { settings, state: State::Off, pause: PAUSE_MIN };
+    let pgdata = options.pgdata.clone();
+    let mut node =
+        RestartingNode { settings, pgdata, was_closed: false, state: State::Off, pause: PAUSE_MIN };
     while serve_generation(arguments, options.clone(), &mut node, &events)? {
         if std::iter::from_fn(|| events.next_within(Duration::ZERO)).any(|it| it == Event::Stop) {
             break;
         }
-        tracing::info!("starting again after a take-over");
+        tracing::info!("starting again, because another cluster has replaced this one");
     }
     Ok(())
 }
 
-/// Runs the driver and the node. Returns whether both must start again, because of a take-over.
+/// Runs the driver and the node. Returns whether both must start again, because another
+/// cluster has replaced theirs.
 fn serve_generation(
     arguments: &Arguments,
     mut options: Options,
@@ -63,6 +67,7 @@ fn serve_generation(
     // A reload can have chosen other files.
     options.certificates = node.settings.certificates.for_nodes().unwrap_or(options.certificates);
     let server = Run::start(options, events.on_end()).map_err(Error::Other)?;
+    node.settings.database = Some(server.database());
     let result =
         node.start(&start, events).and_then(|()| supervise(arguments, &server, node, events));
     tracing::info!("stopping");
@@ -103,6 +108,10 @@ fn supervise(
                 }
             },
             Some(Event::Ended) => {
+                // A primary goes on without its node, but not as a second cluster.
+                if node.has_closed() {
+                    return Ok(true);
+                }
                 node.notice_end()?;
                 match server.ended() {
                     Some(pgraft_run::Ended::Failed(why)) => return Err(Error::Other(why)),
@@ -118,6 +127,8 @@ fn supervise(
 /// A node that is started again after each failure.
 struct RestartingNode {
     settings: Settings,
+    pgdata: PathBuf,
+    was_closed: bool,
     state: State,
     /// The pause after the next failure.
     pause: Duration,
@@ -146,13 +157,24 @@ impl RestartingNode {
             }
         };
         prepared.map_err(Error::Other)?;
-        let node = serve::start(&self.settings, events)?;
+        let node = self.launch(events)?;
         self.state = State::Running { node, since: Instant::now() };
         Ok(())
     }
 
+    fn launch(&mut self, events: &Events) -> Result<Node, Error> {
+        self.settings.past = Run::past(&self.pgdata);
+        self.was_closed = was_called(&self.settings.data_dir);
+        serve::start(&self.settings, events)
+    }
+
+    /// Whether another cluster has called the node since its start.
+    fn has_closed(&self) -> bool {
+        !self.was_closed && was_called(&self.settings.data_dir)
+    }
+
     fn start_again(&mut self, events: &Events) {
-        match serve::start(&self.settings, events) {
+        match self.launch(events) {
             Ok(node) => self.state = State::Running { node, since: Instant::now() },
             Err(error) => self.on_failure(&error.to_string()),
         }
@@ -219,7 +241,14 @@ mod tests {
         let (dir, events) = (folder.path().join("node"), Events::without_signals());
         let used = TcpListener::bind("127.0.0.1:0").unwrap();
         let settings = settings(&dir, &used.local_addr().unwrap().to_string());
-        let mut node = RestartingNode { settings, state: State::Off, pause: PAUSE_MIN };
+        let pgdata = folder.path().join("data");
+        let mut node = RestartingNode {
+            settings,
+            pgdata,
+            was_closed: false,
+            state: State::Off,
+            pause: PAUSE_MIN,
+        };
         node.start(&NodeStart::AsUsual, &events).unwrap();
         assert_eq!(events.next(), Event::Ended);
         node.notice_end().unwrap();

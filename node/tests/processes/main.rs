@@ -12,6 +12,7 @@ mod encryption;
 mod failover_commands;
 mod failover_machine;
 mod folders;
+mod founding;
 mod hostile;
 mod library;
 mod machines;

@@ -2,6 +2,7 @@
 
 pub(crate) mod backoff;
 
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use pgraft_replica::NodeId;
@@ -20,6 +21,7 @@ use crate::limits::{
 use crate::net::Net;
 use crate::net::any_net::Stream;
 use crate::shared::Shared;
+use crate::stranger::Introduction;
 use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
 use crate::wire::handshake::{ConnectionRefusal, HANDSHAKE_VERSION, Hello, Purpose, Welcome};
 
@@ -114,7 +116,16 @@ async fn greet<N: Net>(
     let welcome = match answer.kind {
         FrameKind::Welcome => Welcome::decode(answer.body)?,
         FrameKind::Refused => {
-            return Err(ConnectionError::Refused(ConnectionRefusal::decode(answer.body)?));
+            let why = ConnectionRefusal::decode(answer.body)?;
+            if Introduction::follows(why) {
+                let Peer { name, incarnation, .. } = dialled.peer;
+                let addresses =
+                    shared.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                let body = Introduction { name, incarnation, addresses }.encode();
+                let kind = FrameKind::Introduction;
+                let _closed = write_frame(&mut writer, kind, HANDSHAKE_VERSION, &body).await;
+            }
+            return Err(ConnectionError::Refused(why));
         }
         _ => return Err(ConnectionError::Protocol("the answer to a greeting is something else")),
     };

@@ -29,6 +29,7 @@ use crate::limits::{
 use crate::net::Net;
 use crate::net::any_net::Stream;
 use crate::shared::{Shared, spawn};
+use crate::stranger::{Introduction, Stranger};
 use crate::wire::codec;
 use crate::wire::fields::reason;
 use crate::wire::frame::{Frame, FrameKind, FrameReader};
@@ -155,7 +156,16 @@ async fn admit<N: Net>(
                 // again.
                 let _full = shared.inbox.small().try_send(NetworkEvent::UnknownNode(hello.from));
             }
-            refuse(accepted, HANDSHAKE_VERSION, why).await;
+            let is_node = encryption::check_name(accepted.certificate.as_ref(), None).is_ok();
+            match shared.strangers.get().filter(|_| is_node && Introduction::follows(why)) {
+                None => refuse(accepted, HANDSHAKE_VERSION, why).await,
+                Some(strangers) => {
+                    let heard = refuse_stranger(accepted, hello, why);
+                    if let Ok(Ok(stranger)) = timeout(shared.local.timing.handshake, heard).await {
+                        let _calls_again = strangers.try_send(stranger);
+                    }
+                }
+            }
             return (known, ConnectionError::WeRefuse(why));
         }
     };
@@ -296,6 +306,24 @@ async fn refuse(accepted: &mut Accepted, version: u16, why: ConnectionRefusal) {
         Ok::<(), ConnectionError>(())
     };
     let _ = timeout(REFUSAL_TIMEOUT, send_refusal).await;
+}
+
+/// Sends the reason for a refusal, and reads the introduction.
+async fn refuse_stranger(
+    accepted: &mut Accepted,
+    hello: Hello,
+    why: ConnectionRefusal,
+) -> Result<Stranger, ConnectionError> {
+    write_frame(&mut accepted.writer, FrameKind::Refused, HANDSHAKE_VERSION, &why.encode()).await?;
+    let introduction = match accepted.reader.next().await {
+        Ok(Some(Frame { kind: FrameKind::Introduction, body })) => {
+            Some(Introduction::decode(body)?)
+        }
+        Ok(Some(_)) => return Err(ConnectionError::Protocol("a frame after a refusal")),
+        // An older release just drops the connection, which is an error for TLS.
+        Ok(None) | Err(_) => None,
+    };
+    Ok(Stranger { hello, introduction })
 }
 
 /// Passes a request to join to the driver, and sends back its answer.

@@ -34,6 +34,7 @@ mod peer;
 mod rpc;
 mod shared;
 mod snapshot;
+mod stranger;
 mod transport;
 mod wire;
 
@@ -46,6 +47,7 @@ pub use net::any_net::{AnyListener, AnyNet, Stream};
 pub use net::{Net, Tcp};
 pub use rpc::RpcError;
 pub use snapshot::{ChunkSource, SnapshotError};
+pub use stranger::{Introduction, Stranger};
 pub use transport::{PeerStatus, Transport};
 pub use wire::handshake::ConnectionRefusal;
 pub use wire::{codec, frame, handshake};

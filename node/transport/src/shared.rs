@@ -2,15 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use pgraft_replica::NodeId;
 use pgraft_watch as watch;
+use tokio::sync::mpsc;
 
 use crate::directory::{Directory, Local};
 use crate::event::inbox::Inbox;
 use crate::event::reports::{Reports, WarningLimiter};
 use crate::net::Net;
+use crate::stranger::Stranger;
 
 /// The state shared by all tasks.
 pub(crate) struct Shared<N: Net> {
@@ -22,6 +24,9 @@ pub(crate) struct Shared<N: Net> {
     pub(crate) warnings: WarningLimiter,
     /// Bytes of the messages of each member.
     pub(crate) received: Mutex<BTreeMap<NodeId, u64>>,
+    /// For introductions: the addresses of all members.
+    pub(crate) addresses: Mutex<Vec<String>>,
+    pub(crate) strangers: OnceLock<mpsc::Sender<Stranger>>,
     pub(crate) stop: watch::Receiver<bool>,
     /// Number of running tasks.
     pub(crate) tasks: Arc<watch::Sender<usize>>,

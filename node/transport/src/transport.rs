@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,6 +25,10 @@ use crate::peer::{self, PeerLink};
 use crate::rpc::{self, RpcError};
 use crate::shared::{Shared, spawn, stopped};
 use crate::snapshot::{self, ChunkSource, SnapshotError};
+use crate::stranger::Stranger;
+
+/// Further calls of strangers are dropped. They call again.
+const STRANGERS_MAX: usize = 16;
 
 /// Status of a peer, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,6 +107,8 @@ impl<N: Net> Transport<N> {
             reports: Reports::default(),
             warnings: WarningLimiter::default(),
             received: Mutex::default(),
+            addresses: Mutex::default(),
+            strangers: OnceLock::new(),
             stop: stopping,
             tasks: Arc::new(watch::Sender::new(0)),
         });
@@ -137,6 +143,21 @@ impl<N: Net> Transport<N> {
     /// [`crate::ConnectionRefusal::Removed`].
     pub fn set_removed(&self, ids: BTreeSet<NodeId>) {
         self.shared.directory.set_removed(ids);
+    }
+
+    /// Sets the addresses in the [`crate::Introduction`] of this node.
+    pub fn set_addresses(&self, addresses: Vec<String>) {
+        *self.shared.addresses.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
+    }
+
+    /// Reports the calls of nodes that are not members.
+    ///
+    /// # Panics
+    /// At the second call.
+    pub fn strangers(&self) -> mpsc::Receiver<Stranger> {
+        let (sender, receiver) = mpsc::channel(STRANGERS_MAX);
+        self.shared.strangers.set(sender).expect("strangers have one receiver");
+        receiver
     }
 
     /// Queues a message for `message.to`. Never blocks. A message that cannot be sent is dropped,

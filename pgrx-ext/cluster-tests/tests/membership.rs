@@ -162,3 +162,27 @@ fn two_servers_and_a_node_without_postgresql() {
     cluster.servers[1].kill();
     until("a majority is left", || sql.put("without", "node2").ok());
 }
+
+/// The settings of the first server still name only itself.
+#[test]
+fn a_grown_server_without_its_node_founds_no_second_cluster() {
+    let mut cluster = Cluster::start(1);
+    cluster.connect(0).put("key", "kept").unwrap();
+    let second = cluster.start_joining();
+    let (host, port) = cluster.address(second);
+    cluster.connect(0).run(&format!("SELECT pgraft_add_node(2, '{host}', {port})")).unwrap();
+    cluster.wait_has(second, "key", "kept");
+    let record = cluster.servers[0].data().join("pgraft.member");
+    until("the server knows that it has grown", || record.exists().then_some(()));
+    (0..2).for_each(|at| cluster.servers[at].stop());
+
+    std::fs::remove_dir_all(cluster.servers[0].data().join("pgraft")).unwrap();
+    for (starts, finding) in [(0, "has been in a cluster"), (second, "calls this server")] {
+        cluster.start_server(starts);
+        until(finding, || {
+            let failure = cluster.connect(0).refused("SELECT pgraft_kv_put('key', 'lost')");
+            failure.to_string().contains(finding).then_some(())
+        });
+    }
+    cluster.assert_never_crashed();
+}

@@ -13,7 +13,8 @@ struct ForbiddenDependencies {
 }
 
 const IO: [&str; 6] = ["tokio", "rusqlite", "wasmtime", "rand", "getrandom", "libc"];
-const FORBIDDEN: [ForbiddenDependencies; 13] = [
+const FORBIDDEN: [ForbiddenDependencies; 14] = [
+    ForbiddenDependencies { manifest: "node/founding/Cargo.toml", packages: &IO },
     ForbiddenDependencies { manifest: "node/replica/Cargo.toml", packages: &IO },
     ForbiddenDependencies { manifest: "node/replay/Cargo.toml", packages: &IO },
     ForbiddenDependencies { manifest: "node/failover/supervisor/Cargo.toml", packages: &IO },

@@ -258,7 +258,11 @@ fn fall_behind(cluster: &mut Cluster<'_>, primary: u64) -> Result<(), String> {
 }
 
 /// Waits until the primary calls the archive complete, and checks this with a restore.
-fn has_all_commits(cluster: &mut Cluster<'_>, tool: &Tool, primary: u64) -> Result<(), String> {
+pub(super) fn has_all_commits(
+    cluster: &mut Cluster<'_>,
+    tool: &Tool,
+    primary: u64,
+) -> Result<(), String> {
     cluster.commit(3)?;
     cluster.stop_clients();
     let place = cluster.sql(primary, "SELECT pg_current_wal_insert_lsn()")?;

@@ -6,7 +6,7 @@ use pgraft_run_types::fence::MARKER;
 use pgraft_servers::run;
 
 use super::{begin_three, require, require_words};
-use crate::cluster::{COPY, Cluster, REWIND};
+use crate::cluster::{COPY, Cluster};
 use crate::site::at;
 
 /// Waits until a server has been copied once more than `before`, and works again.
@@ -58,32 +58,6 @@ pub(super) fn accidents(cluster: &mut Cluster<'_>) -> Result<(), String> {
     run(cluster.site.command("pg_ctl").args(["stop", "--no-wait", "--pgdata"]).arg(pgdata))?;
     cluster.until("a server is appointed", |it| it.view(next).epoch > epoch)?;
     cluster.resumption(since_us, |_| true).map(drop)
-}
-
-/// All nodes lose their folders, and the founder is not the server that is furthest.
-pub(super) fn founded_again(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    cluster.begin()?;
-    cluster.lead(1)?;
-    cluster.stop_clients();
-    // The successor begins the next timeline at the very end of the founder's WAL.
-    cluster.stop(1)?;
-    let mut session = cluster.wait("another leads", |it| it.login.primary_of(&[2, 3]).ok())?;
-    session.ask("CREATE TABLE later AS SELECT 1 AS n")?;
-    cluster.wait_for_sql(2, "SELECT to_regclass('later') IS NOT NULL", "t")?;
-    cluster.kill(&[2, 3]);
-    for member in cluster.members.values() {
-        fs::remove_dir_all(&member.data_dir).map_err(at(&member.data_dir))?;
-        cluster.site.create_data_dir(&member.data_dir);
-    }
-    let [second, third] = [2, 3].map(|node| cluster.members[&node].pgdata.clone());
-    fs::remove_dir_all(&third).map_err(at(&third))?;
-    cluster.without(&[REWIND, COPY], &[2], |cluster| {
-        cluster.start_all()?;
-        require(!cluster.wait_for_end(2)?.success(), "n2 has ended without an error")?;
-        require_words(&cluster.log(2, 0), &["not written in this cluster"])
-    })?;
-    fs::remove_dir_all(&second).map_err(at(&second))?;
-    cluster.recover().map(drop)
 }
 
 pub(super) fn commands(cluster: &mut Cluster<'_>) -> Result<(), String> {

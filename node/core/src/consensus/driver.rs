@@ -89,6 +89,10 @@ pub(crate) struct Parts {
     pub(crate) report: ApplierReport,
     pub(crate) genesis: Bytes,
     pub(crate) incarnation: u128,
+    /// See [`Settings::first_members`](crate::settings::Settings::first_members).
+    pub(crate) first_members: Vec<String>,
+    /// For the status of a node under `pgraft run`.
+    pub(crate) founding: Option<watch::Receiver<pgraft_founding::Report>>,
     pub(crate) election_timeout: Duration,
     pub(crate) heartbeat_ticks: u32,
 }

@@ -30,11 +30,12 @@ use crate::environment::Environment;
 use crate::environment::worker::WorkerEnded;
 use crate::machines::module_loader::{ModuleLoader, load_built_in};
 use crate::machines::{BuiltInModules, MEMBERSHIP, NODE};
-use crate::node::create_or_join::{Created, create_or_join};
+use crate::node::create_or_join::create_or_join;
 use crate::node::data_dir::{self, DataDir};
 use crate::node::exclusion::{self, Start};
 use crate::node::files::{Files, Unusable, ticks};
 use crate::node::finding::{Cause, Finding};
+use crate::node::founding::Founding;
 use crate::node::joining::{ask_to_join, local};
 use crate::node::rejoin::Rejoin;
 use crate::node::settings::Settings;
@@ -157,8 +158,9 @@ async fn open_and_run(
     let compact = auto_compaction::run(node.gateway.clone(), settings.retention.subscribe());
     let take_name = || node.gateway.clone().take_name(node.me.id.get(), settings.name.clone());
     let renaming = settings.etcd.is_some().then(|| tokio::spawn(take_name()));
+    let founding = node.founding.run(Arc::clone(env), node.gateway.clone(), node.events.clone());
     let (env, settings, events) = (Arc::clone(env), settings.clone(), node.events.clone());
-    let refresh = refresh_members(env, settings, node.me, events, node.member_list_requests);
+    let refresh = refresh_members(env, settings, node.me, events, node.requests_seen);
     let announce = announce(node.gateway.clone(), node.events, node.me);
     let catch_up = node.gateway.clone().catch_up();
     let tasks = [
@@ -167,6 +169,7 @@ async fn open_and_run(
         tokio::spawn(refresh),
         tokio::spawn(compact),
         tokio::spawn(catch_up),
+        tokio::spawn(founding),
     ];
     let readers = node.gateway.readers().clone();
     // Do not spawn the driver: the simulation pauses a node by not polling this future.
@@ -202,9 +205,14 @@ async fn open(
     status_sink.publish(&Status { state: State::Starting, pid, ..Status::default() });
     let (listener, address) = listen(&**env, settings).await?;
     let Some(modules) = built_in_modules(&**env, dir, stopping).await? else { return stopped };
-    let created = create_or_join(&mut rejoin, &modules, stopping).await?;
-    let Created::Exists(joined) = created else { return stopped };
+    let mut port = Some(listener);
+    let joined = tokio::select! {
+        biased;
+        joined = create_or_join(&mut rejoin, &modules, status_sink, &mut port) => joined?,
+        _ = stopping.wait_for(|stop| *stop) => return stopped,
+    };
     drop(rejoin);
+    let listener = if let Some(open) = port { open } else { listen(&**env, settings).await?.0 };
     let finding = match Files::open(env, settings, disk, &modules, joined.or(rejoined)).await {
         Ok(files) => return Ok(ControlFlow::Continue((files, listener))),
         Err(Unusable::StateLost(why)) => {
@@ -333,8 +341,10 @@ struct RunningNode {
     identity: etcd::Identity,
     measurements: Measurements,
     events: mpsc::UnboundedSender<DriverEvent>,
-    member_list_requests: watch::Receiver<Vec<String>>,
+    /// The driver's requests for the member list.
+    requests_seen: watch::Receiver<Vec<String>>,
     me: ThisNode,
+    founding: Founding,
 }
 
 #[derive(Clone, Copy)]
@@ -347,6 +357,15 @@ struct ThisNode {
     applied_nothing: bool,
 }
 
+impl ThisNode {
+    fn of(Files { opened, applier, members, was_added, .. }: &Files) -> ThisNode {
+        let (id, incarnation) = (opened.identity.node, opened.identity.incarnation);
+        let announced = members.iter().any(|it| it.id == id.get() && it.incarnation == incarnation);
+        let applied_nothing = applier.meta().applied == Index::ZERO;
+        ThisNode { id, incarnation, announced, was_added: *was_added, applied_nothing }
+    }
+}
+
 /// Starts the workers on the opened files and creates the driver.
 fn assemble(
     env: &Arc<dyn Environment>,
@@ -357,11 +376,13 @@ fn assemble(
     listener: AnyListener,
     status_sink: Arc<dyn StatusSink>,
 ) -> Result<(RunningNode, Vec<WorkerEnded>), String> {
-    let Files { loader, log, opened, applier, replica, members, was_added } = files;
+    let me = ThisNode::of(&files);
+    let Files { loader, log, opened, applier, replica, members, .. } = files;
     let (events, inbox) = mpsc::unbounded_channel();
     let (net, net_events) = mpsc::channel(NET_EVENTS_MAX);
     let identity = local(&**env, settings, &opened.identity)?;
     let transport = Transport::start(env.peers(), listener, identity, net);
+    let founding = Founding::new(settings, dir.path(), &opened, &transport);
     let generation = opened.generation;
     let (first_report, applied_index) = (ApplierReport::of(&applier), applier.meta().applied);
     let io = |error: std::io::Error| format!("start a worker: {error}");
@@ -392,10 +413,6 @@ fn assemble(
     };
     let gateway = Gateway::new(settings, parts);
     let measurements = measured_by(&gateway, &log, &applier, &checkpointer);
-    let (id, incarnation) = (opened.identity.node, opened.identity.incarnation);
-    let announced = members.iter().any(|one| one.id == id.get() && one.incarnation == incarnation);
-    let applied_nothing = applied_index == Index::ZERO;
-    let me = ThisNode { id, incarnation, announced, was_added, applied_nothing };
     let driver = Driver::new(Parts {
         env: Arc::clone(env),
         replica,
@@ -416,14 +433,23 @@ fn assemble(
         member_list_requests,
         report: first_report,
         genesis: Bytes::from(opened.genesis),
-        incarnation,
+        incarnation: me.incarnation,
+        first_members: settings.first_members(),
+        founding: founding.report(),
         election_timeout: Duration::from_millis(settings.election_timeout_ms),
         heartbeat_ticks: ticks(settings.heartbeat_interval_ms),
     });
-    let member_list_requests = requests_seen;
-    let identity = etcd::Identity { cluster: opened.identity.cluster, node: id };
-    let node =
-        RunningNode { driver, gateway, identity, measurements, events, member_list_requests, me };
+    let identity = etcd::Identity { cluster: opened.identity.cluster, node: me.id };
+    let node = RunningNode {
+        driver,
+        gateway,
+        identity,
+        measurements,
+        events,
+        requests_seen,
+        me,
+        founding,
+    };
     Ok((node, workers))
 }
 

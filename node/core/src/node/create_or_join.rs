@@ -1,53 +1,109 @@
 //! Creates raft.db at the first start of a node: from the settings for a new cluster, or from the
 //! answer of the running cluster that the node joins.
 
+use std::time::Duration;
+
+use pgraft_founding::{Decision, Facts, LISTEN_MS, Origin, Refusal, Stage, decide};
 use pgraft_store::LogStore;
-use pgraft_watch as watch;
+use pgraft_transport::AnyListener;
+use tokio::time::timeout;
 
 use crate::clients::Service;
+use crate::consensus::driver::status::StatusSink;
 use crate::machines::BuiltInModules;
+use crate::node::calls::Listener;
+use crate::node::exclusion::stay_out;
+use crate::node::finding::Finding;
 use crate::node::genesis::Genesis;
 use crate::node::join_protocol::Welcome;
 use crate::node::joining::ask_to_join;
-use crate::node::new_log::{create, new_incarnation};
+use crate::node::new_log::{create, identity, new_incarnation};
+use crate::node::past;
 use crate::node::rejoin::Rejoin;
 
-/// Result of [`create_or_join`].
-pub(crate) enum Created {
-    /// The node was asked to stop while it was joining.
-    Stopped,
-    /// raft.db exists. Contains the cluster's answer if the node has just joined.
-    Exists(Option<Welcome>),
-}
-
-/// Creates raft.db if it does not exist. While the node waits to be added, a client can make it
-/// replace the member with its name.
+/// Creates raft.db if it does not exist. Returns the cluster's answer if the node has joined one.
+/// While the node waits or refuses, a client can make it replace the member with its name.
+///
+/// `port` is closed if the node has to listen for calls.
 pub(crate) async fn create_or_join(
     rejoin: &mut Rejoin<'_>,
     modules: &BuiltInModules,
-    stopping: &mut watch::Receiver<bool>,
-) -> Result<Created, String> {
-    let (env, settings, disk) = (&**rejoin.env, rejoin.settings, rejoin.disk);
-    if LogStore::exists(disk) {
-        return Ok(Created::Exists(None));
+    status_sink: &dyn StatusSink,
+    port: &mut Option<AnyListener>,
+) -> Result<Option<Welcome>, String> {
+    let (env, settings, dir) = (&**rejoin.env, rejoin.settings, rejoin.dir.path());
+    if LogStore::exists(rejoin.disk) {
+        return Ok(None);
     }
-    if !settings.joins() {
-        let members = settings.members().map_err(|error| error.to_string())?;
-        let own = members.iter().find(|member| member.name == settings.name);
-        let id = own.expect("validate() found it").id;
-        let token = &settings.initial_cluster_token;
-        let genesis = Genesis::new(token, &members, modules.names(), None);
-        create(disk, &genesis, id, new_incarnation(|| env.random())?)?;
-        return Ok(Created::Exists(None));
-    }
-    rejoin.service.send_replace(Service::Joining(rejoin.requests()));
-    let welcome = tokio::select! {
-        biased;
-        welcome = join(rejoin) => welcome?,
-        _ = stopping.wait_for(|stop| *stop) => return Ok(Created::Stopped),
+    let members = settings.members().map_err(|error| error.to_string())?;
+    let id = settings.own_member().expect("validate() found it").id;
+    let genesis = Genesis::new(&settings.initial_cluster_token, &members, modules.names(), None);
+    let stage = Stage::Node { first_members: settings.first_members().len() };
+    let facts = Facts { stage, past: past::of_server(settings)?, call: None, has_listened: false };
+    let welcome = match decide(&facts) {
+        Decision::Found => None,
+        Decision::Join => {
+            rejoin.service.send_replace(Service::Joining(rejoin.requests()));
+            Some(join(rejoin).await?)
+        }
+        Decision::Wait(_) | Decision::Refuse(_) => {
+            // The callers that have waited at this port may have given up.
+            *port = None;
+            let own = identity(&genesis, id, 0)?;
+            let mut calls = Listener::start(env, settings, dir, Some(own)).await?;
+            let welcome = listen(rejoin, &mut calls, facts, status_sink).await;
+            calls.close().await;
+            welcome?
+        }
     };
     rejoin.service.send_replace(Service::Starting);
-    Ok(Created::Exists(Some(welcome)))
+    if welcome.is_none() {
+        let incarnation = new_incarnation(|| env.random())?;
+        past::store_origin(dir, Origin::of(facts.past), incarnation)?;
+        create(rejoin.disk, &genesis, id, incarnation)?;
+    }
+    Ok(welcome)
+}
+
+/// Returns `None` when the node may found its cluster, or the answer of the one that it has joined.
+async fn listen(
+    rejoin: &mut Rejoin<'_>,
+    calls: &mut Listener<'_>,
+    mut facts: Facts<'static>,
+    status_sink: &dyn StatusSink,
+) -> Result<Option<Welcome>, String> {
+    let (dir, mut others) = (rejoin.dir.path(), Vec::new());
+    loop {
+        match decide(&facts) {
+            Decision::Found | Decision::Join => return Ok(None),
+            Decision::Wait(_) => {
+                tracing::info!("listening for an earlier cluster of this node");
+                let call = decisive_call(calls, &mut facts, &mut others);
+                facts.has_listened = timeout(Duration::from_millis(LISTEN_MS), call).await.is_err();
+            }
+            Decision::Refuse(Refusal::NoConsent) => {
+                let finding = past::finding(rejoin.settings, dir);
+                let call = decisive_call(calls, &mut facts, &mut others);
+                if let Some(welcome) = stay_out(rejoin, &finding, status_sink, call).await? {
+                    return Ok(Some(welcome));
+                }
+            }
+            Decision::Refuse(Refusal::Called) => {
+                let finding = Finding::called(dir, &others);
+                finding.store(dir).map_err(|error| format!("write {}: {error}", dir.display()))?;
+                return stay_out(rejoin, &finding, status_sink, calls.run()).await;
+            }
+        }
+    }
+}
+
+/// Waits for a call that changes the decision.
+async fn decisive_call(calls: &mut Listener<'_>, facts: &mut Facts<'_>, others: &mut Vec<String>) {
+    let before = decide(facts);
+    while decide(facts) == before {
+        let heard = calls.next().await;
+        (facts.call, *others) = (Some(heard.call), heard.others);
+    }
 }
 
 /// Waits until the cluster accepts this node, and creates raft.db.

@@ -104,12 +104,12 @@ impl DataDir {
 
     /// Records that the directory is not a copy, because it has the files of a new member.
     pub(crate) fn make_home(&self) -> Result<(), DataDirError> {
-        self.write_home(&self.place()?)
+        self.write_home(&place(&self.path)?)
     }
 
     /// Returns the place of the original directory, if this one is a copy.
     fn check_home(&self) -> Result<Option<String>, DataDirError> {
-        let here = self.place()?;
+        let here = place(&self.path)?;
         let (home, moved) = (self.path.join(HOME), self.path.join(MOVED));
         match fs::read_to_string(&home) {
             Ok(made) if made.trim_end() == here => {}
@@ -124,16 +124,6 @@ impl DataDir {
         // contain it and be accepted.
         remove(&self.path, MOVED).map_err(failed("remove", &moved))?;
         Ok(None)
-    }
-
-    /// Device, inode with the time of its creation, and path of the directory. The time is needed
-    /// because the root directories of different file systems can have the same inode number.
-    fn place(&self) -> Result<String, DataDirError> {
-        let meta = fs::metadata(&self.path).map_err(failed("inspect", &self.path))?;
-        let path = fs::canonicalize(&self.path).map_err(failed("resolve", &self.path))?;
-        let created = meta.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
-        let created = created.map_or(0, |age| age.as_nanos());
-        Ok(format!("{} {}@{created} {}", meta.dev(), meta.ino(), path.display()))
     }
 
     fn write_home(&self, here: &str) -> Result<(), DataDirError> {
@@ -194,9 +184,19 @@ pub(crate) fn clear_state_damaged(dir: &Path) -> io::Result<()> {
     remove(dir, STATE_DAMAGED)
 }
 
+/// Device, inode with the time of its creation, and path of a directory. The time is needed
+/// because the root directories of different file systems can have the same inode number.
+pub(super) fn place(path: &Path) -> Result<String, DataDirError> {
+    let meta = fs::metadata(path).map_err(failed("inspect", path))?;
+    let path = fs::canonicalize(path).map_err(failed("resolve", path))?;
+    let created = meta.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+    let created = created.map_or(0, |age| age.as_nanos());
+    Ok(format!("{} {}@{created} {}", meta.dev(), meta.ino(), path.display()))
+}
+
 /// A rename keeps the device number and the inode. A reboot can change the device number, but not
 /// the inode or the path. A copy has another inode.
-fn same_place(made: &str, here: &str) -> bool {
+pub(super) fn same_place(made: &str, here: &str) -> bool {
     let place = |text: &str| {
         let mut words = text.trim_end().splitn(3, ' ').map(str::to_owned);
         (words.next(), words.next(), words.next())

@@ -2,6 +2,8 @@
 //! has no replica and no connection to other nodes, but tells its clients why, until it has joined
 //! anew (`rejoin.rs`).
 
+use std::future::pending;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +14,7 @@ use crate::clients::excluded::Excluded;
 use crate::clients::{Service, etcd};
 use crate::consensus::driver::End;
 use crate::consensus::driver::status::StatusSink;
+use crate::node::calls::Listener;
 use crate::node::finding::{Cause, Finding};
 use crate::node::join_protocol::Welcome;
 use crate::node::rejoin::Rejoin;
@@ -50,23 +53,31 @@ pub(super) async fn before_start(
     };
     let joined = async {
         match finding {
-            Some(finding) => stay_out(rejoin, &finding, status_sink).await,
-            None => rejoin.until_accepted().await,
+            Some(finding) if finding.cause == Cause::SecondCluster => {
+                let mut calls = Listener::start(&**rejoin.env, rejoin.settings, path, None).await?;
+                let welcome = stay_out(rejoin, &finding, status_sink, calls.run()).await;
+                calls.close().await;
+                welcome
+            }
+            Some(finding) => stay_out(rejoin, &finding, status_sink, pending()).await,
+            None => rejoin.until_accepted().await.map(Some),
         }
     };
     tokio::select! {
         biased;
         _ = stopping.wait_for(|stop| *stop) => Ok(Start::End(End::Stopped)),
-        welcome = joined => Ok(Start::Continue(Some(welcome?))),
+        welcome = joined => Ok(Start::Continue(welcome?)),
     }
 }
 
-/// Answers clients with the finding, until one of them has made the node join anew.
-async fn stay_out(
+/// Answers clients with the finding, until one of them has made the node join anew. Returns
+/// `None` if `until` ends first.
+pub(super) async fn stay_out(
     rejoin: &mut Rejoin<'_>,
     finding: &Finding,
     status_sink: &dyn StatusSink,
-) -> Result<Welcome, String> {
+    until: impl Future<Output = ()>,
+) -> Result<Option<Welcome>, String> {
     let excluded = Arc::new(Excluded::new(rejoin.env, rejoin.disk, finding, rejoin.requests()));
     tracing::error!("{}", excluded.failure());
     let _refusing = etcd::refuse(rejoin.env, rejoin.settings, excluded.failure().to_string())?;
@@ -78,10 +89,15 @@ async fn stay_out(
         }
     };
     let joined = async {
+        let mut until = pin!(until);
         loop {
-            let request = rejoin.next_request().await;
+            let request = tokio::select! {
+                biased;
+                () = &mut until => return Ok(None),
+                request = rejoin.next_request() => request,
+            };
             if let Some(welcome) = rejoin.carry_out(request).await? {
-                return Ok(welcome);
+                return Ok(Some(welcome));
             }
         }
     };

@@ -31,6 +31,8 @@ pub(crate) enum Cause {
     Removed,
     /// The data directory is a copy. This ends when an administrator confirms that it was moved.
     Copied,
+    /// The node has founded a cluster, or would do so, although it belongs to another one.
+    SecondCluster,
     /// The files lack something that the member has confirmed, or differ from the cluster's data.
     Files,
 }
@@ -40,6 +42,7 @@ impl Cause {
         match self {
             Cause::Removed => "removed",
             Cause::Copied => "copied",
+            Cause::SecondCluster => "second-cluster",
             Cause::Files => "files",
         }
     }
@@ -50,7 +53,35 @@ pub fn was_removed(dir: &Path) -> bool {
     Finding::stored(dir).is_ok_and(|it| it.is_some_and(|it| it.cause == Cause::Removed))
 }
 
+/// Whether the node of this data directory has closed, because another cluster calls it.
+pub fn was_called(dir: &Path) -> bool {
+    Finding::stored(dir).is_ok_and(|it| it.is_some_and(|it| it.cause == Cause::SecondCluster))
+}
+
 impl Finding {
+    /// `others` are the addresses of the caller's cluster, as far as they are known.
+    pub(crate) fn called(dir: &Path, others: &[String]) -> Finding {
+        let at =
+            if others.is_empty() { String::new() } else { format!(" at {}", others.join(", ")) };
+        let text = format!(
+            "the cluster{at} calls this server as its member, so it must not run a second cluster. \
+             To return to that cluster, run `pgraft member rejoin`. To open this server by itself, \
+             stop that cluster or remove the server from it, delete the file {}, and start again",
+            dir.join(FILE).display()
+        );
+        Finding { cause: Cause::SecondCluster, text }
+    }
+
+    pub(crate) fn without_consent(dir: &Path, remedy: &str) -> Finding {
+        let text = format!(
+            "this server has been in a cluster with other members, but {} has no Raft log. Mount \
+             its disk, or start the other members and run `pgraft member rejoin`. Only if they are \
+             all lost, {remedy}",
+            dir.display()
+        );
+        Finding { cause: Cause::SecondCluster, text }
+    }
+
     pub(crate) fn removed() -> Finding {
         Finding { cause: Cause::Removed, text: "it was removed from the cluster".to_owned() }
     }
@@ -120,7 +151,9 @@ impl Finding {
         let Some((name, text)) = content.trim().split_once('\n') else {
             return Ok(Some(Finding::about_files(format!("the file {} exists", path.display()))));
         };
-        let cause = [Cause::Removed, Cause::Copied].into_iter().find(|it| it.name() == name.trim());
+        let cause = [Cause::Removed, Cause::Copied, Cause::SecondCluster]
+            .into_iter()
+            .find(|it| it.name() == name.trim());
         Ok(Some(Finding { cause: cause.unwrap_or(Cause::Files), text: text.to_owned() }))
     }
 

@@ -93,7 +93,10 @@ pub(crate) async fn ask_members(
     let mut addresses: Vec<String> = known.iter().cloned().chain(named).collect();
     addresses.retain(|address| *address != own);
     if addresses.is_empty() {
-        return Err(format!("initial_cluster names no other member than {own} to ask"));
+        return Err(format!(
+            "initial_cluster names no other member than {own} to ask; start the other members, or \
+             add one to that setting and start again"
+        ));
     }
     addresses.sort_unstable();
     addresses.dedup();

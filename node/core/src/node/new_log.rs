@@ -18,8 +18,11 @@ pub(crate) fn create(
     id: u64,
     incarnation: u128,
 ) -> Result<(), String> {
-    let node = NodeId::new(id).ok_or("node id 0 is not allowed")?;
-    let identity =
-        Identity { cluster: genesis.cluster(), genesis_hash: genesis.hash(), node, incarnation };
+    let identity = identity(genesis, id, incarnation)?;
     LogStore::create(disk, &identity, &genesis.encode()).map_err(|fault| chain(&fault))
+}
+
+pub(crate) fn identity(genesis: &Genesis, id: u64, incarnation: u128) -> Result<Identity, String> {
+    let node = NodeId::new(id).ok_or("node id 0 is not allowed")?;
+    Ok(Identity { cluster: genesis.cluster(), genesis_hash: genesis.hash(), node, incarnation })
 }

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use pgraft_founding::{Database, Past};
 use pgraft_replica::LogRetention;
 use pgraft_watch as watch;
 
@@ -54,6 +55,12 @@ pub struct Settings {
     pub shared_socket: Option<PathBuf>,
     /// The node runs inside a PostgreSQL server.
     pub is_embedded: bool,
+    /// The data directory of that server, in which the node records that it has other members.
+    pub server_dir: Option<PathBuf>,
+    /// Under `pgraft run`: what PostgreSQL's data directory says about an earlier cluster.
+    pub past: Past,
+    /// Under `pgraft run`: what that directory contains.
+    pub database: Option<Database>,
     /// How much of the log is kept for slow or disconnected followers. In PostgreSQL, users can set
     /// the number of entries (`pgraft.max_log_entries`).
     pub log_keep: LogRetention,
@@ -198,6 +205,9 @@ impl Settings {
             socket: PathBuf::new(),
             shared_socket: None,
             is_embedded: false,
+            server_dir: None,
+            past: Past::Unknown,
+            database: None,
             log_keep: LogRetention::default(),
             compiler: None,
             record: None,
@@ -210,6 +220,12 @@ impl Settings {
             quota_backend_bytes: 0,
             retention: Arc::new(watch::Sender::new(None)),
         }
+    }
+
+    /// The names in `initial_cluster` if the node would found a cluster; none if it would join one.
+    pub fn first_members(&self) -> Vec<String> {
+        let members = self.members().unwrap_or_default().into_iter();
+        members.filter(|_| !self.joins()).map(|it| it.name).collect()
     }
 
     /// Checks the settings without using the disk or the network.

@@ -85,12 +85,8 @@ pub(crate) fn check_contents(pgdata: &Path) -> Result<()> {
     }
 }
 
-pub(crate) fn forget_abandoning(pgdata: &Path) -> Result<()> {
-    files::remove(&pgdata.join(ABANDONED))
-}
-
 pub(crate) fn check_not_abandoned(pgdata: &Path) -> Result<()> {
-    if !files::exists(&pgdata.join(ABANDONED))? {
+    if !files::exists(&pgdata.join(ABANDONED))? || files::exists(&pgdata.join("backup_label"))? {
         return Ok(());
     }
     refuse(format!(

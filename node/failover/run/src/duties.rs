@@ -48,7 +48,7 @@ use crate::link::status;
 use crate::postgres::spare_files::{self, Copied};
 use crate::scope::aside;
 use crate::trouble::{Repeated, Result};
-use crate::{machine, rhythm, sql, steps};
+use crate::{founding, machine, rhythm, sql, steps};
 
 const TICK: Duration = Duration::from_millis(50);
 const SECOND: Duration = Duration::from_secs(1);
@@ -76,6 +76,8 @@ pub(crate) struct Duties {
     holders: RefCell<Vec<String>>,
     /// Also for the status: a folder with confirmed WAL that a rewind has removed.
     removed_wal: RefCell<Option<String>>,
+    /// What the node says about settings that would found a second cluster.
+    warning: RefCell<Option<String>>,
     /// The process of PostgreSQL, if its program was replaced.
     runs_replaced: Cell<Option<u32>>,
     /// The last whole history from the machine, and the last forks that it has got from here.
@@ -112,6 +114,7 @@ impl Duties {
             defects,
             holders,
             removed_wal,
+            warning: RefCell::default(),
             runs_replaced,
             forks,
             claimed,
@@ -131,6 +134,10 @@ impl Duties {
 
     pub(crate) fn removed_wal(&self) -> Option<String> {
         self.removed_wal.borrow().clone()
+    }
+
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.warning.borrow().clone()
     }
 
     pub(crate) fn runs_replaced_programs(&self) -> bool {
@@ -249,7 +256,7 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
     });
     all.beside(SECOND * 2, "the upgrade of the machine", history::upgrade_machine);
     all.beside(SECOND * 2, "the check of the programs", probes::programs);
-    all.beside(SECOND * 2, "the removal of a server", forget_removed);
+    all.beside(SECOND * 2, "the check of the members", follow_members);
     start_settings(&mut all);
     start_sites(&mut all);
     all.beside(SECOND / 4, "the stop of the subscriptions", discards::settle);
@@ -347,12 +354,14 @@ async fn ask_founder(server: &Duties) {
     }
 }
 
-/// On the primary: forgets the servers whose nodes have been removed, and drops their slots.
-async fn forget_removed(server: &Duties) -> Result<()> {
+/// The primary forgets the servers whose nodes have been removed, drops their slots, and records
+/// whether it is the only member.
+async fn follow_members(server: &Duties) -> Result<()> {
+    let Ok(report) = server.node.report(Op::Status).await else { return Ok(()) };
+    let warning = report.other.get(pgraft_founding::Report::WARNING);
+    server.warning.replace(warning.and_then(|it| it.as_str()).map(str::to_owned));
     let cluster = server.keeper().cluster().cloned().filter(|_| server.keeper().leads());
-    let (Some(cluster), Ok(report)) = (cluster, server.node.report(Op::Status).await) else {
-        return Ok(());
-    };
+    let Some(cluster) = cluster else { return Ok(()) };
     let gone = report.members.iter().filter(|member| member.role == "gone");
     let is_known = |id| cluster.members.contains_key(&id) || cluster.sites.places.contains_key(&id);
     for member in gone.filter(|member| is_known(member.id)) {
@@ -360,5 +369,7 @@ async fn forget_removed(server: &Duties) -> Result<()> {
         server.within(SECOND, |keeper| keeper.index() >= index).await;
         sql::keep_slots(server).await;
     }
-    Ok(())
+    let (pgdata, marker) = (&server.surroundings().options.pgdata, server.keeper().notes().marker);
+    aside(move || founding::note_members(pgdata, marker.identity, &report, cluster.members.len()))
+        .await
 }

@@ -22,7 +22,7 @@
 //! | `machine`, `transactions`, `sql` | | read the state machine, and ask PostgreSQL |
 //! | `hub` | `Hub` | gives the events to the keeper, and applies its orders |
 //! | `shelves` | | the databases of other eras |
-//! | `generation` | | what a server remembers of a take-over |
+//! | `generation`, `founding` | | what a server remembers of a take-over, and of an earlier cluster |
 //! | `instance`, `node`, `notes` | | a running PostgreSQL, the node's socket, the keeper's file |
 //! | `postgres` | | PostgreSQL's programs, files and protocol |
 //! | `layout`, `directory` | | the folders of a server, and what they contain |
@@ -37,6 +37,7 @@ mod directory;
 mod duties;
 mod eras;
 mod files;
+mod founding;
 mod gate;
 mod generation;
 mod hooks;
@@ -61,10 +62,11 @@ mod transactions;
 mod trouble;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::thread::JoinHandle;
 
+use pgraft_founding::{Database, Past};
 use pgraft_supervisor::keeper::{Goal, Keeper, News, SettingsNews};
 use pgraft_tls::{Files, Tls};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -82,6 +84,7 @@ pub struct Run {
     reloads: UnboundedSender<Option<Files>>,
     ended: Arc<OnceLock<Ended>>,
     thread: JoinHandle<()>,
+    database: Database,
 }
 
 /// Why a driver has ended by itself.
@@ -133,11 +136,22 @@ impl Run {
             }
         };
         let thread = std::thread::Builder::new().name("pgraft-run".to_owned()).spawn(work);
-        let run = Run { reloads, ended, thread: thread.map_err(|error| error.to_string())? };
+        let thread = thread.map_err(|error| error.to_string())?;
+        let run = Run { reloads, ended, thread, database: Database::Empty };
         match (has_started.recv(), run.ended()) {
             (Err(_), Some(Ended::Failed(why))) => Err(why),
-            _ => Ok(run),
+            (database, _) => Ok(Run { database: database.unwrap_or_default(), ..run }),
         }
+    }
+
+    /// What the data directory contained at the start. The node tells this to a founder.
+    pub fn database(&self) -> Database {
+        self.database.clone()
+    }
+
+    /// What a data directory says about an earlier cluster. One that cannot be read founds nothing.
+    pub fn past(pgdata: &Path) -> Past {
+        founding::files_in(pgdata).map_or(Past::Member, Past::from)
     }
 
     /// Why it has ended by itself.
@@ -165,13 +179,15 @@ fn runtime() -> Result<tokio::runtime::Runtime, String> {
 
 fn drive(
     options: Options,
-    started: &mpsc::Sender<()>,
+    started: &mpsc::Sender<Database>,
     reloads: UnboundedReceiver<Option<Files>>,
 ) -> Result<Option<Ended>, String> {
     let runtime = runtime()?;
     let result = LocalSet::new().block_on(&runtime, async {
         let (server, listeners) = scope::named(PREPARATION, preparation::prepare(options)).await?;
-        let _waits = started.send(());
+        let notes = server.keeper().notes();
+        let _waits =
+            started.send(founding::database(&server.programs, &server.options, notes).await);
         spawn_local(obey_signals(server, reloads));
         // A panic in one of these must end all. PostgreSQL ends with this thread.
         let mut tasks = tokio::task::JoinSet::new();

@@ -115,6 +115,11 @@ pub(crate) fn read(folder: &Path) -> Result<Notes> {
     })
 }
 
+/// Writes the notes unless there are some.
+pub(crate) fn create(folder: &Path, notes: Notes) -> Result<()> {
+    if files::exists(&folder.join(NAME))? { Ok(()) } else { write(folder, notes) }
+}
+
 pub(crate) fn write(folder: &Path, notes: Notes) -> Result<()> {
     write_for(folder, notes, false)
 }

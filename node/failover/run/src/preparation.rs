@@ -91,6 +91,10 @@ pub(crate) async fn prepare(mut options: Options) -> Result<(&'static Jobs, List
         logical::drop_all(&options.pgdata)?;
     }
     files::private_folder(&folder.join(local::FOLDER))?;
+    if notes.marker.starts == 0 {
+        // The identity is stored before any file in the data directory gets it.
+        let _repeated_by_the_keeper = notes::create(&folder, notes);
+    }
     let sockets = plain_path(&folder)?;
     let control = control::socket_in(&options.data_dir);
     let control = listen(&sockets.join(control.file_name().unwrap_or_default()))?;

@@ -132,12 +132,11 @@ impl Arguments {
         };
         let address = |name, field| text(field).map(|it| listening(&node, name, &it)).transpose();
         let (gate, advertised) = gate(&node, address("gate_address", |it| &it.gate_address)?)?;
-        let members = node.members().map_err(invalid)?.into_iter();
         let http_address = address("http_address", |it| &it.http_address)?;
         let options = Options {
             name: node.name.clone(),
             data_dir: absolute(&node.data_dir)?,
-            first_members: members.filter(|_| !node.joins()).map(|it| it.name).collect(),
+            first_members: node.first_members(),
             pgdata: path(|it| &it.pgdata)?.ok_or_else(|| self.node.missing("pgdata"))?,
             bindir: path(|it| &it.bindir)?,
             postgres_options: self.postgres_options(&file),

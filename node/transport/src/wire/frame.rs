@@ -28,6 +28,8 @@ pub enum FrameKind {
     Ping,
     /// Answer to `Ping`. Without a body: the listener is alive but busy.
     Pong,
+    /// After `Refused`: the dialler says whom it has called, and where its cluster is.
+    Introduction,
     /// A Raft message.
     Message,
     /// A request to another node.
@@ -50,12 +52,13 @@ pub enum FrameKind {
     JoinAnswer,
 }
 
-const KINDS: [(u8, FrameKind); 15] = [
+const KINDS: [(u8, FrameKind); 16] = [
     (1, FrameKind::Hello),
     (2, FrameKind::Welcome),
     (3, FrameKind::Refused),
     (4, FrameKind::Ping),
     (5, FrameKind::Pong),
+    (6, FrameKind::Introduction),
     (16, FrameKind::Message),
     (32, FrameKind::Request),
     (33, FrameKind::Response),

@@ -151,7 +151,7 @@ impl Gateway {
     }
 
     /// The current member list, as soon as no change is in progress, or at the time `until`.
-    async fn members_after_change(
+    pub(crate) async fn members_after_change(
         &self,
         until: Instant,
         deadline: Instant,
@@ -180,7 +180,10 @@ impl Gateway {
     }
 
     /// The state of the servers of `pgraft run` on this node; `None` if there are none.
-    async fn failover_cluster(&self, deadline: Instant) -> Result<Option<Cluster>, Failure> {
+    pub(crate) async fn failover_cluster(
+        &self,
+        deadline: Instant,
+    ) -> Result<Option<Cluster>, Failure> {
         let query = serde_json::json!(pgraft_failover::Query::Cluster).to_string().into_bytes();
         let answer = self.readers.query(FAILOVER.to_owned(), NODE.to_owned(), query);
         let cluster = match in_time(deadline, answer).await?.outcome {

@@ -147,6 +147,10 @@ impl Driver {
         let (peers, removed) = address_book(&members, me);
         let addresses = peers.values().map(|peer| peer.address.clone()).collect();
         self.parts.log.submit(LogJob::StoreMembers(addresses));
+        if self.members_at > Index::ZERO {
+            let present = members.into_iter().filter(|member| member.role != MemberRole::Gone);
+            self.parts.transport.set_addresses(present.map(|member| member.address).collect());
+        }
         self.parts.transport.set_peers(peers);
         self.parts.transport.set_removed(removed);
         let own = self.parts.members.iter().find(|member| member.id == me.get());

@@ -3,16 +3,23 @@
 //! `is_leader` is true only during the lease ([`pgraft_replica::Lease`]). It is information for
 //! people and for connection routers. Do not use it as a lock.
 
+use std::collections::BTreeMap;
+
 use pgraft_client::report::{self, Report};
 pub use pgraft_client::status::{State, Status};
-use pgraft_membership::Member;
+use pgraft_founding::{Report as Founding, would_found_again};
+use pgraft_membership::{Member, Role as MemberRole};
 pub use pgraft_replica::ReadLease;
 use pgraft_replica::{NodeId, Role, RoleChange, View};
 use pgraft_tls::Audience;
 use pgraft_transport::PeerStatus;
+use serde_json::{Value, json};
 
 use super::Driver;
 use crate::node::genesis::Genesis;
+
+const WOULD_FOUND: &str = "its settings would found a new cluster after the loss of its disks (set \
+    initial_cluster_state to existing, list the members in initial_cluster, and restart it)";
 
 /// Receives the status of a node. In PostgreSQL it is stored in shared memory; the program ignores
 /// it.
@@ -191,8 +198,19 @@ impl Driver {
             digest_index: digest_index.0,
             digests: digests.collect(),
             members: members.collect(),
+            other: self.about_founding(),
             ..Report::default()
         }
+    }
+
+    fn about_founding(&self) -> BTreeMap<String, Value> {
+        let first = &self.parts.first_members;
+        let present = self.parts.members.iter().filter(|it| it.role != MemberRole::Gone);
+        let unlisted = present.clone().filter(|it| !first.contains(&it.name)).count();
+        let warning = would_found_again(first.len(), present.count(), unlisted);
+        let warning = warning.then(|| (Founding::WARNING, json!(WOULD_FOUND)));
+        let report = self.parts.founding.iter().map(|it| (Founding::FIELD, json!(*it.borrow())));
+        report.chain(warning).map(|(name, value)| (name.to_owned(), value)).collect()
     }
 }
 

@@ -65,6 +65,7 @@ fn as_ordinary(server: &Jobs) -> Status {
         format!("a rewind has removed confirmed commits (examine {folder}, then remove it)")
     }));
     parts.extend(server.runs_replaced_programs().then(|| REPLACED.to_owned()));
+    parts.extend(server.warning().filter(|_| open));
     // It can end with a command for the shell, so nothing may follow it.
     parts.push(server.doing());
     parts.retain(|part| !part.is_empty());

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use pgraft_client::report::Member;
+use pgraft_client::report::{Member, Report};
 use pgraft_client::rpc::Op;
+use pgraft_founding::{Awaited, Database, Decision, Facts, FirstMember, Refusal, Stage, decide};
 use pgraft_supervisor::keeper::{Condition, Directory, Outcome};
 use tokio::time::sleep;
 
@@ -14,7 +15,7 @@ use crate::notes::found_in;
 use crate::postgres::recovery;
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
-use crate::{config, directory, machine};
+use crate::{config, directory, founding, machine};
 
 const RETRY: Duration = Duration::from_millis(100);
 
@@ -55,7 +56,6 @@ pub(super) async fn examine(server: &Jobs) -> Result<Directory> {
 
 /// Waits until a majority has shown that there is a cluster, or that this server may found it.
 pub(super) async fn admit(server: &Jobs) -> Result<Outcome> {
-    let options = &server.surroundings().options;
     // A request that went to a leader which has just failed uses up its whole time.
     let mut limit = RETRY * 2;
     loop {
@@ -64,18 +64,14 @@ pub(super) async fn admit(server: &Jobs) -> Result<Outcome> {
         let is_founded = server.keeper().cluster().is_some();
         let waits_for = match read {
             Err(_) => "a majority of the nodes".to_owned(),
-            Ok(()) if is_founded => break directory::check_not_abandoned(&options.pgdata)?,
-            Ok(()) if options.is_founder() => match prepare_founding(server).await {
-                Ok(()) => {
-                    // `init_command` can have restored a backup.
-                    if server.instance().is_none() {
-                        recovery::check_finished(&server.programs, options).await?;
-                    }
-                    break aside(|| directory::forget_abandoning(&options.pgdata)).await?;
-                }
+            Ok(()) if is_founded => match server.node.report(Op::Status).await {
+                Ok(node) => break prepare_joining(server, &node).await?,
+                Err(_) => "its node".to_owned(),
+            },
+            Ok(()) => match prepare_founding(server).await {
+                Ok(node) => break begin_founding(server, node).await?,
                 Err(trouble) => trouble.to_string(),
             },
-            Ok(()) => "the first server of initial_cluster to found the cluster".to_owned(),
         };
         if !server.keeper().is_excluded() && server.transition().is_none() {
             server.tell(format!("waiting for {waits_for}"));
@@ -88,17 +84,91 @@ pub(super) async fn admit(server: &Jobs) -> Result<Outcome> {
     Ok(if is_outdated { Outcome::NeedsStart } else { Outcome::Done })
 }
 
-/// A founder that has lost its disk could form a majority with a node that has never run. So all
-/// first members must take part; one that knows the real cluster never does.
-async fn prepare_founding(server: &Jobs) -> Result<()> {
-    let report = server.node.report(Op::LeaderStatus).await.or(passing("a leader"))?;
-    let takes_part = |it: &Member| it.leader || it.role == "gone" || it.match_index > Some(0);
-    let is_first = |member: &&Member| server.options.first_members.contains(&member.name);
-    let absent = report.members.iter().filter(is_first).filter(|member| !takes_part(member));
-    let absent: Vec<&str> = absent.map(|member| member.name.as_str()).collect();
-    if !absent.is_empty() {
-        return passing(format!("{}: founding needs all first members", absent.join(" and ")));
+async fn prepare_joining(server: &Jobs, node: &Report) -> Result<()> {
+    let options = &server.surroundings().options;
+    directory::check_not_abandoned(&options.pgdata)?;
+    founding::check_same_cluster(options, server.keeper().notes().marker.identity, node)?;
+    if server.instance().is_none() {
+        return Ok(());
     }
-    let installed = server.node.install(&server.options.installation).await;
-    installed.or_else(|trouble| passing(format!("the installation of the machine: {trouble}")))
+    aside(|| founding::use_consent(&options.pgdata)).await
+}
+
+/// Returns the status of the node if this server may found the cluster, or else what it waits for.
+async fn prepare_founding(server: &Jobs) -> Result<Report> {
+    let (options, notes) = (&server.options, server.keeper().notes());
+    let leader = server.node.report(Op::LeaderStatus).await.or(passing("a leader"))?;
+    let node = server.node.report(Op::Status).await.or(passing("its node"))?;
+    let known = founding::report_in(&node);
+    let first_member = |member: &Member| {
+        let answer = known.others.iter().find(|it| it.name == member.name);
+        let answer = answer.filter(|_| member.leader || member.match_index > Some(0));
+        FirstMember {
+            name: member.name.clone(),
+            database: answer.and_then(|it| it.database.clone()),
+        }
+    };
+    // The list of a restored snapshot can have more members than the settings.
+    let is_first = |it: &&Member| it.role == "voter" || options.first_members.contains(&it.name);
+    let others = leader.current_members().filter(is_first).filter(|it| it.id != node.node_id);
+    let others = Vec::from_iter(others.map(first_member));
+    let is_founder = options.is_founder();
+    let facts = Facts {
+        stage: Stage::Database { is_founder, own: &known.database, others: &others },
+        past: known
+            .origin
+            .past_of_database(founding::files_before_founding(&options.pgdata, notes)?),
+        call: known.call,
+        has_listened: known.has_listened,
+    };
+    obstacle(decide(&facts), &known.callers).map_or(Ok(()), passing)?;
+    let installed = server.node.install(&options.installation).await;
+    installed.or_else(|why| passing(format!("the installation of the machine: {why}")))?;
+    Ok(node)
+}
+
+/// Completes "waiting for".
+fn obstacle(decision: Decision<'_>, callers: &[String]) -> Option<String> {
+    Some(match decision {
+        Decision::Found => return None,
+        Decision::Join => "the first server of initial_cluster to found the cluster".to_owned(),
+        Decision::Wait(Awaited::Calls) => "calls of an earlier cluster".to_owned(),
+        Decision::Wait(Awaited::Absent(FirstMember { name, .. })) => {
+            format!("{name}: founding needs all first members")
+        }
+        Decision::Wait(Awaited::Ahead(FirstMember { name, database })) => match database {
+            Some(Database::Unreadable(why)) => format!(
+                "{name}, which may have more commits, but {why}; repair its pgdata or move it \
+                 away, and restart {name}"
+            ),
+            _ => format!(
+                "an operator: {name} has more WAL than this server; put {name} first in \
+                 initial_cluster on all servers, without initial_cluster_state, and restart them. \
+                 To give its commits up, move its pgdata away and restart it"
+            ),
+        },
+        Decision::Refuse(Refusal::Called) => format!(
+            "an operator: another cluster{} calls this server as its member. To join it, name one \
+             of its members in initial_cluster, create the empty file rejoin in data_dir, and \
+             restart. To found a new cluster, stop the other one, and restart",
+            callers.first().map(|it| format!(" at {it}")).unwrap_or_default()
+        ),
+        Decision::Refuse(Refusal::NoConsent) => "an operator: its database has been in a cluster \
+            with other members; only if that cluster is lost, see `pgraft failover abandon`"
+            .to_owned(),
+    })
+}
+
+/// This runs before the first start of PostgreSQL, and again after it.
+async fn begin_founding(server: &Jobs, node: Report) -> Result<()> {
+    let (options, marker) = (&server.surroundings().options, server.keeper().notes().marker);
+    if server.instance().is_none() {
+        // `init_command` can have restored a backup.
+        return recovery::check_finished(&server.programs, options).await;
+    }
+    aside(move || {
+        founding::use_consent(&options.pgdata)?;
+        founding::note_members(&options.pgdata, marker.identity, &node, 1)
+    })
+    .await
 }

@@ -75,6 +75,7 @@ pub(super) async fn unmark(server: &Hub) -> Result<()> {
         aside(|| {
             sql::remove_slots(pgdata, false)?;
             files::remove(&pgdata.join("pg_wal/pgraft.probe"))?;
+            crate::founding::record_release(pgdata)?;
             files::remove(&pgdata.join(MARKER))
         })
         .await?;

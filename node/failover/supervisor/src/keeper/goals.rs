@@ -86,7 +86,10 @@ impl Keeper {
             Goal::Abandon => {
                 let notes = self.notes.wanted;
                 let is_whole = notes.condition != Condition::Ruined && !self.is_missing();
-                if !is_whole || notes.marker.starts == 0 || self.phase() == Phase::Copying {
+                // A server that has lost its notes can still have the last database.
+                let is_known = notes.marker.starts > 0
+                    || (self.cluster.is_none() && self.run.system.is_some());
+                if !is_whole || !is_known || self.phase() == Phase::Copying {
                     return Err(format!("{name} has no usable data; run this on another server"));
                 }
                 self.warn("this server abandons its cluster");

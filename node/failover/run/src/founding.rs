@@ -1,0 +1,140 @@
+//! What PostgreSQL's data directory says about an earlier cluster, for `pgraft-founding`.
+
+use std::path::Path;
+
+use pgraft_client::report::Report as Status;
+use pgraft_failover::Position;
+use pgraft_founding::{Database, Files, Report};
+use pgraft_run_types::fence::MARKER;
+use pgraft_supervisor::keeper::{Condition, Notes};
+
+use crate::directory::{ABANDONED, major_of};
+use crate::files;
+use crate::notes::found_in;
+use crate::options::Options;
+use crate::postgres::programs::{ControlData, Programs};
+use crate::postgres::scan::end_of_records;
+use crate::postgres::timelines::Timelines;
+use crate::trouble::{Result, refuse};
+
+/// The consent of `pgraft failover release` to one founding.
+const RELEASED: &str = "pgraft.released";
+/// Exists while the cluster has never had a second member. It begins with the identity in the
+/// marker, and so does not count in a copy on another server.
+const ALONE: &str = "pgraft.alone";
+
+pub(crate) fn files_in(pgdata: &Path) -> Result<Files> {
+    let (found, has) = (found_in(pgdata, 0)?, |name| files::exists(&pgdata.join(name)));
+    let alone = files::text(&pgdata.join(ALONE))?;
+    Ok(Files {
+        is_backup: found.has_label,
+        is_marked: found.marker.is_some(),
+        was_alone: found.marker.is_some_and(|it| is_of(&alone, it.identity)),
+        is_released: has(ABANDONED)? || (has(RELEASED)? && found.marker.is_none()),
+    })
+}
+
+/// Like [`files_in`], without the marker that an unfinished founding has written.
+pub(crate) fn files_before_founding(pgdata: &Path, notes: Notes) -> Result<Files> {
+    let identity = found_in(pgdata, 0)?.marker.map(|it| it.identity);
+    let is_unfinished = identity == Some(notes.marker.identity) && notes.quorum == 0;
+    files_in(pgdata).map(|it| Files { is_marked: it.is_marked && !is_unfinished, ..it })
+}
+
+pub(crate) fn record_release(pgdata: &Path) -> Result<()> {
+    files::remove(&pgdata.join(ALONE))?;
+    files::write(&pgdata.join(RELEASED), "It may found a new cluster.\n")
+}
+
+/// An operator's command counts for one founding.
+pub(crate) fn use_consent(pgdata: &Path) -> Result<()> {
+    [ABANDONED, RELEASED].into_iter().try_for_each(|name| remove(pgdata, name))
+}
+
+fn remove(pgdata: &Path, name: &str) -> Result<()> {
+    let path = pgdata.join(name);
+    if files::exists(&path)? { files::remove(&path) } else { Ok(()) }
+}
+
+/// The part of a node's status that is about founding.
+pub(crate) fn report_in(status: &Status) -> Report {
+    let report = status.other.get(Report::FIELD).cloned();
+    report.and_then(|it| serde_json::from_value(it).ok()).unwrap_or_default()
+}
+
+fn alone_text(identity: u64, node: &Status) -> String {
+    format!("{identity} {} {}\nIts cluster has one member.\n", node.cluster_id, node.node_id)
+}
+
+fn is_of(alone: &str, identity: u64) -> bool {
+    alone.starts_with(&format!("{identity} "))
+}
+
+/// Records whether this server could found its cluster again without an operator. A node that has
+/// just started can know fewer members than there are `servers`.
+pub(crate) fn note_members(
+    pgdata: &Path,
+    identity: u64,
+    node: &Status,
+    servers: usize,
+) -> Result<()> {
+    match report_in(node).origin.is_alone(node.members.len().max(servers)) {
+        true => files::update(&pgdata.join(ALONE), alone_text(identity, node).as_bytes()),
+        false => remove(pgdata, ALONE),
+    }
+}
+
+/// Refuses a data directory that has served alone while its node belonged to another cluster. Its
+/// timelines can have the numbers of that cluster, and a rewind would remove its commits.
+pub(crate) fn check_same_cluster(options: &Options, identity: u64, node: &Status) -> Result<()> {
+    let alone = files::text(&options.pgdata.join(ALONE))?;
+    let is_other = is_of(&alone, identity) && alone != alone_text(identity, node);
+    if !is_other || files_in(&options.pgdata)?.is_backup {
+        return Ok(());
+    }
+    refuse(format!(
+        "{} has served as a cluster of its own, and may have commits that this cluster lacks; move \
+         it and the folder {}/run away, and start again to have the database copied",
+        options.pgdata.display(),
+        options.data_dir.display()
+    ))
+}
+
+/// What the stopped server has. Only a server that its notes do not describe reads its WAL.
+pub(crate) async fn database(programs: &Programs, options: &Options, notes: Notes) -> Database {
+    let pgdata = &options.pgdata;
+    let read = async {
+        if notes.condition == Condition::Ruined || major_of(pgdata)?.is_none() {
+            return Result::Ok(Database::Empty);
+        }
+        let (system, Position { timeline, lsn }) = if notes.quorum > 0 {
+            (notes.system, notes.reached)
+        } else {
+            let control = programs.control_data(pgdata).await?;
+            (control.system(), end_of_wal(pgdata, &control)?)
+        };
+        let has = |name| files::exists(&pgdata.join(name));
+        let end = pgraft_founding::Position { timeline, lsn };
+        Ok(Database::Present { system, end, is_managed: has(MARKER)? || has(ABANDONED)? })
+    };
+    read.await.unwrap_or_else(|why| Database::Unreadable(why.to_string()))
+}
+
+/// The end of the newest timeline that has a record.
+fn end_of_wal(pgdata: &Path, control: &ControlData) -> Result<Position> {
+    let (timelines, oldest) = (Timelines::of(pgdata), control.timeline());
+    let checkpoint = control.number("Latest checkpoint location");
+    let end_of = |timeline, from| {
+        let (lsn, _) = end_of_records(timelines.reader(timeline, control.sizes())?, from, 0)?;
+        Result::Ok(Position { timeline, lsn })
+    };
+    for timeline in (oldest + 1..=timelines.newest()?).rev() {
+        if let Some(fork) = timelines.fork(timeline)?
+            && let end = end_of(timeline, fork.lsn)?
+            && end.lsn > fork.lsn
+        {
+            return Ok(end);
+        }
+    }
+    Ok(end_of(oldest, checkpoint)?.max(control.consistent_at()))
+}
