@@ -159,6 +159,7 @@ impl World {
                 Estate {
                     is_complete: true,
                     is_joining: false,
+                    is_primary: false,
                     knows_primary,
                     end,
                     is_fit: true,

@@ -1,5 +1,6 @@
 //! `pgraft failover`: sends a request to the control socket of `pgraft run`, and prints the answer.
 
+mod abandon;
 mod delay;
 mod eras;
 pub(super) mod help;
@@ -125,16 +126,16 @@ pub(super) enum Command {
         #[arg(long)]
         lose_commits: bool,
     },
-    /// Continue at the site of this server, after the loss of the primary's site.
+    /// Continue with the servers that are left, after the loss of a majority or of a site.
     ///
-    /// Commits that have not reached this site are lost. If the other site still runs, both can
-    /// commit until they meet again.
+    /// Keys and settings are kept. Commits that have not reached these servers are lost. If the
+    /// others still run, both sides can commit until they meet again.
     TakeOver {
         /// Accept the loss. Without this flag, the command only says what is known to be lost.
         #[arg(long)]
         lose_commits: bool,
     },
-    /// Bring servers back that a take-over has closed. Run it at the site that has taken over.
+    /// Bring servers back that a take-over has closed. Run it on a server that has taken over.
     ///
     /// They become copies. Each first saves the WAL that the take-over has given up.
     Rejoin {
@@ -147,7 +148,8 @@ pub(super) enum Command {
     },
     /// Promote this server as an ordinary one, outside of the cluster. This cannot be undone.
     ///
-    /// Use it only if the majority of the nodes will never return.
+    /// Use it to leave pgraft if the majority of the nodes will never return; `take-over` keeps
+    /// the cluster. If the input is a terminal, it shows what can be lost, and asks first.
     Abandon,
     /// Stop this PostgreSQL server, and give its data directory back. This cannot be undone.
     ///
@@ -200,7 +202,7 @@ pub(super) fn run(connection: &Connection, command: Command) -> Result<(), Error
         Command::Force { name, lose_commits } => {
             (Request::Force { name, lose_commits }, PROMOTION_TIME)
         }
-        Command::Abandon => (Request::Abandon, PROMOTION_TIME),
+        Command::Abandon => return abandon::run(connection),
         Command::Release => (Request::Release, PROMOTION_TIME),
     };
     carry_out(connection, &request, time)
@@ -236,6 +238,16 @@ pub(super) fn data<T: serde::de::DeserializeOwned>(
 /// Returns when the steps of a request are done.
 fn begin(connection: &Connection, request: Request, consent: Value) -> Result<Begun, Error> {
     parsed(&send(connection, &Request::Begin(request.into(), consent), CHECK_TIME)?)
+}
+
+/// Fails unless the person at the terminal agrees.
+fn confirm() -> Result<(), Error> {
+    eprint!("continue? [y/N] ");
+    let answer = std::io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Error::Other("nothing was changed".to_owned())),
+    }
 }
 
 fn parsed<T: serde::de::DeserializeOwned>(response: &Response) -> Result<T, Error> {

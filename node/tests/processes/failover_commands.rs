@@ -1,10 +1,13 @@
 //! Tests `pgraft failover` with a control socket of the test, and the refusals of `pgraft run`
 //! that need no PostgreSQL.
 
+use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
+use std::os::fd::FromRawFd;
 use std::os::unix::net::UnixListener;
 use std::process::Command;
+use std::ptr::{null, null_mut};
 use std::sync::mpsc::{Receiver, channel};
 
 use pgraft_run_types::config;
@@ -12,7 +15,7 @@ use pgraft_run_types::control::{self, Overview, Request, Response, Role, Server}
 use serde_json::json;
 
 use crate::cluster::{Cluster, Node, free_ports};
-use crate::commands::{as_json, assert_fails, output};
+use crate::commands::{as_json, assert_fails, command, output};
 use crate::snapshots::pgraft;
 
 fn overview() -> Overview {
@@ -78,6 +81,7 @@ fn control_socket(node: &Node, overview: Overview) -> Receiver<Request> {
                 Request::Servers => Response::Servers(overview.clone()),
                 Request::Force { lose_commits: false, .. } => Response::Refused("8 kB".to_owned()),
                 Request::Abandon => continue,
+                Request::Begin(..) => Response::Data(json!({ "message": "8 kB", "consent": 7 })),
                 Request::Config(request) => settings(&request),
                 _ => Response::Done { message: "done".to_owned(), name: Some("b".to_owned()) },
             };
@@ -85,6 +89,34 @@ fn control_socket(node: &Node, overview: Overview) -> Receiver<Request> {
         }
     });
     requests
+}
+
+/// The keyboard of a new terminal, and its side for a program.
+#[expect(unsafe_code, reason = "the standard library opens no terminals")]
+fn terminal() -> [File; 2] {
+    let (mut keyboard, mut input) = (0, 0);
+    // SAFETY: The pointers are valid or may be null, and nothing else owns the new descriptors.
+    unsafe {
+        assert_eq!(libc::openpty(&raw mut keyboard, &raw mut input, null_mut(), null(), null()), 0);
+        [File::from_raw_fd(keyboard), File::from_raw_fd(input)]
+    }
+}
+
+#[test]
+fn at_a_terminal_abandon_shows_its_losses_and_asks_first() {
+    let cluster = Cluster::assemble(1, &[]);
+    let node = &cluster.nodes[0];
+    let requests = control_socket(node, overview());
+    for (answer, agrees) in [("", false), ("no", false), ("y", true)] {
+        let [mut keyboard, input] = terminal();
+        writeln!(keyboard, "{answer}").unwrap();
+        let done = command(node, "failover abandon").stdin(input).output().unwrap();
+        assert!(done.stderr.starts_with(b"8 kB\ncontinue?"), "{done:?}");
+        assert_eq!(done.status.success(), agrees);
+        let mut expected = vec![Request::Begin(Request::CheckAbandon.into(), json!(null))];
+        expected.extend(agrees.then(|| Request::Begin(Request::Abandon.into(), json!(7))));
+        assert_eq!(Vec::from_iter(requests.try_iter()), expected);
+    }
 }
 
 #[test]

@@ -137,12 +137,13 @@ impl Driver {
             Place { site: world.server(id).site.to_owned(), zone: String::new() }
         };
         let joins_as_voter = world.bug == Some(PlantedBug::FarServersVote);
+        let gate = format!("server{}:7002", world.address_of(id));
         let server = world.server_mut(id);
         server.files.may_be_copied |= server.notes.condition == Condition::Ruined;
         server.is_down = false;
         let name = format!("server{id}");
         let setup = Setup {
-            gate: format!("{name}:7002"),
+            gate,
             name,
             failover_after_ms: server.failover_after_ms,
             is_founder: id == FOUNDER,

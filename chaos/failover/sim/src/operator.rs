@@ -2,6 +2,7 @@
 //! to settle. Afterwards, the operator does only what the status advises.
 //!
 //! * `requests`: draws the commands, and the disasters
+//! * `survivors`: lost majorities, and servers that return or join again
 //! * `facts`: what the servers answer
 //! * `command`: carries a plan out, and checks what it has promised
 //! * `rescue`: follows the advice
@@ -10,12 +11,14 @@ mod command;
 mod facts;
 mod requests;
 mod rescue;
+mod survivors;
 
 use pgraft_failover::ServerId;
 use pgraft_run_types::control::Request;
 
 use self::command::Command;
 pub(crate) use self::rescue::Rescue;
+use self::survivors::Survivors;
 use crate::world::{WITNESS, World};
 
 /// How often the commands look at the cluster.
@@ -24,15 +27,17 @@ pub(crate) const POLL_MS: u64 = 100;
 #[derive(Default)]
 pub(crate) struct Operator {
     commands: Vec<Command>,
+    survivors: Survivors,
 }
 
 impl Operator {
     pub(crate) fn act(&mut self, world: &mut World) {
         requests::strike(world);
+        self.survivors.strike(world);
         // With a slow start, the next command would nearly always come first.
         let is_waiting = world.servers.iter().any(|it| it.is_slow) && !world.one_in(20);
         if let Some(on) = any_server(world).filter(|_| world.one_in(8) && !is_waiting) {
-            let request = requests::draw(world);
+            let request = self.survivors.draw(world, on).unwrap_or_else(|| requests::draw(world));
             self.send(world, on, request);
         }
         self.advance(world);
@@ -45,6 +50,7 @@ impl Operator {
 
     fn advance(&mut self, world: &mut World) {
         self.commands.retain_mut(|it| it.advance(world));
+        self.survivors.check(world);
         let (now_ms, has_log) = (world.now_ms, world.ids().any(|id| world.has_log(id)));
         if let Some((id, _)) = world.nodes.leaving.take_if(|it| it.1 <= now_ms && has_log) {
             world.nodes.votes.remove(&id);

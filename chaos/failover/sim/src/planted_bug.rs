@@ -74,6 +74,12 @@ pub enum PlantedBug {
     GoalUnwatched,
     /// The status does not say which databases are consistent.
     ConsistencyUnknown,
+    /// Whatever listens at the address of a server counts as that server.
+    AddressIsServer,
+    /// Without a majority, the status does not say which other databases a server keeps.
+    ShelvesUnknown,
+    /// Only members are told of a take-over.
+    RemovedNotTold,
     /// A failure of `archive_command` at `--finish` is ignored.
     ArchiveBelieved,
     /// The primary does not check that an undo loses nothing.

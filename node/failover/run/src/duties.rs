@@ -10,7 +10,7 @@
 //! * `archive`, `segments`: keep the WAL archive complete across failovers
 //! * `discards`: the subscriptions after a loss of commits
 //! * `votes`: which nodes vote
-//! * `succession`: take-overs by another site
+//! * `succession`: take-overs
 
 pub(crate) mod archive;
 mod defects;
@@ -25,7 +25,6 @@ pub(crate) mod succession;
 pub(crate) mod votes;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pgraft_client::rpc::Op;
@@ -333,9 +332,10 @@ async fn are_files_moved(server: &Duties) -> Result<bool> {
 }
 
 fn start_sites(all: &mut Schedule<'_>) {
-    let (server, mut told) = (all.1, BTreeMap::new());
+    let (server, mut herald) = (all.1, succession::Herald::default());
+    all.0.spawn_local(succession::keep_left_out(server));
     all.0.spawn_local(succession::keep_record(server));
-    all.always(SECOND / 4, async move || succession::herald(server, &mut told).await);
+    all.always(SECOND / 4, async move || herald.call(server).await);
     all.always(SECOND / 4, async move || {
         server.tried("the founding of the new cluster", succession::found(server).await);
     });
@@ -362,10 +362,14 @@ async fn follow_members(server: &Duties) -> Result<()> {
     server.warning.replace(warning.and_then(|it| it.as_str()).map(str::to_owned));
     let cluster = server.keeper().cluster().cloned().filter(|_| server.keeper().leads());
     let Some(cluster) = cluster else { return Ok(()) };
-    let gone = report.members.iter().filter(|member| member.role == "gone");
-    let is_known = |id| cluster.members.contains_key(&id) || cluster.sites.places.contains_key(&id);
-    for member in gone.filter(|member| is_known(member.id)) {
-        let index = server.node.command(&Command::Forget(member.id)).await?;
+    // The cluster of a take-over has never had the nodes that were removed before.
+    let is_current =
+        votes::reaches_leader(&report) && report.applied_index >= server.keeper().index();
+    let node = |id: ServerId| report.members.iter().find(|it| it.id == id);
+    let witnesses = cluster.sites.places.keys().filter(|id| !cluster.members.contains_key(id));
+    let known = cluster.members.keys().chain(witnesses).copied();
+    for id in known.filter(|id| node(*id).map_or(is_current, |it| it.role == "gone")) {
+        let index = server.node.command(&Command::Forget(id)).await?;
         server.within(SECOND, |keeper| keeper.index() >= index).await;
         sql::keep_slots(server).await;
     }

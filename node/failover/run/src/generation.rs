@@ -1,11 +1,12 @@
-//! The file of a server that has heard of a take-over. It exists until the node has joined the new
-//! cluster; from then on, the state machine knows the generation.
+//! The files of a server that has heard of a take-over. Its record exists until the node has joined
+//! the new cluster; from then on, the state machine knows the generation.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use pgraft_failover::{Cluster, Eras, Generation, Member, ServerId, SiteChange, Sites};
 use pgraft_run_types::control::FOLDER;
+use pgraft_supervisor::take_over::LeftOut;
 use serde::{Deserialize, Serialize};
 
 use crate::files;
@@ -44,6 +45,9 @@ pub(crate) enum Stage {
     Founding {
         change: SiteChange,
         nodes: BTreeMap<ServerId, (String, String)>,
+        /// The era to which the cluster returns first.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        former_era: Option<u64>,
     },
 }
 
@@ -89,7 +93,7 @@ impl Record {
         match self.stage {
             Stage::Closed => format!(
                 "{who} has taken over, so this server is closed; to bring it back, run `pgraft \
-                 failover rejoin` there"
+                 failover rejoin` there. If it was removed, add it as a new server"
             ),
             Stage::Joining => format!("{who} has taken over, and this node joins its cluster"),
             Stage::Founding { .. } => "this node founds the cluster of a take-over".to_owned(),
@@ -111,6 +115,14 @@ pub(crate) fn keys_file(options: &Options) -> PathBuf {
 
 pub(crate) fn keys(options: &Options) -> Result<Option<Keys>> {
     files::load(&keys_file(options), "remove it")
+}
+
+pub(crate) fn left_out_file(options: &Options) -> PathBuf {
+    options.data_dir.join(FOLDER).join("left-out")
+}
+
+pub(crate) fn left_out(options: &Options) -> Result<LeftOut> {
+    Ok(files::load(&left_out_file(options), "remove it")?.unwrap_or_default())
 }
 
 pub(crate) fn read(options: &Options) -> Result<Option<Record>> {

@@ -13,6 +13,7 @@ pub(crate) mod status;
 use std::cell::{Cell, RefCell};
 
 use pgraft_client::rpc::Op;
+use pgraft_supervisor::take_over::LeftOut;
 use pgraft_tls::{Audience, Tls};
 
 use self::peers::Peers;
@@ -28,14 +29,23 @@ pub(crate) struct Links {
     resolver: pgraft_transport::Tcp,
     /// The open connections with other gates.
     peers: Peers,
+    left_out: RefCell<LeftOut>,
 }
 
 builds_on!(Links, hub: Hub);
 
 impl Links {
     pub(crate) fn new(hub: Hub, tls: Option<Tls>) -> Links {
-        let (expiry_of_node, resolver, peers) = Default::default();
-        Links { hub, tls: RefCell::new(tls), expiry_of_node, resolver, peers }
+        let (expiry_of_node, resolver, peers, left_out) = Default::default();
+        Links { hub, tls: RefCell::new(tls), expiry_of_node, resolver, peers, left_out }
+    }
+
+    pub(crate) fn left_out(&self) -> LeftOut {
+        self.left_out.borrow().clone()
+    }
+
+    pub(crate) fn add_left_out(&self, more: &LeftOut) {
+        self.left_out.borrow_mut().merge(more);
     }
 
     pub(crate) fn tls(&self) -> Option<Tls> {

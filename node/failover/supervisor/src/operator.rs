@@ -9,7 +9,8 @@
 //! | `discard` | what each command loses that discards commits |
 //! | `restore`, `upgrade`, `ending`, `finish` | these commands, `--undo`, `--cancel`, `--finish` |
 //! | `eras`, `progress`, `arrival` | what they share, and how far they have come |
-//! | `rescue` | `force`, `abandon` and `take-over` |
+//! | `rescue` | `force` and `abandon` |
+//! | `take_over` | `take-over` |
 //! | `sites` | `switch --site` and `rejoin` |
 //! | `servers` | `remove`, `reinit`, `replay` and delays |
 //! | `advice`, `remedies` | why no server takes commits, and the remedy |
@@ -30,6 +31,7 @@ mod rescue;
 mod restore;
 mod servers;
 mod sites;
+mod take_over;
 mod upgrade;
 mod watch;
 
@@ -37,7 +39,7 @@ use pgraft_run_types::control::Request;
 use pgraft_run_types::delay::Order;
 use pgraft_run_types::eras::Request as EraRequest;
 
-pub use self::advice::advice;
+pub use self::advice::{advice, advice_for_nodes};
 pub use self::facts::{Facts, Findings, Inquiry, Legacy, id_of, reason};
 pub use self::goal::Goal;
 pub use self::plans::{Consent, Halt, Loss, Plan, Refusal, Step};
@@ -51,7 +53,7 @@ pub use self::watch::Watch;
 pub fn needs_majority(request: &Request) -> bool {
     match request {
         Request::Delay { order, .. } => matches!(order, Order::Delay { .. }),
-        Request::Abandon | Request::TakeOver { .. } => false,
+        Request::Abandon | Request::CheckAbandon | Request::TakeOver { .. } => false,
         _ => true,
     }
 }
@@ -64,8 +66,9 @@ pub fn plan(request: &Request, consent: Option<&Consent>, facts: &Facts) -> Resu
     let plan = match request {
         Request::Era(request) => plan_era(request, facts),
         Request::Force { name, lose_commits } => rescue::force(facts, name, *lose_commits),
-        Request::Abandon => rescue::abandon(facts),
-        Request::TakeOver { lose_commits } => rescue::take_over(facts, *lose_commits),
+        Request::Abandon => rescue::abandon(facts, false),
+        Request::CheckAbandon => rescue::abandon(facts, true),
+        Request::TakeOver { lose_commits } => take_over::plan(facts, *lose_commits),
         Request::Move(site) => sites::move_to(facts, site),
         Request::Rejoin { names, site } => sites::rejoin(facts, names, site.as_deref()),
         Request::Remove(name) => servers::remove(facts, name),

@@ -1,18 +1,23 @@
-//! Whether a site may take over, and with which servers. Two sites cannot tell a fire from a cut
-//! line, so only an operator begins a take-over, and both sites can commit until they meet again.
+//! Whether the survivors may take over, and with which servers. They cannot tell a fire from a cut
+//! line, so only an operator begins a take-over, and both sides can commit until they meet again.
+//! Servers that name no site count as one site.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{
-    Cluster, Generation, Position, ServerId, SiteChange, TAKE_OVER_GAP, TakeOver, VOTERS_MAX,
+    Cluster, Command, Era, Generation, Kind, Loss, Member, Position, SERVERS_MAX, ServerId,
+    SiteChange, Stage, Step, TAKE_OVER_GAP, TakeOver, VOTERS_MAX,
 };
+use serde::{Deserialize, Serialize};
 
 /// What a server that answers has.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Estate {
-    /// Whether it is a primary, or has heard one a moment ago.
+    /// Whether it is a primary that the take-over would not stop, or has just heard one.
     pub knows_primary: bool,
+    /// Whether it is a primary, so that its WAL can still grow.
+    pub is_primary: bool,
     /// The end of its WAL, if it could be promoted with this WAL.
     pub end: Option<Position>,
     /// Whether its position counts for a failover.
@@ -81,13 +86,16 @@ pub fn plan(
     // The silent servers of another site are only down. Those of the primary's may still commit.
     let is_home = site == cluster.site_of(cluster.primary);
     let mut admitted = cluster.servers_at(site);
-    admitted.retain(|id| !is_home || estates.contains_key(id));
+    admitted
+        .retain(|id| estates.contains_key(id) || !(is_home || has_rejoined(&cluster.members, *id)));
     let heirs = || estates.iter().filter(|(id, _)| admitted.contains(id));
     let usual = &cluster.voters_at(site) & &admitted;
     let able =
         heirs().filter(|(id, it)| it.end.is_some() && !cluster.sites.delays.contains_key(id));
-    let furthest =
-        able.max_by_key(|(id, it)| (it.end, it.is_fit, usual.contains(id), Reverse(**id)));
+    let furthest = able.max_by_key(|(id, it)| {
+        let writer = (it.end.map(|end| end.timeline), it.is_primary);
+        (writer, (it.end, it.is_fit, usual.contains(id), Reverse(**id)))
+    });
     let furthest = *furthest.ok_or(Objection::NoData)?.0;
     let founder = heirs().filter(|(_, it)| it.applied > 0);
     let founder = founder.max_by_key(|(id, it)| (!it.is_joining, it.applied, **id == furthest));
@@ -107,6 +115,80 @@ pub fn plan(
     let generation = Generation { take_overs, admitted };
     let change = SiteChange::TakeOver { generation: generation.clone(), furthest, present, voters };
     Ok(Plan { founder, furthest, generation, change })
+}
+
+/// The commands that return to the database of `era`, if that is the former one. The founder sends
+/// them before the take-over, and again after a crash. No server acts on the states in between.
+pub fn return_to(cluster: &Cluster, era: u64) -> Vec<Command> {
+    let eras = &cluster.eras;
+    let Some(former) = eras.former.as_ref().filter(|it| it.era.number == era) else {
+        return Vec::new();
+    };
+    let first = eras.stage().and_then(|stage| match stage {
+        Stage::Preparing | Stage::Ready | Stage::Accepted => Some(Step::Cancel(String::new())),
+        // The database can have opened without these servers, so the others must keep it.
+        Stage::Closed => Some(Step::Pass(stage, String::new())),
+        Stage::Due | Stage::Open => None,
+    });
+    let undo = Step::Begin {
+        // The plans leave this number out, so the replaced servers cannot have used it.
+        era: Era { number: eras.last + 1, ..former.era.clone() },
+        kind: Kind::Undo(Loss::Primary),
+        server: former.primary,
+        is_alone: false,
+        present: eras.current.clone(),
+    };
+    first.into_iter().chain([undo]).map(|step| Command::Era(eras.last, step)).collect()
+}
+
+/// Whether a later member has the address of this one. What listens there is no sign of its life.
+pub fn has_rejoined(members: &BTreeMap<ServerId, Member>, id: ServerId) -> bool {
+    let Some(own) = members.get(&id) else { return false };
+    members.range(id..).skip(1).any(|(_, it)| it.gate == own.gate)
+}
+
+/// A server that is told of take-overs.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Callee {
+    /// The id with which it has registered.
+    pub id: ServerId,
+    /// Its name and address at that time.
+    pub member: Member,
+}
+
+/// The servers that take-overs have left out, by the address of their gate. They can be a majority
+/// of their old cluster. The machine forgets a removed server, so the servers pass this list on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct LeftOut(BTreeMap<String, Callee>);
+
+impl LeftOut {
+    /// Those of the last take-over in `generation`, which has found these members.
+    pub fn of(members: &BTreeMap<ServerId, Member>, generation: &Generation) -> LeftOut {
+        let all = members.iter().map(|(&id, member)| Callee { id, member: member.clone() });
+        let all = all.filter(|it| !generation.admitted.contains(&it.id));
+        let all = all.filter(|it| !has_rejoined(members, it.id));
+        LeftOut(all.map(|it| (it.member.gate.clone(), it)).collect())
+    }
+
+    /// Adds what another server knows. The latest ids are kept, so all servers get the same list.
+    pub fn merge(&mut self, other: &LeftOut) {
+        for (gate, new) in &other.0 {
+            if self.0.get(gate).is_none_or(|old| old.id < new.id) {
+                self.0.insert(gate.clone(), new.clone());
+            }
+        }
+        while self.0.len() > SERVERS_MAX {
+            let oldest = self.0.values().map(|it| it.id).min();
+            self.0.retain(|_, it| Some(it.id) != oldest);
+        }
+    }
+
+    /// Those that are no members any more.
+    pub fn removed(&self, members: &BTreeMap<ServerId, Member>) -> Vec<Callee> {
+        let is_member =
+            |it: &Callee| members.get(&it.id).is_some_and(|now| now.name == it.member.name);
+        self.0.values().filter(|it| !is_member(it)).cloned().collect()
+    }
 }
 
 /// What a server does when a member tells it of a generation.

@@ -7,7 +7,10 @@ use pgraft_failover::{
     Tail, Target,
 };
 use pgraft_run_types::control::{Request, Role, Server as Status};
-use pgraft_supervisor::operator::{Facts, Findings, Goal, Halt, Inquiry, Watch, advice, plan};
+use pgraft_supervisor::operator::{
+    Facts, Findings, Goal, Halt, Inquiry, Watch, advice, advice_for_nodes, plan,
+};
+use pgraft_supervisor::votes::Node;
 
 const END: Position = Position { timeline: 2, lsn: 0x80 };
 const UNDO: &str =
@@ -35,7 +38,7 @@ fn facts() -> Facts {
             "timeline": END.timeline, "position": END.lsn, "era": 9, "shelves": [0],
         });
         facts.servers.push(serde_json::from_value(status).unwrap());
-        it.members.insert(id, Member { name, gate: String::new(), failover_after_ms: 1_000 });
+        it.members.insert(id, Member { name, gate: format!("n{id}:1"), failover_after_ms: 1_000 });
         it.sites.places.insert(id, Place { site: site.into(), zone: String::new() });
     }
     facts
@@ -207,7 +210,7 @@ fn rare_states_are_refused_with_their_remedy() {
     says(it.clone(), to_west, nothing, &["refused", "n2 has no site"]);
     it.servers[1].role = Role::Released;
     says(it, r#""abandon""#, nothing, &["refused", "is released"]);
-    says(without(facts(), &[0, 2]), TAKE_OVER, nothing, &["refused", "no node"]);
+    says(without(facts(), &[0, 2]), TAKE_OVER, nothing, &["refused", "no node", "abandon"]);
     says(facts(), r#""pause""#, nothing, &["refused", "no plan"]);
 }
 
@@ -295,4 +298,73 @@ fn the_advice_says_when_a_closed_server_has_more_than_the_archive() {
     (facts.servers[3].consistent, facts.servers[3].replaced) = (true, true);
     let text = advice(&facts).unwrap().text;
     assert!(text.contains("on n3, which loses less if the archive ends before 0/80"), "{text}");
+}
+
+/// Without sites. The witness n4 is lost, too.
+fn survivors(own: u64, lost: &[usize]) -> Facts {
+    let mut facts = Facts { own, has_leader: false, ..without(facts(), lost) };
+    facts.cluster.sites.places.clear();
+    facts.nodes.extend((0..5).map(|id| Node { id, votes: true, is_reached: id == own }));
+    facts.node_names.insert(4, "n4".into());
+    facts
+}
+
+fn with_keys(_: u64, _: &Inquiry, it: &mut Findings) {
+    (it.legacy.applied, it.end, it.has_former, it.former_end) = (1, Some(0x100), true, Some(END));
+}
+
+#[test]
+fn a_single_survivor_is_told_to_take_over_unless_that_cannot_work() {
+    let mut facts = survivors(1, &[0, 2, 3]);
+    let text = advice(&facts).unwrap().text;
+    assert!(text.contains("take-over` on n1; to leave pgraft instead"), "{text}");
+    let words = ["planned", "present one of n1", "commit n0, n2, n3", "stopped", " n4; afterwards"];
+    says(facts.clone(), TAKE_OVER, with_keys, &words);
+    facts.cluster.sites.is_missing = true;
+    assert_eq!(advice(&facts).unwrap().remedies, [(1, Request::Abandon)]);
+}
+
+#[test]
+fn an_open_primary_takes_over_only_without_a_majority_and_keeps_its_own_wal() {
+    let mut facts = survivors(1, &[2, 3]);
+    // The standby has answered later.
+    facts.servers[1].position = Some(END.lsn + 8);
+    assert!(advice_for_nodes(&facts).unwrap().text.contains("take-over` on n0"));
+    let words = ["planned", "furthest server  n0", "no commit of n0", "delivers no later WAL"];
+    says(facts.clone(), TAKE_OVER, with_keys, &words);
+    // With the witness, the nodes are only in an election.
+    facts.nodes[4].is_reached = true;
+    assert!(advice_for_nodes(&facts).is_none());
+    says(facts, TAKE_OVER, with_keys, &["refused", "n0 is a primary"]);
+}
+
+#[test]
+fn a_survivor_that_was_changing_its_database_uses_the_latest_whole_one() {
+    for (era, kept, words) in [
+        (9, vec![0], "the previous one"),
+        (0, vec![], "the previous one"),
+        (0, vec![9], "to which the cluster was changing"),
+    ] {
+        let mut facts = survivors(1, &[0, 2, 3]);
+        let it = &mut facts.servers[1];
+        (it.running, it.complete, it.consistent, it.position) = Default::default();
+        (it.era, it.kept) = (Some(era), kept);
+        assert!(advice(&facts).unwrap().text.contains("take-over` on n1"));
+        says(facts.clone(), TAKE_OVER, with_keys, &["planned", words]);
+        // This server has the present database, and is about to start it.
+        (facts.servers[1].era, facts.servers[1].complete) = (Some(9), true);
+        says(facts, TAKE_OVER, with_keys, &["refused", "a running PostgreSQL"]);
+    }
+}
+
+#[test]
+fn abandon_does_no_more_than_its_check_has_shown() {
+    let mut facts = survivors(1, &[0, 3]);
+    facts.answers.extend([1, 2].map(|id| (id, Inquiry::Slots, Findings::default())));
+    let shown = plan(&Request::CheckAbandon, None, &facts).unwrap();
+    let consent = shown.consent(&facts.cluster.eras);
+    assert!(shown.steps.is_empty() && plan(&Request::Abandon, Some(&consent), &facts).is_ok());
+    facts.servers[2].position = Some(END.lsn + 8);
+    assert!(matches!(plan(&Request::Abandon, Some(&consent), &facts), Err(Halt::Refused(_))));
+    says(facts, r#""check_abandon""#, nothing, &["n1 will leave", "n2 has more WAL"]);
 }

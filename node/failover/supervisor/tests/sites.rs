@@ -4,10 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{
-    Cluster, Command, Member, Place, Position, Rule, ServerId, SiteChange, TAKE_OVER_GAP, decide,
+    Cluster, Command, Era, Former, Kind, Member, Operation, Place, Position, Rule, ServerId,
+    SiteChange, Stage, TAKE_OVER_GAP, Target, decide,
 };
 use pgraft_supervisor::losses;
-use pgraft_supervisor::take_over::{Estate, Objection, Reaction, needs_copy, plan, react};
+use pgraft_supervisor::take_over::{
+    Estate, LeftOut, Objection, Reaction, needs_copy, plan, react, return_to,
+};
 use pgraft_supervisor::votes::{self, Change, Node};
 
 /// Each word is a node: `v` for a voter, `c` for a copy or `w` for a witness, then a letter for its
@@ -20,7 +23,7 @@ fn cluster(layout: &str) -> Cluster {
     for (id, word) in (0..).zip(layout.split(' ')) {
         let [site, zone] = [1..2, 2..3].map(|at| word.get(at).unwrap_or("").to_owned());
         commands.push(Command::Site(SiteChange::Place(id, Place { site, zone })));
-        let member = Member { name: String::new(), gate: String::new(), failover_after_ms };
+        let member = Member { name: String::new(), gate: format!("n{id}:1"), failover_after_ms };
         let role = if word.starts_with('v') { Command::MakeVoter } else { Command::MakeCopy };
         if !word.starts_with('w') {
             commands.extend([Command::Register(id, member), role(id)]);
@@ -193,4 +196,47 @@ fn a_wait_for_all_ends_when_each_server_has_its_role() {
     let founded = Cluster { rule: Rule::majority([0].into()), ..cluster("v v w") };
     assert_eq!(awaited(&founded, 7, &[0, 1]), [1]);
     assert_eq!(awaited(&cluster("v w w"), 7, &[0]), [1, 2]);
+}
+
+#[test]
+fn a_server_that_was_left_out_is_still_known_after_its_removal() {
+    let mut it = cluster("v v v");
+    let generation = plan(&it, 0, &estates(&[(0, 5, 1)]), 1).unwrap().generation;
+    let mut of_new_server = LeftOut::default();
+    of_new_server.merge(&LeftOut::of(&it.members, &generation));
+    assert_eq!(of_new_server.removed(&it.members), []);
+    it.members.retain(|id, _| *id == 1);
+    let removed = of_new_server.removed(&it.members);
+    assert_eq!(Vec::from_iter(removed.iter().map(|it| &it.member.gate)), ["n2:1"]);
+}
+
+#[test]
+fn a_take_over_returns_to_the_former_database_from_each_stage_and_keeps_the_other() {
+    use Stage::{Accepted, Closed, Due, Open, Preparing, Ready};
+    for stage in [Preparing, Ready, Accepted, Due, Closed, Open].map(Some).into_iter().chain([None])
+    {
+        let (mut it, era) = (cluster("ve cw"), |number| Era { number, ..Era::default() });
+        let (rule, kind) = (it.rule.clone(), Kind::Restore { target: Target::Lsn(1), from: None });
+        let (server, is_alone, report, objectors) = Default::default();
+        it.eras.former =
+            Some(Former { era: era(0), system: 3, primary: 0, rule, is_linked: false });
+        (it.eras.current, it.eras.last) = (era(9), 9);
+        it.eras.operation = stage.map(|stage| Operation {
+            era: era(9),
+            kind,
+            server,
+            is_alone,
+            stage,
+            report,
+            objectors,
+        });
+        // The founder crashes after each command.
+        for _ in 0..3 {
+            if let Some(command) = return_to(&it, 0).into_iter().next() {
+                it = decide(Some(it), command).unwrap();
+            }
+        }
+        assert_eq!((it.eras.current.number, it.system), (0, 3), "{stage:?}");
+        assert!(!it.eras.is_over(9) && return_to(&it, 0).is_empty(), "{stage:?}");
+    }
 }

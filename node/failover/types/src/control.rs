@@ -74,6 +74,8 @@ pub enum Request {
     Reinit(String),
     /// Makes this server an ordinary one, outside of the cluster.
     Abandon,
+    /// Only says what `Abandon` would lose.
+    CheckAbandon,
     /// Stops PostgreSQL for good, and leaves an ordinary data directory with all commits.
     Release,
     /// Like `Servers`, but each server first looks for pending restarts.
@@ -88,7 +90,7 @@ pub enum Request {
     Era(crate::eras::Request),
     /// Moves the primary, the voters and the votes of the nodes to this site.
     Move(String),
-    /// Continues at the site of this server, without the others. The answer does not wait for it.
+    /// Continues with the servers at this site that are left. The answer does not wait for it.
     TakeOver {
         /// Without this, the request is refused with what would be lost.
         lose_commits: bool,
@@ -117,7 +119,7 @@ impl Request {
             Request::Config(request) => matches!(request, Change { .. } | Rollback { .. }),
             Request::Era(request) => *request != crate::eras::Request::Progress,
             Request::Servers | Request::Own | Request::Pending | Request::History => false,
-            Request::Watch(_) => false,
+            Request::Watch(_) | Request::CheckAbandon => false,
             _ => true,
         }
     }

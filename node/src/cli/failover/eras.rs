@@ -10,7 +10,7 @@ use pgraft_run_types::eras::{Progress, Request, is_label};
 use serde_json::{Value, json};
 
 use super::steps::{Shown, bar};
-use super::{Connection, Error, begin, data};
+use super::{Connection, Error, begin, confirm, data};
 
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -134,11 +134,7 @@ impl Shared {
         if self.check {
             return Ok(());
         } else if std::io::stdin().is_terminal() && !self.lose_commits {
-            eprint!("continue? [y/N] ");
-            let answer = std::io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
-            if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
-                return Err(Error::Other("nothing was changed".to_owned()));
-            }
+            confirm()?;
         }
         let begun = begin(connection, control::Request::Era(request(false)), shown.consent)?;
         follow(connection, &begun.goal)

@@ -7,7 +7,7 @@ use pgraft_run_types::control::Server as Status;
 use pgraft_run_types::delay::Delay;
 use pgraft_supervisor::Phase;
 use pgraft_supervisor::keeper::{Event, Goal, News};
-use pgraft_supervisor::take_over::{Reaction, needs_copy, react};
+use pgraft_supervisor::take_over::{Reaction, needs_copy, react, return_to};
 use pgraft_supervisor::votes::{self, Change};
 
 use super::Driver;
@@ -50,7 +50,7 @@ impl Driver {
         let replayed_us = keeper.replays_late().into();
         let mut status = keeper.status(Status {
             running: self.postgres.is_some(),
-            founds: matches!(server.transition, Some((_, Transition::Founding(_)))),
+            founds: matches!(server.transition, Some((_, Transition::Founding { .. }))),
             kept: kept.map(|it| *it.0).collect(),
             open,
             replaced: server.transition.is_some(),
@@ -173,22 +173,26 @@ impl Driver {
                 is_closed,
                 world.generation(from),
             ) {
-                _ if !world.reaches(self.id, from) => continue,
+                Some(_) if !world.hears(self.id, from) => continue,
                 Some(Reaction::Close) => Transition::Closed,
                 Some(Reaction::Join) => Transition::Joining,
                 None => continue,
             };
             world.server_mut(self.id).transition = Some((world.generation(from).clone(), part));
         }
+        world.gather_left_out(self.id);
         match world.server(self.id).transition.clone() {
             _ if self.replaced_until_ms.is_some() => {}
             now if now != self.transition => self.on_request(world, Request::Replaced),
-            Some((new, Transition::Founding(change)))
+            Some((new, Transition::Founding { change, former_era }))
                 if new.rank() > world.rank() && world.one_in(5) =>
             {
                 let State { cluster, plan, .. } = world.server(self.id).node.clone();
-                let cluster = decide(cluster.as_deref().cloned(), Command::Site(change))
-                    .expect("it was planned");
+                let mut cluster = Rc::unwrap_or_clone(cluster.expect("it was planned"));
+                let first = former_era.map(|era| return_to(&cluster, era)).unwrap_or_default();
+                for command in first.into_iter().chain([Command::Site(change)]) {
+                    cluster = decide(Some(cluster), command).expect("it was planned");
+                }
                 world.note(format_args!("server {} founds the cluster of a take-over", self.id));
                 world.nodes.votes.iter_mut().for_each(|(id, votes)| *votes = *id == self.id);
                 world.state =

@@ -139,7 +139,7 @@ impl Command {
         let losses = Vec::from_iter(self.plan.losses.iter().map(|it| it.0));
         match step {
             Step::Send(_) | Step::RemoveNode(_) if !world.has_log(self.on) => return false,
-            Step::Reinit(id) | Step::Delay(id, _) | Step::Found(id, _)
+            Step::Reinit(id) | Step::Delay(id, _) | Step::Found { founder: id, .. }
                 if !world.reaches(self.on, id) =>
             {
                 return false;
@@ -152,13 +152,19 @@ impl Command {
                 (Order::Delay { ms, .. }, Some(it)) => it.0 = ms,
                 (order, Some(it)) => it.1 = order != Order::Resume,
             },
-            Step::Found(id, ref change @ SiteChange::TakeOver { ref generation, .. }) => {
+            Step::Found {
+                founder: id,
+                change: ref change @ SiteChange::TakeOver { ref generation, .. },
+                former_era,
+            } => {
                 if generation.rank().0 <= world.generation(id).rank().0 {
                     return false;
                 }
                 world.announce(generation.rank().1, losses);
-                world.server_mut(id).transition =
-                    Some((generation.clone(), Transition::Founding(change.clone())));
+                world.server_mut(id).transition = Some((
+                    generation.clone(),
+                    Transition::Founding { change: change.clone(), former_era },
+                ));
             }
             Step::CatchUp(id, end) => world.catch_up(id, end),
             Step::RemoveNode(id) => {
@@ -172,7 +178,7 @@ impl Command {
                 }
                 world.nodes.leaving = Some((id, world.now_ms + world.draw(0..=500)));
             }
-            Step::Found(..) | Step::UpgradeMachine | Step::Await(_) => unreachable!("{step:?}"),
+            Step::Found { .. } | Step::UpgradeMachine | Step::Await(_) => unreachable!("{step:?}"),
         }
         true
     }

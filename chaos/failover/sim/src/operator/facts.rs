@@ -4,6 +4,7 @@ use pgraft_failover::{ServerId, Target};
 use pgraft_run_types::control::Server as Status;
 
 use pgraft_supervisor::operator::{Facts, Findings, Inquiry, Legacy};
+use pgraft_supervisor::take_over::has_rejoined;
 
 use crate::planted_bug::PlantedBug;
 use crate::world::{World, subscription};
@@ -31,10 +32,18 @@ pub(super) fn gather(world: &World, own: ServerId) -> Facts {
             id,
             name: name(id),
             consistent: consistent(id),
+            kept: match world.bug {
+                Some(PlantedBug::ShelvesUnknown) if !has_leader => Vec::new(),
+                _ => world.server(id).status.kept.clone(),
+            },
             ..world.server(id).status.clone()
         },
         false => {
-            Status { id, name: name(id), listens: world.frozen.contains(&id), ..Status::default() }
+            let has_address = |it| world.address_of(it) == id && world.reaches(own, it);
+            let is_gone = has_rejoined(&cluster.members, id)
+                && world.bug != Some(PlantedBug::AddressIsServer);
+            let listens = (world.frozen.contains(&id) || world.ids().any(has_address)) && !is_gone;
+            Status { id, name: name(id), listens, ..Status::default() }
         }
     };
     let ids = world.ids().filter(|id| *id == own || cluster.members.contains_key(id));

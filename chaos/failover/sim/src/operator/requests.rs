@@ -73,7 +73,7 @@ pub(super) fn strike(world: &mut World) {
     let (any, until_ms) =
         (world.draw(0..=world.ids().end - 1), world.now_ms + world.draw(0..=20_000));
     let (id, spare) = (world.pick(&[cluster.primary, any]), world.ids().end - 1);
-    let founds = matches!(world.server(any).transition, Some((_, Transition::Founding(_))));
+    let founds = matches!(world.server(any).transition, Some((_, Transition::Founding { .. })));
     match world.draw(0..=2_999) {
         2_800.. if founds => world.switch_off(any),
         0..=1 => world.switch_off(id),

@@ -4,7 +4,7 @@ use pgraft_failover::{Command, ServerId, Stage};
 use pgraft_model_postgres::Prefix;
 use pgraft_run_types::control::Request;
 use pgraft_run_types::eras::Request as Era;
-use pgraft_supervisor::operator::{advice, id_of};
+use pgraft_supervisor::operator::{advice, advice_for_nodes, id_of};
 
 use super::facts::gather;
 use super::{Operator, any_server};
@@ -44,8 +44,9 @@ impl Rescue {
         else {
             return false;
         };
-        let serves =
-            |id: &ServerId| world.runs(*id) && (world.has_lease(*id) || world.server(*id).has_left);
+        // The keys must work, too.
+        let works = |id| world.has_lease(id) && world.has_log(id);
+        let serves = |id: &ServerId| world.runs(*id) && (works(*id) || world.server(*id).has_left);
         let (primary, waiting) = (world.ids().find(serves), self.operator.commands.first());
         match (
             primary,
@@ -78,8 +79,9 @@ impl Rescue {
 
     fn follow(&mut self, world: &mut World, on: ServerId) {
         let facts = gather(world, on);
+        let advice = advice(&facts).or_else(|| advice_for_nodes(&facts));
         let Some(advice) =
-            advice(&facts).filter(|_| !self.operator.commands.iter().any(|it| it.is_asking()))
+            advice.filter(|_| !self.operator.commands.iter().any(|it| it.is_asking()))
         else {
             return;
         };
@@ -123,8 +125,8 @@ impl Rescue {
     }
 }
 
-/// Whether a command could give the cluster a primary. Without a majority of the nodes, a backup or
-/// a kept database needs a new cluster.
+/// Whether a command could give the cluster a primary. Without a majority of the nodes, a backup
+/// needs a new cluster.
 fn has_database(world: &World) -> bool {
     let Some(cluster) = world.cluster() else { return false };
     let (eras, former) = (&cluster.eras, cluster.eras.former.as_ref().map(|it| it.era.number));
@@ -134,6 +136,8 @@ fn has_database(world: &World) -> bool {
             .and_then(|it| server.shelves.get(&it))
             .is_some_and(|it| it.0.is_usable() && it.1.is_some());
         let has_backup = world.followers.backups.contains_key(&eras.current.number);
-        server.status.running || (world.has_log(*id) && (kept || has_backup))
+        let is_closed = matches!(server.transition, Some((_, Transition::Closed)));
+        let can_take_over = kept && !is_closed && !cluster.sites.delays.contains_key(id);
+        server.status.running || can_take_over || (world.has_log(*id) && (kept || has_backup))
     })
 }

@@ -52,7 +52,9 @@ impl World {
     }
 
     pub(crate) fn check_promotion(&mut self, id: ServerId, epoch: u64) {
-        if epoch < self.discards.first_epoch {
+        // A promotion can end after the cluster has given its database up.
+        let era = self.cluster().map_or(0, |it| it.eras.current.number);
+        if epoch < self.discards.first_epoch || self.server(id).notes.era != era {
             return;
         }
         self.checker.began_with.insert(epoch, self.data(id).clone());

@@ -3,13 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pgraft_failover::{Generation, ServerId, SiteChange};
+use pgraft_failover::{Generation, Member, ServerId, SiteChange};
+use pgraft_supervisor::take_over::LeftOut;
 use pgraft_supervisor::votes::Node;
 
 use super::World;
 use crate::network::LOG;
+use crate::planted_bug::PlantedBug;
 
-/// A node without a server. It has no site, and never fails.
+/// A node without a server. It has no site, and fails only for good.
 pub(crate) const WITNESS: ServerId = 8;
 
 #[derive(Debug, Default)]
@@ -22,6 +24,11 @@ pub(crate) struct Nodes {
     /// The links with a fault, and when the line between the sites is repaired.
     pub(crate) cuts: BTreeSet<(ServerId, ServerId)>,
     pub(crate) line_ms: u64,
+    pub(crate) is_witness_lost: bool,
+    /// For a server that has joined again: its id before.
+    pub(crate) former_ids: BTreeMap<ServerId, ServerId>,
+    /// What each server has stored.
+    left_out: BTreeMap<ServerId, LeftOut>,
 }
 
 /// The part of a server in a take-over, until its node is in the new cluster.
@@ -29,13 +36,15 @@ pub(crate) struct Nodes {
 pub(crate) enum Transition {
     Closed,
     Joining,
-    Founding(SiteChange),
+    Founding { change: SiteChange, former_era: Option<u64> },
 }
 
 impl World {
     pub(crate) fn runs(&self, id: ServerId) -> bool {
-        id == WITNESS
-            || !(self.server(id).is_off || self.server(id).is_down || self.frozen.contains(&id))
+        if id == WITNESS {
+            return !self.nodes.is_witness_lost;
+        }
+        !(self.server(id).is_off || self.server(id).is_down || self.frozen.contains(&id))
     }
 
     pub(crate) fn is_line_cut(&self, a: ServerId, b: ServerId) -> bool {
@@ -53,6 +62,38 @@ impl World {
         let server = self.server(id);
         let known = server.node.cluster.as_ref().map(|it| &it.sites.generation);
         server.transition.as_ref().map(|it| &it.0).or(known).unwrap_or(&FIRST)
+    }
+
+    /// The first server that had the address of this one.
+    pub(crate) fn address_of(&self, id: ServerId) -> ServerId {
+        self.nodes.former_ids.get(&id).copied().unwrap_or(id)
+    }
+
+    /// The servers that this one knows.
+    pub(crate) fn members_of(&self, id: ServerId) -> &BTreeMap<ServerId, Member> {
+        static NONE: BTreeMap<ServerId, Member> = BTreeMap::new();
+        self.server(id).node.cluster.as_ref().map_or(&NONE, |it| &it.members)
+    }
+
+    /// Whether a server learns the generation of another, because one of them calls the other.
+    pub(crate) fn hears(&self, id: ServerId, from: ServerId) -> bool {
+        let (theirs, left_out) = (self.members_of(from), self.nodes.left_out.get(&from));
+        let is_called = || left_out.iter().flat_map(|it| it.removed(theirs)).any(|it| it.id == id);
+        let calls = self.members_of(id).contains_key(&self.address_of(from));
+        let tells_removed = self.bug != Some(PlantedBug::RemovedNotTold);
+        self.reaches(id, from)
+            && (theirs.contains_key(&id) || (tells_removed && (calls || is_called())))
+    }
+
+    /// A server adds those of its own take-over, and those of the members that call it.
+    pub(crate) fn gather_left_out(&mut self, id: ServerId) {
+        let mut all = self.nodes.left_out.remove(&id).unwrap_or_default();
+        if self.server(id).transition.as_ref().is_some_and(|it| it.1 != Transition::Closed) {
+            all.merge(&LeftOut::of(self.members_of(id), self.generation(id)));
+        }
+        let callers = self.members_of(id).keys().filter(|from| self.reaches(id, **from));
+        callers.filter_map(|from| self.nodes.left_out.get(from)).for_each(|it| all.merge(it));
+        self.nodes.left_out.insert(id, all);
     }
 
     pub(crate) fn rank(&self) -> (usize, u64) {
@@ -81,7 +122,10 @@ impl World {
         let has_majority =
             || 2 * voting.clone().filter(|it| it.is_reached).count() > voting.count();
         !self.has_operator
-            || (self.belongs(id) && !self.nodes.cuts.contains(&(id, LOG)) && has_majority())
+            || (self.belongs(id)
+                && !self.nodes.removed.contains(&id)
+                && !self.nodes.cuts.contains(&(id, LOG))
+                && has_majority())
     }
 
     /// The server never runs again.

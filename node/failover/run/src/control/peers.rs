@@ -73,7 +73,10 @@ async fn answer(server: &Jobs, stream: TcpStream) -> Result<()> {
         Purpose::Reinit => reply_to(operator::order_copy(server).await),
         Purpose::Era(inquiry) => Reply::Findings(rehearsal::answer(server, inquiry).await.into()),
         Purpose::Legacy => Reply::Legacy(rehearsal::legacy(server).await),
-        Purpose::Found(change) => reply_to(succession::begin_founding(server, change).await),
+        Purpose::Found(change) => reply_to(succession::begin_founding(server, change, None).await),
+        Purpose::FoundInEra { change, era } => {
+            reply_to(succession::begin_founding(server, change, Some(era)).await)
+        }
         Purpose::Delay(order) => {
             let done = super::delay::carry_out(server, order).await;
             done.map_or_else(|why| Reply::Refused(why.to_string()), Reply::Done)

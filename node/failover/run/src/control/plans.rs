@@ -171,8 +171,13 @@ async fn take(server: &'static Jobs, step: Step) -> Result<Option<String>> {
         Step::Await(goal) => _ = reach(server, goal).await?,
         Step::Reinit(id) if id == own => order_copy(server).await?,
         Step::Reinit(id) => order(id, RESULT_LIMIT / 2, Purpose::Reinit).await?,
-        Step::Found(id, change) if id == own => succession::begin_founding(server, change).await?,
-        Step::Found(id, change) => order(id, SNAPSHOT_LIMIT, Purpose::Found(change)).await?,
+        Step::Found { founder, change, former_era } => match former_era {
+            _ if founder == own => succession::begin_founding(server, change, former_era).await?,
+            Some(era) => {
+                order(founder, SNAPSHOT_LIMIT, Purpose::FoundInEra { change, era }).await?
+            }
+            None => order(founder, SNAPSHOT_LIMIT, Purpose::Found(change)).await?,
+        },
         Step::CatchUp(id, end) => {
             let (.., Findings { end, problems, .. }) =
                 inquire(server, id, Inquiry::CatchUp(end)).await;

@@ -264,6 +264,11 @@ pub(crate) async fn all(server: &'static Jobs, limit: Duration) -> Overview {
         mixed_versions: versions::mixed(&facts.servers),
         ..overview(server, facts.servers.clone())
     };
+    let own = overview.servers.iter_mut().find(|it| it.id == facts.own);
+    if let Some((own, advice)) = own.zip(operator::advice_for_nodes(&facts)) {
+        let separator = if own.note.is_empty() { "" } else { "; " };
+        own.note = format!("{}{separator}{}", advice.text, own.note);
+    }
     let Facts { cluster, nodes, servers, .. } = &facts;
     overview.awaited = Some(vec![server.options.name.clone()]);
     if overview.problem.is_none() && !nodes.is_empty() {

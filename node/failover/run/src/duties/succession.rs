@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use pgraft_client::rpc::{Answer, Op};
 use pgraft_client::{Client, socket};
-use pgraft_failover::{Command, Generation, ServerId, SiteChange};
+use pgraft_failover::{Command, Generation, Member, ServerId, SiteChange};
 use pgraft_membership::Command as Membership;
 use pgraft_run_types::control::Role;
 use pgraft_supervisor::keeper::{Goal, News};
-use pgraft_supervisor::take_over::needs_copy;
+use pgraft_supervisor::take_over::{LeftOut, needs_copy, return_to};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -19,15 +19,18 @@ use super::{Duties, SECOND};
 use crate::directory::SCHEDULE;
 use crate::files;
 use crate::generation::{self, Keys, Record, Stage};
+use crate::link::protocol::tell_removed;
 use crate::link::status;
 use crate::node::REQUEST_LIMIT;
 use crate::postgres::timelines::Timelines;
-use crate::scope::{aside, named};
+use crate::scope::{aside, in_time, named};
 use crate::trouble::{At, Result, passing};
 
 const WORK: &str = "the note about the take-over";
 /// A server could have been set back to a snapshot of its disks, so each is told again and again.
 const REPEAT: Duration = Duration::from_secs(30);
+/// With the pause of the duty, a silent server is called once a second.
+const RETRY: Duration = Duration::from_millis(800);
 /// The request that has begun a take-over gets this time for its answer.
 const LAST_ANSWER: Duration = Duration::from_millis(200);
 
@@ -69,24 +72,71 @@ pub(super) async fn keep_record(server: &'static Duties) {
     }
 }
 
-/// Each connection carries the generation, so a question for the status is enough to tell a server.
-pub(super) async fn herald(
-    server: &'static Duties,
-    told: &mut BTreeMap<ServerId, (Generation, Instant)>,
-) {
-    let generation = server.generation();
-    if generation.take_overs.is_empty() {
-        return;
+/// Keeps the list of the servers that were left out, also across restarts.
+pub(super) async fn keep_left_out(server: &'static Duties) {
+    const WORK: &str = "the note about the replaced servers";
+    let options = &server.surroundings().options;
+    if let Some(it) = server.record().filter(|it| it.stage != Stage::Closed) {
+        server.add_left_out(&LeftOut::of(&it.members, &it.generation));
     }
-    told.retain(|_, (known, at)| *known == generation && at.elapsed() < REPEAT);
-    let (mut asked, own) = (JoinSet::new(), server.keeper().id());
-    for id in server.directory().unwrap_or_default().1.into_keys() {
-        if Some(id) != own && !told.contains_key(&id) {
-            asked.spawn_local(status::ask(server, id, SECOND));
+    let mut stored = None;
+    loop {
+        let mut all = server.left_out();
+        let update = aside(move || {
+            all.merge(&generation::left_out(options)?);
+            if all != LeftOut::default() {
+                files::store(&generation::left_out_file(options), &all)?;
+            }
+            Result::Ok(all)
+        });
+        let result = named(WORK, update).await;
+        server.tried(WORK, result.map(|all| server.add_left_out(stored.insert(all))));
+        sleep(SECOND).await;
+        while stored == Some(server.left_out()) {
+            sleep(SECOND).await;
         }
     }
-    let answering = asked.join_all().await.into_iter().filter(|it| it.role != Role::Unknown);
-    told.extend(answering.map(|it| (it.id, (generation.clone(), Instant::now()))));
+}
+
+/// Compares this server's generation with that of each other one. Each connection carries it, so a
+/// question for the status is enough, and the side with the earlier one closes.
+#[derive(Default)]
+pub(super) struct Herald {
+    generation: Generation,
+    left_out: LeftOut,
+    members: BTreeMap<ServerId, Member>,
+    /// By the address of a gate: the time of the next call, unless one of the above changes.
+    due: BTreeMap<String, Instant>,
+}
+
+impl Herald {
+    pub(super) async fn call(&mut self, server: &'static Duties) {
+        let (generation, left_out) = (server.generation(), server.left_out());
+        let members = server.directory().unwrap_or_default().1;
+        if (&generation, &left_out, &members) != (&self.generation, &self.left_out, &self.members) {
+            *self = Herald { generation, left_out, members, due: BTreeMap::new() };
+        }
+        let (mut calls, now) = (JoinSet::new(), Instant::now());
+        let is_due = |it: &Member| {
+            it.gate != server.options.advertised_gate_address
+                && self.due.get(&it.gate).is_none_or(|due| *due <= now)
+        };
+        for (&id, member) in self.members.iter().filter(|(_, it)| is_due(it)) {
+            let gate = member.gate.clone();
+            calls.spawn_local(async move {
+                (status::ask(server, id, SECOND).await.role != Role::Unknown, gate)
+            });
+        }
+        for it in self.left_out.removed(&self.members).into_iter().filter(|it| is_due(&it.member)) {
+            calls.spawn_local(async move {
+                (in_time(SECOND * 2, tell_removed(server, &it)).await.is_ok(), it.member.gate)
+            });
+        }
+        for (has_answered, gate) in calls.join_all().await {
+            let due = self.due.entry(gate).or_insert(now);
+            *due = (*due).max(now + if has_answered { REPEAT } else { RETRY });
+        }
+    }
 }
 
 async fn save_keys(server: &Duties) -> Result<()> {
@@ -117,7 +167,11 @@ async fn save_keys(server: &Duties) -> Result<()> {
 }
 
 /// The take-over has begun when this returns, and goes on after a crash.
-pub(crate) async fn begin_founding(server: &Duties, change: SiteChange) -> Result<()> {
+pub(crate) async fn begin_founding(
+    server: &Duties,
+    change: SiteChange,
+    former_era: Option<u64>,
+) -> Result<()> {
     let SiteChange::TakeOver { generation, .. } = change.clone() else {
         return passing("this is no take-over");
     };
@@ -130,7 +184,11 @@ pub(crate) async fn begin_founding(server: &Duties, change: SiteChange) -> Resul
     if is_new().map(|()| server.record())?.is_none() {
         save_keys(server).await?;
     }
-    let stage = generation::keys(options)?.map(|it| Stage::Founding { change, nodes: it.nodes });
+    let stage = generation::keys(options)?.map(|it| Stage::Founding {
+        change,
+        nodes: it.nodes,
+        former_era,
+    });
     let Some(record) = stage.and_then(|it| server.record_for(generation.clone(), it)) else {
         return passing("this server does not know its cluster yet; try again");
     };
@@ -146,18 +204,27 @@ pub(crate) async fn begin_founding(server: &Duties, change: SiteChange) -> Resul
 /// Adds the other nodes under their old ids, and then makes the take-over in the machine.
 pub(super) async fn found(server: &Duties) -> Result<()> {
     let record = server.record().filter(|_| !server.must_restart());
-    let Some(Record { stage: Stage::Founding { change, nodes }, generation, .. }) = record else {
+    let Some(Record { stage: Stage::Founding { change, nodes, former_era }, generation, .. }) =
+        record
+    else {
         return Ok(());
     };
     let Ok(report) = server.node.report(Op::LeaderStatus).await else { return Ok(()) };
+    let cluster = server.node.connect().await?.read(false, REQUEST_LIMIT).await?.cluster;
+    let Some(cluster) = cluster else { return passing("the node has no state of the servers") };
     for (id, (name, address)) in nodes {
         if report.name_of(id).is_none() {
             server.node.change_members(&Membership::Add { id, name, address }).await?;
         }
-        // The leader would otherwise give it a vote as soon as it returns.
-        if !generation.admitted.contains(&id) {
+        // The leader would otherwise give it a vote as soon as it returns. The primary gives the
+        // vote back only to a node that the machine knows.
+        let is_known = cluster.members.contains_key(&id) || cluster.sites.places.contains_key(&id);
+        if is_known && !generation.admitted.contains(&id) {
             server.node.change_members(&Membership::Demote { id }).await?;
         }
+    }
+    for command in former_era.into_iter().flat_map(|era| return_to(&cluster, era)) {
+        server.node.command(&command).await?;
     }
     server.node.command(&Command::Site(change)).await.map(drop)
 }

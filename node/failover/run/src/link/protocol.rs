@@ -8,9 +8,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use pgraft_client::rpc::Op;
-use pgraft_failover::{Generation, Position, ServerId, SiteChange};
+use pgraft_failover::{Generation, Member, Position, ServerId, SiteChange};
 use pgraft_run_types::control;
 use pgraft_supervisor::operator::{Findings, Inquiry, Legacy};
+use pgraft_supervisor::take_over::{Callee, LeftOut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
@@ -50,6 +51,20 @@ struct Hello {
     purpose: Purpose,
     #[serde(default)]
     generation: Generation,
+    /// Releases up to 1.2.0 do not send it.
+    #[serde(default)]
+    left_out: LeftOut,
+}
+
+impl Hello {
+    fn new(server: &Links, to: ServerId, purpose: Purpose) -> Result<Hello> {
+        let Some(((system, _), from)) = server.directory().zip(server.keeper().id()) else {
+            return passing("this server does not know its cluster yet");
+        };
+        let (major, generation, left_out) =
+            (server.programs.major(), server.generation(), server.left_out());
+        Ok(Hello { version: VERSION, system, major, from, to, purpose, generation, left_out })
+    }
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -89,6 +104,8 @@ pub(crate) enum Purpose {
     Legacy,
     /// Asks a server to found the cluster of this take-over.
     Found(SiteChange),
+    /// The same, with the database of this former era. Releases up to 1.2.0 refuse it.
+    FoundInEra { change: SiteChange, era: u64 },
     /// Asks for each copy of a segment. `true` precedes a content, and `false` follows the last.
     Segment(Segment),
 }
@@ -113,6 +130,7 @@ impl Purpose {
                 | Purpose::Era(_)
                 | Purpose::Legacy
                 | Purpose::Found(_)
+                | Purpose::FoundInEra { .. }
         )
     }
 }
@@ -264,40 +282,22 @@ pub(super) async fn dial_noting(
     purpose: Purpose,
     round_trip: &Cell<Option<Duration>>,
 ) -> Result<(Link, Reply)> {
-    let known = server.directory().zip(server.member(to)).zip(server.keeper().id());
-    let (Some((((system, _), member), from)), tls) = (known, server.tls()) else {
-        return passing("it has not registered yet");
-    };
-    let stream = async {
-        let (addresses, began) = (server.resolver.resolve(&member.gate).await?, Instant::now());
-        TcpStream::connect(&*addresses).await.inspect(|_| round_trip.set(Some(began.elapsed())))
-    };
-    let stream = stream.await.or_else(|error| passing(format!("{}: {error}", member.gate)))?;
-    tune(&stream, tls.is_some())?;
-    let socket = SockRef::from(&stream).try_clone()?.into();
-    let (mut link, certificate) = match &tls {
-        Some(tls) => {
-            // TLS would read 4 kB at a time.
-            let stream = BufReader::with_capacity(PIECE_BYTES, stream);
-            tls.connect(stream).await.map(|(it, by)| (Link::over(it), Some(by)))?
-        }
-        None => (Link::over(stream), None),
-    };
-    let peer = Peer { id: to, certificate, is_inbound: false, socket };
-    if let Some(why) = peer.refusal(server.member(to).as_ref(), tls.as_ref()) {
-        return passing(format!("{}: {why}", member.gate));
-    }
+    let Some(member) = server.member(to) else { return passing("it has not registered yet") };
+    let (mut link, peer) = connect(server, to, &member, round_trip).await?;
     link.1 = Some(server.peers.add(peer));
     if server.keeper().is_outdated() && !purpose.spans_eras() {
         return passing("this server is changing its database");
     }
-    let (major, generation) = (server.programs.major(), server.generation());
-    link.send(&Hello { version: VERSION, system, major, from, to, purpose, generation }).await?;
+    let hello @ Hello { system, major, from, .. } = Hello::new(server, to, purpose)?;
+    link.send(&hello).await?;
     match link.receive().await? {
         Reply::Refused(why) => passing(why),
         Reply::Replaced(generation) => {
-            server.hear(&generation);
-            passing("it belongs to a site that has taken over")
+            // The node of a new server can still be applying the log from before the take-over.
+            if server.member(from).is_some() {
+                server.hear(&generation);
+            }
+            passing("it belongs to a cluster that has taken over")
         }
         Reply::OtherMajor(_) if server.keeper().cluster().is_some_and(|it| it.system != system) => {
             passing("the cluster has another database now")
@@ -308,6 +308,45 @@ pub(super) async fn dial_noting(
             member.name
         )),
         reply => Ok((link, reply)),
+    }
+}
+
+/// Tells a removed server of this one's generation. Nothing that it answers is believed.
+pub(crate) async fn tell_removed(server: &Links, Callee { id, member }: &Callee) -> Result<()> {
+    let (mut link, _) = connect(server, *id, member, &Cell::default()).await?;
+    link.send(&Hello::new(server, *id, Purpose::Status)?).await?;
+    match link.receive().await? {
+        Reply::Status(_) => Ok(()),
+        _ => passing("it may not have heard"),
+    }
+}
+
+async fn connect(
+    server: &Links,
+    to: ServerId,
+    member: &Member,
+    round_trip: &Cell<Option<Duration>>,
+) -> Result<(Link, Peer)> {
+    let tls = server.tls();
+    let stream = async {
+        let (addresses, began) = (server.resolver.resolve(&member.gate).await?, Instant::now());
+        TcpStream::connect(&*addresses).await.inspect(|_| round_trip.set(Some(began.elapsed())))
+    };
+    let stream = stream.await.or_else(|error| passing(format!("{}: {error}", member.gate)))?;
+    tune(&stream, tls.is_some())?;
+    let socket = SockRef::from(&stream).try_clone()?.into();
+    let (link, certificate) = match &tls {
+        Some(tls) => {
+            // TLS would read 4 kB at a time.
+            let stream = BufReader::with_capacity(PIECE_BYTES, stream);
+            tls.connect(stream).await.map(|(it, by)| (Link::over(it), Some(by)))?
+        }
+        None => (Link::over(stream), None),
+    };
+    let peer = Peer { id: to, certificate, is_inbound: false, socket };
+    match peer.refusal(Some(member), tls.as_ref()) {
+        Some(why) => passing(format!("{}: {why}", member.gate)),
+        None => Ok((link, peer)),
     }
 }
 
@@ -330,6 +369,7 @@ pub(crate) async fn greet(server: &Links, stream: TcpStream) -> Result<(Link, Se
         }
         let Some(refusal) = refusal(server, &hello, &peer) else {
             link.1 = Some(server.peers.add(peer));
+            server.add_left_out(&hello.left_out);
             return Ok((link, hello.from, hello.purpose));
         };
         link.send(&refusal).await?;
@@ -366,10 +406,17 @@ fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
     let is_related = system == hello.system
         || (hello.generation.rank() != generation.rank() || server.transition().is_some())
             && take_overs.any(|it| [system, hello.system].contains(&it.system));
+    let is_outdated = is_related && hello.generation.rank() < generation.rank();
+    let tls = server.tls();
+    let tls = tls.as_ref();
 
     match members.get(&hello.from).filter(|_| is_related) {
         _ if hello.version != VERSION => {
             return refused(format!("{own} has version {VERSION} of the gate"));
+        }
+        // The sender can have been removed, and this server can have the address of another one.
+        member if is_outdated && (peer.is_server(tls) || peer.refusal(member, tls).is_none()) => {
+            return Some(Reply::Replaced(generation));
         }
         None => {
             return refused(format!(
@@ -377,14 +424,11 @@ fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
                  data_dir; see the status there"
             ));
         }
-        member if let Some(why) = peer.refusal(member, server.tls().as_ref()) => {
+        member if let Some(why) = peer.refusal(member, tls) => {
             return refused(why);
         }
         _ if Some(hello.to) != server.keeper().id() => {
             return refused(format!("the address belongs to {own}"));
-        }
-        _ if hello.generation.rank() < generation.rank() => {
-            return Some(Reply::Replaced(generation));
         }
         _ => server.hear(&hello.generation),
     }
@@ -397,6 +441,8 @@ fn refusal(server: &Links, hello: &Hello, peer: &Peer) -> Option<Reply> {
                 hello.purpose,
                 Purpose::Legacy
                     | Purpose::Found(_)
+                    | Purpose::FoundInEra { .. }
+                    | Purpose::Era(Inquiry::Undo(_))
                     | Purpose::Era(Inquiry::Slots | Inquiry::ArchiveEnd | Inquiry::CatchUp(_))
             ) =>
         {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use pgraft_failover::{Cluster, ServerId};
 use pgraft_run_types::control::{Overview, Role, Server as Status};
 use pgraft_supervisor::restart::Seen;
+use pgraft_supervisor::take_over::has_rejoined;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -53,14 +54,16 @@ pub(crate) async fn ask(server: &Links, id: ServerId, limit: Duration) -> Status
         answer = dial_noting(server, id, Purpose::Status, &round_trip) => answer,
         silence = patience => silence,
     };
+    let is_gone = server.directory().is_some_and(|(_, members)| has_rejoined(&members, id));
     let note = match answer {
         Ok((_, Reply::Status(status))) => return completed(*status),
         Ok((_, other)) => format!("it has answered {other:?}"),
+        Err(_) if is_gone => "its address belongs to a later member".to_owned(),
         Err(trouble) => format!("it cannot be reached: {trouble}"),
     };
     let (name, gate) = server.member(id).map(|it| (it.name, it.gate)).unzip();
     let (host, listens) =
-        (host_of(&gate.unwrap_or_default()).to_owned(), round_trip.get().is_some());
+        (host_of(&gate.unwrap_or_default()).to_owned(), round_trip.get().is_some() && !is_gone);
     Status {
         id,
         name: name.unwrap_or_else(|| server.keeper().name_of(id)),

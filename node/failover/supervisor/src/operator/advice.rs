@@ -28,6 +28,13 @@ pub fn advice(facts: &Facts) -> Option<Advice> {
     })
 }
 
+/// For a primary that takes commits, although its nodes have no majority.
+pub fn advice_for_nodes(facts: &Facts) -> Option<Advice> {
+    facts.serving().filter(|_| facts.lacks_majority())?;
+    let cause = format!("keys and failover do not work, because {NO_MAJORITY}; {IF_GONE}");
+    Some(remedy(facts, remedies::without_majority).after(&cause))
+}
+
 /// What speaks for a primary that this server cannot ask.
 fn sign_of_life(facts: &Facts) -> Option<String> {
     let Status { name, note, listens, role: Role::Unknown, .. } =
@@ -75,8 +82,7 @@ fn moving(facts: &Facts) -> String {
 /// No remedy is chosen while a server can turn out to have more WAL.
 fn remedy(facts: &Facts, choose: impl Fn(&Facts) -> Advice) -> Advice {
     let starts = |it: &&Status| {
-        it.complete
-            && (it.running || facts.has_leader)
+        (it.running || (it.complete && facts.has_leader))
             && it.position.is_none()
             && !it.failing
             && it.delay.is_none()
@@ -109,7 +115,9 @@ fn without_majority(facts: &Facts) -> Advice {
     let rescue = |cause: &str| remedy(facts, remedies::without_majority).after(cause);
     let why = match facts.servers.iter().find(|it| it.listens) {
         _ if let Some(sign) = sign_of_life(facts) => sign,
-        Some(Status { name, note, .. }) => format!("{name} runs, but {note}"),
+        Some(Status { name, note, .. }) => {
+            format!("{name} runs, but {note}; repair it, or stop it")
+        }
         None if answering * 2 > nodes.len().max(voting.count()) => {
             "enough servers run, so see `pgraft status` and their logs".to_owned()
         }

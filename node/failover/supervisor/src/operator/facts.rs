@@ -203,12 +203,44 @@ impl Facts {
 
     /// Whether a server has the database of the cluster, and could be promoted with it.
     pub(super) fn has_database(&self, it: &Status) -> bool {
+        it.consistent && self.is_current(it) && self.may_be_promoted(it)
+    }
+
+    fn may_be_promoted(&self, it: &Status) -> bool {
         let is_closed = it.replaced && !self.cluster.sites.generation.admitted.contains(&it.id);
-        it.consistent
-            && self.is_current(it)
-            && !is_closed
-            && it.delay.is_none()
-            && !self.is_delayed(it.id)
+        !is_closed && it.delay.is_none() && !self.is_delayed(it.id)
+    }
+
+    /// The servers that have the database of an era, but need a majority to start it.
+    pub(super) fn keeping(&self, era: &Era) -> impl Iterator<Item = &Status> {
+        let keeps = move |it: &&Status| match it.era == Some(era.number) {
+            true => !self.is_current(it) && !it.blank,
+            false => it.kept.contains(&era.number),
+        };
+        self.answering().filter(keeps).filter(|it| self.may_be_promoted(it))
+    }
+
+    /// The best database that is left, if the majority was lost while the servers changed theirs.
+    pub(super) fn kept_era(&self) -> Option<&Era> {
+        let starts = |it: &Status| {
+            it.complete && !it.failing && self.is_current(it) && self.may_be_promoted(it)
+        };
+        if self.has_leader || self.furthest().is_some() || self.answering().any(starts) {
+            return None;
+        }
+        let eras = &self.cluster.eras;
+        let mut all = [&eras.current].into_iter().chain(eras.former.iter().map(|it| &it.era));
+        all.find(|era| self.keeping(era).next().is_some())
+    }
+
+    /// Whether too few nodes show a sign of life for an election.
+    pub(super) fn lacks_majority(&self) -> bool {
+        let voting = self.nodes.iter().filter(|it| it.votes);
+        let is_alive =
+            |it: &&Node| it.is_reached || self.answers(it.id) || self.status(it.id).listens;
+        !self.has_leader
+            && !self.nodes.is_empty()
+            && 2 * voting.clone().filter(is_alive).count() <= voting.count()
     }
 
     pub(super) fn is_current(&self, it: &Status) -> bool {
@@ -220,13 +252,16 @@ impl Facts {
         let able = self
             .answering()
             .filter(|it| it.consistent && self.is_current(it) && it.delay.is_none());
+        // A primary can have written more since its answer.
+        let able = able.filter(|it| chosen.role != Role::Primary || it.timeline > chosen.timeline);
         able.max_by_key(|it| end_of(it)).filter(|it| end_of(it) > end_of(chosen))
     }
 
     /// Of the servers with the database, the one with the most WAL.
     pub(super) fn furthest(&self) -> Option<&Status> {
         let rank = |it: &&Status| {
-            (end_of(it), it.complete, self.cluster.rule.voters.contains(&it.id), it.id == self.own)
+            let end = (it.timeline, it.role == Role::Primary, it.position);
+            (end, it.complete, self.cluster.rule.voters.contains(&it.id), it.id == self.own)
         };
         self.answering().filter(|it| self.has_database(it)).max_by_key(rank)
     }

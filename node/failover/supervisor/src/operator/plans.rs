@@ -40,8 +40,15 @@ pub enum Step {
     Delay(ServerId, Order),
     /// Let this server fetch the archived WAL before this position. A failure is only reported.
     CatchUp(ServerId, u64),
-    /// Let this server found the cluster of a take-over.
-    Found(ServerId, SiteChange),
+    /// Let a server found the cluster of a take-over.
+    Found {
+        /// That server.
+        founder: ServerId,
+        /// The take-over.
+        change: SiteChange,
+        /// The era to which the cluster returns first.
+        former_era: Option<u64>,
+    },
     /// Let the own server leave its cluster, and wait until it serves.
     Abandon,
     /// Remove this node.

@@ -35,6 +35,10 @@ impl Advice {
         Advice { text: format!("{cause} {}", self.text), ..self }
     }
 
+    fn before(self, remark: &str) -> Advice {
+        Advice { text: self.text + remark, ..self }
+    }
+
     fn there(self, it: &Status) -> Advice {
         Advice { text: format!("{} on {}", self.text, it.name), ..self }
     }
@@ -71,18 +75,41 @@ fn closed_database(facts: &Facts) -> Option<Advice> {
     Some(advice)
 }
 
+pub(super) fn without_take_over(facts: &Facts) -> Advice {
+    last_database(facts).unwrap_or_else(|| Advice::wait(BY_HAND))
+}
+
 pub(super) fn without_majority(facts: &Facts) -> Advice {
-    let sites = &facts.cluster.sites;
-    let has_sites = sites.moving.is_some() || !sites.generation.take_overs.is_empty();
+    let cluster = &facts.cluster;
     match facts.furthest() {
+        Some(it) if cluster.sites.is_missing => abandon(it),
         Some(it) if let Some(closed) = facts.further_than(it) => {
             abandon(closed).or(Some(take_over(it)))
         }
-        Some(it) if it.replaced => take_over(it).or(Some(abandon(it))),
-        Some(it) if has_sites || facts.cluster.is_far(it.id) => take_over(it),
-        Some(it) => abandon(it),
-        None => last_database(facts).unwrap_or_else(|| Advice::wait(BY_HAND)),
+        // A take-over needs the keys of a node.
+        Some(it) if it.replaced || facts.nodes.is_empty() => take_over(it).or(Some(abandon(it))),
+        Some(it) if cluster.sites.moving.is_some() || cluster.is_far(it.id) => take_over(it),
+        Some(it) => {
+            take_over(it).before("; to leave pgraft instead, see `pgraft failover abandon`")
+        }
+        None => kept_database(facts).unwrap_or_else(|| without_take_over(facts)),
     }
+}
+
+/// For servers that have lost their majority while they changed their database.
+fn kept_database(facts: &Facts) -> Option<Advice> {
+    let era = facts.kept_era()?;
+    let advice = take_over(facts.keeping(era).max_by_key(|it| it.id == facts.own)?);
+    let advice = match era.number == facts.cluster.eras.current.number {
+        true => advice,
+        false => advice.before(", which returns to the previous database"),
+    };
+    // A closed or delayed server can have the present one.
+    let present = facts.answering().filter(|it| it.consistent && facts.is_current(it));
+    Some(match present.max_by_key(|it| (it.timeline, it.position)) {
+        Some(it) => abandon(it).or(Some(advice)),
+        None => advice.or(last_database(facts)),
+    })
 }
 
 fn of_era(facts: &Facts, flag: &str, request: impl Fn(bool) -> Era) -> Advice {

@@ -1,0 +1,120 @@
+//! The loss of a majority, the removal and the return of the lost servers, and `member rejoin`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pgraft_failover::{ServerId, Stage};
+use pgraft_run_types::control::Request;
+use pgraft_supervisor::keeper::Condition;
+
+use super::facts::name;
+use crate::injection;
+use crate::outcome::Property;
+use crate::world::{Files, World};
+
+/// The time in which a replaced server that can be reached must hear of the take-over.
+const CLOSING_MS_MAX: u64 = 2_000;
+
+#[derive(Default)]
+pub(super) struct Survivors {
+    /// The servers that the operator believes to be gone for good.
+    lost: BTreeSet<ServerId>,
+    /// Those that have started again, and since when a server of the new cluster reaches each.
+    returned: BTreeMap<ServerId, u64>,
+}
+
+impl Survivors {
+    pub(super) fn strike(&mut self, world: &mut World) {
+        let Some(cluster) = world.state.cluster.clone().filter(|it| it.members.len() > 1) else {
+            return;
+        };
+        let any = world.pick(&Vec::from_iter(cluster.members.keys().copied()));
+        let id = world.pick(&[cluster.primary, any]);
+        // These states are short, so chance alone would rarely hit them.
+        let changes_database = cluster.eras.stage() >= Some(Stage::Closed);
+        let is_alone = cluster.rule.standbys == 0 && world.has_lease(id);
+        if world.one_in(if changes_database { 400 } else { 3_000 }) && world.runs(id) {
+            self.lose_majority(world, id);
+        } else if world.one_in(if is_alone { 100 } else { 2_000 }) {
+            rejoin(world, id);
+        }
+        for id in self.lost.clone() {
+            // Two take-overs that know nothing of each other use the same timelines.
+            let is_replaced = world.generation(id).rank() < world.rank()
+                && world.has_lease(cluster.primary)
+                && !world.is_line_cut(id, cluster.primary);
+            let is_removed = !cluster.members.contains_key(&id);
+            if is_replaced && world.one_in(if is_removed { 30 } else { 300 }) {
+                world.note(format_args!("server {id} starts again"));
+                let server = world.server_mut(id);
+                (server.is_off, server.request) = (false, Some(injection::Request::Crash));
+                self.lost.remove(&id);
+                self.returned.insert(id, world.now_ms);
+            }
+        }
+    }
+
+    fn lose_majority(&mut self, world: &mut World, survivor: ServerId) {
+        world.note(format_args!("fault: server {survivor} loses its majority"));
+        world.nodes.is_witness_lost = true;
+        for id in world.ids().filter(|id| *id != survivor) {
+            if !world.server(id).is_off && !world.one_in(5) {
+                self.lost.extend(world.members_of(id).contains_key(&id).then_some(id));
+                world.switch_off(id);
+            }
+        }
+    }
+
+    /// Now and then, the next command of the manual's procedure.
+    pub(super) fn draw(&self, world: &mut World, on: ServerId) -> Option<Request> {
+        let lost = self.lost.iter().find(|id| !world.nodes.removed.contains(id))?;
+        world.one_in(4).then(|| match world.has_log(on) {
+            true => Request::Remove(name(*lost)),
+            false => Request::TakeOver { lose_commits: true },
+        })
+    }
+
+    /// A server that returns must hear of the take-over, also if it is no member any more.
+    pub(super) fn check(&mut self, world: &mut World) {
+        for (&id, since_ms) in &mut self.returned {
+            let replaces = |other| {
+                world.has_lease(other)
+                    && world.reaches(other, id)
+                    && world.generation(id).rank() < world.generation(other).rank()
+            };
+            let (server, is_replaced) = (world.server(id), world.ids().any(replaces));
+            let is_out = server.transition.is_some() || server.files.is_abandoned;
+            if !is_replaced || is_out {
+                *since_ms = world.now_ms;
+            } else if *since_ms + CLOSING_MS_MAX < world.now_ms {
+                world.violate(Property::ReplacedCloses, &format!("server {id} is not told"));
+            }
+        }
+    }
+}
+
+/// A server loses its `data_dir`, and runs `member rejoin`. A host of the simulation has one id, so
+/// the spare host gets the address and the data directory.
+fn rejoin(world: &mut World, old: ServerId) {
+    let (new, server) = (world.ids().end - 1, world.server(old));
+    let others = world.nodes_of(old).filter(|it| it.votes && it.id != old);
+    let is_accepted = 2 * others.clone().filter(|it| it.is_reached).count() > others.count() + 1;
+    let is_free = !world.nodes.votes.contains_key(&new) && !world.nodes.removed.contains(&new);
+    let is_whole = server.status.consistent
+        && server.notes.condition == Condition::Usable
+        && world.cluster().is_some_and(|it| it.eras.current.number == server.notes.era);
+    if !(is_accepted && is_free && is_whole && world.has_log(old)) {
+        return;
+    }
+    let (data, site) = (server.data.clone(), server.site);
+    let files = Files { own_files_of: Some(new), saved: None, may_be_copied: true, ..server.files };
+    world.note(format_args!("fault: server {old} loses its data_dir, and joins again as {new}"));
+    world.count(crate::Event::Restore);
+    world.switch_off(old);
+    let votes = world.nodes.votes.remove(&old).unwrap_or(false);
+    world.nodes.votes.insert(new, votes);
+    world.nodes.removed.insert(old);
+    world.nodes.former_ids.insert(new, old);
+    let server = world.server_mut(new);
+    (server.data, server.files, server.site) = (data, files, site);
+    (server.is_off, server.request) = (false, Some(injection::Request::Crash));
+}

@@ -1,0 +1,263 @@
+//! `take-over`: the servers that answer form a new cluster of nodes, without the others.
+
+use std::collections::BTreeMap;
+
+use pgraft_failover::{Position, ServerId};
+use pgraft_run_types::control::{Role, Server as Status, lsn_text};
+
+use super::advice::advice;
+use super::discard::{self, Way};
+use super::facts::{Facts, Inquiry, Legacy, end_of};
+use super::goal::Goal;
+use super::plans::{Loss, Plan, Planned, Step, refuse, refuse_after};
+use super::questions::Answers;
+use super::remedies;
+use super::rescue::text_of;
+use crate::take_over::{self, Estate, Objection, has_rejoined};
+
+pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
+    check(facts)?;
+    let (cluster, admitted) = (&facts.cluster, &facts.cluster.sites.generation.admitted);
+    let open = facts.answering().filter(|it| !it.replaced || admitted.contains(&it.id));
+    let all = facts.ask(open.map(|it| it.id), Inquiry::Legacy)?;
+    if let Some(why) = facts.problems(&all).first() {
+        return refuse(format!("a server has not said what it has; {why}"));
+    }
+    let mut estates = BTreeMap::from_iter(all.keys().map(|id| (*id, estate(facts, &all, *id))));
+    let kept = facts.kept_era().filter(|_| estates.values().all(|it| !it.has_leader));
+    if let Some(era) = kept {
+        let keeping = facts.keeping(era).map(|it| it.id);
+        for (id, found) in facts.ask(keeping, Inquiry::Undo(era.clone()))? {
+            let end = found.former_end.filter(|_| found.has_former);
+            estates.entry(id).and_modify(|it| it.end = end);
+        }
+    }
+    let chosen = take_over::plan(cluster, facts.own, &estates, facts.now_us);
+    let chosen = chosen.or_else(|why| object(facts, why))?;
+    let former_era = kept.map(|it| it.number).filter(|it| *it != cluster.eras.current.number);
+    let found = Step::Found { founder: chosen.founder, change: chosen.change.clone(), former_era };
+    let (best, end) = (facts.status(chosen.furthest), estates[&chosen.furthest].end);
+    let mut plan = Plan::about(&best.name, vec![found], Goal::TakenOver(facts.now_us));
+    let end = end.unwrap_or_default();
+    plan.report.push(format!("furthest server  {}, at {}", best.name, text_of(end)));
+    let lost = match kept {
+        Some(era) => describe_kept(facts, era.number, &mut plan),
+        None => describe_running(facts, &all, &best, &mut plan)?,
+    };
+    plan.report.push(match all[&chosen.founder].legacy.keys_age_ms {
+        Some(ms) => format!("keys as of       {} s ago", ms / 1_000),
+        None => format!("keys as of       the last change on {}", facts.name(chosen.founder)),
+    });
+    describe_others(facts, &chosen, &mut plan);
+    name_further(facts, &if kept.is_some() { Status::default() } else { best }, &mut plan);
+    discard::add(facts, &mut plan, Way::Appointment, format!("lost             {lost}"))?;
+    let text = "the last restore or upgrade can no longer be undone";
+    let loses_way_back = cluster.eras.former.is_some() && former_era.is_none();
+    plan.lose(Loss::WayBack, loses_way_back.then(|| text.to_owned()));
+    plan.refuse_unless(lose_commits)
+}
+
+fn check(facts: &Facts) -> Planned<()> {
+    let (cluster, own) = (&facts.cluster, facts.status(facts.own));
+    let is_admitted = cluster.sites.generation.admitted.contains(&own.id);
+    if own.replaced && !(is_admitted && advice(facts).is_some_and(|it| !it.remedies.is_empty())) {
+        return refuse(own.note);
+    } else if cluster.epoch == 0 {
+        return refuse(
+            "this server does not know its cluster yet; try again, or use another server. If its \
+             node is excluded and no other is left, see `pgraft failover abandon`",
+        );
+    } else if cluster.sites.is_missing {
+        return refuse("a server had an older pgraft; see `pgraft failover abandon`");
+    }
+    // Each of these could be a primary, or have the most WAL.
+    let is_unclear =
+        |it: &&Status| it.listens || (it.complete && it.running && it.position.is_none());
+    let mut able = facts.servers.iter().filter(|it| !facts.is_delayed(it.id));
+    let Some(Status { name, note, .. }) = able.find(is_unclear) else { return Ok(()) };
+    refuse(format!(
+        "nothing was changed: {name} runs, but has not said how much WAL it has ({note}); try \
+         again, or stop it to go on without it"
+    ))
+}
+
+fn estate(facts: &Facts, all: &Answers<'_>, id: ServerId) -> Estate {
+    let (cluster, status) = (&facts.cluster, facts.status(id));
+    let Legacy { last_pulse, applied, has_leader, .. } = all[&id].legacy;
+    let lacks_majority = facts.lacks_majority() && all.values().all(|it| !it.legacy.has_leader);
+    // A primary that has lost its standbys or its nodes is one of the survivors.
+    let survives = |it: &Status| {
+        it.role == Role::Primary
+            && (!it.open || lacks_majority)
+            && cluster.site_of(it.id) == cluster.site_of(facts.own)
+    };
+    let is_from_survivor = |end: Position| {
+        facts.servers.iter().any(|it| survives(it) && it.timeline >= Some(end.timeline))
+    };
+    Estate {
+        knows_primary: match status.role {
+            Role::Primary => !survives(&status),
+            Role::Promoting | Role::Abandoned => true,
+            _ => last_pulse.is_some_and(|(end, ms)| {
+                ms < cluster.failover_after_ms.into() && !is_from_survivor(end)
+            }),
+        },
+        is_primary: status.role == Role::Primary,
+        end: end_of(&status).filter(|_| facts.has_database(&status)),
+        is_complete: status.complete,
+        is_joining: status.replaced,
+        is_fit: status.fit,
+        applied,
+        has_leader,
+    }
+}
+
+fn object<T>(facts: &Facts, why: Objection) -> Planned<T> {
+    let cluster = &facts.cluster;
+    match why {
+        Objection::Primary(id) => {
+            let hears = matches!(facts.status(id).role, Role::Standby | Role::Waiting);
+            let (name, verb) = (facts.name(id), if hears { "hears" } else { "is" });
+            let remedy = match facts.primary().filter(|it| it.id != facts.own) {
+                Some(it) if facts.lacks_majority() => format!("run this command on {}", it.name),
+                _ if cluster.is_elsewhere(facts.own) => {
+                    "use `pgraft failover switch --site`".into()
+                }
+                _ => "see `pgraft failover status`".to_owned(),
+            };
+            // The last heartbeat of a server that has just failed is still new.
+            let can_pass = !facts.answers(cluster.primary) || !facts.has_standbys_for(id);
+            refuse_after(
+                u64::from(cluster.failover_after_ms) * u64::from(can_pass),
+                format!("{name} {verb} a primary; {remedy}, or stop that primary first"),
+            )
+        }
+        Objection::Failover => refuse(
+            "enough voters and nodes run for a failover without a loss; see `pgraft failover \
+             status`",
+        ),
+        Objection::NoData => refuse(format!(
+            "no server at this site could become the primary: it needs a consistent data \
+             directory, a running PostgreSQL and no delay; {}",
+            match facts.has_leader || facts.answering().any(|it| it.complete && it.delay.is_none())
+            {
+                true => "see `pgraft failover status`".to_owned(),
+                false => remedies::without_take_over(facts).text,
+            }
+        )),
+        Objection::NoNode => refuse(format!(
+            "no node at this site answers; repair one, or else {}",
+            remedies::without_take_over(facts).text
+        )),
+    }
+}
+
+/// Returns how far the archive takes the WAL of this server.
+fn use_archive(facts: &Facts, best: &Status, plan: &mut Plan) -> Planned<u64> {
+    let (id, own) = (best.id, best.position.unwrap_or(0));
+    let found = facts.ask([id], Inquiry::ArchiveEnd)?[&id];
+    // A primary has all of its timeline, and nothing else may write into its WAL.
+    let end = found.end.filter(|end| *end > own && best.role != Role::Primary);
+    plan.steps.splice(..0, end.map(|end| Step::CatchUp(id, end)));
+    let state = match (end, found.problems.first()) {
+        (Some(end), _) => Some(format!("has WAL up to {}, which is replayed first", lsn_text(end))),
+        (None, Some(why)) => Some(format!("is not used: {why}")),
+        (None, None) => found.end.map(|_| "delivers no later WAL".to_owned()),
+    };
+    plan.report.extend(state.map(|it| format!("the archive      {it}")));
+    // Nothing tells a failover behind the failed link from somebody's test of a backup.
+    let text = |it| {
+        format!(
+            "not replayed     timeline {it} in the archive; only a restore by hand gets its commits"
+        )
+    };
+    plan.lose(Loss::SavableCommits, found.later_timeline.map(text));
+    Ok(end.unwrap_or(own))
+}
+
+/// Says which database is used, and returns what it lacks.
+fn describe_kept(facts: &Facts, era: u64, plan: &mut Plan) -> String {
+    let (database, lost) = match era.cmp(&facts.cluster.eras.current.number) {
+        std::cmp::Ordering::Less => (
+            "the previous one, from before the last restore or upgrade",
+            "that restore or upgrade, and all commits after this position",
+        ),
+        std::cmp::Ordering::Equal => {
+            ("the one to which the cluster was changing", "all commits after this position")
+        }
+        std::cmp::Ordering::Greater => (
+            "the previous one, from before the last undo",
+            "that undo, and all commits after this position",
+        ),
+    };
+    plan.report.push(format!("database         {database}"));
+    plan.report.push("the archive      is not used, because this database is stopped".to_owned());
+    lost.to_owned()
+}
+
+/// Says which database is used, and returns a lower bound of what it lacks.
+fn describe_running(
+    facts: &Facts,
+    all: &Answers<'_>,
+    best @ Status { name, .. }: &Status,
+    plan: &mut Plan,
+) -> Planned<String> {
+    let doubt = if best.blank { ", which is blank: pgraft does not know its past" } else { "" };
+    plan.report.push(format!("database         the present one of {name}{doubt}"));
+    if best.role == Role::Primary {
+        use_archive(facts, best, plan)?;
+        return Ok(format!("no commit of {name}, but all commits of a later primary"));
+    }
+    let pulses = || all.values().filter_map(|it| it.legacy.last_pulse);
+    plan.report.push(match all[&best.id].legacy.last_commit.as_str() {
+        "" => "its last commit  none since its start".to_owned(),
+        time => format!("its last commit  {time}"),
+    });
+    plan.report.push(match pulses().map(|it| it.1).min() {
+        Some(ms) => format!("last pulse       {} s ago", ms / 1_000),
+        None => "last pulse       unknown, because pgraft run has started since".to_owned(),
+    });
+    let reached = use_archive(facts, best, plan)?;
+    let ends = facts.answering().filter_map(end_of).chain(pulses().map(|it| it.0));
+    let missing = ends.max().unwrap_or_default().lsn.saturating_sub(reached);
+    let last = match pulses().next() {
+        _ if Some(reached) > best.position => "the archive's end",
+        Some(_) => "the last pulse",
+        None => "this position",
+    };
+    Ok(format!("{missing} bytes of WAL for certain, and all commits after {last}"))
+}
+
+/// Names the servers and witnesses that do not take part.
+fn describe_others(facts: &Facts, it: &take_over::Plan, plan: &mut Plan) {
+    let (members, admitted) = (&facts.cluster.members, &it.generation.admitted);
+    let line = |title: &str, ids: Vec<ServerId>, advice: &str| {
+        (!ids.is_empty()).then(|| format!("{title:16} {}{advice}", facts.names(ids)))
+    };
+    let others = members.keys().filter(|id| !admitted.contains(id) && !has_rejoined(members, **id));
+    let (closed, absent) = others.partition(|id| facts.answers(**id));
+    plan.report.extend(line("will be closed", closed, "; see `pgraft failover rejoin`"));
+    let witnesses = facts.nodes.iter().map(|it| it.id).filter(|id| !members.contains_key(id));
+    let advice = "; afterwards, create the file `rejoin` in its data_dir, and restart it";
+    plan.report.extend(line("witness", witnesses.collect(), advice));
+
+    let advice = ", until they reach this cluster; keep them stopped";
+    let text = line("can still commit", absent, advice);
+    plan.lose(Loss::FutureCommits, text.unwrap_or("can still commit no known server".to_owned()));
+    let is_silent = |id: &ServerId| {
+        *id != it.furthest && !facts.is_delayed(*id) && end_of(&facts.status(*id)).is_none()
+    };
+    let silent = admitted.iter().copied().filter(is_silent).collect();
+    plan.lose(
+        Loss::SavableCommits,
+        line("may have more", silent, "; start them first, if you can"),
+    );
+}
+
+fn name_further(facts: &Facts, best: &Status, plan: &mut Plan) {
+    if let Some(Status { name, replaced, .. }) = facts.further_than(best) {
+        let command = if *replaced { "`pgraft failover abandon`" } else { "the command" };
+        let text = format!("more WAL         on {name}; to keep it, run {command} there instead");
+        plan.lose(Loss::SavableCommits, text);
+    }
+}
