@@ -10,6 +10,9 @@
 //! good. Unlike the models `failover-*`, the simulation has real durations, clocks that run at
 //! different speeds, and the whole life of each server.
 //!
+//! These hosts have only one Raft log. So each run with an operator is followed by one of
+//! `founding`, in which several clusters can begin.
+//!
 //! Simplifications, and the errors that they can hide:
 //!
 //! - The jobs and the gate are models. Only the tests on real servers run the shipped ones.
@@ -25,6 +28,7 @@
 
 mod driver;
 mod faults;
+mod founding;
 mod host;
 mod injection;
 mod limits;
@@ -38,6 +42,7 @@ mod simulation;
 mod sites;
 mod world;
 
+pub use founding::run_founding;
 pub use injection::{Injection, Request};
 pub use outcome::{Event, Outcome, Property};
 pub use planted_bug::PlantedBug;

@@ -8,6 +8,9 @@ use std::fmt;
 pub enum Property {
     /// Every later primary has each acknowledged commit.
     NoLoss,
+    /// A second cluster acknowledges commits only after a command has announced it, or until the
+    /// first contact of a founder without files.
+    OneCluster,
     /// No timeline has two contents.
     OneContent,
     /// No two servers hold a lease at the same true time.
@@ -52,6 +55,7 @@ impl fmt::Display for Property {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Property::NoLoss => "no acknowledged commit is lost",
+            Property::OneCluster => "one database has one cluster",
             Property::OneContent => "no timeline has two contents",
             Property::OneLease => "no two servers hold a lease at the same time",
             Property::NoStaleRead => "no read is stale",

@@ -10,6 +10,18 @@ pub enum PlantedBug {
     TooFewLeft,
     /// A restored server does not notice that it has forgotten commits.
     NeverBlank,
+    /// A founder does not look at the marker in its data directory.
+    SettingsAreConsent,
+    /// The file of `abandon` outlives the founding.
+    ConsentKept,
+    /// A server without files founds at once.
+    NoListening,
+    /// A running node ignores the calls of its former cluster.
+    CallsIgnored,
+    /// A node forgets that an operator has begun its cluster.
+    OriginForgotten,
+    /// A founder does not ask what the other first members have.
+    WalNotCompared,
     /// A server takes a damaged record for the end of its WAL.
     DamageIsEnd,
     /// A new process knows only the position in its notes.

@@ -63,7 +63,9 @@ fn run_in(world: World, seed: u64) -> Outcome {
 fn simulate(seed: u64, shared: &Rc<RefCell<World>>) -> turmoil::Result {
     let (mut sim, mut faults) = (hosts(seed, shared), Faults::default());
     if shared.borrow().has_operator {
-        return operated::run(&mut sim, shared);
+        operated::run(&mut sim, shared)?;
+        crate::founding::simulate(&mut shared.borrow_mut());
+        return Ok(());
     }
     for _ in 0..FAULTS_MS / TICK_MS {
         faults.advance(&mut sim, shared);

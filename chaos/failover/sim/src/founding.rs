@@ -1,0 +1,62 @@
+//! Clusters begin with one, two or three members and grow. Servers lose either folder or both, and
+//! keep their settings. The shipped `pgraft-founding` makes each decision about a founding.
+//!
+//! There can be any number of clusters. In exchange, an election, a failover and a copy each take
+//! one step, all members of a cluster know the same members, and no keeper runs.
+
+mod checker;
+mod operator;
+mod servers;
+mod state;
+
+use self::state::{SERVERS, STEP_MS, State};
+use crate::outcome::{Outcome, Property};
+use crate::planted_bug::PlantedBug;
+use crate::world::World;
+
+const ACTIONS: u32 = 60;
+/// A founding without obstacles needs fewer steps.
+const FOUNDING_STEPS: u64 = 15;
+
+/// Simulates only the beginnings of clusters, which takes far less time than [`run`](crate::run).
+pub fn run_founding(seed: u64, bug: Option<PlantedBug>) -> Outcome {
+    let mut world = World::new(seed, bug);
+    simulate(&mut world);
+    world.outcome
+}
+
+pub(crate) fn simulate(world: &mut World) {
+    if !world.outcome.violations.is_empty() {
+        return;
+    }
+    let mut state = State::new(world);
+    state.expect_commits(0, "the first start");
+    for _ in 0..ACTIONS {
+        state.act();
+        let steps = state.world.pick(&[0, 1, 3, FOUNDING_STEPS]);
+        state.pass(steps);
+        if !state.world.outcome.violations.is_empty() {
+            return;
+        }
+    }
+    if let Some(id) = (0..SERVERS).find(|id| state.servers[*id].pgdata.is_some()) {
+        state.abandon(id, &[id]);
+        state.expect_commits(id, "abandon");
+    }
+}
+
+impl State<'_> {
+    fn pass(&mut self, steps: u64) {
+        for _ in 0..steps {
+            self.world.now_ms += STEP_MS;
+            (0..SERVERS).for_each(|id| self.advance(id));
+        }
+    }
+
+    fn expect_commits(&mut self, id: usize, after: &str) {
+        self.pass(FOUNDING_STEPS);
+        if self.cluster_of(id).is_none_or(|it| self.clusters[it].acknowledged.is_none()) {
+            self.world.violate(Property::Progress, &format!("no commit follows {after}"));
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! The faults, and an operator who changes settings only where the manual says so.
+
+use pgraft_founding::{Files, Origin};
+
+use super::state::{Genesis, Pgdata, Process, SERVERS, State};
+
+/// `abandon` skips so many timelines.
+const ABANDON_GAP: u32 = 100;
+
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    Stop,
+    Repair,
+    Cut,
+    LoseDataDir,
+    LosePgdata,
+    LoseBoth,
+    /// All first members get new disks at once.
+    LoseFirstMembers,
+    BackUp,
+    RestoreBackup,
+    Add,
+    Rejoin,
+    Abandon,
+    RestoreSnapshot,
+}
+
+const ACTIONS: [Action; 18] = {
+    use Action::*;
+    [
+        Stop,
+        Repair,
+        Repair,
+        Cut,
+        Cut,
+        LoseDataDir,
+        LosePgdata,
+        LoseBoth,
+        LoseFirstMembers,
+        BackUp,
+        RestoreBackup,
+        Add,
+        Add,
+        Add,
+        Rejoin,
+        Rejoin,
+        Abandon,
+        RestoreSnapshot,
+    ]
+};
+
+impl State<'_> {
+    pub(super) fn act(&mut self) {
+        let (action, id) = (self.world.pick(&ACTIONS), self.world.pick(&[0, 0, 0, 1, 1, 2, 3, 4]));
+        let list = Vec::from_iter((id..id + self.world.pick(&[1, 2, 3])).map(|it| it % SERVERS));
+        self.world.note(format_args!("{action:?} on server {id}, with the list {list:?}"));
+        match action {
+            Action::Stop => self.servers[id].process = None,
+            Action::Repair => {
+                for server in &mut self.servers {
+                    (server.side, server.process) =
+                        (false, Some(server.process.unwrap_or_default()));
+                }
+            }
+            Action::Cut => list.into_iter().for_each(|it| self.servers[it].side ^= true),
+            Action::LoseDataDir => self.lose_data_dir(id),
+            Action::LosePgdata => self.replace_pgdata(id, None),
+            Action::LoseBoth => self.lose_both(id),
+            Action::LoseFirstMembers => {
+                self.servers[id]
+                    .first_members
+                    .clone()
+                    .into_iter()
+                    .for_each(|it| self.lose_both(it));
+            }
+            Action::BackUp => {
+                self.backup = self.servers[id].pgdata.clone().map(|it| Pgdata {
+                    files: Files { is_backup: true, ..it.files },
+                    was_shared: false,
+                    ..it
+                });
+            }
+            Action::RestoreBackup => {
+                self.lose_both(id);
+                self.replace_pgdata(id, self.backup.clone());
+            }
+            Action::Add => self.add(id),
+            Action::Rejoin => (0..SERVERS).for_each(|it| self.rejoin(it)),
+            Action::Abandon => self.abandon(id, &list),
+            Action::RestoreSnapshot => self.restore_snapshot(&list),
+        }
+    }
+
+    fn lose_data_dir(&mut self, id: usize) {
+        let server = &mut self.servers[id];
+        (server.node, server.is_excluded, server.process) = (None, false, Some(Process::default()));
+    }
+
+    fn replace_pgdata(&mut self, id: usize, pgdata: Option<Pgdata>) {
+        (self.servers[id].pgdata, self.servers[id].process) = (pgdata, Some(Process::default()));
+    }
+
+    fn lose_both(&mut self, id: usize) {
+        self.lose_data_dir(id);
+        self.replace_pgdata(id, None);
+        self.servers[id].is_announced = false;
+    }
+
+    /// Adds a server that no cluster has.
+    fn add(&mut self, on: usize) {
+        let is_free = |id: &usize| self.clusters.iter().all(|it| !it.members.contains_key(id));
+        let cluster = self.cluster_of(on).filter(|it| self.majority(on, *it).is_some());
+        if let Some((cluster, id)) = cluster.zip((0..SERVERS).find(is_free)) {
+            self.lose_both(id);
+            self.servers[id].first_members.clear();
+            self.clusters[cluster].members.insert(id, 0);
+        }
+    }
+
+    fn rejoin(&mut self, id: usize) {
+        let accepts = |it: &usize| {
+            self.clusters[*it].members.contains_key(&id) && self.majority(id, *it).is_some()
+        };
+        let is_out = self.servers[id].process.is_some() && self.node(id).is_none();
+        if let Some(cluster) = (0..self.clusters.len()).rfind(accepts).filter(|_| is_out) {
+            self.join(id, cluster);
+        }
+    }
+
+    /// `abandon` and a new cluster. The operator does not always empty the other servers.
+    pub(super) fn abandon(&mut self, id: usize, list: &[usize]) {
+        let content = self.random();
+        let Some(pgdata) = &mut self.servers[id].pgdata else { return };
+        pgdata.data.append(pgdata.data.end().timeline + ABANDON_GAP, content);
+        (pgdata.files, pgdata.cluster) = (Files { is_released: true, ..Files::default() }, None);
+        self.servers[id].is_announced = true;
+        for &member in list {
+            self.servers[member].first_members = list.to_vec();
+            match member == id || self.world.one_in(2) {
+                true => self.lose_data_dir(member),
+                false => self.lose_both(member),
+            }
+        }
+    }
+
+    fn restore_snapshot(&mut self, list: &[usize]) {
+        let genesis = Genesis { members: list.to_vec(), snapshot: Some(self.random()) };
+        for &id in list {
+            self.lose_data_dir(id);
+            self.servers[id].first_members = list.to_vec();
+            self.create_node(id, genesis.clone(), Origin::Operator);
+        }
+    }
+}

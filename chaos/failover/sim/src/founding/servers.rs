@@ -1,0 +1,210 @@
+//! One step of a server: it hears calls, asks `decide`, and carries the decision out.
+
+use pgraft_founding::{
+    Call, Caller, Database, Decision, Facts, Files, FirstMember, LISTEN_MS, Origin, Past, Position,
+    Refusal, Stage, decide,
+};
+use pgraft_model_postgres::Data;
+
+use super::state::{Cluster, Genesis, Node, Pgdata, Process, STEP_MS, State};
+use crate::planted_bug::PlantedBug;
+
+/// A founder with an existing database skips so many timelines.
+const FOUNDING_GAP: u32 = 10;
+/// The first call can take this long to arrive.
+const FIRST_CALL_MS: u64 = 1_500;
+
+impl State<'_> {
+    fn has_bug(&self, bug: PlantedBug) -> bool {
+        self.world.bug == Some(bug)
+    }
+
+    pub(super) fn advance(&mut self, id: usize) {
+        let Some(mut process) = self.servers[id].process.filter(|_| !self.servers[id].is_excluded)
+        else {
+            return;
+        };
+        process.age_ms += STEP_MS;
+        let call =
+            self.call(id).filter(|_| process.age_ms >= FIRST_CALL_MS || self.world.one_in(3));
+        process.call = process.call.max(call);
+        process.contacts = if self.is_contacted(id) { process.contacts + 1 } else { 0 };
+        self.servers[id].process = Some(process);
+
+        let Some(node) = self.node(id).cloned() else { return self.start_node(id, call) };
+        let members = node.cluster.map(|it| self.clusters[it].members.len());
+        let stage = members.map_or(Stage::Electing, |members| Stage::Running { members });
+        let is_forgotten = self.has_bug(PlantedBug::OriginForgotten);
+        let past = if is_forgotten { Origin::Settings } else { node.origin }.past_of_node();
+        let call = call.filter(|_| !self.has_bug(PlantedBug::CallsIgnored));
+        match (self.decide(id, stage, past, call), node.cluster) {
+            (Decision::Refuse(_), _) => self.close(id),
+            (_, None) => self.elect(id, &node.genesis),
+            (_, Some(it)) if self.clusters[it].primary.is_some() => self.commit(id, it),
+            (_, Some(it)) => self.found_database(id, it, node.origin, process.call),
+        }
+    }
+
+    fn decide<'a>(
+        &mut self,
+        id: usize,
+        stage: Stage<'a>,
+        past: Past,
+        call: Option<Call>,
+    ) -> Decision<'a> {
+        let has_listened = self.servers[id].process.is_some_and(|it| it.age_ms >= LISTEN_MS)
+            || self.has_bug(PlantedBug::NoListening);
+        let decision = decide(&Facts { stage, past, call, has_listened });
+        let stage = match stage {
+            Stage::Node { .. } => "Node",
+            Stage::Electing => "Electing",
+            Stage::Database { .. } => "Database",
+            Stage::Running { .. } => "Running",
+        };
+        let text = format!("{decision:?}");
+        let kind = text.split(['(', ')']).take(2).last().unwrap_or_default();
+        self.world.outcome.plans.insert(format!("{stage} {kind}"));
+        decision
+    }
+
+    fn genesis(&self, id: usize) -> Genesis {
+        let from_settings =
+            || Genesis { members: self.servers[id].first_members.clone(), snapshot: None };
+        self.node(id).map_or_else(from_settings, |it| it.genesis.clone())
+    }
+
+    /// The most serious call of a node that this server does not have as a member.
+    fn call(&self, id: usize) -> Option<Call> {
+        let (genesis, own) = (self.genesis(id), self.node(id));
+        let incarnation_at = |node: &Node, member: usize| match node.cluster {
+            Some(cluster) => self.clusters[cluster].members.get(&member).copied(),
+            None => node.genesis.members.contains(&member).then_some(0),
+        };
+        let calls = self.reached(id).filter_map(|(from, caller)| {
+            let (called, has_same_genesis) =
+                (incarnation_at(caller, id)?, caller.genesis == genesis);
+            if has_same_genesis && own.is_some_and(|it| incarnation_at(it, from).is_some()) {
+                return None;
+            }
+            let knows_other_files = called != 0 && own.is_none_or(|it| it.incarnation != called);
+            Caller { has_cluster: caller.cluster.is_some(), has_same_genesis, knows_other_files }
+                .call()
+        });
+        calls.max()
+    }
+
+    fn files(&self, id: usize) -> Files {
+        let files = self.servers[id].pgdata.as_ref().map(|it| it.files).unwrap_or_default();
+        Files {
+            is_marked: files.is_marked && !self.has_bug(PlantedBug::SettingsAreConsent),
+            ..files
+        }
+    }
+
+    fn start_node(&mut self, id: usize, call: Option<Call>) {
+        let (genesis, past) = (self.genesis(id), self.files(id).into());
+        match self.decide(id, Stage::Node { first_members: genesis.members.len() }, past, call) {
+            Decision::Found => self.create_node(id, genesis, Origin::of(past)),
+            Decision::Join => {
+                let expects = |it: &usize| self.clusters[*it].members.get(&id) == Some(&0);
+                let cluster = self.reached(id).filter_map(|(_, it)| it.cluster).find(expects);
+                cluster.into_iter().for_each(|it| self.join(id, it));
+            }
+            Decision::Refuse(Refusal::Called) => self.close(id),
+            Decision::Wait(_) | Decision::Refuse(Refusal::NoConsent) => {}
+        }
+    }
+
+    fn close(&mut self, id: usize) {
+        self.world.note(format_args!("server {id} is excluded"));
+        self.check_closing(id);
+        (self.servers[id].is_excluded, self.servers[id].process) = (true, Some(Process::default()));
+    }
+
+    fn elect(&mut self, id: usize, genesis: &Genesis) {
+        let is_peer =
+            |(id, it): &(usize, &Node)| it.genesis == *genesis && genesis.members.contains(id);
+        let peers = Vec::from_iter(self.reached(id).filter(is_peer).map(|(id, _)| id));
+        match peers.iter().find_map(|it| self.cluster_of(*it)) {
+            Some(it) if self.clusters[it].members[&id] == 0 => self.announce(id, it),
+            Some(_) => self.close(id),
+            None if 2 * peers.len() > genesis.members.len() => {
+                let members = genesis.members.iter().map(|id| (*id, 0)).collect();
+                self.clusters.push(Cluster {
+                    genesis: genesis.clone(),
+                    members,
+                    ..Cluster::default()
+                });
+                peers.into_iter().for_each(|id| self.announce(id, self.clusters.len() - 1));
+            }
+            None => {}
+        }
+    }
+
+    fn database(&self, id: usize) -> Database {
+        let pgdata = self.servers[id].pgdata.as_ref();
+        let Some(Pgdata { data, files, .. }) =
+            pgdata.filter(|_| !self.has_bug(PlantedBug::WalNotCompared))
+        else {
+            return Database::Empty;
+        };
+        let end = Position { timeline: data.end().timeline, lsn: data.end().lsn };
+        Database::Present {
+            system: data.system,
+            end,
+            is_managed: files.is_marked || files.is_released,
+        }
+    }
+
+    fn found_database(&mut self, id: usize, cluster: usize, origin: Origin, call: Option<Call>) {
+        let Some(present) = self.majority(id, cluster) else { return };
+        let others = self.clusters[cluster].genesis.members.iter().filter(|it| **it != id);
+        let others = Vec::from_iter(others.map(|it| FirstMember {
+            name: it.to_string(),
+            database: present.contains(it).then(|| self.database(*it)),
+        }));
+        let (is_founder, own) =
+            (self.servers[id].first_members.first() == Some(&id), self.database(id));
+        let stage = Stage::Database { is_founder, own: &own, others: &others };
+        if self.decide(id, stage, origin.past_of_database(self.files(id)), call) != Decision::Found
+        {
+            return;
+        }
+        self.world.note(format_args!("server {id} founds cluster {cluster} with {own:?}"));
+        self.check_founding(id, cluster);
+        let (data, keeps_consent) =
+            (Data::create(self.random()), self.has_bug(PlantedBug::ConsentKept));
+        let new = Pgdata { data, files: Files::default(), cluster: None, was_shared: false };
+        let pgdata = self.servers[id].pgdata.get_or_insert(new);
+        pgdata.files.is_released &= keeps_consent;
+        self.clusters[cluster].timeline = pgdata.data.end().timeline + FOUNDING_GAP;
+        self.clusters[cluster].primary = Some(id);
+        self.commit(id, cluster);
+    }
+
+    /// A server with all commits leads, unless it reaches a primary that has them.
+    fn commit(&mut self, id: usize, number: usize) {
+        let Some(present) = self.majority(id, number) else { return };
+        let (content, cluster) = (self.random(), &self.clusters[number]);
+        let can_lead = |id: usize| {
+            let has_all =
+                |it: &Pgdata| cluster.acknowledged.is_none_or(|all| it.data.contains(all));
+            present.contains(&id) && self.servers[id].pgdata.as_ref().is_some_and(has_all)
+        };
+        if !can_lead(id) || cluster.primary.is_some_and(|it| it != id && can_lead(it)) {
+            return;
+        }
+        self.check_commit(id, number);
+        let origin = self.node(id).map(|it| it.origin).unwrap_or_default();
+        let (cluster, own) = (&mut self.clusters[number], self.servers[id].pgdata.as_mut());
+        let own = own.expect("it can lead");
+        cluster.timeline += u32::from(cluster.primary.replace(id) != Some(id));
+        own.data.append(cluster.timeline, content);
+        cluster.acknowledged = Some(own.data.all());
+        let was_alone = origin.is_alone(cluster.members.len());
+        own.files = Files { is_marked: true, is_backup: false, was_alone, ..own.files };
+        (own.cluster, own.was_shared) = (Some(number), own.was_shared || cluster.members.len() > 1);
+        let copy = own.clone();
+        present.into_iter().for_each(|it| self.servers[it].pgdata = Some(copy.clone()));
+    }
+}

@@ -1,0 +1,137 @@
+//! The servers with their settings and folders, and the clusters that they have begun.
+
+use std::collections::BTreeMap;
+
+use pgraft_founding::{Call, Files, Origin};
+use pgraft_model_postgres::{Data, Prefix};
+
+use crate::world::World;
+
+pub(super) const SERVERS: usize = 5;
+/// Each node calls its missing members once in a step.
+pub(super) const STEP_MS: u64 = 500;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Genesis {
+    pub(super) members: Vec<usize>,
+    pub(super) snapshot: Option<u64>,
+}
+
+/// A Raft log.
+#[derive(Clone, Debug)]
+pub(super) struct Node {
+    pub(super) genesis: Genesis,
+    pub(super) incarnation: u64,
+    pub(super) origin: Origin,
+    /// `None` before the first election.
+    pub(super) cluster: Option<usize>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Pgdata {
+    pub(super) data: Data,
+    pub(super) files: Files,
+    /// For the checker: the last cluster that has used it, and whether any had a second member.
+    pub(super) cluster: Option<usize>,
+    pub(super) was_shared: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Server {
+    /// `initial_cluster`; empty with `initial_cluster_state = existing`.
+    pub(super) first_members: Vec<usize>,
+    pub(super) node: Option<Node>,
+    pub(super) is_excluded: bool,
+    pub(super) pgdata: Option<Pgdata>,
+    pub(super) process: Option<Process>,
+    /// The side of a cut in the network.
+    pub(super) side: bool,
+    /// For the checker: whether a command has announced its next founding.
+    pub(super) is_announced: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Process {
+    pub(super) age_ms: u64,
+    pub(super) call: Option<Call>,
+    /// For the checker: the steps in which an earlier cluster of this server has reached it.
+    pub(super) contacts: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Cluster {
+    pub(super) genesis: Genesis,
+    /// With their incarnations; 0 for a member that has never run.
+    pub(super) members: BTreeMap<usize, u64>,
+    pub(super) primary: Option<usize>,
+    pub(super) timeline: u32,
+    pub(super) acknowledged: Option<Prefix>,
+    /// For the checker: whether a command has announced it.
+    pub(super) is_announced: bool,
+}
+
+pub(super) struct State<'a> {
+    /// Only for random numbers, the planted bug and the outcome.
+    pub(super) world: &'a mut World,
+    pub(super) servers: [Server; SERVERS],
+    pub(super) clusters: Vec<Cluster>,
+    pub(super) backup: Option<Pgdata>,
+}
+
+impl<'a> State<'a> {
+    pub(super) fn new(world: &'a mut World) -> State<'a> {
+        let first = Vec::from_iter(0..world.pick(&[1, 1, 2, 3]));
+        world.note(format_args!("other servers begin with the first members {first:?}"));
+        let servers = std::array::from_fn(|id| Server {
+            first_members: if first.contains(&id) { first.clone() } else { Vec::new() },
+            process: Some(Process::default()),
+            ..Server::default()
+        });
+        State { world, servers, clusters: Vec::new(), backup: None }
+    }
+
+    pub(super) fn random(&mut self) -> u64 {
+        self.world.draw(1..=u64::MAX)
+    }
+
+    /// The node of a server, while it runs and is not excluded.
+    pub(super) fn node(&self, id: usize) -> Option<&Node> {
+        let server = &self.servers[id];
+        server.node.as_ref().filter(|_| server.process.is_some() && !server.is_excluded)
+    }
+
+    pub(super) fn cluster_of(&self, id: usize) -> Option<usize> {
+        self.node(id)?.cluster
+    }
+
+    /// The nodes that a server reaches, including its own.
+    pub(super) fn reached(&self, own: usize) -> impl Iterator<Item = (usize, &Node)> {
+        let near = (0..SERVERS).filter(move |id| self.servers[*id].side == self.servers[own].side);
+        near.filter_map(|id| Some((id, self.node(id)?)))
+    }
+
+    /// The members of a cluster that a server reaches, if they are a majority.
+    pub(super) fn majority(&self, own: usize, cluster: usize) -> Option<Vec<usize>> {
+        let members = self.reached(own).filter(|(_, it)| it.cluster == Some(cluster));
+        let members = Vec::from_iter(members.map(|(id, _)| id));
+        (2 * members.len() > self.clusters[cluster].members.len()).then_some(members)
+    }
+
+    pub(super) fn create_node(&mut self, id: usize, genesis: Genesis, origin: Origin) {
+        let node = Node { genesis, incarnation: self.random(), origin, cluster: None };
+        (self.servers[id].node, self.servers[id].is_excluded) = (Some(node), false);
+    }
+
+    pub(super) fn announce(&mut self, id: usize, cluster: usize) {
+        let node = self.servers[id].node.as_mut().expect("it was created");
+        node.cluster = Some(cluster);
+        self.clusters[cluster].members.insert(id, node.incarnation);
+    }
+
+    pub(super) fn join(&mut self, id: usize, cluster: usize) {
+        let genesis = self.clusters[cluster].genesis.clone();
+        let origin = if genesis.snapshot.is_some() { Origin::Operator } else { Origin::Unknown };
+        self.create_node(id, genesis, origin);
+        self.announce(id, cluster);
+    }
+}
