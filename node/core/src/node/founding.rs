@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use pgraft_client::report::Report as Status;
 use pgraft_founding::{
-    Database, Decision, Facts, FirstMember, LISTEN_MS, Origin, Report, Stage, decide,
+    Call, Database, Decision, Facts, FirstMember, LISTEN_MS, Origin, Report, Stage, decide,
 };
+use pgraft_membership::Member;
 use pgraft_replica::NodeId;
 use pgraft_store::{Identity, Opened};
 use pgraft_transport::{AnyNet, Stranger, Transport};
 use pgraft_watch as watch;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::clients::gateway::Gateway;
 use crate::consensus::peer_rpc::{PeerReply, PeerRequest};
@@ -23,6 +24,7 @@ use crate::environment::Environment;
 use crate::node::calls::Heard;
 use crate::node::finding::Finding;
 use crate::node::genesis::Genesis;
+use crate::node::joining::ask_to_join;
 use crate::node::past;
 use crate::node::settings::Settings;
 
@@ -74,9 +76,14 @@ impl Founding {
         let mut strangers = self.strangers.take().expect("it runs once");
         let calls = async {
             while let Some(stranger) = strangers.recv().await {
-                if let Some(finding) = self.judge(&gateway, stranger).await {
-                    let _ended = events.send(DriverEvent::Excluded(finding));
-                }
+                let Some(heard) = Heard::of(stranger, &self.settings, &self.identity) else {
+                    continue;
+                };
+                let event = match self.judge(&gateway, &heard).await {
+                    Some(finding) => Some(DriverEvent::Excluded(finding)),
+                    None => self.ask_for_members(&*env, &heard).await.map(DriverEvent::Welcomed),
+                };
+                let _ended = event.map(|it| events.send(it));
             }
         };
         let listening = async {
@@ -86,8 +93,7 @@ impl Founding {
         tokio::join!(calls, listening, self.survey(&gateway), self.note_members(&*env, &gateway));
     }
 
-    async fn judge(&self, gateway: &Gateway, stranger: Stranger) -> Option<Finding> {
-        let heard = Heard::of(stranger, &self.settings, &self.identity)?;
+    async fn judge(&self, gateway: &Gateway, heard: &Heard) -> Option<Finding> {
         let (call, past) = (Some(heard.call), self.origin.past_of_node());
         self.report.send_modify(|it| {
             if it.call < call {
@@ -110,6 +116,17 @@ impl Founding {
             heard.store(&self.dir);
             Finding::called(&self.dir, &heard.others)
         })
+    }
+
+    /// A founder that has joined anew replays a log which begins without other members. If its
+    /// settings name none either, it can ask only its callers.
+    async fn ask_for_members(&self, env: &dyn Environment, heard: &Heard) -> Option<Vec<Member>> {
+        let is_alone = self.settings.members().is_ok_and(|it| it.len() == 1);
+        if !is_alone || self.origin == Origin::Settings || heard.call != Call::Invitation {
+            return None;
+        }
+        let asked = ask_to_join(env, &self.settings, &heard.others, self.identity.incarnation);
+        Some(timeout(ANSWER_LIMIT, asked).await.ok()?.ok()?.members())
     }
 
     /// On the founder of `pgraft run`: asks the other nodes for their databases, until the cluster
