@@ -160,6 +160,14 @@ groups:
           summary: WAL of {{ $labels.instance }} has waited {{ $value | humanizeDuration }} for the archiver.
           description: See the errors of archive_command in the log of this server. Until it works, backups lack the latest commits, and pg_wal grows.
 
+      - alert: PgraftArchiveLeadsElsewhere
+        expr: pgraft_failover_archive_leads_elsewhere == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: The server {{ $labels.instance }} reports that a recovery from the WAL archive would not reach the primary's timeline.
+          description: A restored backup can lack commits without an error. Run "pgraft failover status", and see the note of this server.
+
       - alert: PgraftCommitsRemoved
         expr: pgraft_failover_removed_wal == 1
         labels: { severity: critical }

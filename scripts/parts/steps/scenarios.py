@@ -17,7 +17,7 @@ OF_VERSIONS = ["kills", "cut-record", "rewind-primary", "prepared", "subscriber"
 TO_18 = '--upgrade-to "$(dirname "$(pg_config_of 18)")"'
 SLICE, SLICES = "failover-slice", 12
 # Each slice includes the points at which a sweep has found a fault, by words in their names.
-FAULTY_POINTS = ["the archiving of inherited files: ask postgres", "in preload.rs",
+FAULTY_POINTS = ["the search for files in the archive: ask postgres", "in preload.rs",
                  "the admission to the cluster: read in directory.rs", "the replay of the WAL: read in timelines.rs",
                  "the check of the server: read in layout.rs", "a request: read in timelines.rs"]
 # No slice of era-steps may be empty.

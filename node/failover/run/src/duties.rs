@@ -31,15 +31,14 @@ use pgraft_client::rpc::Op;
 use pgraft_failover::{Command, Forks, ServerId};
 use pgraft_run_types::config::RULES;
 use pgraft_run_types::control::Defect;
-use pgraft_supervisor::PROBE_MS;
 use pgraft_supervisor::keeper::{DriftNews, Event, News};
 use pgraft_supervisor::leadership::Claim;
 use pgraft_supervisor::rollout::Patience;
+use pgraft_supervisor::{PROBE_MS, Phase};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use self::archive::backlog::Backlog;
 use crate::config::{Configuration, inspection, rollout};
 use crate::hub::builds_on;
 use crate::link::protocol::Slots;
@@ -54,16 +53,15 @@ const SECOND: Duration = Duration::from_secs(1);
 
 pub(crate) struct Duties {
     configuration: Configuration,
-    /// On the primary: the files that it must archive, and how long the oldest has waited.
-    backlog: RefCell<Backlog>,
-    archive_delay: Cell<Duration>,
-    /// Held while the backlog is changed, and while a standby sends files for it.
-    marking: Mutex<()>,
+    archive: archive::State,
+    /// Held while a standby sends files for the archive.
     incoming: Mutex<()>,
     /// Held while `restore_command` runs.
     fetching: Mutex<()>,
-    /// On a standby: whether the primary lacks files for the archive, which it may have.
-    is_asked_for_wal: Cell<bool>,
+    /// On a standby: since when the primary lacks files for the archive, which it may have.
+    asked_for_wal: Cell<Option<Instant>>,
+    /// Whether it has some of them, for which the primary has no room yet.
+    owes_wal: Cell<Option<bool>>,
     /// The epoch of the last pulse if its archiver works, and whether it lacked such files.
     heir: Cell<Option<(u64, bool)>>,
     /// An epoch, and the physical slots that its primary has for the operator's programs.
@@ -95,18 +93,16 @@ builds_on!(Duties, configuration: Configuration);
 
 impl Duties {
     pub(crate) fn new(configuration: Configuration) -> Duties {
-        let (backlog, archive_delay, marking, incoming, is_asked_for_wal, slots) =
-            Default::default();
+        let (archive, incoming, asked_for_wal, owes_wal, slots) = Default::default();
         let (defects, holders, own_slots, led_at, founding) = Default::default();
         let (removed_wal, runs_replaced, forks, claimed, is_excused) = Default::default();
         Duties {
             configuration,
-            backlog,
-            archive_delay,
-            marking,
+            archive,
             fetching: Mutex::default(),
             incoming,
-            is_asked_for_wal,
+            asked_for_wal,
+            owes_wal,
             heir: Cell::default(),
             own_slots,
             slots,
@@ -152,12 +148,13 @@ impl Duties {
     }
 
     pub(crate) fn archive_delay(&self) -> Duration {
-        if self.keeper().leads() { self.archive_delay.get() } else { Duration::ZERO }
+        let writes = self.keeper().leads() || self.keeper().phase() == Phase::Abandoned;
+        if writes { self.archive.delay.get() } else { Duration::ZERO }
     }
 
     /// Whether this standby may have files that the primary must archive.
     pub(crate) fn lacks_wal_of(&self, id: ServerId) -> bool {
-        self.backlog.borrow().lacking(id).next().is_some()
+        self.archive.backlog.borrow().lacking(id).next().is_some()
     }
 
     pub(crate) fn primary_slots(&self) -> Option<Slots> {
@@ -172,7 +169,7 @@ impl Duties {
 
     /// On the primary: whether a former primary may leave its waiting files to this one.
     pub(crate) fn archives(&self) -> bool {
-        archive::marks(self).is_some() && self.backlog.borrow().works()
+        archive::marks(self).is_some() && self.archive.backlog.borrow().works()
     }
 
     pub(crate) fn on_pulse(
@@ -182,7 +179,10 @@ impl Duties {
         archives: bool,
         slots: Option<Slots>,
     ) {
-        self.is_asked_for_wal.set(lacks_wal);
+        let goes_on = lacks_wal && self.slots.borrow().0 == epoch;
+        let since = self.asked_for_wal.get().filter(|_| goes_on);
+        self.asked_for_wal.set(since.or_else(|| lacks_wal.then(Instant::now)));
+        self.owes_wal.set(self.owes_wal.get().filter(|_| goes_on));
         self.heir.set(archives.then_some((epoch, lacks_wal)));
         self.slots.replace((epoch, slots));
     }
@@ -279,10 +279,8 @@ pub(crate) fn start(tasks: &mut JoinSet<()>, server: &'static Duties) {
 }
 
 fn start_archive(all: &mut Schedule<'_>) {
-    let (mut kept, mut reported, mut begun) = (None, None, None);
-    all.beside(SECOND, "the completion of the archive", async move |it| {
-        archive::alone::complete(it, &mut begun).await
-    });
+    let (mut kept, mut reported) = (None, None);
+    all.beside(SECOND, "the search for files in the archive", archive::look_up);
     all.beside(SECOND, "the search for timelines in the archive", async move |it| {
         archive::numbers::watch(it, &mut reported).await
     });

@@ -47,6 +47,7 @@
 
 #![warn(missing_docs)]
 
+pub mod archive;
 pub mod delay;
 pub mod directory;
 mod health;

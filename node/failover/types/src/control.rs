@@ -253,6 +253,8 @@ pub struct Server {
     pub listens: bool,
     /// How long its oldest file of WAL has waited for the archiver. 0 if none waits.
     pub archive_delay_seconds: u64,
+    /// Whether it knows that a recovery from the archive would not reach the primary's timeline.
+    pub archive_leads_elsewhere: bool,
     /// Why it is not fit or not open, or the progress of a copy. May be empty.
     pub note: String,
     /// How many of its steps have failed since `pgraft run` started.

@@ -48,6 +48,11 @@ pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
             "Time for which the oldest file of WAL has waited for the archiver",
             server.archive_delay_seconds,
         ),
+        gauge(
+            "pgraft_failover_archive_leads_elsewhere",
+            "1 if a recovery from the archive would not reach the timeline of the primary",
+            server.archive_leads_elsewhere,
+        ),
     ];
     let defects = |kind: &str| {
         let count = server.defects.iter().filter(|it| it.kind == kind).count();

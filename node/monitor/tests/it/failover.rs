@@ -33,7 +33,8 @@ fn the_metrics_describe_this_server() {
         failover_metrics(&serving(sample_servers())),
         "role{role=\"primary\"} 0, role{role=\"standby\"} 1, open 1, voter 1, blank 0, fit 1, \
          paused 0, pending_restart 0, settings_failed 0, removed_wal 0, epoch 4, \
-         standbys_needed 1, archive_delay_seconds 0, lag_bytes 52000, fresh 1, \
+         standbys_needed 1, archive_delay_seconds 0, archive_leads_elsewhere 0, \
+         lag_bytes 52000, fresh 1, \
          fresh_delay_seconds 0.5, lag_seconds 1, \
          standby_lag_bytes{standby=\"node4\",site=\"\"} 0, \
          standby_lag_seconds{standby=\"node4\",site=\"\"} 0"
@@ -46,7 +47,8 @@ fn the_metrics_describe_this_server() {
         failover_metrics(&serving(overview)),
         "role{role=\"primary\"} 0, role{role=\"standby\"} 0, role{role=\"copying\"} 1, open 0, \
          voter 1, blank 1, fit 0, paused 1, pending_restart 0, settings_failed 0, removed_wal 0, \
-         epoch 4, standbys_needed 1, archive_delay_seconds 0, fresh 1, fresh_delay_seconds 0.5"
+         epoch 4, standbys_needed 1, archive_delay_seconds 0, archive_leads_elsewhere 0, \
+         fresh 1, fresh_delay_seconds 0.5"
     );
 }
 

@@ -11,9 +11,9 @@ use pgraft_supervisor::operator::{self, Facts};
 use pgraft_supervisor::votes::Node;
 use pgraft_supervisor::{Contents, Phase, losses};
 
-use crate::duties::archive;
 use crate::duties::replay::serves_alone;
 use crate::duties::votes::reaches_leader;
+use crate::duties::{archive, segments};
 use crate::generation::Stage;
 use crate::hooks::pool;
 use crate::jobs::Jobs;
@@ -61,6 +61,8 @@ fn as_ordinary(server: &Jobs) -> Status {
     let defects = server.defects();
     parts.extend(defects.iter().take(NAMED_MAX).map(|it| it.text.clone()));
     parts.extend(server.holders().into_iter().take(NAMED_MAX));
+    let faults = archive::faults::all(server);
+    parts.extend(faults.iter().cloned().chain(segments::note(server)));
     parts.extend(server.removed_wal().map(|folder| {
         format!("a rewind has removed confirmed commits (examine {folder}, then remove it)")
     }));
@@ -80,6 +82,7 @@ fn as_ordinary(server: &Jobs) -> Status {
         consistent: open,
         founds: server.record().is_some_and(|it| matches!(it.stage, Stage::Founding { .. })),
         archive_delay_seconds: server.archive_delay().as_secs(),
+        archive_leads_elsewhere: !faults.is_empty(),
         note: parts.join("; "),
         ..details(server, &keeper)
     })

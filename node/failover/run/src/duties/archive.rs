@@ -6,30 +6,30 @@
 //! and the history files of skipped timelines: it marks them for PostgreSQL's archiver, which takes
 //! the oldest first. The other servers send it those that it lacks (`segments.rs`).
 //!
-//! The former primary may have archived an inherited file after its last pulse, and many commands
-//! for archiving fail if the file exists. So an inherited file that fails is set aside, and is
-//! looked up in the archive. If that does not find it, the file is given up when it has failed
-//! again and again while the archive took other files.
+//! An abandoned server does the same. [`pgraft_supervisor::archive`] makes the decisions.
 
-pub(crate) mod alone;
-pub(crate) mod backlog;
+pub(crate) mod faults;
+mod inherit;
 pub(crate) mod lookup;
 pub(crate) mod numbers;
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pgraft_failover::Position;
 use pgraft_supervisor::Phase;
+use pgraft_supervisor::archive::{Archiver, Backlog, Foreign, Mark, PgWal};
 use pgraft_supervisor::keeper::News;
 use rustix::process::Signal;
+use tokio::sync::Mutex;
 
-use self::backlog::Backlog;
-use super::{Duties, history};
+pub(crate) use self::inherit::{before_leaving, inherit, look_up};
+use super::Duties;
+use super::replay::serves_alone;
 use crate::files;
+use crate::postgres::family;
 use crate::postgres::marks::{Marks, Name};
-use crate::postgres::timelines::{ABANDON_GAP, Timelines};
-use crate::postgres::{family, logical};
 use crate::scope::{aside, in_time};
 use crate::sql::{self, ARCHIVE_SLOT as SLOT};
 use crate::trouble::{Result, passing};
@@ -37,9 +37,33 @@ use crate::trouble::{Result, passing};
 const LIMIT: Duration = Duration::from_secs(10);
 
 const ARCHIVER: &str = "SELECT archived_count, failed_count, last_failed_wal,
-    (SELECT pid FROM pg_stat_activity WHERE backend_type = 'archiver'),
     concat(current_setting('archive_command'), current_setting('archive_library', true)) <> ''
     FROM pg_stat_archiver";
+
+/// What a primary knows about its archive.
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) backlog: RefCell<Backlog>,
+    /// Held while the backlog is changed.
+    marking: Mutex<()>,
+    /// How long the oldest file has waited for the archiver.
+    pub(super) delay: Cell<Duration>,
+    /// Whether the history file of its own timeline waits.
+    lacks_history: Cell<bool>,
+    foreign: Cell<Option<Foreign>>,
+    /// In any role: a file that this server has given up.
+    gap: RefCell<Option<String>>,
+}
+
+impl State {
+    /// A new timeline begins.
+    fn forget(&self) {
+        self.backlog.take();
+        self.delay.take();
+        self.foreign.take();
+        self.lacks_history.set(true);
+    }
+}
 
 /// The marks of this server, if it runs with `archive_mode = on`. With `always`, each standby
 /// archives all WAL by itself.
@@ -48,147 +72,113 @@ pub(crate) fn marks(server: &Duties) -> Option<Marks> {
     Some(Marks::new(&server.options.pgdata, instance.segment_bytes))
 }
 
+fn is_alone(server: &Duties) -> bool {
+    server.keeper().phase() == Phase::Abandoned && serves_alone(server)
+}
+
+/// The timeline of a primary or an abandoned server that archives, and has inherited its files.
+fn own_timeline(server: &Duties) -> Option<u32> {
+    let writes = matches!(server.keeper().phase(), Phase::Primary | Phase::Abandoned);
+    server.instance().filter(|_| writes)?.own_timeline.get()
+}
+
 /// Changes the backlog and the marks, on another thread.
 pub(super) async fn change_backlog<T: Send + 'static>(
     server: &Duties,
-    change: impl FnOnce(&mut Backlog) -> Result<T> + Send + 'static,
+    segment_bytes: u64,
+    change: impl FnOnce(&mut Backlog, &mut Marks) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let _turn = server.marking.lock().await;
-    let mut backlog = server.backlog.borrow().clone();
-    let (result, backlog) = aside(move || (change(&mut backlog), backlog)).await;
-    server.backlog.replace(backlog);
+    let _turn = server.archive.marking.lock().await;
+    let mut backlog = server.archive.backlog.borrow().clone();
+    let mut marks = Marks::new(&server.options.pgdata, segment_bytes);
+    let (result, backlog) = aside(move || (change(&mut backlog, &mut marks), backlog)).await;
+    server.archive.backlog.replace(backlog);
     result
 }
 
-/// Prepares the archiver's marks for a promotion that begins this timeline.
-pub(crate) async fn inherit(server: &Duties, timeline: u32) -> Result<()> {
-    let wal = server.keeper().wal().clone();
-    server.backlog.take();
-    server.archive_delay.take();
-    let Some(marks) = marks(server) else {
-        server.learn(News::Archived(None));
-        let is_always = server.running()?.configured.get("archive_mode") != "off";
-        let marks = Marks::new(&server.options.pgdata, 0);
-        let mut skipped =
-            (wal.end().timeline + 1..timeline).filter(move |_| is_always).map(Name::History);
-        return change_backlog(server, move |it| {
-            skipped.try_for_each(|name| it.inherit(&marks, name))
-        })
-        .await;
-    };
-    server.running()?.own_timeline.set(Some(timeline));
-    let end = Position { lsn: wal.end().lsn - wal.end().lsn % marks.segment_bytes, ..wal.end() };
-    let known = server.keeper().notes().archived.filter(|_| server.keeper().epoch() > 1);
-    let from = match known {
-        Some(known) => Position { lsn: known.lsn.min(end.lsn), ..known },
-        None if server.keeper().notes().era == 0 => reached_earlier(server, &marks, end).await?,
-        None => marks.ready()?.into_iter().fold(end, Name::limit),
-    };
-    // The next step erases what the marks say, and a power cut can follow it.
-    server.learn(News::Archived(Some(from)));
-    if !server.within(LIMIT, |it| it.has_stored(|notes| notes.archived == Some(from))).await {
-        return passing("the end of the archive cannot be noted");
+pub(super) async fn wake_archiver(server: &Duties) -> Result<()> {
+    let (_turn, postmaster) = (server.archive.marking.lock().await, server.running()?.pid);
+    if server.archive.backlog.borrow_mut().take_wake_up() {
+        let archivers = aside(move || family::children(postmaster, "archiver")).await;
+        archivers.into_iter().for_each(|pid| family::signal(pid, Signal::USR1));
     }
-    let queue = move |backlog: &mut Backlog| {
-        marks.set_all_done(end)?;
-        *backlog = Backlog::new(end.lsn);
-        let histories = (from.timeline + 1..timeline).map(Name::History);
-        for name in histories.chain(marks.segments(&wal, from.lsn)) {
-            match name {
-                Name::History(it) if known.is_none() && it <= end.timeline => backlog.doubt(name),
-                _ => backlog.inherit(&marks, name)?,
-            }
-        }
-        marks.sync()
-    };
-    change_backlog(server, queue).await
-}
-
-/// How far the archive is complete for a founder, which has only the files of its earlier life.
-/// The marks can lack files that were set aside, and the timeline of a restore by hand.
-async fn reached_earlier(server: &Duties, marks: &Marks, end: Position) -> Result<Position> {
-    let (pgdata, mut from) = (&server.options.pgdata, end);
-    if let Some(lsn) = logical::stored_start(pgdata, SLOT)? {
-        from.lsn = end.lsn.min(lsn - lsn % marks.segment_bytes);
-    }
-    if server.setting("restore_command").await?.is_empty() {
-        // Nothing can be looked up, so only the placeholders of `abandon` are offered.
-        let parent = Timelines::of(pgdata).fork(end.timeline)?.map(|it| it.timeline);
-        from.timeline =
-            parent.filter(|it| it + ABANDON_GAP <= end.timeline).unwrap_or(end.timeline);
-    } else {
-        while from.timeline > 1 && files::exists(&marks.file(Name::History(from.timeline)))? {
-            from.timeline -= 1;
-        }
-    }
-    Ok(marks.ready()?.into_iter().fold(from, Name::limit))
+    Ok(())
 }
 
 /// On the primary, and after `abandon`: follows the archiver.
 pub(super) async fn watch(server: &Duties) -> Result<()> {
-    let is_alone = alone::serves(server);
-    let is_active = || is_alone || server.keeper().phase() == Phase::Primary;
-    let instance = server.running()?;
-    let marks = Marks::new(&server.options.pgdata, instance.segment_bytes);
-    let has_inherited = server.backlog.borrow().has_inherited();
-    let next_doubt = || server.backlog.borrow().next_doubt().filter(|_| is_active());
-    while let Some(name) = next_doubt() {
-        // To offer the archive a file again is harmless, so a failure does not stop the work.
-        let found = lookup::is_archived(server, &server.options.pgdata, &marks, name, u64::MAX);
-        let is_archived = found.await.unwrap_or_else(|why| {
-            tracing::warn!("the search for {} in the archive has failed: {why}", marks.text(name));
-            false
-        });
-        if let (Name::History(timeline), false) = (name, is_archived || is_alone) {
-            history::replace_placeholder(server, timeline).await?;
-        }
-        let marks = Marks::new(&server.options.pgdata, marks.segment_bytes);
-        change_backlog(server, move |it| it.note_lookup(&marks, name, is_archived)).await?;
+    let (instance, is_alone) = (server.running()?, is_alone(server));
+    if is_alone
+        && own_timeline(server).is_none()
+        && instance.configured.get("archive_mode") != "off"
+    {
+        inherit::after_leaving(server).await?;
     }
-    if !is_active() || !instance.configured.archives() {
-        return Ok(());
-    }
-    let row =
-        if has_inherited { in_time(LIMIT, sql::row(server, ARCHIVER)).await? } else { Vec::new() };
-    let (others, confirmed) = match server.keeper().cluster() {
-        _ if is_alone => Default::default(),
-        Some(it) if is_active() => (
-            BTreeSet::from_iter(it.members.keys().copied().filter(|id| *id != it.primary)),
-            Position { lsn: *server.released().borrow(), timeline: it.timeline },
-        ),
-        _ => return Ok(()),
+    let Some(timeline) = own_timeline(server) else { return Ok(()) };
+    let has_inherited = server.archive.backlog.borrow().has_inherited();
+    let reviewed = if has_inherited { review(server, is_alone).await } else { Ok(()) };
+    let confirmed = Position { timeline, lsn: *server.released().borrow() };
+    let advance = move |backlog: &mut Backlog, marks: &mut Marks| {
+        Ok((backlog.advance(marks, confirmed)?, marks.mark(Name::History(timeline))?))
     };
-    let review = move |backlog: &mut Backlog| {
-        if let [archived, failed, name, pid, has_command] = &row[..] {
-            backlog.review(&marks, [archived, failed].map(|it| it.parse().unwrap_or(0)), name)?;
-            if has_command != "t" {
-                backlog.calm_reviews = 0;
-            }
-            // After a failure, the archiver would sleep for a minute.
-            if let Ok(pid) = pid.parse()
-                && std::mem::take(&mut backlog.must_wake)
-            {
-                family::signal(pid, Signal::USR1);
-            }
-        }
-        let lacking = backlog.give_up(&marks, &others);
-        Ok((lacking, (confirmed.lsn > 0).then(|| backlog.advance(&marks, confirmed))))
-    };
-    let (lacking, archived) = change_backlog(server, review).await?;
-    if archived.is_some() && is_active() {
-        server.learn(News::Archived(archived));
+    let (archived, history) = change_backlog(server, instance.segment_bytes, advance).await?;
+    server.archive.lacks_history.set(history == Some(Mark::Ready));
+    // An abandoned server keeps its slot only for the inherited files.
+    if is_alone && !has_inherited && server.keeper().notes().archived.is_some() {
+        sql::run(server, &dropping_slot()).await?;
+        server.learn(News::Archived(None));
+    } else if server.keeper().phase() == Phase::Primary
+        && confirmed.lsn > 0
+        && instance.configured.archives()
+    {
+        server.learn(News::Archived(Some(archived)));
     }
+    reviewed
+}
+
+async fn review(server: &Duties, is_alone: bool) -> Result<()> {
+    let row = in_time(LIMIT, sql::row(server, ARCHIVER)).await?;
+    let members = server.keeper().cluster().filter(|_| !is_alone).map(|it| it.members.clone());
+    let mut others = BTreeSet::from_iter(members.unwrap_or_default().into_keys());
+    others.retain(|id| Some(*id) != server.keeper().id());
+    let review = move |backlog: &mut Backlog, marks: &mut Marks| {
+        if let [archived, failed, name, has_command] = &row[..] {
+            let [archived_count, failed_count] =
+                [archived, failed].map(|it| it.parse().unwrap_or(0));
+            let (last_failed, is_off) = (marks.parse(name), has_command != "t");
+            backlog
+                .review(marks, Archiver { archived_count, failed_count, last_failed, is_off })?;
+        }
+        let has_room = backlog.room(marks)? > 0;
+        if let count @ 1.. = backlog.make_room(marks)? {
+            tracing::warn!(
+                "the disk of the WAL is nearly full, so {count} unarchived files from other \
+                 servers are removed; they are fetched again when there is room"
+            );
+        }
+        Ok((backlog.give_up(&others), has_room))
+    };
+    let lacking = change_backlog(server, server.running()?.segment_bytes, review).await?;
+    wake_archiver(server).await?;
     match lacking {
-        0 => Ok(()),
-        count => passing(format!(
+        (count @ 1.., true) => passing(format!(
             "the archive waits for absent servers, which may have {count} of its files"
         )),
+        _ => Ok(()),
     }
+}
+
+fn dropping_slot() -> String {
+    format!(
+        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
+          WHERE slot_name = '{SLOT}'"
+    )
 }
 
 /// PostgreSQL marks each file that waits for the archiver. A standby can have old marks.
 pub(super) async fn measure_delay(server: &Duties) -> Result<()> {
-    if !server.keeper().leads() && !alone::serves(server) {
+    faults::read_gap(server).await?;
+    if !server.keeper().leads() && !is_alone(server) {
         return Ok(());
     }
     let folder = server.options.pgdata.join("pg_wal/archive_status");
@@ -198,7 +188,7 @@ pub(super) async fn measure_delay(server: &Duties) -> Result<()> {
         let age = |name: String| folder.join(name).metadata().ok()?.modified().ok()?.elapsed().ok();
         marks.filter_map(age).max().unwrap_or_default()
     };
-    server.archive_delay.set(aside(longest).await);
+    server.archive.delay.set(aside(longest).await);
     Ok(())
 }
 
@@ -213,18 +203,16 @@ pub(crate) async fn keep_wal(server: &Duties, kept: &mut Option<(u32, Option<u64
         if !keeper.phase().is_steady() || !(keeper.has_caught_up() || keeper.leads()) {
             return Ok(());
         }
-        // The slot of a standby cannot pass its replay.
-        let end = if keeper.leads() { u64::MAX } else { keeper.replayed() };
-        keeper.notes().archived.map(|it| it.lsn.min(end - end % marks.segment_bytes))
+        keeper.notes().archived.map(|it| match keeper.replayed() {
+            _ if keeper.leads() => server.archive.backlog.borrow().slot_position(it.lsn),
+            // The slot of a standby cannot pass its replay.
+            end => it.lsn.min(end - end % marks.segment_bytes),
+        })
     };
     if *kept == Some((process.pid, wanted)) {
         return Ok(());
     }
-    let ours = format!("FROM pg_replication_slots WHERE slot_name = '{SLOT}'");
-    let statements = match wanted {
-        None => format!("SELECT pg_drop_replication_slot(slot_name) {ours}"),
-        Some(lsn) => sql::moving_slot(SLOT, lsn.max(1)),
-    };
+    let statements = wanted.map_or_else(dropping_slot, |lsn| sql::moving_slot(SLOT, lsn.max(1)));
     sql::run(server, &statements).await?;
     *kept = Some((process.pid, wanted));
     Ok(())

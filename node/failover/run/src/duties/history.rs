@@ -37,8 +37,11 @@ pub(crate) async fn whole(server: &Duties, timeline: u32) -> Result<Option<Vec<P
 /// A timeline that this database has skipped can have commits of another one, whose restore needs
 /// the real history in the archive. A standby would follow that history, so only a primary does
 /// this.
-pub(super) async fn replace_placeholder(server: &Duties, timeline: u32) -> Result<()> {
-    let Some(lines) = whole(server, timeline).await? else { return Ok(()) };
+pub(super) async fn replace_placeholder(
+    server: &Duties,
+    timeline: u32,
+    lines: Vec<Position>,
+) -> Result<()> {
     let timelines = Timelines::of(&server.options.pgdata);
     aside(move || match timelines.fork(timeline)? {
         Some(_) => Ok(()),

@@ -8,7 +8,7 @@ use pgraft_supervisor::retention::{Held, Room, Verdict};
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::{Duties, slots};
+use super::{Duties, segments, slots};
 use crate::directory::WAL;
 use crate::files::{self, megabytes};
 use crate::postgres::family;
@@ -81,7 +81,10 @@ pub(super) async fn limit(server: &Duties, asked: &mut Instant) -> Result<()> {
         // A primary keeps the WAL for its archiver with or without the slot.
         let (end, is_ours) = match server.keeper() {
             keeper if keeper.leads() => (keeper.durable(), slot.standby().is_some()),
-            keeper => (keeper.replayed(), is_copy || slot.name == sql::ARCHIVE_SLOT),
+            keeper if slot.name == sql::ARCHIVE_SLOT => {
+                (keeper.replayed(), !segments::must_keep(server))
+            }
+            keeper => (keeper.replayed(), is_copy),
         };
         let bytes = slot.start.map(|start| end.saturating_sub(start));
         let held = Held { bytes, age: slot.age, is_active: slot.active, is_ours };

@@ -1,4 +1,5 @@
-//! Brings the primary the files of WAL that it must archive, and does not have.
+//! Brings the primary the files of WAL that it must archive, and does not have. The primary
+//! takes only as many as it has room for, and the other server keeps the rest meanwhile.
 
 use std::fs::File;
 use std::io::Read;
@@ -7,8 +8,9 @@ use std::time::Duration;
 
 use pgraft_failover::{Position, ServerId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::sleep;
 
-use super::archive;
+use super::{SECOND, archive};
 use crate::duties::Duties;
 use crate::files;
 use crate::link::protocol::{Link, Purpose, Reply, dial};
@@ -25,16 +27,49 @@ const INCOMING: &str = "pgraft.incoming";
 
 pub(super) async fn offer_if_asked(server: &Duties) -> Result<()> {
     // Before a run has begun, this server does not know its WAL.
-    let can_answer = server.keeper().has_run() && server.is_asked_for_wal.take();
+    let can_answer = server.keeper().has_run()
+        && server.keeper().primary_end().is_some()
+        && server.asked_for_wal.get().is_some();
     let primary = server.keeper().cluster().map(|cluster| cluster.primary);
     match primary.filter(|primary| can_answer && Some(*primary) != server.keeper().id()) {
-        Some(primary) => offer(server, primary).await,
+        Some(primary) => offer_flushed(server, primary).await,
         None => Ok(()),
     }
 }
 
-/// On a standby: answers each name with the length of the file and its content, or with nothing.
+/// Whether this server must keep its old WAL, of which it may have the last copy.
+pub(super) fn must_keep(server: &Duties) -> bool {
+    let waited_ms = server.asked_for_wal.get().map(|it| it.elapsed().as_millis());
+    server.owes_wal.get() != Some(false)
+        && waited_ms.is_some_and(|ms| server.keeper().keeps_owed_wal(ms.try_into().unwrap_or(0)))
+}
+
+/// For the status.
+pub(crate) fn note(server: &Duties) -> Option<String> {
+    (server.owes_wal.get() == Some(true) && must_keep(server)).then(|| {
+        format!(
+            "it keeps unarchived WAL for which the primary has no room (repair the archive, make \
+             room there, or give this WAL up with `pgraft failover reinit {}`)",
+            server.options.name
+        )
+    })
+}
+
+/// Before a rewind or a copy, which removes the files from `pg_wal`.
 pub(crate) async fn offer(server: &Duties, primary: ServerId) -> Result<()> {
+    loop {
+        offer_flushed(server, primary).await?;
+        if server.owes_wal.get() != Some(true) {
+            return Ok(());
+        } else if !must_keep(server) {
+            tracing::warn!("giving up unarchived WAL for which the primary has no room");
+            return Ok(());
+        }
+        sleep(SECOND).await;
+    }
+}
+
+async fn offer_flushed(server: &Duties, primary: ServerId) -> Result<()> {
     let end = server.keeper().flushed();
     offer_until(server, primary, end).await
 }
@@ -57,16 +92,18 @@ pub(crate) async fn bequeath(server: &Duties, timeline: u32) -> Result<bool> {
     aside(move || {
         let waiting = marks.ready()?;
         Ok((1..kept).contains(&(waiting.len() as u64))
-            && waiting.iter().all(|it| it.is_whole_in(&wal, &marks)))
+            && waiting.iter().all(|it| it.is_whole_in(&wal, marks.segment_bytes)))
     })
     .await
 }
 
+/// Answers each name with the length of the file and its content, or with nothing.
 async fn offer_until(server: &Duties, primary: ServerId, end: Position) -> Result<()> {
     let Some(marks) = archive::marks(server) else {
         return Ok(());
     };
     let wal = Timelines::of(&server.options.pgdata).wal(end)?;
+    let is_whole = |name: &Name| name.is_whole_in(&wal, marks.segment_bytes);
     loop {
         let (mut link, reply) = in_time(LIMIT, dial(server, primary, Purpose::Archive)).await?;
         let Reply::Lacking(names) = reply else {
@@ -74,7 +111,7 @@ async fn offer_until(server: &Duties, primary: ServerId, end: Position) -> Resul
         };
         for name in &names {
             let path = marks.file(*name);
-            let file = files::open(&path).ok().flatten().filter(|_| name.is_whole_in(&wal, &marks));
+            let file = files::open(&path).ok().flatten().filter(|_| is_whole(name));
             let length =
                 file.as_ref().map(File::metadata).transpose().at(&path)?.map(|it| it.len());
             link.send(&length).await?;
@@ -84,8 +121,14 @@ async fn offer_until(server: &Duties, primary: ServerId, end: Position) -> Resul
             // A checkpoint may have used the file again meanwhile.
             link.send(&(length.is_some() && files::exists(&path)?)).await?;
         }
-        in_time(LIMIT, link.receive::<Reply>()).await?;
-        if names.len() < NAMES_MAX {
+        // A primary of release 1.2 takes all files, and names no rest.
+        let rest = match in_time(LIMIT, link.receive()).await? {
+            Reply::Lacking(rest) => rest,
+            _ => Vec::new(),
+        };
+        if names.is_empty() {
+            let has = |it: &Name| is_whole(it) && files::exists(&marks.file(*it)) != Ok(false);
+            server.owes_wal.set(Some(rest.iter().any(has)));
             return Ok(());
         }
     }
@@ -119,7 +162,10 @@ pub(crate) async fn fetch(server: &Duties, mut link: Link, from: ServerId) -> Re
 
 async fn fetch_all(server: &Duties, mut link: Link, from: ServerId) -> Result<()> {
     let _turn = server.incoming.lock().await;
-    let names: Vec<Name> = server.backlog.borrow().lacking(from).take(NAMES_MAX).collect();
+    let bytes = server.running()?.segment_bytes;
+    let room = archive::change_backlog(server, bytes, |it, marks| it.room(marks)).await?;
+    let lacking = |count| Vec::from_iter(server.archive.backlog.borrow().lacking(from).take(count));
+    let names = lacking(room.min(NAMES_MAX));
     link.send(&Reply::Lacking(names.clone())).await?;
     let incoming = server.options.pgdata.join("pg_wal").join(INCOMING);
     for name in names {
@@ -127,19 +173,23 @@ async fn fetch_all(server: &Duties, mut link: Link, from: ServerId) -> Result<()
             receive(&mut link, &incoming, length).await?;
         }
         let is_whole: bool = in_time(LIMIT, link.receive()).await?;
-        let Some(marks) = archive::marks(server).filter(|_| server.keeper().leads()) else {
+        if !server.keeper().leads() {
             return Ok(());
-        };
+        }
         let incoming = incoming.clone();
-        archive::change_backlog(server, move |backlog| {
-            if is_whole {
+        archive::change_backlog(server, bytes, move |backlog, marks| {
+            // A lookup may have found it in the archive meanwhile.
+            if is_whole && backlog.lacking(from).any(|it| it == name) {
                 files::install(&incoming, &marks.file(name))?;
             }
-            backlog.note_answer(&marks, name, from)
+            backlog.note_answer(marks, name, from)
         })
         .await?;
     }
-    link.send(&Reply::Accepted).await
+    archive::wake_archiver(server).await?;
+    let rest = lacking(usize::MAX);
+    let sample = rest.iter().rev().step_by(rest.len() / NAMES_MAX + 1);
+    link.send(&Reply::Lacking(sample.copied().collect())).await
 }
 
 async fn receive(link: &mut Link, path: &Path, mut length: u64) -> Result<()> {

@@ -14,13 +14,13 @@ use pgraft_supervisor::release;
 use tokio::time::{Instant, sleep};
 
 use crate::directory::ABANDONED;
+use crate::duties::archive::numbers;
 use crate::duties::{Duties, discards};
 use crate::hub::Hub;
 use crate::machine::read_linearizably;
 use crate::node::REQUEST_LIMIT;
 use crate::options::Options;
 use crate::postgres::logical;
-use crate::postgres::timelines::{ABANDON_GAP, Timelines};
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
 use crate::{files, sql};
@@ -93,10 +93,10 @@ pub(super) fn abandoned(pgdata: &Path) -> Result<Option<(u64, u32)>> {
 
 pub(super) async fn abandon(server: &Duties) -> Result<()> {
     let pgdata = &server.surroundings().options.pgdata;
-    let known = server.keeper().cluster().map_or(0, |cluster| cluster.timeline);
     let identity = server.keeper().notes().marker.identity;
     // This cannot be undone, so a data directory that cannot start is refused first.
     server.programs.control_data(pgdata).await?;
+    let timeline = numbers::after_gap(server).await?;
     let (holds, drops) = (server.keeper().holds_subscriptions(), server.keeper().drops_slots());
     discards::hold_subscriptions(server, holds).await?;
     aside(move || {
@@ -105,7 +105,6 @@ pub(super) async fn abandon(server: &Duties) -> Result<()> {
             // A former primary needs the new timeline, too: a successor's can be in the archive.
             files::update(&pgdata.join("standby.signal"), b"")?;
         }
-        let timeline = Timelines::of(pgdata).newest()?.max(known) + ABANDON_GAP;
         let text = format!("{identity} {timeline}\nIt has left its cluster.\n");
         files::write(&pgdata.join(ABANDONED), text)
     })

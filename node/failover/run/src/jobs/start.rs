@@ -13,7 +13,7 @@ use pgraft_supervisor::keeper::{JobId, Mode, Outcome};
 use super::launch::{Launch, Purpose};
 use super::{Jobs, leaving};
 use crate::directory::{SCHEDULE, control_written};
-use crate::duties::{discards, history};
+use crate::duties::{archive, discards, history};
 use crate::instance::Instance;
 use crate::layout::Layout;
 use crate::postgres::children::{output, run_tool};
@@ -163,6 +163,8 @@ pub(super) async fn start(server: &Jobs, id: JobId) -> Result<u16> {
     .await?;
     if let Purpose::Standby { restores: true } = launch.purpose {
         tracing::info!("PostgreSQL replays WAL from the archive");
+    } else if let Purpose::Leave(timeline) = launch.purpose {
+        archive::before_leaving(server, timeline, launch.control.sizes().0).await?;
     }
     server.fence.knows_fresh_reads.store(false, Ordering::Release);
     let fence = matches!(launch.purpose, Purpose::Standby { .. }).then_some(&server.memory);

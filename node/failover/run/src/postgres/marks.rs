@@ -6,39 +6,11 @@ use std::path::{Path, PathBuf};
 
 use pgraft_failover::Position;
 use pgraft_supervisor::Wal;
-use serde::{Deserialize, Serialize};
+pub(crate) use pgraft_supervisor::archive::Name;
+use pgraft_supervisor::archive::{self, Mark, PgWal};
 
 use crate::files;
-use crate::trouble::Result;
-
-/// A file that a restore needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Name {
-    /// The history file of this timeline.
-    History(u32),
-    /// The segment that begins here.
-    Segment(Position),
-}
-
-impl Name {
-    /// Lowers the end of an archive that lacks this file. An archive that ends at a position has
-    /// the history files up to its timeline, and the WAL before its `lsn`.
-    pub(crate) fn limit(end: Position, lacking: Name) -> Position {
-        match lacking {
-            Name::History(it) => Position { timeline: end.timeline.min(it - 1), ..end },
-            Name::Segment(it) => Position { lsn: end.lsn.min(it.lsn), ..end },
-        }
-    }
-
-    /// Whether a server with this WAL has the whole content of the file, if it has the file.
-    pub(crate) fn is_whole_in(self, wal: &Wal, marks: &Marks) -> bool {
-        match self {
-            Name::History(_) => true,
-            Name::Segment(start) => marks.segments(wal, start.lsn).next() == Some(self),
-        }
-    }
-}
+use crate::trouble::{Result, Trouble};
 
 /// The folder `pg_wal` of a data directory. The marks are not synced, because each promotion sets
 /// them anew.
@@ -85,22 +57,17 @@ impl Marks {
         read.is_err() || u64::from_ne_bytes(address) == start.lsn
     }
 
-    /// The whole segments of this WAL from a position on. If a timeline ends within a segment, only
-    /// the file of the next timeline is whole.
+    /// The whole segments of this WAL from a position on.
     pub(crate) fn segments<'a>(&self, wal: &'a Wal, from: u64) -> impl Iterator<Item = Name> + 'a {
-        let bytes = self.segment_bytes;
-        (from / bytes..wal.end().lsn / bytes).filter_map(move |number| {
-            let timeline = wal.0.iter().find(|end| end.lsn / bytes > number)?.timeline;
-            Some(Name::Segment(Position { timeline, lsn: number * bytes }))
-        })
+        archive::segments(wal, from, self.segment_bytes)
     }
 
-    fn mark(&self, text: &str, kind: &str) -> PathBuf {
+    fn mark_file(&self, text: &str, kind: &str) -> PathBuf {
         self.folder.join(format!("archive_status/{text}.{kind}"))
     }
 
     fn set(&self, text: &str, old: &str, new: &str) -> Result<()> {
-        files::move_mark(&self.mark(text, old), &self.mark(text, new))
+        files::move_mark(&self.mark_file(text, old), &self.mark_file(text, new))
     }
 
     /// Brings the changed marks to the disk. A mark is empty, so it is always whole.
@@ -108,20 +75,12 @@ impl Marks {
         files::sync(&self.folder.join("archive_status"))
     }
 
-    pub(crate) fn set_ready(&self, name: Name) -> Result<()> {
-        self.set(&self.text(name), "done", "ready")
-    }
-
     pub(crate) fn set_done(&self, text: &str) -> Result<()> {
         self.set(text, "ready", "done")
     }
 
-    pub(crate) fn is_ready(&self, name: Name) -> bool {
-        files::exists(&self.mark(&self.text(name), "ready")) != Ok(false)
-    }
-
     pub(crate) fn is_done(&self, name: Name) -> Result<bool> {
-        files::exists(&self.mark(&self.text(name), "done"))
+        files::exists(&self.mark_file(&self.text(name), "done"))
     }
 
     fn ready_texts(&self) -> Result<Vec<String>> {
@@ -144,8 +103,55 @@ impl Marks {
             None => text.ends_with(".partial"),
         };
         let old = files::names(&self.folder)?.into_iter().filter(is_old);
-        let unmarked = old.filter(|text| files::exists(&self.mark(text, "done")) != Ok(true));
+        let unmarked = old.filter(|text| files::exists(&self.mark_file(text, "done")) != Ok(true));
         self.ready_texts()?.into_iter().chain(unmarked).try_for_each(|text| self.set_done(&text))
+    }
+}
+
+impl PgWal for Marks {
+    type Error = Trouble;
+
+    fn segment_bytes(&self) -> u64 {
+        self.segment_bytes
+    }
+
+    fn free_bytes(&self) -> Result<u64> {
+        // Some file systems report no sizes.
+        files::space(&self.folder).map(|(free, all)| if all == 0 { u64::MAX } else { free })
+    }
+
+    fn has(&self, name: Name) -> Result<bool> {
+        files::exists(&self.file(name))
+    }
+
+    fn has_placeholder(&self, timeline: u32) -> Result<bool> {
+        let content = files::read(&self.file(Name::History(timeline)))?;
+        Ok(content.is_some_and(|it| matches!(it.first(), Some(b'0' | b'#'))))
+    }
+
+    fn is_idle(&self) -> Result<bool> {
+        Ok(self.ready()?.is_empty())
+    }
+
+    fn mark(&self, name: Name) -> Result<Option<Mark>> {
+        let has = |kind| files::exists(&self.mark_file(&self.text(name), kind));
+        Ok(if has("ready")? { Some(Mark::Ready) } else { has("done")?.then_some(Mark::Done) })
+    }
+
+    fn set_mark(&mut self, name: Name, mark: Option<Mark>) -> Result<()> {
+        let text = self.text(name);
+        match mark {
+            Some(Mark::Ready) => self.set(&text, "done", "ready"),
+            Some(Mark::Done) => self.set_done(&text),
+            None => ["ready", "done"]
+                .iter()
+                .try_for_each(|it| files::remove(&self.mark_file(&text, it))),
+        }
+    }
+
+    fn remove(&mut self, name: Name) -> Result<()> {
+        files::remove(&self.file(name))?;
+        self.set_mark(name, None)
     }
 }
 
@@ -171,9 +177,9 @@ mod tests {
         ];
         assert_eq!(texts, expected);
         assert_eq!(expected.map(|text| marks.parse(text).unwrap()), names[..]);
-        assert!(names.iter().all(|name| name.is_whole_in(&wal, &marks)));
+        assert!(names.iter().all(|name| name.is_whole_in(&wal, SEGMENT)));
         for text in ["0000000100000000000000FF", "000000090000000100000002"] {
-            assert!(!marks.parse(text).unwrap().is_whole_in(&wal, &marks), "{text}");
+            assert!(!marks.parse(text).unwrap().is_whole_in(&wal, SEGMENT), "{text}");
         }
         assert_eq!(marks.parse("0000000100000000000000FF.partial"), None);
     }

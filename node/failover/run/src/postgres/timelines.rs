@@ -19,9 +19,6 @@ use crate::trouble::Result;
 const SKIPPED: &str = "0\t0/0\tthis timeline was given to another server\n";
 /// The number of timelines before the newest one that get a history file at a start.
 const COMPLETED_MAX: u32 = 250;
-/// The timeline of an abandoned server is this far above the last one known, so that it differs
-/// from the next timelines of the other servers, should they continue.
-pub(crate) const ABANDON_GAP: u32 = 100;
 /// The record that begins a timeline is no longer.
 const FIRST_RECORD_BYTES: u64 = 160;
 
@@ -36,6 +33,17 @@ pub(crate) fn history_text(wal: &Wal, timeline: u32) -> String {
     }
 }
 
+/// A placeholder has no lines, and neither has a file that PostgreSQL could not parse.
+pub(crate) fn parse_history(text: &str) -> Vec<Position> {
+    let ancestor = |line: &str| {
+        let mut words = line.split_whitespace();
+        Some(Position { timeline: words.next()?.parse().ok()?, lsn: parse_lsn(words.next()?)? })
+    };
+    let lines = text.lines().map(str::trim).filter(|it| !it.is_empty() && !it.starts_with('#'));
+    let ends: Option<Vec<Position>> = lines.map(ancestor).collect();
+    ends.into_iter().flatten().filter(|it| it.timeline > 0).collect()
+}
+
 /// The folder `pg_wal` of a data directory.
 pub(crate) struct Timelines(PathBuf);
 
@@ -48,16 +56,9 @@ impl Timelines {
         self.0.join(format!("{timeline:08X}.history"))
     }
 
-    /// Where each ancestor of a timeline ends. A file that PostgreSQL could not parse has no lines.
+    /// Where each ancestor of a timeline ends.
     pub(crate) fn history(&self, timeline: u32) -> Result<Vec<Position>> {
-        let text = files::text(&self.history_file(timeline))?;
-        let ancestor = |line: &str| {
-            let mut words = line.split_whitespace();
-            Some(Position { timeline: words.next()?.parse().ok()?, lsn: parse_lsn(words.next()?)? })
-        };
-        let lines = text.lines().map(str::trim).filter(|it| !it.is_empty() && !it.starts_with('#'));
-        let ends: Option<Vec<Position>> = lines.map(ancestor).collect();
-        Ok(ends.into_iter().flatten().filter(|it| it.timeline > 0).collect())
+        Ok(parse_history(&files::text(&self.history_file(timeline))?))
     }
 
     pub(crate) fn write_history(&self, timeline: u32, ends: &[Position]) -> Result<()> {

@@ -5,6 +5,7 @@ use pgraft_failover::{Command, DiscardChange, Tail};
 
 use super::Keeper;
 use super::job::{Job, Mode, Stop};
+use super::notes::Wish;
 
 #[derive(Debug, Default)]
 pub(super) struct Discard {
@@ -58,6 +59,18 @@ impl Keeper {
         let taken = if last > self.last_taken_timeline()? { last } else { 0 };
         (taken > 0 || skips_one != self.cluster.as_ref()?.discards.skips_one)
             .then_some(Command::Discard(DiscardChange::Archive(taken, skips_one)))
+    }
+
+    /// Whether this server keeps WAL for which the primary has been asking for this time, although
+    /// that delays its rewind or fills its disk. It does not if commits may be waiting for it.
+    pub fn keeps_owed_wal(&self, asked_ms: u64) -> bool {
+        let pulse_ms = self.last_pulse.map_or(0, |(_, at_ms)| at_ms);
+        let served_ms = self.served.map_or(0, |(_, at_ms)| at_ms);
+        let closed_ms =
+            pulse_ms.saturating_sub(served_ms.max(self.now_ms.saturating_sub(asked_ms)));
+        let is_needed = self.id.is_some_and(|id| self.is_voter(id))
+            && closed_ms > u64::from(self.failover_after_ms());
+        !is_needed && !self.leads() && self.fate.is_none() && !self.wishes(Wish::Reinit)
     }
 
     pub(super) fn begin_discard(&mut self, job: Job) {

@@ -4,6 +4,8 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use pgraft_failover::Position;
+use pgraft_supervisor::archive::Search;
 use tokio::process::Command;
 
 use crate::duties::Duties;
@@ -12,12 +14,13 @@ use crate::postgres::children::run_tool;
 use crate::postgres::marks::{Marks, Name};
 use crate::postgres::pgbackrest;
 use crate::postgres::programs::Programs;
+use crate::postgres::timelines::parse_history;
 use crate::scope::{aside, in_time};
 use crate::trouble::{Result, passing};
 
 /// The name that PostgreSQL gives `restore_command`. A primary does not use it.
 pub(crate) const INCOMING: &str = "pg_wal/RECOVERYXLOG";
-const TIMELINES_MAX: u32 = 200;
+const TIMELINES_MAX: u32 = 400;
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// `restore_command` or `archive_command` for one file, as PostgreSQL would run it in `pgdata`.
@@ -71,15 +74,31 @@ pub(crate) async fn fetch(server: &Duties, pgdata: &Path, name: &str) -> Result<
     .await
 }
 
-/// The last of the timelines after `known` whose history files the archive has, or else `known`.
-pub(crate) async fn last_timeline(server: &Duties, pgdata: &Path, known: u32) -> Result<u32> {
-    for timeline in known..known + TIMELINES_MAX {
-        let name = Marks::new(pgdata, 0).text(Name::History(timeline + 1));
-        if fetch(server, pgdata, &name).await?.is_none() {
-            return Ok(timeline);
+/// The lines of a history file in the archive.
+pub(super) async fn history(
+    server: &Duties,
+    pgdata: &Path,
+    timeline: u32,
+) -> Result<Option<Vec<Position>>> {
+    let content =
+        fetch(server, pgdata, &Marks::new(pgdata, 0).text(Name::History(timeline))).await?;
+    Ok(content.map(|it| parse_history(&String::from_utf8_lossy(&it))))
+}
+
+pub(super) async fn search(server: &Duties, pgdata: &Path, search: &mut Search) -> Result<()> {
+    for _ in 0..TIMELINES_MAX {
+        match history(server, pgdata, search.wanted()).await? {
+            Some(lines) => search.note(&lines),
+            None => return Ok(()),
         }
     }
     passing("restore_command delivers files that cannot exist; let it fail for a missing file")
+}
+
+/// The last of the timelines after `known` whose history files the archive has, or else `known`.
+pub(crate) async fn last_timeline(server: &Duties, pgdata: &Path, known: u32) -> Result<u32> {
+    let mut found = Search::new(known, known);
+    search(server, pgdata, &mut found).await.map(|()| found.last())
 }
 
 /// A segment must be equal to ours up to the position `end`, unless we lack it. Any history file

@@ -1,0 +1,73 @@
+//! Says why a recovery from the archive would not reach the primary's timeline.
+
+use std::path::PathBuf;
+
+use pgraft_run_types::control::FOLDER;
+use pgraft_supervisor::archive::{Foreign, Loss};
+
+use super::own_timeline;
+use crate::duties::Duties;
+use crate::files;
+use crate::postgres::marks::{Marks, Name};
+use crate::scope::aside;
+use crate::trouble::Result;
+
+/// It names a file that was given up. Only the operator knows when no backup needs that any more.
+fn gap_file(server: &Duties) -> PathBuf {
+    server.options.data_dir.join(FOLDER).join("archive-gap")
+}
+
+pub(super) async fn record(server: &Duties, name: &str, loss: Loss) -> Result<()> {
+    let why = match loss {
+        Loss::Missing => "no server has",
+        Loss::Refused => "the archive takes other files, but not",
+    };
+    if loss == Loss::Refused && server.setting("restore_command").await?.is_empty() {
+        tracing::warn!(
+            "{why} {name}; probably a former primary has archived it. If not, make a base backup"
+        );
+        return Ok(());
+    }
+    let (file, line) = (gap_file(server), format!("{name}\n"));
+    aside(move || files::write(&file, line)).await?;
+    tracing::error!("{why} {name}, so the archive may lack it; make a new base backup");
+    read_gap(server).await
+}
+
+pub(super) async fn read_gap(server: &Duties) -> Result<()> {
+    let file = gap_file(server);
+    let text = aside(move || files::text(&file)).await?;
+    server.archive.gap.replace(text.lines().next().map(str::to_owned));
+    Ok(())
+}
+
+/// The notes for the status. There is none if the archive leads to the primary.
+pub(crate) fn all(server: &Duties) -> Vec<String> {
+    let mut all = Vec::from_iter(server.archive.gap.borrow().as_ref().map(|name| {
+        let file = gap_file(server);
+        format!("the archive may lack {name} (make a base backup, then remove {})", file.display())
+    }));
+    let Some((own, instance)) = own_timeline(server).zip(server.instance()) else { return all };
+    let backlog = server.archive.backlog.borrow();
+    let history = server.archive.lacks_history.get().then_some(Name::History(own));
+    all.extend(backlog.pending().chain(history).next().map(|first| {
+        let first = Marks::new(&server.options.pgdata, instance.segment_bytes).text(first);
+        format!("a recovery does not reach timeline {own} until the archive has {first}")
+    }));
+    all.extend(server.archive.foreign.get().map(|foreign| match foreign {
+        Foreign::Passable(last) if server.keeper().leads() => format!(
+            "a recovery from the archive follows timeline {last} of another server (end that \
+             server's archiving, then run `pgraft failover switch` or `pgraft failover restart`)"
+        ),
+        Foreign::Passable(last) => format!(
+            "a recovery from the archive follows timeline {last} of another server (stop that \
+             server, and move its files out of the archive)"
+        ),
+        Foreign::Replacing(last) => format!(
+            "a recovery from the archive follows timeline {last} of a take-over or an abandoned \
+             server (if that has replaced this server, stop this one; if not, move its files out \
+             of the archive)"
+        ),
+    }));
+    all
+}

@@ -1,0 +1,98 @@
+//! The decisions that make a recovery from the WAL archive reach the primary's timeline.
+//!
+//! With `recovery_target_timeline = latest`, PostgreSQL asks for one history file after the other,
+//! and follows the last one that it gets. So the archive needs a history file for each number up to
+//! the primary's timeline, and none for the next. A skipped number gets a *placeholder*.
+//!
+//! * [`Backlog`]: the files that a primary has inherited, and must still archive
+//! * [`Search`]: the timelines that other servers have begun in the archive
+
+mod backlog;
+mod search;
+
+use pgraft_failover::{Cluster, Position};
+use serde::{Deserialize, Serialize};
+
+pub use self::backlog::{Archiver, Backlog, Doubt, Loss};
+pub use self::search::{Foreign, Search};
+use crate::wal::Wal;
+
+/// A file that a restore needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Name {
+    /// The history file of this timeline.
+    History(u32),
+    /// The segment that begins here.
+    Segment(Position),
+}
+
+impl Name {
+    /// Lowers the end of an archive that lacks this file. An archive that ends at a position has
+    /// the history files up to its timeline, and the WAL before its `lsn`.
+    pub fn limit(end: Position, lacking: Name) -> Position {
+        match lacking {
+            Name::History(it) => Position { timeline: end.timeline.min(it - 1), ..end },
+            Name::Segment(it) => Position { lsn: end.lsn.min(it.lsn), ..end },
+        }
+    }
+
+    /// Whether a server with this WAL has the whole content of the file, if it has the file.
+    pub fn is_whole_in(self, wal: &Wal, segment_bytes: u64) -> bool {
+        self.lsn().is_none_or(|lsn| segments(wal, lsn, segment_bytes).next() == Some(self))
+    }
+
+    /// Where a segment begins.
+    pub fn lsn(self) -> Option<u64> {
+        if let Name::Segment(start) = self { Some(start.lsn) } else { None }
+    }
+}
+
+/// The whole segments of this WAL from a position on. If a timeline ends within a segment, only the
+/// file of the next timeline is whole.
+pub fn segments(wal: &Wal, from: u64, bytes: u64) -> impl Iterator<Item = Name> {
+    (from / bytes..wal.end().lsn / bytes).filter_map(move |number| {
+        let timeline = wal.0.iter().find(|end| end.lsn / bytes > number)?.timeline;
+        Some(Name::Segment(Position { timeline, lsn: number * bytes }))
+    })
+}
+
+/// The last timeline that this cluster, the one that has replaced it, or another server is known to
+/// have used.
+pub fn last_known_timeline(cluster: &Cluster) -> u32 {
+    let take_overs = cluster.sites.generation.take_overs.iter().map(|it| it.timeline);
+    take_overs.fold(cluster.timeline.max(cluster.discards.taken), u32::max)
+}
+
+/// What `pg_wal/archive_status` says about a file. A checkpoint that wants to remove a file without
+/// a mark keeps it, and marks it as ready.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mark {
+    /// It waits for the archiver, which takes history files first, and then the oldest segment.
+    Ready,
+    /// A checkpoint may remove it.
+    Done,
+}
+
+/// The folder `pg_wal`, which the driver provides.
+pub trait PgWal {
+    /// A failure of the disk.
+    type Error;
+
+    /// The size of a segment.
+    fn segment_bytes(&self) -> u64;
+    /// The free space of its disk.
+    fn free_bytes(&self) -> Result<u64, Self::Error>;
+    /// Whether the file exists.
+    fn has(&self, name: Name) -> Result<bool, Self::Error>;
+    /// Whether the history file of this timeline exists, and has no parent.
+    fn has_placeholder(&self, timeline: u32) -> Result<bool, Self::Error>;
+    /// Whether no file waits for the archiver.
+    fn is_idle(&self) -> Result<bool, Self::Error>;
+    /// The mark of a file.
+    fn mark(&self, name: Name) -> Result<Option<Mark>, Self::Error>;
+    /// Replaces that mark.
+    fn set_mark(&mut self, name: Name, mark: Option<Mark>) -> Result<(), Self::Error>;
+    /// Removes a file and its mark.
+    fn remove(&mut self, name: Name) -> Result<(), Self::Error>;
+}

@@ -1,0 +1,234 @@
+//! The decisions about the WAL archive.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+
+use pgraft_failover::Position;
+use pgraft_supervisor::Wal;
+use pgraft_supervisor::archive::{Archiver, Backlog, Foreign, Loss, Mark, Name, PgWal, Search};
+
+/// Each file has the size 1, and each history file is a placeholder.
+struct Folder {
+    files: BTreeMap<Name, Option<Mark>>,
+    size: u64,
+}
+
+impl PgWal for Folder {
+    type Error = Infallible;
+
+    fn segment_bytes(&self) -> u64 {
+        1
+    }
+
+    fn free_bytes(&self) -> Result<u64, Infallible> {
+        Ok(self.size.saturating_sub(self.files.len() as u64))
+    }
+
+    fn has(&self, name: Name) -> Result<bool, Infallible> {
+        Ok(self.files.contains_key(&name))
+    }
+
+    fn has_placeholder(&self, timeline: u32) -> Result<bool, Infallible> {
+        self.has(Name::History(timeline))
+    }
+
+    fn is_idle(&self) -> Result<bool, Infallible> {
+        Ok(!self.files.values().any(|it| *it == Some(Mark::Ready)))
+    }
+
+    fn mark(&self, name: Name) -> Result<Option<Mark>, Infallible> {
+        Ok(self.files.get(&name).copied().flatten())
+    }
+
+    fn set_mark(&mut self, name: Name, mark: Option<Mark>) -> Result<(), Infallible> {
+        self.files.entry(name).and_modify(|it| *it = mark);
+        Ok(())
+    }
+
+    fn remove(&mut self, name: Name) -> Result<(), Infallible> {
+        self.files.remove(&name);
+        Ok(())
+    }
+}
+
+fn at(timeline: u32, lsn: u64) -> Position {
+    Position { timeline, lsn }
+}
+
+fn old(lsn: u64) -> Name {
+    Name::Segment(at(2, lsn))
+}
+
+/// It has inherited the first segments of timeline 2, and has written up to 500.
+struct Primary {
+    folder: Folder,
+    backlog: Backlog,
+    timeline: u32,
+}
+
+impl Primary {
+    fn new(count: u64, has_them: bool, timeline: u32) -> Primary {
+        let names =
+            (0..count).filter(|_| has_them).map(old).chain((3..timeline).map(Name::History));
+        let mut folder = Folder { files: names.map(|it| (it, None)).collect(), size: 40 };
+        let mut backlog = Backlog::default();
+        let Ok(()) = backlog.inherit(&mut folder, &Wal(vec![at(2, count)]), at(2, 0), timeline, 0);
+        Primary { folder, backlog, timeline }
+    }
+
+    /// Returns the files that then wait for the archiver.
+    fn review(&mut self, archived_count: u64, failed_count: u64, failed: u64) -> Vec<Name> {
+        let last_failed = Some(old(failed));
+        let seen = Archiver { archived_count, failed_count, last_failed, is_off: false };
+        let Ok(()) = self.backlog.review(&mut self.folder, seen);
+        self.ready()
+    }
+
+    fn ready(&self) -> Vec<Name> {
+        self.folder.files.iter().filter(|it| *it.1 == Some(Mark::Ready)).map(|it| *it.0).collect()
+    }
+
+    /// Returns the number of lookups.
+    fn look_up(&mut self, archived: &[Name]) -> usize {
+        let mut count = 0;
+        while let Some(it) = self.backlog.next_doubt() {
+            let is_found = it.needs_lookup && archived.contains(&it.name);
+            let Ok(()) = self.backlog.note_lookup(&mut self.folder, it.name, is_found);
+            count += usize::from(it.needs_lookup);
+        }
+        count
+    }
+
+    fn fetch(&mut self) -> usize {
+        let Ok(room) = self.backlog.room(&self.folder);
+        let names = Vec::from_iter(self.backlog.lacking(1).take(room));
+        for name in &names {
+            self.folder.files.insert(*name, None);
+            let Ok(()) = self.backlog.note_answer(&mut self.folder, *name, 1);
+        }
+        names.len()
+    }
+
+    fn archived(&mut self) -> Position {
+        let Ok(end) = self.backlog.advance(&self.folder, at(self.timeline, 500));
+        end
+    }
+}
+
+#[test]
+fn a_file_is_given_up_only_if_the_archive_takes_others() {
+    let mut it = Primary::new(1, true, 3);
+    let attempts: usize = (1..200).map(|failures| it.review(0, failures, 0).len()).sum();
+    assert_eq!((attempts, it.backlog.loss(old(0))), (6, None), "the archive is down");
+    assert_eq!(it.folder.files[&old(0)], None, "a checkpoint would remove it");
+    let counts = [(1, 199), (1, 199), (1, 200), (2, 202), (2, 203)];
+    assert_eq!(counts.map(|(good, bad)| it.review(good, bad, 0).len()), [1, 1, 0, 1, 0]);
+    assert_eq!((it.backlog.loss(old(0)), it.archived().lsn), (Some(Loss::Refused), 0));
+    assert_eq!((it.look_up(&[]), it.archived().lsn), (1, 500));
+}
+
+#[test]
+fn one_failure_settles_all_files_that_the_archive_has() {
+    let mut it = Primary::new(4, true, 3);
+    it.review(0, 1, 0);
+    assert_eq!(it.look_up(&[old(0), old(1)]), 3);
+    assert_eq!((it.ready(), it.archived().lsn), (vec![old(2), old(3)], 2));
+}
+
+#[test]
+fn failed_files_wait_for_newer_ones_and_are_tried_singly_until_one_succeeds() {
+    let (mut it, own) = (Primary::new(3, true, 3), Name::Segment(at(3, 6)));
+    (0..3).for_each(|lsn| drop(it.review(0, lsn + 1, lsn)));
+    it.folder.files.insert(own, Some(Mark::Ready));
+    assert_eq!(it.review(1, 3, 2), [own]);
+    assert_eq!([it.review(16, 3, 2), it.review(17, 3, 2)], [[old(0), own]; 2]);
+    it.folder.files.insert(old(0), Some(Mark::Done));
+    assert_eq!(it.review(18, 3, 2), [old(1), old(2), own]);
+}
+
+#[test]
+fn a_gap_needs_few_lookups_and_replaces_no_history_in_the_archive() {
+    let mut it = Primary::new(0, true, 104);
+    assert_eq!((it.ready(), it.archived().timeline), (vec![], 2));
+    assert_eq!(it.look_up(&[3, 5].map(Name::History)), 5);
+    assert_eq!(it.ready(), Vec::from_iter([4].into_iter().chain(6..104).map(Name::History)));
+}
+
+#[test]
+fn a_lacking_file_is_given_up_only_if_no_server_has_it() {
+    let mut it = Primary::new(1, false, 3);
+    let Ok(()) = it.backlog.note_answer(&mut it.folder, old(0), 2);
+    assert_eq!([2, 3].map(|id| it.backlog.lacking(id).count()), [0, 1]);
+    assert_eq!(it.backlog.give_up(&BTreeSet::from([2, 3])), 1);
+    assert_eq!(it.backlog.give_up(&BTreeSet::from([2])), 0);
+    assert_eq!((it.backlog.loss(old(0)), it.archived().lsn), (Some(Loss::Missing), 0));
+    assert_eq!((it.look_up(&[]), it.archived().lsn), (1, 500));
+}
+
+#[test]
+fn an_absent_server_holds_up_neither_files_that_it_has_archived_nor_the_slot() {
+    let mut it = Primary::new(3, false, 3);
+    it.review(0, 0, 0);
+    it.look_up(&[old(0), old(1)]);
+    assert_eq!(it.archived().lsn, 2);
+    for (size, position) in [(1_000, 2), (900, 500)] {
+        it.folder.size = size;
+        assert_eq!(it.backlog.make_room(&mut it.folder), Ok(0));
+        assert_eq!(it.backlog.slot_position(2), position);
+    }
+}
+
+#[test]
+fn more_wal_than_the_disk_holds_passes_through_it() {
+    let mut it = Primary::new(100, false, 3);
+    for round in 0..20 {
+        assert_eq!([it.fetch(), it.fetch(), it.folder.files.len()], [5, 0, 5]);
+        it.folder.files.values_mut().for_each(|mark| *mark = Some(Mark::Done));
+        it.review(round, 0, 0);
+        assert_eq!(it.backlog.make_room(&mut it.folder), Ok(0));
+    }
+    assert_eq!(it.archived().lsn, 500);
+}
+
+#[test]
+fn a_full_disk_removes_only_fetched_files_and_they_stay_owed() {
+    for (has_them, removed, kept) in [(false, 5, 0), (true, 0, 5)] {
+        let mut it = Primary::new(5, has_them, 3);
+        it.fetch();
+        it.folder.size = 7;
+        assert_eq!(it.backlog.make_room(&mut it.folder), Ok(removed));
+        assert_eq!((it.fetch(), it.ready().len(), it.backlog.pending().len()), (0, kept, 5));
+    }
+}
+
+#[test]
+fn the_archive_ends_before_the_first_marked_file() {
+    let mut it = Primary::new(0, true, 3);
+    let names = [Name::History(3), Name::Segment(at(3, 6))];
+    it.folder.files.extend(names.map(|name| (name, Some(Mark::Ready))));
+    assert_eq!(it.archived(), at(2, 6));
+}
+
+#[test]
+fn the_next_primary_passes_all_timelines_but_those_of_a_take_over() {
+    use Foreign::{Passable, Replacing};
+    // The real timelines after 200 with their parents, and the last history file.
+    for (real, last, taken, foreign) in [
+        (&[][..], 200, 200, None),
+        (&[(201, 200)], 201, 201, Some(Passable(201))),
+        (&[(201, 2)], 201, 201, Some(Passable(201))),
+        (&[(201, 2), (211, 201)], 211, 211, Some(Passable(211))),
+        (&[], 205, 200, Some(Replacing(205))),
+        (&[(300, 200)], 300, 200, Some(Replacing(300))),
+        (&[(201, 200), (290, 188), (292, 290)], 292, 201, Some(Replacing(292))),
+    ] {
+        for known in [200, taken] {
+            let mut search = Search::new(200, known);
+            while search.wanted() <= last {
+                let parent = real.iter().find(|it| it.0 == search.wanted());
+                search.note(parent.map(|it| at(it.1, 1)).as_slice());
+            }
+            assert_eq!((search.taken(), search.foreign()), (taken, foreign), "{real:?}");
+        }
+    }
+}
