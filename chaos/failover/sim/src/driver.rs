@@ -1,6 +1,7 @@
 //! The model of the I/O of `pgraft run`: gives the shipped keeper its events, and carries out its
 //! orders.
 
+mod archive;
 mod damage;
 mod duties;
 mod eras;
@@ -58,6 +59,7 @@ pub(crate) struct Driver {
     /// The last timeline whose forks the machine knew.
     reported: u32,
     patience: Patience,
+    archiving: archive::Archiving,
     borrowing: reads::Borrowing,
     /// The running command for the pool, and its end.
     call: Option<(Call, u64)>,

@@ -22,6 +22,8 @@
 //!   only the process that ran when they were sent.
 //! - Every record is flushed, and a restored server always notices that it is blank.
 //! - After a take-over, the replaced site has no log, although its primary can go on.
+//! - Only the runs with an operator have an archive. No rewind waits for it, and the work of an
+//!   abandoned server is left out.
 //! - A delayed standby never replays, and the target of a restore is always a position.
 
 #![warn(missing_docs)]

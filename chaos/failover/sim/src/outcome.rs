@@ -39,6 +39,11 @@ pub enum Property {
     RollingRestart,
     /// A subscriber, and a subscription of the cluster, skip nothing.
     SubscriberRight,
+    /// A recovery to `latest` reaches the primary's timeline, unless the status says why not. It
+    /// never follows a replaced site.
+    ArchiveLeads,
+    /// The WAL that a primary fetches for the archive does not fill its disk.
+    InheritedWalFits,
     /// A command does no more than the plan that the operator has seen.
     Consent,
     /// Only an operator deletes an accepted database, or commits that the archive lacks.
@@ -69,6 +74,8 @@ impl fmt::Display for Property {
             Property::Progress => "the cluster recovers when the faults end",
             Property::RollingRestart => "a rolling restart changes the limits in the right order",
             Property::SubscriberRight => "a subscriber is right or stopped",
+            Property::ArchiveLeads => "the archive leads to the primary",
+            Property::InheritedWalFits => "inherited WAL fills no disk",
             Property::Consent => "a command does what was shown",
             Property::KeptUntilFinish => "only an operator deletes a kept database",
             Property::GoalHolds => "after a success, the goal holds",

@@ -76,6 +76,14 @@ pub enum PlantedBug {
     FarServersVote,
     /// A server that hears of a take-over ends as it does after SIGTERM.
     ReplacedEndsCleanly,
+    /// A replaced site begins its next timeline above all that the archive has.
+    OldSitePasses,
+    /// A new primary archives no history file but its own.
+    NoPlaceholders,
+    /// Nobody is told of a file that is given up.
+    GapUnreported,
+    /// A new primary fetches all unarchived WAL at once.
+    FetchesAll,
     /// The logical slots survive a loss of commits.
     SlotsSurvive,
     /// After such a loss, the subscriptions run until they are disabled.

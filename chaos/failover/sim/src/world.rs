@@ -1,5 +1,6 @@
 //! All that outlives the crash of a process, and all that the checker looks at.
 
+pub(crate) mod archive;
 mod checker;
 mod discards;
 mod files;
@@ -151,6 +152,7 @@ pub(crate) struct World {
     pub(crate) has_operator: bool,
     /// Until then, no client commits.
     pub(crate) rest_ms: u64,
+    pub(crate) archive: archive::Archive,
     pub(crate) nodes: nodes::Nodes,
     pub(crate) followers: followers::Followers,
     discards: discards::Discards,
@@ -184,6 +186,7 @@ impl World {
             history: Vec::new(),
             has_operator: seed >= FIRST_SEED_WITH_SITES && seed % 4 == 2,
             rest_ms: 0,
+            archive: archive::Archive::default(),
             nodes: nodes::Nodes::default(),
             followers: followers::Followers::default(),
             discards: discards::Discards::default(),

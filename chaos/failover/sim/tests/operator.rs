@@ -82,6 +82,20 @@ fn the_commands_keep_their_promises_and_each_rule_is_reached() {
 }
 
 #[test]
+fn canary_a_broken_rule_for_the_archive_is_found() {
+    assert_found(PlantedBug::OldSitePasses, Property::ArchiveLeads);
+    assert_found(PlantedBug::NoPlaceholders, Property::ArchiveLeads);
+    assert_found(PlantedBug::GapUnreported, Property::ArchiveLeads);
+    assert_found(PlantedBug::FetchesAll, Property::InheritedWalFits);
+}
+
+fn assert_found(bug: PlantedBug, property: Property) {
+    let seed = seeds().find(|seed| run(*seed, Some(bug)).violations.contains_key(&property));
+    println!("{bug:?} violates {property:?} with the seed {seed:?}");
+    assert!(seed.is_some());
+}
+
+#[test]
 fn canary_a_broken_rule_for_commands_is_found() {
     for (bug, property) in [
         (PlantedBug::SlotsSurvive, Property::SubscriberRight),
@@ -96,8 +110,6 @@ fn canary_a_broken_rule_for_commands_is_found() {
         (PlantedBug::UndoUnchecked, Property::NoLoss),
         (PlantedBug::FounderNotAsked, Property::GoalHolds),
     ] {
-        let seed = seeds().find(|seed| run(*seed, Some(bug)).violations.contains_key(&property));
-        println!("{bug:?} violates {property:?} with the seed {seed:?}");
-        assert!(seed.is_some());
+        assert_found(bug, property);
     }
 }

@@ -1,6 +1,8 @@
 //! Backups and the WAL archive across failovers. The archiver of a server waits while the file
 //! `hold` is in its folder.
 
+pub(super) mod latest;
+
 use std::fs;
 use std::path::Path;
 
@@ -9,7 +11,7 @@ use pgraft_servers::{network, run};
 
 use super::ordinary::{self, DIGEST};
 use super::promotion::kill_the_successor;
-use super::{begin_three, require, roles, wal_record};
+use super::{require, roles, wal_record};
 use crate::cluster::{CALM_FAILOVER_AFTER, COPY, Cluster};
 use crate::site::at;
 use crate::timelines::names;
@@ -37,6 +39,12 @@ impl Tool {
             backup: format!("pg_basebackup -h {host} -U postgres -c fast -D {backup}"),
             restore: format!("cp -a {backup}/. $PGDATA && touch $PGDATA/recovery.signal"),
         }
+    }
+
+    /// Each lookup of a server is slow while the file `remote` is in its folder.
+    fn remote(cluster: &Cluster<'_>) -> Tool {
+        let tool = Tool::plain(cluster);
+        Tool { fetch: format!("test -e ../remote && sleep 0.5; {}", tool.fetch), ..tool }
     }
 
     pub(super) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<Option<Tool>, String> {
@@ -105,26 +113,24 @@ pub(super) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<(), String> {
 /// A backup from before `abandon` must lead to the commits after it. The archive hangs until the
 /// abandoned server has been killed once.
 pub(super) fn abandoned(cluster: &mut Cluster<'_>) -> Result<(), String> {
-    let tool = Tool::plain(cluster);
-    let [a, b, c] = begin_with_backup(cluster, &tool)?;
+    let tool = Tool::remote(cluster);
+    let [a, b, c] = begin_with_backup(cluster, &tool).map(|a| roles(cluster, a))?;
     fall_behind(cluster, a)?;
     cluster.stop_clients();
     cluster.settle()?;
     cluster.kill(&[a, c]);
     cluster.status_says(b, "failover abandon")?;
     hold(cluster, b, true)?;
+    cluster.shell(b, "touch ../remote")?;
     cluster.pgraft(b, "failover abandon")?;
+    require(waiting(cluster, b) >= 100, "the new timeline can overtake its placeholders")?;
+    cluster.status_says(b, "a recovery does not reach")?;
+    cluster.shell(b, "rm ../remote")?;
     cluster.kill(&[b]);
     hold(cluster, b, false)?;
     cluster.start(b)?;
-    cluster.start_clients(&[b]);
-    cluster.commit(3)?;
-    cluster.stop_clients();
     cluster.wait_for_sql(b, "SELECT count(*) FROM pg_replication_slots", "0")?;
-    cluster.sql(b, &(wal_record(1) + "; SELECT pg_switch_wal()"))?;
-    cluster.until("the archiver has caught up", |it| waiting(it, b) == 0)?;
-    let (expected, found) = (cluster.sql(b, DIGEST)?, restored(cluster, &tool)?);
-    require(found == expected, &format!("the restore has {found} instead of {expected}"))?;
+    has_archived_commits(cluster, &tool, b)?;
     cluster.status_says(b, &format!("abandoned by     n{b}"))?;
     [a, c].into_iter().for_each(|node| cluster.discard(node));
     Ok(())
@@ -162,21 +168,20 @@ fn shell(cluster: &Cluster<'_>, line: &str, pgdata: &Path) -> Result<(), String>
     cluster.site.shell(line, pgdata).map(drop)
 }
 
-fn begin_with_backup(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<[u64; 3], String> {
+fn begin_with_backup(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<u64, String> {
     cluster.failover_after = Some(CALM_FAILOVER_AFTER);
     tool.configure(cluster);
     let settings = ["wal_keep_size=1MB", "min_wal_size=2MB"];
     cluster.members.values_mut().for_each(|member| member.settings.extend(settings));
-    let [a, ..] = begin_three(cluster)?;
+    let a = cluster.begin()?;
     cluster.slow_clients_down();
     cluster.lead(1)?;
     shell(cluster, &tool.backup, &cluster.members[&1].pgdata)?;
-    cluster.lead(a)?;
-    Ok(roles(cluster, a))
+    cluster.lead(a).map(|()| a)
 }
 
 fn survives(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<(), String> {
-    let [a, ..] = begin_with_backup(cluster, tool)?;
+    let a = begin_with_backup(cluster, tool)?;
 
     // The standbys must have kept what the primary has not archived, because it does not return.
     fall_behind(cluster, a)?;
@@ -280,6 +285,21 @@ pub(super) fn has_all_commits(
         cluster.sql(primary, &is_complete).is_ok_and(|it| it == "t")
     })?;
     cluster.until("the archiver is not stuck", |it| waiting(it, primary) == 0)?;
+    restores_all(cluster, tool, primary)
+}
+
+/// Makes new commits, and restores them as soon as the archiver has taken their segment.
+fn has_archived_commits(cluster: &mut Cluster<'_>, tool: &Tool, node: u64) -> Result<(), String> {
+    cluster.start_clients(&[node]);
+    cluster.commit(3)?;
+    cluster.stop_clients();
+    let last = cluster.sql(node, "SELECT pg_walfile_name(pg_switch_wal() - 1)")?;
+    let mark = cluster.wal(node).join(format!("archive_status/{last}.ready"));
+    cluster.until("the segment is archived", |_| !mark.exists())?;
+    restores_all(cluster, tool, node)
+}
+
+fn restores_all(cluster: &mut Cluster<'_>, tool: &Tool, primary: u64) -> Result<(), String> {
     let (expected, found) = (cluster.sql(primary, DIGEST)?, restored(cluster, tool)?);
     require(found == expected, &format!("the restore has {found} instead of {expected}"))?;
     cluster.note(format!("restored {} rows", found.split('|').next().unwrap_or("")));

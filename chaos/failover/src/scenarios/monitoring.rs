@@ -203,9 +203,9 @@ fn of_the_primary(cluster: &mut Cluster<'_>, watch: &mut Watch) -> Result<(), St
 
 fn of_a_standby(cluster: &mut Cluster<'_>, watch: &mut Watch) -> Result<(), String> {
     let [a, _, c] = watch.calm(cluster)?;
-    cluster.shell(c, "mkdir ../node/run/removed-wal-1")?;
-    watch.alerts(cluster, &[("CommitsRemoved", c)])?;
-    cluster.shell(c, "rmdir ../node/run/removed-wal-1")?;
+    cluster.shell(c, "cd ../node/run; mkdir removed-wal-1; echo 00000002.history > archive-gap")?;
+    watch.alerts(cluster, &[("CommitsRemoved", c), ("ArchiveLeadsElsewhere", c)])?;
+    cluster.shell(c, "cd ../node/run; rm -r removed-wal-1 archive-gap")?;
     cluster.cut(pairs(&[a], &[c]), GATE)?;
     watch.alerts(cluster, &[("StandbyDetached", c)])?;
     watch.shows(cluster, "Spare standbys", 0)?;

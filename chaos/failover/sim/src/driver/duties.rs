@@ -88,25 +88,16 @@ impl Driver {
             schedule.take_if(|it| it.0 == 0 && self.keeper.registered_delay_ms().is_none());
             self.load_schedule(world);
         }
+        self.tend_archive(world);
         if let Some(primary) = self.keeper.followed().filter(|it| world.reaches(self.id, *it)) {
-            let (archived, has_slot) =
-                (world.server(primary).notes.archived, world.server(primary).files.has_slot);
+            let has_slot = world.server(primary).files.has_slot;
             if self.keeper.has_caught_up() && world.has_lease(primary) && world.one_in(5) {
                 world.server_mut(self.id).files.has_slot = has_slot;
-                self.tell(world, Event::Learned(News::Archived(archived)));
             }
         } else if self.keeper.takes_commits() && !world.is_deposed(self.id) {
-            let archived = world.archive(self.id, self.keeper.durable());
-            self.tell(world, Event::Learned(News::Archived(Some(archived))));
             world.replicate(self.id, self.keeper.durable());
             if world.has_log(self.id) && world.one_in(5) {
                 self.adjust_nodes(world);
-                // Now and then, somebody has tested a backup.
-                let last =
-                    self.keeper.last_taken_timeline().unwrap_or(0) + u32::from(world.one_in(50));
-                if let Some(command) = self.keeper.report_of_archive(last, true) {
-                    world.mail.send(self.id, LOG, Message::Command(command));
-                }
             }
         }
     }

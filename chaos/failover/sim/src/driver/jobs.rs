@@ -248,6 +248,9 @@ impl Driver {
             world.server_mut(self.id).files.may_be_copied = true;
             return Outcome::Strayed;
         }
+        if world.has_operator && self.keeper.job().is_some() {
+            self.inherit(world, timeline);
+        }
         world.write(self.id, timeline, Change::Nothing);
         let server = world.server_mut(self.id);
         (server.needs, server.files.lacks_new_wal) = (server.limits, false);

@@ -12,7 +12,7 @@ use crate::outcome::Property;
 use crate::planted_bug::PlantedBug;
 
 /// The number of records in a file of the archive.
-const SEGMENT: usize = 8;
+pub(super) const SEGMENT: usize = 8;
 
 /// The kind of a record, which is in the last two bits of its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,0 +1,189 @@
+//! PostgreSQL's archiver, `restore_command` and the transfer of segments, around the shipped
+//! [`Backlog`].
+
+use std::collections::BTreeSet;
+
+use pgraft_failover::{Position, ServerId, TAKE_OVER_GAP};
+use pgraft_supervisor::Gate;
+use pgraft_supervisor::archive::{Archiver, Backlog, Doubt, Mark, Name, PgWal, segments};
+use pgraft_supervisor::keeper::{Event, News};
+
+use super::Driver;
+use crate::network::{LOG, Message};
+use crate::outcome::Property;
+use crate::planted_bug::PlantedBug;
+use crate::world::World;
+use crate::world::archive::{Folder, SEGMENT};
+
+/// The files that the archiver takes between two reviews.
+const BATCH: usize = 20;
+/// How long a backlog may stay the same while the archive works and all servers answer.
+const REVIEWS_MAX: u32 = 100;
+
+/// What a primary has in its memory and in `pg_wal`.
+#[derive(Default)]
+pub(super) struct Archiving {
+    timeline: u32,
+    backlog: Backlog,
+    folder: Folder,
+    archiver: Archiver,
+    /// PostgreSQL has marked its own segments up to here.
+    marked: u64,
+    /// Whether `archive_command` fails for an equal file, too.
+    is_strict: bool,
+    idle_reviews: u32,
+}
+
+impl Driver {
+    pub(super) fn tend_archive(&mut self, world: &mut World) {
+        if let Gate::Follow { primary, epoch } = self.keeper.gate() {
+            let theirs = world.server(primary);
+            if theirs.gate == (Gate::Lead { epoch }) && world.reaches(self.id, primary) {
+                self.tell(world, Event::Learned(News::Archived(theirs.notes.archived)));
+            }
+            // Its slot is emptied.
+            if world.one_in(100) {
+                world.archive.removed.insert(self.id, self.keeper.flushed().lsn);
+            }
+        } else if self.keeper.leads() && self.postgres.is_some() {
+            let others = self.keeper.cluster().into_iter().flat_map(|it| it.members.keys());
+            let others = others.copied().filter(|id| *id != self.id).collect();
+            self.archiving.work(world, self.id, &others);
+            if self.keeper.takes_commits() && !world.is_deposed(self.id) {
+                self.report_archive(world);
+            }
+        }
+    }
+
+    /// A part of the promotion.
+    pub(super) fn inherit(&mut self, world: &mut World, timeline: u32) {
+        let (wal, notes) = (self.keeper.wal().clone(), self.keeper.notes());
+        let end = Position { lsn: wal.end().lsn / SEGMENT * SEGMENT, ..wal.end() };
+        let mut from = notes.archived.map_or(end, |it| Position { lsn: it.lsn.min(end.lsn), ..it });
+        if notes.archived.is_none() || !world.archive.backups.contains_key(&notes.era) {
+            world.archive.backups.insert(notes.era, from);
+        }
+        self.tell(world, Event::Learned(News::Archived(Some(from))));
+        if world.bug == Some(PlantedBug::NoPlaceholders) {
+            from.timeline = timeline;
+        }
+        let mut folder = Folder {
+            marks: [(Name::History(timeline), Mark::Ready)].into(),
+            first: world.first_kept(self.id).min(end.lsn),
+            timelines: wal.0.iter().map(|it| it.timeline).collect(),
+            ..Folder::default()
+        };
+        world.archive.removed.insert(self.id, folder.first);
+        let (mut backlog, is_strict) = (Backlog::default(), world.one_in(2));
+        let Ok(()) = backlog.inherit(&mut folder, &wal, from, timeline, 0);
+        self.archiving = Archiving {
+            timeline,
+            backlog,
+            folder,
+            marked: end.lsn,
+            is_strict,
+            ..Archiving::default()
+        };
+    }
+
+    fn report_archive(&mut self, world: &mut World) {
+        let Archiving { timeline, ref mut backlog, ref folder, .. } = self.archiving;
+        let Ok(archived) =
+            backlog.advance(folder, Position { timeline, lsn: self.keeper.durable() });
+        let is_complete = !backlog.has_inherited() && archived.timeline == timeline;
+        // The simulated restores read single records instead of files.
+        let lsn = world.archive(self.id, self.keeper.durable()).lsn.min(archived.lsn);
+        self.tell(world, Event::Learned(News::Archived(Some(Position { lsn, ..archived }))));
+        let is_newest = world.cluster().is_some_and(|it| it.timeline == timeline);
+        if !(is_newest && world.archive_works() && world.has_log(self.id) && world.one_in(5)) {
+            return;
+        }
+        let take_over = world.generation(self.id).take_overs.last().map(|it| it.timeline);
+        if let Some(first) = take_over.filter(|_| world.one_in(20)) {
+            world.fail_over_at_old_site(first - TAKE_OVER_GAP);
+        } else if is_complete && world.one_in(50) {
+            // Somebody has tested a backup.
+            world.begin_elsewhere(timeline, world.search_archive(timeline, 0).last() + 1);
+        }
+        let search = world.search_archive(timeline, self.keeper.last_taken_timeline().unwrap_or(0));
+        if is_complete {
+            world.check_recovery(self.id, archived, search.foreign().is_some());
+        }
+        if let Some(command) = self.keeper.report_of_archive(search.taken(), true) {
+            world.mail.send(self.id, LOG, Message::Command(command));
+        }
+    }
+}
+
+impl Archiving {
+    fn work(&mut self, world: &mut World, id: ServerId, others: &BTreeSet<ServerId>) {
+        let before = self.backlog.pending().len();
+        self.run_archiver(world, id);
+        let Ok(()) = self.backlog.review(&mut self.folder, self.archiver);
+        let Ok(_) = self.backlog.make_room(&mut self.folder);
+        let answering = Vec::from_iter(others.iter().filter(|it| world.reaches(id, **it)));
+        answering.iter().for_each(|from| self.fetch(world, **from));
+        if self.folder.free_bytes() == Ok(0) {
+            world.violate(Property::InheritedWalFits, &format!("the disk of server {id} is full"));
+        }
+        self.backlog.give_up(others);
+        self.look_up(world, id);
+        // The status reports a timeline whose number another server has used.
+        let is_able = world.archive_works()
+            && answering.len() == others.len()
+            && self.archiver.last_failed != Some(Name::History(self.timeline));
+        let is_idle = is_able && before > 0 && before == self.backlog.pending().len();
+        self.idle_reviews = if is_idle { self.idle_reviews + 1 } else { 0 };
+        if self.idle_reviews > REVIEWS_MAX {
+            world.violate(Property::ArchiveLeads, &format!("server {id} keeps {:?}", self.backlog));
+        }
+    }
+
+    fn run_archiver(&mut self, world: &mut World, id: ServerId) {
+        for name in segments(&world.data(id).wal(), self.marked, SEGMENT) {
+            self.folder.marks.insert(name, Mark::Ready);
+            self.marked += SEGMENT;
+        }
+        for _ in 0..BATCH {
+            let Some(name) = self.folder.next_ready() else { return };
+            let (content, theirs) = (world.content(id, name), world.archive.files.get(&name));
+            if !world.archive_works() || theirs.is_some_and(|it| self.is_strict || *it != content) {
+                self.archiver.failed_count += 1;
+                self.archiver.last_failed = Some(name);
+                return;
+            }
+            world.archive.files.insert(name, content);
+            self.folder.marks.insert(name, Mark::Done);
+            self.archiver.archived_count += 1;
+        }
+    }
+
+    fn fetch(&mut self, world: &World, from: ServerId) {
+        let Ok(room) = self.backlog.room(&self.folder);
+        let room = if world.bug == Some(PlantedBug::FetchesAll) { usize::MAX } else { room };
+        for name in Vec::from_iter(self.backlog.lacking(from).take(room)) {
+            let data = world.server(from).data.as_ref();
+            if data.is_some_and(|it| name.is_whole_in(&it.wal(), SEGMENT))
+                && name.lsn() >= Some(world.first_kept(from))
+            {
+                self.folder.fetched.insert(name);
+            }
+            let Ok(()) = self.backlog.note_answer(&mut self.folder, name, from);
+        }
+    }
+
+    fn look_up(&mut self, world: &mut World, id: ServerId) {
+        while let Some(Doubt { name, needs_lookup }) = self.backlog.next_doubt() {
+            let theirs = world.archive.files.get(&name).filter(|_| world.archive_works());
+            let is_found = needs_lookup
+                && theirs.is_some_and(|it| name.lsn().is_none() || *it == world.content(id, name));
+            let loss = self.backlog.loss(name).filter(|_| !is_found);
+            if loss.is_some() && world.bug != Some(PlantedBug::GapUnreported) {
+                world.note(format_args!("server {id} gives up {name:?}: {loss:?}"));
+                let (era, end) = (world.server(id).notes.era, world.data(id).end());
+                world.archive.backups.insert(era, end);
+            }
+            let Ok(()) = self.backlog.note_lookup(&mut self.folder, name, is_found);
+        }
+    }
+}

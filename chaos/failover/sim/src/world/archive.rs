@@ -1,0 +1,165 @@
+//! The files in the WAL archive and in each `pg_wal`, and the check that a recovery reaches the
+//! primary.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+
+use pgraft_failover::{Position, ServerId};
+use pgraft_model_postgres::Prefix;
+use pgraft_supervisor::archive::{Mark, Name, PgWal, Search, segments};
+
+use super::World;
+use crate::outcome::Property;
+use crate::planted_bug::PlantedBug;
+
+/// The number of records in a segment.
+pub(crate) const SEGMENT: u64 = super::followers::SEGMENT as u64;
+/// The segments of other servers that would fill a disk.
+const DISK_SEGMENTS: u64 = 16;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// A placeholder has no lines.
+    History(Vec<Position>),
+    Segment(Option<Prefix>),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Archive {
+    pub(crate) files: BTreeMap<Name, Content>,
+    /// By era: where its backup begins. The operator makes a new one when a primary reports a gap.
+    pub(crate) backups: BTreeMap<u64, Position>,
+    /// By server: the position before which it has removed its WAL.
+    pub(crate) removed: BTreeMap<ServerId, u64>,
+    /// The timelines that a replaced site has begun.
+    of_old_sites: BTreeSet<u32>,
+}
+
+/// The `pg_wal` of a primary.
+#[derive(Debug, Default)]
+pub(crate) struct Folder {
+    pub(crate) marks: BTreeMap<Name, Mark>,
+    pub(crate) fetched: BTreeSet<Name>,
+    /// It has the segments from here on, and the real history files of these timelines.
+    pub(crate) first: u64,
+    pub(crate) timelines: BTreeSet<u32>,
+}
+
+impl Folder {
+    pub(crate) fn next_ready(&self) -> Option<Name> {
+        self.marks.iter().find(|it| *it.1 == Mark::Ready).map(|it| *it.0)
+    }
+}
+
+impl PgWal for Folder {
+    type Error = Infallible;
+
+    fn segment_bytes(&self) -> u64 {
+        SEGMENT
+    }
+
+    fn free_bytes(&self) -> Result<u64, Infallible> {
+        Ok(DISK_SEGMENTS.saturating_sub(self.fetched.len() as u64) * SEGMENT)
+    }
+
+    fn has(&self, name: Name) -> Result<bool, Infallible> {
+        Ok(name.lsn().is_none_or(|lsn| lsn >= self.first) || self.fetched.contains(&name))
+    }
+
+    fn has_placeholder(&self, timeline: u32) -> Result<bool, Infallible> {
+        Ok(!self.timelines.contains(&timeline))
+    }
+
+    fn is_idle(&self) -> Result<bool, Infallible> {
+        Ok(self.next_ready().is_none())
+    }
+
+    fn mark(&self, name: Name) -> Result<Option<Mark>, Infallible> {
+        Ok(self.marks.get(&name).copied())
+    }
+
+    fn set_mark(&mut self, name: Name, mark: Option<Mark>) -> Result<(), Infallible> {
+        self.marks.remove(&name);
+        self.marks.extend(mark.map(|it| (name, it)));
+        Ok(())
+    }
+
+    fn remove(&mut self, name: Name) -> Result<(), Infallible> {
+        self.fetched.remove(&name);
+        self.set_mark(name, None)
+    }
+}
+
+impl World {
+    pub(crate) fn archive_works(&self) -> bool {
+        self.followers.outage_ms <= self.now_ms
+    }
+
+    pub(crate) fn content(&self, id: ServerId, name: Name) -> Content {
+        match name {
+            Name::Segment(start) => Content::Segment(self.data(id).prefix(start.lsn + SEGMENT)),
+            Name::History(timeline) => {
+                let mut ends = self.data(id).wal().0;
+                ends.truncate(ends.iter().position(|it| it.timeline == timeline).unwrap_or(0));
+                Content::History(ends)
+            }
+        }
+    }
+
+    pub(crate) fn first_kept(&self, id: ServerId) -> u64 {
+        self.archive.removed.get(&id).map_or(0, |lsn| lsn / SEGMENT * SEGMENT)
+    }
+
+    pub(crate) fn search_archive(&self, own: u32, known: u32) -> Search {
+        let mut search = Search::new(own, known);
+        while let Some(Content::History(lines)) =
+            self.archive.files.get(&Name::History(search.wanted()))
+        {
+            search.note(lines);
+        }
+        search
+    }
+
+    /// The timeline that PostgreSQL takes for `latest`.
+    fn latest(&self, from: u32) -> u32 {
+        (from..u32::MAX)
+            .find(|it| !self.archive.files.contains_key(&Name::History(it + 1)))
+            .unwrap_or(from)
+    }
+
+    /// A server outside of the cluster begins a timeline, and archives its history file.
+    pub(crate) fn begin_elsewhere(&mut self, parent: u32, timeline: u32) {
+        self.note(format_args!("another server begins timeline {timeline}"));
+        let history = Content::History(vec![Position { timeline: parent, lsn: 0 }]);
+        self.archive.files.entry(Name::History(timeline)).or_insert(history);
+    }
+
+    /// The site that a take-over has replaced on this timeline appoints another primary.
+    pub(crate) fn fail_over_at_old_site(&mut self, replaced: u32) {
+        let own = self.archive.of_old_sites.last().map_or(replaced, |it| replaced.max(*it));
+        let (search, passes) =
+            (self.search_archive(own, own), self.bug == Some(PlantedBug::OldSitePasses));
+        let timeline = 1 + if passes { search.last() } else { search.taken() };
+        self.archive.of_old_sites.insert(timeline);
+        self.begin_elsewhere(own, timeline);
+    }
+
+    /// This primary has no inherited file left, and calls the archive complete up to `archived`.
+    /// Its status `warns` of another server's timeline, or does not.
+    pub(crate) fn check_recovery(&mut self, id: ServerId, archived: Position, warns: bool) {
+        let backup = self.archive.backups[&self.server(id).notes.era];
+        let (latest, wal) = (self.latest(backup.timeline), self.data(id).wal().until(archived.lsn));
+        let mut needed =
+            segments(&wal, backup.lsn, SEGMENT).chain([Name::History(archived.timeline)]);
+        let lacking = needed.find(|it| self.archive.files.get(it) != Some(&self.content(id, *it)));
+        let is_excused =
+            warns && latest > archived.timeline && !self.archive.of_old_sites.contains(&latest);
+        if lacking.is_some() || (latest != archived.timeline && !is_excused) {
+            let how = format!(
+                "server {id} has archived {archived:?}, but a recovery from {backup:?} follows \
+                 timeline {latest}, and lacks {lacking:?}"
+            );
+            self.violate(Property::ArchiveLeads, &how);
+        }
+    }
+}
