@@ -6,8 +6,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{
-    Cluster, Command, Era, Generation, Kind, Loss, Member, Position, SERVERS_MAX, ServerId,
-    SiteChange, Stage, Step, TAKE_OVER_GAP, TakeOver, VOTERS_MAX,
+    Cluster, Command, Era, Eras, Former, Generation, Kind, Loss, Member, Position, SERVERS_MAX,
+    ServerId, SiteChange, Stage, Step, TAKE_OVER_GAP, TakeOver, VOTERS_MAX,
 };
 use serde::{Deserialize, Serialize};
 
@@ -117,16 +117,24 @@ pub fn plan(
     Ok(Plan { founder, furthest, generation, change })
 }
 
-/// The commands that return to the database of `era`, if that is the former one. The founder sends
-/// them before the take-over, and again after a crash. No server acts on the states in between.
-pub fn return_to(cluster: &Cluster, era: u64) -> Vec<Command> {
+/// The commands that the founder sends before the take-over, and again after a crash. They return
+/// to the database of `former_era`, if there is one. No server acts on the states in between.
+pub fn preparation(cluster: &Cluster, former_era: Option<u64>) -> Vec<Command> {
     let eras = &cluster.eras;
-    let Some(former) = eras.former.as_ref().filter(|it| it.era.number == era) else {
-        return Vec::new();
-    };
+    // A restore can have been accepted without these servers, so the others must keep its database.
+    let restore = eras.operation.as_ref().filter(|it| matches!(it.kind, Kind::Restore { .. }));
+    let stages = [Stage::Preparing, Stage::Ready].into_iter();
+    let stages = stages.filter(|stage| restore.is_some_and(|it| it.stage <= *stage));
+    let steps = stages.map(|stage| Step::Pass(stage, String::new()));
+    let former = eras.former.iter().filter(|it| Some(it.era.number) == former_era);
+    let steps = steps.chain(former.flat_map(|it| return_to(eras, it)));
+    steps.map(|step| Command::Era(eras.last, step)).collect()
+}
+
+fn return_to(eras: &Eras, former: &Former) -> Vec<Step> {
     let first = eras.stage().and_then(|stage| match stage {
         Stage::Preparing | Stage::Ready | Stage::Accepted => Some(Step::Cancel(String::new())),
-        // The database can have opened without these servers, so the others must keep it.
+        // The database can have opened, and is then kept, too.
         Stage::Closed => Some(Step::Pass(stage, String::new())),
         Stage::Due | Stage::Open => None,
     });
@@ -138,7 +146,7 @@ pub fn return_to(cluster: &Cluster, era: u64) -> Vec<Command> {
         is_alone: false,
         present: eras.current.clone(),
     };
-    first.into_iter().chain([undo]).map(|step| Command::Era(eras.last, step)).collect()
+    first.into_iter().chain([undo]).collect()
 }
 
 /// Whether a later member has the address of this one. What listens there is no sign of its life.

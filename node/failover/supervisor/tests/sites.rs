@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pgraft_failover::{
     Cluster, Command, Era, Former, Kind, Member, Operation, Place, Position, Rule, ServerId,
-    SiteChange, Stage, TAKE_OVER_GAP, Target, decide,
+    SiteChange, Stage, Step, TAKE_OVER_GAP, Target, decide,
 };
 use pgraft_supervisor::losses;
 use pgraft_supervisor::take_over::{
-    Estate, LeftOut, Objection, Reaction, needs_copy, plan, react, return_to,
+    Estate, LeftOut, Objection, Reaction, needs_copy, plan, preparation, react,
 };
 use pgraft_supervisor::votes::{self, Change, Node};
 
@@ -231,12 +231,25 @@ fn a_take_over_returns_to_the_former_database_from_each_stage_and_keeps_the_othe
             objectors,
         });
         // The founder crashes after each command.
-        for _ in 0..3 {
-            if let Some(command) = return_to(&it, 0).into_iter().next() {
+        for _ in 0..5 {
+            if let Some(command) = preparation(&it, Some(0)).into_iter().next() {
                 it = decide(Some(it), command).unwrap();
             }
         }
         assert_eq!((it.eras.current.number, it.system), (0, 3), "{stage:?}");
-        assert!(!it.eras.is_over(9) && return_to(&it, 0).is_empty(), "{stage:?}");
+        assert!(!it.eras.is_over(9) && preparation(&it, Some(0)).is_empty(), "{stage:?}");
     }
+}
+
+#[test]
+fn a_take_over_keeps_a_restore_that_the_others_can_have_accepted() {
+    let (it, era) = (cluster("ve cw"), Era { number: 9, ..Era::default() });
+    let kind = Kind::Restore { target: Target::Lsn(1), from: None };
+    let begin = Step::Begin { era, kind, server: 0, is_alone: false, present: Era::default() };
+    let mut it = decide(Some(it), Command::Era(0, begin)).unwrap();
+    let change = plan(&it, 1, &estates(&[(1, 5, 1)]), 1).unwrap().change;
+    for command in preparation(&it, None).into_iter().chain([Command::Site(change)]) {
+        it = decide(Some(it), command).unwrap();
+    }
+    assert_eq!((it.eras.current.number, it.eras.stage(), it.eras.is_over(9)), (0, None, false));
 }

@@ -7,7 +7,7 @@ use pgraft_run_types::control::Server as Status;
 use pgraft_run_types::delay::Delay;
 use pgraft_supervisor::Phase;
 use pgraft_supervisor::keeper::{Event, Goal, News};
-use pgraft_supervisor::take_over::{Reaction, needs_copy, react, return_to};
+use pgraft_supervisor::take_over::{Reaction, needs_copy, preparation, react};
 use pgraft_supervisor::votes::{self, Change};
 
 use super::Driver;
@@ -180,7 +180,7 @@ impl Driver {
             {
                 let State { cluster, plan, .. } = world.server(self.id).node.clone();
                 let mut cluster = Rc::unwrap_or_clone(cluster.expect("it was planned"));
-                let first = former_era.map(|era| return_to(&cluster, era)).unwrap_or_default();
+                let first = preparation(&cluster, former_era);
                 for command in first.into_iter().chain([Command::Site(change)]) {
                     cluster = decide(Some(cluster), command).expect("it was planned");
                 }

@@ -11,7 +11,7 @@ use pgraft_failover::{Command, Generation, Member, ServerId, SiteChange};
 use pgraft_membership::Command as Membership;
 use pgraft_run_types::control::Role;
 use pgraft_supervisor::keeper::{Goal, News};
-use pgraft_supervisor::take_over::{LeftOut, needs_copy, return_to};
+use pgraft_supervisor::take_over::{LeftOut, needs_copy, preparation};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -223,7 +223,7 @@ pub(super) async fn found(server: &Duties) -> Result<()> {
             server.node.change_members(&Membership::Demote { id }).await?;
         }
     }
-    for command in former_era.into_iter().flat_map(|era| return_to(&cluster, era)) {
+    for command in preparation(&cluster, former_era) {
         server.node.command(&command).await?;
     }
     server.node.command(&Command::Site(change)).await.map(drop)

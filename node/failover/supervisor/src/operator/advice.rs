@@ -103,7 +103,7 @@ fn in_transition(facts: &Facts, own: &Status) -> Advice {
     }
     let cause = match facts.cluster.sites.generation.admitted.contains(&own.id) {
         true => format!("{}; the take-over waits for {silent}; {IF_GONE}", own.note),
-        false => format!("{}. Only if that site is lost with all its servers,", own.note),
+        false => format!("{}. Only if the new cluster is lost with all its servers,", own.note),
     };
     remedy(facts, remedies::without_majority).after(&cause)
 }

@@ -238,7 +238,7 @@ fn describe_others(facts: &Facts, it: &take_over::Plan, plan: &mut Plan) {
     let (closed, absent) = others.partition(|id| facts.answers(**id));
     plan.report.extend(line("will be closed", closed, "; see `pgraft failover rejoin`"));
     let witnesses = facts.nodes.iter().map(|it| it.id).filter(|id| !members.contains_key(id));
-    let advice = "; afterwards, create the file `rejoin` in its data_dir, and restart it";
+    let advice = "; afterwards, replace it, or restart it with a file `rejoin` in its data_dir";
     plan.report.extend(line("witness", witnesses.collect(), advice));
 
     let advice = ", until they reach this cluster; keep them stopped";
