@@ -66,6 +66,8 @@ pub(crate) struct Shape {
 /// A server or a witness. Changes take effect at its next start.
 #[derive(Clone)]
 pub(crate) struct Member {
+    /// `nN`, unless it has got the name of a removed member.
+    pub(crate) name: String,
     is_witness: bool,
     joins: bool,
     /// The library that changes the speed of its clock.
@@ -173,6 +175,7 @@ impl<'a> Cluster<'a> {
         let joins = node > self.shape.servers + self.shape.witnesses;
         self.site.installation.folder(&home);
         let member = Member {
+            name: format!("n{node}"),
             is_witness: node > self.shape.servers && !joins,
             joins,
             clock: None,
@@ -233,14 +236,18 @@ impl<'a> Cluster<'a> {
             Vec::from_iter(first)
         };
         known.sort_by_key(|it| *it != self.founder);
-        let identity = Identity::in_network(node, &known, member.joins);
+        let mut identity = Identity::in_network(node, &known, member.joins);
+        identity.name.clone_from(&member.name);
+        for (node, Member { name, .. }) in &self.members {
+            identity.members = identity.members.replace(&format!("n{node}="), &format!("{name}="));
+        }
         let subcommand = if member.is_witness { "node" } else { "run" };
         let mut command = identity.command(pgraft, subcommand, &member.data_dir);
         command.envs(member.clock.iter().map(|library| ("LD_PRELOAD", library)));
         command.envs(member.has_points.then_some(("PGRAFT_TEST_FAULTS", &member.home)));
         if let Some(folder) = &member.certificates {
-            command.arg("--cert-file").arg(folder.join(format!("n{node}.crt")));
-            command.arg("--key-file").arg(folder.join(format!("n{node}.key")));
+            command.arg("--cert-file").arg(folder.join(format!("{}.crt", member.name)));
+            command.arg("--key-file").arg(folder.join(format!("{}.key", member.name)));
             command.arg("--trusted-ca-file").arg(folder.join("ca.crt"));
         }
         if !member.is_witness {

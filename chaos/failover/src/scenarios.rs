@@ -47,6 +47,7 @@ mod sites;
 mod slots;
 mod soak;
 mod steps;
+mod survivors;
 mod takeover;
 mod tools;
 mod wishes;
@@ -213,6 +214,10 @@ static ALL: &[Scenario] = &[
     scenario(39, "all-deleted", THREE, rescues::deleted),
     scenario(41, "dropped-table", FOUR, rescues::dropped_table),
     scenario(52, "lost-home", FOUR, rescues::lost_home),
+    scenario(52, "lost-restore", FOUR, survivors::lost_restore),
+    scenario(52, "replaced-majority", THREE, survivors::replaced_majority),
+    scenario(52, "lost-witness", TWO, survivors::lost_witness),
+    scenario(52, "rejoined-primary", TWO, survivors::rejoined_primary),
     scenario(53, "sites-soak", harsh(SIX), soak::with_sites),
     scenario(60, "damaged-wal", THREE, damage::wal),
     scenario(60, "stuck-replay", THREE, damage::ladder),
