@@ -38,7 +38,7 @@ impl Heard {
         Some(Heard { call, others })
     }
 
-    /// Stores the addresses for `pgraft member rejoin`, because the settings may name no other node.
+    /// Stores the addresses for `pgraft member rejoin`. The settings may name no other node.
     pub(super) fn store(&self, dir: &Path) {
         if !self.others.is_empty()
             && let Err(error) = data_dir::store_members(dir, &self.others)

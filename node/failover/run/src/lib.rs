@@ -22,7 +22,7 @@
 //! | `machine`, `transactions`, `sql` | | read the state machine, and ask PostgreSQL |
 //! | `hub` | `Hub` | gives the events to the keeper, and applies its orders |
 //! | `shelves` | | the databases of other eras |
-//! | `generation`, `founding` | | what a server remembers of a take-over, and of an earlier cluster |
+//! | `generation`, `founding` | | what a server remembers of take-overs and earlier clusters |
 //! | `instance`, `node`, `notes` | | a running PostgreSQL, the node's socket, the keeper's file |
 //! | `postgres` | | PostgreSQL's programs, files and protocol |
 //! | `layout`, `directory` | | the folders of a server, and what they contain |
