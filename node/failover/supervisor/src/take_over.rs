@@ -11,6 +11,8 @@ use pgraft_failover::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::archive::last_known_timeline;
+
 /// What a server that answers has.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Estate {
@@ -106,9 +108,7 @@ pub fn plan(
     let present = BTreeSet::from_iter(voters.iter().copied().filter(has_data));
 
     let timelines = estates.values().filter_map(|it| Some(it.end?.timeline));
-    let timelines =
-        timelines.chain(cluster.sites.generation.take_overs.last().map(|it| it.timeline));
-    let timeline = timelines.fold(cluster.timeline, u32::max) + TAKE_OVER_GAP;
+    let timeline = timelines.fold(last_known_timeline(cluster), u32::max) + TAKE_OVER_GAP;
     let mut take_overs = cluster.sites.generation.take_overs.clone();
     let lsn = present.iter().filter_map(|id| Some(estates[id].end?.lsn)).min().unwrap_or(0);
     take_overs.push(TakeOver { id, site: site.to_owned(), system: cluster.system, timeline, lsn });

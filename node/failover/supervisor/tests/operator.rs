@@ -71,7 +71,7 @@ fn says(
     let request: Request = serde_json::from_str(request).unwrap();
     let said = loop {
         match plan(&request, None, &facts) {
-            Ok(plan) => break plan.message() + " planned",
+            Ok(plan) => break format!("{} planned {:?}", plan.message(), plan.steps),
             Err(Halt::Refused(it)) => break it.text + " refused",
             Err(Halt::Ask(ids, inquiry)) => {
                 let mut found = Findings::default();
@@ -234,6 +234,7 @@ fn a_take_over_uses_the_archive_but_does_not_need_it() {
         (Some(0x100), None, "up to 0/100"),
         (None, None, "not used: silence"),
         (Some(0), Some(3), "timeline 3 in the archive"),
+        (Some(0), Some(150), "timeline: 250"),
     ] {
         let answer = |_, inquiry: &Inquiry, it: &mut Findings| {
             (it.legacy.applied, it.end, it.later_timeline) = (1, end, later);

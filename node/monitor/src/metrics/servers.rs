@@ -43,17 +43,12 @@ pub(super) fn of_failover(own: &Overview) -> Vec<Metric> {
             "Voters besides the primary that must have a commit",
             own.standbys_needed as u64,
         ),
-        gauge(
-            "pgraft_failover_archive_delay_seconds",
-            "Time for which the oldest file of WAL has waited for the archiver",
-            server.archive_delay_seconds,
-        ),
-        gauge(
-            "pgraft_failover_archive_leads_elsewhere",
-            "1 if a recovery from the archive would not reach the timeline of the primary",
-            server.archive_leads_elsewhere,
-        ),
     ];
+    let help = "Time for which the oldest file of WAL has waited for the archiver";
+    all.push(gauge("pgraft_failover_archive_delay_seconds", help, server.archive_delay_seconds));
+    let help = "1 if a recovery from the archive would not reach the timeline of the primary";
+    let is_astray = server.archive_leads_elsewhere;
+    all.push(gauge("pgraft_failover_archive_leads_elsewhere", help, is_astray));
     let defects = |kind: &str| {
         let count = server.defects.iter().filter(|it| it.kind == kind).count();
         (vec![("kind", kind.to_owned())], number(count as u64))

@@ -6,7 +6,8 @@ use pgraft_servers::disks::Disk;
 use super::super::rewind::diverge;
 use super::super::{require, sites, wal_record};
 use super::{
-    Tool, begin_with_backup, fall_behind, has_all_commits, has_archived_commits, hold, wipe,
+    Tool, begin_with_backup, fall_behind, has_all_commits, has_archived_commits, hold, waiting,
+    wipe,
 };
 use crate::cluster::Cluster;
 
@@ -48,10 +49,12 @@ fn taken_over(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<(), String> {
     cluster.pgraft(1, "failover switch n2").and_then(|_| is_calm(cluster, 2))?;
     let history = format!("{:08X}.history", cluster.timeline(2)?);
 
-    cluster.shell(4, "touch ../remote")?;
+    cluster.shell(4, "touch ../remote ../hold")?;
     cluster.status_says(4, "failover take-over")?;
     cluster.pgraft(4, "failover take-over --lose-commits")?;
     cluster.member(4).is_copy = false;
+    require(waiting(cluster, 4) >= 100, "the new timeline can overtake its placeholders")?;
+    hold(cluster, 4, false)?;
     has_archived_commits(cluster, tool, 4)?;
     let fetch = tool.fetch.replace("%f", &history).replace("%p", "$PGDATA.history");
     cluster.shell(2, &format!("{fetch}; cmp $PGDATA.history pg_wal/{history}"))?;

@@ -32,8 +32,17 @@ pub(super) fn plan(facts: &Facts, lose_commits: bool) -> Planned {
             estates.entry(id).and_modify(|it| it.end = end);
         }
     }
-    let chosen = take_over::plan(cluster, facts.own, &estates, facts.now_us);
-    let chosen = chosen.or_else(|why| object(facts, why))?;
+    let choose = |cluster| {
+        take_over::plan(cluster, facts.own, &estates, facts.now_us)
+            .or_else(|why| object(facts, why))
+    };
+    // The gap begins above the archive's last timeline, or a recovery could follow that one.
+    let (furthest, mut known) = (choose(cluster)?.furthest, cluster.clone());
+    if kept.is_none() {
+        let later = facts.ask([furthest], Inquiry::ArchiveEnd)?[&furthest].later_timeline;
+        known.discards.taken = known.discards.taken.max(later.unwrap_or(0));
+    }
+    let chosen = choose(&known)?;
     let former_era = kept.map(|it| it.number).filter(|it| *it != cluster.eras.current.number);
     let found = Step::Found { founder: chosen.founder, change: chosen.change.clone(), former_era };
     let (best, end) = (facts.status(chosen.furthest), estates[&chosen.furthest].end);
