@@ -5,6 +5,7 @@
 //! * `fresh`, `messages` and `port` keep old data from the clients of a standby.
 //! * `reporter` tells `pgraft run` the positions in the WAL.
 //! * `marker` refuses to start a data directory of a failover cluster without `pgraft run`.
+//! * `limits` gives a backup of such a directory the limits that its recovery needs.
 
 use std::io;
 use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd, RawFd};
@@ -21,6 +22,7 @@ use crate::sql_error::SqlError;
 
 pub(crate) mod closed;
 pub(crate) mod fresh;
+mod limits;
 mod marker;
 pub(crate) mod messages;
 pub(crate) mod port;
@@ -96,7 +98,10 @@ pub(crate) fn flushed_here() -> u64 {
 /// Called by the postmaster, before other workers are registered: `max_worker_processes` may not be
 /// enough for all.
 pub(crate) fn install() {
-    let Some(value) = std::env::var_os(VARIABLE) else { return marker::install() };
+    let Some(value) = std::env::var_os(VARIABLE) else {
+        limits::raise_for_recovery();
+        return marker::install();
+    };
     // SAFETY: the postmaster has only one thread.
     unsafe { std::env::remove_var(VARIABLE) };
     match inherit(&value.to_string_lossy()) {

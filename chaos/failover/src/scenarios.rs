@@ -194,6 +194,7 @@ static ALL: &[Scenario] = &[
     Scenario { planted: Some("fresh reads"), ..scenario(38, "canary-old", THREE, fresh::missing) },
     scenario(39, "restore-plain", THREE, eras::restore::plain),
     scenario(39, "restore-pgbackrest", THREE, eras::restore::pgbackrest),
+    scenario(39, "backup-states", THREE, eras::states::backups),
     scenario(39, "discards", TWO, eras::discards::followers),
     scenario(39, "last-wal", THREE, eras::discards::last_wal),
     scenario(39, "shared-archive", TWO, eras::discards::shared_archive),

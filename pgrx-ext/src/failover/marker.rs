@@ -1,18 +1,22 @@
 //! Refuses to start a data directory of a failover cluster without `pgraft run`. Such a server
-//! would have no fence, and could become a second primary.
+//! would have no fence, and could become a second primary. A restored backup starts, and loses the
+//! files that describe its former server.
 
 use std::fs::{self, File};
+use std::path::Path;
 use std::sync::OnceLock;
 
 use pgrx::prelude::*;
 
-use pgraft_run_types::fence::MARKER;
+use pgraft_run_types::fence::{MARKER, STATE_FILES};
 
 use crate::settings;
 use crate::sql_error::SqlError;
 
 /// With one of these files, the data directory is a copy that was made for another purpose.
 const SIGNS_OF_A_BACKUP: [&str; 2] = ["backup_label", "recovery.signal"];
+
+const WRONG_STATE: PgSqlErrorCode = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
 
 /// The hook of a library that was loaded earlier.
 static NEXT: OnceLock<pg_sys::shmem_startup_hook_type> = OnceLock::new();
@@ -39,13 +43,11 @@ unsafe extern "C-unwind" fn on_start() {
 #[pg_guard]
 extern "C-unwind" fn check() {
     let server = settings::server_dir();
-    let marker = server.join(MARKER);
-    if !marker.exists() {
-        return;
-    }
-    let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
-    let Some(sign) = SIGNS_OF_A_BACKUP.into_iter().find(|name| server.join(name).exists()) else {
-        return SqlError::new(code, "pgraft: this data directory belongs to a failover cluster")
+    let sign = SIGNS_OF_A_BACKUP.into_iter().find(|name| server.join(name).exists());
+    if let Some(sign) = sign.filter(|_| server.join(MARKER).exists() || !is_started_by_run()) {
+        clean_backup(&server, sign);
+    } else if server.join(MARKER).exists() {
+        SqlError::new(WRONG_STATE, "pgraft: this data directory belongs to a failover cluster")
             .detail("Without \"pgraft run\", the server could become a second primary.")
             .hint(format!(
                 "Start it with \"pgraft run\". To take it out of the cluster for good, use \
@@ -55,18 +57,29 @@ extern "C-unwind" fn check() {
                 server.display()
             ))
             .log(PgLogLevel::FATAL);
-    };
-    // Synchronized, because the sign disappears during recovery.
-    match fs::remove_file(&marker).and_then(|()| File::open(&server)?.sync_all()) {
-        Ok(()) => {
-            let message = "pgraft: this backup of a failover cluster starts as an ordinary server";
-            SqlError::new(PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION, message)
-                .detail(format!("The file {MARKER} was removed, because {sign} exists."))
-                .log(PgLogLevel::LOG);
+    }
+}
+
+/// An abandoned server also recovers without a fence, and must keep its files. Every release of
+/// `pgraft run` gives it this option.
+fn is_started_by_run() -> bool {
+    let line = fs::read("/proc/self/cmdline").unwrap_or_default();
+    line.split(|byte| *byte == 0).any(|word| word.starts_with(b"--pgraft.node_socket="))
+}
+
+fn clean_backup(server: &Path, sign: &str) {
+    let names = Vec::from_iter(STATE_FILES.into_iter().filter(|it| server.join(it).exists()));
+    for file in names.iter().map(|name| server.join(name)) {
+        // Synchronized, because the sign disappears during recovery.
+        if let Err(why) = fs::remove_file(&file).and_then(|()| File::open(server)?.sync_all()) {
+            let message = format!("pgraft: could not remove {}: {why}", file.display());
+            SqlError::new(WRONG_STATE, message).log(PgLogLevel::FATAL);
         }
-        Err(why) => {
-            SqlError::new(code, format!("pgraft: could not remove {}: {why}", marker.display()))
-                .log(PgLogLevel::FATAL);
-        }
+    }
+    if !names.is_empty() {
+        let message = "pgraft: this backup of a failover cluster starts as an ordinary server";
+        SqlError::new(PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION, message)
+            .detail(format!("Removed {}, because {sign} exists.", names.join(" and ")))
+            .log(PgLogLevel::LOG);
     }
 }

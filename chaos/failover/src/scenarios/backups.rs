@@ -24,7 +24,7 @@ pub(super) struct Tool {
     pub(super) archive: String,
     pub(super) fetch: String,
     pub(super) backup: String,
-    restore: String,
+    pub(super) restore: String,
 }
 
 impl Tool {
@@ -313,9 +313,7 @@ fn restored(cluster: &mut Cluster<'_>, tool: &Tool) -> Result<String, String> {
     cluster.site.installation.folder(&pgdata);
     shell(cluster, &format!("chmod 700 $PGDATA && {}", tool.restore), &pgdata)?;
     let fetch = format!("restore_command={}", tool.fetch);
-    ordinary::start(cluster, &pgdata, &[&fetch, "hot_standby=off"])?
-        .try_connect("postgres")?
-        .ask(DIGEST)
+    ordinary::start(cluster, &pgdata, &[&fetch])?.try_connect("postgres")?.ask(DIGEST)
 }
 
 #[cfg(test)]

@@ -80,7 +80,7 @@ pub(super) fn streaming(cluster: &mut Cluster<'_>) -> Result<(), String> {
         .site
         .shell("grep '^restore_command.*barman.* get-wal' $PGDATA/postgresql.auto.conf", &pgdata)?;
     let fetch = format!("restore_command={barman} get-wal -P main %f > %p");
-    let restored = ordinary::start(cluster, &pgdata, &["hot_standby=off", &fetch])?;
+    let restored = ordinary::start(cluster, &pgdata, &[&fetch])?;
     let (expected, found) =
         (cluster.sql(primary, DIGEST)?, restored.try_connect("postgres")?.ask(DIGEST)?);
     require(found == expected, &format!("the restore has {found} instead of {expected}"))

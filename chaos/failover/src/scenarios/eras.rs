@@ -4,6 +4,7 @@
 pub(super) mod discards;
 pub(super) mod restore;
 pub(super) mod single;
+pub(super) mod states;
 pub(super) mod sweep;
 pub(super) mod upgrade;
 

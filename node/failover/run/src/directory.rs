@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use pgraft_run_types::control::FOLDER;
+pub(crate) use pgraft_run_types::fence::ABANDONED;
 
 use crate::files::{self, LOST};
 use crate::trouble::{At, Result, refuse};
@@ -17,8 +18,6 @@ pub(crate) const OLD: &str = "pgraft.old";
 pub(crate) const WAL: &str = "pg_wal";
 /// The data directory is that of a delayed standby while this file exists.
 pub(crate) const SCHEDULE: &str = "pg_wal/pgraft.delayed/schedule";
-/// The file of a server that has left its cluster for good.
-pub(crate) const ABANDONED: &str = "pgraft.abandoned";
 /// Begins the name of a folder in `run` with confirmed WAL that a rewind has removed.
 pub(crate) const REMOVED_WAL: &str = "removed-wal-";
 

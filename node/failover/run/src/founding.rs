@@ -5,7 +5,7 @@ use std::path::Path;
 use pgraft_client::report::Report as Status;
 use pgraft_failover::Position;
 use pgraft_founding::{Database, Files, Report};
-use pgraft_run_types::fence::MARKER;
+use pgraft_run_types::fence::{ALONE, MARKER, RELEASED};
 use pgraft_supervisor::keeper::{Condition, Notes};
 
 use crate::directory::{ABANDONED, major_of};
@@ -16,12 +16,6 @@ use crate::postgres::programs::{ControlData, Programs};
 use crate::postgres::scan::end_of_records;
 use crate::postgres::timelines::Timelines;
 use crate::trouble::{Result, refuse};
-
-/// The consent of `pgraft failover release` to one founding.
-const RELEASED: &str = "pgraft.released";
-/// Exists while the cluster has never had a second member. It begins with the identity in the
-/// marker, and so does not count in a copy on another server.
-const ALONE: &str = "pgraft.alone";
 
 pub(crate) fn files_in(pgdata: &Path) -> Result<Files> {
     let (found, has) = (found_in(pgdata, 0)?, |name| files::exists(&pgdata.join(name)));

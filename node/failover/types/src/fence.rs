@@ -16,6 +16,15 @@ pub const VERSION: u32 = 1;
 pub const MARKER: &str = "pgraft.failover";
 /// While the data directory has this file, no subscription connects to its publisher.
 pub const DISCARDED: &str = "pgraft.discarded";
+/// The file of a server that has left its cluster for good.
+pub const ABANDONED: &str = "pgraft.abandoned";
+/// The consent of `pgraft failover release` to one founding.
+pub const RELEASED: &str = "pgraft.released";
+/// Exists while the cluster has never had a second member. It begins with the identity in the
+/// marker, and so does not count in a copy on another server.
+pub const ALONE: &str = "pgraft.alone";
+/// These files describe one server, and must not reach another one through a backup.
+pub const STATE_FILES: [&str; 5] = [ABANDONED, RELEASED, ALONE, DISCARDED, MARKER];
 /// No datagram is longer.
 pub const DATAGRAM_BYTES_MAX: usize = 1024;
 /// A standby that lacks commits of this age is not just late. New clients should go elsewhere.

@@ -193,7 +193,7 @@ fn keeps_rows_of_founder(cluster: &mut Recorded<'_>) {
     assert_eq!(cluster.pgraft("kv get key").trim(), "kept");
 }
 
-/// Follows "Restore by hand" in the manual of 1.2.0.
+/// Like a backup tool, this leaves `hot_standby` on.
 fn restores_by_hand(Recorded { installation, home, .. }: &Recorded<'_>) {
     let pgdata = home.join("restored/data");
     installation.folder(&home.join("restored"));
@@ -202,12 +202,13 @@ fn restores_by_hand(Recorded { installation, home, .. }: &Recorded<'_>) {
     installation.own(&pgdata.join("recovery.signal"));
     let mut server = Server::at(&pgdata);
     let mut command = server.command(installation);
-    server.start_with(command.args([
-        "--listen_addresses=",
-        "--archive_mode=off",
-        "--hot_standby=off",
-    ]));
-    assert_eq!(server.connect().one::<String>(MARKS).unwrap(), "abc");
+    server.start_with(command.args(["--listen_addresses=", "--archive_mode=off"]));
+    let mut sql = server.connect();
+    until("the recovery ends", || {
+        sql.one::<bool>("SELECT pg_is_in_recovery()").ok().filter(|it| !it)
+    });
+    assert_eq!(sql.one::<String>(MARKS).unwrap(), "abc");
+    assert!(!pgdata.join("pgraft.abandoned").exists());
 }
 
 /// Follows "A new cluster after abandon" in the manual of 1.2.0.
@@ -226,6 +227,11 @@ fn founds_new_cluster(cluster: &mut Recorded<'_>) {
         cluster.start(name);
     }
     cluster.mark('e');
+    cluster.await_answers(MARKS, ["abcde"; 3]);
+    let backup = cluster.home.join("backup");
+    cluster.pgraft_on("node1", &format!("failover restore --to now --from {}", backup.display()));
+    cluster.mark('f');
+    cluster.pgraft_on("node1", "failover restore --accept");
     cluster.await_answers(MARKS, ["abcde"; 3]);
     assert_eq!(cluster.pgraft("kv get key").trim(), "kept");
 }

@@ -15,7 +15,7 @@ use crate::duties::archive::numbers;
 use crate::layout::Layout;
 use crate::postgres::scan::Cut;
 use crate::postgres::settings::{AT_LEAST, PRELOAD, without_pgraft};
-use crate::postgres::{spare_files, two_phase, wire};
+use crate::postgres::{recovery, spare_files, two_phase, wire};
 use crate::scope::aside;
 use crate::trouble::{Result, passing};
 use crate::{files, shelves, sql};
@@ -81,6 +81,7 @@ async fn prepare_start(server: &Workshop, shelf: &Path) -> Result<()> {
     aside(move || {
         let [used, hidden] = SETTINGS.map(|name| folder.join(name));
         files::append(&used, b"").and_then(|()| files::rename(&used, &hidden))?;
+        recovery::clean_backup(&folder)?;
         two_phase::remove_early_files(&folder, &control)?;
         files::write(&folder.join("standby.signal"), "")
     })

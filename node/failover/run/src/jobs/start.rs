@@ -22,7 +22,7 @@ use crate::postgres::process::Process;
 use crate::postgres::programs::ControlData;
 use crate::postgres::settings::{Configured, PRELOAD, list_items, show};
 use crate::postgres::timelines::Timelines;
-use crate::postgres::{logical, own_files, preload, two_phase};
+use crate::postgres::{logical, own_files, preload, recovery, two_phase};
 use crate::scope::{aside, in_time};
 use crate::trouble::{Result, passing};
 use crate::{config, files, notes, sql};
@@ -53,6 +53,10 @@ pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
     })
     .await;
     if mode == Mode::Alone {
+        // The operator has put a backup in the place of the abandoned database.
+        if files::exists(&pgdata.join("backup_label"))? && !files::exists(&pgdata.join(MARKER))? {
+            recovery::check_finished(programs, options).await?;
+        }
         // The last server of a cluster must start even without one of its disks.
         server.tried("the check of the folders", layout.map(drop));
         aside(|| files::remove(&pgdata.join(SCHEDULE))).await?;
@@ -61,6 +65,7 @@ pub(super) async fn configure(server: &Jobs, mode: Mode) -> Result<Outcome> {
         return Ok(Outcome::Done);
     }
     let layout = layout?;
+    aside(|| recovery::clean_backup(pgdata)).await?;
     server.tried(Layout::NOTE, aside(move || layout.store(options)).await);
     server.load_schedule(true).await?;
     config::before_start(server).await?;

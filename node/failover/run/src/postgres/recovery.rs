@@ -1,5 +1,8 @@
-//! Recognizes a data directory whose recovery the operator has not finished. A founder replays all
-//! WAL in `pg_wal` and no other, so it would pass a target, or stop before the end of the archive.
+//! Prepares a data directory that comes from a backup.
+
+use std::path::Path;
+
+use pgraft_run_types::fence::{MARKER, STATE_FILES};
 
 use super::children::output;
 use super::programs::Programs;
@@ -8,6 +11,18 @@ use crate::files;
 use crate::options::Options;
 use crate::trouble::{Result, refuse};
 
+/// Removes the files that describe the server of a backup. This must precede the first start, which
+/// renames the label. The marker is only ever replaced, because a rewind leaves a label, too.
+pub(crate) fn clean_backup(folder: &Path) -> Result<()> {
+    if !files::exists(&folder.join("backup_label"))? {
+        return Ok(());
+    }
+    let mut names = STATE_FILES.into_iter().filter(|name| *name != MARKER);
+    names.try_for_each(|name| files::remove(&folder.join(name)))
+}
+
+/// Refuses a recovery that the operator has not finished. `pgraft run` replays all WAL in `pg_wal`
+/// and no other, so it would pass a target, or stop before the end of the archive.
 pub(crate) async fn check_finished(programs: &Programs, options: &Options) -> Result<()> {
     let Some(sign) = unfinished(programs, options).await? else { return Ok(()) };
     refuse(format!(
