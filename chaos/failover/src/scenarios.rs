@@ -195,6 +195,7 @@ static ALL: &[Scenario] = &[
     scenario(39, "restore-plain", THREE, eras::restore::plain),
     scenario(39, "restore-pgbackrest", THREE, eras::restore::pgbackrest),
     scenario(39, "backup-states", THREE, eras::states::backups),
+    scenario(39, "failed-promotion", ONE, eras::restore::after_failed_promotion),
     scenario(39, "discards", TWO, eras::discards::followers),
     scenario(39, "last-wal", THREE, eras::discards::last_wal),
     scenario(39, "shared-archive", TWO, eras::discards::shared_archive),

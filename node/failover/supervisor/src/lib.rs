@@ -64,6 +64,7 @@ mod primary;
 pub mod reads;
 pub mod release;
 pub mod restart;
+pub mod restore;
 pub mod retention;
 pub mod rollout;
 mod supervisor;

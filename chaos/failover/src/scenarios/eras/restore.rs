@@ -1,5 +1,6 @@
 //! `pgraft failover restore`, with both kinds of backups.
 
+use pgraft_run_types::control::lsn_text;
 use pgraft_servers::network::host;
 
 use super::super::backups::Tool;
@@ -134,6 +135,43 @@ fn notices_damage(cluster: &mut Cluster<'_>, from: &str) -> Result<(), String> {
     let harmless = "touch README; echo >> postgresql.conf; rm pg_ident.conf; ln -s nowhere key; \
                     mv pg_xact ../../pg_xact; ln -s $PGDATA/../pg_xact .";
     cluster.site.shell(&format!("cd $PGDATA; rm -r copy; cd plain; {harmless}"), &backups).map(drop)
+}
+
+/// The last commits are only in `pg_wal`, in a segment in which a timeline without a record begins.
+pub(crate) fn after_failed_promotion(cluster: &mut Cluster<'_>) -> Result<(), String> {
+    cluster.member(1).has_points = true;
+    let tool = Tool::plain(cluster);
+    begin(cluster, &tool, false)?;
+    if !cluster.require_points() {
+        return Ok(());
+    }
+    let (from, parent) = (back_up(cluster, "plain", "-Fp")?, cluster.timeline(1)?);
+    let (time, epoch) = (mark(cluster, "a")?, cluster.view(1).epoch);
+    mark(cluster, "b")?;
+    cluster.kill(&[1]);
+    let passed = cluster.points_file(1, "passed").display().to_string();
+    let point = cluster.shell(1, &format!("grep -m1 'promotion: write in promotion.rs' {passed}"))?;
+    cluster.arm(1, point.trim(), "hang", 1..=99)?;
+    cluster.start(1)?;
+    cluster.until("the promotion begins", |it| it.strikes(1) > 0)?;
+
+    // PostgreSQL writes the history file before the first record.
+    let timeline = u64::from(parent) + cluster.view(1).epoch - epoch;
+    let history = format!("pg_wal/{timeline:08X}.history");
+    let fork = lsn_text(cluster.own(1).position.ok_or("n1 has no position")?);
+    let lines = format!("cat pg_wal/{parent:08X}.history; echo {parent} {fork}");
+    cluster.shell(1, &format!("({lines}) > {history}"))?;
+    shows(cluster, &format!("{time} {from}"), "a")?;
+    says(cluster, "restore --cancel", &[])?;
+
+    cluster.shell(1, &format!("rm {history}"))?;
+    let said = says(cluster, &format!("restore --to now {from}"), &[REFUSED, "the last target"])?;
+    let last = said.split("reached is ").nth(1).and_then(|it| it.split(',').next());
+    shows(cluster, &format!("{} {from}", last.unwrap_or_default()), "ab")?;
+    cluster.disarm(1);
+    mark(cluster, "c")?;
+    says(cluster, "restore --accept", &[])?;
+    all_have(cluster, "ab")
 }
 
 pub(crate) fn pgbackrest(cluster: &mut Cluster<'_>) -> Result<(), String> {

@@ -5,14 +5,16 @@ use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 
-use pgraft_failover::{Appointment, Ending, Position, Query, ServerId, Target};
+use pgraft_failover::{Ending, Position, ServerId, Target};
 use pgraft_run_types::control::lsn_text;
 use pgraft_supervisor::Wal;
-
 use pgraft_supervisor::keeper::Keeper;
+use pgraft_supervisor::restore::{
+    Backup, Branch, Fallback, PathStep, Restore, Shortfall, forks_within,
+};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::backups::{self, Backup, LABEL};
+use super::backups::{self, LABEL};
 use super::{RETRY, Workshop, sources, times};
 use crate::directory::WAL;
 use crate::duties::archive::lookup::{self, INCOMING};
@@ -40,38 +42,18 @@ pub(super) struct Archive<'a> {
     pub(super) shelf: &'a Path,
     /// `restore_command`.
     pub(super) line: String,
-    pub(super) target: Target,
-    /// Whether the restore follows commits that `force` or a take-over has discarded after the
-    /// target.
-    pub(super) takes_discarded: Cell<bool>,
+    pub(super) restore: &'a Restore,
     /// The first file that only a server had, although it was not on its way to the archive.
     pub(super) lacking: Cell<Option<String>>,
 }
 
-fn discards(it: &Appointment) -> bool {
-    ["forced", "take-over"].contains(&&*it.reason)
-}
-
-/// The timeline to try instead of one without a history file. Its server may never have begun that
-/// timeline, but `restore_command` can also have failed. So a target after the fork is refused with
-/// the position of the fork: there, other timelines have the WAL of another database.
-fn substitute(
-    history: &[Appointment],
-    timeline: u32,
-    target: Target,
-) -> std::result::Result<u32, u64> {
-    let has_parent =
-        |it: &&Appointment| !it.begins_era() && (1..timeline).contains(&it.position.timeline);
-    let Some(it) = history.iter().find(|it| it.timeline == timeline).filter(has_parent) else {
-        return Ok(timeline - 1);
-    };
-    let is_before_fork = match target {
-        // These appointments discard commits, so their fork can be much older than they are.
-        Target::Time(_) if discards(it) => false,
-        Target::Time(us) => us < it.time_ms * 1_000,
-        Target::Lsn(lsn) => lsn <= it.position.lsn,
-    };
-    if is_before_fork { Ok(it.position.timeline) } else { Err(it.position.lsn) }
+/// Where a copy of a segment can be.
+#[derive(Clone, Copy)]
+struct Place {
+    /// `None` stands for the archive and the backup.
+    server: Option<ServerId>,
+    /// The timeline in the name of the file, and where the restore leaves that timeline.
+    end: Position,
 }
 
 impl Archive<'_> {
@@ -98,82 +80,53 @@ impl Archive<'_> {
         .await
     }
 
-    /// The appointments, and the last timeline of the target's era if that era is over.
-    async fn history(&self) -> Result<(Vec<Appointment>, Option<u32>)> {
-        let history: Vec<Appointment> =
-            self.server.node.query(Query::History).await?.unwrap_or_default();
-        let is_later =
-            |it: &Appointment| matches!(self.target, Target::Time(us) if us < it.time_ms * 1_000);
-        let last =
-            history.iter().find(|it| it.begins_era() && is_later(it)).map(|it| it.timeline - 1);
-        Ok((history, last))
-    }
-
-    /// If the commits at the target were discarded: their timeline, and where the cluster has left
-    /// it.
-    pub(super) async fn discarded(&self) -> Result<Option<Position>> {
-        let ((history, _), Target::Time(us)) = (self.history().await?, self.target) else {
-            return Ok(None);
-        };
-        let is_break =
-            |it: &&Appointment| us < it.time_ms * 1_000 && (it.begins_era() || discards(it));
-        let found =
-            history.iter().find(is_break).filter(|it| discards(it) && self.takes_discarded.get());
-        Ok(found.map(|it| {
-            let before = history.iter().rfind(|row| row.epoch < it.epoch && !row.begins_era());
-            Position {
-                timeline: before.map_or(0, |it| it.timeline).max(it.position.timeline),
-                ..it.position
-            }
-        }))
-    }
-
     fn ending(&self, last: Option<u32>) -> Option<Ending> {
         self.server.keeper().cluster()?.discards.endings.get(&last?).cloned()
     }
 
-    /// The timelines that lead to the target. After an earlier restore or undo, they need not lead
-    /// to the present.
-    pub(super) async fn path(&self) -> Result<Wal> {
-        let (server, folder) = (self.server, self.shelf.join(WAL));
+    /// The timelines that lead to the target.
+    pub(super) async fn path(&self, branch: Branch) -> Result<Wal> {
+        let (mut search, folder) = (self.restore.path(branch), self.shelf.join(WAL));
         aside(move || files::private_folder(&folder)).await?;
-        let (history, last) = self.history().await?;
-        let present = server.keeper().cluster().map_or(1, |cluster| cluster.timeline);
-        let mut timeline =
-            self.discarded().await?.map(|it| it.timeline).or(last).unwrap_or(present);
-        while timeline > 1 {
-            if let Some(forks) = history::whole(server, timeline).await? {
-                return Ok(Wal([forks, vec![Position { timeline, lsn: u64::MAX }]].concat()));
+        loop {
+            let timeline = search.wanted();
+            let history = self.history(timeline).await?;
+            match search.answer(history.as_deref().unwrap_or_default()) {
+                PathStep::Found(path) => return Ok(path),
+                PathStep::Next => {}
+                PathStep::Missing => {
+                    let why = history.err().map_or("it has no parent".into(), |it| it.to_string());
+                    return passing(format!(
+                        "the archive lacks {timeline:08X}.history ({why}); check restore_command, \
+                         or copy this file from the pg_wal of a server into the archive"
+                    ));
+                }
             }
-            let path = |pgdata| Timelines::of(pgdata).wal(Position { timeline, lsn: u64::MAX });
-            if path(&server.options.pgdata)?.0.len() > 1 {
-                return path(&server.options.pgdata);
-            }
-            let (marks, name) = (Marks::new(self.shelf, 0), Name::History(timeline));
-            let fetched = self.fetch(&marks, name, None).await;
-            if path(self.shelf)?.0.len() > 1 {
-                return path(self.shelf);
-            }
-            timeline = substitute(&history, timeline, self.target).or_else(|fork| {
-                let why = fetched.err().map_or("it has no parent".to_owned(), |it| it.to_string());
-                passing(format!(
-                    "the archive lacks {} ({why}); without it, the target must be a position \
-                     before {}",
-                    marks.text(name),
-                    lsn_text(fork)
-                ))
-            })?;
         }
-        passing("restore_command finds no history file of this cluster; see the log of this server")
+    }
+
+    /// Asks the machine, the own data directory, and the archive. The inner error is the archive's.
+    async fn history(&self, timeline: u32) -> Result<Result<Vec<Position>>> {
+        if let Some(forks) = history::whole(self.server, timeline).await? {
+            return Ok(Ok(forks));
+        }
+        let own = Timelines::of(&self.server.options.pgdata).history(timeline)?;
+        if !own.is_empty() || timeline == 1 {
+            return Ok(Ok(own));
+        }
+        let fetched = self.fetch(&Marks::new(self.shelf, 0), Name::History(timeline), None).await;
+        let lines = Timelines::of(self.shelf).history(timeline)?;
+        Ok(if lines.is_empty() { fetched.map(|()| lines) } else { Ok(lines) })
     }
 
     /// Completes the WAL of the backup on the shelf. Returns `None` if the backup is too new.
     pub(super) async fn fetch_all(
         &self,
+        branch: Branch,
         path: &Wal,
         origin: &Backup,
     ) -> Result<Option<(u32, Cut)>> {
-        let (server, start) = (self.server, origin.start.lsn);
+        let (server, start, target) = (self.server, origin.start.lsn, self.restore.target);
         let control = server.programs.control_data(self.shelf).await?;
         let (label, marks) = (self.shelf.join(LABEL), Marks::new(self.shelf, control.sizes().0));
         let label = String::from_utf8_lossy(&files::required(&label)?).into_owned();
@@ -181,12 +134,12 @@ impl Archive<'_> {
         // The label has whole seconds, and the WAL shows no commit from before the backup.
         let began = times::parse(server, backups::field(&label, "START TIME").unwrap_or_default());
         let sure_us = began.await.map_or(u64::MAX, |us| us + 1_000_000);
-        let needs_commit = matches!(self.target, Target::Time(us) if us < sure_us);
+        let needs_commit = matches!(target, Target::Time(us) if us < sure_us);
         let reader = Reader::new(self.shelf.join(WAL), path.clone(), control.sizes());
         let backup = (start, is_of_standby.then(|| control.consistent_at().lsn));
-        let mut search = Search::new(reader, self.target, backup);
-        let (mut why, (_, last), fork) =
-            (String::new(), self.history().await?, self.discarded().await?);
+        let mut search = Search::new(reader, target, backup);
+        let (last, fork) = (self.restore.last_of_era(), self.restore.discarded(branch));
+        let mut why = String::new();
         let mut unread: Vec<Segment> = Vec::new();
         for name in marks.segments(path, start) {
             let Name::Segment(start) = name else { continue };
@@ -194,7 +147,7 @@ impl Archive<'_> {
             let finding;
             let wanted = Segment { system: control.system(), start, bytes: marks.segment_bytes };
             unread.retain(|it| search.at < it.start.lsn + it.bytes);
-            (search, finding) = self.read(search, &marks, (&unread, wanted)).await?;
+            (search, finding) = self.read(search, &marks, path, (&unread, wanted)).await?;
             unread.push(wanted);
             // No later commit can prove a target at the end of an era.
             let tail = self.ending(last).map(|it| it.tail).filter(|_| fork.is_none());
@@ -215,22 +168,28 @@ impl Archive<'_> {
             }
             break;
         }
-        if search.is_consistent() && search.cut.commit_us.map(Target::Time) == Some(self.target) {
+        if search.is_consistent() && search.cut.commit_us.map(Target::Time) == Some(target) {
             return self.cut(marks, path, search.cut).await;
         }
-        // No discarded commit is left, so the cluster's own history has all that there is.
-        if fork.is_some_and(|it| search.cut.lsn <= it.lsn) {
-            self.takes_discarded.set(false);
-            let path = self.path().await?;
-            if !path.leads_to(origin.start) {
-                return Ok(None);
+        let wal = Shortfall {
+            end_lsn: search.at,
+            cut_lsn: search.cut.lsn,
+            is_consistent: search.is_consistent(),
+        };
+        match self.restore.fallback(branch, path, origin, wal) {
+            Fallback::KeptBranch => {
+                let path = self.path(Branch::Kept).await?;
+                if !path.leads_to(origin.start) {
+                    return Ok(None);
+                }
+                Box::pin(self.fetch_all(Branch::Kept, &path, origin)).await
             }
-            return Box::pin(self.fetch_all(&path, origin)).await;
+            Fallback::NextBackup => Ok(None),
+            Fallback::Refuse => {
+                let last = self.last_target(&search, last.is_some() || fork.is_some()).await?;
+                passing(format!("{last}: {why}"))
+            }
         }
-        passing(format!(
-            "{}: {why}",
-            self.last_target(&search, last.is_some() || fork.is_some()).await?
-        ))
     }
 
     async fn cut(&self, marks: Marks, path: &Wal, cut: Cut) -> Result<Option<(u32, Cut)>> {
@@ -255,12 +214,42 @@ impl Archive<'_> {
         Ok(format!("the last target that can be reached is {last}"))
     }
 
-    /// Searches one segment: that of the archive or of the backup, and then those of the servers.
+    /// Where to look for a segment that the archive lacks, in this order.
+    fn places(&self, path: &Wal, Segment { start, bytes, .. }: Segment) -> Vec<Place> {
+        let mut ids = Vec::from_iter(self.server.directory().unwrap_or_default().1.into_keys());
+        ids.sort_by_key(|id| Some(*id) != self.server.keeper().id());
+        let of_servers = |end| ids.iter().map(move |id| Place { server: Some(*id), end });
+        let of_parents = forks_within(path, start.lsn..start.lsn + bytes)
+            .flat_map(|end| of_servers(end).chain([Place { server: None, end }]));
+        of_servers(Position { lsn: u64::MAX, ..start }).chain(of_parents).collect()
+    }
+
+    /// The copies of a segment at one place, up to the end of their timeline.
+    async fn copies(&self, marks: &Marks, wanted: Segment, place: Place) -> Result<Vec<Vec<u8>>> {
+        let start = Position { timeline: place.end.timeline, ..wanted.start };
+        let (wanted, name) = (Segment { start, ..wanted }, Name::Segment(start));
+        let mut all = match place.server {
+            Some(id) => sources::copies(self.server, id, wanted).await.unwrap_or_default(),
+            None => {
+                let _is_often_absent =
+                    timeout(ARCHIVER_LIMIT, self.fetch(marks, name, Some(wanted))).await;
+                let file = marks.file(name);
+                let content = aside(move || files::read(&file)).await?;
+                Vec::from_iter(content.filter(|it| sources::fits(wanted, it)))
+            }
+        };
+        let valid = usize::try_from(place.end.lsn - start.lsn).unwrap_or(usize::MAX);
+        all.iter_mut().filter_map(|it| it.get_mut(valid..)).for_each(|rest| rest.fill(0));
+        Ok(all)
+    }
+
+    /// Searches one segment: that of the archive or of the backup, and then the other copies.
     /// The inner error says why none of them has let the search get on.
     async fn read(
         &self,
         mut search: Search,
         marks: &Marks,
+        path: &Wal,
         segments @ (_, wanted): (&[Segment], Segment),
     ) -> Result<(Search, Result<Finding>)> {
         let (server, start, began) = (self.server, wanted.start, Instant::now());
@@ -270,9 +259,7 @@ impl Archive<'_> {
             keeper.notes().archived.is_some_and(|it| it.lsn <= start.lsn)
                 && end.is_some_and(|end| start.lsn < end.lsn)
         };
-        let mut ids =
-            Vec::<ServerId>::from_iter(server.directory().unwrap_or_default().1.into_keys());
-        ids.sort_by_key(|id| Some(*id) != server.keeper().id());
+        let places = self.places(path, wanted);
         let mut limit = if self.is_slow.get() { RETRY } else { ARCHIVER_LIMIT };
         loop {
             let may_come = is_on_its_way(&server.keeper());
@@ -282,14 +269,14 @@ impl Archive<'_> {
             let fetched = fetched.unwrap_or_else(|_| passing("restore_command does not answer"));
             (search, finding) = sources::advance(server, search, marks, segments).await?;
             let is_archived = finding.is_some();
-            let (mut ids, mut copies) = (ids.iter(), Vec::new());
+            let (mut places, mut copies) = (places.iter(), Vec::new());
             while finding.is_none() {
                 if let Some(content) = copies.pop() {
                     let good = if search.at > search.backup.0 { search.at } else { 0 };
                     sources::extend(marks.file(name), start, good, content).await?;
                     (search, finding) = sources::advance(server, search, marks, segments).await?;
-                } else if let Some(id) = ids.next() {
-                    copies = sources::copies(server, *id, wanted).await.unwrap_or_default();
+                } else if let Some(place) = places.find(|it| search.at < it.end.lsn) {
+                    copies = self.copies(marks, wanted, *place).await?;
                 } else {
                     break;
                 }
@@ -339,36 +326,4 @@ pub(super) fn trim(shelf: &Path, marks: &Marks, path: &Wal, lsn: u64) -> Result<
     }
     Timelines::of(shelf).skip(1, timeline)?;
     marks.set_all_done(last).map(|()| timeline)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_target_before_the_fork_does_without_its_history() {
-        let position = Position { timeline: 4, lsn: 80 };
-        for (reason, target, expected) in [
-            ("failover", Target::Time(999), Ok(4)),
-            ("failover", Target::Time(1_000), Err(80)),
-            ("failover", Target::Lsn(81), Err(80)),
-            ("forced", Target::Lsn(80), Ok(4)),
-            ("forced", Target::Time(999), Err(80)),
-            ("take-over", Target::Time(999), Err(80)),
-        ] {
-            let (former, primary, pause_ms) = Default::default();
-            let (epoch, time_ms, timeline, reason) = (2, 1, 7, reason.to_owned());
-            let history = [Appointment {
-                epoch,
-                time_ms,
-                former,
-                primary,
-                reason,
-                timeline,
-                position,
-                pause_ms,
-            }];
-            assert_eq!(substitute(&history, 7, target), expected, "{history:?}, {target:?}");
-        }
-    }
 }

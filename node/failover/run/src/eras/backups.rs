@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use pgraft_client::socket::resolved;
 use pgraft_failover::Position;
 use pgraft_run_types::eras::is_label;
+use pgraft_supervisor::restore::Backup;
 use serde_json::Value;
 use tokio::process::Command;
 
@@ -27,15 +28,6 @@ const MAP: &str = "tablespace_map";
 const MAY_BE_EMPTY: &str = "pg_commit_ts pg_dynshmem pg_logical/mappings pg_logical/snapshots \
     pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_twophase \
     pg_wal/archive_status";
-
-pub(super) struct Backup {
-    /// The folder, or the label of pgBackRest.
-    pub(super) name: String,
-    pub(super) start: Position,
-    pub(super) start_us: u64,
-    /// Whether pgBackRest has found damaged pages while it made the backup.
-    pub(super) has_errors: bool,
-}
 
 /// What fills a shelf.
 #[derive(Clone, Copy)]

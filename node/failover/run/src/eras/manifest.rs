@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use pgraft_supervisor::restore::Backup;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::Workshop;
-use super::backups::{Backup, LABEL};
+use super::backups::LABEL;
 use crate::files;
 use crate::postgres::children::run_tool;
 use crate::scope::aside;

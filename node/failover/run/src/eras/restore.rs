@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use pgraft_failover::{Operation, Position, Stage, Step, Target};
+use pgraft_failover::{Operation, Position, Query, Stage, Step, Target};
 use pgraft_run_types::control::lsn_text;
 use pgraft_run_types::eras::is_label;
+use pgraft_supervisor::restore::{Backup, Branch, Restore};
 use tokio::time::sleep;
 
 use super::archive::Archive;
-use super::backups::{Backup, Source};
+use super::backups::Source;
 use super::{POLL, PORT, Workshop, backups, delayed, manifest, times};
 use crate::directory::major_of;
 use crate::duties::archive::numbers;
@@ -119,22 +120,18 @@ async fn build(
  in postgres_options of this server's run.toml",
         );
     }
-    let archive = Archive {
-        server,
-        shelf,
-        line,
-        target,
-        takes_discarded: true.into(),
-        lacking: None.into(),
-        is_slow: false.into(),
-    };
-    let (mut all, unreadable) = backups::list(server, shelf, from).await?;
+    // First, so that the appointments include that of this timeline.
+    let timeline = server.keeper().cluster().map_or(1, |cluster| cluster.timeline);
+    let appointments = server.node.query(Query::History).await?.unwrap_or_default();
+    let restore = &Restore { target, appointments, timeline };
+    let archive =
+        Archive { server, shelf, line, restore, lacking: None.into(), is_slow: false.into() };
+    let (all, unreadable) = backups::list(server, shelf, from).await?;
     let skipped = unreadable.map_or_else(String::new, |why| {
         format!("; if this is a backup, repair it or its permissions: {why}")
     });
-    let path = archive.path().await?;
-    all.retain(|it| path.leads_to(it.start));
-    let Some(oldest) = all.last() else {
+    let path = archive.path(Branch::Discarded).await?;
+    let Some(oldest) = all.iter().rfind(|it| path.leads_to(it.start)) else {
         let place = from.unwrap_or("pgBackRest");
         return passing(format!(
             "{place} has no full base backup of the database that ran at the target{skipped}"
@@ -145,11 +142,7 @@ async fn build(
         "the first target is the end of the backup {}, which began {time} at {lsn}{skipped}",
         oldest.name
     );
-    all.retain(|it| match target {
-        Target::Time(us) => it.start_us <= us,
-        Target::Lsn(lsn) => it.start.lsn < lsn,
-    });
-    all.sort_by_key(|it| it.has_errors);
+    let all = restore.backups(&path, &all);
     for backup in &all {
         let remedy = match all.iter().find(|it| it.start < backup.start) {
             Some(older) => format!("; for an older one, use --from {}", older.name),
@@ -158,8 +151,7 @@ async fn build(
         if let Err(why) = take(server, era, backup, from.is_some_and(|it| !is_label(it))).await {
             return passing(format!("the backup {} cannot be used: {why}{remedy}", backup.name));
         }
-        archive.takes_discarded.set(true);
-        let found = archive.fetch_all(&path, backup).await;
+        let found = archive.fetch_all(Branch::Discarded, &path, backup).await;
         let Some(found) = found.or_else(|why| passing(format!("{why}; {range}")))? else {
             continue;
         };

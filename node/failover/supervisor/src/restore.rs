@@ -1,0 +1,245 @@
+//! Chooses the timelines, the base backup and the WAL files of a restore.
+//!
+//! The machine gives out a timeline before the promotion, which can fail. A timeline can therefore
+//! lack its history file, its first segment, or both. No commit before it may depend on these: the
+//! appointment has the fork, and the parent's file has the WAL up to the fork.
+
+use std::cmp::Reverse;
+use std::ops::Range;
+
+use pgraft_failover::{Appointment, Position, Target};
+
+use crate::Wal;
+
+/// A restore, and what the machine knows about the past.
+#[derive(Clone, Debug)]
+pub struct Restore {
+    /// Where the restored database shall end.
+    pub target: Target,
+    /// Oldest first.
+    pub appointments: Vec<Appointment>,
+    /// The last timeline that the machine has given out.
+    pub timeline: u32,
+}
+
+/// Which side of `force` or of a take-over after the target a restore follows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Branch {
+    /// The discarded commits, if there are any. A restore tries this first.
+    Discarded,
+    /// The history that the cluster has continued.
+    Kept,
+}
+
+/// A base backup.
+#[derive(Clone, Debug)]
+pub struct Backup {
+    /// The folder, or the label of pgBackRest.
+    pub name: String,
+    /// Where its replay begins.
+    pub start: Position,
+    /// When it began, in microseconds since 1970.
+    pub start_us: u64,
+    /// Whether pgBackRest has found damaged pages while it made the backup.
+    pub has_errors: bool,
+}
+
+/// How far the WAL after a backup reaches, if it ends before the target.
+#[derive(Clone, Copy, Debug)]
+pub struct Shortfall {
+    /// The end of the last record.
+    pub end_lsn: u64,
+    /// The last place at which the database could end.
+    pub cut_lsn: u64,
+    /// Whether the WAL has the end of the backup.
+    pub is_consistent: bool,
+}
+
+/// What a restore does after a [`Shortfall`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fallback {
+    /// No discarded commit is left, so it follows [`Branch::Kept`].
+    KeptBranch,
+    /// The backup has ended on a replaced primary, so it takes the next one.
+    NextBackup,
+    /// It fails, and names the last possible target.
+    Refuse,
+}
+
+fn discards(it: &Appointment) -> bool {
+    ["forced", "take-over"].contains(&&*it.reason)
+}
+
+impl Restore {
+    /// The appointments after the target. A position refers to the present database, and has none.
+    fn later(&self) -> impl Iterator<Item = &Appointment> {
+        let all = self.appointments.iter();
+        all.filter(|it| matches!(self.target, Target::Time(us) if us < it.time_ms * 1_000))
+    }
+
+    /// The last timeline of the target's era, if that era is over.
+    pub fn last_of_era(&self) -> Option<u32> {
+        self.later().find(|it| it.begins_era()).map(|it| it.timeline - 1)
+    }
+
+    /// If the branch has discarded commits: their timeline, and where the cluster has left them.
+    pub fn discarded(&self, branch: Branch) -> Option<Position> {
+        let next = self.later().find(|it| it.begins_era() || discards(it));
+        let next = next.filter(|it| discards(it) && branch == Branch::Discarded)?;
+        let before = self.appointments.iter().rfind(|it| it.epoch < next.epoch && !it.begins_era());
+        let timeline = before.map_or(0, |it| it.timeline).max(next.position.timeline);
+        Some(Position { timeline, ..next.position })
+    }
+
+    /// Begins the search for the timelines that lead to the target. After an earlier restore or
+    /// undo, they need not lead to the present.
+    pub fn path(&self, branch: Branch) -> PathSearch<'_> {
+        let last = self.discarded(branch).map(|it| it.timeline).or(self.last_of_era());
+        let end = Position { timeline: last.unwrap_or(self.timeline), lsn: u64::MAX };
+        PathSearch { appointments: &self.appointments, ends: vec![end] }
+    }
+
+    /// The backups from which this path can lead to the target, the best one first.
+    pub fn backups<'a>(&self, path: &Wal, all: &'a [Backup]) -> Vec<&'a Backup> {
+        let is_early = |it: &&Backup| match self.target {
+            Target::Time(us) => it.start_us <= us,
+            Target::Lsn(lsn) => it.start.lsn < lsn,
+        };
+        let mut found = Vec::from_iter(all.iter().filter(is_early));
+        found.retain(|it| path.leads_to(it.start));
+        found.sort_by_key(|it| (it.has_errors, Reverse(it.start)));
+        found
+    }
+
+    /// Decides how to go on when the WAL of a path ends before the target.
+    pub fn fallback(
+        &self,
+        branch: Branch,
+        path: &Wal,
+        backup: &Backup,
+        wal: Shortfall,
+    ) -> Fallback {
+        let fork = path.0.iter().find(|it| it.timeline == backup.start.timeline);
+        if self.discarded(branch).is_some_and(|it| wal.cut_lsn <= it.lsn) {
+            Fallback::KeptBranch
+        } else if !wal.is_consistent && fork.is_some_and(|it| it.lsn <= wal.end_lsn) {
+            Fallback::NextBackup
+        } else {
+            Fallback::Refuse
+        }
+    }
+}
+
+/// Goes back from the last timeline of a path, until the driver finds the history of one.
+#[derive(Debug)]
+pub struct PathSearch<'a> {
+    appointments: &'a [Appointment],
+    /// The end of the path, oldest first.
+    ends: Vec<Position>,
+}
+
+/// The state of a [`PathSearch`].
+#[derive(Debug, PartialEq, Eq)]
+pub enum PathStep {
+    /// The last timeline of this path is endless.
+    Found(Wal),
+    /// Another history is wanted.
+    Next,
+    /// Nothing can replace the history that was wanted last.
+    Missing,
+}
+
+impl PathSearch<'_> {
+    /// The timeline whose history the driver must look for.
+    pub fn wanted(&self) -> u32 {
+        self.ends[0].timeline
+    }
+
+    /// Takes the lines of that history, or none if it was not found.
+    pub fn answer(&mut self, history: &[Position]) -> PathStep {
+        let timeline = self.wanted();
+        if !history.is_empty() || (timeline == 1 && self.ends.len() > 1) {
+            return PathStep::Found(Wal([history, &self.ends].concat()));
+        }
+        let given = self.appointments.iter().find(|it| it.timeline == timeline && !it.begins_era());
+        match given.map(|it| it.position).filter(|it| (1..timeline).contains(&it.timeline)) {
+            Some(fork) => self.ends.insert(0, fork),
+            // No server has got this number.
+            None if self.ends.len() == 1 && timeline > 2 => self.ends[0].timeline -= 1,
+            None => return PathStep::Missing,
+        }
+        PathStep::Next
+    }
+}
+
+/// The timelines of a path that end within a segment, newest first. Their files have the first part
+/// of that segment, too. What they have after their end belongs to another history.
+pub fn forks_within(path: &Wal, segment: Range<u64>) -> impl Iterator<Item = Position> {
+    path.0.iter().rev().copied().filter(move |it| segment.start < it.lsn && it.lsn < segment.end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn at(timeline: u32, lsn: u64) -> Position {
+        Position { timeline, lsn }
+    }
+
+    /// The promotions to the timelines 6 and 8 have left no file.
+    fn after_failed_promotions(target: Target, reason: &str) -> Restore {
+        let row = |timeline: u32, reason: &str, position| Appointment {
+            epoch: timeline.into(),
+            time_ms: timeline.into(),
+            reason: reason.to_owned(),
+            timeline,
+            position,
+            ..Appointment::default()
+        };
+        let appointments = vec![row(6, "failover", at(4, 80)), row(8, reason, at(4, 70))];
+        Restore { target, appointments, timeline: 9 }
+    }
+
+    fn path(restore: &Restore, history_of_4: &[Position]) -> PathStep {
+        let mut search = restore.path(Branch::Discarded);
+        loop {
+            match search.answer(if search.wanted() == 4 { history_of_4 } else { &[] }) {
+                PathStep::Next => {}
+                end => return end,
+            }
+        }
+    }
+
+    #[test]
+    fn an_appointment_replaces_only_the_history_of_its_own_timeline() {
+        for (reason, target, fork, last) in [
+            ("failover", Target::Time(0), 70, 8),
+            ("failover", Target::Time(9_000), 70, 8),
+            ("forced", Target::Lsn(75), 70, 8),
+            ("forced", Target::Time(0), 80, 6),
+            ("take-over", Target::Time(7_999), 80, 6),
+            ("take-over", Target::Time(8_000), 70, 8),
+            ("restore", Target::Time(0), 80, 6),
+        ] {
+            let restore = after_failed_promotions(target, reason);
+            let expected = Wal(vec![at(1, 5), at(4, fork), at(last, u64::MAX)]);
+            assert_eq!(path(&restore, &[at(1, 5)]), PathStep::Found(expected), "{restore:?}");
+            assert_eq!(path(&restore, &[]), PathStep::Missing, "{restore:?}");
+        }
+    }
+
+    #[test]
+    fn the_newest_intact_backup_on_the_path_comes_first() {
+        let all = [at(1, 2), at(1, 6), at(4, 10), at(4, 20), at(4, 30)].map(|start| Backup {
+            name: String::new(),
+            start,
+            start_us: start.lsn,
+            has_errors: start.lsn == 20,
+        });
+        for target in [Target::Lsn(30), Target::Time(29)] {
+            let restore = after_failed_promotions(target, "failover");
+            let found = restore.backups(&Wal(vec![at(1, 5), at(4, u64::MAX)]), &all);
+            assert_eq!(Vec::from_iter(found.iter().map(|it| it.start.lsn)), [10, 2, 20]);
+        }
+    }
+}
