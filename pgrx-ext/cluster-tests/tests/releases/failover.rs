@@ -31,7 +31,7 @@ const TESTS: [(&str, Test); 6] = [
     ("restored", undoes_restore),
     ("taken-over", stays_closed_until_rejoin),
     ("delayed", keeps_delay_and_wal),
-    ("grown", keeps_rows_of_founder),
+    ("grown", founds_no_second_cluster),
     ("abandoned", founds_new_cluster),
 ];
 
@@ -186,9 +186,19 @@ fn keeps_delay_and_wal(cluster: &mut Recorded<'_>) {
     cluster.await_answers(MARKS, ["ab"; 3]);
 }
 
-fn keeps_rows_of_founder(cluster: &mut Recorded<'_>) {
+/// The founder loses its `data_dir`, and starts with its old settings.
+fn founds_no_second_cluster(cluster: &mut Recorded<'_>) {
     cluster.await_open(3);
+    cluster.await_answers(MARKS, ["ab"; 3]);
+    cluster.await_status("node2", r#""fit":true"#, 3);
+    cluster.stop("node1");
+    fs::remove_dir_all(cluster.home.join("node1/pgraft")).unwrap();
+    cluster.start("node1");
+    cluster.await_status("node1", "member rejoin", 1);
+    assert!(cluster.sql("node1", "INSERT INTO marks VALUES ('x')").is_err());
     cluster.mark('c');
+    cluster.await_status("node1", "calls this server as its member", 1);
+    cluster.pgraft_on("node1", "member rejoin");
     cluster.await_answers(MARKS, ["abc"; 3]);
     assert_eq!(cluster.pgraft("kv get key").trim(), "kept");
 }
