@@ -77,6 +77,7 @@ pub(crate) fn apply(world: &mut World, command: Command) {
         Ok(after) if before.as_deref() == Some(&after) && plan == world.state.plan => {}
         Ok(after) => {
             world.note(format_args!("the log applies {command:?}"));
+            world.note_appointment(&command, &after);
             if let Some(before) = before {
                 count_changes(world, &before, &after);
                 if before.epoch != after.epoch {

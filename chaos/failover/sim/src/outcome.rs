@@ -48,6 +48,8 @@ pub enum Property {
     Consent,
     /// Only an operator deletes an accepted database, or commits that the archive lacks.
     KeptUntilFinish,
+    /// A restore finds each acknowledged commit that the archive or a running server has.
+    RestoreComplete,
     /// A command ends, and its goal holds if it reports a success.
     GoalHolds,
     /// Whoever follows the status gets a primary, with all commits that could be saved.
@@ -78,6 +80,7 @@ impl fmt::Display for Property {
             Property::InheritedWalFits => "inherited WAL fills no disk",
             Property::Consent => "a command does what was shown",
             Property::KeptUntilFinish => "only an operator deletes a kept database",
+            Property::RestoreComplete => "a restore finds each commit that exists",
             Property::GoalHolds => "after a success, the goal holds",
             Property::AdviceWorks => "the advice of the status leads to a primary",
             Property::NoPanic => "no code panics",

@@ -102,6 +102,8 @@ pub enum PlantedBug {
     RemovedNotTold,
     /// A failure of `archive_command` at `--finish` is ignored.
     ArchiveBelieved,
+    /// A restore looks for the segment of a fork only under the name of the new timeline.
+    ParentSegmentUnread,
     /// The primary does not check that an undo loses nothing.
     UndoUnchecked,
     /// Nobody asks whether the server with a restored database is alive.

@@ -6,6 +6,7 @@ mod discards;
 mod files;
 mod followers;
 mod nodes;
+mod restores;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Arguments, Write as _};
@@ -158,6 +159,7 @@ pub(crate) struct World {
     discards: discards::Discards,
     pub(crate) mail: Mail,
     checker: Checker,
+    restores: restores::Restores,
     pub(crate) outcome: Outcome,
     rng: ChaCha8Rng,
 }
@@ -192,6 +194,7 @@ impl World {
             discards: discards::Discards::default(),
             mail: Mail::default(),
             checker: Checker::default(),
+            restores: restores::Restores::default(),
             outcome: Outcome::default(),
             rng: ChaCha8Rng::seed_from_u64(seed),
         };
@@ -337,6 +340,7 @@ impl World {
     pub(crate) fn append(&mut self, id: ServerId, timeline: u32, content: u64) {
         self.server_mut(id).data.as_mut().expect("PostgreSQL runs").append(timeline, content);
         self.check_append(id);
+        self.note_record(id, content);
     }
 
     pub(crate) fn draw(&mut self, range: RangeInclusive<u64>) -> u64 {

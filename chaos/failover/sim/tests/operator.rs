@@ -107,6 +107,7 @@ fn canary_a_broken_rule_for_commands_is_found() {
         (PlantedBug::ShelvesUnknown, Property::AdviceWorks),
         (PlantedBug::RemovedNotTold, Property::ReplacedCloses),
         (PlantedBug::ArchiveBelieved, Property::KeptUntilFinish),
+        (PlantedBug::ParentSegmentUnread, Property::RestoreComplete),
         (PlantedBug::UndoUnchecked, Property::NoLoss),
         (PlantedBug::FounderNotAsked, Property::GoalHolds),
     ] {

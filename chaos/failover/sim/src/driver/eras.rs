@@ -29,10 +29,8 @@ impl Driver {
             (&Kind::Restore { target: Target::Lsn(lsn), .. }, Stage::Preparing)
                 if world.has_operator =>
             {
-                let present = self.keeper.eras().map_or(0, |it| it.current.number);
-                match world.backup_for(self.id, present).filter(|it| lsn <= it.end().lsn).cloned() {
-                    Some(mut data) => {
-                        data.records.truncate(usize::try_from(lsn).expect("it is a place"));
+                match self.recover(world, lsn) {
+                    Some(data) => {
                         world.restored.entry(era).or_insert(data);
                     }
                     None => step = Step::Cancel("the archive lacks the target".to_owned()),
@@ -44,6 +42,19 @@ impl Driver {
             _ => {}
         }
         world.mail.send(self.id, LOG, Message::Command(Command::Era(era, step)));
+    }
+
+    /// A delayed standby restores from its own WAL.
+    fn recover(&self, world: &World, lsn: u64) -> Option<Data> {
+        let cluster = self.keeper.cluster()?;
+        if world.server(self.id).files.schedule.is_some() {
+            let own = world.backup_for(self.id, cluster.eras.current.number)?;
+            let records = own.records.get(..usize::try_from(lsn).ok()?)?.to_vec();
+            return Some(Data { system: own.system, records });
+        }
+        // In a rescue, the operator repeats the command with the last target that the error names.
+        let found = world.recover(cluster, Target::Lsn(lsn))?;
+        (found.is_at_target || !world.has_faults).then_some(found.data)
     }
 
     fn convert(&self, world: &mut World, number: u64) -> Outcome {

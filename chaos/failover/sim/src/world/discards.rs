@@ -33,6 +33,7 @@ impl World {
     pub(super) fn note_commit(&mut self, id: ServerId, epoch: u64, lsn: u64) {
         let (era, commit) = (self.server(id).notes.era, last(self.data(id), Change::Commit, lsn));
         self.discards.commits.entry(era).or_default().extend(commit.map(|it| (epoch, it)));
+        commit.into_iter().for_each(|it| self.note_restorable(id, epoch, it));
     }
 
     pub(crate) fn is_deposed(&self, id: ServerId) -> bool {

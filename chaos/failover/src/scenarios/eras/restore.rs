@@ -150,7 +150,8 @@ pub(crate) fn after_failed_promotion(cluster: &mut Cluster<'_>) -> Result<(), St
     mark(cluster, "b")?;
     cluster.kill(&[1]);
     let passed = cluster.points_file(1, "passed").display().to_string();
-    let point = cluster.shell(1, &format!("grep -m1 'promotion: write in promotion.rs' {passed}"))?;
+    let point =
+        cluster.shell(1, &format!("grep -m1 'promotion: write in promotion.rs' {passed}"))?;
     cluster.arm(1, point.trim(), "hang", 1..=99)?;
     cluster.start(1)?;
     cluster.until("the promotion begins", |it| it.strikes(1) > 0)?;

@@ -1,0 +1,230 @@
+//! Restores from base backups, the archive and the servers' WAL, with the shipped choices. Checks
+//! that a restore finds each acknowledged commit that still exists.
+
+use std::collections::BTreeMap;
+
+use pgraft_failover::{Appointment, Cluster, Command, Position, ServerId, Statement, Target};
+use pgraft_model_postgres::{Data, Prefix, Record};
+use pgraft_supervisor::Wal;
+use pgraft_supervisor::restore::{
+    Backup, Branch, Fallback, PathStep, Restore, Shortfall, forks_within,
+};
+
+use super::{Change, World};
+use crate::outcome::Property;
+use crate::planted_bug::PlantedBug;
+
+/// The number of records in a segment, between two backups, and during a backup.
+const SEGMENT: u64 = super::followers::SEGMENT as u64;
+const BACKUP_INTERVAL: u64 = 13;
+const BACKUP_LENGTH: u64 = 3;
+/// A check restores the last commit of each of so many epochs.
+const CHECKED_EPOCHS: usize = 3;
+
+#[derive(Debug, Default)]
+pub(super) struct Restores {
+    /// The rows of the machine.
+    appointments: Vec<Appointment>,
+    backups: Vec<Backup>,
+    /// By name: the WAL up to the end of each backup.
+    contents: BTreeMap<String, Data>,
+    /// By content: when each record was written. Each record and each appointment takes 1 ms.
+    times_us: BTreeMap<u64, u64>,
+    clock_ms: u64,
+    /// By epoch.
+    last_commits: BTreeMap<u64, Commit>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Commit {
+    wal: Prefix,
+    time_us: u64,
+}
+
+/// The archive of an era, or a folder of a server.
+struct Source<'a> {
+    data: &'a Data,
+    wal: Wal,
+}
+
+/// A recovered database. If it does not reach the target, it ends at the last possible one.
+pub(crate) struct Recovered {
+    pub(crate) data: Data,
+    pub(crate) is_at_target: bool,
+}
+
+fn place(lsn: u64) -> usize {
+    usize::try_from(lsn).unwrap_or(usize::MAX)
+}
+
+impl Source<'_> {
+    /// The lines of a history file. Only a timeline with a record has one.
+    fn history(&self, timeline: u32) -> Option<&[Position]> {
+        Some(&self.wal.0[..self.wal.0.iter().position(|it| it.timeline == timeline)?])
+    }
+
+    /// The record after `lsn`, in a segment with the name of this timeline.
+    fn record(&self, timeline: u32, lsn: u64) -> Option<Record> {
+        let fork = self.history(timeline)?.last().map_or(0, |it| it.lsn);
+        let record = *self.data.records.get(place(lsn))?;
+        (fork / SEGMENT <= lsn / SEGMENT && record.timeline <= timeline).then_some(record)
+    }
+}
+
+fn find_path(restore: &Restore, branch: Branch, sources: &[Source<'_>]) -> Option<Wal> {
+    let mut search = restore.path(branch);
+    loop {
+        let history = sources.iter().find_map(|it| it.history(search.wanted()));
+        match search.answer(history.unwrap_or_default()) {
+            PathStep::Found(path) => return Some(path),
+            PathStep::Next => {}
+            PathStep::Missing => return None,
+        }
+    }
+}
+
+/// The row that the machine writes, as far as a restore reads it.
+fn appointment(time_ms: u64, before: &Cluster, command: &Command, after: &Cluster) -> Appointment {
+    let Cluster { epoch, primary, timeline, .. } = *after;
+    let position = match command {
+        Command::State { from, statement: Statement::Leave(it), .. } if *from == primary => {
+            it.position
+        }
+        _ => before.left(primary).map(|it| it.position).unwrap_or_default(),
+    };
+    let reason = match command {
+        _ if before.eras.current.number != after.eras.current.number => "restore",
+        _ if before.sites.replaced.is_some() => "take-over",
+        Command::Force(_) => "forced",
+        _ => "failover",
+    };
+    let reason = reason.to_owned();
+    Appointment { epoch, time_ms, reason, timeline, position, ..Appointment::default() }
+}
+
+impl World {
+    /// A server has appended a record. Each primary makes backups, also one that is replaced.
+    pub(super) fn note_record(&mut self, id: ServerId, content: u64) {
+        if !self.has_operator || self.restores.times_us.contains_key(&content) {
+            return;
+        }
+        self.restores.clock_ms += 1;
+        self.restores.times_us.insert(content, self.restores.clock_ms * 1_000);
+        let lsn = self.data(id).end().lsn;
+        if lsn == 2 || lsn.is_multiple_of(BACKUP_INTERVAL) {
+            let (data, name) = (self.data(id).clone(), content.to_string());
+            let start = data.prefix(lsn.saturating_sub(BACKUP_LENGTH).max(1)).expect("it is early");
+            let first = data.records[place(start.end.lsn)];
+            let (start, start_us) = (start.end, self.time_us(first));
+            self.restores.contents.insert(name.clone(), data);
+            self.restores.backups.push(Backup { name, start, start_us, has_errors: false });
+        }
+    }
+
+    fn time_us(&self, record: Record) -> u64 {
+        self.restores.times_us.get(&record.content).copied().unwrap_or(0)
+    }
+
+    /// A primary has acknowledged this commit.
+    pub(super) fn note_restorable(&mut self, id: ServerId, epoch: u64, wal: Prefix) {
+        let is_present = |it: &Cluster| it.epoch == epoch && it.timeline == wal.end.timeline;
+        if self.has_operator && self.cluster().is_some_and(is_present) {
+            let time_us = self.time_us(self.data(id).records[place(wal.end.lsn - 1)]);
+            self.restores.last_commits.insert(epoch, Commit { wal, time_us });
+        }
+    }
+
+    /// The machine is about to get the state `after`. A new timeline has no file yet, as after
+    /// a failed promotion, so this is the moment for a check.
+    pub(crate) fn note_appointment(&mut self, command: &Command, after: &Cluster) {
+        let before = self.state.cluster.clone();
+        // A new Raft cluster begins with an older state, or with none.
+        let known = before.as_ref().map_or(0, |it| it.epoch);
+        self.restores.appointments.retain(|it| it.epoch <= known);
+        self.restores.last_commits.retain(|epoch, _| *epoch <= known);
+        let is_new = self.has_operator && known != after.epoch && after.sites.replaced.is_none();
+        if let Some(before) = before.filter(|_| is_new) {
+            self.restores.clock_ms += 1;
+            let row = appointment(self.restores.clock_ms, &before, command, after);
+            self.restores.appointments.push(row);
+            self.check_restores(after);
+        }
+    }
+
+    fn check_restores(&mut self, cluster: &Cluster) {
+        let sources = self.sources();
+        let commits = self.restores.last_commits.values().rev().take(CHECKED_EPOCHS);
+        let mut existing = commits.filter(|it| sources.iter().any(|to| to.data.contains(it.wal)));
+        let hidden = existing.find(|commit| {
+            let found = self.recover(cluster, Target::Time(commit.time_us));
+            !found.is_some_and(|it| it.is_at_target && it.data.contains(commit.wal))
+        });
+        if let Some(commit) = hidden {
+            let how = format!("a restore lacks {commit:?} after {:?}", self.restores.appointments);
+            self.violate(Property::RestoreComplete, &how);
+        }
+    }
+
+    fn sources(&self) -> Vec<Source<'_>> {
+        let servers = self.ids().filter(|id| self.runs(*id)).map(|id| self.server(id));
+        let folders = servers.flat_map(|server| {
+            let kept = server.shelves.values().flat_map(|(_, it)| it).chain(&server.aside);
+            kept.map(|(_, data)| data).chain(&server.data)
+        });
+        let all = self.followers.backups.values().chain(folders);
+        all.map(|data| Source { data, wal: data.wal() }).collect()
+    }
+
+    /// What `pgraft failover restore --to` recovers.
+    pub(crate) fn recover(&self, cluster: &Cluster, target: Target) -> Option<Recovered> {
+        let (appointments, sources) = (self.restores.appointments.clone(), self.sources());
+        let restore = Restore { target, appointments, timeline: cluster.timeline };
+        let first = find_path(&restore, Branch::Discarded, &sources)?;
+        for backup in restore.backups(&first, &self.restores.backups) {
+            let (mut branch, mut path) = (Branch::Discarded, first.clone());
+            while path.leads_to(backup.start) {
+                let content = &self.restores.contents[&backup.name];
+                let records = content.records[..place(backup.start.lsn)].to_vec();
+                let mut data = Data { system: cluster.system, records };
+                let is_at_target = self.replay(&mut data, &path, target, &sources);
+                let (end_lsn, is_consistent) = (data.end().lsn, data.contains(content.all()));
+                let wal = Shortfall { end_lsn, cut_lsn: end_lsn, is_consistent };
+                match (!is_at_target).then(|| restore.fallback(branch, &path, backup, wal)) {
+                    None if !is_consistent => break,
+                    Some(Fallback::NextBackup) => break,
+                    Some(Fallback::KeptBranch) => branch = Branch::Kept,
+                    None | Some(Fallback::Refuse) => {
+                        return is_consistent.then_some(Recovered { data, is_at_target });
+                    }
+                }
+                path = find_path(&restore, branch, &sources)?;
+            }
+        }
+        None
+    }
+
+    /// Returns whether the WAL shows that the target is reached.
+    fn replay(&self, data: &mut Data, path: &Wal, target: Target, sources: &[Source<'_>]) -> bool {
+        while let Some(record) = self.next_record(path, data.end().lsn, sources) {
+            let is_commit = record.content % 4 == Change::Commit as u64;
+            let time_us = is_commit.then(|| self.time_us(record));
+            if matches!(target, Target::Time(us) if time_us > Some(us)) {
+                return true;
+            }
+            data.append(record.timeline, record.content);
+            if time_us.map(Target::Time) == Some(target) || Target::Lsn(data.end().lsn) == target {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn next_record(&self, path: &Wal, lsn: u64, sources: &[Source<'_>]) -> Option<Record> {
+        let start = lsn - lsn % SEGMENT;
+        let owner = path.0.iter().copied().find(|it| it.lsn >= start + SEGMENT);
+        let parents = forks_within(path, start..start + SEGMENT)
+            .filter(|it| lsn < it.lsn && self.bug != Some(PlantedBug::ParentSegmentUnread));
+        let mut files = owner.into_iter().chain(parents);
+        files.find_map(|file| sources.iter().find_map(|it| it.record(file.timeline, lsn)))
+    }
+}
