@@ -113,9 +113,12 @@ impl Herald {
     pub(super) async fn call(&mut self, server: &'static Duties) {
         let (generation, left_out) = (server.generation(), server.left_out());
         let members = server.directory().unwrap_or_default().1;
-        if (&generation, &left_out, &members) != (&self.generation, &self.left_out, &self.members) {
-            *self = Herald { generation, left_out, members, due: BTreeMap::new() };
+        if (&generation, &left_out) != (&self.generation, &self.left_out) {
+            self.due.clear();
         }
+        let changed = members.iter().filter(|(id, it)| self.members.get(id) != Some(it));
+        changed.for_each(|(_, it)| _ = self.due.remove(&it.gate));
+        (self.generation, self.left_out, self.members) = (generation, left_out, members);
         let (mut calls, now) = (JoinSet::new(), Instant::now());
         let is_due = |it: &Member| {
             it.gate != server.options.advertised_gate_address
@@ -123,9 +126,7 @@ impl Herald {
         };
         for (&id, member) in self.members.iter().filter(|(_, it)| is_due(it)) {
             let gate = member.gate.clone();
-            calls.spawn_local(async move {
-                (status::ask(server, id, SECOND).await.role != Role::Unknown, gate)
-            });
+            calls.spawn_local(async move { (compare_with(server, id).await, gate) });
         }
         for it in self.left_out.removed(&self.members).into_iter().filter(|it| is_due(&it.member)) {
             calls.spawn_local(async move {
@@ -137,6 +138,18 @@ impl Herald {
             *due = (*due).max(now + if has_answered { REPEAT } else { RETRY });
         }
     }
+}
+
+/// Returns whether the member is known to have this server's generation.
+async fn compare_with(server: &Duties, id: ServerId) -> bool {
+    // Only nodes of one cluster connect. So a healthy cluster with nothing to tell needs no calls.
+    if server.generation().take_overs.is_empty() {
+        let report = in_time(SECOND, server.node.report(Op::Status)).await.unwrap_or_default();
+        if report.members.iter().any(|it| it.id == id && report.can_reach(it)) {
+            return true;
+        }
+    }
+    status::ask(server, id, SECOND).await.role != Role::Unknown
 }
 
 async fn save_keys(server: &Duties) -> Result<()> {
