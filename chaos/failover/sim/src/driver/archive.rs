@@ -31,6 +31,8 @@ pub(super) struct Archiving {
     marked: u64,
     /// Whether `archive_command` fails for an equal file, too.
     is_strict: bool,
+    /// Whether it hangs at the first own segment, so that the next primary inherits much.
+    hangs: bool,
     idle_reviews: u32,
 }
 
@@ -42,7 +44,7 @@ impl Driver {
                 self.tell(world, Event::Learned(News::Archived(theirs.notes.archived)));
             }
             // Its slot is emptied.
-            if world.one_in(100) {
+            if world.one_in(30) {
                 world.archive.removed.insert(self.id, self.keeper.flushed().lsn);
             }
         } else if self.keeper.leads() && self.postgres.is_some() {
@@ -82,6 +84,7 @@ impl Driver {
             folder,
             marked: end.lsn,
             is_strict,
+            hangs: world.one_in(3),
             ..Archiving::default()
         };
     }
@@ -146,6 +149,9 @@ impl Archiving {
         }
         for _ in 0..BATCH {
             let Some(name) = self.folder.next_ready() else { return };
+            if self.hangs && name.lsn().is_some() && !self.backlog.has_inherited() {
+                return;
+            }
             let (content, theirs) = (world.content(id, name), world.archive.files.get(&name));
             if !world.archive_works() || theirs.is_some_and(|it| self.is_strict || *it != content) {
                 self.archiver.failed_count += 1;

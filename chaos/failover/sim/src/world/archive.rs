@@ -15,7 +15,7 @@ use crate::planted_bug::PlantedBug;
 /// The number of records in a segment.
 pub(crate) const SEGMENT: u64 = super::followers::SEGMENT as u64;
 /// The segments of other servers that would fill a disk.
-const DISK_SEGMENTS: u64 = 16;
+const DISK_SEGMENTS: u64 = 8;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Content {
